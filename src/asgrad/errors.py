@@ -77,7 +77,7 @@ class UnknownNameError(AsgradError):
 
 
 def check_integer(
-    caller: str, name: str, value: Any, *, minimum: int, maximum: int = 2**62, none: str = ""
+    caller: str, name: str, value: object, *, minimum: int, maximum: int = 2**62, none: str = ""
 ) -> int:
     """Return `value` as an int if minimum <= value <= maximum, else raise.
 
@@ -97,23 +97,23 @@ def check_integer(
     return number
 
 
-def check_positive(caller: str, name: str, value: Any, *, zero: bool = False) -> float:
+def check_positive(caller: str, name: str, value: object, *, zero: bool = False) -> float:
     """Return `value` as a float if it is finite and > 0 (>= 0 with `zero`), else raise."""
-    number = _real(caller, name, value)
+    number = _as_plain_number(caller, name, value)
     if not (math.isfinite(number) and (number > 0 or (zero and number == 0))):
         rule = "finite and >= 0" if zero else "finite and > 0"
         raise AsgradError(f"{caller}: {name} must be {rule}, got {number:g}.")
     return number
 
 
-def check_flag(caller: str, name: str, value: Any) -> bool:
+def check_flag(caller: str, name: str, value: object) -> bool:
     """Return `value` if it is True or False, else raise."""
     if not isinstance(value, bool):
         raise ArgumentTypeError(f"{caller}: {name} must be true or false, got {short_repr(value)}.")
     return value
 
 
-def check_type(caller: str, name: str, value: Any, kind: type, example: str) -> None:
+def check_type(caller: str, name: str, value: object, kind: type, example: str) -> None:
     """Raise unless `value` is an instance of `kind`; `example` is code that creates one."""
     if isinstance(value, type) or not isinstance(value, kind):
         type_name = kind.__name__.removeprefix("Any")  # AnyMethod is reported as Method
@@ -124,7 +124,7 @@ def check_type(caller: str, name: str, value: Any, kind: type, example: str) -> 
         )
 
 
-def check_path(caller: str, name: str, value: Any) -> None:
+def check_path(caller: str, name: str, value: object) -> None:
     """Raise unless `value` is a string or a path object."""
     if not isinstance(value, str | os.PathLike):
         raise ArgumentTypeError(
@@ -132,14 +132,14 @@ def check_path(caller: str, name: str, value: Any) -> None:
         )
 
 
-def check_callable(caller: str, name: str, value: Any) -> None:
+def check_callable(caller: str, name: str, value: object) -> None:
     """Raise unless `value` is callable or None."""
     if value is not None and not callable(value):
         raise ArgumentTypeError(f"{caller}: {name} must be a function, got {short_repr(value)}.")
 
 
 def check_parameters(
-    caller: str, name: str, function: Any, *positional: str, named: tuple[str, ...] = ()
+    caller: str, name: str, function: object, *positional: str, named: tuple[str, ...] = ()
 ) -> None:
     """Raise unless a user-defined method accepts the arguments that it will be called with.
 
@@ -165,23 +165,23 @@ def check_parameters(
         ) from None
 
 
-def check_fraction(caller: str, name: str, value: Any) -> float:
+def check_fraction(caller: str, name: str, value: object) -> float:
     """Return `value` as a float if 0 <= value <= 1, else raise."""
-    number = _real(caller, name, value)
+    number = _as_plain_number(caller, name, value)
     if not 0 <= number <= 1:
         raise AsgradError(f"{caller}: {name} must lie in [0, 1], got {number:g}.")
     return number
 
 
-def check_decay(caller: str, name: str, value: Any) -> float:
+def check_decay(caller: str, name: str, value: object) -> float:
     """Return `value` as a float if 0 <= value < 1, else raise."""
-    number = _real(caller, name, value)
+    number = _as_plain_number(caller, name, value)
     if not 0 <= number < 1:
         raise AsgradError(f"{caller}: {name} must lie in [0, 1), got {number:g}.")
     return number
 
 
-def check_choice(kind: str, name: Any, choices: Iterable[str]) -> str:
+def check_choice(kind: str, name: object, choices: Iterable[str]) -> str:
     """Return `name` if it is one of `choices`, else raise; `kind` describes it, e.g. "rule"."""
     valid = list(choices)
     if not (isinstance(name, str) and name in valid):
@@ -203,7 +203,7 @@ def closest_name(name: str, choices: Iterable[str]) -> str | None:
     return originals[matches[0]] if matches else None
 
 
-def unknown_name_error(kind: str, name: Any, choices: Iterable[str]) -> UnknownNameError:
+def unknown_name_error(kind: str, name: object, choices: Iterable[str]) -> UnknownNameError:
     """Return the error for an unknown name; it lists the choices and suggests a similar one."""
     valid = sorted(choices)
     suggestion = closest_name(str(name), valid)
@@ -246,7 +246,7 @@ def warn_on_error(text: str) -> Iterator[None]:
         warn(f"{text}: {describe_error(error)}", stacklevel=3)
 
 
-def short_repr(value: Any) -> str:
+def short_repr(value: object) -> str:
     """Return a one-line repr of `value` for error messages, at most 80 characters for objects."""
     if isinstance(value, type):  # usually passed by mistake in place of an instance
         return f"the class {value.__name__}, not {value.__name__}()"
@@ -299,7 +299,7 @@ def as_number(caller: str, name: str, value: Any) -> float:
         ) from None
 
 
-def _real(caller: str, name: str, value: Any) -> float:
+def _as_plain_number(caller: str, name: str, value: object) -> float:
     """Return `value` as a float, also rejecting Decimal and single-element arrays.
 
     The caller may store the original value, and those types break later arithmetic with floats.

@@ -33,9 +33,9 @@ def test_comparison_members(comparison):
 def test_results_accept_keys_without_a_scenario(comparison):
     results = comparison.results
     with pytest.warns(DeprecationWarning, match=r"results\[scenario, method, seed\]"):
-        found = results["pure", 0], results.get(("pure", 0)), ("pure", 0) in results
-    assert found[0] is found[1] is results["", "pure", 0]
-    assert found[2]
+        lookups = results["pure", 0], results.get(("pure", 0)), ("pure", 0) in results
+    assert lookups[0] is lookups[1] is results["", "pure", 0]
+    assert lookups[2]
     assert list(results) == [("", "pure", 0)]
     with pytest.warns(DeprecationWarning, match="results"), pytest.raises(KeyError):
         results["sync", 0]

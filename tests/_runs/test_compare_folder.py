@@ -15,8 +15,9 @@ import asgrad as ag
 from asgrad._runs import compare_folder, compare_io
 from asgrad._runs.compare_folder import DEFAULT_FOLDER, open_comparison
 from asgrad._runs.compare_io import slug, trace_name
-from asgrad._runs.folder import unfinished_path
-from asgrad._runs.load import load_traced_run
+from asgrad._runs.folder import lock_folder, unfinished_path
+from asgrad._runs.load import load_run
+from asgrad._runs.sweep_folder import open_sweep
 from asgrad._runs.train_folder import (
     check_training,
     reject_unfinished_training,
@@ -64,9 +65,9 @@ def compare(path: Path, methods: list, **overrides) -> ag.Comparison:
     )
 
 
-def same(one: ag.Comparison, other: ag.Comparison) -> bool:
+def have_equal_results(first: ag.Comparison, second: ag.Comparison) -> bool:
     """Return True if two comparisons have equal results."""
-    return repr(one.cells) == repr(other.cells) and repr(one.lines) == repr(other.lines)
+    return repr(first.cells) == repr(second.cells) and repr(first.lines) == repr(second.lines)
 
 
 def test_resume_adds_methods_seeds_and_stepsizes_without_recomputing(tmp_path, computed):
@@ -87,9 +88,9 @@ def test_resume_adds_methods_seeds_and_stepsizes_without_recomputing(tmp_path, c
     again = compare(path, [], resume=True)
     assert computed == []
     expected = compare(tmp_path / "whole", ["sync", "pure"], seeds=3, stepsizes=[0.1, 0.2, 0.4])
-    assert same(comparison, expected)
-    assert same(again, expected)
-    assert same(ag.Comparison.load(path), expected)
+    assert have_equal_results(comparison, expected)
+    assert have_equal_results(again, expected)
+    assert have_equal_results(ag.Comparison.load(path), expected)
     assert "('pure', 0)" in repr(ag.Comparison.load(path).traces)
     assert sorted(p.name for p in tmp_path.iterdir()) == ["run", "whole"]
 
@@ -117,7 +118,7 @@ def test_killed_comparison_keeps_finished_replays(tmp_path, computed, monkeypatc
     comparison = compare(path, [], resume=True)
     assert len(computed) == 8 - 4
     assert not set(computed) & done
-    assert same(comparison, compare(tmp_path / "other", ["sync", "pure"]))
+    assert have_equal_results(comparison, compare(tmp_path / "other", ["sync", "pure"]))
     assert not (tmp_path / "run-unfinished").exists()
 
 
@@ -132,7 +133,7 @@ def test_damaged_piece_is_recomputed(tmp_path, computed, monkeypatch):
     with pytest.warns(UserWarning, match="is damaged; its results will be recomputed"):
         comparison = compare(path, [], resume=True)
     assert len(computed) == 1
-    assert same(comparison, compare(tmp_path / "other", ["sync"]))
+    assert have_equal_results(comparison, compare(tmp_path / "other", ["sync"]))
 
 
 @pytest.mark.parametrize(
@@ -205,7 +206,7 @@ def test_damaged_metrics_fail_loading_and_are_recomputed(tmp_path, computed, err
     with pytest.warns(UserWarning, match="is damaged; its results will be recomputed"):
         comparison = compare(path, ["pure"], resume=True)
     assert len(computed) == 8
-    assert same(comparison, compare(tmp_path / "other", ["sync", "pure"]))
+    assert have_equal_results(comparison, compare(tmp_path / "other", ["sync", "pure"]))
 
 
 def test_resume_requires_user_defined_method_again(tmp_path, error_line):
@@ -263,23 +264,23 @@ def test_resumed_overwrite_ignores_replaced_results(tmp_path, monkeypatch):
             compare(path, ["sync", "pure"], problem=other, overwrite=True)
     comparison = compare(path, [], problem=other, resume=True)
     expected = compare(tmp_path / "whole", ["sync", "pure"], problem=other)
-    assert same(comparison, expected)
-    assert same(ag.Comparison.load(path), expected)
+    assert have_equal_results(comparison, expected)
+    assert have_equal_results(ag.Comparison.load(path), expected)
     comparison = compare(path, ["random"], problem=other, resume=True)  # the overwrite is complete
     assert {c.method for c in comparison.cells} == {"sync", "pure", "random"}
 
 
 def test_run_finished_concurrently_is_not_replaced(tmp_path, error_line, monkeypatch):
     """The folder is checked again under the lock."""
-    path, real = tmp_path / "run", compare_folder.lock_folder
+    path, real = tmp_path / "run", lock_folder
 
     def late(folder):
-        monkeypatch.setattr(compare_folder, "lock_folder", real)
+        monkeypatch.setattr("asgrad._runs.folder.lock_folder", real)
         compare(path, ["sync"])
         folder.mkdir(exist_ok=True)
         return real(folder)
 
-    monkeypatch.setattr(compare_folder, "lock_folder", late)
+    monkeypatch.setattr("asgrad._runs.folder.lock_folder", late)
     assert "holds a finished comparison" in error_line(lambda: compare(path, ["pure"]))
     assert {c.method for c in ag.Comparison.load(path).cells} == {"sync"}
 
@@ -327,6 +328,14 @@ def test_default_name_skips_used_folders(tmp_path, monkeypatch):
             Path(f"{DEFAULT_FOLDER}-3"),
         ]
     assert [p.name for p in (tmp_path / "runs").iterdir()] == ["compare"]
+
+
+@pytest.mark.parametrize("open_run", [open_comparison, open_sweep])
+@pytest.mark.parametrize("make", [Path.touch, lambda path: path.symlink_to("missing")])
+def test_default_name_fails_if_runs_is_no_folder(open_run, make, tmp_path, monkeypatch, error_line):
+    monkeypatch.chdir(tmp_path)
+    make(tmp_path / "runs")
+    assert "cannot write" in error_line(open_run(None).__enter__)
 
 
 def test_full_disk_keeps_computed_results(tmp_path, monkeypatch, error_line, computed):
@@ -399,10 +408,10 @@ def test_kill_at_any_rename_is_recoverable(tmp_path, monkeypatch):
                 pass
             else:
                 break
-        begun = (tmp_path / f"run{k}-unfinished" / "run.json").is_file()
-        comparison = compare(path, ["sync"], resume=begun or path.exists())
-        assert same(comparison, expected), k
-        assert same(ag.Comparison.load(path), expected), k
+        has_started = (tmp_path / f"run{k}-unfinished" / "run.json").is_file()
+        comparison = compare(path, ["sync"], resume=has_started or path.exists())
+        assert have_equal_results(comparison, expected), k
+        assert have_equal_results(ag.Comparison.load(path), expected), k
     assert k > 8  # pieces, config, metadata, traces and the folder
     names = {path.name for path in tmp_path.iterdir()}
     assert names == {"whole", *(f"run{i}" for i in range(1, k + 1))}
@@ -424,98 +433,104 @@ def start_and_kill(path: Path, monkeypatch, count: int, methods: list, **overrid
 
 
 @pytest.fixture
-def cut(tmp_path, monkeypatch) -> Path:
+def interrupted(tmp_path, monkeypatch) -> Path:
     """The path of a comparison of `sync` that was killed after three of four replays."""
     start_and_kill(tmp_path / "cut", monkeypatch, 3, ["sync"])
     return tmp_path / "cut"
 
 
-def pieces(path: Path) -> list[str]:
+def list_pieces(path: Path) -> list[str]:
     """Return the names of the saved pieces of an unfinished comparison."""
     return sorted(p.name for p in unfinished_path(path).glob("pieces/*.parquet"))
 
 
-def test_rejected_overwrite_keeps_results(cut, error_line, computed):
-    assert "Did you mean 'pure'" in error_line(lambda: compare(cut, ["puer"], overwrite=True))
-    assert len(pieces(cut)) == 3
+def test_rejected_overwrite_keeps_results(interrupted, error_line, computed):
+    assert "Did you mean 'pure'" in error_line(
+        lambda: compare(interrupted, ["puer"], overwrite=True)
+    )
+    assert len(list_pieces(interrupted)) == 3
     computed.clear()
-    compare(cut, [], resume=True)
+    compare(interrupted, [], resume=True)
     assert len(computed) == 1
 
 
-def test_conflicting_or_non_boolean_flags_are_rejected(cut, error_line):
-    assert "cannot both be set" in error_line(lambda: compare(cut, [], resume=True, overwrite=True))
+def test_conflicting_or_non_boolean_flags_are_rejected(interrupted, error_line):
+    assert "cannot both be set" in error_line(
+        lambda: compare(interrupted, [], resume=True, overwrite=True)
+    )
     for flag in ("resume", "overwrite", "force"):
-        text = error_line(lambda flag=flag: compare(cut, [], **{flag: "no"}))
+        text = error_line(lambda flag=flag: compare(interrupted, [], **{flag: "no"}))
         assert f"{flag} must be true or false, got 'no'" in text
-    assert len(pieces(cut)) == 3
+    assert len(list_pieces(interrupted)) == 3
 
 
 @pytest.mark.parametrize("name", ["", "pieces", "config.toml", "run.json"])
-def test_symlink_in_unfinished_comparison_is_rejected(name, cut, tmp_path, error_line):
-    place, outside = unfinished_path(cut) / name, tmp_path / "outside"
-    if place.exists():
-        place.rename(outside)
-    place.symlink_to(outside)
+def test_symlink_in_unfinished_comparison_is_rejected(name, interrupted, tmp_path, error_line):
+    link, outside = unfinished_path(interrupted) / name, tmp_path / "outside"
+    if link.exists():
+        link.rename(outside)
+    link.symlink_to(outside)
     before = sorted(outside.rglob("*")) if outside.is_dir() else outside.exists()
     for overrides in ({"resume": True}, {"overwrite": True}):
         assert "is a symbolic link" in error_line(
-            lambda overrides=overrides: compare(cut, ["sync"], **overrides)
+            lambda overrides=overrides: compare(interrupted, ["sync"], **overrides)
         )
-    assert place.is_symlink()
+    assert link.is_symlink()
     assert (sorted(outside.rglob("*")) if outside.is_dir() else outside.exists()) == before
 
 
-def test_user_files_in_unfinished_comparison_are_kept(cut, error_line):
-    (unfinished_path(cut) / "notes.txt").write_text("mine")
-    compare(cut, [], resume=True)
-    assert (cut / "notes.txt").read_text() == "mine"
-    assert not unfinished_path(cut).exists()
-    unfinished_path(cut).mkdir()
-    (unfinished_path(cut) / "more.txt").write_text("mine")
-    assert "Did you mean" in error_line(lambda: compare(cut, ["puer"], resume=True))
-    assert [p.name for p in unfinished_path(cut).iterdir()] == ["more.txt"]
+def test_user_files_in_unfinished_comparison_are_kept(interrupted, error_line):
+    (unfinished_path(interrupted) / "notes.txt").write_text("mine")
+    compare(interrupted, [], resume=True)
+    assert (interrupted / "notes.txt").read_text() == "mine"
+    assert not unfinished_path(interrupted).exists()
+    unfinished_path(interrupted).mkdir()
+    (unfinished_path(interrupted) / "more.txt").write_text("mine")
+    assert "Did you mean" in error_line(lambda: compare(interrupted, ["puer"], resume=True))
+    assert [p.name for p in unfinished_path(interrupted).iterdir()] == ["more.txt"]
 
 
-def test_unfinished_comparison_without_results_stays_resumable(cut, error_line):
+def test_unfinished_comparison_without_results_stays_resumable(interrupted, error_line):
     """A failed attempt to resume must not delete the settings."""
-    for piece in pieces(cut):
-        (unfinished_path(cut) / "pieces" / piece).unlink()
-    saved = sorted(path.name for path in unfinished_path(cut).iterdir())
-    with open_comparison(cut, resume=True) as run:
+    for piece in list_pieces(interrupted):
+        (unfinished_path(interrupted) / "pieces" / piece).unlink()
+    saved = sorted(path.name for path in unfinished_path(interrupted).iterdir())
+    with open_comparison(interrupted, resume=True) as run:
         assert "resume with" in run.resume_hint
-    assert "Did you mean" in error_line(lambda: compare(cut, ["puer"], resume=True))
-    assert sorted(path.name for path in unfinished_path(cut).iterdir()) == saved
-    compare(cut, [], resume=True)
-    assert not unfinished_path(cut).exists()
+    assert "Did you mean" in error_line(lambda: compare(interrupted, ["puer"], resume=True))
+    assert sorted(path.name for path in unfinished_path(interrupted).iterdir()) == saved
+    compare(interrupted, [], resume=True)
+    assert not unfinished_path(interrupted).exists()
 
 
 def test_loading_parent_folder_suggests_a_run(tmp_path, error_line):
     compare(tmp_path / "runs" / "second", ["sync"])
     compare(tmp_path / "runs" / "first", ["sync"])
-    text = error_line(lambda: load_traced_run(tmp_path / "runs"))
+    text = error_line(lambda: load_run(tmp_path / "runs"))
     assert text.endswith(f"contains 2; choose one, such as {tmp_path / 'runs' / 'first'}.")
 
 
-def test_pieces_without_metadata_are_not_reused(cut, error_line):
+def test_pieces_without_metadata_are_not_reused(interrupted, error_line):
     """They may belong to any problem."""
-    (unfinished_path(cut) / "run.json").unlink()
+    (unfinished_path(interrupted) / "run.json").unlink()
     assert "an unfinished comparison" in error_line(
-        lambda: compare(cut, ["sync"], problem=problem(0.5))
+        lambda: compare(interrupted, ["sync"], problem=problem(0.5))
     )
-    assert "is damaged: run.json" in error_line(lambda: compare(cut, ["sync"], resume=True))
-    assert len(pieces(cut)) == 3
-    comparison = compare(cut, ["sync"], problem=problem(0.5), overwrite=True)
-    assert same(comparison, compare(cut.with_name("other"), ["sync"], problem=problem(0.5)))
+    assert "is damaged: run.json" in error_line(lambda: compare(interrupted, ["sync"], resume=True))
+    assert len(list_pieces(interrupted)) == 3
+    comparison = compare(interrupted, ["sync"], problem=problem(0.5), overwrite=True)
+    assert have_equal_results(
+        comparison, compare(interrupted.with_name("other"), ["sync"], problem=problem(0.5))
+    )
 
 
-def test_unfinished_comparison_and_training_are_not_confused(cut, tmp_path, error_line):
+def test_unfinished_comparison_and_training_are_not_confused(interrupted, tmp_path, error_line):
     for call in (check_training, lambda path: resume_training(path, {})):
-        error_line(lambda call=call: call(cut))
+        error_line(lambda call=call: call(interrupted))
     with pytest.raises(ag.AsgradError, match="asgrad compare --resume"):
-        compare_folder.reject_unfinished_comparison(cut)
-    reject_unfinished_training(cut)  # does not raise for a comparison
-    assert len(pieces(cut)) == 3
+        compare_folder.reject_unfinished_comparison(interrupted)
+    reject_unfinished_training(interrupted)  # does not raise for a comparison
+    assert len(list_pieces(interrupted)) == 3
     saved = unfinished_path(tmp_path / "trained") / "checkpoints" / "step-0"
     saved.mkdir(parents=True)
     (saved.parent.parent / "config.toml").write_text("a training's")
@@ -528,21 +543,23 @@ def test_unfinished_comparison_and_training_are_not_confused(cut, tmp_path, erro
     assert (saved.parent.parent / "config.toml").read_text() == "a training's"
 
 
-def test_unfinished_folder_name_is_accepted_only_for_resume(cut, error_line, computed):
-    assert f"--resume {cut}" in error_line(lambda: compare(unfinished_path(cut), ["sync"]))
+def test_unfinished_folder_name_is_accepted_only_for_resume(interrupted, error_line, computed):
+    assert f"--resume {interrupted}" in error_line(
+        lambda: compare(unfinished_path(interrupted), ["sync"])
+    )
     computed.clear()
-    compare(unfinished_path(cut), [], resume=True)
+    compare(unfinished_path(interrupted), [], resume=True)
     assert len(computed) == 1
-    assert cut.is_dir()
+    assert interrupted.is_dir()
 
 
 def test_bit_flips_in_metadata_are_detected(tmp_path, error_line):
     path = tmp_path / "run"
     compare(path, ["sync"])
     expected = (path / "run.json").read_bytes()
-    for place in range(0, 8 * len(expected), 397):
+    for bit in range(0, 8 * len(expected), 397):
         changed = bytearray(expected)
-        changed[place // 8] ^= 1 << place % 8
+        changed[bit // 8] ^= 1 << bit % 8
         (path / "run.json").write_bytes(changed)
         error_line(lambda: ag.Comparison.load(path))
         error_line(lambda: compare(path, ["pure"], resume=True))
@@ -574,7 +591,7 @@ def cli_run(tmp_path) -> Path:
 def test_resume_from_python_updates_config(cli_run):
     """Otherwise the command line could not resume it afterward."""
     compare(cli_run, ["pure"], resume=True, stepsizes=[0.2], window=0.5, target=1.5, seeds=[7])
-    assert tomllib.loads(compare_folder.stored_config(cli_run).read_text()) == {
+    assert tomllib.loads(compare_folder.find_comparison_config(cli_run).read_text()) == {
         "methods": ["sync", "pure"], "window": 0.5, "target": [1.5], "seeds": [0, 1, 7],
         "stepsizes": [0.1, 0.2], "format_version": 2,
     }  # fmt: skip
@@ -586,10 +603,10 @@ def test_truncated_or_edited_config_is_detected(cli_run, error_line):
     expected = path.read_text()
     lines = expected.splitlines(keepends=True)
     path.write_bytes(path.read_bytes().replace(b"\n", b"\r\n"))  # as Git does on Windows
-    assert compare_folder.stored_config(cli_run) == path
+    assert compare_folder.find_comparison_config(cli_run) == path
     for text in ["".join(lines[:i]) for i in range(len(lines))] + [expected.replace("0.2", "0.3")]:
         path.write_text(text)
-        message = error_line(lambda: compare_folder.stored_config(cli_run))
+        message = error_line(lambda: compare_folder.find_comparison_config(cli_run))
         assert "config.toml was truncated or edited" in message
         assert f"ag.compare(..., out='{cli_run}', resume=True)" in message
 
@@ -653,4 +670,6 @@ def test_interrupted_refinement_resumes_to_same_grid(tmp_path, monkeypatch):
     start_and_kill(
         tmp_path / "cut", monkeypatch, 5, ["sync"], **settings
     )  # the first grid has four parts
-    assert same(compare(tmp_path / "cut", ["sync"], resume=True, **settings), expected)
+    assert have_equal_results(
+        compare(tmp_path / "cut", ["sync"], resume=True, **settings), expected
+    )

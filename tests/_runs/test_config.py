@@ -80,11 +80,13 @@ def test_networks_are_built(tmp_path, error_line):
 
     values = {"problem": "mlp", "workers": 3, "batch": 8, "split": "dirichlet", "alpha": 2.0}
     built = ProblemConfig.read(None, values).build_problem()
-    own = networks.digits_mlp(3, batch=8, split="dirichlet", alpha=2.0)
-    for problem in (built, own):
+    reference = networks.digits_mlp(3, batch=8, split="dirichlet", alpha=2.0)
+    for problem in (built, reference):
         assert problem.label == "MLP with 2410 parameters, 3 workers"
-    ours, theirs = (p.gradient(p.x0, 2, 0, np.random.default_rng(1)) for p in (built, own))
-    np.testing.assert_array_equal(ours, theirs)
+    actual, expected = (
+        p.gradient(p.x0, 2, 0, np.random.default_rng(1)) for p in (built, reference)
+    )
+    np.testing.assert_array_equal(actual, expected)
     built = ProblemConfig.read(None, {"problem": "cnn", "workers": 2, "batch": 0}).build_problem()
     assert built.label == "CNN with 6090 parameters, 2 workers"
     assert built.batch == 0

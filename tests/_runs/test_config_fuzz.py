@@ -64,8 +64,8 @@ def random_value(r: random.Random, like: str) -> str:
     text = '"' + r.choice(TEXTS).translate({10: "\\n", 0: "\\u0000"}) + '"'
     number = r.choice(NUMBERS)
     if like.startswith("["):
-        one = (lambda: random_value(r, '"')) if '"' in like else (lambda: r.choice(NUMBERS))
-        return f"[{', '.join(one() for _ in range(r.randint(0, 3)))}]"
+        draw_item = (lambda: random_value(r, '"')) if '"' in like else (lambda: r.choice(NUMBERS))
+        return f"[{', '.join(draw_item() for _ in range(r.randint(0, 3)))}]"
     return r.choices([text if like.startswith('"') else number, text, number, r.choice(OTHERS)],
                      [8, 1, 1, 1])[0]  # fmt: skip
 

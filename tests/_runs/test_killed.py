@@ -53,7 +53,7 @@ def check_run(folder: Path, steps: int) -> None:
     trace = stored.trace
     assert trace.n_steps == steps
     jobs = trace.jobs
-    assert sum(int((jobs.fate == fate).sum()) for fate in JobStatus) == trace.n_jobs
+    assert sum(int((jobs.fate == status).sum()) for status in JobStatus) == trace.n_jobs
     keys = set(zip(jobs.worker.tolist(), jobs.draw.tolist(), strict=True))
     assert len(keys) == trace.n_jobs
     assert not folder.with_name(f"{folder.name}-unfinished").exists()
@@ -80,8 +80,8 @@ def survive(
 
 def start_or_resume(run: Path, config: Path) -> list[str]:
     """Return the arguments to start the run, or to resume it once its settings exist."""
-    begun = run.exists() or (run.with_name("run-unfinished") / "config.toml").exists()
-    return ["--resume", str(run)] if begun else [str(config)]
+    has_started = run.exists() or (run.with_name("run-unfinished") / "config.toml").exists()
+    return ["--resume", str(run)] if has_started else [str(config)]
 
 
 SHARED = """
@@ -162,8 +162,8 @@ def test_comparison_survives_random_signals(seed, tmp_path):
                 return n_ends
             assert process.returncode in (130, -getattr(signal, name)), errors
             n_ends += 1
-            begun = run.exists() or (tmp_path / "run-unfinished" / "run.json").exists()
-            arguments = again if begun else first
+            has_started = run.exists() or (tmp_path / "run-unfinished" / "run.json").exists()
+            arguments = again if has_started else first
 
     few = [*settings, "--methods", "pure", "--seeds", "2", "--out", run]
     n_ends = interrupt_until_done(few, ["--resume", run])

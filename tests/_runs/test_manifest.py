@@ -10,9 +10,9 @@ import pytest
 
 import asgrad as ag
 from asgrad._runs.config import ProblemConfig, TrainConfig
-from asgrad._runs.elastic_folder import StoredElasticRuns, save_elastic_runs
+from asgrad._runs.elastic_folder import StoredElasticRuns, reject_elastic_run, save_elastic_runs
 from asgrad._runs.folder import MANIFEST, RunFolder, RunKind
-from asgrad._runs.load import load_run, load_traced_run
+from asgrad._runs.load import load_run
 from asgrad._runs.results import ComparisonResult, scenario_label
 from asgrad._runs.train_folder import check_training
 from asgrad._runs.train_run import StoredTraining, run_training, save_training
@@ -108,4 +108,4 @@ def test_resuming_adds_a_manifest_and_keeps_the_stored_scenario_name(runs):
 
 
 def test_elastic_run_has_no_trace(runs, error_line):
-    assert "have no trace" in error_line(lambda: load_traced_run(runs / "elastic"))
+    assert "have no trace" in error_line(lambda: reject_elastic_run(runs / "elastic"))

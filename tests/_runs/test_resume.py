@@ -358,17 +358,17 @@ def test_rejected_run_keeps_sibling_folders(tmp_path, monkeypatch, error_line):
     """Both runs are in a parent folder that did not exist before."""
     config, problem = small(tmp_path)
     config = config.model_copy(update={"out": str(tmp_path / "runs" / "a")})
-    neighbour = tmp_path / "runs" / "b-unfinished"
+    neighbor = tmp_path / "runs" / "b-unfinished"
 
-    def begun(*arguments, **options):
-        if neighbours:
-            neighbour.mkdir()
+    def fail(*arguments, **options):
+        if neighbors:
+            neighbor.mkdir()
         raise ag.AsgradError("not today")
 
-    monkeypatch.setattr(training, "train", begun)
-    for neighbours in (False, True):
+    monkeypatch.setattr(training, "train", fail)
+    for neighbors in (False, True):
         assert "not today" in error_line(lambda: run_training(config, problem))
-        assert list(tmp_path.rglob("*")) == ([tmp_path / "runs", neighbour] if neighbours else [])
+        assert list(tmp_path.rglob("*")) == ([tmp_path / "runs", neighbor] if neighbors else [])
 
 
 def test_invalid_names_and_symlinks_are_rejected_before_training(tmp_path, error_line):
@@ -435,9 +435,9 @@ def flips(file, n_bits):
     """Yield once per flipped bit, spread over the file; restore the file afterward."""
     original = file.read_bytes()
     for number in range(n_bits):
-        place = (number * 7919) % (8 * len(original))
+        bit = (number * 7919) % (8 * len(original))
         content = bytearray(original)
-        content[place // 8] ^= 1 << place % 8
+        content[bit // 8] ^= 1 << bit % 8
         file.write_bytes(content)
         yield
     file.write_bytes(original)
@@ -485,16 +485,16 @@ def test_name_taken_during_training_saves_under_another(tmp_path):
 
 
 @pytest.mark.parametrize("name", ["", "checkpoints", "tensorboard", "config.toml"])
-@pytest.mark.parametrize("of", ["run", "run-unfinished"])
-def test_symlinks_out_of_run_are_rejected(of, name, finished, tmp_path, error_line):
+@pytest.mark.parametrize("parent", ["run", "run-unfinished"])
+def test_symlinks_out_of_run_are_rejected(parent, name, finished, tmp_path, error_line):
     source, problem = finished
     run, outside = tmp_path / "run", tmp_path / "outside"
     shutil.copytree(source, run)
     shutil.copytree(source / name, outside) if (source / name).is_dir() else outside.write_text("")
     before = sorted((path, path.lstat().st_mtime_ns) for path in outside.rglob("*"))
-    link = tmp_path / of / name
+    link = tmp_path / parent / name
     link.parent.mkdir(exist_ok=True)
-    if of == "run":
+    if parent == "run":
         shutil.rmtree(link, ignore_errors=True)
         link.unlink(missing_ok=True)
     link.symlink_to(outside)

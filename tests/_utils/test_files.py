@@ -45,11 +45,11 @@ def names(folder):
 def test_concurrent_writers_get_distinct_names(tmp_path):
     """The first to finish gets the requested name."""
     a = tmp_path / "a"
-    with new_folder(a, BOX) as one, new_folder(a, BOX) as other, new_folder(a, BOX) as third:
-        for text, new in (("one", one), ("other", other), ("third", third)):
+    with new_folder(a, BOX) as first, new_folder(a, BOX) as second, new_folder(a, BOX) as third:
+        for text, new in (("one", first), ("other", second), ("third", third)):
             write_text(new / "box", text)
-    assert [new.path.name for new in (third, other, one)] == ["a", "a-2", "a-3"]
-    assert [content(new.path) for new in (third, other, one)] == ["third", "other", "one"]
+    assert [new.path.name for new in (third, second, first)] == ["a", "a-2", "a-3"]
+    assert [content(new.path) for new in (third, second, first)] == ["third", "other", "one"]
     assert names(tmp_path) == ["a", "a-2", "a-3"]
 
 
@@ -64,12 +64,12 @@ def test_overwrite_spares_folder_written_meanwhile(tmp_path):
 
 
 def test_folder_is_flushed_once_before_rename(tmp_path, monkeypatch):
-    flushed, sync, put = [], os.fsync, files._move_into_place
+    flushed, sync, move = [], os.fsync, files._move_into_place
 
     def checked_move(temporary, *others):
         paths = [temporary, *temporary.rglob("*")]
         assert sorted(flushed) == sorted(os.stat(path).st_ino for path in paths)
-        return put(temporary, *others)
+        return move(temporary, *others)
 
     def recording_fsync(handle):
         flushed.append(os.fstat(handle).st_ino)
@@ -132,7 +132,7 @@ def test_only_temporaries_of_dead_processes_are_removed(tmp_path):
 
 
 def test_reserved_names_are_unique_and_removed_at_exit(tmp_path, monkeypatch):
-    monkeypatch.setattr(files.atexit, "register", lambda *of: exit_handlers.append(of))
+    monkeypatch.setattr(files.atexit, "register", lambda *args: exit_handlers.append(args))
     exit_handlers = []
     reserved = [reserve_free_name(tmp_path / "runs" / "a") for _ in range(3)]
     assert [path.name for path in reserved] == ["a", "a-2", "a-3"]
@@ -160,6 +160,11 @@ def test_unwritable_path_is_rejected(tmp_path, error_line, path):
     (tmp_path / "file").write_text("mine")
     assert "cannot write" in error_line(lambda: reserve_free_name(tmp_path / path))
     assert "cannot write" in error_line(lambda: check_target(tmp_path / path, BOX))
+
+
+def test_name_below_broken_link_is_not_reserved(tmp_path, error_line):
+    (tmp_path / "runs").symlink_to("missing")
+    assert "cannot write" in error_line(lambda: reserve_free_name(tmp_path / "runs" / "a"))
 
 
 def test_name_too_long_for_temporary_is_rejected_early(tmp_path, error_line):

@@ -290,8 +290,8 @@ def test_plugins_with_same_file_name_are_distinct(tmp_path, recwarn):
 @pytest.mark.usefixtures("plugin")
 def test_plugin_problem_works_in_config(error_line):
     """The key `workers` sets the field n_workers."""
-    found = CompareConfig.read(None, {"problem": "Bowl:depth=2", "workers": 7}).build_problems()
-    assert (found.n_workers, found.depth) == (7, 2)
+    problem = CompareConfig.read(None, {"problem": "Bowl:depth=2", "workers": 7}).build_problems()
+    assert (problem.n_workers, problem.depth) == (7, 2)
     assert CompareConfig.read(None, {"problem": "Bowl:n_workers=3"}).build_problems().n_workers == 3
     for message, rule in [
         ({"problem": "Bowl", "batch": 3}, "batch: does not apply to problem 'Bowl', got 3"),

@@ -24,8 +24,8 @@ def test_resumed_config_repeats_run(first, tmp_path):
     repeated = asgrad("compare", str(folder / "config.toml"), "--out", str(again))
     assert repeated.stdout == result.stdout.replace(str(folder), str(again))
     for name in ("metrics", "results"):
-        one, other = (pd.read_parquet(path / f"{name}.parquet") for path in (folder, again))
-        pd.testing.assert_frame_equal(one, other)
+        expected, actual = (pd.read_parquet(path / f"{name}.parquet") for path in (folder, again))
+        pd.testing.assert_frame_equal(expected, actual)
     n_stepsizes = len({0.031, 0.05, 0.2, 0.4}) if first else 8 + len({0.031, 0.2, 0.4})
     assert one.groupby(["method", "seed"]).size().to_list() == [n_stepsizes] * 4
 

@@ -14,7 +14,7 @@ from cli.helpers import asgrad
 
 def test_early_ctrl_c_is_one_line(monkeypatch):
 
-    def interrupted(*of):
+    def interrupted(*args):
         raise KeyboardInterrupt
 
     monkeypatch.setattr("asgrad.experiments.TrainConfig.read", interrupted)

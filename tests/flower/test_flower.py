@@ -24,7 +24,7 @@ import asgrad as ag
 import asgrad.flower.results
 import asgrad.flower.session
 from asgrad._runs.flower_folder import verify_flower_run
-from asgrad._runs.load import load_traced_run
+from asgrad._runs.load import load_run
 from asgrad._utils.files import write_arrays
 from asgrad.cli.load_run import load_recording
 from asgrad.flower import transport
@@ -860,7 +860,7 @@ def test_failed_run_is_saved_and_readable(tmp_path, error_line):
     assert "unreachable" in error_line(
         lambda: run_flower(grid, folder=tmp_path, jobs=99, **measured)
     )
-    trace, page = load_traced_run(tmp_path), (tmp_path / "report.html").read_bytes()
+    trace, page = load_run(tmp_path), (tmp_path / "report.html").read_bytes()
     assert verify_flower_run(tmp_path) == trace.n_steps > 5
     assert ag.report.write_page(tmp_path).read_bytes() == page
     assert "whose data stays on its clients" in error_line(
@@ -869,13 +869,13 @@ def test_failed_run_is_saved_and_readable(tmp_path, error_line):
     write_arrays(tmp_path / "arrays.safetensors", START)
     assert "differs from the replay" in error_line(lambda: verify_flower_run(tmp_path))
     shutil.move(tmp_path / "trace", tmp_path / "old")  # as if a resumed run had been killed
-    assert "holds an unfinished ag.Flower run" in error_line(lambda: load_traced_run(tmp_path))
+    assert "holds an unfinished ag.Flower run" in error_line(lambda: load_run(tmp_path))
     assert run_flower(federation(3), folder=tmp_path, resume=True, steps=0).run.trace.n_steps > 5
     run_flower(federation(3), folder=tmp_path, resume=True, steps=trace.n_steps + 3)
     shutil.rmtree(tmp_path / "trace")
     shutil.move(tmp_path / "old", tmp_path / "trace")
     with pytest.warns(ag.errors.AsgradWarning, match="later than its trace"):
-        load_traced_run(tmp_path)
+        load_run(tmp_path)
 
 
 def test_resume_requires_same_model(tmp_path, error_line):

@@ -121,7 +121,7 @@ def _on_subclassing(
 def _include_siblings(cls: Any) -> None:
     """Make `isinstance` against `cls` hold for everything that derives from its base class.
 
-    Programs for earlier releases check every method against `Method`, and the same for `Times`.
+    Programs for earlier releases expect every method to be a `Method` and every time model `Times`.
     Python caches the answer, so the warning appears once per class.
     """
     (base,) = cls.__bases__

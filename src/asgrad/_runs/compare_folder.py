@@ -24,6 +24,7 @@ from asgrad._runs.compare_io import (
     COMPARISON,
     KIND,
     SCHEMA_VERSION,
+    find_comparison,
     is_comparison,
     is_unfinished_comparison,
     load_comparison,
@@ -39,12 +40,14 @@ from asgrad._runs.folder import (
     METADATA,
     PIECES,
     check_name,
+    create_and_lock,
     final_path,
-    lock_folder,
+    find_missing_parents,
+    format_resume_command,
     quoted,
     reject_symlinks,
-    remove_if_empty,
     remove_unfinished,
+    reserve_default_name,
     unfinished_path,
     write_config,
     write_metadata,
@@ -54,8 +57,7 @@ from asgrad._runs.results import ComparisonResult
 from asgrad._runs.stored_config import check_stored_config, to_stored
 from asgrad._runs.toml import read_toml
 from asgrad._runs.train_folder import is_unfinished_training
-from asgrad._utils.files import check_target, numbered_names, write_error
-from asgrad._utils.registry import command_prefix
+from asgrad._utils.files import check_target, explain_write_errors, write_error
 from asgrad.engine.replay import Result
 from asgrad.errors import AsgradError, warn
 from asgrad.problems.fingerprint import difference
@@ -142,7 +144,7 @@ class ComparisonWriter:
                 seeds=count if seeds == list(range(count)) else seeds,
                 **options,
             )
-        try:
+        with explain_write_errors(self.working):
             # delete overwritten results only after the arguments were validated
             if not self.resume:
                 shutil.rmtree(self.working / PIECES, ignore_errors=True)
@@ -150,8 +152,6 @@ class ComparisonWriter:
             if self.config:
                 write_config(self.working, to_stored(self.config, self.working))
             write_metadata(self.working, metadata)
-        except OSError as error:
-            raise write_error(str(self.working), error) from error
 
     def _drop_unextendable_results(
         self, identity: dict[str, Any], requested: dict[str, Any], options: dict[str, Any]
@@ -213,7 +213,7 @@ class ComparisonWriter:
                 "Completed results are saved; resume with resume=True and "
                 f"out={str(self.target)!r}."
             )
-        command = f"{command_prefix()} compare --resume {quoted(self.target)}"
+        command = format_resume_command("compare", self.target)
         return f"Completed results are saved; resume with: {command}"
 
 
@@ -248,18 +248,14 @@ def open_comparison(
     """
     if resume and overwrite:
         raise AsgradError("compare: resume and overwrite cannot both be set; remove one of them.")
-    created = [p for p in Path(DEFAULT_FOLDER if path is None else path).parents if not p.exists()]
-    target = _reserve_default_name() if path is None else Path(path)
+    new_parents = find_missing_parents(DEFAULT_FOLDER if path is None else path)
+    target = reserve_default_name(DEFAULT_FOLDER, unfinished_path) if path is None else Path(path)
     if resume:
         target = final_path(target)  # `path` may name the unfinished folder
     working = unfinished_path(target)
     if path is not None:
         _check_folders(target, working, overwrite, resume)
-    try:
-        working.mkdir(parents=True, exist_ok=True)
-    except OSError as error:
-        raise write_error(str(working), error) from error
-    with remove_if_empty(created), lock_folder(working):
+    with create_and_lock(working, new_parents):
         from_cli = config is not None
         run = ComparisonWriter(
             target, working, resume, config, from_cli=from_cli, replaces=overwrite
@@ -269,9 +265,7 @@ def open_comparison(
             if path is not None:  # check again under the lock: another process may have finished
                 _check_folders(target, working, overwrite, resume)
             if resume:
-                run.metadata = read_comparison_metadata(
-                    working if is_unfinished_comparison(working) else target
-                )
+                run.metadata = read_comparison_metadata(find_comparison(target) or target)
                 if run.metadata["schema_version"] == 1:
                     _prepare_v1_resume(run)
                 run.replaces = bool(run.metadata.get("replaces"))
@@ -295,7 +289,7 @@ def _prepare_v1_resume(run: ComparisonWriter) -> None:
     if not run.from_cli:
         raise AsgradError(
             f"compare: {run.target} is from an earlier release and has no fingerprint to check "
-            f"the problem against; use {command_prefix()} compare --resume {quoted(run.target)} "
+            f"the problem against; use {format_resume_command('compare', run.target)} "
             f"if it has a {CONFIG}, or choose another folder."
         )
     run.metadata["played"] = trace_digests(load_comparison(run.target).traces)
@@ -341,23 +335,6 @@ def _check_folders(target: Path, working: Path, overwrite: bool, resume: bool) -
         )
 
 
-def _reserve_default_name() -> Path:
-    """Return an unused default name, reserved by creating its unfinished folder."""
-    for path in numbered_names(DEFAULT_FOLDER):
-        working = unfinished_path(path)
-        if path.exists() or working.exists():
-            continue
-        try:
-            working.parent.mkdir(parents=True, exist_ok=True)
-            working.mkdir()
-        except FileExistsError:  # another process took the name
-            continue
-        except OSError as error:
-            raise write_error(str(working), error) from error
-        return path
-    raise AssertionError("unreachable")
-
-
 def check_identity(target: Path, stored: dict[str, Any], current: dict[str, Any]) -> None:
     """Raise if the run at `target` was `stored` with other problems, worker times or limits.
 
@@ -393,7 +370,7 @@ def check_traces(target: Path, stored: dict[str, str], current: dict[str, str]) 
             )
 
 
-def stored_config(path: str | Path) -> Path:
+def find_comparison_config(path: str | Path) -> Path:
     """Return the path of config.toml of the finished or unfinished comparison at `path`.
 
     Raises
@@ -401,22 +378,16 @@ def stored_config(path: str | Path) -> Path:
     AsgradError
         If there is no comparison, or its config.toml is missing or damaged.
     """
-    target = final_path(Path(path))
-    working = unfinished_path(target)
-    for folder, exists in (
-        (working, is_unfinished_comparison(working)),
-        (target, is_comparison(target)),
-    ):
-        if exists:
-            # raises if it is damaged or has another format version
-            read_comparison_metadata(folder)
-            if not (folder / CONFIG).is_file():
-                raise AsgradError(
-                    f"the comparison at {path} has no {CONFIG} because it was started from "
-                    f"Python; resume it there with resume=True and out={str(path)!r}."
-                )
-            return check_stored_config(folder, "compare")
-    raise AsgradError(f"no comparison found at {path}; nothing to resume.")
+    folder = find_comparison(final_path(Path(path)))
+    if folder is None:
+        raise AsgradError(f"no comparison found at {path}; nothing to resume.")
+    read_comparison_metadata(folder)  # raises if it is damaged or has another format version
+    if not (folder / CONFIG).is_file():
+        raise AsgradError(
+            f"the comparison at {path} has no {CONFIG} because it was started from "
+            f"Python; resume it there with resume=True and out={str(path)!r}."
+        )
+    return check_stored_config(folder, "compare")
 
 
 def reject_unfinished_comparison(path: Path) -> None:
@@ -428,5 +399,5 @@ def reject_unfinished_comparison(path: Path) -> None:
     n_pieces = len(list((folder / PIECES).glob("*.parquet")))
     raise AsgradError(
         f"{target} is unfinished, with {n_pieces} replays saved; resume it with: "
-        f"{command_prefix()} compare --resume {quoted(target)}."
+        f"{format_resume_command('compare', target)}."
     )

@@ -26,6 +26,8 @@ from asgrad._runs.folder import (
     RunFolder,
     RunKind,
     quoted,
+    read_run_json,
+    unfinished_path,
 )
 from asgrad._runs.keys import Horizon, Key, join_lanes, take_lanes
 from asgrad._runs.results import Cell, ComparisonResult, Scenario
@@ -33,7 +35,7 @@ from asgrad._runs.selection import MEASURES, SelectionRule
 from asgrad._runs.stored_config import to_stored
 from asgrad._runs.theory_inputs import TheoryInputs
 from asgrad._runs.toml import read_toml
-from asgrad._utils.files import FolderKind, new_folder, read_json, read_table, write_table
+from asgrad._utils.files import FolderKind, new_folder, read_table, write_table
 from asgrad._utils.limits import check_parquet_fits
 from asgrad.engine.replay import Result, Status
 from asgrad.errors import AsgradError, describe_error, describe_read_failure, unknown_name_error
@@ -61,6 +63,16 @@ COMPARISON = FolderKind(
 def is_unfinished_comparison(folder: Path) -> bool:
     """Return True if `folder` holds an unfinished comparison, even a damaged one."""
     return (folder / METADATA).is_file() or any((folder / PIECES).glob("*.parquet"))
+
+
+def find_comparison(target: Path) -> Path | None:
+    """Return the folder that holds the latest state of the comparison `target`, or None.
+
+    That is its working folder if it is unfinished, and otherwise `target` itself.
+    """
+    if is_unfinished_comparison(working := unfinished_path(target)):
+        return working
+    return target if is_comparison(target) else None
 
 
 def write_comparison(
@@ -124,12 +136,12 @@ def write_piece(path: Path, key: Key, result: Result) -> None:
 def metrics_table(comparison: ComparisonResult) -> dict[str, np.ndarray]:
     """Return the columns of metrics.parquet: one row per method, stepsize, seed and evaluation."""
     chosen = {(c.panel, c.method): c.stepsize for c in comparison.cells if c.chosen}
-    parts = []
+    tables = []
     for key, result in comparison.results.items():
         rows = _to_columns(key, result)
         rows["chosen"] = rows["stepsize"] == chosen.get((key.panel, key.method))
-        parts.append(rows)
-    return {name: np.concatenate([part[name] for part in parts]) for name in parts[0]}
+        tables.append(rows)
+    return {name: np.concatenate([rows[name] for rows in tables]) for name in tables[0]}
 
 
 def trace_digests(traces: Mapping[tuple[str, int], Trace]) -> dict[str, str]:
@@ -170,16 +182,12 @@ def read_comparison_metadata(path: str | Path) -> dict[str, Any]:
     if upgraded := _read_upgraded(folder):
         return dict(upgraded["metadata"])
     try:
-        metadata: dict[str, Any] = read_json(folder / METADATA)
-    except (OSError, ValueError, RecursionError) as error:
-        message = (
-            f"run {folder} {describe_read_failure(error)}: {METADATA}: {describe_error(error)}."
-        )
-        if (folder / CONFIG).is_file():
-            message += (
-                f" To recompute it, run: asgrad compare {quoted(folder / CONFIG)} --out NAME."
-            )
-        raise AsgradError(message) from error
+        metadata = read_run_json(folder)
+    except AsgradError as error:
+        if not (folder / CONFIG).is_file():
+            raise
+        command = f"asgrad compare {quoted(folder / CONFIG)} --out NAME"
+        raise AsgradError(f"{error} To recompute it, run: {command}.") from error
     if metadata.get("kind") != KIND:
         raise AsgradError(f"no comparison found at {folder}.")
     return COMPARISON_FORMAT.upgrade(f"run {folder}", metadata.get("schema_version"), metadata)
@@ -251,9 +259,9 @@ def load_comparison(folder: Path, recipes: Mapping[str, Recipe] | None = None) -
             complete=bool(metadata["complete"]),
             grounds={k: TheoryInputs.from_dict(v) for k, v in metadata.get("grounds", {}).items()},
         )
+    except AsgradError:
+        raise
     except (KeyError, TypeError, ValueError) as error:
-        if isinstance(error, AsgradError):
-            raise
         raise AsgradError(f"run {folder} is damaged: {error}.") from error
 
 

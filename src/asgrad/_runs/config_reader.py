@@ -82,7 +82,7 @@ class Config(BaseModel):
         cls, path: Path | None, file_values: dict[str, Any], options: dict[str, Any]
     ) -> Self:
         """Return the configuration from the contents of the file at `path` and the options."""
-        values = {} if path is None else cls._select_fields(path, file_values)
+        values = {} if path is None else cls.select_fields(path, file_values)
         for key in options:
             if key not in cls.model_fields:
                 raise unknown_name_error("option", key, cls.model_fields)
@@ -107,7 +107,7 @@ class Config(BaseModel):
         return config
 
     @classmethod
-    def _select_fields(cls, path: Path, file_values: dict[str, Any]) -> dict[str, Any]:
+    def select_fields(cls, path: Path, file_values: dict[str, Any]) -> dict[str, Any]:
         """Return those values of the TOML file `path` that are fields of this class, by field name.
 
         Keys that only a subclass has are dropped, and unknown keys raise an error.

@@ -10,14 +10,7 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from asgrad._runs.config import ProblemConfig
-from asgrad._runs.folder import (
-    CONFIG,
-    MANIFEST,
-    METADATA,
-    METRICS,
-    RunFolder,
-    RunKind,
-)
+from asgrad._runs.folder import CONFIG, MANIFEST, METADATA, METRICS, RunFolder, RunKind
 from asgrad._runs.stored_config import to_stored
 from asgrad._runs.train_folder import read_metadata
 from asgrad._utils.files import FolderKind, new_folder, read_table, write_table, write_with_fallback
@@ -111,7 +104,7 @@ def save_elastic_runs(
             RunFolder.create(folder.folder, RunKind.ELASTIC, settings, metadata)
         return folder.path
 
-    return write_with_fallback(write, path, ELASTIC_RUN.what)
+    return write_with_fallback(write, path, ELASTIC_RUN.noun)
 
 
 def load_elastic_runs(folder: Path) -> StoredElasticRuns:

@@ -7,7 +7,7 @@ import os
 import shlex
 import shutil
 import zlib
-from collections.abc import Collection, Iterator
+from collections.abc import Callable, Collection, Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from enum import StrEnum
@@ -17,18 +17,27 @@ from typing import Any
 from asgrad._compat.run_folders import detect_kind
 from asgrad._runs.config import WITH
 from asgrad._runs.toml import to_toml
-from asgrad._utils.files import move_user_files, read_json, write_json, write_text
-from asgrad._utils.limits import MAX_CONFIG_BYTES, read_limited
+from asgrad._utils.files import (
+    explain_write_errors,
+    move_user_files,
+    numbered_names,
+    read_json,
+    try_mkdir,
+    write_json,
+    write_text,
+)
 from asgrad._utils.locks import locked
-from asgrad._utils.registry import plugin_files
-from asgrad.errors import AsgradError, warn_on_error
+from asgrad._utils.registry import command_prefix, plugin_files
+from asgrad.errors import AsgradError, describe_error, describe_read_failure, warn_on_error
 
 CONFIG, METADATA, METRICS = "config.toml", "run.json", "metrics.parquet"
 SETTINGS, VERDICTS, PAPER_FIGURE = "settings.toml", "verdicts.csv", "figures/paper.png"
 """Extra files in the folder of a paper reproduction."""
 PIECES = "pieces"
 """Subfolder in which an unfinished comparison saves each replay. Training runs never have it."""
-_UNFINISHED, _CHECKSUM_PREFIX = "-unfinished", "# whole: CRC-32 "
+CHECKSUM_PREFIX = "# whole: CRC-32 "
+"""The start of the last line of a run's config.toml, which is followed by the checksum."""
+_UNFINISHED = "-unfinished"
 MANIFEST, FORMAT_VERSION = "asgrad-manifest.json", 1
 
 
@@ -136,13 +145,35 @@ def quoted(path: str | Path) -> str:
     return shlex.quote(str(path))
 
 
-def reject_symlinks(parts: Collection[str], *folders: Path) -> None:
-    """Raise if one of `folders`, or an entry of it named in `parts`, is a symbolic link.
+def format_resume_command(command: str, folder: str | Path) -> str:
+    """Return the shell command that resumes the run of `asgrad COMMAND` in `folder`."""
+    return f"{command_prefix()} {command} --resume {quoted(folder)}"
+
+
+def reserve_default_name(default: str, get_working: Callable[[Path], Path] = Path) -> Path:
+    """Return the first unused name among `default`, `default`-2, ... for a new run.
+
+    The name is reserved by creating the run's working folder, which is ``get_working(name)``.
+    """
+    for path in numbered_names(default):
+        with explain_write_errors(working := get_working(path)):
+            if not path.exists() and try_mkdir(working):
+                return path
+    raise AssertionError("numbered_names is infinite")
+
+
+def find_missing_parents(path: str | Path) -> list[Path]:
+    """Return the parents of `path` that do not exist yet, innermost first."""
+    return [parent for parent in Path(path).parents if not parent.exists()]
+
+
+def reject_symlinks(owned: Collection[str], *folders: Path) -> None:
+    """Raise if one of `folders`, or an entry of it named in `owned`, is a symbolic link.
 
     Following a link would write, move or delete files outside the run folder.
     """
     for folder in folders:
-        for path in (folder, *(folder / name for name in parts)):
+        for path in (folder, *(folder / name for name in owned)):
             if path.is_symlink():
                 raise AsgradError(
                     f"{path} is a symbolic link, and asgrad does not modify files outside a "
@@ -158,6 +189,19 @@ def check_name(target: Path) -> None:
             "choose another name with --out, or resume the run with --resume "
             f"{quoted(final_path(target))}."
         )
+
+
+def read_run_json(folder: Path, name: str = METADATA, *, bare: bool = False) -> dict[str, Any]:
+    """Read run.json, or the JSON file `name`, of the run in `folder`, and verify its checksum.
+
+    With `bare`, a file without a checksum is accepted too.
+    """
+    try:
+        return read_json(folder / name, bare=bare)
+    except (OSError, ValueError, RecursionError) as error:
+        raise AsgradError(
+            f"run {folder} {describe_read_failure(error)}: {name}: {describe_error(error)}."
+        ) from error
 
 
 def write_metadata(folder: Path, metadata: dict[str, Any]) -> None:
@@ -180,34 +224,7 @@ def write_config(folder: Path, config: dict[str, Any]) -> None:
     The last line is a checksum that detects truncated or edited files.
     """
     text = to_toml({**config, WITH: {**config.get(WITH, {}), **plugin_files()} or None})
-    write_text(folder / CONFIG, f"{text}{_CHECKSUM_PREFIX}{zlib.crc32(text.encode()):08x}\n")
-
-
-def check_config(folder: Path, command: str) -> Path:
-    """Verify the checksum of config.toml in `folder` and return its path.
-
-    `command` is "train", "compare" or "sweep", and is used in the error's hint.
-    """
-    path = folder / CONFIG
-    arguments = {
-        "train": f"checkpoints=ag.Checkpoints({str(folder / 'checkpoints')!r})",
-        "compare": f"out={str(final_path(folder))!r}",
-    }
-    hint = (
-        f"Resume it from Python: ag.{command}(..., {arguments[command]}, resume=True)."
-        if command in arguments
-        else "Restore the file to resume it."
-    )
-    if not path.is_file():
-        raise AsgradError(f"run {folder} is damaged: it has no {CONFIG}. {hint}")
-    content = read_limited(path, MAX_CONFIG_BYTES).replace(b"\r\n", b"\n")  # Git may write CRLF
-    text, mark, checksum = content.rpartition(_CHECKSUM_PREFIX.encode())
-    if not mark or checksum.strip() != f"{zlib.crc32(text):08x}".encode():
-        raise AsgradError(
-            f"run {folder} is damaged: {CONFIG} was truncated or edited. {hint} To start a new "
-            f"run with the edited settings: asgrad {command} {quoted(path)} --out NAME."
-        )
-    return path
+    write_text(folder / CONFIG, f"{text}{CHECKSUM_PREFIX}{zlib.crc32(text.encode()):08x}\n")
 
 
 @contextmanager
@@ -236,7 +253,16 @@ def remove_if_empty(parents: list[Path]) -> Iterator[None]:
                 parent.rmdir()
 
 
-def remove_unfinished(folder: Path, target: Path, parts: Collection[str]) -> None:
+@contextmanager
+def create_and_lock(folder: Path, new_parents: list[Path]) -> Iterator[None]:
+    """Create `folder` if needed and lock it. On exit, remove the `new_parents` that are empty."""
+    with explain_write_errors(folder):
+        folder.mkdir(parents=True, exist_ok=True)
+    with remove_if_empty(new_parents), lock_folder(folder):
+        yield
+
+
+def remove_unfinished(folder: Path, target: Path, owned: Collection[str]) -> None:
     """Remove the working folder of a saved run, moving the user's files to the final folder.
 
     A failure only warns, because the run is already saved.
@@ -247,7 +273,7 @@ def remove_unfinished(folder: Path, target: Path, parts: Collection[str]) -> Non
         The working folder.
     target : Path
         The final folder.
-    parts : collection of str
+    owned : collection of str
         The entries that belong to asgrad; all others are moved.
     """
     if not folder.exists():
@@ -256,7 +282,7 @@ def remove_unfinished(folder: Path, target: Path, parts: Collection[str]) -> Non
         f"{target} was saved, but {folder} could not be removed (move your files out of it, "
         "then delete it)"
     ):
-        move_user_files(folder, target, parts)
+        move_user_files(folder, target, owned)
         # Rename first: a partly deleted folder would look like an unfinished run.
         trash = folder.with_name(f".{folder.name}.old")
         shutil.rmtree(trash, ignore_errors=True)

@@ -7,12 +7,12 @@ from pathlib import Path
 
 from asgrad._runs.compare_folder import reject_unfinished_comparison
 from asgrad._runs.compare_io import load_comparison
-from asgrad._runs.elastic_folder import StoredElasticRuns, load_elastic_runs, reject_elastic_run
+from asgrad._runs.elastic_folder import StoredElasticRuns, load_elastic_runs
 from asgrad._runs.flower_folder import load_flower_trace
 from asgrad._runs.folder import MANIFEST, RunFolder, RunKind
 from asgrad._runs.results import ComparisonResult
 from asgrad._runs.served_folder import load_served_trace
-from asgrad._runs.sweep_folder import POINTS, load_sweep
+from asgrad._runs.sweep_folder import load_sweep
 from asgrad._runs.sweep_result import SweepResult
 from asgrad._runs.train_folder import TRACE, reject_unfinished_training
 from asgrad._runs.train_run import StoredTraining
@@ -20,8 +20,7 @@ from asgrad.errors import AsgradError
 from asgrad.trace import Trace
 from asgrad.trace.parquet import is_trace
 
-TracedRun = ComparisonResult | StoredTraining | Trace
-Run = TracedRun | StoredElasticRuns | SweepResult
+Run = ComparisonResult | StoredTraining | Trace | StoredElasticRuns | SweepResult
 
 _LOADERS: dict[RunKind, Callable[[Path], Run]] = {
     RunKind.COMPARISON: load_comparison,
@@ -61,16 +60,3 @@ def load_run(folder: Path) -> Run:
             f"{folder} is not a run, but contains {len(inside)}; choose one, such as {min(inside)}."
         )
     return load_comparison(folder)  # raises the error for a missing or damaged run
-
-
-def load_traced_run(folder: Path) -> TracedRun:
-    """Load `folder` like `load_run`, but reject sweeps and elastic runs, which have no trace."""
-    reject_elastic_run(folder)
-    if RunKind.SWEEP.is_at(folder):
-        raise AsgradError(
-            f"{folder} is a sweep, which has no trace of its own; choose one of the comparisons in "
-            f"{folder / POINTS}."
-        )
-    run = load_run(folder)
-    assert not isinstance(run, StoredElasticRuns | SweepResult)
-    return run

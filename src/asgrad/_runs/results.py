@@ -309,19 +309,17 @@ def _summarize_method(panel: Scenario, cells: Sequence[Cell], rule: SelectionRul
     """Return one method's medians over seeds at its best stepsize, given all of its results."""
     grid = sorted({cell.stepsize for cell in cells})
     chosen = [cell for cell in cells if cell.chosen]
-    representative = chosen or cells[:1]
+    reported = chosen or cells[:1]
 
     def median(name: str) -> float:
-        return float(np.median([getattr(cell, name) for cell in representative]))
+        return float(np.median([getattr(cell, name) for cell in reported]))
 
     stepsize = chosen[0].stepsize if chosen else math.nan
     ends = {} if len(grid) == 1 else {grid[0]: "smallest", grid[-1]: "largest"}
     with suppress(AsgradError):  # the label of a user-defined recipe cannot be parsed
         ends.pop(parse_recipe("compare", cells[0].method).largest_stepsize, None)
     measures = {name: median(name) if chosen else math.nan for name in MEASURES}
-    times = np.array([cell.times_to_target for cell in representative]).reshape(
-        len(representative), -1
-    )
+    times = np.array([cell.times_to_target for cell in reported]).reshape(len(reported), -1)
     spread = [np.median(times, axis=0), times.min(axis=0), times.max(axis=0)]
     if not chosen:
         spread = [np.full(times.shape[1], math.inf)] * 3

@@ -13,9 +13,7 @@ from asgrad.errors import AsgradError, as_number, check_choice, check_positive, 
 TIME_TO_TARGET, SUSTAINED = TIME_METRICS = ("time_to_target", "sustained_time_to_target")
 _SMOOTHING = 0.04  # fraction of the evaluations on each side of a running median; at least two
 _NORM_MARGIN = 1.25  # default target over the final gradient norm, which is dominated by noise
-_NORM_FLOOR = (
-    1e-6  # lowest default target over the initial gradient norm; below, rounding dominates
-)
+_NORM_FLOOR = 1e-6  # lowest default target over the initial norm; rounding dominates below it
 _PROGRESS_FRACTION = 0.9  # other metrics: fraction of the way from the initial to the final value
 _MIN_CHANGE = 0.01  # relative changes below this may be noise
 

@@ -16,12 +16,12 @@ from typing import Any
 
 import numpy as np
 
-from asgrad._runs.folder import METADATA, RunKind, quoted
+from asgrad._runs.folder import METADATA, RunKind, quoted, read_run_json
 from asgrad._runs.train_folder import CHECKPOINTS, MODEL, TRACE, warn_of_later_checkpoint
-from asgrad._utils.files import read_arrays, read_json
+from asgrad._utils.files import read_arrays
 from asgrad.encoders.payload_encoder import decode_payload
 from asgrad.engine.replay.replay import replayed_models
-from asgrad.errors import AsgradError, describe_error
+from asgrad.errors import AsgradError
 from asgrad.problems.deltas import Deltas
 from asgrad.problems.remote import DELTAS
 from asgrad.problems.served import Served
@@ -72,10 +72,7 @@ def read_served_json(folder: Path, name: str = METADATA) -> dict[str, Any]:
         raise AsgradError(
             f"{folder} is not a run of asgrad serve or asgrad launch, or no worker has joined yet."
         )
-    try:
-        return read_json(folder / name)
-    except (OSError, ValueError, RecursionError) as error:
-        raise AsgradError(f"run {folder} is damaged: {name}: {describe_error(error)}.") from error
+    return read_run_json(folder, name)
 
 
 def load_served_trace(folder: Path) -> Trace:

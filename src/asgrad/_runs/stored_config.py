@@ -3,14 +3,16 @@
 from __future__ import annotations
 
 import os
+import zlib
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
 from asgrad._compat.configs import VERSION_KEY, is_stored_v1
-from asgrad._runs.folder import CONFIG, check_config
+from asgrad._runs.folder import CHECKSUM_PREFIX, CONFIG, final_path, quoted
 from asgrad._runs.paths import make_relative
 from asgrad._runs.toml import read_toml
+from asgrad._utils.limits import MAX_CONFIG_BYTES, read_limited
 from asgrad.errors import AsgradError
 from asgrad.trace.formats import CONFIG_FORMAT
 
@@ -23,10 +25,30 @@ def to_stored(settings: dict[str, Any], folder: str | Path) -> dict[str, Any]:
 def check_stored_config(folder: Path, command: str) -> Path:
     """Return the path of config.toml in `folder`, after checking its version and its checksum.
 
-    Version 1 has no checksum. `command` is "train" or "compare", and is used in the error's hint.
+    Version 1 has no checksum. `command` is "train", "compare" or "sweep", for the error's hint.
     """
     path, values = folder / CONFIG, {}
-    with suppress(AsgradError):  # `check_config` reports it
+    with suppress(AsgradError):  # a missing or damaged file is reported below
         values = read_toml(path)
     CONFIG_FORMAT.reject_newer(path, values.get(VERSION_KEY))
-    return path if is_stored_v1(values) else check_config(folder, command)
+    if is_stored_v1(values):
+        return path
+    arguments = {
+        "train": f"checkpoints=ag.Checkpoints({str(folder / 'checkpoints')!r})",
+        "compare": f"out={str(final_path(folder))!r}",
+    }
+    hint = (
+        f"Resume it from Python: ag.{command}(..., {arguments[command]}, resume=True)."
+        if command in arguments
+        else "Restore the file to resume it."
+    )
+    if not path.is_file():
+        raise AsgradError(f"run {folder} is damaged: it has no {CONFIG}. {hint}")
+    content = read_limited(path, MAX_CONFIG_BYTES).replace(b"\r\n", b"\n")  # Git may write CRLF
+    text, mark, checksum = content.rpartition(CHECKSUM_PREFIX.encode())
+    if not mark or checksum.strip() != f"{zlib.crc32(text):08x}".encode():
+        raise AsgradError(
+            f"run {folder} is damaged: {CONFIG} was truncated or edited. {hint} To start a new "
+            f"run with the edited settings: asgrad {command} {quoted(path)} --out NAME."
+        )
+    return path

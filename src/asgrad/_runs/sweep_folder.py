@@ -26,13 +26,7 @@ from asgrad._runs.compare_folder import (
     check_traces,
     open_comparison,
 )
-from asgrad._runs.compare_io import (
-    is_comparison,
-    is_unfinished_comparison,
-    load_comparison,
-    read_comparison_metadata,
-    slug,
-)
+from asgrad._runs.compare_io import find_comparison, load_comparison, read_comparison_metadata, slug
 from asgrad._runs.folder import (
     CONFIG,
     MANIFEST,
@@ -40,11 +34,13 @@ from asgrad._runs.folder import (
     RunFolder,
     RunKind,
     check_name,
-    lock_folder,
+    create_and_lock,
+    find_missing_parents,
+    format_resume_command,
     quoted,
+    read_run_json,
     reject_symlinks,
-    remove_if_empty,
-    unfinished_path,
+    reserve_default_name,
     write_metadata,
 )
 from asgrad._runs.results import ComparisonResult
@@ -54,14 +50,11 @@ from asgrad._utils.files import (
     REPORT_FILE,
     FolderKind,
     check_target,
+    explain_write_errors,
     move_user_files,
-    numbered_names,
-    read_json,
     uninterrupted,
-    write_error,
 )
-from asgrad._utils.registry import command_prefix
-from asgrad.errors import AsgradError, describe_error, describe_read_failure, warn_on_error
+from asgrad.errors import AsgradError, warn_on_error
 from asgrad.trace.formats import SWEEP_FORMAT, peek_json
 
 Label = bool | int | float | str
@@ -108,7 +101,7 @@ class SweepWriter:
 
         Return None if there is none, or if the sweep is not being resumed.
         """
-        return _existing(point_folder(self.target, settings)) if self.stored else None
+        return find_comparison(point_folder(self.target, settings)) if self.stored else None
 
     def check_point(
         self,
@@ -129,30 +122,25 @@ class SweepWriter:
     def begin(self, metadata: dict[str, Any]) -> None:
         """Write `metadata` and mark the sweep as unfinished; move any older sweep to a backup."""
         version = {"kind": KIND, "schema_version": SWEEP_FORMAT.version}
-        try:
-            with uninterrupted():
-                if not self.stored and RunKind.SWEEP.is_at(self.target):
-                    self._move_to_backup()
-                self._metadata = {**version, "complete": False, **metadata}
-                config = self.config and to_stored(self.config, self.target)
-                RunFolder.create(self.target, RunKind.SWEEP, config, self._metadata)
-        except OSError as error:
-            raise write_error(str(self.target), error) from error
+        with explain_write_errors(self.target), uninterrupted():
+            if not self.stored and RunKind.SWEEP.is_at(self.target):
+                self._move_to_backup()
+            self._metadata = {**version, "complete": False, **metadata}
+            config = self.config and to_stored(self.config, self.target)
+            RunFolder.create(self.target, RunKind.SWEEP, config, self._metadata)
 
     def update(self, **changes: object) -> None:
         """Set the entries `changes` in the sweep's run.json."""
         self._metadata.update(changes)
-        try:
+        with explain_write_errors(self.target):
             write_metadata(self.target, self._metadata)
-        except OSError as error:
-            raise write_error(str(self.target), error) from error
 
     @contextmanager
     def open_point(self, settings: Mapping[str, object]) -> Iterator[ComparisonWriter]:
         """Create or resume the sweep's comparison with these `settings`, and yield its writer."""
         folder = point_folder(self.target, settings)
         reject_symlinks((), folder.parent)
-        with open_comparison(folder, resume=_existing(folder) is not None) as writer:
+        with open_comparison(folder, resume=find_comparison(folder) is not None) as writer:
             writer.hint = f"To continue, {_resume_hint(self.target, self.config is not None)}"
             yield writer
 
@@ -213,14 +201,10 @@ def open_sweep(
     """
     if resume and overwrite:
         raise AsgradError("sweep: resume and overwrite cannot both be set; remove one of them.")
-    created = [p for p in Path(DEFAULT_FOLDER if path is None else path).parents if not p.exists()]
-    target = _reserve_default_name() if path is None else Path(path)
+    new_parents = find_missing_parents(DEFAULT_FOLDER if path is None else path)
+    target = reserve_default_name(DEFAULT_FOLDER) if path is None else Path(path)
     _check_folder(target, overwrite, resume)
-    try:
-        target.mkdir(parents=True, exist_ok=True)
-    except OSError as error:
-        raise write_error(str(target), error) from error
-    with remove_if_empty(created), lock_folder(target):
+    with create_and_lock(target, new_parents):
         _check_folder(target, overwrite, resume)  # another process may have finished meanwhile
         if resume and config is None and (target / CONFIG).exists():
             raise AsgradError(
@@ -233,7 +217,7 @@ def open_sweep(
             writer.remove_if_unused()
 
 
-def stored_sweep_config(folder: Path) -> Path:
+def find_sweep_config(folder: Path) -> Path:
     """Return the path of the verified config.toml of the sweep in `folder`."""
     read_sweep_metadata(folder)
     if not (folder / CONFIG).is_file():
@@ -248,12 +232,7 @@ def read_sweep_metadata(folder: Path) -> dict[str, Any]:
     if not RunKind.SWEEP.is_at(folder):
         raise AsgradError(f"no sweep found at {folder}.")
     SWEEP_FORMAT.reject_newer(f"run {folder}", peek_json(folder / METADATA).get("schema_version"))
-    try:
-        metadata = read_json(folder / METADATA)
-    except (OSError, ValueError, RecursionError) as error:
-        raise AsgradError(
-            f"run {folder} {describe_read_failure(error)}: {METADATA}: {describe_error(error)}."
-        ) from error
+    metadata = read_run_json(folder)
     return SWEEP_FORMAT.upgrade(f"run {folder}", metadata.get("schema_version"), metadata)
 
 
@@ -270,7 +249,7 @@ def load_sweep(
     for labels in product(*metadata["vary"].values()):
         settings = dict(zip(varied, labels, strict=True))
         path = point_folder(folder, settings)
-        if metadata["complete"] or (_existing(path) == path):
+        if metadata["complete"] or find_comparison(path) == path:
             points.append(SweepPoint(settings, load_point(path)))
     hint = _resume_hint(folder, (folder / CONFIG).is_file())
     if not metadata["complete"]:  # skip the points that are still tuned for an earlier target
@@ -303,17 +282,10 @@ def _move_owned_files(source: Path, target: Path) -> None:
             (source / name).rename(target / name)
 
 
-def _existing(folder: Path) -> Path | None:
-    """Return the unfinished comparison for `folder`, else the finished one, else None."""
-    if is_unfinished_comparison(working := unfinished_path(folder)):
-        return working
-    return folder if is_comparison(folder) else None
-
-
 def _resume_hint(folder: Path, from_cli: bool) -> str:
     """Return the end of a message that explains how to resume the sweep in `folder`."""
     if from_cli:
-        return f"resume with: {command_prefix()} sweep --resume {quoted(folder)}"
+        return f"resume with: {format_resume_command('sweep', folder)}"
     return f"resume with resume=True and out={str(folder)!r}."
 
 
@@ -330,16 +302,3 @@ def _check_folder(target: Path, overwrite: bool, resume: bool) -> None:
             f"{target} holds a sweep: continue it with --resume {quoted(target)} (resume=True), "
             "replace it with --overwrite (overwrite=True), or choose another name."
         )
-
-
-def _reserve_default_name() -> Path:
-    """Return an unused default name, reserved by creating its folder."""
-    for path in numbered_names(DEFAULT_FOLDER):
-        try:
-            path.mkdir(parents=True)
-        except FileExistsError:
-            continue
-        except OSError as error:
-            raise write_error(str(path), error) from error
-        return path
-    raise AssertionError("unreachable")

@@ -104,6 +104,11 @@ class TrainConfig(ProblemConfig):
         description="folder in which to save the run (default: runs/train, runs/train-2, ...)",
     )
 
+    @property
+    def requested_dtype(self) -> str | None:
+        """The floating-point type to train in, or None for the problem's default."""
+        return None if self.dtype == "auto" else self.dtype
+
     @classmethod
     def _add_defaults(cls, values: dict[str, Any]) -> None:
         """Set default worker times and a time limit, and enable the gradient norm for a target."""

@@ -26,11 +26,13 @@ from asgrad._runs.folder import (
     PIECES,
     RunKind,
     check_name,
+    create_and_lock,
     final_path,
-    lock_folder,
+    find_missing_parents,
+    format_resume_command,
     quoted,
+    read_run_json,
     reject_symlinks,
-    remove_if_empty,
     unfinished_path,
     write_config,
 )
@@ -39,13 +41,11 @@ from asgrad._utils.files import (
     FolderKind,
     check_target,
     copy_folder,
+    explain_write_errors,
     lock_until_exit,
-    read_json,
     require_safetensors,
-    write_error,
 )
-from asgrad._utils.registry import command_prefix
-from asgrad.errors import AsgradError, AsgradWarning, describe_error, describe_read_failure, warn
+from asgrad.errors import AsgradError, AsgradWarning, warn
 from asgrad.trace.formats import TRAINING_FORMAT, Format, peek_json
 from asgrad.training.checkpoint import list_checkpoints, load_metadata
 from asgrad.training.evaluation import OnEvaluation, chain_callbacks
@@ -77,9 +77,8 @@ def reject_unfinished_training(path: Path) -> None:
     """Raise with a resume hint if `path` names an unfinished training run or its working folder."""
     run = final_path(path)
     if is_unfinished_training(unfinished_path(run)):
-        raise AsgradError(
-            f"{run} is unfinished; resume it with: {command_prefix()} train --resume {quoted(run)}."
-        )
+        command = format_resume_command("train", run)
+        raise AsgradError(f"{run} is unfinished; resume it with: {command}.")
 
 
 def is_unfinished_training(folder: Path) -> bool:
@@ -109,16 +108,12 @@ def read_metadata(folder: Path, file_format: Format = TRAINING_FORMAT) -> dict[s
     file_format.reject_newer(f"run {folder}", unverified.get("schema_version"))
     has_no_checksum = "schema_version" not in unverified and detect_version(unverified) == 1
     try:
-        return read_json(folder / METADATA, bare=has_no_checksum)
-    except (OSError, ValueError, RecursionError) as error:
-        hint = ""
-        if list_checkpoints(folder / CHECKPOINTS):
-            hint = (
-                f" Resume from its checkpoints with: {command_prefix()} train --resume "
-                f"{quoted(folder)}."
-            )
-        cause = f"{describe_read_failure(error)}: {METADATA}: {describe_error(error)}"
-        raise AsgradError(f"run {folder} {cause}.{hint}") from error
+        return read_run_json(folder, bare=has_no_checksum)
+    except AsgradError as error:
+        if not list_checkpoints(folder / CHECKPOINTS):
+            raise
+        command = format_resume_command("train", folder)
+        raise AsgradError(f"{error} Resume from its checkpoints with: {command}.") from error
 
 
 def check_training(path: str | Path) -> None:
@@ -196,24 +191,18 @@ def open_training(config: TrainConfig, resume: bool) -> Iterator[Path]:
     With `resume`, a finished run stays untouched, and training continues from a copy of it.
     """
     folder = unfinished_path(config.out)
-    reject_symlinks(TRAINING.parts, folder, Path(config.out))
+    reject_symlinks(TRAINING.entries, folder, Path(config.out))
     is_new = not is_unfinished_training(folder)
-    created = [path for path in (folder, *folder.parents) if not path.exists()]
-    try:
-        folder.mkdir(parents=True, exist_ok=True)
-    except OSError as error:
-        raise write_error(str(folder), error) from error
+    is_created = not folder.exists()
     before = list[Path]()
-    with remove_if_empty(created[1:]), lock_folder(folder):
+    with create_and_lock(folder, find_missing_parents(folder)):
         try:
-            try:
+            with explain_write_errors(folder):
                 if not resume:  # check again under the lock: another process may have finished
                     check_training(config.out)
                 write_config(folder, to_stored(config.model_dump(), folder))
                 if resume:
                     _copy_finished(Path(config.out), folder)
-            except OSError as error:
-                raise write_error(str(folder), error) from error
             before += list_checkpoints(folder / CHECKPOINTS)
             yield folder
         except AsgradError:
@@ -223,12 +212,12 @@ def open_training(config: TrainConfig, resume: bool) -> Iterator[Path]:
                         shutil.rmtree(path, ignore_errors=True)
                 with suppress(OSError):  # the folder contains other files
                     (folder / CONFIG).unlink(missing_ok=True)
-                    if created:
+                    if is_created:
                         folder.rmdir()
             raise
 
 
-def folder_guard(
+def make_folder_guard(
     folder: Path,
     config: TrainConfig,
     on_evaluation: OnEvaluation | None,

@@ -17,8 +17,8 @@ from asgrad._runs.folder import (
     METRICS,
     RunFolder,
     RunKind,
+    format_resume_command,
     lock_folder,
-    quoted,
     remove_unfinished,
     unfinished_path,
 )
@@ -31,8 +31,8 @@ from asgrad._runs.train_folder import (
     MODEL,
     TRACE,
     TRAINING,
-    folder_guard,
     is_training,
+    make_folder_guard,
     open_training,
     read_metadata,
     reject_unfinished_training,
@@ -48,7 +48,6 @@ from asgrad._utils.files import (
     write_table,
     write_with_fallback,
 )
-from asgrad._utils.registry import command_prefix
 from asgrad.engine.replay.replay import replayed_models
 from asgrad.errors import AsgradError
 from asgrad.memory import SharedMemory
@@ -82,10 +81,8 @@ _SUPPORTED_ON = {
     "times": ("virtual",),
 }
 """For each backend-specific configuration key, the values of `on` that support it."""
-_HASHED_FILES = (
-    f"{TRACE}/header.json",
-    METRICS,
-)  # verified by hash, since a replay cannot check them
+_HASHED_FILES = (f"{TRACE}/header.json", METRICS)
+"""The files of a run that `verify` checks by their hash, because a replay cannot check them."""
 
 
 @dataclass(frozen=True, eq=False)
@@ -196,7 +193,7 @@ class StoredTraining:
         for step, expected in recorded:
             by_step.setdefault(int(step), set()).add(expected)
         steps = sorted(by_step)
-        dtype = requested_dtype(self.config)
+        dtype = self.config.requested_dtype
         replayed = replayed_models(self.trace, problem, self.stepsize, steps, dtype=dtype)
         hint = environment_hint(self.trace.header)
         if type(problem).parts is Problem.parts and "gradients" not in current:
@@ -220,11 +217,6 @@ def _file_digest(path: Path) -> str:
         return ""
     with open(path, "rb") as file:
         return hashlib.file_digest(file, "sha256").hexdigest()
-
-
-def requested_dtype(config: TrainConfig) -> str | None:
-    """Return the dtype that `config` requests, or None for the problem's default."""
-    return None if config.dtype == "auto" else config.dtype
 
 
 def run_training(
@@ -269,7 +261,7 @@ def run_training(
         _resume_hint_on_error(config),
         open_training(config, resume) as folder,
         tensorboard_callback(
-            folder / LOGS, folder_guard(folder, config, on_evaluation, on_evaluated_step)
+            folder / LOGS, make_folder_guard(folder, config, on_evaluation, on_evaluated_step)
         ) as callback,
     ):
         checkpoints = Checkpoints(
@@ -284,7 +276,7 @@ def run_training(
             until_time=config.until_time,
             target=config.target,
             seed=config.seed,
-            dtype=requested_dtype(config),
+            dtype=config.requested_dtype,
             evaluate_every=config.evaluate_every or None,
             max_nonfinite=config.max_refused,
             on_evaluation=callback,
@@ -301,7 +293,7 @@ def _resume_hint_on_error(config: TrainConfig) -> Iterator[None]:
         yield
     except (AsgradError, KeyboardInterrupt) as error:
         if hasattr(error, "__notes__"):  # `train` adds a note once the run has started
-            command = f"{command_prefix()} train --resume {quoted(config.out)}"
+            command = format_resume_command("train", config.out)
             error.args = (f"{error} Progress is saved; resume with: {command}".lstrip(),)
         raise
 
@@ -339,7 +331,7 @@ def profile(
         1e-9,  # keeps the model almost constant
         workers=make_workers(config),
         until_time=seconds,
-        dtype=requested_dtype(config),
+        dtype=config.requested_dtype,
         seed=config.seed,
         evaluate_every=None,
         **callbacks,
@@ -420,7 +412,7 @@ def save_training(
             "run",
         )
         if path.parent.name != FALLBACK_FOLDER:
-            remove_unfinished(working, path, TRAINING.parts)
+            remove_unfinished(working, path, TRAINING.entries)
     return path
 
 

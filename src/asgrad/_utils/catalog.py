@@ -2,12 +2,11 @@
 
 from __future__ import annotations
 
-import dataclasses
 import sys
 from collections.abc import Iterator
 from types import ModuleType
 
-from asgrad._utils.specs import field_default, format_value
+from asgrad._utils.specs import field_default, format_value, get_fields
 
 PLUGIN_CLASSES: dict[str, dict[str, type]] = {}
 """The classes loaded from plugin files, by the package of their base class and by name."""
@@ -44,8 +43,7 @@ def spec_name(cls: type) -> str:
 def describe_classes(package: ModuleType) -> Iterator[tuple[str, str, str, str]]:
     """Yield the name, defaults, summary and reference of each selectable class of `package`."""
     for name, cls in catalogue(package).items():
-        fields = dataclasses.fields(cls) if dataclasses.is_dataclass(cls) else ()
-        defaults = (f"{field.name}={format_value(field_default(field))}" for field in fields)
+        defaults = (f"{f.name}={format_value(field_default(f))}" for f in get_fields(cls))
         yield name, ", ".join(defaults), first_sentence(cls), getattr(cls, "reference", "")
 
 

@@ -61,11 +61,11 @@ _FLUSH_THREADS = 16  # files flushed concurrently
 class FolderKind:
     """A type of output folder, such as a trace or a run."""
 
-    what: str
+    noun: str
     """The name used in error messages: "trace", "run"."""
     may_replace: Callable[[Path], bool]
     """Returns True if an existing folder is of this type and may be replaced."""
-    parts: Collection[str]
+    entries: Collection[str]
     """Names of the entries that asgrad writes. All other entries survive a replacement."""
 
 
@@ -95,7 +95,7 @@ def check_target(path: str | Path, kind: FolderKind, *, overwrite: bool = False)
         `overwrite` is False.
     """
     target = Path(path)
-    noun = kind.what
+    noun = kind.noun
     check_flag(noun, "overwrite", overwrite)
     if target.name in ("", ".", "..") or "\0" in str(path):
         raise AsgradError(
@@ -106,7 +106,7 @@ def check_target(path: str | Path, kind: FolderKind, *, overwrite: bool = False)
             f"cannot write a {noun} to {short_repr(str(path))}: the name must not contain "
             "line breaks or other control characters."
         )
-    try:
+    with explain_write_errors(f"{noun} {target}"):
         with locked_entries(target.parent):
             _recover_replacement(target, kind)
         empty = target.is_dir() and not any(target.iterdir())
@@ -126,8 +126,6 @@ def check_target(path: str | Path, kind: FolderKind, *, overwrite: bool = False)
         probe_folder = _temporary(nearest / target.name)
         probe_folder.mkdir()
         probe_folder.rmdir()
-    except OSError as error:
-        raise write_error(f"{noun} {target}", error) from error
     return target
 
 
@@ -137,22 +135,26 @@ def reserve_free_name(path: str | Path) -> Path:
     The reservation is an empty, locked folder. It is removed at exit if nothing was written to it.
     """
     for candidate in numbered_names(path):
-        try:
+        with explain_write_errors(candidate):
             if _try_reserve(candidate):
                 return candidate
-        except OSError as error:
-            raise write_error(str(candidate), error) from error
     raise AssertionError("numbered_names is infinite")
+
+
+def try_mkdir(folder: Path) -> bool:
+    """Create `folder` and its parents, and return False if something has that name already."""
+    try:
+        folder.mkdir(parents=True)
+    except FileExistsError as error:
+        if Path(error.filename) != folder:  # a parent is a broken link; no other name would work
+            raise
+        return False
+    return True
 
 
 def _try_reserve(folder: Path) -> bool:
     """Create or adopt an empty folder and lock it; return True on success."""
-    is_new = not os.path.lexists(folder)
-    if is_new:
-        try:
-            folder.mkdir(parents=True)
-        except FileExistsError:
-            is_new = False
+    is_new = not os.path.lexists(folder) and try_mkdir(folder)
     if folder.is_symlink() or not folder.is_dir() or any(folder.iterdir()):
         return False
     if not lock_until_exit(folder, is_new):
@@ -214,10 +216,10 @@ def new_folder(
                 unlock(reservation)
             flush(target.parent)
         if new.path != Path(path):
-            text = f"{path} is no longer available; the {kind.what} was saved to {new.path}."
+            text = f"{path} is no longer available; the {kind.noun} was saved to {new.path}."
             warn(text, stacklevel=3)
     except OSError as error:
-        raise write_error(f"{kind.what} {target}", error) from error
+        raise write_error(f"{kind.noun} {target}", error) from error
     finally:
         shutil.rmtree(new.folder, ignore_errors=True)
 
@@ -302,11 +304,11 @@ def recover_replacements(folder: Path, kind: FolderKind) -> None:
                 _recover_replacement(folder / name, kind)
 
 
-def move_user_files(source: Path, target: Path, parts: Collection[str]) -> None:
-    """Move the entries of `source` that are not in `parts` to `target`, renaming on conflict."""
+def move_user_files(source: Path, target: Path, owned: Collection[str]) -> None:
+    """Move the entries of `source` that are not in `owned` to `target`, renaming on conflict."""
     for path in sorted(source.iterdir()):
         is_temporary = path.name.startswith(".") and path.suffix == _WRITING
-        if path.name in parts or is_temporary or path.match(LOCK_FILES):
+        if path.name in owned or is_temporary or path.match(LOCK_FILES):
             continue
         free = target / path.name
         while os.path.lexists(free):
@@ -338,6 +340,15 @@ def write_error(subject: str, error: OSError) -> AsgradError:
         path = Path(path).absolute().parent
     where = f": {path}" if path else ""
     return AsgradError(f"cannot write {subject}: {error.strerror or error}{where}.")
+
+
+@contextmanager
+def explain_write_errors(subject: str | Path) -> Iterator[None]:
+    """Convert an OSError inside the block to the `write_error` for `subject`."""
+    try:
+        yield
+    except OSError as error:
+        raise write_error(str(subject), error) from error
 
 
 def _temporary(target: Path) -> Path:
@@ -373,7 +384,7 @@ def _recover_replacement(target: Path, kind: FolderKind) -> None:
         if backup.is_symlink() or not backup.is_dir():
             continue
         if target.exists():
-            move_user_files(backup, target, {*kind.parts, REPORT_FILE})
+            move_user_files(backup, target, {*kind.entries, REPORT_FILE})
             shutil.rmtree(backup)
         else:
             os.replace(backup, target)

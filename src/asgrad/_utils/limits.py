@@ -8,7 +8,6 @@ import threading
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
-from typing import Any
 
 from asgrad._utils import system
 from asgrad._utils.system import check_memory, format_bytes
@@ -28,12 +27,12 @@ _DEFAULT_STACK_BYTES = 2 << 20  # glibc's choice if the stack size is unlimited
 _SIMULATE_HINT = "; for more workers, use virtual time (ag.Virtual or simulate)"
 
 
-def check_worker_count(caller: str, value: Any, name: str = "n_workers") -> int:
+def check_worker_count(caller: str, value: object, name: str = "n_workers") -> int:
     """Return `value` as an int if it is a supported number of workers, else raise."""
     return check_integer(caller, name, value, minimum=1, maximum=MAX_WORKERS)
 
 
-def check_thread_count(caller: str, value: Any) -> int:
+def check_thread_count(caller: str, value: object) -> int:
     """Return `value` as an int if it is a supported size of a thread pool, else raise."""
     return check_integer(caller, "threads", value, minimum=1, maximum=MAX_THREADS)
 

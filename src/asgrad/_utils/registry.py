@@ -18,7 +18,7 @@ from asgrad._utils.plugins import (
     plugin_files,
     plugin_problems,
 )
-from asgrad._utils.specs import field_default, label, parse_value, split, unquote
+from asgrad._utils.specs import field_default, get_fields, label, parse_value, split, unquote
 from asgrad.errors import (
     ArgumentTypeError,
     AsgradError,
@@ -88,7 +88,7 @@ def build(kind: str, package: ModuleType, text: str) -> Any:
         raise type(error)(f"{error}{hint}") from error
     except Exception as error:  # a missing argument, or a user-defined class's own check
         raise AsgradError(f"{kind} {short_repr(text)}: {describe_error(error)}") from error
-    types = {field.name: getattr(field.type, "__name__", field.type) for field in _fields(cls)}
+    types = {field.name: getattr(field.type, "__name__", field.type) for field in get_fields(cls)}
     for key, value in values.items():  # user-defined classes rarely validate their arguments
         expected, accepted = _ACCEPTED_TYPES.get(types[key], ("", object))
         is_bool_for_number = isinstance(value, bool) and accepted not in (bool, object)
@@ -103,8 +103,8 @@ def _parse_arguments(kind: str, package: ModuleType, text: str, cls: type) -> di
     """Return the keyword arguments for `cls` in the spec string `text`."""
     name, _, arguments = text.partition(":")
     name, prefix = name.strip(), f"{kind} {short_repr(text)}"
-    defaults = {field.name: field_default(field) for field in _fields(cls)}
-    strings = [field.name for field in _fields(cls) if field.type in (str, "str", "str | None")]
+    defaults = {field.name: field_default(field) for field in get_fields(cls)}
+    strings = [field.name for field in get_fields(cls) if field.type in (str, "str", "str | None")]
     items = [item.strip() for item in split(arguments, ",") if item.strip()]
     if items and not defaults:
         hint = "" if dataclasses.is_dataclass(cls) else "; make the class a dataclass"
@@ -137,11 +137,6 @@ def _parse_arguments(kind: str, package: ModuleType, text: str, cls: type) -> di
         else:
             values[key] = parse_value(value)
     return values
-
-
-def _fields(cls: type) -> tuple[dataclasses.Field, ...]:
-    """Return the fields of a dataclass; other classes have none."""
-    return dataclasses.fields(cls) if dataclasses.is_dataclass(cls) else ()
 
 
 def resolve(caller: str, parameter: str, spec: object, kind: type, example: str) -> Any:

@@ -27,14 +27,18 @@ def label(component: object) -> str:
     """Return an object's name and non-default parameters as a string, such as "top-k:k=10"."""
     # The name is read from the instance, since __init__ may set it.
     name = str(getattr(component, "name", "") or type(component).__name__)
-    fields = dataclasses.fields(component) if dataclasses.is_dataclass(component) else ()
     parameters = [
         f"{field.name}={format_value(value)}"
-        for field in fields
+        for field in get_fields(component)
         if field.name != "name"
         and (value := getattr(component, field.name)) != field_default(field)
     ]
     return f"{name}:{','.join(parameters)}" if parameters else name
+
+
+def get_fields(component: object) -> tuple[dataclasses.Field, ...]:
+    """Return the fields of a dataclass or of its instance; other classes and objects have none."""
+    return dataclasses.fields(component) if dataclasses.is_dataclass(component) else ()
 
 
 def field_default(field: dataclasses.Field) -> Any:

@@ -25,11 +25,9 @@ def cpu_count() -> int:
         count = len(os.sched_getaffinity(0))
     except AttributeError:  # not available on every platform
         count = os.cpu_count() or 1
-    try:
+    with suppress(OSError, ValueError):  # no cgroup, or "max" (no limit)
         quota, period = Path("/sys/fs/cgroup/cpu.max").read_text("ascii").split()
         count = min(count, max(1, round(int(quota) / int(period))))
-    except (OSError, ValueError):  # no cgroup, or "max" (no limit)
-        pass
     return count
 
 

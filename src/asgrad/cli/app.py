@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import re
 import sys
+from collections.abc import Callable
 from inspect import cleandoc, signature
 from pathlib import Path
 from typing import Annotated, Any, get_args
@@ -37,7 +38,7 @@ from asgrad.cli.train import train
 from asgrad.cli.verify import verify
 from asgrad.errors import AsgradError, short_repr
 
-_COMMANDS: dict[str, list[Any]] = {
+_COMMANDS: dict[str, list[Callable[..., None]]] = {
     "Choose a method": [compare, sweep, advise, simulate, methods],
     "Train": [train, launch, serve, profile, elastic],
     "Inspect a run": [show, status, report, export, replay, verify],

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 from asgrad._runs.config import CompareConfig
 from asgrad._utils.console import new_table, print_untruncated
@@ -18,6 +18,7 @@ from asgrad.cli.reporter import Reporter
 from asgrad.errors import AsgradError, unknown_name_error
 
 if TYPE_CHECKING:
+    from asgrad._runs.results import ComparisonResult, Scenario
     from asgrad.elastic import ElasticResult
     from asgrad.problems import Problem
     from asgrad.theorems import Constants, Promise
@@ -100,7 +101,7 @@ def certify_run(reporter: Reporter, run: Recording, options: CertifyOptions) -> 
 
 
 def certify_comparison(
-    reporter: Reporter, run: Path, files: dict[str, Any], options: CertifyOptions
+    reporter: Reporter, run: Path, files: dict[str, object], options: CertifyOptions
 ) -> None:
     """Check a comparison's runs against the theorems, and print a table or one method in detail.
 
@@ -108,39 +109,19 @@ def certify_comparison(
     """
     from asgrad._runs.results import first_seeds
     from asgrad.experiments import Comparison
-    from asgrad.theory.consistency import NotPlainError, consistency
 
     comparison = Comparison.load(run)
     first_seed = first_seeds(comparison.traces)
     if options.method is not None and options.method not in first_seed:
         raise unknown_name_error(f"method of {run}", options.method, first_seed)
-    summaries = [best for best in comparison.lines if options.method in (None, best.method)]
     config, problems = _load_problems(run, files, [panel.name for panel in comparison.panels])
     if files:
         for name, fingerprint in comparison.origin["identity"]["problems"].items():
             check_same_problem("certify", run, fingerprint, problems[name])
-    scenarios = []
-    for panel in comparison.traced:
-        problem, scenario = problems[panel.name], _ScenarioCertificates(panel.title)
-        constants = options.get_constants(problem)
-        scenario_summaries = [best for best in summaries if best.panel == panel.name]
-        with reporter.progress("certifying") as advance:
-            for best in scenario_summaries:
-                stepsize = options.stepsize or best.stepsize
-                try:
-                    if math.isnan(stepsize):
-                        raise AsgradError("it diverged at every stepsize.")
-                    trace = comparison.traces[best.method, first_seed[best.method]]
-                    scenario.certified[best.method] = _certify(
-                        trace, problem, stepsize, constants, options.quick
-                    )
-                except AsgradError as error:  # continue with the other methods
-                    scenario.skipped.append(f"no certificate for {best.method}: {error}")
-                    if isinstance(error, NotPlainError):
-                        with suppress(AsgradError):  # it may diverge at a given --stepsize
-                            scenario.skipped.append(f"  {consistency(trace, problem, stepsize)}")
-                advance(1 / len(scenario_summaries))
-        scenarios.append(scenario)
+    scenarios = [
+        _certify_scenario(reporter, comparison, panel, problems[panel.name], options)
+        for panel in comparison.traced
+    ]
     if not any(scenario.certified for scenario in scenarios):
         reasons = [reason for scenario in scenarios for reason in scenario.skipped]
         print(*reasons, sep="\n")
@@ -168,8 +149,45 @@ def certify_comparison(
         )
 
 
+def _certify_scenario(
+    reporter: Reporter,
+    comparison: ComparisonResult,
+    panel: Scenario,
+    problem: Problem,
+    options: CertifyOptions,
+) -> _ScenarioCertificates:
+    """Check the first seed of each method in one scenario of a comparison against the theorems."""
+    from asgrad._runs.results import first_seeds
+    from asgrad.theory.consistency import NotPlainError, consistency
+
+    scenario, constants = _ScenarioCertificates(panel.title), options.get_constants(problem)
+    first_seed = first_seeds(comparison.traces)
+    best_stepsizes = {
+        summary.method: summary.stepsize
+        for summary in comparison.lines
+        if summary.panel == panel.name and options.method in (None, summary.method)
+    }
+    with reporter.progress("certifying") as advance:
+        for method, best in best_stepsizes.items():
+            stepsize = options.stepsize or best
+            try:
+                if math.isnan(stepsize):
+                    raise AsgradError("it diverged at every stepsize.")
+                trace = comparison.traces[method, first_seed[method]]
+                scenario.certified[method] = _certify(
+                    trace, problem, stepsize, constants, options.quick
+                )
+            except AsgradError as error:  # continue with the other methods
+                scenario.skipped.append(f"no certificate for {method}: {error}")
+                if isinstance(error, NotPlainError):
+                    with suppress(AsgradError):  # it may diverge at a given --stepsize
+                        scenario.skipped.append(f"  {consistency(trace, problem, stepsize)}")
+            advance(1 / len(best_stepsizes))
+    return scenario
+
+
 def certify_elastic_runs(
-    reporter: Reporter, run: Path, files: dict[str, Any], options: CertifyOptions
+    reporter: Reporter, run: Path, files: dict[str, object], options: CertifyOptions
 ) -> None:
     """Print the consistency constant and convergence bound of each rule of an elastic run.
 
@@ -237,16 +255,10 @@ def _certify(
     """Check a run against the convergence theorems; return the certificate and which ones apply."""
     from asgrad.theory import certify
 
-    def get_bounds(trial_stepsize: float) -> Sequence[Promise]:
+    def get_bounds(probe: float) -> Sequence[Promise]:
         # Only the conditions are needed, so measure as little as possible.
         return certify(
-            trace,
-            problem,
-            trial_stepsize,
-            constants=constants,
-            along=not quick,
-            evaluations=1,
-            n_periods=1,
+            trace, problem, probe, constants=constants, along=not quick, evaluations=1, n_periods=1
         ).rates
 
     certificate = certify(trace, problem, stepsize, constants=constants, along=not quick)
@@ -306,7 +318,7 @@ def _to_json(
 
 
 def _load_problems(
-    run: Path, files: dict[str, Any], scenarios: list[str]
+    run: Path, files: dict[str, object], scenarios: list[str]
 ) -> tuple[CompareConfig | None, dict[str, Problem]]:
     """Return a comparison's configuration (None for a paper) and its problems by scenario."""
     from asgrad._runs.folder import CONFIG, SETTINGS

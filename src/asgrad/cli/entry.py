@@ -10,12 +10,15 @@ import codecs
 import errno
 import gc
 import io
+import logging
 import os
 import signal
 import sys
 import threading
 import warnings
 from collections.abc import Iterator
+from contextlib import suppress
+from types import FrameType
 from typing import Any, TextIO
 
 from asgrad._utils.limits import explain_exhaustion
@@ -38,7 +41,8 @@ def main() -> None:
         with warnings.catch_warnings(), log_to_stderr(), explain_exhaustion():
             warnings.showwarning = _show_warning
             sys.unraisablehook = _handle_unraisable
-            _silence_matplotlib()
+            # Matplotlib warns about its temporary cache if there is no home directory.
+            logging.getLogger("matplotlib").setLevel(logging.ERROR)
             from asgrad.cli.app import run
 
             code = run()
@@ -84,7 +88,7 @@ def _termination_signals() -> Iterator[int]:
             yield number
 
 
-def _handle_termination(number: int, frame: Any) -> None:
+def _handle_termination(number: int, frame: FrameType | None) -> None:
     """Handle a termination signal like Ctrl-C, which shuts the run down cleanly."""
     interrupt_handler = signal.getsignal(signal.SIGINT)
     if not callable(interrupt_handler):  # SIGINT is ignored, as in a shell's background job
@@ -110,7 +114,7 @@ def _show_warning(
     logger.warning("%s", mask_controls(str(message)))  # a progress bar would interpret colors
 
 
-def _handle_unraisable(unraisable: Any) -> None:
+def _handle_unraisable(unraisable: sys.UnraisableHookArgs) -> None:
     """Handle an unraisable exception, sending SIGINT again if it was a KeyboardInterrupt.
 
     Ctrl-C is otherwise lost when it arrives in a Python callback of compiled code, such as LLVM's.
@@ -119,13 +123,6 @@ def _handle_unraisable(unraisable: Any) -> None:
         threading.Timer(0.02, os.kill, (os.getpid(), signal.SIGINT)).start()
     else:
         sys.__unraisablehook__(unraisable)
-
-
-def _silence_matplotlib() -> None:
-    """Hide Matplotlib's warning about a temporary cache when there is no home directory."""
-    import logging
-
-    logging.getLogger("matplotlib").setLevel(logging.ERROR)
 
 
 def _prepare_streams() -> None:
@@ -164,7 +161,7 @@ class _Terminal(io.FileIO):
             return memoryview(data).nbytes
 
 
-def _substitute_ascii(error: Any) -> tuple[str, int]:
+def _substitute_ascii(error: UnicodeError) -> tuple[str, int]:
     """Replace each character that the output encoding lacks with one ASCII character."""
     if not isinstance(error, UnicodeEncodeError):
         raise error
@@ -174,7 +171,5 @@ def _substitute_ascii(error: Any) -> tuple[str, int]:
 
 def _discard_output() -> None:
     """Redirect stdout to the null device, so that flushing it at exit cannot fail."""
-    try:
+    with suppress(OSError, ValueError):  # stdout has no descriptor, as in a notebook
         os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
-    except (OSError, ValueError):  # stdout has no descriptor, as in a notebook
-        return

@@ -6,14 +6,12 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from asgrad._runs.config import ProblemConfig
+from asgrad._runs.paths import FILE_KEYS
 from asgrad.errors import AsgradError
 
 if TYPE_CHECKING:
     from asgrad.problems import Problem
     from asgrad.trace import Trace
-
-_FILE_OPTIONS = {"data", "test", "x0"}
-"""Options allowed with any stored run, because its files may have moved."""
 
 
 class Recording(NamedTuple):
@@ -63,28 +61,27 @@ def load_recording(
     from asgrad._runs.flower_folder import is_flower_run
     from asgrad._runs.served_folder import is_served_run
     from asgrad._runs.train_folder import is_training, reject_unfinished_training
-    from asgrad._runs.train_run import StoredTraining, requested_dtype
+    from asgrad._runs.train_run import StoredTraining
     from asgrad.trace import Trace
     from asgrad.trace.parquet import is_trace
 
     reject_elastic_run(path)
     parent = path.absolute().parent
-    if is_flower_run(path) or (is_flower_run(parent) and config is None and not options):
-        raise AsgradError(
-            f"{command}: {path} is a Flower run, whose data stays on its clients. Check it with "
-            "asgrad verify, or pass its trace and --problem to use another problem."
-        )
-    if is_served_run(path) or (is_served_run(parent) and config is None and not options):
-        raise AsgradError(
-            f"{command}: {path} is a served run, whose data stays on its workers. Check it with "
-            "asgrad verify, or pass its trace and --problem to use another problem."
-        )
+    for is_kind, description in (
+        (is_flower_run, "a Flower run, whose data stays on its clients"),
+        (is_served_run, "a served run, whose data stays on its workers"),
+    ):
+        if is_kind(path) or (is_kind(parent) and config is None and not options):
+            raise AsgradError(
+                f"{command}: {path} is {description}. Check it with asgrad verify, or pass its "
+                "trace and --problem to use another problem."
+            )
     is_bare_trace = is_trace(path)
     norms = {"gradient_norm": True} if with_norms else {}
     if config is None:  # take the problem from the run that contains the trace
         comparison_config = parent.parent / "config.toml"
         if path.name == "trace" and is_training(parent):
-            if options.keys() - _FILE_OPTIONS:  # a variation of the run's problem
+            if options.keys() - FILE_KEYS:  # a variation of the run's problem
                 config = parent / "config.toml"
             else:
                 path = parent
@@ -103,8 +100,9 @@ def load_recording(
         problem = run_config.build_problem()
         if options and not is_bare_trace:
             check_same_problem(command, path, stored.metadata["problem"], problem)
-        dtype = requested_dtype(run_config)
-        return Recording(stored.trace, problem, run_config, stored.stepsize, dtype)
+        return Recording(
+            stored.trace, problem, run_config, stored.stepsize, run_config.requested_dtype
+        )
     if not is_trace(path):
         reject_unfinished_training(path)
     trace = Trace.load(path)
@@ -129,7 +127,7 @@ def reject_problem_options(
     command: str, path: Path, config: Path | None, options: dict[str, Any]
 ) -> None:
     """Raise if a config file or an option would change the problem of the run at `path`."""
-    if config is not None or options.keys() - _FILE_OPTIONS:
+    if config is not None or options.keys() - FILE_KEYS:
         raise AsgradError(
             f"{command}: {path} stores its problem; remove --config and the problem options, "
             "except --data, --test and --x0 for files that have moved."

@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+import dataclasses
 import inspect
 from collections.abc import Callable, Collection, Iterable
 from pathlib import Path
 from types import NoneType, UnionType
-from typing import Annotated, Any, Literal, NamedTuple, Union, get_args, get_origin
+from typing import Annotated, Any, Literal, NamedTuple, Union, get_args, get_origin, get_type_hints
 
 import typer
 
@@ -19,6 +20,7 @@ WORKERS = "Workers"
 PROBLEM = "Problem and data"
 EVALUATION = "Evaluation"
 NETWORKS = "Neural networks"
+RAY = "Ray (--on ray)"
 OUTPUT = "Output"
 _PANEL_FIELDS = {
     METHOD: "method methods stepsize stepsizes widen seed seeds dtype margin",
@@ -28,7 +30,7 @@ _PANEL_FIELDS = {
     EVALUATION: "best window evaluations evaluate_every",
     NETWORKS: "device evaluation_rows evaluation_batch gradient_norm",
     "Shared memory (--on memory)": "scheme measure_every evenly",
-    "Ray (--on ray)": "address cpus gpus strategy patience start_deadline",
+    RAY: "address cpus gpus strategy patience start_deadline",
     "Fault tolerance": "deadline least_deadline first_deadline restarts max_refused",
     OUTPUT: "out checkpoint_seconds checkpoint_steps",
 }
@@ -92,7 +94,7 @@ Epochs = Annotated[
 ]
 
 
-class _ValueType(NamedTuple):
+class ValueType(NamedTuple):
     """How a configuration field is typed as an option: Typer's type, a parser, and the metavar."""
 
     typer_type: type
@@ -100,14 +102,14 @@ class _ValueType(NamedTuple):
     metavar: str | None = None
 
 
-_UNION_TYPES: list[tuple[set[object], _ValueType]] = [
-    ({float, str}, _ValueType(str, parsing.parse_float_or_path)),
-    ({list[float]}, _ValueType(str, parsing.parse_floats, "LIST")),
-    ({list[float], str}, _ValueType(str, parsing.parse_floats_or_word, "LIST")),
-    ({float, list[float]}, _ValueType(str, parsing.parse_float_or_floats, "LIST")),
-    ({int, list[int]}, _ValueType(str, parsing.parse_int_or_ints, "N|LIST")),
-    ({list[str]}, _ValueType(str, parsing.parse_specs, "LIST")),
-    ({str, list[str]}, _ValueType(str, parsing.parse_word_or_words, "LIST")),
+_UNION_TYPES: list[tuple[set[object], ValueType]] = [
+    ({float, str}, ValueType(str, parsing.parse_float_or_path)),
+    ({list[float]}, ValueType(str, parsing.parse_floats, "LIST")),
+    ({list[float], str}, ValueType(str, parsing.parse_floats_or_word, "LIST")),
+    ({float, list[float]}, ValueType(str, parsing.parse_float_or_floats, "LIST")),
+    ({int, list[int]}, ValueType(str, parsing.parse_int_or_ints, "N|LIST")),
+    ({list[str]}, ValueType(str, parsing.parse_specs, "LIST")),
+    ({str, list[str]}, ValueType(str, parsing.parse_word_or_words, "LIST")),
 ]
 
 
@@ -145,7 +147,7 @@ def with_options(
         for name, field in config.model_fields.items()
         if (only is None or name in only)
         and name not in exclude
-        and (value_type := _get_value_type(name, field.annotation)) is not None
+        and (value_type := get_value_type(name, field.annotation)) is not None
     }
 
     def decorate(command: Callable[..., None]) -> Callable[..., None]:
@@ -166,6 +168,29 @@ def with_options(
             for name, value_type in value_types.items()
         ]
         return set_signature(run, command, [*generated, *declared.values()])
+
+    return decorate
+
+
+def with_option_group(
+    name: str, group: type
+) -> Callable[[Callable[..., None]], Callable[..., None]]:
+    """Return a decorator that gives a command one option per field of the dataclass `group`.
+
+    The options take the place of the command's parameter `name`, which receives them as a `group`.
+    """
+    hints = get_type_hints(group, include_extras=True)
+    members = [make_parameter(f.name, hints[f.name], f.default) for f in dataclasses.fields(group)]
+
+    def decorate(command: Callable[..., None]) -> Callable[..., None]:
+        def run(**arguments: object) -> None:
+            values = {key: arguments.pop(key) for key in hints}
+            command(**{name: group(**values)}, **arguments)
+
+        parameters = []
+        for parameter in inspect.signature(command, eval_str=True).parameters.values():
+            parameters += members if parameter.name == name else [parameter]
+        return set_signature(run, command, parameters)
 
     return decorate
 
@@ -198,7 +223,7 @@ def set_signature(
 def _make_option(
     config: type[ProblemConfig],
     name: str,
-    value_type: _ValueType,
+    value_type: ValueType,
     *,
     show_default: bool,
     hidden: bool,
@@ -235,16 +260,16 @@ def _describe_default(default: object) -> str:
     return f" (default: {', '.join(texts)})"
 
 
-def _get_value_type(name: str, annotation: Any) -> _ValueType | None:
+def get_value_type(name: str, annotation: Any) -> ValueType | None:
     """Return the type and parser of the option for a configuration field; None if it has none."""
     if name in ("times", "sleep"):
-        return _ValueType(str, parsing.parse_times_spec)
+        return ValueType(str, parsing.parse_times_spec)
     is_union = get_origin(annotation) in (Union, UnionType)
     members = set(get_args(annotation)) - {NoneType} if is_union else {annotation}
     if len(members) == 1:
         (member,) = members
         if member in (str, int, float, bool):
-            return _ValueType(member)
+            return ValueType(member)
         if get_origin(member) is Literal:
-            return _ValueType(str)
+            return ValueType(str)
     return next((value_type for types, value_type in _UNION_TYPES if types == members), None)

@@ -3,11 +3,14 @@
 from __future__ import annotations
 
 import math
+import sys
 from collections.abc import Sequence
 from contextlib import suppress
 from importlib.util import find_spec
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NoReturn
+
+import typer
 
 from asgrad._utils.console import make_console, new_table, print_untruncated
 from asgrad.errors import AsgradError, pluralize
@@ -34,6 +37,12 @@ def describe_problem(problem: Problem) -> str:
 def format_accuracy(accuracy: float) -> str:
     """Return an accuracy in percent, or "-" for a problem without class labels."""
     return "-" if math.isnan(accuracy) else f"{accuracy:.1%}"
+
+
+def exit_interrupted(message: str) -> NoReturn:
+    """Print `message` on stderr, and end the command with the exit code of Ctrl-C."""
+    print(f"asgrad: {message}", file=sys.stderr)
+    raise typer.Exit(130)
 
 
 def print_training(reporter: Reporter, title: str, run: StoredTraining) -> None:
@@ -143,18 +152,18 @@ def print_comparison_tables(reporter: Reporter, comparison: ComparisonResult) ->
             "targets": scenario.targets,
             "results": [
                 {
-                    "method": line.method,
-                    "stepsize": line.stepsize,
-                    "steps": line.n_steps,
-                    "time_to_target": [median for median, _, _ in line.times_to_target],
-                    **{name: getattr(line, name) for name in METRICS},
-                    "gradients": line.n_computed,
-                    "wasted_fraction": line.wasted,
-                    "mean_delay": line.tau_avg,
-                    "max_delay": line.tau_max,
+                    "method": summary.method,
+                    "stepsize": summary.stepsize,
+                    "steps": summary.n_steps,
+                    "time_to_target": [median for median, _, _ in summary.times_to_target],
+                    **{name: getattr(summary, name) for name in METRICS},
+                    "gradients": summary.n_computed,
+                    "wasted_fraction": summary.wasted,
+                    "mean_delay": summary.tau_avg,
+                    "max_delay": summary.tau_max,
                 }
-                for line in comparison.lines
-                if line.panel == scenario.name
+                for summary in comparison.lines
+                if summary.panel == scenario.name
             ],
         }
         for scenario in comparison.panels

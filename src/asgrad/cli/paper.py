@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-import sys
 from typing import Annotated
 
 import typer
 
 from asgrad._utils.console import new_table, print_untruncated
 from asgrad.cli.options import Out, Overwrite
+from asgrad.cli.output import exit_interrupted
 from asgrad.cli.reporter import Reporter
 
 
@@ -44,8 +44,7 @@ def paper(
     for note in result.notes:
         reporter.hint(f"note: {note}")
     if not result.found.complete:
-        print("asgrad: interrupted. Repeat the command to resume.", file=sys.stderr)
-        raise typer.Exit(130)
+        exit_interrupted("interrupted. Repeat the command to resume.")
     measurements = measurement_rows(result.verdicts)
     reporter.record(
         results=[dict(zip(MEASUREMENT_COLUMNS, row, strict=True)) for row in measurements]

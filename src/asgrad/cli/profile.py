@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import shlex
-import sys
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Annotated, Any
 
@@ -12,7 +11,7 @@ import typer
 from asgrad._runs.config import TrainConfig
 from asgrad._utils.console import new_table, print_untruncated
 from asgrad.cli.options import DURATION, ConfigArgument, Out, Overwrite, with_options
-from asgrad.cli.output import describe_problem, print_failures
+from asgrad.cli.output import describe_problem, exit_interrupted, print_failures
 from asgrad.cli.reporter import Reporter
 from asgrad.errors import check_positive
 
@@ -78,8 +77,7 @@ def profile(
     _print_durations(reporter, measured_times(trace))
     print(f"Compare methods on these workers: asgrad compare --times {shlex.quote(times)}")
     if interrupted:
-        print("asgrad: interrupted; the measurements so far were saved.", file=sys.stderr)
-        raise typer.Exit(130)
+        exit_interrupted("interrupted; the measurements so far were saved.")
 
 
 def _print_durations(reporter: Reporter, durations: Sequence[np.ndarray]) -> None:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import inspect
 import shlex
-import sys
 from collections.abc import Callable
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
@@ -12,7 +11,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 from asgrad.cli.options import DURATION, METHOD, OUTPUT, WORKERS, make_parameter, set_signature
-from asgrad.cli.output import print_page
+from asgrad.cli.output import exit_interrupted, print_page
 from asgrad.cli.reporter import Reporter
 from asgrad.cli.status import print_time_split, print_workers
 from asgrad.errors import AsgradError, pluralize
@@ -130,7 +129,6 @@ def print_served_run(reporter: Reporter, run: ServedRun, resume_command: str) ->
         print_page(run.folder)
     if run.status == "interrupted":
         command = resume_command.replace("{}", folder, 1)
-        print(f"asgrad: interrupted; resume with: asgrad {command}", file=sys.stderr)
-        raise typer.Exit(130)
+        exit_interrupted(f"interrupted; resume with: asgrad {command}")
     if run.n_failed or run.status == "diverged":
         raise typer.Exit(1)

@@ -12,25 +12,20 @@ import typer
 from asgrad._runs.config import CompareConfig
 from asgrad._utils.registry import split
 from asgrad.cli.command import reject_options_on_resume
-from asgrad.cli.compare import (
+from asgrad.cli.compare_options import (
     ALLOWED_ON_RESUME,
-    Address,
-    CompareEpochs,
-    On,
+    CompareOptions,
     build_arguments,
-    join_run_of_times,
+    join_from_run_folder,
 )
 from asgrad.cli.options import (
     METHOD,
     ConfigArgument,
-    Force,
-    Momentum,
-    Overwrite,
-    WeightDecay,
-    _get_value_type,
+    get_value_type,
+    with_option_group,
     with_options,
 )
-from asgrad.cli.output import print_page, print_sweep_tables
+from asgrad.cli.output import exit_interrupted, print_page, print_sweep_tables
 from asgrad.cli.reporter import Reporter
 from asgrad.errors import AsgradError, short_repr
 
@@ -46,6 +41,7 @@ _FLAGS = {"true": True, "false": False}
 
 
 @with_options(CompareConfig, exclude={"extra_stepsizes"})
+@with_option_group("shared", CompareOptions)
 def sweep(
     context: typer.Context,
     reporter: Reporter,
@@ -61,13 +57,7 @@ def sweep(
             rich_help_panel=METHOD,
         ),
     ] = None,
-    momentum: Momentum = None,
-    weight_decay: WeightDecay = None,
-    epochs: CompareEpochs = None,
-    on: On = None,
-    address: Address = None,
-    overwrite: Overwrite = False,
-    force: Force = False,
+    shared: CompareOptions,
     resume: Annotated[
         Path | None,
         typer.Option(
@@ -84,37 +74,36 @@ def sweep(
 
     Example: asgrad sweep --vary workers=2,4,8,16 --vary alpha=0.1,1 --methods sync,asgd,ringmaster
     """
-    from asgrad._runs.sweep_folder import FIGURES, TABLE, open_sweep, stored_sweep_config
+    from asgrad._runs.sweep_folder import FIGURES, TABLE, find_sweep_config, open_sweep
     from asgrad.experiments.sweeps.config import SweepConfig
 
-    config = join_run_of_times(options, config)
-    extra = {"momentum": momentum, "weight_decay": weight_decay, "epochs": epochs}
-    extra |= {"on": on, "address": address}  # type: ignore[dict-item]
-    options |= {key: value for key, value in extra.items() if value is not None}
+    config = join_from_run_folder(options, config)
+    for key in ("momentum", "weight_decay", "epochs", "on", "address"):
+        if (value := getattr(shared, key)) is not None:
+            options[key] = value
     if resume is None:
         settings = SweepConfig.read(config, options, parse_vary(vary or []))
     else:
         reject_options_on_resume(context, (*ALLOWED_ON_RESUME, "vary"))
-        stored = SweepConfig.read(stored_sweep_config(resume), {}, {})
+        stored = SweepConfig.read(find_sweep_config(resume), {}, {})
         settings = stored.extended(options, parse_vary(vary or []))
     out = settings.fixed.get("out")
     with open_sweep(
         resume or (out and os.path.expanduser(out)),
         config=settings.to_dict(),
-        overwrite=overwrite,
+        overwrite=shared.overwrite,
         resume=resume is not None,
     ) as writer:
         reporter.record(run=writer.target, complete=False)
         try:
-            result = _run(reporter, settings, writer, force)
+            result = _run(reporter, settings, writer, shared.force)
         except KeyboardInterrupt:
             result = None
         hint = writer.resume_hint
     if result is not None:
         print_sweep_tables(reporter, result)
     if result is None or not result.complete:
-        print(f"asgrad: interrupted. {hint}", file=sys.stderr)
-        raise typer.Exit(130)
+        exit_interrupted(f"interrupted. {hint}")
     folder = writer.target
     print(f"Run: {folder}   Table: {folder / TABLE}   Figures: {folder / FIGURES}")
     if not reporter.quiet:
@@ -143,7 +132,7 @@ def _run(reporter: Reporter, settings: SweepConfig, writer: SweepWriter, force: 
     return result
 
 
-def parse_vary(texts: list[str]) -> dict[str, list[object]]:
+def parse_vary(arguments: list[str]) -> dict[str, list[object]]:
     """Return the values of the options --vary by configuration key.
 
     Examples
@@ -154,7 +143,7 @@ def parse_vary(texts: list[str]) -> dict[str, list[object]]:
     from asgrad.experiments.sweeps.config import get_field
 
     vary: dict[str, list[object]] = {}
-    for text in texts:
+    for text in arguments:
         name, equals, values = text.partition("=")
         if not equals:
             raise AsgradError(
@@ -172,7 +161,7 @@ def parse_vary(texts: list[str]) -> dict[str, list[object]]:
 def _parse_value(key: str, name: str, text: str) -> object:
     """Parse one value in `--vary NAME=VALUES`, where `name` sets the configuration key `key`."""
     field = CompareConfig.model_fields.get(key)
-    value_type = _get_value_type(key, field.annotation if field else float)
+    value_type = get_value_type(key, field.annotation if field else float)
     if value_type is None:
         raise AsgradError(f"--vary: {name} can be varied only in a configuration file.")
     kind, parse, _ = value_type

@@ -8,12 +8,13 @@ from typing import Annotated, Any
 import typer
 
 from asgrad._runs.config import ProblemConfig
+from asgrad._runs.paths import FILE_KEYS
 from asgrad.cli.options import with_options
 from asgrad.cli.reporter import Reporter
 from asgrad.errors import AsgradError
 
 
-@with_options(ProblemConfig, only=("data", "test", "x0"), show_defaults=False)
+@with_options(ProblemConfig, only=FILE_KEYS, show_defaults=False)
 def verify(
     reporter: Reporter,
     options: dict[str, Any],

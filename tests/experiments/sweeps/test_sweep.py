@@ -10,7 +10,7 @@ import pytest
 
 import asgrad as ag
 from asgrad._runs import compare_folder
-from asgrad._runs.load import load_run, load_traced_run
+from asgrad._runs.load import load_run
 from asgrad.errors import AsgradWarning
 from asgrad.experiments.comparison import executor
 from asgrad.experiments.sweeps import planning
@@ -216,7 +216,6 @@ def test_rejected_call_leaves_the_stored_sweep_unchanged(tmp_path, error_line):
     ]:
         assert text in error_line(partial(sweep, out=out, **options))
     assert before == {path: path.read_bytes() for path in out.rglob("*") if path.is_file()}
-    assert "is a sweep" in error_line(lambda: load_traced_run(out))
 
 
 def test_edited_log_is_rejected_before_the_sweep_changes(tmp_path, error_line):

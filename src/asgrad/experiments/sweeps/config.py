@@ -167,7 +167,7 @@ def _read_file(path: Path) -> tuple[dict[str, Any], dict[str, Any]]:
     for key in own.keys() & PLACEMENT:
         if not isinstance(own[key], str):
             raise AsgradError(f"{path}: {key} must be a string, got {own[key]!r}.")
-    fields = CompareConfig._select_fields(path, values)
+    fields = CompareConfig.select_fields(path, values)
     fixed = own | {key: _resolve(key, value, path) for key, value in fields.items()}
     axes = _read_axes(vary, path)
     _reject_fixed_and_varied(fixed, axes)

@@ -1,0 +1,94 @@
+"""The options that `asgrad compare` and `asgrad sweep` share, and their conversion to keywords."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Annotated, Any
+
+import typer
+
+from asgrad._runs.config import KEYWORDS, CompareConfig, ProblemConfig
+from asgrad.cli.epochs import epochs_to_seconds
+from asgrad.cli.optimizer_options import set_optimizer_options
+from asgrad.cli.options import DURATION, RAY, Force, Momentum, Overwrite, WeightDecay
+from asgrad.errors import check_positive
+
+_EXTENSIONS = ("methods", "seeds", "stepsizes", "best", "window", "target", "widen")
+ALLOWED_ON_RESUME = (*_EXTENSIONS, "on", "address")
+
+
+@dataclass(frozen=True)
+class CompareOptions:
+    """The options of `asgrad compare` and `asgrad sweep` that are not fields of `CompareConfig`."""
+
+    momentum: Momentum = None
+    weight_decay: WeightDecay = None
+    epochs: Annotated[
+        float | None,
+        typer.Option(
+            help="Give every method the simulated time that the workers need for this many passes "
+            "over the training data if none of them waits. Replaces --until-time.",
+            rich_help_panel=DURATION,
+        ),
+    ] = None
+    on: Annotated[
+        str | None,
+        typer.Option(
+            help="Where replays are computed: threads, ray (default: threads).", rich_help_panel=RAY
+        ),
+    ] = None
+    address: Annotated[
+        str | None,
+        typer.Option(
+            help="Address of a Ray cluster (default: start Ray on this machine).",
+            rich_help_panel=RAY,
+        ),
+    ] = None
+    overwrite: Overwrite = False
+    force: Force = False
+
+
+def join_from_run_folder(options: dict[str, Any], config: Path | None) -> Path | None:
+    """Read `--times from-run RUN` as `--times from-run:RUN`, and return the config file, if any.
+
+    The parser takes RUN for the positional argument `config`. It is moved into `options` in place.
+    """
+    from asgrad.times import FromRun
+
+    if options.get("times") == FromRun.name and config is not None and config.is_dir():
+        options["times"] = FromRun(str(config)).label
+        return None
+    return config
+
+
+def build_arguments(
+    command: str,
+    settings: CompareConfig,
+    epochs: float | None,
+    momentum: float | None,
+    weight_decay: float | None,
+) -> tuple[CompareConfig, dict[str, Any]]:
+    """Build the problems of `settings`, and apply --epochs, --momentum and --weight-decay.
+
+    Returns the final settings, and the arguments of `asgrad.compare` that describe the experiment.
+    """
+    from asgrad.experiments.sweeps.worker_times import resize_times
+    from asgrad.recipes.parser import recipes_of
+    from asgrad.times import parse_times
+
+    if momentum is not None or weight_decay is not None:
+        methods = [
+            set_optimizer_options(command, recipe, momentum, weight_decay).label
+            for spec in settings.methods
+            for recipe in recipes_of(command, spec)
+        ]
+        settings = settings.model_copy(update={"methods": methods})
+    built = settings.build_problems()
+    if epochs is not None:
+        first = next(iter(built.values())) if isinstance(built, dict) else built
+        times: Any = resize_times(parse_times(command, settings.times), first.n_workers)
+        seconds = epochs_to_seconds(first, check_positive(command, "epochs", epochs), times)
+        settings = settings.model_copy(update={"until_time": seconds})
+    values = settings.model_dump(exclude={*ProblemConfig.model_fields, "out"})
+    return settings, {"problem": built} | {KEYWORDS.get(k, k): v for k, v in values.items()}
