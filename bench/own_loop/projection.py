@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterator
 import numpy as np
 
 import asgrad as ag
-from asgrad.encoders import Int8, wire
+from asgrad.encoders import Int8, wire_formats
 from asgrad.encoders.payload_encoder import decode_payload
 from asgrad.kernels.vectors import is_finite
 from bench import large_model
@@ -29,8 +29,8 @@ def _time(function: Callable[[], object]) -> float:
 def _measure_costs() -> tuple[float, float]:
     """Return the server's seconds per parameter for receiving one update, and for one step."""
     total = np.random.default_rng(0).standard_normal((_DIM, 1), np.float32)
-    payload = np.empty(wire.payload_bytes("int8", _DIM), np.uint8)
-    wire.encode_with_feedback("int8", total[:, 0].copy(), payload)
+    payload = np.empty(wire_formats.payload_bytes("int8", _DIM), np.uint8)
+    wire_formats.encode_with_feedback("int8", total[:, 0].copy(), payload)
 
     def receive() -> None:
         delta = decode_payload(Int8(), payload, _DIM, "float32")
@@ -44,7 +44,7 @@ def _measure_costs() -> tuple[float, float]:
 
 def _simulate_goodput(n: int, dim: int, bandwidth: float, costs: tuple[float, float]) -> float:
     """Return the share of the time that `n` equal workers train, with one-second steps."""
-    size = wire.payload_bytes("int8", dim)
+    size = wire_formats.payload_bytes("int8", dim)
     # The server decodes one update while it receives the next, so the slower of the two counts.
     links = ag.times.Links(
         latency=costs[1] * dim / 2, bandwidth=bandwidth, server_bandwidth=bandwidth,
