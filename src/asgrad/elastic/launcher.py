@@ -15,6 +15,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from multiprocessing import resource_tracker
 from multiprocessing.connection import Connection, wait
+from multiprocessing.process import BaseProcess
 from pathlib import Path
 from typing import Any
 
@@ -77,7 +78,7 @@ def launch(
     context = multiprocessing.get_context("spawn")
     with tempfile.TemporaryDirectory(prefix="asgrad-") as folder:
         group_config = str(Path(folder, "store")), n_processes, timeout
-        pipes, processes = list[Connection](), list[Any]()
+        pipes, processes = list[Connection](), list[BaseProcess]()
 
         def start() -> None:
             if sys.platform != "win32":  # only the parent should receive Ctrl-C
@@ -133,34 +134,34 @@ def _exit_with_parent() -> None:
     os._exit(1)
 
 
-def _collect_results(pipes: list[Connection], processes: list[Any]) -> list[Any]:
+def _collect_results(pipes: list[Connection], processes: list[BaseProcess]) -> list[Any]:
     """Return the results of all processes by rank, or raise the error of the first failure."""
-    missing: dict[Any, int] = {pipe: rank for rank, pipe in enumerate(pipes)}
+    pending: dict[Any, int] = {pipe: rank for rank, pipe in enumerate(pipes)}
     results, failures = dict[int, Any](), list[AsgradError]()
-    while missing and (ready := wait(list(missing), _GRACE_SECONDS if failures else None)):
-        for rank in [missing.pop(pipe) for pipe in ready]:
+    while pending and (ready := wait(list(pending), _GRACE_SECONDS if failures else None)):
+        for rank in [pending.pop(pipe) for pipe in ready]:
             try:
-                succeeded, results[rank], trace = pickle.loads(pipes[rank].recv_bytes())
+                succeeded, results[rank], traceback_text = pickle.loads(pipes[rank].recv_bytes())
             except (EOFError, OSError):  # listed first: it caused the other failures
                 failures.insert(0, _make_exit_error(rank, processes[rank]))
                 continue
             if not succeeded:
                 error = AsgradError(f"launch: process {rank} failed: {results[rank]}")
-                error.add_note(str(trace))
+                error.add_note(str(traceback_text))
                 failures.append(error)
     if failures:
         raise failures[0]
     return [results[rank] for rank in range(len(pipes))]
 
 
-def _make_exit_error(rank: int, process: Any) -> AsgradError:
+def _make_exit_error(rank: int, process: BaseProcess) -> AsgradError:
     """Return the error for a process that exited without sending a result."""
     process.join()
-    code = process.exitcode
+    code = process.exitcode or 0
     if code == 1:  # failures after start-up are sent through the pipe
         return AsgradError(
             f"launch: process {rank} could not import the main script; call launch under `if "
             '__name__ == "__main__":`.'
         )
-    how = f"by {signal.Signals(-code).name}" if code < 0 else f"with exit code {code}"
-    return AsgradError(f"launch: process {rank} was terminated {how} before it finished.")
+    cause = f"by {signal.Signals(-code).name}" if code < 0 else f"with exit code {code}"
+    return AsgradError(f"launch: process {rank} was terminated {cause} before it finished.")

@@ -15,55 +15,53 @@ from asgrad.errors import AsgradError
 class Exchange:
     """An asynchronous all-reduce of one layer group's gradient for one step."""
 
-    part: LayerGroup
+    layer_group: LayerGroup
     step: int
     flat: torch.Tensor
     """All-reduce buffer: gradients, number of contributors per tensor, number of participants."""
     work: Any
-    own: torch.Tensor | None
-    """Copy of this process's contribution, if the rule substitutes local gradients."""
-    groups: list[dict[str, Any]] | None = None
-    """Optimizer hyperparameters at `optimizer.step()`; None until then, which blocks the update."""
+    """The `torch.distributed` handle of the all-reduce."""
+    local: torch.Tensor | None
+    """Copy of this process's buffer, if the rule substitutes local gradients for late averages."""
+    hyperparameters: list[dict[str, Any]] | None = None
+    """The optimizer's settings at `optimizer.step()`; None until then, which blocks the update."""
 
     @property
     def has_arrived(self) -> bool:
-        """Whether the step was requested and the all-reduce is complete."""
-        return self.groups is not None and bool(self.work.is_completed())
+        """Whether the all-reduce is complete and `optimizer.step()` was called for it."""
+        return self.hyperparameters is not None and bool(self.work.is_completed())
 
     @property
     def is_missing(self) -> bool:
-        """Whether the step was requested but the all-reduce is still running."""
-        return self.groups is not None and not self.work.is_completed()
+        """Whether `optimizer.step()` was called but the all-reduce is still running."""
+        return self.hyperparameters is not None and not self.work.is_completed()
 
     @property
     def stepsizes(self) -> list[float]:
         """Learning rate of each tensor of the layer group."""
-        assert self.groups is not None
-        return [float(self.groups[i]["lr"]) for i in self.part.groups]
+        assert self.hyperparameters is not None
+        return [float(self.hyperparameters[i]["lr"]) for i in self.layer_group.param_group_indices]
 
 
 @dataclass(eq=False)
 class LayerGroup:
-    """The parameters of one dtype that a submodule owns directly, with their exchange state."""
+    """The parameters of one dtype that a submodule owns directly, and their pending updates."""
 
     name: str
     tensors: list[torch.nn.Parameter]
-    groups: list[int]
+    param_group_indices: list[int]
     """Index of each tensor's parameter group in the optimizer."""
     ready: dict[int, tuple[torch.Tensor, tuple[int, str]]] = field(default_factory=dict)
-    """Gradient and fingerprint of each tensor whose gradient for this step is complete, by index.
-    """
+    """The gradients of this step that are complete, with their fingerprints, by tensor index."""
     norm: float = 0.0
     """Norm of this process's most recent gradient."""
     in_flight: deque[Exchange] = field(default_factory=deque)
     used_at: int = -1
-    """Last step whose forward pass used the group. Parameters stay fixed for the rest of that step.
-    """
-    before: Any = None
+    """Last step whose forward pass used the group, which then stays fixed during that step."""
+    snapshot: tuple[list[torch.Tensor], list[dict[str, Any] | None]] | None = None
     """Parameters and optimizer state saved before a provisional step with the local gradient."""
     views: dict[int, tuple[list[torch.Tensor], list[float]]] = field(default_factory=dict)
-    """By step: the stale parameters that were used, and the largest stepsizes of the missing steps.
-    """
+    """By step: the stale parameters used, and each tensor's largest pending stepsize."""
 
     @property
     def is_ready(self) -> bool:
@@ -71,7 +69,7 @@ class LayerGroup:
         return len(self.ready) == len(self.tensors)
 
     @property
-    def has_step(self) -> bool:
+    def has_update(self) -> bool:
         """Whether the oldest pending update can be applied."""
         return bool(self.in_flight) and self.in_flight[0].has_arrived
 
@@ -79,8 +77,8 @@ class LayerGroup:
     def was_changed(self) -> bool:
         """Whether a gradient was modified or replaced after it was complete."""
         return any(
-            self.tensors[i].grad is not gradient or compute_fingerprint(gradient) != mark
-            for i, (gradient, mark) in self.ready.items()
+            self.tensors[i].grad is not gradient or compute_fingerprint(gradient) != fingerprint
+            for i, (gradient, fingerprint) in self.ready.items()
         )
 
     def describe(self) -> list[str]:
@@ -91,8 +89,10 @@ class LayerGroup:
         ]
 
     def pack_gradients(self, takes_part: bool) -> torch.Tensor:
-        """Return the all-reduce buffer: flattened gradients, then the flags described in
-        `Exchange`.
+        """Return the all-reduce buffer: the flattened gradients, followed by counts.
+
+        The counts are one flag per tensor that has a gradient, and the flag `takes_part`, which is
+        False in a process that has finished training.
         """
         gradients = [tensor.grad if takes_part else None for tensor in self.tensors]
         flat = [
@@ -106,8 +106,8 @@ class LayerGroup:
         """Return the gradient entries of an all-reduce buffer, without the trailing counts."""
         return flat[: -len(self.tensors) - 1]
 
-    def gradients(self, flat: torch.Tensor, n_processes: int) -> list[torch.Tensor | None]:
-        """Return the mean gradient of each tensor, or None where no process had a gradient."""
+    def unpack_gradients(self, flat: torch.Tensor, n_processes: int) -> list[torch.Tensor | None]:
+        """Return each tensor's mean gradient from an all-reduce buffer; None if it has none."""
         sizes = [tensor.numel() for tensor in self.tensors]
         *sums, counts = flat.split([*sizes, len(sizes) + 1])
         return [
@@ -163,7 +163,7 @@ def make_layer_groups(
         for tensor in group["params"]
         if tensor.requires_grad
     }
-    parts, seen = [], set[int]()
+    layer_groups, seen = [], set[int]()
     for name, submodule in module.named_modules():
         tensors = [
             tensor
@@ -172,10 +172,10 @@ def make_layer_groups(
         ]
         seen.update(map(id, tensors))
         for dtype in dict.fromkeys(tensor.dtype for tensor in tensors):
-            same = [tensor for tensor in tensors if tensor.dtype == dtype]
-            groups = [optimized[id(tensor)][1] for tensor in same]
-            parts.append(LayerGroup(name or "the module itself", same, groups))
-    if not parts or len(seen) < len(optimized):
+            same_dtype = [tensor for tensor in tensors if tensor.dtype == dtype]
+            indices = [optimized[id(tensor)][1] for tensor in same_dtype]
+            layer_groups.append(LayerGroup(name or "the module itself", same_dtype, indices))
+    if not layer_groups or len(seen) < len(optimized):
         raise AsgradError(
             "Scheduler: the optimizer must contain only parameters of the module, and at "
             f"least one, got {len(optimized)} trainable parameters, of which {len(seen)} belong "
@@ -192,4 +192,4 @@ def make_layer_groups(
             "Scheduler: parameters must be real, got a complex one; store it as a real "
             "parameter and call torch.view_as_complex in forward()."
         )
-    return parts
+    return layer_groups

@@ -133,9 +133,9 @@ def _check_seconds(name: str, seconds: Any) -> Seconds:
     return tuple(check_positive("Layers", name, value, zero=True) for value in seconds)
 
 
-def _expand_per_layer(name: str, seconds: Any, sizes: np.ndarray) -> np.ndarray:
+def _expand_per_layer(name: str, seconds: Seconds, sizes: np.ndarray) -> np.ndarray:
     """Return one duration per layer, dividing a total in proportion to the layer sizes."""
-    if not isinstance(seconds, tuple):
+    if not isinstance(seconds, Sequence):
         return np.asarray(seconds * sizes / sizes.sum())
     if len(seconds) != sizes.size:
         raise AsgradError(

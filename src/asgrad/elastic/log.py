@@ -19,7 +19,7 @@ _COLUMNS = ("waited", "late", "apart", "direction", "deviation", "rounding")
 
 
 class StepLog:
-    """Log of one process's waiting times and of the distances between its views and the model.
+    """One process's waiting times, and the distances of its stale parameters from the model.
 
     Parameters
     ----------
@@ -32,7 +32,7 @@ class StepLog:
     """
 
     def __init__(self, rule: Rule, measures: bool, is_linear: bool):
-        self.rule, self.is_linear = rule, is_linear
+        self.rule, self.measures, self.is_linear = rule, measures, is_linear
         self._empty_row = dict.fromkeys(_COLUMNS, 0.0)
         if not measures:
             self._empty_row.update(apart=np.nan, direction=np.nan)
@@ -50,33 +50,34 @@ class StepLog:
         finally:
             self._rows[-1]["waited"] += time.perf_counter() - start
 
-    def used(self, n_missing: int) -> None:
+    def record_use(self, n_missing: int) -> None:
         """Record that a layer group was used with `n_missing` updates outstanding."""
         self._rows[-1]["late"] += n_missing > 0
         self._max_staleness = max(self._max_staleness, n_missing)
 
-    def next_pass(self, n_parts: int) -> None:
-        """Finish the row of the current step and start a new one."""
-        self._rows[-1]["late"] /= n_parts
+    def end_step(self, n_layer_groups: int) -> None:
+        """Finish the statistics of the current step, and start those of the next."""
+        self._rows[-1]["late"] /= n_layer_groups
         self._rows.append(self._empty_row.copy())
 
     def record_step(self, exchange: Exchange, before: list[torch.Tensor]) -> None:
-        """Record the size of an applied update and the staleness of the view that lacked it."""
-        part, row = exchange.part, self._rows[exchange.step]
-        row["direction"] += part.squared_distance(before, exchange.stepsizes)
-        row["rounding"] += part.squared_rounding_error(exchange.stepsizes)
-        if exchange.own is not None:
-            apart = (
-                part.strip_counts(exchange.own)
-                - part.strip_counts(exchange.flat) / exchange.flat[-1]
-            )
-            row["deviation"] += float(torch.linalg.vector_norm(apart, dtype=torch.float64)) ** 2
-        # the parameters used by the next forward pass
-        view = part.views.pop(exchange.step + 1, None)
-        if view is not None:
-            self._rows[exchange.step + 1]["apart"] += part.squared_distance(*view)
+        """Record the size of an applied update, and the error of the forward pass that lacked it.
 
-    def record(self, processes: GlooGroup) -> Rounds:
+        `before` holds the layer group's parameters before the update.
+        """
+        group, row = exchange.layer_group, self._rows[exchange.step]
+        row["direction"] += group.squared_distance(before, exchange.stepsizes)
+        row["rounding"] += group.squared_rounding_error(exchange.stepsizes)
+        if exchange.local is not None:
+            mean = group.strip_counts(exchange.flat) / exchange.flat[-1]
+            error = group.strip_counts(exchange.local) - mean
+            row["deviation"] += float(torch.linalg.vector_norm(error, dtype=torch.float64)) ** 2
+        # The next step is the first whose forward pass should have had this update.
+        view = group.views.pop(exchange.step + 1, None)
+        if view is not None:
+            self._rows[exchange.step + 1]["apart"] += group.squared_distance(*view)
+
+    def gather(self, processes: GlooGroup) -> Rounds:
         """Gather the logs of all processes and return them as `Rounds`."""
         rows = np.array([[row[name] for name in _COLUMNS] for row in self._rows[:-1]])
         all_rows = processes.all_gather(rows.reshape(-1, len(_COLUMNS)))

@@ -10,7 +10,7 @@ import torch
 
 from asgrad.elastic.layer_groups import LayerGroup
 
-Change = tuple[LayerGroup, list[torch.Tensor | None]]
+_GroupUpdate = tuple[LayerGroup, list[torch.Tensor | None]]
 """A layer group and the gradients with which to update it."""
 
 
@@ -19,64 +19,65 @@ class LayerwiseOptimizer:
 
     def __init__(self, optimizer: torch.optim.Optimizer):
         self.optimizer = optimizer
-        self.in_flight = False
+        self.is_stepping = False
+        """Whether `step` is running, so that the optimizer's hooks must ignore the call."""
 
-    def groups(self) -> list[dict[str, Any]]:
+    def copy_hyperparameters(self) -> list[dict[str, Any]]:
         """Return a copy of the current hyperparameters of each parameter group."""
         return [
             {name: _copy_value(value) for name, value in group.items() if name != "params"}
             for group in self.optimizer.param_groups
         ]
 
-    def has_others(self, parts: Sequence[LayerGroup]) -> bool:
-        """Return True if an optimizer parameter outside `parts` has a gradient."""
-        known = {id(tensor) for part in parts for tensor in part.tensors}
+    def has_other_gradients(self, layer_groups: Sequence[LayerGroup]) -> bool:
+        """Return True if an optimizer parameter outside the layer groups has a gradient."""
+        known = {id(tensor) for group in layer_groups for tensor in group.tensors}
         return any(
             tensor.grad is not None and id(tensor) not in known
             for group in self.optimizer.param_groups
             for tensor in group["params"]
         )
 
-    def take(self, changes: Sequence[Change], groups: list[dict[str, Any]]) -> None:
-        """Update only the layer groups in `changes`, using the hyperparameters `groups`."""
-        tensors = [tensor for part, _ in changes for tensor in part.tensors]
-        group_indices = [i for part, _ in changes for i in part.groups]
+    def step(self, updates: Sequence[_GroupUpdate], hyperparameters: list[dict[str, Any]]) -> None:
+        """Run one optimizer step on only the layer groups in `updates`, with `hyperparameters`."""
+        tensors = [tensor for group, _ in updates for tensor in group.tensors]
+        group_indices = [i for group, _ in updates for i in group.param_group_indices]
         saved_gradients = [tensor.grad for tensor in tensors]
         original_groups = self.optimizer.param_groups
-        active_groups: list[dict[str, Any]] = [{**group, "params": []} for group in groups]
+        active_groups: list[dict[str, Any]] = [{**group, "params": []} for group in hyperparameters]
         for tensor, i in zip(tensors, group_indices, strict=True):
             active_groups[i]["params"].append(tensor)
-        self.optimizer.param_groups, self.in_flight = active_groups, True
+        self.optimizer.param_groups, self.is_stepping = active_groups, True
         try:
-            set_gradients(tensors, [gradient for _, gradients in changes for gradient in gradients])
+            set_gradients(tensors, [gradient for _, gradients in updates for gradient in gradients])
             with torch.inference_mode(False):  # state created in inference mode is immutable
                 type(self.optimizer).step(self.optimizer)
         finally:
-            self.optimizer.param_groups, self.in_flight = original_groups, False
+            self.optimizer.param_groups, self.is_stepping = original_groups, False
             set_gradients(tensors, saved_gradients)
 
-    def save(self, part: LayerGroup) -> None:
+    def save(self, group: LayerGroup) -> None:
         """Save a layer group's parameters and optimizer state for `restore`."""
         state = self.optimizer.state
         saved_state = [
             {name: _copy_value(value) for name, value in state[tensor].items()}
             if tensor in state
             else None
-            for tensor in part.tensors
+            for tensor in group.tensors
         ]
-        part.before = part.copy_parameters(), saved_state
+        group.snapshot = group.copy_parameters(), saved_state
 
-    def restore(self, part: LayerGroup) -> None:
+    def restore(self, group: LayerGroup) -> None:
         """Restore the parameters and optimizer state saved by `save`, if any."""
-        if part.before is None:
+        if group.snapshot is None:
             return
         with torch.no_grad():
-            for tensor, before, saved_state in zip(part.tensors, *part.before, strict=True):
+            for tensor, before, saved_state in zip(group.tensors, *group.snapshot, strict=True):
                 tensor.copy_(before)
                 self.optimizer.state.pop(tensor, None)
                 if saved_state is not None:
                     self.optimizer.state[tensor] = saved_state
-        part.before = None
+        group.snapshot = None
 
 
 def set_gradients(

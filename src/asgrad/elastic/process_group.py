@@ -97,9 +97,9 @@ class GlooGroup:
         with self.translate_errors("the gradients"):
             return self._start_collective(dist.all_reduce, flat)
 
-    def wait_for(self, work: Any, what: str) -> None:
-        """Wait for a work handle to complete; `what` names the data in error messages."""
-        with self.translate_errors(what):
+    def wait_for(self, work: Any, description: str) -> None:
+        """Wait for a collective to complete; `description` names its data in error messages."""
+        with self.translate_errors(description):
             while not work.is_completed():
                 time.sleep(_POLL_INTERVAL)
             work.wait()
@@ -150,8 +150,8 @@ class GlooGroup:
         return self._recent_works[-1]
 
     @contextmanager
-    def translate_errors(self, what: str) -> Iterator[None]:
-        """Convert gloo errors in the block to a one-line `AsgradError` that names `what`."""
+    def translate_errors(self, description: str) -> Iterator[None]:
+        """Convert gloo errors in the block to a one-line `AsgradError` about `description`."""
         try:
             yield
         except RuntimeError as error:
@@ -163,5 +163,5 @@ class GlooGroup:
             else:
                 reason = _first_line(text)
             raise AsgradError(
-                f"Scheduler: process {dist.get_rank()} did not receive {what}: {reason}."
+                f"Scheduler: process {dist.get_rank()} did not receive {description}: {reason}."
             ) from error

@@ -158,33 +158,33 @@ def schedule(
     bounds = layers.bounds(problem)
     n_workers, n_layers = problem.n_workers, bounds.size - 1
     seconds = layers.seconds(np.diff(bounds), np.dtype(problem.dtype).itemsize)
-    clock = _RoundTimeline(
+    timeline = _RoundTimeline(
         rule, seconds, _make_time_factor("times", times, n_workers, seed), n_workers, steps
     )
     network_factor = _make_time_factor("network", network, n_layers, seed)
     model = _ModelHistory(Gradients(problem, seed), stepsize, rule, bounds)
     evaluated = np.unique(np.linspace(0, steps, evaluations + 1).astype(np.int64))
-    measured = []
+    metrics = []
     with np.errstate(all="ignore"):  # divergence raises DivergedError instead
         for t in range(steps + 1):
             if t in evaluated:
-                measured.append(metrics_at(problem, model.x))
+                metrics.append(evaluate_model(problem, model.x))
             if t < steps:
-                clock.compute(t)
-                norms = model.step(t, clock.used[t])
-                clock.exchange(t, norms, network_factor)
-    loss, accuracy, gradient_norm = np.array(measured).T
+                timeline.run_passes(t)
+                norms = model.step(t, timeline.versions[t])
+                timeline.run_exchanges(t, norms, network_factor)
+    loss, accuracy, gradient_norm = np.array(metrics).T
     return ElasticResult(
         rule=rule,
-        waited=clock.waited,
-        late=(clock.used < np.arange(steps)[:, None, None]).mean(axis=2),
+        waited=timeline.waited,
+        late=(timeline.versions < np.arange(steps)[:, None, None]).mean(axis=2),
         apart=np.array(model.apart),
-        behind=int((np.arange(steps)[:, None, None] - clock.used).max()),
-        gradient=model.longest,
+        behind=int((np.arange(steps)[:, None, None] - timeline.versions).max()),
+        gradient=model.max_gradient_norm,
         deviation=model.deviation,
-        rounding=float(np.finfo(np.float64).eps) * model.size / stepsize,
+        rounding=float(np.finfo(np.float64).eps) * model.max_model_norm / stepsize,
         steps=evaluated,
-        times=np.concatenate([[0.0], clock.arrived.max(axis=1)])[evaluated],
+        times=np.concatenate([[0.0], timeline.arrived.max(axis=1)])[evaluated],
         loss=loss,
         accuracy=accuracy,
         gradient_norm=gradient_norm,
@@ -193,7 +193,7 @@ def schedule(
     )
 
 
-def metrics_at(problem: Problem, x: np.ndarray) -> tuple[float, float, float]:
+def evaluate_model(problem: Problem, x: np.ndarray) -> tuple[float, float, float]:
     """Return the loss, accuracy and ‖∇f‖ at x; ‖∇f‖ is NaN if the problem does not evaluate it."""
     square = np.nan
     with suppress(AsgradError):  # the full gradient is optional here
@@ -216,47 +216,48 @@ class _RoundTimeline:
         steps: int,
     ):
         self.rule, self.time_factor = rule, time_factor
-        self.forward, self.backward, self.takes = seconds
-        n_layers = self.takes.size
-        self.free = np.zeros(n_workers)  # end of each worker's last backward pass
-        self.passed = np.full(n_workers, -np.inf)  # when the rule lets each worker continue
-        self.ready = np.zeros(n_layers)  # when the slowest worker has each layer's gradient
+        self.forward, self.backward, self.exchange_seconds = seconds
+        n_layers = self.exchange_seconds.size
+        self.idle_at = np.zeros(n_workers)  # end of each worker's last backward pass
+        self.released_at = np.full(n_workers, -np.inf)  # when the rule lets each worker continue
+        self.ready_at = np.zeros(n_layers)  # when the slowest worker has each layer's gradient
         self.arrived = np.empty((steps, n_layers))
         self.waited = np.zeros((steps, n_workers))
-        self.used = np.empty((steps, n_workers, n_layers), np.int64)
-        self.used[:] = np.arange(steps)[:, None, None]
+        self.versions = np.empty((steps, n_workers, n_layers), np.int64)
         """Number of updates applied to each layer when it was used, by step, worker and layer."""
+        self.versions[:] = np.arange(steps)[:, None, None]
 
-    def compute(self, t: int) -> None:
+    def run_passes(self, t: int) -> None:
         """Simulate the forward and backward passes of all workers in step t."""
         first = max(0, t - self.rule.max_outstanding)  # all earlier steps have arrived
-        self.ready[:] = 0.0
-        for i, now in enumerate(self.free):
+        self.ready_at[:] = 0.0
+        for i, now in enumerate(self.idle_at):
             start = max(now, self.arrived[first].max()) if t >= self.rule.max_outstanding else now
             self.waited[t, i] += start - now
             now, factor = start, self.time_factor(i, t, start)
             for layer, duration in enumerate(self.forward):
                 arrived = self.arrived[first:t, layer]  # in step order
-                start = max(now, min(arrived[-1], self.passed[i])) if t else now
+                start = max(now, min(arrived[-1], self.released_at[i])) if t else now
                 self.waited[t, i] += start - now
                 if t and start < arrived[-1]:
-                    self.used[t, i, layer] = first + (arrived <= latest_tied(np.array(start))).sum()
+                    n_arrived = (arrived <= latest_tied(np.array(start))).sum()
+                    self.versions[t, i, layer] = first + n_arrived
                 now = start + factor * duration
             for layer in reversed(range(self.backward.size)):
                 now += factor * self.backward[layer]
-                self.ready[layer] = max(self.ready[layer], now)
-            self.free[i] = now
+                self.ready_at[layer] = max(self.ready_at[layer], now)
+            self.idle_at[i] = now
 
-    def exchange(self, t: int, norms: np.ndarray, network_factor: _TimeFactor) -> None:
+    def run_exchanges(self, t: int, norms: np.ndarray, network_factor: _TimeFactor) -> None:
         """Simulate the all-reduces of step t and compute when each worker may continue."""
         now = self.arrived[t - 1].max() if t else 0.0
-        for layer in reversed(range(self.takes.size)):
-            start = max(now, self.ready[layer])
-            now = start + network_factor(layer, t, start) * self.takes[layer]
+        for layer in reversed(range(self.exchange_seconds.size)):
+            start = max(now, self.ready_at[layer])
+            now = start + network_factor(layer, t, start) * self.exchange_seconds[layer]
             self.arrived[t, layer] = now
         timestamps = [-np.inf, *np.unique(self.arrived[t])]
         for i, worker_norms in enumerate(norms):
-            self.passed[i] = next(
+            self.released_at[i] = next(
                 timestamp
                 for timestamp in timestamps
                 if self.rule.passes(worker_norms, self.arrived[t] <= timestamp)
@@ -264,43 +265,47 @@ class _RoundTimeline:
 
 
 class _ModelHistory:
-    """The model, its recent history and the workers' stale views of it."""
+    """The simulated model, its recent versions, and the stale views that workers use."""
 
     def __init__(self, gradients: Gradients, stepsize: float, rule: Rule, bounds: np.ndarray):
         self.gradients, self.stepsize, self.rule = gradients, stepsize, rule
         self.layers = [slice(*pair) for pair in pairwise(bounds)]
         self.x = np.array(gradients.problem.x0, np.float64)
-        self.past = deque([self.x], maxlen=rule.max_outstanding + 1)  # x_t is the last entry
-        self.own = np.zeros((gradients.problem.n_workers, self.x.size))
+        self.history = deque([self.x], maxlen=rule.max_outstanding + 1)  # x_t is the last entry
+        self.local_gradients = np.zeros((gradients.problem.n_workers, self.x.size))
         self.apart: list[np.ndarray] = []
-        self.longest = self.deviation = 0.0
-        self.size = float(np.linalg.norm(self.x))
+        self.max_gradient_norm = self.deviation = 0.0
+        self.max_model_norm = float(np.linalg.norm(self.x))
 
-    def step(self, t: int, used: np.ndarray) -> np.ndarray:
-        """Take step t with gradients computed at the views; return ‖g_i‖ by worker and layer."""
-        views = np.array([self._view(t, i, steps) for i, steps in enumerate(used)])
+    def step(self, t: int, versions: np.ndarray) -> np.ndarray:
+        """Take step t with gradients at the workers' stale views; return ‖g_i‖ by worker and layer.
+
+        `versions` holds the number of updates in each layer that each worker used.
+        """
+        views = np.array([self._make_view(t, i, row) for i, row in enumerate(versions)])
         self.apart.append(np.linalg.norm(views - self.x, axis=1) / self.stepsize)
-        self.own = np.array(
+        self.local_gradients = np.array(
             [self.gradients.sampled(v[:, None], i, t)[:, 0] for i, v in enumerate(views)]
         )
-        mean = self.own.mean(axis=0)
+        mean = self.local_gradients.mean(axis=0)
         self.x = self.x - self.stepsize * mean
         if not np.isfinite(self.x).all():
             raise DivergedError(f"schedule: the run diverged at step {t}; use a smaller stepsize.")
-        self.past.append(self.x)
-        self.size = max(self.size, float(np.linalg.norm(self.x)))
-        self.longest = max(self.longest, float(np.linalg.norm(mean)))
-        farthest = np.linalg.norm(self.own - mean, axis=1).max()
+        self.history.append(self.x)
+        self.max_model_norm = max(self.max_model_norm, float(np.linalg.norm(self.x)))
+        self.max_gradient_norm = max(self.max_gradient_norm, float(np.linalg.norm(mean)))
+        farthest = np.linalg.norm(self.local_gradients - mean, axis=1).max()
         self.deviation = max(self.deviation, float(farthest))
-        return np.stack([np.linalg.norm(self.own[:, part], axis=1) for part in self.layers], axis=1)
+        norms = [np.linalg.norm(self.local_gradients[:, layer], axis=1) for layer in self.layers]
+        return np.stack(norms, axis=1)
 
-    def _view(self, t: int, worker: int, used: np.ndarray) -> np.ndarray:
-        """Return a worker's view at step t: each layer with the updates that had arrived."""
+    def _make_view(self, t: int, worker: int, versions: np.ndarray) -> np.ndarray:
+        """Return the model that a worker uses at step t: each layer after `versions` updates."""
         view = np.empty_like(self.x)
-        for part, n_steps in zip(self.layers, used, strict=True):
-            view[part] = self.past[n_steps - t - 1][part]
+        for layer, n_steps in zip(self.layers, versions, strict=True):
+            view[layer] = self.history[n_steps - t - 1][layer]
             if n_steps < t and self.rule.substitutes:
-                view[part] -= self.stepsize * self.own[worker, part]
+                view[layer] -= self.stepsize * self.local_gradients[worker, layer]
         return view
 
 

@@ -69,7 +69,7 @@ class Rounds:
         formula += " and rounding" if rounding > 1e-3 * bound else ""
         return Consistency(
             measured=float(self.apart.max(initial=0.0)),
-            typical=_root_mean_square(self.apart),
+            typical=float(np.sqrt(_mean(np.square(self.apart)))),
             model=0.0,
             gradient=self.gradient,
             bound=bound + rounding,
@@ -90,8 +90,3 @@ class Rounds:
 def _mean(values: np.ndarray) -> float:
     """Return the mean, or 0 for an empty array."""
     return float(values.mean()) if values.size else 0.0
-
-
-def _root_mean_square(values: np.ndarray) -> float:
-    """Return the root mean square, or 0 for an empty array."""
-    return float(np.sqrt(_mean(np.square(values))))

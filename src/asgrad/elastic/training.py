@@ -12,7 +12,7 @@ import torch.distributed as dist
 from asgrad.elastic.launcher import launch
 from asgrad.elastic.rules import Rule, parse_rule
 from asgrad.elastic.scheduler import Scheduler
-from asgrad.elastic.simulation import ElasticResult, metrics_at
+from asgrad.elastic.simulation import ElasticResult, evaluate_model
 from asgrad.elastic.statistics import Rounds
 from asgrad.errors import check_decay, check_integer, check_positive, check_type
 from asgrad.kernels.random import Purpose, generator, job_stream, stream_key
@@ -79,11 +79,11 @@ def train(
         check_positive("train", "timeout", timeout),
     )
     results = launch(_run_worker, problem.n_workers, problem, settings, timeout=timeout)
-    record, seconds, model = results[0]
-    ends = np.array(problem.x0, np.float64), model
-    loss, accuracy, gradient_norm = np.array([metrics_at(problem, x) for x in ends]).T
+    statistics, seconds, model = results[0]
+    first_and_last = np.array(problem.x0, np.float64), model
+    loss, accuracy, gradient_norm = np.array([evaluate_model(problem, x) for x in first_and_last]).T
     return ElasticResult(
-        **vars(record),
+        **vars(statistics),
         steps=np.array([0, steps]),
         times=np.array([0.0, seconds]),
         loss=loss,
@@ -114,7 +114,7 @@ def _run_worker(
         optimizer.zero_grad()
         problem.sampled_loss(module, worker, step, rng).backward()
         optimizer.step()
-    record = scheduler.finish()
+    statistics = scheduler.finish()
     seconds = time.perf_counter() - start
     model = torch.cat([parameter.detach().reshape(-1) for parameter in trained]).double().numpy()
-    return record, seconds, model
+    return statistics, seconds, model
