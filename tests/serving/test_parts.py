@@ -10,7 +10,7 @@ import asgrad as ag
 from asgrad.encoders.payload_encoder import PayloadEncoder, decode_payload
 from asgrad.serving.downloads import Downloads
 from asgrad.serving.goodput import split_time
-from asgrad.serving.launcher import _share_machine
+from asgrad.serving.launcher import _assign_resources
 from asgrad.serving.messages import Assignment, describe_mismatch
 from asgrad.serving.replica import Replica
 from asgrad.trace import JobStatus
@@ -88,7 +88,7 @@ def test_time_split_of_a_trace_worked_out_by_hand():
 
 def test_copies_take_the_visible_gpus_in_turn(monkeypatch):
     monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "2,5")
-    assert [_share_machine(rank, 3, 2)["CUDA_VISIBLE_DEVICES"] for rank in range(3)] == [*"252"]
+    assert [_assign_resources(rank, 3, 2)["CUDA_VISIBLE_DEVICES"] for rank in range(3)] == [*"252"]
 
 
 @pytest.mark.parametrize(

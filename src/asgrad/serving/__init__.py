@@ -1,4 +1,4 @@
-"""Training with the user's own loop: workers `join` a server that averages their progress."""
+"""Training with the user's own PyTorch loops, which `join` a server that averages their updates."""
 
 from __future__ import annotations
 
@@ -12,13 +12,14 @@ if TYPE_CHECKING:
     from asgrad.serving.server import serve
     from asgrad.serving.worker import Worker, join
 
-# Imported lazily: a worker needs no server, a server no PyTorch, and the mailbox neither.
+# Imported lazily: a worker needs no server code, a server needs no PyTorch, and the mailbox actor
+# needs neither.
 _MODULES = {
-    "ServedRun": "asgrad.serving.results",
-    "Worker": "asgrad.serving.worker",
-    "join": "asgrad.serving.worker",
-    "launch": "asgrad.serving.launcher",
-    "serve": "asgrad.serving.server",
+    "ServedRun": ".results",
+    "Worker": ".worker",
+    "join": ".worker",
+    "launch": ".launcher",
+    "serve": ".server",
 }
 
 __all__ = ["ServedRun", "Worker", "join", "launch", "serve"]

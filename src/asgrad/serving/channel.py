@@ -1,4 +1,4 @@
-"""The server's end of the mailbox."""
+"""The server's side of the communication with its workers, through the Ray mailbox actor."""
 
 from __future__ import annotations
 
@@ -17,12 +17,12 @@ from asgrad.serving.messages import NAMESPACE
 from asgrad.serving.object_store import unmap_object_store
 
 _POLL_SECONDS = 1.0
-_NAME_SECONDS = 15.0  # Ray frees the name of a killed server within a few seconds
+_NAME_RELEASE_SECONDS = 15.0  # Ray frees the name of a killed server within a few seconds
 _MAX_CALLS = 100_000  # every worker keeps one call open
 
 
-class Channel:
-    """Sends and receives the server's messages.
+class ServerEndpoint:
+    """Starts the mailbox actor, and sends and receives the server's messages through it.
 
     Parameters
     ----------
@@ -34,20 +34,20 @@ class Channel:
     Attributes
     ----------
     last_seen : dict of str to float
-        The `time.monotonic` of each connection's last message. A thread keeps it current, so a busy
-        server does not mistake its own delay for the silence of a worker.
+        The `time.monotonic` of the last message, by connection ID. A thread keeps it current, so a
+        busy server does not mistake its own delay for an unresponsive worker.
     """
 
     def __init__(self, ray: Any, name: str):
         self._ray, self._mailbox = ray, _start_mailbox(ray, name)
-        self._numbers = itertools.count()
+        self._sequence_numbers = itertools.count()
         self._inbox: queue.SimpleQueue[tuple[str, object, float] | Exception] = queue.SimpleQueue()
         self.last_seen: dict[str, float] = {}
         self._thread = threading.Thread(target=self._listen, daemon=True, name="asgrad-mailbox")
         self._thread.start()
 
     def receive(self, timeout: float) -> tuple[str, object, float] | None:
-        """Return the next message with its token and arrival time, or None after `timeout`."""
+        """Return the next (connection ID, message, arrival time), or None after `timeout` s."""
         try:
             item = self._inbox.get(timeout=timeout)
         except queue.Empty:
@@ -56,33 +56,33 @@ class Channel:
             raise AsgradError(f"serve: lost the connection to Ray: {describe_error(item)}.")
         return item
 
-    def post(self, token: str, message: object) -> None:
-        """Send a message to a connection without waiting."""
-        self._mailbox.post.remote(next(self._numbers), token, message)
+    def post(self, connection_id: str, message: object) -> None:
+        """Send a message to a worker's connection without waiting for its delivery."""
+        self._mailbox.post.remote(next(self._sequence_numbers), connection_id, message)
 
-    def forget(self, token: str) -> None:
+    def forget(self, connection_id: str) -> None:
         """Discard a connection's undelivered messages, and the models that they refer to."""
-        self.last_seen.pop(token, None)
-        self.post(token, None)
+        self.last_seen.pop(connection_id, None)
+        self.post(connection_id, None)
 
     def share(self, array: np.ndarray) -> Any:
-        """Copy an array to Ray's object store, from which each node downloads it once."""
+        """Put an array in Ray's object store and return its reference; nodes download it once."""
         reference = self._ray.put(array)
         unmap_object_store(array.nbytes)
         return reference
 
     def serialize(self, value: object) -> bytes:
-        """Return `value` in the form in which Ray sends it."""
+        """Return `value` serialized with Ray's cloudpickle."""
         return self._ray.cloudpickle.dumps(value)
 
     def close(self) -> None:
-        """Remove the mailbox."""
+        """Kill the mailbox actor and wait for the receiving thread to end."""
         with suppress(Exception):  # Ray may already be gone
             self._ray.kill(self._mailbox)
         self._thread.join(2 * _POLL_SECONDS)
 
     def _listen(self) -> None:
-        """Move messages from the mailbox to the inbox until the mailbox is gone."""
+        """Move messages from the mailbox actor to the local inbox until the actor dies."""
         try:
             while True:
                 self._enqueue(self._ray.get(self._mailbox.receive.remote(_POLL_SECONDS)))
@@ -91,13 +91,13 @@ class Channel:
 
     def _enqueue(self, batch: list[tuple[str, object]]) -> None:
         """Timestamp received messages and add them to the inbox."""
-        for token, message in batch:
-            self.last_seen[token] = now = time.monotonic()
-            self._inbox.put((token, message, now))
+        for connection_id, message in batch:
+            self.last_seen[connection_id] = now = time.monotonic()
+            self._inbox.put((connection_id, message, now))
 
 
 def _start_mailbox(ray: Any, name: str) -> Any:
-    """Start the mailbox on this node, so that a payload crosses the network only once."""
+    """Start the mailbox actor on the server's node, so that updates cross the network only once."""
     from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
     node = NodeAffinitySchedulingStrategy(ray.get_runtime_context().get_node_id(), soft=True)
@@ -105,7 +105,7 @@ def _start_mailbox(ray: Any, name: str) -> Any:
         name=name, namespace=NAMESPACE, num_cpus=0, max_concurrency=_MAX_CALLS,
         scheduling_strategy=node,
     )  # fmt: skip
-    deadline = time.monotonic() + _NAME_SECONDS
+    deadline = time.monotonic() + _NAME_RELEASE_SECONDS
     while True:
         try:
             return actor.remote()

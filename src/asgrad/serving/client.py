@@ -1,4 +1,4 @@
-"""A worker's end of the mailbox."""
+"""A worker's side of the communication with the server: connecting to Ray, and messaging."""
 
 from __future__ import annotations
 
@@ -27,14 +27,8 @@ class Disconnected(Exception):
     """The connection to the server has ended. The worker may open another."""
 
 
-class Cluster:
-    """A worker's connection to Ray.
-
-    Parameters
-    ----------
-    address : str or None
-        Address of the cluster. Default: RAY_ADDRESS, or else a Ray node on this machine.
-    """
+class ClusterConnection:
+    """A worker's connection to the Ray cluster, through which it finds the server."""
 
     def __init__(self, address: str | None):
         self.ray = import_ray()
@@ -51,12 +45,14 @@ class Cluster:
                 "launch SCRIPT, or set RAY_ADDRESS to the cluster of asgrad serve."
             ) from error
 
-    def find_server(self, name: str, timeout: float) -> Client:
-        """Return a connection to the server `name`, waiting up to `timeout` seconds for it."""
+    def find_server(self, name: str, timeout: float) -> WorkerEndpoint:
+        """Return a new endpoint for the server `name`, waiting up to `timeout` seconds for it."""
         start, is_announced = time.monotonic(), False
         while (waited := time.monotonic() - start) < timeout:
             try:
-                return Client(self.ray, self.ray.get_actor(name, namespace=NAMESPACE), timeout)
+                return WorkerEndpoint(
+                    self.ray, self.ray.get_actor(name, namespace=NAMESPACE), timeout
+                )
             except ValueError:  # no actor has this name
                 pass
             except Exception:  # a broken ray:// connection does not recover by itself
@@ -73,11 +69,11 @@ class Cluster:
         )
 
     def close(self) -> None:
-        """Disconnect from Ray, unless the user connected."""
+        """Disconnect from Ray, unless the user called `ray.init` themselves."""
         self._connection.close()
 
     def _connect(self) -> Connection:
-        """Connect to Ray. A busy head node sometimes fails to start the process behind ray://."""
+        """Connect to Ray, with retries: a busy head node sometimes aborts a ray:// connection."""
         for _ in range(_MAX_RETRIES):
             try:
                 return connect(self.ray, self._address, 0, ships_code=False)
@@ -88,50 +84,50 @@ class Cluster:
         return connect(self.ray, self._address, 0, ships_code=False)
 
 
-class Client:
-    """One connection to a server. Threads send its heartbeats and download its models.
+class WorkerEndpoint:
+    """A worker's connection to a server. Background threads send heartbeats and download models.
 
     Parameters
     ----------
     ray : module
         The connected `ray` module.
     mailbox : ray.actor.ActorHandle
-        The server's mailbox.
+        The actor that relays messages to and from the server.
     max_idle : float
-        Seconds without a look at the inbox after which the worker's loop counts as hung. Heartbeats
-        then pause, so that the server frees the slot.
+        Seconds without a check for messages after which the training loop counts as hung.
+        Heartbeats then pause, so that the server can replace this worker.
     """
 
     def __init__(self, ray: Any, mailbox: Any, max_idle: float):
-        self.token = secrets.token_hex(8)
+        self.connection_id = secrets.token_hex(8)
         self._max_idle, self._active_at = max_idle, math.inf
         self._ray, self._mailbox = ray, mailbox
         self._inbox: queue.SimpleQueue[object] = queue.SimpleQueue()
         self._closed = threading.Event()
 
     def open(self, hello: object) -> None:
-        """Deliver the first message, then start listening."""
+        """Send the join request `hello`, then start the receiving and heartbeat threads."""
         self.send(hello, timeout=None)
-        for target in (self._listen, self._beat):
+        for target in (self._listen, self._send_heartbeats):
             threading.Thread(target=target, daemon=True, name="asgrad-worker").start()
 
     @property
     def has_message(self) -> bool:
-        """Whether `receive` would return at once."""
+        """Whether `receive` would return at once. Reading this marks the loop as active."""
         self._active_at = time.monotonic()
         return not self._inbox.empty()
 
     def send(self, message: object, timeout: float | None = 0.0) -> None:
-        """Send a message, and wait up to `timeout` seconds for its delivery."""
+        """Send a message and wait up to `timeout` seconds for delivery; None means no limit."""
         try:
-            call = self._mailbox.send.remote(self.token, message)
+            call = self._mailbox.send.remote(self.connection_id, message)
             if timeout != 0:
                 self._ray.get(call, timeout=timeout)
         except Exception as error:  # Ray raises its own exception types
             raise Disconnected from error
 
     def receive(self, timeout: float | None = None) -> object:
-        """Return the next message, or None after `timeout` seconds."""
+        """Return the server's next message, or None after `timeout` seconds."""
         self._active_at = math.inf
         try:
             message = self._inbox.get(timeout=timeout)
@@ -144,14 +140,14 @@ class Client:
         return message
 
     def close(self, reason: str = "") -> None:
-        """Tell the server that the worker leaves, if that is still possible."""
+        """Tell the server that this worker leaves, if possible; `reason` describes a failure."""
         if not self._closed.is_set():
             self._closed.set()
             with suppress(Disconnected):
                 self.send(Goodbye(reason), _GOODBYE_SECONDS)
 
     def _listen(self) -> None:
-        """Fill the inbox until the connection ends."""
+        """Receive the server's messages into the local inbox until the connection ends."""
         try:
             while not self._closed.is_set():
                 self._fetch()
@@ -160,7 +156,7 @@ class Client:
 
     def _fetch(self) -> None:
         """Add the next message to the inbox, after downloading the model that it refers to."""
-        message = self._ray.get(self._mailbox.fetch.remote(self.token, _FETCH_SECONDS))
+        message = self._ray.get(self._mailbox.fetch.remote(self.connection_id, _FETCH_SECONDS))
         if isinstance(message, Assignment):
             message = message._replace(
                 model=None if message.model is None else self._ray.get(message.model),
@@ -168,10 +164,10 @@ class Client:
             )
         if message is not None:
             self._inbox.put(message)
-        if isinstance(message, Assignment) and message.row < 0:
+        if isinstance(message, Assignment) and message.is_final:
             self.close()  # at once, so that the server need not wait for the end of a step
 
-    def _beat(self) -> None:
+    def _send_heartbeats(self) -> None:
         """Send heartbeats until the connection ends."""
         with suppress(Disconnected):
             while not self._closed.wait(HEARTBEAT_SECONDS):

@@ -1,4 +1,4 @@
-"""The server's choice of what to send to bring a worker's model up to date."""
+"""Model downloads: whether a worker receives the whole model or only compressed differences."""
 
 from __future__ import annotations
 
@@ -7,30 +7,35 @@ from typing import Any
 
 import numpy as np
 
-from asgrad.serving.channel import Channel
+from asgrad.serving.channel import ServerEndpoint
 
 
 class Downloads:
-    """The newest model and the latest compressed differences, as Ray objects.
+    """The server's newest model and its latest compressed model differences, in Ray's object store.
 
-    All workers share one sequence of differences, and it is kept only as far back as it is smaller
-    than the model. The server's memory therefore does not grow with the number of workers.
+    Each server step yields one difference. All workers share this sequence, and it is kept only as
+    far back as it is smaller than the model. The server's memory therefore does not grow with the
+    number of workers.
 
     Parameters
     ----------
-    channel : Channel
-        Stores the objects.
+    endpoint : ServerEndpoint
+        Puts the arrays in the object store.
     """
 
-    def __init__(self, channel: Channel):
-        self._channel = channel
+    def __init__(self, endpoint: ServerEndpoint):
+        self._endpoint = endpoint
         self._differences: deque[Any] = deque()
-        """The payloads that lead to the newest model, oldest first."""
+        """References to the compressed differences that lead to the newest model, oldest first."""
         self._payload_bytes = 0
         self._model: Any = None
 
     def record_step(self, payload: np.ndarray, n_needed: int, model_bytes: int) -> None:
-        """Note a server step with its `payload`; no worker is more than `n_needed` steps behind."""
+        """Store the compressed model difference `payload` of a new server step.
+
+        Old differences are dropped once there are `n_needed`, the number of steps that the most
+        outdated worker lacks, or once they are larger than the model, `model_bytes`.
+        """
         self._model, self._payload_bytes = None, payload.nbytes
         if payload.size:
             while self._differences and (
@@ -38,17 +43,19 @@ class Downloads:
                 or (len(self._differences) + 1) * payload.nbytes > model_bytes
             ):
                 self._differences.popleft()
-            self._differences.append(self._channel.share(payload))
+            self._differences.append(self._endpoint.share(payload))
 
     def select(self, version: int, step: int, x: np.ndarray) -> tuple[Any, list[Any], int]:
-        """Return the whole model or None, the differences, and their size in bytes.
+        """Choose the download that updates a worker's model from step `version` to `x` at `step`.
 
-        They take a worker from step `version`, which is −1 for a newcomer, to `x` at `step`.
+        `version` is −1 for a worker that has no model yet. Returns a reference to the whole model
+        (None if differences suffice), references to the differences, and the download's size in
+        bytes.
         """
         n_behind = step - version
         if version >= 0 and n_behind <= len(self._differences):
             differences = list(self._differences)[len(self._differences) - n_behind :]
             return None, differences, n_behind * self._payload_bytes
         if self._model is None:
-            self._model = self._channel.share(x.reshape(-1))
+            self._model = self._endpoint.share(x.reshape(-1))
         return self._model, [], x.nbytes

@@ -1,4 +1,4 @@
-"""How the workers of a served run spent their time."""
+"""Goodput: the breakdown of the workers' time in a served run into training and overheads."""
 
 from __future__ import annotations
 
@@ -15,8 +15,8 @@ def split_time(trace: Trace, overlapped_seconds: float = 0.0) -> dict[str, float
     trace : Trace
         The trace of a served run.
     overlapped_seconds : float
-        Time in which workers trained during the last three activities, which is taken from those in
-        proportion.
+        Time in which workers kept training while they downloaded, uploaded or waited. It counts as
+        training, and is subtracted from those three activities in proportion.
 
     Returns
     -------

@@ -1,4 +1,4 @@
-"""The callback that makes a Hugging Face `Trainer` a worker."""
+"""The callback that makes a Hugging Face `Trainer` a worker of a served run."""
 
 from __future__ import annotations
 
@@ -8,10 +8,10 @@ import torch
 from transformers import TrainerCallback
 
 from asgrad.errors import AsgradError
-from asgrad.serving.worker import Worker, join
+from asgrad.serving.trainer_callback import JoinCallbackBase
 
 
-class JoinCallback(TrainerCallback):
+class JoinCallback(JoinCallbackBase, TrainerCallback):
     """Joins a run for the duration of `Trainer.train`, and stops training when the run is over.
 
     Each worker shuffles the data differently, and the loss that the trainer logs is recorded.
@@ -27,25 +27,18 @@ class JoinCallback(TrainerCallback):
         The worker, once training has begun.
     """
 
-    def __init__(self, **options: Any):
-        self._options = options
-        self.worker: Worker | None = None
-
     def on_train_begin(self, args: Any, state: Any, control: Any, **objects: Any) -> None:
-        """Join the run."""
-        if args.world_size > 1:
-            raise AsgradError(
-                f"JoinCallback: a worker must be one process, got {args.world_size}; start the "
-                "script without torchrun or accelerate launch."
-            )
+        """Join the run, and give the data sampler a seed that differs between workers."""
+        hint = "start the script without torchrun or accelerate launch"
+        self._check_single_process(args.world_size, hint)
         if args.load_best_model_at_end:
             raise AsgradError(
                 "JoinCallback: load_best_model_at_end would send an old checkpoint to the server "
                 "as an update; turn it off."
             )
         if self.worker is not None and not self.worker.done:  # the last call of train raised
-            self.worker.__exit__(RuntimeError, RuntimeError("training was restarted"), None)
-        self.worker = join(objects["model"], objects["optimizer"], **self._options).__enter__()
+            self._leave(RuntimeError("training was restarted"))
+        self._join(objects["model"], objects["optimizer"])
         # The trainer's sampler has a seed of its own, which is the same in every copy of a script.
         sampler = objects["train_dataloader"]
         while sampler is not None and self._options.get("reseed", True):
@@ -66,5 +59,4 @@ class JoinCallback(TrainerCallback):
 
     def on_train_end(self, args: Any, state: Any, control: Any, **objects: Any) -> None:
         """Send the remaining progress and leave the run."""
-        if self.worker is not None:
-            self.worker.__exit__(None, None, None)
+        self._leave()

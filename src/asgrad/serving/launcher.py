@@ -17,7 +17,7 @@ from asgrad.errors import AsgradError, check_choice, check_integer, check_path, 
 from asgrad.recipes import AnyRecipe
 from asgrad.serving import messages
 from asgrad.serving.results import ServedRun
-from asgrad.serving.server import Hooks, open_server
+from asgrad.serving.server import UnsavedOptions, open_server
 from asgrad.serving.settings import MAX_SLOTS, ServeSettings
 from asgrad.training.workers.ray.connection import (
     _temporary_variables,
@@ -77,23 +77,23 @@ def launch(
         raise AsgradError(f"launch: script must be a Python file, got {short_repr(str(script))}.")
     if workers is not None:
         check_integer("launch", "workers", workers, minimum=1, maximum=MAX_SLOTS)
-    hook_names = [field.name for field in fields(Hooks)]
+    saved, unsaved = ([f.name for f in fields(kind)] for kind in (ServeSettings, UnsavedOptions))
     for name in options:
-        check_choice("option of launch", name, hook_names + [f.name for f in fields(ServeSettings)])
-    hooks = Hooks(**{name: options.pop(name) for name in hook_names if name in options})
-    given = options | {"workers": None if resume else workers or 2}
+        check_choice("option of launch", name, unsaved + saved)
+    extras = UnsavedOptions(**{name: options.pop(name) for name in unsaved if name in options})
+    overrides = options | {"workers": None if resume else workers or 2}
     command = [sys.executable, str(script), *map(str, arguments)]
     with (
-        open_server(out, recipe, given, resume, hooks) as server,
+        open_server(out, recipe, overrides, resume, extras) as server,
         open_local_ray() as (ray, variables),
     ):
         n_copies = workers or server.settings.workers or 2
         n_gpus = int(ray.cluster_resources().get("GPU", 0))
         environments = [
-            {**os.environ, **variables, **_share_machine(rank, n_copies, n_gpus)}
+            {**os.environ, **variables, **_assign_resources(rank, n_copies, n_gpus)}
             for rank in range(n_copies)
         ]
-        with closing(_Copies(command, environments, server.log)) as copies:
+        with closing(_ScriptProcesses(command, environments, server.log)) as copies:
             run = server.run(ray, variables[messages.NAME_VARIABLE], copies.supervise)
         if copies.failures:
             warn(f"launch: {'; '.join(copies.failures)}.")
@@ -102,11 +102,11 @@ def launch(
 
 @contextmanager
 def open_local_ray() -> Iterator[tuple[Any, dict[str, str]]]:
-    """Start a local Ray, and yield the module and the variables with which workers find it."""
+    """Start a local Ray; yield the module and the environment variables that workers need."""
     ray = import_ray()
     with ExitStack() as stack:
         with ExitStack() as starting:
-            if not ray.is_initialized():  # the copies need the instance's token, which is in here
+            if not ray.is_initialized():  # the copies need the token that is set in this block
                 starting.enter_context(local_only(ray))
                 os.environ.setdefault("RAY_AUTH_MODE", "token")
                 # Ray lowers the priority of actors, but every round waits for the mailbox.
@@ -118,8 +118,8 @@ def open_local_ray() -> Iterator[tuple[Any, dict[str, str]]]:
         yield ray, {**variables, "RAY_ADDRESS": address, messages.NAME_VARIABLE: name}
 
 
-def _share_machine(rank: int, n_copies: int, n_gpus: int) -> dict[str, str]:
-    """Return the variables that give one copy its number, its cores and its GPU."""
+def _assign_resources(rank: int, n_copies: int, n_gpus: int) -> dict[str, str]:
+    """Return the environment variables that set a script copy's rank, thread count and GPU."""
     threads = os.environ.get("OMP_NUM_THREADS", str(max(1, cpu_count() // n_copies)))
     variables = {
         "ASGRAD_RANK": str(rank),
@@ -133,8 +133,8 @@ def _share_machine(rank: int, n_copies: int, n_gpus: int) -> dict[str, str]:
     return variables
 
 
-class _Copies:
-    """The processes that run the script."""
+class _ScriptProcesses:
+    """The subprocesses in which `launch` runs the copies of the training script."""
 
     def __init__(
         self, command: list[str], environments: list[dict[str, str]], log: Callable[[str], None]
@@ -145,7 +145,7 @@ class _Copies:
         self.failures: list[str] = []
 
     def supervise(self) -> bool:
-        """Restart the copies that were killed, and return True if any is running."""
+        """Restart the processes that a signal killed, and return True if any is still running."""
         for rank, process in list(self._running.items()):
             if (code := process.poll()) is None:
                 continue
@@ -159,7 +159,7 @@ class _Copies:
         return bool(self._running)
 
     def close(self) -> None:
-        """End the copies that are still running."""
+        """Terminate the processes that are still running, and kill those that do not exit."""
         for process in self._running.values():
             process.terminate()
         for process in self._running.values():
@@ -170,7 +170,7 @@ class _Copies:
                 process.wait()
 
     def _start(self, rank: int) -> subprocess.Popen[bytes]:
-        """Start one copy, in its own session so that Ctrl-C reaches only the server."""
+        """Start one copy of the script, in its own session so Ctrl-C reaches only the server."""
         return subprocess.Popen(
             self._command, env=self._environments[rank], stdin=subprocess.DEVNULL,
             start_new_session=True,

@@ -1,4 +1,4 @@
-"""The callback that makes a Lightning `Trainer` a worker."""
+"""The callback that makes a Lightning `Trainer` a worker of a served run."""
 
 from __future__ import annotations
 
@@ -6,8 +6,8 @@ import sys
 from collections.abc import Mapping
 from typing import Any
 
-from asgrad.errors import AsgradError
-from asgrad.serving.worker import Worker, find_batch_size, join
+from asgrad.serving.trainer_callback import JoinCallbackBase
+from asgrad.serving.worker import find_batch_size
 
 # Lightning is published under two names, and a trainer accepts only callbacks of its own package.
 if "pytorch_lightning" in sys.modules and "lightning.pytorch" not in sys.modules:
@@ -19,7 +19,7 @@ else:
         from pytorch_lightning import Callback
 
 
-class JoinCallback(Callback):
+class JoinCallback(JoinCallbackBase, Callback):
     """Joins a run for the duration of `Trainer.fit`, and stops training when the run is over.
 
     The loss that `training_step` returns is recorded. With several optimizers, a step of the last
@@ -36,22 +36,13 @@ class JoinCallback(Callback):
         The worker, once fitting has begun.
     """
 
-    def __init__(self, **options: Any):
-        self._options = options
-        self.worker: Worker | None = None
-
     def on_fit_start(self, trainer: Any, pl_module: Any) -> None:
-        """Join the run. This is before the data loader draws its seed."""
-        if trainer.world_size > 1:
-            raise AsgradError(
-                f"JoinCallback: a worker must be one process, got {trainer.world_size}; pass "
-                "devices=1 to the Trainer."
-            )
-        options: dict[str, Any] = {"samples_per_step": 0, **self._options}
-        self.worker = join(pl_module, trainer.optimizers[-1], **options).__enter__()
+        """Join the run. This happens before the data loader draws its seed, so reseeding works."""
+        self._check_single_process(trainer.world_size, "pass devices=1 to the Trainer")
+        self._join(pl_module, trainer.optimizers[-1], samples_per_step=0)
 
     def on_train_batch_start(self, trainer: Any, pl_module: Any, batch: Any, index: int) -> None:
-        """Count the samples here, because `training_step` need not call `forward`."""
+        """Count the batch's samples; a forward hook would miss steps that never call `forward`."""
         if self.worker is not None and "samples_per_step" not in self._options:
             self.worker.add_samples(find_batch_size(batch))
 
@@ -67,10 +58,8 @@ class JoinCallback(Callback):
 
     def on_train_end(self, trainer: Any, pl_module: Any) -> None:
         """Send the remaining progress and leave the run."""
-        if self.worker is not None:
-            self.worker.__exit__(None, None, None)
+        self._leave()
 
     def on_exception(self, trainer: Any, pl_module: Any, exception: BaseException) -> None:
         """Leave the run without sending an update."""
-        if self.worker is not None:
-            self.worker.__exit__(type(exception), exception, None)
+        self._leave(exception)

@@ -1,6 +1,7 @@
-"""The Ray actor that relays messages, since workers and server are drivers and cannot be called.
+"""The Ray actor that relays messages between the server and its workers.
 
-It belongs to the server's process and dies with it, which is how workers notice a dead server.
+Server and workers are Ray drivers, which cannot call each other directly. The actor belongs to the
+server's process and dies with it, which is how workers notice a dead server.
 """
 
 from __future__ import annotations
@@ -13,20 +14,23 @@ _MAX_BATCH = 100  # small messages per call
 
 
 class Mailbox:
-    """One queue of messages for the server, and one for each connection of a worker."""
+    """Ray actor with one message queue for the server and one for each worker connection."""
 
     def __init__(self) -> None:
         self._to_server: asyncio.Queue[tuple[str, object]] = asyncio.Queue()
         self._to_workers: dict[str, asyncio.Queue[object]] = defaultdict(asyncio.Queue)
-        self._early: dict[int, tuple[str, object]] = {}
+        self._out_of_order: dict[int, tuple[str, object]] = {}
         self._n_posted = 0
 
-    async def send(self, token: str, message: object) -> None:
-        """Queue a message from the connection `token` for the server."""
-        self._to_server.put_nowait((token, message))
+    async def send(self, connection_id: str, message: object) -> None:
+        """Queue a worker's message for the server."""
+        self._to_server.put_nowait((connection_id, message))
 
     async def receive(self, timeout: float) -> list[tuple[str, object]]:
-        """Return messages for the server, with at most one model-sized payload among them."""
+        """Return the server's queued (connection ID, message) pairs, waiting up to `timeout` s.
+
+        A batch ends at its first update, because each update can be as large as the model.
+        """
         batch = []
         with suppress(TimeoutError):
             async with asyncio.timeout(timeout):
@@ -37,23 +41,24 @@ class Mailbox:
             batch.append(self._to_server.get_nowait())
         return batch
 
-    async def post(self, number: int, token: str, message: object) -> None:
-        """Queue the server's message `number` for a worker; None discards that worker's queue.
+    async def post(self, number: int, connection_id: str, message: object) -> None:
+        """Queue a message from the server for a worker; None discards that worker's queue.
 
-        Ray may run the calls of an asynchronous actor in any order, so the numbers restore it.
+        Ray may run the calls of an asynchronous actor in any order. The server therefore numbers
+        its messages consecutively, and they are queued in the order of `number`.
         """
-        self._early[number] = token, message
-        while self._n_posted in self._early:
-            token, message = self._early.pop(self._n_posted)
+        self._out_of_order[number] = connection_id, message
+        while self._n_posted in self._out_of_order:
+            connection_id, message = self._out_of_order.pop(self._n_posted)
             self._n_posted += 1
             if message is None:
-                self._to_workers.pop(token, None)
+                self._to_workers.pop(connection_id, None)
             else:
-                self._to_workers[token].put_nowait(message)
+                self._to_workers[connection_id].put_nowait(message)
 
-    async def fetch(self, token: str, timeout: float) -> object:
-        """Return the next message for the connection `token`, or None after `timeout` seconds."""
+    async def fetch(self, connection_id: str, timeout: float) -> object:
+        """Return the next message for a worker, or None after `timeout` seconds."""
         with suppress(TimeoutError):
             async with asyncio.timeout(timeout):
-                return await self._to_workers[token].get()
+                return await self._to_workers[connection_id].get()
         return None

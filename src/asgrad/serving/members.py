@@ -1,4 +1,8 @@
-"""The workers of a served run: who holds which slot, and the statistics of each slot."""
+"""Membership of a served run: admitting workers, detecting dead ones, and their statistics.
+
+A *slot* is a worker index of the run. A connected worker waits until a slot is free, and another
+worker can take the slot over when it leaves.
+"""
 
 from __future__ import annotations
 
@@ -9,7 +13,7 @@ from dataclasses import dataclass, field
 from asgrad._runs.served_folder import WorkerStatistics
 from asgrad.errors import sanitize_name
 from asgrad.serving import messages
-from asgrad.serving.channel import Channel
+from asgrad.serving.channel import ServerEndpoint
 from asgrad.serving.messages import Architecture, Arrays, Hello
 from asgrad.training.workers.base import Job
 
@@ -18,77 +22,81 @@ _MAX_DOUBLINGS = 6
 
 @dataclass
 class Member:
-    """One connection of a worker."""
+    """The server's record of one connected worker. A worker that reconnects gets a new record."""
 
-    token: str
+    connection_id: str
     name: str
+    architecture: Architecture
     timeout: float
-    """Seconds of silence after which it counts as dead."""
+    """Seconds without a message after which the worker counts as dead."""
     slot: int = -1
-    """Its index in the run, or −1 while it waits for one."""
+    """The worker's index in the run, or −1 while it waits for a free one."""
     version: int = -1
-    """Server step of the last model that it has or was sent, or −1."""
+    """Server step of the newest model that the worker has or was sent, or −1 if none."""
     jobs: dict[int, Job] = field(default_factory=dict)
-    """Its unfinished jobs by row."""
+    """The worker's unfinished jobs, by their row in the trace's job table."""
     buffers: Arrays = field(default_factory=dict)
-    """Its latest buffers."""
+    """The module buffers, such as BatchNorm statistics, in the worker's latest update."""
     needs_buffers: bool = True
+    """Whether the next assignment must carry all float buffers, not only the averaged ones."""
     was_rejected: bool = False
+    """Whether the next assignment must report that the latest update was invalid."""
     delivered: Job | None = None
-    """Its latest job whose update arrived."""
+    """The job of the worker's latest valid update, until the next job is assigned."""
     n_dropped: int = 0
+    """Number of the worker's updates that the method dropped as too stale."""
 
 
-class Members:
-    """The connected workers, in order of arrival.
+class Membership:
+    """The workers that are connected to the server, and the slots (worker indices) that they hold.
 
     Parameters
     ----------
-    channel : Channel
-        Carries their messages.
+    endpoint : ServerEndpoint
+        Carries the messages to and from the workers.
     timeout : float
-        Seconds of silence after which a worker counts as dead. It doubles for a worker each time
-        that happens, so that a link on which heartbeats queue behind a payload still works.
+        Seconds without a message after which a worker counts as dead. It doubles for a worker each
+        time that happens, so that a slow link, on which heartbeats queue behind an update, still
+        works.
     log : callable
-        Receives one line per event.
+        Receives a line of text whenever a worker joins, leaves or is refused.
     """
 
-    def __init__(self, channel: Channel, timeout: float, log: Callable[[str], None]):
-        self.channel, self._timeout, self.log = channel, timeout, log
-        self.by_token: dict[str, Member] = {}
+    def __init__(self, endpoint: ServerEndpoint, timeout: float, log: Callable[[str], None]):
+        self.endpoint, self._timeout, self.log = endpoint, timeout, log
+        self.by_connection: dict[str, Member] = {}
         self.by_slot: dict[int, Member] = {}
         self.statistics: list[WorkerStatistics] = []
         self.architecture: Architecture | None = None
-        """The run's architecture, once it has an initial model."""
-        self._unchecked: dict[str, Architecture] = {}
+        """The architecture that all workers must share; None until there is an initial model."""
 
     @property
     def last_state(self) -> str:
-        """The state of the slot that was heard from most recently."""
+        """The state, such as "training" or "left", of the most recently active worker."""
         latest = max(self.statistics, key=lambda slot: slot.last_seen, default=None)
         return latest.state if latest else ""
 
-    def greet(self, token: str, hello: Hello) -> None:
-        """Add a worker to those that wait for a slot, or refuse it."""
+    def register(self, connection_id: str, hello: Hello) -> None:
+        """Add a new worker to those that wait for admission, or refuse it if it is incompatible."""
         if hello[0] != messages.PROTOCOL:
-            self.refuse(token, "the server has another version of asgrad")
+            self.refuse(connection_id, "the server has another version of asgrad")
             return
         timeout = self._timeout * 2 ** min(hello.n_timeouts, _MAX_DOUBLINGS)
-        self.by_token[token] = Member(token, sanitize_name(hello.name, 80), timeout)
-        self._unchecked[token] = hello.architecture
-        self._check_architectures()
+        member = Member(connection_id, sanitize_name(hello.name, 80), hello.architecture, timeout)
+        self.by_connection[connection_id] = member
+        self._check_architecture(member)
 
-    def adopt_architecture(self, source: str | Architecture) -> Architecture:
-        """Fix the run's architecture, given directly or as the token of a waiting worker."""
-        self.architecture = self._unchecked[source] if isinstance(source, str) else source
-        self._check_architectures()
-        return self.architecture
+    def adopt_architecture(self, architecture: Architecture) -> None:
+        """Set the run's model architecture, and refuse the connected workers that have another."""
+        self.architecture = architecture
+        for member in list(self.by_connection.values()):
+            self._check_architecture(member)
 
     def admit(self, n_slots: int) -> list[Member]:
-        """Give the lowest free slots to waiting workers, and return those workers."""
-        if len(self.by_token) == len(self.by_slot):
+        """Give the lowest free worker indices below `n_slots` to waiting workers; return these."""
+        if len(self.by_connection) == len(self.by_slot):
             return []
-        waiting = [member for member in self.by_token.values() if member.slot < 0]
+        waiting = [member for member in self.by_connection.values() if member.slot < 0]
         free = (slot for slot in range(n_slots) if slot not in self.by_slot)
         admitted = []
         for member, slot in zip(waiting, free, strict=False):
@@ -102,7 +110,7 @@ class Members:
         return admitted
 
     def remove(self, member: Member, state: str, reason: str = "", quietly: bool = False) -> None:
-        """Forget a worker, and show `state` for its slot."""
+        """Remove a worker and free its index. `state`, such as "left", goes into the statistics."""
         if member.slot >= 0:
             self._update_last_seen(member)
             self.statistics[member.slot].state = state
@@ -110,42 +118,40 @@ class Members:
             if not quietly:
                 suffix = f": {sanitize_name(reason, 300)}" if reason else ""
                 self.log(f"worker {member.slot} {state}{suffix}")
-        del self.by_token[member.token]
-        self._unchecked.pop(member.token, None)
-        self.channel.forget(member.token)
+        del self.by_connection[member.connection_id]
+        self.endpoint.forget(member.connection_id)
 
-    def refuse(self, token: str, reason: str) -> None:
-        """Tell a worker that has no slot why it cannot join."""
-        member = self.by_token.pop(token, None)
-        self._unchecked.pop(token, None)
+    def refuse(self, connection_id: str, reason: str) -> None:
+        """Turn away a worker that has not been admitted yet, and send it the reason."""
+        member = self.by_connection.pop(connection_id, None)
         self.log(f"refused {member.name if member else 'a worker'}: {sanitize_name(reason, 300)}")
-        self.channel.post(token, messages.Refusal(reason))
+        self.endpoint.post(connection_id, messages.Refusal(reason))
 
-    def find_silent(self) -> list[Member]:
-        """Return the workers that have not been heard from within their timeout."""
+    def find_timed_out(self) -> list[Member]:
+        """Return the workers that have sent no message within their timeout."""
         for member in self.by_slot.values():
             self._update_last_seen(member)
-        return [member for member in self.by_token.values() if self._age(member) > member.timeout]
+        members = self.by_connection.values()
+        return [member for member in members if self._get_silent_seconds(member) > member.timeout]
 
-    def dismiss_stranger(self, token: str, message: object) -> None:
-        """Answer a message from a connection that is not a member, or no longer one."""
+    def answer_non_member(self, connection_id: str, message: object) -> None:
+        """Answer a message from an unknown or removed worker, which must then join again."""
         if isinstance(message, messages.Goodbye):
-            self.channel.forget(token)
+            self.endpoint.forget(connection_id)
         else:
-            self.channel.post(token, messages.Eviction())
+            self.endpoint.post(connection_id, messages.Eviction())
 
-    def _age(self, member: Member) -> float:
+    def _get_silent_seconds(self, member: Member) -> float:
         """Return the seconds since a worker's last message."""
         now = time.monotonic()
-        return now - self.channel.last_seen.get(member.token, now)
+        return now - self.endpoint.last_seen.get(member.connection_id, now)
 
     def _update_last_seen(self, member: Member) -> None:
-        """Copy the time of a worker's last message to its slot's statistics."""
-        self.statistics[member.slot].last_seen = time.time() - self._age(member)
+        """Record the Unix time of a worker's last message in its statistics."""
+        self.statistics[member.slot].last_seen = time.time() - self._get_silent_seconds(member)
 
-    def _check_architectures(self) -> None:
-        """Refuse the new workers whose model differs from the run's, once that is known."""
-        while self.architecture and self._unchecked:
-            token, architecture = self._unchecked.popitem()
-            if mismatch := messages.describe_mismatch(self.architecture, architecture):
-                self.refuse(token, f"the model differs from the run's: {mismatch}")
+    def _check_architecture(self, member: Member) -> None:
+        """Refuse a worker if the run's model architecture is known and the worker's differs."""
+        expected = self.architecture
+        if expected and (mismatch := messages.describe_mismatch(expected, member.architecture)):
+            self.refuse(member.connection_id, f"the model differs from the run's: {mismatch}")

@@ -7,28 +7,28 @@
                            <-    ModelRequest   (to the first worker of a new run only)
     InitialModel           ->
                            <-    Welcome or Refusal
-                           <-    Assignment     \\
-    Started, Update        ->                    | once per job
-                           <-    Assignment     /  the last one has no job and ends the run
+                           <-    Assignment     |
+    Started, Update        ->                   | once per job
+                           <-    Assignment     (the last one has no job and ends the run)
     Goodbye                ->
 
-A worker also sends a `Heartbeat` every second. Each connection has a new random token, and an
-update names its job. The server accepts an update only while that connection holds that job, and
-nothing is ever sent again, so no update can be applied twice.
+A worker also sends a `Heartbeat` every second. Each connection has a new random ID, and an update
+names its job by the job's row in the trace. The server accepts an update only while that connection
+holds that job, and nothing is ever sent again, so no update can be applied twice.
 """
 
 from __future__ import annotations
 
+import os
 from typing import Any, NamedTuple
 
 import numpy as np
 
 PROTOCOL = 1
-"""Increment this whenever a message changes."""
+"""Version of the message formats. Increment it whenever a message changes."""
 NAMESPACE = "asgrad"
-DEFAULT_NAME = "asgrad"
 NAME_VARIABLE = "ASGRAD_NAME"
-"""Environment variable that overrides `DEFAULT_NAME`, the server's name in the cluster."""
+"""Environment variable with the name under which workers find the server on the cluster."""
 HEARTBEAT_SECONDS = 1.0
 
 Shapes = dict[str, tuple[int, ...]]
@@ -46,126 +46,138 @@ class Architecture(NamedTuple):
 
 
 class Hello(NamedTuple):
-    """A request to join."""
+    """A worker's request to join the run."""
 
     protocol: int
     name: str
     architecture: Architecture
-    previous: str
-    """Token of this worker's previous connection, or "" for its first."""
+    previous_connection: str
+    """ID of this worker's previous connection, or "" if this is its first."""
     n_timeouts: int
-    """Number of times that the server has given up on this worker."""
+    """Number of times that the server has removed this worker as unresponsive."""
 
 
 class InitialModel(NamedTuple):
-    """The model at which a run starts."""
+    """The first worker's answer to `ModelRequest`: the model from which the run starts."""
 
     x: np.ndarray
     buffers: Arrays
     exports: dict[str, dict[str, str]]
-    """For each file of the final model, the name of the tensor to store under each key."""
+    """For each file of the final model: the parameter or buffer to store under each key."""
     files: dict[str, str]
-    """Configuration files to store next to them."""
+    """Text of the configuration files to store beside the final model, by file name."""
 
 
 class Started(NamedTuple):
-    """The worker has loaded the model of a job."""
+    """A worker's notice that it has loaded the model of a job and starts training."""
 
     row: int
 
 
 class Update(NamedTuple):
-    """The result of a job."""
+    """A worker's result of a job: the change in its model, and its training statistics."""
 
     row: int
     payload: np.ndarray | None
     """The encoded pseudo-gradient, or None if it contained NaN or infinity."""
     checksum: int
-    """CRC-32 of the model that the job read, if the server asked for it."""
+    """CRC-32 of the model from which the job started, or 0 if the server did not ask for it."""
     buffers: Arrays
     steps: int
     samples: int
     seconds: float
     overlapped_steps: int
-    """Steps taken before the job's model arrived. `samples` includes theirs, `steps` does not."""
+    """Local steps taken before the job's model arrived. They count in `samples`, not in `steps`."""
     overlapped_seconds: float
     metrics: dict[str, float]
 
 
 class Heartbeat(NamedTuple):
-    """The worker is alive."""
+    """A worker's periodic notice that it is alive."""
 
 
 class Goodbye(NamedTuple):
-    """The worker leaves."""
+    """A worker's notice that it leaves the run."""
 
     reason: str
-    """Empty if its loop ended normally."""
+    """The error that ended the worker's training loop, or "" if the loop ended normally."""
 
 
 class ModelRequest(NamedTuple):
-    """The server needs an initial model."""
+    """The server's request that a worker send its model as the initial model of the run."""
 
 
 class Refusal(NamedTuple):
-    """The worker cannot take part."""
+    """The server's answer to a worker that cannot join, for example because its model differs."""
 
     reason: str
 
 
 class Eviction(NamedTuple):
-    """The server has given up on this connection. The worker may join again."""
+    """The server's notice that it has removed this connection. The worker may join again."""
 
 
 class Welcome(NamedTuple):
-    """The worker's slot and the settings of the run."""
+    """The server's answer to an admitted worker: its worker index and the settings of the run."""
 
     slot: int
     n_joined: int
-    """Number of earlier admissions. Unlike `slot`, it is never reused."""
+    """Number of earlier admissions. Unlike the worker index `slot`, it is never reused."""
     encoder: bytes
-    """The upload encoder, serialized so that the mailbox need not import it."""
+    """The encoder that compresses updates, serialized so that the mailbox need not import it."""
     key: int
+    """Key of the encoder's random stream."""
     download: str
-    """Wire format of model differences, or "" if models are always sent whole."""
+    """Format of compressed model differences, such as "int8", or "" if models are sent whole."""
     overlap: bool
     wants_checksum: bool
 
 
 class Assignment(NamedTuple):
-    """A model, and a job to run from it. A worker must load the models in order."""
+    """The server's model, and a job to run from it. A worker must load the models in order."""
 
     model: Any
-    """The whole model, or None. This and the differences travel as Ray object references."""
+    """The whole model, or None if `differences` replace it. Both travel as Ray references."""
     differences: list[Any]
-    """Payloads to add to the worker's previous model."""
+    """Compressed model differences to add to the worker's previous model."""
     buffers: Arrays
     step: int
     row: int = -1
     """The job's row in the trace, or −1 if the run is over."""
     draw: int = 0
+    """The job's index in the worker's random stream."""
     steps: int = 0
     seconds: float = 0.0
-    """If positive, the job lasts this long instead of `steps` steps."""
+    """If positive, the job lasts this many seconds instead of `steps` local steps."""
     canceled: tuple[int, ...] = ()
-    """Rows of earlier jobs to abandon."""
+    """Trace rows of the earlier jobs that the worker must abandon."""
     was_rejected: bool = False
-    """Whether the previous update contained NaN or infinity."""
+    """Whether the worker's previous update contained NaN or infinity."""
+
+    @property
+    def is_final(self) -> bool:
+        """Whether the run is over, so that this message carries the final model and no job."""
+        return self.row < 0
+
+
+def resolve_server_name(name: str | None) -> str:
+    """Return `name`, or else the server name from the environment, or else the default."""
+    return name or os.environ.get(NAME_VARIABLE) or "asgrad"
 
 
 def describe_mismatch(expected: Architecture, actual: Architecture) -> str:
-    """Return the first difference between a run's and a worker's architecture, or ""."""
-    for kind, ours, theirs in (
+    """Describe the first difference between the run's and a worker's architecture; "" if none."""
+    for kind, run_shapes, worker_shapes in (
         ("trainable parameter", expected.trainable, actual.trainable),
         ("buffer", expected.buffers, actual.buffers),
     ):
-        for name in {**ours, **theirs}:
-            if name not in ours:
+        for name in {**run_shapes, **worker_shapes}:
+            if name not in run_shapes:
                 return f"the run has no {kind} {name!r}"
-            if name not in theirs:
+            if name not in worker_shapes:
                 return f"this model has no {kind} {name!r}"
-            if ours[name] != theirs[name]:
-                return f"{name!r} must have shape {ours[name]}, got {theirs[name]}"
+            if run_shapes[name] != worker_shapes[name]:
+                return f"{name!r} must have shape {run_shapes[name]}, got {worker_shapes[name]}"
     if list(expected.trainable) != list(actual.trainable):
         return "the parameters are in a different order"
     if expected.dtype != actual.dtype:

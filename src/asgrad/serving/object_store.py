@@ -12,11 +12,12 @@ _MIN_BYTES = 1 << 24
 
 
 def unmap_object_store(model_bytes: int) -> None:
-    """Drop the store's pages from this process, after a transfer for a model of `model_bytes`.
+    """Unmap the pages of Ray's object store from this process after a model transfer.
 
-    A page that a process has touched once counts as its own from then on, although the store has
-    long reused it. Schedulers such as Slurm add up these figures and kill the job. The mapping is
-    shared, so no data is lost: a page that is needed again is mapped again.
+    A page that a process has touched once counts toward its resident memory from then on, although
+    the store has long reused it. Schedulers such as Slurm add up these figures and kill the job.
+    The mapping is shared, so no data is lost: a page that is needed again is mapped again. Nothing
+    is done if the model's size, `model_bytes`, is small.
     """
     if model_bytes < _MIN_BYTES or sys.platform != "linux":
         return

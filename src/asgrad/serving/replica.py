@@ -1,4 +1,4 @@
-"""A worker's PyTorch model, and the copy of the server's model that it started from."""
+"""A worker's PyTorch module, and the copy of the server's model from which its job started."""
 
 from __future__ import annotations
 
@@ -41,14 +41,14 @@ class Replica:
         _check_parameters(dict(module.named_parameters()), self._parameters)
         is_double = any(p.dtype == torch.float64 for p in self._parameters.values())
         self._dtype = "float64" if is_double else "float32"
-        self._persistent = module.state_dict(keep_vars=True).keys()
+        self._state_dict_keys = module.state_dict(keep_vars=True).keys()
         self._sent_buffers = self._read_buffers()
-        self._changing: set[str] = set()
+        self._changed_buffer_names: set[str] = set()
         self.x = np.empty(sum(p.numel() for p in self._parameters.values()), self._dtype)
         self._y_sent: np.ndarray | None = None
 
     def describe(self) -> Architecture:
-        """Return the properties that must match those of the other workers."""
+        """Return the shapes, dtype and frozen-weight checksum that all workers must share."""
         frozen = 0
         for parameter in self.module.parameters():
             if not parameter.requires_grad:
@@ -59,22 +59,23 @@ class Replica:
         return Architecture(trainable, buffers, frozen, self._dtype)
 
     def make_initial_model(self) -> InitialModel:
-        """Take the module's current values as `x`, and return them for the server."""
-        for y, x in self._pair_with(self.x):
+        """Copy the module's parameters to the flat array `x`, and return them for the server."""
+        for y, x in self._iter_chunks(self.x):
             x.copy_(y)
         return InitialModel(self.x, self._read_buffers(), *self._describe_files())
 
     def load(self, assignment: Assignment, wire_format: str, keep_progress: bool = False) -> None:
-        """Apply the server's model to `x` and to the module.
+        """Load the server's model from `assignment` into the flat copy `x` and into the module.
 
-        With `keep_progress`, the module becomes x + (y − y_sent); see `mark_sent`.
+        `wire_format` is the format of compressed model differences. With `keep_progress`, the
+        module also keeps the change in its parameters since `mark_sent` was called.
         """
         if assignment.model is not None:
             self.x[:] = assignment.model
         for payload in assignment.differences:
             wire_formats.add_decoded(wire_format, payload, self.x)
         if keep_progress and self._y_sent is not None:
-            for y, x, sent in self._pair_with(self.x, self._y_sent):
+            for y, x, sent in self._iter_chunks(self.x, self._y_sent):
                 y.copy_(sent.neg_().add_(y.cpu()).add_(x))
         else:
             self.restore()
@@ -84,19 +85,19 @@ class Replica:
             self._sent_buffers[name] = array.copy()
 
     def restore(self) -> None:
-        """Set the module's parameters to `x`."""
-        for y, x in self._pair_with(self.x):
+        """Reset the module's parameters to `x`, the last model received from the server."""
+        for y, x in self._iter_chunks(self.x):
             y.copy_(x)
 
     def mark_sent(self) -> None:
-        """Remember the module's parameters as y_sent, in one more copy of the model."""
+        """Copy the parameters when an update is sent, to measure later progress against them."""
         if self._y_sent is None:
             self._y_sent = np.empty_like(self.x)
-        for y, sent in self._pair_with(self._y_sent):
+        for y, sent in self._iter_chunks(self._y_sent):
             sent.copy_(y)
 
     def add_pseudo_gradient(self, out: np.ndarray) -> None:
-        """Add x − y to `out`, where y holds the module's parameters.
+        """Add the pseudo-gradient x − y, the server's model minus the module's, to the array `out`.
 
         x is first rounded to each parameter's dtype. Otherwise a half-precision worker would undo
         the small updates that it cannot represent yet.
@@ -107,19 +108,19 @@ class Replica:
                     f"join: {name!r} became trainable after joining, so it would not be shared. "
                     "Set requires_grad=True before join, and give it a learning rate of 0 at first."
                 )
-        for y, x, total in self._pair_with(self.x, out):
+        for y, x, total in self._iter_chunks(self.x, out):
             total.add_(x.to(y.dtype).to(x.dtype) - y.cpu().to(x.dtype))
 
-    def changed_buffers(self) -> Arrays:
-        """Return the float buffers that have ever changed. Constant ones, like masks, stay here."""
+    def read_changed_buffers(self) -> Arrays:
+        """Return the float buffers that have ever changed, omitting constants such as masks."""
         current = self._read_buffers()
         for name, array in current.items():
             if array.dtype.kind == "f" and not np.array_equal(array, self._sent_buffers[name]):
-                self._changing.add(name)
-        return {name: current[name] for name in self._changing}
+                self._changed_buffer_names.add(name)
+        return {name: current[name] for name in self._changed_buffer_names}
 
-    def _pair_with(self, *flats: np.ndarray) -> Iterator[tuple[Any, ...]]:
-        """Yield pieces of the parameters, each with the matching pieces of flat arrays."""
+    def _iter_chunks(self, *flats: np.ndarray) -> Iterator[tuple[Any, ...]]:
+        """Yield chunks of the parameters, each with views of the same chunk of the flat arrays."""
         begin = 0
         for parameter in self._parameters.values():
             y, end = torch.atleast_1d(parameter.detach()), begin + parameter.numel()
@@ -132,14 +133,14 @@ class Replica:
         """Return copies of the buffers in the state dict, with half precision as float32."""
         arrays = {}
         for name, buffer in self.module.named_buffers():
-            if name in self._persistent and not buffer.is_complex():
+            if name in self._state_dict_keys and not buffer.is_complex():
                 values = buffer.detach().cpu()
                 is_narrow = values.is_floating_point() and values.element_size() < 4
                 arrays[name] = (values.float() if is_narrow else values).numpy().copy()
         return arrays
 
     def _describe_files(self) -> tuple[dict[str, dict[str, str]], dict[str, str]]:
-        """Return the `exports` and `files` of `InitialModel`."""
+        """Return the tensor names for each safetensors file, and the Hugging Face config files."""
         buffers = {n: b for n, b in self.module.named_buffers() if n in self._sent_buffers}
         names = {id(tensor): name for name, tensor in {**self._parameters, **buffers}.items()}
 
@@ -148,7 +149,7 @@ class Replica:
 
         module, state = self.module, self.module.state_dict(keep_vars=True)
         exports, files = {"model.safetensors": by_key(state)}, {}
-        # With frozen weights missing, from_pretrained would silently initialize them anew.
+        # With frozen weights missing, from_pretrained would silently reinitialize them.
         is_whole = len(by_key(state)) == len(state)
         if hasattr(module, "active_peft_config"):
             from peft import get_peft_model_state_dict

@@ -95,7 +95,7 @@ class ServedRun:
     def problem(
         self, evaluate: Callable[[int, dict[str, np.ndarray]], Any] | None = None
     ) -> Problem:
-        """Return the problem with which `replay` repeats this run from the kept payloads.
+        """Return the problem with which `replay` repeats this run from the stored updates.
 
         Parameters
         ----------
@@ -112,8 +112,8 @@ class ServedRun:
         )
 
 
-class Recorder:
-    """Writes the folder of a served run.
+class ServedFolderWriter:
+    """Writes the folder of a served run: its initial model, status, metrics and final result.
 
     Parameters
     ----------
@@ -137,16 +137,16 @@ class Recorder:
 
     @property
     def architecture(self) -> Architecture | None:
-        """The architecture of the run, or None if it has no initial model yet."""
+        """The stored model architecture of the run, or None if it has no initial model yet."""
         if stored := self._metadata.get("architecture"):
-            shapes = (
+            trainable, buffers = (
                 {n: tuple(shape) for n, shape in stored[key]} for key in ("trainable", "buffers")
             )
-            return Architecture(next(shapes), next(shapes), stored["frozen"], stored["dtype"])
+            return Architecture(trainable, buffers, stored["frozen"], stored["dtype"])
         return None
 
     def write_start(self, architecture: Architecture, model: InitialModel) -> None:
-        """Write the initial model, and then the files that make the folder a run."""
+        """Write the initial model, and then the metadata that marks the folder as a served run."""
         shapes = architecture.trainable
         pieces = np.split(model.x, np.cumsum([math.prod(shape) for shape in shapes.values()])[:-1])
         arrays = {n: piece.reshape(shapes[n]) for n, piece in zip(shapes, pieces, strict=True)}
@@ -178,7 +178,7 @@ class Recorder:
             temporary.replace(self.folder / STATUS)
 
     def log_metrics(self, row: int, metrics: Mapping[str, float]) -> None:
-        """Store the metrics that a worker logged during the job `row`."""
+        """Store the metrics that a worker logged during a job, identified by its trace `row`."""
         if metrics or row in self._log.records:  # rows are reused after a resume
             with suppress(OSError):
                 self._log.append(row, metrics)
@@ -232,10 +232,10 @@ def _add_logged_metrics(
         )
     n, means = result.steps.size, {}
     for name in sorted({name for row in rows for name in records[row]}):
-        having = [row for row in rows if name in records[row]]
-        bins = np.searchsorted(result.times, trace.jobs.arrival_time[having])
-        weights = trace.jobs.work[having].astype(float)
-        values = weights * [records[row][name] for row in having]
+        logged_rows = [row for row in rows if name in records[row]]
+        bins = np.searchsorted(result.times, trace.jobs.arrival_time[logged_rows])
+        weights = trace.jobs.work[logged_rows].astype(float)
+        values = weights * [records[row][name] for row in logged_rows]
         with np.errstate(invalid="ignore"):
             means[prefix + name] = (
                 np.bincount(bins, values, n)[:n] / np.bincount(bins, weights, n)[:n]

@@ -24,10 +24,10 @@ from asgrad.problems.remote import DELTAS
 from asgrad.problems.served import Served
 from asgrad.recipes import AnyRecipe, Recipe
 from asgrad.serving import messages
-from asgrad.serving.channel import Channel
-from asgrad.serving.members import Members
+from asgrad.serving.channel import ServerEndpoint
+from asgrad.serving.members import Membership
 from asgrad.serving.object_store import unmap_object_store
-from asgrad.serving.results import Recorder, ServedRun
+from asgrad.serving.results import ServedFolderWriter, ServedRun
 from asgrad.serving.session import LEFT, ServedSession, ServedWorkers
 from asgrad.serving.settings import ServeSettings, count_slots, parse_served_recipe
 from asgrad.training import Checkpoints
@@ -124,23 +124,23 @@ def serve(
     AsgradError
         If an argument is invalid, there is no cluster, or `out` holds another run.
     """
-    given = {
+    overrides = {
         "stepsize": stepsize, "workers": workers, "steps": steps, "until_time": until_time,
         "overlap": overlap, "keep_payloads": keep_payloads, "worker_timeout": worker_timeout,
         "checkpoint_seconds": checkpoint_seconds,
     }  # fmt: skip
-    hooks = Hooks(evaluate, evaluate_every, on_evaluation, quiet)
+    options = UnsavedOptions(evaluate, evaluate_every, on_evaluation, quiet)
     address = address or os.environ.get("RAY_ADDRESS") or "auto"
     if address == "local":
         raise AsgradError("serve: address must name a running cluster; on one machine use launch.")
-    with open_server(out, recipe, given, resume, hooks) as server:
+    with open_server(out, recipe, overrides, resume, options) as server:
         ray = import_ray()
         with closing(connect(ray, address, 0, ships_code=False)):
             return server.run(ray, name)
 
 
 @dataclass(frozen=True)
-class Hooks:
+class UnsavedOptions:
     """The arguments of `serve` that are not stored with the run."""
 
     evaluate: Evaluate | None = None
@@ -159,11 +159,14 @@ class Hooks:
 def open_server(
     out: str | Path | None,
     recipe: AnyRecipe | None,
-    given: dict[str, Any],
+    overrides: dict[str, Any],
     resume: bool,
-    hooks: Hooks,
-) -> Iterator[Server]:
-    """Validate the arguments of `serve`, lock the run folder, and yield a server that is ready."""
+    options: UnsavedOptions,
+) -> Iterator[RunServer]:
+    """Validate the arguments of `serve`, lock the run folder, and yield a server for the run.
+
+    `overrides` holds fields of `ServeSettings`; None selects the stored value or the default.
+    """
     check_flag("serve", "resume", resume)
     require_safetensors()
     if out is None and resume:
@@ -174,7 +177,7 @@ def open_server(
     folder = Path(out).expanduser()
     parsed = None if recipe is None else parse_served_recipe(recipe)
     stored = read_served_json(folder)["settings"] if resume else None
-    settings = ServeSettings.merge(stored, {**given, "recipe": parsed and parsed.label})
+    settings = ServeSettings.merge(stored, {**overrides, "recipe": parsed and parsed.label})
     parsed = parsed or parse_served_recipe(settings.recipe)
     settings = replace(settings, recipe=parsed.label)
     parsed.check_stepsize("serve", settings.stepsize)
@@ -194,82 +197,84 @@ def open_server(
             )
         if not resume and any(folder.iterdir()):
             raise AsgradError(f"{folder} is not empty; choose another name with --out.")
-        yield Server(Recorder(folder, settings, resume), settings, parsed, n_slots, hooks)
+        writer = ServedFolderWriter(folder, settings, resume)
+        yield RunServer(writer, settings, parsed, n_slots, options)
 
 
-class Server:
-    """One execution of a served run, from the first worker to the saved result."""
+class RunServer:
+    """The server of a run: it waits for an initial model, calls `train` and saves the result."""
 
     def __init__(
         self,
-        recorder: Recorder,
+        writer: ServedFolderWriter,
         settings: ServeSettings,
         recipe: Recipe,
         n_slots: int,
-        hooks: Hooks,
+        options: UnsavedOptions,
     ):
-        self._recorder, self.settings, self._recipe = recorder, settings, recipe
-        self._n_slots, self._hooks = n_slots, hooks
+        self._writer, self.settings, self._recipe = writer, settings, recipe
+        self._n_slots, self._options = n_slots, options
         self._expects_workers: Callable[[], bool] | None = None
         self._last_progress = time.monotonic(), -1
 
     def log(self, line: str) -> None:
-        """Print an event, unless the server is quiet."""
-        if not self._hooks.quiet:
+        """Print a line of progress information to stderr, unless the server is quiet."""
+        if not self._options.quiet:
             print(f"asgrad: {line}", file=sys.stderr, flush=True)
 
     def run(
         self, ray: Any, name: str | None, expects_workers: Callable[[], bool] | None = None
     ) -> ServedRun:
-        """Serve the run under `name`.
+        """Run the server, which workers find on the Ray cluster under `name`, to completion.
 
-        `expects_workers` tells whether more workers may come, if the caller knows. It is called
-        about once per second.
+        `launch` passes `expects_workers`, which restarts killed worker processes and returns True
+        while any is running. It is called about once per second.
         """
-        name = name or os.environ.get(messages.NAME_VARIABLE) or messages.DEFAULT_NAME
         self._expects_workers = expects_workers
-        with closing(Channel(ray, name)) as channel:
-            members = Members(channel, self.settings.worker_timeout, self.log)
-            self.log(f"serving {self._recorder.folder}; waiting for workers")
-            if architecture := self._recorder.architecture:
+        with closing(ServerEndpoint(ray, messages.resolve_server_name(name))) as endpoint:
+            members = Membership(endpoint, self.settings.worker_timeout, self.log)
+            self.log(f"serving {self._writer.folder}; waiting for workers")
+            if architecture := self._writer.architecture:
                 members.adopt_architecture(architecture)
             else:
                 self._receive_initial_model(members)
             return self._train(members)
 
-    def _receive_initial_model(self, members: Members) -> None:
+    def _receive_initial_model(self, members: Membership) -> None:
         """Wait for a worker, ask it for its model, and save that as the start of the run."""
-        channel, asked = members.channel, ""
+        endpoint, model_source = members.endpoint, ""
         while True:
-            token, message, _ = channel.receive(POLL_INTERVAL) or ("", None, 0.0)
-            member = members.by_token.get(token)
+            connection_id, message, _ = endpoint.receive(POLL_INTERVAL) or ("", None, 0.0)
+            member = members.by_connection.get(connection_id)
             if isinstance(message, messages.Hello):
-                members.greet(token, message)
-            elif member is None and token:
-                members.dismiss_stranger(token, message)
+                members.register(connection_id, message)
+            elif member is None and connection_id:
+                members.answer_non_member(connection_id, message)
             elif member and isinstance(message, messages.Goodbye):
                 members.remove(member, LEFT)
             elif member and isinstance(message, messages.InitialModel):
                 if np.isfinite(message.x).all():
-                    self._recorder.write_start(members.adopt_architecture(token), message)
+                    members.adopt_architecture(member.architecture)
+                    self._writer.write_start(member.architecture, message)
                     unmap_object_store(message.x.nbytes)
                     member.version = 0
                     return
-                members.refuse(token, "the initial model contains NaN or infinity")
-            for member in members.find_silent():
+                members.refuse(connection_id, "the initial model contains NaN or infinity")
+            for member in members.find_timed_out():
                 members.remove(member, "was lost")
-            if asked not in members.by_token and members.by_token:
-                channel.post(asked := next(iter(members.by_token)), messages.ModelRequest())
-            if self._expects_workers and not (self._expects_workers() or members.by_token):
+            if model_source not in members.by_connection and members.by_connection:
+                model_source = next(iter(members.by_connection))
+                endpoint.post(model_source, messages.ModelRequest())
+            if self._expects_workers and not (self._expects_workers() or members.by_connection):
                 raise AsgradError(
                     "launch: all copies of the script ended without joining. See their output, "
                     "and check that the training loop is inside `with ag.join(model, optimizer)`."
                 )
 
-    def _train(self, members: Members) -> ServedRun:
+    def _train(self, members: Membership) -> ServedRun:
         """Train until a limit is reached, send the final model and save the result."""
-        settings, hooks, folder = self.settings, self._hooks, self._recorder.folder
-        problem = Served(folder, self._n_slots, hooks.evaluate)
+        settings, options, folder = self.settings, self._options, self._writer.folder
+        problem = Served(folder, self._n_slots, options.evaluate)
         download = self._recipe.download
         backend = ServedWorkers(
             members=members,
@@ -280,7 +285,7 @@ class Server:
             make_payload_writer=self._make_payload_writer,
             may_join=self._may_join,
             on_tick=self._on_tick,
-            on_metrics=self._recorder.log_metrics,
+            on_metrics=self._writer.log_metrics,
         )
         interval = settings.checkpoint_seconds or max(10.0, problem.dim / 1e6)
         checkpoints = Checkpoints(folder / CHECKPOINTS, interval)
@@ -290,9 +295,9 @@ class Server:
             result = train(
                 problem, self._recipe, settings.stepsize, workers=backend, steps=settings.steps,
                 until_time=settings.until_time or (MAX_WAIT if settings.steps is None else None),
-                evaluate_every=hooks.evaluate_every if hooks.evaluate else None,
+                evaluate_every=options.evaluate_every if options.evaluate else None,
                 max_nonfinite=2**62, checkpoints=checkpoints, resume=checkpoints.begun,
-                on_open=sessions.append, on_evaluation=hooks.on_evaluation,
+                on_open=sessions.append, on_evaluation=options.on_evaluation,
             )  # fmt: skip
         (session,) = sessions
         assert isinstance(session, ServedSession)
@@ -301,18 +306,18 @@ class Server:
             session.send_final_model(result.trace.n_steps, result.model)
         failures = [failure for failure in result.failures if not failure.endswith(f": {LEFT}")]
         status = FINISHED if result.status == StopReason.TOO_FEW_WORKERS else str(result.status)
-        run = self._recorder.write_result(
+        run = self._writer.write_result(
             replace(result, failures=failures), problem.arrays(result.model), status,
             members.statistics,
         )  # fmt: skip
-        if is_over and self._expects_workers:  # they may still start, evaluate or save a model
+        if is_over and self._expects_workers:  # workers may still start, evaluate or save a model
             session.send_final_model(result.trace.n_steps, result.model, self._expects_workers)
         return run
 
     def _make_payload_writer(self, resumed: bool) -> DeltaWriter | None:
-        """Return the writer of the workers' payloads, or None if they are not kept."""
+        """Return the writer that stores the workers' updates for `verify`, or None if disabled."""
         limit = self.settings.keep_payloads
-        path = self._recorder.folder / DELTAS
+        path = self._writer.folder / DELTAS
         return DeltaWriter(path, limit, resumed, "keep_payloads") if limit else None
 
     def _may_join(self, session: ServedSession) -> bool:
@@ -322,17 +327,18 @@ class Server:
         return self.settings.has_limit or session.members.last_state != LEFT
 
     def _on_tick(self, session: ServedSession) -> None:
-        """Write the status, and print the progress if that is due."""
+        """Write status.json, let `launch` restart killed workers, and print progress if due."""
         members, now = session.members, time.monotonic()
-        self._recorder.write_status("running", session.n_steps, session.clock(), members.statistics)
+        self._writer.write_status("running", session.n_steps, session.clock(), members.statistics)
         if self._expects_workers is not None:
             self._expects_workers()
-        (then, before), samples = self._last_progress, sum(s.samples for s in members.statistics)
-        if before < 0 or now - then >= _PROGRESS_SECONDS:
+        last_time, last_samples = self._last_progress
+        samples = sum(worker.samples for worker in members.statistics)
+        if last_samples < 0 or now - last_time >= _PROGRESS_SECONDS:
             self._last_progress = now, samples
             loss = "" if np.isnan(session.loss) else f", loss {session.loss:.4g}"
-            if before >= 0:
+            if last_samples >= 0:
                 self.log(
                     f"step {session.n_steps}, {session.clock():.0f} s: {len(members.by_slot)} "
-                    f"present, {(samples - before) / (now - then):,.0f} samples/s{loss}"
+                    f"present, {(samples - last_samples) / (now - last_time):,.0f} samples/s{loss}"
                 )

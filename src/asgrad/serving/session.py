@@ -18,7 +18,7 @@ from asgrad.problems.deltas import DeltaWriter
 from asgrad.problems.served import Served
 from asgrad.serving import messages
 from asgrad.serving.downloads import Downloads
-from asgrad.serving.members import Member, Members
+from asgrad.serving.members import Member, Membership
 from asgrad.serving.object_store import unmap_object_store
 from asgrad.trace import JobStatus
 from asgrad.training.workers.base import (
@@ -44,21 +44,22 @@ _TICK_SECONDS = 1.0
 
 @dataclass(eq=False, kw_only=True)
 class ServedWorkers(Workers):
-    """The backend that `serve` passes to `train`."""
+    """The worker backend that `serve` passes to `train`. Its workers are users' training loops."""
 
-    members: Members
+    members: Membership
     open_membership: bool
     expected_workers: int | None
     download: str
-    """Wire format of model differences, or ""."""
+    """Format of compressed model differences, such as "int8", or "" if models are sent whole."""
     overlap: bool
     make_payload_writer: Callable[[bool], DeltaWriter | None]
-    """Takes whether the run is resumed."""
+    """Returns the writer of the workers' updates, given whether the run is resumed."""
     may_join: Callable[[ServedSession], bool]
+    """Returns True if a run that has no workers should wait for one."""
     on_tick: Callable[[ServedSession], None]
-    """Called about once per second."""
+    """Called about once per second, to report progress."""
     on_metrics: Callable[[int, Mapping[str, float]], None]
-    """Called with a job's row and the metrics that its worker logged."""
+    """Called with a job's row in the trace and the metrics that its worker logged."""
 
     reads_current_model = True
 
@@ -73,16 +74,19 @@ class ServedWorkers(Workers):
 
 
 class ServedSession(Session):
-    """The workers of one served run. Only the thread that runs `train` uses it."""
+    """Sends the jobs of a served run to its workers, and turns their messages into events.
+
+    Only the thread that runs `train` uses it.
+    """
 
     sends = True
 
     def __init__(self, options: ServedWorkers, context: RunContext):
         self._options, self._context, self.clock = options, context, context.clock
-        self.members, self._channel = options.members, options.members.channel
+        self.members, self._endpoint = options.members, options.members.endpoint
         self._problem = cast(Served, context.problem)
         self._model_bytes = context.problem.dim * np.dtype(context.dtype).itemsize
-        self._downloads = Downloads(self._channel)
+        self._downloads = Downloads(self._endpoint)
         self._updater = cast(ServerModel, context.updater)
         self._updater.on_step = self._on_step
         self._events: list[Arrival | Joined | Left] = []
@@ -90,9 +94,10 @@ class ServedSession(Session):
         self.loss = math.nan
         """The loss that a worker logged most recently."""
         state = cast("Mapping[str, Any]", context.saved_state or {})
-        self._nodes: list[list[Any]] = list(state.get("nodes", []))
-        self._averaged: set[str] = set()
-        """Names of the buffers that workers change."""
+        self._admissions: list[list[Any]] = list(state.get("nodes", []))
+        """[worker index, host and process ID, time] of every admission, for the trace header."""
+        self._averaged_buffers: set[str] = set()
+        """Names of the module buffers that workers change and the server therefore averages."""
         self._payloads = None
         if state.get("payloads", True):
             self._payloads = options.make_payload_writer(context.resumed)
@@ -108,11 +113,11 @@ class ServedSession(Session):
         return self._updater.n_steps
 
     def submit(self, job: Job, x: np.ndarray) -> bool:
-        """Send `job` with the model `x`. Return False if its slot is empty."""
+        """Send `job` with the model `x` to its worker. Return False if that worker is absent."""
         member = self.members.by_slot.get(job.worker)
         if member is None:
             return False
-        canceled = tuple(row for row, old in member.jobs.items() if not _is_open(old))
+        canceled = tuple(row for row, old in member.jobs.items() if not _is_pending(old))
         for row in canceled:
             del member.jobs[row]
         member.jobs[job.row] = job
@@ -128,11 +133,14 @@ class ServedSession(Session):
         assignment = self._make_assignment(member, job.read_step, x)._replace(
             row=job.row, draw=job.draw, steps=job.work, seconds=job.seconds, canceled=canceled
         )
-        self._channel.post(member.token, assignment)
+        self._endpoint.post(member.connection_id, assignment)
         return True
 
     def wait(self, until: float) -> Sequence[Arrival | Joined | Left]:
-        """Return the next event. One at a time, because a decoded update is as large as a model."""
+        """Return the next update, join or departure, or nothing if none comes in time.
+
+        Events are returned one at a time, because a decoded update is as large as the model.
+        """
         deadline = time.monotonic() + min(max(until - self.clock(), 0.0), POLL_INTERVAL)
         while not self._events:
             if time.monotonic() >= self._next_tick:
@@ -140,7 +148,7 @@ class ServedSession(Session):
             self._admit()
             if self._events:
                 break
-            received = self._channel.receive(max(deadline - time.monotonic(), 0.0))
+            received = self._endpoint.receive(max(deadline - time.monotonic(), 0.0))
             if received is None:
                 return []
             self._handle(*received)
@@ -148,30 +156,30 @@ class ServedSession(Session):
 
     def may_join(self) -> bool:
         """Return True while the run should wait for workers."""
-        return bool(self._events or self.members.by_token) or self._options.may_join(self)
+        return bool(self._events or self.members.by_connection) or self._options.may_join(self)
 
     def is_away(self, worker: int) -> bool:
-        """Return True if nobody holds the slot `worker`."""
+        """Return True if no connected worker has the index `worker`."""
         return worker not in self.members.by_slot
 
     def state(self) -> dict[str, Any]:
-        """Return the state for a checkpoint, after writing the payloads that it refers to."""
+        """Flush the stored updates to disk, and return the session's state for a checkpoint."""
         if self._payloads:
             self._payloads.flush()
         return {
-            "nodes": list(self._nodes),
+            "nodes": list(self._admissions),
             "payloads": bool(self._payloads and self._payloads.is_complete),
             "statistics": [asdict(statistics) for statistics in self.members.statistics],
-            "buffers": {name: self._problem.beside[name].tolist() for name in self._averaged},
+            "buffers": {n: self._problem.beside[n].tolist() for n in self._averaged_buffers},
         }
 
     def trace_fields(self) -> TraceFields:
         """Return the trace header fields of a served run."""
-        kept = "stored" if self._payloads and self._payloads.is_complete else "not kept"
-        return {"quantity": "delta", "gradients": kept, "nodes": self._nodes}
+        storage = "stored" if self._payloads and self._payloads.is_complete else "not kept"
+        return {"quantity": "delta", "gradients": storage, "nodes": self._admissions}
 
     def close(self) -> None:
-        """Stop recording. The workers stay connected until `send_final_model`."""
+        """Stop storing updates. The workers stay connected until `send_final_model`."""
         if self._payloads:
             self._payloads.close()
         self._updater.on_step = None
@@ -180,88 +188,90 @@ class ServedSession(Session):
     def send_final_model(
         self, step: int, x: np.ndarray, expects_workers: Callable[[], bool] = lambda: False
     ) -> None:
-        """Tell all workers that the run is over, and wait until they have the model or are dead.
+        """Send the final model `x` to all workers, and wait until each has left or timed out.
 
-        Workers that arrive late get the same answer, for as long as `expects_workers` is true.
+        Workers that join late get it too, for as long as `expects_workers` returns True.
         """
         members, informed = self.members, set()
-        while members.by_token or expects_workers():
-            for member in members.by_token.values():
-                if member.token not in informed:
-                    informed.add(member.token)
-                    self._channel.post(member.token, self._make_assignment(member, step, x))
-            if received := self._channel.receive(POLL_INTERVAL):
-                token, message, _ = received
+        while members.by_connection or expects_workers():
+            for connection_id, member in members.by_connection.items():
+                if connection_id not in informed:
+                    informed.add(connection_id)
+                    self._endpoint.post(connection_id, self._make_assignment(member, step, x))
+            if received := self._endpoint.receive(POLL_INTERVAL):
+                connection_id, message, _ = received
+                sender = members.by_connection.get(connection_id)
                 if isinstance(message, messages.Hello):
-                    members.greet(token, message)
-                elif isinstance(message, messages.Goodbye) and token in members.by_token:
-                    members.remove(members.by_token[token], "finished", quietly=True)
-            for member in members.find_silent():
+                    members.register(connection_id, message)
+                elif sender and isinstance(message, messages.Goodbye):
+                    members.remove(sender, "finished", quietly=True)
+            for member in members.find_timed_out():
                 members.remove(member, "was lost")
 
     def _restore(self, state: Mapping[str, Any]) -> None:
-        """Restore a checkpoint's state. Its workers are gone until they have reconnected."""
+        """Restore a checkpoint's state. Its workers count as absent until they reconnect."""
         self.members.statistics = [
             WorkerStatistics(**{**fields, "state": "disconnected"})
             for fields in state["statistics"]
         ]
         self._events += map(Left, range(len(self.members.statistics)))
-        self._averaged = set(state["buffers"])
+        self._averaged_buffers = set(state["buffers"])
         buffers = self._problem.beside
         self._problem.beside = buffers | {
             name: np.array(values, buffers[name].dtype) for name, values in state["buffers"].items()
         }
 
     def _tick(self) -> None:
-        """Remove the workers that are silent, and report progress."""
+        """Remove the workers whose heartbeats have stopped, and report progress."""
         self._next_tick = time.monotonic() + _TICK_SECONDS
-        for member in self.members.find_silent():
+        for member in self.members.find_timed_out():
             self._remove(member, "was lost", f"no heartbeat for {member.timeout:g} s")
         self._options.on_tick(self)
 
     def _admit(self) -> None:
-        """Give free slots to the workers that are waiting."""
+        """Admit waiting workers while worker indices are free, and send them the run's settings."""
         context, options = self._context, self._options
         for member in self.members.admit(self._problem.n_workers):
             welcome = messages.Welcome(
-                member.slot, len(self._nodes), self._channel.serialize(context.encoder),
+                member.slot, len(self._admissions), self._endpoint.serialize(context.encoder),
                 context.key, options.download, options.overlap, self._payloads is not None,
             )  # fmt: skip
-            self._channel.post(member.token, welcome)
-            self._nodes.append([member.slot, member.name, self.clock()])
+            self._endpoint.post(member.connection_id, welcome)
+            self._admissions.append([member.slot, member.name, self.clock()])
             self._events.append(Joined(member.slot))
 
     def _remove(self, member: Member, state: str, reason: str = "") -> None:
-        """Free a worker's slot and report its jobs as lost."""
+        """Remove a worker from the run, and report its unfinished jobs as lost."""
         self.members.remove(member, state, reason)
-        jobs = [job for job in member.jobs.values() if _is_open(job)]
+        jobs = [job for job in member.jobs.values() if _is_pending(job)]
         self._events += [failed_arrival(job, reason or state, gone=True) for job in jobs]
         if member.slot >= 0 and not jobs:
             self._events.append(Left(member.slot))
 
-    def _handle(self, token: str, message: object, received: float) -> None:
-        """Process a message that was `received` at that `time.monotonic`."""
+    def _handle(self, connection_id: str, message: object, received_at: float) -> None:
+        """Turn a worker's message into events; `received_at` is its `time.monotonic` on arrival."""
         members = self.members
-        member, now = members.by_token.get(token), self.clock() - (time.monotonic() - received)
+        member = members.by_connection.get(connection_id)
+        now = self.clock() - (time.monotonic() - received_at)
         if isinstance(message, messages.Hello):
-            if previous := members.by_token.get(message.previous):
+            if previous := members.by_connection.get(message.previous_connection):
                 self._remove(previous, "disconnected")
-            members.greet(token, message)
+            members.register(connection_id, message)
         elif member is None:
-            members.dismiss_stranger(token, message)
+            members.answer_non_member(connection_id, message)
         elif isinstance(message, messages.Goodbye):
             self._remove(member, "failed" if message.reason else LEFT, message.reason)
         elif isinstance(message, messages.Started) and (job := member.jobs.get(message.row)):
             job.start_time = max(now, job.assign_time)
         elif isinstance(message, messages.Update):
             job = member.jobs.pop(message.row, None)
-            if job is not None and _is_open(job):
+            if job is not None and _is_pending(job):
                 self._events.append(self._read_update(member, job, message, now))
 
     def _read_update(
         self, member: Member, job: Job, update: messages.Update, now: float
     ) -> Arrival:
-        """Return the arrival of an update, and record its times, payload and statistics."""
+        """Convert a worker's update to an `Arrival`, and record its times, bytes and statistics."""
         latest_start = max(now - update.seconds, job.assign_time)
         job.start_time = float(np.fmin(job.start_time, latest_start))
         job.finish_time = min(job.start_time + update.seconds, max(now, job.start_time))
@@ -293,7 +303,7 @@ class ServedSession(Session):
 
     def _decode(self, update: messages.Update) -> np.ndarray | str:
         """Return the pseudo-gradient of an update, or the reason why it must be discarded."""
-        context, known = self._context, self._problem.beside
+        context, server_buffers = self._context, self._problem.beside
         if update.payload is None:
             return NOT_FINITE
         try:
@@ -301,14 +311,14 @@ class ServedSession(Session):
                 context.encoder, update.payload, self._problem.dim, context.dtype
             )
             for name, array in update.buffers.items():
-                if not (np.isfinite(array) | (array == known[name])).all():
+                if not (np.isfinite(array) | (array == server_buffers[name])).all():
                     return f"the buffer {name!r} contains NaN or infinity"
         except Exception as error:  # one broken worker must not end the run
             return f"it cannot be decoded: {describe_error(error)}"
         return delta if is_finite(delta) else NOT_FINITE
 
     def _on_step(self) -> None:
-        """Publish the step's difference, and average the latest buffers of the present workers."""
+        """After a server step, store its model difference and average the workers' buffers."""
         present = list(self.members.by_slot.values())
         oldest = min((m.version for m in present if m.version >= 0), default=self.n_steps)
         self._downloads.record_step(
@@ -318,16 +328,16 @@ class ServedSession(Session):
             name: np.mean([m.buffers[name] for m in present if name in m.buffers], axis=0)
             for name in {name for member in present for name in member.buffers}
         }
-        self._averaged |= means.keys()
+        self._averaged_buffers |= means.keys()
         self._problem.beside = self._problem.beside | {n: np.asarray(a) for n, a in means.items()}
 
     def _make_assignment(self, member: Member, step: int, x: np.ndarray) -> messages.Assignment:
-        """Return the message that brings a worker to the model `x` of `step`."""
+        """Return the message that updates a worker's model to `x`, the server's at `step`."""
         model, differences, n_bytes = self._downloads.select(member.version, step, x)
         buffers = {
             name: array
             for name, array in self._problem.beside.items()
-            if name in self._averaged or (member.needs_buffers and array.dtype.kind == "f")
+            if name in self._averaged_buffers or (member.needs_buffers and array.dtype.kind == "f")
         }
         assignment = messages.Assignment(
             model, differences, buffers, step, was_rejected=member.was_rejected
@@ -338,11 +348,11 @@ class ServedSession(Session):
         return assignment
 
 
-def _is_open(job: Job) -> bool:
+def _is_pending(job: Job) -> bool:
     """Return True if the server still expects the result of a job."""
     return job.fate == JobStatus.IN_FLIGHT and math.isnan(job.arrival_time)
 
 
 def _count_bytes(arrays: messages.Arrays) -> int:
-    """Return the total size of some arrays."""
+    """Return the total size of named arrays in bytes."""
     return sum(array.nbytes for array in arrays.values())

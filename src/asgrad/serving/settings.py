@@ -15,7 +15,7 @@ DEFAULT_STEPSIZE = 0.7
 MAX_SLOTS = 1024
 """Number of workers that can be present at once, unless more are expected."""
 _LIMITS = ("steps", "until_time")
-_FIXED = ("recipe", "stepsize", "workers")
+_FIXED_ON_RESUME = ("recipe", "stepsize", "workers")
 
 
 @dataclass(frozen=True)
@@ -47,27 +47,28 @@ class ServeSettings:
                 check_positive("serve", name, getattr(self, name))
 
     @classmethod
-    def merge(cls, stored: dict[str, Any] | None, given: dict[str, Any]) -> Self:
-        """Return the `stored` settings or the defaults, with the `given` ones that are not None.
+    def merge(cls, stored: dict[str, Any] | None, overrides: dict[str, Any]) -> Self:
+        """Combine the `stored` settings of a resumed run, or else the defaults, with `overrides`.
 
-        A new limit replaces all stored limits.
+        Overrides that are None are ignored. Giving `steps` or `until_time` replaces both stored
+        limits.
         """
-        given = {name: value for name, value in given.items() if value is not None}
+        overrides = {name: value for name, value in overrides.items() if value is not None}
         if stored is None:
-            return cls(**given)
+            return cls(**overrides)
         settings = cls(**{field.name: stored[field.name] for field in fields(cls)})
-        for name in _FIXED:
-            if name in given and given[name] != stored[name]:
+        for name in _FIXED_ON_RESUME:
+            if name in overrides and overrides[name] != stored[name]:
                 raise AsgradError(
                     f"serve: a resumed run must keep its {name}, {stored[name]!r}, got "
-                    f"{short_repr(given[name])}; omit it."
+                    f"{short_repr(overrides[name])}; omit it."
                 )
-        limits = dict.fromkeys(_LIMITS) if given.keys() & set(_LIMITS) else {}
-        return replace(settings, **{**limits, **given})
+        limits = dict.fromkeys(_LIMITS) if overrides.keys() & set(_LIMITS) else {}
+        return replace(settings, **{**limits, **overrides})
 
     @property
     def has_limit(self) -> bool:
-        """Whether the run ends by itself."""
+        """Whether a step or time limit ends the run."""
         return self.steps is not None or self.until_time is not None
 
 
@@ -88,7 +89,7 @@ def parse_served_recipe(recipe: AnyRecipe) -> Recipe:
 
 
 def count_slots(recipe: Recipe, workers: int | None) -> int:
-    """Return the number of worker slots of a run that expects `workers` workers."""
+    """Return how many workers can be present at once in a run that expects `workers` of them."""
     if recipe.method.open_membership:
         return max(MAX_SLOTS, workers or 0)
     if workers is None:

@@ -29,14 +29,14 @@ from asgrad.errors import (
     short_repr,
 )
 from asgrad.serving import messages
-from asgrad.serving.client import Client, Cluster, Disconnected
+from asgrad.serving.client import ClusterConnection, Disconnected, WorkerEndpoint
 from asgrad.serving.messages import Assignment
 from asgrad.serving.object_store import unmap_object_store
 from asgrad.work.local_steps import MAX_WORK
 
 _LOG = logging.getLogger("asgrad")
 _MAX_REJECTIONS = 3  # consecutive updates with NaN or infinity
-_MIN_EXIT_SECONDS = 30.0  # that a leaving worker waits for the model with its last update
+_MIN_EXIT_SECONDS = 30.0  # minimum wait of a leaving worker for the answer to its last update
 
 
 def join(
@@ -108,7 +108,7 @@ def join(
     if samples_per_step is not None:
         check_integer("join", "samples_per_step", samples_per_step, minimum=0)
     check_flag("join", "reseed", reseed)
-    name = name or os.environ.get(messages.NAME_VARIABLE) or messages.DEFAULT_NAME
+    name = messages.resolve_server_name(name)
     timeout = check_positive("join", "timeout", timeout)
     return Worker(model, optimizer, _Options(address, name, timeout, samples_per_step, reseed))
 
@@ -130,12 +130,19 @@ class Worker:
     When the `with` block ends normally, the remaining progress is sent, and the model is set to the
     server's newest one.
 
+    Parameters
+    ----------
+    model, optimizer
+        See `join`.
+    options
+        The validated keyword arguments of `join`.
+
     Attributes
     ----------
     done : bool
         Whether the run has reached its limit. The model is then the final one.
     index : int
-        The worker's slot, from 0. It is unique among the present workers, and may change after a
+        The worker's index, from 0. It is unique among the present workers, and may change after a
         reconnection.
     server_step : int
         The number of server steps in the model that was last loaded.
@@ -147,22 +154,27 @@ class Worker:
         self.done, self.index, self.server_step = False, -1, 0
         self._replica, self._optimizer, self._options = Replica(model), optimizer, options
         self._model, self._cleanup = model, ExitStack()
-        self._client: Client | None = None
-        self._jobs: deque[Assignment] = deque()
+        self._endpoint: WorkerEndpoint | None = None
+        self._queued_jobs: deque[Assignment] = deque()
         """Jobs whose model has not been loaded yet."""
         self._job: Assignment | None = None
         self._steps = self._samples = self._n_rejections = self._n_timeouts = 0
         self._overlapped = 0, 0.0
-        self._since = self._last_duration = 0.0
+        """Steps and seconds trained before the current job's model arrived."""
+        self._phase_start = 0.0
+        """When the current job started, or when the last update was sent if there is no job."""
+        self._last_duration = 0.0
         self._metrics: dict[str, list[Any]] = defaultdict(list)
 
     def __enter__(self) -> Self:
         """Connect to the server and load its model."""
-        if self._client is not None:
+        from asgrad.elastic.hooks import Hook  # keeps this worker out of copies of the model
+
+        if self._endpoint is not None:
             raise AsgradError("join: a worker can be entered only once; call join again.")
         with ExitStack() as cleanup:
             self._architecture = self._replica.describe()
-            self._cluster = Cluster(self._options.address)
+            self._cluster = ClusterConnection(self._options.address)
             cleanup.callback(self._cluster.close)
             cleanup.push(self._leave)
             self._reconnect()
@@ -172,7 +184,8 @@ class Worker:
                 hook = self._optimizer.register_step_post_hook(lambda *_: self.step())
                 cleanup.callback(hook.remove)
             if self._options.samples_per_step is None:
-                hook = self._model.register_forward_pre_hook(_SampleCounter(self), with_kwargs=True)
+                counter = Hook(self._count_samples)
+                hook = self._model.register_forward_pre_hook(counter, with_kwargs=True)
                 cleanup.callback(hook.remove)
             self._cleanup = cleanup.pop_all()
         return self
@@ -195,15 +208,15 @@ class Worker:
 
         The optimizer given to `join` calls this by itself.
         """
-        if self._client is None:
+        if self._endpoint is None:
             raise AsgradError("join: step() must be called inside `with ag.join(...) as worker`.")
         if self.done:
             return
         self._steps += 1
         self._samples += self._options.samples_per_step or 0
         try:
-            while self._client.has_message and not self.done:
-                self._handle(self._client.receive())
+            while self._endpoint.has_message and not self.done:
+                self._handle(self._endpoint.receive())
             if self._job is not None and self._is_job_over(self._job):
                 self._send_update(self._job)
             if self._job is None:
@@ -239,23 +252,29 @@ class Worker:
             else:
                 self._metrics[name].append(as_number("log", name, value))
 
+    def _count_samples(self, module: Any, arguments: tuple, keywords: Mapping[str, Any]) -> None:
+        """Count the samples of a forward pass in training mode (a forward pre-hook)."""
+        import torch
+
+        if module.training and torch.is_grad_enabled() and not torch.compiler.is_compiling():
+            self.add_samples(find_batch_size([arguments, keywords]))
+
     def _reconnect(self) -> None:
-        """Join until that succeeds. Progress since the last update is discarded."""
+        """Connect to the server, retrying until the timeout. Unsent progress is discarded."""
         options, deadline = self._options, time.monotonic() + self._options.timeout
         while True:
-            previous = self._client.token if self._client else ""
-            if self._client is not None:
-                self._client.close("its connection broke")
-            self._client = self._cluster.find_server(options.name, options.timeout)
+            previous = self._endpoint.connection_id if self._endpoint else ""
+            if self._endpoint is not None:
+                self._endpoint.close("its connection broke")
+            self._endpoint = self._cluster.find_server(options.name, options.timeout)
             self._job, self._overlapped, self._steps, self._samples = None, (0, 0.0), 0, 0
-            self._jobs.clear()
+            self._queued_jobs.clear()
             name = f"{socket.gethostname()}:{os.getpid()}"
+            hello = messages.Hello(
+                messages.PROTOCOL, name, self._architecture, previous, self._n_timeouts
+            )
             try:
-                self._client.open(
-                    messages.Hello(
-                        messages.PROTOCOL, name, self._architecture, previous, self._n_timeouts
-                    )
-                )
+                self._endpoint.open(hello)
                 self._start_next_job(may_overlap=False)
                 return
             except Disconnected as error:
@@ -268,7 +287,7 @@ class Worker:
 
     def _handle(self, message: object) -> None:
         """Process one message from the server."""
-        assert self._client is not None
+        assert self._endpoint is not None
         replica = self._replica
         if isinstance(message, messages.Refusal):
             raise AsgradError(f"join: {message.reason}.")
@@ -276,7 +295,7 @@ class Worker:
             self._n_timeouts += 1
             raise Disconnected
         if isinstance(message, messages.ModelRequest):
-            self._client.send(replica.make_initial_model(), timeout=None)
+            self._endpoint.send(replica.make_initial_model(), timeout=None)
         elif isinstance(message, messages.Welcome):
             self._welcome, self.index = message, message.slot
             encoder = self._cluster.ray.cloudpickle.loads(message.encoder)
@@ -284,21 +303,26 @@ class Worker:
                 encoder, replica.x.size, replica.x.dtype.name, message.slot, message.key
             )
         elif isinstance(message, Assignment):
-            self._n_rejections = self._n_rejections + 1 if message.was_rejected else 0
-            if message.was_rejected:
-                self._recover()
-            if message.row < 0 or (self._job and self._job.row in message.canceled):
-                self._job, self._steps, self._samples = None, 0, 0
-            while self._jobs and (message.row < 0 or self._jobs[0].row in message.canceled):
-                replica.load(self._jobs.popleft(), self._welcome.download)
-            if message.row < 0:
-                replica.load(message, self._welcome.download if message.differences else "")
-                self.done, self.server_step = True, message.step
-            else:
-                self._jobs.append(message)
+            self._accept_assignment(message)
 
-    def _recover(self) -> None:
-        """Discard the state that produced NaN or infinity, or raise if that did not help."""
+    def _accept_assignment(self, assignment: Assignment) -> None:
+        """Queue the server's next job, or load the final model. Drop the jobs that it cancels."""
+        queued, is_final = self._queued_jobs, assignment.is_final
+        self._n_rejections = self._n_rejections + 1 if assignment.was_rejected else 0
+        if assignment.was_rejected:
+            self._recover_from_nonfinite()
+        if is_final or (self._job and self._job.row in assignment.canceled):
+            self._job, self._steps, self._samples = None, 0, 0
+        while queued and (is_final or queued[0].row in assignment.canceled):
+            self._replica.load(queued.popleft(), self._welcome.download)  # later models build on it
+        if is_final:  # a worker that joins after the end gets the whole model, and no Welcome
+            self._replica.load(assignment, self._welcome.download if assignment.differences else "")
+            self.done, self.server_step = True, assignment.step
+        else:
+            queued.append(assignment)
+
+    def _recover_from_nonfinite(self) -> None:
+        """Reset the optimizer and encoder after a NaN or infinite update; raise on repeats."""
         problem = "the update contained NaN or infinity"
         if self._n_rejections >= _MAX_REJECTIONS:
             raise AsgradError(
@@ -312,51 +336,51 @@ class Worker:
             self._optimizer.state.clear()
 
     def _is_job_over(self, job: Assignment) -> bool:
-        """Return True if the job has its steps, or if another step would exceed its time."""
+        """Return True if the job has all its local steps, or no time is left for another."""
         if job.seconds <= 0:
             return self._steps >= job.steps
-        elapsed = time.monotonic() - self._since
+        elapsed = time.monotonic() - self._phase_start
         return self._steps >= MAX_WORK or elapsed + elapsed / self._steps > job.seconds
 
     def _send_update(self, job: Assignment) -> None:
-        """Encode the pseudo-gradient and start uploading it."""
-        assert self._client is not None
-        replica, seconds = self._replica, time.monotonic() - self._since
+        """Encode the model's change during `job` (the pseudo-gradient) and start uploading it."""
+        assert self._endpoint is not None
+        replica, seconds = self._replica, time.monotonic() - self._phase_start
         payload = self._encoder.encode(replica.add_pseudo_gradient, job.draw)
         checksum = zlib.crc32(replica.x.data) if self._welcome.wants_checksum else 0
         metrics = {name: math.fsum(map(float, v)) / len(v) for name, v in self._metrics.items()}
-        self._client.send(
-            messages.Update(
-                job.row, payload, checksum, replica.changed_buffers(), self._steps, self._samples,
-                seconds, *self._overlapped, metrics,
-            )
+        update = messages.Update(
+            job.row, payload, checksum, replica.read_changed_buffers(), self._steps, self._samples,
+            seconds, *self._overlapped, metrics,
         )  # fmt: skip
+        self._endpoint.send(update)
         unmap_object_store(replica.x.nbytes)
         if self._welcome.overlap:
             replica.mark_sent()
         self._metrics.clear()
         self._job, self._steps, self._samples = None, 0, 0
-        self._since, self._last_duration = time.monotonic(), seconds
+        self._phase_start, self._last_duration = time.monotonic(), seconds
 
     def _start_next_job(self, may_overlap: bool) -> None:
         """Wait for the next job and load its model.
 
-        With `may_overlap`, return instead of waiting, for at most the duration of the last job.
+        With `may_overlap`, return at once if no job has arrived, so that training continues. This
+        is allowed for at most the duration of the previous job.
         """
-        assert self._client is not None
-        trained = time.monotonic() - self._since if self._steps else 0.0
-        if may_overlap and not self._jobs and trained < self._last_duration:
+        assert self._endpoint is not None
+        overlapped_seconds = time.monotonic() - self._phase_start if self._steps else 0.0
+        if may_overlap and not self._queued_jobs and overlapped_seconds < self._last_duration:
             return
-        while not (self._jobs or self.done):
-            self._handle(self._client.receive())
+        while not (self._queued_jobs or self.done):
+            self._handle(self._endpoint.receive())
         if not self.done:
-            self._job = job = self._jobs.popleft()
+            self._job = job = self._queued_jobs.popleft()
             self._replica.load(job, self._welcome.download, keep_progress=self._steps > 0)
             self._job = job._replace(model=None, differences=[])  # release Ray's copies
             unmap_object_store(self._replica.x.nbytes)
-            self._client.send(messages.Started(job.row))
-            self.server_step, self._overlapped = job.step, (self._steps, trained)
-            self._steps, self._since = 0, time.monotonic()
+            self._endpoint.send(messages.Started(job.row))
+            self.server_step, self._overlapped = job.step, (self._steps, overlapped_seconds)
+            self._steps, self._phase_start = 0, time.monotonic()
 
     def _finish(self) -> None:
         """Send the steps taken since the last update, and load the model that contains them."""
@@ -371,47 +395,30 @@ class Worker:
             self._replica.restore()
 
     def _exchange_last_update(self) -> None:
-        """Implement `_finish`; raise Disconnected if the round does not end in time."""
-        assert self._client is not None
+        """Send the last update and wait for the next model; raise `Disconnected` on a timeout."""
+        assert self._endpoint is not None
         round_seconds = max(self._last_duration, self._job.seconds if self._job else 0.0)
         deadline = time.monotonic() + max(_MIN_EXIT_SECONDS, 3 * round_seconds)
         for _ in range(2):  # with overlap, an earlier update may still be in transit
             if self._job is not None and (self._steps or self._overlapped[0]):
                 self._steps = max(self._steps, 1)
                 self._send_update(self._job)
-            while not (self._job or self._jobs or self.done):
-                if (message := self._client.receive(max(deadline - time.monotonic(), 0))) is None:
+            while not (self._job or self._queued_jobs or self.done):
+                if (message := self._endpoint.receive(max(deadline - time.monotonic(), 0))) is None:
                     raise Disconnected
                 self._handle(message)
             if self._job is None:
                 self._start_next_job(may_overlap=False)
 
     def _leave(self, kind: object, error: BaseException | None, traceback: object) -> None:
-        """Close the connection, giving the server the reason."""
-        if self._client is not None:
-            self._client.close("" if error is None else describe_error(error))
+        """Close the connection to the server, and report the error that ended the loop, if any."""
+        if self._endpoint is not None:
+            self._endpoint.close("" if error is None else describe_error(error))
         self.done = True
 
 
-class _SampleCounter:
-    """A forward hook that counts samples. Copies of the module get a hook that does nothing."""
-
-    def __init__(self, worker: Worker | None = None):
-        self._worker = worker
-
-    def __reduce__(self) -> tuple[type, tuple]:
-        return _SampleCounter, ()
-
-    def __call__(self, module: Any, arguments: tuple, keywords: Mapping[str, Any]) -> None:
-        import torch
-
-        is_training = module.training and torch.is_grad_enabled()
-        if self._worker is not None and is_training and not torch.compiler.is_compiling():
-            self._worker.add_samples(find_batch_size([arguments, keywords]))
-
-
 def find_batch_size(inputs: Any) -> int:
-    """Return the first dimension of the first tensor in nested containers, or 0."""
+    """Return the batch size: the first dimension of the first tensor in `inputs`, or 0."""
     if isinstance(inputs, Mapping):
         inputs = list(inputs.values())
     if isinstance(inputs, list | tuple):
@@ -420,7 +427,7 @@ def find_batch_size(inputs: Any) -> int:
 
 
 def _reseed(n_joined: int) -> None:
-    """Derive a new seed for PyTorch's generators from the current one and the admission number."""
+    """Reseed PyTorch from its current seed and `n_joined`, which is unique to each admission."""
     import torch
 
     sequence = np.random.SeedSequence([torch.initial_seed(), n_joined])

@@ -1,0 +1,38 @@
+"""The code that the Hugging Face and Lightning callbacks share: joining and leaving a run."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from asgrad.errors import AsgradError
+from asgrad.serving.worker import Worker, join
+
+
+class JoinCallbackBase:
+    """Base class of trainer callbacks, which enter and exit `join` in separate hooks.
+
+    Parameters
+    ----------
+    **options
+        Keyword arguments of `asgrad.join`.
+    """
+
+    def __init__(self, **options: Any):
+        self._options = options
+        self.worker: Worker | None = None
+
+    def _check_single_process(self, world_size: int, hint: str) -> None:
+        """Raise if the trainer runs in several processes; `hint` tells the user how to fix that."""
+        if world_size > 1:
+            raise AsgradError(
+                f"JoinCallback: a worker must be one process, got {world_size}; {hint}."
+            )
+
+    def _join(self, model: Any, optimizer: Any, **defaults: Any) -> None:
+        """Join the run. The user's options override the `defaults` for `asgrad.join`."""
+        self.worker = join(model, optimizer, **(defaults | self._options)).__enter__()
+
+    def _leave(self, error: BaseException | None = None) -> None:
+        """Leave the run, if joined. The remaining progress is sent unless there is an `error`."""
+        if self.worker is not None:
+            self.worker.__exit__(None if error is None else type(error), error, None)
