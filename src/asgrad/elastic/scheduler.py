@@ -16,11 +16,11 @@ import torch.distributed as dist
 
 from asgrad.elastic.hooks import GraphTracker, Hook, ObservedParameters
 from asgrad.elastic.layer_groups import LayerGroup, compute_fingerprint, make_layer_groups
-from asgrad.elastic.log import StepLog
-from asgrad.elastic.optimizer_steps import LayerwiseOptimizer, set_gradients
+from asgrad.elastic.layerwise_optimizer import LayerwiseOptimizer, set_gradients
 from asgrad.elastic.process_group import GlooGroup
 from asgrad.elastic.rules import Rule, parse_rule
 from asgrad.elastic.statistics import Rounds
+from asgrad.elastic.step_log import StepLog
 from asgrad.elastic.update_pipeline import UpdatePipeline
 from asgrad.errors import AsgradError, check_flag, check_positive, check_type, warn
 

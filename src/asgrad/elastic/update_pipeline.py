@@ -12,9 +12,9 @@ from contextlib import suppress
 import torch
 
 from asgrad.elastic.layer_groups import Exchange, LayerGroup
-from asgrad.elastic.log import StepLog
-from asgrad.elastic.optimizer_steps import LayerwiseOptimizer
+from asgrad.elastic.layerwise_optimizer import LayerwiseOptimizer
 from asgrad.elastic.process_group import GlooGroup
+from asgrad.elastic.step_log import StepLog
 from asgrad.errors import AsgradError
 
 

@@ -7,7 +7,7 @@ from typing import Any
 
 import numpy as np
 
-from asgrad.serving.channel import ServerEndpoint
+from asgrad.serving.server_endpoint import ServerEndpoint
 
 
 class Downloads:

@@ -24,10 +24,10 @@ from asgrad.problems.remote import DELTAS
 from asgrad.problems.served import Served
 from asgrad.recipes import AnyRecipe, Recipe
 from asgrad.serving import messages
-from asgrad.serving.channel import ServerEndpoint
-from asgrad.serving.members import Membership
+from asgrad.serving.membership import Membership
 from asgrad.serving.object_store import unmap_object_store
 from asgrad.serving.results import ServedFolderWriter, ServedRun
+from asgrad.serving.server_endpoint import ServerEndpoint
 from asgrad.serving.session import LEFT, ServedSession, ServedWorkers
 from asgrad.serving.settings import ServeSettings, count_slots, parse_served_recipe
 from asgrad.training import Checkpoints

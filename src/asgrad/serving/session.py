@@ -18,7 +18,7 @@ from asgrad.problems.deltas import DeltaWriter
 from asgrad.problems.served import Served
 from asgrad.serving import messages
 from asgrad.serving.downloads import Downloads
-from asgrad.serving.members import Member, Membership
+from asgrad.serving.membership import Member, Membership
 from asgrad.serving.object_store import unmap_object_store
 from asgrad.trace import JobStatus
 from asgrad.training.workers.base import (

@@ -29,9 +29,9 @@ from asgrad.errors import (
     short_repr,
 )
 from asgrad.serving import messages
-from asgrad.serving.client import ClusterConnection, Disconnected, WorkerEndpoint
 from asgrad.serving.messages import Assignment
 from asgrad.serving.object_store import unmap_object_store
+from asgrad.serving.worker_endpoint import ClusterConnection, Disconnected, WorkerEndpoint
 from asgrad.work.local_steps import MAX_WORK
 
 _LOG = logging.getLogger("asgrad")

@@ -13,8 +13,8 @@ from dataclasses import dataclass, field
 from asgrad._runs.served_folder import WorkerStatistics
 from asgrad.errors import sanitize_name
 from asgrad.serving import messages
-from asgrad.serving.channel import ServerEndpoint
 from asgrad.serving.messages import Architecture, Arrays, Hello
+from asgrad.serving.server_endpoint import ServerEndpoint
 from asgrad.training.workers.base import Job
 
 _MAX_DOUBLINGS = 6
