@@ -10,7 +10,7 @@ import numpy as np
 import asgrad as ag
 from asgrad.encoders.base import feedback_mode
 from asgrad.encoders.error_feedback import encode_job
-from asgrad.kernels.vectors import multiply
+from asgrad.kernels.vectors import scale_columns
 from asgrad.training.workers.base import Computation
 
 N_LOCAL, DIM = 10, 1_000_000
@@ -75,7 +75,7 @@ def measure_compression(encoder: ag.encoders.Encoder, dim: int, goal: int) -> di
     feedback = feedback_mode(encoder)
     for draw in range(40_000_000 // dim):
         out[:] = g
-        passes.append(time_best(lambda: multiply(out, factor), 1))
+        passes.append(time_best(lambda: scale_columns(out, factor), 1))
         out[:] = g
         durations.append(
             time_best(

@@ -11,7 +11,7 @@ import pytest
 import asgrad as ag
 from asgrad._utils.registry import catalogue
 from asgrad.engine.replay.buffers import estimate_buffer_bytes
-from asgrad.engine.replay.plan import SEEN, plan_replay
+from asgrad.engine.replay.plan import ENCODER_ONLY, plan_replay
 from asgrad.kernels.random import Purpose, stream_key
 from asgrad.trace import JobStatus
 from asgrad.training.checkpoint import list_checkpoints
@@ -217,9 +217,9 @@ def test_plan_includes_dropped_gradients():
     """They are planned in draw order, only for stateful encoders, and not after the last step."""
     trace = ag.simulate("rennala:batch=3", "normal", n_workers=N, steps=20, seed=SEED)
     steps = np.array([0, 20])
-    assert not (plan_replay(trace, steps)[0].computes == SEEN).any()
-    plan, _, _ = plan_replay(trace, steps, remembers=True)
-    seen = plan.computes == SEEN
+    assert not (plan_replay(trace, steps)[0].computes == ENCODER_ONLY).any()
+    plan, _, _ = plan_replay(trace, steps, stateful_encoder=True)
+    seen = plan.computes == ENCODER_ONLY
     dropped = trace.jobs.fate == JobStatus.DROPPED
     assert 0 < seen.sum() <= dropped.sum()
     for worker in range(N):

@@ -29,11 +29,11 @@ from asgrad.kernels.vectors import (
     exp_nonpositive,
     flattened,
     is_finite,
-    multiply,
     new_norm_buffer,
     prefetch,
     prefetch_once,
     repeat,
+    scale_columns,
     squared_distances,
     squared_norms,
 )
@@ -80,7 +80,7 @@ def test_multiply_matches_numpy(dtype, scale):
     out = np.random.default_rng(1).normal(size=(37, len(scale))).astype(dtype)
     factors = np.array(scale, dtype)
     expected = out * factors
-    multiply(out, factors)
+    scale_columns(out, factors)
     np.testing.assert_array_equal(out, expected, strict=True)
 
 

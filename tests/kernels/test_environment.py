@@ -26,7 +26,7 @@ from asgrad.cli import entry as process
 from asgrad.cli import main
 from asgrad.engine.replay.replay import resolve_threads
 from asgrad.kernels import cache as code_cache
-from asgrad.training.supervisor import ctrl_c_ends
+from asgrad.training.supervisor import stop_on_ctrl_c
 
 FOLDER = Path(kernels.__file__).parents[1]
 
@@ -153,7 +153,7 @@ def doubled(tmp_path, monkeypatch):
     def doubled() -> Any:
         names: dict[str, Any] = {"__name__": "double", "__file__": str(source)}
         exec(compile(_BOTH, source, "exec"), names)
-        names["double"].make()
+        names["double"].ensure_compiled()
         return names["double"]
 
     return doubled
@@ -366,7 +366,7 @@ def test_ignored_sigint_stays_ignored():
     run = SimpleNamespace(interrupted=False)
     before = signal.signal(signal.SIGINT, signal.SIG_IGN)
     try:
-        with ctrl_c_ends(run):
+        with stop_on_ctrl_c(run):
             signal.raise_signal(signal.SIGINT)
         assert signal.getsignal(signal.SIGINT) is signal.SIG_IGN
     finally:

@@ -10,11 +10,11 @@ import numpy as np
 from asgrad.kernels import noinline
 from asgrad.kernels.simd import (
     SIMD_WIDTH,
+    add,
     load,
     maximum,
-    minus,
-    plus,
     store,
+    subtract,
     to_float64,
     zero_vector,
 )
@@ -39,11 +39,11 @@ def _min_max(values, partials):
     if values.size >= SIMD_WIDTH:
         zero = zero_vector(values)
         nan_vector, high = zero, load(values, 0)
-        low = minus(zero, high)  # running maximum of −v
+        low = subtract(zero, high)  # running maximum of −v
         while done + SIMD_WIDTH <= values.size:
             vector = load(values, done)
-            high, low = maximum(high, vector), maximum(low, minus(zero, vector))
-            nan_vector = plus(nan_vector, minus(vector, vector))
+            high, low = maximum(high, vector), maximum(low, subtract(zero, vector))
+            nan_vector = add(nan_vector, subtract(vector, vector))
             done += SIMD_WIDTH
         store(partials, 0, to_float64(low))
         store(partials, SIMD_WIDTH, to_float64(high))

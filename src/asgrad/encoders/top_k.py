@@ -14,7 +14,7 @@ from asgrad.encoders.chunked import gather_lane, scatter_lane
 from asgrad.encoders.sparse import Sparse, n_kept
 from asgrad.kernels import inlined, noinline
 from asgrad.kernels.selection import MAGNITUDE_MASK, N_BINS, threshold
-from asgrad.kernels.vectors import first_marked
+from asgrad.kernels.vectors import first_nonzero_byte
 
 _SAMPLE = 4096
 _BLOCK = 2048  # values per block, chosen so that their flags fit in the L1 cache
@@ -51,7 +51,7 @@ def _collect_candidates(values, low, indices, bits, flags):
         for word in range((block.size + 7) // 8):
             marks = words[word]
             while marks != 0:
-                offset = first_marked(marks)
+                offset = first_nonzero_byte(marks)
                 indices[count] = first + 8 * word + offset
                 count += 1
                 marks ^= np.int64(1) << 8 * (offset if _LITTLE_ENDIAN else 7 - offset)
@@ -62,7 +62,10 @@ def _collect_candidates(values, low, indices, bits, flags):
 
 @noinline
 def _select(indices, bits, count, cutoff, ties):
-    """Keep the candidates above `cutoff` and the first `ties` equal to it; return the count."""
+    """Compact the Top-K candidates to those whose magnitude exceeds `cutoff`; return the count.
+
+    The first `ties` candidates that equal `cutoff` are kept as well.
+    """
     n_kept = 0
     for i in range(count):
         magnitude = bits[i] & MAGNITUDE_MASK
@@ -140,14 +143,14 @@ class TopK(Sparse):
     kernel: ClassVar = _keep_largest
 
     def n_scratch(self, dim: int) -> int:
-        """Return the scratch size: indices, magnitudes, bins, flags and a buffer for one lane."""
+        """Return the int64 scratch length for indices, magnitudes, histogram, flags and a gradient."""
         return 1 + N_BINS + _BLOCK // 8 + 3 * dim
 
     @property
     def is_deterministic(self) -> bool:
-        """Always True."""
+        """True, because Top-K uses no randomness."""
         return True
 
     def contraction(self, dim: int) -> float:
-        """Return the contraction factor 1 − K/d."""
+        """Return the bound on the relative squared error: the fraction of coordinates dropped."""
         return 1 - self.n_kept(dim) / dim

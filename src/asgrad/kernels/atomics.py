@@ -33,12 +33,12 @@ def check_system() -> None:
 
 
 def now() -> int:
-    """Return the clock of `nanoseconds`, for Python callers."""
+    """Return the monotonic clock in nanoseconds; the Python counterpart of `nanoseconds`."""
     return time.clock_gettime_ns(time.CLOCK_MONOTONIC)
 
 
 def _item_pointer(context, builder, array, args):
-    """Return the address of array[index], given as the first two of `args`."""
+    """Emit the address of array[index], where `args` begins with the array and the index."""
     view = context.make_array(array)(context, builder, args[0])
     return cgutils.get_item_pointer(context, builder, array, view, args[1:2])
 

@@ -29,14 +29,16 @@ from asgrad._utils.locks import locked_entries
 
 
 class _StampedCacheFile(IndexDataCacheFile):  # type: ignore[misc]
-    """Cache files in which the machine code carries the stamp of its sources.
+    """Numba's cache files, with each piece of machine code tagged by a digest of its sources.
 
     Numba writes the index before the code. In between, or permanently if the process is killed, the
-    new index points to code compiled from the previous sources.
+    new index points to code compiled from the previous sources. The tag (the "source stamp")
+    detects
+    this.
     """
 
     def save(self, key: Any, data: Any) -> None:
-        """Save machine code together with the source stamp."""
+        """Save machine code together with the digest of the sources that it was compiled from."""
         super().save(key, (self._source_stamp, data))
 
     def load(self, key: Any) -> Any:
@@ -56,7 +58,11 @@ class CodeCache(FunctionCache):  # type: ignore[misc]
     """
 
     def _stamp(self) -> None:
-        """Compute the source stamp on first use; callees may not exist yet at decoration time."""
+        """Compute the digest of the function's sources, which decides if cached code is still
+        valid.
+
+        This happens on first use, because callees may not exist yet at decoration time.
+        """
         if not self._is_stamped:
             file_stamp = self._impl.locator.get_source_stamp()
             stamp = file_stamp, fingerprint(self._py_func)
@@ -145,11 +151,8 @@ def fingerprint(function: Callable) -> str:
 @cache
 def _compiler_sources() -> bytes:
     """Return the source of the modules that affect how every kernel is compiled."""
-    here, names = (
-        Path(__file__).parent,
-        ("compiler.py", "decorators.py", "struct_ref.py", "vectors.py"),
-    )
-    return b"".join((here / name).read_bytes() for name in names)
+    names = ("compiler.py", "decorators.py", "struct_ref.py", "vectors.py")
+    return b"".join(Path(__file__).with_name(name).read_bytes() for name in names)
 
 
 def _code_objects(code: CodeType) -> Iterator[CodeType]:
@@ -182,7 +185,11 @@ def _python_function(value: Any) -> Callable | None:
 
 
 def _describe_constant(value: Any) -> str:
-    """Return a string that identifies a constant by its value, or else its fields or type."""
+    """Return a string that identifies a global for `fingerprint`.
+
+    Numbers, strings, tuples and arrays are identified by value, and other objects by their field
+    names, their name or their type.
+    """
     if isinstance(value, np.ndarray):
         return f"{value.dtype}{value.shape}{sha256(value.tobytes()).hexdigest()}"
     if isinstance(value, tuple):
@@ -205,9 +212,8 @@ def ensure_cache_folder() -> None:
     if _is_writable(folder / "__pycache__" for folder in sources):
         return
     user_cache = Path(os.environ.get("XDG_CACHE_HOME", os.path.expanduser("~/.cache")), "numba")
-    if user_cache.is_absolute() and _is_writable(
-        [user_cache]
-    ):  # "~" is left as is if HOME is unknown
+    # The path is relative if HOME is unknown, because "~" is then left as is.
+    if user_cache.is_absolute() and _is_writable([user_cache]):
         return
     private = _private_folder()
     if private is not None:
@@ -239,6 +245,5 @@ def _private_folder() -> Path | None:
     except (OSError, AttributeError):  # not writable, or no user IDs (Windows)
         return None
     is_private = stat.S_ISDIR(status.st_mode) and stat.S_IMODE(status.st_mode) & 0o077 == 0
-    return (
-        folder if is_private and status.st_uid == os.getuid() and _is_writable([folder]) else None
-    )
+    is_owned = status.st_uid == os.getuid()
+    return folder if is_private and is_owned and _is_writable([folder]) else None

@@ -27,11 +27,7 @@ from numba.core.errors import NumbaError
 from numba.core.registry import CPUDispatcher
 from numba.core.typing.templates import infer_global
 from numba.experimental.function_type import FunctionModel
-from numba.extending import (
-    NativeValue,
-    register_model,
-    unbox,
-)
+from numba.extending import NativeValue, register_model, unbox
 
 from asgrad.errors import ArgumentTypeError, AsgradError, check_parameters, safe_ndim, short_repr
 from asgrad.kernels.cache import enable_cache, ensure_cache_folder
@@ -75,6 +71,13 @@ class Kernel(CPUDispatcher):  # type: ignore[misc]
 
     A run needs only a few of the kernels that it imports. Numba sees a dispatcher with compilation
     disabled, and the overridden methods compile it just before Numba looks for machine code.
+
+    Parameters
+    ----------
+    function : callable
+        The Python function to compile.
+    signatures : tuple of Numba signatures
+        The argument and return types for which it is compiled.
     """
 
     def __init__(self, function: Callable, signatures: tuple[Any, ...]):
@@ -86,7 +89,7 @@ class Kernel(CPUDispatcher):  # type: ignore[misc]
         )
         enable_cache(self._dispatcher)
 
-    def make(self) -> None:
+    def ensure_compiled(self) -> None:
         """Compile or load all signatures that are not ready yet. Thread-safe."""
         if len(self.overloads) == len(self._signatures):
             return
@@ -97,18 +100,21 @@ class Kernel(CPUDispatcher):  # type: ignore[misc]
 
     def _search_new_conversions(self, *args: Any, **kws: Any) -> bool:
         """Compile when a call from Python matches no signature; return True to retry the call."""
-        self.make()
+        self.ensure_compiled()
         retry: bool = super()._search_new_conversions(*args, **kws)
         return retry
 
     def get_call_template(self, args: Any, kws: Any) -> Any:
-        """Compile, and return the typing template for a call from compiled code."""
-        self.make()
+        """Compile the kernel, and return Numba's typing of a call from compiled code.
+
+        `args` and `kws` are the Numba types of the positional and keyword arguments.
+        """
+        self.ensure_compiled()
         return super().get_call_template(args, kws)
 
     def get_compile_result(self, sig: Any) -> Any:
-        """Compile, and return the compile result for one signature."""
-        self.make()
+        """Compile the kernel, and return Numba's compile result for the signature `sig`."""
+        self.ensure_compiled()
         return super().get_compile_result(sig)
 
     def _reduce_states(self) -> dict[str, Any]:
@@ -203,8 +209,8 @@ def check_user_kernels(kernels: Iterable[Any], signatures: Iterable[Any]) -> Non
 class KernelPointerType(types.FunctionType):  # type: ignore[misc]
     """Numba type of a parameter that takes a `KernelPointer`, callable in compiled code.
 
-    With Numba's own function type, every call looks up the address in Python, which takes 6 to 30
-    µs.
+    Numba's own function type is avoided, because it looks up the address in Python on every call,
+    which takes 6 to 30 µs.
     """
 
 
@@ -213,7 +219,7 @@ register_model(KernelPointerType)(FunctionModel)
 
 @unbox(KernelPointerType)
 def _unbox_pointer(kind, number, c):
-    """Unbox a function pointer, which is called directly rather than through a C wrapper."""
+    """Convert a `KernelPointer` to a native function that is called without a C wrapper."""
     function = cgutils.create_struct_proxy(kind)(c.context, c.builder)
     function.jit_addr = c.pyapi.long_as_voidptr(number)
     return NativeValue(function._getvalue())
@@ -268,7 +274,7 @@ class HelperKernel(CPUDispatcher):  # type: ignore[misc]
         return self._bare.get_call_template([types.unliteral(kind) for kind in args], {})
 
     def get_overload(self, sig: Any) -> Any:
-        """Return the implementation that compiled code calls."""
+        """Return the helper's version without Python wrappers, which compiled code calls."""
         return self._bare.get_overload(sig)
 
     def _reduce_states(self) -> dict[str, Any]:
@@ -287,9 +293,9 @@ class HelperKernel(CPUDispatcher):  # type: ignore[misc]
 def entry_point(function: Any, signature: Any = None) -> Callable[..., Any]:
     """Return the raw entry point of a compiled `function` for `signature` (default: its first).
 
-    Skipping Numba's type dispatch cuts a call with a named tuple of arrays from about 10 µs to 1
-    µs.
-    The arguments must have exactly the types of the signature.
+    The arguments must have exactly the types of the signature. Skipping Numba's type dispatch cuts
+    a
+    call with a named tuple of arrays from about 10 µs to 1 µs.
     """
     signature = signature or function._signatures[0]
     if not is_compiled(function):  # a helper, which is compiled on demand
@@ -301,9 +307,9 @@ def entry_point(function: Any, signature: Any = None) -> Callable[..., Any]:
 def jitable(function: Callable) -> Any:
     """Make `function` inlinable in compiled code, while Python callers get the plain function.
 
-    This is for parts of a kernel that also runs as plain Python, where they may be passed callbacks
-    that are not compiled. Numba's `register_jitable` would compile it again for each kind of
-    caller.
+    This is for helpers of a kernel that can also run as plain Python, where they may be passed
+    callbacks that are not compiled. Numba's `register_jitable` would compile the function again for
+    each kind of caller.
     """
     helper: Any = inlined(function)
     function.compiled = helper  # type: ignore[attr-defined]  # Numba's reference is weak
@@ -321,13 +327,13 @@ def precompile(*functions: Any) -> None:
     for function in functions:
         if isinstance(function, Kernel):
             try:
-                function.make()
+                function.ensure_compiled()
             except NumbaError as error:
                 raise _compile_error(function, function._signatures[0], error) from error
 
 
 class HasKernel:
-    """Base class of objects with a compiled `kernel`, such as the parts of a recipe.
+    """Base class of components with a compiled `kernel`, such as encoders and optimizers.
 
     If a subclass defines `kernel` as a plain function, it is compiled on first use.
     """

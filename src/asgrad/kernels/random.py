@@ -34,7 +34,7 @@ __all__ = [
 ]
 
 N_TOGETHER = 64
-"""Block size of `set_normals`, a multiple of the SIMD width."""
+"""Number of normal values that `set_normals` generates at once; a multiple of the SIMD width."""
 
 _GOLDEN = np.uint64(0x9E3779B97F4A7C15)
 
@@ -169,7 +169,7 @@ def shuffle(state, items, count):
 
 @inlined
 def _radius(u):
-    """Return sqrt(−2 ln u) for 2^-32 <= u <= 1, with a relative error below 1e-6."""
+    """Return the Box-Muller radius sqrt(−2 ln u) for 2^-32 <= u <= 1; relative error below 1e-6."""
     # Split u into an exponent and a mantissa in [√½, √2). Numba widens 32-bit sums and shifts to 64
     # bits; casting back immediately keeps the whole computation in 32 bits.
     bits = np.float32(u).view(np.int32)

@@ -16,10 +16,12 @@ MAGNITUDE_MASK = 2**63 - 1
 
 @noinline
 def threshold(bits, count, k, bins):
-    """Return (t, m): the k largest magnitudes are all those above t, plus m of those equal to t.
+    """Return the threshold that selects the k values of largest magnitude, as a pair (t, m).
 
-    `bits` is an int64 view of `count` >= k float64 values, and `bins` a scratch buffer of size
-    N_BINS.
+    The selected values are all those whose magnitude is above t, plus m of those equal to t. `bits`
+    is an int64 view of `count` >= k float64 values, and t is such a bit pattern too. `bins` is a
+    scratch buffer of size N_BINS.
+
     The search builds a histogram of about 2^11 bins, then refines the bin with the k-th largest
     value.
     """
@@ -45,6 +47,6 @@ def threshold(bits, count, k, bins):
             return low - 1, 0
         if shift == 0:
             return low, remaining
-        # otherwise the bin ends above all values, and may overflow int64
+        # Narrow the range unless this is the last bin, whose end may overflow int64.
         if high - low >> shift > 0:
             high = low + (1 << shift) - 1

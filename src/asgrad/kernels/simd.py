@@ -1,9 +1,10 @@
 # mypy: allow-untyped-defs
 """SIMD vectors of eight floats for compiled code, which keep running sums in registers.
 
-LLVM can vectorize a loop over lanes by itself, but then repeats its aliasing checks and writes the
-sums back to memory for every element of a row. Results here are bit-identical to the plain loop,
-because each lane has its own sum, accumulated in the same order.
+Many kernels update several models ("lanes") side by side. LLVM can vectorize a loop over lanes by
+itself, but then repeats its aliasing checks and writes the sums back to memory for every element
+of a row. Results here are bit-identical to the plain loop, because each lane has its own sum,
+accumulated in the same order.
 
 The arithmetic functions also accept scalars, so one loop body serves both cases.
 """
@@ -29,7 +30,7 @@ class _SimdVector(types.Type):  # type: ignore[misc]
 
 @register_model(_SimdVector)
 class _SimdVectorModel(models.PrimitiveModel):  # type: ignore[misc]
-    """Represents the type as an LLVM vector."""
+    """Numba data model that represents a `_SimdVector` as an LLVM vector."""
 
     def __init__(self, manager, kind):
         element = manager.lookup(kind.dtype).get_value_type()
@@ -37,7 +38,7 @@ class _SimdVectorModel(models.PrimitiveModel):  # type: ignore[misc]
 
 
 def _element_pointer(context, builder, signature, args, like):
-    """Return a pointer of type `like` to array[index], and its alignment in bytes."""
+    """Return a pointer of the LLVM type `like` to array[index], and its alignment in bytes."""
     kind, index = signature.args[0], args[1]
     begin = context.make_array(kind)(context, builder, args[0]).data
     pointer = builder.bitcast(builder.gep(begin, [index]), like.as_pointer())
@@ -66,41 +67,42 @@ def _elementwise(operation: Callable, *args: types.Type) -> tuple[types.Type, Ca
 
 
 @intrinsic
-def plus(typing, one, other):
-    """Return one + other."""
-    return _elementwise(lambda builder, a, b: builder.fadd(a, b), one, other)
+def add(typing, left, right):
+    """Return the elementwise sum left + right of SIMD vectors or scalars."""
+    return _elementwise(ir.IRBuilder.fadd, left, right)
 
 
 @intrinsic
-def minus(typing, one, other):
-    """Return one − other."""
-    return _elementwise(lambda builder, a, b: builder.fsub(a, b), one, other)
+def subtract(typing, left, right):
+    """Return the elementwise difference left − right of SIMD vectors or scalars."""
+    return _elementwise(ir.IRBuilder.fsub, left, right)
 
 
 @intrinsic
-def times(typing, one, other):
-    """Return one · other."""
-    return _elementwise(lambda builder, a, b: builder.fmul(a, b), one, other)
+def multiply(typing, left, right):
+    """Return the elementwise product left · right of SIMD vectors or scalars."""
+    return _elementwise(ir.IRBuilder.fmul, left, right)
 
 
 @intrinsic
-def divide(typing, one, other):
-    """Return one / other."""
-    return _elementwise(lambda builder, a, b: builder.fdiv(a, b), one, other)
+def divide(typing, left, right):
+    """Return the elementwise quotient left / right of SIMD vectors or scalars."""
+    return _elementwise(ir.IRBuilder.fdiv, left, right)
 
 
 @intrinsic
-def select_greater(typing, one, other, then, otherwise):
-    """Return `then` where one > other, else `otherwise`."""
-    return _elementwise(
-        lambda builder, a, b, c, d: builder.select(builder.fcmp_ordered(">", a, b), c, d),
-        *(one, other, then, otherwise),
-    )
+def select_greater(typing, left, right, then, otherwise):
+    """Return `then` where left > right and `otherwise` elsewhere, for SIMD vectors or scalars."""
+
+    def operation(builder, left, right, then, otherwise):
+        return builder.select(builder.fcmp_ordered(">", left, right), then, otherwise)
+
+    return _elementwise(operation, left, right, then, otherwise)
 
 
 @intrinsic
-def plus_product(typing, sums, factor, vector):
-    """Return sums + factor · vector with two roundings, as in a plain loop."""
+def add_product(typing, sums, factor, vector):
+    """Return sums + factor · vector for SIMD vectors or scalars, rounded twice like plain code."""
     return _elementwise(
         lambda builder, a, b, c: builder.fadd(a, builder.fmul(b, c)), sums, factor, vector
     )
@@ -108,7 +110,10 @@ def plus_product(typing, sums, factor, vector):
 
 @intrinsic
 def multiply_add(typing, a, b, c):
-    """Return the fused a · b + c, which is rounded once and identical on every processor."""
+    """Return the fused multiply-add a · b + c of float64 SIMD vectors or scalars.
+
+    The result is rounded once, and is identical on every processor.
+    """
 
     def operation(builder, *numbers):
         kind = numbers[0].type
@@ -120,27 +125,33 @@ def multiply_add(typing, a, b, c):
 
 
 @intrinsic
-def maximum(typing, one, other):
-    """Return `other` where it is greater than `one`, else `one`, like Python's max."""
+def maximum(typing, left, right):
+    """Return the elementwise maximum of SIMD vectors or scalars.
+
+    As with Python's max, the result is `left` if either operand is NaN.
+    """
     return _elementwise(
-        lambda builder, a, b: builder.select(builder.fcmp_ordered(">", b, a), b, a), one, other
+        lambda builder, a, b: builder.select(builder.fcmp_ordered(">", b, a), b, a), left, right
     )
 
 
 @intrinsic
-def count_at_least(typing, count, one, other):
-    """Return count + 1 where one >= other, else `count`."""
+def count_at_least(typing, count, values, threshold):
+    """Return `count` with 1 added to each element where values >= threshold.
 
-    def operation(builder, count, one, other):
-        reached = builder.uitofp(builder.fcmp_ordered(">=", one, other), count.type)
+    The arguments are float SIMD vectors or scalars.
+    """
+
+    def operation(builder, count, values, threshold):
+        reached = builder.uitofp(builder.fcmp_ordered(">=", values, threshold), count.type)
         return builder.fadd(count, reached)
 
-    return _elementwise(operation, count, one, other)
+    return _elementwise(operation, count, values, threshold)
 
 
 @intrinsic
 def keep_last(typing, vector, count):
-    """Return `vector` with all but its last `count` elements set to zero."""
+    """Return the SIMD `vector` with all but its last `count` elements set to zero."""
 
     def emit(context, builder, signature, args):
         kind = ir.VectorType(ir.IntType(64), SIMD_WIDTH)
@@ -153,7 +164,12 @@ def keep_last(typing, vector, count):
 
 @intrinsic
 def power_of_two(typing, shifted):
-    """Return 2^k for the integer k = shifted − 1.5 · 2^52, with −1022 <= k <= 1023."""
+    """Return 2^k for a float64 SIMD vector or scalar `shifted` that equals k + 1.5 · 2^52.
+
+    Adding 1.5 · 2^52 leaves the integer k in the low bits of the float, from where it is shifted
+    into
+    the exponent. k must lie in [−1022, 1023].
+    """
 
     def operation(builder, shifted):
         number = ir.IntType(64)
@@ -168,7 +184,7 @@ def power_of_two(typing, shifted):
 
 @intrinsic
 def to_float64(typing, value):
-    """Convert a vector or scalar to float64."""
+    """Convert a float SIMD vector or scalar to float64."""
     kind = _SimdVector(types.float64) if isinstance(value, _SimdVector) else types.float64
 
     def emit(context, builder, signature, args):
@@ -180,7 +196,10 @@ def to_float64(typing, value):
 
 @intrinsic
 def round_like(typing, value, like):
-    """Round a float64 vector or scalar to the precision of `like`, which has the same width."""
+    """Round a float64 SIMD vector or scalar to the precision of `like`.
+
+    `like` must be a vector if `value` is one, and a scalar otherwise.
+    """
 
     def emit(context, builder, signature, args):
         return args[0] if args[0].type == args[1].type else builder.fptrunc(args[0], args[1].type)
@@ -190,7 +209,7 @@ def round_like(typing, value, like):
 
 @intrinsic
 def zero_vector(typing, array):
-    """Return a vector of zeros with the dtype of `array`."""
+    """Return a SIMD vector of eight zeros with the dtype of `array`."""
 
     def emit(context, builder, signature, args):
         return ir.Constant(context.get_value_type(signature.return_type), [0.0] * SIMD_WIDTH)
@@ -200,7 +219,7 @@ def zero_vector(typing, array):
 
 @intrinsic
 def load(typing, array, index, like=None):
-    """Return the vector array[index : index + 8], or array[index] if `like` is a scalar.
+    """Return the SIMD vector array[index : index + 8], or array[index] if `like` is a scalar.
 
     The array must be contiguous and is indexed as if flat. Bounds are not checked.
     """
@@ -219,7 +238,7 @@ def load(typing, array, index, like=None):
 
 @intrinsic
 def store(typing, array, index, value):
-    """Write a vector or scalar at the flat position `index`, rounded to the array's dtype."""
+    """Write a SIMD vector or scalar to `array` at the flat `index`, rounded to its dtype."""
     kind = _SimdVector(array.dtype) if isinstance(value, _SimdVector) else array.dtype
 
     def emit(context, builder, signature, args):

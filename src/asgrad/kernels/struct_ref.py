@@ -8,7 +8,8 @@ time, and a call that is not inlined would cost more than its body.
 
 from __future__ import annotations
 
-from typing import Any
+from collections.abc import Iterable
+from typing import Any, NamedTuple
 
 from numba import typeof, types
 from numba.core import cgutils
@@ -21,6 +22,8 @@ from numba.extending import (
     register_model,
     unbox,
 )
+
+from asgrad.kernels.decorators import KernelPointer, KernelPointerType
 
 
 class StructRef(types.Type):  # type: ignore[misc]
@@ -45,7 +48,9 @@ class StructRef(types.Type):  # type: ignore[misc]
         return self.tuple_type.instance_class.__name__, ()
 
     def field(self, name: str) -> Any:
-        """Return the type of a field."""
+        """Return the Numba type of the tuple's field `name`; a nested tuple of arrays is a
+        reference.
+        """
         kind = self.tuple_type[self.tuple_type.fields.index(name)]
         is_tuple = isinstance(kind, types.BaseNamedTuple)
         has_arrays = is_tuple and any(isinstance(member, types.Array) for member in kind)
@@ -55,6 +60,18 @@ class StructRef(types.Type):  # type: ignore[misc]
 def struct_ref_type(example: tuple) -> StructRef:
     """Return the reference type for named tuples with the same field types as `example`."""
     return StructRef(typeof(example))
+
+
+def pointer_tuple_type(signatures: NamedTuple) -> StructRef:
+    """Return the reference type of a named tuple of pointers to kernels with these signatures."""
+    pointers = [KernelPointerType(signature) for signature in signatures]
+    return StructRef(types.NamedTuple(pointers, type(signatures)))
+
+
+def kernel_pointers(kernels: Iterable[Any], signatures: Iterable[Any]) -> list[int]:
+    """Return a `KernelPointer` to each kernel for its signature, or 0 for a kernel that is None."""
+    pairs = zip(kernels, signatures, strict=True)
+    return [KernelPointer(kernel, signature) if kernel else 0 for kernel, signature in pairs]
 
 
 register_model(StructRef)(models.OpaqueModel)
@@ -72,7 +89,7 @@ class _FieldTyping(AttributeTemplate):  # type: ignore[misc]
 
 
 class LayoutCache:
-    """Caches the native layout of a tuple that is passed to kernels repeatedly.
+    """Cache of the native memory layout of a named tuple that is passed to kernels repeatedly.
 
     Building the layout takes a microsecond per ten arrays, and several times longer after a
     gradient computation has evicted the CPU caches.
@@ -82,7 +99,12 @@ class LayoutCache:
         self._pair: list[Any] = [None, None]
 
     def __call__(self, fields: tuple) -> list[Any]:
-        """Return the kernel argument for a tuple: a list of the tuple and a slot for its layout."""
+        """Return the argument to pass to a kernel in place of the named tuple `fields`.
+
+        It is the list [fields, layout]. The first call of a kernel fills in the layout, and later
+        calls
+        reuse it.
+        """
         if self._pair[0] is not fields:
             self._pair = [fields, None]
         return self._pair
@@ -90,9 +112,11 @@ class LayoutCache:
 
 @unbox(StructRef)
 def _unbox_struct(kind, argument, c):
-    """Unbox a tuple into a bytes object that lives as long as the call or the `LayoutCache`.
+    """Convert a named tuple to a pointer to its native layout, for a `StructRef` parameter.
 
-    The stack cannot be used: the fields are declared invariant, so LLVM must not see the writes.
+    The layout is a bytes object that lives as long as the call or the `LayoutCache`. The stack
+    cannot
+    be used: the fields are declared invariant, so LLVM must not see the writes.
     """
     builder, api, first, second = c.builder, c.pyapi, cgutils.intp_t(0), cgutils.intp_t(1)
     is_pair = builder.icmp_unsigned("==", api.get_type(argument), api.get_c_object("PyList_Type"))
@@ -119,11 +143,9 @@ def _unbox_struct(kind, argument, c):
 
 
 def _build_layout(kind, argument, c):
-    """Return a new bytes object with the tuple's fields, or NULL if its type is wrong."""
-    unboxed, result = (
-        c.unbox(kind.tuple_type, argument),
-        cgutils.alloca_once(c.builder, c.pyapi.pyobj),
-    )
+    """Emit code that copies a tuple's native fields to a bytes object; NULL on a type error."""
+    unboxed = c.unbox(kind.tuple_type, argument)
+    result = cgutils.alloca_once(c.builder, c.pyapi.pyobj)
     pointer = c.builder.bitcast(
         cgutils.alloca_once_value(c.builder, unboxed.value), cgutils.voidptr_t
     )
@@ -135,7 +157,7 @@ def _build_layout(kind, argument, c):
 
 @lower_getattr_generic(StructRef)
 def _read_field(context, builder, kind, address, name):
-    """Read a field."""
+    """Emit the code that reads the field `name` of a named tuple passed by reference."""
     index, field = kind.tuple_type.fields.index(name), kind.field(name)
     layout = context.get_value_type(kind.tuple_type)
     pointer = cgutils.gep_inbounds(builder, builder.bitcast(address, layout.as_pointer()), 0, index)

@@ -16,20 +16,22 @@ from asgrad.kernels.decorators import inlined
 # 2^-44 to 2^-43 of the time. Summing the same durations in another order or unit differs by less
 # than half of this (see `due_correction`), and random times are almost never this close.
 TIE_ULPS = 512
-_MAX_RELATIVE_ERROR = (
-    2.0**-46
-)  # largest uncorrected error relative to the timestamp: at most 128 ULPs
+# The largest uncorrected error relative to the timestamp, which is at most 128 ULPs.
+_MAX_RELATIVE_ERROR = 2.0**-46
 
 
 @inlined
 def to_ordinal(time):
-    """Return the rank of `time` >= 0 among all float64 values, as an int64."""
+    """Return the rank of `time` >= 0 among all float64 values, as an int64.
+
+    Adjacent floats have consecutive ranks, so a difference of ranks is a distance in ULPs.
+    """
     return np.float64(time).view(np.int64)
 
 
 @inlined
 def from_ordinal(ordinal):
-    """Return the float64 with the given rank; the inverse of `to_ordinal`."""
+    """Return the float64 with the given rank among all non-negative floats; see `to_ordinal`."""
     return np.int64(ordinal).view(np.float64)
 
 
@@ -40,14 +42,19 @@ def is_later(time, reference):
 
 
 def latest_tied(times: np.ndarray) -> np.ndarray:
-    """Return, for each time >= 0, the largest float64 that is still tied with it."""
+    """Return, for each time >= 0, the largest float64 that still counts as simultaneous with it."""
     ordinals: np.ndarray = np.ascontiguousarray(times, np.float64).view(np.int64) + TIE_ULPS
     return ordinals.view(np.float64)
 
 
 @inlined
 def due_correction(timestamp, remainder):
-    """Return the accumulated rounding error if it is large enough to add back, else 0."""
+    """Return the correction to add to the next duration after `timestamp`.
+
+    This is the accumulated rounding error `remainder` if it is significant relative to the
+    timestamp,
+    and 0 otherwise.
+    """
     return remainder if abs(remainder) > _MAX_RELATIVE_ERROR * timestamp else 0.0
 
 

@@ -9,7 +9,6 @@ from __future__ import annotations
 import math
 import sys
 from collections.abc import Callable
-from typing import Any
 
 import numpy as np
 from llvmlite import ir
@@ -17,28 +16,29 @@ from numba import types
 from numba.core import cgutils
 from numba.core.errors import TypingError
 from numba.extending import intrinsic, overload
+from numpy.typing import DTypeLike
 
 from asgrad.kernels.decorators import compiled, inlined, noinline
 from asgrad.kernels.simd import (
     SIMD_WIDTH,
+    add,
+    add_product,
     load,
     maximum,
-    minus,
+    multiply,
     multiply_add,
-    plus,
-    plus_product,
     power_of_two,
     store,
-    times,
+    subtract,
     to_float64,
     zero_vector,
 )
 
 
-def aligned_zeros(shape: int | tuple[int, ...], dtype: Any) -> np.ndarray:
+def aligned_zeros(shape: int | tuple[int, ...], dtype: DTypeLike) -> np.ndarray:
     """Return a zero array aligned to a cache line. Like np.zeros, it uses memory only once written.
 
-    An unaligned 64-byte record, such as a job slot, would straddle two lines and cost two cache
+    An unaligned 64-byte record, such as that of a job, would straddle two cache lines and cost two
     misses.
     """
     line, size = 64, math.prod(np.atleast_1d(shape).tolist()) * np.dtype(dtype).itemsize
@@ -72,7 +72,10 @@ def prefetch_once(array: np.ndarray, begin: int, end: int) -> None:
 
 
 def _line_prefetch(locality: int) -> Callable:
-    """Return a prefetch intrinsic; `locality` is 3 for all caches and 0 for non-temporal."""
+    """Return an intrinsic that prefetches one cache line of an array.
+
+    `locality` is 3 to load it into all caches, and 0 for a non-temporal prefetch.
+    """
 
     @intrinsic
     def prefetch_line(typing, array, index):
@@ -115,7 +118,7 @@ def _prefetch_once(array, begin, end):
 
 
 @intrinsic
-def first_marked(typing, marks):
+def first_nonzero_byte(typing, marks):
     """Return the position in memory of the first nonzero byte of the nonzero int64 `marks`."""
 
     def emit(context, builder, signature, args):
@@ -147,6 +150,21 @@ def flattened(typing, array):
     return flat_type(array), emit
 
 
+@intrinsic
+def shifted(typing, array, offset):
+    """Return a view with the same shape and strides whose data start `offset` elements later.
+
+    The last `offset` elements of the view lie outside the array and must not be accessed.
+    """
+
+    def emit(context, builder, signature, args):
+        view = context.make_array(array)(context, builder, args[0])
+        view.data = builder.gep(view.data, [args[1]])
+        return view._getvalue()
+
+    return array(array, offset), emit
+
+
 @inlined
 def exp_nonpositive(x):
     """Return exp(x) for a scalar or SIMD vector x <= 0, with a relative error below 4e-16.
@@ -157,8 +175,8 @@ def exp_nonpositive(x):
     """
     x = maximum(to_float64(x), -708.0)
     # 1.5 * 2**52: rounds to an integer
-    shifted = multiply_add(x, 1.4426950408889634, 6755399441055744.0)
-    k = minus(6755399441055744.0, shifted)
+    rounded = multiply_add(x, 1.4426950408889634, 6755399441055744.0)
+    k = subtract(6755399441055744.0, rounded)
     r = multiply_add(k, 1.42860682030941723212e-6, multiply_add(k, 6.93145751953125e-1, x))
     p = multiply_add(2.08767569878681e-09, r, 2.505210838544172e-08)  # 1/12!, 1/11!
     p = multiply_add(p, r, 2.755731922398589e-07)
@@ -172,12 +190,12 @@ def exp_nonpositive(x):
     p = multiply_add(p, r, 0.5)
     p = multiply_add(p, r, 1.0)
     p = multiply_add(p, r, 1.0)
-    return times(p, power_of_two(shifted))
+    return multiply(p, power_of_two(rounded))
 
 
 @inlined
 def _is_uniform(scale):
-    """Return True if all columns (lanes) have the same scale."""
+    """Return True if all elements of the 1-D array `scale` are equal."""
     same = True
     for lane in range(1, scale.size):
         same = same and scale[lane] == scale[0]
@@ -186,7 +204,10 @@ def _is_uniform(scale):
 
 @noinline
 def add_scaled(out, scale, v):
-    """out[:, lane] += scale[lane] * v[:, lane], in place."""
+    """Add each column of `v`, multiplied by its element of `scale`, to that column of `out`.
+
+    A `scale` with a single element applies to all columns.
+    """
     if _is_uniform(scale):  # one contiguous loop, which LLVM vectorizes
         flat_out, flat_v = flattened(out), flattened(v)
         for i in range(flat_v.size):
@@ -198,8 +219,11 @@ def add_scaled(out, scale, v):
 
 
 @noinline
-def multiply(out, scale):
-    """out[:, lane] *= scale[lane], in place."""
+def scale_columns(out, scale):
+    """Multiply each column of `out` in place by its element of `scale`.
+
+    A `scale` with a single element applies to all columns.
+    """
     if not _is_uniform(scale):
         for i in range(out.shape[0]):
             for lane in range(out.shape[1]):
@@ -212,7 +236,7 @@ def multiply(out, scale):
 
 @noinline
 def set_zero(out):
-    """out = 0, in place."""
+    """Set all elements of the contiguous array `out` to zero."""
     flat = flattened(out)
     for i in range(flat.size):
         flat[i] = 0
@@ -232,68 +256,76 @@ def repeat(out, pattern):
 
 
 def new_norm_buffer(n_lanes: int) -> np.ndarray:
-    """Return the `sums` buffer for `squared_norms`, which holds independent partial sums."""
+    """Return the `sums` buffer with which `squared_norms` computes the norms of `n_lanes` columns.
+
+    It holds several independent partial sums per column.
+    """
     return np.zeros(SIMD_WIDTH if n_lanes in (1, 2, 4, SIMD_WIDTH) else 2 * SIMD_WIDTH * n_lanes)
 
 
 @noinline
 def squared_distances(x, y, sums):
-    """Set sums[lane] = ‖x − y‖² for every lane, accumulating in float64 for any input dtype."""
-    _add_squares(flattened(x), flattened(y), x.size // x.shape[0], sums)
+    """Set sums[j] = ‖x[:, j] − y[:, j]‖² for every column j, accumulating in float64."""
+    _sum_squares(flattened(x), flattened(y), x.size // x.shape[0], sums)
 
 
 @noinline
 def squared_norms(x, sums):
-    """Set sums[lane] = ‖x‖² for every lane, accumulating in float64 for any input dtype."""
-    _add_squares(flattened(x), None, x.size // x.shape[0], sums)
+    """Set sums[j] = ‖x[:, j]‖² for every column j, accumulating in float64."""
+    _sum_squares(flattened(x), None, x.size // x.shape[0], sums)
 
 
 @inlined
 def flat_squared_norm(flat, sums):
     """Set sums[0] = ‖x‖² for a 1-D array. Inlined, for arrays of a few dozen elements."""
-    _add_squares(flat, None, 1, sums)
+    _sum_squares(flat, None, 1, sums)
 
 
 @inlined
-def _plus_square(sums, x, y, index):
+def _add_square(sums, x, y, index):
     """Return sums + (x[index] − y[index])² for 1-D arrays, or sums + x[index]² if `y` is None.
 
     `sums` is a float64 scalar or SIMD vector, and determines how many elements are processed.
     """
     difference = to_float64(load(x, index, sums))
     if y is not None:
-        difference = minus(difference, to_float64(load(y, index, sums)))
-    return plus_product(sums, difference, difference)
+        difference = subtract(difference, to_float64(load(y, index, sums)))
+    return add_product(sums, difference, difference)
 
 
 @inlined
-def _add_squares(x, y, n_lanes, sums):
-    """Accumulate squares in partial sums by index modulo ``sums.size``, then reduce per lane."""
+def _sum_squares(x, y, n_lanes, sums):
+    """Set sums[j] = ‖x[:, j] − y[:, j]‖² for flattened arrays with `n_lanes` columns.
+
+    If `y` is None, it counts as zero. Squares are first accumulated in partial sums, by index
+    modulo
+    ``sums.size``.
+    """
     size, n_sums, done = x.size, sums.size, 0
     if n_sums == SIMD_WIDTH:  # the partial sums fit in registers
-        one = two = zero_vector(sums)
+        even = odd = zero_vector(sums)
         while done + 2 * SIMD_WIDTH <= size:
-            one = _plus_square(one, x, y, done)
-            two = _plus_square(two, x, y, done + SIMD_WIDTH)
+            even = _add_square(even, x, y, done)
+            odd = _add_square(odd, x, y, done + SIMD_WIDTH)
             done += 2 * SIMD_WIDTH
         if done + SIMD_WIDTH <= size:
-            one = _plus_square(one, x, y, done)
+            even = _add_square(even, x, y, done)
             done += SIMD_WIDTH
-        store(sums, 0, plus(one, two))
+        store(sums, 0, add(even, odd))
     else:
         sums[:] = 0.0
         while done + n_sums <= size:
             for i in range(0, n_sums, SIMD_WIDTH):
-                store(sums, i, _plus_square(load(sums, i), x, y, done + i))
+                store(sums, i, _add_square(load(sums, i), x, y, done + i))
             done += n_sums
     _add_rest(x, y, done, n_lanes, sums)
 
 
 @inlined
 def _add_rest(x, y, done, n_lanes, sums):
-    """Add the remaining squares from index `done` on, then reduce the partial sums per lane."""
+    """Add the squares of x − y from index `done` on to `sums`, and total the sums by column."""
     for i in range(x.size - done):
-        sums[i] = _plus_square(sums[i], x, y, done + i)
+        sums[i] = _add_square(sums[i], x, y, done + i)
     for lane in range(n_lanes):
         total, i = sums[lane], lane + n_lanes
         while i < sums.size:

@@ -12,12 +12,12 @@ from asgrad.errors import check_decay
 from asgrad.kernels import inlined
 from asgrad.kernels.simd import (
     SIMD_WIDTH,
+    add_product,
     load,
-    minus,
-    plus_product,
+    multiply,
     round_like,
     store,
-    times,
+    subtract,
     to_float64,
 )
 from asgrad.kernels.vectors import flattened
@@ -33,7 +33,7 @@ def _sgd(parameters, stepsizes, step, delay, direction, memory, x, x_new):
         end = min(start + stepsizes.size, x.size)
         vector_end = end - (end - start) % SIMD_WIDTH
         for i in range(start, vector_end, SIMD_WIDTH):
-            store(new, i, minus(load(old, i), times(load(stepsizes, i - start), load(d, i))))
+            store(new, i, subtract(load(old, i), multiply(load(stepsizes, i - start), load(d, i))))
         for i in range(vector_end, end):
             new[i] = old[i] - stepsizes[i - start] * d[i]
 
@@ -45,11 +45,11 @@ def with_momentum(momentum, looks_ahead, x, stepsize, d, m):
     m ← β m + d, with β = `momentum` and γ = `stepsize`. The new model is x − γ m, or Nesterov's x −
     γ (d + β m) if `looks_ahead`.
     """
-    m = round_like(plus_product(to_float64(d), momentum, to_float64(m)), d)
+    m = round_like(add_product(to_float64(d), momentum, to_float64(m)), d)
     if looks_ahead:
-        ahead = plus_product(to_float64(d), momentum, to_float64(m))
-        return m, round_like(minus(to_float64(x), times(to_float64(stepsize), ahead)), x)
-    return m, minus(x, times(stepsize, m))
+        ahead = add_product(to_float64(d), momentum, to_float64(m))
+        return m, round_like(subtract(to_float64(x), multiply(to_float64(stepsize), ahead)), x)
+    return m, subtract(x, multiply(stepsize, m))
 
 
 @inlined
@@ -98,7 +98,7 @@ class SGD(Optimizer):
 
     @property
     def reach(self) -> float:
-        """Total weight of a direction: 1, or NaN with weight decay."""
+        """The total weight of a gradient over all steps: 1, or NaN with weight decay."""
         return momentum_gain(self, 0.0)
 
     def parameters(self) -> np.ndarray:
@@ -132,7 +132,7 @@ class _WithMomentum(Optimizer):
         return np.array([self.momentum, self.looks_ahead], np.float64)
 
     def n_blocks(self) -> int:
-        """Return 1, for the momentum buffer."""
+        """Return 1: the only model-sized state is the momentum buffer."""
         return 1
 
 
@@ -191,5 +191,8 @@ class Nesterov(_WithMomentum):
 
 
 def has_momentum(optimizer: Optimizer) -> bool:
-    """Return True if the optimizer's step is exactly `with_momentum`, without weight decay."""
+    """Return True for the built-in heavy-ball and Nesterov optimizers without weight decay.
+
+    Their step is exactly what `with_momentum` computes.
+    """
     return type(optimizer) in (HeavyBall, Nesterov) and optimizer.weight_decay == 0

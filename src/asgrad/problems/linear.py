@@ -20,17 +20,17 @@ import numpy as np
 from asgrad.kernels import inlined, noinline
 from asgrad.kernels.simd import (
     SIMD_WIDTH,
+    add,
+    add_product,
     count_at_least,
     divide,
     keep_last,
     load,
     maximum,
-    minus,
-    plus,
-    plus_product,
+    multiply,
     select_greater,
     store,
-    times,
+    subtract,
     to_float64,
     zero_vector,
 )
@@ -85,10 +85,10 @@ def compute_scores(values, indices, starts, x, first, picks, begin, end, z):
             for p in range(starts[row], starts[row + 1]):
                 value, feature = _entry(values, indices, p)
                 at = feature * width + w
-                sums = plus_product(sums, value, load(table, at))
-                sums1 = plus_product(sums1, value, load(table, at + SIMD_WIDTH))
-                sums2 = plus_product(sums2, value, load(table, at + 2 * SIMD_WIDTH))
-                sums3 = plus_product(sums3, value, load(table, at + 3 * SIMD_WIDTH))
+                sums = add_product(sums, value, load(table, at))
+                sums1 = add_product(sums1, value, load(table, at + SIMD_WIDTH))
+                sums2 = add_product(sums2, value, load(table, at + 2 * SIMD_WIDTH))
+                sums3 = add_product(sums3, value, load(table, at + 3 * SIMD_WIDTH))
             store(scores, r * width + w, sums)
             store(scores, r * width + w + SIMD_WIDTH, sums1)
             store(scores, r * width + w + 2 * SIMD_WIDTH, sums2)
@@ -100,7 +100,7 @@ def compute_scores(values, indices, starts, x, first, picks, begin, end, z):
             sums = zero_vector(table)
             for p in range(starts[row], starts[row + 1]):
                 value, feature = _entry(values, indices, p)
-                sums = plus_product(sums, value, load(table, feature * width + column))
+                sums = add_product(sums, value, load(table, feature * width + column))
             store(scores, r * width + column, sums)
         for w in range(width if is_narrow else 0):
             total = table.dtype.type(0)
@@ -191,13 +191,13 @@ def _entry(values, indices, p):
 @inlined
 def _add_product(array, at, factor, vector):
     """array[at : at + 8] += factor · vector."""
-    store(array, at, plus_product(load(array, at), factor, vector))
+    store(array, at, add_product(load(array, at), factor, vector))
 
 
 @inlined
 def logistic_slope(y, t, e, scale):
     """Return scale · d log(1 + exp(−y z))/dz, where t = y z and e = exp(−|t|)."""
-    return times(-y * scale, divide(select_greater(to_float64(t), 0.0, e, 1.0), plus(1.0, e)))
+    return multiply(-y * scale, divide(select_greater(to_float64(t), 0.0, e, 1.0), add(1.0, e)))
 
 
 @noinline
@@ -229,17 +229,17 @@ def _logistic(targets, first, picks, begin, end, scale, z, metrics, mode, powers
 @inlined
 def _logistic_step(y, scale, scores, at, e, metrics, lane, mode):
     """Apply `_logistic` to one score or one SIMD vector of scores; e = exp(−|z|) and y = ±1."""
-    t = times(y, to_float64(load(scores, at, e)))
+    t = multiply(y, to_float64(load(scores, at, e)))
     store(scores, at, logistic_slope(y, t, e, scale))
     if mode:
         products, losses, correct = metrics[PRODUCT], metrics[LOSS_SUM], metrics[CORRECT]
-        hinge = maximum(minus(0.0, t), 0.0)
-        store(products, lane, times(to_float64(load(products, lane, e)), plus(1.0, e)))
-        store(losses, lane, plus_product(to_float64(load(losses, lane, e)), scale, hinge))
+        hinge = maximum(subtract(0.0, t), 0.0)
+        store(products, lane, multiply(to_float64(load(products, lane, e)), add(1.0, e)))
+        store(losses, lane, add_product(to_float64(load(losses, lane, e)), scale, hinge))
         store(
             correct,
             lane,
-            plus(to_float64(load(correct, lane, e)), select_greater(t, 0.0, 1.0, 0.0)),
+            add(to_float64(load(correct, lane, e)), select_greater(t, 0.0, 1.0, 0.0)),
         )
 
 
@@ -299,13 +299,13 @@ def _subtract_max(labels, row, stop, scale, z, metrics, mode, aux, step, zero):
                 label_score, rank = load(scores, at + label * n_lanes, zero), zero
                 for i in range(at, end, n_lanes):
                     rank = count_at_least(rank, load(scores, i, zero), label_score)
-                store(margins, lane, minus(top, label_score))
+                store(margins, lane, subtract(top, label_score))
                 store(ranks, lane, rank)
                 for i in range(lane, lane + step):
                     metrics[LOSS_SUM, i] += scale * margins[i]
                     metrics[CORRECT, i] += ranks[i] == 1  # a tie counts as incorrect
             for i in range(at, end, n_lanes):
-                store(scores, i, minus(load(scores, i, zero), top))
+                store(scores, i, subtract(load(scores, i, zero), top))
 
 
 @inlined
@@ -319,13 +319,13 @@ def _normalize_softmax(labels, row, stop, scale, z, metrics, mode, aux, step, ze
         for lane in range(0, n_lanes, step):
             at, end, total = r * width + lane, (r + 1) * width, zero
             for i in range(at, end, n_lanes):
-                total = plus(total, load(scores, i, zero))
+                total = add(total, load(scores, i, zero))
             store(totals, lane, total)
             for i in range(lane, lane + step):
                 factors[i] = scale / totals[i]
             factor = load(factors, lane, zero)
             for i in range(at, end, n_lanes):
-                store(scores, i, times(load(scores, i, zero), factor))
+                store(scores, i, multiply(load(scores, i, zero), factor))
             for i in range(lane, lane + step):
                 z[r, label * n_lanes + i] -= scale
                 if mode:

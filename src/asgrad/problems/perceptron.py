@@ -19,7 +19,7 @@ from asgrad._utils.system import check_memory
 from asgrad.errors import ArgumentTypeError, check_integer, short_repr
 from asgrad.kernels import inlined, noinline
 from asgrad.kernels.random import Purpose, generator, stream_key
-from asgrad.kernels.simd import SIMD_WIDTH, load, plus_product, store, zero_vector
+from asgrad.kernels.simd import SIMD_WIDTH, add_product, load, store, zero_vector
 from asgrad.kernels.vectors import exp_nonpositive
 from asgrad.problems.base import Kernels, Packed
 from asgrad.problems.data import DataSource, Features
@@ -84,8 +84,8 @@ def _backward(units, weights, n_in, n_out, spare):
     for i in range(n_in):
         low, high = zero_vector(sums), zero_vector(sums)  # two SIMD vectors, kept in registers
         for j in range(n_out):
-            low = plus_product(low, table[i, j], load(transposed, j * _TILE))
-            high = plus_product(high, table[i, j], load(transposed, j * _TILE + SIMD_WIDTH))
+            low = add_product(low, table[i, j], load(transposed, j * _TILE))
+            high = add_product(high, table[i, j], load(transposed, j * _TILE + SIMD_WIDTH))
         store(sums, 0, low)
         store(sums, SIMD_WIDTH, high)
         for r in range(_TILE):

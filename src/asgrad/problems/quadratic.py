@@ -24,13 +24,13 @@ from asgrad.kernels import inlined, noinline
 from asgrad.kernels.random import Purpose, generator, job_stream, set_normals, stream_key
 from asgrad.kernels.simd import (
     SIMD_WIDTH,
+    add,
+    add_product,
     load,
-    minus,
-    plus,
-    plus_product,
+    multiply,
     round_like,
     store,
-    times,
+    subtract,
     to_float64,
 )
 from asgrad.kernels.vectors import flattened, prefetch, set_zero
@@ -119,9 +119,9 @@ def _tridiagonal_lane(values, b, deviation, first, end, x, out, noise):
     # Explicit vectors avoid LLVM's aliasing checks, which would be repeated for every short tile.
     start, stop = max(first, 1), min(end, last)
     while start + SIMD_WIDTH <= stop:
-        neighbors = plus(load(x, start - 1), load(x, start + 1))
-        products = plus_product(times(diagonal, load(x, start)), off_diagonal, neighbors)
-        slopes = minus(products, load(values, b + start))
+        neighbors = add(load(x, start - 1), load(x, start + 1))
+        products = add_product(multiply(diagonal, load(x, start)), off_diagonal, neighbors)
+        slopes = subtract(products, load(values, b + start))
         store(out, start, _plus_noise(slopes, deviation, noise, start - first))
         start += SIMD_WIDTH
     for i in range(start, stop):
@@ -139,8 +139,8 @@ def _plus_noise(slope, deviation, noise, i):
     If `noise` is None, add `deviation`, which is then zero.
     """
     if noise is None:
-        return plus(slope, deviation)
-    return plus_product(slope, deviation, round_like(to_float64(load(noise, i, slope)), slope))
+        return add(slope, deviation)
+    return add_product(slope, deviation, round_like(to_float64(load(noise, i, slope)), slope))
 
 
 @inlined

@@ -1,14 +1,24 @@
 """Replay: compute the models and metrics of a trace.
 
-A lane is one pair of a seed and a stepsize. Lanes are the last axis of most arrays and are computed
-together. The modules, in reading order:
+Three terms are used throughout:
+
+- A *lane* is one pair of a seed and a stepsize. Lanes are the last axis of most arrays and are
+  computed together.
+- A *view* is the model at which a worker computed a gradient.
+- The *gradient table* holds gradients that a method reuses in several steps. Each of its *entries*
+  is a sum of gradients with one weight.
+
+The modules, in reading order:
 
 - `replay`, `result`: the public function and its result.
-- `prepared`, `plan`: validate a trace and turn it into a plan of gradients and steps.
+- `prepared`, `plan`, `weighted_means`: validate a trace and turn it into a plan of gradients and
+  steps.
 - `batching`, `buffers`: run batches of lanes on threads; allocate their arrays.
-- `loop`: the compiled loop over steps, which training runs use too.
-- `diagnostics`, `consistency`, `fused_step`: measure the distance of views from the model.
-- `gossip_plan`, `gossip_task`, `gossip_loop`: the counterparts for decentralized methods.
+- `loop`, `gradient_table`, `kernel_parameters`: the compiled loop over steps, which training runs
+  use too.
+- `diagnostics`, `view_distances`, `fused_step`: measure the distance of views from the model.
+- `gossip_plan`, `gossip_task`, `gossip_loop`, `gossip_mixing`: the counterparts for decentralized
+  methods.
 - `precompile`: compile the kernels in the background on first use.
 """
 

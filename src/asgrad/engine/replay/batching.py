@@ -29,8 +29,8 @@ from asgrad.engine.replay.loop import (
     EVALUATION,
     N_CURSORS,
     PAUSE,
+    QUEUED,
     STEP,
-    TAKEN,
     KernelParameters,
     ReplayCalls,
     bind_calls,
@@ -61,7 +61,10 @@ class Interrupted(Exception):
 
 @dataclass
 class ReplayTask:
-    """The inputs that all batches of lanes in a replay share."""
+    """The inputs of a replay that are the same for all of its stepsizes and seeds.
+
+    The (stepsize, seed) pairs, or lanes, are computed in batches that share one task.
+    """
 
     problem: Problem
     plan: Plan
@@ -69,7 +72,7 @@ class ReplayTask:
     n_entries: int
     dtype: str
     x0: np.ndarray
-    rules: KernelParameters
+    params: KernelParameters
     parts: Parts
     packed: Packed
     n_lanes: int = 1
@@ -86,26 +89,35 @@ class ReplayTask:
 
     @property
     def n_steps(self) -> int:
-        """Number of steps."""
+        """Number of server steps in the replayed trace."""
         return self.plan.first_row.size - 1
 
     @property
     def n_measured(self) -> int:
-        """Number of steps whose views are measured."""
+        """Number of steps at which the staleness of the workers' models is measured."""
         return self.n_steps if self.views else 0
 
     def call_probe(
-        self, first: int, lanes: np.ndarray, good: np.ndarray, arrays: list[np.ndarray]
+        self, first: int, lanes: np.ndarray, is_healthy: np.ndarray, arrays: list[np.ndarray]
     ) -> None:
-        """Call the probe for the evaluations from index `first` on, in the `good` lanes."""
+        """Pass a batch of evaluated models and their gradients to the user's `probe` callback.
+
+        `first` is the index of the batch's first evaluation, and `lanes` the index in the result of
+        each
+        (stepsize, seed) pair. The mask `good`, of shape (n_evaluations, len(lanes)), excludes pairs
+        that
+        have diverged.
+        """
         assert self.probe is not None
-        for step, mask, *columns in zip(self.plan.evaluated[first:], good, *arrays, strict=False):
+        for step, mask, *columns in zip(
+            self.plan.evaluated[first:], is_healthy, *arrays, strict=False
+        ):
             if mask.any():
                 with self.probe_lock:
                     self.probe(int(step), lanes[mask], *(column[:, mask] for column in columns))
 
     def report_progress(self, lanes: float) -> None:
-        """Report that work equivalent to `lanes` complete lanes has been done."""
+        """Report to the callback that work worth `lanes` (stepsize, seed) pairs has been done."""
         if self.progress and lanes > 0:
             self.progress(lanes / self.n_lanes)
 
@@ -117,15 +129,18 @@ class ReplayTask:
         return replay_loop, make_python_calls(calls, self.dtype)
 
     def check_memory(self, n_lanes: int, at_once: int) -> None:
-        """Raise AsgradError if `at_once` batches of `n_lanes` and the result exceed the memory."""
+        """Raise AsgradError if the replay needs more memory than is available.
+
+        `at_once` batches run concurrently, each with `n_lanes` (stepsize, seed) pairs.
+        """
         working = estimate_buffer_bytes(
             self.problem, self.parts, n_lanes, self.dtype, self.n_slots, self.n_entries,
             local=self.local, views=self.views,
         )  # fmt: skip
-        # doubled by the final concatenation
+        # The final concatenation doubles the models and metrics.
         models = 2 * np.dtype(self.dtype).itemsize * self.problem.dim
         result = self.n_lanes * (models + 2 * 4 * 8 * self.plan.evaluated.size)
-        # and their copy in the result
+        # The result holds a copy of the view distances.
         result += 2 * 8 * N_MEASURED * self.n_lanes * self.n_measured
         description = describe_buffers(self.problem, self.parts, self.n_slots, self.n_entries)
         check_memory(
@@ -135,24 +150,26 @@ class ReplayTask:
             MEMORY_HINT,
         )
 
-    def blocks(self, stepsizes: np.ndarray) -> ReplayBuffers:
-        """Return the buffers of one lane per stepsize, initialized to x_0."""
-        blocks = allocate_buffers(
+    def allocate(self, stepsizes: np.ndarray) -> ReplayBuffers:
+        """Allocate the buffers for replaying `stepsizes` side by side, all starting at x_0."""
+        buffers = allocate_buffers(
             self.problem, self.parts, stepsizes, self.dtype, self.n_slots, self.n_entries,
-            local=self.local, n_measured=self.n_measured, rule=self.rules.stepsize,
+            local=self.local, n_measured=self.n_measured, rule=self.params.stepsize,
         )  # fmt: skip
-        blocks.models[self.plan.slot[0]] = self.x0[:, None]
-        blocks.virtual[:1] = self.x0[:, None]
-        return blocks
+        buffers.models[self.plan.slot[0]] = self.x0[:, None]
+        buffers.virtual[:1] = self.x0[:, None]
+        return buffers
 
-    def model(self, blocks: ReplayBuffers, step: int) -> np.ndarray:
+    def model(self, buffers: ReplayBuffers, step: int) -> np.ndarray:
         """Return x_step, of shape (dim, n_lanes); the loop must be paused at `step`."""
-        model: np.ndarray = blocks.models[self.plan.slot[step]]
+        model: np.ndarray = buffers.models[self.plan.slot[step]]
         return model
 
-    def keep_lanes(self, blocks: ReplayBuffers, lanes: np.ndarray) -> ReplayBuffers:
-        """Return the buffers restricted to the lanes in the boolean mask `lanes`."""
-        return keep_lanes(blocks, lanes)
+    def keep_lanes(self, buffers: ReplayBuffers, lanes: np.ndarray) -> ReplayBuffers:
+        """Return a copy of the buffers with only the stepsizes that the boolean mask `lanes`
+        selects.
+        """
+        return keep_lanes(buffers, lanes)
 
 
 class LaneResults(NamedTuple):
@@ -164,13 +181,16 @@ class LaneResults(NamedTuple):
     """Final models, of shape (dim, n_lanes)."""
     status: list[Status]
     distances: np.ndarray
-    """As in `ReplayBuffers`; NaN after a lane has diverged."""
+    """Squared view distances, as in `ReplayBuffers.distances`; NaN after a lane has diverged."""
 
 
 def run_batches(
     task: ReplayTask, batches: list[tuple[int, int, np.ndarray]], threads: int
 ) -> list[LaneResults]:
-    """Run the batches, each given as (seed, first lane, stepsizes), on up to `threads` threads."""
+    """Replay batches of stepsizes on up to `threads` threads, and return their results in order.
+
+    Each batch is a tuple (seed, index of its first column in the result, stepsizes).
+    """
     if threads == 1 or len(batches) == 1:
         return [_run_batch(task, *batch) for batch in batches]
     with ThreadPoolExecutor(threads) as pool:
@@ -183,7 +203,7 @@ def run_batches(
 
 
 def _run_batch(task: ReplayTask, seed: int, first: int, stepsizes: np.ndarray) -> LaneResults:
-    """Run one batch of lanes; `first` is the index of its first lane in the result."""
+    """Replay several stepsizes with one seed; `first` is their first column in the result."""
     lanes, n_evaluations = _LaneBatch(task, first, stepsizes), task.plan.evaluated.size
     key = stream_key(seed, Purpose.GRADIENT)
     loop, calls = task.get_loop()
@@ -195,26 +215,29 @@ def _run_batch(task: ReplayTask, seed: int, first: int, stepsizes: np.ndarray) -
             if task.stop.is_set():
                 raise Interrupted
             start, before = time.perf_counter(), cursor[STEP]
-            loop(calls, task.packed, key, task.plan, task.rules, lanes.blocks, cursor)
+            loop(calls, task.packed, key, task.plan, task.params, lanes.buffers, cursor)
             # Each return to Python costs about 50 µs.
             if time.perf_counter() - start < _POLL_SECONDS:
                 cursor[PAUSE] = min(2 * cursor[PAUSE], _MAX_STEPS)
             if n_evaluations == 0:
                 task.report_progress((cursor[STEP] - before) * stepsizes.size / task.n_steps)
-            elif cursor[EVALUATION] == n_evaluations or _is_full(lanes.blocks, cursor):
-                lanes.evaluate(int(cursor[STEP]), int(cursor[TAKEN]))
-                cursor[TAKEN] = 0
-    return lanes.done(int(cursor[STEP]))
+            elif cursor[EVALUATION] == n_evaluations or _is_full(lanes.buffers, cursor):
+                lanes.evaluate(int(cursor[STEP]), int(cursor[QUEUED]))
+                cursor[QUEUED] = 0
+    return lanes.results(int(cursor[STEP]))
 
 
 class _LaneBatch:
-    """A running batch: the buffers of its active lanes and the results of all its lanes."""
+    """The state of a running batch of lanes, that is, of (stepsize, seed) pairs.
+
+    It holds the buffers of the lanes that have not diverged, and the metrics of all lanes.
+    """
 
     def __init__(self, task: ReplayTask, first: int, stepsizes: np.ndarray):
         self._task, self._first, self._n_lanes = task, first, stepsizes.size
-        # Repeat the last lane if a wider batch is faster. `done` removes the padding.
+        # Repeat the last lane if a wider batch is faster. `results` removes the padding.
         padded = np.pad(stepsizes, (0, task.problem.lanes_beside(stepsizes.size)), "edge")
-        self.blocks = _with_snapshots(task, task.blocks(padded), stepsizes.size)
+        self.buffers = _with_snapshots(task, task.allocate(padded), stepsizes.size)
         self.alive = np.arange(padded.size)
         """Indices of the lanes that have not diverged, which are those in the buffers."""
         self.evaluated = 0
@@ -225,36 +248,49 @@ class _LaneBatch:
         self._limits = np.full(padded.size, np.inf)
         self._distances: np.ndarray | None = None  # allocated when a lane diverges
 
-    def evaluate(self, step: int, taken: int) -> None:
-        """Evaluate the first `taken` snapshot columns at `step`, and remove diverged lanes."""
+    def evaluate(self, step: int, n_queued: int) -> None:
+        """Evaluate the queued models, and stop computing the stepsizes that have diverged.
+
+        The models fill the first `n_queued` columns of the snapshot buffer. The loop is paused at
+        `step`.
+        """
         task, alive, begin = self._task, self.alive, self.evaluated
         n_requested = int(np.searchsorted(alive, self._n_lanes))
-        values, *arrays = _evaluate(task, self._kernel, self.blocks, taken, n_requested)
+        values, *arrays = _evaluate(task, self._kernel, self.buffers, n_queued, n_requested)
         metric = _divergence_metric(task.problem, values)
         if begin == 0:
             self._limits[alive] = DIVERGENCE_FACTOR * np.maximum(1.0, metric[0])
         # A lane counts as diverged from its first bad evaluation on.
-        good = np.isfinite(values[:, 0]) & np.isfinite(metric) & (metric <= self._limits[alive])
-        good = np.logical_and.accumulate(good, axis=0)
+        is_healthy = (
+            np.isfinite(values[:, 0]) & np.isfinite(metric) & (metric <= self._limits[alive])
+        )
+        is_healthy = np.logical_and.accumulate(is_healthy, axis=0)
         self.evaluated += len(values)
-        self._metrics[begin : self.evaluated, :, alive] = np.where(good[:, None], values, np.nan)
-        self._models[:, alive] = task.model(self.blocks, step)
+        self._metrics[begin : self.evaluated, :, alive] = np.where(
+            is_healthy[:, None], values, np.nan
+        )
+        self._models[:, alive] = task.model(self.buffers, step)
         # Keep the first bad model, so that the result does not depend on the evaluation batch size.
-        ended = np.flatnonzero(~good[-1, :n_requested])
-        first_bad = good[:, ended].sum(axis=0)
+        ended = np.flatnonzero(~is_healthy[-1, :n_requested])
+        first_bad = is_healthy[:, ended].sum(axis=0)
         self._models[:, alive[ended]] = arrays[0][first_bad, :, ended].T
         if task.probe:
-            task.call_probe(begin, self._first + alive[:n_requested], good[:, :n_requested], arrays)
+            task.call_probe(
+                begin, self._first + alive[:n_requested], is_healthy[:, :n_requested], arrays
+            )
         del arrays  # free memory before the buffers are reallocated
         task.report_progress(len(values) * self._n_lanes / task.plan.evaluated.size)
-        if not good[-1].all():
+        if not is_healthy[-1].all():
             distances = self._update_distances(step)
             for lane, end in zip(alive[ended], task.plan.evaluated[begin + first_bad], strict=True):
                 distances[:, end:, lane] = np.nan
-            self.alive, remaining = alive[good[-1]], task.keep_lanes(self.blocks, good[-1])
-            self.blocks = _with_snapshots(task, remaining, n_requested - ended.size)
+            self.alive, remaining = (
+                alive[is_healthy[-1]],
+                task.keep_lanes(self.buffers, is_healthy[-1]),
+            )
+            self.buffers = _with_snapshots(task, remaining, n_requested - ended.size)
 
-    def done(self, step: int) -> LaneResults:
+    def results(self, step: int) -> LaneResults:
         """Return the metrics, final model and status of each (stepsize, seed) pair in the batch.
 
         `step` is the step at which the loop ended. Lanes that only pad the batch are omitted.
@@ -262,10 +298,10 @@ class _LaneBatch:
         task, n_lanes, alive = self._task, self._n_lanes, self.alive
         n_evaluations, models = task.plan.evaluated.size, self._models
         distances = (
-            self.blocks.distances if self._distances is None else self._update_distances(step)
+            self.buffers.distances if self._distances is None else self._update_distances(step)
         )
         if n_evaluations == 0:
-            models[:] = task.model(self.blocks, task.n_steps)
+            models[:] = task.model(self.buffers, task.n_steps)
             alive = alive[np.isfinite(models).all(axis=0)]
         else:  # evaluations remain if all lanes have diverged
             task.report_progress((n_evaluations - self.evaluated) * n_lanes / n_evaluations)
@@ -274,8 +310,11 @@ class _LaneBatch:
         return LaneResults(self._metrics[unpadded], models[unpadded], status, distances[unpadded])
 
     def _update_distances(self, step: int) -> np.ndarray:
-        """Return the distances of all lanes, updating those of the active lanes up to `step`."""
-        measured = self.blocks.distances
+        """Return the view distances of the whole batch, including stepsizes that have diverged.
+
+        The distances of the remaining stepsizes are first copied from the buffers, up to `step`.
+        """
+        measured = self.buffers.distances
         if self._distances is None:
             self._distances = np.full((*measured.shape[:2], self._limits.size), np.nan)
         self._distances[:, :step, self.alive] = measured[:, :step]
@@ -288,41 +327,46 @@ def _divergence_metric(problem: Problem, values: np.ndarray) -> np.ndarray:
     return metric
 
 
-def _with_snapshots(task: ReplayTask, blocks: ReplayBuffers, n_requested: int) -> ReplayBuffers:
-    """Return the buffers with snapshot and scratch space for one evaluation batch."""
-    problem, n_lanes, n_requested = task.problem, blocks.stepsizes.size, max(1, n_requested)
+def _with_snapshots(task: ReplayTask, buffers: ReplayBuffers, n_requested: int) -> ReplayBuffers:
+    """Return the buffers with enough space to queue and evaluate one batch of models.
+
+    `n_requested` is the number of stepsizes in the buffers, without those that only pad the batch.
+    """
+    problem, n_lanes, n_requested = task.problem, buffers.stepsizes.size, max(1, n_requested)
     n_columns = evaluation_batch_size(problem.dim, n_requested)
     n_floats, n_picks = problem.workspace(max(n_lanes, n_columns + problem.lanes_beside(n_columns)))
     snapshots = aligned_zeros((problem.dim, n_columns // n_requested * n_lanes), task.dtype)
-    return blocks._replace(
+    return buffers._replace(
         snapshots=snapshots, scratch=aligned_zeros(n_floats, task.dtype), picks=np.arange(n_picks)
     )
 
 
-def _is_full(blocks: ReplayBuffers, cursor: np.ndarray) -> bool:
+def _is_full(buffers: ReplayBuffers, cursor: np.ndarray) -> bool:
     """Return True if the snapshot buffer cannot hold another model."""
-    return bool(cursor[TAKEN] + blocks.stepsizes.size > blocks.snapshots.shape[1])
+    return bool(cursor[QUEUED] + buffers.stepsizes.size > buffers.snapshots.shape[1])
 
 
 def _evaluate(
-    task: ReplayTask, evaluate: Callable, blocks: ReplayBuffers, taken: int, n_requested: int
+    task: ReplayTask, evaluate: Callable, buffers: ReplayBuffers, n_queued: int, n_requested: int
 ) -> tuple[np.ndarray, np.ndarray, np.ndarray]:
-    """Evaluate the snapshots; return their metrics, models and full gradients.
+    """Evaluate the queued models; return their metrics, the models and their full gradients.
 
-    The first axis of each result is the evaluation. Models and gradients cover the first
-    `n_requested` lanes. The padding lanes are not evaluated and copy the metrics of the last of
-    these.
+    The first axis of each result is the evaluation, and the last the lane (stepsize). Models and
+    gradients cover the first `n_requested` lanes. The other lanes only pad the batch; they are not
+    evaluated and copy the metrics of the last requested lane.
     """
-    dim, n_lanes = task.problem.dim, blocks.stepsizes.size
+    dim, n_lanes = task.problem.dim, buffers.stepsizes.size
     requested = (
-        blocks.snapshots[:, :taken].reshape(dim, -1, n_lanes)[..., :n_requested].reshape(dim, -1)
+        buffers.snapshots[:, :n_queued]
+        .reshape(dim, -1, n_lanes)[..., :n_requested]
+        .reshape(dim, -1)
     )
     n_columns = requested.shape[1]
     shape = dim, n_columns + task.problem.lanes_beside(n_columns)
     x, gradients = aligned_zeros(shape, task.dtype), aligned_zeros(shape, task.dtype)
     x[:, :n_columns], gradients[:] = requested, np.nan
     metrics = np.full((4, shape[1]), np.nan)
-    evaluate(*task.packed, x, metrics, gradients, blocks.scratch, blocks.picks)
+    evaluate(*task.packed, x, metrics, gradients, buffers.scratch, buffers.picks)
     values, models, full_gradients = (
         array[:, :n_columns].reshape(len(array), -1, n_requested).swapaxes(0, 1)
         for array in (metrics, x, gradients)

@@ -5,6 +5,7 @@ A block is one model-sized array of shape (dim, n_lanes). A lane is one (stepsiz
 
 from __future__ import annotations
 
+from collections.abc import Container
 from math import isfinite
 from typing import NamedTuple
 
@@ -29,13 +30,17 @@ _TILE_LENGTH = 512  # approximate length of the tiled stepsizes
 _COLUMNS = 32  # models evaluated together
 _SNAPSHOT_BYTES = 1 << 26
 _WITHOUT_LANES = (
-    *("tiled_stepsizes", "tiled_factors", "shares", "distance_sums", "table_weights"),
+    *("tiled_stepsizes", "tiled_factors", "coefficients", "distance_sums", "table_weights"),
     *("snapshots", "scratch", "picks", "encoder_scratch", "download_payload", "stepsize_memory"),
 )
 
 
 class ReplayBuffers(NamedTuple):
-    """The arrays of one batch of lanes; the lane is the last axis of most of them."""
+    """The working arrays of a replay.
+
+    The last axis of most arrays is the lane, one of the (stepsize, seed) pairs that are computed
+    together.
+    """
 
     gammas: np.ndarray
     """Base stepsize γ of each lane, of shape (n_lanes,)."""
@@ -44,11 +49,12 @@ class ReplayBuffers(NamedTuple):
     tiled_stepsizes: np.ndarray
     """`stepsizes` tiled to a multiple of n_lanes, for vectorized loops."""
     tiled_factors: np.ndarray
-    """Factors of the stepsize rule, tiled to one period of `distance_sums`, for updating x̃."""
+    """Factors of the stepsize rule, tiled to the width of `distance_sums`, for updating `virtual`.
+    """
     scales: np.ndarray
     """Scratch buffer with one value per lane."""
-    shares: np.ndarray
-    """Scratch buffer: an entry's old weight, its new weight, and 1 if it keeps its contents."""
+    coefficients: np.ndarray
+    """Scratch buffer for three scalars that apply to all lanes, such as a table entry's weight."""
     models: np.ndarray
     """Model versions, float of shape (n_slots, dim, n_lanes)."""
     gradient: np.ndarray
@@ -60,9 +66,11 @@ class ReplayBuffers(NamedTuple):
     empty unless `sums_by_version`.
     """
     table: np.ndarray
-    """Sums of the gradients held in each entry, (n_entries, dim, n_lanes)."""
+    """The gradient table: the sum of the gradients held in each entry, (n_entries, dim, n_lanes).
+    """
     table_sum: np.ndarray
-    """Σ weight · entry, (dim, n_lanes); a single row if there is no table."""
+    """The weighted sum of the table's entries, (dim, n_lanes); a single row if there is no table.
+    """
     encoder_memory: np.ndarray
     """Encoder state, (n_workers, n_blocks, dim, n_lanes); empty for a stateless encoder."""
     local: np.ndarray
@@ -90,6 +98,7 @@ class ReplayBuffers(NamedTuple):
     """Models queued for evaluation, (dim, n_columns)."""
     scratch: np.ndarray
     picks: np.ndarray
+    """Integer scratch buffer in which the problem's kernels draw the indices of a minibatch."""
     encoder_scratch: np.ndarray
     stepsize_memory: np.ndarray
     """State of the stepsize rule, float64 of shape (n_lanes, size); no rows if it has none."""
@@ -115,11 +124,13 @@ def allocate_buffers(
     n_measured: int = 0,
     rule: np.ndarray | None = None,
 ) -> ReplayBuffers:
-    """Allocate the buffers of one lane per stepsize; the caller initializes the models.
+    """Allocate the buffers for replaying `stepsizes` side by side; the caller sets the models.
 
     `n_slots` is the number of model versions and `n_entries` the size of the gradient table.
-    `local` is True if any job has several gradients. `n_measured` is the number of steps whose
-    views are measured. `rule` is `KernelParameters.stepsize`, which a rule with state requires.
+    `local` is True if any job has several gradients. `n_measured` is the number of steps at which
+    the
+    workers' views are measured. `rule` holds the parameters of the stepsize rule, which a rule with
+    state requires as its initial state.
     """
     dim, lanes, download = problem.dim, stepsizes.size, parts.download
     stepsize_memory = np.zeros((0, 1))
@@ -137,7 +148,7 @@ def allocate_buffers(
         tiled_stepsizes=_tile(stepsizes.astype(dtype)),
         tiled_factors=np.ones(sums.shape[1], dtype),
         scales=np.zeros(lanes, dtype),
-        shares=np.zeros(3, dtype),
+        coefficients=np.zeros(3, dtype),
         models=aligned_zeros((n_slots, dim, lanes), dtype),
         gradient=aligned_zeros((dim, lanes), dtype),
         direction=aligned_zeros((dim, lanes), dtype),
@@ -218,28 +229,27 @@ def sums_by_version(parts: Parts) -> bool:
 
 
 def has_virtual_iterate(parts: Parts) -> bool:
-    """Return True if views are measured against a virtual iterate x̃ that differs from x.
+    """Return True if the recipe has a virtual iterate x̃ that differs from the model x.
 
-    This requires an encoder or momentum, and that the total effect of each gradient on the model is
-    independent of the other gradients.
+    x̃ applies the whole effect of each uncompressed gradient at once, and serves as the reference
+    for
+    the workers' views. It requires an encoder or momentum, and that the total effect of each
+    gradient
+    on the model is independent of the other gradients.
     """
     return parts.correction is None and isfinite(parts.reach) and not parts.is_direct
 
 
 def count_diagnostics(parts: Parts) -> int:
-    """Return the number of leading rows of `ReplayBuffers.distances` that can be nonzero."""
-    return (
-        MODEL
-        if not has_virtual_iterate(parts)
-        else N_MEASURED
-        if get_local_drift(parts.encoder)
-        else NOISE
-    )
+    """Return how many of the fields of `Views`, counted from the first, can be nonzero."""
+    if not has_virtual_iterate(parts):
+        return MODEL
+    return N_MEASURED if get_local_drift(parts.encoder) else NOISE
 
 
-def _count_local_blocks(parts: Parts, several: bool) -> int:
-    """Return the number of blocks needed for a worker's local model."""
-    return n_local_blocks(parts.work, several or get_local_drift(parts.encoder) > 0)
+def _count_local_blocks(parts: Parts, has_local_steps: bool) -> int:
+    """Return the number of model-sized arrays needed for a worker's local model."""
+    return n_local_blocks(parts.work, has_local_steps or get_local_drift(parts.encoder) > 0)
 
 
 def _count_virtual_blocks(parts: Parts, n_entries: int) -> int:
@@ -252,14 +262,14 @@ def _count_virtual_blocks(parts: Parts, n_entries: int) -> int:
 
 
 def _count_state_blocks(problem: Problem, parts: Parts) -> tuple[int, int]:
-    """Return the number of state blocks of the correction and of the optimizer."""
+    """Return the numbers of model-sized state arrays of the correction and of the optimizer."""
     correction = parts.correction
     corrected = correction.n_blocks(problem.n_workers) if correction else 0
     return corrected, parts.optimizer.n_blocks_of(problem.dim)
 
 
 def evaluation_batch_size(dim: int, lanes: int) -> int:
-    """Return the number of models evaluated together, a multiple of `lanes`."""
+    """Return the number of models of dimension `dim` to evaluate at once, a multiple of `lanes`."""
     capacity = max(1, _SNAPSHOT_BYTES // (8 * dim * lanes))
     return lanes * min(max(1, _COLUMNS // lanes), capacity)
 
@@ -269,19 +279,26 @@ def _tile(stepsizes: np.ndarray) -> np.ndarray:
     return np.tile(stepsizes, max(SIMD_WIDTH, _TILE_LENGTH // max(1, stepsizes.size)))
 
 
-def keep_lanes(blocks: ReplayBuffers, lanes: np.ndarray) -> ReplayBuffers:
-    """Return the buffers restricted to the lanes in the boolean mask `lanes`."""
-    n_lanes = int(lanes.sum())
-    selected = {
+def select_lanes(
+    buffers: NamedTuple, lanes: np.ndarray, skip: Container[str]
+) -> dict[str, np.ndarray]:
+    """Return the buffers by name, with their last axis restricted to the boolean mask `lanes`.
+
+    The buffers named in `skip` are omitted.
+    """
+    return {
         name: np.ascontiguousarray(array[..., lanes])
-        for name, array in blocks._asdict().items()
-        if name not in _WITHOUT_LANES
+        for name, array in buffers._asdict().items()
+        if name not in skip
     }
-    if blocks.stepsize_memory.size:
-        selected["stepsize_memory"] = blocks.stepsize_memory[lanes]
+
+
+def keep_lanes(buffers: ReplayBuffers, lanes: np.ndarray) -> ReplayBuffers:
+    """Return a copy of the buffers with only the stepsizes that the mask `lanes` selects."""
+    selected = select_lanes(buffers, lanes, _WITHOUT_LANES)
+    if buffers.stepsize_memory.size:
+        selected["stepsize_memory"] = buffers.stepsize_memory[lanes]
     selected["tiled_stepsizes"] = _tile(selected["stepsizes"])
-    selected["distance_sums"] = allocate_sums(n_lanes)
-    selected["tiled_factors"] = np.ones(
-        selected["distance_sums"].shape[1], blocks.tiled_factors.dtype
-    )
-    return blocks._replace(**selected)
+    selected["distance_sums"] = sums = allocate_sums(int(lanes.sum()))
+    selected["tiled_factors"] = np.ones(sums.shape[1], buffers.tiled_factors.dtype)
+    return buffers._replace(**selected)

@@ -12,15 +12,16 @@ from numba import types
 from asgrad.kernels import compiled
 
 LARGEST, MEAN, NORM, MODEL, NOISE, N_MEASURED = range(6)
-"""Rows of the squared quantities that the loop measures, in the order of the fields of `Views`."""
+"""Row indices of `ReplayBuffers.distances`, in the order of the fields of `Views`."""
 
 Probe = Callable[[int, np.ndarray, np.ndarray, np.ndarray], None]
 """Callback probe(step, lanes, models, gradients), called for every evaluation.
 
-`lanes` (int64) lists the lanes of the result that have not diverged. `models` and `gradients`, of
-shape (dim, len(lanes)), hold x_step and ∇f(x_step); the latter is NaN if the problem does not
-evaluate ∇f. Both are copies that the probe may keep. The steps of each lane arrive in order. Calls
-may come from several threads but never overlap.
+`lanes` (int64) lists the result's (stepsize, seed) pairs that have not diverged. `models` and
+`gradients`, of shape (dim, len(lanes)), hold x_step and ∇f(x_step); the latter is NaN if the
+problem
+does not evaluate ∇f. Both are copies that the probe may keep. The steps of each lane arrive in
+order. Calls may come from several threads but never overlap.
 """
 
 
@@ -65,10 +66,13 @@ class Views:
 
 
 def make_views(distances: np.ndarray, stepsizes: np.ndarray, n_measured: int) -> Views:
-    """Return the `Views` for squared distances of shape (N_MEASURED, n_steps, n_lanes).
+    """Convert the squared distances that a replay recorded to `Views`, in units of the stepsize.
 
-    Only the first `n_measured` rows can be nonzero. They are converted in place, because allocating
-    memory costs more than the arithmetic; the other rows are never touched.
+    `distances` has shape (N_MEASURED, n_steps, n_lanes), and only its first `n_measured` rows can
+    be
+    nonzero. They are converted in place, because allocating memory costs more than the arithmetic;
+    the
+    other rows are never touched.
     """
     distances = np.ascontiguousarray(distances)
     units = np.tile(1.0 / stepsizes, 64)  # long enough for LLVM to vectorize

@@ -21,17 +21,8 @@ from asgrad.engine.replay.diagnostics import LARGEST, MEAN, NORM
 from asgrad.engine.replay.gossip_plan import NodePlan
 from asgrad.engine.replay.loop import ACTIVE_SIDE, EVALUATION, PAUSE, STEP, take_snapshot
 from asgrad.gossip.base import rule_type
-from asgrad.kernels import (
-    KernelPointer,
-    KernelPointerType,
-    check_user_kernels,
-    compiled,
-    entry_point,
-    inlined,
-    jitable,
-    noinline,
-)
-from asgrad.kernels.struct_ref import StructRef, struct_ref_type
+from asgrad.kernels import check_user_kernels, compiled, entry_point, inlined, jitable, noinline
+from asgrad.kernels.struct_ref import kernel_pointers, pointer_tuple_type, struct_ref_type
 from asgrad.kernels.vectors import (
     add_scaled,
     copy_columns,
@@ -44,10 +35,10 @@ from asgrad.problems.base import Packed, gradient_type
 from asgrad.schedules.base import SCHEDULE
 
 
-class NodeRules(NamedTuple):
-    """Parameters of a gossip method; the flags mirror the attributes of `Gossip`."""
+class NodeParameters(NamedTuple):
+    """The options of the gossip replay loop; the flags mirror the attributes of `Gossip`."""
 
-    numbers: np.ndarray
+    rule: np.ndarray
     """float64 parameters of the update rule."""
     schedule: np.ndarray
     """float64 parameters of the stepsize schedule."""
@@ -80,17 +71,21 @@ class NodeCalls(NamedTuple):
 
 
 class NodeBuffers(NamedTuple):
-    """The arrays of one batch of lanes; the lane is the last axis of most of them."""
+    """The working arrays of a decentralized replay.
+
+    The last axis of most arrays is the lane, one of the (stepsize, seed) pairs that are computed
+    together.
+    """
 
     gammas: np.ndarray
     stepsizes: np.ndarray
-    down: np.ndarray
+    minus_gamma: np.ndarray
     """−γ of each lane in the current step."""
     weights: np.ndarray
     """Nonzero values of the mixing matrices."""
     messages: np.ndarray
     """Double buffer of current and next messages, (2, n_workers, n_sent, dim, lanes)."""
-    own: np.ndarray
+    private: np.ndarray
     """Private vectors of each node, (n_workers, n_own, dim, lanes)."""
     gradient: np.ndarray
     """One node's gradient, (dim, lanes)."""
@@ -104,11 +99,12 @@ class NodeBuffers(NamedTuple):
     """Models queued for evaluation, (dim, n_columns)."""
     scratch: np.ndarray
     picks: np.ndarray
+    """Integer scratch buffer in which the problem's kernels draw the indices of a minibatch."""
     encoder_scratch: np.ndarray
 
 
 class NodeRound(NamedTuple):
-    """One node's part of a round or of a pairwise exchange."""
+    """Identifies the round or pairwise exchange that one node is executing in gossip training."""
 
     node: int
     step: int
@@ -122,14 +118,15 @@ class NodeRound(NamedTuple):
     matrix: int = 0
     other: int = -1
     """The node's partner, or −1 for a round-based method."""
-    moment: float = math.nan
+    time: float = math.nan
     """Time of the step in seconds; NaN in rounds, where it is not known yet."""
 
 
-def gossip_replay_loop(calls, data, key, plan, rules, buffers, cursor):
-    """Advance by cursor[PAUSE] steps, or until the snapshot buffer is full or the plan ends.
+def gossip_replay_loop(calls, data, key, plan, params, buffers, cursor):
+    """Replay the next steps of a gossip method, and queue the mean model x̄ for evaluation.
 
-    The evaluated model is x̄, the mean over the nodes.
+    The loop returns after cursor[PAUSE] steps, when the snapshot buffer is full, or at the plan's
+    end.
     """
     n_steps = plan.matrix.size
     pause_at = cursor[STEP] + cursor[PAUSE]
@@ -138,37 +135,37 @@ def gossip_replay_loop(calls, data, key, plan, rules, buffers, cursor):
         step = cursor[STEP]
         ends = step == n_steps or step >= pause_at
         due = cursor[EVALUATION] < n_evaluated and plan.evaluated[cursor[EVALUATION]] == step
-        models = buffers.own if rules.tells_changes else buffers.messages[cursor[ACTIVE_SIDE]]
+        models = buffers.private if params.tells_changes else buffers.messages[cursor[ACTIVE_SIDE]]
         if ends or due or measures:
             _average(models, plan, step, buffers.models[0])
         if not take_snapshot(plan, buffers, cursor, buffers.models[0]) or ends:
             return
         if measures:
-            _measure(buffers, models, plan, step)
-        _set_stepsizes(calls, rules, buffers, step, plan.moment[step], plan.n_used[step])
-        if plan.other.size > 0:
-            _run_pair(calls, data, key, plan, rules, buffers, step)
+            _record_consensus_error(buffers, models, plan, step)
+        _set_stepsizes(calls, params, buffers, step, plan.step_times[step], plan.n_used[step])
+        if plan.partner.size > 0:
+            _run_pair(calls, data, key, plan, params, buffers, step)
         else:
-            for turn in range(rules.turns):
-                _run_round(calls, data, key, plan, rules, buffers, cursor, step, turn)
+            for turn in range(params.turns):
+                _run_round(calls, data, key, plan, params, buffers, cursor, step, turn)
         cursor[STEP] = step + 1
 
 
 @jitable
-def _set_stepsizes(calls, rules, buffers, step, timestamp, n_used):
-    """Set each lane's stepsize for a step."""
+def _set_stepsizes(calls, params, buffers, step, timestamp, n_used):
+    """Set the stepsizes of `step`: the base stepsizes times the factor of the schedule, if any."""
     factor = 1.0
-    if rules.schedules:
-        factor = calls.schedule(rules.schedule, step, timestamp, n_used)
+    if params.schedules:
+        factor = calls.schedule(params.schedule, step, timestamp, n_used)
     for lane in range(buffers.gammas.size):
         buffers.stepsizes[lane] = np.float64(factor) * buffers.gammas[lane]  # as in `replay_loop`
-        buffers.down[lane] = -buffers.stepsizes[lane]
+        buffers.minus_gamma[lane] = -buffers.stepsizes[lane]
 
 
 @jitable
-def _compute_gradient(calls, data, key, rules, buffers, step, messages, node, draw):
-    """Compute a node's gradient at its model."""
-    x = buffers.own[node, 0] if rules.rests else messages[node, 0]
+def _compute_gradient(calls, data, key, params, buffers, step, messages, node, draw):
+    """Compute a node's stochastic gradient at its own model into `buffers.gradient`."""
+    x = buffers.private[node, 0] if params.rests else messages[node, 0]
     calls.gradient(
         data.values, data.indices, data.layout, x, node, draw, key, buffers.gradient,
         buffers.scratch, buffers.picks,
@@ -178,130 +175,132 @@ def _compute_gradient(calls, data, key, rules, buffers, step, messages, node, dr
 
 
 @jitable
-def _prepare_message(calls, rules, buffers, messages, node, turn):
+def _prepare_message(calls, params, buffers, messages, node, turn):
     """Compute a node's message, for methods whose message depends on the gradient."""
     calls.rule(
-        rules.numbers, turn, rules.turns, buffers.down, messages[node], messages[node],
-        buffers.own[node], buffers.gradient,
+        params.rule, turn, params.turns, buffers.minus_gamma, messages[node], messages[node],
+        buffers.private[node], buffers.gradient,
     )  # fmt: skip
 
 
 @jitable
-def _mix_and_update(calls, key, plan, rules, buffers, messages, mixed, position):
+def _mix_and_update(calls, key, plan, params, buffers, messages, mixed, position):
     """Mix a node's vectors with its neighbors' messages and compute its next message."""
     matrix, node, draw, turn = position
     row, g = matrix * (messages.shape[0] + 1) + node, buffers.gradient
-    if rules.adds_up:
+    if params.adds_up:
         _mix_differences(
             plan.column, buffers.weights, plan.first[row], plan.first[row + 1], messages, node,
-            mixed[node, 0], buffers.own[node, 0],
+            mixed[node, 0], buffers.private[node, 0],
         )  # fmt: skip
         return
-    steps = rules.plain and not rules.tells_late
+    takes_step = params.plain and not params.tells_late
     _mix(
         plan.column, buffers.weights, plan.first[row], plan.first[row + 1], messages, mixed[node],
-        steps, buffers.down, g,
+        takes_step, buffers.minus_gamma, g,
     )  # fmt: skip
-    if steps:
+    if takes_step:
         return
-    if rules.tells_late:
-        if not rules.sequential:
+    if params.tells_late:
+        if not params.sequential:
             return
         turn += 1  # the first exchange belongs to the step's last round, n_turns − 1
     calls.rule(
-        rules.numbers,
-        turn,
-        rules.turns,
-        buffers.down,
-        messages[node],
-        mixed[node],
-        buffers.own[node],
-        g,
-    )
-    if rules.tells_changes:
-        no_state = buffers.own[node, :0]
-        calls.encoder(rules.encoder, g, node, draw, key, no_state, buffers.encoder_scratch)
+        params.rule, turn, params.turns, buffers.minus_gamma, messages[node], mixed[node],
+        buffers.private[node], g,
+    )  # fmt: skip
+    if params.tells_changes:
+        no_state = buffers.private[node, :0]
+        calls.encoder(params.encoder, g, node, draw, key, no_state, buffers.encoder_scratch)
         _add_change(messages[node, 0], g, mixed[node, 0])
 
 
 @jitable
-def _run_round(calls, data, key, plan, rules, buffers, cursor, step, turn):
+def _run_round(calls, data, key, plan, params, buffers, cursor, step, turn):
     """Run one round: every online node computes a gradient and mixes with its neighbors."""
-    messages, mixed = (
-        buffers.messages[cursor[ACTIVE_SIDE]],
-        buffers.messages[1 - cursor[ACTIVE_SIDE]],
-    )
-    n_workers, draw, matrix = messages.shape[0], step * rules.turns + turn, plan.matrix[step]
-    if rules.tells_late:
+    messages = buffers.messages[cursor[ACTIVE_SIDE]]
+    mixed = buffers.messages[1 - cursor[ACTIVE_SIDE]]
+    n_workers, draw, matrix = messages.shape[0], step * params.turns + turn, plan.matrix[step]
+    if params.tells_late:
         for node in range(n_workers):
             if not _is_offline(plan, node, step):
-                _compute_gradient(calls, data, key, rules, buffers, step, messages, node, draw)
-                _prepare_message(calls, rules, buffers, messages, node, turn)
-        if matrix < 0 or (rules.sequential and turn + 1 < rules.turns):
+                _compute_gradient(calls, data, key, params, buffers, step, messages, node, draw)
+                _prepare_message(calls, params, buffers, messages, node, turn)
+        if matrix < 0 or (params.sequential and turn + 1 < params.turns):
             return
     for node in range(n_workers):
         if _is_offline(plan, node, step):
             for vector in range(messages.shape[1]):
                 copy_columns(mixed[node, vector], 0, messages[node, vector])
             continue
-        if not rules.tells_late:
-            _compute_gradient(calls, data, key, rules, buffers, step, messages, node, draw)
+        if not params.tells_late:
+            _compute_gradient(calls, data, key, params, buffers, step, messages, node, draw)
         _mix_and_update(
-            calls, key, plan, rules, buffers, messages, mixed, (matrix, node, draw, turn)
+            calls, key, plan, params, buffers, messages, mixed, (matrix, node, draw, turn)
         )
     cursor[ACTIVE_SIDE] = 1 - cursor[ACTIVE_SIDE]
-    for number in range(turn + 1, turn + rules.exchanges):
+    for number in range(turn + 1, turn + params.exchanges):
         messages, mixed = mixed, messages
         for node in range(n_workers):
             _mix_and_update(
-                calls, key, plan, rules, buffers, messages, mixed, (matrix, node, draw, number)
+                calls, key, plan, params, buffers, messages, mixed, (matrix, node, draw, number)
             )
         cursor[ACTIVE_SIDE] = 1 - cursor[ACTIVE_SIDE]
 
 
 @jitable
-def _run_pair(calls, data, key, plan, rules, buffers, step):
+def _run_pair(calls, data, key, plan, params, buffers, step):
     """Run one pairwise step: a node computes a gradient and averages with its partner."""
     node = plan.matrix[step]
     _compute_gradient(
-        calls, data, key, rules, buffers, step, buffers.messages[0], node, plan.draw[step]
+        calls, data, key, params, buffers, step, buffers.messages[0], node, plan.draw[step]
     )
-    _average_and_step(calls, rules, buffers, node, plan.other[step])
+    _average_and_step(calls, params, buffers, node, plan.partner[step])
 
 
 @jitable
-def _average_and_step(calls, rules, buffers, node, other):
+def _average_and_step(calls, params, buffers, node, partner):
     """Average the models of two nodes; `node` then takes a step and reads its new model."""
-    one, two, own = buffers.messages[0, node], buffers.messages[0, other], buffers.own[node]
-    if other != node:
-        _take_mean(one, two)
-    calls.rule(rules.numbers, 0, 1, buffers.down, one, one, own, buffers.gradient)
-    copy_columns(own[0], 0, one[0])
+    model, partner_model, private = (
+        buffers.messages[0, node],
+        buffers.messages[0, partner],
+        buffers.private[node],
+    )
+    if partner != node:
+        _take_mean(model, partner_model)
+    calls.rule(params.rule, 0, 1, buffers.minus_gamma, model, model, private, buffers.gradient)
+    copy_columns(private[0], 0, model[0])
 
 
-def node_compute(calls, data, key, plan, rules, buffers, turn):
-    """Run the first phase of a node's round in training, before it needs its neighbors."""
-    messages = buffers.messages[turn.side]
-    _compute_gradient(calls, data, key, rules, buffers, 0, messages, turn.node, turn.draw)
-    if rules.tells_late:
-        _set_stepsizes(calls, rules, buffers, turn.step, turn.moment, turn.n_used)
-        _prepare_message(calls, rules, buffers, messages, turn.node, turn.number)
+def node_compute(calls, data, key, plan, params, buffers, position):
+    """Compute a node's gradient: the first phase of its round in gossip training.
+
+    This phase needs no messages from the node's neighbors.
+    """
+    messages = buffers.messages[position.side]
+    _compute_gradient(calls, data, key, params, buffers, 0, messages, position.node, position.draw)
+    if params.tells_late:
+        _set_stepsizes(calls, params, buffers, position.step, position.time, position.n_used)
+        _prepare_message(calls, params, buffers, messages, position.node, position.number)
 
 
-def node_mix(calls, data, key, plan, rules, buffers, turn):
-    """Run the second phase, after the neighbors' messages arrived, or one pairwise exchange."""
-    messages, mixed = buffers.messages[turn.side], buffers.messages[1 - turn.side]
-    _set_stepsizes(calls, rules, buffers, turn.step, turn.moment, turn.n_used)
-    if turn.other >= 0:
-        _average_and_step(calls, rules, buffers, turn.node, turn.other)
+def node_mix(calls, data, key, plan, params, buffers, position):
+    """Mix a node's model with its neighbors' messages, or with its partner's model, and update it.
+
+    This is the second phase of a round in gossip training, after `node_compute`.
+    """
+    messages, mixed = buffers.messages[position.side], buffers.messages[1 - position.side]
+    _set_stepsizes(calls, params, buffers, position.step, position.time, position.n_used)
+    if position.other >= 0:
+        _average_and_step(calls, params, buffers, position.node, position.other)
     else:
-        position = turn.matrix, turn.node, turn.draw, turn.number
-        _mix_and_update(calls, key, plan, rules, buffers, messages, mixed, position)
+        indices = position.matrix, position.node, position.draw, position.number
+        _mix_and_update(calls, key, plan, params, buffers, messages, mixed, indices)
 
 
 @noinline
 def _add_change(messages, change, out):
-    """Set out = messages + change."""
+    """Set `out` to a node's previous message plus the compressed `change` that it sends."""
     size = out.size
     flat, old, new = flattened(out), flattened(messages), flattened(change)
     for i in range(size):
@@ -309,22 +308,26 @@ def _add_change(messages, change, out):
 
 
 @inlined
-def _mix(column, weights, first, end, messages, out, steps, down, g):
-    """Set out = Σ_j W_ij messages_j in column order; if `steps`, subtract γ g from the model."""
+def _mix(column, weights, first, end, messages, out, takes_step, minus_gamma, g):
+    """Set `out` to the weighted average Σ_j W_ij messages_j of a node's neighborhood.
+
+    Row i of the mixing matrix W is given by the CSR elements `first` to `end` of `column` and
+    `weights`, and is summed in that order. If `takes_step`, γ g is also subtracted from the model.
+    """
     flat = flattened(out)
     if end - first == 3:  # a node of a ring: one pass instead of three
-        one, two = flattened(messages[column[first]]), flattened(messages[column[first + 1]])
-        three = flattened(messages[column[first + 2]])
-        if steps and down.size == 1:
-            _add_three_and_step(flat, weights[first:], one, two, three, down[0], flattened(g))
+        x, y = flattened(messages[column[first]]), flattened(messages[column[first + 1]])
+        z = flattened(messages[column[first + 2]])
+        if takes_step and minus_gamma.size == 1:
+            _add_three_and_step(flat, weights[first:], x, y, z, minus_gamma[0], flattened(g))
             return
-        _add_three(flat, weights[first:], one, two, three)
+        _add_three(flat, weights[first:], x, y, z)
     else:
-        _multiply(flat, weights[first], flattened(messages[column[first]]))
+        _set_multiple(flat, weights[first], flattened(messages[column[first]]))
         for entry in range(first + 1, end):
-            _add(flat, weights[entry], flattened(messages[column[entry]]))
-    if steps:
-        add_scaled(out[0], down, g)
+            _add_multiple(flat, weights[entry], flattened(messages[column[entry]]))
+    if takes_step:
+        add_scaled(out[0], minus_gamma, g)
 
 
 @inlined
@@ -348,63 +351,69 @@ def _mix_differences(column, weights, first, end, messages, node, out, total):
 
 @inlined
 def _add_three(out, w, x, y, z):
-    """Set out = (w_0 x + w_1 y) + w_2 z, bitwise equal to three separate passes."""
+    """Set `out` to the weighted sum (w_0 x + w_1 y) + w_2 z, bitwise equal to three passes."""
     w_x, w_y, w_z = w[0], w[1], w[2]
     for i in range(out.size):
         out[i] = (w_x * x[i] + w_y * y[i]) + w_z * z[i]
 
 
 @inlined
-def _add_three_and_step(out, w, x, y, z, down, g):
-    """Like `_add_three`, plus down · g; with many nodes, memory traffic dominates the time."""
+def _add_three_and_step(out, w, x, y, z, minus_gamma, g):
+    """Set out = (w_0 x + w_1 y) + w_2 z − γ g: mix three models and take an SGD step in one pass.
+
+    With many nodes, memory traffic dominates the time.
+    """
     w_x, w_y, w_z = w[0], w[1], w[2]
     for i in range(out.size):
-        out[i] = ((w_x * x[i] + w_y * y[i]) + w_z * z[i]) + down * g[i]
+        out[i] = ((w_x * x[i] + w_y * y[i]) + w_z * z[i]) + minus_gamma * g[i]
 
 
 @inlined
-def _multiply(out, w, x):
-    """Set out = w x."""
+def _set_multiple(out, w, x):
+    """Set the 1-D array `out` to the scalar `w` times the array `x`."""
     for i in range(out.size):
         out[i] = w * x[i]
 
 
 @inlined
-def _add(out, w, x):
-    """Add w x to `out`."""
+def _add_multiple(out, w, x):
+    """Add the scalar `w` times the array `x` to the 1-D array `out`."""
     for i in range(out.size):
         out[i] += w * x[i]
 
 
 @noinline
-def _take_mean(one, other):
-    """Replace both arrays by their mean."""
-    size = one.size
-    flat, flat_other = flattened(one), flattened(other)
+def _take_mean(x, y):
+    """Replace the arrays `x` and `y` in place by their elementwise mean."""
+    size = x.size
+    flat_x, flat_y = flattened(x), flattened(y)
     for i in range(size):
-        flat[i] = 0.5 * flat[i] + 0.5 * flat_other[i]
-        flat_other[i] = flat[i]
+        flat_x[i] = 0.5 * flat_x[i] + 0.5 * flat_y[i]
+        flat_y[i] = flat_x[i]
 
 
 @inlined
 def _is_offline(plan, node, step):
-    """Return True if a node misses `step` and so has no x_{step + 1}; every node has x_0."""
-    if plan.absence.size == 0:
+    """Return True if a node is offline in `step`, and so has no model x_{step + 1}.
+
+    Step −1 gives False, because every node has x_0.
+    """
+    if plan.first_absence.size == 0:
         return False
-    low, high = plan.absence[node], plan.absence[node + 1]
+    low, high = plan.first_absence[node], plan.first_absence[node + 1]
     first = low
     while low < high:  # binary search for the first absence that starts later
         middle = (low + high) // 2
-        if plan.left[middle] <= step:
+        if plan.absence_begin[middle] <= step:
             low = middle + 1
         else:
             high = middle
-    return low > first and step < plan.back[low - 1]
+    return low > first and step < plan.absence_end[low - 1]
 
 
 @inlined
 def _count_online(plan, n_nodes, step):
-    """Return the number of nodes that have a model x_step."""
+    """Return the number of nodes that were online in the step that created the models x_step."""
     count = 0
     for node in range(n_nodes):
         count += not _is_offline(plan, node, step - 1)
@@ -429,7 +438,7 @@ def _average(messages, plan, step, mean):
 
 @noinline
 def _record_gradient_norm(buffers, step):
-    """Update the largest squared gradient norm of a step."""
+    """Update a step's largest squared gradient norm with the gradient in `buffers.gradient`."""
     sums, longest = buffers.distance_sums, buffers.distances[NORM, step]
     squared_norms(buffers.gradient, sums)
     for lane in range(longest.size):
@@ -437,7 +446,7 @@ def _record_gradient_norm(buffers, step):
 
 
 @noinline
-def _measure(buffers, messages, plan, step):
+def _record_consensus_error(buffers, messages, plan, step):
     """Record the maximum and the mean of the squared distances of the models from their mean."""
     n_online, sums = _count_online(plan, messages.shape[0], step), buffers.distance_sums
     farthest, means = buffers.distances[LARGEST, step], buffers.distances[MEAN, step]
@@ -451,19 +460,19 @@ def _measure(buffers, messages, plan, step):
 
 
 def _signatures(dtype: str) -> NodeCalls:
-    """Return the signatures of the kernels that the loop calls."""
+    """Return the Numba signatures of the kernels that the gossip replay loop calls."""
     f = numba.from_dtype(np.dtype(dtype))
     return NodeCalls(gradient_type(f), rule_type(f), SCHEDULE, encoder_type(f))
 
 
-def bind_node_calls(calls: NodeCalls, dtype: str) -> NodeCalls:
-    """Return the kernels as function pointers for the compiled loop."""
-    kinds = zip(calls, _signatures(dtype), strict=True)
-    return NodeCalls(*(KernelPointer(call, kind) if call else 0 for call, kind in kinds))
+def bind_node_calls(calls: NodeCalls, dtype: str, *, as_pointers: bool) -> NodeCalls:
+    """Return the kernels in the form that the gossip replay loop calls.
 
-
-def check_node_calls(calls: NodeCalls, dtype: str) -> NodeCalls:
-    """Return the kernels for the Python loop, after checking that user-defined ones compile."""
+    The compiled loop needs them `as_pointers`. For the Python loop, this only checks that
+    user-defined kernels compile.
+    """
+    if as_pointers:
+        return NodeCalls(*kernel_pointers(calls, _signatures(dtype)))
     check_user_kernels(calls, _signatures(dtype))
     return calls
 
@@ -477,26 +486,24 @@ def compile_gossip_loop(dtype: str) -> Callable[..., None]:
 @cache
 def compile_node_phases(dtype: str) -> tuple[Callable[..., None], Callable[..., None]]:
     """Return the entry points of `node_compute` and `node_mix`, compiled for `dtype`."""
-    turn = typeof(NodeRound(0, 0, 0, 0, 0, 0, moment=0.0))
-    return _compile(node_compute, dtype, turn), _compile(node_mix, dtype, turn)
+    position = typeof(NodeRound(0, 0, 0, 0, 0, 0, time=0.0))
+    return _compile(node_compute, dtype, position), _compile(node_mix, dtype, position)
 
 
 def _compile(function: Callable[..., None], dtype: str, last: Any) -> Callable[..., None]:
-    """Compile the loop or one of its phases; `last` is the type of its last argument."""
+    """Compile the gossip loop or a node phase for `dtype`; `last` is its last argument's type."""
     i8, f8 = np.zeros(1, np.int64), np.zeros(1)
     one, two, three, four, five = (np.zeros((1,) * axes, dtype) for axes in range(1, 6))
     buffers = NodeBuffers(
         one, one, one, one, five, four, two, three, np.zeros((1, 1, 1)), f8, two, one, i8, i8
     )
     signature = types.void(
-        StructRef(
-            types.NamedTuple([KernelPointerType(kind) for kind in _signatures(dtype)], NodeCalls)
-        ),
+        pointer_tuple_type(_signatures(dtype)),
         struct_ref_type(Packed(one, np.zeros(1, np.int32), i8)),
         types.int64,
         struct_ref_type(NodePlan(i8, i8, i8, i8, i8, i8, f8, i8, i8, i8, i8)),
         struct_ref_type(
-            NodeRules(f8, f8, False, 1, 1, 1, False, False, False, False, False, False, f8)
+            NodeParameters(f8, f8, False, 1, 1, 1, False, False, False, False, False, False, f8)
         ),
         struct_ref_type(buffers),
         last,

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from itertools import pairwise
-from typing import Any, NamedTuple
+from typing import TYPE_CHECKING, NamedTuple
 
 import numpy as np
 
@@ -12,6 +12,8 @@ from asgrad.gossip import Gossip
 from asgrad.trace import JobStatus, Mixings, Trace
 from asgrad.trace.tables import NEVER
 
+if TYPE_CHECKING:
+    from scipy.sparse import csr_array
 _ROUNDING = 1e-9
 """Tolerance for the row sums of a mixing matrix."""
 
@@ -25,25 +27,27 @@ class NodePlan(NamedTuple):
     """int64 of shape (n_steps,): index of the step's mixing matrix, or −1 for none. For pairwise
     methods, the worker that takes the step.
     """
-    other: np.ndarray
-    """int64 of shape (n_steps,): that worker's partner; empty for round-based methods."""
+    partner: np.ndarray
+    """int64 of shape (n_steps,): for pairwise methods, the other worker in each step's exchange;
+    empty for round-based methods.
+    """
     draw: np.ndarray
-    """int64, like `other`: index of that worker's gradient."""
+    """int64, like `partner`: index of each step's gradient among those of its worker."""
     first: np.ndarray
     """int64: CSR row pointers; row i of matrix m starts at first[m (n_workers + 1) + i]."""
     column: np.ndarray
     """int64: CSR column indices, ascending within each row and including the diagonal."""
-    moment: np.ndarray
+    step_times: np.ndarray
     """float64 of shape (n_steps,): the time of each step."""
     n_used: np.ndarray
     """int64 of shape (n_steps,): number of gradients used before each step."""
-    absence: np.ndarray
-    """int64 of shape (n_workers + 1,): the absences of worker i start at index absence[i]. Empty if
-    no worker is ever offline.
+    first_absence: np.ndarray
+    """int64 of shape (n_workers + 1,): the index of each worker's first absence in the next two
+    arrays. Empty if no worker is ever offline.
     """
-    left: np.ndarray
+    absence_begin: np.ndarray
     """int64: the first step missed in each absence, ascending per worker."""
-    back: np.ndarray
+    absence_end: np.ndarray
     """int64: the first step after each absence."""
 
 
@@ -55,19 +59,22 @@ def plan_gossip(trace: Trace, method: Gossip, evaluated: np.ndarray) -> tuple[No
     rows, jobs = trace.contributions, trace.jobs
     empty = np.zeros(0, np.int64)
     n_used = np.searchsorted(rows.first_step, np.arange(n_steps))
-    absences = dict(zip(("absence", "left", "back"), _absences(trace, method), strict=True))
+    columns = "first_absence", "absence_begin", "absence_end"
+    absences = dict(zip(columns, _absences(trace, method), strict=True))
     common = {"evaluated": evaluated, "n_used": n_used, **absences}
     if method.in_pairs:
         if not np.array_equal(rows.first_step, np.arange(n_steps)):
             raise TraceError(f"replay: every step of {method.label} must use exactly one gradient.")
         node = jobs.worker[rows.job].astype(np.int64)
-        other = node.copy()  # a node without a partner is paired with itself
+        partner = node.copy()  # a node without a partner is paired with itself
         mixings = trace.mixings
-        met = mixings.first_step
-        other[met] = np.where(mixings.worker == node[met], mixings.other, mixings.worker)
+        paired_steps = mixings.first_step
+        partner[paired_steps] = np.where(
+            mixings.worker == node[paired_steps], mixings.other, mixings.worker
+        )
         plan = NodePlan(
-            matrix=node, other=other, draw=jobs.draw[rows.job], first=empty, column=empty,
-            moment=trace.step_times, **common,
+            matrix=node, partner=partner, draw=jobs.draw[rows.job], first=empty, column=empty,
+            step_times=trace.step_times, **common,
         )  # fmt: skip
         return plan, np.zeros(0)
     matrix_index, matrices = mixing_matrices(trace.mixings, n_steps, n)
@@ -77,26 +84,24 @@ def plan_gossip(trace: Trace, method: Gossip, evaluated: np.ndarray) -> tuple[No
         matrices.append(eye_array(n, format="csr"))
     first, column, weights = concatenate_csr(matrices)
     plan = NodePlan(
-        matrix=matrix_index,
-        other=empty,
-        draw=empty,
-        first=first,
-        column=column,
-        moment=trace.step_times,
-        **common,
-    )
+        matrix=matrix_index, partner=empty, draw=empty, first=first, column=column,
+        step_times=trace.step_times, **common,
+    )  # fmt: skip
     return plan, weights
 
 
 def _absences(trace: Trace, method: Gossip) -> tuple[np.ndarray, np.ndarray, np.ndarray]:
-    """Return the plan's `absence`, `left` and `back` columns: the steps that workers missed."""
+    """Return the ranges of steps that workers missed while offline, in the format of `NodePlan`.
+
+    The results are the index of each worker's first range, and the begin and end of each range.
+    """
     jobs, absences, n = trace.jobs, trace.absences, trace.n_workers
     if absences.worker.size == 0:
         empty = np.zeros(0, np.int64)
         return empty, empty, empty
     if method.in_pairs:
         worker = absences.worker
-        left, back = absences.steps(trace.step_times)
+        begin, end = absences.steps(trace.step_times)
     else:  # a worker missed the steps for which it has no gradient
         not_lost = jobs.fate != JobStatus.LOST
         workers, step = np.arange(n), jobs.draw[not_lost] // method.turns(trace.header.bound)
@@ -105,12 +110,12 @@ def _absences(trace: Trace, method: Gossip) -> tuple[np.ndarray, np.ndarray, np.
         order = np.lexsort((step, node))
         node, step = node[order], step[order]
         last = np.flatnonzero((node[1:] == node[:-1]) & (step[1:] > step[:-1] + 1))
-        worker, left, back = node[last], step[last] + 1, step[last + 1]
-    order = np.lexsort((back, left, worker))
-    return np.searchsorted(worker[order], np.arange(n + 1)), left[order], back[order]
+        worker, begin, end = node[last], step[last] + 1, step[last + 1]
+    order = np.lexsort((end, begin, worker))
+    return np.searchsorted(worker[order], np.arange(n + 1)), begin[order], end[order]
 
 
-def concatenate_csr(matrices: list[Any]) -> tuple[np.ndarray, np.ndarray, np.ndarray]:
+def concatenate_csr(matrices: list[csr_array]) -> tuple[np.ndarray, np.ndarray, np.ndarray]:
     """Return the concatenated row pointers, column indices and values of CSR matrices.
 
     Columns are sorted within each row, which fixes the order in which models are summed.
@@ -124,7 +129,7 @@ def concatenate_csr(matrices: list[Any]) -> tuple[np.ndarray, np.ndarray, np.nda
     return np.concatenate(first), np.concatenate(column), np.concatenate(weight)
 
 
-def mixing_matrices(mixings: Mixings, n_steps: int, n: int) -> tuple[np.ndarray, list[Any]]:
+def mixing_matrices(mixings: Mixings, n_steps: int, n: int) -> tuple[np.ndarray, list[csr_array]]:
     """Return the index of each step's mixing matrix (−1 for none) and the distinct matrices."""
     from scipy.sparse import coo_array
 
@@ -134,7 +139,7 @@ def mixing_matrices(mixings: Mixings, n_steps: int, n: int) -> tuple[np.ndarray,
         return np.zeros(n_steps, np.int64), [coo_array(np.ones((1, 1))).tocsr()]
     matrix_index = np.full(n_steps, -1, np.int64)
     index_by_key: dict[bytes, int] = {}
-    matrices: list[Any] = []
+    matrices: list[csr_array] = []
     starts = np.flatnonzero(np.diff(mixings.first_step, prepend=-1))
     for first, end in pairwise([*starts, mixings.first_step.size]):
         edges = np.stack([mixings.worker[first:end], mixings.other[first:end]], axis=1)

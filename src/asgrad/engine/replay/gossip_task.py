@@ -11,14 +11,13 @@ import numpy as np
 from asgrad._utils.system import check_memory
 from asgrad.encoders.base import encode_nothing
 from asgrad.engine.replay.batching import MEMORY_HINT, ReplayTask
-from asgrad.engine.replay.buffers import evaluation_batch_size
+from asgrad.engine.replay.buffers import evaluation_batch_size, select_lanes
 from asgrad.engine.replay.diagnostics import N_MEASURED
 from asgrad.engine.replay.gossip_loop import (
     NodeBuffers,
     NodeCalls,
-    NodeRules,
+    NodeParameters,
     bind_node_calls,
-    check_node_calls,
     compile_gossip_loop,
     compile_node_phases,
     gossip_replay_loop,
@@ -38,15 +37,12 @@ from asgrad.recipes.kernel_validation import check_gossip_rule
 from asgrad.recipes.parser import parse_recipe
 from asgrad.trace import Header
 
-_WITHOUT_LANES = (
-    *("weights", "distance_sums", "snapshots"),
-    *("scratch", "picks", "encoder_scratch"),
-)
+_WITHOUT_LANES = ("weights", "distance_sums", "snapshots", "scratch", "picks", "encoder_scratch")
 
 
 @dataclass
 class NodeTask(ReplayTask):
-    """The inputs that all batches of lanes in a decentralized replay share."""
+    """The inputs of a decentralized replay that are the same for all stepsizes and seeds."""
 
     weights: np.ndarray = field(kw_only=True)
     """Nonzero values of the plan's mixing matrices, float64."""
@@ -56,7 +52,7 @@ class NodeTask(ReplayTask):
 
     @property
     def n_steps(self) -> int:
-        """Number of steps."""
+        """Number of steps in the replayed trace."""
         plan: Any = self.plan  # a `NodePlan`
         return int(plan.matrix.size)
 
@@ -67,7 +63,9 @@ class NodeTask(ReplayTask):
         return gossip_replay_loop, self.calls()
 
     def get_node_phases(self) -> tuple[Callable, Callable]:
-        """Return the two phases of a node's round, for training with one thread per node."""
+        """Return the kernels `node_compute` and `node_mix`, with which a training thread runs a
+        node.
+        """
         if isinstance(self.problem, CompiledProblem):
             return compile_node_phases(self.dtype)
         return node_compute, node_mix
@@ -81,39 +79,38 @@ class NodeTask(ReplayTask):
             type(schedule).kernel if schedule else None,
             type(encoder).kernel if encoder else encode_nothing,
         )
-        prepare = bind_node_calls if isinstance(self.problem, CompiledProblem) else check_node_calls
-        return prepare(calls, self.dtype)
+        is_compiled = isinstance(self.problem, CompiledProblem)
+        return bind_node_calls(calls, self.dtype, as_pointers=is_compiled)
 
     def check_memory(self, n_lanes: int, at_once: int) -> None:
-        """Raise AsgradError if `at_once` batches of `n_lanes` and the result exceed the memory."""
+        """Raise AsgradError if the replay needs more memory than is available.
+
+        `at_once` batches run concurrently, each with `n_lanes` (stepsize, seed) pairs.
+        """
         working = estimate_node_bytes(self.problem, self.method, n_lanes, self.dtype)
         result = 2 * self.n_lanes * np.dtype(self.dtype).itemsize * self.problem.dim
-        description = f"{self.n_lanes} lanes of {self.problem.n_workers} models"
-        check_memory(
-            "replay",
-            f"{description} of dimension {self.problem.dim}",
-            at_once * working + result,
-            MEMORY_HINT,
-        )
+        models = f"{self.problem.n_workers} models of dimension {self.problem.dim}"
+        description = f"{self.n_lanes} lanes of {models}"
+        check_memory("replay", description, at_once * working + result, MEMORY_HINT)
 
-    def blocks(self, stepsizes: np.ndarray, nodes: Any = slice(None)) -> Any:
-        """Return the buffers of one lane per stepsize, with `nodes` initialized to x_0."""
+    def allocate(self, stepsizes: np.ndarray, nodes: Any = slice(None)) -> Any:
+        """Allocate the buffers for running `stepsizes` side by side; the `nodes` start at x_0."""
         n, dim, lanes = self.problem.n_workers, self.problem.dim, stepsizes.size
         n_floats, n_picks = self.problem.workspace(lanes)
         gammas, method = stepsizes.astype(self.dtype), self.method
         encoder = self.parts.encoder
         # Mixing is up to 10% faster if the messages are aligned to a cache line.
         messages = aligned_zeros((2, n, method.n_sent, dim, lanes), self.dtype)
-        own = np.zeros((n, method.n_own, dim, lanes), self.dtype)
+        private = np.zeros((n, method.n_own, dim, lanes), self.dtype)
         messages[0, nodes, 0] = self.x0[:, None]
-        own[nodes, : method.n_own_models] = self.x0[:, None]
+        private[nodes, : method.n_own_models] = self.x0[:, None]
         return NodeBuffers(
             gammas=gammas,
             stepsizes=gammas.copy(),
-            down=-gammas,
+            minus_gamma=-gammas,
             weights=self.weights.astype(self.dtype),
             messages=messages,
-            own=own,
+            private=private,
             gradient=aligned_zeros((dim, lanes), self.dtype),
             models=np.zeros((1, dim, lanes), self.dtype),
             distances=np.zeros((N_MEASURED, self.n_measured, lanes)),
@@ -124,24 +121,19 @@ class NodeTask(ReplayTask):
             encoder_scratch=np.zeros(encoder.n_scratch(dim) if encoder else 0, np.int64),
         )
 
-    def model(self, blocks: Any, step: int) -> np.ndarray:
+    def model(self, buffers: Any, step: int) -> np.ndarray:
         """Return the mean model, of shape (dim, n_lanes); the loop must be paused at `step`."""
-        model: np.ndarray = blocks.models[0]
+        model: np.ndarray = buffers.models[0]
         return model
 
-    def keep_lanes(self, blocks: Any, lanes: np.ndarray) -> Any:
-        """Return the buffers restricted to the lanes in the boolean mask `lanes`."""
-        selected = {
-            name: np.ascontiguousarray(array[..., lanes])
-            for name, array in blocks._asdict().items()
-            if name not in _WITHOUT_LANES
-        }
-        n_lanes = int(lanes.sum())
-        return blocks._replace(distance_sums=new_norm_buffer(n_lanes), **selected)
+    def keep_lanes(self, buffers: Any, lanes: np.ndarray) -> Any:
+        """Return a copy of the buffers with only the stepsizes that the mask `lanes` selects."""
+        selected = select_lanes(buffers, lanes, _WITHOUT_LANES)
+        return buffers._replace(distance_sums=new_norm_buffer(int(lanes.sum())), **selected)
 
 
 def estimate_node_bytes(problem: Problem, method: Gossip, n_lanes: int, dtype: str) -> int:
-    """Return the approximate bytes needed by `n_lanes` decentralized lanes and their evaluation."""
+    """Return the approximate bytes that a gossip method needs for `n_lanes` stepsizes."""
     n_vectors = problem.n_workers * (2 * method.n_sent + method.n_own) + 2
     evaluated = 3 * evaluation_batch_size(problem.dim, n_lanes)
     return np.dtype(dtype).itemsize * problem.dim * (n_vectors * n_lanes + evaluated)
@@ -164,9 +156,10 @@ def make_training_task(
     problem: Problem, recipe: Recipe, dtype: str, x0: np.ndarray, network: Network,
     bound: Mapping[str, float],
 ) -> NodeTask:  # fmt: skip
-    """Return the task for decentralized training.
+    """Return the `NodeTask` whose kernels and buffers a decentralized training run uses.
 
-    Its plan has no steps and two matrices: W, and the identity for rounds without communication.
+    Its plan has no steps and two matrices: the mixing matrix W, and the identity for rounds without
+    communication.
     """
     method = recipe.method
     assert isinstance(method, Gossip)
@@ -174,8 +167,8 @@ def make_training_task(
     first, column, weights = network_csr(network)
     empty = np.zeros(0, np.int64)
     plan = NodePlan(
-        *(empty, empty, empty, empty), first=first, column=column, moment=np.zeros(0),
-        n_used=empty, absence=empty, left=empty, back=empty,
+        *(empty, empty, empty, empty), first=first, column=column, step_times=np.zeros(0),
+        n_used=empty, first_absence=empty, absence_begin=empty, absence_end=empty,
     )  # fmt: skip
     packed = problem.packed(np.dtype(dtype))
     return _make_task(problem, recipe, dtype, packed, x0, method, bound, plan, weights)
@@ -192,7 +185,7 @@ def _make_task(
     problem: Problem, parts: Parts, dtype: str, packed: Packed, x0: np.ndarray, method: Gossip,
     bound: Mapping[str, float], plan: NodePlan, weights: np.ndarray,
 ) -> NodeTask:  # fmt: skip
-    """Return the task for a plan and the values of its mixing matrices."""
+    """Build a `NodeTask` from a plan and `weights`, the nonzero values of its mixing matrices."""
     task_type: Any = NodeTask  # its plan and rules have other types than the base class declares
     task: NodeTask = task_type(
         problem=problem,
@@ -201,7 +194,7 @@ def _make_task(
         n_entries=0,
         dtype=dtype,
         x0=x0,
-        rules=_make_rules(method, bound, parts),
+        params=_make_parameters(method, bound, parts),
         parts=parts,
         packed=packed,
         weights=weights,
@@ -229,13 +222,13 @@ def get_gossip_method(header: Header, parts: Parts) -> Gossip:
     return method
 
 
-def _make_rules(method: Gossip, bound: Mapping[str, float], parts: Parts) -> NodeRules:
+def _make_parameters(method: Gossip, bound: Mapping[str, float], parts: Parts) -> NodeParameters:
     """Return the loop's parameters for a method, its schedule and its encoder."""
     schedule, encoder = parts.schedule, parts.encoder
     numbers = np.array(method.parameters(bound), np.float64)
     check_gossip_rule(method, numbers, method.turns(bound))
-    return NodeRules(
-        numbers=numbers,
+    return NodeParameters(
+        rule=numbers,
         schedule=schedule.numbers(schedule.parameters()) if schedule else np.zeros(1),
         schedules=schedule is not None,
         turns=method.turns(bound),

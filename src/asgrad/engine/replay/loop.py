@@ -1,9 +1,10 @@
 # mypy: allow-untyped-defs
-"""The compiled replay loop, which computes the steps of a plan for many lanes at once.
+"""The compiled replay loop, which computes the steps of a plan for many stepsizes at once.
 
-Training runs the same loop on a plan that grows with the run, so both produce the same bits. The
-source runs as plain Python if the problem is written in plain Python. There is no fast-math and
-every sum has a fixed order, so a lane's result does not depend on the other lanes.
+Each stepsize is a lane, the last axis of the arrays. There is no fast-math and every sum has a
+fixed order, so a lane's result does not depend on the other lanes. Training runs the same loop on
+a plan that grows with the run, so both produce the same bits. The source runs as plain Python if
+the problem is written in plain Python.
 
 The schedule and weight decay wrap the other kernels: the schedule sets γ_s before a step, and
 weight decay changes the direction or the model before the optimizer sees it. A compressed download
@@ -27,25 +28,21 @@ from asgrad.encoders.error_feedback import encode_job
 from asgrad.engine.replay.buffers import VIRTUAL_TABLE, ReplayBuffers
 from asgrad.engine.replay.consistency import ViewKernels, open_virtual_entry, select_view_kernels
 from asgrad.engine.replay.plan import USED, empty_plan
-from asgrad.kernels import (
-    KernelPointer,
-    KernelPointerType,
-    check_user_kernels,
-    compiled,
-    entry_point,
-    inlined,
-    jitable,
-    noinline,
+from asgrad.kernels import check_user_kernels, compiled, entry_point, inlined, jitable, noinline
+from asgrad.kernels.simd import SIMD_WIDTH, add_product, load, multiply, store, subtract
+from asgrad.kernels.struct_ref import (
+    StructRef,
+    kernel_pointers,
+    pointer_tuple_type,
+    struct_ref_type,
 )
-from asgrad.kernels.simd import SIMD_WIDTH, load, minus, plus_product, store, times
-from asgrad.kernels.struct_ref import StructRef, struct_ref_type
 from asgrad.kernels.vectors import (
     add_scaled,
     copy_columns,
     flattened,
-    multiply,
     prefetch,
     repeat,
+    scale_columns,
     set_zero,
 )
 from asgrad.optimizers.base import optimizer_type
@@ -57,15 +54,15 @@ from asgrad.work.base import add_up_gradients
 
 # Elements of `cursor`: the current step, the next evaluation, the filled snapshot columns, the
 # steps until the next pause, and the current half of a gossip method's message buffer.
-STEP, EVALUATION, TAKEN, PAUSE, ACTIVE_SIDE, N_CURSORS = range(6)
+STEP, EVALUATION, QUEUED, PAUSE, ACTIVE_SIDE, N_CURSORS = range(6)
 _MIN_REFRESH, _REFRESH_PER_WORKER = 256, 4  # steps; see `table_refresh_period`
 _PREFETCH_DISTANCE = 256  # elements of a table entry
 
 
 class ReplayCalls(NamedTuple):
-    """The kernels that the loop calls: functions, or pointers to their compiled versions.
+    """The kernels that the replay loop calls: functions, or pointers to their compiled versions.
 
-    A part that the recipe lacks is None or 0, and the flags in `KernelParameters` skip it.
+    A component that the recipe lacks is None or 0, and the flags in `KernelParameters` skip it.
     """
 
     gradient: Any
@@ -79,13 +76,13 @@ class ReplayCalls(NamedTuple):
     """The kernel that updates the state of the stepsize rule."""
     download: Any
     measure: Any
-    """This field and the next two are the `ViewKernels`."""
+    """This field and the next two measure the workers' views; see `ViewKernels`."""
     follow: Any
-    own: Any
+    local: Any
 
 
 class KernelParameters(NamedTuple):
-    """The float64 parameter arrays of a recipe's kernels, and the loop's options."""
+    """The float64 parameter arrays of a recipe's kernels, and the options of the replay loop."""
 
     stepsize: np.ndarray
     encoder: np.ndarray
@@ -112,7 +109,7 @@ class KernelParameters(NamedTuple):
     work: np.ndarray
     """Parameters of the local steps within a job; see `asgrad.work.base`."""
     refresh: int
-    """Number of steps after which the table's sum is recomputed."""
+    """Number of steps after which the gradient table's sum is recomputed."""
     decayed: np.ndarray
     """Rows (start, stop, optional) of the parameters that decay; see `get_decayed_ranges`."""
     download: int
@@ -131,13 +128,18 @@ def table_refresh_period(n_workers: int) -> int:
     return max(_MIN_REFRESH, _REFRESH_PER_WORKER * n_workers)
 
 
-def replay_loop(calls, data, key, plan, rules, buffers, cursor):
-    """Advance by cursor[PAUSE] steps, or until the snapshot buffer is full or the plan ends.
+def replay_loop(calls, data, key, plan, params, buffers, cursor):
+    """Replay the next steps of a plan, and queue the models that are due for evaluation.
+
+    The loop returns after cursor[PAUSE] steps, when the snapshot buffer is full, or at the plan's
+    end.
 
     x_{s+1} = optimizer(x_s, d_s), where d_s is the sum of weight · factor(τ) ·
-    correction(encoder(g)) over the rows of step s, plus the table's weighted sum. A gradient is
-    computed when a step first uses it, so none has to be stored. Unused gradients are computed only
-    for an encoder with state.
+    correction(encoder(g))
+    over the gradients of step s, plus the weighted sum of the gradient table. A gradient is
+    computed
+    when a step first uses it, so none has to be stored. Unused gradients are computed only for an
+    encoder with state.
     """
     n_steps = plan.first_row.size - 1
     pause_at = cursor[STEP] + cursor[PAUSE]
@@ -148,199 +150,220 @@ def replay_loop(calls, data, key, plan, rules, buffers, cursor):
         if not take_snapshot(plan, buffers, cursor, x) or step == n_steps or step >= pause_at:
             return
 
-        if rules.schedules:
-            _set_stepsizes(calls, plan, rules, buffers, step)
+        if params.schedules:
+            _set_stepsizes(calls, plan, params, buffers, step)
         empty, largest_delay = True, 0
         for row in range(plan.first_row[step], plan.first_row[step + 1]):
             held = plan.entry[row] >= 0
-            begins, ends = held and _begins(plan, step, row), held and _ends(plan, step, row)
+            begins, ends = (
+                held and is_first_of_entry(plan, step, row),
+                held and is_last_of_entry(plan, step, row),
+            )
             if begins and buffers.virtual.shape[0] > VIRTUAL_TABLE:
                 open_virtual_entry(plan, buffers, row)
             if begins and not ends:
-                _open_entry(plan, buffers, row)
+                open_entry(plan, buffers, row)
             # Compute a step's first gradient directly in `direction`, which saves a copy.
             g = buffers.direction if empty and not held else buffers.gradient
             if plan.computes[row] == USED:
                 largest_delay = max(largest_delay, step - plan.read_step[row])
             computed = False
             if plan.computes[row] != 0:
-                computed = _compute(calls, data, key, plan, rules, buffers, step, row, g)
+                computed = _compute_contribution(
+                    calls, data, key, plan, params, buffers, step, row, g
+                )
             if begins and ends:
-                _change_entry(plan, buffers, row, computed)
+                change_entry(plan, buffers, row, computed)
             elif computed and held:
                 add_scaled(buffers.table[plan.entry[row]], buffers.scales, g)
             elif computed and empty:
-                multiply(g, buffers.scales)
+                scale_columns(g, buffers.scales)
                 empty = False
             elif computed:
                 add_scaled(buffers.direction, buffers.scales, g)
-            elif plan.computes[row] == 0 and not (held or empty):  # see `means.with_means`
-                buffers.shares[0] = plan.weight[row]
-                multiply(buffers.direction, buffers.shares[:1])
+            elif plan.computes[row] == 0 and not (held or empty):  # see `weighted_means`
+                buffers.coefficients[0] = plan.weight[row]
+                scale_columns(buffers.direction, buffers.coefficients[:1])
             if ends and not begins:
-                _add_share(buffers, plan.entry[row], buffers.table_weights[plan.entry[row]])
-        d = buffers.table_sum if _add_table(rules, buffers, step, empty) else buffers.direction
-        if rules.twice:
+                add_entry_to_sum(buffers, plan.entry[row], buffers.table_weights[plan.entry[row]])
+        d = (
+            buffers.table_sum
+            if add_table_to_direction(params, buffers, step, empty)
+            else buffers.direction
+        )
+        if params.twice:
             # `d` may be the table's sum, which must not change.
             copy_columns(buffers.gradient, 0, d)
             d, no_state = buffers.gradient, buffers.models[:0]
-            calls.encoder(rules.encoder, d, -1, step, key, no_state, buffers.encoder_scratch)
-        _advance(calls, plan, rules, buffers, step, largest_delay, d)
+            calls.encoder(params.encoder, d, -1, step, key, no_state, buffers.encoder_scratch)
+        _advance(calls, plan, params, buffers, step, largest_delay, d)
         cursor[STEP] = step + 1
 
 
 @jitable
-def _advance(calls, plan, rules, buffers, step, largest_delay, d):
+def _advance(calls, plan, params, buffers, step, largest_delay, d):
     """Compute the next model version from the direction `d`, and measure views if requested."""
     x, x_next = buffers.models[plan.slot[step]], buffers.models[plan.slot[step + 1]]
-    copies = rules.download >= 0 and plan.slot[step] == plan.slot[step + 1]
+    copies = params.download >= 0 and plan.slot[step] == plan.slot[step + 1]
     if copies:
         copy_columns(buffers.download_base, 0, x)
-    if buffers.distances.shape[1] == 0 or not calls.measure(plan, rules, buffers, step, -1, d):
-        _step(calls, rules, buffers, step, largest_delay, d, x, x_next)
-    if rules.download >= 0:
+    if buffers.distances.shape[1] == 0 or not calls.measure(plan, params, buffers, step, -1, d):
+        _optimizer_step(calls, params, buffers, step, largest_delay, d, x, x_next)
+    if params.download >= 0:
         calls.download(
-            rules.download, buffers.download_base if copies else x, x_next,
+            params.download, buffers.download_base if copies else x, x_next,
             buffers.download_residual, buffers.download_payload,
         )  # fmt: skip
 
 
 @jitable
-def _step(calls, rules, buffers, step, largest_delay, d, x, x_next):
+def _optimizer_step(calls, params, buffers, step, largest_delay, d, x, x_next):
     """Apply weight decay and take an optimizer step."""
-    if rules.weight_decay > 0:
-        _decay(rules, buffers, d, x, x_next)
-        d, x = d if rules.decoupled else buffers.gradient, x_next
+    if params.weight_decay > 0:
+        _apply_weight_decay(params, buffers, d, x, x_next)
+        d, x = d if params.decoupled else buffers.gradient, x_next
     calls.optimizer(
-        rules.optimizer,
-        buffers.tiled_stepsizes,
-        step,
-        largest_delay,
-        d,
-        buffers.optimizer_memory,
-        x,
-        x_next,
-    )
+        params.optimizer, buffers.tiled_stepsizes, step, largest_delay, d, buffers.optimizer_memory,
+        x, x_next,
+    )  # fmt: skip
 
 
 @jitable
-def _set_stepsizes(calls, plan, rules, buffers, step):
+def _set_stepsizes(calls, plan, params, buffers, step):
     """Set the scheduled stepsizes γ_s = γ · factor(s).
 
     The factor is cast to float64 explicitly. NumPy gives a Python float the precision of the other
     operand, so the Python loop would otherwise round differently from the compiled one.
     """
-    factor = np.float64(calls.schedule(rules.schedule, step, plan.moment[step], plan.n_used[step]))
+    factor = np.float64(
+        calls.schedule(params.schedule, step, plan.step_times[step], plan.n_used[step])
+    )
     for lane in range(buffers.gammas.size):
         buffers.stepsizes[lane] = factor * buffers.gammas[lane]
     repeat(buffers.tiled_stepsizes, buffers.stepsizes)
 
 
 @jitable
-def _decay(rules, buffers, d, x, x_new):
+def _apply_weight_decay(params, buffers, d, x, x_new):
     """Copy x to `x_new` and apply weight decay, without modifying `d`.
 
     Decoupled decay multiplies `x_new` by 1 − γ λ. Otherwise d + λ x is written to the gradient
     buffer.
     """
     copy_columns(x_new, 0, x)
-    if rules.decoupled:
+    if params.decoupled:
         for lane in range(buffers.scales.size):
-            buffers.scales[lane] = 1.0 - np.float64(buffers.stepsizes[lane]) * rules.weight_decay
-        for begin, end, optional in rules.decayed:
+            buffers.scales[lane] = 1.0 - np.float64(buffers.stepsizes[lane]) * params.weight_decay
+        for begin, end, optional in params.decayed:
             if not optional or d[begin:end].any():
-                multiply(x_new[begin:end], buffers.scales)
+                scale_columns(x_new[begin:end], buffers.scales)
         return
-    if not rules.twice:  # otherwise the buffer already holds d
+    if not params.twice:  # otherwise the buffer already holds d
         copy_columns(buffers.gradient, 0, d)
-    buffers.shares[0] = rules.weight_decay
-    for begin, end, optional in rules.decayed:
+    buffers.coefficients[0] = params.weight_decay
+    for begin, end, optional in params.decayed:
         if not optional or d[begin:end].any():
-            add_scaled(buffers.gradient[begin:end], buffers.shares[:1], x[begin:end])
+            add_scaled(buffers.gradient[begin:end], buffers.coefficients[:1], x[begin:end])
 
 
 @jitable
 def take_snapshot(plan, buffers, cursor, x):
-    """Copy x_s to the snapshot buffer if it is due for evaluation; return False if that is full."""
-    due, taken = cursor[EVALUATION], cursor[TAKEN]
+    """Queue the current model `x` for evaluation, if it is due at this step.
+
+    Returns False if the model is due but the snapshot buffer is full.
+    """
+    due, n_queued = cursor[EVALUATION], cursor[QUEUED]
     if due == plan.evaluated.size or plan.evaluated[due] != cursor[STEP]:
         return True
-    if taken + x.shape[1] > buffers.snapshots.shape[1]:
+    if n_queued + x.shape[1] > buffers.snapshots.shape[1]:
         return False
-    copy_columns(buffers.snapshots, taken, x)
-    cursor[TAKEN] += x.shape[1]
+    copy_columns(buffers.snapshots, n_queued, x)
+    cursor[QUEUED] += x.shape[1]
     cursor[EVALUATION] += 1
     return True
 
 
 @jitable
-def _begins(plan, step, row):
-    """Return True if a row is its entry's first in the step; an entry's rows are contiguous."""
+def is_first_of_entry(plan, step, row):
+    """Return True if a row of the plan is the step's first to change its gradient table entry.
+
+    The rows of one entry are contiguous.
+    """
     return row == plan.first_row[step] or plan.entry[row - 1] != plan.entry[row]
 
 
 @jitable
-def _ends(plan, step, row):
-    """Return True if a row is its entry's last in the step."""
+def is_last_of_entry(plan, step, row):
+    """Return True if a row of the plan is the step's last to change its gradient table entry."""
     return row + 1 == plan.first_row[step + 1] or plan.entry[row + 1] != plan.entry[row]
 
 
 @jitable
-def _open_entry(plan, buffers, row):
-    """Subtract an entry's old term from the table's sum, and empty the entry unless it is kept.
+def open_entry(plan, buffers, row):
+    """Begin to change a gradient table entry: remove it from the table's sum and set its weight.
 
-    `_add_share` adds the new term after the step's gradients are computed. The cost of a step is
-    therefore proportional to the entries it changes, not to the size of the table.
+    The entry is also emptied, unless the plan keeps its earlier gradients. `add_entry_to_sum` adds
+    it
+    back after the step's gradients are computed. The cost of a step is therefore proportional to
+    the
+    entries it changes, not to the size of the table.
     """
     entry = plan.entry[row]
-    _add_share(buffers, entry, -buffers.table_weights[entry])
+    add_entry_to_sum(buffers, entry, -buffers.table_weights[entry])
     buffers.table_weights[entry] = plan.weight[row]
     if plan.keeps[row] == 0:
         set_zero(buffers.table[entry])
 
 
 @jitable
-def _add_share(buffers, entry, weight):
-    """Add weight · entry to the table's sum."""
-    buffers.shares[0] = weight
-    add_scaled(buffers.table_sum, buffers.shares[:1], buffers.table[entry])
+def add_entry_to_sum(buffers, entry, weight):
+    """Add an entry of the gradient table, multiplied by `weight`, to the table's running sum."""
+    buffers.coefficients[0] = weight
+    add_scaled(buffers.table_sum, buffers.coefficients[:1], buffers.table[entry])
 
 
 @jitable
-def _change_entry(plan, buffers, row, computed):
-    """Fuse `_open_entry`, adding the gradient (if `computed`) and `_add_share` into one pass.
+def change_entry(plan, buffers, row, computed):
+    """Update a gradient table entry that a step changes only once, in a single pass over memory.
 
-    Used if an entry has a single row in the step. The result is bitwise equal to the separate
-    calls, except for the sign of a stored zero. This matters because training has one summed row
-    where a replay has several.
+    This fuses `open_entry`, adding the gradient (if `computed`) and `add_entry_to_sum`. The result
+    is
+    bitwise equal to the separate calls, except for the sign of a stored zero. This matters because
+    training has one summed row where a replay has several.
     """
-    entry, shares = plan.entry[row], buffers.shares
-    shares[0], shares[1] = buffers.table_weights[entry], plan.weight[row]
-    shares[2] = plan.keeps[row]
+    entry, coefficients = plan.entry[row], buffers.coefficients
+    coefficients[0], coefficients[1] = buffers.table_weights[entry], plan.weight[row]
+    coefficients[2] = plan.keeps[row]
     buffers.table_weights[entry] = plan.weight[row]
     if computed:
-        multiply(buffers.gradient, buffers.scales)
+        scale_columns(buffers.gradient, buffers.scales)
     else:
         set_zero(buffers.gradient)
-    _exchange(buffers.table[entry], buffers.table_sum, buffers.gradient, shares)
+    _update_entry_and_sum(buffers.table[entry], buffers.table_sum, buffers.gradient, coefficients)
 
 
 @noinline
-def _exchange(entry, table_sum, gradient, shares):
-    """Update a table entry and its term in the table's sum.
+def _update_entry_and_sum(entry, table_sum, gradient, coefficients):
+    """Add a gradient to a gradient table entry, and update the table's weighted sum to match.
 
-    This is compiled even if the loop runs as plain Python. An entry of a large table is not in the
-    cache, and prefetching it saves a fifth of the time.
+    `coefficients` holds the entry's old weight, its new weight, and 1 to keep or 0 to discard its
+    contents. This is compiled even if the loop runs as plain Python. An entry of a large table is
+    not
+    in the cache, and prefetching it saves a fifth of the time.
     """
     vector_end = gradient.size - gradient.size % SIMD_WIDTH
     held, total, g = flattened(entry), flattened(table_sum), flattened(gradient)
-    before, after, keeps = shares[0], shares[1], shares[2]
+    before, after, keeps = coefficients[0], coefficients[1], coefficients[2]
     for i in range(0, vector_end, SIMD_WIDTH):
         prefetch(held, i + _PREFETCH_DISTANCE)
-        olds = load(held, i)
-        news = plus_product(load(g, i), keeps, olds)
-        store(total, i, plus_product(minus(load(total, i), times(before, olds)), after, news))
-        store(held, i, news)
+        old_values = load(held, i)
+        new_values = add_product(load(g, i), keeps, old_values)
+        store(
+            total,
+            i,
+            add_product(subtract(load(total, i), multiply(before, old_values)), after, new_values),
+        )
+        store(held, i, new_values)
     for i in range(vector_end, g.size):
         new = keeps * held[i] + g[i]
         total[i] = (total[i] - before * held[i]) + after * new
@@ -348,43 +371,48 @@ def _exchange(entry, table_sum, gradient, shares):
 
 
 @jitable
-def _compute(calls, data, key, plan, rules, buffers, step, row, g):
-    """Compute a row's gradient into `g` and its multiplier into `scales`.
+def _compute_contribution(calls, data, key, plan, params, buffers, step, row, g):
+    """Compute the encoded and corrected gradient of a row of the plan into `g`.
 
-    Returns False if there is nothing to add yet: no lane needs the gradient, it is computed only
-    for the encoder's state, or it joined an incomplete sum.
+    Its multiplier for each stepsize is written to `buffers.scales`. Returns False if there is
+    nothing
+    to add to the direction yet: all multipliers are 0, the gradient is computed only for the
+    encoder's
+    state, or it joined an incomplete sum.
     """
     entry, worker = plan.entry[row], plan.worker[row]
     delay = step - plan.read_step[row]
-    # A held gradient is weighted in every step that uses it; others only here or in `_gather`.
+    # A held gradient is weighted in every step that uses it; others here or in `_sum_by_version`.
     weight = plan.weight[row] if entry < 0 and buffers.version_sum.shape[0] == 0 else 1.0
     # A stepsize rule may drop a gradient with the factor 0. A correction or encoder with state must
     # still see it, or one lane's state would depend on the other lanes.
-    is_nonzero = _set_scales(calls, rules, buffers, weight, delay, plan.computes[row] == USED)
+    is_nonzero = _set_scales(calls, params, buffers, weight, delay, plan.computes[row] == USED)
     needed = (is_nonzero or buffers.correction_memory.shape[0] > 0) and plan.computes[row] == USED
     if needed or buffers.encoder_memory.shape[0] > 0:
-        _deliver(calls, data, key, plan, rules, buffers, step, row, g)
+        _compute_delivered(calls, data, key, plan, params, buffers, step, row, g)
     if not needed:
         return False
-    if rules.corrects:
+    if params.corrects:
         x_read = buffers.models[plan.slot[plan.read_step[row]]]
         x = buffers.models[plan.slot[step]]
         calls.correction(
-            rules.correction, g, x_read, x, delay, buffers.stepsizes, worker,
+            params.correction, g, x_read, x, delay, buffers.stepsizes, worker,
             buffers.correction_memory,
         )  # fmt: skip
-    return buffers.version_sum.shape[0] == 0 or _gather(plan, buffers, step, row, g)
+    return buffers.version_sum.shape[0] == 0 or _sum_by_version(plan, buffers, step, row, g)
 
 
 @jitable
-def _set_scales(calls, rules, buffers, weight, delay, is_used):
-    """Write weight · factor(τ) of each lane to `scales`; return True if any is nonzero.
+def _set_scales(calls, params, buffers, weight, delay, is_used):
+    """Write a gradient's multiplier, weight · factor(τ), for each stepsize to `buffers.scales`.
 
-    A stepsize rule with state then observes the delay, if a step uses the gradient.
+    Returns True if any multiplier is nonzero. A stepsize rule with state then observes the delay τ,
+    if
+    a step uses the gradient.
     """
     is_nonzero, has_state = False, buffers.stepsize_memory.shape[0] > 0
     for lane in range(buffers.scales.size):
-        state = buffers.stepsize_memory[lane] if has_state else rules.stepsize
+        state = buffers.stepsize_memory[lane] if has_state else params.stepsize
         buffers.scales[lane] = weight * calls.factor(state, buffers.stepsizes[lane], delay)
         if has_state and is_used:
             calls.observe(state, np.float64(buffers.stepsizes[lane]), delay)
@@ -393,32 +421,36 @@ def _set_scales(calls, rules, buffers, weight, delay, is_used):
 
 
 @jitable
-def _gather(plan, buffers, step, row, g):
-    """Add a row's gradient to the adjacent ones with the same entry and model version.
+def _sum_by_version(plan, buffers, step, row, g):
+    """Add the gradient `g` to the sum of adjacent gradients from the same model version.
 
-    Returns True for the last of them. `g` then holds their sum, to which the caller applies their
-    common factor. Training sums them in the same order, as they arrive.
+    The gradients must also belong to the same table entry, or to none. Returns True for the last of
+    them. `g` then holds their sum, to which the caller applies their common delay factor. Training
+    sums
+    them in the same order, as they arrive.
     """
     alone = buffers.stepsize_memory.shape[0] > 0  # the factor may change after every gradient
-    begins = alone or not _is_joined(plan, step, row, -1)
-    ends = alone or not _is_joined(plan, step, row, 1)
-    buffers.shares[0] = plan.weight[row] if plan.entry[row] < 0 else 1.0
-    multiply(g, buffers.shares[:1])
-    buffers.shares[0] = 1.0
+    begins = alone or not _is_same_version(plan, step, row, -1)
+    ends = alone or not _is_same_version(plan, step, row, 1)
+    buffers.coefficients[0] = plan.weight[row] if plan.entry[row] < 0 else 1.0
+    scale_columns(g, buffers.coefficients[:1])
+    buffers.coefficients[0] = 1.0
     if begins and not ends:
         copy_columns(buffers.version_sum, 0, g)
     elif not ends:
-        add_scaled(buffers.version_sum, buffers.shares[:1], g)
+        add_scaled(buffers.version_sum, buffers.coefficients[:1], g)
     elif not begins:
-        add_scaled(g, buffers.shares[:1], buffers.version_sum)
+        add_scaled(g, buffers.coefficients[:1], buffers.version_sum)
     return ends
 
 
 @jitable
-def _is_joined(plan, step, row, side):
-    """Return True if a row is summed with the previous (`side` −1) or next (+1) used gradient.
+def _is_same_version(plan, step, row, side):
+    """Return True if a gradient has the same model version and table entry as its neighbor.
 
-    Rows that are not gradients used by the step are skipped.
+    The neighbor is the step's previous (`side` −1) or next (+1) gradient. Rows of the plan that are
+    not
+    gradients used by the step are skipped.
     """
     other = row + side
     first, end = plan.first_row[step], plan.first_row[step + 1]
@@ -431,39 +463,39 @@ def _is_joined(plan, step, row, side):
 
 
 @jitable
-def _deliver(calls, data, key, plan, rules, buffers, step, row, g):
-    """Compute into `g` the encoded gradient that a row's worker delivered."""
+def _compute_delivered(calls, data, key, plan, params, buffers, step, row, g):
+    """Compute into `g` the encoded gradient that a worker delivered, given its row of the plan."""
     worker, draw = plan.worker[row], plan.draw[row]
     view = buffers.models[plan.slot[plan.read_step[row]]]
     is_measured = buffers.distances.shape[1] > 0 and plan.computes[row] == USED
     if plan.fresh[row] != 0 and buffers.encoder_memory.shape[0] > 0:
         set_zero(buffers.encoder_memory[worker])
-    if rules.local_drift != 0:
+    if params.local_drift != 0:
         last = buffers.encoder_memory[worker, 0]
-        compute_local_model(buffers.local[0], view, buffers.stepsizes, rules.local_drift, last)
+        compute_local_model(buffers.local[0], view, buffers.stepsizes, params.local_drift, last)
         view = buffers.local[0]
         if is_measured:
-            calls.own(plan, rules, buffers, step, row, view)
+            calls.local(plan, params, buffers, step, row, view)
     add_up_gradients(
-        calls.gradient, data, view, worker, draw, plan.work[row], rules.work, key, g,
+        calls.gradient, data, view, worker, draw, plan.work[row], params.work, key, g,
         (buffers.local, buffers.scratch, buffers.picks),
     )  # fmt: skip
     if is_measured and buffers.virtual.shape[0] >= VIRTUAL_TABLE:
-        calls.follow(plan, rules, buffers, step, row, g)
-    if not rules.encodes:
+        calls.follow(plan, params, buffers, step, row, g)
+    if not params.encodes:
         return
     # A stateless encoder accepts any array with zero blocks.
     has_state = buffers.encoder_memory.shape[0] > 0
     memory = buffers.encoder_memory[worker] if has_state else buffers.models[:0]
     encode_job(
-        calls.encoder, rules.encoder, rules.feedback, g, worker, draw, key, memory,
+        calls.encoder, params.encoder, params.feedback, g, worker, draw, key, memory,
         buffers.encoder_scratch,
     )  # fmt: skip
 
 
 @jitable
-def _add_table(rules, buffers, step, empty):
-    """Add the table's sum, Σ weight · entry, to the direction.
+def add_table_to_direction(params, buffers, step, empty):
+    """Add the weighted sum of the gradient table's entries to the step's direction.
 
     Returns True if the direction is `empty` and there is a table. Nothing is added in that case,
     and the caller uses the table's sum as the direction.
@@ -472,13 +504,13 @@ def _add_table(rules, buffers, step, empty):
         if empty:
             set_zero(buffers.direction)
         return False
-    if step % rules.refresh == 0:  # recompute periodically to bound the rounding error
+    if step % params.refresh == 0:  # recompute periodically to bound the rounding error
         set_zero(buffers.table_sum)
         for entry in range(buffers.table_weights.size):
-            _add_share(buffers, entry, buffers.table_weights[entry])
+            add_entry_to_sum(buffers, entry, buffers.table_weights[entry])
     if not empty:
-        buffers.shares[0] = 1.0
-        add_scaled(buffers.direction, buffers.shares[:1], buffers.table_sum)
+        buffers.coefficients[0] = 1.0
+        add_scaled(buffers.direction, buffers.coefficients[:1], buffers.table_sum)
     return empty
 
 
@@ -512,18 +544,19 @@ def make_calls(gradient: Any, parts: Parts, *, views: bool = False) -> ReplayCal
 
 
 def bind_calls(calls: ReplayCalls, dtype: str) -> ReplayCalls:
-    """Return the kernels as function pointers, so that they are not looked up after every pause."""
-    signatures = zip(calls, _signatures(dtype), strict=True)
-    return ReplayCalls(*(KernelPointer(call, kind) if call else 0 for call, kind in signatures))
+    """Return the kernels as function pointers, which the compiled replay loop takes.
+
+    Creating them once avoids looking up their addresses every time that the loop resumes.
+    """
+    return ReplayCalls(*kernel_pointers(calls, _signatures(dtype)))
 
 
 def make_python_calls(calls: ReplayCalls, dtype: str) -> ReplayCalls:
     """Return the kernels for the Python loop, after checking that user-defined ones compile."""
     signatures = _signatures(dtype)
     check_user_kernels(calls, signatures)
-    measures = {
-        name: getattr(calls, name) for name in ReplayCalls._fields[-len(ViewKernels._fields) :]
-    }
+    view_fields = ReplayCalls._fields[-len(ViewKernels._fields) :]
+    measures = {name: getattr(calls, name) for name in view_fields}
     return calls._replace(
         **{name: call and entry_point(call, signatures.measure) for name, call in measures.items()}
     )
@@ -531,16 +564,18 @@ def make_python_calls(calls: ReplayCalls, dtype: str) -> ReplayCalls:
 
 @cache
 def _signatures(dtype: str) -> ReplayCalls:
-    """Return the signatures of the kernels that the loop calls."""
+    """Return the Numba signatures of the kernels that the replay loop calls."""
     f = numba.from_dtype(np.dtype(dtype))
-    measure = types.boolean(*_references(dtype), types.int64, types.int64, types.Array(f, 2, "C"))
+    measure = types.boolean(
+        *_argument_types(dtype), types.int64, types.int64, types.Array(f, 2, "C")
+    )
     parts = FACTOR, encoder_type(f), correction_type(f), optimizer_type(f), SCHEDULE
     return ReplayCalls(
         gradient_type(f), *parts, OBSERVE, download_type(f), measure, measure, measure
     )
 
 
-def _references(dtype: str) -> tuple[StructRef, StructRef, StructRef]:
+def _argument_types(dtype: str) -> tuple[StructRef, StructRef, StructRef]:
     """Return the Numba types of the plan, the kernel parameters and the buffers."""
     i8, f8 = np.zeros(1, np.int64), np.zeros(1)
     one, two, three, four = (np.zeros((1,) * axes, dtype) for axes in (1, 2, 3, 4))
@@ -550,10 +585,10 @@ def _references(dtype: str) -> tuple[StructRef, StructRef, StructRef]:
         two, np.zeros(1, np.uint8),
     )  # fmt: skip
     pairs, numbers = np.zeros((1, 2), np.int64), (f8, f8, f8, f8, f8)
-    rules = KernelParameters(
+    params = KernelParameters(
         *numbers, False, False, False, 0.0, False, 0, False, 0.0, 1.0, f8, 1, pairs, -1
     )
-    return struct_ref_type(empty_plan(i8)), struct_ref_type(rules), struct_ref_type(buffers)
+    return struct_ref_type(empty_plan(i8)), struct_ref_type(params), struct_ref_type(buffers)
 
 
 @cache
@@ -561,12 +596,10 @@ def compile_replay_loop(dtype: str) -> Callable[..., None]:
     """Return the entry point of `replay_loop`, compiled for `dtype`."""
     data = Packed(np.zeros(1, dtype), np.zeros(1, np.int32), np.zeros(1, np.int64))
     signature = types.void(
-        StructRef(
-            types.NamedTuple([KernelPointerType(kind) for kind in _signatures(dtype)], ReplayCalls)
-        ),
+        pointer_tuple_type(_signatures(dtype)),
         struct_ref_type(data),
         types.int64,
-        *_references(dtype),
+        *_argument_types(dtype),
         types.int64[::1],
     )
     return entry_point(compiled(signature)(replay_loop))

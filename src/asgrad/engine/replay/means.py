@@ -17,14 +17,16 @@ _BY_ROW = Plan._fields[Plan._fields.index("entry") : Plan._fields.index("fresh")
 
 
 def sums_before_scaling(parts: Parts) -> bool:
-    """Return True if the replies of a mean can be summed before their weights are normalized."""
+    """Return True if a recipe lets the server sum a round's results before normalizing weights."""
     return sums_on_arrival(parts) and not sums_by_version(parts)
 
 
 def with_means(plan: Plan, trace: Trace, parts: Parts) -> Plan:
-    """Return the plan with unnormalized weights, if the trace is one of timed rounds.
+    """Return a plan that computes weighted means in the same order of operations as training.
 
-    Each step then ends with a row that has no gradient and no entry, and scales the direction.
+    This changes only traces of the method `rounds`. Their gradients get unnormalized weights, and
+    each
+    step ends with an extra row, without a gradient or table entry, that scales the direction.
     """
     name, _, parameters = trace.header.method.partition(":")
     rows, jobs, n_steps = trace.contributions, trace.jobs, trace.n_steps

@@ -12,27 +12,29 @@ from asgrad.errors import TraceError
 from asgrad.kernels import compiled
 from asgrad.trace import JobStatus, Trace
 
-USED, SEEN = 1, 2
+USED, ENCODER_ONLY = 1, 2
 _STEP_BITS = 32
 _EMPTY = np.zeros(0, np.int64)
 
 
 class Plan(NamedTuple):
-    """The contributions of a trace in execution order, and the slot of each model version.
+    """The gradients of a trace in execution order, and where each model version is stored.
 
-    The fields from `entry` to `fresh` have one element per row. A row without a job removes a table
-    entry from the sum.
+    The fields from `entry` to `fresh` have one element per row, which is usually one gradient. A
+    row
+    without a job removes an entry of the gradient table from the table's sum.
     """
 
     first_row: np.ndarray
     """int64 of shape (n_steps + 1,): step s uses rows first_row[s] <= row < first_row[s + 1]."""
     entry: np.ndarray
-    """int64: the table entry, or −1 for a gradient that enters a single step."""
+    """int64: the entry of the gradient table, or −1 for a gradient that enters a single step."""
     weight: np.ndarray
     """float64: the gradient's weight in the direction."""
     computes: np.ndarray
-    """int64: 0 if the entry already contains the gradient; USED if it is computed here; SEEN if no
-    step uses it and it is computed only to update the state of its worker's encoder.
+    """int64: USED if the gradient is computed at this row; 0 if its table entry already contains
+    it;
+    ENCODER_ONLY if no step uses it and it is computed only to update its worker's encoder state.
     """
     keeps: np.ndarray
     """int64: 1 if the entry keeps its earlier gradients when this row is added, 0 if not."""
@@ -47,10 +49,13 @@ class Plan(NamedTuple):
     fresh: np.ndarray
     """int64: 1 if the worker's encoder state was reset before the job."""
     slot: np.ndarray
-    """int64 of shape (n_steps + 1,): the slot that holds x_s while a job may still read it."""
+    """int64 of shape (n_steps + 1,): the index of x_s in `ReplayBuffers.models`, which is reused
+    once
+    no job reads x_s any more.
+    """
     evaluated: np.ndarray
     """int64: the steps whose models are evaluated, ascending."""
-    moment: np.ndarray
+    step_times: np.ndarray
     """float64 of shape (n_steps,): the time of each step."""
     n_used: np.ndarray
     """int64 of shape (n_steps,): number of gradients used before each step."""
@@ -66,10 +71,13 @@ class Plan(NamedTuple):
 
 @compiled(types.int64(types.int64[::1], types.int64[::1], types.int64[::1]))
 def _assign_slots(last_use, slot, chain):
-    """Assign each x_s a slot, reusing those of expired versions; return the number of slots.
+    """Assign each model version x_s a storage slot; return the number of slots needed.
 
-    `chain` is a scratch buffer three times as long as `last_use` and filled with −1. It holds
-    linked lists of the versions by last use, and the free slots.
+    The slot of x_s is reused after step last_use[s]. `chain` is a scratch buffer three times as
+    long
+    as `last_use` and filled with −1. It holds linked lists of the versions by last use, and the
+    free
+    slots.
     """
     n = last_use.size
     heads, following = chain[:n], chain[n : 2 * n]
@@ -96,16 +104,18 @@ def _assign_slots(last_use, slot, chain):
 def empty_plan(evaluated: np.ndarray) -> Plan:
     """Return a plan that contains only the steps to evaluate."""
     columns = dict.fromkeys(Plan._fields, _EMPTY)
-    return Plan(**columns)._replace(weight=np.zeros(0), moment=np.zeros(0), evaluated=evaluated)
+    return Plan(**columns)._replace(weight=np.zeros(0), step_times=np.zeros(0), evaluated=evaluated)
 
 
 def plan_replay(
-    trace: Trace, evaluated: np.ndarray, *, remembers: bool = False
+    trace: Trace, evaluated: np.ndarray, *, stateful_encoder: bool = False
 ) -> tuple[Plan, int, int]:
-    """Return the plan of a replay, its number of model slots and its number of table entries.
+    """Return the plan of a replay, and how many model versions and gradient table entries it
+    stores.
 
-    If `remembers` is True (the encoder has state), the plan also has rows for gradients that were
-    delivered but never used.
+    With `stateful_encoder`, the plan also has rows for gradients that were delivered but never
+    used,
+    because they changed the encoder's state.
     """
     rows, jobs, n_steps = trace.contributions, trace.jobs, trace.n_steps
     computes = rows.first_step == trace.first_steps[rows.job]
@@ -126,7 +136,7 @@ def plan_replay(
     }
     if n_entries:
         columns = _with_table(columns, rows.end_step, n_steps)
-    if remembers:
+    if stateful_encoder:
         columns = _with_unused(columns, trace)
     first = columns.pop("first")
 
@@ -138,7 +148,7 @@ def plan_replay(
         first_row=first_row,
         slot=slot,
         evaluated=evaluated,
-        moment=trace.step_times,
+        step_times=trace.step_times,
         n_used=gradients[first_row[:-1]],
         **columns,
     )
@@ -146,27 +156,34 @@ def plan_replay(
 
 
 def _allocate_slots(n_steps: int, step: np.ndarray, read: np.ndarray) -> tuple[np.ndarray, int]:
-    """Return each version's slot and the number of slots, if step[i] needs version read[i]."""
+    """Return the storage slot of each model version, and the number of slots.
+
+    Step step[i] needs the version read[i]. Versions that are never needed at the same time share a
+    slot.
+    """
     last_use, slot = np.arange(n_steps + 1), np.empty(n_steps + 1, np.int64)
     np.maximum.at(last_use, read, step)
     return slot, int(_assign_slots(last_use, slot, np.full(3 * (n_steps + 1), -1)))
 
 
 def with_views(plan: Plan, n_slots: int, trace: Trace, last_use: bool) -> tuple[Plan, int]:
-    """Return the plan extended with the views that each step measures, and its number of slots.
+    """Add to a plan the views (models that workers read) whose staleness each step measures.
 
     A step measures the gradients that it uses for the first time. With `last_use`, it also measures
-    the held gradients that it uses for the last time, when the model has moved further.
+    the held gradients that it uses for the last time, when the model has moved further. Returns the
+    plan and the number of model versions that it stores.
     """
     n_steps, used = trace.n_steps, plan.computes == USED
     first = np.repeat(np.arange(n_steps), np.diff(plan.first_row))
     step, read = first[used], plan.read_step[used]
     if last_use:
-        old, seen = trace.last_steps > trace.first_steps, plan.computes == SEEN
-        step = np.append(step, trace.last_steps[old])
-        read = np.append(read, trace.jobs.read_step[old])
+        reused, encoder_only = trace.last_steps > trace.first_steps, plan.computes == ENCODER_ONLY
+        step = np.append(step, trace.last_steps[reused])
+        read = np.append(read, trace.jobs.read_step[reused])
         slot, n_slots = _allocate_slots(
-            n_steps, np.append(step, first[seen]), np.append(read, plan.read_step[seen])
+            n_steps,
+            np.append(step, first[encoder_only]),
+            np.append(read, plan.read_step[encoder_only]),
         )
         plan = plan._replace(slot=slot)
     pairs = np.sort(step << _STEP_BITS | read, kind="stable")  # fast on nearly sorted input
@@ -180,7 +197,12 @@ def with_views(plan: Plan, n_slots: int, trace: Trace, last_use: bool) -> tuple[
 def _with_table(
     columns: dict[str, np.ndarray], end: np.ndarray, n_steps: int
 ) -> dict[str, np.ndarray]:
-    """Sort rows by step and entry, mark where an entry restarts, and add rows where one expires."""
+    """Add the operations on the gradient table to the columns of a plan.
+
+    This sorts the rows by step and table entry, marks in `keeps` whether an entry keeps its earlier
+    gradients, and adds a row wherever an entry leaves the table's sum. `end` is each row's end
+    step.
+    """
     order = np.lexsort((columns["first"], columns["entry"]))
     columns = {name: column[order] for name, column in columns.items()}
     entry, first = columns["entry"], columns["first"]
@@ -208,45 +230,47 @@ def _with_table(
 
 
 def _with_unused(columns: dict[str, np.ndarray], trace: Trace) -> dict[str, np.ndarray]:
-    """Insert rows for delivered but unused gradients, in each worker's order of delivery.
+    """Add rows to a plan's columns for gradients that were delivered but never used.
 
-    A worker delivers its jobs in the order of their draws. An inserted row belongs to the first
-    step after its arrival, or to a later step if an earlier draw does. Within the step, it precedes
-    the worker's next single-step row; if there is none, it follows all single-step rows and
-    precedes the table rows. A gradient that a shared-memory thread dropped after failed retries
-    never affected the encoder state and gets no row.
+    A worker delivers its jobs in the order of their draws, and the rows keep that order. An
+    inserted
+    row belongs to the first step after its arrival, or to a later step if an earlier draw does.
+    Within
+    the step, it precedes the worker's next single-step row; if there is none, it follows all
+    single-step rows and precedes the rows of the gradient table. A gradient that a shared-memory
+    thread
+    dropped after failed retries never affected the encoder state and gets no row.
     """
     jobs, n_steps, n_rows = trace.jobs, trace.n_steps, columns["first"].size
-    arrived = np.isin(jobs.fate, (JobStatus.DROPPED, JobStatus.IN_FLIGHT)) & ~np.isnan(
-        jobs.arrival_time
-    )
+    arrived = np.isin(jobs.fate, (JobStatus.DROPPED, JobStatus.IN_FLIGHT))
+    arrived &= ~np.isnan(jobs.arrival_time)
     arrived &= ~((jobs.fate == JobStatus.DROPPED) & (jobs.retries > 0))
     unused = np.flatnonzero(arrived)
     next_step = np.searchsorted(trace.step_times, jobs.arrival_time[unused], side="left")
     extra = {name: np.zeros(unused.size, column.dtype) for name, column in columns.items()}
     extra["first"][:] = np.maximum(next_step, jobs.read_step[unused])
     extra["entry"][:] = -1
-    extra["computes"][:] = SEEN
+    extra["computes"][:] = ENCODER_ONLY
     for name in ("worker", "read_step", "draw", "work", "fresh"):
         extra[name][:] = getattr(jobs, name)[unused]
     columns = {name: np.append(column, extra[name]) for name, column in columns.items()}
 
-    seen = np.flatnonzero(columns["computes"] != 0)
-    seen = seen[np.lexsort((columns["draw"][seen], columns["worker"][seen]))]
-    worker, step = columns["worker"][seen], columns["first"][seen]
-    added, held = seen >= n_rows, columns["entry"][seen] >= 0
+    computed = np.flatnonzero(columns["computes"] != 0)
+    computed = computed[np.lexsort((columns["draw"][computed], columns["worker"][computed]))]
+    worker, step = columns["worker"][computed], columns["first"][computed]
+    added, held = computed >= n_rows, columns["entry"][computed] >= 0
     # Table rows come last in a step, so a row that follows one moves to the next step.
     offset = worker * (n_steps + 2)
     step[added] = (np.maximum.accumulate(step + held + offset) - offset)[added]
-    columns["first"][seen[added]] = step[added]
+    columns["first"][computed[added]] = step[added]
 
     # Going backward, find the row that each inserted row precedes: its worker's next in the step.
     before = np.append(np.arange(n_rows), np.full(unused.size, n_rows))
     position = n_rows
     for i in np.flatnonzero(added)[::-1].tolist():
-        follows = i + 1 < seen.size and worker[i + 1] == worker[i] and step[i + 1] == step[i]
-        position = int(before[seen[i + 1]]) if follows and not held[i + 1] else n_rows
-        before[seen[i]] = position
+        follows = i + 1 < computed.size and worker[i + 1] == worker[i] and step[i + 1] == step[i]
+        position = int(before[computed[i + 1]]) if follows and not held[i + 1] else n_rows
+        before[computed[i]] = position
     is_original = np.arange(before.size) < n_rows
     keys = (columns["draw"], is_original, before, columns["entry"] >= 0, columns["first"])
     order = np.lexsort(keys)
@@ -258,9 +282,9 @@ def _with_unused(columns: dict[str, np.ndarray], trace: Trace) -> dict[str, np.n
 
 def _check_order(columns: dict[str, np.ndarray]) -> None:
     """Raise TraceError unless each worker's gradients are used in their order of delivery."""
-    seen = columns["computes"] != 0
-    order = np.argsort(columns["worker"][seen], kind="stable")
-    worker, draw = columns["worker"][seen][order], columns["draw"][seen][order]
+    computed = columns["computes"] != 0
+    order = np.argsort(columns["worker"][computed], kind="stable")
+    worker, draw = columns["worker"][computed][order], columns["draw"][computed][order]
     bad = np.flatnonzero((worker[1:] == worker[:-1]) & (draw[1:] < draw[:-1]))
     if bad.size:
         raise TraceError(

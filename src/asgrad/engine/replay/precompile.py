@@ -60,9 +60,10 @@ def _spawn(target: str, dtype: str) -> subprocess.Popen:
 
 
 def compile_linear(dtype: str) -> None:
-    """Compile the replay and the trace summary by running them on a one-step trace.
+    """Compile the replay loop and the trace summary for linear models, by replaying one step.
 
-    A third process compiles the problem's kernels while this one compiles the loop.
+    This runs in the subprocess of `compile_in_background`. A third process compiles the problem's
+    kernels while this one compiles the loop.
     """
     with suppress(OSError), _spawn("kernels", dtype):
         compile_replay_loop(dtype)

@@ -66,21 +66,29 @@ class Prepared:
 
     @cached_property
     def _plans(self) -> dict[tuple[bool, bool, bool], tuple[Plan, int, int]]:
-        """Cache of the results of `planned`."""
+        """The cached variants of the plan, by the arguments of `get_plan`."""
         return {(False, False, False): (self.plan, self.n_slots, self.n_entries)}
 
-    def planned(self, remembers: bool, views: bool, last_use: bool) -> tuple[Plan, int, int]:
-        """Return a cached variant of the plan, with its numbers of slots and table entries.
+    def get_plan(
+        self, stateful_encoder: bool, views: bool, last_use: bool
+    ) -> tuple[Plan, int, int]:
+        """Return a variant of the plan, with its numbers of model versions and gradient table
+        entries.
 
-        `remembers` is True if the encoder has state, and `views` if views are measured. `last_use`
-        also measures held gradients in the last step that uses them.
+        `stateful_encoder` adds the unused gradients that change an encoder's state. `views` adds
+        the
+        models that workers read, to measure their staleness. `last_use` also measures held
+        gradients in the
+        last step that uses them. Each variant is computed once.
         """
-        key = remembers, views, views and last_use and self.n_entries > 0
+        key = stateful_encoder, views, views and last_use and self.n_entries > 0
         if key not in self._plans and views:
-            plan, n_slots, n_entries = self.planned(remembers, False, False)
+            plan, n_slots, n_entries = self.get_plan(stateful_encoder, False, False)
             self._plans[key] = *with_views(plan, n_slots, self.trace, key[2]), n_entries
         elif key not in self._plans:
-            self._plans[key] = plan_replay(self.trace, self.plan.evaluated, remembers=remembers)
+            self._plans[key] = plan_replay(
+                self.trace, self.plan.evaluated, stateful_encoder=stateful_encoder
+            )
         return self._plans[key]
 
 
@@ -142,9 +150,9 @@ def prepare(
     )
 
 
-def resolve_dtype(problem: Problem, dtype: Any) -> str:
+def resolve_dtype(problem: Problem, dtype: object) -> str:
     """Return the validated name of the compute dtype, which defaults to the problem's."""
-    requested = problem.dtype if dtype is None else dtype
+    requested: Any = problem.dtype if dtype is None else dtype
     try:
         name = np.dtype(requested).name
     except (TypeError, ValueError):  # NumPy does not recognize torch dtypes

@@ -17,7 +17,7 @@ from asgrad._utils.registry import label
 from asgrad._utils.system import cpu_count
 from asgrad.encoders.base import feedback_mode, get_local_drift, n_state_blocks
 from asgrad.encoders.wire_formats import format_index
-from asgrad.engine.replay.batching import ReplayTask, run_batches
+from asgrad.engine.replay.batching import LaneResults, ReplayTask, run_batches
 from asgrad.engine.replay.buffers import count_diagnostics
 from asgrad.engine.replay.diagnostics import Probe, make_views
 from asgrad.engine.replay.gossip_task import make_gossip_task
@@ -158,9 +158,7 @@ def replay(
             "replay: prepared was built for another trace or problem; call prepare with the same "
             "two objects."
         )
-    parts = parts_of("replay", trace.recipe if recipe is None else recipe, trace.header).fitted(
-        problem.dim, problem.shapes, problem.n_workers
-    )
+    parts = _fitted_parts(trace.recipe if recipe is None else recipe, trace, problem)
     if recipe is not None and parts.work is not None:
         _check_work(trace, parts.work)
     threads = resolve_threads("replay", threads)
@@ -193,13 +191,27 @@ def replay(
     with progress_context("replay", "replaying", progress) as callback:
         task.progress = callback
         results = run_batches(task, batches, threads)
-    metrics = np.concatenate([part.metrics for part in results], axis=2)
-    distances = _concatenate_lanes([part.distances for part in results])
-    lane_stepsizes = np.tile(lanes, len(seed_list))
+    return _make_result(prepared, task, results, lanes, seed_list)
+
+
+def _make_result(
+    prepared: Prepared,
+    task: ReplayTask,
+    batches: list[LaneResults],
+    stepsizes: list[float],
+    seeds: list[int],
+) -> Result:
+    """Concatenate the results of a replay's batches, which are ordered by seed, then stepsize."""
+    metrics = np.concatenate([batch.metrics for batch in batches], axis=2)
+    lane_stepsizes, views = np.tile(stepsizes, len(seeds)), None
+    if task.views:
+        arrays = [batch.distances for batch in batches]
+        distances = np.concatenate(arrays, axis=-1) if len(arrays) > 1 else arrays[0]  # no copy
+        views = make_views(distances, lane_stepsizes, count_diagnostics(task.parts))
     return Result(
         stepsizes=lane_stepsizes,
-        seeds=np.repeat(np.array(seed_list, np.int64), len(lanes)),
-        status=[status for part in results for status in part.status],
+        seeds=np.repeat(np.array(seeds, np.int64), len(stepsizes)),
+        status=[status for batch in batches for status in batch.status],
         steps=prepared.plan.evaluated,
         times=prepared.times,
         gradients=prepared.gradients,
@@ -207,29 +219,36 @@ def replay(
         gradient_norm=np.sqrt(metrics[:, 1]),
         accuracy=metrics[:, 2],
         test_loss=metrics[:, 3],
-        models=np.concatenate([part.models for part in results], axis=1),
-        views=make_views(distances, lane_stepsizes, count_diagnostics(parts)) if views else None,
+        models=np.concatenate([batch.models for batch in batches], axis=1),
+        views=views,
     )
 
 
+def _fitted_parts(recipe: object, trace: Trace, problem: Problem) -> Parts:
+    """Parse a recipe for replaying `trace`, and adapt its components to the problem's shapes."""
+    parts = parts_of("replay", recipe, trace.header)
+    return parts.fitted(problem.dim, problem.shapes, problem.n_workers)
+
+
 def _lanes_per_batch(problem: Problem, n_lanes: int, threads: int) -> int:
-    """Return the number of lanes that are computed together."""
+    """Return how many of the `n_lanes` (stepsize, seed) pairs one thread computes together."""
     if problem.dim >= _LARGE_DIM and not problem.gains_by_lanes:
         return 1
     return min(_MAX_BATCH_LANES, -(-n_lanes // (threads if problem.gains_by_threads else 1)))
 
 
 def _check_work(trace: Trace, work: Work) -> None:
-    """Raise AsgradError if the recipe's job sizes differ from the trace's, whose times they set."""
+    """Raise AsgradError if `work` has other numbers of gradients per job than the trace.
+
+    The job sizes determined the trace's timing, so a replay cannot change them.
+    """
     try:
         trace_work = parts_of("replay", trace.recipe, trace.header).work
     except AsgradError:
         return  # the trace's recipe has user-defined parts
     n = trace.n_workers
-    requested, recorded = (
-        work.gradients(n),
-        trace_work.gradients(n) if trace_work else np.ones(n, np.int16),
-    )
+    requested = work.gradients(n)
+    recorded = trace_work.gradients(n) if trace_work else np.ones(n, np.int16)
     if (requested == recorded).all() or (trace.jobs.work != recorded[trace.jobs.worker]).any():
         return  # the sizes match, or the method sets them and the recipe contributes only η
     sizes = recorded.tolist() if np.ptp(recorded) else recorded[:1].tolist()
@@ -251,37 +270,35 @@ def replayed_models(
 
     Nothing is evaluated. Each array is valid only until the next one is requested.
     """
-    parts = parts_of("replay", trace.recipe, trace.header).fitted(
-        problem.dim, problem.shapes, problem.n_workers
-    )
+    parts = _fitted_parts(trace.recipe, trace, problem)
     task = _make_task(prepare(trace, problem, 0, dtype), parts, None)
     task.check_memory(1, 1)
-    blocks = task.blocks(np.array([stepsize]))
+    buffers = task.allocate(np.array([stepsize]))
     key = stream_key(trace.header.seed, Purpose.GRADIENT)
     loop, calls = task.get_loop()
     cursor = np.zeros(N_CURSORS, np.int64)
     for step in steps:
         cursor[PAUSE] = step - cursor[STEP]
         with np.errstate(all="ignore"):
-            loop(calls, task.packed, key, task.plan, task.rules, blocks, cursor)
-        yield task.model(blocks, step)[:, 0]
+            loop(calls, task.packed, key, task.plan, task.params, buffers, cursor)
+        yield task.model(buffers, step)[:, 0]
 
 
 def _make_task(
     prepared: Prepared, parts: Parts, x0: np.ndarray | None, views: bool = False
 ) -> ReplayTask:
-    """Return the task that all batches of lanes share."""
+    """Return the `ReplayTask` of a prepared trace: its plan, kernel parameters and x_0."""
     problem, trace = prepared.problem, prepared.trace
     if trace.header.own_models:
         return make_gossip_task(prepared, parts, resolve_x0("replay", problem, x0))
     run = make_run_constants(problem, lambda: trace.summary.tau_c, trace.header.bound)
     holds_updates = getattr(problem, "holds_updates", False)
     parts = _server_parts(parts) if holds_updates else parts
-    rules = make_kernel_parameters(parts, run, problem)
+    params = make_kernel_parameters(parts, run, problem)
     last_use = not get_local_drift(parts.encoder)  # local models are not stored for later steps
-    plan, n_slots, n_entries = prepared.planned(n_state_blocks(parts.encoder) > 0, views, last_use)
+    plan, n_slots, n_entries = prepared.get_plan(n_state_blocks(parts.encoder) > 0, views, last_use)
     if holds_updates:  # one call of the gradient kernel returns a job's finished, encoded result
-        plan, rules = plan._replace(work=np.ones_like(plan.work)), rules._replace(encodes=False)
+        plan, params = plan._replace(work=np.ones_like(plan.work)), params._replace(encodes=False)
     return ReplayTask(
         problem=problem,
         plan=plan if views else with_means(plan, trace, parts),
@@ -289,31 +306,30 @@ def _make_task(
         n_entries=n_entries,
         dtype=prepared.dtype,
         x0=resolve_x0("replay", problem, x0),
-        rules=rules,
+        params=params,
         parts=parts,
         packed=prepared.packed,
     )
 
 
 def _server_parts(parts: Parts) -> Parts:
-    """Return the parts that run on the server, which encodes only if the encoder has `twice`."""
+    """Return the recipe without its worker-side parts, for replaying stored results of jobs.
+
+    The encoder remains only if the server also encodes the update direction (`twice`).
+    """
     encoder = copy(parts.encoder) if parts.encoder and parts.encoder.twice else None
     if encoder is not None:  # `replace` would discard what `fitted` has computed
         object.__setattr__(encoder, "feedback", False)
     return replace(parts, work=None, encoder=encoder)
 
 
-def _concatenate_lanes(parts: list[np.ndarray]) -> np.ndarray:
-    """Concatenate arrays along the last axis, without copying a single array."""
-    return np.concatenate(parts, axis=-1) if len(parts) > 1 else parts[0]
-
-
 def make_run_constants(
-    problem: Problem, concurrency: Callable[[], int], known: Mapping[str, Any]
+    problem: Problem, concurrency: Callable[[], int], known: Mapping[str, float]
 ) -> RunConstants:
-    """Return the run constants (τ_C, n, L) for a problem; each is computed only on demand.
+    """Return the run constants (concurrency τ_C, workers n, smoothness L) that stepsize rules use.
 
-    Values in `known` take precedence, and its other keys are ignored.
+    Each is computed only on demand. Values in `known` take precedence, and its other keys are
+    ignored.
     """
     return RunConstants(
         known,

@@ -1,4 +1,4 @@
-"""The result of a replay."""
+"""The metrics, final models and status that `replay` returns."""
 
 from __future__ import annotations
 

@@ -45,20 +45,20 @@ class NodeConfig(NamedTuple):
             problem, self.recipe, self.dtype, self.x0, self.network, self.bound
         )
         options = self.seed, self.workers, self.steps, self.jobs
-        return kind(task, self.network, self.stepsize, *options, here=[node])
+        return kind(task, self.network, self.stepsize, *options, local_nodes=[node])
 
 
 class NodeReport(NamedTuple):
-    """A node's progress since its previous report."""
+    """The progress that a node's actor has made since the driver last polled it."""
 
     generation: int
-    """Generation of the run. All nodes start a new one after an actor is lost."""
+    """Number of times that all nodes were started; they restart after an actor is lost."""
     rows: np.ndarray
     reached: int
     """The last step for which the node has a model."""
     draw: int
     in_flight: np.ndarray
-    """Start and end time of the gradient computation for `draw`."""
+    """Start and end time of the node's current gradient, whose index is `draw`."""
     failures: list[str]
     nonfinite: bool
     too_few_workers: bool
@@ -67,10 +67,13 @@ class NodeReport(NamedTuple):
 
 
 class NodeActor:
-    """Base class of the actors. The driver calls `initialize`, and then a subclass's `prepare`."""
+    """Base class of the Ray actors that each run one graph node.
+
+    The driver calls `initialize`, and then a subclass's `prepare`.
+    """
 
     def initialize(self, environment: ActorEnvironment) -> None:
-        """Set up the process."""
+        """Check the process's version of asgrad, and hide the GPUs that it did not reserve."""
         environment.check_version()
         environment.hide_unreserved_gpus()
 
@@ -103,12 +106,12 @@ class RoundsActor(NodeActor):
         self._pool.start_rounds(seconds)
 
     def receive(self, generation: int, sender: int, side: int, message: np.ndarray | bytes) -> None:
-        """Accept a neighbor's message, unless it belongs to an earlier generation."""
+        """Accept a neighbor's message, unless it was sent before the last restart of all nodes."""
         if generation == self._generation and self._pool is not None:
             self._pool.receive(sender, side, message)
 
     def report(self, step: int) -> NodeReport:
-        """Return the progress since the last report. All nodes are known to have reached `step`."""
+        """Return the node's progress since the last report. All nodes have reached `step`."""
         assert self._pool is not None
         return self._pool.report(step)
 
@@ -119,22 +122,25 @@ class RoundsActor(NodeActor):
 
 
 class _RemoteNodeRounds(ThreadRounds):
-    """The rounds of a single node, whose neighbors' message buffers are filled by remote calls."""
+    """The gossip rounds of a single node inside its actor; messages travel by Ray calls."""
 
     def attach(
         self, node: int, generation: int, neighbors: dict[int, Any], step: int, state: np.ndarray
     ) -> None:
-        """Take the role of `node`, starting from its `state` at `step`."""
+        """Take the role of `node`, starting from its `state` at `step`.
+
+        `neighbors` maps node indices to actors, and `generation` counts the restarts of all nodes.
+        """
         n_sent = self.method.n_sent
         self._node, self._generation, self._has_sent = node, generation, False
         # in older Ray versions a method holds only a weak reference to its actor
         self._actors = neighbors
         # Per-call task events for Ray's dashboard would cost more than sending a small model.
         self._receivers = [
-            other.receive.options(enable_task_events=False) for other in neighbors.values()
+            neighbor.receive.options(enable_task_events=False) for neighbor in neighbors.values()
         ]
         self.n_steps = step
-        self.blocks.messages[0, node], self.blocks.own[node] = state[:n_sent], state[n_sent:]
+        self.buffers.messages[0, node], self.buffers.private[node] = state[:n_sent], state[n_sent:]
         self._resume(
             [state if i == node else None for i in range(self.n_nodes)], np.empty(0, NODE_LOG_DTYPE)
         )
@@ -146,8 +152,8 @@ class _RemoteNodeRounds(ThreadRounds):
         self._threads[self._node].start()
 
     def receive(self, sender: int, side: int, message: np.ndarray | bytes) -> None:
-        """Store a neighbor's message in its buffer and notify the node."""
-        buffers = self.blocks.messages[:, sender]
+        """Store a neighbor's message in half `side` of its double buffer, and notify the node."""
+        buffers = self.buffers.messages[:, sender]
         if isinstance(message, bytes):
             encoder: Any = self.task.parts.encoder
             change = encoder.unpack(message, buffers.shape[2], self.task.dtype)
@@ -157,7 +163,7 @@ class _RemoteNodeRounds(ThreadRounds):
         self._inboxes[self._node][sender].put(MESSAGE_READY)
 
     def saved_state(self, step: int) -> np.ndarray:
-        """Return the node's saved state at `step`."""
+        """Return the node's model and other state vectors at the start of `step`."""
         with self.lock:
             state = self._saved_states[step][self._node]
         assert state is not None
@@ -172,7 +178,7 @@ class _RemoteNodeRounds(ThreadRounds):
             node, failures = self._node, self.failures
             self.failures = []
             return NodeReport(
-                self._generation, self._log.take(), int(self._reached[node]),
+                self._generation, self._log.take(), int(self._reached_step[node]),
                 int(self._draws[node]), self._in_flight[:, node].copy(), failures,
                 self.n_refused > 0, self.too_few_workers,
                 describe_error(self.error) if self.error else "",
@@ -188,12 +194,12 @@ class _RemoteNodeRounds(ThreadRounds):
             receive.remote(self._generation, node, side, message)
 
     def _make_message(self, node: int, side: int) -> np.ndarray | bytes:
-        """Return the full message the first time, then its compressed change if possible."""
+        """Return the node's message: whole at first, then its compressed change if possible."""
         encoder, was_known, self._has_sent = self.task.parts.encoder, self._has_sent, True
         if was_known and encoder is not None and encoder.sends_codes:
-            _, space = self._workspaces[node]  # mixing left the encoded change in these buffers
-            return encoder.pack(space.gradient, space.encoder_scratch)
-        return self.blocks.messages[side, node]
+            _, workspace = self._workspaces[node]  # mixing left the encoded change in these buffers
+            return encoder.pack(workspace.gradient, workspace.encoder_scratch)
+        return self.buffers.messages[side, node]
 
     def _advance(self) -> None:
         """Do nothing: only the driver knows the progress of all nodes."""
@@ -204,31 +210,34 @@ class _RemoteNodeRounds(ThreadRounds):
 
 
 class PairsActor(NodeActor):
-    """Actor for one node of a pairwise method. A replacement can recompute all of its state."""
+    """Actor for one node of a pairwise gossip method. A replacement can recompute its state."""
 
     def __init__(self, node: int, config: NodeConfig):
         self._node, self._config = node, config
         self._draw = -1
-        """The draw whose gradient is in the buffer."""
+        """Index of the node's gradient that is in the buffer, or −1 for none."""
 
     def prepare(self, problem: Problem) -> None:
         """Allocate the buffers and compile the kernels."""
         self._pool = self._config.make_pool(ThreadPairs, problem, self._node)
         self._pool.warm_up(self._node)
 
-    def compute(self, turn: NodeRound, x: np.ndarray) -> bool:
-        """Compute a gradient at `x` and return True if it is finite."""
-        self._pool.blocks.own[self._node, 0] = x
-        self._draw = turn.draw
-        return bool(self._pool.gradient(turn))
+    def compute(self, node_round: NodeRound, x: np.ndarray) -> bool:
+        """Compute the node's gradient at the model `x`, and return True if it is finite."""
+        self._pool.buffers.private[self._node, 0] = x
+        self._draw = node_round.draw
+        return bool(self._pool.gradient(node_round))
 
     def average_with(
-        self, turn: NodeRound, x: np.ndarray, local: np.ndarray, partner: np.ndarray
+        self, node_round: NodeRound, x: np.ndarray, local: np.ndarray, partner: np.ndarray
     ) -> tuple[np.ndarray, np.ndarray, bool]:
-        """Average with a node and apply the gradient at `x`. Return both new models and True."""
-        if self._draw != turn.draw:  # the actor that computed this gradient died
-            self.compute(turn, x)
-        models = self._pool.blocks.messages[0, :, 0]
-        models[turn.other], models[self._node] = partner, local
-        self._pool.mix(turn)
-        return models[self._node].copy(), models[turn.other].copy(), True
+        """Average the node's model `local` with `partner`, and apply the gradient computed at `x`.
+
+        Return both new models, and a flag on which the driver can wait without fetching them.
+        """
+        if self._draw != node_round.draw:  # the actor that computed this gradient died
+            self.compute(node_round, x)
+        models = self._pool.buffers.messages[0, :, 0]
+        models[node_round.other], models[self._node] = partner, local
+        self._pool.mix(node_round)
+        return models[self._node].copy(), models[node_round.other].copy(), True

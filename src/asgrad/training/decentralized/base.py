@@ -47,7 +47,7 @@ class NodeStopped(Exception):
 
 
 class NodePool(ABC):
-    """One thread and one local model per graph node, for a single run.
+    """Runs a decentralized method with one thread and one local model per graph node.
 
     Parameters
     ----------
@@ -63,18 +63,18 @@ class NodePool(ABC):
         Injected delays, timeouts and the number of allowed failures.
     steps, jobs : float
         Numbers of steps and gradients after which the nodes stop.
-    here : sequence of int, optional
+    local_nodes : sequence of int, optional
         Nodes that run in this process, by default all. Buffers of other nodes are allocated but
         untouched, so only their messages use memory.
     """
 
     def __init__(
         self, task: NodeTask, network: Network, stepsize: float, seed: int, workers: Threads,
-        steps: float, jobs: float, here: Sequence[int] | None = None,
+        steps: float, jobs: float, local_nodes: Sequence[int] | None = None,
     ):  # fmt: skip
         self.task, self.network = task, network
         self.method, self.n_nodes = task.method, network.n_nodes
-        self.rules: Any = task.rules  # a `NodeRules`
+        self.rules: Any = task.params  # a `NodeParameters`
         self.n_steps, self.n_arrived, self.n_refused = 0, 0, 0
         self.failures: list[str] = []
         """Descriptions of failed gradients."""
@@ -97,59 +97,67 @@ class NodePool(ABC):
         self._seed = seed
         self._compute, self._mix = task.get_node_phases()
         self._calls, self._key = task.calls(), stream_key(seed, Purpose.GRADIENT)
-        self._local_nodes = range(self.n_nodes) if here is None else here
-        self.blocks: NodeBuffers = task.blocks(np.array([stepsize]), self._local_nodes)
+        self._local_nodes = range(self.n_nodes) if local_nodes is None else local_nodes
+        self.buffers: NodeBuffers = task.allocate(np.array([stepsize]), self._local_nodes)
         """The nodes' message buffers and private state."""
         self._workspaces = {node: self._make_workspace() for node in self._local_nodes}
         self._pauses = SleepSchedule(workers, self.n_nodes, seed, owners=task.problem.owner_names)
-        limits = FailurePolicy.of(workers)
-        limits.check_workers(self.n_nodes)
-        self._records = [WorkerHealth(limits) for _ in range(self.n_nodes)]
+        policy = FailurePolicy.from_options(workers)
+        policy.check_workers(self.n_nodes)
+        self._healths = [WorkerHealth(policy) for _ in range(self.n_nodes)]
         self._busy_since = np.full(self.n_nodes, np.inf)
         self._in_flight = np.full((2, self.n_nodes), np.inf)
         """Start and end time of each node's current gradient computation."""
         self._draws = np.zeros(self.n_nodes, np.int64)
-        """The draw of each node's current gradient."""
+        """Index of each node's current gradient among all gradients of that node."""
         self._stopwatch, self._end_time = Stopwatch(0.0), np.inf
-        self._while_awake = TimeoutClock(self.clock)
+        self._timeout_clock = TimeoutClock(self.clock)
         self._threads = [
             threading.Thread(target=self._run, args=(node,), daemon=True, name=f"asgrad-{node}")
             for node in range(self.n_nodes)
         ]
 
     def _make_workspace(self) -> tuple[NodePlan, NodeBuffers]:
-        """Return the plan and scratch buffers for one node. The model buffers are shared."""
-        blocks, plan = self.blocks, self.task.plan
+        """Return the mixing plan and scratch buffers for a node. The model buffers are shared."""
+        buffers, plan = self.buffers, self.task.plan
         scratch, picks = worker_buffers(self.task.problem, self.task.dtype)
-        names = "stepsizes", "down", "gradient", "encoder_scratch"
-        templates = [getattr(blocks, name) for name in names]
+        names = "stepsizes", "minus_gamma", "gradient", "encoder_scratch"
+        templates = [getattr(buffers, name) for name in names]
         private = {
             name: np.zeros(x.shape, x.dtype) for name, x in zip(names, templates, strict=True)
         }
-        space = blocks._replace(scratch=scratch, picks=picks, **private)
-        return plan, space  # type: ignore[return-value]  # a task can have either of two plan types
+        workspace = buffers._replace(scratch=scratch, picks=picks, **private)
+        return plan, workspace  # type: ignore[return-value]  # a task can have either of two plan types
 
     def warm_up(self, node: int = 0) -> None:
         """Compile or load the kernels before the clock starts, by a dry run on `node`."""
-        _, space = self._workspaces[node]
-        x = np.ascontiguousarray(self.blocks.messages[0, node, 0])
+        _, workspace = self._workspaces[node]
+        x = np.ascontiguousarray(self.buffers.messages[0, node, 0])
         self.task.problem.kernels().gradient(
-            *self.task.packed, x, node, 0, self._key, space.gradient, space.scratch, space.picks
+            *self.task.packed,
+            x,
+            node,
+            0,
+            self._key,
+            workspace.gradient,
+            workspace.scratch,
+            workspace.picks,
         )
-        is_finite(space.gradient)
+        is_finite(workspace.gradient)
         if isinstance(self.task.problem, CompiledProblem) or self.task.parts.encoder:
             return  # already compiled, or an encoder requires full-size vectors
         plan, number = self.task.plan, np.zeros((1, 1), self.task.dtype)
         messages, own = (
-            np.zeros((*x.shape[:-2], 1, 1), x.dtype) for x in (space.messages, space.own)
+            np.zeros((*x.shape[:-2], 1, 1), x.dtype)
+            for x in (workspace.messages, workspace.private)
         )
-        small: Any = space._replace(messages=messages, own=own, gradient=number)
+        small: Any = workspace._replace(messages=messages, private=own, gradient=number)
         partner = node if self.method.in_pairs else -1
-        turn = NodeRound(node, 0, 0, 0, 0, 0, other=partner, moment=0.0)
-        self._mix(self._calls, self.task.packed, self._key, plan, self.rules, small, turn)
+        node_round = NodeRound(node, 0, 0, 0, 0, 0, other=partner, time=0.0)
+        self._mix(self._calls, self.task.packed, self._key, plan, self.rules, small, node_round)
         if self.method.tells_late:
             self._calls.rule(
-                self.rules.numbers, 0, self.rules.turns, small.down, messages[0, node],
+                self.rules.rule, 0, self.rules.turns, small.minus_gamma, messages[0, node],
                 messages[0, node], own[node], number,
             )  # fmt: skip
 
@@ -158,7 +166,7 @@ class NodePool(ABC):
         """Run a node's loop until the run ends."""
 
     @abstractmethod
-    def _leave(self, node: int) -> None:
+    def _on_node_failed(self, node: int) -> None:
         """Notify a node's neighbors that it has failed."""
 
     @abstractmethod
@@ -167,22 +175,23 @@ class NodePool(ABC):
 
     @abstractmethod
     def _freeze(self) -> AbstractContextManager[object]:
-        """Return a context in which no node changes the result of `_states`."""
+        """Return a context inside which the nodes' models and other state do not change."""
 
     @abstractmethod
     def _states(self) -> list[np.ndarray | None]:
         """Return each node's state at step `n_steps`, or None for a failed node.
 
-        A state has shape (n_sent + n_own, dim, 1) and is not modified afterwards.
+        A state stacks the vectors that the node sends and those that it keeps private. It has shape
+        (n_sent + n_own, dim, 1) and is not modified afterwards.
         """
 
     @abstractmethod
-    def _build_record(self, rows: np.ndarray, end: float, why: str) -> GossipRecord:
+    def _build_record(self, rows: np.ndarray, end: float, reason: str) -> GossipRecord:
         """Convert the log rows to the run record from which the trace tables are built."""
 
     @abstractmethod
     def _resume(self, state: list[np.ndarray | None], rows: np.ndarray) -> None:
-        """Rebuild the progress counters from the nodes' states and the valid log rows."""
+        """Rebuild the progress counters from the nodes' states and the valid job log `rows`."""
 
     def restore(self, state: dict[str, np.ndarray], logs: list[np.ndarray], seconds: float) -> None:
         """Restore the pool from the `state` and `logs` of a checkpoint taken at time `seconds`."""
@@ -202,11 +211,11 @@ class NodePool(ABC):
         self._resume(states, rows)
 
     def _set_states(self, states: list[np.ndarray | None]) -> None:
-        """Copy the given states into the nodes' buffers."""
+        """Copy each node's saved vectors into its buffers. A state of None is skipped."""
         n_sent = self.method.n_sent
         for node, state in enumerate(states):
             if state is not None:
-                self.blocks.messages[0, node], self.blocks.own[node] = (
+                self.buffers.messages[0, node], self.buffers.private[node] = (
                     state[:n_sent],
                     state[n_sent:],
                 )
@@ -233,7 +242,7 @@ class NodePool(ABC):
         for thread in self._threads:
             if thread.ident is not None:
                 thread.join(timeout=max(0.0, until - time.monotonic()))
-                join_at_exit([thread], self._records)
+                join_at_exit([thread], self._healths)
 
     def pause(self) -> bool:
         """Freeze the nodes' state and return True. `unpause` must follow."""
@@ -257,9 +266,9 @@ class NodePool(ABC):
         return step, mean / len(models) if len(models) > 1 else mean
 
     def state(self) -> dict[str, np.ndarray]:
-        """Return the arrays that `restore` needs besides the logs. The pool must be paused."""
+        """Return the nodes' arrays for a checkpoint. The pool must be paused."""
         states = self._states()
-        zeros = np.zeros((self.method.n_sent + self.method.n_own, *self.blocks.gradient.shape))
+        zeros = np.zeros((self.method.n_sent + self.method.n_own, *self.buffers.gradient.shape))
         filled = [zeros if state is None else state for state in states]
         return {
             "nodes": np.array(filled, self.task.dtype),
@@ -278,41 +287,43 @@ class NodePool(ABC):
 
     @property
     def logs(self) -> list[np.ndarray]:
-        """The log so far, as a list of row arrays."""
+        """The log of completed jobs so far, as a list of `NODE_LOG_DTYPE` arrays."""
         with self.lock:
             return self._log.parts()
 
     @property
     def n_logged(self) -> int:
-        """Number of rows in the log."""
+        """Number of rows in the job log."""
         return self._log.size
 
-    def tables(self, end: float, why: str) -> Tables:
-        """Return the trace tables of a run that stopped at time `end` for reason `why`."""
-        record = self._build_record(valid_rows(self.logs), end, why)
+    def tables(self, end: float, reason: str) -> Tables:
+        """Return the trace tables of a run that stopped at time `end` for reason `reason`."""
+        record = self._build_record(valid_rows(self.logs), end, reason)
         return make_gossip_tables(record, self.n_nodes, self.rules.turns, self.absences)
 
     def poll(self) -> None:
         """Drop the nodes whose gradient computation has timed out."""
-        self._while_awake.check_suspension()
+        self._timeout_clock.check_suspension()
         for node in np.flatnonzero(np.isfinite(self._busy_since)).tolist():
-            limit = self._records[node].timeout
-            if self._while_awake.after(self._busy_since[node]) > limit:
+            limit = self._healths[node].timeout
+            if self._timeout_clock.elapsed_since(self._busy_since[node]) > limit:
                 self._drop_node(node, f"no answer within {limit:.3g} s")
 
-    def compute(self, turn: NodeRound) -> tuple[float, float]:
-        """Compute the gradient of `turn`, retrying on failure; return its start and end time."""
-        node, record = turn.node, self._records[turn.node]
+    def compute(self, node_round: NodeRound) -> tuple[float, float]:
+        """Compute a node's gradient, retrying on failure, and return its start and end time."""
+        node, health = node_round.node, self._healths[node_round.node]
         started = self.clock()
-        self._in_flight[:, node], self._draws[node] = (started, np.inf), turn.draw
+        self._in_flight[:, node], self._draws[node] = (started, np.inf), node_round.draw
         while True:
             began = self._busy_since[node] = self.clock()
             try:
-                finite = self.gradient(turn)
-                pause = self._pauses.after(node, turn.draw, began, self.clock() - began)
+                finite = self.gradient(node_round)
+                pause = self._pauses.seconds_after(
+                    node, node_round.draw, began, self.clock() - began
+                )
                 break
             except BaseException as error:  # anything from user code, including sys.exit()
-                if record.record_failure():
+                if health.record_failure():
                     self._drop_node(node, describe_error(error))
                 self._raise_if_stopped(node)
                 self._record_failure(node, describe_error(error))
@@ -324,30 +335,34 @@ class NodePool(ABC):
         if not finite:
             self._stop_on_nonfinite(node)
         ended = self.clock()
-        record.record_duration(ended - began)
+        health.record_duration(ended - began)
         self._in_flight[1, node] = ended
         return started, ended
 
-    def gradient(self, turn: NodeRound) -> bool:
-        """Compute the gradient of `turn` once and return True if it is finite."""
-        self._call(self._compute, turn)
-        return is_finite(self._workspaces[turn.node][1].gradient)
+    def gradient(self, node_round: NodeRound) -> bool:
+        """Make one attempt to compute a node's gradient, and return True if it is finite."""
+        self._call(self._compute, node_round)
+        return is_finite(self._workspaces[node_round.node][1].gradient)
 
-    def mix(self, turn: NodeRound) -> None:
-        """Run the gossip step of `turn`: mix with the node's neighbors and apply its gradient."""
-        self._call(self._mix, turn)
+    def mix(self, node_round: NodeRound) -> None:
+        """Run a node's gossip step: average with its neighbors and apply its gradient."""
+        self._call(self._mix, node_round)
 
-    def _call(self, kernel: Callable[..., None], turn: NodeRound) -> None:
+    def _call(self, kernel: Callable[..., None], node_round: NodeRound) -> None:
         """Call the gradient or the mixing kernel with the node's buffers."""
-        plan, blocks = self._workspaces[turn.node]
-        kernel(self._calls, self.task.packed, self._key, plan, self.rules, blocks, turn)
+        plan, buffers = self._workspaces[node_round.node]
+        kernel(self._calls, self.task.packed, self._key, plan, self.rules, buffers, node_round)
 
-    def _log_job(self, turn: NodeRound, other: int, times: tuple[float, float], now: float) -> None:
+    def _log_job(
+        self, node_round: NodeRound, partner: int, times: tuple[float, float], now: float
+    ) -> None:
         """Log a completed job and its averaging partner, and call `on_arrival`."""
-        node, draw = turn.node, turn.draw
-        self._log.add(node, other, draw, *times, now)
+        node, draw = node_round.node, node_round.draw
+        self._log.add(node, partner, draw, *times, now)
         if self.on_arrival:
-            job = Job(self.n_arrived, node, turn.step, draw, times[0], times[0], times[1], now)
+            job = Job(
+                self.n_arrived, node, node_round.step, draw, times[0], times[0], times[1], now
+            )
             self._run_callback(self.on_arrival, job)
         self.n_arrived += 1
 
@@ -375,12 +390,12 @@ class NodePool(ABC):
             self._close()
         raise NodeStopped
 
-    def _drop_node(self, node: int, why: str) -> None:
+    def _drop_node(self, node: int, reason: str) -> None:
         """Continue without a node, or end the run if the others cannot."""
         with self.lock:
             if self._closed or self._busy_since[node] == np.inf:
                 return
-            self._record_failure(node, why)
+            self._record_failure(node, reason)
             if not self._can_drop(node):
                 self.too_few_workers = True
                 self._close()
@@ -388,7 +403,7 @@ class NodePool(ABC):
             self._failed_at[node] = now = self.clock()
             self._busy_since[node] = np.inf
             self._log.add(node, LOST, self._draws[node], self._in_flight[0, node], np.inf, now)
-            self._leave(node)
+            self._on_node_failed(node)
 
     def _can_drop(self, node: int) -> bool:
         """Return True if the method tolerates losing `node` and the graph stays connected."""
@@ -405,10 +420,10 @@ class NodePool(ABC):
         subgraph = self.network.matrix[alive][:, alive]
         return bool(connected_components(subgraph, directed=False, return_labels=False) == 1)
 
-    def _record_failure(self, node: int, why: str) -> None:
-        """Record the description of a failure."""
+    def _record_failure(self, node: int, reason: str) -> None:
+        """Add a failed gradient of `node` to the run's failure messages, up to a limit."""
         if len(self.failures) < _MAX_FAILURES:
-            self.failures.append(format_failure(node, int(self._draws[node]), why))
+            self.failures.append(format_failure(node, int(self._draws[node]), reason))
 
     def _close(self) -> None:
         """Stop the clock and ignore all further results."""

@@ -57,7 +57,7 @@ class RayPairs(ThreadPairs):
     def start(self) -> None:
         """Start the actors, and start the nodes' threads once all actors are ready."""
         ray = self._actors.start()
-        self._died = ray.exceptions.RayActorError
+        self._actor_error = ray.exceptions.RayActorError
         states = [np.zeros((2, 1, 1)) if state is None else state for state in self._fetched[1]]
         self._models = [ray.put(state[0]) for state in states]
         self._read_models = [ray.put(state[1]) for state in states]
@@ -76,68 +76,77 @@ class RayPairs(ThreadPairs):
 
     def poll(self) -> None:
         """Detect a suspended process. Each node's thread enforces its own timeout."""
-        self._while_awake.check_suspension()
+        self._timeout_clock.check_suspension()
 
-    def gradient(self, turn: NodeRound) -> bool:
+    def gradient(self, node_round: NodeRound) -> bool:
         """Compute a node's gradient on its actor, replacing a dead actor first.
 
         After a timeout, retry with a new actor and a longer timeout, because a slow network can
         recover. A timeout counts as a failure only if all remaining nodes are unresponsive.
         """
-        node, record = turn.node, self._records[turn.node]
+        node, health = node_round.node, self._healths[node_round.node]
         while True:
             if self._dead[node]:
                 self._raise_if_stopped(node)
                 self._replace_actor(node)
-            call = self._actors.actors[node].compute.remote(turn, self._read_models[node]).future()
+            call = (
+                self._actors.actors[node]
+                .compute.remote(node_round, self._read_models[node])
+                .future()
+            )
             if self._await_gradient(node, call):
-                record.n_timeouts = 0
+                health.n_timeouts = 0
                 return bool(self._get_result(node, call))
-            error = TimeoutError(f"no answer within {record.timeout:.3g} s")
-            record.record_timeout(record.timeout)
+            error = TimeoutError(f"no answer within {health.timeout:.3g} s")
+            health.record_timeout(health.timeout)
             self._dead[node] = True
             remaining = np.flatnonzero(np.isinf(self._failed_at))
-            if all(self._records[other].is_unresponsive for other in remaining):
+            if all(self._healths[index].is_unresponsive for index in remaining):
                 raise error
             self._record_failure(node, str(error))
-            self.ended.wait(record.retry_delay)
+            self.ended.wait(health.retry_delay)
 
     def _await_gradient(self, node: int, call: Future) -> bool:
         """Wait for a node's gradient. Return False if it times out."""
-        began, record = self.clock(), self._records[node]
+        began, health = self.clock(), self._healths[node]
         while not wait([call], POLL_INTERVAL).done:
             self._raise_if_stopped(node)
-            if self._while_awake.after(began) > record.timeout:
+            if self._timeout_clock.elapsed_since(began) > health.timeout:
                 return False
         return True
 
-    def mix(self, turn: NodeRound) -> None:
-        """Average two nodes on an actor. The step is already logged, so retry after a failure."""
-        node, other = turn.node, turn.other
+    def mix(self, node_round: NodeRound) -> None:
+        """Average the models of two nodes on an actor.
+
+        The step is already logged, so it is retried after a failure.
+        """
+        node, neighbor = node_round.node, node_round.other
         while self._failed_step == np.inf:
             try:
                 if self._dead[node]:
-                    self._replace_actor(node, self._actors.get_grace(self._records))
+                    self._replace_actor(node, self._actors.get_grace_seconds(self._healths))
                 average = self._actors.actors[node].average_with.options(num_returns=3)
                 read, models = self._read_models[node], self._models
-                local, partner, done = average.remote(turn, read, models[node], models[other])
+                local, partner, done = average.remote(
+                    node_round, read, models[node], models[neighbor]
+                )
                 self._get_result(node, self._await_model(done.future()))
-                models[other], models[node], self._read_models[node] = partner, local, local
+                models[neighbor], models[node], self._read_models[node] = partner, local, local
                 return
             except Exception as error:
                 self._record_failure(node, describe_error(error))
                 # Without a replacement, other nodes would wait forever for these two locks.
-                if isinstance(error, AsgradError) or self._records[node].record_failure():
+                if isinstance(error, AsgradError) or self._healths[node].record_failure():
                     break
         with self.lock:
-            self._failed_step = min(self._failed_step, turn.step)
+            self._failed_step = min(self._failed_step, node_round.step)
         self.too_few_workers = True
         self._close()
 
     def _await_model(self, call: Future) -> Future:
-        """Wait for a call that the state depends on, even shortly past the end of the run."""
+        """Wait for a Ray call that produces a model, even shortly past the end of the run."""
         if not wait([call], POLL_INTERVAL).done:
-            grace = self._actors.get_grace(self._records)
+            grace = self._actors.get_grace_seconds(self._healths)
             if not self._actors.wait([call], grace=grace):
                 raise AsgradError(f"no answer within {grace:.3g} s of the end of the run")
         return call
@@ -147,7 +156,7 @@ class RayPairs(ThreadPairs):
         try:
             return call.result()
         except Exception as error:
-            if isinstance(error, self._died) or is_device_error(describe_error(error)):
+            if isinstance(error, self._actor_error) or is_device_error(describe_error(error)):
                 self._dead[node] = True
             raise
 
@@ -159,19 +168,19 @@ class RayPairs(ThreadPairs):
             raise error
         self._dead[node] = False
 
-    def _leave(self, node: int) -> None:
-        """Also kill the node's actor, which may be hanging."""
-        super()._leave(node)
+    def _on_node_failed(self, node: int) -> None:
+        """Record that a node has failed, and kill its actor, which may be hanging."""
+        super()._on_node_failed(node)
         self._actors.kill(node)
 
     def _freeze(self) -> AbstractContextManager[object]:
-        """Take all locks and fetch the current models."""
+        """Lock all nodes and fetch their current models from Ray. Return the held locks."""
         held = super()._freeze()
         self._fetch()
         return held
 
     def _states(self) -> list[np.ndarray | None]:
-        """Return the states that were fetched last."""
+        """Return the nodes' states as last fetched from Ray's object store."""
         return self._fetched[1]
 
     def _fetch(self) -> None:
@@ -195,8 +204,11 @@ class RayPairs(ThreadPairs):
         except Exception as error:  # from Ray: a model was lost with its machine
             self._recover(describe_error(error))
 
-    def _recover(self, why: str) -> None:
-        """End the run at the last fetched state plus the steps that can be recomputed locally."""
+    def _recover(self, reason: str) -> None:
+        """End the run after Ray has lost a model.
+
+        The run ends at the last fetched state plus the steps that the driver can recompute.
+        """
         _, states, parts = self._fetched
         since = np.concatenate([np.empty(0, NODE_LOG_DTYPE), *self._log.parts()])[
             sum(p.size for p in parts) :
@@ -209,7 +221,7 @@ class RayPairs(ThreadPairs):
         super()._resume(states, valid_rows(self._log.parts()))
         self._fetched = self.n_steps, super()._states(), self._log.parts()
         self.failures.append(
-            f"Ray: models were lost, and recovered up to step {self.n_steps}: {why}"
+            f"Ray: models were lost, and recovered up to step {self.n_steps}: {reason}"
         )
         self.too_few_workers, self._failed_step = True, np.inf
         self._close()
@@ -223,12 +235,14 @@ class RayPairs(ThreadPairs):
         first, end = self._fetched[0], time.monotonic() + self._wait_timeout
         for step, row in enumerate(rows, first):
             node, other, draw = (int(row[name]) for name in ("node", "other", "draw"))
-            turn = NodeRound(node, step, 0, draw, step, 0, other=other, moment=float(row["done"]))
+            node_round = NodeRound(
+                node, step, 0, draw, step, 0, other=other, time=float(row["done"])
+            )
             if step >= self._failed_step or time.monotonic() >= end:
                 return step - first
             try:
-                super().gradient(turn)
+                super().gradient(node_round)
             except Exception:  # the problem needs resources that the driver lacks
                 return step - first
-            super().mix(turn)
+            super().mix(node_round)
         return rows.size

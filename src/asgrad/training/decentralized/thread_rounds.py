@@ -21,7 +21,7 @@ MESSAGE_READY, _NODE_FAILED, _RUN_ENDED = range(3)  # notifications in a queue
 class ThreadRounds(NodePool):
     """Round-based gossip with one notification queue per directed edge.
 
-    Messages are double-buffered in the sender's part of `blocks`. A sender reuses a buffer two
+    Messages are double-buffered in the sender's part of `buffers`. A sender reuses a buffer two
     rounds later. By then it has received newer messages from all neighbors, which proves that they
     have read the buffer. Two buffers therefore suffice, and no global barrier is needed.
 
@@ -40,18 +40,21 @@ class ThreadRounds(NodePool):
         self._step_limit = min(self._steps, self._jobs / (n * self._turns))
         """Maximum number of steps; fractional if the job limit ends within a step."""
         self._inboxes: list[dict[int, SimpleQueue[int]]] = [{} for _ in range(n)]
-        for one, other in self.network.edges.tolist():
-            self._inboxes[one][other], self._inboxes[other][one] = SimpleQueue(), SimpleQueue()
+        for first, second in self.network.edges.tolist():
+            self._inboxes[first][second], self._inboxes[second][first] = (
+                SimpleQueue(),
+                SimpleQueue(),
+            )
         states = [
             self._copy_state(node, 0) if node in self._local_nodes else None for node in range(n)
         ]
         self._resume(states, np.empty(0, NODE_LOG_DTYPE))
 
     def _resume(self, states: list[np.ndarray | None], rows: np.ndarray) -> None:
-        self._reached = np.full(self.n_nodes, self.n_steps)
+        self._reached_step = np.full(self.n_nodes, self.n_steps)
         self._saved_states = {self.n_steps: states}
         for node in np.flatnonzero(self._failed_at < np.inf).tolist():
-            self._leave(node)
+            self._on_node_failed(node)
 
     def _work(self, node: int) -> None:
         """Run a node's rounds until the step limit."""
@@ -64,84 +67,89 @@ class ThreadRounds(NodePool):
             step += 1
         self._advance()
 
-    def _run_round(self, turn: NodeRound) -> int:
-        """Run one round and return the index of the buffer that holds the node's new message."""
-        node, late = turn.node, self.method.tells_late
-        mixes = (turn.draw + 1) % self._period == 0
+    def _run_round(self, node_round: NodeRound) -> int:
+        """Run one round of a node: compute a gradient, exchange messages and average.
+
+        Return which half of the double buffer holds the node's new message.
+        """
+        node, late = node_round.node, self.method.tells_late
+        mixes = (node_round.draw + 1) % self._period == 0
         if not late:
-            self._send(node, turn.side)
-        times = self.compute(turn)
-        side = turn.side
+            self._send(node, node_round.side)
+        times = self.compute(node_round)
+        side = node_round.side
         if late and mixes:
             self._send(node, side)
         if mixes or not late:
             self._await_messages(node)
-            self.mix(turn._replace(matrix=0 if mixes else 1))
+            self.mix(node_round._replace(matrix=0 if mixes else 1))
             side = 1 - side
             for number in range(self._turns, self._turns + self.rules.exchanges - 1):
                 self._send(node, side)
                 self._await_messages(node)
-                self.mix(turn._replace(number=number, side=side))
+                self.mix(node_round._replace(number=number, side=side))
                 side = 1 - side
-        ends = turn.number + 1 == self._turns
+        ends = node_round.number + 1 == self._turns
         state = self._copy_state(node, side) if ends else None
         with self.lock:
             self._raise_if_stopped(node)
-            self._log_job(turn, NO_PARTNER, times, self.clock())
+            self._log_job(node_round, NO_PARTNER, times, self.clock())
             if state is not None:
-                self._saved_states.setdefault(turn.step + 1, [None] * self.n_nodes)[node] = state
-                self._reached[node] = turn.step + 1
+                self._saved_states.setdefault(node_round.step + 1, [None] * self.n_nodes)[node] = (
+                    state
+                )
+                self._reached_step[node] = node_round.step + 1
                 self._advance()
         return side
 
     def _send(self, node: int, side: int) -> None:
-        """Notify the neighbors that the node's message is ready in buffer `side`."""
+        """Notify the neighbors that the node's message is ready in half `side` of its buffer."""
         self._notify(node, MESSAGE_READY)
 
     def _notify(self, node: int, notification: int) -> None:
         """Put a notification into the queue of every neighbor."""
-        for other in list(self._inboxes[node]):
-            self._inboxes[other][node].put(notification)
+        for neighbor in list(self._inboxes[node]):
+            self._inboxes[neighbor][node].put(notification)
 
     def _await_messages(self, node: int) -> None:
         """Wait for a message from every live neighbor."""
-        for other, inbox in list(self._inboxes[node].items()):
+        for neighbor, inbox in list(self._inboxes[node].items()):
             notification = inbox.get()
             self._raise_if_stopped(node)
             if notification == _NODE_FAILED:
-                self._remove_neighbor(node, other)
+                self._remove_neighbor(node, neighbor)
 
-    def _remove_neighbor(self, node: int, other: int) -> None:
+    def _remove_neighbor(self, node: int, neighbor: int) -> None:
         """Remove a failed neighbor, and add its mixing weight to the node's own."""
-        del self._inboxes[node][other]
+        del self._inboxes[node][neighbor]
         edges, is_neighbor = self.network.edges, np.zeros(self.n_nodes, bool)
         is_neighbor[list(self._inboxes[node])] = True
         stays = np.where(edges[:, 0] == node, is_neighbor[edges[:, 1]], True)
         stays &= np.where(edges[:, 1] == node, is_neighbor[edges[:, 0]], True)
         remaining = Network(self.n_nodes, edges[stays], self.network.weights[stays])
         first, column, weights = network_csr(remaining)
-        plan, blocks = self._workspaces[node]
-        blocks = blocks._replace(weights=weights.astype(self.task.dtype))
-        self._workspaces[node] = plan._replace(first=first, column=column), blocks
+        plan, buffers = self._workspaces[node]
+        buffers = buffers._replace(weights=weights.astype(self.task.dtype))
+        self._workspaces[node] = plan._replace(first=first, column=column), buffers
 
-    def _leave(self, node: int) -> None:
+    def _on_node_failed(self, node: int) -> None:
         self._notify(node, _NODE_FAILED)
         self._advance()
 
     def _wake(self) -> None:
-        for boxes in self._inboxes:
-            for box in list(boxes.values()):
-                box.put(_RUN_ENDED)
+        for inboxes in self._inboxes:
+            for inbox in list(inboxes.values()):
+                inbox.put(_RUN_ENDED)
 
     def _copy_state(self, node: int, side: int) -> np.ndarray:
         """Return a copy of a node's message and private state."""
-        return np.concatenate([self.blocks.messages[side, node], self.blocks.own[node]])
+        return np.concatenate([self.buffers.messages[side, node], self.buffers.private[node]])
 
     def _advance(self) -> None:
         """Advance `n_steps` to the step that all live nodes have reached; drop older states."""
         with self.lock:
             alive = np.isinf(self._failed_at)
-            while not self._closed and (self._reached[alive] > self.n_steps).all():
+            while not self._closed and (self._reached_step[alive] > self.n_steps).all():
                 self._saved_states.pop(self.n_steps, None)
                 self.n_steps += 1
                 self._run_callback(self.on_step, self.n_steps - 1, self.clock())
@@ -154,7 +162,7 @@ class ThreadRounds(NodePool):
     def _states(self) -> list[np.ndarray | None]:
         return self._saved_states[self.n_steps]
 
-    def _build_record(self, rows: np.ndarray, end: float, why: str) -> GossipRecord:
+    def _build_record(self, rows: np.ndarray, end: float, reason: str) -> GossipRecord:
         n_rounds = max(self._draws.max(), rows["draw"].max(initial=0)) + 1
         lost = rows[rows["other"] == LOST]
         times = np.full((4 if lost.size else 3, n_rounds, self.n_nodes), np.inf)
@@ -171,5 +179,5 @@ class ThreadRounds(NodePool):
         done[lost["draw"], lost["node"]] = lost["done"]
         step_times = round_step_times(done, self._turns)[: self.n_steps]
         return record_rounds(
-            self.method, self.task.bound, self.network, times, step_times, end, why
+            self.method, self.task.bound, self.network, times, step_times, end, reason
         )

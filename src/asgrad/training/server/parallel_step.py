@@ -1,9 +1,10 @@
 # mypy: allow-untyped-defs
-"""The optimizer step and the download of a large model, on all cores.
+"""The optimizer step of a large model and the compression of its download, on all cores.
 
-An elementwise optimizer gives the same bits on slices of the model as on the whole, and so does
-the download on whole blocks. The replay loop therefore computes only the direction, and threads
-run the same kernels on slices that stay in the cache between the optimizer and the download.
+The download is the model difference that is sent to the workers. An elementwise optimizer gives the
+same bits on slices of the model as on the whole, and so does the download's compression on whole
+blocks. The replay loop therefore computes only the direction, and threads run the same kernels on
+slices that stay in the cache between the optimizer and the compression.
 """
 
 from __future__ import annotations
@@ -20,8 +21,7 @@ from asgrad.encoders.download_compression import publish_model
 from asgrad.encoders.wire_formats import BLOCK, block_offset, format_index
 from asgrad.engine.replay.buffers import ReplayBuffers
 from asgrad.kernels import KernelPointer, KernelPointerType, compiled, entry_point, inlined
-from asgrad.kernels.vectors import copy_columns, flattened
-from asgrad.kernels.views import shifted
+from asgrad.kernels.vectors import copy_columns, flattened, shifted
 from asgrad.optimizers import SGD, Adam, AMSGrad, DelayedNesterov, HeavyBall, Nesterov
 from asgrad.optimizers.base import optimizer_type
 from asgrad.recipes import Parts
@@ -34,7 +34,9 @@ _NO_DOWNLOAD = -1
 
 
 class ParallelStep:
-    """Completes the steps for which the replay loop called `record_step` as its optimizer.
+    """Runs the optimizer on slices of a large model in parallel, once the direction is known.
+
+    The replay loop computes the direction, and must be given `record_step` as its optimizer.
 
     Parameters
     ----------
@@ -87,7 +89,10 @@ class ParallelStep:
 
 @inlined
 def record_step(parameters, stepsizes, step, delay, direction, memory, x, x_new):
-    """Optimizer kernel that only records the delay and the address of the direction."""
+    """Stand in for the optimizer kernel, and leave the step to `ParallelStep`.
+
+    Only the delay and the address of the direction are written, to `parameters`.
+    """
     parameters[_DELAY] = delay
     parameters[_DIRECTION] = direction.ctypes.data  # float64 holds a user-space address exactly
 
@@ -123,7 +128,7 @@ def _scaled(values, scale, out):
 
 @cache
 def _compile_step_range(dtype: str) -> Callable[..., None]:
-    """Return the entry point of `_step_range`, compiled for `dtype`."""
+    """Return the kernel that steps a range of the model's coordinates, compiled for `dtype`."""
     f, integer = numba.from_dtype(np.dtype(dtype)), types.int64
     optimizer = optimizer_type(f)
     settings, arrays = types.Tuple(optimizer.args[:4]), types.Tuple(optimizer.args[4:])

@@ -48,12 +48,12 @@ from asgrad.training.server.parallel_step import ParallelStep, record_step
 from asgrad.training.snapshot import Snapshot
 from asgrad.training.workers.base import Job, Workers
 
-_MEMORY = (
+_STATE_BUFFERS = (
     "table", "table_sum", "table_weights", "correction_memory", "optimizer_memory",
     "stepsize_memory", "download_residual",
 )  # fmt: skip
 """Buffers that steps modify in place: single entries of the table, and all of the others."""
-_BY_STEP = ("first_row", "slot", "n_used", "moment")
+_BY_STEP = ("first_row", "slot", "n_used", "step_times")
 _STEPS_AHEAD = 1 << 16
 _CHUNK = 1 << 16  # values
 _DEFAULT_WORKERS = 4  # expected with open membership
@@ -66,7 +66,7 @@ _NO_LAYOUT = np.zeros(1, np.int64)
 class _GradientSum:
     """A running sum of gradients that will share one stepsize factor."""
 
-    numbers: np.ndarray
+    values: np.ndarray
     """The sum, of shape (dim, 1)."""
     read_step: int
     """The oldest model version at which one of the gradients was computed."""
@@ -85,11 +85,11 @@ class ModelUpdater:
         Gives the number of initial jobs and the size of the method's gradient table.
     x0 : numpy.ndarray of shape (dim,), or None
         Initial model, which is copied. None if `restore` supplies the model.
-    gamma : float
+    stepsize : float
         Stepsize γ.
     dtype : str
         Floating-point type of the model.
-    run : mapping
+    constants : mapping
         Run constants that the parts may use, such as the concurrency.
     key : int
         Key of the random stream used to encode the update direction.
@@ -114,9 +114,9 @@ class ModelUpdater:
         parts: Parts,
         method_init: MethodInit,
         x0: np.ndarray | None,
-        gamma: float,
+        stepsize: float,
         dtype: str,
-        run: Mapping[str, float],
+        constants: Mapping[str, float],
         key: int = 0,
         workers: Workers | None = None,
         copies_at_submit: bool = False,
@@ -127,12 +127,12 @@ class ModelUpdater:
         self._is_large = problem.dim >= LARGE
         reads_current = workers is not None and workers.reads_current_model
         self.in_place = (reads_current or copies_at_submit) and parts.correction is None
-        self._lends = self.in_place and reads_current and self._is_large
+        self._lends_arrays = self.in_place and reads_current and self._is_large
         # The workers have already applied the encoder and the local steps.
         encoder, parts = parts.encoder, replace(parts, encoder=None, work=None)
         calls = make_calls(read_delivered_gradient, parts)
         self._replay_loop = compile_replay_loop(dtype)
-        self._rules = make_kernel_parameters(parts, run, problem)
+        self._rules = make_kernel_parameters(parts, constants, problem)
         n_scratch = 0
         if encoder is not None and encoder.twice:  # the server also encodes the update direction
             calls = calls._replace(encoder=type(encoder).kernel)
@@ -159,16 +159,16 @@ class ModelUpdater:
             )
         # Double the slots, because snapshots also hold versions. Untouched pages cost no memory.
         n_slots *= 1 if self.in_place else 2
-        self._blocks = allocate_buffers(
+        self._buffers = allocate_buffers(
             problem,
             parts,
-            np.array([gamma]),
+            np.array([stepsize]),
             np.dtype(dtype),
             n_slots,
             n_entries,
             rule=self._rules.stepsize,
         )._replace(encoder_scratch=np.zeros(n_scratch, np.int64))
-        self._free = list(range(self._blocks.models.shape[0]))
+        self._free = list(range(self._buffers.models.shape[0]))
         self._readers = {0: 1}
         self._snapshots: list[Snapshot] = []
         """Snapshots that another thread is still copying. They hold their model versions."""
@@ -185,11 +185,13 @@ class ModelUpdater:
         There is one sum per table entry. If the stepsize depends on the delay, there is one per
         sequence of consecutive gradients from the same model version, as in the replay loop.
         """
-        self._by_model = sums_by_version(parts)
-        self._waiting: dict[int, list[_GradientSum]] = {}
+        self._by_version = sums_by_version(parts)
+        self._pending_sums: dict[int, list[_GradientSum]] = {}
         """Pending sums by table entry. Key −1 holds those used only by the next step."""
-        self._only_read = self.sums and not self._by_model and n_entries == 0
-        is_plain = self._only_read and not self._rules.twice and self._rules.weight_decay == 0
+        self._is_direction_read_only = self.sums and not self._by_version and n_entries == 0
+        is_plain = (
+            self._is_direction_read_only and not self._rules.twice and self._rules.weight_decay == 0
+        )
         self._scales_in_slices = is_plain and self._parallel_step is not None
         self._cursor = np.zeros(N_CURSORS, np.int64)
         self._cursor[PAUSE] = 1
@@ -197,19 +199,19 @@ class ModelUpdater:
         slot = self._free.pop()
         self._plan.slot[0] = slot
         if x0 is not None:
-            self._blocks.models[slot, :, 0] = x0
+            self._buffers.models[slot, :, 0] = x0
 
     @property
     def download_payload(self) -> np.ndarray:
-        """The last step's compressed model difference, as uint8; valid until the next step.
+        """The last step's compressed model difference for the workers, valid until the next step.
 
-        It is empty if the recipe has no download part.
+        It is a uint8 array, which is empty if the recipe does not compress downloads.
         """
-        return self._blocks.download_payload
+        return self._buffers.download_payload
 
     def model(self, step: int) -> np.ndarray:
         """Return a view of x_step, of shape (dim, 1), valid while the version is held."""
-        block: np.ndarray = self._blocks.models[self._plan.slot[step]]
+        block: np.ndarray = self._buffers.models[self._plan.slot[step]]
         return block
 
     def holds(self, step: int) -> bool:
@@ -217,12 +219,12 @@ class ModelUpdater:
         return step in self._readers
 
     def hold(self, step: int) -> None:
-        """Add a reader of x_step. The newest version is kept even without readers."""
+        """Keep the model x_step until a matching `release`. The newest model is always kept."""
         if not self.in_place:
             self._readers[step] += 1
 
     def release(self, step: int) -> None:
-        """Remove a reader of x_step, and free the version if that was the last one."""
+        """Undo one `hold` of the model x_step, and free that model if nothing else holds it."""
         if self.in_place or step not in self._readers:
             return
         self._readers[step] -= 1
@@ -239,9 +241,10 @@ class ModelUpdater:
         read_step: int = 0,
         gradient: np.ndarray | None = None,
     ) -> None:
-        """Append a row to the plan of the next step; see `Plan` for the fields.
+        """Add a weighted gradient to the next step, as a row of its replay plan.
 
-        `gradient` has shape (dim, 1), or is None if the table entry already contains it.
+        `gradient` has shape (dim, 1), or is None if `entry` of the method's gradient table already
+        contains it. See `Plan` for the other arguments.
         """
         row = self._n_rows
         if row >= self._plan.entry.size:
@@ -261,41 +264,41 @@ class ModelUpdater:
             self._add(-1, job, weight)
 
     def keep(self, job: Job, entry: int, used: bool) -> None:
-        """Add a job's gradient to the pending sum of a table entry.
+        """Add a job's gradient to the pending sum for an entry of the method's gradient table.
 
         If a step has already `used` the entry and all stepsize factors are 1, the gradient stays
         separate. It is added to the entry later, in the same order as in a replay.
         """
-        if self.sums and (self._by_model or not used):
+        if self.sums and (self._by_version or not used):
             self._add(entry, job, 1.0)
 
     def clear(self, entry: int) -> None:
-        """Discard the pending gradients of a table entry."""
-        self._waiting.pop(entry, None)
+        """Discard the pending gradients for an entry of the method's gradient table."""
+        self._pending_sums.pop(entry, None)
 
     def use(self, job: Job, entry: int, weight: float, keeps: int) -> None:
-        """Append the row of a gradient that the next step uses for the first time.
+        """Add the gradient of `job` to the next step, which is the first to use it.
 
-        For summed gradients, the first job adds the rows of the entire sum.
+        If gradients were summed on arrival, the first of their jobs adds the entire sum.
         """
         self._n_used += job.work
         if job.gradient is not None:
             self.add_row(entry, weight, keeps, job.worker, job.read_step, job.gradient)
             return
         weight = 1.0 if entry < 0 else weight  # the weight was applied when it was summed
-        for total in self._waiting.pop(entry, []):
-            self.add_row(entry, weight, keeps, job.worker, total.read_step, total.numbers)
+        for total in self._pending_sums.pop(entry, []):
+            self.add_row(entry, weight, keeps, job.worker, total.read_step, total.values)
 
     def _add(self, entry: int, job: Job, weight: float) -> None:
         """Add a gradient to a pending sum, with the same order and rounding as a replay."""
         assert job.gradient is not None
-        g, sums = job.gradient, self._waiting.setdefault(entry, [])
+        g, sums = job.gradient, self._pending_sums.setdefault(entry, [])
         job.gradient = None
-        if not sums or (self._by_model and sums[-1].read_step != job.read_step):
+        if not sums or (self._by_version and sums[-1].read_step != job.read_step):
             sums.append(_GradientSum(self.accumulate(None, weight, g), job.read_step))
             return
         total = sums[-1]
-        total.numbers = self.accumulate(total.numbers, weight, g)
+        total.values = self.accumulate(total.values, weight, g)
         total.read_step = min(total.read_step, job.read_step)
 
     def accumulate(self, total: np.ndarray | None, weight: float, g: np.ndarray) -> np.ndarray:
@@ -318,7 +321,7 @@ class ModelUpdater:
         return total
 
     def step(self, now: float = 0.0) -> None:
-        """Take the step described by the appended rows, at time `now`."""
+        """Update the model with the gradients added since the last step, at time `now`."""
         if self.before_step:
             self.before_step()
         if self._snapshots:
@@ -331,7 +334,7 @@ class ModelUpdater:
                 self._grow_models()
             # The old version may lose its last reader in this step, but is freed only afterwards.
             self._plan.slot[step + 1] = self._free.pop()
-        self._plan.moment[step] = now
+        self._plan.step_times[step] = now
         self._plan.n_used[step + 1] = self._n_used
         self._compute_step()
         self.n_steps = step + 1
@@ -343,16 +346,16 @@ class ModelUpdater:
             self.on_step()
 
     def snapshot(self, gradients: list[np.ndarray]) -> Snapshot:
-        """Return a snapshot of everything `restore` needs, including the pending `gradients`."""
-        sums = [(entry, total) for entry, totals in self._waiting.items() for total in totals]
-        waiting = [total.numbers for _, total in sums]
+        """Return the models, optimizer state and pending `gradients` to store in a checkpoint."""
+        sums = [(entry, total) for entry, totals in self._pending_sums.items() for total in totals]
+        waiting = [total.values for _, total in sums]
         for array in (*waiting, *gradients):
-            if self._lends and array.flags.writeable:
+            if self._lends_arrays and array.flags.writeable:
                 self._lent_sums.append(array)
             array.flags.writeable = False  # copy on write
-        empty = np.zeros((0, *self._blocks.gradient.shape), self._blocks.gradient.dtype)
-        changing = {name: getattr(self._blocks, name) for name in _MEMORY}
-        held_by_snapshots = Counter(step for other in self._snapshots for step in other.steps)
+        empty = np.zeros((0, *self._buffers.gradient.shape), self._buffers.gradient.dtype)
+        changing = {name: getattr(self._buffers, name) for name in _STATE_BUFFERS}
+        held_by_snapshots = Counter(step for taken in self._snapshots for step in taken.steps)
         steps = sorted(s for s, n in self._readers.items() if n > held_by_snapshots[s])
         steps = [self.n_steps] if self.in_place else steps
         frozen = {
@@ -363,10 +366,10 @@ class ModelUpdater:
             "model_steps": np.array(steps, np.int64),
             "n_used": np.array([self._n_used], np.int64),
         }
-        return self._make_snapshot(steps, frozen, changing, self._lends)
+        return self._make_snapshot(steps, frozen, changing, self._lends_arrays)
 
     def snapshot_of_model(self) -> Snapshot:
-        """Return a snapshot whose `models` entry holds only the current model."""
+        """Return a snapshot that holds only the current model, for an evaluation."""
         return self._make_snapshot([self.n_steps], {}, {})
 
     def _make_snapshot(
@@ -380,7 +383,7 @@ class ModelUpdater:
         for step in steps:
             self.hold(step)
         if self.in_place:
-            changing = {**changing, "models": self._blocks.models}
+            changing = {**changing, "models": self._buffers.models}
         else:
             frozen = {**frozen, "models": [self.model(step) for step in steps]}
         self._snapshots.append(Snapshot(frozen, changing, steps, is_lent))
@@ -401,11 +404,11 @@ class ModelUpdater:
             self._snapshots.remove(snapshot)
             for step in snapshot.steps:
                 self.release(step)
-        size, entries = self._blocks.gradient.size, self._plan.entry[: self._n_rows]
+        size, entries = self._buffers.gradient.size, self._plan.entry[: self._n_rows]
         for snapshot in self._snapshots:
             for entry in set(entries[entries >= 0].tolist()):
                 snapshot.save("table", entry * size, (entry + 1) * size)
-            for name in (*_MEMORY[1:], "models"):
+            for name in (*_STATE_BUFFERS[1:], "models"):
                 snapshot.save(name)
 
     def restore(self, arrays: dict[str, np.ndarray], n_steps: int, readers: dict[int, int]) -> None:
@@ -441,7 +444,7 @@ class ModelUpdater:
             self._plan = _empty_plan(n_steps + 2 + _STEPS_AHEAD, self._plan.entry.size)
         self._n_used = int(arrays.get("n_used", np.zeros(1))[0])
         self._plan.n_used[n_steps] = self._n_used
-        self._free = list(range(self._blocks.models.shape[0]))
+        self._free = list(range(self._buffers.models.shape[0]))
         for step in steps:
             if not self._free:
                 self._grow_models()
@@ -449,30 +452,30 @@ class ModelUpdater:
         if self.in_place:
             self._restore_buffer("models", take("models")[-1:])
         else:
-            self._blocks.models[self._plan.slot[steps]] = take("models")
+            self._buffers.models[self._plan.slot[steps]] = take("models")
         columns = (arrays["sum_entries"].tolist(), arrays["sum_steps"].tolist(), take("sums"))
-        self._waiting = {}
+        self._pending_sums = {}
         for entry, read_step, total in zip(*columns, strict=True):
             total = total if self._is_large else total.copy()
-            self._waiting.setdefault(entry, []).append(_GradientSum(total, read_step))
-        for name in _MEMORY:
-            if getattr(self._blocks, name).size:  # a checkpoint may omit unused buffers
+            self._pending_sums.setdefault(entry, []).append(_GradientSum(total, read_step))
+        for name in _STATE_BUFFERS:
+            if getattr(self._buffers, name).size:  # a checkpoint may omit unused buffers
                 self._restore_buffer(name, take(name))
 
     def _restore_buffer(self, name: str, saved: np.ndarray) -> None:
         """Set a buffer to the `saved` values. For a large model, `saved` replaces the buffer."""
-        block = getattr(self._blocks, name)
+        block = getattr(self._buffers, name)
         fits = (saved.shape, saved.dtype) == (block.shape, block.dtype) and saved.flags.carray
         if self._is_large and fits:
-            self._blocks = self._blocks._replace(**{name: saved})
+            self._buffers = self._buffers._replace(**{name: saved})
         else:
             block[:] = saved
 
     def _compute_step(self) -> None:
         """Compute the next model version with the replay loop."""
-        plan, values, (as_plan, as_rules, as_blocks) = self._plan, self._no_values, self._laid_out
+        plan, values, (as_plan, as_rules, as_buffers) = self._plan, self._no_values, self._laid_out
         step, gradients = self.n_steps, self._gradients
-        blocks: Any = as_blocks(self._blocks)
+        buffers: Any = as_buffers(self._buffers)
         plan.first_row[step], plan.first_row[step + 1] = 0, self._n_rows
         scale = 1.0
         if self._scales_in_slices and len(gradients) == 1 and self._n_rows == 1:
@@ -486,14 +489,14 @@ class ModelUpdater:
             and plan.entry[0] < 0
             and self._can_skip_copy(gradients[0])
         ):
-            blocks, plan.draw[0] = self._blocks._replace(direction=gradients[0]), -1
+            buffers, plan.draw[0] = self._buffers._replace(direction=gradients[0]), -1
         else:
             values = gradients[0].ravel()  # read only, so no copy is needed
         data, rules = Packed(values, _NO_INDICES, _NO_LAYOUT), as_rules(self._rules)
         self._cursor[STEP] = step
-        self._replay_loop(self._calls, data, self._key, as_plan(plan), rules, blocks, self._cursor)
+        self._replay_loop(self._calls, data, self._key, as_plan(plan), rules, buffers, self._cursor)
         if self._parallel_step:
-            used = blocks if isinstance(blocks, ReplayBuffers) else self._blocks
+            used = buffers if isinstance(buffers, ReplayBuffers) else self._buffers
             self._parallel_step(used, step, scale, self.model(step), self.model(step + 1))
         self._n_rows = 0
         self._gradients = []
@@ -503,10 +506,12 @@ class ModelUpdater:
 
         A read-only gradient (from Ray's object store) can only if the step does not write to it.
         """
-        return gradient.flags.writeable or (self._only_read and self._plan.weight[0] == 1.0)
+        return gradient.flags.writeable or (
+            self._is_direction_read_only and self._plan.weight[0] == 1.0
+        )
 
     def _resize(self, n_steps: int, n_rows: int) -> None:
-        """Grow the plan, copying only the per-step entries of versions that are still held.
+        """Grow the replay plan, copying only the per-step entries of models that are still held.
 
         Untouched pages cost no memory, so memory use does not grow with the length of the run.
         """
@@ -517,12 +522,12 @@ class ModelUpdater:
         self._plan = grown
 
     def _grow_models(self) -> None:
-        """Double the number of model slots. Views held by workers stay valid."""
-        old = self._blocks.models
+        """Double the room for model versions. Views held by workers stay valid."""
+        old = self._buffers.models
         grown = np.empty((2 * old.shape[0], *old.shape[1:]), old.dtype)
         grown[: old.shape[0]] = old
         self._free += range(old.shape[0], grown.shape[0])
-        self._blocks = self._blocks._replace(models=grown)
+        self._buffers = self._buffers._replace(models=grown)
 
 
 def _add_scaled(total: np.ndarray, weight: float, gradient: np.ndarray) -> None:
@@ -540,11 +545,11 @@ def _add_scaled(total: np.ndarray, weight: float, gradient: np.ndarray) -> None:
 
 
 def _empty_plan(n_steps: int, n_rows: int) -> Plan:
-    """Return an empty plan with capacity for `n_steps` steps and `n_rows` rows per step."""
+    """Return an empty replay plan for `n_steps` steps of up to `n_rows` gradients each."""
     row: dict[str, np.ndarray] = {name: np.zeros(n_rows, np.int64) for name in Plan._fields}
     row["weight"] = np.zeros(n_rows)
     for name in _BY_STEP:  # use mmap, because np.zeros may touch every page
         pages = mmap.mmap(-1, 8 * n_steps)
-        row[name] = np.frombuffer(pages, np.float64 if name == "moment" else np.int64)
+        row[name] = np.frombuffer(pages, np.float64 if name == "step_times" else np.int64)
     row["evaluated"] = np.zeros(0, np.int64)
     return Plan(**row)
