@@ -85,7 +85,7 @@ def test_heartbeat_is_missed_after_one_interval():
     def at(asked: float, answered: float, *untils: float) -> dict[int, bool]:
         nodes = [SimpleNamespace(node_id=n, online_until=until, heartbeat_interval=30.0)
                  for n, until in enumerate(untils)]  # fmt: skip
-        return heartbeats.missed(nodes, asked, answered)
+        return heartbeats.find_missed(nodes, asked, answered)
 
     heartbeats = Heartbeats()
     assert at(100, 103, 7000.0, 7010.0) == {0: False, 1: False}
@@ -93,7 +93,7 @@ def test_heartbeat_is_missed_after_one_interval():
     assert at(134, 135, 7000.0, 7030.0) == {0: True, 1: False}
     assert at(136, 137, 7060.0, 7030.0) == {0: False, 1: False}
     unknown = [SimpleNamespace(node_id=0, online_until=0.0, heartbeat_interval=0.0)]
-    assert [heartbeats.missed(unknown, now, now) for now in (200, 900)] == [{0: False}] * 2
+    assert [heartbeats.find_missed(unknown, now, now) for now in (200, 900)] == [{0: False}] * 2
 
 
 def test_clock_offset_is_corrected():

@@ -77,7 +77,7 @@ def test_chunks_are_unchanged_by_later_writes():
     chunks = server.event_log.chunks()
     before = [column.copy() for column in columns(chunks)]
     for moment in range(11, 20):
-        server.arrive(server.unfinished()[0], np.zeros((2, 1)), float(moment))
+        server.arrive(server.jobs_in_flight()[0], np.zeros((2, 1)), float(moment))
     for actual, expected in zip(columns(chunks), before, strict=True):
         assert actual.tobytes() == expected.tobytes()
     assert server.event_log.n_events == 20  # the start event plus 19 arrivals
@@ -105,7 +105,7 @@ def test_changed_decision_is_detected():
             method_init = method.begin(N_WORKERS, 0)
             storage = StateStorage(method_init, N_WORKERS, record=False)
             return reapply_events(
-                storage, method_init, [LogChunk.of(events, decisions)], decide=True
+                storage, method_init, [LogChunk.from_arrays(events, decisions)], decide=True
             )
 
         assert repeats(events.copy(), decisions.copy())

@@ -45,7 +45,7 @@ class RandomRun:
     ],
 )
 def test_later_steps_do_not_change_snapshot(text, monkeypatch):
-    monkeypatch.setattr(snapshot, "_PIECE", 4)
+    monkeypatch.setattr(snapshot, "_CHUNK", 4)
     run = RandomRun(text)
     for n_later in (1, 2, 3, 5, 8, 40):
         run.play(9)

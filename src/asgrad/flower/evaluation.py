@@ -41,7 +41,10 @@ class ClientEvaluation:
         self._grid, self._config, self._keys, self._wait_timeout = grid, config, keys, wait_timeout
 
     def __call__(self, step: int, arrays: Any) -> dict[str, Any] | None:
-        """Return the example-weighted mean metrics of `arrays` at `step`, or None if none."""
+        """Evaluate the model `arrays` of `step` on the clients.
+
+        Return their metrics averaged by example count, or None if no client reported any.
+        """
         results = []
         for reply in self._collect_replies(step, arrays):
             if failure := read_failure(reply):
@@ -55,7 +58,7 @@ class ClientEvaluation:
             metrics.pop(self._keys.weighted_by or "", None)
             if n_examples > 0:  # a mean over no examples may be NaN
                 results.append((metrics, n_examples))
-        return average(results) or None
+        return average_metrics(results) or None
 
     def _collect_replies(self, step: int, arrays: Any) -> list[Any]:
         """Send the model to all nodes and return the replies that arrive in time."""
@@ -98,7 +101,7 @@ class ClientEvaluation:
         )
 
 
-def average(results: Sequence[tuple[Mapping[str, Any], float]]) -> dict[str, Any]:
+def average_metrics(results: Sequence[tuple[Mapping[str, Any], float]]) -> dict[str, Any]:
     """Return the weighted mean of each metric in `results`, pairs of metrics and weight.
 
     A metric is a number or a list, and is averaged over the clients that report it. It is omitted

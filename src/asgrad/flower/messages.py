@@ -36,7 +36,7 @@ class ClientResult(NamedTuple):
 
 
 class MessageCodec:
-    """Builds and parses the messages of one run.
+    """Builds and parses the Flower messages of one run.
 
     Parameters
     ----------
@@ -54,14 +54,14 @@ class MessageCodec:
         self._latest: tuple[int, Any] = (-1, None)
         """Step and ArrayRecord of the most recently serialized model."""
 
-    def query(self, node: int, ttl: float) -> Any:
-        """Return the query that asks `node` for its partition, valid for `ttl` seconds."""
+    def make_query(self, node: int, ttl: float) -> Any:
+        """Return the message that asks `node` for its data partition, valid for `ttl` seconds."""
         from flwr.app import ConfigRecord, Message, RecordDict
 
         content = RecordDict({self.keys.config: ConfigRecord({**self._config})})
         return Message(content, node, "query", ttl=ttl)
 
-    def job(self, node: int | None, step: int, x: np.ndarray, ttl: float) -> Any:
+    def make_job(self, node: int | None, step: int, x: np.ndarray, ttl: float) -> Any:
         """Return the training message for `node`, valid for `ttl` seconds.
 
         `x` is the model at `step`, of shape (dim, 1).
@@ -74,7 +74,7 @@ class MessageCodec:
             self._latest = step, record
         return make_message("train", node, step, self._latest[1], self._config, self.keys, ttl)
 
-    def n_examples(self, reply: Any) -> float:
+    def read_n_examples(self, reply: Any) -> float:
         """Return the number of examples reported in `reply`, or NaN if there is none."""
         with suppress(AsgradError, ValueError):  # an error reply, or no such metric
             return read_metrics(reply, self.keys)[1]
@@ -198,7 +198,7 @@ def _npy_header(dtype: np.dtype, shape: tuple[int, ...]) -> bytes:
 
 
 def read_partition(reply: Any) -> int | None:
-    """Return the partition ID in `reply`, a reply to a query, or None."""
+    """Return the data partition ID that a node reports in its `reply` to a query, or None."""
     if not reply.has_content():
         return None
     content = reply.content

@@ -7,7 +7,9 @@ from functools import partial
 
 
 class NodeSlots:
-    """The worker slots of a run. Each is free or held by one node.
+    """Assigns Flower nodes to a fixed number of worker positions, called slots.
+
+    Each slot is free or held by one node.
 
     Parameters
     ----------
@@ -26,7 +28,10 @@ class NodeSlots:
         """Nodes without a slot, mapped to their partition if they reported one."""
 
     def update(self, online: Collection[int], silent: Collection[int] = ()) -> list[int]:
-        """Set the IDs of the `online` nodes and the `silent` ones among them; return new IDs."""
+        """Record which nodes are `online`, and which of them are `silent` (missed a heartbeat).
+
+        Return the IDs that were not online before.
+        """
         new = sorted(set(online) - self._online)
         self._online, self._silent = set(online), set(silent)
         self._waiting = {
@@ -45,12 +50,12 @@ class NodeSlots:
         return node in self._online
 
     def request(self, node: int, partition: int | None) -> None:
-        """Register `node` as waiting for a slot: that of its `partition`, or any if None."""
+        """Queue `node` for the worker slot with the index of its data `partition`, or for any."""
         self._waiting[node] = partition
 
     @property
     def n_waiting(self) -> int:
-        """Number of nodes that are waiting for a slot."""
+        """Number of online nodes that are waiting for a free worker slot."""
         return len(self._waiting)
 
     def assign(self, newcomer: int | None = None) -> list[tuple[int, int | None]]:

@@ -101,7 +101,7 @@ class SuperNodes(Workers):
     wait_timeout: float = 120.0
 
     def __post_init__(self) -> None:
-        FailurePolicy.of(self)
+        FailurePolicy.from_options(self)
         check_integer("SuperNodes", "jobs_per_node", self.jobs_per_node, minimum=1)
         check_flag("SuperNodes", "asks_partition", self.asks_partition)
         check_positive("SuperNodes", "wait_timeout", self.wait_timeout)
@@ -122,13 +122,13 @@ class SuperNodes(Workers):
         """The names of the records in messages."""
         return RecordKeys(self.weighted_by_key, self.arrayrecord_key, self.configrecord_key)
 
-    def evaluation(self, config: Mapping[str, Any]) -> ClientEvaluation:
+    def make_evaluation(self, config: Mapping[str, Any]) -> ClientEvaluation:
         """Return a callable that evaluates a model on the nodes, sending `config` with it."""
         return ClientEvaluation(self.grid, config, self._keys, self.first_deadline)
 
     def open(self, context: RunContext) -> FlowerSession:
         """Wait for the nodes and return the session of the run described by `context`."""
-        problem, limits = context.problem, FailurePolicy.of(self)
+        problem, policy = context.problem, FailurePolicy.from_options(self)
         state = cast("Mapping[str, Any]", context.saved_state or {})
         if not hasattr(self.grid, "push_messages"):
             raise ArgumentTypeError(
@@ -141,7 +141,7 @@ class SuperNodes(Workers):
                 f"the data, got {short_repr(problem)}. Use ag.problems.Remote(arrays, "
                 "n_workers=10)."
             )
-        limits.check_workers(problem.n_workers)
+        policy.check_workers(problem.n_workers)
         if problem.n_workers % self.jobs_per_node:
             raise AsgradError(
                 "SuperNodes: jobs_per_node must divide the number of workers, "
@@ -168,13 +168,13 @@ class SuperNodes(Workers):
             context.clock,
             make_encode_fn(context),
             n_examples,
-            self._writer(context),
+            self._make_delta_writer(context),
         )
         if "statistics" in state:
             reader.restore(state["statistics"])
         session = FlowerSession(
             self.grid, context, codec, reader,
-            [WorkerHealth(limits) for _ in range(problem.n_workers)], self.jobs_per_node,
+            [WorkerHealth(policy) for _ in range(problem.n_workers)], self.jobs_per_node,
             self.wait_timeout,
             self.asks_partition,
         )  # fmt: skip
@@ -185,7 +185,7 @@ class SuperNodes(Workers):
             raise
         return session
 
-    def _writer(self, context: RunContext) -> DeltaWriter | None:
+    def _make_delta_writer(self, context: RunContext) -> DeltaWriter | None:
         """Return the writer of client updates, or None if disabled or earlier ones are missing."""
         if self.deltas is None or (
             context.resumed and not (context.saved_state or {}).get("deltas")

@@ -82,16 +82,16 @@ class ReplyReader:
         return self.deltas is not None and self.deltas.is_complete
 
     def record_query(self, node: int | None, sent: float, reply: Any) -> None:
-        """Record a node's clock offset and example count from its reply to a query.
+        """Record a node's clock offset and example count from its `reply` to the partition query.
 
         `sent` is the `time.time` at which the query was sent.
         """
-        self._node(node).reply_age(sent, reply.metadata.created_at, time.time())
-        self._node(node).n_examples = self._codec.n_examples(reply)
+        self._get_timing(node).reply_age(sent, reply.metadata.created_at, time.time())
+        self._get_timing(node).n_examples = self._codec.read_n_examples(reply)
 
     def bind_worker(self, worker: int, node: int | None) -> None:
         """Use the example count of `node` for `worker`, if the node has reported one."""
-        if (n_examples := self._node(node).n_examples) >= 0:
+        if (n_examples := self._get_timing(node).n_examples) >= 0:
             self.n_examples[worker] = n_examples
 
     def record_times(self, job: Job, node: int | None, reply: Any) -> None:
@@ -104,9 +104,9 @@ class ReplyReader:
             return  # the job did not run, or its timing is unknown
         now, wall_time = self._clock(), time.time()
         sent = wall_time - (now - job.start_time)
-        age = self._node(node).reply_age(sent, reply.metadata.created_at, wall_time)
+        age = self._get_timing(node).reply_age(sent, reply.metadata.created_at, wall_time)
         finish_time = max(now - age, job.start_time)
-        job.start_time = self._node(node).estimate_start(
+        job.start_time = self._get_timing(node).estimate_start(
             job.start_time, finish_time, read_train_time(reply)
         )
         job.finish_time = finish_time
@@ -127,7 +127,7 @@ class ReplyReader:
         if not np.isfinite(delta).all():  # reject it before its example count affects other weights
             return ReplyFailure(NOT_FINITE)
         with np.errstate(all="ignore"):
-            if (weight := self._weight(job.worker, n_examples)) != 1.0:
+            if (weight := self._update_weight(job.worker, n_examples)) != 1.0:
                 delta *= delta.dtype.type(weight)
         if weight > 1 and not np.isfinite(delta).all():
             return ReplyFailure(NOT_FINITE)
@@ -149,30 +149,30 @@ class ReplyReader:
 
         Unchanged arrays with infinite entries, such as large attention masks, are left out.
         """
-        beside = self._problem.beside.items()
+        buffers = self._problem.beside.items()
         mixed = {
             name: array.tolist()
-            for name, array in beside
+            for name, array in buffers
             if array.dtype.kind == "f"
             and (np.isfinite(array).all() or not np.array_equal(array, self._initial[name]))
         }
         return {"n_mixed": self._n_mixed, "arrays": mixed}
 
     def restore(self, statistics: dict[str, Any]) -> None:
-        """Restore the state that the `statistics` method returned."""
-        self._n_mixed, beside = statistics["n_mixed"], self._problem.beside
+        """Restore the averaged running statistics, such as BatchNorm's, from a checkpoint."""
+        self._n_mixed, buffers = statistics["n_mixed"], self._problem.beside
         mixed = statistics["arrays"].items()
-        self._problem.beside = beside | {
-            n: np.array(values, beside[n].dtype) for n, values in mixed
+        self._problem.beside = buffers | {
+            name: np.array(values, buffers[name].dtype) for name, values in mixed
         }
 
-    def _weight(self, worker: int, n_examples: float) -> float:
+    def _update_weight(self, worker: int, n_examples: float) -> float:
         """Record a worker's example count and return its ratio to the mean of all known counts."""
         self.n_examples[worker] = n_examples
         known = [n for n in self.n_examples if n >= 0]
         return n_examples * len(known) / sum(known) if n_examples else 0.0
 
-    def _node(self, node: int | None) -> _NodeTiming:
+    def _get_timing(self, node: int | None) -> _NodeTiming:
         """Return the timing record of a node, creating it if needed."""
         return self._nodes.setdefault(node, _NodeTiming())
 
@@ -186,9 +186,7 @@ def make_encode_fn(context: RunContext) -> Encode | None:
     if encoder is None:
         return None
     kernel, parameters = type(encoder).kernel, encoder.numbers(encoder.parameters())
-    KernelPointer(
-        kernel, encoder_type(from_dtype(np.dtype(context.dtype)))
-    )  # compiled before the run
+    KernelPointer(kernel, encoder_type(from_dtype(np.dtype(context.dtype))))  # compile it now
     no_state = np.zeros((0, dim, 1), context.dtype)
 
     def encode(delta: np.ndarray, job: Job) -> np.ndarray:
@@ -216,7 +214,11 @@ class _NodeTiming:
         self.n_examples = np.nan
 
     def reply_age(self, sent: float, written: float, arrived: float) -> float:
-        """Return a reply's age on arrival in seconds. Only `written` is on the node's clock."""
+        """Return the seconds between the creation of a reply and its arrival at the server.
+
+        The request was `sent` and the reply `arrived` at these times of the server's clock. The
+        reply was `written` at that time of the node's clock.
+        """
         self._min_offset = max(self._min_offset, written - arrived)
         self._max_offset = min(self._max_offset, written - sent)
         offset = min(max(0.0, self._min_offset), self._max_offset)

@@ -91,7 +91,7 @@ class FlowerRecorder:
         """True once nodes have connected and the session is open."""
         return self._session is not None
 
-    def evaluation(
+    def make_evaluation(
         self, on_server: Evaluate | None, on_clients: Evaluate | None
     ) -> Callable[[int, dict[str, np.ndarray]], dict[str, float]] | None:
         """Return an evaluation function for `Remote` that also records all metrics.
@@ -183,7 +183,7 @@ def _select_records(log: MetricsLog, indices: np.ndarray) -> dict[int, Any]:
 
 
 def _extract_standard_metrics(record: Any) -> dict[str, float]:
-    """Return the loss, accuracy and test loss among the scalar metrics, matched by suffix.
+    """Pick the loss, accuracy and test loss from a MetricRecord, by the suffixes of its names.
 
     The exact name is preferred, then one such as "val_acc", then any other, such as "train_acc".
     A top-k metric with k > 1 is never used, and a test loss is the loss only if there is no other.

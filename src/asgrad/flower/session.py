@@ -50,9 +50,9 @@ _NO_REPLY = (3, 4, _NODE_UNAVAILABLE)
 
 @dataclass
 class _NodeWorker:
-    """The server's record of one worker."""
+    """The running and queued jobs of one worker on a Flower node, and its timeouts."""
 
-    record: WorkerHealth
+    health: WorkerHealth
     running: Job | None = None
     requested_at: float = math.nan
     """Time at which the running job was dispatched, on the run's clock."""
@@ -92,7 +92,7 @@ class FlowerSession(Session):
         context: RunContext,
         codec: MessageCodec,
         reader: ReplyReader,
-        records: list[WorkerHealth],
+        healths: list[WorkerHealth],
         jobs_per_node: int,
         wait_timeout: float,
         asks_partition: bool,
@@ -100,8 +100,8 @@ class FlowerSession(Session):
         self._asks_partition = asks_partition
         self._clock, self._codec, self._reader = context.clock, codec, reader
         self._per_node, self._wait_timeout = jobs_per_node, wait_timeout
-        self._workers = [_NodeWorker(record) for record in records]
-        self._slots = NodeSlots(len(records) // jobs_per_node)
+        self._workers = [_NodeWorker(health) for health in healths]
+        self._slots = NodeSlots(len(healths) // jobs_per_node)
         state = cast("Mapping[str, Any]", context.saved_state or {})
         self._nodes: list[list[Any]] = list(state.get("nodes", []))
         """One [worker, node ID, time] entry for each assignment of a node to a worker."""
@@ -122,13 +122,13 @@ class FlowerSession(Session):
         """Time at which a node last delivered an update or was last known to be available."""
         self._has_delivered = context.resumed
         self._failed_slots: set[int] = set()
-        """Slots whose nodes have failed too often."""
+        """Worker slots whose nodes have failed too often."""
         self._transport = GridTransport(
             grid, self._poll_interval, partial(self._post, self._on_node_list), context.interrupt
         )
 
     def wait_for_nodes(self, start_time: float) -> None:
-        """Wait until all slots are filled or `wait_timeout` expires.
+        """Wait until every worker has a node or `wait_timeout` expires.
 
         Nodes that connect in this time are recorded as joining at `start_time`.
         """
@@ -187,7 +187,7 @@ class FlowerSession(Session):
             job = worker.running
             if job and self._clock() > worker.expires_at:
                 if job.fate == JobStatus.IN_FLIGHT:
-                    worker.record.record_timeout(worker.record.timeout)
+                    worker.health.record_timeout(worker.health.timeout)
                     self._fail(index, job, "no response from Flower")
                 else:
                     self._finish_canceled(job)
@@ -204,7 +204,7 @@ class FlowerSession(Session):
             return False
         return time.monotonic() - self._last_activity < self._wait_timeout
 
-    def is_away(self, worker: int) -> bool:
+    def is_offline(self, worker: int) -> bool:
         """Return True if `worker` has no node."""
         return self._get_node(worker) is None
 
@@ -225,7 +225,7 @@ class FlowerSession(Session):
         }
 
     def trace_fields(self) -> TraceFields:
-        """Return the trace header fields of a Flower run."""
+        """Return the trace header fields of a Flower run, such as the node of each worker."""
         gradients = "stored" if self._reader.has_all_deltas else "not kept"
         return {"quantity": "delta", "gradients": gradients, "nodes": self._nodes}
 
@@ -248,7 +248,7 @@ class FlowerSession(Session):
     def _poll_interval(self) -> float:
         """Return the seconds between polls for replies: a tenth of the median job duration."""
         durations = [
-            seconds for worker in self._workers for seconds in worker.record.durations.copy()
+            seconds for worker in self._workers for seconds in worker.health.durations.copy()
         ]
         tenth = statistics.median(durations) / 10 if durations else 0.0
         return min(max(tenth, _MIN_POLL_INTERVAL), _MAX_POLL_INTERVAL)
@@ -256,14 +256,17 @@ class FlowerSession(Session):
     # Node membership
 
     def _on_node_list(self, listed: Mapping[int, bool]) -> None:
-        """Query new nodes and free the slots of nodes that are no longer listed."""
+        """Ask new nodes for their data partition, and take the workers of vanished nodes offline.
+
+        `listed` maps each node's ID to whether it has missed a heartbeat.
+        """
         for node in [node for node, due in self._query_due.items() if due <= time.monotonic()]:
             del self._query_due[node]
             if node not in self._slots.nodes:
                 self._slots.forget(node)  # it counts as new, and is therefore queried
         for node in self._slots.update(listed, [node for node in listed if listed[node]]):
             if self._asks_partition:
-                query = partial(self._codec.query, node, self._wait_timeout)
+                query = partial(self._codec.make_query, node, self._wait_timeout)
                 self._transport.send(
                     query, partial(self._post, self._on_query_reply, node, time.time())
                 )
@@ -275,9 +278,9 @@ class FlowerSession(Session):
         self._fill_slots()
 
     def _on_query_reply(self, node: int, sent: float, reply: Any) -> None:
-        """Let a node that replied to the query take a free slot.
+        """Let a node that has answered the partition query become a worker, if there is room.
 
-        An error from a ClientApp without a query handler also counts as a reply.
+        An error from a ClientApp without a query handler also counts as an answer.
         """
         failure = read_failure(reply)
         if failure and failure.code != CLIENT_APP_ERROR:
@@ -297,13 +300,13 @@ class FlowerSession(Session):
         self._fill_slots(node)
 
     def _fill_slots(self, newcomer: int | None = None) -> None:
-        """Assign free slots to waiting nodes."""
+        """Assign waiting nodes to workers without one, and report those workers as joined."""
         for slot, before in self._slots.assign(newcomer):
             if before is not None:
                 self._abandon_jobs(slot, "another node took its slot")
             self._failed_slots.discard(slot)
             for index in self._slot_workers(slot):
-                self._workers[index].record.failures = 0
+                self._workers[index].health.failures = 0
                 node = str(self._slots.nodes[slot])
                 LOG.info("worker %d is node %s", index, node)
                 self._reader.bind_worker(index, self._slots.nodes[slot])
@@ -311,7 +314,10 @@ class FlowerSession(Session):
                 self._events.append(Joined(index))
 
     def _vacate(self, slot: int, reason: str, forget: bool = True) -> None:
-        """Free a slot and abandon its jobs. With `forget`, its node is queried if it reappears."""
+        """Detach the node from a worker slot, and abandon its jobs for `reason`.
+
+        With `forget`, the node counts as new if it reappears.
+        """
         self._last_activity = time.monotonic()
         self._abandon_jobs(slot, reason)
         if forget:
@@ -320,7 +326,7 @@ class FlowerSession(Session):
         self._fill_slots()
 
     def _abandon_jobs(self, slot: int, reason: str) -> None:
-        """Report all jobs of a slot as lost."""
+        """Report the workers of the node in `slot` as offline, and all their jobs as lost."""
         for index in self._slot_workers(slot):
             LOG.warning("worker %d is offline: %s", index, reason)
             worker = self._workers[index]
@@ -328,12 +334,11 @@ class FlowerSession(Session):
             jobs += [job for job, _ in worker.waiting]
             worker.running = None
             worker.waiting.clear()
-            self._events += [failed_arrival(job, reason, gone=True) for job in jobs] or [
-                Left(index)
-            ]
+            lost = [failed_arrival(job, reason, offline=True) for job in jobs]
+            self._events += lost or [Left(index)]
 
     def _slot_workers(self, slot: int) -> range:
-        """Return the indices of the workers that share a slot."""
+        """Return the indices of the workers that run on the node in `slot`."""
         return range(slot * self._per_node, (slot + 1) * self._per_node)
 
     def _get_node(self, worker: int) -> int | None:
@@ -354,7 +359,7 @@ class FlowerSession(Session):
         while worker.waiting and worker.running is None:
             job, x = worker.waiting.popleft()
             if job.fate == JobStatus.IN_FLIGHT:
-                timeout = worker.record.timeout
+                timeout = worker.health.timeout
                 worker.running, worker.requested_at = job, self._clock()
                 worker.expires_at = worker.requested_at + timeout + _GRACE
                 self._transport.send(
@@ -368,7 +373,7 @@ class FlowerSession(Session):
         if job.fate != JobStatus.IN_FLIGHT:
             self._post(self._finish_canceled, job)
             return None
-        return self._codec.job(node, job.read_step, x, timeout)
+        return self._codec.make_job(node, job.read_step, x, timeout)
 
     def _on_sent(self, job: Job) -> None:
         """Record the earliest time at which the node can start the job."""
@@ -398,13 +403,13 @@ class FlowerSession(Session):
                 self._vacate(job.worker // self._per_node, "its node disconnected")
             else:
                 if result.code in _NO_REPLY:
-                    worker.record.record_timeout(worker.record.timeout)
+                    worker.health.record_timeout(worker.health.timeout)
                 reason = "no reply in time" if result.code in _NO_REPLY else result.reason
                 self._fail(job.worker, job, reason)
             return
         self._last_activity, self._has_delivered = time.monotonic(), True
-        worker.record.record_duration(self._clock() - worker.requested_at)
-        worker.record.failures = 0
+        worker.health.record_duration(self._clock() - worker.requested_at)
+        worker.health.failures = 0
         worker.running = None
         if self._reader.n_examples[job.worker] == 0 and job.worker not in self._empty_workers:
             self._empty_workers.add(job.worker)
@@ -417,11 +422,11 @@ class FlowerSession(Session):
         """Report a job as lost, and remove its node after too many consecutive failures."""
         worker = self._workers[index]
         worker.running = None
-        gone = worker.record.record_failure()
-        lost = failed_arrival(job, reason, gone)
+        offline = worker.health.record_failure()
+        lost = failed_arrival(job, reason, offline)
         LOG.warning("job lost: %s", lost.failure)
-        self._events.append(lost._replace(refused=reason == NOT_FINITE))
-        if gone:
+        self._events.append(lost._replace(nonfinite=reason == NOT_FINITE))
+        if offline:
             self._failed_slots.add(index // self._per_node)
             self._vacate(index // self._per_node, reason, forget=False)
         else:

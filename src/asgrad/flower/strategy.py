@@ -189,7 +189,7 @@ class Flower:
             )
         for name in options:
             check_choice("option of Flower.start", name, sorted(known))
-        _check_evaluation(evaluate_fn)
+        _check_evaluate_fn(evaluate_fn)
         if num_rounds is not None and "jobs" in options:
             raise AsgradError("Flower: pass either num_rounds or jobs, not both.")
         if num_rounds is not None:
@@ -201,9 +201,9 @@ class Flower:
             check_path("Flower", "folder", folder)
         path = None if folder is None else Path(folder).expanduser()
         if resume and path:
-            arrays, beside = _resumed_state(initial_arrays, path)
+            arrays, buffers = _load_initial_arrays(initial_arrays, path)
         else:
-            arrays, beside = _initial_state(initial_arrays, self.recipe, self.stepsize)
+            arrays, buffers = _prepare_initial_arrays(initial_arrays, self.recipe, self.stepsize)
         if path:
             try:  # fail before waiting for nodes
                 path.mkdir(parents=True, exist_ok=True)
@@ -216,9 +216,9 @@ class Flower:
             train_config=train_config or {},
             deltas=path and path / DELTAS,
         )
-        on_clients = None if evaluate_config is None else nodes.evaluation(evaluate_config)
-        evaluate = recorder.evaluation(evaluate_fn, on_clients)
-        problem = Remote(arrays, self.n_workers, evaluate, beside=beside)
+        on_clients = None if evaluate_config is None else nodes.make_evaluation(evaluate_config)
+        evaluate = recorder.make_evaluation(evaluate_fn, on_clients)
+        problem = Remote(arrays, self.n_workers, evaluate, beside=buffers)
         on_open = _chain_callback(partial(recorder.on_open, problem), "on_open", options)
         on_arrival = _chain_callback(recorder.on_arrival, "on_arrival", options)
         with _ignore_repeated_sigint(recorder):
@@ -238,8 +238,8 @@ class Flower:
             return recorder.result(problem, run)
 
 
-def _check_evaluation(evaluate: Any) -> None:
-    """Check the signature of `evaluate_fn` before waiting for nodes."""
+def _check_evaluate_fn(evaluate: Any) -> None:
+    """Raise if the user's `evaluate_fn` cannot be called with a step and the model's arrays."""
     check_callable("Flower", "evaluate_fn", evaluate)
     try:
         signature = inspect.signature(evaluate)
@@ -254,7 +254,7 @@ def _check_evaluation(evaluate: Any) -> None:
         ) from None
 
 
-def _initial_state(
+def _prepare_initial_arrays(
     initial_arrays: Any, recipe: Recipe, stepsize: float
 ) -> tuple[dict[str, np.ndarray], list[str]]:
     """Return the initial arrays and the names of those to exclude from optimizer steps.
@@ -280,9 +280,14 @@ def _initial_state(
     return arrays, integers + running
 
 
-def _resumed_state(initial_arrays: Any, folder: Path) -> tuple[dict[str, np.ndarray], list[str]]:
-    """Return the result of `_initial_state` saved in `folder`, checking that the shapes match."""
-    arrays, beside = read_start(folder)
+def _load_initial_arrays(
+    initial_arrays: Any, folder: Path
+) -> tuple[dict[str, np.ndarray], list[str]]:
+    """Return the initial arrays of the run in `folder`, and the names of the untrained ones.
+
+    Raise an error if their shapes differ from those of `initial_arrays`.
+    """
+    arrays, buffers = read_start(folder)
     given = arrays if initial_arrays is None else to_numpy_arrays(initial_arrays)
     for name in sorted(arrays.keys() | given.keys()):
         saved, current = (
@@ -293,7 +298,7 @@ def _resumed_state(initial_arrays: Any, folder: Path) -> tuple[dict[str, np.ndar
                 f"Flower: a resumed run must have the same model, but {name!r} was saved with "
                 f"shape {saved}, got {current}. Use a new folder for a different model."
             )
-    return arrays, beside
+    return arrays, buffers
 
 
 def _chain_callback(

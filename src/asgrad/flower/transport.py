@@ -52,12 +52,8 @@ class GridTransport:
         on_nodes: Callable[[Mapping[int, bool]], None],
         on_stop: Callable[[], None],
     ):
-        self._grid, self._poll_interval, self._on_nodes, self._on_stop = (
-            grid,
-            poll_interval,
-            on_nodes,
-            on_stop,
-        )
+        self._grid, self._poll_interval = grid, poll_interval
+        self._on_nodes, self._on_stop = on_nodes, on_stop
         self.failure = ""
         """The error that made the grid unreachable, or an empty string."""
         self._n_failures, self._failed_at = 0, 0.0
@@ -140,7 +136,7 @@ class GridTransport:
             )
 
     def _pull_loop(self) -> None:
-        """Start a sweep for replies periodically, even if earlier sweeps are blocked."""
+        """Periodically start a thread that fetches replies, even if earlier ones are blocked."""
         sweeps: list[threading.Thread] = []
         started_at = 0.0
         while not self._closed.wait(self._poll_interval()):
@@ -175,13 +171,13 @@ class GridTransport:
                 self._pending |= claimed
 
     def _node_loop(self) -> None:
-        """Report the list of nodes periodically."""
+        """Pass the grid's current list of nodes to `on_nodes` periodically, until closed."""
         heartbeats = Heartbeats()
         while not self._closed.is_set():
             requested_at = time.monotonic()
             nodes = self._call_grid(self._grid.get_nodes)
             if nodes is not None:
-                self._on_nodes(heartbeats.missed(nodes, requested_at, time.monotonic()))
+                self._on_nodes(heartbeats.find_missed(nodes, requested_at, time.monotonic()))
             self._closed.wait(_NODE_POLL_INTERVAL)
 
 
@@ -203,7 +199,9 @@ class Heartbeats:
     def __init__(self) -> None:
         self._last: dict[int, tuple[float, float]] = {}
 
-    def missed(self, nodes: Sequence[Any], requested: float, answered: float) -> dict[int, bool]:
+    def find_missed(
+        self, nodes: Sequence[Any], requested: float, answered: float
+    ) -> dict[int, bool]:
         """Return a mapping from node ID to whether the node has missed a heartbeat.
 
         `nodes` is Flower's node list, queried at the time `requested` and received at `answered`.

@@ -158,7 +158,7 @@ class ServedSession(Session):
         """Return True while the run should wait for workers."""
         return bool(self._events or self.members.by_connection) or self._options.may_join(self)
 
-    def is_away(self, worker: int) -> bool:
+    def is_offline(self, worker: int) -> bool:
         """Return True if no connected worker has the index `worker`."""
         return worker not in self.members.by_slot
 
@@ -244,7 +244,7 @@ class ServedSession(Session):
         """Remove a worker from the run, and report its unfinished jobs as lost."""
         self.members.remove(member, state, reason)
         jobs = [job for job in member.jobs.values() if _is_pending(job)]
-        self._events += [failed_arrival(job, reason or state, gone=True) for job in jobs]
+        self._events += [failed_arrival(job, reason or state, offline=True) for job in jobs]
         if member.slot >= 0 and not jobs:
             self._events.append(Left(member.slot))
 

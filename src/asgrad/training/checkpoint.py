@@ -185,10 +185,10 @@ class _SegmentStore:
         self.known = [*retained, [name, columns[0].size, columns[1].size, checksum]]
         return list(self.known)
 
-    def prune(self, wanted: set[str]) -> None:
-        """Delete the segments whose names are not in `wanted`."""
+    def prune(self, needed: set[str]) -> None:
+        """Delete the segments whose names are not in `needed`."""
         for path in self._folder.iterdir():
-            if path.name not in wanted:
+            if path.name not in needed:
                 path.unlink(missing_ok=True)
 
 
@@ -204,12 +204,12 @@ def _concatenate_tail(chunks: Sequence[LogChunk], column: int, skipped: int) -> 
 
 
 def _read_segments(folder: Path, segments: list[list[Any]], events: np.dtype) -> list[LogChunk]:
-    """Read and verify a checkpoint's log segments, whose records have dtype `events`."""
+    """Read and verify a checkpoint's event log files, whose records have dtype `events`."""
     loaded = (
         read_arrays(folder / _LOG_FOLDER / name, expected) for name, _, _, expected in segments
     )
     return EventLog().spill_excess(
-        LogChunk.of(arrays["events"].view(events), arrays["said"].view(DECISION_DTYPE))
+        LogChunk.from_arrays(arrays["events"].view(events), arrays["said"].view(DECISION_DTYPE))
         for arrays in loaded
     )
 
@@ -237,16 +237,16 @@ class CheckpointWriter:
 
     Parameters
     ----------
-    rule : Checkpoints
+    options : Checkpoints
         Location and frequency of the checkpoints.
     settings : dict
         Settings that a resumed run must match.
     step : int
         Step at which the run starts or resumes.
     digests : dict of str to str
-        Model digests of earlier checkpoints, by step. New digests are added in place.
-    segments : list of list
-        Log segments of the checkpoint from which the run resumes.
+        SHA-256 of the model in each earlier checkpoint, by step. New ones are added in place.
+    segments : list of LogSegment
+        Event log files of the checkpoint from which the run resumes.
 
     Raises
     ------
@@ -256,15 +256,15 @@ class CheckpointWriter:
 
     def __init__(
         self,
-        rule: Checkpoints,
+        options: Checkpoints,
         settings: dict[str, Any],
         step: int,
         digests: dict[str, str],
         segments: list[list[Any]],
     ):
         require_safetensors()
-        self._options, self._settings = rule, settings
-        self.folder = Path(rule.folder)
+        self._options, self._settings = options, settings
+        self.folder = Path(options.folder)
         self._step, self._time, self._digests = step, time.monotonic(), digests
         self._segments = _SegmentStore(self.folder, segments)
         self._waiting: queue.Queue[Any] = queue.Queue()
@@ -283,7 +283,7 @@ class CheckpointWriter:
         self._folder_lock.enter_context(lock_folder(self.folder))
 
     def release(self) -> None:
-        """Unlock the folder."""
+        """Unlock the checkpoint folder, so that another run may write to it."""
         self._folder_lock.close()
 
     def due(self, step: int) -> bool:
@@ -297,11 +297,14 @@ class CheckpointWriter:
         step: int,
         state: Snapshot,
         event_log: Sequence[LogChunk],
-        facts: dict[str, Any],
+        metadata: dict[str, Any],
     ) -> None:
-        """Queue a checkpoint. `facts` holds JSON values, the evaluations and the metrics."""
+        """Queue a checkpoint for the background thread.
+
+        `state` holds the arrays. `metadata` holds JSON values, the evaluations and the metrics.
+        """
         self._step, self._time = step, time.monotonic()
-        self._waiting.put((step, state, event_log, facts))
+        self._waiting.put((step, state, event_log, metadata))
 
     def close(self) -> None:
         """Wait for the queued checkpoints, then unlock the folder."""
@@ -328,37 +331,39 @@ class CheckpointWriter:
                 self._waiting.task_done()
 
     def _write(
-        self, step: int, state: Snapshot, event_log: Sequence[LogChunk], facts: dict[str, Any]
+        self, step: int, state: Snapshot, event_log: Sequence[LogChunk], metadata: dict[str, Any]
     ) -> None:
-        """Write a checkpoint and remove the oldest."""
+        """Write one checkpoint, and delete the oldest ones beyond the number to keep."""
         path = self.folder / f"{_PREFIX}{step:012d}"
         with ExitStack() as stack:
             with state.borrow() as arrays:  # the run may wait for this block, so it flushes little
-                arrays |= evaluations_to_arrays(facts.pop("evaluations"), facts.pop("metrics", {}))
+                arrays |= evaluations_to_arrays(
+                    metadata.pop("evaluations"), metadata.pop("metrics", {})
+                )
                 segments = self._segments.write(event_log)
                 self._digests[str(step)] = digest(arrays["models"][-1])
                 folder = stack.enter_context(new_folder(path, _CHECKPOINT, overwrite=True))
                 state_checksum = write_arrays(folder / _STATE, arrays)
                 arrays.clear()
-            metadata = {
+            head = {
                 "kind": _KIND,
                 "version": CHECKPOINT_FORMAT.version,
                 "step": step,
                 "state_checksum": state_checksum,
                 "journal": segments,
                 "settings": self._settings,
-                "facts": {**facts, "digests": self._digests},
+                "facts": {**metadata, "digests": self._digests},
             }
-            metadata["head_checksum"] = checksum(metadata)
-            write_text(folder / _METADATA, json.dumps(metadata))  # indenting takes twice as long
+            head["head_checksum"] = checksum(head)
+            write_text(folder / _METADATA, json.dumps(head))  # indenting takes twice as long
         existing = list_checkpoints(self.folder)
         for old in existing[: -self._options.keep]:
             shutil.rmtree(old, ignore_errors=True)
-        wanted = {name for name, *_ in segments}
+        needed = {name for name, *_ in segments}
         for path in existing[-self._options.keep :]:
             with suppress(AsgradError):  # a damaged checkpoint needs no segments
-                wanted |= {name for name, *_ in load_metadata(path)["journal"]}
-        self._segments.prune(wanted)
+                needed |= {name for name, *_ in load_metadata(path)["journal"]}
+        self._segments.prune(needed)
 
 
 def digest(model: np.ndarray) -> str:
@@ -430,12 +435,15 @@ def _describe_difference(saved: dict[str, Any], current: dict[str, Any]) -> str:
 
 
 def _comparable(settings: dict[str, Any]) -> dict[str, Any]:
-    """Return the settings that must be equal on resume, apart from the problem."""
+    """Return the run's settings with the entries blanked that are checked separately on resume."""
     return {**settings, "problem": 0, "arithmetic": 0, "times": without_folders(settings["times"])}
 
 
 def without_folders(label: object) -> str:
-    """Remove the folders from the absolute paths in a label, because its files may have moved."""
+    """Remove the folders from the absolute paths in a label such as that of a time model.
+
+    A resumed run must have the same label, but its files may have moved.
+    """
     root = r"(?:[A-Za-z]:)?[/\\]"
     quoted, plain = rf'"{root}(?:[^"]*[/\\])?([^"]*)"', rf'{root}(?:[^,"=+]*[/\\])?'
     return re.sub(rf"(?<==)(?:{quoted}|{plain})", r"\1", str(label))

@@ -20,9 +20,8 @@ from asgrad.problems.remote import Remote
 from asgrad.training.snapshot import Snapshot
 from asgrad.training.workers.base import suspend_timeouts, worker_buffers
 
-_PAUSE_FACTOR = (
-    3.0  # pause for this multiple of an evaluation's duration, to leave the cores to workers
-)
+# Pause for this multiple of an evaluation's duration, to leave the cores to the workers.
+_PAUSE_FACTOR = 3.0
 
 Evaluation = tuple[int, float, float, float, float, float]
 """Step, time, loss f, gradient norm ‖∇f‖, accuracy and test loss."""
@@ -96,7 +95,7 @@ class Evaluator:
 
     @property
     def busy(self) -> bool:
-        """Whether the next evaluation must wait, which limits them to a quarter of the time."""
+        """Whether the next evaluation must wait, to keep evaluating below 25 % of the time."""
         return self._pending or time.monotonic() < self._paused_until
 
     def close(self) -> None:
@@ -117,13 +116,19 @@ class Evaluator:
         return metrics_to_columns(self.metrics, len(self.history))
 
     def checkpoint_state(self) -> dict[str, Any]:
-        """Return copies of the completed evaluations and metrics; safe during an evaluation."""
+        """Return copies of the completed evaluations and user metrics, for a checkpoint.
+
+        This is safe to call during an evaluation.
+        """
         completed = self.history[: self._n_completed]
         metrics = {name: values.copy() for name, values in self.metrics.copy().items()}
         return {"evaluations": completed, "metrics": metrics}
 
     def has_diverged(self) -> bool:
-        """Return True if the latest evaluation meets the divergence criterion of `replay`."""
+        """Return True if the latest evaluation is not finite or far worse than the first.
+
+        `replay` uses the same criterion.
+        """
         if not self.history:
             return False
         initial: Evaluation | None = self.history[0]
@@ -161,7 +166,7 @@ class Evaluator:
             self.error = error
 
     def _evaluate(self, step: int, now: float, model: Snapshot) -> None:
-        """Evaluate x_step, unless the previous evaluation was of the same step."""
+        """Evaluate a snapshot of the model at `step`, unless that step was just evaluated."""
         assert self._compute is not None
         x = model.arrays()["models"][0]
         if not self.history or self.history[-1][0] != step:
@@ -335,7 +340,7 @@ def chain_callbacks(
 
 
 def _magnitude(evaluation: Evaluation) -> float:
-    """Return ‖∇f‖, or |f| if the norm was not computed (it is NaN while f is finite)."""
+    """Return the value whose growth indicates divergence: ‖∇f‖, or |f| if ‖∇f‖ was not computed."""
     _, _, loss, norm, _, _ = evaluation
     return abs(loss) if math.isnan(norm) and math.isfinite(loss) else norm
 

@@ -46,7 +46,7 @@ class EventKind(IntEnum):
     SAMPLED = 12
     """The number of samples that a job used, stored in the `start_time` field."""
     VACANT = 13
-    """With open membership, no worker holds this slot yet. These events precede RUN_STARTED."""
+    """In a run that workers may join, no worker has this index yet. Logged before RUN_STARTED."""
 
 
 EVENT_DTYPE = np.dtype(
@@ -65,7 +65,7 @@ _IN_MEMORY = 4  # chunks kept in memory; older ones move to a temporary file
 
 
 class LogPage(NamedTuple):
-    """Preallocated buffers for the chunk that is currently being written."""
+    """Preallocated buffers for the section of the event log that is currently being written."""
 
     events: np.ndarray
     decisions: np.ndarray
@@ -74,7 +74,7 @@ class LogPage(NamedTuple):
 
 
 class _Spool:
-    """An append-only temporary file of full chunks, deleted when the process exits."""
+    """An append-only temporary file for old sections of the event log, deleted at exit."""
 
     def __init__(self) -> None:
         self._file: BinaryIO = tempfile.TemporaryFile()  # noqa: SIM115
@@ -112,7 +112,7 @@ class LogChunk:
     """Record type of the events in the temporary file."""
 
     @classmethod
-    def of(cls, events: np.ndarray, decisions: np.ndarray) -> LogChunk:
+    def from_arrays(cls, events: np.ndarray, decisions: np.ndarray) -> LogChunk:
         """Return an in-memory chunk of the given events and decisions."""
         return cls(events.size, decisions.size, events, decisions)
 
@@ -128,7 +128,7 @@ class LogChunk:
 
 
 class EventLog:
-    """The event log of a running server: completed chunks plus the page being written."""
+    """The event log of a running server: completed chunks plus the buffers being written."""
 
     def __init__(self) -> None:
         self._chunks: list[LogChunk] = []
@@ -147,15 +147,15 @@ class EventLog:
         n_events, n_decisions = self.page.filled.tolist()
         return [
             *self._chunks,
-            LogChunk.of(self.page.events[:n_events], self.page.decisions[:n_decisions]),
+            LogChunk.from_arrays(self.page.events[:n_events], self.page.decisions[:n_decisions]),
         ]
 
-    def read(self, chunks: list[LogChunk]) -> None:
+    def restore(self, chunks: list[LogChunk]) -> None:
         """Start the log with chunks loaded from a checkpoint."""
         self._chunks = chunks
 
     def new_page(self, n_decisions: int) -> None:
-        """Start a new page that can hold at least `n_decisions` decisions."""
+        """Start a new chunk of the event log, with room for at least `n_decisions` decisions."""
         if self.page.filled[0]:
             self._chunks = self.chunks()
         size = max(4 * _CHUNK, n_decisions)
@@ -167,7 +167,7 @@ class EventLog:
                 self._chunks[index] = self._spill(self._chunks[index])
 
     def spill_excess(self, chunks: Iterable[LogChunk]) -> list[LogChunk]:
-        """Collect chunks as they are loaded, moving those beyond the memory limit to a file.
+        """Collect log chunks as they are loaded, moving those beyond the memory limit to a file.
 
         Doing this before a resume keeps the running server from waiting for the writes.
         """

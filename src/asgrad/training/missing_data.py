@@ -14,7 +14,10 @@ _MAX_LISTED = 8  # workers named in a message
 
 
 def find_missing_workers(trace: Trace) -> list[int]:
-    """Return the workers without whose data the run ended. See `TrainingResult.missing_workers`."""
+    """Return the workers that were offline or overdue at the end of the run in `trace`.
+
+    See `TrainingResult.missing_workers` for the exact conditions.
+    """
     if trace.header.open_membership:
         return []  # only the workers that are present count
     jobs, absences, n = trace.jobs, trace.absences, trace.n_workers

@@ -1,4 +1,4 @@
-"""Base class of the runtimes without a server, whose thread pool is polled from outside."""
+"""Base class of the two runtimes without a server: shared-memory and decentralized training."""
 
 from __future__ import annotations
 
@@ -54,7 +54,15 @@ class Pool(Protocol):
 
 
 class PoolRuntime:
-    """The part of `Runtime` that shared-memory and decentralized training have in common."""
+    """Implements `Runtime` for a pool of threads or actors that run on their own and are polled.
+
+    Parameters
+    ----------
+    arguments : TrainArguments
+        The arguments of `train`.
+    pool : Pool
+        The threads or actors, not yet started.
+    """
 
     def __init__(self, arguments: TrainArguments, pool: Pool):
         self.arguments, self.pool = arguments, pool
@@ -86,7 +94,7 @@ class PoolRuntime:
         return self.pool.error
 
     def restore(self, saved: SavedRun) -> None:
-        """Restore the pool, if there is a checkpoint."""
+        """Restore the models and job logs from the checkpoint in `saved`, if there is one."""
         if saved.arrays:
             self._start_time = saved.progress.elapsed
             logs = [chunk.arrays()[0] for chunk in saved.event_log]
@@ -94,7 +102,7 @@ class PoolRuntime:
             self.failures += saved.progress.failures
 
     def open(self, supervisor: RunControl) -> None:
-        """Attach the supervisor."""
+        """Keep the supervisor, which evaluates and saves the run and decides when it stops."""
         self._supervisor = supervisor
 
     def start(self) -> None:
@@ -120,7 +128,7 @@ class PoolRuntime:
         return self.pool.clock() if self.pool.pause() else None
 
     def unpause(self) -> None:
-        """Let the pool continue."""
+        """Let the threads continue after `pause`."""
         self.pool.unpause()
 
     def stop(self) -> None:
@@ -135,14 +143,16 @@ class PoolRuntime:
 
     def checkpoint_state(self) -> RuntimeState:
         """Return the pool's arrays, and its job logs as the event log."""
-        event_log = [LogChunk.of(log, np.empty(0, DECISION_DTYPE)) for log in self.pool.logs]
+        event_log = [
+            LogChunk.from_arrays(log, np.empty(0, DECISION_DTYPE)) for log in self.pool.logs
+        ]
         return Snapshot({**self.pool.state()}, {}, []), event_log, None
 
     def rescue(self, make_result: MakeResult) -> None:
-        """Do nothing: a pool writes no additional files."""
+        """Do nothing: only some backends with a server write results after an exception."""
 
     def close(self) -> None:
-        """Detach the supervisor."""
+        """Drop the supervisor, which refers back to this runtime, so that both can be freed."""
         vars(self).pop("_supervisor", None)
 
     def _make_result(
@@ -159,7 +169,11 @@ class PoolRuntime:
         return trace, self.pool.read_model()[1]
 
     def _stop_reason(self, now: float) -> StopReason | None:
-        """Return the supervisor's stop reason, or one that only a pool can have."""
+        """Return why the run must stop at time `now`, or None.
+
+        Besides the supervisor's criteria, a run stops if its threads have ended or its trace would
+        exhaust memory.
+        """
         has_ended = self.pool.ended.is_set()  # first, so that the counters below are final
         if self.n_refused > self._max_nonfinite:
             return StopReason.DIVERGED
@@ -178,7 +192,10 @@ class PoolRuntime:
 
 
 def reject_server_callbacks(mode: str, alternative: str, **callbacks: object) -> None:
-    """Raise if any of the callbacks is set, since they require a parameter server."""
+    """Raise if one of the `callbacks` of `train` is set, since they require a parameter server.
+
+    The message names the training `mode` and suggests the `alternative`.
+    """
     for name, callback in callbacks.items():
         if callback:
             raise AsgradError(

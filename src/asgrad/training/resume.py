@@ -22,9 +22,10 @@ from asgrad.training.evaluation import Evaluation, Metrics, pop_evaluations
 from asgrad.training.event_log import DECISION_DTYPE, EVENT_DTYPE, LogChunk
 
 FIRST_ARITHMETIC = "first_arithmetic"
-"""Setting of a run that began under an older arithmetic version: that version."""
+"""Key in the settings of a run that began under an older `ARITHMETIC_VERSION`: that version."""
 ARITHMETIC_TOLERANCE = {"float64": 1e-9, "float32": 1e-4}
-"""By dtype, the relative error allowed between such a run's models and their replay."""
+"""Relative error allowed, by dtype, in replaying a run that an older arithmetic version began.
+"""
 
 
 @dataclass
@@ -94,7 +95,10 @@ def load_saved_run(
 def _check_arithmetic(
     checkpoints: Checkpoints, saved: dict[str, Any], current: dict[str, Any]
 ) -> None:
-    """Reject a newer arithmetic version. For an older one, warn and record it in `saved`."""
+    """Check whether the release that wrote a checkpoint rounds like this one.
+
+    Raise if its arithmetic version is newer. If it is older, warn and record it in `saved`.
+    """
     version = saved["arithmetic"]
     Format("arithmetic version", current["arithmetic"]).reject_newer(checkpoints.folder, version)
     if version != current["arithmetic"]:
@@ -121,11 +125,11 @@ def _convert_event_log(
             f"the checkpoint does not match {method.label}: the method assigns other jobs than "
             "those logged. To start a new run from its model, pass x0=checkpoints.model."
         ) from error
-    return LogChunk.of(np.array(events, EVENT_DTYPE), np.array(decisions, DECISION_DTYPE))
+    return LogChunk.from_arrays(np.array(events, EVENT_DTYPE), np.array(decisions, DECISION_DTYPE))
 
 
 class _MethodDecider:
-    """Calls a method's rule without a server, for `convert_v2_log`."""
+    """Runs a method without a server, to recover the decisions that old checkpoints lack."""
 
     def __init__(self, method: Method, n_workers: int, seed: int):
         self.any_worker = method.any_worker
@@ -134,19 +138,22 @@ class _MethodDecider:
         self._ages = self._init.state[-new_ages(n_workers).size :]
 
     def start(self) -> list[Decision]:
-        """Return the initial assignments."""
+        """Return the method's first decisions, which assign the initial jobs."""
         workers, work = np.broadcast_arrays(self._init.workers, self._init.work)
         return [(ASSIGN, int(i), float(size)) for i, size in zip(workers, work, strict=True)]
 
     def decide(self, worker: int, read_step: int, step: int, now: float) -> list[Decision]:
-        """Return the decisions on an arrival."""
+        """Return the method's decisions when a gradient of `worker` from `read_step` arrives."""
         self._out[0] = 0, now, math.nan
         self._init.rule(self._init.state, worker, read_step, step, self._out)
         rows = self._out[1 : int(self._out[0, 0]) + 1].tolist()
         return [(int(code), int(target), weight) for code, target, weight in rows]
 
     def note_job(self, worker: int, read_step: int | None, now: float) -> None:
-        """Update the job ages, which the server maintains for methods that ask for them."""
+        """Record that `worker` started a job at `read_step`, or finished one if that is None.
+
+        The server tracks the ages of jobs in this way for the methods that ask for them.
+        """
         if self._init.keeps_ages and read_step is None:
             remove_job(self._ages, worker)
         elif self._init.keeps_ages:

@@ -21,7 +21,7 @@ RuntimeState = tuple[Snapshot, list[LogChunk], Mapping[str, object] | None]
 
 
 class RunControl(Protocol):
-    """The part of `Supervisor` that a runtime calls back; see there for the members."""
+    """The members of `Supervisor` through which a runtime triggers evaluations and checkpoints."""
 
     criteria: StopCriteria
     evaluator: Evaluator
@@ -92,7 +92,7 @@ class Runtime(Protocol):
         """Let the run proceed until the supervisor may have something to do."""
 
     def pause(self, now: float) -> float | None:
-        """Hold the state still until `unpause`. Return the time, or None if the run has ended."""
+        """Freeze the model until `unpause`. Return the time, or None if the run has ended."""
 
     def unpause(self) -> None:
         """Continue after a successful `pause`."""
@@ -104,13 +104,13 @@ class Runtime(Protocol):
         """Return a snapshot of the current model and its step."""
 
     def checkpoint_state(self) -> RuntimeState:
-        """Return the state to save. The runtime must not be making progress."""
+        """Return the arrays, event log and worker state to save, while paused or stopped."""
 
     def result(self, status: StopReason) -> tuple[Trace, np.ndarray]:
         """Return the trace of the stopped run and its final model, of shape (dim, 1)."""
 
     def rescue(self, make_result: MakeResult) -> None:
-        """Let workers that store their own results do so after an exception."""
+        """After an exception, pass the partial result to a backend that stores it, like Flower."""
 
     def close(self) -> None:
         """Break reference cycles, so that models are freed without garbage collection."""

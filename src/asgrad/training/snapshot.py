@@ -12,7 +12,7 @@ from contextlib import contextmanager
 
 import numpy as np
 
-_PIECE = 1 << 17  # values per chunk; a step waits for at most one chunk being copied
+_CHUNK = 1 << 17  # values per chunk; a step waits for at most one chunk being copied
 
 
 class Snapshot:
@@ -73,7 +73,10 @@ class Snapshot:
 
     @contextmanager
     def borrow(self) -> Iterator[dict[str, np.ndarray]]:
-        """Yield all arrays by name for reading; only those of a lent snapshot are not copies."""
+        """Yield all arrays by name for reading, and release the snapshot afterwards.
+
+        They are copies, unless `is_lent` is set: the run then waits instead of changing them.
+        """
         try:
             if self.is_lent:
                 yield {name: _stacked(array) for name, array in self.frozen.items()}
@@ -93,7 +96,7 @@ class _CopyOnWrite:
 
     def __init__(self, array: np.ndarray):
         self._values, self._copy = array.reshape(-1), np.empty_like(array)
-        n_chunks = -(-array.size // _PIECE)
+        n_chunks = -(-array.size // _CHUNK)
         # One lock per chunk: the copying thread would keep re-acquiring a single lock.
         self._locks = [threading.Lock() for _ in range(n_chunks)]
         self._is_saved = [False] * n_chunks
@@ -102,10 +105,10 @@ class _CopyOnWrite:
         """Copy the chunks that overlap [begin, end) and have not been copied yet."""
         end = self._values.size if end is None else end
         copy = self._copy.reshape(-1)
-        for chunk in range(begin // _PIECE, -(-end // _PIECE)):
+        for chunk in range(begin // _CHUNK, -(-end // _CHUNK)):
             with self._locks[chunk]:
                 if not self._is_saved[chunk]:
-                    span = slice(chunk * _PIECE, (chunk + 1) * _PIECE)
+                    span = slice(chunk * _CHUNK, (chunk + 1) * _CHUNK)
                     copy[span] = self._values[span]
                     self._is_saved[chunk] = True
 

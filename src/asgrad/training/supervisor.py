@@ -53,7 +53,7 @@ class Supervisor:
         """
         runtime = self.runtime
         try:
-            with ctrl_c_ends(runtime):
+            with stop_on_ctrl_c(runtime):
                 runtime.start()
                 while (status := runtime.status) is None:
                     runtime.advance()
@@ -107,7 +107,7 @@ class Supervisor:
         self.evaluation_due = now + self.criteria.evaluate_every
 
     def save(self, now: float) -> None:
-        """Queue a checkpoint, if the run has any. The runtime must not be making progress."""
+        """Queue a checkpoint, if the run writes any. The runtime must be paused or stopped."""
         if self.writer is None:
             return
         runtime = self.runtime
@@ -116,8 +116,8 @@ class Supervisor:
             now, runtime.n_arrived, runtime.n_refused, list(runtime.failures), self.evaluation_due,
             self.evaluated_step, workers,
         )  # fmt: skip
-        facts = vars(progress) | self.evaluator.checkpoint_state()
-        self.writer.save(runtime.n_steps, snapshot, event_log, facts)
+        metadata = vars(progress) | self.evaluator.checkpoint_state()
+        self.writer.save(runtime.n_steps, snapshot, event_log, metadata)
 
     def _submit_model(self, now: float) -> int:
         """Submit the current model for evaluation and return its step."""
@@ -137,7 +137,7 @@ class Supervisor:
                 self.writer.close()
 
 
-def ctrl_c_ends(runtime: Runtime) -> AbstractContextManager[None]:
+def stop_on_ctrl_c(runtime: Runtime) -> AbstractContextManager[None]:
     """Make the first Ctrl-C request a clean stop between two steps. A second one aborts the run."""
 
     def request_stop(previous_handler: Any, frame: FrameType | None) -> None:

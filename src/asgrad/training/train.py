@@ -211,7 +211,7 @@ def _check_types(workers: object, checkpoints: object, **callbacks: object) -> N
 
 
 def _select_runtime(arguments: TrainArguments) -> Callable[[TrainArguments], Runtime]:
-    """Return the runtime class for the workers and the method."""
+    """Return the class that executes the run: with a server, in shared memory or decentralized."""
     if isinstance(arguments.workers, SharedMemory):
         return SharedMemoryRuntime
     method = arguments.recipe.method

@@ -18,7 +18,7 @@ from asgrad.training import StopReason, checkpoint
 from asgrad.training.evaluation import Evaluator
 from asgrad.training.resume import RunProgress
 from asgrad.training.server import loop
-from asgrad.training.supervisor import Supervisor, ctrl_c_ends
+from asgrad.training.supervisor import Supervisor, stop_on_ctrl_c
 from asgrad.training.workers.base import Arrival, Joined, Session, Stopwatch, Workers
 
 
@@ -52,7 +52,7 @@ class Scripted(Workers, Session):
 
     def gone(self, worker):
         """Return a permanent failure at the worker's oldest job."""
-        return Arrival(self.jobs[worker].pop(0), None, "gone", gone=True)
+        return Arrival(self.jobs[worker].pop(0), None, "gone", offline=True)
 
 
 def train(method, workers, **limits):
@@ -276,7 +276,7 @@ def test_idle_method_is_named_in_error(error_line):
 
 def test_first_ctrl_c_sets_flag_and_second_aborts():
     run = SimpleNamespace(interrupted=False)  # the handler may touch no other attribute
-    with ctrl_c_ends(run):
+    with stop_on_ctrl_c(run):
         signal.raise_signal(signal.SIGINT)
         assert run.interrupted
         with pytest.raises(KeyboardInterrupt):

@@ -58,7 +58,7 @@ class ScriptedSession(Session):
     def wait(self, until):
         events = [(end + UPLOAD, 0, worker) for worker, (end, _, _) in self.jobs.items()]
         events += [(time, 1, worker) for time, worker in self.script[:1]]
-        time, kind, worker = min([*events, (min(until, self.context.next_alarm()), 2, 0)])
+        time, kind, worker = min([*events, (min(until, self.context.next_timer()), 2, 0)])
         assert time < math.inf
         self.context.clock.moment = max(time, self.context.clock())
         if kind == 0:
@@ -78,7 +78,7 @@ class ScriptedSession(Session):
     def may_join(self):
         return bool(self.script)
 
-    def is_away(self, worker):
+    def is_offline(self, worker):
         return worker not in self.present
 
     def close(self):

@@ -103,7 +103,7 @@ def test_restored_server_continues_identically(method):
         open_jobs = happen(server, open_jobs, step, int(rng.integers(2**40)))
     other = make(method)
     other.restore(server.event_log.chunks(), server.snapshot().arrays())
-    rows = {job.row: job for job in other.unfinished()}
+    rows = {job.row: job for job in other.jobs_in_flight()}
     others = [rows[job.row] for job in open_jobs]
     for step in range(60, 90):
         seed = int(rng.integers(2**40))

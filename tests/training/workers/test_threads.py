@@ -57,7 +57,7 @@ def blocked_session():
         RunContext(problem, 7, "float64", 0, Stopwatch(0.0), delivered.extend, threading.Event())
     )
     late = Job(0, 0, 0, 1, 0.0)
-    session._workers[0].record.durations.extend([0.0] * 5)
+    session._workers[0].health.durations.extend([0.0] * 5)
     session.submit(late, np.ones((2, 1)))
     assert problem.began.wait(20.0)
     yield session, problem, late, delivered
@@ -120,7 +120,7 @@ def test_timeout_restarts_after_process_suspension():
     clock, elapsed = TimeoutClock(lambda: next(times)), []
     for _ in range(4):
         clock.check_suspension()
-        elapsed.append(clock.after(0.5))
+        elapsed.append(clock.elapsed_since(0.5))
     assert elapsed == [0.5, 1.0, 0.0, 0.5]
 
 
@@ -188,8 +188,8 @@ def test_exit_timeout_is_twice_the_longest_job(monkeypatch):
 
     monkeypatch.setattr(workers, "_EXITING", WeakKeyDictionary())
     slow, fast = (
-        WorkerHealth(FailurePolicy.of(ag.Threads())),
-        WorkerHealth(FailurePolicy.of(ag.Threads())),
+        WorkerHealth(FailurePolicy.from_options(ag.Threads())),
+        WorkerHealth(FailurePolicy.from_options(ag.Threads())),
     )
     slow.durations.extend([200.0, 500.0])
     fast.durations.append(0.1)
@@ -240,7 +240,7 @@ def test_process_exit_waits_for_running_jobs(method):
     "options", [{"sleep": ag.times.Fixed(scale=(0.0, 1e308))}, {"slowdown": [1.0, 1e308]}]
 )
 def test_sleep_is_capped_at_system_limit(options):
-    pause = workers.SleepSchedule(ag.Threads(**options), 2, seed=0).after(1, 0, 0.0, 1.0)
+    pause = workers.SleepSchedule(ag.Threads(**options), 2, seed=0).seconds_after(1, 0, 0.0, 1.0)
     assert 1e8 < pause <= threading.TIMEOUT_MAX
 
 

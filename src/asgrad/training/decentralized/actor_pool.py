@@ -59,14 +59,17 @@ class NodeActors:
         seed: int, steps: float, jobs: float, is_over: Callable[[], bool],
     ):  # fmt: skip
         self.threads = Threads(**{name: getattr(workers, name) for name in _THREAD_OPTIONS})
-        """The thread options that correspond to the Ray options."""
+        """The `Threads` backend with the same timeouts, slowdowns and restarts as the Ray backend.
+        """
         self._kind, self._ray, self._problem = kind, workers, task.problem
         self.n_nodes = n = task.problem.n_workers
         recipe: Any = task.parts
         options = stepsize, seed, self.threads, steps, jobs
         self._config = NodeConfig(recipe, network, task.dtype, task.x0, dict(task.bound), *options)
         self._options = [workers.actor_options(node, n) for node in range(n)]
-        self._environments = [ActorEnvironment.for_actor(one["num_gpus"]) for one in self._options]
+        self._environments = [
+            ActorEnvironment.for_actor(requested["num_gpus"]) for requested in self._options
+        ]
         self._initialized: dict[int, Future] = {}
         """The `initialize` call of each node's actor, which completes once its process runs."""
         self._replaced: set[int] = set()
@@ -127,10 +130,10 @@ class NodeActors:
                 return False
         return True
 
-    def get_grace(self, records: Sequence[WorkerHealth]) -> float:
+    def get_grace_seconds(self, healths: Sequence[WorkerHealth]) -> float:
         """Return the seconds that healthy actors may need to finish a step and send their state."""
-        longest = max(max(record.durations.copy(), default=0.0) for record in records)
-        extended = max(record.extended_timeout for record in records)
+        longest = max(max(health.durations.copy(), default=0.0) for health in healths)
+        extended = max(health.extended_timeout for health in healths)
         return max(_MIN_GRACE, self._ray.min_timeout) + max(2 * longest, min(extended, 30.0))
 
     def await_ready(self, calls: dict[int, Future], grace: float = 0.0) -> dict[int, BaseException]:

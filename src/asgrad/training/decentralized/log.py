@@ -14,7 +14,11 @@ NODE_LOG_DTYPE = np.dtype(
         ("done", np.float64),
     ]
 )
-"""One round or pairwise averaging of a node: gradient start and end, and the completion time."""
+"""A row of the job log: one gradient of a node, followed by its averaging with neighbors.
+
+`other` is the partner, and `draw` is the gradient's index within the node. `started` and `ended`
+are the times of the gradient computation, and `done` is the end of the averaging.
+"""
 NO_PARTNER, LOST, ROLLBACK = -1, -2, -3
 """Special values of the `other` field.
 
@@ -34,7 +38,7 @@ class NodeLog:
         self.size = sum(part.size for part in self._parts)
 
     def add(self, *row: float) -> None:
-        """Append a row."""
+        """Append a row, given as the values of the fields of `NODE_LOG_DTYPE`."""
         self._rows.append(row)
         self.size += 1
         if len(self._rows) == _CHUNK:
@@ -54,7 +58,7 @@ class NodeLog:
 
 
 def valid_rows(parts: list[np.ndarray]) -> np.ndarray:
-    """Return the rows that no rollback has invalidated."""
+    """Join the arrays of a job log, omitting the jobs that a later rollback has undone."""
     rows = np.concatenate([np.empty(0, NODE_LOG_DTYPE), *parts])
     valid = np.ones(rows.size, bool)
     for index in np.flatnonzero(rows["other"] == ROLLBACK):

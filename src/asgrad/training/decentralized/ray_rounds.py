@@ -40,7 +40,7 @@ class RayRounds(ThreadRounds):
         )
         super().__init__(task, network, stepsize, seed, self._actors.threads, steps, jobs)
         self._reports: list[Any] = []
-        """Each node's pending report request, or None."""
+        """For each node, the pending Ray call that asks for its progress, or None."""
         self._requested_at = np.zeros(self.n_nodes)
         self._generation = 0
         """Incremented at every rollback, so that older messages are ignored."""
@@ -70,7 +70,7 @@ class RayRounds(ThreadRounds):
         """Collect progress reports. Nodes detect their own timeouts unless they are frozen."""
         if self._closed or not self._actors.actors:
             return
-        self._while_awake.check_suspension()
+        self._timeout_clock.check_suspension()
         for node, actor in enumerate(self._actors.actors):
             if self._reports[node] is None:
                 self._reports[node] = actor.report.remote(self.n_steps).future()
@@ -89,9 +89,9 @@ class RayRounds(ThreadRounds):
                     return
                 self._merge_report(node, report)
                 continue
-            limit = self._records[node].timeout  # a gradient may block the entire actor
-            if self._while_awake.after(self._requested_at[node]) > limit + _GRACE:
-                self._records[node].record_timeout(limit)
+            limit = self._healths[node].timeout  # a gradient may block the entire actor
+            if self._timeout_clock.elapsed_since(self._requested_at[node]) > limit + _GRACE:
+                self._healths[node].record_timeout(limit)
                 self._roll_back({node: TimeoutError(f"no answer within {limit:.3g} s")})
                 return
         self._advance()
@@ -101,10 +101,10 @@ class RayRounds(ThreadRounds):
         if report.generation != self._generation:
             return
         for _, _, draw, started, ended, done in report.rows.tolist():
-            turn = NodeRound(node, draw // self._turns, 0, draw, 0, 0)
-            self._log_job(turn, NO_PARTNER, (started, ended), done)
-            self._records[node].record_duration(ended - started)
-        self._reached[node], self._draws[node] = report.reached, report.draw
+            node_round = NodeRound(node, draw // self._turns, 0, draw, 0, 0)
+            self._log_job(node_round, NO_PARTNER, (started, ended), done)
+            self._healths[node].record_duration(ended - started)
+        self._reached_step[node], self._draws[node] = report.reached, report.draw
         self._in_flight[:, node] = report.in_flight
         self.failures += report.failures
         self.n_refused += report.nonfinite
@@ -122,8 +122,8 @@ class RayRounds(ThreadRounds):
         actors, problems = self._actors.actors, self._actors.problems
         calls = {}
         for node, actor in enumerate(actors):
-            others = {other: actors[other] for other in self._inboxes[node]}
-            arguments = problems[node], self._generation, others, step, states[node]
+            neighbors = {neighbor: actors[neighbor] for neighbor in self._inboxes[node]}
+            arguments = problems[node], self._generation, neighbors, step, states[node]
             calls[node] = actor.prepare.remote(*arguments).future()
         return self._actors.await_ready(calls)
 
@@ -137,13 +137,13 @@ class RayRounds(ThreadRounds):
         if self._fetched[0] == self.n_steps or not self._actors.actors:
             return
         calls = [actor.state.remote(self.n_steps).future() for actor in self._actors.actors]
-        grace = self._actors.get_grace(self._records)
-        limit = max(grace, *(record.extended_timeout for record in self._records))
+        grace = self._actors.get_grace_seconds(self._healths)
+        limit = max(grace, *(health.extended_timeout for health in self._healths))
         self._actors.wait(calls, limit, grace)
         lost: dict[int, BaseException] = {}
         for node, call in enumerate(calls):
             if not call.done():
-                self._records[node].record_timeout(limit)
+                self._healths[node].record_timeout(limit)
                 lost[node] = TimeoutError("no answer to a request for its state")
             elif error := call.exception():
                 lost[node] = error
@@ -151,8 +151,8 @@ class RayRounds(ThreadRounds):
             self._roll_back(lost)
             return
         self._fetched = self.n_steps, [np.asarray(call.result()) for call in calls]
-        for record in self._records:  # only saved progress counts, since a rollback repeats jobs
-            record.n_timeouts = 0
+        for health in self._healths:  # only saved progress counts, since a rollback repeats jobs
+            health.n_timeouts = 0
 
     def _roll_back(self, dead: dict[int, Any]) -> None:
         """Roll back to the last fetched state, replace the dead actors and restart the rounds.
@@ -162,7 +162,7 @@ class RayRounds(ThreadRounds):
         """
         self.too_few_workers |= self._closed
         self.n_steps = self._fetched[0]
-        self._reached[:] = self.n_steps
+        self._reached_step[:] = self.n_steps
         self._log.add(-1, ROLLBACK, self.n_steps * self._turns, 0.0, 0.0, 0.0)
         self.n_arrived = valid_rows(self._log.parts()).size
         while dead:
@@ -170,8 +170,8 @@ class RayRounds(ThreadRounds):
                 self._record_failure(node, describe_error(error))
                 if self._closed:
                     continue
-                record, is_late = self._records[node], isinstance(error, TimeoutError)
-                if record.is_unresponsive if is_late else record.record_failure():
+                health, is_late = self._healths[node], isinstance(error, TimeoutError)
+                if health.is_unresponsive if is_late else health.record_failure():
                     self.too_few_workers = True
                     self._close()
                 else:
@@ -193,5 +193,5 @@ class RayRounds(ThreadRounds):
         return self.lock
 
     def _states(self) -> list[np.ndarray | None]:
-        """Return the states that were fetched last."""
+        """Return the nodes' states as last fetched from their actors."""
         return self._fetched[1]

@@ -64,7 +64,7 @@ class DecentralizedRuntime(PoolRuntime):
         reject_server_callbacks("decentralized", "another method", on_open=arguments.on_open)
 
     def start(self) -> None:
-        """Start the pool. Later waits for actors end with the run, but not the first one."""
+        """Start the nodes. From then on, Ctrl-C and the time limit end any wait for an actor."""
         super().start()
         until_time = self.arguments.criteria.until_time
         self.pool.should_stop = lambda now: self.interrupted or now >= until_time
@@ -75,7 +75,7 @@ class DecentralizedRuntime(PoolRuntime):
         self.pool.should_stop = lambda now: True
 
     def stop(self) -> None:
-        """Stop the pool. An actor can still be lost at this point, along with the last steps."""
+        """Stop the nodes. An actor can still be lost at this point, along with the last steps."""
         super().stop()
         if self.pool.too_few_workers and self.status != StopReason.DIVERGED:
             self.status = StopReason.TOO_FEW_WORKERS

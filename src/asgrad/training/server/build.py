@@ -28,7 +28,10 @@ from asgrad.training.workers.virtual import Virtual
 def build_server(
     arguments: TrainArguments, settings: dict[str, Any]
 ) -> tuple[ParameterServer, dict[str, float]]:
-    """Return a server at x_0 and its run constants. Constants found in `settings` are reused."""
+    """Return a server at the initial model, and the run constants that its recipe uses.
+
+    Run constants, such as the concurrency, are reused if the checkpoint's `settings` have them.
+    """
     problem, recipe, n = arguments.problem, arguments.recipe, arguments.problem.n_workers
     method = cast(Method, recipe.method)
     with compile_in_background(problem) as is_compiling:  # only with a cold kernel cache

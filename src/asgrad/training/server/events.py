@@ -56,7 +56,7 @@ _NEEDS_DECISION = -1
 
 
 class EventRecord(NamedTuple):
-    """One event, as passed to the compiled kernels."""
+    """One server event, such as an arrival, in the form that the compiled kernels take."""
 
     kind: int
     worker: int
@@ -67,7 +67,7 @@ class EventRecord(NamedTuple):
 
 @inlined
 def _apply_report(server_state, record, entry):
-    """Apply what a worker reports about its job, before that job arrives or is lost."""
+    """Record a job's gradient count, sample count or send time, before it arrives or is lost."""
     table, value = server_state.worker_table, entry.start_time
     if entry.kind == _WORKED:
         slot = find_job(server_state, entry.worker, entry.row)
@@ -80,7 +80,10 @@ def _apply_report(server_state, record, entry):
 
 @inlined
 def _apply_event(server_state, record, live, entry):
-    """Apply an event to the server state. The method's decisions are in the state's `out`."""
+    """Update the server's job tables for one event, such as an arrival or a worker leaving.
+
+    The method's decisions on the event must already be in `server_state.out`.
+    """
     counts, slots, now = server_state.counts, server_state.slots, entry.time
     counts[0]["n_acts"] = 0
     if entry.kind == _RUN_STARTED:
@@ -172,8 +175,9 @@ def _log_and_apply(server_state, page, entry):
 
 @inlined
 def _locate_job(server_state, page, decide):
-    """Locate the job of the next event. Return _NEEDS_DECISION, DONE or MISMATCH.
+    """Find the job that the next logged event refers to, and check that the event is valid.
 
+    Return _NEEDS_DECISION if the method must decide on it, MISMATCH if it is invalid, or DONE.
     `page.filled` counts the events and decisions that have been applied so far.
     """
     event = page.events[page.filled[0]]
@@ -238,7 +242,7 @@ _REAPPLY_SIGNATURE = types.int64(
 
 @compiled(_REAPPLY_SIGNATURE)
 def _reapply_page(rule, server_state, state, page, decide, record, live):
-    """Apply the events of one page. With `decide`, call the method again for each decision."""
+    """Apply one chunk of a stored event log. With `decide`, the method decides again."""
     counts, slots, filled = server_state.counts, server_state.slots, page.filled
     while filled[0] < page.events.size:
         if counts[0]["pending"] == 0:
@@ -262,13 +266,16 @@ def _reapply_page(rule, server_state, state, page, decide, record, live):
 
 @cache
 def _reapply_page_in_python() -> Callable[..., int]:
-    """Return `_reapply_page` as a Python function, for methods that are not compiled."""
+    """Return the loop that applies a stored event log in Python, for uncompiled methods."""
     flag = types.boolean
-    pieces = {
+    signatures = {
         _locate_job: types.int64(_STATE, _PAGE, flag),
         _reapply_event: types.int64(_STATE, _PAGE, flag, flag, flag),
     }
-    names = {piece.py_func.__name__: entry_point(piece, kind) for piece, kind in pieces.items()}
+    names = {
+        kernel.py_func.__name__: entry_point(kernel, signature)
+        for kernel, signature in signatures.items()
+    }
     return FunctionType(_reapply_page.py_func.__code__, {**globals(), **names})
 
 
@@ -318,7 +325,7 @@ def record_event(storage: StateStorage, event_log: EventLog, entry: EventRecord)
 
 @cache
 def get_recorder() -> Callable[..., int]:
-    """Return the compiled entry point of `_log_and_apply`, compiling or loading it on first use."""
+    """Return the compiled function that logs and applies an event, loading it on first use."""
     return entry_point(_log_and_apply)
 
 

@@ -88,7 +88,7 @@ class ServerRuntime:
         self.failures, self.clock = progress.failures, self._workers.clock(progress.elapsed)
 
     def open(self, supervisor: RunControl) -> None:
-        """Attach the supervisor, open the workers' session and call `on_open`."""
+        """Attach the supervisor, start the workers and call the user's `on_open` callback."""
         arguments, server, saved = self.arguments, self.server, self._saved
         self._supervisor, criteria = supervisor, arguments.criteria
         self._stalls = StallDetector(
@@ -100,7 +100,7 @@ class ServerRuntime:
             arguments.problem, arguments.key, arguments.dtype, arguments.seed, self.clock,
             self.deliver, self._wake, until_time=criteria.until_time,
             encoder=arguments.recipe.encoder, work=arguments.recipe.work,
-            next_alarm=lambda: server.next_alarm, resumed=bool(saved.arrays),
+            next_timer=lambda: server.next_timer, resumed=bool(saved.arrays),
             get_past_tables=server.tables if saved.arrays else None,
             saved_state=saved.progress.workers,
             encoder_states=saved.arrays.get("memories"),
@@ -127,22 +127,22 @@ class ServerRuntime:
                 supervisor.evaluate(now)
             latest = now + supervisor.criteria.evaluate_every
             supervisor.evaluation_due = min(supervisor.evaluation_due, latest)
-            if server.has_begun:
+            if server.has_started:
                 self.status = supervisor.stop_reason(now)
                 # Virtual jobs must stay in flight even if the run is already over.
                 if self.status is None or self._workers.is_virtual:
-                    self._dispatch(ServerActions(assigned=server.unfinished()), now)
+                    self._dispatch(ServerActions(assigned=server.jobs_in_flight()), now)
                 if self.status is not None:  # resumed past its limits
                     self._wake.set()
                     return
                 for worker in range(server.n_workers):
-                    if server.is_away(worker) and not self.session.is_away(worker):
+                    if server.is_offline(worker) and not self.session.is_offline(worker):
                         self._dispatch(server.join(worker, now), now)
-                    elif is_open and self.session.is_away(worker):
+                    elif is_open and self.session.is_offline(worker):
                         server.leave(worker, now)
                 self._dispatch(server.assign_waiting(now), now)
             else:
-                vacant = filter(self.session.is_away, range(server.n_workers if is_open else 0))
+                vacant = filter(self.session.is_offline, range(server.n_workers if is_open else 0))
                 self._dispatch(server.start(0.0, vacant), now)
             supervisor.save(now)
             self.status = supervisor.stop_reason(now)  # before any arrival: steps may be 0
@@ -159,7 +159,7 @@ class ServerRuntime:
         return now
 
     def unpause(self) -> None:
-        """Do nothing, like `pause`."""
+        """Do nothing: the server's state is protected by the event lock instead of by pausing."""
 
     def stop(self) -> None:
         """Close the session and take the event lock permanently.
@@ -222,7 +222,7 @@ class ServerRuntime:
         return bool(self._queue)
 
     def handle(self, events: Sequence[WorkerEvent] | None) -> bool:
-        """Like `deliver`, but run due tasks even without events.
+        """Process worker `events` like `deliver`, but evaluate and save even if there are none.
 
         An empty batch means that no further event has the current timestamp. None means that the
         session has not been polled yet.
@@ -231,7 +231,7 @@ class ServerRuntime:
         return self.deliver(())
 
     def _process(self, events: Sequence[WorkerEvent] | None) -> None:
-        """Process one batch in order, then run due tasks and check the stop criteria."""
+        """Process a batch of worker events, then evaluate, save or stop the run if that is due."""
         if self.status is not None:
             return
         try:
@@ -279,11 +279,11 @@ class ServerRuntime:
     def _process_arrival(self, arrival: Arrival, now: float, more: bool) -> None:
         """Process a job's gradient or failure. `more` marks one of several in a batch."""
         job, failure = arrival.job, arrival.failure
-        if arrival.gone:
+        if arrival.offline:
             self.server.leave(job.worker, now)
         if not self.server.expects(job):
             return  # cancelled or abandoned in the meantime
-        self.n_refused += arrival.refused
+        self.n_refused += arrival.nonfinite
         if failure:
             if len(self.failures) < _MAX_FAILURES:
                 self.failures.append(failure)
@@ -316,8 +316,8 @@ class ServerRuntime:
                 pending += self.server.lose(job, now).assigned
 
     def _is_timer_due(self, now: float, idle: bool) -> bool:
-        """Return True if a timer is due. It fires after all other events with its timestamp."""
-        due = self.server.next_alarm
+        """Return True if a method's timer is due. It fires after all simultaneous events."""
+        due = self.server.next_timer
         return bool(not is_later(due, now) if idle else is_later(now, due))
 
     def _next_deadline(self) -> float:
@@ -329,15 +329,15 @@ class ServerRuntime:
         elif is_evaluated:
             due = math.inf
         if self.server.has_timers and not is_virtual:  # virtual workers track the timers themselves
-            due = min(due, max(self.server.next_alarm, self.clock()), self.clock() + _TIMER_POLL)
+            due = min(due, max(self.server.next_timer, self.clock()), self.clock() + _TIMER_POLL)
         return min(due, supervisor.criteria.until_time)
 
     def _check_workers(self) -> StopReason | None:
         """Return TOO_FEW_WORKERS if no further event can occur; raise if the method caused that."""
         server = self.server
-        if server.next_alarm < math.inf or server.n_in_flight > 0 or self.session.may_join():
+        if server.next_timer < math.inf or server.n_in_flight > 0 or self.session.may_join():
             return None
-        if server.all_present:
+        if server.all_online:
             raise AsgradError(
                 f"{server.method.label}: every worker is idle after {server.n_steps} steps and "
                 "none was assigned a job. A method must assign a new job no later than the arrival "
@@ -356,7 +356,7 @@ class ServerRuntime:
             n_workers = self.server.n_slots_used
             is_used = tables.absences.worker < n_workers
             tables = tables._replace(absences=Absences(*(c[is_used] for c in tables.absences)))
-        facts = {
+        fields = {
             "open_membership": self._workers.open_membership,
             "bound": dict(self.bound),
             "start": arguments.x0_hash,
@@ -364,6 +364,6 @@ class ServerRuntime:
         }
         header = make_header(
             arguments.requested_recipe, self._workers.times_label, n_workers, arguments.seed,
-            self.end_time or 0.0, status, **facts,
+            self.end_time or 0.0, status, **fields,
         )  # fmt: skip
         return Trace.of(tables, header, arguments.requested_recipe)

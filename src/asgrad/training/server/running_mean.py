@@ -1,4 +1,4 @@
-"""The pending step of a method whose weights are normalized only when the step is taken."""
+"""Summing gradients on arrival, for methods whose step is their weighted mean."""
 
 from __future__ import annotations
 
@@ -10,10 +10,11 @@ from asgrad.training.workers.base import Job
 
 @dataclass
 class RunningMean:
-    """Sums the weighted replies of a step in the gradient of the first, which then stands for all.
+    """Accumulates the weighted gradients of the next step, whose total weight is not known yet.
 
-    The server's memory therefore does not grow with the number of workers, and checkpoints store
-    the sum like any pending gradient. `engine.replay.means` rounds in the same way.
+    The sum is stored as the gradient of the first job. The server's memory therefore does not grow
+    with the number of workers, and checkpoints store the sum like any pending gradient.
+    `engine.replay.means` rounds in the same way.
     """
 
     updater: ModelUpdater
@@ -32,12 +33,15 @@ class RunningMean:
         first.gradient = self.updater.accumulate(first.gradient, weight, g)
 
     def restore(self, job: Job, weight: float) -> None:
-        """Count a job whose gradient is already in the sum, in order of arrival."""
+        """Count the weight of a job whose gradient is already in the sum, in order of arrival."""
         self._first = self._first or job
         self._total_weight += weight
 
     def get_weight(self, job: Job, normalized: float) -> float:
-        """Return the weight of the gradient that `job` holds, when the step is taken."""
+        """Return the weight with which the step uses the gradient of `job`.
+
+        That is 1 / total weight for the job that holds the sum, and `normalized` for any other.
+        """
         if not self.sums or job is not self._first:
             return normalized
         total, self._first, self._total_weight = self._total_weight, None, 0.0

@@ -42,7 +42,7 @@ from asgrad.training.workers.base import Job
 _ASSIGNED, _CANCELLED, _ROW, _SHOWN, _STEP, _FINISHED, _APPLIED, _HELD, _CLEARED = map(
     int, ActionCode
 )
-_STATUSES = {int(fate): fate for fate in JobStatus}
+_STATUSES = {int(status): status for status in JobStatus}
 
 
 @dataclass(slots=True)
@@ -102,7 +102,7 @@ class ParameterServer:
         return self.updater.n_steps
 
     @property
-    def has_begun(self) -> bool:
+    def has_started(self) -> bool:
         """Whether the run has started."""
         return self.event_log.n_events > 0
 
@@ -118,22 +118,22 @@ class ParameterServer:
         return self._storage.state.waiting["worker"][:n_waiting].tolist() if n_waiting else []
 
     @property
-    def all_present(self) -> bool:
+    def all_online(self) -> bool:
         """Whether no worker is offline."""
         return not self._storage.state.presence["away"].any()
 
-    def is_away(self, worker: int) -> bool:
+    def is_offline(self, worker: int) -> bool:
         """Return True if `worker` is offline."""
         return bool(self._storage.state.presence["away"][worker])
 
     @property
     def n_slots_used(self) -> int:
-        """One more than the highest slot that a worker has ever held, and at least 1."""
+        """Number of worker indices in use: one more than the highest ever held, and at least 1."""
         used = np.flatnonzero(self._storage.state.presence["away"] != VACANT)
         return int(used.max(initial=0)) + 1
 
     def start(self, now: float, vacant: Iterable[int] = ()) -> ServerActions:
-        """Assign the first jobs. The `vacant` slots get theirs when a worker joins."""
+        """Assign the first jobs. The `vacant` worker indices get theirs when a worker joins."""
         for worker in vacant:
             self._process_without_decision(EventKind.VACANT, worker, -1, now)
         self._storage.state.out[0, 0] = self._storage.count("n_first")
@@ -177,7 +177,7 @@ class ParameterServer:
         return bool(self._storage.state.alarms.size)
 
     @property
-    def next_alarm(self) -> float:
+    def next_timer(self) -> float:
         """Time of the method's earliest timer, or infinity if none is set."""
         alarms = self._storage.state.alarms
         return float(alarms.min()) if alarms.size else math.inf
@@ -186,13 +186,13 @@ class ParameterServer:
         """Fire the earliest timer and apply the method's decisions."""
         server_state = self._storage.state
         due = server_state.alarms <= latest_tied(server_state.alarms.min(keepdims=True))
-        alarm = int(np.flatnonzero(due)[0])  # ties go to the lowest index
+        timer = int(np.flatnonzero(due)[0])  # ties go to the lowest index
         server_state.out[0] = 0, now, math.nan
-        self._rule(self.method_init.state, -1 - alarm, -1, self.n_steps, server_state.out)
-        return self._process(EventKind.TIMER_FIRED, alarm, -1, now)
+        self._rule(self.method_init.state, -1 - timer, -1, self.n_steps, server_state.out)
+        return self._process(EventKind.TIMER_FIRED, timer, -1, now)
 
     def assign_waiting(self, now: float) -> ServerActions:
-        """Assign the jobs deferred by arrivals with `more`, at the current model."""
+        """Assign the jobs that were deferred during simultaneous arrivals, at the current model."""
         return self._process_without_decision(EventKind.BATCH_ENDED, 0, -1, now)
 
     def expects(self, job: Job) -> bool:
@@ -211,20 +211,20 @@ class ParameterServer:
 
     def leave(self, worker: int, now: float) -> None:
         """Mark a worker as offline."""
-        if not self.is_away(worker):
+        if not self.is_offline(worker):
             self._process_without_decision(EventKind.LEFT, worker, -1, now)
 
     def join(self, worker: int, now: float) -> ServerActions:
         """Mark a worker as online and assign it any replacement jobs that are pending."""
         return self._process_without_decision(EventKind.JOINED, worker, -1, now)
 
-    def unfinished(self) -> list[Job]:
+    def jobs_in_flight(self) -> list[Job]:
         """Return the jobs in flight, in order of assignment."""
         open_jobs = (job for job in self._jobs.values() if math.isnan(job.arrival_time))
         return sorted(open_jobs, key=lambda job: job.row)
 
     def snapshot(self) -> Snapshot:
-        """Return a snapshot of the arrays that `restore` needs in addition to the event log."""
+        """Return the models, optimizer state and pending gradients to store in a checkpoint."""
         waiting = {job.row: job.gradient for job in self._jobs.values() if job.gradient is not None}
         snapshot = self.updater.snapshot(list(waiting.values()))
         snapshot.frozen["gradient_rows"] = np.array(list(waiting), np.int64)
@@ -252,7 +252,7 @@ class ParameterServer:
         storage = self._storage
         if not reapply_events(storage, self.method_init, chunks, decide=True):
             raise mismatch
-        self.event_log.read(chunks)
+        self.event_log.restore(chunks)
         gradients = dict(zip(state["gradient_rows"].tolist(), state["gradients"], strict=True))
         readers = {storage.count("steps"): 1}
         for slot in np.flatnonzero(storage.is_in_use()).tolist():
@@ -294,7 +294,7 @@ class ParameterServer:
         chunks = self.event_log.chunks()
         reapply_events(storage, self.method_init, chunks, decide=False)
         tables = storage.tables()
-        for job in self.unfinished():
+        for job in self.jobs_in_flight():
             tables.jobs.start_time[job.row] = job.start_time
             if self.sends:
                 tables.jobs.finish_time[job.row] = job.finish_time
@@ -303,7 +303,7 @@ class ParameterServer:
         return tables._replace(jobs=_with_reports(tables.jobs, chunks))
 
     def _get_seconds(self, worker: int) -> float:
-        """Return the duration that the method has given a worker's job, or 0 if it is untimed."""
+        """Return the seconds that the method allots to a worker's job, or 0 if it sets none."""
         table = self._storage.state.worker_table
         return float(table[WIDTH * worker + SECONDS]) if table.size else 0.0
 
@@ -375,7 +375,7 @@ class ParameterServer:
             )
 
     def _log_work(self, job: Job, now: float) -> None:
-        """Log the gradients and samples that a session has reported for a job."""
+        """Log the numbers of gradients and samples that the worker really used for a job."""
         job.work = max(1, int(job.work))
         if job.work != job.assigned_work:
             self._process_without_decision(EventKind.WORKED, job.worker, job.row, now, job.work)
@@ -391,9 +391,15 @@ class ParameterServer:
 
 
 def _with_reports(jobs: Jobs, chunks: list[LogChunk]) -> Jobs:
-    """Return `jobs` with the optional columns that only the event log holds."""
-    names = {EventKind.ENCODER_RESET: "fresh", EventKind.WORKED: "work"}
-    names[EventKind.SAMPLED] = "samples"
+    """Return the trace's `jobs` table with the columns that only the event log holds.
+
+    These are encoder resets, and the numbers of gradients and samples that workers reported.
+    """
+    names = {
+        EventKind.ENCODER_RESET: "fresh",
+        EventKind.WORKED: "work",
+        EventKind.SAMPLED: "samples",
+    }
     columns: dict[str, np.ndarray] = {}
     for events in (chunk.arrays()[0] for chunk in chunks):
         for kind, name in names.items():

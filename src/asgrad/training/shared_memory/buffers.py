@@ -31,9 +31,9 @@ JOB_DTYPE = np.dtype(
 )
 """One row of a thread's job log.
 
-`step` is the step that applied the gradient, or a negative status. `retries` counts failed swaps,
-and `end` is the end time in nanoseconds. `view` is ‖x_now − view‖², or NaN if it was not measured,
-and `length` is ‖g‖².
+`step` is the step that applied the gradient, or a negative status. `retries` counts failed
+compare-and-swaps, and `end` is the end time in nanoseconds. `view` is the squared distance between
+the current model and the one that the thread read, or NaN if it was not measured. `length` is ‖g‖².
 """
 _MEASURED_FROM = 5  # index of the first float field
 
@@ -44,7 +44,8 @@ STEP, STOP, ARRIVED, NONFINITE_JOBS, PUBLISHED, AVERAGING, RESERVED_STEPS = (
 # 1 while the stepsize rule's state can change; the mutex of that state; the mutex of the model.
 OBSERVING, RULE_LOCK, LOCK, N_CELLS = (i * LINE for i in range(7, 11))
 SLOT_BITS = 16
-"""Low bits of the PUBLISHED cell that hold the slot, which leaves 47 for the step."""
+"""Number of low bits of the PUBLISHED cell that hold the model's slot. The other 47 hold its step.
+"""
 # Values of the STOP cell: the reason why threads start no further job.
 FINISHED, PAUSED = 1, 2
 # Indices into `cursor`: the thread, the progress of its job and its block of coordinates.
@@ -68,21 +69,22 @@ class SharedBuffers(NamedTuple):
     """The buffers that all threads read and write."""
 
     models: np.ndarray
-    """Model slots, float of shape (n_slots, padded dim, 1).
+    """Model-sized vectors, called slots, as floats of shape (n_slots, padded dim, 1).
 
     Each slot starts on a cache line, like a PyTorch tensor, because results can depend on
     alignment. Leashed-SGD publishes slots in turn. The other schemes keep the model in slot 0,
-    followed by the threads' views.
+    followed by the threads' views: the copies at which they compute their gradients.
     """
     dim: int
     residuals: np.ndarray
-    """Encoder residuals for `virtual_iterate`, float of shape (n_threads or 0, dim, 1)."""
+    """What each thread's compression has withheld so far, float of shape (n_threads or 0, dim, 1).
+    """
     references: np.ndarray
     """Reference count of each slot, int64 of shape (n_slots · LINE,). A slot is free at 0."""
     cells: np.ndarray
     """Global counters, flags and the locks, as int64."""
     counts: np.ndarray
-    """Each group's step count, now and at its last averaging; int64 of shape (n_groups · LINE,)."""
+    """Steps of each thread group, now and at its last averaging; int64, (n_groups · LINE,)."""
     settings: np.ndarray
     """Read-only int64 options, indexed by `memory.constants`."""
     stepsize: np.ndarray
@@ -116,12 +118,11 @@ class ThreadBuffers(NamedTuple):
     computed: np.ndarray
     """The gradient before encoding, of shape (dim, 1). Without an encoder it aliases `gradient`."""
     residuals: np.ndarray
-    """The thread's part of the shared residuals. Downpour uses a copy, published at each exchange.
-    """
+    """The thread's row of `SharedBuffers.residuals`. Downpour publishes a copy at each exchange."""
     log: np.ndarray
     """The job log as int64 of shape (LOG_ROWS, 7); see `JOB_DTYPE`."""
     distances: np.ndarray
-    """A float64 view of the log's last two columns."""
+    """A float64 view of the job log's columns `view` and `length`."""
     sums: np.ndarray
     """Scratch buffer for sums of squares."""
 
@@ -168,15 +169,14 @@ def make_thread_buffers(
     encoder: Encoder | None = None,
     residuals: np.ndarray | None = None,
 ) -> ThreadBuffers:
-    """Allocate the buffers of thread `worker`.
+    """Allocate the private buffers of thread `worker`.
 
-    `slots` gives the slot that the thread updates and the slot of its view. `block` is the
-    coordinate range [start, end) that it owns, and `buffers` are the problem's scratch buffers.
+    `slots` gives the indices in `SharedBuffers.models` of the model that the thread updates and of
+    the copy that it reads. `block` is the coordinate range [start, end) that it owns, and `buffers`
+    are the problem's scratch buffers.
     """
-    cursor, touched = (
-        _padded_zeros(N_CURSORS, np.int64),
-        _padded_zeros(PICKS_OFFSET + buffers[1].size, np.int64),
-    )
+    cursor = _padded_zeros(N_CURSORS, np.int64)
+    touched = _padded_zeros(PICKS_OFFSET + buffers[1].size, np.int64)
     picks = touched[PICKS_OFFSET : PICKS_OFFSET + buffers[1].size]
     picks[:] = buffers[1]
     cursor[WORKER], cursor[MODEL_SLOT], cursor[VIEW_SLOT] = worker, *slots
@@ -184,11 +184,8 @@ def make_thread_buffers(
     cursor[GROUP_START], cursor[GROUP_SIZE] = worker, 1
     cursor[DRAW_LIMIT] = NEVER
     cursor[WRITTEN] = NEVER  # always measure the first job's view
-    cursor[READ_STEP], cursor[WRITTEN_SINCE_EXCHANGE], cursor[MEASURED_ROW] = (
-        NOTHING_READ,
-        NEVER,
-        -1,
-    )
+    cursor[READ_STEP], cursor[MEASURED_ROW] = NOTHING_READ, -1
+    cursor[WRITTEN_SINCE_EXCHANGE] = NEVER
     log = np.empty(LOG_ROWS, JOB_DTYPE)
     log["worker"] = worker
     gradient = np.zeros((dim, 1), dtype)

@@ -1,8 +1,9 @@
 # mypy: allow-untyped-defs
-"""Downpour SGD kernels: each thread updates a local copy and merges it periodically.
+"""Downpour SGD kernels: each of P threads updates a local copy and merges it periodically.
 
-Slot 0 holds the shared model. It is followed by three sets of P slots: the threads' copies, the
-models that they last read, and the offsets of the views that are being measured.
+The first model-sized vector holds the shared model. It is followed by three sets of P vectors: the
+threads' copies, the models that they last read, and the offsets of the copies whose distance from
+the virtual iterate x̃ (see `virtual_iterate`) is being measured.
 """
 
 from __future__ import annotations
@@ -72,20 +73,23 @@ def _reserve_steps(shared):
 
 @inlined
 def _release_steps(shared, private, left):
-    """Return the thread's unused reservations, and set its STEPS_LEFT to `left`."""
+    """Give back the steps that the thread reserved but did not take; set STEPS_LEFT to `left`."""
     add_atomic(shared.cells, RESERVED_STEPS, -max(private.cursor[STEPS_LEFT], 0))
     private.cursor[STEPS_LEFT] = left
 
 
 @inlined
 def release_after_nonfinite(shared, private):
-    """Release all reservations after a non-finite gradient: a finite one may never follow."""
+    """Give back a thread's reserved steps after a non-finite gradient, as it may never recover."""
     _release_steps(shared, private, _NO_RESERVATION)
 
 
 @inlined
 def prepare_job(shared, private, continues):
-    """Exchange if that is due or the thread is stopping. Return True if it may start a job."""
+    """Reserve steps for the thread, and return True if it may start a job.
+
+    Its local copy is merged into the shared model first, if that is due or the thread is stopping.
+    """
     cursor = private.cursor
     if continues and cursor[STEPS_LEFT] == 0:
         cursor[STEPS_LEFT] = _reserve_steps(shared)
@@ -102,7 +106,7 @@ def prepare_job(shared, private, continues):
 
 @inlined
 def make_step(shared, private):
-    """Count a local step, which gets its global number at the next exchange."""
+    """Count a step on the thread's local copy, which gets its global number at the next merge."""
     if private.cursor[STEPS_LEFT] == _NO_RESERVATION:
         private.cursor[STEPS_LEFT] = _reserve_steps(shared)
         if private.cursor[STEPS_LEFT] == 0:
@@ -115,9 +119,10 @@ def make_step(shared, private):
 
 @inlined
 def record_view(shared, private, x):
-    """Store the thread's own contribution to view − x̃. The next exchange adds that of the others.
+    """Begin to measure how far the thread's copy `x` is from the virtual iterate x̃.
 
-    The next measurement gets a random offset, so that it does not synchronize with the exchanges.
+    This stores the thread's own contribution, and the next merge adds that of the other threads.
+    The next measurement gets a random offset, so that it does not synchronize with the merges.
     """
     n_threads = shared.models.shape[0] // VECTORS_PER_THREAD
     read = flattened(shared.models[private.cursor[MODEL_SLOT] + n_threads][: shared.dim])
@@ -133,16 +138,15 @@ def record_view(shared, private, x):
 
 @noinline
 def exchange(shared, private):
-    """Merge the thread's steps and refresh its copy: x ← x + (x_i − r_i)/P, x_i ← x, r_i ← x.
+    """Merge a thread's steps into the shared model x, and refresh the thread's copy x_i.
 
-    The merged steps get consecutive step numbers.
+    With r_i the model that it last read: x ← x + (x_i − r_i)/P, x_i ← x, r_i ← x. The merged steps
+    get consecutive step numbers.
     """
     cursor, cells, slot = private.cursor, shared.cells, private.cursor[MODEL_SLOT]
     n_threads = shared.models.shape[0] // VECTORS_PER_THREAD
-    model, local = (
-        flattened(shared.models[0][: shared.dim]),
-        flattened(shared.models[slot][: shared.dim]),
-    )
+    model = flattened(shared.models[0][: shared.dim])
+    local = flattened(shared.models[slot][: shared.dim])
     read = flattened(shared.models[slot + n_threads][: shared.dim])
     lock(cells, LOCK)
     step = load_atomic(cells, STEP)
@@ -166,17 +170,16 @@ def exchange(shared, private):
         store_atomic(cells, STOP, FINISHED)
     _number_steps(private, step, n_threads)
     cursor[READ_STEP] = step + cursor[LOCAL_STEPS]
-    (
-        cursor[NUMBERED_ROWS],
-        cursor[LOCAL_STEPS],
-        cursor[WRITTEN_SINCE_EXCHANGE],
-        cursor[MEASURED_ROW],
-    ) = cursor[LOGGED], 0, 0, -1
+    cursor[NUMBERED_ROWS], cursor[MEASURED_ROW] = cursor[LOGGED], -1
+    cursor[LOCAL_STEPS], cursor[WRITTEN_SINCE_EXCHANGE] = 0, 0
 
 
 @noinline
 def _merge(model, local, read, n_threads):
-    """Perform the exchange. With P = 1 the model becomes an exact copy of the local one."""
+    """Add a thread's change `local` − `read`, divided by `n_threads`, to `model`; then reset both.
+
+    With one thread, the model becomes an exact copy of the local one.
+    """
     count = model.dtype.type(n_threads)  # avoid promoting float32 to float64
     for i in range(model.size):
         new = local[i] if n_threads == 1 else model[i] + (local[i] - read[i]) / count
@@ -187,11 +190,12 @@ def _merge(model, local, read, n_threads):
 
 @noinline
 def _set_ahead(ahead, view, read, residuals, local_stepsize, n_threads):
-    """Compute the view's offset from x̃: a copy moves P times as far as x̃, up to the residual."""
-    rest, stepsize = (
-        view.dtype.type(1.0 - 1.0 / n_threads),
-        view.dtype.type(local_stepsize / n_threads),
-    )
+    """Set `ahead` to how far a thread's steps have moved its copy from the virtual iterate x̃.
+
+    With P threads, a copy moves P times as far as x̃, up to the compression residual.
+    """
+    rest = view.dtype.type(1.0 - 1.0 / n_threads)
+    stepsize = view.dtype.type(local_stepsize / n_threads)
     for i in range(ahead.size):
         ahead[i] = rest * (view[i] - read[i])
     for i in range(residuals.size):
@@ -200,20 +204,26 @@ def _set_ahead(ahead, view, read, residuals, local_stepsize, n_threads):
 
 @noinline
 def _squared_view_distance(shared, worker, model, read, ahead):
-    """Return ‖x̃ − view‖², where x̃ includes the steps that the thread took before the view."""
+    """Return the squared distance from a thread's copy to the virtual iterate x̃.
+
+    x̃ includes the steps that the thread took before the copy was measured.
+    """
     total, n_encoding = 0.0, shared.residuals.shape[0]
     stepsize = np.float64(shared.stepsize[0]) / max(n_encoding, 1)
     for i in range(model.size):
-        of_others = np.float64(model[i]) - read[i]
-        for other in range(n_encoding):
-            of_others -= stepsize * shared.residuals[other, i, 0] * (other != worker)
-        total += (of_others - ahead[i]) ** 2
+        others_change = np.float64(model[i]) - read[i]
+        for thread in range(n_encoding):
+            others_change -= stepsize * shared.residuals[thread, i, 0] * (thread != worker)
+        total += (others_change - ahead[i]) ** 2
     return total
 
 
 @noinline
 def _number_steps(private, step, n_threads):
-    """Write the step numbers into the log. With one thread, each job read the preceding step."""
+    """Assign global step numbers, from `step` on, to the thread's newly merged jobs in its log.
+
+    With one thread, each job read the model of the preceding step.
+    """
     read = private.cursor[READ_STEP]
     for index in range(private.cursor[NUMBERED_ROWS], private.cursor[LOGGED]):
         row = private.log[index]

@@ -1,7 +1,8 @@
 # mypy: allow-untyped-defs
 """Thread groups for LAP-SGD and its variants: shard rotation and non-blocking model averaging.
 
-The slots hold the groups' model copies, then the threads' views, then scratch for averaging.
+`SharedBuffers.models` holds the groups' model copies, then the copies that the threads read, then
+scratch vectors for averaging.
 """
 
 from __future__ import annotations
@@ -41,11 +42,12 @@ _BEGAN, _MAX_GAP = _LAST + 2, _LAST + 3
 
 @jitable
 def select_shard(cursor):
-    """Return the data shard of the thread's current job, which rotates every second draw.
+    """Return the data shard of the thread's current job, which rotates every second job.
 
-    Rotating weights all shards of a group equally, whatever the threads' speeds, and uses each
-    draw of a shard once. Full and partial gradients alternate, so a shard must supply one of each.
-    Rotating at every draw would tie each block to half of the shards in a group of even size.
+    Rotating weights all shards of a thread group equally, whatever the threads' speeds, and uses
+    each minibatch of a shard once. Full and partial gradients alternate, so a shard must supply one
+    of each. Rotating at every job would tie each coordinate block to half of the shards in a group
+    of even size.
     """
     if cursor[GROUP_SIZE] == 1:
         return cursor[WORKER]
@@ -55,7 +57,7 @@ def select_shard(cursor):
 
 @inlined
 def begin_group_job(shared, cursor):
-    """Record the group's step count at the start of a job, after any blocking averaging."""
+    """Record the thread group's step count at the start of a job, after any blocking averaging."""
     if shared.settings[BLOCKING]:
         lock(shared.cells, LOCK)
         unlock(shared.cells, LOCK)
@@ -64,13 +66,13 @@ def begin_group_job(shared, cursor):
 
 @inlined
 def count_step(shared, cursor):
-    """Increment the group's step count and return the gradient's delay within the group."""
+    """Count a step of the thread's group, and return the gradient's delay within that group."""
     return add_atomic(shared.counts, cursor[MODEL_SLOT] * LINE, 1) - cursor[GROUP_READ_STEP]
 
 
 @noinline
 def set_mean(shared, x):
-    """Set `x` to the mean of the groups' copies."""
+    """Set `x` to the mean of the thread groups' model copies."""
     n_groups = shared.settings[GROUPS]
     set_zero(x)
     for group in range(n_groups):
@@ -82,7 +84,7 @@ def set_mean(shared, x):
 
 @inlined
 def average_if_due(shared, private, step, key):
-    """Average the copies if the group has taken K more steps and no averaging is running."""
+    """Average the thread groups' models if this group's period is over, unless another does."""
     offset, settings = private.cursor[MODEL_SLOT] * LINE, shared.settings
     period = settings[PERIOD] if step >= settings[LOCAL_FROM] else 1
     count = load_atomic(shared.counts, offset)
@@ -102,9 +104,12 @@ def average_if_due(shared, private, step, key):
 
 @noinline
 def average(shared, step, key):
-    """Average all or some groups: s_i = copy of x_i, a = mean of the s_i, x_i += a − s_i."""
+    """Average the models x_i of all or some thread groups, while their threads keep updating them.
+
+    With s_i a copy of x_i and a the mean of the s_i, the update is x_i += a − s_i.
+    """
     began = load_atomic(shared.cells, STEP)
-    n_groups, wanted = shared.settings[GROUPS], shared.settings[SAMPLED]
+    n_groups, n_sampled = shared.settings[GROUPS], shared.settings[SAMPLED]
     mean = shared.models[shared.models.shape[0] - 1][: shared.dim]
     first = shared.models.shape[0] - 1 - n_groups
     set_zero(mean)
@@ -114,7 +119,7 @@ def average(shared, step, key):
         store_atomic(shared.counts, offset + _LAST, load_atomic(shared.counts, offset))
         # Selection sampling: every subset of `wanted` groups is equally likely.
         draw = uniform(key, -8 - step * n_groups - group)
-        if draw * (n_groups - group) < wanted - n_chosen:
+        if draw * (n_groups - group) < n_sampled - n_chosen:
             copy = shared.models[first + n_chosen][: shared.dim]
             copy_columns(copy, 0, shared.models[group][: shared.dim])
             for i in range(mean.shape[0]):
@@ -124,14 +129,12 @@ def average(shared, step, key):
         else:
             shared.counts[offset + _LAST + 1] = 0
     for i in range(mean.shape[0]):
-        mean[i, 0] /= wanted
+        mean[i, 0] /= n_sampled
     for group in range(n_groups):
         slot = shared.counts[group * LINE + _LAST + 1]
         if slot > 0:
-            x, copy = (
-                flattened(shared.models[group][: shared.dim]),
-                shared.models[slot][: shared.dim],
-            )
+            x = flattened(shared.models[group][: shared.dim])
+            copy = shared.models[slot][: shared.dim]
             for i in range(x.size):
                 add_atomic(x, i, mean[i, 0] - copy[i, 0])
     ended, counts = load_atomic(shared.cells, STEP), shared.counts
@@ -140,5 +143,5 @@ def average(shared, step, key):
 
 
 def max_averaging_gap(counts: np.ndarray, n_steps: int) -> int:
-    """Return the largest number of steps from the start of one averaging to the end of the next."""
+    """Return the most steps from the start of one model averaging to the end of the next."""
     return int(max(counts[_MAX_GAP], n_steps - counts[_BEGAN]))

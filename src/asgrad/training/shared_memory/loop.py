@@ -155,11 +155,12 @@ def _descend_atomic(x, g, stepsize, scale):
 
 @inlined
 def begin_job(shared, private):
-    """Return True if the thread may start a job, and decide whether to measure its view.
+    """Return True if the thread may start a job, and decide whether to measure the job's view.
 
-    It may not if the run has ended or is paused, its log is full, or it has done its share. The
-    interval between measurements varies randomly from 0.5 to 1.5 times the requested one, so that
-    it does not synchronize with averaging.
+    The view is the model as the thread reads it, and its distance from the true model is measured
+    periodically. The interval varies randomly from 0.5 to 1.5 times the requested one, so that it
+    does not synchronize with averaging. No job may start if the run has ended or is paused, the
+    thread's log is full, or the thread has done its share.
     """
     cursor = private.cursor
     continues = cursor[LOGGED] < private.log.shape[0] and load_atomic(shared.cells, STOP) == 0
@@ -193,9 +194,10 @@ def is_usable(g, sums):
 
 @inlined
 def measure_view(shared, private, x):
-    """Log the squared distance from the thread's view to `x`, or to the virtual iterate x̃.
+    """Log the squared distance from the model that the thread read to the current model `x`.
 
-    Call this before the step is counted. Every write that it sees has then been counted earlier.
+    With an encoder or several model copies, the distance is to the virtual iterate x̃ instead. Call
+    this before the step is counted. Every write that it sees has then been counted earlier.
     """
     if private.cursor[MEASURED]:
         distances = private.distances[private.cursor[LOGGED]]
@@ -213,7 +215,7 @@ def measure_view(shared, private, x):
 
 
 def _begin(shared, private):
-    """Read the model according to the scheme. Return False if there is no further job."""
+    """Start a thread's job by reading the shared model. Return False if there is no further job."""
     cursor, kind = private.cursor, shared.settings[KIND]
     if not begin_job(shared, private):
         return False
@@ -228,11 +230,8 @@ def _begin(shared, private):
     cursor[READ_STEP] = load_atomic(shared.cells, STEP)
     if shared.settings[GROUPS] > 1:
         begin_group_job(shared, cursor)
-    copy_columns(
-        shared.models[cursor[VIEW_SLOT]][: shared.dim],
-        0,
-        shared.models[cursor[MODEL_SLOT]][: shared.dim],
-    )
+    view = shared.models[cursor[VIEW_SLOT]][: shared.dim]
+    copy_columns(view, 0, shared.models[cursor[MODEL_SLOT]][: shared.dim])
     if kind == LOCKED:
         unlock(shared.cells, LOCK)
     return True
@@ -297,7 +296,7 @@ def claim_step(factor, observe, shared, private):
 
 @jitable
 def is_partial(settings, draw):
-    """Return True if the gradient of `draw` updates only its thread's block."""
+    """Return True if a thread's gradient number `draw` updates only that thread's coordinates."""
     is_block_turn = (
         settings[BLOCKS] == ALTERNATING and draw % 2 == 1 and draw >= settings[PARTIAL_FROM]
     )
@@ -320,7 +319,8 @@ def _write_in_place(factor, observe, shared, private):
     if locked:
         lock(shared.cells, LOCK)
     delay = load_atomic(shared.cells, STEP) - private.cursor[READ_STEP]
-    # rare, and includes the largest view distances
+    # Always measure the view of a job with a new longest delay. Such jobs are rare, and they
+    # include the largest distances.
     if kind != DOWNPOUR and delay > private.cursor[MAX_DELAY]:
         private.cursor[MAX_DELAY], private.cursor[MEASURED] = delay, 1
     measure_view(shared, private, x)
@@ -380,7 +380,10 @@ def _write_and_publish(factor, observe, shared, private, row):
 
 @inlined
 def record_arrival(shared, private, is_finite):
-    """Start the job's log row, after `is_usable`. Return True if the gradient may be applied."""
+    """Start the log row of a computed gradient, and return True if the gradient may be applied.
+
+    `is_usable` must have been called, because it stores the gradient's norm.
+    """
     row = private.log[private.cursor[LOGGED]]
     private.distances[private.cursor[LOGGED], 0] = np.nan
     private.distances[private.cursor[LOGGED], 1] = private.sums[0]
@@ -400,7 +403,7 @@ def record_arrival(shared, private, is_finite):
 
 @inlined
 def end_job(private, n_written, reads_clock):
-    """Finish the job's log row, with the previous timestamp unless `reads_clock` is set."""
+    """Finish the job's log row. Without `reads_clock`, it reuses the previous job's end time."""
     cursor = private.cursor
     private.log[cursor[LOGGED], 3] = (
         nanoseconds() if reads_clock else private.log[cursor[LOGGED] - 1, 3]
@@ -420,7 +423,7 @@ def _copy(x, out):
 
 
 def _finish(encode, factor, observe, key, shared, private):
-    """Encode and apply the gradient according to the scheme, and log the job's outcome.
+    """Encode a thread's gradient, apply it to the shared model, and log the job's outcome.
 
     The gradient is encoded once, however many attempts follow. If it is dropped or misses the last
     step, the encoder state is rolled back. A job that misses the last step stays in flight and is
@@ -453,7 +456,7 @@ def _finish(encode, factor, observe, key, shared, private):
 
 
 def run_jobs(begin, finish, gradient, encode, factor, observe, data, key, shared, private):
-    """Run jobs until the run stops or the log is full. Works both compiled and as Python."""
+    """Run a thread's jobs until the run stops or its log is full, either compiled or as Python."""
     cursor = private.cursor
     while begin(shared, private):
         x = shared.models[cursor[VIEW_SLOT]][: shared.dim]
@@ -465,7 +468,7 @@ def run_jobs(begin, finish, gradient, encode, factor, observe, data, key, shared
 
 
 def _read_model(shared, x):
-    """Copy the current model into `x`, as consistently as the scheme allows; return its step."""
+    """Copy the shared model into `x`, under a lock if the scheme has one, and return its step."""
     kind, cells = shared.settings[KIND], shared.cells
     if kind == LEASHED:
         word = acquire_latest(shared)
@@ -485,7 +488,7 @@ def _read_model(shared, x):
 
 @compiled(types.void(types.int64[::1]))
 def prepare(cells):
-    """Initialize the locks, before any thread starts."""
+    """Initialize the mutexes of the model and the stepsize rule, before any thread starts."""
     make_mutex(cells, LOCK)
     make_mutex(cells, RULE_LOCK)
 

@@ -57,14 +57,14 @@ class SharedMemoryRuntime(PoolRuntime):
         )  # fmt: skip
 
     def result(self, status: StopReason) -> tuple[Trace, np.ndarray]:
-        """Return the trace and the final model. A single thread is replayable with any scheme."""
+        """Return the trace and the final model. With one thread, any run can be replayed."""
         replayable = self._scheme.is_consistent or self.pool.n_threads == 1
         bound = {**self.bound, **self.pool.bound}
         return self._make_result(self.pool.tables(), status, bound=bound, replayable=replayable)
 
 
 def _check_recipe(recipe: Recipe, scheme: Scheme) -> None:
-    """Raise if the recipe needs a server, or delays that the scheme does not know in time."""
+    """Raise if the recipe needs a server, or delays that the scheme learns only after a step."""
     hint = "or use workers=ag.Threads() (--on threads)."
     if recipe.method != Pure():
         raise AsgradError(

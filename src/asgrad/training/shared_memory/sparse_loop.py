@@ -50,7 +50,10 @@ _CLOCK_INTERVAL = 8
 
 @inlined
 def _descend(x, columns, n_outputs, g, shared, private):
-    """Compute x −= γ (factor · g) on the nonzeros in the write range, rounded as on a server."""
+    """Compute x −= γ (factor · g) for a sparse g, on the coordinates that the thread may update.
+
+    `columns` are the positions of the nonzeros. The rounding is that of a server step.
+    """
     # hoisted: LLVM must assume that x aliases them
     stepsize, scale = shared.stepsize[0], private.scale[0]
     is_atomic, (first, end) = shared.settings[KIND] == ATOMIC, write_range(shared, private)
@@ -70,7 +73,7 @@ def _descend(x, columns, n_outputs, g, shared, private):
 
 
 def _run_jobs(gradient, encode, factor, observe, data, key, shared, private):
-    """Run jobs until the run stops or the log is full. Encoders are not supported."""
+    """Run a thread's sparse jobs until the run stops or its log is full. No encoder is used."""
     cursor, cells, kind = private.cursor, shared.cells, shared.settings[KIND]
     model, touched = shared.models[cursor[MODEL_SLOT]][: shared.dim], private.touched
     x, g = flattened(model), flattened(private.gradient)

@@ -80,20 +80,20 @@ _END = JOB_DTYPE.names.index("end")  # type: ignore[union-attr]
 
 
 class ThreadLimits(NamedTuple):
-    """Limits that the threads enforce themselves."""
+    """The stop criteria that the threads check themselves, between two jobs."""
 
     steps: float = math.inf
     jobs: float = math.inf
-    refused: int = 0
+    nonfinite: int = 0
     """Number of gradients with NaN or infinity that is tolerated."""
 
     def settings(self) -> dict[int, int]:
-        """Return the limits as entries of the settings array."""
+        """Return the limits, keyed by their indices in `SharedBuffers.settings`."""
         steps, jobs = (int(min(limit, NEVER)) for limit in (self.steps, self.jobs))
-        return {STEPS: steps, JOBS: jobs, MAX_NONFINITE: self.refused}
+        return {STEPS: steps, JOBS: jobs, MAX_NONFINITE: self.nonfinite}
 
     def share(self, n_threads: int) -> int:
-        """Return the number of jobs per thread in a balanced run."""
+        """Return the number of jobs per thread if all threads must do equally many."""
         if min(self.steps, self.jobs) == math.inf:
             raise AsgradError(
                 "SharedMemory: balanced=True requires a limit on steps or jobs, got neither. "
@@ -113,7 +113,7 @@ class SharedMemoryPool:
         The scheme and its options.
     parts : Parts
         The recipe's parts. Only the stepsize rule and the encoder are used.
-    rules : Rules
+    rules : KernelParameters
         Parameters of their kernels.
     x : numpy.ndarray of shape (dim,)
         Initial model, in the dtype of the run.
@@ -167,7 +167,7 @@ class SharedMemoryPool:
         """Set once a thread has seen that the run is over."""
         self._aborted = False
         self._dim, self._dtype, self._stepsize = problem.dim, dtype, stepsize
-        self._size = math.sqrt(squared_norm(x))
+        self._initial_norm = math.sqrt(squared_norm(x))
         self._data, self._key = problem.packed(x.dtype), key
         self._work = _make_loop(problem, scheme.takes_sparse and encoder is None, parts, dtype)
         self._model_reader = loop.get_model_reader(dtype)
@@ -183,11 +183,8 @@ class SharedMemoryPool:
         ]  # fmt: skip
         self._share = limits.share(n_threads) if workers.balanced else NEVER
         for private, group in zip(self._buffers, groups, strict=True):
-            private.cursor[[DRAW_LIMIT, GROUP_START, GROUP_SIZE]] = (
-                self._share,
-                group.start,
-                len(group),
-            )
+            private.cursor[DRAW_LIMIT] = self._share
+            private.cursor[GROUP_START], private.cursor[GROUP_SIZE] = group.start, len(group)
         self.logs: list[np.ndarray] = []
         """Flushed job logs in order of arrival. Each is a `JOB_DTYPE` array from one thread."""
         self._origin_ns, self._start_seconds = now(), 0.0  # reset when the threads start
@@ -273,7 +270,7 @@ class SharedMemoryPool:
         return (now() - self._origin_ns) / 1e9
 
     def state(self) -> dict[str, np.ndarray]:
-        """Return copies of the arrays that `restore` needs besides the logs, while paused."""
+        """Return copies of the models and encoder states for a checkpoint, while paused."""
         n_groups = int(self.shared.settings[GROUPS])
         copies = self.shared.models[:n_groups, : self._dim]
         return {
@@ -302,7 +299,7 @@ class SharedMemoryPool:
 
     @property
     def n_logged(self) -> int:
-        """Number of jobs in the flushed logs."""
+        """Number of jobs that the threads have moved from their buffers to `logs`."""
         return sum(log.size for log in self.logs)
 
     @property
@@ -312,16 +309,16 @@ class SharedMemoryPool:
 
     @property
     def bound(self) -> dict[str, float]:
-        """Constants for the trace header that the consistency bounds need.
+        """Constants for the trace header, which bounds on the distance between models need.
 
-        "apart" is the largest gap between averagings, in steps. "rounding" approximates the
-        rounding error of one step, in units of the stepsize.
+        "apart" is the largest gap between averagings of the thread groups, in steps. "rounding"
+        approximates the rounding error of one step, in units of the stepsize.
         """
         counts, constants = self.shared.counts, dict[str, float]()
         if counts.size > LINE:
             constants["apart"] = max_averaging_gap(counts, self.n_steps)
         if self._dtype == "float32":  # negligible in float64
-            size = max(self._size, math.sqrt(squared_norm(self.read_model()[1])))
+            size = max(self._initial_norm, math.sqrt(squared_norm(self.read_model()[1])))
             if np.isfinite(size):
                 constants["rounding"] = float(np.finfo(self._dtype).eps) * size / self._stepsize
         return constants
@@ -363,7 +360,7 @@ class SharedMemoryPool:
                 private.cursor[LOGGED] = private.cursor[NUMBERED_ROWS] = 0
 
     def _await_more_work(self, private: ThreadBuffers) -> bool:
-        """Wait while other threads finish their shares or their reserved steps.
+        """Wait while other threads finish their share of the jobs or the steps that they reserved.
 
         Return True if steps remain because reservations were released or gradients were dropped.
         """
@@ -402,7 +399,7 @@ def _updated_range(
     settings: np.ndarray, blocks: list[tuple[int, int]], groups: list[range], dim: int, shard: int,
     draw: int,
 ) -> tuple[int, int]:  # fmt: skip
-    """Return the coordinate range that the gradient of `shard` and `draw` updates."""
+    """Return the coordinate range that gradient number `draw` of a data `shard` updates."""
     group = groups[shard]
     thread = group[(group.index(shard) - draw // 2) % len(group)]
     return blocks[thread] if loop.is_partial(settings, draw) else (0, dim)

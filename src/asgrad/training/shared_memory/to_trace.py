@@ -14,7 +14,7 @@ _STATUSES = {DROPPED: JobStatus.DROPPED, NONFINITE: JobStatus.LOST, IN_FLIGHT: J
 
 
 def split_by_thread(log: np.ndarray) -> list[np.ndarray]:
-    """Split a log into one array per thread, preserving the order of each thread's jobs."""
+    """Split a job log into one array per thread, preserving the order of each thread's jobs."""
     log = log[np.argsort(log["worker"], kind="stable")]
     edges = np.flatnonzero(np.diff(log["worker"], prepend=-1, append=-1))
     return [log[begin:end] for begin, end in pairwise(edges)]
@@ -49,9 +49,9 @@ def logs_to_tables(logs: list[np.ndarray], stepsize: float) -> Tables:
         thread_ends = ends[begin:end]
         np.maximum.accumulate(thread_ends, out=thread_ends)
         starts[begin + 1 : end], draw[begin:end] = thread_ends[:-1], np.arange(end - begin)
-    fate = np.full(len(rows), JobStatus.APPLIED, np.int8)
+    statuses = np.full(len(rows), JobStatus.APPLIED, np.int8)
     for code, status in _STATUSES.items():
-        fate[step == code] = status
+        statuses[step == code] = status
     # A view may have been measured for a gradient that was then not applied.
     distance, length = (np.where(used, np.sqrt(rows[name]), np.nan) for name in ("view", "length"))
     with np.errstate(over="ignore"):  # tiny stepsizes overflow
@@ -63,8 +63,8 @@ def logs_to_tables(logs: list[np.ndarray], stepsize: float) -> Tables:
         draw=draw[order],
         assign_time=starts[order],
         start_time=starts[order],
-        arrival_time=np.where(fate == JobStatus.IN_FLIGHT, np.nan, ends)[order],
-        fate=fate[order],
+        arrival_time=np.where(statuses == JobStatus.IN_FLIGHT, np.nan, ends)[order],
+        fate=statuses[order],
         retries=rows["retries"][order].astype(np.int32),
         view_distance=distance[order],
         gradient_length=length[order],
@@ -73,7 +73,7 @@ def logs_to_tables(logs: list[np.ndarray], stepsize: float) -> Tables:
 
 
 def _make_contributions(step: np.ndarray, n_steps: int) -> Contributions:
-    """Return the contributions table, in which each step uses exactly one job."""
+    """Return the trace's table of which job each step used, given the `step` of each job."""
     job = np.empty(n_steps, np.int64)
     job[step[step >= 0]] = np.flatnonzero(step >= 0)
     steps = np.arange(n_steps)

@@ -1,9 +1,10 @@
 # mypy: allow-untyped-defs
-"""The virtual iterate x̃, the path of uncompressed SGD against which views are measured.
+"""The virtual iterate x̃: the path of uncompressed SGD, to which the threads' reads are compared.
 
 x̃ is not stored, because small updates to a model-sized value would be lost to rounding. Instead
-each thread accumulates its encoder's residual k_i = Σ factor · (reach · g − encoded g), so that x̃
-= x − γ Σ_i k_i. With several groups, x̃ is the mean over their copies.
+each thread accumulates its encoder's residual k_i = Σ factor · (reach · g − encoded g), where
+`reach` is the total effect of a gradient on the model in units of γ g. Then x̃ = x − γ Σ_i k_i.
+With several thread groups, x̃ is the mean over their copies.
 """
 
 from __future__ import annotations
@@ -19,10 +20,8 @@ from asgrad.memory.constants import GROUPS
 def accumulate_residual(shared, private, first, end):
     """Add the part of the gradient that the encoder withheld to the residual, on [first, end)."""
     residual = flattened(private.residuals)[first:end]
-    computed, encoded = (
-        flattened(private.computed)[first:end],
-        flattened(private.gradient)[first:end],
-    )
+    computed = flattened(private.computed)[first:end]
+    encoded = flattened(private.gradient)[first:end]
     factor, reach = private.scale[0], residual.dtype.type(shared.reach)
     for i in range(residual.size):
         residual[i] += factor * (reach * computed[i] - encoded[i])
@@ -30,7 +29,10 @@ def accumulate_residual(shared, private, first, end):
 
 @noinline
 def squared_distance_to_virtual(shared, x, view):
-    """Return ‖x̃ − view‖², given the writes so far. `x` is the model or one group's copy."""
+    """Return the squared distance from a thread's `view` of the model to the virtual iterate x̃.
+
+    x̃ reflects the writes so far. `x` is the shared model, or the copy of one thread group.
+    """
     n_groups, stepsize, total = shared.settings[GROUPS], np.float64(shared.stepsize[0]), 0.0
     for i in range(view.shape[0]):
         difference = np.float64(x[i, 0]) - view[i, 0] if n_groups == 1 else 0.0

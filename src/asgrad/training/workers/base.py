@@ -92,7 +92,7 @@ class Job:
     gradient: np.ndarray | None = None
     """The gradient, from its arrival until the first step that uses it."""
     slot: int = -1
-    """Index of the job's slot in the server state."""
+    """Index of the job in the server's table of open jobs."""
     work: int = 1
     """Number of gradients that the job computes. A session may overwrite it before the arrival."""
     fresh: bool = False
@@ -102,7 +102,7 @@ class Job:
     seconds: float = 0.0
     """If > 0, the worker trains this long, for at least one step, and `work` is only a forecast."""
     assigned_work: int = 0
-    """The value of `work` that the server knows."""
+    """The number of gradients that the server assigned, before the worker reported the real one."""
     samples: int = 0
     """Number of samples that the job used, if the session reports it; otherwise 0."""
 
@@ -114,26 +114,26 @@ class Arrival(NamedTuple):
     gradient: np.ndarray | None
     """Float array of shape (dim, 1), or None if the job failed."""
     failure: str = ""
-    refused: bool = False
+    nonfinite: bool = False
     """True if the gradient contained NaN or infinity. This is not a worker failure."""
-    gone: bool = False
+    offline: bool = False
     """True if the worker accepts no more jobs until it rejoins."""
 
 
 def make_arrival(job: Job, result: np.ndarray | str) -> Arrival:
     """Return the arrival for `result`: a gradient, or the reason why it was rejected."""
     if isinstance(result, str):
-        return failed_arrival(job, result)._replace(refused=True)
+        return failed_arrival(job, result)._replace(nonfinite=True)
     return Arrival(job, result)
 
 
-def failed_arrival(job: Job, reason: str, gone: bool = False) -> Arrival:
-    """Return the arrival of a job that failed for `reason`; `gone` marks its worker as offline."""
-    return Arrival(job, None, format_failure(job.worker, job.draw, reason), gone=gone)
+def failed_arrival(job: Job, reason: str, offline: bool = False) -> Arrival:
+    """Return the arrival of a job that failed for `reason`; its worker may also be `offline`."""
+    return Arrival(job, None, format_failure(job.worker, job.draw, reason), offline=offline)
 
 
 def format_failure(worker: int, draw: int, reason: str) -> str:
-    """Return the failure message for a worker's draw."""
+    """Return the message for a failure of a worker's gradient number `draw`."""
     return f"worker {worker}, draw {draw}: {reason}"
 
 
@@ -172,7 +172,7 @@ class Stopwatch:
 
 
 class ServerModel(Protocol):
-    """The part of the server's `ModelUpdater` that a session may use to publish every step."""
+    """The server's model and step hooks, for a backend that sends every step to its workers."""
 
     n_steps: int
     in_place: bool
@@ -181,7 +181,7 @@ class ServerModel(Protocol):
 
     @property
     def download_payload(self) -> np.ndarray:
-        """The compressed difference of the last step, valid until the next one."""
+        """The compressed model difference of the last step, valid until the next step."""
 
     def model(self, step: int) -> np.ndarray:
         """Return a view of x_step, of shape (dim, 1)."""
@@ -204,7 +204,7 @@ class RunContext:
     The call may also process events from other threads, and may submit jobs before it returns. It
     returns True if events are still pending; call it again when idle, even with no events.
     """
-    wanted: threading.Event
+    wake: threading.Event
     """Set to wake the thread that called `train`, because the run has ended or because no other
     thread will process the pending events.
     """
@@ -212,7 +212,7 @@ class RunContext:
     """Time limit of the run in seconds."""
     interrupt: Callable[[], None] = lambda: None
     """Ask the run to stop, as Ctrl-C does. Thread-safe."""
-    next_alarm: Callable[[], float] = lambda: math.inf
+    next_timer: Callable[[], float] = lambda: math.inf
     """Return the time at which the method's next timer fires."""
     saved_state: Mapping[str, object] | None = None
     """The value of `Session.state` in the checkpoint that is being resumed."""
@@ -233,7 +233,7 @@ class RunContext:
     updater: ServerModel | None = None
     """The server's model versions and steps, for sessions that publish every step."""
     payload_bytes: PayloadSize = Parts().code_bytes
-    """The recipe's `code_bytes`, from which simulated links take the sizes of messages."""
+    """Computes the size of an encoded gradient, which sets its transfer time on simulated links."""
 
 
 class Workers(ABC):
@@ -246,13 +246,14 @@ class Workers(ABC):
     is_virtual: ClassVar[bool] = False
     """True if the session drives the run's clock and nothing runs in the background."""
     open_membership = False
-    """True if the problem's `n_workers` is only a capacity, of which workers take the lowest free
-    slots. Slots that were never used do not appear in the trace.
+    """True if workers may join at any time and take the lowest free index, up to `n_workers`.
+
+    Indices that were never used do not appear in the trace.
     """
     expected_workers: int | None = None
-    """With open membership, the number of workers from which defaults are derived (default: 4)."""
+    """If workers may join at any time, their expected number, from which defaults are derived."""
     reads_current_model = False
-    """True if the session reads the `x` of `submit` only during that call."""
+    """True if `Session.submit` has finished reading the model when it returns."""
 
     @property
     def times_label(self) -> str:
@@ -278,7 +279,7 @@ class TraceFields(TypedDict, total=False):
 
 
 class Session(ABC):
-    """The workers of one run. Only the run itself calls `submit`, `wait` and `close`."""
+    """The running workers of one training run. Only the run calls `submit`, `wait` and `close`."""
 
     sends: bool = False
     """True if sending a gradient takes time. Each job then records its `finish_time`."""
@@ -305,15 +306,15 @@ class Session(ABC):
         """Return True if an offline worker may still join."""
         return False
 
-    def is_away(self, worker: int) -> bool:
+    def is_offline(self, worker: int) -> bool:
         """Return True if `worker` is offline when the run resumes from a checkpoint.
 
-        With open membership, this is also asked when a new run starts.
+        If workers may join at any time, this is also asked when a new run starts.
         """
         return False
 
     def state(self) -> Mapping[str, object] | None:
-        """Return the JSON-serializable state that a resumed session needs."""
+        """Return the workers' state to store in a checkpoint, as JSON-serializable values."""
         return None
 
     def encoder_states(self) -> ArrayLike | None:
@@ -325,7 +326,7 @@ class Session(ABC):
         return None
 
     def trace_fields(self) -> TraceFields:
-        """Return this session's fields of the trace header. Called after `close`."""
+        """Return the trace header fields that this backend supplies. Called after `close`."""
         return {}
 
     @abstractmethod
@@ -348,8 +349,8 @@ class FailurePolicy:
     restarts: int
 
     @classmethod
-    def of(cls, options: Workers) -> FailurePolicy:
-        """Return the policy given by the attributes of the backend `options`."""
+    def from_options(cls, options: Workers) -> FailurePolicy:
+        """Return the validated timeout and restart options of the backend `options`."""
         names = [option.name for option in fields(cls)[1:]]
         return cls(type(options).__name__, *(getattr(options, name) for name in names))
 
@@ -369,7 +370,7 @@ class FailurePolicy:
 class WorkerHealth:
     """The recent job durations and the failure count of one worker."""
 
-    limits: FailurePolicy
+    policy: FailurePolicy
     durations: deque[float] = field(default_factory=lambda: deque(maxlen=_MEDIAN_WINDOW))
     failures: int = 0
     """Number of consecutive failures. Decentralized training counts all failures."""
@@ -385,19 +386,19 @@ class WorkerHealth:
     def timeout(self) -> float:
         """Seconds after which a job of this worker is abandoned."""
         if len(self.durations) < _MIN_JOBS:
-            return max(self.limits.first_deadline, self.extended_timeout)
-        relative = self.limits.timeout_factor * statistics.median(self.durations)
-        return max(self.limits.min_timeout, relative, self.extended_timeout)
+            return max(self.policy.first_deadline, self.extended_timeout)
+        relative = self.policy.timeout_factor * statistics.median(self.durations)
+        return max(self.policy.min_timeout, relative, self.extended_timeout)
 
     @property
     def is_unresponsive(self) -> bool:
         """True after more than `restarts` consecutive timeouts."""
-        return self.n_timeouts > self.limits.restarts
+        return self.n_timeouts > self.policy.restarts
 
     @property
     def backoff(self) -> float:
-        """1 for a responsive worker; otherwise 2, 4, 8, ... with each further timeout."""
-        return 2.0 ** min(max(self.n_timeouts - self.limits.restarts, 0), 30)
+        """Factor on waits for this worker: 1 if it responds, else doubling with each timeout."""
+        return 2.0 ** min(max(self.n_timeouts - self.policy.restarts, 0), 30)
 
     @property
     def retry_delay(self) -> float:
@@ -410,7 +411,10 @@ class WorkerHealth:
         self.extended_timeout, self._n_since_timeout = max(self.extended_timeout, 2 * missed), 0
 
     def record_duration(self, seconds: float) -> None:
-        """Record a finished job. An extended timeout lasts until the median has adapted."""
+        """Record a finished job's duration.
+
+        A timeout that was extended after a miss lasts until the median duration has adapted.
+        """
         self.durations.append(seconds)
         self._n_since_timeout += 1
         if self._n_since_timeout == _MEDIAN_WINDOW:
@@ -419,7 +423,7 @@ class WorkerHealth:
     def record_failure(self) -> bool:
         """Count a failure. Return True if the worker has used up its restarts."""
         self.failures += 1
-        return self.failures > self.limits.restarts
+        return self.failures > self.policy.restarts
 
 
 _PAUSES: deque[list[float]] = deque(maxlen=1000)
@@ -461,7 +465,7 @@ class TimeoutClock:
             self._resumed_at = now
         self._last_check = now
 
-    def after(self, started: float) -> float:
+    def elapsed_since(self, started: float) -> float:
         """Return the seconds since `started` or the last suspension, whichever is later."""
         passed, now = self._clock() - max(started, self._resumed_at), time.monotonic()
         spans = (min(end, now) - max(begin, now - passed) for begin, end in _PAUSES.copy())
@@ -557,12 +561,12 @@ class Computation:
         work: int = 1,
         mark: RollbackMark | None = None,
     ) -> bool:
-        """Compute job `draw` at `x` into `out`, both of shape (dim, 1). Return True if finite.
+        """Write a job's gradient at `x` to `out`, both of shape (dim, 1). Return True if finite.
 
-        The job consists of `work` gradients. A non-finite gradient is never encoded, because
-        encoding could hide the problem. An encoding that overflows, as it can for values near the
-        largest float, also counts as non-finite. With a `mark`, the encoder state is first rolled
-        back to it, and this job can be undone later.
+        The job consists of `work` gradients, and `draw` selects its minibatches. A non-finite
+        gradient is never encoded, because encoding could hide the problem. An encoding that
+        overflows, as it can for values near the largest float, also counts as non-finite. With a
+        `mark`, the encoder state is first rolled back to it, and this job can be undone later.
         """
         if mark is not None:
             self.encoder_state.roll_back(mark)
@@ -598,11 +602,11 @@ class Computation:
 
     def for_worker(self, worker: int) -> Computation:
         """Return a computation for `worker` that shares these buffers; never run both at once."""
-        other = copy(self)
-        other._worker = worker
+        computation = copy(self)
+        computation._worker = worker
         n_blocks, dim, _ = self.encoder_state.blocks.shape
-        other.encoder_state = EncoderState(n_blocks, dim, self._dtype)
-        return other
+        computation.encoder_state = EncoderState(n_blocks, dim, self._dtype)
+        return computation
 
 
 def make_computation(context: RunContext, worker: int) -> Computation:
@@ -621,7 +625,10 @@ def has_lost_encoder_state(context: RunContext, worker: int) -> bool:
 
 
 def make_job_history(context: RunContext, fresh: bool) -> JobHistory | None:
-    """Return a new job history, or None for a stateless encoder. See `JobHistory` for `fresh`."""
+    """Return a tracker of the jobs that may have to be undone, or None for a stateless encoder.
+
+    `fresh` is True if the worker has lost its encoder state.
+    """
     if n_state_blocks(context.encoder) == 0:
         return None
     return JobHistory(fresh)
@@ -636,14 +643,14 @@ def warm_up(context: RunContext) -> None:
 
 
 def try_first_draws(compute: Callable[[int], object]) -> None:
-    """Call `compute` with draws 0, 1, ... until one succeeds.
+    """Call `compute` with the minibatch indices 0, 1, ... until one call succeeds.
 
     A few bad samples should fail only their own jobs, not the start of the run.
 
     Raises
     ------
     AsgradError
-        The error of draw 0, if all `_N_TRIAL_DRAWS` draws fail.
+        The error of the first call, if all `_N_TRIAL_DRAWS` calls fail.
     """
     errors = []
     for draw in range(_N_TRIAL_DRAWS):

@@ -27,7 +27,10 @@ class TrackedJob(Protocol):
 
 
 class RollbackMark(NamedTuple):
-    """The jobs that precede a job, identified by their draws (−1 for none)."""
+    """Tells a worker which of its earlier jobs still count for its encoder state.
+
+    Jobs are identified by their draw, the index of their first gradient, or by −1 for none.
+    """
 
     delivered: int
     """The last job that the server is known to have accepted. No rollback goes past it."""
@@ -50,7 +53,10 @@ class JobHistory:
         self._lock = threading.Lock()
 
     def begin_job(self, job: TrackedJob) -> RollbackMark:
-        """Register a starting job, set its `fresh` flag and return its rollback mark."""
+        """Register a starting job, and return the earlier jobs that its encoder state must reflect.
+
+        The job's `fresh` flag is set if it starts from a reset encoder state.
+        """
         with self._lock:
             while self._jobs and self._jobs[0].delivered:
                 self._delivered = self._jobs.popleft().draw
@@ -66,7 +72,7 @@ class JobHistory:
 
     @property
     def delivered(self) -> int:
-        """Draw of the last job that the server accepted, or −1 if none since the worker started."""
+        """Gradient index of the last accepted job, or −1 if none since the worker started."""
         with self._lock:
             return max((job.draw for job in self._jobs if job.delivered), default=self._delivered)
 
@@ -102,7 +108,7 @@ class EncoderState:
         self._lock = threading.Lock()
 
     def roll_back(self, mark: RollbackMark) -> None:
-        """Undo all jobs after `mark.after`, and free the copies that are no longer needed."""
+        """Undo the encoder updates of the jobs after `mark.after`, and free unneeded copies."""
         with self._lock:
             while self._saved and self._saved[-1][0] > mark.after:
                 self.blocks = self._saved.pop()[1]
@@ -110,12 +116,12 @@ class EncoderState:
                 self._saved.popleft()
 
     def save_before(self, draw: int) -> None:
-        """Save the current state before the job `draw` modifies it."""
+        """Save the encoder state before the job with gradient index `draw` modifies it."""
         with self._lock:
             self._saved.append((draw, self.blocks))
             self.blocks = self.blocks.copy()
 
     def after(self, draw: int) -> np.ndarray:
-        """Return the state after the job `draw` and before the next job."""
+        """Return the encoder state as the job with gradient index `draw` left it."""
         with self._lock:
             return next((blocks for later, blocks in self._saved if later > draw), self.blocks)

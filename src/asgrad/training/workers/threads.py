@@ -54,19 +54,19 @@ _EXITING: weakref.WeakKeyDictionary[threading.Thread, float] = weakref.WeakKeyDi
 """Threads that may still be running a job, and the seconds to wait for each at exit."""
 
 
-def join_at_exit(threads: Iterable[threading.Thread], records: Iterable[WorkerHealth]) -> None:
+def join_at_exit(threads: Iterable[threading.Thread], healths: Iterable[WorkerHealth]) -> None:
     """Make the process wait at exit for `threads`, which may still be running their last job.
 
     A thread that returns from torch while the interpreter shuts down would abort the process. The
-    wait is limited to twice the longest job in `records`, but is at least 30 seconds.
+    wait is limited to twice the longest job in `healths`, but is at least 30 seconds.
     """
-    timeouts = [2 * seconds for record in records for seconds in list(record.durations)]
+    timeouts = [2 * seconds for health in healths for seconds in list(health.durations)]
     _EXITING.update(dict.fromkeys(threads, max([_MIN_EXIT_TIMEOUT, *timeouts])))
 
 
 @atexit.register
 def _wait_for_last_jobs() -> None:
-    """Join the registered threads, each with its timeout."""
+    """At exit, wait for the worker threads that are still running a job, each up to its timeout."""
     start = time.monotonic()
     with suppress(KeyboardInterrupt):
         for thread, wait_timeout in list(_EXITING.items()):
@@ -121,12 +121,12 @@ class Threads(Workers):
                     "Threads: sleep must be a plain worker time model, got "
                     f"{self.sleep.label}. Remove the conditions, or use ag.Virtual."
                 )
-        FailurePolicy.of(self)
+        FailurePolicy.from_options(self)
 
     def open(self, context: RunContext) -> Session:
         """Compile or load the kernels, then start the threads of the run described by `context`."""
-        n, limits = context.problem.n_workers, FailurePolicy.of(self)
-        limits.check_workers(n)
+        n, policy = context.problem.n_workers, FailurePolicy.from_options(self)
+        policy.check_workers(n)
         pauses = SleepSchedule(
             self, n, context.seed, context.get_past_tables, context.problem.owner_names
         )
@@ -136,7 +136,7 @@ class Threads(Workers):
         try:
             for i in range(n):
                 is_reset = has_lost_encoder_state(context, i)
-                session.add(_ThreadWorker(context, pauses, i, WorkerHealth(limits), is_reset))
+                session.add(_ThreadWorker(context, pauses, i, WorkerHealth(policy), is_reset))
         except BaseException:  # out of memory or threads
             session.close()
             raise
@@ -144,18 +144,22 @@ class Threads(Workers):
 
 
 class SleepSchedule:
-    """The time that each worker thread sleeps after computing a job.
+    """The time that each worker thread sleeps after computing a job, to emulate slow workers.
 
     Parameters
     ----------
-    workers : Threads
-        Provides the `slowdown` and `sleep` options.
+    slowdown : sequence of float, or None
+        Factor by which each worker's jobs are lengthened.
+    sleep : Times or None
+        Model of the additional seconds per job.
     n_workers : int
         Number of workers.
     seed : int
         Seed of the sleep times.
     past : callable, optional
         Returns the trace tables of a resumed run, to restore stateful time models.
+    owners : tuple of str
+        Names of the workers' data owners, which are matched to the rows of a table of times.
     """
 
     def __init__(
@@ -174,7 +178,7 @@ class SleepSchedule:
         self.names = list(self._sleep.names) if self._sleep else []
         precompile(self._sleep and self._sleep.seconds)
 
-    def after(
+    def seconds_after(
         self, worker: int, draw: int, start: float, duration: float, n_sleeps: int = 1
     ) -> float:
         """Return the seconds to sleep after a job that began at `start` and took `duration`.
@@ -206,7 +210,7 @@ class _ThreadSession(Session):
         """Queue `job` at the model `x`. Return False if its worker accepts no more jobs."""
         with self._swap_lock:
             worker = self._workers[job.worker]
-            if worker.gone:
+            if worker.offline:
                 return False
             worker.put(job, x)
             return True
@@ -217,23 +221,25 @@ class _ThreadSession(Session):
         Workers deliver all other events themselves, which saves one thread wake-up per gradient.
         """
         now = self._context.clock
-        self._context.wanted.wait(min(max(until - now(), 0.0), POLL_INTERVAL))
+        self._context.wake.wait(min(max(until - now(), 0.0), POLL_INTERVAL))
         self._timeout_clock.check_suspension()
         timed_out: list[Arrival] = []
         for index, worker in enumerate(self._workers):
-            job, timeout = worker.running, worker.record.timeout
+            job, timeout = worker.running, worker.health.timeout
             if job is None:
                 continue
-            if self._timeout_clock.after(job.start_time) > timeout:
+            if self._timeout_clock.elapsed_since(job.start_time) > timeout:
                 with self._swap_lock:  # no job may be put in the abandoned inbox
                     replacement = worker.replace_if_running(job)
                     if replacement is None:
                         continue
                     self._workers[index] = replacement
-                worker.record.record_timeout(timeout)
+                worker.health.record_timeout(timeout)
                 timed_out.append(
                     failed_arrival(
-                        job, f"no answer within {timeout:.3g} s", gone=replacement.record_failure()
+                        job,
+                        f"no answer within {timeout:.3g} s",
+                        offline=replacement.record_failure(),
                     )
                 )
         return timed_out
@@ -254,8 +260,8 @@ class _ThreadSession(Session):
             worker.stop()
         for worker in self._workers:
             worker.thread.join(timeout=0.5)
-        records = [worker.record for worker in self._workers]
-        join_at_exit([worker.thread for worker in self._workers], records)
+        healths = [worker.health for worker in self._workers]
+        join_at_exit([worker.thread for worker in self._workers], healths)
         self._data = None
 
 
@@ -267,24 +273,24 @@ class _ThreadWorker:
         context: RunContext,
         pauses: SleepSchedule,
         index: int,
-        record: WorkerHealth,
+        health: WorkerHealth,
         fresh: bool = False,
     ):
-        self._settings = (context, pauses, index, record)
+        self._settings = (context, pauses, index, health)
         self.history = make_job_history(context, fresh)
         self.inbox: queue.SimpleQueue[tuple[Job, np.ndarray] | None] = queue.SimpleQueue()
         self.running: Job | None = None
-        self.record = record
-        self.gone = False
+        self.health = health
+        self.offline = False
         self._stopped = False
         self._finish_lock = threading.Lock()
         self._wake = threading.Event()
         # Create this here so that errors reach the caller. Only the thread keeps a reference, so it
         # is freed when the thread exits.
         compute = make_computation(context, index)
-        self.memory = compute.encoder_state
+        self._encoder_state = compute.encoder_state
         if context.encoder_states is not None and not fresh:
-            self.memory.blocks[:] = context.encoder_states[index]
+            self._encoder_state.blocks[:] = context.encoder_states[index]
         self.thread = threading.Thread(
             target=self._run, args=(compute,), daemon=True, name=f"asgrad-{index}"
         )
@@ -294,8 +300,8 @@ class _ThreadWorker:
         """Return the encoder state after the last accepted job, or NaN if the state was reset."""
         assert self.history is not None
         if self.history.was_reset:
-            return np.full_like(self.memory.blocks, np.nan)
-        return self.memory.after(self.history.delivered)
+            return np.full_like(self._encoder_state.blocks, np.nan)
+        return self._encoder_state.after(self.history.delivered)
 
     def put(self, job: Job, x: np.ndarray) -> None:
         """Queue a job, and wake the thread if it is sleeping in a canceled one."""
@@ -312,8 +318,8 @@ class _ThreadWorker:
 
     def record_failure(self) -> bool:
         """Count a failure. Return True if the worker accepts no more jobs."""
-        self.gone = self.record.record_failure()
-        return self.gone
+        self.offline = self.health.record_failure()
+        return self.offline
 
     def replace_if_running(self, late: Job) -> _ThreadWorker | None:
         """Abandon this thread and return a new worker that takes over the queued jobs.
@@ -326,7 +332,7 @@ class _ThreadWorker:
                 return None
             self.running, self._stopped = None, True
         self._wake.set()
-        self.record.n_abandoned += 1
+        self.health.n_abandoned += 1
         replacement = _ThreadWorker(*self._settings, fresh=True)
         while not self.inbox.empty():
             replacement.inbox.put(self.inbox.get())
@@ -334,15 +340,15 @@ class _ThreadWorker:
 
     def _run(self, compute: Computation) -> None:
         """Compute queued jobs until the worker is stopped."""
-        context, pauses, index, record = self._settings
+        context, pauses, index, health = self._settings
         shape, dtype = (context.problem.dim, 1), np.dtype(context.dtype)
         now = context.clock
         while not self._stopped:
             item = self.inbox.get()
             if item is None or self._stopped:
                 return
-            if context.deliver(()):  # take one turn at processing pending events
-                context.wanted.set()  # no other thread may be free to process the rest
+            if context.deliver(()):  # help once to process the pending events
+                context.wake.set()  # no other thread may be free to process the rest
             job, x = item
             if job.fate != JobStatus.IN_FLIGHT:
                 continue  # canceled while queued
@@ -354,7 +360,7 @@ class _ThreadWorker:
                 gradient = np.empty(shape, dtype)
                 mark = self.history.begin_job(job) if self.history else None
                 finite = compute(x, job.draw, gradient, job.work, mark)
-                pause = pauses.after(
+                pause = pauses.seconds_after(
                     index, job.draw, job.start_time, now() - job.start_time,
                     job.work if job.seconds > 0 else 1,
                 )  # fmt: skip
@@ -363,19 +369,19 @@ class _ThreadWorker:
             except BaseException as error:  # user code may raise anything, even SystemExit
                 failure, finite = describe_error(error), False
             if job.fate == JobStatus.IN_FLIGHT:
-                record.durations.append(now() - job.start_time)
+                health.durations.append(now() - job.start_time)
             with self._finish_lock:
                 self.running = None
                 if self._stopped:
                     return
             if self.history and mark and not finite:
                 self.history.drop(job)
-                self.memory.roll_back(mark)
+                self._encoder_state.roll_back(mark)
             if failure:
-                arrival = failed_arrival(job, failure, gone=self.record_failure())
+                arrival = failed_arrival(job, failure, offline=self.record_failure())
             else:
                 assert gradient is not None
-                record.failures = record.n_abandoned
+                health.failures = health.n_abandoned
                 arrival = make_arrival(job, gradient if finite else NOT_FINITE)
             has_pending = context.deliver([arrival])
             gradient = None  # release both before computing the next gradient

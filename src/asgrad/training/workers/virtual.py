@@ -96,7 +96,7 @@ class Virtual(Workers):
 
     @property
     def times_label(self) -> str:
-        """The label of the times, as in a trace of `simulate`."""
+        """The label of the worker time model, as in a trace of `simulate`."""
         return self.times.label
 
     def clock(self, elapsed: float) -> Stopwatch:
@@ -136,11 +136,12 @@ class _VirtualClock(Stopwatch):
 
 
 class _VirtualSession(Session):
-    """The event loop of `simulate`, with control inverted.
+    """Simulates the workers' timing for a training run, one event at a time.
 
-    In the simulator, the loop calls the method. Here the run requests one event at a time and
-    submits jobs in between; they start when the next event is requested. Both use
-    `kernels.timestamps` and `engine.simulation.event_queue`, so ties and rounding agree.
+    This is the event loop of `simulate` with control inverted. In the simulator, the loop calls the
+    method. Here the run requests one event at a time and submits jobs in between; they start when
+    the next event is requested. Both use `kernels.timestamps` and `engine.simulation.event_queue`,
+    so ties and rounding agree.
 
     The event queue has one entry per event source, in this order: job completions (one per worker),
     gradient deliveries (one per worker, with links), the two directions of the server's link (if
@@ -232,7 +233,7 @@ class _VirtualSession(Session):
         self._start_jobs()
         while True:
             time = from_ordinal(int(self._tree[1]["finish"]))
-            first = min(time, self._context.next_alarm())
+            first = min(time, self._context.next_timer())
             if first == until == math.inf and any(self._running):
                 raise endless_run_error(self._options.times, self._now)
             if first == math.inf or is_later(first, until):
@@ -319,7 +320,10 @@ class _VirtualSession(Session):
         return to_start
 
     def _arrive(self, worker: int, done: _PendingJob | None) -> Arrival:
-        """Return the arrival of a job. Its worker continues at the next `_start_jobs`."""
+        """Compute the gradient of a job that reaches the server, and return its arrival.
+
+        The worker starts its next job at the next call of `_start_jobs`.
+        """
         assert done is not None
         self._arrived = worker
         self._queued = [pending.job for pending in self._queues[worker]]
@@ -358,7 +362,7 @@ class _VirtualSession(Session):
             for worker, offline in enumerate(self._offline)
         )
 
-    def is_away(self, worker: int) -> bool:
+    def is_offline(self, worker: int) -> bool:
         """Return True if `worker` is offline."""
         return self._offline[worker]
 
@@ -419,12 +423,12 @@ class _VirtualSession(Session):
         self._start_jobs()
 
     def _queue_entry(self, entry: int) -> list[Any]:
-        """Return the time and the tie-breaking ticket of an event queue entry."""
+        """Return the time of an entry in the event queue, and the number that breaks its ties."""
         leaf = self._tree[self._tree.size // 2 + entry]
         return [from_ordinal(int(leaf["finish"])), int(leaf["ticket"])]
 
     def _restore(self, state: dict[str, Any]) -> None:
-        """Restore the result of `state`. The run submits the jobs themselves again."""
+        """Restore the clock and the event queue from a checkpoint. The run resubmits the jobs."""
         self._now, self._remainder = state["moment"], state["remainder"]
         self._n_started = state["n_started"]
         self._n_failures = list(state["n_failures"])
@@ -540,7 +544,10 @@ class _VirtualSession(Session):
         reschedule(self._tree, CHANGES_LAST, self._outage_offset + worker, time)
 
     def _job_duration(self, job: Job) -> float:
-        """Return the duration of a job in seconds, given its start; a timed job gets its work."""
+        """Return the simulated duration of a job in seconds.
+
+        If the job has a time budget, also set its `work` to the number of gradients that fit.
+        """
         timing, position = self._timing, (job.worker, job.draw, job.start_time)
         if job.seconds > 0:
             job.work, seconds = fill_seconds(
@@ -560,8 +567,8 @@ class _VirtualSession(Session):
             finite = self._compute[job.worker](x, job.draw, gradient, job.work)
         except Exception as error:  # an error in the user's problem fails only this job
             self._n_failures[job.worker] += 1
-            gone = self._n_failures[job.worker] > self._options.restarts
-            return failed_arrival(job, describe_error(error), gone=gone)
+            offline = self._n_failures[job.worker] > self._options.restarts
+            return failed_arrival(job, describe_error(error), offline=offline)
         self._n_failures[job.worker] = 0
         if finite:
             job.fresh, self._was_reset[job.worker] = self._was_reset[job.worker], False

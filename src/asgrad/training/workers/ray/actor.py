@@ -20,12 +20,12 @@ from asgrad.training.workers.ray.shared_memory import SlotFileAddress, attach
 from asgrad.work import Work
 
 JOB_HEADER = struct.Struct("<qqqqq")
-"""Draw, number of gradients, shared-memory slot (−1 for none) and the job's `RollbackMark`."""
+"""A job's gradient index, gradient count, shared-memory buffer (or −1) and `RollbackMark`."""
 MAX_INLINE_BYTES = 100_000  # smaller arrays do not justify the object store or shared memory
 
 
 class WorkerActor:
-    """One worker, running in its own process.
+    """Computes the gradients of one worker, in its own process.
 
     Parameters
     ----------
@@ -69,13 +69,13 @@ class WorkerActor:
         self,
         problem: Problem,
         address: SlotFileAddress | None,
-        memory: np.ndarray | None,
+        initial_state: np.ndarray | None,
         arrays: Sequence[np.ndarray] = (),
     ) -> bool:
         """Load `problem` and compute one gradient, so that kernels are compiled or loaded.
 
-        `memory` is the encoder state to restore, if any, and `arrays` are the problem's detached
-        arrays. Return True if the server's shared memory at `address` is accessible.
+        `initial_state` is the encoder state to restore, if any, and `arrays` are the problem's
+        detached arrays. Return True if the server's shared memory at `address` is accessible.
         """
         retain_freed_memory()
         if arrays:
@@ -96,14 +96,14 @@ class WorkerActor:
         )
         self._slowdown = slowdown
         self._compute.encoder_state.roll_back(RollbackMark(-1, -1))
-        if memory is not None:
-            self._compute.encoder_state.blocks[:] = memory
+        if initial_state is not None:
+            self._compute.encoder_state.blocks[:] = initial_state
         if self._slots:
             del self._gradient  # rarely needed with shared memory
         return self._slots is not None
 
     def encoder_state(self, draw: int) -> np.ndarray:
-        """Return the encoder state after the job `draw`."""
+        """Return the encoder state as the job with gradient index `draw` left it."""
         return self._compute.encoder_state.after(draw)
 
     def compute(
@@ -152,10 +152,7 @@ class _WritableView:
 
     def __init__(self, base: np.ndarray):
         self.base = base
-        self.__array_interface__ = {
-            **base.__array_interface__,
-            "data": (base.ctypes.data, False),
-        }
+        self.__array_interface__ = base.__array_interface__ | {"data": (base.ctypes.data, False)}
 
 
 def _as_writable(x: np.ndarray) -> np.ndarray:

@@ -94,15 +94,15 @@ class Ray(Workers):
     start_deadline: float = 300.0
 
     def __post_init__(self) -> None:
-        FailurePolicy.of(self)
+        FailurePolicy.from_options(self)
         check_positive("Ray", "wait_timeout", self.wait_timeout)
         check_positive("Ray", "start_deadline", self.start_deadline)
         check_choice("strategy", self.strategy, ("DEFAULT", "SPREAD"))
 
     def open(self, context: RunContext) -> RaySession:
         """Start the actors of the run described by `context` and wait until they are ready."""
-        n, limits = context.problem.n_workers, FailurePolicy.of(self)
-        limits.check_workers(n)
+        n, policy = context.problem.n_workers, FailurePolicy.from_options(self)
+        policy.check_workers(n)
         slowdown = check_slowdown("Ray", self.slowdown, n)
         options = [self.actor_options(worker, n) for worker in range(n)]
         ray = import_ray()
@@ -114,7 +114,7 @@ class Ray(Workers):
         connection = connect(ray, self.address, sum(requested["num_cpus"] for requested in options))
         session = RaySession(connection, context, self.wait_timeout, self.start_deadline)
         try:
-            session.start(options, slowdown, [WorkerHealth(limits) for _ in range(n)])
+            session.start(options, slowdown, [WorkerHealth(policy) for _ in range(n)])
         except BaseException:
             session.close()
             raise

@@ -50,7 +50,10 @@ _MAX_DEPTH = 9  # of nested attributes, which may form a cycle
 
 
 class _PendingEncoderStates:
-    """Encoder states that actors are still sending. A missing state converts to NaN."""
+    """Encoder states that actors are still sending, for a checkpoint.
+
+    Converting this object to an array waits for them. A missing state becomes NaN.
+    """
 
     def __init__(self, states: list[Any], blank: np.ndarray, wait_timeout: float):
         self._states, self._blank, self._wait_timeout = states, blank, wait_timeout
@@ -131,8 +134,9 @@ class RaySession(Session):
     Only the thread that runs `train` changes the session. Other threads (Ray's, and callers of
     `leave` and `join`) queue calls, which `wait` executes.
 
-    A large model reaches a local worker through the slot that later holds its gradient. The job is
-    sent in the next call of `wait`, when the previous gradient has freed that slot.
+    A large model reaches a local worker through the shared-memory buffer that later holds its
+    gradient. The job is sent in the next call of `wait`, when the previous gradient has freed that
+    buffer.
 
     Parameters
     ----------
@@ -180,7 +184,7 @@ class RaySession(Session):
         """The encoder states, saved by `close` before it kills the actors."""
 
     def start(
-        self, options: list[dict[str, Any]], slowdown: list[float], records: list[WorkerHealth]
+        self, options: list[dict[str, Any]], slowdown: list[float], healths: list[WorkerHealth]
     ) -> None:
         """Start the actors and wait for them. Each argument has one entry per worker."""
         context = self._context
@@ -201,7 +205,7 @@ class RaySession(Session):
                     context.work,
                     context.stepsize,
                 ),
-                records[i],
+                healths[i],
                 ActorEnvironment.for_actor(options[i]["num_gpus"]),
             )
             for i in range(len(options))
@@ -276,7 +280,7 @@ class RaySession(Session):
         """Return each worker's encoder state after its last accepted job, without blocking."""
         if self._blank is None or not self._workers:
             return self._final_states
-        longest = max(max(worker.record.durations, default=0.0) for worker in self._workers)
+        longest = max(max(worker.health.durations, default=0.0) for worker in self._workers)
         states = [worker.encoder_state() for worker in self._workers]
         return _PendingEncoderStates(states, self._blank, _STATE_TIMEOUT + 2 * longest)
 
@@ -313,8 +317,8 @@ class RaySession(Session):
         worker = self._workers[index]
         is_reset = worker.actor is not None or has_lost_encoder_state(self._context, index)
         worker.history = make_job_history(self._context, is_reset)
-        memories = None if is_reset else self._context.encoder_states
-        worker.memory = self._blank if memories is None else memories[index]
+        saved_states = None if is_reset else self._context.encoder_states
+        worker.initial_state = self._blank if saved_states is None else saved_states[index]
         self._on_done(worker.start(), self._on_process_started, index, worker.actor)
 
     def _on_process_started(self, index: int, actor: Any, future: Any) -> None:
@@ -329,7 +333,7 @@ class RaySession(Session):
         worker.pid, worker.started_at = future.result(), time.monotonic()
         slots = self._make_slot_pool()
         address = slots and slots.address
-        ref = actor.ready.remote(self._problems[index], address, worker.memory, self._arrays)
+        ref = actor.ready.remote(self._problems[index], address, worker.initial_state, self._arrays)
         self._on_done(ref, self._on_ready, index, actor, slots)
 
     def _on_ready(self, index: int, actor: Any, slots: SlotPool | None, future: Any) -> None:
@@ -354,7 +358,7 @@ class RaySession(Session):
             self._retry(index, describe_error(error))
             return
         self._restart(index, mismatch or describe_setup_error(error, worker.environment))
-        if worker.status == ActorStatus.GONE:
+        if worker.status == ActorStatus.FAILED:
             self.setup_failures.append(f"worker {index} could not start: {worker.failure}")
             if self._has_started:
                 warn(f"Ray: {self.setup_failures[-1]}")
@@ -388,7 +392,7 @@ class RaySession(Session):
         return [
             worker
             for worker in self._workers
-            if worker.status == ActorStatus.STARTING and not worker.record.is_unresponsive
+            if worker.status == ActorStatus.STARTING and not worker.health.is_unresponsive
         ]
 
     def _has_only_starting_workers(self) -> bool:
@@ -431,8 +435,8 @@ class RaySession(Session):
         """Kill a worker's actor and start a new one, unless it has used up its restarts."""
         worker = self._workers[index]
         worker.failure = reason
-        self._kill(worker, ActorStatus.GONE)
-        if not worker.record.record_failure():
+        self._kill(worker, ActorStatus.FAILED)
+        if not worker.health.record_failure():
             self._start(index)
 
     def _retry(self, index: int, reason: str, missed: float = 0.0) -> None:
@@ -443,15 +447,15 @@ class RaySession(Session):
         worker, now = self._workers[index], time.monotonic()
         worker.failure = reason
         self._kill(worker, ActorStatus.BACKING_OFF)
-        if not worker.record.is_unresponsive:
+        if not worker.health.is_unresponsive:
             worker.unresponsive_at = now
-        worker.record.record_timeout(missed)
-        worker.retry_at = now + worker.record.retry_delay
-        if not worker.record.is_unresponsive:
+        worker.health.record_timeout(missed)
+        worker.retry_at = now + worker.health.retry_delay
+        if not worker.health.is_unresponsive:
             self._start(index)
 
     def _kill(self, worker: RayWorker, status: ActorStatus) -> None:
-        """Kill a worker's actor."""
+        """Kill a worker's actor, and set the worker's `status`."""
         self._ray.kill(worker.actor)
         worker.stop(status)
 
@@ -486,8 +490,8 @@ class RaySession(Session):
         error = future.exception()
         if error is None:
             worker.running = None
-            worker.record.record_duration(self._clock() - job.start_time)
-            worker.record.failures = worker.record.n_timeouts = 0
+            worker.health.record_duration(self._clock() - job.start_time)
+            worker.health.failures = worker.health.n_timeouts = 0
             result = future.result()
             if result is None and lease is not None:
                 result = lease.array
@@ -516,13 +520,13 @@ class RaySession(Session):
         worker = self._workers[job.worker]
         if worker.history:
             worker.history.drop(job)
-        n_failures = worker.record.failures + 1
-        if is_device_error(reason) or n_failures >= max(worker.record.limits.restarts, 2):
+        n_failures = worker.health.failures + 1
+        if is_device_error(reason) or n_failures >= max(worker.health.policy.restarts, 2):
             self._events += worker.abandon_jobs(reason)
             self._restart(job.worker, reason)
-        elif worker.record.record_failure():
+        elif worker.health.record_failure():
             self._events += worker.abandon_jobs(reason)
-            self._kill(worker, ActorStatus.GONE)
+            self._kill(worker, ActorStatus.FAILED)
         else:
             worker.running = None
             self._events.append(failed_arrival(job, reason))
@@ -531,28 +535,28 @@ class RaySession(Session):
         """Restart actors whose job or startup has timed out, or whose back-off has ended."""
         self._timeout_clock.check_suspension()
         for index, worker in enumerate(self._workers):
-            job, timeout = worker.running, worker.record.timeout
-            if job is not None and self._timeout_clock.after(job.start_time) > timeout:
+            job, timeout = worker.running, worker.health.timeout
+            if job is not None and self._timeout_clock.elapsed_since(job.start_time) > timeout:
                 reason = f"no answer within {timeout:.3g} s"
                 self._events += worker.abandon_jobs(reason)
                 self._retry(index, reason, timeout)
-            now, deadline = time.monotonic(), self._start_deadline * worker.record.backoff
+            now, deadline = time.monotonic(), self._start_deadline * worker.health.backoff
             if worker.status == ActorStatus.STARTING and now - worker.started_at > deadline:
                 self._retry(index, f"not ready within {deadline:.3g} s; increase start_deadline")
             if worker.status == ActorStatus.BACKING_OFF and now >= worker.retry_at:
                 self._start(index)
 
     def _remove_worker(self, index: int) -> None:
-        """Execute `leave` in the server's thread."""
+        """Kill the actor of a leaving worker, and fail its jobs. Runs in the server's thread."""
         worker = self._workers[index]
-        if worker.status not in (ActorStatus.LEFT, ActorStatus.GONE):
+        if worker.status not in (ActorStatus.LEFT, ActorStatus.FAILED):
             self._events += worker.abandon_jobs("the worker left")
             self._kill(worker, ActorStatus.LEFT)
             worker.left_at = time.monotonic()
 
     def _add_worker(self, index: int) -> None:
-        """Execute `join` in the server's thread."""
+        """Start a new actor for a worker that is offline. Runs in the server's thread."""
         worker = self._workers[index]
-        if worker.status in (ActorStatus.LEFT, ActorStatus.GONE, ActorStatus.BACKING_OFF):
-            worker.record.failures = worker.record.n_timeouts = 0
+        if worker.status in (ActorStatus.LEFT, ActorStatus.FAILED, ActorStatus.BACKING_OFF):
+            worker.health.failures = worker.health.n_timeouts = 0
             self._start(index)

@@ -21,7 +21,7 @@ _CLOSE_ON_EXEC = 1  # the default of `os.memfd_create`
 
 
 class SlotFileAddress(NamedTuple):
-    """The path at which another process can open the slot file, and values to verify it."""
+    """The path at which a worker can open the server's shared memory, and values to verify it."""
 
     machine: str
     path: str
@@ -30,7 +30,9 @@ class SlotFileAddress(NamedTuple):
 
 
 class SharedSlots:
-    """An open file of slots, each an array of shape (dim, 1). Closed when garbage collected.
+    """A shared-memory file divided into slots, each an array of shape (dim, 1).
+
+    The file is closed when this object is garbage collected.
 
     Parameters
     ----------
@@ -52,7 +54,7 @@ class SharedSlots:
         self._arrays: dict[int, np.ndarray] = {}
 
     def __getitem__(self, slot: int) -> np.ndarray:
-        """Return the array of a slot."""
+        """Return the array with index `slot` in the shared file, mapping it on first use."""
         if slot not in self._arrays:
             memory = mmap.mmap(self._file, self._n_bytes, offset=slot * self._stride)
             self._arrays[slot] = np.frombuffer(memory, self._dtype).reshape(-1, 1)
@@ -65,7 +67,9 @@ class SharedSlots:
 
 
 class SlotPool(SharedSlots):
-    """The server's slots. The pool grows on demand, up to `_MAX_SLOTS`.
+    """The shared-memory buffers (slots) in which the server receives one worker's gradients.
+
+    The pool grows on demand, up to `_MAX_SLOTS`.
 
     Parameters
     ----------
@@ -88,14 +92,14 @@ class SlotPool(SharedSlots):
         self._n_slots = 0
 
     def lease(self) -> SlotLease | None:
-        """Lease a free slot, or return None if none is available."""
+        """Reserve a shared-memory buffer for one gradient, or return None if none is available."""
         if not self._free and not self._add_slot():
             return None
         slot = self._free.pop()
         return SlotLease(slot, self[slot], self._free)
 
     def _add_slot(self) -> bool:
-        """Add a slot. Return False if the limit is reached or the system rejects it."""
+        """Grow the shared file by one buffer. Return False at the limit or on a system error."""
         if self._n_slots == _MAX_SLOTS:
             return False
         try:
@@ -109,16 +113,16 @@ class SlotPool(SharedSlots):
 
 
 class SlotLease:
-    """A slot that stays in use while this object or any array made from it is referenced.
+    """A shared-memory buffer that stays reserved while this object or an array made from it lives.
 
     Parameters
     ----------
     slot : int
-        Index of the slot.
+        Index of the buffer in its pool.
     array : ndarray of shape (dim, 1)
-        The slot's memory.
+        The buffer's memory.
     free : list of int
-        The pool's free list, to which the slot returns.
+        The pool's free list, to which the index returns.
     """
 
     def __init__(self, slot: int, array: np.ndarray, free: list[int]):
@@ -129,16 +133,16 @@ class SlotLease:
 
     @property
     def array(self) -> np.ndarray:
-        """The slot as a float array of shape (dim, 1)."""
+        """The reserved shared memory, as a float array of shape (dim, 1)."""
         return np.asarray(self)
 
     def __del__(self) -> None:
-        """Return the slot to the pool."""
+        """Return the shared-memory buffer to the pool's free list."""
         self._free.append(self.slot)
 
 
 def attach(address: SlotFileAddress | None, dim: int, dtype: str) -> SharedSlots | None:
-    """Open the slots at `address`, each with `dim` values of `dtype`.
+    """Open the server's shared memory at `address`, as arrays of `dim` values of `dtype`.
 
     Return None if the server runs on another machine or is not visible to this process.
     """

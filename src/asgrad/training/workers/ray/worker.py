@@ -20,13 +20,13 @@ from asgrad.training.workers.ray.shared_memory import SlotPool
 class ActorStatus(Enum):
     """Lifecycle state of a worker's actor.
 
-    LEFT is voluntary, and GONE follows failures. BACKING_OFF precedes a restart after a timeout.
+    LEFT is voluntary, and FAILED follows failures. BACKING_OFF precedes a restart after a timeout.
     """
 
     STARTING = auto()
     READY = auto()
     LEFT = auto()
-    GONE = auto()
+    FAILED = auto()
     BACKING_OFF = auto()
 
 
@@ -38,7 +38,7 @@ class RayWorker:
     """The Ray actor class, with this worker's options applied."""
     arguments: tuple[Any, ...]
     """Constructor arguments of `WorkerActor`."""
-    record: WorkerHealth
+    health: WorkerHealth
     environment: ActorEnvironment
     actor: Any = None
     compute: Any = None
@@ -59,16 +59,13 @@ class RayWorker:
     failure: str = ""
     history: JobHistory | None = None
     """Job history for rolling back the actor's encoder state."""
-    memory: np.ndarray | None = None
+    initial_state: np.ndarray | None = None
     """Initial encoder state of the actor, or None for a stateless encoder."""
 
     def start(self) -> Any:
         """Start an actor. Return a reference that completes once its process is running."""
-        self.status, self.started_at, self.requested_at = (
-            ActorStatus.STARTING,
-            math.inf,
-            time.monotonic(),
-        )
+        self.status = ActorStatus.STARTING
+        self.started_at, self.requested_at = math.inf, time.monotonic()
         self.actor = self.actor_class.remote(*self.arguments)
         # Task events for Ray's dashboard would cost more than a cheap gradient.
         self.compute = self.actor.compute.options(enable_task_events=False)
@@ -78,18 +75,18 @@ class RayWorker:
         """Return True if `actor` is this worker's current actor and is still starting."""
         return actor is self.actor and self.status == ActorStatus.STARTING
 
-    def may_join(self, since: float, worked_at: float) -> bool:
+    def may_join(self, since: float, last_result_at: float) -> bool:
         """Return True if it is still worth waiting for this worker.
 
         That holds while its process starts up. It also holds if one of these happened after the
         time `since`: the worker left or became unresponsive, its actor was requested, or any worker
-        finished a job (at `worked_at`). The wait for capacity is bounded because two runs on one
-        cluster may each hold the resources that the other needs.
+        finished a job (at `last_result_at`). The wait for capacity is bounded because two runs on
+        one cluster may each hold the resources that the other needs.
         """
         if self.status == ActorStatus.BACKING_OFF:
             return self.unresponsive_at > since
         if self.status == ActorStatus.STARTING:
-            return self.started_at < math.inf or max(self.requested_at, worked_at) > since
+            return self.started_at < math.inf or max(self.requested_at, last_result_at) > since
         return self.status == ActorStatus.LEFT and self.left_at > since
 
     def encoder_state(self) -> Any:
@@ -101,7 +98,7 @@ class RayWorker:
             return None
         if self.status == ActorStatus.READY:
             return self.actor.encoder_state.remote(self.history.delivered).future()
-        return self.memory if self.status == ActorStatus.STARTING else None
+        return self.initial_state if self.status == ActorStatus.STARTING else None
 
     def stop(self, status: ActorStatus) -> None:
         """Record that the actor was killed, and set `status`."""
@@ -113,4 +110,4 @@ class RayWorker:
         jobs += [job for job, _ in self.waiting]
         self.running = None
         self.waiting.clear()
-        return [failed_arrival(job, reason, gone=True) for job in jobs]
+        return [failed_arrival(job, reason, offline=True) for job in jobs]
