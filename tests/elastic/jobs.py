@@ -35,7 +35,7 @@ class Pause(nn.Module):
         return torch.tanh(x)
 
 
-class Odd(nn.Module):
+class IrregularNetwork(nn.Module):
     """Module with tied, uncalled, occasionally used, unused and frozen weights."""
 
     def __init__(self) -> None:
@@ -45,7 +45,7 @@ class Odd(nn.Module):
         self.attention = nn.MultiheadAttention(8, 2, batch_first=True)  # never calls out_proj
         self.again = nn.Linear(6, 8)
         self.again.weight = self.into.weight
-        self.at_times = nn.Linear(8, 8)
+        self.occasional = nn.Linear(8, 8)
         self.never = nn.Linear(2, 2)
         self.frozen = nn.Linear(8, 8).requires_grad_(False)
         self.out = nn.Linear(8, 3)
@@ -55,7 +55,7 @@ class Odd(nn.Module):
         x = self.norm(torch.tanh(self.into(inputs)) + self.again(inputs))
         x = x + self.attention(x[None], x[None], x[None], need_weights=False)[0][0]
         if (self.step + dist.get_rank()) % 3 == 0:
-            x = x + self.at_times(x)
+            x = x + self.occasional(x)
         self.step += 1
         return self.out(self.frozen(x))
 
@@ -67,9 +67,9 @@ def batch(step: int, process: int) -> tuple[torch.Tensor, torch.Tensor]:
     return inputs, inputs[:, :3].argmax(1)
 
 
-def numbers_of(module: nn.Module) -> list:
+def get_arrays(module: nn.Module) -> list:
     """Return parameters and buffers."""
-    return [each.detach().numpy() for each in module.state_dict().values()]
+    return [tensor.detach().numpy() for tensor in module.state_dict().values()]
 
 
 def train(make, rule: str | None, steps: int, settings: dict, backward: int = 1):
@@ -79,7 +79,7 @@ def train(make, rule: str | None, steps: int, settings: dict, backward: int = 1)
     optimizer = torch.optim.SGD(module.parameters(), **settings)
     schedule = torch.optim.lr_scheduler.StepLR(optimizer, 7, 0.5)
     if rule is None:
-        model = DistributedDataParallel(module, find_unused_parameters=make is Odd)
+        model = DistributedDataParallel(module, find_unused_parameters=make is IrregularNetwork)
         no_sync = model.no_sync
     else:
         model = module
@@ -94,7 +94,7 @@ def train(make, rule: str | None, steps: int, settings: dict, backward: int = 1)
         optimizer.step()
         schedule.step()
     record = None if rule is None else scheduler.finish()
-    return numbers_of(module), record
+    return get_arrays(module), record
 
 
 def compare_with_ddp(cases: list) -> list:
@@ -137,7 +137,7 @@ def lose_a_process(how: str) -> None:
     scheduler.finish()
 
 
-def run_out() -> None:
+def raise_value_error() -> None:
     """Raise a user-defined error."""
     raise ValueError("no more data")
 

@@ -25,9 +25,13 @@ import jobs
 def trained():
     """Results of two processes that train with elastic rules and with DDP."""
     settings = {"lr": 0.1, "momentum": 0.9, "weight_decay": 1e-3, "nesterov": True}
-    compared = [(jobs.network, {"lr": 0.1}), (jobs.network, settings, 3), (jobs.Odd, settings)]
+    compared = [
+        (jobs.network, {"lr": 0.1}),
+        (jobs.network, settings, 3),
+        (jobs.IrregularNetwork, settings),
+    ]
     rules = ["norm-bounded:beta=0", "norm-bounded:beta=0.1", "variance-bounded"]
-    late = [*((jobs.network, rule) for rule in rules), (jobs.Odd, "variance-bounded")]
+    late = [*((jobs.network, rule) for rule in rules), (jobs.IrregularNetwork, "variance-bounded")]
     return ag.elastic.launch(jobs.train_both, 2, compared, late)
 
 
@@ -39,9 +43,9 @@ def test_beta_one_matches_ddp_bitwise(trained):
 
 
 def test_processes_finish_with_same_model(trained):
-    one, other = (both[1].copy() for both in trained)
-    assert all(map(np.array_equal, one.pop()[0], other.pop()[0]))
-    for (actual, result), (expected, _) in zip(one, other, strict=True):
+    first, second = (both[1].copy() for both in trained)
+    assert all(map(np.array_equal, first.pop()[0], second.pop()[0]))
+    for (actual, result), (expected, _) in zip(first, second, strict=True):
         assert all(map(np.array_equal, actual, expected))
         assert (result.late[:, 0] > 0).any()  # process 1 sleeps between its layers
         consistency = result.consistency
@@ -91,12 +95,12 @@ def test_child_that_fails_to_start_raises(error_line, monkeypatch):
 
 def test_unknown_network_interface_raises(error_line, monkeypatch):
     monkeypatch.setenv("GLOO_SOCKET_IFNAME", "nowhere0")
-    text = error_line(lambda: ag.elastic.launch(jobs.run_out, 1))
+    text = error_line(lambda: ag.elastic.launch(jobs.raise_value_error, 1))
     assert "gloo cannot connect the processes: Unable to find address for: nowhere0. " in text
 
 
 def test_child_exception_is_reported(error_line):
-    text = error_line(lambda: ag.elastic.launch(jobs.run_out, 1))
+    text = error_line(lambda: ag.elastic.launch(jobs.raise_value_error, 1))
     assert text == "launch: process 0 failed: ValueError: no more data"
     text = error_line(lambda: ag.elastic.launch(lambda: None, 1))
     assert text.startswith("launch: function and arguments must be picklable and importable")

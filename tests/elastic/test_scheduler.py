@@ -19,7 +19,7 @@ from asgrad.errors import ArgumentTypeError, AsgradWarning  # noqa: E402
 
 
 @pytest.fixture(autouse=True, scope="module")
-def alone():
+def single_process():
     """Initialize a process group of size one."""
     ag.elastic.connect()
     yield
@@ -68,7 +68,7 @@ def late(monkeypatch):
         network = Network(steps)
         for name in ("start_all_reduce", "wait_for"):
             function = getattr(network, name)
-            monkeypatch.setattr(GlooGroup, name, lambda *reported, f=function: f(*reported))
+            monkeypatch.setattr(GlooGroup, name, lambda *arguments, f=function: f(*arguments))
         return network
 
     return late
@@ -104,10 +104,10 @@ def trained(rule, steps, **settings):
 
 
 def vector(module):
-    return np.concatenate([each.detach().numpy().ravel() for each in module.parameters()])
+    return np.concatenate([p.detach().numpy().ravel() for p in module.parameters()])
 
 
-def by_formula(missing, steps, gamma, beta=0.0, substitutes=False):
+def reference_run(missing, steps, gamma, beta=0.0):
     """x_{t+1} = x_t − γ m_t, m_t = β m_{t−1} + g(v_t); v_t lacks the last steps in some layers."""
     module = three_layers()
     x = [vector(module)]
@@ -118,7 +118,7 @@ def by_formula(missing, steps, gamma, beta=0.0, substitutes=False):
         nn.utils.vector_to_parameters(torch.tensor(v), module.parameters())
         module.zero_grad()
         backward(module, t)
-        g = np.concatenate([each.grad.numpy().ravel() for each in module.parameters()])
+        g = np.concatenate([p.grad.numpy().ravel() for p in module.parameters()])
         m = beta * m + g
         apart.append(np.linalg.norm(x[-1] - v) / gamma)
         x.append(x[-1] - gamma * m)
@@ -132,7 +132,7 @@ def test_late_layers_match_reference(late, missing, beta):
     module, _, scheduler = trained("norm-bounded:beta=0", 15, lr=0.1, momentum=beta)
     assert network.n_waits == 0
     record = scheduler.finish()
-    x, apart = by_formula(missing, 15, 0.1, beta)
+    x, apart = reference_run(missing, 15, 0.1, beta)
     assert vector(module) == pytest.approx(x, rel=1e-12, abs=1e-14)
     assert record.apart[:, 0] == pytest.approx(apart, abs=1e-12)
     assert record.behind == max(missing)
@@ -150,15 +150,15 @@ def test_beta_one_allows_parameter_changes_after_step(late):
             optimizer.zero_grad()
             backward(module, step)
             optimizer.step()
-            for each in module.parameters():
-                each.data.clamp_(-0.1, 0.1)
+            for p in module.parameters():
+                p.data.clamp_(-0.1, 0.1)
         if scheduler:
             scheduler.finish()
         return vector(module)
 
-    alone = bounded(None)
+    unscheduled = bounded(None)
     late(1, 1, 1)
-    assert np.array_equal(bounded("norm-bounded:beta=1"), alone)
+    assert np.array_equal(bounded("norm-bounded:beta=1"), unscheduled)
 
 
 def test_diverged_models_warn(monkeypatch):
@@ -178,7 +178,9 @@ def test_max_outstanding_blocks(late):
     module, _, scheduler = trained("norm-bounded:beta=0", 25, lr=0.01)
     record = scheduler.finish()
     assert record.behind == 9
-    assert vector(module) == pytest.approx(by_formula((9, 9, 9), 25, 0.01)[0], rel=1e-12, abs=1e-14)
+    assert vector(module) == pytest.approx(
+        reference_run((9, 9, 9), 25, 0.01)[0], rel=1e-12, abs=1e-14
+    )
 
 
 @pytest.mark.parametrize("above", [False, True])
@@ -187,7 +189,7 @@ def test_rule_uses_local_gradient_norms(late, above):
     module = three_layers()
     backward(module, 0)
     norms = [
-        np.sqrt(sum(float(each.grad.square().sum()) for each in layer.parameters()))
+        np.sqrt(sum(float(p.grad.square().sum()) for p in layer.parameters()))
         for layer in module[::2]
     ]
     share = (norms[1] + norms[2]) / sum(norms)
@@ -203,10 +205,12 @@ def test_positive_beta_limits_staleness_to_one(late):
     module, _, scheduler = trained("norm-bounded:beta=0.01", 15, lr=0.1)
     record = scheduler.finish()
     assert record.behind == 1
-    assert vector(module) == pytest.approx(by_formula((1, 0, 0), 15, 0.1)[0], rel=1e-12, abs=1e-14)
+    assert vector(module) == pytest.approx(
+        reference_run((1, 0, 0), 15, 0.1)[0], rel=1e-12, abs=1e-14
+    )
 
 
-class Sums(torch.optim.SGD):
+class GradientSumSGD(torch.optim.SGD):
     """Steps by the sum of all gradients, which it keeps in a list."""
 
     @torch.no_grad()
@@ -218,7 +222,7 @@ class Sums(torch.optim.SGD):
                     tensor.sub_(sums[0].add_(tensor.grad), alpha=group["lr"])
 
 
-class Fades(torch.optim.SGD):
+class DecayingSGD(torch.optim.SGD):
     """Decays the learning rate in its parameter groups on every step."""
 
     def step(self, closure=None):
@@ -232,8 +236,8 @@ class Fades(torch.optim.SGD):
     [
         lambda tensors: torch.optim.SGD(tensors, lr=0.1, momentum=0.9, weight_decay=0.01),
         lambda tensors: torch.optim.Adam(tensors, lr=0.01),
-        lambda tensors: Sums(tensors, lr=0.01),
-        lambda tensors: Fades(tensors, lr=0.1, momentum=0.9),
+        lambda tensors: GradientSumSGD(tensors, lr=0.01),
+        lambda tensors: DecayingSGD(tensors, lr=0.1, momentum=0.9),
     ],
 )
 def test_substituted_step_is_undone_bitwise(late, make):
@@ -243,22 +247,22 @@ def test_substituted_step_is_undone_bitwise(late, make):
     optimizer, other = make(actual.parameters()), make(plain.parameters())
     scheduler = ag.elastic.Scheduler(actual, optimizer, "variance-bounded")
     for step in range(12):
-        for module, each in ((actual, optimizer), (plain, other)):
-            each.zero_grad()
+        for module, stepper in ((actual, optimizer), (plain, other)):
+            stepper.zero_grad()
             backward(module, step)
-            each.step()
+            stepper.step()
     record = scheduler.finish()
     assert record.late[1:].min() == pytest.approx(2 / 3)
     assert not record.apart.any()
     assert np.array_equal(vector(actual), vector(plain))
-    # Adam's first step is 1 in every coordinate, however near to each other two gradients are.
+    # Adam's first step is 1 in every coordinate, however close two gradients are.
     is_linear = isinstance(optimizer, torch.optim.SGD)
     assert (record.consistency.bound < np.inf) == is_linear
 
 
 def test_evaluation_and_state_dict_drain(late):
     late(3, 3, 3)
-    x, _ = by_formula((3, 3, 3), 5, 0.1)
+    x, _ = reference_run((3, 3, 3), 5, 0.1)
     whole = three_layers()
     nn.utils.vector_to_parameters(torch.tensor(x), whole.parameters())
     inputs, _ = batch(0)
@@ -305,7 +309,7 @@ def test_discarded_forward_pass_does_not_block(late):
     module, *_ = trained("norm-bounded:beta=0", 5, lr=0.1)
     module(batch(0)[0]).sum().item()
     module.state_dict()
-    assert vector(module) == pytest.approx(by_formula((3, 3, 3), 5, 0.1)[0])
+    assert vector(module) == pytest.approx(reference_run((3, 3, 3), 5, 0.1)[0])
 
 
 @pytest.mark.parametrize("rule", ["norm-bounded:beta=0.5", "variance-bounded"])
@@ -381,12 +385,12 @@ def test_first_update_in_inference_mode(late):
 
 def test_finish_detaches_scheduler():
     module, optimizer, scheduler = trained("norm-bounded", 3, lr=0.1)
-    assert all(each.grad.abs().sum() > 0 for each in module.parameters())  # they are the caller's
+    assert all(p.grad.abs().sum() > 0 for p in module.parameters())  # they are the caller's
     scheduler.finish()
     before = vector(module)
     optimizer.zero_grad()
     backward(module, 3)
-    g = np.concatenate([each.grad.numpy().ravel() for each in module.parameters()])
+    g = np.concatenate([p.grad.numpy().ravel() for p in module.parameters()])
     optimizer.step()
     assert vector(module) == pytest.approx(before - 0.1 * g)
 
@@ -395,7 +399,7 @@ def test_model_can_be_saved_after_failure(late, error_line, monkeypatch):
     late(9, 9, 9)
     module, _, scheduler = trained("norm-bounded", 3, lr=0.1)
 
-    def lost(*reported):
+    def lost(*arguments):
         raise ag.AsgradError("Scheduler: process 0 waited in vain.")
 
     monkeypatch.setattr(GlooGroup, "wait_for", lost)
@@ -414,7 +418,7 @@ def test_substituted_step_is_undone_after_failure(late, error_line, monkeypatch)
     module(batch(3)[0])
     assert (vector(module) != vector(baseline[0])).any()
 
-    def lost(*reported):
+    def lost(*arguments):
         raise ag.AsgradError("Scheduler: process 0 waited in vain.")
 
     monkeypatch.setattr(GlooGroup, "wait_for", lost)
@@ -428,12 +432,12 @@ def test_invalid_usage_raises(error_line):
     module = three_layers()
     optimizer = torch.optim.SGD(module.parameters(), lr=0.1)
 
-    def reported(*arguments, kind=ag.AsgradError):
+    def rejected(*arguments, kind=ag.AsgradError):
         return error_line(lambda: ag.elastic.Scheduler(*arguments), kind)
 
-    assert "module must be a Module" in reported(optimizer, module, kind=ArgumentTypeError)
-    assert "got LBFGS" in reported(module, torch.optim.LBFGS(module.parameters()))
-    assert "got 6 trainable parameters, of which 2 belong to the module." in reported(
+    assert "module must be a Module" in rejected(optimizer, module, kind=ArgumentTypeError)
+    assert "got LBFGS" in rejected(module, torch.optim.LBFGS(module.parameters()))
+    assert "got 6 trainable parameters, of which 2 belong to the module." in rejected(
         module[0], optimizer
     )
     ag.elastic.Scheduler(module, optimizer)
@@ -491,18 +495,18 @@ def test_sparse_and_complex_gradients_raise(error_line):
 
 
 @pytest.mark.parametrize(
-    ("ours", "theirs", "what"),
+    ("expected", "different", "what"),
     [
         ("(3, 8)", "(4, 8)", "4 with a parameter of shape (3, 8), torch.float64"),
         ("lr=0.1", "lr=0.2", "SGD with lr=0.1, momentum=0"),
     ],
 )
-def test_mismatched_processes_raise(error_line, monkeypatch, ours, theirs, what):
+def test_mismatched_processes_raise(error_line, monkeypatch, expected, different, what):
 
     def gathered(self, numbers):
         if numbers.size == 1:  # lengths
             return np.array([numbers, numbers])
-        text = bytes(numbers).replace(ours.encode(), theirs.encode())
+        text = bytes(numbers).replace(expected.encode(), different.encode())
         return np.array([numbers, np.frombuffer(text, np.uint8)])
 
     monkeypatch.setattr(GlooGroup, "all_gather", gathered)
@@ -511,7 +515,7 @@ def test_mismatched_processes_raise(error_line, monkeypatch, ours, theirs, what)
         "Scheduler: all processes must have the same rule, layers and optimizer settings; "
         f"process 0 has {what}"
     )
-    assert f"process 1 has {what.replace(ours, theirs)}" in text
+    assert f"process 1 has {what.replace(expected, different)}" in text
 
 
 def test_new_trainable_parameter_raises(error_line):
@@ -583,7 +587,7 @@ def test_second_optimizer_warns(steps_the_rest, monkeypatch, recwarn):
         optimizer.step()
         if steps_the_rest:
             other.step()
-    messages = [str(each.message) for each in recwarn]
+    messages = [str(warning.message) for warning in recwarn]
     assert len(messages) == steps_the_rest
     assert all("0.weight changes but is not in the optimizer" in text for text in messages)
 

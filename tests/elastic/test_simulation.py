@@ -14,24 +14,24 @@ from asgrad.elastic import Layers, NormBounded, VarianceBounded, schedule
 from asgrad.kernels.random import Purpose, stream_key
 
 
-class Pulled(ag.Problem):
+class Distances(ag.Problem):
     """f_i(x) = ‖x − b_i‖²/2, without noise."""
 
-    def __init__(self, *places):
-        self.places = np.array(places, float)
-        self.n_workers, self.dim = self.places.shape
+    def __init__(self, *centers):
+        self.centers = np.array(centers, float)
+        self.n_workers, self.dim = self.centers.shape
 
     def gradient(self, x, worker, draw=0, rng=None):
-        return x - self.places[worker]
+        return x - self.centers[worker]
 
     def loss(self, x):
-        return float(np.square(x - self.places).sum(axis=1).mean() / 2)
+        return float(np.square(x - self.centers).sum(axis=1).mean() / 2)
 
     def full_gradient(self, x):
-        return x - self.places.mean(axis=0)
+        return x - self.centers.mean(axis=0)
 
 
-PULLED = Pulled((3, 1), (1, 3))
+DISTANCES = Distances((3, 1), (1, 3))
 BY_HAND = Layers(2, forward=(1, 1), backward=(1, 1), exchange=(2, 3))
 
 
@@ -50,13 +50,13 @@ def test_norm_bounded_by_hand():
         g = (−1.25, 0.5) and (0, −1.5). B leaves at 19 and arrives at 22, A at 24.
         x_3 = (2.0625, 1.75).
     """
-    result = schedule(PULLED, 0.5, NormBounded(0.5), layers=BY_HAND, steps=3, evaluations=3)
+    result = schedule(DISTANCES, 0.5, NormBounded(0.5), layers=BY_HAND, steps=3, evaluations=3)
     assert result.times.tolist() == [0, 8, 16, 24]
     assert result.waited.tolist() == [[0, 0], [4, 2], [4, 4]]
     assert result.late.tolist() == [[0, 0], [0, 0.5], [0, 0.5]]
     assert result.apart.tolist() == [[0, 0], [0, 2], [0, 1.5]]
     assert result.model.tolist() == [2.0625, 1.75]
-    assert result.loss.tolist() == [PULLED.loss(np.array(x)) for x in
+    assert result.loss.tolist() == [DISTANCES.loss(np.array(x)) for x in
                                    ([0, 0], [1, 1], [1.75, 1.5], [2.0625, 1.75])]  # fmt: skip
     # The longest mean gradient is the first, (−2, −2); one step was missing at most.
     assert result.behind == 1
@@ -74,7 +74,7 @@ def test_variance_bounded_by_hand():
         is missing. Views x_1 − γ g_i = (1.75, 1.25) and (1.25, 1.75).
         g = (−1.25, 0.25) and (0.25, −1.25), x_3 = (1.75, 1.75). B arrives at 16, A at 18.
     """
-    result = schedule(PULLED, 0.5, VarianceBounded(), layers=BY_HAND, steps=3, evaluations=3)
+    result = schedule(DISTANCES, 0.5, VarianceBounded(), layers=BY_HAND, steps=3, evaluations=3)
     assert result.times.tolist() == [0, 8, 13, 18]
     assert result.waited.tolist() == [[0, 0], [0, 0], [0, 0]]
     assert result.late.tolist() == [[0, 0], [1, 1], [1, 1]]
@@ -89,7 +89,7 @@ def test_result_independent_of_time_unit(rule, unit):
     """Layers arrive exactly when needed, and sums of 0.1 round differently from sums of 1."""
     layers = Layers(2, forward=(unit,) * 2, backward=(unit,) * 2, exchange=(2 * unit, 3 * unit))
     ones, others = (
-        schedule(PULLED, 0.1, rule, layers=each, steps=300) for each in (BY_HAND, layers)
+        schedule(DISTANCES, 0.1, rule, layers=timings, steps=300) for timings in (BY_HAND, layers)
     )
     assert np.array_equal(ones.late, others.late)
     assert np.array_equal(ones.model, others.model)
@@ -125,27 +125,27 @@ def test_synchronous_rounds_match_sync_method():
 def test_elastic_rule_saves_time():
     problem = ag.problems.Softmax("digits", n_workers=4, split="shared", batch=32)
     layers = Layers(5, forward=1, backward=2, exchange=3)
-    waits, goes_on = (
+    synchronous, elastic = (
         schedule(problem, 0.1, rule, layers=layers, steps=100)
         for rule in ("norm-bounded:beta=1,max_outstanding=1", "norm-bounded:beta=0.2")
     )
-    assert goes_on.times[-1] < 0.75 * waits.times[-1]
-    assert (goes_on.late > 0).sum() >= 300
-    assert goes_on.loss[-1] < 1.05 * waits.loss[-1]
+    assert elastic.times[-1] < 0.75 * synchronous.times[-1]
+    assert (elastic.late > 0).sum() >= 300
+    assert elastic.loss[-1] < 1.05 * synchronous.loss[-1]
 
 
 def test_numpy_integers_are_accepted():
-    result, as_ever = (
-        schedule(PULLED, 0.01, NormBounded(0, number(3)), layers=Layers(number(2)), steps=5)
+    result, with_int = (
+        schedule(DISTANCES, 0.01, NormBounded(0, number(3)), layers=Layers(number(2)), steps=5)
         for number in (np.int64, int)
     )
-    assert np.array_equal(result.model, as_ever.model)
+    assert np.array_equal(result.model, with_int.model)
 
 
 def test_max_outstanding_blocks():
     """With ten steps in flight, one starts per arrival (every 10 s) and lacks nine updates."""
     layers = Layers(1, forward=0.5, backward=0.5, exchange=10)
-    result = schedule(PULLED, 0.01, NormBounded(0), layers=layers, steps=30, evaluations=30)
+    result = schedule(DISTANCES, 0.01, NormBounded(0), layers=layers, steps=30, evaluations=30)
     assert result.behind == 9
     assert np.diff(result.times).tolist() == [11.0] + [10.0] * 29
     # Step 10 could begin at 10 s, and does at 11, when step 0 arrives; the next ones 10 s after it.
@@ -155,19 +155,19 @@ def test_max_outstanding_blocks():
 @settings(max_examples=40, deadline=None)
 @given(
     n_workers=st.integers(1, 5), n_layers=st.integers(1, 6), beta=st.floats(0, 1),
-    most=st.integers(1, 12), exchange=st.floats(0, 20), seed=st.integers(0, 99),
+    limit=st.integers(1, 12), exchange=st.floats(0, 20), seed=st.integers(0, 99),
     times=st.sampled_from(["fixed", "linear", "exponential", "pareto"]),
 )  # fmt: skip
-def test_consistency_within_bound(n_workers, n_layers, beta, most, exchange, seed, times):
+def test_consistency_within_bound(n_workers, n_layers, beta, limit, exchange, seed, times):
     """B ≤ τ M: a layer lacks at most τ updates, each of norm at most M."""
     problem = ag.problems.Tridiagonal(12, n_workers=n_workers, noise=0.1)
-    rule = NormBounded(beta, most)
+    rule = NormBounded(beta, limit)
     layers = Layers(n_layers, exchange=exchange)
     result = schedule(
         problem, 0.05, rule, layers=layers, steps=40, times=times, evaluations=1, seed=seed
     )
     assert result.apart.max() <= result.behind * result.gradient * (1 + 1e-9)
-    assert result.behind <= (most - 1 if beta == 0 else min(1, most - 1))
+    assert result.behind <= (limit - 1 if beta == 0 else min(1, limit - 1))
     assert (result.apart > 0).sum() == (result.late > 0).sum()
 
 
@@ -226,7 +226,7 @@ def test_bound_includes_rounding():
 
 def test_same_seed_gives_same_run():
     runs = [
-        schedule(PULLED, 0.1, layers=BY_HAND, steps=20, times="exponential", seed=seed)
+        schedule(DISTANCES, 0.1, layers=BY_HAND, steps=20, times="exponential", seed=seed)
         for seed in (1, 1, 2)
     ]
     assert runs[0].times.tolist() == runs[1].times.tolist() != runs[2].times.tolist()
@@ -251,25 +251,25 @@ def test_default_layers_group_weights_with_biases():
         (lambda: Layers(forward=(1, -1)),
          "Layers: forward must be finite and >= 0, got -1."),
         (lambda: Layers(0), "Layers: sizes must be an integer >= 1, got 0."),
-        (lambda: schedule(PULLED, 0.1, layers=Layers((1, 2))),
+        (lambda: schedule(DISTANCES, 0.1, layers=Layers((1, 2))),
          "Layers: sizes must add up to the model's 2 parameters, got 3."),
-        (lambda: schedule(PULLED, 0.1, layers=Layers(3)),
+        (lambda: schedule(DISTANCES, 0.1, layers=Layers(3)),
          "Layers: sizes must be at most the model's 2 parameters, got 3."),
-        (lambda: schedule(PULLED, 0.1, layers=Layers(2, exchange=(1, 2, 3))),
+        (lambda: schedule(DISTANCES, 0.1, layers=Layers(2, exchange=(1, 2, 3))),
          "Layers: exchange must hold one number for each of the 2 layers, got 3."),
         (lambda: NormBounded(1.5), "NormBounded: beta must lie in [0, 1], got 1.5."),
         (lambda: NormBounded(0.5, 0),
          "NormBounded: max_outstanding must be an integer >= 1, got 0."),
-        (lambda: schedule(PULLED, 0.1, "norm"),
+        (lambda: schedule(DISTANCES, 0.1, "norm"),
          "schedule: unknown rule 'norm'. Did you mean 'norm-bounded'? Valid: norm-bounded, "
          "variance-bounded."),
-        (lambda: schedule(PULLED, 0.1, times=ag.times.Fixed(math.inf)),
+        (lambda: schedule(DISTANCES, 0.1, times=ag.times.Fixed(math.inf)),
          "schedule: times must be finite and >= 0, because every round needs all workers, got inf "
          "from fixed:scale=inf at step 0."),
-        (lambda: schedule(PULLED, 0.1, times="linear+links:latency=1"),
+        (lambda: schedule(DISTANCES, 0.1, times="linear+links:latency=1"),
          "schedule: times must be worker times without conditions, got "
          "linear+links:latency=1.0; set communication times in Layers instead."),
-        (lambda: schedule(PULLED, 1e200, steps=9),
+        (lambda: schedule(DISTANCES, 1e200, steps=9),
          "schedule: the run diverged at step 1; use a smaller stepsize."),
     ],
 )  # fmt: skip

@@ -2,8 +2,9 @@
 
 Usage, as root inside new network, mount and PID namespaces: python hosts.py FOLDER N_KILLS
 
-Each life of a worker adds 1 per step to a coordinate of its own, and writes down every job whose
-update the server has answered. Nothing has a route out, and everything ends with this process.
+Each worker process (a "life", from its start until it is killed) adds 1 per step to its own
+coordinate of the model, and records every job whose update the server has answered. No host has a
+route to the outside, and all processes end with this one.
 """
 
 import os
@@ -48,8 +49,12 @@ def main(folder, n_kills):
             "--method", RECIPE, "--lr", 1, "--worker-timeout", 3, "--until-time", 3600, "--quiet",
         )
     )  # fmt: skip
-    few = n_kills // 10  # a ray:// connection takes seconds to open
-    shares = {2: (n_kills - few) // 2, 3: (n_kills - few + 1) // 2, 4: few}
+    n_remote_kills = n_kills // 10  # a ray:// connection takes seconds to open
+    shares = {
+        2: (n_kills - n_remote_kills) // 2,
+        3: (n_kills - n_remote_kills + 1) // 2,
+        4: n_remote_kills,
+    }
     killers = [
         subprocess.Popen(on_host(host, __file__, "killer", host, folder, share))
         for host, share in shares.items()
@@ -85,7 +90,7 @@ def kill_workers(host, folder, n_kills):
         record = folder / f"life-{life}"
         if (pid := os.fork()) == 0:
             try:
-                live(torch, join, host, life, record)
+                run_worker(torch, join, host, life, record)
             finally:
                 sys.excepthook(*sys.exc_info())
                 os._exit(1)
@@ -97,7 +102,7 @@ def kill_workers(host, folder, n_kills):
         assert os.waitpid(pid, 0)[1] == signal.SIGKILL
 
 
-def live(torch, join, host, life, record):
+def run_worker(torch, join, host, life, record):
     import ray
 
     if host != 4:  # without a default route, Ray cannot guess the address of this host

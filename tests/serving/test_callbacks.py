@@ -68,6 +68,20 @@ def test_lora_sends_only_its_adapters(start_server, tmp_path):
     torch.testing.assert_close(loaded.state_dict(), model.state_dict(), rtol=0, atol=0)
 
 
+@pytest.mark.xdist_group("Ray")  # the process that imports transformers anyway
+def test_load_best_model_at_end_raises_before_joining(tmp_path, error_line, monkeypatch):
+    from transformers import TrainingArguments
+
+    from asgrad.serving.huggingface import JoinCallback
+
+    monkeypatch.setattr("asgrad.serving.trainer_callback.join", lambda *_: pytest.fail("joined"))
+    arguments = TrainingArguments(
+        tmp_path, load_best_model_at_end=True, eval_strategy="steps", report_to=[]
+    )
+    text = error_line(lambda: JoinCallback().on_train_begin(arguments, None, None))
+    assert text.startswith("JoinCallback: load_best_model_at_end would send an old checkpoint")
+
+
 def test_lightning_stops_with_the_run(start_server):
     import lightning
 

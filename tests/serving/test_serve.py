@@ -100,7 +100,7 @@ def test_run_without_limit_ends_with_the_loop_and_keeps_every_step(start_server)
     np.testing.assert_array_equal(model.x.detach(), run.result.model)
 
 
-def test_bad_workers_get_one_line_and_do_no_harm(start_server, threads, error_line, capfd):
+def test_invalid_workers_raise_without_harming_the_run(start_server, threads, error_line, capfd):
     server = start_server("rounds:seconds=0.02", 1.0, until_time=None)
     joined, stop = threading.Event(), threading.Event()
 
@@ -118,7 +118,7 @@ def test_bad_workers_get_one_line_and_do_no_harm(start_server, threads, error_li
     run = server.result(WAIT)
     assert np.isfinite(run.result.model).all()
     assert [worker.n_rejected for worker in run.workers] == [0, 3]
-    assert capfd.readouterr().err.count("refused") == 1
+    assert capfd.readouterr().err.count("rejected") == 1
     verify_served_run(run.folder)
 
 

@@ -31,20 +31,20 @@ def split_time(trace: Trace, overlapped_seconds: float = 0.0) -> dict[str, float
     absent = np.fmin(absences.end_time, end) - absences.begin_time
     present = trace.n_workers * end - float(absent.sum())
     ended = np.fmin(jobs.arrival_time, end)
-    began = np.minimum(jobs.assign_time, ended)
+    assigned = np.minimum(jobs.assign_time, ended)
     order = np.lexsort((ended, jobs.worker))  # a queued job begins when the one before it ends
     follows = jobs.worker[order[1:]] == jobs.worker[order[:-1]]
     later, earlier = order[1:][follows], order[:-1][follows]
-    began[later] = np.maximum(began[later], ended[earlier])
-    started = np.clip(jobs.start_time, began, ended)
+    assigned[later] = np.maximum(assigned[later], ended[earlier])
+    started = np.clip(jobs.start_time, assigned, ended)
     finished = np.clip(jobs.finish_time if jobs.finish_time.size else ended, started, ended)
     used, unfinished = jobs.fate == JobStatus.APPLIED, jobs.fate == JobStatus.IN_FLIGHT
     busy = {
         "training": (finished - started)[used].sum(),
-        "discarded": (ended - began)[~used & ~unfinished].sum(),
-        "unfinished": (ended - began)[unfinished].sum(),
+        "discarded": (ended - assigned)[~used & ~unfinished].sum(),
+        "unfinished": (ended - assigned)[unfinished].sum(),
     }
-    idle = {"download": (started - began)[used].sum(), "upload": (ended - finished)[used].sum()}
+    idle = {"download": (started - assigned)[used].sum(), "upload": (ended - finished)[used].sum()}
     idle["waiting"] = max(present - sum(busy.values()) - sum(idle.values()), 0.0)
     hidden = min(overlapped_seconds, sum(idle.values()))
     busy["training"] += hidden

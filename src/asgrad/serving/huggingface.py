@@ -24,7 +24,7 @@ class JoinCallback(JoinCallbackBase, TrainerCallback):
     Attributes
     ----------
     worker : Worker or None
-        The worker, once training has begun.
+        The worker, once training has started.
     """
 
     def on_train_begin(self, args: Any, state: Any, control: Any, **objects: Any) -> None:

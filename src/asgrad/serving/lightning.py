@@ -33,7 +33,7 @@ class JoinCallback(JoinCallbackBase, Callback):
     Attributes
     ----------
     worker : Worker or None
-        The worker, once fitting has begun.
+        The worker, once fitting has started.
     """
 
     def on_fit_start(self, trainer: Any, pl_module: Any) -> None:

@@ -59,7 +59,7 @@ class Membership:
         time that happens, so that a slow link, on which heartbeats queue behind an update, still
         works.
     log : callable
-        Receives a line of text whenever a worker joins, leaves or is refused.
+        Receives a line of text whenever a worker joins, leaves or is rejected.
     """
 
     def __init__(self, endpoint: ServerEndpoint, timeout: float, log: Callable[[str], None]):
@@ -77,9 +77,9 @@ class Membership:
         return latest.state if latest else ""
 
     def register(self, connection_id: str, hello: Hello) -> None:
-        """Add a new worker to those that wait for admission, or refuse it if it is incompatible."""
+        """Add a new worker to those that wait for admission, or reject it if it is incompatible."""
         if hello[0] != messages.PROTOCOL:
-            self.refuse(connection_id, "the server has another version of asgrad")
+            self.reject(connection_id, "the server has another version of asgrad")
             return
         timeout = self._timeout * 2 ** min(hello.n_timeouts, _MAX_DOUBLINGS)
         member = Member(connection_id, sanitize_name(hello.name, 80), hello.architecture, timeout)
@@ -87,7 +87,7 @@ class Membership:
         self._check_architecture(member)
 
     def adopt_architecture(self, architecture: Architecture) -> None:
-        """Set the run's model architecture, and refuse the connected workers that have another."""
+        """Set the run's model architecture, and reject the connected workers that have another."""
         self.architecture = architecture
         for member in list(self.by_connection.values()):
             self._check_architecture(member)
@@ -121,11 +121,11 @@ class Membership:
         del self.by_connection[member.connection_id]
         self.endpoint.forget(member.connection_id)
 
-    def refuse(self, connection_id: str, reason: str) -> None:
-        """Turn away a worker that has not been admitted yet, and send it the reason."""
+    def reject(self, connection_id: str, reason: str) -> None:
+        """Reject a worker that has not been admitted yet, and send it the reason."""
         member = self.by_connection.pop(connection_id, None)
-        self.log(f"refused {member.name if member else 'a worker'}: {sanitize_name(reason, 300)}")
-        self.endpoint.post(connection_id, messages.Refusal(reason))
+        self.log(f"rejected {member.name if member else 'a worker'}: {sanitize_name(reason, 300)}")
+        self.endpoint.post(connection_id, messages.Rejection(reason))
 
     def find_timed_out(self) -> list[Member]:
         """Return the workers that have sent no message within their timeout."""
@@ -151,7 +151,7 @@ class Membership:
         self.statistics[member.slot].last_seen = time.time() - self._get_silent_seconds(member)
 
     def _check_architecture(self, member: Member) -> None:
-        """Refuse a worker if the run's model architecture is known and the worker's differs."""
+        """Reject a worker if the run's model architecture is known and the worker's differs."""
         expected = self.architecture
         if expected and (mismatch := messages.describe_mismatch(expected, member.architecture)):
-            self.refuse(member.connection_id, f"the model differs from the run's: {mismatch}")
+            self.reject(member.connection_id, f"the model differs from the run's: {mismatch}")

@@ -6,7 +6,7 @@
     Hello                  ->
                            <-    ModelRequest   (to the first worker of a new run only)
     InitialModel           ->
-                           <-    Welcome or Refusal
+                           <-    Welcome or Rejection
                            <-    Assignment     |
     Started, Update        ->                   | once per job
                            <-    Assignment     (the last one has no job and ends the run)
@@ -65,7 +65,7 @@ class InitialModel(NamedTuple):
     exports: dict[str, dict[str, str]]
     """For each file of the final model: the parameter or buffer to store under each key."""
     files: dict[str, str]
-    """Text of the configuration files to store beside the final model, by file name."""
+    """Text of the configuration files to store with the final model, by file name."""
 
 
 class Started(NamedTuple):
@@ -107,7 +107,7 @@ class ModelRequest(NamedTuple):
     """The server's request that a worker send its model as the initial model of the run."""
 
 
-class Refusal(NamedTuple):
+class Rejection(NamedTuple):
     """The server's answer to a worker that cannot join, for example because its model differs."""
 
     reason: str

@@ -57,7 +57,7 @@ class ServedRun:
         Why the run stopped: "steps", "time", "workers finished", "callback", "diverged" or
         "interrupted".
     workers : list of WorkerStatistics
-        The totals of each worker slot.
+        The totals of each worker index, summed over the workers that have held it.
     seconds : dict of str to float
         The workers' time by activity: training, discarded, unfinished, download, upload, waiting.
     n_failed : int

@@ -259,7 +259,7 @@ class RunServer:
                     unmap_object_store(message.x.nbytes)
                     member.version = 0
                     return
-                members.refuse(connection_id, "the initial model contains NaN or infinity")
+                members.reject(connection_id, "the initial model contains NaN or infinity")
             for member in members.find_timed_out():
                 members.remove(member, "was lost")
             if model_source not in members.by_connection and members.by_connection:

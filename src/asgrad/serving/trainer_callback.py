@@ -22,7 +22,7 @@ class JoinCallbackBase:
         self.worker: Worker | None = None
 
     def _check_single_process(self, world_size: int, hint: str) -> None:
-        """Raise if the trainer runs in several processes; `hint` tells the user how to fix that."""
+        """Raise if the trainer runs in several processes; `hint` is the fix in the message."""
         if world_size > 1:
             raise AsgradError(
                 f"JoinCallback: a worker must be one process, got {world_size}; {hint}."

@@ -289,7 +289,7 @@ class Worker:
         """Process one message from the server."""
         assert self._endpoint is not None
         replica = self._replica
-        if isinstance(message, messages.Refusal):
+        if isinstance(message, messages.Rejection):
             raise AsgradError(f"join: {message.reason}.")
         if isinstance(message, messages.Eviction):
             self._n_timeouts += 1

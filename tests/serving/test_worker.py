@@ -1,0 +1,51 @@
+"""A worker that leaves a run, against a mock of the server."""
+
+import pickle
+from unittest.mock import Mock
+
+import numpy as np
+import pytest
+import torch
+
+import asgrad as ag
+from asgrad.serving.messages import Assignment, Update, Welcome
+
+
+def train_one_step(monkeypatch, round_seconds, answer):
+    """Step from weight 1 to 0.5 and leave; return the final weight and the mock endpoint.
+
+    `answer` is the server's reply to the last update; None is a timeout.
+    """
+    welcome = Welcome(0, 0, pickle.dumps(None), 0, "", overlap=False, wants_checksum=False)
+    job = Assignment(np.ones(1, "float32"), [], {}, step=0, row=0, steps=10, seconds=round_seconds)
+    endpoint = Mock(has_message=False)
+    endpoint.receive.side_effect = [welcome, job, answer]
+    cluster = Mock(**{"ray.cloudpickle": pickle, "find_server.return_value": endpoint})
+    monkeypatch.setattr("asgrad.serving.worker.ClusterConnection", lambda address: cluster)
+    model = torch.nn.ParameterDict({"weight": torch.zeros(1)})
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.5)
+    with ag.join(model, optimizer, reseed=False) as worker:
+        model.weight.sum().backward()
+        optimizer.step()
+    assert worker.done
+    endpoint.close.assert_called_once_with("")
+    cluster.close.assert_called_once()
+    return model.weight.item(), endpoint
+
+
+@pytest.mark.parametrize(("round_seconds", "timeout"), [(0.0, 30), (100.0, 300)])
+def test_timeout_at_exit_warns_and_keeps_progress(monkeypatch, caplog, round_seconds, timeout):
+    weight, endpoint = train_one_step(monkeypatch, round_seconds, answer=None)
+    assert weight == 0.5
+    assert timeout - 20 < endpoint.receive.call_args.args[0] <= timeout
+    (update,) = endpoint.send.call_args.args
+    assert isinstance(update, Update)
+    assert (update.steps, update.payload.view("float32").tolist()) == (1, [0.5])
+    (warning,) = caplog.messages
+    assert "the server did not answer the last update" in warning
+
+
+def test_answer_at_exit_replaces_the_model(monkeypatch, caplog):
+    answer = Assignment(np.full(1, 0.25, "float32"), [], {}, step=1, row=1, steps=10)
+    weight, _ = train_one_step(monkeypatch, 0.0, answer)
+    assert (weight, caplog.messages) == (0.25, [])

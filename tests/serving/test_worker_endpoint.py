@@ -1,0 +1,49 @@
+"""Retries of a ray:// connection, against a mock of Ray that opens no socket."""
+
+from unittest.mock import Mock
+
+import pytest
+
+from asgrad.serving import worker_endpoint
+from asgrad.serving.worker_endpoint import ClusterConnection
+from asgrad.training.workers.ray import connection
+
+ADDRESS = "ray://mock"
+ABORTED = ConnectionAbortedError("Starting Ray client server failed")
+
+
+@pytest.fixture
+def mock_ray(monkeypatch):
+    """Return a mock that replaces the `ray` module."""
+    ray = Mock(spec=["init", "is_initialized", "shutdown"])
+    ray.is_initialized.return_value = False
+    monkeypatch.setattr(worker_endpoint, "import_ray", lambda: ray)
+    monkeypatch.setattr(connection, "_check_reachable", lambda address: None)
+    monkeypatch.setattr(connection, "_users", [])
+    return ray
+
+
+def list_calls(ray):
+    return [name for name, _, _ in ray.method_calls if name != "is_initialized"]
+
+
+@pytest.mark.parametrize("n_aborted", [0, 1, 3])
+def test_aborted_connection_is_retried_after_a_shutdown(mock_ray, n_aborted):
+    mock_ray.init.side_effect = [ABORTED] * n_aborted + [None]
+    cluster = ClusterConnection(ADDRESS)
+    assert list_calls(mock_ray) == ["init", "shutdown"] * n_aborted + ["init"]
+    assert {call.kwargs["address"] for call in mock_ray.init.call_args_list} == {ADDRESS}
+    cluster.close()
+    assert mock_ray.shutdown.call_count == n_aborted + 1
+
+
+def test_fourth_aborted_connection_raises(mock_ray, error_line):
+    mock_ray.init.side_effect = ABORTED
+    assert str(ABORTED) in error_line(lambda: ClusterConnection(ADDRESS))
+    assert mock_ray.init.call_count == 4
+
+
+def test_other_connection_errors_are_not_retried(mock_ray, error_line):
+    mock_ray.init.side_effect = ConnectionError("invalid token")
+    assert "invalid token" in error_line(lambda: ClusterConnection(ADDRESS))
+    assert list_calls(mock_ray) == ["init"]
