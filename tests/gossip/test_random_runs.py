@@ -12,7 +12,7 @@ from numpy.testing import assert_allclose, assert_array_equal
 
 import asgrad as ag
 from asgrad.kernels.random import Purpose, stream_key
-from asgrad.trace.validation import check
+from asgrad.trace.validation import check_tables
 from support import gossip_reference
 
 DIM, GAMMA = 3, 0.1
@@ -105,7 +105,7 @@ def check_against_reference(number: int, folder: Path | None = None) -> None:
         else:
             checkpoints = ag.Checkpoints(folder / str(number))
             trace = train_on_threads(random, recipe, problem, seed=number, checkpoints=checkpoints)
-    check(trace.tables, n, recipe)
+    check_tables(trace.tables, n, recipe)
     key = stream_key(number, Purpose.GRADIENT)
 
     def gradients(x, draw):

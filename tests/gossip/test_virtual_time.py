@@ -8,7 +8,7 @@ from numpy.testing import assert_allclose, assert_array_equal
 
 import asgrad as ag
 from asgrad.trace.tables import JobStatus
-from asgrad.trace.validation import check
+from asgrad.trace.validation import check_tables
 
 PATH = "d-psgd:graph=path"  # 0 – 1 – 2
 
@@ -230,4 +230,4 @@ def test_defacto_sends_dense_sums():
 def test_simultaneous_averages():
     """0.1 + 0.1 + 0.1 and 0.3 are recorded as the same timestamp."""
     trace = ag.simulate("ad-psgd:ring", "fixed:scale=0.1/0.3/0.7", n_workers=3, steps=60)
-    check(trace.tables, 3, "test")
+    check_tables(trace.tables, 3, "test")

@@ -12,7 +12,7 @@ import asgrad as ag
 from asgrad.engine.replay.replay import make_kernel_parameters
 from asgrad.kernels.random import Purpose, stream_key
 from asgrad.trace import JobStatus
-from asgrad.trace.validation import check
+from asgrad.trace.validation import check_tables
 from asgrad.training.shared_memory.buffers import LINE, make_shared_buffers
 from asgrad.training.shared_memory.leashed import (
     acquire_free_slot,
@@ -54,7 +54,7 @@ def test_consistent_runs_replay_bit_for_bit(scheme):
     problem, recipe = softmax(2), "pure+polynomial"
     workers = ag.SharedMemory(scheme=scheme, measure_every=3)
     run = ag.train(problem, recipe, 0.05, workers=workers, steps=4000)
-    check(run.trace.tables, 2, scheme)
+    check_tables(run.trace.tables, 2, scheme)
     replayed = ag.replay(run.trace, problem, 0.05, views=True)
     np.testing.assert_array_equal(replayed.models[:, 0], run.model)
     assert replayed.loss[-1, 0] == pytest.approx(run.loss[-1], rel=1e-12)
@@ -70,7 +70,7 @@ def test_more_threads_than_cores(scheme):
     problem = ag.problems.Tridiagonal(20, n_workers=32, noise=0.01)
     for _ in range(5):
         run = ag.train(problem, "pure", 0.05, workers=ag.SharedMemory(scheme=scheme), steps=20_000)
-        check(run.trace.tables, 32, scheme)
+        check_tables(run.trace.tables, 32, scheme)
         assert run.trace.n_steps == 20_000
 
 
@@ -155,7 +155,7 @@ def test_downpour_view_distance_matches_trace(is_sparse):
     workers = ag.SharedMemory(scheme="downpour:every=5", measure_every=1)
     run = ag.train(problem, "pure", 1.0, workers=workers, steps=20_000, evaluate_every=None)
     jobs, step = run.trace.jobs, run.trace.first_steps
-    check(run.trace.tables, 2, "downpour")
+    check_tables(run.trace.tables, 2, "downpour")
     measured = np.flatnonzero(~np.isnan(jobs.view_distance))
     assert measured.size > 20_000 / 10  # one per exchange
     first: dict[tuple[int, int], int] = {}

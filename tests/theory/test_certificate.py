@@ -129,7 +129,7 @@ def test_subsampled_evaluation_approximates_full_mean(n_steps, count):
     assert stages.begins[0] == 0
     assert stages.steps.size <= count
     assert ((stages.begins <= stages.steps) & (stages.steps < ends)).all()
-    np.testing.assert_array_equal(stages.summed(np.ones(n_steps)), ends - stages.begins)
+    np.testing.assert_array_equal(stages.sum_weights(np.ones(n_steps)), ends - stages.begins)
 
 
 @pytest.mark.parametrize("method", ["ace", "random", "minibatch"])

@@ -67,7 +67,7 @@ class _ScenarioCertificates:
 def certify_run(reporter: Reporter, run: Recording, options: CertifyOptions) -> None:
     """Print the summary line and the certificate of a training run or a trace."""
     from asgrad.theory.certify import theoretical_stepsize
-    from asgrad.theory.consistency import NotPlainError, consistency
+    from asgrad.theory.consistency import NoTheoremError, consistency
 
     trace, problem = run.trace, run.problem
     if (
@@ -85,7 +85,7 @@ def certify_run(reporter: Reporter, run: Recording, options: CertifyOptions) -> 
     )
     try:
         certificate, applicability = _certify(trace, problem, stepsize, constants, options.quick)
-    except NotPlainError as error:
+    except NoTheoremError as error:
         summary = f"No theorem applies: {str(error).removeprefix('certify: ')}"
         details = str(consistency(trace, problem, stepsize))
         results = []
@@ -158,7 +158,7 @@ def _certify_scenario(
 ) -> _ScenarioCertificates:
     """Check the first seed of each method in one scenario of a comparison against the theorems."""
     from asgrad._runs.results import first_seeds
-    from asgrad.theory.consistency import NotPlainError, consistency
+    from asgrad.theory.consistency import NoTheoremError, consistency
 
     scenario, constants = _ScenarioCertificates(panel.title), options.get_constants(problem)
     first_seed = first_seeds(comparison.traces)
@@ -179,7 +179,7 @@ def _certify_scenario(
                 )
             except AsgradError as error:  # continue with the other methods
                 scenario.skipped.append(f"no certificate for {method}: {error}")
-                if isinstance(error, NotPlainError):
+                if isinstance(error, NoTheoremError):
                     with suppress(AsgradError):  # it may diverge at a given --stepsize
                         scenario.skipped.append(f"  {consistency(trace, problem, stepsize)}")
             advance(1 / len(best_stepsizes))

@@ -16,7 +16,9 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, eq=False, repr=False)
 class Rounds:
-    """Statistics of an elastic run, by step and worker.
+    """Measured waiting times and staleness of an elastic run, by step and worker.
+
+    It is unrelated to `asgrad.theory.Rounds`, which is a bound on communication rounds.
 
     Attributes
     ----------

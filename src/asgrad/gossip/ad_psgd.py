@@ -18,7 +18,7 @@ from asgrad.kernels import compiled, inlined
 from asgrad.theorems import Theorem
 from asgrad.theorems.formulas import AnyRun
 from asgrad.trace import Trace
-from asgrad.trace.validation import check
+from asgrad.trace.validation import check_tables
 
 _MAX_COEFFICIENTS, _MAX_OPERATIONS = 5_000_000, 2_000_000_000
 """Limits on memory (array elements) and work (elements visited) for the theorem's constants."""
@@ -27,10 +27,12 @@ _CONSTANTS_CACHE: WeakKeyDictionary[Trace, dict[str, float]] = WeakKeyDictionary
 _I, _F, _FF = types.int64[::1], types.float64[::1], types.float64[:, ::1]
 
 
-def _mixing_constants(run: Trace) -> dict[str, float]:
-    """Return A, N and T_0 (docs/reference/derivations.md) from each gradient's weight per model.
+def _compute_mixing_constants(run: Trace) -> dict[str, float]:
+    """Compute the constants of AD-PSGD's theorem by following the pairwise averaging of a trace.
 
-    T_0 is the number of steps that A and N cover: all of them, unless a limit is reached.
+    A and N measure how unevenly past gradients are spread over the workers' models (see
+    docs/reference/derivations.md). T_0 is the number of steps that they cover: all of them, unless
+    a limit on memory or work is reached.
     """
     n, mixings, rows = run.n_workers, run.mixings, run.contributions
     workers = run.jobs.worker[rows.job].astype(np.int64)
@@ -40,11 +42,8 @@ def _mixing_constants(run: Trace) -> dict[str, float]:
         mixings.worker == workers[pair_steps], mixings.other, mixings.worker
     )
     width = max(1, min(workers.size, _MAX_COEFFICIENTS // n))
-    weights, read_weights, columns = (
-        np.zeros((n, width)),
-        np.zeros((n, width)),
-        np.zeros((1, width)),
-    )
+    weights, read_weights = np.zeros((n, width)), np.zeros((n, width))
+    columns = np.zeros((1, width))
     start_order, maxima = np.argsort(read, kind="stable"), np.zeros(3)
     n_steps = _track_coefficients(
         workers,
@@ -87,8 +86,10 @@ def _shift_left(rows, by):
 def _track_coefficients(
     workers, partners, read, start_order, weights, read_weights, columns, maxima, budget
 ):
-    """Write max_t Σ_s |c_ts|, max_s Σ_t |c_ts| and N to `maxima`; return the steps covered.
+    """Follow each gradient's weight in every worker's model; return the number of steps covered.
 
+    Let c_ts be the deviation from 1/n of the weight of gradient s in the model that step t read.
+    `maxima` receives max_t Σ_s |c_ts|, max_s Σ_t |c_ts| and the largest running mean of Σ_s c_ts².
     Fully mixed gradients are no longer tracked; together they would add at most 1e-9 to a sum.
     """
     uniform, tolerance = 1.0 / weights.shape[0], 1e-9 / max(1, workers.size)
@@ -194,13 +195,18 @@ class ADPSGD(Gossip):
             )
 
     def symbols_of_run(self, run: AnyRun) -> dict[str, float]:
-        """Return A, N and T_0 (docs/reference/derivations.md), which depend on the trace."""
+        """Return the theorem's constants for how well the pairwise averaging in `run` mixed.
+
+        They are A, N and T_0 in docs/reference/derivations.md.
+        """
         if not isinstance(run, Trace):
             raise AsgradError(
                 "ADPSGD: the theorem needs a Trace to determine which pairs averaged, got a "
                 f"{type(run).__name__}; pass the trace."
             )
         if run not in _CONSTANTS_CACHE:
-            check(run.tables, run.n_workers, "ADPSGD: trace")  # the kernel does not check indices
-            _CONSTANTS_CACHE[run] = _mixing_constants(run)
+            check_tables(
+                run.tables, run.n_workers, "ADPSGD: trace"
+            )  # the kernel does not check indices
+            _CONSTANTS_CACHE[run] = _compute_mixing_constants(run)
         return _CONSTANTS_CACHE[run]

@@ -69,35 +69,34 @@ def _elementwise(operation: Callable, *args: types.Type) -> tuple[types.Type, Ca
 @intrinsic
 def add(typing, left, right):
     """Return the elementwise sum left + right of SIMD vectors or scalars."""
-    return _elementwise(ir.IRBuilder.fadd, left, right)
+    return _elementwise(lambda builder, a, b: builder.fadd(a, b), left, right)
 
 
 @intrinsic
 def subtract(typing, left, right):
     """Return the elementwise difference left − right of SIMD vectors or scalars."""
-    return _elementwise(ir.IRBuilder.fsub, left, right)
+    return _elementwise(lambda builder, a, b: builder.fsub(a, b), left, right)
 
 
 @intrinsic
 def multiply(typing, left, right):
     """Return the elementwise product left · right of SIMD vectors or scalars."""
-    return _elementwise(ir.IRBuilder.fmul, left, right)
+    return _elementwise(lambda builder, a, b: builder.fmul(a, b), left, right)
 
 
 @intrinsic
 def divide(typing, left, right):
     """Return the elementwise quotient left / right of SIMD vectors or scalars."""
-    return _elementwise(ir.IRBuilder.fdiv, left, right)
+    return _elementwise(lambda builder, a, b: builder.fdiv(a, b), left, right)
 
 
 @intrinsic
 def select_greater(typing, left, right, then, otherwise):
     """Return `then` where left > right and `otherwise` elsewhere, for SIMD vectors or scalars."""
-
-    def operation(builder, left, right, then, otherwise):
-        return builder.select(builder.fcmp_ordered(">", left, right), then, otherwise)
-
-    return _elementwise(operation, left, right, then, otherwise)
+    return _elementwise(
+        lambda builder, a, b, c, d: builder.select(builder.fcmp_ordered(">", a, b), c, d),
+        *(left, right, then, otherwise),
+    )
 
 
 @intrinsic

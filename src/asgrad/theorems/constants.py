@@ -116,10 +116,7 @@ class Constants:
         for name in values:
             if name not in SYMBOLS:
                 raise unknown_name_error("constant", name, SYMBOLS)
-        for overall, per_worker in (
-            ("variance", "variances"),
-            ("heterogeneity", "heterogeneities"),
-        ):
+        for overall, per_worker in _PER_WORKER.items():
             if overall in values:
                 values[per_worker] = np.zeros(0)
         given = {name: _GIVEN for name in values if name in SYMBOLS}
@@ -128,7 +125,7 @@ class Constants:
     def source(self, name: str) -> Source:
         """Return the provenance of the constant called `name`."""
         known = not np.isnan(getattr(self, name))
-        return self.sources.get(name, _GIVEN) if known else self.sources.get(name, _UNKNOWN)
+        return self.sources.get(name, _GIVEN if known else _UNKNOWN)
 
     def needed(self, name: str) -> float:
         """Return the value of a constant that a theorem requires.
@@ -161,11 +158,8 @@ class Constants:
             number = "unknown" if np.isnan(value) else f"{value:.6g}"
             error = f"{source.error:.1g}" if source.error > 0 else ""
             samples = f", {source.n_samples} samples" if source.n_samples else ""
-            hint = (
-                ""
-                if not np.isnan(value)
-                else f"; set it with replace({name}=...) or --constants {name}=..."
-            )
+            hint = f"; set it with replace({name}=...) or --constants {name}=..."
+            hint = hint if np.isnan(value) else ""
             rows.append((name, symbol, number, error, f"{source.how}{samples}{hint}"))
         return rows
 
@@ -197,3 +191,4 @@ SYMBOLS = {
 """The conventional symbol of each constant."""
 _ANY_SIGN = ("f_start", "f_star")
 _PARTS = {"gap": ("f_start", "f_star")}
+_PER_WORKER = {"variance": "variances", "heterogeneity": "heterogeneities"}

@@ -2,9 +2,8 @@
 
 from __future__ import annotations
 
-from asgrad.theorems.theorem import DRAWN, LAST, Theorem
+from asgrad.theorems.theorem import DRAWN, LAST, UNBIASED, Theorem
 
-_ASSUMES = ("unbiased gradients, with noise and job times that are mutually independent",)
 _SAME_DATA = "ζ <= 0"
 
 
@@ -33,7 +32,7 @@ def convex(source: str) -> Theorem:
             "delay": "L * γ**2 * (τ_C - 1) * σ**2",
         },
         conditions=("L * γ * (max(2, τ_C) + τ_C - 1) <= 1", "0 <= μ", _SAME_DATA),
-        assumes=_ASSUMES,
+        assumes=(UNBIASED,),
         bounds=DRAWN,
     )
 
@@ -64,6 +63,6 @@ def strongly_convex(source: str) -> Theorem:
             "delay": "5 * (L * γ)**2 * (τ_C - 1) * σ**2 / μ_0",
         },
         conditions=("L * γ * (5 * max(n, τ_C) - 1) <= 1", "μ_0 <= μ", _SAME_DATA),
-        assumes=_ASSUMES,
+        assumes=(UNBIASED,),
         bounds=LAST,
     )

@@ -7,7 +7,7 @@ the gradients, N for their noise and Z for data heterogeneity.
 
 from __future__ import annotations
 
-from asgrad.theorems.theorem import Theorem
+from asgrad.theorems.theorem import UNBIASED, Theorem
 
 
 def corrected(*, in_phases: bool = False) -> Theorem:
@@ -26,12 +26,8 @@ def corrected(*, in_phases: bool = False) -> Theorem:
     """
     coefficient, inflation, local_noise, mean_noise = "2 * A", "", "σ**2", "σ**2 / n"
     if in_phases:
-        coefficient, inflation, local_noise, mean_noise = (
-            "max(2 * A, 3)",
-            " * (1 + L * γ)",
-            "σ**2 / R",
-            "σ**2 / (n * R)",
-        )
+        coefficient, inflation = "max(2 * A, 3)", " * (1 + L * γ)"
+        local_noise, mean_noise = "σ**2 / R", "σ**2 / (n * R)"
     consensus = "(L * γ)**2 * (1 + 14 * A * L * γ)"
     return Theorem(
         "decentralized SGD with heterogeneity correction, docs/reference/derivations.md",
@@ -50,7 +46,7 @@ def corrected(*, in_phases: bool = False) -> Theorem:
             "heterogeneity": f"{consensus} * Z * mean(ζ_i**2) / T",
         },
         conditions=(f"{coefficient} * L * γ <= 1",),
-        assumes=("unbiased gradients, with noise and job times that are mutually independent",),
+        assumes=(UNBIASED,),
     )
 
 
@@ -83,7 +79,7 @@ def corrected_with_momentum() -> Theorem:
             "heterogeneity": f"{consensus} * Z * mean(ζ_i**2) / T",
         },
         conditions=(f"max(3 * A, 6 / (1 - β)) * L * {effective} <= 1",),
-        assumes=("unbiased gradients, with noise and job times that are mutually independent",),
+        assumes=(UNBIASED,),
     )
 
 

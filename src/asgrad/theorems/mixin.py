@@ -65,11 +65,7 @@ class HasTheorems:
         return self._rates(symbols, None)[0].theorem.tuned(symbols)
 
     def rate(
-        self,
-        constants: Constants,
-        n_steps: int,
-        trace: AnyRun,
-        stepsize: float | None = None,
+        self, constants: Constants, n_steps: int, trace: AnyRun, stepsize: float | None = None
     ) -> Promise:
         """Return the best upper bound on the mean of E‖∇f(x_t)‖² over T steps, term by term.
 

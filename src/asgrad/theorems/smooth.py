@@ -2,10 +2,9 @@
 
 from __future__ import annotations
 
-from asgrad.theorems.theorem import Theorem
+from asgrad.theorems.theorem import UNBIASED, Theorem
 
 _SOURCE = "descent lemma, docs/reference/derivations.md"
-_UNBIASED = "unbiased gradients, with noise and job times that are mutually independent"
 _DRAWN = "the expectation includes the random choice of workers"
 
 
@@ -44,7 +43,7 @@ def smooth(variance: str, *, delay: str = "0", overlap: str = "0", data: str = "
         stepsize={"speed": largest, "noise": f"sqrt(2 * F0 / (L * T * {variance}))"},
         rate=rate,
         conditions=(condition, *([data] if data else [])),
-        assumes=(f"{_UNBIASED}; {_DRAWN}" if "ζ" in variance else _UNBIASED,),
+        assumes=(f"{UNBIASED}; {_DRAWN}" if "ζ" in variance else UNBIASED,),
     )
 
 
@@ -85,7 +84,7 @@ def adaptive(
             f"L * γ + {factor} * (L * γ)**2 * τ_C * {reach} <= 1",
             *(("ζ <= 0",) if same_data else ()),
         ),
-        assumes=(_UNBIASED,),
+        assumes=(UNBIASED,),
     )
 
 
@@ -134,7 +133,7 @@ def balanced_with_noise(delay: str) -> Theorem:
             "delay": f"(3 * L * γ * {delay} + 2 * (L * γ * {delay})**2) * σ**2 / n",
         },
         conditions=(f"2 * L * γ + L * γ * {delay} + 2 * (L * γ * {delay})**2 <= 1",),
-        assumes=(_UNBIASED,),
+        assumes=(UNBIASED,),
     )
 
 
@@ -169,7 +168,7 @@ def drawn(source: str) -> Theorem:
             f"L * γ * {concurrency} + 4 * (L * γ)**2 * {overlap} * τ_max <= 1",
             "ζ * wasted <= 0",
         ),
-        assumes=(f"{_UNBIASED}; {_DRAWN}",),
+        assumes=(f"{UNBIASED}; {_DRAWN}",),
     )
 
 
@@ -199,7 +198,7 @@ def several() -> Theorem:
             f"2 * L * γ * H + 4 * (L * γ * H)**2 * τ_max * {overlap} + 2 * (L * η * H)**2 <= 1",
             "ζ <= 0",
         ),
-        assumes=(_UNBIASED,),
+        assumes=(UNBIASED,),
     )
 
 
@@ -218,5 +217,5 @@ def weighed() -> Theorem:
         },
         rate={"speed": "2 * F0 / (s * γ * T)", "noise": "L * γ * w * σ**2"},
         conditions=("s_max * L * γ <= 1", "ζ <= 0"),
-        assumes=(_UNBIASED,),
+        assumes=(UNBIASED,),
     )

@@ -14,6 +14,8 @@ GRADIENT, DRAWN, LAST = "mean ‖∇f(x_t)‖²", "mean f(x_π) − f*", "f(x_T)
 the mean suboptimality at the models where gradients were computed, and the final suboptimality.
 """
 
+UNBIASED = "unbiased gradients, with noise and job times that are mutually independent"
+"""The assumption that most theorems list in `Theorem.assumes`."""
 _TINY_STEPSIZE = 1e-150  # replaces a stepsize of 0, by which some conditions divide
 
 

@@ -47,52 +47,65 @@ def gathering_times(
     >>> gathering_times([0.0], [[1.0], [0.5]], batch=3, n_steps=2)
     array([2., 4.])
     """
-    pieces, rates = _parse_speeds(breaks, speeds)
+    breakpoints, rates = _parse_speeds(breaks, speeds)
     batch = check_integer("gathering_times", "batch", batch, minimum=1)
     ends = np.full(check_integer("gathering_times", "n_steps", n_steps, minimum=1), np.inf)
     now = check_positive("gathering_times", "start", start, zero=True)
-    done = np.cumsum(rates[:, :-1] * np.diff(pieces), axis=1)
+    done = np.cumsum(rates[:, :-1] * np.diff(breakpoints), axis=1)
     done = np.concatenate([np.zeros((len(rates), 1)), done], axis=1)  # ∫v_i up to each piece
     for step in range(ends.size):
-        piece = int(np.searchsorted(pieces, now, side="right")) - 1
-        before = done[:, piece] + rates[:, piece] * (now - pieces[piece])
-        ends[step] = now = _batch_end_time(pieces, rates, done - before[:, None], batch)
+        interval = int(np.searchsorted(breakpoints, now, side="right")) - 1
+        before = done[:, interval] + rates[:, interval] * (now - breakpoints[interval])
+        ends[step] = now = _batch_end_time(breakpoints, rates, done - before[:, None], batch)
         if np.isinf(now):
             break
     return ends
 
 
-def _batch_end_time(pieces: np.ndarray, rates: np.ndarray, since: np.ndarray, batch: int) -> float:
-    """Return the time at which the batch is full; `since` is each worker's progress per piece."""
-    finished = np.floor(since + _SLACK).clip(0)
-    # the piece in which the batch fills
-    piece = int(np.searchsorted(finished.sum(axis=0), batch)) - 1
-    n_left = batch - int(finished[:, piece].sum())
-    following = finished[:, piece, None] + np.arange(1, n_left + 1)
+def _batch_end_time(
+    breakpoints: np.ndarray, rates: np.ndarray, progress: np.ndarray, batch: int
+) -> float:
+    """Return the time at which the workers have together computed `batch` gradients.
+
+    Speeds are constant between consecutive `breakpoints`. progress[i, k] is the number of
+    gradients,
+    possibly fractional, that worker i has computed from the start of the step to breakpoint k.
+    """
+    finished = np.floor(progress + _SLACK).clip(0)
+    # The last interval of constant speeds at whose start the batch is not yet full.
+    interval = int(np.searchsorted(finished.sum(axis=0), batch)) - 1
+    n_left = batch - int(finished[:, interval].sum())
+    following = finished[:, interval, None] + np.arange(1, n_left + 1)
     with np.errstate(divide="ignore"):
-        finish_times = pieces[piece] + (following - since[:, piece, None]) / rates[:, piece, None]
+        finish_times = (
+            breakpoints[interval]
+            + (following - progress[:, interval, None]) / rates[:, interval, None]
+        )
     return float(np.partition(finish_times.ravel(), n_left - 1)[n_left - 1])
 
 
 def _parse_speeds(breaks: ArrayLike, speeds: ArrayLike) -> tuple[np.ndarray, np.ndarray]:
     """Validate the break times and speeds, and return them as arrays."""
     try:
-        pieces, rates = np.asarray(breaks, np.float64), np.asarray(speeds, np.float64)
+        breakpoints, rates = np.asarray(breaks, np.float64), np.asarray(speeds, np.float64)
     except (TypeError, ValueError):
         raise ArgumentTypeError(
-            f"gathering_times: breaks and speeds must be numeric arrays, got "
-            f"{short_repr(breaks)} and "
-            f"{short_repr(speeds)}."
+            "gathering_times: breaks and speeds must be numeric arrays, got "
+            f"{short_repr(breaks)} and {short_repr(speeds)}."
         ) from None
-    if not (pieces.ndim == 1 and pieces.size and pieces[0] == 0 and (np.diff(pieces) > 0).all()):
+    if not (
+        breakpoints.ndim == 1
+        and breakpoints.size
+        and breakpoints[0] == 0
+        and (np.diff(breakpoints) > 0).all()
+    ):
         raise AsgradError(
             f"gathering_times: breaks must start at 0 and increase, got {short_repr(breaks)}."
         )
-    good = rates.ndim == 2 and len(rates) and rates.shape[1] == pieces.size
+    good = rates.ndim == 2 and len(rates) and rates.shape[1] == breakpoints.size
     if not (good and np.isfinite(rates).all() and (rates >= 0).all()):
         raise AsgradError(
-            f"gathering_times: speeds must be finite and >= 0, of shape "
-            f"(n_workers, {pieces.size}), got "
-            f"{short_repr(speeds)}."
+            "gathering_times: speeds must be finite and >= 0, of shape "
+            f"(n_workers, {breakpoints.size}), got {short_repr(speeds)}."
         )
-    return pieces, rates
+    return breakpoints, rates

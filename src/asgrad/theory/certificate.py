@@ -83,7 +83,7 @@ class Certificate:
             for rate in self.rates
             if rate.holds
             and not rate.theorem.up_to_constants
-            and self._measured(rate).least > rate.value * (1 + 1e-9)
+            and self._measured(rate).lower_limit > rate.value * (1 + 1e-9)
         ]
 
     def __str__(self) -> str:

@@ -7,13 +7,7 @@ from collections.abc import Sequence
 import numpy as np
 
 from asgrad.engine.replay.replay import make_run_constants
-from asgrad.errors import (
-    AsgradError,
-    check_flag,
-    check_integer,
-    check_positive,
-    check_type,
-)
+from asgrad.errors import AsgradError, check_flag, check_integer, check_positive, check_type
 from asgrad.gossip import Gossip
 from asgrad.problems import Problem
 from asgrad.problems.base import check_problem
@@ -100,7 +94,7 @@ def certify(
     if trace.n_steps == 0:
         raise AsgradError("certify: the run must have at least one step, got 0.")
     count = check_integer("certify", "evaluations", evaluations, minimum=1)
-    stages = StepIntervals.of(trace.n_steps, count)
+    intervals = StepIntervals.of(trace.n_steps, count)
     if trace.header.replayable:
         check_evaluates(problem)
     if constants is None:
@@ -114,22 +108,22 @@ def certify(
     if not trace.header.replayable:
         return builder.certify_shared_memory(recipe)
     if trace.header.own_models:
-        return builder.certify_decentralized(recipe, stages, seeds)
+        return builder.certify_decentralized(recipe, intervals, seeds)
     if (trace.jobs.work > 1).any():
-        return builder.certify_local_steps(recipe, stages, seeds)
+        return builder.certify_local_steps(recipe, intervals, seeds)
     if along and recipe.is_direct:
         builder.choose_periods(recipe, n_periods)
     elif not along:
         builder.left_out.append(
             f"{ARRIVALS.source} and 2: they need σ²_{{k,τ}} and ν²; pass along=True or omit --quick"
         )
-    steps = stages.steps
+    steps = intervals.steps
     models = builder.choose_models(recipe, steps)
     evaluated = np.union1d(steps, [trace.n_steps] if models is None else models.steps)
     iterates = collect_iterates(
         trace, problem, stepsize, builder.steps(), seeds, evaluated=evaluated, views=True
     )
-    weights = stages.summed(_step_weights(trace, problem, recipe, stepsize))
+    weights = intervals.sum_weights(_step_weights(trace, problem, recipe, stepsize))
     measured = builder.mean_square(iterates.norms(steps), weights)
     if recipe.is_direct:  # added first, so that it wins ties between equal bounds
         builder.add_method_bounds(recipe)
@@ -214,7 +208,7 @@ def _get_sgd_recipe(trace: Trace) -> Parts:
     A user-defined method cannot be rebuilt from its label, so only its parts are returned.
     """
     parts = parts_of("certify", trace.recipe, trace.header)
-    check_sgd_steps("certify", trace, parts, several=trace.header.replayable)
+    check_sgd_steps("certify", trace, parts, allow_local_steps=trace.header.replayable)
     if isinstance(parts, Recipe):
         return parts
     try:

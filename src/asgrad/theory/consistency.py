@@ -21,6 +21,7 @@ from asgrad.problems import Problem
 from asgrad.problems.base import check_problem
 from asgrad.recipes import Parts, parts_of
 from asgrad.theorems import LAST, Theorem
+from asgrad.theorems.theorem import UNBIASED
 from asgrad.theory.iterates import check_start
 from asgrad.theory.mixing import MAX_WORKERS, mixing_time
 from asgrad.theory.residuals import n_missed, residual_bound
@@ -36,13 +37,13 @@ _VIEWS_THEOREM = Theorem(
         "views": "(L * γ * B)**2",
     },
     conditions=("L * γ <= 1", "ζ <= 0"),
-    assumes=("unbiased gradients, with noise and job times that are mutually independent",),
+    assumes=(UNBIASED,),
 )
 DECENTRALIZED_THEOREM = replace(
     _VIEWS_THEOREM, stepsize={"speed": "1 / L"}, conditions=("L * γ <= 1",)
 )
-"""For the mean model of a decentralized run. Every step uses one gradient of each worker, so the
-data may be non-IID.
+"""The convergence bound for the mean model of a decentralized run. Every step uses one gradient
+of each worker, so the data may be non-IID.
 """
 STRONGLY_CONVEX_THEOREM = replace(
     _VIEWS_THEOREM,
@@ -56,7 +57,7 @@ STRONGLY_CONVEX_THEOREM = replace(
     conditions=("4 * L**2 * γ <= μ", "ζ <= 0"),
     bounds=LAST,
 )
-"""For strongly convex f, when the virtual iterate equals the model."""
+"""The convergence bound for strongly convex f, without compression or momentum."""
 _COMPRESSION_THEOREM = replace(
     _VIEWS_THEOREM,
     rate={
@@ -204,21 +205,18 @@ def consistency(trace: Trace, problem: Problem, stepsize: float) -> Consistency:
     check_start("consistency", trace, problem)
     result = replay(trace, problem, stepsize, evaluations=0, views=True)
     assert result.views is not None
-    own_models = trace.header.own_models
-    return (
-        decentralized_consistency(result.views, trace)
-        if own_models
-        else server_consistency(result, trace, problem)
-    )
+    if trace.header.own_models:
+        return decentralized_consistency(result.views, trace)
+    return server_consistency(result, trace, problem)
 
 
 def decentralized_consistency(views: Views, trace: Trace) -> Consistency:
-    """Return the consistency of a decentralized run, where the mean model serves as x̃.
+    """Return the elastic consistency of a decentralized run, relative to its mean model.
 
     With pairwise averaging B is at most 2 M t_mix: a gradient contributes fully for t_mix steps, at
     most half for the next t_mix, and so on. A gossip round contracts the consensus error by λ in
     the mean square over workers, and H local steps add at most H γ M. Neither bound holds with
-    outages.
+    outages. See `Consistency` for the symbols.
     """
     parts = parts_of("consistency", trace.recipe, trace.header)
     method = get_gossip_method(trace.header, parts)
@@ -253,30 +251,36 @@ def decentralized_consistency(views: Views, trace: Trace) -> Consistency:
     )
 
 
-class NotPlainError(AsgradError):
-    """No theorem covers the run's update rule, although B can still be measured."""
+class NoTheoremError(AsgradError):
+    """Raised if no theorem covers a run's update rule; its consistency can still be measured."""
 
 
-def check_sgd_steps(caller: str, trace: Trace, parts: Parts, *, several: bool = False) -> None:
-    """Raise `NotPlainError` unless the run takes SGD steps, optionally compressed or with momentum.
+def check_sgd_steps(
+    caller: str, trace: Trace, parts: Parts, *, allow_local_steps: bool = False
+) -> None:
+    """Raise `NoTheoremError` unless the run uses SGD, optionally with compression or momentum.
 
-    If `several` is True, jobs with several gradients are also accepted, but only without momentum.
+    With `allow_local_steps`, jobs with several gradients are also accepted, but only without
+    momentum.
     """
-    work = parts.work if several and parts.work and parts.work.sums_gradients else None
+    work = parts.work if allow_local_steps and parts.work and parts.work.sums_gradients else None
     once = (trace.jobs.work == 1).all() and not trace.header.own_models
     optimizer = parts.optimizer if once and np.isfinite(parts.optimizer.reach) else SGD()
     others = parts.beside(
         Parts(stepsize=parts.stepsize, encoder=parts.encoder, work=work, optimizer=optimizer)
     )
-    if others or (not several and (trace.jobs.work > 1).any()):
-        raise NotPlainError(
+    if others or (not allow_local_steps and (trace.jobs.work > 1).any()):
+        raise NoTheoremError(
             f"{caller}: the theorems cover plain SGD steps with one gradient per job, but the "
             f"run used {' and '.join(map(label, others)) or 'jobs with several gradients'}."
         )
 
 
 def get_consistency_theorem(parts: Parts) -> Theorem:
-    """Return the convergence theorem in terms of B; it is weaker if x̃ differs from the model."""
+    """Return the theorem that bounds convergence in terms of the elastic consistency constant B.
+
+    Its constants are larger for a recipe with compression or momentum.
+    """
     return _VIEWS_THEOREM if parts.is_direct else _COMPRESSION_THEOREM
 
 
@@ -298,9 +302,10 @@ def variance_factor(trace: Trace) -> float:
 
 
 def server_consistency(result: Result, trace: Trace, problem: Problem) -> Consistency:
-    """Return the consistency of a parameter-server run from a replay, over all of its lanes.
+    """Return the elastic consistency of a parameter-server run from a replay that measured views.
 
-    Each seed has different late messages.
+    The result covers all seeds of the replay, because injected faults delay different messages for
+    each seed.
 
     Raises
     ------
@@ -315,7 +320,7 @@ def server_consistency(result: Result, trace: Trace, problem: Problem) -> Consis
         raise DivergedError(_DIVERGED)
     max_norm, noise = (float(item.max(initial=0.0)) for item in (views.direction, views.noise))
     has_iterate = has_virtual_iterate(parts)
-    # only the largest gradient norm of a step is recorded
+    # Only the largest gradient norm of a step is recorded, so scale it by the total weight.
     if has_iterate and parts.encoder is not None:
         max_norm *= max(1.0, float(np.bincount(rows.first_step, abs(rows.weight)).max(initial=0.0)))
     max_norm *= _schedule_variation(trace, parts)
@@ -333,12 +338,11 @@ def server_consistency(result: Result, trace: Trace, problem: Problem) -> Consis
     substitutes = isinstance(parts.encoder, Faults) and parts.encoder.substitute
     if substitutes and bound < np.inf and parts.optimizer.reach == 1 and _is_synchronous(trace):
         bound, formula = 2 * get_local_drift(parts.encoder) * noise, "2 σ f/p"
+    model = float(views.model.max(initial=0.0)) / reach
     return Consistency(
         measured=float(views.largest.max(initial=0.0)) / reach,
         typical=float(np.sqrt(np.square(views.root_mean_square).mean())) / reach,
-        model=float(views.model.max(initial=0.0)) / reach
-        if has_iterate or parts.is_direct
-        else np.nan,
+        model=model if has_iterate or parts.is_direct else np.nan,
         gradient=max_norm,
         bound=bound,
         formula=formula,
@@ -349,7 +353,11 @@ def server_consistency(result: Result, trace: Trace, problem: Problem) -> Consis
 
 
 def _schedule_variation(trace: Trace, parts: Parts) -> float:
-    """Return S: the schedule's last factor plus the total variation of its factors."""
+    """Return S, the factor by which a stepsize schedule enlarges the bound on elastic consistency.
+
+    S is the schedule's last factor plus the total variation of its factors, or 1 without a
+    schedule.
+    """
     if parts.schedule is None:
         return 1.0
     first, used = trace.first_steps, np.unique(trace.contributions.job)
@@ -366,7 +374,7 @@ def _schedule_variation(trace: Trace, parts: Parts) -> float:
 
 
 def _rounding_per_step(result: Result, problem: Problem) -> float:
-    """Estimate the rounding error of one update, in stepsizes.
+    """Estimate the rounding error of one model update, divided by the stepsize.
 
     It matters in float32 with small stepsizes.
     """
@@ -381,7 +389,9 @@ def get_scheme(trace: Trace) -> memory.Scheme:
 
 
 def view_lags(trace: Trace) -> np.ndarray:
-    """Return the number of updates that each applied gradient's view may lack."""
+    """Return, for each applied gradient of a shared-memory run, how many updates it may have
+    missed.
+    """
     jobs, used = trace.jobs, trace.jobs.fate == JobStatus.APPLIED
     steps = trace.first_steps[used], jobs.read_step[used]
     return get_scheme(trace).lags(*steps, jobs.worker[used], trace.n_workers)
@@ -428,11 +438,8 @@ def shared_memory_consistency(trace: Trace, problem: Problem) -> Consistency:
         if parts.encoder is None and scheme.knows_delays:
             t_mix = lag + 1
         if parts.encoder is not None:
-            bound = (
-                (lag * (1 + 2 * residual.sent) + residual.weight)
-                * max_norm
-                * (1 + _FLOAT32_TOLERANCE)
-            )
+            bound = (lag * (1 + 2 * residual.sent) + residual.weight) * max_norm
+            bound *= 1 + _FLOAT32_TOLERANCE
             formula = residual.formula.replace("τ_max", f"({lag_formula}) (1 + 2s)")
         rounding = lag * trace.header.bound.get("rounding", 0.0)
         formula += " and rounding" if rounding > 1e-3 * bound else ""

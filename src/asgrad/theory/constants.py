@@ -101,9 +101,8 @@ def estimate_constants(
         unknown = Source("unknown, because the problem has no local_gradient", error=np.nan)
         record(dict.fromkeys(_LOCAL_CONSTANTS, np.nan), unknown)
         return Constants(**estimates, sources=sources)
-    for values, source in _measure_gradients(gradients, models, n_samples).constants(
-        where, n_samples
-    ):
+    statistics = _measure_gradients(gradients, models, n_samples)
+    for values, source in statistics.constants(where, n_samples):
         record(values, source)
     if "smoothness" not in estimates:
         value, source = largest_curvature(gradients, models, where)
@@ -112,9 +111,15 @@ def estimate_constants(
 
 
 def _select_points(
-    problem: Problem, points: Any, x0: np.ndarray, minimizer: np.ndarray | None
+    problem: Problem,
+    points: Sequence[np.ndarray] | None,
+    x0: np.ndarray,
+    minimizer: np.ndarray | None,
 ) -> tuple[np.ndarray, str]:
-    """Return the models to measure at, of shape (dim, n_points), and a description of them."""
+    """Return the models at which to estimate the constants, and a description of them.
+
+    The models have shape (dim, n_points).
+    """
     if points is not None:
         if safe_ndim(points) == 0:
             raise ArgumentTypeError(
@@ -128,10 +133,8 @@ def _select_points(
         return np.stack(models, axis=1), f"at {len(models)} given points"
     if minimizer is None:
         return x0[:, None], "at x_0"
-    return (
-        np.stack([x0, 0.5 * (x0 + minimizer), minimizer], axis=1),
-        "at x_0, x* and their midpoint",
-    )
+    midpoint = 0.5 * (x0 + minimizer)
+    return np.stack([x0, midpoint, minimizer], axis=1), "at x_0, x* and their midpoint"
 
 
 def _minimize(gradients: Gradients, x0: np.ndarray) -> tuple[np.ndarray, float, Source]:
@@ -151,7 +154,7 @@ def _minimize(gradients: Gradients, x0: np.ndarray) -> tuple[np.ndarray, float, 
 
 
 class _GradientStatistics(NamedTuple):
-    """Gradient statistics per worker and point, as arrays of shape (n_workers, n_points)."""
+    """Gradient statistics of each worker at several models, of shape (n_workers, n_models)."""
 
     variance: np.ndarray
     """E‖g_i(x; ξ) − ∇f_i(x)‖², estimated."""
@@ -169,13 +172,8 @@ class _GradientStatistics(NamedTuple):
         exact = Source(f"maximum {where}")
         return [
             ({"variance": self.variance.max(), "variances": self.variance.max(axis=1)}, sampled),
-            (
-                {
-                    "heterogeneity": self.heterogeneity.max(),
-                    "heterogeneities": self.heterogeneity.max(axis=1),
-                },
-                exact,
-            ),
+            ({"heterogeneity": self.heterogeneity.max()}, exact),
+            ({"heterogeneities": self.heterogeneity.max(axis=1)}, exact),
             ({"gradient_bound": self.norm.max()}, exact),
         ]
 

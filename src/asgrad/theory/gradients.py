@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from typing import Any
-
 import numpy as np
 
 from asgrad.engine.replay.prepared import resolve_dtype
@@ -40,8 +38,9 @@ class Gradients:
         return float(np.sqrt(np.finfo(self.dtype).eps))
 
     def sampled(self, models: np.ndarray, worker: int, draw: int) -> np.ndarray:
-        """Return stochastic gradients of f_worker, with the same minibatch and noise at every
-        model.
+        """Return a worker's stochastic gradient number `draw` at each of the `models`.
+
+        All models use the same minibatch and noise.
         """
         gradients = np.empty(models.shape)
         for first in range(0, models.shape[1], _BLOCK_SIZE):
@@ -53,7 +52,7 @@ class Gradients:
         return gradients
 
     def local(self, models: np.ndarray, worker: int) -> np.ndarray:
-        """Return ∇f_worker."""
+        """Return the exact gradient ∇f_i of a worker's local objective at each of the `models`."""
         return self.sampled(models, worker, WHOLE)
 
     def hessian_vector_product(
@@ -69,7 +68,7 @@ class Gradients:
         return np.asarray((ahead - behind) / (2.0 * step), np.float64)
 
     def full(self, models: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
-        """Return f and ∇f."""
+        """Return the loss f and the full gradient ∇f at each of the `models`."""
         if not self.problem.evaluates_gradient:
             columns = [np.array(x) for x in models.T]
             losses = [self.problem.loss(x) for x in columns]
@@ -81,7 +80,7 @@ class Gradients:
             self._kernels.evaluation(*self._packed, block, metrics, out, *buffers)
         return metrics[0], out.astype(np.float64)
 
-    def _buffers(self, models: np.ndarray) -> tuple[np.ndarray, np.ndarray, Any]:
+    def _buffers(self, models: np.ndarray) -> tuple[np.ndarray, np.ndarray, tuple[np.ndarray, ...]]:
         """Return the models in the kernels' layout, an output array and scratch buffers."""
         block = np.ascontiguousarray(models, self.dtype)
         n_floats, n_picks = self.problem.workspace(block.shape[1])

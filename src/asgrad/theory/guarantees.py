@@ -119,12 +119,10 @@ class CertificateBuilder:
         """Add the theorems of the recipe's method or stepsize rule."""
         provider = get_theorem_provider(recipe, self.problem.dim)
         if provider is None:
-            hint = (
-                ""
-                if isinstance(recipe, Recipe)
-                else "; for a user-defined method use ag.Trace.load(path, recipe=...)"
-            )
-            self.left_out.append(f"{self.trace.header.recipe}: no theorem is available{hint}")
+            reason = f"{self.trace.header.recipe}: no theorem is available"
+            if not isinstance(recipe, Recipe):
+                reason += "; for a user-defined method use ag.Trace.load(path, recipe=...)"
+            self.left_out.append(reason)
             return
         if isinstance(provider, Stepsize) and (self.trace.contributions.entry >= 0).any():
             self.left_out.append(
@@ -177,13 +175,12 @@ class CertificateBuilder:
     def certify_shared_memory(self, recipe: Parts) -> Certificate:
         """Return the certificate of a shared-memory run that cannot be replayed.
 
-        The threads measured only some views, but the theorem needs the mean square over all, so
-        each view's distance is bounded through its delay.
+        The threads measured only some of their views (the models that they read), but the theorem
+        needs
+        the mean square over all, so each view's distance is bounded through its delay.
         """
-        consistency, scheme = (
-            shared_memory_consistency(self.trace, self.problem),
-            get_scheme(self.trace),
-        )
+        consistency = shared_memory_consistency(self.trace, self.problem)
+        scheme = get_scheme(self.trace)
         lags = view_lags(self.trace)
         if recipe.encoder is not None:
             reason = "with compression, threads track x̃ only periodically"
@@ -212,7 +209,7 @@ class CertificateBuilder:
         return Estimate.of(np.average(np.square(norms), axis=0, weights=counts))
 
     def certify_local_steps(
-        self, recipe: Parts, stages: StepIntervals, seeds: int | Sequence[int] | None
+        self, recipe: Parts, intervals: StepIntervals, seeds: int | Sequence[int] | None
     ) -> Certificate:
         """Return the certificate of a run whose jobs have several gradients."""
         weights = _gradients_per_step(self.trace)
@@ -223,18 +220,18 @@ class CertificateBuilder:
             symbols = local_steps_symbols(self.trace, recipe, self.constants)
             self.rates.append(LOCAL_STEPS_THEOREM.bound(symbols, self.stepsize))
         self.left_out.append("other theorems: they assume one gradient per job")
-        run, steps = (self.trace, self.problem, self.stepsize), stages.steps
-        iterates = collect_iterates(*run, steps[:0], seeds, evaluated=steps, views=True)
-        measured = self.mean_square(iterates.norms(steps), stages.summed(weights))
+        steps = intervals.steps
+        iterates = self._replay(steps, seeds)
+        measured = self.mean_square(iterates.norms(steps), intervals.sum_weights(weights))
         consistency = server_consistency(iterates.result, self.trace, self.problem)
         return self.certificate(measured, steps.size, consistency=consistency)
 
     def certify_decentralized(
-        self, recipe: Parts, stages: StepIntervals, seeds: int | Sequence[int] | None
+        self, recipe: Parts, intervals: StepIntervals, seeds: int | Sequence[int] | None
     ) -> Certificate:
         """Return the certificate of a decentralized run, measured at the mean model."""
-        run, steps = (self.trace, self.problem, self.stepsize), stages.steps
-        iterates = collect_iterates(*run, steps[:0], seeds, evaluated=steps, views=True)
+        steps = intervals.steps
+        iterates = self._replay(steps, seeds)
         assert iterates.result.views is not None
         consistency = decentralized_consistency(iterates.result.views, self.trace)
         # If neighbors wait for offline workers, the iterates equal those of a run without outages.
@@ -246,23 +243,20 @@ class CertificateBuilder:
             self.left_out.append(f"{self.trace.header.recipe}: {text}")
         else:
             with self._record_inapplicable(DECENTRALIZED_THEOREM):
-                known = {"B": consistency.typical, "ω": variance_factor(self.trace)}
-                symbols = symbols_of(self.constants, self.trace.n_steps, self.trace)
-                self.rates.append(
-                    DECENTRALIZED_THEOREM.bound(symbols.and_also(known), self.stepsize)
-                )
+                self._add_bound_for_distance(DECENTRALIZED_THEOREM, consistency.typical)
             if get_theorem_provider(recipe, self.problem.dim):
                 self.add_method_bounds(recipe)
         self.left_out.append("other theorems: they assume a single model")
         measured = self.mean_square(
-            iterates.norms(steps), stages.summed(np.ones(self.trace.n_steps))
+            iterates.norms(steps), intervals.sum_weights(np.ones(self.trace.n_steps))
         )
         return self.certificate(measured, steps.size, consistency=consistency)
 
     def add_consistency_bound(self, recipe: Parts, b: float) -> None:
-        """Add the elastic consistency bound, given that views and the model stay within γ `b` of
-        x̃.
+        """Add the convergence bound that follows from the elastic consistency constant `b`.
 
+        The models that workers read, and the model itself, must stay within γ `b` of the virtual
+        iterate.
         With momentum, γ is the effective stepsize γ/(1 − β).
         """
         if not recipe.is_direct:
@@ -273,34 +267,43 @@ class CertificateBuilder:
         with self._record_inapplicable(theorem):
             if not isinstance(recipe.stepsize, Constant):
                 raise AsgradError("it requires a constant stepsize")
-            known = {"B": b, "ω": variance_factor(self.trace)}
-            symbols = symbols_of(self.constants, self.trace.n_steps, self.trace)
-            stepsize = self.stepsize * recipe.reach
-            self.rates.append(theorem.bound(symbols.and_also(known), stepsize))
+            self._add_bound_for_distance(theorem, b, recipe.reach)
 
     def add_strongly_convex_bound(
         self, recipe: Parts, b: float, last: np.ndarray
     ) -> dict[str, Estimate]:
-        """Add the elastic consistency bound for strongly convex f; `last` is f(x_T) per seed.
+        """Add the elastic consistency bound for strongly convex f, given the consistency constant
+        `b`.
 
-        Returns the measured suboptimality, or an empty dict if f is not known to be strongly
-        convex.
+        `last` is f(x_T) per seed. Returns the measured suboptimality, or an empty dict if f is not
+        known to
+        be strongly convex.
         """
         if not (recipe.is_direct and isinstance(recipe.stepsize, Constant)):
             return {}
         with suppress(AsgradError):
             if self.constants.needed("strong_convexity") > 0:
                 excess = Estimate.of(suboptimality(last, self.constants.needed("f_star")))
-                symbols = symbols_of(self.constants, self.trace.n_steps, self.trace)
-                known = symbols.and_also({"B": b, "ω": variance_factor(self.trace)})
-                self.rates.append(STRONGLY_CONVEX_THEOREM.bound(known, self.stepsize))
+                self._add_bound_for_distance(STRONGLY_CONVEX_THEOREM, b)
                 return {LAST: excess}
         return {}
 
+    def _add_bound_for_distance(self, theorem: Theorem, b: float, scale: float = 1.0) -> None:
+        """Add the bound of `theorem` for the consistency constant `b`, at `scale` times γ."""
+        known = {"B": b, "ω": variance_factor(self.trace)}
+        symbols = symbols_of(self.constants, self.trace.n_steps, self.trace).and_also(known)
+        self.rates.append(theorem.bound(symbols, self.stepsize * scale))
+
+    def _replay(self, steps: np.ndarray, seeds: int | Sequence[int] | None) -> Iterates:
+        """Replay the run, evaluating it at `steps` and measuring how stale the workers are."""
+        run = self.trace, self.problem, self.stepsize
+        return collect_iterates(*run, steps[:0], seeds, evaluated=steps, views=True)
+
     @contextmanager
     def _record_inapplicable(self, theorem: Theorem) -> Iterator[None]:
-        """Catch an `AsgradError`, usually an unknown constant, as the reason for skipping
-        `theorem`.
+        """Catch an `AsgradError` and record its message as the reason for skipping `theorem`.
+
+        The usual cause is an unknown constant.
         """
         try:
             yield
@@ -328,7 +331,7 @@ class CertificateBuilder:
         return np.unique(np.concatenate([np.zeros(0, np.int64), *steps]))
 
     def add_asgrad_bounds(self, iterates: Iterates) -> None:
-        """Add AsGrad's Theorems 1 and 2, computed from the models at `steps`."""
+        """Add the bounds of AsGrad's Theorems 1 and 2, computed from the replayed `iterates`."""
         gradients = Gradients(self.problem)
         symbols = symbols_of(self.constants, self.trace.n_steps, self.trace)
         for theorem in (ARRIVALS, ASSIGNMENTS):

@@ -47,14 +47,14 @@ class StepIntervals:
         edges = np.union1d(even.round(), early.round()).astype(np.int64)
         return cls(edges[:-1], (edges[:-1] + edges[1:]) // 2)
 
-    def summed(self, counts: np.ndarray) -> np.ndarray:
+    def sum_weights(self, counts: np.ndarray) -> np.ndarray:
         """Return the sum of the per-step weights `counts` over each interval."""
         return np.asarray(np.add.reduceat(counts, self.begins))
 
 
 @dataclass(frozen=True, eq=False)
 class Iterates:
-    """The iterates of the first lane of a replay at selected steps.
+    """The models and full gradients of a replay's first seed at selected steps.
 
     Attributes
     ----------
@@ -72,15 +72,14 @@ class Iterates:
     result: Result
 
     def norms(self, steps: np.ndarray) -> np.ndarray:
-        """Return ‖∇f(x_s)‖ at steps that were evaluated, of shape (len(steps), n_lanes)."""
+        """Return ‖∇f(x_s)‖ at steps that were evaluated, of shape (len(steps), n_seeds)."""
         return self.result.gradient_norm[np.searchsorted(self.result.steps, steps)]
 
 
 def check_start(caller: str, trace: Trace, problem: Problem) -> None:
     """Raise if the run started from another model than the problem's x0."""
-    if trace.header.start and trace.header.start != hash_arrays(
-        [resolve_x0(caller, problem, None)]
-    ):
+    start = trace.header.start
+    if start and start != hash_arrays([resolve_x0(caller, problem, None)]):
         raise AsgradError(
             f"{caller}: the run started from a different x0 than the problem's; build the "
             "problem with the x0 that was passed to train."

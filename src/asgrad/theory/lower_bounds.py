@@ -24,8 +24,7 @@ from asgrad.errors import (
 )
 from asgrad.methods import Sync
 from asgrad.theorems import Constants, Symbols, Term
-from asgrad.theorems.formulas import shown as written
-from asgrad.theorems.formulas import value_of
+from asgrad.theorems.formulas import shown, value_of
 from asgrad.times import AnyTimes
 from asgrad.trace import JobStatus
 
@@ -134,21 +133,16 @@ def time_lower_bound(
     if same_data:
         means = harmonic_means(sorted_times)
         used = int(np.argmin(means * (speed + noise / workers))) + 1
-        speed_time = noise_time = ("H_m", means[used - 1])
+        speed_symbol = noise_symbol = "H_m"
+        speed_time = noise_time = means[used - 1]
     else:
-        used = sorted_times.size
-        speed_time, noise_time = ("τ_n", sorted_times[-1]), ("mean(τ)", sorted_times.mean())
+        used, speed_symbol, noise_symbol = sorted_times.size, "τ_n", "mean(τ)"
+        speed_time, noise_time = sorted_times[-1], sorted_times.mean()
     noise_formula = _NOISE[curvature].format("m" if same_data else "n")
     terms = (
+        Term("speed", shown(f"{speed_symbol} * {_SPEED[curvature]}"), _product(speed_time, speed)),
         Term(
-            "speed",
-            written(f"{speed_time[0]} * {_SPEED[curvature]}"),
-            _product(speed_time[1], speed),
-        ),
-        Term(
-            "noise",
-            written(f"{noise_time[0]} * {noise_formula}"),
-            _product(noise_time[1], noise / used),
+            "noise", shown(f"{noise_symbol} * {noise_formula}"), _product(noise_time, noise / used)
         ),
     )
     return LeastTime(terms[0].value + terms[1].value, terms, used)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Any
+from typing import TYPE_CHECKING
 
 import numpy as np
 
@@ -12,6 +12,8 @@ from asgrad.errors import AsgradError, check_type
 from asgrad.recipes import parts_of
 from asgrad.trace import Trace
 
+if TYPE_CHECKING:
+    from scipy.sparse import csr_array
 _MAX_STARTS = 200  # start steps checked if the mixing matrix varies; more would take minutes
 MAX_WORKERS = 2000  # the computation stores an n × n matrix
 
@@ -62,15 +64,13 @@ def mixing_time(trace: Trace) -> float:
         )
     pull = get_gossip_method(trace.header, parts).pull()
     matrix_indices, matrices = mixing_matrices(trace.mixings, n_steps, n_workers)
-    matrices = [_active_rows(matrix) for matrix in matrices]
-    n_starts = 0
-    if n_steps:
-        n_starts = (
-            min(n_steps, _MAX_STARTS // (1 + n_workers // 100)) if np.ptp(matrix_indices) else 1
-        )
+    active = [_active_rows(matrix) for matrix in matrices]
+    n_starts = min(n_steps, 1)
+    if n_steps and np.ptp(matrix_indices):
+        n_starts = min(n_steps, _MAX_STARTS // (1 + n_workers // 100))
     longest = 0
     for start in np.linspace(0, n_steps - 1, n_starts).astype(int):
-        duration = _steps_to_mix(trace, matrix_indices[start:], matrices, pull)
+        duration = _steps_to_mix(trace, matrix_indices[start:], active, pull)
         if duration is None:  # the run ended before mixing, and will for all later starts too
             return float(max(longest, n_steps - start + 1)) if longest else np.inf
         longest = max(longest, duration)
@@ -78,7 +78,10 @@ def mixing_time(trace: Trace) -> float:
 
 
 def _steps_to_mix(
-    trace: Trace, matrix_indices: np.ndarray, matrices: list[Any], pull: float
+    trace: Trace,
+    matrix_indices: np.ndarray,
+    matrices: list[tuple[csr_array, np.ndarray]],
+    pull: float,
 ) -> int | None:
     """Return the number of steps until all workers are mixed, or None if the run ends first.
 
@@ -87,7 +90,7 @@ def _steps_to_mix(
     """
     bound, uniform = trace.header.bound, 1.0 / trace.n_workers
     eta, n_rounds = bound.get("acceleration", 0.0), int(bound.get("rounds", 1))
-    # one column per point mass μ; every other μ is a convex combination
+    # One column per point mass μ; every other μ is a convex combination of them.
     shares = np.eye(trace.n_workers)
     distances = np.abs(shares - uniform).sum(axis=0)
     for step, matrix in enumerate(matrix_indices):
@@ -107,7 +110,7 @@ def _steps_to_mix(
     return None
 
 
-def _active_rows(matrix: Any) -> tuple[Any, np.ndarray]:
-    """Return the rows of W for the workers that communicate, and their indices."""
+def _active_rows(matrix: csr_array) -> tuple[csr_array, np.ndarray]:
+    """Return the rows of a mixing matrix for the workers that communicate, and their indices."""
     rows = np.flatnonzero(np.diff(matrix.indptr) > 1)
     return matrix[rows], rows

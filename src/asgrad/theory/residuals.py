@@ -18,7 +18,12 @@ from asgrad.trace.tables import NEVER
 
 
 class ResidualBound(NamedTuple):
-    """A bound on the distance between the model and the virtual iterate x̃."""
+    """A bound on the distance between the model and the virtual iterate x̃.
+
+    x̃ applies each uncompressed gradient at once. M denotes the largest gradient norm, and B the
+    elastic
+    consistency constant.
+    """
 
     weight: float
     """The distance is at most this multiple of γ M; infinity if there is no bound."""
@@ -31,11 +36,18 @@ class ResidualBound(NamedTuple):
     sent: float = 1.0
     """s: the norm of a message is at most s M."""
 
+    @classmethod
+    def unbounded(cls, reason: str) -> ResidualBound:
+        """Return the result for a run whose residual has no bound, with the `reason`."""
+        return cls(np.inf, reason, np.inf)
+
 
 def residual_bound(trace: Trace, dim: int, parts: Parts, seed: int) -> ResidualBound:
-    """Return the bound on a run's residual. The encoder in `parts` must be fitted to the run.
+    """Return a bound on the updates that compression, momentum or late messages hold back.
 
-    `seed` is the gradient seed, which determines the messages that fail.
+    The encoder in `parts` must be fitted to the run. `seed` is the gradient seed, which determines
+    the
+    messages that fail.
 
     Late gradients are counted directly. Error feedback with contraction c leaves a residual of at
     most √c/(1 − √c) M per worker and sends messages of norm at most (1 + √c)/(1 − √c) M. Momentum β
@@ -44,46 +56,38 @@ def residual_bound(trace: Trace, dim: int, parts: Parts, seed: int) -> ResidualB
     """
     rows, mixed = trace.contributions, trace.oldest + 1
     if parts.download is not None:
-        return ResidualBound(np.inf, "none is derived for a compressed download", np.inf)
+        return ResidualBound.unbounded("none is derived for a compressed download")
     if not (parts.is_direct or has_virtual_iterate(parts)):
-        return ResidualBound(np.inf, "the effect of a gradient depends on other gradients", np.inf)
+        return ResidualBound.unbounded("the effect of a gradient depends on other gradients")
     momentum = parts.optimizer.reach - 1.0  # β/(1 − β), of the server's momentum
     if parts.encoder is None:
         formula = "(τ_max + β/(1 − β)) M" if momentum else "τ_max M"
         return ResidualBound(momentum, formula, np.inf if momentum else mixed)
     worker = trace.jobs.worker[rows.job]
-    links = chain_stages(parts.encoder)
-    messages = [link for link in links if link.is_of_messages]
-    compressor = next((link for link in links if not link.is_of_messages), None)
-    if len(links) - len(messages) > 1:
-        return ResidualBound(np.inf, "none is derived for two encoders in sequence", np.inf)
+    stages = chain_stages(parts.encoder)
+    messages = [stage for stage in stages if stage.is_of_messages]
+    compressor = next((stage for stage in stages if not stage.is_of_messages), None)
+    if len(stages) - len(messages) > 1:
+        return ResidualBound.unbounded("none is derived for two encoders in sequence")
     residual, sent, residual_formula = _compression_bounds(compressor, dim)
     if parts.encoder.twice:
         reason = "the compression error of the server's direction is never compensated"
-        return ResidualBound(np.inf, reason, np.inf)
-    if residual == np.inf or any(
-        isinstance(each, Drops) and not each.feedback for each in messages
-    ):
-        reason = "lost or truncated updates are never compensated"
+        return ResidualBound.unbounded(reason)
+    loses_updates = any(isinstance(stage, Drops) and not stage.feedback for stage in messages)
+    if residual == np.inf or loses_updates:
         if compressor and compressor.feedback:
-            reason = "the compression is not contractive"
-        return ResidualBound(np.inf, reason, np.inf)
+            return ResidualBound.unbounded("the compression is not contractive")
+        return ResidualBound.unbounded("lost or truncated updates are never compensated")
     if _has_encoder_reset(trace):
-        reason = "restarted workers lost their residuals"
-        return ResidualBound(np.inf, reason, np.inf)
+        return ResidualBound.unbounded("restarted workers lost their residuals")
     max_weights = np.zeros(trace.n_workers)
     np.maximum.at(max_weights, worker, rows.weight)
     is_uniform = rows.enter_once and isinstance(parts.stepsize, Constant)
-    if _has_dropped_gradients(trace) or not (
-        is_uniform and (rows.weight == max_weights[worker]).all()
-    ):
-        reason = "gradients are dropped or weighted unequally"
-        return ResidualBound(np.inf, reason, np.inf)
-    terms, weight, max_wait = (
-        ["τ_max", *([f"W {residual_formula}"] if compressor else [])],
-        max_weights.sum() * residual,
-        0,
-    )
+    is_uniform = is_uniform and (rows.weight == max_weights[worker]).all()
+    if _has_dropped_gradients(trace) or not is_uniform:
+        return ResidualBound.unbounded("gradients are dropped or weighted unequally")
+    terms = ["τ_max", *([f"W {residual_formula}"] if compressor else [])]
+    weight, max_wait = max_weights.sum() * residual, 0
     if messages:
         late, max_wait, max_batched = _late_message_bounds(trace, messages, seed)
         weight += sent * (late + max_batched * get_local_drift(parts.encoder))
@@ -122,9 +126,11 @@ def _has_encoder_reset(trace: Trace) -> bool:
 
 
 def _compression_bounds(compressor: Encoder | None, dim: int) -> tuple[float, float, str]:
-    """Return the residual and message norm bounds in units of M, and the residual's formula.
+    """Return bounds on the norms of a compressor's residual and messages, and the first's formula.
 
-    Both are infinity if there is no bound. With momentum, norms refer to a gradient's total effect.
+    The bounds are multiples of the largest gradient norm, or infinity if there is none. With
+    momentum,
+    norms refer to a gradient's total effect.
     """
     if compressor is None:
         return 0.0, 1.0, ""

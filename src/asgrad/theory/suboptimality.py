@@ -21,15 +21,15 @@ class Estimate(NamedTuple):
     error: float
 
     @property
-    def least(self) -> float:
+    def lower_limit(self) -> float:
         """The mean minus four standard errors, or the mean if there is no error estimate."""
         return self.value - 4 * self.error if self.error > 0 else self.value
 
     @classmethod
-    def of(cls, lanes: np.ndarray) -> Estimate:
+    def of(cls, values: np.ndarray) -> Estimate:
         """Return the mean and standard error of one value per seed."""
-        error = lanes.std(ddof=1) / np.sqrt(lanes.size) if lanes.size > 1 else np.nan
-        return cls(float(lanes.mean()), float(error))
+        error = values.std(ddof=1) / np.sqrt(values.size) if values.size > 1 else np.nan
+        return cls(float(values.mean()), float(error))
 
 
 def suboptimality(loss: np.ndarray, f_star: float) -> np.ndarray:
@@ -53,7 +53,10 @@ class ConvexIterates:
         """The steps at which f must be evaluated."""
 
     def excess(self, result: Result, counts: np.ndarray, f_star: float) -> dict[str, Estimate]:
-        """Return the measured DRAWN and LAST suboptimalities; `counts` are the step weights."""
+        """Return the measured f − f* as a weighted mean over the selected models, and at x_T.
+
+        The keys are DRAWN and LAST, as in `Theorem.bounds`. `counts` are the weights of the steps.
+        """
         gaps = suboptimality(result.loss[np.searchsorted(result.steps, self.steps)], f_star)
         weighted = np.average(gaps[:-1], axis=0, weights=counts)
         return {DRAWN: Estimate.of(weighted), LAST: Estimate.of(gaps[-1])}

@@ -115,12 +115,14 @@ def variation(
 
 
 class Periods:
-    """The periods of a run that `variation` evaluates, and the models that they need."""
+    """Selected periods (ranges of steps) of a run, on which `variation` computes σ²_{k,τ} and ν².
+
+    An *entry* is an index t into the run's sequence of arrivals or assignments.
+    """
 
     def __init__(self, trace: Trace, period: int, n_periods: int | None, assigned: bool):
-        self.period = min(
-            check_integer("variation", "period", period, minimum=1), max(trace.n_steps, 1)
-        )
+        period = check_integer("variation", "period", period, minimum=1)
+        self.period = min(period, max(trace.n_steps, 1))
         self.sequence = assignments(trace) if assigned else arrivals(trace)
         self.first_step = int(assigned)  # the step of the sequence's first entry
         n_entries = self.sequence.worker.size
@@ -138,11 +140,12 @@ class Periods:
         ranges = [np.arange(a, min(a + self.period, n_entries)) for a in self.starts]
         self.sizes = np.array([entries.size for entries in ranges])
         self.entries = np.concatenate(ranges)
-        self.summed = self._delayed_entries(ranges)
+        self.missed_entries = self._delayed_entries(ranges)
 
     def _delayed_entries(self, ranges: list[np.ndarray]) -> np.ndarray:
-        """Return the entries π_t, …, t − 1 of all evaluated t; empty for assignments, where α_t =
-        t.
+        """Return the steps π_t, …, t − 1 that the gradient of any evaluated step t missed.
+
+        The result is empty for assignments, which always read the current model.
         """
         if self.first_step:
             return np.zeros(0, np.int64)
@@ -154,7 +157,9 @@ class Periods:
     @property
     def steps(self) -> np.ndarray:
         """The steps at whose models gradients are needed."""
-        return np.union1d(self.starts + self.first_step, self.sequence.read_step[self.summed])
+        return np.union1d(
+            self.starts + self.first_step, self.sequence.read_step[self.missed_entries]
+        )
 
     def variation(self, iterates: Iterates, gradients: Gradients) -> Variation:
         """Compute σ²_{k,τ} and ν² from the models at `steps`."""
@@ -176,28 +181,28 @@ class Periods:
 
     def _delay_variance(self, iterates: Iterates, gradients: Gradients) -> float:
         """Return the mean of ‖Σ_{j=π_t}^{t−1} h_j(x_{π_j})‖² over the evaluated t."""
-        if self.summed.size == 0:
+        if self.missed_entries.size == 0:
             return 0.0
         deviations = self._gradient_deviations(
-            iterates, gradients, self.summed, self.sequence.read_step[self.summed]
+            iterates, gradients, self.missed_entries, self.sequence.read_step[self.missed_entries]
         )
         sums = np.concatenate([np.zeros((1, deviations.shape[1])), np.cumsum(deviations, axis=0)])
-        ends = np.searchsorted(self.summed, self.entries)
-        begins = np.searchsorted(self.summed, self.sequence.read_step[self.entries])
+        ends = np.searchsorted(self.missed_entries, self.entries)
+        begins = np.searchsorted(self.missed_entries, self.sequence.read_step[self.entries])
         return float(np.square(sums[ends] - sums[begins]).sum(axis=1).mean())
 
     def _gradient_deviations(
         self, iterates: Iterates, gradients: Gradients, entries: np.ndarray, steps: np.ndarray
     ) -> np.ndarray:
-        """Return ∇f_i − ∇f per entry with worker i, at the model of its step in `steps`."""
+        """Return ∇f_i − ∇f for the worker i of each of the `entries`, one row per entry.
+
+        Each difference is evaluated at the model of the corresponding element of `steps`.
+        """
         workers, columns = self.sequence.worker[entries], np.searchsorted(iterates.steps, steps)
         deviations = np.empty((entries.size, len(iterates.models)))
         for worker in np.unique(workers):
             rows = np.flatnonzero(workers == worker)
             unique, inverse = np.unique(columns[rows], return_inverse=True)
-            local = (
-                gradients.local(iterates.models[:, unique], int(worker))
-                - iterates.gradients[:, unique]
-            )
-            deviations[rows] = local.T[inverse]
+            local = gradients.local(iterates.models[:, unique], int(worker))
+            deviations[rows] = (local - iterates.gradients[:, unique]).T[inverse]
         return deviations

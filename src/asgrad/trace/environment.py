@@ -32,7 +32,10 @@ def _processor() -> dict[str, str]:
 
 
 def describe_changes(versions: dict[str, str], environment: dict[str, str]) -> str:
-    """List how this process differs from the entries of a trace header; "" if it does not."""
+    """Describe how this process differs from the versions and environment in a trace header.
+
+    Returns "" if nothing differs.
+    """
     current = current_environment()
     for package in versions.keys() & {"asgrad", "numba", "numpy"}:
         current[package] = metadata.version(package)

@@ -102,5 +102,5 @@ class Header:
         return sanitize_name(self.names[worker], 40) if self.names else str(worker)
 
 
-MAY_SKIP = [each.name for each in fields(Header) if each.metadata.get("may_skip")]
-"""The fields that older readers may ignore."""
+MAY_SKIP = [item.name for item in fields(Header) if item.metadata.get("may_skip")]
+"""The header fields that an older release may ignore when it reads a trace."""

@@ -8,6 +8,7 @@ from __future__ import annotations
 import dataclasses
 import os
 import sys
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
@@ -38,19 +39,13 @@ from asgrad.trace.tables import (
     stored_columns,
     with_default_columns,
 )
-from asgrad.trace.validation import check
+from asgrad.trace.validation import check_tables
 
 _HEADER = "header.json"
 _OMITTED_IF_DEFAULT = (
-    "replayable",
-    "own_models",
-    "open_membership",
-    "quantity",
-    "gradients",
-    "nodes",
-    "names",
+    "replayable", "own_models", "open_membership", "quantity", "gradients", "nodes", "names",
     "start",
-)
+)  # fmt: skip
 """Header fields that are written only if they differ from their default."""
 
 
@@ -119,7 +114,7 @@ def read(path: str | Path) -> tuple[Tables, Header]:
         absences=Absences(**columns.get("absences", {})),
         mixings=Mixings(**columns.get("mixings", {})),
     )
-    check(tables, header.n_workers, f"trace {folder} is damaged")
+    check_tables(tables, header.n_workers, f"trace {folder} is damaged")
     return tables, header
 
 
@@ -127,11 +122,8 @@ def _header_fields(header: Header) -> dict[str, Any]:
     """Return the header fields to write, omitting newer defaults that old readers would reject."""
     values = dataclasses.asdict(header)
     defaults = dataclasses.asdict(Header("", "", 1, 0, 0.0, ""))
-    return {
-        name: v
-        for name, v in values.items()
-        if name not in _OMITTED_IF_DEFAULT or v != defaults[name]
-    }
+    omitted = {name for name in _OMITTED_IF_DEFAULT if values[name] == defaults[name]}
+    return {name: value for name, value in values.items() if name not in omitted}
 
 
 def is_trace(folder: Path) -> bool:
@@ -153,7 +145,7 @@ TRACE = FolderKind("trace", _may_replace, (_HEADER, *map(_table_file, COLUMNS)))
 
 
 def _read_header(folder: Path) -> Header:
-    """Read and check the header."""
+    """Read and validate the JSON header of the trace in `folder`."""
     source = f"trace {folder}"
     try:
         TRACE_FORMAT.reject_newer(source, peek_json(folder / _HEADER).get("schema_version"))
@@ -195,29 +187,25 @@ def _read_header(folder: Path) -> Header:
 def _check_header(header: Header, folder: Path) -> None:
     """Raise if a header field has the wrong type or is out of range."""
     texts = (header.method, header.times, header.stopped_by, header.recipe)
+    sources, names = ("recomputed", "stored", "not kept"), header.names
+    has_valid_names = isinstance(names, list) and len(names) in (0, header.n_workers)
     rules = {
         "n_workers must be an integer >= 1": _is_integer(header.n_workers, 1),
         "seed must be an integer >= 0": _is_integer(header.seed, 0),
         "end_time must be finite and >= 0": _is_number(header.end_time) and header.end_time >= 0,
-        "method, recipe, times and stopped_by must be strings": all(
-            isinstance(t, str) for t in texts
-        ),
+        "method, recipe, times and stopped_by must be strings": all(map(_is_string, texts)),
         "replayable must be true or false": isinstance(header.replayable, bool),
         "own_models must be true or false": isinstance(header.own_models, bool),
         'quantity must be "gradient" or "delta"': header.quantity in ("gradient", "delta"),
-        'gradients must be "recomputed", "stored" or "not kept"': header.gradients
-        in ("recomputed", "stored", "not kept"),
-        "start must be a string": isinstance(header.start, str),
+        'gradients must be "recomputed", "stored" or "not kept"': header.gradients in sources,
+        "start must be a string": _is_string(header.start),
         "nodes must be a list": isinstance(header.nodes, list),
-        "names must be empty or hold one string per worker": isinstance(header.names, list)
-        and len(header.names) in (0, header.n_workers)
-        and all(isinstance(name, str) for name in header.names),
-        "versions must map names to strings": isinstance(header.versions, dict)
-        and all(isinstance(text, str) for text in header.versions.values()),
-        "environment must map names to strings": isinstance(header.environment, dict)
-        and all(isinstance(text, str) for text in header.environment.values()),
-        "bound must map names to finite numbers": isinstance(header.bound, dict)
-        and all(_is_number(number) for number in header.bound.values()),
+        "names must be empty or hold one string per worker": (
+            has_valid_names and all(map(_is_string, names))
+        ),
+        "versions must map names to strings": _is_dict_of(header.versions, _is_string),
+        "environment must map names to strings": _is_dict_of(header.environment, _is_string),
+        "bound must map names to finite numbers": _is_dict_of(header.bound, _is_number),
     }
     for rule, holds in rules.items():
         if not holds:
@@ -226,6 +214,16 @@ def _check_header(header: Header, folder: Path) -> None:
         check_memory(f"trace {folder}", f"{header.n_workers} workers", 100 * header.n_workers)
     except AsgradError as error:  # the summary allocates arrays per worker
         raise TraceError(str(error)) from error
+
+
+def _is_dict_of(value: object, is_valid: Callable[[object], bool]) -> bool:
+    """Return True if `value` is a dictionary whose values all pass the check `is_valid`."""
+    return isinstance(value, dict) and all(map(is_valid, value.values()))
+
+
+def _is_string(value: object) -> bool:
+    """Return True if `value` is a string."""
+    return isinstance(value, str)
 
 
 def _is_integer(value: object, minimum: int) -> bool:
@@ -241,7 +239,7 @@ def _is_number(value: object) -> bool:
 
 
 def _read_table(folder: Path, name: str) -> dict[str, np.ndarray]:
-    """Read one table and check its columns."""
+    """Read the Parquet table `name` of a trace, and check the names and types of its columns."""
     import pyarrow as pa
     import pyarrow.parquet as pq
 

@@ -150,9 +150,10 @@ _CANCELLED, _LOST = int(JobStatus.CANCELLED), int(JobStatus.LOST)
     )
 )  # fmt: skip
 def _accumulate(jobs, first_step, n_steps, end, sums):
-    """Accumulate sums per worker, per status and overall; return the first invalid row, or −1.
+    """Sum the delays, busy times and status counts of all jobs, for `summarize`.
 
-    The overall totals are the number of delivered jobs, the maximum delay and the sum of delays.
+    Returns the row of the first job with an invalid worker or status, or −1. `totals` receives the
+    number of delivered jobs, the maximum delay and the sum of delays.
     """
     worker, read_step, start_time, arrival_time, stop_time, fate = jobs
     delays, terms, applied, busy, status_counts, totals = sums

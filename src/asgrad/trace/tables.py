@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from enum import IntEnum
-from typing import Any, NamedTuple, TypeVar
+from typing import NamedTuple, TypeVar
 
 import numpy as np
 
@@ -53,8 +53,7 @@ class Jobs(NamedTuple):
     work: np.ndarray = _EMPTY["int32"]
     """int32: the number of gradients in the job, each of which uses one draw. Default: 1."""
     fresh: np.ndarray = _EMPTY["int8"]
-    """int8: 1 if the worker's encoder state was reset before this job, as after a restart. Default:
-    0.
+    """int8: 1 if a restart or similar reset the worker's encoder state before this job. Default: 0.
     """
     finish_time: np.ndarray = _EMPTY["float64"]
     """float64: when the computation ended and the transfer began, in seconds. Default: NaN, for
@@ -158,12 +157,25 @@ class Mixings(NamedTuple):
 
 
 class Tables(NamedTuple):
-    """All tables of a trace, without the header."""
+    """All tables of a trace, without the header.
+
+    Attributes
+    ----------
+    jobs : Jobs
+        One row per job.
+    contributions : Contributions
+        The steps that used each gradient, and its weight in them.
+    step_times : numpy.ndarray
+        float64 of shape (n_steps,): the time of each step, in seconds.
+    absences : Absences
+        The periods in which workers were offline; empty by default.
+    mixings : Mixings
+        The model averaging of a decentralized run; empty by default.
+    """
 
     jobs: Jobs
     contributions: Contributions
     step_times: np.ndarray
-    """float64 of shape (n_steps,): the time of each step, in seconds."""
     absences: Absences = Absences()
     mixings: Mixings = Mixings()
 
@@ -240,18 +252,15 @@ def cast_columns(name: str, table: AnyTable) -> AnyTable:
     TraceError
         If a column is not numeric, or a value does not fit its integer type.
     """
-    dtypes = COLUMNS[name] | {
-        key: dtype for key, (dtype, _) in OPTIONAL_COLUMNS.get(name, {}).items()
+    optional = {key: dtype for key, (dtype, _) in OPTIONAL_COLUMNS.get(name, {}).items()}
+    columns = {
+        key: _cast_column(f"{name}: {key}", getattr(table, key), dtype)
+        for key, dtype in (COLUMNS[name] | optional).items()
     }
-    return table._replace(
-        **{
-            key: _cast_column(f"{name}: {key}", getattr(table, key), dtype)
-            for key, dtype in dtypes.items()
-        }
-    )
+    return table._replace(**columns)
 
 
-def _cast_column(name: str, values: Any, dtype: str) -> np.ndarray:
+def _cast_column(name: str, values: object, dtype: str) -> np.ndarray:
     """Cast a column to `dtype`, raising if that would change an integer column's values."""
     column = np.asarray(values)
     try:
@@ -288,11 +297,7 @@ def stored_columns(jobs: Jobs) -> dict[str, np.ndarray]:
 
 def _is_default(column: np.ndarray, dtype: str, default: float) -> bool:
     """Return True if every value in `column` equals `default`."""
-    expected = np.array(default, dtype)
     if column.strides == (0,):
         column = column[:1]
-    return bool(
-        np.array_equal(
-            column, np.broadcast_to(expected, column.shape), equal_nan=dtype == "float64"
-        )
-    )
+    expected = np.broadcast_to(np.array(default, dtype), column.shape)
+    return bool(np.array_equal(column, expected, equal_nan=dtype == "float64"))

@@ -101,7 +101,7 @@ class Trace:
 
     @property
     def tables(self) -> Tables:
-        """All tables."""
+        """The tables of the trace, without its header."""
         return Tables(self.jobs, self.contributions, self.step_times, self.absences, self.mixings)
 
     @property
@@ -212,7 +212,7 @@ class Trace:
         """
         jobs, used = self.jobs, np.zeros(self.n_jobs, bool)
         used[rows.job] = True
-        # workers may be ahead of x_step, which waits for the slowest
+        # In a decentralized run, workers may be ahead of x_step, which waits for the slowest.
         ahead = self.header.own_models
         assigned = used | (jobs.assign_time <= end) & (ahead | (jobs.read_step <= step))
         direct = np.zeros(self.n_jobs, bool)

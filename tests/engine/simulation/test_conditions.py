@@ -24,7 +24,7 @@ from asgrad.times import (
     parse_times,
 )
 from asgrad.trace import JobStatus, Trace
-from asgrad.trace.validation import check
+from asgrad.trace.validation import check_tables
 
 IN_FLIGHT, APPLIED, CANCELLED, LOST = (
     JobStatus.IN_FLIGHT,
@@ -51,7 +51,7 @@ def rows(trace: Trace) -> list[tuple]:
 
 def assert_rows(trace: Trace, expected: list[tuple]) -> None:
     """Compare the jobs, NaN with NaN."""
-    check(trace.tables, trace.n_workers, "trace")
+    check_tables(trace.tables, trace.n_workers, "trace")
     assert len(trace.jobs.worker) == len(expected)
     for actual_row, expected_row in zip(rows(trace), expected, strict=True):
         assert_array_equal(actual_row, expected_row)
@@ -458,7 +458,7 @@ def test_virtual_training_matches_simulation(method, times):
     """Traces and models are bitwise equal, and the summary does not depend on `record`."""
     problem = ag.problems.Tridiagonal(6, n_workers=5, noise=0.01)
     trace = simulate(method, times, n_workers=5, until_time=25.0, seed=1)
-    check(trace.tables, 5, "trace")
+    check_tables(trace.tables, 5, "trace")
     run = ag.train(
         problem, method, 0.01, workers=ag.Virtual(times), until_time=25.0, seed=1,
         evaluate_every=3.0,

@@ -14,7 +14,7 @@ import asgrad as ag
 from asgrad._runs.config import TrainConfig
 from asgrad._runs.train_folder import resume_training
 from asgrad._runs.train_run import StoredTraining, run_training, save_training
-from asgrad.trace.validation import check
+from asgrad.trace.validation import check_tables
 from asgrad.training.checkpoint import digest, list_checkpoints, load_checkpoint
 
 pytest.importorskip("safetensors")
@@ -31,7 +31,7 @@ def test_resumed_run_matches_uninterrupted_run(text, tmp_path):
         )
     assert run.trace.n_steps == 60
     assert run.steps.tolist() == [0, 7, 8, 30, 60]
-    check(run.trace.tables, N, text)
+    check_tables(run.trace.tables, N, text)
     assert_array_equal(ag.replay(run.trace, NOISY, GAMMA).models[:, 0], run.model)
     if text != "ad-psgd":
         assert_array_equal(ag.train(NOISY, text, GAMMA, steps=60).model, run.model)
@@ -92,7 +92,7 @@ def test_failed_node_stays_failed_after_resume(text, tmp_path):
         run = ag.train(problem, text, GAMMA, steps=steps, checkpoints=checkpoints, resume=resume)
         assert len(run.failures) == 4
     problem.mended = True
-    check(run.trace.tables, N, text)
+    check_tables(run.trace.tables, N, text)
     assert run.trace.absences.worker.tolist() == [1]
     assert_array_equal(ag.replay(run.trace, problem, GAMMA).models[:, 0], run.model)
 

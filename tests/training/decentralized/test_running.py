@@ -16,7 +16,7 @@ from asgrad.gossip.base import get_network
 from asgrad.kernels.random import Purpose, stream_key
 from asgrad.recipes import parse_recipe
 from asgrad.trace import JobStatus
-from asgrad.trace.validation import check
+from asgrad.trace.validation import check_tables
 
 N, DIM, GAMMA = 5, 4, 0.1
 NOISY = ag.problems.Quadratic(np.linspace(0.2, 1.0, DIM), n_workers=N, heterogeneity=1.0, noise=0.3)
@@ -50,7 +50,7 @@ class Plain(ag.Problem):
 
 def replayed(run: ag.TrainingResult, problem: ag.Problem) -> np.ndarray:
     """Validate the trace and return the replayed final model."""
-    check(run.trace.tables, run.trace.n_workers, "test")
+    check_tables(run.trace.tables, run.trace.n_workers, "test")
     return ag.replay(run.trace, problem, run.stepsize).models[:, 0]
 
 
@@ -59,7 +59,7 @@ def replayed(run: ag.TrainingResult, problem: ag.Problem) -> np.ndarray:
 def test_rounds_match_replay_and_simulation(text, dtype):
     run = ag.train(NOISY, text, GAMMA, steps=40, seed=3, dtype=dtype)
     assert (run.status, run.trace.n_steps) == ("steps", 40)
-    check(run.trace.tables, N, text)
+    check_tables(run.trace.tables, N, text)
     options = {"evaluations": 4, "dtype": dtype}
     assert_array_equal(ag.replay(run.trace, NOISY, GAMMA, **options).models[:, 0], run.model)
     trace = ag.simulate(text, "exponential", n_workers=N, steps=40, seed=3)

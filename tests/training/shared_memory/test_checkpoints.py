@@ -13,7 +13,7 @@ import pytest
 import asgrad as ag
 from asgrad.errors import GradientError
 from asgrad.trace import JobStatus
-from asgrad.trace.validation import check
+from asgrad.trace.validation import check_tables
 from asgrad.training.checkpoint import list_checkpoints, load_checkpoint
 from asgrad.training.evaluation import Evaluator
 from support.counting_problem import Counting
@@ -58,7 +58,7 @@ def test_resumed_single_thread_matches_uninterrupted_run(scheme, tmp_path):
 def test_resumed_run_replays_bit_for_bit(scheme, recipe, tmp_path, monkeypatch):
     monkeypatch.setattr("asgrad.training.checkpoint._MIN_SEGMENT_EVENTS", 500)  # several segments
     run = in_parts(tmp_path, softmax(), recipe, scheme, range(300, 3000, 300))
-    check(run.trace.tables, 2, scheme)
+    check_tables(run.trace.tables, 2, scheme)
     jobs = run.trace.jobs
     assert len(set(zip(jobs.worker.tolist(), jobs.draw.tolist(), strict=True))) == run.trace.n_jobs
     assert (jobs.fate == JobStatus.IN_FLIGHT).sum() <= 2

@@ -16,7 +16,7 @@ from numpy.testing import assert_array_equal
 
 import asgrad as ag
 from asgrad.recipes import parse_recipe
-from asgrad.trace.validation import check
+from asgrad.trace.validation import check_tables
 from asgrad.training.decentralized.actor import NodeConfig, PairsActor, RoundsActor
 from asgrad.training.workers.ray.connection import connect
 
@@ -39,7 +39,7 @@ def fake(monkeypatch):
 
 def assert_replays(run: ag.TrainingResult, problem: ag.Problem) -> None:
     """Check that the trace is valid and that its replay reproduces the model."""
-    check(run.trace.tables, run.trace.n_workers, "test")
+    check_tables(run.trace.tables, run.trace.n_workers, "test")
     assert_array_equal(ag.replay(run.trace, problem, GAMMA).models[:, 0], run.model)
 
 

@@ -45,7 +45,7 @@ class ViewKernels(NamedTuple):
 
 
 def select_view_kernels(parts: Parts) -> ViewKernels:
-    """Return the kernels that measure a recipe's view distances in the fewest passes over memory."""
+    """Return the kernels that measure view distances in the fewest passes over memory."""
     local = _record_local_view if get_local_drift(parts.encoder) else None
     if not has_virtual_iterate(parts):
         return ViewKernels(_sgd_step if parts.optimizer == SGD() else _measure_only, None, local)
@@ -156,8 +156,9 @@ def _follow_gradient(plan, params, buffers, step, row, g):
     if _is_single_gradient(plan, params, buffers, step):
         _move_virtual(plan, params, buffers, step, weight * params.reach, g)
         return False
-    sums, factors = buffers.distance_sums, buffers.tiled_factors
-    has_factors = buffers.version_sum.shape[0] > 0
+    sums, factors, has_factors = (
+        buffers.distance_sums, buffers.tiled_factors, buffers.version_sum.shape[0] > 0
+    )  # fmt: skip
     if has_factors:  # otherwise the factors are 1 and `scales` holds the weight
         repeat(factors, buffers.scales)
     if entry >= 0:

@@ -218,8 +218,9 @@ def _mix_and_update(calls, key, plan, params, buffers, messages, mixed, position
 @jitable
 def _run_round(calls, data, key, plan, params, buffers, cursor, step, turn):
     """Run one round: every online node computes a gradient and mixes with its neighbors."""
-    messages = buffers.messages[cursor[ACTIVE_SIDE]]
-    mixed = buffers.messages[1 - cursor[ACTIVE_SIDE]]
+    messages, mixed = (
+        buffers.messages[cursor[ACTIVE_SIDE]], buffers.messages[1 - cursor[ACTIVE_SIDE]]
+    )  # fmt: skip
     n_workers, draw, matrix = messages.shape[0], step * params.turns + turn, plan.matrix[step]
     if params.tells_late:
         for node in range(n_workers):

@@ -29,7 +29,7 @@ from asgrad.errors import (
 from asgrad.problems.base import Packed, Problem, check_problem
 from asgrad.times.owners import check_owner_order
 from asgrad.trace import Trace
-from asgrad.trace.validation import check
+from asgrad.trace.validation import check_tables
 
 
 @dataclass(frozen=True, eq=False)
@@ -130,7 +130,9 @@ def prepare(
             f"models ({trace.header.times}); train with ag.SharedMemory(scheme='leashed') or "
             "'locked' instead."
         )
-    check(trace.tables, trace.n_workers, "replay: trace")  # kernels do not check array bounds
+    check_tables(
+        trace.tables, trace.n_workers, "replay: trace"
+    )  # kernels do not check array bounds
     dtype_name = resolve_dtype(problem, dtype)
     steps = _evaluated_steps(trace.n_steps, evaluations if problem.is_evaluated else 0)
     if trace.header.own_models:  # decentralized plans depend on the method; see `gossip_task`

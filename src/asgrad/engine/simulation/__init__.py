@@ -1,12 +1,19 @@
 """Discrete-event simulation of asynchronous methods in virtual time, without gradients.
 
+Three terms are used throughout:
+
+- A *slot* is the record that holds a job's state from its assignment until its status is final.
+- The *batch* holds the arrived gradients that the next step applies once.
+- The *gradient table* holds gradients that a method reuses in several steps. Each of its *entries*
+  is a list of gradients with one weight.
+
 The modules, in reading order:
 
 - `simulate`: the public functions and the Python driver of the event loop.
 - `event_loop`, `event_queue`: the compiled loop and its priority queue.
 - `state_arrays`, `state_storage`, `capacity`: layout, allocation and size checks of the server
   state.
-- `server_state`: applies a method's decisions, using `jobs` (job lifecycle), `aggregation` (batch
+- `decisions`: applies a method's decisions, using `jobs` (job lifecycle), `aggregation` (batch
   and gradient table), `membership` (offline workers) and `link_queue` (the server's link).
 - `cost`, `stall_detection`: reject runs that are too large or would never end.
 - `gossip`, `gossip_loop`, `gossip_trace`: driver, loops and trace tables of decentralized methods.

@@ -3,7 +3,7 @@
 
 An applied gradient waits in the batch and enters only the next step. A held gradient is stored in a
 table entry and enters every step while that entry has a nonzero weight. The batch and the entries
-are linked lists of slots, chained by `link`.
+are linked lists of job records (slots), chained by `link`.
 """
 
 from __future__ import annotations
@@ -26,12 +26,12 @@ _CLEARED = int(ActionCode.CLEARED)
 
 @inlined
 def apply_job(state, record, training, slot, weight):
-    """Append an arrived job to the batch of the next step."""
+    """Append an arrived job to the batch of gradients that the next server step applies."""
     counts, slots = state.counts, state.slots
     if training:
         emit_action(state, _APPLIED, slot, -1, weight, 0)
     elif not record:
-        _start_count(slots, slot)
+        _init_merge_counters(slots, slot)
     slots[slot]["weight"] = weight
     slots[slot]["link"] = -1
     if counts[0]["batch_head"] < 0:
@@ -43,19 +43,21 @@ def apply_job(state, record, training, slot, weight):
 
 
 @inlined
-def _start_count(slots, slot):
-    """Initialize the counters with which `_join_last` merges several gradients into one slot."""
+def _init_merge_counters(slots, slot):
+    """Initialize a job's record so that `_merge_into_last` can count several gradients in it."""
     slots[slot]["row"] = 1
     slots[slot]["draw"] = slots[slot]["read_step"]
 
 
 @inlined
-def _join_last(state, slot, entry):
-    """Merge a held gradient into the last slot of its entry, which belongs to the same worker.
+def _merge_into_last(state, slot, entry):
+    """Merge a held gradient into the last job record of its gradient table entry.
 
-    Without a trace, individual gradients are not needed, and merging avoids cache misses when there
-    are many workers. In a merged slot, `row` counts the gradients that no step has used yet, `draw`
-    is the sum of their read steps, and `read_step` is the smallest read step.
+    Both must belong to the same worker. Without a trace, individual gradients are not needed, and
+    merging avoids cache misses when there are many workers. In a merged record, `row` counts the
+    gradients that no step has used yet, `draw` is the sum of their read steps, and `read_step` is
+    the
+    smallest read step.
     """
     slots, entries, step = state.slots, state.entries, state.counts[0]["steps"]
     last, weight = entries[entry]["tail"], entries[entry]["weight"]
@@ -80,10 +82,10 @@ def hold_job(state, record, training, slot, entry):
     if training:
         emit_action(state, _HELD, slot, entry, 0.0, entries[entry]["used"])
     elif not record:
-        _start_count(slots, slot)
+        _init_merge_counters(slots, slot)
         last = entries[entry]["tail"] if entries[entry]["head"] >= 0 else slot
         if last != slot and slots[last]["worker"] == slots[slot]["worker"]:
-            _join_last(state, slot, entry)
+            _merge_into_last(state, slot, entry)
             return
     slots[slot]["link"] = -1
     slots[slot]["since"] = state.counts[0]["steps"]
@@ -120,16 +122,18 @@ def _use_gradient(state, record, slot, entry, first_step, end_step, weight):
 
 @inlined
 def _weighted_since(state, entry, slot):
-    """Return the first step in which a held gradient has its entry's current weight."""
+    """Return the first step in which a held gradient has the current weight of its table entry."""
     return max(state.slots[slot]["since"], state.entries[entry]["since"])
 
 
 @inlined
 def weigh_entry(state, record, training, entry, weight):
-    """Set an entry's weight from the next step on, and close the contributions with the old one.
+    """Set the weight of a gradient table entry from the next step on.
 
-    With many workers, the gradients of an entry are scattered in memory. They are therefore visited
-    only when a trace is recorded or the weight becomes zero.
+    The steps that used its gradients with the old weight are recorded as contributions. With many
+    workers, these gradients are scattered in memory. They are therefore visited only when a trace
+    is
+    recorded or the weight becomes zero.
     """
     entries, step = state.entries, state.counts[0]["steps"]
     old = entries[entry]["weight"]
@@ -169,7 +173,7 @@ def clear_entry(state, record, training, entry):
 
 @noinline
 def _normalize_batch(state):
-    """Divide the weights of the batch by their sum."""
+    """Scale the weights of the gradients that the next step applies so that they sum to 1."""
     slots, total, slot = state.slots, 0.0, state.counts[0]["batch_head"]
     while slot >= 0:
         total += slots[slot]["weight"]
@@ -217,11 +221,11 @@ def take_step(state, record, training, now):
 
 @inlined
 def _emit_entry(state, entry):
-    """Emit the actions that bring a modified table entry into the next step.
+    """Tell the training server how a modified gradient table entry enters the next step.
 
-    A gradient used for the first time yields ROW. One whose weight changed yields REWEIGHTED, since
-    the entry's sum already contains it. An entry that lost its weight or its gradients is removed
-    by a REWEIGHTED action with weight 0.
+    A gradient used for the first time yields the action ROW. One whose weight changed yields
+    REWEIGHTED, since the entry's sum already contains it. An entry that lost its weight or its
+    gradients is removed by a REWEIGHTED action with weight 0.
     """
     entries, slots, step = state.entries, state.slots, state.counts[0]["steps"]
     weight = entries[entry]["weight"]

@@ -9,7 +9,7 @@ from asgrad.methods.decisions import STEP
 
 @inlined
 def lacks_capacity(state, record, training):
-    """Return True if an array is too small for the decisions in `out`."""
+    """Return True if the server state is too small to apply the method's pending decisions."""
     counts, out = state.counts, state.out
     n_decisions = int(out[0, 0])
     n_coming = n_decisions + counts[0]["n_waiting"] + counts[0]["owed"] + counts[0]["n_orphans"]
@@ -43,13 +43,15 @@ def lacks_capacity(state, record, training):
 
 @inlined
 def max_actions(state, n_steps):
-    """Return an upper bound on the actions emitted for `out`, which contains `n_steps` steps.
+    """Return an upper bound on the training server's actions for the method's pending decisions.
 
-    A step emits two actions per stored job, one per table entry and one for itself. Every job in
-    flight may be cancelled, which takes two actions. Every decision may assign a job that is lost
-    at once and whose replacement is then cancelled, which takes five.
+    The decisions contain `n_steps` steps. A step emits two actions per stored job, one per table
+    entry
+    and one for itself. Every job in flight may be cancelled, which takes two actions. Every
+    decision
+    may assign a job that is lost at once and whose replacement is then cancelled, which takes five.
     """
     counts = state.counts
     per_step = 2 * (counts[0]["stored"] + 1) + state.entries.size + 1
     n_decisions = int(state.out[0, 0]) + counts[0]["n_waiting"] + counts[0]["owed"] + 1
-    return n_steps * per_step + 2 * counts[0]["flying"] + 5 * n_decisions + counts[0]["stored"]
+    return n_steps * per_step + 2 * counts[0]["in_flight"] + 5 * n_decisions + counts[0]["stored"]

@@ -42,8 +42,8 @@ class RunLimits(NamedTuple):
         return min(max(shares), 1.0)
 
 
-class ProgressPoint(NamedTuple):
-    """The counters of a simulation at one point of the run."""
+class ProgressSnapshot(NamedTuple):
+    """A snapshot of a simulation's counters, from which its total cost is extrapolated."""
 
     arrived: int
     ended: int
@@ -70,8 +70,8 @@ class Cost(NamedTuple):
 
 
 def extrapolate_cost(
-    first: ProgressPoint,
-    last: ProgressPoint,
+    first: ProgressSnapshot,
+    last: ProgressSnapshot,
     limits: RunLimits,
     n_workers: int,
     record: bool,
@@ -94,16 +94,15 @@ def extrapolate_cost(
     jobs = last.ended + remaining * ended if ended else float(last.ended)
     n_bytes = float(BYTES_PER_WORKER * n_workers)
     if record:
-        table_bytes = _ROW_BYTES * last.rows + _STEP_BYTES * last.steps
+        row_bytes = _ROW_BYTES * last.rows
         if table:
-            table_bytes = (_ROW_BYTES + _SORT_BYTES) * max(
-                last.rows, last.arrived
-            ) + _STEP_BYTES * last.steps
+            row_bytes = (_ROW_BYTES + _SORT_BYTES) * max(last.rows, last.arrived)
+        table_bytes = row_bytes + _STEP_BYTES * last.steps
         n_bytes += jobs * (_JOB_BYTES + table_bytes / max(last.ended, 1))
     return Cost(jobs, n_bytes, jobs * (last.seconds - first.seconds) / max(ended, 1))
 
 
-def check_cost(cost: Cost, last: ProgressPoint) -> None:
+def check_cost(cost: Cost, last: ProgressSnapshot) -> None:
     """Raise AsgradError if a run would exceed the available memory or take over ten minutes."""
     if math.isinf(cost.jobs):  # no estimate yet
         return

@@ -6,10 +6,11 @@ starts the jobs of idle workers. Rules are passed as function pointers with one 
 loop is compiled once for all methods. If the method or the worker times are written in plain
 Python, the same source runs as Python and calls compiled helpers.
 
-Simultaneous events are ordered as follows: turns on the server's link, jobs, membership changes,
-alarms. Arrivals are ordered by the start of their jobs or, over links, by the time they were sent.
-Concurrency is counted after all events of a timestamp. A job that never ends is scheduled at
-infinity, and stays in flight until it is cancelled or its worker goes offline.
+Simultaneous events are ordered as follows: the server's link becoming free, jobs, membership
+changes, and the method's timers (alarms). Arrivals are ordered by the start of their jobs or, over
+links, by the time they were sent. Concurrency is counted after all events of a timestamp. A job
+that never ends is scheduled at infinity, and stays in flight until it is cancelled or its worker
+goes offline.
 """
 
 from __future__ import annotations
@@ -77,27 +78,28 @@ _INFINITE = np.inf
 
 
 class QueueLayout(NamedTuple):
-    """Index of the first leaf of each event kind in the event queue.
+    """The index at which each kind of event starts among the leaves of the event queue.
 
-    The first n_workers leaves hold the ends of computations. A kind that the run does not use has
-    an empty range.
+    The queue is a tree with one leaf per source of events. The first n_workers leaves hold the ends
+    of computations. A kind that the run does not use has an empty range.
     """
 
     sending: int
     """Arrivals of gradients in transit, one leaf per worker."""
-    turns: int
+    link: int
     """Times at which the server's link becomes free, one leaf per direction."""
     changes: int
     """Workers going offline or rejoining, one leaf per worker."""
     alarms: int
+    """The method's timers, one leaf each."""
 
     @classmethod
     def of(cls, clock: Clock) -> QueueLayout:
         """Return the layout for a run with the given worker times."""
         n_workers = clock.scales.size
-        turns = n_workers + clock.links.size
-        changes = turns + (2 if clock.server["seconds"].any() else 0)
-        return cls(n_workers, turns, changes, changes + clock.changes.own.size)
+        link = n_workers + clock.links.size
+        changes = link + (2 if clock.server["seconds"].any() else 0)
+        return cls(n_workers, link, changes, changes + clock.changes.own.size)
 
 
 class TimingModel(NamedTuple):
@@ -112,9 +114,11 @@ class TimingModel(NamedTuple):
 
 
 class LoopLimits(NamedTuple):
-    """Limits on steps, arrivals, time and events for one call of the loop.
+    """Limits on steps, arrivals, time and events for one call of the event loop.
 
-    `pause` counts all events, because a run may have no arrivals for a long time.
+    The loop returns to Python after `pause` events of any kind, because a run may have no arrivals
+    for
+    a long time.
     """
 
     steps: int
@@ -124,81 +128,81 @@ class LoopLimits(NamedTuple):
 
 
 @inlined
-def _take_event(state, tree, clock, record, lines, ends):
+def _take_event(state, tree, clock, record, layout, limits):
     """Advance the clock to the next event and process it, up to the call of the method's rule.
 
-    Returns CONTINUE or another status code. `counts["pending"]` then holds the remaining work, and
-    `counts["arriving"]` the slot of the job that arrived.
+    Returns CONTINUE or another status code. `counts["pending"]` then says whether decisions must be
+    applied or jobs started, and `counts["arriving"]` identifies the job that arrived.
     """
     counts = state.counts
-    if counts[0]["steps"] >= ends.steps:
+    if counts[0]["steps"] >= limits.steps:
         return STEPS
-    if counts[0]["arrived"] >= ends.jobs:
+    if counts[0]["arrived"] >= limits.jobs:
         return JOBS
-    if counts[0]["events"] >= ends.pause:
+    if counts[0]["events"] >= limits.pause:
         return PAUSE
     time = from_ordinal(tree[1]["finish"])
-    waits = counts[0]["flying"] > 0 or counts[0]["n_away"] > 0
-    if time == _INFINITE and (not waits or ends.time == _INFINITE):
+    waits = counts[0]["in_flight"] > 0 or counts[0]["n_offline"] > 0
+    if time == _INFINITE and (not waits or limits.time == _INFINITE):
         return STALLED  # with a time limit, the clock advances to it instead
-    if is_later(time, ends.time):
-        clock[NOW] = ends.time
+    if is_later(time, limits.time):
+        clock[NOW] = limits.time
         return TIME
     if is_later(time, clock[NOW]):
-        counts[0]["max_flying"] = max(counts[0]["max_flying"], counts[0]["flying"])
-        clock[NOW] = min(time, ends.time)
+        counts[0]["max_in_flight"] = max(counts[0]["max_in_flight"], counts[0]["in_flight"])
+        clock[NOW] = min(time, limits.time)
     counts[0]["events"] += 1
-    line = first_leaf(tree, clock[NOW])
-    worker = line
-    if line < state.workers.size and state.links.size == 0:
-        finished = from_ordinal(finish_ordinal(tree, line))
-        clock[REMAINDER] = state.workers[line]["remainder"] + (finished - clock[NOW])
+    leaf = first_leaf(tree, clock[NOW])
+    worker = leaf
+    if leaf < state.workers.size and state.links.size == 0:
+        finished = from_ordinal(finish_ordinal(tree, leaf))
+        clock[REMAINDER] = state.workers[leaf]["remainder"] + (finished - clock[NOW])
     else:
         clock[REMAINDER] = 0.0
-        if line < lines.sending or line >= lines.turns:
-            return _take_other(state, tree, clock, record, lines, line)
-        worker -= lines.sending
+        if leaf < layout.sending or leaf >= layout.link:
+            return _take_other_event(state, tree, clock, record, layout, leaf)
+        worker -= layout.sending
     arrive_job(state, record, worker, clock[NOW])
     if state.links.size > 0:
-        reschedule(tree, counts[0]["started"], line, next_delivery(state, worker))
+        reschedule(tree, counts[0]["started"], leaf, next_delivery(state, worker))
         counts[0]["started"] += 1
     counts[0]["pending"] = _DECIDED
     return CONTINUE
 
 
 @inlined
-def _take_other(state, tree, clock, record, lines, line):
-    """Process an event other than an arrival; these occur only with links, outages or alarms."""
+def _take_other_event(state, tree, clock, record, layout, leaf):
+    """Process an event other than an arrival: a timer, an outage or the start of a transfer."""
     counts = state.counts
-    if line >= lines.alarms:
-        state.alarms[line - lines.alarms] = _INFINITE
-        reschedule(tree, ALARMS_LAST, line, _INFINITE)
-        counts[0]["alarm"] = line - lines.alarms
+    if leaf >= layout.alarms:
+        state.alarms[leaf - layout.alarms] = _INFINITE
+        reschedule(tree, ALARMS_LAST, leaf, _INFINITE)
+        counts[0]["alarm"] = leaf - layout.alarms
         counts[0]["arriving"] = -1
         counts[0]["pending"] = _DECIDED
         return CONTINUE
-    if line >= lines.changes:
-        counts[0]["worker"] = line - lines.changes
+    if leaf >= layout.changes:
+        counts[0]["worker"] = leaf - layout.changes
         return CHANGE
     counts[0]["n_starting"] = 0
     counts[0]["n_alarmed"] = 0
     counts[0]["pending"] = _STARTING
-    if line >= lines.turns:
-        counts[0]["turns"] = 1
+    if leaf >= layout.link:
+        counts[0]["link_pending"] = 1
         return CONTINUE
-    send_job(state, record, line, clock[NOW])
+    send_job(state, record, leaf, clock[NOW])
     # An earlier gradient that is still in transit keeps its position in the queue.
-    if state.links[line]["head"] == state.links[line]["tail"]:
-        reschedule(tree, counts[0]["started"], lines.sending + line, next_delivery(state, line))
+    if state.links[leaf]["head"] == state.links[leaf]["tail"]:
+        reschedule(tree, counts[0]["started"], layout.sending + leaf, next_delivery(state, leaf))
         counts[0]["started"] += 1
-    state.starting[0] = line
+    state.starting[0] = leaf
     counts[0]["n_starting"] = 1
     return CONTINUE
 
 
 @inlined
-def _apply_pending(state, tree, clock, record, lines):
-    """Validate and apply the decisions in `out`; return CONTINUE or the reason for stopping."""
+def _apply_pending(state, tree, clock, record, layout):
+    """Validate and apply the method's pending decisions; return CONTINUE or a reason to stop."""
     counts, out = state.counts, state.out
     if int(out[0, 0]) >= out.shape[0]:
         return OVERFLOW
@@ -211,17 +215,20 @@ def _apply_pending(state, tree, clock, record, lines):
     apply_decisions(state, record, False, False, clock[NOW])
     for i in range(counts[0]["n_alarmed"]):
         alarm = state.alarmed[i]
-        reschedule(tree, ALARMS_LAST, lines.alarms + alarm, state.alarms[alarm])
+        reschedule(tree, ALARMS_LAST, layout.alarms + alarm, state.alarms[alarm])
     return CONTINUE
 
 
 @inlined
-def _start_job(state, tree, clock, record, lines, worker):
-    """Start a worker's next job; return its slot, −1 if there is none, or `_BUSY`."""
+def _start_job(state, tree, clock, record, layout, worker):
+    """Start a worker's next queued job and return its index in `state.slots`.
+
+    Returns −1 if the worker has no job, and `_BUSY` if it is already running one.
+    """
     if state.links.size > 0 and state.links[worker]["head"] < 0:
-        line = lines.sending + worker
-        if from_ordinal(finish_ordinal(tree, line)) < _INFINITE:  # the job in transit was cancelled
-            reschedule(tree, state.counts[0]["started"], line, _INFINITE)
+        leaf = layout.sending + worker
+        if from_ordinal(finish_ordinal(tree, leaf)) < _INFINITE:  # the job in transit was cancelled
+            reschedule(tree, state.counts[0]["started"], leaf, _INFINITE)
     if state.workers[worker]["running"] >= 0:
         return _BUSY
     return next_job(state, record, worker, clock[NOW])
@@ -254,15 +261,15 @@ def _schedule_finish(state, tree, scales, method_state, clock, worker, slot, dur
 
 
 @inlined
-def _prefetch_events(state, tree, scales, method_state, line):
-    """Prefetch the memory that upcoming events will access, after an event at leaf `line`.
+def _prefetch_events(state, tree, scales, method_state, leaf):
+    """Prefetch the memory that upcoming events will access, after an event at the queue's `leaf`.
 
     With many workers, an event causes about a dozen cache misses. The earliest of 1/64 of the
     leaves is about 64 events away, and it can have changed only in the subtree that contains
-    `line`. Job slots are prefetched later, when the worker's record is in the cache.
+    `leaf`. Job records are prefetched later, when the worker's record is in the cache.
     """
     slots, workers, entries, links = state.slots, state.workers, state.entries, state.links
-    coming = first_in_subtree(tree, line, 64) % workers.size
+    coming = first_in_subtree(tree, leaf, 64) % workers.size
     prefetch(workers, coming)
     prefetch(scales, coming)
     prefetch_matches(tree, coming)
@@ -279,7 +286,7 @@ def _prefetch_events(state, tree, scales, method_state, line):
         # The state of such a method usually ends with one record per worker.
         width = method_state.size // workers.size
         prefetch(method_state, method_state.size - width * (workers.size - coming))
-    sooner = first_in_subtree(tree, line, 8) % workers.size
+    sooner = first_in_subtree(tree, leaf, 8) % workers.size
     slot = workers[sooner]["running"]
     if links.size > 0:
         slot = max(0, slot if slot >= 0 else links[sooner]["head"])
@@ -291,12 +298,9 @@ def _prefetch_events(state, tree, scales, method_state, line):
             prefetch(slots, max(0, entries[others + sooner]["tail"]))
 
 
-_STATE, _TREE, _ENDS = (
-    server_state_type(),
-    typeof(np.zeros(1, TREE)),
-    typeof(LoopLimits(1, 1, 1.0, 1)),
-)
-_CLOCK, _LINES = types.float64[::1], typeof(QueueLayout(1, 1, 1, 1))
+_STATE, _TREE = server_state_type(), typeof(np.zeros(1, TREE))
+_LIMITS = typeof(LoopLimits(1, 1, 1.0, 1))
+_CLOCK, _LAYOUT = types.float64[::1], typeof(QueueLayout(1, 1, 1, 1))
 _SLOWING, _CHANGES = struct_ref_type(NO_SLOWING), struct_ref_type(NO_CHANGES)
 
 
@@ -315,16 +319,18 @@ def _count_jobs(state, worker):
     return n_jobs
 
 
-CHANGING = types.int64(_STATE, _TREE, _CHANGES, types.int64, _CLOCK, types.boolean, _LINES)
+_MEMBERSHIP_SIGNATURE = types.int64(
+    _STATE, _TREE, _CHANGES, types.int64, _CLOCK, types.boolean, _LAYOUT
+)
 
 
-@compiled(CHANGING)
-def change_membership(state, tree, changes, key, clock, record, lines):
+@compiled(_MEMBERSHIP_SIGNATURE)
+def change_membership(state, tree, changes, key, clock, record, layout):
     """Take worker `counts["worker"]` offline or bring it back; return a status code."""
     counts = state.counts
     worker, now = counts[0]["worker"], clock[NOW]
     counts[0]["n_orphans"] = 0
-    if state.presence[worker]["away"] == 0:
+    if state.presence[worker]["offline"] == 0:
         counts[0]["n_orphans"] = _count_jobs(state, worker)
     state.out[0, 0] = 0
     full = lacks_capacity(state, record, False)
@@ -333,26 +339,26 @@ def change_membership(state, tree, changes, key, clock, record, lines):
     counts[0]["n_orphans"] = 0
     counts[0]["n_alarmed"] = 0
     counts[0]["arriving"] = -1
-    if state.presence[worker]["away"] == 0:
+    if state.presence[worker]["offline"] == 0:
         leave_worker(state, record, worker, now)
         state.starting[counts[0]["n_starting"]] = worker  # clears its leaf in the queue
         counts[0]["n_starting"] += 1
     else:
         join_worker(state, record, False, worker, now)
-    reschedule(tree, CHANGES_LAST, lines.changes + worker, next_change(changes, key, worker))
+    reschedule(tree, CHANGES_LAST, layout.changes + worker, next_change(changes, key, worker))
     if state.worker_table.size > 0:
-        reschedule(tree, ALARMS_LAST, lines.alarms + CHANGED, now)
+        reschedule(tree, ALARMS_LAST, layout.alarms + CHANGED, now)
     counts[0]["pending"] = _STARTING
-    if counts[0]["flying"] == 0 and counts[0]["n_away"] == 0 and state.alarms.size == 0:
+    if counts[0]["in_flight"] == 0 and counts[0]["n_offline"] == 0 and state.alarms.size == 0:
         return STALLED
     return CONTINUE
 
 
-TURNING = types.void(_STATE, _TREE, types.float64, _LINES)
+_LINK_SIGNATURE = types.void(_STATE, _TREE, types.float64, _LAYOUT)
 
 
-@compiled(TURNING)
-def serve_link(state, tree, now, lines):
+@compiled(_LINK_SIGNATURE)
+def serve_link(state, tree, now, layout):
     """Send the next message in each free direction of the server's link, and reschedule it."""
     counts, slots, starting = state.counts, state.slots, state.starting
     links, server, transit = state.links, state.server, state.transit
@@ -369,12 +375,12 @@ def serve_link(state, tree, now, lines):
                 transit[slot]["delivered"] = delivered_at(links, server, worker, now)
                 if links[worker]["head"] == slot:
                     timestamp = transit[slot]["delivered"]
-                    reschedule(tree, counts[0]["started"], lines.sending + worker, timestamp)
+                    reschedule(tree, counts[0]["started"], layout.sending + worker, timestamp)
                     counts[0]["started"] += 1
         free = server[direction]["free"] if server[direction]["head"] >= 0 else _INFINITE
-        if from_ordinal(finish_ordinal(tree, lines.turns + direction)) != free:
-            reschedule(tree, 0, lines.turns + direction, free)  # ticket 0 wins all ties
-    counts[0]["turns"] = 0
+        if from_ordinal(finish_ordinal(tree, layout.link + direction)) != free:
+            reschedule(tree, 0, layout.link + direction, free)  # ticket 0 wins all ties
+    counts[0]["link_pending"] = 0
 
 
 class EventCalls(NamedTuple):
@@ -394,7 +400,11 @@ class EventCalls(NamedTuple):
 
 _SIGNATURE = types.int64(
     types.NamedTuple(
-        [KernelPointerType(kind) for kind in (RULE, SECONDS, CHANGING, TURNING)], EventCalls
+        [
+            KernelPointerType(kind)
+            for kind in (RULE, SECONDS, _MEMBERSHIP_SIGNATURE, _LINK_SIGNATURE)
+        ],
+        EventCalls,
     ),
     _STATE,
     _TREE,
@@ -404,12 +414,12 @@ _SIGNATURE = types.int64(
     ),
     _CLOCK,
     types.boolean,  # record
-    _ENDS,
+    _LIMITS,
 )
 
 
 @compiled(_SIGNATURE)
-def run(calls, state, tree, method_state, timing, clock, record, ends):
+def run(calls, state, tree, method_state, timing, clock, record, limits):
     """Process events until a limit, a pause, an error or a full array; return the status code.
 
     After PAUSE or GROW, calling the function again continues the run.
@@ -418,10 +428,10 @@ def run(calls, state, tree, method_state, timing, clock, record, ends):
     status = CONTINUE
     while status == CONTINUE:
         if counts[0]["pending"] == _NOTHING:
-            status = _take_event(state, tree, clock, record, timing.lines, ends)
+            status = _take_event(state, tree, clock, record, timing.layout, limits)
             if status == CHANGE:
                 status = calls.change(
-                    state, tree, timing.changes, timing.key, clock, record, timing.lines
+                    state, tree, timing.changes, timing.key, clock, record, timing.layout
                 )
             if status != CONTINUE:
                 break
@@ -437,15 +447,15 @@ def run(calls, state, tree, method_state, timing, clock, record, ends):
                     out[0, 2] = np.nan
                     calls.rule(method_state, -1 - counts[0]["alarm"], -1, counts[0]["steps"], out)
         if counts[0]["pending"] == _DECIDED:
-            status = _apply_pending(state, tree, clock, record, timing.lines)
+            status = _apply_pending(state, tree, clock, record, timing.layout)
             if status != CONTINUE:
                 break
         counts[0]["pending"] = _NOTHING
-        if counts[0]["turns"] != 0:
-            calls.serve_link(state, tree, clock[NOW], timing.lines)
+        if counts[0]["link_pending"] != 0:
+            calls.serve_link(state, tree, clock[NOW], timing.layout)
         for i in range(counts[0]["n_starting"]):
             worker = state.starting[i]
-            slot = _start_job(state, tree, clock, record, timing.lines, worker)
+            slot = _start_job(state, tree, clock, record, timing.layout, worker)
             if slot == _BUSY:
                 continue
             duration = 0.0
@@ -468,7 +478,7 @@ def run(calls, state, tree, method_state, timing, clock, record, ends):
                 state, tree, timing.scales, method_state, clock, worker, slot, duration
             ):
                 return BAD_TIME
-    counts[0]["max_flying"] = max(counts[0]["max_flying"], counts[0]["flying"])
+    counts[0]["max_in_flight"] = max(counts[0]["max_in_flight"], counts[0]["in_flight"])
     return status
 
 
@@ -479,7 +489,7 @@ class EventLoop(NamedTuple):
     calls: EventCalls
 
     @classmethod
-    def of(cls, rule: Any, seconds: Any, lines: QueueLayout) -> EventLoop:
+    def of(cls, rule: Any, seconds: Any, layout: QueueLayout) -> EventLoop:
         """Return the compiled loop, or its Python version if `rule` or `seconds` is plain Python.
 
         The helpers of the Python version are still compiled.
@@ -487,8 +497,8 @@ class EventLoop(NamedTuple):
         compiles = is_compiled(rule) and is_compiled(seconds)
         bind: Callable[..., Any] = KernelPointer if compiles else entry_point
         optional = (
-            bind(change_membership, CHANGING) if lines.changes < lines.alarms else 0,
-            bind(serve_link, TURNING) if lines.turns < lines.changes else 0,
+            bind(change_membership, _MEMBERSHIP_SIGNATURE) if layout.changes < layout.alarms else 0,
+            bind(serve_link, _LINK_SIGNATURE) if layout.link < layout.changes else 0,
         )
         if compiles:
             calls = EventCalls(
@@ -499,7 +509,7 @@ class EventLoop(NamedTuple):
 
     @property
     def is_compiled(self) -> bool:
-        """Whether the loop is compiled."""
+        """Whether the event loop runs as compiled code rather than as plain Python."""
         return isinstance(self.calls.rule, KernelPointer)
 
 
@@ -508,9 +518,9 @@ def _run_in_python() -> Callable[..., int]:
     """Return `run` as a Python function that calls compiled helpers."""
     i8, f8, flag = types.int64, types.float64, types.boolean
     signatures = {
-        _take_event: i8(_STATE, _TREE, _CLOCK, flag, _LINES, _ENDS),
-        _apply_pending: i8(_STATE, _TREE, _CLOCK, flag, _LINES),
-        _start_job: i8(_STATE, _TREE, _CLOCK, flag, _LINES, i8),
+        _take_event: i8(_STATE, _TREE, _CLOCK, flag, _LAYOUT, _LIMITS),
+        _apply_pending: i8(_STATE, _TREE, _CLOCK, flag, _LAYOUT),
+        _start_job: i8(_STATE, _TREE, _CLOCK, flag, _LAYOUT, i8),
         _schedule_finish: flag(_STATE, _TREE, f8[::1], i8[::1], _CLOCK, i8, i8, f8),
         set_work: types.void(_STATE, flag, i8, i8),
         slowness: f8(_SLOWING, i8, i8, i8, f8),
@@ -522,14 +532,14 @@ def _run_in_python() -> Callable[..., int]:
     return FunctionType(run.py_func.__code__, {**globals(), **names})
 
 
-@compiled(types.void(_STATE, _TREE, _CHANGES, types.int64, _LINES))
-def schedule_initial_events(state, tree, changes, key, lines):
+@compiled(types.void(_STATE, _TREE, _CHANGES, types.int64, _LAYOUT))
+def schedule_initial_events(state, tree, changes, key, layout):
     """Insert the initial alarms and each worker's first outage into the event queue."""
     for alarm in range(state.alarms.size):
-        reschedule(tree, ALARMS_LAST, lines.alarms + alarm, state.alarms[alarm])
+        reschedule(tree, ALARMS_LAST, layout.alarms + alarm, state.alarms[alarm])
     for worker in range(changes.own.size):
         timestamp = next_change(changes, key, worker)
-        reschedule(tree, CHANGES_LAST, lines.changes + worker, timestamp)
+        reschedule(tree, CHANGES_LAST, layout.changes + worker, timestamp)
 
 
 @compiled(types.void(_STATE, types.boolean))

@@ -1,8 +1,9 @@
 # mypy: allow-untyped-defs
-"""The event queue: a tournament tree over event times.
+"""The priority queue of event times, such as workers' finish times, as a tournament tree.
 
-Times are stored as ordinals of float64 values. Times within 512 ordinals of the earliest one count
-as simultaneous (see `asgrad.kernels.timestamps`).
+Each leaf holds the next event of one source, such as a worker. Times are stored as ordinals, their
+ranks among all float64 values. Times within 512 ordinals of the earliest one count as simultaneous
+(see `asgrad.kernels.timestamps`).
 """
 
 from __future__ import annotations
@@ -13,10 +14,9 @@ from asgrad.kernels import inlined
 from asgrad.kernels.timestamps import TIE_ULPS, to_ordinal
 from asgrad.kernels.vectors import aligned_zeros, prefetch
 
-# Each leaf holds the next event of one source, such as a worker. Node i > 0 holds the earlier of
-# its children 2i and 2i + 1. The path from a leaf to the root is known in advance, so its cache
-# misses overlap even with a million workers. The ticket, (number of earlier starts) * leaves +
-# leaf, breaks ties and identifies the leaf.
+# Node i > 0 holds the earlier of its children 2i and 2i + 1. The path from a leaf to the root is
+# known in advance, so its cache misses overlap even with a million workers. The ticket, (number of
+# earlier starts) * leaves + leaf, breaks ties and identifies the leaf.
 TREE = np.dtype([("finish", np.int64), ("ticket", np.int64)])
 # Start counts that order simultaneous events: jobs, then membership changes, then alarms. Changes
 # and alarms are ordered by their index.
@@ -25,46 +25,49 @@ _LAST = 2**63 - 1  # larger than every ticket
 _NODES_IN_CACHE = 1 << 14  # the top of the tree, which every arrival accesses
 
 
-def new_tree(n_workers: int) -> np.ndarray:
-    """Return a tree with at least `n_workers` leaves and no scheduled event."""
-    leaves = max(2, 1 << (n_workers - 1).bit_length())
+def new_tree(n_sources: int) -> np.ndarray:
+    """Return an empty event queue for `n_sources` sources of events, such as workers."""
+    leaves = max(2, 1 << (n_sources - 1).bit_length())
     tree = aligned_zeros(2 * leaves, TREE)
     tree["finish"], tree["ticket"] = to_ordinal(np.inf), 0
     return tree
 
 
 @inlined
-def finish_ordinal(tree, worker):
-    """Return the ordinal of the time at which `worker` finishes."""
-    return tree[tree.size // 2 + worker]["finish"]
+def finish_ordinal(tree, leaf):
+    """Return the time of the event at `leaf` of the queue, as an ordinal; see `to_ordinal`."""
+    return tree[tree.size // 2 + leaf]["finish"]
 
 
 @inlined
 def first_leaf(tree, timestamp):
-    """Return the leaf with the smallest ticket among those due at `timestamp`."""
+    """Return the leaf of the event to process next, among those that are due at `timestamp`.
+
+    Of simultaneous events, this is the one that started first.
+    """
     leaves = tree.size // 2
-    worker = tree[1]["ticket"] & (leaves - 1)
+    leaf = tree[1]["ticket"] & (leaves - 1)
     latest = to_ordinal(timestamp) + TIE_ULPS
-    if finish_ordinal(tree, worker) > latest:
+    if finish_ordinal(tree, leaf) > latest:
         # Ties are not transitive: the root's ticket won through a chain of near times but is not
         # itself due. Fall back to a linear scan.
         ticket = _LAST
         for node in range(leaves, tree.size):
             if tree[node]["finish"] <= latest:
                 ticket = min(ticket, tree[node]["ticket"])
-        worker = ticket & (leaves - 1)
-    return worker
+        leaf = ticket & (leaves - 1)
+    return leaf
 
 
 @inlined
-def reschedule(tree, started, worker, time):
-    """Set the time at which `worker` finishes (infinity: never) and update its path to the root.
+def reschedule(tree, started, leaf, time):
+    """Set the time of the event at `leaf` (infinity: never), and restore the queue's order.
 
-    `started` is the number of earlier starts, which breaks ties.
+    `started` is the number of events that started earlier, which breaks ties.
     """
     leaves = tree.size // 2
-    node = leaves + worker
-    ticket = started * leaves + worker
+    node = leaves + leaf
+    ticket = started * leaves + leaf
     finish = to_ordinal(time)
     tree[node]["finish"] = finish
     tree[node]["ticket"] = ticket
@@ -87,21 +90,24 @@ def reschedule(tree, started, worker, time):
 
 @inlined
 def is_large(tree):
-    """Return True if the tree and its workers' records exceed the inner CPU caches."""
+    """Return True if the event queue and the workers' records exceed the inner CPU caches."""
     return tree.size // 2 >= _NODES_IN_CACHE
 
 
 @inlined
-def first_in_subtree(tree, line, n_parts):
-    """Return the earliest leaf of the subtree that contains `line`, one of `n_parts` equal ones."""
+def first_in_subtree(tree, leaf, n_parts):
+    """Return the leaf with the earliest event in the part of the queue that contains `leaf`.
+
+    The queue's tree is divided into `n_parts` equal subtrees.
+    """
     leaves = tree.size // 2
-    return tree[(leaves + line) * n_parts // leaves]["ticket"] & (leaves - 1)
+    return tree[(leaves + leaf) * n_parts // leaves]["ticket"] & (leaves - 1)
 
 
 @inlined
-def prefetch_matches(tree, line):
-    """Prefetch the nodes that `reschedule` will access for leaf `line`."""
-    node = tree.size // 2 + line
+def prefetch_matches(tree, leaf):
+    """Prefetch the tree nodes that `reschedule` will access on the path from `leaf` to the root."""
+    node = tree.size // 2 + leaf
     while node >= _NODES_IN_CACHE // 8:
         prefetch(tree, node)
         node >>= 1

@@ -75,17 +75,17 @@ def simulate_gossip(
         names=list(clock.names),
     )  # fmt: skip
     if not timing.skips_offline:  # a job in flight at the end may restart after a later outage
-        latest = result.work.started.max(where=np.isfinite(result.work.started), initial=end)
+        latest = result.jobs.started.max(where=np.isfinite(result.jobs.started), initial=end)
     outages = outages_until(clock.changes, clock.key, latest)
     if outages.size and not timing.skips_offline:
-        result = result._replace(work=with_interrupted(result.work, outages))
+        result = result._replace(jobs=with_interrupted(result.jobs, outages))
     absences = make_absences(outages[:, outages[1] <= end], end)
     tables = make_gossip_tables(result, n_workers, method.turns(bound), absences)
     return Trace.of(tables, header, recipe)
 
 
 class _GossipProgress:
-    """Reports the progress of a run and checks its projected memory."""
+    """Reports the progress of a gossip simulation and checks its projected memory."""
 
     def __init__(self, limits: RunLimits, callback: Callable[[float], None] | None, force: bool):
         self._limits, self._callback, self._force = limits, callback, force
@@ -96,7 +96,7 @@ class _GossipProgress:
         share = self._limits.share(n_steps, n_jobs, now)
         if share > 0:
             self.expect(n_jobs / share)
-        self._reach(share)
+        self._report(share)
 
     def expect(self, n_jobs: float) -> None:
         """Raise AsgradError if `n_jobs` jobs exceed the available memory, unless forced."""
@@ -110,10 +110,10 @@ class _GossipProgress:
 
     def end(self) -> None:
         """Report that the run is complete."""
-        self._reach(1.0)
+        self._report(1.0)
 
-    def _reach(self, share: float) -> None:
-        """Pass the increase in the completed fraction to the callback."""
+    def _report(self, share: float) -> None:
+        """Report that the fraction `share` of the run is complete, by passing on the increase."""
         if self._callback and share > self._reported:
             self._callback(share - self._reported)
         self._reported = max(share, self._reported)
@@ -137,7 +137,9 @@ class _GossipSimulation:
         self.clock, self.times, self.seed, self.progress = clock, times, seed, progress
 
     def check_status(self, count: int) -> None:
-        """Raise AsgradError if a loop returned BAD_DURATION."""
+        """Raise AsgradError if a timing loop's result `count` signals a negative or NaN job
+        duration.
+        """
         if count == BAD_DURATION:
             node, draw, seconds = self.timing.invalid_job.tolist()
             raise invalid_duration_error(self.times, seconds, int(node), int(draw))
@@ -204,7 +206,10 @@ class _RoundSimulation(_GossipSimulation):
     def _truncate(
         self, round_times: np.ndarray, limits: RunLimits, end: float, stopped_by: str
     ) -> GossipRecord:
-        """Return the run truncated at `end`, at which several steps may occur."""
+        """Return the record of the simulated rounds up to the time `end`.
+
+        Several steps may occur at `end`; only those within the limits on steps and jobs are kept.
+        """
         turns = self.method.turns(self.bound)
         n_jobs = np.cumsum(np.isfinite(round_times[1]).sum(axis=1))[turns - 1 :: turns]
         n_steps = int(np.searchsorted(n_jobs, limits.jobs)) + (limits.jobs > 0)  # whole steps
@@ -228,12 +233,10 @@ class _PairSimulation(_GossipSimulation):
         pairs = PairwiseState.of(n, self.seed, self.clock.changes)
         chunks: list[tuple[np.ndarray, ...]] = []
         remaining, size = max_steps, _FIRST_CHUNK
+        until = float(latest_tied(np.array([limits.time]))[0]) if limits.time < np.inf else np.inf
         while True:
             size = min(size, remaining)
             part = (*np.zeros((2, size), np.int64), *np.zeros((3, size)))
-            until = (
-                float(latest_tied(np.array([limits.time]))[0]) if limits.time < np.inf else np.inf
-            )
             count = loop(self.timing, pairs, until, *part)
             self.check_status(count)
             chunks.append(tuple(column[:count] for column in part))

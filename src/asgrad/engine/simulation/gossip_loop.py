@@ -38,14 +38,14 @@ class NextOutages(NamedTuple):
     """The current or next outage of each node."""
 
     changes: Changes
-    goes: np.ndarray
+    begin: np.ndarray
     """float64 of shape (n_nodes,): start of the outage; infinity if there is none."""
-    back: np.ndarray
+    end: np.ndarray
     """float64 of shape (n_nodes,): end of the outage."""
 
     @classmethod
     def of(cls, changes: Changes, n_nodes: int) -> NextOutages:
-        """Return the state at the start of a run."""
+        """Return the outages at the start of a run, before the first one has been drawn."""
         unknown = np.full(n_nodes, -np.inf if changes.own.size else np.inf)
         return cls(changes._replace(own=changes.own.copy()), unknown, unknown.copy())
 
@@ -53,9 +53,9 @@ class NextOutages(NamedTuple):
 @inlined
 def _advance_outage(outages, key, node, now):
     """Advance to a node's first outage that ends after `now`, which must not decrease."""
-    while outages.back[node] <= now and outages.goes[node] < np.inf:
-        outages.goes[node] = next_change(outages.changes, key, node)
-        outages.back[node] = next_change(outages.changes, key, node)
+    while outages.end[node] <= now and outages.begin[node] < np.inf:
+        outages.begin[node] = next_change(outages.changes, key, node)
+        outages.end[node] = next_change(outages.changes, key, node)
 
 
 class GossipTiming(NamedTuple):
@@ -84,7 +84,7 @@ class GossipTiming(NamedTuple):
     outages: NextOutages
     skips_offline: bool
     """Whether rounds continue without an offline node instead of waiting for it."""
-    away: np.ndarray
+    offline: np.ndarray
     """int64 of shape (n_nodes,): 1 for the nodes that are currently skipped."""
 
     @classmethod
@@ -110,17 +110,17 @@ class GossipTiming(NamedTuple):
             invalid_job=np.zeros(3),
             outages=NextOutages.of(clock.changes, network.n_nodes),
             skips_offline=skips_offline and clock.changes.own.size > 0,
-            away=np.zeros(network.n_nodes, np.int64),
+            offline=np.zeros(network.n_nodes, np.int64),
         )
 
 
 @inlined
-def _transfer_time(timing, one, other):
+def _transfer_time(timing, node, other):
     """Return the transfer time between two nodes, which the slower of their links determines."""
     if timing.latency.size == 0:
         return 0.0
     return max(
-        timing.latency[one] + timing.sending[one], timing.latency[other] + timing.sending[other]
+        timing.latency[node] + timing.sending[node], timing.latency[other] + timing.sending[other]
     )
 
 
@@ -148,7 +148,7 @@ def _tree_all_reduce(timing, ended, now):
 def _wait_for_neighbors(timing, sent, ended, now):
     """Set now[i] to the time at which node i has its gradient and all its neighbors' messages."""
     for node in range(now.size):
-        if timing.away[node] != 0:
+        if timing.offline[node] != 0:
             continue
         done = ended[node]
         for at in range(timing.first[node], timing.first[node + 1]):
@@ -158,7 +158,7 @@ def _wait_for_neighbors(timing, sent, ended, now):
 
 
 @jitable
-def _compute(seconds, timing, node, draw, start, min_uptime):
+def _time_gradient(seconds, timing, node, draw, start, min_uptime):
     """Return the start and end time of a node's gradient; the end is NaN for an invalid duration.
 
     The node begins at `start` and must stay online for at least `min_uptime` seconds. If an outage
@@ -171,17 +171,15 @@ def _compute(seconds, timing, node, draw, start, min_uptime):
         duration *= slowness(timing.slowing, timing.key, node, draw, start)
         if not duration >= 0:
             timing.invalid_job[0], timing.invalid_job[1], timing.invalid_job[2] = (
-                node,
-                draw,
-                duration,
-            )
+                node, draw, duration
+            )  # fmt: skip
             return start, np.nan
         _advance_outage(timing.outages, timing.key, node, start)
-        if timing.skips_offline or not timing.outages.goes[node] < start + max(
-            duration, min_uptime
+        if timing.skips_offline or not (
+            timing.outages.begin[node] < start + max(duration, min_uptime)
         ):
             return start, start + duration
-        start = timing.outages.back[node]
+        start = timing.outages.end[node]
     return np.inf, np.inf
 
 
@@ -193,7 +191,7 @@ def _readmit(timing, now, n_online):
     """
     first, first_back = np.inf, np.inf
     for node in range(now.size):
-        if timing.away[node] == 0:
+        if timing.offline[node] == 0:
             first = min(first, now[node])
         else:
             first_back = min(first_back, now[node])
@@ -201,7 +199,7 @@ def _readmit(timing, now, n_online):
         first = first_back
     for node in range(now.size):
         if now[node] <= first:
-            timing.away[node] = 0
+            timing.offline[node] = 0
 
 
 @jitable
@@ -212,11 +210,11 @@ def _begin_round(seconds, timing, draw, is_late, now, started, ended, sent, lost
     """
     n_online = 0
     for node in range(now.size):
-        if timing.away[node] != 0:
+        if timing.offline[node] != 0:
             started[node] = ended[node] = lost[node] = np.inf
-            sent[node] = timing.outages.goes[node]
+            sent[node] = timing.outages.begin[node]
             continue
-        started[node], ended[node] = _compute(seconds, timing, node, draw, now[node], 0.0)
+        started[node], ended[node] = _time_gradient(seconds, timing, node, draw, now[node], 0.0)
         if np.isnan(ended[node]):
             return BAD_DURATION
         sent[node] = ended[node] if is_late else started[node]
@@ -224,22 +222,23 @@ def _begin_round(seconds, timing, draw, is_late, now, started, ended, sent, lost
             n_online += 1
             continue
         lost[node] = np.inf
-        if not (started[node] < np.inf and timing.outages.goes[node] < ended[node]):
+        if not (started[node] < np.inf and timing.outages.begin[node] < ended[node]):
             n_online += 1
             continue
-        ended[node], lost[node] = np.inf, max(now[node], timing.outages.goes[node])
+        ended[node], lost[node] = np.inf, max(now[node], timing.outages.begin[node])
         if is_late:
             sent[node] = lost[node]
-        timing.away[node], now[node] = 1, timing.outages.back[node]
+        timing.offline[node], now[node] = 1, timing.outages.end[node]
     return n_online
 
 
 def simulate_rounds(
-    seconds, timing, round_before, pattern, is_late, now, started, ended, done, lost
+    seconds, timing, first_round, pattern, is_late, now, started, ended, done, lost
 ):  # fmt: skip
     """Simulate rounds in which every node computes, communicating in every `period`-th round.
 
     `pattern` is (period, exchanges): a communication consists of that many consecutive exchanges.
+    `first_round` is the index of the first round to simulate.
 
     `now` holds the time at which each node starts its next round. The outputs `started`, `ended`
     and `done`, of shape (n_rounds, n_nodes), receive the times at which a node started a round, had
@@ -256,7 +255,7 @@ def simulate_rounds(
     r = tries = 0
     n_online = 1
     while r < started.shape[0]:
-        draw = round_before + r
+        draw = first_round + r
         if timing.skips_offline:
             _readmit(timing, now, n_online)
         n_online = _begin_round(
@@ -271,7 +270,7 @@ def simulate_rounds(
             continue
         if (draw + 1) % period != 0:
             for node in range(now.size):
-                if timing.away[node] == 0:
+                if timing.offline[node] == 0:
                     now[node] = ended[r, node]
         elif timing.order.size > 0:
             _tree_all_reduce(timing, ended[r], now)
@@ -281,7 +280,7 @@ def simulate_rounds(
                 _copy(done[r], now)
                 _wait_for_neighbors(timing, done[r], done[r], now)
         for node in range(now.size):
-            if timing.away[node] == 0:
+            if timing.offline[node] == 0:
                 done[r, node] = now[node]
             else:  # the node can contribute to the step until it fails
                 done[r, node] = lost[r, node] if lost[r, node] < np.inf else -np.inf
@@ -323,7 +322,7 @@ def _get_partner(pairs, key, node, now):
     """Return a node's partner, or the node itself if the partner is offline."""
     other = pairs.other[node]
     _advance_outage(pairs.outages, key, other, now)
-    return node if pairs.outages.goes[other] < now else other
+    return node if pairs.outages.begin[other] < now else other
 
 
 def simulate_pairs(seconds, timing, pairs, until, node, other, started, ended, done):
@@ -356,7 +355,9 @@ def simulate_pairs(seconds, timing, pairs, until, node, other, started, ended, d
         if degree > 0:
             partner = timing.neighbor[timing.first[current] + below(pairs.stream, degree)]
         transfer = _transfer_time(timing, current, partner)
-        began, stopped = _compute(seconds, timing, current, pairs.draw[current], now, transfer)
+        began, stopped = _time_gradient(
+            seconds, timing, current, pairs.draw[current], now, transfer
+        )
         if np.isnan(stopped):
             return BAD_DURATION
         pairs.other[current] = partner
@@ -375,25 +376,20 @@ _TIMING = typeof(
 _PAIRS = typeof(PairwiseState(np.zeros(1, TREE), _I8, _I8, _F8, _F8, _I8, _OUTAGES))
 _SIGNATURES = {
     simulate_rounds: types.int64(
-        KernelPointerType(SECONDS),
-        _TIMING,
-        types.int64,
-        types.UniTuple(types.int64, 2),
-        types.boolean,
-        _F,
-        _FF,
-        _FF,
-        _FF,
-        _FF,
+        KernelPointerType(SECONDS), _TIMING, types.int64, types.UniTuple(types.int64, 2),
+        types.boolean, _F, _FF, _FF, _FF, _FF,
     ),
     simulate_pairs: types.int64(
         KernelPointerType(SECONDS), _TIMING, _PAIRS, types.float64, _I, _I, _F, _F, _F
     ),
-}
+}  # fmt: skip
 
 
 def bind_loop(loop: Callable[..., int], seconds: Any) -> Callable[..., int]:
-    """Return `loop` with `seconds` as its first argument; it is compiled if `seconds` is."""
+    """Return a timing loop bound to `seconds`, the kernel that gives each job's duration.
+
+    The loop is compiled if that kernel is, and runs as plain Python otherwise.
+    """
     if not is_compiled(seconds):
         return lambda *rest: loop(seconds, *rest)
     address = KernelPointer(seconds, SECONDS)
@@ -402,5 +398,5 @@ def bind_loop(loop: Callable[..., int], seconds: Any) -> Callable[..., int]:
 
 @cache
 def _compiled(loop: Callable[..., int]) -> Callable[..., int]:
-    """Return the compiled entry point of a loop."""
+    """Return the compiled entry point of `simulate_rounds` or `simulate_pairs`."""
     return entry_point(compiled(_SIGNATURES[loop])(loop), _SIGNATURES[loop])

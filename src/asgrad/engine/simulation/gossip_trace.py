@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 import numpy as np
 
@@ -33,13 +33,13 @@ class GossipJobs(NamedTuple):
 class GossipRecord(NamedTuple):
     """The record of a decentralized run, from which its trace is built."""
 
-    work: GossipJobs
+    jobs: GossipJobs
     step_times: np.ndarray
     """Times of all steps up to the end of the run."""
     end_time: float
     stopped_by: str
     mixings: Mixings
-    gone: MissedSteps
+    missed: MissedSteps
 
 
 class MissedSteps(NamedTuple):
@@ -56,7 +56,7 @@ class MissedSteps(NamedTuple):
 
     @classmethod
     def empty(cls) -> MissedSteps:
-        """Return the empty table."""
+        """Return the table of a run in which no worker missed a step."""
         return cls(*np.zeros((4, 0), np.int64))
 
     def count_missing(self, steps: np.ndarray) -> np.ndarray:
@@ -66,7 +66,10 @@ class MissedSteps(NamedTuple):
 
 
 def make_absences(outages: np.ndarray, end: float) -> Absences:
-    """Return the absences table for the result of `outages_until` and a run that ends at `end`."""
+    """Return the trace's table of offline periods for a run that ends at the time `end`.
+
+    `outages` has the rows worker, begin and end, as returned by `outages_until`.
+    """
     worker, begin, back = outages[:, np.argsort(outages[1], kind="stable")]
     return Absences(worker.astype(np.int32), begin, np.where(back <= end, back, np.nan))
 
@@ -76,9 +79,9 @@ def make_gossip_tables(
 ) -> Tables:
     """Return the trace tables of the completed steps and the jobs that started before the end."""
     n_steps, end = record.step_times.size, record.end_time
-    indices = np.flatnonzero(_has_started(record.work, n_steps, end))
-    indices = indices[np.argsort(record.work.started[indices], kind="stable")]
-    columns = (column[indices] for column in record.work)
+    indices = np.flatnonzero(_has_started(record.jobs, n_steps, end))
+    indices = indices[np.argsort(record.jobs.started[indices], kind="stable")]
+    columns = (column[indices] for column in record.jobs)
     worker, started, ended, done, draw, read_step, step, lost_at = columns
     lost = lost_at <= end
     used = (step < n_steps) & np.isinf(lost_at)
@@ -107,16 +110,19 @@ def make_gossip_tables(
         entry=np.full(rows.size, -1, np.int32),
         first_step=step[rows],
         end_step=step[rows] + 1,
-        weight=1.0 / ((n_workers - record.gone.count_missing(step[rows])) * turns),
+        weight=1.0 / ((n_workers - record.missed.count_missing(step[rows])) * turns),
     )
     return Tables(jobs, contributions, record.step_times, absences, record.mixings)
 
 
-def _has_started(work: GossipJobs, n_steps: int, end: float) -> np.ndarray:
-    """Return a mask of the jobs that started by `end`, with at most one per worker at `end`."""
-    mask = (work.step < n_steps) & np.isfinite(work.started) | (work.started < end)
-    last = np.flatnonzero(~mask & (work.started <= latest_tied(np.array([end]))))
-    mask[last[np.unique(work.worker[last], return_index=True)[1]]] = True
+def _has_started(jobs: GossipJobs, n_steps: int, end: float) -> np.ndarray:
+    """Return a mask of the jobs that started by the time `end`.
+
+    Of the jobs that start exactly at `end`, at most one per worker is included.
+    """
+    mask = (jobs.step < n_steps) & np.isfinite(jobs.started) | (jobs.started < end)
+    last = np.flatnonzero(~mask & (jobs.started <= latest_tied(np.array([end]))))
+    mask[last[np.unique(jobs.worker[last], return_index=True)[1]]] = True
     return mask
 
 
@@ -140,11 +146,9 @@ def record_rounds(
     rounds = np.repeat(np.arange(round_times.shape[1]), n)
     lost, missed = np.full(round_times.shape[1:], np.inf), MissedSteps.empty()
     if len(round_times) > 3:
-        lost, missed = (
-            round_times[3],
-            _find_missed_steps(method, round_times[0], round_times[3], turns),
-        )
-    work = GossipJobs(
+        lost = round_times[3]
+        missed = _find_missed_steps(method, round_times[0], lost, turns)
+    jobs = GossipJobs(
         worker=np.tile(np.arange(n), round_times.shape[1]),
         started=round_times[0].ravel(),
         ended=round_times[1].ravel(),
@@ -155,12 +159,12 @@ def record_rounds(
         lost=lost.ravel(),
     )
     return GossipRecord(
-        work=work,
+        jobs=jobs,
         step_times=np.minimum(step_times, end),
         end_time=end,
         stopped_by=stopped_by,
         mixings=make_mixings(method, bound, network, step_times.size, missed),
-        gone=missed,
+        missed=missed,
     )
 
 
@@ -182,38 +186,31 @@ def _find_missed_steps(
     )
 
 
-def with_interrupted(work: GossipJobs, outages: np.ndarray) -> GossipJobs:
-    """Return `work` plus the jobs that an outage interrupted and that were restarted.
+def with_interrupted(jobs: GossipJobs, outages: np.ndarray) -> GossipJobs:
+    """Return `jobs` plus the attempts that an outage interrupted and that were restarted.
 
-    `outages` is the result of `outages_until`.
+    `outages` has the rows worker, begin and end, as returned by `outages_until`.
     """
-    order = np.lexsort((work.started, work.worker))
-    first = np.searchsorted(work.worker[order], np.arange(int(work.worker.max()) + 2))
+    order = np.lexsort((jobs.started, jobs.worker))
+    first = np.searchsorted(jobs.worker[order], np.arange(int(jobs.worker.max()) + 2))
     rows, since, until = [], [], []
     before = (-1, 0.0)
     for worker, begin, back in outages.T.tolist():
         worker_jobs = order[first[int(worker)] : first[int(worker) + 1]]
-        index = int(np.searchsorted(work.started[worker_jobs], back))
+        index = int(np.searchsorted(jobs.started[worker_jobs], back))
         free = before[1] if before[0] == worker else 0.0
         if index:
-            free = max(free, work.done[worker_jobs[index - 1]])
+            free = max(free, jobs.done[worker_jobs[index - 1]])
         if index < worker_jobs.size and free < begin:
             rows.append(worker_jobs[index])
             since.append(free)
             until.append(begin)
         before = (worker, back)
-    interrupted = {
-        name: getattr(work, name)[rows] for name in ("worker", "draw", "read_step", "step")
-    }
     never = np.full(len(rows), np.inf)
-    interrupted |= {
-        "started": np.array(since),
-        "ended": never,
-        "done": never,
-        "lost": np.array(until),
-    }
-    both = {name: np.append(getattr(work, name), column) for name, column in interrupted.items()}
-    return work._replace(**both)
+    interrupted = GossipJobs(*(column[rows] for column in jobs))._replace(
+        started=np.array(since), ended=never, done=never, lost=np.array(until)
+    )
+    return GossipJobs(*map(np.append, jobs, interrupted))
 
 
 def make_mixings(
@@ -246,7 +243,7 @@ def make_mixings(
     offline = np.cumsum(changed, axis=0)[:-1]
     online = (offline[:, edges[:, 0]] == 0) & (offline[:, edges[:, 1]] == 0)
 
-    def expand(column: Any, dtype: str) -> np.ndarray:
+    def expand(column: np.ndarray | int, dtype: str) -> np.ndarray:
         return np.broadcast_to(column, online.shape)[online].astype(dtype)
 
     return Mixings(
@@ -285,7 +282,7 @@ def record_pairs(
     has_partner = node != other
     steps = np.flatnonzero(has_partner)
     first, back = absences.steps(done)
-    work = GossipJobs(
+    jobs = GossipJobs(
         worker=worker,
         started=np.append(started, in_flight[0]),
         ended=np.append(ended, in_flight[1]),
@@ -296,7 +293,7 @@ def record_pairs(
         lost=np.append(np.full(n_steps, np.inf), lost),
     )
     return GossipRecord(
-        work=work,
+        jobs=jobs,
         step_times=done,
         end_time=end,
         stopped_by=stopped_by,
@@ -308,5 +305,5 @@ def record_pairs(
             weight=np.full(steps.size, 0.5),
             vectors=np.ones(steps.size, np.int32),
         ),
-        gone=MissedSteps(absences.worker.astype(np.int64), first, back, first),
+        missed=MissedSteps(absences.worker.astype(np.int64), first, back, first),
     )

@@ -18,7 +18,10 @@ def make_header(
     stopped_by: str,
     **fields: Any,
 ) -> Header:
-    """Return the header of a run that the limit `stopped_by` ended; `fields` are passed on."""
+    """Return the trace header of a run that ended at the limit `stopped_by`.
+
+    `fields` are further fields of `Header`.
+    """
     return Header(
         method=recipe.method.label,
         times=times,

@@ -1,9 +1,10 @@
 # mypy: allow-untyped-defs
 """The compiled job lifecycle: assign, queue, start, send, arrive, cancel and drop.
 
-A job occupies a slot from its assignment until its status is final; the slot is then reused. `link`
-chains slots into lists: a worker's queue, its gradients in transit, and the free slots. The model
-is sent when a job is assigned, and the gradient as soon as it is computed.
+A job occupies a slot, a record in `state.slots`, from its assignment until its status is final;
+the slot is then reused. `link` chains slots into lists: a worker's queue, its gradients in transit,
+and the free slots. The model is sent when a job is assigned, and the gradient as soon as it is
+computed.
 """
 
 from __future__ import annotations
@@ -31,19 +32,22 @@ _FINISHED = int(ActionCode.FINISHED)
 
 @inlined
 def emit_action(state, code, slot, entry, weight, flag):
-    """Append an action for the training server; `lacks_capacity` has ensured that it fits."""
-    row = state.counts[0]["n_acts"]
+    """Append an action, such as dispatching a job, to the list that the training server performs.
+
+    `ActionCode` describes the fields. `lacks_capacity` has ensured that the action fits.
+    """
+    row = state.counts[0]["n_actions"]
     state.actions[row]["code"] = code
     state.actions[row]["slot"] = slot
     state.actions[row]["entry"] = entry
     state.actions[row]["weight"] = weight
     state.actions[row]["flag"] = flag
-    state.counts[0]["n_acts"] = row + 1
+    state.counts[0]["n_actions"] = row + 1
 
 
 @inlined
 def free_slot(state, slot):
-    """Return the slot of a finished job to the free list."""
+    """Release the record (slot) of a finished job, so that a new job can reuse it."""
     state.slots[slot]["link"] = state.counts[0]["free"]
     state.counts[0]["free"] = slot
     state.counts[0]["n_free"] += 1
@@ -51,7 +55,10 @@ def free_slot(state, slot):
 
 @inlined
 def add_job(state, record, training, worker, work, now):
-    """Append a job at the current model to a worker's queue; work=0 selects the default size."""
+    """Append a job of `work` gradients at the current model to a worker's queue.
+
+    With work=0, the job has the worker's default size.
+    """
     counts, slots, workers, jobs = state.counts, state.slots, state.workers, state.jobs
     slot = counts[0]["free"]
     counts[0]["free"] = slots[slot]["link"]
@@ -90,12 +97,12 @@ def add_job(state, record, training, worker, work, now):
     workers[worker]["tail"] = slot
     if state.links.size > 0:
         state.transit[slot]["delivered"] = np.nan
-        state.transit[slot]["way"] = 0
-        if state.presence[worker]["away"] == 0:
+        state.transit[slot]["queue"] = 0
+        if state.presence[worker]["offline"] == 0:
             ready = np.inf
             if is_busy(state.server, DOWN, now):
                 enqueue_message(state.transit, state.server, DOWN, slot)
-                counts[0]["turns"] = 1
+                counts[0]["link_pending"] = 1
             else:
                 ready = received_at(state.links, state.server, worker, now)
             state.transit[slot]["ready"] = ready
@@ -103,9 +110,9 @@ def add_job(state, record, training, worker, work, now):
         append_job(state.ages, worker, counts[0]["steps"], now)
     workers[worker]["draws"] = draw + work
     counts[0]["assigned"] = row + 1
-    counts[0]["flying"] += 1
+    counts[0]["in_flight"] += 1
     if training:
-        state.actions[counts[0]["n_acts"]]["work"] = work
+        state.actions[counts[0]["n_actions"]]["work"] = work
         emit_action(state, _ASSIGNED, slot, worker, float(draw), row)
 
 
@@ -124,20 +131,20 @@ def set_work(state, record, slot, work):
 
 
 @inlined
-def abandon_job(state, record, training, slot, now, fate):
-    """End a job that has not arrived, with the status `fate` (cancelled or lost)."""
+def abandon_job(state, record, training, slot, now, status):
+    """End a job that has not arrived, with the `status` cancelled or lost."""
     if state.links.size > 0:
         dequeue_message(state.transit, state.server, slot)
     if record:
         row = state.slots[slot]["row"]
         state.jobs.arrival_time[row] = now
-        state.jobs.fate[row] = fate
+        state.jobs.fate[row] = status
         if state.links.size > 0 and state.jobs.start_time[row] > now:
             state.jobs.start_time[row] = np.nan  # its model was still in transit
     if training:
-        emit_action(state, _FINISHED, slot, -1, 0.0, fate)
-    state.counts[0]["lost"] += fate == _LOST
-    state.counts[0]["flying"] -= 1
+        emit_action(state, _FINISHED, slot, -1, 0.0, status)
+    state.counts[0]["lost"] += status == _LOST
+    state.counts[0]["in_flight"] -= 1
     free_slot(state, slot)
 
 
@@ -173,12 +180,15 @@ def gather_jobs(state, record, worker, now):
             links[worker]["head"] = -1
         abort_transfers(links, state.server, worker, now)
         if max(state.server[DOWN]["head"], state.server[UP]["head"]) >= 0:
-            state.counts[0]["turns"] = 1
+            state.counts[0]["link_pending"] = 1
 
 
 @inlined
 def _remove_from_starting(state, worker):
-    """Remove a worker from `starting`, because its newly assigned jobs are cancelled."""
+    """Remove a worker from the list of workers that are about to start a job.
+
+    This is needed if its newly assigned jobs are cancelled.
+    """
     n_remaining = 0
     for i in range(state.counts[0]["n_starting"]):
         state.starting[n_remaining] = state.starting[i]
@@ -188,7 +198,10 @@ def _remove_from_starting(state, worker):
 
 @noinline
 def cancel_jobs(state, record, training, worker, now):
-    """Cancel all jobs of a worker: running, queued, in transit, deferred and owed."""
+    """Cancel all jobs of a worker, whether they are running, queued or in transit.
+
+    This includes deferred assignments, and a job that the worker would get on rejoining.
+    """
     counts, slots, workers = state.counts, state.slots, state.workers
     # With links, the worker that just delivered may already be running its next job.
     may_start = workers[worker]["running"] < 0 or state.links.size > 0
@@ -215,7 +228,7 @@ def cancel_jobs(state, record, training, worker, now):
 
 @inlined
 def next_job(state, record, worker, now):
-    """Start the next queued job of an idle worker; return its slot, or −1 if there is none."""
+    """Start an idle worker's next queued job; return its index in `state.slots`, or −1 if none."""
     slots, workers = state.slots, state.workers
     slot = workers[worker]["head"]
     if slot >= 0 and state.links.size > 0 and state.transit[slot]["ready"] == np.inf:
@@ -233,7 +246,7 @@ def next_job(state, record, worker, now):
 
 @inlined
 def send_job(state, record, worker, now):
-    """Send the gradient that `worker` has computed; return the job's slot."""
+    """Send the gradient that `worker` has computed; return the job's index in `state.slots`."""
     slots, workers, links = state.slots, state.workers, state.links
     slot = workers[worker]["running"]
     workers[worker]["running"] = -1
@@ -250,7 +263,7 @@ def send_job(state, record, worker, now):
     delivered = np.inf
     if is_busy(state.server, UP, now):
         enqueue_message(state.transit, state.server, UP, slot)
-        state.counts[0]["turns"] = 1
+        state.counts[0]["link_pending"] = 1
     else:
         delivered = delivered_at(links, state.server, worker, now)
     state.transit[slot]["delivered"] = delivered
@@ -272,7 +285,7 @@ def next_delivery(state, worker):
 
 @inlined
 def arrive_job(state, record, worker, now):
-    """Record the arrival of a worker's gradient at the server; return the job's slot."""
+    """Record the arrival of a worker's gradient; return the job's index in `state.slots`."""
     counts, slots, workers, log = state.counts, state.slots, state.workers, state.log
     if state.links.size > 0:
         slot = state.links[worker]["head"]
@@ -289,7 +302,7 @@ def arrive_job(state, record, worker, now):
         if state.jobs.fresh.size > 0:
             state.jobs.fresh[slots[slot]["row"]] = state.presence[worker]["encoder_reset"]
             state.presence[worker]["encoder_reset"] = 0
-    counts[0]["flying"] -= 1
+    counts[0]["in_flight"] -= 1
     counts[0]["arrived"] += 1
     counts[0]["arriving"] = slot
     return slot
@@ -297,7 +310,10 @@ def arrive_job(state, record, worker, now):
 
 @inlined
 def find_job(state, worker, row):
-    """Return the slot of a worker's queued job with the given trace row, or −1."""
+    """Return the index in `state.slots` of a worker's queued job, or −1 if there is no such job.
+
+    The job is identified by its `row` in the trace's jobs table.
+    """
     slot = state.workers[worker]["head"]
     while slot >= 0 and state.slots[slot]["row"] != row:
         slot = state.slots[slot]["link"]

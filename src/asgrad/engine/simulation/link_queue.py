@@ -13,9 +13,9 @@ from asgrad.kernels import inlined
 # Few runs need these functions, but as real calls they slowed runs that cancel jobs by a third.
 @inlined
 def enqueue_message(transit, server, direction, slot):
-    """Append a job's message to the queue of one direction."""
+    """Queue a job's model or gradient for the server's link, in the given `direction`."""
     last = server[direction]["tail"]
-    transit[slot]["way"] = direction + 1
+    transit[slot]["queue"] = direction + 1
     transit[slot]["before"] = last
     transit[slot]["after"] = -1
     if last < 0:
@@ -27,8 +27,8 @@ def enqueue_message(transit, server, direction, slot):
 
 @inlined
 def dequeue_message(transit, server, slot):
-    """Remove a job's message from its queue, if it is queued."""
-    direction = transit[slot]["way"] - 1
+    """Remove a job's model or gradient from the queue of the server's link, if it is there."""
+    direction = transit[slot]["queue"] - 1
     if direction < 0:
         return
     before, after = transit[slot]["before"], transit[slot]["after"]
@@ -40,4 +40,4 @@ def dequeue_message(transit, server, slot):
         server[direction]["tail"] = before
     else:
         transit[after]["before"] = before
-    transit[slot]["way"] = 0
+    transit[slot]["queue"] = 0

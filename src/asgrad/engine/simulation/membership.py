@@ -2,9 +2,12 @@
 """Compiled handling of offline workers and of the replacement of lost jobs.
 
 A job whose worker fails is lost and is replaced by a job at the current model. A job assigned to an
-offline worker is lost at once. If workers take turns (`MethodInit.takes_turns`), every job goes to
-the online worker that has been idle longest, which keeps the most jobs in flight. A method
-with a worker table (`MethodInit.keeps_workers`) is only notified, and assigns all jobs itself.
+offline worker is lost at once. A job that no worker can take is *owed*: it is assigned when a
+worker rejoins.
+
+With `MethodInit.takes_turns`, every job goes to the online worker that has been idle longest, which
+keeps the most jobs in flight. A method with a worker table (`MethodInit.keeps_workers`) is only
+notified, and assigns all jobs itself.
 """
 
 from __future__ import annotations
@@ -23,7 +26,12 @@ _LOST = int(JobStatus.LOST)
 
 @inlined
 def assign(state, record, training, deferred, worker, work, now):
-    """Assign a job, or add it to `waiting` if `deferred`; an idle worker is marked for starting."""
+    """Assign a job of `work` gradients to a worker, or to a replacement if it is unavailable.
+
+    If `deferred`, the assignment waits for `dispatch_deferred`. An idle worker that gets a job is
+    added
+    to `state.starting`.
+    """
     counts = state.counts
     if deferred:
         state.waiting[counts[0]["n_waiting"]]["worker"] = worker
@@ -35,7 +43,7 @@ def assign(state, record, training, deferred, worker, work, now):
     replacement = worker
     if state.idle.size > 0:
         replacement = _pop_idle(state, worker)
-    elif counts[0]["n_away"] > 0 and state.presence[worker]["away"] != 0:
+    elif counts[0]["n_offline"] > 0 and state.presence[worker]["offline"] != 0:
         replacement = _lose_at_once(state, record, training, worker, work, now)
     if replacement >= 0:
         add_job(state, record, training, replacement, work, now)
@@ -50,14 +58,17 @@ def _mark_idle(state, worker):
     # In training, all jobs are in the queue; in a simulation one may be running or in transit.
     has_job = state.workers[worker]["head"] >= 0 or state.workers[worker]["running"] >= 0
     has_job = has_job or (state.links.size > 0 and state.links[worker]["head"] >= 0)
-    is_free = state.presence[worker]["away"] == 0 and not has_job
+    is_free = state.presence[worker]["offline"] == 0 and not has_job
     if is_free and next_younger(state.idle, worker) == worker:
         append_job(state.idle, worker, 0, 0.0)
 
 
 @noinline
 def _pop_idle(state, worker):
-    """Append `worker` to the idle list and pop the longest-idle one; −1 means the job is owed."""
+    """Mark `worker` as idle, then remove and return the worker that has been idle longest.
+
+    If no worker is idle, returns −1 and counts the job as one to assign when a worker rejoins.
+    """
     _mark_idle(state, worker)
     first = next_younger(state.idle, state.workers.size)
     if first == state.workers.size:
@@ -70,7 +81,7 @@ def _pop_idle(state, worker):
 @noinline
 def _lose_at_once(state, record, training, worker, work, now):
     """Record a job of an offline worker as assigned and lost; return the replacement worker."""
-    if state.presence[worker]["away"] == VACANT:  # there is no worker whose job could be lost
+    if state.presence[worker]["offline"] == VACANT:  # there is no worker whose job could be lost
         work = work or (int(state.works[worker]) if state.works.size > 0 else 1)
         return _pick_worker(state, worker, work, now)
     add_job(state, record, training, worker, work, now)
@@ -81,7 +92,7 @@ def _lose_at_once(state, record, training, worker, work, now):
 
 @inlined
 def _lose_and_pick_worker(state, record, training, slot, worker, now):
-    """Mark a job of `worker` as lost; return the replacement worker, or −1 if the job is owed."""
+    """Mark a job of `worker` as lost; return the worker that takes it over, or −1 if none does."""
     work = state.slots[slot]["work"]
     abandon_job(state, record, training, slot, now, _LOST)
     return _pick_worker(state, worker, work, now)
@@ -93,16 +104,16 @@ def _pick_worker(state, worker, work, now):
 
     An online worker replaces its own job. For an offline worker, a method with `any_worker` uses
     the online workers in round-robin order, so that the queues of failing workers do not pile up on
-    one of them. For other methods, at most one job is owed to the worker until it rejoins.
+    one of them. For other methods, the worker gets at most one job when it rejoins.
     """
     counts, presence = state.counts, state.presence
     if state.worker_table.size > 0:
-        offline = presence[worker]["away"] != 0
+        offline = presence[worker]["offline"] != 0
         report_change(state.worker_table, state.alarms, worker, offline, True, now)
         return -1
     if state.ages.size > 0:
         remove_job(state.ages, worker)
-    if presence[worker]["away"] == 0 or state.idle.size > 0:  # `assign` picks an idle worker
+    if presence[worker]["offline"] == 0 or state.idle.size > 0:  # `assign` picks an idle worker
         return worker
     if counts[0]["any_worker"] == 0:
         presence[worker]["owed"] = work
@@ -110,7 +121,7 @@ def _pick_worker(state, worker, work, now):
     for _ in range(presence.size):
         replacement = counts[0]["next_replacement"]
         counts[0]["next_replacement"] = (replacement + 1) % presence.size
-        if presence[replacement]["away"] == 0:
+        if presence[replacement]["offline"] == 0:
             return replacement
     counts[0]["owed"] += 1
     return -1
@@ -118,7 +129,7 @@ def _pick_worker(state, worker, work, now):
 
 @inlined
 def lose_job(state, record, training, slot, now):
-    """End a job whose worker failed, and assign or owe a replacement."""
+    """End a job whose worker failed, and assign a replacement at once or when a worker rejoins."""
     counts, slots = state.counts, state.slots
     worker, work = int(slots[slot]["worker"]), int(slots[slot]["work"])
     unlink_job(state, worker, slot)
@@ -140,9 +151,9 @@ def _replace_job(state, record, training, slot, worker, work, now):
 def mark_offline(state, record, worker, now):
     """Mark a worker as offline, so that it receives no more jobs."""
     counts, presence = state.counts, state.presence
-    if presence[worker]["away"] == 0:
-        presence[worker]["away"] = 1
-        counts[0]["n_away"] += 1
+    if presence[worker]["offline"] == 0:
+        presence[worker]["offline"] = 1
+        counts[0]["n_offline"] += 1
         if state.absent.size > 0:
             state.absent[worker] = 1
         if state.worker_table.size > 0:
@@ -176,11 +187,11 @@ def leave_worker(state, record, worker, now):
 
 @inlined
 def join_worker(state, record, training, worker, now):
-    """Bring a worker back online and assign the owed jobs."""
+    """Bring a worker back online, and assign the jobs that were waiting for it to rejoin."""
     counts, presence = state.counts, state.presence
-    if presence[worker]["away"] != 0:
-        presence[worker]["away"] = 0
-        counts[0]["n_away"] -= 1
+    if presence[worker]["offline"] != 0:
+        presence[worker]["offline"] = 0
+        counts[0]["n_offline"] -= 1
         if state.absent.size > 0:
             state.absent[worker] = 0
         if state.worker_table.size > 0:

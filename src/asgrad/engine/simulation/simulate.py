@@ -17,7 +17,7 @@ from asgrad.engine.simulation import event_loop as events
 from asgrad.engine.simulation.cost import (
     BYTES_PER_WORKER,
     Cost,
-    ProgressPoint,
+    ProgressSnapshot,
     RunLimits,
     check_cost,
     extrapolate_cost,
@@ -31,12 +31,7 @@ from asgrad.engine.simulation.state_storage import (
     StateStorage,
     describe_invalid_decision,
 )
-from asgrad.errors import (
-    AsgradError,
-    check_flag,
-    check_integer,
-    check_positive,
-)
+from asgrad.errors import AsgradError, check_flag, check_integer, check_positive
 from asgrad.gossip import Gossip
 from asgrad.kernels import entry_point
 from asgrad.methods.base import init_method
@@ -156,7 +151,7 @@ def simulate(
         if isinstance(settings.recipe.method, Gossip):
             trace = settings.run_gossip(seed, callback, force)
             return trace if record else trace.summary
-        run = settings.run(seed, record)
+        run = settings.make_simulation(seed, record)
         run.run_to_limit(callback, force)
     warn_of_empty_steps(run.method, run.storage.count("steps"), run.storage.count("arrived"))
     return run.trace() if record else run.summary()
@@ -203,11 +198,11 @@ def expected_cost(
     settings = _check_settings(recipe, times, n_workers, steps, jobs, until_time, record)
     if isinstance(settings.recipe.method, Gossip):
         return settings.estimate_gossip_cost(seed)
-    run = settings.run(seed, record)
-    points = run.begin()
-    if len(points) == 2:
-        return run.estimate_cost(*points)
-    return run.estimate_cost(ProgressPoint(0, 0, 0, 0.0, 0, run.started), run.point())
+    run = settings.make_simulation(seed, record)
+    snapshots = run.run_pilot()
+    if len(snapshots) == 2:
+        return run.estimate_cost(*snapshots)
+    return run.estimate_cost(ProgressSnapshot(0, 0, 0, 0.0, 0, run.started), run.snapshot())
 
 
 class _SimulationSettings(NamedTuple):
@@ -218,7 +213,7 @@ class _SimulationSettings(NamedTuple):
     n_workers: int
     limits: RunLimits
 
-    def run(self, seed: int, record: bool) -> _Simulation:
+    def make_simulation(self, seed: int, record: bool) -> _Simulation:
         """Return a server-based simulation that has not started yet."""
         run = _Simulation(self.recipe, self.times, self.n_workers, seed, record, self.limits)
         n_jobs = min(self.limits.steps, self.limits.jobs)
@@ -241,9 +236,9 @@ class _SimulationSettings(NamedTuple):
         start = time.thread_time()
         summary = pilot.run_gossip(seed).summary
         seconds, ended = time.thread_time() - start, summary.n_computed
-        last = ProgressPoint(ended, ended, summary.n_steps, summary.end_time, ended, seconds)
+        last = ProgressSnapshot(ended, ended, summary.n_steps, summary.end_time, ended, seconds)
         return extrapolate_cost(
-            ProgressPoint(0, 0, 0, 0.0, 0, 0.0), last, self.limits, self.n_workers, True, False
+            ProgressSnapshot(0, 0, 0, 0.0, 0, 0.0), last, self.limits, self.n_workers, True, False
         )
 
 
@@ -272,7 +267,7 @@ def _check_settings(
 
 
 class _Simulation:
-    """The driver of one server-based simulation."""
+    """The Python driver of one parameter-server simulation, which calls the compiled event loop."""
 
     def __init__(
         self,
@@ -306,90 +301,90 @@ class _Simulation:
             any_worker=self.method.any_worker,
             links=clock.links,
             server=clock.server,
-            forgets=clock.changes.own.size > 0,
+            has_outages=clock.changes.own.size > 0,
         )
         self.storage.state.counts["pending"] = 1
         self.clock = np.zeros(3)
-        lines = events.QueueLayout.of(clock)
+        layout = events.QueueLayout.of(clock)
         self.timing = events.TimingModel(
-            clock.scales, clock.shape, clock.key, clock.slowing, clock.changes, lines
+            clock.scales, clock.shape, clock.key, clock.slowing, clock.changes, layout
         )
-        self.tree = new_tree(lines.alarms + self.init.alarms.size)
+        self.tree = new_tree(layout.alarms + self.init.alarms.size)
         if self.init.alarms.size or clock.changes.own.size:  # avoids compiling it otherwise
             entry_point(events.schedule_initial_events)(
-                self.storage.state, self.tree, clock.changes, clock.key, lines
+                self.storage.state, self.tree, clock.changes, clock.key, layout
             )
-        self.loop = events.EventLoop.of(self.init.rule, clock.seconds, lines)
+        self.loop = events.EventLoop.of(self.init.rule, clock.seconds, layout)
         self.stopped_by = ""
         self.started = 0.0
 
     def run_to_limit(self, callback: Callable[[float], None] | None, force: bool) -> None:
         """Run the event loop until a limit is reached, and store its name in `stopped_by`."""
-        points = self.begin()
+        snapshots = self.run_pilot()
         self.storage.force = force
         is_estimated, reported = force, 0.0
         while not self.stopped_by:
-            point = self.point()
-            if not is_estimated and point.ended > points[0].ended:
-                cost = self.estimate_cost(points[0], point)
-                check_cost(cost, point)
+            snapshot = self.snapshot()
+            if not is_estimated and snapshot.ended > snapshots[0].ended:
+                cost = self.estimate_cost(snapshots[0], snapshot)
+                check_cost(cost, snapshot)
                 is_estimated = math.isfinite(cost.jobs)
             if callback:
-                share = max(self.limits.share(point.steps, point.arrived, point.now), reported)
+                share = max(
+                    self.limits.share(snapshot.steps, snapshot.arrived, snapshot.now), reported
+                )
                 callback(share - reported)
                 reported = share
             self.advance(_EVENTS_PER_CALL // (1 if self.loop.is_compiled else _PYTHON_SLOWDOWN))
-            if not is_estimated and points[0].steps == 0 < self.storage.count("steps"):
-                points = [self.point()]  # the first step may be atypically slow; start over
+            if not is_estimated and snapshots[0].steps == 0 < self.storage.count("steps"):
+                snapshots = [self.snapshot()]  # the first step may be atypically slow; start over
         if callback:
             callback(1.0 - reported)
 
-    def begin(self) -> list[ProgressPoint]:
-        """Simulate the first jobs; return two points for the cost estimate, or fewer if it ends.
+    def run_pilot(self) -> list[ProgressSnapshot]:
+        """Simulate the first jobs; return two snapshots of the counters, to estimate the run's
+        cost.
 
-        The interval between the points excludes startup costs and the time before the first
-        arrivals.
+        There are fewer if the run ends. The interval between the snapshots excludes startup costs
+        and the
+        time before the first arrivals.
         """
         self.started = time.thread_time()
         n_events = _PILOT // (1 if self.loop.is_compiled else _PYTHON_SLOWDOWN)
         half = max(n_events, 2 * self.n_workers) // 2 + 1
-        points = []
+        snapshots = []
         for _ in range(2):
             self.advance(half)
             if self.stopped_by:
                 break
-            points.append(self.point())
-        return points
+            snapshots.append(self.snapshot())
+        return snapshots
 
-    def point(self) -> ProgressPoint:
+    def snapshot(self) -> ProgressSnapshot:
         """Return the current counters of the run."""
         count = self.storage.count
         arrived, rows = count("arrived"), count("rows") + count("stored")
         ended = arrived + count("cancelled") + count("lost")
         now = float(self.clock[events.NOW])
-        return ProgressPoint(arrived, ended, count("steps"), now, rows, time.thread_time())
+        return ProgressSnapshot(arrived, ended, count("steps"), now, rows, time.thread_time())
 
-    def estimate_cost(self, first: ProgressPoint, last: ProgressPoint) -> Cost:
-        """Return the cost extrapolated from two points, or the actual cost of a finished run."""
+    def estimate_cost(self, first: ProgressSnapshot, last: ProgressSnapshot) -> Cost:
+        """Return the run's cost, extrapolated from two snapshots of its counters unless it has
+        ended.
+        """
         limits = RunLimits(0, 0, 0) if self.stopped_by else self.limits
         table = self.init.n_entries > 0
         return extrapolate_cost(first, last, limits, self.n_workers, self.storage.record, table)
 
     def advance(self, n_events: int) -> None:
         """Run the event loop for `n_events` events or until a limit, growing arrays as needed."""
-        ends = events.LoopLimits(*self.limits, self.storage.count("events") + n_events)
+        limits = events.LoopLimits(*self.limits, self.storage.count("events") + n_events)
         status = events.GROW
         while status == events.GROW:
             status = self.loop.run(
-                self.loop.calls,
-                self.storage.state,
-                self.tree,
-                self.init.state,
-                self.timing,
-                self.clock,
-                self.storage.record,
-                ends,
-            )
+                self.loop.calls, self.storage.state, self.tree, self.init.state, self.timing,
+                self.clock, self.storage.record, limits,
+            )  # fmt: skip
             if status == events.GROW:
                 self.storage.grow()
         if status == events.PAUSE:
@@ -401,12 +396,12 @@ class _Simulation:
             self.stopped_by = names[status]
 
     def raise_on_error(self, status: int) -> None:
-        """Raise AsgradError if the status code of the loop is an error."""
+        """Raise AsgradError if `status`, the code that the event loop returned, signals an error."""
         count, out = self.storage.count, self.storage.state.out
         if status == events.STALLED:
             if (self.storage.state.workers["running"] >= 0).any():
                 raise endless_run_error(self.times, float(self.clock[events.NOW]))
-            if count("n_away"):
+            if count("n_offline"):
                 raise AsgradError(
                     f"{self.times.label}: at least one worker with a job must stay online or "
                     "rejoin, but all were permanently offline after "
@@ -453,7 +448,8 @@ class _Simulation:
         if storage.has_links:
             is_running &= np.isnan(storage.state.transit["delivered"][used][unapplied])
         running = waiting[is_running]
-        # A slot of arrived gradients may hold several of them; see `aggregation._join_last`.
+        # A record of arrived gradients may hold several of them; see
+        # `aggregation._merge_into_last`.
         has_arrived = waiting["arrived"] != 0
         n_jobs = np.where(has_arrived, waiting["row"], 1)
         ages = n_jobs * n_steps - np.where(has_arrived, waiting["draw"], waiting["read_step"])
@@ -479,7 +475,7 @@ class _Simulation:
             end_time=end,
             tau_max=int(max(count("max_delay"), longest)),
             tau_avg=float(sums.sum() / max(count("assigned"), 1)),
-            tau_c=count("max_flying"),
+            tau_c=count("max_in_flight"),
             worker_delays=sums / np.where(terms, terms, np.nan),
             work_shares=applied / max(n_applied, 1),
             idle_times=end - busy,

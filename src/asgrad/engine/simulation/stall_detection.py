@@ -43,15 +43,13 @@ class StallDetector:
         self, caller: str, n_workers: int, rule: Callable, *, steps: bool, jobs: bool, time: bool
     ):
         self._caller, self._limited = caller, (steps, jobs, time)
-        gathers = is_compiled(rule) and not (jobs or time)
-        self._budget = (
-            _MAX_EVENTS_COMPILED if gathers else _MAX_EVENTS
-        ) + _EVENTS_PER_WORKER * n_workers
+        may_wait_long = is_compiled(rule) and not (jobs or time)
+        base_budget = _MAX_EVENTS_COMPILED if may_wait_long else _MAX_EVENTS
+        self._budget = base_budget + _EVENTS_PER_WORKER * n_workers
         self._reached = 0, 0, 0.0
         self._since = 0
         self.due = 0
-        """Event count at which `check` should be called next; checking every event would be slow.
-        """
+        """Event count at which to call `check` next; checking every event would be slow."""
 
     def check(self, n_events: int, steps: int, arrived: int, now: float) -> None:
         """Record the steps, arrivals and time reached after `n_events` events.

@@ -7,11 +7,12 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from asgrad.kernels.struct_ref import struct_ref_type
+from asgrad.kernels.struct_ref import StructRef, struct_ref_type
 from asgrad.kernels.vectors import aligned_zeros
 from asgrad.times.base import LINK, SERVER_LINK
 from asgrad.trace.tables import Contributions, Jobs, empty_table
 
+# One record (slot) per unfinished job.
 SLOTS = np.dtype(
     [
         ("worker", np.int32),
@@ -42,19 +43,20 @@ WORKERS = np.dtype(
 )
 # Jobs whose assignment is deferred until all pending arrivals are processed.
 WAITING = np.dtype([("worker", np.int64), ("work", np.int64)])
-# Per worker: whether it is offline, the size of the job owed to it, the row of its absence, and
-# whether its encoder state was reset. `away` is VACANT for a slot that no worker has taken yet.
-PRESENCE = np.dtype([(name, np.int64) for name in ("away", "owed", "row", "encoder_reset")])
+# Per worker: whether it is offline, the size of the job that it gets on rejoining (`owed`), the row
+# of its absence, and whether its encoder state was reset. `offline` is VACANT for a worker index
+# that no worker has taken yet.
+PRESENCE = np.dtype([(name, np.int64) for name in ("offline", "owed", "row", "encoder_reset")])
 VACANT = 2
 # Offline intervals of workers; `end` is NaN while the worker is offline.
 ABSENCES = np.dtype([("worker", np.int64), ("begin", np.float64), ("end", np.float64)])
-# Per slot, if messages take time: when the model reaches the worker (`ready`) and the gradient
+# Per job, if messages take time: when the model reaches the worker (`ready`) and the gradient
 # reaches the server (`delivered`). A time is NaN before sending and infinity while the message is
-# queued for the server's link. `way` is 1 for a queued model, 2 for a queued gradient and 0
+# queued for the server's link. `queue` is 1 for a queued model, 2 for a queued gradient and 0
 # otherwise; `before` and `after` link the queue.
 TRANSIT = np.dtype(
     [("ready", np.float64), ("delivered", np.float64)]
-    + [(name, np.int64) for name in ("way", "before", "after")]
+    + [(name, np.int64) for name in ("queue", "before", "after")]
 )
 # Arrival times in order of arrival. They are copied to the jobs table at the end, because with a
 # million workers its rows are scattered in memory.
@@ -78,24 +80,33 @@ COUNTS = np.dtype(
     [
         (name, np.int64)
         for name in (
-            *("steps", "assigned", "arrived", "rows", "flying", "started", "dropped", "cancelled"),
+            *(
+                "steps",
+                "assigned",
+                "arrived",
+                "rows",
+                "in_flight",
+                "started",
+                "dropped",
+                "cancelled",
+            ),
             "lost",
             *("pending", "arriving"),  # remaining work; slot of the arrived job, or -1
             *("free", "n_free"),  # list of free slots
             *("batch_head", "batch_tail"),  # jobs applied to the next step
             "stored",  # jobs in the batch and in entries
-            *("max_flying", "max_delay"),
+            *("max_in_flight", "max_delay"),
             *("worker", "draw"),  # identify a job with an invalid duration
             "events",  # events of all kinds processed so far
             "needed_rows",  # required capacity of the contributions table
-            *("n_starting", "n_waiting", "n_acts", "n_absences", "n_alarmed"),  # lengths
+            *("n_starting", "n_waiting", "n_actions", "n_absences", "n_alarmed"),  # lengths
             "owed",  # lost jobs that no worker could take over yet
             "any_worker",  # whether any worker may replace an offline worker's job
-            "n_away",
+            "n_offline",
             "next_replacement",  # round-robin position for replacing lost jobs
             "n_orphans",  # unfinished jobs of the worker that is going offline
             "alarm",  # index of the alarm that fired
-            "turns",  # whether the queues of the server's link need serving
+            "link_pending",  # whether the queues of the server's link need serving
             "trusted",  # whether the rule is built in, so that validation is skipped
             "averages",  # whether each step normalizes the weights of its batch
             "n_first",  # initial jobs
@@ -142,7 +153,10 @@ ACTIONS = np.dtype(
 
 
 class ServerState(NamedTuple):
-    """The arrays of the server state; the record dtypes are defined above."""
+    """All arrays that describe a server during a run: its jobs, workers, gradient table and trace.
+
+    The record dtypes are defined above.
+    """
 
     counts: np.ndarray
     """One record of dtype COUNTS."""
@@ -153,7 +167,8 @@ class ServerState(NamedTuple):
     limits: np.ndarray
     """int64, indexed by decision code: exclusive upper bound on the decision's target."""
     out: np.ndarray
-    """float64 of shape (n, 3): the decisions to apply."""
+    """float64 of shape (n, 3): the decisions that the method's rule wrote, in rows 1 to out[0, 0].
+    """
     starting: np.ndarray
     """int64: workers that may have to start a job, in starting order."""
     waiting: np.ndarray
@@ -170,7 +185,7 @@ class ServerState(NamedTuple):
     worker_table: np.ndarray
     """float64: view of the worker table in the method's state; empty if unused."""
     idle: np.ndarray
-    """int64: list of idle workers, longest idle first; empty unless workers take turns."""
+    """int64: list of idle workers, longest idle first; empty without `MethodInit.takes_turns`."""
     links: np.ndarray
     """One LINK record per worker; empty in training and if messages take no time."""
     server: np.ndarray
@@ -193,32 +208,16 @@ def ensure_capacity(array: np.ndarray, size: int) -> np.ndarray:
     return grown
 
 
-def server_state_type() -> Any:
+def server_state_type() -> StructRef:
     """Return the Numba type with which compiled functions receive a `ServerState`."""
     dtypes: dict[str, Any] = {
-        "counts": COUNTS,
-        "slots": SLOTS,
-        "workers": WORKERS,
-        "entries": ENTRIES,
-        "presence": PRESENCE,
-        "limits": np.int64,
-        "starting": np.int64,
-        "waiting": WAITING,
-        "works": np.int16,
-        "alarms": np.float64,
-        "alarmed": np.int64,
-        "ages": np.int64,
-        "absent": np.int64,
-        "worker_table": np.float64,
-        "idle": np.int64,
-        "links": LINK,
-        "server": SERVER_LINK,
-        "transit": TRANSIT,
-        "absences": ABSENCES,
-        "actions": ACTIONS,
-        "step_times": np.float64,
+        "counts": COUNTS, "slots": SLOTS, "workers": WORKERS, "entries": ENTRIES,
+        "presence": PRESENCE, "waiting": WAITING, "works": np.int16, "links": LINK,
+        "server": SERVER_LINK, "transit": TRANSIT, "absences": ABSENCES, "actions": ACTIONS,
         "log": LOG,
-    }
+    }  # fmt: skip
+    dtypes |= dict.fromkeys(("limits", "starting", "alarmed", "ages", "absent", "idle"), np.int64)
+    dtypes |= dict.fromkeys(("alarms", "worker_table", "step_times"), np.float64)
     columns: dict[str, Any] = {name: np.zeros(1, dtype) for name, dtype in dtypes.items()}
     columns |= {"jobs": empty_table(Jobs, 1), "rows": empty_table(Contributions, 1)}
     return struct_ref_type(ServerState(out=np.zeros((1, 3)), **columns))

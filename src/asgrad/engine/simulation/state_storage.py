@@ -87,10 +87,10 @@ class StateStorage:
         links: np.ndarray | None = None,
         server: np.ndarray | None = None,
         sends: bool = False,
-        forgets: bool = False,
+        has_outages: bool = False,
     ):
         self.record = record
-        self.laid_out = LayoutCache()
+        self.layout_cache = LayoutCache()
         self.force = False
         """Whether to skip the memory check when the tables grow."""
         counts = np.zeros(1, COUNTS)
@@ -105,7 +105,7 @@ class StateStorage:
         # A user-defined rule may set job sizes without declaring this in its MethodInit.
         self.varies_work = works is not None or init.says_work or not counts["trusted"][0]
         self.has_links = links is not None and links.size > 0
-        self.sends, self.forgets = sends or self.has_links, forgets
+        self.sends, self.has_outages = sends or self.has_links, has_outages
         idle = np.zeros(1, WORKERS)
         for name in ("running", "head", "tail"):
             idle[name] = -1
@@ -156,8 +156,8 @@ class StateStorage:
         self._counts[_COUNT_INDEX[name]] = value
 
     def actions(self) -> list[tuple]:
-        """Return the actions emitted for the last event, as tuples with the fields of `ACTIONS`."""
-        return list(_ACTION.iter_unpack(self._actions[: self.count("n_acts") * _ACTION.size]))
+        """Return what the training server must do for the last event, as `ACTIONS` tuples."""
+        return list(_ACTION.iter_unpack(self._actions[: self.count("n_actions") * _ACTION.size]))
 
     def reserve(self, n_jobs: int) -> None:
         """Preallocate the tables for `n_jobs` jobs; pages that are never written use no memory."""
@@ -174,14 +174,14 @@ class StateStorage:
         jobs = empty_table(Jobs, size)
         if self.varies_work:
             jobs = jobs._replace(work=np.empty(size, np.int32))
-        if self.forgets:
+        if self.has_outages:
             jobs = jobs._replace(fresh=np.empty(size, np.int8))
         if self.sends:
             jobs = jobs._replace(finish_time=np.empty(size))
         return jobs
 
     def grow(self) -> None:
-        """Grow the arrays to fit the pending decisions."""
+        """Grow the server state's arrays to fit the method's pending decisions."""
         state = self.state
         decided = int(state.out[0, 0])
         coming = 1 + decided + sum(map(self.count, ("n_waiting", "owed", "n_orphans")))
@@ -196,14 +196,14 @@ class StateStorage:
             self._grow_tables(coming)
 
     def grow_actions(self) -> None:
-        """Grow the action array to fit the pending decisions."""
+        """Grow the array of the training server's actions to fit the method's pending decisions."""
         steps = int((self.state.out[1 : int(self.state.out[0, 0]) + 1, 0] == STEP).sum())
         needed = max_actions.py_func(self.state, steps)
         self.state = self.state._replace(actions=ensure_capacity(self.state.actions, int(needed)))
         self._actions = self.state.actions.view(np.uint8).data
 
     def _add_slots(self, n: int) -> None:
-        """Add at least `n` slots to the free list."""
+        """Allocate at least `n` more job records, and add them to the list of free ones."""
         old = self.state.slots.size
         slots = ensure_capacity(self.state.slots, old + n)
         links = slots["link"][old:]
@@ -243,7 +243,7 @@ class StateStorage:
             entry_point(close_entries)(self.state, self.record)
 
     def tables(self) -> Tables:
-        """Return the trace tables; a table entry that is still in use extends to the last step."""
+        """Return the trace tables; gradients that are still held count up to the last step."""
         self.close()
         state = self.state
         n_jobs, n_rows = self.count("assigned"), self.count("rows")
@@ -268,7 +268,7 @@ class StateStorage:
         return Absences(rows["worker"].astype(np.int32), rows["begin"].copy(), rows["end"].copy())
 
     def is_in_use(self) -> np.ndarray:
-        """Return a mask of the slots that hold an unfinished job."""
+        """Return a mask of the records in `state.slots` that hold an unfinished job."""
         used = np.ones(self.state.slots.size, bool)
         links, free, slot = self.state.slots["link"].tolist(), [], self.count("free")
         while slot >= 0:
@@ -279,7 +279,7 @@ class StateStorage:
 
 
 def _limits(n_workers: int, init: MethodInit) -> np.ndarray:
-    """Return the exclusive upper bound on a decision's target, indexed by decision code."""
+    """Return, for each kind of decision, the number of workers, entries or alarms it may name."""
     limits = np.zeros(ALARM + 1, np.int64)
     limits[[APPLY, DROP, STEP]] = 1
     limits[[ASSIGN, CANCEL, RESTART]] = n_workers
@@ -289,7 +289,7 @@ def _limits(n_workers: int, init: MethodInit) -> np.ndarray:
 
 
 def describe_invalid_decision(caller: str, state: ServerState) -> str:
-    """Return the error message for the first invalid decision in `out`."""
+    """Return the error message for the first invalid decision of a user-defined method."""
     index, out = int(find_invalid_decision.py_func(state)), state.out
     if index > int(out[0, 0]):
         if state.counts["arriving"][0] < 0:

@@ -85,7 +85,7 @@ def _apply_event(server_state, record, live, entry):
     The method's decisions on the event must already be in `server_state.out`.
     """
     counts, slots, now = server_state.counts, server_state.slots, entry.time
-    counts[0]["n_acts"] = 0
+    counts[0]["n_actions"] = 0
     if entry.kind == _RUN_STARTED:
         apply_decisions(server_state, record, live, False, now)
     elif entry.kind == _TIMER_FIRED:
@@ -100,7 +100,7 @@ def _apply_event(server_state, record, live, entry):
             server_state.jobs.start_time[entry.row] = entry.start_time
             server_state.log[counts[0]["arrived"]]["row"] = entry.row
             server_state.log[counts[0]["arrived"]]["time"] = now
-        counts[0]["flying"] -= 1
+        counts[0]["in_flight"] -= 1
         counts[0]["arrived"] += 1
         apply_decisions(server_state, record, live, entry.kind == _ARRIVED_IN_BATCH, now)
     elif entry.kind == _BATCH_ENDED:
@@ -112,7 +112,7 @@ def _apply_event(server_state, record, live, entry):
     elif entry.kind in (_LEFT, _VACANT):
         mark_offline(server_state, record, entry.worker, now)
         if entry.kind == _VACANT:
-            server_state.presence[entry.worker]["away"] = VACANT
+            server_state.presence[entry.worker]["offline"] = VACANT
     elif entry.kind == _JOINED:
         join_worker(server_state, record, live, entry.worker, now)
     elif entry.kind == _STARTED and record:
@@ -314,7 +314,7 @@ def record_event(storage: StateStorage, event_log: EventLog, entry: EventRecord)
     status = STATE_FULL
     call = get_recorder()
     while status in (STATE_FULL, LOG_FULL):
-        status = call(storage.laid_out(storage.state), event_log.page, entry)
+        status = call(storage.layout_cache(storage.state), event_log.page, entry)
         if status == STATE_FULL:
             storage.grow()
             storage.grow_actions()

@@ -109,7 +109,7 @@ class ParameterServer:
     @property
     def n_in_flight(self) -> int:
         """Number of jobs that have not arrived yet."""
-        return self._storage.count("flying")
+        return self._storage.count("in_flight")
 
     @property
     def waiting(self) -> list[int]:
@@ -120,16 +120,16 @@ class ParameterServer:
     @property
     def all_online(self) -> bool:
         """Whether no worker is offline."""
-        return not self._storage.state.presence["away"].any()
+        return not self._storage.state.presence["offline"].any()
 
     def is_offline(self, worker: int) -> bool:
         """Return True if `worker` is offline."""
-        return bool(self._storage.state.presence["away"][worker])
+        return bool(self._storage.state.presence["offline"][worker])
 
     @property
     def n_slots_used(self) -> int:
         """Number of worker indices in use: one more than the highest ever held, and at least 1."""
-        used = np.flatnonzero(self._storage.state.presence["away"] != VACANT)
+        used = np.flatnonzero(self._storage.state.presence["offline"] != VACANT)
         return int(used.max(initial=0)) + 1
 
     def start(self, now: float, vacant: Iterable[int] = ()) -> ServerActions:
