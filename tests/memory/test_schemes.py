@@ -9,7 +9,7 @@ import numpy as np
 import pytest
 
 import asgrad as ag
-from asgrad.engine.replay.replay import make_kernel_parameters
+from asgrad.engine.replay.kernel_parameters import make_kernel_parameters
 from asgrad.kernels.random import Purpose, stream_key
 from asgrad.trace import JobStatus
 from asgrad.trace.validation import check_tables

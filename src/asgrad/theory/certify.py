@@ -6,7 +6,7 @@ from collections.abc import Sequence
 
 import numpy as np
 
-from asgrad.engine.replay.replay import make_run_constants
+from asgrad.engine.replay.kernel_parameters import make_run_constants
 from asgrad.errors import AsgradError, check_flag, check_integer, check_positive, check_type
 from asgrad.gossip import Gossip
 from asgrad.problems import Problem

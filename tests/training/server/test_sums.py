@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 
 import asgrad as ag
-from asgrad.engine.replay.loop import table_refresh_period
+from asgrad.engine.replay.gradient_table import table_refresh_period
 from asgrad.training.server.server import ParameterServer
 from asgrad.training.server.updates import ModelUpdater
 

@@ -10,7 +10,7 @@ import pytest
 from scipy import sparse
 
 import asgrad as ag
-from asgrad.engine.replay.replay import make_kernel_parameters
+from asgrad.engine.replay.kernel_parameters import make_kernel_parameters
 from asgrad.memory.constants import GROUPS, OLDEST, PERIOD, SAMPLED
 from asgrad.trace import JobStatus
 from asgrad.training.shared_memory.buffers import STEP, make_shared_buffers, make_thread_buffers

@@ -10,7 +10,7 @@ import numpy as np
 import pytest
 
 import asgrad as ag
-from asgrad.engine.replay.replay import make_kernel_parameters
+from asgrad.engine.replay.kernel_parameters import make_kernel_parameters
 from asgrad.training.shared_memory.thread_pool import SharedMemoryPool, ThreadLimits
 
 torch = pytest.importorskip("torch")

@@ -25,13 +25,13 @@ from asgrad.engine.replay.buffers import (
     keep_lanes,
 )
 from asgrad.engine.replay.diagnostics import N_MEASURED, Probe
+from asgrad.engine.replay.kernel_parameters import KernelParameters
 from asgrad.engine.replay.loop import (
     EVALUATION,
     N_CURSORS,
     PAUSE,
     QUEUED,
     STEP,
-    KernelParameters,
     ReplayCalls,
     bind_calls,
     compile_replay_loop,

@@ -27,9 +27,17 @@ from asgrad.encoders.download_compression import download_type, publish_model
 from asgrad.encoders.error_feedback import encode_job
 from asgrad.engine.replay.buffers import VIRTUAL_TABLE, ReplayBuffers
 from asgrad.engine.replay.consistency import ViewKernels, open_virtual_entry, select_view_kernels
+from asgrad.engine.replay.gradient_table import (
+    add_entry_to_sum,
+    add_table_to_direction,
+    change_entry,
+    is_first_of_entry,
+    is_last_of_entry,
+    open_entry,
+)
+from asgrad.engine.replay.kernel_parameters import KernelParameters
 from asgrad.engine.replay.plan import USED, empty_plan
-from asgrad.kernels import check_user_kernels, compiled, entry_point, inlined, jitable, noinline
-from asgrad.kernels.simd import SIMD_WIDTH, add_product, load, multiply, store, subtract
+from asgrad.kernels import check_user_kernels, compiled, entry_point, inlined, jitable
 from asgrad.kernels.struct_ref import (
     StructRef,
     kernel_pointers,
@@ -40,7 +48,6 @@ from asgrad.kernels.vectors import (
     add_scaled,
     copy_columns,
     flattened,
-    prefetch,
     repeat,
     scale_columns,
     set_zero,
@@ -55,8 +62,6 @@ from asgrad.work.base import add_up_gradients
 # Elements of `cursor`: the current step, the next evaluation, the filled snapshot columns, the
 # steps until the next pause, and the current half of a gossip method's message buffer.
 STEP, EVALUATION, QUEUED, PAUSE, ACTIVE_SIDE, N_CURSORS = range(6)
-_MIN_REFRESH, _REFRESH_PER_WORKER = 256, 4  # steps; see `table_refresh_period`
-_PREFETCH_DISTANCE = 256  # elements of a table entry
 
 
 class ReplayCalls(NamedTuple):
@@ -79,53 +84,6 @@ class ReplayCalls(NamedTuple):
     """This field and the next two measure the workers' views; see `ViewKernels`."""
     follow: Any
     local: Any
-
-
-class KernelParameters(NamedTuple):
-    """The float64 parameter arrays of a recipe's kernels, and the options of the replay loop."""
-
-    stepsize: np.ndarray
-    encoder: np.ndarray
-    correction: np.ndarray
-    optimizer: np.ndarray
-    schedule: np.ndarray
-    encodes: bool
-    """Whether there is an encoder; calling a no-op encoder would cost as much as a small step."""
-    corrects: bool
-    schedules: bool
-    """Whether there is a stepsize schedule."""
-    weight_decay: float
-    """The optimizer's weight decay λ."""
-    decoupled: bool
-    """Whether weight decay shrinks the model instead of being added to the direction."""
-    feedback: int
-    """The encoder's error feedback mode."""
-    twice: bool
-    """Whether the server also encodes the direction."""
-    local_drift: float
-    """Scale of the workers' local updates; see `Encoder.local_drift`."""
-    reach: float
-    """Total eventual effect of a gradient on the model; see `Parts.reach`."""
-    work: np.ndarray
-    """Parameters of the local steps within a job; see `asgrad.work.base`."""
-    refresh: int
-    """Number of steps after which the gradient table's sum is recomputed."""
-    decayed: np.ndarray
-    """Rows (start, stop, optional) of the parameters that decay; see `get_decayed_ranges`."""
-    download: int
-    """Index of the download's wire format, or −1 if models are sent uncompressed."""
-
-
-def table_refresh_period(n_workers: int) -> int:
-    """Return the number of steps between recomputations of the gradient table's sum.
-
-    A recomputation reads one entry per worker, so the period grows with their number and the
-    amortized cost is a quarter of an entry per step. A step rounds the sum once or twice per
-    changed entry. If each step changes one of n > 64 entries, the sum therefore drifts by at most 8
-    n u M, where u is the unit roundoff and M bounds the sum and its terms. This is a constant times
-    the error bound n u M of summing n entries directly.
-    """
-    return max(_MIN_REFRESH, _REFRESH_PER_WORKER * n_workers)
 
 
 def replay_loop(calls, data, key, plan, params, buffers, cursor):
@@ -284,93 +242,6 @@ def take_snapshot(plan, buffers, cursor, x):
 
 
 @jitable
-def is_first_of_entry(plan, step, row):
-    """Return True if a row of the plan is the step's first to change its gradient table entry.
-
-    The rows of one entry are contiguous.
-    """
-    return row == plan.first_row[step] or plan.entry[row - 1] != plan.entry[row]
-
-
-@jitable
-def is_last_of_entry(plan, step, row):
-    """Return True if a row of the plan is the step's last to change its gradient table entry."""
-    return row + 1 == plan.first_row[step + 1] or plan.entry[row + 1] != plan.entry[row]
-
-
-@jitable
-def open_entry(plan, buffers, row):
-    """Begin to change a gradient table entry: remove it from the table's sum and set its weight.
-
-    The entry is also emptied, unless the plan keeps its earlier gradients. `add_entry_to_sum` adds
-    it
-    back after the step's gradients are computed. The cost of a step is therefore proportional to
-    the
-    entries it changes, not to the size of the table.
-    """
-    entry = plan.entry[row]
-    add_entry_to_sum(buffers, entry, -buffers.table_weights[entry])
-    buffers.table_weights[entry] = plan.weight[row]
-    if plan.keeps[row] == 0:
-        set_zero(buffers.table[entry])
-
-
-@jitable
-def add_entry_to_sum(buffers, entry, weight):
-    """Add an entry of the gradient table, multiplied by `weight`, to the table's running sum."""
-    buffers.coefficients[0] = weight
-    add_scaled(buffers.table_sum, buffers.coefficients[:1], buffers.table[entry])
-
-
-@jitable
-def change_entry(plan, buffers, row, computed):
-    """Update a gradient table entry that a step changes only once, in a single pass over memory.
-
-    This fuses `open_entry`, adding the gradient (if `computed`) and `add_entry_to_sum`. The result
-    is
-    bitwise equal to the separate calls, except for the sign of a stored zero. This matters because
-    training has one summed row where a replay has several.
-    """
-    entry, coefficients = plan.entry[row], buffers.coefficients
-    coefficients[0], coefficients[1] = buffers.table_weights[entry], plan.weight[row]
-    coefficients[2] = plan.keeps[row]
-    buffers.table_weights[entry] = plan.weight[row]
-    if computed:
-        scale_columns(buffers.gradient, buffers.scales)
-    else:
-        set_zero(buffers.gradient)
-    _update_entry_and_sum(buffers.table[entry], buffers.table_sum, buffers.gradient, coefficients)
-
-
-@noinline
-def _update_entry_and_sum(entry, table_sum, gradient, coefficients):
-    """Add a gradient to a gradient table entry, and update the table's weighted sum to match.
-
-    `coefficients` holds the entry's old weight, its new weight, and 1 to keep or 0 to discard its
-    contents. This is compiled even if the loop runs as plain Python. An entry of a large table is
-    not
-    in the cache, and prefetching it saves a fifth of the time.
-    """
-    vector_end = gradient.size - gradient.size % SIMD_WIDTH
-    held, total, g = flattened(entry), flattened(table_sum), flattened(gradient)
-    before, after, keeps = coefficients[0], coefficients[1], coefficients[2]
-    for i in range(0, vector_end, SIMD_WIDTH):
-        prefetch(held, i + _PREFETCH_DISTANCE)
-        old_values = load(held, i)
-        new_values = add_product(load(g, i), keeps, old_values)
-        store(
-            total,
-            i,
-            add_product(subtract(load(total, i), multiply(before, old_values)), after, new_values),
-        )
-        store(held, i, new_values)
-    for i in range(vector_end, g.size):
-        new = keeps * held[i] + g[i]
-        total[i] = (total[i] - before * held[i]) + after * new
-        held[i] = new
-
-
-@jitable
 def _compute_contribution(calls, data, key, plan, params, buffers, step, row, g):
     """Compute the encoded and corrected gradient of a row of the plan into `g`.
 
@@ -491,27 +362,6 @@ def _compute_delivered(calls, data, key, plan, params, buffers, step, row, g):
         calls.encoder, params.encoder, params.feedback, g, worker, draw, key, memory,
         buffers.encoder_scratch,
     )  # fmt: skip
-
-
-@jitable
-def add_table_to_direction(params, buffers, step, empty):
-    """Add the weighted sum of the gradient table's entries to the step's direction.
-
-    Returns True if the direction is `empty` and there is a table. Nothing is added in that case,
-    and the caller uses the table's sum as the direction.
-    """
-    if buffers.table_weights.size == 0:
-        if empty:
-            set_zero(buffers.direction)
-        return False
-    if step % params.refresh == 0:  # recompute periodically to bound the rounding error
-        set_zero(buffers.table_sum)
-        for entry in range(buffers.table_weights.size):
-            add_entry_to_sum(buffers, entry, buffers.table_weights[entry])
-    if not empty:
-        buffers.coefficients[0] = 1.0
-        add_scaled(buffers.direction, buffers.coefficients[:1], buffers.table_sum)
-    return empty
 
 
 @inlined

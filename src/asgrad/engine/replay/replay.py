@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import threading
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Sequence
 from copy import copy
 from dataclasses import replace
 from typing import Any
@@ -15,13 +15,13 @@ from asgrad._utils.limits import check_thread_count
 from asgrad._utils.progress import Progress, progress_context
 from asgrad._utils.registry import label
 from asgrad._utils.system import cpu_count
-from asgrad.encoders.base import feedback_mode, get_local_drift, n_state_blocks
-from asgrad.encoders.wire_formats import format_index
+from asgrad.encoders.base import get_local_drift, n_state_blocks
 from asgrad.engine.replay.batching import LaneResults, ReplayTask, run_batches
 from asgrad.engine.replay.buffers import count_diagnostics
 from asgrad.engine.replay.diagnostics import Probe, make_views
 from asgrad.engine.replay.gossip_task import make_gossip_task
-from asgrad.engine.replay.loop import N_CURSORS, PAUSE, STEP, KernelParameters, table_refresh_period
+from asgrad.engine.replay.kernel_parameters import make_kernel_parameters, make_run_constants
+from asgrad.engine.replay.loop import N_CURSORS, PAUSE, STEP
 from asgrad.engine.replay.means import with_means
 from asgrad.engine.replay.prepared import Prepared, as_list, prepare
 from asgrad.engine.replay.result import Result
@@ -36,9 +36,9 @@ from asgrad.errors import (
 from asgrad.kernels.random import Purpose, stream_key
 from asgrad.problems.base import Problem
 from asgrad.problems.initialization import checked_model
-from asgrad.recipes import Part, Parts, RunConstants, parts_of
+from asgrad.recipes import Part, Parts, parts_of
 from asgrad.trace import Trace
-from asgrad.work.base import Work, local_step_parameters
+from asgrad.work.base import Work
 
 _MAX_BATCH_LANES = 32
 _LARGE_DIM = 1 << 16  # from this dimension on, the versions of several lanes exceed the caches
@@ -321,69 +321,6 @@ def _server_parts(parts: Parts) -> Parts:
     if encoder is not None:  # `replace` would discard what `fitted` has computed
         object.__setattr__(encoder, "feedback", False)
     return replace(parts, work=None, encoder=encoder)
-
-
-def make_run_constants(
-    problem: Problem, concurrency: Callable[[], int], known: Mapping[str, float]
-) -> RunConstants:
-    """Return the run constants (concurrency τ_C, workers n, smoothness L) that stepsize rules use.
-
-    Each is computed only on demand. Values in `known` take precedence, and its other keys are
-    ignored.
-    """
-    return RunConstants(
-        known,
-        concurrency=concurrency,
-        n_workers=lambda: problem.n_workers,
-        smoothness=lambda: problem.smoothness,
-    )
-
-
-def make_kernel_parameters(
-    parts: Parts, run: Mapping[str, float], problem: Problem
-) -> KernelParameters:
-    """Return the kernel parameters of a recipe, given the run constants `run`."""
-    unused, workers = np.zeros(1), (problem.n_workers, getattr(problem, "sample_counts", ()))
-    encoder, correction, schedule = parts.encoder, parts.correction, parts.schedule
-    return KernelParameters(
-        parts.stepsize.numbers(parts.stepsize.parameters(run)),
-        encoder.numbers(encoder.parameters()) if encoder else unused,
-        correction.numbers(correction.parameters_for(*workers)) if correction else unused,
-        parts.optimizer.numbers(parts.optimizer.parameters_for(problem.dim, problem.shapes)),
-        schedule.numbers(schedule.parameters()) if schedule else unused,
-        encodes=parts.encoder is not None,
-        corrects=parts.correction is not None,
-        schedules=schedule is not None,
-        weight_decay=float(parts.optimizer.weight_decay),
-        decoupled=bool(parts.optimizer.decoupled),
-        feedback=feedback_mode(parts.encoder),
-        twice=parts.encoder is not None and parts.encoder.twice,
-        local_drift=get_local_drift(encoder),
-        reach=parts.reach,
-        work=local_step_parameters(parts.work),
-        refresh=table_refresh_period(problem.n_workers),
-        decayed=get_decayed_ranges(parts, problem),
-        download=format_index(parts.download.format) if parts.download else -1,
-    )
-
-
-def get_decayed_ranges(parts: Parts, problem: Problem) -> np.ndarray:
-    """Return int64 rows (start, stop, optional) of the parameters to which weight decay applies.
-
-    An optional range is one of the problem's `optional_tensors`, which may get no gradient. It
-    decays only in steps whose direction is nonzero there.
-    """
-    ranges = parts.optimizer.ranges_decayed(problem.dim, problem.shapes)
-    optional = getattr(problem, "optional_tensors", ())
-    if not optional:
-        return np.column_stack([ranges, np.zeros(len(ranges), np.int64)])
-    bounds = np.cumsum([0, *(np.prod(shape, dtype=np.int64) for shape in problem.shapes)])
-    rows = [
-        (max(start, bounds[i]), min(stop, bounds[i + 1]), i in optional)
-        for start, stop in ranges
-        for i in range(np.searchsorted(bounds, start, "right") - 1, np.searchsorted(bounds, stop))
-    ]
-    return np.array(rows, np.int64).reshape(-1, 3)
 
 
 def resolve_threads(caller: str, threads: int | None) -> int:

@@ -15,13 +15,14 @@ from asgrad._runs.results import Scenario
 from asgrad._runs.selection import MEASURES, SelectionRule
 from asgrad._utils.registry import command_prefix
 from asgrad.engine.replay import replay
+from asgrad.engine.replay.kernel_parameters import make_kernel_parameters, make_run_constants
 from asgrad.engine.replay.precompile import compile_in_background
-from asgrad.engine.replay.replay import make_kernel_parameters, make_run_constants
 from asgrad.engine.simulation import simulate
 from asgrad.errors import (
     ArgumentTypeError,
     AsgradError,
     as_number,
+    check_flag,
     check_integer,
     safe_ndim,
     short_repr,
@@ -45,6 +46,14 @@ from asgrad.times.owners import pair_with_owners
 _DEFAULT_EXTENSIONS = 6  # default for max_grid_extensions with a default grid
 
 _MIN_EVALUATIONS, _MAX_EVALUATIONS = 20, 60
+
+
+def check_run_flags(caller: str, out: object, **flags: bool) -> None:
+    """Check that the `flags` of `compare` or `sweep` are bools, and that `resume` has an `out`."""
+    for name, flag in flags.items():
+        check_flag(caller, name, flag)
+    if flags["resume"] and out is None:
+        raise AsgradError(f"{caller}: resume=True requires out, the folder of the run to resume.")
 
 
 def make_plan(
@@ -124,7 +133,7 @@ def make_plan(
 
 
 def _estimate_all(problems: Mapping[str, Problem]) -> dict[str, Constants]:
-    """Estimate the constants of each scenario, once per distinct problem."""
+    """Estimate smoothness, noise and other constants for each scenario, once per distinct problem."""
     by_id = {
         id(problem): estimate_constants(problem)
         for problem in {id(p): p for p in problems.values()}.values()
@@ -178,15 +187,15 @@ def _checked_horizon(
     problems: Mapping[str, Problem],
     times: Mapping[str, AnyTimes],
 ) -> Horizon:
-    """Validate the limits and choose the default number of evaluations.
+    """Validate the run length and choose the default number of evaluations per run.
 
     By default, evaluations cost no more than the gradients of a run without idle workers.
     """
     horizon = Horizon(steps, until_time, _MAX_EVALUATIONS if evaluations is None else evaluations)
     horizon = horizon.checked()
-    for panel, problem in problems.items():
+    for scenario, problem in problems.items():
         if evaluations is None and problem.evaluation_cost > 0:
-            sized = times[panel].sized(
+            sized = times[scenario].sized(
                 Parts().code_bytes, problem.dim, np.dtype(problem.dtype).itemsize
             )
             enough = math.ceil(horizon.evaluations * problem.evaluation_cost)
@@ -232,7 +241,7 @@ def _checked_times(
             "compare: the keys of times must match the problem names "
             f"({', '.join(problems)}), got {', '.join(map(str, times))}."
         )
-    return {panel: parse_times("compare", times[panel]) for panel in problems}
+    return {scenario: parse_times("compare", times[scenario]) for scenario in problems}
 
 
 def parse_methods(caller: str, methods: Any) -> list[Recipe]:

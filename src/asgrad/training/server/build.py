@@ -9,8 +9,8 @@ from typing import Any, cast
 import numpy as np
 
 from asgrad._utils.parallel import LARGE
+from asgrad.engine.replay.kernel_parameters import make_kernel_parameters, make_run_constants
 from asgrad.engine.replay.precompile import compile_in_background
-from asgrad.engine.replay.replay import make_kernel_parameters, make_run_constants
 from asgrad.engine.simulation.simulate import simulate
 from asgrad.errors import AsgradError
 from asgrad.kernels import is_builtin

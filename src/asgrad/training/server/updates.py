@@ -29,6 +29,7 @@ from asgrad.engine.replay.buffers import (
     sums_by_version,
     sums_on_arrival,
 )
+from asgrad.engine.replay.kernel_parameters import make_kernel_parameters
 from asgrad.engine.replay.loop import (
     N_CURSORS,
     PAUSE,
@@ -39,7 +40,6 @@ from asgrad.engine.replay.loop import (
     read_delivered_gradient,
 )
 from asgrad.engine.replay.plan import Plan
-from asgrad.engine.replay.replay import make_kernel_parameters
 from asgrad.kernels.struct_ref import LayoutCache
 from asgrad.methods.base import MethodInit
 from asgrad.problems.base import Packed, Problem

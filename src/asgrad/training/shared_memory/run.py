@@ -8,7 +8,7 @@ from typing import cast
 import numpy as np
 
 from asgrad.encoders.base import get_local_drift
-from asgrad.engine.replay.replay import make_kernel_parameters, make_run_constants
+from asgrad.engine.replay.kernel_parameters import make_kernel_parameters, make_run_constants
 from asgrad.errors import AsgradError, warn
 from asgrad.kernels.atomics import check_system
 from asgrad.memory import PASSM, Scheme, SharedMemory

@@ -20,7 +20,7 @@ import numpy as np
 
 from asgrad._utils.system import check_memory
 from asgrad.encoders.base import encode_nothing, encoder_type, n_state_blocks
-from asgrad.engine.replay.loop import KernelParameters
+from asgrad.engine.replay.kernel_parameters import KernelParameters
 from asgrad.errors import AsgradError, warn
 from asgrad.kernels import KernelPointer
 from asgrad.kernels.atomics import now

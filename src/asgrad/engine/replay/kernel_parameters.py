@@ -1,0 +1,113 @@
+"""Conversion of a recipe to the parameter arrays and flags that compiled update loops read."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from typing import NamedTuple
+
+import numpy as np
+
+from asgrad.encoders.base import feedback_mode, get_local_drift
+from asgrad.encoders.wire_formats import format_index
+from asgrad.engine.replay.gradient_table import table_refresh_period
+from asgrad.problems.base import Problem
+from asgrad.recipes import Parts, RunConstants
+from asgrad.work.base import local_step_parameters
+
+
+class KernelParameters(NamedTuple):
+    """The float64 parameter arrays of a recipe's kernels, and the options of the replay loop."""
+
+    stepsize: np.ndarray
+    encoder: np.ndarray
+    correction: np.ndarray
+    optimizer: np.ndarray
+    schedule: np.ndarray
+    encodes: bool
+    """Whether there is an encoder; calling a no-op encoder would cost as much as a small step."""
+    corrects: bool
+    schedules: bool
+    """Whether there is a stepsize schedule."""
+    weight_decay: float
+    """The optimizer's weight decay λ."""
+    decoupled: bool
+    """Whether weight decay shrinks the model instead of being added to the direction."""
+    feedback: int
+    """The encoder's error feedback mode."""
+    twice: bool
+    """Whether the server also encodes the direction."""
+    local_drift: float
+    """Scale of the workers' local updates; see `Encoder.local_drift`."""
+    reach: float
+    """Total eventual effect of a gradient on the model; see `Parts.reach`."""
+    work: np.ndarray
+    """Parameters of the local steps within a job; see `asgrad.work.base`."""
+    refresh: int
+    """Number of steps after which the gradient table's sum is recomputed."""
+    decayed: np.ndarray
+    """Rows (start, stop, optional) of the parameters that decay; see `get_decayed_ranges`."""
+    download: int
+    """Index of the download's wire format, or −1 if models are sent uncompressed."""
+
+
+def make_run_constants(
+    problem: Problem, concurrency: Callable[[], int], known: Mapping[str, float]
+) -> RunConstants:
+    """Return the run constants (concurrency τ_C, workers n, smoothness L) that stepsize rules use.
+
+    Each is computed only on demand. Values in `known` take precedence, and its other keys are
+    ignored.
+    """
+    return RunConstants(
+        known,
+        concurrency=concurrency,
+        n_workers=lambda: problem.n_workers,
+        smoothness=lambda: problem.smoothness,
+    )
+
+
+def make_kernel_parameters(
+    parts: Parts, run: Mapping[str, float], problem: Problem
+) -> KernelParameters:
+    """Return the kernel parameters of a recipe, given the run constants `run`."""
+    unused, workers = np.zeros(1), (problem.n_workers, getattr(problem, "sample_counts", ()))
+    encoder, correction, schedule = parts.encoder, parts.correction, parts.schedule
+    return KernelParameters(
+        parts.stepsize.numbers(parts.stepsize.parameters(run)),
+        encoder.numbers(encoder.parameters()) if encoder else unused,
+        correction.numbers(correction.parameters_for(*workers)) if correction else unused,
+        parts.optimizer.numbers(parts.optimizer.parameters_for(problem.dim, problem.shapes)),
+        schedule.numbers(schedule.parameters()) if schedule else unused,
+        encodes=parts.encoder is not None,
+        corrects=parts.correction is not None,
+        schedules=schedule is not None,
+        weight_decay=float(parts.optimizer.weight_decay),
+        decoupled=bool(parts.optimizer.decoupled),
+        feedback=feedback_mode(parts.encoder),
+        twice=parts.encoder is not None and parts.encoder.twice,
+        local_drift=get_local_drift(encoder),
+        reach=parts.reach,
+        work=local_step_parameters(parts.work),
+        refresh=table_refresh_period(problem.n_workers),
+        decayed=get_decayed_ranges(parts, problem),
+        download=format_index(parts.download.format) if parts.download else -1,
+    )
+
+
+def get_decayed_ranges(parts: Parts, problem: Problem) -> np.ndarray:
+    """Return int64 rows (start, stop, optional) of the parameters to which weight decay applies.
+
+    An optional range is one of the problem's `optional_tensors`, which may get no gradient. It
+    decays only in steps whose direction is nonzero there.
+    """
+    ranges = parts.optimizer.ranges_decayed(problem.dim, problem.shapes)
+    optional = getattr(problem, "optional_tensors", ())
+    if not optional:
+        return np.column_stack([ranges, np.zeros(len(ranges), np.int64)])
+    bounds = np.cumsum([0, *(np.prod(shape, dtype=np.int64) for shape in problem.shapes)])
+    rows = [
+        (max(start, bounds[i]), min(stop, bounds[i + 1]), i in optional)
+        for start, stop in ranges
+        for i in range(np.searchsorted(bounds, start, "right") - 1, np.searchsorted(bounds, stop))
+    ]
+    return np.array(rows, np.int64).reshape(-1, 3)
