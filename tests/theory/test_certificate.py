@@ -12,8 +12,8 @@ import pytest
 import asgrad as ag
 from asgrad import theory
 from asgrad.theorems import DRAWN, LAST, smooth
+from asgrad.theory.certificate_builder import ARRIVALS, ASSIGNMENTS
 from asgrad.theory.certify import theoretical_bounds
-from asgrad.theory.guarantees import ARRIVALS, ASSIGNMENTS
 from asgrad.theory.iterates import StepIntervals
 
 METHODS = [

@@ -13,7 +13,7 @@ import numpy as np
 from asgrad.encoders.chunked import gather_lane, scatter_lane
 from asgrad.encoders.sparse import Sparse, n_kept
 from asgrad.kernels import inlined, noinline
-from asgrad.kernels.selection import MAGNITUDE_MASK, N_BINS, threshold
+from asgrad.kernels.top_k import MAGNITUDE_MASK, N_BINS, threshold
 from asgrad.kernels.vectors import first_nonzero_byte
 
 _SAMPLE = 4096
@@ -143,7 +143,7 @@ class TopK(Sparse):
     kernel: ClassVar = _keep_largest
 
     def n_scratch(self, dim: int) -> int:
-        """Return the int64 scratch length for indices, magnitudes, histogram, flags and a gradient."""
+        """Return the scratch length for indices, magnitudes, histogram, flags and a gradient."""
         return 1 + N_BINS + _BLOCK // 8 + 3 * dim
 
     @property

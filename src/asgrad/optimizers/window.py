@@ -9,7 +9,7 @@ from typing import ClassVar, NamedTuple
 import numpy as np
 
 from asgrad.kernels import inlined, noinline
-from asgrad.kernels.selection import MAGNITUDE_MASK, N_BINS, threshold
+from asgrad.kernels.top_k import MAGNITUDE_MASK, N_BINS, threshold
 from asgrad.kernels.vectors import flattened
 from asgrad.optimizers.base import Optimizer
 from asgrad.optimizers.linear_algebra import diagonalize, solve
@@ -20,44 +20,51 @@ _RIDGE = 1e-6
 
 
 class WindowLayout(NamedTuple):
-    """Offsets into the optimizer's state.
+    """Offsets of the arrays within the flat state of sparse GGT or M-FAC.
 
-    The state starts with a scratch buffer, measured in 8-byte cells. The per-lane data follows,
-    measured in elements of the model's dtype.
+    The state starts with a scratch buffer, measured in 8-byte cells. The data of each replayed
+    model
+    follows, interleaved and measured in elements of the model's dtype.
     """
 
     dim: int
     length: int
-    """Window length r."""
+    """Number r of recent directions that the window holds."""
     k: int
     """Number of nonzero values per direction."""
     matrix: int
-    """Cell offset of one or two r × r matrices, which follow c, the bins and two r-vectors."""
+    """Cell offset of one or two r × r matrices, after a direction, a histogram and two r-vectors.
+    """
     n_cells: int
     values: int
-    """Offset of the directions' values, which follow the residual e of `dim` elements."""
-    places: int
+    """Offset of the stored directions' values, which follow the error feedback residual."""
+    indices: int
+    """Offset of the stored directions' coordinate indices."""
     products: int
-    """Offset of GᵀG, which is followed by its rounding error in single precision."""
-    n_numbers: int
+    """Offset of the directions' Gram matrix GᵀG, followed by its single-precision rounding error.
+    """
+    size: int
 
 
 @inlined
 def make_layout(parameters, dim):
-    """Return the state layout for dimension `dim`, reserving two elements per scratch cell."""
+    """Compute the state's array offsets for `dim` parameters; a scratch cell takes two elements."""
     length, k = int(parameters[_LENGTH]), max(1, int(parameters[_SHARE] * dim + 0.5))
     matrix = dim + N_BINS + 2 * length
     n_cells = matrix + length * length * (2 if parameters[_RULE] == GGT else 1)
     values = 2 * n_cells + dim
-    places = values + length * k
-    products = places + length * k
-    n_numbers = products + 2 * length * length
-    return WindowLayout(dim, length, k, matrix, n_cells, values, places, products, n_numbers)
+    indices = values + length * k
+    products = indices + length * k
+    size = products + 2 * length * length
+    return WindowLayout(dim, length, k, matrix, n_cells, values, indices, products, size)
 
 
 @noinline
 def _push_direction(layout, slot, direction, lane, state, indices, work):
-    """Store c = TopK(e + d) in window position `slot` and in `work`; set e ← e + d − c."""
+    """Sparsify a step's direction by Top-K with error feedback, and add it to the window.
+
+    The result is stored at window position `slot`, and as a dense vector in `work`.
+    """
     lanes, bits = direction.shape[1], work.view(np.int64)
     stride = state.itemsize // 4  # an index is stored as an int32 inside one element
     error = state[2 * layout.n_cells * lanes :]
@@ -72,7 +79,7 @@ def _push_direction(layout, slot, direction, lane, state, indices, work):
             ties -= magnitude == cutoff
             entry = slot * layout.k + n_kept
             state[(layout.values + entry) * lanes + lane] = error[i * lanes + lane]
-            indices[((layout.places + entry) * lanes + lane) * stride] = i
+            indices[((layout.indices + entry) * lanes + lane) * stride] = i
             error[i * lanes + lane] = 0
             n_kept += 1
         else:
@@ -81,12 +88,15 @@ def _push_direction(layout, slot, direction, lane, state, indices, work):
 
 @noinline
 def _update_gram(layout, count, slot, lanes, lane, state, indices, work, y):
-    """Set y = Gᵀ c, and store it as row and column `slot` of GᵀG."""
+    """Update the window's Gram matrix with the newest sparse direction, stored at `slot`.
+
+    `y` receives its dot products with all `count` directions in the window.
+    """
     stride = state.itemsize // 4
     for j in range(count):
         total = 0.0
         for entry in range(j * layout.k, (j + 1) * layout.k):
-            index = indices[((layout.places + entry) * lanes + lane) * stride]
+            index = indices[((layout.indices + entry) * lanes + lane) * stride]
             total += np.float64(state[(layout.values + entry) * lanes + lane]) * work[index]
         y[j] = total
         for entry in (slot * layout.length + j, j * layout.length + slot):
@@ -98,7 +108,11 @@ def _update_gram(layout, count, slot, lanes, lane, state, indices, work, y):
 
 @noinline
 def _solve_coefficients(parameters, layout, count, a, v, y, z):
-    """Replace y = Gᵀ c by the coefficients y of the update u = (c − G y)/damping."""
+    """Compute the coefficients y of the preconditioned update (c − G y)/damping, in place.
+
+    c is the newest sparse direction, the columns of G are the window's directions, and `a` is GᵀG.
+    On entry, `y` holds Gᵀ c.
+    """
     damping = parameters[_DAMPING]
     if parameters[_RULE] == MFAC:
         for i in range(count):
@@ -121,14 +135,14 @@ def _solve_coefficients(parameters, layout, count, a, v, y, z):
 
 @inlined
 def _step(parameters, stepsizes, step, delay, direction, memory, x, x_new):
-    """Set x_new = x − γ u in each lane, where u is the preconditioned sparse direction."""
+    """Step along the Top-K of the direction, preconditioned with the window of recent ones."""
     (dim, lanes), state = x.shape, flattened(memory)
     layout = make_layout(parameters, dim)
     indices, work = state.view(np.int32), state[: 2 * layout.n_cells].view(np.float64)
     slot, count, length = step % layout.length, min(step + 1, layout.length), layout.length
     y, z = work[layout.matrix - 2 * length :][:length], work[layout.matrix - length :][:length]
     a = work[layout.matrix :][: length * length].reshape(length, length)
-    # M-FAC: unused, aliases a
+    # Only GGT needs the eigenvectors `v`. For M-FAC they share the memory of `a`.
     v = work[layout.n_cells - length * length : layout.n_cells].reshape(length, length)
     stride = state.itemsize // 4
     for lane in range(lanes):
@@ -142,7 +156,7 @@ def _step(parameters, stepsizes, step, delay, direction, memory, x, x_new):
         _solve_coefficients(parameters, layout, count, a, v, y, z)
         for j in range(count):
             for entry in range(j * layout.k, (j + 1) * layout.k):
-                index = indices[((layout.places + entry) * lanes + lane) * stride]
+                index = indices[((layout.indices + entry) * lanes + lane) * stride]
                 work[index] -= y[j] * np.float64(state[(layout.values + entry) * lanes + lane])
         for i in range(dim):
             x_new[i, lane] = x[i, lane] - stepsizes[lane] * (work[i] / parameters[_DAMPING])
@@ -163,12 +177,12 @@ class Window(Optimizer):
     @property
     @abstractmethod
     def damping(self) -> float:
-        """The damping: ε for GGT, λ for M-FAC."""
+        """The damping added to the preconditioner's diagonal: ε for GGT, λ for M-FAC."""
 
     def parameters(self) -> np.ndarray:
-        """Return the kernel's parameters: the rule, r, K/d and the damping."""
+        """Return the kernel's parameters: GGT or MFAC, window length, kept fraction and damping."""
         return np.array([self.rule, self.window, self.share, self.damping])
 
     def n_blocks_of(self, dim: int) -> int:
         """Return the number of model-sized blocks needed for the state in dimension `dim`."""
-        return -(-make_layout.py_func(self.parameters(), dim).n_numbers // dim)
+        return -(-make_layout.py_func(self.parameters(), dim).size // dim)

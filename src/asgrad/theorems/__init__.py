@@ -4,7 +4,7 @@ from asgrad.theorems.constants import Constants, Source
 from asgrad.theorems.convex import convex, strongly_convex
 from asgrad.theorems.formulas import Delays, Symbols, symbols_of
 from asgrad.theorems.gossip import corrected, corrected_with_momentum, drifting
-from asgrad.theorems.mixin import HasTheorems
+from asgrad.theorems.has_theorems import HasTheorems
 from asgrad.theorems.smooth import (
     adaptive,
     balanced,

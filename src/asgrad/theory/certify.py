@@ -17,15 +17,15 @@ from asgrad.stepsizes.base import compute_factors
 from asgrad.theorems import GRADIENT, Constants, Promise
 from asgrad.theorems.formulas import AnyRun, Delays
 from asgrad.theory.certificate import Certificate
-from asgrad.theory.consistency import check_sgd_steps, server_consistency
-from asgrad.theory.constants import estimate_constants
-from asgrad.theory.guarantees import (
+from asgrad.theory.certificate_builder import (
     ARRIVALS,
     LOCAL_STEPS_THEOREM,
     CertificateBuilder,
     get_theorem_provider,
     local_steps_symbols,
 )
+from asgrad.theory.consistency import check_sgd_steps, server_consistency
+from asgrad.theory.constants import estimate_constants
 from asgrad.theory.iterates import StepIntervals, check_evaluates, check_start, collect_iterates
 from asgrad.trace import Trace
 

@@ -26,7 +26,6 @@ from asgrad.encoders.base import compute_local_model, encoder_type
 from asgrad.encoders.download_compression import download_type, publish_model
 from asgrad.encoders.error_feedback import encode_job
 from asgrad.engine.replay.buffers import VIRTUAL_TABLE, ReplayBuffers
-from asgrad.engine.replay.consistency import ViewKernels, open_virtual_entry, select_view_kernels
 from asgrad.engine.replay.gradient_table import (
     add_entry_to_sum,
     add_table_to_direction,
@@ -37,6 +36,7 @@ from asgrad.engine.replay.gradient_table import (
 )
 from asgrad.engine.replay.kernel_parameters import KernelParameters
 from asgrad.engine.replay.plan import USED, empty_plan
+from asgrad.engine.replay.view_distances import ViewKernels, open_virtual_entry, select_view_kernels
 from asgrad.kernels import check_user_kernels, compiled, entry_point, inlined, jitable
 from asgrad.kernels.struct_ref import (
     StructRef,

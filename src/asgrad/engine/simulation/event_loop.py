@@ -25,6 +25,7 @@ from numba import typeof, types
 
 from asgrad.engine.simulation.aggregation import weigh_entry
 from asgrad.engine.simulation.capacity import lacks_capacity
+from asgrad.engine.simulation.decisions import apply_decisions, find_invalid_decision
 from asgrad.engine.simulation.event_queue import (
     ALARMS_LAST,
     CHANGES_LAST,
@@ -39,7 +40,6 @@ from asgrad.engine.simulation.event_queue import (
 from asgrad.engine.simulation.jobs import arrive_job, next_delivery, next_job, send_job, set_work
 from asgrad.engine.simulation.link_queue import dequeue_message
 from asgrad.engine.simulation.membership import join_worker, leave_worker
-from asgrad.engine.simulation.server_state import apply_decisions, find_invalid_decision
 from asgrad.engine.simulation.state_arrays import server_state_type
 from asgrad.kernels import (
     KernelPointer,

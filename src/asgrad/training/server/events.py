@@ -16,13 +16,13 @@ import numpy as np
 from numba import typeof, types
 
 from asgrad.engine.simulation.capacity import lacks_capacity
-from asgrad.engine.simulation.jobs import find_job, set_work, unlink_job
-from asgrad.engine.simulation.membership import join_worker, lose_job, mark_offline
-from asgrad.engine.simulation.server_state import (
+from asgrad.engine.simulation.decisions import (
     apply_decisions,
     dispatch_deferred,
     find_invalid_decision,
 )
+from asgrad.engine.simulation.jobs import find_job, set_work, unlink_job
+from asgrad.engine.simulation.membership import join_worker, lose_job, mark_offline
 from asgrad.engine.simulation.state_arrays import VACANT, server_state_type
 from asgrad.engine.simulation.state_storage import StateStorage
 from asgrad.kernels import (

@@ -11,7 +11,7 @@ from typing import cast
 
 import numpy as np
 
-from asgrad.engine.replay.means import sums_before_scaling
+from asgrad.engine.replay.weighted_means import sums_before_scaling
 from asgrad.engine.simulation.gossip_trace import make_mixings
 from asgrad.engine.simulation.header import make_header
 from asgrad.engine.simulation.stall_detection import StallDetector, warn_of_empty_steps

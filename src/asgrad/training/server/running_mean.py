@@ -14,7 +14,7 @@ class RunningMean:
 
     The sum is stored as the gradient of the first job. The server's memory therefore does not grow
     with the number of workers, and checkpoints store the sum like any pending gradient.
-    `engine.replay.means` rounds in the same way.
+    `engine.replay.weighted_means` rounds in the same way.
     """
 
     updater: ModelUpdater
