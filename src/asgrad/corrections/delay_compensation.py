@@ -73,9 +73,9 @@ class DelayCompensation(Correction):
             check_decay("DelayCompensation", "decay", self.decay)
 
     def parameters(self) -> np.ndarray:
-        """Return the kernel's parameters: λ (or λ_0) and m."""
+        """Return the kernel's parameters: the `strength` λ and the `decay` rate (or 0)."""
         return np.array([self.strength, self.decay or 0.0])
 
     def n_blocks(self, n_workers: int) -> int:
-        """Return 1, for the mean square, if `decay` is set; otherwise 0."""
+        """Return the number of state vectors: 1 for the running mean of g² with `decay`, else 0."""
         return 0 if self.decay is None else 1

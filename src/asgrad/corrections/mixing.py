@@ -16,7 +16,7 @@ from asgrad.kernels.vectors import flattened
 
 @inlined
 def _mix(parameters, g, x_read, x_now, delay, stepsizes, worker, memory):
-    """Set g = η g + (x_now − x_read)."""
+    """Set g = η g + (x_now − x_read), so that the step moves toward the worker's local model."""
     flat_g, flat_read, flat_now = flattened(g), flattened(x_read), flattened(x_now)
     for i in range(flat_g.size):
         flat_g[i] = parameters[0] * flat_g[i] + (flat_now[i] - flat_read[i])
@@ -55,5 +55,5 @@ class Mixing(Correction):
         check_positive("Mixing", "local_stepsize", self.local_stepsize)
 
     def parameters(self) -> np.ndarray:
-        """Return the kernel's parameter array, [η]."""
+        """Return the worker's stepsize η as the kernel's parameter array."""
         return np.array([self.local_stepsize])

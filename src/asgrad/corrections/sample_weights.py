@@ -60,7 +60,7 @@ class SampleWeights(Correction):
         object.__setattr__(self, "counts", tuple(int(m) if m % 1 == 0 else m for m in counts))
 
     def parameters(self) -> np.ndarray:
-        """Return the weights for the given `counts`."""
+        """Return each worker's weight: its entry of `counts` divided by their mean."""
         return self.parameters_for(len(self.counts or ()), ())
 
     def parameters_for(self, n_workers: int, sample_counts: Sequence[int]) -> np.ndarray:

@@ -74,7 +74,7 @@ class Encoder(HasKernel, ABC):
 
     @property
     def reach(self) -> float:
-        """Total displacement of the model caused by a gradient g, as a multiple of γ g."""
+        """The total distance that a gradient g moves the model over all steps, in units of γ g."""
         return 1.0
 
     is_of_messages: ClassVar[bool] = False
@@ -116,7 +116,7 @@ class Encoder(HasKernel, ABC):
         return self
 
     def n_blocks(self) -> int:
-        """Return the number of model-sized state blocks that the kernel keeps per worker."""
+        """Return the number of model-sized state vectors that the kernel keeps per worker."""
         return 0
 
     def n_scratch(self, dim: int) -> int:
@@ -124,28 +124,32 @@ class Encoder(HasKernel, ABC):
         return 0
 
     def contraction(self, dim: int) -> float:
-        """Return γ < 1 with E‖C(g) − g‖² <= γ ‖g‖² in dimension `dim`, or NaN if there is none.
+        """Return the compression error bound γ < 1 with E‖C(g) − g‖² <= γ ‖g‖², or NaN if none.
 
-        The bound holds up to rounding; subnormal values may be lost entirely.
+        C is the encoder and g has `dim` values. The bound holds up to rounding; subnormal values
+        may be
+        lost entirely.
         """
         return float("nan")
 
     @property
     def is_deterministic(self) -> bool:
-        """Whether the error bounds hold for every gradient, not only in expectation."""
+        """Whether the bounds on the compression error hold always, not only in expectation."""
         return False
 
     def variance(self, dim: int) -> float:
-        """Return ω with E‖C(g) − g‖² <= ω ‖g‖² in dimension `dim`, or NaN if C is biased.
+        """Return the variance bound ω with E‖C(g) − g‖² <= ω ‖g‖², or NaN if the encoder is biased.
 
-        The bound holds up to rounding, as for `contraction`.
+        C is the encoder and g has `dim` values. The bound holds up to rounding, as for
+        `contraction`.
         """
         return float("nan")
 
     def distortion(self, dim: int) -> float:
-        """Return c with E‖C(g) − g‖² <= c ‖g‖² in dimension `dim`, or NaN if it is unknown.
+        """Return a bound c with E‖C(g) − g‖² <= c ‖g‖² on the compression error, or NaN if unknown.
 
-        Unlike `contraction` and `variance`, it also covers biased encoders with c >= 1.
+        C is the encoder and g has `dim` values. Unlike `contraction` and `variance`, the bound also
+        covers biased encoders with c >= 1.
         """
         return float(np.fmin(self.contraction(dim), self.variance(dim)))
 
@@ -166,13 +170,16 @@ class Encoder(HasKernel, ABC):
         return dim * itemsize
 
     def pack(self, g: np.ndarray, scratch: np.ndarray) -> bytes:
-        """Return the payload of `g`, shape (dim, 1), from the kernel's `g` and `scratch`."""
+        """Serialize an encoded gradient into the bytes that the worker sends.
+
+        `g`, of shape (dim, 1), and `scratch` are as the encoder's kernel left them.
+        """
         raise NotImplementedError(
             "an encoder with sends_codes=True must implement pack(self, g, scratch)"
         )
 
     def unpack(self, code: bytes, dim: int, dtype: str) -> np.ndarray:
-        """Decode the payload `code` into the exact `g` that was packed: (`dim`, 1), `dtype`."""
+        """Restore the exact gradient from the bytes `code` of `pack`, as (`dim`, 1) of `dtype`."""
         raise NotImplementedError(
             "an encoder with sends_codes=True must implement unpack(self, code, dim, dtype)"
         )
@@ -184,18 +191,18 @@ def feedback_mode(encoder: Encoder | None) -> int:
 
 
 def n_state_blocks(encoder: Encoder | None) -> int:
-    """Return the number of model-sized state blocks per worker, including the residual."""
+    """Return how many model-sized vectors an encoder stores per worker, including its residual."""
     return encoder.n_blocks() + int(encoder.feedback) if encoder else 0
 
 
 def get_local_drift(encoder: Encoder | None) -> float:
-    """Return the encoder's `local_drift`, or 0 if there is no encoder."""
+    """Return the factor c if the encoder makes workers compute at x − γ c g, and otherwise 0."""
     return encoder.local_drift if encoder else 0.0
 
 
 @noinline
 def compute_local_model(view, x, stepsizes, drift, g):
-    """Write the worker's local model x − γ c g to `view`, with c = `drift` and γ per lane."""
+    """Write the worker's local model x − γ c g to `view`, with c = `drift` and γ per column."""
     for i in range(x.shape[0]):
         for lane in range(x.shape[1]):
             view[i, lane] = x[i, lane] - stepsizes[lane] * (x.dtype.type(drift) * g[i, lane])

@@ -19,11 +19,12 @@ from asgrad.kernels.random import encoder_stream, uniform
 _RULE, _BITS, _LEVELS, _TOP, _CENTER, _ROUNDING, _SHRINKS, _BUCKETS = range(8)
 _PAYLOAD = PACK_SIZE // 2 + PACK_SIZE + SCALE_SCRATCH  # offset of the payload in `scratch`
 RANDOM = -1.0
+"""The rounding offset that selects stochastic rounding."""
 
 
 @inlined
 def _n_scales(parameters):
-    """Return the number of floats before the levels: each bucket's scale and, if used, minimum."""
+    """Return how many floats start a payload: one scale per bucket, plus its minimum if used."""
     n_buckets = (parameters.size - _BUCKETS) // 2
     return 2 * n_buckets if parameters[_RULE] == RANGE else n_buckets
 
@@ -36,7 +37,7 @@ def _contractive_scale(unit, size, levels):
 
 @noinline
 def _to_levels(parameters, values, minimum, unit, noise, levels):
-    """Set levels = ⌊(v − minimum)/unit + r⌋ + ⌈center⌉, clamped to the valid range."""
+    """Quantize one bucket: levels = ⌊(values − minimum)/unit + noise⌋ + ⌈center⌉, clamped."""
     # np.floor returns floats, whose conversion to integers vectorizes.
     top, zero = parameters[_TOP], np.ceil(parameters[_CENTER])
     for i in range(values.size):
@@ -47,13 +48,11 @@ def _to_levels(parameters, values, minimum, unit, noise, levels):
 
 @noinline
 def _encode(parameters, values, stream, scratch):
-    """Write the payload of one gradient to `scratch`: the scales, then the packed levels."""
+    """Quantize one gradient into `scratch`: the bucket scales, then the bit-packed levels."""
     levels = scratch[: PACK_SIZE // 2].view(np.int32)
     noise = scratch[PACK_SIZE // 2 : _PAYLOAD - SCALE_SCRATCH].view(np.float64)
-    partials, payload = (
-        scratch[_PAYLOAD - SCALE_SCRATCH : _PAYLOAD].view(np.float64),
-        scratch[_PAYLOAD:],
-    )
+    partials = scratch[_PAYLOAD - SCALE_SCRATCH : _PAYLOAD].view(np.float64)
+    payload = scratch[_PAYLOAD:]
     units, n_units = payload.view(values.dtype), _n_scales(parameters)
     words, bits = payload.view(np.int32)[n_units * values.itemsize // 4 :], int(parameters[_BITS])
     word = 0
@@ -84,7 +83,10 @@ def _encode(parameters, values, stream, scratch):
 
 @noinline
 def _decode(parameters, scratch, out):
-    """Write minimum + unit (level − center) to `out`; leave values outside buckets unchanged."""
+    """Dequantize the payload in `scratch` into `out`; values outside buckets are left unchanged.
+
+    Each value becomes minimum + unit (level − center).
+    """
     levels, payload = scratch[: PACK_SIZE // 2].view(np.int32), scratch[_PAYLOAD:]
     units, n_units = payload.view(out.dtype), _n_scales(parameters)
     words, bits = payload.view(np.int32)[n_units * out.itemsize // 4 :], int(parameters[_BITS])
@@ -138,17 +140,17 @@ class Bucketed(ChunkedEncoder):
 
     @property
     def top(self) -> int:
-        """The highest level; the lowest is 0."""
+        """The highest integer level that a value can be quantized to; the lowest is 0."""
         return self.n_levels
 
     @property
     def center(self) -> float:
-        """The level that represents the reference value (0, or the bucket's minimum)."""
+        """The quantization level that represents 0, or the bucket's minimum if that is sent."""
         return 0.0
 
     @property
     def offset(self) -> float:
-        """The offset added before rounding down; `RANDOM` selects stochastic rounding."""
+        """The offset added to a scaled value before rounding it down; `RANDOM` is stochastic."""
         return 0.0
 
     @property
@@ -162,7 +164,7 @@ class Bucketed(ChunkedEncoder):
         return [(start, min(start + step, end)) for start in range(first, end, step)]
 
     def max_bucket_size(self, dim: int) -> int:
-        """Return the size of the largest bucket in dimension `dim`."""
+        """Return the number of values in the largest bucket of a gradient with `dim` values."""
         return int(np.diff(self.get_chunks(dim)).max(initial=0))
 
     def parameters(self) -> np.ndarray:
@@ -172,7 +174,7 @@ class Bucketed(ChunkedEncoder):
         return np.append(rule, self._chunks)
 
     def n_coded(self, dim: int, itemsize: int) -> int:
-        """Return the bytes of the scales and the packed levels of `dim` values."""
+        """Return the size in bytes of the bucket scales and quantized levels of `dim` values."""
         sizes, bits = np.diff(self.get_chunks(dim)).ravel(), int(self.top).bit_length()
         words = sum(n_packed(size, bits) for size in sizes)
         return (1 + (self.rule == RANGE)) * len(sizes) * itemsize + 4 * int(words)

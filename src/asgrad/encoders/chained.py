@@ -23,82 +23,83 @@ _SPARSE, _DENSE = 2, 3
 
 
 class Chained(Encoder):
-    """Two encoders applied in sequence.
+    """Two encoders applied in sequence, such as clipping followed by Top-K.
 
     Each stage keeps separate state; the blocks of the second stage come first.
 
     Parameters
     ----------
-    code : Encoder
+    first : Encoder
         First stage, usually a preprocessor or a compressor.
-    message : Encoder
+    second : Encoder
         Second stage, which may be a chain itself. It loses or delays messages, and may start with a
-        compressor if `code` only preprocesses.
+        compressor if `first` only preprocesses.
     """
 
-    def __init__(self, code: Encoder, message: Encoder):
-        self.code, self.message = code, message
-        self._second_packs = code.prepares and not chain_stages(message)[0].is_of_messages
-        """Whether the second stage defines the payload."""
-        self.name = f"{label(code)}+{label(message)}"  # type: ignore[misc]
+    def __init__(self, first: Encoder, second: Encoder):
+        self.first, self.second = first, second
+        self._second_packs = first.prepares and not chain_stages(second)[0].is_of_messages
+        """Whether the compressor, which defines the payload, is in the second stage."""
+        self.name = f"{label(first)}+{label(second)}"  # type: ignore[misc]
 
     def __eq__(self, other: object) -> bool:
-        """Return True if both stages are equal."""
+        """Return True if `other` chains the same two encoders."""
         if not isinstance(other, Chained):
             return NotImplemented
-        return (self.code, self.message) == (other.code, other.message)
+        return (self.first, self.second) == (other.first, other.second)
 
     def __hash__(self) -> int:
-        """Return a hash of both stages."""
-        return hash((self.code, self.message))
+        """Return a hash of the two chained encoders."""
+        return hash((self.first, self.second))
 
     def __reduce__(self) -> tuple[Any, ...]:
         """Rebuild the chain in another process, because its class is created dynamically."""
-        return chained, (self.code, self.message)
+        return chain_encoders, (self.first, self.second)
 
     def fitted(self, dim: int, shapes: Shapes = ()) -> Encoder:
-        """Return the chain with both stages configured for the model."""
-        return chained(self.code.fitted(dim, shapes), self.message.fitted(dim, shapes))
+        """Return the chain with both of its encoders configured for the model's size and shapes."""
+        return chain_encoders(self.first.fitted(dim, shapes), self.second.fitted(dim, shapes))
 
     def among(self, n_workers: int) -> Encoder:
-        """Return the chain with both stages configured for `n_workers` workers."""
-        return chained(self.code.among(n_workers), self.message.among(n_workers))
+        """Return the chain with both of its encoders configured for `n_workers` workers."""
+        return chain_encoders(self.first.among(n_workers), self.second.among(n_workers))
 
     def parameters(self) -> np.ndarray:
-        """Return a header with the sizes needed for splitting, then both stages' parameters."""
-        first, second = (stage.numbers(stage.parameters()) for stage in (self.code, self.message))
-        return np.concatenate([[first.size, n_state_blocks(self.message)], first, second])
+        """Concatenate both encoders' kernel parameters, after a header with their sizes."""
+        first, second = (stage.numbers(stage.parameters()) for stage in (self.first, self.second))
+        return np.concatenate([[first.size, n_state_blocks(self.second)], first, second])
 
     def n_blocks(self) -> int:
-        """Return the total number of state blocks of both stages."""
-        return n_state_blocks(self.code) + n_state_blocks(self.message)
+        """Return the number of model-sized state vectors that both encoders keep per worker."""
+        return n_state_blocks(self.first) + n_state_blocks(self.second)
 
     def n_scratch(self, dim: int) -> int:
-        """Return the larger scratch size of the two stages."""
-        return max(self.code.n_scratch(dim), self.message.n_scratch(dim))
+        """Return the larger of the two encoders' scratch sizes, because they share one buffer."""
+        return max(self.first.n_scratch(dim), self.second.n_scratch(dim))
 
     def n_bytes(self, dim: int, itemsize: int) -> int:
-        """Return the payload size of the compressing stage, in bytes."""
-        return (self.message if self._second_packs else self.code).n_bytes(dim, itemsize)
+        """Return the payload size in bytes, which the chain's compressing encoder determines."""
+        return (self.second if self._second_packs else self.first).n_bytes(dim, itemsize)
 
     @property
     def sends_codes(self) -> bool:  # type: ignore[override]
-        """Whether the compressing stage sends a packed payload."""
-        return (self.message if self._second_packs else self.code).sends_codes
+        """Whether the chain's compressing encoder sends packed bytes, not a dense gradient."""
+        return (self.second if self._second_packs else self.first).sends_codes
 
     def pack(self, g: np.ndarray, scratch: np.ndarray) -> bytes:
-        """Return a format byte followed by the message.
+        """Serialize an encoded gradient as a format byte followed by the message.
 
         The message is the compressor's payload if that reproduces `g`. Otherwise, as when it is
-        empty or includes a late gradient, it holds the nonzero values or the dense vector.
+        empty or
+        includes a late gradient, it holds the nonzero values or the dense vector.
         """
         if self._second_packs:
-            return self.message.pack(g, scratch)
+            return self.second.pack(g, scratch)
         bits = g.tobytes()
-        # the compressor may be unable to pack a vector that it did not produce
+        # The compressor may be unable to pack a vector that it did not produce.
         with suppress(Exception):
-            payload = self.code.pack(g, scratch)
-            decoded = self.code.unpack(payload, g.size, g.dtype.name)
+            payload = self.first.pack(g, scratch)
+            decoded = self.first.unpack(payload, g.size, g.dtype.name)
             for kind, zero in enumerate(_ZEROS):
                 if (decoded + g.dtype.type(zero)).tobytes() == bits:
                     return bytes([kind]) + payload
@@ -110,64 +111,66 @@ class Chained(Encoder):
     def unpack(self, code: bytes, dim: int, dtype: str) -> np.ndarray:
         """Decode a payload from `pack` into a gradient of shape (dim, 1)."""
         if self._second_packs:
-            return self.message.unpack(code, dim, dtype)
+            return self.second.unpack(code, dim, dtype)
         kind, rest, float_type = code[0], code[1:], np.dtype(dtype)
         if kind == _DENSE:
             return np.frombuffer(rest, float_type).reshape(dim, 1).copy()
         if kind != _SPARSE:
-            decoded: np.ndarray = self.code.unpack(rest, dim, dtype) + float_type.type(_ZEROS[kind])
+            decoded: np.ndarray = self.first.unpack(rest, dim, dtype) + float_type.type(
+                _ZEROS[kind]
+            )
             return decoded
         n, g = len(rest) // (4 + float_type.itemsize), np.zeros((dim, 1), float_type)
         g[np.frombuffer(rest[: 4 * n], np.uint32), 0] = np.frombuffer(rest[4 * n :], float_type)
         return g
 
     def missed(self, workers: np.ndarray, draws: np.ndarray, key: int) -> np.ndarray:
-        """Return a mask of the messages that either stage loses or delays."""
-        return self.code.missed(workers, draws, key) | self.message.missed(workers, draws, key)
+        """Return a mask of the messages that either of the two encoders loses or delays."""
+        return self.first.missed(workers, draws, key) | self.second.missed(workers, draws, key)
 
     @property
     def local_drift(self) -> float:
-        """The `local_drift` of the last stage."""
-        return self.message.local_drift
+        """The last encoder's factor c, for workers that compute at a local model x − γ c g."""
+        return self.second.local_drift
 
     @property
     def reach(self) -> float:
-        """The product of both stages' `reach`."""
-        return self.code.reach * self.message.reach
+        """The total distance that a gradient g moves the model through both encoders, per γ g."""
+        return self.first.reach * self.second.reach
 
 
 def chain_stages(encoder: Encoder | None) -> list[Encoder]:
     """Return the stages of an encoder in the order in which they are applied."""
     if isinstance(encoder, Chained):
-        return chain_stages(encoder.code) + chain_stages(encoder.message)
+        return chain_stages(encoder.first) + chain_stages(encoder.second)
     return [encoder] if encoder else []
 
 
-def combine_encoders(one: Encoder, other: Encoder) -> Encoder | None:
-    """Return the chain of the encoders `one` and `other`, or None if they are incompatible.
+def combine_encoders(left: Encoder, right: Encoder) -> Encoder | None:
+    """Chain the encoders `left` and `right` in canonical order; return None if incompatible.
 
     A chain consists of preprocessors, at most one compressor, and message faults, in that order.
     Each type of preprocessor or fault may appear once, and each group is sorted by name.
     """
-    stages = chain_stages(one) + chain_stages(other)
-    stages.sort(key=lambda link: (link.is_of_messages, not link.prepares, link.name))
-    kinds = {type(link) if link.is_of_messages or link.prepares else Encoder for link in stages}
+    stages = chain_stages(left) + chain_stages(right)
+    stages.sort(key=lambda stage: (stage.is_of_messages, not stage.prepares, stage.name))
+    kinds = {type(stage) if stage.is_of_messages or stage.prepares else Encoder for stage in stages}
     if len(kinds) < len(stages):
         return None
-    return reduce(lambda last, before: chained(before, last), reversed(stages))
+    return reduce(lambda rest, stage: chain_encoders(stage, rest), reversed(stages))
 
 
-def chained(code: Encoder, message: Encoder) -> Chained:
-    """Return an encoder that applies `code` and then `message`."""
-    if code.twice or message.twice:
+def chain_encoders(first: Encoder, second: Encoder) -> Chained:
+    """Return an encoder that applies `first` and then `second`."""
+    if first.twice or second.twice:
         raise AsgradError(
-            f"{label(code)}+{label(message)}: twice=true cannot be combined with other "
+            f"{label(first)}+{label(second)}: twice=true cannot be combined with other "
             "encoders; remove twice."
         )
-    kind = _make_chained_class(
-        type(code), feedback_mode(code), type(message), feedback_mode(message)
+    cls = _make_chained_class(
+        type(first), feedback_mode(first), type(second), feedback_mode(second)
     )
-    return kind(code, message)
+    return cls(first, second)
 
 
 _first_kernel = _second_kernel = encode_nothing
@@ -175,11 +178,9 @@ _first_feedback = _second_feedback = 0
 
 
 def _encode(parameters, g, worker, draw, key, memory, scratch):
-    """Run both stages' kernels, each with its error feedback mode."""
-    n_blocks, last = (
-        int(parameters[_N_SECOND_BLOCKS]),
-        _HEADER_SIZE + int(parameters[_N_FIRST_PARAMETERS]),
-    )
+    """Encode `g` with the first and then the second encoder, each with its own error feedback."""
+    n_blocks = int(parameters[_N_SECOND_BLOCKS])
+    last = _HEADER_SIZE + int(parameters[_N_FIRST_PARAMETERS])
     stage_parameters, state = parameters[_HEADER_SIZE:last], memory[n_blocks:]
     encode_job(
         _first_kernel, stage_parameters, _first_feedback, g, worker, draw, key, state, scratch
@@ -192,7 +193,7 @@ def _encode(parameters, g, worker, draw, key, memory, scratch):
 
 @cache
 def _make_chained_class(
-    code: type[Encoder], feedback: int, message: type[Encoder], second_feedback: int
+    first: type[Encoder], first_feedback: int, second: type[Encoder], second_feedback: int
 ) -> type[Chained]:
     """Return a subclass of `Chained` whose kernel calls the kernels of two encoder classes.
 
@@ -201,12 +202,12 @@ def _make_chained_class(
     combination gets a unique name.
     """
     replacements = {
-        "_first_kernel": code.kernel,
-        "_first_feedback": feedback,
-        "_second_kernel": message.kernel,
+        "_first_kernel": first.kernel,
+        "_first_feedback": first_feedback,
+        "_second_kernel": second.kernel,
         "_second_feedback": second_feedback,
     }
     kernel = FunctionType(_encode.__code__, {**globals(), **replacements})
-    kernel.__qualname__ = f"{code.__name__}{feedback}_{message.__name__}{second_feedback}"
+    kernel.__qualname__ = f"{first.__name__}{first_feedback}_{second.__name__}{second_feedback}"
     # The class shares the unique name, because it may be a stage of another chain.
     return type(kernel.__qualname__, (Chained,), {"kernel": kernel})

@@ -22,13 +22,14 @@ class ChunkedEncoder(Encoder):
 
     Values outside all chunks are sent uncompressed. The kernel decodes its own payload, so sender
     and receiver agree bitwise. `scratch` holds `payload_offset` integers of workspace, then the
-    payload, then a buffer for one lane.
+    payload, then a contiguous copy of the gradient being encoded.
     """
 
     sends_codes: ClassVar[bool] = True
     decode: ClassVar[Callable[..., Any]]
-    """decode(parameters, scratch, out) writes the decoded chunks into `out`, of shape (dim,), and
-    leaves the other values unchanged.
+    """The kernel decode(parameters, scratch, out), which decompresses the payload in `scratch`.
+
+    It writes the chunks into `out`, of shape (dim,), and leaves the other values unchanged.
     """
     payload_offset: ClassVar[int]
     _chunks = np.zeros((0, 2), np.int64)
@@ -71,7 +72,7 @@ class ChunkedEncoder(Encoder):
         return encoder
 
     def get_chunks(self, dim: int) -> np.ndarray:
-        """Return the chunks for dimension `dim`, reusing the fitted ones if it matches."""
+        """Return the index ranges that are compressed separately in a gradient of `dim` values."""
         return (self if self._dim == dim else self.fitted(dim))._chunks
 
     def _uncompressed_mask(self, dim: int) -> np.ndarray:
@@ -82,7 +83,7 @@ class ChunkedEncoder(Encoder):
         return mask
 
     def n_scratch(self, dim: int) -> int:
-        """Return the scratch size: workspace, payload and a buffer for one lane."""
+        """Return the int64 length of the scratch buffer: workspace, payload and one gradient."""
         return self.payload_offset + -(-self.n_coded(dim, 8) // 8) + dim
 
     def n_bytes(self, dim: int, itemsize: int) -> int:

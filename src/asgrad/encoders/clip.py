@@ -16,7 +16,7 @@ from asgrad.kernels import inlined
 
 @inlined
 def _clip(parameters, g, worker, draw, key, memory, scratch):
-    """Scale each gradient (column) of `g` by min(1, c/‖g‖)."""
+    """Scale each gradient (column) of `g` down so that its norm is at most the threshold."""
     for lane in range(g.shape[1]):
         largest = 0.0  # dividing by the largest magnitude keeps the squares from overflowing
         for i in range(g.shape[0]):
@@ -60,5 +60,5 @@ class Clip(Encoder):
         check_positive("Clip", "threshold", self.threshold)
 
     def parameters(self) -> np.ndarray:
-        """Return the kernel's parameter array, [c]."""
+        """Return the clipping threshold as the kernel's parameter array."""
         return np.array([self.threshold])

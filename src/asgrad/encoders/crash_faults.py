@@ -77,14 +77,14 @@ class Faults(LossyChannel):
         return encoder
 
     def parameters(self) -> np.ndarray:
-        """Return the kernel's parameter array, [f, p]."""
+        """Return the kernel's parameters: the numbers of faulty workers and of all workers."""
         return np.array([self.n, max(self._n_workers, self.n)], np.float64)
 
     def n_blocks(self) -> int:
-        """Return 1 for the delayed gradient, plus 1 for the latest gradient with `substitute`."""
+        """Return the vectors per worker: its late gradient and, with `substitute`, its latest."""
         return 1 + self.substitute
 
     @property
     def local_drift(self) -> float:
-        """The fraction f/p with `substitute`, otherwise 0."""
+        """The fraction of gradients that a worker replaces by its own; 0 without `substitute`."""
         return self.n / max(self._n_workers, self.n) if self.substitute else 0.0

@@ -8,8 +8,14 @@ from typing import Any, ClassVar
 
 from numba import types
 
-from asgrad.encoders import wire_formats
-from asgrad.encoders.wire_formats import BLOCK, add_dequantized, block_offset, quantize
+from asgrad.encoders.wire_formats import (
+    BLOCK,
+    add_dequantized,
+    block_offset,
+    format_index,
+    payload_bytes,
+    quantize,
+)
 from asgrad.kernels import inlined
 from asgrad.kernels.vectors import flattened
 
@@ -22,10 +28,12 @@ def download_type(f: Any) -> Any:
 
 @inlined
 def publish_model(format, x, x_new, residual, payload):
-    """Replace the optimizer's result `x_new` with x + Q(e), where e = `residual` + x_new − x.
+    """Round a server step to what the compressed download can convey, with error feedback.
 
-    The arrays have shape (dim, n_lanes) and must not overlap. `payload` receives Q(e) of lane 0.
-    Each block is finished while it is in the cache, so memory is traversed once.
+    The optimizer's result `x_new` becomes x + Q(e), where Q is the quantizer of `format` and
+    e = `residual` + x_new − x. The arrays have one column per replayed model and must not overlap.
+    `payload` receives Q(e) of column 0. Each block of values is finished while it is in the cache,
+    so memory is traversed once.
     """
     for first in range(0, x.shape[0], BLOCK):
         end, message = first + BLOCK, payload[block_offset(format, first) :]
@@ -68,7 +76,7 @@ class Download:
     reference: ClassVar[str] = "error feedback on model differences"
 
     def __post_init__(self) -> None:
-        wire_formats.format_index(self.format)
+        format_index(self.format)
 
     def n_bytes(self, dim: int, itemsize: int) -> int:
         """Return the size of one step's payload in bytes.
@@ -80,4 +88,4 @@ class Download:
         itemsize : int
             Bytes per uncompressed parameter. Neither format depends on it.
         """
-        return wire_formats.payload_bytes(self.format, dim)
+        return payload_bytes(self.format, dim)

@@ -11,7 +11,7 @@ _PREFETCH_DISTANCE = 16  # in coordinates
 
 @inlined
 def _add_residual(g, error):
-    """Write a = g + e to both `g` and `error`."""
+    """Add the residual `error` to the gradient `g`, and store the sum in both arrays."""
     flat_g, flat_error = flattened(g), flattened(error)
     for i in range(flat_g.size):
         total = flat_g[i] + flat_error[i]
@@ -21,7 +21,7 @@ def _add_residual(g, error):
 
 @inlined
 def _update_residual(error, g):
-    """Set e = a − C(a), where `error` holds a and `g` holds C(a)."""
+    """Subtract the compressed gradient `g` from the uncompressed one in `error`, in place."""
     flat_g, flat_error = flattened(g), flattened(error)
     for i in range(flat_g.size):
         flat_error[i] -= flat_g[i]
@@ -29,7 +29,10 @@ def _update_residual(error, g):
 
 @inlined
 def _update_residual_sparse(error, g, listed):
-    """Set e = a − C(a), where C(a) is zero outside the `listed` coordinates."""
+    """Subtract the sparsified gradient `g` from `error`, visiting only its nonzero coordinates.
+
+    listed[0] is the number of these coordinates, and their indices follow.
+    """
     flat_g, flat_error, lanes = flattened(g), flattened(error), g.shape[1]
     for i in range(listed[0]):
         ahead = listed[min(1 + i + _PREFETCH_DISTANCE, listed[0])] * lanes

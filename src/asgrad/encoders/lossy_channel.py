@@ -1,5 +1,5 @@
 # mypy: allow-untyped-defs
-"""Selection of the messages that are lost or delayed."""
+"""Base class of encoders that lose or delay messages, and the choice of those messages."""
 
 from __future__ import annotations
 

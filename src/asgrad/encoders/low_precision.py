@@ -1,5 +1,5 @@
 # mypy: allow-untyped-defs
-"""Encoders that send gradients in the bf16 and int8 formats of `asgrad.encoders.wire_formats`."""
+"""The `Int8` and `BFloat16` encoders; `wire_formats` defines their payloads."""
 
 from __future__ import annotations
 
@@ -8,9 +8,17 @@ from typing import ClassVar
 
 import numpy as np
 
-from asgrad.encoders import wire_formats
 from asgrad.encoders.base import Encoder
-from asgrad.encoders.wire_formats import BLOCK, add_dequantized, block_offset, quantize
+from asgrad.encoders.wire_formats import (
+    BLOCK,
+    INT8_LEVELS,
+    add_decoded,
+    add_dequantized,
+    block_offset,
+    format_index,
+    payload_bytes,
+    quantize,
+)
 from asgrad.errors import check_flag
 from asgrad.kernels import inlined
 from asgrad.kernels.vectors import flattened
@@ -18,7 +26,7 @@ from asgrad.kernels.vectors import flattened
 
 @inlined
 def _round(format, values, payload):
-    """Write the payload of `values`, and replace them with its decoded values."""
+    """Round `values` in place to int8 or bf16 precision, and write their bytes to `payload`."""
     quantize(format, values, payload)
     for i in range(values.size):
         values[i] = -0.0  # adding to −0 keeps every bit, including the sign of a zero
@@ -27,7 +35,7 @@ def _round(format, values, payload):
 
 @inlined
 def _encode(parameters, g, worker, draw, key, memory, scratch):
-    """Round `g` block by block, and leave the last lane's payload in `scratch`."""
+    """Round each gradient (column) of `g` to int8 or bf16; `scratch` gets the last's bytes."""
     format = int(parameters[0])
     for first in range(0, g.shape[0], BLOCK):
         block, payload = g[first : first + BLOCK], scratch.view(np.uint8)
@@ -40,7 +48,7 @@ def _encode(parameters, g, worker, draw, key, memory, scratch):
 
 @dataclass(frozen=True)
 class _WireEncoder(Encoder):
-    """Base class of the encoders whose payload is in a wire format."""
+    """Base class of the encoders that send gradients in the int8 or bf16 format."""
 
     feedback: bool = True
 
@@ -52,20 +60,20 @@ class _WireEncoder(Encoder):
         check_flag(type(self).__name__, "feedback", self.feedback)
 
     def parameters(self) -> np.ndarray:
-        """Return the kernel's parameter array, which holds the index of the format."""
-        return np.array([float(wire_formats.format_index(self.wire_format))])
+        """Return the kernel's parameter array, which selects the int8 or bf16 format."""
+        return np.array([float(format_index(self.wire_format))])
 
     def n_scratch(self, dim: int) -> int:
-        """Return the size of the payload in int64 values."""
-        return -(-wire_formats.payload_bytes(self.wire_format, dim) // 8)
+        """Return the int64 length of the scratch buffer, which receives the payload."""
+        return -(-payload_bytes(self.wire_format, dim) // 8)
 
     def n_bytes(self, dim: int, itemsize: int) -> int:
         """Return the size of the payload in bytes, which does not depend on `itemsize`."""
-        return wire_formats.payload_bytes(self.wire_format, dim)
+        return payload_bytes(self.wire_format, dim)
 
     @property
     def is_deterministic(self) -> bool:
-        """Always True."""
+        """True, because values are rounded to the nearest representable one."""
         return True
 
     def pack(self, g: np.ndarray, scratch: np.ndarray) -> bytes:
@@ -75,7 +83,7 @@ class _WireEncoder(Encoder):
     def unpack(self, code: bytes, dim: int, dtype: str) -> np.ndarray:
         """Decode a payload into a gradient of shape (dim, 1)."""
         g = np.full(dim, -0.0, dtype)
-        wire_formats.add_decoded(self.wire_format, np.frombuffer(code, np.uint8), g)
+        add_decoded(self.wire_format, np.frombuffer(code, np.uint8), g)
         return g.reshape(dim, 1)
 
 
@@ -97,10 +105,11 @@ class Int8(_WireEncoder):
     wire_format: ClassVar[str] = "int8"
 
     def contraction(self, dim: int) -> float:
-        """Return (n − 1)/254²: a block's largest value is exact and the others err by s/2."""
-        return (min(dim, BLOCK) - 1) / (
-            2 * wire_formats.INT8_LEVELS
-        ) ** 2 + 2.0**-44  # s is a float32
+        """Return the bound (n − 1)/254² on the relative squared error, for blocks of n values.
+
+        A block's largest value is exact, and the others err by at most half its scale s.
+        """
+        return (min(dim, BLOCK) - 1) / (2 * INT8_LEVELS) ** 2 + 2.0**-44  # s is a float32
 
 
 @dataclass(frozen=True)
@@ -120,5 +129,5 @@ class BFloat16(_WireEncoder):
     wire_format: ClassVar[str] = "bf16"
 
     def contraction(self, dim: int) -> float:
-        """Return 2⁻¹⁶, the square of the largest relative rounding error."""
+        """Return 2⁻¹⁶, the square of bfloat16's largest relative rounding error."""
         return 2.0**-16

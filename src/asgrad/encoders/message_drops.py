@@ -56,9 +56,9 @@ class Drops(LossyChannel):
         object.__setattr__(self, "share", share)
 
     def parameters(self) -> np.ndarray:
-        """Return [p, 0], which selects independent drops in `message_fails`."""
+        """Return the kernel's parameters: the drop probability, and 0 for independent drops."""
         return np.array([self.share, 0.0])
 
     def contraction(self, dim: int) -> float:
-        """Return the drop probability p."""
+        """Return the expected relative squared error, which equals the drop probability."""
         return self.share

@@ -20,7 +20,7 @@ _BITS = {8: (52, np.uint64), 4: (23, np.uint32)}
 
 
 @inlined
-def _carry(bits, lanes, n_bits, exponent_mask, stream):
+def _round_mantissas(bits, lanes, n_bits, exponent_mask, stream):
     """Round stochastically by adding random bits to each mantissa and then clearing it.
 
     The probability of a carry into the exponent is proportional to the mantissa. Infinity and NaN,
@@ -36,13 +36,13 @@ def _carry(bits, lanes, n_bits, exponent_mask, stream):
 
 
 @inlined
-def _to_powers(parameters, g, worker, draw, key, memory, scratch):
+def _round_to_powers_of_two(parameters, g, worker, draw, key, memory, scratch):
     """Round each value to one of its two neighboring powers of two."""
     flat, lanes, stream = flattened(g), g.shape[1], encoder_stream(key, worker, draw)
     if g.itemsize == 8:
-        _carry(flat.view(np.uint64), lanes, 52, 0x7FF << 52, stream)
+        _round_mantissas(flat.view(np.uint64), lanes, 52, 0x7FF << 52, stream)
     else:
-        _carry(flat.view(np.uint32), lanes, 23, 0xFF << 23, stream)
+        _round_mantissas(flat.view(np.uint32), lanes, 23, 0xFF << 23, stream)
 
 
 @dataclass(frozen=True)
@@ -69,7 +69,7 @@ class Natural(Encoder):
     name: ClassVar[str] = "natural"
     reference: ClassVar[str] = "arXiv 1905.10988"
     sends_codes: ClassVar[bool] = True
-    kernel: ClassVar = _to_powers
+    kernel: ClassVar = _round_to_powers_of_two
 
     def __post_init__(self) -> None:
         check_flag("Natural", "feedback", self.feedback)
@@ -79,15 +79,15 @@ class Natural(Encoder):
         return np.zeros(0)
 
     def contraction(self, dim: int) -> float:
-        """Return the contraction factor, 1/8."""
+        """Return 1/8, the bound on the expected relative squared error of the rounding."""
         return 1 / 8
 
     def variance(self, dim: int) -> float:
-        """Return ω = 1/8."""
+        """Return 1/8, the bound on the variance of the rounding relative to ‖g‖²."""
         return 1 / 8
 
     def n_bytes(self, dim: int, itemsize: int) -> int:
-        """Return the payload size in bytes."""
+        """Return the size in bytes of the packed signs and exponents of `dim` values."""
         bits = 8 * itemsize - _BITS[itemsize][0]
         return 4 * n_packed(dim, bits)
 

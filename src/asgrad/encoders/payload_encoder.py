@@ -6,9 +6,9 @@ from collections.abc import Callable
 
 import numpy as np
 
-from asgrad.encoders import wire_formats
 from asgrad.encoders.base import Encoder, feedback_mode, n_state_blocks
 from asgrad.encoders.error_feedback import encode_job
+from asgrad.encoders.wire_formats import add_decoded, encode_with_feedback, payload_bytes
 from asgrad.kernels.vectors import is_finite
 
 
@@ -32,10 +32,13 @@ class PayloadEncoder:
         self._state = np.zeros((n_state_blocks(encoder), dim, 1), dtype)
 
     def encode(self, add_delta: Callable[[np.ndarray], None], draw: int) -> np.ndarray | None:
-        """Return the uint8 payload of a job, or None if its result contains NaN or infinity.
+        """Compress a job's model update into uint8 bytes; return None if it has NaN or infinity.
 
-        `add_delta` adds the pseudo-gradient to a flat array. With a wire format that array is the
-        residual itself, which saves a copy of the model.
+        `add_delta` adds the update (pseudo-gradient) to a flat array. With the int8 and bf16
+        formats that
+        array is the error feedback residual itself, which saves a copy of the model. `draw` is the
+        job's
+        index in the worker's random stream.
         """
         encoder, (_, dim, _) = self._encoder, self._state.shape
         wire_format = getattr(encoder, "wire_format", "")
@@ -46,8 +49,8 @@ class PayloadEncoder:
             self.reset()
             return None
         if wire_format:
-            payload = np.empty(wire_formats.payload_bytes(wire_format, dim), np.uint8)
-            wire_formats.encode_with_feedback(wire_format, delta[:, 0], payload)
+            payload = np.empty(payload_bytes(wire_format, dim), np.uint8)
+            encode_with_feedback(wire_format, delta[:, 0], payload)
             return payload
         if encoder is not None:
             scratch = np.zeros(encoder.n_scratch(dim), np.int64)
@@ -63,7 +66,7 @@ class PayloadEncoder:
         return delta[:, 0].view(np.uint8)
 
     def reset(self) -> None:
-        """Clear the encoder's state."""
+        """Zero the encoder's state, such as the residual of error feedback."""
         self._state[:] = 0
 
 
@@ -73,7 +76,7 @@ def decode_payload(
     """Return the pseudo-gradient in a payload of `PayloadEncoder` as a new (dim, 1) array."""
     if wire_format := getattr(encoder, "wire_format", ""):
         delta = np.zeros((dim, 1), dtype)
-        wire_formats.add_decoded(wire_format, payload, delta[:, 0])
+        add_decoded(wire_format, payload, delta[:, 0])
         return delta
     if encoder is not None and encoder.sends_codes:
         return np.require(encoder.unpack(payload.tobytes(), dim, dtype), requirements=["C", "W"])

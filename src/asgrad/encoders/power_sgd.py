@@ -73,7 +73,10 @@ def _orthonormalize(p, partials):
 
 @noinline
 def _power_step(values, n_columns, p, q, partials):
-    """Set P = orthonormalize(M Q), Q = Mᵀ P. Both are transposed; M's last row may be short."""
+    """Run one power iteration on the gradient matrix M: P = orthonormalize(M Q), Q = Mᵀ P.
+
+    `values` is M in row-major order, and its last row may be short. `p` and `q` are transposed.
+    """
     for c in range(q.shape[0]):
         for i in range(p.shape[1]):
             row = values[i * n_columns : (i + 1) * n_columns]
@@ -88,7 +91,7 @@ def _power_step(values, n_columns, p, q, partials):
 
 @noinline
 def _init_q(q, stream, offset, memory, lane):
-    """Load Q from the worker's state; replace zero columns, as at the start, by random ones."""
+    """Warm-start the low-rank factor Q from the worker's state; zero columns become random."""
     n_columns = q.shape[1]
     for c in range(q.shape[0]):
         magnitude = 0.0
@@ -103,7 +106,7 @@ def _init_q(q, stream, offset, memory, lane):
 
 @noinline
 def _reconstruct(parameters, scratch, out):
-    """Write M = P Qᵀ to `out` for every matrix in the payload."""
+    """Multiply the low-rank factors in `scratch`, writing each gradient matrix P Qᵀ to `out`."""
     factors, offset = scratch[_N_PARTIALS:].view(out.dtype), 0
     # Without matrices, `parameters` holds a single placeholder.
     for k in range(0, parameters.size - _CHUNK_FIELDS + 1, _CHUNK_FIELDS):
@@ -193,7 +196,7 @@ class PowerSGD(ChunkedEncoder):
         check_flag("PowerSGD", "reuse", self.reuse)
 
     def chunks(self, first: int, size: int, shape: tuple[int, ...]) -> list[tuple[int, ...]]:
-        """Return the tensor as (start, stop, columns, rank), if its factors are smaller."""
+        """Return [(start, stop, columns, rank)] for a tensor, or [] if factoring saves no space."""
         n_columns = size // shape[0] if shape else math.isqrt(size - 1) + 1
         n_rows = -(-size // n_columns)
         rank = min(self.rank, n_rows, n_columns)
@@ -210,20 +213,23 @@ class PowerSGD(ChunkedEncoder):
         return self._chunks.reshape(-1).astype(np.float64)
 
     def n_blocks(self) -> int:
-        """Return 1 if `reuse` is set, since Q fits in one model-sized block; otherwise 0."""
+        """Return the state vectors per worker: 1 to hold the factor Q with `reuse`, otherwise 0."""
         return int(self.reuse)
 
     def n_coded(self, dim: int, itemsize: int) -> int:
-        """Return the size of P and Q in bytes, for a model of `dim` values."""
+        """Return the size in bytes of the low-rank factors P and Q, for a model of `dim` values."""
         n_rows, n_columns, rank = self._matrix_sizes(dim)
         return int((rank * (n_rows + n_columns)).sum()) * itemsize
 
     def contraction(self, dim: int) -> float:
-        """Return the largest 1 − r/k over all matrices; NaN with `reuse`."""
+        """Return the bound on the relative squared error, or NaN with `reuse`.
+
+        It is the largest 1 − r/k over all matrices, for rank r and smaller matrix dimension k.
+        """
         n_rows, n_columns, rank = self._matrix_sizes(dim)
         worst = float((1 - rank / np.minimum(n_rows, n_columns)).max(initial=0.0))
         return math.nan if self.reuse else worst
 
     def distortion(self, dim: int) -> float:
-        """Return `contraction`, or 1 with `reuse`, where the projection may miss the gradient."""
+        """Return the bound on the relative squared error; with `reuse` it is 1, a total loss."""
         return 1.0 if self.reuse else self.contraction(dim)

@@ -44,7 +44,7 @@ class PrivateMomentum(Encoder):
         check_decay("PrivateMomentum", "momentum", self.momentum)
 
     def parameters(self) -> np.ndarray:
-        """Return the kernel's parameter array, [β]."""
+        """Return the momentum coefficient β as the kernel's parameter array."""
         return np.array([self.momentum])
 
     @property
@@ -53,12 +53,15 @@ class PrivateMomentum(Encoder):
         return 1.0 / (1.0 - self.momentum)
 
     def n_blocks(self) -> int:
-        """Return 1, for the momentum buffer."""
+        """Return 1: each worker stores one model-sized vector, its momentum buffer."""
         return 1
 
     @staticmethod
     def kernel(parameters, g, worker, draw, key, memory, scratch):
-        """Set m ← β m + g, and replace `g` by m."""
+        """Update the worker's momentum, m ← β m + g, and replace the gradient `g` by m.
+
+        `parameters`, `worker`, `draw`, `key`, `memory` and `scratch` are described in `Encoder`.
+        """
         momentum, m, flat = parameters[0], flattened(memory[0]), flattened(g)
         for i in range(m.size):
             m[i] = momentum * m[i] + flat[i]

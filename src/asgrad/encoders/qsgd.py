@@ -51,36 +51,39 @@ class QSGD(Bucketed):
 
     @property
     def n_levels(self) -> int:
-        """The number of positive levels, s."""
+        """The number s of positive quantization levels."""
         return self.levels
 
     @property
     def top(self) -> int:
-        """The highest level, 2 s; the levels represent the multiples −s to s."""
+        """The highest quantization level, 2 s; levels 0 to 2 s represent the multiples −s to s."""
         return 2 * self.levels
 
     @property
     def center(self) -> float:
-        """The level that represents 0, which is s."""
+        """The quantization level that represents 0, which is the middle one."""
         return float(self.levels)
 
     @property
     def shrinks(self) -> bool:
-        """True with error feedback, which would otherwise accumulate the quantization noise."""
+        """Whether the result is scaled down, which keeps error feedback from accumulating noise."""
         return self.feedback
 
     def _omega(self, dim: int) -> float:
-        """Return ω for the largest bucket."""
+        """Return QSGD's variance bound ω = min(n/s², √n/s), for s levels and bucket size n."""
         n = self.max_bucket_size(dim)
         return min(n / self.levels**2, math.sqrt(n) / self.levels)
 
     def contraction(self, dim: int) -> float:
-        """Return ω/(1 + ω) with feedback; otherwise ω if it is below 1, or NaN."""
+        """Return the bound on the relative squared error, or NaN if it is not below 1.
+
+        For QSGD's variance bound ω, it is ω/(1 + ω) with error feedback and ω without.
+        """
         omega = self._omega(dim)
         if self.feedback:
             return omega / (1 + omega)
         return omega if omega < 1 else math.nan
 
     def variance(self, dim: int) -> float:
-        """Return ω = min(n/s², √n/s); NaN with feedback, which makes the quantizer biased."""
+        """Return QSGD's variance bound ω; NaN with error feedback, which makes it biased."""
         return math.nan if self.feedback else self._omega(dim)

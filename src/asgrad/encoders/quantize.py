@@ -71,12 +71,12 @@ class Quantize(Bucketed):
 
     @property
     def n_levels(self) -> int:
-        """2^b − 1, the highest level."""
+        """The highest quantization level, 2^bits − 1."""
         return 2**self.bits - 1
 
     @property
     def offset(self) -> float:
-        """The rounding offset r."""
+        """The offset added before rounding down: 1/2 for "nearest", and otherwise `RANDOM`."""
         return RANDOM if self.rounding == "stochastic" else 0.5
 
     def chunks(self, first: int, size: int, shape: tuple[int, ...]) -> list[tuple[int, ...]]:
@@ -85,7 +85,10 @@ class Quantize(Bucketed):
         return super().chunks(first, size, shape) if is_compressed else []
 
     def distortion(self, dim: int) -> float:
-        """Return (n − 2)/(2 (2^b − 1)²), from a root mean square error of at most half a unit."""
+        """Return the bound (n − 2)/(2 (2^bits − 1)²) on the relative squared quantization error.
+
+        n is the largest bucket size. The root mean square error is at most half the level spacing.
+        """
         return max(self.max_bucket_size(dim) - 2, 0) / (2 * self.n_levels**2)
 
     @property
@@ -94,10 +97,10 @@ class Quantize(Bucketed):
         return self.rounding == "nearest"
 
     def contraction(self, dim: int) -> float:
-        """Return `distortion` if it is below 1, otherwise NaN."""
+        """Return the bound on the relative squared error if it is below 1, and otherwise NaN."""
         error = self.distortion(dim)
         return error if error < 1 else math.nan
 
     def variance(self, dim: int) -> float:
-        """Return `distortion` for stochastic rounding; NaN for "nearest", which is biased."""
+        """Return the relative variance bound of stochastic rounding; NaN for nearest rounding."""
         return self.distortion(dim) if self.rounding == "stochastic" else math.nan

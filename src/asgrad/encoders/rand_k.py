@@ -16,26 +16,26 @@ from asgrad.kernels.random import below, encoder_stream
 
 @inlined
 def _keep_random(parameters, g, worker, draw, key, memory, scratch):
-    """Keep K coordinates chosen by a partial shuffle, the same in all lanes; zero the rest."""
+    """Keep K random coordinates, the same in every gradient (column) of `g`; zero the rest."""
     dim, lanes = g.shape
     k = n_kept(parameters, dim)
     scratch[0] = k
-    picks, state = scratch[1 : dim + 1], scratch[dim + 1 :]
+    indices, state = scratch[1 : dim + 1], scratch[dim + 1 :]
     state[0], state[1] = encoder_stream(key, worker, draw), 0
     for i in range(dim):
-        picks[i] = i
+        indices[i] = i
     for i in range(min(k, dim - 1)):
         j = i + below(state, dim - i)
-        picks[i], picks[j] = picks[j], picks[i]
+        indices[i], indices[j] = indices[j], indices[i]
     if parameters[2] != 0:
         scale = dim / k
         for i in range(k):
             for lane in range(lanes):
-                g[picks[i], lane] *= scale
+                g[indices[i], lane] *= scale
     for i in range(k, dim):
         for lane in range(lanes):
             # x − x is 0 but preserves NaN and infinity as NaN
-            g[picks[i], lane] -= g[picks[i], lane]
+            g[indices[i], lane] -= g[indices[i], lane]
 
 
 @dataclass(frozen=True)
@@ -79,11 +79,11 @@ class RandK(Sparse):
 
     @property
     def is_unbiased(self) -> bool:
-        """Whether the kept coordinates are scaled by d/K."""
+        """Whether the kept coordinates are scaled up by dim/K, which makes the result unbiased."""
         return not self.feedback if self.unbiased is None else self.unbiased
 
     def parameters(self) -> np.ndarray:
-        """Return the kernel's parameters: K (or 0), the fraction K/d, and whether to scale."""
+        """Return the kernel's parameters: the kept count (or 0), kept fraction and scaling flag."""
         return np.append(super().parameters(), float(self.is_unbiased))
 
     def n_scratch(self, dim: int) -> int:
@@ -91,9 +91,9 @@ class RandK(Sparse):
         return 1 + dim + 2
 
     def contraction(self, dim: int) -> float:
-        """Return the contraction factor 1 − K/d; NaN for the unbiased variant."""
+        """Return the relative squared error, the share of coordinates dropped; NaN if scaled."""
         return np.nan if self.is_unbiased else 1 - self.n_kept(dim) / dim
 
     def variance(self, dim: int) -> float:
-        """Return ω = d/K − 1; NaN for the biased variant."""
+        """Return the relative variance dim/K − 1 for K kept coordinates; NaN if unscaled."""
         return dim / self.n_kept(dim) - 1 if self.is_unbiased else np.nan

@@ -42,9 +42,9 @@ class Sign(Bucketed):
 
     @property
     def is_deterministic(self) -> bool:
-        """Always True."""
+        """True, because sign compression uses no randomness."""
         return True
 
     def contraction(self, dim: int) -> float:
-        """Return 1 − 1/d, where d is the size of the largest tensor."""
+        """Return the bound 1 − 1/d on the relative squared error, for tensors of size <= d."""
         return 1 - 1 / self.max_bucket_size(dim)

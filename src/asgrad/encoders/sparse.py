@@ -18,7 +18,10 @@ _INDEX = np.dtype(np.int32)
 
 @inlined
 def n_kept(parameters, dim):
-    """Return K: parameters[0], or the fraction parameters[1] of `dim` if that is 0."""
+    """Return how many of `dim` coordinates a sparsifier keeps, at least one.
+
+    It is parameters[0], or the fraction parameters[1] of `dim` if parameters[0] is 0.
+    """
     k = int(parameters[0])
     if k == 0:
         k = int(parameters[1] * dim + 0.5)
@@ -69,7 +72,7 @@ class Sparse(Encoder):
         return self
 
     def parameters(self) -> np.ndarray:
-        """Return the kernel's parameters: K (or 0) and the fraction K/d."""
+        """Return the kernel's parameters: the count (or 0) and fraction of kept coordinates."""
         return np.array([self.k or 0, _DEFAULT_SHARE if self.share is None else self.share])
 
     def n_kept(self, dim: int) -> int:
@@ -77,7 +80,7 @@ class Sparse(Encoder):
         return int(n_kept.py_func(self.parameters(), dim))
 
     def n_bytes(self, dim: int, itemsize: int) -> int:
-        """Return the payload size in bytes."""
+        """Return the size in bytes of the indices and values of the kept coordinates."""
         return self.n_kept(dim) * (_INDEX.itemsize + itemsize)
 
     def pack(self, g: np.ndarray, scratch: np.ndarray) -> bytes:

@@ -103,13 +103,16 @@ def _check_arrays(caller: str, format: str, values: np.ndarray, payload: np.ndar
 
 @inlined
 def block_offset(format, first):
-    """Return the position in a payload of the block that starts with value number `first`."""
+    """Return the byte offset in a payload of the block that starts with value number `first`."""
     return 2 * first if format == BF16 else first + _SCALE_BYTES * (first // BLOCK)
 
 
 @noinline
 def quantize(format, residual, payload):
-    """Kernel of `encode_with_feedback`; `residual` may be strided and `payload` longer."""
+    """Quantize `residual` into `payload`, leaving the quantization error in `residual`.
+
+    This is `encode_with_feedback` without checks: `residual` may be strided and `payload` longer.
+    """
     if format == BF16:
         _quantize_bf16(residual, payload[: 2 * residual.size].view(np.uint16))
         return
@@ -119,7 +122,10 @@ def quantize(format, residual, payload):
 
 @noinline
 def add_dequantized(format, payload, out):
-    """Kernel of `add_decoded`; `out` may be strided and `payload` longer."""
+    """Decode a bf16 or int8 `payload` and add its values to `out`.
+
+    This is `add_decoded` without checks: `out` may be strided and `payload` longer.
+    """
     if format == BF16:
         halves = payload[: 2 * out.size].view(np.uint16)
         for i in range(out.size):
@@ -140,7 +146,7 @@ def _from_bf16(half):
 
 @inlined
 def _quantize_bf16(values, halves):
-    """Write the bf16 values to `halves`, and subtract them from `values`."""
+    """Round `values` to bf16 in `halves`, and leave the rounding errors in `values`."""
     for i in range(values.size):
         bits = np.float32(values[i]).view(np.int32)
         rounded = np.uint16((bits + 0x7FFF + ((bits >> 16) & 1)) >> 16)
@@ -152,7 +158,7 @@ def _quantize_bf16(values, halves):
 
 @inlined
 def _quantize_int8(values, block):
-    """Write one int8 block, and subtract its decoded values from `values`."""
+    """Quantize `values` into one int8 `block`, and leave the quantization errors in `values`."""
     # Magnitudes are ordered like their bits, with NaN last. Unlike a maximum of floats, a maximum
     # of integers is vectorized without fast-math.
     largest = np.int32(0)
@@ -161,14 +167,14 @@ def _quantize_int8(values, block):
     scale = np.int32(largest).view(np.float32) / np.float32(INT8_LEVELS)
     scale = np.float32(0) if scale < _MIN_SCALE else scale
     block[:_SCALE_BYTES].view(np.float32)[0] = scale
-    levels, kind = block[_SCALE_BYTES:], values.dtype.type
+    levels, float_type = block[_SCALE_BYTES:], values.dtype.type
     if not 0 < scale < np.inf:  # decodes to 0 · scale, which is 0 or NaN
         for i in range(values.size):
             levels[i] = 0
-            values[i] -= kind(0) * scale
+            values[i] -= float_type(0) * scale
         return
-    inverse = kind(1) / scale
+    inverse = float_type(1) / scale
     for i in range(values.size):
         level = np.int8(np.rint(values[i] * inverse))
         levels[i] = level
-        values[i] -= kind(level) * scale
+        values[i] -= float_type(level) * scale

@@ -41,7 +41,7 @@ UNSUPPORTED_PARTS = {
     "correction": "each gradient is applied to the model at which it was computed",
     "optimizer": "there is no server optimizer and each worker updates its own model",
 }
-"""Kinds of recipe parts that gossip methods do not support, with the reason for each."""
+"""Kinds of recipe components that gossip methods do not support, with the reason for each."""
 
 
 def rule_type(f: Any) -> Any:
@@ -66,7 +66,10 @@ def rule_type(f: Any) -> Any:
 
 @inlined
 def plain_step(parameters, turn, n_turns, minus_gamma, sent, mixed, state, g):
-    """Apply x − γ g. The replay loop fuses this default rule with the mixing."""
+    """Take a plain SGD step from the mixed model; the default rule of gossip methods.
+
+    The replay loop recognizes this rule and fuses it with the mixing.
+    """
     add_scaled(mixed[0], minus_gamma, g)
 
 
@@ -106,25 +109,30 @@ class Gossip(AnyMethod):
     tells_late: ClassVar[bool] = False
     """Whether a node needs the round's gradient before it can send its message."""
     tells_changes: ClassVar[bool] = False
-    """Whether the rule writes the change of the message to g, to be sent through the recipe's
-    encoder. The model is then the first private vector.
+    """Whether the rule writes the change of the message to g, for the recipe's encoder to compress.
+
+    The model is then the first private vector.
     """
     adds_up: ClassVar[bool] = False
     """Whether the first private vector accumulates everything that mixing has added to the model.
-    This requires `tells_late` and a message that contains only the model.
+
+    The method must send after computing its gradient (`tells_late`), and send only the model.
     """
     sequential: ClassVar[bool] = False
-    """Whether a step computes all its gradients first, and then gossips `exchanges` times. The rule
-    also runs after each exchange, with turn = n_turns, n_turns + 1, … and no new gradient. This
-    requires `tells_late` and a `period` of one step.
+    """Whether a step computes all its gradients first, and then gossips `exchanges` times.
+
+    The rule also runs after each exchange, with turn = n_turns, n_turns + 1, … and no new gradient.
+    The method must send after computing its gradients (`tells_late`), once per step.
     """
     in_pairs: ClassVar[bool] = False
     """Whether nodes average in pairs without waiting, instead of running in rounds."""
     lag: ClassVar[int] = 0
     """Number of steps by which a gradient's effect on the mean model is delayed."""
     strays_by_steps: ClassVar[bool] = False
-    """Whether models differ only by γ times gradients that are not yet mixed. Their root mean
-    square distance from the mean model is then at most 2 M t_mix γ.
+    """Whether the workers' models differ only by gradient steps that are not yet mixed.
+
+    Their root mean square distance from the mean model is then at most 2 M t_mix γ, for gradient
+    norm bound M and mixing time t_mix.
     """
     fault_tolerant: ClassVar[bool] = False
     """Whether the other workers continue while one is offline, instead of waiting for it.
@@ -184,33 +192,33 @@ class Gossip(AnyMethod):
         )
 
     def bound(self, network: Network) -> dict[str, float]:
-        """Return the constants derived from `network`, by name.
+        """Return the method's settings that depend on the graph `network`, such as rounds per step.
 
         They are stored in the trace header, so that a replay needs no eigenvalues.
         """
         return {}
 
     def turns(self, bound: Mapping[str, float]) -> int:
-        """Return the number of rounds per step, given the constants from `bound`."""
+        """Return the gossip rounds per step; `bound` holds the graph-dependent settings."""
         return int(bound.get("rounds", 1))
 
     def period(self, bound: Mapping[str, float]) -> int:
-        """Return the number of rounds between communications, given the constants from `bound`."""
+        """Return the rounds between communications; `bound` holds the graph-dependent settings."""
         return 1
 
     def exchanges(self, bound: Mapping[str, float]) -> int:
-        """Return the number of consecutive exchanges per communication, given `bound`.
+        """Return how many times in a row neighbors exchange messages when they communicate.
 
-        More than one requires `sequential`.
+        `bound` holds the graph-dependent settings. More than one exchange requires `sequential`.
         """
         return 1
 
     def pull(self) -> float:
-        """Return the fraction of the distance to W X that the models move in one round."""
+        """Return the consensus stepsize: how far models move toward their neighbors per round."""
         return 1.0
 
     def parameters(self, bound: Mapping[str, float]) -> np.ndarray:
-        """Return the float64 array passed to the rule, given the constants from `bound`."""
+        """Return the update rule's parameters; `bound` holds the graph-dependent settings."""
         return np.zeros(1)
 
 

@@ -24,7 +24,10 @@ from asgrad.theorems import Theorem, drifting
 
 @noinline
 def _consensus_step(x, g, sent, mixed, delta):
-    """Set x += δ (W x̂ − x̂), then g = x − x̂."""
+    """Move the model toward its neighbors' estimates, and write the change to be sent to `g`.
+
+    x += δ (W x̂ − x̂) and g = x − x̂, where x̂ = `sent` is the neighbors' estimate of the model.
+    """
     size = x.size
     model, change = flattened(x), flattened(g)
     estimate, mean = flattened(sent), flattened(mixed)
@@ -66,7 +69,7 @@ class Choco(Gossip):
     reference: ClassVar[str] = "arXiv 1902.00340"
     theorems: ClassVar[tuple[Theorem, ...]] = (drifting(),)
     left_out: ClassVar[float] = 0.0
-    """The constant c in E‖C(v) − v‖² <= c ‖v‖² that the theorem uses; set by `told_in`."""
+    """The theorem's bound c on the compression error, E‖C(v) − v‖² <= c ‖v‖²; set by `told_in`."""
     fault_tolerant: ClassVar[bool] = True
     refuses: ClassVar[Mapping[str, str]] = {
         k: v for k, v in UNSUPPORTED_PARTS.items() if k != "encoder"
@@ -111,7 +114,11 @@ class Choco(Gossip):
         return method
 
     def symbols(self, n_workers: int) -> dict[str, float]:
-        """Return A, N and Z (docs/reference/derivations.md); infinite if models may diverge."""
+        """Return the theorem's constants for how far the workers' models drift apart.
+
+        They are A, N and Z in docs/reference/derivations.md, and infinite if the models may
+        diverge.
+        """
         rates = self.share * (1.0 - get_network(self, n_workers).ends)
         max_rate, gap = float(rates.max()), float((1.0 - abs(1.0 - rates)).min())
         root, overshoot = math.sqrt(self.left_out), 2.0 / (2.0 - max_rate)
@@ -127,11 +134,15 @@ class Choco(Gossip):
         return self.share
 
     def parameters(self, bound: Mapping[str, float]) -> np.ndarray:
-        """Return the rule's parameter array, [δ]."""
+        """Return the consensus stepsize δ as the update rule's parameter array."""
         return np.array([self.share], np.float64)
 
     @staticmethod
     def rule(parameters, turn, n_turns, minus_gamma, sent, mixed, state, g):
-        """Set x ← x − γ g + δ (W x̂ − x̂), and write x − x̂ to g."""
+        """Take a gradient step and a consensus step, and write the change to be sent to `g`.
+
+        `parameters`, `turn`, `n_turns`, `minus_gamma`, `sent`, `mixed` and `state` are described in
+        `gossip.base.rule_type`.
+        """
         add_scaled(state[0], minus_gamma, g)
         _consensus_step(state[0], g, sent[0], mixed[0], parameters[0])

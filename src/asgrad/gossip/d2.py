@@ -59,9 +59,11 @@ class D2(Gossip):
     adds_up: ClassVar[bool] = True
 
     def bound(self, network: Network) -> dict[str, float]:
-        """Check that W is stable for D², and return an empty dictionary.
+        """Raise if D² would diverge on `network`; otherwise return {}, as D² needs no settings.
 
-        Along an eigenvector with eigenvalue μ, x⁺ = μ (2 x − x_prev), which grows if μ < −⅓.
+        Along an eigenvector of the mixing matrix with eigenvalue μ, x⁺ = μ (2 x − x_prev), which
+        grows if
+        μ < −⅓.
         """
         smallest = network.spectrum[0] if network.n_nodes <= MAX_SPECTRUM_NODES else 0.0
         if smallest < -1 / 3 - 1e-9:
@@ -72,7 +74,12 @@ class D2(Gossip):
         return {}
 
     def symbols(self, n_workers: int) -> dict[str, float]:
-        """Return A, N and Z (docs/reference/derivations.md), from W's extreme eigenvalues."""
+        """Return the theorem's constants for how far the workers' models drift apart.
+
+        They are A, N and Z in docs/reference/derivations.md, and follow from the extreme
+        eigenvalues of
+        the mixing matrix.
+        """
         mu = get_network(self, n_workers).ends
         margin = np.maximum(1.0 + 3.0 * mu, 0.0)
         with np.errstate(divide="ignore"):
@@ -84,6 +91,10 @@ class D2(Gossip):
 
     @staticmethod
     def rule(parameters, turn, n_turns, minus_gamma, sent, mixed, state, g):
-        """Set the outgoing message to x − γ g + c."""
+        """Set the outgoing message to the model after a step along `g`, plus D²'s correction term.
+
+        `parameters`, `turn`, `n_turns`, `minus_gamma`, `sent`, `mixed` and `state` are described in
+        `gossip.base.rule_type`.
+        """
         add_scaled(sent[0], minus_gamma, g)
         _add(sent[0], state[0])

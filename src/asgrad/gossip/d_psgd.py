@@ -53,5 +53,5 @@ class DPSGD(Gossip):
     rule: ClassVar[Callable] = plain_step
 
     def symbols(self, n_workers: int) -> dict[str, float]:
-        """Return the values of the symbols used in the theorem."""
+        """Return λ, the mixing matrix's second largest eigenvalue magnitude, for the theorem."""
         return {"λ": get_network(self, n_workers).eigenvalue}

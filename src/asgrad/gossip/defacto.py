@@ -14,7 +14,7 @@ from asgrad.gossip.base import Gossip, get_network
 from asgrad.graphs import Network
 from asgrad.kernels import compiled
 from asgrad.methods.base import RULE, MethodInit
-from asgrad.methods.batching import gather
+from asgrad.methods.batching import add_to_batch
 from asgrad.methods.decisions import assign
 from asgrad.theorems import Theorem, smooth
 
@@ -27,7 +27,7 @@ def _rule(state, worker, read_step, step, out):
     """Collect R gradients from every worker, then step with their mean."""
     counts = state[_COUNTS:]
     counts[worker] += 1
-    if gather(state, _TOTAL, _COUNT, out):
+    if add_to_batch(state, _TOTAL, _COUNT, out):
         for i in range(counts.size):
             counts[i] = 0
             assign(out, i)
@@ -78,7 +78,7 @@ class DeFacto(Gossip):
             check_integer("DeFacto", "rounds", self.rounds, minimum=1)
 
     def bound(self, network: Network) -> dict[str, float]:
-        """Return R under the key "rounds"."""
+        """Return {"rounds": R}, the number of gradients per worker and step on `network`."""
         return {"rounds": float(self.rounds or max(1, 2 * network.tree.height))}
 
     def begin(self, n_workers: int, seed: int) -> MethodInit:
@@ -89,15 +89,15 @@ class DeFacto(Gossip):
         return MethodInit(state, np.arange(n_workers), _rule, 0)
 
     def defaults(self, n_workers: int) -> str:
-        """Return the resolved default of R as a string; empty if `rounds` was given."""
+        """Describe the default of `rounds` for display; empty if the user set it."""
         if self.rounds is not None:
             return ""
         return f"R = {self.bound(get_network(self, n_workers))['rounds']:g}"
 
     def symbols(self, n_workers: int) -> dict[str, float]:
-        """Return the values of the symbols used in the theorems."""
+        """Return R, the gradients per worker and step, for use in the formulas of the theorem."""
         return {"R": self.bound(get_network(self, n_workers))["rounds"]}
 
     def period(self, bound: Mapping[str, float]) -> int:
-        """Return R, because workers communicate once per step."""
+        """Return the number of rounds in a step, because workers communicate once per step."""
         return self.turns(bound)

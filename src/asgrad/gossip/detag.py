@@ -12,7 +12,7 @@ import numpy as np
 
 from asgrad.errors import check_decay, check_flag, check_integer, check_type
 from asgrad.gossip.base import MAX_SPECTRUM_NODES, Gossip, get_network
-from asgrad.gossip.dsgt import track, tracking_constants
+from asgrad.gossip.dsgt import tracking_constants, update_tracker
 from asgrad.graphs import Network
 from asgrad.kernels import noinline
 from asgrad.kernels.vectors import add_scaled, copy_columns, flattened, set_zero
@@ -41,7 +41,7 @@ def _accelerate(mixed, sent, before, eta):
 
 @noinline
 def _add_momentum(v, beta, last):
-    """Add β last to `v` in place."""
+    """Add `beta` times the previous phase's momentum `last` to the mean gradient `v`, in place."""
     size = v.size
     new, old = flattened(v), flattened(last)
     for i in range(size):
@@ -50,7 +50,7 @@ def _add_momentum(v, beta, last):
 
 @noinline
 def _accumulate_mean(total, g, n_turns):
-    """Add g/R to `total` in place."""
+    """Add g/n_turns to `total` in place, to build the mean of a phase's gradients."""
     size = g.size
     flat, part = flattened(total), flattened(g)
     for i in range(size):
@@ -72,7 +72,7 @@ class _AcceleratedTracking(Gossip):
             check_decay(type(self).__name__, "acceleration", self.acceleration)
 
     def bound(self, network: Network) -> dict[str, float]:
-        """Return R and η under the keys "rounds" and "acceleration"."""
+        """Return the gossip "rounds" per step and their momentum "acceleration" on `network`."""
         rounds = self.rounds or network.rounds
         eta = network.acceleration if self.acceleration is None else self.acceleration
         if network.n_nodes <= MAX_SPECTRUM_NODES:
@@ -80,7 +80,7 @@ class _AcceleratedTracking(Gossip):
         return {"rounds": float(rounds), "acceleration": float(eta)}
 
     def defaults(self, n_workers: int) -> str:
-        """Return the resolved default parameters as a string; empty if all were given."""
+        """Describe the defaults of `rounds` and `acceleration`; empty if the user set both."""
         resolved = self.bound(get_network(self, n_workers))
         options = {"R": (self.rounds, "rounds"), "η": (self.acceleration, "acceleration")}
         return ", ".join(
@@ -163,9 +163,11 @@ class DeTAG(_AcceleratedTracking):
         return self.theorems[2:] if self.momentum else self.theorems[:2]
 
     def symbols(self, n_workers: int) -> dict[str, float]:
-        """Return the values of the symbols used in the theorems.
+        """Return the constants that the convergence theorems need, such as the rounds per step R.
 
-        A phase acts as one round of gradient tracking with transformed eigenvalues of W.
+        The R gossip rounds of a step act as one round of gradient tracking with transformed
+        eigenvalues
+        of the mixing matrix.
         """
         network = get_network(self, n_workers)
         rounds = self.rounds or network.rounds
@@ -202,12 +204,16 @@ class DeTAG(_AcceleratedTracking):
         return max(1, math.ceil(value_of(_MIN_ROUNDS.format("T"), symbols)))
 
     def parameters(self, bound: Mapping[str, float]) -> np.ndarray:
-        """Return the rule's parameter array, [η, β, gossiped]."""
+        """Return the update rule's parameters: `acceleration`, `momentum` and `gossiped`."""
         return np.array([bound["acceleration"], self.momentum, self.gossiped], np.float64)
 
     @staticmethod
     def rule(parameters, turn, n_turns, minus_gamma, sent, mixed, state, g):
-        """Accumulate the gradient and gossip once; step in the last round of the phase."""
+        """Accumulate the gradient `g` and gossip once; in the last round of a phase, take a step.
+
+        `parameters`, `turn`, `n_turns`, `minus_gamma`, `sent`, `mixed` and `state` are described in
+        `gossip.base.rule_type`.
+        """
         if turn == 0:
             set_zero(state[_SUM])
             copy_columns(state[_BEFORE], 0, sent[_COPY])
@@ -222,7 +228,7 @@ class DeTAG(_AcceleratedTracking):
         copy_columns(state[_MODEL], 0, mixed[_COPY])
         if parameters[_MOMENTUM] != 0:
             _add_momentum(state[_SUM], parameters[_MOMENTUM], state[_LAST])
-        track(mixed[_TRACKER], state[_SUM], state[_LAST])
+        update_tracker(mixed[_TRACKER], state[_SUM], state[_LAST])
 
 
 @dataclass(frozen=True)
@@ -258,24 +264,28 @@ class DeTAGStar(_AcceleratedTracking):
     sequential: ClassVar[bool] = True
 
     def period(self, bound: Mapping[str, float]) -> int:
-        """Return R, because workers communicate only after a phase's last gradient."""
+        """Return the rounds in a step, because workers communicate only after its last gradient."""
         return self.turns(bound)
 
     def exchanges(self, bound: Mapping[str, float]) -> int:
-        """Return R, the number of gossip rounds in a phase."""
+        """Return the number of consecutive gossip exchanges after each step, which is `rounds`."""
         return self.turns(bound)
 
     def symbols(self, n_workers: int) -> dict[str, float]:
-        """Return the theorem's constants; a phase is one round of `DSGT` with atc=True."""
+        """Return the theorem's constants, treating a step as one round of `DSGT(atc=True)`."""
         return tracking_constants(self._phase_eigenvalues(get_network(self, n_workers)), atc=True)
 
     def parameters(self, bound: Mapping[str, float]) -> np.ndarray:
-        """Return the rule's parameter array, [η]."""
+        """Return the gossip momentum η as the update rule's parameter array."""
         return np.array([bound["acceleration"]])
 
     @staticmethod
     def rule(parameters, turn, n_turns, minus_gamma, sent, mixed, state, g):
-        """Accumulate R gradients and step; in the later turns, accelerate the gossip."""
+        """Accumulate the gradient `g` and step after the last; later calls run the gossip.
+
+        `parameters`, `turn`, `n_turns`, `minus_gamma`, `sent`, `mixed` and `state` are described in
+        `gossip.base.rule_type`.
+        """
         total, last, before = state[0], state[1], state[2:]
         if turn >= n_turns:
             _accelerate(mixed, sent, before, parameters[_ACCELERATION])
@@ -284,7 +294,7 @@ class DeTAGStar(_AcceleratedTracking):
             set_zero(total)
         _accumulate_mean(total, g, n_turns)
         if turn + 1 == n_turns:
-            track(mixed[_TRACKER], total, last)
+            update_tracker(mixed[_TRACKER], total, last)
             add_scaled(mixed[_COPY], minus_gamma, mixed[_TRACKER])
             copy_columns(before[_COPY], 0, mixed[_COPY])
             copy_columns(before[_TRACKER], 0, mixed[_TRACKER])

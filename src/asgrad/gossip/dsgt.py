@@ -42,8 +42,11 @@ def tracking_constants(eigenvalues: np.ndarray, *, atc: bool) -> dict[str, float
 
 
 @noinline
-def track(y, g, last):
-    """Update the tracker in place: y += g − last, then last = g."""
+def update_tracker(y, g, last):
+    """Update the gradient tracker `y` in place with the change of gradient: y += g − last.
+
+    `last` then receives `g`.
+    """
     size = g.size
     tracker, new, old = flattened(y), flattened(g), flattened(last)
     for i in range(size):
@@ -88,11 +91,16 @@ class DSGT(Gossip):
         object.__setattr__(self, "tells_late", self.atc)
 
     def symbols(self, n_workers: int) -> dict[str, float]:
-        """Return the values of the symbols used in the theorem."""
+        """Return the theorem's constants A, N and Z, from the mixing matrix's eigenvalues."""
         return tracking_constants(get_network(self, n_workers).ends, atc=self.atc)
 
     @staticmethod
     def rule(parameters, turn, n_turns, minus_gamma, sent, mixed, state, g):
-        """Set y = W y + g − g_prev and x = W x − γ y; with `atc`, W is applied afterward."""
-        track(mixed[1], g, state[0])
+        """Update the mixed gradient tracker with the new gradient `g`, and step along the tracker.
+
+        With `atc`, the mixing happens afterward. `parameters`, `turn`, `n_turns`, `minus_gamma`,
+        `sent`,
+        `mixed` and `state` are described in `gossip.base.rule_type`.
+        """
+        update_tracker(mixed[1], g, state[0])
         add_scaled(mixed[0], minus_gamma, mixed[1])

@@ -54,7 +54,10 @@ class LocalGossip(Gossip):
         return self.every
 
     def symbols(self, n_workers: int) -> dict[str, float]:
-        """Return A, N and Z as defined in docs/reference/derivations.md."""
+        """Return the theorem's constants for how far the workers' models drift apart.
+
+        They are A, N and Z in docs/reference/derivations.md.
+        """
         h, eigenvalue = self.every, get_network(self, n_workers).eigenvalue
         residual = h * eigenvalue / (1.0 - eigenvalue)  # contribution of all earlier periods
         return {

@@ -48,6 +48,6 @@ def normalize_edges(pairs: np.ndarray, n_nodes: int) -> np.ndarray:
     pairs = np.sort(np.asarray(pairs, np.int64).reshape(-1, 2), axis=1)
     pairs = pairs[pairs[:, 0] != pairs[:, 1]]
     keys = np.sort(pairs[:, 0] * n_nodes + pairs[:, 1])
-    # np.unique hashes, which can take 10 seconds
+    # Duplicates are removed by sorting, because np.unique hashes, which can take 10 seconds.
     keys = keys[np.diff(keys, prepend=-1) > 0]
     return np.stack(np.divmod(keys, n_nodes), axis=1)

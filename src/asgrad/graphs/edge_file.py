@@ -63,7 +63,7 @@ class EdgeFile(NamedTuple):
         return edges, None if self.weights is None else self._edge_weights(pairs, edges, n_nodes)
 
     def _starts_with_counts(self, n_nodes: int) -> bool:
-        """Return True if the first pair is the number of nodes and edges, not an edge."""
+        """Return True if the file starts with the numbers of nodes and edges, not an edge."""
         first, rest = self.pairs[0].tolist(), self.pairs[1:]
         if self.n_nodes or self.weights is not None or first != [n_nodes, len(rest)]:
             return False
@@ -118,7 +118,7 @@ def read_edge_file(path: str | Path) -> EdgeFile:
     header: list[str] = []
     n_nodes = None
     for number, line in enumerate(StringIO(text, newline=None), 1):
-        words = _split(line)
+        words = _split_fields(line)
         if not words:
             continue
         is_index = [bool(_INDEX.fullmatch(word)) and float(word).is_integer() for word in words[:2]]
@@ -153,8 +153,8 @@ def read_edge_file(path: str | Path) -> EdgeFile:
     return EdgeFile(str(path), pairs, np.array(weights) if has_weights else None, n_nodes)
 
 
-def _split(line: str) -> list[str]:
-    """Return the fields of a line, without its comment."""
+def _split_fields(line: str) -> list[str]:
+    """Split a line of an edge file into its fields, ignoring any comment."""
     content = _ATTRIBUTES.sub(r" \1", re.split("[#%]", line, maxsplit=1)[0])
     words = content.translate(_SEPARATORS).split()
     if len(words) == 4:
@@ -163,13 +163,13 @@ def _split(line: str) -> list[str]:
 
 
 def _count_records(text: str, first: int) -> int:
-    """Return the number of lines with fields, from line number `first` on."""
+    """Count the lines of an edge file that are not blank or comments, from line `first` on."""
     lines = enumerate(StringIO(text, newline=None), 1)
-    return sum(bool(_split(line)) for number, line in lines if number >= first)
+    return sum(bool(_split_fields(line)) for number, line in lines if number >= first)
 
 
 def _parse_weight(word: str) -> float:
-    """Return a weight, or NaN if it is not a number."""
+    """Parse an edge weight; return NaN if it is not a number."""
     try:
         return float(word)
     except ValueError:
@@ -177,7 +177,7 @@ def _parse_weight(word: str) -> float:
 
 
 def _line_error(path: str | Path, number: int, expected: str, line: str) -> AsgradError:
-    """Return the error for an invalid line."""
+    """Return the error for a line of an edge file that does not have the `expected` content."""
     return AsgradError(
         f"Edges: {path}, line {number}: expected {expected}, got {short_repr(line.strip())}."
     )

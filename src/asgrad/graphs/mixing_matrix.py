@@ -147,10 +147,10 @@ class Network:
 
     def _check_mixing(self, caller: str) -> None:
         """Raise if gossip on this network would not reach consensus, that is, if λ = 1."""
-        from scipy.sparse import block_array
+        from scipy.sparse import block_array, diags_array
         from scipy.sparse.csgraph import connected_components
 
-        adjacency = self.matrix - _diagonal(self.own)
+        adjacency = self.matrix - diags_array(self.own)
         n_components = connected_components(adjacency, directed=False, return_labels=False)
         if n_components > 1:
             raise AsgradError(
@@ -177,12 +177,12 @@ class Network:
     @cached_property
     def matrix(self) -> Any:
         """The mixing matrix W as a float64 SciPy CSR array."""
-        from scipy.sparse import coo_array
+        from scipy.sparse import coo_array, diags_array
 
         i, j = self.edges.T
         indices = np.concatenate([i, j]), np.concatenate([j, i])
         off_diagonal = coo_array((np.tile(self.weights, 2), indices), (self.n_nodes, self.n_nodes))
-        return (off_diagonal + _diagonal(self.own)).tocsr()
+        return (off_diagonal + diags_array(self.own)).tocsr()
 
     @cached_property
     def spectrum(self) -> np.ndarray:
@@ -207,7 +207,11 @@ class Network:
 
     @cached_property
     def eigenvalue(self) -> float:
-        """λ = max(|λ_2|, |λ_n|). For large graphs it is estimated, to a relative error near 10⁻³.
+        """λ = max(|λ_2|, |λ_n|), the factor by which a gossip round shrinks disagreement at worst.
+
+        λ_2 and λ_n are the second largest and the smallest eigenvalue of the mixing matrix. For
+        large
+        graphs λ is estimated, to a relative error near 10⁻³.
 
         Raises
         ------
@@ -228,7 +232,10 @@ class Network:
         return value
 
     def _estimate_eigenvalue(self) -> float:
-        """Estimate λ by Lanczos iteration, or by shift-invert if the spectral gap is small."""
+        """Estimate the second largest eigenvalue magnitude of a large mixing matrix.
+
+        It uses Lanczos iteration, or shift-invert if the spectral gap is small.
+        """
         from scipy.linalg import eigh_tridiagonal
         from scipy.sparse.linalg import ArpackNoConvergence, LinearOperator, eigsh
 
@@ -261,7 +268,10 @@ class Network:
 
     @cached_property
     def ends(self) -> np.ndarray:
-        """The array (λ_n, λ_2). For large graphs, a lower bound on λ_n and λ are used instead."""
+        """The smallest and the second largest eigenvalue of the mixing matrix, as an array.
+
+        For large graphs, a lower bound and the estimate `eigenvalue` are used instead.
+        """
         if self.n_nodes == 1:
             return np.zeros(2)
         if self.shape is not None or self.n_nodes <= _DENSE_THRESHOLD:
@@ -316,7 +326,8 @@ class Network:
     @property
     def acceleration(self) -> float:
         """The momentum of accelerated gossip, η = (1 − √(1 − λ²))/(1 + √(1 − λ²))."""
-        return acceleration(self.eigenvalue)
+        root = math.sqrt(max(0.0, 1.0 - self.eigenvalue**2))
+        return (1.0 - root) / (1.0 + root)
 
     def contraction(self, rounds: int, acceleration: float | None = None) -> float:
         """Return the worst-case factor by which R accelerated rounds scale the consensus error.
@@ -359,12 +370,6 @@ class Network:
         return values
 
 
-def acceleration(eigenvalue: float) -> float:
-    """Return η = (1 − √(1 − λ²))/(1 + √(1 − λ²))."""
-    root = math.sqrt(max(0.0, 1.0 - eigenvalue**2))
-    return (1.0 - root) / (1.0 + root)
-
-
 def parse_graph(caller: str, spec: Any) -> Graph:
     """Return the `Graph` for a `Network` or for any argument that `Network.of` accepts."""
     if isinstance(spec, Network):
@@ -399,10 +404,3 @@ def check_weights(caller: str, weights: str, slack: float) -> None:
     check_choice("weights", weights, WEIGHTS)
     if not check_positive(caller, "slack", slack) <= 1:
         raise AsgradError(f"{caller}: slack must lie in (0, 1], got {slack:g}.")
-
-
-def _diagonal(numbers: np.ndarray) -> Any:
-    """Return a sparse diagonal matrix."""
-    from scipy.sparse import dia_array
-
-    return dia_array((numbers[None], [0]), (numbers.size, numbers.size))

@@ -42,11 +42,11 @@ class Ring(_GridGraph):
     name: ClassVar[str] = "ring"
 
     def shape(self, n_nodes: int) -> tuple[int, ...]:
-        """Return the one-dimensional grid (n_nodes,)."""
+        """Return the ring as a one-dimensional periodic grid, (n_nodes,)."""
         return (n_nodes,)
 
     def ways(self, n_nodes: int) -> Iterable[tuple[int, ...]]:
-        """Return the offset 1."""
+        """Return the neighbor offset of a ring: each node is joined to the next."""
         return [(1,)]
 
 
@@ -57,7 +57,7 @@ class Complete(Ring):
     name: ClassVar[str] = "complete"
 
     def ways(self, n_nodes: int) -> Iterable[tuple[int, ...]]:
-        """Return all offsets up to n_nodes / 2."""
+        """Return all neighbor offsets up to n_nodes / 2, which joins every pair of nodes."""
         check_memory("Complete", f"the edges of {n_nodes} nodes", 48.0 * n_nodes**2, "use a ring")
         return [(offset,) for offset in range(1, n_nodes // 2 + 1)]
 
@@ -69,7 +69,7 @@ class Exponential(Ring):
     name: ClassVar[str] = "exponential"
 
     def ways(self, n_nodes: int) -> Iterable[tuple[int, ...]]:
-        """Return the powers of two below the number of nodes."""
+        """Return the neighbor offsets 1, 2, 4, … below the number of nodes."""
         return [(1 << k,) for k in range((n_nodes - 1).bit_length())]
 
 
@@ -93,7 +93,7 @@ class Torus(_GridGraph):
             check_integer("Torus", "rows", self.rows, minimum=1)
 
     def shape(self, n_nodes: int) -> tuple[int, ...]:
-        """Return the numbers of rows and columns."""
+        """Return the numbers of rows and columns of the torus with `n_nodes` nodes."""
         root = math.isqrt(n_nodes)
         rows = self.rows or next(k for k in range(root, 0, -1) if n_nodes % k == 0)
         if n_nodes % rows:
@@ -103,7 +103,7 @@ class Torus(_GridGraph):
         return rows, n_nodes // rows
 
     def ways(self, n_nodes: int) -> Iterable[tuple[int, ...]]:
-        """Return the offsets of one row and one column."""
+        """Return the neighbor offsets of a torus: the next row and the next column."""
         return [(1, 0), (0, 1)]
 
 
@@ -114,7 +114,7 @@ class Hypercube(_GridGraph):
     name: ClassVar[str] = "hypercube"
 
     def shape(self, n_nodes: int) -> tuple[int, ...]:
-        """Return a grid with one axis of length 2 per bit."""
+        """Return the hypercube as a grid with one axis of length 2 per bit of a node's index."""
         n_bits = n_nodes.bit_length() - 1
         if n_nodes != 1 << n_bits:
             raise AsgradError(
@@ -124,6 +124,6 @@ class Hypercube(_GridGraph):
         return (2,) * n_bits or (1,)
 
     def ways(self, n_nodes: int) -> Iterable[tuple[int, ...]]:
-        """Return a unit offset along each axis."""
+        """Return the neighbor offsets of a hypercube: one step along each axis."""
         n_bits = len(self.shape(n_nodes))
         return [tuple(int(bit == k) for bit in range(n_bits)) for k in range(n_bits)]

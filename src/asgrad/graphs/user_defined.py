@@ -42,7 +42,7 @@ class Edges(Graph):
 
     def __post_init__(self) -> None:
         if isinstance(self.edges, str | Path):
-            # a run may be repeated from another directory
+            # The path is absolute, because a run may be repeated from another directory.
             path = os.path.abspath(os.path.expanduser(self.edges))
             if os.path.exists(path) or not _PATH_WITH_CHECKSUM.fullmatch(path):
                 path += f"@{read_edge_file(self.edges).checksum}"
@@ -134,9 +134,9 @@ class Weighted(Graph):
         return np.array(self.weights, np.float64).reshape(-1, 3)[:, 2]
 
 
-def _read_verified(signed: str) -> EdgeFile:
+def _read_verified(path_with_checksum: str) -> EdgeFile:
     """Read the edge file named by "path@checksum"; raise if the checksum does not match."""
-    path, _, checksum = signed.rpartition("@")
+    path, _, checksum = path_with_checksum.rpartition("@")
     file = read_edge_file(path)
     if file.checksum != checksum:
         raise AsgradError(
@@ -177,8 +177,9 @@ def _from_networkx(given: Any) -> Any:
 def sort_node_names(names: Iterable[Any]) -> list[Any]:
     """Return node names in the order in which workers are numbered.
 
-    Integers are sorted numerically and other strings alphabetically, like the owners in a split and
-    the workers in a table of times. Names of other types keep their order.
+    Integers are sorted numerically and other strings alphabetically, like the data owners in a
+    split
+    and the workers in a table of times. Names of other types keep their order.
     """
     nodes = list(names)
     # networkx reads node names from files as strings

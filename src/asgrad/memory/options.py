@@ -67,5 +67,5 @@ class SharedMemory:
 
     @property
     def times_label(self) -> str:
-        """Label of the worker times in the trace header."""
+        """The trace header's description of the worker times: "measured:" and the scheme."""
         return f"measured:{self.scheme.label}"

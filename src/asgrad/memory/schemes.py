@@ -59,7 +59,7 @@ class Scheme(ABC):
     name: ClassVar[str] = ""
     reference: ClassVar[str] = ""
     kind: ClassVar[int]
-    """Code of the update protocol in the compiled thread loop."""
+    """The update protocol's constant in `memory.constants`, for the compiled thread loop."""
     is_consistent: ClassVar[bool] = False
     """Whether every read returns a complete model version, which makes the run replayable."""
 
@@ -68,11 +68,14 @@ class Scheme(ABC):
     knows_delays: ClassVar[bool] = True
     """Whether a thread knows the delay of a gradient when it applies it."""
     lag: ClassVar[str] = "τ_max + P − 1"
-    """Formula for the maximum number of steps by which a view differs from the model."""
+    """Formula for the most steps by which the model that a thread read lags the shared one."""
 
     @property
     def why_unbounded(self) -> str:
-        """Reason why delays do not bound the view-to-model distance, or "" if they do."""
+        """Reason why the delays do not bound a thread's read error; empty if they do.
+
+        The read error is the distance between the model that the thread read and the shared model.
+        """
         return ""
 
     @property
@@ -101,17 +104,17 @@ class Scheme(ABC):
 
     @property
     def n_copies(self) -> int:
-        """Number of model copies that are averaged."""
+        """Number of model copies that thread groups update and average; 1 without groups."""
         return self.settings().get(GROUPS, 1)
 
     @property
     def takes_all(self) -> bool:
-        """Whether every gradient is applied in full, not restricted to a block."""
+        """Whether every gradient updates all coordinates, rather than only its thread's block."""
         return BLOCKS not in self.settings()
 
     @property
     def needs_same_data(self) -> bool:
-        """Whether each coordinate is updated from the data of a single thread only."""
+        """Whether threads need IID data, because each coordinate is trained by one thread only."""
         return self.settings().get(BLOCKS) == OWN_BLOCK
 
     @property
@@ -120,11 +123,14 @@ class Scheme(ABC):
         return label(self)
 
     def n_places(self, n_threads: int) -> int:
-        """Return the number of model-sized slots to allocate for `n_threads` threads."""
+        """Return the number of model-sized vectors to allocate for `n_threads` threads."""
         return 1 + n_threads
 
     def places(self, worker: int, n_threads: int) -> tuple[int, int]:
-        """Return the slot that thread `worker` of `n_threads` updates and the slot of its view."""
+        """Return the indices of two model-sized vectors used by thread `worker` of `n_threads`.
+
+        The thread writes its updates to the first, and computes its gradients at the second.
+        """
         return 0, 1 + worker
 
     def mates(self, worker: int, n_threads: int) -> range:
@@ -156,7 +162,7 @@ class Scheme(ABC):
         return worker * size, dim if worker == n_threads - 1 else (worker + 1) * size
 
     def settings(self) -> dict[int, int]:
-        """Return the scheme's entries of the settings array, keyed by `memory.constants` index."""
+        """Return the scheme's options for the compiled loop, keyed by `memory.constants` index."""
         return {KIND: self.kind}
 
 
@@ -179,7 +185,7 @@ class Hogwild(Scheme):
 
     @property
     def why_unbounded(self) -> str:
-        """Reason for unbounded views: a thread can be preempted between its read and its write."""
+        """Why delays do not bound the read error: a preempted thread overwrites later updates."""
         return "a write may undo any number of others"
 
 
@@ -260,15 +266,15 @@ class Leashed(Scheme):
             check_integer("Leashed", "max_retries", self.max_retries, minimum=0, maximum=NEVER - 1)
 
     def n_places(self, n_threads: int) -> int:
-        """Return three slots per thread, plus one for the supervisor to read the model."""
+        """Return the model-sized vectors to allocate: three per thread, and one for evaluation."""
         return 3 * n_threads + 1
 
     def places(self, worker: int, n_threads: int) -> tuple[int, int]:
-        """Return (0, 0): threads start from the published slot and own no fixed slots."""
+        """Return vector 0 for writing and reading; threads start there and own no fixed vector."""
         return 0, 0
 
     def settings(self) -> dict[int, int]:
-        """Return the protocol code and the retry limit T_p."""
+        """Return the compiled loop's options: the update protocol and the retry limit."""
         retries = NEVER if self.max_retries == math.inf else int(self.max_retries)
         return {KIND: self.kind, MAX_RETRIES: retries}
 
@@ -312,27 +318,31 @@ class Downpour(Scheme):
     def lags(
         self, step: np.ndarray, read_step: np.ndarray, worker: np.ndarray, n_threads: int
     ) -> np.ndarray:
-        """Return τ + (P − 2) i, where i counts the earlier steps merged in the same exchange."""
+        """Return a bound on how many steps each gradient's local model differs from the shared one.
+
+        The bound is τ + (P − 2) i for delay τ and P threads, where i counts the earlier steps that
+        were
+        merged in the same exchange.
+        """
         order = np.argsort(step)
         starts_exchange = np.diff(read_step[order], prepend=-1) != 0
-        starts_exchange |= (
-            np.diff(worker[order], prepend=-1) != 0
-        )  # initially all threads read step 0
+        # A change of thread also starts one, because initially all threads read step 0.
+        starts_exchange |= np.diff(worker[order], prepend=-1) != 0
         index = np.arange(step.size)
         ahead = np.empty(step.size, np.int64)
         ahead[order] = index - np.maximum.accumulate(np.where(starts_exchange, index, 0))
         return step - read_step + (n_threads - 2) * ahead
 
     def n_places(self, n_threads: int) -> int:
-        """Return three slots per thread, plus one for the shared model."""
+        """Return the model-sized vectors to allocate: three per thread, plus the shared model."""
         return 1 + VECTORS_PER_THREAD * n_threads
 
     def places(self, worker: int, n_threads: int) -> tuple[int, int]:
-        """Return the slot of the local copy twice: a thread reads the copy that it updates."""
+        """Return the index of the thread's local model twice, since it reads what it updates."""
         return 1 + worker, 1 + worker
 
     def settings(self) -> dict[int, int]:
-        """Return the protocol code and the exchange interval K."""
+        """Return the compiled loop's options: the update protocol and the exchange interval."""
         return {KIND: self.kind, PERIOD: self.every}
 
 
@@ -364,7 +374,7 @@ class PASSM(Scheme):
         check_flag("PASSM", "alternate", self.alternate)
 
     def settings(self) -> dict[int, int]:
-        """Return the protocol code and the block mode."""
+        """Return the compiled loop's options: the update protocol and the block to write."""
         if self.alternate:
             return {KIND: ATOMIC, BLOCKS: ALTERNATING}
         return {KIND: HOGWILD, BLOCKS: OWN_BLOCK}
@@ -440,13 +450,13 @@ class LAP(Scheme):
 
     @property
     def why_unbounded(self) -> str:
-        """Reason for unbounded views if only a sample of the groups is averaged, otherwise ""."""
+        """Why delays do not bound the read error if groups are sampled; otherwise empty."""
         if self.sampled in (0, self.groups):
             return ""
         return "a group's updates may be left out of the averages for arbitrarily long"
 
     def n_places(self, n_threads: int) -> int:
-        """Return the number of slots for the group copies, the views and the averaging."""
+        """Return the model-sized vectors needed for group models, thread reads and averaging."""
         if n_threads < self.groups:
             raise AsgradError(
                 f"{type(self).__name__}: each of the {self.groups} groups needs a thread, got "
@@ -455,7 +465,7 @@ class LAP(Scheme):
         return 2 * self.groups + n_threads + 1
 
     def places(self, worker: int, n_threads: int) -> tuple[int, int]:
-        """Return the slot of the group's model copy and the slot of the thread's view."""
+        """Return the indices of the model that the thread's group updates and of its read copy."""
         return worker * self.groups // n_threads, self.groups + worker
 
     def mates(self, worker: int, n_threads: int) -> range:
@@ -464,7 +474,11 @@ class LAP(Scheme):
         return range(*(-(-index * n_threads // self.groups) for index in (group, group + 1)))
 
     def block(self, worker: int, dim: int, n_threads: int, shapes: Shapes = ()) -> tuple[int, int]:
-        """Return a thread's block within its group, aligned to tensors if there are enough."""
+        """Return the coordinate range that a thread updates with its partial gradients.
+
+        The threads of a group divide the model among them, at tensor boundaries if there are enough
+        tensors.
+        """
         mates = self.mates(worker, n_threads)
         sizes, rank = [size for size in map(math.prod, shapes) if size], mates.index(worker)
         if len(sizes) < len(mates):
@@ -473,7 +487,7 @@ class LAP(Scheme):
         return edges[rank], edges[rank + 1]
 
     def settings(self) -> dict[int, int]:
-        """Return the protocol code and the group options."""
+        """Return the compiled loop's options: atomic updates, and how the groups are averaged."""
         blocks = {BLOCKS: ALTERNATING, PARTIAL_FROM: self.partial_from} if self.partial else {}
         return {
             KIND: ATOMIC,

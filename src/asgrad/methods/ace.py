@@ -22,7 +22,7 @@ _N, _MISSING, _REPORTED = 0, 1, 2
 
 @compiled(RULE)
 def _rule(state, worker, read_step, step, out):
-    """Replace the worker's table entry; once the table is full, step with its mean."""
+    """Store the gradient as its worker's latest; once all have reported, step with the mean."""
     n = state[_N]
     clear(out, worker)
     hold(out, worker)
@@ -76,15 +76,15 @@ class ACE(CompiledMethod):
         check_flag("ACE", "wait", self.wait)
 
     def proven(self) -> tuple[Theorem, ...]:
-        """Return the applicable theorems, which require a gradient of every worker in each step."""
+        """Return the applicable theorems; they need `wait`, so that steps use all workers."""
         return self.theorems if self.wait else ()
 
     def symbols_of_run(self, run: AnyRun) -> dict[str, float]:
-        """Return D, the largest age of a gradient in any step that uses it.
+        """Return the theorems' constant D: the largest age of a gradient in any step that uses it.
 
-        D <= 2 τ_max unless a worker goes offline, in which case its gradient stays in the table.
-        Summary statistics cannot distinguish that case from gradients that were replaced before the
-        first step, so a run with unused gradients requires a trace.
+        D <= 2 τ_max unless a worker goes offline, in which case the server keeps using its last
+        gradient. Summary statistics cannot distinguish that case from gradients that were replaced
+        before the first step, so a run with unused gradients requires a trace.
         """
         if isinstance(run, Trace):
             rows = run.contributions
@@ -99,7 +99,7 @@ class ACE(CompiledMethod):
         return {"D": 2.0 * delays.tau_max}
 
     def begin(self, n_workers: int, seed: int) -> MethodInit:
-        """Return the initial state: an empty table and one job per worker at x_0."""
+        """Return the initial state: no stored gradients, and one job per worker at x_0."""
         state = np.zeros(_REPORTED + n_workers, np.int64)
         state[_N], state[_MISSING] = n_workers, n_workers if self.wait else 0
         return MethodInit(state, np.arange(n_workers), _rule, n_workers)

@@ -21,7 +21,7 @@ _EMPTY = -1
 
 @inlined
 def _remove_stale(state, read_steps, step, out):
-    """Clear the entries whose staleness exceeds the cap, and find the oldest remaining one."""
+    """Discard stored gradients older than `max_delay`, and find the oldest remaining one."""
     state[_OLDEST] = step
     for i in range(read_steps.size):
         if read_steps[i] == _EMPTY:
@@ -36,7 +36,7 @@ def _remove_stale(state, read_steps, step, out):
 
 @compiled(RULE)
 def _rule(state, worker, read_step, step, out):
-    """Replace the worker's entry, remove stale entries, and step with the mean of the others."""
+    """Store the gradient as its worker's latest, and step with the mean of all recent ones."""
     if step - read_step > state[_MAX_DELAY]:
         drop(out)
         assign(out, worker)
@@ -100,12 +100,12 @@ class ACED(CompiledMethod):
             check_integer("ACED", "max_delay", self.max_delay, minimum=1)
 
     def defaults(self, n_workers: int) -> str:
-        """Return the resolved default parameters as a string; empty if all were given."""
+        """Describe the default of `max_delay` for display; empty if the user set it."""
         text = f"max_delay = {2 * n_workers} (twice the number of workers)"
         return text if self.max_delay is None else ""
 
     def begin(self, n_workers: int, seed: int) -> MethodInit:
-        """Return the initial state: an empty table and one job per worker at x_0."""
+        """Return the initial state: no stored gradients, and one job per worker at x_0."""
         state = np.zeros(_READ_STEPS + n_workers, np.int64)
         state[_MAX_DELAY] = self.max_delay or 2 * n_workers
         state[_NEEDED], state[_READ_STEPS:] = n_workers if self.wait else 1, _EMPTY

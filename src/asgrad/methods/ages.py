@@ -19,26 +19,26 @@ from asgrad.kernels import inlined, noinline
 
 
 def new_ages(n_workers: int) -> np.ndarray:
-    """Return an empty age list for `n_workers` workers, int64 of shape (4 n_workers + 2,)."""
+    """Return an empty list of job ages for `n_workers` workers, int64 of size 4 n_workers + 2."""
     ring = np.arange(n_workers + 1)
     return np.concatenate([np.zeros(2 * n_workers, np.int64), ring, ring])
 
 
 def ordered_ages(n_workers: int) -> np.ndarray:
-    """Return an age list that contains all `n_workers` workers, with worker 0 the oldest."""
+    """Return a list of job ages in which all workers have a job, and worker 0 has the oldest."""
     ring = np.arange(n_workers + 1)
     return np.concatenate([np.zeros(2 * n_workers, np.int64), np.roll(ring, -1), np.roll(ring, 1)])
 
 
 @inlined
 def _n_workers(ages):
-    """Return the number of workers that the age list covers."""
+    """Return the number of workers that the job-age list `ages` was created for."""
     return (ages.size - 2) // 4
 
 
 @noinline
 def remove_job(ages, worker):
-    """Remove `worker` from the list, because it lost its job or is waiting for one."""
+    """Remove `worker` from the job-age list, because it lost its job or is waiting for one."""
     next_at, previous_at = 2 * _n_workers(ages), 3 * _n_workers(ages) + 1
     before, after = ages[previous_at + worker], ages[next_at + worker]
     ages[next_at + before] = after
@@ -48,7 +48,7 @@ def remove_job(ages, worker):
 
 @noinline
 def append_job(ages, worker, step, now):
-    """Append `worker`, whose job reads x_step and was assigned at time `now` (seconds)."""
+    """Put `worker` last in the job-age list; its job reads x_step and was assigned at `now`."""
     remove_job(ages, worker)
     n = _n_workers(ages)
     next_at, previous_at = 2 * n, 3 * n + 1
@@ -62,13 +62,17 @@ def append_job(ages, worker, step, now):
 
 @inlined
 def next_younger(ages, worker):
-    """Return the worker after `worker` in the list, or n at the end; pass n for the oldest."""
+    """Return the worker whose job was assigned next after that of `worker`.
+
+    With n workers, n marks both ends of the list: pass n to get the worker with the oldest job, and
+    a result of n means that there is no younger job.
+    """
     return ages[2 * _n_workers(ages) + worker]
 
 
 @inlined
 def get_read_step(ages, worker):
-    """Return the step whose model the job of `worker` reads."""
+    """Return the model version (step number) that the current job of `worker` started from."""
     return ages[worker]
 
 

@@ -24,7 +24,12 @@ _BATCH, _N, _MISSING, _ROUND, _ALPHA, _WIDTH, _PER_WORKER = range(7)
 
 @inlined
 def _set_scores(state):
-    """Set s_i = μ_i − 4eα(√(ln(2k²)/K_i) + ln(2k²)/K_i); return the number of scores <= 0."""
+    """Score each worker with a lower confidence bound on its mean job time.
+
+    The score is s_i = μ_i − 4eα(√(ln(2k²)/K_i) + ln(2k²)/K_i); see `ATA` for the symbols. Return
+    the
+    number of scores <= 0.
+    """
     n = state[_N]
     log = math.log(2.0 * state[_ROUND] * state[_ROUND])
     n_low = 0
@@ -45,11 +50,12 @@ def _set_scores(state):
 
 @inlined
 def _allocate(state):
-    """Compute the allocation a_i of the next round's B gradients.
+    """Decide how many of the next round's B gradients each worker i computes, a_i.
 
-    Workers without a time measurement take precedence, then workers with a score <= 0. Otherwise
-    each gradient goes greedily to the worker with the smallest (a_i + 1) s_i. Offline workers
-    receive nothing unless all workers are offline.
+    Workers without a time measurement take precedence, then workers whose score s_i (an optimistic
+    estimate of their job time) is <= 0. Otherwise each gradient goes greedily to the worker with
+    the
+    smallest (a_i + 1) s_i. Offline workers receive nothing unless all workers are offline.
     """
     n = state[_N]
     counts, scores, allocation, offline = (
@@ -148,11 +154,11 @@ class ATA(CompiledMethod):
         check_positive("ATA", "width", self.width, zero=True)
 
     def defaults(self, n_workers: int) -> str:
-        """Return the resolved default parameters as a string; empty if all were given."""
+        """Describe the default of `batch` for display; empty if the user set it."""
         return f"batch = B = {n_workers} (the number of workers)" if self.batch is None else ""
 
     def symbols(self, n_workers: int) -> dict[str, float]:
-        """Return the values of the symbols used in the theorems."""
+        """Return the batch size B, for use in the formulas of the convergence theorem."""
         return {"B": self.batch or n_workers}
 
     def begin(self, n_workers: int, seed: int) -> MethodInit:

@@ -119,7 +119,10 @@ class MethodInit(NamedTuple):
     averages: bool = False
 
     def decision_table(self, n_workers: int) -> np.ndarray:
-        """Return a zeroed table for all decisions made at one arrival, with `n_workers`."""
+        """Allocate the array in which the rule writes the decisions that it makes at one arrival.
+
+        Its size grows with `n_workers`; see `asgrad.methods.decisions` for the layout.
+        """
         return np.zeros((4 * n_workers + 4 * self.workers.size + 16, 3))
 
 
@@ -131,7 +134,7 @@ class AnyMethod(HasTheorems, ABC):
     reference: ClassVar[str] = ""
     """The publication that defines the method, with its arXiv number."""
     refuses: ClassVar[Mapping[str, str]] = MappingProxyType({})
-    """Recipe parts that the method does not support: maps a part's kind or name to the reason."""
+    """Unsupported recipe parts: maps a kind ("work") or name ("accumulation") to the reason."""
     any_worker: ClassVar[bool] = False
     """Whether the job of a failed worker may be reassigned to any other worker."""
     open_membership: ClassVar[bool] = False
@@ -154,11 +157,14 @@ class AnyMethod(HasTheorems, ABC):
         """
 
     def with_defaults_for(self, n_workers: int) -> AnyMethod:
-        """Return the method with its defaults for `n_workers`, to run it with more worker slots."""
+        """Return the method with its defaults fixed for `n_workers` workers.
+
+        This keeps the defaults from growing when a run reserves room for more workers to join.
+        """
         return self
 
     def defaults(self, n_workers: int) -> str:
-        """Return the default parameters for `n_workers` as a string; empty if all were given."""
+        """Describe the parameter values that are derived from `n_workers`; empty if none."""
         return ""
 
     @property
@@ -298,7 +304,10 @@ class Method(AnyMethod):
         return 0
 
     def n_entries(self, n_workers: int) -> int:
-        """Return the number of table entries that hold gradients for `n_workers` (default: 0)."""
+        """Return how many gradient sums the server stores for this method with `n_workers`.
+
+        Each sum is an entry of the gradient table that `Server.hold` adds to. The default is 0.
+        """
         return 0
 
     def begin(self, n_workers: int, seed: int) -> MethodInit:
@@ -381,7 +390,7 @@ class Server:
         self._decisions.append((decisions.DROP, 0, 0.0))
 
     def hold(self, entry: int) -> None:
-        """Add the arrived gradient to table entry `entry`, where it stays until `clear`."""
+        """Add the arrived gradient to the sum number `entry`, which is stored until `clear`."""
         self._decisions.append((decisions.HOLD, self._check_entry(entry), 0.0))
 
     def take_step(self) -> None:
@@ -415,13 +424,13 @@ class Server:
         self._decisions.append((decisions.CANCEL, self._check_worker(worker), 0.0))
 
     def weigh(self, entry: int, weight: float) -> None:
-        """Include the sum in table entry `entry`, times `weight`, in every later step."""
+        """Include the stored gradient sum number `entry`, times `weight`, in every later step."""
         self._decisions.append(
             (decisions.WEIGH, self._check_entry(entry), self._check_weight(weight))
         )
 
     def clear(self, entry: int) -> None:
-        """Empty table entry `entry`."""
+        """Reset the stored gradient sum number `entry` to zero."""
         self._decisions.append((decisions.CLEAR, self._check_entry(entry), 0.0))
 
     def set_alarm(self, alarm: int, seconds: float) -> None:
@@ -472,7 +481,14 @@ class Server:
     def rule(
         self, state: np.ndarray, worker: int, read_step: int, step: int, out: np.ndarray
     ) -> None:
-        """Pass an event to the method and write its decisions to `out`; implements `RULE`."""
+        """Pass an arrival or a timer event to the Python method, and record its decisions.
+
+        Parameters
+        ----------
+        state, worker, read_step, step, out
+            As for a compiled rule; see `RULE`. `state` is unused, because a Python method keeps its
+            state in its attributes.
+        """
         self.step = int(step)
         self.now, self.job_time = float(out[0, 1]), float(out[0, 2])
         self._decisions = []
@@ -508,7 +524,7 @@ class Server:
             out[1 : len(self._decisions) + 1] = self._decisions
 
     def _frozen_error(self, error: Exception) -> AsgradError:
-        """Return the error for a frozen dataclass that tries to set an attribute."""
+        """Return the error for a user's method that sets attributes but is a frozen dataclass."""
         return AsgradError(
             f"{self._name}: a method that sets attributes must not be frozen ({error}); use "
             "@dataclass without frozen=True."
@@ -532,13 +548,13 @@ class Server:
         return check_integer(self._name, "worker", worker, minimum=0, maximum=self.n_workers - 1)
 
     def _check_work(self, work: int | None) -> float:
-        """Return the validated number of gradients in a job, or 0 for the recipe's value."""
+        """Validate a job's number of gradients; None becomes 0, for the recipe's default."""
         if work is None:
             return 0.0
         return float(check_integer(self._name, "work", work, minimum=1, maximum=decisions.MAX_WORK))
 
     def _check_entry(self, entry: int) -> int:
-        """Return `entry`, or raise if it is not a valid table index."""
+        """Return `entry`, or raise if the server stores no gradient sum with that index."""
         if self.n_entries == 0:
             raise AsgradError(
                 f"{self._name}: using the gradient table requires n_entries() > 0, got 0; "

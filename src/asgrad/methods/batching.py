@@ -8,11 +8,12 @@ from asgrad.methods.decisions import apply, take_step
 
 
 @inlined
-def gather(state, size, count, out):
-    """Apply the arrived gradient with weight 1/b; on the b-th arrival, step and return True.
+def add_to_batch(state, size, count, out):
+    """Add the arrived gradient to a batch of b; if that fills it, take a step and return True.
 
-    `size` and `count` are non-negative indices: state[size] is b, and state[count] is the number of
-    arrivals since the last step. Decisions are written to `out`.
+    Each gradient has weight 1/b. `size` and `count` are non-negative indices into the method's
+    `state`: state[size] is b, and state[count] is the number of arrivals since the last step.
+    Decisions are written to `out`.
     """
     apply(out, 1.0 / state[size])
     state[count] += 1

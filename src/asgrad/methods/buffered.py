@@ -11,7 +11,7 @@ import numpy as np
 from asgrad.errors import check_integer
 from asgrad.kernels import compiled
 from asgrad.methods.base import RULE, CompiledMethod, MethodInit, check_at_most
-from asgrad.methods.batching import gather
+from asgrad.methods.batching import add_to_batch
 from asgrad.methods.decisions import assign
 from asgrad.theorems import Theorem, smooth
 
@@ -21,7 +21,7 @@ _SIZE, _COUNT = 0, 1  # state: K, arrivals since the last step
 @compiled(RULE)
 def _rule(state, worker, read_step, step, out):
     """Step after every K arrivals, and assign the next job immediately."""
-    gather(state, _SIZE, _COUNT, out)
+    add_to_batch(state, _SIZE, _COUNT, out)
     assign(out, worker)
 
 
@@ -69,7 +69,7 @@ class Buffered(CompiledMethod):
             check_integer("Buffered", "concurrency", self.concurrency, minimum=1)
 
     def symbols(self, n_workers: int) -> dict[str, float]:
-        """Return the values of the symbols used in the theorems."""
+        """Return the buffer size K, for use in the formulas of the convergence theorem."""
         return {"K": self.size}
 
     def begin(self, n_workers: int, seed: int) -> MethodInit:

@@ -33,7 +33,7 @@ def _insert_sorted(values, count, value):
 
 @compiled(RULE)
 def _rule(state, worker, read_step, step, out):
-    """Add (Δ − h_i)/K to the direction; after K arrivals, step and update the caches."""
+    """Buffer the update minus its worker's cached one; after K arrivals, step and recache."""
     n, size = state[_N], state[_SIZE]
     caches, repeats = state[_ARRAYS:], state[_ARRAYS + n :]
     entries, senders = state[_ARRAYS + 2 * n :], state[_ARRAYS + 2 * n + size :]
@@ -94,7 +94,7 @@ class CA2FL(CompiledMethod):
                 check_integer("CA2FL", name, getattr(self, name), minimum=1)
 
     def defaults(self, n_workers: int) -> str:
-        """Return the resolved default parameters as a string; empty if all were given."""
+        """Describe the default of `size` for display; empty if the user set it."""
         return f"size = K = {min(_DEFAULT_SIZE, n_workers)}" if self.size is None else ""
 
     def begin(self, n_workers: int, seed: int) -> MethodInit:

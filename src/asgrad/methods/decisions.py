@@ -41,12 +41,17 @@ WEIGH = 7
 CLEAR = 8
 RESTART = 9
 ALARM = 10
-MAX_WORK = 2**15 - 1  # the largest value that a job slot of the server state can store
+MAX_WORK = 2**15 - 1
+"""The most gradients per job, limited by the integer type in which the server state stores it."""
 
 
 @inlined
 def _write(out, code, target, weight):
-    """Append one decision."""
+    """Append a scheduling decision, such as ASSIGN, as the next row of the decision array `out`.
+
+    `code` is the kind of decision, `target` the worker, timer or gradient table entry that it
+    concerns, and `weight` its numeric argument.
+    """
     count = out[0, 0] + 1
     row = int(count)
     if row < out.shape[0]:  # the engine reports an overflow when it executes the table

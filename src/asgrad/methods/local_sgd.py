@@ -12,7 +12,7 @@ import numpy as np
 from asgrad.errors import AsgradError, check_integer
 from asgrad.kernels import compiled, inlined
 from asgrad.methods.base import RULE, CompiledMethod, MethodInit
-from asgrad.methods.decisions import apply, assign, job_time, take_step
+from asgrad.methods.decisions import MAX_WORK, apply, assign, job_time, take_step
 from asgrad.methods.float_state import get_float, set_float
 from asgrad.theorems import Theorem, several
 
@@ -24,7 +24,10 @@ _JOBS, _TIME, _RECORD_SIZE = 1, 2, 3
 
 @inlined
 def _update_mean_time(state, record, seconds):
-    """Add a measurement to a worker's mean time, update the fastest worker, return the mean."""
+    """Update and return a worker's mean seconds per gradient, and track the fastest worker.
+
+    `record` is the offset of the worker's statistics in `state`.
+    """
     state[record + _JOBS] += 1
     before = get_float(state, record + _TIME)
     mean = (
@@ -33,9 +36,8 @@ def _update_mean_time(state, record, seconds):
         else before + (seconds - before) / state[record + _JOBS]
     )
     set_float(state, record + _TIME, mean)
-    fastest_slowed = (
-        record == state[_FASTEST] and mean > before
-    )  # any other worker may now be faster
+    # If the fastest worker slowed down, any other worker may have become the fastest.
+    fastest_slowed = record == state[_FASTEST] and mean > before
     for other in (
         range(_RECORDS, state.size, _RECORD_SIZE)
         if fastest_slowed
@@ -108,13 +110,16 @@ class LocalSGD(CompiledMethod):
     theorems: ClassVar[tuple[Theorem, ...]] = (several(),)
 
     def __post_init__(self) -> None:
-        check_integer("LocalSGD", "n", self.n, minimum=1, maximum=2**15 - 1)
+        check_integer("LocalSGD", "n", self.n, minimum=1, maximum=MAX_WORK)
         check_integer("LocalSGD", "least", self.least, minimum=1)
         if self.least > self.n:
             raise AsgradError(f"LocalSGD: least must be at most n = {self.n}, got {self.least}.")
 
     def symbols(self, n_workers: int) -> dict[str, float]:
-        """Return the values of the symbols used in the theorems; η = 0 without +local-steps."""
+        """Return the theorem's constants: most and fewest local steps (H, h) and their stepsize η.
+
+        η is 0 unless the recipe has +local-steps.
+        """
         return {"H": self.n, "h": self.least, "η": 0.0}
 
     def begin(self, n_workers: int, seed: int) -> MethodInit:

@@ -20,8 +20,12 @@ _BATCH, _STOP, _N, _MISSING, _GATHERED, _SIZES = 0, 1, 2, 3, 4, 5
 
 
 @inlined
-def _is_enough(state):
-    """Return True if the harmonic mean of the B_i exceeds S/n."""
+def _is_batch_complete(state):
+    """Return True if the batch is complete, so that the server can step.
+
+    It is complete when the harmonic mean of the n workers' gradient counts exceeds S/n, where S is
+    the batch size.
+    """
     n = state[_N]
     # The harmonic mean is at most the arithmetic mean, so most arrivals skip the O(n) loop.
     if state[_MISSING] > 0 or state[_GATHERED] <= state[_BATCH]:
@@ -44,7 +48,7 @@ def _rule(state, worker, read_step, step, out):
     state[_MISSING] -= state[_SIZES + worker] == 0
     state[_SIZES + worker] += 1
     state[_GATHERED] += 1
-    if not _is_enough(state):
+    if not _is_batch_complete(state):
         assign(out, worker)
         return
     n = state[_N]
@@ -96,7 +100,7 @@ class Malenia(Rennala):
     theorems: ClassVar[tuple[Theorem, ...]] = (smooth("σ**2 / S", data=""),)
 
     def begin(self, n_workers: int, seed: int) -> MethodInit:
-        """Return the initial state: an empty table and one job per worker at x_0."""
+        """Return the initial state: no stored gradients, and one job per worker at x_0."""
         state = np.zeros(_SIZES + n_workers, np.int64)
         state[_BATCH], state[_STOP] = self.batch or n_workers, self.stop_stale
         state[_N] = state[_MISSING] = n_workers

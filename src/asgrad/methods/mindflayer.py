@@ -37,8 +37,12 @@ _TRIALS, _N, _COUNT, _GIVEN, _PER_WORKER = 0, 1, 2, 3, 4
 
 
 @inlined
-def _weight(state):
-    """Return 1/Σ p_i B_i, or 0 if that sum is 0."""
+def _compute_weight(state):
+    """Return the weight of each gradient in a step: 1 over the expected number of gradients.
+
+    That number is Σ p_i B_i, for B_i trials by worker i that each finish in time with probability
+    p_i. The result is 0 if the sum is 0.
+    """
     n = state[_N]
     expected = 0.0
     for i in range(n):
@@ -52,7 +56,7 @@ def _weight(state):
 
 @compiled(RULE)
 def _rule(state, worker, read_step, step, out):
-    """Count a trial that finished or timed out; step after B trials."""
+    """Count a job that finished or timed out; after B such trials, step and restart all workers."""
     n = state[_N]
     finished = worker >= 0
     trial_worker = worker if finished else -1 - worker
@@ -77,7 +81,7 @@ def _rule(state, worker, read_step, step, out):
             restart(out, trial_worker)
         set_alarm(out, trial_worker, get_float(state, _PER_WORKER + trial_worker))
         return
-    weigh(out, 0, _weight(state))
+    weigh(out, 0, _compute_weight(state))
     take_step(out)
     clear(out, 0)
     state[_COUNT] = 0
@@ -133,18 +137,21 @@ class MindFlayer(CompiledMethod):
                 object.__setattr__(
                     self, name, tuple(as_number("MindFlayer", name, v) for v in value)
                 )
-        _per_worker_values("allotted", self.allotted, None, math.inf)
+        _check_per_worker_values("allotted", self.allotted, None, math.inf)
         if self.success is not None:
-            _per_worker_values("success", self.success, None, 1.0)
+            _check_per_worker_values("success", self.success, None, 1.0)
         if self.trials is not None:
             check_integer("MindFlayer", "trials", self.trials, minimum=1)
 
     def defaults(self, n_workers: int) -> str:
-        """Return the resolved default parameters as a string; empty if all were given."""
+        """Describe the default of `trials` for display; empty if the user set it."""
         return f"trials = B = {n_workers} (the number of workers)" if self.trials is None else ""
 
     def symbols_of_run(self, run: AnyRun) -> dict[str, float]:
-        """Return statistics of the gradient weights per step, which depend on the job times."""
+        """Return the mean and largest total gradient weight per step, and the typical weight.
+
+        The convergence theorem needs them as s, s_max and w. They depend on the job times of `run`.
+        """
         if not isinstance(run, Trace):
             raise AsgradError(
                 "MindFlayer: the theorem needs a Trace to determine the gradient weights, "
@@ -163,11 +170,11 @@ class MindFlayer(CompiledMethod):
     def begin(self, n_workers: int, seed: int) -> MethodInit:
         """Return the initial state: every worker gets a job at x_0 and a timer."""
         n = n_workers
-        allotted = _per_worker_values("allotted", self.allotted, n, math.inf)
+        allotted = _check_per_worker_values("allotted", self.allotted, n, math.inf)
         given = self.success is not None
         probabilities = np.ones(n)
         if self.success is not None:
-            probabilities = _per_worker_values("success", self.success, n, 1.0)
+            probabilities = _check_per_worker_values("success", self.success, n, 1.0)
         state = np.concatenate([np.zeros(_PER_WORKER + 5 * n, np.int64), new_ages(n)])
         state[_TRIALS], state[_N], state[_GIVEN] = self.trials or n, n, given
         state[_PER_WORKER : _PER_WORKER + n] = allotted.view(np.int64)
@@ -175,7 +182,7 @@ class MindFlayer(CompiledMethod):
         return MethodInit(state, np.arange(n), _rule, 1, alarms=allotted, keeps_ages=True)
 
 
-def _per_worker_values(
+def _check_per_worker_values(
     name: str, value: float | Sequence[float], n_workers: int | None, maximum: float
 ) -> np.ndarray:
     """Validate values in (0, maximum] and broadcast them to `n_workers`, if that is given."""

@@ -12,7 +12,7 @@ from asgrad.errors import check_integer
 from asgrad.kernels import compiled
 from asgrad.kernels.random import Purpose, shuffle, stream_key
 from asgrad.methods.base import RULE, CompiledMethod, MethodInit, check_at_most
-from asgrad.methods.batching import gather
+from asgrad.methods.batching import add_to_batch
 from asgrad.methods.decisions import assign
 from asgrad.theorems import Theorem, smooth
 
@@ -24,7 +24,7 @@ _BATCH, _COUNT, _ORDER = 2, 3, 4
 @compiled(RULE)
 def _rule(state, worker, read_step, step, out):
     """After b arrivals, step with their mean and sample the next b workers."""
-    if gather(state, _BATCH, _COUNT, out):
+    if add_to_batch(state, _BATCH, _COUNT, out):
         order = state[_ORDER:]
         shuffle(state, order, state[_BATCH])
         for i in range(state[_BATCH]):
@@ -71,7 +71,7 @@ class Minibatch(CompiledMethod):
             check_integer("Minibatch", "batch", self.batch, minimum=1)
 
     def defaults(self, n_workers: int) -> str:
-        """Return the resolved default parameters as a string; empty if all were given."""
+        """Describe the default of `batch` for display; empty if the user set it."""
         return (
             f"batch = b = {(n_workers + 1) // 2} (half of the workers)"
             if self.batch is None
@@ -79,7 +79,7 @@ class Minibatch(CompiledMethod):
         )
 
     def symbols(self, n_workers: int) -> dict[str, float]:
-        """Return the values of the symbols used in the theorems."""
+        """Return b, the workers per step, for use in the formulas of the convergence theorems."""
         return {"b": self.batch or (n_workers + 1) // 2}
 
     def begin(self, n_workers: int, seed: int) -> MethodInit:

@@ -11,7 +11,7 @@ import numpy as np
 from asgrad.errors import check_integer
 from asgrad.kernels import compiled
 from asgrad.methods.base import RULE, CompiledMethod, MethodInit, check_at_most
-from asgrad.methods.batching import gather
+from asgrad.methods.batching import add_to_batch
 from asgrad.methods.decisions import assign
 from asgrad.theorems import Theorem, smooth
 
@@ -22,7 +22,7 @@ _WAIT, _COUNT, _GATHERED = 0, 1, 2  # state: b, the arrival count, the arrived w
 def _rule(state, worker, read_step, step, out):
     """After b arrivals, step with their mean and send those workers the new model."""
     state[_GATHERED + state[_COUNT]] = worker
-    if gather(state, _WAIT, _COUNT, out):
+    if add_to_batch(state, _WAIT, _COUNT, out):
         for i in range(state[_WAIT]):
             assign(out, state[_GATHERED + i])
 
@@ -92,7 +92,7 @@ class Pure(CompiledMethod):
         check_integer("Pure", "wait", self.wait, minimum=1)
 
     def symbols(self, n_workers: int) -> dict[str, float]:
-        """Return the values of the symbols used in the theorems."""
+        """Return b, the gradients per step, for use in the formulas of the convergence theorems."""
         return {"b": self.wait}
 
     def begin(self, n_workers: int, seed: int) -> MethodInit:

@@ -12,7 +12,7 @@ from asgrad.errors import check_integer
 from asgrad.kernels import compiled
 from asgrad.kernels.random import Purpose, below, stream_key
 from asgrad.methods.base import RULE, CompiledMethod, MethodInit, check_at_most, check_jobs
-from asgrad.methods.batching import gather
+from asgrad.methods.batching import add_to_batch
 from asgrad.methods.decisions import assign
 from asgrad.theorems import Theorem, drawn, smooth
 
@@ -23,7 +23,7 @@ _N, _WAIT, _COUNT = 2, 3, 4
 @compiled(RULE)
 def _rule(state, worker, read_step, step, out):
     """After b arrivals, step with their mean and assign b jobs to uniformly random workers."""
-    if gather(state, _WAIT, _COUNT, out):
+    if add_to_batch(state, _WAIT, _COUNT, out):
         for _ in range(state[_WAIT]):
             assign(out, below(state, state[_N]))
 
@@ -87,7 +87,7 @@ class Random(CompiledMethod):
             check_integer("Random", "concurrency", self.concurrency, minimum=1)
 
     def symbols(self, n_workers: int) -> dict[str, float]:
-        """Return the values of the symbols used in the theorems."""
+        """Return b, the gradients per step, for use in the formulas of the convergence theorems."""
         return {"b": self.wait}
 
     def begin(self, n_workers: int, seed: int) -> MethodInit:

@@ -11,7 +11,7 @@ import numpy as np
 from asgrad.errors import check_flag, check_integer
 from asgrad.kernels import compiled
 from asgrad.methods.base import RULE, CompiledMethod, MethodInit
-from asgrad.methods.batching import gather
+from asgrad.methods.batching import add_to_batch
 from asgrad.methods.decisions import assign, drop, restart
 from asgrad.theorems import Theorem, smooth
 
@@ -25,7 +25,7 @@ def _rule(state, worker, read_step, step, out):
         drop(out)
         assign(out, worker)
         return
-    if not gather(state, _BATCH, _COUNT, out) or state[_STOP] == 0:
+    if not add_to_batch(state, _BATCH, _COUNT, out) or state[_STOP] == 0:
         assign(out, worker)
     else:
         for i in range(state[_N]):
@@ -72,15 +72,15 @@ class Rennala(CompiledMethod):
             check_integer(caller, "batch", self.batch, minimum=1)
 
     def with_defaults_for(self, n_workers: int) -> Rennala:
-        """Return the method with its defaults for `n_workers`, to run it with more worker slots."""
+        """Return a copy whose `batch` is fixed at `n_workers` unless the user set it."""
         return replace(self, batch=self.batch or n_workers)
 
     def defaults(self, n_workers: int) -> str:
-        """Return the resolved default parameters as a string; empty if all were given."""
+        """Describe the default of `batch` for display; empty if the user set it."""
         return f"batch = S = {n_workers} (the number of workers)" if self.batch is None else ""
 
     def symbols(self, n_workers: int) -> dict[str, float]:
-        """Return the values of the symbols used in the theorems."""
+        """Return the batch size S, for use in the formulas of the convergence theorem."""
         return {"S": self.batch or n_workers}
 
     def begin(self, n_workers: int, seed: int) -> MethodInit:

@@ -19,7 +19,7 @@ _JOBS, _SECONDS, _RECORD_SIZE = 0, 1, 2
 
 @inlined
 def _add_job(state, record, seconds):
-    """Add a job to the record at offset `record`, and return the record's mean job time."""
+    """Add a job's duration to the statistics at state[record], and return the mean job time."""
     state[record + _JOBS] += 1
     total = get_float(state, record + _SECONDS) + seconds
     set_float(state, record + _SECONDS, total)
@@ -28,7 +28,7 @@ def _add_job(state, record, seconds):
 
 @compiled(RULE)
 def _rule(state, worker, read_step, step, out):
-    """Step with the gradient, weighted by its worker's mean job time relative to that of all."""
+    """Step with the gradient, weighted by its worker's mean job time over the overall mean."""
     overall = _add_job(state, 0, job_time(out))
     mean = _add_job(state, _RECORD_SIZE * (worker + 1), job_time(out))
     apply(out, mean / overall if overall > 0 else 1.0)

@@ -22,8 +22,8 @@ _SIZE, _SPARE, _RECORD_SIZE = 0, 1, 2
 
 
 @inlined
-def _swap(state, out):
-    """End phase 2: clear the active table and swap it with the spare table."""
+def _swap_tables(state, out):
+    """End a round: discard its gradient sums, and activate those collected for the next round."""
     n = state[_N]
     filled = 0
     for i in range(n):
@@ -39,7 +39,10 @@ def _swap(state, out):
 
 @compiled(RULE)
 def _rule(state, worker, read_step, step, out):
-    """Fill the table (phase 1), then take n steps with it, serving each worker once (phase 2)."""
+    """Collect a gradient from every worker, then take one step per worker with their averages.
+
+    These are the two phases of a round; see `Ringleader`.
+    """
     n = state[_N]
     table = state[_TABLE]
     record = _RECORDS + _RECORD_SIZE * worker
@@ -64,7 +67,7 @@ def _rule(state, worker, read_step, step, out):
     state[record + _SPARE] = 1
     state[_SERVED] += 1
     if state[_SERVED] == n:
-        _swap(state, out)
+        _swap_tables(state, out)
 
 
 @dataclass(frozen=True)
@@ -96,7 +99,7 @@ class Ringleader(CompiledMethod):
     )
 
     def begin(self, n_workers: int, seed: int) -> MethodInit:
-        """Return the initial state: an empty table and one job per worker at x_0."""
+        """Return the initial state: no stored gradients, and one job per worker at x_0."""
         state = np.zeros(_RECORDS + _RECORD_SIZE * n_workers, np.int64)
         state[_N] = n_workers
         return MethodInit(state, np.arange(n_workers), _rule, 2 * n_workers)

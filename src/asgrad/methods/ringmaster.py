@@ -20,7 +20,10 @@ _MAX_DELAY, _STOP, _N, _AGES = 0, 1, 2, 3  # state: R, the stop_stale flag, n, t
 
 @compiled(RULE)
 def _rule(state, worker, read_step, step, out):
-    """Apply a gradient with delay < R, else drop it; optionally restart jobs that reach R."""
+    """Step with a gradient if its delay is below `max_delay`, and otherwise drop it.
+
+    With `stop_stale`, also restart the running jobs whose delay has reached that threshold.
+    """
     max_delay = state[_MAX_DELAY]
     fresh = step - read_step < max_delay
     if fresh:
@@ -81,17 +84,17 @@ class Ringmaster(CompiledMethod):
             check_integer("Ringmaster", "max_delay", self.max_delay, minimum=1)
 
     def with_defaults_for(self, n_workers: int) -> Ringmaster:
-        """Return the method with its defaults for `n_workers`, to run it with more worker slots."""
+        """Return a copy whose `max_delay` is fixed at `n_workers` unless the user set it."""
         return replace(self, max_delay=self.max_delay or n_workers)
 
     def defaults(self, n_workers: int) -> str:
-        """Return the resolved default parameters as a string; empty if all were given."""
+        """Describe the default of `max_delay` for display; empty if the user set it."""
         return (
             f"max_delay = R = {n_workers} (the number of workers)" if self.max_delay is None else ""
         )
 
     def symbols(self, n_workers: int) -> dict[str, float]:
-        """Return the values of the symbols used in the theorems."""
+        """Return the delay threshold R, for use in the formulas of the convergence theorem."""
         return {"R": self.max_delay or n_workers}
 
     def begin(self, n_workers: int, seed: int) -> MethodInit:

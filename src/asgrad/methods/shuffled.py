@@ -12,7 +12,7 @@ from asgrad.errors import check_flag, check_integer
 from asgrad.kernels import compiled, inlined
 from asgrad.kernels.random import Purpose, shuffle, stream_key
 from asgrad.methods.base import RULE, CompiledMethod, MethodInit, check_at_most
-from asgrad.methods.batching import gather
+from asgrad.methods.batching import add_to_batch
 from asgrad.methods.decisions import assign
 from asgrad.theorems import Theorem, smooth
 
@@ -23,7 +23,7 @@ _WAIT, _COUNT, _ONCE, _NEXT, _ORDER = 2, 3, 4, 5, 6
 
 @inlined
 def _next_worker(state):
-    """Return χ(r) and advance r; at r = n, reshuffle unless the permutation is fixed."""
+    """Return the next worker of the permutation; at its end, reshuffle unless `once` is set."""
     order = state[_ORDER:]
     if state[_NEXT] == order.size:
         if state[_ONCE] < 2:  # 0: always reshuffle; 1: shuffle once; 2: already shuffled once
@@ -39,7 +39,7 @@ def _next_worker(state):
 @compiled(RULE)
 def _rule(state, worker, read_step, step, out):
     """After b arrivals, step with their mean and assign the next b workers of the permutation."""
-    if gather(state, _WAIT, _COUNT, out):
+    if add_to_batch(state, _WAIT, _COUNT, out):
         for _ in range(state[_WAIT]):
             assign(out, _next_worker(state))
 
@@ -108,11 +108,11 @@ class Shuffled(CompiledMethod):
             check_integer("Shuffled", "concurrency", self.concurrency, minimum=1)
 
     def symbols(self, n_workers: int) -> dict[str, float]:
-        """Return the values of the symbols used in the theorems."""
+        """Return b, the gradients per step, for use in the formulas of the convergence theorems."""
         return {"b": self.wait}
 
     def begin(self, n_workers: int, seed: int) -> MethodInit:
-        """Return the initial state: one job per worker, or the start of the first permutation."""
+        """Return the initial state: jobs for all workers, or for `concurrency` shuffled ones."""
         concurrency = self.concurrency or n_workers
         check_at_most("Shuffled", "concurrency", concurrency, n_workers, "the number of workers")
         check_at_most("Shuffled", "wait", self.wait, concurrency, "the concurrency")

@@ -15,12 +15,13 @@ from asgrad.methods.decisions import apply, assign, take_step
 from asgrad.theorems import Theorem, smooth
 
 # State layout: s, the smallest clock, the number of workers at that clock, and each worker's clock.
+# A clock counts the jobs that a worker has delivered.
 _STALENESS, _SLOWEST, _N_SLOWEST, _CLOCKS = 0, 1, 2, 3
 
 
 @compiled(RULE)
 def _rule(state, worker, read_step, step, out):
-    """Step, advance the worker's clock, and assign jobs to the workers that may continue."""
+    """Step with the gradient, and assign jobs to the workers that are not too far ahead."""
     clocks = state[_CLOCKS:]
     apply(out, 1.0)
     take_step(out)
@@ -72,7 +73,7 @@ class SSP(CompiledMethod):
         check_integer("SSP", "staleness", self.staleness, minimum=0)
 
     def begin(self, n_workers: int, seed: int) -> MethodInit:
-        """Return the initial state: all clocks at 0 and one job per worker at x_0."""
+        """Return the initial state: no jobs delivered yet, and one job per worker at x_0."""
         state = np.zeros(_CLOCKS + n_workers, np.int64)
         state[_STALENESS], state[_N_SLOWEST] = self.staleness, n_workers
         return MethodInit(state, np.arange(n_workers), _rule, 0)

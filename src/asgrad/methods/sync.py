@@ -11,7 +11,7 @@ import numpy as np
 from asgrad.errors import check_integer
 from asgrad.kernels import compiled
 from asgrad.methods.base import RULE, CompiledMethod, MethodInit, check_at_most
-from asgrad.methods.batching import gather
+from asgrad.methods.batching import add_to_batch
 from asgrad.methods.decisions import restart
 from asgrad.theorems import Theorem, smooth
 
@@ -23,7 +23,7 @@ def _rule(state, worker, read_step, step, out):
     """On the m-th arrival, step with the mean and restart all workers at the new model."""
     arrived = state[_ARRIVED:]
     arrived[worker] = 1
-    if gather(state, _M, _COUNT, out):
+    if add_to_batch(state, _M, _COUNT, out):
         for i in range(arrived.size):
             restart(out, i)
             arrived[i] = 0
@@ -57,11 +57,11 @@ class MSync(CompiledMethod):
             check_integer("MSync", "m", self.m, minimum=1)
 
     def defaults(self, n_workers: int) -> str:
-        """Return the resolved default parameters as a string; empty if all were given."""
+        """Describe the default of `m` for display; empty if the user set it."""
         return f"m = {(n_workers + 1) // 2} (half of the workers)" if self.m is None else ""
 
     def symbols(self, n_workers: int) -> dict[str, float]:
-        """Return the values of the symbols used in the theorems."""
+        """Return m, the gradients per step, for use in the formulas of the convergence theorem."""
         return {"m": self.m or (n_workers + 1) // 2}
 
     def begin(self, n_workers: int, seed: int) -> MethodInit:

@@ -38,11 +38,12 @@ from asgrad.methods.worker_table import (
     WORK,
 )
 
-# The state, viewed as float64, starts with the parameters (`_FIXED` is 0 and `_GRACE` −1 for None).
+# The kernels call the method's state, viewed as float64, `s`, and the offset of a worker's row in
+# it `row`. The state starts with the parameters (`_FIXED` is 0 and `_GRACE` −1 for None).
 _FIXED, _QUORUM, _GRACE, _MAX_DELAY, _BY_SAMPLES, _STEPS, _FIRST, _RATIO, _STRETCH = range(9)
 # The current round: its length (0 while it has untimed jobs), the end of its training time, the
-# mean communication time of a job, and the time of the step at the latest (NaN
-# until the quorum is reached).
+# mean communication time of a job, and the deadline of the server step (NaN until the quorum is
+# reached).
 _LENGTH, _END, _MEAN_OVERHEAD, _DEADLINE = range(9, 13)
 # Counts: replies in the next step; workers that are present, waiting for the step, and awaited.
 _N_APPLIED, _N_PRESENT, _N_WAITING, _N_AWAITED, _TABLE = range(13, 18)
@@ -54,26 +55,29 @@ _ASSIGNED, _DUE, _SUM_SECONDS, _SUM_STEPS, _OVERHEAD = range(FINISHED + 1, WIDTH
 _GRACE_TIMER = CHANGED + 1
 _DECAY = 0.5  # weight of the earlier jobs in a worker's speed
 _GRACE_FRACTION = 0.25  # default grace period, relative to the round
-_MAX_GROWTH = 2.0  # of the length, from one round to the next
+_MAX_GROWTH = 2.0  # largest ratio of a round's length to that of the previous round
 _MARGIN = 1.0 + 1e-9  # keeps rounding from deciding comparisons of times
 _SHORTEST = 1e-9  # seconds of a job that has no time left, and so takes one step
 
 
 @inlined
 def _step_time(s, row):
-    """Return a worker's seconds per step, or 0 if it has not replied yet."""
+    """Return a worker's measured seconds per local step, or 0 if it has not replied yet."""
     return s[row + _SUM_SECONDS] / s[row + _SUM_STEPS] if s[row + N_REPLIES] > 0 else 0.0
 
 
 @inlined
 def _is_awaited(s, row):
-    """Return True if the quorum is reached and a worker's reply is expected by the deadline."""
+    """Return True if the server waits for this worker, whose reply is due by the deadline.
+
+    A round has no deadline until its quorum is reached, so the result is False before then.
+    """
     is_working = s[row + STATUS] == BUSY and s[row + OFFLINE] == 0
     return is_working and s[row + _DUE] <= s[_DEADLINE] * _MARGIN
 
 
 @inlined
-def _measure(s, row, out):
+def _update_speed(s, row, out):
     """Update a worker's speed and communication time from the job that has arrived."""
     now = moment(out)
     seconds = max(0.0, job_time(out) - max(0.0, now - s[row + FINISHED]))
@@ -87,7 +91,10 @@ def _measure(s, row, out):
 
 @noinline
 def _assign_job(s, row, seconds, is_on_time, out):
-    """Assign a job of `seconds`, or an untimed one for 0. Only jobs on time are waited for."""
+    """Assign a worker a job that trains for `seconds`, or for a fixed step count if that is 0.
+
+    The current round waits for the reply only if `is_on_time`.
+    """
     now, step_time = moment(out), _step_time(s, row)
     work = s[_FIRST]  # for a timed job, this is a forecast
     if seconds > 0 and step_time > 0:
@@ -102,8 +109,11 @@ def _assign_job(s, row, seconds, is_on_time, out):
 
 
 @inlined
-def _assign_rest(s, row, out):
-    """Assign the time that is left in the round; wait for it only if a step is known to fit."""
+def _assign_remaining_time(s, row, out):
+    """Assign a worker a job that lasts for the remainder of the current round.
+
+    The round waits for the reply only if at least one local step is known to fit in that time.
+    """
     left = max(s[_END] - moment(out), _SHORTEST) if s[_LENGTH] > 0 else 0.0
     fits = left > 0 and s[row + N_REPLIES] > 0 and _step_time(s, row) <= left * _MARGIN
     _assign_job(s, row, left, fits, out)
@@ -111,7 +121,7 @@ def _assign_rest(s, row, out):
 
 @noinline
 def _begin_round(s, out):
-    """Choose the length of a new round, and assign it to every present worker without a job."""
+    """Choose the duration of a new round, and start a job on every online worker that is idle."""
     now, fastest, overhead, n_measured = moment(out), math.inf, 0.0, 0
     for row in range(_TABLE, s.size, WIDTH):
         is_stalled = now > s[row + _ASSIGNED] + 3 * s[_LENGTH] + s[row + _OVERHEAD]
@@ -138,8 +148,11 @@ def _begin_round(s, out):
 
 
 @noinline
-def _recount(s):
-    """Count the present, waiting and awaited workers; return the number of those with a job."""
+def _recount_workers(s):
+    """Recount the online workers, those waiting for the step, and those the step waits for.
+
+    Return the number of online workers that have a job.
+    """
     s[_N_PRESENT] = s[_N_WAITING] = s[_N_AWAITED] = 0.0
     n_busy = 0
     for row in range(_TABLE, s.size, WIDTH):
@@ -153,7 +166,10 @@ def _recount(s):
 
 @inlined
 def _receive(s, row, delay, out):
-    """Add a reply to the next step or drop it; then let its worker wait or continue."""
+    """Add a worker's reply to the next step, or drop it if it is too stale.
+
+    The worker then either waits for the next round or trains for the rest of the current one.
+    """
     s[_N_AWAITED] -= _is_awaited(s, row)
     s[row + STATUS] = NO_JOB
     is_used = delay <= s[_MAX_DELAY]
@@ -165,7 +181,7 @@ def _receive(s, row, delay, out):
         drop(out)
     if s[row + OFFLINE] != 0:
         return
-    _measure(s, row, out)
+    _update_speed(s, row, out)
     # A worker that can keep up with the rounds, but not with the rest of this one, starts the next.
     left = s[_END] - moment(out)
     skips = s[_LENGTH] > 0 and left * _MARGIN < _step_time(s, row) <= s[_LENGTH] * _MARGIN
@@ -173,12 +189,15 @@ def _receive(s, row, delay, out):
         s[row + STATUS] = WAITING
         s[_N_WAITING] += 1
     else:
-        _assign_rest(s, row, out)
+        _assign_remaining_time(s, row, out)
 
 
 @inlined
 def _set_deadline(s, duration, out):
-    """Start the grace period. `duration` is that of the job that completed the quorum."""
+    """Set the latest time of the server step, once a quorum of workers has replied.
+
+    `duration` is that of the job that completed the quorum.
+    """
     now, overhead = moment(out), s[_MEAN_OVERHEAD]
     end = s[_END] + overhead
     if s[_GRACE] >= 0:
@@ -186,13 +205,13 @@ def _set_deadline(s, duration, out):
     else:
         grace = _GRACE_FRACTION * max(s[_LENGTH] + overhead, duration) + overhead
         s[_DEADLINE] = max(now, end) + grace
-    _recount(s)
+    _recount_workers(s)
     set_alarm(out, _GRACE_TIMER, s[_DEADLINE] - now)
 
 
 @compiled(RULE)
 def _rule(state, worker, read_step, step, out):
-    """Handle a reply, a change of membership or the end of the grace period; step if complete."""
+    """Handle a reply, a worker joining or leaving, or the deadline; step if the round is over."""
     s, duration = state.view(np.float64), 0.0
     if worker >= 0:
         row = _TABLE + WIDTH * worker
@@ -200,7 +219,7 @@ def _rule(state, worker, read_step, step, out):
         _receive(s, row, step - read_step, out)
     elif worker == -1 - _GRACE_TIMER:
         s[_N_AWAITED] = 0.0
-    elif _recount(s) == 0 and s[_N_APPLIED] == 0:
+    elif _recount_workers(s) == 0 and s[_N_APPLIED] == 0:
         _begin_round(s, out)
     if math.isnan(s[_DEADLINE]) and s[_N_APPLIED] > 0:  # noqa: SIM102
         if s[_N_WAITING] >= min(s[_QUORUM], s[_N_PRESENT]):
@@ -213,7 +232,7 @@ def _rule(state, worker, read_step, step, out):
     elif worker == -1 - CHANGED:
         for row in range(_TABLE, s.size, WIDTH):
             if s[row + STATUS] == NO_JOB and s[row + OFFLINE] == 0:
-                _assign_rest(s, row, out)
+                _assign_remaining_time(s, row, out)
 
 
 @dataclass(frozen=True)
@@ -304,7 +323,7 @@ class TimedRounds(CompiledMethod):
             raise AsgradError(f"{caller}: stretch must be >= 1, got {self.stretch:g}.")
 
     def defaults(self, n_workers: int) -> str:
-        """Return the resolved default parameters as a string; empty if all were given."""
+        """Describe the default of `seconds` for display; empty if the user set it."""
         return f"seconds = {self.steps} steps of the fastest worker" if self.seconds is None else ""
 
     def begin(self, n_workers: int, seed: int) -> MethodInit:

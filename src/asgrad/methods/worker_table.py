@@ -26,7 +26,7 @@ N_REPLIES = 2
 SECONDS = 3
 """Duration of the worker's job, or 0 for a fixed number of gradients. Set by the method."""
 WORK, SAMPLES, FINISHED = 4, 5, 6
-"""The job's gradients, its samples and the end of its computation, which the engine overwrites."""
+"""The job's gradient count, sample count and finish time. The engine sets the actual values."""
 WIDTH = 12
 """Length of a row. The remaining columns belong to the method."""
 
@@ -34,13 +34,16 @@ NO_JOB, BUSY, WAITING = 0.0, 1.0, 2.0
 
 
 def get_worker_table(state: np.ndarray, n_workers: int) -> np.ndarray:
-    """Return a float64 view of the last `n_workers` rows of a method's `state`."""
+    """Return the per-worker status table at the end of a method's `state`, as a float64 view."""
     return state[state.size - WIDTH * n_workers :].view(np.float64)
 
 
 @inlined
 def report_change(table, alarms, worker, offline, has_lost_job, now):
-    """Update the row of a worker that joined, left or lost its job, and notify the method."""
+    """Record in the worker table that a worker joined, left or lost its job.
+
+    The timer `CHANGED` is set to `now`, so that the method is notified at once.
+    """
     row = WIDTH * worker
     table[row + OFFLINE] = offline
     if has_lost_job or (offline and table[row + STATUS] == WAITING):

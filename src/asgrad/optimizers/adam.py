@@ -40,7 +40,11 @@ def _adam(parameters, stepsizes, step, delay, direction, memory, x, x_new):
 
 @inlined
 def _amsgrad(parameters, stepsizes, step, delay, direction, memory, x, x_new):
-    """Update m, v and v̂; set x_new = x − γ_s m/(√v̂ + ε), with a smaller γ_s if τ > τ_c."""
+    """Take an AMSGrad step, with a smaller stepsize if `delay` exceeds FADAS's threshold.
+
+    It updates the moments m and v and the running maximum v̂ of v, and sets x_new = x − γ m/(√v̂ +
+    ε).
+    """
     beta1, beta2, epsilon = parameters[0], parameters[1], parameters[2]
     is_late, divides = delay > parameters[3], parameters[4] != 0
     max_stepsize = 1.0 / delay if is_late and not divides else np.inf
@@ -109,11 +113,11 @@ class Adam(Optimizer):
         check_weight_decay(self)
 
     def parameters(self) -> np.ndarray:
-        """Return the kernel's parameter array, [β₁, β₂, ε]."""
+        """Return the kernel's parameters: the two decay rates β₁ and β₂, and ε."""
         return np.array([self.momentum, self.decay, self.epsilon])
 
     def n_blocks(self) -> int:
-        """Return 2, for m and v."""
+        """Return 2: Adam stores two model-sized vectors, the first and second moments."""
         return 2
 
 
@@ -182,11 +186,14 @@ class AMSGrad(Optimizer):
             raise AsgradError("AMSGrad: delay_rule='divide' requires max_delay, got none.")
 
     def parameters(self) -> np.ndarray:
-        """Return the kernel's parameter array, [β₁, β₂, ε, τ_c, divides, corrects]."""
+        """Return the kernel's parameters: β₁, β₂, ε, the delay threshold and two flags.
+
+        The flags select the "divide" rule for long delays and bias correction.
+        """
         threshold = np.inf if self.max_delay is None else self.max_delay
         flags = self.delay_rule == "divide", self.bias_correction
         return np.array([self.momentum, self.decay, self.epsilon, threshold, *flags])
 
     def n_blocks(self) -> int:
-        """Return 3, for m, v and v̂."""
+        """Return 3: AMSGrad stores both moments and the running maximum of the second."""
         return 3

@@ -47,8 +47,9 @@ class Optimizer(HasKernel, ABC):
     name: ClassVar[str] = ""
     reference: ClassVar[str] = ""
     weight_decay: float = 0.0
-    """Weight decay λ in d ← d + λ x. The engine applies it before the kernel, so any optimizer can
-    offer it as a parameter.
+    """Weight decay λ, which adds λ x to the step's direction.
+
+    The engine applies it before the kernel, so any optimizer can offer it as a parameter.
     """
     decoupled: bool = False
     """Whether weight decay is instead applied as x ← (1 − γ λ) x, as in AdamW."""
@@ -59,9 +60,9 @@ class Optimizer(HasKernel, ABC):
 
     @property
     def reach(self) -> float:
-        """Total displacement of the model caused by a direction d, as a multiple of γ d.
+        """The total distance that one step's direction d moves the model, in units of γ d.
 
-        NaN if the displacement depends on more than d.
+        Momentum makes it larger than 1. It is NaN if the distance depends on more than d.
         """
         return float("nan")
 
@@ -108,16 +109,16 @@ class Optimizer(HasKernel, ABC):
         return self.parameters()
 
     def n_blocks(self) -> int:
-        """Return the number of model-sized state blocks."""
+        """Return the number of model-sized state vectors, such as momentum buffers."""
         return 0
 
     def n_blocks_of(self, dim: int) -> int:
-        """Return the number of state blocks; override this if it depends on the dimension `dim`."""
+        """Return the number of model-sized state vectors; override this if it depends on `dim`."""
         return self.n_blocks()
 
 
 def momentum_gain(optimizer: Optimizer, momentum: float) -> float:
-    """Return 1 + β + β² + … for β = `momentum`; NaN if `optimizer` has weight decay."""
+    """Return a gradient's total weight under `momentum` β, 1/(1 − β); NaN with weight decay."""
     return 1.0 / (1.0 - momentum) if optimizer.weight_decay == 0 else float("nan")
 
 

@@ -16,7 +16,7 @@ from asgrad.optimizers.base import Optimizer
 
 @inlined
 def _delayed_nesterov(parameters, stepsizes, step, delay, direction, memory, x, x_new):
-    """Accumulate d, update the momentum every N-th step, and move along d/N and part of β m."""
+    """Take one step of `DelayedNesterov`, updating the momentum only if this is an N-th step."""
     momentum, every, share = parameters[0], parameters[1], parameters[2]
     updates_momentum = (step + 1) % int(every) == 0
     if updates_momentum:
@@ -76,9 +76,9 @@ class DelayedNesterov(Optimizer):
             )
 
     def parameters(self) -> np.ndarray:
-        """Return the kernel's parameter array, [β, N, c]."""
+        """Return the kernel's parameters: `momentum`, `every` and `share`."""
         return np.array([self.momentum, self.every, self.share], np.float64)
 
     def n_blocks(self) -> int:
-        """Return 2, for m and Δ."""
+        """Return 2 model-sized vectors: the momentum, and the directions since its update."""
         return 2

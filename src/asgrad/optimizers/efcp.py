@@ -57,7 +57,7 @@ class SparseGGT(Window):
 
     @property
     def damping(self) -> float:
-        """The damping ε."""
+        """The damping added to the preconditioner's diagonal, which GGT calls `epsilon`."""
         return self.epsilon
 
 

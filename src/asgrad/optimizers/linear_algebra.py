@@ -46,14 +46,14 @@ def _rotate(a, v, n, p, q):
     c = 1.0 / math.sqrt(t * t + 1.0)
     s = t * c
     for i in range(n):
-        one, other = a[p, i], a[q, i]
-        a[p, i], a[q, i] = c * one - s * other, s * one + c * other
+        old_p, old_q = a[p, i], a[q, i]
+        a[p, i], a[q, i] = c * old_p - s * old_q, s * old_p + c * old_q
     for i in range(n):
-        one, other = a[i, p], a[i, q]
-        a[i, p], a[i, q] = c * one - s * other, s * one + c * other
+        old_p, old_q = a[i, p], a[i, q]
+        a[i, p], a[i, q] = c * old_p - s * old_q, s * old_p + c * old_q
     for i in range(n):
-        one, other = v[p, i], v[q, i]
-        v[p, i], v[q, i] = c * one - s * other, s * one + c * other
+        old_p, old_q = v[p, i], v[q, i]
+        v[p, i], v[q, i] = c * old_p - s * old_q, s * old_p + c * old_q
 
 
 @noinline

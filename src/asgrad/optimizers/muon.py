@@ -27,17 +27,17 @@ def _combine_rows(out, weights, stride, rows, n_rows):
     The inner loop has no reduction, so it vectorizes without fast-math. Taking four rows per pass
     saves loads and stores of `out`.
     """
-    size, whole = out.size, n_rows - n_rows % 4
+    size, n_unrolled = out.size, n_rows - n_rows % 4
     for j in range(size):
         out[j] = 0
-    for k in range(0, whole, 4):
+    for k in range(0, n_unrolled, 4):
         w0, w1 = weights[k * stride], weights[(k + 1) * stride]
         w2, w3 = weights[(k + 2) * stride], weights[(k + 3) * stride]
         r0, r1 = rows[k * size :], rows[(k + 1) * size :]
         r2, r3 = rows[(k + 2) * size :], rows[(k + 3) * size :]
         for j in range(size):
             out[j] += (w0 * r0[j] + w1 * r1[j]) + (w2 * r2[j] + w3 * r3[j])
-    for k in range(whole, n_rows):
+    for k in range(n_unrolled, n_rows):
         w0, r0 = weights[k * stride], rows[k * size :]
         for j in range(size):
             out[j] += w0 * r0[j]
@@ -77,7 +77,7 @@ def _normalize(x):
 
 @inlined
 def _muon(parameters, stepsizes, step, delay, direction, memory, x, x_new):
-    """Update m and set x_new = x − γ LMO(β m + (1 − β) d), for each tensor and lane."""
+    """Update the momentum and step along its orthogonalized form, separately for each tensor."""
     beta, m, start = parameters[_MOMENTUM], memory[0], 0
     gram, factor = flattened(memory[2]), flattened(memory[3])
     for at in range(_SHAPES, parameters.size, 2):
@@ -151,14 +151,17 @@ class Muon(Optimizer):
         check_weight_decay(self)
 
     def parameters(self) -> np.ndarray:
-        """Return β and the number of iterations."""
+        """Return the momentum coefficient and the number of Newton–Schulz iterations."""
         return np.array([self.momentum, self.iterations], np.float64)
 
     def parameters_for(self, dim: int, shapes: tuple[tuple[int, ...], ...]) -> np.ndarray:
-        """Return `parameters`, then the rows and columns of each of the `shapes`, or of `dim`."""
+        """Return the kernel's parameters, followed by each tensor's row and column count.
+
+        A model without tensor `shapes` counts as one vector of `dim` values.
+        """
         matrices = [(math.prod(shape[:1]), math.prod(shape[1:])) for shape in shapes or [(dim,)]]
         return np.append(self.parameters(), matrices)
 
     def n_blocks(self) -> int:
-        """Return 4: the momentum and three scratch blocks."""
+        """Return 4 model-sized vectors: the momentum, and three scratch buffers."""
         return 4

@@ -33,16 +33,14 @@ class WindowLayout(NamedTuple):
     k: int
     """Number of nonzero values per direction."""
     matrix: int
-    """Cell offset of one or two r × r matrices, after a direction, a histogram and two r-vectors.
-    """
+    """Cell offset of one or two r × r matrices, after a direction, a histogram and two vectors."""
     n_cells: int
     values: int
     """Offset of the stored directions' values, which follow the error feedback residual."""
     indices: int
     """Offset of the stored directions' coordinate indices."""
     products: int
-    """Offset of the directions' Gram matrix GᵀG, followed by its single-precision rounding error.
-    """
+    """Offset of the directions' Gram matrix GᵀG, followed by its rounding error in float32."""
     size: int
 
 

@@ -48,7 +48,7 @@ PART_KINDS = {
     "optimizer": PartKind("optimizer", Optimizer, "ag.optimizers.HeavyBall(0.9)"),
     "download": PartKind("download format", Download, "ag.encoders.Download('int8')"),
 }
-"""The kinds of parts by field of `Parts`, in the order used in labels."""
+"""The kinds of recipe components, keyed by field of `Parts`, in the order used in labels."""
 _OPTIONAL_PARTS = ("schedule", "work", "encoder", "correction", "download")
 
 
@@ -97,7 +97,7 @@ class Parts:
             )
 
     def fitted(self, dim: int, shapes: Shapes, n_workers: int) -> Self:
-        """Return these parts specialized to a model size and a number of workers.
+        """Return these recipe components specialized to a model size and a number of workers.
 
         Parameters
         ----------
@@ -111,7 +111,7 @@ class Parts:
         Raises
         ------
         AsgradError
-            If a part does not fit the model, or a user-defined kernel fails validation.
+            If a component does not fit the model, or a user-defined kernel fails validation.
         """
         others = (self.stepsize, self.schedule, self.correction, self.optimizer)
         for part in (*others, *chain_stages(self.encoder)):
@@ -123,7 +123,7 @@ class Parts:
 
     @property
     def attributes(self) -> dict[str, str]:
-        """Fingerprints of the attributes of user-defined parts that the label does not record."""
+        """Fingerprints of user-defined components' attributes that the recipe's label omits."""
         parts = (getattr(self, kind) for kind in PART_KINDS if kind != "encoder")
         return fingerprint_attributes([*parts, *chain_stages(self.encoder)])
 
@@ -142,7 +142,7 @@ class Parts:
             )
 
     def check_method(self, method: AnyMethod) -> None:
-        """Raise if `method` does not support one of these parts."""
+        """Raise if `method` does not support a component of this recipe, such as its encoder."""
         defaults = Parts()
         for kind in PART_KINDS:
             part = getattr(self, kind)
@@ -165,9 +165,9 @@ class Parts:
 
     @property
     def reach(self) -> float:
-        """The total displacement of the model by one gradient g, as a multiple of γ g.
+        """The total distance that one gradient g moves the model over all steps, in units of γ g.
 
-        It is 1 without momentum, and NaN if the displacement depends on more than g.
+        It is 1 without momentum, and NaN if the distance depends on more than g.
         """
         if self.download is not None:
             return math.nan
@@ -179,7 +179,10 @@ class Parts:
         return self.encoder is None and self.reach == 1.0
 
     def beside(self, other: Parts) -> list[Part]:
-        """Return the parts that differ from those of `other`, in label order."""
+        """Return the components (optimizer, encoder, ...) that differ from those in `other`.
+
+        They are in the order in which a recipe's label lists them.
+        """
         parts = {name: getattr(self, name) for name in PART_KINDS}
         return [part for name, part in parts.items() if part != getattr(other, name) and part]
 
@@ -218,7 +221,7 @@ class Recipe(Parts):
 
     @property
     def things(self) -> list[AnyMethod | Named | Part]:
-        """The objects in the label: the method or predefined recipe, then non-default parts."""
+        """The objects that the label lists: the method or preset, then non-default parts."""
         preset = self.named.recipe if self.named else None
         if preset is None or any(
             getattr(self, n) is None and getattr(preset, n) for n in _OPTIONAL_PARTS
@@ -246,11 +249,11 @@ class Named(ABC):
 
     @abstractmethod
     def build(self) -> Recipe:
-        """Return the recipe that this name stands for."""
+        """Return the method and components that this predefined recipe consists of."""
 
     @property
     def recipe(self) -> Recipe:
-        """The result of `build`, labeled with this name."""
+        """The `Recipe` that `build` returns, labeled with the name of this predefined recipe."""
         return replace(self.build(), named=self)
 
 
@@ -258,8 +261,8 @@ AnyRecipe = Recipe | Named | AnyMethod | str | tuple[Any, ...]
 """Any accepted form of a recipe, including a string or a tuple of a method and parts."""
 
 
-def as_recipe(component: Any) -> Recipe | None:
-    """Return a method, predefined recipe or recipe as a `Recipe`, and anything else as None."""
+def as_recipe(component: object) -> Recipe | None:
+    """Convert a method or predefined recipe to a `Recipe`; return None for any other object."""
     if isinstance(component, Named):
         return component.recipe
     if isinstance(component, AnyMethod):
@@ -267,7 +270,7 @@ def as_recipe(component: Any) -> Recipe | None:
     return component if isinstance(component, Recipe) else None
 
 
-def part_field(component: Any) -> str | None:
+def part_field(component: object) -> str | None:
     """Return the name of the `Parts` field that can hold `component`, or None."""
     return next(
         (name for name, kind in PART_KINDS.items() if isinstance(component, kind.base)), None

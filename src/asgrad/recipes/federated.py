@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
-from typing import Any, ClassVar
+from typing import ClassVar
 
 from asgrad.corrections import Mixing, SampleWeights
 from asgrad.errors import AsgradError, check_choice, check_flag, check_integer, check_positive
@@ -261,8 +261,10 @@ class FADAS(Named):
         return Recipe(Buffered(self.size, self.concurrency), work=work, optimizer=optimizer)
 
 
-def _make_local_steps(caller: str, local_steps: Any, local_stepsize: float) -> LocalSteps | None:
-    """Validate and return the local steps, or None if each job is a single gradient."""
+def _make_local_steps(
+    caller: str, local_steps: int | Sequence[int], local_stepsize: float
+) -> LocalSteps | None:
+    """Validate the options and return a `LocalSteps`, or None if each job is a single gradient."""
     n = check_steps(caller, "local_steps", local_steps)
     check_positive(caller, "local_stepsize", local_stepsize, zero=True)
     return None if n == 1 else LocalSteps(n, local_stepsize)

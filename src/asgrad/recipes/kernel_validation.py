@@ -51,7 +51,7 @@ class ModelLayout(NamedTuple):
 
     @property
     def small(self) -> ModelLayout:
-        """This layout if it is small, else a shrunk one with the same tensor count and ranks."""
+        """A small model on which to test a kernel quickly, with as many tensors and axes."""
         if self.dim <= _MAX_DIM:
             return self
         shapes = tuple(tuple(min(size, _SHRUNK_AXIS) for size in shape) for shape in self.shapes)
@@ -59,27 +59,28 @@ class ModelLayout(NamedTuple):
 
 
 class _KernelBuffers(NamedTuple):
-    """The parameters and buffer sizes that a part declares for its kernel."""
+    """The parameter array and buffer sizes that a recipe component declares for its kernel."""
 
-    numbers: np.ndarray
+    parameters: np.ndarray
     n_blocks: int
     n_scratch: int
     length: int
-    """The length of one memory block."""
+    """The length of one block of the kernel's state, normally the model dimension."""
 
 
 def check_user_part(part: HasKernel, model: ModelLayout) -> None:
-    """Raise if a user-defined part's kernel indexes out of bounds or breaks its contract.
+    """Raise if a user-defined kernel indexes out of bounds or violates its base class's rules.
 
-    The kernel runs as plain Python for the first steps of a run (see `_contract_violation`). Errors
-    that occur only later, or only with a large model, are not detected.
+    The kernel of `part`, such as an encoder or optimizer, runs as plain Python for the first steps
+    of a run on a shrunk `model`. Errors that occur only later, or only with a large model, are not
+    detected.
     """
     if not part.is_own:
         return
     _check_flags(part)
     small, fitted = model.small, _fit_part(part, model)
     try:
-        buffers = _declared_buffers(fitted, model)
+        buffers = _query_buffers(fitted, model)
     except Exception:
         if isinstance(part, Stepsize):  # it may reject the placeholder run constants used here
             return
@@ -89,16 +90,16 @@ def check_user_part(part: HasKernel, model: ModelLayout) -> None:
     else:
         try:
             part = _fit_part(part, small)
-            buffers = _declared_buffers(part, small)._replace(n_scratch=buffers.n_scratch)
+            buffers = _query_buffers(part, small)._replace(n_scratch=buffers.n_scratch)
         except Exception:  # the part supports only the real model
             return
     error = _find_index_error(part, buffers, small)
     if error is None:
-        if violation := _contract_violation(part, buffers, small):
+        if violation := _find_violation(part, buffers, small):
             raise AsgradError(f"{type(part).__name__}: its kernel must {violation}.")
         return
     enlarged = buffers._replace(
-        numbers=np.pad(buffers.numbers, (0, _EXTRA_ELEMENTS)),
+        parameters=np.pad(buffers.parameters, (0, _EXTRA_ELEMENTS)),
         n_blocks=buffers.n_blocks + _EXTRA_BLOCKS,
         n_scratch=buffers.n_scratch + _EXTRA_ELEMENTS,
     )
@@ -113,7 +114,7 @@ def check_user_part(part: HasKernel, model: ModelLayout) -> None:
     )
 
 
-def check_gossip_rule(method: Gossip, numbers: np.ndarray, n_turns: int) -> None:
+def check_gossip_rule(method: Gossip, parameters: np.ndarray, n_turns: int) -> None:
     """Raise if a user-defined gossip rule indexes out of bounds when run as plain Python."""
     function = getattr(method.rule, "py_func", method.rule)
     if is_builtin(function):
@@ -122,7 +123,7 @@ def check_gossip_rule(method: Gossip, numbers: np.ndarray, n_turns: int) -> None
     local, g = np.ones((method.n_own, _MIN_STEPSIZES, 1)), np.ones((_MIN_STEPSIZES, 1))
     try:
         with np.errstate(all="ignore"):
-            function(numbers, 0, n_turns, np.full(1, -0.1), sent, mixed, local, g)
+            function(parameters, 0, n_turns, np.full(1, -0.1), sent, mixed, local, g)
     except IndexError as error:
         raise AsgradError(
             f"{type(method).__name__}: its rule must stay within its arrays, but "
@@ -134,7 +135,7 @@ def check_gossip_rule(method: Gossip, numbers: np.ndarray, n_turns: int) -> None
 
 
 def _check_flags(part: HasKernel) -> None:
-    """Raise if a part overrides a base class attribute with a value of the wrong type."""
+    """Raise if a user-defined encoder or optimizer sets an option to a value of the wrong type."""
     if isinstance(part, Encoder):
         for name in ("feedback", "twice", "sends_codes"):
             check_flag(type(part).__name__, name, getattr(part, name))
@@ -142,15 +143,15 @@ def _check_flags(part: HasKernel) -> None:
         check_weight_decay(part)
 
 
-def _fit_part(part: Any, model: ModelLayout) -> Any:
-    """Return the part as a run with this model would use it."""
+def _fit_part(part: HasKernel, model: ModelLayout) -> HasKernel:
+    """Configure an encoder for the model and worker count; other components need no change."""
     if isinstance(part, Encoder):
         return part.fitted(model.dim, model.shapes).among(model.n_workers)
     return part
 
 
-def _declared_buffers(part: Any, model: ModelLayout) -> _KernelBuffers:
-    """Return the parameters and buffer sizes that a part declares."""
+def _query_buffers(part: Any, model: ModelLayout) -> _KernelBuffers:
+    """Query a recipe component for its kernel's parameter array and buffer sizes."""
     n_blocks = n_scratch = 0
     get_parameters = part.parameters
     match part:
@@ -185,7 +186,7 @@ def _find_index_error(part: Any, buffers: _KernelBuffers, model: ModelLayout) ->
     functions = [function for function in kernels if not is_builtin(function)]
     if not functions:
         return None
-    numbers, last = buffers.numbers.copy(), np.int64(model.n_workers - 1)
+    parameters, last = buffers.parameters.copy(), np.int64(model.n_workers - 1)
     try:
         arrays = (
             np.zeros((buffers.n_blocks, buffers.length, 1)),
@@ -196,7 +197,7 @@ def _find_index_error(part: Any, buffers: _KernelBuffers, model: ModelLayout) ->
                 # NumPy integers allow division by zero, as compiled code does.
                 job = worker, np.int64(step), min(np.int64(step), last)
                 for function in functions:
-                    function(numbers, *_kernel_arguments(part, model.dim, job, arrays))
+                    function(parameters, *_make_arguments(part, model.dim, job, arrays))
     except IndexError as error:
         return error
     except Exception:  # other errors are reported by the compiler or the run
@@ -204,7 +205,7 @@ def _find_index_error(part: Any, buffers: _KernelBuffers, model: ModelLayout) ->
     return None
 
 
-def _contract_violation(part: Any, buffers: _KernelBuffers, model: ModelLayout) -> str:
+def _find_violation(part: HasKernel, buffers: _KernelBuffers, model: ModelLayout) -> str:
     """Return the requirement that a kernel violates, or an empty string.
 
     The kernel is called for step 0, then twice for step 1 to check that it is deterministic. In the
@@ -219,23 +220,21 @@ def _contract_violation(part: Any, buffers: _KernelBuffers, model: ModelLayout) 
         memory = np.zeros((buffers.n_blocks, buffers.length, 1))
         job = last, np.int64(step), min(np.int64(step), last)
         arguments = list(
-            _kernel_arguments(part, model.dim, job, (memory, np.zeros(buffers.n_scratch, np.int64)))
+            _make_arguments(part, model.dim, job, (memory, np.zeros(buffers.n_scratch, np.int64)))
         )
         read_only, output_index = {}, 0
         if isinstance(part, Correction):
             read_only = {"x_read": arguments[1], "x_now": arguments[2]}
         elif isinstance(part, Optimizer):
-            read_only, output_index = (
-                {"direction": arguments[3], "x": arguments[5].copy() if in_place else arguments[5]},
-                6,
-            )
-            arguments[6] = arguments[5] if in_place else np.full_like(arguments[5], _UNWRITTEN)
+            direction, x, output_index = arguments[3], arguments[5], 6
+            read_only = {"direction": direction, "x": x.copy() if in_place else x}
+            arguments[output_index] = x if in_place else np.full_like(x, _UNWRITTEN)
         elif isinstance(part, StatefulStepsize):
-            read_only = {"the state; only observe may": buffers.numbers}
+            read_only = {"the state; only observe may": buffers.parameters}
         before = {name: block.copy() for name, block in read_only.items()}
         try:
             with np.errstate(all="ignore"):
-                output = function(buffers.numbers, *arguments)
+                output = function(buffers.parameters, *arguments)
             output = arguments[output_index] if output is None else output
             is_finite = np.isfinite(output).any()
         except Exception:  # other errors are reported by the compiler or the run
@@ -255,8 +254,8 @@ def _contract_violation(part: Any, buffers: _KernelBuffers, model: ModelLayout) 
     return "be deterministic; draw random numbers from asgrad.streams"
 
 
-def _kernel_arguments(part: Any, dim: int, job: tuple[Any, ...], arrays: tuple[Any, ...]) -> tuple:
-    """Return a kernel's arguments after `parameters`, for a single lane."""
+def _make_arguments(part: Any, dim: int, job: tuple[Any, ...], arrays: tuple[Any, ...]) -> tuple:
+    """Return test arguments for a component's kernel, for one model and without `parameters`."""
     (worker, step, delay), (memory, scratch) = job, arrays
     g, x, other = (np.linspace(-1.0, end, dim).reshape(-1, 1) for end in (1.0, 1.0, 2.0))
     stepsizes = np.full(_MIN_STEPSIZES, 0.1)
@@ -280,8 +279,8 @@ def _suggest_fix(
     for n_blocks in range(buffers.n_blocks + 1, enlarged.n_blocks + 1):
         if _find_index_error(part, buffers._replace(n_blocks=n_blocks), model) is None:
             return f"make n_blocks() return {n_blocks}"
-    if _find_index_error(part, buffers._replace(numbers=enlarged.numbers), model) is None:
-        return f"make parameters() return more than {pluralize(buffers.numbers.size, 'value')}"
+    if _find_index_error(part, buffers._replace(parameters=enlarged.parameters), model) is None:
+        return f"make parameters() return more than {pluralize(buffers.parameters.size, 'value')}"
     if _find_index_error(part, buffers._replace(n_scratch=enlarged.n_scratch), model) is None:
         return f"make n_scratch() return more than {buffers.n_scratch}"
     return "compiled code would access unrelated memory"
@@ -290,7 +289,7 @@ def _suggest_fix(
 def check_pack_roundtrip(encoder: Encoder, dim: int, dtype: str) -> None:
     """Raise unless an encoder's `unpack` exactly inverts `pack`; this also compiles both."""
     caller, kernel = type(encoder).__name__, type(encoder).kernel
-    # raises if it does not compile
+    # Creating the pointer raises if the kernel does not compile.
     KernelPointer(kernel, encoder_type(from_dtype(np.dtype(dtype))))
     g = np.sin(np.arange(1, dim + 1)).astype(dtype).reshape(-1, 1)
     memory = np.zeros((encoder.n_blocks(), dim, 1), dtype)

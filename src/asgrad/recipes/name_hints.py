@@ -12,7 +12,7 @@ from asgrad.times.conditions import Condition
 METHOD_ALIASES = {"asgd": "pure", "async": "pure"}
 """Other accepted names of methods. Labels always use the canonical name."""
 ELASTIC_RULES = ("norm-bounded", "variance-bounded")
-"""The names in `asgrad.elastic`, which is in a higher import layer. A test keeps them in sync."""
+"""The rule names of `asgrad.elastic`, which this layer cannot import. A test keeps them in sync."""
 _SYNONYMS = {
     "adamw": "adam:decoupled=true",
     "momentum": "heavy-ball",
@@ -59,7 +59,7 @@ def _list_hint(name: str, kinds: Mapping[str, str]) -> str:
 
 
 def _other_kind_hint(name: str) -> str:
-    """Return the option that takes `name` if it is valid outside recipes, else an empty string."""
+    """Return a hint if `name` is not for recipes but a graph, time model or the like; else ""."""
     if name in catalogue(memory):
         return (
             f" It is a shared-memory scheme: use asgrad train --on memory --scheme {name}, or "

@@ -93,7 +93,7 @@ def parse_recipe(owner: str, said: Any) -> Recipe:
     return expanded[0]
 
 
-def _several_recipes_error(caller: str, spec: Any, count: int) -> AsgradError:
+def _several_recipes_error(caller: str, spec: object, count: int) -> AsgradError:
     """Return the error for a string that expands to several recipes where one is expected."""
     return AsgradError(
         f"{caller}: {short_repr(spec)} expands to {count} recipes; pass only one, or separate "
@@ -102,7 +102,7 @@ def _several_recipes_error(caller: str, spec: Any, count: int) -> AsgradError:
 
 
 def parts_of(owner: str, said: Any, header: Header) -> Parts:
-    """Return the parts with which to replay a trace.
+    """Return the recipe components (stepsize rule, encoder, ...) with which to replay a trace.
 
     Parameters
     ----------
@@ -135,7 +135,7 @@ def parts_of(owner: str, said: Any, header: Header) -> Parts:
         if (count := len(_expand_alternatives(text))) > 1:
             raise _several_recipes_error(owner, said, count)
     try:
-        parts = _assemble(owner, text, _parse_components(owner, text, begins=False))
+        parts = _assemble(owner, text, _parse_components(owner, text, has_method=False))
     except AsgradError as error:
         if said is not None:
             raise
@@ -178,11 +178,14 @@ def rooms() -> dict[str, ModuleType]:
     return {title: exporting_package(base) for title, base in bases.items()}
 
 
-def _parse_components(caller: str, spec: Any, *, begins: bool = True) -> list[Any]:
-    """Return the objects in a specification. If `begins`, the first is expected to be a method."""
+def _parse_components(caller: str, spec: object, *, has_method: bool = True) -> list[object]:
+    """Build the method and parts that a recipe string or tuple lists, in their given order.
+
+    If `has_method`, the first is expected to be a method; this affects only error messages.
+    """
     if isinstance(spec, str):
         segments = [segment.strip() for segment in split(spec, _PLUS)]
-        if begins and not spec.strip():
+        if has_method and not spec.strip():
             raise AsgradError(
                 f"{caller}: a recipe must begin with a method, such as 'pure', "
                 f"got {short_repr(spec)}."
@@ -192,20 +195,23 @@ def _parse_components(caller: str, spec: Any, *, begins: bool = True) -> list[An
                 f"{caller}: recipe {short_repr(spec)}: '+' needs a name on both sides."
             )
         return [
-            _build_component(segment, begins and index == 0)
+            _build_component(segment, has_method and index == 0)
             for index, segment in enumerate(segments)
         ]
     if isinstance(spec, tuple):
         return [
             component
             for index, item in enumerate(spec)
-            for component in _parse_components(caller, item, begins=begins and index == 0)
+            for component in _parse_components(caller, item, has_method=has_method and index == 0)
         ]
     return [spec]
 
 
-def _build_component(text: str, is_method: bool) -> Any:
-    """Build the method or part of one segment; `is_method` only affects the error message."""
+def _build_component(text: str, is_method: bool) -> object:
+    """Build the object for one segment of a recipe string, such as "top-k:share=0.1".
+
+    `is_method` affects only the error message for an unknown name.
+    """
     name, colon, arguments = text.partition(":")
     name, kinds = name.strip(), kinds_by_name()
     if name not in kinds:
@@ -216,7 +222,7 @@ def _build_component(text: str, is_method: bool) -> Any:
     return build(kinds[name], package, text)
 
 
-def _assemble(caller: str, spec: Any, components: Iterable[Any]) -> Parts:
+def _assemble(caller: str, spec: object, components: Iterable[Any]) -> Parts:
     """Combine components into a `Recipe`, or into `Parts` if there is no method."""
     head: Recipe | None = None
     parts: dict[str, Any] = {}
@@ -244,29 +250,32 @@ def _assemble(caller: str, spec: Any, components: Iterable[Any]) -> Parts:
             )
         parts[name] = chained or component
     result = Parts(**parts) if head is None else replace(head, **parts)
-    _warn_of_mixing(caller, result)
+    _check_mixing_stepsize(caller, result)
     return result
 
 
-def _warn_of_mixing(caller: str, parts: Parts) -> None:
-    """Warn if mixing and local steps use different stepsizes, so the wrong model is averaged in."""
+def _check_mixing_stepsize(caller: str, parts: Parts) -> None:
+    """Warn if FedAsync's `mixing` assumes a different local stepsize than the workers use.
+
+    The server would then average in a model that the worker never reached.
+    """
     work = parts.work
     if not (isinstance(parts.correction, Mixing) and work):
         return
-    mixed, is_one_gradient = parts.correction.local_stepsize, getattr(work, "n", 0) == 1
+    assumed, is_one_gradient = parts.correction.local_stepsize, getattr(work, "n", 0) == 1
     if work.pseudo_gradient:  # the job's result already contains its stepsize
-        if mixed != 1:
-            warn(f"{caller}: mixing of pseudo-gradients needs local_stepsize=1, got {mixed:g}.")
-    elif work.local_stepsize not in (0, mixed) and (work.adam or not is_one_gradient):
+        if assumed != 1:
+            warn(f"{caller}: mixing of pseudo-gradients needs local_stepsize=1, got {assumed:g}.")
+    elif work.local_stepsize not in (0, assumed) and (work.adam or not is_one_gradient):
         name = _component_name(getattr(parts, "named", None) or parts.correction)
         warn(
             f"{caller}: local_stepsize of {name} should equal that of +{_component_name(work)}, "
             f"{work.local_stepsize:g}, so that the worker's local model is averaged in, got "
-            f"{mixed:g}."
+            f"{assumed:g}."
         )
 
 
-def _assemble_recipe(caller: str, spec: Any, components: list[Any]) -> Recipe:
+def _assemble_recipe(caller: str, spec: object, components: list[object]) -> Recipe:
     """Combine components into a `Recipe`, raising if there is no method."""
     result = _assemble(caller, spec, components)
     if isinstance(result, Recipe):
@@ -280,35 +289,38 @@ def _assemble_recipe(caller: str, spec: Any, components: list[Any]) -> Recipe:
     )
 
 
-def _component_name(component: Any) -> str:
+def _component_name(component: object) -> str:
     """Return the name of a method or part as written in a recipe string."""
     return getattr(component, "name", "") or type(component).__name__
 
 
-def _check_expansion(text: str, slots: list[list[str]]) -> None:
-    """Raise if a recipe string, split into the alternatives of each segment, is too large."""
-    if len(slots) > MAX_SEGMENTS:
+def _check_expansion(text: str, segments: list[list[str]]) -> None:
+    """Raise if a recipe string has too many parameters or expands to too many recipes.
+
+    `segments` lists the alternative strings for each name and parameter in `text`.
+    """
+    if len(segments) > MAX_SEGMENTS:
         raise AsgradError(
             f"recipe {short_repr(text)}: a recipe may have at most {MAX_SEGMENTS} names and "
-            f"parameters, got {len(slots)}."
+            f"parameters, got {len(segments)}."
         )
-    count = math.prod(map(len, slots))
+    count = math.prod(map(len, segments))
     if count > MAX_RECIPES:
         raise AsgradError(
             f"recipe {short_repr(text)}: the alternatives may expand to at most {MAX_RECIPES:,} "
             f"recipes, got {short_repr(count)}; list fewer values."
         )
     if count > 1:
-        longest = sum(max(map(len, options)) for options in slots)
+        longest = sum(max(map(len, options)) for options in segments)
         check_memory(f"recipe {short_repr(text)}", f"{count} recipes", count * longest)
 
 
 def _expand_alternatives(text: str) -> list[str]:
     """Expand the alternatives (a|b) in a recipe string; the last parameter varies fastest."""
-    slots: list[list[str]] = []
-    for segment in split(text, _PLUS):
-        name, colon, arguments = segment.partition(":")
-        slots.append([f"+{name}{colon}" if slots else f"{name}{colon}"])
+    segments: list[list[str]] = []
+    for component in split(text, _PLUS):
+        name, colon, arguments = component.partition(":")
+        segments.append([f"+{name}{colon}" if segments else f"{name}{colon}"])
         for index, parameter in enumerate(split(arguments, ",") if arguments else []):
             key, equals, value = parameter.partition("=")
             if not equals or parameter.lstrip().startswith('"'):
@@ -317,6 +329,6 @@ def _expand_alternatives(text: str) -> list[str]:
             if len(values) > 1 and not all(option.strip() for option in values):
                 raise AsgradError(f"recipe {short_repr(text)}: '|' needs a value on both sides.")
             comma = "," if index else ""
-            slots.append([f"{comma}{key}{equals}{option}" for option in values])
-    _check_expansion(text, slots)
-    return ["".join(chosen) for chosen in itertools.product(*slots)]
+            segments.append([f"{comma}{key}{equals}{option}" for option in values])
+    _check_expansion(text, segments)
+    return ["".join(chosen) for chosen in itertools.product(*segments)]

@@ -42,7 +42,7 @@ class RunConstants(dict[str, float]):
         super().__init__({name: known[name] for name in self._getters if name in known})
 
     def __missing__(self, name: str) -> float:
-        """Compute and cache a constant."""
+        """Compute and cache the run constant `name`, such as "smoothness", on its first access."""
         if name not in self._getters:
             raise AsgradError(
                 f"parameters: the available run constants are {', '.join(self._getters)}, got "

@@ -20,7 +20,7 @@ _MIN_FACTOR = 1e-12  # the factor is never 0, because other rules divide by the 
 
 @inlined
 def _factor(parameters, step, seconds, gradients):
-    """Return the factor: a linear rise to 1 during the warm-up, then the selected decay."""
+    """Return the learning rate multiplier: a linear warm-up to 1, then the selected decay."""
     rule, clock, warm_up, length, least = parameters[:5]
     # Steps and gradients count from 0; the offset keeps the first warm-up factor above 0.
     now, offset = (seconds, 0.0) if clock == 1 else (float(gradients if clock == 2 else step), 1.0)
@@ -36,18 +36,18 @@ def _factor(parameters, step, seconds, gradients):
 
 
 class _BuiltinSchedule(Schedule):
-    """Base class of the built-in schedules, which share one kernel and a choice of clock."""
+    """Base class of the built-in schedules, which count progress in steps, seconds or gradients."""
 
     kernel: ClassVar = _factor
     by: str
 
     def _pack_parameters(self, rule: int, warm_up: float, end: float, least: float) -> np.ndarray:
-        """Return the kernel's parameters: rule, clock, warm-up, decay length and decay factor."""
+        """Return the kernel's parameters: kind of decay, time unit, warm-up, length and factor."""
         length = end if rule == _STEPS else max(end - warm_up, 1e-300)
         return np.array([rule, _CLOCKS.index(self.by), warm_up, length, least])
 
     def _check(self, length: float, warm_up: float = 0.0) -> None:
-        """Validate the clock name, `length` and `warm_up`."""
+        """Validate the time unit `by` and the durations `length` and `warm_up`."""
         caller = type(self).__name__
         check_choice("by", self.by, _CLOCKS)
         check_positive(caller, "length", length)

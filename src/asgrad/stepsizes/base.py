@@ -13,7 +13,7 @@ from numba import types
 
 from asgrad._compat.members import has_deprecated_members
 from asgrad._utils.registry import label
-from asgrad.errors import AsgradError, check_integer, check_positive
+from asgrad.errors import AsgradError
 from asgrad.kernels import HasKernel, inlined
 from asgrad.theorems import HasTheorems
 
@@ -22,10 +22,8 @@ FACTOR = types.float64(types.float64[::1], types.float64, types.int64)
 OBSERVE = types.boolean(types.float64[::1], types.float64, types.int64)
 """The signature of `StatefulStepsize.observe`."""
 
-_MIN_SMOOTHNESS, _MAX_SMOOTHNESS = (
-    1e-300,
-    1e300,
-)  # range of L in which 1/L and its multiples are finite
+# The range of L in which 1/L and its multiples are finite.
+_MIN_SMOOTHNESS, _MAX_SMOOTHNESS = 1e-300, 1e300
 
 
 @has_deprecated_members
@@ -81,7 +79,7 @@ class StatefulStepsize(Stepsize):
             cls.observe = inlined(function)
 
     def check_kernel(self) -> None:
-        """Raise if a user-defined class lacks one of the two kernels."""
+        """Raise if a user-defined stepsize rule lacks its `kernel` or its `observe` function."""
         super().check_kernel()
         if not callable(getattr(self, "observe", None)):
             raise AsgradError(
@@ -164,15 +162,3 @@ def require_smoothness(caller: str, smoothness: float, hint: str) -> float:
         )
         raise AsgradError(f"{caller}: the problem's smoothness constant {reason} pass {hint}.")
     return smoothness
-
-
-def check_smoothness(caller: str, value: float | None) -> None:
-    """Raise an error that names `caller` unless `value` is None or a positive number."""
-    if value is not None:
-        check_positive(caller, "smoothness", value)
-
-
-def check_concurrency(caller: str, value: int | None) -> None:
-    """Raise an error that names `caller` unless `value` is None or a positive integer."""
-    if value is not None:
-        check_integer(caller, "concurrency", value, minimum=1)

@@ -15,7 +15,7 @@ from asgrad.stepsizes.base import FACTOR, Stepsize
 
 @compiled(FACTOR)
 def _factor(parameters, stepsize, delay):
-    """Return 1 for every delay."""
+    """Return the stepsize multiplier 1, whatever the delay."""
     return 1.0
 
 

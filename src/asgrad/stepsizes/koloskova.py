@@ -9,21 +9,18 @@ from typing import ClassVar
 
 import numpy as np
 
-from asgrad.errors import check_choice
+from asgrad.errors import check_choice, check_integer, check_positive
 from asgrad.kernels import compiled
-from asgrad.stepsizes.base import (
-    FACTOR,
-    Stepsize,
-    check_concurrency,
-    check_smoothness,
-    resolve_smoothness,
-)
+from asgrad.stepsizes.base import FACTOR, Stepsize, resolve_smoothness
 from asgrad.theorems import Theorem, adaptive
 
 
 @compiled(FACTOR)
 def _factor(parameters, stepsize, delay):
-    """Return 1 for delays up to τ_C, and min{1, 1/(4 L τ γ)} or 0 for larger delays."""
+    """Return the stepsize multiplier: 1 up to the concurrency τ_C, and smaller or 0 beyond it.
+
+    For a longer delay τ, it is min{1, 1/(4 L τ γ)}, or 0 if stale gradients are dropped.
+    """
     smoothness, concurrency, drop = parameters[0], parameters[1], parameters[2]
     if delay <= concurrency:
         return 1.0
@@ -79,11 +76,13 @@ class Koloskova(Stepsize):
 
     def __post_init__(self) -> None:
         check_choice("treatment of stale gradients", self.stale, ("shrink", "drop"))
-        check_concurrency("Koloskova", self.concurrency)
-        check_smoothness("Koloskova", self.smoothness)
+        if self.concurrency is not None:
+            check_integer("Koloskova", "concurrency", self.concurrency, minimum=1)
+        if self.smoothness is not None:
+            check_positive("Koloskova", "smoothness", self.smoothness)
 
     def proven(self) -> tuple[Theorem, ...]:
-        """Return the theorem for `stale`; none applies if τ_C or L is overridden."""
+        """Return the theorem for shrinking or dropping; none if the user set τ_C or L."""
         if self.concurrency is not None or self.smoothness is not None:
             return ()
         return (self.theorems[self.stale == "drop"],)

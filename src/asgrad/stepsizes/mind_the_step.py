@@ -23,16 +23,18 @@ _BISECTIONS = 100
 
 @compiled(FACTOR)
 def _factor(state, stepsize, delay):
-    """Return the current factor of a delay, or 0 if it is too long."""
+    """Return the stepsize multiplier for a delay, or 0 if the delay exceeds `max_delay`."""
     factors = state[_FACTORS::_STRIDE]
     return factors[delay] if delay < factors.size else 0.0
 
 
 @inlined
 def _rescale(state, stepsize):
-    """Set the factors to min(cap, c w(τ)), with c chosen so that the observed ones average 1.
+    """Normalize the per-delay stepsize multipliers so that they average 1 over observed delays.
 
-    The weights w span hundreds of orders of magnitude, so the bisection is on logarithms.
+    They are set to min(cap, c w(τ)), where w(τ) is MindTheStep's weight of delay τ and c is found
+    by
+    bisection. The weights span hundreds of orders of magnitude, so the bisection is on logarithms.
     """
     factors, counts = state[_FACTORS::_STRIDE], state[_COUNTS::_STRIDE]
     log_weights, offsets = state[_LOG_WEIGHTS::_STRIDE], state[_OFFSETS::_STRIDE]
@@ -53,7 +55,7 @@ def _rescale(state, stepsize):
 
 @compiled(OBSERVE)
 def _observe(state, stepsize, delay):
-    """Count a delay, and rescale the factors if an estimate is due."""
+    """Add a delay to the histogram, and renormalize the stepsize multipliers when that is due."""
     if state[_N_UPDATES] == state[_LAST]:
         return False
     counts = state[_COUNTS::_STRIDE]
@@ -131,7 +133,7 @@ class MindTheStep(StatefulStepsize):
             )
 
     def parameters(self, run: Mapping[str, float]) -> np.ndarray:
-        """Return the initial state: the cap, the schedule of the estimates, and the tables."""
+        """Return the initial state: the cap, when to renormalize, and the per-delay tables."""
         n = run["n_workers"]
         mean = self.mean_delay or n
         default = max(_DEFAULT_MAX_DELAY, int(min(3 * mean, _MAX_DELAY)))

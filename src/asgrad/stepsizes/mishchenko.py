@@ -11,7 +11,7 @@ import numpy as np
 
 from asgrad.errors import AsgradError, check_choice, check_positive
 from asgrad.kernels import compiled
-from asgrad.stepsizes.base import FACTOR, Stepsize, check_smoothness, resolve_smoothness
+from asgrad.stepsizes.base import FACTOR, Stepsize, resolve_smoothness
 from asgrad.theorems import Theorem, adaptive, convex, strongly_convex
 
 _SETTINGS = ("practical", "convex", "nonconvex", "heterogeneous", "strongly-convex")
@@ -20,7 +20,7 @@ _PRACTICAL, _STRONGLY = 0, 2
 
 @compiled(FACTOR)
 def _factor(parameters, stepsize, delay):
-    """Return n / max(n, τ⁺) or min{1, bound(τ⁺)/γ}, where τ⁺ = τ + 1."""
+    """Return the stepsize multiplier for a delay, by the formula of the `Mishchenko` setting."""
     setting, n_workers = parameters[0], parameters[1]
     tau_plus = delay + 1.0
     if setting == _PRACTICAL:
@@ -94,7 +94,8 @@ class Mishchenko(Stepsize):
 
     def __post_init__(self) -> None:
         check_choice("setting", self.setting, _SETTINGS)
-        check_smoothness("Mishchenko", self.smoothness)
+        if self.smoothness is not None:
+            check_positive("Mishchenko", "smoothness", self.smoothness)
         if self.strong_convexity is not None:
             check_positive("Mishchenko", "strong_convexity", self.strong_convexity)
         elif self.setting == "strongly-convex":
@@ -103,7 +104,7 @@ class Mishchenko(Stepsize):
             )
 
     def proven(self) -> tuple[Theorem, ...]:
-        """Return the theorems for `setting`; none applies if L is overridden."""
+        """Return the theorems for `setting`; none if the user overrode the smoothness constant."""
         if self.smoothness is not None:
             return ()
         indices = {
@@ -116,7 +117,7 @@ class Mishchenko(Stepsize):
         return tuple(self.theorems[index] for index in indices[self.setting])
 
     def symbols(self, n_workers: int) -> dict[str, float]:
-        """Return the values of the symbols used in the theorems."""
+        """Return the assumed strong convexity μ_0, for use in the formulas of the theorems."""
         return {"μ_0": self.strong_convexity or 0.0}
 
     def parameters(self, run: Mapping[str, float]) -> np.ndarray:

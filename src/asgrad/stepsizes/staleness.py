@@ -17,20 +17,20 @@ from asgrad.stepsizes.base import FACTOR, Stepsize
 
 @compiled(FACTOR)
 def _polynomial(parameters, stepsize, delay):
-    """Return (τ + 1)^−a."""
+    """Return the stepsize multiplier (delay + 1)^−power."""
     return (delay + 1.0) ** -parameters[0]
 
 
 @compiled(FACTOR)
 def _hinge(parameters, stepsize, delay):
-    """Return 1 for delays up to b, and 1/(a (τ − b) + 1) for larger delays."""
+    """Return the stepsize multiplier: 1 up to `max_delay`, then 1/(slope · excess delay + 1)."""
     slope, max_delay = parameters[0], parameters[1]
     return 1.0 if delay <= max_delay else 1.0 / (slope * (delay - max_delay) + 1.0)
 
 
 @compiled(FACTOR)
 def _fleet(parameters, stepsize, delay):
-    """Return exp(−β τ)."""
+    """Return FLeet's stepsize multiplier exp(−β · delay)."""
     return np.exp(-parameters[0] * delay)
 
 
@@ -60,7 +60,7 @@ class Polynomial(Stepsize):
         check_positive("Polynomial", "power", self.power, zero=True)
 
     def parameters(self, run: Mapping[str, float]) -> np.ndarray:
-        """Return the kernel's parameter array, [a]."""
+        """Return the exponent `power` as the kernel's parameter array."""
         return np.array([float(self.power)])
 
 
@@ -94,7 +94,7 @@ class Hinge(Stepsize):
         check_integer("Hinge", "max_delay", self.max_delay, minimum=0)
 
     def parameters(self, run: Mapping[str, float]) -> np.ndarray:
-        """Return the kernel's parameter array, [a, b]."""
+        """Return `slope` and `max_delay` as the kernel's parameter array."""
         return np.array([float(self.slope), float(self.max_delay)])
 
 
@@ -127,6 +127,6 @@ class Fleet(Stepsize):
             check_positive("Fleet", "threshold", self.threshold)
 
     def parameters(self, run: Mapping[str, float]) -> np.ndarray:
-        """Return the kernel's parameter array, [β]."""
+        """Return the exponential decay rate β, derived from `threshold`, as the kernel's array."""
         threshold = run["n_workers"] + 1.0 if self.threshold is None else self.threshold
         return np.array([2.0 / threshold * math.log1p(threshold / 2.0)])

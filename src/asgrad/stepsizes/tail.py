@@ -13,19 +13,20 @@ from asgrad.errors import AsgradError, check_positive
 from asgrad.kernels import compiled
 from asgrad.stepsizes.base import FACTOR, OBSERVE, StatefulStepsize
 
-# The table counts each delay until the estimate is complete, and then holds its factor.
+# The table is a histogram of the delays until the sampling window ends, and then holds the stepsize
+# multiplier of each delay.
 _AMPLITUDE, _FIRST, _END, _N_UPDATES, _TABLE = range(5)
 
 
 @compiled(FACTOR)
 def _factor(state, stepsize, delay):
-    """Return 1 + A (1 − 2 F(τ)), or 1 while F is being estimated."""
+    """Return TAIL-τ's stepsize multiplier for a delay, or 1 while delays are being sampled."""
     return 1.0 if state[_N_UPDATES] < state[_END] else state[min(_TABLE + delay, state.size - 1)]
 
 
 @compiled(OBSERVE)
 def _observe(state, stepsize, delay):
-    """Count a delay, and turn the counts into factors after the last one."""
+    """Add a delay to the histogram; after the last sample, convert it to stepsize multipliers."""
     if state[_N_UPDATES] == state[_END]:
         return False
     if state[_N_UPDATES] >= state[_FIRST]:
@@ -73,7 +74,7 @@ class Tail(StatefulStepsize):
             raise AsgradError(f"Tail: amplitude must lie in [0, 1], got {self.amplitude:g}.")
 
     def parameters(self, run: Mapping[str, float]) -> np.ndarray:
-        """Return the initial state: A, the window of the estimate, and an empty table."""
+        """Return the initial state: the amplitude, the sampling window, and an empty histogram."""
         n = int(run["n_workers"])
         # A delay in the window is below 15 n. The last element stands for all longer delays.
         return np.concatenate([[self.amplitude, 10 * n, 15 * n, 0], np.zeros(15 * n + 1)])

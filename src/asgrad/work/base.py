@@ -16,19 +16,19 @@ _SCALE, _PROXIMAL, _ADAM = 1, 2, 3  # indices into the result of `local_step_par
 
 
 class Work(ABC):
-    """Base class of recipe parts that put several gradients into one job.
+    """Base class of recipe components that make a job compute several gradients.
 
-    A job with w gradients delivers Σ_{q<w} g(y_q), where y_0 is the model that it read and y_{q+1}
-    = y_q − η g(y_q). It uses draws d, …, d + w − 1 of its worker. With η = 0, all gradients are
-    computed at y_0. An encoder receives the sum.
+    A job with w gradients delivers Σ_{q<w} g(y_q), where y_0 is the model that it read and
+    y_{q+1} = y_q − η g(y_q). It uses w consecutive minibatches of its worker. With η = 0, all
+    gradients are computed at y_0. An encoder receives the sum.
     """
 
     name: ClassVar[str] = ""
     reference: ClassVar[str] = ""
     pseudo_gradient: bool = False
-    """Whether the job delivers y_0 − y_Q, which is η times the sum."""
+    """Whether the job delivers its model difference, which is η times the sum of its gradients."""
     proximal: float = 0.0
-    """Coefficient μ of the term μ (y_q − y_0) that is added to each gradient."""
+    """Coefficient μ of FedProx's term μ (local model − initial model), added to each gradient."""
 
     @abstractmethod
     def gradients(self, n_workers: int) -> np.ndarray:
@@ -54,9 +54,10 @@ class Work(ABC):
 
 
 def local_step_parameters(work: Work | None) -> np.ndarray:
-    """Return the `rule` array of `add_up_gradients`.
+    """Pack the settings of the local steps into the array that `add_up_gradients` takes as `rule`.
 
-    It is [η] for a plain sum. Otherwise the result's scale, μ and any AdamW parameters follow.
+    It holds only the local stepsize η if a job delivers the plain sum of its gradients. Otherwise
+    the result's scale, the proximal coefficient μ and any AdamW parameters follow.
     """
     if work is None or work.sums_gradients:
         return np.array([work.local_stepsize if work else 0.0], np.float64)
@@ -65,16 +66,17 @@ def local_step_parameters(work: Work | None) -> np.ndarray:
 
 
 def n_local_blocks(work: Work | None, several: bool) -> int:
-    """Return the number of model-sized scratch blocks that a job needs.
+    """Return the number of model-sized scratch vectors that a job needs for its local steps.
 
-    `work` is the recipe's part, if any. `several` is True if a job may have several gradients.
+    `work` is the recipe's local-step or accumulation component, if any. `several` is True if a job
+    may have several gradients.
     """
     return 4 if work and work.adam else 2 * several
 
 
 @inlined
 def _first_local_step(y, x, eta, g):
-    """Set y = x − η g."""
+    """Take a job's first local step from the server's model `x`: y = x − η g."""
     flat_y, flat_x, flat_g = flattened(y), flattened(x), flattened(g)
     for i in range(flat_y.size):
         flat_y[i] = flat_x[i] - eta * flat_g[i]
@@ -82,7 +84,7 @@ def _first_local_step(y, x, eta, g):
 
 @inlined
 def _next_local_step(total, y, eta, g):
-    """Set total += g and y −= η g in one pass."""
+    """Take a local SGD step, y −= η g, and add `g` to the job's `total` in the same pass."""
     flat_total, flat_y, flat_g = flattened(total), flattened(y), flattened(g)
     for i in range(flat_y.size):
         flat_total[i] += flat_g[i]
@@ -91,7 +93,10 @@ def _next_local_step(total, y, eta, g):
 
 @noinline
 def _add_proximal(g, total, rule):
-    """Add μ (y − y_0) to g. Since y − y_0 = −η total, y_0 is not needed and y may overwrite it."""
+    """Add FedProx's term μ (y − y_0) to the gradient `g`, for local model y and initial model y_0.
+
+    It is computed from y − y_0 = −η total, so y_0 is not needed and y may overwrite it.
+    """
     flat_g, flat_total, factor = flattened(g), flattened(total), rule[_PROXIMAL] * rule[0]
     if factor != 0:
         for i in range(flat_g.size):
@@ -100,7 +105,7 @@ def _add_proximal(g, total, rule):
 
 @noinline
 def _scale_result(total, rule):
-    """Multiply the job's sum by its scale."""
+    """Turn a job's gradient sum into a pseudo-gradient by scaling it with η, if `rule` says so."""
     flat, scale = flattened(total), rule[_SCALE]
     if scale != 1:
         for i in range(flat.size):
@@ -109,7 +114,10 @@ def _scale_result(total, rule):
 
 @noinline
 def _local_adam_step(total, local, rule, n_steps):
-    """Set total += d and y −= η d for AdamW's direction d; `local` holds y, g, m and v."""
+    """Take a local AdamW step, and add its direction to the job's `total`.
+
+    `local` holds the local model, its gradient and the two moments.
+    """
     eta, beta1, beta2 = rule[0], rule[_ADAM], rule[_ADAM + 1]
     epsilon, decay = rule[_ADAM + 2], rule[_ADAM + 3]
     correction1, correction2 = 1.0 - beta1 ** float(n_steps), 1.0 - beta2 ** float(n_steps)
@@ -144,10 +152,10 @@ def add_up_gradients(gradient, data, x, worker, draw, work, rule, key, out, buff
     out : ndarray of shape (dim, n_lanes)
         Receives the sum, times η for a pseudo-gradient.
     buffers : tuple
-        (local, scratch, picks). `local` has `n_local_blocks` blocks of shape (dim, n_lanes) for y,
-        its gradient and any AdamW moments. The other two are passed to `gradient`.
+        (local, scratch, samples). `local` has `n_local_blocks` blocks of shape (dim, n_lanes) for
+        y, its gradient and any AdamW moments. The other two are work arrays of `gradient`.
     """
-    local, scratch, picks = buffers
+    local, scratch, samples = buffers
     if rule.size > _ADAM:
         copy_columns(local[0], 0, x)
         set_zero(local[2])
@@ -156,21 +164,22 @@ def add_up_gradients(gradient, data, x, worker, draw, work, rule, key, out, buff
         for q in range(work):
             gradient(
                 data.values, data.indices, data.layout, local[0], worker, draw + q, key, local[1],
-                scratch, picks,
+                scratch, samples,
             )  # fmt: skip
             _add_proximal(local[1], out, rule)
             _local_adam_step(out, local, rule, q + 1)
         _scale_result(out, rule)
         return
     gradient(
-        data.values, data.indices, data.layout, x, worker, draw, key, out, scratch, picks
+        data.values, data.indices, data.layout, x, worker, draw, key, out, scratch, samples
     )  # fmt: skip
     if work > 1:
         y, g, eta = local[0], local[1], rule[0]
         _first_local_step(y, x, eta, out)
         for q in range(1, work):
             gradient(
-                data.values, data.indices, data.layout, y, worker, draw + q, key, g, scratch, picks
+                data.values, data.indices, data.layout, y, worker, draw + q, key, g, scratch,
+                samples,
             )  # fmt: skip
             if rule.size > 1:
                 _add_proximal(g, out, rule)
