@@ -28,7 +28,7 @@ from asgrad._runs.load import load_run
 from asgrad._utils.files import write_arrays
 from asgrad.cli.load_run import load_recording
 from asgrad.flower import transport
-from asgrad.flower.node_ids import NodeSlots
+from asgrad.flower.node_slots import NodeSlots
 from asgrad.trace import JobStatus
 from asgrad.training import StopReason
 from support.job_accounting import Account

@@ -47,7 +47,7 @@ def exit_interrupted(message: str) -> NoReturn:
 
 def print_training(reporter: Reporter, title: str, run: StoredTraining) -> None:
     """Print the stop reason, settings, trace statistics and metrics of a training run."""
-    from asgrad.training.missing_data import find_missing_workers, format_workers
+    from asgrad.training.missing_workers import find_missing_workers, format_workers
 
     missing = find_missing_workers(run.trace)
     norm, loss, test_loss, accuracy = (run.metrics[name] for name in METRICS)

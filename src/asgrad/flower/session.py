@@ -17,7 +17,7 @@ import numpy as np
 
 from asgrad.errors import AsgradError, warn
 from asgrad.flower.messages import MessageCodec, read_partition
-from asgrad.flower.node_ids import NodeSlots
+from asgrad.flower.node_slots import NodeSlots
 from asgrad.flower.replies import CLIENT_APP_ERROR, ReplyFailure, ReplyReader, read_failure
 from asgrad.flower.transport import GridTransport
 from asgrad.trace import JobStatus

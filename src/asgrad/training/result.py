@@ -11,7 +11,7 @@ import numpy as np
 
 from asgrad.errors import pluralize
 from asgrad.trace import Trace
-from asgrad.training.missing_data import find_missing_workers, format_workers
+from asgrad.training.missing_workers import find_missing_workers, format_workers
 from asgrad.training.stopping import StopReason
 
 

@@ -19,20 +19,20 @@ from asgrad.recipes import AnyRecipe, parse_recipe
 from asgrad.recipes.kernel_validation import check_pack_roundtrip
 from asgrad.trace import Trace
 from asgrad.training.checkpoint import Checkpoints, CheckpointWriter
-from asgrad.training.decentralized.run import DecentralizedRuntime
+from asgrad.training.decentralized.runtime import DecentralizedRuntime
 from asgrad.training.evaluation import (
     Evaluator,
     OnEvaluation,
     check_initial_evaluation,
     check_target,
 )
-from asgrad.training.missing_data import format_workers
+from asgrad.training.missing_workers import format_workers
 from asgrad.training.result import TrainingResult
 from asgrad.training.resume import SavedRun, load_saved_run
 from asgrad.training.runtime import Runtime
-from asgrad.training.server.loop import ServerRuntime
+from asgrad.training.server.runtime import ServerRuntime
 from asgrad.training.settings import TrainArguments
-from asgrad.training.shared_memory.run import SharedMemoryRuntime
+from asgrad.training.shared_memory.runtime import SharedMemoryRuntime
 from asgrad.training.snapshot import Snapshot
 from asgrad.training.stopping import StopCriteria, StopReason
 from asgrad.training.supervisor import Supervisor

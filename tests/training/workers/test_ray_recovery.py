@@ -199,7 +199,7 @@ def test_gossip_keeps_its_limits_after_machine_loss(
 ):
     """Both actors die, and the cluster has no capacity for new ones."""
     monkeypatch.setattr("asgrad.training.decentralized.actor_pool._MIN_GRACE", 0.0)
-    monkeypatch.setattr("asgrad.training.missing_data._MIN_OVERDUE_SECONDS", 0.05)
+    monkeypatch.setattr("asgrad.training.missing_workers._MIN_OVERDUE_SECONDS", 0.05)
 
     def lose_machine(step, now):
         if step == 3 and fake.capacity:

@@ -18,7 +18,7 @@ from asgrad.methods import decisions
 from asgrad.methods.base import RULE, CompiledMethod, MethodInit
 from asgrad.training import StopReason
 from asgrad.training.checkpoint import list_checkpoints
-from asgrad.training.server.loop import ServerRuntime
+from asgrad.training.server.runtime import ServerRuntime
 
 METHODS = [cls() for cls in catalogue(ag.methods).values()] + [
     ag.methods.Pure(wait=2),

@@ -12,8 +12,8 @@ from asgrad.errors import describe_error
 from asgrad.graphs import Network
 from asgrad.problems import Problem
 from asgrad.recipes import Recipe
-from asgrad.training.decentralized.base import NodePool
 from asgrad.training.decentralized.log import NODE_LOG_DTYPE
+from asgrad.training.decentralized.node_pool import NodePool
 from asgrad.training.decentralized.thread_pairs import ThreadPairs
 from asgrad.training.decentralized.thread_rounds import MESSAGE_READY, ThreadRounds
 from asgrad.training.workers import Threads

@@ -11,8 +11,8 @@ import numpy as np
 from asgrad.engine.replay.gossip_loop import NodeRound
 from asgrad.engine.simulation.gossip_trace import GossipRecord, record_pairs
 from asgrad.kernels.random import Purpose, below, job_stream, stream_key
-from asgrad.training.decentralized.base import NodePool
 from asgrad.training.decentralized.log import LOST
+from asgrad.training.decentralized.node_pool import NodePool
 
 
 class ThreadPairs(NodePool):

@@ -32,8 +32,7 @@ from asgrad.training.shared_memory.buffers import (
     STEP,
     VIEW_SLOT,
 )
-from asgrad.training.shared_memory.groups import average_if_due, begin_group_job, select_shard
-from asgrad.training.shared_memory.loop import (
+from asgrad.training.shared_memory.dense_loop import (
     begin_job,
     claim_step,
     end_job,
@@ -43,6 +42,7 @@ from asgrad.training.shared_memory.loop import (
     record_arrival,
     write_range,
 )
+from asgrad.training.shared_memory.groups import average_if_due, begin_group_job, select_shard
 
 _CLOCK_INTERVAL = 8
 """Jobs between clock reads. One read takes about a twentieth of the time of a job."""

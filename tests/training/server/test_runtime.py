@@ -17,7 +17,7 @@ from asgrad.trace import JobStatus
 from asgrad.training import StopReason, checkpoint
 from asgrad.training.evaluation import Evaluator
 from asgrad.training.resume import RunProgress
-from asgrad.training.server import loop
+from asgrad.training.server import runtime
 from asgrad.training.supervisor import Supervisor, stop_on_ctrl_c
 from asgrad.training.workers.base import Arrival, Joined, Session, Stopwatch, Workers
 
@@ -283,7 +283,7 @@ def test_first_ctrl_c_sets_flag_and_second_aborts():
             signal.raise_signal(signal.SIGINT)
 
 
-class Queued(loop.ServerRuntime):
+class Queued(runtime.ServerRuntime):
     """A runtime that delivers another event whenever it processes one."""
 
     def __init__(self, brought, n_workers=3):
@@ -317,27 +317,27 @@ def test_backlog_drains_with_one_worker():
 
 
 def test_zero_steps_ignores_early_arrival(monkeypatch):
-    handle, brought = loop.ServerRuntime.handle, threading.Event()
+    handle, brought = runtime.ServerRuntime.handle, threading.Event()
 
     def late(run, events):
         assert brought.wait(20.0)
         return handle(run, events)
 
-    def deliver(run, events, deliver=loop.ServerRuntime.deliver):
+    def deliver(run, events, deliver=runtime.ServerRuntime.deliver):
         found = deliver(run, events)
         if events:
             brought.set()
         return found
 
-    monkeypatch.setattr(loop.ServerRuntime, "handle", late)
-    monkeypatch.setattr(loop.ServerRuntime, "deliver", deliver)
+    monkeypatch.setattr(runtime.ServerRuntime, "handle", late)
+    monkeypatch.setattr(runtime.ServerRuntime, "deliver", deliver)
     problem = ag.problems.Tridiagonal(4, n_workers=1)
     assert ag.train(problem, "pure", 0.1, steps=0).trace.n_steps == 0
 
 
 def test_no_thread_overtakes_queued_arrivals(monkeypatch):
     queued, processed, all_asked = [], [], threading.Event()
-    deliver = loop.ServerRuntime.deliver
+    deliver = runtime.ServerRuntime.deliver
 
     def noted(run, events):
         queued.extend(event.job.worker for event in events)
@@ -350,7 +350,7 @@ def test_no_thread_overtakes_queued_arrivals(monkeypatch):
         if len(processed) == 1:
             assert all_asked.wait(60.0)
 
-    monkeypatch.setattr(loop.ServerRuntime, "deliver", noted)
+    monkeypatch.setattr(runtime.ServerRuntime, "deliver", noted)
     problem = ag.problems.Quadratic(np.ones(2), n_workers=8)
     ag.train(problem, ag.methods.Pure(), 0.1, steps=40, on_arrival=on_arrival)
     second = [*processed, processed[0]].index(processed[0], 1)
@@ -368,7 +368,7 @@ def test_stop_reason_is_kept_if_evaluation_changes(monkeypatch):
 
 @pytest.mark.parametrize("is_free", [True, False])
 def test_state_is_saved_only_if_lock_is_free(is_free, monkeypatch):
-    monkeypatch.setattr(loop, "_LOCK_TIMEOUT", 0.01)
+    monkeypatch.setattr(runtime, "_LOCK_TIMEOUT", 0.01)
     run, saved = Queued("b"), []
     run.status, run.start, run.clock = StopReason.STEPS, lambda: None, lambda: 1.0
     run.server = SimpleNamespace(snapshot_of_model=lambda: SimpleNamespace(steps=[0]))

@@ -10,7 +10,7 @@ import pytest
 
 import asgrad as ag
 from asgrad.errors import AsgradWarning
-from asgrad.training.missing_data import find_missing_workers, format_workers
+from asgrad.training.missing_workers import find_missing_workers, format_workers
 from cli.helpers import asgrad
 
 QUADRATIC = ag.problems.Quadratic([1.0, 2.0], n_workers=3, heterogeneity=1.0)
@@ -53,8 +53,8 @@ def test_failed_worker_is_in_result_summary_and_warning(method, workers):
 
 
 def test_hung_worker_is_missing_before_its_timeout(monkeypatch):
-    monkeypatch.setattr("asgrad.training.missing_data._MIN_OVERDUE_SECONDS", 0.5)
-    monkeypatch.setattr("asgrad.training.missing_data._OVERDUE_FACTOR", 1.0)
+    monkeypatch.setattr("asgrad.training.missing_workers._MIN_OVERDUE_SECONDS", 0.5)
+    monkeypatch.setattr("asgrad.training.missing_workers._OVERDUE_FACTOR", 1.0)
     release = threading.Event()
     try:
         run = ag.train(FailsOnWorkerOne(lambda: release.wait(60)), "pure", 0.1, until_time=1.5)

@@ -14,7 +14,7 @@ sys.path.insert(0, os.path.dirname(__file__))
 from flwr.app import Array
 
 from asgrad.flower.messages import _to_numpy, to_flower_array
-from asgrad.flower.node_ids import NodeSlots
+from asgrad.flower.node_slots import NodeSlots
 from asgrad.flower.replies import _NodeTiming, read_failure
 from asgrad.flower.transport import Heartbeats
 
