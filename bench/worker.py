@@ -11,7 +11,7 @@ import asgrad as ag
 from asgrad.encoders.base import feedback_mode
 from asgrad.encoders.error_feedback import encode_job
 from asgrad.kernels.vectors import scale_columns
-from asgrad.training.workers.base import Computation
+from asgrad.training.workers.computation import Computation
 
 N_LOCAL, DIM = 10, 1_000_000
 

@@ -10,7 +10,7 @@ from asgrad import theory
 from asgrad.encoders import Faults
 from asgrad.kernels.random import Purpose, stream_key
 from asgrad.recipes import parse_recipe
-from asgrad.training.workers.base import Computation
+from asgrad.training.workers.computation import Computation
 
 GAMMA = 0.1
 

@@ -15,7 +15,8 @@ from asgrad.engine.replay.plan import ENCODER_ONLY, plan_replay
 from asgrad.kernels.random import Purpose, stream_key
 from asgrad.trace import JobStatus
 from asgrad.training.checkpoint import list_checkpoints
-from asgrad.training.workers.base import Computation, Job
+from asgrad.training.workers.base import Job
+from asgrad.training.workers.computation import Computation
 from asgrad.training.workers.encoder_state import JobHistory
 
 N, DIM, SEED = 3, 8, 2

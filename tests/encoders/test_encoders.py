@@ -12,7 +12,7 @@ import asgrad as ag
 from asgrad._utils.registry import catalogue
 from asgrad.encoders.base import Encoder
 from asgrad.kernels import inlined
-from asgrad.training.workers.base import Computation
+from asgrad.training.workers.computation import Computation
 
 
 @inlined

@@ -26,7 +26,8 @@ from asgrad.flower.replies import ReplyReader, make_encode_fn
 from asgrad.flower.session import FlowerSession
 from asgrad.problems.deltas import DeltaWriter
 from asgrad.problems.remote import Remote
-from asgrad.training.workers.base import FailurePolicy, RunContext, WorkerHealth, Workers
+from asgrad.training.workers.base import RunContext, Workers
+from asgrad.training.workers.timeouts import FailurePolicy, WorkerHealth
 
 
 @has_deprecated_members

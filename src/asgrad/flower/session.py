@@ -31,10 +31,10 @@ from asgrad.training.workers.base import (
     RunContext,
     Session,
     TraceFields,
-    WorkerHealth,
     failed_arrival,
     run_pending_calls,
 )
+from asgrad.training.workers.timeouts import WorkerHealth
 
 LOG = logging.getLogger("flwr")
 """Flower's logger, whose output `flwr log` shows."""

@@ -18,7 +18,8 @@ from asgrad.errors import ArgumentTypeError, AsgradError, as_number, short_repr
 from asgrad.problems.base import CompiledProblem, Problem
 from asgrad.problems.remote import Remote
 from asgrad.training.snapshot import Snapshot
-from asgrad.training.workers.base import suspend_timeouts, worker_buffers
+from asgrad.training.workers.computation import worker_buffers
+from asgrad.training.workers.timeouts import suspend_timeouts
 
 # Pause for this multiple of an evaluation's duration, to leave the cores to the workers.
 _PAUSE_FACTOR = 3.0

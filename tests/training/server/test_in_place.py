@@ -12,7 +12,8 @@ import pytest
 import asgrad as ag
 from asgrad.problems.fingerprint import hash_arrays
 from asgrad.training.server import updates
-from asgrad.training.workers.base import Arrival, Session, Workers, make_computation
+from asgrad.training.workers.base import Arrival, Session, Workers
+from asgrad.training.workers.computation import make_computation
 
 DIM = 3 * 4096 + 1029  # several slices, and a partial block
 

@@ -14,7 +14,7 @@ import asgrad as ag
 from asgrad._utils.registry import catalogue
 from asgrad.trace import JobStatus
 from asgrad.training.workers.base import Arrival, Joined, Left, Session, Workers, failed_arrival
-from asgrad.training.workers.virtual import _VirtualClock
+from asgrad.training.workers.virtual_session import VirtualClock
 
 OPEN = [name for name, method in catalogue(ag.methods).items() if method.open_membership]
 STEP_TIMES = (0.125, 0.25, 0.5, *[0.125] * 61)
@@ -30,7 +30,7 @@ class Scripted(Workers):
     open_membership = is_virtual = True
 
     def clock(self, elapsed):
-        return _VirtualClock(elapsed)
+        return VirtualClock(elapsed)
 
     def open(self, context):
         return ScriptedSession(self.script, context)
@@ -60,7 +60,7 @@ class ScriptedSession(Session):
         events += [(time, 1, worker) for time, worker in self.script[:1]]
         time, kind, worker = min([*events, (min(until, self.context.next_timer()), 2, 0)])
         assert time < math.inf
-        self.context.clock.moment = max(time, self.context.clock())
+        self.context.clock.time = max(time, self.context.clock())
         if kind == 0:
             end, job, job.work = self.jobs.pop(worker)
             job.finish_time, job.samples = end, BATCH * (worker + 1) * job.work

@@ -12,9 +12,9 @@ import pytest
 
 import asgrad as ag
 from asgrad.errors import AsgradWarning
-from asgrad.training.workers.base import FailurePolicy, WorkerHealth
 from asgrad.training.workers.ray import environment
 from asgrad.training.workers.ray.environment import ActorEnvironment
+from asgrad.training.workers.timeouts import FailurePolicy, WorkerHealth
 
 sys.path.insert(0, os.path.dirname(__file__))
 from fake_ray import ActorUnavailableError, FakeRay, Handle

@@ -13,16 +13,11 @@ import pandas as pd
 import pytest
 
 import asgrad as ag
+from asgrad.training.workers.slowdown import SleepSchedule
 from asgrad.trace import JobStatus
 from asgrad.training.workers import threads as workers
-from asgrad.training.workers.base import (
-    FailurePolicy,
-    Job,
-    RunContext,
-    Stopwatch,
-    TimeoutClock,
-    WorkerHealth,
-)
+from asgrad.training.workers.base import Job, RunContext, Stopwatch
+from asgrad.training.workers.timeouts import FailurePolicy, TimeoutClock, WorkerHealth
 
 
 class BlockingProblem(ag.Problem):
@@ -240,7 +235,8 @@ def test_process_exit_waits_for_running_jobs(method):
     "options", [{"sleep": ag.times.Fixed(scale=(0.0, 1e308))}, {"slowdown": [1.0, 1e308]}]
 )
 def test_sleep_is_capped_at_system_limit(options):
-    pause = workers.SleepSchedule(ag.Threads(**options), 2, seed=0).seconds_after(1, 0, 0.0, 1.0)
+    threads = ag.Threads(**options)
+    pause = SleepSchedule(threads.slowdown, threads.sleep, 2, seed=0).seconds_after(1, 0, 0.0, 1.0)
     assert 1e8 < pause <= threading.TIMEOUT_MAX
 
 

@@ -14,14 +14,14 @@ from asgrad.errors import AsgradError, warn
 from asgrad.graphs import Network
 from asgrad.training.decentralized.actor import NodeConfig
 from asgrad.training.workers import Ray, Threads
-from asgrad.training.workers.base import WorkerHealth
 from asgrad.training.workers.ray.connection import Connection, connect, import_ray
 from asgrad.training.workers.ray.environment import (
     ActorEnvironment,
     describe_setup_error,
     explain_code_mismatch,
 )
-from asgrad.training.workers.ray.session import put_problems
+from asgrad.training.workers.ray.problem_transfer import put_problems
+from asgrad.training.workers.timeouts import WorkerHealth
 
 _POLL_SECONDS = 0.1  # interval between checks for the end of the run
 _MIN_GRACE = 10.0  # seconds

@@ -26,17 +26,11 @@ from asgrad.problems.base import CompiledProblem
 from asgrad.trace.tables import Absences, Tables
 from asgrad.training.decentralized.log import LOST, ROLLBACK, NodeLog, valid_rows
 from asgrad.training.workers import Threads
-from asgrad.training.workers.base import (
-    NOT_FINITE,
-    FailurePolicy,
-    Job,
-    Stopwatch,
-    TimeoutClock,
-    WorkerHealth,
-    format_failure,
-    worker_buffers,
-)
-from asgrad.training.workers.threads import SleepSchedule, join_at_exit
+from asgrad.training.workers.base import NOT_FINITE, Job, Stopwatch, format_failure
+from asgrad.training.workers.computation import worker_buffers
+from asgrad.training.workers.slowdown import SleepSchedule
+from asgrad.training.workers.threads import join_at_exit
+from asgrad.training.workers.timeouts import FailurePolicy, TimeoutClock, WorkerHealth
 
 _MAX_FAILURES = 100  # failure messages to keep
 _JOIN_TIMEOUT = 0.5  # seconds to wait for threads at the end of a run
@@ -101,7 +95,9 @@ class NodePool(ABC):
         self.buffers: NodeBuffers = task.allocate(np.array([stepsize]), self._local_nodes)
         """The nodes' message buffers and private state."""
         self._workspaces = {node: self._make_workspace() for node in self._local_nodes}
-        self._pauses = SleepSchedule(workers, self.n_nodes, seed, owners=task.problem.owner_names)
+        self._pauses = SleepSchedule(
+            workers.slowdown, workers.sleep, self.n_nodes, seed, owners=task.problem.owner_names
+        )
         policy = FailurePolicy.from_options(workers)
         policy.check_workers(self.n_nodes)
         self._healths = [WorkerHealth(policy) for _ in range(self.n_nodes)]

@@ -19,7 +19,7 @@ from asgrad.training.pool_runtime import PoolRuntime, reject_server_callbacks
 from asgrad.training.settings import TrainArguments
 from asgrad.training.stopping import StopReason
 from asgrad.training.workers import Ray, Threads
-from asgrad.training.workers.base import run_in_temporary_thread
+from asgrad.training.workers.computation import run_in_temporary_thread
 
 
 class DecentralizedRuntime(PoolRuntime):

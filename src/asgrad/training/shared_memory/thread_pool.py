@@ -42,7 +42,7 @@ from asgrad.problems.base import CompiledProblem, Problem, gradient_type, sparse
 from asgrad.recipes import Parts
 from asgrad.stepsizes.base import FACTOR, OBSERVE, get_observer, observe_nothing
 from asgrad.trace.tables import Tables
-from asgrad.training.shared_memory import loop, sparse_loop
+from asgrad.training.shared_memory import dense_loop, sparse_loop
 from asgrad.training.shared_memory.buffers import (
     ARRIVED,
     DRAW,
@@ -72,7 +72,7 @@ from asgrad.training.shared_memory.buffers import (
 )
 from asgrad.training.shared_memory.groups import max_averaging_gap
 from asgrad.training.shared_memory.to_trace import logs_to_tables, split_by_thread
-from asgrad.training.workers.base import worker_buffers
+from asgrad.training.workers.computation import worker_buffers
 
 _POLL_SECONDS = 1e-3
 _HANG_WARNING_SECONDS = 60.0  # wait before warning that a gradient may be hanging
@@ -170,8 +170,8 @@ class SharedMemoryPool:
         self._initial_norm = math.sqrt(squared_norm(x))
         self._data, self._key = problem.packed(x.dtype), key
         self._work = _make_loop(problem, scheme.takes_sparse and encoder is None, parts, dtype)
-        self._model_reader = loop.get_model_reader(dtype)
-        loop.prepare(self.shared.cells)
+        self._model_reader = dense_loop.get_model_reader(dtype)
+        dense_loop.prepare(self.shared.cells)
         self.shared.cells[OBSERVING] = self._rule_has_state = bool(get_observer(parts.stepsize))
         self._buffers = [
             make_thread_buffers(
@@ -237,7 +237,7 @@ class SharedMemoryPool:
         """
         with _warn_if_slow():
             try:
-                return bool(loop.pause(self.shared.cells)) and self._await_barrier()
+                return bool(dense_loop.pause(self.shared.cells)) and self._await_barrier()
             except KeyboardInterrupt:
                 self._aborted = True
                 raise
@@ -351,7 +351,7 @@ class SharedMemoryPool:
                     self._work(self._data, self._key, self.shared, private)
             finally:  # keep the jobs that finished before a gradient raised
                 if private.cursor[LOCAL_STEPS]:
-                    loop.get_exchange(self._dtype)(self.shared, private)
+                    dense_loop.get_exchange(self._dtype)(self.shared, private)
                 n_jobs = int(private.cursor[LOGGED])
                 log = private.log[:n_jobs].copy()
                 log[:, _END] -= self._origin_ns
@@ -402,7 +402,7 @@ def _updated_range(
     """Return the coordinate range that gradient number `draw` of a data `shard` updates."""
     group = groups[shard]
     thread = group[(group.index(shard) - draw // 2) % len(group)]
-    return blocks[thread] if loop.is_partial(settings, draw) else (0, dim)
+    return blocks[thread] if dense_loop.is_partial(settings, draw) else (0, dim)
 
 
 def _make_loop(
@@ -417,10 +417,10 @@ def _make_loop(
         KernelPointer(get_observer(parts.stepsize) or observe_nothing, OBSERVE),
     )
     if not isinstance(problem, CompiledProblem):
-        return partial(loop.plain_loop(dtype), kernels.gradient, *others)
+        return partial(dense_loop.plain_loop(dtype), kernels.gradient, *others)
     if kernels.sparse is not None and takes_sparse:
         gradient = KernelPointer(kernels.sparse, sparse_type(f))
         return partial(sparse_loop.compiled_loop(dtype), gradient, *others)
     return partial(
-        loop.compiled_loop(dtype), KernelPointer(kernels.gradient, gradient_type(f)), *others
+        dense_loop.compiled_loop(dtype), KernelPointer(kernels.gradient, gradient_type(f)), *others
     )

@@ -7,7 +7,7 @@ import queue
 import threading
 import time
 import weakref
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
@@ -17,37 +17,33 @@ import numpy as np
 from asgrad._compat.members import has_deprecated_members
 from asgrad._compat.parameters import accepts_deprecated_keywords
 from asgrad.encoders.base import n_state_blocks
-from asgrad.errors import ArgumentTypeError, check_positive, check_type, describe_error
-from asgrad.kernels import precompile
+from asgrad.errors import ArgumentTypeError, check_type, describe_error
 from asgrad.problems.base import Packed
 from asgrad.times import AnyTimes, Conditions, parse_times
-from asgrad.times.base import restore_time_model
-from asgrad.times.owners import pair_with_owners
-from asgrad.trace import JobStatus, Tables
+from asgrad.trace import JobStatus
 from asgrad.training.workers.base import (
-    MAX_WAIT,
     NOT_FINITE,
     POLL_INTERVAL,
     Arrival,
-    Computation,
-    FailurePolicy,
     Job,
     Joined,
     RunContext,
     Session,
-    TimeoutClock,
     TraceFields,
-    WorkerHealth,
     Workers,
-    check_slowdown,
     failed_arrival,
-    has_lost_encoder_state,
     make_arrival,
+)
+from asgrad.training.workers.computation import (
+    Computation,
+    has_lost_encoder_state,
     make_computation,
     make_job_history,
     run_in_temporary_thread,
     warm_up,
 )
+from asgrad.training.workers.slowdown import SleepSchedule
+from asgrad.training.workers.timeouts import FailurePolicy, TimeoutClock, WorkerHealth
 
 _MIN_EXIT_TIMEOUT = 30.0  # seconds
 _EXITING: weakref.WeakKeyDictionary[threading.Thread, float] = weakref.WeakKeyDictionary()
@@ -127,8 +123,9 @@ class Threads(Workers):
         """Compile or load the kernels, then start the threads of the run described by `context`."""
         n, policy = context.problem.n_workers, FailurePolicy.from_options(self)
         policy.check_workers(n)
+        owners = context.problem.owner_names
         pauses = SleepSchedule(
-            self, n, context.seed, context.get_past_tables, context.problem.owner_names
+            self.slowdown, self.sleep, n, context.seed, context.get_past_tables, owners
         )
         data = context.problem.packed(np.dtype(context.dtype))  # one copy, shared until close
         run_in_temporary_thread(partial(warm_up, context))
@@ -141,56 +138,6 @@ class Threads(Workers):
             session.close()
             raise
         return session
-
-
-class SleepSchedule:
-    """The time that each worker thread sleeps after computing a job, to emulate slow workers.
-
-    Parameters
-    ----------
-    slowdown : sequence of float, or None
-        Factor by which each worker's jobs are lengthened.
-    sleep : Times or None
-        Model of the additional seconds per job.
-    n_workers : int
-        Number of workers.
-    seed : int
-        Seed of the sleep times.
-    past : callable, optional
-        Returns the trace tables of a resumed run, to restore stateful time models.
-    owners : tuple of str
-        Names of the workers' data owners, which are matched to the rows of a table of times.
-    """
-
-    def __init__(
-        self,
-        workers: Threads,
-        n_workers: int,
-        seed: int,
-        past: Callable[[], Tables] | None = None,
-        owners: tuple[str, ...] = (),
-    ):
-        self._slowdown = check_slowdown("Threads", workers.slowdown, n_workers)
-        sleep = pair_with_owners("Threads", workers.sleep, owners) if workers.sleep else None
-        self._sleep = sleep.begin(n_workers, seed) if sleep else None
-        if self._sleep:
-            restore_time_model(self._sleep, past)
-        self.names = list(self._sleep.names) if self._sleep else []
-        precompile(self._sleep and self._sleep.seconds)
-
-    def seconds_after(
-        self, worker: int, draw: int, start: float, duration: float, n_sleeps: int = 1
-    ) -> float:
-        """Return the seconds to sleep after a job that began at `start` and took `duration`.
-
-        The sampled sleep counts `n_sleeps` times.
-        """
-        pause, sleep = (self._slowdown[worker] - 1.0) * duration, self._sleep
-        if sleep is None:
-            return min(pause, MAX_WAIT)
-        extra = sleep.seconds(sleep.scales, sleep.shape, sleep.key, worker, draw, start)
-        name = f"the time of worker {worker} for draw {draw}"
-        return min(pause + n_sleeps * check_positive("Threads", name, extra, zero=True), MAX_WAIT)
 
 
 class _ThreadSession(Session):

@@ -13,7 +13,8 @@ import numpy as np
 from asgrad._utils.allocator import retain_freed_memory
 from asgrad.encoders import Encoder
 from asgrad.problems.base import Problem
-from asgrad.training.workers.base import MAX_WAIT, NOT_FINITE, Computation, try_first_draws
+from asgrad.training.workers.base import MAX_WAIT, NOT_FINITE
+from asgrad.training.workers.computation import Computation, try_first_draws
 from asgrad.training.workers.encoder_state import RollbackMark
 from asgrad.training.workers.ray.environment import ActorEnvironment
 from asgrad.training.workers.ray.shared_memory import SlotFileAddress, attach

@@ -11,16 +11,12 @@ from asgrad._compat.parameters import accepts_deprecated_keywords
 from asgrad.errors import ArgumentTypeError, AsgradError, check_choice, check_positive, short_repr
 from asgrad.problems.base import CompiledProblem
 from asgrad.recipes.kernel_validation import check_pack_roundtrip
-from asgrad.training.workers.base import (
-    FailurePolicy,
-    RunContext,
-    WorkerHealth,
-    Workers,
-    check_slowdown,
-    warm_up,
-)
+from asgrad.training.workers.base import RunContext, Workers
+from asgrad.training.workers.computation import warm_up
 from asgrad.training.workers.ray.connection import connect, import_ray
 from asgrad.training.workers.ray.session import RaySession
+from asgrad.training.workers.slowdown import check_slowdown
+from asgrad.training.workers.timeouts import FailurePolicy, WorkerHealth
 
 
 @has_deprecated_members

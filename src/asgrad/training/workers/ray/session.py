@@ -7,16 +7,13 @@ import queue
 import time
 from collections import deque
 from collections.abc import Callable, Sequence
-from concurrent.futures import Future
 from typing import Any
 
 import numpy as np
-from numpy.typing import DTypeLike
 
 from asgrad._utils.parallel import LARGE, for_ranges
 from asgrad.encoders.base import n_state_blocks
 from asgrad.errors import AsgradError, check_integer, describe_error, warn
-from asgrad.problems.base import Problem
 from asgrad.trace import JobStatus
 from asgrad.training.workers.base import (
     POLL_INTERVAL,
@@ -25,14 +22,11 @@ from asgrad.training.workers.base import (
     Joined,
     RunContext,
     Session,
-    TimeoutClock,
-    WorkerHealth,
     failed_arrival,
-    has_lost_encoder_state,
     make_arrival,
-    make_job_history,
     run_pending_calls,
 )
+from asgrad.training.workers.computation import has_lost_encoder_state, make_job_history
 from asgrad.training.workers.ray.actor import JOB_HEADER, MAX_INLINE_BYTES, WorkerActor
 from asgrad.training.workers.ray.connection import Connection
 from asgrad.training.workers.ray.environment import (
@@ -41,86 +35,13 @@ from asgrad.training.workers.ray.environment import (
     explain_code_mismatch,
     is_device_error,
 )
+from asgrad.training.workers.ray.problem_transfer import put_problems
 from asgrad.training.workers.ray.shared_memory import SlotLease, SlotPool
-from asgrad.training.workers.ray.worker import ActorStatus, RayWorker
+from asgrad.training.workers.ray.worker import ActorStatus, PendingEncoderStates, RayWorker
+from asgrad.training.workers.timeouts import TimeoutClock, WorkerHealth
 
 _STATE_TIMEOUT = 10.0
 """Seconds to wait for an actor's encoder state, in addition to twice the longest job so far."""
-_MAX_DEPTH = 9  # of nested attributes, which may form a cycle
-
-
-class _PendingEncoderStates:
-    """Encoder states that actors are still sending, for a checkpoint.
-
-    Converting this object to an array waits for them. A missing state becomes NaN.
-    """
-
-    def __init__(self, states: list[Any], blank: np.ndarray, wait_timeout: float):
-        self._states, self._blank, self._wait_timeout = states, blank, wait_timeout
-
-    def __array__(self, dtype: DTypeLike | None = None, copy: bool | None = None) -> np.ndarray:
-        """Wait for the actors and return their states as one array."""
-        end = time.monotonic() + self._wait_timeout
-        return np.array([self._resolve(state, end) for state in self._states], dtype)
-
-    def _resolve(self, state: Any, end: float) -> np.ndarray:
-        """Return one worker's state, waiting for it until the time `end`."""
-        if isinstance(state, Future):
-            try:
-                state = state.result(max(0.0, end - time.monotonic()))
-            except TimeoutError:
-                warn(
-                    f"Ray: a worker did not finish its job within {self._wait_timeout:.3g} s, so "
-                    "the checkpoint lacks its encoder state. That state will be reset if you "
-                    "resume."
-                )
-                state = None
-            except Exception:  # the actor is dead
-                state = None
-        return np.full_like(self._blank, np.nan) if state is None else np.asarray(state)
-
-
-def put_problems(ray: Any, problem: Problem) -> list[Any]:
-    """Put each worker's part of `problem` in the object store and return the references.
-
-    A part that serves all workers is stored once. `ray` is the Ray module.
-
-    Raises
-    ------
-    AsgradError
-        If the problem cannot be pickled.
-    """
-    shared, refs = None, []
-    try:
-        for worker in range(problem.n_workers):
-            part = problem.part_of(worker)
-            is_shared = part is problem or part.serves_all
-            if is_shared:
-                shared = shared or ray.put(part)
-            refs.append(shared if is_shared else ray.put(part))
-    except Exception as error:  # from pickle or __getstate__
-        raise AsgradError(
-            "Ray: the problem cannot be sent to workers in other processes: "
-            f"{describe_error(error.__cause__ or error)}{_find_unpicklable(ray, problem)}. Make "
-            "it picklable, or use ag.Threads."
-        ) from error
-    return refs
-
-
-def _find_unpicklable(ray: Any, problem: Problem) -> str:
-    """Return a message suffix with the path of the attribute that cannot be pickled, if any."""
-    names, part = list[str](), problem
-    while len(names) < _MAX_DEPTH:
-        for name, inner in getattr(part, "__dict__", {}).items():
-            try:
-                ray.put(inner)
-            except Exception:
-                names.append(name.lstrip("_"))
-                part = inner
-                break
-        else:
-            break
-    return f", in attribute {'.'.join(names)}" if names else ""
 
 
 def _copy(out: np.ndarray, values: np.ndarray) -> None:
@@ -276,13 +197,13 @@ class RaySession(Session):
         """The process ID of each worker on its node, or 0 if it has no process."""
         return [worker.pid for worker in self._workers]
 
-    def encoder_states(self) -> np.ndarray | _PendingEncoderStates | None:
+    def encoder_states(self) -> np.ndarray | PendingEncoderStates | None:
         """Return each worker's encoder state after its last accepted job, without blocking."""
         if self._blank is None or not self._workers:
             return self._final_states
         longest = max(max(worker.health.durations, default=0.0) for worker in self._workers)
         states = [worker.encoder_state() for worker in self._workers]
-        return _PendingEncoderStates(states, self._blank, _STATE_TIMEOUT + 2 * longest)
+        return PendingEncoderStates(states, self._blank, _STATE_TIMEOUT + 2 * longest)
 
     def close(self) -> None:
         """Kill the actors, and stop Ray if asgrad started it."""

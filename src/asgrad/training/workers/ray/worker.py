@@ -1,20 +1,30 @@
-"""The server's record of one Ray worker."""
+"""The server's record of each Ray worker: its actor, its jobs and its encoder state."""
 
 from __future__ import annotations
 
 import math
 import time
 from collections import deque
+from concurrent.futures import Future
 from dataclasses import dataclass, field
 from enum import Enum, auto
 from typing import Any
 
 import numpy as np
+from numpy.typing import DTypeLike
 
-from asgrad.training.workers.base import Arrival, Job, WorkerHealth, failed_arrival
+from asgrad.errors import warn
+from asgrad.training.workers.base import (
+    Arrival,
+    Job,
+    failed_arrival,
+)
 from asgrad.training.workers.encoder_state import JobHistory
-from asgrad.training.workers.ray.environment import ActorEnvironment
+from asgrad.training.workers.ray.environment import (
+    ActorEnvironment,
+)
 from asgrad.training.workers.ray.shared_memory import SlotPool
+from asgrad.training.workers.timeouts import WorkerHealth
 
 
 class ActorStatus(Enum):
@@ -111,3 +121,34 @@ class RayWorker:
         self.running = None
         self.waiting.clear()
         return [failed_arrival(job, reason, offline=True) for job in jobs]
+
+
+class PendingEncoderStates:
+    """Encoder states that actors are still sending, for a checkpoint.
+
+    Converting this object to an array waits for them. A missing state becomes NaN.
+    """
+
+    def __init__(self, states: list[Any], blank: np.ndarray, wait_timeout: float):
+        self._states, self._blank, self._wait_timeout = states, blank, wait_timeout
+
+    def __array__(self, dtype: DTypeLike | None = None, copy: bool | None = None) -> np.ndarray:
+        """Wait for the actors and return their states as one array."""
+        end = time.monotonic() + self._wait_timeout
+        return np.array([self._resolve(state, end) for state in self._states], dtype)
+
+    def _resolve(self, state: Any, end: float) -> np.ndarray:
+        """Return one worker's state, waiting for it until the time `end`."""
+        if isinstance(state, Future):
+            try:
+                state = state.result(max(0.0, end - time.monotonic()))
+            except TimeoutError:
+                warn(
+                    f"Ray: a worker did not finish its job within {self._wait_timeout:.3g} s, so "
+                    "the checkpoint lacks its encoder state. That state will be reset if you "
+                    "resume."
+                )
+                state = None
+            except Exception:  # the actor is dead
+                state = None
+        return np.full_like(self._blank, np.nan) if state is None else np.asarray(state)

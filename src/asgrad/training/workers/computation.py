@@ -1,0 +1,207 @@
+"""The computation of a single job on a worker: its gradients, local steps and encoding."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+from copy import copy
+
+import numpy as np
+from numba import from_dtype
+
+from asgrad.encoders import Encoder
+from asgrad.encoders.base import (
+    compute_local_model,
+    encoder_type,
+    feedback_mode,
+    get_local_drift,
+    n_state_blocks,
+)
+from asgrad.encoders.error_feedback import encode_job
+from asgrad.errors import (
+    AsgradError,
+)
+from asgrad.kernels import KernelPointer
+from asgrad.kernels.vectors import is_finite
+from asgrad.problems.base import Problem
+from asgrad.training.workers.base import (
+    RunContext,
+)
+from asgrad.training.workers.encoder_state import EncoderState, JobHistory, RollbackMark
+from asgrad.work import Work
+from asgrad.work.base import add_up_gradients, local_step_parameters, n_local_blocks
+
+_N_TRIAL_DRAWS = 4  # draws tried before a run starts; one must succeed
+
+
+class Computation:
+    """The data, scratch buffers and encoder state with which one worker computes its jobs.
+
+    Parameters
+    ----------
+    problem : Problem
+        The problem whose gradients are computed.
+    dtype : str
+        Floating-point type of models and gradients.
+    key : int
+        Key of the random stream that determines minibatches and noise.
+    worker : int
+        Index of the worker.
+    encoder : Encoder or None
+        Applied to the result of each job.
+    work : Work, optional
+        Local update rule for jobs that compute several gradients.
+    stepsize : float
+        The stepsize γ, for encoders with local drift.
+    """
+
+    def __init__(
+        self,
+        problem: Problem,
+        dtype: str,
+        key: int,
+        worker: int,
+        encoder: Encoder | None,
+        work: Work | None = None,
+        stepsize: float = 0.0,
+    ):
+        self._gradient = problem.kernels().gradient
+        self._packed = problem.packed(np.dtype(dtype))
+        self._worker, self._key, self._dtype = worker, key, dtype
+        self._buffers = worker_buffers(problem, dtype)
+        self._encoder = encoder
+        self._encode = type(encoder).kernel if encoder else None
+        if self._encode is not None:  # report compilation errors before the run starts
+            KernelPointer(self._encode, encoder_type(from_dtype(np.dtype(dtype))))
+        self._parameters = encoder.numbers(encoder.parameters()) if encoder else None
+        self._feedback = feedback_mode(encoder)
+        self._scratch = np.zeros(encoder.n_scratch(problem.dim) if encoder else 0, np.int64)
+        self.encoder_state = EncoderState(n_state_blocks(encoder), problem.dim, dtype)
+        """The encoder's state for this worker."""
+        self._rule = local_step_parameters(work)
+        self._drift, self._stepsizes = get_local_drift(encoder), np.array([stepsize], dtype)
+        n_local = n_local_blocks(work, self._drift > 0)
+        self._local = np.empty((n_local or 2, problem.dim if n_local else 0, 1), dtype)
+
+    def __call__(
+        self,
+        x: np.ndarray,
+        draw: int,
+        out: np.ndarray,
+        work: int = 1,
+        mark: RollbackMark | None = None,
+    ) -> bool:
+        """Write a job's gradient at `x` to `out`, both of shape (dim, 1). Return True if finite.
+
+        The job consists of `work` gradients, and `draw` selects its minibatches. A non-finite
+        gradient is never encoded, because encoding could hide the problem. An encoding that
+        overflows, as it can for values near the largest float, also counts as non-finite. With a
+        `mark`, the encoder state is first rolled back to it, and this job can be undone later.
+        """
+        if mark is not None:
+            self.encoder_state.roll_back(mark)
+        if work > 1 and self._local.shape[1] == 0:
+            self._local = np.empty((2, *x.shape), self._dtype)
+        if self._drift:
+            compute_local_model(
+                self._local[0], x, self._stepsizes, self._drift, self.encoder_state.blocks[0]
+            )
+            x = self._local[0]
+        add_up_gradients(
+            self._gradient, self._packed, x, self._worker, draw, work, self._rule,
+            self._key, out, (self._local, *self._buffers),
+        )  # fmt: skip
+        finite = bool(is_finite(out))
+        if self._encode is not None and finite:
+            before = self.encoder_state.blocks.copy() if mark is None else None
+            if mark is not None and self.encoder_state.blocks.size:
+                self.encoder_state.save_before(draw)
+            encode_job(
+                self._encode, self._parameters, self._feedback, out, self._worker, draw, self._key,
+                self.encoder_state.blocks, self._scratch,
+            )  # fmt: skip
+            finite = bool(is_finite(out))
+            if before is not None and not finite:  # with a mark, the caller rolls back
+                self.encoder_state.blocks[:] = before
+        return finite
+
+    def pack_payload(self, gradient: np.ndarray) -> bytes:
+        """Return the compressed payload of `gradient`, which must be the most recent result."""
+        assert self._encoder is not None
+        return self._encoder.pack(gradient, self._scratch)
+
+    def for_worker(self, worker: int) -> Computation:
+        """Return a computation for `worker` that shares these buffers; never run both at once."""
+        computation = copy(self)
+        computation._worker = worker
+        n_blocks, dim, _ = self.encoder_state.blocks.shape
+        computation.encoder_state = EncoderState(n_blocks, dim, self._dtype)
+        return computation
+
+
+def make_computation(context: RunContext, worker: int) -> Computation:
+    """Return the computation of `worker` in the run described by `context`."""
+    return Computation(
+        context.problem, context.dtype, context.key, worker, context.encoder, context.work,
+        context.stepsize,
+    )  # fmt: skip
+
+
+def has_lost_encoder_state(context: RunContext, worker: int) -> bool:
+    """Return True if the run is resumed and the checkpoint lacks the worker's encoder state."""
+    if not context.resumed:
+        return False
+    return context.encoder_states is None or bool(np.isnan(context.encoder_states[worker]).any())
+
+
+def make_job_history(context: RunContext, fresh: bool) -> JobHistory | None:
+    """Return a tracker of the jobs that may have to be undone, or None for a stateless encoder.
+
+    `fresh` is True if the worker has lost its encoder state.
+    """
+    if n_state_blocks(context.encoder) == 0:
+        return None
+    return JobHistory(fresh)
+
+
+def warm_up(context: RunContext) -> None:
+    """Compute one gradient before the clock starts, so that kernels are compiled or loaded."""
+    x, out = (np.zeros((context.problem.dim, 1), context.dtype) for _ in range(2))
+    x[:, 0] = context.problem.x0
+    n = context.problem.n_workers
+    try_first_draws(lambda draw: make_computation(context, draw % n)(x, draw, out))
+
+
+def try_first_draws(compute: Callable[[int], object]) -> None:
+    """Call `compute` with the minibatch indices 0, 1, ... until one call succeeds.
+
+    A few bad samples should fail only their own jobs, not the start of the run.
+
+    Raises
+    ------
+    AsgradError
+        The error of the first call, if all `_N_TRIAL_DRAWS` calls fail.
+    """
+    errors = []
+    for draw in range(_N_TRIAL_DRAWS):
+        try:
+            compute(draw)
+            return
+        except AsgradError as error:
+            errors.append(error)
+    raise errors[0]
+
+
+def run_in_temporary_thread(function: Callable[[], None]) -> None:
+    """Call `function` in a short-lived thread, so that the problem's thread-local data is freed.
+
+    For a neural network, that data is a copy of all trainable parameters.
+    """
+    with ThreadPoolExecutor(1) as thread:
+        thread.submit(function).result()
+
+
+def worker_buffers(problem: Problem, dtype: str) -> tuple[np.ndarray, np.ndarray]:
+    """Return one worker's scratch buffers: floats, and the index array that kernels sample from."""
+    n_floats, n_picks = problem.workspace(1)
+    return np.empty(n_floats, dtype), np.arange(n_picks)
