@@ -14,7 +14,7 @@ from asgrad.errors import DivergedError
 from asgrad.papers import measured, tuned
 from asgrad.papers.classifiers import load_images, make_perceptron
 from asgrad.papers.tuned import TunedExperiment
-from asgrad.papers.tuned_results import Outcome, Outcomes
+from asgrad.papers.tuned_results import SystemOutcome, SystemOutcomes
 from asgrad.problems import Dataset, Perceptron
 
 TINY = {"stepsizes": 0.1, "tuning_seeds": 1, "seeds": 1, "rows": 320}
@@ -120,13 +120,13 @@ def make_outcome(*finals, stepsize=0.2, accuracy=0.8, seconds=1.0):
         }
         for final in finals
     ]
-    return Outcome(stepsize, {0.1: 1.0, 0.2: 1.0, 0.4: 1.0}, runs, [])
+    return SystemOutcome(stepsize, {0.1: 1.0, 0.2: 1.0, 0.4: 1.0}, runs, [])
 
 
 def against_baseline(*outcomes):
     """Return one scenario per outcome, each with a baseline that ends at the loss 1."""
     scenarios = {str(i): {"a": a, "b": make_outcome(1.0)} for i, a in enumerate(outcomes)}
-    return Outcomes(scenarios, "step")
+    return SystemOutcomes(scenarios, "step")
 
 
 @pytest.mark.parametrize(
@@ -146,7 +146,7 @@ def test_matching_needs_loss_accuracy_and_sound_tuning(outcomes, status):
 
 
 def test_equal_losses_count_only_after_learning():
-    outcomes = Outcomes({"": dict.fromkeys("ab", make_outcome(1.9))}, "step")
+    outcomes = SystemOutcomes({"": dict.fromkeys("ab", make_outcome(1.9))}, "step")
     assert outcomes.check_matches("", "a", "b").status == "inconclusive"
 
 
@@ -181,7 +181,7 @@ def test_stability_checks_can_fail():
 def test_feedback_claim_concerns_most_threads(loss, outcome):
     same = dict.fromkeys(("dense", "top 1%", "top 1% with feedback"), make_outcome(1.0))
     outcomes = {"1 thread": same, "8 threads": same | {"top 1%": make_outcome(loss)}}
-    verdicts = papers.ErrorFeedback(shares=0.01).check_claims(Outcomes(outcomes, "step"))
+    verdicts = papers.ErrorFeedback(shares=0.01).check_claims(SystemOutcomes(outcomes, "step"))
     assert verdicts[0].outcome == outcome
 
 

@@ -11,14 +11,9 @@ import pytest
 from matplotlib import cbook
 
 import asgrad as ag
-from asgrad.report.figures import (
-    _plot_delays,
-    common_curves,
-    draw_traces,
-    line_styles,
-    seed_band,
-    write_figures,
-)
+from asgrad.report.curves import common_curves, seed_band
+from asgrad.report.figures import _plot_delays, draw_traces, write_figures
+from asgrad.report.styles import line_styles
 
 
 def test_line_styles_are_unique():

@@ -17,7 +17,7 @@ def get_words(folder, settings: str) -> list[str]:
     """Return the command for these settings, split as by a shell."""
     (folder / "verdicts.csv").write_text("claim,verdict,measured,rule\na,holds,b,c\n")
     (folder / "settings.toml").write_text(settings, "utf-8")
-    lexer = shlex.shlex(PaperResults.of(folder).command, posix=True, punctuation_chars=True)
+    lexer = shlex.shlex(PaperResults.read(folder).command, posix=True, punctuation_chars=True)
     lexer.whitespace_split = True
     return list(lexer)
 

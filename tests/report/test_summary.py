@@ -117,7 +117,7 @@ def test_paper_summary_counts_reproduced_claims(verdicts, together, tmp_path):
     rows = [f"{verdict},faster,by time 2" for verdict in verdicts]
     (tmp_path / "verdicts.csv").write_text("\n".join(["verdict,claim,measured", *rows]) + "\n")
     items = [f"{verdict.capitalize()}: faster (by time 2)." for verdict in verdicts]
-    assert PaperResults.of(tmp_path).verdicts == together + items
+    assert PaperResults.read(tmp_path).verdicts == together + items
 
 
 @pytest.mark.parametrize("left", [0, 40, 55])
@@ -127,5 +127,5 @@ def test_truncated_verdicts_are_rejected(left, tmp_path, error_line):
     contents = 'claim,verdict,measured,rule\nfaster,holds,"by time 2, by step 1",above 1\n'
     (tmp_path / "verdicts.csv").write_text(contents[:left])
     assert "is damaged: settings.toml or verdicts.csv" in error_line(
-        lambda: PaperResults.of(tmp_path)
+        lambda: PaperResults.read(tmp_path)
     )

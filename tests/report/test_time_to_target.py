@@ -101,7 +101,7 @@ def test_color_is_the_same_everywhere(method):
         bars.patches[0].get_facecolor(),
         curves.lines[0].get_color(),
         convergence(together).axes[0].lines[2].get_color(),
-        ReportContext.of(together, None).styles[method]["color"],
+        ReportContext.from_run(together, None).styles[method]["color"],
     ]
     assert {to_hex(color) for color in colors} == {method_color(method).lower()}
 

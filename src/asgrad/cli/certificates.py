@@ -323,10 +323,10 @@ def _load_problems(
     """Return a comparison's configuration (None for a paper) and its problems by scenario."""
     from asgrad._runs.folder import CONFIG, SETTINGS
     from asgrad._runs.stored_config import check_stored_config
-    from asgrad.papers.reproduce import problems_of
+    from asgrad.papers.reproduce import load_problems
 
     if (run / SETTINGS).is_file():
-        return None, problems_of(run, scenarios, files.get("data"))
+        return None, load_problems(run, scenarios, files.get("data"))
     if not (run / CONFIG).is_file():
         raise AsgradError(
             f"certify: {run} was not written by asgrad compare and does not store its problem; in "

@@ -64,12 +64,12 @@ SYSTEMS = {
     "variance-bounded": "workers substitute their own gradient for a late layer's",
 }
 """The systems measured by default, with a description of each."""
-_MULTI_WORKER = {one for one in SYSTEMS if one.startswith(("sync+faults", "lap", "lpp", "fsgdla"))}
+_MULTI_WORKER = {s for s in SYSTEMS if s.startswith(("sync+faults", "lap", "lpp", "fsgdla"))}
 """The default systems that need more than one worker."""
 
 
 class SystemResult(NamedTuple):
-    """The measurements of one system."""
+    """The elastic consistency, final loss and speed of one training system, such as "hogwild"."""
 
     name: str
     consistency: Consistency
@@ -154,7 +154,9 @@ def systems(
 
 
 def _parse_system(name: str) -> _Setup | None:
-    """Return the workers and recipe of a system, or None for an elastic scheduling rule."""
+    """Return the worker backend and recipe for a system's name; None for an elastic scheduling
+    rule.
+    """
     head, plus, parts = name.partition("+")
     base_name, elastic_rules = head.partition(":")[0], catalogue(rules)
     if base_name in elastic_rules:
@@ -174,7 +176,7 @@ def _parse_system(name: str) -> _Setup | None:
 def _measure(
     problem: Problem, stepsize: float, name: str, setup: _Setup | None, steps: int, seed: int
 ) -> SystemResult:
-    """Measure one system; a diverged run gives infinite values."""
+    """Train with one system and return its measurements, which are infinite if the run diverges."""
     try:
         return _train_system(problem, stepsize, name, setup, steps, seed)
     except DivergedError:
@@ -187,7 +189,7 @@ def _train_system(
 ) -> SystemResult:
     """Train and measure one system; raise `DivergedError` if it diverges."""
     if setup is None:
-        # slower than the passes, so that some layers are late
+        # The exchange takes longer than the forward and backward passes, so some layers are late.
         layers = elastic.Layers(exchange=4.0)
         rounds = elastic.schedule(
             problem, stepsize, name, layers=layers, steps=steps, seed=seed, evaluations=1

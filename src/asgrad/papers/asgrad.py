@@ -44,16 +44,16 @@ def logistic(data: Any, **options: Any) -> Logistic:
 
 
 def _judge_stall(comparison: Comparison, dim: int) -> Verdict:
-    """Check that pure assignment stalls at the order of magnitude that the paper shows.
+    """Check that pure ASGD stalls at the gradient norm that the paper shows, to a power of ten.
 
-    That is 10⁻¹ on w7a and 10⁻² on phishing, which is recognized by its number of features.
+    That is 10⁻¹ on w7a and 10⁻² on phishing, which is recognized by its number of features `dim`.
     """
     exponent, level = (-2, "10⁻²") if dim == _PHISHING_DIM else (-1, "10⁻¹")
     norms, decreases = {}, {}
-    for panel in comparison.panels:
-        norms[panel.name] = final_value(comparison, panel.name, "pure", "steps")
-        earlier = final_value(comparison, panel.name, "pure", "steps", fraction=0.8)
-        decreases[panel.name] = earlier / norms[panel.name]
+    for scenario in comparison.panels:
+        norms[scenario.name] = final_value(comparison, scenario.name, "pure", "steps")
+        earlier = final_value(comparison, scenario.name, "pure", "steps", fraction=0.8)
+        decreases[scenario.name] = earlier / norms[scenario.name]
     holds = None
     if made_progress(comparison, ["pure"]):
         holds = all(abs(math.log10(norm) - exponent) <= 0.5 for norm in norms.values())
@@ -101,7 +101,7 @@ class AsgradFigure(ComparisonExperiment):
     methods: ClassVar[list[str]] = ["pure", "random", "shuffled"]
 
     def question(self, data: str) -> dict[str, Any]:
-        """Return the arguments of `ag.compare`."""
+        """Return the arguments of `ag.compare` for logistic regression on the dataset `data`."""
         return {
             "problem": logistic(data, x0="ones"),
             "times": WORKER_TIMES,
@@ -113,7 +113,9 @@ class AsgradFigure(ComparisonExperiment):
         }
 
     def conclude(self, found: Comparison, question: dict[str, Any]) -> Conclusion:
-        """Check where pure assignment stalls and how much lower the other methods end."""
+        """Check where pure assignment stalls, and how much lower random and shuffled assignment
+        end.
+        """
         tenfold = judge_ends_lower(
             found,
             "shuffled ends about ten times lower than random",
@@ -207,7 +209,7 @@ class AsgradSynthetic(ComparisonExperiment):
     reference: ClassVar[str] = PAPER
 
     def question(self, data: str) -> dict[str, Any]:
-        """Return the arguments of `ag.compare`."""
+        """Return the arguments of `ag.compare`: one scenario per heterogeneity and batch size."""
         problems = {}
         for spread in self.spreads:
             dataset = synthetic(spread, spread, n_rows=self.rows)
@@ -224,7 +226,10 @@ class AsgradSynthetic(ComparisonExperiment):
         }
 
     def conclude(self, found: Comparison, question: dict[str, Any]) -> Conclusion:
-        """Check the order of the methods. The paper's factor of ten is for Figure 1 only."""
+        """Check that shuffled assignment ends lower than random, and random lower than pure.
+
+        The paper's factor of ten is claimed for Figure 1 only, so it is not required here.
+        """
         shuffled = judge_ends_lower(
             found, "shuffled ends lower than random", "random", "shuffled", MIN_FACTOR, paper="> 1"
         )
@@ -251,7 +256,7 @@ class AsgradWaiting(ComparisonExperiment):
     data: ClassVar[str] = "w7a"
 
     def question(self, data: str) -> dict[str, Any]:
-        """Return the arguments of `ag.compare`."""
+        """Return the arguments of `ag.compare` for logistic regression on the dataset `data`."""
         return {
             "problem": logistic(data, x0="ones"),
             "times": WORKER_TIMES["normal"],

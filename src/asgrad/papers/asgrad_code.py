@@ -10,13 +10,12 @@ import numpy as np
 from asgrad.engine.replay import Result, replay
 from asgrad.experiments import Comparison
 from asgrad.papers.asgrad import NOTEBOOK_GRID, PAPER, logistic
-from asgrad.papers.experiment import ComparisonExperiment, Conclusion
-from asgrad.papers.figure import Curve
+from asgrad.papers.experiment import ComparisonExperiment, Conclusion, Curve
 from asgrad.papers.metrics import MIN_FACTOR, final_value, tail_median
 from asgrad.papers.published import published
 from asgrad.papers.verdict import Verdict, make_measurements, make_verdict
 
-_PANEL = "fixed"
+_SCENARIO = "fixed"
 _TIMES = np.arange(1.0, 11.0)
 
 
@@ -44,9 +43,11 @@ class AsgradCode(ComparisonExperiment):
     note: ClassVar[str] = "the published loop is our reimplementation, asgrad.papers.published"
 
     def question(self, data: str) -> dict[str, Any]:
-        """Return the arguments of `ag.compare`."""
+        """Return the arguments of `ag.compare` that run the paper's algorithms on the dataset
+        `data`.
+        """
         return {
-            "problem": {_PANEL: logistic(data, x0="ones")},
+            "problem": {_SCENARIO: logistic(data, x0="ones")},
             "times": "linear",
             "methods": ["random", "shuffled"],
             "stepsizes": NOTEBOOK_GRID,
@@ -56,16 +57,17 @@ class AsgradCode(ComparisonExperiment):
         }
 
     def conclude(self, found: Comparison, question: dict[str, Any]) -> Conclusion:
-        """Check whether the published loop finishes, and how it converges if queued jobs start."""
+        """Check whether the authors' loop finishes, and whether it converges like the algorithms.
+
+        For the second check, the loop is modified so that queued jobs start.
+        """
         verdicts, curves = [], {}
         for method in question["methods"]:
             result = self._replay_published(method, question)
             final_norms = tail_median(result)
             lane = int(np.nanargmin(final_norms))
-            by_code, by_paper = (
-                float(final_norms[lane]),
-                final_value(found, _PANEL, method, "steps"),
-            )
+            by_code = float(final_norms[lane])
+            by_paper = final_value(found, _SCENARIO, method, "steps")
             same_norm = make_verdict(
                 f"with working queues, the {method} loop matches the algorithm",
                 make_measurements("final ‖∇f‖, algorithm", by_paper)
@@ -77,7 +79,7 @@ class AsgradCode(ComparisonExperiment):
             verdicts += [self._judge_completion(method), same_norm]
             norms = result.gradient_norm[:, lane]
             curves[f"{method}, published"] = Curve((result.steps, norms), (result.times, norms))
-        return Conclusion(verdicts, {_PANEL: curves})
+        return Conclusion(verdicts, {_SCENARIO: curves})
 
     def _judge_completion(self, method: str) -> Verdict:
         """Check that the published loop takes all steps before every worker is idle."""
@@ -98,7 +100,7 @@ class AsgradCode(ComparisonExperiment):
         trace = published(method, _TIMES, self.steps, 0, queues_move=True)
         return replay(
             trace,
-            question["problem"][_PANEL],
+            question["problem"][_SCENARIO],
             question["stepsizes"],
             recipe="constant",
             evaluations=self.evaluations,

@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from dataclasses import dataclass
 from functools import partial
 from itertools import cycle
-from typing import Any, ClassVar
+from typing import TYPE_CHECKING, Any, ClassVar
 
 import numpy as np
 
@@ -17,9 +18,12 @@ from asgrad.papers.metrics import best_score, mean_square
 from asgrad.papers.verdict import Verdict, make_measurements, make_verdict
 from asgrad.problems import synthetic
 from asgrad.recipes import parse_recipe
-from asgrad.report.figures import line_styles
 from asgrad.report.labels import method_name
+from asgrad.report.styles import line_styles
 from asgrad.theory import estimate_constants
+
+if TYPE_CHECKING:
+    from matplotlib.figure import Figure
 
 _TOLERANCE = 0.1  # tolerance of a fitted exponent
 _BATCHES = (1, 2, 5)
@@ -49,7 +53,7 @@ class AsgradRates(ComparisonExperiment):
         check_integer(type(self).__name__, "steps", self.steps, minimum=64)
 
     def question(self, data: str) -> dict[str, Any]:
-        """Return the arguments of `ag.compare`."""
+        """Return the arguments of `ag.compare` for a small synthetic logistic regression."""
         batches = "|".join(map(str, _BATCHES))
         return {
             "problem": logistic(synthetic(1.0, 1.0, n_rows=20, n_features=10)),
@@ -66,13 +70,13 @@ class AsgradRates(ComparisonExperiment):
         horizons = [self.steps >> k for k in range(6, -1, -1)]
         constants = estimate_constants(question["problem"])
         errors, rates = {}, {}
-        for line in found.lines:
-            runs, trace = found.runs("", line.method), found.traces[line.method, 0]
-            method = parse_recipe("reproduce", line.method).method
-            errors[line.method] = [
+        for summary in found.lines:
+            runs, trace = found.runs("", summary.method), found.traces[summary.method, 0]
+            method = parse_recipe("reproduce", summary.method).method
+            errors[summary.method] = [
                 best_score(runs, partial(mean_square, steps=t)) for t in horizons
             ]
-            rates[line.method] = [
+            rates[summary.method] = [
                 next(
                     float(rate)
                     for rate in method.rates(constants, t, trace)
@@ -94,8 +98,8 @@ class AsgradRates(ComparisonExperiment):
 
 def _draw(
     horizons: list[int], errors: dict[str, list[float]], rates: dict[str, list[float]]
-) -> Any:
-    """Return a figure of errors and rates by horizon.
+) -> Figure:
+    """Return a figure of the measured errors and the theoretical rates against the number of steps.
 
     The rates omit constant factors, so each is scaled to start at the measured error.
     """
@@ -119,9 +123,12 @@ def _draw(
 
 
 def _judge_exponent(
-    claim: str, symbol: str, along: Any, errors: list[float], rates: list[float]
+    claim: str, symbol: str, along: Sequence[int], errors: list[float], rates: list[float]
 ) -> Verdict:
-    """Compare the fitted exponents of the errors and the rates as functions of `along`."""
+    """Check that the measured `errors` fall with at least the exponent of the theoretical `rates`.
+
+    Both are fitted as power laws of the values `along`, steps or batch sizes, which `symbol` names.
+    """
     measured, predicted = (
         float(np.polyfit(np.log(along), np.log(values), 1)[0]) for values in (errors, rates)
     )

@@ -8,10 +8,10 @@ from typing import Any, ClassVar
 
 import numpy as np
 
-from asgrad.engine.simulation import simulate
 from asgrad.papers.classifiers import make_perceptron
-from asgrad.papers.tuned import TunedCase, TunedExperiment, evaluate, replay_snapshots
-from asgrad.papers.tuned_results import Outcomes
+from asgrad.papers.tuned import TunedCase, TunedExperiment
+from asgrad.papers.tuned_results import SystemOutcomes
+from asgrad.papers.tuned_runs import simulate_and_evaluate
 from asgrad.papers.verdict import Verdict
 from asgrad.recipes import parse_recipe
 
@@ -48,7 +48,7 @@ class CGXQuantization(TunedExperiment):
 
     @property
     def systems(self) -> dict[str, str]:
-        """The recipes. As in a compressed all-reduce, the sum is quantized again."""
+        """The recipes by bit width. As in a compressed all-reduce, the sum is quantized again."""
         return {
             "32 bits": "sync",
             "4 bits": "sync+quantize:bits=4,twice=true",
@@ -58,7 +58,7 @@ class CGXQuantization(TunedExperiment):
         }
 
     def train(self, case: TunedCase, data: str, marks: np.ndarray) -> Iterable[dict[str, Any]]:
-        """Run `case` on `data`, and return the measurements at the fractions `marks` of the run."""
+        """Train with the bit width of `case` on `data`; evaluate at the run's fractions `marks`."""
         problem = make_perceptron(
             data, self.rows, hidden=(48, 48), n_workers=_WORKERS, seed=case.seed
         )
@@ -66,11 +66,10 @@ class CGXQuantization(TunedExperiment):
         fitted = recipe.fitted(problem.dim, problem.shapes, _WORKERS)
         share = fitted.code_bytes(problem.dim, _ITEMSIZE) / (problem.dim * _ITEMSIZE)
         times = f"fixed+links:latency={share * self.exchange / 2:.12f}"  # compressed both ways
-        trace = simulate(recipe, times, n_workers=_WORKERS, steps=self.steps, seed=case.seed)
-        return evaluate(problem, case, replay_snapshots(trace, problem, case.stepsize, marks))
+        return simulate_and_evaluate(problem, case, recipe, times, marks, steps=self.steps)
 
-    def check_claims(self, outcomes: Outcomes) -> list[Verdict]:
-        """Check in `outcomes` which widths recover the accuracy, and that 4 bits save time."""
+    def check_claims(self, outcomes: SystemOutcomes) -> list[Verdict]:
+        """Check in `outcomes` which bit widths recover the accuracy, and that 4 bits save time."""
         return [
             outcomes.check_matches("4 bits suffice", "4 bits", "32 bits", "−0.6 to +0.1"),
             outcomes.check_faster("4 bits are faster", "4 bits", "32 bits"),

@@ -1,4 +1,4 @@
-"""The data and the perceptron of the tuned experiments, small enough for hundreds of runs."""
+"""A small image dataset and perceptron, cheap enough for experiments that need hundreds of runs."""
 
 from __future__ import annotations
 
@@ -73,7 +73,7 @@ class ImagePerceptron(Perceptron):
             part.features.astype(np.float32).toarray().T for part in (training, test)
         )
         self._test_labels = test.targets
-        self._held = self.packed(np.dtype(self.dtype))  # keeps it cached between runs
+        self._packed_data = self.packed(np.dtype(self.dtype))  # keeps it cached between runs
 
     def loss(self, x: np.ndarray) -> float:
         """Return the mean cross-entropy of the training samples at the model `x`."""
@@ -87,7 +87,7 @@ class ImagePerceptron(Perceptron):
         return float(np.mean(predicted == self._test_labels))
 
     def _logits(self, x: np.ndarray, units: np.ndarray) -> np.ndarray:
-        """Return the outputs of the last layer, one column per column of `units`."""
+        """Return the logits of the model `x` for the images `units`, with one column per image."""
         rest = np.asarray(x, np.float32)
         for n_out in self.sizes[1:]:
             layer, rest = np.split(rest, [(len(units) + 1) * n_out])
@@ -100,5 +100,8 @@ class ImagePerceptron(Perceptron):
 
 @lru_cache(maxsize=6)  # the seeds of one scenario
 def make_perceptron(data: str, rows: int, **options: Any) -> ImagePerceptron:
-    """Return a cached perceptron on `load_images(data, rows)`, with `Perceptron`'s `options`."""
+    """Return a cached perceptron for at most `rows` images of the dataset `data`.
+
+    The `options` are passed to `Perceptron`.
+    """
     return ImagePerceptron(*load_images(data, rows), **{"split": "shared", **options})

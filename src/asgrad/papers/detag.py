@@ -16,7 +16,7 @@ from asgrad.papers.metrics import AXES, MIN_FACTOR, all_defined, final_ratio, ma
 from asgrad.papers.verdict import Verdict, make_measurements, make_verdict
 from asgrad.problems import Problem, Softmax, load
 from asgrad.recipes import parse_recipe
-from asgrad.report.figures import common_curves
+from asgrad.report.curves import common_curves
 
 PAPER = "arXiv 2006.08085"
 LINKS = "fixed+links:latency=0.05,bandwidth=2e4,server_bandwidth=2e4"
@@ -43,8 +43,8 @@ def by_round(
         several methods map to the same pair, the one with the lowest final value is kept.
     """
     final_values = {
-        (line.panel, line.method): getattr(line, comparison.rule.measure)
-        for line in comparison.lines
+        (summary.panel, summary.method): getattr(summary, comparison.rule.measure)
+        for summary in comparison.lines
     }
     chosen: dict[tuple[str, str], tuple[str, str]] = {}
     for key in comparison.results:
@@ -53,17 +53,17 @@ def by_round(
             if not final_values[previous] <= final_values[key[:2]]:  # NaN if it diverged
                 chosen[target] = key[:2]
     results, cells = {}, []
-    for (panel, method), source in chosen.items():
+    for (scenario, method), source in chosen.items():
         for key, result in comparison.results.items():
             if key[:2] == source:
                 n_rounds = int(comparison.traces[key[1:]].header.bound.get("rounds", 1))
-                results[Key(panel, method, key.seed)] = replace(
+                results[Key(scenario, method, key.seed)] = replace(
                     result, steps=n_rounds * result.steps
                 )
         source_cells = [cell for cell in comparison.cells if (cell.panel, cell.method) == source]
-        cells += [replace(cell, panel=panel, method=method) for cell in source_cells]
-    known = {panel.name: panel for panel in comparison.panels}
-    names = dict.fromkeys(panel for panel, _ in chosen)
+        cells += [replace(cell, panel=scenario, method=method) for cell in source_cells]
+    known = {scenario.name: scenario for scenario in comparison.panels}
+    names = dict.fromkeys(scenario for scenario, _ in chosen)
     panels = [replace(known.get(name, comparison.panels[0]), name=name) for name in names]
     return replace(comparison, panels=panels, cells=cells, results=results)
 
@@ -79,7 +79,12 @@ def _judge(
     *,
     paper: str = "",
 ) -> Verdict:
-    """Apply the criterion `holds` to the loss ratios that `measure` returns for each axis."""
+    """Return the verdict on a `claim` about ratios of final losses, by round and by time.
+
+    `measure` returns the named ratios along an axis, "steps" or "times". `holds` decides whether
+    they
+    meet the criterion that `rule` describes.
+    """
     labels = {"steps": "by round", "times": "by time"}
     conclusive = made_progress(comparison, _GOSSIP_METHODS)
     results, measurements = {}, []
@@ -128,7 +133,7 @@ class DetagFigure(ComparisonExperiment):
     }
 
     def question(self, data: str) -> dict[str, Any]:
-        """Return the arguments of `ag.compare`."""
+        """Return the arguments of `ag.compare`: one scenario per fraction of shuffled samples."""
         return {
             "problem": {
                 name: self._make_problem(share, data) for name, share in self.shares.items()
@@ -153,13 +158,14 @@ class DetagFigure(ComparisonExperiment):
         return Softmax("digits", n_workers=8, split=split, batch=self.batch)
 
     def conclude(self, found: Comparison, question: dict[str, Any]) -> Conclusion:
-        """Check how label-sorted data affects each method."""
+        """Check how label-sorted data affects each gossip method, and DeTAG against a server."""
         rounds = by_round(found, lambda key: [(key.panel, _strip_parameters(key.method))])
         non_iid, *_, iid = self.shares
 
-        def dpsgd_ratios(panel: str) -> Callable[[str], dict[str, float]]:
+        def dpsgd_ratios(scenario: str) -> Callable[[str], dict[str, float]]:
             return lambda axis: {
-                low: final_ratio(rounds, panel, "d-psgd", low, axis) for low in _GOSSIP_METHODS[1:]
+                low: final_ratio(rounds, scenario, "d-psgd", low, axis)
+                for low in _GOSSIP_METHODS[1:]
             }
 
         def detag_ratios(axis: str) -> dict[str, float]:
@@ -167,7 +173,8 @@ class DetagFigure(ComparisonExperiment):
 
         def server_ratios(axis: str) -> dict[str, float]:
             return {
-                panel: final_ratio(rounds, panel, "sync", "detag", axis) for panel in self.shares
+                scenario: final_ratio(rounds, scenario, "sync", "detag", axis)
+                for scenario in self.shares
             }
 
         def all_large(ratios: list[float]) -> bool:
@@ -283,15 +290,19 @@ def _strip_parameters(method: str) -> str:
     return method.partition(":")[0]
 
 
-def _judge_steadiness(comparison: Comparison, panel: str) -> Verdict:
+def _judge_steadiness(comparison: Comparison, scenario: str) -> Verdict:
     """Check that the loss of DSGT fluctuates less than that of D²."""
     fluctuations = {}
-    stepsizes = {line.method: line.stepsize for line in comparison.lines if line.panel == panel}
+    stepsizes = {
+        summary.method: summary.stepsize
+        for summary in comparison.lines
+        if summary.panel == scenario
+    }
     for method in ("d2", "dsgt"):
         if np.isnan(stepsizes[method]):  # diverged at every stepsize
             fluctuations[method] = np.inf
             continue
-        runs = comparison.runs(panel, method)
+        runs = comparison.runs(scenario, method)
         _, losses = common_curves(runs, stepsizes[method], "loss", "steps")
         late = np.log(losses[:, losses.shape[1] // 2 :])
         changes = np.diff(late, axis=1)
@@ -340,12 +351,12 @@ class DetagSlack(ComparisonExperiment):
     stand_in: ClassVar[str] = "digits"
 
     def __post_init__(self) -> None:
-        """Sort κ in descending order, because the verdicts compare the last with the first."""
+        """Sort the mixing rates κ, largest first: the verdicts compare the last with the first."""
         super().__post_init__()
         object.__setattr__(self, "slacks", tuple(sorted(set(self.slacks), reverse=True)))
 
     def question(self, data: str) -> dict[str, Any]:
-        """Return the arguments of `ag.compare`."""
+        """Return the arguments of `ag.compare`, with each gossip method at every mixing rate κ."""
         slacks = "|".join(f"{slack:g}" for slack in self.slacks)
         options: dict[str, Any] = {"split": "label", "batch": self.batch}
         if data == self.stand_in:
@@ -375,20 +386,20 @@ class DetagSlack(ComparisonExperiment):
 
     def conclude(self, found: Comparison, question: dict[str, Any]) -> Conclusion:
         """Check whether DeTAG's lead grows as mixing gets slower."""
-        panels = {slack: f"κ = {slack:g}" for slack in self.slacks}
+        scenarios = {slack: f"κ = {slack:g}" for slack in self.slacks}
 
         def get_targets(key: Key) -> list[tuple[str, str]]:
             method = parse_recipe("detag", key.method).method
             # A server has no κ, so it appears in every scenario.
             slacks = [method.slack] if isinstance(method, Gossip) else self.slacks
-            return [(panels[slack], method.name) for slack in slacks]
+            return [(scenarios[slack], method.name) for slack in slacks]
 
         rounds = by_round(found, get_targets)
 
         def leads(baseline: str) -> Callable[[str], dict[str, float]]:
             return lambda axis: {
-                panel: final_ratio(rounds, panel, baseline, "detag", axis)
-                for panel in panels.values()
+                scenario: final_ratio(rounds, scenario, baseline, "detag", axis)
+                for scenario in scenarios.values()
             }
 
         def grows(ratios: list[float]) -> bool | None:

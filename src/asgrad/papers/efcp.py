@@ -8,11 +8,11 @@ from typing import Any, ClassVar
 
 import numpy as np
 
-from asgrad.engine.simulation import simulate
 from asgrad.errors import check_fraction
 from asgrad.papers.classifiers import make_perceptron
-from asgrad.papers.tuned import TunedCase, TunedExperiment, evaluate, replay_snapshots
-from asgrad.papers.tuned_results import Outcomes
+from asgrad.papers.tuned import TunedCase, TunedExperiment
+from asgrad.papers.tuned_results import SystemOutcomes
+from asgrad.papers.tuned_runs import simulate_and_evaluate
 from asgrad.papers.verdict import Verdict
 
 _GRID_SCALES = {"M-FAC": 2**-8, "GGT": 1.0, "SGD": 0.25}  # by the end of a system's label
@@ -57,7 +57,11 @@ class SparsePreconditioners(TunedExperiment):
 
     @property
     def systems(self) -> dict[str, str]:
-        """The recipes. After Top-K on the worker, the optimizer's residual stays zero."""
+        """The recipe of each optimizer, by label.
+
+        The variant without error feedback applies top-k on the worker, so the optimizer's residual
+        stays 0.
+        """
         mfac = f"s-mfac:window={self.window},damping={self.damping}"
         ggt = f"s-ggt:window={self.window},epsilon={self.damping}"
         return {
@@ -70,21 +74,20 @@ class SparsePreconditioners(TunedExperiment):
         }
 
     def initial_grid(self, system: str) -> list[float]:
-        """Return the first stepsizes for `system`, whose directions have a scale of their own."""
+        """Return the first stepsizes for the optimizer `system`, scaled to its update size."""
         scale = _GRID_SCALES[system.split()[-1]]
         return [scale * stepsize for stepsize in super().initial_grid(system)]
 
     def train(self, case: TunedCase, data: str, marks: np.ndarray) -> Iterable[dict[str, Any]]:
-        """Run `case` on `data`, and return the measurements at the fractions `marks` of the run."""
+        """Train with the optimizer of `case` on `data`; evaluate at the run's fractions `marks`."""
         problem = make_perceptron(
             data, self.rows, hidden=(32,), n_workers=1, batch=64, seed=case.seed
         )
         recipe = f"{self.systems[case.system]}+linear-decay:{self.steps}"
-        trace = simulate(recipe, "fixed", n_workers=1, steps=self.steps, seed=case.seed)
-        return evaluate(problem, case, replay_snapshots(trace, problem, case.stepsize, marks))
+        return simulate_and_evaluate(problem, case, recipe, "fixed", marks, steps=self.steps)
 
-    def check_claims(self, outcomes: Outcomes) -> list[Verdict]:
-        """Check in `outcomes` that sparsity is free, needs error feedback, and beats SGD."""
+    def check_claims(self, outcomes: SystemOutcomes) -> list[Verdict]:
+        """Check the sparse optimizers in `outcomes` against dense ones, SGD, and no feedback."""
         matches, lower = outcomes.check_matches, outcomes.check_lower
         return [
             matches("sparse M-FAC matches dense M-FAC", "sparse M-FAC", "dense M-FAC", "no loss"),

@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
-from typing import Any, ClassVar
+from typing import TYPE_CHECKING, Any, ClassVar
 
 import numpy as np
 
@@ -22,11 +22,14 @@ from asgrad.papers.thread_benchmarks import (
     set_log_scale,
     speed,
 )
-from asgrad.papers.verdict import Verdict, make_measurements, make_verdict
+from asgrad.papers.verdict import Verdict, any_holds, make_measurements, make_verdict
 from asgrad.problems import Problem
 from asgrad.problems.download import FASHION_MNIST
-from asgrad.report.figures import line_styles
+from asgrad.report.styles import line_styles
 from asgrad.theory import consistency
+
+if TYPE_CHECKING:
+    from matplotlib.figure import Figure
 
 _DENSE = "pure"
 
@@ -93,12 +96,17 @@ class ElasticCNN(ThreadExperiment):
 
     @property
     def n_cases(self) -> int:
-        """Number of runs if each search starts next to the best stepsize."""
+        """Estimated number of runs, assuming that each search starts next to the best stepsize."""
         per_search = len(self._search_seeds) + min(len(self.stepsizes), 4) - 1 + self.seeds
         return len(self.threads) * len(self._recipes) * per_search
 
     def measure(self, case: ThreadCase, data: str) -> Iterator[dict[str, Any]]:
-        """Train `case` on `data`. Only the final runs measure B, which doubles the cost."""
+        """Train with the settings `case` on `data`, and yield the final loss, accuracy and
+        statistics.
+
+        Only the final runs measure the elastic consistency constant B, because that doubles the
+        cost.
+        """
         problem = self._make_problem(case.threads, data)
         run, stats = run_case(problem, case, steps=self.steps)
         loss, constant = problem.loss(run.model), np.nan
@@ -107,7 +115,9 @@ class ElasticCNN(ThreadExperiment):
         yield {**stats, "loss": loss, "accuracy": problem.accuracy(run.model), "B": constant}
 
     def judge(self, found: ThreadRuns) -> list[Verdict]:
-        """Check whether error feedback helps, and whether B predicts the loss."""
+        """Check whether error feedback helps, and whether the elastic consistency B predicts the
+        loss.
+        """
         smallest = min(self.shares)
         recipes = _top_k_recipes(smallest)[1], _DENSE
         ratios = self._loss_ratios(found, *recipes)
@@ -136,7 +146,7 @@ class ElasticCNN(ThreadExperiment):
             measurements,
             f"for some fraction, the ratio is at most {MIN_FACTOR:g} for every thread count "
             "(medians over the seeds at the best stepsize; n/a marks an unstable stepsize)",
-            by_step=True if True in no_gain else None if None in no_gain else False,
+            by_step=any_holds(no_gain),
         )
 
     def table(self, found: ThreadRuns) -> list[dict[str, Any]]:
@@ -151,8 +161,11 @@ class ElasticCNN(ThreadExperiment):
             for n in self.threads
         ]
 
-    def draw(self, found: ThreadRuns) -> Any:
-        """Return a figure of the loss by thread count, with accuracy, throughput and γB below."""
+    def draw(self, found: ThreadRuns) -> Figure:
+        """Return a figure of the loss, accuracy and throughput by thread count.
+
+        A last plot shows the loss against γB, the stepsize times the elastic consistency constant.
+        """
         from matplotlib.figure import Figure
 
         width = max(len(self.shares), 3)
@@ -169,12 +182,10 @@ class ElasticCNN(ThreadExperiment):
         for axes in panels[0, : len(self.shares)]:
             set_log_scale(axes, "y")
         panels[0, 0].set_ylabel("loss")
-        for axes, (label, measure) in zip(
-            panels[1], {"accuracy": _accuracy, "steps per second": speed}.items(), strict=False
-        ):
-            for name, recipe in zip(
-                names, (_DENSE, *_top_k_recipes(min(self.shares))), strict=True
-            ):
+        smallest = dict(zip(names, (_DENSE, *_top_k_recipes(min(self.shares))), strict=True))
+        measures = {"accuracy": _accuracy, "steps per second": speed}
+        for axes, (label, measure) in zip(panels[1], measures.items(), strict=False):
+            for name, recipe in smallest.items():
                 values = [self._at_best(found, measure, n, recipe) for n in self.threads]
                 axes.plot(self.threads, values, marker=".", **styles[name])
             axes.set(xlabel=f"threads, {_percent(min(self.shares))}", ylabel=label, xscale="log")
@@ -216,7 +227,7 @@ class ElasticCNN(ThreadExperiment):
 
     @property
     def _recipes(self) -> list[str]:
-        """All recipes as a flat list."""
+        """All recipes: dense gradients, then top-k without error feedback, then top-k with it."""
         return [recipe for kind in self._recipe_groups for recipe in kind]
 
     def _make_problem(self, threads: int, data: str) -> Problem:
@@ -228,7 +239,7 @@ class ElasticCNN(ThreadExperiment):
         return self.networks.cifar10_resnet20(data, threads, split="shared", batch=32)
 
     def _search(self, runs: ThreadRuns, threads: int, recipe: str, best: float) -> Iterator[float]:
-        """Yield `best`, then neighbors of the current best until both have been tried."""
+        """Yield the stepsizes to try: `best`, then the untried neighbors of the best one so far."""
         tried: set[float] = set()
         candidates = [best]
         while candidates:
@@ -277,7 +288,7 @@ class ElasticCNN(ThreadExperiment):
         }
 
     def _has_no_gap(self, runs: ThreadRuns, ratios: dict[int, float], *recipes: str) -> bool | None:
-        """Return whether no ratio is clearly above 1; None if the runs are inconclusive."""
+        """Return whether no loss ratio of `recipes` is clearly above 1; None if inconclusive."""
         if not all(
             any(_has_learned(self._at_best(runs, _loss, n, recipe)) for recipe in recipes)
             for n in self.threads
@@ -290,7 +301,9 @@ class ElasticCNN(ThreadExperiment):
     def _distance_and_loss(
         self, runs: ThreadRuns, threads: int, recipe: str
     ) -> tuple[float, float]:
-        """Return γB and the loss at the best stepsize γ."""
+        """Return γB and the loss at the best stepsize γ, where B is the elastic consistency
+        constant.
+        """
         constant, loss = (
             self._at_best(runs, measure, threads, recipe) for measure in (_constant, _loss)
         )

@@ -12,7 +12,7 @@ from asgrad.elastic.layers import Layers
 from asgrad.elastic.simulation import schedule
 from asgrad.papers.classifiers import make_perceptron
 from asgrad.papers.tuned import TunedCase, TunedExperiment
-from asgrad.papers.tuned_results import Outcomes
+from asgrad.papers.tuned_results import SystemOutcomes
 from asgrad.papers.verdict import Verdict
 
 _EXCHANGE_SECONDS = {"fast network": 0.5, "slow network": 3.0}  # both passes take 3 s together
@@ -40,7 +40,7 @@ class ElasticScheduler(TunedExperiment):
 
     @property
     def scenarios(self) -> tuple[str, ...]:
-        """The two network speeds."""
+        """The names of the two scenarios: a fast and a slow network."""
         return tuple(_EXCHANGE_SECONDS)
 
     @property
@@ -53,7 +53,7 @@ class ElasticScheduler(TunedExperiment):
         }
 
     def train(self, case: TunedCase, data: str, marks: np.ndarray) -> Iterable[dict[str, Any]]:
-        """Run `case` on `data`, and return the measurements at the fractions `marks` of the run."""
+        """Train with the scheduling rule of `case` on `data`; evaluate at the fractions `marks`."""
         problem = make_perceptron(data, self.rows, hidden=(32, 32), n_workers=4, seed=case.seed)
         run = schedule(
             problem,
@@ -69,8 +69,8 @@ class ElasticScheduler(TunedExperiment):
         indices = np.round(marks * (run.steps.size - 1)).astype(int)
         return [{name: values[index] for name, values in columns.items()} for index in indices]
 
-    def check_claims(self, outcomes: Outcomes) -> list[Verdict]:
-        """Check in `outcomes` that each rule loses nothing per round and saves time."""
+    def check_claims(self, outcomes: SystemOutcomes) -> list[Verdict]:
+        """Check in `outcomes` that each rule matches synchronous SGD per round and is faster."""
         return [
             check(claim.format(rule), rule, "synchronous")
             for rule in ("norm-bounded", "variance-bounded")

@@ -8,18 +8,12 @@ from typing import Any, ClassVar
 
 import numpy as np
 
-from asgrad.engine.simulation import simulate
 from asgrad.errors import check_fraction, pluralize
 from asgrad.papers.classifiers import make_perceptron
-from asgrad.papers.tuned import (
-    TunedCase,
-    TunedExperiment,
-    evaluate,
-    replay_snapshots,
-    train_on_threads,
-)
-from asgrad.papers.tuned_results import LOSS_FACTOR, Outcomes
-from asgrad.papers.verdict import Verdict, make_measurements, make_verdict
+from asgrad.papers.tuned import TunedCase, TunedExperiment
+from asgrad.papers.tuned_results import LOSS_FACTOR, SystemOutcomes
+from asgrad.papers.tuned_runs import simulate_and_evaluate, train_on_threads
+from asgrad.papers.verdict import Verdict, any_holds, make_measurements, make_verdict
 from asgrad.papers.virtual_threads import JOB_TIMES
 
 
@@ -62,12 +56,12 @@ class ErrorFeedback(TunedExperiment):
 
     @property
     def scenarios(self) -> tuple[str, ...]:
-        """The thread counts, such as "8 threads"."""
+        """The names of the scenarios, one per thread count, such as "8 threads"."""
         return tuple(self._thread_counts)
 
     @property
     def systems(self) -> dict[str, str]:
-        """The recipes."""
+        """The recipes by label: dense gradients, and top-k without and with error feedback."""
         recipes = {"dense": "pure"}
         for share in self.shares:
             without, with_feedback = _labels(share)
@@ -80,19 +74,17 @@ class ErrorFeedback(TunedExperiment):
         return self._thread_counts[scenario] > 1
 
     def train(self, case: TunedCase, data: str, marks: np.ndarray) -> Iterable[dict[str, Any]]:
-        """Run `case` on `data`, and return the measurements at the fractions `marks` of the run."""
+        """Train with the recipe of `case` on `data`; evaluate at the run's fractions `marks`."""
         n_threads, recipe = self._thread_counts[case.scenario], self.systems[case.system]
         problem = make_perceptron(
             data, self.rows, hidden=(32,), n_workers=n_threads, batch=16, seed=case.seed
         )
         if case.stage == "threads":
-            snapshots = train_on_threads(problem, case, "leashed", recipe, self.steps)
-            return evaluate(problem, case, snapshots)
-        trace = simulate(recipe, JOB_TIMES, n_workers=n_threads, steps=self.steps, seed=case.seed)
-        return evaluate(problem, case, replay_snapshots(trace, problem, case.stepsize, marks))
+            return train_on_threads(problem, case, "leashed", recipe, self.steps)
+        return simulate_and_evaluate(problem, case, recipe, JOB_TIMES, marks, steps=self.steps)
 
-    def check_claims(self, outcomes: Outcomes) -> list[Verdict]:
-        """Check in `outcomes` whether error feedback helps, and whether it closes the gap."""
+    def check_claims(self, outcomes: SystemOutcomes) -> list[Verdict]:
+        """Check in `outcomes` whether error feedback helps and matches dense gradients."""
         without, with_feedback = _labels(min(self.shares))
         return [
             self._check_no_gain(outcomes),
@@ -100,7 +92,7 @@ class ErrorFeedback(TunedExperiment):
             outcomes.check_matches(f"{with_feedback} matches dense", with_feedback, "dense"),
         ]
 
-    def _check_no_gain(self, outcomes: Outcomes) -> Verdict:
+    def _check_no_gain(self, outcomes: SystemOutcomes) -> Verdict:
         """Check that error feedback "may not necessarily help" with the most threads.
 
         One fraction without a gain confirms the claim. Fractions with a gain do not refute it.
@@ -108,7 +100,7 @@ class ErrorFeedback(TunedExperiment):
         measurements, no_gain = [], []
         most = self.scenarios.index(pluralize(max(self.threads), "thread"))
         for pair in map(_labels, self.shares):
-            ratios = outcomes.compare(*pair, lambda without, other: without.loss / other.loss)
+            ratios = outcomes.compare(*pair, lambda plain, feedback: plain.loss / feedback.loss)
             measurements += make_measurements(f"loss without / with, {pair[0]}", ratios)
             is_small = {scenario: ratio < LOSS_FACTOR for scenario, ratio in ratios.items()}
             no_gain.append(outcomes.decide(*pair, is_small.__getitem__)[most])
@@ -117,7 +109,7 @@ class ErrorFeedback(TunedExperiment):
             measurements,
             f"for some fraction, the ratio of the final losses with {self.scenarios[most]} is "
             f"below {LOSS_FACTOR:g} (at the tuned stepsizes)",
-            by_step=True if True in no_gain else None if None in no_gain else False,
+            by_step=any_holds(no_gain),
         )
 
     @property

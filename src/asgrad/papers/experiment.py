@@ -5,15 +5,25 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from collections.abc import Callable
 from dataclasses import dataclass, field, fields
-from typing import Any, ClassVar
+from typing import TYPE_CHECKING, Any, ClassVar, NamedTuple
 
 from asgrad.errors import AsgradError, check_integer, check_positive
 from asgrad.experiments import Comparison
-from asgrad.papers.figure import Curve
 from asgrad.papers.verdict import Verdict
+
+if TYPE_CHECKING:
+    import numpy as np
+    from matplotlib.figure import Figure
 
 _LENGTHS = {"steps": "steps", "until_time": "seconds", "seconds": "seconds"}
 """Settings that determine the length of a run, with their units."""
+
+
+class Curve(NamedTuple):
+    """Metric of one method as (x, y) arrays, by step and by time."""
+
+    by_step: tuple[np.ndarray, np.ndarray]
+    by_time: tuple[np.ndarray, np.ndarray]
 
 
 @dataclass(frozen=True)
@@ -25,7 +35,7 @@ class Conclusion:
     """Additional curves to plot, by scenario and label."""
     by_round: Comparison | None = None
     """Comparison to plot instead of the original one, with gossip rounds as steps."""
-    draw: Callable[[], Any] | None = None
+    draw: Callable[[], Figure] | None = None
     """Function that returns a custom figure instead of the curves by step and by time."""
 
 

@@ -14,7 +14,7 @@ from asgrad.engine.simulation import simulate
 from asgrad.experiments import Comparison
 from asgrad.papers.experiment import ComparisonExperiment, Conclusion
 from asgrad.papers.metrics import MIN_FACTOR, best_score, mean_square
-from asgrad.papers.verdict import Verdict, make_measurements, make_verdict
+from asgrad.papers.verdict import Verdict, all_hold, make_measurements, make_verdict
 from asgrad.problems import LeastSquares, Logistic, Quadratic
 from asgrad.times import Fixed
 
@@ -51,7 +51,7 @@ class KoloskovaSlowWorker(ComparisonExperiment):
         object.__setattr__(self, "slower", tuple(sorted(set(self.slower))))
 
     def question(self, data: str) -> dict[str, Any]:
-        """Return the arguments of `ag.compare`."""
+        """Return the arguments of `ag.compare`, with one scenario per slowdown of the straggler."""
         problem = Quadratic(np.linspace(0.1, 1.0, 20), n_workers=10, noise=1e-5)
         return {
             "problem": problem,
@@ -67,7 +67,7 @@ class KoloskovaSlowWorker(ComparisonExperiment):
         }
 
     def conclude(self, found: Comparison, question: dict[str, Any]) -> Conclusion:
-        """Check which stepsize rule the straggler slows down."""
+        """Check whether the straggler slows down SGD with constant and delay-adaptive stepsizes."""
         constant, adaptive = question["methods"]
         return Conclusion(
             [
@@ -88,8 +88,8 @@ class KoloskovaSlowWorker(ComparisonExperiment):
         for axis, unit in (("steps", "steps"), ("times", "seconds")):
             score = partial(_settling_point, axis=axis, goal=goal)
             needed = {
-                panel.name: best_score(comparison.runs(panel.name, method), score)
-                for panel in comparison.panels
+                scenario.name: best_score(comparison.runs(scenario.name, method), score)
+                for scenario in comparison.panels
             }
             end = min(
                 getattr(run, axis)[-1]
@@ -112,8 +112,8 @@ class KoloskovaSlowWorker(ComparisonExperiment):
 def _judge_average(comparison: Comparison, method: str) -> Verdict:
     """Check whether the mean of ‖∇f(x_t)‖², which the theorems bound, grows with the slowdown."""
     means = {
-        panel.name: best_score(comparison.runs(panel.name, method), mean_square)
-        for panel in comparison.panels
+        scenario.name: best_score(comparison.runs(scenario.name, method), mean_square)
+        for scenario in comparison.panels
     }
     return make_verdict(
         "with a constant stepsize, the mean error grows like its bound",
@@ -168,7 +168,7 @@ class KoloskovaMinibatch(ComparisonExperiment):
     data: ClassVar[str] = "w7a"
 
     def question(self, data: str) -> dict[str, Any]:
-        """Return the arguments of `ag.compare`."""
+        """Return the arguments of `ag.compare`, with one scenario per worker time model."""
         return {
             "problem": Logistic(
                 data, n_workers=10, split="shared", batch=self.batch, regularization=0.01
@@ -190,14 +190,16 @@ class KoloskovaMinibatch(ComparisonExperiment):
     def conclude(self, found: Comparison, question: dict[str, Any]) -> Conclusion:
         """Check that asynchronous SGD reaches the target no later than minibatch SGD."""
         times = {
-            (line.panel, line.method): line.times_to_target[0][0] if line.times_to_target else inf
-            for line in found.lines
+            (summary.panel, summary.method): summary.times_to_target[0][0]
+            if summary.times_to_target
+            else inf
+            for summary in found.lines
         }
         sync, pure = question["methods"]
         speedups, holds = {}, list[bool | None]()
-        for panel in found.panels:
-            speedups[panel.name], is_enough = self._estimate_speedup(
-                times.get((panel.name, sync), inf), times.get((panel.name, pure), inf)
+        for scenario in found.panels:
+            speedups[scenario.name], is_enough = self._estimate_speedup(
+                times.get((scenario.name, sync), inf), times.get((scenario.name, pure), inf)
             )
             holds.append(is_enough)
         verdict = make_verdict(
@@ -205,7 +207,7 @@ class KoloskovaMinibatch(ComparisonExperiment):
             make_measurements("speedup", speedups, "≥ 1"),
             f"the speedup is at least {1 / MIN_FACTOR:g} in every scenario (time to 1.25 times the "
             "gradient norm that tuned minibatch SGD reaches, at the best stepsizes)",
-            by_time=False if False in holds else None if None in holds else True,
+            by_time=all_hold(holds),
         )
         return Conclusion([verdict])
 
@@ -256,7 +258,7 @@ class KoloskovaOddData(ComparisonExperiment):
     reference: ClassVar[str] = PAPER
 
     def question(self, data: str) -> dict[str, Any]:
-        """Return the arguments of `ag.compare`."""
+        """Return the arguments of `ag.compare`: a fast and a slow outlier for each slowdown."""
         scenarios = {
             f"{speed}, {slower:g}×": (outlier, slower)
             for slower in self.slower
@@ -285,13 +287,15 @@ class KoloskovaOddData(ComparisonExperiment):
     def _judge_horizon(
         self, comparison: Comparison, steps: int, delays: dict[str, float]
     ) -> Verdict:
-        """Check the claim on the mean of ‖∇f(x_t)‖² over the first `steps` steps."""
+        """Check that the mean of ‖∇f(x_t)‖² over the first `steps` steps is higher with a slow
+        outlier.
+        """
         (method,) = {key.method for key in comparison.results}
         errors = {
-            panel.name: best_score(
-                comparison.runs(panel.name, method), partial(mean_square, steps=steps)
+            scenario.name: best_score(
+                comparison.runs(scenario.name, method), partial(mean_square, steps=steps)
             )
-            for panel in comparison.panels
+            for scenario in comparison.panels
         }
         pairs = [(errors[f"slow, {s:g}×"], errors[f"fast, {s:g}×"]) for s in self.slower]
         return make_verdict(
@@ -305,11 +309,11 @@ class KoloskovaOddData(ComparisonExperiment):
             else all(slow >= MIN_FACTOR * fast for slow, fast in pairs),
         )
 
-    def _outlier_delay(self, question: dict[str, Any], panel: str) -> float:
-        """Return the mean delay of the outlier's gradients."""
+    def _outlier_delay(self, question: dict[str, Any], scenario: str) -> float:
+        """Return the mean gradient delay of the worker whose data differ from the others'."""
         (method,) = question["methods"]
-        trace = simulate(method, question["times"][panel], n_workers=10, steps=self.steps)
-        outlier = 9 if panel.startswith("slow") else 0
+        trace = simulate(method, question["times"][scenario], n_workers=10, steps=self.steps)
+        outlier = 9 if scenario.startswith("slow") else 0
         from_outlier = trace.jobs.worker[trace.first_steps >= 0] == outlier
         return float(trace.delays[from_outlier].mean()) if from_outlier.any() else nan
 

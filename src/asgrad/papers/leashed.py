@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
-from typing import Any, ClassVar
+from typing import TYPE_CHECKING, Any, ClassVar
 
 import numpy as np
 
@@ -24,15 +24,12 @@ from asgrad.papers.thread_benchmarks import (
 )
 from asgrad.papers.verdict import Verdict, make_measurements, make_verdict
 from asgrad.problems import Perceptron, load
-from asgrad.report.figures import line_styles
+from asgrad.report.styles import line_styles
 
-_SCHEMES = (
-    "hogwild",
-    "locked",
-    "leashed",
-    "leashed:max_retries=1",
-    "leashed:max_retries=0",
-)
+if TYPE_CHECKING:
+    from matplotlib.figure import Figure
+
+_SCHEMES = ("hogwild", "locked", "leashed", "leashed:max_retries=1", "leashed:max_retries=0")
 _MIN_CPU_SHARE = 0.8  # below this, other processes compete for the CPU and timings are inconclusive
 _INITIAL_LOSS = math.log(10)  # uniform prediction over ten classes
 _TARGET_LOSS = 0.2  # reached by every scheme
@@ -97,11 +94,11 @@ class LeashedThreads(ThreadExperiment):
 
     @property
     def n_cases(self) -> int:
-        """Number of runs."""
+        """Number of runs: one per seed, thread count and shared-memory scheme."""
         return self.seeds * len(self.threads) * len(_SCHEMES)
 
     def measure(self, case: ThreadCase, data: str) -> Iterator[dict[str, Any]]:
-        """Run `case` in `looks` segments and yield the statistics and the loss after each."""
+        """Train with the settings `case` in segments; yield the statistics and loss after each."""
         problem = mnist_like(case.threads)
         # keeps the packed data cached across segments
         packed = problem.packed(np.dtype(problem.dtype))
@@ -179,7 +176,7 @@ class LeashedThreads(ThreadExperiment):
             ),
         ]
 
-    def draw(self, found: ThreadRuns) -> Any:
+    def draw(self, found: ThreadRuns) -> Figure:
         """Return a figure of throughput, delay and retries by thread count, and of loss by time."""
         from matplotlib.figure import Figure
 

@@ -8,19 +8,12 @@ from typing import Any, ClassVar
 
 import numpy as np
 
-from asgrad.engine.simulation import simulate
-from asgrad.memory import SharedMemory
 from asgrad.papers.classifiers import make_perceptron
-from asgrad.papers.tuned import (
-    TunedCase,
-    TunedExperiment,
-    evaluate,
-    replay_snapshots,
-    train_on_threads,
-)
-from asgrad.papers.tuned_results import Outcomes
+from asgrad.papers.tuned import TunedCase, TunedExperiment
+from asgrad.papers.tuned_results import SystemOutcomes
+from asgrad.papers.tuned_runs import run_scheme, simulate_and_evaluate
 from asgrad.papers.verdict import Verdict
-from asgrad.papers.virtual_threads import GAMMA_SHAPE, JOB_TIMES, expected_steps, simulate_threads
+from asgrad.papers.virtual_threads import GAMMA_SHAPE, JOB_TIMES
 
 _THREADS = 16
 # A job of four local steps takes four times one draw. This shape makes it a sum of four draws.
@@ -56,12 +49,15 @@ class LocalAsynchrony(TunedExperiment):
 
     @property
     def scenarios(self) -> tuple[str, ...]:
-        """The two data splits."""
+        """The names of the two scenarios: IID and non-IID data."""
         return tuple(_SPLITS)
 
     @property
     def systems(self) -> dict[str, str]:
-        """The synchronous recipes and the schemes. All but the first average every 4 s or so."""
+        """The recipe or shared-memory scheme of each method, by label.
+
+        All but minibatch SGD average their models about every 4 virtual seconds.
+        """
         return {
             "minibatch SGD": "sync",
             "local SGD": "sync+local-steps:n=4,stepsize={stepsize!r}",
@@ -75,27 +71,17 @@ class LocalAsynchrony(TunedExperiment):
         return not self.systems[system].startswith("sync")
 
     def train(self, case: TunedCase, data: str, marks: np.ndarray) -> Iterable[dict[str, Any]]:
-        """Run `case` on `data`, and return the measurements at the fractions `marks` of the run."""
+        """Train with the method of `case` on `data`; evaluate at the run's fractions `marks`."""
         options = {"n_workers": _THREADS, "split": _SPLITS[case.scenario], "seed": case.seed}
         problem = make_perceptron(data, self.rows, hidden=(32, 32, 32), batch=16, **options)
         spec, end = self.systems[case.system].format(stepsize=case.stepsize), self.until_time
         if spec.startswith("sync"):
             times = _LOCAL_TIMES if case.system == "local SGD" else JOB_TIMES
             times += f"+links:latency={self.latency / 2:.12f}"  # up and down
-            trace = simulate(spec, times, n_workers=_THREADS, until_time=end, seed=case.seed)
-            return evaluate(
-                problem, case, replay_snapshots(trace, problem, case.stepsize, marks, end)
-            )
-        scheme = SharedMemory(scheme=spec).scheme
-        if case.stage == "threads":
-            steps = expected_steps(scheme, problem, end)
-            return evaluate(problem, case, train_on_threads(problem, case, spec, "pure", steps))
-        snapshots = simulate_threads(
-            scheme, problem, case.stepsize, marks * end, case.seed, self.latency
-        )
-        return evaluate(problem, case, snapshots)
+            return simulate_and_evaluate(problem, case, spec, times, marks, until_time=end)
+        return run_scheme(problem, case, spec, marks, end, self.latency)
 
-    def check_claims(self, outcomes: Outcomes) -> list[Verdict]:
+    def check_claims(self, outcomes: SystemOutcomes) -> list[Verdict]:
         """Check in `outcomes` what local asynchrony, partial gradients and sampling each gain."""
         return [
             outcomes.check_faster(f"{system} is faster than {baseline}", system, baseline)

@@ -6,7 +6,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator
 from dataclasses import asdict, dataclass, field, fields
 from pathlib import Path
-from typing import Any, ClassVar, Generic, TypeVar
+from typing import TYPE_CHECKING, Any, ClassVar, Generic, TypeVar
 
 import numpy as np
 
@@ -17,6 +17,9 @@ from asgrad._utils.limits import MAX_CONFIG_BYTES, read_limited
 from asgrad.errors import AsgradError, describe_error
 from asgrad.papers.experiment import Experiment
 from asgrad.papers.verdict import Verdict
+
+if TYPE_CHECKING:
+    from matplotlib.figure import Figure
 
 _MEASURED = "measured.parquet"
 
@@ -44,8 +47,8 @@ class MeasuredRuns(Generic[Case]):
         return float(np.median([measure(run) for run in self.of(**filters)]))
 
 
-class MeasuredExperiment(Experiment, ABC, Generic[Case]):
-    """Experiment that measures one run after another instead of calling `ag.compare`."""
+class MultiRunExperiment(Experiment, ABC, Generic[Case]):
+    """Base class of experiments that consist of many separate runs, not one `ag.compare` call."""
 
     case_type: ClassVar[type]
     """The class of the run configurations."""
@@ -68,7 +71,7 @@ class MeasuredExperiment(Experiment, ABC, Generic[Case]):
         """Return the verdicts for the finished runs `found`."""
 
     @abstractmethod
-    def draw(self, found: MeasuredRuns[Case]) -> Any:
+    def draw(self, found: MeasuredRuns[Case]) -> Figure:
         """Return a matplotlib figure of the finished runs `found`."""
 
     def table(self, found: MeasuredRuns[Case]) -> list[dict[str, Any]]:
@@ -77,7 +80,7 @@ class MeasuredExperiment(Experiment, ABC, Generic[Case]):
 
 
 def measure_all(
-    experiment: MeasuredExperiment[Case],
+    experiment: MultiRunExperiment[Case],
     data: str,
     settings: str,
     folder: Path,
@@ -89,7 +92,7 @@ def measure_all(
 
     Parameters
     ----------
-    experiment : MeasuredExperiment
+    experiment : MultiRunExperiment
         The experiment.
     data : str
         Name or path of the dataset.
@@ -175,7 +178,7 @@ def _write(path: Path, measured: dict[Any, RunMetrics]) -> None:
 
 
 def _read(path: Path, case_type: type) -> dict[Any, RunMetrics]:
-    """Read the runs written by `_write`."""
+    """Read the saved measurements of all runs, by their configurations of type `case_type`."""
     columns = read_table(path)
     names = [field.name for field in fields(case_type)]
     if missing := [name for name in (*names, "time") if name not in columns]:

@@ -1,4 +1,4 @@
-"""Metrics behind the verdicts: final values and their ratios at each method's best stepsize."""
+"""Measurements on a comparison that verdicts use: final values and ratios at the best stepsizes."""
 
 from __future__ import annotations
 
@@ -56,7 +56,7 @@ def mean_square(run: Result, *, steps: int | None = None) -> np.ndarray:
 
 def final_value(
     comparison: Comparison,
-    panel: str,
+    scenario: str,
     method: str,
     axis: str,
     *,
@@ -72,7 +72,7 @@ def final_value(
     ----------
     comparison : Comparison
         The finished comparison.
-    panel, method : str
+    scenario, method : str
         Names of the scenario and the method.
     axis : {"steps", "times"}
         Axis along which the last fifth is taken.
@@ -81,8 +81,8 @@ def final_value(
     fraction : float
         Use only this initial fraction of the axis.
     """
-    runs = comparison.runs(panel, method)
-    ends = [getattr(run, axis)[-1] for run in (*runs, *comparison.runs(panel, versus))]
+    runs = comparison.runs(scenario, method)
+    ends = [getattr(run, axis)[-1] for run in (*runs, *comparison.runs(scenario, versus))]
     score = partial(
         tail_median, axis=axis, end=fraction * min(ends), measure=comparison.rule.measure
     )
@@ -117,18 +117,18 @@ def made_progress(comparison: Comparison, methods: Sequence[str]) -> bool:
     name = comparison.rule.measure
     return any(
         has_changed(
-            float(getattr(run, name)[0, 0]), final_value(comparison, panel.name, method, "steps")
+            float(getattr(run, name)[0, 0]), final_value(comparison, scenario.name, method, "steps")
         )
-        for panel in comparison.panels
+        for scenario in comparison.panels
         for method in methods
-        for run in comparison.runs(panel.name, method)[:1]
+        for run in comparison.runs(scenario.name, method)[:1]
     )
 
 
-def final_ratio(comparison: Comparison, panel: str, high: str, low: str, axis: str) -> float:
+def final_ratio(comparison: Comparison, scenario: str, high: str, low: str, axis: str) -> float:
     """Return the final value of method `high` divided by that of `low`, at their common end."""
-    return final_value(comparison, panel, high, axis, versus=low) / final_value(
-        comparison, panel, low, axis, versus=high
+    return final_value(comparison, scenario, high, axis, versus=low) / final_value(
+        comparison, scenario, low, axis, versus=high
     )
 
 
@@ -166,20 +166,20 @@ def judge_ends_lower(
     """
     ratios = {
         axis: {
-            panel.name: final_ratio(comparison, panel.name, high, low, axis)
-            for panel in comparison.panels
+            scenario.name: final_ratio(comparison, scenario.name, high, low, axis)
+            for scenario in comparison.panels
         }
         for axis in axes
     }
     conclusive = made_progress(comparison, [high, low])
     holds, is_partial, measurements = {}, False, []
-    for axis, by_panel in ratios.items():
+    for axis, by_scenario in ratios.items():
         quantity = f"{high} / {low}, {AXES[axis]}"
-        measurements += make_measurements(quantity, by_panel, paper if axis == axes[0] else "")
-        if conclusive and all_defined(by_panel.values()):
-            in_range = [min_ratio <= ratio <= max_ratio for ratio in by_panel.values()]
+        measurements += make_measurements(quantity, by_scenario, paper if axis == axes[0] else "")
+        if conclusive and all_defined(by_scenario.values()):
+            in_range = [min_ratio <= ratio <= max_ratio for ratio in by_scenario.values()]
             holds[axis] = all(in_range)
-            is_partial |= any(in_range) or min(by_panel.values()) >= MIN_FACTOR
+            is_partial |= any(in_range) or min(by_scenario.values()) >= MIN_FACTOR
     upper = f" and at most {max_ratio:.3g}" if math.isfinite(max_ratio) else ""
     return make_verdict(
         claim,

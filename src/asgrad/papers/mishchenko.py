@@ -47,7 +47,9 @@ class MishchenkoLeastSquares(ComparisonExperiment):
     reference: ClassVar[str] = "arXiv 2206.07638"
 
     def question(self, data: str) -> dict[str, Any]:
-        """Return the arguments of `ag.compare`."""
+        """Return the arguments of `ag.compare` for the random least squares problem of the
+        notebook.
+        """
         rng = np.random.default_rng(42)
         features = rng.uniform(size=(self.rows, self.dim)) / np.sqrt(self.dim)
         targets = features @ rng.normal(size=self.dim) + 1e-5 * rng.normal(size=self.rows)
@@ -66,7 +68,7 @@ class MishchenkoLeastSquares(ComparisonExperiment):
         }
 
     def conclude(self, found: Comparison, question: dict[str, Any]) -> Conclusion:
-        """Compare the losses at equal time."""
+        """Compare the losses of minibatch, asynchronous and delay-adaptive SGD at equal time."""
         sync, constant, adaptive = question["methods"]
         judge = partial(judge_ends_lower, found, axes=["times"])
         return Conclusion(

@@ -44,7 +44,7 @@ class MixML(ComparisonExperiment):
     )
 
     def question(self, data: str) -> dict[str, Any]:
-        """Return the arguments of `ag.compare`."""
+        """Return the arguments of `ag.compare`: all communication patterns on two data splits."""
         return {
             "problem": {
                 name: Softmax("digits", n_workers=16, split=split, batch=self.batch)
@@ -63,28 +63,28 @@ class MixML(ComparisonExperiment):
         }  # fmt: skip
 
     def conclude(self, found: Comparison, question: dict[str, Any]) -> Conclusion:
-        """Check whether t_mix predicts the final loss and bounds the distance between models."""
+        """Check whether the mixing time predicts the final loss and bounds the models' distance."""
         mixing_times = {
             method: mixing_time(trace) for (method, seed), trace in found.traces.items() if not seed
         }
         return Conclusion(
-            [_judge_order(found, panel.name, mixing_times) for panel in found.panels]
+            [_judge_order(found, scenario.name, mixing_times) for scenario in found.panels]
             + [_judge_similar(found, mixing_times), _judge_distance(found, question["problem"])],
             by_round=found,
         )
 
 
-def _judge_order(comparison: Comparison, panel: str, mixing_times: dict[str, float]) -> Verdict:
+def _judge_order(comparison: Comparison, scenario: str, mixing_times: dict[str, float]) -> Verdict:
     """Check that the final loss increases with the mixing time."""
     correlations, measurements = {}, []
     for axis, label in (("steps", "by round"), ("times", "by time")):
-        losses = [final_value(comparison, panel, method, axis) for method in mixing_times]
+        losses = [final_value(comparison, scenario, method, axis) for method in mixing_times]
         ranks = np.argsort(np.argsort([list(mixing_times.values()), losses]))
         correlations[axis] = float(np.corrcoef(ranks).min())  # the diagonal entries are 1
         measurements += make_measurements(f"rank correlation, {label}", f"{correlations[axis]:.2f}")
     conclusive = made_progress(comparison, [*mixing_times])
     return make_verdict(
-        f"on {panel} data, loss increases with t_mix",
+        f"on {scenario} data, loss increases with t_mix",
         measurements,
         f"the rank correlation of t_mix and the final loss is at least {_MIN_CORRELATION:g} "
         "(medians over the last fifth, at the best stepsizes)",
@@ -109,11 +109,16 @@ def _judge_similar(comparison: Comparison, mixing_times: dict[str, float]) -> Ve
 
 
 def _judge_distance(comparison: Comparison, problems: dict[str, Softmax]) -> Verdict:
-    """Check the bound on the distance between the models and their mean."""
+    """Check that the workers' models stay within 2γ M t_mix of their mean.
+
+    Here γ is the stepsize, M the largest gradient norm and t_mix the mixing time.
+    """
     ratios = []
-    for line in comparison.lines:
-        if line.panel == "sorted" and not np.isnan(line.stepsize):
-            run = consistency(comparison.traces[line.method, 0], problems["sorted"], line.stepsize)
+    for summary in comparison.lines:
+        if summary.panel == "sorted" and not np.isnan(summary.stepsize):
+            run = consistency(
+                comparison.traces[summary.method, 0], problems["sorted"], summary.stepsize
+            )
             ratios.append(run.typical / run.mixed)
     return make_verdict(
         "models stay within 2γ M t_mix of their mean",

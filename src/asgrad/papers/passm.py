@@ -8,19 +8,12 @@ from typing import Any, ClassVar
 
 import numpy as np
 
-from asgrad.engine.simulation import simulate
-from asgrad.memory import SharedMemory
 from asgrad.papers.classifiers import make_perceptron
-from asgrad.papers.tuned import (
-    TunedCase,
-    TunedExperiment,
-    evaluate,
-    replay_snapshots,
-    train_on_threads,
-)
-from asgrad.papers.tuned_results import Outcomes
+from asgrad.papers.tuned import TunedCase, TunedExperiment
+from asgrad.papers.tuned_results import SystemOutcomes
+from asgrad.papers.tuned_runs import run_scheme, simulate_and_evaluate
 from asgrad.papers.verdict import Verdict
-from asgrad.papers.virtual_threads import JOB_TIMES, expected_steps, simulate_threads
+from asgrad.papers.virtual_threads import JOB_TIMES
 
 _THREADS = 4
 
@@ -49,7 +42,7 @@ class PartitionedThreads(TunedExperiment):
 
     @property
     def systems(self) -> dict[str, str]:
-        """The synchronous recipe and the shared-memory schemes."""
+        """The recipe of synchronous SGD and the three shared-memory schemes, by label."""
         return {"sync": "sync", "ASSM": "assm", "PASSM": "passm", "PASSM+": "passm:alternate=true"}
 
     def runs_on_threads(self, scenario: str, system: str) -> bool:
@@ -57,25 +50,17 @@ class PartitionedThreads(TunedExperiment):
         return system != "sync"
 
     def train(self, case: TunedCase, data: str, marks: np.ndarray) -> Iterable[dict[str, Any]]:
-        """Run `case` on `data`, and return the measurements at the fractions `marks` of the run."""
+        """Train with the method of `case` on `data`; evaluate at the run's fractions `marks`."""
         problem = make_perceptron(
             data, self.rows, hidden=(32, 32, 32), n_workers=_THREADS, batch=16, seed=case.seed
         )
         spec, end = self.systems[case.system], self.until_time
         if case.system == "sync":
-            trace = simulate(spec, JOB_TIMES, n_workers=_THREADS, until_time=end, seed=case.seed)
-            return evaluate(
-                problem, case, replay_snapshots(trace, problem, case.stepsize, marks, end)
-            )
-        scheme = SharedMemory(scheme=spec).scheme
-        if case.stage == "threads":
-            steps = expected_steps(scheme, problem, end)
-            return evaluate(problem, case, train_on_threads(problem, case, spec, "pure", steps))
-        snapshots = simulate_threads(scheme, problem, case.stepsize, marks * end, case.seed)
-        return evaluate(problem, case, snapshots)
+            return simulate_and_evaluate(problem, case, spec, JOB_TIMES, marks, until_time=end)
+        return run_scheme(problem, case, spec, marks, end)
 
-    def check_claims(self, outcomes: Outcomes) -> list[Verdict]:
-        """Check in `outcomes` the speedup of 1.2, and whether partitioning contributes to it."""
+    def check_claims(self, outcomes: SystemOutcomes) -> list[Verdict]:
+        """Check in `outcomes` the paper's speedup of 1.2, and whether partial gradients help."""
         return [
             outcomes.check_faster("PASSM is faster than synchronous SGD", "PASSM", "sync", "1.2"),
             outcomes.check_faster("PASSM+ is faster than synchronous SGD", "PASSM+", "sync", "1.2"),

@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import asdict, dataclass
 from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 from urllib.parse import urlsplit
 
 from asgrad._runs.compare_folder import open_comparison
@@ -24,12 +24,15 @@ from asgrad._utils.registry import label, resolve
 from asgrad.errors import AsgradError, describe_error
 from asgrad.experiments import Comparison, compare
 from asgrad.papers.experiment import ComparisonExperiment, Experiment
-from asgrad.papers.figure import draw
-from asgrad.papers.measured import MeasuredExperiment, MeasuredRuns, measure_all
+from asgrad.papers.figure import draw_comparison
+from asgrad.papers.measured import MeasuredRuns, MultiRunExperiment, measure_all
 from asgrad.papers.tables import MEASUREMENT_COLUMNS, measurement_rows
 from asgrad.papers.verdict import Verdict
 from asgrad.report import write_page_if_available
 from asgrad.report.figures import as_png
+
+if TYPE_CHECKING:
+    from matplotlib.figure import Figure
 
 
 @dataclass(frozen=True, eq=False)
@@ -116,7 +119,7 @@ def reproduce(
         notes += (f"shortened to {selected.shorter}; the verdicts apply to this run only",)
     suffix = f"-{Path(urlsplit(data).path).stem}" if data else ""  # data may be a URL
     folder = Path(out or Path("runs", "papers", f"{selected.name}{suffix}")).expanduser()
-    if isinstance(selected, MeasuredExperiment):
+    if isinstance(selected, MultiRunExperiment):
         return _reproduce_run_by_run(selected, data, folder, notes, overwrite, progress)
     assert isinstance(selected, ComparisonExperiment)
     question = selected.question(data or selected.stand_in)
@@ -130,7 +133,7 @@ def reproduce(
         return Reproduction(comparison, [], run.target, notes)
     conclusion = selected.conclude(comparison, question)
     step = "round" if conclusion.by_round else "server step"
-    curves = partial(draw, conclusion.by_round or comparison, conclusion.curves, step)
+    curves = partial(draw_comparison, conclusion.by_round or comparison, conclusion.curves, step)
     _write_outputs(
         run.target, conclusion.draw or curves, _format_settings(selected, data), conclusion.verdicts
     )
@@ -138,14 +141,16 @@ def reproduce(
     return Reproduction(comparison, conclusion.verdicts, run.target, notes)
 
 
-def problems_of(folder: Path, panels: Sequence[str], data: str | None = None) -> dict[str, Any]:
+def load_problems(
+    folder: Path, scenarios: Sequence[str], data: str | None = None
+) -> dict[str, Any]:
     """Return the problems of a saved experiment, by scenario.
 
     Parameters
     ----------
     folder : Path
         The run folder.
-    panels : sequence of str
+    scenarios : sequence of str
         Names of the scenarios.
     data : str, optional
         New path of the dataset, if it has moved.
@@ -166,11 +171,11 @@ def problems_of(folder: Path, panels: Sequence[str], data: str | None = None) ->
         "certify", "experiment", spec, ComparisonExperiment, "ag.papers.AsgradFigure()"
     )
     problem = experiment.question(data or settings.get("data", ""))["problem"]
-    return dict(problem) if isinstance(problem, Mapping) else dict.fromkeys(panels, problem)
+    return dict(problem) if isinstance(problem, Mapping) else dict.fromkeys(scenarios, problem)
 
 
 def _reproduce_run_by_run(
-    experiment: MeasuredExperiment[Any],
+    experiment: MultiRunExperiment[Any],
     data: str | None,
     folder: Path,
     notes: tuple[str, ...],
@@ -199,7 +204,7 @@ def _reproduce_run_by_run(
 
 def _write_outputs(
     folder: Path,
-    figure: Callable[[], Any],
+    figure: Callable[[], Figure],
     settings: str,
     verdicts: list[Verdict],
     summary: Sequence[dict[str, Any]] = (),
@@ -211,7 +216,8 @@ def _write_outputs(
         for image in as_png(path.stem, figure, dpi=90).values():
             path.write_bytes(image)
         write_text(folder / SETTINGS, settings)
-        write_text(folder / VERDICTS, _format_verdicts(verdicts))
+        rows = ([item.claim, item.status, item.measured, item.rule] for item in verdicts)
+        write_text(folder / VERDICTS, _format_csv(["claim", "verdict", "measured", "rule"], rows))
         measurements = _format_csv(MEASUREMENT_COLUMNS, measurement_rows(verdicts))
         write_text(folder / "measurements.csv", measurements)
         if summary:
@@ -232,14 +238,8 @@ def _format_settings(experiment: Experiment, data: str | None) -> str:
     return to_toml({**about, **used, **asdict(experiment)})
 
 
-def _format_verdicts(verdicts: list[Verdict]) -> str:
-    """Return verdicts as CSV."""
-    rows = ([item.claim, item.status, item.measured, item.rule] for item in verdicts)
-    return _format_csv(["claim", "verdict", "measured", "rule"], rows)
-
-
 def _format_csv(names: Iterable[str], rows: Iterable[Iterable[Any]]) -> str:
-    """Return a table as CSV."""
+    """Return the column `names` and the `rows` as CSV text."""
     text = io.StringIO()
     csv.writer(text, lineterminator="\n").writerows([names, *rows])
     return text.getvalue()

@@ -8,10 +8,10 @@ from typing import Any, ClassVar
 
 import numpy as np
 
-from asgrad.engine.simulation import simulate
 from asgrad.papers.classifiers import make_perceptron
-from asgrad.papers.tuned import TunedCase, TunedExperiment, evaluate, replay_snapshots
-from asgrad.papers.tuned_results import Outcomes
+from asgrad.papers.tuned import TunedCase, TunedExperiment
+from asgrad.papers.tuned_results import SystemOutcomes
+from asgrad.papers.tuned_runs import simulate_and_evaluate
 from asgrad.papers.verdict import Verdict
 from asgrad.papers.virtual_threads import JOB_TIMES
 
@@ -46,12 +46,12 @@ class AdaptiveStepsizes(TunedExperiment):
 
     @property
     def scenarios(self) -> tuple[str, ...]:
-        """The two distributions of delays."""
+        """The names of the two scenarios: similar and geometrically distributed delays."""
         return tuple(_TIMES)
 
     @property
     def systems(self) -> dict[str, str]:
-        """The recipes."""
+        """The recipe of each stepsize rule, by label."""
         return {
             "constant": "pure",
             "MindTheStep": "pure+mind-the-step",
@@ -60,21 +60,23 @@ class AdaptiveStepsizes(TunedExperiment):
         }
 
     def initial_grid(self, system: str) -> list[float]:
-        """Return the first stepsizes for `system`, scaled to equal steps at the mean delay."""
+        """Return the first stepsizes to try for the rule `system`.
+
+        They are scaled so that all rules take equally large steps at the mean delay.
+        """
         scale = 4 if system == "inverse" else 4 / self.n_workers
         return [scale * stepsize for stepsize in super().initial_grid(system)]
 
     def train(self, case: TunedCase, data: str, marks: np.ndarray) -> Iterable[dict[str, Any]]:
-        """Run `case` on `data`, and return the measurements at the fractions `marks` of the run."""
+        """Train with the stepsize rule of `case` on `data`; evaluate at the fractions `marks`."""
         problem = make_perceptron(
             data, self.rows, hidden=(32,), n_workers=self.n_workers, batch=16, seed=case.seed
         )
         recipe, times = self.systems[case.system], _TIMES[case.scenario]
-        trace = simulate(recipe, times, n_workers=self.n_workers, steps=self.steps, seed=case.seed)
-        return evaluate(problem, case, replay_snapshots(trace, problem, case.stepsize, marks))
+        return simulate_and_evaluate(problem, case, recipe, times, marks, steps=self.steps)
 
-    def check_claims(self, outcomes: Outcomes) -> list[Verdict]:
-        """Check in `outcomes` that the two rules are faster and end lower than the baselines."""
+    def check_claims(self, outcomes: SystemOutcomes) -> list[Verdict]:
+        """Check in `outcomes` that MindTheStep and TAIL-τ are faster and reach a lower loss."""
         return [
             outcomes.check_faster("MindTheStep is faster", "MindTheStep", "constant"),
             outcomes.check_lower("MindTheStep ends lower", "MindTheStep", "constant"),

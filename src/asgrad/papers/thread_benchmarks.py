@@ -1,4 +1,4 @@
-"""Experiments on real shared-memory threads."""
+"""Base class and helpers of experiments that train on real shared-memory threads."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ import numpy as np
 
 from asgrad.errors import pluralize
 from asgrad.memory import SharedMemory
-from asgrad.papers.measured import MeasuredExperiment, MeasuredRuns, RunMetrics
+from asgrad.papers.measured import MeasuredRuns, MultiRunExperiment, RunMetrics
 from asgrad.problems import Problem
 from asgrad.training import TrainingResult, train
 from asgrad.training.stopping import StopReason
@@ -30,7 +30,7 @@ class ThreadCase:
 ThreadRuns = MeasuredRuns[ThreadCase]
 
 
-class ThreadExperiment(MeasuredExperiment[ThreadCase]):
+class ThreadExperiment(MultiRunExperiment[ThreadCase]):
     """Experiment that trains on real shared-memory threads, in wall-clock time."""
 
     case_type: ClassVar[type] = ThreadCase
@@ -95,5 +95,5 @@ def speed(run: RunMetrics) -> float:
 
 
 def by_threads(values: dict[int, float]) -> dict[str, float]:
-    """Return `values` with labels such as "2 threads" as keys."""
+    """Replace the thread counts that key `values` with labels such as "2 threads"."""
     return {pluralize(n, "thread"): value for n, value in values.items()}

@@ -1,4 +1,8 @@
-"""Base class of experiments that tune several systems alike and then run them on new seeds."""
+"""Base class of experiments that tune the stepsize of several systems and rerun them on new seeds.
+
+A system is one of the compared training methods: a recipe, a shared-memory scheme or a scheduling
+rule.
+"""
 
 from __future__ import annotations
 
@@ -7,25 +11,28 @@ from abc import abstractmethod
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 from itertools import product
-from typing import Any, ClassVar, NamedTuple
+from typing import TYPE_CHECKING, Any, ClassVar
 
 import numpy as np
 
-from asgrad.engine.replay.replay import replayed_models
 from asgrad.errors import DivergedError
-from asgrad.papers.measured import MeasuredExperiment, MeasuredRuns, RunMetrics
-from asgrad.papers.thread_benchmarks import ThreadCase, run_case
-from asgrad.papers.tuned_results import Outcome, Outcomes, draw_outcomes, final_value
+from asgrad.papers.measured import MeasuredRuns, MultiRunExperiment
+from asgrad.papers.tuned_results import SystemOutcome, SystemOutcomes, draw_outcomes, final_value
 from asgrad.papers.verdict import Verdict
-from asgrad.problems import Problem
-from asgrad.trace import Trace
+
+if TYPE_CHECKING:
+    from matplotlib.figure import Figure
 
 _MAX_EXTENSIONS = 6  # doublings or halvings beyond the initial grid
 
 
 @dataclass(frozen=True)
 class TunedCase:
-    """Configuration of one run. `stage` is "tuning", "final" or "threads"."""
+    """Configuration of one training run: scenario, compared method (`system`), stepsize and seed.
+
+    `stage` is "tuning" in the stepsize search, "final" for the reported runs in virtual time, and
+    "threads" for their repetition on real threads.
+    """
 
     scenario: str
     system: str
@@ -34,19 +41,11 @@ class TunedCase:
     stage: str
 
 
-class Snapshot(NamedTuple):
-    """A model, with the virtual seconds and the number of steps that produced it."""
-
-    time: float
-    step: int
-    model: np.ndarray
-
-
 TunedRuns = MeasuredRuns[TunedCase]
 
 
 @dataclass(frozen=True, kw_only=True)
-class TunedExperiment(MeasuredExperiment[TunedCase]):
+class TunedExperiment(MultiRunExperiment[TunedCase]):
     """Experiment that tunes every system in virtual time and reports results on other seeds.
 
     Parameters
@@ -75,23 +74,31 @@ class TunedExperiment(MeasuredExperiment[TunedCase]):
     plotted: ClassVar[str] = "time"
     """"step" or "time": the horizontal axis of the curves."""
     evaluations: ClassVar[int] = 50
+    """Number of evaluations per run, besides that of the initial model."""
 
     @property
     def scenarios(self) -> tuple[str, ...]:
-        """Names of the scenarios."""
+        """Names of the scenarios in which all methods are compared; by default one, unnamed."""
         return ("",)
 
     @property
     @abstractmethod
     def systems(self) -> dict[str, str]:
-        """The recipe, scheme or rule of each system, by its label."""
+        """The compared methods by display name: each a recipe, shared-memory scheme or elastic
+        rule.
+        """
 
     @abstractmethod
     def train(self, case: TunedCase, data: str, marks: np.ndarray) -> Iterable[dict[str, Any]]:
-        """Run `case` on `data`, and return the measurements at the fractions `marks` of the run."""
+        """Train with the settings `case` on the dataset `data`, and evaluate the model on the way.
+
+        `marks` lists when to evaluate, as fractions of the run. Returns the "time", "step", "loss"
+        and
+        "accuracy" of each evaluation.
+        """
 
     @abstractmethod
-    def check_claims(self, outcomes: Outcomes) -> list[Verdict]:
+    def check_claims(self, outcomes: SystemOutcomes) -> list[Verdict]:
         """Return the verdicts on the experiment's claims, given the tuned systems' `outcomes`."""
 
     def runs_on_threads(self, scenario: str, system: str) -> bool:
@@ -113,13 +120,18 @@ class TunedExperiment(MeasuredExperiment[TunedCase]):
 
     @property
     def n_cases(self) -> int:
-        """Number of runs if no grid is extended and two stepsizes need every tuning seed."""
+        """Estimated number of runs, if no grid is extended and two stepsizes need every tuning
+        seed.
+        """
         search = len(self.stepsizes) + 2 * self.tuning_seeds
         pairs = product(self.scenarios, self.systems)
         return sum(search + self.seeds * (1 + self.runs_on_threads(*pair)) for pair in pairs)
 
     def measure(self, case: TunedCase, data: str) -> Iterator[dict[str, Any]]:
-        """Run `case` on `data`. A tuning run is evaluated only in its last fifth."""
+        """Train with the settings `case` on `data`, and return the metrics of each evaluation.
+
+        A run of the stepsize search is evaluated only in its last fifth.
+        """
         marks = np.linspace(0, 1, self.evaluations + 1)
         if case.stage == "tuning":
             marks = marks[-(self.evaluations // 5) :]
@@ -135,7 +147,7 @@ class TunedExperiment(MeasuredExperiment[TunedCase]):
         outcomes = self._summarize(found)
         return [*self.check_claims(outcomes), *outcomes.check_stability()]
 
-    def draw(self, found: TunedRuns) -> Any:
+    def draw(self, found: TunedRuns) -> Figure:
         """Return a figure of the loss curves and the stepsize searches of the runs `found`."""
         return draw_outcomes(self._summarize(found), self.plotted)
 
@@ -151,7 +163,8 @@ class TunedExperiment(MeasuredExperiment[TunedCase]):
                 tried[stepsize] = -math.inf
                 for seed in range(self.tuning_seeds):
                     yield (case := TunedCase(scenario, system, stepsize, seed, "tuning"))
-                    tried[stepsize] = max(tried[stepsize], _tuning_loss(runs.measured[case]))
+                    loss = final_value(runs.measured[case]["loss"], window=1.0)
+                    tried[stepsize] = max(tried[stepsize], loss)
                     if best() != stepsize:
                         break  # another seed cannot lower the worst loss
 
@@ -168,81 +181,19 @@ class TunedExperiment(MeasuredExperiment[TunedCase]):
         refined = (float(f"{best() * 2**power:.3g}") for power in (-0.5, 0.5))
         yield from attempt(*(stepsize for stepsize in refined if stepsize not in tried))
 
-    def _summarize(self, runs: TunedRuns) -> Outcomes:
+    def _summarize(self, runs: TunedRuns) -> SystemOutcomes:
         """Return the results of every system at its tuned stepsize."""
-        outcomes: dict[str, dict[str, Outcome]] = {scenario: {} for scenario in self.scenarios}
+        outcomes: dict[str, dict[str, SystemOutcome]] = {
+            scenario: {} for scenario in self.scenarios
+        }
         for scenario, system in product(self.scenarios, self.systems):
-            outcomes[scenario][system] = Outcome(
+            outcomes[scenario][system] = SystemOutcome(
                 _best_stepsize(runs, scenario, system),
                 _worst_losses(runs, scenario, system),
                 runs.of(scenario=scenario, system=system, stage="final"),
                 runs.of(scenario=scenario, system=system, stage="threads"),
             )
-        return Outcomes(outcomes, self.axis)
-
-
-def evaluate(
-    problem: Problem, case: TunedCase, snapshots: Iterable[Snapshot]
-) -> Iterator[dict[str, Any]]:
-    """Yield the measurements of `snapshots` on `problem`; the accuracy unless `case` is tuning."""
-    for time, step, model in snapshots:
-        accuracy = math.nan if case.stage == "tuning" else problem.accuracy(model)
-        yield {"time": time, "step": step, "loss": problem.loss(model), "accuracy": accuracy}
-
-
-def replay_snapshots(
-    trace: Trace, problem: Problem, stepsize: float, marks: np.ndarray, until_time: float = 0.0
-) -> Iterator[Snapshot]:
-    """Replay a trace and yield its models.
-
-    Parameters
-    ----------
-    trace, problem, stepsize
-        As in `ag.replay`.
-    marks : numpy.ndarray
-        Ascending fractions of the run at which the latest model is yielded.
-    until_time : float
-        Length of the run in seconds. With 0, `marks` are fractions of the steps.
-    """
-    step_times = np.append(0.0, trace.step_times)
-    if until_time:
-        times = marks * until_time
-        steps = np.searchsorted(trace.step_times, times, side="right")
-    else:
-        steps = np.round(marks * trace.n_steps).astype(int)
-        times = step_times[steps]
-    distinct = np.unique(steps).tolist()
-    for step, model in zip(
-        distinct, replayed_models(trace, problem, stepsize, distinct), strict=True
-    ):
-        for time in times[steps == step]:
-            yield Snapshot(float(time), step, model)
-
-
-def train_on_threads(
-    problem: Problem, case: TunedCase, scheme: str, recipe: str, steps: int
-) -> list[Snapshot]:
-    """Return the last model of a run on real threads.
-
-    Parameters
-    ----------
-    problem : Problem
-        The problem, with one worker per thread.
-    case : TunedCase
-        The stepsize and the seed.
-    scheme, recipe : str
-        The shared-memory scheme and the recipe.
-    steps : int
-        Number of steps.
-    """
-    threads = ThreadCase(problem.n_workers, scheme, recipe, case.stepsize, case.seed)
-    run, statistics = run_case(problem, threads, steps=steps)
-    return [Snapshot(statistics["time"], statistics["steps"], run.model)]
-
-
-def _tuning_loss(run: RunMetrics) -> float:
-    """Return the final loss of a tuning run, which holds only the last fifth."""
-    return final_value(run["loss"], window=1.0)
+        return SystemOutcomes(outcomes, self.axis)
 
 
 def _worst_losses(runs: TunedRuns, scenario: str, system: str) -> dict[float, float]:
@@ -250,7 +201,8 @@ def _worst_losses(runs: TunedRuns, scenario: str, system: str) -> dict[float, fl
     worst: dict[float, float] = {}
     for case, run in runs.measured.items():
         if (case.scenario, case.system, case.stage) == (scenario, system, "tuning"):
-            worst[case.stepsize] = max(_tuning_loss(run), worst.get(case.stepsize, -math.inf))
+            loss = final_value(run["loss"], window=1.0)  # a tuning run holds only its last fifth
+            worst[case.stepsize] = max(loss, worst.get(case.stepsize, -math.inf))
     return dict(sorted(worst.items()))
 
 

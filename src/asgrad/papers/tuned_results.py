@@ -1,17 +1,20 @@
-"""Results of tuned systems: the rules behind their verdicts, their table and their figure."""
+"""Results of experiments that tune several methods (systems): verdicts, table and figure."""
 
 from __future__ import annotations
 
 import math
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
 from asgrad.papers.measured import RunMetrics
 from asgrad.papers.metrics import MIN_FACTOR
-from asgrad.papers.verdict import Measurement, Verdict, make_measurements, make_verdict
+from asgrad.papers.verdict import Measurement, Verdict, all_hold, make_measurements, make_verdict
+
+if TYPE_CHECKING:
+    from matplotlib.figure import Figure
 
 # Losses on Fashion-MNIST level off far above 0, so `MIN_FACTOR` would hide several points of
 # accuracy.
@@ -30,7 +33,7 @@ def final_value(values: np.ndarray, window: float = 0.2) -> float:
 
 
 @dataclass(frozen=True)
-class Outcome:
+class SystemOutcome:
     """Result of one system in one scenario.
 
     Attributes
@@ -65,7 +68,7 @@ class Outcome:
 
     @property
     def spread(self) -> float:
-        """The loss of the worst seed relative to the median."""
+        """The final loss of the worst seed divided by the median over the seeds."""
         return max(self.losses) / self.loss
 
     @property
@@ -95,7 +98,7 @@ class Outcome:
 
 
 @dataclass(frozen=True)
-class Outcomes:
+class SystemOutcomes:
     """Results of an experiment, with the checks that its claims use.
 
     A claim is reproduced if its rule holds in every scenario, and partly if it holds in some. A
@@ -110,7 +113,7 @@ class Outcomes:
         The quantity that is equal at the end of all runs.
     """
 
-    by_scenario: dict[str, dict[str, Outcome]]
+    by_scenario: dict[str, dict[str, SystemOutcome]]
     axis: str
 
     def check_matches(self, claim: str, system: str, baseline: str, paper: str = "") -> Verdict:
@@ -125,8 +128,8 @@ class Outcomes:
         paper : str
             The paper's change in accuracy, if known.
         """
-        ratios = self.compare(system, baseline, lambda one, other: one.loss / other.loss)
-        gains = self.compare(system, baseline, lambda one, other: one.accuracy - other.accuracy)
+        ratios = self.compare(system, baseline, lambda new, base: new.loss / base.loss)
+        gains = self.compare(system, baseline, lambda new, base: new.accuracy - base.accuracy)
         points = {scenario: f"{gain:+.1f}" for scenario, gain in gains.items()}
         return self._judge(
             claim,
@@ -144,7 +147,7 @@ class Outcomes:
 
     def check_lower(self, claim: str, system: str, baseline: str) -> Verdict:
         """Check the `claim` that `system` ends with a clearly lower loss than `baseline`."""
-        ratios = self.compare(system, baseline, lambda one, other: other.loss / one.loss)
+        ratios = self.compare(system, baseline, lambda new, base: base.loss / new.loss)
         return self._judge(
             claim,
             make_measurements(f"loss, {baseline} / {system}", ratios),
@@ -228,13 +231,17 @@ class Outcomes:
         ]
 
     def compare(
-        self, system: str, baseline: str, measure: Callable[[Outcome, Outcome], float]
+        self, system: str, baseline: str, measure: Callable[[SystemOutcome, SystemOutcome], float]
     ) -> dict[str, float]:
-        """Return `measure` of the outcomes of `system` and `baseline`, by scenario."""
+        """Apply `measure` to the results of the methods `system` and `baseline`, by scenario."""
         return {name: measure(s[system], s[baseline]) for name, s in self.by_scenario.items()}
 
     def decide(self, system: str, baseline: str, holds: Callable[[str], bool]) -> list[bool | None]:
-        """Return `holds` of each scenario; None where `system` and `baseline` are inconclusive."""
+        """Return whether a claim `holds` in each scenario, or None where the runs are inconclusive.
+
+        They are inconclusive if `system` or `baseline` has an unreliable stepsize, or if neither
+        learned.
+        """
         return [
             holds(scenario)
             if all(systems[name].is_reliable for name in (system, baseline))
@@ -251,8 +258,10 @@ class Outcomes:
         results: list[bool | None],
         axis: str,
     ) -> Verdict:
-        """Return the verdict for the `results` of all scenarios."""
-        holds = False if False in results else None if None in results else True
+        """Return the verdict on `claim`, given whether its `rule` holds in each scenario
+        (`results`).
+        """
+        holds = all_hold(results)
         return make_verdict(
             claim,
             measurements,
@@ -262,19 +271,22 @@ class Outcomes:
         )
 
 
-def _speedup(system: Outcome, baseline: Outcome) -> float:
-    """Return the baseline's time to target divided by the system's; NaN if both start below."""
+def _speedup(system: SystemOutcome, baseline: SystemOutcome) -> float:
+    """Return how many times sooner `system` than `baseline` gets near the baseline's final loss.
+
+    The result is NaN if `system` starts below that target.
+    """
     target = _TARGET_FACTOR * baseline.loss
     seconds = system.time_to(target)
     return baseline.time_to(target) / seconds if seconds else math.nan
 
 
-def draw_outcomes(outcomes: Outcomes, plotted: str) -> Any:
+def draw_outcomes(outcomes: SystemOutcomes, plotted: str) -> Figure:
     """Return a figure with one row per scenario: the loss curves, and the stepsize search.
 
     Parameters
     ----------
-    outcomes : Outcomes
+    outcomes : SystemOutcomes
         The results.
     plotted : {"step", "time"}
         Horizontal axis of the curves.

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass
 from typing import NamedTuple
 
@@ -130,6 +130,16 @@ def make_measurements(
     """
     by_case = values if isinstance(values, Mapping) else {"": values}
     return [Measurement(quantity, case, paper, _format(value)) for case, value in by_case.items()]
+
+
+def all_hold(results: Collection[bool | None]) -> bool | None:
+    """Return whether all checks passed; None if that depends on inconclusive (None) ones."""
+    return False if False in results else None if None in results else True
+
+
+def any_holds(results: Collection[bool | None]) -> bool | None:
+    """Return whether any check passed; None if that depends on inconclusive (None) ones."""
+    return True if True in results else None if None in results else False
 
 
 def _format(value: float | str) -> str:

@@ -6,13 +6,13 @@ import heapq
 import math
 from collections.abc import Iterator
 from itertools import pairwise
+from typing import NamedTuple
 
 import numpy as np
 from numpy.random import default_rng
 
 from asgrad.memory import Scheme
 from asgrad.memory.constants import ALTERNATING, BLOCKS, OWN_BLOCK, PERIOD, SAMPLED
-from asgrad.papers.tuned import Snapshot
 from asgrad.problems import Perceptron
 from asgrad.theory.gradients import Gradients
 
@@ -22,11 +22,21 @@ JOB_TIMES = f"gamma:scale=1,k={GAMMA_SHAPE}"
 _AVERAGING = -1  # takes the place of a thread in the event queue
 
 
-def gradient_cost(sizes: tuple[int, ...], start: int, end: int) -> float:
-    """Return the multiplications of a perceptron's partial gradient, relative to a full one.
+class TimedModel(NamedTuple):
+    """A model, with the seconds and the number of steps of training that produced it."""
 
-    The forward pass uses every parameter once. The backward pass uses those above the block's
-    lowest layer once, and computes one product per coordinate of the block.
+    time: float
+    step: int
+    model: np.ndarray
+
+
+def gradient_cost(sizes: tuple[int, ...], start: int, end: int) -> float:
+    """Return the cost of a perceptron's gradient for a block of parameters, relative to a full one.
+
+    Cost is counted in multiplications. The forward pass uses every parameter once. The backward
+    pass
+    uses those above the block's lowest layer once, and computes one product per coordinate of the
+    block.
 
     Parameters
     ----------
@@ -74,7 +84,7 @@ def simulate_threads(
     times: np.ndarray,
     seed: int,
     latency: float = 0.0,
-) -> Iterator[Snapshot]:
+) -> Iterator[TimedModel]:
     """Run a scheme in virtual time and yield the mean of its model copies.
 
     A full gradient takes one second on average, and a partial one `gradient_cost` seconds. Reads
@@ -136,4 +146,4 @@ def simulate_threads(
                 since_averaging = [0] * len(copies)
                 heapq.heappush(events, (now + latency, _AVERAGING))
             start_job(thread, now)
-        yield Snapshot(float(time), sum(draws), copies.mean(axis=0))
+        yield TimedModel(float(time), sum(draws), copies.mean(axis=0))

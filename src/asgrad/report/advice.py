@@ -7,7 +7,7 @@ from html import escape
 from typing import TYPE_CHECKING
 
 from asgrad._utils.console import new_table, print_untruncated
-from asgrad.report.table import (
+from asgrad.report.formatting import (
     abbreviate,
     format_range,
     format_seconds,
@@ -37,16 +37,16 @@ def print_advice(console: Console, advice: AdviceResult) -> None:
     """
     from rich.text import Text
 
-    print_text(console, _headline(advice), "bold")
+    print_text(console, _make_headline(advice), "bold")
     for reason in advice.reasons:
         print_text(console, reason)
     console.print()
     table = new_table(*_HEADER)
-    for row, is_best in _rows(advice):
+    for row, is_best in _make_rows(advice):
         table.add_row(*map(Text, row), style="bold" if is_best else None)
     print_untruncated(table, console)
     console.print()
-    for note in _notes(advice):
+    for note in _make_notes(advice):
         print_text(console, note, "dim")
 
 
@@ -59,30 +59,33 @@ def advice_html(advice: AdviceResult) -> str:
     """Return the output of `print_advice` for `advice` as HTML, for notebooks."""
     head = "".join(f"<th>{escape(title)}</th>" for title in _HEADER)
     body = ""
-    for row, is_best in _rows(advice):
+    for row, is_best in _make_rows(advice):
         kind = "th" if is_best else "td"
         body += f"<tr>{''.join(f'<{kind}>{escape(cell)}</{kind}>' for cell in row)}</tr>"
-    headline = f"<p><b>{escape(abbreviate(_headline(advice)))}</b></p>"
+    headline = f"<p><b>{escape(abbreviate(_make_headline(advice)))}</b></p>"
     table = f"<table><thead><tr>{head}</tr></thead><tbody>{body}</tbody></table>"
-    return headline + html_paragraphs(advice.reasons) + table + html_paragraphs(_notes(advice))
+    return headline + html_paragraphs(advice.reasons) + table + html_paragraphs(_make_notes(advice))
 
 
-def _headline(advice: AdviceResult) -> str:
+def _make_headline(advice: AdviceResult) -> str:
     """Return the recommendation in one sentence."""
     best = advice.best
     return (
         f"Recommended: {best.recipe} with stepsize {best.stepsize:.3g} reaches "
-        f"{_target_text(advice)} after about {format_seconds(best.time, ' s')}."
+        f"{_format_target(advice)} after about {format_seconds(best.time, ' s')}."
     )
 
 
-def _target_text(advice: AdviceResult) -> str:
-    """Return the target as an inequality."""
+def _format_target(advice: AdviceResult) -> str:
+    """Return the target as an inequality, such as "loss ≤ 0.3"."""
     return f"{advice.judged.symbol} ≤ {advice.target:.3g}"
 
 
-def _rows(advice: AdviceResult) -> list[tuple[list[str], bool]]:
-    """Return (cells, is_best) for the fastest recipes, the recommended one and the baseline."""
+def _make_rows(advice: AdviceResult) -> list[tuple[list[str], bool]]:
+    """Return the table rows of the fastest recipes, the recommended one and `sync`.
+
+    Each row is a list of cell texts, paired with whether it is the recommended recipe.
+    """
     rows = []
     for rank, choice in enumerate(advice.ranking):
         if rank >= _MAX_ROWS and choice not in (advice.best, advice.baseline):
@@ -102,7 +105,7 @@ def _rows(advice: AdviceResult) -> list[tuple[list[str], bool]]:
     return rows
 
 
-def _notes(advice: AdviceResult) -> list[str]:
+def _make_notes(advice: AdviceResult) -> list[str]:
     """Return the assumptions and the legend of the table."""
     notes = [*advice.assumptions]
     if math.isfinite(advice.limit):
@@ -118,12 +121,12 @@ def _notes(advice: AdviceResult) -> list[str]:
         )
     notes.append(
         "time, range: median and range over seeds of the simulated time to reach "
-        f"{_target_text(advice)} at the best stepsize (—: not within the time limit). seeds: lower "
-        "for recipes eliminated in the first tuning round. theory: time predicted by "
+        f"{_format_target(advice)} at the best stepsize (—: not within the time limit). seeds: "
+        "lower for recipes eliminated in the first tuning round. theory: time predicted by "
         "convergence bounds. idle: fraction of worker time not spent computing. wasted: "
         "fraction of gradients never applied."
     )
-    n_hidden = len(advice.ranking) - len(_rows(advice))
+    n_hidden = len(advice.ranking) - len(_make_rows(advice))
     if n_hidden:
         notes.append(
             f"Slower recipes not shown: {n_hidden}. In Python, `advice.ranking` lists all."

@@ -1,4 +1,4 @@
-"""The part of a comparison or sweep that a figure or table shows: methods, labels and metric."""
+"""Selecting the methods, display names and metric that a figure or table of a run shows."""
 
 from __future__ import annotations
 
@@ -21,8 +21,8 @@ Labels = Mapping[str, str] | Sequence[str] | None
 
 
 @dataclass(frozen=True)
-class Excerpt:
-    """The outcomes of the selected methods, with the metric to show."""
+class MethodSelection:
+    """The results that a figure or table shows: selected methods, their names and a metric."""
 
     outcomes: list[Outcome]
     labels: dict[str, str]
@@ -31,18 +31,21 @@ class Excerpt:
     """The methods of the run. Styles follow this order, so they do not depend on the selection."""
     metric: str
     time_metric: str
-    """The definition of the outcomes' times."""
+    """Whether times are "time_to_target" or "sustained_time_to_target"."""
 
     @classmethod
-    def of(
+    def from_run(
         cls,
         caller: str,
         run: ComparisonResult | SweepResult,
         methods: Methods = None,
         labels: Labels = None,
         metric: str | None = None,
-    ) -> Excerpt:
-        """Validate the arguments of `caller`, a method of `Publishable`, and select from `run`."""
+    ) -> MethodSelection:
+        """Select `methods`, their `labels` and the `metric` from a comparison or sweep `run`.
+
+        The arguments are as in `Comparison.plot`. Error messages name the function `caller`.
+        """
         if isinstance(run, SweepResult):
             default, time_metric = run.metric, run.time_metric
         else:
@@ -71,7 +74,7 @@ class Excerpt:
 
     @property
     def quantity(self) -> str:
-        """The metric in words, with the target if there is only one."""
+        """The metric in words, for an axis label or caption, with the target if it is unique."""
         if not self.is_time:
             return f"final {MEASURES[self.metric].words}"
         targets = {describe_target(outcome) for outcome in self.outcomes}
@@ -82,7 +85,7 @@ class Excerpt:
 
     @property
     def has_target(self) -> bool:
-        """Whether any outcome has a target."""
+        """Whether a target value is set for any of the selected results."""
         return any(not math.isnan(outcome.target) for outcome in self.outcomes)
 
     @property
@@ -92,7 +95,11 @@ class Excerpt:
         return (f"{min(counts)} to " if len(counts) > 1 else "") + pluralize(max(counts), "seed")
 
     def groups(self, without: str | None = None) -> dict[tuple[str, ...], list[Outcome]]:
-        """Group the outcomes by the values of their settings, except `without`, and by scenario."""
+        """Group the results by the values of the varied settings, except `without`, and by
+        scenario.
+
+        Each key holds the values as text, followed by the scenario's name.
+        """
         groups: dict[tuple[str, ...], list[Outcome]] = {}
         for outcome in self.outcomes:
             values = (setting_text(v) for k, v in outcome.settings.items() if k != without)
@@ -101,7 +108,7 @@ class Excerpt:
 
 
 def describe_target(outcome: Outcome) -> str:
-    """Return an outcome's target as an inequality, or "none"."""
+    """Return the target of a method's result as an inequality such as "loss ≤ 0.3", or "none"."""
     return "none" if math.isnan(outcome.target) else target_text(outcome.measure, outcome.target)
 
 
@@ -113,7 +120,7 @@ def setting_text(value: object) -> str:
 
 
 def is_number(value: object) -> bool:
-    """Return True if `value` has a position on a numeric axis."""
+    """Return True if `value` is a finite number other than a bool, so it fits a numeric axis."""
     return isinstance(value, Real) and not isinstance(value, bool) and math.isfinite(value)
 
 

@@ -17,7 +17,7 @@ from asgrad._runs.sweep_result import SweepResult
 from asgrad._utils.files import write_error
 from asgrad._utils.limits import MAX_CONFIG_BYTES, read_limited
 from asgrad.errors import AsgradError, check_choice, describe_error, short_repr, warn
-from asgrad.report.excerpt import Excerpt
+from asgrad.report.excerpt import MethodSelection
 from asgrad.report.markup import TextTable, format_csv, format_latex, format_markdown
 from asgrad.report.publishing import make_figure, make_table
 
@@ -50,7 +50,7 @@ def export_run(
             raise AsgradError(
                 f"export: {folder} holds no comparison; omit --methods, --label and --metric."
             )
-        _write(path, _verdicts(folder, form).encode(), overwrite)
+        _write(path, _format_verdicts(folder, form).encode(), overwrite)
         return path
     run = load_run(folder)
     if not isinstance(run, ComparisonResult | SweepResult):
@@ -60,17 +60,17 @@ def export_run(
         )
     if isinstance(run, SweepResult) and not run.complete:
         warn(f"export: {folder} is an unfinished sweep; only its finished points are exported.")
-    known = Excerpt.of("export", run).all_methods if labels else []
+    known = MethodSelection.from_run("export", run).all_methods if labels else []
     names = dict(_split_label(text, known) for text in labels or ())
-    excerpt = Excerpt.of("export", run, methods or None, names, metric)
+    selection = MethodSelection.from_run("export", run, methods or None, names, metric)
     if form in _FIGURE_METADATA:
         image = io.BytesIO()
-        make_figure(run, excerpt, x).savefig(
+        make_figure(run, selection, x).savefig(
             image, format=form, dpi=300, metadata=_FIGURE_METADATA[form]
         )
         _write(path, image.getvalue(), overwrite)
     else:
-        _write(path, make_table(run, excerpt, form).encode(errors="replace"), overwrite)
+        _write(path, make_table(run, selection, form).encode(errors="replace"), overwrite)
     return path
 
 
@@ -97,8 +97,11 @@ def _split_label(text: str, known: list[str]) -> tuple[str, str]:
     return method, text[len(method) + 1 :]
 
 
-def _verdicts(folder: Path, form: str) -> str:
-    """Return the table of a paper experiment that has measurements but no comparison."""
+def _format_verdicts(folder: Path, form: str) -> str:
+    """Return the verdicts or measurements of a paper experiment as a table in the format `form`.
+
+    This is for experiments whose folder holds no comparison.
+    """
     if form in _FIGURE_METADATA:
         raise AsgradError(
             f"export: {folder} has only the figure {folder / PAPER_FIGURE}, got --format {form}; "

@@ -27,18 +27,7 @@ if TYPE_CHECKING:
 
     from asgrad._runs.results import ComparisonResult
 
-__all__ = [
-    "STATUS_STYLES",
-    "as_png",
-    "axis_label",
-    "common_curves",
-    "convergence",
-    "draw_traces",
-    "gantt",
-    "legend_handles",
-    "line_styles",
-    "write_figures",
-]
+__all__ = ["STATUS_STYLES", "as_png", "convergence", "draw_traces", "gantt", "write_figures"]
 
 # The color and legend label of each job status.
 STATUS_STYLES = {
@@ -123,6 +112,7 @@ def convergence(comparison: ComparisonResult) -> Figure:
     Each method is shown at its tuned stepsize. Lines are medians over seeds, and bands show the
     range (the interquartile range for ten or more seeds). On the axis that limits the run, all
     curves span the full length. All scenarios use the same type of scale, logarithmic or linear.
+
     Parameters
     ----------
     comparison : Comparison
@@ -278,7 +268,7 @@ def gantt(traces: Mapping[str, Trace]) -> Figure:
     height = min(0.16 * min(n_workers, 30) + 0.7, 4.0)
     figure = Figure(figsize=(11, n_rows * height + 0.5), layout="constrained")
     panels = figure.subplots(n_rows, n_columns, sharex=True, sharey=True, squeeze=False)
-    window = max(_window(trace) for trace in traces.values())
+    window = max(_choose_time_span(trace) for trace in traces.values())
     for axes in panels.flat[len(traces) :]:
         axes.set_visible(False)
     for axes, (method, trace) in zip(panels.flat, traces.items(), strict=False):
@@ -300,7 +290,7 @@ def gantt(traces: Mapping[str, Trace]) -> Figure:
         panels[0, 0].set_yticks(range(len(names)), labels, fontsize=7)
     else:
         panels[0, 0].yaxis.get_major_locator().set_params(integer=True)
-    handles = _gantt_legend(traces.values())
+    handles = _make_gantt_legend(traces.values())
     figure.legend(handles=handles, loc="outside lower center", ncols=len(handles), fontsize=9)
     return figure
 
@@ -337,7 +327,7 @@ def _draw_bars(
         axes.add_collection(bars, autolim=False)
 
 
-def _gantt_legend(traces: Iterable[Trace]) -> list[Patch]:
+def _make_gantt_legend(traces: Iterable[Trace]) -> list[Patch]:
     """Return the legend entries. Lost, sending and offline are listed only if they occur."""
     from matplotlib.patches import Patch
 
@@ -357,7 +347,7 @@ def _gantt_legend(traces: Iterable[Trace]) -> list[Patch]:
     return handles
 
 
-def _window(trace: Trace) -> float:
+def _choose_time_span(trace: Trace) -> float:
     """Return the time span to plot, in seconds: about three jobs of the slowest worker."""
     jobs = trace.jobs
     durations = jobs.arrival_time - jobs.start_time

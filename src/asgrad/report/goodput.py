@@ -1,4 +1,4 @@
-"""The goodput of a served run in words."""
+"""Describing goodput: the fraction of the workers' time that went into updates the server used."""
 
 from __future__ import annotations
 
@@ -12,11 +12,11 @@ ACTIVITIES = {
     "discarded": "lost or discarded jobs",
     "unfinished": "jobs cut off by the end",
 }
-"""The description of each stored activity."""
+"""The display text of each activity whose duration a served run records."""
 
 
 def describe_goodput(seconds: Mapping[str, float]) -> str:
-    """Return one sentence on the goodput and the other uses of the workers' `seconds`."""
+    """Return a sentence on how the workers spent their time, given `seconds` by activity."""
     total = sum(seconds.values())
     if not total:
         return "Goodput: no worker took part."

@@ -127,7 +127,7 @@ def target_text(measure: Measure, target: float) -> str:
 
 
 def time_words(sustained: bool) -> str:
-    """Return the name of a time to target, without the target."""
+    """Return "sustained time" or "time", the words that begin the label of a time to target."""
     return "sustained time" if sustained else "time"
 
 

@@ -1,4 +1,4 @@
-"""A progress line for training runs, in a terminal or notebook."""
+"""A live progress line for training runs, in a terminal or notebook."""
 
 from __future__ import annotations
 
@@ -34,7 +34,11 @@ class _ProgressLine:
     values: str = ""
 
     def on_arrival(self, job: Any) -> None:
-        """Record a job's delay. Jobs of a resumed run are skipped until its step count is known."""
+        """Record the delay of an arriving gradient.
+
+        After resuming, gradients are ignored until the first step or evaluation gives the step
+        count.
+        """
         if job.read_step > self.n_steps:
             return
         self.delay = self.n_steps - job.read_step

@@ -47,7 +47,7 @@ _LATEX_SHRINK = r"\resizebox{\ifdim\width>\linewidth\linewidth\else\width\fi}{!}
 
 @dataclass(frozen=True)
 class TextTable:
-    """A table of plain strings."""
+    """A table of plain strings with a caption, to be formatted as LaTeX or Markdown."""
 
     caption: str
     header: Sequence[str]
@@ -110,7 +110,7 @@ def format_latex(table: TextTable) -> str:
 
 
 def _latex_row(table: TextTable, i: int, row: Sequence[str]) -> str:
-    """Return row `i` of `table`; the header is row −1."""
+    """Return the LaTeX source of row `i` of `table`; the header is row −1."""
     cells = [escape_latex(cell) for cell in row]
     if len(row) < len(table.header):
         rule = "\\midrule\n" if i else ""

@@ -1,7 +1,7 @@
-"""Figures at the width of a paper's column: curves, times to target and sweeps.
+"""Figures for publications, sized for a paper's column: curves, times to target and sweeps.
 
-Methods differ in marker and dash pattern as well as in color, so that they can be told apart in
-grayscale. Panels share their scales.
+Methods differ in marker and dash pattern as well as in color, so that they are distinguishable in
+grayscale. Subplots (panels) share their scales.
 """
 
 from __future__ import annotations
@@ -16,11 +16,11 @@ import numpy as np
 from asgrad._runs.selection import MEASURES
 from asgrad.errors import ArgumentTypeError, AsgradError, check_choice, short_repr
 from asgrad.report.curves import AXIS_LABELS, common_curves, seed_band
-from asgrad.report.excerpt import Excerpt
+from asgrad.report.excerpt import MethodSelection
 from asgrad.report.labels import axis_label, literal_text
 from asgrad.report.paper_tables import outcome_text, target_heading
 from asgrad.report.styles import method_color
-from asgrad.report.sweep_panels import Series, SweepPanels, miss_label
+from asgrad.report.sweep_panels import Series, SweepLayout, miss_label
 
 if TYPE_CHECKING:
     from matplotlib.axes import Axes
@@ -38,7 +38,7 @@ _GRAY = "#555555"
 
 
 class _Canvas:
-    """The axes of each panel: those of a new figure, or the user's.
+    """The Matplotlib axes of a figure's subplots (panels): newly created, or supplied by the user.
 
     If the user passes a single axes, all panels are drawn into it, and their titles go into the
     legend.
@@ -89,12 +89,14 @@ class _Canvas:
         return list(grid.flat[:n])
 
     def panel(self, i: int) -> Axes:
-        """Return the axes of panel `i`."""
+        """Return the Matplotlib axes in which subplot `i` is drawn."""
         return self.axes[0 if self.is_overlaid else i]
 
-    def line(self, i: int, excerpt: Excerpt, method: str, *xy: np.ndarray, **options: Any) -> Any:
-        """Draw a method's line in panel `i`, add it to the legend and return it."""
-        index, label = excerpt.all_methods.index(method), excerpt.labels[method]
+    def line(
+        self, i: int, selection: MethodSelection, method: str, *xy: np.ndarray, **options: Any
+    ) -> Any:
+        """Draw the curve `xy` of `method` in subplot `i`, add it to the legend and return it."""
+        index, label = selection.all_methods.index(method), selection.labels[method]
         title = self.titles[i] if self.is_overlaid else ""
         style = {
             "color": method_color(method),
@@ -153,27 +155,29 @@ def _format_y_axis(axes: Axes, metric: str) -> None:
         axes.yaxis.set_minor_formatter("")
 
 
-def plot_curves(run: ComparisonResult, excerpt: Excerpt, x: str | None, ax: object) -> Figure:
+def plot_curves(
+    run: ComparisonResult, selection: MethodSelection, x: str | None, ax: object
+) -> Figure:
     """Plot the median curve of each method, with a band over seeds and a panel per scenario."""
     x = "time" if x is None else x
     abscissa = x if x in _X_AXES.values() else _X_AXES[check_choice("x", x, _X_AXES)]
-    measure = MEASURES[excerpt.metric]
+    measure = MEASURES[selection.metric]
     canvas = _Canvas([scenario.label for scenario in run.panels], ax)
     drawn = []
     for i, scenario in enumerate(run.panels):
         axes = canvas.panel(i)
-        stepsizes = {o.method: o.stepsize for o in excerpt.outcomes if o.scenario is scenario}
+        stepsizes = {o.method: o.stepsize for o in selection.outcomes if o.scenario is scenario}
         diverged = []
-        for j, method in enumerate(m for m in excerpt.labels if m in stepsizes):
+        for j, method in enumerate(m for m in selection.labels if m in stepsizes):
             if math.isnan(stepsizes[method]):
-                diverged.append(excerpt.labels[method])
+                diverged.append(selection.labels[method])
                 continue
             runs = run.runs(scenario.name, method)
             grid, curves = common_curves(runs, stepsizes[method], measure.name, abscissa)
             drawn.append(np.median(curves, axis=0))
             stride = max(grid.size // 6, 1)  # markers are staggered, so that none hides another
             every = stride * (j + 1) // (len(stepsizes) + 1), stride
-            line = canvas.line(i, excerpt, method, grid, drawn[-1], markevery=every)
+            line = canvas.line(i, selection, method, grid, drawn[-1], markevery=every)
             if len(runs) > 1:
                 low, high, _ = seed_band(curves)
                 axes.fill_between(grid, low, high, color=line.get_color(), alpha=0.15, linewidth=0)
@@ -198,46 +202,46 @@ def plot_curves(run: ComparisonResult, excerpt: Excerpt, x: str | None, ax: obje
     return canvas.finish(AXIS_LABELS[abscissa], axis_label(measure))
 
 
-def plot_times(excerpt: Excerpt, x: str | None, ax: object) -> Figure:
+def plot_times(selection: MethodSelection, x: str | None, ax: object) -> Figure:
     """Plot each method's time to the first target as a bar, with a panel per scenario."""
     if x not in (None, "time"):
         raise AsgradError(
             f"plot: x applies only to curves, got x={short_repr(x)} with "
-            f"metric={excerpt.metric!r}; omit x."
+            f"metric={selection.metric!r}; omit x."
         )
     groups = [
-        {o.method: o for o in reversed(outcomes)} for outcomes in excerpt.groups().values()
+        {o.method: o for o in reversed(outcomes)} for outcomes in selection.groups().values()
     ]  # reversed, so that the first target is kept
     titles = [target_heading(next(iter(group.values()))) for group in groups]
-    canvas = _Canvas(titles, ax, 0.8 + 0.3 * len(excerpt.labels))
+    canvas = _Canvas(titles, ax, 0.8 + 0.3 * len(selection.labels))
     if canvas.is_overlaid:
         raise AsgradError(f"plot: ax must hold {len(titles)} Axes, one per scenario, got 1.")
     times = [time for group in groups for o in group.values() for time in o.times]
     limit = 1.05 * max(filter(math.isfinite, times), default=0.0) or 1.0
     for axes, group in zip(canvas.axes, groups, strict=True):
-        for y, method in enumerate(excerpt.labels):
+        for y, method in enumerate(selection.labels):
             if method not in group:
                 continue
-            median, low, high = group[method].spread(excerpt.metric)
+            median, low, high = group[method].spread(selection.metric)
             if math.isfinite(median):
                 axes.barh(y, median, 0.36, color=method_color(method))
                 axes.plot([low, min(high, limit)], [y, y], "|-", color="#888888", linewidth=0.8)
-            text = outcome_text(group[method], excerpt.metric)
+            text = outcome_text(group[method], selection.metric)
             offset = -0.2 if math.isfinite(median) else 0.15
             axes.text(0.015 * limit, y + offset, text, va="bottom", fontsize=_FONT_SIZE - 1)
-        names = [_wrap(label, 22) for label in excerpt.labels.values()]
+        names = [_wrap(label, 22) for label in selection.labels.values()]
         axes.set_yticks(range(len(names)), names, usetex=False)
         axes.set(xlim=(0, limit), ylim=(len(names) - 0.6, -0.8))
         axes.grid(False)
-    return canvas.finish(f"{excerpt.metric.replace('_', ' ')} (s)", "")
+    return canvas.finish(f"{selection.metric.replace('_', ' ')} (s)", "")
 
 
-def plot_sweep(excerpt: Excerpt, layout: SweepPanels, ax: object = None) -> Figure:
+def plot_sweep(selection: MethodSelection, layout: SweepLayout, ax: object = None) -> Figure:
     """Plot medians against a varied setting, with bars for the range over seeds."""
     canvas = _Canvas([title for title, _ in layout.panels], ax)
     for i, (_, panel) in enumerate(layout.panels):
         for method, series in panel.items():
-            _draw_series(canvas, i, excerpt, layout, method, series)
+            _draw_series(canvas, i, selection, layout, method, series)
     names = [literal_text(text, 40) for text in layout.ticks]
     width = _PAGE_WIDTH / min(len(canvas.axes), 3) if len(canvas.axes) > 1 else _COLUMN_WIDTH
     is_crowded = max(map(len, names), default=0) > _CHARS_PER_INCH * (width - 1) * layout.tick_gap
@@ -248,7 +252,7 @@ def plot_sweep(excerpt: Excerpt, layout: SweepPanels, ax: object = None) -> Figu
         axes.set(xscale="log" if layout.x_scale == "log" else "linear", yscale=layout.y_scale)
     for axes in canvas.axes:  # after all scales are set, because each resets the shared ticks
         axes.set_ylim(layout.y_range)
-        _format_y_axis(axes, excerpt.metric)
+        _format_y_axis(axes, selection.metric)
         if names:
             positions = list(layout.ticks.values())
             axes.set_xticks(positions, names, usetex=False, **(slant if is_crowded else {}))
@@ -261,33 +265,40 @@ def plot_sweep(excerpt: Excerpt, layout: SweepPanels, ax: object = None) -> Figu
         if layout.miss_band:
             bottom, center, top = layout.miss_band
             axes.axhspan(bottom, top, color="#ececec", linewidth=0, zorder=0.8)
-            has_values = any(np.isfinite(o.values(excerpt.metric)).any() for o in excerpt.outcomes)
+            has_values = any(
+                np.isfinite(o.values(selection.metric)).any() for o in selection.outcomes
+            )
             ticks = [y for y in axes.get_yticks() if has_values and layout.y_range[0] <= y < bottom]
             labels = axes.yaxis.get_major_formatter().format_ticks(ticks)
             if axes.yaxis.get_major_formatter().get_offset():  # fixed labels have no offset
                 labels = [f"{y:.6g}" for y in ticks]
             if center not in axes.get_yticks():  # shared axes have them already
-                axes.set_yticks([*ticks, center], [*labels, miss_label(excerpt)])
+                axes.set_yticks([*ticks, center], [*labels, miss_label(selection)])
                 axes.set_yticks([], minor=True)
-    return canvas.finish(layout.x, excerpt.quantity)
+    return canvas.finish(layout.x, selection.quantity)
 
 
 def _draw_series(
-    canvas: _Canvas, i: int, excerpt: Excerpt, layout: SweepPanels, method: str, series: Series
+    canvas: _Canvas,
+    i: int,
+    selection: MethodSelection,
+    layout: SweepLayout,
+    method: str,
+    series: Series,
 ) -> None:
-    """Draw one method in panel `i`: its medians, its range bars and its misses."""
+    """Draw one method of a sweep in subplot `i`: medians, ranges over seeds, and missed targets."""
     from matplotlib.transforms import offset_copy
 
     axes, is_category = canvas.panel(i), layout.x_scale == "category"
     median = np.where(np.isfinite(series.median), series.median, np.nan)
     options = {"linestyle": "none"} if is_category else {}
-    line = canvas.line(i, excerpt, method, series.x, median, **options)
+    line = canvas.line(i, selection, method, series.x, median, **options)
     color = line.get_color()
     axes.update_datalim(np.column_stack([series.x, series.x]), updatey=False)  # also of misses
     axes.vlines(series.x, *layout.bars(series), color=color, linewidth=0.8, alpha=0.7)
     if layout.miss_band and series.missed.any():
-        rank = list(excerpt.labels).index(method) - (len(excerpt.labels) - 1) / 2
-        shift = 0 if is_category else rank * min(4.5, 24 / len(excerpt.labels))
+        rank = list(selection.labels).index(method) - (len(selection.labels) - 1) / 2
+        shift = 0 if is_category else rank * min(4.5, 24 / len(selection.labels))
         x = series.x[series.missed]
         axes.plot(
             x, np.full(x.size, layout.miss_band[1]), linestyle="none", marker=line.get_marker(),

@@ -11,14 +11,17 @@ from asgrad._runs.outcomes import Outcome, tidy_table
 from asgrad._runs.selection import MEASURES, SUSTAINED, TIME_METRICS
 from asgrad._runs.sweep_result import SweepResult
 from asgrad.errors import pluralize
-from asgrad.report.excerpt import Excerpt, describe_target, setting_text
+from asgrad.report.excerpt import MethodSelection, describe_target, setting_text
+from asgrad.report.formatting import format_seconds
 from asgrad.report.labels import SUSTAINED_NOTE, capitalize
 from asgrad.report.markup import TextTable, format_csv
-from asgrad.report.table import format_seconds
 
 
 def outcome_text(outcome: Outcome, metric: str) -> str:
-    """Return the median of `metric` with its range over seeds, or the number of missing seeds."""
+    """Return a table cell: the median of `metric` with its range over seeds.
+
+    If seeds missed the target, the cell says how many. It may also read "diverged" or "no target".
+    """
     median, low, high = outcome.spread(metric)
     is_time = metric in TIME_METRICS
     if math.isnan(outcome.stepsize):
@@ -46,12 +49,12 @@ def best_methods(outcomes: Sequence[Outcome], metric: str) -> list[str]:
     return [method for method, score in scores.items() if score == best]
 
 
-def comparison_table(excerpt: Excerpt) -> TextTable:
+def comparison_table(selection: MethodSelection) -> TextTable:
     """Return a table with one row per scenario, target and method."""
-    final = excerpt.outcomes[0].measure.name if excerpt.is_time else excerpt.metric
-    metrics = excerpt.time_metric, final
+    final = selection.outcomes[0].measure.name if selection.is_time else selection.metric
+    metrics = selection.time_metric, final
     groups: dict[tuple[str, str], list[Outcome]] = {}
-    for outcome in excerpt.outcomes:
+    for outcome in selection.outcomes:
         groups.setdefault((outcome.scenario.name, repr(outcome.target)), []).append(outcome)
     rows: list[list[str]] = []
     bold = set()
@@ -59,15 +62,17 @@ def comparison_table(excerpt: Excerpt) -> TextTable:
         if len(groups) > 1:
             rows.append([target_heading(outcomes[0])])
         best = [best_methods(outcomes, metric) * (len(outcomes) > 1) for metric in metrics]
-        for o in sorted(outcomes, key=lambda o: list(excerpt.labels).index(o.method)):
+        for o in sorted(outcomes, key=lambda o: list(selection.labels).index(o.method)):
             bold |= {(len(rows), 2 + j) for j in (0, 1) if o.method in best[j]}
             stepsize = "—" if math.isnan(o.stepsize) else f"{o.stepsize:.3g}"
             rows.append(
-                [excerpt.labels[o.method], stepsize, *(outcome_text(o, m) for m in metrics)]
+                [selection.labels[o.method], stepsize, *(outcome_text(o, m) for m in metrics)]
             )
-    time, measure = replace(excerpt, metric=excerpt.time_metric).quantity, MEASURES[final]
+    time, measure = replace(selection, metric=selection.time_metric).quantity, MEASURES[final]
     return TextTable(
-        _caption(excerpt, f"{time} and final {measure.words}", excerpt.time_metric == SUSTAINED),
+        _make_caption(
+            selection, f"{time} and final {measure.words}", selection.time_metric == SUSTAINED
+        ),
         ["Method", "Stepsize", "Time to target (s)", f"Final {measure.symbol}"],
         rows,
         bold=bold,
@@ -75,69 +80,69 @@ def comparison_table(excerpt: Excerpt) -> TextTable:
 
 
 def target_heading(outcome: Outcome) -> str:
-    """Return the scenario and the target of `outcome`."""
+    """Return a heading that names the scenario and the target of `outcome`."""
     return f"{outcome.scenario.label}, target: {describe_target(outcome)}".removeprefix(", ")
 
 
-def sweep_table(excerpt: Excerpt) -> TextTable:
+def sweep_table(selection: MethodSelection) -> TextTable:
     """Return a table with one row per point and scenario, and one column per method."""
-    groups, first = excerpt.groups(), excerpt.outcomes[0]
+    groups, first = selection.groups(), selection.outcomes[0]
     words = [*first.settings, *["scenario"] * (len({key[-1] for key in groups}) > 1)]
     rows, bold = [], set()
     for i, (key, outcomes) in enumerate(groups.items()):
-        cells = {outcome.method: outcome_text(outcome, excerpt.metric) for outcome in outcomes}
-        rows.append([*key[: len(words)], *(cells.get(method, "—") for method in excerpt.labels)])
-        best = best_methods(outcomes, excerpt.metric) if len(outcomes) > 1 else []
-        bold |= {(i, j) for j, method in enumerate(excerpt.labels, len(words)) if method in best}
-    caption = _caption(excerpt, excerpt.quantity, excerpt.metric == SUSTAINED)
-    targets = {outcome.target for outcome in excerpt.outcomes}
-    if excerpt.has_target and len(targets) == 1 and not excerpt.is_time:
+        cells = {outcome.method: outcome_text(outcome, selection.metric) for outcome in outcomes}
+        rows.append([*key[: len(words)], *(cells.get(method, "—") for method in selection.labels)])
+        best = best_methods(outcomes, selection.metric) if len(outcomes) > 1 else []
+        bold |= {(i, j) for j, method in enumerate(selection.labels, len(words)) if method in best}
+    caption = _make_caption(selection, selection.quantity, selection.metric == SUSTAINED)
+    targets = {outcome.target for outcome in selection.outcomes}
+    if selection.has_target and len(targets) == 1 and not selection.is_time:
         caption += f" The target of the sweep is {describe_target(first)}."
-    return TextTable(caption, [*words, *excerpt.labels.values()], rows, len(words), bold)
+    return TextTable(caption, [*words, *selection.labels.values()], rows, len(words), bold)
 
 
-def _caption(excerpt: Excerpt, subject: str, sustained: bool) -> str:
-    """Return the caption of a table of `subject`."""
-    spread = excerpt.seeds
+def _make_caption(selection: MethodSelection, subject: str, sustained: bool) -> str:
+    """Return the caption of a table that shows the quantity `subject`, with its number of seeds."""
+    spread = selection.seeds
     spread = spread if spread == "1 seed" else f"median and range over {spread}"
     note = f" {SUSTAINED_NOTE}" if sustained else ""
     return f"{capitalize(subject)} at the best stepsize of each method; {spread}.{note}"
 
 
-def sweep_remarks(sweep: SweepResult, excerpt: Excerpt) -> list[str]:
+def sweep_remarks(sweep: SweepResult, selection: MethodSelection) -> list[str]:
     """Return sentences on the best methods of a sweep, followed by any caveats."""
-    groups = excerpt.groups()
+    groups = selection.groups()
     has_scenarios = len({key[-1] for key in groups}) > 1
     total = pluralize(len(groups), "case" if has_scenarios else "point")
     contests = [outcomes for outcomes in groups.values() if len(outcomes) > 1]
-    wins = Counter(m for outcomes in contests for m in best_methods(outcomes, excerpt.metric))
-    counts = ", ".join(f"{excerpt.labels[method]} at {n}" for method, n in wins.most_common())
+    wins = Counter(m for outcomes in contests for m in best_methods(outcomes, selection.metric))
+    counts = ", ".join(f"{selection.labels[method]} at {n}" for method, n in wins.most_common())
     remarks = []
     if wins:
-        remarks.append(f"Best {excerpt.quantity.removesuffix(' (s)')}: {counts} of {total}.")
-    times = [time for outcome in excerpt.outcomes for time in outcome.times]
-    if not excerpt.has_target:
+        remarks.append(f"Best {selection.quantity.removesuffix(' (s)')}: {counts} of {total}.")
+    times = [time for outcome in selection.outcomes for time in outcome.times]
+    if not selection.has_target:
         remarks.append("The sweep has no target.")
-    elif excerpt.is_time and (n_missed := sum(map(math.isinf, times))):
+    elif selection.is_time and (n_missed := sum(map(math.isinf, times))):
         remarks.append(
             f"{n_missed} of {pluralize(len(times), 'run')} missed the target; try longer runs or "
             "an easier target."
         )
-    if n_diverged := sum(math.isnan(outcome.stepsize) for outcome in excerpt.outcomes):
+    if n_diverged := sum(math.isnan(outcome.stepsize) for outcome in selection.outcomes):
         remarks.append(f"Every stepsize diverged in {pluralize(n_diverged, 'cell')} of the table.")
-    lines = [line for point in sweep.points for line in point.comparison.lines]
-    if edges := Counter(line.method for line in lines if line.edge and line.helps):
-        names = ", ".join(f"{excerpt.labels[method]} at {n}" for method, n in edges.items())
+    summaries = [summary for point in sweep.points for summary in point.comparison.lines]
+    if edges := Counter(summary.method for summary in summaries if summary.edge and summary.helps):
+        names = ", ".join(f"{selection.labels[method]} at {n}" for method, n in edges.items())
         remarks.append(f"The best stepsize is at an edge for {names} of {total}; try a wider grid.")
     if not sweep.complete:
         remarks.append("The sweep was interrupted; only its finished points are shown.")
     return remarks
 
 
-def tidy_csv(excerpt: Excerpt) -> str:
-    """Return the tidy table as CSV, with the display name of each method in the last column."""
-    columns = tidy_table(excerpt.outcomes, excerpt.time_metric)
+def tidy_csv(selection: MethodSelection) -> str:
+    """Return the results as CSV, one row per seed, with the method's display name last."""
+    columns = tidy_table(selection.outcomes, selection.time_metric)
     for name, values in columns.items():
         columns[name] = [setting_text(v) if isinstance(v, list | tuple) else v for v in values]
-    columns["method_label"] = [excerpt.labels[str(method)] for method in columns["method"]]
+    columns["method_label"] = [selection.labels[str(method)] for method in columns["method"]]
     return format_csv(columns, zip(*columns.values(), strict=True))

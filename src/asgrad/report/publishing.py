@@ -1,4 +1,4 @@
-"""The methods with which comparisons and sweeps produce figures and tables for papers."""
+"""The methods `plot`, `to_csv`, `to_latex` and `to_markdown` of comparisons and sweeps."""
 
 from __future__ import annotations
 
@@ -10,12 +10,12 @@ from asgrad._runs.results import ComparisonResult
 from asgrad._runs.sweep_result import SweepResult
 from asgrad._utils.files import write_error, write_text
 from asgrad.errors import check_path
-from asgrad.report.excerpt import Excerpt, Labels, Methods
+from asgrad.report.excerpt import Labels, Methods, MethodSelection
 from asgrad.report.figures import convergence
 from asgrad.report.markup import format_latex, format_markdown
 from asgrad.report.paper_figures import plot_curves, plot_sweep, plot_times
 from asgrad.report.paper_tables import comparison_table, sweep_table, tidy_csv
-from asgrad.report.sweep_panels import SweepPanels
+from asgrad.report.sweep_panels import SweepLayout
 
 if TYPE_CHECKING:
     from matplotlib.axes import Axes
@@ -23,27 +23,34 @@ if TYPE_CHECKING:
 
 
 def make_figure(
-    run: ComparisonResult | SweepResult, excerpt: Excerpt, x: str | None, ax: object = None
+    run: ComparisonResult | SweepResult,
+    selection: MethodSelection,
+    x: str | None,
+    ax: object = None,
 ) -> Figure:
-    """Plot the `excerpt` of `run` against `x`, in a new figure or in `ax`."""
+    """Plot the `selection` of a comparison or sweep against `x`, in a new figure or in `ax`."""
     from asgrad.report.paper_canvas import paper_style
 
     with paper_style():
         if isinstance(run, SweepResult):
-            return plot_sweep(excerpt, SweepPanels.of(excerpt, x), ax)
-        return plot_times(excerpt, x, ax) if excerpt.is_time else plot_curves(run, excerpt, x, ax)
+            return plot_sweep(selection, SweepLayout.from_selection(selection, x), ax)
+        return (
+            plot_times(selection, x, ax)
+            if selection.is_time
+            else plot_curves(run, selection, x, ax)
+        )
 
 
-def make_table(run: ComparisonResult | SweepResult, excerpt: Excerpt, form: str) -> str:
-    """Return the table of the `excerpt` of `run` in the format `form`: "csv", "tex" or "md"."""
+def make_table(run: ComparisonResult | SweepResult, selection: MethodSelection, form: str) -> str:
+    """Return the `selection` of `run` as a table in the format `form`: "csv", "tex" or "md"."""
     if form == "csv":
-        return tidy_csv(excerpt)
-    table = sweep_table(excerpt) if isinstance(run, SweepResult) else comparison_table(excerpt)
+        return tidy_csv(selection)
+    table = sweep_table(selection) if isinstance(run, SweepResult) else comparison_table(selection)
     return format_latex(table) if form == "tex" else format_markdown(table)
 
 
 class Publishable:
-    """Figures and tables for papers; a base class of `Comparison` and `Sweep`."""
+    """Mixin that gives `Comparison` and `Sweep` their figures and tables for publications."""
 
     def plot(
         self,
@@ -86,7 +93,9 @@ class Publishable:
         is_default = all(option is None for option in (methods, labels, metric, x, ax))
         if is_default and isinstance(self, ComparisonResult):
             return convergence(self)
-        return make_figure(self, Excerpt.of("plot", self, methods, labels, metric), x, ax)
+        return make_figure(
+            self, MethodSelection.from_run("plot", self, methods, labels, metric), x, ax
+        )
 
     def to_csv(
         self,
@@ -111,7 +120,7 @@ class Publishable:
             "time_to_target" or "sustained_time_to_target" selects the definition of the times.
             All final metrics are always included.
         """
-        return self._table("to_csv", "csv", path, methods, labels, metric)
+        return self._export_table("to_csv", "csv", path, methods, labels, metric)
 
     def to_latex(
         self,
@@ -130,7 +139,7 @@ class Publishable:
         methods, labels, metric : optional
             As in `plot`. Labels are escaped, so they are typeset as plain text.
         """
-        return self._table("to_latex", "tex", path, methods, labels, metric)
+        return self._export_table("to_latex", "tex", path, methods, labels, metric)
 
     def to_markdown(
         self,
@@ -149,9 +158,9 @@ class Publishable:
         methods, labels, metric : optional
             As in `plot`. Labels are escaped, so they are shown as plain text.
         """
-        return self._table("to_markdown", "md", path, methods, labels, metric)
+        return self._export_table("to_markdown", "md", path, methods, labels, metric)
 
-    def _table(
+    def _export_table(
         self,
         caller: str,
         form: str,
@@ -162,7 +171,9 @@ class Publishable:
     ) -> str:
         """Return the table in the format `form`, and write it to `path` if there is one."""
         assert isinstance(self, ComparisonResult | SweepResult)
-        text = make_table(self, Excerpt.of(caller, self, methods, labels, metric), form)
+        text = make_table(
+            self, MethodSelection.from_run(caller, self, methods, labels, metric), form
+        )
         if path is not None:
             check_path(caller, "path", path)
             target = Path(path).expanduser().absolute()

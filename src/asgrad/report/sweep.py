@@ -10,14 +10,14 @@ from asgrad._runs.sweep_result import SweepResult
 from asgrad._utils.console import new_table, print_untruncated
 from asgrad._utils.files import write_text
 from asgrad.errors import warn_on_error
-from asgrad.report.excerpt import Excerpt
+from asgrad.report.excerpt import MethodSelection
 from asgrad.report.figures import as_png
+from asgrad.report.formatting import abbreviate, html_paragraphs, print_text, render_text
 from asgrad.report.page import write_page_if_available
 from asgrad.report.page.components import HtmlTable, render_table
 from asgrad.report.paper_figures import plot_sweep
 from asgrad.report.paper_tables import sweep_remarks, sweep_table, tidy_csv
-from asgrad.report.sweep_panels import MAX_PANELS, SweepPanels
-from asgrad.report.table import abbreviate, html_paragraphs, print_text, render_text
+from asgrad.report.sweep_panels import MAX_PANELS, SweepLayout
 
 if TYPE_CHECKING:
     from matplotlib.figure import Figure
@@ -41,9 +41,11 @@ def print_sweep(console: Console, sweep: SweepResult) -> None:
     if not sweep.points:
         print_text(console, _EMPTY)
         return
-    excerpt = Excerpt.of("sweep", sweep)
-    excerpt = replace(excerpt, labels={method: abbreviate(method) for method in excerpt.labels})
-    table = sweep_table(excerpt)
+    selection = MethodSelection.from_run("sweep", sweep)
+    selection = replace(
+        selection, labels={method: abbreviate(method) for method in selection.labels}
+    )
+    table = sweep_table(selection)
     widths = [2 + max(map(len, column)) for column in zip(table.header, *table.rows, strict=True)]
     words = list(range(table.n_words))
     blocks: list[list[int]] = []
@@ -57,7 +59,7 @@ def print_sweep(console: Console, sweep: SweepResult) -> None:
         for i, row in enumerate(table.rows):
             part.add_row(*(Text(row[j], "bold" if (i, j) in table.bold else "") for j in block))
         print_untruncated(part, console)
-    for remark in sweep_remarks(sweep, excerpt):
+    for remark in sweep_remarks(sweep, selection):
         print_text(console, remark)
 
 
@@ -70,10 +72,12 @@ def sweep_html(sweep: SweepResult) -> str:
     """Return the table and remarks of `sweep` as HTML, for notebooks."""
     if not sweep.points:
         return html_paragraphs([_EMPTY])
-    excerpt = Excerpt.of("sweep", sweep)
-    table = sweep_table(excerpt)
+    selection = MethodSelection.from_run("sweep", sweep)
+    table = sweep_table(selection)
     body = render_table("Results", HtmlTable(table.header, table.rows))
-    return html_paragraphs([table.caption]) + body + html_paragraphs(sweep_remarks(sweep, excerpt))
+    return (
+        html_paragraphs([table.caption]) + body + html_paragraphs(sweep_remarks(sweep, selection))
+    )
 
 
 def write_sweep_report(sweep: SweepResult, folder: Path) -> None:
@@ -89,20 +93,20 @@ def write_sweep_report(sweep: SweepResult, folder: Path) -> None:
         The folder in which the sweep is saved. Earlier versions of the files are replaced.
     """
     with warn_on_error("the sweep was saved, but its table and figure could not be written"):
-        excerpt = Excerpt.of("sweep", sweep)
-        write_text(folder / "results.csv", tidy_csv(excerpt))
+        selection = MethodSelection.from_run("sweep", sweep)
+        write_text(folder / "results.csv", tidy_csv(selection))
         (folder / "figures").mkdir(exist_ok=True)
-        for name, image in as_png("sweep", lambda: _preview(excerpt), dpi=200).items():
+        for name, image in as_png("sweep", lambda: _draw_preview(selection), dpi=200).items():
             path = folder / "figures" / f"{name}.png"
             path.unlink(missing_ok=True)  # never write through a symbolic link
             path.write_bytes(image)
     write_page_if_available(sweep, folder)
 
 
-def _preview(excerpt: Excerpt) -> Figure:
-    """Return the figure of a sweep, limited to its first panels."""
-    layout = SweepPanels.of(excerpt)
-    figure = plot_sweep(excerpt, replace(layout, panels=layout.panels[:MAX_PANELS]))
+def _draw_preview(selection: MethodSelection) -> Figure:
+    """Return the figure that is saved with a sweep, limited to its first `MAX_PANELS` subplots."""
+    layout = SweepLayout.from_selection(selection)
+    figure = plot_sweep(selection, replace(layout, panels=layout.panels[:MAX_PANELS]))
     if len(layout.panels) > MAX_PANELS:
         figure.suptitle(f"First {MAX_PANELS} of {len(layout.panels)} panels", fontsize=8)
     return figure

@@ -1,4 +1,8 @@
-"""The layout of a sweep's figure, shared by Matplotlib and the HTML report."""
+"""The layout of a sweep's figure, shared by Matplotlib and the HTML report.
+
+A panel is one subplot. A miss is a seed that did not reach the target or diverged; misses are
+marked in a gray band above all values.
+"""
 
 from __future__ import annotations
 
@@ -10,17 +14,20 @@ import numpy as np
 
 from asgrad._runs.outcomes import Outcome
 from asgrad.errors import check_choice
-from asgrad.report.excerpt import Excerpt, is_number, setting_text
+from asgrad.report.excerpt import MethodSelection, is_number, setting_text
 
 MAX_PANELS = 12
-"""Limit for the figure and the report that every sweep writes."""
+"""Maximum number of subplots in the figure and the report that every sweep writes."""
 _LOG_RATIO = 8  # values that span this factor get a logarithmic axis
 _MAX_TICKS = 10
 
 
 @dataclass(frozen=True)
 class Series:
-    """One method's results along the x-axis. Medians and maxima are not finite for misses."""
+    """One method's curve in a sweep's figure: the median and range over seeds at each position `x`.
+
+    `high`, and possibly `median`, is not finite where a seed missed the target or diverged.
+    """
 
     x: np.ndarray
     median: np.ndarray
@@ -35,8 +42,11 @@ class Series:
 
 
 @dataclass(frozen=True)
-class SweepPanels:
-    """A metric against one setting, with a panel per value of the other settings and scenario."""
+class SweepLayout:
+    """The layout of a figure that plots a metric against one varied setting of a sweep.
+
+    There is one subplot (panel) per scenario and combination of the other settings.
+    """
 
     x: str
     """The setting on the x-axis."""
@@ -50,28 +60,29 @@ class SweepPanels:
     y_range: tuple[float, float]
     """The limits that all panels share."""
     miss_band: tuple[float, float, float] | None
-    """Bottom, center and top of the band that marks misses; None if there are none."""
+    """Bottom, center and top of the band that marks seeds without a result; None if there are none.
+    """
 
     @classmethod
-    def of(cls, excerpt: Excerpt, x: str | None = None) -> SweepPanels:
-        """Lay out `excerpt` against `x`, by default the first setting with several values."""
+    def from_selection(cls, selection: MethodSelection, x: str | None = None) -> SweepLayout:
+        """Lay out the `selection` against the setting `x`, by default the first that varies."""
         values = {
-            name: {setting_text(o.settings[name]): o.settings[name] for o in excerpt.outcomes}
-            for name in excerpt.outcomes[0].settings
+            name: {setting_text(o.settings[name]): o.settings[name] for o in selection.outcomes}
+            for name in selection.outcomes[0].settings
         }
         x = max(values, key=lambda name: len(values[name]) > 1) if x is None else x
         x = check_choice("varied setting", str(x).replace("-", "_"), values)
-        positions, x_scale = _positions(values[x])
-        groups = excerpt.groups(without=x)
+        positions, x_scale = _make_x_axis(values[x])
+        groups = selection.groups(without=x)
         has_scenarios = len({key[-1] for key in groups}) > 1
         panels = []
         for (*texts, scenario), outcomes in groups.items():
             others = zip((name for name in values if name != x), texts, strict=True)
             title = [f"{name} = {text}" for name, text in others] + [scenario] * has_scenarios
             series = {}
-            for i, method in enumerate(excerpt.labels):
+            for i, method in enumerate(selection.labels):
                 # Categories have no connecting lines, so methods are placed side by side.
-                shift = 0.6 * ((i + 0.5) / len(excerpt.labels) - 0.5) * (x_scale == "category")
+                shift = 0.6 * ((i + 0.5) / len(selection.labels) - 0.5) * (x_scale == "category")
                 points = {
                     positions[setting_text(o.settings[x])] + shift: o
                     for o in outcomes
@@ -79,11 +90,11 @@ class SweepPanels:
                 }
                 if points:
                     ordered = [points[position] for position in sorted(points)]
-                    spread = np.array([o.spread(excerpt.metric) for o in ordered]).T
+                    spread = np.array([o.spread(selection.metric) for o in ordered]).T
                     series[method] = Series(np.sort(list(points)), *spread, ordered)  # type: ignore[call-arg]
             panels.append((", ".join(title), series))
         ticks = positions if x_scale == "category" or len(positions) <= _MAX_TICKS else {}
-        return cls(x, x_scale, ticks, panels, *_y_axis(excerpt))
+        return cls(x, x_scale, ticks, panels, *_make_y_axis(selection))
 
     @property
     def tick_gap(self) -> float:
@@ -93,20 +104,23 @@ class SweepPanels:
         return float(gaps.min() / gaps.sum()) if gaps.sum() else 1.0
 
     def bars(self, series: Series) -> tuple[np.ndarray, np.ndarray]:
-        """Return the ends of the range bars. A bar with a miss extends to the band."""
+        """Return the lower and upper ends of the error bars of `series`, its ranges over seeds.
+
+        Where a seed missed the target, the bar extends to the band that marks such seeds.
+        """
         top = self.miss_band[0] if self.miss_band else math.nan
         low = np.where(np.isfinite(series.low), series.low, np.nan)
         return low, np.where(series.missed, top, series.high)
 
 
-def miss_label(excerpt: Excerpt) -> str:
-    """Return the label of the band that marks misses."""
-    if not excerpt.is_time:
+def miss_label(selection: MethodSelection) -> str:
+    """Return the axis label of the band that marks seeds which missed the target or diverged."""
+    if not selection.is_time:
         return "diverged"
-    return "missed" if excerpt.has_target else "no target"
+    return "missed" if selection.has_target else "no target"
 
 
-def _positions(values: dict[str, Any]) -> tuple[dict[str, float], str]:
+def _make_x_axis(values: dict[str, Any]) -> tuple[dict[str, float], str]:
     """Return the position of each of a setting's `values` by its text, and the type of axis."""
     if not all(map(is_number, values.values())):
         return {text: float(i) for i, text in enumerate(values)}, "category"
@@ -120,18 +134,23 @@ def _positions(values: dict[str, Any]) -> tuple[dict[str, float], str]:
     return {text: float(value) for text, value in values.items()}, "log" if is_log else "linear"
 
 
-def _y_axis(excerpt: Excerpt) -> tuple[str, tuple[float, float], tuple[float, float, float] | None]:
-    """Return the scale, the limits and the band for misses, which lies above all values."""
-    values = np.concatenate([outcome.values(excerpt.metric) for outcome in excerpt.outcomes])
+def _make_y_axis(
+    selection: MethodSelection,
+) -> tuple[str, tuple[float, float], tuple[float, float, float] | None]:
+    """Return the scale and limits of the y-axis, and the band that marks seeds without a result.
+
+    The band lies above all values, and is None if every seed has a result.
+    """
+    values = np.concatenate([outcome.values(selection.metric) for outcome in selection.outcomes])
     finite = values[np.isfinite(values)]
     low, high = (finite.min(), finite.max()) if finite.size else (0.0, 1.0)
-    is_log = excerpt.metric != "accuracy" and 0 < _LOG_RATIO * low <= high
+    is_log = selection.metric != "accuracy" and 0 < _LOG_RATIO * low <= high
     if is_log:
         low, high = np.log10([low, high])
-    elif excerpt.is_time:
+    elif selection.is_time:
         low = 0.0
     span = high - low or abs(high) or 1.0
-    bottom = 0.0 if excerpt.is_time and not is_log else low - 0.06 * span
+    bottom = 0.0 if selection.is_time and not is_log else low - 0.06 * span
     levels = np.array([bottom, *(high + span * np.array([0.07, 0.14, 0.21]))])
     bottom, start, center, top = (10**levels if is_log else levels).tolist()
     scale = "log" if is_log else "linear"

@@ -11,6 +11,7 @@ import numpy as np
 from asgrad._runs.keys import BASELINE
 from asgrad._runs.results import scenario_label
 from asgrad.report.curves import common_curves
+from asgrad.report.formatting import format_seconds, format_speedup
 from asgrad.report.labels import (
     capitalize,
     literal_text,
@@ -20,7 +21,6 @@ from asgrad.report.labels import (
     time_words,
 )
 from asgrad.report.styles import line_styles, method_color
-from asgrad.report.table import format_seconds, format_speedup
 
 if TYPE_CHECKING:
     from matplotlib.axes import Axes
@@ -73,7 +73,7 @@ def summary_figure(comparison: ComparisonResult) -> Figure:
     from matplotlib.figure import Figure
 
     methods = {cell.method for cell in comparison.cells}
-    left = 0.35 + 0.088 * max(len(_label(method)) for method in methods)
+    left = 0.35 + 0.088 * max(len(_format_label(method)) for method in methods)
     width = max(left + _BARS_WIDTH + _GAP + _CURVES_WIDTH + 0.2, 11.5)
     plot_height = max(0.29 * len(methods), 2.4)
     row_height = _HEADER + plot_height + _FOOTER
@@ -91,7 +91,7 @@ def summary_figure(comparison: ComparisonResult) -> Figure:
         converged = [bar.method for bar in bars if not math.isnan(bar.stepsize)]
         fastest = [method for method in converged if method != BASELINE][:_N_HIGHLIGHTED]
         highlighted = [method for method in converged if method in (*fastest, BASELINE)]
-        headline = literal_text(_headline(scenario, bars), 130)
+        headline = literal_text(_make_headline(scenario, bars), 130)
         size = min(13, 112 * width / len(headline))  # long headlines must fit the width
         figure.text(0.15 / width, (top - 0.32) / height, headline, size=size, weight="bold")
         settings = literal_text(scenario_settings(comparison, scenario), 140)
@@ -102,7 +102,7 @@ def summary_figure(comparison: ComparisonResult) -> Figure:
     return figure
 
 
-def _label(method: str) -> str:
+def _format_label(method: str) -> str:
     """Return a method's name for tick labels and legends."""
     return literal_text(method_name(method), _MAX_NAME_LENGTH)
 
@@ -110,18 +110,22 @@ def _label(method: str) -> str:
 def _sorted_bars(comparison: ComparisonResult, scenario: Scenario) -> list[_Bar]:
     """Return one bar per method, fastest first. Ties keep the order of the comparison table."""
     bars = []
-    for line in comparison.lines:
-        if line.panel != scenario.name:
+    for summary in comparison.lines:
+        if summary.panel != scenario.name:
             continue
-        cells = [c for c in comparison.cells if (c.panel, c.method) == (line.panel, line.method)]
+        cells = [
+            c for c in comparison.cells if (c.panel, c.method) == (summary.panel, summary.method)
+        ]
         times = [c.times_to_target[0] for c in cells if c.chosen and c.times_to_target]
         end_time = max(cell.end_time for cell in cells)
-        bars.append(_Bar(line.method, line.stepsize, times or [math.inf], end_time))
+        bars.append(_Bar(summary.method, summary.stepsize, times or [math.inf], end_time))
     return sorted(bars, key=lambda bar: bar.median)
 
 
-def _headline(scenario: Scenario, bars: list[_Bar]) -> str:
-    """Return the result of a scenario in one sentence."""
+def _make_headline(scenario: Scenario, bars: list[_Bar]) -> str:
+    """Return the title of a scenario's row of plots: which method reached the target first, and
+    when.
+    """
     best = bars[0]
     baseline = next((bar for bar in bars if bar.method == BASELINE), best)
     name, time = method_name(best.method), format_seconds(best.median, " s")
@@ -147,7 +151,7 @@ def _headline(scenario: Scenario, bars: list[_Bar]) -> str:
 
 
 def _bar_text(bar: _Bar, has_target: bool) -> str:
-    """Return the annotation of a bar: its time, or why it has none."""
+    """Return the text next to a method's bar: its time to target, or why it has none."""
     if math.isnan(bar.stepsize):
         return "diverged"
     n_reached = sum(map(math.isfinite, bar.times))
@@ -163,7 +167,7 @@ def _bar_text(bar: _Bar, has_target: bool) -> str:
 def _draw_bars(
     axes: Axes, bars: list[_Bar], highlighted: list[str], time: str, has_target: bool
 ) -> None:
-    """Draw the time to target of each method as a horizontal bar; `time` is its name."""
+    """Draw each method's time to target as a horizontal bar. The axis label begins with `time`."""
     # A seed that misses the target extends the whisker to the end of the run.
     ends = [min(max(bar.times), bar.end_time) for bar in bars]
     limit = 1.18 * max(ends) or 1.0
@@ -185,7 +189,7 @@ def _draw_bars(
             weight="bold" if is_reached and bar.method in highlighted else "normal",
             bbox={"color": "white", "pad": 0.5} if is_inside else None,
         )  # fmt: skip
-    axes.set_yticks(range(len(bars)), [_label(bar.method) for bar in bars])
+    axes.set_yticks(range(len(bars)), [_format_label(bar.method) for bar in bars])
     for label, bar in zip(axes.get_yticklabels(), bars, strict=True):
         label.set_fontweight("bold" if bar.method in highlighted else "normal")
     n_seeds = max(len(bar.times) for bar in bars)
@@ -218,7 +222,9 @@ def _draw_curves(
         best = measure.sign * np.median(np.fmin.accumulate(measure.sign * curves, axis=1), axis=0)
         values.append(best[-1])
         if bar.method in highlighted:
-            axes.plot(times, best, linewidth=2.4, label=_label(bar.method), **styles[bar.method])
+            axes.plot(
+                times, best, linewidth=2.4, label=_format_label(bar.method), **styles[bar.method]
+            )
         else:
             axes.plot(times, best, linewidth=0.9, alpha=0.3, zorder=1, **styles[bar.method])
     for target in scenario.targets[:1]:

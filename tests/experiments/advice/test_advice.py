@@ -133,7 +133,7 @@ def test_time_of_step_with_an_offline_worker(method, back, gone):
 
 def test_step_complexity_from_two_batch_sizes():
     """K = A + B/b: with A = 10 and B = 100, K_1 = 110 and K_10 = 20."""
-    complexity = StepComplexity.of(110, 20, 10)
+    complexity = StepComplexity.fit(110, 20, 10)
     assert (complexity.rounds, complexity.gradients) == (10, 100)
     # 110 gradients at 1 + 1/2 a second, or 10 rounds of the fastest
     assert complexity.ideal_time(np.array([1.0, 2.0])) == pytest.approx(110 / 1.5)
@@ -141,7 +141,7 @@ def test_step_complexity_from_two_batch_sizes():
     assert StepComplexity(10, 0).ideal_time(np.array([2.0, 2.0, 2.0])) == 20
     # The faster worker leaves after 10 s and 10 gradients; the other has done 15 at 30 s.
     assert StepComplexity(1, 24).ideal_time(np.array([2.0, 1.0]), np.array([np.inf, 10.0])) == 30
-    assert StepComplexity.of(7, 7, 1) == StepComplexity(1, 6)
+    assert StepComplexity.fit(7, 7, 1) == StepComplexity(1, 6)
 
 
 @pytest.mark.parametrize(
@@ -337,7 +337,7 @@ def test_idle_fraction_counts_complete_rounds_only():
     """Workers of 1, 2 and 3 s are idle for 2 + 1 of 9 s per round."""
     trace = ag.simulate("sync", "linear", n_workers=3, until_time=10)
     tuned = tuning.TunedRecipe("sync", 1.0, 9.0, 9.0, 9.0, 1, trace)
-    assert Choice.of(tuned, None, False, None).idle == pytest.approx(1 / 3)
+    assert Choice.from_tuned(tuned, None, False, None).idle == pytest.approx(1 / 3)
 
 
 def test_idle_fraction_of_baseline_too_slow_for_tuning(monkeypatch):

@@ -93,7 +93,7 @@ def test_link_times_depend_on_each_scenarios_model_size():
     assert [panel.name for panel in comparison.traced] == ["40"]
     sent = [note for note in comparison.notes if note.startswith("Sent between workers (")]
     assert len(sent) == 2
-    text = render_page(ReportContext.of(comparison, None))
+    text = render_page(ReportContext.from_run(comparison, None))
     assert "Only the workers of 40 are shown" in text
     assert "No bound for ad-psgd in some scenarios" in text  # its theorem needs a trace
 
@@ -685,16 +685,16 @@ def test_interrupt_during_extension_keeps_common_stepsizes(problem, monkeypatch)
     """One seed has the new stepsize cached, and the other does not."""
     settings = {"stepsizes": [0.01], "until_time": 50, "threads": 1}
     before = ag.compare(problem, "linear", ["sync"], **{**settings, "stepsizes": [0.02]}, seeds=1)
-    real, known = executor.ReplayPool._pieces, before.results["", "sync", 0]
+    real, known = executor.ReplayPool._make_chunks, before.results["", "sync", 0]
 
-    def pieces(self, pair, stepsizes):
+    def chunks(self, pair, stepsizes):
         if 0.02 in stepsizes:
             self.cached[Key("", "sync", 0)] = known
             yield from real(self, pair, stepsizes[:1])
             raise KeyboardInterrupt
         yield from real(self, pair, stepsizes)
 
-    monkeypatch.setattr(executor.ReplayPool, "_pieces", pieces)
+    monkeypatch.setattr(executor.ReplayPool, "_make_chunks", chunks)
     comparison = ag.compare(problem, "linear", ["sync"], **settings, seeds=2, max_grid_extensions=1)
     assert not comparison.complete
     saved = [result.stepsizes.tolist() for result in comparison.results.values()]
@@ -704,15 +704,15 @@ def test_interrupt_during_extension_keeps_common_stepsizes(problem, monkeypatch)
 def test_interrupt_omits_scenario_without_results(problem, monkeypatch):
     settings = {"stepsizes": [0.01], "until_time": 50, "seeds": 1, "target": 1e-3}
     before = ag.compare({"first": problem}, "linear", ["sync"], **settings)
-    real = executor.ReplayPool._pieces
+    real = executor.ReplayPool._make_chunks
 
-    def pieces(self, pair, stepsizes):
+    def chunks(self, pair, stepsizes):
         if pair[0] == "second":
             raise KeyboardInterrupt
         self.cached.update(before.results)
         return real(self, pair, stepsizes)
 
-    monkeypatch.setattr(executor.ReplayPool, "_pieces", pieces)
+    monkeypatch.setattr(executor.ReplayPool, "_make_chunks", chunks)
     problems = {"first": problem, "second": problem}
     comparison = ag.compare(problems, "linear", ["sync"], **settings)
     assert [panel.name for panel in comparison.panels] == ["first"]

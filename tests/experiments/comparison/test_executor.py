@@ -1,4 +1,4 @@
-"""Tests of the prepared replays that the pieces of a comparison share."""
+"""Tests of the prepared replays that the chunks of a comparison share."""
 
 from __future__ import annotations
 

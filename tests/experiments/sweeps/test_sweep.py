@@ -285,7 +285,7 @@ def test_problems_are_rebuilt_when_memory_is_short(monkeypatch, error_line):
 
 
 def test_cost_of_all_points_is_checked(monkeypatch, error_line):
-    cost = planning.Cost(1.0, 1.0, 4000.0, 0.0)
+    cost = planning.ComparisonCost(1.0, 1.0, 4000.0, 0.0)
     monkeypatch.setattr(planning, "estimate_cost", lambda *_: cost)
     assert "2.2 hours" in error_line(lambda: sweep(force=False))
 

@@ -39,10 +39,10 @@ from asgrad.times import AnyTimes, known_workers, parse_times
 from asgrad.times.outages import outages_until
 from asgrad.times.owners import pair_with_owners
 
-_FIRST_JOBS = 10  # average jobs per worker in the first tuning round
+_FIRST_JOBS = 10  # average number of jobs per worker in the first tuning round
 _SEQUENTIAL = "minibatch:batch=1"  # sequential SGD with one gradient per step
 _STEP_MARGIN = 2.0  # sequential SGD may use this many times the gradients of the fastest method
-_IDLE_ROUNDS = 10
+_IDLE_ROUNDS = 10  # synchronous steps needed to measure idle time
 _MIN_STEPS = 20.0  # smallest number of steps to try
 _NOISE_RATIO = 10.0  # default σ²/ε
 
@@ -176,29 +176,19 @@ def advise(
     grid = None if stepsizes is None else np.ravel(stepsizes).tolist()
     if grid == []:
         raise AsgradError("advise: stepsizes must contain at least one stepsize, or be omitted.")
-    assumptions = []
-    if problem is None:
-        if target is not None:
-            raise AsgradError(
-                "advise: target requires a problem; pass problem too, or remove target."
-            )
-        problem, assumption = make_surrogate(
-            _checked_workers(workers, n_workers), noise_ratio, same_data
-        )
-        assumptions.append(assumption)
-    elif noise_ratio != _NOISE_RATIO or same_data is not True:
-        raise AsgradError(
-            "advise: noise_ratio and same_data (--noise-ratio, --different-data) apply only "
-            "without a problem; remove them or the problem."
-        )
+    problem, assumptions = _choose_problem(
+        problem, target, workers, n_workers, noise_ratio, same_data
+    )
     _check_problem(problem, n_workers, grid)
     workers = pair_with_owners("advise", workers, problem.owner_names)
     target = _checked_target(problem, target)
     n_workers = problem.n_workers
     recipes = candidates(n_workers) if graph is None else decentralized_candidates(graph, n_workers)
-    speeds = _speeds(workers, problem, "pure" if graph is None else ADPSGD(graph).label)
+    speeds = _measure_speeds(workers, problem, "pure" if graph is None else ADPSGD(graph).label)
     if graph is None:
-        recipes += local_candidates(_sized(workers, problem, BASELINE), problem, speeds, grid)
+        recipes += local_candidates(
+            _with_message_sizes(workers, problem, BASELINE), problem, speeds, grid
+        )
     horizon = _FIRST_JOBS * n_workers / float(np.sum(1.0 / speeds))
     with progress_context("advise", "advising", progress) as report_progress:
         tuner = Tuner(problem, target, grid, until_time, threads, report_progress)
@@ -207,19 +197,12 @@ def advise(
         leaves = _departure_times(workers, problem, best_time)
         effective_speeds = speeds * np.maximum(best_time / leaves, 1.0)
         complexity, tuned = _measure_complexity(tuner, tuned, effective_speeds, workers)
-    if complexity is None:
-        tuner.budget.shortcuts.append(
-            "the limit and the theoretical times were skipped because the delay-free runs took "
-            "too long"
-        )
-    if tuner.budget.shortcuts:
-        assumptions.append(
-            f"To finish in about half a minute, {'; '.join(tuner.budget.shortcuts)}. Set "
-            "--until-time (until_time) for longer runs."
-        )
+    assumptions += _describe_shortcuts(tuner.budget.shortcuts, complexity)
     non_iid = _is_non_iid(problem, target)
     ranking = tuple(
-        Choice.of(entry, complexity, non_iid, _times_with_outages(workers, problem, entry.recipe))
+        Choice.from_tuned(
+            entry, complexity, non_iid, _times_with_outages(workers, problem, entry.recipe)
+        )
         for entry in tuned
     )
     base = next(choice for choice in ranking if choice.recipe == BASELINE)
@@ -233,12 +216,11 @@ def advise(
         reasons = explain_decentralized(best, base, trace, complexity, non_iid)
     if parse_recipe("advise", ranking[0].recipe).work is not None:
         complexity = None  # the limit and the gain assume one message per gradient
+    limit = complexity.ideal_time(speeds, leaves) if complexity else math.nan
     return Advice(
         best=best,
         ranking=ranking,
-        limit=min(complexity.ideal_time(speeds, leaves), ranking[0].time)
-        if complexity
-        else math.nan,
+        limit=min(limit, ranking[0].time) if complexity else math.nan,
         gain=complexity.gain(effective_speeds) if complexity and graph is None else math.nan,
         paces=effective_speeds,
         reasons=reasons,
@@ -248,9 +230,48 @@ def advise(
     )
 
 
-def _speeds(times: AnyTimes, problem: Problem, method: str) -> np.ndarray:
-    """Return each worker's seconds per gradient under `method`; reject one that delivers none."""
-    speeds = paces(_sized(times, problem, method), problem.n_workers, method)
+def _choose_problem(
+    problem: Problem | None,
+    target: float | None,
+    times: AnyTimes,
+    n_workers: int | None,
+    noise_ratio: float,
+    same_data: bool,
+) -> tuple[Problem, list[str]]:
+    """Return the user's problem, or else a surrogate quadratic, with sentences on what is assumed.
+
+    The arguments are those of `advise`. Options that apply only to the other case are rejected.
+    """
+    if problem is not None:
+        if noise_ratio != _NOISE_RATIO or same_data is not True:
+            raise AsgradError(
+                "advise: noise_ratio and same_data (--noise-ratio, --different-data) apply only "
+                "without a problem; remove them or the problem."
+            )
+        return problem, []
+    if target is not None:
+        raise AsgradError("advise: target requires a problem; pass problem too, or remove target.")
+    if (count := n_workers or known_workers(times)) is None:
+        raise AsgradError(
+            "advise: the number of workers is unknown; pass it, for example n_workers=10."
+        )
+    surrogate, assumption = make_surrogate(count, noise_ratio, same_data)
+    return surrogate, [assumption]
+
+
+def _describe_shortcuts(shortcuts: list[str], complexity: StepComplexity | None) -> list[str]:
+    """Return a sentence on the work that was skipped to save CPU time, or none if nothing was."""
+    if complexity is None:
+        skipped = "the limit and the theoretical times were skipped"
+        shortcuts = [*shortcuts, f"{skipped} because the delay-free runs took too long"]
+    hint = "Set --until-time (until_time) for longer runs."
+    text = f"To finish in about half a minute, {'; '.join(shortcuts)}. {hint}"
+    return [text] if shortcuts else []
+
+
+def _measure_speeds(times: AnyTimes, problem: Problem, method: str) -> np.ndarray:
+    """Return each worker's seconds per gradient under `method`; raise if a worker delivers none."""
+    speeds = paces(_with_message_sizes(times, problem, method), problem.n_workers, method)
     if np.isinf(speeds).any():
         raise AsgradError(
             "advise: every worker must deliver gradients, but worker "
@@ -259,21 +280,21 @@ def _speeds(times: AnyTimes, problem: Problem, method: str) -> np.ndarray:
     return speeds
 
 
-def _sized(times: AnyTimes, problem: Problem, recipe: str) -> AnyTimes:
-    """Return the worker times with the message sizes of this problem and recipe."""
+def _with_message_sizes(times: AnyTimes, problem: Problem, recipe: str) -> AnyTimes:
+    """Return the worker time model with the sizes of the messages that `recipe` sends set."""
     itemsize = np.dtype(resolve_dtype(problem, None)).itemsize
     return times.sized(parse_recipe("advise", recipe).code_bytes, problem.dim, itemsize)
 
 
 def _times_with_outages(times: AnyTimes, problem: Problem, recipe: str) -> AnyTimes | None:
     """Return the worker times for a recipe, or None if no worker ever goes offline."""
-    sized = _sized(times, problem, recipe)
+    sized = _with_message_sizes(times, problem, recipe)
     return sized if sized.begin(problem.n_workers, 0).changes.own.size else None
 
 
 def _departure_times(times: AnyTimes, problem: Problem, end: float) -> np.ndarray:
     """Return the time at which each worker leaves permanently; infinity if not before `end`."""
-    clock = _sized(times, problem, BASELINE).begin(problem.n_workers, 0)
+    clock = _with_message_sizes(times, problem, BASELINE).begin(problem.n_workers, 0)
     leaves = np.full(problem.n_workers, np.inf)
     worker, begin, back = outages_until(clock.changes, clock.key, end)
     leaves[worker[np.isinf(back)].astype(np.int64)] = begin[np.isinf(back)]
@@ -284,17 +305,20 @@ def _baseline_time(step: float, times: AnyTimes, problem: Problem) -> float:
     """Return the time at which synchronous SGD completes `step` steps; infinity if never."""
     if math.isinf(step):
         return math.inf
-    sized = _sized(times, problem, BASELINE)
+    sized = _with_message_sizes(times, problem, BASELINE)
     return time_of_step(BASELINE, sized, problem.n_workers, round(step))
 
 
 def _measure_complexity(
     tuner: Tuner, tuned: list[TunedRecipe], speeds: np.ndarray, times: AnyTimes
 ) -> tuple[StepComplexity | None, list[TunedRecipe]]:
-    """Measure the problem's step complexity; return it, or None if too slow, and the ranking.
+    """Measure how many steps the problem needs to reach the target, depending on the batch size.
 
-    It follows from the step counts of sequential and of synchronous SGD. These do not depend on
-    worker times, so they also give the time of a baseline that was too slow for the tuning rounds.
+    This follows from the step counts of sequential and of synchronous SGD. They do not depend on
+    worker times, so they also give the time of `sync` if it was too slow for the tuning rounds.
+
+    Returns the step complexity, or None if measuring it takes too long, and the recipes `tuned`
+    with that time of `sync` filled in.
     """
     delivered = max(tuned[0].time * float(np.sum(1.0 / speeds)), _MIN_STEPS)
     single = tuner.steps_to_target(_SEQUENTIAL, delivered, _STEP_MARGIN * delivered)
@@ -310,25 +334,15 @@ def _measure_complexity(
         steps = late.time, late.least, late.most
         median, least, most = (_baseline_time(count, times, tuner.problem) for count in steps)
         trace = base.trace
-        # too few rounds to measure idle time
+        # The trace has too few steps to measure idle time, so a longer one is simulated.
         if trace.n_steps < _IDLE_ROUNDS and math.isfinite(median):
-            sized, n = _sized(times, tuner.problem, BASELINE), speeds.size
+            sized, n = _with_message_sizes(times, tuner.problem, BASELINE), speeds.size
             trace = simulate(
                 BASELINE, sized, n_workers=n, steps=min(_IDLE_ROUNDS, round(late.time))
             )
         late = dataclasses.replace(late, time=median, least=least, most=most, trace=trace)
         tuned = sort_by_time([late if entry is base else entry for entry in tuned])
-    return StepComplexity.of(single.time, batched.time, speeds.size), tuned
-
-
-def _checked_workers(times: AnyTimes, requested: int | None) -> int:
-    """Return the requested number of workers, or else the number that `times` implies."""
-    count = known_workers(times) if requested is None else requested
-    if count is None:
-        raise AsgradError(
-            "advise: the number of workers is unknown; pass it, for example n_workers=10."
-        )
-    return count
+    return StepComplexity.fit(single.time, batched.time, speeds.size), tuned
 
 
 def _check_problem(problem: Problem, n_workers: int | None, stepsizes: list[float] | None) -> None:
@@ -366,7 +380,10 @@ def _checked_target(problem: Problem, target: float | None) -> float:
 
 
 def _is_non_iid(problem: Problem, target: float) -> bool:
-    """Return True if some local gradient at x0 differs from ∇f by more than the target."""
+    """Return True if some worker's gradient at the initial model is far from the mean gradient ∇f.
+
+    The tolerance is `target` if that is a gradient norm, and otherwise a tenth of ‖∇f‖.
+    """
     x0 = np.asarray(problem.x0, np.float64)
     try:
         full = problem.full_gradient(x0)

@@ -25,7 +25,7 @@ _PARAMETER_FRACTIONS = {
     "pure:wait": (0.1, 0.25, 0.5),
     "shuffled:wait": (0.25, 0.5),
 }
-"""The parameter values to try, as fractions of the number of workers."""
+"""The values to try for each "method:parameter", as fractions of the number of workers."""
 _IDENTICAL = {"m-sync:m": lambda value, n: value == n, "pure:wait": lambda value, n: value == 1,
               "shuffled:wait": lambda value, n: value == 1}  # fmt: skip
 """Conditions under which a parameter value duplicates another candidate."""
@@ -48,7 +48,12 @@ def candidates(n_workers: int) -> list[str]:
 def local_candidates(
     times: AnyTimes, problem: Problem, speeds: np.ndarray, stepsizes: Sequence[float] | None
 ) -> list[str]:
-    """Return timed rounds with local steps, if messages are costly or the times are of such a run.
+    """Return candidate recipes with timed rounds, in which workers take several local steps per
+    job.
+
+    The list is empty unless communication takes at least half of a typical job's time, or the
+    worker
+    times were recorded from a run with local steps.
 
     Parameters
     ----------
@@ -64,8 +69,8 @@ def local_candidates(
     clock, measured = times.begin(speeds.size, 0), times.things[0]
     is_useful = isinstance(measured, FromRun) and measured.trains_locally
     if (links := clock.links).size:
-        own = links["download"] + links["upload"] + 2 * links["latency"]
-        seconds = np.maximum(own, speeds.size * clock.server["seconds"].max())
+        link_seconds = links["download"] + links["upload"] + 2 * links["latency"]
+        seconds = np.maximum(link_seconds, speeds.size * clock.server["seconds"].max())
         is_useful |= bool(np.median(seconds - _COSTLY_MESSAGES * speeds) >= 0)
     if not is_useful or speeds.size == 1:
         return []

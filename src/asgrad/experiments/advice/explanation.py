@@ -1,4 +1,4 @@
-"""The sentences that explain a recommendation."""
+"""The sentences in which `advise` explains its recommendation."""
 
 from __future__ import annotations
 

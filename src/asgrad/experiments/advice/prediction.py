@@ -42,8 +42,12 @@ class StepComplexity:
     gradients: float
 
     @classmethod
-    def of(cls, n_single: float, n_batched: float, batch: int) -> StepComplexity:
-        """Solve for A and B from K = `n_single` at b = 1 and K = `n_batched` at b = `batch`."""
+    def fit(cls, n_single: float, n_batched: float, batch: int) -> StepComplexity:
+        """Fit the step count K = A + B/b to measurements at two batch sizes b.
+
+        Reaching the target took `n_single` steps with b = 1, and `n_batched` steps with b =
+        `batch`.
+        """
         if batch == 1:
             return cls(1.0, max(n_single - 1.0, 0.0))
         gradients = (n_single - n_batched) * batch / (batch - 1)
@@ -76,7 +80,8 @@ class StepComplexity:
     def gain(self, speeds: np.ndarray) -> float:
         """Return the theoretical maximum speed-up of asynchrony over `m-sync` on IID data.
 
-        `speeds` holds each worker's seconds per gradient. The batch size in the formula is S = B/A.
+        `speeds` holds each worker's seconds per gradient. The formula's batch size S is the ratio
+        `gradients` / `rounds`, above which larger batches save few steps.
         """
         return asynchrony_gain(speeds, max(1, math.ceil(self.gradients / self.rounds)))
 

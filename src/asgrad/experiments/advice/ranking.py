@@ -16,10 +16,13 @@ from asgrad.trace import Trace
 
 @dataclass(frozen=True)
 class Choice(RankedRecipe):
-    """One row of `Advice.ranking`; `RankedRecipe` documents the fields."""
+    """A recipe that `advise` tried, with its best stepsize, time to target and worker statistics.
+
+    The base class `RankedRecipe` documents the fields.
+    """
 
     @classmethod
-    def of(
+    def from_tuned(
         cls,
         tuned: TunedRecipe,
         complexity: StepComplexity | None,

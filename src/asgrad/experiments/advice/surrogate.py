@@ -15,14 +15,14 @@ _SPECTRUM = np.geomspace(0.01, 1.0, 30)
 
 
 def make_surrogate(n_workers: int, noise_ratio: float, same_data: bool) -> tuple[Problem, str]:
-    """Build the surrogate problem.
+    """Build the quadratic problem on which `advise` compares methods if the user gives no problem.
 
     Parameters
     ----------
     n_workers : int
         Number of workers.
     noise_ratio : float
-        σ²/ε at the default target, a tenth of the initial ‖∇f‖.
+        Gradient variance σ² divided by the squared default target, a tenth of the initial ‖∇f‖.
     same_data : bool
         True for IID data, False for non-IID data.
 
@@ -31,7 +31,7 @@ def make_surrogate(n_workers: int, noise_ratio: float, same_data: bool) -> tuple
     problem : Problem
         A quadratic with condition number 100.
     assumption : str
-        A sentence that describes it.
+        A sentence that describes the problem to the user.
     """
     check_flag("advise", "same_data", same_data)
     start = initial_metrics(Quadratic(_SPECTRUM, n_workers=n_workers))["gradient_norm"]

@@ -44,7 +44,7 @@ _MEASURABLE = 1.0  # CPU seconds above which a round's cost can be extrapolated
 
 
 class _NotReachedError(AsgradError):
-    """No recipe reached the target."""
+    """No recipe reached the target within the allowed run length."""
 
 
 @dataclass(frozen=True)
@@ -55,16 +55,18 @@ class TunedRecipe(TimeToTarget):
 
 
 def sort_by_time(entries: Sequence[TunedRecipe]) -> list[TunedRecipe]:
-    """Sort `entries` by time, keeping the first in front because it ran with the most seeds."""
+    """Sort tuned recipes by time to target, but keep the first in front: it ran with the most
+    seeds.
+    """
     return sorted(entries, key=lambda entry: max(entry.time, entries[0].time))
 
 
 @dataclass(frozen=True)
 class TuningRound:
-    """The results of recipes that ran with the same horizon."""
+    """The results of a tuning round, in which all recipes ran for `horizon` virtual seconds."""
 
     entries: list[TunedRecipe]
-    """Fastest first."""
+    """The tuned recipes, fastest first."""
     horizon: float
     run_seconds: float
     """CPU seconds per recipe and seed."""
@@ -92,24 +94,24 @@ class CpuBudget:
 
     @property
     def left_for_rounds(self) -> float:
-        """Remaining CPU seconds for tuning rounds, excluding the reserve."""
+        """Remaining CPU seconds for tuning, without the reserve for measuring step complexity."""
         return self.left - _RESERVE
 
     def begin(self) -> None:
-        """Restart the clock."""
+        """Start counting CPU time against the budget from now."""
         self._start = time.process_time()
 
 
 @dataclass(frozen=True)
 class Tuner:
-    """Runs recipes on a problem, for increasing horizons, until the fastest reach the target."""
+    """The search for the recipe and stepsize that reach a target first, using ever longer runs."""
 
     problem: Problem
     target: float
     stepsizes: Sequence[float] | None
     """The user's grid; None for a default grid in units of 1/L."""
     until_time: float | None
-    """Maximum horizon; None to let the CPU budget decide."""
+    """Maximum run length in virtual seconds; None to let the CPU budget decide."""
     threads: int | None
     progress: Callable[[float], None] | None
     budget: CpuBudget = field(default_factory=lambda: CpuBudget(_BUDGET))
@@ -203,9 +205,7 @@ class Tuner:
         return sort_by_time([*refined, *(entry for entry in entries if entry.recipe not in tried)])
 
     def _prepare(self, times: AnyTimes, recipes: Sequence[str], horizon: float) -> None:
-        """Compile everything with a short run, then start the budget so that it excludes
-        compilation.
-        """
+        """Compile all kernels with a short run, and only then start counting CPU time."""
         compare(
             self.problem,
             times,
@@ -219,17 +219,25 @@ class Tuner:
         )
         self.budget.begin()
 
-    def steps_to_target(self, recipe: str, likely: float, most: float) -> TunedRecipe:
-        """Tune a delay-free `recipe` at one second per step, so that its time is its step count.
+    def steps_to_target(self, recipe: str, initial_steps: float, max_steps: float) -> TunedRecipe:
+        """Measure how many steps a delay-free `recipe` needs to reach the target at its best
+        stepsize.
 
-        Runs start with `likely` steps and are lengthened up to `most`.
+        Every step takes one second, so the `time` of the result is the step count. Runs start with
+        `initial_steps` steps and are lengthened up to `max_steps`.
         """
         while True:
-            comparison = self._compare(Fixed(), [recipe], likely, _FINAL_SEEDS[:3], _FINE, 0.05)
+            comparison = self._compare(
+                Fixed(), [recipe], initial_steps, _FINAL_SEEDS[:3], _FINE, 0.05
+            )
             tuned = self._rank(comparison)[0]
-            if math.isfinite(tuned.time) or likely >= most or self.budget.left < -_RESERVE:
+            if (
+                math.isfinite(tuned.time)
+                or initial_steps >= max_steps
+                or self.budget.left < -_RESERVE
+            ):
                 return tuned
-            likely = min(likely * _GROWTH, most)
+            initial_steps = min(initial_steps * _GROWTH, max_steps)
 
     def refine_steps(self, estimate: TunedRecipe) -> TunedRecipe:
         """Rerun `estimate`, a step count from a few seeds, with the seeds of the final round.
@@ -262,11 +270,14 @@ class Tuner:
         seeds: Sequence[int],
         grid: np.ndarray,
     ) -> TuningRound:
-        """Run the recipes with increasing horizons until one reaches the target.
+        """Run the recipes for ever longer times, from `horizon` seconds, until one reaches the
+        target.
 
         It must do so well before the end, so that slightly slower recipes are measured too. Without
-        a time limit, only as many recipes as the budget allows continue, those closest to the
-        target. A round that would exceed the budget even then is not started.
+        a
+        time limit, only as many recipes as the CPU budget allows continue, those closest to the
+        target.
+        A round that would exceed the budget even then is not started.
         """
         fraction, before, dropped = 0.2, (0.0, math.nan), list[TunedRecipe]()
         while True:
@@ -276,12 +287,12 @@ class Tuner:
             comparison = self._compare(times, recipes, horizon, seeds, grid, fraction)
             entries = self._rank(comparison)
             cost, best_time = left - self.budget.left, entries[0].time
-            now = horizon, self._nearest(comparison)[1]
+            now = horizon, self._find_closest(comparison)[1]
             growth, count = _GROWTH if math.isinf(best_time) else _HEADROOM, len(recipes)
             if self.until_time is not None:
                 is_last = horizon == self.until_time
             elif cost > _MEASURABLE:
-                count = self._affordable(count, cost, growth)
+                count = self._count_affordable(count, cost, growth)
                 min_cost = cost * self._min_horizon(before, now) / horizon
                 min_cost *= min(1.0, _MIN_FINALISTS / len(recipes))
                 is_last = count == 0 or min_cost > self.budget.left_for_rounds
@@ -291,7 +302,7 @@ class Tuner:
                 run_cost = cost / (len(recipes) * len(seeds))
                 return TuningRound(sort_by_time([*entries, *dropped]), horizon, run_cost)
             if is_last:
-                raise self._not_reached(comparison, horizon)
+                raise self._make_miss_error(comparison, horizon)
             if count < len(recipes):
                 self.budget.shortcuts.append(
                     f"{len(recipes) - count} methods far from the target were dropped after "
@@ -302,17 +313,24 @@ class Tuner:
             horizon *= growth
             fraction, before = 0.5 * fraction, now
 
-    def _affordable(self, n_recipes: int, cost: float, growth: float) -> int:
-        """Return how many recipes can run `growth` times longer; 0 if too few for a round."""
+    def _count_affordable(self, n_recipes: int, cost: float, growth: float) -> int:
+        """Return how many recipes the CPU budget allows in a round that is `growth` times longer.
+
+        The last round ran `n_recipes` recipes in `cost` CPU seconds. Returns 0 if too few are
+        affordable.
+        """
         allowed = _ROUND_FRACTION * self.budget.left_for_rounds
         count = min(n_recipes, int(n_recipes * allowed / (growth * cost)))
         return count if count >= min(n_recipes, _MIN_FINALISTS) else 0
 
     def _min_horizon(self, before: tuple[float, float], now: tuple[float, float]) -> float:
-        """Extrapolate a lower bound on the required horizon from two (horizon, best value) pairs.
+        """Extrapolate a lower bound on the run length that reaches the target.
 
-        The logarithm of the metric falls ever more slowly: fast directions converge first, then
-        slow ones, and finally noise dominates. So it falls no faster than between the two points.
+        `before` and `now` are the (run length, best metric value) of the last two rounds. The
+        logarithm
+        of the metric falls ever more slowly: fast directions converge first, then slow ones, and
+        finally
+        noise dominates. So it falls no faster than between these two rounds.
         """
         (first, high), (horizon, low) = before, now
         if not 0 < self.target < low < high:  # target reached, or no usable slope
@@ -358,26 +376,27 @@ class Tuner:
         seeds = {cell.seed for cell in comparison.cells}
         return [
             TunedRecipe(
-                line.method,
-                line.stepsize,
-                *line.times_to_target[0],
+                summary.method,
+                summary.stepsize,
+                *summary.times_to_target[0],
                 n_seeds=len(seeds),
-                trace=comparison.traces[line.method, min(seeds)],
+                trace=comparison.traces[summary.method, min(seeds)],
             )
-            for line in comparison.lines
+            for summary in comparison.lines
         ]
 
-    def _nearest(self, comparison: Comparison) -> tuple[str, float]:
+    def _find_closest(self, comparison: Comparison) -> tuple[str, float]:
         """Return the recipe that ended closest to the target, and its final value."""
         finals = {
-            line.method: float(getattr(line, comparison.rule.measure)) for line in comparison.lines
+            summary.method: float(getattr(summary, comparison.rule.measure))
+            for summary in comparison.lines
         }
         return min(finals.items(), key=lambda item: math.inf if math.isnan(item[1]) else item[1])
 
-    def _not_reached(self, comparison: Comparison, horizon: float) -> AsgradError:
+    def _make_miss_error(self, comparison: Comparison, horizon: float) -> AsgradError:
         """Return the error for a missed target, with the best value that was reached."""
         measure = comparison.rule.judged
-        nearest, value = self._nearest(comparison)
+        nearest, value = self._find_closest(comparison)
         return _NotReachedError(
             f"advise: no method and stepsize reaches {measure.symbol} ≤ {self.target:.4g} "
             f"within {horizon:.4g} simulated seconds; the closest, {nearest}, reaches "

@@ -1,7 +1,8 @@
-"""Computing the replays of comparisons as Ray tasks.
+"""The backends that compute the replays of a comparison: local threads or a Ray cluster.
 
-Simulation, tuning and saving stay on the driver. Each task is awaited by one of the threads that
-would otherwise compute it, so both ways share their scheduling and give the same results.
+With Ray, simulation, tuning and saving stay on the driver. Each task is awaited by one of the
+threads that would otherwise compute it, so both backends share their scheduling and give the same
+results.
 """
 
 from __future__ import annotations
@@ -10,7 +11,7 @@ import dataclasses
 import pickle
 import secrets
 import threading
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import closing, contextmanager, suppress
 from dataclasses import dataclass
 from functools import cache
@@ -18,11 +19,15 @@ from typing import Any
 
 import numpy as np
 
+from asgrad._runs.compare_folder import ComparisonWriter
+from asgrad._runs.keys import Key
 from asgrad.engine.replay import Interrupted, Result
 from asgrad.engine.replay.replay import resolve_threads
 from asgrad.errors import AsgradError, check_choice, check_type, describe_error, short_repr, warn
-from asgrad.experiments.comparison.executor import Piece, RemoteReplay, replay_piece
+from asgrad.experiments.comparison.executor import ReplayChunk, ReplayPool, replay_chunk
+from asgrad.experiments.comparison.plan import ComparisonPlan
 from asgrad.problems import Problem
+from asgrad.trace import Trace
 from asgrad.training.workers.ray.connection import connect, import_ray
 from asgrad.training.workers.ray.environment import ActorEnvironment, explain_code_mismatch
 
@@ -35,7 +40,7 @@ _problems: dict[str, Problem] = {}
 
 
 @dataclass(frozen=True)
-class Backend:
+class ReplayBackend:
     """The place where replays are computed: threads of this process, or Ray tasks.
 
     Attributes
@@ -52,9 +57,31 @@ class Backend:
     slots: int
     ray: Any = None
 
-    def remote_replay(self, problems: Mapping[str, Problem]) -> RemoteReplay | None:
-        """Return a function that replays a piece of one of `problems` on Ray; None for threads."""
-        return _RayReplay(self.ray, problems) if self.ray else None
+    def make_pool(
+        self,
+        plan: ComparisonPlan,
+        traces: Mapping[Key, Trace],
+        writer: ComparisonWriter | None,
+        progress: Callable[[float], None] | None,
+        force: bool,
+    ) -> ReplayPool:
+        """Return the pool that replays the `traces` of the comparison `plan` on this backend.
+
+        `writer`, if any, supplies saved results and saves new ones. `progress` and `force` are as
+        in `ReplayPool`.
+        """
+        return ReplayPool(
+            plan.problems,
+            {recipe.label: recipe for recipe in plan.recipes},
+            traces,
+            plan.horizon,
+            self.cores,
+            cached=writer.cached if writer else {},
+            on_result=writer.save_piece if writer else None,
+            progress=progress,
+            force=force,
+            remote=_RayReplay(self.ray, plan.problems) if self.ray else None,
+        )
 
 
 def check_backend(caller: str, on: str, address: str | None, threads: int | None) -> None:
@@ -72,11 +99,14 @@ def check_backend(caller: str, on: str, address: str | None, threads: int | None
 
 
 @contextmanager
-def open_backend(on: str, address: str | None, threads: int | None) -> Iterator[Backend]:
-    """Yield the backend for arguments that `check_backend` accepted; connect to Ray if needed."""
+def open_backend(on: str, address: str | None, threads: int | None) -> Iterator[ReplayBackend]:
+    """Yield the thread or Ray backend that the validated options of `compare` select.
+
+    With ``on="ray"``, the connection to the cluster is open during the block.
+    """
     if on == "threads":
         cores = resolve_threads("compare", threads)
-        yield Backend(cores, cores)
+        yield ReplayBackend(cores, cores)
         return
     ray = import_ray()
     with closing(connect(ray, address, threads or 1)):
@@ -84,11 +114,14 @@ def open_backend(on: str, address: str | None, threads: int | None) -> Iterator[
         if not cpus:
             warn("Ray: the cluster has no CPUs; replays wait until a node with CPUs joins.")
         cores = threads or max(cpus, 1)
-        yield Backend(cores, threads or _TASKS_PER_CPU * cores, ray)
+        yield ReplayBackend(cores, threads or _TASKS_PER_CPU * cores, ray)
 
 
 class _RayReplay:
-    """Runs pieces as Ray tasks. The problems stay in the object store while this object exists."""
+    """A function that computes replays as Ray tasks.
+
+    The problems stay in Ray's object store while this object exists.
+    """
 
     def __init__(self, ray: Any, problems: Mapping[str, Problem]):
         self._ray, self._environment = ray, ActorEnvironment.for_actor(0)
@@ -110,9 +143,11 @@ class _RayReplay:
                 f"{describe_error(error).rstrip('.')}. Make it picklable, or use on='threads'."
             ) from error
 
-    def __call__(self, scenario: str, piece: Piece, stop: threading.Event) -> Result:
-        """Replay `piece` on the problem of `scenario`; raise `Interrupted` once `stop` is set."""
-        ray, payload = self._ray, self._pickle("recipe", piece)
+    def __call__(self, scenario: str, chunk: ReplayChunk, stop: threading.Event) -> Result:
+        """Run the replay `chunk` on the problem of `scenario`; raise `Interrupted` once `stop` is
+        set.
+        """
+        ray, payload = self._ray, self._pickle("recipe", chunk)
         task = self._task.remote(self._environment, *self._problems[scenario], payload)
         while not stop.is_set():
             try:
@@ -120,7 +155,7 @@ class _RayReplay:
             except ray.exceptions.GetTimeoutError:
                 continue
             except ray.exceptions.RayError as error:
-                raise _explain(ray, piece, error) from error
+                raise _explain(ray, chunk, error) from error
             return result
         with suppress(Exception):  # Ctrl-C may have ended a local Ray as well
             ray.cancel(task, force=True)
@@ -136,19 +171,22 @@ def _make_task(ray: Any) -> Any:
 def _replay_task(
     environment: ActorEnvironment, key: str, problem: np.ndarray, payload: np.ndarray
 ) -> bytes:
-    """In a Ray worker, replay a pickled piece on a pickled problem; return the pickled result."""
+    """In a Ray worker, run the pickled replay `payload` on a pickled problem; pickle the result.
+
+    The unpickled problem is cached under `key`.
+    """
     environment.check_version()
     if key not in _problems:
         if len(_problems) >= _CACHED_PROBLEMS:
             del _problems[next(iter(_problems))]
         _problems[key] = pickle.loads(problem.data)
-    piece: Piece = pickle.loads(payload.data)
-    trace = dataclasses.replace(piece.trace, recipe=piece.recipe)  # traces are pickled without it
-    return pickle.dumps(replay_piece(piece._replace(trace=trace), _problems[key]))
+    chunk: ReplayChunk = pickle.loads(payload.data)
+    trace = dataclasses.replace(chunk.trace, recipe=chunk.recipe)  # traces are pickled without it
+    return pickle.dumps(replay_chunk(chunk._replace(trace=trace), _problems[key]))
 
 
-def _explain(ray: Any, piece: Piece, error: Exception) -> AsgradError:
-    """Return the one-line error for a failed task."""
+def _explain(ray: Any, chunk: ReplayChunk, error: Exception) -> AsgradError:
+    """Return a one-line error that explains why the Ray task of a replay failed."""
     cause = getattr(error, "cause", None)
     if reason := explain_code_mismatch(error):
         return AsgradError(f"Ray: {reason}")
@@ -157,4 +195,4 @@ def _explain(ray: Any, piece: Piece, error: Exception) -> AsgradError:
     reason = f"{describe_error(error).rstrip('.')}."
     if isinstance(error, ray.exceptions.WorkerCrashedError):
         reason = f"its worker died {_RETRIES + 1} times. Check the memory of the nodes."
-    return AsgradError(f"Ray: a replay of {piece.recipe.label} failed: {reason}")
+    return AsgradError(f"Ray: a replay of {chunk.recipe.label} failed: {reason}")

@@ -6,9 +6,9 @@ driven by `tuning`), summarize (`summary`), then store and report.
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import AbstractContextManager, ExitStack, nullcontext
+from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
@@ -30,7 +30,7 @@ from asgrad._runs.results import ComparisonResult, summarize_methods
 from asgrad._runs.theory_inputs import LazyTheoryInputs, TheoryInputs
 from asgrad._utils.progress import Progress, progress_context
 from asgrad.errors import AsgradError, check_flag, check_path, pluralize
-from asgrad.experiments.comparison.cluster import check_backend, open_backend
+from asgrad.experiments.comparison.cluster import ReplayBackend, check_backend, open_backend
 from asgrad.experiments.comparison.cost import check_cost
 from asgrad.experiments.comparison.executor import (
     ReplayPool,
@@ -40,7 +40,7 @@ from asgrad.experiments.comparison.executor import (
 from asgrad.experiments.comparison.plan import ComparisonPlan
 from asgrad.experiments.comparison.summary import summarize
 from asgrad.experiments.comparison.tuning import tune_stepsizes
-from asgrad.experiments.comparison.validation import make_plan, parse_methods
+from asgrad.experiments.comparison.validation import check_run_flags, make_plan, parse_methods
 from asgrad.problems import Problem
 from asgrad.recipes import AnyRecipe
 from asgrad.report.publishing import Publishable
@@ -174,9 +174,9 @@ class Comparison(ComparisonResult, Publishable):
         methods = pluralize(len({cell.method for cell in self.cells}), "method")
         seeds = pluralize(len({cell.seed for cell in self.cells}), "seed")
         best = "; ".join(
-            f"{panel.label + ': ' if panel.name else ''}best {lines[0].method}"
-            for panel in self.panels
-            if (lines := summarize_methods(panel, self.cells, self.rule))
+            f"{scenario.label + ': ' if scenario.name else ''}best {summaries[0].method}"
+            for scenario in self.panels
+            if (summaries := summarize_methods(scenario, self.cells, self.rule))
         )
         return f"<Comparison of {methods} over {seeds}; {best}; print it>"
 
@@ -310,22 +310,17 @@ def compare(
     <Comparison of 2 methods over 1 seed; best pure; print it>
     """
     bar = progress_context("compare", "comparing", progress)
-    for name, flag in {"overwrite": overwrite, "resume": resume, "force": force}.items():
-        check_flag("compare", name, flag)
-    if resume and out is None:
-        raise AsgradError("compare: resume=True requires out, the folder of the run to resume.")
+    check_run_flags("compare", out, overwrite=overwrite, resume=resume, force=force)
     check_backend("compare", on, address, threads)
     if isinstance(out, ComparisonWriter) or out is None:
         opened: AbstractContextManager[ComparisonWriter | None] = nullcontext(out)
     else:
         check_path("compare", "out", out)
         opened = open_comparison(Path(out).expanduser(), overwrite=overwrite, resume=resume)
-    with opened as writer, bar as report_progress, ExitStack() as stack:
+    with opened as writer, bar as report_progress:
         stored = writer.metadata if writer else {}
         if evaluations is None:  # a resumed comparison keeps its number of evaluations
             evaluations = stored.get("identity", {}).get("evaluations")
-
-        # Validate and plan.
         plan = make_plan(
             problem,
             times,
@@ -338,46 +333,44 @@ def compare(
             target=target,
             stored=stored.get("asked", {}),
         )
-        backend = stack.enter_context(open_backend(on, address, threads))
-        if not force and not (writer and writer.resume):  # saved results cost nothing
-            check_cost(plan, backend)
+        options: dict[str, object] = {
+            "widen": max_grid_extensions,
+            "best": metric,
+            "window": plan.rule.window,
+            "target": None if target is None else np.ravel(target).tolist(),
+        }
+        with open_backend(on, address, threads) as backend:
+            if not force and not (writer and writer.resume):  # saved results cost nothing
+                check_cost(plan, backend)
+            return _run_plan(plan, backend, writer, options, report_progress, force)
 
-        # Simulate. The traces give the delays on which the default grids depend.
-        traces = simulate_traces(plan, force)
-        plan = plan.with_theory_stepsizes(traces)
-        origin = {"identity": plan.identity(), "asked": plan.requested()}
-        if writer:
-            options = {
-                "widen": max_grid_extensions,
-                "best": metric,
-                "window": plan.rule.window,
-                "target": None if target is None else np.ravel(target).tolist(),
-            }
-            digests = trace_digests(first_scenario_traces(traces))
-            writer.begin(origin["identity"], origin["asked"], digests, options)
 
-        # Replay and tune.
-        pool = ReplayPool(
-            plan.problems,
-            {recipe.label: recipe for recipe in plan.recipes},
-            traces,
-            plan.horizon,
-            backend.cores,
-            cached=writer.cached if writer else {},
-            on_result=writer.save_piece if writer else None,
-            progress=report_progress,
-            force=force,
-            remote=backend.remote_replay(plan.problems),
-        )
-        theory_inputs = LazyTheoryInputs(plan.scenario_inputs(), traces)
-        figures = _tune_and_draw(plan, pool, theory_inputs, writer, backend.slots)
-        if not pool.results:
-            raise KeyboardInterrupt  # no method had finished
+def _run_plan(
+    plan: ComparisonPlan,
+    backend: ReplayBackend,
+    writer: ComparisonWriter | None,
+    options: dict[str, object],
+    progress: Callable[[float], None] | None,
+    force: bool,
+) -> Comparison:
+    """Simulate, tune and summarize a validated comparison, and save it if there is a `writer`.
 
-        # Summarize, store and report.
-        comparison = Comparison(**vars(summarize(plan, pool, origin, theory_inputs)))
-        if writer and comparison.complete:
-            _store(comparison, writer, figures)
+    `options` holds the user's tuning options, under the keys with which they are saved.
+    """
+    traces = simulate_traces(plan, force)
+    plan = plan.with_theory_stepsizes(traces)  # default grids depend on the simulated delays
+    origin = {"identity": plan.identity(), "asked": plan.requested()}
+    if writer:
+        digests = trace_digests(first_scenario_traces(traces))
+        writer.begin(origin["identity"], origin["asked"], digests, options)
+    pool = backend.make_pool(plan, traces, writer, progress, force)
+    theory_inputs = LazyTheoryInputs(plan.scenario_inputs(), traces)
+    figures = _tune_and_draw(plan, pool, theory_inputs, writer, backend.slots)
+    if not pool.results:
+        raise KeyboardInterrupt  # no method had finished
+    comparison = Comparison(**vars(summarize(plan, pool, origin, theory_inputs)))
+    if writer and comparison.complete:
+        _store(comparison, writer, figures)
     return comparison
 
 
@@ -405,7 +398,7 @@ def _tune_and_draw(
 
 
 def _store(comparison: Comparison, writer: ComparisonWriter, figures: dict[str, bytes]) -> None:
-    """Write the final folder, with figures and report unless the caller writes its own."""
+    """Save a finished comparison, with its figures and report unless the caller writes its own."""
     from asgrad import report
 
     if writer.writes_report:

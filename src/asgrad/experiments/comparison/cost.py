@@ -15,7 +15,7 @@ from asgrad.engine.replay.prepared import resolve_dtype
 from asgrad.engine.simulation import simulate
 from asgrad.engine.simulation.simulate import expected_cost
 from asgrad.errors import AsgradError, pluralize, warn
-from asgrad.experiments.comparison.cluster import Backend
+from asgrad.experiments.comparison.cluster import ReplayBackend
 from asgrad.experiments.comparison.plan import ComparisonPlan
 from asgrad.gossip import Gossip
 from asgrad.methods import Pure
@@ -57,8 +57,8 @@ def check_size(n_recipes: int, n_scenarios: int, n_seeds: int, grid: np.ndarray 
         )
 
 
-class Cost(NamedTuple):
-    """The estimated size of a comparison or a sweep."""
+class ComparisonCost(NamedTuple):
+    """The estimated jobs, gradients, wall-clock seconds and memory of a comparison or a sweep."""
 
     jobs: float
     gradients: float
@@ -66,7 +66,7 @@ class Cost(NamedTuple):
     n_bytes: float
 
     def check(self, caller: str) -> None:
-        """Raise if this exceeds the available memory or two hours; warn above ten minutes."""
+        """Raise if the estimate exceeds the free memory or two hours; warn above ten minutes."""
         duration = _format_duration(self.seconds)
         estimate = f"about {self.jobs:.2g} jobs, {self.gradients:.2g} gradients, {duration}"
         check_memory(caller, estimate, self.n_bytes, _COST_HINT)
@@ -80,13 +80,13 @@ class Cost(NamedTuple):
             warn(text, stacklevel=4)
 
 
-def check_cost(plan: ComparisonPlan, backend: Backend) -> None:
+def check_cost(plan: ComparisonPlan, backend: ReplayBackend) -> None:
     """Raise if the comparison `plan` would take too much memory or time on `backend`."""
     if cost := estimate_cost(plan, backend):
         cost.check("compare")
 
 
-def estimate_cost(plan: ComparisonPlan, backend: Backend) -> Cost | None:
+def estimate_cost(plan: ComparisonPlan, backend: ReplayBackend) -> ComparisonCost | None:
     """Estimate the cost of the comparison `plan` on `backend`; None if a method never ends.
 
     The number of jobs is extrapolated from the start of each simulation, and the time per job from
@@ -105,11 +105,11 @@ def estimate_cost(plan: ComparisonPlan, backend: Backend) -> Cost | None:
     local_replays = 0 if backend.ray else backend.cores
     n_bytes = float(local_replays * max(_replay_bytes(plan, name) for name in plan.problems))
     all_jobs = gradients = seconds = 0.0
-    for panels in plan.trace_groups():
+    for scenarios in plan.trace_groups():
         costs = [
             expected_cost(
                 recipe,
-                plan.sized_times(panels[0], recipe),
+                plan.sized_times(scenarios[0], recipe),
                 n_workers=first.n_workers,
                 steps=plan.horizon.steps,
                 until_time=plan.horizon.until_time,
@@ -122,17 +122,17 @@ def estimate_cost(plan: ComparisonPlan, backend: Backend) -> Cost | None:
             return None
         all_jobs += jobs
         # An upper bound: some gradients of dropped and canceled jobs are never computed.
-        gradients += jobs * n_lanes * len(panels)
+        gradients += jobs * n_lanes * len(scenarios)
         seconds += n_seeds * sum(cost.seconds for cost in costs)
-        seconds += sum(_job_seconds(plan, name) * jobs for name in panels) / backend.cores
+        seconds += sum(_job_seconds(plan, name) * jobs for name in scenarios) / backend.cores
         n_bytes += n_seeds * sum(cost.n_bytes for cost in costs)
-    return Cost(all_jobs, gradients, seconds, n_bytes)
+    return ComparisonCost(all_jobs, gradients, seconds, n_bytes)
 
 
-def _replay_bytes(plan: ComparisonPlan, panel: str) -> int:
+def _replay_bytes(plan: ComparisonPlan, scenario: str) -> int:
     """Return the peak memory of one replay of a scenario at all its stepsizes."""
-    problem = plan.problems[panel]
-    n_lanes, dtype = plan.initial_grid(panel).size, resolve_dtype(problem, None)
+    problem = plan.problems[scenario]
+    n_lanes, dtype = plan.initial_grid(scenario).size, resolve_dtype(problem, None)
 
     def recipe_bytes(recipe: Recipe) -> int:
         """Return the memory that a replay of one recipe needs."""
@@ -148,18 +148,18 @@ def _replay_bytes(plan: ComparisonPlan, panel: str) -> int:
     return max(map(recipe_bytes, plan.recipes))
 
 
-def _job_seconds(plan: ComparisonPlan, panel: str) -> float:
+def _job_seconds(plan: ComparisonPlan, scenario: str) -> float:
     """Measure the seconds that one job's gradients take at all stepsizes of a scenario.
 
     A user-defined gradient may be slow, so the measurement starts with a single step.
     """
-    problem = plan.problems[panel]
+    problem = plan.problems[scenario]
     for steps, repeats in _TRIALS:
         trace = simulate(Pure(), Fixed(), n_workers=problem.n_workers, steps=steps)
         fastest = math.inf
         for _ in range(repeats):
             start = thread_clock()
-            replay(trace, problem, plan.initial_grid(panel), evaluations=0, threads=1)
+            replay(trace, problem, plan.initial_grid(scenario), evaluations=0, threads=1)
             fastest = min(fastest, thread_clock() - start)
         if fastest > _MEASURABLE:
             break

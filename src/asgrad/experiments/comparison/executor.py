@@ -30,18 +30,18 @@ def simulate_traces(plan: ComparisonPlan, force: bool) -> dict[Key, Trace]:
     `force` skips the simulator's cost check.
     """
     traces = {}
-    for panels in plan.trace_groups():
+    for scenarios in plan.trace_groups():
         for recipe, seed in product(plan.recipes, plan.seeds):
             trace = simulate(
                 recipe,
-                plan.sized_times(panels[0], recipe),
+                plan.sized_times(scenarios[0], recipe),
                 n_workers=plan.n_workers,
                 steps=plan.horizon.steps,
                 until_time=plan.horizon.until_time,
                 seed=seed,
                 force=force,
             )
-            traces.update({Key(panel, recipe.label, seed): trace for panel in panels})
+            traces.update({Key(scenario, recipe.label, seed): trace for scenario in scenarios})
     return traces
 
 
@@ -51,8 +51,8 @@ def first_scenario_traces(traces: Mapping[Key, Trace]) -> dict[tuple[str, int], 
     return {(key.method, key.seed): trace for key, trace in traces.items() if key.panel == first}
 
 
-class Piece(NamedTuple):
-    """The replay of one trace at a subset of the stepsizes."""
+class ReplayChunk(NamedTuple):
+    """One unit of work in a comparison: the replay of one trace at a subset of the stepsizes."""
 
     trace: Trace
     recipe: Recipe
@@ -60,38 +60,40 @@ class Piece(NamedTuple):
     stepsizes: np.ndarray
     horizon: Horizon
     force: bool
-    """Skip the memory check."""
+    """Whether to skip the check that the replay fits in memory."""
 
 
-RemoteReplay = Callable[[str, Piece, threading.Event], Result]
-"""Computes a piece of the named scenario in another process, unless the event is set first."""
+RemoteReplay = Callable[[str, ReplayChunk, threading.Event], Result]
+"""A function that runs a replay for the named scenario in another process, until the event is set.
+"""
 
 
-def replay_piece(
-    piece: Piece,
+def replay_chunk(
+    chunk: ReplayChunk,
     problem: Problem,
     shared: _SharedReplay | None = None,
     progress: Callable[[float], None] | None = None,
     stop: threading.Event | None = None,
 ) -> Result:
-    """Replay `piece` on this thread, with evaluations as its horizon specifies.
+    """Replay the trace of `chunk` at its stepsizes on this thread, and return the metrics.
 
-    `shared` holds the preparation for all pieces of the trace. The rest is passed to `replay`.
+    `shared` holds the preprocessed trace, which replays at other stepsizes reuse. `problem`,
+    `progress` and `stop` are passed to `replay`.
     """
-    steps, times = piece.horizon.moments(piece.trace)
+    steps, times = chunk.horizon.moments(chunk.trace)
     evaluated, inverse = np.unique(steps, return_inverse=True)
     shared = shared or _SharedReplay(1)
     result = replay(
-        piece.trace,
+        chunk.trace,
         problem,
-        piece.stepsizes,
-        seeds=piece.seed,
-        recipe=piece.recipe,
-        prepared=shared.get(lambda: prepare(piece.trace, problem, evaluated.tolist())),
+        chunk.stepsizes,
+        seeds=chunk.seed,
+        recipe=chunk.recipe,
+        prepared=shared.get(lambda: prepare(chunk.trace, problem, evaluated.tolist())),
         threads=1,
         progress=progress,
         stop=stop,
-        force=piece.force,
+        force=chunk.force,
     )
     repeated = {name: getattr(result, name)[inverse] for name in ("gradients", *MEASURES)}
     return dataclasses.replace(result, steps=steps, times=times, **repeated)
@@ -99,14 +101,14 @@ def replay_piece(
 
 @dataclass
 class _SharedReplay:
-    """The prepared replay of one trace, shared by all its stepsizes and freed after the last."""
+    """The preprocessed form of one trace, shared by its replays and freed after the last one."""
 
     n_left: int
     prepared: Prepared | None = None
     lock: threading.Lock = field(default_factory=threading.Lock)
 
     def get(self, make: Callable[[], Prepared]) -> Prepared:
-        """Return the prepared replay. The first caller builds it while the others wait."""
+        """Return the preprocessed trace. The first thread builds it with `make`; others wait."""
         with self.lock:
             if self.prepared is None:
                 self.prepared = make()
@@ -115,30 +117,32 @@ class _SharedReplay:
 
 @dataclass
 class ReplayPool:
-    """A thread pool that replays recipes in scenarios at the stepsizes it is given.
+    """A thread pool that replays the traces of a comparison at requested stepsizes.
+
+    The stepsizes of a trace are split into chunks, each of which is replayed by one thread.
 
     Parameters
     ----------
     problems : mapping of str to Problem
-        By scenario.
+        The problem of each scenario.
     recipes : mapping of str to Recipe
-        By label.
+        The recipes by label.
     traces : mapping of Key to Trace
-        Scenarios may share traces.
+        The traces by (scenario, method, seed). Scenarios may share traces.
     horizon : Horizon
-        When models are evaluated.
+        The run length, and when models are evaluated.
     threads : int
         Number of replays that are computed at the same time.
     cached : dict of Key to Result
         Saved results, which are not recomputed.
     on_result : callable, optional
-        Called with the key and result of each piece as soon as it ends.
+        Called with the key and result of each chunk as soon as it ends.
     progress : callable, optional
         Called with the fraction of the work done since the last call; the fractions sum to 1.
     force : bool
         Skip the memory check of each replay.
     remote : callable, optional
-        Computes the pieces elsewhere; the threads then only wait for it.
+        Computes the chunks in other processes; the threads then only wait for it.
     """
 
     problems: Mapping[str, Problem]
@@ -166,7 +170,11 @@ class ReplayPool:
 
     @contextmanager
     def running(self, slots: int | None = None) -> Iterator[None]:
-        """Run `slots` threads. Ctrl-C in the block keeps the finished results and is not raised."""
+        """Start `slots` threads for the duration of the block; by default `threads` of them.
+
+        Ctrl-C in the block is not raised. It keeps the finished results and sets `complete` to
+        False.
+        """
         with ThreadPoolExecutor(slots or self.threads) as self._executor:
             try:
                 yield
@@ -184,12 +192,15 @@ class ReplayPool:
                     future.cancel()
 
     def attach(self, executor: ThreadPoolExecutor, stop: threading.Event) -> None:
-        """Use threads that several pools share, instead of `running`. Setting `stop` ends them."""
+        """Run replays on the threads of `executor`, which several pools share, until `stop` is set.
+
+        This is the alternative to starting the pool's own threads with `running`.
+        """
         self._executor, self._stop = executor, stop
 
     @property
     def pending(self) -> list[Future[Result]]:
-        """The submitted pieces that have not been collected."""
+        """The futures of the submitted replays whose results have not been recorded yet."""
         return list(self._pending)
 
     def submit(self, pair: tuple[str, str], stepsizes: np.ndarray) -> bool:
@@ -197,16 +208,16 @@ class ReplayPool:
 
         Returns False if all were cached; the results are then available at once.
         """
-        pieces = list(self._pieces(pair, stepsizes))
-        self._n_open[pair] = len(pieces)
-        self._remaining_cost += sum(self._cost(key, part) for key, part in pieces)
-        for key, count in Counter(key for key, _ in pieces).items():
+        chunks = list(self._make_chunks(pair, stepsizes))
+        self._n_open[pair] = len(chunks)
+        self._remaining_cost += sum(self._estimate_cost(key, part) for key, part in chunks)
+        for key, count in Counter(key for key, _ in chunks).items():
             self._shared[key] = _SharedReplay(count)
-        for key, part in pieces:
+        for key, part in chunks:
             self._pending[self._executor.submit(self._replay, key, part)] = key
-        if not pieces:
+        if not chunks:
             self._has_full_grid.add(pair)
-        return bool(pieces)
+        return bool(chunks)
 
     def completed(self) -> Iterator[tuple[str, str]]:
         """Yield each (scenario, method) pair when its replays end; it may be submitted again."""
@@ -214,14 +225,17 @@ class ReplayPool:
             yield from self.collect(wait(self._pending, return_when=FIRST_COMPLETED).done)
 
     def collect(self, done: Iterable[Future[Result]]) -> Iterator[tuple[str, str]]:
-        """Record this pool's pieces among `done`, and yield the pairs that they complete."""
+        """Record this pool's results among the futures `done`.
+
+        Yields each (scenario, method) pair whose last pending replay was among them.
+        """
         for future in done:
             if future in self._pending and self._n_open[pair := self._collect(future)] == 0:
                 yield pair
 
-    def runs(self, panel: str, method: str) -> tuple[list[Result], list[Trace]]:
-        """Return the results and traces of `method` in the scenario `panel`, one per seed."""
-        keys = self._keys((panel, method))
+    def runs(self, scenario: str, method: str) -> tuple[list[Result], list[Trace]]:
+        """Return the results and traces of `method` in the scenario `scenario`, one per seed."""
+        keys = self._keys((scenario, method))
         return [self.results[key] for key in keys], [self.traces[key] for key in keys]
 
     def _collect(self, future: Future[Result]) -> tuple[str, str]:
@@ -235,7 +249,9 @@ class ReplayPool:
         return pair
 
     def _keep_common(self, pair: tuple[str, str]) -> None:
-        """After an interrupt, keep only the stepsizes of a pair that all seeds have finished."""
+        """After Ctrl-C, keep only the stepsizes of a (scenario, method) pair that all seeds
+        finished.
+        """
         keys = self._keys(pair)
         popped = [self.results.pop(key, None) for key in keys]
         if pair not in self._has_full_grid:  # a partial initial grid would bias the selection
@@ -249,10 +265,14 @@ class ReplayPool:
         """Return the keys of a (scenario, method) pair, one per seed."""
         return [key for key in self.traces if key[:2] == pair]
 
-    def _pieces(
+    def _make_chunks(
         self, pair: tuple[str, str], stepsizes: np.ndarray
     ) -> Iterable[tuple[Key, np.ndarray]]:
-        """Yield the pieces that must be computed; move cached stepsizes to `results` directly."""
+        """Yield the (key, stepsizes) chunks that remain to be replayed for a (scenario, method)
+        pair.
+
+        Stepsizes with saved results are added to `results` directly.
+        """
         for key in self._keys(pair):
             missing = stepsizes
             if key in self.cached:
@@ -264,7 +284,8 @@ class ReplayPool:
                     # Use the requested stepsizes, so that all seeds have identical values.
                     self._add(key, dataclasses.replace(lanes, stepsizes=stepsizes[is_cached]))
                 missing = stepsizes[~is_cached]
-            # Split enough to keep all threads busy, but not below the problem's lane batch.
+            # Split enough to keep all threads busy, but not below the number of stepsizes that the
+            # problem computes together efficiently.
             wanted = -(-4 * self.threads // len(self.traces))
             useful = -(-missing.size // self.problems[key.panel].lanes_at_once)
             for part in np.array_split(missing, max(1, min(wanted, useful))):
@@ -272,17 +293,17 @@ class ReplayPool:
                     yield key, part
 
     def _replay(self, key: Key, stepsizes: np.ndarray) -> Result:
-        """Replay one trace at some stepsizes, with evaluations as `horizon` specifies."""
+        """Replay the trace of `key` at `stepsizes`, locally or remotely, and report progress."""
         if self._stop.is_set():
             raise Interrupted
-        recipe, load = self.recipes[key.method], self._cost(key, stepsizes)
-        piece = Piece(self.traces[key], recipe, key.seed, stepsizes, self.horizon, self.force)
+        recipe, load = self.recipes[key.method], self._estimate_cost(key, stepsizes)
+        chunk = ReplayChunk(self.traces[key], recipe, key.seed, stepsizes, self.horizon, self.force)
         if self.remote:
-            result = self.remote(key.panel, piece, self._stop)
+            result = self.remote(key.panel, chunk, self._stop)
             self._report_progress(load)
             return result
-        return replay_piece(
-            piece,
+        return replay_chunk(
+            chunk,
             self.problems[key.panel],
             self._shared[key],
             lambda fraction: self._report_progress(fraction * load),
@@ -303,7 +324,7 @@ class ReplayPool:
         parts = [self.results[key], result] if key in self.results else [result]
         self.results[key] = join_lanes(parts)
 
-    def _cost(self, key: Key, stepsizes: np.ndarray) -> float:
+    def _estimate_cost(self, key: Key, stepsizes: np.ndarray) -> float:
         """Estimate the cost of replaying one trace at `stepsizes`, in gradient computations.
 
         One evaluation of the model counts as 20 gradients.
@@ -314,7 +335,7 @@ class ReplayPool:
         )
 
     def _report_progress(self, load: float) -> None:
-        """Report progress as a fraction of the remaining work, which may still grow."""
+        """Report that `load` gradients were computed, as a fraction of all work, which may grow."""
         if not self.progress:
             return
         with self._lock:

@@ -49,7 +49,7 @@ class ComparisonPlan:
     seeds: list[int]
     horizon: Horizon
     rule: SelectionRule
-    panels: list[Scenario]
+    scenarios: list[Scenario]
     """The scenarios, with only the targets that the user gave."""
     theory_stepsizes: Mapping[tuple[str, str], float] = field(default_factory=dict)
     """The theoretical stepsize by (scenario, method), set once the traces give the delays."""
@@ -61,8 +61,8 @@ class ComparisonPlan:
 
     def identity(self) -> dict[str, Any]:
         """Return the settings that must not change when the comparison is resumed."""
-        times = {panel: item.label for panel, item in self.times.items()}
-        times_differ = len({self._times_labels(panel) for panel in times}) > 1
+        times = {scenario: item.label for scenario, item in self.times.items()}
+        times_differ = len({self._times_labels(scenario) for scenario in times}) > 1
         return {
             "problems": {name: fingerprint(item) for name, item in self.problems.items()},
             "times": times if times_differ else next(iter(times.values())),
@@ -73,8 +73,8 @@ class ComparisonPlan:
                 for name, text in recipe.attributes.items()
             },
             **{
-                f"{name} in {panel}" if len(times) > 1 else name: text
-                for panel, item in self.times.items()
+                f"{name} in {scenario}" if len(times) > 1 else name: text
+                for scenario, item in self.times.items()
                 for name, text in fingerprint_attributes(item.things, remember=True).items()
             },
         }
@@ -90,22 +90,22 @@ class ComparisonPlan:
         }
 
     def trace_groups(self) -> list[list[str]]:
-        """Group the scenarios that can share traces."""
+        """Return the scenario names, grouped so that those with equal worker times share traces."""
         groups: dict[tuple[int, tuple[str, ...]], list[str]] = {}
-        for panel, times in self.times.items():
-            groups.setdefault((id(times), self._times_labels(panel)), []).append(panel)
+        for scenario, times in self.times.items():
+            groups.setdefault((id(times), self._times_labels(scenario)), []).append(scenario)
         return list(groups.values())
 
-    def _times_labels(self, panel: str) -> tuple[str, ...]:
-        """Return the label of a scenario's worker times per recipe; it depends on message sizes."""
-        return tuple(self.sized_times(panel, recipe).label for recipe in self.recipes)
+    def _times_labels(self, scenario: str) -> tuple[str, ...]:
+        """Return the spec string of a scenario's worker times for each recipe's message sizes."""
+        return tuple(self.sized_times(scenario, recipe).label for recipe in self.recipes)
 
-    def sized_times(self, panel: str, recipe: Recipe) -> AnyTimes:
-        """Return the worker times of scenario `panel` with the message sizes of `recipe` set."""
-        problem = self.problems[panel]
+    def sized_times(self, scenario: str, recipe: Recipe) -> AnyTimes:
+        """Return the worker times of scenario `scenario` with the message sizes of `recipe` set."""
+        problem = self.problems[scenario]
         itemsize = np.dtype(resolve_dtype(problem, None)).itemsize
         fitted = recipe.fitted(problem.dim, problem.shapes, problem.n_workers)
-        return self.times[panel].sized(fitted.code_bytes, problem.dim, itemsize)
+        return self.times[scenario].sized(fitted.code_bytes, problem.dim, itemsize)
 
     def scenario_inputs(self) -> dict[str, tuple[Problem, AnyTimes]]:
         """Return each scenario's problem, and its worker times for uncompressed messages."""
@@ -116,32 +116,33 @@ class ComparisonPlan:
         }
 
     def with_theory_stepsizes(self, traces: Mapping[Key, Trace]) -> ComparisonPlan:
-        """Return a copy with `theory_stepsizes` computed from `traces`, unless the grid is
-        explicit.
+        """Return a copy with the stepsize that each method's theorem prescribes for its trace.
+
+        `traces` give the delays. No stepsizes are computed if the user gave a grid.
         """
         stepsizes = {}
-        for panel, constants in self.constants.items() if self.user_grid is None else ():
+        for scenario, constants in self.constants.items() if self.user_grid is None else ():
             for recipe in self.recipes:
                 if isinstance(recipe.method, Gossip) and not self.all_constants:
                     # on slowly mixing graphs, the best stepsize is thousands of times larger
                     continue
                 with suppress(AsgradError):  # no theorem applies
-                    trace = traces[Key(panel, recipe.label, self.seeds[0])]
-                    stepsize = theoretical_stepsize(trace, constants, self.problems[panel].dim)
+                    trace = traces[Key(scenario, recipe.label, self.seeds[0])]
+                    stepsize = theoretical_stepsize(trace, constants, self.problems[scenario].dim)
                     if 0 < stepsize < math.inf:
-                        stepsizes[panel, recipe.label] = stepsize
+                        stepsizes[scenario, recipe.label] = stepsize
         return dataclasses.replace(self, theory_stepsizes=stepsizes)
 
-    def initial_grid(self, panel: str, recipe: Recipe | None = None) -> np.ndarray:
-        """Return the initial grid of `recipe` in scenario `panel`; without a recipe, around 1/L.
+    def initial_grid(self, scenario: str, recipe: Recipe | None = None) -> np.ndarray:
+        """Return the first stepsizes of `recipe` in `scenario`; without a recipe, around 1/L.
 
         A default grid is capped at the recipe's largest meaningful stepsize.
         """
         if self.user_grid is not None:
             return self.user_grid
-        smoothness = self.constants[panel].smoothness
+        smoothness = self.constants[scenario].smoothness
         label, largest = (recipe.label, recipe.largest_stepsize) if recipe else ("", math.inf)
-        middle = min(self.theory_stepsizes.get((panel, label), 1.0 / smoothness), largest)
+        middle = min(self.theory_stepsizes.get((scenario, label), 1.0 / smoothness), largest)
         if recipe and (typical := get_typical_stepsize(recipe)):  # independent of L
             middle, smoothness = typical, 1.0
         grid = np.append(grid_around(middle, smoothness), self.extra_stepsizes)

@@ -45,27 +45,29 @@ def summarize(
     theory_inputs : mapping of str to TheoryInputs
         By scenario.
     """
-    panels, cells, results = [], [], {}
-    for panel in plan.panels:
+    scenarios, cells, results = [], [], {}
+    for scenario in plan.scenarios:
         methods = [
             recipe.label
             for recipe in plan.recipes
-            if all(Key(panel.name, recipe.label, seed) in pool.results for seed in plan.seeds)
+            if all(Key(scenario.name, recipe.label, seed) in pool.results for seed in plan.seeds)
         ]
         if not methods:
             continue
-        if not panel.targets:
-            panel = with_default_target(plan, pool, panel, methods)
-        panels.append(panel)
+        if not scenario.targets:
+            scenario = with_default_target(plan, pool, scenario, methods)
+        scenarios.append(scenario)
         for method in methods:
-            best, _ = best_result(plan, pool, panel, method)
+            best, _ = best_result(plan, pool, scenario, method)
             for seed in plan.seeds:
-                key = Key(panel.name, method, seed)
+                key = Key(scenario.name, method, seed)
                 results[key] = result = pool.results[key]
-                cells += make_cells(panel, method, seed, result, pool.traces[key], best, plan.rule)
+                cells += make_cells(
+                    scenario, method, seed, result, pool.traces[key], best, plan.rule
+                )
     finished = {key[1:] for key in results}
     return ComparisonResult(
-        panels=panels,
+        panels=scenarios,
         cells=cells,
         results=results,
         traces={
@@ -73,7 +75,7 @@ def summarize(
         },
         rule=plan.rule,
         horizon=plan.horizon,
-        notes=_notes(plan, panels, pool.traces),
+        notes=_make_notes(plan, scenarios, pool.traces),
         origin=origin,
         complete=pool.complete,
         grounds=theory_inputs,
@@ -81,53 +83,61 @@ def summarize(
 
 
 def with_default_target(
-    plan: ComparisonPlan, pool: ReplayPool, panel: Scenario, methods: Sequence[str]
+    plan: ComparisonPlan, pool: ReplayPool, scenario: Scenario, methods: Sequence[str]
 ) -> Scenario:
-    """Set a target near the final value of tuned `sync`, or else of the best method."""
+    """Return `scenario` with a target near the final metric of tuned `sync`, or of the best method.
+
+    The results of `methods`, which are labels of recipes in `plan`, are read from `pool`.
+    """
     measure = plan.rule.judged
-    start = panel.start[measure.name]
-    finals = {method: best_result(plan, pool, panel, method)[1] for method in methods}
+    start = scenario.start[measure.name]
+    finals = {method: best_result(plan, pool, scenario, method)[1] for method in methods}
     finals = {k: value for k, value in finals.items() if has_improved(measure, start, value)}
     if not finals:
-        return dataclasses.replace(panel, target_source="none, because no method improved")
+        return dataclasses.replace(scenario, target_source="none, because no method improved")
     reference = (
         BASELINE if BASELINE in finals else min(finals, key=lambda k: measure.sign * finals[k])
     )
     return dataclasses.replace(
-        panel,
+        scenario,
         targets=[plan.rule.target(start, finals[reference])],
         target_source=f"near the final value of tuned {reference}",
     )
 
 
-def _notes(
-    plan: ComparisonPlan, panels: Sequence[Scenario], traces: Mapping[Key, Trace]
+def _make_notes(
+    plan: ComparisonPlan, scenarios: Sequence[Scenario], traces: Mapping[Key, Trace]
 ) -> list[str]:
     """Return sentences that explain how the results were obtained."""
     notes = [
         f"Horizon: {plan.horizon.words}.",
         plan.rule.sentence(len(plan.seeds)),
-        _grid_note(plan),
+        _describe_grid(plan),
     ]
-    for panel in panels:
-        name = f" ({panel.label})" if len(panels) > 1 else ""
-        if not math.isnan(panel.smoothness):
-            notes.append(f"L = {panel.smoothness:.4g}{name}: {panel.smoothness_source}.")
+    for scenario in scenarios:
+        name = f" ({scenario.label})" if len(scenarios) > 1 else ""
+        if not math.isnan(scenario.smoothness):
+            notes.append(f"L = {scenario.smoothness:.4g}{name}: {scenario.smoothness_source}.")
         if plan.all_constants:
             values = [
-                (r.label, plan.theory_stepsizes.get((panel.name, r.label))) for r in plan.recipes
+                (r.label, plan.theory_stepsizes.get((scenario.name, r.label))) for r in plan.recipes
             ]
             none = "none (grid centered on 1/L)"
             listed = "; ".join(f"{k} {f'{s:.4g}' if s else none}" for k, s in values)
             notes.append(f"Theoretical stepsizes{name}: {listed}.")
-        notes.append(f"Target{name}: {panel.target_source}.")
+        notes.append(f"Target{name}: {scenario.target_source}.")
     defaults = [
         f"{r.label} {text}" for r in plan.recipes if (text := r.method.defaults(plan.n_workers))
     ]
     if defaults:
         notes.append(f"Default parameters: {'; '.join(defaults)}.")
-    for route, describe in (("between workers", _peer_traffic), ("to the server", _server_traffic)):
-        traffic = [(panel.label, describe(plan, panel.name, traces)) for panel in panels]
+    for route, describe in (
+        ("between workers", _describe_peer_traffic),
+        ("to the server", _describe_server_traffic),
+    ):
+        traffic = [
+            (scenario.label, describe(plan, scenario.name, traces)) for scenario in scenarios
+        ]
         differs = len({text for _, text in traffic}) > 1
         for label, text in traffic:
             if text:
@@ -136,7 +146,7 @@ def _notes(
     return list(dict.fromkeys(notes))
 
 
-def _grid_note(plan: ComparisonPlan) -> str:
+def _describe_grid(plan: ComparisonPlan) -> str:
     """Describe the stepsize grid in one sentence."""
     if plan.user_grid is not None:
         grid = ", ".join(f"{s:.4g}" for s in plan.user_grid)
@@ -152,36 +162,38 @@ def _grid_note(plan: ComparisonPlan) -> str:
     return f"Grid: {grid}."
 
 
-def _peer_traffic(plan: ComparisonPlan, panel: str, traces: Mapping[Key, Trace]) -> str:
-    """Describe the encoded bytes that decentralized methods sent between workers."""
+def _describe_peer_traffic(plan: ComparisonPlan, scenario: str, traces: Mapping[Key, Trace]) -> str:
+    """Describe the bytes that each decentralized method sent between workers in a scenario."""
     parts = {}
     for recipe in plan.recipes:
-        counts = [traces[Key(panel, recipe.label, seed)].n_sent for seed in plan.seeds]
+        counts = [traces[Key(scenario, recipe.label, seed)].n_sent for seed in plan.seeds]
         if any(counts):
             # With a common model, workers exchange sums of payloads, which are dense.
             has_local_models = isinstance(recipe.method, Gossip) and recipe.method.own_models
             vector = _vector_bytes(
-                plan, panel, recipe if has_local_models else Recipe(recipe.method)
+                plan, scenario, recipe if has_local_models else Recipe(recipe.method)
             )
             parts[recipe.label] = format_bytes(vector * float(np.mean(counts)))
     return "; ".join(f"{label} {size}" for label, size in parts.items())
 
 
-def _server_traffic(plan: ComparisonPlan, panel: str, traces: Mapping[Key, Trace]) -> str:
+def _describe_server_traffic(
+    plan: ComparisonPlan, scenario: str, traces: Mapping[Key, Trace]
+) -> str:
     """Describe the bytes sent to the server; empty unless some recipe has an encoder."""
     server_recipes = [recipe for recipe in plan.recipes if not isinstance(recipe.method, Gossip)]
     parts = []
     for recipe in server_recipes if any(recipe.encoder for recipe in server_recipes) else ():
-        runs = [traces[Key(panel, recipe.label, seed)] for seed in plan.seeds]
+        runs = [traces[Key(scenario, recipe.label, seed)] for seed in plan.seeds]
         count = float(np.mean([run.summary.n_computed for run in runs]))
-        vector = _vector_bytes(plan, panel, recipe)
+        vector = _vector_bytes(plan, scenario, recipe)
         sizes = f"{format_bytes(vector)} per job, {format_bytes(vector * count)} in total"
         parts.append(f"{recipe.label} {sizes}")
     return "; ".join(parts)
 
 
-def _vector_bytes(plan: ComparisonPlan, panel: str, recipe: Recipe) -> float:
+def _vector_bytes(plan: ComparisonPlan, scenario: str, recipe: Recipe) -> float:
     """Return the size in bytes of one gradient of a scenario, as encoded by `recipe`."""
-    problem = plan.problems[panel]
+    problem = plan.problems[scenario]
     fitted = recipe.fitted(problem.dim, problem.shapes, problem.n_workers)
     return fitted.code_bytes(problem.dim, np.dtype(resolve_dtype(problem, None)).itemsize)

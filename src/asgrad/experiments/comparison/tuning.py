@@ -52,11 +52,14 @@ def tune_stepsizes(
 
 
 def start_search(plan: ComparisonPlan, pool: ReplayPool, finished: Mapping[Key, Result]) -> None:
-    """Submit the initial grid of every scenario and method, with the stepsizes of `finished`."""
-    for panel, recipe in product(plan.problems, plan.recipes):
-        pair = panel, recipe.label
+    """Queue the initial stepsize grid of every scenario and method of `plan` in `pool`.
+
+    The stepsizes of the saved results `finished` are added to the grids.
+    """
+    for scenario, recipe in product(plan.problems, plan.recipes):
+        pair = scenario, recipe.label
         stored = [result.stepsizes for key, result in finished.items() if key[:2] == pair]
-        _submit(plan, pool, pair, unite_stepsizes([*stored, plan.initial_grid(panel, recipe)]))
+        _submit(plan, pool, pair, unite_stepsizes([*stored, plan.initial_grid(scenario, recipe)]))
 
 
 def continue_search(
@@ -70,21 +73,24 @@ def continue_search(
 def _submit(
     plan: ComparisonPlan, pool: ReplayPool, pair: tuple[str, str], stepsizes: np.ndarray
 ) -> None:
-    """Submit `stepsizes`, and follow the search for as long as all its results are cached."""
+    """Queue the replays of a (scenario, method) pair at `stepsizes`.
+
+    While all results are already saved, the search moves on to the next stepsizes at once.
+    """
     while stepsizes.size and not pool.submit(pair, stepsizes):
         stepsizes = _next_stepsizes(plan, pool, *pair)
 
 
 def best_result(
-    plan: ComparisonPlan, pool: ReplayPool, panel: Scenario, method: str
+    plan: ComparisonPlan, pool: ReplayPool, scenario: Scenario, method: str
 ) -> tuple[int | None, float]:
-    """Return the index of the best stepsize of `method` in `panel`, and its final metric value.
+    """Return the index of the best stepsize of `method` in `scenario`, and its final metric value.
 
     The value is the median over seeds. If every stepsize diverged, the result is (None, NaN).
     """
-    results, traces = pool.runs(panel.name, method)
+    results, traces = pool.runs(scenario.name, method)
     rule = plan.rule
-    best = select_stepsize(results, traces, rule, panel.targets)
+    best = select_stepsize(results, traces, rule, scenario.targets)
     if best is None:
         return None, math.nan
     finals = [window_median(getattr(r, rule.measure), rule.window)[best] for r in results]
@@ -98,13 +104,13 @@ def _next_stepsizes(plan: ComparisonPlan, pool: ReplayPool, name: str, method: s
     extended downward if the smallest stepsize already barely changes the metric. Gaps in a default
     grid are filled with half and twice the best stepsize.
     """
-    panel = next(panel for panel in plan.panels if panel.name == name)
+    scenario = next(scenario for scenario in plan.scenarios if scenario.name == name)
     recipe = next(recipe for recipe in plan.recipes if recipe.label == method)
     initial = plan.initial_grid(name, recipe)
     grid = pool.results[Key(name, method, plan.seeds[0])].stepsizes
-    best, final = best_result(plan, pool, panel, method)
+    best, final = best_result(plan, pool, scenario, method)
     more = []
-    if best is None or (best == 0 and has_changed(panel.start[plan.rule.measure], final)):
+    if best is None or (best == 0 and has_changed(scenario.start[plan.rule.measure], final)):
         more += _extend(plan, grid, initial, -1)
     elif best == grid.size - 1:
         more += _extend(plan, grid, initial, 1)

@@ -125,7 +125,7 @@ def make_plan(
         seeds=seed_list,
         horizon=limits,
         rule=rule,
-        panels=[
+        scenarios=[
             _make_scenario(name, item, rule, target, user_grid is None, measured.get(name))
             for name, item in problems.items()
         ],
@@ -133,7 +133,7 @@ def make_plan(
 
 
 def _estimate_all(problems: Mapping[str, Problem]) -> dict[str, Constants]:
-    """Estimate smoothness, noise and other constants for each scenario, once per distinct problem."""
+    """Estimate each scenario's smoothness, noise and other constants, once per distinct problem."""
     by_id = {
         id(problem): estimate_constants(problem)
         for problem in {id(p): p for p in problems.values()}.values()

@@ -12,7 +12,7 @@ from asgrad.problems import Problem
 from asgrad.times import AnyTimes
 
 Arguments = Callable[[Point], dict[str, Any]]
-"""Returns the arguments of `compare` that describe the experiment, at a point."""
+"""A function that returns the problem, times, methods and tuning options at a sweep's point."""
 _FUNCTIONS = ("problem", "times", "methods")
 _SYNONYMS = {"workers": "n_workers", "n_workers": "workers", "batch_size": "batch"}
 
@@ -53,9 +53,10 @@ def bind_arguments(fixed: Mapping[str, Any], varied: Collection[str]) -> Argumen
 def _match_parameters(
     argument: str, function: Callable[..., object], names: Collection[str], free: Collection[str]
 ) -> dict[str, str]:
-    """Return the parameter of `function` for each of the varied `names` that it takes.
+    """Map each varied setting in `names` to the parameter of the user's `function` that takes it.
 
-    Its `**kwargs` take only the names in `free`, which are not options of `compare`.
+    A `**kwargs` parameter takes only the names in `free`, which are not options of `compare`.
+    `argument` is the argument of `sweep` that the function was passed as.
     """
     signature = inspect.signature(function)
     declared = signature.parameters

@@ -1,4 +1,8 @@
-"""Settings of `asgrad sweep`: those of `asgrad compare`, and a table `vary` of lists of them."""
+"""The configuration of `asgrad sweep`, read from a TOML file and command-line options.
+
+It has the settings of `asgrad compare`, plus a table `vary` with the values to try for each varied
+setting.
+"""
 
 from __future__ import annotations
 
@@ -19,7 +23,7 @@ from asgrad.recipes.parser import recipes_of
 SHORTHANDS = ("epochs", "momentum", "weight_decay")
 """Options that `compare` converts to other settings. A sweep converts them at each point."""
 PLACEMENT = ("out", "on", "address")
-"""Keys that say where a sweep runs. They are not stored."""
+"""The keys that give a sweep's output folder and backend. They are not saved in config.toml."""
 _LIMITS = {"steps", "until_time", "epochs"}
 _LISTS = ("methods", "stepsizes", "extra_stepsizes")  # a single value stands for a list of one
 _ALIASES = {"lr": "stepsizes", "n_workers": "workers"} | {v: k for k, v in STANDARD_NAMES.items()}
@@ -70,17 +74,19 @@ class SweepConfig:
             fixed["split"] = "dirichlet"
         for key in {"methods", "seeds"} - keys:  # stored, so that resuming can add to them
             fixed[key] = CompareConfig.model_fields[key].default
-        return cls(fixed, Grid.of(axes))
+        return cls(fixed, Grid.parse(axes))
 
     def extended(self, options: dict[str, Any], vary: Mapping[str, list[Any]]) -> SweepConfig:
-        """Return these settings with more values in `vary`, and more methods, seeds or stepsizes.
+        """Return the settings of a resumed sweep, with the additional values in `vary`.
 
-        Other `options` replace the stored values.
+        Methods, seeds and stepsizes in `options` are added to the saved ones. Other `options`
+        replace the
+        saved values.
         """
         _reject_fixed_and_varied(options, self.grid.axes)
         added = _read_axes(vary, None)
         axes = {n: added.get(n, {}) | self.grid.axes.get(n, {}) for n in self.grid.axes | added}
-        grid = Grid.of(axes).extending(self.grid.labels, ())
+        grid = Grid.parse(axes).extending(self.grid.labels, ())
         old = self.fixed
         new = old | {key: _resolve(key, value, None) for key, value in options.items()}
         if "methods" in options:
@@ -97,7 +103,10 @@ class SweepConfig:
         return SweepConfig({key: value for key, value in new.items() if value is not None}, grid)
 
     def to_dict(self) -> dict[str, Any]:
-        """Return the contents of config.toml. Values that differ from their labels keep them."""
+        """Return the contents of the sweep's config.toml.
+
+        A varied setting is a list of values, or a table from labels to values if the two differ.
+        """
         vary = {
             name: list(axis.values())
             if all(make_label(name, value) == key for key, value in axis.items())
@@ -107,7 +116,8 @@ class SweepConfig:
         return {key: v for key, v in self.fixed.items() if key not in PLACEMENT} | {"vary": vary}
 
     def point_configs(self) -> dict[tuple[Label, ...], tuple[CompareConfig, dict[str, Any]]]:
-        """Return the configuration and the `SHORTHANDS` of every point, by its labels.
+        """Return, by the labels of each point, its `compare` configuration and its `SHORTHANDS`
+        options.
 
         A setting is omitted where it does not apply, such as `alpha` with other splits than
         "dirichlet". It must apply to some point, unless it has its default value.
@@ -139,7 +149,12 @@ class SweepConfig:
     def _read_point(
         self, point: Point
     ) -> tuple[CompareConfig, dict[str, Any], dict[str, AsgradError]]:
-        """Return a point's configuration, its shorthands, and the errors of the omitted keys."""
+        """Return a point's `compare` configuration, its `SHORTHANDS` options, and the omitted
+        settings.
+
+        A setting that does not apply to the point is omitted, and returned with the error that says
+        why.
+        """
         values = {key: value for key, value in self.fixed.items() if key not in PLACEMENT}
         for name, value in point.values.items():
             key = get_field(name)
@@ -163,19 +178,22 @@ def _read_file(path: Path) -> tuple[dict[str, Any], dict[str, Any]]:
     vary = values.pop("vary", {})
     if not isinstance(vary, dict):
         raise AsgradError(f"{path}: vary must be a table, as in vary.workers = [2, 4, 8].")
-    own = {key: values.pop(key) for key in (*SHORTHANDS, *PLACEMENT) if key in values}
-    for key in own.keys() & PLACEMENT:
-        if not isinstance(own[key], str):
-            raise AsgradError(f"{path}: {key} must be a string, got {own[key]!r}.")
+    sweep_only = {key: values.pop(key) for key in (*SHORTHANDS, *PLACEMENT) if key in values}
+    for key in sweep_only.keys() & PLACEMENT:
+        if not isinstance(sweep_only[key], str):
+            raise AsgradError(f"{path}: {key} must be a string, got {sweep_only[key]!r}.")
     fields = CompareConfig.select_fields(path, values)
-    fixed = own | {key: _resolve(key, value, path) for key, value in fields.items()}
+    fixed = sweep_only | {key: _resolve(key, value, path) for key, value in fields.items()}
     axes = _read_axes(vary, path)
     _reject_fixed_and_varied(fixed, axes)
     return fixed, axes
 
 
 def _read_axes(vary: Mapping[str, Any], path: Path | None) -> dict[str, Any]:
-    """Return the varied values by standard name and label. Labels keep paths as written."""
+    """Parse the table `vary` into {setting: {label: value}}, with absolute paths in the values.
+
+    Labels keep paths as the user wrote them. `path` is the configuration file, if any.
+    """
     axes = {}
     for name, values in vary.items():
         key = get_field(name)
@@ -183,7 +201,7 @@ def _read_axes(vary: Mapping[str, Any], path: Path | None) -> dict[str, Any]:
             raise AsgradError(f"sweep: vary names {name} twice; remove one.")
         if key in _LISTS and isinstance(values, list):
             values = [v[0] if isinstance(v, list) and len(v) == 1 else v for v in values]
-        (axis,) = Grid.of({name: values}).axes.values()
+        (axis,) = Grid.parse({name: values}).axes.values()
         axes[name] = {
             make_label(name, value) if label == str(value) else label: _resolve(key, value, path)
             for label, value in axis.items()
@@ -192,7 +210,10 @@ def _read_axes(vary: Mapping[str, Any], path: Path | None) -> dict[str, Any]:
 
 
 def _resolve(key: str, value: Any, path: Path | None) -> Any:
-    """Return the `value` of `key` with absolute paths. Relative ones start from the file `path`."""
+    """Return the `value` of the setting `key` with all paths in it made absolute.
+
+    Relative paths start from the folder of the configuration file `path`, or else the current one.
+    """
     folder = path.absolute().parent if path else Path.cwd()
     if key in FILE_KEYS and (path or (isinstance(value, str) and Path(value).exists())):
         return resolve_path(path or Path("options"), key, value)
@@ -202,7 +223,7 @@ def _resolve(key: str, value: Any, path: Path | None) -> Any:
 
 
 def _reject_fixed_and_varied(fixed: Mapping[str, Any], axes: Mapping[str, Any]) -> None:
-    """Raise if a setting is in both mappings."""
+    """Raise if a setting has both a fixed value and a list of values to vary."""
     for name in axes:
         if get_field(name) in fixed:
             raise AsgradError(
@@ -211,12 +232,12 @@ def _reject_fixed_and_varied(fixed: Mapping[str, Any], axes: Mapping[str, Any]) 
 
 
 def _display_name(key: str) -> str:
-    """Return the standard name of a configuration key."""
+    """Return the name that users see for a configuration key, which may be an older name."""
     return STANDARD_NAMES.get(key, key)
 
 
 def _list_seeds(seeds: int | list[int]) -> list[int]:
-    """Return a number of seeds as a list."""
+    """Return the seeds as a list; a count n stands for 0, ..., n − 1."""
     return seeds if isinstance(seeds, list) else list(range(seeds))
 
 

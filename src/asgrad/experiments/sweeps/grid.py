@@ -1,4 +1,4 @@
-"""The varied settings of a sweep, and its points."""
+"""The grid of a sweep: its varied settings, and their combinations, which are called points."""
 
 from __future__ import annotations
 
@@ -22,14 +22,18 @@ _EXAMPLE = "vary={'workers': [2, 4, 8]} (--vary workers=2,4,8)"
 
 @dataclass(frozen=True, eq=False)
 class Point:
-    """One combination of the varied settings: their labels, and the values that they stand for."""
+    """One combination of a sweep's varied settings, for which one comparison is run.
+
+    `settings` maps each setting's name to the label shown in tables, and `values` to the value
+    itself.
+    """
 
     settings: dict[str, Label]
     values: dict[str, Any]
 
     @contextmanager
     def named_in_errors(self) -> Iterator[None]:
-        """Attribute an `AsgradError` in the block to this point of the sweep."""
+        """Append this point's settings to the message of any `AsgradError` raised in the block."""
         try:
             yield
         except AsgradError as error:
@@ -43,13 +47,16 @@ class Point:
 
 @dataclass(frozen=True)
 class Grid:
-    """The values of each varied setting, by label. Labels appear in tables and folder names."""
+    """The varied settings of a sweep, each with its values by label.
+
+    A label is the number or string that stands for a value in tables and folder names.
+    """
 
     axes: dict[str, dict[Label, Any]]
 
     @classmethod
-    def of(cls, vary: object) -> Grid:
-        """Validate the argument `vary` of `sweep`."""
+    def parse(cls, vary: object) -> Grid:
+        """Validate the argument `vary` of `sweep` and return the grid that it describes."""
         if not isinstance(vary, Mapping) or not all(isinstance(name, str) for name in vary):
             raise ArgumentTypeError(
                 f"sweep: vary must map names to values, as in {_EXAMPLE}, got {short_repr(vary)}."
@@ -72,12 +79,12 @@ class Grid:
 
     @property
     def labels(self) -> dict[str, list[Label]]:
-        """The labels of each setting."""
+        """The labels of all values of each varied setting, by the setting's name."""
         return {name: list(axis) for name, axis in self.axes.items()}
 
     @property
     def opaque(self) -> list[str]:
-        """The settings whose values cannot be restored from their labels."""
+        """The settings whose values, such as problems, cannot be restored from saved labels."""
         return [
             name
             for name, axis in self.axes.items()
@@ -85,13 +92,13 @@ class Grid:
         ]
 
     def describe_size(self) -> str:
-        """Return the number of points and of each setting's values, in one line."""
+        """Return one line that states the number of points and how many values each setting has."""
         sizes = [f"{pluralize(len(axis), 'value')} of {name}" for name, axis in self.axes.items()]
         count = math.prod(map(len, self.axes.values()))
         return f"sweep: {pluralize(count, 'point')} ({' × '.join(sizes)})"
 
     def points(self) -> list[Point]:
-        """Return all combinations; the last setting changes fastest."""
+        """Return all combinations of the settings' values; the last setting changes fastest."""
         return [
             Point(
                 dict(zip(self.axes, labels, strict=True)),
@@ -101,7 +108,12 @@ class Grid:
         ]
 
     def extending(self, labels: Mapping[str, list[Label]], opaque: Iterable[str]) -> Grid:
-        """Return this grid merged into that of a stored sweep, given its `labels` and `opaque`."""
+        """Return the union of this grid and that of a resumed sweep.
+
+        `labels` lists the saved labels of each setting. `opaque` names the settings whose values
+        cannot
+        be restored from their labels, and must therefore be in this grid again.
+        """
         if new := sorted(self.axes.keys() - labels.keys()):
             raise AsgradError(
                 f"sweep: a resumed sweep can get new values of {', '.join(labels)}, but cannot "
@@ -164,7 +176,7 @@ def _label_values(name: str, values: Any) -> dict[Label, Any]:
 
 
 def _sort_numbers(axis: dict[Label, Any]) -> dict[Label, Any]:
-    """Return `axis` in increasing order if all its labels are numbers, and otherwise unchanged."""
+    """Sort a setting's values by label if all labels are numbers; otherwise keep their order."""
     if any(isinstance(key, str) for key in axis):
         return axis
     return {key: axis[key] for key in sorted(axis, key=float)}

@@ -16,8 +16,8 @@ from asgrad._runs.sweep_folder import SweepWriter
 from asgrad._utils.system import available_memory
 from asgrad.engine.simulation import simulate
 from asgrad.errors import AsgradError, pluralize
-from asgrad.experiments.comparison.cluster import Backend
-from asgrad.experiments.comparison.cost import Cost, estimate_cost
+from asgrad.experiments.comparison.cluster import ReplayBackend
+from asgrad.experiments.comparison.cost import ComparisonCost, estimate_cost
 from asgrad.experiments.comparison.executor import first_scenario_traces, simulate_traces
 from asgrad.experiments.comparison.initial_grid import GRID_SIZE
 from asgrad.experiments.comparison.plan import ComparisonPlan
@@ -60,16 +60,18 @@ class SweepPlan:
     starts: list[float] = field(default_factory=list)
     """The initial value of the metric in every scenario of every point."""
     notes: dict[str, None] = field(default_factory=dict)
-    """An ordered set of sentences on choices that were made automatically."""
+    """Sentences that tell the user about automatic choices. The dict serves as an ordered set."""
     _sizes: list[tuple[int, int, int, int]] = field(default_factory=list)
     _identities: dict[Point, dict[str, Any]] = field(default_factory=dict)
     _plans: dict[Point, ComparisonPlan] = field(default_factory=dict)
 
     def validate(self, writer: SweepWriter | None, force: bool) -> None:
-        """Plan every point, and check it against its stored results in `writer`.
+        """Plan the comparison of every point, and check that it matches the results saved in
+        `writer`.
 
-        Plans hold their problems, so they are kept only while memory is plentiful. `force` skips
-        the simulator's cost check.
+        Plans hold their problems, so they are cached only while memory is plentiful. `force` skips
+        the
+        simulator's cost check.
         """
         self.points = self.grid.points()
         reserve = (1 - _CACHE_SHARE) * available_memory()
@@ -84,15 +86,20 @@ class SweepPlan:
                     digests = partial(_simulate_digests, plan, force)
                     writer.check_point(point.settings, self._identities[point], digests)
             self.notes |= dict.fromkeys(n for item in plan.problems.values() for n in item.notes)
-            self.targets.add(tuple(plan.panels[0].targets))
-            self.starts += [panel.start[plan.rule.measure] for panel in plan.panels]
+            self.targets.add(tuple(plan.scenarios[0].targets))
+            self.starts += [scenario.start[plan.rule.measure] for scenario in plan.scenarios]
             n_stepsizes = GRID_SIZE if plan.user_grid is None else plan.user_grid.size
-            self._sizes.append((len(plan.panels), len(plan.recipes), len(plan.seeds), n_stepsizes))
+            self._sizes.append(
+                (len(plan.scenarios), len(plan.recipes), len(plan.seeds), n_stepsizes)
+            )
             if available_memory() >= reserve:
                 self._plans[point] = plan
 
     def get(self, point: Point, *, release: bool = False) -> tuple[ComparisonPlan, dict[str, Any]]:
-        """Return the plan of `point` and its identity. With `release`, the plan is not kept."""
+        """Return the comparison plan of `point`, and the settings that must match on resuming.
+
+        A plan that is not cached is built again. With `release`, it is removed from the cache.
+        """
         identity = self._identities[point]
         if point in self._plans:
             return (self._plans.pop(point) if release else self._plans[point]), identity
@@ -131,7 +138,10 @@ class SweepPlan:
         }
 
     def describe_size(self, n_stored: int) -> str:
-        """Return the size of the points in one line; `n_stored` points have saved results."""
+        """Return one line with the numbers of scenarios, methods, seeds and stepsizes per point.
+
+        `n_stored` is the number of points that have saved results.
+        """
         sizes = np.array(self._sizes)
         factors = [
             pluralize(int(high), noun) if low == high else f"{low} to {high} {noun}s"
@@ -143,7 +153,7 @@ class SweepPlan:
         reused = f"; saved results of {pluralize(n_stored, 'point')} are reused" if n_stored else ""
         return f"each point: {' × '.join(factors)}; {runs} in all, before grid refinement{reused}"
 
-    def check_cost(self, points: Sequence[Point], backend: Backend) -> None:
+    def check_cost(self, points: Sequence[Point], backend: ReplayBackend) -> None:
         """Raise if `points` would take too much time or memory, judging by a few of them."""
         costs = []
         for index in np.unique(np.linspace(0, len(points) - 1, _COST_SAMPLES).astype(int)):
@@ -151,10 +161,16 @@ class SweepPlan:
                 costs.append(estimate_cost(self.get(points[index])[0], backend))
         if known := [cost for cost in costs if cost]:
             jobs, gradients, seconds, _ = len(points) * np.mean(known, axis=0)
-            Cost(jobs, gradients, seconds, max(cost.n_bytes for cost in known)).check("sweep")
+            ComparisonCost(jobs, gradients, seconds, max(cost.n_bytes for cost in known)).check(
+                "sweep"
+            )
 
     def _make_plan(self, point: Point) -> ComparisonPlan:
-        """Build the problems of `point` and return its plan, with the selection rule of sweeps."""
+        """Build the problems of `point` and return the plan of its comparison.
+
+        Stepsizes are selected by the sustained time to target, unless the user gave a metric but no
+        target.
+        """
         given = self.get_arguments(point)
         plan = make_plan(
             given["problem"],
@@ -174,7 +190,7 @@ class SweepPlan:
         return dataclasses.replace(plan, rule=rule)
 
     def _resized(self, times: Any, problem: Any) -> AnyTimes | dict[str, AnyTimes]:
-        """Return the worker times, or those of each scenario, for the workers of `problem`."""
+        """Return the worker times, or those of each scenario, sized for `problem`'s workers."""
         given = problem.values() if isinstance(problem, Mapping) else [problem]
         problems = [item for item in given if isinstance(item, Problem)]
         owners = max((item.owner_names for item in problems), key=len, default=())
@@ -200,9 +216,9 @@ class SweepPlan:
                 f"{self.rule.measure} and {plan.rule.measure}; pass metric='loss' (--metric loss)."
             )
         limit = plan.horizon.until_time
-        for panels in plan.trace_groups():
+        for scenarios in plan.trace_groups():
             for recipe in plan.recipes:
-                times = plan.sized_times(panels[0], recipe)
+                times = plan.sized_times(scenarios[0], recipe)
                 simulate(recipe, times, n_workers=plan.n_workers, steps=1, until_time=limit)
 
 

@@ -12,21 +12,17 @@ from asgrad._runs.keys import BASELINE, Key
 from asgrad._runs.sweep_folder import SweepWriter
 from asgrad.engine.replay import Result
 from asgrad.errors import AsgradError
-from asgrad.experiments.comparison.cluster import Backend
+from asgrad.experiments.comparison.cluster import ReplayBackend
 from asgrad.experiments.comparison.comparison import Comparison
-from asgrad.experiments.comparison.executor import (
-    ReplayPool,
-    first_scenario_traces,
-    simulate_traces,
-)
+from asgrad.experiments.comparison.executor import first_scenario_traces, simulate_traces
 from asgrad.experiments.comparison.plan import ComparisonPlan
 from asgrad.experiments.comparison.summary import summarize, with_default_target
 from asgrad.experiments.sweeps.grid import Point
 from asgrad.experiments.sweeps.planning import SweepPlan
-from asgrad.experiments.sweeps.scheduler import Job, tune_points
+from asgrad.experiments.sweeps.scheduler import PointSearch, tune_points
 
 _SOURCE = "shared by all points of the sweep: the easiest of their default targets"
-_MAX_PILOT_SHARE = 0.8  # of the progress bar; later, its replays are reused
+_MAX_PILOT_SHARE = 0.8  # largest part of the progress bar for finding the target
 
 
 @dataclass
@@ -37,7 +33,7 @@ class SweepRunner:
     ----------
     plan : SweepPlan
         The validated sweep.
-    backend : Backend
+    backend : ReplayBackend
         Computes the replays.
     writer : SweepWriter or None
         Saves each replay and each finished point.
@@ -48,7 +44,7 @@ class SweepRunner:
     """
 
     plan: SweepPlan
-    backend: Backend
+    backend: ReplayBackend
     writer: SweepWriter | None
     progress: Callable[[float], None] | None
     force: bool
@@ -58,9 +54,10 @@ class SweepRunner:
     _share_left: float = 1.0
 
     def find_target(self) -> float | None:
-        """Return the easiest default target of any point, or None if no method improves.
+        """Choose the shared target: the easiest that `compare` would set at any point of the sweep.
 
-        Default targets come from tuned `sync` where possible, so it is tried alone first.
+        Returns None if no method improves the metric. Default targets come from tuned `sync` where
+        possible, so it is tried alone first.
         """
         sign = self.plan.rule.judged.sign
         limit = min(sign * start for start in self.plan.starts)
@@ -80,52 +77,54 @@ class SweepRunner:
     def tune(self, target: float | None) -> None:
         """Tune all points and add them to `finished`. Those without a target get `target`."""
 
-        def start(point: Point, stack: ExitStack) -> Job:
+        def start(point: Point, stack: ExitStack) -> PointSearch:
             plan, identity = self.plan.get(point, release=True)
-            if target is not None and not plan.panels[0].targets:
-                panels = [
-                    dataclasses.replace(panel, targets=[target], target_source=_SOURCE)
-                    for panel in plan.panels
+            if target is not None and not plan.scenarios[0].targets:
+                scenarios = [
+                    dataclasses.replace(scenario, targets=[target], target_source=_SOURCE)
+                    for scenario in plan.scenarios
                 ]
-                plan = dataclasses.replace(plan, panels=panels)
+                plan = dataclasses.replace(plan, scenarios=scenarios)
             return self._start(point, plan, identity, stack, self._share_left)
 
-        def finish(job: Job) -> None:
-            comparison = summarize(job.plan, job.pool, job.origin, {})
+        def finish(search: PointSearch) -> None:
+            comparison = summarize(search.plan, search.pool, search.origin, {})
             results = _without_models(comparison.results)
             comparison = dataclasses.replace(comparison, results=results)
-            if job.writer:
-                folder = job.writer.finish(comparison, lambda figures: None)
-                recipes = {recipe.label: recipe for recipe in job.plan.recipes}
+            if search.writer:
+                folder = search.writer.finish(comparison, lambda figures: None)
+                recipes = {recipe.label: recipe for recipe in search.plan.recipes}
                 traces = StoredTraces(folder, list(comparison.traces), recipes)
                 comparison = dataclasses.replace(comparison, traces=traces)  # frees the memory
-            self.finished[job.point] = Comparison(**vars(comparison))
-            self._complete_progress(job.point, self._share_left)
+            self.finished[search.point] = Comparison(**vars(comparison))
+            self._complete_progress(search.point, self._share_left)
 
         tune_points(self.plan.points, start, finish, self.backend)
 
     def _default_targets(self, only_baseline: bool, share: float) -> list[float]:
-        """Tune the points for their final values and return the targets that `compare` would set.
+        """Tune every point for its final metric value; return the targets that `compare` would set.
 
-        This reports `share` of the remaining progress.
+        With `only_baseline`, only `sync` is run. This fills `share` of the remaining progress bar.
         """
         targets: list[float] = []
         share *= self._share_left
 
-        def start(point: Point, stack: ExitStack) -> Job:
+        def start(point: Point, stack: ExitStack) -> PointSearch:
             plan, identity = self.plan.get(point)
             baseline = [r for r in plan.recipes if only_baseline and r.label == BASELINE]
             rule = dataclasses.replace(plan.rule, best=plan.rule.measure)
             plan = dataclasses.replace(plan, recipes=baseline or plan.recipes, rule=rule)
             return self._start(point, plan, identity, stack, share)
 
-        def finish(job: Job) -> None:
-            methods = [recipe.label for recipe in job.plan.recipes]
-            for panel in job.plan.panels:
-                targets.extend(with_default_target(job.plan, job.pool, panel, methods).targets)
-            if not job.writer:
-                self._cached[job.point] = _without_models(job.pool.results)
-            self._complete_progress(job.point, share)
+        def finish(search: PointSearch) -> None:
+            methods = [recipe.label for recipe in search.plan.recipes]
+            for scenario in search.plan.scenarios:
+                targets.extend(
+                    with_default_target(search.plan, search.pool, scenario, methods).targets
+                )
+            if not search.writer:
+                self._cached[search.point] = _without_models(search.pool.results)
+            self._complete_progress(search.point, share)
 
         tune_points(self.plan.points, start, finish, self.backend)
         self._share_left -= share
@@ -138,8 +137,10 @@ class SweepRunner:
         identity: dict[str, object],
         stack: ExitStack,
         share: float,
-    ) -> Job:
-        """Simulate the traces of a point, open its folder, and return its job."""
+    ) -> PointSearch:
+        """Simulate the traces of a point, open its folder, and return the state of its stepsize
+        search.
+        """
         traces = simulate_traces(plan, self.force)
         plan = plan.with_theory_stepsizes(traces)
         writer = None
@@ -154,22 +155,14 @@ class SweepRunner:
             if self.progress:
                 self.progress(fraction * share / len(self.plan.points))
 
-        pool = ReplayPool(
-            plan.problems,
-            {recipe.label: recipe for recipe in plan.recipes},
-            traces,
-            plan.horizon,
-            self.backend.cores,
-            cached=writer.cached if writer else self._cached.pop(point, {}),
-            on_result=writer.save_piece if writer else None,
-            progress=advance,
-            force=self.force,
-            remote=self.backend.remote_replay(plan.problems),
+        pool = self.backend.make_pool(plan, traces, writer, advance, self.force)
+        pool.cached |= self._cached.pop(point, {})
+        return PointSearch(
+            point, plan, pool, {"identity": identity, "asked": plan.requested()}, writer
         )
-        return Job(point, plan, pool, {"identity": identity, "asked": plan.requested()}, writer)
 
     def _complete_progress(self, point: Point, share: float) -> None:
-        """Report the part of a finished point that its replays did not, because it was saved."""
+        """Advance the progress bar over the replays of a finished point that were already saved."""
         rest = max(1.0 - sum(self._reported.pop(point)), 0.0)
         if self.progress:
             self.progress(rest * share / len(self.plan.points))

@@ -14,20 +14,23 @@ from dataclasses import dataclass
 from typing import Any
 
 from asgrad._runs.compare_folder import ComparisonWriter
-from asgrad.experiments.comparison.cluster import Backend
+from asgrad.experiments.comparison.cluster import ReplayBackend
 from asgrad.experiments.comparison.executor import ReplayPool
 from asgrad.experiments.comparison.plan import ComparisonPlan
 from asgrad.experiments.comparison.tuning import continue_search, start_search
 from asgrad.experiments.sweeps.grid import Point
 from asgrad.problems.base import CompiledProblem
 
-_QUEUED_PER_SLOT = 2
+_QUEUED_PER_SLOT = 2  # another point starts while fewer replays per thread are queued
 _MAX_OPEN = 64  # points in progress; each holds its problems, its traces and a lock file
 
 
 @dataclass(eq=False)
-class Job:
-    """A point that is being tuned. `origin` identifies its comparison on resuming."""
+class PointSearch:
+    """The stepsize search in progress at one point of a sweep.
+
+    `origin` holds the settings that identify the point's comparison on resuming.
+    """
 
     point: Point
     plan: ComparisonPlan
@@ -37,16 +40,21 @@ class Job:
 
     @property
     def is_exclusive(self) -> bool:
-        """Whether it runs Python code here, which may use global state such as torch's seed."""
+        """Whether no other point may start until this one has finished.
+
+        That is so if its problems run Python code in this process, which may use global state such
+        as
+        PyTorch's seed.
+        """
         compiled = all(isinstance(item, CompiledProblem) for item in self.plan.problems.values())
         return not (compiled or self.pool.remote)
 
 
 def tune_points(
     points: Iterable[Point],
-    start: Callable[[Point, ExitStack], Job],
-    finish: Callable[[Job], None],
-    backend: Backend,
+    start: Callable[[Point, ExitStack], PointSearch],
+    finish: Callable[[PointSearch], None],
+    backend: ReplayBackend,
 ) -> None:
     """Run the stepsize search of all `points` on `backend`.
 
@@ -55,43 +63,45 @@ def tune_points(
     points : iterable of Point
         They start in this order, and may finish in another.
     start : callable
-        Returns the job of a point, and registers its resources with the given stack.
+        Returns the `PointSearch` of a point, and registers its resources with the given stack.
     finish : callable
-        Called with each job when its search ends, before its resources are released.
-    backend : Backend
+        Called with each search when it ends, before its resources are released.
+    backend : ReplayBackend
         Computes the replays.
     """
     waiting: Iterator[Point] = iter(points)
-    active: dict[Job, ExitStack] = {}
+    active: dict[PointSearch, ExitStack] = {}
     stop, executor = threading.Event(), ThreadPoolExecutor(backend.slots)
 
     def has_capacity() -> bool:
-        is_short = sum(len(job.pool.pending) for job in active) < _QUEUED_PER_SLOT * backend.slots
-        return is_short and len(active) < _MAX_OPEN and not any(j.is_exclusive for j in active)
+        is_short = (
+            sum(len(search.pool.pending) for search in active) < _QUEUED_PER_SLOT * backend.slots
+        )
+        return is_short and len(active) < _MAX_OPEN and not any(s.is_exclusive for s in active)
 
-    def finish_if_done(job: Job) -> None:
-        if not job.pool.pending:
-            with active.pop(job), job.point.named_in_errors():
-                finish(job)
+    def finish_if_done(search: PointSearch) -> None:
+        if not search.pool.pending:
+            with active.pop(search), search.point.named_in_errors():
+                finish(search)
 
     try:
         while True:
             while has_capacity() and (point := next(waiting, None)):
                 with ExitStack() as stack, point.named_in_errors():
-                    job = start(point, stack)
-                    active[job] = stack.pop_all()
-                    job.pool.attach(executor, stop)
+                    search = start(point, stack)
+                    active[search] = stack.pop_all()
+                    search.pool.attach(executor, stop)
                     # Saved stepsizes do not join the grid: results must not depend on history.
-                    start_search(job.plan, job.pool, {})
-                finish_if_done(job)
+                    start_search(search.plan, search.pool, {})
+                finish_if_done(search)
             if not active:
                 return
-            pending = [future for job in active for future in job.pool.pending]
+            pending = [future for search in active for future in search.pool.pending]
             done = wait(pending, return_when=FIRST_COMPLETED).done
-            for job in list(active):
-                with job.point.named_in_errors():
-                    continue_search(job.plan, job.pool, job.pool.collect(done))
-                finish_if_done(job)
+            for search in list(active):
+                with search.point.named_in_errors():
+                    continue_search(search.plan, search.pool, search.pool.collect(done))
+                finish_if_done(search)
     finally:
         stop.set()
         executor.shutdown(cancel_futures=True)

@@ -14,9 +14,10 @@ from asgrad import report
 from asgrad._runs.sweep_folder import SweepWriter, load_sweep, open_sweep
 from asgrad._runs.sweep_result import SweepPoint, SweepResult
 from asgrad._utils.progress import Progress, progress_context
-from asgrad.errors import AsgradError, check_flag, check_path, pluralize
+from asgrad.errors import AsgradError, check_path, pluralize
 from asgrad.experiments.comparison.cluster import check_backend, open_backend
 from asgrad.experiments.comparison.comparison import Comparison
+from asgrad.experiments.comparison.validation import check_run_flags
 from asgrad.experiments.sweeps.arguments import bind_arguments
 from asgrad.experiments.sweeps.grid import Grid
 from asgrad.experiments.sweeps.planning import SweepPlan
@@ -35,7 +36,8 @@ _MERGED_WITH = {
     "stepsizes": {"stepsizes", "extra_stepsizes"},
     "extra": {"stepsizes", "extra_stepsizes"},
 }
-"""The arguments with which each stored setting is merged on resuming, unless one is varied."""
+"""For each saved setting, the arguments that extend it on resuming, unless one of them is varied.
+"""
 
 
 @dataclass(frozen=True, eq=False, repr=False)
@@ -190,10 +192,7 @@ def sweep(
     <Sweep of 2 points over workers; print it>
     """
     bar = progress_context("sweep", "sweeping", progress)
-    for name, flag in {"overwrite": overwrite, "resume": resume, "force": force}.items():
-        check_flag("sweep", name, flag)
-    if resume and out is None:
-        raise AsgradError("sweep: resume=True requires out, the folder of the run to resume.")
+    check_run_flags("sweep", out, overwrite=overwrite, resume=resume, force=force)
     fixed = {
         "problem": problem, "times": times, "methods": methods, "seeds": seeds, "steps": steps,
         "until_time": until_time, "evaluations": evaluations, "metric": metric, "window": window,
@@ -210,7 +209,7 @@ def sweep(
             print(line, file=sys.stderr, flush=True)
 
     with opened as writer:
-        grid, merged = Grid.of(vary), {}
+        grid, merged = Grid.parse(vary), {}
         if writer and writer.stored:
             grid = grid.extending(writer.stored["vary"], writer.stored["opaque"])
             # A function's methods differ between points, so those of one point are not merged.
@@ -227,17 +226,20 @@ def sweep(
 def run_sweep(
     plan: SweepPlan,
     writer: SweepWriter | None,
-    place: tuple[str, str | None, int | None],
+    placement: tuple[str, str | None, int | None],
     announce: Callable[[str], None],
     bar: AbstractContextManager[Callable[[float], None] | None],
     force: bool,
 ) -> Sweep:
-    """Validate, run and store a sweep.
+    """Validate and run the sweep `plan`, and save it if there is a `writer`.
 
-    `place` holds the arguments `on`, `address` and `threads`. `announce` receives the lines that
-    state the size and the notes, and `bar` yields the progress callback.
+    `placement` holds the arguments `on`, `address` and `threads` of `sweep`. `announce` is called
+    with
+    each line of text about the sweep's size and automatic choices. `bar` yields the progress
+    callback,
+    and `force` skips the cost checks.
     """
-    check_backend("sweep", *place)
+    check_backend("sweep", *placement)
     announce(plan.grid.describe_size())
     plan.validate(writer, force)
     new = [p for p in plan.points if not (writer and writer.stored_folder(p.settings))]
@@ -247,7 +249,7 @@ def run_sweep(
     stored = writer.stored if writer else {}
     default = stored.get("target") if stored.get("measure") == plan.rule.measure else None
     target = plan.get_target(default)
-    with open_backend(*place) as backend, bar as progress:
+    with open_backend(*placement) as backend, bar as progress:
         if new and not force:
             plan.check_cost(new, backend)
         if writer:

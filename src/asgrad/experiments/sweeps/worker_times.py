@@ -1,4 +1,4 @@
-"""Adapting measured or listed worker times to the number of workers of a point."""
+"""Adapting measured or listed worker times to the number of workers that a sweep asks for."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from asgrad.times.measured import Measured
 
 @dataclass(frozen=True)
 class _Repeated(Measured):
-    """`count` workers, of which worker i has the times of worker i mod m of m measured ones."""
+    """Measured times of m workers, repeated for `count` workers: worker i has those of i mod m."""
 
     times: Measured
     count: int
@@ -42,10 +42,13 @@ class _Repeated(Measured):
 def resize_times(times: AnyTimes, n_workers: int, owners: Sequence[str] = ()) -> AnyTimes:
     """Return `times` for `n_workers` workers: the first of those it lists, repeated if needed.
 
+    `owners` names the parties that hold the data, such as hospitals, if each is one worker.
+
     Raises
     ------
     AsgradError
-        If this would give one of the data's `owners`, which `times` names, another's times.
+        If `times` lists one of the `owners` by name, because resizing could give it another's
+        times.
     """
     if known_workers(times) in (None, n_workers):
         return times

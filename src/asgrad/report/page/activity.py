@@ -16,7 +16,7 @@ from asgrad.trace import JobStatus, Trace
 SENDING, OFFLINE = len(JobStatus), len(JobStatus) + 1
 """Additional worker states, numbered after the values of `JobStatus`."""
 _N_STATES = len(JobStatus) + 2
-_MAX_WORKERS = 40  # more rows would not be sanitize_name
+_MAX_WORKERS = 40  # more rows would not be legible
 _CHUNK = 1 << 20  # jobs processed at once, to bound memory use
 
 
@@ -31,7 +31,7 @@ class JobWindow:
     begin: float
     end: float
     row: np.ndarray
-    """Index into the selected workers."""
+    """The chart row of each job's worker."""
     state: np.ndarray
     """The job's status, or `OFFLINE`."""
     start: np.ndarray
@@ -46,7 +46,10 @@ class JobWindow:
 
 @dataclass(frozen=True, eq=False)
 class Activity:
-    """The activity of the selected workers. Arrays have one row per selected worker."""
+    """The summary of how workers spent their time in one run, for the Gantt and per-worker charts.
+
+    Arrays have one row per worker that is shown.
+    """
 
     workers: list[str]
     """Worker names."""
@@ -94,16 +97,14 @@ def summarize_activity(trace: Trace, workers: np.ndarray, n_bins: int, n_jobs: i
     for rows in _chunks(trace.n_jobs):
         start = trace.jobs.start_time[rows]
         selected = np.flatnonzero((row_of_worker[trace.jobs.worker[rows]] >= 0) & ~np.isnan(start))
-        row, status = (
-            row_of_worker[trace.jobs.worker[rows][selected]],
-            trace.jobs.fate[rows][selected],
-        )
+        worker, status = trace.jobs.worker[rows][selected], trace.jobs.fate[rows][selected]
+        row = row_of_worker[worker]
         finish, stop = (times[selected] for times in _end_times(trace, rows))
         seconds.add(status.astype(np.int64), row, start[selected], finish)
         sent = np.flatnonzero(stop > finish)
         seconds.add(np.full(sent.size, SENDING), row[sent], finish[sent], stop[sent])
-        n_started += np.bincount(trace.jobs.worker[rows][selected], minlength=trace.n_workers)
-    absences = _absences(trace, row_of_worker)
+        n_started += np.bincount(worker, minlength=trace.n_workers)
+    absences = _offline_periods(trace, row_of_worker)
     seconds.add(np.full(absences[0].size, OFFLINE), *absences)
     summary = trace.summary
     longest = np.full(trace.n_workers, -1, np.int64)
@@ -118,7 +119,7 @@ def summarize_activity(trace: Trace, workers: np.ndarray, n_bins: int, n_jobs: i
         n_workers=trace.n_workers,
         end_time=end_time,
         shares=seconds.shares(),
-        windows=_windows(trace, row_of_worker, n_jobs),
+        windows=_choose_windows(trace, row_of_worker, n_jobs),
         n_jobs=n_started[workers],
         idle=summary.idle_times[workers] / end_time,
         mean_delay=summary.worker_delays[workers],
@@ -137,7 +138,11 @@ class _TimeBins:
         self._open = np.zeros(self._partial.size, np.int64)
 
     def add(self, state: np.ndarray, row: np.ndarray, begin: np.ndarray, end: np.ndarray) -> None:
-        """Add intervals, each as a unit step up at `begin` and a unit step down at `end`."""
+        """Add the time intervals from `begin` to `end`, each with its `state` and worker `row`.
+
+        An interval counts as +1 from its beginning on and −1 from its end on, so long ones cost no
+        more.
+        """
         _, n_rows, n_bins = self._shape
         for times, sign in ((begin, 1), (end, -1)):
             times = np.minimum(times, self._end)
@@ -148,7 +153,7 @@ class _TimeBins:
             self._open += sign * np.bincount(index, minlength=self._partial.size)
 
     def shares(self) -> np.ndarray:
-        """Return the fraction of each bin that the intervals cover."""
+        """Return the fraction of each time bin that is covered, by state, worker row and bin."""
         opened = self._open.reshape(self._shape)
         before = np.cumsum(opened, axis=2) - opened
         shares: np.ndarray = self._partial.reshape(self._shape) / self._width + before
@@ -168,18 +173,22 @@ def _end_times(trace: Trace, rows: slice | np.ndarray) -> tuple[np.ndarray, np.n
     return np.where(np.isnan(finish), stop, np.minimum(finish, stop)), stop
 
 
-def _absences(trace: Trace, row_of_worker: np.ndarray) -> tuple[np.ndarray, np.ndarray, np.ndarray]:
-    """Return the row, start and end of each offline period of the selected workers."""
+def _offline_periods(
+    trace: Trace, row_of_worker: np.ndarray
+) -> tuple[np.ndarray, np.ndarray, np.ndarray]:
+    """Return the chart row, start and end of each offline period of the workers that are shown."""
     absences = trace.absences
     selected = np.flatnonzero(row_of_worker[absences.worker] >= 0)
-    return_time = np.where(np.isnan(absences.end_time), trace.header.end_time, absences.end_time)[
-        selected
-    ]
-    return row_of_worker[absences.worker[selected]], absences.begin_time[selected], return_time
+    ends = np.where(np.isnan(absences.end_time), trace.header.end_time, absences.end_time)
+    return row_of_worker[absences.worker[selected]], absences.begin_time[selected], ends[selected]
 
 
-def _windows(trace: Trace, row_of_worker: np.ndarray, n_jobs: int) -> list[JobWindow]:
-    """Return one window for a short run; otherwise windows at its start, longest delay and end."""
+def _choose_windows(trace: Trace, row_of_worker: np.ndarray, n_jobs: int) -> list[JobWindow]:
+    """Choose the time windows in which the Gantt chart shows individual jobs.
+
+    A short run has a single window. Otherwise there are three of about `n_jobs` jobs: at the start,
+    around the longest delay and at the end.
+    """
     jobs, end = trace.jobs, trace.header.end_time or 1.0
     selected = np.concatenate(
         [
@@ -192,7 +201,7 @@ def _windows(trace: Trace, row_of_worker: np.ndarray, n_jobs: int) -> list[JobWi
         or [np.zeros(0, np.int64)]
     )
     if selected.size <= 3 * n_jobs:
-        return [_window("whole run", trace, row_of_worker, selected, 0.0, end)]
+        return [_make_window("whole run", trace, row_of_worker, selected, 0.0, end)]
     starts = jobs.start_time[selected]
     first, last = np.partition(starts, (n_jobs, starts.size - n_jobs))[[n_jobs, -n_jobs]]
     spans = [("first jobs", 0.0, float(first)), ("last jobs", float(last), end)]
@@ -205,11 +214,12 @@ def _windows(trace: Trace, row_of_worker: np.ndarray, n_jobs: int) -> list[JobWi
         around = np.partition(starts, (low, low + n_jobs - 1))[[low, low + n_jobs - 1]]
         spans.insert(1, ("longest delay", float(around[0]), float(around[1])))
     return [
-        _window(name, trace, row_of_worker, selected, begin, stop) for name, begin, stop in spans
+        _make_window(name, trace, row_of_worker, selected, begin, stop)
+        for name, begin, stop in spans
     ]
 
 
-def _window(
+def _make_window(
     name: str,
     trace: Trace,
     row_of_worker: np.ndarray,
@@ -223,7 +233,7 @@ def _window(
     _, stop = _end_times(trace, rows)
     rows = rows[stop > begin]
     finish, stop = _end_times(trace, rows)
-    absences = _absences(trace, row_of_worker)
+    absences = _offline_periods(trace, row_of_worker)
     overlaps = (absences[1] < end) & (absences[2] > begin)
     offline_row, offline_begin, offline_end = (column[overlaps] for column in absences)
     first = trace.first_steps[rows]

@@ -1,8 +1,8 @@
-"""Building blocks of report sections and their HTML rendering.
+"""Building blocks of the HTML report's sections, and their rendering.
 
-A chart has one view per combination of its section's switches. For accessibility, each view has a
-table with the same data. Figures are Plotly dictionaries without text or grid colors, which the
-page's theme adds.
+A section may have switches, controls that select for example the metric or the axis. A chart has
+one view per combination of their values. For accessibility, each view has a table with the same
+data. Figures are Plotly dictionaries without text or grid colors, which the page's theme adds.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ _PROSE_LENGTH = 30  # characters; longer cells are treated as prose and may wrap
 
 @dataclass(frozen=True)
 class Switch:
-    """A control that selects between the views of a section's charts."""
+    """A group of radio buttons, or a drop-down list, that selects what a section's charts show."""
 
     name: str
     words: str
@@ -43,7 +43,7 @@ class HtmlTable:
 
 @dataclass(frozen=True)
 class ChartView:
-    """One state of a chart: a figure and its data table."""
+    """One variant of a chart, such as the loss by time: a figure and a table of the same data."""
 
     alt: str
     """Alternative text for screen readers."""
@@ -54,7 +54,7 @@ class ChartView:
 
 @dataclass(frozen=True)
 class Chart:
-    """A chart with one or more views."""
+    """A chart of the HTML report, with one variant (view) per setting of its section's switches."""
 
     title: str
     views: Mapping[str, ChartView]
@@ -67,7 +67,7 @@ class Chart:
 
 @dataclass(frozen=True)
 class Section:
-    """A section of the report."""
+    """A section of the HTML report: a title, paragraphs, controls, charts and a legend."""
 
     title: str
     text: Sequence[str] = ()
@@ -82,16 +82,18 @@ class Section:
     def render(self, name: str) -> str:
         """Return the section as HTML. `name` is its anchor and the prefix of its element IDs."""
         text = "".join(f"<p>{escape(paragraph)}</p>" for paragraph in self.text)
-        switches = "".join(_switch(switch, f"{name}-{switch.name}") for switch in self.switches)
+        switches = "".join(
+            _render_switch(switch, f"{name}-{switch.name}") for switch in self.switches
+        )
         controls = f'<div class="controls">{switches}</div>' if switches else ""
-        charts = "".join(_chart(chart, f"{name}-{i}") for i, chart in enumerate(self.charts))
+        charts = "".join(_render_chart(chart, f"{name}-{i}") for i, chart in enumerate(self.charts))
         return (
             f'<section id="{name}"><h2>{escape(self.title)}</h2>{text}{controls}'
-            f'{_legend(self.legend)}<div class="charts">{charts}</div>{self.html}</section>'
+            f'{_render_legend(self.legend)}<div class="charts">{charts}</div>{self.html}</section>'
         )
 
 
-def _switch(switch: Switch, name: str) -> str:
+def _render_switch(switch: Switch, name: str) -> str:
     """Return a switch as radio buttons, or as a drop-down list if it has more than four options."""
     words, options = escape(switch.words), list(switch.options.items())
     if len(options) > 4:
@@ -108,14 +110,14 @@ def _switch(switch: Switch, name: str) -> str:
     return f'<fieldset class="switch"><legend>{words}</legend>{buttons}</fieldset>'
 
 
-def _legend(legend: Mapping[str, Mapping[str, Any]]) -> str:
+def _render_legend(legend: Mapping[str, Mapping[str, Any]]) -> str:
     """Return a legend with one toggle button per method."""
     if len(legend) < 2:
         return ""
     buttons = "".join(
         f'<button type="button" aria-pressed="true" data-method="{escape(method)}">'
         f'<svg width="34" height="10" aria-hidden="true"><line x1="1" x2="33" y1="5" y2="5" '
-        f'stroke="{_stroke(line["color"])}" stroke-width="2.5" '
+        f'stroke="{_css_color(line["color"])}" stroke-width="2.5" '
         f'stroke-dasharray="{"" if line["dash"] == "solid" else line["dash"].replace("px", "")}"/>'
         f"</svg>{escape(method_name(method))}</button>"
         for method, line in legend.items()
@@ -123,12 +125,12 @@ def _legend(legend: Mapping[str, Mapping[str, Any]]) -> str:
     return f'<div class="legend" role="group" aria-label="methods shown">{buttons}</div>'
 
 
-def _stroke(color: str) -> str:
+def _css_color(color: str) -> str:
     """Return a CSS color. Black becomes the text color, which is light in the dark theme."""
     return "currentColor" if color == "#000000" else color
 
 
-def _chart(chart: Chart, name: str) -> str:
+def _render_chart(chart: Chart, name: str) -> str:
     """Return a chart as HTML: its caption, its plot container and its data tables."""
     tables = "".join(
         f'<div data-view="{escape(key)}"{" hidden" if i else ""}>'
@@ -164,6 +166,11 @@ def render_table(name: str, table: HtmlTable) -> str:
         f'<div class="table" tabindex="0" role="region" aria-label="{escape(name)}: table">'
         f"<table><thead><tr>{head}</tr></thead><tbody>{body}</tbody></table></div>"
     )
+
+
+def render_titled_table(kind: str, title: str, table: HtmlTable) -> str:
+    """Return `table` as HTML below the heading `title`. Screen readers also announce its `kind`."""
+    return f"<h3>{escape(title)}</h3>{render_table(kind + title, table)}"
 
 
 def format_number(value: float, form: str = ".3g") -> str:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -51,7 +51,8 @@ class ScenarioCurves:
     trace. Empty for a comparison without theory inputs.
     """
     theory: TheoryInputs | None
-    """The theory inputs; None if the run did not store them."""
+    """The problem constants and worker speeds that bounds need; None if the run did not store them.
+    """
 
 
 @dataclass(frozen=True)
@@ -79,19 +80,22 @@ class ReportContext:
 
     @property
     def worker_notes(self) -> list[str]:
-        """A note if only the first scenario's worker times are shown; otherwise empty."""
-        if not isinstance(self.run, ComparisonResult) or len(self.run.traced) == len(
-            self.run.panels
-        ):
+        """A sentence for the reader if only the first scenario's workers are shown; otherwise
+        empty.
+        """
+        run = self.run
+        if not isinstance(run, ComparisonResult) or len(run.traced) == len(run.panels):
             return []
         return [
-            f"Only the workers of {self.run.panels[0].label} are shown; the other scenarios have "
+            f"Only the workers of {run.panels[0].label} are shown; the other scenarios have "
             "different worker times."
         ]
 
     @classmethod
-    def of(cls, run: Run, folder: Path | None) -> ReportContext:
-        """Build the context of a run. `folder` is None if the run is not saved."""
+    def from_run(cls, run: Run, folder: Path | None) -> ReportContext:
+        """Extract the curves, worker activity and styles of `run`; `folder` is None if it is
+        unsaved.
+        """
         inputs: TheoryInputs | None = None
         if isinstance(run, StoredTraining):
             stored = run.metadata.get("grounds")
@@ -112,21 +116,11 @@ class ReportContext:
             curves = _comparison_curves(run)
             # Load the traces one at a time, because together they may not fit into memory.
             traces = ((method, run.traces[method, first[method]]) for method in methods)
-        recipes: dict[str, Any] = {}
-        activities = _activities(_record_recipes(traces, recipes), len(methods))
+        activities, recipes = _read_traces(traces, len(methods))
         styles = plotly_styles(methods)
-        paper = PaperResults.of(folder)
+        paper = PaperResults.read(folder)
         title = paper.title if paper else title
         return cls(run, title, curves, activities, styles, folder, paper, recipes)
-
-
-def _record_recipes(
-    traces: Iterable[tuple[str, Trace]], recipes: dict[str, Any]
-) -> Iterator[tuple[str, Trace]]:
-    """Yield the traces, and store the recipe of each in `recipes`."""
-    for method, trace in traces:
-        recipes[method] = method if trace.recipe is None else trace.recipe
-        yield method, trace
 
 
 def plotly_styles(methods: list[str]) -> dict[str, dict[str, str]]:
@@ -141,16 +135,22 @@ def _plotly_line(color: str, linestyle: Any) -> dict[str, str]:
     return {"color": color, "dash": dash}
 
 
-def _activities(traces: Iterable[tuple[str, Trace]], n_traces: int) -> dict[str, Activity]:
-    """Return the worker activity of each method, for the same selection of workers."""
-    activities: dict[str, Activity] = {}
+def _read_traces(
+    traces: Iterable[tuple[str, Trace]], n_traces: int
+) -> tuple[dict[str, Activity], dict[str, Any]]:
+    """Return the worker activity and the recipe of each method, from (method, trace) pairs.
+
+    All methods show the same selection of workers.
+    """
+    activities, recipes = {}, {}
     workers: np.ndarray | None = None
     for method, trace in traces:
+        recipes[method] = method if trace.recipe is None else trace.recipe
         workers = select_workers(trace) if workers is None else workers
         n_bins = int(_TOTAL_BINS / max(workers.size, 1) / n_traces)
         n_bins = min(max(1 << max(n_bins, 1).bit_length() - 1, 256), 8192)
         activities[method] = summarize_activity(trace, workers, n_bins, max(_JOBS // n_traces, 100))
-    return activities
+    return activities, recipes
 
 
 def _comparison_curves(run: ComparisonResult) -> list[ScenarioCurves]:
@@ -233,9 +233,5 @@ def _training_curves(run: TrainingResult, inputs: TheoryInputs | None) -> list[S
     method = run.trace.header.recipe
     problem = run.settings["problem"]  # empty without checkpoints
     title = with_settings(str(problem.get("class", "Model")), problem)
-    traces = {method: run.trace}
-    return [
-        ScenarioCurves(
-            title, {method: [result]}, {method: run.stepsize}, measure, [], traces, inputs
-        )
-    ]
+    runs, stepsizes = {method: [result]}, {method: run.stepsize}
+    return [ScenarioCurves(title, runs, stepsizes, measure, [], {method: run.trace}, inputs)]

@@ -119,7 +119,7 @@ def _write(run: Run | SweepResult, folder: Path | None, target: Path) -> None:
             title = f"Sweep over {' and '.join(run.varied)}"
             text = _render_document(title, folder, *sweep_sections(run, folder))
         else:
-            text = render_page(ReportContext.of(run, folder))
+            text = render_page(ReportContext.from_run(run, folder))
         # File paths in the text may contain surrogates, which UTF-8 cannot encode.
         write_text(target, text.encode("utf-8", "replace").decode())
     except OSError as error:
@@ -173,15 +173,15 @@ def _render_document(
 {body}
 </main>
 <footer>{_LICENSE}</footer>
-<script type="text/plain" id="figures">{_compress(_figures(sections))}</script>
-<script type="text/plain" id="library">{_library()}</script>
+<script type="text/plain" id="figures">{_compress(_serialize_figures(sections))}</script>
+<script type="text/plain" id="library">{_load_plotly()}</script>
 <script>{"".join(map(_read_asset, ("gantt.js", "zoom.js", "download.js", "page.js")))}</script>
 </body>
 </html>
 """
 
 
-def _figures(sections: dict[str, Section]) -> str:
+def _serialize_figures(sections: dict[str, Section]) -> str:
     """Return the figures of all charts as JSON, keyed by element ID."""
     figures = {
         f"{name}-{i}": {key: {"alt": view.alt, **view.figure} for key, view in chart.views.items()}
@@ -192,12 +192,12 @@ def _figures(sections: dict[str, Section]) -> str:
 
 
 def _compress(text: str) -> str:
-    """Compress and Base64-encode a string, at a low level because the run waits for it."""
+    """Compress and Base64-encode a string. Compression is light, because the run waits for it."""
     return base64.b64encode(zlib.compress(text.encode(), 3)).decode()
 
 
 @lru_cache(maxsize=1)
-def _library() -> str:
+def _load_plotly() -> str:
     """Return plotly.js, compressed."""
     from plotly.offline import get_plotlyjs
 

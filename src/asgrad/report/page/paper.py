@@ -18,7 +18,7 @@ from asgrad.errors import AsgradError, describe_error
 
 @dataclass(frozen=True)
 class PaperResults:
-    """The files that `asgrad paper` saves in addition to a comparison."""
+    """The verdicts, settings and command of a paper reproduction, as shown in its HTML report."""
 
     title: str
     command: str
@@ -28,7 +28,7 @@ class PaperResults:
     """One sentence per claim, preceded by a count if there are several claims."""
 
     @classmethod
-    def of(cls, folder: Path | None) -> PaperResults | None:
+    def read(cls, folder: Path | None) -> PaperResults | None:
         """Read the results from a run's folder; return None if it is not a paper reproduction."""
         if folder is None or not (folder / VERDICTS).is_file():
             return None

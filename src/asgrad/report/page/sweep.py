@@ -5,18 +5,15 @@ from __future__ import annotations
 import math
 from collections.abc import Sequence
 from dataclasses import replace
-from html import escape
 from pathlib import Path
 from typing import Any
 
 import numpy as np
 
-from asgrad._runs.folder import CONFIG, quoted
+from asgrad._runs.folder import CONFIG
 from asgrad._runs.selection import MEASURES
 from asgrad._runs.sweep_result import SweepResult
-from asgrad._utils.registry import command_prefix
-from asgrad._utils.terminal import mask_controls
-from asgrad.report.excerpt import Excerpt, setting_text
+from asgrad.report.excerpt import MethodSelection, setting_text
 from asgrad.report.labels import capitalize
 from asgrad.report.page.components import (
     Chart,
@@ -30,52 +27,51 @@ from asgrad.report.page.components import (
     round_values,
 )
 from asgrad.report.page.context import plotly_styles
-from asgrad.report.page.sections.settings import config_text
+from asgrad.report.page.sections.settings import config_command, config_text, make_rerun_section
 from asgrad.report.paper_tables import outcome_text, sweep_remarks, sweep_table
-from asgrad.report.sweep_panels import MAX_PANELS, Series, SweepPanels, miss_label
+from asgrad.report.sweep_panels import MAX_PANELS, Series, SweepLayout, miss_label
 
 _SYMBOLS = ("circle", "square", "triangle-up", "diamond", "triangle-down", "cross", "x", "star")
 
 
 def sweep_sections(sweep: SweepResult, folder: Path | None) -> tuple[list[str], list[Section]]:
     """Return the summary paragraphs and the sections of `sweep`, which is saved in `folder`."""
-    excerpt = Excerpt.of("report", sweep)
-    table = sweep_table(excerpt)
+    selection = MethodSelection.from_run("report", sweep)
+    table = sweep_table(selection)
     results = render_table("Results", HtmlTable(table.header, table.rows))
     sections = [
-        _charts(excerpt),
+        _make_chart_section(selection),
         Section("Results", [table.caption], html=results),
-        _stepsizes(excerpt, table.header),
+        _make_stepsize_section(selection, table.header),
     ]
     if folder is not None and (folder / CONFIG).is_file():
-        out = folder.with_name(f"{folder.name}-again")
-        command = f"{command_prefix()} sweep {quoted(folder / CONFIG)} --out {quoted(out)}"
-        html = (
-            f"<h3>Command to repeat this run</h3><pre tabindex='0'>{escape(mask_controls(command))}"
-            f"</pre><h3>Configuration</h3><pre tabindex='0'>{escape(config_text(folder))}</pre>"
-        )
-        sections.append(Section("Settings", html=html))
-    return sweep_remarks(sweep, excerpt), sections
+        sections.append(make_rerun_section(config_command("sweep", folder), config_text(folder)))
+    return sweep_remarks(sweep, selection), sections
 
 
-def _charts(excerpt: Excerpt) -> Section:
-    """Return a chart per panel, with a switch between the time to target and the final metrics."""
-    start = excerpt.outcomes[0].scenario.start
+def _make_chart_section(selection: MethodSelection) -> Section:
+    """Return the section with a sweep's charts, and a switch between time to target and final
+    metrics.
+    """
+    start = selection.outcomes[0].scenario.start
     known = [name for name in MEASURES if not math.isnan(start[name])]
-    metrics = list(dict.fromkeys([excerpt.metric, excerpt.time_metric, *known]))
-    excerpts = {metric: replace(excerpt, metric=metric) for metric in metrics}
-    layouts = {metric: SweepPanels.of(excerpts[metric]) for metric in metrics}
-    styles, first = plotly_styles(excerpt.all_methods), layouts[excerpt.metric]
+    metrics = list(dict.fromkeys([selection.metric, selection.time_metric, *known]))
+    selections = {metric: replace(selection, metric=metric) for metric in metrics}
+    layouts = {metric: SweepLayout.from_selection(selections[metric]) for metric in metrics}
+    styles, first = plotly_styles(selection.all_methods), layouts[selection.metric]
     charts = [
         Chart(
             title or f"By {first.x}",
-            {metric: _view(excerpts[metric], layouts[metric], i, styles) for metric in metrics},
+            {
+                metric: _make_view(selections[metric], layouts[metric], i, styles)
+                for metric in metrics
+            },
         )
         for i, (title, _) in enumerate(first.panels[:MAX_PANELS])
     ]
     text = [
-        f"Markers are medians over {excerpt.seeds}, and bars show the range. An open marker in the "
-        "gray band means that at least one seed missed the target or diverged."
+        f"Markers are medians over {selection.seeds}, and bars show the range. An open marker in "
+        "the gray band means that at least one seed missed the target or diverged."
     ]
     if len(first.panels) > MAX_PANELS:
         text.append(f"The first {MAX_PANELS} of {len(first.panels)} panels are shown.")
@@ -83,15 +79,15 @@ def _charts(excerpt: Excerpt) -> Section:
     return Section(capitalize(f"results by {first.x}"), text, [switch], charts, styles)
 
 
-def _view(
-    excerpt: Excerpt, layout: SweepPanels, i: int, styles: dict[str, dict[str, str]]
+def _make_view(
+    selection: MethodSelection, layout: SweepLayout, i: int, styles: dict[str, dict[str, str]]
 ) -> ChartView:
-    """Return panel `i` of a layout as a Plotly figure with its data table."""
+    """Return the chart number `i` of a sweep's `layout` as a Plotly figure with its data table."""
     title, panel = layout.panels[i]
     data = [
         trace
         for method, series in panel.items()
-        for trace in _traces(excerpt, layout, method, series, styles[method])
+        for trace in _make_traces(selection, layout, method, series, styles[method])
     ]
     xaxis: dict[str, Any] = {
         "title": {"text": plotly_label(layout.x)},
@@ -107,12 +103,16 @@ def _view(
         names = [plotly_label(text, 24) for text in layout.ticks]
         xaxis |= {"tickvals": list(layout.ticks.values()), "ticktext": names}
     limits = np.log10(layout.y_range) if layout.y_scale == "log" else np.array(layout.y_range)
-    yaxis = {"title": {"text": excerpt.quantity}, "type": layout.y_scale, "range": limits.tolist()}
-    if excerpt.metric == "accuracy":
+    yaxis = {
+        "title": {"text": selection.quantity},
+        "type": layout.y_scale,
+        "range": limits.tolist(),
+    }
+    if selection.metric == "accuracy":
         yaxis["tickformat"] = ".1%"
     figure: dict[str, Any] = {"xaxis": xaxis, "yaxis": yaxis, "hovermode": "closest"}
     if layout.miss_band:
-        label = {"text": miss_label(excerpt), "textposition": "top left", "font": {"size": 11}}
+        label = {"text": miss_label(selection), "textposition": "top left", "font": {"size": 11}}
         figure["shapes"] = [
             {
                 "type": "rect", "xref": "paper", "x0": 0, "x1": 1, "y0": layout.miss_band[0],
@@ -124,19 +124,27 @@ def _view(
     for method, series in panel.items():
         for outcome in series.outcomes:
             row = rows.setdefault(setting_text(outcome.settings[layout.x]), {})
-            row[method] = outcome_text(outcome, excerpt.metric)
+            row[method] = outcome_text(outcome, selection.metric)
     cells = [[value, *(row.get(method, "—") for method in panel)] for value, row in rows.items()]
-    alt = f"Chart of {len(panel)} methods: {excerpt.quantity} by {layout.x}. {title}"
+    alt = f"Chart of {len(panel)} methods: {selection.quantity} by {layout.x}. {title}"
     return ChartView(alt, {"data": data, "layout": figure}, HtmlTable([layout.x, *panel], cells))
 
 
-def _traces(
-    excerpt: Excerpt, layout: SweepPanels, method: str, series: Series, style: dict[str, str]
+def _make_traces(
+    selection: MethodSelection,
+    layout: SweepLayout,
+    method: str,
+    series: Series,
+    style: dict[str, str],
 ) -> list[dict[str, Any]]:
-    """Return the Plotly traces of one method: its range bars, its medians and its misses."""
-    symbol = _SYMBOLS[excerpt.all_methods.index(method) % len(_SYMBOLS)]
-    texts = np.array([outcome_text(outcome, excerpt.metric) for outcome in series.outcomes])
-    name = plotly_label(excerpt.labels[method])
+    """Return the Plotly traces of one method in a sweep's chart.
+
+    They are the bars for the range over seeds, the medians, and markers where a seed missed the
+    target.
+    """
+    symbol = _SYMBOLS[selection.all_methods.index(method) % len(_SYMBOLS)]
+    texts = np.array([outcome_text(outcome, selection.metric) for outcome in series.outcomes])
+    name = plotly_label(selection.labels[method])
     common = {"type": "scatter", "meta": method, "name": name, "hoverinfo": "text+name"}
     gaps = np.full(series.x.size, np.nan)
     bars = {
@@ -170,12 +178,14 @@ def _traces(
     return [common | trace for trace in traces]
 
 
-def _stepsizes(excerpt: Excerpt, header: Sequence[str]) -> Section:
-    """Return the table of best stepsizes, with the columns `header` of the results."""
-    n_words = len(header) - len(excerpt.labels)
+def _make_stepsize_section(selection: MethodSelection, header: Sequence[str]) -> Section:
+    """Return the section with each method's best stepsize at each point, under the columns
+    `header`.
+    """
+    n_words = len(header) - len(selection.labels)
     rows = []
-    for key, outcomes in excerpt.groups().items():
+    for key, outcomes in selection.groups().items():
         cells = {outcome.method: format_number(outcome.stepsize) for outcome in outcomes}
-        rows.append([*key[:n_words], *(cells.get(method, "—") for method in excerpt.labels)])
+        rows.append([*key[:n_words], *(cells.get(method, "—") for method in selection.labels)])
     text = ["The best stepsize (learning rate) of each method at each point."]
     return Section("Stepsizes", text, html=render_table("Stepsizes", HtmlTable(header, rows)))

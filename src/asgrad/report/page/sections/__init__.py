@@ -10,29 +10,29 @@ from collections.abc import Callable
 
 from asgrad.report.page.components import Section
 from asgrad.report.page.context import ReportContext
-from asgrad.report.page.sections.by_worker import by_worker
-from asgrad.report.page.sections.certificates import guarantees
-from asgrad.report.page.sections.convergence import convergence
-from asgrad.report.page.sections.gantt import gantt
-from asgrad.report.page.sections.goodput import goodput
-from asgrad.report.page.sections.grid import grid
-from asgrad.report.page.sections.lower_bounds import lower_bound
-from asgrad.report.page.sections.paper_figure import paper_figure
-from asgrad.report.page.sections.results import results
-from asgrad.report.page.sections.settings import settings
+from asgrad.report.page.sections.by_worker import by_worker_section
+from asgrad.report.page.sections.certificates import guarantees_section
+from asgrad.report.page.sections.convergence import convergence_section
+from asgrad.report.page.sections.gantt import gantt_section
+from asgrad.report.page.sections.goodput import goodput_section
+from asgrad.report.page.sections.grid import grid_section
+from asgrad.report.page.sections.lower_bounds import lower_bound_section
+from asgrad.report.page.sections.paper_figure import paper_figure_section
+from asgrad.report.page.sections.results import results_section
+from asgrad.report.page.sections.settings import settings_section
 
 __all__ = ["SECTIONS"]
 
 SECTIONS: tuple[Callable[[ReportContext], Section | None], ...] = (
-    paper_figure,
-    convergence,
-    goodput,
-    results,
-    grid,
-    guarantees,
-    lower_bound,
-    gantt,
-    by_worker,
-    settings,
+    paper_figure_section,
+    convergence_section,
+    goodput_section,
+    results_section,
+    grid_section,
+    guarantees_section,
+    lower_bound_section,
+    gantt_section,
+    by_worker_section,
+    settings_section,
 )
 """The sections in display order. A function returns None if it does not apply to the run."""

@@ -21,12 +21,12 @@ from asgrad.report.page.components import (
 from asgrad.report.page.context import ReportContext
 
 
-def by_worker(context: ReportContext) -> Section:
+def by_worker_section(context: ReportContext) -> Section:
     """Return charts of each worker's idle time, mean delay and maximum delay."""
-    idle = _view(context, "idle fraction", lambda activity: activity.idle, ".1%")
+    idle = _make_view(context, "idle fraction", lambda activity: activity.idle, ".1%")
     idle.figure["layout"]["yaxis"] |= {"tickformat": ".0%", "range": [0, 1.02]}
-    mean = _view(context, "mean delay (steps)", lambda activity: activity.mean_delay, ".3g")
-    maximum = _view(
+    mean = _make_view(context, "mean delay (steps)", lambda activity: activity.mean_delay, ".3g")
+    maximum = _make_view(
         context, "maximum delay (steps)", lambda activity: activity.longest_delay, ".0f"
     )
     charts = {"Idle time": idle, "Mean delay": mean, "Maximum delay": maximum}
@@ -49,14 +49,17 @@ def by_worker(context: ReportContext) -> Section:
 
 
 def _is_empty(view: ChartView) -> bool:
-    """Return True if all values are 0, so that the chart would be blank."""
+    """Return True if all values of a chart are 0, so that it would be blank."""
     return all(number == 0 for line in view.figure["data"] for number in line["y"])
 
 
-def _view(
+def _make_view(
     context: ReportContext, label: str, values: Callable[[Activity], np.ndarray], form: str
 ) -> ChartView:
-    """Return one line per method over the workers, or bars if there is only one method."""
+    """Return a chart of a statistic by worker: one line per method, or bars for a single method.
+
+    `values` extracts the statistic, `label` names it, and `form` is its number format.
+    """
     series = {method: values(activity) for method, activity in context.activities.items()}
     workers = next(iter(context.activities.values())).workers
     data: list[dict[str, Any]] = []

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import math
-from html import escape
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -20,7 +19,7 @@ from asgrad.report.page.components import (
     Section,
     format_number,
     plotly_label,
-    render_table,
+    render_titled_table,
 )
 from asgrad.report.page.context import ReportContext, ScenarioCurves
 from asgrad.theorems import Promise
@@ -47,13 +46,17 @@ class _MeasuredBound(NamedTuple):
 
     @property
     def rank(self) -> tuple[bool, bool, bool, float, float]:
-        """Sort key, best first. Bounds up to constants prefer the theorem's own stepsize."""
+        """The key that sorts bounds best first.
+
+        Ties, as between bounds without constant factors, go to the stepsize nearest to the
+        theorem's own.
+        """
         prescribed = self.rate.own_stepsize  # 0 if no stepsize is small enough
         distance = abs(math.log(self.rate.stepsize / prescribed)) if prescribed > 0 else math.inf
         return (*self.rate.rank, distance)
 
 
-def guarantees(context: ReportContext) -> Section | None:
+def guarantees_section(context: ReportContext) -> Section | None:
     """Return bar charts of the terms of each method's bound, and tables of its conditions."""
     if isinstance(context.run, Trace) or not context.curves:
         return None
@@ -61,11 +64,11 @@ def guarantees(context: ReportContext) -> Section | None:
     charts, tables, all_bounds, missing = [], [], list[_MeasuredBound](), dict[str, str]()
     covered = set[str]()
     for curves in context.curves:
-        bounds = _best_bounds(context, curves, missing)
+        bounds = _find_best_bounds(context, curves, missing)
         if bounds:
             height = 170 + sum(25 + 11 * len(bound.rate.terms) for bound in bounds.values())
-            charts.append(Chart(curves.title, {"": _view(curves, bounds)}, height))
-            tables.append(_conditions(curves, bounds))
+            charts.append(Chart(curves.title, {"": _make_view(curves, bounds)}, height))
+            tables.append(_render_conditions(curves, bounds))
             all_bounds += bounds.values()
             covered |= bounds.keys()
     hint = (
@@ -101,21 +104,19 @@ def guarantees(context: ReportContext) -> Section | None:
         )
     is_open = " open" if len(tables) < _COLLAPSE_FROM else ""
     summary = "<summary>Theorems and their conditions</summary>"
-    html = f"<details{is_open}>{summary}{''.join(tables)}</details>{_constants(context)}"
+    html = f"<details{is_open}>{summary}{''.join(tables)}</details>{_render_constants(context)}"
     return Section(title, [*text, hint], (), charts, html=html)
 
 
-def _constants(context: ReportContext) -> str:
+def _render_constants(context: ReportContext) -> str:
     """Return HTML tables of each problem's constants and how they were estimated."""
     tables, header = "", ["constant", "value", "standard error", "source"]
     for curves in context.curves:
         if curves.theory is not None:
             constants = curves.theory.difficulty.constants.rows()
             rows = [[f"{symbol} ({name})", *cells] for name, symbol, *cells in constants]
-            table = render_table(f"Constants: {curves.title}", HtmlTable(header, rows))
-            tables += f"<h3>{escape(curves.title)}</h3>{table}"
-    summary = "<summary>Problem constants</summary>"
-    return f"<details>{summary}{tables}</details>"
+            tables += render_titled_table("Constants: ", curves.title, HtmlTable(header, rows))
+    return f"<details><summary>Problem constants</summary>{tables}</details>"
 
 
 def certify_command(context: ReportContext) -> str:
@@ -126,7 +127,7 @@ def certify_command(context: ReportContext) -> str:
     return f"{command_prefix()} certify {quoted(folder)}"
 
 
-def _best_bounds(
+def _find_best_bounds(
     context: ReportContext, curves: ScenarioCurves, missing: dict[str, str]
 ) -> dict[str, _MeasuredBound]:
     """Return the best bound of each method, and record in `missing` why a method has none."""
@@ -175,7 +176,7 @@ def _mean_squares(run: Result) -> np.ndarray:
     return np.where(diverged, np.nan, means)
 
 
-def _view(curves: ScenarioCurves, bounds: dict[str, _MeasuredBound]) -> ChartView:
+def _make_view(curves: ScenarioCurves, bounds: dict[str, _MeasuredBound]) -> ChartView:
     """Return grouped bars for each method: the terms of its bound and the measured value."""
     labels = [
         plotly_label(("~ " if bound.rate.theorem.up_to_constants else "") + method, 24)
@@ -211,9 +212,7 @@ def _view(curves: ScenarioCurves, bounds: dict[str, _MeasuredBound]) -> ChartVie
         }
         for name, values in bars.items()
     ]
-    positive = [v for values in bars.values() for v in values if v > 0 and math.isfinite(v)] or [
-        1.0
-    ]
+    positive = [v for values in bars.values() for v in values if 0 < v < math.inf] or [1.0]
     # Cut off the axis three decades below the dominant terms, to keep those readable.
     tops = [min(bound.measured, max(terms[method].values())) for method, bound in bounds.items()]
     low = max(min(positive), min(tops) / 1e3) or min(positive)
@@ -246,7 +245,7 @@ def _view(curves: ScenarioCurves, bounds: dict[str, _MeasuredBound]) -> ChartVie
     return ChartView(alt, {"data": data, "layout": layout}, HtmlTable(header, rows))
 
 
-def _conditions(curves: ScenarioCurves, bounds: dict[str, _MeasuredBound]) -> str:
+def _render_conditions(curves: ScenarioCurves, bounds: dict[str, _MeasuredBound]) -> str:
     """Return an HTML table of each method's theorem and its conditions."""
     rows = []
     for method, (rate, measured) in bounds.items():
@@ -259,5 +258,4 @@ def _conditions(curves: ScenarioCurves, bounds: dict[str, _MeasuredBound]) -> st
             details = ["", "", ""] if i else [ratio, f"{rate.stepsize:.3g}", rate.theorem.source]
             rows.append([method, verdict, values, condition.formula, *details])
     header = ["method", "status", "values", "condition", "bound / measured", "stepsize", "source"]
-    table = render_table(f"Conditions: {curves.title}", HtmlTable(header, rows))
-    return f"<h3>{escape(curves.title)}</h3>{table}"
+    return render_titled_table("Conditions: ", curves.title, HtmlTable(header, rows))

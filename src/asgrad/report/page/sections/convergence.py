@@ -34,7 +34,7 @@ _POINTS = 6000  # total over all lines, per combination of axis and metric
 _N_COLUMNS = 8  # columns of the data table
 
 
-def convergence(context: ReportContext) -> Section | None:
+def convergence_section(context: ReportContext) -> Section | None:
     """Return the convergence charts: medians over seeds, with bands."""
     scenarios = [curves for curves in context.curves if curves.runs]
     first = [curves.measure for curves in scenarios[:1]]
@@ -52,7 +52,7 @@ def convergence(context: ReportContext) -> Section | None:
         Chart(
             curves.title,
             {
-                f"{axis} {measure.name}": _view(context, curves, axis, measure, max_points)
+                f"{axis} {measure.name}": _make_view(context, curves, axis, measure, max_points)
                 for axis in AXIS_LABELS
                 for measure in measures
             },
@@ -79,7 +79,10 @@ def convergence(context: ReportContext) -> Section | None:
 
 
 def _share_scale(views: list[ChartView], axis: str, measure: Measure) -> None:
-    """Give `views` the same y-axis. page.js sets its range from the extent for the chosen scale."""
+    """Give the charts of all scenarios the same y-axis.
+
+    Each gets their common range for a linear and a logarithmic scale, of which page.js applies one.
+    """
     figures = [view.figure for view in views]
     drawn = [y for figure in figures for trace in figure["data"] for y in trace["y"]]
     drawn += [target["y0"] for figure in figures for target in figure["layout"].get("shapes", ())]
@@ -90,7 +93,7 @@ def _share_scale(views: list[ChartView], axis: str, measure: Measure) -> None:
         if shown.size
     }
     for figure in figures:
-        figure["layout"]["yaxis"] = _layout(axis, measure, values)["yaxis"]
+        figure["layout"]["yaxis"] = _make_layout(axis, measure, values)["yaxis"]
         figure["extents"] = extents
 
 
@@ -119,10 +122,13 @@ def _has_metric(curves: ScenarioCurves, measure: Measure) -> bool:
     )
 
 
-def _view(
+def _make_view(
     context: ReportContext, curves: ScenarioCurves, axis: str, measure: Measure, max_points: int
 ) -> ChartView:
-    """Return the lines and bands of all methods along an axis, thinned to `max_points` each."""
+    """Return the chart of one metric in one scenario: each method's median curve and band of seeds.
+
+    `axis` names the x-axis. Each curve is thinned to `max_points` points.
+    """
     lines: dict[str, tuple[np.ndarray, ...]] = {}
     data: list[dict[str, Any]] = []
     for method, runs in curves.runs.items():
@@ -135,13 +141,15 @@ def _view(
         )
         drawn = [column[first + indices] for column in lines[method]]
         data += _method_traces(method, context.styles[method], *drawn, banded=len(runs) > 1)
-    layout = _layout(axis, measure, np.concatenate([median for _, median, _, _ in lines.values()]))
+    layout = _make_layout(
+        axis, measure, np.concatenate([median for _, median, _, _ in lines.values()])
+    )
     if measure == curves.measure:
-        layout["shapes"] = [_target(target, measure) for target in curves.targets]
+        layout["shapes"] = [_make_target_line(target, measure) for target in curves.targets]
     by = AXIS_LABELS[axis].partition(" (")[0]
     alt = f"Line chart of {len(lines)} methods: {measure.words} by {by}. {curves.title}."
     return ChartView(
-        alt, {"data": data, "layout": layout}, _table(lines, AXIS_LABELS[axis], measure)
+        alt, {"data": data, "layout": layout}, _make_table(lines, AXIS_LABELS[axis], measure)
     )
 
 
@@ -178,7 +186,7 @@ def _method_traces(
     return [band, line] if banded else [line]
 
 
-def _layout(axis: str, measure: Measure, drawn: np.ndarray) -> dict[str, Any]:
+def _make_layout(axis: str, measure: Measure, drawn: np.ndarray) -> dict[str, Any]:
     """Return the Plotly layout. Metrics that span more than a decade get a logarithmic axis."""
     known = drawn[np.isfinite(drawn)]
     decades = math.log10(known.max() / known.min()) if known.size and known.min() > 0 else 0.0
@@ -199,8 +207,8 @@ def _layout(axis: str, measure: Measure, drawn: np.ndarray) -> dict[str, Any]:
     return layout
 
 
-def _target(target: float, measure: Measure) -> dict[str, Any]:
-    """Return a target line, labeled at its left end on the side that the curves reach last."""
+def _make_target_line(target: float, measure: Measure) -> dict[str, Any]:
+    """Return the horizontal line that marks a target, labeled on the side curves reach last."""
     side = "top" if measure.sign > 0 else "bottom"
     return {
         "type": "line", "xref": "paper", "x0": 0, "x1": 1, "y0": target, "y1": target,
@@ -209,7 +217,7 @@ def _target(target: float, measure: Measure) -> dict[str, Any]:
     }  # fmt: skip
 
 
-def _table(lines: dict[str, tuple[np.ndarray, ...]], axis: str, measure: Measure) -> HtmlTable:
+def _make_table(lines: dict[str, tuple[np.ndarray, ...]], axis: str, measure: Measure) -> HtmlTable:
     """Return each method's median at a few points of the axis; a dash after its run has ended."""
     end = max(float(grid[-1]) for grid, *_ in lines.values())
     points = np.linspace(0, end, _N_COLUMNS + 1)

@@ -29,8 +29,8 @@ _PATTERNS = {
 }
 _STATES = {
     **{
-        int(fate): (words, color, _PATTERNS.get(fate, ""))
-        for fate, (color, words) in STATUS_STYLES.items()
+        int(status): (words, color, _PATTERNS.get(status, ""))
+        for status, (color, words) in STATUS_STYLES.items()
     },
     SENDING: ("sending", "#56B4E9", "/"),
     OFFLINE: ("offline", "#999999", "x"),
@@ -39,15 +39,15 @@ _STATES = {
 _TICKS = 10**6  # per window; times are stored as integer ticks
 
 
-def gantt(context: ReportContext) -> Section:
+def gantt_section(context: ReportContext) -> Section:
     """Return the Gantt chart of one method at a time, with a table of time fractions per worker."""
     activities = context.activities
     n_rows = next(iter(activities.values())).n_jobs.size
     views = {
         str(i): ChartView(
             f"Gantt chart of {n_rows} workers under {method}.",
-            {"gantt": _figure(activity)},
-            _table(activity),
+            {"gantt": _encode_activity(activity)},
+            _make_table(activity),
         )
         for i, (method, activity) in enumerate(activities.items())
     }
@@ -78,8 +78,11 @@ def gantt(context: ReportContext) -> Section:
     return Section("Worker activity", text, switches, [chart])
 
 
-def _figure(activity: Activity) -> dict[str, Any]:
-    """Return the data for gantt.js: time fractions as bytes, and windows as integer columns."""
+def _encode_activity(activity: Activity) -> dict[str, Any]:
+    """Return the data from which gantt.js draws the chart, encoded compactly.
+
+    Time fractions are stored as bytes, and individual jobs as columns of integers.
+    """
     used = [state for state in _STATES if activity.shares[state].any()]
     shares = (activity.shares[used] * 255).round().astype(np.uint8)
     return {
@@ -88,17 +91,17 @@ def _figure(activity: Activity) -> dict[str, Any]:
         "states": [{"id": state, **_state_style(state)} for state in used],
         "bins": shares.shape[2],
         "shares": base64.b64encode(shares.tobytes()).decode(),
-        "windows": [_columns(window) for window in activity.windows],
+        "windows": [_encode_window(window) for window in activity.windows],
     }
 
 
 def _state_style(state: int) -> dict[str, str]:
-    """Return the name, color and pattern of a state."""
+    """Return the name, color and hatch pattern of a worker state, such as sending or offline."""
     name, color, pattern = _STATES[state]
     return {"name": name, "color": color, "pattern": pattern}
 
 
-def _columns(window: JobWindow) -> dict[str, Any]:
+def _encode_window(window: JobWindow) -> dict[str, Any]:
     """Return a window's jobs, with times in millionths of the window, counted from its start."""
     unit = max(window.end - window.begin, 1e-300) / _TICKS
 
@@ -120,7 +123,7 @@ def _columns(window: JobWindow) -> dict[str, Any]:
     }
 
 
-def _table(activity: Activity) -> HtmlTable:
+def _make_table(activity: Activity) -> HtmlTable:
     """Return a table of each worker's job count and time fractions."""
     shares = activity.shares.mean(axis=2)
     shown = [state for state in _STATES if shares[state].any()]

@@ -1,4 +1,4 @@
-"""Report section with the goodput and the workers of a served run."""
+"""Report section on a run of `serve`: how the workers spent their time, and their totals."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from asgrad.report.page.components import HtmlTable, Section, render_table
 from asgrad.report.page.context import ReportContext
 
 
-def goodput(context: ReportContext) -> Section | None:
+def goodput_section(context: ReportContext) -> Section | None:
     """Return the workers' time by activity and their totals, or None for other kinds of run."""
     folder = context.folder
     if folder is None or not is_served_run(folder):

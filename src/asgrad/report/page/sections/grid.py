@@ -25,17 +25,17 @@ _MARKS = {
 _MAX_DECADES = 7  # labeled on the color bar; more do not fit next to four methods
 
 
-def grid(context: ReportContext) -> Section | None:
+def grid_section(context: ReportContext) -> Section | None:
     """Return a heat map per scenario of the final metric by method and stepsize."""
     run = context.run
     if not isinstance(run, ComparisonResult):
         return None
     measure = run.rule.judged
     cells = [[cell for cell in run.cells if cell.panel == panel.name] for panel in run.panels]
-    shared = np.concatenate([_medians(group, measure)[0].ravel() for group in cells])
+    shared = np.concatenate([_collect_medians(group, measure)[0].ravel() for group in cells])
     charts = []
     for scenario, group in zip(run.panels, cells, strict=True):
-        view, n_rows = _view(scenario, group, measure, shared[np.isfinite(shared)])
+        view, n_rows = _make_view(scenario, group, measure, shared[np.isfinite(shared)])
         title = scenario_title(run, scenario)
         charts.append(Chart(title, {"": view}, 150 + 30 * max(n_rows, 4)))
     text = [
@@ -46,10 +46,14 @@ def grid(context: ReportContext) -> Section | None:
     return Section("Stepsizes", text, (), charts)
 
 
-def _medians(
+def _collect_medians(
     cells: list[Cell], measure: Measure
 ) -> tuple[np.ndarray, np.ndarray, list[str], np.ndarray]:
-    """Return the medians and marks by method and stepsize, then the methods and the stepsizes."""
+    """Return the final metric of one scenario by method and stepsize, as the median over seeds.
+
+    Returns the medians, a matching array of marks ("chosen", "diverged", "not tried" or ""), the
+    methods of the rows and the stepsizes of the columns.
+    """
     methods = list(dict.fromkeys(cell.method for cell in cells))
     steps = unite_stepsizes([np.array([cell.stepsize for cell in cells])])
     shape = len(methods), len(steps)
@@ -67,15 +71,18 @@ def _medians(
     return values, marks, methods, steps
 
 
-def _view(
+def _make_view(
     scenario: Scenario, cells: list[Cell], measure: Measure, shared: np.ndarray
 ) -> tuple[ChartView, int]:
-    """Return a scenario's heat map, whose colors span `shared`, and its number of methods."""
-    values, marks, methods, steps = _medians(cells, measure)
+    """Return a scenario's heat map and its number of rows.
+
+    The color scale covers `shared`, the values of all scenarios.
+    """
+    values, marks, methods, steps = _collect_medians(cells, measure)
     label = "stepsize·L" if scenario.in_units else "stepsize"
     names = _distinct_labels(steps * (scenario.smoothness if scenario.in_units else 1.0))
     rows = [
-        [method, *(_text(measure, values[i, j], marks[i, j]) for j in range(len(names)))]
+        [method, *(_format_cell(measure, values[i, j], marks[i, j]) for j in range(len(names)))]
         for i, method in enumerate(methods)
     ]
     alt = (
@@ -83,8 +90,8 @@ def _view(
         f"{scenario_label(scenario.name)}"
     )
     figure = {
-        "data": _data(values, marks, measure, shared),
-        "layout": _layout(methods, names, label),
+        "data": _make_heatmap(values, marks, measure, shared),
+        "layout": _make_layout(methods, names, label),
     }
     return ChartView(alt, figure, HtmlTable([label, *names], rows)), len(methods)
 
@@ -98,14 +105,16 @@ def _distinct_labels(numbers: np.ndarray) -> list[str]:
     return names
 
 
-def _text(measure: Measure, value: float, mark: str) -> str:
-    """Return the text of a table cell."""
+def _format_cell(measure: Measure, value: float, mark: str) -> str:
+    """Return a cell of the heat map's data table: the value, starred if chosen, or why it is
+    missing.
+    """
     if mark in ("diverged", "not tried"):
         return mark
     return f"★ {measure.text(value)}" if mark else measure.text(value)
 
 
-def _data(
+def _make_heatmap(
     values: np.ndarray, marks: np.ndarray, measure: Measure, finite: np.ndarray
 ) -> list[dict[str, Any]]:
     """Return the heat map and its markers.
@@ -171,7 +180,7 @@ def _wrap_label(method: str) -> str:
     return "<br>".join(plotly_label(line) for line in (text[:end], text[end:]) if line)
 
 
-def _layout(methods: list[str], names: list[str], label: str) -> dict[str, Any]:
+def _make_layout(methods: list[str], names: list[str], label: str) -> dict[str, Any]:
     """Return the Plotly layout. The axes are numeric, because shortened labels may be equal."""
     return {
         "xaxis": {

@@ -27,12 +27,12 @@ _STEP = 15  # points of the bound per column
 _BOUND_LABEL = "worst-case bound (without constants)"
 
 
-def lower_bound(context: ReportContext) -> Section | None:
+def lower_bound_section(context: ReportContext) -> Section | None:
     """Return charts of the best gradient norm so far over time, together with the bound."""
     charts = [
         Chart(curves.title, {"": view})
         for curves in context.curves
-        if (view := _view(context, curves)) is not None
+        if (view := _make_view(context, curves)) is not None
     ]
     if not charts:
         return None
@@ -46,8 +46,8 @@ def lower_bound(context: ReportContext) -> Section | None:
     return Section("Worst-case time bound", text, (), charts, context.styles)
 
 
-def _view(context: ReportContext, curves: ScenarioCurves) -> ChartView | None:
-    """Return the chart of one scenario, or None if the bound's inputs are unknown."""
+def _make_view(context: ReportContext, curves: ScenarioCurves) -> ChartView | None:
+    """Return a scenario's chart of gradient norms and the time bound; None if that is unknown."""
     inputs = curves.theory
     if inputs is None:
         return None
@@ -63,7 +63,7 @@ def _view(context: ReportContext, curves: ScenarioCurves) -> ChartView | None:
     if not np.isfinite(bound).any():
         return None
     data = [
-        _line(
+        _make_trace(
             _thin(line),
             plotly_label(method_name(method)),
             {**context.styles[method], "width": 2},
@@ -72,7 +72,7 @@ def _view(context: ReportContext, curves: ScenarioCurves) -> ChartView | None:
         for method, line in lines.items()
     ]
     bound_style = {"color": "#000000", "dash": "dash", "width": 2.5}
-    data.append(_line((bound, targets), _BOUND_LABEL, bound_style))
+    data.append(_make_trace((bound, targets), _BOUND_LABEL, bound_style))
     layout = {
         "xaxis": {"title": {"text": "time (s)"}, "type": "log"},
         "yaxis": {"title": {"text": "‖∇f(x)‖, best so far"}, "type": "log"},
@@ -85,7 +85,7 @@ def _view(context: ReportContext, curves: ScenarioCurves) -> ChartView | None:
     return ChartView(
         alt,
         {"data": data, "layout": layout},
-        _table(lines, targets[_STEP::_STEP], bound[_STEP::_STEP]),
+        _make_table(lines, targets[_STEP::_STEP], bound[_STEP::_STEP]),
     )
 
 
@@ -104,10 +104,10 @@ def _thin(line: tuple[np.ndarray, np.ndarray]) -> tuple[np.ndarray, np.ndarray]:
     return line[0][indices], line[1][indices]
 
 
-def _line(
+def _make_trace(
     line: tuple[np.ndarray, np.ndarray], name: str, style: Mapping[str, Any], method: str = ""
 ) -> dict[str, Any]:
-    """Return a line as a Plotly trace."""
+    """Return a curve of (times, gradient norms) as a Plotly trace."""
     times, norms = line
     visible = np.isfinite(times) & (times > 0)
     return {
@@ -121,7 +121,7 @@ def _line(
     }
 
 
-def _table(lines: Mapping[str, Any], targets: np.ndarray, bound: np.ndarray) -> HtmlTable:
+def _make_table(lines: Mapping[str, Any], targets: np.ndarray, bound: np.ndarray) -> HtmlTable:
     """Return the bound for a few gradient norms, and each method's time and ratio to it."""
     rows = [[_BOUND_LABEL, *(f"{format_number(seconds)} s" for seconds in bound)]]
     for method, (times, norms) in lines.items():

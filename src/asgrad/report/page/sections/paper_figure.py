@@ -9,7 +9,7 @@ from asgrad.report.page.components import Section
 from asgrad.report.page.context import ReportContext
 
 
-def paper_figure(context: ReportContext) -> Section | None:
+def paper_figure_section(context: ReportContext) -> Section | None:
     """Return the reproduction's figure, or None if the run has none."""
     path = context.folder / PAPER_FIGURE if context.paper and context.folder else None
     if path is None or not path.is_file():

@@ -20,17 +20,28 @@ from asgrad.trace import Trace
 from asgrad.training import TrainingResult
 
 
-def settings(context: ReportContext) -> Section:
-    """Return the command and the configuration as copyable text."""
-    command = mask_controls(rerun_command(context))  # quotes do not stop a pasted Ctrl-C
-    html = f"<h3>Configuration</h3><pre tabindex='0'>{escape(_settings(context))}</pre>"
+def settings_section(context: ReportContext) -> Section:
+    """Return the command that repeats the run, and its configuration, as copyable text."""
+    return make_rerun_section(rerun_command(context), _format_configuration(context))
+
+
+def make_rerun_section(command: str, configuration: str) -> Section:
+    """Return the section that shows a run's `command`, if not empty, and its `configuration`."""
+    command = mask_controls(command)  # quotes do not stop a pasted Ctrl-C
+    html = f"<h3>Configuration</h3><pre tabindex='0'>{escape(configuration)}</pre>"
     if command:
         html = f"<h3>Command to repeat this run</h3><pre tabindex='0'>{escape(command)}</pre>{html}"
     text = [] if command else ["This run was created in Python, so no command repeats it."]
     return Section("Settings", text, html=html)
 
 
-def _settings(context: ReportContext) -> str:
+def config_command(subcommand: str, folder: Path) -> str:
+    """Return the command that runs `subcommand` again from the config.toml in `folder`."""
+    out = folder.with_name(f"{folder.name}-again")
+    return f"{command_prefix()} {subcommand} {quoted(folder / CONFIG)} --out {quoted(out)}"
+
+
+def _format_configuration(context: ReportContext) -> str:
     """Return the run's configuration as TOML or JSON."""
     run, folder = context.run, context.folder
     if context.paper:
@@ -55,9 +66,7 @@ def rerun_command(context: ReportContext) -> str:
     if context.paper:
         return context.paper.command
     if folder is not None and (folder / CONFIG).is_file():
-        subcommand = "train" if isinstance(run, TrainingResult) else "compare"
-        out = folder.with_name(f"{folder.name}-again")
-        return f"{command_prefix()} {subcommand} {quoted(folder / CONFIG)} --out {quoted(out)}"
+        return config_command("train" if isinstance(run, TrainingResult) else "compare", folder)
     if not isinstance(run, Trace):
         return ""
     header = run.header

@@ -9,9 +9,9 @@ import numpy as np
 from asgrad._runs.keys import BASELINE
 from asgrad._runs.results import ComparisonResult, MethodSummary, Scenario, scenario_label
 from asgrad._runs.selection import MEASURES, has_improved
+from asgrad.report.formatting import format_seconds, format_speedup
 from asgrad.report.labels import capitalize, method_name, target_text
 from asgrad.report.page.context import ReportContext
-from asgrad.report.table import format_seconds, format_speedup
 from asgrad.trace import Trace
 from asgrad.training import TrainingResult
 
@@ -42,24 +42,24 @@ def summarize(context: ReportContext) -> list[str]:
 def summarize_scenario(run: ComparisonResult, scenario: Scenario) -> str:
     """Return a scenario's fastest method and best final value, compared with synchronous SGD."""
     prefix = f"{capitalize(scenario_label(scenario.name))}: " if scenario.name else ""
-    lines = [line for line in run.lines if line.panel == scenario.name]
-    converged = [line for line in lines if not math.isnan(line.stepsize)]
+    summaries = [result for result in run.lines if result.panel == scenario.name]
+    converged = [result for result in summaries if not math.isnan(result.stepsize)]
     measure = run.rule.judged
     if not converged:
         return f"{prefix}Every method diverged at every stepsize."
     best = converged[0]
     name, end = method_name(best.method), _final_value(run, best)
-    if not any(line.helps for line in converged):
+    if not any(result.helps for result in converged):
         start = scenario.start[measure.name]
         clearly = "clearly " if measure.sign * end < measure.sign * start else ""
         return (
             f"{prefix}No method {clearly}improved on the initial model. The best, {name}, went "
             f"from {measure.symbol} {measure.text(start)} to {measure.text(end)}."
         )
-    is_ranked = len(lines) > 1 and not run.rule.by_time
+    is_ranked = len(summaries) > 1 and not run.rule.by_time
     text = f"{name} ends at {'the best ' * is_ranked}{measure.words}"
     text += f"{',' * is_ranked} {measure.text(end)}"
-    baseline = next((line for line in converged if line.method == BASELINE), None)
+    baseline = next((result for result in converged if result.method == BASELINE), None)
     other = baseline if baseline is not None and baseline is not best else None
     if other is None and len(converged) > 1:
         other = converged[1]
@@ -68,33 +68,37 @@ def summarize_scenario(run: ComparisonResult, scenario: Scenario) -> str:
         text += f"; {name} ends at {measure.text(_final_value(run, other))}"
         text += _ratio_clause(run, best, other)
     if baseline is None:
-        was_compared = any(line.method == BASELINE for line in lines)
+        was_compared = any(result.method == BASELINE for result in summaries)
         text += f"; synchronous SGD {'diverged' if was_compared else 'was not compared'}"
     return f"{prefix}{_fastest_sentence(run, scenario, converged, baseline)}{text}."
 
 
-def _final_value(run: ComparisonResult, line: MethodSummary) -> float:
-    """Return a method's final value of the selection metric."""
-    return float(getattr(line, run.rule.measure))
+def _final_value(run: ComparisonResult, result: MethodSummary) -> float:
+    """Return a method's final value of the metric by which stepsizes were selected."""
+    return float(getattr(result, run.rule.measure))
 
 
 def _ratio_clause(run: ComparisonResult, first: MethodSummary, other: MethodSummary) -> str:
     """Return a clause with the ratio of two final values and whether their seed ranges overlap."""
     measure = run.rule.judged
-    ours, theirs = (
+    first_values, other_values = (
         [
             measure.sign * getattr(cell, measure.name)
             for cell in run.cells
-            if cell.chosen and (cell.panel, cell.method) == (line.panel, line.method)
+            if cell.chosen and (cell.panel, cell.method) == (result.panel, result.method)
         ]
-        for line in (first, other)
+        for result in (first, other)
     )
     low, high = _final_value(run, first), _final_value(run, other)
     if low == high:
         return " as well"
     factor = f", {high / low:.3g} times as high" if measure.name == "gradient_norm" and low else ""
     # The fastest method may end at a higher value with every seed, so test both directions.
-    if len(ours) > 1 and max(ours) >= min(theirs) and max(theirs) >= min(ours):
+    if (
+        len(first_values) > 1
+        and max(first_values) >= min(other_values)
+        and max(other_values) >= min(first_values)
+    ):
         return f"{factor}, which is within the range over seeds"
     return factor
 
@@ -102,18 +106,22 @@ def _ratio_clause(run: ComparisonResult, first: MethodSummary, other: MethodSumm
 def _fastest_sentence(
     run: ComparisonResult,
     scenario: Scenario,
-    lines: list[MethodSummary],
+    summaries: list[MethodSummary],
     baseline: MethodSummary | None,
 ) -> str:
     """Return a sentence on the fastest method to the first target; empty if none reaches it."""
-    times = {line.method: line.times_to_target[0][0] for line in lines if line.times_to_target}
+    times = {
+        result.method: result.times_to_target[0][0]
+        for result in summaries
+        if result.times_to_target
+    }
     shortest = min(times.values(), default=math.inf)
     if not math.isfinite(shortest):
         return ""
     fastest = [method for method, time in times.items() if time == shortest]
     text = (
         f"{' and '.join(map(method_name, fastest))} {'reach' if len(fastest) > 1 else 'reaches'} "
-        f"{target_text(run.rule.judged, scenario.targets[0])}{' first,' * (len(lines) > 1)} "
+        f"{target_text(run.rule.judged, scenario.targets[0])}{' first,' * (len(summaries) > 1)} "
         f"in {format_seconds(shortest, ' s')}"
     )
     if baseline is None or baseline.method in fastest:

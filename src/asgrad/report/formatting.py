@@ -1,0 +1,61 @@
+"""Formatting of times and sentences for terminals and notebooks, shared by all result tables."""
+
+from __future__ import annotations
+
+import math
+import re
+from collections.abc import Callable, Iterable
+from html import escape
+from io import StringIO
+from typing import TYPE_CHECKING, TypeVar
+
+if TYPE_CHECKING:
+    from rich.console import Console
+
+T = TypeVar("T")
+
+_LONG_LIST = re.compile(r"((?:[\d.e+-]+/){6})(?:[\d.e+-]+/){8,}(?=[\d.e+-]+/[\d.e+-]+)")
+"""A long list of numbers in a recipe, such as the edges of a graph."""
+
+
+def print_text(console: Console, text: str, style: str | None = None) -> None:
+    """Print a string literally, because method and file names may look like Rich markup."""
+    console.print(abbreviate(text), style=style, highlight=False, markup=False, emoji=False)
+
+
+def abbreviate(text: str) -> str:
+    """Replace the middle of long lists of numbers with an ellipsis."""
+    return _LONG_LIST.sub(r"\1…/", text)
+
+
+def render_text(printer: Callable[[Console, T], None], result: T) -> str:
+    """Return what `printer` prints for `result` on a console with 160 columns."""
+    from rich.console import Console
+
+    text = StringIO()
+    printer(Console(file=text, width=160), result)
+    return text.getvalue().rstrip()
+
+
+def html_paragraphs(texts: Iterable[str]) -> str:
+    """Return strings as escaped HTML paragraphs, with long lists of numbers abbreviated."""
+    return "".join(f"<p>{escape(abbreviate(text))}</p>" for text in texts)
+
+
+def format_range(low: float, high: float) -> str:
+    """Format a range of times in seconds; `high` is infinite if a seed missed the target."""
+    if math.isfinite(high):
+        return f"{format_seconds(low)}–{format_seconds(high)}"
+    return f"from {format_seconds(low)}"
+
+
+def format_seconds(value: float, unit: str = "") -> str:
+    """Format a time to three digits, or to whole seconds from 100 on; a dash if not finite."""
+    if not math.isfinite(value):
+        return "—"
+    return f"{value:.0f}{unit}" if value >= 100 else f"{value:.3g}{unit}"
+
+
+def format_speedup(ratio: float) -> str:
+    """Format a ratio of times, with two decimals if one would round it to 1."""
+    return f"{ratio:.{2 if ratio < 1.1 else 1 if ratio < 10 else 0}f}×"
