@@ -48,7 +48,7 @@ from asgrad._utils.files import (
 from asgrad.errors import AsgradError, AsgradWarning, warn
 from asgrad.trace.formats import TRAINING_FORMAT, Format, peek_json
 from asgrad.training.checkpoint import list_checkpoints, load_metadata
-from asgrad.training.evaluation import OnEvaluation, chain_callbacks
+from asgrad.training.evaluation_callback import OnEvaluation, chain_callbacks
 
 MODEL, TRACE, CHECKPOINTS, LOGS = "model.safetensors", "trace", "checkpoints", "tensorboard"
 KIND = "asgrad training"

@@ -63,7 +63,7 @@ from asgrad.trace import Trace
 from asgrad.trace.formats import TRAINING_FORMAT, Format
 from asgrad.training import Checkpoints, TrainingResult, train
 from asgrad.training.checkpoint import digest, list_checkpoints, load_checkpoint, load_metadata
-from asgrad.training.evaluation import OnEvaluation
+from asgrad.training.evaluation_callback import OnEvaluation
 from asgrad.training.resume import ARITHMETIC_TOLERANCE, FIRST_ARITHMETIC
 from asgrad.training.settings import ARITHMETIC_VERSION
 from asgrad.training.tensorboard import tensorboard_callback

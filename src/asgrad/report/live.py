@@ -12,7 +12,7 @@ from rich.console import Console
 from rich.progress import Progress, SpinnerColumn, TextColumn, TimeElapsedColumn
 
 from asgrad._utils.progress import notebook_text
-from asgrad.training.evaluation import OnEvaluation, chain_callbacks
+from asgrad.training.evaluation_callback import OnEvaluation, chain_callbacks
 from asgrad.training.result import format_evaluation
 
 _REFRESH_INTERVAL = 0.1  # seconds

@@ -19,12 +19,8 @@ from asgrad.serving import messages
 from asgrad.serving.results import ServedRun
 from asgrad.serving.server import UnsavedOptions, open_server
 from asgrad.serving.settings import MAX_SLOTS, ServeSettings
-from asgrad.training.workers.ray.connection import (
-    _temporary_variables,
-    connect,
-    import_ray,
-    local_only,
-)
+from asgrad.training.workers.ray.connection import connect, import_ray, local_only
+from asgrad.training.workers.ray.environment import temporary_environment
 
 _MAX_RESTARTS = 3
 _TERMINATE_SECONDS = 5.0
@@ -110,7 +106,7 @@ def open_local_ray() -> Iterator[tuple[Any, dict[str, str]]]:
                 starting.enter_context(local_only(ray))
                 os.environ.setdefault("RAY_AUTH_MODE", "token")
                 # Ray lowers the priority of actors, but every round waits for the mailbox.
-                starting.enter_context(_temporary_variables({"RAY_worker_niceness": "0"}))
+                starting.enter_context(temporary_environment({"RAY_worker_niceness": "0"}))
             stack.enter_context(closing(connect(ray, "local", 0)))
             variables = {key: value for key, value in os.environ.items() if key.startswith("RAY_")}
         address = ray.get_runtime_context().gcs_address

@@ -31,7 +31,7 @@ from asgrad.serving.server_endpoint import ServerEndpoint
 from asgrad.serving.session import LEFT, ServedSession, ServedWorkers
 from asgrad.serving.settings import ServeSettings, count_slots, parse_served_recipe
 from asgrad.training import Checkpoints
-from asgrad.training.evaluation import OnEvaluation
+from asgrad.training.evaluation_callback import OnEvaluation
 from asgrad.training.stopping import StopReason
 from asgrad.training.train import train
 from asgrad.training.workers.base import MAX_WAIT, POLL_INTERVAL

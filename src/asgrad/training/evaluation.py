@@ -1,22 +1,26 @@
-"""Model evaluation during training, and the `on_evaluation` callback protocol."""
+"""Model evaluation during training, and the detection of divergence."""
 
 from __future__ import annotations
 
-import inspect
 import math
 import queue
 import threading
 import time
-from collections.abc import Callable, Mapping
-from contextlib import suppress
-from typing import Any
+from collections.abc import Callable
+from typing import Any, NamedTuple
 
 import numpy as np
 
 from asgrad.engine.replay.batching import DIVERGENCE_FACTOR
-from asgrad.errors import ArgumentTypeError, AsgradError, as_number, short_repr
+from asgrad.errors import AsgradError
 from asgrad.problems.base import CompiledProblem, Problem
 from asgrad.problems.remote import Remote
+from asgrad.training.evaluation_callback import (
+    OnEvaluation,
+    adapt_callback,
+    extract_metrics,
+    requests_stop,
+)
 from asgrad.training.snapshot import Snapshot
 from asgrad.training.workers.computation import worker_buffers
 from asgrad.training.workers.timeouts import suspend_timeouts
@@ -24,18 +28,20 @@ from asgrad.training.workers.timeouts import suspend_timeouts
 # Pause for this multiple of an evaluation's duration, to leave the cores to the workers.
 _PAUSE_FACTOR = 3.0
 
-Evaluation = tuple[int, float, float, float, float, float]
-"""Step, time, loss f, gradient norm ‖∇f‖, accuracy and test loss."""
-
-OnEvaluation = Callable[..., Any]
-"""Callback that receives the arguments it names (see `adapt_callback`).
-
-It may return True to stop the run, or a dict of metrics to record (see `extract_metrics`).
-"""
-
 Metrics = dict[str, dict[int, float]]
 """User-defined metrics, keyed by name and then by the index of the evaluation."""
-_STOP, _METRIC = "stop", "metric."
+_METRIC = "metric."
+
+
+class Evaluation(NamedTuple):
+    """The metrics of the model at one step and time. Those that were not computed are NaN."""
+
+    step: int
+    time: float
+    loss: float
+    gradient_norm: float
+    accuracy: float
+    test_loss: float
 
 
 class Evaluator:
@@ -135,23 +141,21 @@ class Evaluator:
         initial: Evaluation | None = self.history[0]
         # the user may report the loss only sometimes, or never
         if isinstance(self._problem, Remote):
-            if math.isnan(self.history[-1][2]) and not self._problem.said_nan:
+            if math.isnan(self.history[-1].loss) and not self._problem.said_nan:
                 return False
-            initial = next(
-                (evaluation for evaluation in self.history if not math.isnan(evaluation[2])), None
-            )
+            initial = next((entry for entry in self.history if not math.isnan(entry.loss)), None)
         if initial is None:
             return False
         first, last = _magnitude(initial), _magnitude(self.history[-1])
         if self._problem.evaluates_gradient and len(self.history) > self._n_restored:
-            last = self.history[-1][3]  # the norm was computed, so NaN means divergence
-        is_finite = math.isfinite(self.history[-1][2]) and math.isfinite(last)
+            last = self.history[-1].gradient_norm  # the norm was computed, so NaN means divergence
+        is_finite = math.isfinite(self.history[-1].loss) and math.isfinite(last)
         return not (is_finite and last <= DIVERGENCE_FACTOR * max(1.0, first))
 
     def reached(self, target: float | None) -> bool:
         """Return True if ‖∇f‖ <= `target` in one of the last three evaluations."""
         return target is not None and any(
-            evaluation[3] <= target for evaluation in self.history[-3:]
+            evaluation.gradient_norm <= target for evaluation in self.history[-3:]
         )
 
     def _work(self) -> None:
@@ -170,9 +174,8 @@ class Evaluator:
         """Evaluate a snapshot of the model at `step`, unless that step was just evaluated."""
         assert self._compute is not None
         x = model.arrays()["models"][0]
-        if not self.history or self.history[-1][0] != step:
-            loss, norm, accuracy, test_loss = self._compute(x, step)
-            self.history.append((step, now, loss, norm, accuracy, test_loss))
+        if not self.history or self.history[-1].step != step:
+            self.history.append(Evaluation(step, now, *self._compute(x, step)))
             try:
                 self._run_callback(x[:, 0])
             finally:
@@ -186,38 +189,7 @@ class Evaluator:
             returned = self._callback(*self.history[-1], x)
         for name, number in extract_metrics(returned).items():
             self.metrics.setdefault(name, {})[len(self.history) - 1] = number
-        if isinstance(returned, Mapping):
-            returned = _to_float(_STOP, returned.get(_STOP)) > 0
-        self.stopped = self.stopped or _is_true(returned)
-
-
-def _to_float(name: str, value: Any) -> float:
-    """Convert a number, bool or one-element array to float, and None to NaN."""
-    with suppress(AttributeError, ValueError, RuntimeError):
-        value = value.item()
-    if value is None or isinstance(value, bool):
-        return math.nan if value is None else float(value)
-    return as_number("train", f"the {name} that on_evaluation returns", value)
-
-
-def extract_metrics(returned: object) -> dict[str, float]:
-    """Return the metrics in a callback's return value: all dict entries except "stop".
-
-    Raises
-    ------
-    ArgumentTypeError
-        If a key is not a string or a value is not a number.
-    """
-    metrics = {}
-    for name, value in returned.items() if isinstance(returned, Mapping) else ():
-        if not isinstance(name, str):
-            raise ArgumentTypeError(
-                "train: metric names returned by on_evaluation must be strings, got "
-                f"{short_repr(name)}."
-            )
-        if name != _STOP:
-            metrics[name] = _to_float(name, value)
-    return metrics
+        self.stopped |= requests_stop(returned)
 
 
 def metrics_to_columns(metrics: Metrics, n_evaluations: int) -> dict[str, np.ndarray]:
@@ -231,13 +203,13 @@ def metrics_to_columns(metrics: Metrics, n_evaluations: int) -> dict[str, np.nda
 def evaluations_to_arrays(evaluations: list[Evaluation], metrics: Metrics) -> dict[str, np.ndarray]:
     """Convert evaluations and metrics to checkpoint arrays; a long run has too many for JSON."""
     columns = metrics_to_columns(metrics, len(evaluations))
-    table = np.array(evaluations, np.float64).reshape(-1, 6)
+    table = np.array(evaluations, np.float64).reshape(-1, len(Evaluation._fields))
     return {"evaluations": table} | {_METRIC + name: column for name, column in columns.items()}
 
 
 def pop_evaluations(arrays: dict[str, np.ndarray]) -> tuple[list[Evaluation], Metrics]:
     """Remove the entries written by `evaluations_to_arrays`, and return evaluations and metrics."""
-    history = [(int(step), *numbers) for step, *numbers in arrays.pop("evaluations").tolist()]
+    history = [Evaluation(int(step), *rest) for step, *rest in arrays.pop("evaluations").tolist()]
     names = [name for name in arrays if name.startswith(_METRIC)]
     metrics = {
         name.removeprefix(_METRIC): dict(enumerate(arrays.pop(name).tolist())) for name in names
@@ -245,104 +217,9 @@ def pop_evaluations(arrays: dict[str, np.ndarray]) -> tuple[list[Evaluation], Me
     return history, metrics
 
 
-def _is_true(value: Any) -> bool:
-    """Return True if the value is a true Python, NumPy or PyTorch boolean scalar."""
-    kind = str(getattr(value, "dtype", type(value).__name__))
-    return kind.rpartition(".")[2] == "bool" and np.ndim(value) == 0 and bool(value)
-
-
-_NAMES = ("step", "time", "loss", "gradient_norm", "accuracy", "test_loss", "model")
-_N_POSITIONAL = 4
-
-
-def adapt_callback(callback: OnEvaluation | None) -> OnEvaluation | None:
-    """Wrap a user callback so that it accepts a full `Evaluation` followed by the model.
-
-    If the callback's parameters are named as in `_NAMES`, they are passed by keyword, and the model
-    has shape (dim,). Otherwise step, time, loss and gradient norm are passed by position, and the
-    remaining ones by keyword. The wrapper returns the callback's return value.
-
-    Raises
-    ------
-    ArgumentTypeError
-        If the callback's signature fits neither convention.
-    """
-    if callback is None:
-        return None
-    try:
-        signature = inspect.signature(callback)
-    except (TypeError, ValueError):  # a built-in or extension function without a signature
-        return lambda *values: callback(*values[:_N_POSITIONAL])
-    parameters = signature.parameters.values()
-    takes_any = any(parameter.kind is parameter.VAR_KEYWORD for parameter in parameters)
-    by_name = all(
-        parameter.kind is parameter.VAR_KEYWORD
-        or (
-            parameter.kind in (parameter.POSITIONAL_OR_KEYWORD, parameter.KEYWORD_ONLY)
-            and (parameter.name in _NAMES or parameter.default is not parameter.empty)
-        )
-        for parameter in parameters
-    )
-    n_positional = 0 if by_name else _N_POSITIONAL
-    wanted = [
-        name
-        for name in _NAMES[n_positional:]
-        if name in signature.parameters or (by_name and takes_any)
-    ]
-    try:
-        signature.bind(*_NAMES[:n_positional], **dict.fromkeys(wanted))
-    except TypeError:
-        raise ArgumentTypeError(
-            f"train: the parameters of on_evaluation must be among {', '.join(_NAMES)}, got "
-            f"{signature}."
-        ) from None
-
-    def adapted(*values: Any) -> Any:
-        named = dict(zip(_NAMES, values, strict=True))
-        return callback(*values[:n_positional], **{name: named[name] for name in wanted})
-
-    return adapted
-
-
-def chain_callbacks(
-    observer: Callable[..., None],
-    callback: OnEvaluation | None,
-    on_return: Callable[[int, object], None] = lambda step, returned: None,
-) -> OnEvaluation:
-    """Combine an observer with a user's `on_evaluation` callback.
-
-    Parameters
-    ----------
-    observer : callable
-        Called first, with the six fields of an `Evaluation`.
-    callback : callable, optional
-        Called next, as `adapt_callback` describes.
-    on_return : callable, optional
-        Called last, with the step and the return value of `callback`.
-
-    Returns
-    -------
-    callable
-        An `on_evaluation` callback that returns the return value of `callback`.
-    """
-    adapted = adapt_callback(callback)
-
-    def chained(
-        step: int, now: float, loss: float, norm: float, accuracy: float = math.nan,
-        test_loss: float = math.nan, model: np.ndarray | None = None,
-    ) -> Any:  # fmt: skip
-        values = step, now, loss, norm, accuracy, test_loss
-        observer(*values)
-        returned = adapted(*values, model) if adapted else None
-        on_return(step, returned)
-        return returned
-
-    return chained
-
-
 def _magnitude(evaluation: Evaluation) -> float:
     """Return the value whose growth indicates divergence: ‖∇f‖, or |f| if ‖∇f‖ was not computed."""
-    _, _, loss, norm, _, _ = evaluation
+    loss, norm = evaluation.loss, evaluation.gradient_norm
     return abs(loss) if math.isnan(norm) and math.isfinite(loss) else norm
 
 
@@ -367,10 +244,10 @@ def check_initial_evaluation(
     problem: Problem, dtype: str, x0: np.ndarray, history: list[Evaluation]
 ) -> None:
     """Raise if f or ‖∇f‖ at x_0 differs from the first evaluation of the run being resumed."""
-    if not history or history[0][0] != 0 or isinstance(problem, Remote):
+    if not history or history[0].step != 0 or isinstance(problem, Remote):
         return  # user-reported metrics of a remote model need not be reproducible
     current = _make_evaluate(problem, dtype)(x0.astype(dtype).reshape(-1, 1), 0)[:2]
-    saved = history[0][2:4]
+    saved = history[0].loss, history[0].gradient_norm
     if math.isnan(current[1]):  # compare ‖∇f‖ only if both runs computed it
         saved = (saved[0], math.nan)
     elif math.isnan(saved[1]):

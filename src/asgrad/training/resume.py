@@ -13,8 +13,10 @@ from asgrad._compat.event_logs import Decision, convert_v2_log, has_v2_log
 from asgrad._utils.files import require_safetensors
 from asgrad.errors import AsgradError, warn
 from asgrad.methods.ages import append_job, new_ages, remove_job
-from asgrad.methods.base import AnyMethod, Method, init_method
+from asgrad.methods.base import AnyMethod
 from asgrad.methods.decisions import ASSIGN
+from asgrad.methods.python_method import Method
+from asgrad.methods.validation import init_method
 from asgrad.recipes import parse_recipe
 from asgrad.trace.formats import Format
 from asgrad.training.checkpoint import Checkpoints, list_checkpoints, load_newest, lock_folder

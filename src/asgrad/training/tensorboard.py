@@ -14,7 +14,7 @@ from typing import Any
 
 from asgrad._compat.names import deprecated_names
 from asgrad.errors import AsgradError, describe_error, warn
-from asgrad.training.evaluation import OnEvaluation, chain_callbacks, extract_metrics
+from asgrad.training.evaluation_callback import OnEvaluation, chain_callbacks, extract_metrics
 
 __all__ = ["tensorboard_callback"]
 

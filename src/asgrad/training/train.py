@@ -20,12 +20,8 @@ from asgrad.recipes.kernel_validation import check_pack_roundtrip
 from asgrad.trace import Trace
 from asgrad.training.checkpoint import Checkpoints, CheckpointWriter
 from asgrad.training.decentralized.runtime import DecentralizedRuntime
-from asgrad.training.evaluation import (
-    Evaluator,
-    OnEvaluation,
-    check_initial_evaluation,
-    check_target,
-)
+from asgrad.training.evaluation import Evaluator, check_initial_evaluation, check_target
+from asgrad.training.evaluation_callback import OnEvaluation
 from asgrad.training.missing_workers import format_workers
 from asgrad.training.result import TrainingResult
 from asgrad.training.resume import SavedRun, load_saved_run

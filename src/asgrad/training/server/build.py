@@ -14,7 +14,8 @@ from asgrad.engine.replay.precompile import compile_in_background
 from asgrad.engine.simulation.simulate import simulate
 from asgrad.errors import AsgradError
 from asgrad.kernels import is_builtin
-from asgrad.methods.base import Method, init_method
+from asgrad.methods.python_method import Method
+from asgrad.methods.validation import init_method
 from asgrad.times.owners import pair_with_owners
 from asgrad.training.server.events import compile_event_kernels
 from asgrad.training.server.server import ParameterServer

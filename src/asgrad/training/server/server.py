@@ -22,7 +22,8 @@ from asgrad.engine.simulation.state_storage import (
 from asgrad.errors import AsgradError
 from asgrad.kernels import entry_point, is_compiled, precompile
 from asgrad.kernels.timestamps import latest_tied
-from asgrad.methods.base import RULE, Method, MethodInit
+from asgrad.methods.base import RULE, MethodInit
+from asgrad.methods.python_method import Method
 from asgrad.methods.worker_table import SECONDS, WIDTH
 from asgrad.trace import Jobs, JobStatus, Tables
 from asgrad.training.event_log import EventKind, EventLog, LogChunk

@@ -8,25 +8,11 @@ consistent reads replay bit for bit.
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from functools import cache, partial
-from typing import Any
-
-import numba
 import numpy as np
 from numba import types
 
-from asgrad.encoders.base import encoder_type
 from asgrad.encoders.error_feedback import encode_job
-from asgrad.kernels import (
-    KernelPointer,
-    KernelPointerType,
-    compiled,
-    entry_point,
-    inlined,
-    jitable,
-    noinline,
-)
+from asgrad.kernels import compiled, inlined, jitable, noinline
 from asgrad.kernels.atomics import (
     add_atomic,
     compare_and_swap,
@@ -38,7 +24,6 @@ from asgrad.kernels.atomics import (
     unlock,
 )
 from asgrad.kernels.random import mix
-from asgrad.kernels.struct_ref import struct_ref_type
 from asgrad.kernels.vectors import (
     copy_columns,
     flat_squared_norm,
@@ -67,8 +52,6 @@ from asgrad.memory.constants import (
     PARTIAL_FROM,
     STEPS,
 )
-from asgrad.problems.base import Packed, gradient_type
-from asgrad.stepsizes.base import FACTOR, OBSERVE
 from asgrad.training.shared_memory.buffers import (
     ARRIVED,
     BLOCK_END,
@@ -95,11 +78,8 @@ from asgrad.training.shared_memory.buffers import (
     WORKER,
     WRITTEN,
     WRITTEN_SINCE_EXCHANGE,
-    make_shared_buffers,
-    make_thread_buffers,
 )
 from asgrad.training.shared_memory.downpour import (
-    exchange,
     make_step,
     prepare_job,
     record_view,
@@ -158,7 +138,7 @@ def begin_job(shared, private):
     """Return True if the thread may start a job, and decide whether to measure the job's view.
 
     The view is the model as the thread reads it, and its distance from the true model is measured
-    periodically. The interval varies randomly from 0.5 to 1.5 times the requested one, so that it
+    periodically. The interval varies randomly from 0.5 to 1.5 times the requested values, so that it
     does not synchronize with averaging. No job may start if the run has ended or is paused, the
     thread's log is full, or the thread has done its share.
     """
@@ -214,7 +194,7 @@ def measure_view(shared, private, x):
             distances[0] = private.sums[0]
 
 
-def _begin(shared, private):
+def begin_dense_job(shared, private):
     """Start a thread's job by reading the shared model. Return False if there is no further job."""
     cursor, kind = private.cursor, shared.settings[KIND]
     if not begin_job(shared, private):
@@ -313,7 +293,7 @@ def write_range(shared, private):
 
 @inlined
 def _write_in_place(factor, observe, shared, private):
-    """Update the model in place, under the lock if the scheme has one, and return the step."""
+    """Update the model in place, under the lock if the scheme has values, and return the step."""
     kind, x = shared.settings[KIND], shared.models[private.cursor[MODEL_SLOT]][: shared.dim]
     locked = kind in (LOCKED, HALF_LOCKED)
     if locked:
@@ -422,7 +402,7 @@ def _copy(x, out):
         target[i] = flat[i]
 
 
-def _finish(encode, factor, observe, key, shared, private):
+def finish_dense_job(encode, factor, observe, key, shared, private):
     """Encode a thread's gradient, apply it to the shared model, and log the job's outcome.
 
     The gradient is encoded once, however many attempts follow. If it is dropped or misses the last
@@ -455,7 +435,7 @@ def _finish(encode, factor, observe, key, shared, private):
     end_job(private, private.gradient.size, True)
 
 
-def run_jobs(begin, finish, gradient, encode, factor, observe, data, key, shared, private):
+def run_dense_jobs(begin, finish, gradient, encode, factor, observe, data, key, shared, private):
     """Run a thread's jobs until the run stops or its log is full, either compiled or as Python."""
     cursor = private.cursor
     while begin(shared, private):
@@ -467,8 +447,8 @@ def run_jobs(begin, finish, gradient, encode, factor, observe, data, key, shared
         finish(encode, factor, observe, key, shared, private)
 
 
-def _read_model(shared, x):
-    """Copy the shared model into `x`, under a lock if the scheme has one, and return its step."""
+def read_model(shared, x):
+    """Copy the shared model into `x`, under a lock if the scheme has values, and return its step."""
     kind, cells = shared.settings[KIND], shared.cells
     if kind == LEASHED:
         word = acquire_latest(shared)
@@ -487,73 +467,13 @@ def _read_model(shared, x):
 
 
 @compiled(types.void(types.int64[::1]))
-def prepare(cells):
+def initialize_locks(cells):
     """Initialize the mutexes of the model and the stepsize rule, before any thread starts."""
     make_mutex(cells, LOCK)
     make_mutex(cells, RULE_LOCK)
 
 
 @compiled(types.boolean(types.int64[::1]))
-def pause(cells):
+def request_pause(cells):
     """Ask the threads to start no further job. Return False if the run has already ended."""
     return compare_and_swap(cells, STOP, 0, PAUSED)
-
-
-@cache
-def numba_types(dtype: str) -> tuple[Any, Any, Any]:
-    """Return the Numba types of the problem data, the shared buffers and the thread buffers."""
-    one = np.zeros(1, dtype)
-    data = Packed(one, np.zeros(1, np.int32), np.zeros(1, np.int64))
-    shared = make_shared_buffers(1, one, {}, 1.0)
-    private = make_thread_buffers(0, (0, 0), (0, 1), 1, dtype, (one, np.zeros(1, np.int64)))
-    return struct_ref_type(data), struct_ref_type(shared), struct_ref_type(private)
-
-
-@cache
-def _compile_job_kernels(dtype: str) -> tuple[tuple[Any, Any], tuple[Any, Any]]:
-    """Return the compiled `_begin` and `_finish`, each with its signature."""
-    _, shared, private = numba_types(dtype)
-    begin = types.boolean(shared, private)
-    encode = KernelPointerType(encoder_type(numba.from_dtype(np.dtype(dtype))))
-    rule = KernelPointerType(FACTOR), KernelPointerType(OBSERVE)
-    finish = types.void(encode, *rule, types.int64, shared, private)
-    return (compiled(begin)(_begin), begin), (compiled(finish)(_finish), finish)
-
-
-@cache
-def compiled_loop(dtype: str) -> Callable[..., None]:
-    """Return `run_jobs` for a compiled gradient, which becomes its first argument."""
-    data, shared, private = numba_types(dtype)
-    pieces = _compile_job_kernels(dtype)
-    f = numba.from_dtype(np.dtype(dtype))
-    called = [*(kind for _, kind in pieces), gradient_type(f), encoder_type(f), FACTOR, OBSERVE]
-    calls = [KernelPointerType(kind) for kind in called]
-    signature = types.void(*calls, data, types.int64, shared, private)
-    return partial(
-        entry_point(compiled(signature)(run_jobs), signature),
-        *(KernelPointer(function, kind) for function, kind in pieces),
-    )
-
-
-@cache
-def plain_loop(dtype: str) -> Callable[..., None]:
-    """Return `run_jobs` for a Python gradient, which becomes its first argument."""
-    return partial(
-        run_jobs, *(entry_point(function, kind) for function, kind in _compile_job_kernels(dtype))
-    )
-
-
-@cache
-def get_exchange(dtype: str) -> Callable[..., None]:
-    """Return the compiled entry point of Downpour's `exchange`."""
-    _, shared, private = numba_types(dtype)
-    signature = types.void(shared, private)
-    return entry_point(compiled(signature)(exchange.py_func), signature)
-
-
-@cache
-def get_model_reader(dtype: str) -> Callable[..., int]:
-    """Return the compiled function (shared, x) → step that copies the current model into x."""
-    block = types.Array(numba.from_dtype(np.dtype(dtype)), 2, "C")
-    signature = types.int64(numba_types(dtype)[1], block)
-    return entry_point(compiled(signature)(_read_model), signature)

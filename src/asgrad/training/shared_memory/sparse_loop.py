@@ -7,20 +7,11 @@ in its samples, not on the model size.
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from functools import cache
-
-import numba
-import numpy as np
-from numba import types
-
-from asgrad.encoders.base import encoder_type
-from asgrad.kernels import KernelPointerType, compiled, entry_point, inlined
+from asgrad.kernels import inlined
 from asgrad.kernels.atomics import add_atomic, load_atomic, lock, unlock
 from asgrad.kernels.vectors import copy_columns, flattened
 from asgrad.memory.constants import ATOMIC, DOWNPOUR, GROUPS, HALF_LOCKED, KIND, LOCKED
-from asgrad.problems.base import PICKS_OFFSET, sparse_type
-from asgrad.stepsizes.base import FACTOR, OBSERVE
+from asgrad.problems.base import PICKS_OFFSET
 from asgrad.training.shared_memory.buffers import (
     DRAW,
     GROUP_SIZE,
@@ -38,7 +29,6 @@ from asgrad.training.shared_memory.dense_loop import (
     end_job,
     is_usable,
     measure_view,
-    numba_types,
     record_arrival,
     write_range,
 )
@@ -72,7 +62,7 @@ def _descend(x, columns, n_outputs, g, shared, private):
                 x[index] -= stepsize * change
 
 
-def _run_jobs(gradient, encode, factor, observe, data, key, shared, private):
+def run_sparse_jobs(gradient, encode, factor, observe, data, key, shared, private):
     """Run a thread's sparse jobs until the run stops or its log is full. No encoder is used."""
     cursor, cells, kind = private.cursor, shared.cells, shared.settings[KIND]
     model, touched = shared.models[cursor[MODEL_SLOT]][: shared.dim], private.touched
@@ -112,13 +102,3 @@ def _run_jobs(gradient, encode, factor, observe, data, key, shared, private):
                 average_if_due(shared, private, step, key)
             private.log[cursor[LOGGED], 1] = step
         end_job(private, n_values, cursor[LOGGED] % _CLOCK_INTERVAL == 0)
-
-
-@cache
-def compiled_loop(dtype: str) -> Callable[..., None]:
-    """Return the compiled loop, whose first argument is the sparse gradient kernel."""
-    data, shared, private = numba_types(dtype)
-    f = numba.from_dtype(np.dtype(dtype))
-    calls = (KernelPointerType(kind) for kind in (sparse_type(f), encoder_type(f), FACTOR, OBSERVE))
-    signature = types.void(*calls, data, types.int64, shared, private)
-    return entry_point(compiled(signature)(_run_jobs), signature)

@@ -10,19 +10,17 @@ from __future__ import annotations
 import math
 import threading
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import contextmanager
 from functools import partial
 from typing import NamedTuple
 
-import numba
 import numpy as np
 
 from asgrad._utils.system import check_memory
-from asgrad.encoders.base import encode_nothing, encoder_type, n_state_blocks
+from asgrad.encoders.base import Encoder, n_state_blocks
 from asgrad.engine.replay.kernel_parameters import KernelParameters
 from asgrad.errors import AsgradError, warn
-from asgrad.kernels import KernelPointer
 from asgrad.kernels.atomics import now
 from asgrad.kernels.vectors import squared_norm
 from asgrad.memory.constants import (
@@ -38,11 +36,10 @@ from asgrad.memory.constants import (
     STEPS,
 )
 from asgrad.memory.options import SharedMemory
-from asgrad.problems.base import CompiledProblem, Problem, gradient_type, sparse_type
+from asgrad.problems.base import Problem
 from asgrad.recipes import Parts
-from asgrad.stepsizes.base import FACTOR, OBSERVE, get_observer, observe_nothing
+from asgrad.stepsizes.base import get_observer
 from asgrad.trace.tables import Tables
-from asgrad.training.shared_memory import dense_loop, sparse_loop
 from asgrad.training.shared_memory.buffers import (
     ARRIVED,
     DRAW,
@@ -70,6 +67,12 @@ from asgrad.training.shared_memory.buffers import (
     make_shared_buffers,
     make_thread_buffers,
 )
+from asgrad.training.shared_memory.compilation import (
+    get_exchange,
+    get_model_reader,
+    make_thread_loop,
+)
+from asgrad.training.shared_memory.dense_loop import initialize_locks, is_partial, request_pause
 from asgrad.training.shared_memory.groups import max_averaging_gap
 from asgrad.training.shared_memory.to_trace import logs_to_tables, split_by_thread
 from asgrad.training.workers.computation import worker_buffers
@@ -140,15 +143,7 @@ class SharedMemoryPool:
         }
         parameters, n_slots = (rules.stepsize, rules.encoder), scheme.n_places(n_threads)
         has_copies = settings[KIND] == DOWNPOUR
-        # Each thread has a gradient. An encoder adds the unencoded gradient, the residual, the
-        # encoder state and its backup.
-        n_own = 1 + (2 + has_copies + 2 * n_state_blocks(encoder) if encoder else 0)
-        n_vectors = n_slots + n_threads * n_own
-        scratch_bytes = 8 * n_threads * (encoder.n_scratch(problem.dim) if encoder else 0)
-        description = f"{n_vectors} vectors of dimension {problem.dim}"
-        check_memory(
-            "SharedMemory", description, n_vectors * x.nbytes + scratch_bytes, "use fewer workers"
-        )
+        _check_buffers_fit(x, n_slots, n_threads, encoder, has_copies)
         speedup = n_threads if has_copies else 1  # a local copy steps by (γP) g, not γ (P g)
         encoding = (n_threads, encoder.reach) if encoder else (0, 1.0)
         self.shared = make_shared_buffers(
@@ -169,9 +164,11 @@ class SharedMemoryPool:
         self._dim, self._dtype, self._stepsize = problem.dim, dtype, stepsize
         self._initial_norm = math.sqrt(squared_norm(x))
         self._data, self._key = problem.packed(x.dtype), key
-        self._work = _make_loop(problem, scheme.takes_sparse and encoder is None, parts, dtype)
-        self._model_reader = dense_loop.get_model_reader(dtype)
-        dense_loop.prepare(self.shared.cells)
+        self._work = make_thread_loop(
+            problem, scheme.takes_sparse and encoder is None, parts, dtype
+        )
+        self._model_reader = get_model_reader(dtype)
+        initialize_locks(self.shared.cells)
         self.shared.cells[OBSERVING] = self._rule_has_state = bool(get_observer(parts.stepsize))
         self._buffers = [
             make_thread_buffers(
@@ -237,7 +234,7 @@ class SharedMemoryPool:
         """
         with _warn_if_slow():
             try:
-                return bool(dense_loop.pause(self.shared.cells)) and self._await_barrier()
+                return bool(request_pause(self.shared.cells)) and self._await_barrier()
             except KeyboardInterrupt:
                 self._aborted = True
                 raise
@@ -351,7 +348,7 @@ class SharedMemoryPool:
                     self._work(self._data, self._key, self.shared, private)
             finally:  # keep the jobs that finished before a gradient raised
                 if private.cursor[LOCAL_STEPS]:
-                    dense_loop.get_exchange(self._dtype)(self.shared, private)
+                    get_exchange(self._dtype)(self.shared, private)
                 n_jobs = int(private.cursor[LOGGED])
                 log = private.log[:n_jobs].copy()
                 log[:, _END] -= self._origin_ns
@@ -373,6 +370,19 @@ class SharedMemoryPool:
         while cells[STOP] == 0 and cells[RESERVED_STEPS] >= steps:
             time.sleep(_POLL_SECONDS)
         return bool(cells[STOP] == 0)
+
+
+def _check_buffers_fit(
+    x: np.ndarray, n_slots: int, n_threads: int, encoder: Encoder | None, has_copies: bool
+) -> None:
+    """Raise if `n_slots` shared copies of the model `x` and the threads' buffers exceed memory."""
+    # Each thread has a gradient. An encoder adds the unencoded gradient, the residual, the encoder
+    # state and its backup.
+    n_private = 1 + (2 + has_copies + 2 * n_state_blocks(encoder) if encoder else 0)
+    n_vectors = n_slots + n_threads * n_private
+    n_bytes = n_vectors * x.nbytes + 8 * n_threads * (encoder.n_scratch(x.size) if encoder else 0)
+    description = f"{n_vectors} vectors of dimension {x.size}"
+    check_memory("SharedMemory", description, n_bytes, "use fewer workers")
 
 
 @contextmanager
@@ -402,25 +412,4 @@ def _updated_range(
     """Return the coordinate range that gradient number `draw` of a data `shard` updates."""
     group = groups[shard]
     thread = group[(group.index(shard) - draw // 2) % len(group)]
-    return blocks[thread] if dense_loop.is_partial(settings, draw) else (0, dim)
-
-
-def _make_loop(
-    problem: Problem, takes_sparse: bool, parts: Parts, dtype: str
-) -> Callable[..., None]:
-    """Return the thread loop for this problem, bound to its kernels."""
-    kernels, f = problem.kernels(), numba.from_dtype(np.dtype(dtype))
-    encode = type(parts.encoder).kernel if parts.encoder else encode_nothing
-    others = (
-        KernelPointer(encode, encoder_type(f)),
-        KernelPointer(type(parts.stepsize).kernel, FACTOR),
-        KernelPointer(get_observer(parts.stepsize) or observe_nothing, OBSERVE),
-    )
-    if not isinstance(problem, CompiledProblem):
-        return partial(dense_loop.plain_loop(dtype), kernels.gradient, *others)
-    if kernels.sparse is not None and takes_sparse:
-        gradient = KernelPointer(kernels.sparse, sparse_type(f))
-        return partial(sparse_loop.compiled_loop(dtype), gradient, *others)
-    return partial(
-        dense_loop.compiled_loop(dtype), KernelPointer(kernels.gradient, gradient_type(f)), *others
-    )
+    return blocks[thread] if is_partial(settings, draw) else (0, dim)

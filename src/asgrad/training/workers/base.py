@@ -23,9 +23,7 @@ import numpy as np
 from numpy.typing import ArrayLike
 
 from asgrad.encoders import Encoder
-from asgrad.errors import (
-    AsgradError,
-)
+from asgrad.errors import AsgradError
 from asgrad.problems.base import Problem
 from asgrad.recipes import Parts
 from asgrad.times.base import PayloadSize

@@ -18,15 +18,11 @@ from asgrad.encoders.base import (
     n_state_blocks,
 )
 from asgrad.encoders.error_feedback import encode_job
-from asgrad.errors import (
-    AsgradError,
-)
+from asgrad.errors import AsgradError
 from asgrad.kernels import KernelPointer
 from asgrad.kernels.vectors import is_finite
 from asgrad.problems.base import Problem
-from asgrad.training.workers.base import (
-    RunContext,
-)
+from asgrad.training.workers.base import RunContext
 from asgrad.training.workers.encoder_state import EncoderState, JobHistory, RollbackMark
 from asgrad.work import Work
 from asgrad.work.base import add_up_gradients, local_step_parameters, n_local_blocks

@@ -18,9 +18,7 @@ from asgrad.times import AnyTimes
 from asgrad.times.base import restore_time_model
 from asgrad.times.owners import pair_with_owners
 from asgrad.trace import Tables
-from asgrad.training.workers.base import (
-    MAX_WAIT,
-)
+from asgrad.training.workers.base import MAX_WAIT
 
 
 def check_slowdown(caller: str, slowdown: Sequence[float] | None, n_workers: int) -> list[float]:

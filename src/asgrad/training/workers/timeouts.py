@@ -11,14 +11,8 @@ from contextlib import AbstractContextManager, ExitStack, contextmanager
 from dataclasses import dataclass, field, fields
 
 from asgrad._utils.limits import check_worker_count
-from asgrad.errors import (
-    check_integer,
-    check_positive,
-)
-from asgrad.training.workers.base import (
-    Workers,
-    check_n_workers,
-)
+from asgrad.errors import check_integer, check_positive
+from asgrad.training.workers.base import Workers, check_n_workers
 
 _SUSPEND_SECONDS = 5.0  # a longer gap between checks means the process was suspended
 _MEDIAN_WINDOW = 31  # recent job durations in a worker's median

@@ -8,13 +8,7 @@ from typing import ClassVar
 from asgrad._utils.limits import check_worker_count
 from asgrad.errors import check_integer
 from asgrad.times import AnyTimes, parse_times
-from asgrad.training.workers.base import (
-    RunContext,
-    Session,
-    Stopwatch,
-    Workers,
-    check_n_workers,
-)
+from asgrad.training.workers.base import RunContext, Session, Stopwatch, Workers, check_n_workers
 from asgrad.training.workers.virtual_session import VirtualClock, VirtualSession
 
 

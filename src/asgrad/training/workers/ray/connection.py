@@ -17,7 +17,7 @@ from typing import Any, NamedTuple
 from asgrad._utils.system import cpu_count
 from asgrad.errors import AsgradError, describe_error
 from asgrad.training.workers.ray.actor import MAX_INLINE_BYTES
-from asgrad.training.workers.ray.environment import find_user_modules
+from asgrad.training.workers.ray.environment import find_user_modules, temporary_environment
 
 _LOCAL_INLINE_BYTES = 1_000_000  # replaces MAX_INLINE_BYTES in a local instance
 _CONNECT_TIMEOUT = 5.0  # seconds
@@ -191,25 +191,6 @@ def _reload_authentication(ray: Any) -> None:
 
 
 @contextmanager
-def _temporary_variables(values: dict[str, str | None]) -> Iterator[None]:
-    """Set environment variables, or unset those that are None, and restore them afterwards."""
-
-    def assign(variables: dict[str, str | None]) -> None:
-        for name, value in variables.items():
-            if value is None:
-                os.environ.pop(name, None)
-            else:
-                os.environ[name] = value
-
-    previous = {name: os.environ.get(name) for name in values}
-    assign(values)
-    try:
-        yield
-    finally:
-        assign(previous)
-
-
-@contextmanager
 def local_only(ray: Any) -> Iterator[None]:
     """Confine the Ray nodes that start inside this context to the machine.
 
@@ -246,7 +227,7 @@ def local_only(ray: Any) -> Iterator[None]:
         variables["RAY_AUTH_TOKEN"] = secrets.token_hex(32)
     constants.ENABLE_RAY_CLUSTER, node.start_api_server = False, lambda *args, **kwargs: None
     try:
-        with _temporary_variables(variables):
+        with temporary_environment(variables):
             _reload_authentication(ray)
             yield
     finally:

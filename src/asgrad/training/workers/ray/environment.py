@@ -1,4 +1,4 @@
-"""The environment of actor processes: user code, the asgrad version and visible GPUs."""
+"""The environment of Ray's processes: variables, user code, asgrad version and visible GPUs."""
 
 from __future__ import annotations
 
@@ -6,6 +6,8 @@ import os
 import re
 import secrets
 import sys
+from collections.abc import Iterator
+from contextlib import contextmanager
 from importlib.metadata import PackageNotFoundError
 from pathlib import Path
 from typing import NamedTuple
@@ -124,3 +126,22 @@ def describe_setup_error(error: BaseException, environment: ActorEnvironment) ->
     if not environment.has_gpu and re.search("cuda", reason, re.IGNORECASE):
         return f"{reason.rstrip('.')}. A worker with gpus=0 sees no GPU; set gpus (--gpus)"
     return reason
+
+
+@contextmanager
+def temporary_environment(values: dict[str, str | None]) -> Iterator[None]:
+    """Set environment variables, or unset those that are None, and restore them afterwards."""
+
+    def assign(variables: dict[str, str | None]) -> None:
+        for name, value in variables.items():
+            if value is None:
+                os.environ.pop(name, None)
+            else:
+                os.environ[name] = value
+
+    previous = {name: os.environ.get(name) for name in values}
+    assign(values)
+    try:
+        yield
+    finally:
+        assign(previous)

@@ -14,15 +14,9 @@ import numpy as np
 from numpy.typing import DTypeLike
 
 from asgrad.errors import warn
-from asgrad.training.workers.base import (
-    Arrival,
-    Job,
-    failed_arrival,
-)
+from asgrad.training.workers.base import Arrival, Job, failed_arrival
 from asgrad.training.workers.encoder_state import JobHistory
-from asgrad.training.workers.ray.environment import (
-    ActorEnvironment,
-)
+from asgrad.training.workers.ray.environment import ActorEnvironment
 from asgrad.training.workers.ray.shared_memory import SlotPool
 from asgrad.training.workers.timeouts import WorkerHealth
 

@@ -1,0 +1,121 @@
+"""Compilation of the shared-memory thread loops for a dtype, and the choice among them."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import cache, partial
+from typing import Any
+
+import numba
+import numpy as np
+from numba import types
+
+from asgrad.encoders.base import encode_nothing, encoder_type
+from asgrad.kernels import KernelPointer, KernelPointerType, compiled, entry_point
+from asgrad.kernels.struct_ref import struct_ref_type
+from asgrad.problems.base import CompiledProblem, Packed, Problem, gradient_type, sparse_type
+from asgrad.recipes import Parts
+from asgrad.stepsizes.base import FACTOR, OBSERVE, get_observer, observe_nothing
+from asgrad.training.shared_memory.buffers import make_shared_buffers, make_thread_buffers
+from asgrad.training.shared_memory.dense_loop import (
+    begin_dense_job,
+    finish_dense_job,
+    read_model,
+    run_dense_jobs,
+)
+from asgrad.training.shared_memory.downpour import exchange
+from asgrad.training.shared_memory.sparse_loop import run_sparse_jobs
+
+
+def make_thread_loop(
+    problem: Problem, takes_sparse: bool, parts: Parts, dtype: str
+) -> Callable[..., None]:
+    """Return the loop that each thread runs, bound to the kernels of `problem` and `parts`.
+
+    The sparse loop is chosen if the problem has a sparse kernel and `takes_sparse` is set.
+    """
+    kernels, f = problem.kernels(), numba.from_dtype(np.dtype(dtype))
+    encode = type(parts.encoder).kernel if parts.encoder else encode_nothing
+    part_kernels = (
+        KernelPointer(encode, encoder_type(f)),
+        KernelPointer(type(parts.stepsize).kernel, FACTOR),
+        KernelPointer(get_observer(parts.stepsize) or observe_nothing, OBSERVE),
+    )
+    if not isinstance(problem, CompiledProblem):
+        return partial(_make_python_loop(dtype), kernels.gradient, *part_kernels)
+    if kernels.sparse is not None and takes_sparse:
+        gradient = KernelPointer(kernels.sparse, sparse_type(f))
+        return partial(_compile_sparse_loop(dtype), gradient, *part_kernels)
+    gradient = KernelPointer(kernels.gradient, gradient_type(f))
+    return partial(_compile_dense_loop(dtype), gradient, *part_kernels)
+
+
+@cache
+def _get_numba_types(dtype: str) -> tuple[Any, Any, Any]:
+    """Return the Numba types of the problem data, the shared buffers and the thread buffers."""
+    values = np.zeros(1, dtype)
+    data = Packed(values, np.zeros(1, np.int32), np.zeros(1, np.int64))
+    shared = make_shared_buffers(1, values, {}, 1.0)
+    private = make_thread_buffers(0, (0, 0), (0, 1), 1, dtype, (values, np.zeros(1, np.int64)))
+    return struct_ref_type(data), struct_ref_type(shared), struct_ref_type(private)
+
+
+@cache
+def _compile_job_kernels(dtype: str) -> tuple[tuple[Any, Any], tuple[Any, Any]]:
+    """Return the compiled kernels that begin and finish a dense job, each with its signature."""
+    _, shared, private = _get_numba_types(dtype)
+    begin = types.boolean(shared, private)
+    encode = KernelPointerType(encoder_type(numba.from_dtype(np.dtype(dtype))))
+    rule = KernelPointerType(FACTOR), KernelPointerType(OBSERVE)
+    finish = types.void(encode, *rule, types.int64, shared, private)
+    return (compiled(begin)(begin_dense_job), begin), (compiled(finish)(finish_dense_job), finish)
+
+
+@cache
+def _compile_dense_loop(dtype: str) -> Callable[..., None]:
+    """Return the compiled thread loop for dense gradients, whose kernel is its first argument."""
+    data, shared, private = _get_numba_types(dtype)
+    kernels = _compile_job_kernels(dtype)
+    f = numba.from_dtype(np.dtype(dtype))
+    called = [*(kind for _, kind in kernels), gradient_type(f), encoder_type(f), FACTOR, OBSERVE]
+    calls = [KernelPointerType(kind) for kind in called]
+    signature = types.void(*calls, data, types.int64, shared, private)
+    return partial(
+        entry_point(compiled(signature)(run_dense_jobs), signature),
+        *(KernelPointer(function, kind) for function, kind in kernels),
+    )
+
+
+@cache
+def _compile_sparse_loop(dtype: str) -> Callable[..., None]:
+    """Return the compiled thread loop for sparse gradients, whose kernel is its first argument."""
+    data, shared, private = _get_numba_types(dtype)
+    f = numba.from_dtype(np.dtype(dtype))
+    calls = (KernelPointerType(kind) for kind in (sparse_type(f), encoder_type(f), FACTOR, OBSERVE))
+    signature = types.void(*calls, data, types.int64, shared, private)
+    return entry_point(compiled(signature)(run_sparse_jobs), signature)
+
+
+@cache
+def _make_python_loop(dtype: str) -> Callable[..., None]:
+    """Return the thread loop for a gradient function in Python, which is its first argument."""
+    return partial(
+        run_dense_jobs,
+        *(entry_point(function, kind) for function, kind in _compile_job_kernels(dtype)),
+    )
+
+
+@cache
+def get_exchange(dtype: str) -> Callable[..., None]:
+    """Return the compiled kernel that merges a Downpour thread's steps into the shared model."""
+    _, shared, private = _get_numba_types(dtype)
+    signature = types.void(shared, private)
+    return entry_point(compiled(signature)(exchange.py_func), signature)
+
+
+@cache
+def get_model_reader(dtype: str) -> Callable[..., int]:
+    """Return the compiled function (shared, x) → step that copies the current model into x."""
+    block = types.Array(numba.from_dtype(np.dtype(dtype)), 2, "C")
+    signature = types.int64(_get_numba_types(dtype)[1], block)
+    return entry_point(compiled(signature)(read_model), signature)
