@@ -471,7 +471,11 @@ def law(check: Law) -> Law:
 @settings(max_examples=25, deadline=None, derandomize=True)
 @given(case=cases())
 def test_method_satisfies_all_laws(name: str, case: Case):
-    """The laws share one test, because generating cases dominates the run time."""
+    """Run the assertions of every `@law` function below on one simulated trace.
+
+    The laws share one test, because generating cases dominates the run time.
+    """
+    assert LAWS
     trace = simulate_case(ROWS[name], case)
     for check in LAWS:
         check(ROWS[name], case, trace)

@@ -36,7 +36,11 @@ RENAMED: dict[str, dict[str, str]] = {
     "asgrad.memory": _SCHEMES,
     "asgrad.memory.schemes": _SCHEMES,
     "asgrad.methods": {"Opening": "MethodInit"},
-    "asgrad.methods.base": {"Opening": "MethodInit"},
+    "asgrad.methods.base": {
+        "Method": "asgrad.methods.Method",
+        "Opening": "MethodInit",
+        "Server": "asgrad.methods.Server",
+    },
     "asgrad.recipes": {"Bound": "RunConstants", "recipe_of": "parse_recipe"},
     "asgrad.report": {
         "leave_page": "write_page_if_available",

@@ -127,8 +127,7 @@ class Encoder(HasKernel, ABC):
         """Return the compression error bound γ < 1 with E‖C(g) − g‖² <= γ ‖g‖², or NaN if none.
 
         C is the encoder and g has `dim` values. The bound holds up to rounding; subnormal values
-        may be
-        lost entirely.
+        may be lost entirely.
         """
         return float("nan")
 

@@ -90,8 +90,7 @@ class Chained(Encoder):
         """Serialize an encoded gradient as a format byte followed by the message.
 
         The message is the compressor's payload if that reproduces `g`. Otherwise, as when it is
-        empty or
-        includes a late gradient, it holds the nonzero values or the dense vector.
+        empty or includes a late gradient, it holds the nonzero values or the dense vector.
         """
         if self._second_packs:
             return self.second.pack(g, scratch)

@@ -36,8 +36,8 @@ class Faults(LossyChannel):
     their gradients enter the next step. A round is one draw of every worker, which is one step for
     `sync`.
 
-    With `substitute`, each worker replaces the f missing gradients by its own and continues from x
-    − γ (f/p) g until they arrive.
+    With `substitute`, each worker replaces the f missing gradients by its own and continues from
+    x − γ (f/p) g until they arrive.
 
     Parameters
     ----------

@@ -55,10 +55,10 @@ def publish_model(format, x, x_new, residual, payload):
 class Download:
     """Download compression sends workers the quantized difference between model versions.
 
-    The server publishes a single sequence of models x̂. If the optimizer steps from x̂_k to x', then
-    e ← e + x' − x̂_k, x̂_{k+1} = x̂_k + Q(e) and e ← e − Q(e). The residual e carries the
-    quantization error into the next step, so that it does not accumulate. Workers read x̂, and x̂ is
-    the model that is evaluated and returned.
+    The server publishes a single sequence of models x̂. If the optimizer steps from x̂_k to x',
+    then e ← e + x' − x̂_k, x̂_{k+1} = x̂_k + Q(e) and e ← e − Q(e). The residual e carries the
+    quantization error into the next step, so that it does not accumulate. Workers read x̂, and x̂
+    is the model that is evaluated and returned.
 
     A recipe can have this part in addition to any encoders, which compress the upload. It needs a
     parameter server, and no theorem in `asgrad.theory` covers it. A simulated link counts one

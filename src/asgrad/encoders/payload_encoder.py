@@ -35,10 +35,8 @@ class PayloadEncoder:
         """Compress a job's model update into uint8 bytes; return None if it has NaN or infinity.
 
         `add_delta` adds the update (pseudo-gradient) to a flat array. With the int8 and bf16
-        formats that
-        array is the error feedback residual itself, which saves a copy of the model. `draw` is the
-        job's
-        index in the worker's random stream.
+        formats that array is the error feedback residual itself, which saves a copy of the model.
+        `draw` is the job's index in the worker's random stream.
         """
         encoder, (_, dim, _) = self._encoder, self._state.shape
         wire_format = getattr(encoder, "wire_format", "")

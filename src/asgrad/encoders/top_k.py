@@ -119,9 +119,9 @@ def _keep_largest(parameters, g, worker, draw, key, memory, scratch):
 class TopK(Sparse):
     """Top-K sparsification sends the K coordinates of each gradient with the largest magnitude.
 
-    Ties go to the lower index, and NaN counts as the largest value. The error is ‖C(g) − g‖² <= (1
-    − K/d) ‖g‖². It is biased, so without error feedback a run may stall on coordinates that are
-    never sent. With error feedback, a = g + e is encoded and e ← a − C(a).
+    Ties go to the lower index, and NaN counts as the largest value. The error is
+    ‖C(g) − g‖² <= (1 − K/d) ‖g‖². It is biased, so without error feedback a run may stall on
+    coordinates that are never sent. With error feedback, a = g + e is encoded and e ← a − C(a).
 
     Parameters
     ----------

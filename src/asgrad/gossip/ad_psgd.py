@@ -129,10 +129,10 @@ def _track_coefficients(
 class ADPSGD(Gossip):
     """AD-PSGD is asynchronous decentralized SGD that averages with one random neighbor per step.
 
-    When worker i finishes a gradient, it samples a neighbor j and atomically sets x_i, x_j ← (x_i +
-    x_j)/2, then x_i ← x_i − γ g. The gradient was computed at the worker's model when the job
-    started; other workers may have changed that model since. Each gradient is one step. Neighbors
-    are sampled uniformly, regardless of edge weights.
+    When worker i finishes a gradient, it samples a neighbor j and atomically sets
+    x_i, x_j ← (x_i + x_j)/2, then x_i ← x_i − γ g. The gradient was computed at the worker's model
+    when the job started; other workers may have changed that model since. Each gradient is one
+    step. Neighbors are sampled uniformly, regardless of edge weights.
 
     Use it for workers of unequal speed, since no worker waits. On non-IID data the result is biased
     toward fast workers and the models do not reach consensus; use `D2` or `DeTAG` instead.

@@ -62,8 +62,7 @@ class D2(Gossip):
         """Raise if D² would diverge on `network`; otherwise return {}, as D² needs no settings.
 
         Along an eigenvector of the mixing matrix with eigenvalue μ, x⁺ = μ (2 x − x_prev), which
-        grows if
-        μ < −⅓.
+        grows if μ < −⅓.
         """
         smallest = network.spectrum[0] if network.n_nodes <= MAX_SPECTRUM_NODES else 0.0
         if smallest < -1 / 3 - 1e-9:
@@ -77,8 +76,7 @@ class D2(Gossip):
         """Return the theorem's constants for how far the workers' models drift apart.
 
         They are A, N and Z in docs/reference/derivations.md, and follow from the extreme
-        eigenvalues of
-        the mixing matrix.
+        eigenvalues of the mixing matrix.
         """
         mu = get_network(self, n_workers).ends
         margin = np.maximum(1.0 + 3.0 * mu, 0.0)

@@ -166,8 +166,7 @@ class DeTAG(_AcceleratedTracking):
         """Return the constants that the convergence theorems need, such as the rounds per step R.
 
         The R gossip rounds of a step act as one round of gradient tracking with transformed
-        eigenvalues
-        of the mixing matrix.
+        eigenvalues of the mixing matrix.
         """
         network = get_network(self, n_workers)
         rounds = self.rounds or network.rounds

@@ -99,8 +99,7 @@ class DSGT(Gossip):
         """Update the mixed gradient tracker with the new gradient `g`, and step along the tracker.
 
         With `atc`, the mixing happens afterward. `parameters`, `turn`, `n_turns`, `minus_gamma`,
-        `sent`,
-        `mixed` and `state` are described in `gossip.base.rule_type`.
+        `sent`, `mixed` and `state` are described in `gossip.base.rule_type`.
         """
         update_tracker(mixed[1], g, state[0])
         add_scaled(mixed[0], minus_gamma, mixed[1])

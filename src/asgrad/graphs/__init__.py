@@ -1,9 +1,17 @@
 """Communication graphs for decentralized methods, and their mixing properties."""
 
 from asgrad.graphs.base import Graph
-from asgrad.graphs.irregular import Path, RandomRegular, Star
 from asgrad.graphs.mixing_matrix import Network
-from asgrad.graphs.symmetric import Complete, Exponential, Hypercube, Ring, Torus
+from asgrad.graphs.topologies import (
+    Complete,
+    Exponential,
+    Hypercube,
+    Path,
+    RandomRegular,
+    Ring,
+    Star,
+    Torus,
+)
 from asgrad.graphs.user_defined import Edges, Weighted
 
 __all__ = [

@@ -210,8 +210,7 @@ class Network:
         """λ = max(|λ_2|, |λ_n|), the factor by which a gossip round shrinks disagreement at worst.
 
         λ_2 and λ_n are the second largest and the smallest eigenvalue of the mixing matrix. For
-        large
-        graphs λ is estimated, to a relative error near 10⁻³.
+        large graphs λ is estimated, to a relative error near 10⁻³.
 
         Raises
         ------

@@ -178,8 +178,7 @@ def sort_node_names(names: Iterable[Any]) -> list[Any]:
     """Return node names in the order in which workers are numbered.
 
     Integers are sorted numerically and other strings alphabetically, like the data owners in a
-    split
-    and the workers in a table of times. Names of other types keep their order.
+    split and the workers in a table of times. Names of other types keep their order.
     """
     nodes = list(names)
     # networkx reads node names from files as strings

@@ -4,7 +4,7 @@ from asgrad._compat.names import deprecated_names
 from asgrad.methods.ace import ACE
 from asgrad.methods.aced import ACED
 from asgrad.methods.ata import ATA
-from asgrad.methods.base import AnyMethod, Method, MethodInit, Server
+from asgrad.methods.base import AnyMethod, MethodInit
 from asgrad.methods.buffered import Buffered
 from asgrad.methods.ca2fl import CA2FL
 from asgrad.methods.local_sgd import LocalSGD
@@ -12,6 +12,7 @@ from asgrad.methods.malenia import Malenia
 from asgrad.methods.mindflayer import MindFlayer
 from asgrad.methods.minibatch import Minibatch
 from asgrad.methods.pure import Pure
+from asgrad.methods.python_method import Method, Server
 from asgrad.methods.random import Random
 from asgrad.methods.rennala import Rennala
 from asgrad.methods.rescaled import Rescaled

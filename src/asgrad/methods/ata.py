@@ -27,8 +27,7 @@ def _set_scores(state):
     """Score each worker with a lower confidence bound on its mean job time.
 
     The score is s_i = μ_i − 4eα(√(ln(2k²)/K_i) + ln(2k²)/K_i); see `ATA` for the symbols. Return
-    the
-    number of scores <= 0.
+    the number of scores <= 0.
     """
     n = state[_N]
     log = math.log(2.0 * state[_ROUND] * state[_ROUND])
@@ -54,8 +53,7 @@ def _allocate(state):
 
     Workers without a time measurement take precedence, then workers whose score s_i (an optimistic
     estimate of their job time) is <= 0. Otherwise each gradient goes greedily to the worker with
-    the
-    smallest (a_i + 1) s_i. Offline workers receive nothing unless all workers are offline.
+    the smallest (a_i + 1) s_i. Offline workers receive nothing unless all workers are offline.
     """
     n = state[_N]
     counts, scores, allocation, offline = (

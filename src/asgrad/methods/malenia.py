@@ -72,9 +72,9 @@ class Malenia(Rennala):
     """Malenia SGD collects a batch at one model and weights all workers equally (non-IID data).
 
     All workers repeatedly compute gradients at x_k. As soon as the harmonic mean of their counts
-    B_i, (1/n Σ 1/B_i)⁻¹, exceeds S/n, the server sets x_{k+1} = x_k − (γ/n) Σ_i (1/B_i) Σ_{j <=
-    B_i} g_i(x_k; ξ_ij). Gradients of older models are dropped, so every applied gradient has delay
-    0.
+    B_i, (1/n Σ 1/B_i)⁻¹, exceeds S/n, the server sets
+    x_{k+1} = x_k − (γ/n) Σ_i (1/B_i) Σ_{j <= B_i} g_i(x_k; ξ_ij). Gradients of older models are
+    dropped, so every applied gradient has delay 0.
 
     For non-convex problems with non-IID data, its time complexity is optimal among methods that
     wait for every worker. Fast workers reduce the noise without gaining weight. Stepsize: γ =

@@ -77,11 +77,11 @@ class Ringleader(CompiledMethod):
     The table holds a gradient sum G_i and a count b_i for each worker. A round has two phases.
 
     1. Each arrival is added to its worker's entry, and the worker continues at the current model,
-    until every b_i >= 1.
+       until every b_i >= 1.
     2. The server takes exactly n steps x ← x − γ (1/n) Σ_i G_i / b_i. The arrival that ended phase
-    1 triggers the first step. Each other worker triggers one step with its next gradient, which is
-    added to its entry first. A worker that has triggered its step continues at the new model, and
-    its further gradients go to a spare table, which replaces the table after the n steps.
+       1 triggers the first step. Each other worker triggers one step with its next gradient, which
+       is added to its entry first. A worker that has triggered its step continues at the new model,
+       and its further gradients go to a spare table, which replaces the table after the n steps.
 
     The delay is at most 2n − 2. The time complexity is optimal for non-convex problems with non-IID
     data. Stepsize: γ = min{1/(8nL), …}.

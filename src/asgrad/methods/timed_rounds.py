@@ -241,12 +241,12 @@ class TimedRounds(CompiledMethod):
 
     x_{k+1} = x_k − γ Σ_j w_j Δ_j / Σ_j w_j, over the replies Δ_j that arrived since step k. A job
     takes as many local steps as fit into its seconds, and at least one, so fast workers do more and
-    nobody has to choose step counts. The recipe defines the local update, as in
+    no step counts have to be chosen. The recipe defines the local update, as in
     `rounds+local-steps:stepsize=0.1,pseudo_gradient=true`; the `n` of `local-steps` is ignored.
     Without that part, Δ_j is the sum of the job's gradients at the model that it read.
 
     The server steps when all present workers have replied, or when `quorum` of them have and the
-    grace period is over. It does not sit out the grace period for a worker that is known to miss
+    grace period is over. It does not wait out the grace period for a worker that is known to miss
     it: one that is still on an earlier round, or whose single step takes too long. A late reply
     joins the next step. Its worker, like one that joins, gets the time that is left in the round.
 

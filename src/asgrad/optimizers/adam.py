@@ -70,9 +70,9 @@ def _amsgrad(parameters, stepsizes, step, delay, direction, memory, x, x_new):
 class Adam(Optimizer):
     """Adam scales each coordinate of the step by running estimates of the gradient's moments.
 
-    For the step's direction d: m ← β₁ m + (1 − β₁) d, v ← β₂ v + (1 − β₂) d⊙d and x ← x − γ m̂/(√v̂
-    + ε). At step s, m̂ = m/(1 − β₁^t) and v̂ = v/(1 − β₂^t) with t = s + 1. Both moments start at
-    0.
+    For the step's direction d: m ← β₁ m + (1 − β₁) d, v ← β₂ v + (1 − β₂) d⊙d and
+    x ← x − γ m̂/(√v̂ + ε). At step s, m̂ = m/(1 − β₁^t) and v̂ = v/(1 − β₂^t) with t = s + 1. Both
+    moments start at 0.
 
     Parameters
     ----------

@@ -42,8 +42,8 @@ def _sgd(parameters, stepsizes, step, delay, direction, memory, x, x_new):
 def with_momentum(momentum, looks_ahead, x, stepsize, d, m):
     """Return the updated momentum buffer and model, for scalars or SIMD vectors.
 
-    m ← β m + d, with β = `momentum` and γ = `stepsize`. The new model is x − γ m, or Nesterov's x −
-    γ (d + β m) if `looks_ahead`.
+    m ← β m + d, with β = `momentum` and γ = `stepsize`. The new model is x − γ m, or Nesterov's
+    x − γ (d + β m) if `looks_ahead`.
     """
     m = round_like(add_product(to_float64(d), momentum, to_float64(m)), d)
     if looks_ahead:

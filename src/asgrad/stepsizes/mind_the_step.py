@@ -33,8 +33,8 @@ def _rescale(state, stepsize):
     """Normalize the per-delay stepsize multipliers so that they average 1 over observed delays.
 
     They are set to min(cap, c w(τ)), where w(τ) is MindTheStep's weight of delay τ and c is found
-    by
-    bisection. The weights span hundreds of orders of magnitude, so the bisection is on logarithms.
+    by bisection. The weights span hundreds of orders of magnitude, so the bisection is on
+    logarithms.
     """
     factors, counts = state[_FACTORS::_STRIDE], state[_COUNTS::_STRIDE]
     log_weights, offsets = state[_LOG_WEIGHTS::_STRIDE], state[_OFFSETS::_STRIDE]

@@ -34,7 +34,7 @@ from asgrad.engine.simulation.state_storage import (
 from asgrad.errors import AsgradError, check_flag, check_integer, check_positive
 from asgrad.gossip import Gossip
 from asgrad.kernels import entry_point
-from asgrad.methods.base import init_method
+from asgrad.methods.validation import init_method
 from asgrad.recipes import AnyRecipe, Recipe, parse_recipe
 from asgrad.times import AnyTimes, parse_times
 from asgrad.times.base import endless_run_error, invalid_duration_error
@@ -396,7 +396,7 @@ class _Simulation:
             self.stopped_by = names[status]
 
     def raise_on_error(self, status: int) -> None:
-        """Raise AsgradError if `status`, the code that the event loop returned, signals an error."""
+        """Raise AsgradError if the `status` code that the event loop returned is an error."""
         count, out = self.storage.count, self.storage.state.out
         if status == events.STALLED:
             if (self.storage.state.workers["running"] >= 0).any():

@@ -1,0 +1,326 @@
+"""User-defined methods in plain Python: the `Method` base class and the `Server` that it drives."""
+
+from __future__ import annotations
+
+from abc import abstractmethod
+from dataclasses import FrozenInstanceError
+
+import numpy as np
+
+from asgrad._compat.members import has_deprecated_members
+from asgrad.errors import AsgradError, as_number, check_integer, check_parameters
+from asgrad.kernels.random import Purpose, generator, stream_key
+from asgrad.methods import decisions
+from asgrad.methods.base import AnyMethod, MethodInit
+
+# The hooks of a Python method and the arguments that each must accept.
+_HOOK_PARAMETERS = {
+    "start": ("server",),
+    "arrive": ("server", "worker", "read_step"),
+    "alarm": ("server", "alarm"),
+    "n_entries": ("n_workers",),
+    "n_alarms": ("n_workers",),
+}
+
+
+@has_deprecated_members
+class Method(AnyMethod):
+    """Base class for user-defined methods written in plain Python.
+
+    A method is independent of the clock, the network and gradient values. `start` assigns the first
+    jobs. `arrive` decides how to use each gradient and which jobs to assign next.
+
+    One object can be used for many runs. Attributes that a run sets can be inspected afterward.
+    They are restored before the next run, unless they were reassigned in between. Initialize lists
+    and other objects that a run modifies in place in `start`.
+    """
+
+    @abstractmethod
+    def start(self, server: Server) -> None:
+        """Assign the first jobs with `server.assign`; their size is always set by the recipe."""
+
+    @abstractmethod
+    def arrive(self, server: Server, worker: int, read_step: int) -> None:
+        """Handle the arrival of a gradient.
+
+        Call exactly one of `server.apply`, `server.hold` and `server.drop`. Then call
+        `server.take_step`, `server.assign`, `server.cancel` or `server.restart` as needed.
+
+        Parameters
+        ----------
+        server : Server
+            Records the decisions.
+        worker : int
+            Index of the worker that computed the gradient.
+        read_step : int
+            The gradient was computed at x_{read_step}.
+        """
+
+    def alarm(self, server: Server, alarm: int) -> None:
+        """Handle the firing of timer number `alarm`, set with `server.set_alarm`.
+
+        There is no gradient to apply, hold or drop.
+        """
+
+    def n_alarms(self, n_workers: int) -> int:
+        """Return the number of timers that the method uses with `n_workers` (default: 0)."""
+        return 0
+
+    def n_entries(self, n_workers: int) -> int:
+        """Return how many gradient sums the server stores for this method with `n_workers`.
+
+        Each sum is an entry of the gradient table that `Server.hold` adds to. The default is 0.
+        """
+        return 0
+
+    def begin(self, n_workers: int, seed: int) -> MethodInit:
+        """Call `start` and return the initial state; `seed` determines all random choices."""
+        for name, parameters in _HOOK_PARAMETERS.items():
+            check_parameters(type(self).__name__, name, getattr(self, name), *parameters)
+        server = Server(self, n_workers, seed)
+        workers, alarms = server.first_jobs()
+        return MethodInit(
+            np.zeros(1, np.int64),
+            np.array(workers, np.int64),
+            server.rule,
+            server.n_entries,
+            says_work=True,
+            alarms=alarms,
+        )
+
+
+def _reset_attributes(method: Method) -> dict[str, object]:
+    """Restore the attributes that the previous run set, unless they were reassigned since.
+
+    Return the dictionary in which the next run records its final attributes. Values are never
+    copied, because other objects may share them, such as a callback that passes evaluations to the
+    method.
+    """
+    attributes = vars(method)
+    before, final = attributes.pop("_last_run", ({}, {}))
+    for name in [name for name, value in final.items() if attributes.get(name) is value]:
+        attributes.pop(name, None)
+        if name in before:
+            attributes[name] = before[name]
+    attributes["_last_run"] = dict(attributes), (final := {})
+    return final
+
+
+class Server:
+    """The interface through which a Python `Method` reads the run's state and issues decisions.
+
+    Parameters
+    ----------
+    method : Method
+        The method whose hooks are called.
+    n_workers : int
+        Number of workers.
+    seed : int
+        Seed of the run.
+
+    Attributes
+    ----------
+    n_workers : int
+        Number of workers.
+    step : int
+        Number of steps taken; x_step is the current model.
+    now : float
+        Time of the current event, in seconds since the start of the run.
+    job_time : float
+        Duration of the arrived job from its start to its arrival, in seconds.
+    rng : numpy.random.Generator
+        Generator for the method's random choices, created from the seed for each run.
+    """
+
+    def __init__(self, method: Method, n_workers: int, seed: int):
+        self._final_attributes = _reset_attributes(method)
+        self._method = method
+        self._name = type(method).__name__
+        self.n_workers = n_workers
+        self.n_entries = self._check_count("n_entries")
+        self.n_alarms = self._check_count("n_alarms")
+        self.step = 0
+        self.now = self.job_time = 0.0
+        self.rng = generator(stream_key(seed, Purpose.METHOD))
+        self._decisions: list[tuple[int, int, float]] = []
+
+    def apply(self, weight: float = 1.0) -> None:
+        """Add the arrived gradient, times `weight`, to the direction of the next step."""
+        self._decisions.append((decisions.APPLY, 0, self._check_weight(weight)))
+
+    def drop(self) -> None:
+        """Discard the arrived gradient."""
+        self._decisions.append((decisions.DROP, 0, 0.0))
+
+    def hold(self, entry: int) -> None:
+        """Add the arrived gradient to the sum number `entry`, which is stored until `clear`."""
+        self._decisions.append((decisions.HOLD, self._check_entry(entry), 0.0))
+
+    def take_step(self) -> None:
+        """Take a step; jobs assigned afterward read the new model."""
+        self._decisions.append((decisions.STEP, 0, 0.0))
+        self.step += 1
+
+    def assign(self, worker: int, work: int | None = None) -> None:
+        """Assign a job at the current model; a busy worker queues it.
+
+        Parameters
+        ----------
+        worker : int
+            Index of the worker.
+        work : int >= 1, optional
+            Number of gradients in the job; defaults to the recipe's value. All are computed at the
+            model that the job reads, unless the recipe has local steps.
+        """
+        self._decisions.append(
+            (decisions.ASSIGN, self._check_worker(worker), self._check_work(work))
+        )
+
+    def restart(self, worker: int, work: int | None = None) -> None:
+        """Cancel the unfinished jobs of `worker`, then `assign` it a job of `work` gradients."""
+        self._decisions.append(
+            (decisions.RESTART, self._check_worker(worker), self._check_work(work))
+        )
+
+    def cancel(self, worker: int) -> None:
+        """Cancel the unfinished jobs of `worker`."""
+        self._decisions.append((decisions.CANCEL, self._check_worker(worker), 0.0))
+
+    def weigh(self, entry: int, weight: float) -> None:
+        """Include the stored gradient sum number `entry`, times `weight`, in every later step."""
+        self._decisions.append(
+            (decisions.WEIGH, self._check_entry(entry), self._check_weight(weight))
+        )
+
+    def clear(self, entry: int) -> None:
+        """Reset the stored gradient sum number `entry` to zero."""
+        self._decisions.append((decisions.CLEAR, self._check_entry(entry), 0.0))
+
+    def set_alarm(self, alarm: int, seconds: float) -> None:
+        """Schedule a call to the method's `alarm` hook.
+
+        Gradients that arrive at the same timestamp are handled first.
+
+        Parameters
+        ----------
+        alarm : int
+            Index of the timer. Setting a timer again replaces its previous firing time.
+        seconds : float >= 0
+            Time until the timer fires; infinity cancels it.
+        """
+        if self.n_alarms == 0:
+            raise AsgradError(
+                f"{self._name}: set_alarm() requires n_alarms() > 0, got 0; override n_alarms()."
+            )
+        index = check_integer(self._name, "alarm", alarm, minimum=0, maximum=self.n_alarms - 1)
+        delay = as_number(self._name, "set_alarm(seconds)", seconds)
+        if not delay >= 0:
+            raise AsgradError(f"{self._name}: set_alarm(seconds) must be >= 0, got {delay:g}.")
+        self._decisions.append((decisions.ALARM, index, delay))
+
+    def first_jobs(self) -> tuple[list[int], np.ndarray]:
+        """Call the method's `start`; return the assigned workers and each timer's firing time."""
+        try:
+            self._method.start(self)
+        except FrozenInstanceError as error:
+            raise self._frozen_error(error) from error
+        self._final_attributes.update(vars(self._method))
+        allowed = (decisions.ASSIGN, decisions.ALARM)
+        if any(code not in allowed for code, _, _ in self._decisions):
+            raise AsgradError(f"{self._name}: start() may only assign jobs and set alarms.")
+        workers, alarms = [], np.full(self.n_alarms, np.inf)
+        for code, target, value in self._decisions:
+            if code == decisions.ALARM:
+                alarms[target] = value
+                continue
+            if value:
+                raise AsgradError(
+                    f"{self._name}: start() must not pass work=, because the recipe sets the "
+                    f"size of the first jobs, got work={value:g}."
+                )
+            workers.append(target)
+        return workers, alarms
+
+    def rule(
+        self, state: np.ndarray, worker: int, read_step: int, step: int, out: np.ndarray
+    ) -> None:
+        """Pass an arrival or a timer event to the Python method, and record its decisions.
+
+        Parameters
+        ----------
+        state, worker, read_step, step, out
+            As for a compiled rule; see `RULE`. `state` is unused, because a Python method keeps its
+            state in its attributes.
+        """
+        self.step = int(step)
+        self.now, self.job_time = float(out[0, 1]), float(out[0, 2])
+        self._decisions = []
+        try:
+            if worker < 0:
+                self._method.alarm(self, -1 - int(worker))
+            else:
+                self._method.arrive(self, int(worker), int(read_step))
+        except FrozenInstanceError as error:
+            raise self._frozen_error(error) from error
+        self._final_attributes.update(vars(self._method))
+        n_outcomes = sum(
+            code in (decisions.APPLY, decisions.HOLD, decisions.DROP)
+            for code, _, _ in self._decisions
+        )
+        if worker < 0 and n_outcomes:
+            raise AsgradError(
+                f"{self._name}: alarm() has no gradient, so it must not call server.apply, "
+                "server.hold or server.drop."
+            )
+        if worker >= 0 and n_outcomes != 1:
+            raise AsgradError(
+                f"{self._name}: arrive() must call exactly one of server.apply, server.hold "
+                f"and server.drop, got {n_outcomes} calls."
+            )
+        if len(self._decisions) >= out.shape[0]:
+            raise AsgradError(
+                f"{self._name}: at most {out.shape[0] - 1} decisions are allowed per arrival, "
+                f"got {len(self._decisions)}."
+            )
+        out[0, 0] = len(self._decisions)
+        if self._decisions:  # a timer may produce no decisions
+            out[1 : len(self._decisions) + 1] = self._decisions
+
+    def _frozen_error(self, error: Exception) -> AsgradError:
+        """Return the error for a user's method that sets attributes but is a frozen dataclass."""
+        return AsgradError(
+            f"{self._name}: a method that sets attributes must not be frozen ({error}); use "
+            "@dataclass without frozen=True."
+        )
+
+    def _check_count(self, name: str) -> int:
+        """Call the method's `n_entries` or `n_alarms` hook and validate the result."""
+        return check_integer(
+            self._name, name, getattr(self._method, name)(self.n_workers), minimum=0
+        )
+
+    def _check_weight(self, weight: float) -> float:
+        """Return `weight` as a float, or raise if it is not finite."""
+        number = as_number(self._name, "weight", weight)
+        if not np.isfinite(number):
+            raise AsgradError(f"{self._name}: weight must be finite, got {number}.")
+        return number
+
+    def _check_worker(self, worker: int) -> int:
+        """Return `worker`, or raise if it is not a valid worker index."""
+        return check_integer(self._name, "worker", worker, minimum=0, maximum=self.n_workers - 1)
+
+    def _check_work(self, work: int | None) -> float:
+        """Validate a job's number of gradients; None becomes 0, for the recipe's default."""
+        if work is None:
+            return 0.0
+        return float(check_integer(self._name, "work", work, minimum=1, maximum=decisions.MAX_WORK))
+
+    def _check_entry(self, entry: int) -> int:
+        """Return `entry`, or raise if the server stores no gradient sum with that index."""
+        if self.n_entries == 0:
+            raise AsgradError(
+                f"{self._name}: using the gradient table requires n_entries() > 0, got 0; "
+                "override n_entries()."
+            )
+        return check_integer(self._name, "entry", entry, minimum=0, maximum=self.n_entries - 1)
