@@ -12,15 +12,20 @@ from asgrad._runs.selection import SelectionRule
 from asgrad.engine.replay import Status
 from asgrad.papers.asgrad import AsgradFigure
 from asgrad.papers.detag import DetagSlack
+from asgrad.papers.harness.final_values import (
+    best_score,
+    final_value,
+    judge_ends_lower,
+    mean_square,
+)
 from asgrad.papers.koloskova import (
     KoloskovaMinibatch,
     KoloskovaSlowWorker,
     _is_slowed,
     _settling_point,
 )
-from asgrad.papers.metrics import best_score, final_value, judge_ends_lower, mean_square
-from asgrad.papers.tables import make_tables, measurement_rows
 from asgrad.papers.verdict import Verdict, make_measurements, make_verdict
+from asgrad.papers.verdict_tables import make_tables, measurement_rows
 
 
 def make_run(norms: list[list[float]], seconds: float = 1.0, diverged: tuple[int, ...] = ()):

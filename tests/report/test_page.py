@@ -25,8 +25,8 @@ from asgrad.report.page.context import ReportContext
 from asgrad.report.page.sections import SECTIONS
 from asgrad.report.page.sections.by_worker import by_worker_section
 from asgrad.report.page.sections.convergence import convergence_section
-from asgrad.report.page.sections.grid import grid_section
 from asgrad.report.page.sections.settings import rerun_command
+from asgrad.report.page.sections.stepsize_heatmap import grid_section
 
 pytest.importorskip("plotly")
 

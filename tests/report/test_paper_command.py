@@ -10,7 +10,7 @@ from asgrad import papers
 from asgrad._runs.toml import to_toml
 from asgrad._utils.registry import build, catalogue
 from asgrad.papers.reproduce import _format_settings
-from asgrad.report.page.paper import PaperResults
+from asgrad.report.page.paper_results import PaperResults
 
 
 def get_words(folder, settings: str) -> list[str]:

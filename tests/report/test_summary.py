@@ -7,7 +7,7 @@ from types import SimpleNamespace
 import numpy as np
 import pytest
 
-from asgrad.report.page.paper import PaperResults
+from asgrad.report.page.paper_results import PaperResults
 from asgrad.report.page.sections.summary import summarize_scenario, summarize_training
 from support.fake_results import NAN, NEVER, comparison, line
 

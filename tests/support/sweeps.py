@@ -10,7 +10,7 @@ import numpy as np
 
 import asgrad as ag
 from asgrad._runs.sweep_result import SweepPoint, SweepResult
-from asgrad.report.publishing import Publishable
+from asgrad.report.export.plot_and_table_mixin import Publishable
 
 MISS = math.inf
 

@@ -12,7 +12,7 @@ from asgrad.papers.asgrad_rates import AsgradRates
 from asgrad.papers.cgx import CGXQuantization
 from asgrad.papers.detag import DetagCNN, DetagFigure, DetagSlack
 from asgrad.papers.efcp import SparsePreconditioners
-from asgrad.papers.elastic import ElasticCNN
+from asgrad.papers.elastic_cnn import ElasticCNN
 from asgrad.papers.elastic_scheduler import ElasticScheduler
 from asgrad.papers.error_feedback import ErrorFeedback
 from asgrad.papers.experiment import Experiment

@@ -8,7 +8,12 @@ from typing import Any, ClassVar
 
 from asgrad.experiments import Comparison
 from asgrad.papers.experiment import ComparisonExperiment, Conclusion
-from asgrad.papers.metrics import MIN_FACTOR, final_value, judge_ends_lower, made_progress
+from asgrad.papers.harness.final_values import (
+    MIN_FACTOR,
+    final_value,
+    judge_ends_lower,
+    made_progress,
+)
 from asgrad.papers.verdict import Verdict, make_measurements, make_verdict
 from asgrad.problems import Logistic, synthetic
 

@@ -11,7 +11,7 @@ from asgrad.engine.replay import Result, replay
 from asgrad.experiments import Comparison
 from asgrad.papers.asgrad import NOTEBOOK_GRID, PAPER, logistic
 from asgrad.papers.experiment import ComparisonExperiment, Conclusion, Curve
-from asgrad.papers.metrics import MIN_FACTOR, final_value, tail_median
+from asgrad.papers.harness.final_values import MIN_FACTOR, final_value, tail_median
 from asgrad.papers.published import published
 from asgrad.papers.verdict import Verdict, make_measurements, make_verdict
 

@@ -14,7 +14,7 @@ from asgrad.errors import check_integer
 from asgrad.experiments import Comparison
 from asgrad.papers.asgrad import PAPER, logistic
 from asgrad.papers.experiment import ComparisonExperiment, Conclusion
-from asgrad.papers.metrics import best_score, mean_square
+from asgrad.papers.harness.final_values import best_score, mean_square
 from asgrad.papers.verdict import Verdict, make_measurements, make_verdict
 from asgrad.problems import synthetic
 from asgrad.recipes import parse_recipe

@@ -8,10 +8,10 @@ from typing import Any, ClassVar
 
 import numpy as np
 
-from asgrad.papers.classifiers import make_perceptron
-from asgrad.papers.tuned import TunedCase, TunedExperiment
-from asgrad.papers.tuned_results import SystemOutcomes
-from asgrad.papers.tuned_runs import simulate_and_evaluate
+from asgrad.papers.harness.image_perceptron import make_perceptron
+from asgrad.papers.harness.stepsize_search import TunedCase, TunedExperiment
+from asgrad.papers.harness.tuned_training import simulate_and_evaluate
+from asgrad.papers.harness.tuned_verdicts import SystemOutcomes
 from asgrad.papers.verdict import Verdict
 from asgrad.recipes import parse_recipe
 

@@ -12,7 +12,13 @@ from asgrad._runs.keys import Key
 from asgrad.experiments import Comparison
 from asgrad.gossip import Gossip
 from asgrad.papers.experiment import ComparisonExperiment, Conclusion
-from asgrad.papers.metrics import AXES, MIN_FACTOR, all_defined, final_ratio, made_progress
+from asgrad.papers.harness.final_values import (
+    AXES,
+    MIN_FACTOR,
+    all_defined,
+    final_ratio,
+    made_progress,
+)
 from asgrad.papers.verdict import Verdict, make_measurements, make_verdict
 from asgrad.problems import Problem, Softmax, load
 from asgrad.recipes import parse_recipe

@@ -9,10 +9,10 @@ from typing import Any, ClassVar
 import numpy as np
 
 from asgrad.errors import check_fraction
-from asgrad.papers.classifiers import make_perceptron
-from asgrad.papers.tuned import TunedCase, TunedExperiment
-from asgrad.papers.tuned_results import SystemOutcomes
-from asgrad.papers.tuned_runs import simulate_and_evaluate
+from asgrad.papers.harness.image_perceptron import make_perceptron
+from asgrad.papers.harness.stepsize_search import TunedCase, TunedExperiment
+from asgrad.papers.harness.tuned_training import simulate_and_evaluate
+from asgrad.papers.harness.tuned_verdicts import SystemOutcomes
 from asgrad.papers.verdict import Verdict
 
 _GRID_SCALES = {"M-FAC": 2**-8, "GGT": 1.0, "SGD": 0.25}  # by the end of a system's label

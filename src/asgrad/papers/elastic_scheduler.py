@@ -10,9 +10,9 @@ import numpy as np
 
 from asgrad.elastic.layers import Layers
 from asgrad.elastic.simulation import schedule
-from asgrad.papers.classifiers import make_perceptron
-from asgrad.papers.tuned import TunedCase, TunedExperiment
-from asgrad.papers.tuned_results import SystemOutcomes
+from asgrad.papers.harness.image_perceptron import make_perceptron
+from asgrad.papers.harness.stepsize_search import TunedCase, TunedExperiment
+from asgrad.papers.harness.tuned_verdicts import SystemOutcomes
 from asgrad.papers.verdict import Verdict
 
 _EXCHANGE_SECONDS = {"fast network": 0.5, "slow network": 3.0}  # both passes take 3 s together

@@ -9,12 +9,12 @@ from typing import Any, ClassVar
 import numpy as np
 
 from asgrad.errors import check_fraction, pluralize
-from asgrad.papers.classifiers import make_perceptron
-from asgrad.papers.tuned import TunedCase, TunedExperiment
-from asgrad.papers.tuned_results import LOSS_FACTOR, SystemOutcomes
-from asgrad.papers.tuned_runs import simulate_and_evaluate, train_on_threads
+from asgrad.papers.harness.image_perceptron import make_perceptron
+from asgrad.papers.harness.stepsize_search import TunedCase, TunedExperiment
+from asgrad.papers.harness.tuned_training import simulate_and_evaluate, train_on_threads
+from asgrad.papers.harness.tuned_verdicts import LOSS_FACTOR, SystemOutcomes
+from asgrad.papers.harness.virtual_threads import JOB_TIMES
 from asgrad.papers.verdict import Verdict, any_holds, make_measurements, make_verdict
-from asgrad.papers.virtual_threads import JOB_TIMES
 
 
 @dataclass(frozen=True)

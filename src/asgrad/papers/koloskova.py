@@ -13,7 +13,7 @@ from asgrad.engine.replay import Result
 from asgrad.engine.simulation import simulate
 from asgrad.experiments import Comparison
 from asgrad.papers.experiment import ComparisonExperiment, Conclusion
-from asgrad.papers.metrics import MIN_FACTOR, best_score, mean_square
+from asgrad.papers.harness.final_values import MIN_FACTOR, best_score, mean_square
 from asgrad.papers.verdict import Verdict, all_hold, make_measurements, make_verdict
 from asgrad.problems import LeastSquares, Logistic, Quadratic
 from asgrad.times import Fixed

@@ -11,9 +11,9 @@ import numpy as np
 
 from asgrad._utils.system import cpu_count
 from asgrad.errors import AsgradError
-from asgrad.papers.measured import RunMetrics
-from asgrad.papers.metrics import MIN_FACTOR
-from asgrad.papers.thread_benchmarks import (
+from asgrad.papers.harness.final_values import MIN_FACTOR
+from asgrad.papers.harness.multi_run import RunMetrics
+from asgrad.papers.harness.real_threads import (
     ThreadCase,
     ThreadExperiment,
     ThreadRuns,

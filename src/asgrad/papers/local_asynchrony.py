@@ -8,12 +8,12 @@ from typing import Any, ClassVar
 
 import numpy as np
 
-from asgrad.papers.classifiers import make_perceptron
-from asgrad.papers.tuned import TunedCase, TunedExperiment
-from asgrad.papers.tuned_results import SystemOutcomes
-from asgrad.papers.tuned_runs import run_scheme, simulate_and_evaluate
+from asgrad.papers.harness.image_perceptron import make_perceptron
+from asgrad.papers.harness.stepsize_search import TunedCase, TunedExperiment
+from asgrad.papers.harness.tuned_training import run_scheme, simulate_and_evaluate
+from asgrad.papers.harness.tuned_verdicts import SystemOutcomes
+from asgrad.papers.harness.virtual_threads import GAMMA_SHAPE, JOB_TIMES
 from asgrad.papers.verdict import Verdict
-from asgrad.papers.virtual_threads import GAMMA_SHAPE, JOB_TIMES
 
 _THREADS = 16
 # A job of four local steps takes four times one draw. This shape makes it a sum of four draws.

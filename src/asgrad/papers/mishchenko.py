@@ -10,7 +10,7 @@ import numpy as np
 
 from asgrad.experiments import Comparison
 from asgrad.papers.experiment import ComparisonExperiment, Conclusion
-from asgrad.papers.metrics import MIN_FACTOR, judge_ends_lower
+from asgrad.papers.harness.final_values import MIN_FACTOR, judge_ends_lower
 from asgrad.problems import LeastSquares
 from asgrad.times import Exponential, Fixed
 

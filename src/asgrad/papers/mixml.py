@@ -10,7 +10,7 @@ import numpy as np
 from asgrad.experiments import Comparison
 from asgrad.papers.detag import LINKS
 from asgrad.papers.experiment import ComparisonExperiment, Conclusion
-from asgrad.papers.metrics import AXES, MIN_FACTOR, final_value, made_progress
+from asgrad.papers.harness.final_values import AXES, MIN_FACTOR, final_value, made_progress
 from asgrad.papers.verdict import Verdict, make_measurements, make_verdict
 from asgrad.problems import Softmax
 from asgrad.theory import consistency, mixing_time

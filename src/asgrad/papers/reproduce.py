@@ -24,10 +24,10 @@ from asgrad._utils.registry import label, resolve
 from asgrad.errors import AsgradError, describe_error
 from asgrad.experiments import Comparison, compare
 from asgrad.papers.experiment import ComparisonExperiment, Experiment
-from asgrad.papers.figure import draw_comparison
-from asgrad.papers.measured import MeasuredRuns, MultiRunExperiment, measure_all
-from asgrad.papers.tables import MEASUREMENT_COLUMNS, measurement_rows
+from asgrad.papers.harness.curve_figure import draw_comparison
+from asgrad.papers.harness.multi_run import MeasuredRuns, MultiRunExperiment, measure_all
 from asgrad.papers.verdict import Verdict
+from asgrad.papers.verdict_tables import MEASUREMENT_COLUMNS, measurement_rows
 from asgrad.report import write_page_if_available
 from asgrad.report.figures import as_png
 

@@ -8,12 +8,12 @@ from typing import Any, ClassVar
 
 import numpy as np
 
-from asgrad.papers.classifiers import make_perceptron
-from asgrad.papers.tuned import TunedCase, TunedExperiment
-from asgrad.papers.tuned_results import SystemOutcomes
-from asgrad.papers.tuned_runs import simulate_and_evaluate
+from asgrad.papers.harness.image_perceptron import make_perceptron
+from asgrad.papers.harness.stepsize_search import TunedCase, TunedExperiment
+from asgrad.papers.harness.tuned_training import simulate_and_evaluate
+from asgrad.papers.harness.tuned_verdicts import SystemOutcomes
+from asgrad.papers.harness.virtual_threads import JOB_TIMES
 from asgrad.papers.verdict import Verdict
-from asgrad.papers.virtual_threads import JOB_TIMES
 
 _TIMES = {"similar delays": JOB_TIMES, "geometric delays": "exponential:scale=1"}
 

@@ -1,12 +1,12 @@
 """Tables, figures, HTML reports and progress output for finished and running experiments."""
 
 from asgrad._compat.names import deprecated_names
-from asgrad.report.advice import advice_html, advice_text, print_advice
+from asgrad.report.advice_table import advice_html, advice_text, print_advice
+from asgrad.report.comparison_table import print_comparison, table_html, table_text
 from asgrad.report.figures import convergence, draw_traces, write_figures
-from asgrad.report.live import progress_callbacks
 from asgrad.report.page import write_page, write_page_if_available
-from asgrad.report.sweep import print_sweep, sweep_html, sweep_text, write_sweep_report
-from asgrad.report.table import print_comparison, table_html, table_text
+from asgrad.report.progress_line import progress_callbacks
+from asgrad.report.sweep_output import print_sweep, sweep_html, sweep_text, write_sweep_report
 from asgrad.report.time_to_target import summary_figure
 
 __all__ = [

@@ -15,7 +15,7 @@ from asgrad.errors import AsgradWarning
 from asgrad.experiments.comparison import executor
 from asgrad.experiments.sweeps import planning
 from asgrad.experiments.sweeps.config import SweepConfig
-from asgrad.report.export import export_run
+from asgrad.report.export.to_file import export_run
 
 SUSTAINED = "sustained_time_to_target"
 OPTIONS = {"until_time": 60, "seeds": 1, "evaluations": 20}

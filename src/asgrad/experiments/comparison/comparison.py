@@ -43,7 +43,7 @@ from asgrad.experiments.comparison.tuning import tune_stepsizes
 from asgrad.experiments.comparison.validation import check_run_flags, make_plan, parse_methods
 from asgrad.problems import Problem
 from asgrad.recipes import AnyRecipe
-from asgrad.report.publishing import Publishable
+from asgrad.report.export.plot_and_table_mixin import Publishable
 from asgrad.times import AnyTimes
 
 if TYPE_CHECKING:

@@ -24,7 +24,7 @@ from asgrad.experiments.sweeps.planning import SweepPlan
 from asgrad.experiments.sweeps.runner import SweepRunner
 from asgrad.problems import Problem
 from asgrad.recipes import AnyRecipe
-from asgrad.report.publishing import Publishable
+from asgrad.report.export.plot_and_table_mixin import Publishable
 from asgrad.times import AnyTimes
 
 if TYPE_CHECKING:

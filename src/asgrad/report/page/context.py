@@ -19,7 +19,7 @@ from asgrad.errors import AsgradError, pluralize
 from asgrad.recipes import parse_recipe
 from asgrad.report.labels import scenario_title, with_settings
 from asgrad.report.page.activity import Activity, select_workers, summarize_activity
-from asgrad.report.page.paper import PaperResults
+from asgrad.report.page.paper_results import PaperResults
 from asgrad.report.styles import line_styles
 from asgrad.theorems import Delays
 from asgrad.theorems.formulas import AnyRun

@@ -13,7 +13,9 @@ import numpy as np
 from asgrad._runs.folder import CONFIG
 from asgrad._runs.selection import MEASURES
 from asgrad._runs.sweep_result import SweepResult
-from asgrad.report.excerpt import MethodSelection, setting_text
+from asgrad.report.export.method_selection import MethodSelection, setting_text
+from asgrad.report.export.sweep_layout import MAX_PANELS, Series, SweepLayout, miss_label
+from asgrad.report.export.tables import outcome_text, sweep_remarks, sweep_table
 from asgrad.report.labels import capitalize
 from asgrad.report.page.components import (
     Chart,
@@ -28,8 +30,6 @@ from asgrad.report.page.components import (
 )
 from asgrad.report.page.context import plotly_styles
 from asgrad.report.page.sections.settings import config_command, config_text, make_rerun_section
-from asgrad.report.paper_tables import outcome_text, sweep_remarks, sweep_table
-from asgrad.report.sweep_panels import MAX_PANELS, Series, SweepLayout, miss_label
 
 _SYMBOLS = ("circle", "square", "triangle-up", "diamond", "triangle-down", "cross", "x", "star")
 

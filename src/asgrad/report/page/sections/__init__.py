@@ -15,11 +15,11 @@ from asgrad.report.page.sections.certificates import guarantees_section
 from asgrad.report.page.sections.convergence import convergence_section
 from asgrad.report.page.sections.gantt import gantt_section
 from asgrad.report.page.sections.goodput import goodput_section
-from asgrad.report.page.sections.grid import grid_section
 from asgrad.report.page.sections.lower_bounds import lower_bound_section
 from asgrad.report.page.sections.paper_figure import paper_figure_section
 from asgrad.report.page.sections.results import results_section
 from asgrad.report.page.sections.settings import settings_section
+from asgrad.report.page.sections.stepsize_heatmap import grid_section
 
 __all__ = ["SECTIONS"]
 

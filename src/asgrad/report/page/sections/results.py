@@ -5,10 +5,10 @@ from __future__ import annotations
 from html import escape
 
 from asgrad._runs.results import ComparisonResult
+from asgrad.report.comparison_table import notes_html, table_remarks, table_rows
 from asgrad.report.labels import scenario_title
 from asgrad.report.page.components import HtmlTable, Section, render_titled_table
 from asgrad.report.page.context import ReportContext
-from asgrad.report.table import notes_html, table_remarks, table_rows
 
 
 def results_section(context: ReportContext) -> Section | None:

@@ -6,7 +6,7 @@ from types import SimpleNamespace
 
 import asgrad as ag
 from asgrad.report import progress_callbacks
-from asgrad.report.live import _ProgressLine
+from asgrad.report.progress_line import _ProgressLine
 
 
 def test_line_shows_speed_delays_and_metrics():

@@ -16,7 +16,7 @@ import asgrad as ag
 from asgrad import report
 from asgrad.report.page.context import ReportContext
 from asgrad.report.page.sections.convergence import convergence_section
-from asgrad.report.page.sections.grid import grid_section
+from asgrad.report.page.sections.stepsize_heatmap import grid_section
 from support.sweeps import MISS, make_sweep, point, small_comparison, worker_sweep
 
 

@@ -10,7 +10,7 @@ import numpy as np
 
 from asgrad.errors import pluralize
 from asgrad.memory import SharedMemory
-from asgrad.papers.measured import MeasuredRuns, MultiRunExperiment, RunMetrics
+from asgrad.papers.harness.multi_run import MeasuredRuns, MultiRunExperiment, RunMetrics
 from asgrad.problems import Problem
 from asgrad.training import TrainingResult, train
 from asgrad.training.stopping import StopReason

@@ -11,7 +11,13 @@ from html import unescape
 
 import pytest
 
-from asgrad.report.markup import TextTable, escape_latex, format_csv, format_latex, format_markdown
+from asgrad.report.export.table_formats import (
+    TextTable,
+    escape_latex,
+    format_csv,
+    format_latex,
+    format_markdown,
+)
 
 LABELS = [
     "[1] a_b & 50% #2 $x$ {y} ~^", r"\input{x} <a> | b", "*τ ≤ 8, CA²FL, λΩ ϵ ά", 'a--b "c" `d`',

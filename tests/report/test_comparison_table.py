@@ -10,7 +10,7 @@ from rich.console import Console
 
 import asgrad as ag
 from asgrad.report import print_comparison, table_html, table_text
-from asgrad.report.table import table_remarks
+from asgrad.report.comparison_table import table_remarks
 from support import fake_results
 from support.fake_results import NAN, NEVER, line
 

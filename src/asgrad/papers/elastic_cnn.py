@@ -11,9 +11,9 @@ import numpy as np
 
 from asgrad._runs.selection import MEASURES, has_improved
 from asgrad.errors import check_fraction
-from asgrad.papers.measured import RunMetrics
-from asgrad.papers.metrics import MIN_FACTOR
-from asgrad.papers.thread_benchmarks import (
+from asgrad.papers.harness.final_values import MIN_FACTOR
+from asgrad.papers.harness.multi_run import RunMetrics
+from asgrad.papers.harness.real_threads import (
     ThreadCase,
     ThreadExperiment,
     ThreadRuns,

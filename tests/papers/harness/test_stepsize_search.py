@@ -11,10 +11,10 @@ import pytest
 from asgrad import papers
 from asgrad._utils.registry import catalogue
 from asgrad.errors import DivergedError
-from asgrad.papers import measured, tuned
-from asgrad.papers.classifiers import load_images, make_perceptron
-from asgrad.papers.tuned import TunedExperiment
-from asgrad.papers.tuned_results import SystemOutcome, SystemOutcomes
+from asgrad.papers.harness import multi_run, stepsize_search
+from asgrad.papers.harness.image_perceptron import load_images, make_perceptron
+from asgrad.papers.harness.stepsize_search import TunedExperiment
+from asgrad.papers.harness.tuned_verdicts import SystemOutcome, SystemOutcomes
 from asgrad.problems import Dataset, Perceptron
 
 TINY = {"stepsizes": 0.1, "tuning_seeds": 1, "seeds": 1, "rows": 320}
@@ -33,7 +33,7 @@ NAMES = [name for name, kind in catalogue(papers).items() if issubclass(kind, Tu
 @pytest.mark.slow
 @pytest.mark.parametrize("name", NAMES)
 def test_experiment_produces_verdicts(name, tmp_path, monkeypatch):
-    monkeypatch.setattr(tuned, "_MAX_EXTENSIONS", 0)
+    monkeypatch.setattr(stepsize_search, "_MAX_EXTENSIONS", 0)
     monkeypatch.setattr(TunedExperiment, "evaluations", 5)
     done = papers.reproduce(SMALL[name], data="digits", out=tmp_path / "run")
     assert all(verdict.measurements for verdict in done.verdicts)
@@ -105,7 +105,7 @@ def test_bad_data_leaves_old_run_intact(tmp_path, error_line):
 
 def test_oversized_settings_are_not_read(tmp_path, monkeypatch, error_line):
     papers.reproduce(Parabola(), out=tmp_path / "run")
-    monkeypatch.setattr(measured, "MAX_CONFIG_BYTES", 10)
+    monkeypatch.setattr(multi_run, "MAX_CONFIG_BYTES", 10)
     text = error_line(lambda: papers.reproduce(Parabola(), out=tmp_path / "run"))
     assert "exceeds the limit" in text
 
@@ -199,7 +199,8 @@ def test_large_images_are_pooled(monkeypatch):
     """Pixel (i, j) has the value 18 i + j, so the first block averages 0, 1, 18 and 19."""
     images = Dataset.of(np.tile(np.arange(324.0), (10, 1)), np.arange(10) % 2)
     monkeypatch.setattr(
-        "asgrad.papers.classifiers.load", lambda _: replace(images, image_shape=(18, 18))
+        "asgrad.papers.harness.image_perceptron.load",
+        lambda _: replace(images, image_shape=(18, 18)),
     )
     training, test = load_images.__wrapped__("large", 6)
     assert (training.features.shape, test.features.shape) == ((6, 81), (2, 81))
@@ -217,6 +218,6 @@ def test_large_images_are_pooled(monkeypatch):
 )
 def test_baseline_workers_are_as_fast_as_the_threads(name, scenario, system, seconds):
     experiment = replace(SMALL[name], **{"steps" if name == "cgx" else "until_time": 200})
-    case = tuned.TunedCase(scenario, system, 0.01, 0, "tuning")
+    case = stepsize_search.TunedCase(scenario, system, 0.01, 0, "tuning")
     (last,) = experiment.train(case, "digits", np.ones(1))
     assert last["time"] / last["step"] == pytest.approx(seconds, rel=0.05)

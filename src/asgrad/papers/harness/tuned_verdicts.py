@@ -9,8 +9,8 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
-from asgrad.papers.measured import RunMetrics
-from asgrad.papers.metrics import MIN_FACTOR
+from asgrad.papers.harness.final_values import MIN_FACTOR
+from asgrad.papers.harness.multi_run import RunMetrics
 from asgrad.papers.verdict import Measurement, Verdict, all_hold, make_measurements, make_verdict
 
 if TYPE_CHECKING:

@@ -10,9 +10,9 @@ import numpy as np
 from asgrad.engine.replay.replay import replayed_models
 from asgrad.engine.simulation import simulate
 from asgrad.memory import SharedMemory
-from asgrad.papers.thread_benchmarks import ThreadCase, run_case
-from asgrad.papers.tuned import TunedCase
-from asgrad.papers.virtual_threads import TimedModel, expected_steps, simulate_threads
+from asgrad.papers.harness.real_threads import ThreadCase, run_case
+from asgrad.papers.harness.stepsize_search import TunedCase
+from asgrad.papers.harness.virtual_threads import TimedModel, expected_steps, simulate_threads
 from asgrad.problems import Perceptron, Problem
 from asgrad.recipes import Recipe
 

@@ -16,11 +16,11 @@ import numpy as np
 from asgrad._runs.selection import MEASURES
 from asgrad.errors import ArgumentTypeError, AsgradError, check_choice, short_repr
 from asgrad.report.curves import AXIS_LABELS, common_curves, seed_band
-from asgrad.report.excerpt import MethodSelection
+from asgrad.report.export.method_selection import MethodSelection
+from asgrad.report.export.sweep_layout import Series, SweepLayout, miss_label
+from asgrad.report.export.tables import outcome_text, target_heading
 from asgrad.report.labels import axis_label, literal_text
-from asgrad.report.paper_tables import outcome_text, target_heading
 from asgrad.report.styles import method_color
-from asgrad.report.sweep_panels import Series, SweepLayout, miss_label
 
 if TYPE_CHECKING:
     from matplotlib.axes import Axes
@@ -68,7 +68,7 @@ class _Canvas:
 
     def _new_axes(self, height: float) -> list[Axes]:
         """Create a figure as wide as a column for one panel, and as a page for several."""
-        from asgrad.report.paper_canvas import PaperFigure
+        from asgrad.report.export.font_embedding import PaperFigure
 
         n = len(self.titles)
         self.n_columns = 2 if n == 4 else min(n, 3)

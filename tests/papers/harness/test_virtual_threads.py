@@ -8,8 +8,8 @@ import numpy as np
 import pytest
 
 import asgrad as ag
-from asgrad.papers import virtual_threads
-from asgrad.papers.virtual_threads import expected_steps, gradient_cost, simulate_threads
+from asgrad.papers.harness import virtual_threads
+from asgrad.papers.harness.virtual_threads import expected_steps, gradient_cost, simulate_threads
 
 
 def make_problem(n_workers):

@@ -11,10 +11,10 @@ from asgrad._runs.outcomes import Outcome, tidy_table
 from asgrad._runs.selection import MEASURES, SUSTAINED, TIME_METRICS
 from asgrad._runs.sweep_result import SweepResult
 from asgrad.errors import pluralize
-from asgrad.report.excerpt import MethodSelection, describe_target, setting_text
+from asgrad.report.export.method_selection import MethodSelection, describe_target, setting_text
+from asgrad.report.export.table_formats import TextTable, format_csv
 from asgrad.report.formatting import format_seconds
 from asgrad.report.labels import SUSTAINED_NOTE, capitalize
-from asgrad.report.markup import TextTable, format_csv
 
 
 def outcome_text(outcome: Outcome, metric: str) -> str:

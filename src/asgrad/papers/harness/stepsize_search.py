@@ -16,8 +16,13 @@ from typing import TYPE_CHECKING, Any, ClassVar
 import numpy as np
 
 from asgrad.errors import DivergedError
-from asgrad.papers.measured import MeasuredRuns, MultiRunExperiment
-from asgrad.papers.tuned_results import SystemOutcome, SystemOutcomes, draw_outcomes, final_value
+from asgrad.papers.harness.multi_run import MeasuredRuns, MultiRunExperiment
+from asgrad.papers.harness.tuned_verdicts import (
+    SystemOutcome,
+    SystemOutcomes,
+    draw_outcomes,
+    final_value,
+)
 from asgrad.papers.verdict import Verdict
 
 if TYPE_CHECKING:

@@ -14,7 +14,7 @@ import numpy as np
 
 from asgrad._runs.outcomes import Outcome
 from asgrad.errors import check_choice
-from asgrad.report.excerpt import MethodSelection, is_number, setting_text
+from asgrad.report.export.method_selection import MethodSelection, is_number, setting_text
 
 MAX_PANELS = 12
 """Maximum number of subplots in the figure and the report that every sweep writes."""

@@ -13,9 +13,9 @@ import pytest
 
 from asgrad import papers, problems
 from asgrad._utils.registry import catalogue
-from asgrad.papers import elastic, leashed
+from asgrad.papers import elastic_cnn, leashed
+from asgrad.papers.harness.real_threads import ThreadExperiment, ThreadRuns
 from asgrad.papers.leashed import mnist_like
-from asgrad.papers.thread_benchmarks import ThreadExperiment, ThreadRuns
 from asgrad.problems import Perceptron, load
 
 SMALL = {
@@ -25,7 +25,7 @@ SMALL = {
     "leashed": papers.LeashedThreads(seconds=0.02, threads=(1, 2), seeds=1, looks=2),
 }
 N_CASES = {"elastic-cnn": 2 * 3 * 2, "leashed": 2 * 5}
-MODULES = {"elastic-cnn": elastic, "leashed": leashed}
+MODULES = {"elastic-cnn": elastic_cnn, "leashed": leashed}
 
 
 @pytest.fixture(autouse=True)
@@ -211,7 +211,7 @@ def test_stepsize_search_uses_worse_seed():
     twice = [(step, seed) for step in (0.2, 0.1, 0.4) for seed in (0, 1)]
     assert first == [*twice, (0.05, 0), *best]
     assert second == [(0.1, 0), (0.1, 1), (0.05, 0), (0.2, 0), *best]
-    assert experiment._at_best(runs, elastic._loss, 1, "pure") == 4.5
+    assert experiment._at_best(runs, elastic_cnn._loss, 1, "pure") == 4.5
 
 
 @pytest.mark.parametrize(("loss", "outcome"), [(2.3, "cannot be judged"), (0.5, "holds")])

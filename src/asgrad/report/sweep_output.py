@@ -10,14 +10,14 @@ from asgrad._runs.sweep_result import SweepResult
 from asgrad._utils.console import new_table, print_untruncated
 from asgrad._utils.files import write_text
 from asgrad.errors import warn_on_error
-from asgrad.report.excerpt import MethodSelection
+from asgrad.report.export.figures import plot_sweep
+from asgrad.report.export.method_selection import MethodSelection
+from asgrad.report.export.sweep_layout import MAX_PANELS, SweepLayout
+from asgrad.report.export.tables import sweep_remarks, sweep_table, tidy_csv
 from asgrad.report.figures import as_png
 from asgrad.report.formatting import abbreviate, html_paragraphs, print_text, render_text
 from asgrad.report.page import write_page_if_available
 from asgrad.report.page.components import HtmlTable, render_table
-from asgrad.report.paper_figures import plot_sweep
-from asgrad.report.paper_tables import sweep_remarks, sweep_table, tidy_csv
-from asgrad.report.sweep_panels import MAX_PANELS, SweepLayout
 
 if TYPE_CHECKING:
     from matplotlib.figure import Figure

@@ -17,9 +17,9 @@ from asgrad._runs.sweep_result import SweepResult
 from asgrad._utils.files import write_error
 from asgrad._utils.limits import MAX_CONFIG_BYTES, read_limited
 from asgrad.errors import AsgradError, check_choice, describe_error, short_repr, warn
-from asgrad.report.excerpt import MethodSelection
-from asgrad.report.markup import TextTable, format_csv, format_latex, format_markdown
-from asgrad.report.publishing import make_figure, make_table
+from asgrad.report.export.method_selection import MethodSelection
+from asgrad.report.export.plot_and_table_mixin import make_figure, make_table
+from asgrad.report.export.table_formats import TextTable, format_csv, format_latex, format_markdown
 
 # Without dates, the same figure gives the same file.
 _FIGURE_METADATA = {"pdf": {"CreationDate": None}, "svg": {"Date": None}, "png": {}}

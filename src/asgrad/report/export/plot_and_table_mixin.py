@@ -10,12 +10,12 @@ from asgrad._runs.results import ComparisonResult
 from asgrad._runs.sweep_result import SweepResult
 from asgrad._utils.files import write_error, write_text
 from asgrad.errors import check_path
-from asgrad.report.excerpt import Labels, Methods, MethodSelection
+from asgrad.report.export.figures import plot_curves, plot_sweep, plot_times
+from asgrad.report.export.method_selection import Labels, Methods, MethodSelection
+from asgrad.report.export.sweep_layout import SweepLayout
+from asgrad.report.export.table_formats import format_latex, format_markdown
+from asgrad.report.export.tables import comparison_table, sweep_table, tidy_csv
 from asgrad.report.figures import convergence
-from asgrad.report.markup import format_latex, format_markdown
-from asgrad.report.paper_figures import plot_curves, plot_sweep, plot_times
-from asgrad.report.paper_tables import comparison_table, sweep_table, tidy_csv
-from asgrad.report.sweep_panels import SweepLayout
 
 if TYPE_CHECKING:
     from matplotlib.axes import Axes
@@ -29,7 +29,7 @@ def make_figure(
     ax: object = None,
 ) -> Figure:
     """Plot the `selection` of a comparison or sweep against `x`, in a new figure or in `ax`."""
-    from asgrad.report.paper_canvas import paper_style
+    from asgrad.report.export.font_embedding import paper_style
 
     with paper_style():
         if isinstance(run, SweepResult):

@@ -1,0 +1,1 @@
+"""Machinery that several paper experiments share: running, tuning, measuring and plotting."""

@@ -1,0 +1,1 @@
+"""Figures and tables for publications: `asgrad export`, `Comparison.plot` and `to_latex`."""
