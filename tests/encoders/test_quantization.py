@@ -281,7 +281,7 @@ def test_numpy_int8_does_not_overflow(make):
 
 
 @pytest.mark.parametrize(
-    ("made", "text"),
+    ("construct", "text"),
     [
         (lambda: Quantize(0), "Quantize: bits must be an integer >= 1, got 0."),
         (lambda: Quantize(bucket=0), "Quantize: bucket must be an integer >= 1, got 0."),
@@ -290,5 +290,5 @@ def test_numpy_int8_does_not_overflow(make):
         (lambda: Sign(2), "Sign: feedback must be true or false, got 2."),
     ],
 )
-def test_rejects_invalid_parameters(error_line, made, text):
-    assert error_line(made) == text
+def test_rejects_invalid_parameters(error_line, construct, text):
+    assert error_line(construct) == text

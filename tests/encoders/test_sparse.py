@@ -95,11 +95,11 @@ def test_top_k_recovers_from_bad_estimate(rest, k):
 def test_rand_k_samples_uniformly():
     """Chi-square test on the ten pairs out of five coordinates."""
     g = np.arange(1.0, 6.0)[:, None]
-    picked = [tuple(np.flatnonzero(encoded(RandK(k=2), g, draw)[:, 0])) for draw in range(3000)]
-    counts = Counter(picked)
+    selections = [tuple(np.flatnonzero(encoded(RandK(k=2), g, draw)[:, 0])) for draw in range(3000)]
+    counts = Counter(selections)
     assert set(counts) == set(itertools.combinations(range(5), 2))
     assert chisquare(list(counts.values())).pvalue > 1e-3
-    assert picked[0] == tuple(np.flatnonzero(encoded(RandK(k=2), g, 0)[:, 0]))
+    assert selections[0] == tuple(np.flatnonzero(encoded(RandK(k=2), g, 0)[:, 0]))
 
 
 @both_precisions
@@ -158,14 +158,14 @@ def test_payload_round_trip(dtype):
     """Includes −0 and the smallest subnormal value."""
     g = np.zeros((100, 1), dtype)
     g[[0, 5, 99, 40], 0] = [-0.0, np.nextafter(dtype(0), dtype(1)), -7.5, 1e30]
-    for made in (TopK(k=4), TopK(k=9), TopK(share=1), RandK(k=3), RandK(share=1)):
-        out, payload, encoder = encode_and_pack(made, g)
+    for unfitted in (TopK(k=4), TopK(k=9), TopK(share=1), RandK(k=3), RandK(share=1)):
+        out, payload, encoder = encode_and_pack(unfitted, g)
         assert len(payload) == encoder.n_bytes(100, g.itemsize)
         assert encoder.unpack(payload, 100, g.dtype.name).tobytes() == out.tobytes()
 
 
 @pytest.mark.parametrize(
-    ("made", "text"),
+    ("construct", "text"),
     [
         (lambda: TopK(share=0), "TopK: share must be finite and > 0, got 0."),
         (lambda: TopK(share=1.5), "TopK: share must lie in (0, 1], got 1.5."),
@@ -181,8 +181,8 @@ def test_payload_round_trip(dtype):
         (lambda: RandK(unbiased=2), "RandK: unbiased must be true or false, got 2."),
     ],
 )
-def test_rejects_invalid_parameters(error_line, made, text):
-    assert error_line(made) == text
+def test_rejects_invalid_parameters(error_line, construct, text):
+    assert error_line(construct) == text
 
 
 def test_rejects_unbiased_with_feedback(error_line):

@@ -219,7 +219,7 @@ def test_permanent_failure(error_line):
 
 def test_python_time_model():
 
-    class Mine(ag.Times):
+    class OneSecond(ag.Times):
         """Every job takes one second."""
 
         def seconds(self, worker, draw, start):
@@ -227,7 +227,7 @@ def test_python_time_model():
 
     outage = ag.times.ScheduledOutages(1, 3.5, 6.2)
     for text in ("d-psgd", "dsgt", "ad-psgd"):
-        trace = ag.simulate(text, (Mine(), outage), n_workers=N, steps=12)
+        trace = ag.simulate(text, (OneSecond(), outage), n_workers=N, steps=12)
         assert trace.equals(ag.simulate(text, ("fixed", outage), n_workers=N, steps=12))
 
 

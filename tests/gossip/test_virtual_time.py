@@ -89,8 +89,8 @@ def test_ad_psgd_never_waits():
         assert_allclose(starts(trace, worker), np.arange(0, 25, worker + 1.0))
     assert trace.n_steps == 24 + 12 + 8 + 6
     assert trace.header.stopped_by == "time"
-    met = np.abs(trace.mixings.worker - trace.mixings.other)
-    assert set(met.tolist()) == {1, 3}  # the ring's edges
+    pair_distances = np.abs(trace.mixings.worker - trace.mixings.other)
+    assert set(pair_distances.tolist()) == {1, 3}  # the ring's edges
     assert (trace.jobs.fate == JobStatus.IN_FLIGHT).sum() == 4
 
 
@@ -129,14 +129,14 @@ def test_laws(text, times, tmp_path):
 
 def test_python_time_model():
 
-    class Mine(ag.Times):
+    class Doubling(ag.Times):
         """Each job takes twice as long as the previous one."""
 
         def seconds(self, worker, draw, start):
             return 2.0**draw
 
     for text in ("d-psgd", "ad-psgd"):
-        trace = ag.simulate(text, Mine(), n_workers=3, until_time=7)
+        trace = ag.simulate(text, Doubling(), n_workers=3, until_time=7)
         assert starts(trace, 1) == [0.0, 1.0, 3.0, 7.0]
 
 

@@ -111,14 +111,16 @@ def test_dropped_gradient_leaves_private_momentum_unchanged():
 
 def test_passm_writes_only_own_block():
     _, run = counted("passm", dim=501, steps=5000)
-    mine = np.bincount(run.trace.jobs.worker[run.trace.jobs.fate == JobStatus.APPLIED], minlength=2)
-    np.testing.assert_array_equal(run.model, -np.repeat(mine, [250, 251]))
+    per_thread = np.bincount(
+        run.trace.jobs.worker[run.trace.jobs.fate == JobStatus.APPLIED], minlength=2
+    )
+    np.testing.assert_array_equal(run.model, -np.repeat(per_thread, [250, 251]))
     _, run = counted("passm:alternate=true", dim=501, steps=5000)
     used = run.trace.jobs.fate == JobStatus.APPLIED
     partial = used & (run.trace.jobs.draw % 2 == 1)
-    mine = np.bincount(run.trace.jobs.worker[partial], minlength=2)
+    per_thread = np.bincount(run.trace.jobs.worker[partial], minlength=2)
     n_full = used.sum() - partial.sum()
-    np.testing.assert_array_equal(run.model, -np.repeat(mine + n_full, [250, 251]))
+    np.testing.assert_array_equal(run.model, -np.repeat(per_thread + n_full, [250, 251]))
 
 
 @pytest.mark.parametrize("scheme", LOSSLESS)
@@ -144,8 +146,8 @@ def test_sparse_updates_have_same_guarantees(scheme):
 def test_view_measurements_do_not_sync_with_exchanges():
     workers = ag.SharedMemory(scheme="downpour:every=4", measure_every=8)
     run = ag.train(Counting(50), "pure", 1.0, workers=workers, steps=4000, evaluate_every=None)
-    places = run.trace.jobs.draw[~np.isnan(run.trace.jobs.view_distance)] % 4
-    assert np.bincount(places, minlength=4).min() > 20
+    phases = run.trace.jobs.draw[~np.isnan(run.trace.jobs.view_distance)] % 4
+    assert np.bincount(phases, minlength=4).min() > 20
 
 
 @pytest.mark.parametrize("is_sparse", [False, True])
@@ -163,9 +165,9 @@ def test_downpour_view_distance_matches_trace(is_sparse):
     for key, at in zip(keys, step.tolist(), strict=True):
         first[key] = min(first.get(key, at), at)
     for at in measured.tolist():
-        begun = first[keys[at]]
-        lacks, ahead = begun - keys[at][1], step[at] - begun
-        assert jobs.view_distance[at] == pytest.approx(abs(lacks - ahead) * dim**0.5)
+        first_step = first[keys[at]]
+        n_missing, ahead = first_step - keys[at][1], step[at] - first_step
+        assert jobs.view_distance[at] == pytest.approx(abs(n_missing - ahead) * dim**0.5)
 
 
 def test_downpour_matches_numpy_reference():
@@ -251,13 +253,15 @@ def test_million_updates(scheme):
     if scheme.startswith("lap") and "groups" not in scheme:
         assert (run.model == -500_000).all()  # the mean of two copies
     if scheme == "passm":
-        mine = np.bincount(jobs.worker[jobs.fate == JobStatus.APPLIED])
-        np.testing.assert_array_equal(run.model, -np.repeat(mine, 500))
+        per_thread = np.bincount(jobs.worker[jobs.fate == JobStatus.APPLIED])
+        np.testing.assert_array_equal(run.model, -np.repeat(per_thread, 500))
     if scheme in ("passm:alternate=true", "fsgdla:groups=1"):  # odd draws: the own block only
         used = jobs.fate == JobStatus.APPLIED
         partial = used & (jobs.draw % 2 == 1)
-        mine = np.bincount(jobs.worker[partial])
-        np.testing.assert_array_equal(run.model, -np.repeat(mine + (used & ~partial).sum(), 500))
+        per_thread = np.bincount(jobs.worker[partial])
+        np.testing.assert_array_equal(
+            run.model, -np.repeat(per_thread + (used & ~partial).sum(), 500)
+        )
     if scheme.partition(":")[0] in ("locked", "leashed"):
         assert problem.n_torn == 0
 

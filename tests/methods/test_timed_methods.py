@@ -83,15 +83,15 @@ def reference_ata(times: np.ndarray, batch: int, width: float, rounds: int) -> l
     counts, shares = np.zeros(n, int), []
     for k in range(1, rounds + 1):
         if (counts == 0).any():
-            who = np.flatnonzero(counts == 0)
+            preferred = np.flatnonzero(counts == 0)
         else:
             log = math.log(2 * k * k)
             ratio = log / counts
             scores = times - width * 2 * times * (np.sqrt(ratio) + ratio)
-            who = np.flatnonzero(scores <= 0)
+            preferred = np.flatnonzero(scores <= 0)
         share = np.zeros(n, int)
-        if who.size:
-            np.add.at(share, who[np.arange(batch) % who.size], 1)
+        if preferred.size:
+            np.add.at(share, preferred[np.arange(batch) % preferred.size], 1)
         else:
             for _ in range(batch):
                 share[np.argmin((share + 1) * scores)] += 1

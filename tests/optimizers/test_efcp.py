@@ -63,12 +63,12 @@ def test_worker_side_top_k_is_equivalent():
 
 
 @pytest.mark.parametrize(
-    ("made", "text"),
+    ("construct", "text"),
     [
         (lambda: SparseGGT(0), "SparseGGT: window must be an integer >= 1, got 0."),
         (lambda: SparseMFAC(share=1.5), "SparseMFAC: share must lie in (0, 1], got 1.5."),
         (lambda: SparseGGT(epsilon=0), "SparseGGT: epsilon must be finite and > 0, got 0."),
     ],
 )
-def test_rejects_invalid_parameters(made, text, error_line):
-    assert error_line(made) == text
+def test_rejects_invalid_parameters(construct, text, error_line):
+    assert error_line(construct) == text

@@ -78,7 +78,7 @@ def test_label_round_trips(recipe: Recipe, order: list[str]):
 
 
 @dataclass(frozen=True)
-class Spoken(ag.Method):
+class WithStrings(ag.Method):
     """A method with string parameters."""
 
     text: str = ""
@@ -94,24 +94,24 @@ class Spoken(ag.Method):
 
 
 @pytest.fixture
-def offered(monkeypatch):
+def export_class(monkeypatch):
     """A function that temporarily exports a class from a package."""
 
-    def offer(package, cls):
+    def export(package, cls):
         monkeypatch.setattr(package, cls.__name__, cls, raising=False)
         monkeypatch.setattr(package, "__all__", [*package.__all__, cls.__name__])
 
-    return offer
+    return export
 
 
 @settings(max_examples=300, deadline=None, derandomize=True)
 @given(text=st.text(), other=st.one_of(st.none(), st.text(alphabet='+|,="\\: a1e')))
 def test_string_parameters_round_trip(text: str, other: str | None):
     """Includes the characters of the recipe syntax."""
-    recipe = Recipe(Spoken(text, other), stepsize=stepsizes.Koloskova("drop"))
+    recipe = Recipe(WithStrings(text, other), stepsize=stepsizes.Koloskova("drop"))
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(methods, "Spoken", Spoken, raising=False)
-        patch.setattr(methods, "__all__", [*methods.__all__, "Spoken"])
+        patch.setattr(methods, "WithStrings", WithStrings, raising=False)
+        patch.setattr(methods, "__all__", [*methods.__all__, "WithStrings"])
         assert recipes_of("test", recipe.label) == [recipe]
 
 
@@ -260,9 +260,9 @@ class Gentle(recipes.Named):
         )
 
 
-def test_named_recipe_replaces_method(offered):
+def test_named_recipe_replaces_method(export_class):
     """It keeps its name, and explicit parts override its own."""
-    offered(recipes, Gentle)
+    export_class(recipes, Gentle)
     plain = parse_recipe("test", "gentle")
     assert plain == Gentle().build() == parse_recipe("test", Gentle())
     assert plain.label == "gentle"

@@ -203,17 +203,17 @@ def momentum(parameters, g, worker, draw, key, memory, scratch):
             g[i, lane] = memory[0, i, lane]
 
 
-def fourth(parameters, g, worker, draw, key, memory, scratch):
+def reads_fourth_parameter(parameters, g, worker, draw, key, memory, scratch):
     """Read the fourth parameter."""
     g[0, 0] = parameters[3]
 
 
-def counting(parameters, g, worker, draw, key, memory, scratch):
+def uses_scratch(parameters, g, worker, draw, key, memory, scratch):
     """Use one scratch element."""
     scratch[0] += 1
 
 
-def of_workers(parameters, g, x_read, x_now, delay, stepsizes, worker, memory):
+def indexes_by_worker(parameters, g, x_read, x_now, delay, stepsizes, worker, memory):
     """Use one memory block per worker."""
     memory[worker, 0, 0] = g[0, 0]
 
@@ -223,29 +223,34 @@ def two_moments(parameters, stepsizes, step, delay, direction, memory, x, x_new)
     memory[min(step, 1), 0, 0] = direction[0, 0]
 
 
-def of_delays(parameters, stepsize, delay):
+def indexes_by_delay(parameters, stepsize, delay):
     """Index the parameters by delay."""
     return parameters[delay]
 
 
-def of_steps(parameters, step, seconds, gradients):
+def indexes_by_step(parameters, step, seconds, gradients):
     """Index the parameters by step."""
     return parameters[step]
 
 
 UNDERSIZED = [
     (ag.encoders.Encoder, momentum, {}, "make n_blocks() return 1."),
-    (ag.encoders.Encoder, fourth, {}, "make parameters() return more than 1 value."),
-    (ag.encoders.Encoder, counting, {}, "make n_scratch() return more than 0."),
+    (
+        ag.encoders.Encoder,
+        reads_fourth_parameter,
+        {},
+        "make parameters() return more than 1 value.",
+    ),
+    (ag.encoders.Encoder, uses_scratch, {}, "make n_scratch() return more than 0."),
     (
         ag.corrections.Correction,
-        of_workers,
+        indexes_by_worker,
         {"n_blocks": lambda *_: 1},
         "make n_blocks() return 3.",
     ),
     (ag.optimizers.Optimizer, two_moments, {"n_blocks": lambda _: 1}, "make n_blocks() return 2."),
-    (ag.stepsizes.Stepsize, of_delays, {}, "make parameters() return more than 1 value."),
-    (ag.schedules.Schedule, of_steps, {}, "make parameters() return more than 1 value."),
+    (ag.stepsizes.Stepsize, indexes_by_delay, {}, "make parameters() return more than 1 value."),
+    (ag.schedules.Schedule, indexes_by_step, {}, "make parameters() return more than 1 value."),
 ]
 
 
@@ -274,29 +279,29 @@ def in_place(parameters, stepsizes, step, delay, direction, memory, x, x_new):
     x[0, 0] -= stepsizes[0] * direction[0, 0]
 
 
-def in_part(parameters, stepsizes, step, delay, direction, memory, x, x_new):
+def writes_one_element(parameters, stepsizes, step, delay, direction, memory, x, x_new):
     """Write only one element of x_new."""
     x_new[0, 0] = x[0, 0] - stepsizes[0] * direction[0, 0]
 
 
-def too_late(parameters, stepsizes, step, delay, direction, memory, x, x_new):
+def reads_after_writing(parameters, stepsizes, step, delay, direction, memory, x, x_new):
     """Read x after writing x_new, which may be the same array."""
     for i in range(x.shape[0]):
         x_new[i, 0] = x[i, 0] - stepsizes[0] * direction[i, 0]
         memory[0, i, 0] = x_new[i, 0] - x[i, 0]
 
 
-def halfway(parameters, g, x_read, x_now, delay, stepsizes, worker, memory):
+def modifies_model(parameters, g, x_read, x_now, delay, stepsizes, worker, memory):
     """Modify the server's model."""
     x_now[0, 0] = 0.5 * (x_now[0, 0] + x_read[0, 0] + 1.0)
 
 
-def by_delay(parameters, stepsize, delay):
+def divides_by_delay(parameters, stepsize, delay):
     """Divide by a delay that may be 0."""
     return 1 / delay
 
 
-def by_step(parameters, stepsizes, step, delay, direction, memory, x, x_new):
+def divides_by_step(parameters, stepsizes, step, delay, direction, memory, x, x_new):
     """Apply Adam's bias correction as if steps were counted from 1."""
     for i in range(x.shape[0]):
         x_new[i, 0] = x[i, 0] - stepsizes[0] * direction[i, 0] / (1 - 0.9**step)
@@ -311,12 +316,17 @@ def nondeterministic(parameters, g, worker, draw, key, memory, scratch):
     ("base", "kernel", "more", "message"),
     [
         (ag.optimizers.Optimizer, in_place, {}, "not modify x."),
-        (ag.optimizers.Optimizer, in_part, {}, "write every element of x_new."),
-        (ag.optimizers.Optimizer, too_late, {"n_blocks": lambda _: 1}, "may be the same array."),
-        (ag.corrections.Correction, halfway, {}, "not modify x_now."),
+        (ag.optimizers.Optimizer, writes_one_element, {}, "write every element of x_new."),
+        (
+            ag.optimizers.Optimizer,
+            reads_after_writing,
+            {"n_blocks": lambda _: 1},
+            "may be the same array.",
+        ),
+        (ag.corrections.Correction, modifies_model, {}, "not modify x_now."),
         (ag.encoders.Encoder, nondeterministic, {}, "draw random numbers from asgrad.streams."),
-        (ag.stepsizes.Stepsize, by_delay, {}, "including when step and delay are 0."),
-        (ag.optimizers.Optimizer, by_step, {}, "including when step and delay are 0."),
+        (ag.stepsizes.Stepsize, divides_by_delay, {}, "including when step and delay are 0."),
+        (ag.optimizers.Optimizer, divides_by_step, {}, "including when step and delay are 0."),
     ],
 )
 def test_kernel_contract_violation_is_rejected(base, kernel, more, message, error_line):

@@ -45,7 +45,7 @@ class Correction(HasKernel, ABC):
 
     @abstractmethod
     def parameters(self) -> np.ndarray:
-        """Return the float64 array passed to the kernel."""
+        """Return the correction's settings as the float64 array that its kernel receives."""
 
     def parameters_for(self, n_workers: int, sample_counts: Sequence[int]) -> np.ndarray:
         """Return the kernel's array; override this if it depends on the workers.
@@ -60,5 +60,5 @@ class Correction(HasKernel, ABC):
         return self.parameters()
 
     def n_blocks(self, n_workers: int) -> int:
-        """Return the number of model-sized state blocks for a run with `n_workers` workers."""
+        """Return the number of model-sized state vectors for a run with `n_workers` workers."""
         return 0

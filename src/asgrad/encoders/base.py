@@ -95,7 +95,7 @@ class Encoder(HasKernel, ABC):
 
     @abstractmethod
     def parameters(self) -> np.ndarray:
-        """Return the float64 array passed to the kernel."""
+        """Return the encoder's settings as the float64 array that its compiled kernel receives."""
 
     def fitted(self, dim: int, shapes: Shapes = ()) -> Encoder:
         """Return this encoder configured for a model, or raise if it does not fit.

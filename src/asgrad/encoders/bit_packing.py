@@ -76,7 +76,7 @@ def pack_all(values, bits, levels, words):
 
 @noinline
 def unpack_all(words, bits, levels, values):
-    """Unpack `words` into `values`; inverts `pack_all`."""
+    """Unpack integers of `bits` bits each from `words` into `values`; inverts `pack_all`."""
     word = 0
     for start in range(0, values.size, PACK_SIZE):
         chunk = values[start : start + PACK_SIZE]

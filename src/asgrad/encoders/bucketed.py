@@ -136,7 +136,7 @@ class Bucketed(ChunkedEncoder):
     @property
     @abstractmethod
     def n_levels(self) -> int:
-        """The divisor that turns a bucket's norm or range into its scale."""
+        """The number of quantization steps into which a bucket's norm or range is divided."""
 
     @property
     def top(self) -> int:

@@ -96,7 +96,7 @@ class ChunkedEncoder(Encoder):
         return payload.tobytes() + g[self._uncompressed_mask(len(g)), 0].tobytes()
 
     def unpack(self, code: bytes, dim: int, dtype: str) -> np.ndarray:
-        """Decode a payload into a gradient of shape (dim, 1)."""
+        """Decode the bytes that a worker sent into a gradient of shape (dim, 1)."""
         g, n_coded = np.empty((dim, 1), dtype), self.n_coded(dim, np.dtype(dtype).itemsize)
         scratch = np.zeros(self.payload_offset + -(-n_coded // 8), np.int64)
         scratch[self.payload_offset :].view(np.uint8)[:n_coded] = np.frombuffer(

@@ -81,7 +81,7 @@ class _WireEncoder(Encoder):
         return scratch.view(np.uint8)[: self.n_bytes(len(g), g.itemsize)].tobytes()
 
     def unpack(self, code: bytes, dim: int, dtype: str) -> np.ndarray:
-        """Decode a payload into a gradient of shape (dim, 1)."""
+        """Decode the bytes that a worker sent into a gradient of shape (dim, 1)."""
         g = np.full(dim, -0.0, dtype)
         add_decoded(self.wire_format, np.frombuffer(code, np.uint8), g)
         return g.reshape(dim, 1)

@@ -100,7 +100,7 @@ class Natural(Encoder):
         return words.tobytes()
 
     def unpack(self, code: bytes, dim: int, dtype: str) -> np.ndarray:
-        """Decode a payload into a gradient of shape (dim, 1)."""
+        """Decode the bytes that a worker sent into a gradient of shape (dim, 1)."""
         itemsize, fields = np.dtype(dtype).itemsize, np.empty(dim, np.int32)
         mantissa, uint = _BITS[itemsize]
         words = np.frombuffer(bytearray(code), np.int32)

@@ -92,7 +92,7 @@ class Sparse(Encoder):
         return indices.astype(_INDEX).tobytes() + g[indices, 0].tobytes()
 
     def unpack(self, code: bytes, dim: int, dtype: str) -> np.ndarray:
-        """Decode a payload into a gradient of shape (dim, 1)."""
+        """Decode the bytes that a worker sent into a gradient of shape (dim, 1)."""
         g = np.zeros((dim, 1), dtype)
         n = len(code) // (_INDEX.itemsize + g.itemsize)
         indices = np.frombuffer(code, _INDEX, n)

@@ -82,7 +82,7 @@ def add_decoded(format: str, payload: np.ndarray, out: np.ndarray) -> None:
 
 
 def format_index(format: str) -> int:
-    """Return `BF16` or `INT8` for the name of a format."""
+    """Convert the name "bf16" or "int8" to the integer that compiled code uses for it."""
     return FORMATS.index(check_choice("wire format", format, FORMATS))
 
 

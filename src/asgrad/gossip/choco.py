@@ -130,7 +130,7 @@ class Choco(Gossip):
         return {"A": gain, "N": noise**2, "Z": gain**2}
 
     def pull(self) -> float:
-        """Return the consensus stepsize δ."""
+        """Return δ, the fraction by which models move toward their neighbors per round."""
         return self.share
 
     def parameters(self, bound: Mapping[str, float]) -> np.ndarray:

@@ -32,9 +32,9 @@ class EdgeFile(NamedTuple):
 
     path: str
     pairs: np.ndarray
-    """int64 of shape (n_lines, 2)."""
+    """The two nodes on each line, int64 of shape (n_lines, 2)."""
     weights: np.ndarray | None
-    """float64 of shape (n_lines,), if the file has weights."""
+    """The edge weight on each line, float64 of shape (n_lines,), if the file has weights."""
     n_nodes: int | None
     """The number of nodes, if the first line states it."""
 

@@ -170,7 +170,7 @@ class Network:
 
     @cached_property
     def own(self) -> np.ndarray:
-        """The self-weights W_ii, float64 of shape (n_nodes,)."""
+        """The weight W_ii that each node gives its own model, float64 of shape (n_nodes,)."""
         totals = np.bincount(self.edges.ravel(), np.repeat(self.weights, 2), minlength=self.n_nodes)
         return np.maximum(1.0 - totals, 0.0)
 
@@ -279,7 +279,7 @@ class Network:
 
     @property
     def gap(self) -> float:
-        """The spectral gap 1 − λ."""
+        """The spectral gap of the mixing matrix, 1 − `eigenvalue`; larger means faster mixing."""
         return 1.0 - self.eigenvalue
 
     @cached_property

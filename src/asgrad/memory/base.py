@@ -79,7 +79,7 @@ class Scheme(ABC):
 
     @property
     def label(self) -> str:
-        """The scheme in command-line syntax."""
+        """The shared-memory scheme and its options in command-line syntax."""
         return label(self)
 
     def n_places(self, n_threads: int) -> int:

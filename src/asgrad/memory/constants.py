@@ -15,6 +15,6 @@ GROUPS, PERIOD, LOCAL_FROM, PARTIAL_FROM, SAMPLED, BLOCKING, OLDEST, N_SETTINGS 
 OWN_BLOCK, ALTERNATING = 1, 2
 
 NEVER = 2**62
-"""The value of a limit that is not set."""
+"""Stands for "unlimited" in an integer limit, such as the number of steps or retries."""
 VECTORS_PER_THREAD = 3
 """Number of model-sized vectors per Downpour thread."""

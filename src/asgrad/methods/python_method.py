@@ -153,7 +153,7 @@ class Server:
         self._decisions.append((decisions.DROP, 0, 0.0))
 
     def hold(self, entry: int) -> None:
-        """Add the arrived gradient to the sum number `entry`, which is stored until `clear`."""
+        """Add the arrived gradient to the stored gradient sum `entry`, until `clear` resets it."""
         self._decisions.append((decisions.HOLD, self._check_entry(entry), 0.0))
 
     def take_step(self) -> None:
@@ -187,13 +187,13 @@ class Server:
         self._decisions.append((decisions.CANCEL, self._check_worker(worker), 0.0))
 
     def weigh(self, entry: int, weight: float) -> None:
-        """Include the stored gradient sum number `entry`, times `weight`, in every later step."""
+        """Include the stored gradient sum `entry`, times `weight`, in every later step."""
         self._decisions.append(
             (decisions.WEIGH, self._check_entry(entry), self._check_weight(weight))
         )
 
     def clear(self, entry: int) -> None:
-        """Reset the stored gradient sum number `entry` to zero."""
+        """Reset the stored gradient sum `entry` to zero."""
         self._decisions.append((decisions.CLEAR, self._check_entry(entry), 0.0))
 
     def set_alarm(self, alarm: int, seconds: float) -> None:

@@ -60,6 +60,20 @@ def init_method(method: AnyMethod, n_workers: int, seed: int) -> MethodInit:
         workers=_as_vector(caller, "workers", init.workers, np.int64),
         alarms=_as_vector(caller, "alarms", init.alarms, np.float64),
     )
+    _check_engine_tables(caller, init, n_workers)
+    for worker in init.workers[(init.workers < 0) | (init.workers >= n_workers)]:
+        raise AsgradError(
+            f"{caller}: MethodInit.workers must be in [0, {n_workers - 1}], got {worker}."
+        )
+    for seconds in init.alarms[~(init.alarms >= 0)]:
+        raise AsgradError(f"{caller}: MethodInit.alarms must be >= 0, got {seconds:g}.")
+    if not init.keeps_ages:  # job ages are maintained by the engine, which does not run here
+        _check_rule_bounds(caller, init, n_workers)
+    return init
+
+
+def _check_engine_tables(caller: str, init: MethodInit, n_workers: int) -> None:
+    """Raise if a method's state has no room for the per-worker tables that the engine updates."""
     if init.keeps_ages and init.state.size < 4 * n_workers + 2:
         raise AsgradError(
             f"{caller}: with keeps_ages, MethodInit.state must end with new_ages({n_workers}), "
@@ -78,15 +92,6 @@ def init_method(method: AnyMethod, n_workers: int, seed: int) -> MethodInit:
             f"elements and there must be a timer, got a state of size {init.state.size} and "
             f"{init.alarms.size} timers."
         )
-    for worker in init.workers[(init.workers < 0) | (init.workers >= n_workers)]:
-        raise AsgradError(
-            f"{caller}: MethodInit.workers must be in [0, {n_workers - 1}], got {worker}."
-        )
-    for seconds in init.alarms[~(init.alarms >= 0)]:
-        raise AsgradError(f"{caller}: MethodInit.alarms must be >= 0, got {seconds:g}.")
-    if not init.keeps_ages:  # job ages are maintained by the engine, which does not run here
-        _check_rule_bounds(caller, init, n_workers)
-    return init
 
 
 def _as_vector(caller: str, name: str, value: npt.ArrayLike, dtype: type) -> np.ndarray:

@@ -94,7 +94,7 @@ class Optimizer(HasKernel, ABC):
 
     @abstractmethod
     def parameters(self) -> np.ndarray:
-        """Return the float64 array passed to the kernel."""
+        """Return the hyperparameters as the float64 array that the optimizer's kernel receives."""
 
     def parameters_for(self, dim: int, shapes: tuple[tuple[int, ...], ...]) -> np.ndarray:
         """Return the kernel's array; override this if it depends on the model's layout.

@@ -32,7 +32,7 @@ class _StateLayout(NamedTuple):
     length: int
     """Number r of recent directions that the window holds."""
     k: int
-    """Number of nonzero values per direction."""
+    """Number of coordinates that Top-K keeps of each direction."""
     matrix: int
     """Cell offset of one or two r × r matrices, after a direction, a histogram and two vectors."""
     n_cells: int
@@ -189,7 +189,7 @@ class _SparsePreconditioner(Optimizer):
         return np.array([self.rule, self.window, self.share, self.damping])
 
     def n_blocks_of(self, dim: int) -> int:
-        """Return the number of model-sized blocks needed for the state in dimension `dim`."""
+        """Return the size of the optimizer's state, in vectors of `dim` values, rounded up."""
         return -(-_make_layout.py_func(self.parameters(), dim).size // dim)
 
 

@@ -43,7 +43,7 @@ _MIN_STEPSIZES = 64  # minimum length of the stepsize array that an optimizer re
 
 
 class ModelLayout(NamedTuple):
-    """The model size, tensor shapes and number of workers that parts are fitted to."""
+    """The model size, tensor shapes and number of workers with which a kernel is tested."""
 
     dim: int
     shapes: Shapes

@@ -31,7 +31,7 @@ from asgrad.trace import Header
 __all__ = ["GRAMMAR", "kinds_by_name", "parse_recipe", "parts_of", "recipes_of", "rooms"]
 
 GRAMMAR = "METHOD:name=value,…+PART:name=value,…, where value|value expands to one recipe per value"
-"""A one-line summary of the syntax, for help texts."""
+"""A one-line summary of the syntax of recipe strings, for help texts."""
 MAX_RECIPES = 10_000
 """Maximum number of recipes in one string and in one comparison."""
 MAX_SEGMENTS = 100

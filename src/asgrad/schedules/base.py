@@ -29,4 +29,4 @@ class Schedule(HasKernel, ABC):
 
     @abstractmethod
     def parameters(self) -> np.ndarray:
-        """Return the float64 array passed to the kernel."""
+        """Return the schedule's settings as the float64 array that its kernel receives."""

@@ -82,7 +82,7 @@ class WarmUp(_BuiltinSchedule):
         self._check(self.length)
 
     def parameters(self) -> np.ndarray:
-        """Return the float64 array passed to the kernel."""
+        """Return the schedule's settings as the float64 array that its kernel receives."""
         return self._pack_parameters(_WARM_UP, self.length, self.length, 1.0)
 
 
@@ -108,7 +108,7 @@ class _DecaySchedule(_BuiltinSchedule):
             )
 
     def parameters(self) -> np.ndarray:
-        """Return the float64 array passed to the kernel."""
+        """Return the schedule's settings as the float64 array that its kernel receives."""
         return self._pack_parameters(self.rule, self.warm_up, self.length, self.least)
 
 
@@ -204,5 +204,5 @@ class StepDecay(_BuiltinSchedule):
         check_fraction("StepDecay", "factor", self.factor)
 
     def parameters(self) -> np.ndarray:
-        """Return the float64 array passed to the kernel."""
+        """Return the schedule's settings as the float64 array that its kernel receives."""
         return self._pack_parameters(_STEPS, self.warm_up, self.length, self.factor)

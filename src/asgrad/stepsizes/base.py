@@ -39,7 +39,7 @@ class Stepsize(HasKernel, HasTheorems, ABC):
 
     @abstractmethod
     def parameters(self, run: Mapping[str, float]) -> np.ndarray:
-        """Return the float64 array passed to the kernel.
+        """Return the stepsize rule's settings as the float64 array that its kernel receives.
 
         Parameters
         ----------
@@ -50,7 +50,7 @@ class Stepsize(HasKernel, HasTheorems, ABC):
 
     @property
     def label(self) -> str:
-        """The rule and its parameters in command-line syntax."""
+        """The stepsize rule and its parameters in command-line syntax."""
         return label(self)
 
 
