@@ -33,8 +33,7 @@ class _StampedCacheFile(IndexDataCacheFile):  # type: ignore[misc]
 
     Numba writes the index before the code. In between, or permanently if the process is killed, the
     new index points to code compiled from the previous sources. The tag (the "source stamp")
-    detects
-    this.
+    detects this.
     """
 
     def save(self, key: Any, data: Any) -> None:
@@ -58,8 +57,7 @@ class CodeCache(FunctionCache):  # type: ignore[misc]
     """
 
     def _stamp(self) -> None:
-        """Compute the digest of the function's sources, which decides if cached code is still
-        valid.
+        """Compute the digest of the function's sources, which invalidates stale cached code.
 
         This happens on first use, because callees may not exist yet at decoration time.
         """

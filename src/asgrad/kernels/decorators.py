@@ -294,8 +294,7 @@ def entry_point(function: Any, signature: Any = None) -> Callable[..., Any]:
     """Return the raw entry point of a compiled `function` for `signature` (default: its first).
 
     The arguments must have exactly the types of the signature. Skipping Numba's type dispatch cuts
-    a
-    call with a named tuple of arrays from about 10 µs to 1 µs.
+    a call with a named tuple of arrays from about 10 µs to 1 µs.
     """
     signature = signature or function._signatures[0]
     if not is_compiled(function):  # a helper, which is compiled on demand

@@ -166,8 +166,7 @@ def power_of_two(typing, shifted):
     """Return 2^k for a float64 SIMD vector or scalar `shifted` that equals k + 1.5 · 2^52.
 
     Adding 1.5 · 2^52 leaves the integer k in the low bits of the float, from where it is shifted
-    into
-    the exponent. k must lie in [−1022, 1023].
+    into the exponent. k must lie in [−1022, 1023].
     """
 
     def operation(builder, shifted):

@@ -48,9 +48,7 @@ class StructRef(types.Type):  # type: ignore[misc]
         return self.tuple_type.instance_class.__name__, ()
 
     def field(self, name: str) -> Any:
-        """Return the Numba type of the tuple's field `name`; a nested tuple of arrays is a
-        reference.
-        """
+        """Return the Numba type of the field `name`; a nested tuple of arrays is a reference."""
         kind = self.tuple_type[self.tuple_type.fields.index(name)]
         is_tuple = isinstance(kind, types.BaseNamedTuple)
         has_arrays = is_tuple and any(isinstance(member, types.Array) for member in kind)
@@ -102,8 +100,7 @@ class LayoutCache:
         """Return the argument to pass to a kernel in place of the named tuple `fields`.
 
         It is the list [fields, layout]. The first call of a kernel fills in the layout, and later
-        calls
-        reuse it.
+        calls reuse it.
         """
         if self._pair[0] is not fields:
             self._pair = [fields, None]
@@ -115,8 +112,7 @@ def _unbox_struct(kind, argument, c):
     """Convert a named tuple to a pointer to its native layout, for a `StructRef` parameter.
 
     The layout is a bytes object that lives as long as the call or the `LayoutCache`. The stack
-    cannot
-    be used: the fields are declared invariant, so LLVM must not see the writes.
+    cannot be used: the fields are declared invariant, so LLVM must not see the writes.
     """
     builder, api, first, second = c.builder, c.pyapi, cgutils.intp_t(0), cgutils.intp_t(1)
     is_pair = builder.icmp_unsigned("==", api.get_type(argument), api.get_c_object("PyList_Type"))

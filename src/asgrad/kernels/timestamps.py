@@ -52,8 +52,7 @@ def due_correction(timestamp, remainder):
     """Return the correction to add to the next duration after `timestamp`.
 
     This is the accumulated rounding error `remainder` if it is significant relative to the
-    timestamp,
-    and 0 otherwise.
+    timestamp, and 0 otherwise.
     """
     return remainder if abs(remainder) > _MAX_RELATIVE_ERROR * timestamp else 0.0
 

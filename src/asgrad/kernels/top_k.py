@@ -10,8 +10,7 @@ from asgrad.kernels.decorators import noinline
 N_BINS = (1 << 11) + 1
 """Size of the histogram. The last bin counts values outside the current range."""
 MAGNITUDE_MASK = 2**63 - 1
-"""Clears the sign bit of a float64. The result, as an integer, is ordered by magnitude, NaN last.
-"""
+"""Clears the sign bit of a float64. As integers, the results sort by magnitude, NaN last."""
 
 
 @noinline

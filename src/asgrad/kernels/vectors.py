@@ -298,8 +298,7 @@ def _sum_squares(x, y, n_lanes, sums):
     """Set sums[j] = ‖x[:, j] − y[:, j]‖² for flattened arrays with `n_lanes` columns.
 
     If `y` is None, it counts as zero. Squares are first accumulated in partial sums, by index
-    modulo
-    ``sums.size``.
+    modulo ``sums.size``.
     """
     size, n_sums, done = x.size, sums.size, 0
     if n_sums == SIMD_WIDTH:  # the partial sums fit in registers

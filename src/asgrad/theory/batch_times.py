@@ -68,8 +68,8 @@ def _batch_end_time(
     """Return the time at which the workers have together computed `batch` gradients.
 
     Speeds are constant between consecutive `breakpoints`. progress[i, k] is the number of
-    gradients,
-    possibly fractional, that worker i has computed from the start of the step to breakpoint k.
+    gradients, possibly fractional, that worker i has computed from the start of the step to
+    breakpoint k.
     """
     finished = np.floor(progress + _SLACK).clip(0)
     # The last interval of constant speeds at whose start the batch is not yet full.

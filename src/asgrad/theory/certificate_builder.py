@@ -176,8 +176,7 @@ class CertificateBuilder:
         """Return the certificate of a shared-memory run that cannot be replayed.
 
         The threads measured only some of their views (the models that they read), but the theorem
-        needs
-        the mean square over all, so each view's distance is bounded through its delay.
+        needs the mean square over all, so each view's distance is bounded through its delay.
         """
         consistency = shared_memory_consistency(self.trace, self.problem)
         scheme = get_scheme(self.trace)
@@ -256,8 +255,7 @@ class CertificateBuilder:
         """Add the convergence bound that follows from the elastic consistency constant `b`.
 
         The models that workers read, and the model itself, must stay within γ `b` of the virtual
-        iterate.
-        With momentum, γ is the effective stepsize γ/(1 − β).
+        iterate. With momentum, γ is the effective stepsize γ/(1 − β).
         """
         if not recipe.is_direct:
             self.left_out.append(
@@ -272,12 +270,10 @@ class CertificateBuilder:
     def add_strongly_convex_bound(
         self, recipe: Parts, b: float, last: np.ndarray
     ) -> dict[str, Estimate]:
-        """Add the elastic consistency bound for strongly convex f, given the consistency constant
-        `b`.
+        """Add the bound for strongly convex f that follows from the elastic consistency `b`.
 
         `last` is f(x_T) per seed. Returns the measured suboptimality, or an empty dict if f is not
-        known to
-        be strongly convex.
+        known to be strongly convex.
         """
         if not (recipe.is_direct and isinstance(recipe.stepsize, Constant)):
             return {}

@@ -389,9 +389,7 @@ def get_scheme(trace: Trace) -> memory.Scheme:
 
 
 def view_lags(trace: Trace) -> np.ndarray:
-    """Return, for each applied gradient of a shared-memory run, how many updates it may have
-    missed.
-    """
+    """Return how many updates each applied gradient of a shared-memory run may have missed."""
     jobs, used = trace.jobs, trace.jobs.fate == JobStatus.APPLIED
     steps = trace.first_steps[used], jobs.read_step[used]
     return get_scheme(trace).lags(*steps, jobs.worker[used], trace.n_workers)

@@ -21,8 +21,7 @@ class ResidualBound(NamedTuple):
     """A bound on the distance between the model and the virtual iterate x̃.
 
     x̃ applies each uncompressed gradient at once. M denotes the largest gradient norm, and B the
-    elastic
-    consistency constant.
+    elastic consistency constant.
     """
 
     weight: float
@@ -46,8 +45,7 @@ def residual_bound(trace: Trace, dim: int, parts: Parts, seed: int) -> ResidualB
     """Return a bound on the updates that compression, momentum or late messages hold back.
 
     The encoder in `parts` must be fitted to the run. `seed` is the gradient seed, which determines
-    the
-    messages that fail.
+    the messages that fail.
 
     Late gradients are counted directly. Error feedback with contraction c leaves a residual of at
     most √c/(1 − √c) M per worker and sends messages of norm at most (1 + √c)/(1 − √c) M. Momentum β
@@ -129,8 +127,7 @@ def _compression_bounds(compressor: Encoder | None, dim: int) -> tuple[float, fl
     """Return bounds on the norms of a compressor's residual and messages, and the first's formula.
 
     The bounds are multiples of the largest gradient norm, or infinity if there is none. With
-    momentum,
-    norms refer to a gradient's total effect.
+    momentum, norms refer to a gradient's total effect.
     """
     if compressor is None:
         return 0.0, 1.0, ""

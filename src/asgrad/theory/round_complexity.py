@@ -38,8 +38,7 @@ class Rounds:
     """A theoretical bound on the number of communication rounds, without constant factors.
 
     `rounds_lower_bound` and `rounds_upper_bound` return it. It is unrelated to
-    `asgrad.elastic.Rounds`,
-    which holds the measured statistics of an elastic run.
+    `asgrad.elastic.Rounds`, which holds the measured statistics of an elastic run.
 
     Attributes
     ----------

@@ -129,8 +129,7 @@ class Trace:
         """The number of vectors that the workers of a decentralized run sent to each other.
 
         Each has the size of the model, or of its compressed form if the workers have local models
-        and the
-        recipe has an encoder.
+        and the recipe has an encoder.
         """
         rows = self.mixings
         return int(2 * ((rows.end_step - rows.first_step) * rows.vectors).sum())
@@ -266,8 +265,7 @@ class Trace:
             Replace an existing trace. If False, an existing trace is an error.
         elsewhere : bool
             If `path` is taken, use a numbered name next to it. If it is not writable, use the
-            system's
-            temporary directory.
+            system's temporary directory.
 
         Returns
         -------

@@ -113,8 +113,7 @@ def _valid_table_rows(rows: Contributions, n_jobs: int) -> np.ndarray:
     """Return a mask of the contributions that is False at the first impossible one, if any.
 
     A contribution is impossible if no sequence of operations on the server's gradient table
-    produces
-    it. The operations are holding a gradient, weighting an entry and clearing an entry.
+    produces it. The operations are holding a gradient, weighting an entry and clearing an entry.
     """
     valid = np.ones(rows.job.size, bool)
     table = np.flatnonzero(rows.entry >= 0)
@@ -137,9 +136,8 @@ def _first_invalid_row(job, entry, first, end, weight, job_state, entry_state, l
     """Return the first contribution that the server's gradient table cannot produce, or −1.
 
     Rows with the same table entry and first step form a group. The jobs that an entry holds form
-    one
-    generation, and its rows that have not ended form another. Each job records the last generation
-    of each kind that it belonged to; generation numbers are never reused.
+    one generation, and its rows that have not ended form another. Each job records the last
+    generation of each kind that it belonged to; generation numbers are never reused.
     """
     job_entry, seen, held, is_open = job_state[0], job_state[1], job_state[2], job_state[3]
     holds, n_held, opened, n_open, until = (

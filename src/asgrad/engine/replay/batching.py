@@ -98,20 +98,16 @@ class ReplayTask:
         return self.n_steps if self.views else 0
 
     def call_probe(
-        self, first: int, lanes: np.ndarray, is_healthy: np.ndarray, arrays: list[np.ndarray]
+        self, first: int, lanes: np.ndarray, good: np.ndarray, arrays: list[np.ndarray]
     ) -> None:
         """Pass a batch of evaluated models and their gradients to the user's `probe` callback.
 
         `first` is the index of the batch's first evaluation, and `lanes` the index in the result of
-        each
-        (stepsize, seed) pair. The mask `good`, of shape (n_evaluations, len(lanes)), excludes pairs
-        that
-        have diverged.
+        each (stepsize, seed) pair. The mask `good`, of shape (n_evaluations, len(lanes)), excludes
+        pairs that have diverged.
         """
         assert self.probe is not None
-        for step, mask, *columns in zip(
-            self.plan.evaluated[first:], is_healthy, *arrays, strict=False
-        ):
+        for step, mask, *columns in zip(self.plan.evaluated[first:], good, *arrays, strict=False):
             if mask.any():
                 with self.probe_lock:
                     self.probe(int(step), lanes[mask], *(column[:, mask] for column in columns))
@@ -166,9 +162,7 @@ class ReplayTask:
         return model
 
     def keep_lanes(self, buffers: ReplayBuffers, lanes: np.ndarray) -> ReplayBuffers:
-        """Return a copy of the buffers with only the stepsizes that the boolean mask `lanes`
-        selects.
-        """
+        """Return the buffers with only the stepsizes that the mask `lanes` selects."""
         return keep_lanes(buffers, lanes)
 
 
@@ -261,33 +255,24 @@ class _LaneBatch:
         if begin == 0:
             self._limits[alive] = DIVERGENCE_FACTOR * np.maximum(1.0, metric[0])
         # A lane counts as diverged from its first bad evaluation on.
-        is_healthy = (
-            np.isfinite(values[:, 0]) & np.isfinite(metric) & (metric <= self._limits[alive])
-        )
-        is_healthy = np.logical_and.accumulate(is_healthy, axis=0)
+        good = np.isfinite(values[:, 0]) & np.isfinite(metric) & (metric <= self._limits[alive])
+        good = np.logical_and.accumulate(good, axis=0)
         self.evaluated += len(values)
-        self._metrics[begin : self.evaluated, :, alive] = np.where(
-            is_healthy[:, None], values, np.nan
-        )
+        self._metrics[begin : self.evaluated, :, alive] = np.where(good[:, None], values, np.nan)
         self._models[:, alive] = task.model(self.buffers, step)
         # Keep the first bad model, so that the result does not depend on the evaluation batch size.
-        ended = np.flatnonzero(~is_healthy[-1, :n_requested])
-        first_bad = is_healthy[:, ended].sum(axis=0)
+        ended = np.flatnonzero(~good[-1, :n_requested])
+        first_bad = good[:, ended].sum(axis=0)
         self._models[:, alive[ended]] = arrays[0][first_bad, :, ended].T
         if task.probe:
-            task.call_probe(
-                begin, self._first + alive[:n_requested], is_healthy[:, :n_requested], arrays
-            )
+            task.call_probe(begin, self._first + alive[:n_requested], good[:, :n_requested], arrays)
         del arrays  # free memory before the buffers are reallocated
         task.report_progress(len(values) * self._n_lanes / task.plan.evaluated.size)
-        if not is_healthy[-1].all():
+        if not good[-1].all():
             distances = self._update_distances(step)
             for lane, end in zip(alive[ended], task.plan.evaluated[begin + first_bad], strict=True):
                 distances[:, end:, lane] = np.nan
-            self.alive, remaining = (
-                alive[is_healthy[-1]],
-                task.keep_lanes(self.buffers, is_healthy[-1]),
-            )
+            self.alive, remaining = alive[good[-1]], task.keep_lanes(self.buffers, good[-1])
             self.buffers = _with_snapshots(task, remaining, n_requested - ended.size)
 
     def results(self, step: int) -> LaneResults:
@@ -356,11 +341,8 @@ def _evaluate(
     evaluated and copy the metrics of the last requested lane.
     """
     dim, n_lanes = task.problem.dim, buffers.stepsizes.size
-    requested = (
-        buffers.snapshots[:, :n_queued]
-        .reshape(dim, -1, n_lanes)[..., :n_requested]
-        .reshape(dim, -1)
-    )
+    queued = buffers.snapshots[:, :n_queued].reshape(dim, -1, n_lanes)
+    requested = queued[..., :n_requested].reshape(dim, -1)
     n_columns = requested.shape[1]
     shape = dim, n_columns + task.problem.lanes_beside(n_columns)
     x, gradients = aligned_zeros(shape, task.dtype), aligned_zeros(shape, task.dtype)

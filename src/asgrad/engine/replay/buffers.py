@@ -49,8 +49,7 @@ class ReplayBuffers(NamedTuple):
     tiled_stepsizes: np.ndarray
     """`stepsizes` tiled to a multiple of n_lanes, for vectorized loops."""
     tiled_factors: np.ndarray
-    """Factors of the stepsize rule, tiled to the width of `distance_sums`, for updating `virtual`.
-    """
+    """Factors of the stepsize rule, tiled to the width of `distance_sums`, for `virtual`."""
     scales: np.ndarray
     """Scratch buffer with one value per lane."""
     coefficients: np.ndarray
@@ -66,11 +65,9 @@ class ReplayBuffers(NamedTuple):
     empty unless `sums_by_version`.
     """
     table: np.ndarray
-    """The gradient table: the sum of the gradients held in each entry, (n_entries, dim, n_lanes).
-    """
+    """The gradient table: one sum of held gradients per entry, (n_entries, dim, n_lanes)."""
     table_sum: np.ndarray
-    """The weighted sum of the table's entries, (dim, n_lanes); a single row if there is no table.
-    """
+    """Weighted sum of the table's entries, (dim, n_lanes); a single row if there is no table."""
     encoder_memory: np.ndarray
     """Encoder state, (n_workers, n_blocks, dim, n_lanes); empty for a stateless encoder."""
     local: np.ndarray
@@ -128,9 +125,8 @@ def allocate_buffers(
 
     `n_slots` is the number of model versions and `n_entries` the size of the gradient table.
     `local` is True if any job has several gradients. `n_measured` is the number of steps at which
-    the
-    workers' views are measured. `rule` holds the parameters of the stepsize rule, which a rule with
-    state requires as its initial state.
+    the workers' views are measured. `rule` holds the parameters of the stepsize rule, which a rule
+    with state requires as its initial state.
     """
     dim, lanes, download = problem.dim, stepsizes.size, parts.download
     stepsize_memory = np.zeros((0, 1))
@@ -232,10 +228,8 @@ def has_virtual_iterate(parts: Parts) -> bool:
     """Return True if the recipe has a virtual iterate x̃ that differs from the model x.
 
     x̃ applies the whole effect of each uncompressed gradient at once, and serves as the reference
-    for
-    the workers' views. It requires an encoder or momentum, and that the total effect of each
-    gradient
-    on the model is independent of the other gradients.
+    for the workers' views. It requires an encoder or momentum, and that the total effect of each
+    gradient on the model is independent of the other gradients.
     """
     return parts.correction is None and isfinite(parts.reach) and not parts.is_direct
 

@@ -19,9 +19,8 @@ Probe = Callable[[int, np.ndarray, np.ndarray, np.ndarray], None]
 
 `lanes` (int64) lists the result's (stepsize, seed) pairs that have not diverged. `models` and
 `gradients`, of shape (dim, len(lanes)), hold x_step and ∇f(x_step); the latter is NaN if the
-problem
-does not evaluate ∇f. Both are copies that the probe may keep. The steps of each lane arrive in
-order. Calls may come from several threads but never overlap.
+problem does not evaluate ∇f. Both are copies that the probe may keep. The steps of each lane arrive
+in order. Calls may come from several threads but never overlap.
 """
 
 
@@ -69,10 +68,8 @@ def make_views(distances: np.ndarray, stepsizes: np.ndarray, n_measured: int) ->
     """Convert the squared distances that a replay recorded to `Views`, in units of the stepsize.
 
     `distances` has shape (N_MEASURED, n_steps, n_lanes), and only its first `n_measured` rows can
-    be
-    nonzero. They are converted in place, because allocating memory costs more than the arithmetic;
-    the
-    other rows are never touched.
+    be nonzero. They are converted in place, because allocating memory costs more than the
+    arithmetic; the other rows are never touched.
     """
     distances = np.ascontiguousarray(distances)
     units = np.tile(1.0 / stepsizes, 64)  # long enough for LLVM to vectorize

@@ -68,10 +68,8 @@ def plan_gossip(trace: Trace, method: Gossip, evaluated: np.ndarray) -> tuple[No
         node = jobs.worker[rows.job].astype(np.int64)
         partner = node.copy()  # a node without a partner is paired with itself
         mixings = trace.mixings
-        paired_steps = mixings.first_step
-        partner[paired_steps] = np.where(
-            mixings.worker == node[paired_steps], mixings.other, mixings.worker
-        )
+        steps = mixings.first_step
+        partner[steps] = np.where(mixings.worker == node[steps], mixings.other, mixings.worker)
         plan = NodePlan(
             matrix=node, partner=partner, draw=jobs.draw[rows.job], first=empty, column=empty,
             step_times=trace.step_times, **common,

@@ -63,9 +63,7 @@ class NodeTask(ReplayTask):
         return gossip_replay_loop, self.calls()
 
     def get_node_phases(self) -> tuple[Callable, Callable]:
-        """Return the kernels `node_compute` and `node_mix`, with which a training thread runs a
-        node.
-        """
+        """Return `node_compute` and `node_mix`, which run a node's round in gossip training."""
         if isinstance(self.problem, CompiledProblem):
             return compile_node_phases(self.dtype)
         return node_compute, node_mix

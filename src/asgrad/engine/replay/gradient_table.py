@@ -48,10 +48,8 @@ def open_entry(plan, buffers, row):
     """Begin to change a gradient table entry: remove it from the table's sum and set its weight.
 
     The entry is also emptied, unless the plan keeps its earlier gradients. `add_entry_to_sum` adds
-    it
-    back after the step's gradients are computed. The cost of a step is therefore proportional to
-    the
-    entries it changes, not to the size of the table.
+    it back after the step's gradients are computed. The cost of a step is therefore proportional to
+    the entries it changes, not to the size of the table.
     """
     entry = plan.entry[row]
     add_entry_to_sum(buffers, entry, -buffers.table_weights[entry])
@@ -72,9 +70,8 @@ def change_entry(plan, buffers, row, computed):
     """Update a gradient table entry that a step changes only once, in a single pass over memory.
 
     This fuses `open_entry`, adding the gradient (if `computed`) and `add_entry_to_sum`. The result
-    is
-    bitwise equal to the separate calls, except for the sign of a stored zero. This matters because
-    training has one summed row where a replay has several.
+    is bitwise equal to the separate calls, except for the sign of a stored zero. This matters
+    because training has one summed row where a replay has several.
     """
     entry, coefficients = plan.entry[row], buffers.coefficients
     coefficients[0], coefficients[1] = buffers.table_weights[entry], plan.weight[row]
@@ -93,8 +90,7 @@ def _update_entry_and_sum(entry, table_sum, gradient, coefficients):
 
     `coefficients` holds the entry's old weight, its new weight, and 1 to keep or 0 to discard its
     contents. This is compiled even if the loop runs as plain Python. An entry of a large table is
-    not
-    in the cache, and prefetching it saves a fifth of the time.
+    not in the cache, and prefetching it saves a fifth of the time.
     """
     vector_end = gradient.size - gradient.size % SIMD_WIDTH
     held, total, g = flattened(entry), flattened(table_sum), flattened(gradient)

@@ -93,11 +93,9 @@ def replay_loop(calls, data, key, plan, params, buffers, cursor):
     end.
 
     x_{s+1} = optimizer(x_s, d_s), where d_s is the sum of weight · factor(τ) ·
-    correction(encoder(g))
-    over the gradients of step s, plus the weighted sum of the gradient table. A gradient is
-    computed
-    when a step first uses it, so none has to be stored. Unused gradients are computed only for an
-    encoder with state.
+    correction(encoder(g)) over the gradients of step s, plus the weighted sum of the gradient
+    table. A gradient is computed when a step first uses it, so none has to be stored. Unused
+    gradients are computed only for an encoder with state.
     """
     n_steps = plan.first_row.size - 1
     pause_at = cursor[STEP] + cursor[PAUSE]
@@ -246,10 +244,8 @@ def _compute_contribution(calls, data, key, plan, params, buffers, step, row, g)
     """Compute the encoded and corrected gradient of a row of the plan into `g`.
 
     Its multiplier for each stepsize is written to `buffers.scales`. Returns False if there is
-    nothing
-    to add to the direction yet: all multipliers are 0, the gradient is computed only for the
-    encoder's
-    state, or it joined an incomplete sum.
+    nothing to add to the direction yet: all multipliers are 0, the gradient is computed only for
+    the encoder's state, or it joined an incomplete sum.
     """
     entry, worker = plan.entry[row], plan.worker[row]
     delay = step - plan.read_step[row]
@@ -278,8 +274,7 @@ def _set_scales(calls, params, buffers, weight, delay, is_used):
     """Write a gradient's multiplier, weight · factor(τ), for each stepsize to `buffers.scales`.
 
     Returns True if any multiplier is nonzero. A stepsize rule with state then observes the delay τ,
-    if
-    a step uses the gradient.
+    if a step uses the gradient.
     """
     is_nonzero, has_state = False, buffers.stepsize_memory.shape[0] > 0
     for lane in range(buffers.scales.size):
@@ -297,8 +292,7 @@ def _sum_by_version(plan, buffers, step, row, g):
 
     The gradients must also belong to the same table entry, or to none. Returns True for the last of
     them. `g` then holds their sum, to which the caller applies their common delay factor. Training
-    sums
-    them in the same order, as they arrive.
+    sums them in the same order, as they arrive.
     """
     alone = buffers.stepsize_memory.shape[0] > 0  # the factor may change after every gradient
     begins = alone or not _is_same_version(plan, step, row, -1)
@@ -320,8 +314,7 @@ def _is_same_version(plan, step, row, side):
     """Return True if a gradient has the same model version and table entry as its neighbor.
 
     The neighbor is the step's previous (`side` −1) or next (+1) gradient. Rows of the plan that are
-    not
-    gradients used by the step are skipped.
+    not gradients used by the step are skipped.
     """
     other = row + side
     first, end = plan.first_row[step], plan.first_row[step + 1]

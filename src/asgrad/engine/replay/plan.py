@@ -21,8 +21,7 @@ class Plan(NamedTuple):
     """The gradients of a trace in execution order, and where each model version is stored.
 
     The fields from `entry` to `fresh` have one element per row, which is usually one gradient. A
-    row
-    without a job removes an entry of the gradient table from the table's sum.
+    row without a job removes an entry of the gradient table from the table's sum.
     """
 
     first_row: np.ndarray
@@ -33,8 +32,8 @@ class Plan(NamedTuple):
     """float64: the gradient's weight in the direction."""
     computes: np.ndarray
     """int64: USED if the gradient is computed at this row; 0 if its table entry already contains
-    it;
-    ENCODER_ONLY if no step uses it and it is computed only to update its worker's encoder state.
+    it; ENCODER_ONLY if no step uses it and it is computed only to update its worker's encoder
+    state.
     """
     keeps: np.ndarray
     """int64: 1 if the entry keeps its earlier gradients when this row is added, 0 if not."""
@@ -50,8 +49,7 @@ class Plan(NamedTuple):
     """int64: 1 if the worker's encoder state was reset before the job."""
     slot: np.ndarray
     """int64 of shape (n_steps + 1,): the index of x_s in `ReplayBuffers.models`, which is reused
-    once
-    no job reads x_s any more.
+    once no job reads x_s any more.
     """
     evaluated: np.ndarray
     """int64: the steps whose models are evaluated, ascending."""
@@ -74,10 +72,8 @@ def _assign_slots(last_use, slot, chain):
     """Assign each model version x_s a storage slot; return the number of slots needed.
 
     The slot of x_s is reused after step last_use[s]. `chain` is a scratch buffer three times as
-    long
-    as `last_use` and filled with −1. It holds linked lists of the versions by last use, and the
-    free
-    slots.
+    long as `last_use` and filled with −1. It holds linked lists of the versions by last use, and
+    the free slots.
     """
     n = last_use.size
     heads, following = chain[:n], chain[n : 2 * n]
@@ -110,12 +106,10 @@ def empty_plan(evaluated: np.ndarray) -> Plan:
 def plan_replay(
     trace: Trace, evaluated: np.ndarray, *, stateful_encoder: bool = False
 ) -> tuple[Plan, int, int]:
-    """Return the plan of a replay, and how many model versions and gradient table entries it
-    stores.
+    """Return a replay's plan and its numbers of model versions and gradient table entries.
 
     With `stateful_encoder`, the plan also has rows for gradients that were delivered but never
-    used,
-    because they changed the encoder's state.
+    used, because they changed the encoder's state.
     """
     rows, jobs, n_steps = trace.contributions, trace.jobs, trace.n_steps
     computes = rows.first_step == trace.first_steps[rows.job]
@@ -233,13 +227,11 @@ def _with_unused(columns: dict[str, np.ndarray], trace: Trace) -> dict[str, np.n
     """Add rows to a plan's columns for gradients that were delivered but never used.
 
     A worker delivers its jobs in the order of their draws, and the rows keep that order. An
-    inserted
-    row belongs to the first step after its arrival, or to a later step if an earlier draw does.
-    Within
-    the step, it precedes the worker's next single-step row; if there is none, it follows all
-    single-step rows and precedes the rows of the gradient table. A gradient that a shared-memory
-    thread
-    dropped after failed retries never affected the encoder state and gets no row.
+    inserted row belongs to the first step after its arrival, or to a later step if an earlier draw
+    does. Within the step, it precedes the worker's next single-step row; if there is none, it
+    follows all single-step rows and precedes the rows of the gradient table. A gradient that a
+    shared-memory thread dropped after failed retries never affected the encoder state and gets no
+    row.
     """
     jobs, n_steps, n_rows = trace.jobs, trace.n_steps, columns["first"].size
     arrived = np.isin(jobs.fate, (JobStatus.DROPPED, JobStatus.IN_FLIGHT))

@@ -72,14 +72,11 @@ class Prepared:
     def get_plan(
         self, stateful_encoder: bool, views: bool, last_use: bool
     ) -> tuple[Plan, int, int]:
-        """Return a variant of the plan, with its numbers of model versions and gradient table
-        entries.
+        """Return a plan variant and its numbers of model versions and gradient table entries.
 
         `stateful_encoder` adds the unused gradients that change an encoder's state. `views` adds
-        the
-        models that workers read, to measure their staleness. `last_use` also measures held
-        gradients in the
-        last step that uses them. Each variant is computed once.
+        the models that workers read, to measure their staleness. `last_use` also measures held
+        gradients in the last step that uses them. Each variant is computed once.
         """
         key = stateful_encoder, views, views and last_use and self.n_entries > 0
         if key not in self._plans and views:

@@ -32,8 +32,7 @@ class ViewKernels(NamedTuple):
     """The kernels that measure how far the workers' views are from the model, for one recipe.
 
     A kernel that is not needed is None. Each takes (plan, params, buffers, step, row, vector),
-    where
-    `row` is the plan's row of a gradient, or −1 if `vector` is the step's direction.
+    where `row` is the plan's row of a gradient, or −1 if `vector` is the step's direction.
     """
 
     step: Any = None

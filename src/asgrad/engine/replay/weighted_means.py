@@ -25,8 +25,7 @@ def with_means(plan: Plan, trace: Trace, parts: Parts) -> Plan:
     """Return a plan that computes weighted means in the same order of operations as training.
 
     This changes only traces of the method `rounds`. Their gradients get unnormalized weights, and
-    each
-    step ends with an extra row, without a gradient or table entry, that scales the direction.
+    each step ends with an extra row, without a gradient or table entry, that scales the direction.
     """
     name, _, parameters = trace.header.method.partition(":")
     rows, jobs, n_steps = trace.contributions, trace.jobs, trace.n_steps

@@ -56,8 +56,7 @@ def _merge_into_last(state, slot, entry):
     Both must belong to the same worker. Without a trace, individual gradients are not needed, and
     merging avoids cache misses when there are many workers. In a merged record, `row` counts the
     gradients that no step has used yet, `draw` is the sum of their read steps, and `read_step` is
-    the
-    smallest read step.
+    the smallest read step.
     """
     slots, entries, step = state.slots, state.entries, state.counts[0]["steps"]
     last, weight = entries[entry]["tail"], entries[entry]["weight"]
@@ -132,8 +131,7 @@ def weigh_entry(state, record, training, entry, weight):
 
     The steps that used its gradients with the old weight are recorded as contributions. With many
     workers, these gradients are scattered in memory. They are therefore visited only when a trace
-    is
-    recorded or the weight becomes zero.
+    is recorded or the weight becomes zero.
     """
     entries, step = state.entries, state.counts[0]["steps"]
     old = entries[entry]["weight"]

@@ -46,10 +46,9 @@ def max_actions(state, n_steps):
     """Return an upper bound on the training server's actions for the method's pending decisions.
 
     The decisions contain `n_steps` steps. A step emits two actions per stored job, one per table
-    entry
-    and one for itself. Every job in flight may be cancelled, which takes two actions. Every
-    decision
-    may assign a job that is lost at once and whose replacement is then cancelled, which takes five.
+    entry and one for itself. Every job in flight may be cancelled, which takes two actions. Every
+    decision may assign a job that is lost at once and whose replacement is then cancelled, which
+    takes five.
     """
     counts = state.counts
     per_step = 2 * (counts[0]["stored"] + 1) + state.entries.size + 1

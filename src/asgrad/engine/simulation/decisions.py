@@ -54,9 +54,8 @@ def find_invalid_decision(state):
     """Return the row in `state.out` of the method's first invalid decision, or 0 if all are valid.
 
     A user-defined compiled rule may name a nonexistent worker, table entry or alarm, or pass an
-    invalid
-    number. It must also apply, hold or drop an arrived gradient exactly once, and never on an
-    alarm; otherwise the result is the row after the last decision.
+    invalid number. It must also apply, hold or drop an arrived gradient exactly once, and never on
+    an alarm; otherwise the result is the row after the last decision.
     """
     if state.counts[0]["trusted"] != 0:
         return 0
@@ -80,10 +79,8 @@ def apply_decisions(state, record, training, deferred, now):
     """Apply the method's pending decisions, and list the workers that may have to start a job.
 
     The decisions are in `state.out`, and the list is `state.starting`. It is ordered: the worker
-    that
-    just delivered continues with its queue before newly assigned jobs start. If `deferred`,
-    assignments
-    wait for `dispatch_deferred`.
+    that just delivered continues with its queue before newly assigned jobs start. If `deferred`,
+    assignments wait for `dispatch_deferred`.
     """
     counts, workers, out, starting = state.counts, state.workers, state.out, state.starting
     slot = counts[0]["arriving"]

@@ -117,8 +117,7 @@ class LoopLimits(NamedTuple):
     """Limits on steps, arrivals, time and events for one call of the event loop.
 
     The loop returns to Python after `pause` events of any kind, because a run may have no arrivals
-    for
-    a long time.
+    for a long time.
     """
 
     steps: int

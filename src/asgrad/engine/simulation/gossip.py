@@ -137,9 +137,7 @@ class _GossipSimulation:
         self.clock, self.times, self.seed, self.progress = clock, times, seed, progress
 
     def check_status(self, count: int) -> None:
-        """Raise AsgradError if a timing loop's result `count` signals a negative or NaN job
-        duration.
-        """
+        """Raise AsgradError if a timing loop returned the code for an invalid job duration."""
         if count == BAD_DURATION:
             node, draw, seconds = self.timing.invalid_job.tolist()
             raise invalid_duration_error(self.times, seconds, int(node), int(draw))

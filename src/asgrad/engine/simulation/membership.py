@@ -29,8 +29,7 @@ def assign(state, record, training, deferred, worker, work, now):
     """Assign a job of `work` gradients to a worker, or to a replacement if it is unavailable.
 
     If `deferred`, the assignment waits for `dispatch_deferred`. An idle worker that gets a job is
-    added
-    to `state.starting`.
+    added to `state.starting`.
     """
     counts = state.counts
     if deferred:

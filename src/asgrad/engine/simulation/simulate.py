@@ -342,12 +342,10 @@ class _Simulation:
             callback(1.0 - reported)
 
     def run_pilot(self) -> list[ProgressSnapshot]:
-        """Simulate the first jobs; return two snapshots of the counters, to estimate the run's
-        cost.
+        """Simulate the first jobs; return two snapshots of the counters for the cost estimate.
 
         There are fewer if the run ends. The interval between the snapshots excludes startup costs
-        and the
-        time before the first arrivals.
+        and the time before the first arrivals.
         """
         self.started = time.thread_time()
         n_events = _PILOT // (1 if self.loop.is_compiled else _PYTHON_SLOWDOWN)
@@ -369,9 +367,7 @@ class _Simulation:
         return ProgressSnapshot(arrived, ended, count("steps"), now, rows, time.thread_time())
 
     def estimate_cost(self, first: ProgressSnapshot, last: ProgressSnapshot) -> Cost:
-        """Return the run's cost, extrapolated from two snapshots of its counters unless it has
-        ended.
-        """
+        """Return the run's cost, extrapolated from two snapshots unless the run has ended."""
         limits = RunLimits(0, 0, 0) if self.stopped_by else self.limits
         table = self.init.n_entries > 0
         return extrapolate_cost(first, last, limits, self.n_workers, self.storage.record, table)

@@ -167,8 +167,7 @@ class ServerState(NamedTuple):
     limits: np.ndarray
     """int64, indexed by decision code: exclusive upper bound on the decision's target."""
     out: np.ndarray
-    """float64 of shape (n, 3): the decisions that the method's rule wrote, in rows 1 to out[0, 0].
-    """
+    """float64 of shape (n, 3): the method's pending decisions, in rows 1 to out[0, 0]."""
     starting: np.ndarray
     """int64: workers that may have to start a job, in starting order."""
     waiting: np.ndarray
