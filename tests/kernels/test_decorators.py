@@ -132,18 +132,18 @@ def test_is_finite_detects_nan_and_infinity(dtype):
 
 def test_prefetch_has_no_effect_at_any_index():
     @compiled(types.void(types.float64[::1], types.int64))
-    def ask(array, index):
+    def call_prefetch(array, index):
         prefetch(array, index)
 
     @compiled(types.void(types.float64[::1], types.int64, types.int64))
-    def ask_once(array, begin, end):
+    def call_prefetch_once(array, begin, end):
         prefetch_once(array, begin, end)
 
     array = np.arange(8.0)
     for index in (0, 7, 8, 2**40):
-        for call in (ask, ask.py_func):
+        for call in (call_prefetch, call_prefetch.py_func):
             call(array, index)
-        for call in (ask_once, ask_once.py_func):
+        for call in (call_prefetch_once, call_prefetch_once.py_func):
             call(array, index, index + 20)
     np.testing.assert_array_equal(array, np.arange(8.0))
 

@@ -19,7 +19,7 @@ from asgrad.theorems.formulas import shown
 CONSTANTS = Constants(
     smoothness=2, variance=9, heterogeneity=4, gradient_bound=5, f_start=4, f_star=1
 )
-ALIKE = CONSTANTS.replace(heterogeneity=0)
+IID = CONSTANTS.replace(heterogeneity=0)
 A = 0.01
 
 
@@ -62,7 +62,7 @@ def summary():
             [A * 4, (A * 2 * 2) ** (2 / 3)],
         ),
     ],
-    ids=lambda each: each.label if isinstance(each, methods.AnyMethod) else "",
+    ids=lambda item: item.label if isinstance(item, methods.AnyMethod) else "",
 )  # fmt: skip
 def test_asgrad_table_1(method, stepsizes, rates, summary):
     """The second theorem of each method is the paper's."""
@@ -112,7 +112,7 @@ def test_random_assignment_on_non_iid_data(summary):
 
 def test_mishchenko_on_convex_f(summary, error_line):
     """L = 2, σ² = 9, R_0 = 5, T = 600, n = τ_C = 4; γ = 1/100, so that 4Lγτ_C = 0.32."""
-    known = ALIKE.replace(distance=5, strong_convexity=0.5)
+    known = IID.replace(distance=5, strong_convexity=0.5)
     rule = stepsizes.Mishchenko("convex")
     bound = rule.theorems[3].bound(rule._symbols(known, 600, summary), 0.01)
     terms = [25 * 1.32 / 12, 0.045, 2 * 1e-4 * 3 * 9]
@@ -126,12 +126,12 @@ def test_mishchenko_on_convex_f(summary, error_line):
 
     rule = stepsizes.Mishchenko("strongly-convex", strong_convexity=0.5)
     bound = rule.rate(known, 600, summary, 0.01)
-    spared = 1.32 * exp(0.5 * 4 / (4 * 4 * 2))
-    terms = [25 * exp(-0.5 * 6 / (2 * spared)), 2 * 0.01 * 9 / 0.5, 5 * 4e-4 * 3 * 9 / 0.5]
+    slowdown = 1.32 * exp(0.5 * 4 / (4 * 4 * 2))
+    terms = [25 * exp(-0.5 * 6 / (2 * slowdown)), 2 * 0.01 * 9 / 0.5, 5 * 4e-4 * 3 * 9 / 0.5]
     assert [term.value for term in bound.terms] == pytest.approx(terms)
     assert bound.holds
-    calm = rule.theory_stepsize(known.replace(variance=0), 600, summary)
-    assert float(calm) == pytest.approx(1 / (2 * 19))
+    noiseless = rule.theory_stepsize(known.replace(variance=0), 600, summary)
+    assert float(noiseless) == pytest.approx(1 / (2 * 19))
     assert not rule.rate(known.replace(strong_convexity=0.4), 600, summary, 0.01).holds
     text = error_line(lambda: rule.rates(known, 600, summary, bounds=GRADIENT))
     assert text == "Mishchenko: none of its theorems bounds mean ‖∇f(x_t)‖²."
@@ -148,21 +148,21 @@ def test_mishchenko_on_convex_f(summary, error_line):
         (methods.Minibatch(batch=4), 9 / 4),
         (methods.Reshuffling(), 9),
     ],
-    ids=lambda each: each.label if isinstance(each, methods.AnyMethod) else "",
+    ids=lambda item: item.label if isinstance(item, methods.AnyMethod) else "",
 )
 def test_zero_delay_matches_ghadimi_lan(method, variance, summary):
     """γ = min{1/L, √(2F0/(LvT))}; 2F0/(γT) + Lγv."""
     stepsize = min(1 / 2, sqrt(6 / (2 * variance * 600)))
-    tuned = method.theory_stepsize(ALIKE, 600, summary)
+    tuned = method.theory_stepsize(IID, 600, summary)
     assert float(tuned) == pytest.approx(stepsize)
     assert tuned.holds
-    rate = method.rate(ALIKE, 600, summary)
+    rate = method.rate(IID, 600, summary)
     assert [t.value for t in rate.terms] == pytest.approx(
         [6 / (stepsize * 600), 2 * stepsize * variance]
     )
-    other = method.rate(ALIKE, 600, summary, stepsize=0.1)
+    other = method.rate(IID, 600, summary, stepsize=0.1)
     assert [t.value for t in other.terms] == pytest.approx([6 / 60, 0.2 * variance])
-    assert not method.rate(ALIKE, 600, summary, stepsize=0.51).holds
+    assert not method.rate(IID, 600, summary, stepsize=0.51).holds
 
 
 def test_minibatch_variance_includes_worker_sampling(summary):
@@ -178,7 +178,7 @@ def test_ringmaster_matches_birch_sgd_bound(max_delay, n_steps, summary):
     a = 2 * 3 / n_steps
     birch = 4 * max_delay * a + sqrt(8 * a * 9)
     many = replace(summary, tau_c=1000)  # at low concurrency our bound is tighter than Birch SGD's
-    bound = methods.Ringmaster(max_delay=max_delay).rate(ALIKE, n_steps, many)
+    bound = methods.Ringmaster(max_delay=max_delay).rate(IID, n_steps, many)
     assert bound.holds
     assert 0.3 * birch < float(bound) < 1.25 * birch
 
@@ -195,33 +195,33 @@ def test_stepsizes_for_target_accuracy(max_delay, accuracy, summary):
         (methods.Rennala(batch=max_delay), min(1 / 2, accuracy * max_delay / 36)),
     ):
         n_steps = int(12 / (stepsize * accuracy)) + 1
-        bound = method.rate(ALIKE, n_steps, many, stepsize)
+        bound = method.rate(IID, n_steps, many, stepsize)
         assert bound.holds
         assert bound.value <= accuracy * (1 + 1e-12)
 
 
 def test_steps_to_accuracy(summary):
     """Sync without noise: γ = 1/L, and 2LF0/T <= ε from T = 12/ε on."""
-    calm = CONSTANTS.replace(variance=0)
-    assert methods.Sync().steps_to(0.5, calm, summary) == 24
-    assert methods.Sync().steps_to(12.5, calm, summary) == 1
+    noiseless = CONSTANTS.replace(variance=0)
+    assert methods.Sync().steps_to(0.5, noiseless, summary) == 24
+    assert methods.Sync().steps_to(12.5, noiseless, summary) == 1
     assert methods.Pure().steps_to(3.9, CONSTANTS, summary) == float("inf")  # ζ² = 4
 
 
 def test_stepsize_is_zero_at_minimum(summary):
     """With noisy gradients, any step from the minimum only increases the bound."""
-    there = ALIKE.replace(f_start=1.0, f_star=1.0 + 1e-12)  # within the rounding error of f*
-    assert there.gap == 0
+    at_minimum = IID.replace(f_start=1.0, f_star=1.0 + 1e-12)  # within the rounding error of f*
+    assert at_minimum.gap == 0
     for holder in (methods.Sync(), stepsizes.Koloskova()):
-        assert float(holder.theory_stepsize(there, 100, summary)) == 0
-        bound = holder.rate(there, 100, summary)
+        assert float(holder.theory_stepsize(at_minimum, 100, summary)) == 0
+        bound = holder.rate(at_minimum, 100, summary)
         assert bound.holds
         assert bound.value == 0
-        assert holder.steps_to(1e-9, there, summary) == 1
+        assert holder.steps_to(1e-9, at_minimum, summary) == 1
 
 
 def test_tightest_theorem_is_chosen(summary):
-    homogeneous = methods.Pure().rate(ALIKE, 600, summary)
+    homogeneous = methods.Pure().rate(IID, 600, summary)
     assert not homogeneous.theorem.up_to_constants
     apart = methods.Pure().rate(CONSTANTS, 600, summary)
     assert apart.theorem.up_to_constants
@@ -233,25 +233,25 @@ def test_tightest_theorem_is_chosen(summary):
 
 
 def test_every_method_has_a_theorem(summary, error_line):
-    calm = ALIKE.replace(variance=0)
+    noiseless = IID.replace(variance=0)
     for name, cls in catalogue(methods).items():
         method, run = cls(), summary
         if name in ("aced", "ca2fl", "rescaled", "rounds"):  # none has been derived for these
-            assert "no theorem" in error_line(lambda m=method: m.rate(calm, 600, summary))
+            assert "no theorem" in error_line(lambda m=method: m.rate(noiseless, 600, summary))
             continue
         if name == "mindflayer":  # these need a full trace
-            text = error_line(lambda: methods.MindFlayer().rate(calm, 600, summary))
+            text = error_line(lambda: methods.MindFlayer().rate(noiseless, 600, summary))
             assert "got a Summary; pass the trace" in text
             run = ag.simulate(method, "linear", n_workers=4, steps=10)
-        assert method.rate(calm, 600, run).holds, name
-        assert 0 < float(method.theory_stepsize(calm, 600, run)) <= 0.5
+        assert method.rate(noiseless, 600, run).holds, name
+        assert 0 < float(method.theory_stepsize(noiseless, 600, run)) <= 0.5
 
 
 def test_method_without_theorem_raises(summary, error_line):
     class Mine(methods.Pure):
         theorems = ()
 
-    assert "no theorem is available" in error_line(lambda: Mine().rate(ALIKE, 600, summary))
+    assert "no theorem is available" in error_line(lambda: Mine().rate(IID, 600, summary))
 
 
 def test_mindflayer_rate_uses_step_weights(error_line):
@@ -262,13 +262,13 @@ def test_mindflayer_rate_uses_step_weights(error_line):
     """
     method = methods.MindFlayer(allotted=1.5, trials=4, success=0.5)
     trace = ag.simulate(method, ag.times.Fixed((1.0, 2.0)), n_workers=2, steps=5)
-    rate = method.rate(ALIKE, 600, trace, 0.1)
+    rate = method.rate(IID, 600, trace, 0.1)
     assert [term.value for term in rate.terms] == pytest.approx([6 / 90, 0.9])
-    assert float(method.theory_stepsize(ALIKE.replace(variance=0), 600, trace)) == pytest.approx(
+    assert float(method.theory_stepsize(IID.replace(variance=0), 600, trace)) == pytest.approx(
         1 / 3
     )
     never = ag.simulate(method, "fixed:scale=9", n_workers=2, until_time=9)
-    assert "in time" in error_line(lambda: method.rate(ALIKE, 600, never))
+    assert "in time" in error_line(lambda: method.rate(IID, 600, never))
 
 
 def test_missing_constant_error_has_hint(summary, error_line):

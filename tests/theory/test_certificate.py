@@ -50,8 +50,8 @@ def random_case(seed: int) -> tuple[ag.Trace, ag.Problem]:
     return trace, problem
 
 
-def least_slack(seeds: range) -> dict[str, float]:
-    """Return each theorem's smallest ratio of bound to measurement, over several stepsizes."""
+def check_bounds(seeds: range) -> dict[str, float]:
+    """Assert that no random run violates a bound; return each theorem's smallest slack."""
     least: dict[str, float] = defaultdict(lambda: np.inf)
     for seed in seeds:
         trace, problem = random_case(seed)
@@ -74,20 +74,22 @@ def least_slack(seeds: range) -> dict[str, float]:
 
 
 def test_bounds_hold_on_random_runs():
-    actual = least_slack(range(len(METHODS)))
+    actual = check_bounds(range(len(METHODS)))
     assert {ARRIVALS.source, ASSIGNMENTS.source} < actual.keys()
     assert sum("constants from docs" in source for source in actual) == 7
 
 
 def test_bound_below_rounding_error_is_not_violated():
     """The bound on f − f* is 5e-17."""
-    assert min(least_slack(range(2027, 2028)).values()) >= 1
+    assert min(check_bounds(range(2027, 2028)).values()) >= 1
 
 
 @pytest.mark.soak
 @pytest.mark.parametrize("first", range(1000, 3000, 100))
 def test_bounds_hold_in_long_search(first):
-    for source, slack in least_slack(range(first, first + 100)).items():
+    slacks = check_bounds(range(first, first + 100))
+    assert slacks, "no theorem applied to any run"
+    for source, slack in slacks.items():
         print(f"{slack:8.3f} {source}")
 
 
@@ -136,10 +138,10 @@ def test_subsampled_evaluation_approximates_full_mean(n_steps, count):
 def test_no_guarantee_after_permanent_outage(method):
     """The worker's data is no longer used, so ∇f does not converge to 0."""
     problem = ag.problems.Quadratic([1.0, 0.3], n_workers=4, heterogeneity=3, x0="normal")
-    for times, is_there in (("linear", True), ("linear+away:workers=1,begins=10", False)):
+    for times, has_guarantee in (("linear", True), ("linear+away:workers=1,begins=10", False)):
         trace = ag.simulate(method, times, n_workers=4, steps=3000)
         certificate = theory.certify(trace, problem, 0.003, along=False)
-        assert any(rate.holds for rate in certificate.rates) == is_there
+        assert any(rate.holds for rate in certificate.rates) == has_guarantee
         assert not certificate.violated
 
 
@@ -295,7 +297,7 @@ def test_inapplicable_theorems_are_listed(error_line):
     assert "constant stepsize" in certified("local-sgd+mishchenko").left_out[0]
     assert "one gradient" in certified("sync").left_out[0]
     assert "along=True" in certified("pure", along=False).left_out[0]
-    assert any("no theorem" in why for why in certified("pure+fleet").left_out)
+    assert any("no theorem" in reason for reason in certified("pure+fleet").left_out)
     assert "constant stepsize" in certified("pure+koloskova+heavy-ball").left_out[-1]
     assert "no other step" in certified("ace+top-k:k=1").left_out[-1]
     unknown = theory.Constants(smoothness=1, variance=0, heterogeneity=0, f_start=1)
@@ -306,18 +308,18 @@ def test_inapplicable_theorems_are_listed(error_line):
 
 
 @pytest.mark.parametrize(
-    ("recipe", "times", "said"),
+    ("recipe", "times", "message"),
     [
         ("ace+koloskova", "linear", "no theorem is available"),
         ("ace", "linear+away:workers=1,begins=5,ends=60", "the theorem needs a Trace"),
         ("d-psgd", "linear+away:workers=1,begins=5,ends=60", "no outages"),
     ],
 )
-def test_summary_gives_no_stronger_bound_than_certificate(error_line, recipe, times, said):
+def test_summary_gives_no_stronger_bound_than_certificate(error_line, recipe, times, message):
     problem = ag.problems.Quadratic([1.0, 0.3], n_workers=4)
     run = ag.simulate(recipe, times, n_workers=4, steps=50)
     known = theory.estimate_constants(problem)
-    assert said in error_line(lambda: theoretical_bounds(recipe, known, 50, run.summary, 0.01))
+    assert message in error_line(lambda: theoretical_bounds(recipe, known, 50, run.summary, 0.01))
     known_from_trace = recipe == "ace"
     assert any(r.holds for r in theory.certify(run, problem, 0.01).rates) == known_from_trace
 
@@ -349,7 +351,7 @@ def test_given_constants_are_used_for_user_problem():
 def test_missing_gradient_evaluation_is_rejected_early(error_line):
     """Estimating the constants of a PyTorch module can take minutes."""
 
-    class Unseen(ag.Problem):
+    class WithoutGradientNorm(ag.Problem):
         dim, n_workers, evaluates_gradient = 2, 2, False
 
         def gradient(self, x, worker, draw=0, rng=None):
@@ -358,8 +360,12 @@ def test_missing_gradient_evaluation_is_rejected_early(error_line):
         loss = full_gradient = gradient
 
     trace = ag.simulate("pure", "linear", n_workers=2, steps=3)
-    assert "gradient_norm=True" in error_line(lambda: theory.certify(trace, Unseen(), 0.1))
-    assert "gradient_norm=True" in error_line(lambda: theory.variation(trace, Unseen(), 0.1, 1))
+    assert "gradient_norm=True" in error_line(
+        lambda: theory.certify(trace, WithoutGradientNorm(), 0.1)
+    )
+    assert "gradient_norm=True" in error_line(
+        lambda: theory.variation(trace, WithoutGradientNorm(), 0.1, 1)
+    )
 
 
 @pytest.mark.parametrize("work", ["", "+accumulation:n=2"])

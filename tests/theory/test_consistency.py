@@ -85,7 +85,7 @@ def test_measured_constant_is_within_bound(steps):
     assert max(shares) > 0.5  # the bound is not vacuous
 
 
-CERTAIN = [
+DETERMINISTIC = [
     "drops:share=0.4,feedback=true", "faults:n=1", "top-k:k=1,feedback=true", "sign:feedback=true",
     "quantize:bits=2,feedback=true", "top-k:k=3,feedback=true+faults:n=1",
     "sign:feedback=true+faults:n=1,substitute=true",
@@ -97,7 +97,7 @@ IN_MEAN = [
 ]  # fmt: skip
 
 
-@pytest.mark.parametrize("part", [*CERTAIN, *IN_MEAN])
+@pytest.mark.parametrize("part", [*DETERMINISTIC, *IN_MEAN])
 @pytest.mark.parametrize("seed", range(4))
 def test_residuals_are_within_bound(part, seed):
     """Includes a single worker, whose messages can be late repeatedly."""
@@ -162,7 +162,7 @@ def test_momentum_is_within_bound(seed):
         x0="normal", seed=seed,
     )  # fmt: skip
     before = ("", "top-k:k=6,feedback=true+", "faults:n=1+", "drops:0.3,feedback=true+")
-    both = [f"{MOMENTUM[2]}+{each}" for each in MOMENTUM[:2]]
+    both = [f"{MOMENTUM[2]}+{item}" for item in MOMENTUM[:2]]
     for part in (*MOMENTUM, *both, *(first + "heavy-ball:0.7" for first in before)):
         for method in ("sync", "pure", "buffered:size=3"):
             trace = ag.simulate(f"{method}+{part}", "pareto", n_workers=p, steps=90, seed=seed)
@@ -417,11 +417,11 @@ def test_local_copies_are_within_bound(n_threads):
     assert 0 < measured.measured <= measured.bound < np.inf
     assert measured.gradient == np.nanmax(run.trace.jobs.gradient_length)
     order, jobs = np.argsort(run.trace.first_steps), run.trace.jobs
-    read, who = jobs.read_step[order], jobs.worker[order]
+    read, threads = jobs.read_step[order], jobs.worker[order]
     most, ahead = 0, 0
     for step in range(3000):
-        goes_on = step and (read[step], who[step]) == (read[step - 1], who[step - 1])
-        ahead = ahead + 1 if goes_on else 0
+        continues = step and (read[step], threads[step]) == (read[step - 1], threads[step - 1])
+        ahead = ahead + 1 if continues else 0
         most = max(most, (n_threads - 1) * ahead + step - ahead - read[step])
     assert measured.bound == most * measured.gradient
     assert measured.formula == "(τ + (P − 2) i) M"
@@ -481,10 +481,14 @@ def test_diverged_threads_are_rejected(scheme, error_line):
     assert text == "consistency: the run diverged; use a smaller stepsize."
 
 
-KEEPING_BACK = ["top-k:share=0.3,feedback=true", "private-momentum:0.75", "drops:0.5,feedback=true"]
+WITH_RESIDUAL = [
+    "top-k:share=0.3,feedback=true",
+    "private-momentum:0.75",
+    "drops:0.5,feedback=true",
+]
 
 
-@pytest.mark.parametrize("part", KEEPING_BACK)
+@pytest.mark.parametrize("part", WITH_RESIDUAL)
 @pytest.mark.parametrize("scheme", ["atomic", "assm", "passm", "downpour", "lap"])
 def test_compressed_threads_are_within_bound(scheme, part):
     """The threads track x̃ themselves."""
@@ -500,20 +504,20 @@ def test_compressed_threads_are_within_bound(scheme, part):
 
 
 @pytest.mark.parametrize(
-    ("scheme", "part", "why"),
+    ("scheme", "part", "reason"),
     [
         ("atomic", "top-k:share=0.3", "never compensated"),
         ("passm:alternate=true", "top-k:share=0.3,feedback=true", "may be discarded"),
         ("atomic", "top-k:share=0.3,feedback=true+mishchenko", "weighted unequally"),
     ],
 )
-def test_no_bound_for_unbounded_thread_residuals(scheme, part, why):
+def test_no_bound_for_unbounded_thread_residuals(scheme, part, reason):
     problem = ag.problems.Softmax("digits", n_workers=2, batch=4, split="shared")
     workers = ag.SharedMemory(scheme=scheme)
     run = ag.train(problem, f"pure+{part}", 0.02, workers=workers, steps=100, evaluate_every=None)
     measured = theory.consistency(run.trace, problem, 0.02)
     assert measured.bound == np.inf
-    assert why in measured.formula
+    assert reason in measured.formula
 
 
 @pytest.mark.parametrize("is_sparse", [False, True])
@@ -563,7 +567,7 @@ def test_strongly_convex_rate():
     problem = ag.problems.Quadratic([0.2, 0.5, 1.0], n_workers=3, x0="ones")
     trace, gamma = ag.simulate("pure", "linear", n_workers=3, steps=200), 0.05
     certificate = theory.certify(trace, problem, gamma, along=False)
-    (rate,) = (each for each in certificate.rates if "strongly convex" in each.theorem.source)
+    (rate,) = (item for item in certificate.rates if "strongly convex" in item.theorem.source)
     views = 2 * (gamma * certificate.consistency.measured) ** 2 * (25 + 2 * gamma / 0.2)
     known = theory.estimate_constants(problem)
     assert rate.value == pytest.approx((known.distance**2 * np.exp(-0.2 * gamma * 100) + views) / 2)

@@ -47,7 +47,7 @@ def test_d_psgd_rate():
         # With η = ½, a round maps μ to (1 + η) μ − η: ¼ and −½.
         (ag.gossip.DeTAG("ring", weights="half", rounds=1, acceleration=0.5), (4, 8 / 3, 20 / 27)),
     ],
-    ids=lambda each: getattr(each, "label", ""),
+    ids=lambda item: getattr(item, "label", ""),
 )
 def test_consensus_coefficients_match_hand_calculation(method, numbers):
     symbols = method.symbols(4)
@@ -66,7 +66,7 @@ def test_consensus_coefficients_match_hand_calculation(method, numbers):
             gossip_reference.detag(3, 0.05, gossiped=False),
         ),
     ],
-    ids=lambda each: getattr(each, "label", ""),
+    ids=lambda item: getattr(item, "label", ""),
 )
 @pytest.mark.parametrize("mu", [-0.9, -0.3, -0.1, 0.05, 0.5, 0.9])
 def test_consensus_coefficients_match_impulse_response(method, twin, mu):
@@ -82,11 +82,11 @@ def test_consensus_coefficients_match_impulse_response(method, twin, mu):
     rounds = getattr(method, "rounds", 1)
     models = twin(w, np.zeros((2, 1)), lambda x, k: once * (k < rounds), 1.0, 600)
     answer = np.diff(models, axis=1).ravel()
-    stays = np.cumsum(answer)
+    step_response = np.cumsum(answer)
     assert symbols["N"] == pytest.approx(np.square(answer).sum())
-    assert symbols["Z"] == pytest.approx(np.square(stays).sum())
+    assert symbols["Z"] == pytest.approx(np.square(step_response).sum())
     assert np.abs(np.fft.fft(answer)).max() <= symbols["A"] * (1 + 1e-9)
-    assert np.abs(np.fft.fft(stays)).max() <= symbols["A"] ** 2 * (1 + 1e-9)
+    assert np.abs(np.fft.fft(step_response)).max() <= symbols["A"] ** 2 * (1 + 1e-9)
 
 
 def test_dsgt_rate():
@@ -100,8 +100,8 @@ def test_dsgt_rate():
     assert rate.holds
     assert method.rate(CONSTANTS, 50, trace, 3 / 32).holds  # 2ALγ = 1
     assert not method.rate(CONSTANTS, 50, trace, 0.094).holds
-    calm = CONSTANTS.replace(variance=0, heterogeneity=0)
-    assert float(method.theory_stepsize(calm, 50, trace)) == pytest.approx(3 / 32)
+    noiseless = CONSTANTS.replace(variance=0, heterogeneity=0)
+    assert float(method.theory_stepsize(noiseless, 50, trace)) == pytest.approx(3 / 32)
 
 
 def test_detag_rate():
@@ -129,8 +129,8 @@ def test_detag_rate_with_momentum():
     assert [term.value for term in rate.terms] == pytest.approx(terms)
     assert rate.holds
     assert not method.rate(CONSTANTS, 50, trace, 0.021).holds
-    calm = CONSTANTS.replace(variance=0, heterogeneity=0)
-    assert float(method.theory_stepsize(calm, 50, trace)) == pytest.approx(1 / 48)
+    noiseless = CONSTANTS.replace(variance=0, heterogeneity=0)
+    assert float(method.theory_stepsize(noiseless, 50, trace)) == pytest.approx(1 / 48)
 
 
 def test_local_gossip_rate():
@@ -282,10 +282,14 @@ METHODS = [
 
 def random_graph(rng: np.random.Generator, n_workers: int) -> np.ndarray:
     """Return a random mixing matrix: a mean of a cycle, a permutation and the identity."""
-    places = np.eye(n_workers)
-    cycle, others = np.roll(places, 1, axis=0), places[rng.permutation(n_workers)]
-    keeps, goes_on, mixes = 0.02 + 0.94 * rng.dirichlet([0.5, 1, 1])
-    return keeps * places + goes_on * (cycle + cycle.T) / 2 + mixes * (others + others.T) / 2
+    identity = np.eye(n_workers)
+    cycle, others = np.roll(identity, 1, axis=0), identity[rng.permutation(n_workers)]
+    self_weight, cycle_weight, random_weight = 0.02 + 0.94 * rng.dirichlet([0.5, 1, 1])
+    return (
+        self_weight * identity
+        + cycle_weight * (cycle + cycle.T) / 2
+        + random_weight * (others + others.T) / 2
+    )
 
 
 def random_case(seed: int) -> tuple[ag.Trace, ag.Problem]:
@@ -312,8 +316,8 @@ def random_case(seed: int) -> tuple[ag.Trace, ag.Problem]:
     return ag.simulate(recipe, times, n_workers=n_workers, steps=steps, seed=seed), problem
 
 
-def least_slack(seeds: range) -> dict[str, float]:
-    """Return each method's smallest ratio of bound to measurement, over several stepsizes."""
+def check_bounds(seeds: range) -> dict[str, float]:
+    """Assert that no random run violates its bound; return each method's smallest slack."""
     least: dict[str, float] = defaultdict(lambda: np.inf)
     for seed in seeds:
         trace, problem = random_case(seed)
@@ -338,13 +342,15 @@ def least_slack(seeds: range) -> dict[str, float]:
 
 
 def test_bounds_hold_on_random_runs():
-    assert least_slack(range(len(METHODS))).keys() == set(METHODS)
+    assert check_bounds(range(len(METHODS))).keys() == set(METHODS)
 
 
 @pytest.mark.soak
 @pytest.mark.parametrize("first", range(1000, 3000, 100))
 def test_bounds_hold_in_long_search(first):
-    for name, slack in least_slack(range(first, first + 100)).items():
+    slacks = check_bounds(range(first, first + 100))
+    assert slacks.keys() == set(METHODS)
+    for name, slack in slacks.items():
         print(f"{slack:8.3f} {name}")
 
 

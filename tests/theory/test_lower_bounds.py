@@ -40,10 +40,10 @@ def test_bounds_of_all_six_settings(curvature, same_data, speed, noise, n_useful
 
 
 def test_slow_workers_are_unused_without_noise():
-    quiet = CONSTANTS.replace(variance=0)
-    bound = theory.time_lower_bound([1, 3, np.inf], quiet, 0.5)
+    noiseless = CONSTANTS.replace(variance=0)
+    bound = theory.time_lower_bound([1, 3, np.inf], noiseless, 0.5)
     assert (bound.n_useful, bound.value) == (1, 12)
-    assert theory.time_lower_bound([1, np.inf], quiet, 0.5, same_data=False).value == np.inf
+    assert theory.time_lower_bound([1, np.inf], noiseless, 0.5, same_data=False).value == np.inf
 
 
 def test_missing_constant_is_named(error_line):

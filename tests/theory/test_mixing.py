@@ -34,7 +34,7 @@ def test_ring(n):
 def test_pairwise_averaging():
     """Checks every start of a short run against the product of its matrices."""
     trace = ag.simulate("ad-psgd:ring", "exponential", n_workers=4, steps=120, seed=1)
-    rows, took = trace.mixings, []
+    rows, durations = trace.mixings, []
     for start in range(trace.n_steps):
         product = np.eye(4)
         for step in range(start, trace.n_steps):
@@ -42,9 +42,9 @@ def test_pairwise_averaging():
                 pair = [rows.worker[row], rows.other[row]]
                 product[pair] = product[pair].mean(axis=0)
             if far(product) <= 0.5:
-                took.append(step + 1 - start)
+                durations.append(step + 1 - start)
                 break
-    assert mixing_time(trace) == max(took)
+    assert mixing_time(trace) == max(durations)
 
 
 def test_accelerated_gossip_and_parameter_server():

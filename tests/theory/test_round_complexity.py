@@ -96,6 +96,6 @@ def test_detag_certificate_uses_paper_theorem():
     assert float(rate) == pytest.approx(a + math.sqrt(a * constants.variance / 8))
     assert not rate.holds
     # There is no guarantee for stepsizes above (1 − ρ)²/32 = 0.029 either.
-    assert [each.holds for each in rate.conditions] == [False, True]
+    assert [condition.holds for condition in rate.conditions] == [False, True]
     longer = theory.certify(trace, problem, 0.04).rates[1]
-    assert [each.holds for each in longer.conditions] == [False, False]
+    assert [condition.holds for condition in longer.conditions] == [False, False]

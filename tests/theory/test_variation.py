@@ -98,6 +98,6 @@ def test_unsupported_runs_are_rejected(problem, error_line):
     run = ag.train(alone, "pure", STEPSIZE, workers=one, steps=1, evaluate_every=None)
     text = error_line(lambda: variation(run.trace, alone, STEPSIZE, 4, assigned=True))
     assert "must assign a job after its first step" in text
-    assert any(text in why for why in ag.theory.certify(run.trace, alone, STEPSIZE).left_out)
+    assert any(text in reason for reason in ag.theory.certify(run.trace, alone, STEPSIZE).left_out)
     problem = ag.problems.Tridiagonal(5, n_workers=4)
     assert "diverged" in error_line(lambda: variation(trace, problem, 1e9, 4))

@@ -93,9 +93,9 @@ def test_until_keeps_jobs_in_flight(method):
     trace = ag.simulate(method, times, n_workers=4, steps=25)
     for step in range(1, 25):
         ended = ag.simulate(method, times, n_workers=4, steps=step)
-        begun = [
+        start_times = [
             list(zip(*(column[run.jobs.start_time < ended.header.end_time].tolist()
                        for column in run.jobs[:5]), strict=True))
             for run in (trace.until(step), ended)
         ]  # fmt: skip
-        assert begun[0] == begun[1]
+        assert start_times[0] == start_times[1]

@@ -28,8 +28,8 @@ def damage(content: bytes, rng: np.random.Generator) -> bytes:
     if kind == 1:
         data[position] ^= 1 << int(rng.integers(8))
     elif kind == 2:
-        for spot in rng.integers(len(data), size=3):
-            data[spot] = int(rng.integers(256))
+        for index in rng.integers(len(data), size=3):
+            data[index] = int(rng.integers(256))
     elif kind == 3:
         data[position:position] = rng.bytes(int(rng.integers(1, 6)))
     else:

@@ -36,7 +36,7 @@ def trace() -> Trace:
         assign_time=np.array([0, 0, 0, 1, 3, 4, 6, 6.0]),
         start_time=np.array([0, 0, 0, 1, 3, 4, 6, NAN]),
         arrival_time=np.array([1, 3, NAN, 4, 5, 6, NAN, NAN]),
-        fate=np.array([1, 1, 0, 2, 3, 1, 0, 0], np.int8),
+        status=np.array([1, 1, 0, 2, 3, 1, 0, 0], np.int8),
     )
     rows = Contributions(
         job=np.array([0, 1, 5, 1]),
@@ -86,10 +86,10 @@ def test_simultaneous_events_count_together(trace):
 
 
 def test_worker_without_counted_jobs_has_nan_delay(trace):
-    fate = trace.jobs.fate.copy()
-    fate[2] = JobStatus.CANCELLED
+    status = trace.jobs.fate.copy()
+    status[2] = JobStatus.CANCELLED
     other = Trace(
-        trace.jobs._replace(fate=fate), trace.contributions, trace.step_times, trace.header
+        trace.jobs._replace(status=status), trace.contributions, trace.step_times, trace.header
     )
     assert np.isnan(other.summary.worker_delays[2])
     assert other.summary.tau_max == 1
@@ -125,10 +125,10 @@ def numpy_summary(trace: Trace) -> dict[str, object]:
     arrived = np.sort(jobs.arrival_time[~np.isnan(jobs.arrival_time)])
     in_flight = np.searchsorted(np.sort(jobs.assign_time), timestamps, side="right")
     in_flight = in_flight - np.searchsorted(arrived, timestamps, side="right")
-    fates = [int((jobs.fate == fate).sum()) for fate in JobStatus]
+    status_counts = [int((jobs.fate == status).sum()) for status in JobStatus]
     names = ("n_in_flight", "n_applied", "n_dropped", "n_cancelled", "n_lost")
     return {
-        **dict(zip(names, fates, strict=True)),
+        **dict(zip(names, status_counts, strict=True)),
         "n_computed": int((~np.isnan(jobs.arrival_time) & ~abandoned).sum()),
         "tau_max": int(terms.max(initial=0)),
         "tau_avg": float(terms.sum() / max(trace.n_jobs, 1)),
@@ -170,41 +170,43 @@ def test_summary_matches_numpy_for_methods(method, n_workers):
         assert_matches_numpy(simulate(method, METHODS[method], n_workers=n_workers, **limits))
 
 
-@given(seed=st.integers(0, 2**32), n_jobs=st.integers(0, 60), n_moments=st.integers(1, 40))
+@given(seed=st.integers(0, 2**32), n_jobs=st.integers(0, 60), n_timestamps=st.integers(1, 40))
 @settings(max_examples=150, deadline=None)
-def test_summary_matches_numpy_for_random_traces(seed, n_jobs, n_moments):
+def test_summary_matches_numpy_for_random_traces(seed, n_jobs, n_timestamps):
     """Covers every status, jobs abandoned in a queue, ties and unsorted rows."""
     rng = np.random.default_rng(seed)
     n_steps, n_workers = int(rng.integers(1, 9)), int(rng.integers(1, 5))
-    moments = np.sort(rng.exponential(size=n_moments))
-    fate = rng.integers(len(JobStatus), size=n_jobs).astype(np.int8)
+    timestamps = np.sort(rng.exponential(size=n_timestamps))
+    status = rng.integers(len(JobStatus), size=n_jobs).astype(np.int8)
     read_step = rng.integers(n_steps, size=n_jobs)
-    assign_time = rng.choice(moments, n_jobs)
+    assign_time = rng.choice(timestamps, n_jobs)
     if seed % 2:
         assign_time.sort()
-    start_time = np.maximum(rng.choice(moments, n_jobs), assign_time)
-    arrival_time = np.maximum(rng.choice(moments, n_jobs), start_time)
-    waited = (rng.random(n_jobs) < 0.3) & (fate != JobStatus.APPLIED) & (fate != JobStatus.DROPPED)
+    start_time = np.maximum(rng.choice(timestamps, n_jobs), assign_time)
+    arrival_time = np.maximum(rng.choice(timestamps, n_jobs), start_time)
+    waited = (
+        (rng.random(n_jobs) < 0.3) & (status != JobStatus.APPLIED) & (status != JobStatus.DROPPED)
+    )
     start_time[waited] = NAN
-    arrival_time[(rng.random(n_jobs) < 0.5) & (fate == JobStatus.IN_FLIGHT)] = NAN
+    arrival_time[(rng.random(n_jobs) < 0.5) & (status == JobStatus.IN_FLIGHT)] = NAN
     jobs = Jobs(
         rng.integers(n_workers, size=n_jobs).astype(np.int32), read_step, np.arange(n_jobs),
-        assign_time, start_time, arrival_time, fate,
+        assign_time, start_time, arrival_time, status,
     )  # fmt: skip
-    used = np.flatnonzero(fate == JobStatus.APPLIED)
+    used = np.flatnonzero(status == JobStatus.APPLIED)
     used = np.concatenate([used, rng.choice(used, 5)]) if used.size else used
     first = rng.integers(read_step[used], n_steps)
     order = np.argsort(first, kind="stable")
     used, first = used[order], first[order]
     single = np.full(used.size, -1, np.int32)
     rows = Contributions(used, single, first, first + 1, np.ones(used.size))
-    header = Header("any", "any", n_workers, 0, float(moments[-1]) + 1, "time")
-    assert_matches_numpy(Trace(jobs, rows, np.sort(rng.choice(moments, n_steps)), header))
+    header = Header("any", "any", n_workers, 0, float(timestamps[-1]) + 1, "time")
+    assert_matches_numpy(Trace(jobs, rows, np.sort(rng.choice(timestamps, n_steps)), header))
 
 
 def test_read_only_and_noncontiguous_columns(trace):
     jobs = Jobs(*(np.repeat(column, 2)[::2] for column in trace.jobs))  # not contiguous
-    jobs = jobs._replace(worker=jobs.worker.astype(np.int64), fate=jobs.fate.astype(np.int64))
+    jobs = jobs._replace(worker=jobs.worker.astype(np.int64), status=jobs.fate.astype(np.int64))
     for column in jobs:
         column.flags.writeable = False
     assert_matches_numpy(Trace(jobs, trace.contributions, trace.step_times, trace.header))

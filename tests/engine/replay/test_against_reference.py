@@ -32,7 +32,7 @@ N = 5
 STEPS = 30
 SEED = 3
 STEPSIZES = [0.03, 0.2]
-FATES = {
+STATUS_NAMES = {
     JobStatus.IN_FLIGHT: reference.IN_FLIGHT,
     JobStatus.APPLIED: reference.APPLIED,
     JobStatus.DROPPED: reference.DROPPED,
@@ -149,33 +149,33 @@ def dataset() -> tuple[np.ndarray, np.ndarray]:
     return features, labels
 
 
-class OwnQuadratic(problems.Problem):
+class UserQuadratic(problems.Problem):
     """f_i(x) = ½ ‖x − c_i‖² with a shift of the gradient by sin(draw), in plain Python."""
 
     n_workers = N
     dim = 2
-    centres = np.random.default_rng(1).normal(size=(N, 2))
+    centers = np.random.default_rng(1).normal(size=(N, 2))
 
     def gradient(
         self, x: np.ndarray, worker: int, draw: int = 0, rng: np.random.Generator | None = None
     ) -> np.ndarray:
         """Return x − c_i, shifted."""
-        return x - self.centres[worker] + 0.1 * np.sin(draw)
+        return x - self.centers[worker] + 0.1 * np.sin(draw)
 
     def loss(self, x: np.ndarray) -> float:
         """Return the mean of all f_i."""
-        return 0.5 * float(np.mean(np.sum((x - self.centres) ** 2, axis=1)))
+        return 0.5 * float(np.mean(np.sum((x - self.centers) ** 2, axis=1)))
 
     def full_gradient(self, x: np.ndarray) -> np.ndarray:
         """Return x − the mean of the c_i."""
-        return x - self.centres.mean(axis=0)
+        return x - self.centers.mean(axis=0)
 
 
 @functools.cache
-def problem_named(name: str) -> problems.Problem:
+def get_problem(name: str) -> problems.Problem:
     """Return one of the problems that runs are compared on."""
     if name == "own":
-        return OwnQuadratic()
+        return UserQuadratic()
     if name == "logistic":
         return problems.Logistic(
             dataset(), n_workers=N, batch=3, regularizer="nonconvex", regularization=0.1
@@ -184,7 +184,7 @@ def problem_named(name: str) -> problems.Problem:
 
 
 @functools.cache
-def trace_of(row: str, kind: str, n: int = N, steps: int = STEPS) -> Trace:
+def get_trace(row: str, kind: str, n: int = N, steps: int = STEPS) -> Trace:
     """Return the library's trace of a method on `n` workers with the times `kind`."""
     return simulate(ROWS[row].method, TIMES[kind], n_workers=n, steps=steps, seed=SEED)
 
@@ -200,11 +200,11 @@ def durations(row: str, kind: str, n: int) -> Callable[[int, int], float]:
         return lambda worker, draw: worker + 1.0
     if kind == "fixed":
         return lambda worker, draw: 1.0
-    jobs = trace_of(row, kind, n, 2 * STEPS).jobs
+    jobs = get_trace(row, kind, n, 2 * STEPS).jobs
     known = (jobs.fate != JobStatus.CANCELLED) & np.isfinite(jobs.arrival_time)
     keys = zip(jobs.worker[known].tolist(), jobs.draw[known].tolist(), strict=True)
-    took = (jobs.arrival_time - jobs.start_time)[known].tolist()
-    table = dict(zip(keys, took, strict=True))
+    durations = (jobs.arrival_time - jobs.start_time)[known].tolist()
+    table = dict(zip(keys, durations, strict=True))
     return lambda worker, draw: table.get((worker, draw), math.inf)
 
 
@@ -226,7 +226,7 @@ def run_reference(
     else:
         gradient, x0 = problem.gradient, problem.x0
     run = reference.Run(
-        ROWS[row].twin(trace_of(row, kind, n).jobs.worker.tolist(), n),
+        ROWS[row].twin(get_trace(row, kind, n).jobs.worker.tolist(), n),
         n_workers=n,
         duration=durations(row, kind, n),
         gradient=gradient,
@@ -237,7 +237,7 @@ def run_reference(
 
 
 @functools.cache
-def events_of(row: str, kind: str, n: int = N) -> reference.Run:
+def get_reference_run(row: str, kind: str, n: int = N) -> reference.Run:
     """Return the reference's run without gradients."""
     return run_reference(row, kind, n=n)
 
@@ -264,7 +264,7 @@ def assert_lanes_agree(
 def job_rows(trace: Trace) -> list[tuple[int, int, int, str]]:
     """Return worker, draw, read step and status of every job."""
     jobs = trace.jobs
-    statuses = [FATES[JobStatus(status)] for status in jobs.fate.tolist()]
+    statuses = [STATUS_NAMES[JobStatus(status)] for status in jobs.fate.tolist()]
     columns = (jobs.worker.tolist(), jobs.draw.tolist(), jobs.read_step.tolist(), statuses)
     return list(zip(*columns, strict=True))
 
@@ -301,13 +301,15 @@ def assert_traces_agree(trace: Trace, run: reference.Run, exact: bool) -> None:
 @pytest.mark.parametrize("row", ROWS)
 def test_trace_matches_reference(row: str, kind: str) -> None:
     exact = kind in ("linear", "fixed", "poisson")  # whole seconds
-    assert_traces_agree(trace_of(row, kind), events_of(row, kind), exact)
+    assert_traces_agree(get_trace(row, kind), get_reference_run(row, kind), exact)
 
 
 @pytest.mark.parametrize("n", [1, 2, 13])
 @pytest.mark.parametrize("row", ANY_N)
 def test_trace_matches_reference_for_any_worker_count(row: str, n: int) -> None:
-    assert_traces_agree(trace_of(row, "normal", n), events_of(row, "normal", n), exact=False)
+    assert_traces_agree(
+        get_trace(row, "normal", n), get_reference_run(row, "normal", n), exact=False
+    )
 
 
 UNITS = {
@@ -415,7 +417,7 @@ def test_ties_survive_long_runs() -> None:
 @pytest.mark.parametrize("row", ROWS)
 def test_models_and_metrics_match_reference(row: str, kind: str, problem: str) -> None:
     """Two stepsizes at once, every model evaluated."""
-    target, trace = problem_named(problem), trace_of(row, kind)
+    target, trace = get_problem(problem), get_trace(row, kind)
     result = replay(trace, target, STEPSIZES, evaluations=STEPS)
     runs = [run_reference(row, kind, target, stepsize=stepsize) for stepsize in STEPSIZES]
     assert_allclose(result.times, [0.0, *runs[0].step_times], rtol=1e-12)
@@ -426,8 +428,8 @@ def test_models_and_metrics_match_reference(row: str, kind: str, problem: str) -
 @pytest.mark.parametrize("row", ["pure, wait 3", "random", "ringleader", "ace"])
 def test_python_problem_matches_reference(row: str) -> None:
     """These gradients use no library code."""
-    problem = problem_named("own")
-    result = replay(trace_of(row, "normal"), problem, STEPSIZES, evaluations=STEPS)
+    problem = get_problem("own")
+    result = replay(get_trace(row, "normal"), problem, STEPSIZES, evaluations=STEPS)
     runs = [run_reference(row, "normal", problem, stepsize=stepsize) for stepsize in STEPSIZES]
     assert_lanes_agree(result, problem, runs)
 
@@ -435,8 +437,8 @@ def test_python_problem_matches_reference(row: str) -> None:
 @pytest.mark.parametrize("row", ["pure", "shuffled, wait 3", "rennala 4", "ringleader"])
 def test_each_seed_and_stepsize_pair_is_a_lane(row: str) -> None:
     """Seeds change the sampling but not the trace, and lanes are ordered by seed."""
-    problem, seeds = problem_named("logistic"), [11, SEED]
-    result = replay(trace_of(row, "normal"), problem, STEPSIZES, seeds=seeds, evaluations=STEPS)
+    problem, seeds = get_problem("logistic"), [11, SEED]
+    result = replay(get_trace(row, "normal"), problem, STEPSIZES, seeds=seeds, evaluations=STEPS)
     pairs = [(seed, stepsize) for seed in seeds for stepsize in STEPSIZES]
     assert_array_equal(result.seeds, [seed for seed, _ in pairs])
     assert_array_equal(result.stepsizes, [stepsize for _, stepsize in pairs])
@@ -447,8 +449,8 @@ def test_each_seed_and_stepsize_pair_is_a_lane(row: str) -> None:
 @pytest.mark.parametrize("problem", ["logistic", "quadratic"])
 @pytest.mark.parametrize("row", ["pure", "random, wait 2", "rennala 4, stop", "ringleader", "ace"])
 def test_float32_approximates_reference(row: str, problem: str) -> None:
-    target = problem_named(problem)
-    result = replay(trace_of(row, "normal"), target, STEPSIZES, evaluations=STEPS, dtype="float32")
+    target = get_problem(problem)
+    result = replay(get_trace(row, "normal"), target, STEPSIZES, evaluations=STEPS, dtype="float32")
     assert result.models.dtype == np.float32
     runs = [run_reference(row, "normal", target, stepsize=stepsize) for stepsize in STEPSIZES]
     assert_lanes_agree(result, target, runs, rtol=2e-4)
@@ -458,9 +460,9 @@ def test_float32_approximates_reference(row: str, problem: str) -> None:
 @pytest.mark.parametrize("row", ["pure", "shuffled, wait 3", "rennala 4", "ringleader", "ace"])
 def test_heavy_ball_matches_reference(row: str, problem: str) -> None:
     """m = 0.9 m + d; x = x − γ m."""
-    target, sizes = problem_named(problem), [0.004, 0.03]
+    target, sizes = get_problem(problem), [0.004, 0.03]
     result = replay(
-        trace_of(row, "normal"),
+        get_trace(row, "normal"),
         target,
         sizes,
         recipe=optimizers.HeavyBall(0.9),
@@ -474,7 +476,7 @@ def assert_rule_agrees(
     row: str, method_stepsize: Any, rule: Callable[[float, int], float], momentum: float = 0.0
 ) -> None:
     """Compare a delay-adaptive replay with the reference, and check that the rule has an effect."""
-    problem, trace = problem_named("quadratic"), trace_of(row, "normal")
+    problem, trace = get_problem("quadratic"), get_trace(row, "normal")
     result = replay(
         trace,
         problem,
@@ -505,7 +507,9 @@ def test_koloskova_matches_reference(row: str, stale: str) -> None:
 @pytest.mark.parametrize("stale", ["shrink", "drop"])
 def test_koloskova_defaults_to_run_constants(stale: str) -> None:
     """τ_C of the trace and L of the problem, the largest eigenvalue."""
-    rule = reference.koloskova(stale, events_of("random", "normal").max_concurrency, smoothness=1.0)
+    rule = reference.koloskova(
+        stale, get_reference_run("random", "normal").max_concurrency, smoothness=1.0
+    )
     assert_rule_agrees("random", stepsizes.Koloskova(stale=stale), rule)
 
 
@@ -563,7 +567,7 @@ def assert_parts_agree(
     dtype: str = "float64",
 ) -> list[reference.Run]:
     """Compare a replay with the reference, and check that the parts have an effect."""
-    target, trace = problem_named(problem), trace_of(row, "normal")
+    target, trace = get_problem(problem), get_trace(row, "normal")
     recipe = parts if isinstance(parts, tuple) else (parts,)
     result = replay(trace, target, sizes, evaluations=STEPS, dtype=dtype, recipe=recipe)
     runs = [run_reference(row, "normal", target, stepsize=size, **twin()) for size in sizes]
@@ -615,7 +619,7 @@ def test_adaptive_compensation_sees_dropped_gradients() -> None:
 @pytest.mark.parametrize("name", ["constant", "root", "hinge"])
 def test_mixing_matches_fedasync(name: str) -> None:
     """x ← (1 − α s(τ)) x + α s(τ) (x_read − η g), job by job along the trace."""
-    problem, trace = problem_named("quadratic"), trace_of("random", "normal")
+    problem, trace = get_problem("quadratic"), get_trace("random", "normal")
     rule, twin = {**RULES, "constant": (stepsizes.Constant(), lambda size, delay: size)}[name]
     mixing = corrections.Mixing(local_stepsize=0.3)
     result = replay(trace, problem, STEPSIZES, recipe=(rule, mixing))
@@ -667,16 +671,16 @@ def test_optimizers_match_reference(row: str, name: str, dtype: str) -> None:
 def test_fadas_shortens_steps_with_large_delays() -> None:
     """A step of three gradients uses their largest delay."""
     optimizer, twin, _ = OPTIMIZERS["fadas"]
-    made: list[reference.AMSGrad] = []
+    optimizers_built: list[reference.AMSGrad] = []
 
     def make_and_record() -> dict[str, Any]:
-        made.append(twin())
-        return {"optimizer": made[-1]}
+        optimizers_built.append(twin())
+        return {"optimizer": optimizers_built[-1]}
 
     sizes = [0.1, 0.6]
     assert_parts_agree("pure, wait 3", "quadratic", sizes, make_and_record, optimizer)
-    assert made[0].n_shortened == 0
-    assert 0 < made[1].n_shortened < STEPS
+    assert optimizers_built[0].n_shortened == 0
+    assert 0 < optimizers_built[1].n_shortened < STEPS
 
 
 def assigned(method: Any, n: int, steps: int) -> list[int]:

@@ -19,7 +19,7 @@ from support import reference
 
 N, DIM, GAMMA = 4, 6, 0.4
 SLOPES = np.linspace(0.1, 1.0, DIM)
-CENTRES = np.random.default_rng(1).normal(size=(N, DIM))
+CENTERS = np.random.default_rng(1).normal(size=(N, DIM))
 
 
 class NoisyQuadratic(ag.Problem):
@@ -28,10 +28,10 @@ class NoisyQuadratic(ag.Problem):
     n_workers, dim, smoothness = N, DIM, 1.0
 
     def gradient(self, x, worker, draw=0, rng=None):
-        return SLOPES * (x - CENTRES[worker]) + 0.3 * np.sin(7.1 * draw + worker + np.arange(DIM))
+        return SLOPES * (x - CENTERS[worker]) + 0.3 * np.sin(7.1 * draw + worker + np.arange(DIM))
 
     def loss(self, x):
-        return float((SLOPES * (x - CENTRES) ** 2).sum() / (2 * N))
+        return float((SLOPES * (x - CENTERS) ** 2).sum() / (2 * N))
 
 
 class ReferenceParts(NamedTuple):

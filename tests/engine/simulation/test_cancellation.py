@@ -52,15 +52,15 @@ def travel(messages, own, shared, latency):
 
     A transfer stops when its job ends.
     """
-    free, own_free, arrivals = 0.0, dict.fromkeys(range(len(own)), 0.0), []
+    free, link_free, arrivals = 0.0, dict.fromkeys(range(len(own)), 0.0), []
     for sent, worker, end in messages:
         begin = max(sent, free)
         if begin >= end:
             arrivals.append(INF)
             continue
-        there = max(max(begin, own_free[worker]) + own[worker], begin + shared)
-        free, own_free[worker] = min(begin + shared, end), min(there, end)
-        arrivals.append(there + latency)
+        received = max(max(begin, link_free[worker]) + own[worker], begin + shared)
+        free, link_free[worker] = min(begin + shared, end), min(received, end)
+        arrivals.append(received + latency)
     return arrivals
 
 
@@ -86,10 +86,10 @@ class Loop:
 
     def stop(self, worker, fate=JobStatus.CANCELLED):
         """End all jobs of a worker; return True if it had any."""
-        had = [job for job in self.jobs if job.worker == worker and job.end == INF]
-        for job in had:
+        unfinished = [job for job in self.jobs if job.worker == worker and job.end == INF]
+        for job in unfinished:
             job.end, job.fate = self.now, fate
-        return bool(had)
+        return bool(unfinished)
 
     def restart(self, *workers):
         """Stop some workers and give each of them a job, one after the other."""
@@ -104,13 +104,15 @@ class Loop:
         sent = [(job.assigned, job.worker, end) for job, end in zip(jobs, ends, strict=True)]
         ready = travel(sent, workers.own[0], workers.shared[0], workers.latency)
         free, done = [0.0] * self.n, []
-        for i, (job, there, end) in enumerate(zip(jobs, ready, ends, strict=True)):
-            start = max(there, free[job.worker])
+        for i, (job, received, end) in enumerate(zip(jobs, ready, ends, strict=True)):
+            start = max(received, free[job.worker])
             job.start = start if start <= end else INF
             job.finish = job.start + workers.seconds[job.worker]
             if job.finish > end:
                 job.finish = INF
-            free[job.worker] = min(max(free[job.worker], job.finish if there < INF else 0.0), end)
+            free[job.worker] = min(
+                max(free[job.worker], job.finish if received < INF else 0.0), end
+            )
             if job.finish < INF:
                 done.append((job.finish, i))
         done.sort()

@@ -374,9 +374,9 @@ def test_concurrency_is_min_of_cap_and_online_workers(cap, links):
     """Each online worker has at most one job, and offline workers have none."""
     times = f"exponential:scale=1+outages:uptime=3,downtime=3{links}"
     trace = simulate(f"buffered:size=2,concurrency={cap}", times, n_workers=6, until_time=200)
-    jobs, (who, begin, end) = trace.jobs, trace.absences
+    jobs, (workers, begin, end) = trace.jobs, trace.absences
     for now in np.arange(0.0, 200.0, 0.37):
-        away = set(who[(begin <= now) & ~(end <= now)])
+        away = set(workers[(begin <= now) & ~(end <= now)])
         busy = jobs.worker[(jobs.assign_time <= now) & ~(jobs.arrival_time <= now)]
         assert len(set(busy) - away) == busy.size == min(cap, 6 - len(away))
 
@@ -412,10 +412,10 @@ def test_mean_times_to_failure_and_repair():
 def test_mixture_and_phases_lengthen_jobs():
     """q = 0.25 of the jobs take 4 s; half of the time every job takes three times as long."""
     trace = simulate("pure", (Fixed(), Mixture(0.25, 4.0)), n_workers=4, jobs=8000)
-    took = np.diff(np.append(0, trace.jobs.arrival_time[trace.jobs.worker == 0]))
-    took = took[~np.isnan(took)]
-    assert set(took.round(9)) == {1.0, 4.0}
-    assert abs((took > 2).mean() - 0.25) < 4 * math.sqrt(0.25 * 0.75 / took.size)
+    durations = np.diff(np.append(0, trace.jobs.arrival_time[trace.jobs.worker == 0]))
+    durations = durations[~np.isnan(durations)]
+    assert set(durations.round(9)) == {1.0, 4.0}
+    assert abs((durations > 2).mean() - 0.25) < 4 * math.sqrt(0.25 * 0.75 / durations.size)
 
     phases = Phases(factor=3.0, fast_time=30.0, slow_time=30.0)
     trace = simulate("pure", (Fixed(), phases), n_workers=40, until_time=3000.0)
@@ -526,9 +526,9 @@ def test_availability_file_matches_scheduled_outages(tmp_path):
 
 
 def test_times_strings_match_objects():
-    made = parse_times("x", (Linear("sqrt"), Links(latency=0.5), Outages(uptime=7.0)))
-    assert made == parse_times("x", made.label)
-    assert made.label == "linear:scale=sqrt+links:latency=0.5+outages:uptime=7.0"
+    parsed = parse_times("x", (Linear("sqrt"), Links(latency=0.5), Outages(uptime=7.0)))
+    assert parsed == parse_times("x", parsed.label)
+    assert parsed.label == "linear:scale=sqrt+links:latency=0.5+outages:uptime=7.0"
     more = parse_times("x", ("linear+links:latency=0.5", Phases(2.0)))
     assert isinstance(more, Conditions)
     assert parse_times("x", more.label) == more

@@ -107,7 +107,7 @@ def test_workers_may_idle_until_an_alarm():
     assert run.trace.step_times.tolist() == [3, 4, 6, 7]
 
 
-class Opened(CompiledMethod):
+class CustomInit(CompiledMethod):
     """Returns a MethodInit with the given fields replaced."""
 
     name = "opened"
@@ -140,15 +140,15 @@ class Opened(CompiledMethod):
 def test_invalid_method_init_is_rejected(error_line, spec, message):
     problem = ag.problems.Tridiagonal(4, n_workers=2)
     for run in (
-        lambda: ag.simulate(Opened(**spec), "linear", n_workers=2, steps=5),
-        lambda: ag.train(problem, Opened(**spec), 0.1, workers=ag.Virtual("linear"), steps=5),
+        lambda: ag.simulate(CustomInit(**spec), "linear", n_workers=2, steps=5),
+        lambda: ag.train(problem, CustomInit(**spec), 0.1, workers=ag.Virtual("linear"), steps=5),
     ):
-        assert error_line(run) == f"Opened: {message}"
+        assert error_line(run) == f"CustomInit: {message}"
 
 
 def test_method_init_accepts_lists():
     trace = ag.simulate(
-        Opened(state=[5], workers=[0, 1], alarms=[np.inf]), "linear", n_workers=2, jobs=4
+        CustomInit(state=[5], workers=[0, 1], alarms=[np.inf]), "linear", n_workers=2, jobs=4
     )
     assert trace.summary.n_computed == 4
 

@@ -339,9 +339,11 @@ def test_memory_estimate_matches_trace_size(method, n_workers):
     jobs = 150_000
     trace = ag.simulate(method, "exponential", n_workers=n_workers, jobs=jobs)
     row = 36 + (0 if method == "pure" else 24)
-    takes = 700 * n_workers + 61 * jobs + row * trace.contributions.job.size + 8 * trace.n_steps
+    expected_bytes = (
+        700 * n_workers + 61 * jobs + row * trace.contributions.job.size + 8 * trace.n_steps
+    )
     estimate = expected_cost(method, "exponential", n_workers=n_workers, jobs=jobs)
-    assert estimate.n_bytes == pytest.approx(takes, rel=0.02 if n_workers == 10 else 0.4)
+    assert estimate.n_bytes == pytest.approx(expected_bytes, rel=0.02 if n_workers == 10 else 0.4)
 
 
 @pytest.mark.parametrize("method", ["ringleader", "ace"])

@@ -21,7 +21,7 @@ from asgrad.trace import Trace
 from asgrad.trace.tables import JobStatus
 from support import reference
 
-FATES = {
+STATUSES = {
     reference.IN_FLIGHT: JobStatus.IN_FLIGHT,
     reference.APPLIED: JobStatus.APPLIED,
     reference.DROPPED: JobStatus.DROPPED,
@@ -108,7 +108,7 @@ def check_run(seed: int) -> None:
         make_reference(run_library(scale, jobs=jobs + 3 * n).jobs.worker.tolist()), durations, jobs
     )
     actual = trace.jobs
-    rows = [(job.worker, job.draw, job.read_step, FATES[job.fate]) for job in run.jobs]
+    rows = [(job.worker, job.draw, job.read_step, STATUSES[job.fate]) for job in run.jobs]
     assert list(zip(actual.worker, actual.draw, actual.read_step, actual.fate, strict=True)) == rows
     timestamps = [float(job.arrival_time) for job in run.jobs]
     np.testing.assert_allclose(actual.arrival_time, timestamps, rtol=2.0**-43)

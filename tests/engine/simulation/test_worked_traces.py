@@ -3,7 +3,7 @@
 Three workers take the fixed times named in each test, in seconds. Each test's comment lists the
 events in order: the time, the worker that arrives, and the server's response. "t=8 ... step 6"
 means that the job arrives at second 8 and step 6 uses it. "w1→j4" means that worker 1 is assigned
-job 4 at the current model.
+job 4 at the current model. "(started 3)" gives the time at which a job started.
 
 A worker runs its jobs in the order of assignment. Simultaneous arrivals are processed in the order
 in which the jobs started. The next queued job of the worker that delivered starts before newly
@@ -76,7 +76,7 @@ class FixedOrder(methods.Method):
         self.workers = workers
 
     def start(self, server: methods.Server) -> None:
-        """Every worker begins at x_0."""
+        """Assign every worker a job at x_0."""
         for worker in range(server.n_workers):
             server.assign(worker)
 
@@ -92,9 +92,9 @@ def test_pure():
     # t=2  w0 j0  step 0, w0→j3        t=7  w2 j2 step 5, w2→j8
     # t=3  w1 j1  step 1, w1→j4        t=8  w0 j7 step 6, w0→j9
     # t=4  w0 j3  step 2, w0→j5        t=9  w1 j6 step 7, w1→j10
-    # t=6  w1 j4 (began at 3)          t=10 w0 j9 step 8, w0→j11
-    #             step 3, w1→j6        t=12 w1 j10 (began at 9) step 9, w1→j12, and the run is over
-    #      w0 j5 (began at 4)               before w0 j11 (began at 10), due at 12 too
+    # t=6  w1 j4 (started 3)           t=10 w0 j9 step 8, w0→j11
+    #             step 3, w1→j6        t=12 w1 j10 (started 9) step 9, w1→j12, and the run is over
+    #      w0 j5 (started 4)                before w0 j11 (started 10), due at 12 too
     #             step 4, w0→j7
     jobs = [
         (0, 0, 0, 0, 0, 2, A),  # j0: step 0
@@ -122,14 +122,14 @@ def test_pure_with_waiting():
     # t=3  w1 j1  step 0, w0→j3, w1→j4         t=17 w0 j14 step 6, w1→j15, w0→j16
     # t=5  w0 j3  kept                         t=19 w0 j16 kept
     # t=6  w1 j4  step 1, w0→j5, w1→j6         t=20 w1 j15 step 7, w0→j17, w1→j18
-    # t=7  w2 j2  kept                         t=22 w2 j13 (began at 15) kept
-    # t=8  w0 j5  step 2, w2→j7, w0→j8              w0 j17 (began at 20) step 8, w2→j19, w0→j20
+    # t=7  w2 j2  kept                         t=22 w2 j13 (started 15) kept
+    # t=8  w0 j5  step 2, w2→j7, w0→j8              w0 j17 (started 20) step 8, w2→j19, w0→j20
     # t=9  w1 j6  kept                         t=23 w1 j18 kept
     # t=10 w0 j8  step 3, w1→j9, w0→j10        t=24 w0 j20 step 9, w1→j21, w0→j22
     # t=12 w0 j10 kept
     # t=13 w1 j9  step 4, w0→j11, w1→j12
-    # t=15 w2 j7  (began at 8) kept
-    #      w0 j11 (began at 13) step 5, w2→j13, w0→j14
+    # t=15 w2 j7  (started 8) kept
+    #      w0 j11 (started 13) step 5, w2→j13, w0→j14
     jobs = [
         (0, 0, 0, 0, 0, 2, A),  # j0: step 0
         (1, 0, 0, 0, 0, 3, A),  # j1: step 0
@@ -199,8 +199,8 @@ def test_queues_of_assigned_jobs():
     # t=7  w2 j2 step 2, begins j3; w0→j5
     # t=9  w0 j5 step 3, w0→j6
     # t=11 w0 j6 step 4, w1→j7
-    # t=14 w2 j3 (began at 7) step 5, begins j4; w0→j8
-    #      w1 j7 (began at 11) step 6, w0→j9 waits for j8
+    # t=14 w2 j3 (started 7) step 5, begins j4; w0→j8
+    #      w1 j7 (started 11) step 6, w0→j9 waits for j8
     # t=16 w0 j8 step 7, begins j9; w1→j10
     # t=18 w0 j9 step 8, w1→j11 waits for j10
     # t=19 w1 j10 step 9, begins j11; w1→j12 waits
@@ -229,7 +229,7 @@ def test_queued_job_starts_before_new_jobs():
     """Ties between a job from a queue and a job newly assigned; times 2, 2, 5; five steps."""
     # t=2 w0 j0 step 0, w1→j3 waits for j1, which is due now but comes second
     #     w1 j1 step 1, begins j3; then w0→j4 begins
-    # t=4 w1 j3 step 2, because j3 began before j4; w2→j5 waits for j2
+    # t=4 w1 j3 step 2, because j3 started before j4; w2→j5 waits for j2
     #     w0 j4 step 3, w2→j6 waits for j2, j5
     # t=5 w2 j2 step 4, begins j5; w0→j7
     jobs = [
@@ -343,8 +343,8 @@ def test_shuffled():
     # t=11 w1 j7 step 5, w0→j8
     # t=13 w0 j8 step 6, w1→j9
     # t=14 w2 j3 step 7, begins j6; w0→j10
-    # t=16 w1 j9 (began at 13) step 8, w2→j11 waits for j6
-    #      w0 j10 (began at 14) step 9, w2→j12 waits for j6, j11
+    # t=16 w1 j9 (started 13) step 8, w2→j11 waits for j6
+    #      w0 j10 (started 14) step 9, w2→j12 waits for j6, j11
     jobs = [
         (0, 0, 0, 0, 0, 2, A),  # j0: step 0
         (1, 0, 0, 0, 0, 3, A),  # j1: step 1
@@ -421,7 +421,7 @@ def test_minibatch():
     trace = run(methods.Minibatch(batch=2), (2, 3, 7), seed=2)
     drawn = [[0, 1], [2, 1], [0, 1], [2, 0], [2, 0], [1, 0], [0, 1], [0, 1], [2, 1], [2, 1], [1, 2]]
     assert trace.jobs.worker.reshape(STEPS + 1, 2).tolist() == drawn
-    # Every pair begins at the last step, which comes when the slower of the two is in.
+    # Every pair starts at the last step, which is taken when the slower of the two arrives.
     jobs = [
         (0, 0, 0, 0, 0, 2, A),  # j0
         (1, 0, 0, 0, 0, 3, A),  # j1, t=3: step 0
@@ -488,7 +488,7 @@ def test_m_sync():
 def test_m_sync_cancels_tied_worker():
     """Workers 0 and 2 need the same time and only one of them is wanted; times 3, 2, 3."""
     # All begin at 3c, at x_c, worker 0 before worker 2. Worker 1 arrives 2 seconds later. After 3
-    # seconds both others are done; worker 0 began first and makes step c, which cancels worker 2.
+    # seconds both others are done; worker 0 started first and makes step c, which cancels worker 2.
     jobs = []
     for c in range(STEPS):
         jobs += [
@@ -506,10 +506,10 @@ def test_ringmaster():
     """A step with every arrival of delay δ < 2, the others are dropped; times 2, 3, 7."""
     # t=2  w0 j0 δ=0 step 0, w0→j3        t=9  w1 j6  δ=6−4=2 dropped, w1→j10 at x_6
     # t=3  w1 j1 δ=1 step 1, w1→j4        t=10 w0 j9  δ=6−6=0 step 6, w0→j11
-    # t=4  w0 j3 δ=2−1=1 step 2, w0→j5    t=12 w1 j10 (began at 9)  δ=7−6=1 step 7, w1→j12
-    # t=6  w1 j4 (began at 3)                  w0 j11 (began at 10) δ=8−7=1 step 8, w0→j13
-    #            δ=3−2=1 step 3, w1→j6    t=14 w2 j8  (began at 7)  δ=9−5=4 dropped, w2→j14 at x_9
-    #      w0 j5 (began at 4)                  w0 j13 (began at 12) δ=9−9=0 step 9, w0→j15
+    # t=4  w0 j3 δ=2−1=1 step 2, w0→j5    t=12 w1 j10 (started 9)   δ=7−6=1 step 7, w1→j12
+    # t=6  w1 j4 (started 3)                   w0 j11 (started 10) δ=8−7=1 step 8, w0→j13
+    #            δ=3−2=1 step 3, w1→j6    t=14 w2 j8  (started 7)   δ=9−5=4 dropped, w2→j14 at x_9
+    #      w0 j5 (started 4)                   w0 j13 (started 12) δ=9−9=0 step 9, w0→j15
     #            δ=4−3=1 step 4, w0→j7
     # t=7  w2 j2 δ=5 dropped, w2→j8 at x_5
     # t=8  w0 j7 δ=5−5=0 step 5, w0→j9
@@ -541,14 +541,14 @@ def test_ringmaster_stop_stale():
     # t=2  w0 j0  step 0, w0→j3
     # t=3  w1 j1  step 1, w1→j4; j2 (read x_0, now x_2) is cancelled, w2→j5
     # t=4  w0 j3  step 2, w0→j6
-    # t=6  w1 j4  (began at 3) step 3, w1→j7; j5 (read x_2, now x_4) is cancelled, w2→j8
-    #      w0 j6  (began at 4) step 4, w0→j9
+    # t=6  w1 j4  (started 3) step 3, w1→j7; j5 (read x_2, now x_4) is cancelled, w2→j8
+    #      w0 j6  (started 4) step 4, w0→j9
     # t=8  w0 j9  step 5, w0→j10; j7 and j8 (read x_4, now x_6) are cancelled, w1→j11, w2→j12
     # t=10 w0 j10 step 6, w0→j13
     # t=11 w1 j11 step 7, w1→j14; j12 (read x_6, now x_8) is cancelled, w2→j15
     # t=12 w0 j13 step 8, w0→j16
-    # t=14 w1 j14 (began at 11) step 9, w1→j17; j15 (read x_8, now x_10) is cancelled, w2→j18;
-    #      the run is over before w0 j16 (began at 12), due at 14 too
+    # t=14 w1 j14 (started 11) step 9, w1→j17; j15 (read x_8, now x_10) is cancelled, w2→j18;
+    #      the run is over before w0 j16 (started 12), due at 14 too
     jobs = [
         (0, 0, 0, 0, 0, 2, A),  # j0: step 0
         (1, 0, 0, 0, 0, 3, A),  # j1: step 1
@@ -581,9 +581,9 @@ def test_buffered():
     # t=2  w0 j0 kept, w0→j3 at x_0              t=7  w2 j2 (x_0) step 2, w2→j8 at x_3
     # t=3  w1 j1 step 0, w1→j4 at x_1            t=8  w0 j7 (x_2) kept, w0→j9 at x_3
     # t=4  w0 j3 (x_0) kept, w0→j5 at x_1        t=9  w1 j6 (x_2) step 3, w1→j10 at x_4
-    # t=6  w1 j4 (began at 3) step 1, w1→j6      t=10 w0 j9 (x_3) kept, w0→j11 at x_4
-    #      w0 j5 (began at 4) kept, w0→j7        t=12 w1 j10 (began at 9) step 4, w1→j12, and the
-    #                                                 run is over before w0 j11 (began at 10)
+    # t=6  w1 j4 (started 3) step 1, w1→j6       t=10 w0 j9 (x_3) kept, w0→j11 at x_4
+    #      w0 j5 (started 4) kept, w0→j7         t=12 w1 j10 (started 9) step 4, w1→j12, and the
+    #                                                 run is over before w0 j11 (started 10)
     jobs = [
         (0, 0, 0, 0, 0, 2, A),  # j0: step 0
         (1, 0, 0, 0, 0, 3, A),  # j1: step 0
@@ -606,25 +606,25 @@ def test_buffered():
 
 def test_rennala():
     """Two gradients at x_k make step k, those at an older model are dropped; times 2, 3, 7."""
-    # t=2  w0 j0 kept, w0→j3 at x_0              t=21 w2 j14 (began at 14, x_3) dropped, w2→j21
-    # t=3  w1 j1 step 0, w1→j4                        w1 j18 (began at 18) step 5, w1→j22
+    # t=2  w0 j0 kept, w0→j3 at x_0              t=21 w2 j14 (started 14, x_3) dropped, w2→j21
+    # t=3  w1 j1 step 0, w1→j4                        w1 j18 (started 18) step 5, w1→j22
     # t=4  w0 j3 (x_0, now x_1) dropped, w0→j5   t=22 w0 j20 (x_5) dropped, w0→j23
-    # t=6  w1 j4 (began at 3) kept, w1→j6        t=24 w1 j22 (began at 21) kept, w1→j24
-    #      w0 j5 (began at 4) step 1, w0→j7           w0 j23 (began at 22) step 6, w0→j25
+    # t=6  w1 j4 (started 3) kept, w1→j6         t=24 w1 j22 (started 21) kept, w1→j24
+    #      w0 j5 (started 4) step 1, w0→j7            w0 j23 (started 22) step 6, w0→j25
     # t=7  w2 j2 (x_0) dropped, w2→j8            t=26 w0 j25 kept, w0→j26
     # t=8  w0 j7 kept, w0→j9                     t=27 w1 j24 (x_6) dropped, w1→j27
-    # t=9  w1 j6 (x_1) dropped, w1→j10           t=28 w2 j21 (began at 21, x_5) dropped, w2→j28
-    # t=10 w0 j9 step 2, w0→j11                       w0 j26 (began at 26) step 7, w0→j29
-    # t=12 w1 j10 (began at 9, x_2) dropped,     t=30 w1 j27 (began at 27, x_7) dropped, w1→j30
-    #             w1→j12                              w0 j29 (began at 28) kept, w0→j31
-    #      w0 j11 (began at 10) kept, w0→j13     t=32 w0 j31 step 8, w0→j32
-    # t=14 w2 j8 (began at 7, x_2) dropped,      t=33 w1 j30 (x_8) dropped, w1→j33
+    # t=9  w1 j6 (x_1) dropped, w1→j10           t=28 w2 j21 (started 21, x_5) dropped, w2→j28
+    # t=10 w0 j9 step 2, w0→j11                       w0 j26 (started 26) step 7, w0→j29
+    # t=12 w1 j10 (started 9, x_2) dropped,      t=30 w1 j27 (started 27, x_7) dropped, w1→j30
+    #             w1→j12                              w0 j29 (started 28) kept, w0→j31
+    #      w0 j11 (started 10) kept, w0→j13      t=32 w0 j31 step 8, w0→j32
+    # t=14 w2 j8 (started 7, x_2) dropped,       t=33 w1 j30 (x_8) dropped, w1→j33
     #             w2→j14                         t=34 w0 j32 kept, w0→j34
-    #      w0 j13 (began at 12) step 3, w0→j15   t=35 w2 j28 (x_7) dropped, w2→j35
-    # t=15 w1 j12 (x_3) dropped, w1→j16          t=36 w1 j33 (began at 33) step 9, w1→j36, and the
-    # t=16 w0 j15 kept, w0→j17                        run is over before w0 j34 (began at 34)
-    # t=18 w1 j16 (began at 15) step 4, w1→j18
-    #      w0 j17 (began at 16, x_4) dropped, w0→j19
+    #      w0 j13 (started 12) step 3, w0→j15    t=35 w2 j28 (x_7) dropped, w2→j35
+    # t=15 w1 j12 (x_3) dropped, w1→j16          t=36 w1 j33 (started 33) step 9, w1→j36, and the
+    # t=16 w0 j15 kept, w0→j17                        run is over before w0 j34 (started 34)
+    # t=18 w1 j16 (started 15) step 4, w1→j18
+    #      w0 j17 (started 16, x_4) dropped, w0→j19
     # t=20 w0 j19 kept, w0→j20
     jobs = [
         (0, 0, 0, 0, 0, 2, A),  # j0: step 0
@@ -676,8 +676,8 @@ def test_rennala_stop_stale():
     # A step stops every worker, so that each step is the first one over again, 6 seconds later.
     # Let a = 6c be the number of the first job at x_c. Counted from second 6c, where all begin:
     # t=2 w0 j(a) kept, w0→j(a + 3)
-    # t=4 w1 j(a + 1) (began at 0) kept, w1→j(a + 4)
-    #     w0 j(a + 3) (began at 2) kept, w0→j(a + 5)
+    # t=4 w1 j(a + 1) (started 0) kept, w1→j(a + 4)
+    #     w0 j(a + 3) (started 2) kept, w0→j(a + 5)
     # t=6 w0 j(a + 5) step c; j(a + 2) of w2 and j(a + 4) of w1 are cancelled, all begin at x_{c+1}
     # In a step worker 0 gets three jobs, worker 1 two, worker 2 one.
     jobs = []
@@ -701,15 +701,15 @@ def test_rennala_stop_stale():
 def test_malenia():
     """Averages per-worker means and drops stale gradients; times 1, 2, 5, S = n = 3."""
     # A step is due once all B_i >= 1 and 1/B_0 + 1/B_1 + 1/B_2 < n²/S = 3.
-    # t=1  w0 j0 B0=1, w0→j3                    t=6  w1 j7 (began at 4) read x_0: dropped, w1→j11
-    # t=2  w1 j1 (began at 0) B1=1, w1→j4            w0 j10 (began at 5) B0=1, w0→j12
-    #      w0 j3 (began at 1) B0=2, w0→j5       t=7  w0 j12 B0=2, w0→j13
-    # t=3  w0 j5 B0=3, w0→j6                    t=8  w1 j11 (began at 6) B1=1, w1→j14
-    # t=4  w1 j4 (began at 2) B1=2, w1→j7            w0 j13 (began at 7) B0=3, w0→j15
-    #      w0 j6 (began at 3) B0=4, w0→j8       t=9  w0 j15 B0=4, w0→j16
-    # t=5  w2 j2 (began at 0) B2=1,             t=10 w2 j9 (began at 5) B2=1, 1/4 + 1 + 1 < 3:
+    # t=1  w0 j0 B0=1, w0→j3                    t=6  w1 j7 (started 4) read x_0: dropped, w1→j11
+    # t=2  w1 j1 (started 0) B1=1, w1→j4             w0 j10 (started 5) B0=1, w0→j12
+    #      w0 j3 (started 1) B0=2, w0→j5        t=7  w0 j12 B0=2, w0→j13
+    # t=3  w0 j5 B0=3, w0→j6                    t=8  w1 j11 (started 6) B1=1, w1→j14
+    # t=4  w1 j4 (started 2) B1=2, w1→j7             w0 j13 (started 7) B0=3, w0→j15
+    #      w0 j6 (started 3) B0=4, w0→j8        t=9  w0 j15 B0=4, w0→j16
+    # t=5  w2 j2 (started 0) B2=1,              t=10 w2 j9 (started 5) B2=1, 1/4 + 1 + 1 < 3:
     #      1/4 + 1/2 + 1 < 3: step 0, w2→j9          step 1, w2→j17, and the run is over before
-    #      w0 j8 (began at 4) read x_0:              w1 j14 (began at 8) and w0 j16 (began at 9)
+    #      w0 j8 (started 4) read x_0:               w1 j14 (started 8) and w0 j16 (started 9)
     #      dropped, w0→j10
     jobs = [
         (0, 0, 0, 0, 0, 1, A),  # j0: step 0
@@ -745,9 +745,9 @@ def test_malenia():
 def test_malenia_stop_stale():
     """As above until step 0; then all workers restart."""
     # t=5  w2 j2 step 0, j8 and j7 are cancelled, w0→j9, w1→j10, w2→j11
-    # t=6  w0 j9 B0=1, w0→j12                   t=9  w1 j13 (began at 7) B1=2, w1→j16
-    # t=7  w1 j10 (began at 5) B1=1, w1→j13          w0 j15 (began at 8) B0=4, w0→j17
-    #      w0 j12 (began at 6) B0=2, w0→j14     t=10 w2 j11 B2=1, 1/4 + 1/2 + 1 < 3: step 1, j17
+    # t=6  w0 j9 B0=1, w0→j12                   t=9  w1 j13 (started 7) B1=2, w1→j16
+    # t=7  w1 j10 (started 5) B1=1, w1→j13           w0 j15 (started 8) B0=4, w0→j17
+    #      w0 j12 (started 6) B0=2, w0→j14      t=10 w2 j11 B2=1, 1/4 + 1/2 + 1 < 3: step 1, j17
     # t=8  w0 j14 B0=3, w0→j15                       and j16 are cancelled, w0→j18, w1→j19, w2→j20
     jobs = [
         (0, 0, 0, 0, 0, 1, A),  # j0: step 0
@@ -808,32 +808,32 @@ def test_ringleader():
     # t=2  w0 j0  E0+, w0→j3
     # t=4  w0 j3  E0+, w0→j4
     # t=5  w1 j1  E1+, w1→j5
-    # t=6  w2 j2  (began at 0) E2+, no entry is empty: step 0, w2→j6
-    #      w0 j4  (began at 4) E0+, step 1, w0→j7
+    # t=6  w2 j2  (started 0) E2+, no entry is empty: step 0, w2→j6
+    #      w0 j4  (started 4) E0+, step 1, w0→j7
     # t=8  w0 j7  has had its step: E3+ (spare), w0→j8
-    # t=10 w1 j5  (began at 5) E1+, step 2, w1→j9; end of the round, E0–E2 are emptied
+    # t=10 w1 j5  (started 5) E1+, step 2, w1→j9; end of the round, E0–E2 are emptied
     # Round 2: the table is E3–E5, and E3 holds j7 already.
-    #      w0 j8  (began at 8) E3+, w0→j10
-    # t=12 w2 j6  (began at 6) E5+, w2→j11
-    #      w0 j10 (began at 10) E3+, w0→j12
+    #      w0 j8  (started 8) E3+, w0→j10
+    # t=12 w2 j6  (started 6) E5+, w2→j11
+    #      w0 j10 (started 10) E3+, w0→j12
     # t=14 w0 j12 E3+, w0→j13
     # t=15 w1 j9  E4+, no entry is empty: step 3, w1→j14
     # t=16 w0 j13 E3+, step 4, w0→j15
-    # t=18 w2 j11 (began at 12) E5+, step 5, w2→j16; end of the round, E3–E5 are emptied
+    # t=18 w2 j11 (started 12) E5+, step 5, w2→j16; end of the round, E3–E5 are emptied
     # Round 3: the table is E0–E2.
-    #      w0 j15 (began at 16) E0+, w0→j17
-    # t=20 w1 j14 (began at 15) E1+, w1→j18
-    #      w0 j17 (began at 18) E0+, w0→j19
+    #      w0 j15 (started 16) E0+, w0→j17
+    # t=20 w1 j14 (started 15) E1+, w1→j18
+    #      w0 j17 (started 18) E0+, w0→j19
     # t=22 w0 j19 E0+, w0→j20
-    # t=24 w2 j16 (began at 18) E2+, no entry is empty: step 6, w2→j21
-    #      w0 j20 (began at 22) E0+, step 7, w0→j22
+    # t=24 w2 j16 (started 18) E2+, no entry is empty: step 6, w2→j21
+    #      w0 j20 (started 22) E0+, step 7, w0→j22
     # t=25 w1 j18 E1+, step 8, w1→j23; end of the round, E0–E2 are emptied
     # Round 4: the table is E3–E5.
     # t=26 w0 j22 E3+, w0→j24
     # t=28 w0 j24 E3+, w0→j25
-    # t=30 w2 j21 (began at 24) E5+, w2→j26
-    #      w1 j23 (began at 25) E4+, no entry is empty: step 9, w1→j27, and the run is over
-    #             before w0 j25 (began at 28), due at 30 too
+    # t=30 w2 j21 (started 24) E5+, w2→j26
+    #      w1 j23 (started 25) E4+, no entry is empty: step 9, w1→j27, and the run is over
+    #             before w0 j25 (started 28), due at 30 too
     jobs = [
         (0, 0, 0, 0, 0, 2, A),  # j0
         (1, 0, 0, 0, 0, 5, A),  # j1
@@ -939,12 +939,12 @@ def test_ringleader_ends_mid_round():
 
 def test_ace():
     """No step before all have answered, then one at each arrival; times 1, 2, 5."""
-    # t=1 w0 j0 into E0, w0→j3                    t=4 w1 j4 (began at 2) replaces j1, w1→j7
-    # t=2 w1 j1 (began at 0) into E1, w1→j4           w0 j6 (began at 3) replaces j5, w0→j8
-    #     w0 j3 (began at 1) replaces j0, w0→j5   t=5 w2 j2 (began at 0) step 0, w2→j9
-    # t=3 w0 j5 replaces j3, w0→j6                    w0 j8 (began at 4) step 1, w0→j10
-    #                                             t=6 w1 j7 (began at 4) step 2, w1→j11
-    #                                                 w0 j10 (began at 5) step 3, w0→j12
+    # t=1 w0 j0 into E0, w0→j3                    t=4 w1 j4 (started 2) replaces j1, w1→j7
+    # t=2 w1 j1 (started 0) into E1, w1→j4            w0 j6 (started 3) replaces j5, w0→j8
+    #     w0 j3 (started 1) replaces j0, w0→j5    t=5 w2 j2 (started 0) step 0, w2→j9
+    # t=3 w0 j5 replaces j3, w0→j6                    w0 j8 (started 4) step 1, w0→j10
+    #                                             t=6 w1 j7 (started 4) step 2, w1→j11
+    #                                                 w0 j10 (started 5) step 3, w0→j12
     jobs = [
         (0, 0, 0, 0, 0, 1, D),  # j0
         (1, 0, 0, 0, 0, 2, D),  # j1
@@ -973,12 +973,12 @@ def test_ace():
 
 def test_ace_without_waiting():
     """A table of every worker's latest gradient, each arrival is a step; times 1, 2, 5."""
-    # t=1 w0 j0 step 0, w0→j3                    t=4 w1 j4  (began at 2) step 4, w1→j7
-    # t=2 w1 j1 (began at 0) step 1, w1→j4           w0 j6  (began at 3) step 5, w0→j8
-    #     w0 j3 (began at 1) step 2, w0→j5       t=5 w2 j2  (began at 0) step 6, w2→j9
-    # t=3 w0 j5 step 3, w0→j6                        w0 j8  (began at 4) step 7, w0→j10
-    #                                            t=6 w1 j7  (began at 4) step 8, w1→j11
-    #                                                w0 j10 (began at 5) step 9, w0→j12
+    # t=1 w0 j0 step 0, w0→j3                    t=4 w1 j4  (started 2) step 4, w1→j7
+    # t=2 w1 j1 (started 0) step 1, w1→j4            w0 j6  (started 3) step 5, w0→j8
+    #     w0 j3 (started 1) step 2, w0→j5        t=5 w2 j2  (started 0) step 6, w2→j9
+    # t=3 w0 j5 step 3, w0→j6                        w0 j8  (started 4) step 7, w0→j10
+    #                                            t=6 w1 j7  (started 4) step 8, w1→j11
+    #                                                w0 j10 (started 5) step 9, w0→j12
     jobs = [
         (0, 0, 0, 0, 0, 1, A),  # j0: from step 0
         (1, 0, 0, 0, 0, 2, A),  # j1: from step 1
