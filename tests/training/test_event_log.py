@@ -8,8 +8,9 @@ import pytest
 import asgrad as ag
 from asgrad.engine.simulation.state_storage import StateStorage
 from asgrad.errors import AsgradError
-from asgrad.training import checkpoint, event_log
-from asgrad.training.checkpoint import _read_segments, _SegmentStore, list_checkpoints, load_newest
+from asgrad.training import checkpoint, checkpoint_log, event_log
+from asgrad.training.checkpoint import list_checkpoints, load_newest
+from asgrad.training.checkpoint_log import SegmentStore, read_segments
 from asgrad.training.event_log import LogChunk
 from asgrad.training.server.events import reapply_events
 from asgrad.training.server.server import ParameterServer
@@ -138,13 +139,13 @@ def edges(written) -> list[list[int]]:
 
 
 def read(folder, written) -> bytes:
-    chunks = _read_segments(folder, written, event_log.EVENT_DTYPE)
+    chunks = read_segments(folder, written, event_log.EVENT_DTYPE)
     return b"".join(column.tobytes() for column in columns(chunks))
 
 
 def test_only_short_last_segment_is_rewritten(tmp_path, short_pages, monkeypatch):
-    monkeypatch.setattr(checkpoint, "_MIN_SEGMENT_EVENTS", 25)
-    files = _SegmentStore(tmp_path, [])
+    monkeypatch.setattr(checkpoint_log, "_MIN_SEGMENT_EVENTS", 25)
+    files = SegmentStore(tmp_path, [])
     actual = []
     for n_arrivals in (9, 19, 39, 39, 49, 99):  # the start is one more event
         chunks = run_server(ag.methods.Ringleader(), n_arrivals).event_log.chunks()
@@ -159,8 +160,8 @@ def test_only_short_last_segment_is_rewritten(tmp_path, short_pages, monkeypatch
 
 
 def test_deleted_segments_are_rewritten(tmp_path, monkeypatch):
-    monkeypatch.setattr(checkpoint, "_MIN_SEGMENT_EVENTS", 5)
-    files = _SegmentStore(tmp_path, [])
+    monkeypatch.setattr(checkpoint_log, "_MIN_SEGMENT_EVENTS", 5)
+    files = SegmentStore(tmp_path, [])
     for n_arrivals in (9, 19):
         written = files.write(run_server(ag.methods.Pure(), n_arrivals).event_log.chunks())
     assert edges(written) == [[0, 10], [10, 20]]
@@ -177,14 +178,14 @@ def test_failed_segment_write_leaves_no_file(tmp_path, monkeypatch):
         path.write_bytes(b"half")
         raise OSError(28, "No space left on device")
 
-    monkeypatch.setattr(checkpoint, "write_arrays", cut_off)
+    monkeypatch.setattr(checkpoint_log, "write_arrays", cut_off)
     with pytest.raises(AsgradError, match="No space left"):
-        _SegmentStore(tmp_path, []).write(run_server(ag.methods.Pure(), 9).event_log.chunks())
+        SegmentStore(tmp_path, []).write(run_server(ag.methods.Pure(), 9).event_log.chunks())
     assert list((tmp_path / "journal").iterdir()) == []
 
 
 def test_damaged_segment_falls_back_to_previous_checkpoint(tmp_path, monkeypatch):
-    monkeypatch.setattr(checkpoint, "_MIN_SEGMENT_EVENTS", 5)
+    monkeypatch.setattr(checkpoint_log, "_MIN_SEGMENT_EVENTS", 5)
     whole = train(tmp_path / "whole", 120)
     train(tmp_path, 100)
     newest = tmp_path / "journal" / segments(tmp_path)[-1]
@@ -215,7 +216,7 @@ def test_long_log_is_spilled_before_resume(workers, short_pages, tmp_path):
 
 def test_plan_resize_keeps_held_versions(monkeypatch):
     """One worker has a delay of 1500 steps, and the plan is reallocated every 3."""
-    monkeypatch.setattr("asgrad.training.server.updates._STEPS_AHEAD", 3)
+    monkeypatch.setattr("asgrad.training.server.updates.STEPS_AHEAD", 3)
     problem, workers = ag.problems.Tridiagonal(3, n_workers=2), ag.Virtual("fixed:scale=1/1500")
     recipe = "pure+delay-compensation+cosine:length=4000"
     run = ag.train(problem, recipe, 0.01, workers=workers, steps=3100, evaluate_every=None)

@@ -37,7 +37,6 @@ from asgrad._utils.files import (
     require_safetensors,
     uninterrupted,
     write_arrays,
-    write_error,
     write_text,
 )
 from asgrad._utils.limits import read_limited
@@ -52,19 +51,20 @@ from asgrad.errors import (
 )
 from asgrad.problems.fingerprint import difference
 from asgrad.trace.formats import CHECKPOINT_FORMAT, VersionError
+from asgrad.training.checkpoint_log import LOG_FOLDER, LogSegment, SegmentStore, read_segments
 from asgrad.training.evaluation import evaluations_to_arrays
-from asgrad.training.event_log import DECISION_DTYPE, EVENT_DTYPE, EventLog, LogChunk
+from asgrad.training.event_log import EVENT_DTYPE, LogChunk
 from asgrad.training.snapshot import Snapshot
 
 _STATE, _METADATA, _PREFIX = "state.safetensors", "checkpoint.json", "step-"
 _KIND = "asgrad checkpoint"
-_LOG_FOLDER = "journal"
-_MIN_SEGMENT_EVENTS = 1 << 14  # a shorter last segment is rewritten together with the new events
 
 
 _CHECKPOINT = FolderKind(
     "checkpoint", lambda path: path.name.startswith(_PREFIX), (_STATE, _METADATA)
 )
+_Request = tuple[int, Snapshot, Sequence[LogChunk], dict[str, Any]]
+"""The arguments of `CheckpointWriter.save`."""
 
 
 class CheckpointWarning(AsgradWarning):
@@ -138,82 +138,6 @@ class Checkpoints:
         raise AsgradError(f"Checkpoints: no readable checkpoint in {self.folder}.")
 
 
-class _SegmentStore:
-    """The event log on disk, stored as consecutive write-once segment files.
-
-    Parameters
-    ----------
-    folder : Path
-        The checkpoint folder.
-    known : list of list
-        Name, number of events, number of decisions and checksum of each existing segment.
-    """
-
-    def __init__(self, folder: Path, known: list[list[Any]]):
-        self._folder, self.known = folder / _LOG_FOLDER, known
-
-    def write(self, chunks: Sequence[LogChunk]) -> list[list[Any]]:
-        """Write the events that are not yet on disk, and return all segments."""
-        try:
-            return self._write_new(chunks)
-        except OSError as error:
-            raise write_error(str(self._folder), error) from error
-
-    def _write_new(self, chunks: Sequence[LogChunk]) -> list[list[Any]]:
-        """Implement `write`, leaving OSError to the caller."""
-        self._folder.mkdir(parents=True, exist_ok=True)
-        existing = {path.name for path in self._folder.iterdir()}
-        if not all(segment[0] in existing for segment in self.known):
-            self.known = []  # a segment was deleted externally: rewrite the entire log
-        n_events = sum(chunk.n_events for chunk in chunks)
-        first = sum(segment[1] for segment in self.known)
-        if first == n_events:
-            return list(self.known)
-        retained = list(self.known)
-        if retained and retained[-1][1] < _MIN_SEGMENT_EVENTS:
-            retained.pop()
-        skipped = [sum(segment[i] for segment in retained) for i in (1, 2)]
-        name = f"{skipped[0]:012d}-{n_events:012d}.safetensors"
-        columns = [_concatenate_tail(chunks, i, skipped[i]) for i in (0, 1)]
-        temporary = self._folder / f"{name}.writing"
-        arrays = dict(zip(("events", "said"), (c.view(np.uint8) for c in columns), strict=True))
-        try:
-            checksum = write_arrays(temporary, arrays)
-            temporary.replace(self._folder / name)
-        finally:  # on a full disk, leftovers of failed attempts would use up any freed space
-            temporary.unlink(missing_ok=True)
-        self.known = [*retained, [name, columns[0].size, columns[1].size, checksum]]
-        return list(self.known)
-
-    def prune(self, needed: set[str]) -> None:
-        """Delete the segments whose names are not in `needed`."""
-        for path in self._folder.iterdir():
-            if path.name not in needed:
-                path.unlink(missing_ok=True)
-
-
-def _concatenate_tail(chunks: Sequence[LogChunk], column: int, skipped: int) -> np.ndarray:
-    """Concatenate the events (column 0) or decisions (column 1), omitting the first `skipped`."""
-    arrays = []
-    for chunk in chunks:
-        size = chunk.n_decisions if column else chunk.n_events
-        if skipped < size:
-            arrays.append(chunk.arrays()[column][skipped:])
-        skipped = max(skipped - size, 0)
-    return np.concatenate(arrays) if arrays else np.zeros(0, (EVENT_DTYPE, DECISION_DTYPE)[column])
-
-
-def _read_segments(folder: Path, segments: list[list[Any]], events: np.dtype) -> list[LogChunk]:
-    """Read and verify a checkpoint's event log files, whose records have dtype `events`."""
-    loaded = (
-        read_arrays(folder / _LOG_FOLDER / name, expected) for name, _, _, expected in segments
-    )
-    return EventLog().spill_excess(
-        LogChunk.from_arrays(arrays["events"].view(events), arrays["said"].view(DECISION_DTYPE))
-        for arrays in loaded
-    )
-
-
 @contextmanager
 def lock_folder(folder: str | Path) -> Iterator[None]:
     """Lock a checkpoint folder for the duration of the context.
@@ -223,7 +147,7 @@ def lock_folder(folder: str | Path) -> Iterator[None]:
     AsgradError
         If another run holds the lock.
     """
-    with locked(Path(folder) / _LOG_FOLDER, wait=False) as held:
+    with locked(Path(folder) / LOG_FOLDER, wait=False) as held:
         if held is False:
             raise AsgradError(
                 f"train: another run is writing to {folder}. Wait for it to finish or choose "
@@ -260,27 +184,23 @@ class CheckpointWriter:
         settings: dict[str, Any],
         step: int,
         digests: dict[str, str],
-        segments: list[list[Any]],
+        segments: list[LogSegment],
     ):
         require_safetensors()
         self._options, self._settings = options, settings
         self.folder = Path(options.folder)
         self._step, self._time, self._digests = step, time.monotonic(), digests
-        self._segments = _SegmentStore(self.folder, segments)
-        self._waiting: queue.Queue[Any] = queue.Queue()
+        self._segments = SegmentStore(self.folder, segments)
+        self._waiting: queue.Queue[_Request | None] = queue.Queue()
         self.failures: list[str] = []
         self._folder_lock = ExitStack()
-        self._lock_folder()
+        with suppress(OSError):  # `save` will warn that the folder is not writable
+            (self.folder / LOG_FOLDER).mkdir(parents=True, exist_ok=True)
+        # Two runs would delete each other's log segments.
+        self._folder_lock.enter_context(lock_folder(self.folder))
         remove_stale_temporaries(self.folder)
         self._thread = threading.Thread(target=self._work, daemon=True, name="asgrad-checkpoints")
         self._thread.start()
-
-    def _lock_folder(self) -> None:
-        """Lock the folder, because two runs would delete each other's log segments."""
-        event_log = self.folder / _LOG_FOLDER
-        with suppress(OSError):  # `save` will warn that the folder is not writable
-            event_log.mkdir(parents=True, exist_ok=True)
-        self._folder_lock.enter_context(lock_folder(self.folder))
 
     def release(self) -> None:
         """Unlock the checkpoint folder, so that another run may write to it."""
@@ -359,7 +279,7 @@ class CheckpointWriter:
         existing = list_checkpoints(self.folder)
         for old in existing[: -self._options.keep]:
             shutil.rmtree(old, ignore_errors=True)
-        needed = {name for name, *_ in segments}
+        needed = {segment.name for segment in segments}
         for path in existing[-self._options.keep :]:
             with suppress(AsgradError):  # a damaged checkpoint needs no segments
                 needed |= {name for name, *_ in load_metadata(path)["journal"]}
@@ -411,7 +331,7 @@ def load_newest(
         try:
             state, metadata = load_checkpoint(path)
             matches = settings is None or not _describe_difference(metadata["settings"], settings)
-            chunks = _read_segments(Path(folder), metadata["journal"], events) if matches else []
+            chunks = read_segments(Path(folder), metadata["journal"], events) if matches else []
         except VersionError:
             raise
         except AsgradError as error:
@@ -482,9 +402,8 @@ def _read_metadata(path: Path) -> dict[str, Any]:
         metadata: Any = json.loads(read_limited(path / _METADATA))
         if isinstance(metadata, dict):
             CHECKPOINT_FORMAT.reject_newer(path, metadata.get("version"))
-        if not isinstance(metadata, dict) or metadata.pop("head_checksum", None) != checksum(
-            metadata
-        ):
+        stored = metadata.pop("head_checksum", None) if isinstance(metadata, dict) else None
+        if stored is None or stored != checksum(metadata):
             raise ValueError(f"{_METADATA} does not match its checksum")
     except VersionError:
         raise

@@ -62,8 +62,6 @@ def requests_stop(returned: Any) -> bool:
     return kind.rpartition(".")[2] == "bool" and np.ndim(returned) == 0 and bool(returned)
 
 
-
-
 def adapt_callback(callback: OnEvaluation | None) -> OnEvaluation | None:
     """Wrap a user callback so that it accepts all fields of an `Evaluation`, then the model.
 

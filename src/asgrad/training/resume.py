@@ -20,6 +20,7 @@ from asgrad.methods.validation import init_method
 from asgrad.recipes import parse_recipe
 from asgrad.trace.formats import Format
 from asgrad.training.checkpoint import Checkpoints, list_checkpoints, load_newest, lock_folder
+from asgrad.training.checkpoint_log import LogSegment
 from asgrad.training.evaluation import Evaluation, Metrics, pop_evaluations
 from asgrad.training.event_log import DECISION_DTYPE, EVENT_DTYPE, LogChunk
 
@@ -54,7 +55,7 @@ class SavedRun(NamedTuple):
     evaluations: list[Evaluation]
     metrics: Metrics
     digests: dict[str, str]
-    segments: list[list[Any]]
+    segments: list[LogSegment]
     arrays: dict[str, np.ndarray]
     event_log: list[LogChunk]
 
@@ -88,9 +89,10 @@ def load_saved_run(
     if has_v2_log(arrays):
         event_log = [_convert_event_log(arrays, settings, method)]
     digests = metadata["facts"].pop("digests")
+    segments = [LogSegment(*fields) for fields in metadata["journal"]]
     return SavedRun(
         metadata["settings"] | settings, RunProgress(**metadata["facts"]), *pop_evaluations(arrays),
-        digests, metadata["journal"], arrays, event_log,
+        digests, segments, arrays, event_log,
     )  # fmt: skip
 
 

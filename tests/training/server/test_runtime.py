@@ -14,7 +14,7 @@ import pytest
 
 import asgrad as ag
 from asgrad.trace import JobStatus
-from asgrad.training import StopReason, checkpoint
+from asgrad.training import StopReason, checkpoint, checkpoint_log
 from asgrad.training.evaluation import Evaluator
 from asgrad.training.resume import RunProgress
 from asgrad.training.server import runtime
@@ -146,7 +146,8 @@ def test_failed_checkpoint_is_reported_and_later_ones_are_written(tmp_path, monk
             raise Exception("no space left")
         return write_arrays(path, arrays)
 
-    monkeypatch.setattr(checkpoint, "write_arrays", full_at_first)
+    for module in (checkpoint, checkpoint_log):
+        monkeypatch.setattr(module, "write_arrays", full_at_first)
     checkpoints = ag.Checkpoints(tmp_path / "kept", steps=5, seconds=1e9, keep=9)
     run = train(ag.methods.Pure(), ag.Threads(), steps=18, checkpoints=checkpoints)
     failed = [failure.partition(":")[0] for failure in run.failures if "no space" in failure]

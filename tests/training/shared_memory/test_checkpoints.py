@@ -56,7 +56,9 @@ def test_resumed_single_thread_matches_uninterrupted_run(scheme, tmp_path):
 @pytest.mark.parametrize("scheme", ["locked", "leashed", "leashed:max_retries=0"])
 @pytest.mark.parametrize("recipe", ["pure+polynomial", "pure+top-k:share=0.1,feedback=true"])
 def test_resumed_run_replays_bit_for_bit(scheme, recipe, tmp_path, monkeypatch):
-    monkeypatch.setattr("asgrad.training.checkpoint._MIN_SEGMENT_EVENTS", 500)  # several segments
+    monkeypatch.setattr(
+        "asgrad.training.checkpoint_log._MIN_SEGMENT_EVENTS", 500
+    )  # several segments
     run = in_parts(tmp_path, softmax(), recipe, scheme, range(300, 3000, 300))
     check_tables(run.trace.tables, 2, scheme)
     jobs = run.trace.jobs

@@ -13,10 +13,10 @@ import pandas as pd
 import pytest
 
 import asgrad as ag
-from asgrad.training.workers.slowdown import SleepSchedule
 from asgrad.trace import JobStatus
 from asgrad.training.workers import threads as workers
 from asgrad.training.workers.base import Job, RunContext, Stopwatch
+from asgrad.training.workers.slowdown import SleepSchedule
 from asgrad.training.workers.timeouts import FailurePolicy, TimeoutClock, WorkerHealth
 
 

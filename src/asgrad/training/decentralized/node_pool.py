@@ -26,13 +26,18 @@ from asgrad.problems.base import CompiledProblem
 from asgrad.trace.tables import Absences, Tables
 from asgrad.training.decentralized.log import LOST, ROLLBACK, NodeLog, valid_rows
 from asgrad.training.workers import Threads
-from asgrad.training.workers.base import NOT_FINITE, Job, Stopwatch, format_failure
+from asgrad.training.workers.base import (
+    MAX_FAILURE_MESSAGES,
+    NOT_FINITE,
+    Job,
+    Stopwatch,
+    format_failure,
+)
 from asgrad.training.workers.computation import worker_buffers
 from asgrad.training.workers.slowdown import SleepSchedule
 from asgrad.training.workers.threads import join_at_exit
 from asgrad.training.workers.timeouts import FailurePolicy, TimeoutClock, WorkerHealth
 
-_MAX_FAILURES = 100  # failure messages to keep
 _JOIN_TIMEOUT = 0.5  # seconds to wait for threads at the end of a run
 
 
@@ -418,7 +423,7 @@ class NodePool(ABC):
 
     def _record_failure(self, node: int, reason: str) -> None:
         """Add a failed gradient of `node` to the run's failure messages, up to a limit."""
-        if len(self.failures) < _MAX_FAILURES:
+        if len(self.failures) < MAX_FAILURE_MESSAGES:
             self.failures.append(format_failure(node, int(self._draws[node]), reason))
 
     def _close(self) -> None:

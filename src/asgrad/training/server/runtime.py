@@ -29,10 +29,16 @@ from asgrad.training.server.server import ServerActions
 from asgrad.training.settings import TrainArguments
 from asgrad.training.snapshot import Snapshot
 from asgrad.training.stopping import StopReason
-from asgrad.training.workers.base import Arrival, Joined, Left, RunContext, Workers
+from asgrad.training.workers.base import (
+    DEFAULT_EXPECTED_WORKERS,
+    MAX_FAILURE_MESSAGES,
+    Arrival,
+    Joined,
+    Left,
+    RunContext,
+    Workers,
+)
 
-_MAX_FAILURES = 100  # failure messages to keep
-_EXPECTED_WORKERS = 4  # with open membership, unless the backend expects another number
 _LOCK_TIMEOUT = 10.0  # seconds
 _TIMER_POLL = 0.005  # seconds; another thread may set a timer while this one waits
 WorkerEvent = Arrival | Joined | Left
@@ -72,7 +78,7 @@ class ServerRuntime:
         """Build the server, and restore it if there is a checkpoint."""
         settings, recipe = saved.settings, self.arguments.recipe
         if self._workers.open_membership:
-            n = self._workers.expected_workers or _EXPECTED_WORKERS
+            n = self._workers.expected_workers or DEFAULT_EXPECTED_WORKERS
             n = min(n, self.arguments.problem.n_workers)
             settings = {"n_workers": float(n), "concurrency": float(n), **settings}
             method = recipe.method.with_defaults_for(int(settings["n_workers"]))
@@ -285,7 +291,7 @@ class ServerRuntime:
             return  # cancelled or abandoned in the meantime
         self.n_refused += arrival.nonfinite
         if failure:
-            if len(self.failures) < _MAX_FAILURES:
+            if len(self.failures) < MAX_FAILURE_MESSAGES:
                 self.failures.append(failure)
             self._dispatch(self.server.lose(job, now), now)
             return

@@ -1,17 +1,12 @@
-"""Model versions and update steps of the parameter server.
+"""The update steps of the parameter server.
 
 A step runs the compiled loop of `replay` on a plan that grows during the run. Training and replay
 therefore agree bit for bit by construction. For a large model, `ParallelStep` runs the loop's last
 kernels on all cores.
-
-If the workers copy the model when a job is submitted, there is a single version, which steps update
-in place. With `reads_current_model`, checkpoints of a large model are also written without a copy,
-and the run waits for them.
 """
 
 from __future__ import annotations
 
-import mmap
 from collections import Counter
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, replace
@@ -21,6 +16,7 @@ import numpy as np
 
 from asgrad._utils.parallel import LARGE, for_ranges
 from asgrad._utils.system import check_memory
+from asgrad.encoders import Encoder
 from asgrad.engine.replay.buffers import (
     ReplayBuffers,
     allocate_buffers,
@@ -39,24 +35,17 @@ from asgrad.engine.replay.loop import (
     make_calls,
     read_delivered_gradient,
 )
-from asgrad.engine.replay.plan import Plan
 from asgrad.kernels.struct_ref import LayoutCache
 from asgrad.methods.base import MethodInit
 from asgrad.problems.base import Packed, Problem
 from asgrad.recipes import Parts
+from asgrad.training.server.model_store import STATE_BUFFERS, STEPS_AHEAD, ModelStore
 from asgrad.training.server.parallel_step import ParallelStep, record_step
 from asgrad.training.snapshot import Snapshot
-from asgrad.training.workers.base import Job, Workers
+from asgrad.training.workers.base import DEFAULT_EXPECTED_WORKERS, Job, Workers
 
-_STATE_BUFFERS = (
-    "table", "table_sum", "table_weights", "correction_memory", "optimizer_memory",
-    "stepsize_memory", "download_residual",
-)  # fmt: skip
-"""Buffers that steps modify in place: single entries of the table, and all of the others."""
-_BY_STEP = ("first_row", "slot", "n_used", "step_times")
-_STEPS_AHEAD = 1 << 16
 _CHUNK = 1 << 16  # values
-_DEFAULT_WORKERS = 4  # expected with open membership
+_MEMORY_HINT = "use fewer workers or a recipe with less state"
 _COPY_THRESHOLD = 1 << 13  # below this many values, copying is faster than rebinding the buffers
 _NO_INDICES = np.zeros(1, np.int32)
 _NO_LAYOUT = np.zeros(1, np.int64)
@@ -72,8 +61,8 @@ class _GradientSum:
     """The oldest model version at which one of the gradients was computed."""
 
 
-class ModelUpdater:
-    """Computes the server's steps and keeps each model version for as long as a job may read it.
+class ModelUpdater(ModelStore):
+    """Computes the server's steps from the gradients that the method selects.
 
     Parameters
     ----------
@@ -100,10 +89,6 @@ class ModelUpdater:
 
     Attributes
     ----------
-    n_steps : int
-        Number of steps taken.
-    in_place : bool
-        Whether steps overwrite the model, so that only the newest version exists.
     before_step, on_step : callable or None
         Called without arguments before and after each step.
     """
@@ -121,61 +106,32 @@ class ModelUpdater:
         workers: Workers | None = None,
         copies_at_submit: bool = False,
     ):
-        self.n_steps = 0
         self.before_step: Callable[[], None] | None = None
         self.on_step: Callable[[], None] | None = None
-        self._is_large = problem.dim >= LARGE
-        reads_current = workers is not None and workers.reads_current_model
-        self.in_place = (reads_current or copies_at_submit) and parts.correction is None
-        self._lends_arrays = self.in_place and reads_current and self._is_large
         # The workers have already applied the encoder and the local steps.
         encoder, parts = parts.encoder, replace(parts, encoder=None, work=None)
-        calls = make_calls(read_delivered_gradient, parts)
-        self._replay_loop = compile_replay_loop(dtype)
-        self._rules = make_kernel_parameters(parts, constants, problem)
-        n_scratch = 0
-        if encoder is not None and encoder.twice:  # the server also encodes the update direction
-            calls = calls._replace(encoder=type(encoder).kernel)
-            numbers = encoder.numbers(encoder.parameters())
-            self._rules = self._rules._replace(encoder=numbers, twice=True)
-            n_scratch = encoder.n_scratch(problem.dim)
-        self._parallel_step = None
-        if self._is_large and ParallelStep.supports(parts):
-            self._parallel_step = ParallelStep(parts, self._rules.optimizer, dtype)
-            self._rules = self._rules._replace(optimizer=self._parallel_step.record, download=-1)
-            calls = calls._replace(optimizer=record_step)
-        self._calls, self._key = LayoutCache()(bind_calls(calls, dtype)), key
-        self._laid_out = LayoutCache(), LayoutCache(), LayoutCache()
-        n_jobs, n_entries = method_init.workers.size, method_init.n_entries
-        if workers and workers.open_membership:  # most slots stay empty
-            n_jobs = min(n_jobs, workers.expected_workers or _DEFAULT_WORKERS)
-        n_slots = 1 if self.in_place else n_jobs + 2
-        if x0 is not None or not self.in_place:  # otherwise the arrays are already in memory
-            check_memory(
-                "train",
-                describe_buffers(problem, parts, n_slots, n_entries),
-                estimate_buffer_bytes(problem, parts, 1, dtype, n_slots, n_entries),
-                "use fewer workers or a recipe with less state",
-            )
+        self._bind_kernels(problem, parts, encoder, dtype, constants)
+        self._key, self._laid_out = key, (LayoutCache(), LayoutCache(), LayoutCache())
+
+        reads_current = workers is not None and workers.reads_current_model
+        in_place = (reads_current or copies_at_submit) and parts.correction is None
+        n_slots = 1 if in_place else _count_initial_jobs(method_init, workers) + 2
+        n_entries = method_init.n_entries
+        if x0 is not None or not in_place:  # otherwise the arrays are already in memory
+            description = describe_buffers(problem, parts, n_slots, n_entries)
+            n_bytes = estimate_buffer_bytes(problem, parts, 1, dtype, n_slots, n_entries)
+            check_memory("train", description, n_bytes, _MEMORY_HINT)
         # Double the slots, because snapshots also hold versions. Untouched pages cost no memory.
-        n_slots *= 1 if self.in_place else 2
-        self._buffers = allocate_buffers(
-            problem,
-            parts,
-            np.array([stepsize]),
-            np.dtype(dtype),
-            n_slots,
-            n_entries,
+        n_slots *= 1 if in_place else 2
+        buffers = allocate_buffers(
+            problem, parts, np.array([stepsize]), np.dtype(dtype), n_slots, n_entries,
             rule=self._rules.stepsize,
-        )._replace(encoder_scratch=np.zeros(n_scratch, np.int64))
-        self._free = list(range(self._buffers.models.shape[0]))
-        self._readers = {0: 1}
-        self._snapshots: list[Snapshot] = []
-        """Snapshots that another thread is still copying. They hold their model versions."""
-        self._lent_sums: list[np.ndarray] = []
-        """Gradients and sums that are read-only until the lent snapshots are released."""
-        self._plan = _empty_plan(1024, 64)
-        self._n_rows = 0
+        )  # fmt: skip
+        n_scratch = encoder.n_scratch(problem.dim) if encoder and encoder.twice else 0
+        buffers = buffers._replace(encoder_scratch=np.zeros(n_scratch, np.int64))
+        super().__init__(buffers, x0, in_place, is_large=problem.dim >= LARGE)
+        self._lends_arrays = in_place and reads_current and self._is_large
+
         self._gradients: list[np.ndarray] = []
         self._n_used = 0
         """Number of gradients used so far, including those of the next step."""
@@ -189,17 +145,32 @@ class ModelUpdater:
         self._pending_sums: dict[int, list[_GradientSum]] = {}
         """Pending sums by table entry. Key −1 holds those used only by the next step."""
         self._is_direction_read_only = self.sums and not self._by_version and n_entries == 0
-        is_plain = (
-            self._is_direction_read_only and not self._rules.twice and self._rules.weight_decay == 0
+        is_plain = not self._rules.twice and self._rules.weight_decay == 0
+        self._scales_in_slices = (
+            self._is_direction_read_only and is_plain and self._parallel_step is not None
         )
-        self._scales_in_slices = is_plain and self._parallel_step is not None
         self._cursor = np.zeros(N_CURSORS, np.int64)
         self._cursor[PAUSE] = 1
         self._no_values = np.zeros(0, dtype)
-        slot = self._free.pop()
-        self._plan.slot[0] = slot
-        if x0 is not None:
-            self._buffers.models[slot, :, 0] = x0
+
+    def _bind_kernels(
+        self, problem: Problem, parts: Parts, encoder: Encoder | None, dtype: str,
+        constants: Mapping[str, float],
+    ) -> None:  # fmt: skip
+        """Compile the replay loop, and choose the kernels that it calls and their parameters."""
+        calls = make_calls(read_delivered_gradient, parts)
+        self._replay_loop = compile_replay_loop(dtype)
+        self._rules = make_kernel_parameters(parts, constants, problem)
+        if encoder is not None and encoder.twice:  # the server also encodes the update direction
+            calls = calls._replace(encoder=type(encoder).kernel)
+            numbers = encoder.numbers(encoder.parameters())
+            self._rules = self._rules._replace(encoder=numbers, twice=True)
+        self._parallel_step: ParallelStep | None = None
+        if problem.dim >= LARGE and ParallelStep.supports(parts):
+            self._parallel_step = ParallelStep(parts, self._rules.optimizer, dtype)
+            self._rules = self._rules._replace(optimizer=self._parallel_step.record, download=-1)
+            calls = calls._replace(optimizer=record_step)
+        self._calls = LayoutCache()(bind_calls(calls, dtype))
 
     @property
     def download_payload(self) -> np.ndarray:
@@ -208,29 +179,6 @@ class ModelUpdater:
         It is a uint8 array, which is empty if the recipe does not compress downloads.
         """
         return self._buffers.download_payload
-
-    def model(self, step: int) -> np.ndarray:
-        """Return a view of x_step, of shape (dim, 1), valid while the version is held."""
-        block: np.ndarray = self._buffers.models[self._plan.slot[step]]
-        return block
-
-    def holds(self, step: int) -> bool:
-        """Return True if x_step is available. With in-place steps, only the newest version is."""
-        return step in self._readers
-
-    def hold(self, step: int) -> None:
-        """Keep the model x_step until a matching `release`. The newest model is always kept."""
-        if not self.in_place:
-            self._readers[step] += 1
-
-    def release(self, step: int) -> None:
-        """Undo one `hold` of the model x_step, and free that model if nothing else holds it."""
-        if self.in_place or step not in self._readers:
-            return
-        self._readers[step] -= 1
-        if self._readers[step] == 0:
-            del self._readers[step]
-            self._free.append(int(self._plan.slot[step]))
 
     def add_row(
         self,
@@ -328,7 +276,7 @@ class ModelUpdater:
             self._protect_snapshots()
         step = self.n_steps
         if step + 2 > self._plan.slot.size:
-            self._resize(step + 2 + min(step, _STEPS_AHEAD), self._plan.entry.size)
+            self._resize(step + 2 + min(step, STEPS_AHEAD), self._plan.entry.size)
         if not self.in_place:  # otherwise every version has slot 0
             if not self._free:
                 self._grow_models()
@@ -354,7 +302,7 @@ class ModelUpdater:
                 self._lent_sums.append(array)
             array.flags.writeable = False  # copy on write
         empty = np.zeros((0, *self._buffers.gradient.shape), self._buffers.gradient.dtype)
-        changing = {name: getattr(self._buffers, name) for name in _STATE_BUFFERS}
+        changing = {name: getattr(self._buffers, name) for name in STATE_BUFFERS}
         held_by_snapshots = Counter(step for taken in self._snapshots for step in taken.steps)
         steps = sorted(s for s, n in self._readers.items() if n > held_by_snapshots[s])
         steps = [self.n_steps] if self.in_place else steps
@@ -367,49 +315,6 @@ class ModelUpdater:
             "n_used": np.array([self._n_used], np.int64),
         }
         return self._make_snapshot(steps, frozen, changing, self._lends_arrays)
-
-    def snapshot_of_model(self) -> Snapshot:
-        """Return a snapshot that holds only the current model, for an evaluation."""
-        return self._make_snapshot([self.n_steps], {}, {})
-
-    def _make_snapshot(
-        self,
-        steps: list[int],
-        frozen: dict[str, np.ndarray | list[np.ndarray]],
-        changing: dict[str, np.ndarray],
-        is_lent: bool = False,
-    ) -> Snapshot:
-        """Return a snapshot that holds the given model versions until it is released."""
-        for step in steps:
-            self.hold(step)
-        if self.in_place:
-            changing = {**changing, "models": self._buffers.models}
-        else:
-            frozen = {**frozen, "models": [self.model(step) for step in steps]}
-        self._snapshots.append(Snapshot(frozen, changing, steps, is_lent))
-        return self._snapshots[-1]
-
-    def _wait_for_lent_snapshots(self) -> None:
-        """Block until no checkpoint reads the run's arrays directly."""
-        for snapshot in self._snapshots:
-            if snapshot.is_lent:
-                snapshot.wait()
-        while self._lent_sums:
-            self._lent_sums.pop().flags.writeable = True
-
-    def _protect_snapshots(self) -> None:
-        """Drop finished snapshots, and let the others copy what the next step will modify."""
-        self._wait_for_lent_snapshots()
-        for snapshot in [candidate for candidate in self._snapshots if candidate.released]:
-            self._snapshots.remove(snapshot)
-            for step in snapshot.steps:
-                self.release(step)
-        size, entries = self._buffers.gradient.size, self._plan.entry[: self._n_rows]
-        for snapshot in self._snapshots:
-            for entry in set(entries[entries >= 0].tolist()):
-                snapshot.save("table", entry * size, (entry + 1) * size)
-            for name in (*_STATE_BUFFERS[1:], "models"):
-                snapshot.save(name)
 
     def restore(self, arrays: dict[str, np.ndarray], n_steps: int, readers: dict[int, int]) -> None:
         """Restore the model versions and optimizer state after `n_steps` steps.
@@ -439,37 +344,17 @@ class ModelUpdater:
             readers = {n_steps: readers[n_steps]}
         if steps != sorted(readers):
             raise ValueError(f"versions {steps} are stored, {sorted(readers)} are held.")
-        self.n_steps, self._readers = n_steps, readers
-        if n_steps + 2 > self._plan.slot.size:
-            self._plan = _empty_plan(n_steps + 2 + _STEPS_AHEAD, self._plan.entry.size)
+        self._restore_models(n_steps, readers, take("models"))
         self._n_used = int(arrays.get("n_used", np.zeros(1))[0])
         self._plan.n_used[n_steps] = self._n_used
-        self._free = list(range(self._buffers.models.shape[0]))
-        for step in steps:
-            if not self._free:
-                self._grow_models()
-            self._plan.slot[step] = self._free.pop()
-        if self.in_place:
-            self._restore_buffer("models", take("models")[-1:])
-        else:
-            self._buffers.models[self._plan.slot[steps]] = take("models")
         columns = (arrays["sum_entries"].tolist(), arrays["sum_steps"].tolist(), take("sums"))
         self._pending_sums = {}
         for entry, read_step, total in zip(*columns, strict=True):
             total = total if self._is_large else total.copy()
             self._pending_sums.setdefault(entry, []).append(_GradientSum(total, read_step))
-        for name in _STATE_BUFFERS:
+        for name in STATE_BUFFERS:
             if getattr(self._buffers, name).size:  # a checkpoint may omit unused buffers
                 self._restore_buffer(name, take(name))
-
-    def _restore_buffer(self, name: str, saved: np.ndarray) -> None:
-        """Set a buffer to the `saved` values. For a large model, `saved` replaces the buffer."""
-        block = getattr(self._buffers, name)
-        fits = (saved.shape, saved.dtype) == (block.shape, block.dtype) and saved.flags.carray
-        if self._is_large and fits:
-            self._buffers = self._buffers._replace(**{name: saved})
-        else:
-            block[:] = saved
 
     def _compute_step(self) -> None:
         """Compute the next model version with the replay loop."""
@@ -510,24 +395,12 @@ class ModelUpdater:
             self._is_direction_read_only and self._plan.weight[0] == 1.0
         )
 
-    def _resize(self, n_steps: int, n_rows: int) -> None:
-        """Grow the replay plan, copying only the per-step entries of models that are still held.
 
-        Untouched pages cost no memory, so memory use does not grow with the length of the run.
-        """
-        grown, held = _empty_plan(n_steps, n_rows), list(self._readers)
-        for name, old, new in zip(Plan._fields, self._plan, grown, strict=True):
-            copied = held if name in _BY_STEP else slice(old.size)
-            new[copied] = old[copied]
-        self._plan = grown
-
-    def _grow_models(self) -> None:
-        """Double the room for model versions. Views held by workers stay valid."""
-        old = self._buffers.models
-        grown = np.empty((2 * old.shape[0], *old.shape[1:]), old.dtype)
-        grown[: old.shape[0]] = old
-        self._free += range(old.shape[0], grown.shape[0])
-        self._buffers = self._buffers._replace(models=grown)
+def _count_initial_jobs(method_init: MethodInit, workers: Workers | None) -> int:
+    """Return the number of jobs that are expected to be in flight at the start of the run."""
+    if workers and workers.open_membership:  # most worker indices stay unused
+        return min(method_init.workers.size, workers.expected_workers or DEFAULT_EXPECTED_WORKERS)
+    return method_init.workers.size
 
 
 def _add_scaled(total: np.ndarray, weight: float, gradient: np.ndarray) -> None:
@@ -542,14 +415,3 @@ def _add_scaled(total: np.ndarray, weight: float, gradient: np.ndarray) -> None:
             total[chunk] += gradient[chunk] * gradient.dtype.type(weight)
 
     for_ranges(len(total), add_range)
-
-
-def _empty_plan(n_steps: int, n_rows: int) -> Plan:
-    """Return an empty replay plan for `n_steps` steps of up to `n_rows` gradients each."""
-    row: dict[str, np.ndarray] = {name: np.zeros(n_rows, np.int64) for name in Plan._fields}
-    row["weight"] = np.zeros(n_rows)
-    for name in _BY_STEP:  # use mmap, because np.zeros may touch every page
-        pages = mmap.mmap(-1, 8 * n_steps)
-        row[name] = np.frombuffer(pages, np.float64 if name == "step_times" else np.int64)
-    row["evaluated"] = np.zeros(0, np.int64)
-    return Plan(**row)

@@ -138,7 +138,7 @@ def begin_job(shared, private):
     """Return True if the thread may start a job, and decide whether to measure the job's view.
 
     The view is the model as the thread reads it, and its distance from the true model is measured
-    periodically. The interval varies randomly from 0.5 to 1.5 times the requested values, so that it
+    periodically. The interval varies randomly from 0.5 to 1.5 times the requested one, so that it
     does not synchronize with averaging. No job may start if the run has ended or is paused, the
     thread's log is full, or the thread has done its share.
     """
@@ -293,7 +293,7 @@ def write_range(shared, private):
 
 @inlined
 def _write_in_place(factor, observe, shared, private):
-    """Update the model in place, under the lock if the scheme has values, and return the step."""
+    """Update the model in place, under the lock if the scheme has one, and return the step."""
     kind, x = shared.settings[KIND], shared.models[private.cursor[MODEL_SLOT]][: shared.dim]
     locked = kind in (LOCKED, HALF_LOCKED)
     if locked:
@@ -448,7 +448,7 @@ def run_dense_jobs(begin, finish, gradient, encode, factor, observe, data, key, 
 
 
 def read_model(shared, x):
-    """Copy the shared model into `x`, under a lock if the scheme has values, and return its step."""
+    """Copy the shared model into `x`, under a lock if the scheme has one, and return its step."""
     kind, cells = shared.settings[KIND], shared.cells
     if kind == LEASHED:
         word = acquire_latest(shared)

@@ -38,6 +38,10 @@ POLL_INTERVAL = 0.5
 """Maximum seconds that `Session.wait` blocks, so that timeouts are checked regularly."""
 MAX_WAIT = 1e9
 """Upper limit in seconds on any wait or sleep. Operating systems reject waits of centuries."""
+MAX_FAILURE_MESSAGES = 100
+"""Number of messages about failed jobs that a run keeps."""
+DEFAULT_EXPECTED_WORKERS = 4
+"""Number of workers assumed if they may join at any time and the backend expects no other."""
 
 
 @dataclass(slots=True, eq=False)
