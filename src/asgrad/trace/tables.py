@@ -53,7 +53,9 @@ class Jobs(NamedTuple):
     work: np.ndarray = _EMPTY["int32"]
     """int32: the number of gradients in the job, each of which uses one draw. Default: 1."""
     fresh: np.ndarray = _EMPTY["int8"]
-    """int8: 1 if the worker's encoder state was reset (by a restart) before this job. Default: 0."""
+    """int8: 1 if the worker's encoder state was reset, as by a restart, before this job.
+    Default: 0.
+    """
     finish_time: np.ndarray = _EMPTY["float64"]
     """float64: when the computation ended and the transfer began, in seconds. Default: NaN, for
     transfers that take no time.

@@ -29,7 +29,7 @@ def table_refresh_period(n_workers: int) -> int:
 
 
 @jitable
-def is_first_of_entry(plan, step, row):
+def begins_entry(plan, step, row):
     """Return True if a row of the plan is the step's first to change its gradient table entry.
 
     The rows of one entry are contiguous.
@@ -38,7 +38,7 @@ def is_first_of_entry(plan, step, row):
 
 
 @jitable
-def is_last_of_entry(plan, step, row):
+def ends_entry(plan, step, row):
     """Return True if a row of the plan is the step's last to change its gradient table entry."""
     return row + 1 == plan.first_row[step + 1] or plan.entry[row + 1] != plan.entry[row]
 
@@ -112,7 +112,7 @@ def _update_entry_and_sum(entry, table_sum, gradient, coefficients):
 
 
 @jitable
-def add_table_to_direction(params, buffers, step, empty):
+def add_table(params, buffers, step, empty):
     """Add the weighted sum of the gradient table's entries to the step's direction.
 
     Returns True if the direction is `empty` and there is a table. Nothing is added in that case,

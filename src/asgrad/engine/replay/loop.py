@@ -28,10 +28,10 @@ from asgrad.encoders.error_feedback import encode_job
 from asgrad.engine.replay.buffers import VIRTUAL_TABLE, ReplayBuffers
 from asgrad.engine.replay.gradient_table import (
     add_entry_to_sum,
-    add_table_to_direction,
+    add_table,
+    begins_entry,
     change_entry,
-    is_first_of_entry,
-    is_last_of_entry,
+    ends_entry,
     open_entry,
 )
 from asgrad.engine.replay.kernel_parameters import KernelParameters
@@ -112,9 +112,8 @@ def replay_loop(calls, data, key, plan, params, buffers, cursor):
         for row in range(plan.first_row[step], plan.first_row[step + 1]):
             held = plan.entry[row] >= 0
             begins, ends = (
-                held and is_first_of_entry(plan, step, row),
-                held and is_last_of_entry(plan, step, row),
-            )
+                held and begins_entry(plan, step, row), held and ends_entry(plan, step, row)
+            )  # fmt: skip
             if begins and buffers.virtual.shape[0] > VIRTUAL_TABLE:
                 open_virtual_entry(plan, buffers, row)
             if begins and not ends:
@@ -142,11 +141,7 @@ def replay_loop(calls, data, key, plan, params, buffers, cursor):
                 scale_columns(buffers.direction, buffers.coefficients[:1])
             if ends and not begins:
                 add_entry_to_sum(buffers, plan.entry[row], buffers.table_weights[plan.entry[row]])
-        d = (
-            buffers.table_sum
-            if add_table_to_direction(params, buffers, step, empty)
-            else buffers.direction
-        )
+        d = buffers.table_sum if add_table(params, buffers, step, empty) else buffers.direction
         if params.twice:
             # `d` may be the table's sum, which must not change.
             copy_columns(buffers.gradient, 0, d)
