@@ -1,8 +1,8 @@
 """Base classes for problems: the objective f = (1/n) Σ f_i and stochastic gradients of each f_i.
 
-Kernels work on blocks of shape (dim, n_lanes), where a lane is one of several models that are
-replayed together. Compiled kernels use no fast-math and sum in a fixed order, so the result for a
-lane does not depend on the other lanes or on the number of threads.
+A replay trains several models at once, one per stepsize and seed; each is called a lane. Kernels
+work on arrays of shape (dim, n_lanes). Compiled kernels use no fast-math and sum in a fixed order,
+so the result for a lane does not depend on the other lanes or on the number of threads.
 """
 
 from __future__ import annotations
@@ -53,20 +53,22 @@ __all__ = [
 _DIVERGED_MAGNITUDE = 1e5  # in float32, products across layers overflow before the weights do
 
 WHOLE = -1
-"""Special draw index that requests the exact ∇f_i: all of the worker's data and no noise."""
+"""Gradient index (`draw`) that requests the exact ∇f_i: all of the worker's data, no noise."""
 
 
 NeededRange = Callable[[int, int], tuple[int, int]]
-"""needed(worker, draw) returns the range (begin, end) of gradient coordinates that are used."""
+"""A function (worker, draw) → (begin, end): the range of gradient coordinates that a job uses."""
 
 
 def gradient_type(f: types.Float) -> Any:
     """Return the signature of a gradient kernel for the Numba type `f` (float32 or float64).
 
     gradient(values, indices, layout, x, worker, draw, key, out, scratch, picks) writes the
-    stochastic gradient of f_worker at each column of `x` into `out`, of shape (dim, n_lanes). The
-    minibatch and the noise depend only on (key, worker, draw) and are the same in every lane. The
-    draw `WHOLE` uses all samples and no noise.
+    stochastic gradient of f_worker at each column of `x` into `out`, of shape (dim, n_models). The
+    first three arguments are the problem's `Packed` data, and the last two are its `buffers`.
+    `draw` is the index of the gradient among the worker's gradients, and `key` identifies the run's
+    random stream. The minibatch and the noise depend only on (key, worker, draw) and are the same
+    in every column. The draw `WHOLE` uses all samples and no noise.
     """
     block = types.Array(f, 2, "C")
     data = (types.Array(f, 1, "C"), types.int32[::1], types.int64[::1])
@@ -82,7 +84,7 @@ def evaluation_type(f: types.Float) -> Any:
 
 
 PICKS_OFFSET = 20
-"""Offset of the row picks in the `touched` array; see `sparse_type`."""
+"""Position in a sparse kernel's `touched` array at which the buffer of sample indices begins."""
 
 
 def sparse_type(f: types.Float) -> Any:
@@ -105,10 +107,10 @@ def sparse_type(f: types.Float) -> Any:
 
 
 class Kernels(NamedTuple):
-    """The functions that compute a problem's gradients and metrics, for many lanes per call."""
+    """The functions that compute a problem's gradients and metrics, for many models per call."""
 
     gradient: Callable
-    """The gradient kernel; see `gradient_type`."""
+    """The gradient kernel; see `asgrad.problems.kernel_signatures.gradient_type`."""
     evaluation: Callable
     """The evaluation kernel, evaluate(values, indices, layout, x, metrics, out, scratch, picks).
 
@@ -117,7 +119,7 @@ class Kernels(NamedTuple):
     ∇f into `out`. The other arguments are the same as for `gradient`.
     """
     sparse: Callable | None = None
-    """An optional kernel for problems with sparse stochastic gradients; see `sparse_type`."""
+    """An optional kernel that computes only the nonzero coordinates of a stochastic gradient."""
 
 
 class Packed(NamedTuple):
@@ -166,7 +168,7 @@ class Problem(ABC):
     evaluates_gradient: bool = True
     is_evaluated: bool = True
     lanes_at_once: ClassVar[int] = 1
-    """Number of lanes that a replay computes in about the time of one."""
+    """Number of models that a batched replay computes in about the time of one."""
     copies_model: ClassVar[bool] = False
     """Whether the gradient kernel copies x first, so that its output may be the same array."""
 
@@ -246,7 +248,7 @@ class Problem(ABC):
         """A smoothness constant L that holds for every f_i, or NaN if unknown."""
         return float("nan")
 
-    def parts(self) -> dict[str, Any]:
+    def parts(self) -> dict[str, object]:
         """Return the named settings and data that identify the problem, besides its size and x0.
 
         When a run is resumed, `asgrad.problems.fingerprint` compares the values that are numbers,
@@ -266,9 +268,9 @@ class Problem(ABC):
     """True if the result of `part_of` is the same for all workers and need be sent only once."""
 
     def part_of(self, worker: int) -> Problem:
-        """Return the part of the problem that the remote `worker` needs; by default all of it.
+        """Return a problem with only the data that a remote `worker` needs; by default `self`.
 
-        The part must give bit-identical gradients for that worker. It is never evaluated.
+        The result must give bit-identical gradients for that worker. It is never evaluated.
         """
         return self
 
@@ -280,7 +282,7 @@ class Problem(ABC):
         return self, []
 
     def attach_arrays(self, arrays: Sequence[np.ndarray]) -> None:  # noqa: B027
-        """Complete a part of the problem that `detach_arrays` returned, in a worker's process.
+        """Put back the arrays that `detach_arrays` removed. Called in a worker's process.
 
         Parameters
         ----------
@@ -307,7 +309,7 @@ class Problem(ABC):
         """Whether the workers are known to hold different samples."""
         return False
 
-    def known_constants(self) -> dict[str, Any]:
+    def known_constants(self) -> dict[str, float | np.ndarray]:
         """Return the constants of the convergence theorems that are known exactly.
 
         The keys are the field names of `asgrad.theory.Constants`, and "minimiser" for an array of
@@ -332,14 +334,14 @@ class Problem(ABC):
 
     @property
     def gains_by_threads(self) -> bool:
-        """Whether a replay of many lanes is faster on several threads than on one."""
+        """Whether replaying many stepsizes and seeds is faster on several threads than on one."""
         return True
 
     @property
     def gains_by_lanes(self) -> bool:
-        """Whether lanes share much of the work of a gradient, such as reading the samples.
+        """Whether models replayed together share much of a gradient's work, such as data access.
 
-        If False, the lanes of a large model are replayed one at a time, to fit in the CPU cache.
+        If False, large models are replayed one at a time, to fit in the CPU cache.
         """
         return True
 
@@ -360,7 +362,7 @@ class Problem(ABC):
         return None
 
     def lanes_beside(self, n_lanes: int) -> int:
-        """Return the number of padding lanes that make a replay of `n_lanes` lanes faster."""
+        """Return how many dummy models to add to `n_lanes` models to fill whole SIMD vectors."""
         missing = -n_lanes % self.lanes_at_once
         return missing if 2 * missing < self.lanes_at_once else 0
 
@@ -373,19 +375,31 @@ class Problem(ABC):
         return self.pack(dtype)
 
     def workspace(self, n_columns: int) -> tuple[int, int]:
-        """Return the sizes of the float and integer scratch buffers for `n_columns` lanes."""
+        """Return the sizes of the kernels' float and integer buffers for `n_columns` models."""
         return 1, 1
 
     def kernels(self) -> Kernels:
         """Return the gradient and evaluation kernels."""
-        return Kernels(self._gradient_of_lanes, self._evaluate_columns)
+        return Kernels(self._gradient_kernel, self._evaluation_kernel)
 
-    def _gradient_of_lanes(
-        self, values: Any, indices: Any, layout: Any, x: Any, worker: Any, draw: Any, key: Any,
-        out: Any, scratch: Any, picks: Any,
+    def _gradient_kernel(
+        self, values: np.ndarray, indices: np.ndarray, layout: np.ndarray, x: np.ndarray,
+        worker: int, draw: int, key: int, out: np.ndarray, scratch: np.ndarray, picks: np.ndarray,
     ) -> None:  # fmt: skip
-        """Gradient kernel that calls `gradient` once per lane, with the same random numbers."""
-        stream = job_stream(key, worker, draw)
+        """Call `_compute_gradients` with the argument list of a compiled gradient kernel."""
+        self._compute_gradients(x, int(worker), int(draw), job_stream(key, worker, draw), out)
+
+    def _evaluation_kernel(
+        self, values: np.ndarray, indices: np.ndarray, layout: np.ndarray, x: np.ndarray,
+        metrics: np.ndarray, out: np.ndarray, scratch: np.ndarray, picks: np.ndarray,
+    ) -> None:  # fmt: skip
+        """Call `_evaluate_models` with the argument list of a compiled evaluation kernel."""
+        self._evaluate_models(x, metrics, out)
+
+    def _compute_gradients(
+        self, x: np.ndarray, worker: int, draw: int, stream: int, out: np.ndarray
+    ) -> None:
+        """Write `gradient` at each column of `x` into `out`, seeding every call from `stream`."""
         rng = generator(stream)
         initial_state = rng.bit_generator.state
         for lane in range(x.shape[1]):
@@ -393,32 +407,28 @@ class Problem(ABC):
             model = np.array(x[:, lane])  # a copy: the stored model must not change
             try:
                 if draw == WHOLE:
-                    gradient = self.local_gradient(model, int(worker))
+                    gradient = self.local_gradient(model, worker)
                 else:
-                    gradient = self.gradient(model, int(worker), int(draw), rng)
+                    gradient = self.gradient(model, worker, draw, rng)
             except AsgradError:
                 raise
             except (Exception, SystemExit) as error:
                 if not is_diverged(x[:, lane]):
-                    caller = type(self).__name__
-                    raise GradientError.of(caller, int(worker), int(draw), error) from error
+                    raise GradientError.of(type(self).__name__, worker, draw, error) from error
                 gradient = np.full(self.dim, np.nan)
             out[:, lane] = self._check_gradient("gradient", gradient)
 
-    def _evaluate_columns(
-        self, values: Any, indices: Any, layout: Any, x: Any, metrics: Any, out: Any, scratch: Any,
-        picks: Any,
-    ) -> None:  # fmt: skip
-        """Evaluation kernel that calls the Python methods once per column."""
+    def _evaluate_models(self, x: np.ndarray, metrics: np.ndarray, out: np.ndarray) -> None:
+        """Write the metrics and ∇f of each column of `x`. A diverged model may get NaN metrics."""
         for column in range(x.shape[1]):
             try:
-                self._evaluate_column(x[:, column], metrics[:, column], out[:, column])
+                self._evaluate_model(x[:, column], metrics[:, column], out[:, column])
             except Exception:
                 if not is_diverged(x[:, column]):
                     raise
                 metrics[:, column] = np.nan
 
-    def _evaluate_column(self, model: Any, metrics: Any, out: Any) -> None:
+    def _evaluate_model(self, model: np.ndarray, metrics: np.ndarray, out: np.ndarray) -> None:
         """Evaluate one model. Each method gets a copy, since user code may modify or keep it."""
         metrics[1] = np.nan
         if self.evaluates_gradient:
@@ -428,7 +438,7 @@ class Problem(ABC):
             value = getattr(self, name)(model.copy())
             metrics[row] = as_number(type(self).__name__, f"the result of {name}", value)
 
-    def _check_gradient(self, name: str, result: Any) -> np.ndarray:
+    def _check_gradient(self, name: str, result: object) -> np.ndarray:
         """Return the result of a gradient method as an array; it must be real, of shape (dim,)."""
         try:
             vector = np.asarray(result)
@@ -448,7 +458,7 @@ def is_diverged(x: np.ndarray) -> bool:
     """Return True if a model has diverged so far that computing with it may raise.
 
     Some functions reject NaN or overflowed inputs. That is not a bug in the problem, and it must
-    not stop the other lanes.
+    not stop the other models of a batched replay.
     """
     return not np.abs(x).max() <= _DIVERGED_MAGNITUDE
 
@@ -521,7 +531,7 @@ which may be copied and modified, or sent to another process.
 
 
 class CompiledProblem(Problem):
-    """Base class for problems with compiled kernels that process many lanes per call.
+    """Base class for problems with compiled kernels that process many models per call.
 
     A subclass implements `pack`, `workspace` and `kernels`. The single-model methods, such as
     `loss` and `gradient`, are derived from them.
@@ -535,8 +545,8 @@ class CompiledProblem(Problem):
         """The default initial model."""
         return np.zeros(self.dim) if self._x0 is None else self._x0.copy()
 
-    def parts(self) -> dict[str, Any]:
-        """Return no parts, because the packed data is hashed. Subclasses add named settings."""
+    def parts(self) -> dict[str, object]:
+        """Return no identifying settings: the packed data is hashed. Subclasses may add some."""
         return {}
 
     def packed(self, dtype: DTypeLike) -> Packed:
@@ -564,12 +574,8 @@ class CompiledProblem(Problem):
                 f"{caller}: pack(dtype) must return a Packed, got {short_repr(packed)}."
             )
         arrays = [np.asarray(item) for item in packed]
-        for name, array, expected in zip(
-            Packed._fields,
-            arrays,
-            [np.dtype(dtype), np.dtype(np.int32), np.dtype(np.int64)],
-            strict=True,
-        ):
+        dtypes = np.dtype(dtype), np.dtype(np.int32), np.dtype(np.int64)
+        for name, array, expected in zip(Packed._fields, arrays, dtypes, strict=True):
             if array.ndim != 1 or array.dtype != expected:
                 raise ArgumentTypeError(
                     f"{caller}: pack({np.dtype(dtype)}).{name} must be a 1-D {expected} array, got "
@@ -616,7 +622,22 @@ class CompiledProblem(Problem):
         return float(self._evaluate(x)[0][3, 0])
 
     def buffers(self, n_columns: int, dtype: DTypeLike) -> tuple[np.ndarray, np.ndarray]:
-        """Return the kernels' `scratch` buffer and their `picks` buffer, set to 0, 1, 2, ..."""
+        """Return the two work buffers that the kernels take as their last arguments.
+
+        Parameters
+        ----------
+        n_columns : int
+            Number of models per kernel call.
+        dtype : numpy.dtype or str
+            Floating-point type of the models.
+
+        Returns
+        -------
+        scratch : numpy.ndarray
+            Uninitialized floats of type `dtype`.
+        picks : numpy.ndarray
+            The integers 0, 1, 2, ..., which a kernel permutes to sample a minibatch.
+        """
         n_floats, n_picks = self.workspace(n_columns)
         return np.empty(n_floats, dtype), np.arange(n_picks)
 

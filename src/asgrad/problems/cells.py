@@ -39,18 +39,18 @@ _DATE = re.compile(
 
 
 def find_decimal_marks(cells: Iterable[str]) -> dict[str, str]:
-    """Return the decimal marks that some number in `cells` requires, each with such a cell."""
-    found = {}
+    """Map each decimal mark ("." or ",") that some number in `cells` requires to such a cell."""
+    examples = {}
     for cell in cells:
         if ("." in cell or "," in cell) and (match := _match_number(cell)):
             marks = [mark for mark, form in _DIGITS.items() if form.fullmatch(match["digits"])]
             if len(marks) == 1:
-                found[marks[0]] = cell
-    return found
+                examples[marks[0]] = cell
+    return examples
 
 
 def parse_plain_numbers(cells: Sequence[str], *, has_point: bool) -> np.ndarray | None:
-    """Return cells that need no interpretation as float64, or None. This is the fast path.
+    """Parse cells with Python's `float`, as a fast path; return None if that may misread one.
 
     `has_point` states that the decimal mark is known to be a point, so that 1.250 is unambiguous.
     """
@@ -89,14 +89,14 @@ def parse_numbers(
         The cells that are neither numbers nor known marks of a missing value.
     """
     matches = [_match_number(cell) for cell in cells]
-    found = [match for match in matches if match]
+    numbers = [match for match in matches if match]
     text = [
         cell
         for cell, match in zip(cells, matches, strict=True)
         if not match and cell.casefold() not in _MISSING_NUMBER
     ]
-    units = {match["unit"].strip() for match in found if match["unit"]}
-    if not found or len(units) > 1 or (text and len(found) < min_ratio * len(text)):
+    units = {match["unit"].strip() for match in numbers if match["unit"]}
+    if not numbers or len(units) > 1 or (text and len(numbers) < min_ratio * len(text)):
         return None
     marks = find_decimal_marks(cells)
     if len(marks) > 1:
@@ -104,16 +104,16 @@ def parse_numbers(
             f"all numbers must use the same decimal mark, got {short_repr(marks['.'])} and "
             f"{short_repr(marks[','])}."
         )
-    unclear = (match[0] for match in found if {".", ","} & set(match["digits"]))
+    unclear = (match[0] for match in numbers if {".", ","} & set(match["digits"]))
     mark = next(iter(marks), None) or next(map(get_mark, unclear), ".")
     return np.array([_to_float(match, mark) if match else np.nan for match in matches]), text
 
 
 def _match_number(cell: str) -> re.Match[str] | None:
-    """Return the parts of a cell that is a number with either decimal mark, else None."""
+    """Split a cell into sign, digits, exponent and unit; return None if it is not a number."""
     if not cell.isascii():
         cell = unicodedata.normalize("NFKC", cell).replace("−", "-").replace("’", "'")
-    match = _NUMBER.fullmatch(f"-{cell[:-1]}" if cell.endswith("-") else cell)  # as in ledgers
+    match = _NUMBER.fullmatch(f"-{cell[:-1]}" if cell.endswith("-") else cell)  # a trailing minus
     if not match or (match["sign"] == "(") != cell.endswith(")"):
         return None
     return match if any(form.fullmatch(match["digits"]) for form in _DIGITS.values()) else None

@@ -47,7 +47,7 @@ _MAX_EXACT_INTEGER = 2**53  # float64 represents all smaller integers exactly
 _PositionFormatter = Callable[[int, int | None], str]
 
 
-def _make_position_formatter(features: Any) -> _PositionFormatter:
+def _make_position_formatter(features: object) -> _PositionFormatter:
     """Return a function that describes a (row, column) position for error messages.
 
     The column is None for a target. Data frame columns are given by name.
@@ -70,7 +70,7 @@ class Dataset:
     ----------
     features : scipy.sparse.csr_matrix
         Finite float64 of shape (n_rows, n_features). Dense features are stored as CSR too: the
-        kernels process many lanes per entry, so the cost of an index is negligible.
+        kernels apply each entry to many models, so the cost of an index is negligible.
     targets : numpy.ndarray
         float64 of shape (n_rows,): class labels or regression targets.
     name : str
@@ -84,14 +84,15 @@ class Dataset:
     test : Dataset or None
         The dataset's own test set. Problems use it unless they are given another one.
     owners : numpy.ndarray or None
-        The owner of each row, if the source names one. By default each owner is a worker.
+        The party that holds each row, such as a hospital or a user, if the source names one. By
+        default each owner is a worker.
     class_names : tuple of str or None
         For text labels, the name of each class; `targets` holds indices into it.
     table, preprocessing : optional
         For a table, its rows and their conversion to `features`. A problem with a test set fits the
         conversion again, on its training rows only.
     notes : tuple of str
-        The choices made while reading the source.
+        Messages for the user on the choices made while reading the source.
     """
 
     features: sparse.csr_matrix
@@ -163,7 +164,7 @@ class Dataset:
 def encode_table(
     table: Table, class_names: tuple[str, ...] | None, preprocessing: Preprocessing | None = None
 ) -> Dataset:
-    """Return a table as a dataset. Without `preprocessing`, it is fitted on this table."""
+    """Convert a table to a dataset. If `preprocessing` is None, it is fitted on this table."""
     preprocessing = preprocessing or Preprocessing(table)
     targets, notes = table.labels, table.notes
     if class_names or targets.dtype == object:
@@ -187,9 +188,9 @@ def encode_table(
     )
 
 
-def get_column_names(features: Any) -> tuple[str, ...] | None:
+def get_column_names(features: object) -> tuple[str, ...] | None:
     """Return the column names of a table, or None if it has none."""
-    names: Any = getattr(features, "column_names", None) or getattr(features, "columns", ())
+    names = getattr(features, "column_names", None) or getattr(features, "columns", ())
     return tuple(map(str, names)) or None
 
 
@@ -312,7 +313,7 @@ def find_table(source: DataSource, label: str | None) -> Path | DataFrame:
 
 
 def is_leaf(source: str | Path) -> bool:
-    """Return True if `source` is the path of LEAF data."""
+    """Return True if `source` is a file or folder in the JSON format of the LEAF benchmark."""
     path = Path(os.path.expanduser(source))
     if str(source) in ("", *BUNDLED) or not os.path.exists(path):
         return False
@@ -435,7 +436,7 @@ def _parse_features(features: Any, name: str, where: _PositionFormatter) -> spar
     return rows
 
 
-def _parse_targets(targets: Any, name: str, where: _PositionFormatter) -> np.ndarray:
+def _parse_targets(targets: ArrayLike, name: str, where: _PositionFormatter) -> np.ndarray:
     """Return targets as finite float64."""
     rule = (
         "numbers (encode labels first, for example with np.unique(labels, return_inverse=True)[1])"
@@ -456,7 +457,7 @@ def _missing_value_hint(number: float) -> str:
     return " Fill in missing values or drop their rows." if np.isnan(number) else ""
 
 
-def _to_float64(values: Any, subject: str, rule: str, where: _PositionFormatter) -> np.ndarray:
+def _to_float64(values: Features, subject: str, rule: str, where: _PositionFormatter) -> np.ndarray:
     """Convert real values to a float64 array. Errors read "`subject` must be `rule`"."""
     if np.ma.is_masked(values):
         raise AsgradError(
@@ -488,7 +489,7 @@ def _to_float64(values: Any, subject: str, rule: str, where: _PositionFormatter)
     return numbers
 
 
-def _find_non_numeric(array: np.ndarray) -> Iterator[tuple[tuple[int, ...], Any]]:
+def _find_non_numeric(array: np.ndarray) -> Iterator[tuple[tuple[int, ...], object]]:
     """Yield the index and value of each string or other non-numeric element."""
     if array.dtype.kind not in "USO":
         return
@@ -510,7 +511,7 @@ def _check_real(dtype: np.dtype, subject: str, kinds: str) -> None:
 
 
 def _load_libsvm(path: Path) -> Dataset:
-    """Read a LIBSVM file."""
+    """Read a LIBSVM file as a dataset. Errors in its values name the line of the file."""
     try:
         features, targets, zero_based = read_libsvm(path)
     except AsgradError:
@@ -545,7 +546,7 @@ def _load_table(table: Table) -> Dataset:
 
 
 def _load_leaf(path: Path) -> Dataset:
-    """Read LEAF data. A square number of features, as in FEMNIST, may be used as an image."""
+    """Read data of the LEAF benchmark. A square number of features may be used as an image."""
     name = path.stem if path.is_file() else path.resolve().name
 
     def read(files: list[Path]) -> Dataset:
@@ -586,13 +587,13 @@ def _read_bundled(name: str, n_headers: int, loader: str) -> tuple[np.ndarray, n
     return table[:, :-1], table[:, -1]
 
 
-def _digits() -> Dataset:
+def _load_digits() -> Dataset:
     """Return the bundled handwritten digits, pixels scaled to [0, 1]."""
     features, targets = _read_bundled("digits.csv.gz", 0, "load_digits")
     return replace(Dataset.of(features / 16.0, targets, "digits"), image_shape=(8, 8))
 
 
-def _breast_cancer() -> Dataset:
+def _load_breast_cancer() -> Dataset:
     """Return the bundled breast cancer data, every feature with mean 0 and variance 1."""
     features, targets = _read_bundled("breast_cancer.csv", 1, "load_breast_cancer")
     return Dataset.of(
@@ -601,7 +602,7 @@ def _breast_cancer() -> Dataset:
 
 
 BUNDLED: dict[str, Callable[[], Dataset]] = {
-    "breast-cancer": _breast_cancer,
-    "digits": _digits,
+    "breast-cancer": _load_breast_cancer,
+    "digits": _load_digits,
     FASHION_MNIST: lambda: _load_idx(find_idx_files(fetch_fashion_mnist()), FASHION_MNIST),
 }

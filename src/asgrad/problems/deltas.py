@@ -1,9 +1,11 @@
-"""On-disk storage of the model deltas that remote workers return, so that a run can be replayed.
+"""On-disk record of the updates that remote workers return, so that their run can be replayed.
 
-The folder holds 000000.safetensors, 000001.safetensors, ... Each file contains several deltas under
-keys "worker.draw.model", where model is the CRC-32 of the model that the job read. If two deltas
-have the same worker and draw, as can happen after resuming, the later one is used. A delta is
-stored either as an array or as the compressed payload in which it was sent.
+An update is a delta: the model that a job read, minus the model that it returned. The folder holds
+000000.safetensors, 000001.safetensors, ... Each file contains several deltas under keys
+"worker.draw.model", where draw is the index of the gradient among the worker's gradients and model
+is the CRC-32 of the model that the job read. If two deltas have the same worker and draw, as can
+happen after resuming, the later one is used. A delta is stored either as an array or as the
+compressed payload in which it was sent.
 """
 
 from __future__ import annotations
@@ -26,7 +28,7 @@ _FILE_BYTES = 1 << 26  # approximate bytes per file
 
 
 class _DeltaLocation(NamedTuple):
-    """The file and key of a delta, and the CRC-32 of the model it was computed from."""
+    """The file and key of a stored update, and the CRC-32 of the model it was computed from."""
 
     path: Path
     name: str
@@ -34,21 +36,21 @@ class _DeltaLocation(NamedTuple):
 
 
 class _FlushRequest(NamedTuple):
-    """A request to the writer thread to write all deltas queued before it."""
+    """A request to the writer thread to write all updates that were queued before it."""
 
     is_written: threading.Event
     is_last: bool
 
 
 class Deltas:
-    """Reader for the deltas of a finished run.
+    """Reader for the model updates (deltas) that the workers of a finished run returned.
 
     Parameters
     ----------
     folder : path
         The folder that a `DeltaWriter` wrote.
     decode : callable, optional
-        Returns the delta in a stored payload.
+        Converts a stored compressed payload to the update.
 
     Raises
     ------
@@ -77,7 +79,7 @@ class Deltas:
             )
 
     def of(self, worker: int, draw: int, x: np.ndarray) -> np.ndarray:
-        """Return the delta that `worker` returned for `draw`, given the model `x` that it read.
+        """Return the update that `worker` computed from the model `x` as its gradient `draw`.
 
         Raises
         ------
@@ -87,7 +89,7 @@ class Deltas:
         location = self._locations.get((worker, draw))
         if location is None:
             raise AsgradError(f"{self.folder} contains no delta for worker {worker}, draw {draw}.")
-        if location.model != _digest(x):
+        if location.model != _compute_crc(x):
             raise AsgradError(
                 f"{self.folder}: the delta of worker {worker}, draw {draw} was computed from "
                 "a different model. Replay this run with its original recipe, stepsize, x0 "
@@ -101,7 +103,7 @@ class Deltas:
 
 
 class DeltaWriter:
-    """Writes deltas to disk in a background thread during a run.
+    """Writes the workers' model updates (deltas) to disk in a background thread during a run.
 
     Parameters
     ----------
@@ -132,30 +134,30 @@ class DeltaWriter:
         self._thread.start()
 
     def add(self, worker: int, draw: int, x: np.ndarray, delta: np.ndarray) -> None:
-        """Queue a delta computed from the model `x`. The array becomes read-only."""
+        """Queue the update `delta` that a worker computed from `x`; `delta` becomes read-only."""
         if self.is_complete:
-            self.add_payload(worker, draw, _digest(x), delta.reshape(-1))
+            self.add_payload(worker, draw, _compute_crc(x), delta.reshape(-1))
             delta.flags.writeable = False
 
     def add_payload(self, worker: int, draw: int, checksum: int, payload: np.ndarray) -> None:
-        """Queue a flat array that encodes a delta from the model with this CRC-32 `checksum`."""
+        """Queue an encoded update; `checksum` is the CRC-32 of the model that the job read."""
         if self.is_complete:
             self._queue.put((f"{worker}.{draw}.{checksum}", payload))
 
     def flush(self, is_last: bool = False) -> None:
-        """Block until all queued deltas are on disk, as a checkpoint requires."""
+        """Block until all queued updates are on disk. With `is_last`, the thread then ends."""
         request = _FlushRequest(threading.Event(), is_last)
         self._queue.put(request)
         while self._thread.is_alive() and not request.is_written.wait(0.1):
             pass
 
     def close(self) -> None:
-        """Write the remaining deltas and stop the thread."""
+        """Write the remaining updates and stop the writer thread."""
         self.flush(is_last=True)
         self._thread.join()
 
     def _run(self) -> None:
-        """Thread body: write a file whenever enough deltas are pending or a flush is requested."""
+        """Run the writer thread: write a file when enough updates are pending, or on a flush."""
         pending: dict[str, np.ndarray] = {}
         request = None
         while not (request and request.is_last):
@@ -175,7 +177,7 @@ class DeltaWriter:
                 request.is_written.set()
 
     def _write(self, pending: dict[str, np.ndarray]) -> None:
-        """Write one file. If the disk is full, the run continues without storing deltas."""
+        """Write the pending updates to a new file. If the disk is full, stop recording."""
         if not self.is_complete:
             return
         try:
@@ -188,7 +190,7 @@ class DeltaWriter:
             self._discard_all()
 
     def _discard_all(self) -> None:
-        """Delete all deltas and stop storing new ones."""
+        """Warn, delete all recorded updates and stop recording."""
         warn(
             f"{self.folder}: the deltas exceeded {self._option} or filled the disk and were "
             "deleted. The run continues, but cannot be replayed."
@@ -198,11 +200,11 @@ class DeltaWriter:
 
 
 def _list_files(folder: Path) -> list[Path]:
-    """Return the delta files in the order in which they were written."""
+    """Return the files of recorded updates in the order in which they were written."""
     return sorted(folder.glob("[0-9]*.safetensors"))
 
 
-def _digest(x: np.ndarray) -> int:
+def _compute_crc(x: np.ndarray) -> int:
     """Return the CRC-32 of a model's bytes."""
     return zlib.crc32(np.ascontiguousarray(x).reshape(-1).view(np.uint8).data)
 

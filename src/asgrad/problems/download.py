@@ -116,7 +116,7 @@ def _retrieve(
 
 
 def _parse_source(source: str) -> tuple[str, str, str]:
-    """Return the file name, the URL and the checksum of a source."""
+    """Return the file name, the URL and the checksum for a dataset's name or URL."""
     if source in FETCHED:
         return (f"{source}.svm", *FETCHED[source])
     url, _, checksum = source.partition(_CHECKSUM_PREFIX)

@@ -8,10 +8,10 @@ from __future__ import annotations
 import hashlib
 import inspect
 import json
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import is_dataclass
 from functools import partial
-from typing import Any
+from typing import cast
 
 import numpy as np
 
@@ -21,9 +21,9 @@ from asgrad.problems.preprocessing import Preprocessing
 
 _HASH, _NUMBERS = "sha256:", "numbers:"
 _RELEASED_DATA = "data as released"
-"""Key of a second accepted hash of the data, where a release rounded them differently."""
+"""Key of a second accepted hash of the data, as earlier releases rounded it."""
 _PREPROCESSING = "preprocessing"
-"""Key of a JSON record of how a table became features. It is not compared: the data's hash is."""
+"""Key of a JSON record of a table's preprocessing. Only the hash of the data is compared."""
 _TOLERANCE = 1e-4  # other processors sum in a different order, and some problems use float32
 
 
@@ -43,7 +43,7 @@ def fingerprint(problem: Problem) -> dict[str, str]:
     parts = _serialize_parts(problem)
     if isinstance(problem, CompiledProblem):
         kernels = problem.kernels()
-        parts["kernels"] = ", ".join(map(_kernel_name, (kernels.gradient, kernels.evaluation)))
+        parts["kernels"] = ", ".join(map(_get_kernel_name, (kernels.gradient, kernels.evaluation)))
         parts["data"] = hash_arrays(problem.pack(np.float64))
         if hasattr(problem, "_pack_as_released"):
             parts[_RELEASED_DATA] = hash_arrays(problem._pack_as_released())
@@ -58,12 +58,12 @@ def fingerprint(problem: Problem) -> dict[str, str]:
     return {**basics, "x0": hash_arrays([problem.x0]), **parts}
 
 
-def get_preprocessing_notes(saved: Mapping[str, Any]) -> list[str]:
-    """Return the notes on a table's preprocessing in a saved fingerprint, if it has any."""
+def get_preprocessing_notes(saved: Mapping[str, str]) -> list[str]:
+    """Return the user messages on table preprocessing that a saved fingerprint holds, if any."""
     return list(json.loads(saved[_PREPROCESSING])["notes"]) if _PREPROCESSING in saved else []
 
 
-def fingerprint_attributes(objects: Iterable[Any], *, remember: bool = False) -> dict[str, str]:
+def fingerprint_attributes(objects: Iterable[object], *, remember: bool = False) -> dict[str, str]:
     """Return a fingerprint of the numeric and array attributes of user-defined objects.
 
     Built-in objects and dataclasses are skipped, because their labels contain their parameters. The
@@ -81,18 +81,19 @@ def fingerprint_attributes(objects: Iterable[Any], *, remember: bool = False) ->
         (f"{type(obj).__name__}.{name}", _serialize(value))
         for obj in user_defined
         for name, value in (
-            _stable_arguments(obj) if remember else getattr(obj, "__dict__", {})
+            _get_stable_arguments(obj) if remember else getattr(obj, "__dict__", {})
         ).items()
     )
     return {name: text for name, text in texts if text}
 
 
-def _stable_arguments(obj: Any) -> dict[str, Any]:
-    """Return the constructor arguments of an object, except None, which it may fill in later.
+def _get_stable_arguments(obj: object) -> dict[str, object]:
+    """Return the constructor arguments of a stateful object that can be compared between runs.
 
-    The key of a list includes its length, so a list that has grown is not compared.
+    Arguments that are None are left out, because the object may fill them in later. The key of a
+    list includes its length, so a list that has grown is not compared.
     """
-    arguments = {}
+    arguments: dict[str, object] = {}
     for name, value in constructor_arguments(obj).items():
         if isinstance(value, tuple | list) and all(type(item) in (int, float) for item in value):
             arguments[f"{name} of {len(value)} numbers"] = np.array(value, np.float64)
@@ -101,14 +102,14 @@ def _stable_arguments(obj: Any) -> dict[str, Any]:
     return arguments
 
 
-def constructor_arguments(obj: Any) -> dict[str, Any]:
+def constructor_arguments(obj: object) -> dict[str, object]:
     """Return a function's defaults, or an object's attributes named after constructor parameters.
 
     Other attributes are ignored because they may be call counters or caches.
     """
     is_function = inspect.isroutine(obj) or isinstance(obj, partial)
     try:
-        parameters = inspect.signature(obj if is_function else type(obj)).parameters
+        parameters = inspect.signature(cast(Callable, obj) if is_function else type(obj)).parameters
     except (TypeError, ValueError):  # no signature: implemented in C
         return {}
     empty = inspect.Parameter.empty
@@ -121,7 +122,7 @@ def constructor_arguments(obj: Any) -> dict[str, Any]:
     return {name: value for name, value in arguments.items() if value is not empty}
 
 
-def difference(saved: Mapping[str, Any], current: Mapping[str, Any]) -> str:
+def difference(saved: Mapping[str, str], current: Mapping[str, str]) -> str:
     """Describe the first difference between two fingerprints, or return "" if they match.
 
     The result completes the phrase "a run with ...". Only keys present in both are compared,
@@ -148,19 +149,19 @@ def hash_arrays(arrays: Sequence[np.ndarray]) -> str:
 
 
 def _serialize_parts(problem: Problem) -> dict[str, str]:
-    """Return `problem.parts()` as strings, without the parts that cannot be serialized."""
+    """Return the entries of `problem.parts()` as strings, except those without a string form."""
     texts = ((name, _serialize(part)) for name, part in problem.parts().items())
     return {name: text for name, text in texts if text}
 
 
-def _serialize(part: Any) -> str:
+def _serialize(part: object) -> str:
     """Return a scalar as a string, arrays as their hash, and "" for anything else."""
     if isinstance(part, np.generic):
         part = part.item()
     if part is None or isinstance(part, bool | int | float | str):
         return str(part)
     if hasattr(part, "indptr"):  # a CSR or CSC matrix
-        part = (part.data, part.indices, part.indptr)
+        part = tuple(getattr(part, name) for name in ("data", "indices", "indptr"))
     items = part if isinstance(part, tuple | list) else (part,)
     try:
         arrays = [np.asarray(item) for item in items if hasattr(item, "__array__")]
@@ -171,7 +172,7 @@ def _serialize(part: Any) -> str:
     return hash_arrays(arrays)
 
 
-def _kernel_name(kernel: Any) -> str:
+def _get_kernel_name(kernel: Callable) -> str:
     """Return the qualified name of a kernel, including its module."""
     function = getattr(kernel, "py_func", kernel)
     return f"{function.__module__}.{function.__qualname__}"
@@ -207,7 +208,7 @@ def _probe_values(problem: Problem) -> dict[str, str]:
     return numbers
 
 
-def _is_same(saved: Any, current: Any) -> bool:
+def _is_same(saved: str, current: str) -> bool:
     """Return True if two fingerprint entries are equal, up to rounding for numbers."""
     if saved == current:
         return True

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import replace
 from numbers import Real
 from pathlib import Path
-from typing import Any
+from typing import cast
 
 import numpy as np
 from scipy import sparse
@@ -69,14 +69,14 @@ def hold_out(
     try:
         if data.table:
             data = encode_table(data.table, data.class_names)  # it may be a subset of the rows
-        rows = _load_test_set(data, test)
+        rows = _load_test_set(data, cast(DataSource, test))
     except AsgradError as error:  # make clear that the error is in the test set
         raise type(error)(f"{caller}: test: {error}") from error
     rows, note = _align_features(caller, data, rows.test or rows)
     return data, rows, indices, list(dict.fromkeys([*_describe(data, rows), *rows.notes, note]))
 
 
-def _load_test_set(data: Dataset, test: Any) -> Dataset:
+def _load_test_set(data: Dataset, test: DataSource) -> Dataset:
     """Load a test set. For a table, it is converted with the preprocessing of `data`."""
     if data.table is None or isinstance(test, tuple):
         return load(test)
@@ -86,7 +86,7 @@ def _load_test_set(data: Dataset, test: Any) -> Dataset:
 
 
 def _describe(training: Dataset, test: Dataset | None = None) -> list[str]:
-    """Return the notes on how the samples were read and preprocessed."""
+    """Return messages for the user on how the samples were read and preprocessed."""
     notes = list(training.notes)
     if training.preprocessing:
         notes += training.preprocessing.notes
@@ -98,7 +98,7 @@ def _describe(training: Dataset, test: Dataset | None = None) -> list[str]:
 def _sample_test_mask(
     caller: str, n_rows: int, fraction: float, seed: int, owners: np.ndarray | None
 ) -> np.ndarray:
-    """Return a mask that selects a random fraction of the samples, but not all of any owner."""
+    """Return a mask of randomly chosen test samples. Every data owner keeps a training sample."""
     if not 0 < fraction < 1:
         raise AsgradError(f"{caller}: a test fraction must be between 0 and 1, got {fraction:g}.")
     order = generator(stream_key(seed, Purpose.TEST)).permutation(n_rows)
@@ -116,7 +116,7 @@ def _sample_test_mask(
 
 
 def _align_features(caller: str, data: Dataset, rows: Dataset) -> tuple[Dataset, str]:
-    """Return the test set with its features aligned to the training set, and a note on it."""
+    """Return the test set `rows` with the features of `data`, and a message describing it."""
     note = f"{rows.targets.size} samples of {rows.name} are used for testing"
     n_features, n_test_features = data.features.shape[1], rows.features.shape[1]
     if rows.zero_based is not None and data.zero_based is not None:

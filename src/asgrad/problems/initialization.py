@@ -96,7 +96,10 @@ def checked_model(caller: str, x0: ArrayLike, dim: int, dtype: str = "float64") 
 
 
 def hash_model(x: np.ndarray) -> str:
-    """Return `hash_arrays` of a model of shape (dim,) as float64, without converting it at once."""
+    """Return the SHA-256 that `fingerprint.hash_arrays` gives for a model converted to float64.
+
+    The conversion is done in chunks, so that a large model is not copied.
+    """
     digest = hashlib.sha256(f"{np.dtype(np.float64).str}{x.shape}".encode())
     for begin in range(0, x.size, _CHUNK):
         digest.update(np.ascontiguousarray(x[begin : begin + _CHUNK], np.float64).data)

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import json
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 import numpy as np
 from scipy import sparse
@@ -20,7 +20,7 @@ MAX_LEAF_BYTES = 1_000_000_000
 
 
 class Samples(NamedTuple):
-    """The samples of all users, the user of each sample, and notes on skipped users."""
+    """The samples of all users, the user of each sample, and a message on skipped users."""
 
     features: sparse.csr_matrix
     targets: np.ndarray
@@ -77,7 +77,7 @@ def read_leaf(files: list[Path]) -> Samples:
     )
 
 
-def _read_users(path: Path) -> dict[str, Any]:
+def _read_users(path: Path) -> dict[str, object]:
     """Return the samples of each user that a file lists."""
     try:
         with explain_exhaustion():
@@ -95,7 +95,7 @@ def _read_users(path: Path) -> dict[str, Any]:
     return {str(user): data.get(str(user)) for user in content.get("users", data)}
 
 
-def _to_array(where: str, samples: Any, key: str) -> np.ndarray:
+def _to_array(where: str, samples: object, key: str) -> np.ndarray:
     """Return the list `key` of a user's samples as a float64 array."""
     values = samples.get(key) if isinstance(samples, dict) else None
     if not isinstance(values, list):

@@ -8,7 +8,7 @@ from ast import literal_eval
 from collections.abc import Iterator
 from itertools import islice
 from pathlib import Path
-from typing import Any
+from typing import IO
 
 import numpy as np
 from scipy import sparse
@@ -108,11 +108,11 @@ class _LineReader:
                     )
                 yield line.removeprefix(_BOM) if self.number == 1 else line
 
-    def _read_line(self, file: Any) -> bytes:
+    def _read_line(self, file: IO[bytes]) -> bytes:
         """Return the next line, or b"" at the end of the file."""
         chunks, start = [], self._size
         while True:
-            chunk: bytes = file.readline(_CHUNK_BYTES)
+            chunk = file.readline(_CHUNK_BYTES)
             self._size += len(chunk)
             self._n_values += chunk.count(b":")
             if self._size >= self._next_check:
@@ -138,7 +138,7 @@ class _LineReader:
         )
 
     def read(self) -> bytes:
-        """Raise. The method exists because scikit-learn detects file objects by it."""
+        """Raise `TypeError`. scikit-learn needs this method to recognize a file object."""
         raise TypeError("read line by line")
 
 

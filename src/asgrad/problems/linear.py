@@ -1,10 +1,11 @@
 # mypy: allow-untyped-defs
-"""Compiled kernels of the linear models: one pass over sparse rows for many lanes.
+"""Compiled gradient and evaluation kernels of the linear models, for many models per call.
 
 A model with F features and K outputs is a flat vector with entry (feature, output) at index feature
-· K + output. A block of lanes is therefore a matrix with F rows and W = K · lanes contiguous
-columns. Rows are processed in tiles: compute the scores z = A x, replace them in place by the
-derivatives dℓ/dz, then accumulate out += Aᵀ z.
+· K + output. The models that are replayed together (lanes) therefore form a matrix with F rows and
+W = K · lanes contiguous columns. Samples are processed in tiles of 64: compute the scores z = A x,
+replace them in place by the derivatives dℓ/dz, then accumulate out += Aᵀ z. The samples of a batch
+are the rows first + picks[i] of the sparse matrix A.
 
 With few lanes the products are limited by branch mispredictions at row ends, so `LinearModel.pack`
 sorts rows by length when all are used. The exponential is the project's own `exp_nonpositive`,
@@ -63,18 +64,18 @@ _EXP_BATCH = 1024  # number of scores whose exponentials are computed in one bat
 
 
 def n_floats(n_outputs: int, n_columns: int) -> int:
-    """Return the size of the float scratch buffer for `n_columns` lanes."""
-    # powers are float64
+    """Return the size of the float scratch buffer for `n_columns` models."""
+    # `powers`, the space for exponentials, is float64 and so takes up to two entries per value.
     tile, powers = _TILE * n_outputs * n_columns, 2 * max(_EXP_BATCH, n_columns)
     return tile + 2 * n_columns + powers
 
 
 @noinline
 def compute_scores(values, indices, starts, x, first, picks, begin, end, z):
-    """Set z[r] = a_row · x for the picked rows begin, ..., end − 1.
+    """Compute the scores z = A x for the data rows first + picks[begin:end].
 
-    Columns are processed in groups, so that their part of the model stays in the L1 cache. A group
-    is four SIMD vectors where possible, to hide the latency of dependent additions.
+    Columns of x are processed in groups, so that their part of the model stays in the L1 cache. A
+    group is four SIMD vectors where possible, to hide the latency of dependent additions.
     """
     width, table, scores = x.shape[1], flattened(x), flattened(z)
     unrolled, is_narrow = width - width % (4 * SIMD_WIDTH), width < SIMD_WIDTH
@@ -83,7 +84,7 @@ def compute_scores(values, indices, starts, x, first, picks, begin, end, z):
             row = first + picks[begin + r]
             sums = sums1 = sums2 = sums3 = zero_vector(table)
             for p in range(starts[row], starts[row + 1]):
-                value, feature = _entry(values, indices, p)
+                value, feature = _get_entry(values, indices, p)
                 at = feature * width + w
                 sums = add_product(sums, value, load(table, at))
                 sums1 = add_product(sums1, value, load(table, at + SIMD_WIDTH))
@@ -99,13 +100,13 @@ def compute_scores(values, indices, starts, x, first, picks, begin, end, z):
             column = min(w, width - SIMD_WIDTH)  # the last vector overlaps; same result
             sums = zero_vector(table)
             for p in range(starts[row], starts[row + 1]):
-                value, feature = _entry(values, indices, p)
+                value, feature = _get_entry(values, indices, p)
                 sums = add_product(sums, value, load(table, feature * width + column))
             store(scores, r * width + column, sums)
         for w in range(width if is_narrow else 0):
             total = table.dtype.type(0)
             for p in range(starts[row], starts[row + 1]):
-                value, feature = _entry(values, indices, p)
+                value, feature = _get_entry(values, indices, p)
                 total += value * table[feature * width + w]
             scores[r * width + w] = total
 
@@ -142,7 +143,7 @@ def _single_column_scores(values, indices, starts, x, first, picks, begin, end, 
 
 @inlined
 def _finish_row(values, indices, x, begin, end, total):
-    """Add the products of a row's features begin, ..., end − 1 to `total`."""
+    """Return `total` plus the products of x with the stored features begin, ..., end − 1."""
     for p in range(begin, end):
         total += values[FEATURES + p] * x[indices[p]]
     return total
@@ -150,7 +151,10 @@ def _finish_row(values, indices, x, begin, end, total):
 
 @noinline
 def _add_transposed_product(values, indices, starts, z, first, picks, begin, end, out):
-    """Add Aᵀ z over the picked rows to `out`, grouping columns as in `compute_scores`."""
+    """Add Aᵀ z to `out`, where A has the data rows first + picks[begin:end].
+
+    Columns are grouped as in `compute_scores`.
+    """
     width, sums, scores = out.shape[1], flattened(out), flattened(z)
     unrolled, is_narrow = width - width % (4 * SIMD_WIDTH), width < SIMD_WIDTH
     for w in range(0, unrolled, 4 * SIMD_WIDTH):
@@ -161,36 +165,36 @@ def _add_transposed_product(values, indices, starts, z, first, picks, begin, end
             entry2 = load(scores, r * width + w + 2 * SIMD_WIDTH)
             entry3 = load(scores, r * width + w + 3 * SIMD_WIDTH)
             for p in range(starts[row], starts[row + 1]):
-                value, feature = _entry(values, indices, p)
+                value, feature = _get_entry(values, indices, p)
                 at = feature * width + w
-                _add_product(sums, at, value, entry)
-                _add_product(sums, at + SIMD_WIDTH, value, entry1)
-                _add_product(sums, at + 2 * SIMD_WIDTH, value, entry2)
-                _add_product(sums, at + 3 * SIMD_WIDTH, value, entry3)
+                _accumulate(sums, at, value, entry)
+                _accumulate(sums, at + SIMD_WIDTH, value, entry1)
+                _accumulate(sums, at + 2 * SIMD_WIDTH, value, entry2)
+                _accumulate(sums, at + 3 * SIMD_WIDTH, value, entry3)
     for r in range(end - begin):
         row = first + picks[begin + r]
         for w in range(unrolled, 0 if is_narrow else width, SIMD_WIDTH):
             column = min(w, width - SIMD_WIDTH)  # overlapping columns get +0; no sum is −0
             entry = keep_last(load(scores, r * width + column), width - w)
             for p in range(starts[row], starts[row + 1]):
-                value, feature = _entry(values, indices, p)
-                _add_product(sums, feature * width + column, value, entry)
+                value, feature = _get_entry(values, indices, p)
+                _accumulate(sums, feature * width + column, value, entry)
         for w in range(width if is_narrow else 0):
             score = scores[r * width + w]
             for p in range(starts[row], starts[row + 1]):
-                value, feature = _entry(values, indices, p)
+                value, feature = _get_entry(values, indices, p)
                 sums[feature * width + w] += value * score
 
 
 @inlined
-def _entry(values, indices, p):
-    """Return the value and the column of stored entry `p`."""
+def _get_entry(values, indices, p):
+    """Return the value and the column of nonzero entry `p` of the sparse feature matrix."""
     return values[FEATURES + p], indices[p]
 
 
 @inlined
-def _add_product(array, at, factor, vector):
-    """array[at : at + 8] += factor · vector."""
+def _accumulate(array, at, factor, vector):
+    """Add factor · vector to the SIMD vector that starts at array[at]."""
     store(array, at, add_product(load(array, at), factor, vector))
 
 
@@ -202,9 +206,10 @@ def logistic_slope(y, t, e, scale):
 
 @noinline
 def _logistic(targets, first, picks, begin, end, scale, z, metrics, mode, powers):
-    """Replace scores by derivatives of log(1 + exp(−y z)); add metrics if `mode` is nonzero.
+    """Replace the scores z by the derivatives of the logistic loss log(1 + exp(−y z)).
 
-    Rows are processed in groups that fit in the L1 cache. `powers` is scratch for exp(−|z|).
+    Unless `mode` is GRADIENT, also add the loss and the correct predictions to `metrics`. Rows are
+    processed in groups that fit in the L1 cache. `powers` is scratch for exp(−|z|).
     """
     width, scores = z.shape[1], flattened(z)
     n_rows, vectorized = max(1, _EXP_BATCH // width), width - width % SIMD_WIDTH
@@ -255,9 +260,10 @@ def _exponentials(x, begin, end):
 
 @noinline
 def softmax_slopes(targets, first, picks, begin, end, scale, z, metrics, mode, aux):
-    """Replace scores by derivatives of the cross-entropy; add metrics if `mode` is nonzero.
+    """Replace the scores z by the derivatives of the softmax cross-entropy.
 
-    Rows are processed in groups that fit in the L1 cache.
+    Unless `mode` is GRADIENT, also add the loss and the correct predictions to `metrics`. Rows are
+    processed in groups that fit in the L1 cache.
     """
     width, n_lanes, scores = z.shape[1], aux.size // 2, flattened(z)
     n_rows = max(1, _EXP_BATCH // width)
@@ -281,9 +287,9 @@ def softmax_slopes(targets, first, picks, begin, end, scale, z, metrics, mode, a
 
 @inlined
 def _subtract_max(labels, row, stop, scale, z, metrics, mode, aux, step, zero):
-    """Subtract each row's maximum from its scores, `step` lanes at a time.
+    """Subtract each sample's largest score from its scores, so that the softmax cannot overflow.
 
-    `zero` is a zero scalar or SIMD vector of that width.
+    `step` models are processed at a time, and `zero` is a zero scalar or SIMD vector of that width.
     """
     targets, first, picks, begin = labels
     width, n_lanes, scores = z.shape[1], aux.size // 2, flattened(z)
@@ -310,7 +316,7 @@ def _subtract_max(labels, row, stop, scale, z, metrics, mode, aux, step, zero):
 
 @inlined
 def _normalize_softmax(labels, row, stop, scale, z, metrics, mode, aux, step, zero):
-    """Replace exponentials by scale · (softmax − one-hot label), `step` lanes at a time."""
+    """Replace exponentiated scores by scale · (softmax − one-hot label), `step` models at once."""
     targets, first, picks, begin = labels
     width, n_lanes, scores = z.shape[1], aux.size // 2, flattened(z)
     factors, totals = aux[:n_lanes], aux[n_lanes:]
@@ -337,7 +343,7 @@ def _normalize_softmax(labels, row, stop, scale, z, metrics, mode, aux, step, ze
 
 @noinline
 def _squares(targets, first, picks, begin, end, scale, z, metrics, mode):
-    """Replace scores by derivatives of (z − y)²/2; add the losses if `mode` is nonzero."""
+    """Replace the scores z by the derivatives of (z − y)²/2; in evaluations, also sum the loss."""
     for r in range(end - begin):
         y = targets[first + picks[begin + r]]
         for w in range(z.shape[1]):
@@ -349,9 +355,9 @@ def _squares(targets, first, picks, begin, end, scale, z, metrics, mode):
 
 @noinline
 def accumulate_gradient(data, x, shard, picks, count, scale, out, metrics, mode, scratch):
-    """Add `scale` times the summed loss gradient of `count` picked rows of a shard to `out`.
+    """Add `scale` times the summed loss gradient of a shard's samples picks[:count] to `out`.
 
-    `mode` is GRADIENT, EVALUATION or TEST.
+    `mode` is GRADIENT (only the gradient), EVALUATION (also `metrics`) or TEST (only `metrics`).
     """
     values, indices, layout = data
     n_shards, n_outputs = layout[N_SHARDS], layout[N_OUTPUTS]
@@ -406,7 +412,10 @@ def _regularize(kind, strength, x, out, metrics, add_loss):
 
 @inlined
 def gradient(values, indices, layout, x, worker, draw, key, out, scratch, picks):
-    """Gradient kernel: ∇f_worker over the whole shard or a minibatch; see `gradient_type`."""
+    """Write a stochastic gradient of f_worker at each column of `x` into `out`.
+
+    It uses a minibatch or all of the worker's samples. See `gradient_type` for the arguments.
+    """
     n_features, n_outputs = layout[N_FEATURES], layout[N_OUTPUTS]
     width = n_outputs * x.shape[1]
     table, sums = x.reshape(n_features, width), out.reshape(n_features, width)
@@ -422,7 +431,7 @@ def gradient(values, indices, layout, x, worker, draw, key, out, scratch, picks)
 
 @inlined
 def evaluate(values, indices, layout, x, metrics, out, scratch, picks):
-    """Evaluation kernel: f, ‖∇f‖², accuracy, test loss and ∇f for each column of `x`."""
+    """Write f, ‖∇f‖², accuracy and test loss of each column of `x` to `metrics`, ∇f to `out`."""
     n_shards, n_features = layout[N_SHARDS], layout[N_FEATURES]
     width = layout[N_OUTPUTS] * x.shape[1]
     table, sums = x.reshape(n_features, width), out.reshape(n_features, width)
@@ -433,7 +442,7 @@ def evaluate(values, indices, layout, x, metrics, out, scratch, picks):
     for shard in range(n_shards + (n_test > 0)):
         size = layout[HEAD + shard + 1] - layout[HEAD + shard]
         scale, mode = 1.0 / (n_shards * size), EVALUATION
-        # Test rows: they determine the accuracy. Save f in the unused NORM row meanwhile.
+        # The accuracy is measured on the test rows. Meanwhile f is saved in the unused NORM row.
         if shard == n_shards:
             scale, mode, n_rows = 1.0 / size, TEST, size
             for lane in range(metrics.shape[1]):

@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from copy import copy
 from functools import cached_property
 from itertools import pairwise
 from pathlib import Path
-from typing import Any, ClassVar
+from typing import ClassVar, cast
 
 import numpy as np
 from numpy.typing import ArrayLike, DTypeLike
@@ -26,24 +27,13 @@ from asgrad.errors import (
     short_repr,
 )
 from asgrad.kernels.simd import SIMD_WIDTH
-from asgrad.problems import linear, sparse_gradients
+from asgrad.problems import linear, sampling, sparse_gradients
 from asgrad.problems.base import CompiledProblem, Kernels, Packed
 from asgrad.problems.cells import MAX_MAGNITUDE
 from asgrad.problems.curvature import largest_eigenvalue
 from asgrad.problems.data import MAX_CLASSES, Dataset, DataSource, Features, check_order, load
 from asgrad.problems.holdout import hold_out
 from asgrad.problems.initialization import make_x0
-from asgrad.problems.sampling import (
-    BATCH,
-    HEAD,
-    LOSS,
-    N_FEATURES,
-    N_OUTPUTS,
-    N_SHARDS,
-    N_STORED,
-    REGULARIZER,
-    SHUFFLE_BLOCK,
-)
 from asgrad.problems.split import (
     DEFAULT_SPLIT,
     Shards,
@@ -167,8 +157,8 @@ class LinearModel(CompiledProblem):
                 f"{caller}: regularizer {regularizer!r} needs a strength, for example "
                 "regularization=0.1."
             )
-        source: Any = data if targets is None else _as_pair(caller, data, targets)
-        all_data = load(source, label=label, owner=owner)
+        source = data if targets is None else _as_pair(caller, data, targets)
+        all_data = load(cast(DataSource, source), label=label, owner=owner)
         split = resolve_split(all_data, split)
         count = default_n_workers(split) if n_workers is None else n_workers
         self.n_workers = check_worker_count(caller, count)
@@ -243,7 +233,7 @@ class LinearModel(CompiledProblem):
         return index
 
     def _label_notes(self, classes: np.ndarray, data: Dataset) -> list[str]:
-        """Return notes for the user on how the labels are interpreted."""
+        """Return messages for the user on how the labels are interpreted."""
         return []
 
     @cached_property
@@ -260,13 +250,13 @@ class LinearModel(CompiledProblem):
             )
         return self._loss_curvature * largest + _CURVATURE[self.regularizer] * self.regularization
 
-    def known_constants(self) -> dict[str, Any]:
+    def known_constants(self) -> dict[str, float | np.ndarray]:
         """Return λ as a lower bound on the strong convexity μ, if the regularizer is convex."""
         is_convex = self.regularizer == "l2" or self.regularization == 0
         return {"strong_convexity": self.regularization} if is_convex else {}
 
-    def parts(self) -> dict[str, Any]:
-        """Return the settings that are named in the error if they change between runs."""
+    def parts(self) -> dict[str, object]:
+        """Return the settings that a resumed run must share with the original one."""
         return {
             "batch": self.batch,
             "regularizer": self.regularizer,
@@ -276,7 +266,7 @@ class LinearModel(CompiledProblem):
 
     @property
     def gains_by_lanes(self) -> bool:
-        """Whether a minibatch takes more multiplications than a tenth of the model size."""
+        """Whether batching models pays off: a minibatch takes over dim/10 multiplications."""
         per_row = self.features.nnz * self.n_outputs / self.features.shape[0]
         return bool(10 * (self.batch or self._largest_shard) * per_row > self.dim)
 
@@ -309,28 +299,24 @@ class LinearModel(CompiledProblem):
         order = self._order_by_length(rows)
         if (np.diff(order) < 0).any():
             rows, targets = rows[order], targets[order]
-        head = np.zeros(HEAD, np.int64)
-        head[N_SHARDS] = self.shards.sizes.size
-        head[N_FEATURES] = rows.shape[1]
-        head[N_OUTPUTS] = self.n_outputs
-        head[BATCH] = self.batch
-        head[SHUFFLE_BLOCK] = self.reshuffle
-        head[LOSS] = self._loss
-        head[REGULARIZER] = _REGULARIZERS[self.regularizer]
-        head[N_STORED] = rows.nnz
-        return Packed(
-            np.concatenate([[self.regularization], rows.data, targets]).astype(dtype),
-            rows.indices.astype(np.int32),
-            np.concatenate([head, self.shards.bounds, [rows.shape[0]], rows.indptr]).astype(
-                np.int64
-            ),
-        )
+        head = np.zeros(sampling.HEAD, np.int64)
+        head[sampling.N_SHARDS] = self.shards.sizes.size
+        head[sampling.N_FEATURES] = rows.shape[1]
+        head[sampling.N_OUTPUTS] = self.n_outputs
+        head[sampling.BATCH] = self.batch
+        head[sampling.SHUFFLE_BLOCK] = self.reshuffle
+        head[sampling.LOSS] = self._loss
+        head[sampling.REGULARIZER] = _REGULARIZERS[self.regularizer]
+        head[sampling.N_STORED] = rows.nnz
+        values = np.concatenate([[self.regularization], rows.data, targets]).astype(dtype)
+        layout = np.concatenate([head, self.shards.bounds, [rows.shape[0]], rows.indptr])
+        return Packed(values, rows.indices.astype(np.int32), layout.astype(np.int64))
 
     def _order_by_length(self, rows: sparse.csr_matrix) -> np.ndarray:
-        """Return a row order that sorts each shard by row length, unless it is sampled from.
+        """Return a row order that sorts each shard by its rows' numbers of nonzero features.
 
         The branch predictor anticipates the end of a row that is as long as the previous one, which
-        makes a step with few lanes 20% faster. Rows used for minibatches keep their order.
+        makes a step with few models 20% faster. Rows used for minibatches keep their order.
         """
         lengths = np.diff(rows.indptr)
         # Use the largest shard of the full problem even in `part_of`: the order affects rounding.
@@ -341,7 +327,7 @@ class LinearModel(CompiledProblem):
         return order
 
     def workspace(self, n_columns: int) -> tuple[int, int]:
-        """Return the sizes of the float and integer scratch buffers for `n_columns` lanes."""
+        """Return the sizes of the kernels' float and integer buffers for `n_columns` models."""
         n_picks = int(max(self.shards.sizes.max(), self.test_targets.size))
         n_floats = linear.n_floats(self.n_outputs, n_columns)
         if self._sparse_kernel() is sparse_gradients.sparse_batch:
@@ -352,7 +338,7 @@ class LinearModel(CompiledProblem):
         """Return the gradient and evaluation kernels."""
         return Kernels(linear.gradient, linear.evaluate, self._sparse_kernel())
 
-    def _sparse_kernel(self) -> Any:
+    def _sparse_kernel(self) -> Callable | None:
         """Return the sparse gradient kernel, or None if gradients are not sparse enough."""
         if self.regularization > 0 or self.batch == 0:  # the term λx is dense
             return None
@@ -406,7 +392,7 @@ class Logistic(LinearModel):
         return 2.0 * super()._encode_targets(classes, data, subset) - 1.0
 
     def _label_notes(self, classes: np.ndarray, data: Dataset) -> list[str]:
-        """Return a note on the mapping to ±1, unless the labels already are ±1."""
+        """Return a message on the mapping of the labels to ±1, unless they already are ±1."""
         smaller, larger = classes
         if (smaller, larger) == (-1, 1):
             return []
@@ -488,7 +474,7 @@ def _find_classes(caller: str, data: Dataset) -> np.ndarray:
     return classes
 
 
-def _as_pair(caller: str, data: Any, targets: Any) -> tuple[Any, Any]:
+def _as_pair(caller: str, data: DataSource | Features, targets: ArrayLike) -> DataSource:
     """Return features and targets that were passed as separate arguments as a pair."""
     if isinstance(data, str | Path | Dataset | tuple):
         raise AsgradError(

@@ -255,7 +255,7 @@ def cifar10_lenet(
 
 
 class MLP(nn.Sequential):
-    """Features → hidden units → classes."""
+    """A network with one hidden layer of ReLU units that maps features to class logits."""
 
     def __init__(self, hidden: int, n_features: int = 64, n_classes: int = 10):
         super().__init__(nn.Linear(n_features, hidden), nn.ReLU(), nn.Linear(hidden, n_classes))
@@ -405,8 +405,9 @@ def _test_mask(n_rows: int) -> np.ndarray:
 
 
 def _make_classifier(
-    caller: str, source: Any, hidden: int | None, *, test: Any, seed: int, **options: Any
-) -> TorchProblem:
+    caller: str, source: DataSource, hidden: int | None, *, test: float | DataSource | None,
+    seed: int, **options: Any,
+) -> TorchProblem:  # fmt: skip
     """Return a cross-entropy problem: an MLP with `hidden` units, or a CNN if that is None."""
     check_integer(caller, "seed", seed, minimum=0)
     data = load(source, label=options.pop("label", None), owner=options.pop("owner", None))

@@ -10,7 +10,7 @@ import math
 from collections.abc import Sequence
 from itertools import pairwise
 from pathlib import Path
-from typing import Any, ClassVar
+from typing import ClassVar
 
 import numpy as np
 from numpy.typing import ArrayLike, DTypeLike
@@ -33,7 +33,7 @@ _UNROLL = 4  # products added to a sum before it is written back to memory
 
 @inlined
 def _add_four(sums, a, at, step, table, row):
-    """sums += Σ a[at + i · step] · table[row + i] over i < 4, in one pass over `sums`."""
+    """Add Σ a[at + i · step] · table[row + i] over i < 4 to `sums`, in one pass over it."""
     a0, a1, a2, a3 = a[at], a[at + step], a[at + 2 * step], a[at + 3 * step]
     t0, t1, t2, t3 = table[row], table[row + 1], table[row + 2], table[row + 3]
     for j in range(sums.size):
@@ -60,7 +60,10 @@ def _forward(units, weights, n_in, n_out):
 
 @noinline
 def _add_layer_gradient(units, out, n_in, n_out):
-    """Add inputsᵀ · slopes to the gradient of W, and the slopes to the gradient of b."""
+    """Add one layer's gradients of W and b to `out`.
+
+    `units` holds the layer's inputs, then the loss's derivatives with respect to its outputs.
+    """
     inputs = units[: _TILE * n_in]
     slopes = units[_TILE * n_in : _TILE * (n_in + n_out)].reshape(_TILE, n_out)
     sums = out.reshape(n_in + 1, n_out)
@@ -74,7 +77,11 @@ def _add_layer_gradient(units, out, n_in, n_out):
 
 @noinline
 def _backward(units, weights, n_in, n_out, spare):
-    """Backpropagate through a layer and its ReLU: inputs ← slopes · Wᵀ where inputs > 0, else 0."""
+    """Backpropagate through a linear layer and the ReLU before it, in place.
+
+    `units` holds the layer's inputs, then the derivatives D of the loss with respect to its
+    outputs. The inputs are replaced by D Wᵀ where they are positive, and by 0 elsewhere.
+    """
     inputs = units[: _TILE * n_in].reshape(_TILE, n_in)
     slopes = units[_TILE * n_in : _TILE * (n_in + n_out)].reshape(_TILE, n_out)
     table, transposed, sums = weights.reshape(n_in + 1, n_out), spare[_TILE:], spare[:_TILE]
@@ -127,7 +134,7 @@ def _forward_pass(sizes, x, scratch):
 
 @noinline
 def _backward_pass(sizes, x, scratch, at, out):
-    """Run the backward pass and add the gradient to `out`. The logits' slopes start at `at`."""
+    """Backpropagate the loss derivatives stored at scratch[at:], and add the gradient to `out`."""
     offset, spare = x.size, scratch[at + _TILE * sizes[sizes.size - 1] :]
     for layer in range(sizes.size - 2, -1, -1):
         n_in, n_out = sizes[layer], sizes[layer + 1]
@@ -140,9 +147,10 @@ def _backward_pass(sizes, x, scratch, at, out):
 
 @noinline
 def _process_samples(values, layout, x, shard, picks, count, scale, out, scratch, is_test):
-    """Process `count` picked samples of a shard; return scale · Σ loss and the number correct.
+    """Return the summed loss times `scale`, and the number of correct predictions, on a batch.
 
-    Unless `is_test`, also add scale · Σ of the loss gradients to `out`.
+    The batch consists of the samples picks[:count] of a shard. Unless `is_test`, the gradient of
+    that loss is added to `out`.
     """
     sizes = layout[HEAD + layout[N_SHARDS] + 2 :]
     targets = values[FEATURES + layout[N_STORED] :]
@@ -170,7 +178,7 @@ def _process_samples(values, layout, x, shard, picks, count, scale, out, scratch
 
 @inlined
 def _gradient(values, indices, layout, x, worker, draw, key, out, scratch, picks):
-    """Gradient kernel: ∇f_worker over the whole shard or a minibatch, one lane at a time."""
+    """Write a stochastic gradient of f_worker at each column of `x` into `out`, one at a time."""
     dim, n_lanes = x.shape
     shard, count = sample_batch(layout, worker, draw, key, picks)
     for lane in range(n_lanes):
@@ -191,7 +199,7 @@ def _gradient(values, indices, layout, x, worker, draw, key, out, scratch, picks
 
 @inlined
 def _evaluate(values, indices, layout, x, metrics, out, scratch, picks):
-    """Evaluation kernel: f, ‖∇f‖², accuracy, test loss and ∇f, one lane at a time."""
+    """Write f, ‖∇f‖², accuracy and test loss of each column of `x` to `metrics`, ∇f to `out`."""
     (dim, n_lanes), n_shards = x.shape, layout[N_SHARDS]
     bounds = layout[HEAD : HEAD + n_shards + 2]
     n_test = bounds[n_shards + 1] - bounds[n_shards]
@@ -317,13 +325,13 @@ class Perceptron(Softmax):
         """A short description of how L was obtained."""
         return "not known"
 
-    def known_constants(self) -> dict[str, Any]:
+    def known_constants(self) -> dict[str, float | np.ndarray]:
         """Return no constants, because the loss is not convex."""
         return {}
 
     @property
     def measure(self) -> str:
-        """The loss, because a network with dead units has a small gradient too."""
+        """The default tuning metric: "loss", since dead units give a small gradient too."""
         return "loss"
 
     def pack(self, dtype: DTypeLike) -> Packed:
@@ -337,7 +345,7 @@ class Perceptron(Softmax):
         return Packed(values.astype(dtype), np.zeros(1, np.int32), layout)
 
     def workspace(self, n_columns: int) -> tuple[int, int]:
-        """Return the sizes of the float and integer scratch buffers for `n_columns` lanes."""
+        """Return the sizes of the kernels' float and integer buffers for `n_columns` models."""
         units = _TILE * (sum(self.sizes) + max(self.sizes[1:]) + 1)
         return 2 * self.dim + units, int(max(self.shards.sizes.max(), self.test_targets.size))
 

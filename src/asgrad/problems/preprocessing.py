@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from collections import defaultdict
 from pathlib import Path
-from typing import Any
+from typing import cast
 
 import numpy as np
 from scipy import sparse
@@ -84,7 +84,7 @@ class Preprocessing:
         self.notes = (*dropped, *self._describe(numbers, table.labels.size))
 
     def __repr__(self) -> str:
-        """Return the notes in one line."""
+        """Return a one-line summary of the preprocessing steps."""
         return f"<Preprocessing: {'; '.join(self.notes)}>"
 
     def transform(self, table: Table | DataFrame | str | Path) -> sparse.csr_matrix:
@@ -99,9 +99,9 @@ class Preprocessing:
         if isinstance(table, Table):
             numbers, texts = self._select(table.columns, table.name)
         else:
-            source: Any = table
-            if not is_frame(source):
-                source = Path(source).expanduser()
+            source = (
+                cast(DataFrame, table) if is_frame(table) else Path(cast(str, table)).expanduser()
+            )
             columns = read_features(source, [*self._numeric, *self._categories])
             numbers, texts = self._select(columns, "the table")
         blocks = [sparse.csr_matrix(self._scaler.transform(numbers))] if self._numeric else []
@@ -110,7 +110,7 @@ class Preprocessing:
         return sparse.csr_matrix(sparse.hstack([*blocks, ones], "csr"))
 
     def describe_test_rows(self, table: Table) -> list[str]:
-        """Return notes on the missing values and unseen categories in the test rows."""
+        """Return messages for the user on missing values and unseen categories in test rows."""
         numbers, texts = self._select(table.columns, table.name)
         notes = []
         if count := int(np.isnan(numbers).sum()):
@@ -127,9 +127,9 @@ class Preprocessing:
             )
         return notes
 
-    def to_dict(self) -> dict[str, list[Any]]:
+    def to_dict(self) -> dict[str, list[str] | list[float]]:
         """Return the feature names, and the median, mean and scale of each numeric feature."""
-        record: dict[str, list[Any]] = {"features": list(self.feature_names)}
+        record: dict[str, list[str] | list[float]] = {"features": list(self.feature_names)}
         if self._numeric:
             imputer, scaler = self._scaler
             fitted = {"median": imputer.statistics_, "mean": scaler.mean_, "scale": scaler.scale_}
@@ -156,7 +156,7 @@ class Preprocessing:
         return np.array(numbers, np.float64).T, np.array(texts, object).T
 
     def _describe(self, numbers: np.ndarray, n_rows: int) -> list[str]:
-        """Return notes on the fitted steps."""
+        """Return messages for the user on the fitted preprocessing steps."""
         notes = []
         if (counts := np.isnan(numbers).sum(axis=0)).any():
             names = [name for name, count in zip(self._numeric, counts, strict=True) if count]
@@ -180,7 +180,7 @@ class Preprocessing:
 
 
 def _choose_role(name: str, values: np.ndarray) -> str:
-    """Return "numeric", "categorical", or the kind of column that is dropped, in the plural."""
+    """Return a column's role: "numeric", "categorical", or why it is dropped ("empty columns")."""
     is_text, present = values.dtype == object, values[~is_missing(values)]
     distinct = set(present) if is_text else np.unique(present)
     if len(distinct) == 0:
@@ -210,7 +210,7 @@ def _as_categories(values: np.ndarray) -> np.ndarray:
 
 
 def _as_numbers(values: np.ndarray, name: str, source: str) -> np.ndarray:
-    """Return a column that is numeric in training as numbers. A few rows may look like text."""
+    """Return a column that was numeric in training as numbers, even if it was read as text."""
     if values.dtype != object:
         return values
     distinct, codes = np.unique(values, return_inverse=True)

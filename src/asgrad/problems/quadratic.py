@@ -11,9 +11,11 @@ import math
 import threading
 from abc import abstractmethod
 from functools import cache, cached_property
-from typing import Any, ClassVar
+from pathlib import Path
+from typing import ClassVar
 
 import numpy as np
+from numpy.typing import ArrayLike, DTypeLike
 from scipy.linalg import solveh_banded
 from threadpoolctl import ThreadpoolController
 
@@ -43,14 +45,14 @@ _N_WORKERS, _DIM, _N_B = 0, 1, 2
 _NOISE, _MATRIX = 0, 1
 # Noise is generated for this many coordinates at a time, so that it stays in the L1 cache.
 _TILE = 1024
-# A single lane prefetches this many coordinates of the model while their noise is generated.
+# With a single model, this many coordinates are prefetched while their noise is generated.
 _LANE_TILE = 192
 # The number of BLAS threads is global, so only one thread at a time may change and restore it.
 _BLAS_LOCK = threading.Lock()
 
 
 @cache
-def _blas() -> ThreadpoolController:
+def _get_blas_controller() -> ThreadpoolController:
     """Return the controller of the BLAS libraries; finding them takes milliseconds."""
     return ThreadpoolController().select(user_api="blas")
 
@@ -73,7 +75,7 @@ def _set_noise(deviation, stream, first, count, noise):
 
 @inlined
 def _add_offset_and_noise(b, deviation, stream, first, count, out, noise):
-    """out ← (out − b) + N(0, deviation²) on `count` coordinates, with the same noise per lane."""
+    """Set out ← (out − b) + N(0, deviation²) on `count` rows, with equal noise in all columns."""
     n_lanes, flat = out.shape[1], flattened(out)
     _set_noise(deviation, stream, first, count, noise)
     if n_lanes == 1:  # contiguous, so LLVM vectorizes over the coordinates
@@ -92,7 +94,7 @@ def _tridiagonal_product(matrix, first, count, x, out):
 
     The dimension must be at least 2.
     """
-    dim, n_lanes = x.shape  # in the flat array, adjacent coordinates are n_lanes offsets
+    dim, n_lanes = x.shape  # in the flat array, adjacent coordinates are n_lanes apart
     diagonal, off_diagonal = matrix[0], matrix[1]
     flat, result = flattened(x), flattened(out)
     if first == 0:
@@ -107,33 +109,34 @@ def _tridiagonal_product(matrix, first, count, x, out):
 
 @inlined
 def _tridiagonal_lane(values, b, deviation, first, end, x, out, noise):
-    """Fuse `_tridiagonal_product` and `_add_offset_and_noise` for one lane; x and out are flat.
+    """Write coordinates first, ..., end − 1 of A x − b + noise into `out`, for a single model.
 
-    The vector b starts at values[b]. If `noise` is None a zero is still added, so that signed zeros
-    match the unfused version.
+    This fuses `_tridiagonal_product` and `_add_offset_and_noise`; x and out are flat. The vector b
+    starts at values[b]. If `noise` is None a zero is still added, so that signed zeros match the
+    unfused version.
     """
     last, diagonal, off_diagonal = x.size - 1, values[_MATRIX], values[_MATRIX + 1]
     if first == 0:
         product = diagonal * x[0] + off_diagonal * x[1]
-        out[0] = _plus_noise(product - values[b], deviation, noise, 0)
+        out[0] = _add_noise(product - values[b], deviation, noise, 0)
     # Explicit vectors avoid LLVM's aliasing checks, which would be repeated for every short tile.
     start, stop = max(first, 1), min(end, last)
     while start + SIMD_WIDTH <= stop:
         neighbors = add(load(x, start - 1), load(x, start + 1))
         products = add_product(multiply(diagonal, load(x, start)), off_diagonal, neighbors)
         slopes = subtract(products, load(values, b + start))
-        store(out, start, _plus_noise(slopes, deviation, noise, start - first))
+        store(out, start, _add_noise(slopes, deviation, noise, start - first))
         start += SIMD_WIDTH
     for i in range(start, stop):
         product = diagonal * x[i] + off_diagonal * (x[i - 1] + x[i + 1])
-        out[i] = _plus_noise(product - values[b + i], deviation, noise, i - first)
+        out[i] = _add_noise(product - values[b + i], deviation, noise, i - first)
     if end > last:
         product = diagonal * x[last] + off_diagonal * x[last - 1]
-        out[last] = _plus_noise(product - values[b + last], deviation, noise, last - first)
+        out[last] = _add_noise(product - values[b + last], deviation, noise, last - first)
 
 
 @inlined
-def _plus_noise(slope, deviation, noise, i):
+def _add_noise(slope, deviation, noise, i):
     """Return slope + deviation · noise[i] for a scalar or SIMD vector.
 
     If `noise` is None, add `deviation`, which is then zero.
@@ -145,7 +148,7 @@ def _plus_noise(slope, deviation, noise, i):
 
 @inlined
 def _dense_product(matrix, x, out):
-    """out = A x for a symmetric A, stored row by row."""
+    """Set out = A x for a symmetric matrix A that is stored row by row."""
     dim, n_lanes = x.shape
     set_zero(out)
     for j in range(dim):
@@ -173,15 +176,18 @@ def _evaluate(b, x, metrics, out):
 
 
 @inlined
-def _offset_of_b(layout, size, worker):
-    """Return the offset of b_worker after `size` matrix entries. Worker n gives the mean."""
+def _locate_b(layout, size, worker):
+    """Return the position of b_worker in the packed values, where A takes `size` entries.
+
+    The index `worker` = n_workers selects the mean of all vectors b.
+    """
     return _MATRIX + size + (worker if layout[_N_B] > 1 else 0) * layout[_DIM]
 
 
 @inlined
 def _tridiagonal_gradient(values, indices, layout, x, worker, draw, key, out, scratch, picks):
-    """Gradient kernel: A x − b_worker + noise."""
-    b, deviation = _offset_of_b(layout, 2, worker), values[_NOISE]
+    """Write the gradient A x − b_worker + noise of the tridiagonal quadratic into `out`."""
+    b, deviation = _locate_b(layout, 2, worker), values[_NOISE]
     if draw == WHOLE:
         deviation -= deviation  # a zero of the same type
     if x.shape[1] == 1 and not deviation > 0:
@@ -192,7 +198,7 @@ def _tridiagonal_gradient(values, indices, layout, x, worker, draw, key, out, sc
 
 @noinline
 def _tridiagonal_tiles(values, b, deviation, stream, x, out, scratch):
-    """Compute the gradient with noise or for several lanes, in tiles that fit in the cache."""
+    """Compute the tridiagonal gradient with noise or for several models, in cache-sized blocks."""
     noise, dim = scratch.view(np.float32), x.shape[0]
     tile = _LANE_TILE if x.shape[1] == 1 else _TILE
     for first in range(0, dim, tile):
@@ -210,16 +216,16 @@ def _tridiagonal_tiles(values, b, deviation, stream, x, out, scratch):
 
 @inlined
 def _tridiagonal_evaluate(values, indices, layout, x, metrics, out, scratch, picks):
-    """Evaluation kernel: f, ‖∇f‖² and ∇f. Accuracy and test loss are NaN."""
+    """Write f and ‖∇f‖² of the tridiagonal quadratic to `metrics`, and ∇f to `out`."""
     _tridiagonal_product(values[_MATRIX:], 0, x.shape[0], x, out)
-    _evaluate(values[_offset_of_b(layout, 2, layout[_N_WORKERS]) :], x, metrics, out)
+    _evaluate(values[_locate_b(layout, 2, layout[_N_WORKERS]) :], x, metrics, out)
 
 
 @inlined
 def _dense_gradient(values, indices, layout, x, worker, draw, key, out, scratch, picks):
-    """Gradient kernel: A x − b_worker + noise."""
+    """Write the gradient A x − b_worker + noise of the dense quadratic into `out`."""
     _dense_product(values[_MATRIX:], x, out)
-    b = values[_offset_of_b(layout, x.shape[0] * x.shape[0], worker) :]
+    b = values[_locate_b(layout, x.shape[0] * x.shape[0], worker) :]
     deviation = values[_NOISE]
     if draw == WHOLE:
         deviation -= deviation  # a zero of the same type
@@ -230,9 +236,9 @@ def _dense_gradient(values, indices, layout, x, worker, draw, key, out, scratch,
 
 @inlined
 def _dense_evaluate(values, indices, layout, x, metrics, out, scratch, picks):
-    """Evaluation kernel: f, ‖∇f‖² and ∇f. Accuracy and test loss are NaN."""
+    """Write f and ‖∇f‖² of the dense quadratic to `metrics`, and ∇f to `out`."""
     _dense_product(values[_MATRIX:], x, out)
-    start = _offset_of_b(layout, x.shape[0] * x.shape[0], layout[_N_WORKERS])
+    start = _locate_b(layout, x.shape[0] * x.shape[0], layout[_N_WORKERS])
     _evaluate(values[start:], x, metrics, out)
 
 
@@ -249,11 +255,11 @@ class _Quadratic(CompiledProblem):
             return super().__repr__()
         return f"<{type(self).__name__}: {self.label}, noise {self.noise:g}>"
 
-    def parts(self) -> dict[str, Any]:
-        """Return the settings that are named in the error if they change between runs."""
+    def parts(self) -> dict[str, object]:
+        """Return the settings that a resumed run must share with the original one."""
         return {"noise": self.noise}
 
-    def pack(self, dtype: Any) -> Packed:
+    def pack(self, dtype: DTypeLike) -> Packed:
         """Return the data that the kernels read, with floats of type `dtype`."""
         vectors = self.vectors
         if vectors.shape[0] > 1:
@@ -263,18 +269,22 @@ class _Quadratic(CompiledProblem):
         return Packed(values.astype(dtype), np.zeros(1, np.int32), layout)
 
     def workspace(self, n_columns: int) -> tuple[int, int]:
-        """Return the sizes of the float and integer scratch buffers for `n_columns` lanes."""
+        """Return the sizes of the kernels' float and integer buffers for `n_columns` models."""
         return _TILE, 1
 
-    def known_constants(self) -> dict[str, Any]:
-        """Return σ² = d noise², ζ_i² = ‖b_i − b‖², μ and, if A is invertible, x* and f*."""
+    def known_constants(self) -> dict[str, float | np.ndarray]:
+        """Return the theorem constants that are known in closed form.
+
+        These are the noise variance σ², the heterogeneities ζ_i² = ‖b_i − b‖², the strong convexity
+        μ and, if A is invertible, the minimizer x* and the minimum f*.
+        """
         mean = self.vectors.mean(axis=0)
         # the mean of equal vectors may round differently
         same = (self.vectors == self.vectors[0]).all()
         distances = 0.0 if same else np.square(self.vectors - mean).sum(axis=1)
         distances = np.broadcast_to(distances, self.n_workers)
         variance = self.dim * self.noise**2
-        constants = {
+        constants: dict[str, float | np.ndarray] = {
             "variance": variance,
             "variances": np.full(self.n_workers, variance),
             "heterogeneity": distances.max(),
@@ -337,7 +347,7 @@ class Tridiagonal(_Quadratic):
         *,
         n_workers: int = 10,
         noise: float = 0.0,
-        x0: Any = None,
+        x0: ArrayLike | Path | None = None,
         seed: int = 0,
     ):
         self.dim = check_integer("Tridiagonal", "dim", dim, minimum=2)
@@ -403,12 +413,12 @@ class Quadratic(_Quadratic):
 
     def __init__(
         self,
-        spectrum: Any,
+        spectrum: ArrayLike,
         *,
         n_workers: int = 10,
         heterogeneity: float = 0.0,
         noise: float = 0.0,
-        x0: Any = None,
+        x0: ArrayLike | Path | None = None,
         seed: int = 0,
     ):
         try:
@@ -436,7 +446,7 @@ class Quadratic(_Quadratic):
         )
         rng = generator(stream_key(seed, Purpose.DATA))
         # The order of summation in BLAS, and so the rounding, depends on its number of threads.
-        with _BLAS_LOCK, _blas().limit(limits=1):
+        with _BLAS_LOCK, _get_blas_controller().limit(limits=1):
             self.matrix = _random_matrix(eigenvalues, rng)
         self._seed = seed
         offsets = rng.normal(size=(self.n_workers, self.dim))
@@ -458,7 +468,10 @@ class Quadratic(_Quadratic):
         return Kernels(_dense_gradient, _dense_evaluate)
 
     def _pack_as_released(self) -> Packed:
-        """Return the data as releases up to 5490280c built them, with all BLAS threads."""
+        """Return the packed data as releases up to 5490280c built it, with all BLAS threads.
+
+        Its rounding differs, so its hash is needed to verify and resume the runs of those releases.
+        """
         released = copy.copy(self)
         with _BLAS_LOCK:
             rng = generator(stream_key(self._seed, Purpose.DATA))

@@ -5,10 +5,10 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import NamedTuple, TypeAlias
 
 import numpy as np
-from numpy.typing import DTypeLike
+from numpy.typing import ArrayLike, DTypeLike
 
 from asgrad._utils.files import read_arrays, write_arrays
 from asgrad._utils.limits import check_worker_count
@@ -28,9 +28,12 @@ DELTAS, START, LAST = "deltas", "start.safetensors", "arrays.safetensors"
 _BUFFER_SUFFIX = "-beside"
 _METRICS = ("loss", "accuracy", "test_loss")
 
+Evaluate: TypeAlias = Callable[[int, dict[str, np.ndarray]], object]
+"""A user's function evaluate(step, arrays) that returns the metrics of a model; see `Remote`."""
+
 
 class _TensorSpec(NamedTuple):
-    """One array of a model."""
+    """The name, shape and dtype of one array of a model, and its position in the flat vector x."""
 
     name: str
     shape: tuple[int, ...]
@@ -86,9 +89,9 @@ class Remote(Problem):
 
     def __init__(
         self,
-        arrays: Mapping[str, Any] | Sequence[Any],
+        arrays: Mapping[str, ArrayLike] | Sequence[ArrayLike],
         n_workers: int,
-        evaluate: Callable[[int, dict[str, np.ndarray]], Any] | None = None,
+        evaluate: Evaluate | None = None,
         *,
         deltas: str | Path | None = None,
         beside: Collection[str] = (),
@@ -98,17 +101,15 @@ class Remote(Problem):
         initial = {name: _check_array(name, array) for name, array in _as_dict(arrays).items()}
         for name in beside:
             check_choice("array", name, list(initial))
-        beside = [name for name in initial if name in beside or np.isinf(initial[name]).any()]
+        buffers = [name for name in initial if name in beside or np.isinf(initial[name]).any()]
         tensors, self.dim = [], 0
         for name, array in initial.items():
-            size = 0 if name in beside else array.size
+            size = 0 if name in buffers else array.size
             tensors.append(_TensorSpec(name, array.shape, array.dtype, self.dim, self.dim + size))
             self.dim += size
-        self.tensors, trained = (
-            tuple(tensors),
-            {n: a for n, a in initial.items() if n not in beside},
-        )
-        self.beside = {name: initial[name].copy() for name in beside}
+        self.tensors = tuple(tensors)
+        self.beside = {name: initial[name].copy() for name in buffers}
+        trained = {name: array for name, array in initial.items() if name not in buffers}
         if self.dim == 0:
             raise AsgradError(
                 "Remote: arrays must hold at least one number to train, got none. Buffers and "
@@ -122,18 +123,14 @@ class Remote(Problem):
         self.said_nan = False
         """Whether the last evaluation returned a NaN loss, as opposed to no loss."""
         self.deltas = None if deltas is None else Deltas(deltas)
-        """The recorded deltas, if the run is being replayed."""
+        """The workers' recorded updates, if the run is being replayed."""
 
     def _keep_x0(self, initial: Mapping[str, np.ndarray]) -> None:
         """Store the initial model. The checkpoints of Flower runs hold its hash in float64."""
         self._x0 = self.flat(initial, np.float64)
 
     @classmethod
-    def of_run(
-        cls,
-        folder: str | Path,
-        evaluate: Callable[[int, dict[str, np.ndarray]], Any] | None = None,
-    ) -> Remote:
+    def of_run(cls, folder: str | Path, evaluate: Evaluate | None = None) -> Remote:
         """Return the problem of a saved `ag.Flower` run, for replaying it.
 
         Buffers have the values that they had at the end of the run.
@@ -152,15 +149,15 @@ class Remote(Problem):
         """
         folder = Path(folder).expanduser()
         n_workers = Trace.load(folder / "trace").n_workers
-        arrays, beside = read_start(folder)
-        problem = cls(arrays, n_workers, evaluate, deltas=folder / DELTAS, beside=beside)
-        if beside:
-            last = read_arrays(folder / LAST)
-            problem.beside = {name: last[name] for name in beside}
+        arrays, buffers = read_start(folder)
+        problem = cls(arrays, n_workers, evaluate, deltas=folder / DELTAS, beside=buffers)
+        if buffers:
+            final = read_arrays(folder / LAST)
+            problem.beside = {name: final[name] for name in buffers}
         return problem
 
     def write_start(self, folder: Path) -> None:
-        """Write the initial model to `folder`, in the format that `read_start` reads."""
+        """Write the initial model and the names of its buffers to the run folder `folder`."""
         write_start(folder, self.arrays(self._x0), self.beside)
 
     @property
@@ -173,21 +170,21 @@ class Remote(Problem):
         """Whether an `evaluate` function was given."""
         return self._evaluate is not None
 
-    def parts(self) -> dict[str, Any]:
+    def parts(self) -> dict[str, object]:
         """Return the names, dtypes and shapes of the arrays. Remote data cannot be compared."""
         return {"arrays": ", ".join(f"{t.name}: {t.dtype}{list(t.shape)}" for t in self.tensors)}
 
     def arrays(self, x: np.ndarray) -> dict[str, np.ndarray]:
         """Return a model of shape (dim,) as named arrays, which are views of `x` where possible."""
-        arrays, beside = {}, self.beside
+        arrays, buffers = {}, self.beside
         for name, shape, dtype, begin, end in self.tensors:
-            values = beside[name].copy() if name in beside else x[begin:end]
-            if dtype.kind != "f" and name not in beside:
+            values = buffers[name].copy() if name in buffers else x[begin:end]
+            if dtype.kind != "f" and name not in buffers:
                 values = np.clip(np.rint(values, dtype=np.float64), *_exact_range(dtype))
             arrays[name] = values.astype(dtype, copy=False).reshape(shape)
         return arrays
 
-    def flat(self, arrays: Mapping[str, Any], dtype: DTypeLike) -> np.ndarray:
+    def flat(self, arrays: Mapping[str, ArrayLike], dtype: DTypeLike) -> np.ndarray:
         """Flatten the named `arrays` into a new vector of shape (dim,) and type `dtype`.
 
         Raises
@@ -200,11 +197,12 @@ class Remote(Problem):
             x[tensor.begin : tensor.end] = numbers
         return x
 
-    def moved(self, x: np.ndarray, arrays: Mapping[str, Any]) -> np.ndarray:
-        """Return the delta x − flat(arrays) as a new vector of shape (dim,).
+    def moved(self, x: np.ndarray, arrays: Mapping[str, ArrayLike]) -> np.ndarray:
+        """Return a worker's update: the model `x` that it read minus the `arrays` that it returned.
 
-        `x` is first rounded to the dtypes in which it was sent. Otherwise a client that changes
-        nothing would undo the small updates that these dtypes cannot represent yet.
+        The result is a new vector of shape (dim,). `x` is first rounded to the dtypes in which it
+        was sent. Otherwise a client that changes nothing would undo the small updates that these
+        dtypes cannot represent yet.
 
         Raises
         ------
@@ -217,7 +215,7 @@ class Remote(Problem):
             np.subtract(read, numbers, out=delta[tensor.begin : tensor.end], casting="same_kind")
         return delta
 
-    def mix(self, arrays: Mapping[str, Any], share: float) -> None:
+    def mix(self, arrays: Mapping[str, np.ndarray], share: float) -> None:
         """Move the float buffers toward their values in `arrays` by the fraction `share`.
 
         An infinite entry takes the new value directly. A buffer is left unchanged if another entry
@@ -234,7 +232,9 @@ class Remote(Problem):
                     mixed[name] = new
         self.beside = mixed
 
-    def _iter_tensors(self, arrays: Mapping[str, Any]) -> Iterator[tuple[_TensorSpec, np.ndarray]]:
+    def _iter_tensors(
+        self, arrays: Mapping[str, ArrayLike]
+    ) -> Iterator[tuple[_TensorSpec, np.ndarray]]:
         """Validate `arrays` against the model, and yield each tensor of x with its flat values."""
         names = [tensor.name for tensor in self.tensors]
         if arrays.keys() != set(names):
@@ -254,7 +254,9 @@ class Remote(Problem):
     def gradient(
         self, x: np.ndarray, worker: int, draw: int = 0, rng: np.random.Generator | None = None
     ) -> np.ndarray:
-        """Return the delta that the worker returned for this draw in the recorded run.
+        """Return the update that `worker` sent as its gradient number `draw` in the recorded run.
+
+        `x` is the model that the job read, and `rng` is ignored.
 
         Raises
         ------
@@ -302,11 +304,8 @@ class Remote(Problem):
         self.said_nan = "loss" in result and math.isnan(loss)
         return loss, math.nan, accuracy, test_loss
 
-    def _evaluate_columns(
-        self, values: Any, indices: Any, layout: Any, x: Any, metrics: Any, out: Any, scratch: Any,
-        picks: Any,
-    ) -> None:  # fmt: skip
-        """Evaluation kernel that calls `evaluate` once per column."""
+    def _evaluate_models(self, x: np.ndarray, metrics: np.ndarray, out: np.ndarray) -> None:
+        """Write the metrics that the user's `evaluate` reports for each column of `x`."""
         for column in range(x.shape[1]):
             metrics[:, column] = self.measured(x[:, column].copy())
 
@@ -356,7 +355,7 @@ def _exact_range(dtype: np.dtype) -> tuple[int, int]:
     return max(np.iinfo(dtype).min, -(2**53)), min(np.iinfo(dtype).max, 2**53)
 
 
-def _as_dict(arrays: Any) -> dict[str, Any]:
+def _as_dict(arrays: object) -> dict[str, ArrayLike]:
     """Return the arrays as a dict. The items of a list are named "0", "1", ..."""
     if isinstance(arrays, Mapping):
         return dict(arrays)
@@ -368,7 +367,7 @@ def _as_dict(arrays: Any) -> dict[str, Any]:
     )
 
 
-def _check_array(name: str, array: Any) -> np.ndarray:
+def _check_array(name: str, array: ArrayLike) -> np.ndarray:
     """Return `array` as a NumPy array after checking that it is real and has no NaN."""
     values = np.asarray(array)
     if values.dtype.kind not in "fiub":

@@ -1,8 +1,10 @@
 # mypy: allow-untyped-defs
-"""Packed data layout and minibatch sampling for the compiled problems.
+"""Minibatch sampling for the compiled problems, and the layout of their packed data.
 
-`picks` is an integer buffer that holds 0, 1, 2, ... between calls. A kernel moves the indices of
-its batch to the front with `sample_batch` and must call `restore_picks` before it returns.
+A draw is the index of a gradient among its worker's gradients, and determines the minibatch.
+`picks` is a buffer of sample indices that holds 0, 1, 2, ... between calls. A kernel moves the
+indices of its batch to the front with `sample_batch` and must call `restore_picks` before it
+returns.
 """
 
 from __future__ import annotations
@@ -35,7 +37,7 @@ def _pick(stream, i, size):
 
 @inlined
 def _swap_in(stream, picks, size, count):
-    """Move `count` of the first `size` picks to the front, uniformly without replacement."""
+    """Move `count` of the indices picks[:size] to the front, uniformly without replacement."""
     for i in range(count):
         j = _pick(stream, i, size)
         picks[i], picks[j] = picks[j], picks[i]
@@ -43,7 +45,7 @@ def _swap_in(stream, picks, size, count):
 
 @inlined
 def _swap_back(stream, picks, size, count):
-    """Undo `_swap_in`."""
+    """Undo the swaps that `_swap_in` made in the index buffer `picks` with the same arguments."""
     for i in range(count - 1, -1, -1):
         j = _pick(stream, i, size)
         picks[i], picks[j] = picks[j], picks[i]
@@ -87,7 +89,7 @@ def _pair(index, side):
 
 @inlined
 def _feistel_round(pair, round_index, side, stream):
-    """Return the pair after one Feistel round."""
+    """Apply one round of the Feistel network that permutes pairs of integers below `side`."""
     left, right = pair
     bits = mix(stream, _FEISTEL_ROUNDS * right + round_index) >> np.uint64(32)
     left += np.int64((bits * np.uint64(side)) >> np.uint64(32))
@@ -96,10 +98,11 @@ def _feistel_round(pair, round_index, side, stream):
 
 @inlined
 def _four_reshuffled_rows(key, worker, size, position):
-    """Return `_reshuffled_row` of four consecutive positions, for a block size of 1.
+    """Return the rows at four consecutive positions of a worker's random reshuffling order.
 
-    An entry is -1 if it needs cycle walking or lies in the next epoch. Each round depends on the
-    previous one, so interleaving four positions costs no more than computing one.
+    This is `_reshuffled_row` for a block size of 1. An entry is -1 if it needs cycle walking or
+    lies in the next epoch. Each round depends on the previous one, so interleaving four positions
+    costs no more than computing one.
     """
     epoch = position // size
     side = np.int64(np.ceil(np.sqrt(size)))
@@ -127,14 +130,14 @@ def _four_reshuffled_rows(key, worker, size, position):
 
 @inlined
 def _row_if_in_range(pair, side, size, position):
-    """Return the row that a pair encodes, or -1 if the row or the position is out of range."""
+    """Return the row whose digits in base `side` are `pair`; -1 if row or position >= size."""
     row = pair[0] * side + pair[1]
     return row if row < size and position < size else -1
 
 
 @inlined
 def sample_batch(layout, worker, draw, key, picks):
-    """Move the rows of a minibatch to the front of `picks`; return the shard and the batch size.
+    """Move a minibatch's sample indices to the front of `picks`; return its shard and its size.
 
     The batch is sampled without replacement, is the next one in the reshuffling order, or is the
     worker's entire shard.
@@ -152,7 +155,7 @@ def sample_batch(layout, worker, draw, key, picks):
 
 @inlined
 def restore_picks(layout, worker, draw, key, picks, shard, count):
-    """Undo `sample_batch`, so that `picks` is 0, 1, 2, ... again."""
+    """Undo `sample_batch`, so that the index buffer `picks` holds 0, 1, 2, ... again."""
     size = layout[HEAD + shard + 1] - layout[HEAD + shard]
     if count < size and layout[SHUFFLE_BLOCK] > 0:
         for i in range(count):
@@ -175,7 +178,7 @@ def _single_row(layout, worker, draw, key):
 
 @inlined
 def _continues_block(layout, worker, draw, block_size):
-    """Return True if the row of `draw` is in the same block as that of the previous draw."""
+    """Return True if gradient `draw` uses the same block of shuffled rows as the one before it."""
     shard = min(worker, layout[N_SHARDS] - 1)
     size = layout[HEAD + shard + 1] - layout[HEAD + shard]
     return (draw - draw // size * size) % block_size > 0
@@ -183,7 +186,7 @@ def _continues_block(layout, worker, draw, block_size):
 
 @inlined
 def _cache_four_rows(layout, worker, draw, key, cache):
-    """Return the row of `draw`, and cache the rows of the next three draws where possible."""
+    """Return the data row of a worker's gradient `draw`, and cache up to three following ones."""
     shard = min(worker, layout[N_SHARDS] - 1)
     first, size = layout[HEAD + shard], layout[HEAD + shard + 1] - layout[HEAD + shard]
     rows = _four_reshuffled_rows(key, worker, size, draw)
@@ -197,11 +200,8 @@ def _cache_four_rows(layout, worker, draw, key, cache):
 @inlined
 def cached_row(layout, worker, draw, key, cache):
     """Return the row of a one-sample batch, memoized in `cache` as pairs (draw + 1, row)."""
-    slot, previous, block_size = (
-        2 * (draw % _CACHE_SIZE),
-        2 * ((draw - 1) % _CACHE_SIZE),
-        layout[SHUFFLE_BLOCK],
-    )
+    slot, previous = 2 * (draw % _CACHE_SIZE), 2 * ((draw - 1) % _CACHE_SIZE)
+    block_size = layout[SHUFFLE_BLOCK]
     if cache[slot] != draw + 1:
         if (
             block_size > 1
@@ -219,7 +219,7 @@ def cached_row(layout, worker, draw, key, cache):
 
 @inlined
 def prefetch_rows(values, indices, layout, starts, worker, draw, key, cache):
-    """Prefetch the rows of upcoming draws: a cache miss costs more than processing a row."""
+    """Prefetch the samples of a worker's next gradients: a cache miss costs more than a sample."""
     prefetch(starts, cached_row(layout, worker, draw + 2 * _PREFETCH_DISTANCE, key, cache))
     row = cached_row(layout, worker, draw + _PREFETCH_DISTANCE, key, cache)
     begin, end = starts[row], starts[row + 1]

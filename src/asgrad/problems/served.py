@@ -1,44 +1,38 @@
-"""The model of a run in which workers keep their own training loops."""
+"""The server's model in a run of `asgrad serve`, whose workers are users' training loops."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from pathlib import Path
-from typing import Any
 
 import numpy as np
 
-from asgrad.problems.remote import Remote, read_start
+from asgrad.problems.remote import Evaluate, Remote, read_start
 
 
 class Served(Remote):
-    """A `Remote` problem whose initial model stays on disk, and whose deltas are stored encoded.
+    """The `Remote` problem of `asgrad serve`, which reads its initial model from disk on demand.
 
     Parameters
     ----------
     folder : Path
         The run folder with the initial model.
     n_workers : int >= 1
-        Number of worker slots.
+        Maximum number of workers that can take part at the same time.
     evaluate : callable, optional
         See `Remote`.
     """
 
     holds_updates = True
-    """A delta is the final result of a job: a replay must not repeat or encode it."""
+    """Recorded updates already include local steps and compression, so a replay skips both."""
 
-    def __init__(
-        self,
-        folder: Path,
-        n_workers: int,
-        evaluate: Callable[[int, dict[str, np.ndarray]], Any] | None = None,
-    ):
+    def __init__(self, folder: Path, n_workers: int, evaluate: Evaluate | None = None):
         arrays, buffers = read_start(folder)
         super().__init__(arrays, n_workers, evaluate, beside=buffers)
         self._folder = folder
 
     def _keep_x0(self, initial: Mapping[str, np.ndarray]) -> None:
-        """Keep nothing, because a model may take gigabytes."""
+        """Do not hold the initial model in memory, because it may take gigabytes."""
 
     @property
     def x0(self) -> np.ndarray:

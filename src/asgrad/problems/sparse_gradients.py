@@ -39,7 +39,7 @@ def sparse_gradient(values, indices, layout, x, worker, draw, key, touched, out,
     n_shards, n_outputs = layout[N_SHARDS], layout[N_OUTPUTS]
     starts = layout[HEAD + n_shards + 2 :]
     targets = values[FEATURES + layout[N_STORED] :]
-    row_cache, picks = touched[4:PICKS_OFFSET], touched[3:4]  # a single pick: 0
+    row_cache, picks = touched[4:PICKS_OFFSET], touched[3:4]  # `picks` is the one-element batch [0]
     prefetch_rows(values, indices, layout, starts, worker, draw, key, row_cache)
     row = cached_row(layout, worker, draw, key, row_cache)
     begin, end = starts[row], starts[row + 1]
@@ -136,5 +136,8 @@ def _gather_nonzero(indices, starts, rows, sums, n_outputs, listed, out):
 
 @jitable
 def n_sums(dim):
-    """Return the scratch size of the sums in `sparse_batch`, padded to a multiple of 8 bytes."""
+    """Return the scratch entries that `sparse_batch` needs for a gradient of dimension `dim`.
+
+    The number is even, so that float32 entries fill a multiple of 8 bytes.
+    """
     return dim + dim % 2

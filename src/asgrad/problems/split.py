@@ -5,7 +5,6 @@ from __future__ import annotations
 import warnings
 from dataclasses import dataclass, replace
 from numbers import Real
-from typing import Any
 
 import numpy as np
 from numpy.typing import ArrayLike
@@ -27,7 +26,7 @@ from asgrad.problems.data import Dataset
 SPLITS = ("contiguous", "dirichlet", "label", "shared", "shuffled")
 
 BY_OWNER = "owner"
-"""The split that makes each of a dataset's own owners a worker."""
+"""The split that makes each data owner that the dataset names, such as a hospital, a worker."""
 
 _N_QUANTILES = 10
 
@@ -77,7 +76,7 @@ class Shards:
         return Shards(rows, size * np.arange(self.bounds.size))
 
     def dropped_row_notes(self, n_rows: int) -> list[str]:
-        """Return a note on how many of the `n_rows` samples are in no shard, if any."""
+        """Return a message on how many of the `n_rows` samples are in no shard; [] if none."""
         n_left = n_rows - self.order.size
         size = self.sizes[0]
         text = f"{n_left} of {n_rows} samples are dropped to get equal shards of {size} samples"
@@ -153,7 +152,7 @@ def split(
 
 
 def resolve_split(data: Dataset, how: str | ArrayLike) -> str | ArrayLike:
-    """Return the owners of `data` if the split `how` selects them, otherwise `how`."""
+    """Return `data.owners` if the split `how` means one worker per data owner, otherwise `how`."""
     if isinstance(how, _DefaultSplit):
         return str(how) if data.owners is None else data.owners
     if not (isinstance(how, str) and how == BY_OWNER):
@@ -172,7 +171,7 @@ def normalize_split(name: str) -> str:
 
 
 def parse_owners(owners: ArrayLike, n_rows: int | None = None) -> np.ndarray:
-    """Return the owner of each sample as an array of numbers or strings.
+    """Return the owner of each sample (the party that holds it) as an array of numbers or strings.
 
     Parameters
     ----------
@@ -204,12 +203,12 @@ def parse_owners(owners: ArrayLike, n_rows: int | None = None) -> np.ndarray:
     )
 
 
-def default_n_workers(how: Any) -> int:
-    """Return the default number of workers: 10, or the number of distinct owners."""
+def default_n_workers(how: str | ArrayLike) -> int:
+    """Return the default number of workers: 10 for a named split, else one per data owner."""
     return 10 if isinstance(how, str) else int(np.unique(parse_owners(how)).size)
 
 
-def _check_owner_types(owners: list[Any]) -> list[Any]:
+def _check_owner_types(owners: list[object]) -> list[object]:
     """Return `owners` after checking that each is a number or a string."""
     for row, owner in enumerate(owners):
         if not (isinstance(owner, str | bytes) or (isinstance(owner, Real) and owner == owner)):
@@ -238,11 +237,11 @@ def warn_of_small_shards(caller: str, sizes: np.ndarray, batch: int) -> None:
         )
 
 
-def _split_by_owner(owners: Any, n_workers: int, n_rows: int) -> Shards:
-    """Return the shards defined by an array of owners."""
+def _split_by_owner(owners: ArrayLike, n_workers: int, n_rows: int) -> Shards:
+    """Return one shard for each distinct value in `owners`, which has one entry per sample."""
     array = parse_owners(owners, n_rows)
     names, owner = np.unique(array, return_inverse=True)
-    # numeric order, as in tables of worker times
+    # Sort digit strings numerically, as tables of worker times do.
     if names.dtype.kind == "U" and all(name.isdecimal() for name in names):
         order = sorted(range(names.size), key=lambda i: int(names[i]))
         names, owner = names[order], np.argsort(order)[owner]

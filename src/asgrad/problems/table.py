@@ -6,7 +6,7 @@ from collections import Counter
 from dataclasses import dataclass, replace
 from functools import cached_property
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Protocol
+from typing import TYPE_CHECKING, Protocol
 
 import numpy as np
 
@@ -30,7 +30,7 @@ class DataFrame(Protocol):
     """A data frame of pandas or Polars, or an Arrow table."""
 
     @property
-    def columns(self) -> Any:
+    def columns(self) -> object:
         """The columns or their names."""
 
     @property
@@ -172,7 +172,7 @@ def _find_column(where: str, name: str, header: list[str]) -> int:
 
 
 class _ColumnParser:
-    """Converts the Arrow columns of one table, and collects notes on its choices."""
+    """Converts a table's Arrow columns to numbers or text, and records its choices for the user."""
 
     def __init__(self, where: str, raw: RawTable):
         self._where, self._raw, self.notes = where, raw, list[str]()
@@ -206,7 +206,7 @@ class _ColumnParser:
         return self._check_finite(name, numbers[codes])
 
     def parse_owners(self, index: int) -> np.ndarray:
-        """Return a column as names, spelled as in a table of worker times."""
+        """Return the column of data owners as names, normalized like those in a table of times."""
         return self._to_categories(self._raw.header[index], *self._encode(index), fold_case=True)
 
     def _encode(self, index: int) -> tuple[list[str], np.ndarray]:

@@ -35,7 +35,7 @@ class RawTable(NamedTuple):
     notes: tuple[str, ...] = ()
 
 
-def read_columns(source: Any, required: Sequence[str]) -> RawTable:
+def read_columns(source: object, required: Sequence[str]) -> RawTable:
     """Read a CSV file, a Parquet file or a data frame.
 
     Parameters
@@ -75,8 +75,8 @@ def _read_csv(path: Path, required: Sequence[str]) -> RawTable:
     wanted = set(map(name_key, required))
 
     def score(cells: list[str]) -> int:
-        found = wanted.intersection(map(name_key, cells)) if sum(map(bool, cells)) > 1 else ()
-        return bool(found) + (len(found) == len(wanted) > 0)
+        matches = wanted.intersection(map(name_key, cells)) if sum(map(bool, cells)) > 1 else ()
+        return bool(matches) + (len(matches) == len(wanted) > 0)
 
     file = CsvFile("data", path, score)
     header = file.header
@@ -154,7 +154,7 @@ def _convert_series(series: Any) -> pa.Array:
 
 
 def _find_flat(schema: pa.Schema) -> tuple[list[int], tuple[str, ...]]:
-    """Return the indices of the columns with one number or text per row, and a note on the rest."""
+    """Return the indices of the columns of numbers or text, and a message naming the others."""
     tests = (pa.types.is_nested, pa.types.is_binary, pa.types.is_large_binary)
     flat = [i for i, field in enumerate(schema) if not any(test(field.type) for test in tests)]
     others = [schema.names[i] for i in sorted(set(range(len(schema))).difference(flat))]

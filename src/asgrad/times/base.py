@@ -68,7 +68,8 @@ Scale = float | str | Sequence[float]
 """A number for all workers, one per worker, "linear" (s_i = i) or "sqrt" (s_i = √i), i >= 1."""
 
 
-# A worker's current fast or slow phase, and when it ends.
+# A worker's current fast or slow phase: when it ends, when the phase process last restarted, and
+# its index (odd phases are slow).
 PHASES = np.dtype([("until", np.float64), ("began", np.float64), ("index", np.int64)])
 # A worker's link: the transfer time per message in each direction, the latency, the times at which
 # it is free again, and a linked list of the job slots whose gradients are in transit.
@@ -96,17 +97,18 @@ class Slowing(NamedTuple):
     """Parameters and state of the slowdowns applied by `Mixture` and `Phases`."""
 
     numbers: np.ndarray
-    """float64 of shape (5,): the mixture's share and factor; the phases' factor and mean lengths.
+    """float64 of shape (5,): the probability and slowdown factor of `Mixture`, then the slowdown
+    factor and the mean fast and slow lengths of `Phases`.
     """
     phases: np.ndarray
-    """PHASES of shape (n_workers,); empty without phases."""
+    """Each worker's current phase, of dtype PHASES and shape (n_workers,); empty if unused."""
 
 
 class Changes(NamedTuple):
     """The schedule of worker failures and recoveries."""
 
     own: np.ndarray
-    """CHANGES of shape (n_workers,); empty without outages."""
+    """Each worker's outage state, of dtype CHANGES and shape (n_workers,); empty if unused."""
     moments: np.ndarray
     """float64: the listed failure and recovery times; empty if they are random."""
 
@@ -116,7 +118,10 @@ NO_CHANGES = Changes(np.zeros(0, CHANGES), np.zeros(0))
 
 
 class Clock(NamedTuple):
-    """A time model and its conditions, instantiated for one run, which owns the mutable arrays."""
+    """The timing of one run: job durations, slowdowns, links and outages, with their state.
+
+    A time model's `begin` method creates it. The run modifies its arrays.
+    """
 
     scales: np.ndarray
     """float64: the scale s_i of each worker."""
@@ -127,11 +132,13 @@ class Clock(NamedTuple):
     seconds: Callable
     """The duration function, compiled or in Python; see `SECONDS`."""
     slowing: Slowing = NO_SLOWING
+    """Random slowdowns of single jobs and of periods of time."""
     links: np.ndarray = np.zeros(0, LINK)
-    """LINK of shape (n_workers,); empty if communication is instantaneous."""
+    """Each worker's network link, of dtype LINK; empty if communication is instantaneous."""
     server: np.ndarray = NO_SERVER_LINK
-    """SERVER_LINK of shape (2,): the downlink and the uplink."""
+    """The server's shared downlink and uplink, of dtype SERVER_LINK and shape (2,)."""
     changes: Changes = NO_CHANGES
+    """The workers' failures and recoveries."""
     names: tuple[str, ...] = ()
     """The worker names; empty if workers are numbered from 0."""
 
@@ -166,8 +173,8 @@ class AnyTimes(ABC):
         return label(self)
 
     @property
-    def things(self) -> tuple[Any, ...]:
-        """The time model followed by its conditions."""
+    def things(self) -> tuple[object, ...]:
+        """The components of the time model: the job durations, then conditions such as outages."""
         return (self,)
 
 
@@ -302,7 +309,7 @@ class ScaledTimes(AnyTimes):
 
     def begin(self, n_workers: int, seed: int) -> Clock:
         """Return the clock for a run with `n_workers` workers and the given random `seed`."""
-        kernel: Any = getattr(type(self), "kernel", None)
+        kernel = getattr(type(self), "kernel", None)
         if kernel is None:
             raise ArgumentTypeError(
                 f"{type(self).__name__}: kernel must be a function seconds(scales, shape, key, "
@@ -345,7 +352,7 @@ def expand_scale(
 
 
 def check_scale(caller: str, name: str, scale: Any) -> Scale:
-    """Validate a scale and return it as a string, a number or a tuple of numbers."""
+    """Validate a per-worker parameter; return "linear", "sqrt", a number or a tuple of numbers."""
     if isinstance(scale, str):
         if scale not in ("linear", "sqrt"):
             raise AsgradError(

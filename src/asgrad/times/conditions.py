@@ -21,7 +21,10 @@ _EXAMPLE = (
 
 
 class Condition(ABC):
-    """Base class of effects added to a time model, such as communication delays or outages."""
+    """Base class of effects added to a time model, such as communication delays or outages.
+
+    It is unrelated to `asgrad.theorems.Condition`, an assumption of a convergence theorem.
+    """
 
     name: ClassVar[str] = ""
     about: ClassVar[str] = ""
@@ -32,7 +35,17 @@ class Condition(ABC):
         """Return `clock` with this condition applied, for a run with `n_workers` workers."""
 
     def sized(self, code: PayloadSize, dim: int | None, itemsize: int) -> Condition:
-        """Return the condition with unspecified message sizes filled in; see `AnyTimes.sized`."""
+        """Return the condition with unspecified message sizes filled in, where possible.
+
+        Parameters
+        ----------
+        code : callable
+            code(dim, itemsize) returns the size of an encoded gradient in bytes.
+        dim : int or None
+            Number of model parameters, if known.
+        itemsize : int
+            Bytes per parameter.
+        """
         return self
 
     def called(self, names: tuple[str, ...]) -> Condition:
@@ -90,12 +103,15 @@ class Conditions(AnyTimes):
         return "+".join([self.times.label, *(condition.label for condition in self.conditions)])
 
     @property
-    def things(self) -> tuple[Any, ...]:
-        """The time model followed by its conditions."""
+    def things(self) -> tuple[object, ...]:
+        """The components of the time model: the job durations, then conditions such as outages."""
         return (self.times, *self.conditions)
 
     def sized(self, code: PayloadSize, dim: int | None = None, itemsize: int = 8) -> Conditions:
-        """Return a copy with unspecified message sizes filled in; see `AnyTimes.sized`."""
+        """Return a copy with unspecified message sizes filled in.
+
+        See `AnyTimes.sized` for `code`, `dim` and `itemsize`.
+        """
         sized = tuple(condition.sized(code, dim, itemsize) for condition in self.conditions)
         return Conditions(self.times, sized)
 
@@ -107,7 +123,7 @@ class Conditions(AnyTimes):
         return clock
 
 
-def parse_times(owner: str, said: Any) -> AnyTimes:
+def parse_times(owner: str, said: object) -> AnyTimes:
     """Return the time model that an argument describes.
 
     Parameters
@@ -152,7 +168,7 @@ def known_workers(times: AnyTimes) -> int | None:
 
 
 def _parse_parts(caller: str, spec: object) -> list[Any]:
-    """Return the time models and conditions in an argument. Other values pass through."""
+    """Parse an argument into a list of time models and conditions; other values pass through."""
     if isinstance(spec, tuple):
         return [part for item in spec for part in _parse_parts(caller, item)]
     if isinstance(spec, Path):
@@ -169,7 +185,7 @@ def _parse_parts(caller: str, spec: object) -> list[Any]:
     return [_parse_part(caller, text) for text in texts]
 
 
-def _parse_part(caller: str, text: str) -> Any:
+def _parse_part(caller: str, text: str) -> object:
     """Return the time model or condition that a single spec string or path describes."""
     package = exporting_package(AnyTimes)
     name = text.partition(":")[0].strip()

@@ -70,8 +70,8 @@ def parse_timestamp(cell: str, unit: Decimal) -> Decimal | None:
     if (seconds := parse_seconds(cell, unit)) is not None:
         return seconds
     try:
-        moment = datetime.fromisoformat(cell)
+        timestamp = datetime.fromisoformat(cell)
     except ValueError:
         return None
-    elapsed = moment.replace(tzinfo=moment.tzinfo or UTC) - _EPOCH
+    elapsed = timestamp.replace(tzinfo=timestamp.tzinfo or UTC) - _EPOCH
     return elapsed // timedelta(microseconds=1) * UNITS["us"]

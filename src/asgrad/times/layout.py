@@ -36,7 +36,10 @@ class Columns(NamedTuple):
 
 
 class Layout(NamedTuple):
-    """The positions of the columns to read."""
+    """The positions of the columns to read in a table of times.
+
+    A wide table has one column per worker. Other tables have one row per job.
+    """
 
     label: int | None
     """The column of worker names or, in a wide table, of row labels if there is one."""
@@ -51,35 +54,40 @@ def is_summary(name: str) -> bool:
 
 
 def score_header(columns: Columns, header: Sequence[str]) -> int:
-    """Return 2 if a row names the workers' and the times' columns, 1 for either, otherwise 0."""
-    worker, seconds, start, end = (_candidates(columns, role, header) for role in Columns._fields)
+    """Rate a row as the header: one point each for naming the worker and the time columns."""
+    worker, seconds, start, end = (
+        _find_candidates(columns, role, header) for role in Columns._fields
+    )
     return bool(worker) + bool(seconds or (start and end))
 
 
 def find_layout(path: str, columns: Columns, header: Sequence[str]) -> Layout:
-    """Return the layout of a table with the given column names.
+    """Return the positions of the worker and time columns in a table with the given header.
 
     Raises
     ------
     AsgradError
         If a column is missing or ambiguous.
     """
-    found = {role: _candidates(columns, role, header) for role in Columns._fields}
+    matches = {role: _find_candidates(columns, role, header) for role in Columns._fields}
 
     def index(role: str) -> int:
-        name = found[role][0] if len(found[role]) == 1 else getattr(columns, role)
+        name = matches[role][0] if len(matches[role]) == 1 else getattr(columns, role)
         return column_index(path, name, header)
 
-    if columns == Columns() and not found["worker"] and (wide := _wide_layout(header)):
+    if columns == Columns() and not matches["worker"] and (wide := _find_wide_layout(header)):
         return wide
     is_interval = (columns.start, columns.end) != ("start", "end") or (
-        columns.seconds == "seconds" and found["start"] and found["end"] and not found["seconds"]
+        columns.seconds == "seconds"
+        and matches["start"]
+        and matches["end"]
+        and not matches["seconds"]
     )
     roles = ("start", "end") if is_interval else ("seconds",)
     return Layout(index("worker"), tuple(map(index, roles)))
 
 
-def _candidates(columns: Columns, role: str, header: Sequence[str]) -> list[str]:
+def _find_candidates(columns: Columns, role: str, header: Sequence[str]) -> list[str]:
     """Return the column names that match the requested name or, failing that, an alias."""
     name = getattr(columns, role)
     exact = [title for title in header if title.casefold() == name.casefold()]
@@ -96,7 +104,7 @@ def _is_alias(role: str, title: str) -> bool:
     return re.fullmatch(_ALIASES[role], stem) is not None and not (role == "worker" and unit)
 
 
-def _wide_layout(header: Sequence[str]) -> Layout | None:
+def _find_wide_layout(header: Sequence[str]) -> Layout | None:
     """Return the layout with one column per worker, or None if the names do not suggest it."""
     parts = [split_unit(title) for title in header]
     labels = [i for i, (stem, unit) in enumerate(parts) if not unit and _ROW_LABEL.fullmatch(stem)]

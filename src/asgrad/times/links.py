@@ -37,10 +37,10 @@ def is_busy(server, direction, now):
 
 @inlined
 def received_at(links, server, worker, now):
-    """Send a model now: occupy the links and return the time at which it reaches the worker.
+    """Start sending a model at time `now`; return the time at which it reaches the worker.
 
-    The server's link must be free. A message that waits for its worker's link has already passed
-    the server's link and blocks no other worker.
+    The links are marked as occupied. The server's link must be free. A message that waits for its
+    worker's link has already passed the server's link and blocks no other worker.
     """
     server[DOWN]["free"] = now + server[DOWN]["seconds"]
     server[DOWN]["worker"] = worker
@@ -51,7 +51,7 @@ def received_at(links, server, worker, now):
 
 @inlined
 def delivered_at(links, server, worker, now):
-    """Send a gradient now: occupy the links and return the time at which it reaches the server."""
+    """Start sending a gradient at time `now`; return the time at which it reaches the server."""
     server[UP]["free"] = now + server[UP]["seconds"]
     server[UP]["worker"] = worker
     finish = max(now, links[worker]["up_free"]) + links[worker]["upload"]
@@ -122,7 +122,10 @@ class Links(Condition):
                 check_positive("Links", name, getattr(self, name), zero=True)
 
     def sized(self, code: PayloadSize, dim: int | None, itemsize: int) -> Links:
-        """Return a copy with the message sizes filled in if possible; see `AnyTimes.sized`."""
+        """Return a copy with the message sizes filled in, if the model size is known.
+
+        See `AnyTimes.sized` for `code`, `dim` and `itemsize`.
+        """
         if self.bandwidth == self.server_bandwidth == math.inf:
             return self  # sizes do not matter
         size = self.size

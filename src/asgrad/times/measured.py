@@ -6,10 +6,10 @@ from __future__ import annotations
 import copy
 import os
 from abc import abstractmethod
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, ClassVar
+from typing import ClassVar
 
 import numpy as np
 
@@ -81,11 +81,7 @@ class Measured(AnyTimes):
                 f"has {n_workers}. Use n_workers={len(times)} (--workers "
                 f"{len(times)}).{listing}"
             )
-        bounds = (
-            n_workers
-            + 1
-            + np.concatenate([[0], np.cumsum([durations.size for durations in times])])
-        )
+        bounds = n_workers + 1 + np.cumsum([0, *(durations.size for durations in times)])
         key = stream_key(seed, Purpose.TIMES)
         return Clock(np.concatenate([bounds, *times]), 0.0, key, _seconds, names=self.names)
 
@@ -106,8 +102,7 @@ class Measured(AnyTimes):
 
     def _cached_durations(self) -> list[np.ndarray]:
         """Return the cached durations, reading them again only if the file has changed."""
-        stamp = self._stamp()
-        cache: Any = vars(self).get("_cache")
+        stamp, cache = self._get_file_stamp(), vars(self).get("_cache")
         if stamp is None or cache is None or cache[0] != stamp:
             cache = stamp, self.measured()
             vars(self)["_cache"] = cache  # bypasses the frozen dataclass
@@ -122,9 +117,19 @@ class Measured(AnyTimes):
             return [by_name[name] for name in order]
         return times
 
-    def _stamp(self) -> Any:
-        """Return a value that changes when the file does, or None if unknown."""
+    def _get_file(self) -> Path | None:
+        """Return the file whose changes invalidate the cached durations, or None if unknown."""
         return None
+
+    def _get_file_stamp(self) -> tuple[object, ...] | None:
+        """Return the file's identity, size and modification time, or None if it is inaccessible."""
+        try:
+            if (path := self._get_file()) is None:
+                return None
+            stat = path.stat()
+        except (OSError, ValueError, TypeError):  # reading the file reports the error
+            return None
+        return path.absolute(), stat.st_dev, stat.st_ino, stat.st_size, stat.st_mtime_ns
 
 
 @has_deprecated_members
@@ -156,13 +161,13 @@ class FromRun(Measured):
 
     @property
     def trains_locally(self) -> bool:
-        """Whether the recorded run is one of timed rounds or of `asgrad serve`."""
+        """Whether the recorded jobs took local steps, as in method `rounds` and `asgrad serve`."""
         self._cached_durations()
         return bool(vars(self)["_trains_locally"])
 
-    def _stamp(self) -> Any:
-        """Return a value that changes when the trace does."""
-        return _file_stamp(lambda: self._folder() / "jobs.parquet")
+    def _get_file(self) -> Path:
+        """Return the file of the trace's job table."""
+        return self._folder() / "jobs.parquet"
 
     def measured(self) -> list[np.ndarray]:
         """Read the durations of each worker's delivered jobs, in seconds."""
@@ -182,9 +187,8 @@ class FromRun(Measured):
                     f"FromRun: worker {worker} delivered no job in {self.run}, so its times "
                     "are unknown."
                 )
-        n_cancelled = int(
-            ((trace.jobs.fate == JobStatus.CANCELLED) & ~np.isnan(trace.jobs.start_time)).sum()
-        )
+        was_started = ~np.isnan(trace.jobs.start_time)
+        n_cancelled = int(((trace.jobs.fate == JobStatus.CANCELLED) & was_started).sum())
         n_started = n_cancelled + sum(durations.size for durations in times)
         if n_cancelled > _MAX_CANCELLED_FRACTION * n_started:
             warn(
@@ -239,9 +243,9 @@ class FromTable(Measured):
         """The path of the table."""
         return str(self.path)
 
-    def _stamp(self) -> Any:
-        """Return a value that changes when the file does."""
-        return _file_stamp(lambda: Path(os.path.expanduser(self.path)))
+    def _get_file(self) -> Path:
+        """Return the path of the table, with a leading ~ expanded."""
+        return Path(os.path.expanduser(self.path))
 
     def measured(self) -> list[np.ndarray]:
         """Read the durations of each worker in seconds, in sorted order of the worker names."""
@@ -280,16 +284,6 @@ def measured_at(path: str | Path) -> Measured | None:
     return FromRun(expanded) if os.path.isdir(expanded) else FromTable(expanded)
 
 
-def _file_stamp(get_path: Callable[[], Path]) -> Any:
-    """Return the identity, size and modification time of a file, or None if it is inaccessible."""
-    try:
-        path = get_path()
-        stat = path.stat()
-    except (OSError, ValueError, TypeError):  # reading the file reports the error
-        return None
-    return path.absolute(), stat.st_dev, stat.st_ino, stat.st_size, stat.st_mtime_ns
-
-
 def measured_times(trace: Trace) -> list[np.ndarray]:
     """Return the seconds per gradient of the delivered jobs in `trace`, as one array per worker.
 
@@ -319,7 +313,7 @@ def measured_times(trace: Trace) -> list[np.ndarray]:
 
 
 def _trains_locally(trace: Trace) -> bool:
-    """Return True for the trace of timed rounds or of a served run."""
+    """Return True if a trace's jobs took local steps, as in method `rounds` and `asgrad serve`."""
     is_timed = trace.header.method.partition(":")[0] == "rounds"
     return is_timed or trace.header.open_membership or bool(trace.jobs.samples.any())
 

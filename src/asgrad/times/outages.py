@@ -8,7 +8,7 @@ import math
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, ClassVar
+from typing import ClassVar
 
 import numpy as np
 from numba import typeof, types
@@ -17,15 +17,7 @@ from asgrad._utils.text_io import name_key, read_csv
 from asgrad.errors import ArgumentTypeError, AsgradError, as_number, safe_ndim, short_repr
 from asgrad.kernels import compiled, inlined
 from asgrad.kernels.random import mix, uniform
-from asgrad.times.base import (
-    CHANGES,
-    NO_CHANGES,
-    Changes,
-    Clock,
-    Scale,
-    check_scale,
-    expand_scale,
-)
+from asgrad.times.base import CHANGES, NO_CHANGES, Changes, Clock, Scale, check_scale, expand_scale
 from asgrad.times.conditions import Condition
 
 _OUTAGE_STREAM = 1 << 52  # selects a random stream separate from that of the durations
@@ -51,7 +43,10 @@ def next_change(changes, key, worker):
 
 @compiled(types.int64(typeof(NO_CHANGES), types.int64, types.float64, *3 * (types.float64[::1],)))
 def _list_outages(changes, key, end, worker, begin, recovery):
-    """Record the outages that begin by `end`, as far as they fit; return their total count."""
+    """Write the outages that begin by time `end` into the arrays `worker`, `begin`, `recovery`.
+
+    Return the total number of outages, which may exceed the size of the arrays.
+    """
     count = 0
     for index in range(changes.own.size):
         fails_at = next_change(changes, key, index)
@@ -143,9 +138,8 @@ class ScheduledOutages(Condition):
                     f"ScheduledOutages: {name} must be a number or a sequence of numbers, got "
                     f"{short_repr(value)}."
                 )
-            numbers = tuple(
-                as_number("ScheduledOutages", name, number) for number in _as_tuple(value)
-            )
+            values = np.ravel(value).tolist()
+            numbers = tuple(as_number("ScheduledOutages", name, number) for number in values)
             if name == "workers":  # so that the label shows 3, not 3.0
                 numbers = tuple(int(n) if n.is_integer() else n for n in map(float, numbers))
             if safe_ndim(value) == 1:
@@ -190,7 +184,7 @@ class Availability(Condition):
     _names: ClassVar[tuple[str, ...]] = ()
 
     def called(self, names: tuple[str, ...]) -> Availability:
-        """Return a copy that looks up the file's workers in `names`."""
+        """Return a copy that resolves the file's worker names to their positions in `names`."""
         named = dataclasses.replace(self)
         vars(named)["_names"] = names  # not a dataclass field: it comes from the time model
         return named
@@ -200,7 +194,7 @@ class Availability(Condition):
         return clock._replace(changes=_make_schedule(self._read_rows(), n_workers))
 
     def _read_rows(self) -> list[tuple[str, float, float, float]]:
-        """Return (source, worker, begin, end) for each row of the file."""
+        """Return (location for error messages, worker, begin, end) for each row of the file."""
         if not isinstance(self.path, str | Path) or not str(self.path):
             raise AsgradError(
                 "Availability: path must name a CSV file, as in availability:path=away.csv, "
@@ -228,12 +222,7 @@ class Availability(Condition):
         return rows
 
 
-def _as_tuple(value: float | Sequence[float]) -> Sequence[float]:
-    """Return a number or a sequence of numbers as a tuple."""
-    return tuple(np.ravel(value).tolist())
-
-
-def _make_schedule(rows: Iterable[Any], n_workers: int) -> Changes:
+def _make_schedule(rows: Iterable[tuple[str, float, float, float]], n_workers: int) -> Changes:
     """Validate outages and return them as a sorted schedule per worker.
 
     Each row is (source, worker, begin, end), where source prefixes error messages. Outages that

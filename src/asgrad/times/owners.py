@@ -1,4 +1,8 @@
-"""Pairing of named worker times with the named owners of a problem's data."""
+"""Matching of measured worker times to a problem's data by name.
+
+If data is split by owner (the party that holds the samples, such as a hospital), each owner is a
+worker and should get the times that were measured under its name.
+"""
 
 from __future__ import annotations
 
@@ -12,7 +16,9 @@ from asgrad.times.measured import Measured
 
 
 def pair_with_owners(caller: str, times: AnyTimes, owners: Sequence[str]) -> AnyTimes:
-    """Return `times` with its workers in the order of `owners`, if both have names.
+    """Reorder measured `times` so that worker i gets the times named like data owner `owners[i]`.
+
+    `times` is returned unchanged unless both its workers and the owners have names.
 
     Raises
     ------
@@ -24,30 +30,30 @@ def pair_with_owners(caller: str, times: AnyTimes, owners: Sequence[str]) -> Any
         return times if paired is times.times else Conditions(paired, times.conditions)
     if not (owners and isinstance(times, Measured)):
         return times
-    names = _match(caller, times.source, times.names, owners)
+    names = _match_names(caller, times.source, times.names, owners)
     if names is None:
         warn(
-            f"{caller}: the data's owners {_listing(owners)} are paired in this order with the "
-            f"workers {_listing(times.names)} of {times.source}. Use the same names to pair them "
+            f"{caller}: the data's owners {_quote(owners)} are paired in this order with the "
+            f"workers {_quote(times.names)} of {times.source}. Use the same names to pair them "
             "by name."
         )
     return times if names is None or names == list(times.names) else times.in_order(names)
 
 
 def check_owner_order(caller: str, names: Sequence[str], owners: Sequence[str]) -> None:
-    """Raise unless the workers of a trace, called `names`, are the `owners` in the same order."""
-    if _match(caller, "the trace", names, owners) not in (None, list(names)):
+    """Raise unless a trace's worker `names` match the data's `owners`, in the same order."""
+    if _match_names(caller, "the trace", names, owners) not in (None, list(names)):
         raise AsgradError(
-            f"{caller}: the trace must list the data's owners in the order {_listing(owners)}, got "
-            f"{_listing(names)}. Spell the names in the table of times like the owners, and "
+            f"{caller}: the trace must list the data's owners in the order {_quote(owners)}, got "
+            f"{_quote(names)}. Spell the names in the table of times like the owners, and "
             "simulate again."
         )
 
 
-def _match(
+def _match_names(
     caller: str, source: str, names: Sequence[str], owners: Sequence[str]
 ) -> list[str] | None:
-    """Return the name in `names` that belongs to each owner, or None if one side is numbered."""
+    """Return the worker name that matches each data owner, or None if one side is just numbered."""
     keys = [name_key(owner) for owner in owners]
     # Owners 0, 1, 2 are worker indices. Different lengths are reported when the run begins.
     if len(names) != len(owners) or _counts_from(0, keys):
@@ -62,7 +68,7 @@ def _match(
     unused = [name for name in names if name_key(name) not in known]
     raise AsgradError(
         f"{caller}: the data's owners and the workers of {source} must have the same names, got "
-        f"the owners {_listing(unpaired or owners)} and the workers {_listing(unused or names)}. "
+        f"the owners {_quote(unpaired or owners)} and the workers {_quote(unused or names)}. "
         "Rename them to match."
     )
 
@@ -72,6 +78,6 @@ def _counts_from(first: int, names: Sequence[str]) -> bool:
     return all(name == str(number) for number, name in enumerate(names, first))
 
 
-def _listing(names: Sequence[str]) -> str:
+def _quote(names: Sequence[str]) -> str:
     """Return names for a message, shortened if there are many."""
     return short_repr(list(names))

@@ -83,9 +83,9 @@ class Mixture(Condition):
 
     def add_to(self, clock: Clock, n_workers: int) -> Clock:
         """Return `clock` with randomly slowed jobs."""
-        numbers = clock.slowing.numbers.copy()
-        numbers[:2] = self.share, self.factor
-        return clock._replace(slowing=clock.slowing._replace(numbers=numbers))
+        parameters = clock.slowing.numbers.copy()
+        parameters[:2] = self.share, self.factor
+        return clock._replace(slowing=clock.slowing._replace(numbers=parameters))
 
 
 @dataclass(frozen=True)
@@ -117,8 +117,8 @@ class Phases(Condition):
 
     def add_to(self, clock: Clock, n_workers: int) -> Clock:
         """Return `clock` with fast and slow phases."""
-        numbers = clock.slowing.numbers.copy()
-        numbers[2:5] = self.factor, self.fast_time, self.slow_time
+        parameters = clock.slowing.numbers.copy()
+        parameters[2:5] = self.factor, self.fast_time, self.slow_time
         phases = np.zeros(n_workers, clock.slowing.phases.dtype)
         phases["index"] = -1
-        return clock._replace(slowing=Slowing(numbers, phases))
+        return clock._replace(slowing=Slowing(parameters, phases))

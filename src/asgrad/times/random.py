@@ -191,14 +191,21 @@ class Uniform(ScaledTimes):
 
 @dataclass(frozen=True, repr=False)
 class Exponential(ScaledTimes):
-    """Exponential times with mean s_i seconds."""
+    """Exponential times with mean s_i seconds.
+
+    See `ScaledTimes` for `scale`. This time model is unrelated to the communication graph
+    `asgrad.graphs.Exponential`.
+    """
 
     name: ClassVar[str] = "exponential"
     kernel: ClassVar = _exponential
 
 
 class _ShapedTimes(ScaledTimes):
-    """Base class of distributions with a positive shape parameter, the field `shape_name`."""
+    """Base class of distributions with a positive shape parameter.
+
+    `shape_name` names the dataclass field that holds the parameter.
+    """
 
     shape_name: ClassVar[str]
 

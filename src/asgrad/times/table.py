@@ -35,9 +35,10 @@ _SECOND = UNITS["s"]
 
 
 def read_durations(path: str, columns: Columns, unit: str) -> dict[str, np.ndarray]:
-    """Return each worker's durations in seconds, by name, in the order of the worker indices.
+    """Read a table of times and return each worker's durations in seconds, by worker name.
 
-    See `FromTable` for the parameters and the accepted tables.
+    The entries are in the order of the worker indices. See `FromTable` for the parameters and the
+    accepted tables.
     """
     with open(os.path.expanduser(path), "rb") as file:
         is_parquet = file.read(4) == b"PAR1"
@@ -47,7 +48,7 @@ def read_durations(path: str, columns: Columns, unit: str) -> dict[str, np.ndarr
         else CsvFile("FromTable", path, partial(score_header, columns))
     )
     layout = find_layout(path, columns, table.header)
-    reader = _Reader(path, table.header, layout, UNITS.get(unit.casefold()))
+    reader = _DurationCollector(path, table.header, layout, UNITS.get(unit.casefold()))
     # The caller's context may have a lower precision.
     with localcontext(Context(prec=50, traps=[InvalidOperation])):
         for location, label, cells in table.rows(layout.label, layout.values):
@@ -56,7 +57,7 @@ def read_durations(path: str, columns: Columns, unit: str) -> dict[str, np.ndarr
     return {name: np.array(durations[name]) for name in _sort_names(path, durations)}
 
 
-class _Reader:
+class _DurationCollector:
     """Collects the durations in the rows of a table, and counts what it skips."""
 
     def __init__(self, path: str, header: Sequence[str], layout: Layout, unit: Decimal | None):
@@ -133,12 +134,12 @@ class _Reader:
             self._n_missing += 1
             self._first_missing = self._first_missing or location.rpartition(", ")[2]
         elif len(cells) == 1:
-            durations.append(self._duration(location, cells[0], column))
+            durations.append(self._parse_duration(location, cells[0], column))
         else:
-            durations.append(self._interval(location, cells))
+            durations.append(self._parse_interval(location, cells))
 
     def _register(self, location: str, name: str) -> str:
-        """Return the first spelling of a name, which may be in another Unicode form."""
+        """Validate a worker's name and return its first spelling, whose Unicode form may differ."""
         if not name:
             raise AsgradError(f"FromTable: {location}: the worker is missing.")
         first = self._names.setdefault(name_key(name), name)
@@ -154,7 +155,7 @@ class _Reader:
             )
         return first
 
-    def _duration(self, location: str, cell: str, column: int) -> float:
+    def _parse_duration(self, location: str, cell: str, column: int) -> float:
         """Parse a duration >= 0, which may be infinite."""
         seconds = parse_seconds(cell, self._units[column] or _SECOND)
         if seconds is None or seconds < 0:
@@ -167,7 +168,7 @@ class _Reader:
             )
         return float(seconds)
 
-    def _interval(self, location: str, cells: list[str]) -> float:
+    def _parse_interval(self, location: str, cells: list[str]) -> float:
         """Return the seconds between a job's start and end."""
         start, end = (
             parse_timestamp(cell, unit or _SECOND)
@@ -220,7 +221,7 @@ class _ParquetFile:
             self._metadata = parquet.read_metadata(os.path.expanduser(path))
             self._schema = self._metadata.schema.to_arrow_schema()
         except pyarrow.ArrowException as error:
-            raise self._invalid(error) from error
+            raise self._make_read_error(error) from error
         self.header: list[str] = self._schema.names
 
     def rows(self, label: int | None, values: Sequence[int]) -> Iterator[Row]:
@@ -243,7 +244,7 @@ class _ParquetFile:
                     name = "" if label is None else normalize_worker_name(row[0])
                     yield f"{self._path}, row {number}", name, list(row[-len(values) :])
         except pyarrow.ArrowException as error:
-            raise self._invalid(error) from error
+            raise self._make_read_error(error) from error
 
     def _check_size(self, names: list[str]) -> None:
         """Raise if the columns `names` exceed the limits, before any of them is read."""
@@ -281,7 +282,7 @@ class _ParquetFile:
                 f"{kind}. For timestamps, name two columns with start=...,end=..."
             )
 
-    def _invalid(self, error: Exception) -> AsgradError:
+    def _make_read_error(self, error: Exception) -> AsgradError:
         """Return the error for a file that PyArrow cannot read."""
         reason = str(error).partition("\n")[0]
         return AsgradError(f"FromTable: {self._path} is not a valid Parquet file: {reason}")

@@ -1,5 +1,5 @@
 # mypy: allow-untyped-defs
-"""The work and the duration of a job that computes for a given time, in virtual time."""
+"""Simulation of a job that computes gradients for a given time, as the method `rounds` assigns."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ _MARGIN = 1.0 + 1e-9  # keeps rounding from excluding a gradient that ends exact
 def fill_seconds(seconds, timing, worker, draw, start, budget, max_work):
     """Return the number of gradients that fit into `budget` seconds (at least 1) and their time.
 
-    Every gradient has its own draw and start, so a job follows changes of its worker's speed.
+    Each gradient's duration is sampled separately, so a job follows changes of its worker's speed.
     `seconds` is the kernel of the worker times, and `timing` has the other fields of `Clock`. If a
     gradient's duration is invalid, that value is returned as the time.
     """

@@ -558,7 +558,7 @@ def test_random_transforms_are_redrawn_and_replay(draw):
 def test_rare_random_transform_is_detected():
     rare = Items(lambda row: -row if random.random() < 1e-9 else row)
     problem = TorchProblem(net(), CROSS, rare, n_workers=2)
-    assert problem._training.source.draws
+    assert problem._training.source.is_random
 
 
 def cut(items):

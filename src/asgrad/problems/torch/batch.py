@@ -46,7 +46,7 @@ class DefaultCollate:
         return self.drop_unused_strings(default_collate(items))
 
     def drop_unused_strings(self, batch: Any) -> Any:
-        """Return a dict batch without unused string columns, provided that two entries remain."""
+        """Drop a dict batch's unused string columns, unless fewer than two entries would remain."""
         if not isinstance(batch, Mapping) or "**" in self.arg_names:
             return batch
         wanted = {*self.arg_names, *_TARGETS}
@@ -235,10 +235,10 @@ def strip_addresses(text: str) -> str:
     return re.sub(r" at 0x[0-9a-fA-F]+", "", text)
 
 
-def are_equal(one: torch.Tensor, other: torch.Tensor) -> bool:
+def are_equal(first: torch.Tensor, second: torch.Tensor) -> bool:
     """Return True if two tensors have the same shape and values, treating NaNs as equal."""
-    return one.shape == other.shape and all(
+    return first.shape == second.shape and all(
         left.shape == right.shape
         and torch.allclose(left.to(right.dtype), right, rtol=0, atol=0, equal_nan=True)
-        for left, right in zip(dense_parts(one), dense_parts(other), strict=True)
+        for left, right in zip(dense_parts(first), dense_parts(second), strict=True)
     )

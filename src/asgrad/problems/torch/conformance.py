@@ -63,11 +63,11 @@ def check_conformance(module: FlatModule, original: ModuleSnapshot, batch: Batch
     with warnings.catch_warnings(action="ignore"):  # other probes have shown them
         for checks in passes:
             module.free_memory()
-            for is_moved in (False, True):
-                is_in_domain = _check_training(module, original, batch, is_moved, checks)
+            for is_perturbed in (False, True):
+                is_in_domain = _check_training(module, original, batch, is_perturbed, checks)
                 if is_in_domain and checks is passes[-1]:
-                    flat = _make_vector(module, is_moved)
-                    predictions[is_moved] = _predict_reference(module, original, flat, batch)
+                    flat = _make_vector(module, is_perturbed)
+                    predictions[is_perturbed] = _predict_reference(module, original, flat, batch)
                     del flat
         module.free_memory()
         if not _predictions_match(module, batch, predictions):
@@ -76,14 +76,14 @@ def check_conformance(module: FlatModule, original: ModuleSnapshot, batch: Batch
                 _reject("the output after eval()", _UNREGISTERED)
 
 
-def _make_vector(module: FlatModule, is_moved: bool) -> torch.Tensor:
-    """Return a new vector of the initial parameters, or of a fixed perturbation if `is_moved`."""
+def _make_vector(module: FlatModule, is_perturbed: bool) -> torch.Tensor:
+    """Return a new vector of the initial parameters, with fixed noise if `is_perturbed`."""
     flat = module.start
-    if is_moved:
+    if is_perturbed:
         noise = torch.rand(module.dim, dtype=flat.dtype, generator=torch.Generator().manual_seed(0))
         # Signs are kept, since a parameter may have to be positive. Zeros hide earlier layers.
-        for values, shares in zip(flat.split(_CHUNK), noise.split(_CHUNK), strict=True):
-            values.add_(shares.mul_(torch.where(values == 0, 0.02, 0.2 * values)))
+        for values, fractions in zip(flat.split(_CHUNK), noise.split(_CHUNK), strict=True):
+            values.add_(fractions.mul_(torch.where(values == 0, 0.02, 0.2 * values)))
     if module.is_large:
         trim_heap()
     return flat.to(module.device)
@@ -160,25 +160,28 @@ def _predict_reference(
 
 
 def _check_training(
-    module: FlatModule, original: ModuleSnapshot, batch: Batch, is_moved: bool,
+    module: FlatModule, original: ModuleSnapshot, batch: Batch, is_perturbed: bool,
     checks: Sequence[Callable[[FlatModule, torch.Tensor, Batch, _Reference], None]],
 ) -> bool:  # fmt: skip
-    """Run `checks` at one vector. Return False if it is outside the module's domain."""
+    """Run `checks` at the initial or perturbed parameters, against the user's module.
+
+    Return False if the user's module itself fails at the perturbed parameters.
+    """
     try:
-        reference = _compute_reference(module, original, _make_vector(module, is_moved), batch)
+        reference = _compute_reference(module, original, _make_vector(module, is_perturbed), batch)
     except Exception as error:
-        if isinstance(error, AsgradError) or not is_moved:
+        if isinstance(error, AsgradError) or not is_perturbed:
             raise
         return False
     for check in checks:
-        check(module, _make_vector(module, is_moved), batch, reference)
+        check(module, _make_vector(module, is_perturbed), batch, reference)
     return True
 
 
 def _check_replica(
     module: FlatModule, flat: torch.Tensor, batch: Batch, reference: _Reference
 ) -> None:
-    """Compare the gradient of a replica with the reference. It may overwrite `flat`."""
+    """Raise if a thread's `ModuleReplica` disagrees with the original. May overwrite `flat`."""
     x = as_array(flat)
     replica = module.get_replica(x.dtype)
     with seed_global_rngs(0):
@@ -190,7 +193,7 @@ def _check_replica(
 def _check_flat(
     module: FlatModule, flat: torch.Tensor, batch: Batch, reference: _Reference
 ) -> None:
-    """Compare the gradient with respect to the flat vector with the reference."""
+    """Raise if differentiating through the flat vector disagrees with the user's module."""
     flat = flat.detach().requires_grad_()
     try:
         with seed_global_rngs(0):
@@ -210,7 +213,7 @@ def _compare(
     reference: _Reference,
     cause: str,
 ) -> None:
-    """Raise if a loss or a flat gradient differs from the reference."""
+    """Raise if a loss or a flat gradient differs from that of the user's module."""
     cause = _MAX_NORM if "max_norm" in module.embedding_options else cause
     tolerance = module.tolerance
     # A gradient that is zero in exact arithmetic consists of the other layers' rounding errors.
@@ -228,11 +231,11 @@ def _compare(
 def _predictions_match(
     module: FlatModule, batch: Batch, predictions: dict[bool, list[torch.Tensor] | None]
 ) -> bool:
-    """Return True if the outputs in evaluation mode equal the reference at every vector."""
-    for is_moved, expected in predictions.items():
+    """Return True if the outputs in evaluation mode equal the user's module's `predictions`."""
+    for is_perturbed, expected in predictions.items():
         if expected is None:
             continue
-        flat = _make_vector(module, is_moved)
+        flat = _make_vector(module, is_perturbed)
         try:
             with seed_global_rngs(0), torch.no_grad():
                 actual = get_tensors(module.outputs(flat, batch.inputs, PREDICT))
@@ -243,8 +246,8 @@ def _predictions_match(
         # A stale cache may have a small effect, and a false alarm only costs a copy.
         tolerance = module.tolerance if module.isolates_eval else 1e-6
         if len(actual) != len(expected) or any(
-            _differs(one, other, tolerance, 0.0)
-            for one, other in zip(actual, expected, strict=True)
+            _differs(output, reference, tolerance, 0.0)
+            for output, reference in zip(actual, expected, strict=True)
         ):
             return False
     return True
@@ -260,7 +263,7 @@ def _norm(tensor: torch.Tensor | None) -> float:
 def _differs(
     actual: torch.Tensor, expected: torch.Tensor | None, tolerance: float, floor: float
 ) -> bool:
-    """Return True if the distance exceeds `tolerance` times the expected norm plus `floor`."""
+    """Return True if ‖actual − expected‖ > tolerance · ‖expected‖ + floor. None counts as zero."""
     if expected is None:
         return _norm(actual) > floor
     if actual.is_nested or not actual.is_floating_point():

@@ -1,4 +1,4 @@
-"""Copies of a module that compute with their own layers and parameters."""
+"""Deep copies of a module that never refer back to the original's layers or parameters."""
 
 from __future__ import annotations
 
@@ -141,7 +141,10 @@ def _get_items(value: Any) -> list[tuple[Any, Any]]:
 
 
 def _find_bound(functions: list[Any], owned: set[int]) -> dict[int, Any]:
-    """Return, by id, the functions and the values in their closures that lead to `owned` ids."""
+    """Return, by id, the functions and closure values that refer to an object in `owned`.
+
+    `owned` holds the ids of a module's layers and tensors. Indirect references count.
+    """
     values = {id(function): function for function in functions}
     holders: dict[int, list[int]] = {}
     stack = list(values.values())

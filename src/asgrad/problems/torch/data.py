@@ -136,7 +136,7 @@ def _has_strings(batch: Batch) -> bool:
 def _read_items(
     data: Any, name: str, collate: Callable[[list], Any], arg_names: Sequence[str]
 ) -> TensorSource | DatasetSource:
-    """Load a map-style dataset; see `read_data`."""
+    """Load a map-style dataset, caching its items if they are deterministic and fit in memory."""
     if len(data) == 0:
         raise AsgradError(f"TorchProblem: the dataset passed as {name} is empty.")
     probe_indices = (
@@ -228,8 +228,8 @@ def _protect_items(collate: Callable[[list], Any], items: list) -> Callable[[lis
     except Exception:  # reported later, when a batch is needed
         return collate
     same = all(
-        compute_checksum(one) == compute_checksum(other)
-        for one, other in zip(copies, items, strict=True)
+        compute_checksum(copied) == compute_checksum(original)
+        for copied, original in zip(copies, items, strict=True)
     )
     return collate if same else partial(_collate_copies, collate)
 
@@ -280,9 +280,7 @@ def _to_tensor_source(batch: Batch, name: str) -> TensorSource:
         {len(part) if part.ndim else 0 for part in get_tensors(side)} for side in (inputs, targets)
     ]
     if lengths[0] != lengths[1] or len(lengths[0]) != 1 or 0 in lengths[0]:
-        descriptions = [
-            " and ".join(map(str, sorted(side_lengths))) or "no" for side_lengths in lengths
-        ]
+        descriptions = [" and ".join(map(str, sorted(sizes))) or "no" for sizes in lengths]
         raise AsgradError(
             f"TorchProblem: {name} must have one target per sample and at least one sample, "
             f"got {descriptions[0]} inputs and {descriptions[1]} targets."

@@ -15,17 +15,17 @@ from asgrad.problems.torch.gradient import ModuleReplica
 from asgrad.problems.torch.module import FlatModule, as_array
 from asgrad.problems.torch.random import seed_global_rngs
 
-FIRST_CHECK = 64  # gradients of one replica
+FIRST_CHECK = 64  # a thread's first check follows this many gradients
 _MAX_INTERVAL = 1024
 
 
 class DriftMonitor:
-    """Recomputes one small gradient during runs and raises if the result has changed.
+    """Detects a module or loss that changes during a run, by recomputing one small gradient.
 
     If calls change a number that the module or the loss stores, such as a counter, the check
-    follows every gradient, including the last of a run. Otherwise it follows a replica's gradients
-    64, 128, ..., 1024 and then every 1024th. It also precedes evaluations, such as the last
-    one of a run.
+    follows every gradient, including the last of a run. Otherwise it follows a thread's gradients
+    64, 128, ..., 1024 and then every 1024th. It also precedes evaluations, such as the last one of
+    a run.
 
     Attributes
     ----------
@@ -48,7 +48,7 @@ class DriftMonitor:
         return DriftMonitor, (self.changing,)
 
     def start(self, module: FlatModule, batch: Batch) -> None:
-        """Record the expected result and find the attributes that calls change."""
+        """Record the gradient on `batch` for later checks; find attributes that calls change."""
         self.batch, replica = batch, module.get_replica(as_array(module.start).dtype)
         self._expected[replica.dtype] = self._measure(module, replica, True)
         before = _get_numbers(replica.module, module.loss)
@@ -57,7 +57,10 @@ class DriftMonitor:
         self.changing = [name for name, value in after.items() if before.get(name) != value]
 
     def check(self, module: FlatModule, replica: ModuleReplica, is_random: bool) -> None:
-        """Raise if the replica's result differs from the first one; schedule the next check."""
+        """Raise if a thread's module copy no longer gives the recorded gradient and loss.
+
+        Otherwise schedule the next check of that copy.
+        """
         actual = self._measure(module, replica, is_random)
         expected = self._expected.setdefault(replica.dtype, actual)
         tolerance = 1e-5 if module.device.type == "cpu" else module.tolerance

@@ -49,7 +49,7 @@ class ModuleEvaluator:
         Whether a training forward pass changes buffers.
     differs_in_eval : bool
         Whether the outputs may differ after `module.eval()`.
-    draws : bool
+    is_random : bool
         Whether the module uses a global generator, as Dropout does. f is then computed with one
         fixed seed for all models.
     ignored : int or None
@@ -58,8 +58,8 @@ class ModuleEvaluator:
         Number of leading targets of each sample that the loss never uses.
     use_channels_last : bool
         Whether images are converted to the channels-last format, which is faster on a CPU.
-    known : dict
-        Cache of `get_chunk_weights`.
+    weights_cache : dict
+        Results of `get_chunk_weights`.
     """
 
     module: FlatModule
@@ -69,11 +69,11 @@ class ModuleEvaluator:
     classes: DecisionRule | None = None
     updates_buffers: bool = False
     differs_in_eval: bool = False
-    draws: bool = False
+    is_random: bool = False
     ignored: int | None = None
     n_unscored: int = 0
     use_channels_last: bool = False
-    known: dict[tuple[bool, int], _ChunkWeights] = field(default_factory=dict, repr=False)
+    weights_cache: dict[tuple[bool, int], _ChunkWeights] = field(default_factory=dict, repr=False)
 
     def objective(
         self, flat: torch.Tensor, shard: int | None = None
@@ -126,18 +126,18 @@ class ModuleEvaluator:
         return _pad_and_concatenate(scores, 0)[order], _pad_and_concatenate(targets, filler)[order]
 
     def seeded(self, *words: int) -> AbstractContextManager[None]:
-        """Return a context that seeds the global generators by `words`, if the module uses them."""
-        return seed_global_rngs(*words) if self.draws else nullcontext()
+        """Return a context that seeds the global generators from integers, for a random module."""
+        return seed_global_rngs(*words) if self.is_random else nullcontext()
 
-    def shares(self, rows: ShardedData, i: int) -> list[float]:
-        """Return the normalized weight of each chunk of shard i."""
+    def get_chunk_fractions(self, rows: ShardedData, i: int) -> list[float]:
+        """Return the fraction of the loss of shard i that each evaluation chunk contributes."""
         weights = self.get_chunk_weights(rows, i)[1]
         return [weight / (sum(weights) or 1.0) for weight in weights]
 
     def get_chunk_weights(self, rows: ShardedData, i: int) -> _ChunkWeights:
         """Return the number of scored targets and their total weight for each chunk of shard i."""
         key = (rows is self.test, i)
-        if key not in self.known:
+        if key not in self.weights_cache:
             loss: Any = self.module.loss
             counts, weights = [len(part) for part in rows.chunk_indices(i, self.chunk_size)], []
             if self.ignored is not None or _has_class_weights(loss):
@@ -149,8 +149,8 @@ class ModuleEvaluator:
                 if _has_class_weights(loss) and not targets[0].is_floating_point():
                     scored = [part[part != loss.ignore_index].long() for part in targets]
                     weights = [float(loss.weight[part].sum()) for part in scored]
-            self.known[key] = counts, weights or [float(count) for count in counts]
-        return self.known[key]
+            self.weights_cache[key] = counts, weights or [float(count) for count in counts]
+        return self.weights_cache[key]
 
     def _mean(
         self,
@@ -169,15 +169,15 @@ class ModuleEvaluator:
         classes = self.classes if rows is (self.test or self.training) else None
         accuracy: Any = 0.0 if classes is not None else np.nan
         shards = range(len(rows.evaluated)) if shard is None else [shard]
-        n_rows, lanes = 0.0, flat.ndim == 2
+        n_rows, is_batched = 0.0, flat.ndim == 2
         for i in shards:
             evaluated = rows.evaluated[i]
             n_correct: Any = 0.0
-            weights = self.shares(rows, i)
+            weights = self.get_chunk_fractions(rows, i)
             for k, batch in enumerate(rows.iter_chunks(i, self.chunk_size)):
                 if weights[k] == 0:  # all targets are ignored, so the loss is NaN
                     continue
-                if self.use_channels_last and not lanes:
+                if self.use_channels_last and not is_batched:
                     batch = batch._replace(inputs=channels_last(batch.inputs))
                 with self.seeded(i, k):
                     losses, outputs = self._losses(flat, batch, mode, buffers)
@@ -187,7 +187,7 @@ class ModuleEvaluator:
                 value = value + weight * losses.detach().cpu().double().numpy()
                 if classes is not None:
                     n_correct = n_correct + classes.count_correct(
-                        get_logits(outputs), batch.targets, lanes
+                        get_logits(outputs), batch.targets, is_batched
                     )
             size = int(rows.bounds[i + 1] - rows.bounds[i])
             accuracy = accuracy + n_correct * (size / len(evaluated))

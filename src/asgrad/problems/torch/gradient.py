@@ -1,4 +1,4 @@
-"""Per-thread module replica that computes gradients with little overhead."""
+"""A thread's private copy of a module, which computes gradients with little overhead."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ _LARGE = 1 << 24  # bytes
 
 
 def is_large(x: np.ndarray | torch.Tensor | int) -> bool:
-    """Return True if a model, or one of `x` bytes, is too large to copy for each computation."""
+    """Return True if a model is too large to copy for each computation; an int is its bytes."""
     return (x if isinstance(x, int) else x.nbytes) > _LARGE
 
 
@@ -74,7 +74,7 @@ class ModuleReplica:
         self._current_address = _get_address(self._host)
         self._data_pointers = [part.data_ptr() for part in self._parameters]
         self.n_gradients = self.next_check = 0
-        """Number of gradients so far, and the number at which `DriftMonitor` is due."""
+        """Number of gradients so far, and the number at which `DriftMonitor` next checks them."""
         self._checksum = 0
         """Checksum of the shared model before the forward pass."""
         self._one = torch.ones((), dtype=dtype, device=device)
@@ -138,10 +138,8 @@ class ModuleReplica:
             self._views[address] = self._split(torch.from_numpy(self._shared[address]))
         for part, view in zip(self._parameters, self._views[address], strict=True):
             part.data = view
-        self._current_address, self._data_pointers = (
-            address,
-            [part.data_ptr() for part in self._parameters],
-        )
+        self._current_address = address
+        self._data_pointers = [part.data_ptr() for part in self._parameters]
 
     def prepare(self, x: np.ndarray) -> torch.nn.Module:
         """Return the module with parameters `x`, its initial buffers and no gradients."""
@@ -226,7 +224,7 @@ class ModuleReplica:
                 part.grad = view.zero_() if existing is None else view.copy_(existing)
 
     def _reset_gradients(self) -> None:
-        """Reset the gradients."""
+        """Zero the flat gradient of a small model, or else set each parameter's `grad` to None."""
         if self._gradient is not None:
             self._gradient.fill(0)
             return

@@ -16,13 +16,7 @@ from asgrad.errors import AsgradError, describe_error
 from asgrad.problems.torch.batch import Batch, DefaultCollate, as_batch, iter_arrays, to_device
 from asgrad.problems.torch.data import read_data
 from asgrad.problems.torch.random import seed_global_rngs
-from asgrad.problems.torch.shards import (
-    BatchBuffer,
-    DatasetSource,
-    ShardedData,
-    TensorSource,
-    collate_items,
-)
+from asgrad.problems.torch.shards import BatchBuffer, DatasetSource, ShardedData, collate_items
 
 _N_RECHECKED = 4  # items per stream rechecked at every evaluation
 _N_PROBED = 8  # items compared between two concurrent iterators
@@ -30,7 +24,7 @@ _N_PROBED = 8  # items compared between two concurrent iterators
 
 @dataclass
 class _StreamCursor:
-    """A thread's position in a worker's stream."""
+    """A thread's iterator over a worker's items, and the index of the batch that it yields next."""
 
     items: Iterator[Any]
     next_draw: int = 0
@@ -73,16 +67,14 @@ class IterableShards(ShardedData):
         seed: int,
     ):
         self._data, self._n_workers, self._seed = data, n_workers, seed
-        self._collate, self._arg_names = (
-            DefaultCollate(arg_names) if collate is None else collate,
-            arg_names,
-        )
+        self._collate = DefaultCollate(arg_names) if collate is None else collate
+        self._arg_names = arg_names
         for dataset in data:
             _check_restartable(dataset)
         limit = None if n_evaluated is None else max(1, n_evaluated // n_workers)
         parts = [self._read_first(worker, limit) for worker in range(n_workers)]
         items = [item for part in parts for item in part]
-        source: TensorSource | DatasetSource = read_data(items, "data", collate, arg_names)
+        source = read_data(items, "data", collate, arg_names)
         if isinstance(source, DatasetSource):
             self._collate = source.collate  # does not modify items that a dataset caches
         super().__init__(source, np.cumsum([0, *map(len, parts)]), None, seed)
@@ -117,7 +109,7 @@ class IterableShards(ShardedData):
         return moved
 
     def get_batch_size(self, worker: int, batch: int) -> int:
-        """Return the mini-batch size."""
+        """Return `batch`: a stream repeats, so every worker can fill a batch of any size."""
         return batch
 
     def sample_batch(

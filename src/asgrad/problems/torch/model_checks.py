@@ -24,13 +24,7 @@ from asgrad.problems.torch.batch import (
 )
 from asgrad.problems.torch.copying import copy_module
 from asgrad.problems.torch.embeddings import PureEmbeddings
-from asgrad.problems.torch.module import (
-    PREDICT,
-    TRAIN,
-    UPDATE_BUFFERS,
-    Buffers,
-    FlatModule,
-)
+from asgrad.problems.torch.module import PREDICT, TRAIN, UPDATE_BUFFERS, Buffers, FlatModule
 from asgrad.problems.torch.random import seed_global_rngs
 
 _MODE_DEPENDENT_LAYERS = torch.nn.modules.dropout._DropoutNd, torch.nn.modules.batchnorm._BatchNorm
@@ -122,7 +116,8 @@ def _check_parameters_unchanged(module: FlatModule, batch: Batch) -> None:
     """Check that the forward pass neither modifies nor replaces the module's parameters.
 
     Other threads may be reading them, and replacements would not be trained. To save memory the
-    check runs on the parameters themselves; a module that modifies them is rejected anyway.
+    check runs on the parameters themselves; a module that modifies them is rejected anyway. It also
+    records on `module` whether the forward pass needs autograd or special embedding lookups.
     """
 
     def fingerprint(part: torch.Tensor) -> tuple[int, int]:
@@ -142,7 +137,7 @@ def _check_parameters_unchanged(module: FlatModule, batch: Batch) -> None:
     try:
         with torch.no_grad(), warnings.catch_warnings(), lookups:
             warnings.simplefilter("ignore")
-            module.differentiates = _needs_autograd(module, replica, batch)
+            module.needs_autograd = _needs_autograd(module, replica, batch)
             module.call_with_loss(replica, *batch)
     finally:
         after = dict(replica.named_parameters())
@@ -184,7 +179,7 @@ def _get_tensor_attributes(module: torch.nn.Module) -> dict[str, torch.Tensor]:
 def check_that_loss_sees_outputs(module: FlatModule, flat: torch.Tensor, batch: Batch) -> None:
     """Check that the loss does not read values that forward hooks have stored.
 
-    Threads call their replicas concurrently and would read each other's values.
+    Threads call their copies of the module concurrently and would read each other's values.
     """
 
     def value(*later: torch.Tensor) -> float:
@@ -251,10 +246,13 @@ def check_that_loss_is_a_mean(
 def _detect_sum(
     value: Callable[[torch.Tensor], float], indices: torch.Tensor, tolerance: float
 ) -> tuple[float, float] | None:
-    """Return the loss on the batch and on the duplicated batch if it is a sum, else None."""
+    """Return the losses on a batch and on its duplicate if the loss is a sum, else None.
 
-    def differ(one: float, other: float) -> bool:  # False for NaN
-        return abs(one - other) > tolerance * abs(other) + 1e-9
+    `value(indices)` computes the loss on the samples with these indices.
+    """
+
+    def differ(actual: float, expected: float) -> bool:  # False for NaN
+        return abs(actual - expected) > tolerance * abs(expected) + 1e-9
 
     once, twice = value(indices), value(indices.repeat(2))
     if not differ(twice, once) or once != value(indices):
@@ -297,7 +295,7 @@ def keeps_uint8_scale(original: Any, augmented: Any) -> bool:
 def mutates_batch(module: FlatModule, flat: torch.Tensor, batch: Batch) -> bool:
     """Return True if the module or the loss modifies its inputs or targets in place."""
     clone = Batch(*map_tensors(torch.clone, batch))
-    module.writes = False
+    module.mutates_batch = False
     before = [part._version for part in get_tensors(clone)]
     with torch.no_grad():
         module.outputs(flat, clone.inputs, PREDICT)
@@ -356,7 +354,7 @@ def _warn_if_buffers_matter(
             "forward() changes, but every gradient starts from the initial buffers. Make it "
             "a parameter if it should be learned.",
             AsgradWarning,
-            stacklevel=5,
+            stacklevel=6,
         )
 
 
@@ -426,10 +424,8 @@ def is_vmap_faster(module: FlatModule, flats: torch.Tensor, batch: Batch) -> boo
 
     vmap_seconds, loop_seconds, start = math.inf, math.inf, time.thread_time()
     for n_timed in range(_MAX_TIMINGS):
-        vmap_seconds, loop_seconds = (
-            min(vmap_seconds, seconds([flats])),
-            min(loop_seconds, seconds(list(flats))),
-        )
+        vmap_seconds = min(vmap_seconds, seconds([flats]))
+        loop_seconds = min(loop_seconds, seconds(list(flats)))
         if n_timed > 0 and time.thread_time() - start > _MAX_TIMING_SECONDS:
             break
     return vmap_seconds <= _SLOWDOWN_MARGIN * loop_seconds
@@ -450,16 +446,16 @@ def takes_channels_last(module: FlatModule, flat: torch.Tensor, inputs: Any) -> 
     if not any(isinstance(part, torch.nn.Conv2d) for part in module.module.modules()):
         return False
 
-    def outputs(inputs: Any, use: str) -> list[torch.Tensor]:
+    def outputs(inputs: Any, mode: str) -> list[torch.Tensor]:
         with seed_global_rngs(0), torch.no_grad():
-            return get_tensors(module.outputs(flat, inputs, use))
+            return get_tensors(module.outputs(flat, inputs, mode))
 
     try:
         return all(
-            torch.allclose(one, other, rtol=1e-2, atol=1e-3)
-            for use in (TRAIN, PREDICT)
-            for one, other in zip(
-                outputs(inputs, use), outputs(channels_last(inputs), use), strict=True
+            torch.allclose(usual, converted, rtol=1e-2, atol=1e-3)
+            for mode in (TRAIN, PREDICT)
+            for usual, converted in zip(
+                outputs(inputs, mode), outputs(channels_last(inputs), mode), strict=True
             )
         )
     except RuntimeError:

@@ -13,12 +13,12 @@ from typing import Any
 import numpy as np
 import torch
 from torch.func import vmap
-from torch.nn.parameter import is_lazy
 
 from asgrad._utils.allocator import trim_heap
-from asgrad.errors import ArgumentTypeError, AsgradError, describe_error, short_repr
+from asgrad.errors import AsgradError, describe_error
 from asgrad.problems.torch.batch import map_tensors
 from asgrad.problems.torch.copying import copy_module, deep_copy
+from asgrad.problems.torch.data_checks import check_loss, check_module, check_module_tensors
 from asgrad.problems.torch.embeddings import PureEmbeddings
 from asgrad.problems.torch.gradient import ModuleReplica, is_large
 from asgrad.problems.torch.random import register_device
@@ -70,16 +70,16 @@ class FlatModule:
         Whether uint8 inputs are scaled to [0, 1].
     keeps_half_dtypes : bool
         Whether 16-bit floating-point inputs are passed unconverted.
-    writes : bool
+    mutates_batch : bool
         Whether the module or loss may modify a batch in place, and therefore receives a copy.
-    differentiates : bool
+    needs_autograd : bool
         Whether the forward pass computes derivatives (of a potential, for example) and needs
         autograd.
     read_by_loss : set of str
         Attribute names that the loss reads, if it holds a reference to the original module.
     """
 
-    scales_uint8, keeps_half_dtypes, writes, differentiates = False, False, True, False
+    scales_uint8, keeps_half_dtypes, mutates_batch, needs_autograd = False, False, True, False
     scales_targets = False
     """Whether uint8 targets are images, to be divided by 255 like the inputs."""
     isolates_eval = False
@@ -97,33 +97,9 @@ class FlatModule:
         state: object = None,
         autocast: str | torch.dtype | None = None,
     ):
-        if not callable(loss) or isinstance(loss, type):
-            suggestion = f"; instantiate it: {loss.__name__}()" if isinstance(loss, type) else ""
-            raise ArgumentTypeError(
-                f"TorchProblem: loss must be a function, got {short_repr(loss)}{suggestion}."
-            )
-        self.loss = loss
-        if autocast is not None and str(autocast).removeprefix("torch.") != "bfloat16":
-            raise AsgradError(
-                f"TorchProblem: autocast must be 'bfloat16', got {short_repr(autocast)}; "
-                "float16 would need loss scaling, which is not supported."
-            )
-        self.autocast = autocast is not None
-        if not isinstance(module, torch.nn.Module):
-            raise ArgumentTypeError(
-                f"TorchProblem: module must be an nn.Module, got {short_repr(module)}."
-            )
-        if any(isinstance(part, torch.jit.ScriptModule) for part in module.modules()):
-            raise AsgradError(
-                "TorchProblem: the module must be an eager nn.Module, got TorchScript; pass "
-                "the original module."
-            )
-        if any(map(is_lazy, chain(module.parameters(), module.buffers()))):
-            raise AsgradError(
-                "TorchProblem: the module has uninitialized lazy parameters; call it once on "
-                "some inputs."
-            )
-        _check_no_gradient_hooks(module)
+        check_loss(loss, autocast)
+        check_module(module)
+        self.loss, self.autocast = loss, autocast is not None
         self.read_by_loss = _find_attributes_read(loss, module)
         try:
             self.module = copy_module(module)
@@ -134,29 +110,8 @@ class FlatModule:
         self.has_loaded_state = state is not None
         if state is not None:
             load_state(self.module, state)
-        parameters = list(self.module.named_parameters())
-        for name, part in (*parameters, *self.module.named_buffers()):
-            if part.is_meta:
-                raise AsgradError(
-                    f"TorchProblem: {name} must have data, got a tensor on device 'meta'; "
-                    "build the module on another device, or call "
-                    "module.to_empty(device='cpu') and load a state_dict."
-                )
-        named = [(name, parameter) for name, parameter in parameters if parameter.requires_grad]
-        if not named:
-            raise AsgradError("TorchProblem: the module has no parameters that require a gradient.")
-        dtypes = sorted({str(parameter.dtype).removeprefix("torch.") for _, parameter in named})
-        if dtypes not in (["float32"], ["float64"]):
-            hint = (
-                "store them as pairs of real numbers and call torch.view_as_complex in forward()"
-                if any(part.is_complex() for _, part in named)
-                else "convert the trainable ones with module.float() or p.data = p.data.float(), "
-                "and pass autocast='bfloat16' to compute in low precision"
-            )
-            raise AsgradError(
-                "TorchProblem: the module's parameters must all be float32 or all be float64, got "
-                f"{' and '.join(dtypes)}; {hint}."
-            )
+        check_module_tensors(self.module)
+        named = [item for item in self.module.named_parameters() if item[1].requires_grad]
         self.dtype: torch.dtype = named[0][1].dtype
         self.names = [name for name, _ in named]
         self.shapes = tuple(tuple(parameter.shape) for _, parameter in named)
@@ -206,13 +161,13 @@ class FlatModule:
         self._local = threading.local()
 
     def free_memory(self) -> None:
-        """Drop the replicas of a large module, and return freed gradients to the system."""
+        """For a large module, drop all threads' copies and return freed memory to the system."""
         if self.is_large:
             self.clear_replicas()
             trim_heap()
 
     def with_shared_models(self, arrays: Sequence[np.ndarray]) -> FlatModule:
-        """Return a copy whose replicas use models stored in `arrays` without copying them."""
+        """Return a copy that computes directly on models stored in `arrays`, without copying."""
         clone = copy.copy(self)  # gets its own replicas
         clone._shared_models = arrays
         return clone
@@ -227,7 +182,7 @@ class FlatModule:
         return {name: value for name, value in self.__dict__.items() if name != "_local"}
 
     def __setstate__(self, state: dict[str, Any]) -> None:
-        """Restore the state."""
+        """Restore the pickled state, without any per-thread copies of the module."""
         self.__dict__.update(state)
         if "device" in state:
             register_device(self.device)
@@ -263,11 +218,11 @@ class FlatModule:
         """
         if flats.ndim == 1 or not _is_cross_entropy(self.loss):
             return self.losses(flats, inputs, targets)[0].sum()
-        outputs = vmap(lambda lane: self.outputs(lane, inputs))(flats)
+        outputs = vmap(lambda row: self.outputs(row, inputs))(flats)
         targets = self.as_targets(targets, flats.dtype)
         with self.autocast_context():
             if outputs.ndim < 3:  # one score per sample: the loss treats samples as classes
-                return torch.stack([self.loss(lane, targets) for lane in outputs]).sum()
+                return torch.stack([self.loss(row, targets) for row in outputs]).sum()
             return len(flats) * self.loss(outputs.flatten(0, 1), torch.cat([targets] * len(flats)))
 
     @property
@@ -345,7 +300,10 @@ class FlatModule:
         dtype: torch.dtype | None = None,
         unmodified: bool = False,
     ) -> Any:
-        """Return the outputs of another module; `unmodified` disables `PureEmbeddings`."""
+        """Call a given `module` on inputs prepared as in `outputs`, and return its outputs.
+
+        With `unmodified`, embedding lookups are not rewritten by `PureEmbeddings`.
+        """
         args, kwargs = self._make_arguments(inputs, dtype or self.dtype)
         with self.autocast_context():
             return self._call(module, args, kwargs, unmodified)
@@ -358,7 +316,7 @@ class FlatModule:
         dtype: torch.dtype | None = None,
         unmodified: bool = False,
     ) -> tuple[torch.Tensor, Any]:
-        """Return the loss and outputs of another module, preparing the batch as for this one."""
+        """Return the loss and outputs of a given `module` on a batch prepared as in `losses`."""
         args, kwargs = self._make_arguments(inputs, dtype or self.dtype)
         with self.autocast_context():
             outputs = self._call(module, args, kwargs, unmodified)
@@ -371,15 +329,15 @@ class FlatModule:
         if self.embedding_options and not unmodified:
             with PureEmbeddings():
                 return self._call(module, args, kwargs, True)
-        if not self.differentiates or torch.is_grad_enabled():
+        if not self.needs_autograd or torch.is_grad_enabled():
             return module(*args, **kwargs)
         with torch.enable_grad():
             outputs = module(*args, **kwargs)
         return map_tensors(torch.Tensor.detach, outputs)
 
     def get_replica(self, dtype: np.dtype) -> ModuleReplica:
-        """Return this thread's replica for computing gradients at models of the given dtype."""
-        replicas: dict[np.dtype, ModuleReplica] = self._local.__dict__.setdefault("learners", {})
+        """Return this thread's module copy for computing gradients in the given dtype."""
+        replicas: dict[np.dtype, ModuleReplica] = self._local.__dict__.setdefault("replicas", {})
         if dtype not in replicas:
             torch_dtype = getattr(torch, dtype.name)
             others = {id(part): self._cast(part, torch_dtype) for part in self.buffers.values()}
@@ -434,7 +392,7 @@ class FlatModule:
 
     def _protect(self, part: torch.Tensor, given: torch.Tensor) -> torch.Tensor:
         """Clone `part` if it is the caller's tensor and may be modified in place."""
-        return part.clone() if self.writes and part is given else part
+        return part.clone() if self.mutates_batch and part is given else part
 
     def _cast(self, tensor: torch.Tensor, dtype: torch.dtype) -> torch.Tensor:
         """Cast a tensor to `dtype` if it has the parameters' dtype; return others unchanged.
@@ -448,9 +406,10 @@ class FlatModule:
         return self._get_copy(TRAIN)[0]
 
     def _get_copy(self, mode: str) -> tuple[torch.nn.Module, list[tuple[dict[str, Any], str, str]]]:
-        """Return this thread's copy of the module for a mode, and the slots of its tensors.
+        """Return this thread's copy of the module for a mode, and where its tensors are stored.
 
-        A slot is (dict of a layer, key in it, tensor name). Tied tensors share a name.
+        Each location is (a layer's dict of parameters or buffers, key in that dict, qualified name
+        of the tensor). Tied tensors share a name.
         """
         if not hasattr(self._local, mode):
             module = self._new_copy(mode)
@@ -498,17 +457,6 @@ def _is_cross_entropy(loss: Any) -> bool:
     return loss is torch.nn.functional.cross_entropy
 
 
-def _check_no_gradient_hooks(module: torch.nn.Module) -> None:
-    """Reject parameters with gradient hooks, which copies of the module would lose."""
-    for name, part in module.named_parameters():
-        if part._backward_hooks or getattr(part, "_post_accumulate_grad_hooks", None):
-            raise AsgradError(
-                f"TorchProblem: {name} must not have gradient hooks, because copies of the "
-                "module lose them, got one from register_hook or similar; mask or scale the "
-                "parameter in forward() or with torch.nn.utils.parametrize."
-            )
-
-
 def _find_attributes_read(loss: Any, module: torch.nn.Module) -> set[str]:
     """Return the attribute names that a loss reads if it references the module or a submodule.
 
@@ -519,11 +467,7 @@ def _find_attributes_read(loss: Any, module: torch.nn.Module) -> set[str]:
         names = inspect.getclosurevars(function)
     except (TypeError, ValueError):  # not a function, or its closure is incomplete
         return set()
-    referenced = [
-        getattr(loss, "__self__", None),
-        *names.nonlocals.values(),
-        *names.globals.values(),
-    ]
+    referenced = getattr(loss, "__self__", None), *names.nonlocals.values(), *names.globals.values()
     if not any(value is part for value in referenced for part in module.modules()):
         return set()
     return set(function.__code__.co_names)

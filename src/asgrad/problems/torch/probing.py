@@ -9,16 +9,8 @@ from typing import Any
 import numpy as np
 import torch
 
-from asgrad.errors import (
-    AsgradError,
-    AsgradWarning,
-    describe_error,
-)
-from asgrad.problems.torch.batch import (
-    Batch,
-    get_tensors,
-    map_tensors,
-)
+from asgrad.errors import AsgradError, AsgradWarning, describe_error
+from asgrad.problems.torch.batch import Batch, get_tensors, map_tensors
 from asgrad.problems.torch.conformance import check_conformance, find_optional_tensors
 from asgrad.problems.torch.drift import DriftMonitor
 from asgrad.problems.torch.error_hints import get_error_hint
@@ -65,100 +57,112 @@ class ProbedProblem(VectorizedProblem):
 
     def _probe(self, original: ModuleSnapshot, choose_chunk_size: bool) -> None:
         """Run the module and loss on a few samples to validate them and detect their properties."""
-        module, evaluation = self._module, self._evaluation
-        flat = self._get_start()
+        module = self._module
         n_rows = min(_N_PROBED_SAMPLES, max(2, self._get_batch_size(0)), self._training.size(0))
-        probe_batch = self._training.shard(0, n_rows)
+        batch = self._training.shard(0, n_rows)
         try:
-            outputs = self._probe_input_dtypes(flat, probe_batch)
-            if module.scales_uint8 and self._augment is not None:
-                augmented = self._augmented(
-                    Batch(*map_tensors(torch.clone, probe_batch)), np.random.default_rng(0)
-                )
-                self._augments_bytes = keeps_uint8_scale(probe_batch.inputs, augmented.inputs)
-            before = get_global_rng_state(self.device)
-            module.losses(flat, *probe_batch)
-            self._probe_other_workers(flat, n_rows)
-            evaluation.draws = get_global_rng_state(self.device) != before
-            self._check_reproducible(flat)
-            del flat  # each check builds its own vector, to limit the copies of a large model
-            check_that_loss_sees_outputs(module, perturb_zeros(self._get_start()), probe_batch)
-            # Evaluation mode may have side effects, so nothing uses it before this check.
-            check_conformance(module, original, probe_batch)
-            writes = mutates_batch(module, self._get_start(), probe_batch)
-            module.writes = writes or module.differentiates
-            self._find_optional_tensors(perturb_zeros(self._get_start()), n_rows)
-            flat = self._get_start()
-            self._backward_uses_global_rng = self._uses_global_rng and uses_checkpointing(
-                module, flat, probe_batch
-            )
-            check_that_loss_is_a_mean(module, flat, probe_batch, n_rows)
-            perturbed = perturb_zeros(flat)
-            evaluation.updates_buffers, predicts = detect_training_effects(
-                module, perturbed, probe_batch
-            )
-            evaluation.differs_in_eval = predicts or evaluation.draws or module.isolates_eval
-            if evaluation.test is not None:
-                check_test_loss(module, flat, probe_batch)
-            on_cpu = self.device.type == "cpu"
-            evaluation.use_channels_last = on_cpu and takes_channels_last(
-                module, perturbed, probe_batch.inputs
-            )
-            del perturbed
-            module.free_memory()
-            self._bytes_per_sample = measure_bytes_per_sample(module, flat, probe_batch, n_rows)
-            if choose_chunk_size:
-                max_batch_size = max(
-                    self._get_batch_size(worker) for worker in range(self.n_workers)
-                )
-                budget = _CPU_CHUNK_BYTES if on_cpu else MEMORY_BUDGET
-                evaluation.chunk_size = min(
-                    MAX_CHUNK_SIZE, max(max_batch_size, budget // self._bytes_per_sample)
-                )
-            smallest = int(np.argmin([len(rows) for rows in self._training.evaluated]))
-            with torch.no_grad():
-                module.losses(
-                    flat, *next(self._training.iter_chunks(smallest, evaluation.chunk_size))
-                )
+            outputs = self._probe_forward(batch, n_rows)
+            self._probe_gradients(original, batch, n_rows)
+            flat = self._get_initial_vector()
+            check_that_loss_is_a_mean(module, flat, batch, n_rows)
+            self._probe_evaluation(flat, batch)
+            self._probe_chunks(flat, batch, n_rows, choose_chunk_size)
             drift = DriftMonitor()
-            drift.start(module, probe_batch)
+            drift.start(module, batch)
         except (AsgradError, AsgradWarning):
             raise
         except Exception as error:
             raise AsgradError(
-                "TorchProblem: the gradient of loss(module(inputs), targets) fails on the "
-                "data: "
-                f"{describe_error(error).rstrip('.')}{get_error_hint(error, probe_batch, module)}"
+                "TorchProblem: the gradient of loss(module(inputs), targets) fails on the data: "
+                f"{describe_error(error).rstrip('.')}{get_error_hint(error, batch, module)}"
             ) from error
-        targets = self._training.source.probe_targets()
-        with module.autocast_context():
-            evaluation.classes = infer_decision_rule(
-                outputs, probe_batch.targets, targets, module.loss
-            )
-            evaluation.ignored = infer_ignore_index(
-                outputs, probe_batch.targets, targets, module.loss
-            )
-            if evaluation.ignored is None and evaluation.test is not None:
-                test_targets = evaluation.test.source.probe_targets()
-                evaluation.ignored = infer_ignore_index(
-                    outputs, probe_batch.targets, test_targets, module.loss
-                )
-        evaluation.n_unscored = count_unscored(module, flat, probe_batch, evaluation.ignored)
+        self._probe_targets(flat, batch, outputs)
         is_large = flat.nbytes > MEMORY_BUDGET  # one model alone exceeds the budget for vmap
         needs_replica = is_large or module.isolates_eval or bool(drift.changing)
-        self._supports_vmap = not needs_replica and supports_vmap(module, flat, probe_batch)
+        self._supports_vmap = not needs_replica and supports_vmap(module, flat, batch)
         self._drift = drift
         if "max_norm" in module.embedding_options:
             note = "max_norm rescales embeddings when they are looked up, not the stored weights"
             self.notes = (*self.notes, note)
 
-    def _get_start(self) -> torch.Tensor:
+    def _probe_forward(self, batch: Batch, n_rows: int) -> Any:
+        """Detect the module's input conversions and randomness; return its outputs on `batch`."""
+        flat = self._get_initial_vector()
+        outputs = self._probe_input_dtypes(flat, batch)
+        if self._module.scales_uint8 and self._augment is not None:
+            clone = Batch(*map_tensors(torch.clone, batch))
+            augmented = self._augmented(clone, np.random.default_rng(0))
+            self._augments_bytes = keeps_uint8_scale(batch.inputs, augmented.inputs)
+        before = get_global_rng_state(self.device)
+        self._module.losses(flat, *batch)
+        self._probe_other_workers(flat, n_rows)
+        self._evaluation.is_random = get_global_rng_state(self.device) != before
+        self._check_reproducible(flat)
+        return outputs
+
+    def _probe_gradients(self, original: ModuleSnapshot, batch: Batch, n_rows: int) -> None:
+        """Compare gradients with those of the user's module, and detect their side effects.
+
+        Each check builds its own parameter vector, to limit the copies of a large model.
+        """
+        module = self._module
+        check_that_loss_sees_outputs(module, perturb_zeros(self._get_initial_vector()), batch)
+        # Evaluation mode may have side effects, so nothing uses it before this check.
+        check_conformance(module, original, batch)
+        module.mutates_batch = (
+            mutates_batch(module, self._get_initial_vector(), batch) or module.needs_autograd
+        )
+        self._find_optional_tensors(perturb_zeros(self._get_initial_vector()), n_rows)
+        self._backward_uses_global_rng = self._uses_global_rng and uses_checkpointing(
+            module, self._get_initial_vector(), batch
+        )
+
+    def _probe_evaluation(self, flat: torch.Tensor, batch: Batch) -> None:
+        """Detect how evaluations must treat buffers, `eval()` and the memory format of images."""
+        module, evaluation, perturbed = self._module, self._evaluation, perturb_zeros(flat)
+        evaluation.updates_buffers, differs = detect_training_effects(module, perturbed, batch)
+        evaluation.differs_in_eval = differs or evaluation.is_random or module.isolates_eval
+        if evaluation.test is not None:
+            check_test_loss(module, flat, batch)
+        if self.device.type == "cpu":
+            evaluation.use_channels_last = takes_channels_last(module, perturbed, batch.inputs)
+
+    def _probe_chunks(
+        self, flat: torch.Tensor, batch: Batch, n_rows: int, choose_chunk_size: bool
+    ) -> None:
+        """Measure the activation memory, size the evaluation chunks by it, and try one chunk."""
+        module, evaluation = self._module, self._evaluation
+        module.free_memory()
+        self._bytes_per_sample = measure_bytes_per_sample(module, flat, batch, n_rows)
+        if choose_chunk_size:
+            max_batch_size = max(map(self._get_batch_size, range(self.n_workers)))
+            budget = _CPU_CHUNK_BYTES if self.device.type == "cpu" else MEMORY_BUDGET
+            n_fitting = max(max_batch_size, budget // self._bytes_per_sample)
+            evaluation.chunk_size = min(MAX_CHUNK_SIZE, n_fitting)
+        smallest = int(np.argmin([len(rows) for rows in self._training.evaluated]))
+        with torch.no_grad():
+            module.losses(flat, *next(self._training.iter_chunks(smallest, evaluation.chunk_size)))
+
+    def _probe_targets(self, flat: torch.Tensor, batch: Batch, outputs: Any) -> None:
+        """Infer how outputs map to classes, and which targets the loss ignores."""
+        module, evaluation = self._module, self._evaluation
+        targets = self._training.source.probe_targets()
+        with module.autocast_context():
+            evaluation.classes = infer_decision_rule(outputs, batch.targets, targets, module.loss)
+            ignored = infer_ignore_index(outputs, batch.targets, targets, module.loss)
+            if ignored is None and evaluation.test is not None:
+                targets = evaluation.test.source.probe_targets()
+                ignored = infer_ignore_index(outputs, batch.targets, targets, module.loss)
+        evaluation.ignored = ignored
+        evaluation.n_unscored = count_unscored(module, flat, batch, ignored)
+
+    def _get_initial_vector(self) -> torch.Tensor:
         """Return the initial parameters on the device, after freeing what earlier probes hold."""
         self._module.free_memory()
         return self._module.start.to(self.device)
 
     def _find_optional_tensors(self, flat: torch.Tensor, n_rows: int) -> None:
-        """Set `optional_tensors` from the first samples of a few workers."""
+        """Find the parameters that get no gradient from the first samples of a few workers."""
         unused: set[int] = set()
         n_shards = len(self._training.evaluated)
         for worker in np.unique(np.linspace(0, n_shards - 1, _N_DIFFERENTIATED_WORKERS, dtype=int)):
@@ -191,10 +195,8 @@ class ProbedProblem(VectorizedProblem):
             self._module.scales_uint8 = True
             self._module.scales_targets = has_uint8_image_targets(batch, self._module.loss)
             scaled = "inputs and targets" if self._module.scales_targets else "inputs"
-            self.notes = (
-                *self.notes,
-                f"the module does not accept uint8: {scaled} are divided by 255",
-            )
+            note = f"the module does not accept uint8: {scaled} are divided by 255"
+            self.notes = (*self.notes, note)
         return check_outputs(self._module, flat, batch)
 
     def _check_reproducible(self, flat: torch.Tensor) -> None:
@@ -209,9 +211,9 @@ class ProbedProblem(VectorizedProblem):
 
         first = compute()
         self._uses_global_rng = (
-            get_global_rng_state(self.device) != before or self._training.source.draws
+            get_global_rng_state(self.device) != before or self._training.source.is_random
         )
-        self._uses_global_rng |= self._evaluation.draws
+        self._uses_global_rng |= self._evaluation.is_random
         if self._uses_global_rng:
             first = compute()  # with seeded generators
         second = compute()

@@ -30,13 +30,11 @@ from asgrad.problems.data import Dataset, check_columns, check_order, get_column
 from asgrad.problems.initialization import make_x0
 from asgrad.problems.split import normalize_split, warn_of_small_shards
 from asgrad.problems.split import split as split_rows
-from asgrad.problems.torch.batch import (
-    iter_arrays,
-    strip_addresses,
-)
+from asgrad.problems.torch.batch import iter_arrays, strip_addresses
 from asgrad.problems.torch.data import as_dataset_list, get_split_labels, read_data
 from asgrad.problems.torch.data_checks import (
     check_not_list_pair,
+    check_sample_counts,
     check_test_data,
     count_workers,
     is_iterable,
@@ -46,9 +44,7 @@ from asgrad.problems.torch.evaluation import ModuleEvaluator
 from asgrad.problems.torch.identity import function_name, get_function_options, get_layer_options
 from asgrad.problems.torch.iterable import IterableShards, read_first_items
 from asgrad.problems.torch.lazy_dataset import resolve_factories
-from asgrad.problems.torch.model_checks import (
-    warn_of_evaluation_mode,
-)
+from asgrad.problems.torch.model_checks import warn_of_evaluation_mode
 from asgrad.problems.torch.module import FlatModule, as_array
 from asgrad.problems.torch.probing import MAX_CHUNK_SIZE, ProbedProblem
 from asgrad.problems.torch.random import block_worker_rngs, seed_global_rngs
@@ -202,13 +198,7 @@ class TorchProblem(ProbedProblem):
         self._module = FlatModule(module, loss, state, autocast)
         warn_of_evaluation_mode(module)
         self.n_workers = count_workers(n_workers, data, split)
-        for name, count, none_means in (
-            ("batch", batch, "all rows"),
-            ("evaluation_rows", evaluation_rows, "all rows"),
-            ("evaluation_batch", evaluation_batch, "what fits"),
-        ):
-            if count is not None:
-                check_integer("TorchProblem", name, count, minimum=1, none=none_means)
+        check_sample_counts(batch, evaluation_rows, evaluation_batch)
         self.batch = batch or 0
         self.evaluates_gradient = check_flag("TorchProblem", "gradient_norm", gradient_norm)
         check_callable("TorchProblem", "augment", augment)
@@ -222,49 +212,48 @@ class TorchProblem(ProbedProblem):
         self._x0 = None
         if state is None and not isinstance(x0, Mapping):
             self._x0 = make_x0("TorchProblem", x0, self.dim, seed)
-        if is_iterable(data):
-            training = self._make_iterable_shards(
-                data, split, (alpha, equal), evaluation_rows, seed
-            )
-        else:
-            training = self._make_shards(data, split, (alpha, equal), evaluation_rows, seed)
-        test_data = None
-        if test is not None:
-            rows = read_first_items(test, evaluation_rows) if is_iterable(test) else test
-            source = read_data(rows, "test", collate_fn, self._module.arg_names)
-            check_test_data(source, training.source)
-            if isinstance(data, tuple) and isinstance(test, tuple):
-                check_columns("TorchProblem", get_column_names(data[0]), get_column_names(test[0]))
-            test_data = ShardedData(source, np.array([0, source.n_rows]), evaluation_rows, seed)
-        self._evaluation = ModuleEvaluator(
-            self._module, training, test_data, evaluation_batch or MAX_CHUNK_SIZE
-        )
+        make_shards = self._make_iterable_shards if is_iterable(data) else self._make_shards
+        training = make_shards(data, split, (alpha, equal), evaluation_rows, seed)
+        test_data = self._read_test_data(test, data, training, evaluation_rows, seed)
+        chunk_size = evaluation_batch or MAX_CHUNK_SIZE
+        self._evaluation = ModuleEvaluator(self._module, training, test_data, chunk_size)
+        self._select_device(device)
+        with reproducible_settings(self.device), seed_global_rngs(0), ModuleSnapshot(module) as old:
+            self._probe(old, choose_chunk_size=evaluation_batch is None)
+        self._module.clear_replicas()
+        self._module.free_memory()
+
+    def _read_test_data(
+        self, test: Any, data: Any, training: ShardedData, n_evaluated: int | None, seed: int
+    ) -> ShardedData | None:
+        """Load the argument `test`, if given, and check that it matches the training data."""
+        if test is None:
+            return None
+        rows = read_first_items(test, n_evaluated) if is_iterable(test) else test
+        source = read_data(rows, "test", self._collate, self._module.arg_names)
+        check_test_data(source, training.source)
+        if isinstance(data, tuple) and isinstance(test, tuple):
+            check_columns("TorchProblem", get_column_names(data[0]), get_column_names(test[0]))
+        return ShardedData(source, np.array([0, source.n_rows]), n_evaluated, seed)
+
+    def _select_device(self, device: str) -> None:
+        """Move to the device that the user named; raise if it is unknown or unavailable."""
         self._requested_device = device
         try:
             self._move_to(_resolve_device(device))
-        except (RuntimeError, AssertionError, TypeError) as error:  # unknown or unavailable device
+        except (RuntimeError, AssertionError, TypeError) as error:
             available = "'cpu' or 'cuda'" if torch.cuda.is_available() else "'cpu'"
             raise AsgradError(
                 f"TorchProblem: cannot move the module to device {short_repr(device)}; use "
                 f"{available}: {describe_error(error)}"
             ) from error
-        with (
-            reproducible_settings(self.device),
-            seed_global_rngs(0),
-            ModuleSnapshot(module) as saved,
-        ):
-            self._probe(saved, choose_chunk_size=evaluation_batch is None)
-        self._module.clear_replicas()
-        self._module.free_memory()
 
     def _make_shards(
         self, data: Any, split: Any, options: tuple[Any, Any], n_evaluated: int | None, seed: int
     ) -> ShardedData:
         """Load map-style data and partition it among the workers."""
-        source, datasets = (
-            read_data(data, "data", self._collate, self._module.arg_names),
-            as_dataset_list(data),
-        )
+        source = read_data(data, "data", self._collate, self._module.arg_names)
+        datasets = as_dataset_list(data)
         if isinstance(data, tuple):
             check_order("TorchProblem", "split", data[0], split)
         if datasets:
@@ -311,8 +300,11 @@ class TorchProblem(ProbedProblem):
             test=test.to_device(device) if test else None,
         )
 
-    def parts(self) -> dict[str, Any]:
-        """Return the components that identify the problem; functions by name and options."""
+    def parts(self) -> dict[str, object]:
+        """Return the settings and data that a resumed run must share with the original one.
+
+        Functions are identified by their names and numeric options.
+        """
         module, test = self._module, self._evaluation.test
         frozen = [*module.buffers.values(), *module.module.parameters()]
         return {
@@ -518,7 +510,7 @@ class TorchProblem(ProbedProblem):
             flat, vector = self._flat(x).requires_grad_(), self._flat(direction)
             shard = min(worker, len(self._training.evaluated) - 1)
             total = torch.zeros_like(vector)
-            weights = self._evaluation.shares(self._training, shard)
+            weights = self._evaluation.get_chunk_fractions(self._training, shard)
             chunks = self._training.iter_chunks(shard, self._evaluation.chunk_size)
             for k, batch in enumerate(chunks):
                 with self._evaluation.seeded(shard, k):
@@ -610,7 +602,7 @@ class TorchProblem(ProbedProblem):
         write_state(self.module_at(x), path)
 
 
-def _resolve_device(name: Any) -> torch.device:
+def _resolve_device(name: str) -> torch.device:
     """Return the device with this name, resolving "auto" for the current process."""
     if name == _AUTO:
         name = "cuda" if torch.cuda.is_available() else "cpu"

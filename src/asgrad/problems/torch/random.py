@@ -102,9 +102,5 @@ def get_global_rng_state(device: torch.device) -> list[bytes]:
     if device.type == "cuda" or device in _OTHER_DEVICES:
         torch_states.append(_get_backend(device).get_rng_state(device))
     numpy_state: Any = np.random.get_state()  # noqa: NPY002
-    others = [
-        numpy_state[1].tobytes(),
-        bytes(str(numpy_state[2]), "ascii"),
-        repr(random.getstate()).encode(),
-    ]
+    others = [numpy_state[1].tobytes(), b"%d" % numpy_state[2], repr(random.getstate()).encode()]
     return [state.numpy().tobytes() for state in torch_states] + others

@@ -29,6 +29,7 @@ _POOL = np.uint64(0x43B0D7E5), np.uint64(0x931E8875)  # SeedSequence: hash const
 _OUTPUT = np.uint64(0x8B51F9DD), np.uint64(0x58F38DED)  # the same for generating its output
 # PCG64 multiplier: high, low
 _FACTOR = np.uint64(0x2360ED051FC65DA4), np.uint64(0x4385DF649FCCF645)
+# Positions in the generator's state array: the 128-bit state, its increment, and unused output.
 _HIGH, _LOW, _STEP_HIGH, _STEP_LOW, _SPARE, _HAS_SPARE = range(4, 10)
 _N_STATE = 10  # the first four words are SeedSequence's pool
 

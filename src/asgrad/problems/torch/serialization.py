@@ -33,9 +33,7 @@ class _PickleProxy:
 
 
 def wrap_array(array: np.ndarray) -> torch.Tensor:
-    """Return a tensor that shares an array's memory, which may be read-only; data are never
-    written.
-    """
+    """Return a tensor that shares an array's memory. The array may be read-only."""
     with warnings.catch_warnings(action="ignore"):
         return torch.from_numpy(array)
 

@@ -39,7 +39,7 @@ _COLLATE_LOCK: list[Any] = [threading.RLock(), 0.0]  # the lock and the time whe
 class TensorSource:
     """Samples stored in memory as tensors with one row per sample."""
 
-    draws = False
+    is_random = False
     """Whether reading a sample uses a global random generator."""
 
     def __init__(self, inputs: Any, targets: Any):
@@ -72,11 +72,11 @@ class TensorSource:
         return TensorSource(*to_device(device, (self.inputs, self.targets)))
 
     def probe_targets(self) -> Any:
-        """Return the targets of all samples."""
+        """Return the targets from which the kind of task is inferred: here, all of them."""
         return self.targets
 
     def parts(self) -> tuple[np.ndarray, ...]:
-        """Return the arrays that identify this data."""
+        """Return the inputs and targets as arrays, for the problem's fingerprint."""
         return tuple(iter_arrays((self.inputs, self.targets)))
 
 
@@ -119,9 +119,9 @@ class DatasetSource:
         Function that makes a batch from a list of items.
     arg_names : sequence of str
         Parameter names of the module's `forward`.
-    known : sequence of int
+    probed : sequence of int
         Indices of the items that are probed as representatives of the dataset.
-    draws : bool
+    is_random : bool
         Whether reading or collating items uses a global random generator.
     checksums : dict of int to tuple, optional
         `compute_checksum` of some items, by index. If given, every item must stay as it was when
@@ -135,17 +135,14 @@ class DatasetSource:
         data: Any,
         collate: Callable[[list], Any],
         arg_names: Sequence[str],
-        known: Sequence[int],
-        draws: bool = False,
+        probed: Sequence[int],
+        is_random: bool = False,
         checksums: Mapping[int, tuple[int, int]] | None = None,
         seeded_checksums: Mapping[int, tuple[int, int]] | None = None,
     ):
-        self.data, self.collate, self.known, self.draws = data, collate, known, draws
-        self._arg_names, self.seeded_checksums, self._n_batches = (
-            arg_names,
-            seeded_checksums or {},
-            0,
-        )
+        self.data, self.collate, self.probed, self.is_random = data, collate, probed, is_random
+        self._arg_names, self._n_batches = arg_names, 0
+        self.seeded_checksums = seeded_checksums or {}
         self.n_rows = self.n_items = len(data)
         self._checksums = np.zeros(self.n_items if checksums else 0, np.uint32)
         """CRC-32 of each item. 0 means not read yet, so a CRC of 0 is stored as 1."""
@@ -221,7 +218,7 @@ class DatasetSource:
             subset.seeded_checksums = {
                 i - first: checksum for i, checksum in seeded if first <= i < ends[dataset_index]
             }
-        subset.n_items, subset.known = len(subset.data), [0]
+        subset.n_items, subset.probed = len(subset.data), [0]
         return subset
 
     def to_device(self, device: torch.device) -> DatasetSource:
@@ -231,17 +228,17 @@ class DatasetSource:
         return moved
 
     def probe_targets(self) -> Any:
-        """Return the targets of the probed items."""
+        """Return the targets from which the kind of task is inferred: those of a few items."""
         with seed_global_rngs(0):
             collated = collate_items(
-                self.collate, [read_item(self.data, i) for i in self.known], self.known
+                self.collate, [read_item(self.data, i) for i in self.probed], self.probed
             )
             return as_batch(collated).targets
 
     def parts(self) -> tuple[np.ndarray, ...]:
-        """Return arrays that identify this data: the sample order and the probed items."""
+        """Return the sample order and a few items as arrays, for the problem's fingerprint."""
         with seed_global_rngs(0):
-            items = [read_item(self.data, i) for i in self.known]
+            items = [read_item(self.data, i) for i in self.probed]
         return (self.order, *iter_arrays(items))
 
 
@@ -442,7 +439,7 @@ class ShardedData:
         Random samples are seeded, so they are the same in every evaluation.
         """
         for k, rows in enumerate(self.chunk_indices(i, chunk_size)):
-            if self.source.draws:
+            if self.source.is_random:
                 with seed_global_rngs(i, k):
                     batch = self.source.take(rows)
                 if k == 0:  # deterministic items are checked on every read

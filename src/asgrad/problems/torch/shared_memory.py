@@ -21,10 +21,11 @@ from asgrad.problems.torch.vectorized import VectorizedProblem
 def adapt_to_threads(
     problem: VectorizedProblem, places: Sequence[np.ndarray], needed: NeededRange | None
 ) -> VectorizedProblem:
-    """Return a copy with zero-copy parameters and partial gradients where the module allows.
+    """Return a copy of a problem that is faster on threads that share the model.
 
-    This implements `Problem.for_threads`. Each optimization is tested against an ordinary gradient,
-    at a model without zeros because zeros can hide layers.
+    The copy computes directly on the model buffers `places`, and differentiates only the
+    coordinates that `needed` selects, where the module allows it. Each optimization is tested
+    against an ordinary gradient, at a model without zeros because zeros can hide layers.
     """
     probes = [aligned_zeros(problem.dim, places[0].dtype) for _ in range(2)]
     probes[0][:] = places[0]
@@ -49,7 +50,7 @@ def adapt_to_threads(
 def _copy_with(
     problem: VectorizedProblem, places: Sequence[np.ndarray] = (), needed: NeededRange | None = None
 ) -> VectorizedProblem:
-    """Return a copy of the problem with its own module replicas."""
+    """Return a copy of the problem that uses the model buffers `places` and the range `needed`."""
     clone = copy.copy(problem)
     clone._module, clone._needed = problem._module.with_shared_models(places), needed
     return clone
@@ -80,13 +81,9 @@ class _WriteDetector(TorchDispatchMode):  # type: ignore[misc]
 
     def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         """Record whether the operation writes to the array, then run it."""
-        arguments = func._schema.arguments
-        values = dict(zip((argument.name for argument in arguments), args, strict=False)) | (
-            kwargs or {}
-        )
-        written = get_tensors(
-            [values.get(argument.name) for argument in arguments if argument.is_write]
-        )
+        arguments, kwargs = func._schema.arguments, kwargs or {}
+        values = dict(zip((argument.name for argument in arguments), args, strict=False)) | kwargs
+        written = get_tensors([values.get(item.name) for item in arguments if item.is_write])
         dense = (part for part in written if part.layout == torch.strided)
         self.seen |= any(part.untyped_storage().data_ptr() == self._address for part in dense)
-        return func(*args, **(kwargs or {}))
+        return func(*args, **kwargs)

@@ -30,7 +30,7 @@ class ModuleSnapshot:
         self._gradients = [(part, part.grad) for part in module.parameters()]
 
     def __enter__(self) -> ModuleSnapshot:
-        """Set the gradients aside."""
+        """Clear the module's gradients until the context exits."""
         self.restore()
         return self
 

@@ -16,10 +16,8 @@ from asgrad._utils.files import require_safetensors
 from asgrad._utils.system import check_memory
 from asgrad.errors import AsgradError, check_path, describe_error, short_repr
 
-_SAFETENSORS, _TORCH_SUFFIXES = (
-    ".safetensors",
-    (".pt", ".pth", ".bin", ".ckpt", ".tar"),
-)  # as in .pth.tar
+_SAFETENSORS = ".safetensors"
+_TORCH_SUFFIXES = ".pt", ".pth", ".bin", ".ckpt", ".tar"  # as in .pth.tar
 COMPILED = "_orig_mod"
 """Attribute in which a `torch.compile` wrapper stores the original module."""
 _WRAPPER = "module."  # DistributedDataParallel
@@ -29,7 +27,7 @@ _ADAPTER = re.compile(  # name parts that peft omits in files
 _PROMPT = {"prompt_embeddings": "prompt_encoder.embedding.weight"}  # names that peft changes
 
 
-def is_state(x0: Any) -> bool:
+def is_state(x0: object) -> bool:
     """Return True if `x0` is a state_dict or the path of a state_dict file."""
     if isinstance(x0, str | Path):
         return Path(x0).suffix not in ("", ".npy")  # .pt, .ckpt, .pth.tar, ...
@@ -131,9 +129,8 @@ def write_state(module: torch.nn.Module, path: str | Path) -> None:
             from safetensors.torch import save_file
 
             contiguous = {name: part.contiguous() for name, part in state.items()}
-            save_file(
-                contiguous, temporary, metadata={"format": "pt"}
-            )  # required by from_pretrained
+            # Hugging Face's from_pretrained requires this metadata.
+            save_file(contiguous, temporary, metadata={"format": "pt"})
         else:
             torch.save(state, temporary)
         os.replace(temporary, target)

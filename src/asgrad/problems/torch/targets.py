@@ -23,14 +23,13 @@ class DecisionRule(NamedTuple):
     outputs, and of the targets if they are class probabilities.
     """
 
-    def count_correct(self, outputs: torch.Tensor, targets: torch.Tensor, lanes: bool) -> Any:
-        """Return the number of correct predictions, per model if `lanes` marks a leading axis."""
+    def count_correct(self, outputs: torch.Tensor, targets: torch.Tensor, is_batched: bool) -> Any:
+        """Count the correct predictions; per model along the first axis if `is_batched`."""
         if self.threshold is None:
-            correct = outputs.argmax(dim=-1) == (
-                targets.argmax(-1) if targets.ndim > 1 else targets
-            )
+            labels = targets.argmax(-1) if targets.ndim > 1 else targets
+            correct = outputs.argmax(dim=-1) == labels
         else:
-            per_sample = outputs.reshape(*outputs.shape[:lanes], len(targets))
+            per_sample = outputs.reshape(*outputs.shape[:is_batched], len(targets))
             correct = (per_sample > self.threshold) == (targets.reshape(-1) == 1)
         return correct.sum(dim=-1).cpu().double().numpy()
 
@@ -75,11 +74,8 @@ def infer_decision_rule(
         return None
     if outputs.ndim == 2 and outputs.shape[1] > 1:
         is_integer = not targets.is_floating_point() and targets.ndim == 1
-        return (
-            DecisionRule(None)
-            if is_integer or _are_probabilities(targets, outputs.shape[1])
-            else None
-        )
+        is_classification = is_integer or _are_probabilities(targets, outputs.shape[1])
+        return DecisionRule(None) if is_classification else None
     if outputs.numel() != n_rows or batch_targets.numel() != n_rows:
         return None
     values = {float(value) for value in torch.unique(targets)}
@@ -112,10 +108,8 @@ def infer_ignore_index(outputs: Any, batch_targets: Any, targets: Any, loss: Any
         return ignored
     if targets.dtype == torch.bool:
         return None
-    values = {
-        int(candidate)
-        for candidate in (targets.min(), targets.max(), batch_targets.flatten().mode()[0])
-    }
+    candidates = targets.min(), targets.max(), batch_targets.flatten().mode()[0]
+    values = set(map(int, candidates))
     nan_values = []
     for value in values:
         try:

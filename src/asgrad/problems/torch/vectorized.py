@@ -1,6 +1,7 @@
-"""Gradients and evaluations of a PyTorch module for several models (lanes) at once.
+"""Gradients and evaluations of a PyTorch module for several models at once.
 
-Lanes that are batched with vmap match single runs only up to rounding, not bitwise.
+A replay trains one model per stepsize and seed, called a lane. Lanes that are batched with vmap
+match single runs only up to rounding, not bitwise.
 """
 
 from __future__ import annotations
@@ -16,7 +17,6 @@ import torch
 from torch.utils.flop_counter import FlopCounterMode
 
 from asgrad.errors import ArgumentTypeError, AsgradError, GradientError, describe_error, short_repr
-from asgrad.kernels.random import job_stream
 from asgrad.problems.base import WHOLE, NeededRange, Problem, is_diverged
 from asgrad.problems.torch.batch import Batch, get_tensors, map_tensors
 from asgrad.problems.torch.drift import FIRST_CHECK, DriftMonitor
@@ -61,8 +61,9 @@ class VectorizedProblem(Problem):
     _supports_vmap: bool
     """Whether vmap can batch the module over models."""
     _drift: DriftMonitor | None = None
-    """None while the problem is being built."""
+    """Detector of a module that changes during a run; None while the problem is being built."""
     _needed: NeededRange | None = None
+    """Selects the gradient coordinates that a job uses; None means all."""
     _vmap_is_faster: bool | None = None
     """Whether vmap beats a loop over the models; None until it has been timed."""
 
@@ -70,7 +71,7 @@ class VectorizedProblem(Problem):
     def gains_by_threads(self) -> bool:
         """Whether a gradient is large enough for threads to speed it up.
 
-        A small gradient is mostly PyTorch overhead, which holds the GIL, so its lanes are better
+        A small gradient is mostly PyTorch overhead, which holds the GIL, so small models are better
         batched in one thread.
         """
         # Counting stops with a RuntimeError if the forward pass itself uses autograd.
@@ -134,41 +135,38 @@ class VectorizedProblem(Problem):
             return
         drift.check(self._module, replica, self._uses_global_rng)
 
-    def _gradient_of_lanes(
-        self, values: Any, indices: Any, layout: Any, x: Any, worker: Any, draw: Any, key: Any,
-        out: Any, scratch: Any, picks: Any,
-    ) -> None:  # fmt: skip
-        """Compute the gradient of every lane, batching as many as fit if vmap is usable."""
+    def _compute_gradients(
+        self, x: np.ndarray, worker: int, draw: int, stream: int, out: np.ndarray
+    ) -> None:
+        """Write the gradient at each column of `x` into `out`, using vmap if that is faster."""
         if draw == WHOLE:
-            super()._gradient_of_lanes(
-                values, indices, layout, x, worker, draw, key, out, scratch, picks
-            )
+            super()._compute_gradients(x, worker, draw, stream, out)
             return
-        seed, n_lanes = job_stream(key, worker, draw) & (2**63 - 1), x.shape[1]
+        seed, n_lanes = stream & (2**63 - 1), x.shape[1]
         group_size = 1
         if n_lanes > 1 and self._supports_vmap:
-            group_size = min(n_lanes, self._max_models_per_call(self._get_batch_size(int(worker))))
-        if group_size == 1 or not self._gains_by_lanes(x[:, :group_size], int(worker)):
-            self._gradients_one_by_one(x, int(worker), int(draw), seed, out)
+            group_size = min(n_lanes, self._max_models_per_call(self._get_batch_size(worker)))
+        if group_size == 1 or not self._prefers_vmap(x[:, :group_size], worker):
+            self._compute_gradients_in_loop(x, worker, draw, seed, out)
             return
         rng = self._generator(seed)
         try:
             with reproducible_settings(self.device):
                 with self._seeded(rng):  # a random module never reaches this path
-                    batch = self._sample(int(worker), int(draw), rng)
+                    batch = self._sample(worker, draw, rng)
                 for first in range(0, n_lanes, group_size):
                     lanes = slice(first, first + group_size)
                     flats = self._to_lane_rows(x[:, lanes]).requires_grad_()
                     backward(self._module.sum_of_losses(flats, *batch))
                     out[:, lanes] = as_array(flats.grad).T
-        except Exception:  # no batching rule, out of memory, or one lane fails
+        except Exception:  # no batching rule, out of memory, or one model fails
             self._supports_vmap = self._supports_vmap and is_diverged(x)
-            self._gradients_one_by_one(x, int(worker), int(draw), seed, out)
+            self._compute_gradients_in_loop(x, worker, draw, seed, out)
 
-    def _gradients_one_by_one(
+    def _compute_gradients_in_loop(
         self, x: np.ndarray, worker: int, draw: int, seed: int, out: np.ndarray
     ) -> None:
-        """Compute the gradient of each lane separately."""
+        """Write the gradient at each column of `x` into `out`, one model at a time."""
         for lane in range(x.shape[1]):
             rng = self._generator(seed)
             try:
@@ -180,8 +178,8 @@ class VectorizedProblem(Problem):
                     raise GradientError.of("TorchProblem", worker, draw, error) from error
                 out[:, lane] = np.nan
 
-    def _gains_by_lanes(self, x: np.ndarray, worker: int) -> bool:
-        """Return True if batching lanes with vmap is faster; timed once, on first use."""
+    def _prefers_vmap(self, x: np.ndarray, worker: int) -> bool:
+        """Return True if vmap over the models `x` beats a loop; timed once, on first use."""
         with _TIMING_LOCK, suppress(Exception):  # the gradient itself reports errors better
             if self._vmap_is_faster is None:
                 with reproducible_settings(self.device):
@@ -192,10 +190,7 @@ class VectorizedProblem(Problem):
             return self._vmap_is_faster
         return True
 
-    def _evaluate_columns(
-        self, values: Any, indices: Any, layout: Any, x: Any, metrics: Any, out: Any, scratch: Any,
-        picks: Any,
-    ) -> None:  # fmt: skip
+    def _evaluate_models(self, x: np.ndarray, metrics: np.ndarray, out: np.ndarray) -> None:
         """Evaluate each column of x, batching as many as fit if the network is small."""
         n_columns = x.shape[1]
         has_run = self._drift is not None and self._drift.has_run
@@ -204,11 +199,9 @@ class VectorizedProblem(Problem):
                 self._check_drift(self._module.get_replica(x.dtype), 0)
         can_batch = self._supports_vmap and self._vmap_is_faster is not False
         can_batch = can_batch and not self._evaluation.updates_buffers and not self.gains_by_threads
-        group_size = (
-            min(n_columns, self._max_models_per_call(self._evaluation.chunk_size))
-            if can_batch
-            else 1
-        )
+        group_size = 1
+        if can_batch:
+            group_size = min(n_columns, self._max_models_per_call(self._evaluation.chunk_size))
         for first in range(0, n_columns, group_size):
             group = slice(first, first + group_size)
             try:
@@ -221,10 +214,7 @@ class VectorizedProblem(Problem):
                     self._supports_vmap = is_diverged(x[:, group])
                     for i in range(first, n_columns):
                         lane = slice(i, i + 1)
-                        self._evaluate_columns(
-                            values, indices, layout, x[:, lane], metrics[:, lane], out[:, lane],
-                            scratch, picks,
-                        )  # fmt: skip
+                        self._evaluate_models(x[:, lane], metrics[:, lane], out[:, lane])
                     return
                 if not is_diverged(x[:, group]):
                     if isinstance(error, AsgradError):  # an unreadable sample
@@ -234,11 +224,14 @@ class VectorizedProblem(Problem):
                     ) from error
                 metrics[:, first] = np.nan
 
-    def _evaluate_together(self, x: Any, metrics: Any, out: Any, lanes: bool) -> None:
-        """Evaluate the columns of x with vmap if `lanes` is True, or else its single column."""
+    def _evaluate_together(
+        self, x: np.ndarray, metrics: np.ndarray, out: np.ndarray, use_vmap: bool
+    ) -> None:
+        """Evaluate all columns of x at once if `use_vmap`, or else its single column."""
         block = np.ascontiguousarray(x.T)
-        if lanes or self.evaluates_gradient:
-            flat = self._flat(block if lanes else block[0]).requires_grad_(self.evaluates_gradient)
+        if use_vmap or self.evaluates_gradient:
+            flat = self._flat(block if use_vmap else block[0])
+            flat.requires_grad_(self.evaluates_gradient)
         elif is_large(block):  # avoid a copy
             flat = torch.from_numpy(block[0]).to(self.device)
         else:
@@ -258,7 +251,7 @@ class VectorizedProblem(Problem):
         return self._training.get_batch_size(worker, self.batch)
 
     def _generator(self, seed: int) -> Any:
-        """Return a gradient's generator, or a faster stand-in if it only samples the batch."""
+        """Return the random generator for one gradient; a faster one if it only picks samples."""
         others_draw = self._uses_global_rng or self._augment is not None
         return np.random.default_rng(seed) if others_draw else BatchSampler(seed)
 
@@ -271,11 +264,8 @@ class VectorizedProblem(Problem):
     def _get_batch_buffer(self, replica: ModuleReplica) -> BatchBuffer | None:
         """Return the thread's reusable buffer for small, unaugmented tensor batches, else None."""
         source = self._training.source
-        if not (
-            type(source) is TensorSource
-            and self._augment is None
-            and 0 < self.batch <= _MAX_BUFFERED_BATCH
-        ):
+        is_small = 0 < self.batch <= _MAX_BUFFERED_BATCH
+        if not (type(source) is TensorSource and self._augment is None and is_small):
             return None
         if replica.batch_buffer is None or replica.batch_buffer.source is not source:
             replica.batch_buffer = BatchBuffer(source, self.batch)

@@ -21,14 +21,18 @@ _MIN_BYTES = 1 << 16
 
 
 def detach_weights(module: FlatModule) -> tuple[FlatModule, list[np.ndarray]]:
-    """Return a copy with placeholders for a large module's parameters, and their bytes as views."""
+    """Separate a large module's parameters from it, for sending them to workers.
+
+    Return a copy of the module with placeholders, and the parameters' bytes as arrays that share
+    their memory. A small module is returned as it is, with no arrays.
+    """
     weights = [part for part in module.module.parameters() if _is_plain(part)]
     if not is_large(sum(part.nbytes for part in weights)):
         return module, []
-    kept = *module.module.parameters(), *module.module.buffers()
+    shared = *module.module.parameters(), *module.module.buffers()
     placeholders = {id(part): _make_placeholder(part) for part in weights}
     light = copy.copy(module)
-    light.module = deep_copy(module.module, {id(part): part for part in kept} | placeholders)
+    light.module = deep_copy(module.module, {id(part): part for part in shared} | placeholders)
     light.detached = list(placeholders.values())
     light.move_to(module.device)
     return light, [part.detach().reshape(-1).view(torch.uint8).numpy() for part in weights]
