@@ -12,7 +12,7 @@ import pytest
 
 import asgrad as ag
 from asgrad._utils.files import read_arrays
-from asgrad.problems.deltas import Deltas
+from asgrad.problems.recorded_updates import Deltas
 from asgrad.trace import JobStatus
 from training.workers.loopback import run_isolated
 

@@ -217,7 +217,7 @@ def test_only_needed_kernels_are_compiled():
     assert [name.rpartition(".")[0] for name in after_run.split()] == [
         "asgrad.engine.simulation.event_loop",
         "asgrad.methods.pure",
-        "asgrad.times.random",
+        "asgrad.times.distributions",
     ]
 
 

@@ -11,7 +11,7 @@ from asgrad._runs.train_folder import CHECKPOINTS, TRACE, warn_of_later_checkpoi
 from asgrad._utils.files import read_arrays
 from asgrad.engine.replay import replay
 from asgrad.errors import AsgradError
-from asgrad.problems.remote import LAST, Remote
+from asgrad.problems.remote_model import LAST, Remote
 from asgrad.trace import Trace
 from asgrad.trace.environment import describe_changes
 from asgrad.trace.parquet import is_trace

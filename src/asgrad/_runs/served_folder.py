@@ -22,9 +22,9 @@ from asgrad._utils.files import read_arrays
 from asgrad.encoders.payload_encoder import decode_payload
 from asgrad.engine.replay.replay import replayed_models
 from asgrad.errors import AsgradError
-from asgrad.problems.deltas import Deltas
-from asgrad.problems.remote import DELTAS
-from asgrad.problems.served import Served
+from asgrad.problems.recorded_updates import Deltas
+from asgrad.problems.remote_model import DELTAS
+from asgrad.problems.served_model import Served
 from asgrad.recipes import parts_of
 from asgrad.trace import Trace
 from asgrad.trace.environment import describe_changes

@@ -98,7 +98,7 @@ def _size_messages(times: str, recipe: str, problem: Problem) -> AnyTimes:
     from asgrad.engine.replay.prepared import resolve_dtype
     from asgrad.recipes import parse_recipe
     from asgrad.times import parse_times
-    from asgrad.times.owners import pair_with_owners
+    from asgrad.times.owner_matching import pair_with_owners
 
     itemsize = np.dtype(resolve_dtype(problem, None)).itemsize
     payload_bytes = parse_recipe("--epochs", recipe).code_bytes

@@ -13,7 +13,7 @@ import numpy as np
 from numpy.lib import format as npy
 
 from asgrad.errors import ArgumentTypeError, AsgradError, short_repr
-from asgrad.problems.remote import Remote
+from asgrad.problems.remote_model import Remote
 
 _PARTITION, _SECONDS = "partition-id", "train-time"
 

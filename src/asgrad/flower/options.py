@@ -24,8 +24,8 @@ from asgrad.flower.evaluation import ClientEvaluation
 from asgrad.flower.messages import MessageCodec, RecordKeys
 from asgrad.flower.replies import ReplyReader, make_encode_fn
 from asgrad.flower.session import FlowerSession
-from asgrad.problems.deltas import DeltaWriter
-from asgrad.problems.remote import Remote
+from asgrad.problems.recorded_updates import DeltaWriter
+from asgrad.problems.remote_model import Remote
 from asgrad.training.workers.base import RunContext, Workers
 from asgrad.training.workers.timeouts import FailurePolicy, WorkerHealth
 

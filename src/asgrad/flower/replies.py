@@ -15,8 +15,8 @@ from asgrad.encoders.error_feedback import encode_job
 from asgrad.errors import AsgradError, describe_error
 from asgrad.flower.messages import MessageCodec, read_train_time
 from asgrad.kernels import KernelPointer
-from asgrad.problems.deltas import DeltaWriter
-from asgrad.problems.remote import Remote
+from asgrad.problems.recorded_updates import DeltaWriter
+from asgrad.problems.remote_model import Remote
 from asgrad.training.workers.base import NOT_FINITE, Job, RunContext, Stopwatch
 
 CLIENT_APP_ERROR = 2

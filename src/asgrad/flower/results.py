@@ -18,7 +18,7 @@ from asgrad._utils.files import write_arrays
 from asgrad.errors import ArgumentTypeError, AsgradError, describe_error, short_repr
 from asgrad.flower.messages import to_flower_array
 from asgrad.flower.session import LOG
-from asgrad.problems.remote import LAST, Remote, is_negative_variance
+from asgrad.problems.remote_model import LAST, Remote, is_negative_variance
 from asgrad.report import write_page_if_available
 from asgrad.training import TrainingResult
 from asgrad.training.workers.base import Job, Session

@@ -31,7 +31,7 @@ from asgrad.flower.options import SuperNodes
 from asgrad.flower.results import FlowerRecorder, FlowerRun, to_numpy_arrays
 from asgrad.flower.session import LOG
 from asgrad.methods import Sync
-from asgrad.problems.remote import DELTAS, Remote, read_start
+from asgrad.problems.remote_model import DELTAS, Remote, read_start
 from asgrad.recipes import Recipe, parse_recipe
 from asgrad.trace import JobStatus
 from asgrad.training import Checkpoints, TrainingResult, train

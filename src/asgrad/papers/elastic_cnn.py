@@ -24,7 +24,7 @@ from asgrad.papers.harness.real_threads import (
 )
 from asgrad.papers.verdict import Verdict, any_holds, make_measurements, make_verdict
 from asgrad.problems import Problem
-from asgrad.problems.download import FASHION_MNIST
+from asgrad.problems.datasets.download import FASHION_MNIST
 from asgrad.report.styles import line_styles
 from asgrad.theory import consistency
 

@@ -1,11 +1,11 @@
 """Optimization problems, datasets and the partitioning of data across workers."""
 
 from asgrad.problems.base import CompiledProblem, Problem
-from asgrad.problems.data import Dataset, load, synthetic
+from asgrad.problems.datasets.dataset import Dataset, load, synthetic
 from asgrad.problems.linear_models import LeastSquares, LinearModel, Logistic, Softmax
 from asgrad.problems.perceptron import Perceptron
 from asgrad.problems.quadratic import Quadratic, Tridiagonal
-from asgrad.problems.remote import Remote
+from asgrad.problems.remote_model import Remote
 from asgrad.problems.split import split
 
 __all__ = [

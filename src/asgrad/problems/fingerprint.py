@@ -17,7 +17,7 @@ import numpy as np
 
 from asgrad.kernels import is_builtin
 from asgrad.problems.base import CompiledProblem, Problem
-from asgrad.problems.preprocessing import Preprocessing
+from asgrad.problems.datasets.preprocessing import Preprocessing
 
 _HASH, _NUMBERS = "sha256:", "numbers:"
 _RELEASED_DATA = "data as released"

@@ -29,11 +29,19 @@ from asgrad.errors import (
 from asgrad.kernels.simd import SIMD_WIDTH
 from asgrad.problems import linear, sampling, sparse_gradients
 from asgrad.problems.base import CompiledProblem, Kernels, Packed
-from asgrad.problems.cells import MAX_MAGNITUDE
-from asgrad.problems.curvature import largest_eigenvalue
-from asgrad.problems.data import MAX_CLASSES, Dataset, DataSource, Features, check_order, load
-from asgrad.problems.holdout import hold_out
+from asgrad.problems.datasets.dataset import (
+    MAX_CLASSES,
+    Dataset,
+    DataSource,
+    Features,
+    check_order,
+    load,
+)
+from asgrad.problems.datasets.holdout import hold_out
+from asgrad.problems.datasets.table import list_names
+from asgrad.problems.datasets.table_cells import MAX_MAGNITUDE
 from asgrad.problems.initialization import make_x0
+from asgrad.problems.smoothness import largest_eigenvalue
 from asgrad.problems.split import (
     DEFAULT_SPLIT,
     Shards,
@@ -44,7 +52,6 @@ from asgrad.problems.split import (
     warn_of_small_shards,
 )
 from asgrad.problems.split import split as split_rows
-from asgrad.problems.table import list_names
 
 _REGULARIZERS = {"l2": linear.L2, "nonconvex": linear.NONCONVEX}
 _CURVATURE = {"l2": 1.0, "nonconvex": 2.0}

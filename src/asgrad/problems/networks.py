@@ -13,10 +13,10 @@ from torch import nn
 
 from asgrad._utils.system import check_memory
 from asgrad.errors import AsgradError, check_flag, check_integer, check_path
-from asgrad.problems.data import Dataset, DataSource, load
-from asgrad.problems.download import FASHION_MNIST
-from asgrad.problems.holdout import hold_out
-from asgrad.problems.idx import find_idx_files
+from asgrad.problems.datasets.dataset import Dataset, DataSource, load
+from asgrad.problems.datasets.download import FASHION_MNIST
+from asgrad.problems.datasets.holdout import hold_out
+from asgrad.problems.datasets.idx import find_idx_files
 from asgrad.problems.linear_models import LeastSquares, select_model
 from asgrad.problems.split import DEFAULT_SPLIT, parse_owners, resolve_split
 from asgrad.problems.torch import TorchProblem

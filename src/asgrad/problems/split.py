@@ -21,7 +21,7 @@ from asgrad.errors import (
     short_repr,
 )
 from asgrad.kernels.random import Purpose, generator, stream_key
-from asgrad.problems.data import Dataset
+from asgrad.problems.datasets.dataset import Dataset
 
 SPLITS = ("contiguous", "dirichlet", "label", "shared", "shuffled")
 

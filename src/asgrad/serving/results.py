@@ -26,7 +26,7 @@ from asgrad._runs.served_folder import (
 from asgrad._runs.train_folder import MODEL, TRACE
 from asgrad._utils.files import checksum, read_arrays, write_arrays, write_table, write_text
 from asgrad.errors import pluralize, warn_on_error
-from asgrad.problems.remote import write_start
+from asgrad.problems.remote_model import write_start
 from asgrad.report import write_page_if_available
 from asgrad.serving.goodput import split_time
 from asgrad.serving.messages import Architecture, InitialModel

@@ -19,9 +19,9 @@ from asgrad._runs.served_folder import is_served_run, read_served_json
 from asgrad._runs.train_folder import CHECKPOINTS
 from asgrad._utils.files import numbered_names, require_safetensors, write_error
 from asgrad.errors import AsgradError, check_callable, check_flag, check_path
-from asgrad.problems.deltas import DeltaWriter
-from asgrad.problems.remote import DELTAS
-from asgrad.problems.served import Served
+from asgrad.problems.recorded_updates import DeltaWriter
+from asgrad.problems.remote_model import DELTAS
+from asgrad.problems.served_model import Served
 from asgrad.recipes import AnyRecipe, Recipe
 from asgrad.serving import messages
 from asgrad.serving.membership import Membership

@@ -14,8 +14,8 @@ from asgrad._runs.served_folder import WorkerStatistics
 from asgrad.encoders.payload_encoder import decode_payload
 from asgrad.errors import describe_error, pluralize
 from asgrad.kernels.vectors import is_finite
-from asgrad.problems.deltas import DeltaWriter
-from asgrad.problems.served import Served
+from asgrad.problems.recorded_updates import DeltaWriter
+from asgrad.problems.served_model import Served
 from asgrad.serving import messages
 from asgrad.serving.downloads import Downloads
 from asgrad.serving.membership import Member, Membership

@@ -3,12 +3,7 @@
 from asgrad._compat.names import deprecated_names
 from asgrad.times.base import AnyTimes, Clock, ScaledTimes, Times
 from asgrad.times.conditions import Condition, Conditions, known_workers, parse_times
-from asgrad.times.fixed import Fixed, Linear, Sqrt
-from asgrad.times.links import Links
-from asgrad.times.measured import FromRun, FromTable, Measured, measured_at, measured_times
-from asgrad.times.outages import Availability, Outages, ScheduledOutages
-from asgrad.times.phases import Mixture, Phases
-from asgrad.times.random import (
+from asgrad.times.distributions import (
     Exponential,
     Gamma,
     HalfNormal,
@@ -20,6 +15,11 @@ from asgrad.times.random import (
     Uniform,
     Weibull,
 )
+from asgrad.times.fixed import Fixed, Linear, Sqrt
+from asgrad.times.links import Links
+from asgrad.times.measured import FromRun, FromTable, Measured, measured_at, measured_times
+from asgrad.times.outages import Availability, Outages, ScheduledOutages
+from asgrad.times.slowdowns import Mixture, Phases
 from asgrad.times.stragglers import Stragglers
 
 __all__ = [

@@ -18,9 +18,9 @@ from asgrad.errors import AsgradError, UnknownNameError, short_repr, warn
 from asgrad.kernels import compiled
 from asgrad.kernels.random import Purpose, stream_key, uniform
 from asgrad.times.base import SECONDS, AnyTimes, Clock, worker_key
-from asgrad.times.durations import UNITS
-from asgrad.times.layout import Columns
-from asgrad.times.table import read_durations
+from asgrad.times.table_cells import UNITS
+from asgrad.times.table_columns import Columns
+from asgrad.times.table_reader import read_durations
 from asgrad.trace import JobStatus, Trace
 
 _MAX_CANCELLED_FRACTION = 0.01  # warn if a larger fraction of the started jobs was cancelled

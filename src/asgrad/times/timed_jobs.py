@@ -6,7 +6,7 @@ from __future__ import annotations
 import math
 
 from asgrad.kernels import jitable
-from asgrad.times.phases import slowness
+from asgrad.times.slowdowns import slowness
 
 _MARGIN = 1.0 + 1e-9  # keeps rounding from excluding a gradient that ends exactly on time
 

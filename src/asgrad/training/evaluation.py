@@ -14,7 +14,7 @@ import numpy as np
 from asgrad.engine.replay.batching import DIVERGENCE_FACTOR
 from asgrad.errors import AsgradError
 from asgrad.problems.base import CompiledProblem, Problem
-from asgrad.problems.remote import Remote
+from asgrad.problems.remote_model import Remote
 from asgrad.training.evaluation_callback import (
     OnEvaluation,
     adapt_callback,

@@ -22,7 +22,7 @@ from torch import nn  # noqa: E402
 from asgrad.errors import AsgradError  # noqa: E402
 from asgrad.problems.torch import TorchProblem  # noqa: E402
 from asgrad.problems.torch import problem as problem_module  # noqa: E402
-from asgrad.problems.torch.random import seed_global_rngs  # noqa: E402
+from asgrad.problems.torch.global_rng import seed_global_rngs  # noqa: E402
 
 CROSS = nn.functional.cross_entropy
 INPUTS = torch.randn(400, 4, generator=torch.Generator().manual_seed(0))

@@ -17,8 +17,8 @@ from torch import nn  # noqa: E402
 
 from asgrad.problems.networks import digits_mlp  # noqa: E402
 from asgrad.problems.torch import TorchProblem  # noqa: E402
-from asgrad.problems.torch import gradient as torch_gradient  # noqa: E402
 from asgrad.problems.torch import probing as torch_module  # noqa: E402
+from asgrad.problems.torch import replica as torch_gradient  # noqa: E402
 from asgrad.problems.torch import vectorized as torch_vectorized  # noqa: E402
 
 CROSS = nn.functional.cross_entropy

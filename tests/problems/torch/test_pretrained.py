@@ -20,7 +20,7 @@ from torch.nn.utils.rnn import pad_sequence  # noqa: E402
 from torch.utils.data import TensorDataset, default_collate  # noqa: E402
 
 from asgrad.problems.torch import TorchProblem  # noqa: E402
-from asgrad.problems.torch.state import load_state  # noqa: E402
+from asgrad.problems.torch.state_dict import load_state  # noqa: E402
 
 CROSS = nn.functional.cross_entropy
 ROWS = torch.randn(40, 4, generator=torch.Generator().manual_seed(0)), torch.arange(40) % 3

@@ -20,7 +20,7 @@ from torch.utils.data import DataLoader  # noqa: E402
 from asgrad.errors import AsgradWarning  # noqa: E402
 from asgrad.problems.torch import TorchProblem  # noqa: E402
 from asgrad.problems.torch import problem as torch_module  # noqa: E402
-from asgrad.problems.torch.module import FlatModule  # noqa: E402
+from asgrad.problems.torch.flat_module import FlatModule  # noqa: E402
 
 LOSS = nn.functional.cross_entropy
 

@@ -18,9 +18,9 @@ from torch.nn.utils.parametrize import register_parametrization  # noqa: E402
 from torch.utils.checkpoint import checkpoint  # noqa: E402
 
 from asgrad.problems.torch import TorchProblem  # noqa: E402
-from asgrad.problems.torch import gradient as torch_gradient  # noqa: E402
-from asgrad.problems.torch import module as torch_module  # noqa: E402
-from asgrad.problems.torch.gradient import ModuleReplica  # noqa: E402
+from asgrad.problems.torch import flat_module as torch_module  # noqa: E402
+from asgrad.problems.torch import replica as torch_gradient  # noqa: E402
+from asgrad.problems.torch.replica import ModuleReplica  # noqa: E402
 
 CROSS = nn.functional.cross_entropy
 INPUTS = torch.randn(40, 6, generator=torch.Generator().manual_seed(0))

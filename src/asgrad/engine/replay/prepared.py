@@ -27,7 +27,7 @@ from asgrad.errors import (
     short_repr,
 )
 from asgrad.problems.base import Packed, Problem, check_problem
-from asgrad.times.owners import check_owner_order
+from asgrad.times.owner_matching import check_owner_order
 from asgrad.trace import Trace
 from asgrad.trace.validation import check_tables
 

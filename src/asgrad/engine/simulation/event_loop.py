@@ -59,7 +59,7 @@ from asgrad.methods.worker_table import SECONDS as JOB_SECONDS
 from asgrad.times.base import NO_CHANGES, NO_SLOWING, SECONDS, Changes, Clock, Slowing
 from asgrad.times.links import DOWN, delivered_at, received_at
 from asgrad.times.outages import next_change
-from asgrad.times.phases import slowness
+from asgrad.times.slowdowns import slowness
 from asgrad.times.timed_jobs import fill_seconds
 
 # Elements of `clock`: the current time, the duration of an invalid job, and the rounding error of

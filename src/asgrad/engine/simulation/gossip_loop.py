@@ -27,7 +27,7 @@ from asgrad.kernels.timestamps import from_ordinal
 from asgrad.times import Clock
 from asgrad.times.base import NO_CHANGES, NO_SLOWING, SECONDS, Changes, Slowing
 from asgrad.times.outages import next_change
-from asgrad.times.phases import slowness
+from asgrad.times.slowdowns import slowness
 
 BAD_DURATION = -1
 """Returned by a loop if a job's duration is negative or NaN; see `GossipTiming.invalid_job`."""

@@ -37,7 +37,7 @@ from asgrad.recipes import parse_recipe
 from asgrad.stepsizes.base import require_smoothness
 from asgrad.times import AnyTimes, known_workers, parse_times
 from asgrad.times.outages import outages_until
-from asgrad.times.owners import pair_with_owners
+from asgrad.times.owner_matching import pair_with_owners
 
 _FIRST_JOBS = 10  # average number of jobs per worker in the first tuning round
 _SEQUENTIAL = "minibatch:batch=1"  # sequential SGD with one gradient per step

@@ -41,7 +41,7 @@ from asgrad.recipes import AnyRecipe, Named, Parts, Recipe, is_part, parse_recip
 from asgrad.theorems import Constants
 from asgrad.theory import estimate_constants
 from asgrad.times import AnyTimes, Fixed, parse_times
-from asgrad.times.owners import pair_with_owners
+from asgrad.times.owner_matching import pair_with_owners
 
 _DEFAULT_EXTENSIONS = 6  # default for max_grid_extensions with a default grid
 

@@ -14,7 +14,7 @@ from typing import Any
 import torch
 from torch.nn.utils.parametrize import is_parametrized
 
-from asgrad.problems.torch.state import COMPILED
+from asgrad.problems.torch.state_dict import COMPILED
 
 _CONTAINERS = dict, list, tuple, set
 _CALLABLES = FunctionType, MethodType, partial

@@ -11,9 +11,9 @@ import torch
 from asgrad.errors import AsgradError
 from asgrad.problems.torch.batch import Batch
 from asgrad.problems.torch.copying import walk
-from asgrad.problems.torch.gradient import ModuleReplica
-from asgrad.problems.torch.module import FlatModule, as_array
-from asgrad.problems.torch.random import seed_global_rngs
+from asgrad.problems.torch.flat_module import FlatModule, as_array
+from asgrad.problems.torch.global_rng import seed_global_rngs
+from asgrad.problems.torch.replica import ModuleReplica
 
 FIRST_CHECK = 64  # a thread's first check follows this many gradients
 _MAX_INTERVAL = 1024

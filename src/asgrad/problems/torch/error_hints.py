@@ -9,8 +9,8 @@ import torch
 
 from asgrad.errors import short_repr
 from asgrad.problems.torch.batch import Batch, iter_arrays
+from asgrad.problems.torch.flat_module import FlatModule
 from asgrad.problems.torch.model_checks import NO_GRAD_MESSAGE, TARGETS_HINT
-from asgrad.problems.torch.module import FlatModule
 
 
 def get_error_hint(error: Exception, batch: Batch, module: FlatModule) -> str:

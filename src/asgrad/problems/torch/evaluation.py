@@ -12,9 +12,7 @@ from torch import nn
 
 from asgrad.errors import AsgradError
 from asgrad.problems.torch.batch import Batch
-from asgrad.problems.torch.gradient import is_large
-from asgrad.problems.torch.model_checks import channels_last
-from asgrad.problems.torch.module import (
+from asgrad.problems.torch.flat_module import (
     PREDICT,
     TRAIN,
     UPDATE_BUFFERS,
@@ -22,7 +20,9 @@ from asgrad.problems.torch.module import (
     FlatModule,
     as_array,
 )
-from asgrad.problems.torch.random import seed_global_rngs
+from asgrad.problems.torch.global_rng import seed_global_rngs
+from asgrad.problems.torch.model_checks import channels_last
+from asgrad.problems.torch.replica import is_large
 from asgrad.problems.torch.shards import ShardedData
 from asgrad.problems.torch.targets import IGNORE_INDEX, DecisionRule, get_logits
 

@@ -14,8 +14,8 @@ import torch
 
 from asgrad.errors import AsgradError, describe_error
 from asgrad.problems.torch.batch import Batch, DefaultCollate, as_batch, iter_arrays, to_device
-from asgrad.problems.torch.data import read_data
-from asgrad.problems.torch.random import seed_global_rngs
+from asgrad.problems.torch.data_loading import read_data
+from asgrad.problems.torch.global_rng import seed_global_rngs
 from asgrad.problems.torch.shards import BatchBuffer, DatasetSource, ShardedData, collate_items
 
 _N_RECHECKED = 4  # items per stream rechecked at every evaluation

@@ -24,8 +24,8 @@ from asgrad.problems.torch.batch import (
 )
 from asgrad.problems.torch.copying import copy_module
 from asgrad.problems.torch.embeddings import PureEmbeddings
-from asgrad.problems.torch.module import PREDICT, TRAIN, UPDATE_BUFFERS, Buffers, FlatModule
-from asgrad.problems.torch.random import seed_global_rngs
+from asgrad.problems.torch.flat_module import PREDICT, TRAIN, UPDATE_BUFFERS, Buffers, FlatModule
+from asgrad.problems.torch.global_rng import seed_global_rngs
 
 _MODE_DEPENDENT_LAYERS = torch.nn.modules.dropout._DropoutNd, torch.nn.modules.batchnorm._BatchNorm
 NO_GRAD_MESSAGE = "not require grad"  # part of the error raised when autograd is disabled

@@ -14,6 +14,8 @@ from asgrad.problems.torch.batch import Batch, get_tensors, map_tensors
 from asgrad.problems.torch.conformance import check_conformance, find_optional_tensors
 from asgrad.problems.torch.drift import DriftMonitor
 from asgrad.problems.torch.error_hints import get_error_hint
+from asgrad.problems.torch.flat_module import HALF_DTYPES, as_array
+from asgrad.problems.torch.global_rng import get_global_rng_state
 from asgrad.problems.torch.model_checks import (
     check_outputs,
     check_test_loss,
@@ -28,8 +30,6 @@ from asgrad.problems.torch.model_checks import (
     takes_channels_last,
     uses_checkpointing,
 )
-from asgrad.problems.torch.module import HALF_DTYPES, as_array
-from asgrad.problems.torch.random import get_global_rng_state
 from asgrad.problems.torch.snapshot import ModuleSnapshot
 from asgrad.problems.torch.targets import (
     count_unscored,

@@ -26,13 +26,11 @@ from asgrad.errors import (
     short_repr,
 )
 from asgrad.problems.base import NeededRange, Packed, Problem
-from asgrad.problems.data import Dataset, check_columns, check_order, get_column_names
+from asgrad.problems.datasets.dataset import Dataset, check_columns, check_order, get_column_names
 from asgrad.problems.initialization import make_x0
 from asgrad.problems.split import normalize_split, warn_of_small_shards
 from asgrad.problems.split import split as split_rows
-from asgrad.problems.torch.batch import iter_arrays, strip_addresses
-from asgrad.problems.torch.data import as_dataset_list, get_split_labels, read_data
-from asgrad.problems.torch.data_checks import (
+from asgrad.problems.torch.argument_checks import (
     check_not_list_pair,
     check_sample_counts,
     check_test_data,
@@ -40,20 +38,22 @@ from asgrad.problems.torch.data_checks import (
     is_iterable,
     takes_targets,
 )
+from asgrad.problems.torch.batch import iter_arrays, strip_addresses
+from asgrad.problems.torch.data_loading import as_dataset_list, get_split_labels, read_data
 from asgrad.problems.torch.evaluation import ModuleEvaluator
-from asgrad.problems.torch.identity import function_name, get_function_options, get_layer_options
+from asgrad.problems.torch.fingerprint import function_name, get_function_options, get_layer_options
+from asgrad.problems.torch.flat_module import FlatModule, as_array
+from asgrad.problems.torch.global_rng import block_worker_rngs, seed_global_rngs
 from asgrad.problems.torch.iterable import IterableShards, read_first_items
 from asgrad.problems.torch.lazy_dataset import resolve_factories
 from asgrad.problems.torch.model_checks import warn_of_evaluation_mode
-from asgrad.problems.torch.module import FlatModule, as_array
 from asgrad.problems.torch.probing import MAX_CHUNK_SIZE, ProbedProblem
-from asgrad.problems.torch.random import block_worker_rngs, seed_global_rngs
-from asgrad.problems.torch.settings import reproducible_settings
+from asgrad.problems.torch.reproducibility import reproducible_settings
 from asgrad.problems.torch.shards import ShardedData
 from asgrad.problems.torch.shared_memory import adapt_to_threads
 from asgrad.problems.torch.snapshot import ModuleSnapshot
-from asgrad.problems.torch.state import is_state, write_state
-from asgrad.problems.torch.weights import attach_weights, detach_weights
+from asgrad.problems.torch.state_dict import is_state, write_state
+from asgrad.problems.torch.weight_transfer import attach_weights, detach_weights
 
 _AUTO = "auto"
 

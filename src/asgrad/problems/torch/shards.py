@@ -27,9 +27,9 @@ from asgrad.problems.torch.batch import (
     map_tensors,
     to_device,
 )
-from asgrad.problems.torch.random import seed_global_rngs
-from asgrad.problems.torch.serialization import prepare_for_pickling
-from asgrad.problems.torch.settings import reproducible_settings
+from asgrad.problems.torch.dataset_pickling import prepare_for_pickling
+from asgrad.problems.torch.global_rng import seed_global_rngs
+from asgrad.problems.torch.reproducibility import reproducible_settings
 
 _RECHECK_INTERVAL = 16  # batches
 _COLLATE_TIMEOUT = 2.0  # seconds

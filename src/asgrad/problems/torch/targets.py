@@ -9,8 +9,8 @@ import torch
 from torch.overrides import TorchFunctionMode
 
 from asgrad.problems.torch.batch import Batch, are_equal, get_tensors, map_tensors
-from asgrad.problems.torch.module import FlatModule
-from asgrad.problems.torch.random import seed_global_rngs
+from asgrad.problems.torch.flat_module import FlatModule
+from asgrad.problems.torch.global_rng import seed_global_rngs
 
 IGNORE_INDEX = -100  # default of PyTorch's losses
 

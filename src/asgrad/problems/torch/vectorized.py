@@ -21,12 +21,12 @@ from asgrad.problems.base import WHOLE, NeededRange, Problem, is_diverged
 from asgrad.problems.torch.batch import Batch, get_tensors, map_tensors
 from asgrad.problems.torch.drift import FIRST_CHECK, DriftMonitor
 from asgrad.problems.torch.evaluation import ModuleEvaluator
-from asgrad.problems.torch.gradient import ModuleReplica, backward, is_large
+from asgrad.problems.torch.flat_module import FlatModule, as_array
+from asgrad.problems.torch.global_rng import seed_global_rngs
 from asgrad.problems.torch.model_checks import is_vmap_faster
-from asgrad.problems.torch.module import FlatModule, as_array
-from asgrad.problems.torch.random import seed_global_rngs
+from asgrad.problems.torch.replica import ModuleReplica, backward, is_large
+from asgrad.problems.torch.reproducibility import reproducible_settings
 from asgrad.problems.torch.sampling import BatchSampler
-from asgrad.problems.torch.settings import reproducible_settings
 from asgrad.problems.torch.shards import BatchBuffer, ShardedData, TensorSource
 
 MEMORY_BUDGET = 1 << 26

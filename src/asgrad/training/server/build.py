@@ -16,7 +16,7 @@ from asgrad.errors import AsgradError
 from asgrad.kernels import is_builtin
 from asgrad.methods.python_method import Method
 from asgrad.methods.validation import init_method
-from asgrad.times.owners import pair_with_owners
+from asgrad.times.owner_matching import pair_with_owners
 from asgrad.training.server.events import compile_event_kernels
 from asgrad.training.server.server import ParameterServer
 from asgrad.training.server.updates import ModelUpdater

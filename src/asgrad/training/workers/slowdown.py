@@ -16,7 +16,7 @@ from asgrad.errors import (
 from asgrad.kernels import precompile
 from asgrad.times import AnyTimes
 from asgrad.times.base import restore_time_model
-from asgrad.times.owners import pair_with_owners
+from asgrad.times.owner_matching import pair_with_owners
 from asgrad.trace import Tables
 from asgrad.training.workers.base import MAX_WAIT
 

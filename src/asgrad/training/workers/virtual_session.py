@@ -27,8 +27,8 @@ from asgrad.times import AnyTimes
 from asgrad.times.base import endless_run_error, invalid_duration_error, restore_time_model
 from asgrad.times.links import DOWN, UP, abort_transfers, delivered_at, received_at
 from asgrad.times.outages import next_change
-from asgrad.times.owners import pair_with_owners
-from asgrad.times.phases import slowness
+from asgrad.times.owner_matching import pair_with_owners
+from asgrad.times.slowdowns import slowness
 from asgrad.times.timed_jobs import fill_seconds
 from asgrad.trace import JobStatus
 from asgrad.training.workers.base import (

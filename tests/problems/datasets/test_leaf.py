@@ -7,7 +7,8 @@ import json
 import pytest
 
 from asgrad._runs.config import CompareConfig, TrainConfig
-from asgrad.problems import Logistic, leaf, load
+from asgrad.problems import Logistic, load
+from asgrad.problems.datasets import leaf
 
 
 def write(path, **users):

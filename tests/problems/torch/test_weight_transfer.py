@@ -14,7 +14,8 @@ torch = pytest.importorskip("torch")
 from torch import nn  # noqa: E402
 
 from asgrad._utils import system  # noqa: E402
-from asgrad.problems.torch import TorchProblem, gradient  # noqa: E402
+from asgrad.problems.torch import TorchProblem  # noqa: E402
+from asgrad.problems.torch import replica as gradient
 
 LOSS = nn.functional.cross_entropy
 DATA = torch.arange(16), torch.arange(16) % 3

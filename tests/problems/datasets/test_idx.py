@@ -12,7 +12,8 @@ from http.server import SimpleHTTPRequestHandler, ThreadingHTTPServer
 import numpy as np
 import pytest
 
-from asgrad.problems import Softmax, download, load
+from asgrad.problems import Softmax, load
+from asgrad.problems.datasets import download
 
 IMAGES = np.random.default_rng(0).integers(0, 4, (18, 9, 12), np.uint8) * 85
 LABELS = (np.arange(18) % 3 + 1).astype(np.uint8)

@@ -30,7 +30,7 @@ from torch.utils.data import (  # noqa: E402
 )
 
 from asgrad.problems.torch import TorchProblem  # noqa: E402
-from asgrad.problems.torch import data as torch_data  # noqa: E402
+from asgrad.problems.torch import data_loading as torch_data  # noqa: E402
 from asgrad.problems.torch.shards import BatchBuffer, TensorSource  # noqa: E402
 
 CROSS = nn.functional.cross_entropy

@@ -11,7 +11,7 @@ from http.server import SimpleHTTPRequestHandler, ThreadingHTTPServer
 import pytest
 
 import asgrad as ag
-from asgrad.problems.download import FETCHED
+from asgrad.problems.datasets.download import FETCHED
 
 TEXT = b"+1 1:1 3:0.5\n-1 2:1\n"
 

@@ -12,10 +12,10 @@ import numpy as np
 
 from asgrad._utils.text_io import column_index, name_key
 from asgrad.errors import AsgradError, pluralize, sanitize_name, short_repr
-from asgrad.problems import cells
+from asgrad.problems.datasets import table_cells as cells
 
 if TYPE_CHECKING:
-    from asgrad.problems.table_io import RawTable
+    from asgrad.problems.datasets.table_io import RawTable
 
 _SUFFIXES = {".csv", ".tsv", ".parquet", ".pq"}
 # A column that mixes numbers and words, such as 0, 1, 2, 3+, is categorical if it has fewer
@@ -96,7 +96,7 @@ def read_table(source: Path | DataFrame, label: str | None, owner: str | None = 
     owner : str, optional
         Name of the column that assigns each row to a worker.
     """
-    from asgrad.problems.table_io import read_columns  # imports pyarrow
+    from asgrad.problems.datasets.table_io import read_columns  # imports pyarrow
 
     where, name = "the data frame", "table"
     if isinstance(source, Path):
@@ -142,7 +142,7 @@ def read_table(source: Path | DataFrame, label: str | None, owner: str | None = 
 
 def read_features(source: Path | DataFrame, names: list[str]) -> dict[str, np.ndarray]:
     """Return all columns of a table that needs no label. `names` identify a CSV file's header."""
-    from asgrad.problems.table_io import read_columns
+    from asgrad.problems.datasets.table_io import read_columns
 
     raw = read_columns(source, names)
     parser = _ColumnParser(str(source) if isinstance(source, Path) else "the data frame", raw)

@@ -13,9 +13,9 @@ import numpy as np
 import torch
 
 from asgrad.problems.torch.copying import deep_copy
-from asgrad.problems.torch.gradient import is_large
-from asgrad.problems.torch.module import FlatModule
-from asgrad.problems.torch.serialization import wrap_array
+from asgrad.problems.torch.dataset_pickling import wrap_array
+from asgrad.problems.torch.flat_module import FlatModule
+from asgrad.problems.torch.replica import is_large
 
 _MIN_BYTES = 1 << 16
 

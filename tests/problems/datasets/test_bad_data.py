@@ -21,11 +21,11 @@ from asgrad.problems import (
     Quadratic,
     Softmax,
     Tridiagonal,
-    libsvm,
     load,
     split,
     synthetic,
 )
+from asgrad.problems.datasets import libsvm
 
 ROWS = np.arange(12.0).reshape(4, 3)
 SIGNS = np.array([1.0, -1.0, 1.0, -1.0])

@@ -12,8 +12,15 @@ from scipy import sparse
 
 from asgrad._utils.text_io import name_key
 from asgrad.errors import AsgradError, pluralize, short_repr
-from asgrad.problems import cells
-from asgrad.problems.table import DataFrame, Table, is_frame, is_missing, list_names, read_features
+from asgrad.problems.datasets import table_cells as cells
+from asgrad.problems.datasets.table import (
+    DataFrame,
+    Table,
+    is_frame,
+    is_missing,
+    list_names,
+    read_features,
+)
 
 MAX_CATEGORIES = 100
 """Maximum number of features per categorical column. The rarest categories share the last one."""

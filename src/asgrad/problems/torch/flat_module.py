@@ -16,13 +16,13 @@ from torch.func import vmap
 
 from asgrad._utils.allocator import trim_heap
 from asgrad.errors import AsgradError, describe_error
+from asgrad.problems.torch.argument_checks import check_loss, check_module, check_module_tensors
 from asgrad.problems.torch.batch import map_tensors
 from asgrad.problems.torch.copying import copy_module, deep_copy
-from asgrad.problems.torch.data_checks import check_loss, check_module, check_module_tensors
 from asgrad.problems.torch.embeddings import PureEmbeddings
-from asgrad.problems.torch.gradient import ModuleReplica, is_large
-from asgrad.problems.torch.random import register_device
-from asgrad.problems.torch.state import load_state
+from asgrad.problems.torch.global_rng import register_device
+from asgrad.problems.torch.replica import ModuleReplica, is_large
+from asgrad.problems.torch.state_dict import load_state
 
 # Modes of a module copy: stochastic gradients; evaluation that also updates buffers, with the
 # layers' original training flags; prediction, with all layers in evaluation mode.

@@ -21,7 +21,7 @@ from asgrad.errors import (
     short_repr,
 )
 from asgrad.problems.base import Problem
-from asgrad.problems.deltas import Deltas
+from asgrad.problems.recorded_updates import Deltas
 from asgrad.trace import Trace
 
 DELTAS, START, LAST = "deltas", "start.safetensors", "arrays.safetensors"

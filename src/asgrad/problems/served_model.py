@@ -7,7 +7,7 @@ from pathlib import Path
 
 import numpy as np
 
-from asgrad.problems.remote import Evaluate, Remote, read_start
+from asgrad.problems.remote_model import Evaluate, Remote, read_start
 
 
 class Served(Remote):

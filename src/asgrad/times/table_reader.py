@@ -24,8 +24,8 @@ from asgrad._utils.text_io import (
     normalize_worker_name,
 )
 from asgrad.errors import AsgradError, pluralize, short_repr, warn
-from asgrad.times.durations import UNITS, is_missing, parse_seconds, parse_timestamp, split_unit
-from asgrad.times.layout import Columns, Layout, find_layout, is_summary, score_header
+from asgrad.times.table_cells import UNITS, is_missing, parse_seconds, parse_timestamp, split_unit
+from asgrad.times.table_columns import Columns, Layout, find_layout, is_summary, score_header
 
 MAX_WORKERS = 1_000_000
 """Maximum number of workers in a table."""

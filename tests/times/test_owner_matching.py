@@ -7,7 +7,7 @@ import pytest
 
 import asgrad as ag
 from asgrad.errors import AsgradWarning
-from asgrad.times.owners import pair_with_owners
+from asgrad.times.owner_matching import pair_with_owners
 
 OWNERS = ["east", "mid", "zürich"]
 # Sorted by code point, the last row comes first.

@@ -13,7 +13,8 @@ from hypothesis import strategies as st
 from pyarrow import parquet
 
 from asgrad.errors import AsgradError, AsgradWarning
-from asgrad.times import FromTable, table
+from asgrad.times import FromTable
+from asgrad.times import table_reader as table
 
 EXPECTED = {"n1": [0.25, 90.0], "n2": [1.5]}
 

@@ -13,10 +13,11 @@ from hypothesis import strategies as st
 
 import asgrad as ag
 from asgrad.errors import AsgradError
-from asgrad.problems import LeastSquares, Logistic, Softmax, load, table_io
-from asgrad.problems.holdout import hold_out
+from asgrad.problems import LeastSquares, Logistic, Softmax, load
+from asgrad.problems.datasets import table_io
+from asgrad.problems.datasets.holdout import hold_out
+from asgrad.problems.datasets.table import read_table
 from asgrad.problems.linear_models import select_model
-from asgrad.problems.table import read_table
 
 CLEAN = """weight,city,lab,result
 1200.5,Graz,b,pass

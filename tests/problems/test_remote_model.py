@@ -8,10 +8,10 @@ import numpy as np
 import pytest
 
 import asgrad as ag
-import asgrad.problems.deltas as deltas_module
-from asgrad.problems.deltas import Deltas, DeltaWriter
+import asgrad.problems.recorded_updates as deltas_module
 from asgrad.problems.fingerprint import difference, fingerprint
-from asgrad.problems.remote import Remote
+from asgrad.problems.recorded_updates import Deltas, DeltaWriter
+from asgrad.problems.remote_model import Remote
 
 ARRAYS = {
     "weight": np.arange(6, dtype="float32").reshape(2, 3),

@@ -15,7 +15,7 @@ from asgrad._utils.limits import check_worker_count
 from asgrad.errors import ArgumentTypeError, AsgradError, check_integer, short_repr
 from asgrad.problems.split import default_n_workers
 from asgrad.problems.torch.batch import get_tensors
-from asgrad.problems.torch.data import as_dataset_list
+from asgrad.problems.torch.data_loading import as_dataset_list
 from asgrad.problems.torch.shards import DatasetSource, TensorSource
 
 

@@ -13,7 +13,7 @@ from torch.utils.data import ConcatDataset, DataLoader, IterableDataset
 
 from asgrad._utils.system import available_memory
 from asgrad.errors import ArgumentTypeError, AsgradError, short_repr
-from asgrad.problems.data import check_order
+from asgrad.problems.datasets.dataset import check_order
 from asgrad.problems.torch.batch import (
     Batch,
     DefaultCollate,
@@ -23,8 +23,8 @@ from asgrad.problems.torch.batch import (
     is_string_column,
     map_tensors,
 )
-from asgrad.problems.torch.random import get_global_rng_state, seed_global_rngs
-from asgrad.problems.torch.settings import reproducible_settings
+from asgrad.problems.torch.global_rng import get_global_rng_state, seed_global_rngs
+from asgrad.problems.torch.reproducibility import reproducible_settings
 from asgrad.problems.torch.shards import (
     DatasetSource,
     TensorSource,

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from typing import NamedTuple
 
 from asgrad._utils.text_io import column_index
-from asgrad.times.durations import split_unit
+from asgrad.times.table_cells import split_unit
 
 _ALIASES = {
     "worker": r"(worker|host|node|client|site|machine|device|rank)(_?(id|name))?",

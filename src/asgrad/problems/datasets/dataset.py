@@ -29,14 +29,27 @@ from asgrad.errors import (
     unknown_name_error,
 )
 from asgrad.kernels.random import Purpose, generator, stream_key
-from asgrad.problems import cells
-from asgrad.problems.cells import MAX_MAGNITUDE
-from asgrad.problems.download import FASHION_MNIST, FETCHED, fetch, fetch_fashion_mnist, is_fetched
-from asgrad.problems.idx import find_idx_files, read_images
-from asgrad.problems.leaf import find_leaf_files, read_leaf
-from asgrad.problems.libsvm import MAX_COLUMNS, line_of_row, read_libsvm
-from asgrad.problems.preprocessing import Preprocessing
-from asgrad.problems.table import DataFrame, Table, is_frame, is_table_file, list_names, read_table
+from asgrad.problems.datasets import table_cells as cells
+from asgrad.problems.datasets.download import (
+    FASHION_MNIST,
+    FETCHED,
+    fetch,
+    fetch_fashion_mnist,
+    is_fetched,
+)
+from asgrad.problems.datasets.idx import find_idx_files, read_images
+from asgrad.problems.datasets.leaf import find_leaf_files, read_leaf
+from asgrad.problems.datasets.libsvm import MAX_COLUMNS, line_of_row, read_libsvm
+from asgrad.problems.datasets.preprocessing import Preprocessing
+from asgrad.problems.datasets.table import (
+    DataFrame,
+    Table,
+    is_frame,
+    is_table_file,
+    list_names,
+    read_table,
+)
+from asgrad.problems.datasets.table_cells import MAX_MAGNITUDE
 
 Features: TypeAlias = ArrayLike | DataFrame | sparse.spmatrix | sparse.sparray
 """A matrix with one row per sample."""

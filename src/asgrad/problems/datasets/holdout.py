@@ -12,8 +12,15 @@ from scipy import sparse
 
 from asgrad.errors import ArgumentTypeError, AsgradError, short_repr
 from asgrad.kernels.random import Purpose, generator, stream_key
-from asgrad.problems.data import Dataset, DataSource, check_columns, encode_table, find_table, load
-from asgrad.problems.table import is_frame, read_table
+from asgrad.problems.datasets.dataset import (
+    Dataset,
+    DataSource,
+    check_columns,
+    encode_table,
+    find_table,
+    load,
+)
+from asgrad.problems.datasets.table import is_frame, read_table
 
 
 def hold_out(

@@ -1,0 +1,1 @@
+"""Datasets: file readers, downloads, table preprocessing and train/test splitting."""
