@@ -53,8 +53,11 @@ def _min_max(values, partials):
             nan_sum += partials[2 * SIMD_WIDTH + i]
     for i in range(done, values.size):
         value = np.float64(values[i])
-        smallest, largest = min(smallest, value), max(largest, value)
-        nan_sum += value - value
+        smallest, largest, nan_sum = (
+            min(smallest, value),
+            max(largest, value),
+            nan_sum + (value - value),
+        )
     return smallest + nan_sum, largest + nan_sum
 
 

@@ -51,8 +51,10 @@ def _encode(parameters, values, stream, scratch):
     """Quantize one gradient into `scratch`: the bucket scales, then the bit-packed levels."""
     levels = scratch[: PACK_SIZE // 2].view(np.int32)
     noise = scratch[PACK_SIZE // 2 : _PAYLOAD - SCALE_SCRATCH].view(np.float64)
-    partials = scratch[_PAYLOAD - SCALE_SCRATCH : _PAYLOAD].view(np.float64)
-    payload = scratch[_PAYLOAD:]
+    partials, payload = (
+        scratch[_PAYLOAD - SCALE_SCRATCH : _PAYLOAD].view(np.float64),
+        scratch[_PAYLOAD:],
+    )
     units, n_units = payload.view(values.dtype), _n_scales(parameters)
     words, bits = payload.view(np.int32)[n_units * values.itemsize // 4 :], int(parameters[_BITS])
     word = 0

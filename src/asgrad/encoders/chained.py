@@ -178,8 +178,10 @@ _first_feedback = _second_feedback = 0
 
 def _encode(parameters, g, worker, draw, key, memory, scratch):
     """Encode `g` with the first and then the second encoder, each with its own error feedback."""
-    n_blocks = int(parameters[_N_SECOND_BLOCKS])
-    last = _HEADER_SIZE + int(parameters[_N_FIRST_PARAMETERS])
+    n_blocks, last = (
+        int(parameters[_N_SECOND_BLOCKS]),
+        _HEADER_SIZE + int(parameters[_N_FIRST_PARAMETERS]),
+    )
     stage_parameters, state = parameters[_HEADER_SIZE:last], memory[n_blocks:]
     encode_job(
         _first_kernel, stage_parameters, _first_feedback, g, worker, draw, key, state, scratch

@@ -42,19 +42,10 @@ def _compute_mixing_constants(run: Trace) -> dict[str, float]:
         mixings.worker == workers[pair_steps], mixings.other, mixings.worker
     )
     width = max(1, min(workers.size, _MAX_COEFFICIENTS // n))
-    weights, read_weights = np.zeros((n, width)), np.zeros((n, width))
-    columns = np.zeros((1, width))
+    buffers = np.zeros((n, width)), np.zeros((n, width)), np.zeros((1, width))
     start_order, maxima = np.argsort(read, kind="stable"), np.zeros(3)
     n_steps = _track_coefficients(
-        workers,
-        partners,
-        read,
-        start_order,
-        weights,
-        read_weights,
-        columns,
-        maxima,
-        _MAX_OPERATIONS,
+        workers, partners, read, start_order, *buffers, maxima, _MAX_OPERATIONS
     )
     max_row_sum, max_column_sum, mean_square = maxima.tolist()
     return {"A": math.sqrt(max_row_sum * max_column_sum), "N": mean_square, "T_0": float(n_steps)}

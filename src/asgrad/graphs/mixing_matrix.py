@@ -120,17 +120,13 @@ class Network:
         degrees = np.bincount(edges.ravel(), minlength=n_nodes)
         edge_weights = topology.own_weights(n_nodes)
         if edge_weights is None:
-            edge_weights = WEIGHTS[weights](
-                degrees[edges].max(axis=1, initial=0).astype(np.float64)
-            )
+            larger_degrees = degrees[edges].max(axis=1, initial=0).astype(np.float64)
+            edge_weights = WEIGHTS[weights](larger_degrees)
         totals = np.bincount(edges.ravel(), np.repeat(edge_weights, 2), minlength=n_nodes)
         if totals.max() > 1.0 + _ROUNDING:
             node = int(totals.argmax())
-            hint = (
-                "Reduce the weights"
-                if isinstance(topology, Weighted)
-                else "Use weights='metropolis'"
-            )
+            is_weighted = isinstance(topology, Weighted)
+            hint = "Reduce the weights" if is_weighted else "Use weights='metropolis'"
             raise AsgradError(
                 f"{caller}: a node's edge weights must sum to at most 1, but the "
                 f"{degrees[node]} edges of node {node} sum to {totals[node]:.3g}. {hint}."

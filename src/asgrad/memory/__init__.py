@@ -1,20 +1,10 @@
 """Shared-memory SGD schemes such as Hogwild! and Leashed-SGD, and their worker options."""
 
 from asgrad._compat.names import deprecated_names
+from asgrad.memory.base import Scheme
+from asgrad.memory.lap_sgd import FSGDLA, LAP, LPP
 from asgrad.memory.options import SharedMemory
-from asgrad.memory.schemes import (
-    ASSM,
-    FSGDLA,
-    LAP,
-    LPP,
-    PASSM,
-    Atomic,
-    Downpour,
-    Hogwild,
-    Leashed,
-    Locked,
-    Scheme,
-)
+from asgrad.memory.schemes import ASSM, PASSM, Atomic, Downpour, Hogwild, Leashed, Locked
 
 __all__ = [
     "ASSM",

@@ -10,7 +10,8 @@ from asgrad._compat.parameters import accepts_deprecated_keywords
 from asgrad._utils.registry import build
 from asgrad.errors import check_flag, check_integer, check_type
 from asgrad.memory import schemes
-from asgrad.memory.schemes import Leashed, Scheme
+from asgrad.memory.base import Scheme
+from asgrad.memory.schemes import Leashed
 
 _MAX_THREADS = 1024
 

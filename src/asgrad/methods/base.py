@@ -24,14 +24,7 @@ from asgrad._utils.system import check_memory
 from asgrad.errors import AsgradError
 from asgrad.theorems import HasTheorems
 
-__all__ = [
-    "AnyMethod",
-    "CompiledMethod",
-    "MethodInit",
-    "RULE",
-    "check_at_most",
-    "check_jobs",
-]
+__all__ = ["AnyMethod", "CompiledMethod", "MethodInit", "RULE", "check_at_most", "check_jobs"]
 
 RULE = types.void(types.int64[::1], types.int64, types.int64, types.int64, types.float64[:, ::1])
 """Signature of a compiled rule, rule(state, worker, read_step, step, out).

@@ -72,11 +72,8 @@ class Minibatch(CompiledMethod):
 
     def defaults(self, n_workers: int) -> str:
         """Describe the default of `batch` for display; empty if the user set it."""
-        return (
-            f"batch = b = {(n_workers + 1) // 2} (half of the workers)"
-            if self.batch is None
-            else ""
-        )
+        text = f"batch = b = {(n_workers + 1) // 2} (half of the workers)"
+        return text if self.batch is None else ""
 
     def symbols(self, n_workers: int) -> dict[str, float]:
         """Return b, the workers per step, for use in the formulas of the convergence theorems."""

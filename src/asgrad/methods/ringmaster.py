@@ -89,9 +89,8 @@ class Ringmaster(CompiledMethod):
 
     def defaults(self, n_workers: int) -> str:
         """Describe the default of `max_delay` for display; empty if the user set it."""
-        return (
-            f"max_delay = R = {n_workers} (the number of workers)" if self.max_delay is None else ""
-        )
+        text = f"max_delay = R = {n_workers} (the number of workers)"
+        return text if self.max_delay is None else ""
 
     def symbols(self, n_workers: int) -> dict[str, float]:
         """Return the delay threshold R, for use in the formulas of the convergence theorem."""

@@ -257,6 +257,13 @@ class Named(ABC):
         return replace(self.build(), named=self)
 
 
+class BuiltinRecipe(Named):
+    """Base class of predefined recipes that validate their parameters by building themselves."""
+
+    def __post_init__(self) -> None:
+        self.build()
+
+
 AnyRecipe = Recipe | Named | AnyMethod | str | tuple[Any, ...]
 """Any accepted form of a recipe, including a string or a tuple of a method and parts."""
 

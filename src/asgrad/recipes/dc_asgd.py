@@ -7,11 +7,11 @@ from typing import ClassVar
 
 from asgrad.corrections import DelayCompensation
 from asgrad.methods import Pure
-from asgrad.recipes.base import Named, Recipe
+from asgrad.recipes.base import BuiltinRecipe, Recipe
 
 
 @dataclass(frozen=True)
-class DCASGD(Named):
+class DCASGD(BuiltinRecipe):
     """DC-ASGD: asynchronous SGD with each gradient replaced by g + λ g⊙g⊙(x_now − x_read).
 
     Parameters
@@ -31,9 +31,6 @@ class DCASGD(Named):
 
     name: ClassVar[str] = "dc-asgd"
     reference: ClassVar[str] = "DC-ASGD, arXiv 1609.08326"
-
-    def __post_init__(self) -> None:
-        self.build()  # validates the parameters
 
     def build(self) -> Recipe:
         """Return pure asynchronous SGD with delay compensation."""

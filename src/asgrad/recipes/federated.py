@@ -10,14 +10,14 @@ from asgrad.corrections import Mixing, SampleWeights
 from asgrad.errors import AsgradError, check_choice, check_flag, check_integer, check_positive
 from asgrad.methods import Buffered, Pure, Sync
 from asgrad.optimizers import AMSGrad
-from asgrad.recipes.base import Named, Recipe
+from asgrad.recipes.base import BuiltinRecipe, Named, Recipe
 from asgrad.stepsizes import Hinge, Polynomial, Stepsize
 from asgrad.work import LocalSteps
 from asgrad.work.local_steps import check_steps
 
 
 @dataclass(frozen=True)
-class FedAvg(Named):
+class FedAvg(BuiltinRecipe):
     """FedAvg: all workers take local steps from the same model, and the server averages them.
 
     x_{k+1} = x_k − γ Σ_i p_i (x_k − y_{i,Q}), where y_{i,0} = x_k and y_{q+1} = y_q − η g_i(y_q).
@@ -46,16 +46,13 @@ class FedAvg(Named):
     name: ClassVar[str] = "fedavg"
     reference: ClassVar[str] = "federated averaging"
 
-    def __post_init__(self) -> None:
-        self.build()  # validates the parameters
-
     def build(self) -> Recipe:
         """Return synchronous SGD with local steps that deliver model differences."""
         return _average_models(self, proximal=0.0)
 
 
 @dataclass(frozen=True)
-class FedProx(Named):
+class FedProx(BuiltinRecipe):
     """FedProx: FedAvg with a proximal term that keeps local models near the server's.
 
     The local steps are y_{q+1} = y_q − η (g_i(y_q) + μ (y_q − x_k)). The server acts as in
@@ -84,9 +81,6 @@ class FedProx(Named):
 
     name: ClassVar[str] = "fedprox"
     reference: ClassVar[str] = "FedProx"
-
-    def __post_init__(self) -> None:
-        self.build()
 
     def build(self) -> Recipe:
         """Return FedAvg with a proximal term in the local steps."""
@@ -164,7 +158,7 @@ class FedAsync(Named):
 
 
 @dataclass(frozen=True)
-class FedBuff(Named):
+class FedBuff(BuiltinRecipe):
     """FedBuff: each step averages K buffered updates weighted by (1 + τ)^−p; workers never wait.
 
     x_{k+1} = x_k − (γ/K) Σ (1 + τ_j)^−p Δ_j. Here Δ_j = (y_0 − y_Q)/η is the sum of a job's
@@ -199,9 +193,6 @@ class FedBuff(Named):
     name: ClassVar[str] = "fedbuff"
     reference: ClassVar[str] = "FedBuff, arXiv 2106.06639"
 
-    def __post_init__(self) -> None:
-        self.build()  # validates the parameters
-
     def build(self) -> Recipe:
         """Return the buffered method with polynomial staleness weights and local steps."""
         work = _make_local_steps("FedBuff", self.local_steps, self.local_stepsize)
@@ -210,7 +201,7 @@ class FedBuff(Named):
 
 
 @dataclass(frozen=True)
-class FADAS(Named):
+class FADAS(BuiltinRecipe):
     """FADAS: buffered AMSGrad with a smaller step after long delays (prefer rule=authors).
 
     If the largest delay τ among a step's gradients exceeds τ_c, the step uses γ/τ or min(γ, 1/τ);
@@ -248,9 +239,6 @@ class FADAS(Named):
 
     name: ClassVar[str] = "fadas"
     reference: ClassVar[str] = "FADAS, arXiv 2407.18365"
-
-    def __post_init__(self) -> None:
-        self.build()
 
     def build(self) -> Recipe:
         """Return the buffered method with local steps and AMSGrad."""

@@ -60,12 +60,8 @@ def recipes_of(owner: str, said: Any) -> list[Recipe]:
     AsgradError
         If a name or parameter is unknown, a value is invalid, or there is no method.
     """
-    if not isinstance(said, str):
-        return [_assemble_recipe(owner, said, _parse_components(owner, said))]
-    return [
-        _assemble_recipe(owner, text, _parse_components(owner, text))
-        for text in _expand_alternatives(said)
-    ]
+    specs = _expand_alternatives(said) if isinstance(said, str) else [said]
+    return [_build_recipe(owner, spec) for spec in specs]
 
 
 def parse_recipe(owner: str, said: Any) -> Recipe:
@@ -275,8 +271,9 @@ def _check_mixing_stepsize(caller: str, parts: Parts) -> None:
         )
 
 
-def _assemble_recipe(caller: str, spec: object, components: list[object]) -> Recipe:
-    """Combine components into a `Recipe`, raising if there is no method."""
+def _build_recipe(caller: str, spec: object) -> Recipe:
+    """Build the `Recipe` for a specification without alternatives; raise if it has no method."""
+    components = _parse_components(caller, spec)
     result = _assemble(caller, spec, components)
     if isinstance(result, Recipe):
         return result

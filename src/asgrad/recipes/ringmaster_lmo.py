@@ -7,11 +7,11 @@ from typing import ClassVar
 
 from asgrad.methods import Ringmaster
 from asgrad.optimizers import Muon
-from asgrad.recipes.base import Named, Recipe
+from asgrad.recipes.base import BuiltinRecipe, Recipe
 
 
 @dataclass(frozen=True)
-class RingmasterLMO(Named):
+class RingmasterLMO(BuiltinRecipe):
     """Ringmaster LMO takes a Muon step with each gradient and cancels jobs at a delay of R.
 
     m ← β m + (1 − β) g and x ← x − γ LMO(β m + (1 − β) g); see `ag.optimizers.Muon`.
@@ -34,9 +34,6 @@ class RingmasterLMO(Named):
 
     name: ClassVar[str] = "ringmaster-lmo"
     reference: ClassVar[str] = "Ringmaster LMO, arXiv 2605.18174"
-
-    def __post_init__(self) -> None:
-        self.build()  # validates the parameters
 
     def build(self) -> Recipe:
         """Return Ringmaster with cancellation of stale jobs, and Muon."""
