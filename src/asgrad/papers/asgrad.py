@@ -121,15 +121,9 @@ class AsgradFigure(ComparisonExperiment):
         """Check where pure assignment stalls, and how much lower random and shuffled assignment
         end.
         """
-        tenfold = judge_ends_lower(
-            found,
-            "shuffled ends about ten times lower than random",
-            "random",
-            "shuffled",
-            10 / MIN_FACTOR,
-            10 * MIN_FACTOR,
-            paper="≈ 10",
-        )
+        claim = "shuffled ends about ten times lower than random"
+        limits = 10 / MIN_FACTOR, 10 * MIN_FACTOR
+        tenfold = judge_ends_lower(found, claim, "random", "shuffled", *limits, paper="≈ 10")
         stall = _judge_stall(found, question["problem"].dim)
         return Conclusion([stall, _judge_random(found), tenfold])
 
@@ -176,13 +170,8 @@ class AsgradNotebook(AsgradFigure):
 
     def conclude(self, found: Comparison, question: dict[str, Any]) -> Conclusion:
         """Check the claims of Figure 1, and that shuffling once is as good as reshuffling."""
-        once = judge_ends_lower(
-            found,
-            "shuffling once is no worse than reshuffling",
-            "shuffled",
-            "shuffled:once=true",
-            1 / MIN_FACTOR,
-        )
+        claim = "shuffling once is no worse than reshuffling"
+        once = judge_ends_lower(found, claim, "shuffled", "shuffled:once=true", 1 / MIN_FACTOR)
         return Conclusion([*super().conclude(found, question).verdicts, once])
 
 
@@ -274,15 +263,8 @@ class AsgradWaiting(ComparisonExperiment):
 
     def conclude(self, found: Comparison, question: dict[str, Any]) -> Conclusion:
         """Check that waiting for ten gradients lowers the final gradient norm."""
-        return Conclusion(
-            [
-                judge_ends_lower(
-                    found,
-                    f"waiting improves {method} assignment",
-                    method,
-                    f"{method}:wait=10",
-                    MIN_FACTOR,
-                )
-                for method in ("random", "pure")
-            ]
-        )
+        verdicts = []
+        for method in ("random", "pure"):
+            claim = f"waiting improves {method} assignment"
+            verdicts.append(judge_ends_lower(found, claim, method, f"{method}:wait=10", MIN_FACTOR))
+        return Conclusion(verdicts)

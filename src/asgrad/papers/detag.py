@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
+from functools import partial
 from typing import Any, ClassVar
 
 import numpy as np
@@ -78,11 +79,11 @@ def _judge(
     comparison: Comparison,
     claim: str,
     quantity: str,
-    rule: str,
     measure: Callable[[str], dict[str, float]],
-    holds: Callable[[list[float]], bool | None],
-    axes: Sequence[str] = tuple(AXES),
     *,
+    rule: str = f"every ratio is at least {MIN_FACTOR:g}",
+    holds: Callable[[list[float]], bool | None] = lambda ratios: min(ratios) >= MIN_FACTOR,
+    axes: Sequence[str] = tuple(AXES),
     paper: str = "",
 ) -> Verdict:
     """Return the verdict on a `claim` about ratios of final losses, by round and by time.
@@ -165,7 +166,7 @@ class DetagFigure(ComparisonExperiment):
 
     def conclude(self, found: Comparison, question: dict[str, Any]) -> Conclusion:
         """Check how label-sorted data affects each gossip method, and DeTAG against a server."""
-        rounds = by_round(found, lambda key: [(key.panel, _strip_parameters(key.method))])
+        rounds = by_round(found, lambda key: [(key.panel, key.method.partition(":")[0])])
         non_iid, *_, iid = self.shares
 
         def dpsgd_ratios(scenario: str) -> Callable[[str], dict[str, float]]:
@@ -183,48 +184,23 @@ class DetagFigure(ComparisonExperiment):
                 for scenario in self.shares
             }
 
-        def all_large(ratios: list[float]) -> bool:
-            return min(ratios) >= MIN_FACTOR
-
-        large = f"every ratio is at least {MIN_FACTOR:g}"
+        equal = _judge(
+            rounds,
+            "on shuffled data, all methods are equal",
+            "d-psgd / method",
+            dpsgd_ratios(iid),
+            rule=f"every ratio is between {1 / MIN_FACTOR:g} and {MIN_FACTOR:g}",
+            holds=lambda ratios: min(ratios) >= 1 / MIN_FACTOR and max(ratios) <= MIN_FACTOR,
+            paper="≈ 1",
+        )
+        judge = partial(_judge, rounds, paper="> 1")
+        server_claim = "DeTAG beats a server with a slow link"
         verdicts = [
-            _judge(
-                rounds,
-                "on shuffled data, all methods are equal",
-                "d-psgd / method",
-                f"every ratio is between {1 / MIN_FACTOR:g} and {MIN_FACTOR:g}",
-                dpsgd_ratios(iid),
-                lambda ratios: min(ratios) >= 1 / MIN_FACTOR and max(ratios) <= MIN_FACTOR,
-                paper="≈ 1",
-            ),
-            _judge(
-                rounds,
-                "on sorted data, D-PSGD falls behind",
-                "d-psgd / method",
-                large,
-                dpsgd_ratios(non_iid),
-                all_large,
-                paper="> 1",
-            ),
-            _judge(
-                rounds,
-                "on sorted data, DeTAG is fastest",
-                "method / detag",
-                large,
-                detag_ratios,
-                all_large,
-                paper="> 1",
-            ),
+            equal,
+            judge("on sorted data, D-PSGD falls behind", "d-psgd / method", dpsgd_ratios(non_iid)),
+            judge("on sorted data, DeTAG is fastest", "method / detag", detag_ratios),
             _judge_steadiness(rounds, non_iid),
-            _judge(
-                rounds,
-                "DeTAG beats a server with a slow link",
-                "sync / detag",
-                large,
-                server_ratios,
-                all_large,
-                ["times"],
-            ),
+            _judge(rounds, server_claim, "sync / detag", server_ratios, axes=["times"]),
         ]
         return Conclusion(verdicts, by_round=rounds)
 
@@ -291,19 +267,10 @@ def partly_sorted_split(share: float, labels: np.ndarray, n_workers: int) -> np.
     return workers
 
 
-def _strip_parameters(method: str) -> str:
-    """Return a method's name without its parameters."""
-    return method.partition(":")[0]
-
-
 def _judge_steadiness(comparison: Comparison, scenario: str) -> Verdict:
     """Check that the loss of DSGT fluctuates less than that of D²."""
     fluctuations = {}
-    stepsizes = {
-        summary.method: summary.stepsize
-        for summary in comparison.lines
-        if summary.panel == scenario
-    }
+    stepsizes = {s.method: s.stepsize for s in comparison.lines if s.panel == scenario}
     for method in ("d2", "dsgt"):
         if np.isnan(stepsizes[method]):  # diverged at every stepsize
             fluctuations[method] = np.inf
@@ -369,11 +336,8 @@ class DetagSlack(ComparisonExperiment):
             overrides: dict[str, Any] = {"problem": Softmax(data, n_workers=16, **options)}
         else:
             problem = _make_network(self.networks, "cifar10_resnet20", data, 16, **options)
-            overrides = {
-                "problem": problem,
-                **_NETWORK_OPTIONS,
-                "times": LINKS.replace("2e4", "4e6"),
-            }
+            overrides = {"problem": problem, "times": LINKS.replace("2e4", "4e6")}
+            overrides |= _NETWORK_OPTIONS
         return {
             "times": LINKS,
             "methods": [
@@ -416,10 +380,10 @@ class DetagSlack(ComparisonExperiment):
                 rounds,
                 f"DeTAG's lead over {baseline} grows as κ falls",
                 f"{baseline} / detag",
-                f"the ratio at the smallest κ is at least 1, and at least {MIN_FACTOR:g} times the "
-                "ratio at the largest κ",
                 leads(baseline),
-                grows,
+                rule=f"the ratio at the smallest κ is at least 1, and at least {MIN_FACTOR:g} "
+                "times the ratio at the largest κ",
+                holds=grows,
                 paper="grows",
             )
             for baseline in _BASELINES

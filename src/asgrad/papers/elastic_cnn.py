@@ -194,11 +194,7 @@ class ElasticCNN(ThreadExperiment):
             axes.minorticks_off()
             axes.grid(alpha=0.25)
         for name, recipes in zip(names, self._recipe_groups, strict=True):
-            points = [
-                self._distance_and_loss(found, n, recipe)
-                for n in self.threads
-                for recipe in recipes
-            ]
+            points = [self._distance_and_loss(found, n, r) for n in self.threads for r in recipes]
             panels[1, 2].plot(*np.transpose(points), ".", color=styles[name]["color"])
         panels[1, 2].set(xlabel="γB", ylabel="loss")
         set_log_scale(panels[1, 2], "x", "y")
@@ -316,11 +312,8 @@ class ElasticCNN(ThreadExperiment):
         largest thread count are compared.
         """
         threads = max(self.threads)
-        names = [
-            f"top {_percent(share)}{suffix}"
-            for suffix in ("", " with feedback")
-            for share in self.shares
-        ]
+        names = [f"top {_percent(share)}" for share in self.shares]
+        names += [f"{name} with feedback" for name in names]
         points = {
             name: self._distance_and_loss(runs, threads, recipe)
             for name, recipe in zip(["dense", *names], self._recipes, strict=True)

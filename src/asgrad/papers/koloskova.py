@@ -69,15 +69,13 @@ class KoloskovaSlowWorker(ComparisonExperiment):
     def conclude(self, found: Comparison, question: dict[str, Any]) -> Conclusion:
         """Check whether the straggler slows down SGD with constant and delay-adaptive stepsizes."""
         constant, adaptive = question["methods"]
-        return Conclusion(
-            [
-                self._judge_slowdown(found, constant, "τ_max slows down a constant stepsize", True),
-                self._judge_slowdown(
-                    found, adaptive, "τ_max does not slow down the delay-adaptive stepsize", False
-                ),
-                _judge_average(found, constant),
-            ]
-        )
+        judge = partial(self._judge_slowdown, found)
+        verdicts = [
+            judge(constant, "τ_max slows down a constant stepsize", expected=True),
+            judge(adaptive, "τ_max does not slow down the delay-adaptive stepsize", expected=False),
+            _judge_average(found, constant),
+        ]
+        return Conclusion(verdicts)
 
     def _judge_slowdown(
         self, comparison: Comparison, method: str, claim: str, expected: bool
@@ -91,10 +89,8 @@ class KoloskovaSlowWorker(ComparisonExperiment):
                 scenario.name: best_score(comparison.runs(scenario.name, method), score)
                 for scenario in comparison.panels
             }
-            end = min(
-                getattr(run, axis)[-1]
-                for run in comparison.runs(comparison.panels[-1].name, method)
-            )
+            slowest = comparison.runs(comparison.panels[-1].name, method)
+            end = min(getattr(run, axis)[-1] for run in slowest)
             slowed = _is_slowed(list(needed.values()), end)
             holds.append(None if slowed is None else slowed == expected)
             paper = "grows" if expected else "constant"
@@ -190,10 +186,7 @@ class KoloskovaMinibatch(ComparisonExperiment):
     def conclude(self, found: Comparison, question: dict[str, Any]) -> Conclusion:
         """Check that asynchronous SGD reaches the target no later than minibatch SGD."""
         times = {
-            (summary.panel, summary.method): summary.times_to_target[0][0]
-            if summary.times_to_target
-            else inf
-            for summary in found.lines
+            (s.panel, s.method): s.times_to_target[0][0] for s in found.lines if s.times_to_target
         }
         sync, pure = question["methods"]
         speedups, holds = {}, list[bool | None]()

@@ -104,13 +104,8 @@ class LeashedThreads(ThreadExperiment):
         packed = problem.packed(np.dtype(problem.dtype))
         x, elapsed, n_steps = problem.x0, 0.0, 0
         for segment in range(self.looks):
-            run, stats = run_case(
-                problem,
-                case,
-                until_time=self.seconds / self.looks,
-                x0=x,
-                seed=case.seed * self.looks + segment,
-            )
+            seconds, seed = self.seconds / self.looks, case.seed * self.looks + segment
+            run, stats = run_case(problem, case, until_time=seconds, x0=x, seed=seed)
             x, elapsed, n_steps = run.model, elapsed + stats["time"], n_steps + stats["steps"]
             yield {**stats, "at": elapsed, "loss": problem.loss(x)}
         del packed

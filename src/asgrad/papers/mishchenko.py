@@ -71,14 +71,9 @@ class MishchenkoLeastSquares(ComparisonExperiment):
         """Compare the losses of minibatch, asynchronous and delay-adaptive SGD at equal time."""
         sync, constant, adaptive = question["methods"]
         judge = partial(judge_ends_lower, found, axes=["times"])
-        return Conclusion(
-            [
-                judge(
-                    "asynchronous SGD beats minibatch SGD", sync, constant, MIN_FACTOR, paper="> 1"
-                ),
-                judge(
-                    "the delay-adaptive stepsize is no worse", constant, adaptive, 1 / MIN_FACTOR
-                ),
-                judge("the delay-adaptive stepsize is better", constant, adaptive, MIN_FACTOR),
-            ]
-        )
+        verdicts = [
+            judge("asynchronous SGD beats minibatch SGD", sync, constant, MIN_FACTOR, paper="> 1"),
+            judge("the delay-adaptive stepsize is no worse", constant, adaptive, 1 / MIN_FACTOR),
+            judge("the delay-adaptive stepsize is better", constant, adaptive, MIN_FACTOR),
+        ]
+        return Conclusion(verdicts)

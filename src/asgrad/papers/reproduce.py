@@ -17,7 +17,7 @@ from asgrad._runs.compare_folder import open_comparison
 from asgrad._runs.compare_io import is_comparison, is_unfinished_comparison
 from asgrad._runs.folder import PAPER_FIGURE, SETTINGS, VERDICTS, quoted, unfinished_path
 from asgrad._runs.toml import to_toml
-from asgrad._utils.files import write_error, write_text
+from asgrad._utils.files import explain_write_errors, write_text
 from asgrad._utils.limits import MAX_CONFIG_BYTES, read_limited
 from asgrad._utils.progress import Progress, progress_context
 from asgrad._utils.registry import label, resolve
@@ -210,7 +210,7 @@ def _write_outputs(
     summary: Sequence[dict[str, Any]] = (),
 ) -> None:
     """Write the figure, settings, verdicts, measurements and optional summary table."""
-    try:
+    with explain_write_errors(folder):
         path = folder / PAPER_FIGURE
         path.parent.mkdir(exist_ok=True)
         for image in as_png(path.stem, figure, dpi=90).values():
@@ -222,8 +222,6 @@ def _write_outputs(
         write_text(folder / "measurements.csv", measurements)
         if summary:
             write_text(folder / "summary.csv", _format_csv(summary[0], map(dict.values, summary)))
-    except OSError as error:
-        raise write_error(str(folder), error) from error
 
 
 def _format_settings(experiment: Experiment, data: str | None) -> str:

@@ -4,8 +4,11 @@ from __future__ import annotations
 
 import math
 from html import escape
-from typing import TYPE_CHECKING
 
+from rich.console import Console
+from rich.text import Text
+
+from asgrad._runs.advice_result import AdviceResult
 from asgrad._utils.console import new_table, print_untruncated
 from asgrad.report.formatting import (
     abbreviate,
@@ -15,11 +18,6 @@ from asgrad.report.formatting import (
     print_text,
     render_text,
 )
-
-if TYPE_CHECKING:
-    from rich.console import Console
-
-    from asgrad._runs.advice_result import AdviceResult
 
 _MAX_ROWS = 10
 _HEADER = ("method", "stepsize", "time", "range", "seeds", "theory", "idle", "wasted")
@@ -35,8 +33,6 @@ def print_advice(console: Console, advice: AdviceResult) -> None:
     advice : Advice
         The result of `asgrad.advise`.
     """
-    from rich.text import Text
-
     print_text(console, _make_headline(advice), "bold")
     for reason in advice.reasons:
         print_text(console, reason)

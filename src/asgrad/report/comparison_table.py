@@ -5,9 +5,14 @@ from __future__ import annotations
 import math
 from functools import partial
 from html import escape
-from typing import TYPE_CHECKING
+
+from rich.console import Console
+from rich.measure import measure_renderables
+from rich.table import Table
+from rich.text import Text
 
 from asgrad._runs.keys import BASELINE
+from asgrad._runs.results import ComparisonResult, MethodSummary, Scenario
 from asgrad._utils.console import new_table, print_untruncated
 from asgrad.report.formatting import (
     abbreviate,
@@ -25,13 +30,6 @@ from asgrad.report.labels import (
     target_text,
     time_words,
 )
-
-if TYPE_CHECKING:
-    from rich.console import Console
-    from rich.table import Table
-
-    from asgrad._runs.results import ComparisonResult, MethodSummary, Scenario
-
 
 _HIDE_ORDER = (
     "gradients", "avg delay", "wasted", "max delay", "test loss", "steps", "loss", "accuracy",
@@ -126,16 +124,12 @@ def notes_html(comparison: ComparisonResult) -> str:
 
 def _table_width(console: Console, rows: list[list[str]], hidden: list[str]) -> int:
     """Return the width in characters of a table without the `hidden` columns."""
-    from rich.measure import measure_renderables
-
     wide = console.options.update(width=1000)
     return int(measure_renderables(console, wide, [_rich_table(rows, hidden)]).maximum)
 
 
 def _rich_table(rows: list[list[str]], hidden: list[str]) -> Table:
     """Return a Rich table without the `hidden` columns."""
-    from rich.text import Text
-
     visible = [i for i, title in enumerate(rows[0]) if title not in hidden]
     table: Table = new_table(*(rows[0][i] for i in visible))
     for row in rows[1:]:
@@ -160,9 +154,7 @@ def table_rows(
     start = [_START, "", "0", *("" for _ in scenario.targets)]
     start += [m.text(scenario.start[m.name]) for m in metrics] + ["0", "", "", ""]
     names = [abbreviate(summary.method) for summary in summaries]
-    if len({*names}) < len(
-        {summary.method for summary in summaries}
-    ):  # abbreviations would be ambiguous
+    if len({*names}) < len(summaries):  # abbreviations would be ambiguous
         names = [summary.method for summary in summaries]
     rows = []
     for name, summary in zip(names, summaries, strict=True):

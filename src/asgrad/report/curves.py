@@ -3,12 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import TYPE_CHECKING
 
 import numpy as np
 
-if TYPE_CHECKING:
-    from asgrad.engine.replay import Result
+from asgrad.engine.replay import Result
 
 AXIS_LABELS = {"times": "time (s)", "steps": "server step", "gradients": "gradients computed"}
 

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
-from asgrad._runs.results import first_seeds
+from asgrad._runs.results import ComparisonResult, first_seeds
 from asgrad.errors import warn_on_error
 from asgrad.report.curves import common_curves, seed_band
 from asgrad.report.labels import axis_label, literal_text, method_name, scenario_title
@@ -24,8 +24,6 @@ if TYPE_CHECKING:
     from matplotlib.axes import Axes
     from matplotlib.figure import Figure
     from matplotlib.patches import Patch
-
-    from asgrad._runs.results import ComparisonResult
 
 __all__ = ["STATUS_STYLES", "as_png", "convergence", "draw_traces", "gantt", "write_figures"]
 

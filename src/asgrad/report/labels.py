@@ -4,14 +4,10 @@ from __future__ import annotations
 
 import re
 from collections.abc import Mapping
-from typing import TYPE_CHECKING
 
-from asgrad._runs.results import scenario_label
+from asgrad._runs.results import ComparisonResult, Scenario, scenario_label
+from asgrad._runs.selection import Measure
 from asgrad.errors import sanitize_name
-
-if TYPE_CHECKING:
-    from asgrad._runs.results import ComparisonResult, Scenario
-    from asgrad._runs.selection import Measure
 
 _PAPER_NAMES = {
     "ace": "ACE",

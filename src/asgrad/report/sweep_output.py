@@ -6,6 +6,9 @@ from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from rich.console import Console
+from rich.text import Text
+
 from asgrad._runs.sweep_result import SweepResult
 from asgrad._utils.console import new_table, print_untruncated
 from asgrad._utils.files import write_text
@@ -21,7 +24,6 @@ from asgrad.report.page.components import HtmlTable, render_table
 
 if TYPE_CHECKING:
     from matplotlib.figure import Figure
-    from rich.console import Console
 
 _EMPTY = "No point of the sweep has finished."
 
@@ -36,15 +38,12 @@ def print_sweep(console: Console, sweep: SweepResult) -> None:
     sweep : Sweep
         The result of `asgrad.sweep`.
     """
-    from rich.text import Text
-
     if not sweep.points:
         print_text(console, _EMPTY)
         return
     selection = MethodSelection.from_run("sweep", sweep)
-    selection = replace(
-        selection, labels={method: abbreviate(method) for method in selection.labels}
-    )
+    labels = {method: abbreviate(method) for method in selection.labels}
+    selection = replace(selection, labels=labels)
     table = sweep_table(selection)
     widths = [2 + max(map(len, column)) for column in zip(table.header, *table.rows, strict=True)]
     words = list(range(table.n_words))
@@ -75,9 +74,8 @@ def sweep_html(sweep: SweepResult) -> str:
     selection = MethodSelection.from_run("sweep", sweep)
     table = sweep_table(selection)
     body = render_table("Results", HtmlTable(table.header, table.rows))
-    return (
-        html_paragraphs([table.caption]) + body + html_paragraphs(sweep_remarks(sweep, selection))
-    )
+    remarks = sweep_remarks(sweep, selection)
+    return html_paragraphs([table.caption]) + body + html_paragraphs(remarks)
 
 
 def write_sweep_report(sweep: SweepResult, folder: Path) -> None:

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 import numpy as np
 
 from asgrad._runs.keys import BASELINE
-from asgrad._runs.results import scenario_label
+from asgrad._runs.results import ComparisonResult, Scenario, scenario_label, summarize_methods
 from asgrad.report.curves import common_curves
 from asgrad.report.formatting import format_seconds, format_speedup
 from asgrad.report.labels import (
@@ -25,8 +25,6 @@ from asgrad.report.styles import line_styles, method_color
 if TYPE_CHECKING:
     from matplotlib.axes import Axes
     from matplotlib.figure import Figure
-
-    from asgrad._runs.results import ComparisonResult, Scenario
 
 _N_HIGHLIGHTED = 2  # fastest methods, in addition to the baseline
 _MAX_NAME_LENGTH = 44
@@ -110,12 +108,9 @@ def _format_label(method: str) -> str:
 def _sorted_bars(comparison: ComparisonResult, scenario: Scenario) -> list[_Bar]:
     """Return one bar per method, fastest first. Ties keep the order of the comparison table."""
     bars = []
-    for summary in comparison.lines:
-        if summary.panel != scenario.name:
-            continue
-        cells = [
-            c for c in comparison.cells if (c.panel, c.method) == (summary.panel, summary.method)
-        ]
+    for summary in summarize_methods(scenario, comparison.cells, comparison.rule):
+        key = summary.panel, summary.method
+        cells = [cell for cell in comparison.cells if (cell.panel, cell.method) == key]
         times = [c.times_to_target[0] for c in cells if c.chosen and c.times_to_target]
         end_time = max(cell.end_time for cell in cells)
         bars.append(_Bar(summary.method, summary.stepsize, times or [math.inf], end_time))
@@ -222,9 +217,8 @@ def _draw_curves(
         best = measure.sign * np.median(np.fmin.accumulate(measure.sign * curves, axis=1), axis=0)
         values.append(best[-1])
         if bar.method in highlighted:
-            axes.plot(
-                times, best, linewidth=2.4, label=_format_label(bar.method), **styles[bar.method]
-            )
+            label = _format_label(bar.method)
+            axes.plot(times, best, linewidth=2.4, label=label, **styles[bar.method])
         else:
             axes.plot(times, best, linewidth=0.9, alpha=0.3, zorder=1, **styles[bar.method])
     for target in scenario.targets[:1]:

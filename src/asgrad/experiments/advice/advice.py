@@ -10,6 +10,7 @@ from typing import Any
 
 import numpy as np
 
+from asgrad import report
 from asgrad._runs.advice_result import AdviceResult
 from asgrad._runs.keys import BASELINE, paces
 from asgrad._runs.selection import MEASURES
@@ -78,8 +79,6 @@ class Advice(AdviceResult):
 
     def __str__(self) -> str:
         """Return the table, as printed by the command line."""
-        from asgrad import report
-
         return report.advice_text(self)
 
     def __repr__(self) -> str:
@@ -92,8 +91,6 @@ class Advice(AdviceResult):
 
     def _repr_html_(self) -> str:
         """Return the table as HTML, for notebooks."""
-        from asgrad import report
-
         return report.advice_html(self)
 
 
@@ -186,9 +183,8 @@ def advise(
     recipes = candidates(n_workers) if graph is None else decentralized_candidates(graph, n_workers)
     speeds = _measure_speeds(workers, problem, "pure" if graph is None else ADPSGD(graph).label)
     if graph is None:
-        recipes += local_candidates(
-            _with_message_sizes(workers, problem, BASELINE), problem, speeds, grid
-        )
+        sized = _with_message_sizes(workers, problem, BASELINE)
+        recipes += local_candidates(sized, problem, speeds, grid)
     horizon = _FIRST_JOBS * n_workers / float(np.sum(1.0 / speeds))
     with progress_context("advise", "advising", progress) as report_progress:
         tuner = Tuner(problem, target, grid, until_time, threads, report_progress)
@@ -336,10 +332,9 @@ def _measure_complexity(
         trace = base.trace
         # The trace has too few steps to measure idle time, so a longer one is simulated.
         if trace.n_steps < _IDLE_ROUNDS and math.isfinite(median):
-            sized, n = _with_message_sizes(times, tuner.problem, BASELINE), speeds.size
-            trace = simulate(
-                BASELINE, sized, n_workers=n, steps=min(_IDLE_ROUNDS, round(late.time))
-            )
+            n_rounds = min(_IDLE_ROUNDS, round(late.time))
+            sized = _with_message_sizes(times, tuner.problem, BASELINE)
+            trace = simulate(BASELINE, sized, n_workers=speeds.size, steps=n_rounds)
         late = dataclasses.replace(late, time=median, least=least, most=most, trace=trace)
         tuned = sort_by_time([late if entry is base else entry for entry in tuned])
     return StepComplexity.fit(single.time, batched.time, speeds.size), tuned
@@ -390,9 +385,6 @@ def _is_non_iid(problem: Problem, target: float) -> bool:
         local = [problem.local_gradient(x0, worker) for worker in range(problem.n_workers)]
     except AsgradError:  # a user-defined problem without local gradients
         return False
-    tolerance = (
-        target
-        if problem.measure == "gradient_norm"
-        else DEFAULT_TARGET_RATIO * float(np.linalg.norm(full))
-    )
+    is_norm = problem.measure == "gradient_norm"
+    tolerance = target if is_norm else DEFAULT_TARGET_RATIO * float(np.linalg.norm(full))
     return any(float(np.linalg.norm(gradient - full)) > tolerance for gradient in local)

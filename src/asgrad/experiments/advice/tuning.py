@@ -351,14 +351,13 @@ class Tuner:
         `grid` is in units of 1/L, and is ignored if the user gave stepsizes.
         """
         progress, given = self.progress, self.stepsizes
+        n_extensions = 0 if given else round(_EXTENSION_OCTAVES / math.log2(grid[1] / grid[0]))
         comparison = compare(
             self.problem,
             times,
             list(recipes),
             stepsizes=given or (grid / self.problem.smoothness).tolist(),
-            max_grid_extensions=0
-            if given
-            else round(_EXTENSION_OCTAVES / math.log2(grid[1] / grid[0])),
+            max_grid_extensions=n_extensions,
             seeds=seeds,
             until_time=horizon,
             metric="time_to_target",
@@ -387,10 +386,8 @@ class Tuner:
 
     def _find_closest(self, comparison: Comparison) -> tuple[str, float]:
         """Return the recipe that ended closest to the target, and its final value."""
-        finals = {
-            summary.method: float(getattr(summary, comparison.rule.measure))
-            for summary in comparison.lines
-        }
+        measure = comparison.rule.measure
+        finals = {summary.method: float(getattr(summary, measure)) for summary in comparison.lines}
         return min(finals.items(), key=lambda item: math.inf if math.isnan(item[1]) else item[1])
 
     def _make_miss_error(self, comparison: Comparison, horizon: float) -> AsgradError:

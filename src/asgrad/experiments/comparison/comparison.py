@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
+from asgrad import report
 from asgrad._compat.members import has_deprecated_members
 from asgrad._compat.parameters import accepts_deprecated_keywords
 from asgrad._runs.compare_folder import ComparisonWriter, open_comparison
@@ -135,8 +136,6 @@ class Comparison(ComparisonResult, Publishable):
                 "another name."
             )
         path = write_comparison(self, target, None, self.draw)
-        from asgrad import report
-
         report.write_page_if_available(self, path)
         return path
 
@@ -159,14 +158,10 @@ class Comparison(ComparisonResult, Publishable):
 
     def draw(self, folder: Path) -> None:
         """Create `folder` and write the comparison's figures into it as PNG files."""
-        from asgrad import report
-
         report.write_figures(self, folder)
 
     def __str__(self) -> str:
         """Return the results table, as printed by the command line."""
-        from asgrad import report
-
         return report.table_text(self)
 
     def __repr__(self) -> str:
@@ -182,8 +177,6 @@ class Comparison(ComparisonResult, Publishable):
 
     def _repr_html_(self) -> str:
         """Return the results table as HTML, for notebooks."""
-        from asgrad import report
-
         return report.table_html(self)
 
 
@@ -386,8 +379,6 @@ def _tune_and_draw(
 
     def draw() -> None:
         if writer and writer.writes_report:
-            from asgrad import report
-
             figures.update(report.draw_traces(first_scenario_traces(pool.traces)))
 
     with ThreadPoolExecutor(1) as background:
@@ -399,8 +390,6 @@ def _tune_and_draw(
 
 def _store(comparison: Comparison, writer: ComparisonWriter, figures: dict[str, bytes]) -> None:
     """Save a finished comparison, with its figures and report unless the caller writes its own."""
-    from asgrad import report
-
     if writer.writes_report:
         path = writer.finish(comparison, partial(report.write_figures, comparison, drawn=figures))
         report.write_page_if_available(comparison, path)

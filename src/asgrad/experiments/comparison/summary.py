@@ -61,18 +61,14 @@ def summarize(
             best, _ = best_result(plan, pool, scenario, method)
             for seed in plan.seeds:
                 key = Key(scenario.name, method, seed)
-                results[key] = result = pool.results[key]
-                cells += make_cells(
-                    scenario, method, seed, result, pool.traces[key], best, plan.rule
-                )
-    finished = {key[1:] for key in results}
+                results[key], trace = pool.results[key], pool.traces[key]
+                cells += make_cells(scenario, method, seed, results[key], trace, best, plan.rule)
+    finished, traces = {key[1:] for key in results}, first_scenario_traces(pool.traces)
     return ComparisonResult(
         panels=scenarios,
         cells=cells,
         results=results,
-        traces={
-            k: trace for k, trace in first_scenario_traces(pool.traces).items() if k in finished
-        },
+        traces={pair: trace for pair, trace in traces.items() if pair in finished},
         rule=plan.rule,
         horizon=plan.horizon,
         notes=_make_notes(plan, scenarios, pool.traces),
@@ -131,13 +127,9 @@ def _make_notes(
     ]
     if defaults:
         notes.append(f"Default parameters: {'; '.join(defaults)}.")
-    for route, describe in (
-        ("between workers", _describe_peer_traffic),
-        ("to the server", _describe_server_traffic),
-    ):
-        traffic = [
-            (scenario.label, describe(plan, scenario.name, traces)) for scenario in scenarios
-        ]
+    routes = {"between workers": _describe_peer_traffic, "to the server": _describe_server_traffic}
+    for route, describe in routes.items():
+        traffic = [(item.label, describe(plan, item.name, traces)) for item in scenarios]
         differs = len({text for _, text in traffic}) > 1
         for label, text in traffic:
             if text:
@@ -170,9 +162,8 @@ def _describe_peer_traffic(plan: ComparisonPlan, scenario: str, traces: Mapping[
         if any(counts):
             # With a common model, workers exchange sums of payloads, which are dense.
             has_local_models = isinstance(recipe.method, Gossip) and recipe.method.own_models
-            vector = _vector_bytes(
-                plan, scenario, recipe if has_local_models else Recipe(recipe.method)
-            )
+            encoding = recipe if has_local_models else Recipe(recipe.method)
+            vector = _vector_bytes(plan, scenario, encoding)
             parts[recipe.label] = format_bytes(vector * float(np.mean(counts)))
     return "; ".join(f"{label} {size}" for label, size in parts.items())
 

@@ -110,16 +110,17 @@ def make_plan(
         for recipe in recipes if is_compiling else ():
             with suppress(AsgradError):  # raised again by the real simulation
                 simulate(recipe, Fixed(), n_workers=first.n_workers, steps=1)
+    constants = measured or {
+        name: noiseless_constants(item.smoothness, item.n_workers)
+        for name, item in problems.items()
+    }
     return ComparisonPlan(
         problems=problems,
         times=paired,
         recipes=recipes,
         user_grid=user_grid,
         extra_stepsizes=extra,
-        constants=measured
-        or {
-            k: noiseless_constants(item.smoothness, item.n_workers) for k, item in problems.items()
-        },
+        constants=constants,
         all_constants=all_constants,
         max_extensions=max_extensions,
         seeds=seed_list,
@@ -134,10 +135,8 @@ def make_plan(
 
 def _estimate_all(problems: Mapping[str, Problem]) -> dict[str, Constants]:
     """Estimate each scenario's smoothness, noise and other constants, once per distinct problem."""
-    by_id = {
-        id(problem): estimate_constants(problem)
-        for problem in {id(p): p for p in problems.values()}.values()
-    }
+    distinct = {id(problem): problem for problem in problems.values()}
+    by_id = {key: estimate_constants(problem) for key, problem in distinct.items()}
     return {name: by_id[id(problem)] for name, problem in problems.items()}
 
 
@@ -275,11 +274,8 @@ def _merge_recipes(methods: AnyRecipe | Sequence[AnyRecipe], stored: Sequence[st
         try:
             recipes.append(new.pop(label) if label in new else parse_recipe("compare", label))
         except AsgradError as error:
-            hint = (
-                f", or load its file: {command_prefix()} ..."
-                if "--with" in command_prefix()
-                else "."
-            )
+            prefix = command_prefix()
+            hint = f", or load its file: {prefix} ..." if "--with" in prefix else "."
             raise AsgradError(
                 f"compare: the resumed run has the method {label!r}, which is not built in; "
                 f"pass it again in methods{hint}"

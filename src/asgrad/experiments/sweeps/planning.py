@@ -89,9 +89,8 @@ class SweepPlan:
             self.targets.add(tuple(plan.scenarios[0].targets))
             self.starts += [scenario.start[plan.rule.measure] for scenario in plan.scenarios]
             n_stepsizes = GRID_SIZE if plan.user_grid is None else plan.user_grid.size
-            self._sizes.append(
-                (len(plan.scenarios), len(plan.recipes), len(plan.seeds), n_stepsizes)
-            )
+            size = len(plan.scenarios), len(plan.recipes), len(plan.seeds), n_stepsizes
+            self._sizes.append(size)
             if available_memory() >= reserve:
                 self._plans[point] = plan
 

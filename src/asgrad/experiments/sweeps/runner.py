@@ -119,9 +119,8 @@ class SweepRunner:
         def finish(search: PointSearch) -> None:
             methods = [recipe.label for recipe in search.plan.recipes]
             for scenario in search.plan.scenarios:
-                targets.extend(
-                    with_default_target(search.plan, search.pool, scenario, methods).targets
-                )
+                scenario = with_default_target(search.plan, search.pool, scenario, methods)
+                targets.extend(scenario.targets)
             if not search.writer:
                 self._cached[search.point] = _without_models(search.pool.results)
             self._complete_progress(search.point, share)

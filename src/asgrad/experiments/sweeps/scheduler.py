@@ -74,9 +74,8 @@ def tune_points(
     stop, executor = threading.Event(), ThreadPoolExecutor(backend.slots)
 
     def has_capacity() -> bool:
-        is_short = (
-            sum(len(search.pool.pending) for search in active) < _QUEUED_PER_SLOT * backend.slots
-        )
+        n_pending = sum(len(search.pool.pending) for search in active)
+        is_short = n_pending < _QUEUED_PER_SLOT * backend.slots
         return is_short and len(active) < _MAX_OPEN and not any(s.is_exclusive for s in active)
 
     def finish_if_done(search: PointSearch) -> None:

@@ -64,7 +64,6 @@ def resize_times(times: AnyTimes, n_workers: int, owners: Sequence[str] = ()) ->
             )
         return _Repeated(times, n_workers)
     listed: Any = times
-    resized: AnyTimes = dataclasses.replace(
-        listed, scale=tuple(islice(cycle(listed.scale), n_workers))
-    )
+    scale = tuple(islice(cycle(listed.scale), n_workers))
+    resized: AnyTimes = dataclasses.replace(listed, scale=scale)
     return resized

@@ -127,9 +127,8 @@ def made_progress(comparison: Comparison, methods: Sequence[str]) -> bool:
 
 def final_ratio(comparison: Comparison, scenario: str, high: str, low: str, axis: str) -> float:
     """Return the final value of method `high` divided by that of `low`, at their common end."""
-    return final_value(comparison, scenario, high, axis, versus=low) / final_value(
-        comparison, scenario, low, axis, versus=high
-    )
+    numerator = final_value(comparison, scenario, high, axis, versus=low)
+    return numerator / final_value(comparison, scenario, low, axis, versus=high)
 
 
 def judge_ends_lower(

@@ -111,11 +111,8 @@ def measure_all(
         If the folder contains other files, or runs with different settings.
     """
     settings_path, path = folder / SETTINGS, folder / _MEASURED
-    if (
-        folder.exists()
-        and any(folder.iterdir())
-        and (is_comparison(folder) or not settings_path.is_file())
-    ):
+    has_files = folder.exists() and any(folder.iterdir())
+    if has_files and (is_comparison(folder) or not settings_path.is_file()):
         raise AsgradError(
             f"reproduce: {folder} contains files that are not from this experiment; choose "
             "another folder with --out."

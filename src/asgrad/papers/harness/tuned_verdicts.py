@@ -297,9 +297,8 @@ def draw_outcomes(outcomes: SystemOutcomes, plotted: str) -> Figure:
     n_rows = len(outcomes.by_scenario)
     figure = Figure(figsize=(8.5, 1.0 + 2.7 * n_rows), layout="constrained")
     panels = figure.subplots(n_rows, 2, sharey="row", squeeze=False)
-    for (curves, search), (scenario, systems) in zip(
-        panels, outcomes.by_scenario.items(), strict=True
-    ):
+    for row, (scenario, systems) in enumerate(outcomes.by_scenario.items()):
+        curves, search = panels[row]
         for index, (system, outcome) in enumerate(systems.items()):
             style = {"color": f"C{index - 1}" if index else "black", "linewidth": 1.3}
             curves.plot(outcome.curve(plotted), outcome.curve("loss"), label=system, **style)

@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
+from asgrad._runs.results import ComparisonResult
 from asgrad._runs.selection import MEASURES
 from asgrad.errors import ArgumentTypeError, AsgradError, check_choice, short_repr
 from asgrad.report.curves import AXIS_LABELS, common_curves, seed_band
@@ -25,8 +26,6 @@ from asgrad.report.styles import method_color
 if TYPE_CHECKING:
     from matplotlib.axes import Axes
     from matplotlib.figure import Figure
-
-    from asgrad._runs.results import ComparisonResult
 
 _COLUMN_WIDTH, _PAGE_WIDTH, _PANEL_HEIGHT = 3.3, 6.75, 2.2  # inches
 _FONT_SIZE = 8  # points

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 
 from asgrad._runs.results import ComparisonResult
 from asgrad._runs.sweep_result import SweepResult
-from asgrad._utils.files import write_error, write_text
+from asgrad._utils.files import explain_write_errors, write_text
 from asgrad.errors import check_path
 from asgrad.report.export.figures import plot_curves, plot_sweep, plot_times
 from asgrad.report.export.method_selection import Labels, Methods, MethodSelection
@@ -93,9 +93,8 @@ class Publishable:
         is_default = all(option is None for option in (methods, labels, metric, x, ax))
         if is_default and isinstance(self, ComparisonResult):
             return convergence(self)
-        return make_figure(
-            self, MethodSelection.from_run("plot", self, methods, labels, metric), x, ax
-        )
+        selection = MethodSelection.from_run("plot", self, methods, labels, metric)
+        return make_figure(self, selection, x, ax)
 
     def to_csv(
         self,
@@ -171,15 +170,12 @@ class Publishable:
     ) -> str:
         """Return the table in the format `form`, and write it to `path` if there is one."""
         assert isinstance(self, ComparisonResult | SweepResult)
-        text = make_table(
-            self, MethodSelection.from_run(caller, self, methods, labels, metric), form
-        )
+        selection = MethodSelection.from_run(caller, self, methods, labels, metric)
+        text = make_table(self, selection, form)
         if path is not None:
             check_path(caller, "path", path)
             target = Path(path).expanduser().absolute()
-            try:
+            with explain_write_errors(path):
                 target.parent.mkdir(parents=True, exist_ok=True)
                 write_text(target, text.encode(errors="replace").decode())
-            except OSError as error:
-                raise write_error(str(path), error) from error
         return text

@@ -14,7 +14,7 @@ from asgrad._runs.folder import PAPER_FIGURE, VERDICTS, quoted
 from asgrad._runs.load import load_run
 from asgrad._runs.results import ComparisonResult
 from asgrad._runs.sweep_result import SweepResult
-from asgrad._utils.files import write_error
+from asgrad._utils.files import explain_write_errors
 from asgrad._utils.limits import MAX_CONFIG_BYTES, read_limited
 from asgrad.errors import AsgradError, check_choice, describe_error, short_repr, warn
 from asgrad.report.export.method_selection import MethodSelection
@@ -124,7 +124,7 @@ def _format_verdicts(folder: Path, form: str) -> str:
 
 def _write(path: Path, content: bytes, overwrite: bool) -> None:
     """Write a file atomically. A file with other contents is replaced only with `overwrite`."""
-    try:
+    with explain_write_errors(path):
         if path.is_file() and path.stat().st_size == len(content) and path.read_bytes() == content:
             return
         if os.path.lexists(path) and not (overwrite and path.is_file()):
@@ -136,5 +136,3 @@ def _write(path: Path, content: bytes, overwrite: bool) -> None:
         with tempfile.TemporaryDirectory(prefix=".export-", dir=path.parent) as scratch:
             Path(scratch, "file").write_bytes(content)
             os.replace(Path(scratch, "file"), path)
-    except OSError as error:
-        raise write_error(str(path), error) from error

@@ -108,9 +108,8 @@ def summarize_activity(trace: Trace, workers: np.ndarray, n_bins: int, n_jobs: i
     seconds.add(np.full(absences[0].size, OFFLINE), *absences)
     summary = trace.summary
     longest = np.full(trace.n_workers, -1, np.int64)
-    applied, in_flight = (
-        trace.jobs.fate == status for status in (JobStatus.APPLIED, JobStatus.IN_FLIGHT)
-    )
+    applied = trace.jobs.fate == JobStatus.APPLIED
+    in_flight = trace.jobs.fate == JobStatus.IN_FLIGHT
     np.maximum.at(longest, trace.jobs.worker[applied], trace.delays)
     ages = trace.n_steps - trace.jobs.read_step[in_flight]
     np.maximum.at(longest, trace.jobs.worker[in_flight], ages)
@@ -190,16 +189,11 @@ def _choose_windows(trace: Trace, row_of_worker: np.ndarray, n_jobs: int) -> lis
     around the longest delay and at the end.
     """
     jobs, end = trace.jobs, trace.header.end_time or 1.0
-    selected = np.concatenate(
-        [
-            np.flatnonzero(
-                (row_of_worker[jobs.worker[rows]] >= 0) & ~np.isnan(jobs.start_time[rows])
-            )
-            + rows.start
-            for rows in _chunks(trace.n_jobs)
-        ]
-        or [np.zeros(0, np.int64)]
-    )
+    parts = [np.zeros(0, np.int64)]
+    for rows in _chunks(trace.n_jobs):
+        is_shown = (row_of_worker[jobs.worker[rows]] >= 0) & ~np.isnan(jobs.start_time[rows])
+        parts.append(rows.start + np.flatnonzero(is_shown))
+    selected = np.concatenate(parts)
     if selected.size <= 3 * n_jobs:
         return [_make_window("whole run", trace, row_of_worker, selected, 0.0, end)]
     starts = jobs.start_time[selected]
@@ -237,6 +231,7 @@ def _make_window(
     overlaps = (absences[1] < end) & (absences[2] > begin)
     offline_row, offline_begin, offline_end = (column[overlaps] for column in absences)
     first = trace.first_steps[rows]
+    delay = np.where(first < 0, -1, first - trace.jobs.read_step[rows])
     times = trace.step_times
     low, high = np.searchsorted(times, begin), np.searchsorted(times, end, side="right")
     return JobWindow(
@@ -248,9 +243,6 @@ def _make_window(
         start=np.append(trace.jobs.start_time[rows], offline_begin),
         finish=np.append(finish, offline_end),
         stop=np.append(stop, offline_end),
-        delay=np.append(
-            np.where(first < 0, -1, first - trace.jobs.read_step[rows]),
-            np.full(offline_row.size, -1),
-        ),
+        delay=np.append(delay, np.full(offline_row.size, -1)),
         steps=times[low:high],
     )

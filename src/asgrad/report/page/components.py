@@ -82,9 +82,7 @@ class Section:
     def render(self, name: str) -> str:
         """Return the section as HTML. `name` is its anchor and the prefix of its element IDs."""
         text = "".join(f"<p>{escape(paragraph)}</p>" for paragraph in self.text)
-        switches = "".join(
-            _render_switch(switch, f"{name}-{switch.name}") for switch in self.switches
-        )
+        switches = "".join(_render_switch(item, f"{name}-{item.name}") for item in self.switches)
         controls = f'<div class="controls">{switches}</div>' if switches else ""
         charts = "".join(_render_chart(chart, f"{name}-{i}") for i, chart in enumerate(self.charts))
         return (

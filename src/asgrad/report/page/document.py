@@ -21,7 +21,7 @@ from asgrad._runs.flower_folder import is_flower_run
 from asgrad._runs.load import load_run
 from asgrad._runs.served_folder import is_served_run
 from asgrad._runs.sweep_result import SweepResult
-from asgrad._utils.files import REPORT_FILE, write_error, write_text
+from asgrad._utils.files import REPORT_FILE, explain_write_errors, write_text
 from asgrad.errors import ArgumentTypeError, AsgradError, check_path, short_repr, warn_on_error
 from asgrad.report.page.components import Section
 from asgrad.report.page.context import ReportContext, Run
@@ -109,7 +109,7 @@ def write_page_if_available(run: Run | SweepResult, folder: Path) -> None:
 
 def _write(run: Run | SweepResult, folder: Path | None, target: Path) -> None:
     """Write the report to `target`, unless another kind of file exists there."""
-    try:
+    with explain_write_errors(f"report {target}"):
         if target.is_symlink() or (target.exists() and not _is_report(target)):
             raise AsgradError(
                 f"report: {target} exists and is not an asgrad report, so it was not "
@@ -122,8 +122,6 @@ def _write(run: Run | SweepResult, folder: Path | None, target: Path) -> None:
             text = render_page(ReportContext.from_run(run, folder))
         # File paths in the text may contain surrogates, which UTF-8 cannot encode.
         write_text(target, text.encode("utf-8", "replace").decode())
-    except OSError as error:
-        raise write_error(f"report {target}", error) from error
 
 
 def _is_report(path: Path) -> bool:

@@ -102,12 +102,8 @@ def _make_view(
     if layout.ticks:
         names = [plotly_label(text, 24) for text in layout.ticks]
         xaxis |= {"tickvals": list(layout.ticks.values()), "ticktext": names}
-    limits = np.log10(layout.y_range) if layout.y_scale == "log" else np.array(layout.y_range)
-    yaxis = {
-        "title": {"text": selection.quantity},
-        "type": layout.y_scale,
-        "range": limits.tolist(),
-    }
+    y_range = np.log10(layout.y_range).tolist() if layout.y_scale == "log" else list(layout.y_range)
+    yaxis = {"title": {"text": selection.quantity}, "type": layout.y_scale, "range": y_range}
     if selection.metric == "accuracy":
         yaxis["tickformat"] = ".1%"
     figure: dict[str, Any] = {"xaxis": xaxis, "yaxis": yaxis, "hovermode": "closest"}

@@ -228,18 +228,11 @@ def _make_view(curves: ScenarioCurves, bounds: dict[str, _MeasuredBound]) -> Cha
         "legend": {"orientation": "h", "y": 1, "yanchor": "bottom", "x": 0, "itemclick": False},
         "hovermode": "closest",
     }
-    rows = [
-        [
-            method,
-            format_number(bound.measured),
-            format_number(bound.rate.value),
-            *(
-                format_number(terms[method][name]) if name in terms[method] else ""
-                for name in names
-            ),
-        ]
-        for method, bound in bounds.items()
-    ]
+    rows = []
+    for method, bound in bounds.items():
+        cells = [format_number(terms[method][n]) if n in terms[method] else "" for n in names]
+        totals = format_number(bound.measured), format_number(bound.rate.value)
+        rows.append([method, *totals, *cells])
     header = ["mean of ‖∇f(x_t)‖²", "measured", "bound", *names]
     alt = f"Bar chart of the bound terms of {len(bounds)} methods. {curves.title}."
     return ChartView(alt, {"data": data, "layout": layout}, HtmlTable(header, rows))

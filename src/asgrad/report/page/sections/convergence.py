@@ -141,9 +141,8 @@ def _make_view(
         )
         drawn = [column[first + indices] for column in lines[method]]
         data += _method_traces(method, context.styles[method], *drawn, banded=len(runs) > 1)
-    layout = _make_layout(
-        axis, measure, np.concatenate([median for _, median, _, _ in lines.values()])
-    )
+    medians = np.concatenate([median for _, median, _, _ in lines.values()])
+    layout = _make_layout(axis, measure, medians)
     if measure == curves.measure:
         layout["shapes"] = [_make_target_line(target, measure) for target in curves.targets]
     by = AXIS_LABELS[axis].partition(" (")[0]

@@ -62,15 +62,10 @@ def _make_view(context: ReportContext, curves: ScenarioCurves) -> ChartView | No
     bound = np.fmax.accumulate([inputs.lower_bound(n) for n in targets])
     if not np.isfinite(bound).any():
         return None
-    data = [
-        _make_trace(
-            _thin(line),
-            plotly_label(method_name(method)),
-            {**context.styles[method], "width": 2},
-            method,
-        )
-        for method, line in lines.items()
-    ]
+    data = []
+    for method, line in lines.items():
+        name, style = plotly_label(method_name(method)), {**context.styles[method], "width": 2}
+        data.append(_make_trace(_thin(line), name, style, method))
     bound_style = {"color": "#000000", "dash": "dash", "width": 2.5}
     data.append(_make_trace((bound, targets), _BOUND_LABEL, bound_style))
     layout = {
@@ -82,11 +77,8 @@ def _make_view(context: ReportContext, curves: ScenarioCurves) -> ChartView | No
         f"Gradient norm over time for {len(lines)} methods and the worst-case bound. "
         f"{curves.title}."
     )
-    return ChartView(
-        alt,
-        {"data": data, "layout": layout},
-        _make_table(lines, targets[_STEP::_STEP], bound[_STEP::_STEP]),
-    )
+    table = _make_table(lines, targets[_STEP::_STEP], bound[_STEP::_STEP])
+    return ChartView(alt, {"data": data, "layout": layout}, table)
 
 
 def _running_minimum(curves: ScenarioCurves, method: str) -> tuple[np.ndarray, np.ndarray]:
@@ -135,6 +127,5 @@ def _make_table(lines: Mapping[str, Any], targets: np.ndarray, bound: np.ndarray
                 else "—"
             )
         rows.append(row)
-    return HtmlTable(
-        ["time to ‖∇f(x)‖ ≤", *(format_number(float(target)) for target in targets)], rows
-    )
+    header = ["time to ‖∇f(x)‖ ≤", *(format_number(float(target)) for target in targets)]
+    return HtmlTable(header, rows)

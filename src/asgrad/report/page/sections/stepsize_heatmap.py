@@ -153,23 +153,18 @@ def _make_heatmap(
     for name, (symbol, fill, outline) in _MARKS.items():
         rows, columns = np.nonzero(marks == name)
         if rows.size:
-            traces.append(
-                {
-                    "type": "scatter",
-                    "x": columns.tolist(),
-                    "y": rows.tolist(),
-                    "mode": "markers",
-                    "name": name,
-                    "marker": {
-                        "symbol": symbol,
-                        "size": 11,
-                        "color": fill,
-                        "line": {"color": outline, "width": 1.5},
-                    },
-                    "hoverinfo": "skip" if name == "chosen" else "name",
-                    "showlegend": True,
-                }
-            )
+            border = {"color": outline, "width": 1.5}
+            trace = {
+                "type": "scatter",
+                "x": columns.tolist(),
+                "y": rows.tolist(),
+                "mode": "markers",
+                "name": name,
+                "marker": {"symbol": symbol, "size": 11, "color": fill, "line": border},
+                "hoverinfo": "skip" if name == "chosen" else "name",
+                "showlegend": True,
+            }
+            traces.append(trace)
     return traces
 
 

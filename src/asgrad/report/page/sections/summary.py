@@ -94,11 +94,8 @@ def _ratio_clause(run: ComparisonResult, first: MethodSummary, other: MethodSumm
         return " as well"
     factor = f", {high / low:.3g} times as high" if measure.name == "gradient_norm" and low else ""
     # The fastest method may end at a higher value with every seed, so test both directions.
-    if (
-        len(first_values) > 1
-        and max(first_values) >= min(other_values)
-        and max(other_values) >= min(first_values)
-    ):
+    overlap = max(first_values) >= min(other_values) and max(other_values) >= min(first_values)
+    if len(first_values) > 1 and overlap:
         return f"{factor}, which is within the range over seeds"
     return factor
 
@@ -110,11 +107,7 @@ def _fastest_sentence(
     baseline: MethodSummary | None,
 ) -> str:
     """Return a sentence on the fastest method to the first target; empty if none reaches it."""
-    times = {
-        result.method: result.times_to_target[0][0]
-        for result in summaries
-        if result.times_to_target
-    }
+    times = {s.method: s.times_to_target[0][0] for s in summaries if s.times_to_target}
     shortest = min(times.values(), default=math.inf)
     if not math.isfinite(shortest):
         return ""
