@@ -17,7 +17,7 @@ def summary_of(*lines, values=None, **changes) -> str:
     result = comparison(list(lines), **changes)
     result.cells = [
         SimpleNamespace(panel="", method=method, chosen=True, gradient_norm=value)
-        for method, items in (values or {one.method: [one.gradient_norm] for one in lines}).items()
+        for method, items in (values or {row.method: [row.gradient_norm] for row in lines}).items()
         for value in items
     ]
     return summarize_scenario(result, result.panels[0])

@@ -154,9 +154,7 @@ def systems(
 
 
 def _parse_system(name: str) -> _Setup | None:
-    """Return the worker backend and recipe for a system's name; None for an elastic scheduling
-    rule.
-    """
+    """Return the worker backend and recipe of a named system; None for an elastic scheduler."""
     head, plus, parts = name.partition("+")
     base_name, elastic_rules = head.partition(":")[0], catalogue(rules)
     if base_name in elastic_rules:

@@ -118,9 +118,7 @@ class AsgradFigure(ComparisonExperiment):
         }
 
     def conclude(self, found: Comparison, question: dict[str, Any]) -> Conclusion:
-        """Check where pure assignment stalls, and how much lower random and shuffled assignment
-        end.
-        """
+        """Check where pure ASGD stalls, and how much lower random and shuffled ASGD end."""
         claim = "shuffled ends about ten times lower than random"
         limits = 10 / MIN_FACTOR, 10 * MIN_FACTOR
         tenfold = judge_ends_lower(found, claim, "random", "shuffled", *limits, paper="≈ 10")

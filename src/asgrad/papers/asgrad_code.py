@@ -43,9 +43,7 @@ class AsgradCode(ComparisonExperiment):
     note: ClassVar[str] = "the published loop is our reimplementation, asgrad.papers.published"
 
     def question(self, data: str) -> dict[str, Any]:
-        """Return the arguments of `ag.compare` that run the paper's algorithms on the dataset
-        `data`.
-        """
+        """Return the arguments of `ag.compare` that run the paper's algorithms on `data`."""
         return {
             "problem": {_SCENARIO: logistic(data, x0="ones")},
             "times": "linear",

@@ -101,8 +101,7 @@ class ElasticCNN(ThreadExperiment):
         return len(self.threads) * len(self._recipes) * per_search
 
     def measure(self, case: ThreadCase, data: str) -> Iterator[dict[str, Any]]:
-        """Train with the settings `case` on `data`, and yield the final loss, accuracy and
-        statistics.
+        """Train with the settings `case` on `data`; yield the final loss, accuracy and speed.
 
         Only the final runs measure the elastic consistency constant B, because that doubles the
         cost.
@@ -115,9 +114,7 @@ class ElasticCNN(ThreadExperiment):
         yield {**stats, "loss": loss, "accuracy": problem.accuracy(run.model), "B": constant}
 
     def judge(self, found: ThreadRuns) -> list[Verdict]:
-        """Check whether error feedback helps, and whether the elastic consistency B predicts the
-        loss.
-        """
+        """Check whether error feedback helps, and whether elastic consistency predicts the loss."""
         smallest = min(self.shares)
         recipes = _top_k_recipes(smallest)[1], _DENSE
         ratios = self._loss_ratios(found, *recipes)
@@ -297,9 +294,7 @@ class ElasticCNN(ThreadExperiment):
     def _distance_and_loss(
         self, runs: ThreadRuns, threads: int, recipe: str
     ) -> tuple[float, float]:
-        """Return γB and the loss at the best stepsize γ, where B is the elastic consistency
-        constant.
-        """
+        """Return the best stepsize times the elastic consistency constant, and the final loss."""
         constant, loss = (
             self._at_best(runs, measure, threads, recipe) for measure in (_constant, _loss)
         )

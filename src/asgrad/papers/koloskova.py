@@ -280,9 +280,7 @@ class KoloskovaOddData(ComparisonExperiment):
     def _judge_horizon(
         self, comparison: Comparison, steps: int, delays: dict[str, float]
     ) -> Verdict:
-        """Check that the mean of ‖∇f(x_t)‖² over the first `steps` steps is higher with a slow
-        outlier.
-        """
+        """Check that a slow outlier raises the mean of ‖∇f(x_t)‖² over the first `steps` steps."""
         (method,) = {key.method for key in comparison.results}
         errors = {
             scenario.name: best_score(

@@ -98,7 +98,10 @@ class LeashedThreads(ThreadExperiment):
         return self.seeds * len(self.threads) * len(_SCHEMES)
 
     def measure(self, case: ThreadCase, data: str) -> Iterator[dict[str, Any]]:
-        """Train with the settings `case` in segments; yield the statistics and loss after each."""
+        """Train with the settings `case` in segments; yield the statistics and loss after each.
+
+        The experiment makes its own dataset, so `data` is ignored.
+        """
         problem = mnist_like(case.threads)
         # keeps the packed data cached across segments
         packed = problem.packed(np.dtype(problem.dtype))

@@ -47,9 +47,7 @@ class MishchenkoLeastSquares(ComparisonExperiment):
     reference: ClassVar[str] = "arXiv 2206.07638"
 
     def question(self, data: str) -> dict[str, Any]:
-        """Return the arguments of `ag.compare` for the random least squares problem of the
-        notebook.
-        """
+        """Return the arguments of `ag.compare` for the authors' random least squares problem."""
         rng = np.random.default_rng(42)
         features = rng.uniform(size=(self.rows, self.dim)) / np.sqrt(self.dim)
         targets = features @ rng.normal(size=self.dim) + 1e-5 * rng.normal(size=self.rows)

@@ -118,9 +118,7 @@ def _sorted_bars(comparison: ComparisonResult, scenario: Scenario) -> list[_Bar]
 
 
 def _make_headline(scenario: Scenario, bars: list[_Bar]) -> str:
-    """Return the title of a scenario's row of plots: which method reached the target first, and
-    when.
-    """
+    """Return the title of a scenario's plots: which method reached the target first, and when."""
     best = bars[0]
     baseline = next((bar for bar in bars if bar.method == BASELINE), best)
     name, time = method_name(best.method), format_seconds(best.median, " s")

@@ -48,8 +48,7 @@ def candidates(n_workers: int) -> list[str]:
 def local_candidates(
     times: AnyTimes, problem: Problem, speeds: np.ndarray, stepsizes: Sequence[float] | None
 ) -> list[str]:
-    """Return candidate recipes with timed rounds, in which workers take several local steps per
-    job.
+    """Return candidates with timed rounds, in which workers take several local steps per job.
 
     The list is empty unless communication takes at least half of a typical job's time, or the
     worker

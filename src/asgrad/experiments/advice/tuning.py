@@ -55,9 +55,7 @@ class TunedRecipe(TimeToTarget):
 
 
 def sort_by_time(entries: Sequence[TunedRecipe]) -> list[TunedRecipe]:
-    """Sort tuned recipes by time to target, but keep the first in front: it ran with the most
-    seeds.
-    """
+    """Sort recipes by time to target, but keep the first in front: it ran with the most seeds."""
     return sorted(entries, key=lambda entry: max(entry.time, entries[0].time))
 
 
@@ -220,8 +218,7 @@ class Tuner:
         self.budget.begin()
 
     def steps_to_target(self, recipe: str, initial_steps: float, max_steps: float) -> TunedRecipe:
-        """Measure how many steps a delay-free `recipe` needs to reach the target at its best
-        stepsize.
+        """Measure the steps that a delay-free `recipe` needs to the target at its best stepsize.
 
         Every step takes one second, so the `time` of the result is the step count. Runs start with
         `initial_steps` steps and are lengthened up to `max_steps`.
@@ -270,8 +267,7 @@ class Tuner:
         seeds: Sequence[int],
         grid: np.ndarray,
     ) -> TuningRound:
-        """Run the recipes for ever longer times, from `horizon` seconds, until one reaches the
-        target.
+        """Run the recipes ever longer, from `horizon` seconds on, until one reaches the target.
 
         It must do so well before the end, so that slightly slower recipes are measured too. Without
         a

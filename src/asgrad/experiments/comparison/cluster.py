@@ -144,9 +144,7 @@ class _RayReplay:
             ) from error
 
     def __call__(self, scenario: str, chunk: ReplayChunk, stop: threading.Event) -> Result:
-        """Run the replay `chunk` on the problem of `scenario`; raise `Interrupted` once `stop` is
-        set.
-        """
+        """Replay `chunk` on Ray with the problem of `scenario`; abort once `stop` is set."""
         ray, payload = self._ray, self._pickle("recipe", chunk)
         task = self._task.remote(self._environment, *self._problems[scenario], payload)
         while not stop.is_set():

@@ -249,9 +249,7 @@ class ReplayPool:
         return pair
 
     def _keep_common(self, pair: tuple[str, str]) -> None:
-        """After Ctrl-C, keep only the stepsizes of a (scenario, method) pair that all seeds
-        finished.
-        """
+        """After Ctrl-C, keep only those stepsizes of a method that all seeds have finished."""
         keys = self._keys(pair)
         popped = [self.results.pop(key, None) for key in keys]
         if pair not in self._has_full_grid:  # a partial initial grid would bias the selection
@@ -268,8 +266,7 @@ class ReplayPool:
     def _make_chunks(
         self, pair: tuple[str, str], stepsizes: np.ndarray
     ) -> Iterable[tuple[Key, np.ndarray]]:
-        """Yield the (key, stepsizes) chunks that remain to be replayed for a (scenario, method)
-        pair.
+        """Yield the (key, stepsizes) chunks left to replay for a (scenario, method) pair.
 
         Stepsizes with saved results are added to `results` directly.
         """

@@ -116,8 +116,7 @@ class SweepConfig:
         return {key: v for key, v in self.fixed.items() if key not in PLACEMENT} | {"vary": vary}
 
     def point_configs(self) -> dict[tuple[Label, ...], tuple[CompareConfig, dict[str, Any]]]:
-        """Return, by the labels of each point, its `compare` configuration and its `SHORTHANDS`
-        options.
+        """Return each point's `compare` configuration and `SHORTHANDS` options, by its labels.
 
         A setting is omitted where it does not apply, such as `alpha` with other splits than
         "dirichlet". It must apply to some point, unless it has its default value.
@@ -149,8 +148,7 @@ class SweepConfig:
     def _read_point(
         self, point: Point
     ) -> tuple[CompareConfig, dict[str, Any], dict[str, AsgradError]]:
-        """Return a point's `compare` configuration, its `SHORTHANDS` options, and the omitted
-        settings.
+        """Return a point's `compare` configuration, `SHORTHANDS` options and omitted settings.
 
         A setting that does not apply to the point is omitted, and returned with the error that says
         why.

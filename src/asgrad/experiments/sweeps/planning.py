@@ -66,8 +66,7 @@ class SweepPlan:
     _plans: dict[Point, ComparisonPlan] = field(default_factory=dict)
 
     def validate(self, writer: SweepWriter | None, force: bool) -> None:
-        """Plan the comparison of every point, and check that it matches the results saved in
-        `writer`.
+        """Plan every point's comparison, and check it against the results saved in `writer`.
 
         Plans hold their problems, so they are cached only while memory is plentiful. `force` skips
         the

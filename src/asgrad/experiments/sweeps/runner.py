@@ -137,9 +137,7 @@ class SweepRunner:
         stack: ExitStack,
         share: float,
     ) -> PointSearch:
-        """Simulate the traces of a point, open its folder, and return the state of its stepsize
-        search.
-        """
+        """Simulate the traces of a sweep's point, open its folder, and set up its tuning."""
         traces = simulate_traces(plan, self.force)
         plan = plan.with_theory_stepsizes(traces)
         writer = None

@@ -89,9 +89,7 @@ class TunedExperiment(MultiRunExperiment[TunedCase]):
     @property
     @abstractmethod
     def systems(self) -> dict[str, str]:
-        """The compared methods by display name: each a recipe, shared-memory scheme or elastic
-        rule.
-        """
+        """The recipe, shared-memory scheme or elastic rule of each compared method, by label."""
 
     @abstractmethod
     def train(self, case: TunedCase, data: str, marks: np.ndarray) -> Iterable[dict[str, Any]]:
@@ -125,9 +123,7 @@ class TunedExperiment(MultiRunExperiment[TunedCase]):
 
     @property
     def n_cases(self) -> int:
-        """Estimated number of runs, if no grid is extended and two stepsizes need every tuning
-        seed.
-        """
+        """Estimated number of runs, if no grid is extended and two stepsizes need all seeds."""
         search = len(self.stepsizes) + 2 * self.tuning_seeds
         pairs = product(self.scenarios, self.systems)
         return sum(search + self.seeds * (1 + self.runs_on_threads(*pair)) for pair in pairs)

@@ -258,9 +258,7 @@ class SystemOutcomes:
         results: list[bool | None],
         axis: str,
     ) -> Verdict:
-        """Return the verdict on `claim`, given whether its `rule` holds in each scenario
-        (`results`).
-        """
+        """Return the verdict on `claim`; `results` say whether its `rule` holds per scenario."""
         holds = all_hold(results)
         return make_verdict(
             claim,

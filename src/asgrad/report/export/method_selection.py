@@ -95,8 +95,7 @@ class MethodSelection:
         return (f"{min(counts)} to " if len(counts) > 1 else "") + pluralize(max(counts), "seed")
 
     def groups(self, without: str | None = None) -> dict[tuple[str, ...], list[Outcome]]:
-        """Group the results by the values of the varied settings, except `without`, and by
-        scenario.
+        """Group the results by scenario and by the varied settings, except the one `without`.
 
         Each key holds the values as text, followed by the scenario's name.
         """

@@ -80,9 +80,7 @@ class ReportContext:
 
     @property
     def worker_notes(self) -> list[str]:
-        """A sentence for the reader if only the first scenario's workers are shown; otherwise
-        empty.
-        """
+        """A note for the reader if only the first scenario's workers are shown; else empty."""
         run = self.run
         if not isinstance(run, ComparisonResult) or len(run.traced) == len(run.panels):
             return []
@@ -93,9 +91,7 @@ class ReportContext:
 
     @classmethod
     def from_run(cls, run: Run, folder: Path | None) -> ReportContext:
-        """Extract the curves, worker activity and styles of `run`; `folder` is None if it is
-        unsaved.
-        """
+        """Extract the curves, worker activity and styles of `run`, which `folder` may hold."""
         inputs: TheoryInputs | None = None
         if isinstance(run, StoredTraining):
             stored = run.metadata.get("grounds")

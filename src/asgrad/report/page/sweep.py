@@ -50,9 +50,7 @@ def sweep_sections(sweep: SweepResult, folder: Path | None) -> tuple[list[str], 
 
 
 def _make_chart_section(selection: MethodSelection) -> Section:
-    """Return the section with a sweep's charts, and a switch between time to target and final
-    metrics.
-    """
+    """Return the section with a sweep's charts and a switch that selects their metric."""
     start = selection.outcomes[0].scenario.start
     known = [name for name in MEASURES if not math.isnan(start[name])]
     metrics = list(dict.fromkeys([selection.metric, selection.time_metric, *known]))
@@ -175,9 +173,7 @@ def _make_traces(
 
 
 def _make_stepsize_section(selection: MethodSelection, header: Sequence[str]) -> Section:
-    """Return the section with each method's best stepsize at each point, under the columns
-    `header`.
-    """
+    """Return the section that lists each method's best stepsize at each point of a sweep."""
     n_words = len(header) - len(selection.labels)
     rows = []
     for key, outcomes in selection.groups().items():

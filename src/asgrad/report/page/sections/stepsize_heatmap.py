@@ -106,9 +106,7 @@ def _distinct_labels(numbers: np.ndarray) -> list[str]:
 
 
 def _format_cell(measure: Measure, value: float, mark: str) -> str:
-    """Return a cell of the heat map's data table: the value, starred if chosen, or why it is
-    missing.
-    """
+    """Return a cell of the heat map's table: the value, starred if chosen, or why it has none."""
     if mark in ("diverged", "not tried"):
         return mark
     return f"★ {measure.text(value)}" if mark else measure.text(value)
