@@ -12,7 +12,7 @@ import pytest
 
 import asgrad as ag
 from asgrad._utils.files import read_arrays
-from asgrad.problems.recorded_updates import Deltas
+from asgrad.problems.recorded_updates import DeltaReader
 from asgrad.trace import JobStatus
 from training.workers.loopback import run_isolated
 
@@ -52,7 +52,7 @@ def load_and_verify(run: Path) -> ag.Trace:
 def workers_with_updates(run: Path) -> set[int]:
     """Return the workers that have a stored update."""
     try:
-        return {worker for worker, _ in Deltas(run / "deltas")._locations}
+        return {worker for worker, _ in DeltaReader(run / "deltas")._locations}
     except ag.AsgradError:
         return set()
 

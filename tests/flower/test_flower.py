@@ -954,13 +954,15 @@ def test_guide_recipes_are_accepted():
 
 
 def test_threads_end_with_run():
-    before = set(threading.enumerate())
-    run_flower(federation(2), n=2, jobs=4)
+    before, during = set(threading.enumerate()), set()
 
-    def left():
-        return [one.name for one in set(threading.enumerate()) - before]
+    def get_new_threads():
+        names = [thread.name for thread in set(threading.enumerate()) - before]
+        return {name for name in names if name.startswith("asgrad-")}
 
-    wait_until(lambda: not any(name.startswith("asgrad-") for name in left()))
+    run_flower(federation(2), n=2, jobs=4, on_step=lambda *_: during.update(get_new_threads()))
+    assert "asgrad-transport" in during
+    wait_until(lambda: not get_new_threads())
 
 
 @pytest.mark.parametrize("other", [{"weighted_by_key": None}, {"jobs_per_node": 2}])

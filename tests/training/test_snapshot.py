@@ -70,7 +70,7 @@ def test_snapshot_does_not_change_run():
 
 def test_versions_are_held_until_copied():
     run = RandomRun("pure")
-    first = run.server.snapshot_of_model()
+    first = run.server.updater.snapshot_of_model()
     run.play(30)
     read = {job.read_step for job in run.jobs} | {30}
     assert 0 not in read

@@ -7,7 +7,7 @@ import time
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from functools import partial
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
@@ -16,6 +16,10 @@ from asgrad.flower.messages import RecordKeys, check_config, make_message, read_
 from asgrad.flower.replies import read_failure
 from asgrad.flower.session import LOG
 from asgrad.flower.transport import GridTransport
+
+if TYPE_CHECKING:
+    from flwr.app import ArrayRecord, Message
+    from flwr.serverapp import Grid
 
 _POLL_INTERVAL = 1.0  # seconds between polls for replies
 _GRID_TIMEOUT = 30.0  # seconds to wait for the grid to list its nodes
@@ -36,11 +40,13 @@ class ClientEvaluation:
         Seconds to wait for replies.
     """
 
-    def __init__(self, grid: Any, config: Mapping[str, Any], keys: RecordKeys, wait_timeout: float):
+    def __init__(
+        self, grid: Grid, config: Mapping[str, Any], keys: RecordKeys, wait_timeout: float
+    ):
         check_config("evaluate_config", config)
         self._grid, self._config, self._keys, self._wait_timeout = grid, config, keys, wait_timeout
 
-    def __call__(self, step: int, arrays: Any) -> dict[str, Any] | None:
+    def __call__(self, step: int, arrays: ArrayRecord) -> dict[str, Any] | None:
         """Evaluate the model `arrays` of `step` on the clients.
 
         Return their metrics averaged by example count, or None if no client reported any.
@@ -60,14 +66,14 @@ class ClientEvaluation:
                 results.append((metrics, n_examples))
         return average_metrics(results) or None
 
-    def _collect_replies(self, step: int, arrays: Any) -> list[Any]:
+    def _collect_replies(self, step: int, arrays: ArrayRecord) -> list[Message]:
         """Send the model to all nodes and return the replies that arrive in time."""
         inbox: queue.SimpleQueue[Any] = queue.SimpleQueue()
         # Use a separate transport, because the final model is evaluated after the session closes.
         transport = GridTransport(
             self._grid, lambda: _POLL_INTERVAL, inbox.put, lambda: inbox.put(None)
         )
-        replies: list[Any] = []
+        replies: list[Message] = []
         n_sent, end = -1, time.monotonic() + _GRID_TIMEOUT
         try:
             while len(replies) != n_sent and time.monotonic() < end and not transport.failure:
@@ -80,21 +86,16 @@ class ClientEvaluation:
                     elif n_sent < 0:
                         n_sent, end = len(item), time.monotonic() + self._wait_timeout
                         for node in item:
-                            transport.send(
-                                partial(self._make_request, node, step, arrays), inbox.put
-                            )
+                            request = partial(self._make_request, node, step, arrays)
+                            transport.send(request, inbox.put)
         finally:
             transport.close()
         if len(replies) != n_sent:
-            LOG.warning(
-                "step %d: only %d of %d clients returned an evaluation",
-                step,
-                len(replies),
-                max(n_sent, 0),
-            )
+            text = "step %d: only %d of %d clients returned an evaluation"
+            LOG.warning(text, step, len(replies), max(n_sent, 0))
         return replies
 
-    def _make_request(self, node: int, step: int, arrays: Any) -> Any:
+    def _make_request(self, node: int, step: int, arrays: ArrayRecord) -> Message:
         """Return the evaluation message for a node."""
         return make_message(
             "evaluate", node, step, arrays, self._config, self._keys, self._wait_timeout

@@ -7,13 +7,16 @@ from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import dataclass
 from io import BytesIO
-from typing import Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
 from numpy.lib import format as npy
 
 from asgrad.errors import ArgumentTypeError, AsgradError, short_repr
 from asgrad.problems.remote_model import Remote
+
+if TYPE_CHECKING:
+    from flwr.app import Array, ArrayRecord, Message
 
 _PARTITION, _SECONDS = "partition-id", "train-time"
 
@@ -51,17 +54,17 @@ class MessageCodec:
     def __init__(self, problem: Remote, config: Mapping[str, Any], keys: RecordKeys):
         self._problem, self._config, self.keys = problem, config, keys
         check_config("train_config", config)
-        self._latest: tuple[int, Any] = (-1, None)
+        self._latest: tuple[int, ArrayRecord | None] = (-1, None)
         """Step and ArrayRecord of the most recently serialized model."""
 
-    def make_query(self, node: int, ttl: float) -> Any:
+    def make_query(self, node: int, ttl: float) -> Message:
         """Return the message that asks `node` for its data partition, valid for `ttl` seconds."""
         from flwr.app import ConfigRecord, Message, RecordDict
 
         content = RecordDict({self.keys.config: ConfigRecord({**self._config})})
         return Message(content, node, "query", ttl=ttl)
 
-    def make_job(self, node: int | None, step: int, x: np.ndarray, ttl: float) -> Any:
+    def make_job(self, node: int | None, step: int, x: np.ndarray, ttl: float) -> Message:
         """Return the training message for `node`, valid for `ttl` seconds.
 
         `x` is the model at `step`, of shape (dim, 1).
@@ -74,13 +77,13 @@ class MessageCodec:
             self._latest = step, record
         return make_message("train", node, step, self._latest[1], self._config, self.keys, ttl)
 
-    def read_n_examples(self, reply: Any) -> float:
+    def read_n_examples(self, reply: Message) -> float:
         """Return the number of examples reported in `reply`, or NaN if there is none."""
         with suppress(AsgradError, ValueError):  # an error reply, or no such metric
             return read_metrics(reply, self.keys)[1]
         return math.nan
 
-    def read(self, reply: Any) -> ClientResult:
+    def read(self, reply: Message) -> ClientResult:
         """Return the contents of `reply`, a reply to a training message.
 
         Raises
@@ -116,11 +119,11 @@ def make_message(
     kind: str,
     node: int | None,
     step: int,
-    arrays: Any,
+    arrays: ArrayRecord,
     config: Mapping[str, Any],
     keys: RecordKeys,
     ttl: float,
-) -> Any:
+) -> Message:
     """Return a message that sends a model to a node.
 
     Parameters
@@ -147,7 +150,7 @@ def make_message(
     return Message(content, node, kind, ttl=ttl, group_id=str(step))
 
 
-def read_metrics(reply: Any, keys: RecordKeys) -> tuple[dict[str, Any], float]:
+def read_metrics(reply: Message, keys: RecordKeys) -> tuple[dict[str, Any], float]:
     """Return the metrics of `reply` and its weight, the metric named by `keys.weighted_by`.
 
     Raises
@@ -166,7 +169,7 @@ def read_metrics(reply: Any, keys: RecordKeys) -> tuple[dict[str, Any], float]:
     return metrics, float(n_examples)
 
 
-def to_flower_array(array: np.ndarray) -> Any:
+def to_flower_array(array: np.ndarray) -> Array:
     """Return `array` as a Flower Array (.npy bytes), copying the data only once."""
     from flwr.app import Array
 
@@ -176,7 +179,7 @@ def to_flower_array(array: np.ndarray) -> Any:
     return Array(str(array.dtype), array.shape, "numpy.ndarray", data)
 
 
-def _to_numpy(array: Any) -> np.ndarray:
+def _to_numpy(array: Array) -> np.ndarray:
     """Return a Flower Array as a NumPy array, without a copy if its header is as expected.
 
     The header is compared instead of parsed, because concurrent parsing can fail in some Python
@@ -197,7 +200,7 @@ def _npy_header(dtype: np.dtype, shape: tuple[int, ...]) -> bytes:
     return header.getvalue()
 
 
-def read_partition(reply: Any) -> int | None:
+def read_partition(reply: Message) -> int | None:
     """Return the data partition ID that a node reports in its `reply` to a query, or None."""
     if not reply.has_content():
         return None
@@ -208,7 +211,7 @@ def read_partition(reply: Any) -> int | None:
     return None
 
 
-def read_train_time(reply: Any) -> float | None:
+def read_train_time(reply: Message) -> float | None:
     """Return the training time in seconds reported in `reply`, or None."""
     records = reply.content.metric_records.values() if reply.has_content() else ()
     for record in records:

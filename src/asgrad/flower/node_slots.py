@@ -34,9 +34,8 @@ class NodeSlots:
         """
         new = sorted(set(online) - self._online)
         self._online, self._silent = set(online), set(silent)
-        self._waiting = {
-            node: partition for node, partition in self._waiting.items() if node in self._online
-        }
+        for node in self._waiting.keys() - self._online:
+            del self._waiting[node]
         return new
 
     def forget(self, node: int | None) -> None:

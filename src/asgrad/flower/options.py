@@ -27,7 +27,7 @@ from asgrad.flower.session import FlowerSession
 from asgrad.problems.recorded_updates import DeltaWriter
 from asgrad.problems.remote_model import Remote
 from asgrad.training.workers.base import RunContext, Workers
-from asgrad.training.workers.timeouts import FailurePolicy, WorkerHealth
+from asgrad.training.workers.timeouts import FailurePolicy, make_worker_healths
 
 
 @has_deprecated_members
@@ -129,7 +129,7 @@ class SuperNodes(Workers):
 
     def open(self, context: RunContext) -> FlowerSession:
         """Wait for the nodes and return the session of the run described by `context`."""
-        problem, policy = context.problem, FailurePolicy.from_options(self)
+        problem = context.problem
         state = cast("Mapping[str, Any]", context.saved_state or {})
         if not hasattr(self.grid, "push_messages"):
             raise ArgumentTypeError(
@@ -142,13 +142,31 @@ class SuperNodes(Workers):
                 f"the data, got {short_repr(problem)}. Use ag.problems.Remote(arrays, "
                 "n_workers=10)."
             )
-        policy.check_workers(problem.n_workers)
-        if problem.n_workers % self.jobs_per_node:
+        healths = make_worker_healths(self, problem.n_workers)
+        self._check_run(context, state)
+        codec = MessageCodec(problem, self.train_config, self._keys)
+        n_examples = list(state.get("n_examples", [math.nan] * problem.n_workers))
+        encode, deltas = make_encode_fn(context), self._make_delta_writer(context, state)
+        reader = ReplyReader(problem, codec, context.clock, encode, n_examples, deltas)
+        if "statistics" in state:
+            reader.restore(state["statistics"])
+        options = self.jobs_per_node, self.wait_timeout, self.asks_partition
+        session = FlowerSession(self.grid, context, codec, reader, healths, *options)
+        try:
+            session.wait_for_nodes(context.clock() if context.resumed else 0.0)
+        except BaseException:
+            session.close()
+            raise
+        return session
+
+    def _check_run(self, context: RunContext, state: Mapping[str, Any]) -> None:
+        """Raise if these options do not suit the run, or differ from its checkpointed `state`."""
+        n_workers, encoder = context.problem.n_workers, context.encoder
+        if n_workers % self.jobs_per_node:
             raise AsgradError(
                 "SuperNodes: jobs_per_node must divide the number of workers, "
-                f"{problem.n_workers}, got {self.jobs_per_node}."
+                f"{n_workers}, got {self.jobs_per_node}."
             )
-        encoder = context.encoder
         if context.work or n_state_blocks(encoder) or get_local_drift(encoder):
             raise AsgradError(
                 "SuperNodes: local steps and stateful encoders must be implemented in the "
@@ -161,35 +179,11 @@ class SuperNodes(Workers):
                     f"SuperNodes: a resumed run must have the same {name}, {saved!r}, "
                     f"got {current!r}."
                 )
-        codec = MessageCodec(problem, self.train_config, self._keys)
-        n_examples = list(state.get("n_examples", [math.nan] * problem.n_workers))
-        reader = ReplyReader(
-            problem,
-            codec,
-            context.clock,
-            make_encode_fn(context),
-            n_examples,
-            self._make_delta_writer(context),
-        )
-        if "statistics" in state:
-            reader.restore(state["statistics"])
-        session = FlowerSession(
-            self.grid, context, codec, reader,
-            [WorkerHealth(policy) for _ in range(problem.n_workers)], self.jobs_per_node,
-            self.wait_timeout,
-            self.asks_partition,
-        )  # fmt: skip
-        try:
-            session.wait_for_nodes(context.clock() if context.resumed else 0.0)
-        except BaseException:
-            session.close()
-            raise
-        return session
 
-    def _make_delta_writer(self, context: RunContext) -> DeltaWriter | None:
+    def _make_delta_writer(
+        self, context: RunContext, state: Mapping[str, Any]
+    ) -> DeltaWriter | None:
         """Return the writer of client updates, or None if disabled or earlier ones are missing."""
-        if self.deltas is None or (
-            context.resumed and not (context.saved_state or {}).get("deltas")
-        ):
+        if self.deltas is None or (context.resumed and not state.get("deltas")):
             return None
         return DeltaWriter(Path(self.deltas), self.most_bytes, context.resumed)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import threading
 import time
 from collections.abc import Callable
-from typing import Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
 from numba import from_dtype
@@ -18,6 +18,9 @@ from asgrad.kernels import KernelPointer
 from asgrad.problems.recorded_updates import DeltaWriter
 from asgrad.problems.remote_model import Remote
 from asgrad.training.workers.base import NOT_FINITE, Job, RunContext, Stopwatch
+
+if TYPE_CHECKING:
+    from flwr.app import Message
 
 CLIENT_APP_ERROR = 2
 """Flower's error code for an exception in the ClientApp."""
@@ -81,7 +84,7 @@ class ReplyReader:
         """True if every update so far has been stored."""
         return self.deltas is not None and self.deltas.is_complete
 
-    def record_query(self, node: int | None, sent: float, reply: Any) -> None:
+    def record_query(self, node: int | None, sent: float, reply: Message) -> None:
         """Record a node's clock offset and example count from its `reply` to the partition query.
 
         `sent` is the `time.time` at which the query was sent.
@@ -94,13 +97,13 @@ class ReplyReader:
         if (n_examples := self._get_timing(node).n_examples) >= 0:
             self.n_examples[worker] = n_examples
 
-    def record_times(self, job: Job, node: int | None, reply: Any) -> None:
+    def record_times(self, job: Job, node: int | None, reply: Message | str) -> None:
         """Set the start and finish times of `job` from the `reply` of `node`.
 
         On entry, `job.start_time` is the time at which the message was sent.
         """
         failure = read_failure(reply)
-        if failure and failure.code != CLIENT_APP_ERROR:
+        if isinstance(reply, str) or (failure and failure.code != CLIENT_APP_ERROR):
             return  # the job did not run, or its timing is unknown
         now, wall_time = self._clock(), time.time()
         sent = wall_time - (now - job.start_time)
@@ -111,7 +114,7 @@ class ReplyReader:
         )
         job.finish_time = finish_time
 
-    def read(self, job: Job, x: np.ndarray, reply: Any) -> ClientUpdate | ReplyFailure:
+    def read(self, job: Job, x: np.ndarray, reply: Message | str) -> ClientUpdate | ReplyFailure:
         """Return the update in `reply` for a `job` that read the model `x`, or the failure."""
         if failure := read_failure(reply):
             return failure
@@ -161,10 +164,9 @@ class ReplyReader:
     def restore(self, statistics: dict[str, Any]) -> None:
         """Restore the averaged running statistics, such as BatchNorm's, from a checkpoint."""
         self._n_mixed, buffers = statistics["n_mixed"], self._problem.beside
-        mixed = statistics["arrays"].items()
-        self._problem.beside = buffers | {
-            name: np.array(values, buffers[name].dtype) for name, values in mixed
-        }
+        saved = statistics["arrays"]
+        mixed = {name: np.array(values, buffers[name].dtype) for name, values in saved.items()}
+        self._problem.beside = buffers | mixed
 
     def _update_weight(self, worker: int, n_examples: float) -> float:
         """Record a worker's example count and return its ratio to the mean of all known counts."""
@@ -235,7 +237,7 @@ class _NodeTiming:
         return earliest if seconds is None else max(earliest, ended - seconds)
 
 
-def read_failure(reply: Any) -> ReplyFailure | None:
+def read_failure(reply: Message | str) -> ReplyFailure | None:
     """Return the failure in `reply` (a Flower error or a transport error string), or None.
 
     Only the last line of a traceback is kept, because it is the most informative.

@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
@@ -18,19 +18,18 @@ from asgrad._utils.files import write_arrays
 from asgrad.errors import ArgumentTypeError, AsgradError, describe_error, short_repr
 from asgrad.flower.messages import to_flower_array
 from asgrad.flower.session import LOG
-from asgrad.problems.remote_model import LAST, Remote, is_negative_variance
+from asgrad.problems.remote_model import FINAL_ARRAYS_FILE, Remote, is_negative_variance
 from asgrad.report import write_page_if_available
 from asgrad.training import TrainingResult
 from asgrad.training.workers.base import Job, Session
 
-Evaluate = Callable[[int, Any], Any]
+if TYPE_CHECKING:
+    from flwr.app import ArrayRecord, MetricRecord
+
+Evaluate = Callable[[int, "ArrayRecord"], Mapping[str, Any] | None]
 """Takes a step and the model as an ArrayRecord. Returns metrics or None."""
 _TRACE = "trace"
-_METRIC_SUFFIXES = {
-    "loss": ("loss",),
-    "accuracy": ("accuracy", "acc"),
-    "test_loss": ("test_loss",),
-}
+_METRIC_SUFFIXES = {"loss": ("loss",), "accuracy": ("accuracy", "acc"), "test_loss": ("test_loss",)}
 _TOP_K = re.compile(r"(top|_at|@)_?(?!1(?!\d))\d")
 _NEUTRAL_PREFIX = re.compile(
     r"((e?val|valid|validation|evaluation|test|central(i[sz]ed)?|global|server|mean|avg|top_?1)_?)*"
@@ -57,10 +56,10 @@ class FlowerRun:
         The trace, model, evaluations and failures.
     """
 
-    arrays: Any
-    train_metrics_clientapp: dict[int, Any]
-    evaluate_metrics_clientapp: dict[int, Any]
-    evaluate_metrics_serverapp: dict[int, Any]
+    arrays: ArrayRecord
+    train_metrics_clientapp: dict[int, MetricRecord]
+    evaluate_metrics_clientapp: dict[int, MetricRecord]
+    evaluate_metrics_serverapp: dict[int, MetricRecord]
     run: TrainingResult
 
     def __repr__(self) -> str:
@@ -81,9 +80,8 @@ class FlowerRecorder:
 
     def __init__(self, folder: Path | None, resume: bool):
         self._folder, self._resume = folder, resume
-        self._logs = {
-            name: MetricsLog(None, resume) for name in (_TRAINED, _ON_CLIENTS, _ON_SERVER)
-        }
+        names = _TRAINED, _ON_CLIENTS, _ON_SERVER
+        self._logs = {name: MetricsLog(None, resume) for name in names}
         self._session: Any = None
 
     @property
@@ -138,7 +136,7 @@ class FlowerRecorder:
         if self._folder:
             with _log_write_errors():
                 run.trace.save(self._folder / _TRACE)
-                write_arrays(self._folder / LAST, problem.arrays(run.model))
+                write_arrays(self._folder / FINAL_ARRAYS_FILE, problem.arrays(run.model))
                 write_page_if_available(run, self._folder)
 
     def result(self, problem: Remote, run: TrainingResult) -> FlowerRun:
@@ -162,7 +160,7 @@ class FlowerRecorder:
         )
 
 
-def _to_metric_record(result: Any) -> Any:
+def _to_metric_record(result: Mapping[str, Any]) -> MetricRecord:
     """Convert the result of `evaluate_fn` to a MetricRecord."""
     from flwr.app import MetricRecord
 
@@ -175,14 +173,14 @@ def _to_metric_record(result: Any) -> Any:
         ) from error
 
 
-def _select_records(log: MetricsLog, indices: np.ndarray) -> dict[int, Any]:
+def _select_records(log: MetricsLog, indices: np.ndarray) -> dict[int, MetricRecord]:
     """Return the logged metrics of the given jobs or steps as MetricRecords."""
     from flwr.app import MetricRecord
 
     return {n: MetricRecord(log.records[n]) for n in indices.tolist() if n in log.records}
 
 
-def _extract_standard_metrics(record: Any) -> dict[str, float]:
+def _extract_standard_metrics(record: MetricRecord) -> dict[str, float]:
     """Pick the loss, accuracy and test loss from a MetricRecord, by the suffixes of its names.
 
     The exact name is preferred, then one such as "val_acc", then any other, such as "train_acc".
@@ -215,7 +213,7 @@ def _log_write_errors() -> Iterator[None]:
         LOG.warning("the run could not be written: %s", describe_error(error))
 
 
-def to_numpy_arrays(record: Any) -> dict[str, np.ndarray]:
+def to_numpy_arrays(record: ArrayRecord) -> dict[str, np.ndarray]:
     """Return the contents of `record`, an ArrayRecord, as NumPy arrays by name."""
     try:
         return {name: array.numpy() for name, array in record.items()}
@@ -226,7 +224,7 @@ def to_numpy_arrays(record: Any) -> dict[str, np.ndarray]:
         ) from error
 
 
-def _to_array_record(arrays: dict[str, np.ndarray]) -> Any:
+def _to_array_record(arrays: dict[str, np.ndarray]) -> ArrayRecord:
     """Return named NumPy arrays as an ArrayRecord."""
     from flwr.app import ArrayRecord
 

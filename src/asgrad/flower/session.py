@@ -11,14 +11,20 @@ from collections import deque
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import partial
-from typing import Any, cast
+from typing import TYPE_CHECKING, Any, cast
 
 import numpy as np
 
 from asgrad.errors import AsgradError, warn
 from asgrad.flower.messages import MessageCodec, read_partition
 from asgrad.flower.node_slots import NodeSlots
-from asgrad.flower.replies import CLIENT_APP_ERROR, ReplyFailure, ReplyReader, read_failure
+from asgrad.flower.replies import (
+    CLIENT_APP_ERROR,
+    ClientUpdate,
+    ReplyFailure,
+    ReplyReader,
+    read_failure,
+)
 from asgrad.flower.transport import GridTransport
 from asgrad.trace import JobStatus
 from asgrad.training.workers.base import (
@@ -35,6 +41,10 @@ from asgrad.training.workers.base import (
     run_pending_calls,
 )
 from asgrad.training.workers.timeouts import WorkerHealth
+
+if TYPE_CHECKING:
+    from flwr.app import Message
+    from flwr.serverapp import Grid
 
 LOG = logging.getLogger("flwr")
 """Flower's logger, whose output `flwr log` shows."""
@@ -88,7 +98,7 @@ class FlowerSession(Session):
 
     def __init__(
         self,
-        grid: Any,
+        grid: Grid,
         context: RunContext,
         codec: MessageCodec,
         reader: ReplyReader,
@@ -247,9 +257,7 @@ class FlowerSession(Session):
 
     def _poll_interval(self) -> float:
         """Return the seconds between polls for replies: a tenth of the median job duration."""
-        durations = [
-            seconds for worker in self._workers for seconds in worker.health.durations.copy()
-        ]
+        durations = [t for worker in self._workers for t in worker.health.durations.copy()]
         tenth = statistics.median(durations) / 10 if durations else 0.0
         return min(max(tenth, _MIN_POLL_INTERVAL), _MAX_POLL_INTERVAL)
 
@@ -267,9 +275,8 @@ class FlowerSession(Session):
         for node in self._slots.update(listed, [node for node in listed if listed[node]]):
             if self._asks_partition:
                 query = partial(self._codec.make_query, node, self._wait_timeout)
-                self._transport.send(
-                    query, partial(self._post, self._on_query_reply, node, time.time())
-                )
+                on_reply = partial(self._post, self._on_query_reply, node, time.time())
+                self._transport.send(query, on_reply)
             else:
                 self._slots.request(node, None)
         for slot, holder in enumerate(self._slots.nodes):
@@ -277,7 +284,7 @@ class FlowerSession(Session):
                 self._vacate(slot, "its node disconnected")
         self._fill_slots()
 
-    def _on_query_reply(self, node: int, sent: float, reply: Any) -> None:
+    def _on_query_reply(self, node: int, sent: float, reply: Message | str) -> None:
         """Let a node that has answered the partition query become a worker, if there is room.
 
         An error from a ClientApp without a query handler also counts as an answer.
@@ -368,7 +375,9 @@ class FlowerSession(Session):
                     partial(self._on_sent, job),
                 )
 
-    def _make_request(self, job: Job, node: int | None, x: np.ndarray, timeout: float) -> Any:
+    def _make_request(
+        self, job: Job, node: int | None, x: np.ndarray, timeout: float
+    ) -> Message | None:
         """Return a job's message, or None if it was canceled. Runs in the sending thread."""
         if job.fate != JobStatus.IN_FLIGHT:
             self._post(self._finish_canceled, job)
@@ -379,7 +388,7 @@ class FlowerSession(Session):
         """Record the earliest time at which the node can start the job."""
         job.start_time = self._clock()
 
-    def _on_reply(self, job: Job, node: int | None, x: np.ndarray, reply: Any) -> None:
+    def _on_reply(self, job: Job, node: int | None, x: np.ndarray, reply: Message | str) -> None:
         """Parse a reply unless its job was canceled. Runs in the receiving thread."""
         self._reader.record_times(job, node, reply)
         if job.fate == JobStatus.IN_FLIGHT:
@@ -393,7 +402,7 @@ class FlowerSession(Session):
             self._workers[job.worker].running = None
             self._send_next(job.worker)
 
-    def _on_result(self, job: Job, node: int | None, result: Any) -> None:
+    def _on_result(self, job: Job, node: int | None, result: ClientUpdate | ReplyFailure) -> None:
         """Process the update or the failure of a job."""
         worker = self._workers[job.worker]
         if worker.running is not job:

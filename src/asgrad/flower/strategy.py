@@ -10,12 +10,13 @@ from dataclasses import fields, replace
 from functools import partial
 from importlib.util import find_spec
 from pathlib import Path
-from typing import Any
+from types import FrameType
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
 from asgrad._compat.parameters import accepts_deprecated_keywords
-from asgrad._utils.files import write_error
+from asgrad._utils.files import explain_write_errors
 from asgrad._utils.limits import check_worker_count
 from asgrad._utils.system import on_ctrl_c
 from asgrad.errors import (
@@ -28,26 +29,26 @@ from asgrad.errors import (
     check_positive,
 )
 from asgrad.flower.options import SuperNodes
-from asgrad.flower.results import FlowerRecorder, FlowerRun, to_numpy_arrays
+from asgrad.flower.results import Evaluate, FlowerRecorder, FlowerRun, to_numpy_arrays
 from asgrad.flower.session import LOG
 from asgrad.methods import Sync
-from asgrad.problems.remote_model import DELTAS, Remote, read_start
-from asgrad.recipes import Recipe, parse_recipe
+from asgrad.problems.remote_model import DELTAS, Remote, read_initial_arrays
+from asgrad.recipes import AnyRecipe, Recipe, parse_recipe
 from asgrad.trace import JobStatus
 from asgrad.training import Checkpoints, TrainingResult, train
 from asgrad.training.stopping import StopReason
+
+if TYPE_CHECKING:
+    from flwr.app import ArrayRecord
+    from flwr.serverapp import Grid
 
 _RESERVED = {"problem", "recipe", "stepsize", "workers", "x0", "checkpoints"}
 """Parameters of `train` that `Flower.start` sets itself."""
 _STATISTICS = ("running_mean", "running_var", "moving_mean", "moving_variance")
 _UNLIMITED = 2**62
 """Default `max_nonfinite`. A client that keeps returning NaN is dropped, and the run continues."""
-_OPTIONS = {option.name for option in fields(SuperNodes)} - {
-    "grid",
-    "n_workers",
-    "train_config",
-    "deltas",
-}
+_SET_BY_FLOWER = {"grid", "n_workers", "train_config", "deltas"}
+_OPTIONS = {option.name for option in fields(SuperNodes)} - _SET_BY_FLOWER
 
 _NO_NODE = "it has no node; start more nodes or reduce n_workers"
 _TOO_SLOW = (
@@ -97,13 +98,7 @@ class Flower:
     >>> strategy = ag.Flower(ag.methods.Ringmaster(max_delay=8), n_workers=10, stepsize=1.0)
     """
 
-    def __init__(
-        self,
-        recipe: Any,
-        n_workers: int,
-        stepsize: float = 1.0,
-        **nodes: Any,
-    ):
+    def __init__(self, recipe: AnyRecipe, n_workers: int, stepsize: float = 1.0, **nodes: Any):
         for name in nodes:
             check_choice("option of ag.Flower", name, _OPTIONS)
         self.recipe: Recipe = parse_recipe("Flower", recipe)
@@ -120,14 +115,14 @@ class Flower:
     @accepts_deprecated_keywords
     def start(
         self,
-        grid: Any,
-        initial_arrays: Any,
+        grid: Grid,
+        initial_arrays: ArrayRecord,
         num_rounds: int | None = None,
         *,
         until_time: float | None = None,
         train_config: Mapping[str, Any] | None = None,
         evaluate_config: Mapping[str, Any] | None = None,
-        evaluate_fn: Callable[[int, Any], Any] | None = None,
+        evaluate_fn: Evaluate | None = None,
         folder: str | Path | None = None,
         resume: bool = False,
         **options: Any,
@@ -180,23 +175,8 @@ class Flower:
                 "Flower: the flwr package is required. Run pip install '.[flower]' in a "
                 "clone of asgrad."
             )
-        known = inspect.signature(train).parameters.keys() - _RESERVED
-        if "timeout" in options:
-            raise AsgradError(
-                "Flower: start takes no timeout, because there are no rounds to wait for. "
-                "Set job timeouts with ag.Flower(..., first_deadline=seconds, "
-                "min_timeout=seconds, timeout_factor=factor)."
-            )
-        for name in options:
-            check_choice("option of Flower.start", name, sorted(known))
+        _complete_train_options(options, num_rounds, self.n_workers, evaluate_config is not None)
         _check_evaluate_fn(evaluate_fn)
-        if num_rounds is not None and "jobs" in options:
-            raise AsgradError("Flower: pass either num_rounds or jobs, not both.")
-        if num_rounds is not None:
-            rounds = check_integer("Flower", "num_rounds", num_rounds, minimum=1)
-            options["jobs"] = rounds * self.n_workers
-        options.setdefault("evaluate_every", 10.0 if evaluate_config is None else 300.0)
-        options.setdefault("max_nonfinite", _UNLIMITED)
         if folder is not None:
             check_path("Flower", "folder", folder)
         path = None if folder is None else Path(folder).expanduser()
@@ -205,17 +185,11 @@ class Flower:
         else:
             arrays, buffers = _prepare_initial_arrays(initial_arrays, self.recipe, self.stepsize)
         if path:
-            try:  # fail before waiting for nodes
+            with explain_write_errors(f"run {path}"):  # fail before waiting for nodes
                 path.mkdir(parents=True, exist_ok=True)
-            except OSError as error:
-                raise write_error(f"run {path}", error) from error
         recorder = FlowerRecorder(path, resume)
-        nodes = replace(
-            self._nodes,
-            grid=grid,
-            train_config=train_config or {},
-            deltas=path and path / DELTAS,
-        )
+        deltas = path and path / DELTAS
+        nodes = replace(self._nodes, grid=grid, train_config=train_config or {}, deltas=deltas)
         on_clients = None if evaluate_config is None else nodes.make_evaluation(evaluate_config)
         evaluate = recorder.make_evaluation(evaluate_fn, on_clients)
         problem = Remote(arrays, self.n_workers, evaluate, beside=buffers)
@@ -238,6 +212,27 @@ class Flower:
             return recorder.result(problem, run)
 
 
+def _complete_train_options(
+    options: dict[str, Any], num_rounds: int | None, n_workers: int, clients_evaluate: bool
+) -> None:
+    """Check the `options` that `Flower.start` passes to `train`, and add Flower's defaults."""
+    known = inspect.signature(train).parameters.keys() - _RESERVED
+    if "timeout" in options:
+        raise AsgradError(
+            "Flower: start takes no timeout, because there are no rounds to wait for. "
+            "Set job timeouts with ag.Flower(..., first_deadline=seconds, "
+            "min_timeout=seconds, timeout_factor=factor)."
+        )
+    for name in options:
+        check_choice("option of Flower.start", name, sorted(known))
+    if num_rounds is not None:
+        if "jobs" in options:
+            raise AsgradError("Flower: pass either num_rounds or jobs, not both.")
+        options["jobs"] = n_workers * check_integer("Flower", "num_rounds", num_rounds, minimum=1)
+    options.setdefault("evaluate_every", 300.0 if clients_evaluate else 10.0)
+    options.setdefault("max_nonfinite", _UNLIMITED)
+
+
 def _check_evaluate_fn(evaluate: Any) -> None:
     """Raise if the user's `evaluate_fn` cannot be called with a step and the model's arrays."""
     check_callable("Flower", "evaluate_fn", evaluate)
@@ -255,7 +250,7 @@ def _check_evaluate_fn(evaluate: Any) -> None:
 
 
 def _prepare_initial_arrays(
-    initial_arrays: Any, recipe: Recipe, stepsize: float
+    initial_arrays: ArrayRecord, recipe: Recipe, stepsize: float
 ) -> tuple[dict[str, np.ndarray], list[str]]:
     """Return the initial arrays and the names of those to exclude from optimizer steps.
 
@@ -281,13 +276,13 @@ def _prepare_initial_arrays(
 
 
 def _load_initial_arrays(
-    initial_arrays: Any, folder: Path
+    initial_arrays: ArrayRecord, folder: Path
 ) -> tuple[dict[str, np.ndarray], list[str]]:
     """Return the initial arrays of the run in `folder`, and the names of the untrained ones.
 
     Raise an error if their shapes differ from those of `initial_arrays`.
     """
-    arrays, buffers = read_start(folder)
+    arrays, buffers = read_initial_arrays(folder)
     given = arrays if initial_arrays is None else to_numpy_arrays(initial_arrays)
     for name in sorted(arrays.keys() | given.keys()):
         saved, current = (
@@ -323,7 +318,7 @@ def _ignore_repeated_sigint(recorder: FlowerRecorder) -> AbstractContextManager[
     would then exit the process.
     """
 
-    def handle(previous: Any, frame: Any) -> None:
+    def handle(previous: Any, frame: FrameType | None) -> None:
         if not recorder.has_started and callable(previous):
             previous(signal.SIGINT, frame)
 

@@ -12,9 +12,13 @@ import queue
 import threading
 import time
 from collections.abc import Callable, Mapping, Sequence
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from asgrad.errors import describe_error
+
+if TYPE_CHECKING:
+    from flwr.app import Message
+    from flwr.serverapp import Grid
 
 _STALL_SECONDS = 1.0  # after this long, a blocked call no longer holds up the next one
 _MAX_THREADS = 8  # applies to pushes and to sweeps for replies separately
@@ -25,7 +29,7 @@ _MIN_OUTAGE = 3.0  # seconds that those failures must span; also a push's retry 
 _RETRY_INTERVAL = 0.2  # seconds
 _UNAUTHORIZED = 401
 
-ReplyCallback = Callable[[Any], None]
+ReplyCallback = Callable[["Message | str"], None]
 """Called with a reply, or with a string that explains why there will be none."""
 
 
@@ -47,7 +51,7 @@ class GridTransport:
 
     def __init__(
         self,
-        grid: Any,
+        grid: Grid,
         poll_interval: Callable[[], float],
         on_nodes: Callable[[Mapping[int, bool]], None],
         on_stop: Callable[[], None],
@@ -67,7 +71,7 @@ class GridTransport:
 
     def send(
         self,
-        build: Callable[[], Any],
+        build: Callable[[], Message | None],
         on_reply: ReplyCallback,
         on_sent: Callable[[], None] = lambda: None,
     ) -> None:
@@ -119,7 +123,7 @@ class GridTransport:
             pushes[-1].join(_STALL_SECONDS)
 
     def _push_message(
-        self, message: Any, on_reply: ReplyCallback, on_sent: Callable[[], None]
+        self, message: Message, on_reply: ReplyCallback, on_sent: Callable[[], None]
     ) -> None:
         """Push one message, retrying during a short outage."""
         end = time.monotonic() + _MIN_OUTAGE
@@ -140,9 +144,8 @@ class GridTransport:
         sweeps: list[threading.Thread] = []
         started_at = 0.0
         while not self._closed.wait(self._poll_interval()):
-            is_busy = (
-                sweeps and sweeps[-1].is_alive() and time.monotonic() - started_at < _STALL_SECONDS
-            )
+            is_recent = time.monotonic() - started_at < _STALL_SECONDS
+            is_busy = is_recent and sweeps and sweeps[-1].is_alive()
             sweeps = [sweep for sweep in sweeps if sweep.is_alive()]
             if is_busy or len(sweeps) == _MAX_THREADS:
                 continue

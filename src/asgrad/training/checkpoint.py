@@ -213,11 +213,7 @@ class CheckpointWriter:
         return (time_is_up or steps_are_up) and self._waiting.unfinished_tasks == 0
 
     def save(
-        self,
-        step: int,
-        state: Snapshot,
-        event_log: Sequence[LogChunk],
-        metadata: dict[str, Any],
+        self, step: int, state: Snapshot, event_log: Sequence[LogChunk], metadata: dict[str, Any]
     ) -> None:
         """Queue a checkpoint for the background thread.
 
@@ -330,8 +326,8 @@ def load_newest(
     for path in reversed(paths):
         try:
             state, metadata = load_checkpoint(path)
-            matches = settings is None or not _describe_difference(metadata["settings"], settings)
-            chunks = read_segments(Path(folder), metadata["journal"], events) if matches else []
+            mismatch = _describe_difference(metadata["settings"], settings) if settings else ""
+            chunks = [] if mismatch else read_segments(Path(folder), metadata["journal"], events)
         except VersionError:
             raise
         except AsgradError as error:
@@ -342,8 +338,12 @@ def load_newest(
             with suppress(OSError):
                 path.rename(path.with_name(f"damaged-{path.name}"))
             continue
-        if settings is not None:
-            _check_settings(path, metadata["settings"], settings)
+        if mismatch:
+            hint = "" if " = " in mismatch else " (seed its initialization)"
+            raise AsgradError(
+                f"{path} was written by a run with {mismatch}; a resumed run must have the "
+                f"same{hint}. To start a new run from its model, pass x0=checkpoints.model."
+            )
         return state, chunks, metadata
     raise AsgradError(f"every checkpoint in {folder} is damaged; the run cannot be resumed.")
 
@@ -367,16 +367,6 @@ def without_folders(label: object) -> str:
     root = r"(?:[A-Za-z]:)?[/\\]"
     quoted, plain = rf'"{root}(?:[^"]*[/\\])?([^"]*)"', rf'{root}(?:[^,"=+]*[/\\])?'
     return re.sub(rf"(?<==)(?:{quoted}|{plain})", r"\1", str(label))
-
-
-def _check_settings(path: Path, saved: dict[str, Any], current: dict[str, Any]) -> None:
-    """Raise if the checkpoint was written with other settings or another problem."""
-    if text := _describe_difference(saved, current):
-        hint = "" if " = " in text else " (seed its initialization)"
-        raise AsgradError(
-            f"{path} was written by a run with {text}; a resumed run must have the "
-            f"same{hint}. To start a new run from its model, pass x0=checkpoints.model."
-        )
 
 
 def load_checkpoint(path: Path) -> tuple[dict[str, np.ndarray], dict[str, Any]]:

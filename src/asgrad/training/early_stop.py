@@ -68,12 +68,8 @@ class EarlyStop:
 
     def __repr__(self) -> str:
         """Show the options and the best value so far."""
-        options = (
-            f"EarlyStop({self._measure!r}, patience={self._patience}, least={self._min_delta:g})"
-        )
-        return (
-            options if self.model is None else f"<{options}: {self.best:.5g} at step {self.step}>"
-        )
+        text = f"EarlyStop({self._measure!r}, patience={self._patience}, least={self._min_delta:g})"
+        return text if self.model is None else f"<{text}: {self.best:.5g} at step {self.step}>"
 
     def __call__(
         self,

@@ -154,9 +154,7 @@ class Evaluator:
 
     def reached(self, target: float | None) -> bool:
         """Return True if ‖∇f‖ <= `target` in one of the last three evaluations."""
-        return target is not None and any(
-            evaluation.gradient_norm <= target for evaluation in self.history[-3:]
-        )
+        return target is not None and any(e.gradient_norm <= target for e in self.history[-3:])
 
     def _work(self) -> None:
         """Process evaluation requests until `close` is called."""

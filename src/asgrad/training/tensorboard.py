@@ -55,9 +55,7 @@ def tensorboard_callback(
     ) -> None:
         scalars = {"loss": loss}
         optional = {"gradient norm": norm, "accuracy": accuracy, "test loss": test_loss}
-        scalars.update(
-            (name, number) for name, number in optional.items() if not math.isnan(number)
-        )
+        scalars |= {name: value for name, value in optional.items() if not math.isnan(value)}
         if now > previous[1]:
             scalars["steps a second"] = (step - previous[0]) / (now - previous[1])
         previous[:] = step, now
@@ -83,22 +81,22 @@ class _EventFile:
         with suppress(Exception):  # an import error is reported at the first event
             _import_tensorboard()  # the import is slow, so do it before the run's clock starts
 
-    def write(self, step: int, numbers: dict[str, float]) -> None:
+    def write(self, step: int, scalars: dict[str, float]) -> None:
         """Log the scalars for `step`."""
         if self._disabled:
             return
         try:
-            self._append(step, numbers)
+            self._append(step, scalars)
         except Exception as error:  # from TensorBoard, its dependencies or the disk
             self._disabled = True
             warn(
                 f"TensorBoard logging is disabled and training continues: {describe_error(error)}."
             )
 
-    def _append(self, step: int, numbers: dict[str, float]) -> None:
+    def _append(self, step: int, scalars: dict[str, float]) -> None:
         """Append an event, creating the folder and the file if necessary."""
         Event, Summary, RecordWriter = _import_tensorboard()
-        values = [Summary.Value(tag=name, simple_value=n) for name, n in numbers.items()]
+        values = [Summary.Value(tag=name, simple_value=value) for name, value in scalars.items()]
         event = Event(wall_time=time.time(), step=step, summary=Summary(value=values))
         self._path.parent.mkdir(parents=True, exist_ok=True)
         with open(self._path, "ab") as file:

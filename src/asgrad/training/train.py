@@ -13,8 +13,9 @@ from asgrad.engine.replay.prepared import resolve_dtype
 from asgrad.errors import check_callable, check_flag, check_positive, check_type, warn
 from asgrad.gossip import Gossip
 from asgrad.memory import SharedMemory
-from asgrad.problems.base import Problem, check_problem
-from asgrad.problems.initialization import checked_model
+from asgrad.problems.base import Problem
+from asgrad.problems.initialization import validate_model
+from asgrad.problems.validation import check_problem
 from asgrad.recipes import AnyRecipe, parse_recipe
 from asgrad.recipes.kernel_validation import check_pack_roundtrip
 from asgrad.trace import Trace
@@ -192,8 +193,8 @@ def train(
 def _resolve_x0(problem: Problem, x0: np.ndarray | None, dtype: str) -> np.ndarray:
     """Return the validated initial model, without a copy if it has the run's `dtype`."""
     if x0 is None:
-        return checked_model(type(problem).__name__, problem.x0, problem.dim, dtype)
-    return checked_model("train", x0, problem.dim, dtype)
+        return validate_model(type(problem).__name__, problem.x0, problem.dim, dtype)
+    return validate_model("train", x0, problem.dim, dtype)
 
 
 def _check_types(workers: object, checkpoints: object, **callbacks: object) -> None:
@@ -211,9 +212,8 @@ def _select_runtime(arguments: TrainArguments) -> Callable[[TrainArguments], Run
     if isinstance(arguments.workers, SharedMemory):
         return SharedMemoryRuntime
     method = arguments.recipe.method
-    return (
-        DecentralizedRuntime if isinstance(method, Gossip) and method.own_models else ServerRuntime
-    )
+    has_local_models = isinstance(method, Gossip) and method.own_models
+    return DecentralizedRuntime if has_local_models else ServerRuntime
 
 
 def _make_evaluator(

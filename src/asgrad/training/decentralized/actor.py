@@ -131,7 +131,6 @@ class _RemoteNodeRounds(ThreadRounds):
 
         `neighbors` maps node indices to actors, and `generation` counts the restarts of all nodes.
         """
-        n_sent = self.method.n_sent
         self._node, self._generation, self._has_sent = node, generation, False
         # in older Ray versions a method holds only a weak reference to its actor
         self._actors = neighbors
@@ -140,10 +139,9 @@ class _RemoteNodeRounds(ThreadRounds):
             neighbor.receive.options(enable_task_events=False) for neighbor in neighbors.values()
         ]
         self.n_steps = step
-        self.buffers.messages[0, node], self.buffers.private[node] = state[:n_sent], state[n_sent:]
-        self._resume(
-            [state if i == node else None for i in range(self.n_nodes)], np.empty(0, NODE_LOG_DTYPE)
-        )
+        states = [state if i == node else None for i in range(self.n_nodes)]
+        self._set_states(states)
+        self._resume(states, np.empty(0, NODE_LOG_DTYPE))
         self.warm_up(node)
 
     def start_rounds(self, seconds: float) -> None:

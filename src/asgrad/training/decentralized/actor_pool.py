@@ -7,6 +7,7 @@ import threading
 import time
 from collections.abc import Callable, Sequence
 from concurrent.futures import Future, wait
+from dataclasses import fields
 from typing import Any
 
 from asgrad.engine.replay.gossip_task import NodeTask
@@ -25,14 +26,7 @@ from asgrad.training.workers.timeouts import WorkerHealth
 
 _POLL_SECONDS = 0.1  # interval between checks for the end of the run
 _MIN_GRACE = 10.0  # seconds
-_THREAD_OPTIONS = (
-    "n_workers",
-    "slowdown",
-    "timeout_factor",
-    "min_timeout",
-    "first_deadline",
-    "restarts",
-)
+_THREAD_OPTIONS = [option.name for option in fields(Threads) if option.name != "sleep"]
 
 
 class NodeActors:

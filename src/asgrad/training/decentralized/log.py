@@ -47,7 +47,7 @@ class NodeLog:
     def take(self) -> np.ndarray:
         """Return all rows and clear the log."""
         parts, self._parts = self.parts(), []
-        return np.concatenate([np.empty(0, NODE_LOG_DTYPE), *parts])
+        return join_rows(parts)
 
     def parts(self) -> list[np.ndarray]:
         """Return all rows as a list of arrays that later appends do not change."""
@@ -57,9 +57,14 @@ class NodeLog:
         return list(self._parts)
 
 
+def join_rows(parts: list[np.ndarray]) -> np.ndarray:
+    """Concatenate the arrays of a job log, of which there may be none."""
+    return np.concatenate([np.empty(0, NODE_LOG_DTYPE), *parts])
+
+
 def valid_rows(parts: list[np.ndarray]) -> np.ndarray:
     """Join the arrays of a job log, omitting the jobs that a later rollback has undone."""
-    rows = np.concatenate([np.empty(0, NODE_LOG_DTYPE), *parts])
+    rows = join_rows(parts)
     valid = np.ones(rows.size, bool)
     for index in np.flatnonzero(rows["other"] == ROLLBACK):
         valid[:index] &= rows["draw"][:index] < rows["draw"][index]

@@ -36,7 +36,7 @@ from asgrad.training.workers.base import (
 from asgrad.training.workers.computation import worker_buffers
 from asgrad.training.workers.slowdown import SleepSchedule
 from asgrad.training.workers.threads import join_at_exit
-from asgrad.training.workers.timeouts import FailurePolicy, TimeoutClock, WorkerHealth
+from asgrad.training.workers.timeouts import TimeoutClock, make_worker_healths
 
 _JOIN_TIMEOUT = 0.5  # seconds to wait for threads at the end of a run
 
@@ -103,9 +103,7 @@ class NodePool(ABC):
         self._pauses = SleepSchedule(
             workers.slowdown, workers.sleep, self.n_nodes, seed, owners=task.problem.owner_names
         )
-        policy = FailurePolicy.from_options(workers)
-        policy.check_workers(self.n_nodes)
-        self._healths = [WorkerHealth(policy) for _ in range(self.n_nodes)]
+        self._healths = make_worker_healths(workers, self.n_nodes)
         self._busy_since = np.full(self.n_nodes, np.inf)
         self._in_flight = np.full((2, self.n_nodes), np.inf)
         """Start and end time of each node's current gradient computation."""
@@ -123,10 +121,8 @@ class NodePool(ABC):
         buffers, plan = self.buffers, self.task.plan
         scratch, picks = worker_buffers(self.task.problem, self.task.dtype)
         names = "stepsizes", "minus_gamma", "gradient", "encoder_scratch"
-        templates = [getattr(buffers, name) for name in names]
-        private = {
-            name: np.zeros(x.shape, x.dtype) for name, x in zip(names, templates, strict=True)
-        }
+        templates = {name: getattr(buffers, name) for name in names}
+        private = {name: np.zeros(x.shape, x.dtype) for name, x in templates.items()}
         workspace = buffers._replace(scratch=scratch, picks=picks, **private)
         return plan, workspace  # type: ignore[return-value]  # a task can have either of two plan types
 
@@ -134,32 +130,24 @@ class NodePool(ABC):
         """Compile or load the kernels before the clock starts, by a dry run on `node`."""
         _, workspace = self._workspaces[node]
         x = np.ascontiguousarray(self.buffers.messages[0, node, 0])
-        self.task.problem.kernels().gradient(
-            *self.task.packed,
-            x,
-            node,
-            0,
-            self._key,
-            workspace.gradient,
-            workspace.scratch,
-            workspace.picks,
-        )
+        outputs = workspace.gradient, workspace.scratch, workspace.picks
+        self.task.problem.kernels().gradient(*self.task.packed, x, node, 0, self._key, *outputs)
         is_finite(workspace.gradient)
         if isinstance(self.task.problem, CompiledProblem) or self.task.parts.encoder:
             return  # already compiled, or an encoder requires full-size vectors
         plan, number = self.task.plan, np.zeros((1, 1), self.task.dtype)
-        messages, own = (
+        messages, private = (
             np.zeros((*x.shape[:-2], 1, 1), x.dtype)
             for x in (workspace.messages, workspace.private)
         )
-        small: Any = workspace._replace(messages=messages, private=own, gradient=number)
+        small: Any = workspace._replace(messages=messages, private=private, gradient=number)
         partner = node if self.method.in_pairs else -1
         node_round = NodeRound(node, 0, 0, 0, 0, 0, other=partner, time=0.0)
         self._mix(self._calls, self.task.packed, self._key, plan, self.rules, small, node_round)
         if self.method.tells_late:
             self._calls.rule(
                 self.rules.rule, 0, self.rules.turns, small.minus_gamma, messages[0, node],
-                messages[0, node], own[node], number,
+                messages[0, node], private[node], number,
             )  # fmt: skip
 
     @abstractmethod
@@ -204,22 +192,17 @@ class NodePool(ABC):
         lost = rows[rows["other"] == LOST]
         self._failed_at[lost["node"]] = lost["done"]
         self.n_arrived = rows.size - lost.size
-        present = state["there"].tolist()
-        states = [
-            x if is_present else None for x, is_present in zip(state["nodes"], present, strict=True)
-        ]
+        saved = zip(state["nodes"], state["there"], strict=True)
+        states = [x if is_alive else None for x, is_alive in saved]
         self._set_states(states)
         self._resume(states, rows)
 
     def _set_states(self, states: list[np.ndarray | None]) -> None:
         """Copy each node's saved vectors into its buffers. A state of None is skipped."""
-        n_sent = self.method.n_sent
+        n_sent, messages, private = self.method.n_sent, self.buffers.messages, self.buffers.private
         for node, state in enumerate(states):
             if state is not None:
-                self.buffers.messages[0, node], self.buffers.private[node] = (
-                    state[:n_sent],
-                    state[n_sent:],
-                )
+                messages[0, node], private[node] = state[:n_sent], state[n_sent:]
 
     def clock(self) -> float:
         """Return the elapsed seconds, or the run's duration once it has ended."""
@@ -398,8 +381,7 @@ class NodePool(ABC):
                 return
             self._record_failure(node, reason)
             if not self._can_drop(node):
-                self.too_few_workers = True
-                self._close()
+                self._end_for_lack_of_workers()
                 return
             self._failed_at[node] = now = self.clock()
             self._busy_since[node] = np.inf
@@ -425,6 +407,11 @@ class NodePool(ABC):
         """Add a failed gradient of `node` to the run's failure messages, up to a limit."""
         if len(self.failures) < MAX_FAILURE_MESSAGES:
             self.failures.append(format_failure(node, int(self._draws[node]), reason))
+
+    def _end_for_lack_of_workers(self) -> None:
+        """End the run because a node has failed and the others cannot continue without it."""
+        self.too_few_workers = True
+        self._close()
 
     def _close(self) -> None:
         """Stop the clock and ignore all further results."""

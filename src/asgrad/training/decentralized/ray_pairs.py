@@ -15,7 +15,7 @@ from asgrad.errors import AsgradError, describe_error
 from asgrad.graphs import Network
 from asgrad.training.decentralized.actor import PairsActor
 from asgrad.training.decentralized.actor_pool import NodeActors
-from asgrad.training.decentralized.log import LOST, NODE_LOG_DTYPE, NodeLog, valid_rows
+from asgrad.training.decentralized.log import LOST, NodeLog, join_rows, valid_rows
 from asgrad.training.decentralized.thread_pairs import ThreadPairs
 from asgrad.training.workers import Ray
 from asgrad.training.workers.base import POLL_INTERVAL
@@ -140,8 +140,7 @@ class RayPairs(ThreadPairs):
                     break
         with self.lock:
             self._failed_step = min(self._failed_step, node_round.step)
-        self.too_few_workers = True
-        self._close()
+        self._end_for_lack_of_workers()
 
     def _await_model(self, call: Future) -> Future:
         """Wait for a Ray call that produces a model, even shortly past the end of the run."""
@@ -210,9 +209,7 @@ class RayPairs(ThreadPairs):
         The run ends at the last fetched state plus the steps that the driver can recompute.
         """
         _, states, parts = self._fetched
-        since = np.concatenate([np.empty(0, NODE_LOG_DTYPE), *self._log.parts()])[
-            sum(p.size for p in parts) :
-        ]
+        since = join_rows(self._log.parts())[sum(part.size for part in parts) :]
         is_step = since["other"] != LOST
         self._set_states(states)
         n_taken = self._recompute_steps(since[is_step])
@@ -223,8 +220,8 @@ class RayPairs(ThreadPairs):
         self.failures.append(
             f"Ray: models were lost, and recovered up to step {self.n_steps}: {reason}"
         )
-        self.too_few_workers, self._failed_step = True, np.inf
-        self._close()
+        self._failed_step = np.inf
+        self._end_for_lack_of_workers()
 
     def _recompute_steps(self, rows: np.ndarray) -> int:
         """Recompute logged steps on the driver and return how many succeeded.

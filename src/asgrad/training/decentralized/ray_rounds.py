@@ -172,8 +172,7 @@ class RayRounds(ThreadRounds):
                     continue
                 health, is_late = self._healths[node], isinstance(error, TimeoutError)
                 if health.is_unresponsive if is_late else health.record_failure():
-                    self.too_few_workers = True
-                    self._close()
+                    self._end_for_lack_of_workers()
                 else:
                     self._actors.replace(node)
             if self._closed:
@@ -182,8 +181,7 @@ class RayRounds(ThreadRounds):
                 dead = self._prepare()
             except AsgradError as error:
                 self.failures.append(str(error))
-                self.too_few_workers = True
-                self._close()
+                self._end_for_lack_of_workers()
                 return
         self._start_all()
 

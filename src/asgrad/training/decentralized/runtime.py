@@ -13,8 +13,12 @@ from asgrad.gossip import Gossip
 from asgrad.gossip.base import get_network
 from asgrad.problems import CompiledProblem
 from asgrad.trace import Trace
-from asgrad.training.decentralized import NodePool, RayPairs, RayRounds, ThreadPairs, ThreadRounds
 from asgrad.training.decentralized.log import NODE_LOG_DTYPE
+from asgrad.training.decentralized.node_pool import NodePool
+from asgrad.training.decentralized.ray_pairs import RayPairs
+from asgrad.training.decentralized.ray_rounds import RayRounds
+from asgrad.training.decentralized.thread_pairs import ThreadPairs
+from asgrad.training.decentralized.thread_rounds import ThreadRounds
 from asgrad.training.pool_runtime import PoolRuntime, reject_server_callbacks
 from asgrad.training.settings import TrainArguments
 from asgrad.training.stopping import StopReason
@@ -88,6 +92,6 @@ class DecentralizedRuntime(PoolRuntime):
     def _stop_reason(self, now: float) -> StopReason | None:
         """Poll the nodes, and stop if too few remain."""
         self.pool.poll()
-        return (
-            StopReason.TOO_FEW_WORKERS if self.pool.too_few_workers else super()._stop_reason(now)
-        )
+        if self.pool.too_few_workers:
+            return StopReason.TOO_FEW_WORKERS
+        return super()._stop_reason(now)

@@ -41,10 +41,8 @@ class ThreadRounds(NodePool):
         """Maximum number of steps; fractional if the job limit ends within a step."""
         self._inboxes: list[dict[int, SimpleQueue[int]]] = [{} for _ in range(n)]
         for first, second in self.network.edges.tolist():
-            self._inboxes[first][second], self._inboxes[second][first] = (
-                SimpleQueue(),
-                SimpleQueue(),
-            )
+            self._inboxes[first][second] = SimpleQueue()
+            self._inboxes[second][first] = SimpleQueue()
         states = [
             self._copy_state(node, 0) if node in self._local_nodes else None for node in range(n)
         ]

@@ -146,9 +146,8 @@ def _log_and_apply(server_state, page, entry):
     if n_decisions >= out.shape[0]:
         return OVERFLOW
     has_decisions = entry.kind in (_ARRIVED, _ARRIVED_IN_BATCH, _TIMER_FIRED)
-    server_state.counts[0]["arriving"] = (
-        -1 if entry.kind == _TIMER_FIRED else server_state.counts[0]["arriving"]
-    )
+    if entry.kind == _TIMER_FIRED:
+        server_state.counts[0]["arriving"] = -1
     if has_decisions and find_invalid_decision(server_state) > 0:
         return INVALID_DECISION
     if filled[0] + 1 > page.events.size or filled[1] + n_decisions > page.decisions.size:

@@ -19,7 +19,7 @@ STATE_BUFFERS = (
     "table", "table_sum", "table_weights", "correction_memory", "optimizer_memory",
     "stepsize_memory", "download_residual",
 )  # fmt: skip
-"""Buffers that steps modify in place: single entries of the table, and all of the others."""
+"""Buffers that a step modifies in place: some entries of the gradient table, and all the rest."""
 _BY_STEP = ("first_row", "slot", "n_used", "step_times")
 STEPS_AHEAD = 1 << 16
 """Largest number of steps by which the replay plan grows at once."""

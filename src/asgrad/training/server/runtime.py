@@ -181,7 +181,7 @@ class ServerRuntime:
 
     def snapshot_model(self) -> Snapshot:
         """Return a snapshot of the current model."""
-        return self.server.snapshot_of_model()
+        return self.server.updater.snapshot_of_model()
 
     def checkpoint_state(self) -> RuntimeState:
         """Return the server's arrays and event log, and the state of the workers."""

@@ -136,7 +136,7 @@ class ParameterServer:
     def start(self, now: float, vacant: Iterable[int] = ()) -> ServerActions:
         """Assign the first jobs. The `vacant` worker indices get theirs when a worker joins."""
         for worker in vacant:
-            self._process_without_decision(EventKind.VACANT, worker, -1, now)
+            self._process_notice(EventKind.VACANT, worker, -1, now)
         self._storage.state.out[0, 0] = self._storage.count("n_first")
         return self._process(EventKind.RUN_STARTED, 0, -1, now)
 
@@ -158,7 +158,7 @@ class ParameterServer:
         `assign_waiting`, so that they all read the model after the last arrival.
         """
         if job.fresh:
-            self._process_without_decision(EventKind.ENCODER_RESET, job.worker, job.row, now)
+            self._process_notice(EventKind.ENCODER_RESET, job.worker, job.row, now)
         job.delivered = True
         server_state = self._storage.state
         self._log_sending(job, now)
@@ -194,7 +194,7 @@ class ParameterServer:
 
     def assign_waiting(self, now: float) -> ServerActions:
         """Assign the jobs that were deferred during simultaneous arrivals, at the current model."""
-        return self._process_without_decision(EventKind.BATCH_ENDED, 0, -1, now)
+        return self._process_notice(EventKind.BATCH_ENDED, 0, -1, now)
 
     def expects(self, job: Job) -> bool:
         """Return True if the job is in flight: not cancelled, abandoned or arrived."""
@@ -206,18 +206,16 @@ class ParameterServer:
         if job.seconds > 0:
             self._log_work(job, now)
         job.arrival_time = now
-        return self._process_without_decision(
-            EventKind.LOST, job.worker, job.row, now, job.start_time
-        )
+        return self._process_notice(EventKind.LOST, job.worker, job.row, now, job.start_time)
 
     def leave(self, worker: int, now: float) -> None:
         """Mark a worker as offline."""
         if not self.is_offline(worker):
-            self._process_without_decision(EventKind.LEFT, worker, -1, now)
+            self._process_notice(EventKind.LEFT, worker, -1, now)
 
     def join(self, worker: int, now: float) -> ServerActions:
         """Mark a worker as online and assign it any replacement jobs that are pending."""
-        return self._process_without_decision(EventKind.JOINED, worker, -1, now)
+        return self._process_notice(EventKind.JOINED, worker, -1, now)
 
     def jobs_in_flight(self) -> list[Job]:
         """Return the jobs in flight, in order of assignment."""
@@ -230,10 +228,6 @@ class ParameterServer:
         snapshot = self.updater.snapshot(list(waiting.values()))
         snapshot.frozen["gradient_rows"] = np.array(list(waiting), np.int64)
         return snapshot
-
-    def snapshot_of_model(self) -> Snapshot:
-        """Return a snapshot of the current model only."""
-        return self.updater.snapshot_of_model()
 
     def restore(self, chunks: list[LogChunk], state: dict[str, np.ndarray]) -> None:
         """Restore a new server from a checkpoint's event log and state arrays.
@@ -308,10 +302,10 @@ class ParameterServer:
         table = self._storage.state.worker_table
         return float(table[WIDTH * worker + SECONDS]) if table.size else 0.0
 
-    def _process_without_decision(
+    def _process_notice(
         self, kind: EventKind, worker: int, row: int, now: float, start_time: float = math.nan
     ) -> ServerActions:
-        """Process an event that needs no decision from the method."""
+        """Process an event that the method does not decide on, such as a worker leaving."""
         self._storage.state.out[0, 0] = 0
         return self._process(kind, worker, row, now, start_time)
 
@@ -371,24 +365,20 @@ class ParameterServer:
         """Log the send and start times of a cancelled job, if they are not in the future."""
         self._log_sending(job, now)
         if job.start_time <= now:
-            self._process_without_decision(
-                EventKind.STARTED, job.worker, job.row, now, job.start_time
-            )
+            self._process_notice(EventKind.STARTED, job.worker, job.row, now, job.start_time)
 
     def _log_work(self, job: Job, now: float) -> None:
         """Log the numbers of gradients and samples that the worker really used for a job."""
         job.work = max(1, int(job.work))
         if job.work != job.assigned_work:
-            self._process_without_decision(EventKind.WORKED, job.worker, job.row, now, job.work)
+            self._process_notice(EventKind.WORKED, job.worker, job.row, now, job.work)
         if job.samples > 0:
-            self._process_without_decision(EventKind.SAMPLED, job.worker, job.row, now, job.samples)
+            self._process_notice(EventKind.SAMPLED, job.worker, job.row, now, job.samples)
 
     def _log_sending(self, job: Job, now: float) -> None:
         """Log the time at which a job's gradient was sent, if it is known and not in the future."""
         if self.sends and job.finish_time <= now:
-            self._process_without_decision(
-                EventKind.SENT, job.worker, job.row, now, job.finish_time
-            )
+            self._process_notice(EventKind.SENT, job.worker, job.row, now, job.finish_time)
 
 
 def _with_reports(jobs: Jobs, chunks: list[LogChunk]) -> Jobs:
@@ -405,8 +395,8 @@ def _with_reports(jobs: Jobs, chunks: list[LogChunk]) -> Jobs:
     for events in (chunk.arrays()[0] for chunk in chunks):
         for kind, name in names.items():
             reports = events[events["kind"] == kind]
-            if reports.size and name not in columns:
-                columns[name] = getattr(jobs, name).copy()
             if reports.size:
+                if name not in columns:
+                    columns[name] = getattr(jobs, name).copy()
                 columns[name][reports["row"]] = 1 if name == "fresh" else reports["start_time"]
     return jobs._replace(**columns)

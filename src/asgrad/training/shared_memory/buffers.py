@@ -11,7 +11,7 @@ from asgrad.encoders.base import Encoder, n_state_blocks
 from asgrad.kernels.atomics import MUTEX_WORDS
 from asgrad.kernels.vectors import aligned_zeros, new_norm_buffer
 from asgrad.memory.constants import GROUPS, N_SETTINGS, NEVER
-from asgrad.problems.base import PICKS_OFFSET
+from asgrad.problems.kernel_signatures import PICKS_OFFSET
 
 LINE = 16
 """Spacing in int64 values between cells of different threads: a pair of cache lines."""

@@ -13,7 +13,8 @@ from numba import types
 from asgrad.encoders.base import encode_nothing, encoder_type
 from asgrad.kernels import KernelPointer, KernelPointerType, compiled, entry_point
 from asgrad.kernels.struct_ref import struct_ref_type
-from asgrad.problems.base import CompiledProblem, Packed, Problem, gradient_type, sparse_type
+from asgrad.problems.base import CompiledProblem, Packed, Problem
+from asgrad.problems.kernel_signatures import gradient_type, sparse_type
 from asgrad.recipes import Parts
 from asgrad.stepsizes.base import FACTOR, OBSERVE, get_observer, observe_nothing
 from asgrad.training.shared_memory.buffers import make_shared_buffers, make_thread_buffers

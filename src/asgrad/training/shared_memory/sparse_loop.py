@@ -11,7 +11,7 @@ from asgrad.kernels import inlined
 from asgrad.kernels.atomics import add_atomic, load_atomic, lock, unlock
 from asgrad.kernels.vectors import copy_columns, flattened
 from asgrad.memory.constants import ATOMIC, DOWNPOUR, GROUPS, HALF_LOCKED, KIND, LOCKED
-from asgrad.problems.base import PICKS_OFFSET
+from asgrad.problems.kernel_signatures import PICKS_OFFSET
 from asgrad.training.shared_memory.buffers import (
     DRAW,
     GROUP_SIZE,

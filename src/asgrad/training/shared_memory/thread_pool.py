@@ -388,15 +388,11 @@ def _check_buffers_fit(
 @contextmanager
 def _warn_if_slow() -> Iterator[None]:
     """Warn if the enclosed wait for the threads takes too long."""
-
-    def report_delay() -> None:
-        text = (
-            f"SharedMemory: still waiting for a gradient after {_HANG_WARNING_SECONDS:g} s. "
-            "If it hangs, press Ctrl-C twice to abort; the last checkpoint is kept."
-        )
-        warn(text)
-
-    timer = threading.Timer(_HANG_WARNING_SECONDS, report_delay)
+    text = (
+        f"SharedMemory: still waiting for a gradient after {_HANG_WARNING_SECONDS:g} s. "
+        "If it hangs, press Ctrl-C twice to abort; the last checkpoint is kept."
+    )
+    timer = threading.Timer(_HANG_WARNING_SECONDS, lambda: warn(text))
     timer.daemon = True
     timer.start()
     try:

@@ -43,7 +43,12 @@ from asgrad.training.workers.computation import (
     warm_up,
 )
 from asgrad.training.workers.slowdown import SleepSchedule
-from asgrad.training.workers.timeouts import FailurePolicy, TimeoutClock, WorkerHealth
+from asgrad.training.workers.timeouts import (
+    FailurePolicy,
+    TimeoutClock,
+    WorkerHealth,
+    make_worker_healths,
+)
 
 _MIN_EXIT_TIMEOUT = 30.0  # seconds
 _EXITING: weakref.WeakKeyDictionary[threading.Thread, float] = weakref.WeakKeyDictionary()
@@ -121,8 +126,8 @@ class Threads(Workers):
 
     def open(self, context: RunContext) -> Session:
         """Compile or load the kernels, then start the threads of the run described by `context`."""
-        n, policy = context.problem.n_workers, FailurePolicy.from_options(self)
-        policy.check_workers(n)
+        n = context.problem.n_workers
+        healths = make_worker_healths(self, n)
         owners = context.problem.owner_names
         pauses = SleepSchedule(
             self.slowdown, self.sleep, n, context.seed, context.get_past_tables, owners
@@ -131,9 +136,9 @@ class Threads(Workers):
         run_in_temporary_thread(partial(warm_up, context))
         session = _ThreadSession(context, data, pauses.names)
         try:
-            for i in range(n):
+            for i, health in enumerate(healths):
                 is_reset = has_lost_encoder_state(context, i)
-                session.add(_ThreadWorker(context, pauses, i, WorkerHealth(policy), is_reset))
+                session.add(_ThreadWorker(context, pauses, i, health, is_reset))
         except BaseException:  # out of memory or threads
             session.close()
             raise
@@ -173,22 +178,15 @@ class _ThreadSession(Session):
         timed_out: list[Arrival] = []
         for index, worker in enumerate(self._workers):
             job, timeout = worker.running, worker.health.timeout
-            if job is None:
-                continue
-            if self._timeout_clock.elapsed_since(job.start_time) > timeout:
+            if job is not None and self._timeout_clock.elapsed_since(job.start_time) > timeout:
                 with self._swap_lock:  # no job may be put in the abandoned inbox
                     replacement = worker.replace_if_running(job)
                     if replacement is None:
                         continue
                     self._workers[index] = replacement
                 worker.health.record_timeout(timeout)
-                timed_out.append(
-                    failed_arrival(
-                        job,
-                        f"no answer within {timeout:.3g} s",
-                        offline=replacement.record_failure(),
-                    )
-                )
+                reason = f"no answer within {timeout:.3g} s"
+                timed_out.append(failed_arrival(job, reason, offline=replacement.record_failure()))
         return timed_out
 
     def encoder_states(self) -> list[np.ndarray] | None:

@@ -47,10 +47,6 @@ class FailurePolicy:
             check_positive(self.caller, name, getattr(self, name))
         check_integer(self.caller, "restarts", self.restarts, minimum=0)
 
-    def check_workers(self, actual: int) -> None:
-        """Raise an error if the problem's number of workers, `actual`, is not `n_workers`."""
-        check_n_workers(self.caller, self.n_workers, actual)
-
 
 @dataclass
 class WorkerHealth:
@@ -110,6 +106,13 @@ class WorkerHealth:
         """Count a failure. Return True if the worker has used up its restarts."""
         self.failures += 1
         return self.failures > self.policy.restarts
+
+
+def make_worker_healths(options: Workers, n_workers: int) -> list[WorkerHealth]:
+    """Return a new health record per worker. Raise if the backend `options` has another count."""
+    policy = FailurePolicy.from_options(options)
+    check_n_workers(policy.caller, policy.n_workers, n_workers)
+    return [WorkerHealth(policy) for _ in range(n_workers)]
 
 
 _PAUSES: deque[list[float]] = deque(maxlen=1000)

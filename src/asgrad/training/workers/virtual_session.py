@@ -227,9 +227,8 @@ class VirtualSession(Session):
 
     def _send(self, direction: int, pending: _PendingJob) -> None:
         """Send a model or gradient, or queue it if the server's link is busy."""
-        if not self._link_queues[direction] and not is_later(
-            self._timing.server[direction]["free"], self._now
-        ):
+        free_at = self._timing.server[direction]["free"]
+        if not self._link_queues[direction] and not is_later(free_at, self._now):
             self._transmit(direction, pending)
             return
         self._link_queues[direction].append(pending)
@@ -316,23 +315,16 @@ class VirtualSession(Session):
         if not self._lost:
             self._start_jobs()
         n, timing = len(self._running), self._timing
-        jobs = [
-            [
-                pending.job.row,
-                pending.ready,
-                *self._queue_entry(worker),
-                self._remainders[worker],
-                pending.job.start_time,
-            ]
-            for worker, pending in enumerate(self._running)
-            if pending
-        ]
         return {
             "moment": self._now,
             "remainder": self._remainder,
             "n_started": self._n_started,
             "n_failures": list(self._n_failures),
-            "running": jobs,
+            "running": [
+                [pending.job.row, pending.ready, *self._queue_entry(worker),
+                 self._remainders[worker], pending.job.start_time]
+                for worker, pending in enumerate(self._running) if pending
+            ],
             "sent": [
                 [pending.job.row, pending.ready, pending.job.start_time, pending.job.finish_time,
                  pending.delivered]

@@ -16,7 +16,7 @@ from asgrad.training.workers.computation import warm_up
 from asgrad.training.workers.ray.connection import connect, import_ray
 from asgrad.training.workers.ray.session import RaySession
 from asgrad.training.workers.slowdown import check_slowdown
-from asgrad.training.workers.timeouts import FailurePolicy, WorkerHealth
+from asgrad.training.workers.timeouts import FailurePolicy, make_worker_healths
 
 
 @has_deprecated_members
@@ -97,8 +97,8 @@ class Ray(Workers):
 
     def open(self, context: RunContext) -> RaySession:
         """Start the actors of the run described by `context` and wait until they are ready."""
-        n, policy = context.problem.n_workers, FailurePolicy.from_options(self)
-        policy.check_workers(n)
+        n = context.problem.n_workers
+        healths = make_worker_healths(self, n)
         slowdown = check_slowdown("Ray", self.slowdown, n)
         options = [self.actor_options(worker, n) for worker in range(n)]
         ray = import_ray()
@@ -110,7 +110,7 @@ class Ray(Workers):
         connection = connect(ray, self.address, sum(requested["num_cpus"] for requested in options))
         session = RaySession(connection, context, self.wait_timeout, self.start_deadline)
         try:
-            session.start(options, slowdown, [WorkerHealth(policy) for _ in range(n)])
+            session.start(options, slowdown, healths)
         except BaseException:
             session.close()
             raise

@@ -7,6 +7,7 @@ import queue
 import time
 from collections import deque
 from collections.abc import Callable, Sequence
+from concurrent.futures import Future
 from typing import Any
 
 import numpy as np
@@ -44,7 +45,7 @@ _STATE_TIMEOUT = 10.0
 """Seconds to wait for an actor's encoder state, in addition to twice the longest job so far."""
 
 
-def _copy(out: np.ndarray, values: np.ndarray) -> None:
+def _copy_in_parallel(out: np.ndarray, values: np.ndarray) -> None:
     """Copy a large model on all cores."""
     for_ranges(len(out), lambda begin, end: np.copyto(out[begin:end], values[begin:end]))
 
@@ -113,24 +114,12 @@ class RaySession(Session):
         problem, arrays = context.problem.detach_arrays()
         self._problems = put_problems(self._ray, problem)
         self._arrays = self._ray.put(arrays) if arrays else ()
-        self._workers = [
-            RayWorker(
-                actor_class.options(**options[i]),
-                (
-                    context.key,
-                    context.dtype,
-                    i,
-                    slowdown[i],
-                    self._inline,
-                    context.encoder,
-                    context.work,
-                    context.stepsize,
-                ),
-                healths[i],
-                ActorEnvironment.for_actor(options[i]["num_gpus"]),
-            )
-            for i in range(len(options))
-        ]
+        parts = context.encoder, context.work, context.stepsize
+        for i, (requested, health) in enumerate(zip(options, healths, strict=True)):
+            arguments = context.key, context.dtype, i, slowdown[i], self._inline, *parts
+            environment = ActorEnvironment.for_actor(requested["num_gpus"])
+            worker = RayWorker(actor_class.options(**requested), arguments, health, environment)
+            self._workers.append(worker)
         for index in range(len(options)):
             self._start(index)
         self._wait_for_workers(options)
@@ -242,28 +231,26 @@ class RaySession(Session):
         worker.initial_state = self._blank if saved_states is None else saved_states[index]
         self._on_done(worker.start(), self._on_process_started, index, worker.actor)
 
-    def _on_process_started(self, index: int, actor: Any, future: Any) -> None:
+    def _on_process_started(self, index: int, actor: Any, future: Future) -> None:
         """Send the problem to an actor whose process has started. `start_deadline` begins here."""
         worker = self._workers[index]
         if not worker.is_starting(actor):
             return
-        error = future.exception()
-        if error is not None:
+        if (error := future.exception()) is not None:
             self._on_setup_error(index, error)
             return
         worker.pid, worker.started_at = future.result(), time.monotonic()
         slots = self._make_slot_pool()
-        address = slots and slots.address
+        address = slots.address if slots else None
         ref = actor.ready.remote(self._problems[index], address, worker.initial_state, self._arrays)
         self._on_done(ref, self._on_ready, index, actor, slots)
 
-    def _on_ready(self, index: int, actor: Any, slots: SlotPool | None, future: Any) -> None:
+    def _on_ready(self, index: int, actor: Any, slots: SlotPool | None, future: Future) -> None:
         """Mark an actor as ready, or restart it if its setup failed."""
         worker = self._workers[index]
         if not worker.is_starting(actor):
             return
-        error = future.exception()
-        if error is None:
+        if (error := future.exception()) is None:
             worker.status = ActorStatus.READY
             worker.slots = slots if future.result() else None
             self._events.append(Joined(index))
@@ -310,11 +297,8 @@ class RaySession(Session):
 
     def _get_starting_workers(self) -> list[RayWorker]:
         """Return the workers whose actor is starting, except for unresponsive ones."""
-        return [
-            worker
-            for worker in self._workers
-            if worker.status == ActorStatus.STARTING and not worker.health.is_unresponsive
-        ]
+        responsive = (worker for worker in self._workers if not worker.health.is_unresponsive)
+        return [worker for worker in responsive if worker.status == ActorStatus.STARTING]
 
     def _has_only_starting_workers(self) -> bool:
         """Return True if no worker is ready but at least one actor process is running."""
@@ -396,13 +380,13 @@ class RaySession(Session):
             elif model.nbytes <= self._inline:  # Ray serializes bytes with the least overhead
                 ref = worker.compute.remote(b"".join((header, model.data)))
             elif lease:
-                _copy(lease.array, model)
+                _copy_in_parallel(lease.array, model)
                 ref = worker.compute.remote(header)
             else:
                 ref = worker.compute.remote(header, self._store(job, model))
             self._on_done(ref, self._on_result, job, worker.actor, lease)
 
-    def _on_result(self, job: Job, actor: Any, lease: SlotLease | None, future: Any) -> None:
+    def _on_result(self, job: Job, actor: Any, lease: SlotLease | None, future: Future) -> None:
         """Process the result or the failure of a job."""
         self._last_result_at = time.monotonic()
         worker = self._workers[job.worker]
