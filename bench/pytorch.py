@@ -47,7 +47,7 @@ def make_module_and_data(name: str) -> tuple[Any, tuple[torch.Tensor, torch.Tens
     """Return the named network and random (inputs, targets) for it."""
     import torch
 
-    from asgrad.problems.networks import CNN, MLP, ResNet20
+    from asgrad.problems.torch.architectures import CNN, MLP, ResNet20
 
     if name == "transformer":
         tokens = torch.randint(2000, (N_SAMPLES, 32))

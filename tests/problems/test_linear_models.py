@@ -10,7 +10,7 @@ import pytest
 from scipy import sparse, special
 
 from asgrad import errors
-from asgrad._utils import system as machine
+from asgrad._utils import system
 from asgrad.problems import (
     LeastSquares,
     Logistic,
@@ -336,7 +336,7 @@ def test_softmax_rejects_continuous_targets(error_line):
 
 
 def test_model_too_large_for_memory_is_rejected(error_line, tmp_path, monkeypatch):
-    monkeypatch.setattr(machine, "available_memory", lambda: 16e9)
+    monkeypatch.setattr(system, "available_memory", lambda: 16e9)
     path = tmp_path / "far.svm"
     path.write_text("1 2000000000:1\n-1 1:1\n")
     assert error_line(lambda: Logistic(path, n_workers=1)) == (

@@ -8,9 +8,9 @@ import numpy as np
 import pytest
 
 import asgrad as ag
-import asgrad.problems.recorded_updates as deltas_module
+from asgrad.problems import recorded_updates
 from asgrad.problems.fingerprint import difference, fingerprint
-from asgrad.problems.recorded_updates import Deltas, DeltaWriter
+from asgrad.problems.recorded_updates import DeltaReader, DeltaWriter
 from asgrad.problems.remote_model import Remote
 
 ARRAYS = {
@@ -104,27 +104,27 @@ def test_deltas_require_matching_model(tmp_path, error_line, resumed):
     writer.add(0, 0, x, np.full((3, 1), 2.0))
     writer.close()
     assert writer.is_complete
-    deltas = Deltas(tmp_path / "d")
-    np.testing.assert_array_equal(deltas.of(0, 0, x), [2.0, 2.0, 2.0])
-    assert "from a different model" in error_line(lambda: deltas.of(0, 0, other))
+    deltas = DeltaReader(tmp_path / "d")
+    np.testing.assert_array_equal(deltas.read(0, 0, x), [2.0, 2.0, 2.0])
+    assert "from a different model" in error_line(lambda: deltas.read(0, 0, other))
     if resumed:
-        np.testing.assert_array_equal(deltas.of(1, 4, x), np.zeros(3))
+        np.testing.assert_array_equal(deltas.read(1, 4, x), np.zeros(3))
     else:
-        assert "no delta for worker 1, draw 4" in error_line(lambda: deltas.of(1, 4, x))
+        assert "no delta for worker 1, draw 4" in error_line(lambda: deltas.read(1, 4, x))
 
 
 def test_flush_waits_for_slow_disk(tmp_path, monkeypatch):
-    write = deltas_module.write_arrays
+    write = recorded_updates.write_arrays
 
     def slowly(path, arrays):
         time.sleep(0.3)
         return write(path, arrays)
 
-    monkeypatch.setattr(deltas_module, "write_arrays", slowly)
+    monkeypatch.setattr(recorded_updates, "write_arrays", slowly)
     writer = DeltaWriter(tmp_path / "d", 1e6)
     writer.add(0, 0, np.zeros(3), np.ones((3, 1)))
     writer.flush()
-    np.testing.assert_array_equal(Deltas(tmp_path / "d").of(0, 0, np.zeros(3)), np.ones(3))
+    np.testing.assert_array_equal(DeltaReader(tmp_path / "d").read(0, 0, np.zeros(3)), np.ones(3))
     writer.close()
     writer.flush()  # a run checkpoints once more after closing its workers
 
@@ -136,7 +136,7 @@ def test_deltas_over_size_limit_are_deleted(tmp_path, error_line):
         writer.flush()
     writer.close()
     assert not writer.is_complete
-    assert "contains no deltas" in error_line(lambda: Deltas(tmp_path / "d"))
+    assert "contains no deltas" in error_line(lambda: DeltaReader(tmp_path / "d"))
 
 
 def test_replay_skips_evaluation_without_evaluate():

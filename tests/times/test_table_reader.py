@@ -13,8 +13,7 @@ from hypothesis import strategies as st
 from pyarrow import parquet
 
 from asgrad.errors import AsgradError, AsgradWarning
-from asgrad.times import FromTable
-from asgrad.times import table_reader as table
+from asgrad.times import FromTable, table_reader
 
 EXPECTED = {"n1": [0.25, 90.0], "n2": [1.5]}
 
@@ -151,9 +150,9 @@ def test_parquet_temporal_columns(read):
 
 def test_limits_on_rows_and_workers(read, error_line, monkeypatch):
     columns = {"worker": [0, 1, 2], "seconds": [1, 1, 1]}
-    monkeypatch.setattr(table, "MAX_WORKERS", 2)
+    monkeypatch.setattr(table_reader, "MAX_WORKERS", 2)
     assert "row 2: a table may have at most 2 workers" in error_line(lambda: read(columns))
-    monkeypatch.setattr(table, "MAX_LINES", 2)
+    monkeypatch.setattr(table_reader, "MAX_LINES", 2)
     assert "may have at most 2 rows" in error_line(lambda: read(columns))
 
 

@@ -11,7 +11,7 @@ from asgrad._runs.train_folder import CHECKPOINTS, TRACE, warn_of_later_checkpoi
 from asgrad._utils.files import read_arrays
 from asgrad.engine.replay import replay
 from asgrad.errors import AsgradError
-from asgrad.problems.remote_model import LAST, Remote
+from asgrad.problems.remote_model import FINAL_ARRAYS_FILE, Remote
 from asgrad.trace import Trace
 from asgrad.trace.environment import describe_changes
 from asgrad.trace.parquet import is_trace
@@ -76,8 +76,10 @@ def verify_flower_run(folder: Path) -> int:
         raise AsgradError(
             f"verify: the model at step {trace.n_steps} differs from the replay{hint}."
         )
-    saved = read_arrays(folder / LAST)
+    saved = read_arrays(folder / FINAL_ARRAYS_FILE)
     for name, array in problem.arrays(replayed.models[:, 0]).items():
         if not np.array_equal(array, saved.get(name, np.nan), equal_nan=True):
-            raise AsgradError(f"verify: {name!r} in {folder / LAST} differs from the replay.")
+            raise AsgradError(
+                f"verify: {name!r} in {folder / FINAL_ARRAYS_FILE} differs from the replay."
+            )
     return trace.n_steps

@@ -34,7 +34,7 @@ _EDGES = r'\bedges:(edges=)?(?P<path>"[^"]*"|[^,+"]+)'
 
 def builtin_names(key: str) -> Collection[str]:
     """Return the built-in values of the configuration key `key`, which are not file paths."""
-    from asgrad.problems.datasets.dataset import BUNDLED
+    from asgrad.problems.datasets.loading import BUNDLED
     from asgrad.problems.initialization import STARTS
 
     return STARTS if key == "x0" else BUNDLED

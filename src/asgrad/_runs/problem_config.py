@@ -363,14 +363,14 @@ def _has_owners(values: dict[str, Any]) -> bool:
     data, label, owner = (values.get(key) for key in ("data", "label", "owner"))
     if not (isinstance(data, str) and has_dataset(str(values.get("problem")))):
         return False
-    from asgrad.problems.datasets.dataset import is_leaf
+    from asgrad.problems.datasets.loading import is_leaf
 
     return (isinstance(owner, str) and isinstance(label, str | None)) or is_leaf(data)
 
 
 def _count_owners(values: dict[str, Any]) -> int:
     """Return the number of distinct owners of samples; raise if the worker times list another."""
-    from asgrad.problems.datasets.dataset import find_table, load
+    from asgrad.problems.datasets.loading import find_table, load
     from asgrad.problems.datasets.table import read_table
     from asgrad.problems.split import default_n_workers
     from asgrad.times import known_workers, parse_times

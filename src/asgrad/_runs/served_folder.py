@@ -22,7 +22,7 @@ from asgrad._utils.files import read_arrays
 from asgrad.encoders.payload_encoder import decode_payload
 from asgrad.engine.replay.replay import replayed_models
 from asgrad.errors import AsgradError
-from asgrad.problems.recorded_updates import Deltas
+from asgrad.problems.recorded_updates import DeltaReader
 from asgrad.problems.remote_model import DELTAS
 from asgrad.problems.served_model import Served
 from asgrad.recipes import parts_of
@@ -101,7 +101,7 @@ def load_served_problem(
     parts = parts_of("replay", trace.recipe, trace.header)
     encoder = parts.fitted(problem.dim, problem.shapes, trace.n_workers).encoder
     decode = partial(decode_payload, encoder, dim=problem.dim, dtype=problem.dtype)
-    problem.deltas = Deltas(folder / DELTAS, decode)
+    problem.deltas = DeltaReader(folder / DELTAS, decode)
     return problem
 
 

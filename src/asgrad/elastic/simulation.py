@@ -18,7 +18,7 @@ from asgrad.errors import AsgradError, DivergedError, check_integer, check_posit
 from asgrad.kernels.timestamps import latest_tied
 from asgrad.kernels.vectors import squared_norm
 from asgrad.problems import Problem
-from asgrad.problems.base import check_problem
+from asgrad.problems.validation import check_problem
 from asgrad.theorems import Constants, Promise
 from asgrad.theory.gradients import Gradients
 from asgrad.times import Conditions, parse_times

@@ -19,7 +19,7 @@ from asgrad.errors import (
     unknown_name_error,
 )
 from asgrad.problems import Problem
-from asgrad.problems.base import check_problem
+from asgrad.problems.validation import check_problem
 from asgrad.recipes import Recipe, parse_recipe
 from asgrad.recipes.parser import kinds_by_name
 from asgrad.theory import Consistency, consistency

@@ -66,7 +66,10 @@ class Complete(Ring):
 
 @dataclass(frozen=True)
 class Exponential(Ring):
-    """Neighbors are 1, 2, 4, 8, … nodes apart: degree about 2 log₂ n, diameter about ½ log₂ n."""
+    """Neighbors are 1, 2, 4, 8, … nodes apart: degree about 2 log₂ n, diameter about ½ log₂ n.
+
+    This communication graph is unrelated to the time model `asgrad.times.Exponential`.
+    """
 
     name: ClassVar[str] = "exponential"
 

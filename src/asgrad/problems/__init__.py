@@ -1,7 +1,9 @@
 """Optimization problems, datasets and the partitioning of data across workers."""
 
 from asgrad.problems.base import CompiledProblem, Problem
-from asgrad.problems.datasets.dataset import Dataset, load, synthetic
+from asgrad.problems.datasets.dataset import Dataset
+from asgrad.problems.datasets.loading import load
+from asgrad.problems.datasets.synthetic import synthetic
 from asgrad.problems.linear_models import LeastSquares, LinearModel, Logistic, Softmax
 from asgrad.problems.perceptron import Perceptron
 from asgrad.problems.quadratic import Quadratic, Tridiagonal

@@ -7,47 +7,29 @@ so the result for a lane does not depend on the other lanes or on the number of 
 
 from __future__ import annotations
 
-import inspect
-import math
 import threading
 import weakref
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import AbstractContextManager
 from functools import cached_property
-from typing import Any, ClassVar, NamedTuple
+from typing import ClassVar, NamedTuple, cast
 
 import numpy as np
-from numba import from_dtype, types
 from numpy.typing import DTypeLike
 
-from asgrad._utils.limits import check_worker_count
 from asgrad.errors import (
     ArgumentTypeError,
     AsgradError,
     GradientError,
     as_number,
     check_integer,
-    check_type,
     short_repr,
 )
-from asgrad.kernels import KernelPointer, is_builtin
 from asgrad.kernels.random import generator, job_stream
 from asgrad.kernels.vectors import squared_norm
 
-__all__ = [
-    "CompiledProblem",
-    "Kernels",
-    "NeededRange",
-    "PICKS_OFFSET",
-    "Packed",
-    "Problem",
-    "WHOLE",
-    "check_problem",
-    "gradient_type",
-    "is_diverged",
-    "sparse_type",
-]
+__all__ = ["CompiledProblem", "Kernels", "NeededRange", "Packed", "Problem", "WHOLE", "is_diverged"]
 
 
 _DIVERGED_MAGNITUDE = 1e5  # in float32, products across layers overflow before the weights do
@@ -58,52 +40,6 @@ WHOLE = -1
 
 NeededRange = Callable[[int, int], tuple[int, int]]
 """A function (worker, draw) → (begin, end): the range of gradient coordinates that a job uses."""
-
-
-def gradient_type(f: types.Float) -> Any:
-    """Return the signature of a gradient kernel for the Numba type `f` (float32 or float64).
-
-    gradient(values, indices, layout, x, worker, draw, key, out, scratch, picks) writes the
-    stochastic gradient of f_worker at each column of `x` into `out`, of shape (dim, n_models). The
-    first three arguments are the problem's `Packed` data, and the last two are its `buffers`.
-    `draw` is the index of the gradient among the worker's gradients, and `key` identifies the run's
-    random stream. The minibatch and the noise depend only on (key, worker, draw) and are the same
-    in every column. The draw `WHOLE` uses all samples and no noise.
-    """
-    block = types.Array(f, 2, "C")
-    data = (types.Array(f, 1, "C"), types.int32[::1], types.int64[::1])
-    job = (types.int64, types.int64, types.int64)
-    return types.void(*data, block, *job, block, types.Array(f, 1, "C"), types.int64[::1])
-
-
-def evaluation_type(f: types.Float) -> Any:
-    """Return the signature of an evaluation kernel for float type `f`; see `Kernels`."""
-    numbers, block = types.Array(f, 1, "C"), types.Array(f, 2, "C")
-    data = (numbers, types.int32[::1], types.int64[::1])
-    return types.void(*data, block, types.float64[:, ::1], block, numbers, types.int64[::1])
-
-
-PICKS_OFFSET = 20
-"""Position in a sparse kernel's `touched` array at which the buffer of sample indices begins."""
-
-
-def sparse_type(f: types.Float) -> Any:
-    """Return the signature of a sparse gradient kernel for the Numba float type `f`.
-
-    sparse(values, indices, layout, x, worker, draw, key, touched, out, scratch) writes the nonzero
-    values into `out`, bit-identical to `gradient` for one lane, and their positions into `touched`.
-    Coordinate indices[touched[0] + i] · K + k has the value out[i · K + k], for i < touched[1] and
-    k < K = touched[2]. The kernel reads x only at these coordinates.
-
-    touched[3:PICKS_OFFSET] is 0 before the first call and belongs to the kernel, which may cache
-    results there for later draws of this worker and key. touched[PICKS_OFFSET:] holds the `picks`
-    of `gradient`. If the columns are not a contiguous slice of `indices`, the kernel lists them in
-    that part too, and touched[0] is the negated offset of the list.
-    """
-    numbers, integers = types.Array(f, 1, "C"), types.int64[::1]
-    data = (numbers, types.int32[::1], integers)
-    job = (types.int64, types.int64, types.int64)
-    return types.void(*data, types.Array(f, 2, "C"), *job, integers, numbers, numbers)
 
 
 class Kernels(NamedTuple):
@@ -463,63 +399,15 @@ def is_diverged(x: np.ndarray) -> bool:
     return not np.abs(x).max() <= _DIVERGED_MAGNITUDE
 
 
-def _rewind(rng: np.random.Generator, initial_state: Any, stream: int) -> np.random.Generator:
+def _rewind(rng: np.random.Generator, initial_state: Mapping, stream: int) -> np.random.Generator:
     """Return the generator in its initial state. Rewinding is 20 times faster than creating one.
 
     The count of spawned children cannot be rewound, so a generator that has spawned is replaced.
     """
-    seeds: Any = rng.bit_generator.seed_seq
-    if seeds.n_children_spawned:
+    if cast(np.random.SeedSequence, rng.bit_generator.seed_seq).n_children_spawned:
         return generator(stream)
     rng.bit_generator.state = initial_state
     return rng
-
-
-def check_problem(caller: str, problem: Problem) -> None:
-    """Raise if `problem` is not a complete, usable `Problem`. `caller` prefixes the message."""
-    check_type(caller, "problem", problem, Problem, "ag.problems.Softmax('digits')")
-    name = type(problem).__name__
-    for size in ("n_workers", "dim"):
-        check_integer(name, size, getattr(problem, size, None), minimum=1)
-    check_worker_count(name, problem.n_workers)
-    try:
-        n_values = sum(math.prod(shape) for shape in problem.shapes)
-    except TypeError:
-        raise ArgumentTypeError(
-            f"{name}: shapes must hold one tuple per model tensor, such as ((30, 40), (40,)), "
-            f"got {short_repr(problem.shapes)}."
-        ) from None
-    if problem.shapes and n_values != problem.dim:
-        raise AsgradError(
-            f"{name}: the sizes in shapes must add up to dim = {problem.dim}, got {n_values}."
-        )
-    if isinstance(problem, CompiledProblem) and not is_builtin(type(problem)):
-        signatures = gradient_type, evaluation_type, sparse_type
-        kernels = problem.kernels() if type(problem).kernels is not Problem.kernels else None
-        if not (isinstance(kernels, Kernels) and all(map(callable, kernels[:2]))):
-            raise ArgumentTypeError(
-                f"{name}: kernels() must return Kernels(gradient, evaluation), got "
-                f"{short_repr(kernels)}."
-            )
-        for kernel, make_signature in zip(kernels, signatures, strict=True):
-            if inspect.isfunction(kernel):
-                raise ArgumentTypeError(
-                    f"{name}: kernels must return compiled functions, got the Python function "
-                    f"{kernel.__name__}. Decorate it with @inlined from asgrad.kernels."
-                )
-            if kernel is not None and not is_builtin(kernel):
-                # raises if it does not compile
-                KernelPointer(kernel, make_signature(from_dtype(np.dtype(problem.dtype))))
-    try:
-        signature = inspect.signature(problem.gradient, follow_wrapped=False)
-    except ValueError:
-        return  # no signature (implemented in C); a mismatch shows at the first call
-    try:
-        signature.bind(None, 0, 0, None)
-    except TypeError as error:
-        raise ArgumentTypeError(
-            f"{name}: gradient must accept the arguments (x, worker, draw, rng): {error}."
-        ) from None
 
 
 _PACKING = threading.RLock()
@@ -559,8 +447,9 @@ class CompiledProblem(Problem):
             return self._checked_pack(dtype)
         with _PACKING:
             by_dtype = _PACKED.setdefault(self, {})
-            arrays: list[Any] = [ref() for ref in by_dtype.get(np.dtype(dtype).name, ())]
-            if arrays and all(array is not None for array in arrays):
+            references = by_dtype.get(np.dtype(dtype).name, ())
+            arrays = [array for ref in references if (array := ref()) is not None]
+            if len(arrays) == len(Packed._fields):
                 return Packed(*arrays)
             packed = self._checked_pack(dtype)
             by_dtype[np.dtype(dtype).name] = tuple(weakref.ref(array) for array in packed)

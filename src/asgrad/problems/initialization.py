@@ -49,7 +49,7 @@ def make_x0(caller: str, x0: ArrayLike | Path | None, dim: int, seed: int) -> np
     if x0 is None:
         return None
     if not isinstance(x0, str | Path):
-        return checked_model(caller, x0, dim).copy()
+        return validate_model(caller, x0, dim).copy()
     if x0 == "zeros":
         return np.zeros(dim)
     if x0 == "ones":
@@ -67,10 +67,10 @@ def make_x0(caller: str, x0: ArrayLike | Path | None, dim: int, seed: int) -> np
         if path.suffix or len(path.parts) > 1:
             raise AsgradError(f"{caller}: x0: no file {short_repr(str(path))}.")
         raise unknown_name_error("x0", str(x0), [*STARTS, "a .npy file"])
-    return checked_model(f"{caller}: {path}", _read(caller, path), dim).copy()
+    return validate_model(f"{caller}: {path}", _read(caller, path), dim).copy()
 
 
-def checked_model(caller: str, x0: ArrayLike, dim: int, dtype: str = "float64") -> np.ndarray:
+def validate_model(caller: str, x0: ArrayLike, dim: int, dtype: str = "float64") -> np.ndarray:
     """Return `x0` as a finite array of shape (dim,), copying only if necessary.
 
     The result is float64, unless `x0` already has the floating-point type `dtype`.

@@ -241,11 +241,8 @@ def _logistic_step(y, scale, scores, at, e, metrics, lane, mode):
         hinge = maximum(subtract(0.0, t), 0.0)
         store(products, lane, multiply(to_float64(load(products, lane, e)), add(1.0, e)))
         store(losses, lane, add_product(to_float64(load(losses, lane, e)), scale, hinge))
-        store(
-            correct,
-            lane,
-            add(to_float64(load(correct, lane, e)), select_greater(t, 0.0, 1.0, 0.0)),
-        )
+        is_correct = select_greater(t, 0.0, 1.0, 0.0)
+        store(correct, lane, add(to_float64(load(correct, lane, e)), is_correct))
 
 
 @inlined

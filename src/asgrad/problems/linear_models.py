@@ -29,15 +29,9 @@ from asgrad.errors import (
 from asgrad.kernels.simd import SIMD_WIDTH
 from asgrad.problems import linear, sampling, sparse_gradients
 from asgrad.problems.base import CompiledProblem, Kernels, Packed
-from asgrad.problems.datasets.dataset import (
-    MAX_CLASSES,
-    Dataset,
-    DataSource,
-    Features,
-    check_order,
-    load,
-)
+from asgrad.problems.datasets.dataset import MAX_CLASSES, Dataset, Features, check_order
 from asgrad.problems.datasets.holdout import hold_out
+from asgrad.problems.datasets.loading import DataSource, load
 from asgrad.problems.datasets.table import list_names
 from asgrad.problems.datasets.table_cells import MAX_MAGNITUDE
 from asgrad.problems.initialization import make_x0

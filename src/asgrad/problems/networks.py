@@ -12,14 +12,17 @@ from scipy import sparse
 from torch import nn
 
 from asgrad._utils.system import check_memory
-from asgrad.errors import AsgradError, check_flag, check_integer, check_path
-from asgrad.problems.datasets.dataset import Dataset, DataSource, load
+from asgrad.errors import AsgradError, check_flag, check_integer
+from asgrad.problems.datasets.cifar10 import read_cifar10
+from asgrad.problems.datasets.dataset import Dataset
 from asgrad.problems.datasets.download import FASHION_MNIST
 from asgrad.problems.datasets.holdout import hold_out
 from asgrad.problems.datasets.idx import find_idx_files
+from asgrad.problems.datasets.loading import DataSource, load
 from asgrad.problems.linear_models import LeastSquares, select_model
 from asgrad.problems.split import DEFAULT_SPLIT, parse_owners, resolve_split
 from asgrad.problems.torch import TorchProblem
+from asgrad.problems.torch.architectures import CNN, MLP, LeNet, ResNet20
 
 __all__ = [
     "cifar10_lenet",
@@ -30,13 +33,6 @@ __all__ = [
     "mlp",
     "training_labels",
 ]
-
-_TRAINING_FILES = tuple(f"data_batch_{i}.bin" for i in range(1, 6))
-_TEST_FILE = "test_batch.bin"
-_RECORD = 1 + 3 * 32 * 32  # bytes: the label, then the red, green and blue plane
-_ARCHIVE = "cifar-10-batches-bin, the folder in the archive of the CIFAR-10 binary version"
-# Mean and standard deviation of red, green and blue over CIFAR-10's training images, in [0, 1].
-_MEAN, _DEVIATION = (0.4914, 0.4822, 0.4465), (0.2470, 0.2435, 0.2616)
 
 
 def mlp(
@@ -254,122 +250,12 @@ def cifar10_lenet(
     return _make_cifar10_problem("cifar10_lenet", LeNet, folder, augment, seed, **options)
 
 
-class MLP(nn.Sequential):
-    """A network with one hidden layer of ReLU units that maps features to class logits."""
-
-    def __init__(self, hidden: int, n_features: int = 64, n_classes: int = 10):
-        super().__init__(nn.Linear(n_features, hidden), nn.ReLU(), nn.Linear(hidden, n_classes))
-
-
-class CNN(nn.Sequential):
-    """Two convolutions and a linear layer on grayscale images of `size` (height, width)."""
-
-    def __init__(self, size: tuple[int, int] = (8, 8), n_classes: int = 10):
-        super().__init__(
-            nn.Conv2d(1, 16, 3, padding=1),
-            nn.ReLU(),
-            nn.MaxPool2d(2),
-            nn.Conv2d(16, 32, 3, padding=1),
-            nn.ReLU(),
-            nn.MaxPool2d(2),
-            nn.Flatten(),
-            nn.Linear(32 * (size[0] // 4) * (size[1] // 4), n_classes),
-        )
-
-
-class LeNet(nn.Sequential):
-    """Two convolutions and three linear layers on uint8 images of shape (N, 3, 32, 32)."""
-
-    def __init__(self) -> None:
-        super().__init__(
-            _Normalize(),
-            nn.Conv2d(3, 6, 5),
-            nn.ReLU(),
-            nn.MaxPool2d(2),
-            nn.Conv2d(6, 16, 5),
-            nn.ReLU(),
-            nn.MaxPool2d(2),
-            nn.Flatten(),
-            nn.Linear(16 * 5 * 5, 120),
-            nn.ReLU(),
-            nn.Linear(120, 84),
-            nn.ReLU(),
-            nn.Linear(84, 10),
-        )
-
-
-class ResNet20(nn.Module):
-    """A 20-layer residual network on uint8 images of shape (N, 3, 32, 32)."""
-
-    def __init__(self) -> None:
-        super().__init__()
-        self.normalize = _Normalize()
-        self.first = _convolution(3, 16, stride=1)
-        self.blocks = nn.Sequential(
-            *(_BasicBlock(16, 16, stride=1) for _ in range(3)),
-            _BasicBlock(16, 32, stride=2),
-            *(_BasicBlock(32, 32, stride=1) for _ in range(2)),
-            _BasicBlock(32, 64, stride=2),
-            *(_BasicBlock(64, 64, stride=1) for _ in range(2)),
-        )
-        self.last = nn.Linear(64, 10)
-        for part in self.modules():
-            if isinstance(part, nn.Conv2d | nn.Linear):
-                nn.init.kaiming_normal_(part.weight)
-        nn.init.zeros_(self.last.bias)
-
-    def forward(self, images: torch.Tensor) -> torch.Tensor:
-        """Return the class logits, of shape (N, 10)."""
-        features = self.blocks(torch.relu(self.first(self.normalize(images))))
-        scores: torch.Tensor = self.last(features.mean(dim=(2, 3)))
-        return scores
-
-
-class _Normalize(nn.Module):
-    """Normalizes each channel of uint8 images with the mean and deviation of the training set."""
-
-    def __init__(self) -> None:
-        super().__init__()
-        self.register_buffer("mean", 255 * torch.tensor(_MEAN).view(3, 1, 1))
-        self.register_buffer("deviation", 255 * torch.tensor(_DEVIATION).view(3, 1, 1))
-
-    def forward(self, images: torch.Tensor) -> torch.Tensor:
-        """Return the normalized images in the module's dtype."""
-        return (images.to(self.mean.dtype) - self.mean) / self.deviation
-
-
-class _BasicBlock(nn.Module):
-    """A basic residual block: two convolutions and an identity shortcut."""
-
-    def __init__(self, n_in: int, n_out: int, stride: int):
-        super().__init__()
-        self.one = _convolution(n_in, n_out, stride)
-        self.two = _convolution(n_out, n_out, 1)
-        self.stride, self.n_added = stride, n_out - n_in
-
-    def forward(self, images: torch.Tensor) -> torch.Tensor:
-        """Return relu(F(images) + shortcut(images))."""
-        shortcut = images[:, :, :: self.stride, :: self.stride]
-        shortcut = nn.functional.pad(shortcut, (0, 0, 0, 0, 0, self.n_added))
-        return torch.relu(self.two(torch.relu(self.one(images))) + shortcut)
-
-
-def _convolution(n_in: int, n_out: int, stride: int) -> nn.Sequential:
-    """Return a 3×3 convolution and its BatchNorm."""
-    return nn.Sequential(
-        nn.Conv2d(n_in, n_out, 3, stride, padding=1, bias=False), nn.BatchNorm2d(n_out)
-    )
-
-
 def _build_seeded(caller: str, make: Callable[[], nn.Module], seed: int) -> nn.Module:
     """Build a module under `seed` without changing torch's global random state."""
     check_integer(caller, "seed", seed, minimum=0)
     with torch.random.fork_rng(devices=[]):
         torch.default_generator.manual_seed(seed)
         return make()
-
-
-_Samples = tuple[torch.Tensor, torch.Tensor]
 
 
 def training_labels(data: str | Path = "digits") -> np.ndarray:
@@ -396,7 +282,7 @@ def training_labels(data: str | Path = "digits") -> np.ndarray:
         return labels[~_test_mask(labels.size)].astype(np.int64)
     if data == FASHION_MNIST or (isinstance(data, str | Path) and find_idx_files(Path(data))):
         return load(data).targets.astype(np.int64)
-    return _load_cifar10(data)[0][1].numpy()
+    return read_cifar10(data)[0][1]
 
 
 def _test_mask(n_rows: int) -> np.ndarray:
@@ -460,7 +346,7 @@ def _make_cifar10_problem(
 ) -> TorchProblem:  # fmt: skip
     """Return a cross-entropy problem on CIFAR-10."""
     check_flag(caller, "augment", augment)
-    training, test = _load_cifar10(folder)
+    training, test = (tuple(map(torch.from_numpy, arrays)) for arrays in read_cifar10(folder))
     return TorchProblem(
         _build_seeded(caller, make, seed),
         nn.functional.cross_entropy,
@@ -472,7 +358,9 @@ def _make_cifar10_problem(
     )
 
 
-def _to_tensors(data: Dataset, shape: tuple[int, ...], classes: np.ndarray) -> _Samples:
+def _to_tensors(
+    data: Dataset, shape: tuple[int, ...], classes: np.ndarray
+) -> tuple[torch.Tensor, torch.Tensor]:
     """Return a dataset as float32 inputs of the given shape and int64 indices into `classes`."""
     n_rows, n_features = data.features.shape
     check_memory("data", f"the dense features of {data.name}", 8 * n_rows * n_features)
@@ -496,45 +384,3 @@ def _crop_and_flip(images: torch.Tensor, rng: np.random.Generator) -> torch.Tens
     channel = torch.arange(n_channels, device=images.device)[:, None, None]
     padded = nn.functional.pad(images, (4, 4, 4, 4))
     return padded[image, channel, rows[:, None, :, None], columns[:, None, None, :]]
-
-
-def _load_cifar10(folder: str | Path) -> tuple[_Samples, _Samples]:
-    """Return the CIFAR-10 training and test sets, as uint8 images and int64 labels."""
-    check_path("CIFAR-10", "the folder", folder)
-    path = Path(folder)
-    if not path.is_dir():
-        raise AsgradError(f"CIFAR-10: data must be a folder, got {path}. Use {_ARCHIVE}.")
-    for name in (*_TRAINING_FILES, _TEST_FILE):
-        if not (path / name).is_file():
-            raise AsgradError(f"CIFAR-10: {name} is missing from {path}. Use {_ARCHIVE}.")
-    records = np.concatenate([_read_records(path / name) for name in _TRAINING_FILES])
-    return _parse_records(records), _parse_records(_read_records(path / _TEST_FILE))
-
-
-def _read_records(path: Path) -> np.ndarray:
-    """Return the records of one file, uint8 of shape (n_records, 3073)."""
-    try:
-        read = np.fromfile(path, np.uint8)
-    except OSError as error:
-        raise AsgradError(f"CIFAR-10: cannot read {path}: {error.strerror}.") from error
-    if not (read.size > 0 and read.size % _RECORD == 0):
-        raise AsgradError(
-            f"CIFAR-10: the size of {path} must be a positive multiple of {_RECORD} bytes, "
-            f"got {read.size}. The file is truncated or in another format; extract the "
-            "archive again."
-        )
-    records = read.reshape(-1, _RECORD)
-    labels = records[:, 0]
-    if not (labels <= 9).all():
-        record = int(np.argmax(labels > 9))
-        raise AsgradError(
-            f"CIFAR-10: labels must be 0 to 9, got {labels[record]} in record {record} of "
-            f"{path}. The file is damaged or in another format; extract the archive again."
-        )
-    return records
-
-
-def _parse_records(records: np.ndarray) -> _Samples:
-    """Return the images and labels of some records."""
-    images = torch.from_numpy(records[:, 1:].reshape(-1, 3, 32, 32))
-    return images, torch.from_numpy(records[:, 0].astype(np.int64))

@@ -22,7 +22,8 @@ from asgrad.kernels.random import Purpose, generator, stream_key
 from asgrad.kernels.simd import SIMD_WIDTH, add_product, load, store, zero_vector
 from asgrad.kernels.vectors import exp_nonpositive
 from asgrad.problems.base import Kernels, Packed
-from asgrad.problems.datasets.dataset import DataSource, Features
+from asgrad.problems.datasets.dataset import Features
+from asgrad.problems.datasets.loading import DataSource
 from asgrad.problems.linear_models import Softmax
 from asgrad.problems.sampling import FEATURES, HEAD, N_SHARDS, N_STORED, restore_picks, sample_batch
 from asgrad.problems.split import DEFAULT_SPLIT

@@ -42,7 +42,7 @@ class _FlushRequest(NamedTuple):
     is_last: bool
 
 
-class Deltas:
+class DeltaReader:
     """Reader for the model updates (deltas) that the workers of a finished run returned.
 
     Parameters
@@ -78,7 +78,7 @@ class Deltas:
                 "from-run:FOLDER."
             )
 
-    def of(self, worker: int, draw: int, x: np.ndarray) -> np.ndarray:
+    def read(self, worker: int, draw: int, x: np.ndarray) -> np.ndarray:
         """Return the update that `worker` computed from the model `x` as its gradient `draw`.
 
         Raises

@@ -21,10 +21,11 @@ from asgrad.errors import (
     short_repr,
 )
 from asgrad.problems.base import Problem
-from asgrad.problems.recorded_updates import Deltas
+from asgrad.problems.recorded_updates import DeltaReader
 from asgrad.trace import Trace
 
-DELTAS, START, LAST = "deltas", "start.safetensors", "arrays.safetensors"
+DELTAS = "deltas"
+INITIAL_ARRAYS_FILE, FINAL_ARRAYS_FILE = "start.safetensors", "arrays.safetensors"
 _BUFFER_SUFFIX = "-beside"
 _METRICS = ("loss", "accuracy", "test_loss")
 
@@ -122,7 +123,7 @@ class Remote(Problem):
         self._evaluate = evaluate
         self.said_nan = False
         """Whether the last evaluation returned a NaN loss, as opposed to no loss."""
-        self.deltas = None if deltas is None else Deltas(deltas)
+        self.deltas = None if deltas is None else DeltaReader(deltas)
         """The workers' recorded updates, if the run is being replayed."""
 
     def _keep_x0(self, initial: Mapping[str, np.ndarray]) -> None:
@@ -149,16 +150,16 @@ class Remote(Problem):
         """
         folder = Path(folder).expanduser()
         n_workers = Trace.load(folder / "trace").n_workers
-        arrays, buffers = read_start(folder)
+        arrays, buffers = read_initial_arrays(folder)
         problem = cls(arrays, n_workers, evaluate, deltas=folder / DELTAS, beside=buffers)
         if buffers:
-            final = read_arrays(folder / LAST)
+            final = read_arrays(folder / FINAL_ARRAYS_FILE)
             problem.beside = {name: final[name] for name in buffers}
         return problem
 
     def write_start(self, folder: Path) -> None:
         """Write the initial model and the names of its buffers to the run folder `folder`."""
-        write_start(folder, self.arrays(self._x0), self.beside)
+        write_initial_arrays(folder, self.arrays(self._x0), self.beside)
 
     @property
     def x0(self) -> np.ndarray:
@@ -269,7 +270,7 @@ class Remote(Problem):
                 "stored. Train with remote workers such as ag.Flower, or reuse only the "
                 "timings of a run with --times from-run:FOLDER."
             )
-        return self.deltas.of(worker, draw, x)
+        return self.deltas.read(worker, draw, x)
 
     def loss(self, x: np.ndarray) -> float:
         """Return the loss that `evaluate` reports at `x`, or NaN if it reports none."""
@@ -315,20 +316,22 @@ def is_negative_variance(name: str, array: np.ndarray) -> bool:
     return name.endswith(("running_var", "moving_variance")) and bool((array < 0).any())
 
 
-def write_start(folder: Path, arrays: Mapping[str, np.ndarray], buffers: Collection[str]) -> None:
+def write_initial_arrays(
+    folder: Path, arrays: Mapping[str, np.ndarray], buffers: Collection[str]
+) -> None:
     """Write the initial arrays of a run, with their order and the names of its buffers."""
     named = {
         f"{index:06}{_BUFFER_SUFFIX * (name in buffers)}.{name}": array
         for index, (name, array) in enumerate(arrays.items())
     }
-    write_arrays(folder / START, named)
+    write_arrays(folder / INITIAL_ARRAYS_FILE, named)
 
 
-def read_start(folder: Path) -> tuple[dict[str, np.ndarray], list[str]]:
+def read_initial_arrays(folder: Path) -> tuple[dict[str, np.ndarray], list[str]]:
     """Return the initial arrays of a saved run, in order, and the names of its buffers."""
-    if not (folder / START).exists():
+    if not (folder / INITIAL_ARRAYS_FILE).exists():
         raise AsgradError(f"{folder} contains no ag.Flower run to resume or replay.")
-    arrays = read_arrays(folder / START)
+    arrays = read_arrays(folder / INITIAL_ARRAYS_FILE)
     names = {stored: stored.partition(".") for stored in sorted(arrays)}
     buffers = [name for prefix, _, name in names.values() if prefix.endswith(_BUFFER_SUFFIX)]
     return {name: arrays[stored] for stored, (_, _, name) in names.items()}, buffers

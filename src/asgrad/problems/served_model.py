@@ -7,7 +7,7 @@ from pathlib import Path
 
 import numpy as np
 
-from asgrad.problems.remote_model import Evaluate, Remote, read_start
+from asgrad.problems.remote_model import Evaluate, Remote, read_initial_arrays
 
 
 class Served(Remote):
@@ -27,7 +27,7 @@ class Served(Remote):
     """Recorded updates already include local steps and compression, so a replay skips both."""
 
     def __init__(self, folder: Path, n_workers: int, evaluate: Evaluate | None = None):
-        arrays, buffers = read_start(folder)
+        arrays, buffers = read_initial_arrays(folder)
         super().__init__(arrays, n_workers, evaluate, beside=buffers)
         self._folder = folder
 
@@ -37,4 +37,4 @@ class Served(Remote):
     @property
     def x0(self) -> np.ndarray:
         """The initial model, in the dtype of the run."""
-        return self.flat(read_start(self._folder)[0], self.dtype)
+        return self.flat(read_initial_arrays(self._folder)[0], self.dtype)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import numpy as np
 from scipy import sparse
-from scipy.linalg import eigh_tridiagonal
+from scipy.linalg import eigvalsh_tridiagonal
 
 _MAX_DENSE_SIZE = 2000  # up to this size a dense eigensolver takes only seconds
 _MIN_BLAS_WORK = 1e8  # multiplications in a sparse product that takes about half a second
@@ -58,15 +58,7 @@ def _lanczos(rows: sparse.csr_matrix) -> float:
         is_invariant = beta <= _TOLERANCE * max(diagonal)  # the Krylov space is invariant
         if is_invariant or k in (check_at, _MAX_ITERATIONS):
             last, check_at = top, k + k // 4
-            top = float(
-                eigh_tridiagonal(
-                    diagonal,
-                    subdiagonal,
-                    eigvals_only=True,
-                    select="i",
-                    select_range=(k - 1, k - 1),
-                )[0]
-            )
+            (top,) = eigvalsh_tridiagonal(diagonal, subdiagonal, "i", (k - 1, k - 1)).tolist()
             if is_invariant or top - last <= _TOLERANCE * top:
                 break
         subdiagonal.append(beta)

@@ -26,7 +26,7 @@ from asgrad._runs.served_folder import (
 from asgrad._runs.train_folder import MODEL, TRACE
 from asgrad._utils.files import checksum, read_arrays, write_arrays, write_table, write_text
 from asgrad.errors import pluralize, warn_on_error
-from asgrad.problems.remote_model import write_start
+from asgrad.problems.remote_model import write_initial_arrays
 from asgrad.report import write_page_if_available
 from asgrad.serving.goodput import split_time
 from asgrad.serving.messages import Architecture, InitialModel
@@ -150,7 +150,7 @@ class ServedFolderWriter:
         shapes = architecture.trainable
         pieces = np.split(model.x, np.cumsum([math.prod(shape) for shape in shapes.values()])[:-1])
         arrays = {n: piece.reshape(shapes[n]) for n, piece in zip(shapes, pieces, strict=True)}
-        write_start(self.folder, arrays | model.buffers, model.buffers)
+        write_initial_arrays(self.folder, arrays | model.buffers, model.buffers)
         for name in _MODEL_FILES & model.files.keys():
             write_text(self.folder / name, model.files[name])
         self._metadata["exports"] = {n: model.exports[n] for n in _MODEL_FILES & {*model.exports}}

@@ -42,6 +42,8 @@ class Term:
 class Condition:
     """A condition of a theorem, ``left <= right``, evaluated on a run.
 
+    It is unrelated to `asgrad.times.Condition`, which modifies worker times.
+
     It is unrelated to `asgrad.times.Condition`, which adds links or outages to worker times.
 
     Attributes

@@ -10,7 +10,7 @@ from asgrad.engine.replay.kernel_parameters import make_run_constants
 from asgrad.errors import AsgradError, check_flag, check_integer, check_positive, check_type
 from asgrad.gossip import Gossip
 from asgrad.problems import Problem
-from asgrad.problems.base import check_problem
+from asgrad.problems.validation import check_problem
 from asgrad.recipes import AnyRecipe, Parts, Recipe, parse_recipe, parts_of
 from asgrad.stepsizes import Constant, StatefulStepsize, Stepsize
 from asgrad.stepsizes.base import compute_factors

@@ -18,7 +18,7 @@ from asgrad.errors import AsgradError, DivergedError, check_positive, check_type
 from asgrad.gossip.base import get_network
 from asgrad.optimizers import SGD
 from asgrad.problems import Problem
-from asgrad.problems.base import check_problem
+from asgrad.problems.validation import check_problem
 from asgrad.recipes import Parts, parts_of
 from asgrad.theorems import LAST, Theorem
 from asgrad.theorems.theorem import UNBIASED

@@ -17,8 +17,8 @@ from asgrad.errors import (
     short_repr,
 )
 from asgrad.problems import Problem
-from asgrad.problems.base import check_problem
-from asgrad.problems.initialization import checked_model
+from asgrad.problems.initialization import validate_model
+from asgrad.problems.validation import check_problem
 from asgrad.theorems import Constants, Source
 from asgrad.theory.curvature import largest_curvature
 from asgrad.theory.gradients import Gradients
@@ -76,7 +76,7 @@ def estimate_constants(
     check_problem("estimate_constants", problem)
     check_integer("estimate_constants", "n_samples", n_samples, minimum=2)
     gradients = Gradients(problem, seed)
-    x0 = checked_model("estimate_constants", problem.x0, problem.dim)
+    x0 = validate_model("estimate_constants", problem.x0, problem.dim)
     estimates: dict[str, Any] = {"f_start": float(gradients.full(x0[:, None])[0][0])}
     sources = {"f_start": Source("exact")}
 
@@ -125,7 +125,7 @@ def _select_points(
             raise ArgumentTypeError(
                 f"estimate_constants: points must be a list of models, got {short_repr(points)}."
             )
-        models = [checked_model("estimate_constants", x, problem.dim) for x in points]
+        models = [validate_model("estimate_constants", x, problem.dim) for x in points]
         if not models:
             raise AsgradError(
                 "estimate_constants: points must not be empty; omit it to use the default points."

@@ -8,7 +8,7 @@ import numpy as np
 
 from asgrad.errors import AsgradError, check_flag, check_integer, check_positive, check_type
 from asgrad.problems import Problem
-from asgrad.problems.base import check_problem
+from asgrad.problems.validation import check_problem
 from asgrad.theory.gradients import Gradients
 from asgrad.theory.iterates import Iterates, check_start, collect_iterates
 from asgrad.trace import Trace

@@ -11,7 +11,7 @@ import inspect
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, fields
-from typing import Any, ClassVar, NamedTuple
+from typing import ClassVar, NamedTuple, cast
 
 import numpy as np
 from numba import types
@@ -351,7 +351,7 @@ def expand_scale(
     return scales
 
 
-def check_scale(caller: str, name: str, scale: Any) -> Scale:
+def check_scale(caller: str, name: str, scale: Scale) -> Scale:
     """Validate a per-worker parameter; return "linear", "sqrt", a number or a tuple of numbers."""
     if isinstance(scale, str):
         if scale not in ("linear", "sqrt"):
@@ -366,7 +366,7 @@ def check_scale(caller: str, name: str, scale: Any) -> Scale:
         raise ArgumentTypeError(
             f"{caller}: {name} must hold one number per worker, got {short_repr(scale)}."
         )
-    return tuple(as_number(caller, name, number) for number in scale)
+    return tuple(as_number(caller, name, number) for number in cast(Sequence, scale))
 
 
 @inlined

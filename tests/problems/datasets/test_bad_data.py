@@ -13,7 +13,7 @@ import pandas as pd
 import pytest
 from scipy import sparse
 
-from asgrad._utils import system as machine
+from asgrad._utils import system
 from asgrad.errors import ArgumentTypeError, AsgradError, UnknownNameError
 from asgrad.problems import (
     LeastSquares,
@@ -237,7 +237,7 @@ def test_invalid_file_name_gives_short_error(error_line, name):
 def test_data_too_large_for_memory_is_rejected(error_line, tmp_path, monkeypatch):
     path = tmp_path / "small.svm"
     path.write_text("1 1:1\n" * 100)
-    monkeypatch.setattr(machine, "available_memory", lambda: 500)
+    monkeypatch.setattr(system, "available_memory", lambda: 500)
     assert error_line(lambda: load(path)) == (
         f"data: the rows of {path} would take 600 B of memory, 500 B are available."
     )
@@ -255,7 +255,7 @@ def test_large_compressed_file_is_rejected_early(error_line, tmp_path, monkeypat
     )
     assert path.stat().st_size < 5000
     monkeypatch.setattr(libsvm, "_CHUNK_BYTES", 1000)
-    monkeypatch.setattr(machine, "available_memory", lambda: 100_000)
+    monkeypatch.setattr(system, "available_memory", lambda: 100_000)
     message = error_line(lambda: load(path))
     assert message.startswith(f"data: the rows of {path} would take 1")
     assert message.endswith(" kB of memory, 100 kB are available.")
@@ -437,7 +437,7 @@ def test_libsvm_guard_fires_below_the_limit(error_line, tmp_path, monkeypatch, t
     import_module("sklearn.datasets")
     monkeypatch.setattr(libsvm, "_CHUNK_BYTES", 10_000)
     monkeypatch.setattr(
-        machine, "available_memory", lambda: limit - tracemalloc.get_traced_memory()[0]
+        system, "available_memory", lambda: limit - tracemalloc.get_traced_memory()[0]
     )
     tracemalloc.start()
     try:

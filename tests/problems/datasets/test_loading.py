@@ -56,7 +56,7 @@ def test_breast_cancer_is_standardized():
 @pytest.mark.parametrize("name", ["digits", "breast-cancer"])
 def test_bundled_data_falls_back_to_sklearn_loader(name, monkeypatch):
     result = load(name)
-    monkeypatch.setattr("asgrad.problems.datasets.dataset.find_spec", lambda package: None)
+    monkeypatch.setattr("asgrad.problems.datasets.loading.find_spec", lambda package: None)
     other = load(name)
     np.testing.assert_array_equal(result.features.toarray(), other.features.toarray(), strict=True)
     np.testing.assert_array_equal(result.targets, other.targets, strict=True)

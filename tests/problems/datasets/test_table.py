@@ -80,11 +80,11 @@ def test_spreadsheet_export_equals_clean_file(write, content):
 def test_fraction_is_fitted_on_training_rows():
     x = np.append(np.nan, np.arange(19.0) ** 2)
     data = load(pd.DataFrame({"x": x, "y": np.arange(20) / 2}), label="y")
-    training, test, kept, _ = hold_out("test", data, 0.25, 0)
-    filled = np.where(np.isnan(x), np.nanmedian(x[kept]), x)
-    scaled = (filled - filled[kept].mean()) / filled[kept].std()
-    np.testing.assert_allclose(training.features.toarray()[:, 0], scaled[kept])
-    np.testing.assert_allclose(test.features.toarray()[:, 0], np.delete(scaled, kept))
+    training, test, training_rows, _ = hold_out("test", data, 0.25, 0)
+    filled = np.where(np.isnan(x), np.nanmedian(x[training_rows]), x)
+    scaled = (filled - filled[training_rows].mean()) / filled[training_rows].std()
+    np.testing.assert_allclose(training.features.toarray()[:, 0], scaled[training_rows])
+    np.testing.assert_allclose(test.features.toarray()[:, 0], np.delete(scaled, training_rows))
     assert select_model(data)[0] is LeastSquares
 
 

@@ -29,9 +29,8 @@ from torch.utils.data import (  # noqa: E402
     random_split,
 )
 
-from asgrad.problems.torch import TorchProblem  # noqa: E402
-from asgrad.problems.torch import data_loading as torch_data  # noqa: E402
-from asgrad.problems.torch.shards import BatchBuffer, TensorSource  # noqa: E402
+from asgrad.problems.torch import TorchProblem, data_loading  # noqa: E402
+from asgrad.problems.torch.sample_sources import BatchBuffer, TensorSource  # noqa: E402
 
 CROSS = nn.functional.cross_entropy
 N_ROWS = 30
@@ -763,7 +762,7 @@ class Growing(Dataset):
 def test_uncached_dataset_matches_cached(monkeypatch, tmp_path):
     """An item that changes during the run fails only the jobs that sample it."""
     saved = TorchProblem(net(), CROSS, Growing(), n_workers=2, batch=3)
-    monkeypatch.setattr(torch_data, "_CACHE_FRACTION", 0.0)
+    monkeypatch.setattr(data_loading, "_CACHE_FRACTION", 0.0)
     data = Growing()
     read = TorchProblem(net(), CROSS, data, n_workers=2, batch=3)
     options = {"workers": ag.Virtual("linear"), "evaluate_every": None}
@@ -928,7 +927,7 @@ class Endless(IterableDataset):
 
 @pytest.mark.parametrize("kind", ["items", "columns", "read", "stream"])
 def test_unused_string_columns_are_dropped(kind, monkeypatch):
-    monkeypatch.setattr(torch_data, "_CACHE_FRACTION", 0.0 if kind == "read" else 0.25)
+    monkeypatch.setattr(data_loading, "_CACHE_FRACTION", 0.0 if kind == "read" else 0.25)
     data = {"columns": default_collate(named_items()), "stream": Endless()}.get(kind, named_items())
     module = net()
     problem = TorchProblem(module, CROSS, data, n_workers=1, batch=N_ROWS, test=named_items())
@@ -959,7 +958,7 @@ def test_string_columns_named_by_forward_are_kept(as_columns, takes_any):
 
 def test_change_of_any_item_is_detected(monkeypatch, error_line):
     """Item 1 of 1000 is not among the probed items."""
-    monkeypatch.setattr(torch_data, "_CACHE_FRACTION", 0.0)
+    monkeypatch.setattr(data_loading, "_CACHE_FRACTION", 0.0)
     rows = torch.randn(1000, 4)
     data = TensorDataset(rows, torch.arange(1000) % 3)
     problem = TorchProblem(net(), CROSS, data, n_workers=1)

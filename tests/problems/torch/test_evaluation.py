@@ -16,10 +16,8 @@ torch = pytest.importorskip("torch")
 from torch import nn  # noqa: E402
 
 from asgrad.problems.networks import digits_mlp  # noqa: E402
-from asgrad.problems.torch import TorchProblem  # noqa: E402
-from asgrad.problems.torch import probing as torch_module  # noqa: E402
-from asgrad.problems.torch import replica as torch_gradient  # noqa: E402
-from asgrad.problems.torch import vectorized as torch_vectorized  # noqa: E402
+from asgrad.problems.torch import TorchProblem, probing, vectorized  # noqa: E402
+from asgrad.problems.torch import replica as replica_module  # noqa: E402
 
 CROSS = nn.functional.cross_entropy
 F = nn.functional
@@ -82,8 +80,8 @@ def test_binary_accuracy_threshold(module, loss, shape, threshold):
         for lane in (0, 1):
             with torch.no_grad():
                 trained = problem.module_at(result.models[:, lane])
-                said = trained(torch.from_numpy(INPUTS[own])).numpy().reshape(-1) > threshold
-            assert result.accuracy[-1, lane] == pytest.approx(np.mean(said == labels[own]))
+                predicted = trained(torch.from_numpy(INPUTS[own])).numpy().reshape(-1) > threshold
+            assert result.accuracy[-1, lane] == pytest.approx(np.mean(predicted == labels[own]))
         assert result.accuracy[-1, 1] > 0.8
 
 
@@ -125,8 +123,10 @@ def test_accuracy_with_soft_labels(smoothing):
         for lane in (0, 1):
             model = result.models[:, lane]
             with torch.no_grad():
-                said = problem.module_at(model)(torch.from_numpy(INPUTS[own])).numpy().argmax(1)
-            right = np.mean(said == LABELS[own])
+                predicted = (
+                    problem.module_at(model)(torch.from_numpy(INPUTS[own])).numpy().argmax(1)
+                )
+            right = np.mean(predicted == LABELS[own])
             assert result.accuracy[-1, lane] == pytest.approx(right, abs=1e-12)
             assert problem.accuracy(model) == result.accuracy[-1, lane]
         assert result.accuracy[-1, 1] > 0.8
@@ -270,8 +270,8 @@ def test_evaluation_rows_subsamples_each_shard():
     assert problem.loss(problem.x0) != whole.loss(whole.x0)
     tested = problem._evaluation.test.evaluated[0]
     assert len(tested) == 20
-    said = net()(torch.from_numpy(TEST[0]))[tested].argmax(dim=1).numpy()
-    assert problem.accuracy(problem.x0) == np.mean(said == TEST[1][tested])
+    predicted = net()(torch.from_numpy(TEST[0]))[tested].argmax(dim=1).numpy()
+    assert problem.accuracy(problem.x0) == np.mean(predicted == TEST[1][tested])
     assert len(whole._evaluation.test.evaluated[0]) == 30
 
 
@@ -401,7 +401,7 @@ def test_batched_evaluation_respects_memory_budget(monkeypatch):
     x = problem.x0[:, None] + np.arange(7, dtype=np.float32) / 100
     for models, calls in ((7, 1), (3, 3), (1, 7), (0.01, 7)):
         monkeypatch.setattr(
-            torch_vectorized, "MEMORY_BUDGET", int(models * 10 * problem._bytes_per_sample)
+            vectorized, "MEMORY_BUDGET", int(models * 10 * problem._bytes_per_sample)
         )
         metrics, out = np.full((4, 7), np.nan), np.empty_like(x)
         SizeRecorder.seen.clear()
@@ -411,7 +411,7 @@ def test_batched_evaluation_respects_memory_budget(monkeypatch):
         alone = [problem.loss(column) for column in np.ascontiguousarray(x.T)]
         np.testing.assert_allclose(metrics[0], alone, rtol=1e-6)
     trace = trace_of(3)
-    monkeypatch.setattr(torch_vectorized, "MEMORY_BUDGET", 2 * 5 * problem._bytes_per_sample)
+    monkeypatch.setattr(vectorized, "MEMORY_BUDGET", 2 * 5 * problem._bytes_per_sample)
     monkeypatch.setattr(problem, "_vmap_is_faster", True)  # skip the timing
     SizeRecorder.seen.clear()
     ag.replay(trace, problem, [0.1] * 6, evaluations=0, threads=1)
@@ -423,7 +423,7 @@ def test_large_model_is_evaluated_without_copy(more, monkeypatch):
     problem = TorchProblem(net(4, *more), CROSS, ROWS, n_workers=2, test=TEST)
     trace = trace_of()
     small = ag.replay(trace, problem, 0.1, evaluations=3)
-    monkeypatch.setattr(torch_gradient, "_LARGE", 0)
+    monkeypatch.setattr(replica_module, "_LARGE", 0)
     large = ag.replay(trace, problem, 0.1, evaluations=3)
     for name in ("loss", "accuracy", "test_loss"):
         np.testing.assert_allclose(getattr(large, name), getattr(small, name), rtol=1e-5)
@@ -438,7 +438,7 @@ def test_default_chunk_size(monkeypatch, rows, piece):
     width = TorchProblem(net(), CROSS, ROWS, n_workers=2)._bytes_per_sample
     floats_of_a_row = 8 + 4 + 4  # hidden values and scores, and their softmax
     assert width >= 4 * floats_of_a_row
-    monkeypatch.setattr(torch_module, "_CPU_CHUNK_BYTES", rows * width)
+    monkeypatch.setattr(probing, "_CPU_CHUNK_BYTES", rows * width)
     problem = TorchProblem(net(), CROSS, ROWS, n_workers=2, batch=16)
     assert problem._evaluation.chunk_size == piece
 
@@ -456,11 +456,11 @@ def wide() -> TorchProblem:
 
 def n_threads_of_a_new_thread() -> int:
     """Return torch's thread count in a new thread."""
-    found: list[int] = []
-    thread = threading.Thread(target=lambda: found.append(torch.get_num_threads()))
+    counts: list[int] = []
+    thread = threading.Thread(target=lambda: counts.append(torch.get_num_threads()))
     thread.start()
     thread.join()
-    return found[0]
+    return counts[0]
 
 
 @pytest.fixture
@@ -530,7 +530,7 @@ def picky_loss(outputs, targets):
 
 
 @pytest.mark.parametrize(
-    ("module", "loss", "options", "said"),
+    ("module", "loss", "options", "message"),
     [
         (lambda: Picky(ValueError), CROSS, {}, "ValueError: no sevens"),
         (lambda: Picky(RuntimeError), CROSS, {}, "RuntimeError: no sevens"),
@@ -538,7 +538,7 @@ def picky_loss(outputs, targets):
         (net, CROSS, {"augment": augment}, "KeyError: 'no sevens'"),
     ],
 )
-def test_gradient_error_names_worker_and_draw(module, loss, options, said, error_line):
+def test_gradient_error_names_worker_and_draw(module, loss, options, message, error_line):
     """A replay raises; a training run loses the job."""
     inputs = INPUTS[:60].copy()
     inputs[LABELS[:60] == 3, 0] = 7
@@ -554,11 +554,11 @@ def test_gradient_error_names_worker_and_draw(module, loss, options, said, error
             lambda stepsizes=stepsizes: ag.replay(trace_of(60), problem, stepsizes, threads=1)
         )
         assert f"the gradient of {where}" in text
-        assert text.endswith(f"failed: {said}")
+        assert text.endswith(f"failed: {message}")
     run = ag.train(problem, ag.methods.Pure(), 0.1, steps=60)
     assert run.failures
     assert all(failure.startswith(where) for failure in run.failures)
-    assert all(failure.endswith(f": {said}") for failure in run.failures)
+    assert all(failure.endswith(f": {message}") for failure in run.failures)
 
 
 class GaussianHead(nn.Linear):
@@ -576,8 +576,8 @@ def test_error_in_diverged_lane_spares_other_lanes(stepsizes):
     problem = TorchProblem(
         GaussianHead(4, 2), lambda o, t: -o.log_prob(t).mean(), rows, n_workers=2
     )
-    found = ag.replay(trace_of(60), problem, stepsizes, evaluations=3)
-    assert found.status == ["finished", "diverged"][-np.size(stepsizes) :]
+    result = ag.replay(trace_of(60), problem, stepsizes, evaluations=3)
+    assert result.status == ["finished", "diverged"][-np.size(stepsizes) :]
     assert np.isfinite(problem.loss(problem.x0))
 
 
@@ -591,8 +591,8 @@ def test_torch_dtype_is_accepted():
 @pytest.mark.parametrize("dtype", ["bfloat16", torch.bfloat16, np.float16])
 def test_half_precision_dtype_raises(dtype, error_line):
     problem = ag.problems.Tridiagonal(4, n_workers=2)
-    said = error_line(lambda: ag.train(problem, "pure", 0.1, steps=1, dtype=dtype))
-    assert "autocast='bfloat16'" in said
+    message = error_line(lambda: ag.train(problem, "pure", 0.1, steps=1, dtype=dtype))
+    assert "autocast='bfloat16'" in message
 
 
 def test_evaluation_failure_raises(error_line):
@@ -641,7 +641,7 @@ def test_channels_last_only_when_supported():
 
 
 @pytest.mark.parametrize(
-    ("asked", "n_looks"),
+    ("options", "n_evaluations"),
     [
         ({"steps": 450}, 30),
         ({"until_time": 300}, 30),
@@ -650,11 +650,11 @@ def test_channels_last_only_when_supported():
         ({"steps": 100, "evaluations": 45}, 45),
     ],
 )
-def test_compare_limits_evaluation_cost(asked, n_looks):
+def test_compare_limits_evaluation_cost(options, n_evaluations):
     """A forward pass on 90 samples costs 15 gradients of 2; the workers compute 1.5 per second."""
     problem = TorchProblem(net(), CROSS, ROWS, n_workers=2, batch=2, test=TEST)
-    found = ag.compare(problem, "linear", "pure", stepsizes=[0.1], seeds=1, **asked)
-    assert found.horizon.evaluations == n_looks
+    result = ag.compare(problem, "linear", "pure", stepsizes=[0.1], seeds=1, **options)
+    assert result.horizon.evaluations == n_evaluations
 
 
 def test_runs_replay_under_changing_thread_counts(torch_threads):

@@ -97,9 +97,15 @@ def test_token_loss_averages_scored_targets(loss, inside):
         words, labels = (pad_sequence(items, True, filler) for filler in (0, -100))
         return (words, labels) if inside else words, labels
 
-    said = (lambda value, _: value) if inside else loss
+    problem_loss = (lambda value, _: value) if inside else loss
     problem = TorchProblem(
-        TokenModel(loss), said, texts, n_workers=1, batch=4, collate_fn=padded, evaluation_batch=1
+        TokenModel(loss),
+        problem_loss,
+        texts,
+        n_workers=1,
+        batch=4,
+        collate_fn=padded,
+        evaluation_batch=1,
     )
     words, labels = (pad_sequence(texts, True, filler) for filler in (0, -100))
     assert problem.loss(problem.x0) == pytest.approx(
@@ -244,7 +250,7 @@ def test_callback_may_replay_on_threads():
 
 
 def test_hanging_collate_fn_loses_only_its_job(monkeypatch):
-    monkeypatch.setattr("asgrad.problems.torch.shards._COLLATE_TIMEOUT", 0.1)
+    monkeypatch.setattr("asgrad.problems.torch.sample_sources._COLLATE_TIMEOUT", 0.1)
     over, calls = threading.Event(), []
 
     def collate(items):

@@ -19,7 +19,7 @@ from torch.utils.data import DataLoader  # noqa: E402
 
 from asgrad.errors import AsgradWarning  # noqa: E402
 from asgrad.problems.torch import TorchProblem  # noqa: E402
-from asgrad.problems.torch import problem as torch_module  # noqa: E402
+from asgrad.problems.torch import problem as problem_module  # noqa: E402
 from asgrad.problems.torch.flat_module import FlatModule  # noqa: E402
 
 LOSS = nn.functional.cross_entropy
@@ -340,10 +340,10 @@ def test_accuracy_uses_test_data(as_data_set):
     x = run.models[:, 0]
     with torch.no_grad():
         scores = chosen.module_at(x)(test[0])
-    said = scores.argmax(dim=1)
+    predicted = scores.argmax(dim=1)
     assert run.test_loss[-1, 0] == pytest.approx(float(LOSS(scores, test[1])), rel=1e-6)
     assert np.isnan(without.test_loss).all()
-    assert chosen.accuracy(x) == float((said == test[1]).double().mean())
+    assert chosen.accuracy(x) == float((predicted == test[1]).double().mean())
     assert run.accuracy[-1, 0] == chosen.accuracy(x) != without.accuracy[-1, 0]
     np.testing.assert_array_equal(x, without.models[:, 0])
     np.testing.assert_array_equal(run.loss, without.loss)
@@ -351,7 +351,7 @@ def test_accuracy_uses_test_data(as_data_set):
 
 
 @pytest.mark.parametrize(
-    ("test", "said"),
+    ("test", "message"),
     [
         (3, "test must be .*a dataset"),
         ((np.zeros((4, 2)), np.zeros(3, int)), "test must have one target per sample"),
@@ -364,8 +364,8 @@ def test_accuracy_uses_test_data(as_data_set):
         ((np.full((4, 2), np.inf), np.zeros(4, int)), "inputs of test must be finite"),
     ],
 )
-def test_invalid_test_data_raises(test, said):
-    with pytest.raises(ag.AsgradError, match=said):
+def test_invalid_test_data_raises(test, message):
+    with pytest.raises(ag.AsgradError, match=message):
         TorchProblem(nn.Linear(2, 2), LOSS, (np.ones((4, 2)), np.zeros(4, int)), n_workers=2,
                      test=test)  # fmt: skip
 
@@ -427,7 +427,7 @@ def test_training_learns():
 
 
 @pytest.mark.parametrize(
-    ("arguments", "said"),
+    ("arguments", "message"),
     [
         ((3, LOSS, (np.zeros((4, 2)), np.zeros(4))), "must be an nn.Module"),
         ((nn.Flatten(), LOSS, (np.zeros((4, 2)), np.zeros(4))), "no parameters that"),
@@ -450,8 +450,8 @@ def test_training_learns():
         ((nn.Linear(2, 2), LOSS, [{"x": np.ones(2), "y": "a"}] * 4), "the targets of data must be"),
     ],
 )  # fmt: skip
-def test_invalid_arguments_raise(arguments, said):
-    with pytest.raises(ag.AsgradError, match=said):
+def test_invalid_arguments_raise(arguments, message):
+    with pytest.raises(ag.AsgradError, match=message):
         TorchProblem(*arguments, n_workers=2)
 
 
@@ -465,9 +465,7 @@ def test_auto_device_is_resolved_per_process(monkeypatch):
     module = nn.Sequential(nn.Linear(2, 2), nn.BatchNorm1d(2), frozen(nn.Linear(2, 2)))
     problem = TorchProblem(module, LOSS, ROWS, n_workers=2, test=ROWS, device="auto")
     assert problem.device.type == "cuda" if torch.cuda.is_available() else "cpu"
-    monkeypatch.setattr(
-        torch_module, "_resolve_device", lambda expected_value: torch.device("meta")
-    )
+    monkeypatch.setattr(problem_module, "_resolve_device", lambda name: torch.device("meta"))
     there = pickle.loads(pickle.dumps(problem))
     assert there.device.type == "meta"
     evaluation, module = there._evaluation, there._module

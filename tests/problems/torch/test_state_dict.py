@@ -244,10 +244,10 @@ class Attention(nn.Module):
 
 @pytest.mark.parametrize("pays", [True, False])
 def test_vmap_is_timed_once(monkeypatch, pays):
-    from asgrad.problems.torch import vectorized as home
+    from asgrad.problems.torch import vectorized
 
     timed = []
-    monkeypatch.setattr(home, "is_vmap_faster", lambda *_: timed.append(1) or pays)
+    monkeypatch.setattr(vectorized, "is_vmap_faster", lambda *_: timed.append(1) or pays)
     words = torch.randn(16, 8, 32, generator=torch.Generator().manual_seed(0))
     problem = TorchProblem(Attention(), CROSS, (words, torch.arange(16) % 3), n_workers=2, batch=4)
     trace = ag.simulate("pure", "linear", n_workers=2, steps=8)
@@ -274,10 +274,10 @@ def test_parametrizations_can_be_removed_from_copies():
 
 
 def test_large_models_skip_vmap(monkeypatch):
-    from asgrad.problems.torch import probing as home
+    from asgrad.problems.torch import probing
 
-    monkeypatch.setattr(home, "MEMORY_BUDGET", 4 * 8)
-    monkeypatch.setattr(home, "supports_vmap", lambda *_: pytest.fail("tried"))
+    monkeypatch.setattr(probing, "MEMORY_BUDGET", 4 * 8)
+    monkeypatch.setattr(probing, "supports_vmap", lambda *_: pytest.fail("tried"))
     problem = TorchProblem(nn.Linear(4, 3), CROSS, DATA, n_workers=2, batch=4)
     trace = ag.simulate("pure", "linear", n_workers=2, steps=8)
     both = ag.replay(trace, problem, [0.05, 0.1], evaluations=0, threads=1)
@@ -288,7 +288,7 @@ def test_large_models_skip_vmap(monkeypatch):
 @pytest.mark.parametrize(("together", "pays"), [(3.0, True), (4.2, True), (10.0, False)])
 def test_vmap_used_unless_clearly_slower(together, pays, monkeypatch):
     """On a fake clock, each of four models takes one second alone."""
-    from asgrad.problems.torch import model_checks as trial
+    from asgrad.problems.torch import model_checks
 
     now = [0.0]
 
@@ -296,6 +296,6 @@ def test_vmap_used_unless_clearly_slower(together, pays, monkeypatch):
         now[0] += together if flats.ndim == 2 else 1.0
         return flats.sum()
 
-    monkeypatch.setattr(trial, "time", SimpleNamespace(thread_time=lambda: now[0]))
+    monkeypatch.setattr(model_checks, "time", SimpleNamespace(thread_time=lambda: now[0]))
     module = SimpleNamespace(sum_of_losses=sum_of_losses)
-    assert trial.is_vmap_faster(module, torch.ones(4, 3), ()) == pays
+    assert model_checks.is_vmap_faster(module, torch.ones(4, 3), ()) == pays

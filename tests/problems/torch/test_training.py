@@ -17,9 +17,8 @@ from torch import nn  # noqa: E402
 from torch.nn.utils.parametrize import register_parametrization  # noqa: E402
 from torch.utils.checkpoint import checkpoint  # noqa: E402
 
-from asgrad.problems.torch import TorchProblem  # noqa: E402
-from asgrad.problems.torch import flat_module as torch_module  # noqa: E402
-from asgrad.problems.torch import replica as torch_gradient  # noqa: E402
+from asgrad.problems.torch import TorchProblem, flat_module  # noqa: E402
+from asgrad.problems.torch import replica as replica_module  # noqa: E402
 from asgrad.problems.torch.replica import ModuleReplica  # noqa: E402
 
 CROSS = nn.functional.cross_entropy
@@ -260,7 +259,7 @@ def test_large_model_gradient_matches_small_path(monkeypatch):
     problem = TorchProblem(module, CROSS, (INPUTS, LABELS), n_workers=2, batch=8)
     start = problem.x0
     expected = problem.gradient(start, 1, 3)
-    monkeypatch.setattr(torch_gradient, "_LARGE", 0)
+    monkeypatch.setattr(replica_module, "_LARGE", 0)
     monkeypatch.setattr(torch, "cat", lambda *_, **__: pytest.fail("a second copy"))
     for _ in range(2):  # nothing is left of the first
         np.testing.assert_array_equal(problem.gradient(start, 1, 3), expected)
@@ -378,7 +377,7 @@ def test_one_replica_per_worker_thread(recipe, monkeypatch):
             super().__init__(*arguments)
             alive.add(self)
 
-    monkeypatch.setattr(torch_module, "ModuleReplica", Counted)
+    monkeypatch.setattr(flat_module, "ModuleReplica", Counted)
     problem = TorchProblem(net(), CROSS, (INPUTS, LABELS), n_workers=2, batch=4)
     ag.train(
         problem, recipe, 0.1, steps=4, evaluate_every=None,

@@ -14,8 +14,7 @@ torch = pytest.importorskip("torch")
 from torch import nn  # noqa: E402
 
 from asgrad._utils import system  # noqa: E402
-from asgrad.problems.torch import TorchProblem  # noqa: E402
-from asgrad.problems.torch import replica as gradient
+from asgrad.problems.torch import TorchProblem, replica  # noqa: E402
 
 LOSS = nn.functional.cross_entropy
 DATA = torch.arange(16), torch.arange(16) % 3
@@ -31,7 +30,7 @@ def make_module(width=160):
 
 
 def test_detached_problem_gives_same_gradient(monkeypatch):
-    monkeypatch.setattr(gradient, "_LARGE", 0)
+    monkeypatch.setattr(replica, "_LARGE", 0)
     problem = TorchProblem(make_module(), LOSS, DATA, n_workers=2, batch=4)
     light, arrays = problem.detach_arrays()
     pickled = pickle.dumps(light.part_of(1))
@@ -52,7 +51,7 @@ def test_large_module_is_checked_at_both_vectors(monkeypatch):
                 self.scale = self.weight.detach().sum().exp()
             return self.scale * super().forward(inputs)
 
-    monkeypatch.setattr(gradient, "_LARGE", 0)
+    monkeypatch.setattr(replica, "_LARGE", 0)
     torch.manual_seed(0)
     with pytest.raises(ag.AsgradError, match="must compute the same as the module"):
         TorchProblem(Cached(4, 3), LOSS, (torch.randn(16, 4), DATA[1]), n_workers=2)

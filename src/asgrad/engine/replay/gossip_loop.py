@@ -36,7 +36,8 @@ from asgrad.kernels.vectors import (
     squared_distances,
     squared_norms,
 )
-from asgrad.problems.base import Packed, gradient_type
+from asgrad.problems.base import Packed
+from asgrad.problems.kernel_signatures import gradient_type
 from asgrad.schedules.base import SCHEDULE
 
 

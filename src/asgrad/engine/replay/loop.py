@@ -53,7 +53,8 @@ from asgrad.kernels.vectors import (
     set_zero,
 )
 from asgrad.optimizers.base import optimizer_type
-from asgrad.problems.base import Packed, gradient_type
+from asgrad.problems.base import Packed
+from asgrad.problems.kernel_signatures import gradient_type
 from asgrad.recipes import Parts
 from asgrad.schedules.base import SCHEDULE
 from asgrad.stepsizes.base import FACTOR, OBSERVE, get_observer

@@ -20,7 +20,7 @@ from asgrad.engine.replay.replay import replay
 from asgrad.kernels import entry_point
 from asgrad.kernels.cache import is_cached
 from asgrad.problems import LeastSquares, Problem
-from asgrad.problems.base import gradient_type
+from asgrad.problems.kernel_signatures import gradient_type
 from asgrad.problems.linear import evaluate, gradient
 from asgrad.trace import Trace
 from asgrad.trace.header import Header

@@ -26,7 +26,8 @@ from asgrad.errors import (
     safe_ndim,
     short_repr,
 )
-from asgrad.problems.base import Packed, Problem, check_problem
+from asgrad.problems.base import Packed, Problem
+from asgrad.problems.validation import check_problem
 from asgrad.times.owner_matching import check_owner_order
 from asgrad.trace import Trace
 from asgrad.trace.validation import check_tables

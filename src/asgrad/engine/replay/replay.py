@@ -35,7 +35,7 @@ from asgrad.errors import (
 )
 from asgrad.kernels.random import Purpose, stream_key
 from asgrad.problems.base import Problem
-from asgrad.problems.initialization import checked_model
+from asgrad.problems.initialization import validate_model
 from asgrad.recipes import Part, Parts, parts_of
 from asgrad.trace import Trace
 from asgrad.work.base import Work
@@ -333,5 +333,5 @@ def resolve_threads(caller: str, threads: int | None) -> int:
 def resolve_x0(caller: str, problem: Problem, x0: np.ndarray | None) -> np.ndarray:
     """Return the validated initial model, which defaults to the problem's."""
     if x0 is None:
-        return checked_model(type(problem).__name__, problem.x0, problem.dim)
-    return checked_model(caller, x0, problem.dim)
+        return validate_model(type(problem).__name__, problem.x0, problem.dim)
+    return validate_model(caller, x0, problem.dim)

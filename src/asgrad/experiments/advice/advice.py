@@ -33,7 +33,7 @@ from asgrad.experiments.advice.tuning import TunedRecipe, Tuner, sort_by_time
 from asgrad.experiments.comparison.validation import initial_metrics
 from asgrad.gossip import ADPSGD
 from asgrad.problems import Problem
-from asgrad.problems.base import check_problem
+from asgrad.problems.validation import check_problem
 from asgrad.recipes import parse_recipe
 from asgrad.stepsizes.base import require_smoothness
 from asgrad.times import AnyTimes, known_workers, parse_times

@@ -36,7 +36,7 @@ from asgrad.experiments.comparison.initial_grid import (
 from asgrad.experiments.comparison.plan import ComparisonPlan
 from asgrad.methods import AnyMethod, Pure
 from asgrad.problems import Problem
-from asgrad.problems.base import check_problem
+from asgrad.problems.validation import check_problem
 from asgrad.recipes import AnyRecipe, Named, Parts, Recipe, is_part, parse_recipe, recipes_of
 from asgrad.theorems import Constants
 from asgrad.theory import estimate_constants

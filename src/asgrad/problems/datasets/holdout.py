@@ -12,14 +12,8 @@ from scipy import sparse
 
 from asgrad.errors import ArgumentTypeError, AsgradError, short_repr
 from asgrad.kernels.random import Purpose, generator, stream_key
-from asgrad.problems.datasets.dataset import (
-    Dataset,
-    DataSource,
-    check_columns,
-    encode_table,
-    find_table,
-    load,
-)
+from asgrad.problems.datasets.dataset import Dataset, check_columns, encode_table
+from asgrad.problems.datasets.loading import DataSource, find_table, load
 from asgrad.problems.datasets.table import is_frame, read_table
 
 

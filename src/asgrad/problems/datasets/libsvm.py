@@ -68,14 +68,14 @@ def read_libsvm(path: Path) -> tuple[sparse.csr_matrix, np.ndarray, bool]:
     if zero_based and features.shape[1] > MAX_COLUMNS:
         row = np.searchsorted(features.indptr, features.indices.argmax(), side="right") - 1
         raise AsgradError(
-            f"data: {path} is not a readable LIBSVM file: line {line_of_row(path, int(row))}: "
+            f"data: {path} is not a readable LIBSVM file: line {find_line_number(path, int(row))}: "
             f"a zero-based index must be below {MAX_COLUMNS}."
         )
     rows = sparse.csr_matrix(features if zero_based else features[:, 1:])
     return rows, targets, bool(zero_based)
 
 
-def line_of_row(path: Path, row: int) -> int:
+def find_line_number(path: Path, row: int) -> int:
     """Return the one-based number of the line that holds sample `row`."""
     lines = _LineReader(path)
     with_data = (lines.number for line in lines if line.partition(b"#")[0].strip())

@@ -12,7 +12,7 @@ from scipy import sparse
 
 from asgrad._utils.text_io import name_key
 from asgrad.errors import AsgradError, pluralize, short_repr
-from asgrad.problems.datasets import table_cells as cells
+from asgrad.problems.datasets import table_cells
 from asgrad.problems.datasets.table import (
     DataFrame,
     Table,
@@ -69,7 +69,8 @@ class Preprocessing:
                 f"rows, got none{''.join(f'; {note}' for note in dropped)}."
             )
         self._categories = {
-            name: cells.sort_categories(_as_categories(table.columns[name])) for name in categorical
+            name: table_cells.sort_categories(_as_categories(table.columns[name]))
+            for name in categorical
         }
         self._scaler = make_pipeline(SimpleImputer(strategy="median"), StandardScaler())
         self._encoder = OneHotEncoder(
@@ -157,7 +158,7 @@ class Preprocessing:
 
         numbers = [_as_numbers(get(name), name, source) for name in self._numeric]
         texts = [
-            cells.respell(_as_categories(get(name)), known)
+            table_cells.respell(_as_categories(get(name)), known)
             for name, known in self._categories.items()
         ]
         return np.array(numbers, np.float64).T, np.array(texts, object).T
@@ -193,7 +194,7 @@ def _choose_role(name: str, values: np.ndarray) -> str:
     if len(distinct) == 0:
         return "empty columns"
     if is_text:
-        is_date = bool(np.mean([cells.is_date(cell) for cell in present[:1000]]) > 0.5)
+        is_date = bool(np.mean([table_cells.is_date(cell) for cell in present[:1000]]) > 0.5)
     else:
         is_date = bool(_DATE_NAME.fullmatch(name)) and present.min() > _MIN_DATE_NUMBER
     if is_date:
@@ -212,7 +213,7 @@ def _choose_role(name: str, values: np.ndarray) -> str:
 
 def _as_categories(values: np.ndarray) -> np.ndarray:
     """Return a column as text, with a category for missing values."""
-    text = cells.to_text(values)
+    text = table_cells.to_text(values)
     return np.where(text == "", _MISSING_CATEGORY, text)
 
 
@@ -221,7 +222,7 @@ def _as_numbers(values: np.ndarray, name: str, source: str) -> np.ndarray:
     if values.dtype != object:
         return values
     distinct, codes = np.unique(values, return_inverse=True)
-    parsed = cells.parse_numbers([*distinct, "0"], lambda cell: ".", min_ratio=1)
+    parsed = table_cells.parse_numbers([*distinct, "0"], lambda cell: ".", min_ratio=1)
     if parsed is None:
         raise AsgradError(
             f"{source}: column {short_repr(name)} must hold numbers, as in training, got "

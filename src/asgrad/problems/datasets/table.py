@@ -12,7 +12,7 @@ import numpy as np
 
 from asgrad._utils.text_io import column_index, name_key
 from asgrad.errors import AsgradError, pluralize, sanitize_name, short_repr
-from asgrad.problems.datasets import table_cells as cells
+from asgrad.problems.datasets import table_cells
 
 if TYPE_CHECKING:
     from asgrad.problems.datasets.table_io import RawTable
@@ -187,12 +187,12 @@ class _ColumnParser:
         distinct, codes = self._encode(index)
         if name in self._raw.categorical:
             return self._to_categories(name, distinct, codes, fold_case=False)
-        numbers = cells.parse_plain_numbers(distinct, has_point=self._raw.has_point)
+        numbers = table_cells.parse_plain_numbers(distinct, has_point=self._raw.has_point)
         if numbers is not None:
             return self._check_finite(name, numbers[codes])
         ratio = np.inf if is_label and len(distinct) <= _FEW_LABELS else _NUMBERS_PER_WORD
         try:
-            parsed = cells.parse_numbers(distinct, self._get_decimal_mark, min_ratio=ratio)
+            parsed = table_cells.parse_numbers(distinct, self._get_decimal_mark, min_ratio=ratio)
         except AsgradError as error:
             raise AsgradError(f"data: {self._where}, column {short_repr(name)}: {error}") from None
         if parsed is None:
@@ -230,7 +230,7 @@ class _ColumnParser:
     ) -> np.ndarray:
         """Return a column of text with one spelling per category."""
         counts = np.bincount(codes, minlength=len(distinct))
-        names = cells.parse_categories(distinct, counts, fold_case=fold_case)
+        names = table_cells.parse_categories(distinct, counts, fold_case=fold_case)
         spelled = set(distinct)
         for cell, merged in zip(distinct, names, strict=True):
             if merged and merged != cell and merged in spelled:
@@ -243,11 +243,11 @@ class _ColumnParser:
 
     def _check_finite(self, name: str, numbers: np.ndarray) -> np.ndarray:
         """Return `numbers` after checking that their squares can be summed."""
-        if (too_large := np.abs(numbers) > cells.MAX_MAGNITUDE).any():
+        if (too_large := np.abs(numbers) > table_cells.MAX_MAGNITUDE).any():
             raise AsgradError(
                 f"data: {self._where}: column {short_repr(name)} must be finite and at most "
-                f"{cells.MAX_MAGNITUDE:g} in magnitude, got {numbers[too_large][0]} in data row "
-                f"{np.argmax(too_large) + 1}. Leave the cell empty to mark it as missing."
+                f"{table_cells.MAX_MAGNITUDE:g} in magnitude, got {numbers[too_large][0]} in "
+                f"data row {np.argmax(too_large) + 1}. Leave the cell empty to mark it as missing."
             )
         return numbers
 
@@ -257,7 +257,7 @@ class _ColumnParser:
         import pyarrow as pa
 
         texts = (column for column in self._raw.columns if column.type == pa.string())
-        return cells.find_decimal_marks(
+        return table_cells.find_decimal_marks(
             cell for column in texts for cell in column.unique().drop_null().to_pylist()
         )
 

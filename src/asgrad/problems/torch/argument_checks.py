@@ -16,7 +16,7 @@ from asgrad.errors import ArgumentTypeError, AsgradError, check_integer, short_r
 from asgrad.problems.split import default_n_workers
 from asgrad.problems.torch.batch import get_tensors
 from asgrad.problems.torch.data_loading import as_dataset_list
-from asgrad.problems.torch.shards import DatasetSource, TensorSource
+from asgrad.problems.torch.sample_sources import DatasetSource, TensorSource
 
 
 def check_loss(loss: object, autocast: object) -> None:

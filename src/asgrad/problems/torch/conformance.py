@@ -56,9 +56,8 @@ def check_conformance(module: FlatModule, original: ModuleSnapshot, batch: Batch
         If a difference remains. The message names the parameter and the likely cause.
     """
     # A large module has one pass per check, which needs fewer copies of it at a time.
-    passes = (
-        [[_check_replica], [_check_flat]] if module.is_large else [[_check_replica, _check_flat]]
-    )
+    all_checks = [_check_replica, _check_flat]
+    passes = [[check] for check in all_checks] if module.is_large else [all_checks]
     predictions: dict[bool, list[torch.Tensor] | None] = {}
     with warnings.catch_warnings(action="ignore"):  # other probes have shown them
         for checks in passes:

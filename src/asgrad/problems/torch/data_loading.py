@@ -25,7 +25,7 @@ from asgrad.problems.torch.batch import (
 )
 from asgrad.problems.torch.global_rng import get_global_rng_state, seed_global_rngs
 from asgrad.problems.torch.reproducibility import reproducible_settings
-from asgrad.problems.torch.shards import (
+from asgrad.problems.torch.sample_sources import (
     DatasetSource,
     TensorSource,
     collate_items,
@@ -123,9 +123,8 @@ def read_data(
         raise ArgumentTypeError(
             f"TorchProblem: {name} must be (inputs, targets) or a dataset, got {short_repr(data)}."
         )
-    return _read_items(
-        data, name, DefaultCollate(arg_names) if collate is None else collate, arg_names
-    )
+    collate = DefaultCollate(arg_names) if collate is None else collate
+    return _read_items(data, name, collate, arg_names)
 
 
 def _has_strings(batch: Batch) -> bool:
@@ -139,9 +138,8 @@ def _read_items(
     """Load a map-style dataset, caching its items if they are deterministic and fit in memory."""
     if len(data) == 0:
         raise AsgradError(f"TorchProblem: the dataset passed as {name} is empty.")
-    probe_indices = (
-        np.linspace(0, len(data) - 1, min(len(data), _N_PROBED)).round().astype(int).tolist()
-    )
+    positions = np.linspace(0, len(data) - 1, min(len(data), _N_PROBED))
+    probe_indices = positions.round().astype(int).tolist()
     checksums, is_random = _probe_items(data, name, probe_indices)
     collate_is_random = False  # for example, random token masking
     if not isinstance(collate, DefaultCollate):
@@ -156,14 +154,9 @@ def _read_items(
     if is_random or n_bytes > _CACHE_FRACTION * available_memory():
         fixed_checksums = {} if is_random else dict(zip(probe_indices, checksums, strict=True))
         seeded_checksums = {i: compute_seeded_checksum(data, i) for i in probe_indices if is_random}
+        is_random |= collate_is_random
         return DatasetSource(
-            data,
-            collate,
-            arg_names,
-            probe_indices,
-            is_random or collate_is_random,
-            fixed_checksums,
-            seeded_checksums,
+            data, collate, arg_names, probe_indices, is_random, fixed_checksums, seeded_checksums
         )
     with seed_global_rngs(0):
         items = [read_item(data, i) for i in range(len(data))]

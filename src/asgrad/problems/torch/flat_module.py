@@ -111,7 +111,7 @@ class FlatModule:
         if state is not None:
             load_state(self.module, state)
         check_module_tensors(self.module)
-        named = [item for item in self.module.named_parameters() if item[1].requires_grad]
+        named = [(name, p) for name, p in self.module.named_parameters() if p.requires_grad]
         self.dtype: torch.dtype = named[0][1].dtype
         self.names = [name for name, _ in named]
         self.shapes = tuple(tuple(parameter.shape) for _, parameter in named)

@@ -16,7 +16,8 @@ from asgrad.errors import AsgradError, describe_error
 from asgrad.problems.torch.batch import Batch, DefaultCollate, as_batch, iter_arrays, to_device
 from asgrad.problems.torch.data_loading import read_data
 from asgrad.problems.torch.global_rng import seed_global_rngs
-from asgrad.problems.torch.shards import BatchBuffer, DatasetSource, ShardedData, collate_items
+from asgrad.problems.torch.sample_sources import BatchBuffer, DatasetSource, collate_items
+from asgrad.problems.torch.shards import ShardedData
 
 _N_RECHECKED = 4  # items per stream rechecked at every evaluation
 _N_PROBED = 8  # items compared between two concurrent iterators

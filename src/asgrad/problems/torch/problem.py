@@ -564,9 +564,8 @@ class TorchProblem(ProbedProblem):
             raise AsgradError(f"TorchProblem: a model must have shape ({self.dim},), got {got}.")
         with reproducible_settings(self.device):
             flat = self._flat(x)
-            buffers = (
-                self._evaluation.objective(flat)[2] if self._evaluation.updates_buffers else None
-            )
+            updates_buffers = self._evaluation.updates_buffers
+            buffers = self._evaluation.objective(flat)[2] if updates_buffers else None
             return self._module.with_parameters(flat, buffers)
 
     def predictions(self, x: np.ndarray) -> tuple[torch.Tensor, torch.Tensor]:

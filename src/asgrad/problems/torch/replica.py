@@ -12,7 +12,7 @@ import torch
 from asgrad.errors import AsgradError
 from asgrad.problems.torch.batch import are_equal
 from asgrad.problems.torch.copying import deep_copy
-from asgrad.problems.torch.shards import BatchBuffer
+from asgrad.problems.torch.sample_sources import BatchBuffer
 
 _ENGINE: Any = torch.autograd.Variable._execution_engine
 _LARGE = 1 << 24  # bytes
@@ -90,10 +90,9 @@ class ModuleReplica:
         is_small = self._vector is self._cpu_vector and not is_large(self._cpu_vector)
         self._gradient = np.empty_like(self._host) if is_small else None
         """Flat gradient of a small model; accumulating in place is faster than concatenating."""
-        self._gradient_views = (
-            [] if self._gradient is None else self._split(torch.from_numpy(self._gradient))
-        )
-        if self._gradient_views:
+        self._gradient_views: list[torch.Tensor] = []
+        if self._gradient is not None:
+            self._gradient_views = self._split(torch.from_numpy(self._gradient))
             self._bind_gradients(self._gradient_views)
         self.batch_buffer: BatchBuffer | None = None
         """Reusable mini-batch buffer of the thread that owns this replica."""

@@ -26,8 +26,9 @@ from asgrad.problems.torch.global_rng import seed_global_rngs
 from asgrad.problems.torch.model_checks import is_vmap_faster
 from asgrad.problems.torch.replica import ModuleReplica, backward, is_large
 from asgrad.problems.torch.reproducibility import reproducible_settings
+from asgrad.problems.torch.sample_sources import BatchBuffer, TensorSource
 from asgrad.problems.torch.sampling import BatchSampler
-from asgrad.problems.torch.shards import BatchBuffer, ShardedData, TensorSource
+from asgrad.problems.torch.shards import ShardedData
 
 MEMORY_BUDGET = 1 << 26
 """Bytes available to models that are computed together; a single batch may exceed it."""

@@ -1,0 +1,242 @@
+"""Loading of a dataset from a name, a URL, a file, a folder, a data frame or arrays."""
+
+from __future__ import annotations
+
+import math
+import os
+from collections.abc import Callable
+from dataclasses import replace
+from importlib import import_module
+from importlib.util import find_spec
+from pathlib import Path
+from typing import TypeAlias, cast
+
+import numpy as np
+from numpy.typing import ArrayLike
+
+from asgrad.errors import (
+    ArgumentTypeError,
+    AsgradError,
+    sanitize_name,
+    short_repr,
+    unknown_name_error,
+)
+from asgrad.problems.datasets import table_cells
+from asgrad.problems.datasets.dataset import MAX_CLASSES, Dataset, Features, encode_table
+from asgrad.problems.datasets.download import (
+    FASHION_MNIST,
+    FETCHED,
+    fetch,
+    fetch_fashion_mnist,
+    is_fetched,
+)
+from asgrad.problems.datasets.idx import find_idx_files, read_images
+from asgrad.problems.datasets.leaf import find_leaf_files, read_leaf
+from asgrad.problems.datasets.libsvm import find_line_number, read_libsvm
+from asgrad.problems.datasets.table import (
+    DataFrame,
+    Table,
+    is_frame,
+    is_table_file,
+    list_names,
+    read_table,
+)
+
+DataSource: TypeAlias = str | Path | DataFrame | Dataset | tuple[Features, ArrayLike]
+"""The data that `load` accepts."""
+
+
+def load(source: DataSource, *, label: str | None = None, owner: str | None = None) -> Dataset:
+    """Load a dataset.
+
+    Parameters
+    ----------
+    source : str, path, data frame, Dataset or (features, targets)
+        - A table with `label`: a CSV file, a Parquet file or a data frame. Numeric columns are
+          imputed and standardized, text is one-hot encoded, and an intercept is added.
+        - LEAF data, whose users are the owners: a JSON file, or a folder with train/ and test/.
+        - "digits": 1797 images of 8×8 pixels scaled to [0, 1], ten classes (from scikit-learn).
+        - "breast-cancer": 569 samples, 30 standardized features, two classes (from scikit-learn).
+        - "fashion-mnist": 60,000 training and 10,000 test images of 28×28 pixels scaled to [0, 1],
+          ten classes. It is read from Debian's package dataset-fashion-mnist if that is installed,
+          and otherwise downloaded once, with pooch.
+        - The path of a folder with IDX files that are named like those of MNIST.
+        - "w7a": the AsGrad authors' file, with 25,057 samples, 300 binary features and two classes.
+          It is downloaded once, with pooch.
+        - A URL that ends with the file's checksum, such as "https://.../a9a#sha256=...". It is
+          downloaded once too.
+        - The path of a LIBSVM file, plain or compressed with gzip, bzip2 or xz. A leading ~ is
+          expanded.
+        - (features, targets) as NumPy arrays, SciPy sparse matrices, lists or data frames.
+    label : str, optional
+        The table's column to predict: class labels, as text or numbers, or regression targets.
+    owner : str, optional
+        The table's column that assigns each row to a worker.
+
+    Returns
+    -------
+    Dataset
+
+    Raises
+    ------
+    AsgradError
+        If the dataset or file does not exist, or its content is invalid.
+    """
+    if is_frame(source) or label is not None or owner is not None:
+        return _load_table(read_table(find_table(source, label), label, owner))
+    if isinstance(source, Dataset):
+        return source
+    if isinstance(source, tuple) and len(source) == 2:
+        return Dataset.of(*source)
+    if not isinstance(source, str | Path):
+        raise ArgumentTypeError(
+            f"data must be a name, a path or (features, targets), got {short_repr(source)}."
+        )
+    if str(source) in BUNDLED:
+        return BUNDLED[str(source)]()
+    path = Path(os.path.expanduser(source))
+    if file := _find_file(source):
+        return _load_leaf(file) if is_leaf(file) else _load_libsvm(file)
+    if source and os.path.isdir(path):
+        if files := find_idx_files(path):
+            return _load_idx(files, path.resolve().name)
+        if is_leaf(path):
+            return _load_leaf(path)
+        raise AsgradError(
+            f"data: {sanitize_name(str(path), 200)} is a folder. Give the path of a file in it, or "
+            "of a folder with IDX files such as train-images-idx3-ubyte.gz or LEAF's JSON files."
+        )
+    if path.suffix or len(path.parts) > 1:
+        raise AsgradError(f"data: no file {sanitize_name(str(path), 200)}.")
+    raise unknown_name_error("data set", str(source), [*BUNDLED, *FETCHED])
+
+
+def find_table(source: DataSource, label: str | None) -> Path | DataFrame:
+    """Return the data frame or the path of the file that `source` names; raise for other data."""
+    if is_frame(source):
+        return cast(DataFrame, source)
+    if isinstance(source, str | Path) and str(source) not in BUNDLED and not is_leaf(source):
+        if file := _find_file(source):
+            return file
+        if not os.path.isdir(os.path.expanduser(source)):
+            raise AsgradError(f"data: no file {sanitize_name(str(source), 200)}.")
+    key = "owner" if label is None else "label"
+    got = short_repr(str(source)) if isinstance(source, str | Path) else type(source).__name__
+    raise AsgradError(
+        f"{key}: applies only if the data is a CSV file, a Parquet file or a data frame, got "
+        f"{got}; remove it."
+    )
+
+
+def is_leaf(source: str | Path) -> bool:
+    """Return True if `source` is a file or folder in the JSON format of the LEAF benchmark."""
+    path = Path(os.path.expanduser(source))
+    if str(source) in ("", *BUNDLED) or not os.path.exists(path):
+        return False
+    return bool(find_leaf_files(path)[0]) and not find_idx_files(path)
+
+
+def _find_file(source: str | Path) -> Path | None:
+    """Return the file that `source` names, downloading it if necessary, or None."""
+    path = Path(os.path.expanduser(source))
+    if os.path.isfile(path):  # unlike Path.is_file, returns False for invalid file names
+        return path
+    return fetch(source) if isinstance(source, str) and is_fetched(source) else None
+
+
+def _load_libsvm(path: Path) -> Dataset:
+    """Read a LIBSVM file as a dataset. Errors in its values name the line of the file."""
+    try:
+        features, targets, zero_based = read_libsvm(path)
+    except AsgradError:
+        if is_table_file(path):  # tried second, because a LIBSVM file may have any name
+            read_table(path, None)  # raises an error that lists the columns
+        raise
+
+    def where(row: int, column: int | None) -> str:
+        line = f"line {find_line_number(path, row)}"
+        return line if column is None else f"{line}, index {column + (not zero_based)}"
+
+    name = path.name.split(".")[0] or path.name
+    try:
+        data = Dataset.of(features, targets, name, where=where)
+    except AsgradError as error:
+        raise AsgradError(f"data: {path}: {str(error).removeprefix(name + ': ')}") from error
+    return replace(data, zero_based=zero_based)
+
+
+def _load_table(table: Table) -> Dataset:
+    """Return a table as a dataset, with its text labels as classes."""
+    if table.labels.dtype != object:
+        return encode_table(table, None)
+    names, n_rows = tuple(table_cells.sort_categories(table.labels)), table.labels.size
+    if len(names) > min(MAX_CLASSES, max(20, n_rows / 2)):
+        raise AsgradError(
+            f"label: column {short_repr(table.label)} must hold numbers or at most {MAX_CLASSES} "
+            f"classes that repeat, got {len(names)} different texts in {n_rows} rows: "
+            f"{list_names(names, 3)}. Choose another column."
+        )
+    return encode_table(table, names)
+
+
+def _load_leaf(path: Path) -> Dataset:
+    """Read data of the LEAF benchmark. A square number of features may be used as an image."""
+    name = path.stem if path.is_file() else path.resolve().name
+
+    def read(files: list[Path]) -> Dataset:
+        features, targets, owners, notes = read_leaf(files)
+
+        def where(row: int, column: int | None) -> str:
+            return f"a sample of user {short_repr(str(owners[row]))}"
+
+        side = math.isqrt(features.shape[1])
+        shape = (side, side) if side**2 == features.shape[1] else None
+        data = Dataset.of(features, targets, name, where=where)
+        return replace(data, owners=owners, image_shape=shape, notes=notes)
+
+    training, test = find_leaf_files(path)
+    return replace(read(training), test=read(test) if test else None)
+
+
+def _load_idx(files: dict[str, Path], name: str) -> Dataset:
+    """Read the training images of an IDX folder, and its test images if it has any."""
+
+    def read(subset: str) -> Dataset:
+        features, targets, shape = read_images(files, subset)
+        return Dataset(features, targets, name, image_shape=shape)
+
+    has_test = any(key.startswith("test") for key in files)
+    return replace(read("train"), test=read("test") if has_test else None)
+
+
+def _read_bundled(name: str, n_headers: int, loader: str) -> tuple[np.ndarray, np.ndarray]:
+    """Read a dataset from scikit-learn's files directly; importing the package takes a second."""
+    spec = find_spec("sklearn")
+    try:
+        path = Path(str(spec and spec.origin)).parent / "datasets" / "data" / name
+        table = np.loadtxt(path, delimiter=",", skiprows=n_headers)
+    except (OSError, ValueError):  # other versions may store the files elsewhere
+        arrays = getattr(import_module("sklearn.datasets"), loader)(return_X_y=True)
+        return arrays[0], arrays[1]
+    return table[:, :-1], table[:, -1]
+
+
+def _load_digits() -> Dataset:
+    """Return the bundled handwritten digits, pixels scaled to [0, 1]."""
+    features, targets = _read_bundled("digits.csv.gz", 0, "load_digits")
+    return replace(Dataset.of(features / 16.0, targets, "digits"), image_shape=(8, 8))
+
+
+def _load_breast_cancer() -> Dataset:
+    """Return the bundled breast cancer data, every feature with mean 0 and variance 1."""
+    features, targets = _read_bundled("breast_cancer.csv", 1, "load_breast_cancer")
+    return Dataset.of(
+        (features - features.mean(axis=0)) / features.std(axis=0), targets, "breast-cancer"
+    )
+
+
+BUNDLED: dict[str, Callable[[], Dataset]] = {
+    "breast-cancer": _load_breast_cancer,
+    "digits": _load_digits,
+    FASHION_MNIST: lambda: _load_idx(find_idx_files(fetch_fashion_mnist()), FASHION_MNIST),
+}

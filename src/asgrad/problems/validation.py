@@ -1,0 +1,67 @@
+"""Validation of a problem's sizes, methods and kernels before a run starts."""
+
+from __future__ import annotations
+
+import inspect
+import math
+
+import numpy as np
+from numba import from_dtype
+
+from asgrad._utils.limits import check_worker_count
+from asgrad.errors import ArgumentTypeError, AsgradError, check_integer, check_type, short_repr
+from asgrad.kernels import KernelPointer, is_builtin
+from asgrad.problems.base import CompiledProblem, Kernels, Problem
+from asgrad.problems.kernel_signatures import evaluation_type, gradient_type, sparse_type
+
+
+def check_problem(caller: str, problem: Problem) -> None:
+    """Raise if `problem` is not a complete, usable `Problem`. `caller` prefixes the message."""
+    check_type(caller, "problem", problem, Problem, "ag.problems.Softmax('digits')")
+    name = type(problem).__name__
+    for size in ("n_workers", "dim"):
+        check_integer(name, size, getattr(problem, size, None), minimum=1)
+    check_worker_count(name, problem.n_workers)
+    try:
+        n_values = sum(math.prod(shape) for shape in problem.shapes)
+    except TypeError:
+        raise ArgumentTypeError(
+            f"{name}: shapes must hold one tuple per model tensor, such as ((30, 40), (40,)), "
+            f"got {short_repr(problem.shapes)}."
+        ) from None
+    if problem.shapes and n_values != problem.dim:
+        raise AsgradError(
+            f"{name}: the sizes in shapes must add up to dim = {problem.dim}, got {n_values}."
+        )
+    if isinstance(problem, CompiledProblem) and not is_builtin(type(problem)):
+        _check_kernels(name, problem)
+    try:
+        signature = inspect.signature(problem.gradient, follow_wrapped=False)
+    except ValueError:
+        return  # no signature (implemented in C); a mismatch shows at the first call
+    try:
+        signature.bind(None, 0, 0, None)
+    except TypeError as error:
+        raise ArgumentTypeError(
+            f"{name}: gradient must accept the arguments (x, worker, draw, rng): {error}."
+        ) from None
+
+
+def _check_kernels(name: str, problem: CompiledProblem) -> None:
+    """Raise unless a user-defined problem has kernels that compile with the right signatures."""
+    signatures = gradient_type, evaluation_type, sparse_type
+    kernels = problem.kernels() if type(problem).kernels is not Problem.kernels else None
+    if not (isinstance(kernels, Kernels) and all(map(callable, kernels[:2]))):
+        raise ArgumentTypeError(
+            f"{name}: kernels() must return Kernels(gradient, evaluation), got "
+            f"{short_repr(kernels)}."
+        )
+    for kernel, make_signature in zip(kernels, signatures, strict=True):
+        if inspect.isfunction(kernel):
+            raise ArgumentTypeError(
+                f"{name}: kernels must return compiled functions, got the Python function "
+                f"{kernel.__name__}. Decorate it with @inlined from asgrad.kernels."
+            )
+        if kernel is not None and not is_builtin(kernel):
+            # Creating the pointer compiles the kernel, and raises if that fails.
+            KernelPointer(kernel, make_signature(from_dtype(np.dtype(problem.dtype))))
