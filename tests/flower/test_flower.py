@@ -410,9 +410,9 @@ def test_random_faults_count_every_job_once(method, tmp_path, monkeypatch):
 
     def on_arrival(job):
         if rng.random() < 0.1:
-            there = list(grid.get_node_ids())
-            if len(there) > 1:
-                lost = rng.choice(there)
+            online_ids = list(grid.get_node_ids())
+            if len(online_ids) > 1:
+                lost = rng.choice(online_ids)
                 grid.kill(lost)
                 worker = grid.nodes[lost].partition
                 grid.add(unsteady(worker), worker)
@@ -728,7 +728,7 @@ def one_at_a_time(grid: FakeGrid, node: Node):
     app = node.app
 
     def waits(message):
-        wait_until(lambda: not any(one.metadata.message_id in grid.sent for one in node.seen[:-1]))
+        wait_until(lambda: not any(old.metadata.message_id in grid.sent for old in node.seen[:-1]))
         return app(message)
 
     return waits

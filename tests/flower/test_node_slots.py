@@ -82,10 +82,10 @@ def test_silent_node_yields_to_waiting_node():
 def test_heartbeat_is_missed_after_one_interval():
     """This is independent of the SuperLink's clock and response time."""
 
-    def at(asked: float, answered: float, *untils: float) -> dict[int, bool]:
+    def at(requested: float, answered: float, *untils: float) -> dict[int, bool]:
         nodes = [SimpleNamespace(node_id=n, online_until=until, heartbeat_interval=30.0)
                  for n, until in enumerate(untils)]  # fmt: skip
-        return heartbeats.find_missed(nodes, asked, answered)
+        return heartbeats.find_missed(nodes, requested, answered)
 
     heartbeats = Heartbeats()
     assert at(100, 103, 7000.0, 7010.0) == {0: False, 1: False}

@@ -121,9 +121,9 @@ def test_optimizer_and_correction_state_is_restored(parts, tmp_path):
 def test_resumed_single_worker_matches_uninterrupted_run(tmp_path):
     problem = quadratic(1)
     uninterrupted = ag.train(problem, ag.methods.Pure(), 0.05, steps=50)
-    kept = ag.Checkpoints(tmp_path / "kept", steps=7)
-    ag.train(problem, ag.methods.Pure(), 0.05, steps=23, checkpoints=kept)
-    resumed = ag.train(problem, ag.methods.Pure(), 0.05, steps=50, checkpoints=kept, resume=True)
+    saving = ag.Checkpoints(tmp_path / "kept", steps=7)
+    ag.train(problem, ag.methods.Pure(), 0.05, steps=23, checkpoints=saving)
+    resumed = ag.train(problem, ag.methods.Pure(), 0.05, steps=50, checkpoints=saving, resume=True)
     assert resumed.model.tobytes() == uninterrupted.model.tobytes()
 
 
@@ -153,13 +153,13 @@ def test_run_resumes_after_method_exception(tmp_path):
         arrive(server, worker, read_step)
 
     method.arrive = breaks
-    kept = ag.Checkpoints(tmp_path, steps=4)
+    saving = ag.Checkpoints(tmp_path, steps=4)
     with pytest.raises(ZeroDivisionError, match="a mistake"):
         ag.train(
-            quadratic(), method, 0.05, steps=60, checkpoints=kept,
+            quadratic(), method, 0.05, steps=60, checkpoints=saving,
             on_step=lambda step, now: time.sleep(0.002),
         )  # fmt: skip
-    run = ag.train(quadratic(), Alternating(), 0.05, steps=60, checkpoints=kept, resume=True)
+    run = ag.train(quadratic(), Alternating(), 0.05, steps=60, checkpoints=saving, resume=True)
     again = ag.replay(run.trace, quadratic(), 0.05)
     np.testing.assert_array_equal(again.models[:, 0], run.model)
 
@@ -174,8 +174,8 @@ def test_callback_exception_leaves_resumable_checkpoint(name, tmp_path):
         if n_calls == 3:
             raise ZeroDivisionError("a mistake")
 
-    kept = ag.Checkpoints(tmp_path, seconds=1000.0)  # save only at the start and the end
-    options = {"evaluate_every": 0.001, "checkpoints": kept}
+    saving = ag.Checkpoints(tmp_path, seconds=1000.0)  # save only at the start and the end
+    options = {"evaluate_every": 0.001, "checkpoints": saving}
     with pytest.raises(ZeroDivisionError, match="a mistake") as raised:
         ag.train(quadratic(), ag.methods.Pure(), 0.05, steps=10**6, **{name: breaks}, **options)
     (note,) = raised.value.__notes__
@@ -196,16 +196,16 @@ def test_only_newest_checkpoints_are_kept(tmp_path):
 
 
 def test_other_format_version_is_rejected_and_preserved(tmp_path, error_line, monkeypatch):
-    kept = ag.Checkpoints(tmp_path)
+    saving = ag.Checkpoints(tmp_path)
     with monkeypatch.context() as patch:
         patch.setattr("asgrad.training.checkpoint.CHECKPOINT_FORMAT", Format("version", 1000))
-        ag.train(quadratic(), "sync", 0.05, steps=3, checkpoints=kept)
+        ag.train(quadratic(), "sync", 0.05, steps=3, checkpoints=saving)
     paths = list_checkpoints(tmp_path)
     text = error_line(
-        lambda: ag.train(quadratic(), "sync", 0.05, steps=5, checkpoints=kept, resume=True)
+        lambda: ag.train(quadratic(), "sync", 0.05, steps=5, checkpoints=saving, resume=True)
     )
     assert "newer release of asgrad (checkpoint version 1000;" in text
-    assert "newer release" in error_line(lambda: kept.model)
+    assert "newer release" in error_line(lambda: saving.model)
     assert list_checkpoints(tmp_path) == paths
 
 
@@ -216,11 +216,11 @@ def test_final_evaluation_exception_saves_run_and_leaks_no_thread(tmp_path):
             raise ZeroDivisionError("a mistake")
 
     options = {"workers": ag.Virtual("fixed"), "steps": 20, "on_evaluation": breaks}
-    kept = ag.Checkpoints(tmp_path / "kept", seconds=1e9)
+    saving = ag.Checkpoints(tmp_path / "kept", seconds=1e9)
     before = set(threading.enumerate())
     with pytest.raises(ZeroDivisionError):
-        ag.train(quadratic(), "sync", 0.05, checkpoints=kept, **options)
-    assert list_checkpoints(kept.folder)[-1].name.endswith("20")
+        ag.train(quadratic(), "sync", 0.05, checkpoints=saving, **options)
+    assert list_checkpoints(saving.folder)[-1].name.endswith("20")
     # an invalid signature is rejected before any worker starts
     with pytest.raises(ag.errors.ArgumentTypeError):
         ag.train(quadratic(), "sync", 0.05, steps=3, on_evaluation=lambda loss, other: None)
@@ -279,26 +279,26 @@ def test_damaged_checkpoint_falls_back_to_previous(damage, tmp_path):
 
 
 def test_invalid_resume_and_options_are_rejected(tmp_path):
-    kept = ag.Checkpoints(tmp_path / "kept")
+    saving = ag.Checkpoints(tmp_path / "kept")
     pure = ag.methods.Pure()
     with pytest.raises(ag.AsgradError, match="no checkpoint in"):
-        ag.train(quadratic(), pure, 0.05, steps=9, checkpoints=kept, resume=True)
+        ag.train(quadratic(), pure, 0.05, steps=9, checkpoints=saving, resume=True)
     with pytest.raises(ag.AsgradError, match="resume=True requires checkpoints"):
         ag.train(quadratic(), pure, 0.05, steps=9, resume=True)
-    ag.train(quadratic(), pure, 0.05, steps=9, checkpoints=kept)
+    ag.train(quadratic(), pure, 0.05, steps=9, checkpoints=saving)
     with pytest.raises(ag.AsgradError, match="holds the checkpoints of another run"):
-        ag.train(quadratic(), pure, 0.05, steps=9, checkpoints=kept)
+        ag.train(quadratic(), pure, 0.05, steps=9, checkpoints=saving)
     with pytest.raises(ag.AsgradError, match=r"stepsize = 0\.05, this one has 0\.06"):
-        ag.train(quadratic(), pure, 0.06, steps=9, checkpoints=kept, resume=True)
+        ag.train(quadratic(), pure, 0.06, steps=9, checkpoints=saving, resume=True)
     with pytest.raises(ag.AsgradError, match="recipe = pure, this one has sync"):
-        ag.train(quadratic(), ag.methods.Sync(), 0.05, steps=9, checkpoints=kept, resume=True)
+        ag.train(quadratic(), ag.methods.Sync(), 0.05, steps=9, checkpoints=saving, resume=True)
 
-    kept = ag.Checkpoints(tmp_path / "changed")
-    ag.train(quadratic(), Alternating(), 0.05, steps=30, checkpoints=kept)
+    saving = ag.Checkpoints(tmp_path / "changed")
+    ag.train(quadratic(), Alternating(), 0.05, steps=30, checkpoints=saving)
     changed = Alternating()
     changed.arrive = lambda server, worker, read_step: (server.drop(), server.assign(worker))
     with pytest.raises(ag.AsgradError, match="decisions differ from those logged"):
-        ag.train(quadratic(), changed, 0.05, steps=60, checkpoints=kept, resume=True)
+        ag.train(quadratic(), changed, 0.05, steps=60, checkpoints=saving, resume=True)
     for options, message in (
         ({"seconds": 0}, "seconds must be finite and > 0"),
         ({"steps": 0}, "steps must be an integer >= 1"),
@@ -332,12 +332,18 @@ def test_resume_requires_same_problem_and_x0(tmp_path):
     pure = ag.methods.Pure()
 
     def problem(rows, **changed):
-        said = {"n_workers": 2, "split": "shuffled", "batch": 4, "regularization": 0.1, **changed}
-        return ag.problems.Logistic((rows, labels), **said)
+        arguments = {
+            "n_workers": 2,
+            "split": "shuffled",
+            "batch": 4,
+            "regularization": 0.1,
+            **changed,
+        }
+        return ag.problems.Logistic((rows, labels), **arguments)
 
     ag.train(problem(rows), pure, 0.1, **options)
     options |= {"steps": 30, "resume": True}
-    for changed, start, said in (
+    for changed, start, message in (
         (problem(other), None, "other data"),
         (problem(rows, batch=None), None, "batch = 4, this one has 0"),
         (
@@ -347,7 +353,7 @@ def test_resume_requires_same_problem_and_x0(tmp_path):
         ),
         (problem(rows), np.full(4, 1e-12), "another x0; .*seed its initialization"),
     ):
-        with pytest.raises(ag.AsgradError, match=f"written by a run with {said}"):
+        with pytest.raises(ag.AsgradError, match=f"written by a run with {message}"):
             ag.train(changed, pure, 0.1, x0=start, **options)
     assert ag.train(problem(same), pure, 0.1, **options).trace.n_steps == 30
 
@@ -378,12 +384,12 @@ def test_half_written_checkpoint_is_ignored_and_removed(tmp_path):
 
 
 def test_interrupted_rewrite_restores_old_checkpoint(tmp_path):
-    kept = ag.Checkpoints(tmp_path)
-    first = ag.train(quadratic(), ag.methods.Pure(), 0.05, steps=20, checkpoints=kept)
+    saving = ag.Checkpoints(tmp_path)
+    first = ag.train(quadratic(), ag.methods.Pure(), 0.05, steps=20, checkpoints=saving)
     newest = list_checkpoints(tmp_path)[-1]
     newest.rename(tmp_path / f".{newest.name}.0123abcd.old")
     assert list_checkpoints(tmp_path)[-1] == newest
-    run = ag.train(quadratic(), ag.methods.Pure(), 0.05, steps=30, checkpoints=kept, resume=True)
+    run = ag.train(quadratic(), ag.methods.Pure(), 0.05, steps=30, checkpoints=saving, resume=True)
     assert run.trace.step_times[:20].tolist() == first.trace.step_times.tolist()
 
 
@@ -400,20 +406,20 @@ def test_trace_until_replays_to_that_step():
 
 def test_begun_makes_script_restartable(tmp_path):
     for steps in (20, 40):
-        kept = ag.Checkpoints(tmp_path / "kept")
-        assert kept.begun == (steps == 40)
+        saving = ag.Checkpoints(tmp_path / "kept")
+        assert saving.begun == (steps == 40)
         options = {"workers": ag.Virtual("linear"), "steps": steps}
-        run = ag.train(quadratic(), "pure", 0.1, checkpoints=kept, resume=kept.begun, **options)
+        run = ag.train(quadratic(), "pure", 0.1, checkpoints=saving, resume=saving.begun, **options)
         assert run.trace.n_steps == steps
     other = ag.Checkpoints(tmp_path / "other")
     with pytest.raises(ag.AsgradError, match="no readable checkpoint"):
         _ = other.model
-    new = ag.train(quadratic(5), "pure", 0.1, x0=kept.model, steps=0, checkpoints=other)
+    new = ag.train(quadratic(5), "pure", 0.1, x0=saving.model, steps=0, checkpoints=other)
     np.testing.assert_array_equal(new.model, run.model)
 
 
 @pytest.mark.parametrize("workers", [ag.SharedMemory(), None], ids=["shared memory", "gossip"])
 def test_checkpoint_model_matches_result_without_server(workers, tmp_path):
-    kept, recipe = ag.Checkpoints(tmp_path), "pure" if workers else "ad-psgd"
-    run = ag.train(quadratic(2), recipe, 0.1, workers=workers, steps=30, checkpoints=kept)
-    np.testing.assert_array_equal(kept.model, run.model)
+    saving, recipe = ag.Checkpoints(tmp_path), "pure" if workers else "ad-psgd"
+    run = ag.train(quadratic(2), recipe, 0.1, workers=workers, steps=30, checkpoints=saving)
+    np.testing.assert_array_equal(saving.model, run.model)

@@ -23,8 +23,8 @@ def checkpoint(tmp_path_factory):
     problem = ag.problems.Tridiagonal(6, n_workers=2, noise=0.1)
     ag.train(problem, ag.methods.Pure(), 0.1, steps=12, checkpoints=ag.Checkpoints(folder))
     path = list_checkpoints(folder)[-1]
-    whole = {name: (path / name).read_bytes() for name in FILES}
-    return path, whole, load_checkpoint(path)
+    intact = {name: (path / name).read_bytes() for name in FILES}
+    return path, intact, load_checkpoint(path)
 
 
 def same(state: dict, other: dict) -> bool:
@@ -74,10 +74,10 @@ VALUES = st.one_of(
 
 
 @settings(max_examples=300, deadline=None)
-@given(said=st.dictionaries(st.sampled_from([*TrainConfig.model_fields, "stepsiz"]), VALUES))
-def test_invalid_settings_give_one_line_error(said):
-    refusal, config = one_line(lambda: TrainConfig.read(None, said))
-    if not refusal:
+@given(values=st.dictionaries(st.sampled_from([*TrainConfig.model_fields, "stepsiz"]), VALUES))
+def test_invalid_settings_give_one_line_error(values):
+    error_text, config = one_line(lambda: TrainConfig.read(None, values))
+    if not error_text:
         assert config.stepsize is None or config.stepsize > 0
         assert config.workers >= 1
 
@@ -87,5 +87,5 @@ def test_invalid_settings_give_one_line_error(said):
 def test_invalid_config_file_is_rejected(content, tmp_path):
     path = tmp_path / "config.toml"
     path.write_bytes(content)
-    refusal, config = one_line(lambda: TrainConfig.read(path, {}))
-    assert refusal or config.model_dump() == TrainConfig.read(None, {}).model_dump()
+    error_text, config = one_line(lambda: TrainConfig.read(path, {}))
+    assert error_text or config.model_dump() == TrainConfig.read(None, {}).model_dump()

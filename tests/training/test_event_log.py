@@ -24,11 +24,11 @@ def run_server(method: ag.Method, n_arrivals: int) -> ParameterServer:
     """Return a server after `n_arrivals` zero gradients, always of the oldest job."""
     problem = ag.problems.Quadratic(np.ones(2), n_workers=N_WORKERS)
     method_init = method.begin(N_WORKERS, 0)
-    numbers = ModelUpdater(problem, ag.recipes.Parts(), method_init, np.ones(2), 0.5, "float64", {})
-    server = ParameterServer(method, method_init, N_WORKERS, numbers)
+    updater = ModelUpdater(problem, ag.recipes.Parts(), method_init, np.ones(2), 0.5, "float64", {})
+    server = ParameterServer(method, method_init, N_WORKERS, updater)
     jobs = list(server.start(0.0).assigned)
-    for moment in range(1, n_arrivals + 1):
-        jobs += server.arrive(jobs.pop(0), np.zeros((2, 1)), float(moment)).assigned
+    for arrival_time in range(1, n_arrivals + 1):
+        jobs += server.arrive(jobs.pop(0), np.zeros((2, 1)), float(arrival_time)).assigned
         jobs = [job for job in jobs if server.expects(job)]
     return server
 
@@ -51,15 +51,15 @@ def test_spilled_log_matches_in_memory_log(method, short_pages, monkeypatch):
     in_files = [chunk.spool is not None for chunk in spilled.event_log.chunks()]
     assert sum(in_files) == len(in_files) - 2
     monkeypatch.undo()
-    whole = run_server(method, 100)
-    assert len(whole.event_log.chunks()) == 1
+    reference = run_server(method, 100)
+    assert len(reference.event_log.chunks()) == 1
     for actual, expected in zip(
-        columns(spilled.event_log.chunks()), columns(whole.event_log.chunks()), strict=True
+        columns(spilled.event_log.chunks()), columns(reference.event_log.chunks()), strict=True
     ):
         assert actual.tobytes() == expected.tobytes()
-    for actual, expected in zip(spilled.tables()[:2], whole.tables()[:2], strict=True):
-        for mine, theirs in zip(actual, expected, strict=True):
-            np.testing.assert_array_equal(mine, theirs)
+    for actual, expected in zip(spilled.tables()[:2], reference.tables()[:2], strict=True):
+        for array, expected_array in zip(actual, expected, strict=True):
+            np.testing.assert_array_equal(array, expected_array)
 
 
 def test_full_disk_keeps_pages_in_memory(short_pages, monkeypatch):
@@ -77,8 +77,8 @@ def test_chunks_are_unchanged_by_later_writes():
     server = run_server(ag.methods.Pure(), 10)
     chunks = server.event_log.chunks()
     before = [column.copy() for column in columns(chunks)]
-    for moment in range(11, 20):
-        server.arrive(server.jobs_in_flight()[0], np.zeros((2, 1)), float(moment))
+    for arrival_time in range(11, 20):
+        server.arrive(server.jobs_in_flight()[0], np.zeros((2, 1)), float(arrival_time))
     for actual, expected in zip(columns(chunks), before, strict=True):
         assert actual.tobytes() == expected.tobytes()
     assert server.event_log.n_events == 20  # the start event plus 19 arrivals
@@ -116,8 +116,8 @@ def test_changed_decision_is_detected():
             (events, "row", 1), (events, "worker", 99), (events, "kind", 77),
         ):  # fmt: skip
             changed = [column.copy() for column in (events, decisions)]
-            mine = changed[0] if table is events else changed[1]
-            mine[field][-1] = value
+            array = changed[0] if table is events else changed[1]
+            array[field][-1] = value
             assert not repeats(*changed), field
 
 
@@ -186,7 +186,7 @@ def test_failed_segment_write_leaves_no_file(tmp_path, monkeypatch):
 
 def test_damaged_segment_falls_back_to_previous_checkpoint(tmp_path, monkeypatch):
     monkeypatch.setattr(checkpoint_log, "_MIN_SEGMENT_EVENTS", 5)
-    whole = train(tmp_path / "whole", 120)
+    reference = train(tmp_path / "whole", 120)
     train(tmp_path, 100)
     newest = tmp_path / "journal" / segments(tmp_path)[-1]
     content = bytearray(newest.read_bytes())
@@ -196,7 +196,7 @@ def test_damaged_segment_falls_back_to_previous_checkpoint(tmp_path, monkeypatch
     with pytest.warns(checkpoint.CheckpointWarning, match="Setting it aside"):
         run = train(tmp_path, 120, resume=True)
     assert older == 2
-    assert run.trace.equals(whole.trace)
+    assert run.trace.equals(reference.trace)
 
 
 @pytest.mark.parametrize("workers", [ag.Virtual("linear"), ag.SharedMemory(scheme="locked")])

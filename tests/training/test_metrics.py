@@ -51,16 +51,16 @@ def test_stop_key_stops_run():
 
 
 @pytest.mark.parametrize(
-    ("said", "text"),
+    ("returned", "text"),
     [
         ({"f1": "good"}, "the f1 that on_evaluation returns must be a number, got 'good'"),
         ({"f1": np.ones(3)}, "the f1 that on_evaluation returns must be a number"),
         ({1: 1.0}, "must be strings, got 1"),
     ],
 )
-def test_invalid_metrics_are_rejected(said, text, error_line):
+def test_invalid_metrics_are_rejected(returned, text, error_line):
     assert text in error_line(
-        lambda: ag.train(PROBLEM, "pure", 0.5, steps=2, on_evaluation=lambda: said, **VIRTUAL)
+        lambda: ag.train(PROBLEM, "pure", 0.5, steps=2, on_evaluation=lambda: returned, **VIRTUAL)
     )
 
 
@@ -69,12 +69,12 @@ def test_metrics_are_logged_to_tensorboard(tmp_path):
     with tensorboard_callback(tmp_path, size) as log:
         run = ag.train(PROBLEM, "pure", 0.5, steps=3, on_evaluation=log, **VIRTUAL)
     values = events.EventAccumulator(str(tmp_path)).Reload().Scalars("size")
-    assert [(one.step, one.value) for one in values] == [(s, 0.5**s) for s in run.steps]
+    assert [(scalar.step, scalar.value) for scalar in values] == [(s, 0.5**s) for s in run.steps]
 
 
 def test_booleans_none_and_scalar_arrays_are_converted():
-    said = {"none": None, "true": True, "one": np.ones(1), "stop": 1}
-    run = ag.train(PROBLEM, "pure", 0.5, steps=9, on_evaluation=lambda: said, **VIRTUAL)
+    returned = {"none": None, "true": True, "one": np.ones(1), "stop": 1}
+    run = ag.train(PROBLEM, "pure", 0.5, steps=9, on_evaluation=lambda: returned, **VIRTUAL)
     assert run.status == "callback"
     np.testing.assert_array_equal([values[0] for values in run.metrics.values()], [np.nan, 1, 1])
 

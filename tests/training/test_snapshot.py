@@ -20,8 +20,8 @@ class RandomRun:
         recipe = ag.recipes.parse_recipe("test", text)
         problem = ag.problems.Quadratic(np.ones(DIM), n_workers=N)
         method_init = recipe.method.begin(N, 0)
-        numbers = ModelUpdater(problem, recipe, method_init, np.ones(DIM), 0.1, "float64", {})
-        self.server, self.numbers = ParameterServer(recipe.method, method_init, N, numbers), numbers
+        updater = ModelUpdater(problem, recipe, method_init, np.ones(DIM), 0.1, "float64", {})
+        self.server, self.updater = ParameterServer(recipe.method, method_init, N, updater), updater
         self.rng = np.random.default_rng(1)
         self.jobs = self.server.start(0.0).assigned
 
@@ -54,18 +54,18 @@ def test_later_steps_do_not_change_snapshot(text, monkeypatch):
         run.play(n_later)
         actual = later.arrays()
         assert actual.keys() == now.keys()
-        for name, numbers in now.items():
-            np.testing.assert_array_equal(actual[name], numbers, err_msg=name)
-    assert run.numbers.n_steps > 5
+        for name, values in now.items():
+            np.testing.assert_array_equal(actual[name], values, err_msg=name)
+    assert run.updater.n_steps > 5
 
 
 def test_snapshot_does_not_change_run():
-    one, other = RandomRun("ringleader+polynomial"), RandomRun("ringleader+polynomial")
+    saved_run, twin_run = RandomRun("ringleader+polynomial"), RandomRun("ringleader+polynomial")
     for _ in range(30):
-        one.play(3)
-        other.play(3)
-        other.server.snapshot()
-        np.testing.assert_array_equal(one.server.x, other.server.x)
+        saved_run.play(3)
+        twin_run.play(3)
+        twin_run.server.snapshot()
+        np.testing.assert_array_equal(saved_run.server.x, twin_run.server.x)
 
 
 def test_versions_are_held_until_copied():
@@ -77,4 +77,4 @@ def test_versions_are_held_until_copied():
     assert run.server.snapshot().arrays()["model_steps"].tolist() == sorted(read)
     np.testing.assert_array_equal(first.arrays()["models"][0], np.ones((DIM, 1)))
     run.play(1)
-    assert 0 not in run.numbers._readers
+    assert 0 not in run.updater._readers

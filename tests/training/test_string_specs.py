@@ -9,15 +9,17 @@ import asgrad as ag
 
 
 def test_string_equals_object():
-    said = ag.simulate("ringmaster:max_delay=2", "normal:scale=sqrt", n_workers=3, steps=30)
-    made = ag.simulate(
+    from_strings = ag.simulate("ringmaster:max_delay=2", "normal:scale=sqrt", n_workers=3, steps=30)
+    from_objects = ag.simulate(
         ag.methods.Ringmaster(max_delay=2), ag.times.Normal("sqrt"), n_workers=3, steps=30
     )
-    assert said.equals(made)
+    assert from_strings.equals(from_objects)
     problem = ag.problems.Tridiagonal(4, n_workers=3)
-    by_text = ag.replay(said, problem, 0.1, recipe="heavy-ball+koloskova:stale=drop+clip:0.5")
+    by_text = ag.replay(
+        from_strings, problem, 0.1, recipe="heavy-ball+koloskova:stale=drop+clip:0.5"
+    )
     by_object = ag.replay(
-        made, problem, 0.1,
+        from_objects, problem, 0.1,
         recipe=(ag.encoders.Clip(0.5), ag.stepsizes.Koloskova("drop"), ag.optimizers.HeavyBall()),
     )  # fmt: skip
     np.testing.assert_array_equal(by_text.models, by_object.models)
@@ -31,7 +33,7 @@ def test_train_accepts_recipe_string():
 
 
 @pytest.mark.parametrize(
-    ("method", "times", "options", "said"),
+    ("method", "times", "options", "message"),
     [
         ("ringmastr", "linear", {}, "unknown method 'ringmastr'. Did you mean 'ringmaster'?"),
         ("pure", "linaer", {}, "unknown worker times 'linaer'. Did you mean 'linear'?"),
@@ -41,10 +43,10 @@ def test_train_accepts_recipe_string():
         (3, "linear", {}, "simulate: a recipe must be a string such as 'pure+koloskova' or an"),
     ],
 )
-def test_misspelled_name_suggests_closest(error_line, method, times, options, said):
+def test_misspelled_name_suggests_closest(error_line, method, times, options, message):
 
     def run():
         trace = ag.simulate(method, times, n_workers=2, steps=3)
         ag.replay(trace, ag.problems.Tridiagonal(4, n_workers=2), 0.1, **options)
 
-    assert said in error_line(run)
+    assert message in error_line(run)

@@ -38,11 +38,11 @@ def test_tensorboard_is_imported_before_run(tmp_path, monkeypatch):
     pytest.importorskip("tensorboard")
     loaded, load = [], builtins.__import__
 
-    def look(name, *more):
+    def recording_import(name, *more):
         loaded.append(name)
         return load(name, *more)
 
-    monkeypatch.setattr(builtins, "__import__", look)
+    monkeypatch.setattr(builtins, "__import__", recording_import)
     with tensorboard_callback(tmp_path):
         assert "tensorboard.summary.writer.record_writer" in loaded
 

@@ -71,8 +71,8 @@ def test_delay_adaptive_rules_replay_bit_for_bit(rule):
     workers = ag.Threads(slowdown=[1.0, 1.0, 6.0])
     run = ag.train(problem, recipe, 0.1, steps=200, workers=workers)
     assert run.trace.header.recipe == f"pure+{rule.label}+clip:threshold=0.5"
-    for said in (None, recipe, recipe.label):
-        replayed = ag.replay(run.trace, problem, 0.1, recipe=said)
+    for spec in (None, recipe, recipe.label):
+        replayed = ag.replay(run.trace, problem, 0.1, recipe=spec)
         np.testing.assert_array_equal(replayed.models[:, 0], run.model)
     plain = ag.replay(run.trace, problem, 0.1, recipe="pure")
     assert (plain.models[:, 0] != run.model).any()
@@ -120,10 +120,10 @@ def test_virtual_run_uses_simulated_concurrency(tmp_path):
     trace = ag.simulate(recipe, "linear", n_workers=3, steps=60, seed=4)
     replayed = ag.replay(trace, problem, 0.2)
     np.testing.assert_array_equal(replayed.models[:, 0], run.model)
-    kept = {"checkpoints": ag.Checkpoints(tmp_path), **options}
-    first = ag.train(problem, recipe, 0.2, steps=3, **kept)
+    saving = {"checkpoints": ag.Checkpoints(tmp_path), **options}
+    first = ag.train(problem, recipe, 0.2, steps=3, **saving)
     assert first.trace.header.bound["concurrency"] == 4
-    longer = ag.train(problem, recipe, 0.2, steps=60, resume=True, **kept)
+    longer = ag.train(problem, recipe, 0.2, steps=60, resume=True, **saving)
     assert longer.trace.header.bound == first.trace.header.bound
     replayed = ag.replay(longer.trace, problem, 0.2)
     np.testing.assert_array_equal(replayed.models[:, 0], longer.model)
@@ -154,8 +154,8 @@ def test_replay_takes_missing_constants_from_trace():
     run = ag.train(problem, "pure", 0.1, steps=100)
     what_if = ag.replay(run.trace, problem, 0.1, recipe="koloskova")
     tau_c = run.trace.summary.tau_c
-    said = ag.replay(run.trace, problem, 0.1, recipe=f"koloskova:concurrency={tau_c}")
-    np.testing.assert_array_equal(what_if.models, said.models)
+    explicit = ag.replay(run.trace, problem, 0.1, recipe=f"koloskova:concurrency={tau_c}")
+    np.testing.assert_array_equal(what_if.models, explicit.models)
 
 
 @pytest.mark.parametrize("dtype", ["float64", "float32"])
@@ -355,7 +355,7 @@ def test_numpy_floats_are_accepted_as_times():
 
 
 @pytest.mark.parametrize(
-    ("options", "said"),
+    ("options", "message"),
     [
         ({}, "give a limit"),
         ({"steps": -1}, "steps must be an integer >= 0"),
@@ -368,7 +368,7 @@ def test_numpy_floats_are_accepted_as_times():
         ({"steps": 5, "method": ag.methods.Pure(wait=9)}, "wait must be at most 3"),
     ],
 )
-def test_invalid_arguments_are_rejected(options, said):
+def test_invalid_arguments_are_rejected(options, message):
     options = {"method": ag.methods.Pure(), "stepsize": 0.1, **options}
-    with pytest.raises(ag.AsgradError, match=said):
+    with pytest.raises(ag.AsgradError, match=message):
         ag.train(quadratic(), options.pop("method"), options.pop("stepsize"), **options)

@@ -38,8 +38,8 @@ class Plain(ag.Problem):
         self.failing = failing
 
     def gradient(self, x, worker, draw=0, rng=None):
-        found = self.failing(worker, draw)
-        return x - worker if found is None else found
+        result = self.failing(worker, draw)
+        return x - worker if result is None else result
 
     def loss(self, x):
         return float(np.mean([((x - i) ** 2).sum() / 2 for i in range(N)]))
@@ -63,11 +63,11 @@ def test_rounds_match_replay_and_simulation(text, dtype):
     options = {"evaluations": 4, "dtype": dtype}
     assert_array_equal(ag.replay(run.trace, NOISY, GAMMA, **options).models[:, 0], run.model)
     trace = ag.simulate(text, "exponential", n_workers=N, steps=40, seed=3)
-    found = ag.replay(trace, NOISY, GAMMA, **options).models[:, 0]
+    result = ag.replay(trace, NOISY, GAMMA, **options).models[:, 0]
     if "defacto" in text:  # gradients are summed in order of arrival
-        assert_allclose(run.model, found, rtol=1e-12 if dtype == "float64" else 1e-5)
+        assert_allclose(run.model, result, rtol=1e-12 if dtype == "float64" else 1e-5)
     else:
-        assert_array_equal(run.model, found)
+        assert_array_equal(run.model, result)
     for actual, expected in zip(run.trace.mixings, trace.mixings, strict=True):
         assert_array_equal(actual, expected)
 
@@ -130,13 +130,13 @@ def test_straggler_does_not_block_pairs():
 
 
 class Once:
-    """Raises, or returns `found`, once for each listed (worker, draw).
+    """Raises, or returns `result`, once for each listed (worker, draw).
 
     Workers wait at draw 50 until all failures have happened, or a pairwise run could finish first.
     """
 
-    def __init__(self, *places, found=None):
-        self.left, self.found, self.over = list(places), found, threading.Event()
+    def __init__(self, *places, result=None):
+        self.left, self.result, self.over = list(places), result, threading.Event()
 
     def __call__(self, worker, draw):
         due = [place for place in self.left if place[0] == worker and place[1] <= draw]
@@ -144,9 +144,9 @@ class Once:
             self.left.remove(due[0])
             if not self.left:
                 self.over.set()
-            if self.found is None:
+            if self.result is None:
                 raise ZeroDivisionError("a mistake")
-            return self.found
+            return self.result
         if draw == 50:
             assert self.over.wait(60.0)
             time.sleep(0.05)  # until the failure has been handled
@@ -219,11 +219,12 @@ def test_pairs_continue_without_failed_node():
     run = ag.train(breaking(), "ad-psgd:ring", GAMMA, steps=1000)
     assert (run.status, run.trace.n_steps) == ("steps", 1000)
     assert_array_equal(replayed(run, Plain()), run.model)
-    gone, mixings = run.trace.absences.begin_time[0], run.trace.mixings
+    failed_at, mixings = run.trace.absences.begin_time[0], run.trace.mixings
     met = (mixings.worker == 1) | (mixings.other == 1)
-    assert (run.trace.step_times[mixings.first_step[met]] <= gone).all()
+    assert (run.trace.step_times[mixings.first_step[met]] <= failed_at).all()
     assert (run.trace.jobs.worker[run.trace.jobs.fate == JobStatus.APPLIED] == 1).sum() == 7
-    last = int(np.searchsorted(run.trace.step_times, gone))  # the last step that includes its model
+    # The last step that includes its model.
+    last = int(np.searchsorted(run.trace.step_times, failed_at))
     seen: dict[int, np.ndarray] = {}
     options = {"evaluations": 1000, "probe": lambda s, lanes, x, g: seen.update({s: x[:, 0]})}
     ag.replay(run.trace, Plain(), GAMMA, **options)
@@ -264,7 +265,7 @@ def test_hanging_node_is_dropped_after_timeout():
 
 @pytest.mark.parametrize("text", ["dsgt:atc=true", "d-psgd", "ad-psgd"])
 def test_nonfinite_gradient_stops_run_before_update(text):
-    run = ag.train(Plain(Once((2, 5), found=np.full(DIM, np.nan))), text, GAMMA, steps=1000)
+    run = ag.train(Plain(Once((2, 5), result=np.full(DIM, np.nan))), text, GAMMA, steps=1000)
     assert (run.status, run.n_refused) == ("diverged", 1)
     assert run.failures == [
         "worker 2, draw 5: the gradient or its encoding contains NaN or infinity"

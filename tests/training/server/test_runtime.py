@@ -50,7 +50,7 @@ class Scripted(Workers, Session):
         """Return the arrival of the worker's oldest job."""
         return Arrival(self.jobs[worker].pop(0), np.full((2, 1), 0.1))
 
-    def gone(self, worker):
+    def go_offline(self, worker):
         """Return a permanent failure at the worker's oldest job."""
         return Arrival(self.jobs[worker].pop(0), None, "gone", offline=True)
 
@@ -111,7 +111,7 @@ def test_run_continues_if_worker_joins_as_last_one_leaves():
 
     def swap(workers):
         workers.away = {0, 2}
-        return [workers.gone(0), Joined(1)]
+        return [workers.go_offline(0), Joined(1)]
 
     workers = Scripted(swap, lambda workers: [workers.gradient(1)], away=[1, 2])
     run = train(ag.methods.Pure(), workers, steps=1, until_time=60)
@@ -119,7 +119,7 @@ def test_run_continues_if_worker_joins_as_last_one_leaves():
 
 
 def test_run_stops_when_all_workers_leave():
-    workers = Scripted(lambda workers: [workers.gone(worker) for worker in range(3)])
+    workers = Scripted(lambda workers: [workers.go_offline(worker) for worker in range(3)])
     workers.away = set()
     run = train(ag.methods.Sync(), workers, steps=5, until_time=60)
     assert run.status == StopReason.TOO_FEW_WORKERS
@@ -173,7 +173,7 @@ def test_exception_in_sleep_model_fails_job():
 
 
 @pytest.mark.parametrize(
-    ("options", "said"),
+    ("options", "message"),
     [
         ({"workers": "ray"}, "workers must be a Workers"),
         ({"checkpoints": "kept"}, "checkpoints must be a Checkpoints"),
@@ -188,8 +188,8 @@ def test_exception_in_sleep_model_fails_job():
         ({"on_evaluation": []}, "on_evaluation must be a function"),
     ],
 )
-def test_wrong_argument_types_are_rejected(options, said):
-    with pytest.raises(ag.AsgradError, match=said):
+def test_wrong_argument_types_are_rejected(options, message):
+    with pytest.raises(ag.AsgradError, match=message):
         train(ag.methods.Pure(), options.pop("workers", None), steps=5, **options)
 
 
@@ -211,10 +211,10 @@ class Waiting(ag.Problem):
     def full_gradient(self, x):
         self.n_evaluations += 1
         if self.n_evaluations in (2, 3):
-            begun, limit = self.n_steps, time.monotonic() + 60.0
-            while self.n_steps < begun + 10 and time.monotonic() < limit:
+            started, limit = self.n_steps, time.monotonic() + 60.0
+            while self.n_steps < started + 10 and time.monotonic() < limit:
                 time.sleep(0.001)
-            self.gained.append(self.n_steps - begun)
+            self.gained.append(self.n_steps - started)
         return np.full(2, float(self.n_evaluations < 4))
 
     def count(self, step, now):
@@ -235,18 +235,18 @@ def test_server_steps_during_evaluation():
 def test_evaluation_compiles_before_clock_starts(monkeypatch):
     from asgrad.training import evaluation
 
-    begun = []
+    started = []
     start = Stopwatch.start
-    monkeypatch.setattr(Stopwatch, "start", lambda self: (begun.append("clock"), start(self)))
-    made = evaluation._make_evaluate
+    monkeypatch.setattr(Stopwatch, "start", lambda self: (started.append("clock"), start(self)))
+    make_evaluate = evaluation._make_evaluate
 
-    def noted(*of):
-        evaluate = made(*of)
-        return lambda *model: (begun.append("evaluation"), evaluate(*model))[1]
+    def recording(*args):
+        evaluate = make_evaluate(*args)
+        return lambda *model: (started.append("evaluation"), evaluate(*model))[1]
 
-    monkeypatch.setattr(evaluation, "_make_evaluate", noted)
+    monkeypatch.setattr(evaluation, "_make_evaluate", recording)
     train(ag.methods.Pure(), None, steps=3)
-    assert begun[:3] == ["clock", "evaluation", "clock"]  # constructed, compiled, started
+    assert started[:3] == ["clock", "evaluation", "clock"]  # constructed, compiled, started
 
 
 def test_sleep_must_be_a_time_model(error_line):
@@ -287,25 +287,25 @@ def test_first_ctrl_c_sets_flag_and_second_aborts():
 class Queued(runtime.ServerRuntime):
     """A runtime that delivers another event whenever it processes one."""
 
-    def __init__(self, brought, n_workers=3):
+    def __init__(self, incoming, n_workers=3):
         problem = SimpleNamespace(n_workers=n_workers)
         super().__init__(SimpleNamespace(problem=problem, workers=0, on_step=None, on_arrival=None))
-        self.brought, self.dealt = list(brought), []
+        self.incoming, self.handled = list(incoming), []
 
     def _process(self, events):
-        self.dealt += events
-        if self.brought:
-            assert not self.deliver([self.brought.pop(0)])  # the lock is already held
+        self.handled += events
+        if self.incoming:
+            assert not self.deliver([self.incoming.pop(0)])  # the lock is already held
 
 
 def test_deliver_processes_in_order_up_to_batch_limit():
     run = Queued("bcdefg")
     assert run.deliver(["a"])
-    assert run.dealt == list("abc")
+    assert run.handled == list("abc")
     assert run.deliver(())
-    assert run.dealt == list("abcdef")
+    assert run.handled == list("abcdef")
     assert not run.deliver(())
-    assert run.dealt == list("abcdefg")
+    assert run.handled == list("abcdefg")
     assert not run.deliver(())
 
 
@@ -318,17 +318,17 @@ def test_backlog_drains_with_one_worker():
 
 
 def test_zero_steps_ignores_early_arrival(monkeypatch):
-    handle, brought = runtime.ServerRuntime.handle, threading.Event()
+    handle, incoming = runtime.ServerRuntime.handle, threading.Event()
 
     def late(run, events):
-        assert brought.wait(20.0)
+        assert incoming.wait(20.0)
         return handle(run, events)
 
     def deliver(run, events, deliver=runtime.ServerRuntime.deliver):
-        found = deliver(run, events)
+        has_backlog = deliver(run, events)
         if events:
-            brought.set()
-        return found
+            incoming.set()
+        return has_backlog
 
     monkeypatch.setattr(runtime.ServerRuntime, "handle", late)
     monkeypatch.setattr(runtime.ServerRuntime, "deliver", deliver)
@@ -340,7 +340,7 @@ def test_no_thread_overtakes_queued_arrivals(monkeypatch):
     queued, processed, all_asked = [], [], threading.Event()
     deliver = runtime.ServerRuntime.deliver
 
-    def noted(run, events):
+    def recording(run, events):
         queued.extend(event.job.worker for event in events)
         if len(set(queued)) == 8:
             all_asked.set()
@@ -351,7 +351,7 @@ def test_no_thread_overtakes_queued_arrivals(monkeypatch):
         if len(processed) == 1:
             assert all_asked.wait(60.0)
 
-    monkeypatch.setattr(runtime.ServerRuntime, "deliver", noted)
+    monkeypatch.setattr(runtime.ServerRuntime, "deliver", recording)
     problem = ag.problems.Quadratic(np.ones(2), n_workers=8)
     ag.train(problem, ag.methods.Pure(), 0.1, steps=40, on_arrival=on_arrival)
     second = [*processed, processed[0]].index(processed[0], 1)
@@ -385,7 +385,7 @@ def test_state_is_saved_only_if_lock_is_free(is_free, monkeypatch):
     assert supervisor.run() == StopReason.STEPS
     assert saved == [1.0] * is_free
     assert not run.deliver(["a"])
-    assert run.dealt == []
+    assert run.handled == []
 
 
 @pytest.mark.parametrize("workers", [ag.Threads(), ag.Virtual(ag.times.Linear())])

@@ -15,12 +15,12 @@ def make(method: ag.Method, n_workers: int = 3) -> ParameterServer:
     """Return a server for f = ‖x‖²/2 in two dimensions, with x_0 = (1, 1) and γ = 0.5."""
     problem = ag.problems.Quadratic(np.ones(2), n_workers=n_workers)
     method_init = method.begin(n_workers, 0)
-    numbers = ModelUpdater(problem, ag.recipes.Parts(), method_init, np.ones(2), 0.5, "float64", {})
-    return ParameterServer(method, method_init, n_workers, numbers)
+    updater = ModelUpdater(problem, ag.recipes.Parts(), method_init, np.ones(2), 0.5, "float64", {})
+    return ParameterServer(method, method_init, n_workers, updater)
 
 
-def column(*numbers: float) -> np.ndarray:
-    return np.array(numbers).reshape(-1, 1)
+def column(*values: float) -> np.ndarray:
+    return np.array(values).reshape(-1, 1)
 
 
 def test_next_job_reads_model_after_own_gradient():

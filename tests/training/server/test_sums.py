@@ -19,17 +19,17 @@ RUN = {"concurrency": 3.0, "smoothness": 4.0}
 def make_server(recipe: ag.Recipe, n_workers: int) -> ParameterServer:
     problem = ag.problems.Tridiagonal(DIM, n_workers=n_workers)
     method_init = recipe.method.begin(n_workers, 0)
-    numbers = ModelUpdater(problem, recipe, method_init, np.ones(DIM), 0.1, "float64", RUN)
-    return ParameterServer(recipe.method, method_init, n_workers, numbers)
+    updater = ModelUpdater(problem, recipe, method_init, np.ones(DIM), 0.1, "float64", RUN)
+    return ParameterServer(recipe.method, method_init, n_workers, updater)
 
 
 def memory_growth(server: ParameterServer, n_arrivals: int) -> float:
     """Return the memory growth, in model sizes, after arrivals from worker 0 only."""
     jobs = {job.worker: job for job in server.start(0.0).assigned}
     tracemalloc.start()
-    for moment in range(n_arrivals):
-        gradient = np.full((DIM, 1), 1.0 + moment)
-        for job in server.arrive(jobs[0], gradient, float(moment)).assigned:
+    for arrival_time in range(n_arrivals):
+        gradient = np.full((DIM, 1), 1.0 + arrival_time)
+        for job in server.arrive(jobs[0], gradient, float(arrival_time)).assigned:
             jobs[job.worker] = job
     held, _ = tracemalloc.get_traced_memory()
     tracemalloc.stop()
@@ -49,9 +49,9 @@ def test_delay_adaptive_rule_keeps_one_sum_per_version():
     """Worker 2 fills the spare table: two of its jobs read x_1, and the others x_2."""
     server = make_server(ag.recipes.parse_recipe("test", "ringleader+polynomial"), 3)
     jobs = {job.worker: job for job in server.start(0.0).assigned}
-    for moment, worker in enumerate([0, 1, 2, 2, 1, *[2] * 20]):
+    for arrival_time, worker in enumerate([0, 1, 2, 2, 1, *[2] * 20]):
         gradient = np.full((DIM, 1), 1.0)
-        for job in server.arrive(jobs[worker], gradient, float(moment)).assigned:
+        for job in server.arrive(jobs[worker], gradient, float(arrival_time)).assigned:
             jobs[job.worker] = job
     state = server.snapshot().arrays()
     assert server.n_steps == 2

@@ -1,4 +1,4 @@
-"""Model versions and update steps of the parameter server."""
+"""Update steps of the parameter server, and the model versions that they produce."""
 
 from __future__ import annotations
 

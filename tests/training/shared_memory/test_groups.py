@@ -89,9 +89,9 @@ def test_partial_gradients_update_own_block():
     copies, _, jobs = run_counting("lap:every=7,partial=true,partial_from=10")
     used = jobs.fate == JobStatus.APPLIED
     some = used & (jobs.draw % 2 == 1) & (jobs.draw >= 10)
-    mine = np.bincount(jobs.worker[some] % 2, minlength=2)
-    whole = used.sum() - some.sum()
-    np.testing.assert_array_equal(copies.sum(axis=0), -np.repeat(mine + whole, 150))
+    n_partial = np.bincount(jobs.worker[some] % 2, minlength=2)
+    n_full = used.sum() - some.sum()
+    np.testing.assert_array_equal(copies.sum(axis=0), -np.repeat(n_partial + n_full, 150))
 
 
 def test_fsgdla_learns_and_is_not_replayable():

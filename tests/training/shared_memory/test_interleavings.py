@@ -31,11 +31,11 @@ class RandomScheduler:
         """Switch to a random thread, possibly the current one."""
         self.n_left -= 1
         assert self.n_left > 0, "no thread comes to an end"
-        mine = self.gates[threading.get_ident()]
+        own_gate = self.gates[threading.get_ident()]
         chosen = self.die.choice(list(self.gates.values()))
-        if chosen is not mine:
+        if chosen is not own_gate:
             chosen.release()
-            mine.acquire()
+            own_gate.acquire()
 
     def play(self, work) -> None:
         """Run `work` in all threads until they finish."""

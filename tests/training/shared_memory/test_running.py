@@ -68,9 +68,9 @@ def test_time_limit_and_back_to_back_jobs():
     assert run.trace.header.end_time >= 0.05
     jobs = run.trace.jobs
     for worker in range(2):
-        mine = np.flatnonzero(jobs.worker == worker)
-        assert (jobs.draw[mine] == np.arange(mine.size)).all()
-        assert (jobs.start_time[mine[1:]] == jobs.arrival_time[mine[:-1]]).all()
+        rows = np.flatnonzero(jobs.worker == worker)
+        assert (jobs.draw[rows] == np.arange(rows.size)).all()
+        assert (jobs.start_time[rows[1:]] == jobs.arrival_time[rows[:-1]]).all()
 
 
 def test_python_problem_replays():
@@ -120,7 +120,7 @@ def test_thread_with_nonfinite_gradients_releases_steps(scheme):
 
 def test_ctrl_c_returns_partial_result():
 
-    def press(step, *said):
+    def press(step, *ignored):
         if step == 0:
             os.kill(os.getpid(), signal.SIGINT)
 
@@ -139,9 +139,9 @@ def test_second_ctrl_c_aborts_hanging_gradient(tmp_path):
         released.wait(60.0)
         return x
 
-    kept = ag.Checkpoints(tmp_path, steps=1)
+    saving = ag.Checkpoints(tmp_path, steps=1)
     with pytest.raises(KeyboardInterrupt):
-        ag.train(Plain(hang), "pure", 0.1, workers=SHARED, until_time=60.0, checkpoints=kept)
+        ag.train(Plain(hang), "pure", 0.1, workers=SHARED, until_time=60.0, checkpoints=saving)
     released.set()
 
 
@@ -149,7 +149,7 @@ def test_long_wait_for_gradient_warns(monkeypatch):
     monkeypatch.setattr("asgrad.training.shared_memory.thread_pool._HANG_WARNING_SECONDS", 0.01)
     warned, texts, presses = threading.Event(), [], threading.Lock()
 
-    def mention(text):
+    def record_warning(text):
         texts.append(text)
         warned.set()
 
@@ -158,7 +158,7 @@ def test_long_wait_for_gradient_warns(monkeypatch):
             os.kill(os.getpid(), signal.SIGINT)  # which ends the run
         return x if warned.wait(60.0) else None
 
-    monkeypatch.setattr("asgrad.training.shared_memory.thread_pool.warn", mention)
+    monkeypatch.setattr("asgrad.training.shared_memory.thread_pool.warn", record_warning)
     ag.train(Plain(hang), "pure", 0.1, workers=SHARED, until_time=60.0)
     assert "still waiting for a gradient" in texts[0]
 

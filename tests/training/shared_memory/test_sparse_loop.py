@@ -19,8 +19,10 @@ def make_problem(kind: str, n_workers: int, batch: int = 1, **options) -> ag.Pro
     """Return a problem with 300 samples of about 10 nonzeros in 200 columns (800 with batches)."""
     rows = ROWS if batch == 1 else sparse.kron(ROWS, np.eye(1, 4), format="csr")
     rows.eliminate_zeros()
-    made = {"logistic": "Logistic", "softmax": "Softmax", "least-squares": "LeastSquares"}[kind]
-    return getattr(ag.problems, made)(
+    class_name = {"logistic": "Logistic", "softmax": "Softmax", "least-squares": "LeastSquares"}[
+        kind
+    ]
+    return getattr(ag.problems, class_name)(
         rows, KINDS[kind].astype(float), n_workers=n_workers, batch=batch, **options
     )
 

@@ -43,11 +43,11 @@ def test_residuals_survive_resume(tmp_path):
     problem = ag.problems.Softmax("digits", n_workers=1, batch=8)
     options = {"workers": ag.SharedMemory(scheme="atomic", measure_every=1), "evaluate_every": None}
     run = "pure+top-k:share=0.1", 0.05
-    whole = ag.train(problem, *run, steps=60, **options)
+    uninterrupted = ag.train(problem, *run, steps=60, **options)
     options["checkpoints"] = ag.Checkpoints(tmp_path)
     ag.train(problem, *run, steps=30, **options)
     in_two = ag.train(problem, *run, steps=60, resume=True, **options)
-    np.testing.assert_array_equal(by_step(in_two), by_step(whole))
+    np.testing.assert_array_equal(by_step(in_two), by_step(uninterrupted))
 
 
 def test_downpour_distance_includes_other_residuals():

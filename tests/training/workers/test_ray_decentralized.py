@@ -280,7 +280,7 @@ def test_failed_replacement_is_requested_once(fake, monkeypatch):
 
 
 def test_pairwise_run_continues_without_failed_worker(fake):
-    tries, gone = [], threading.Event()
+    tries, is_dead = [], threading.Event()
 
     class BlockingProblem(FailingProblem):
         """Holds the other workers back until worker 1 is dropped."""
@@ -292,9 +292,9 @@ def test_pairwise_run_continues_without_failed_worker(fake):
             if worker == 1 and draw == 7:
                 tries.append(draw)
                 if len(tries) == 4:
-                    gone.set()
+                    is_dead.set()
             elif worker != 1 and draw == 20:
-                gone.wait(60)
+                is_dead.wait(60)
             return super().gradient(x, worker, draw, rng)
 
     run = ag.train(BlockingProblem(), "ad-psgd:complete", GAMMA, workers=ag.Ray(), steps=500)

@@ -14,7 +14,6 @@ import asgrad as ag
 from asgrad.errors import AsgradWarning
 from asgrad.training.workers.ray import environment
 from asgrad.training.workers.ray.environment import ActorEnvironment
-from asgrad.training.workers.timeouts import FailurePolicy, WorkerHealth
 
 sys.path.insert(0, os.path.dirname(__file__))
 from fake_ray import ActorUnavailableError, FakeRay, Handle
@@ -53,22 +52,6 @@ class Centers(ag.Problem):
 
 def assert_replays(run):
     np.testing.assert_array_equal(ag.replay(run.trace, Centers(), 0.1).models[:, 0], run.model)
-
-
-def test_timeout_doubles_and_retries_back_off():
-    health = WorkerHealth(FailurePolicy("Ray", None, 50.0, 10.0, 3600.0, 1))
-    health.durations.extend([0.1] * 5)
-    timeouts, delays = [], []
-    for _ in range(8):
-        timeouts.append(health.timeout)
-        health.record_timeout(health.timeout)
-        delays.append(health.retry_delay)
-    assert timeouts == [10, 20, 40, 80, 160, 320, 640, 1280]
-    assert delays == [0, 1, 2, 4, 8, 16, 30, 30]
-    for _ in range(31):
-        assert health.timeout == 2560
-        health.record_duration(0.1)
-    assert health.timeout == 10
 
 
 @pytest.mark.slow

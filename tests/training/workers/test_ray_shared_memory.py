@@ -93,11 +93,11 @@ def test_slot_limit_and_failed_growth(monkeypatch):
     assert again[8] is None
     others = SlotPool(4, "float64")
 
-    def refuse(*arguments, **options):
+    def fail(*arguments, **options):
         raise OSError(24, "Too many open files")
 
     with monkeypatch.context() as limited:
-        limited.setattr(mmap, "mmap", refuse)
+        limited.setattr(mmap, "mmap", fail)
         assert others.lease() is None
     assert [others.lease().slot for _ in range(3)] == [0, 0, 0]
 

@@ -17,7 +17,7 @@ from asgrad.trace import JobStatus
 from asgrad.training.workers import threads as workers
 from asgrad.training.workers.base import Job, RunContext, Stopwatch
 from asgrad.training.workers.slowdown import SleepSchedule
-from asgrad.training.workers.timeouts import FailurePolicy, TimeoutClock, WorkerHealth
+from asgrad.training.workers.timeouts import FailurePolicy, WorkerHealth
 
 
 class BlockingProblem(ag.Problem):
@@ -72,11 +72,11 @@ def test_job_submitted_during_replacement_runs(blocked_session, monkeypatch):
     session, problem, late, delivered = blocked_session
     job = Job(1, 0, 0, 2, 0.0)
     original = type(session._workers[0]).replace_if_running
-    giving = threading.Thread(target=session.submit, args=(job, np.ones((2, 1))))
+    submitter = threading.Thread(target=session.submit, args=(job, np.ones((2, 1))))
 
     def slowly(worker, which):
         fresh = original(worker, which)
-        giving.start()
+        submitter.start()
         time.sleep(0.2)
         return fresh
 
@@ -84,7 +84,7 @@ def test_job_submitted_during_replacement_runs(blocked_session, monkeypatch):
     time.sleep(0.02)
     old = session._workers[0].thread
     assert [arrival.job for arrival in session.wait(0.0)] == [late]
-    giving.join()
+    submitter.join()
     wait_until(lambda: [arrival.job for arrival in delivered] == [job])
     problem.release.set()
     old.join(20.0)
@@ -110,15 +110,6 @@ def test_thread_finishing_just_in_time_is_not_replaced(blocked_session, monkeypa
     wait_until(lambda: [arrival.job for arrival in delivered] == [late, job])
 
 
-def test_timeout_restarts_after_process_suspension():
-    times = iter((1.0, 1.0, 1.5, 1.5, 3602.0, 3602.0, 3602.5, 3602.5))
-    clock, elapsed = TimeoutClock(lambda: next(times)), []
-    for _ in range(4):
-        clock.check_suspension()
-        elapsed.append(clock.elapsed_since(0.5))
-    assert elapsed == [0.5, 1.0, 0.0, 0.5]
-
-
 def test_timed_out_thread_is_replaced_once(blocked_session):
     session, _, late, _ = blocked_session
     worker = session._workers[0]
@@ -140,8 +131,8 @@ def test_worker_wakes_main_thread_for_pending_events():
     assert seen == [False, True]  # the first gradient is the warm-up
 
 
-@pytest.mark.parametrize("place", [ag.Threads(), ag.Virtual("fixed")], ids=["threads", "virtual"])
-def test_system_exit_fails_only_the_job(place):
+@pytest.mark.parametrize("backend", [ag.Threads(), ag.Virtual("fixed")], ids=["threads", "virtual"])
+def test_system_exit_fails_only_the_job(backend):
     problem = BlockingProblem()
     problem.release.set()
     gradient = problem.gradient
@@ -152,18 +143,18 @@ def test_system_exit_fails_only_the_job(place):
         return gradient(x, worker, draw)
 
     problem.gradient = leaves
-    run = ag.train(problem, "pure", 0.1, x0=np.ones(2), steps=6, workers=place)
+    run = ag.train(problem, "pure", 0.1, x0=np.ones(2), steps=6, workers=backend)
     assert run.failures == ["worker 0, draw 3: SystemExit: enough"]
     assert run.trace.jobs.fate[3] == JobStatus.LOST
 
 
 def test_worker_setup_error_stops_started_threads(monkeypatch):
-    computation_of = workers.make_computation
+    original_factory = workers.make_computation
 
     def scarce(context, worker):
         if worker == 2:
             raise MemoryError("no more")
-        return computation_of(context, worker)
+        return original_factory(context, worker)
 
     monkeypatch.setattr(workers, "make_computation", scarce)
     problem = ag.problems.Quadratic(np.ones(2), n_workers=4)

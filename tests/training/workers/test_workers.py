@@ -568,15 +568,15 @@ def test_backend_serves_concurrent_runs(kind):
         if len(sessions) <= 2:
             met.wait()  # both are open
 
-    def one(dim):
+    def train_with(dim):
         return train(Faulty(dim=dim), ag.methods.Sync(), workers, steps=20, on_open=opened)
 
     with ThreadPoolExecutor() as pool:
-        runs = [run for run, _ in pool.map(one, (4, 7))]
+        runs = [run for run, _ in pool.map(train_with, (4, 7))]
     assert len({id(session) for session in sessions}) == 2
     assert [run.model.size for run in runs] == [4, 7]
     assert {run.status for run in runs} == {StopReason.STEPS}
-    run, _ = one(5)
+    run, _ = train_with(5)
     assert run.status == StopReason.STEPS
     with pytest.raises(dataclasses.FrozenInstanceError):
         workers.restarts = 5
@@ -709,11 +709,13 @@ def test_actor_always_hung_at_start_is_dropped(hanging):
     run, _ = train(HangsAtStart(), ag.methods.Sync(), workers, steps=20, until_time=60.0)
     assert run.status == StopReason.TOO_FEW_WORKERS
     assert len(hanging.actors) == 4
-    one = HangsAtStart()
-    one.n_workers = 2
-    one.gradient = lambda x, worker, *of: HangsAtStart.gradient(one, x, 1, 0)
+    all_hang = HangsAtStart()
+    all_hang.n_workers = 2
+    all_hang.gradient = lambda x, worker, *_: HangsAtStart.gradient(all_hang, x, 1, 0)
     with pytest.raises(ag.AsgradError, match=r"no worker could start: not ready within 0\.5 s"):
-        ag.train(one, ag.methods.Pure(), 0.1, workers=ag.Ray(wait_timeout=20.0, **options), steps=5)
+        ag.train(
+            all_hang, ag.methods.Pure(), 0.1, workers=ag.Ray(wait_timeout=20.0, **options), steps=5
+        )
 
 
 def test_slow_first_gradient_extends_wait(fake, monkeypatch):
