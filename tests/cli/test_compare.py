@@ -27,7 +27,7 @@ def test_resumed_config_repeats_run(first, tmp_path):
         expected, actual = (pd.read_parquet(path / f"{name}.parquet") for path in (folder, again))
         pd.testing.assert_frame_equal(expected, actual)
     n_stepsizes = len({0.031, 0.05, 0.2, 0.4}) if first else 8 + len({0.031, 0.2, 0.4})
-    assert one.groupby(["method", "seed"]).size().to_list() == [n_stepsizes] * 4
+    assert expected.groupby(["method", "seed"]).size().to_list() == [n_stepsizes] * 4
 
 
 def test_stored_config_repeats_run(comparison, tmp_path):
