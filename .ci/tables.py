@@ -6,7 +6,7 @@ import sys
 from pathlib import Path
 
 from asgrad import gossip, graphs, methods, stepsizes, times
-from asgrad._utils.registry import catalogue, describe_classes
+from asgrad._utils.catalog import catalogue, describe_classes
 from asgrad.memory import schemes
 from asgrad.recipes.parser import rooms
 from asgrad.theorems import GRADIENT

@@ -13,7 +13,7 @@ from docstrings import ARXIV
 
 import asgrad as ag
 from asgrad._compat.members import list_deprecated_members
-from asgrad._utils.registry import catalogue
+from asgrad._utils.catalog import catalogue
 from asgrad.memory import schemes
 from asgrad.recipes.parser import rooms
 from asgrad.report.figures import gantt

@@ -12,7 +12,7 @@ import numpy as np
 import pytest
 
 import asgrad as ag
-from asgrad._runs.train_run import StoredTraining
+from asgrad._runs.train_io import StoredTraining
 
 PACKAGES = [
     "asgrad",

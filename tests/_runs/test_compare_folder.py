@@ -18,11 +18,7 @@ from asgrad._runs.compare_io import slug, trace_name
 from asgrad._runs.folder import lock_folder, unfinished_path
 from asgrad._runs.load import load_run
 from asgrad._runs.sweep_folder import open_sweep
-from asgrad._runs.train_folder import (
-    check_training,
-    reject_unfinished_training,
-    resume_training,
-)
+from asgrad._runs.train_folder import check_training, reject_unfinished_training, resume_training
 from asgrad.errors import AsgradWarning
 from asgrad.experiments.comparison import executor
 

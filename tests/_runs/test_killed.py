@@ -15,7 +15,8 @@ import pytest
 
 import asgrad as ag
 from asgrad._runs.train_folder import check_training, resume_training
-from asgrad._runs.train_run import StoredTraining, run_training, save_training
+from asgrad._runs.train_io import StoredTraining, save_training
+from asgrad._runs.train_run import run_training
 from asgrad.trace import JobStatus
 
 pytest.importorskip("safetensors")

@@ -9,13 +9,14 @@ from pathlib import Path
 import pytest
 
 import asgrad as ag
+from asgrad._runs.compare_result import ComparisonResult, scenario_label
 from asgrad._runs.config import ProblemConfig, TrainConfig
 from asgrad._runs.elastic_folder import StoredElasticRuns, reject_elastic_run, save_elastic_runs
 from asgrad._runs.folder import MANIFEST, RunFolder, RunKind
 from asgrad._runs.load import load_run
-from asgrad._runs.results import ComparisonResult, scenario_label
 from asgrad._runs.train_folder import check_training
-from asgrad._runs.train_run import StoredTraining, run_training, save_training
+from asgrad._runs.train_io import StoredTraining, save_training
+from asgrad._runs.train_run import run_training
 from asgrad._utils.files import write_json
 
 pytest.importorskip("safetensors")

@@ -16,7 +16,8 @@ from asgrad._compat import checkpoints
 from asgrad._runs.config import CompareConfig, TrainConfig
 from asgrad._runs.load import load_run
 from asgrad._runs.train_folder import resume_training
-from asgrad._runs.train_run import StoredTraining, run_training, save_training
+from asgrad._runs.train_io import StoredTraining, save_training
+from asgrad._runs.train_run import run_training
 from asgrad._runs.verification import compare_models
 from asgrad._utils.files import read_json, write_json
 from asgrad.trace.formats import Format

@@ -13,15 +13,15 @@ from pathlib import Path
 import pytest
 
 from asgrad._runs.folder import lock_folder
-from asgrad._utils.files import (
+from asgrad._utils.atomic_folders import (
     FolderKind,
     copy_folder,
     move_user_files,
     new_folder,
     remove_stale_temporaries,
     reserve_free_name,
-    write_text,
 )
+from asgrad._utils.files import write_text
 from asgrad._utils.locks import LOCK_FILES, locked, locked_entries
 
 fcntl = pytest.importorskip("fcntl")
@@ -30,7 +30,8 @@ BOX = FolderKind("box", lambda folder: (folder / "box").is_file(), ("box",))
 OTHER_MACHINE = """
 import fcntl, os, stat, sys
 from pathlib import Path
-from asgrad._utils.files import locked, remove_stale_temporaries, reserve_free_name
+from asgrad._utils.atomic_folders import remove_stale_temporaries, reserve_free_name
+from asgrad._utils.locks import locked
 
 flock = fcntl.flock  # NFS does not share the locks of folders between machines
 fcntl.flock = lambda fd, how: None if stat.S_ISDIR(os.fstat(fd).st_mode) else flock(fd, how)

@@ -7,7 +7,7 @@ import json
 import pytest
 
 from asgrad._runs.config import CompareConfig, TrainConfig
-from asgrad._runs.train_run import StoredTraining
+from asgrad._runs.train_io import StoredTraining
 from cli.helpers import asgrad, get_error
 
 TABLE = """length,color,farm,grade

@@ -16,7 +16,7 @@ import pytest
 from matplotlib import rc_context
 
 import asgrad as ag
-from asgrad._utils.registry import catalogue
+from asgrad._utils.catalog import catalogue
 from asgrad.cli import main
 from asgrad.cli.app import build_commands
 

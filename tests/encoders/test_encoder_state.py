@@ -9,7 +9,7 @@ import numpy as np
 import pytest
 
 import asgrad as ag
-from asgrad._utils.registry import catalogue
+from asgrad._utils.catalog import catalogue
 from asgrad.engine.replay.buffers import estimate_buffer_bytes
 from asgrad.engine.replay.plan import ENCODER_ONLY, plan_replay
 from asgrad.kernels.random import Purpose, stream_key

@@ -9,7 +9,7 @@ import numpy as np
 import pytest
 
 import asgrad as ag
-from asgrad._utils.registry import catalogue
+from asgrad._utils.catalog import catalogue
 from asgrad.encoders.base import Encoder
 from asgrad.kernels import inlined
 from asgrad.training.workers.computation import Computation

@@ -26,7 +26,7 @@ import asgrad.flower.session
 from asgrad._runs.flower_folder import verify_flower_run
 from asgrad._runs.load import load_run
 from asgrad._utils.files import write_arrays
-from asgrad.cli.load_run import load_recording
+from asgrad.cli.load_recording import load_recording
 from asgrad.flower import transport
 from asgrad.flower.node_slots import NodeSlots
 from asgrad.trace import JobStatus

@@ -10,7 +10,7 @@ from numpy.testing import assert_allclose, assert_array_equal
 
 import asgrad as ag
 from asgrad import gossip
-from asgrad._utils.registry import catalogue
+from asgrad._utils.catalog import catalogue
 from asgrad.graphs import Network
 from asgrad.kernels.random import Purpose, stream_key
 from support import gossip_reference

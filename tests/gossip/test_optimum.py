@@ -8,7 +8,7 @@ from numpy.testing import assert_allclose
 
 import asgrad as ag
 from asgrad import gossip
-from asgrad._utils.registry import catalogue
+from asgrad._utils.catalog import catalogue
 
 DIM, GAMMA, STEPS = 3, 0.1, 600
 EXACT = [

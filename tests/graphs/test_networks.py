@@ -13,7 +13,8 @@ from numpy.testing import assert_allclose, assert_array_equal
 from scipy.sparse import csr_array
 
 from asgrad import gossip, graphs
-from asgrad._utils.registry import build, catalogue
+from asgrad._utils.catalog import catalogue
+from asgrad._utils.spec_parser import build
 from asgrad.errors import AsgradWarning
 from asgrad.gossip.base import get_network
 from asgrad.graphs import Network

@@ -20,7 +20,7 @@ from hypothesis import strategies as st
 from numpy.testing import assert_allclose, assert_array_equal
 
 from asgrad import methods, times
-from asgrad._utils.registry import catalogue
+from asgrad._utils.catalog import catalogue
 from asgrad.engine.simulation import simulate
 from asgrad.trace import Trace
 from asgrad.trace.tables import JobStatus

@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 
 from asgrad import methods
-from asgrad._utils.registry import catalogue
+from asgrad._utils.catalog import catalogue
 from asgrad.engine.simulation import simulate
 from asgrad.methods import Minibatch, MSync, Pure, Random, Rennala, Ringmaster, Shuffled
 from asgrad.times import Fixed

@@ -8,7 +8,7 @@ from types import SimpleNamespace
 import numpy as np
 import pytest
 
-from asgrad._runs.selection import SelectionRule
+from asgrad._runs.stepsize_selection import SelectionRule
 from asgrad.engine.replay import Status
 from asgrad.papers.asgrad import AsgradFigure
 from asgrad.papers.detag import DetagSlack

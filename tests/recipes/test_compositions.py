@@ -16,7 +16,7 @@ from numpy.testing import assert_array_equal
 
 import asgrad as ag
 from asgrad import methods
-from asgrad._utils.registry import catalogue
+from asgrad._utils.catalog import catalogue
 from asgrad.encoders.base import n_state_blocks
 from asgrad.recipes.parser import parse_recipe, rooms
 from asgrad.trace import JobStatus

@@ -23,7 +23,8 @@ from asgrad import (
     stepsizes,
     work,
 )
-from asgrad._utils.registry import catalogue, label, split
+from asgrad._utils.catalog import catalogue
+from asgrad._utils.specs import label, split
 from asgrad.recipes import Recipe, parse_recipe, parts_of, recipes_of
 from asgrad.recipes.base import PART_KINDS
 from asgrad.recipes.parser import kinds_by_name

@@ -15,8 +15,9 @@ import pytest
 
 import asgrad as ag
 from asgrad._runs.config import TrainConfig
-from asgrad._runs.train_run import run_training, save_training
-from asgrad._utils.files import REPORT_FILE
+from asgrad._runs.train_io import save_training
+from asgrad._runs.train_run import run_training
+from asgrad._utils.atomic_folders import REPORT_FILE
 from asgrad.cli import main
 from asgrad.cli.output import print_page
 from asgrad.report import write_page, write_page_if_available

@@ -8,7 +8,8 @@ import pytest
 
 from asgrad import papers
 from asgrad._runs.toml import to_toml
-from asgrad._utils.registry import build, catalogue
+from asgrad._utils.catalog import catalogue
+from asgrad._utils.spec_parser import build
 from asgrad.papers.reproduce import _format_settings
 from asgrad.report.page.paper_results import PaperResults
 

@@ -7,7 +7,8 @@ import pytest
 
 import asgrad as ag
 from asgrad._runs.config import TrainConfig
-from asgrad._runs.train_run import StoredTraining, run_training, save_training
+from asgrad._runs.train_io import StoredTraining, save_training
+from asgrad._runs.train_run import run_training
 from asgrad.report.page.context import ReportContext
 from asgrad.report.page.sections.certificates import guarantees_section
 from asgrad.report.page.sections.lower_bounds import lower_bound_section

@@ -5,8 +5,8 @@ from __future__ import annotations
 import math
 from types import SimpleNamespace
 
-from asgrad._runs.results import MethodSummary, Scenario
-from asgrad._runs.selection import MEASURES, SelectionRule
+from asgrad._runs.compare_result import MethodSummary, Scenario
+from asgrad._runs.stepsize_selection import MEASURES, SelectionRule
 
 NAN, NEVER = math.nan, math.inf
 

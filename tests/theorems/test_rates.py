@@ -10,7 +10,7 @@ import pytest
 
 import asgrad as ag
 from asgrad import methods, stepsizes
-from asgrad._utils.registry import catalogue
+from asgrad._utils.catalog import catalogue
 from asgrad.theorems import GRADIENT, Constants, Theorem
 from asgrad.theorems.formulas import shown
 

@@ -12,7 +12,7 @@ from pyarrow import parquet
 
 import asgrad as ag
 from asgrad import times as times_package
-from asgrad._utils.registry import build
+from asgrad._utils.spec_parser import build
 from asgrad.report.figures import gantt
 from asgrad.report.page.activity import summarize_activity
 from asgrad.times import FromTable

@@ -10,7 +10,7 @@ import numpy as np
 import pandas as pd
 import pytest
 
-from asgrad._utils import files
+from asgrad._utils import atomic_folders
 from asgrad.engine.simulation import simulate
 from asgrad.errors import AsgradWarning, TraceError
 from asgrad.methods import ACE, MSync, Pure, Ringleader, Ringmaster
@@ -312,7 +312,7 @@ def test_multi_gradient_job_scales_time_and_draws():
 
 def test_elsewhere_falls_back_to_temp_directory(tmp_path, monkeypatch):
     (tmp_path / "file").touch()
-    monkeypatch.setattr(files, "gettempdir", lambda: str(tmp_path))
+    monkeypatch.setattr(atomic_folders, "gettempdir", lambda: str(tmp_path))
     trace = ringmaster()
     with pytest.raises(TraceError):
         trace.save(tmp_path / "file" / "name")

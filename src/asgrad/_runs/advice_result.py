@@ -6,8 +6,7 @@ from dataclasses import dataclass
 
 import numpy as np
 
-from asgrad._runs.keys import BASELINE
-from asgrad._runs.selection import MEASURES, Measure
+from asgrad._runs.stepsize_selection import BASELINE, MEASURES, Measure
 
 
 @dataclass(frozen=True)

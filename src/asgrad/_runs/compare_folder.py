@@ -34,6 +34,7 @@ from asgrad._runs.compare_io import (
     write_comparison,
     write_piece,
 )
+from asgrad._runs.compare_result import ComparisonResult
 from asgrad._runs.config import upgrade_config
 from asgrad._runs.folder import (
     CONFIG,
@@ -52,12 +53,12 @@ from asgrad._runs.folder import (
     write_config,
     write_metadata,
 )
-from asgrad._runs.keys import Key
-from asgrad._runs.results import ComparisonResult
+from asgrad._runs.stepsize_grid import Key
 from asgrad._runs.stored_config import check_stored_config, to_stored
 from asgrad._runs.toml import read_toml
 from asgrad._runs.train_folder import is_unfinished_training
-from asgrad._utils.files import check_target, explain_write_errors, write_error
+from asgrad._utils.atomic_folders import check_target
+from asgrad._utils.files import explain_write_errors, write_error
 from asgrad.engine.replay import Result
 from asgrad.errors import AsgradError, warn
 from asgrad.problems.fingerprint import difference

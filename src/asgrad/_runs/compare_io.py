@@ -17,6 +17,7 @@ import numpy as np
 from asgrad._compat.behaviors import upgrade_label
 from asgrad._compat.comparisons import v1_trace_name
 from asgrad._compat.removed_members import deprecated_columns
+from asgrad._runs.compare_result import Cell, ComparisonResult, Scenario
 from asgrad._runs.folder import (
     CONFIG,
     MANIFEST,
@@ -29,13 +30,14 @@ from asgrad._runs.folder import (
     read_run_json,
     unfinished_path,
 )
-from asgrad._runs.keys import Horizon, Key, join_lanes, take_lanes
-from asgrad._runs.results import Cell, ComparisonResult, Scenario
-from asgrad._runs.selection import MEASURES, SelectionRule
+from asgrad._runs.horizon import Horizon
+from asgrad._runs.stepsize_grid import Key, join_lanes, take_lanes
+from asgrad._runs.stepsize_selection import MEASURES, SelectionRule
 from asgrad._runs.stored_config import to_stored
 from asgrad._runs.theory_inputs import TheoryInputs
 from asgrad._runs.toml import read_toml
-from asgrad._utils.files import FolderKind, new_folder, read_table, write_table
+from asgrad._utils.atomic_folders import FolderKind, new_folder
+from asgrad._utils.files import read_table, write_table
 from asgrad._utils.limits import check_parquet_fits
 from asgrad.engine.replay import Result, Status
 from asgrad.errors import AsgradError, describe_error, describe_read_failure, unknown_name_error

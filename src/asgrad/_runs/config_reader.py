@@ -11,7 +11,7 @@ from pydantic import BaseModel, ConfigDict, ValidationError
 
 from asgrad._compat.configs import VERSION_KEY, detect_version, with_optimizer
 from asgrad._runs.config_keys import STANDARD_NAMES, WITH, get_key_spellings, respell_error
-from asgrad._runs.paths import (
+from asgrad._runs.config_paths import (
     FILE_KEYS,
     TIMES_KEYS,
     make_absolute,
@@ -20,7 +20,7 @@ from asgrad._runs.paths import (
     resolve_times,
 )
 from asgrad._runs.toml import read_toml
-from asgrad._utils.registry import check_plugin_files
+from asgrad._utils.plugins import check_plugin_files
 from asgrad.errors import AsgradError, short_repr, unknown_name_error
 
 _LIMIT_KEYS = {"steps", "until_time"}

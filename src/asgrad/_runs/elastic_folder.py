@@ -13,7 +13,8 @@ from asgrad._runs.config import ProblemConfig
 from asgrad._runs.folder import CONFIG, MANIFEST, METADATA, METRICS, RunFolder, RunKind
 from asgrad._runs.stored_config import to_stored
 from asgrad._runs.train_folder import read_metadata
-from asgrad._utils.files import FolderKind, new_folder, read_table, write_table, write_with_fallback
+from asgrad._utils.atomic_folders import FolderKind, new_folder, write_with_fallback
+from asgrad._utils.files import read_table, write_table
 from asgrad.elastic import ElasticResult
 from asgrad.elastic.rules import parse_rule
 from asgrad.errors import AsgradError

@@ -17,17 +17,10 @@ from typing import Any
 from asgrad._compat.run_folders import detect_kind
 from asgrad._runs.config import WITH
 from asgrad._runs.toml import to_toml
-from asgrad._utils.files import (
-    explain_write_errors,
-    move_user_files,
-    numbered_names,
-    read_json,
-    try_mkdir,
-    write_json,
-    write_text,
-)
+from asgrad._utils.atomic_folders import move_user_files, numbered_names, try_mkdir
+from asgrad._utils.files import explain_write_errors, read_json, write_json, write_text
 from asgrad._utils.locks import locked
-from asgrad._utils.registry import command_prefix, plugin_files
+from asgrad._utils.plugins import command_prefix, plugin_files
 from asgrad.errors import AsgradError, describe_error, describe_read_failure, warn_on_error
 
 CONFIG, METADATA, METRICS = "config.toml", "run.json", "metrics.parquet"

@@ -7,15 +7,15 @@ from pathlib import Path
 
 from asgrad._runs.compare_folder import reject_unfinished_comparison
 from asgrad._runs.compare_io import load_comparison
+from asgrad._runs.compare_result import ComparisonResult
 from asgrad._runs.elastic_folder import StoredElasticRuns, load_elastic_runs
 from asgrad._runs.flower_folder import load_flower_trace
 from asgrad._runs.folder import MANIFEST, RunFolder, RunKind
-from asgrad._runs.results import ComparisonResult
 from asgrad._runs.served_folder import load_served_trace
 from asgrad._runs.sweep_folder import load_sweep
 from asgrad._runs.sweep_result import SweepResult
 from asgrad._runs.train_folder import TRACE, reject_unfinished_training
-from asgrad._runs.train_run import StoredTraining
+from asgrad._runs.train_io import StoredTraining
 from asgrad.errors import AsgradError
 from asgrad.trace import Trace
 from asgrad.trace.parquet import is_trace

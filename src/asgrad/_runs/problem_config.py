@@ -11,14 +11,10 @@ from typing import TYPE_CHECKING, Any, Literal
 from pydantic import Field, ValidationInfo, field_validator
 
 from asgrad._compat.configs import V1_DIRICHLET
+from asgrad._runs.config_paths import FILE_KEYS, MEASURED_TIMES, TIMES_KEYS, builtin_names
 from asgrad._runs.config_reader import Config
-from asgrad._runs.paths import (
-    FILE_KEYS,
-    MEASURED_TIMES,
-    TIMES_KEYS,
-    builtin_names,
-)
-from asgrad._utils.registry import add_plugin_hint, build, plugin_problems
+from asgrad._utils.plugins import add_plugin_hint, plugin_problems
+from asgrad._utils.spec_parser import build
 from asgrad.errors import AsgradError, short_repr, unknown_name_error
 
 if TYPE_CHECKING:

@@ -27,6 +27,7 @@ from asgrad._runs.compare_folder import (
     open_comparison,
 )
 from asgrad._runs.compare_io import find_comparison, load_comparison, read_comparison_metadata, slug
+from asgrad._runs.compare_result import ComparisonResult
 from asgrad._runs.folder import (
     CONFIG,
     MANIFEST,
@@ -43,17 +44,16 @@ from asgrad._runs.folder import (
     reserve_default_name,
     write_metadata,
 )
-from asgrad._runs.results import ComparisonResult
 from asgrad._runs.stored_config import check_stored_config, to_stored
 from asgrad._runs.sweep_result import SweepPoint, SweepResult
-from asgrad._utils.files import (
+from asgrad._utils.atomic_folders import (
     REPORT_FILE,
     FolderKind,
     check_target,
-    explain_write_errors,
     move_user_files,
     uninterrupted,
 )
+from asgrad._utils.files import explain_write_errors
 from asgrad.errors import AsgradError, warn_on_error
 from asgrad.trace.formats import SWEEP_FORMAT, peek_json
 

@@ -5,9 +5,9 @@ from __future__ import annotations
 import math
 from dataclasses import dataclass
 
-from asgrad._runs.outcomes import Outcome, find_outcomes, tidy_table
-from asgrad._runs.results import ComparisonResult
-from asgrad._runs.selection import SUSTAINED, TIME_METRICS
+from asgrad._runs.compare_result import ComparisonResult
+from asgrad._runs.method_outcomes import Outcome, find_outcomes, tidy_table
+from asgrad._runs.stepsize_selection import SUSTAINED, TIME_METRICS
 
 
 @dataclass(frozen=True, eq=False)

@@ -10,7 +10,8 @@ from typing import Any
 
 import numpy as np
 
-from asgrad._runs.keys import BASELINE, Key, paces
+from asgrad._runs.stepsize_grid import Key
+from asgrad._runs.stepsize_selection import BASELINE
 from asgrad.engine.replay import replay
 from asgrad.engine.simulation import simulate
 from asgrad.errors import AsgradError
@@ -21,13 +22,15 @@ from asgrad.theorems.constants import SYMBOLS
 from asgrad.theory import estimate_constants, time_lower_bound
 from asgrad.theory.gradients import Gradients
 from asgrad.times import AnyTimes
-from asgrad.trace import Trace
+from asgrad.trace import JobStatus, Trace
 
 _TIME_BUDGET = 3.0  # seconds allowed for the estimates, which delay the end of a run
 _EVALUATIONS = 400  # rough upper bound on evaluations of f and ∇f for the constants, mostly for f*
 _CALLS, _CALL_SECONDS = 35, 1e-5  # fixed overhead per worker, independent of the data size
 _GRID = 2.0 ** np.arange(-4, 4)  # in units of 1/L
 _CURVE_POINTS = 40
+_JOBS_PER_WORKER = 50  # average number of jobs from which a worker's speed is estimated
+_RETRY_FACTORS = (1, 10, 100)  # longer simulations, tried until every worker has delivered
 
 
 @dataclass(frozen=True, eq=False)
@@ -115,6 +118,38 @@ class ProblemDifficulty:
                 return now + remaining * total
             now, remaining = float(end), remaining - (end - now) / total
         return math.inf
+
+
+def estimate_seconds_per_gradient(
+    times: AnyTimes, n_workers: int, method: str = "pure"
+) -> np.ndarray:
+    """Estimate each worker's seconds per gradient, including communication, outages and slowdowns.
+
+    Parameters
+    ----------
+    times : AnyTimes
+        Worker time model.
+    n_workers : int
+        Number of workers.
+    method : str
+        The method to simulate; it must never leave a worker idle.
+
+    Returns
+    -------
+    numpy.ndarray, float64 of shape (n_workers,)
+        Infinity for a worker that delivers no gradient.
+    """
+    for factor in _RETRY_FACTORS:
+        jobs = factor * _JOBS_PER_WORKER * n_workers
+        trace = simulate(method, times, n_workers=n_workers, jobs=jobs)
+        arrived = np.isin(trace.jobs.fate, (JobStatus.APPLIED, JobStatus.DROPPED))
+        counts = np.bincount(trace.jobs.worker[arrived], minlength=n_workers)
+        if counts.all():
+            break
+    last = np.zeros(n_workers)
+    np.maximum.at(last, trace.jobs.worker[arrived], trace.jobs.arrival_time[arrived])
+    with np.errstate(divide="ignore", invalid="ignore"):
+        return np.where(counts > 0, last / counts, np.inf)
 
 
 def _cpu_seconds(call: Callable[[], object]) -> float:
@@ -237,7 +272,7 @@ class LazyTheoryInputs(Mapping[str, TheoryInputs]):
                 n_gradients = max(trace.n_gradients for trace in self._traces.values())
                 n_rounds = math.ceil(n_gradients / problem.n_workers)
                 self._difficulties[id(problem)] = ProblemDifficulty.of(problem, n_rounds)
-            speeds = paces(times, problem.n_workers)
+            speeds = estimate_seconds_per_gradient(times, problem.n_workers)
             longest = max(
                 (trace for key, trace in self._traces.items() if key.panel == panel),
                 key=lambda trace: trace.header.end_time,

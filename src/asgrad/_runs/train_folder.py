@@ -37,14 +37,9 @@ from asgrad._runs.folder import (
     write_config,
 )
 from asgrad._runs.stored_config import check_stored_config, to_stored
-from asgrad._utils.files import (
-    FolderKind,
-    check_target,
-    copy_folder,
-    explain_write_errors,
-    lock_until_exit,
-    require_safetensors,
-)
+from asgrad._utils.atomic_folders import FolderKind, check_target, copy_folder
+from asgrad._utils.files import explain_write_errors, require_safetensors
+from asgrad._utils.locks import lock_until_exit
 from asgrad.errors import AsgradError, AsgradWarning, warn
 from asgrad.trace.formats import TRAINING_FORMAT, Format, peek_json
 from asgrad.training.checkpoint import list_checkpoints, load_metadata

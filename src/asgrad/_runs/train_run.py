@@ -1,71 +1,26 @@
-"""Running, saving, loading and verifying a training run defined by a `TrainConfig`."""
+"""Running `asgrad train` and `asgrad profile`: a `TrainConfig` becomes a call of `train`."""
 
 from __future__ import annotations
 
-import hashlib
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
-from dataclasses import dataclass, replace
-from pathlib import Path
+from contextlib import contextmanager
 from typing import Any
 
-import numpy as np
-
-from asgrad._compat.training_runs import UNRECORDED_ARITHMETIC, detect_version
 from asgrad._runs.config import KEYWORDS, TrainConfig
-from asgrad._runs.folder import (
-    METRICS,
-    RunFolder,
-    RunKind,
-    format_resume_command,
-    lock_folder,
-    remove_unfinished,
-    unfinished_path,
-)
-from asgrad._runs.stored_config import check_stored_config, to_stored
-from asgrad._runs.theory_inputs import ProblemDifficulty, TheoryInputs
-from asgrad._runs.train_folder import (
-    CHECKPOINTS,
-    KIND,
-    LOGS,
-    MODEL,
-    TRACE,
-    TRAINING,
-    is_training,
-    make_folder_guard,
-    open_training,
-    read_metadata,
-    reject_unfinished_training,
-)
-from asgrad._runs.verification import Verification, compare_models, environment_hint
-from asgrad._utils.files import (
-    FALLBACK_FOLDER,
-    copy_folder,
-    new_folder,
-    read_arrays,
-    read_table,
-    write_arrays,
-    write_table,
-    write_with_fallback,
-)
-from asgrad.engine.replay.replay import replayed_models
+from asgrad._runs.folder import format_resume_command
+from asgrad._runs.train_folder import CHECKPOINTS, LOGS, make_folder_guard, open_training
 from asgrad.errors import AsgradError
 from asgrad.memory import SharedMemory
 from asgrad.methods import LocalSGD, Pure
 from asgrad.problems import Problem
-from asgrad.problems.fingerprint import difference, fingerprint
 from asgrad.recipes import Recipe, parse_recipe
 from asgrad.recipes.typical_stepsize import get_typical_stepsize
 from asgrad.stepsizes.base import require_smoothness
 from asgrad.times import parse_times
 from asgrad.times.measured import measured_times
-from asgrad.trace import Trace
-from asgrad.trace.formats import TRAINING_FORMAT, Format
 from asgrad.training import Checkpoints, TrainingResult, train
-from asgrad.training.checkpoint import digest, list_checkpoints, load_checkpoint, load_metadata
+from asgrad.training.checkpoint import list_checkpoints
 from asgrad.training.evaluation_callback import OnEvaluation
-from asgrad.training.resume import ARITHMETIC_TOLERANCE, FIRST_ARITHMETIC
-from asgrad.training.settings import ARITHMETIC_VERSION
 from asgrad.training.tensorboard import tensorboard_callback
 from asgrad.training.workers import Ray, Threads, Virtual
 from asgrad.training.workers.base import Job, Workers
@@ -81,142 +36,6 @@ _SUPPORTED_ON = {
     "times": ("virtual",),
 }
 """For each backend-specific configuration key, the values of `on` that support it."""
-_HASHED_FILES = (f"{TRACE}/header.json", METRICS)
-"""The files of a run that `verify` checks by their hash, because a replay cannot check them."""
-
-
-@dataclass(frozen=True, eq=False)
-class StoredTraining:
-    """A training run loaded from its folder.
-
-    Attributes
-    ----------
-    folder : Path
-        The run folder.
-    config : TrainConfig
-        The settings of the run.
-    trace : Trace
-        The recorded trace.
-    model : numpy.ndarray, float of shape (dim,)
-        The final model.
-    stepsize : float
-        The stepsize that was used.
-    metadata : dict
-        Contents of run.json: status, stepsize, failures, n_refused and more.
-    metrics : dict of str to numpy.ndarray
-        The evaluations: step, time, loss, gradient_norm, accuracy and test_loss.
-    """
-
-    folder: Path
-    config: TrainConfig
-    trace: Trace
-    model: np.ndarray
-    stepsize: float
-    metadata: dict[str, Any]
-    metrics: dict[str, np.ndarray]
-
-    def __repr__(self) -> str:
-        """Return a one-line summary."""
-        return f"<StoredTraining in {self.folder}: stepsize {self.stepsize:g}; {self.trace!r}>"
-
-    @classmethod
-    def load(cls, path: str | Path) -> StoredTraining:
-        """Load the training run in the folder `path`.
-
-        Raises
-        ------
-        AsgradError
-            If there is no run, or it is unfinished, damaged or from a newer release.
-        """
-        folder = Path(path)
-        if not is_training(folder):
-            reject_unfinished_training(folder)
-            raise AsgradError(f"no training run found at {folder}.")
-        metadata = read_metadata(folder)
-        model = read_arrays(folder / MODEL).get("model")
-        if model is None or model.ndim != 1:
-            raise AsgradError(f"run {folder} is damaged: {MODEL} holds no model.")
-        metrics = read_table(folder / METRICS)
-        config = TrainConfig.read(check_stored_config(folder, "train"), {})
-        trace = Trace.load(folder / TRACE)
-        stored = {
-            "metadata": metadata,
-            "metrics": metrics,
-            "config": config.model_dump(),
-            "method": trace.header.method,
-            "assign_times": trace.jobs.assign_time,
-            "header": {},
-        }
-        run = TRAINING_FORMAT.upgrade(f"run {folder}", detect_version(metadata), stored)
-        if run["header"]:
-            trace = replace(trace, header=replace(trace.header, **run["header"]))
-        return cls(
-            folder, config, trace, model, metadata["stepsize"], run["metadata"], run["metrics"]
-        )
-
-    def verify(self, problem: Problem) -> list[int]:
-        """Check that a replay on `problem` reproduces the saved models; return their steps."""
-        return self.compare_with_replay(problem).steps
-
-    def compare_with_replay(self, problem: Problem) -> Verification:
-        """Replay the trace on `problem` and check that it reproduces the saved models.
-
-        The last step and every checkpoint, including deleted ones, must agree bit for bit. A run
-        that began under an older arithmetic version must agree within `ARITHMETIC_TOLERANCE`.
-
-        Raises
-        ------
-        AsgradError
-            If `problem` is not the run's problem, a file was modified, or a model differs.
-        """
-        arithmetic = self.metadata.get("arithmetic", UNRECORDED_ARITHMETIC)
-        Format("arithmetic version", ARITHMETIC_VERSION).reject_newer(self.folder, arithmetic)
-        is_older = arithmetic < ARITHMETIC_VERSION
-        tolerance = ARITHMETIC_TOLERANCE[self.model.dtype.name] if is_older else 0.0
-        current = fingerprint(problem)
-        if mismatch := difference(self.metadata["problem"], current):
-            raise AsgradError(
-                f"verify: {self.folder} was run with {mismatch}; verify it with the same problem."
-            )
-        for name, expected in self.metadata["written"].items():
-            if _file_digest(self.folder / name) != expected:
-                raise AsgradError(f"verify: {self.folder / name} was modified after the run.")
-        recorded = [(self.trace.n_steps, digest(self.model)), *self.metadata["digests"].items()]
-        models = {self.trace.n_steps: [self.model]} if tolerance else {}
-        for path in list_checkpoints(self.folder / CHECKPOINTS):
-            state, head = load_checkpoint(path)
-            if tolerance:
-                models.setdefault(head["step"], []).append(state["models"][-1].reshape(-1))
-            recorded.append((head["step"], digest(state["models"][-1])))
-            recorded += head["facts"]["digests"].items()
-        by_step: dict[int, set[str]] = {}
-        for step, expected in recorded:
-            by_step.setdefault(int(step), set()).add(expected)
-        steps = sorted(by_step)
-        dtype = self.config.requested_dtype
-        replayed = replayed_models(self.trace, problem, self.stepsize, steps, dtype=dtype)
-        hint = environment_hint(self.trace.header)
-        if type(problem).parts is Problem.parts and "gradients" not in current:
-            hint = "its gradients are not reproducible: draw random numbers from rng."
-        elif is_older:
-            hint = f"it began under an earlier release, whose arithmetic differs; {hint}"
-        return compare_models(zip(steps, replayed, strict=True), by_step, models, tolerance, hint)
-
-
-def _checkpoint_digests(checkpoints: Path) -> dict[str, str]:
-    """Return the hash of each checkpointed model by step, from the newest readable checkpoint."""
-    for path in reversed(list_checkpoints(checkpoints)):
-        with suppress(AsgradError):
-            return load_metadata(path)["facts"]["digests"]
-    return {}
-
-
-def _file_digest(path: Path) -> str:
-    """Return the SHA-256 of a file, or "" if it does not exist."""
-    if not path.is_file():
-        return ""
-    with open(path, "rb") as file:
-        return hashlib.file_digest(file, "sha256").hexdigest()
 
 
 def run_training(
@@ -371,90 +190,3 @@ def make_workers(config: TrainConfig) -> Workers | SharedMemory:
         return Ray(**{KEYWORDS.get(key, key): getattr(config, key) for key in _RAY_KEYS}, **shared)
     sleep = parse_times("sleep", config.sleep) if config.sleep else None
     return Threads(sleep=sleep, **shared)
-
-
-def save_training(
-    training: TrainingResult, config: TrainConfig, problem: Problem | None = None
-) -> Path:
-    """Save a finished run, remove its working folder and return the final folder.
-
-    If the folder cannot be written, for example on a full disk, the run is saved in the system's
-    temporary directory and the working folder is kept.
-
-    Parameters
-    ----------
-    training : TrainingResult
-        The result of `run_training`.
-    config : TrainConfig
-        The settings; `out` is the final folder.
-    problem : Problem, optional
-        If given, the inputs of the report's theory sections are computed and saved too.
-
-    Raises
-    ------
-    AsgradError
-        If neither location is writable.
-    """
-    working = unfinished_path(config.out)
-    theory_inputs = None
-    if problem is not None:
-        speeds = [
-            durations.mean() if durations.size else np.inf
-            for durations in measured_times(training.trace)
-        ]
-        n_rounds = -(-training.trace.n_gradients // problem.n_workers)
-        difficulty = ProblemDifficulty.of(problem, n_rounds)
-        theory_inputs = TheoryInputs.of(difficulty, np.array(speeds), training.trace).to_dict()
-    with lock_folder(working):
-        path = write_with_fallback(
-            lambda target: _write_run(training, config, target, working, theory_inputs),
-            Path(config.out),
-            "run",
-        )
-        if path.parent.name != FALLBACK_FOLDER:
-            remove_unfinished(working, path, TRAINING.entries)
-    return path
-
-
-def _write_run(
-    training: TrainingResult,
-    config: TrainConfig,
-    path: Path,
-    working: Path,
-    theory_inputs: dict | None,
-) -> Path:
-    """Write a finished run to `path`, or to a free name if that is taken; return the folder."""
-    with new_folder(path, TRAINING, overwrite=True, elsewhere=True) as folder:
-        training.trace.save(folder / TRACE)
-        write_table(
-            folder / METRICS,
-            {
-                "step": training.steps,
-                "time": training.times,
-                "loss": training.loss,
-                "gradient_norm": training.gradient_norm,
-                "accuracy": training.accuracy,
-                "test_loss": training.test_loss,
-                **{f"own.{name}": column for name, column in training.metrics.items()},
-            },
-        )
-        write_arrays(folder / MODEL, {"model": training.model})
-        for name in (CHECKPOINTS, LOGS):
-            if (working / name).is_dir():
-                copy_folder(working / name, folder / name)
-        metadata = {
-            "kind": KIND,
-            "schema_version": TRAINING_FORMAT.version,
-            "arithmetic": training.settings.get(FIRST_ARITHMETIC, ARITHMETIC_VERSION),
-            "status": str(training.status),
-            "stepsize": training.stepsize,
-            "failures": training.failures,
-            "n_refused": training.n_refused,
-            "problem": training.settings["problem"],
-            "digests": _checkpoint_digests(working / CHECKPOINTS),
-            "written": {name: _file_digest(folder / name) for name in _HASHED_FILES},
-            "grounds": theory_inputs,
-        }
-        settings = to_stored({**config.model_dump(), "stepsize": training.stepsize}, path)
-        RunFolder.create(folder.folder, RunKind.TRAINING, settings, metadata)
-    return folder.path

@@ -1,1 +1,1 @@
-"""Internal utilities: files, the name registry, terminal output and system limits."""
+"""Internal utilities: files, spec strings, plugins, terminal output and system limits."""

@@ -6,7 +6,7 @@ import sys
 from collections.abc import Iterator
 from typing import TYPE_CHECKING, Any
 
-from asgrad._utils.terminal import mask_controls
+from asgrad._utils.control_characters import mask_controls
 
 if TYPE_CHECKING:
     from rich.console import Console

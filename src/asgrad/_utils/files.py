@@ -1,342 +1,38 @@
-"""Atomic, crash-safe writing of files and folders, and reading with checksums.
+"""Durable writing and checked reading of single files: text, JSON, safetensors and Parquet.
 
-A file or folder is written under a hidden temporary name, flushed to disk and then renamed, so a
-partial write never appears under the final name. Locks coordinate concurrent processes
-and reveal which temporaries belong to dead ones.
+Text and JSON are written under a hidden temporary name, flushed to disk and then renamed, so a
+partial write never appears under the final name. `atomic_folders` does the same for whole folders.
 """
 
 from __future__ import annotations
 
-import atexit
 import errno
-import glob
 import inspect
-import itertools
 import json
 import os
-import re
 import secrets
-import shutil
 import zlib
-from collections.abc import Callable, Collection, Iterator
-from concurrent.futures import ThreadPoolExecutor
-from contextlib import AbstractContextManager, ExitStack, contextmanager, suppress
-from dataclasses import dataclass
+from collections.abc import Iterator
+from contextlib import contextmanager
 from importlib.util import find_spec
 from pathlib import Path
-from tempfile import TemporaryFile, gettempdir
 from typing import Any
 
 import numpy as np
 
 from asgrad._utils.limits import check_file_fits, check_parquet_fits, read_limited
-from asgrad._utils.locks import (
-    LOCK_FILES,
-    get_identity,
-    locked_entries,
-    locked_unguarded,
-    remove_stale_locks,
-    unlock,
-)
-from asgrad._utils.locks import lock_until_exit as lock_until_exit
-from asgrad._utils.locks import locked as locked
-from asgrad._utils.system import on_ctrl_c
-from asgrad.errors import (
-    AsgradError,
-    check_flag,
-    describe_error,
-    describe_read_failure,
-    short_repr,
-    warn,
-)
+from asgrad.errors import AsgradError, describe_error, describe_read_failure
 
-REPORT_FILE = "report.html"
-"""The HTML report of an output folder. It is deleted when the folder is replaced."""
-_WRITING, _OLD, _RANDOM = ".writing", ".old", "[0-9a-f]" * 8
-FALLBACK_FOLDER = "asgrad-saved"
-_FLUSH_THREADS = 16  # files flushed concurrently
-
-
-@dataclass(frozen=True)
-class FolderKind:
-    """A type of output folder, such as a trace or a run."""
-
-    noun: str
-    """The name used in error messages: "trace", "run"."""
-    may_replace: Callable[[Path], bool]
-    """Returns True if an existing folder is of this type and may be replaced."""
-    entries: Collection[str]
-    """Names of the entries that asgrad writes. All other entries survive a replacement."""
-
-
-@dataclass
-class NewFolder:
-    """A folder that is being written; ``new / name`` is a path inside it."""
-
-    folder: Path
-    """The temporary location."""
-    path: Path
-    """The requested destination, and after the rename the actual one."""
-
-    def __truediv__(self, name: str) -> Path:
-        """Return the path of an entry in the temporary folder."""
-        return self.folder / name
-
-
-def check_target(path: str | Path, kind: FolderKind, *, overwrite: bool = False) -> Path:
-    """Return `path` if an output folder of this `kind` can be written there.
-
-    An interrupted replacement of `path` is first completed or rolled back.
-
-    Raises
-    ------
-    AsgradError
-        If the location is not writable, holds something else, or already holds such a folder while
-        `overwrite` is False.
-    """
-    target = Path(path)
-    noun = kind.noun
-    check_flag(noun, "overwrite", overwrite)
-    if target.name in ("", ".", "..") or "\0" in str(path):
-        raise AsgradError(
-            f"cannot write a {noun} to {str(path)!r}: the path must end in a folder name."
-        )
-    if re.search(r"[\x00-\x1f\x7f-\x9f]", target.name):
-        raise AsgradError(
-            f"cannot write a {noun} to {short_repr(str(path))}: the name must not contain "
-            "line breaks or other control characters."
-        )
-    with explain_write_errors(f"{noun} {target}"):
-        with locked_entries(target.parent):
-            _recover_replacement(target, kind)
-        empty = target.is_dir() and not any(target.iterdir())
-        if target.is_symlink() or (target.exists() and not empty and not kind.may_replace(target)):
-            raise AsgradError(
-                f"{target} exists and is not an asgrad {noun}, so it was left unchanged. "
-                "Choose another name."
-            )
-        if target.exists() and not empty and not overwrite:
-            raise AsgradError(
-                f"{target} already holds a {noun}; choose another name, remove it, or pass "
-                "--overwrite (overwrite=True in Python)."
-            )
-        nearest = next(folder for folder in target.absolute().parents if folder.exists())
-        with TemporaryFile(dir=nearest, suffix=_WRITING) as probe:
-            probe.write(b"x")
-        probe_folder = _temporary(nearest / target.name)
-        probe_folder.mkdir()
-        probe_folder.rmdir()
-    return target
-
-
-def reserve_free_name(path: str | Path) -> Path:
-    """Reserve and return the first unused name among `path`, `path`-2, `path`-3, ...
-
-    The reservation is an empty, locked folder. It is removed at exit if nothing was written to it.
-    """
-    for candidate in numbered_names(path):
-        with explain_write_errors(candidate):
-            if _try_reserve(candidate):
-                return candidate
-    raise AssertionError("numbered_names is infinite")
-
-
-def try_mkdir(folder: Path) -> bool:
-    """Create `folder` and its parents, and return False if something has that name already."""
-    try:
-        folder.mkdir(parents=True)
-    except FileExistsError as error:
-        if Path(error.filename) != folder:  # a parent is a broken link; no other name would work
-            raise
-        return False
-    return True
-
-
-def _try_reserve(folder: Path) -> bool:
-    """Create or adopt an empty folder and lock it; return True on success."""
-    is_new = not os.path.lexists(folder) and try_mkdir(folder)
-    if folder.is_symlink() or not folder.is_dir() or any(folder.iterdir()):
-        return False
-    if not lock_until_exit(folder, is_new):
-        return False
-    if any(folder.iterdir()):  # the process that reserved it has finished since the check
-        unlock(get_identity(folder))
-        return False
-    if is_new:
-        atexit.register(_remove_empty, folder)
-    return True
-
-
-@contextmanager
-def new_folder(
-    path: str | Path, kind: FolderKind, *, overwrite: bool = False, elsewhere: bool = False
-) -> Iterator[NewFolder]:
-    """Yield a temporary folder that is renamed to `path` on success and deleted on error.
-
-    If another process writes to `path` in the meantime, the folder gets a numbered name such as
-    NAME-2. The `path` attribute of the yielded object holds the final location.
-
-    Parameters
-    ----------
-    path : path
-        The destination.
-    kind : FolderKind
-        The type of folder.
-    overwrite : bool
-        Replace the folder that is at `path` when this function is called.
-    elsewhere : bool
-        Also use a numbered name if `check_target` rejects `path`, so that finished work is not
-        lost.
-
-    Raises
-    ------
-    AsgradError
-        If the folder cannot be written, for instance on a full disk.
-    """
-    try:
-        target = check_target(path, kind, overwrite=overwrite)
-    except AsgradError:
-        if not elsewhere:
-            raise
-        target = reserve_free_name(path)
-    new = NewFolder(_temporary(target), target)
-    old = get_identity(target) if overwrite and kind.may_replace(target) else None
-    try:
-        with uninterrupted(), ExitStack() as stack:
-            target.parent.mkdir(parents=True, exist_ok=True)
-            remove_stale_temporaries(target.parent, target.name)
-            with locked_entries(target.parent):  # so that no process mistakes it for a stale one
-                new.folder.mkdir()
-                stack.enter_context(locked_unguarded(new.folder, wait=False))
-            yield new
-            _flush_all(new.folder)
-            with locked_entries(target.parent):
-                reservation = get_identity(target)
-                new.path = _move_into_place(new.folder, target, kind, old)
-                unlock(reservation)
-            flush(target.parent)
-        if new.path != Path(path):
-            text = f"{path} is no longer available; the {kind.noun} was saved to {new.path}."
-            warn(text, stacklevel=3)
-    except OSError as error:
-        raise write_error(f"{kind.noun} {target}", error) from error
-    finally:
-        shutil.rmtree(new.folder, ignore_errors=True)
-
-
-def write_with_fallback(write: Callable[[Path], Path], path: Path, noun: str) -> Path:
-    """Call ``write(path)`` to save an expensive result, and return its location.
-
-    If that fails, for instance on a full disk, the result is saved under `FALLBACK_FOLDER` in the
-    system's temporary directory, with a warning. `noun` names the result in that warning.
-    """
-    try:
-        return write(path)
-    except AsgradError as error:
-        fallback = write(Path(gettempdir(), FALLBACK_FOLDER, path.name))
-        warn(
-            f"{error} The {noun} was saved to {fallback} instead; move it to a permanent location.",
-            stacklevel=3,
-        )
-        return fallback
-
-
-def _move_into_place(
-    temporary: Path, target: Path, kind: FolderKind, old: tuple[int, int] | None
-) -> Path:
-    """Rename the finished `temporary` folder to `target`, or to a numbered name; return that path.
-
-    An existing folder is replaced only if its device and inode are `old`.
-    """
-    try:
-        if old is not None and get_identity(target) == old:
-            os.rename(target, _hidden_sibling(target, _OLD))
-        for candidate in numbered_names(target):
-            try:
-                _rename_folder(temporary, candidate)
-            except OSError as error:
-                if error.errno not in (errno.ENOTEMPTY, errno.EEXIST, errno.ENOTDIR):
-                    raise
-            else:
-                return candidate
-    finally:
-        with suppress(OSError):  # leftovers are cleaned up by the next write to this path
-            _recover_replacement(target, kind)
-    raise AssertionError("numbered_names is infinite")
-
-
-def _rename_folder(source: Path, target: Path) -> None:
-    """Rename a folder, replacing an empty folder at `target` but nothing else."""
-    try:
-        os.rename(source, target)
-    except FileExistsError:  # Windows does not replace even an empty folder
-        if target.is_symlink() or not target.is_dir() or any(target.iterdir()):
-            raise
-        target.rmdir()
-        os.rename(source, target)
-
-
-def remove_stale_temporaries(folder: Path, name: str | None = None) -> None:
-    """Remove the temporary folders that dead processes left in `folder` while writing `name`.
-
-    By default, those for any name are removed. Nothing is removed on file systems without locks,
-    because the writer may still be alive.
-    """
-    pattern = "*" if name is None else glob.escape(name)
-    with suppress(OSError), locked_entries(folder):
-        for temporary in folder.glob(f".{pattern}.{_RANDOM}{_WRITING}"):
-            if not temporary.is_symlink():
-                with locked_unguarded(temporary, wait=False) as held:
-                    if held:
-                        shutil.rmtree(temporary, ignore_errors=True)
-        remove_stale_locks(folder)
-
-
-def recover_replacements(folder: Path, kind: FolderKind) -> None:
-    """Complete or roll back each overwrite of a subfolder of `folder` that a crash interrupted.
-
-    Nothing is changed if `folder` is not writable.
-    """
-    backups = [path for path in folder.glob(f".*.{_RANDOM}{_OLD}") if not path.is_symlink()]
-    if backups:
-        with suppress(OSError), locked_entries(folder):
-            for name in {path.name[1 : -len(".12345678" + _OLD)] for path in backups}:
-                _recover_replacement(folder / name, kind)
-
-
-def move_user_files(source: Path, target: Path, owned: Collection[str]) -> None:
-    """Move the entries of `source` that are not in `owned` to `target`, renaming on conflict."""
-    for path in sorted(source.iterdir()):
-        is_temporary = path.name.startswith(".") and path.suffix == _WRITING
-        if path.name in owned or is_temporary or path.match(LOCK_FILES):
-            continue
-        free = target / path.name
-        while os.path.lexists(free):
-            free = free.with_name(f"{free.name}-kept")
-        os.rename(path, free)
-
-
-def copy_folder(source: Path, target: Path) -> None:
-    """Copy a folder whose files are never modified in place, using hard links where possible.
-
-    Symbolic links are copied, not followed. Lock files are left out.
-    """
-    ignore = shutil.ignore_patterns(LOCK_FILES)
-    shutil.copytree(source, target, copy_function=_link_or_copy, symlinks=True, ignore=ignore)
-
-
-def _link_or_copy(source: str, target: str) -> None:
-    """Hard-link a file, or copy it if that fails."""
-    try:
-        os.link(source, target, follow_symlinks=False)
-    except (OSError, NotImplementedError):
-        shutil.copy2(source, target)
+WRITING = ".writing"
+"""The suffix of a file or folder while it is being written."""
+RANDOM_GLOB = "[0-9a-f]" * 8
+"""Matches the random part of a name from `make_hidden_sibling`."""
 
 
 def write_error(subject: str, error: OSError) -> AsgradError:
     """Return the error for a failed write of `subject`, with the reason and the affected path."""
     path = error.filename
-    if path and str(path).endswith(_WRITING):  # a temporary name would mean nothing to the user
+    if path and str(path).endswith(WRITING):  # a temporary name would mean nothing to the user
         path = Path(path).absolute().parent
     where = f": {path}" if path else ""
     return AsgradError(f"cannot write {subject}: {error.strerror or error}{where}.")
@@ -351,53 +47,14 @@ def explain_write_errors(subject: str | Path) -> Iterator[None]:
         raise write_error(str(subject), error) from error
 
 
-def _temporary(target: Path) -> Path:
-    """Return a unique temporary name for `target`."""
-    return _hidden_sibling(target, _WRITING)
-
-
-def _hidden_sibling(target: Path, suffix: str) -> Path:
+def make_hidden_sibling(target: Path, suffix: str) -> Path:
     """Return a hidden, random name in the same folder as `target`."""
     return target.with_name(f".{target.name}.{secrets.token_hex(4)}{suffix}")
 
 
-def numbered_names(path: str | Path) -> Iterator[Path]:
-    """Yield `path`, `path`-2, `path`-3, ..."""
-    yield (target := Path(path))
-    for number in itertools.count(2):
-        yield target.with_name(f"{target.name}-{number}")
-
-
-def _remove_empty(folder: Path) -> None:
-    """Remove a folder if it is empty."""
-    with suppress(OSError):
-        folder.rmdir()
-
-
-def _recover_replacement(target: Path, kind: FolderKind) -> None:
-    """Complete or roll back an overwrite of the folder `target` that a crash interrupted.
-
-    If the new folder is in place, the user's files move to it from the backup, which is deleted.
-    Otherwise the backup is restored.
-    """
-    for backup in target.parent.glob(f".{glob.escape(target.name)}.{_RANDOM}{_OLD}"):
-        if backup.is_symlink() or not backup.is_dir():
-            continue
-        if target.exists():
-            move_user_files(backup, target, {*kind.entries, REPORT_FILE})
-            shutil.rmtree(backup)
-        else:
-            os.replace(backup, target)
-
-
-def uninterrupted() -> AbstractContextManager[None]:
-    """Ignore Ctrl-C inside the block, so that a short write of valuable results completes."""
-    return on_ctrl_c(lambda *_: None)
-
-
 def write_text(path: Path, text: str) -> None:
     """Write a text file atomically and flush it to disk."""
-    temporary = _temporary(path)
+    temporary = make_hidden_sibling(path, WRITING)
     try:
         # "x" never follows a symbolic link. Line endings are the same on every system.
         with open(temporary, "x", encoding="utf-8", newline="\n") as file:
@@ -506,17 +163,17 @@ def flush(path: Path) -> None:
 
     Paths inside a folder that `new_folder` is writing are skipped; they are all flushed at its end.
     """
-    if not _is_in_new(path):
-        _flush(path)
+    if not is_in_new_folder(path):
+        fsync(path)
 
 
-def _is_in_new(path: Path) -> bool:
+def is_in_new_folder(path: Path) -> bool:
     """Return True if `path` is inside a folder that `new_folder` is writing."""
-    return any(folder.match(f".*.{_RANDOM}{_WRITING}") for folder in path.parents)
+    return any(folder.match(f".*.{RANDOM_GLOB}{WRITING}") for folder in path.parents)
 
 
-def _flush(path: Path) -> None:
-    """Call fsync on a file or folder, if the system supports that."""
+def fsync(path: Path) -> None:
+    """Flush a file or folder to disk at once, if the system supports that."""
     try:
         handle = os.open(path, os.O_RDWR)  # Windows flushes only files that are open for writing
     except (IsADirectoryError, PermissionError):
@@ -531,18 +188,6 @@ def _flush(path: Path) -> None:
             raise
     finally:
         os.close(handle)
-
-
-def _flush_all(folder: Path) -> None:
-    """Flush a finished folder and its contents, unless an enclosing `new_folder` will do so.
-
-    Files are flushed concurrently, because many take about as long as one (milliseconds).
-    """
-    if _is_in_new(folder):
-        return
-    paths = [path for path in folder.rglob("*") if not path.is_symlink()]
-    with ThreadPoolExecutor(_FLUSH_THREADS) as pool:
-        list(pool.map(_flush, [*paths, folder]))
 
 
 def read_table(path: Path) -> dict[str, np.ndarray]:

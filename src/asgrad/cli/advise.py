@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any
 
 from asgrad._runs.config import ProblemConfig
 from asgrad._utils.console import make_console
-from asgrad._utils.registry import command_prefix
+from asgrad._utils.plugins import command_prefix
 from asgrad.cli.options import ConfigArgument, get_flag, with_options
 from asgrad.cli.output import describe_problem
 from asgrad.cli.reporter import Reporter

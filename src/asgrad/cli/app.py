@@ -141,7 +141,7 @@ def handle_global_options(
         print(f"asgrad {__version__}")
         raise typer.Exit
     for path in plugins or []:
-        from asgrad._utils.registry import load_plugin
+        from asgrad._utils.plugins import load_plugin
 
         load_plugin(path)
     if context.invoked_subcommand is None:

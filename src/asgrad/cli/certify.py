@@ -8,13 +8,13 @@ from typing import Annotated, Any
 import typer
 
 from asgrad._runs.config import ProblemConfig
-from asgrad.cli.certificates import (
+from asgrad.cli.certify_output import (
     CertifyOptions,
     certify_comparison,
     certify_elastic_runs,
     certify_run,
 )
-from asgrad.cli.load_run import load_recording, reject_problem_options
+from asgrad.cli.load_recording import load_recording, reject_problem_options
 from asgrad.cli.options import ConfigOption, with_options
 from asgrad.cli.reporter import Reporter
 from asgrad.errors import AsgradError, check_positive, short_repr

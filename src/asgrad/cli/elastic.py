@@ -10,8 +10,8 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 from asgrad._runs.config import ProblemConfig
-from asgrad._utils.registry import command_prefix
-from asgrad.cli.certificates import describe_elastic_bound
+from asgrad._utils.plugins import command_prefix
+from asgrad.cli.certify_output import describe_elastic_bound
 from asgrad.cli.epochs import check_epochs, count_gradients
 from asgrad.cli.options import (
     DURATION,
@@ -123,7 +123,7 @@ def elastic(
     from asgrad import elastic as scheduling
     from asgrad._runs.elastic_folder import ELASTIC_RUN, save_elastic_runs
     from asgrad._runs.folder import quoted
-    from asgrad._utils.files import check_target
+    from asgrad._utils.atomic_folders import check_target
 
     target = None
     if out is not None:  # fail before training, not after it

@@ -21,9 +21,9 @@ from contextlib import suppress
 from types import FrameType
 from typing import Any, TextIO
 
+from asgrad._utils.control_characters import MaskedStream, mask_controls
 from asgrad._utils.limits import explain_exhaustion
-from asgrad._utils.terminal import MaskedStream, mask_controls
-from asgrad.cli.diagnostics import log_to_stderr, logger
+from asgrad.cli.log_handler import log_to_stderr, logger
 from asgrad.errors import AsgradError, sanitize_name
 
 # ASCII substitutes for symbols that the output encoding lacks: one each, to keep tables aligned.

@@ -27,7 +27,7 @@ def methods(
     "+". Parameters follow a colon: ringmaster:max_delay=8+heavy-ball:momentum=0.5.
     """
     from asgrad import graphs, times
-    from asgrad._utils.registry import describe_classes
+    from asgrad._utils.catalog import describe_classes
     from asgrad.memory import schemes
     from asgrad.recipes.parser import GRAMMAR, rooms
 

@@ -16,10 +16,10 @@ from asgrad._utils.console import make_console, new_table, print_untruncated
 from asgrad.errors import AsgradError, pluralize
 
 if TYPE_CHECKING:
+    from asgrad._runs.compare_result import ComparisonResult
     from asgrad._runs.config import ProblemConfig
-    from asgrad._runs.results import ComparisonResult
     from asgrad._runs.sweep_result import SweepResult
-    from asgrad._runs.train_run import StoredTraining
+    from asgrad._runs.train_io import StoredTraining
     from asgrad.cli.reporter import Reporter
     from asgrad.elastic import ElasticResult
     from asgrad.problems import Problem
@@ -130,7 +130,7 @@ def print_elastic_runs(
 def print_page(folder: Path) -> None:
     """Print the path of a run's HTML report, or how to create it if Plotly is missing."""
     from asgrad._runs.folder import quoted
-    from asgrad._utils.files import REPORT_FILE
+    from asgrad._utils.atomic_folders import REPORT_FILE
 
     if (folder / REPORT_FILE).exists():
         print(f"HTML report: {folder / REPORT_FILE}")
@@ -251,7 +251,7 @@ def print_trace(reporter: Reporter, trace: Trace) -> None:
 
 def _describe_message_size(trace: Trace) -> str:
     """Return a phrase that gives the size of the vectors exchanged between workers."""
-    from asgrad._utils.registry import label
+    from asgrad._utils.specs import label
     from asgrad.recipes import parts_of
 
     with suppress(AsgradError):

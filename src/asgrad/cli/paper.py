@@ -61,7 +61,7 @@ def paper(
 def _list_experiments(reporter: Reporter) -> None:
     """Print the name, summary, paper and dataset of every experiment."""
     from asgrad import papers
-    from asgrad._utils.registry import catalogue
+    from asgrad._utils.catalog import catalogue
 
     rows = [
         {

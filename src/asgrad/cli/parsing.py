@@ -8,7 +8,7 @@ from __future__ import annotations
 import os
 import re
 
-from asgrad._utils.registry import split
+from asgrad._utils.specs import split
 from asgrad.errors import AsgradError, short_repr
 
 _RECIPE_SEPARATOR = (

@@ -48,8 +48,8 @@ def profile(
     compression.
     """
     from asgrad._runs.train_run import profile as profile_workers
-    from asgrad._utils.files import check_target, reserve_free_name
-    from asgrad._utils.registry import label
+    from asgrad._utils.atomic_folders import check_target, reserve_free_name
+    from asgrad._utils.specs import label
     from asgrad.times import FromRun
     from asgrad.times.measured import measured_times
     from asgrad.trace.parquet import TRACE, is_trace

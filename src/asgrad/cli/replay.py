@@ -10,7 +10,7 @@ import typer
 
 from asgrad._runs.config import ProblemConfig
 from asgrad._utils.console import new_table, print_untruncated
-from asgrad.cli.load_run import load_recording
+from asgrad.cli.load_recording import load_recording
 from asgrad.cli.optimizer_options import set_optimizer_options
 from asgrad.cli.options import METHOD, ConfigOption, Force, Momentum, WeightDecay, with_options
 from asgrad.cli.output import METRICS, describe_problem, format_accuracy
@@ -55,7 +55,7 @@ def replay(
     that contains the trace, or else the default of `asgrad train`. If TRACE is a trace rather than
     a whole run, the problem options override it.
     """
-    from asgrad._utils.registry import label
+    from asgrad._utils.specs import label
     from asgrad.engine.replay.replay import replay as replay_trace
     from asgrad.experiments.comparison.initial_grid import POWERS
     from asgrad.recipes import Parts, parts_of

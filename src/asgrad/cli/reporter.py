@@ -16,7 +16,7 @@ import typer
 
 from asgrad._runs.config import ProblemConfig
 from asgrad._utils.progress import progress_bar
-from asgrad.cli.diagnostics import logger, set_verbosity
+from asgrad.cli.log_handler import logger, set_verbosity
 from asgrad.cli.options import OUTPUT, make_parameter, set_signature
 from asgrad.errors import AsgradError
 

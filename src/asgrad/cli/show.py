@@ -21,7 +21,7 @@ from asgrad.cli.reporter import Reporter
 from asgrad.cli.status import status
 
 if TYPE_CHECKING:
-    from asgrad._runs.results import ComparisonResult
+    from asgrad._runs.compare_result import ComparisonResult
 
 
 def show(
@@ -38,7 +38,7 @@ def show(
     from asgrad._runs.load import load_run
     from asgrad._runs.served_folder import is_served_run
     from asgrad._runs.sweep_result import SweepResult
-    from asgrad._runs.train_run import StoredTraining
+    from asgrad._runs.train_io import StoredTraining
     from asgrad.trace import Trace
 
     reporter.record(run=run)

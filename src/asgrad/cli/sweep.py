@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 from asgrad._runs.config import CompareConfig
-from asgrad._utils.registry import split
+from asgrad._utils.specs import split
 from asgrad.cli.command import reject_options_on_resume
 from asgrad.cli.compare_options import (
     ALLOWED_ON_RESUME,

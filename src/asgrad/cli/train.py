@@ -10,7 +10,7 @@ from typing import Annotated, Any
 import typer
 
 from asgrad._runs.config import TrainConfig
-from asgrad._utils.registry import command_prefix
+from asgrad._utils.plugins import command_prefix
 from asgrad.cli.command import reject_options_on_resume
 from asgrad.cli.epochs import check_epochs, epochs_to_steps
 from asgrad.cli.optimizer_options import set_optimizer_options
@@ -55,8 +55,9 @@ def train(
     Example: asgrad train --method ringmaster --workers 4 --lr 0.1 --batch-size 64 --epochs 5
     """
     from asgrad._runs.train_folder import check_training, is_training, resume_training
-    from asgrad._runs.train_run import StoredTraining, run_training, save_training
-    from asgrad._utils.files import numbered_names
+    from asgrad._runs.train_io import StoredTraining, save_training
+    from asgrad._runs.train_run import run_training
+    from asgrad._utils.atomic_folders import numbered_names
     from asgrad.recipes import parse_recipe
     from asgrad.report import write_page_if_available
 

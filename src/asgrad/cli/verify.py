@@ -8,7 +8,7 @@ from typing import Annotated, Any
 import typer
 
 from asgrad._runs.config import ProblemConfig
-from asgrad._runs.paths import FILE_KEYS
+from asgrad._runs.config_paths import FILE_KEYS
 from asgrad.cli.options import with_options
 from asgrad.cli.reporter import Reporter
 from asgrad.errors import AsgradError
@@ -29,7 +29,7 @@ def verify(
     from asgrad._runs.flower_folder import is_flower_run, verify_flower_run
     from asgrad._runs.served_folder import is_served_run, verify_served_run
     from asgrad._runs.train_folder import is_training
-    from asgrad._runs.train_run import StoredTraining
+    from asgrad._runs.train_io import StoredTraining
     from asgrad.trace.parquet import is_trace
 
     reject_elastic_run(run)

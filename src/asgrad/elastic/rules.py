@@ -8,7 +8,8 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import ClassVar
 
-from asgrad._utils.registry import build, label
+from asgrad._utils.spec_parser import build
+from asgrad._utils.specs import label
 from asgrad.errors import AsgradError, check_fraction, check_integer, check_type
 
 __all__ = ["NormBounded", "Rule", "VarianceBounded", "parse_rule"]

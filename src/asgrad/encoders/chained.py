@@ -10,7 +10,7 @@ from typing import Any
 
 import numpy as np
 
-from asgrad._utils.registry import label
+from asgrad._utils.specs import label
 from asgrad.encoders.base import Encoder, Shapes, encode_nothing, feedback_mode, n_state_blocks
 from asgrad.encoders.error_feedback import encode_job
 from asgrad.errors import AsgradError

@@ -9,7 +9,8 @@ from typing import NamedTuple
 import numpy as np
 
 from asgrad import elastic, memory
-from asgrad._utils.registry import build, catalogue
+from asgrad._utils.catalog import catalogue
+from asgrad._utils.spec_parser import build
 from asgrad.elastic import rules
 from asgrad.errors import (
     AsgradError,

@@ -10,7 +10,7 @@ from typing import Any, cast
 
 from asgrad._compat.members import has_deprecated_members
 from asgrad._compat.parameters import accepts_deprecated_keywords
-from asgrad._utils.registry import label
+from asgrad._utils.specs import label
 from asgrad.encoders.base import get_local_drift, n_state_blocks
 from asgrad.errors import (
     ArgumentTypeError,

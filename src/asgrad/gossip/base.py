@@ -21,7 +21,7 @@ import numpy as np
 from numba import types
 
 from asgrad._compat.members import has_deprecated_members
-from asgrad._utils.registry import label
+from asgrad._utils.specs import label
 from asgrad.encoders import Encoder
 from asgrad.encoders.base import n_state_blocks
 from asgrad.encoders.chained import chain_stages

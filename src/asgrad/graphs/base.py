@@ -7,7 +7,7 @@ from typing import ClassVar
 
 import numpy as np
 
-from asgrad._utils.registry import label
+from asgrad._utils.specs import label
 
 
 class Graph(ABC):

@@ -15,7 +15,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from asgrad._utils.registry import resolve
+from asgrad._utils.spec_parser import resolve
 from asgrad._utils.system import check_memory
 from asgrad.errors import (
     AsgradError,

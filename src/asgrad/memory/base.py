@@ -7,7 +7,7 @@ from typing import ClassVar
 
 import numpy as np
 
-from asgrad._utils.registry import label
+from asgrad._utils.specs import label
 from asgrad.encoders.base import Shapes
 from asgrad.errors import AsgradError
 from asgrad.memory.constants import ALTERNATING, BLOCKS, GROUPS, KIND, OWN_BLOCK

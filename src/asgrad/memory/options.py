@@ -7,7 +7,7 @@ from typing import Any
 
 from asgrad._compat.members import has_deprecated_members
 from asgrad._compat.parameters import accepts_deprecated_keywords
-from asgrad._utils.registry import build
+from asgrad._utils.spec_parser import build
 from asgrad.errors import check_flag, check_integer, check_type
 from asgrad.memory import schemes
 from asgrad.memory.base import Scheme

@@ -19,7 +19,7 @@ import numpy as np
 from numba import types
 
 from asgrad._compat.names import deprecated_names
-from asgrad._utils.registry import label
+from asgrad._utils.specs import label
 from asgrad._utils.system import check_memory
 from asgrad.errors import AsgradError
 from asgrad.theorems import HasTheorems

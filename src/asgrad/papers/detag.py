@@ -9,7 +9,7 @@ from typing import Any, ClassVar
 
 import numpy as np
 
-from asgrad._runs.keys import Key
+from asgrad._runs.stepsize_grid import Key
 from asgrad.experiments import Comparison
 from asgrad.gossip import Gossip
 from asgrad.papers.experiment import ComparisonExperiment, Conclusion

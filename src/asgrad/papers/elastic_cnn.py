@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any, ClassVar
 
 import numpy as np
 
-from asgrad._runs.selection import MEASURES, has_improved
+from asgrad._runs.stepsize_selection import MEASURES, has_improved
 from asgrad.errors import check_fraction
 from asgrad.papers.harness.final_values import MIN_FACTOR
 from asgrad.papers.harness.multi_run import RunMetrics

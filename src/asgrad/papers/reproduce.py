@@ -20,7 +20,8 @@ from asgrad._runs.toml import to_toml
 from asgrad._utils.files import explain_write_errors, write_text
 from asgrad._utils.limits import MAX_CONFIG_BYTES, read_limited
 from asgrad._utils.progress import Progress, progress_context
-from asgrad._utils.registry import label, resolve
+from asgrad._utils.spec_parser import resolve
+from asgrad._utils.specs import label
 from asgrad.errors import AsgradError, describe_error
 from asgrad.experiments import Comparison, compare
 from asgrad.papers.experiment import ComparisonExperiment, Experiment

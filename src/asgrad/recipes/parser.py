@@ -15,7 +15,7 @@ from typing import Any
 
 from asgrad._utils.catalog import PLUGIN_CLASSES, catalogue, exporting_package
 from asgrad._utils.plugins import add_plugin_hint
-from asgrad._utils.registry import build
+from asgrad._utils.spec_parser import build
 from asgrad._utils.specs import split
 from asgrad._utils.system import check_memory
 from asgrad.corrections import Mixing

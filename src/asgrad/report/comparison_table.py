@@ -11,8 +11,8 @@ from rich.measure import measure_renderables
 from rich.table import Table
 from rich.text import Text
 
-from asgrad._runs.keys import BASELINE
-from asgrad._runs.results import ComparisonResult, MethodSummary, Scenario
+from asgrad._runs.compare_result import ComparisonResult, MethodSummary, Scenario
+from asgrad._runs.stepsize_selection import BASELINE
 from asgrad._utils.console import new_table, print_untruncated
 from asgrad.report.formatting import (
     abbreviate,

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
-from asgrad._runs.results import ComparisonResult, first_seeds
+from asgrad._runs.compare_result import ComparisonResult, first_seeds
 from asgrad.errors import warn_on_error
 from asgrad.report.curves import common_curves, seed_band
 from asgrad.report.labels import axis_label, literal_text, method_name, scenario_title

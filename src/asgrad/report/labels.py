@@ -5,8 +5,8 @@ from __future__ import annotations
 import re
 from collections.abc import Mapping
 
-from asgrad._runs.results import ComparisonResult, Scenario, scenario_label
-from asgrad._runs.selection import Measure
+from asgrad._runs.compare_result import ComparisonResult, Scenario, scenario_label
+from asgrad._runs.stepsize_selection import Measure
 from asgrad.errors import sanitize_name
 
 _PAPER_NAMES = {

@@ -8,8 +8,13 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
-from asgrad._runs.keys import BASELINE
-from asgrad._runs.results import ComparisonResult, Scenario, scenario_label, summarize_methods
+from asgrad._runs.compare_result import (
+    ComparisonResult,
+    Scenario,
+    scenario_label,
+    summarize_methods,
+)
+from asgrad._runs.stepsize_selection import BASELINE
 from asgrad.report.curves import common_curves
 from asgrad.report.formatting import format_seconds, format_speedup
 from asgrad.report.labels import (

@@ -7,7 +7,8 @@ from dataclasses import dataclass, replace
 import numpy as np
 
 from asgrad import memory
-from asgrad._utils.registry import build, label
+from asgrad._utils.spec_parser import build
+from asgrad._utils.specs import label
 from asgrad.encoders import Faults
 from asgrad.encoders.base import get_local_drift
 from asgrad.engine.replay import Result, replay

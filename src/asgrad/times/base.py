@@ -17,7 +17,7 @@ import numpy as np
 from numba import types
 
 from asgrad._compat.members import has_deprecated_members
-from asgrad._utils.registry import label
+from asgrad._utils.specs import label
 from asgrad.errors import (
     ArgumentTypeError,
     AsgradError,

@@ -8,8 +8,9 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, ClassVar
 
-from asgrad._utils.catalog import exporting_package
-from asgrad._utils.registry import build, catalogue, label, split
+from asgrad._utils.catalog import catalogue, exporting_package
+from asgrad._utils.spec_parser import build
+from asgrad._utils.specs import label, split
 from asgrad.errors import ArgumentTypeError, AsgradError, check_type, short_repr
 from asgrad.times.base import AnyTimes, Clock, PayloadSize, ScaledTimes
 from asgrad.times.measured import Measured, measured_at

@@ -26,20 +26,16 @@ from typing import Any
 
 import numpy as np
 
-from asgrad._utils.files import (
+from asgrad._utils.atomic_folders import (
     FolderKind,
-    checksum,
-    locked,
     new_folder,
-    read_arrays,
     recover_replacements,
     remove_stale_temporaries,
-    require_safetensors,
     uninterrupted,
-    write_arrays,
-    write_text,
 )
+from asgrad._utils.files import checksum, read_arrays, require_safetensors, write_arrays, write_text
 from asgrad._utils.limits import read_limited
+from asgrad._utils.locks import locked
 from asgrad.errors import (
     AsgradError,
     AsgradWarning,

@@ -11,7 +11,7 @@ from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
 import asgrad as ag
-from asgrad._utils.registry import catalogue
+from asgrad._utils.catalog import catalogue
 from asgrad.engine.simulation import cost
 from asgrad.engine.simulation.simulate import _check_settings, expected_cost
 from asgrad.times import Clock

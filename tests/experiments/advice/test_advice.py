@@ -9,7 +9,8 @@ import numpy as np
 import pytest
 
 import asgrad as ag
-from asgrad._runs.keys import BASELINE, paces
+from asgrad._runs.stepsize_selection import BASELINE
+from asgrad._runs.theory_inputs import estimate_seconds_per_gradient
 from asgrad.experiments.advice import tuning
 from asgrad.experiments.advice.advice import _baseline_time, _departure_times
 from asgrad.experiments.advice.candidates import (
@@ -107,7 +108,7 @@ def test_candidates_are_valid_and_distinct(n_workers):
 def test_paces_include_communication_and_outages():
     """Model and gradient each take 0.5 s in transit; the offline worker never delivers."""
     times = parse_times("test", "fixed:scale=1/3/1+links:latency=0.5+away:workers=2")
-    np.testing.assert_allclose(paces(times, 3), [2, 4, math.inf])
+    np.testing.assert_allclose(estimate_seconds_per_gradient(times, 3), [2, 4, math.inf])
 
 
 @pytest.mark.parametrize(

@@ -13,7 +13,8 @@ import pytest
 
 import asgrad as ag
 from asgrad._runs.folder import MANIFEST
-from asgrad._runs.keys import Horizon, Key
+from asgrad._runs.horizon import Horizon
+from asgrad._runs.stepsize_grid import Key
 from asgrad._runs.toml import to_toml
 from asgrad._utils import system
 from asgrad.experiments.comparison import executor

@@ -6,7 +6,8 @@ import numpy as np
 import pytest
 
 import asgrad as ag
-from asgrad._runs.keys import Horizon, Key
+from asgrad._runs.horizon import Horizon
+from asgrad._runs.stepsize_grid import Key
 from asgrad.engine.replay import prepare, prepared
 from asgrad.experiments.comparison.executor import ReplayPool
 

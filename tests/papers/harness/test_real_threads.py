@@ -12,7 +12,7 @@ import numpy as np
 import pytest
 
 from asgrad import papers, problems
-from asgrad._utils.registry import catalogue
+from asgrad._utils.catalog import catalogue
 from asgrad.papers import elastic_cnn, leashed
 from asgrad.papers.harness.real_threads import ThreadExperiment, ThreadRuns
 from asgrad.papers.leashed import mnist_like

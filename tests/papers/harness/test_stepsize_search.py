@@ -9,7 +9,7 @@ import numpy as np
 import pytest
 
 from asgrad import papers
-from asgrad._utils.registry import catalogue
+from asgrad._utils.catalog import catalogue
 from asgrad.errors import DivergedError
 from asgrad.papers.harness import multi_run, stepsize_search
 from asgrad.papers.harness.image_perceptron import load_images, make_perceptron

@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 
 import asgrad as ag
-from asgrad._utils.registry import catalogue
+from asgrad._utils.catalog import catalogue
 
 DIM, N_ROUNDS, STEPSIZE = 12, 800, 0.005
 

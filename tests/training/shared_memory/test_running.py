@@ -12,7 +12,8 @@ import pytest
 import asgrad as ag
 from asgrad._runs.config import TrainConfig
 from asgrad._runs.train_folder import resume_training
-from asgrad._runs.train_run import StoredTraining, run_training, save_training
+from asgrad._runs.train_io import StoredTraining, save_training
+from asgrad._runs.train_run import run_training
 from asgrad.errors import ArgumentTypeError, AsgradError, AsgradWarning, GradientError, TraceError
 from asgrad.trace import JobStatus
 

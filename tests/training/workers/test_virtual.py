@@ -11,7 +11,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 import asgrad as ag
-from asgrad._utils.registry import catalogue
+from asgrad._utils.catalog import catalogue
 from asgrad.errors import AsgradWarning
 from asgrad.kernels import compiled
 from asgrad.methods import decisions

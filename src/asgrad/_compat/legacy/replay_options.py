@@ -58,7 +58,8 @@ def _with_stepsize_rule(path: Path, rule: str) -> str:
     """Return the recipe parts recorded in a trace or run, with `rule` as the stepsize rule."""
     # Imported here to keep `asgrad --help` fast.
     from asgrad import stepsizes
-    from asgrad._utils.registry import build, label
+    from asgrad._utils.spec_parser import build
+    from asgrad._utils.specs import label
     from asgrad.recipes import Parts, parts_of
     from asgrad.trace import Trace
     from asgrad.trace.parquet import is_trace

@@ -12,7 +12,7 @@ import numpy as np
 
 from asgrad import encoders
 from asgrad._compat.legacy.kernels import as_correction_kernel
-from asgrad._utils.registry import label
+from asgrad._utils.specs import label
 from asgrad.corrections import Correction
 from asgrad.errors import check_positive
 from asgrad.kernels import inlined

@@ -12,7 +12,7 @@ from typing import NamedTuple
 import numpy as np
 from numpy.typing import DTypeLike
 
-from asgrad._utils.registry import label
+from asgrad._utils.specs import label
 from asgrad.encoders.base import get_local_drift, n_state_blocks
 from asgrad.engine.replay.diagnostics import MODEL, N_MEASURED, NOISE
 from asgrad.engine.replay.fused_step import allocate_sums

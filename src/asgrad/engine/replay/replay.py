@@ -13,7 +13,7 @@ import numpy as np
 from asgrad._compat.parameters import accepts_deprecated_keywords
 from asgrad._utils.limits import check_thread_count
 from asgrad._utils.progress import Progress, progress_context
-from asgrad._utils.registry import label
+from asgrad._utils.specs import label
 from asgrad._utils.system import cpu_count
 from asgrad.encoders.base import get_local_drift, n_state_blocks
 from asgrad.engine.replay.batching import LaneResults, ReplayTask, run_batches

@@ -12,8 +12,8 @@ import numpy as np
 
 from asgrad import report
 from asgrad._runs.advice_result import AdviceResult
-from asgrad._runs.keys import BASELINE, paces
-from asgrad._runs.selection import MEASURES
+from asgrad._runs.stepsize_selection import BASELINE, MEASURES
+from asgrad._runs.theory_inputs import estimate_seconds_per_gradient
 from asgrad._utils.limits import check_worker_count
 from asgrad._utils.progress import Progress, progress_context
 from asgrad.engine.replay.prepared import resolve_dtype
@@ -267,7 +267,9 @@ def _describe_shortcuts(shortcuts: list[str], complexity: StepComplexity | None)
 
 def _measure_speeds(times: AnyTimes, problem: Problem, method: str) -> np.ndarray:
     """Return each worker's seconds per gradient under `method`; raise if a worker delivers none."""
-    speeds = paces(_with_message_sizes(times, problem, method), problem.n_workers, method)
+    speeds = estimate_seconds_per_gradient(
+        _with_message_sizes(times, problem, method), problem.n_workers, method
+    )
     if np.isinf(speeds).any():
         raise AsgradError(
             "advise: every worker must deliver gradients, but worker "

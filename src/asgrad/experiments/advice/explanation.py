@@ -7,7 +7,7 @@ from collections.abc import Callable, Sequence
 
 import numpy as np
 
-from asgrad._runs.keys import BASELINE
+from asgrad._runs.stepsize_selection import BASELINE
 from asgrad.experiments.advice.prediction import StepComplexity
 from asgrad.experiments.advice.ranking import Choice
 from asgrad.gossip.base import Gossip, get_network

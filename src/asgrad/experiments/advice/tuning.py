@@ -15,7 +15,7 @@ from dataclasses import dataclass, field
 import numpy as np
 
 from asgrad._runs.advice_result import TimeToTarget
-from asgrad._runs.keys import BASELINE
+from asgrad._runs.stepsize_selection import BASELINE
 from asgrad.errors import AsgradError
 from asgrad.experiments.comparison.comparison import Comparison, compare
 from asgrad.experiments.comparison.initial_grid import POWERS

@@ -20,7 +20,7 @@ from typing import Any
 import numpy as np
 
 from asgrad._runs.compare_folder import ComparisonWriter
-from asgrad._runs.keys import Key
+from asgrad._runs.stepsize_grid import Key
 from asgrad.engine.replay import Interrupted, Result
 from asgrad.engine.replay.replay import resolve_threads
 from asgrad.errors import AsgradError, check_choice, check_type, describe_error, short_repr, warn

@@ -27,7 +27,7 @@ from asgrad._runs.compare_io import (
     trace_digests,
     write_comparison,
 )
-from asgrad._runs.results import ComparisonResult, summarize_methods
+from asgrad._runs.compare_result import ComparisonResult, summarize_methods
 from asgrad._runs.theory_inputs import LazyTheoryInputs, TheoryInputs
 from asgrad._utils.progress import Progress, progress_context
 from asgrad.errors import AsgradError, check_flag, check_path, pluralize

@@ -14,8 +14,9 @@ from typing import NamedTuple
 
 import numpy as np
 
-from asgrad._runs.keys import STEPSIZE_RTOL, Horizon, Key, join_lanes, take_lanes
-from asgrad._runs.selection import MEASURES
+from asgrad._runs.horizon import Horizon
+from asgrad._runs.stepsize_grid import STEPSIZE_RTOL, Key, join_lanes, take_lanes
+from asgrad._runs.stepsize_selection import MEASURES
 from asgrad.engine.replay import Interrupted, Prepared, Result, prepare, replay
 from asgrad.engine.simulation import simulate
 from asgrad.experiments.comparison.plan import ComparisonPlan

@@ -9,9 +9,9 @@ from typing import Any
 
 import numpy as np
 
-from asgrad._runs.keys import BASELINE, Key
-from asgrad._runs.results import ComparisonResult, Scenario, make_cells
-from asgrad._runs.selection import has_improved
+from asgrad._runs.compare_result import ComparisonResult, Scenario, make_cells
+from asgrad._runs.stepsize_grid import Key
+from asgrad._runs.stepsize_selection import BASELINE, has_improved
 from asgrad._runs.theory_inputs import TheoryInputs
 from asgrad._utils.system import format_bytes
 from asgrad.engine.replay.prepared import resolve_dtype

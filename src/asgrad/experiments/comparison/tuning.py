@@ -8,9 +8,9 @@ from itertools import product
 
 import numpy as np
 
-from asgrad._runs.keys import Key, unite_stepsizes
-from asgrad._runs.results import Scenario, select_stepsize
-from asgrad._runs.selection import has_changed, window_median
+from asgrad._runs.compare_result import Scenario, select_stepsize
+from asgrad._runs.stepsize_grid import Key, unite_stepsizes
+from asgrad._runs.stepsize_selection import has_changed, window_median
 from asgrad.engine.replay import Result
 from asgrad.experiments.comparison.executor import ReplayPool
 from asgrad.experiments.comparison.plan import ComparisonPlan

@@ -10,10 +10,10 @@ from typing import Any
 
 import numpy as np
 
-from asgrad._runs.keys import Horizon
-from asgrad._runs.results import Scenario
-from asgrad._runs.selection import MEASURES, SelectionRule
-from asgrad._utils.registry import command_prefix
+from asgrad._runs.compare_result import Scenario
+from asgrad._runs.horizon import Horizon
+from asgrad._runs.stepsize_selection import MEASURES, SelectionRule
+from asgrad._utils.plugins import command_prefix
 from asgrad.engine.replay import replay
 from asgrad.engine.replay.kernel_parameters import make_kernel_parameters, make_run_constants
 from asgrad.engine.replay.precompile import compile_in_background

@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Any
 
 from asgrad._runs.config import STANDARD_NAMES, CompareConfig, upgrade_config
-from asgrad._runs.paths import FILE_KEYS, resolve_edges, resolve_path, resolve_times
+from asgrad._runs.config_paths import FILE_KEYS, resolve_edges, resolve_path, resolve_times
 from asgrad._runs.sweep_folder import Label
 from asgrad._runs.toml import read_toml
 from asgrad.errors import AsgradError, unknown_name_error, warn

@@ -12,7 +12,7 @@ from pathlib import PurePath
 from typing import Any
 
 from asgrad._runs.sweep_folder import Label
-from asgrad._utils.registry import label
+from asgrad._utils.specs import label
 from asgrad.errors import ArgumentTypeError, AsgradError, pluralize, short_repr
 from asgrad.problems import Problem
 

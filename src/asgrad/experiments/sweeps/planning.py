@@ -11,7 +11,7 @@ from typing import Any
 import numpy as np
 
 from asgrad._runs.compare_io import trace_digests
-from asgrad._runs.selection import SUSTAINED, SelectionRule
+from asgrad._runs.stepsize_selection import SUSTAINED, SelectionRule
 from asgrad._runs.sweep_folder import SweepWriter
 from asgrad._utils.system import available_memory
 from asgrad.engine.simulation import simulate

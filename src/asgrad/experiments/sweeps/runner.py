@@ -8,7 +8,8 @@ from contextlib import ExitStack
 from dataclasses import dataclass, field
 
 from asgrad._runs.compare_io import StoredTraces, trace_digests
-from asgrad._runs.keys import BASELINE, Key
+from asgrad._runs.stepsize_grid import Key
+from asgrad._runs.stepsize_selection import BASELINE
 from asgrad._runs.sweep_folder import SweepWriter
 from asgrad.engine.replay import Result
 from asgrad.errors import AsgradError

@@ -9,7 +9,7 @@ from typing import Any
 
 import numpy as np
 
-from asgrad._runs.selection import has_changed
+from asgrad._runs.stepsize_selection import has_changed
 from asgrad.engine.replay import Result, Status
 from asgrad.experiments import Comparison
 from asgrad.papers.verdict import Verdict, make_measurements, make_verdict

@@ -13,8 +13,8 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
-from asgrad._runs.results import ComparisonResult
-from asgrad._runs.selection import MEASURES
+from asgrad._runs.compare_result import ComparisonResult
+from asgrad._runs.stepsize_selection import MEASURES
 from asgrad.errors import ArgumentTypeError, AsgradError, check_choice, short_repr
 from asgrad.report.curves import AXIS_LABELS, common_curves, seed_band
 from asgrad.report.export.method_selection import MethodSelection

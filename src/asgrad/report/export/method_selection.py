@@ -8,9 +8,9 @@ from contextlib import suppress
 from dataclasses import dataclass
 from numbers import Real
 
-from asgrad._runs.outcomes import Outcome, find_outcomes
-from asgrad._runs.results import ComparisonResult
-from asgrad._runs.selection import MEASURES, METRICS, SUSTAINED, TIME_METRICS
+from asgrad._runs.compare_result import ComparisonResult
+from asgrad._runs.method_outcomes import Outcome, find_outcomes
+from asgrad._runs.stepsize_selection import MEASURES, METRICS, SUSTAINED, TIME_METRICS
 from asgrad._runs.sweep_result import SweepResult
 from asgrad.errors import ArgumentTypeError, AsgradError, check_choice, pluralize, short_repr
 from asgrad.recipes import AnyRecipe, parse_recipe

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from asgrad._runs.results import ComparisonResult
+from asgrad._runs.compare_result import ComparisonResult
 from asgrad._runs.sweep_result import SweepResult
 from asgrad._utils.files import explain_write_errors, write_text
 from asgrad.errors import check_path

@@ -12,7 +12,7 @@ from typing import Any
 
 import numpy as np
 
-from asgrad._runs.outcomes import Outcome
+from asgrad._runs.method_outcomes import Outcome
 from asgrad.errors import check_choice
 from asgrad.report.export.method_selection import MethodSelection, is_number, setting_text
 

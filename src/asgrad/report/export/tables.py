@@ -7,8 +7,8 @@ from collections import Counter
 from collections.abc import Sequence
 from dataclasses import replace
 
-from asgrad._runs.outcomes import Outcome, tidy_table
-from asgrad._runs.selection import MEASURES, SUSTAINED, TIME_METRICS
+from asgrad._runs.method_outcomes import Outcome, tidy_table
+from asgrad._runs.stepsize_selection import MEASURES, SUSTAINED, TIME_METRICS
 from asgrad._runs.sweep_result import SweepResult
 from asgrad.errors import pluralize
 from asgrad.report.export.method_selection import MethodSelection, describe_target, setting_text

@@ -10,9 +10,9 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from asgrad._runs.compare_io import is_comparison
+from asgrad._runs.compare_result import ComparisonResult
 from asgrad._runs.folder import PAPER_FIGURE, VERDICTS, quoted
 from asgrad._runs.load import load_run
-from asgrad._runs.results import ComparisonResult
 from asgrad._runs.sweep_result import SweepResult
 from asgrad._utils.files import explain_write_errors
 from asgrad._utils.limits import MAX_CONFIG_BYTES, read_limited

@@ -9,10 +9,10 @@ from typing import Any
 
 import numpy as np
 
-from asgrad._runs.results import Cell, ComparisonResult, first_seeds
-from asgrad._runs.selection import MEASURES, Measure
+from asgrad._runs.compare_result import Cell, ComparisonResult, first_seeds
+from asgrad._runs.stepsize_selection import MEASURES, Measure
 from asgrad._runs.theory_inputs import TheoryInputs
-from asgrad._runs.train_run import StoredTraining
+from asgrad._runs.train_io import StoredTraining
 from asgrad.engine.replay import Result, Status
 from asgrad.engine.replay.plan import count_gradients
 from asgrad.errors import AsgradError, pluralize

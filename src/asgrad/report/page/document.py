@@ -21,7 +21,8 @@ from asgrad._runs.flower_folder import is_flower_run
 from asgrad._runs.load import load_run
 from asgrad._runs.served_folder import is_served_run
 from asgrad._runs.sweep_result import SweepResult
-from asgrad._utils.files import REPORT_FILE, explain_write_errors, write_text
+from asgrad._utils.atomic_folders import REPORT_FILE
+from asgrad._utils.files import explain_write_errors, write_text
 from asgrad.errors import ArgumentTypeError, AsgradError, check_path, short_repr, warn_on_error
 from asgrad.report.page.components import Section
 from asgrad.report.page.context import ReportContext, Run

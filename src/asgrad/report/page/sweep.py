@@ -11,7 +11,7 @@ from typing import Any
 import numpy as np
 
 from asgrad._runs.folder import CONFIG
-from asgrad._runs.selection import MEASURES
+from asgrad._runs.stepsize_selection import MEASURES
 from asgrad._runs.sweep_result import SweepResult
 from asgrad.report.export.method_selection import MethodSelection, setting_text
 from asgrad.report.export.sweep_layout import MAX_PANELS, Series, SweepLayout, miss_label

@@ -7,9 +7,9 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
+from asgrad._runs.compare_result import ComparisonResult
 from asgrad._runs.folder import CONFIG, SETTINGS, quoted
-from asgrad._runs.results import ComparisonResult
-from asgrad._utils.registry import command_prefix
+from asgrad._utils.plugins import command_prefix
 from asgrad.engine.replay import Result, Status
 from asgrad.errors import AsgradError
 from asgrad.report.page.components import (

@@ -10,8 +10,8 @@ from typing import Any
 
 import numpy as np
 
-from asgrad._runs.selection import MEASURES, Measure
-from asgrad._utils.registry import first_sentence
+from asgrad._runs.stepsize_selection import MEASURES, Measure
+from asgrad._utils.catalog import first_sentence
 from asgrad.errors import AsgradError
 from asgrad.recipes import parse_recipe
 from asgrad.report.curves import AXIS_LABELS, common_curves, seed_band

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from html import escape
 
-from asgrad._runs.results import ComparisonResult
+from asgrad._runs.compare_result import ComparisonResult
 from asgrad.report.comparison_table import notes_html, table_remarks, table_rows
 from asgrad.report.labels import scenario_title
 from asgrad.report.page.components import HtmlTable, Section, render_titled_table

@@ -7,10 +7,10 @@ import json
 from html import escape
 from pathlib import Path
 
+from asgrad._runs.compare_result import ComparisonResult
 from asgrad._runs.folder import CONFIG, quoted
-from asgrad._runs.results import ComparisonResult
-from asgrad._utils.registry import command_prefix
-from asgrad._utils.terminal import mask_controls
+from asgrad._utils.control_characters import mask_controls
+from asgrad._utils.plugins import command_prefix
 from asgrad.errors import AsgradError
 from asgrad.recipes.parser import parse_recipe
 from asgrad.report.page.components import Section

@@ -7,9 +7,9 @@ from typing import Any
 
 import numpy as np
 
-from asgrad._runs.keys import unite_stepsizes
-from asgrad._runs.results import Cell, ComparisonResult, Scenario, scenario_label
-from asgrad._runs.selection import Measure
+from asgrad._runs.compare_result import Cell, ComparisonResult, Scenario, scenario_label
+from asgrad._runs.stepsize_grid import unite_stepsizes
+from asgrad._runs.stepsize_selection import Measure
 from asgrad.engine.replay import Status
 from asgrad.errors import sanitize_name
 from asgrad.report.labels import scenario_title

@@ -6,9 +6,8 @@ import math
 
 import numpy as np
 
-from asgrad._runs.keys import BASELINE
-from asgrad._runs.results import ComparisonResult, MethodSummary, Scenario, scenario_label
-from asgrad._runs.selection import MEASURES, has_improved
+from asgrad._runs.compare_result import ComparisonResult, MethodSummary, Scenario, scenario_label
+from asgrad._runs.stepsize_selection import BASELINE, MEASURES, has_improved
 from asgrad.report.formatting import format_seconds, format_speedup
 from asgrad.report.labels import capitalize, method_name, target_text
 from asgrad.report.page.context import ReportContext

@@ -11,8 +11,9 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 
 from asgrad._compat.members import has_deprecated_members
-from asgrad._runs.keys import Horizon, Key
-from asgrad._runs.selection import (
+from asgrad._runs.horizon import Horizon
+from asgrad._runs.stepsize_grid import Key
+from asgrad._runs.stepsize_selection import (
     MEASURES,
     Measure,
     SelectionRule,

@@ -9,9 +9,9 @@ from dataclasses import dataclass, replace
 
 import numpy as np
 
-from asgrad._runs.keys import Key
-from asgrad._runs.results import Cell, ComparisonResult, Scenario
-from asgrad._runs.selection import MEASURES, TIME_METRICS, Measure
+from asgrad._runs.compare_result import Cell, ComparisonResult, Scenario
+from asgrad._runs.stepsize_grid import Key
+from asgrad._runs.stepsize_selection import MEASURES, TIME_METRICS, Measure
 from asgrad.engine.replay.plan import model_times
 
 

@@ -6,7 +6,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from asgrad._runs.config import ProblemConfig
-from asgrad._runs.paths import FILE_KEYS
+from asgrad._runs.config_paths import FILE_KEYS
 from asgrad.errors import AsgradError
 
 if TYPE_CHECKING:
@@ -61,7 +61,7 @@ def load_recording(
     from asgrad._runs.flower_folder import is_flower_run
     from asgrad._runs.served_folder import is_served_run
     from asgrad._runs.train_folder import is_training, reject_unfinished_training
-    from asgrad._runs.train_run import StoredTraining
+    from asgrad._runs.train_io import StoredTraining
     from asgrad.trace import Trace
     from asgrad.trace.parquet import is_trace
 

@@ -8,7 +8,13 @@ import numpy as np
 import pytest
 from scipy.ndimage import median_filter
 
-from asgrad._runs.selection import MEASURES, SelectionRule, best_index, has_improved, window_median
+from asgrad._runs.stepsize_selection import (
+    MEASURES,
+    SelectionRule,
+    best_index,
+    has_improved,
+    window_median,
+)
 
 NORM = SelectionRule.of(None, 0.2, "gradient_norm")
 LOSS = SelectionRule.of("loss", 0.2, "gradient_norm")

@@ -11,14 +11,14 @@ from typing import TYPE_CHECKING
 
 from asgrad._runs.config import CompareConfig
 from asgrad._utils.console import new_table, print_untruncated
-from asgrad.cli.applicability import Applicability, assess_bounds
-from asgrad.cli.load_run import Recording, check_same_problem
+from asgrad.cli.load_recording import Recording, check_same_problem
 from asgrad.cli.output import describe_problem
 from asgrad.cli.reporter import Reporter
+from asgrad.cli.theorem_applicability import Applicability, assess_bounds
 from asgrad.errors import AsgradError, unknown_name_error
 
 if TYPE_CHECKING:
-    from asgrad._runs.results import ComparisonResult, Scenario
+    from asgrad._runs.compare_result import ComparisonResult, Scenario
     from asgrad.elastic import ElasticResult
     from asgrad.problems import Problem
     from asgrad.theorems import Constants, Promise
@@ -107,7 +107,7 @@ def certify_comparison(
 
     `files` holds the new locations of data files that have moved.
     """
-    from asgrad._runs.results import first_seeds
+    from asgrad._runs.compare_result import first_seeds
     from asgrad.experiments import Comparison
 
     comparison = Comparison.load(run)
@@ -157,7 +157,7 @@ def _certify_scenario(
     options: CertifyOptions,
 ) -> _ScenarioCertificates:
     """Check the first seed of each method in one scenario of a comparison against the theorems."""
-    from asgrad._runs.results import first_seeds
+    from asgrad._runs.compare_result import first_seeds
     from asgrad.theory.consistency import NoTheoremError, consistency
 
     scenario, constants = _ScenarioCertificates(panel.title), options.get_constants(problem)

@@ -1,7 +1,4 @@
-"""Construction of objects from spec strings such as "ringmaster:max_delay=8,stop_stale=true".
-
-This module also re-exports the related functions of `catalog`, `plugins` and `specs`.
-"""
+"""Construction of objects from spec strings such as "ringmaster:max_delay=8,stop_stale=true"."""
 
 from __future__ import annotations
 
@@ -9,16 +6,9 @@ import dataclasses
 from types import ModuleType
 from typing import Any
 
-from asgrad._utils.catalog import catalogue, describe_classes, exporting_package, first_sentence
-from asgrad._utils.plugins import (
-    add_plugin_hint,
-    check_plugin_files,
-    command_prefix,
-    load_plugin,
-    plugin_files,
-    plugin_problems,
-)
-from asgrad._utils.specs import field_default, get_fields, label, parse_value, split, unquote
+from asgrad._utils.catalog import catalogue, exporting_package
+from asgrad._utils.plugins import add_plugin_hint
+from asgrad._utils.specs import field_default, get_fields, parse_value, split, unquote
 from asgrad.errors import (
     ArgumentTypeError,
     AsgradError,
@@ -27,22 +17,6 @@ from asgrad.errors import (
     short_repr,
     unknown_name_error,
 )
-
-__all__ = [
-    "add_plugin_hint",
-    "build",
-    "catalogue",
-    "check_plugin_files",
-    "command_prefix",
-    "describe_classes",
-    "first_sentence",
-    "label",
-    "load_plugin",
-    "plugin_files",
-    "plugin_problems",
-    "resolve",
-    "split",
-]
 
 _ACCEPTED_TYPES: dict[Any, tuple[str, Any]] = {
     "int": ("an integer", int),

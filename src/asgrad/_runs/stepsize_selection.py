@@ -10,6 +10,7 @@ import numpy as np
 
 from asgrad.errors import AsgradError, as_number, check_choice, check_positive, safe_ndim
 
+BASELINE = "sync"  # the method that every asynchronous method is compared with
 TIME_TO_TARGET, SUSTAINED = TIME_METRICS = ("time_to_target", "sustained_time_to_target")
 _SMOOTHING = 0.04  # fraction of the evaluations on each side of a running median; at least two
 _NORM_MARGIN = 1.25  # default target over the final gradient norm, which is dominated by noise

@@ -12,7 +12,9 @@ from pathlib import Path
 from typing import Any
 
 from asgrad._runs.toml import BACKSLASH_HINT
-from asgrad._utils.registry import build, catalogue, split
+from asgrad._utils.catalog import catalogue
+from asgrad._utils.spec_parser import build
+from asgrad._utils.specs import split
 from asgrad.errors import AsgradError, short_repr
 
 FILE_KEYS = ("data", "test", "x0")

@@ -6,7 +6,7 @@ import io
 from contextlib import redirect_stdout
 
 from asgrad._utils.console import make_console
-from asgrad._utils.terminal import MaskedStream, mask_controls
+from asgrad._utils.control_characters import MaskedStream, mask_controls
 
 
 def test_only_control_characters_are_masked():

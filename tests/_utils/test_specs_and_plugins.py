@@ -13,8 +13,10 @@ import asgrad as ag
 from asgrad import gossip, optimizers, times, work
 from asgrad._runs.config import CompareConfig, TrainConfig
 from asgrad._runs.folder import write_config
-from asgrad._utils import catalog, plugins, registry
-from asgrad._utils.registry import build, label, load_plugin
+from asgrad._utils import catalog, plugins
+from asgrad._utils.plugins import load_plugin
+from asgrad._utils.spec_parser import build
+from asgrad._utils.specs import label
 from asgrad.errors import AsgradError, AsgradWarning
 from asgrad.optimizers import HeavyBall
 from asgrad.recipes.parser import parse_recipe
@@ -235,7 +237,7 @@ def test_stored_run_names_its_plugin_without_loading_it(tmp_path, monkeypatch, e
     file = tmp_path / "mine.py"
     write_config(tmp_path, {"method": "gather+Halved"})
     config = TrainConfig.read(tmp_path / "config.toml", {})
-    assert registry.command_prefix() == f"asgrad --with {file}"
+    assert plugins.command_prefix() == f"asgrad --with {file}"
 
     catalog.PLUGIN_CLASSES.clear()  # as in a new process
     monkeypatch.setattr(plugins, "_LOADED", {})
@@ -247,8 +249,8 @@ def test_stored_run_names_its_plugin_without_loading_it(tmp_path, monkeypatch, e
         assert error_line(ask).endswith(
             f" The run used a plugin file; to load its names, run asgrad --with {file} ..."
         )
-    registry.check_plugin_files({"/home/somebody/mine.py": ""})  # a path from another machine
-    assert registry.command_prefix() == "asgrad --with mine.py"
+    plugins.check_plugin_files({"/home/somebody/mine.py": ""})  # a path from another machine
+    assert plugins.command_prefix() == "asgrad --with mine.py"
     file.write_text(f"{PLUGIN_SOURCE}\n")
     load_plugin(file)
     with pytest.warns(AsgradWarning, match=r"mine\.py has changed since the run"):
@@ -282,9 +284,9 @@ def test_plugins_with_same_file_name_are_distinct(tmp_path, recwarn):
     file = tmp_path / "other" / "mine.py"
     file.write_text("import asgrad\nclass Another(asgrad.methods.Pure):\n    name = 'another'")
     load_plugin(file)
-    registry.check_plugin_files(registry.plugin_files())
+    plugins.check_plugin_files(plugins.plugin_files())
     assert not recwarn.list
-    assert registry.command_prefix() == f"asgrad --with {tmp_path / 'mine.py'} --with {file}"
+    assert plugins.command_prefix() == f"asgrad --with {tmp_path / 'mine.py'} --with {file}"
 
 
 @pytest.mark.usefixtures("plugin")
