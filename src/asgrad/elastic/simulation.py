@@ -7,7 +7,6 @@ from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass, field
 from itertools import pairwise
-from typing import Any
 
 import numpy as np
 
@@ -21,7 +20,7 @@ from asgrad.problems import Problem
 from asgrad.problems.validation import check_problem
 from asgrad.theorems import Constants, Promise
 from asgrad.theory.gradients import Gradients
-from asgrad.times import Conditions, parse_times
+from asgrad.times import AnyTimes, Conditions, parse_times
 
 
 @dataclass(frozen=True, eq=False, repr=False)
@@ -88,8 +87,8 @@ def schedule(
     *,
     layers: Layers | None = None,
     steps: int = 200,
-    times: Any = "fixed",
-    network: Any = "fixed",
+    times: AnyTimes | str = "fixed",
+    network: AnyTimes | str = "fixed",
     evaluations: int = 20,
     seed: int = 0,
 ) -> ElasticResult:
@@ -313,7 +312,7 @@ _TimeFactor = Callable[[int, int, float], float]
 """Function (worker or layer, step, start time) -> factor on the duration."""
 
 
-def _make_time_factor(name: str, spec: Any, count: int, seed: int) -> _TimeFactor:
+def _make_time_factor(name: str, spec: AnyTimes | str, count: int, seed: int) -> _TimeFactor:
     """Return a function that draws duration factors from a worker time model."""
     times = parse_times("schedule", spec)
     if isinstance(times, Conditions):

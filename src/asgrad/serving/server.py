@@ -89,7 +89,7 @@ def serve(
         "asgrad".
     workers : int >= 1, optional
         The expected number of workers, for defaults that depend on it. Methods such as `sync` that
-        need every worker require it, and further workers then wait for a free slot.
+        need every worker require it, and further workers then wait until one leaves.
     steps : int >= 0, optional
         Stop after this many server steps.
     until_time : float > 0, optional
@@ -100,7 +100,7 @@ def serve(
     keep_payloads : float >= 0, default 2e9
         Bytes of compressed updates to keep for `asgrad verify`. Beyond that all are deleted.
     worker_timeout : float > 0, default 20.0
-        Seconds without a heartbeat after which a worker's slot is freed.
+        Seconds without a heartbeat after which a worker counts as dead and can be replaced.
     checkpoint_seconds : float > 0, optional
         Seconds between checkpoints. A killed server loses the steps since the last one. Default:
         one second per million parameters, and at least 10.

@@ -70,7 +70,7 @@ def join(
         "asgrad".
     timeout : float > 0, default 600.0
         Seconds to wait for a server that is not running. A loop that takes no step for this long
-        gives up its slot, and joins again when it continues.
+        is removed from the run, and joins again when it continues.
     samples_per_step : int >= 0, optional
         Samples in one optimizer step. By default, the first dimension of the model's first input is
         summed over the forward passes in training mode. With 0, use `Worker.add_samples`.
