@@ -17,7 +17,7 @@ test: .venv/installed-for-tests
 	$(BIN)/ruff format --check .
 	$(BIN)/mypy
 	$(BIN)/lint-imports
-	$(BIN)/pytest $(PARALLEL) -m 'not (slow or compat or soak)'
+	$(BIN)/pytest $(PARALLEL) --quick -m 'not (slow or compat or soak)'
 
 ## Real Ray, Flower, the browser, the code in the docs and other long tests.
 test-slow: .venv/installed-for-tests

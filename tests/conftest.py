@@ -32,6 +32,16 @@ SLOW_FILES = {
 }
 
 
+def pytest_addoption(parser: pytest.Parser) -> None:
+    """Add the option that `make test` uses."""
+    parser.addoption("--quick", action="store_true", help="skip the files in slow_tests.txt")
+
+
+def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
+    """With --quick, do not import the slow files; `-m` deselects tests only after importing."""
+    return True if config.getoption("quick") and collection_path in SLOW_FILES else None
+
+
 def pytest_configure() -> None:
     """Collect garbage as rarely as the command line does, which some tests call in-process."""
     gc.set_threshold(20_000)
@@ -64,7 +74,6 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
             item.add_marker(pytest.mark.xdist_group(RAY if starts_ray else str(item.path)))
         if _group(item) == RAY or item.path in SLOW_FILES:
             item.add_marker(pytest.mark.slow)
-    items.sort(key=lambda item: FIRST.index(group) if (group := _group(item)) in FIRST else 9)
     items.sort(key=lambda item: FIRST.index(group) if (group := _group(item)) in FIRST else 9)
 
 

@@ -204,7 +204,10 @@ def test_entry_points_reject_ragged_lists(error_line):
 
 
 PROBLEM = ag.problems.Quadratic(np.ones(2), n_workers=2)
-TRACE = ag.simulate("pure", "fixed", n_workers=2, steps=2)
+
+
+def short_trace():
+    return ag.simulate("pure", "fixed", n_workers=2, steps=2)
 
 
 @pytest.mark.parametrize(
@@ -216,11 +219,11 @@ TRACE = ag.simulate("pure", "fixed", n_workers=2, steps=2)
         ("noise_ratio", lambda: ag.advise("fixed", PROBLEM, noise_ratio=np.ones(2))),
         ("methods", lambda: ag.compare(PROBLEM, "fixed", np.array(0.5), steps=2)),
         ("resume", lambda: ag.compare(PROBLEM, "fixed", "pure", steps=2, resume=np.ones(2))),
-        ("overwrite", lambda: TRACE.save("x", overwrite="no")),
-        ("constants", lambda: ag.theory.certify(TRACE, PROBLEM, 0.1, constants=0.5)),
+        ("overwrite", lambda: short_trace().save("x", overwrite="no")),
+        ("constants", lambda: ag.theory.certify(short_trace(), PROBLEM, 0.1, constants=0.5)),
         ("constants", lambda: ag.theory.time_lower_bound([1.0, 2.0], 0.5, 0.1)),
         ("points", lambda: ag.theory.estimate_constants(PROBLEM, points=3)),
-        ("problem", lambda: ag.theory.variation(TRACE, 3, 0.1, 1)),
+        ("problem", lambda: ag.theory.variation(short_trace(), 3, 0.1, 1)),
         ("trace", lambda: ag.theory.arrivals(3)),
         ("trace", lambda: ag.theory.concurrency(3)),
         ("speeds", lambda: ag.theory.gathering_times([0.0], "x", 1, 1)),

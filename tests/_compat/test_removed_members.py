@@ -19,6 +19,7 @@ def comparison():
     )
 
 
+@pytest.mark.slow
 def test_comparison_members(comparison):
     (line,), result = comparison.lines, comparison.results["", "pure", 0]
     reached = result.times[result.gradient_norm[:, 1] <= 0.5][0]
@@ -30,6 +31,7 @@ def test_comparison_members(comparison):
         assert [cell.time_to_target for cell in comparison.cells] == [float("inf"), reached]
 
 
+@pytest.mark.slow
 def test_results_accept_keys_without_a_scenario(comparison):
     results = comparison.results
     with pytest.warns(DeprecationWarning, match=r"results\[scenario, method, seed\]"):
@@ -41,6 +43,7 @@ def test_results_accept_keys_without_a_scenario(comparison):
         results["sync", 0]
 
 
+@pytest.mark.slow
 @pytest.mark.slow
 def test_save_with_config_and_old_column(comparison, tmp_path):
     with pytest.warns(DeprecationWarning, match=r"use save\(path\)"):

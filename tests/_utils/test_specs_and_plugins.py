@@ -76,6 +76,7 @@ def test_label_keeps_exact_value_of_any_number_type():
     assert label(HeavyBall(Fraction(1, 2))) == "heavy-ball:momentum=0.5"
 
 
+@pytest.mark.slow
 def test_numeric_method_name_gives_string_label():
 
     class Third(ag.Method):
@@ -192,6 +193,7 @@ def plugin(tmp_path, monkeypatch, no_plugins):
 
 
 @pytest.mark.usefixtures("plugin")
+@pytest.mark.slow
 def test_plugin_classes_are_available_by_name():
     trace = ag.simulate("gather:size=2+Halved", "tea+outages:uptime=1e9", n_workers=4, steps=4)
     assert trace.step_times.tolist() == [2.0, 2.0, 4.0, 4.0]

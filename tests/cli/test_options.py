@@ -85,6 +85,7 @@ def test_values_are_parsed_by_field_type():
         assert received == expected
 
 
+@pytest.mark.slow
 def test_problem_options_reach_every_command(tmp_path):
     options = ["--split", "dirichlet", "--alpha", "7", "--regularization", "2", "--x0", "ones"]
     options += ["--regularizer", "nonconvex"]

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import sys
 
+import pytest
+
 import asgrad as ag
 from cli.helpers import asgrad, get_error
 
@@ -26,6 +28,7 @@ def test_saved_trace_is_replayable(tmp_path):
         assert result.stdout.count("finished") == 2
 
 
+@pytest.mark.slow
 def test_gossip_messages_are_reported():
     output = asgrad(
         "simulate", "detag:ring,weights=third", "--workers", "16", "--steps", "3"

@@ -83,6 +83,7 @@ def test_rejects_invalid_parameters(error_line, make, text):
 @pytest.mark.parametrize("dtype", ["float64", "float32"])
 @pytest.mark.parametrize("method", ["pure", "pure:wait=2", "ringleader"])
 @pytest.mark.parametrize("correction", ALL, ids=str)
+@pytest.mark.slow
 def test_threaded_run_replays_bitwise(correction, method, dtype):
     problem = ag.problems.Quadratic(np.linspace(0.1, 1, 6), n_workers=3, noise=0.3)
     run = ag.train(problem, (method, correction, "polynomial"), 0.3, steps=60, dtype=dtype)

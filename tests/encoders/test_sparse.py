@@ -13,7 +13,6 @@ import asgrad as ag
 from asgrad.encoders import Clip, RandK, TopK
 from support.encoder_calls import encode_and_pack, encoded
 
-TRACE = ag.simulate("pure", "fixed", n_workers=1, steps=1)
 both_precisions = pytest.mark.parametrize("dtype", [np.float64, np.float32])
 
 
@@ -174,7 +173,10 @@ def test_payload_round_trip(dtype):
         (lambda: TopK(feedback=1), "TopK: feedback must be true or false, got 1."),
         (
             lambda: ag.replay(
-                TRACE, ag.problems.Tridiagonal(4, n_workers=1), 0.1, recipe="top-k:k=5"
+                ag.simulate("pure", "fixed", n_workers=1, steps=1),
+                ag.problems.Tridiagonal(4, n_workers=1),
+                0.1,
+                recipe="top-k:k=5",
             ),
             "TopK: k must be at most 4 (the model dimension), got 5.",
         ),

@@ -96,6 +96,7 @@ def test_mismatched_arrays_are_rejected(error_line):
 
 @every_format
 @every_dtype
+@pytest.mark.slow
 def test_encoder_packs_the_wire_payload(format, dtype):
     encoder, values = ENCODERS[format](), make_values(2500, dtype)
     values[:2] = -0.0, 0.0

@@ -50,6 +50,7 @@ def test_one_thread_is_sequential_sgd(scheme):
 
 
 @pytest.mark.parametrize("scheme", CONSISTENT)
+@pytest.mark.slow
 def test_consistent_runs_replay_bit_for_bit(scheme):
     problem, recipe = softmax(2), "pure+polynomial"
     workers = ag.SharedMemory(scheme=scheme, measure_every=3)
@@ -137,6 +138,7 @@ def test_consistent_schemes_never_read_torn_model(scheme):
 
 
 @pytest.mark.parametrize("scheme", ["atomic", "assm", "locked", "downpour"])
+@pytest.mark.slow
 def test_sparse_updates_have_same_guarantees(scheme):
     problem, run = counted(scheme, dim=2000, steps=20_000, is_sparse=True)
     assert (run.model == -20_000).all()
@@ -170,6 +172,7 @@ def test_downpour_view_distance_matches_trace(is_sparse):
         assert jobs.view_distance[at] == pytest.approx(abs(n_missing - ahead) * dim**0.5)
 
 
+@pytest.mark.slow
 def test_downpour_matches_numpy_reference():
     """From its read r, a thread steps x_i ← x_i − γP g; then x ← x + (x_i − r)/P."""
     problem, n_threads, key = softmax(3), 3, stream_key(0, Purpose.GRADIENT)

@@ -267,6 +267,7 @@ class SameTimestamp(ag.Method):
             server.assign(worker)
 
 
+@pytest.mark.slow
 def test_timer_order_survives_resume(tmp_path):
     pytest.importorskip("safetensors")
     problem = ag.problems.Tridiagonal(4, n_workers=4)

@@ -45,6 +45,7 @@ def final_models(problem, part, stepsizes, **options):
 @pytest.mark.parametrize(
     "shapes", [((9, 5), (5,), (2, 7), (3, 2, 2, 2), (1, 4), (2, 2)), ((6, 6),)], ids=str
 )
+@pytest.mark.slow
 def test_matches_svd_reference(shapes, dtype, atol):
     """Tall, wide and square matrices, a kernel, vectors, and a matrix without gradient."""
     problem, stepsizes = Tensors(shapes, n_flat=4), [0.02, 0.1]

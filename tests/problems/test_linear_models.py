@@ -534,6 +534,7 @@ def test_oversized_batch_uses_whole_shard(kind):
 
 @pytest.mark.parametrize("batch", [None, 1, 9, 60])
 @pytest.mark.parametrize("model", [*MODELS.values(), Perceptron])
+@pytest.mark.slow
 def test_part_of_holds_one_shard_with_same_gradients(model, batch):
     """A batch of 9 is smaller than some shards; a batch of 60 is smaller than none."""
     rows = features()

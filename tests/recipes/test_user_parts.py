@@ -103,6 +103,7 @@ def test_user_parts_match_numpy_and_replay(tmp_path, error_line):
         assert "as recipe=... to replay or ag.Trace.load" in message
 
 
+@pytest.mark.slow
 def test_loaded_comparison_accepts_user_parts(tmp_path, error_line):
     recipe, problem = ("pure", Halved()), make_problem()
     run = ag.compare(problem, "linear", [recipe], stepsizes=[0.1], seeds=1, steps=3)

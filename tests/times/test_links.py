@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+import pytest
+
 import asgrad as ag
 
 
+@pytest.mark.slow
 def test_download_part_shrinks_the_download():
     """In bfloat16, 1000 float32 parameters take 2000 bytes down and 4000 bytes up."""
     problem = ag.problems.Tridiagonal(1000, n_workers=1)

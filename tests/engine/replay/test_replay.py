@@ -36,6 +36,7 @@ def make_trace(method, steps: int = 120) -> ag.Trace:
 @pytest.mark.parametrize("dtype", ["float64", "float32"])
 @pytest.mark.parametrize("method", [ag.methods.Random(), ag.methods.Ringleader()])
 @pytest.mark.parametrize("name", PROBLEMS)
+@pytest.mark.slow
 def test_lanes_are_bitwise_independent(name, method, dtype):
     """Nine lanes on two threads, on one, and each alone: equal bits, models and metrics."""
     trace, problem = make_trace(method), PROBLEMS[name]
@@ -159,6 +160,7 @@ def test_memory_check_counts_concurrent_batches(monkeypatch, error_line):
     ag.replay(trace, problem, STEPSIZES[:5], threads=1)
 
 
+@pytest.mark.slow
 def test_oversized_training_run_is_rejected(monkeypatch, error_line):
     """One model per worker plus two, and two table entries per worker."""
     monkeypatch.setattr("asgrad._utils.system.available_memory", lambda: 1e6)

@@ -26,6 +26,7 @@ def delays(run: ag.TrainingResult) -> np.ndarray:
 @pytest.mark.parametrize(
     ("scheme", "n_threads"), [("locked", 3), ("leashed", 1), ("atomic", 1), ("downpour", 1)]
 )
+@pytest.mark.slow
 def test_view_distances_match_replay(scheme, n_threads, part):
     if scheme == "downpour":
         part = part.removesuffix("+polynomial")
