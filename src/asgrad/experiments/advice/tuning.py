@@ -218,7 +218,7 @@ class Tuner:
         self.budget.begin()
 
     def steps_to_target(self, recipe: str, initial_steps: float, max_steps: float) -> TunedRecipe:
-        """Measure the steps that a delay-free `recipe` needs to the target at its best stepsize.
+        """Count the steps in which a delay-free `recipe` reaches the target at its best stepsize.
 
         Every step takes one second, so the `time` of the result is the step count. Runs start with
         `initial_steps` steps and are lengthened up to `max_steps`.
