@@ -110,7 +110,7 @@ class TimingModel(NamedTuple):
     key: int
     slowing: Slowing
     changes: Changes
-    lines: QueueLayout
+    layout: QueueLayout
 
 
 class LoopLimits(NamedTuple):
