@@ -250,8 +250,8 @@ class ProblemConfig(Config):
         from asgrad.problems.split import default_n_workers
 
         data = load(self.data, label=self.label, owner=self.owner)
-        is_by_owner = self.split == "owner" and data.owners is not None
-        if is_by_owner and (count := default_n_workers(data.owners)) != self.workers:
+        owners = data.owners if self.split == "owner" else None
+        if owners is not None and (count := default_n_workers(owners)) != self.workers:
             raise AsgradError(
                 f"workers: must equal the number of owners in {data.name}, {count}, got "
                 f"{self.workers}; remove it, or ignore the owners with --split iid."
@@ -374,6 +374,7 @@ def _count_owners(values: dict[str, Any]) -> int:
     data: Any = values.get("data")
     label, owner = values.get("label"), values.get("owner")
     rows = load(data) if owner is None else read_table(find_table(data, label), label, owner)
+    assert rows.owners is not None  # see `_has_owners`
     count = default_n_workers(rows.owners)
     for key in TIMES_KEYS:
         n_timed = isinstance(values.get(key), str) and known_workers(parse_times(key, values[key]))

@@ -101,7 +101,7 @@ def certify_run(reporter: Reporter, run: Recording, options: CertifyOptions) -> 
 
 
 def certify_comparison(
-    reporter: Reporter, run: Path, files: dict[str, object], options: CertifyOptions
+    reporter: Reporter, run: Path, files: dict[str, str], options: CertifyOptions
 ) -> None:
     """Check a comparison's runs against the theorems, and print a table or one method in detail.
 
@@ -187,7 +187,7 @@ def _certify_scenario(
 
 
 def certify_elastic_runs(
-    reporter: Reporter, run: Path, files: dict[str, object], options: CertifyOptions
+    reporter: Reporter, run: Path, files: dict[str, str], options: CertifyOptions
 ) -> None:
     """Print the consistency constant and convergence bound of each rule of an elastic run.
 
@@ -318,7 +318,7 @@ def _to_json(
 
 
 def _load_problems(
-    run: Path, files: dict[str, object], scenarios: list[str]
+    run: Path, files: dict[str, str], scenarios: list[str]
 ) -> tuple[CompareConfig | None, dict[str, Problem]]:
     """Return a comparison's configuration (None for a paper) and its problems by scenario."""
     from asgrad._runs.folder import CONFIG, SETTINGS
