@@ -18,6 +18,7 @@ from typing import ClassVar, NamedTuple, cast
 import numpy as np
 from numpy.typing import DTypeLike
 
+from asgrad._compat.members import has_deprecated_members
 from asgrad.errors import (
     ArgumentTypeError,
     AsgradError,
@@ -69,6 +70,7 @@ class Packed(NamedTuple):
     """int64: sizes and offsets."""
 
 
+@has_deprecated_members
 class Problem(ABC):
     """Base class for an objective f = (1/n) Σ f_i, where worker i holds f_i.
 
@@ -201,9 +203,9 @@ class Problem(ABC):
         }
 
     serves_all = False
-    """True if the result of `part_of` is the same for all workers and need be sent only once."""
+    """True if the result of `for_worker` is the same for all workers and need be sent only once."""
 
-    def part_of(self, worker: int) -> Problem:
+    def for_worker(self, worker: int) -> Problem:
         """Return a problem with only the data that a remote `worker` needs; by default `self`.
 
         The result must give bit-identical gradients for that worker. It is never evaluated.
@@ -269,12 +271,12 @@ class Problem(ABC):
         return "gradient_norm" if self.evaluates_gradient else "loss"
 
     @property
-    def gains_by_threads(self) -> bool:
+    def benefits_from_threads(self) -> bool:
         """Whether replaying many stepsizes and seeds is faster on several threads than on one."""
         return True
 
     @property
-    def gains_by_lanes(self) -> bool:
+    def benefits_from_batching(self) -> bool:
         """Whether models replayed together share much of a gradient's work, such as data access.
 
         If False, large models are replayed one at a time, to fit in the CPU cache.
@@ -289,7 +291,7 @@ class Problem(ABC):
         """
         return 0.0
 
-    def undisturbed(self) -> AbstractContextManager[object] | None:
+    def evaluation_context(self) -> AbstractContextManager[object] | None:
         """Return a context manager that pauses the workers during `on_evaluation`, or None.
 
         It is needed if gradients use state that the callback may use too, such as a global random
@@ -297,7 +299,7 @@ class Problem(ABC):
         """
         return None
 
-    def lanes_beside(self, n_lanes: int) -> int:
+    def n_padding_lanes(self, n_lanes: int) -> int:
         """Return how many dummy models to add to `n_lanes` models to fill whole SIMD vectors."""
         missing = -n_lanes % self.lanes_at_once
         return missing if 2 * missing < self.lanes_at_once else 0

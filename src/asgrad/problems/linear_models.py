@@ -266,12 +266,12 @@ class LinearModel(CompiledProblem):
         }
 
     @property
-    def gains_by_lanes(self) -> bool:
+    def benefits_from_batching(self) -> bool:
         """Whether batching models pays off: a minibatch takes over dim/10 multiplications."""
         per_row = self.features.nnz * self.n_outputs / self.features.shape[0]
         return bool(10 * (self.batch or self._largest_shard) * per_row > self.dim)
 
-    def part_of(self, worker: int) -> LinearModel:
+    def for_worker(self, worker: int) -> LinearModel:
         """Return the problem with only the shard of `worker`, or all data for a shared split."""
         if self.shards.sizes.size == 1:
             return self
@@ -320,7 +320,7 @@ class LinearModel(CompiledProblem):
         makes a step with few models 20% faster. Rows used for minibatches keep their order.
         """
         lengths = np.diff(rows.indptr)
-        # Use the largest shard of the full problem even in `part_of`: the order affects rounding.
+        # Use the largest shard of the full problem even in `for_worker`: order affects rounding.
         if 0 < self.batch < self._largest_shard:
             lengths[: self.targets.size] = 0
         shard = np.searchsorted(self.shards.bounds, np.arange(lengths.size), side="right")

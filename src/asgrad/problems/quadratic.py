@@ -339,7 +339,7 @@ class Tridiagonal(_Quadratic):
     """
 
     name: ClassVar[str] = "tridiagonal"
-    gains_by_lanes = False
+    benefits_from_batching = False
 
     def __init__(
         self,

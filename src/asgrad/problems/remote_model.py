@@ -10,6 +10,8 @@ from typing import NamedTuple, TypeAlias
 import numpy as np
 from numpy.typing import ArrayLike, DTypeLike
 
+from asgrad._compat.members import has_deprecated_members
+from asgrad._compat.parameters import accepts_deprecated_keywords
 from asgrad._utils.files import read_arrays, write_arrays
 from asgrad._utils.limits import check_worker_count
 from asgrad.errors import (
@@ -44,6 +46,8 @@ class _TensorSpec(NamedTuple):
     """The array is stored in x[begin:end]."""
 
 
+@has_deprecated_members
+@accepts_deprecated_keywords
 class Remote(Problem):
     """A model whose updates are computed by remote workers on their own data.
 
@@ -65,7 +69,7 @@ class Remote(Problem):
         model is never evaluated.
     deltas : path, optional
         The folder with the deltas of a recorded run, for replaying it.
-    beside : collection of str
+    buffer_names : collection of str
         Names of buffers: arrays that are not part of the optimized vector x. Integer buffers stay
         constant. Float buffers, such as running statistics, track the values that the workers
         return (see `mix`). Arrays with infinite entries, such as attention masks, are always
@@ -75,7 +79,7 @@ class Remote(Problem):
     ----------
     tensors : tuple
         The name, shape, dtype and range in x of each array.
-    beside : dict of str to numpy.ndarray
+    buffer_values : dict of str to numpy.ndarray
         The current values of the buffers.
 
     Examples
@@ -95,21 +99,23 @@ class Remote(Problem):
         evaluate: Evaluate | None = None,
         *,
         deltas: str | Path | None = None,
-        beside: Collection[str] = (),
+        buffer_names: Collection[str] = (),
     ):
         self.n_workers = check_worker_count("Remote", n_workers)
         check_callable("Remote", "evaluate", evaluate)
         initial = {name: _check_array(name, array) for name, array in _as_dict(arrays).items()}
-        for name in beside:
+        for name in buffer_names:
             check_choice("array", name, list(initial))
-        buffers = [name for name in initial if name in beside or np.isinf(initial[name]).any()]
+        buffers = [
+            name for name in initial if name in buffer_names or np.isinf(initial[name]).any()
+        ]
         tensors, self.dim = [], 0
         for name, array in initial.items():
             size = 0 if name in buffers else array.size
             tensors.append(_TensorSpec(name, array.shape, array.dtype, self.dim, self.dim + size))
             self.dim += size
         self.tensors = tuple(tensors)
-        self.beside = {name: initial[name].copy() for name in buffers}
+        self.buffer_values = {name: initial[name].copy() for name in buffers}
         trained = {name: array for name, array in initial.items() if name not in buffers}
         if self.dim == 0:
             raise AsgradError(
@@ -151,15 +157,15 @@ class Remote(Problem):
         folder = Path(folder).expanduser()
         n_workers = Trace.load(folder / "trace").n_workers
         arrays, buffers = read_initial_arrays(folder)
-        problem = cls(arrays, n_workers, evaluate, deltas=folder / DELTAS, beside=buffers)
+        problem = cls(arrays, n_workers, evaluate, deltas=folder / DELTAS, buffer_names=buffers)
         if buffers:
             final = read_arrays(folder / FINAL_ARRAYS_FILE)
-            problem.beside = {name: final[name] for name in buffers}
+            problem.buffer_values = {name: final[name] for name in buffers}
         return problem
 
     def write_start(self, folder: Path) -> None:
         """Write the initial model and the names of its buffers to the run folder `folder`."""
-        write_initial_arrays(folder, self.arrays(self._x0), self.beside)
+        write_initial_arrays(folder, self.arrays(self._x0), self.buffer_values)
 
     @property
     def x0(self) -> np.ndarray:
@@ -177,7 +183,7 @@ class Remote(Problem):
 
     def arrays(self, x: np.ndarray) -> dict[str, np.ndarray]:
         """Return a model of shape (dim,) as named arrays, which are views of `x` where possible."""
-        arrays, buffers = {}, self.beside
+        arrays, buffers = {}, self.buffer_values
         for name, shape, dtype, begin, end in self.tensors:
             values = buffers[name].copy() if name in buffers else x[begin:end]
             if dtype.kind != "f" and name not in buffers:
@@ -222,8 +228,8 @@ class Remote(Problem):
         An infinite entry takes the new value directly. A buffer is left unchanged if another entry
         would become infinite, any would become NaN, or the new variance is negative.
         """
-        mixed = dict(self.beside)
-        for name, current in self.beside.items():
+        mixed = dict(self.buffer_values)
+        for name, current in self.buffer_values.items():
             if current.dtype.kind == "f":
                 with np.errstate(all="ignore"):
                     moved = current + share * (arrays[name] - current)
@@ -231,7 +237,7 @@ class Remote(Problem):
                 is_valid = (np.isfinite(new) | (new == current)).all()
                 if is_valid and not is_negative_variance(name, arrays[name]):
                     mixed[name] = new
-        self.beside = mixed
+        self.buffer_values = mixed
 
     def _iter_tensors(
         self, arrays: Mapping[str, ArrayLike]
@@ -249,7 +255,7 @@ class Remote(Problem):
                     f"{tensor.name!r} must hold real numbers of shape {tensor.shape}, got "
                     f"{array.dtype} of shape {array.shape}."
                 )
-            if tensor.name not in self.beside:
+            if tensor.name not in self.buffer_values:
                 yield tensor, array.reshape(-1)
 
     def gradient(

@@ -28,7 +28,7 @@ class Served(Remote):
 
     def __init__(self, folder: Path, n_workers: int, evaluate: Evaluate | None = None):
         arrays, buffers = read_initial_arrays(folder)
-        super().__init__(arrays, n_workers, evaluate, beside=buffers)
+        super().__init__(arrays, n_workers, evaluate, buffer_names=buffers)
         self._folder = folder
 
     def _keep_x0(self, initial: Mapping[str, np.ndarray]) -> None:

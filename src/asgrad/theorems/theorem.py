@@ -7,7 +7,7 @@ from dataclasses import dataclass, field, replace
 
 import numpy as np
 
-from asgrad.theorems.formulas import Symbols, shown, value_of
+from asgrad.theorems.formulas import Symbols, evaluate_formula, format_formula
 
 GRADIENT, DRAWN, LAST = "mean ‖∇f(x_t)‖²", "mean f(x_π) − f*", "f(x_T) − f*"
 """The quantities that theorems bound: the stepsize-weighted mean squared gradient norm over t < T,
@@ -41,8 +41,6 @@ class Term:
 @dataclass(frozen=True)
 class Condition:
     """A condition of a theorem, ``left <= right``, evaluated on a run.
-
-    It is unrelated to `asgrad.times.Condition`, which modifies worker times.
 
     It is unrelated to `asgrad.times.Condition`, which adds links or outages to worker times.
 
@@ -187,7 +185,7 @@ class Theorem:
         at = symbols.at(stepsize or _TINY_STEPSIZE)
         sides = ((text, *text.split("<=")) for text in self.conditions)
         return tuple(
-            Condition(shown(text), value_of(left, at), value_of(right, at))
+            Condition(format_formula(text), evaluate_formula(left, at), evaluate_formula(right, at))
             for text, left, right in sides
         )
 
@@ -195,5 +193,6 @@ class Theorem:
 def _evaluate_terms(formulas: Mapping[str, str], symbols: Symbols) -> tuple[Term, ...]:
     """Evaluate named formulas as terms."""
     return tuple(
-        Term(name, shown(text), value_of(text, symbols)) for name, text in formulas.items()
+        Term(name, format_formula(text), evaluate_formula(text, symbols))
+        for name, text in formulas.items()
     )

@@ -170,7 +170,7 @@ def encode_table(
 
 def get_column_names(features: object) -> tuple[str, ...] | None:
     """Return the column names of a table, or None if it has none."""
-    names = getattr(features, "column_names", None) or getattr(features, "columns", ())
+    names = getattr(features, "column_names", ()) or getattr(features, "columns", ())
     return tuple(map(str, names)) or None
 
 

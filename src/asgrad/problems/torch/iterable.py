@@ -93,7 +93,7 @@ class IterableShards(ShardedData):
         self.__dict__.update(state)
         self._local = threading.local()
 
-    def part_of(self, worker: int) -> ShardedData:
+    def for_worker(self, worker: int) -> ShardedData:
         """Return a copy that holds only one worker's stream."""
         shard = copy.copy(self)
         shard.source, shard.bounds = self.source.part(np.arange(1)), np.array([0, 1])

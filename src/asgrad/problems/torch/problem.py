@@ -337,7 +337,7 @@ class TorchProblem(ProbedProblem):
         n_drawn = np.mean([self._get_batch_size(worker) for worker in range(self.n_workers)])
         return float((n_training * (3 if self.evaluates_gradient else 1) + n_test) / (3 * n_drawn))
 
-    def undisturbed(self) -> AbstractContextManager[object] | None:
+    def evaluation_context(self) -> AbstractContextManager[object] | None:
         """Return a context that blocks workers from the global generators, or None if unused."""
         return block_worker_rngs() if self._uses_global_rng else None
 
@@ -381,7 +381,7 @@ class TorchProblem(ProbedProblem):
         if self._requested_device == _AUTO:
             self._move_to(_resolve_device(_AUTO))
 
-    def part_of(self, worker: int) -> Problem:
+    def for_worker(self, worker: int) -> Problem:
         """Return a problem that holds only the data that one worker needs.
 
         Parameters
@@ -392,7 +392,7 @@ class TorchProblem(ProbedProblem):
         if self.n_workers > 1 and self._training.is_shared:
             return self
         part = copy.copy(self)
-        part._training = self._training.part_of(worker)
+        part._training = self._training.for_worker(worker)
         part.serves_all = part._training is self._training
         part._evaluation = replace(self._evaluation, training=part._training, test=None)
         return part

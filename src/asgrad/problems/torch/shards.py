@@ -57,7 +57,7 @@ class ShardedData:
                 rows[np.sort(rng.permutation(len(rows))[:limit])] for rows in self.evaluated
             ]
 
-    def part_of(self, worker: int) -> ShardedData:
+    def for_worker(self, worker: int) -> ShardedData:
         """Return data with only one worker's shard, or `self` if the dataset cannot be divided."""
         indices = np.arange(*self._get_range(worker))
         part = self.source.part(indices)

@@ -69,7 +69,7 @@ class VectorizedProblem(Problem):
     """Whether vmap beats a loop over the models; None until it has been timed."""
 
     @cached_property
-    def gains_by_threads(self) -> bool:
+    def benefits_from_threads(self) -> bool:
         """Whether a gradient is large enough for threads to speed it up.
 
         A small gradient is mostly PyTorch overhead, which holds the GIL, so small models are better
@@ -199,7 +199,9 @@ class VectorizedProblem(Problem):
             with reproducible_settings(self.device):
                 self._check_drift(self._module.get_replica(x.dtype), 0)
         can_batch = self._supports_vmap and self._vmap_is_faster is not False
-        can_batch = can_batch and not self._evaluation.updates_buffers and not self.gains_by_threads
+        can_batch = (
+            can_batch and not self._evaluation.updates_buffers and not self.benefits_from_threads
+        )
         group_size = 1
         if can_batch:
             group_size = min(n_columns, self._max_models_per_call(self._evaluation.chunk_size))
