@@ -8,9 +8,9 @@ from pathlib import Path
 from asgrad import gossip, graphs, methods, stepsizes, times
 from asgrad._utils.catalog import catalogue, describe_classes
 from asgrad.memory import schemes
-from asgrad.recipes.parser import rooms
+from asgrad.recipes.parser import component_packages
 from asgrad.theorems import GRADIENT
-from asgrad.theorems.formulas import shown
+from asgrad.theorems.formulas import format_formula
 
 DOCS = Path(__file__).parents[1] / "docs"
 sys.path.append(str(DOCS))  # reference.py imports its neighbors
@@ -24,9 +24,11 @@ def link_arxiv(text: str) -> str:
 
 def names() -> str:
     """Return one table per component family, with names, summaries and references."""
-    parts = set(rooms().values()) - {rooms()[kind] for kind in ("method", "gossip", "recipe")}
+    parts = set(component_packages().values()) - {
+        component_packages()[kind] for kind in ("method", "gossip", "recipe")
+    }
     tables = []
-    for package in (*rooms().values(), times, graphs, schemes):
+    for package in (*component_packages().values(), times, graphs, schemes):
         rows = [("Name", "Description", "Reference"), ("---",) * 3]
         for name, _, sentence, reference in describe_classes(package):
             text = sentence.replace("|", r"\|")
@@ -47,7 +49,7 @@ def theorems() -> str:
         for name, cls in catalogue(package).items():
             for theorem in cls.theorems:
                 formulas = theorem.stepsize.values(), theorem.rate.values(), theorem.conditions
-                cells = ["<br>".join(map(shown, each)) for each in formulas]
+                cells = ["<br>".join(map(format_formula, each)) for each in formulas]
                 order = "; up to constants" if theorem.up_to_constants else ""
                 about = "" if theorem.bounds == GRADIENT else f"; bounds {theorem.bounds}"
                 row = [f"`{plus}{name}`", *cells, f"{link_arxiv(theorem.source)}{order}{about}"]

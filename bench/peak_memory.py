@@ -85,7 +85,7 @@ def run_server(width: int, n_workers: int) -> dict[str, int]:
             checkpoints = ag.Checkpoints(folder, steps=1, keep=1)
             ag.train(
                 problem, RECIPE, 0.7, workers=InstantWorkers(), jobs=jobs, checkpoints=checkpoints,
-                resume=checkpoints.begun,
+                resume=checkpoints.has_checkpoint,
             )  # fmt: skip
     return {"server": read_peak()}
 

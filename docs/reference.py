@@ -15,10 +15,10 @@ import asgrad as ag
 from asgrad._compat.members import list_deprecated_members
 from asgrad._utils.catalog import catalogue
 from asgrad.memory import schemes
-from asgrad.recipes.parser import rooms
+from asgrad.recipes.parser import component_packages
 from asgrad.report.figures import gantt
 from asgrad.theorems import Theorem
-from asgrad.theorems.formulas import shown
+from asgrad.theorems.formulas import format_formula
 
 TITLES = {
     "methods": "Methods",
@@ -76,7 +76,7 @@ _EXAMPLES = {"local-sgd": "local-sgd:n=2,least=1", "mindflayer": "mindflayer:all
 def write(folder: Path) -> None:
     """Write all pages to `folder`. Unchanged pages are not touched, so Sphinx skips them."""
     pages = {"index.md": _index()}
-    for package in (*rooms().values(), ag.times, ag.graphs, schemes):
+    for package in (*component_packages().values(), ag.times, ag.graphs, schemes):
         name = package.__name__.rpartition(".")[2]
         classes = catalogue(package)
         if not classes:
@@ -161,8 +161,10 @@ def _component_page(package: ModuleType, key: str, cls: type) -> str:
     """Return a component's page: its string form, its docstring and its theorems."""
     fields = [field.name for field in dataclasses.fields(cls)] if _has_fields(cls) else []
     spec = key + (":" + ",".join(f"{name}=…" for name in fields) if fields else "")
-    leading = [rooms()[kind] for kind in ("method", "gossip", "recipe")]
-    if package in rooms().values() and package not in leading:  # a part is appended to a method
+    leading = [component_packages()[kind] for kind in ("method", "gossip", "recipe")]
+    if (
+        package in component_packages().values() and package not in leading
+    ):  # a part is appended to a method
         spec = f"+{spec}"
     return (
         f"# {key}\n\n"
@@ -187,7 +189,7 @@ def _format_theorem(theorem: Theorem) -> str:
         ("Conditions:", theorem.conditions, ", "),
     ):
         if formulas:
-            lines.append(f"- {label} " + separator.join(f"`{shown(f)}`" for f in formulas))
+            lines.append(f"- {label} " + separator.join(f"`{format_formula(f)}`" for f in formulas))
     if theorem.assumes:
         lines.append(f"- Assumptions: {', '.join(theorem.assumes)}")
     return "\n".join(lines) + "\n"

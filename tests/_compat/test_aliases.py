@@ -107,6 +107,33 @@ def test_renamed_members_of_encoders_and_ray():
         assert ag.Ray(gpus=[0, 0.5]).asked_for(1, 2)["num_gpus"] == 0.5
 
 
+def test_old_keywords_of_the_parsers():
+    with pytest.warns(DeprecationWarning, match="is deprecated"):
+        recipes = ag.recipes.recipes_of(owner="test", said="pure:wait=1|2")
+    assert [recipe.method.wait for recipe in recipes] == [1, 2]
+    with pytest.warns(DeprecationWarning, match="spec="):
+        assert ag.times.parse_times("test", said="linear") == ag.times.Linear()
+
+
+def test_old_names_of_buffers_and_checkpoints(tmp_path):
+    with pytest.warns(DeprecationWarning, match="buffer_names="):
+        problem = ag.problems.Remote({"w": np.ones(2), "mean": np.ones(3)}, 2, beside=["mean"])
+    with pytest.warns(DeprecationWarning, match="use buffer_values"):
+        assert list(problem.beside) == ["mean"]
+    with pytest.warns(DeprecationWarning, match="use has_checkpoint"):
+        assert ag.Checkpoints(tmp_path).begun is False
+
+
+def test_override_of_an_old_problem_member_takes_effect():
+    with pytest.warns(DeprecationWarning, match="use for_worker"):
+
+        class Sharded(ag.problems.Tridiagonal):
+            def part_of(self, worker):
+                return f"shard {worker}"
+
+    assert Sharded(3, n_workers=2).for_worker(1) == "shard 1"
+
+
 def test_upgrade_page_lists_every_alias():
     page = (Path(__file__).parents[2] / "docs/reference/upgrading.md").read_text("utf-8")
     tables = [*names.RENAMED.values(), *parameters.RENAMED.values(), *members.RENAMED.values()]

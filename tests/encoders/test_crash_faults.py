@@ -27,7 +27,7 @@ def late_mask(n: int, n_workers: int, rounds: int, seed: int) -> np.ndarray:
     """Return a mask of the late workers, shape (rounds, n_workers)."""
     draws, workers = np.mgrid[:rounds, :n_workers].reshape(2, -1)
     key = stream_key(seed, Purpose.GRADIENT)
-    return Faults(n).among(n_workers).missed(workers, draws, key).reshape(rounds, n_workers)
+    return Faults(n).for_workers(n_workers).missed(workers, draws, key).reshape(rounds, n_workers)
 
 
 def test_fault_count_and_distribution():

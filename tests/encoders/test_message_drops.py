@@ -7,7 +7,7 @@ import pytest
 
 import asgrad as ag
 from asgrad.kernels.random import Purpose, stream_key
-from asgrad.recipes import parts_of
+from asgrad.recipes import parse_replay_parts
 from asgrad.theory.residuals import n_missed
 from asgrad.trace import JobStatus
 
@@ -50,7 +50,7 @@ def test_lost_messages_counted_once(method):
     settled = np.isin(jobs.fate, (JobStatus.APPLIED, JobStatus.DROPPED))
     key = stream_key(0, Purpose.GRADIENT)
     lost = ag.encoders.Drops(0.3).missed(jobs.worker, jobs.draw, key)
-    result = n_missed(trace, parts_of("test", trace.recipe, trace.header))
+    result = n_missed(trace, parse_replay_parts("test", trace.recipe, trace.header))
     assert result == (lost & settled).sum()
     assert 0.15 < result / settled.sum() < 0.45
 

@@ -102,7 +102,7 @@ def test_written_tree_is_read_back(load, parents, base, separator, has_count, ha
     graph = load("\n".join(lines))
     assert graph.pairs(n_nodes).tolist() == [[i, j] for i, j, _ in sorted(edges)]
     if has_weights:
-        assert graph.own_weights(n_nodes).tolist() == [weight for *_, weight in sorted(edges)]
+        assert graph.explicit_weights(n_nodes).tolist() == [weight for *_, weight in sorted(edges)]
 
 
 @settings(max_examples=300, deadline=None, derandomize=True)

@@ -13,7 +13,7 @@ from support.part_table import Preconditioned
 def steps(optimizer: Optimizer, stepsizes: np.ndarray, directions: np.ndarray) -> np.ndarray:
     """Return the models after every step, starting from 0, shape (n_steps, dim, n_lanes)."""
     _, dim, lanes = directions.shape
-    memory = np.zeros((optimizer.n_blocks_of(dim), dim, lanes), directions.dtype)
+    memory = np.zeros((optimizer.count_blocks(dim), dim, lanes), directions.dtype)
     x, models = np.zeros((dim, lanes), directions.dtype), []
     for step, direction in enumerate(directions):
         type(optimizer).kernel(

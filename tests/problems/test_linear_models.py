@@ -547,7 +547,7 @@ def test_part_of_holds_one_shard_with_same_gradients(model, batch):
         )
     x, sizes = np.random.default_rng(1).normal(size=problem.dim), []
     for worker in range(5):
-        part = pickle.loads(pickle.dumps(problem.part_of(worker)))
+        part = pickle.loads(pickle.dumps(problem.for_worker(worker)))
         sizes.append(part.targets.size)
         for draw in range(5):
             one, other = (each.gradient(x, worker, draw, key=7) for each in (problem, part))

@@ -166,7 +166,7 @@ def test_integer_arrays_are_exact_and_clipped(error_line):
 def test_buffers_ignore_invalid_values():
     """Moves a quarter of the way from 1 to 5; ignores overflow, negative variance and NaN."""
     start = {"w": np.ones(2, np.float32), "running_var": np.ones(1, np.float32)}
-    problem = ag.problems.Remote(start, 2, beside=["running_var"])
+    problem = ag.problems.Remote(start, 2, buffer_names=["running_var"])
     for value in (5.0, 1e300, -1.0, np.nan):
         problem.mix({"running_var": np.array([value])}, 0.25)
     assert (problem.dim, problem.arrays(problem.x0)["running_var"].tolist()) == (2, [2.0])

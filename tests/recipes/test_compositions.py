@@ -18,7 +18,7 @@ import asgrad as ag
 from asgrad import methods
 from asgrad._utils.catalog import catalogue
 from asgrad.encoders.base import n_state_blocks
-from asgrad.recipes.parser import parse_recipe, rooms
+from asgrad.recipes.parser import component_packages, parse_recipe
 from asgrad.trace import JobStatus
 from asgrad.trace import validation as consistency
 from support.part_table import ROWS, N, spelt
@@ -138,7 +138,7 @@ def cases(draw: st.DrawFn) -> Case:
     fields = dataclasses.fields(kind) if dataclasses.is_dataclass(kind) else ()
     values = {f.name: draw(FIELD[str(f.type)]) for f in fields if str(f.type) in FIELD}
     components: list[Any] = [make_method(kind, values)]
-    for title, package in rooms().items():
+    for title, package in component_packages().items():
         if title not in ("method", "gossip", "recipe") and draw(st.booleans()):
             name = draw(st.sampled_from([*catalogue(package)]))
             components.append(spelt(name, draw(st.sampled_from(ROWS[name].settings))))

@@ -17,9 +17,9 @@ import asgrad as ag
 from asgrad import methods, recipes
 from asgrad._utils.catalog import catalogue
 from asgrad.kernels.random import Purpose, stream_key
-from asgrad.recipes import parts_of
+from asgrad.recipes import parse_replay_parts
 from asgrad.recipes.base import PART_KINDS
-from asgrad.recipes.parser import kinds_by_name, parse_recipe, rooms
+from asgrad.recipes.parser import component_packages, kinds_by_name, parse_recipe
 from support.part_table import GAMMA, NAMED, PARTS, RECIPES, ROWS, SEED, N
 
 METHODS = [
@@ -49,7 +49,7 @@ def train_virtual(text: str, times: ag.times.AnyTimes, **options):
 
 
 def test_table_covers_every_part_and_named_recipe():
-    for title, package in rooms().items():
+    for title, package in component_packages().items():
         if title in ("method", "gossip"):
             continue
         table, table_name = (NAMED, "NAMED") if package is recipes else (ROWS, "ROWS")
@@ -84,7 +84,7 @@ def test_runs_are_determined_by_seed(text):
 @every_part
 def test_lane_is_independent_of_other_lanes_and_threads(text, method):
     trace = ag.simulate(f"{method}+{text}", "exponential", n_workers=N, steps=40, seed=SEED)
-    largest = parts_of("test", text, trace.header).largest_stepsize
+    largest = parse_replay_parts("test", text, trace.header).largest_stepsize
     gammas, seeds, options = [0.02, min(5.0, largest), 0.3], [5, 6], {"evaluations": 8}
     one, two = (
         ag.replay(trace, make_problem(), gammas, seeds=seeds, threads=threads, **options)
@@ -181,7 +181,7 @@ def test_label_parses_back_to_recipe(text):
 
 FIELDS = [
     (cls, field)
-    for package in rooms().values()
+    for package in component_packages().values()
     for cls in catalogue(package).values()
     for field in dataclasses.fields(cls)
 ]

@@ -8,7 +8,7 @@ import pytest
 
 import asgrad as ag
 from asgrad._utils.catalog import PLUGIN_CLASSES, catalogue
-from asgrad.recipes import parse_recipe, parts_of, recipes_of
+from asgrad.recipes import parse_recipe, parse_recipes, parse_replay_parts
 from asgrad.recipes.name_hints import ELASTIC_RULES
 
 
@@ -16,11 +16,11 @@ from asgrad.recipes.name_hints import ELASTIC_RULES
 def test_alias_is_labeled_pure(alias):
     assert parse_recipe("test", alias) == ag.Recipe(ag.methods.Pure())
     assert parse_recipe("test", (alias, "clip")).label == "pure+clip"
-    labels = [recipe.label for recipe in recipes_of("test", f"{alias}:wait=1|2+clip")]
+    labels = [recipe.label for recipe in parse_recipes("test", f"{alias}:wait=1|2+clip")]
     assert labels == ["pure+clip", "pure:wait=2+clip"]
     header = ag.simulate(alias, "linear", n_workers=2, steps=3).header
     assert (header.method, header.recipe) == ("pure", "pure")
-    assert parts_of("replay", f"{alias}+clip", header).encoder == ag.encoders.Clip()
+    assert parse_replay_parts("replay", f"{alias}+clip", header).encoder == ag.encoders.Clip()
 
 
 def test_plugin_takes_precedence_over_alias():

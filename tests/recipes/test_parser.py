@@ -25,7 +25,7 @@ from asgrad import (
 )
 from asgrad._utils.catalog import catalogue
 from asgrad._utils.specs import label, split
-from asgrad.recipes import Recipe, parse_recipe, parts_of, recipes_of
+from asgrad.recipes import Recipe, parse_recipe, parse_recipes, parse_replay_parts
 from asgrad.recipes.base import PART_KINDS
 from asgrad.recipes.parser import kinds_by_name
 from asgrad.trace import Header
@@ -113,7 +113,7 @@ def test_string_parameters_round_trip(text: str, other: str | None):
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(methods, "WithStrings", WithStrings, raising=False)
         patch.setattr(methods, "__all__", [*methods.__all__, "WithStrings"])
-        assert recipes_of("test", recipe.label) == [recipe]
+        assert parse_recipes("test", recipe.label) == [recipe]
 
 
 @pytest.mark.parametrize(
@@ -143,10 +143,10 @@ def test_label_orders_parts_and_omits_defaults():
 
 
 def test_alternatives_expand_to_all_combinations():
-    expanded = [recipe.label for recipe in recipes_of("test", "shuffled:wait=1|2|5")]
+    expanded = [recipe.label for recipe in parse_recipes("test", "shuffled:wait=1|2|5")]
     assert expanded == ["shuffled", "shuffled:wait=2", "shuffled:wait=5"]
     text = "ringmaster:2|3,stop_stale=true|false+mishchenko:convex|practical,smoothness=1e+2|3"
-    expanded = recipes_of("test", text)
+    expanded = parse_recipes("test", text)
     expected = [
         Recipe(methods.Ringmaster(r, stop), stepsize=stepsizes.Mishchenko(setting, smoothness))
         for r in (2, 3)
@@ -273,7 +273,7 @@ def test_named_recipe_replaces_method(export_class):
     )
     assert changed.label == "gentle:threshold=2+constant+heavy-ball"
     assert parse_recipe("test", changed.label) == changed
-    assert [recipe.label for recipe in recipes_of("test", "gentle:1|2")] == [
+    assert [recipe.label for recipe in parse_recipes("test", "gentle:1|2")] == [
         "gentle:threshold=1", "gentle:threshold=2",
     ]  # fmt: skip
     trace = ag.simulate("gentle", "linear", n_workers=3, steps=20)
@@ -306,7 +306,7 @@ HEADER = Header("pure:wait=2", "linear", 3, 0, 1.0, "steps", recipe="pure:wait=2
     ],
 )  # fmt: skip
 def test_replay_uses_trace_parts_or_given_ones(spec, parts):
-    parsed = parts_of("replay", spec, HEADER)
+    parsed = parse_replay_parts("replay", spec, HEADER)
     assert {kind: getattr(parsed, kind) for kind in PART_KINDS} == {
         kind: getattr(parts, kind) for kind in PART_KINDS
     }
@@ -315,7 +315,7 @@ def test_replay_uses_trace_parts_or_given_ones(spec, parts):
 def test_replay_rejects_other_method(error_line):
     expected = "replay: the trace was recorded with method 'pure:wait=2', but the recipe has 'sync'"
     for spec in ("sync+clip", methods.Sync(), Recipe(methods.Sync()), ("sync", "clip")):
-        assert expected in error_line(lambda spec=spec: parts_of("replay", spec, HEADER))
+        assert expected in error_line(lambda spec=spec: parse_replay_parts("replay", spec, HEADER))
 
 
 def test_replay_rejects_other_job_sizes(error_line):
@@ -338,21 +338,21 @@ def test_replay_rejects_other_job_sizes(error_line):
 
 def test_misspelled_replay_part_is_reported_as_part(error_line):
     for spec in ("heavy-bal", "pure:2+heavy-bal", ("clip", "heavy-bal")):
-        text = error_line(lambda spec=spec: parts_of("replay", spec, HEADER))
+        text = error_line(lambda spec=spec: parse_replay_parts("replay", spec, HEADER))
         assert text.startswith("unknown part 'heavy-bal'. Did you mean 'heavy-ball' (optimizer)?")
 
 
 def test_replay_does_not_instantiate_user_method(error_line):
     """User-defined parts, unlike the method, must be passed again."""
     header = dataclasses.replace(HEADER, method="mine:a+b", recipe="mine:a+b+clip:2")
-    assert parts_of("replay", None, header) == recipes.Parts(encoder=encoders.Clip(2))
-    assert parts_of("replay", "mine:a+b+clip:3", header).encoder == encoders.Clip(3)
+    assert parse_replay_parts("replay", None, header) == recipes.Parts(encoder=encoders.Clip(2))
+    assert parse_replay_parts("replay", "mine:a+b+clip:3", header).encoder == encoders.Clip(3)
     header = dataclasses.replace(header, recipe="mine:a+b+shrink:2")
-    assert error_line(lambda: parts_of("replay", None, header)).startswith(
+    assert error_line(lambda: parse_replay_parts("replay", None, header)).startswith(
         "replay: the trace was recorded with recipe 'mine:a+b+shrink:2': unknown part 'shrink'. "
     )
     header = dataclasses.replace(header, method='a|b"c', recipe='a|b"c+clip:2')
-    assert parts_of("replay", None, header) == recipes.Parts(encoder=encoders.Clip(2))
+    assert parse_replay_parts("replay", None, header) == recipes.Parts(encoder=encoders.Clip(2))
 
 
 @pytest.mark.parametrize(

@@ -9,7 +9,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from asgrad.errors import AsgradError, AsgradWarning
-from asgrad.recipes import parse_recipe, recipes_of
+from asgrad.recipes import parse_recipe, parse_recipes
 
 STARTS = ["", "pure", "pure:wait=", "ringmaster:", "pure+clip:", "sync+heavy-ball:", "d-psgd:"]
 TOKENS = [
@@ -24,7 +24,7 @@ TOKENS = [
 def test_any_text_gives_recipes_or_one_line_error(start, tokens):
     with warnings.catch_warnings(action="ignore", category=AsgradWarning):
         try:
-            recipes = recipes_of("test", start + "".join(tokens))
+            recipes = parse_recipes("test", start + "".join(tokens))
         except AsgradError as error:
             message = str(error)
         else:
@@ -42,6 +42,6 @@ def test_any_text_gives_recipes_or_one_line_error(start, tokens):
 )
 def test_alternatives_expand_to_their_product(waits, thresholds, space):
     first, second = ("|".join(map(repr, values)) for values in (waits, thresholds))
-    recipes = recipes_of("test", f"pure:wait={first}{space}+{space}clip:{second}")
+    recipes = parse_recipes("test", f"pure:wait={first}{space}+{space}clip:{second}")
     values = [(recipe.method.wait, recipe.encoder.threshold) for recipe in recipes]
     assert values == list(itertools.product(waits, thresholds))

@@ -570,8 +570,10 @@ class Rescaled:
         """Step and reassign the worker."""
         self.arrived.append(job)
         seconds = np.array([float(own.arrival_time - own.start_time) for own in self.arrived])
-        is_own = np.array([own.worker == job.worker for own in self.arrived])
-        run.step([(job, seconds[is_own].mean() / seconds.mean() if seconds.any() else 1.0)])
+        is_user_defined = np.array([own.worker == job.worker for own in self.arrived])
+        run.step(
+            [(job, seconds[is_user_defined].mean() / seconds.mean() if seconds.any() else 1.0)]
+        )
         run.assign(job.worker)
 
 

@@ -12,7 +12,7 @@ import asgrad as ag
 from asgrad import methods, stepsizes
 from asgrad._utils.catalog import catalogue
 from asgrad.theorems import GRADIENT, Constants, Theorem
-from asgrad.theorems.formulas import shown
+from asgrad.theorems.formulas import format_formula
 
 # L = 2, σ² = 9, ζ² = 4, G = 5, F0 = 3; T = 600 steps of n = 4 workers; τ_max = 9, τ_C = 4.
 # a = L F0/T = 1/100.
@@ -296,4 +296,4 @@ def test_promise_is_accepted_as_stepsize():
 
 
 def test_formulas_display_in_mathematical_notation():
-    assert shown("2 * L * sqrt(b)**2 <= (a * G)**(2/3)") == "2 L √(b)² ≤ (a G)^(2/3)"
+    assert format_formula("2 * L * sqrt(b)**2 <= (a * G)**(2/3)") == "2 L √(b)² ≤ (a G)^(2/3)"

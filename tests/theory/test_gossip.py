@@ -171,11 +171,11 @@ def test_choco_consensus_coefficients():
     method = ag.gossip.Choco("ring", weights="half", share=0.5)
     plain = method.symbols(4)
     assert [plain[name] for name in "ANZ"] == pytest.approx([4, 16 / 7, 16])
-    coded = method.told_in(ag.encoders.TopK(k=3), 4).symbols(4)
+    coded = method.with_encoder_error(ag.encoders.TopK(k=3), 4).symbols(4)
     noise = (np.sqrt(16 / 7) + 3 * np.sqrt(4 / 3)) ** 2
     assert [coded[name] for name in "ANZ"] == pytest.approx([8, noise, 64])
     assert method.symbols(4) == plain
-    assert method.told_in(ag.encoders.TopK(k=1), 4).symbols(4)["A"] == np.inf
+    assert method.with_encoder_error(ag.encoders.TopK(k=1), 4).symbols(4)["A"] == np.inf
 
 
 @pytest.mark.parametrize("error", [0.2, 0.5, 0.9])
@@ -188,7 +188,7 @@ def test_choco_bound_holds_for_any_compression(error):
         w, apart, x0 = random_graph(rng, n), rng.normal(size=(n, 1)), rng.choice([0.1, 2.0])
         apart -= apart.mean()
         share = 0.9 * (1 - error) / (1 + error)  # a <= 2 share
-        method = ag.gossip.Choco(w, share=share).told_in(encoder, 1)
+        method = ag.gossip.Choco(w, share=share).with_encoder_error(encoder, 1)
         differ = float(np.square(apart).mean())
         known = Constants(1, 0, differ, f_start=1 - np.cos(x0), f_star=0)
         stepsize = 1 / (4 * method.symbols(n)["A"])
@@ -221,7 +221,7 @@ def test_pairwise_coefficients_match_impulse_response(steps, at_once, monkeypatc
             x[list(pairs[step])] = x[list(pairs[step])].mean(axis=0)
         x[worker, step] += 1
         models.append(x)
-    symbols = ag.gossip.ADPSGD("path").symbols_of_run(trace)
+    symbols = ag.gossip.ADPSGD("path").run_symbols(trace)
     means = np.square(actual).sum(axis=1).cumsum() / np.arange(1, steps + 1)
     assert symbols["N"] == pytest.approx(means.max())
     sums = np.abs(actual).sum(axis=1).max(), np.abs(actual).sum(axis=0).max()
@@ -234,13 +234,13 @@ def test_theorem_covers_prefix_of_slowly_mixing_run(monkeypatch):
     """A window of ten steps is too short for the first step to mix."""
     monkeypatch.setattr(ad_psgd, "_MAX_COEFFICIENTS", 3 * 10)
     trace = ag.simulate("ad-psgd:path", "linear", n_workers=3, steps=40, seed=2)
-    assert ag.gossip.ADPSGD("path").symbols_of_run(trace)["T_0"] == 10
+    assert ag.gossip.ADPSGD("path").run_symbols(trace)["T_0"] == 10
 
 
 def test_pairwise_coefficients_ignore_absent_workers(error_line):
     trace = ag.simulate("ad-psgd", "linear", n_workers=3, steps=10)
     wrong = replace(trace, jobs=trace.jobs._replace(worker=trace.jobs.worker - 1))
-    assert "worker must lie in" in error_line(lambda: ag.gossip.ADPSGD().symbols_of_run(wrong))
+    assert "worker must lie in" in error_line(lambda: ag.gossip.ADPSGD().run_symbols(wrong))
 
 
 def test_ad_psgd_rate(error_line):

@@ -407,9 +407,11 @@ def test_trace_until_replays_to_that_step():
 def test_begun_makes_script_restartable(tmp_path):
     for steps in (20, 40):
         saving = ag.Checkpoints(tmp_path / "kept")
-        assert saving.begun == (steps == 40)
+        assert saving.has_checkpoint == (steps == 40)
         options = {"workers": ag.Virtual("linear"), "steps": steps}
-        run = ag.train(quadratic(), "pure", 0.1, checkpoints=saving, resume=saving.begun, **options)
+        run = ag.train(
+            quadratic(), "pure", 0.1, checkpoints=saving, resume=saving.has_checkpoint, **options
+        )
         assert run.trace.n_steps == steps
     other = ag.Checkpoints(tmp_path / "other")
     with pytest.raises(ag.AsgradError, match="no readable checkpoint"):

@@ -41,11 +41,28 @@ RENAMED: dict[str, dict[str, str]] = {
         "Opening": "MethodInit",
         "Server": "asgrad.methods.Server",
     },
-    "asgrad.recipes": {"Bound": "RunConstants", "recipe_of": "parse_recipe"},
+    "asgrad.recipes": {
+        "Bound": "RunConstants",
+        "parts_of": "parse_replay_parts",
+        "recipe_of": "parse_recipe",
+        "recipes_of": "parse_recipes",
+    },
+    "asgrad.recipes.parser": {"rooms": "component_packages"},
     "asgrad.report": {
         "leave_page": "write_page_if_available",
         "live_line": "progress_callbacks",
         "logged": "asgrad.training.tensorboard.tensorboard_callback",
+    },
+    "asgrad.theorems": {
+        "drawn": "random_assignment",
+        "several": "multiple_local_steps",
+        "symbols_of": "make_symbols",
+        "weighed": "varying_weights",
+    },
+    "asgrad.theorems.formulas": {
+        "shown": "format_formula",
+        "symbols_of": "make_symbols",
+        "value_of": "evaluate_formula",
     },
     "asgrad.theory": {
         "arrived": "arrivals",

@@ -16,15 +16,26 @@ TIMEOUTS = {"deadline": "timeout_factor", "least_deadline": "min_timeout"}
 REMOTE_TIMEOUTS = {**TIMEOUTS, "patience": "wait_timeout"}
 """Renamed options of Ray and Flower."""
 
+PARSER_ARGUMENTS = {"owner": "caller", "said": "spec"}
+"""Renamed arguments of the functions that parse specification strings."""
+
 RENAMED: dict[str, dict[str, str]] = {
+    "catalogue": {"room": "package"},
     "compare": {"best": "metric", "insist": "force", "widen": "max_grid_extensions"},
+    "is_part": {"thing": "value"},
+    "parse_recipe": PARSER_ARGUMENTS,
+    "parse_recipes": PARSER_ARGUMENTS,
+    "parse_replay_parts": PARSER_ARGUMENTS,
+    "parse_times": PARSER_ARGUMENTS,
     "replay": {"insist": "force"},
     "simulate": {"insist": "force", "method": "recipe"},
     "train": {"engine": "workers", "max_refused": "max_nonfinite", "method": "recipe"},
     "Flower": REMOTE_TIMEOUTS,
     "Flower.start": {"max_refused": "max_nonfinite"},
     "LinearModel": {"strength": "regularization"},
+    "Parts.check_stepsize": {"owner": "caller"},
     "Ray": REMOTE_TIMEOUTS,
+    "Remote": {"beside": "buffer_names"},
     "SharedMemory": {"evenly": "balanced"},
     "SuperNodes": REMOTE_TIMEOUTS,
     "Threads": TIMEOUTS,

@@ -6,12 +6,14 @@ from dataclasses import dataclass
 
 import numpy as np
 
+from asgrad._compat.members import has_deprecated_members
 from asgrad.engine.replay.plan import model_times
 from asgrad.errors import AsgradError, check_integer, check_positive
 from asgrad.kernels.timestamps import latest_tied
 from asgrad.trace import Trace
 
 
+@has_deprecated_members
 @dataclass(frozen=True)
 class Horizon:
     """The length of every run in a comparison, and how often it is evaluated.
@@ -59,7 +61,7 @@ class Horizon:
         )
 
     @property
-    def most_moments(self) -> int:
+    def max_evaluations(self) -> int:
         """The maximum number of evaluations per run, including the initial one."""
         if self.until_time is None and self.steps is not None:
             return min(self.evaluations, self.steps) + 1

@@ -25,7 +25,7 @@ from asgrad.errors import AsgradError
 from asgrad.problems.recorded_updates import DeltaReader
 from asgrad.problems.remote_model import DELTAS
 from asgrad.problems.served_model import Served
-from asgrad.recipes import parts_of
+from asgrad.recipes import parse_replay_parts
 from asgrad.trace import Trace
 from asgrad.trace.environment import describe_changes
 from asgrad.trace.parquet import is_trace
@@ -98,7 +98,7 @@ def load_served_problem(
             f"Its worker times can still be used: asgrad advise --times from-run:{quoted(folder)}."
         )
     problem = Served(folder, trace.n_workers, evaluate)
-    parts = parts_of("replay", trace.recipe, trace.header)
+    parts = parse_replay_parts("replay", trace.recipe, trace.header)
     encoder = parts.fitted(problem.dim, problem.shapes, trace.n_workers).encoder
     decode = partial(decode_payload, encoder, dim=problem.dim, dtype=problem.dtype)
     problem.deltas = DeltaReader(folder / DELTAS, decode)
@@ -141,5 +141,7 @@ def _check_saved_model(path: Path, names: dict[str, str], problem: Served, x: np
     """
     saved, replayed = read_arrays(path), problem.arrays(x)
     for key, name in names.items():
-        if name not in problem.beside and not np.array_equal(saved.get(key, ()), replayed[name]):
+        if name not in problem.buffer_values and not np.array_equal(
+            saved.get(key, ()), replayed[name]
+        ):
             raise AsgradError(f"verify: {key!r} in {path} differs from the replay.")

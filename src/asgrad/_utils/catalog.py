@@ -6,18 +6,20 @@ import sys
 from collections.abc import Iterator
 from types import ModuleType
 
+from asgrad._compat.parameters import accepts_deprecated_keywords
 from asgrad._utils.specs import field_default, format_value, get_fields
 
 PLUGIN_CLASSES: dict[str, dict[str, type]] = {}
 """The classes loaded from plugin files, by the package of their base class and by name."""
 
 
-def catalogue(room: ModuleType) -> dict[str, type]:
+@accepts_deprecated_keywords
+def catalogue(package: ModuleType) -> dict[str, type]:
     """Return the classes of a package that can be selected by name.
 
     Parameters
     ----------
-    room : module
+    package : module
         A package of asgrad, such as `asgrad.methods`.
 
     Returns
@@ -25,9 +27,9 @@ def catalogue(room: ModuleType) -> dict[str, type]:
     dict of str to type
         The package's exported classes and those loaded with ``asgrad --with``, sorted by name.
     """
-    exported = (getattr(room, name) for name in room.__all__)
+    exported = (getattr(package, name) for name in package.__all__)
     named = {spec_name(cls): cls for cls in exported if isinstance(cls, type) and spec_name(cls)}
-    return dict(sorted({**named, **PLUGIN_CLASSES.get(room.__name__, {})}.items()))
+    return dict(sorted({**named, **PLUGIN_CLASSES.get(package.__name__, {})}.items()))
 
 
 def exporting_package(base: type) -> ModuleType:

@@ -74,14 +74,14 @@ def build_arguments(
     Returns the final settings, and the arguments of `asgrad.compare` that describe the experiment.
     """
     from asgrad.experiments.sweeps.worker_times import resize_times
-    from asgrad.recipes.parser import recipes_of
+    from asgrad.recipes.parser import parse_recipes
     from asgrad.times import parse_times
 
     if momentum is not None or weight_decay is not None:
         methods = [
             set_optimizer_options(command, recipe, momentum, weight_decay).label
             for spec in settings.methods
-            for recipe in recipes_of(command, spec)
+            for recipe in parse_recipes(command, spec)
         ]
         settings = settings.model_copy(update={"methods": methods})
     built = settings.build_problems()

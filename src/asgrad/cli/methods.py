@@ -29,9 +29,9 @@ def methods(
     from asgrad import graphs, times
     from asgrad._utils.catalog import describe_classes
     from asgrad.memory import schemes
-    from asgrad.recipes.parser import GRAMMAR, rooms
+    from asgrad.recipes.parser import GRAMMAR, component_packages
 
-    packages = {**rooms(), "--times": times, "graph": graphs, "--scheme": schemes}
+    packages = {**component_packages(), "--times": times, "graph": graphs, "--scheme": schemes}
     tables = {title: list(describe_classes(package)) for title, package in packages.items()}
     valid = {row[0] for rows in tables.values() for row in rows}
     specs = parse_specs("names", " ".join(names or ()))

@@ -252,10 +252,10 @@ def print_trace(reporter: Reporter, trace: Trace) -> None:
 def _describe_message_size(trace: Trace) -> str:
     """Return a phrase that gives the size of the vectors exchanged between workers."""
     from asgrad._utils.specs import label
-    from asgrad.recipes import parts_of
+    from asgrad.recipes import parse_replay_parts
 
     with suppress(AsgradError):
-        encoder = parts_of("show", None, trace.header).encoder
+        encoder = parse_replay_parts("show", None, trace.header).encoder
         if encoder and trace.header.own_models:  # otherwise it compresses gradients, not messages
             return f"each compressed with {label(encoder)}"
     return "each the size of the model"
@@ -263,9 +263,9 @@ def _describe_message_size(trace: Trace) -> str:
 
 def _count_missed_messages(trace: Trace) -> int:
     """Return the number of lost or late messages, or 0 if the recipe has unknown parts."""
-    from asgrad.recipes import parts_of
+    from asgrad.recipes import parse_replay_parts
     from asgrad.theory.residuals import n_missed
 
     with suppress(AsgradError):
-        return n_missed(trace, parts_of("show", None, trace.header))
+        return n_missed(trace, parse_replay_parts("show", None, trace.header))
     return 0

@@ -58,7 +58,7 @@ def replay(
     from asgrad._utils.specs import label
     from asgrad.engine.replay.replay import replay as replay_trace
     from asgrad.experiments.comparison.initial_grid import POWERS
-    from asgrad.recipes import Parts, parts_of
+    from asgrad.recipes import Parts, parse_replay_parts
     from asgrad.stepsizes.base import require_smoothness
 
     grid = [] if stepsizes is None else parse_floats("stepsizes", stepsizes)
@@ -72,9 +72,9 @@ def replay(
         grid = [2.0**k / smoothness for k in POWERS]
     parts: Parts | str | None = recipe
     if momentum is not None or weight_decay is not None:
-        parts = parts_of("replay", recipe, header)
+        parts = parse_replay_parts("replay", recipe, header)
         parts = set_optimizer_options("replay", parts, momentum, weight_decay)
-        recipe = "+".join(map(label, parts.beside(Parts()))) or "sgd"
+        recipe = "+".join(map(label, parts.differences_from(Parts()))) or "sgd"
     with reporter.progress("replaying") as advance:
         result = replay_trace(
             run.trace,

@@ -65,7 +65,7 @@ class ElasticResult(Rounds):
         AsgradError
             If a required constant is unknown, or the run used momentum.
         """
-        from asgrad.theorems.formulas import Delays, symbols_of
+        from asgrad.theorems.formulas import Delays, make_symbols
         from asgrad.theory import estimate_constants
         from asgrad.theory.consistency import DECENTRALIZED_THEOREM
 
@@ -76,7 +76,9 @@ class ElasticResult(Rounds):
         n_steps, n_workers = self.apart.shape
         run = Delays(n_workers, self.behind, n_workers)
         known = {"B": self.consistency.typical, "ω": 1 / n_workers}
-        symbols = symbols_of(constants or estimate_constants(problem), n_steps, run).and_also(known)
+        symbols = make_symbols(constants or estimate_constants(problem), n_steps, run).with_values(
+            known
+        )
         return DECENTRALIZED_THEOREM.bound(symbols, self.stepsize)
 
 

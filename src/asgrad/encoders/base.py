@@ -111,7 +111,7 @@ class Encoder(HasKernel, ABC):
         """
         return self
 
-    def among(self, n_workers: int) -> Encoder:
+    def for_workers(self, n_workers: int) -> Encoder:
         """Return this encoder configured for `n_workers` workers, or raise if it does not fit."""
         return self
 

@@ -60,9 +60,9 @@ class Chained(Encoder):
         """Return the chain with both of its encoders configured for the model's size and shapes."""
         return chain_encoders(self.first.fitted(dim, shapes), self.second.fitted(dim, shapes))
 
-    def among(self, n_workers: int) -> Encoder:
+    def for_workers(self, n_workers: int) -> Encoder:
         """Return the chain with both of its encoders configured for `n_workers` workers."""
-        return chain_encoders(self.first.among(n_workers), self.second.among(n_workers))
+        return chain_encoders(self.first.for_workers(n_workers), self.second.for_workers(n_workers))
 
     def parameters(self) -> np.ndarray:
         """Concatenate both encoders' kernel parameters, after a header with their sizes."""

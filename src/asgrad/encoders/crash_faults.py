@@ -66,7 +66,7 @@ class Faults(LossyChannel):
         check_integer("Faults", "n", self.n, minimum=1)
         check_flag("Faults", "substitute", self.substitute)
 
-    def among(self, n_workers: int) -> Self:
+    def for_workers(self, n_workers: int) -> Self:
         """Return a copy configured for `n_workers` workers; raise if `n` exceeds that number."""
         if self.n > n_workers:
             raise AsgradError(

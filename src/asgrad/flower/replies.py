@@ -75,7 +75,7 @@ class ReplyReader:
     ):
         self.n_examples, self.deltas = n_examples, deltas
         self._problem, self._codec, self._clock = problem, codec, clock
-        self._encode, self._initial = encode, problem.beside
+        self._encode, self._initial = encode, problem.buffer_values
         self._n_mixed, self._mix_lock = 0, threading.Lock()
         self._nodes: dict[int | None, _NodeTiming] = {}
 
@@ -152,7 +152,7 @@ class ReplyReader:
 
         Unchanged arrays with infinite entries, such as large attention masks, are left out.
         """
-        buffers = self._problem.beside.items()
+        buffers = self._problem.buffer_values.items()
         mixed = {
             name: array.tolist()
             for name, array in buffers
@@ -163,10 +163,10 @@ class ReplyReader:
 
     def restore(self, statistics: dict[str, Any]) -> None:
         """Restore the averaged running statistics, such as BatchNorm's, from a checkpoint."""
-        self._n_mixed, buffers = statistics["n_mixed"], self._problem.beside
+        self._n_mixed, buffers = statistics["n_mixed"], self._problem.buffer_values
         saved = statistics["arrays"]
         mixed = {name: np.array(values, buffers[name].dtype) for name, values in saved.items()}
-        self._problem.beside = buffers | mixed
+        self._problem.buffer_values = buffers | mixed
 
     def _update_weight(self, worker: int, n_examples: float) -> float:
         """Record a worker's example count and return its ratio to the mean of all known counts."""

@@ -192,7 +192,7 @@ class Flower:
         nodes = replace(self._nodes, grid=grid, train_config=train_config or {}, deltas=deltas)
         on_clients = None if evaluate_config is None else nodes.make_evaluation(evaluate_config)
         evaluate = recorder.make_evaluation(evaluate_fn, on_clients)
-        problem = Remote(arrays, self.n_workers, evaluate, beside=buffers)
+        problem = Remote(arrays, self.n_workers, evaluate, buffer_names=buffers)
         on_open = _chain_callback(partial(recorder.on_open, problem), "on_open", options)
         on_arrival = _chain_callback(recorder.on_arrival, "on_arrival", options)
         with _ignore_repeated_sigint(recorder):

@@ -185,7 +185,7 @@ class ADPSGD(Gossip):
                 f"average, got {getattr(self, name)}; omit it."
             )
 
-    def symbols_of_run(self, run: AnyRun) -> dict[str, float]:
+    def run_symbols(self, run: AnyRun) -> dict[str, float]:
         """Return the theorem's constants for how well the pairwise averaging in `run` mixed.
 
         They are A, N and T_0 in docs/reference/derivations.md.

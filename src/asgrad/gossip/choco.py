@@ -12,6 +12,7 @@ from typing import ClassVar
 
 import numpy as np
 
+from asgrad._compat.members import has_deprecated_members
 from asgrad.encoders import Drops, Encoder
 from asgrad.encoders.chained import chain_stages
 from asgrad.encoders.sparse import Sparse
@@ -36,6 +37,7 @@ def _consensus_step(x, g, sent, mixed, delta):
         change[i] = model[i] - estimate[i]
 
 
+@has_deprecated_members
 @dataclass(frozen=True)
 class Choco(Gossip):
     """CHOCO-SGD is decentralized SGD that sends compressed model differences to its neighbors.
@@ -69,7 +71,7 @@ class Choco(Gossip):
     reference: ClassVar[str] = "arXiv 1902.00340"
     theorems: ClassVar[tuple[Theorem, ...]] = (drifting(),)
     left_out: ClassVar[float] = 0.0
-    """The theorem's bound c on the compression error, E‖C(v) − v‖² <= c ‖v‖²; set by `told_in`."""
+    """The bound c on the compression error, E‖C(v) − v‖² <= c ‖v‖²; see `with_encoder_error`."""
     fault_tolerant: ClassVar[bool] = True
     refuses: ClassVar[Mapping[str, str]] = {
         k: v for k, v in UNSUPPORTED_PARTS.items() if k != "encoder"
@@ -107,7 +109,7 @@ class Choco(Gossip):
                 stacklevel=1,  # a fixed location, so that the warning appears once for all callers
             )
 
-    def told_in(self, encoder: Encoder, dim: int) -> Choco:
+    def with_encoder_error(self, encoder: Encoder, dim: int) -> Choco:
         """Return a copy whose theorem accounts for the error of `encoder` in dimension `dim`."""
         method, errors = copy(self), [encoder.contraction(dim), encoder.variance(dim)]
         object.__setattr__(method, "left_out", float(np.fmin.reduce([1.0, *errors])))

@@ -17,7 +17,7 @@ from asgrad.graphs import Network
 from asgrad.kernels import noinline
 from asgrad.kernels.vectors import add_scaled, copy_columns, flattened, set_zero
 from asgrad.theorems import Constants, Symbols, Theorem, corrected, corrected_with_momentum
-from asgrad.theorems.formulas import value_of
+from asgrad.theorems.formulas import evaluate_formula
 
 # A node sends its gossiped model copy x̃ and its tracker y. Its private state holds the model x, v
 # from the previous phase, this phase's gradient sum g, x̃ and y from the previous round, and y from
@@ -158,7 +158,7 @@ class DeTAG(_AcceleratedTracking):
         check_decay("DeTAG", "momentum", self.momentum)
         check_flag("DeTAG", "gossiped", self.gossiped)
 
-    def proven(self) -> tuple[Theorem, ...]:
+    def applicable_theorems(self) -> tuple[Theorem, ...]:
         """Return the applicable theorems; with momentum, only the momentum theorem applies."""
         return self.theorems[2:] if self.momentum else self.theorems[:2]
 
@@ -199,8 +199,8 @@ class DeTAG(_AcceleratedTracking):
             "T": check_integer("DeTAG", "n_rounds", n_rounds, minimum=1),
             "λ": get_network(self, n_workers).eigenvalue,
         }
-        symbols = Symbols(constants, {}).and_also(values)
-        return max(1, math.ceil(value_of(_MIN_ROUNDS.format("T"), symbols)))
+        symbols = Symbols(constants, {}).with_values(values)
+        return max(1, math.ceil(evaluate_formula(_MIN_ROUNDS.format("T"), symbols)))
 
     def parameters(self, bound: Mapping[str, float]) -> np.ndarray:
         """Return the update rule's parameters: `acceleration`, `momentum` and `gossiped`."""

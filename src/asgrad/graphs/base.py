@@ -7,9 +7,11 @@ from typing import ClassVar
 
 import numpy as np
 
+from asgrad._compat.members import has_deprecated_members
 from asgrad._utils.specs import label
 
 
+@has_deprecated_members
 class Graph(ABC):
     """An undirected topology, defined for a given number of nodes.
 
@@ -33,7 +35,7 @@ class Graph(ABC):
         """
         return None
 
-    def own_weights(self, n_nodes: int) -> np.ndarray | None:
+    def explicit_weights(self, n_nodes: int) -> np.ndarray | None:
         """Return the float64 edge weights on `n_nodes` nodes, or None if the graph has none."""
         return None
 

@@ -118,7 +118,7 @@ class Network:
         caller = type(topology).__name__
         edges = topology.pairs(n_nodes)
         degrees = np.bincount(edges.ravel(), minlength=n_nodes)
-        edge_weights = topology.own_weights(n_nodes)
+        edge_weights = topology.explicit_weights(n_nodes)
         if edge_weights is None:
             larger_degrees = degrees[edges].max(axis=1, initial=0).astype(np.float64)
             edge_weights = WEIGHTS[weights](larger_degrees)

@@ -10,6 +10,7 @@ from typing import ClassVar
 
 import numpy as np
 
+from asgrad._compat.members import has_deprecated_members
 from asgrad._utils.system import check_memory
 from asgrad.errors import AsgradError, check_integer
 from asgrad.graphs.base import Graph, normalize_edges
@@ -17,11 +18,12 @@ from asgrad.graphs.base import Graph, normalize_edges
 _MAX_FAILURES = 50  # consecutive failed pairings before a random regular graph is started over
 
 
+@has_deprecated_members
 class _GridGraph(Graph):
     """Base class of graphs on a periodic grid whose neighbors lie at fixed offsets."""
 
     @abstractmethod
-    def ways(self, n_nodes: int) -> Iterable[tuple[int, ...]]:
+    def neighbor_offsets(self, n_nodes: int) -> Iterable[tuple[int, ...]]:
         """Return the neighbor offsets on the grid of `n_nodes` nodes, without their negatives."""
 
     def pairs(self, n_nodes: int) -> np.ndarray:
@@ -32,7 +34,7 @@ class _GridGraph(Graph):
             return np.zeros((0, 2), np.int64)
         nodes = np.arange(n_nodes).reshape(shape)
         axes = tuple(range(len(shape)))
-        others = [np.roll(nodes, offset, axes).ravel() for offset in self.ways(n_nodes)]
+        others = [np.roll(nodes, offset, axes).ravel() for offset in self.neighbor_offsets(n_nodes)]
         pairs = [np.stack([nodes.ravel(), other], axis=1) for other in others]
         return normalize_edges(np.concatenate(pairs), n_nodes)
 
@@ -47,7 +49,7 @@ class Ring(_GridGraph):
         """Return the ring as a one-dimensional periodic grid, (n_nodes,)."""
         return (n_nodes,)
 
-    def ways(self, n_nodes: int) -> Iterable[tuple[int, ...]]:
+    def neighbor_offsets(self, n_nodes: int) -> Iterable[tuple[int, ...]]:
         """Return the neighbor offset of a ring: each node is joined to the next."""
         return [(1,)]
 
@@ -58,7 +60,7 @@ class Complete(Ring):
 
     name: ClassVar[str] = "complete"
 
-    def ways(self, n_nodes: int) -> Iterable[tuple[int, ...]]:
+    def neighbor_offsets(self, n_nodes: int) -> Iterable[tuple[int, ...]]:
         """Return all neighbor offsets up to n_nodes / 2, which joins every pair of nodes."""
         check_memory("Complete", f"the edges of {n_nodes} nodes", 48.0 * n_nodes**2, "use a ring")
         return [(offset,) for offset in range(1, n_nodes // 2 + 1)]
@@ -73,7 +75,7 @@ class Exponential(Ring):
 
     name: ClassVar[str] = "exponential"
 
-    def ways(self, n_nodes: int) -> Iterable[tuple[int, ...]]:
+    def neighbor_offsets(self, n_nodes: int) -> Iterable[tuple[int, ...]]:
         """Return the neighbor offsets 1, 2, 4, … below the number of nodes."""
         return [(1 << k,) for k in range((n_nodes - 1).bit_length())]
 
@@ -107,7 +109,7 @@ class Torus(_GridGraph):
             )
         return rows, n_nodes // rows
 
-    def ways(self, n_nodes: int) -> Iterable[tuple[int, ...]]:
+    def neighbor_offsets(self, n_nodes: int) -> Iterable[tuple[int, ...]]:
         """Return the neighbor offsets of a torus: the next row and the next column."""
         return [(1, 0), (0, 1)]
 
@@ -128,7 +130,7 @@ class Hypercube(_GridGraph):
             )
         return (2,) * n_bits or (1,)
 
-    def ways(self, n_nodes: int) -> Iterable[tuple[int, ...]]:
+    def neighbor_offsets(self, n_nodes: int) -> Iterable[tuple[int, ...]]:
         """Return the neighbor offsets of a hypercube: one step along each axis."""
         n_bits = len(self.shape(n_nodes))
         return [tuple(int(bit == k) for bit in range(n_bits)) for k in range(n_bits)]

@@ -68,7 +68,7 @@ class Edges(Graph):
             return _read_verified(self.edges).resolve(n_nodes)[0]
         return normalize_edges(_check_node_range("Edges", np.array(self.edges), n_nodes), n_nodes)
 
-    def own_weights(self, n_nodes: int) -> np.ndarray | None:
+    def explicit_weights(self, n_nodes: int) -> np.ndarray | None:
         """Return the float64 edge weights, in the order of `pairs`, if a file gives them."""
         if isinstance(self.edges, str):
             return _read_verified(self.edges).resolve(n_nodes)[1]
@@ -129,7 +129,7 @@ class Weighted(Graph):
         pairs = np.array(self.weights).reshape(-1, 3)[:, :2].astype(np.int64)
         return _check_node_range("Weighted", pairs, n_nodes)
 
-    def own_weights(self, n_nodes: int) -> np.ndarray:
+    def explicit_weights(self, n_nodes: int) -> np.ndarray:
         """Return the float64 edge weights, in the order of `pairs`."""
         return np.array(self.weights, np.float64).reshape(-1, 3)[:, 2]
 

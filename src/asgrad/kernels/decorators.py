@@ -29,6 +29,7 @@ from numba.core.typing.templates import infer_global
 from numba.experimental.function_type import FunctionModel
 from numba.extending import NativeValue, register_model, unbox
 
+from asgrad._compat.members import has_deprecated_members
 from asgrad.errors import ArgumentTypeError, AsgradError, check_parameters, safe_ndim, short_repr
 from asgrad.kernels.cache import enable_cache, ensure_cache_folder
 from asgrad.kernels.compiler import HelperCompiler, KernelCompiler, gc_paused, is_builtin
@@ -331,6 +332,7 @@ def precompile(*functions: Any) -> None:
                 raise _compile_error(function, function._signatures[0], error) from error
 
 
+@has_deprecated_members
 class HasKernel:
     """Base class of components with a compiled `kernel`, such as encoders and optimizers.
 
@@ -347,13 +349,13 @@ class HasKernel:
             cls.kernel = inlined(function)
 
     @property
-    def is_own(self) -> bool:
+    def is_user_defined(self) -> bool:
         """Whether the class is user-defined rather than built in."""
         return not is_builtin(type(self))
 
     def check_kernel(self) -> None:
         """Raise if a user-defined class has no kernel, or an override has wrong parameters."""
-        if not self.is_own:
+        if not self.is_user_defined:
             return
         caller = type(self).__name__
         base = next(cls for cls in type(self).__mro__ if HasKernel in cls.__bases__)

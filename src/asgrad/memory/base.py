@@ -7,12 +7,14 @@ from typing import ClassVar
 
 import numpy as np
 
+from asgrad._compat.members import has_deprecated_members
 from asgrad._utils.specs import label
 from asgrad.encoders.base import Shapes
 from asgrad.errors import AsgradError
 from asgrad.memory.constants import ALTERNATING, BLOCKS, GROUPS, KIND, OWN_BLOCK
 
 
+@has_deprecated_members
 class Scheme(ABC):
     """Base class of the protocols by which threads read and update a shared model."""
 
@@ -68,7 +70,7 @@ class Scheme(ABC):
         return self.settings().get(GROUPS, 1)
 
     @property
-    def takes_all(self) -> bool:
+    def updates_all_coordinates(self) -> bool:
         """Whether every gradient updates all coordinates, rather than only its thread's block."""
         return BLOCKS not in self.settings()
 
@@ -82,18 +84,18 @@ class Scheme(ABC):
         """The shared-memory scheme and its options in command-line syntax."""
         return label(self)
 
-    def n_places(self, n_threads: int) -> int:
+    def n_model_vectors(self, n_threads: int) -> int:
         """Return the number of model-sized vectors to allocate for `n_threads` threads."""
         return 1 + n_threads
 
-    def places(self, worker: int, n_threads: int) -> tuple[int, int]:
+    def vector_indices(self, worker: int, n_threads: int) -> tuple[int, int]:
         """Return the indices of two model-sized vectors used by thread `worker` of `n_threads`.
 
         The thread writes its updates to the first, and computes its gradients at the second.
         """
         return 0, 1 + worker
 
-    def mates(self, worker: int, n_threads: int) -> range:
+    def shard_group(self, worker: int, n_threads: int) -> range:
         """Return the threads that share their data shards with thread `worker` of `n_threads`."""
         return range(worker, worker + 1)
 

@@ -101,7 +101,7 @@ class LAP(Scheme):
             return ""
         return "a group's updates may be left out of the averages for arbitrarily long"
 
-    def n_places(self, n_threads: int) -> int:
+    def n_model_vectors(self, n_threads: int) -> int:
         """Return the model-sized vectors needed for group models, thread reads and averaging."""
         if n_threads < self.groups:
             raise AsgradError(
@@ -110,13 +110,13 @@ class LAP(Scheme):
             )
         return 2 * self.groups + n_threads + 1
 
-    def places(self, worker: int, n_threads: int) -> tuple[int, int]:
+    def vector_indices(self, worker: int, n_threads: int) -> tuple[int, int]:
         """Return the indices of the model that the thread's group updates and of its read copy."""
         return worker * self.groups // n_threads, self.groups + worker
 
-    def mates(self, worker: int, n_threads: int) -> range:
+    def shard_group(self, worker: int, n_threads: int) -> range:
         """Return the threads in the same group as `worker`."""
-        group = self.places(worker, n_threads)[0]
+        group = self.vector_indices(worker, n_threads)[0]
         return range(*(-(-index * n_threads // self.groups) for index in (group, group + 1)))
 
     def block(self, worker: int, dim: int, n_threads: int, shapes: Shapes = ()) -> tuple[int, int]:
@@ -125,7 +125,7 @@ class LAP(Scheme):
         The threads of a group divide the model among them, at tensor boundaries if there are enough
         tensors.
         """
-        mates = self.mates(worker, n_threads)
+        mates = self.shard_group(worker, n_threads)
         sizes, rank = [size for size in map(math.prod, shapes) if size], mates.index(worker)
         if len(sizes) < len(mates):
             return super().block(rank, dim, len(mates))

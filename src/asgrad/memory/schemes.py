@@ -149,11 +149,11 @@ class Leashed(Scheme):
         if self.max_retries != math.inf:
             check_integer("Leashed", "max_retries", self.max_retries, minimum=0, maximum=NEVER - 1)
 
-    def n_places(self, n_threads: int) -> int:
+    def n_model_vectors(self, n_threads: int) -> int:
         """Return the model-sized vectors to allocate: three per thread, and one for evaluation."""
         return 3 * n_threads + 1
 
-    def places(self, worker: int, n_threads: int) -> tuple[int, int]:
+    def vector_indices(self, worker: int, n_threads: int) -> tuple[int, int]:
         """Return vector 0 for writing and reading; threads start there and own no fixed vector."""
         return 0, 0
 
@@ -216,11 +216,11 @@ class Downpour(Scheme):
         ahead[order] = index - np.maximum.accumulate(np.where(starts_exchange, index, 0))
         return step - read_step + (n_threads - 2) * ahead
 
-    def n_places(self, n_threads: int) -> int:
+    def n_model_vectors(self, n_threads: int) -> int:
         """Return the model-sized vectors to allocate: three per thread, plus the shared model."""
         return 1 + VECTORS_PER_THREAD * n_threads
 
-    def places(self, worker: int, n_threads: int) -> tuple[int, int]:
+    def vector_indices(self, worker: int, n_threads: int) -> tuple[int, int]:
         """Return the index of the thread's local model twice, since it reads what it updates."""
         return 1 + worker, 1 + worker
 

@@ -75,11 +75,11 @@ class ACE(CompiledMethod):
     def __post_init__(self) -> None:
         check_flag("ACE", "wait", self.wait)
 
-    def proven(self) -> tuple[Theorem, ...]:
+    def applicable_theorems(self) -> tuple[Theorem, ...]:
         """Return the applicable theorems; they need `wait`, so that steps use all workers."""
         return self.theorems if self.wait else ()
 
-    def symbols_of_run(self, run: AnyRun) -> dict[str, float]:
+    def run_symbols(self, run: AnyRun) -> dict[str, float]:
         """Return the theorems' constant D: the largest age of a gradient in any step that uses it.
 
         D <= 2 τ_max unless a worker goes offline, in which case the server keeps using its last

@@ -14,7 +14,7 @@ from asgrad.kernels import compiled, inlined
 from asgrad.methods.base import RULE, CompiledMethod, MethodInit
 from asgrad.methods.decisions import MAX_WORK, apply, assign, job_time, take_step
 from asgrad.methods.float_state import get_float, set_float
-from asgrad.theorems import Theorem, several
+from asgrad.theorems import Theorem, multiple_local_steps
 
 # State layout: H, H_min, and the offset of the fastest worker's record. One record per worker
 # follows: H_i, the number of completed jobs, and the mean seconds per gradient over those jobs.
@@ -107,7 +107,7 @@ class LocalSGD(CompiledMethod):
         "accumulation": "it sets the number of gradients per job itself; use its parameter n"
     }
 
-    theorems: ClassVar[tuple[Theorem, ...]] = (several(),)
+    theorems: ClassVar[tuple[Theorem, ...]] = (multiple_local_steps(),)
 
     def __post_init__(self) -> None:
         check_integer("LocalSGD", "n", self.n, minimum=1, maximum=MAX_WORK)

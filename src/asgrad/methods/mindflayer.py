@@ -26,7 +26,7 @@ from asgrad.methods.decisions import (
     weigh,
 )
 from asgrad.methods.float_state import get_float
-from asgrad.theorems import Theorem, weighed
+from asgrad.theorems import Theorem, varying_weights
 from asgrad.theorems.formulas import AnyRun
 from asgrad.trace import Trace
 
@@ -127,7 +127,7 @@ class MindFlayer(CompiledMethod):
 
     name: ClassVar[str] = "mindflayer"
     reference: ClassVar[str] = "MindFlayer SGD, arXiv 2410.04285"
-    theorems: ClassVar[tuple[Theorem, ...]] = (weighed(),)
+    theorems: ClassVar[tuple[Theorem, ...]] = (varying_weights(),)
     asks_for_trace: ClassVar[bool] = True
 
     def __post_init__(self) -> None:
@@ -147,7 +147,7 @@ class MindFlayer(CompiledMethod):
         """Describe the default of `trials` for display; empty if the user set it."""
         return f"trials = B = {n_workers} (the number of workers)" if self.trials is None else ""
 
-    def symbols_of_run(self, run: AnyRun) -> dict[str, float]:
+    def run_symbols(self, run: AnyRun) -> dict[str, float]:
         """Return the mean and largest total gradient weight per step, and the typical weight.
 
         The convergence theorem needs them as s, s_max and w. They depend on the job times of `run`.

@@ -112,7 +112,7 @@ class Optimizer(HasKernel, ABC):
         """Return the number of model-sized state vectors, such as momentum buffers."""
         return 0
 
-    def n_blocks_of(self, dim: int) -> int:
+    def count_blocks(self, dim: int) -> int:
         """Return the number of model-sized state vectors; override this if it depends on `dim`."""
         return self.n_blocks()
 

@@ -188,7 +188,7 @@ class _SparsePreconditioner(Optimizer):
         """Return the kernel's parameters: algorithm, window length, kept fraction and damping."""
         return np.array([self.rule, self.window, self.share, self.damping])
 
-    def n_blocks_of(self, dim: int) -> int:
+    def count_blocks(self, dim: int) -> int:
         """Return the size of the optimizer's state, in vectors of `dim` values, rounded up."""
         return -(-_make_layout.py_func(self.parameters(), dim).size // dim)
 

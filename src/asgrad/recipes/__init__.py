@@ -4,7 +4,7 @@ from asgrad._compat.names import deprecated_names
 from asgrad.recipes.base import AnyRecipe, Named, Part, Parts, Recipe, is_part
 from asgrad.recipes.dc_asgd import DCASGD
 from asgrad.recipes.federated import FADAS, FedAsync, FedAvg, FedBuff, FedProx
-from asgrad.recipes.parser import parse_recipe, parts_of, recipes_of
+from asgrad.recipes.parser import parse_recipe, parse_recipes, parse_replay_parts
 from asgrad.recipes.ringmaster_lmo import RingmasterLMO
 from asgrad.recipes.run_constants import RunConstants
 
@@ -24,8 +24,8 @@ __all__ = [
     "RunConstants",
     "is_part",
     "parse_recipe",
-    "parts_of",
-    "recipes_of",
+    "parse_recipes",
+    "parse_replay_parts",
 ]
 
 

@@ -12,6 +12,8 @@ from abc import ABC, abstractmethod
 from dataclasses import dataclass, field, replace
 from typing import Any, ClassVar, NamedTuple, Self
 
+from asgrad._compat.members import has_deprecated_members
+from asgrad._compat.parameters import accepts_deprecated_keywords
 from asgrad._utils.specs import label
 from asgrad.corrections import Correction
 from asgrad.encoders import Download, Encoder
@@ -52,6 +54,7 @@ PART_KINDS = {
 _OPTIONAL_PARTS = ("schedule", "work", "encoder", "correction", "download")
 
 
+@has_deprecated_members
 @dataclass(frozen=True, kw_only=True)
 class Parts:
     """The components of a recipe other than its method. A replay needs only these.
@@ -119,7 +122,7 @@ class Parts:
                 check_user_part(part, ModelLayout(dim, shapes, n_workers))
         if self.encoder is None:
             return self
-        return replace(self, encoder=self.encoder.fitted(dim, shapes).among(n_workers))
+        return replace(self, encoder=self.encoder.fitted(dim, shapes).for_workers(n_workers))
 
     @property
     def attributes(self) -> dict[str, str]:
@@ -132,12 +135,13 @@ class Parts:
         """The largest valid stepsize γ, e.g. 1 if γ is a mixing weight; otherwise infinity."""
         return self.correction.largest_stepsize if self.correction else math.inf
 
-    def check_stepsize(self, owner: str, stepsize: float) -> None:
-        """Raise if `stepsize` exceeds `largest_stepsize`; `owner` names the caller in the error."""
+    @accepts_deprecated_keywords
+    def check_stepsize(self, caller: str, stepsize: float) -> None:
+        """Raise if `stepsize` exceeds `largest_stepsize`; `caller` prefixes the error message."""
         if stepsize > self.largest_stepsize:
             assert self.correction is not None
             raise AsgradError(
-                f"{owner}: the stepsize must be at most {self.largest_stepsize:g} with "
+                f"{caller}: the stepsize must be at most {self.largest_stepsize:g} with "
                 f"+{label(self.correction)}, got {stepsize:g}."
             )
 
@@ -178,7 +182,7 @@ class Parts:
         """Whether gradients are applied unchanged and at once, without compression or momentum."""
         return self.encoder is None and self.reach == 1.0
 
-    def beside(self, other: Parts) -> list[Part]:
+    def differences_from(self, other: Parts) -> list[Part]:
         """Return the components (optimizer, encoder, ...) that differ from those in `other`.
 
         They are in the order in which a recipe's label lists them.
@@ -187,6 +191,7 @@ class Parts:
         return [part for name, part in parts.items() if part != getattr(other, name) and part]
 
 
+@has_deprecated_members
 @dataclass(frozen=True)
 class Recipe(Parts):
     """A complete training algorithm: a method and its parts.
@@ -220,20 +225,20 @@ class Recipe(Parts):
         self.check_method(self.method)
 
     @property
-    def things(self) -> list[AnyMethod | Named | Part]:
+    def components(self) -> list[AnyMethod | Named | Part]:
         """The objects that the label lists: the method or preset, then non-default parts."""
         preset = self.named.recipe if self.named else None
         if preset is None or any(
             getattr(self, n) is None and getattr(preset, n) for n in _OPTIONAL_PARTS
         ):
-            return [self.method, *self.beside(Parts())]
+            return [self.method, *self.differences_from(Parts())]
         assert self.named is not None
-        return [self.named, *self.beside(preset)]
+        return [self.named, *self.differences_from(preset)]
 
     @property
     def label(self) -> str:
         """The canonical string form, which identifies the recipe in results."""
-        return "+".join(map(label, self.things))
+        return "+".join(map(label, self.components))
 
 
 class Named(ABC):
@@ -284,6 +289,7 @@ def part_field(component: object) -> str | None:
     )
 
 
-def is_part(thing: Any) -> bool:
-    """Return True if the object `thing` is a recipe part, such as an encoder or optimizer."""
-    return part_field(thing) is not None
+@accepts_deprecated_keywords
+def is_part(value: Any) -> bool:
+    """Return True if the object `value` is a recipe part, such as an encoder or optimizer."""
+    return part_field(value) is not None

@@ -75,7 +75,7 @@ def check_user_part(part: HasKernel, model: ModelLayout) -> None:
     of a run on a shrunk `model`. Errors that occur only later, or only with a large model, are not
     detected.
     """
-    if not part.is_own:
+    if not part.is_user_defined:
         return
     _check_flags(part)
     small, fitted = model.small, _fit_part(part, model)
@@ -146,7 +146,7 @@ def _check_flags(part: HasKernel) -> None:
 def _fit_part(part: HasKernel, model: ModelLayout) -> HasKernel:
     """Configure an encoder for the model and worker count; other components need no change."""
     if isinstance(part, Encoder):
-        return part.fitted(model.dim, model.shapes).among(model.n_workers)
+        return part.fitted(model.dim, model.shapes).for_workers(model.n_workers)
     return part
 
 
@@ -165,7 +165,7 @@ def _query_buffers(part: Any, model: ModelLayout) -> _KernelBuffers:
             n_blocks = part.n_blocks(model.n_workers)
             get_parameters = partial(part.parameters_for, model.n_workers, (1,) * model.n_workers)
         case Optimizer():
-            n_blocks = part.n_blocks_of(model.dim)
+            n_blocks = part.count_blocks(model.dim)
             get_parameters = partial(part.parameters_for, model.dim, model.shapes)
     caller = type(part).__name__
     return _KernelBuffers(

@@ -13,6 +13,8 @@ from dataclasses import replace
 from types import ModuleType
 from typing import Any
 
+from asgrad._compat.names import deprecated_names
+from asgrad._compat.parameters import accepts_deprecated_keywords
 from asgrad._utils.catalog import PLUGIN_CLASSES, catalogue, exporting_package
 from asgrad._utils.plugins import add_plugin_hint
 from asgrad._utils.spec_parser import build
@@ -28,7 +30,14 @@ from asgrad.recipes.base import PART_KINDS, Named, Parts, Recipe, as_recipe, par
 from asgrad.recipes.name_hints import METHOD_ALIASES, unknown_component_error
 from asgrad.trace import Header
 
-__all__ = ["GRAMMAR", "kinds_by_name", "parse_recipe", "parts_of", "recipes_of", "rooms"]
+__all__ = [
+    "GRAMMAR",
+    "component_packages",
+    "kinds_by_name",
+    "parse_recipe",
+    "parse_recipes",
+    "parse_replay_parts",
+]
 
 GRAMMAR = "METHOD:name=value,…+PART:name=value,…, where value|value expands to one recipe per value"
 """A one-line summary of the syntax of recipe strings, for help texts."""
@@ -40,14 +49,15 @@ _PLUS = r"\+(?![\d.])"  # not the + in a number such as 1e+3; no name starts wit
 _EXPECTED = "a string such as 'pure+koloskova' or an object such as ag.methods.Pure()"
 
 
-def recipes_of(owner: str, said: Any) -> list[Recipe]:
+@accepts_deprecated_keywords
+def parse_recipes(caller: str, spec: Any) -> list[Recipe]:
     """Parse a recipe specification that may contain alternatives such as ``wait=1|2``.
 
     Parameters
     ----------
-    owner : str
+    caller : str
         The name of the calling function, for error messages.
-    said : str, method, recipe, or tuple of a method and parts
+    spec : str, method, recipe, or tuple of a method and parts
         The specification.
 
     Returns
@@ -60,18 +70,19 @@ def recipes_of(owner: str, said: Any) -> list[Recipe]:
     AsgradError
         If a name or parameter is unknown, a value is invalid, or there is no method.
     """
-    specs = _expand_alternatives(said) if isinstance(said, str) else [said]
-    return [_build_recipe(owner, spec) for spec in specs]
+    specs = _expand_alternatives(spec) if isinstance(spec, str) else [spec]
+    return [_build_recipe(caller, item) for item in specs]
 
 
-def parse_recipe(owner: str, said: Any) -> Recipe:
+@accepts_deprecated_keywords
+def parse_recipe(caller: str, spec: Any) -> Recipe:
     """Parse the specification of a single recipe.
 
     Parameters
     ----------
-    owner : str
+    caller : str
         The name of the calling function, for error messages.
-    said : str, method, recipe, or tuple of a method and parts
+    spec : str, method, recipe, or tuple of a method and parts
         The specification, e.g. "pure+clip:0.5".
 
     Returns
@@ -83,9 +94,9 @@ def parse_recipe(owner: str, said: Any) -> Recipe:
     AsgradError
         If the specification is invalid or expands to several recipes.
     """
-    expanded = recipes_of(owner, said)
+    expanded = parse_recipes(caller, spec)
     if len(expanded) > 1:
-        raise _several_recipes_error(owner, said, len(expanded))
+        raise _several_recipes_error(caller, spec, len(expanded))
     return expanded[0]
 
 
@@ -97,14 +108,15 @@ def _several_recipes_error(caller: str, spec: object, count: int) -> AsgradError
     )
 
 
-def parts_of(owner: str, said: Any, header: Header) -> Parts:
+@accepts_deprecated_keywords
+def parse_replay_parts(caller: str, spec: Any, header: Header) -> Parts:
     """Return the recipe components (stepsize rule, encoder, ...) with which to replay a trace.
 
     Parameters
     ----------
-    owner : str
+    caller : str
         The name of the calling function, for error messages.
-    said : str, recipe, part, tuple of parts, or None
+    spec : str, recipe, part, tuple of parts, or None
         The specification; None selects the trace's recipe. A method, if given, must be the trace's.
     header : Header
         The header of the trace.
@@ -118,9 +130,9 @@ def parts_of(owner: str, said: Any, header: Header) -> Parts:
     AsgradError
         If the specification is invalid or has a different method.
     """
-    if isinstance(said, Parts) and not isinstance(said, Recipe):
-        return said
-    text = header.recipe if said is None else said
+    if isinstance(spec, Parts) and not isinstance(spec, Recipe):
+        return spec
+    text = header.recipe if spec is None else spec
     if isinstance(text, str):
         # The trace's method is not instantiated, since it may be user-defined and unavailable.
         rest = text.removeprefix(header.method)
@@ -129,11 +141,11 @@ def parts_of(owner: str, said: Any, header: Header) -> Parts:
                 return Parts()
             text = rest[1:]
         if (count := len(_expand_alternatives(text))) > 1:
-            raise _several_recipes_error(owner, said, count)
+            raise _several_recipes_error(caller, spec, count)
     try:
-        parts = _assemble(owner, text, _parse_components(owner, text, has_method=False))
+        parts = _assemble(caller, text, _parse_components(caller, text, has_method=False))
     except AsgradError as error:
-        if said is not None:
+        if spec is not None:
             raise
         # The name comes from a stored run, so spelling suggestions would mislead.
         reason = str(error).partition(" Valid:")[0].partition(" Did you mean")[0]
@@ -144,11 +156,11 @@ def parts_of(owner: str, said: Any, header: Header) -> Parts:
                 "--with FILE.py ..."
             )
         raise AsgradError(
-            f"{owner}: the trace was recorded with recipe {short_repr(header.recipe)}: {reason}"
+            f"{caller}: the trace was recorded with recipe {short_repr(header.recipe)}: {reason}"
         ) from error
     if isinstance(parts, Recipe) and parts.method.label != header.method:
         raise AsgradError(
-            f"{owner}: the trace was recorded with method {header.method!r}, but the recipe "
+            f"{caller}: the trace was recorded with method {header.method!r}, but the recipe "
             f"has {parts.method.label!r}; omit the method to replay the trace with other "
             "parts."
         )
@@ -158,15 +170,15 @@ def parts_of(owner: str, said: Any, header: Header) -> Parts:
 def kinds_by_name() -> dict[str, str]:
     """Return the kind ("method", "encoder", ...) of every name that a recipe may contain."""
     kinds: dict[str, str] = {}
-    for kind, package in rooms().items():
+    for kind, package in component_packages().items():
         kinds.update(dict.fromkeys(catalogue(package), kind))
     # A user-defined class takes precedence over an alias or a built-in class with the same name.
-    for kind, package in rooms().items():
+    for kind, package in component_packages().items():
         kinds.update(dict.fromkeys(PLUGIN_CLASSES.get(package.__name__, ()), kind))
     return kinds | {alias: "method" for alias in METHOD_ALIASES if alias not in kinds}
 
 
-def rooms() -> dict[str, ModuleType]:
+def component_packages() -> dict[str, ModuleType]:
     """Return the package that exports each kind of recipe component, methods first."""
     bases: dict[str, type] = {"method": AnyMethod, "gossip": Gossip, "recipe": Named}
     # `Download` is exported and listed with the encoders.
@@ -212,7 +224,7 @@ def _build_component(text: str, is_method: bool) -> object:
     name, kinds = name.strip(), kinds_by_name()
     if name not in kinds:
         raise add_plugin_hint(unknown_component_error(name, kinds, is_method=is_method))
-    package = rooms()[kinds[name]]
+    package = component_packages()[kinds[name]]
     if name not in catalogue(package):
         text = f"{METHOD_ALIASES[name]}{colon}{arguments}"
     return build(kinds[name], package, text)
@@ -329,3 +341,6 @@ def _expand_alternatives(text: str) -> list[str]:
             segments.append([f"{comma}{key}{equals}{option}" for option in values])
     _check_expansion(text, segments)
     return ["".join(chosen) for chosen in itertools.product(*segments)]
+
+
+__getattr__ = deprecated_names(__name__)

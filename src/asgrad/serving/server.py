@@ -297,7 +297,7 @@ class RunServer:
                 problem, self._recipe, settings.stepsize, workers=backend, steps=settings.steps,
                 until_time=settings.until_time or (MAX_WAIT if settings.steps is None else None),
                 evaluate_every=options.evaluate_every if options.evaluate else None,
-                max_nonfinite=2**62, checkpoints=checkpoints, resume=checkpoints.begun,
+                max_nonfinite=2**62, checkpoints=checkpoints, resume=checkpoints.has_checkpoint,
                 on_open=sessions.append, on_evaluation=options.on_evaluation,
             )  # fmt: skip
         (session,) = sessions

@@ -170,7 +170,7 @@ class ServedSession(Session):
             "nodes": list(self._admissions),
             "payloads": bool(self._payloads and self._payloads.is_complete),
             "statistics": [asdict(statistics) for statistics in self.members.statistics],
-            "buffers": {n: self._problem.beside[n].tolist() for n in self._averaged_buffers},
+            "buffers": {n: self._problem.buffer_values[n].tolist() for n in self._averaged_buffers},
         }
 
     def trace_fields(self) -> TraceFields:
@@ -216,8 +216,8 @@ class ServedSession(Session):
         ]
         self._events += map(Left, range(len(self.members.statistics)))
         self._averaged_buffers = set(state["buffers"])
-        buffers = self._problem.beside
-        self._problem.beside = buffers | {
+        buffers = self._problem.buffer_values
+        self._problem.buffer_values = buffers | {
             name: np.array(values, buffers[name].dtype) for name, values in state["buffers"].items()
         }
 
@@ -303,7 +303,7 @@ class ServedSession(Session):
 
     def _decode(self, update: messages.Update) -> np.ndarray | str:
         """Return the pseudo-gradient of an update, or the reason why it must be discarded."""
-        context, server_buffers = self._context, self._problem.beside
+        context, server_buffers = self._context, self._problem.buffer_values
         if update.payload is None:
             return NOT_FINITE
         try:
@@ -329,14 +329,16 @@ class ServedSession(Session):
             for name in {name for member in present for name in member.buffers}
         }
         self._averaged_buffers |= means.keys()
-        self._problem.beside = self._problem.beside | {n: np.asarray(a) for n, a in means.items()}
+        self._problem.buffer_values = self._problem.buffer_values | {
+            n: np.asarray(a) for n, a in means.items()
+        }
 
     def _make_assignment(self, member: Member, step: int, x: np.ndarray) -> messages.Assignment:
         """Return the message that updates a worker's model to `x`, the server's at `step`."""
         model, differences, n_bytes = self._downloads.select(member.version, step, x)
         buffers = {
             name: array
-            for name, array in self._problem.beside.items()
+            for name, array in self._problem.buffer_values.items()
             if name in self._averaged_buffers or (member.needs_buffers and array.dtype.kind == "f")
         }
         assignment = messages.Assignment(

@@ -81,7 +81,7 @@ class Koloskova(Stepsize):
         if self.smoothness is not None:
             check_positive("Koloskova", "smoothness", self.smoothness)
 
-    def proven(self) -> tuple[Theorem, ...]:
+    def applicable_theorems(self) -> tuple[Theorem, ...]:
         """Return the theorem for shrinking or dropping; none if the user set τ_C or L."""
         if self.concurrency is not None or self.smoothness is not None:
             return ()

@@ -103,7 +103,7 @@ class Mishchenko(Stepsize):
                 "Mishchenko: setting 'strongly-convex' requires strong_convexity=..., got None."
             )
 
-    def proven(self) -> tuple[Theorem, ...]:
+    def applicable_theorems(self) -> tuple[Theorem, ...]:
         """Return the theorems for `setting`; none if the user overrode the smoothness constant."""
         if self.smoothness is not None:
             return ()

@@ -1,18 +1,19 @@
 """Convergence theorems as data: formulas, conditions and the problem constants they use."""
 
+from asgrad._compat.names import deprecated_names
 from asgrad.theorems.constants import Constants, Source
 from asgrad.theorems.convex import convex, strongly_convex
-from asgrad.theorems.formulas import Delays, Symbols, symbols_of
+from asgrad.theorems.formulas import Delays, Symbols, make_symbols
 from asgrad.theorems.gossip import corrected, corrected_with_momentum, drifting
 from asgrad.theorems.has_theorems import HasTheorems
 from asgrad.theorems.smooth import (
     adaptive,
     balanced,
     balanced_with_noise,
-    drawn,
-    several,
+    multiple_local_steps,
+    random_assignment,
     smooth,
-    weighed,
+    varying_weights,
 )
 from asgrad.theorems.theorem import DRAWN, GRADIENT, LAST, Condition, Promise, Term, Theorem
 
@@ -35,11 +36,14 @@ __all__ = [
     "convex",
     "corrected",
     "corrected_with_momentum",
-    "drawn",
     "drifting",
-    "several",
+    "make_symbols",
+    "multiple_local_steps",
+    "random_assignment",
     "smooth",
     "strongly_convex",
-    "symbols_of",
-    "weighed",
+    "varying_weights",
 ]
+
+
+__getattr__ = deprecated_names(__name__)

@@ -20,13 +20,15 @@ from typing import TYPE_CHECKING, Any, NamedTuple, TypeAlias
 
 import numpy as np
 
+from asgrad._compat.members import has_deprecated_members
+from asgrad._compat.names import deprecated_names
 from asgrad.errors import check_type
 from asgrad.theorems.constants import Constants
 
 if TYPE_CHECKING:
     from asgrad.trace import Summary, Trace
 
-__all__ = ["AnyRun", "Delays", "Symbols", "shown", "symbols_of", "value_of"]
+__all__ = ["AnyRun", "Delays", "Symbols", "evaluate_formula", "format_formula", "make_symbols"]
 
 _FUNCTIONS: dict[str, Any] = {
     "sqrt": np.sqrt,
@@ -39,6 +41,7 @@ _FUNCTIONS: dict[str, Any] = {
 }
 
 
+@has_deprecated_members
 class Symbols(dict[str, Any]):
     """The variables available to formulas. Problem constants are looked up on first use.
 
@@ -70,9 +73,9 @@ class Symbols(dict[str, Any]):
 
     def at(self, stepsize: float) -> Symbols:
         """Return a copy in which γ is `stepsize`."""
-        return self.and_also({"γ": stepsize})
+        return self.with_values({"γ": stepsize})
 
-    def and_also(self, known: Mapping[str, Any]) -> Symbols:
+    def with_values(self, known: Mapping[str, Any]) -> Symbols:
         """Return a copy with the additional variables in `known`."""
         numbers = {name: np.float64(value) for name, value in known.items()}
         return Symbols(self._constants, {**self, **numbers})
@@ -89,13 +92,13 @@ _CONSTANTS = {
 }
 
 
-def value_of(formula: str, symbols: Symbols) -> float:
+def evaluate_formula(formula: str, symbols: Symbols) -> float:
     """Evaluate `formula` with the variables in `symbols`. Division by zero gives infinity."""
     with np.errstate(all="ignore"):
         return float(eval(formula.strip(), _FUNCTIONS, symbols))
 
 
-def shown(formula: str) -> str:
+def format_formula(formula: str) -> str:
     """Return `formula` in mathematical notation: "2 * L * sqrt(b)**2" becomes "2 L √(b)²"."""
     signs = {"sqrt": "√", "**2": "²", "**3": "³", "**4": "⁴", "<=": "≤"}
     for written, sign in signs.items():
@@ -140,7 +143,7 @@ class Delays(NamedTuple):
 AnyRun: TypeAlias = "Trace | Summary | Delays"
 
 
-def symbols_of(
+def make_symbols(
     constants: Constants,
     n_steps: int,
     trace: AnyRun,
@@ -163,4 +166,7 @@ def symbols_of(
     # Where a worker's mean delay is unknown, τ_max is an upper bound on it.
     known = tau_max if delays is None else np.where(np.isnan(delays), tau_max, delays)
     run = {"T": n_steps, "n": n_workers, "τ_max": tau_max, "τ_C": tau_c, "wasted": wasted}
-    return Symbols(constants, {"τ_i": known}).and_also({**run, **own(n_workers)})
+    return Symbols(constants, {"τ_i": known}).with_values({**run, **own(n_workers)})
+
+
+__getattr__ = deprecated_names(__name__)

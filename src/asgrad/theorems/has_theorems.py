@@ -9,14 +9,16 @@ from __future__ import annotations
 import math
 from typing import ClassVar
 
+from asgrad._compat.members import has_deprecated_members
 from asgrad.errors import AsgradError, check_integer, check_positive, check_type
 from asgrad.theorems.constants import Constants
-from asgrad.theorems.formulas import AnyRun, Symbols, symbols_of
+from asgrad.theorems.formulas import AnyRun, Symbols, make_symbols
 from asgrad.theorems.theorem import Promise, Theorem
 
 _MAX_STEPS = 2**60
 
 
+@has_deprecated_members
 class HasTheorems:
     """Base class of methods and stepsize rules that have convergence theorems."""
 
@@ -24,7 +26,7 @@ class HasTheorems:
     asks_for_trace: ClassVar[bool] = False
     """True if the theorems need a full trace rather than only its delay statistics."""
 
-    def proven(self) -> tuple[Theorem, ...]:
+    def applicable_theorems(self) -> tuple[Theorem, ...]:
         """Return the theorems that apply with this object's parameters; by default all.
 
         `theory_stepsize` and `rate` use those that bound the same quantity as the first one.
@@ -35,7 +37,7 @@ class HasTheorems:
         """Return the object's parameters by their formula symbols, for `n_workers` workers."""
         return {}
 
-    def symbols_of_run(self, run: AnyRun) -> dict[str, float]:
+    def run_symbols(self, run: AnyRun) -> dict[str, float]:
         """Return additional formula variables computed from `run`; by default none."""
         return {}
 
@@ -124,7 +126,7 @@ class HasTheorems:
 
     def _rates(self, symbols: Symbols, stepsize: float | None, bounds: str = "") -> list[Promise]:
         """Evaluate the theorems that bound the quantity `bounds`, best first."""
-        proven, rates, errors = self.proven(), list[Promise](), list[AsgradError]()
+        proven, rates, errors = self.applicable_theorems(), list[Promise](), list[AsgradError]()
         bounds = bounds or proven[0].bounds
         for theorem in proven:
             if theorem.bounds != bounds:
@@ -141,12 +143,12 @@ class HasTheorems:
     def _symbols(self, constants: Constants, n_steps: int, trace: AnyRun) -> Symbols:
         """Return the formula variables; raise if the object has no theorem."""
         name = type(self).__name__
-        if not self.proven():
+        if not self.applicable_theorems():
             raise AsgradError(
                 f"{name}: no theorem is available for a stepsize or a rate; tune the stepsize "
                 "with ag.compare."
             )
         check_type(name, "constants", constants, Constants, "ag.theory.estimate_constants(problem)")
         n_steps = check_integer(name, "n_steps", n_steps, minimum=1)
-        symbols = symbols_of(constants, n_steps, trace, self.symbols)
-        return symbols.and_also(self.symbols_of_run(trace))
+        symbols = make_symbols(constants, n_steps, trace, self.symbols)
+        return symbols.with_values(self.run_symbols(trace))

@@ -137,7 +137,7 @@ def balanced_with_noise(delay: str) -> Theorem:
     )
 
 
-def drawn(source: str) -> Theorem:
+def random_assignment(source: str) -> Theorem:
     """Return the theorem for non-IID data where each job goes to a uniformly random worker.
 
     Each step averages b gradients, and M = τ_C/b − 1. If L γ max(2, τ_C/b) + 4 L² γ² M τ_max ≤ 1,
@@ -172,7 +172,7 @@ def drawn(source: str) -> Theorem:
     )
 
 
-def several() -> Theorem:
+def multiple_local_steps() -> Theorem:
     """Return the theorem for smooth f where a job sums the gradients of several local steps.
 
     A job has at most H gradients, a step has h on average, and η is the local stepsize of
@@ -202,7 +202,7 @@ def several() -> Theorem:
     )
 
 
-def weighed() -> Theorem:
+def varying_weights() -> Theorem:
     """Return the theorem for delay-free steps whose total weight varies from step to step.
 
     The total weight Σ_j w_j of a step has mean s and maximum s_max, and w = Σ w_j²/Σ w_j over the

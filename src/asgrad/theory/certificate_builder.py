@@ -21,8 +21,8 @@ from asgrad.theorems import (
     Promise,
     Symbols,
     Theorem,
-    several,
-    symbols_of,
+    make_symbols,
+    multiple_local_steps,
 )
 from asgrad.theory.certificate import Certificate
 from asgrad.theory.consistency import (
@@ -65,7 +65,7 @@ ASSIGNMENTS = Theorem(
     },
     conditions=("6 * L * γ <= 1", "30 * L * γ * τ_C <= 1"),
 )
-LOCAL_STEPS_THEOREM = several()
+LOCAL_STEPS_THEOREM = multiple_local_steps()
 """The theorem for jobs with several gradients, under any method."""
 
 
@@ -82,8 +82,8 @@ def get_theorem_provider(recipe: Parts, dim: int | None = None) -> HasTheorems |
         recipe.stepsize if is_adaptive else getattr(recipe, "method", None)
     )
     if isinstance(provider, Choco) and recipe.encoder is not None:
-        provider = provider.told_in(recipe.encoder, dim) if dim is not None else None
-    return provider if provider is not None and provider.proven() else None
+        provider = provider.with_encoder_error(recipe.encoder, dim) if dim is not None else None
+    return provider if provider is not None and provider.applicable_theorems() else None
 
 
 def local_steps_symbols(trace: Trace, recipe: Parts, constants: Constants) -> Symbols:
@@ -93,7 +93,7 @@ def local_steps_symbols(trace: Trace, recipe: Parts, constants: Constants) -> Sy
         "h": float(_gradients_per_step(trace).mean()),
         "η": recipe.work.local_stepsize if recipe.work else 0.0,
     }
-    return symbols_of(constants, trace.n_steps, trace, lambda _: extra)
+    return make_symbols(constants, trace.n_steps, trace, lambda _: extra)
 
 
 def _gradients_per_step(trace: Trace) -> np.ndarray:
@@ -129,9 +129,9 @@ class CertificateBuilder:
                 f"{provider.label}: its theorem assumes that each gradient is used once"
             )
             return
-        symbols = symbols_of(self.constants, self.trace.n_steps, self.trace, provider.symbols)
-        symbols = symbols.and_also(provider.symbols_of_run(self.trace))
-        for theorem in provider.proven():
+        symbols = make_symbols(self.constants, self.trace.n_steps, self.trace, provider.symbols)
+        symbols = symbols.with_values(provider.run_symbols(self.trace))
+        for theorem in provider.applicable_theorems():
             if theorem.bounds == GRADIENT or self.measures_suboptimality:
                 with self._record_inapplicable(theorem):
                     self.rates.append(theorem.bound(symbols, self.stepsize))
@@ -139,7 +139,7 @@ class CertificateBuilder:
     def choose_models(self, recipe: Parts, steps: np.ndarray) -> ConvexIterates | None:
         """Return the models at which to evaluate f, or None if no theorem bounds f − f*."""
         provider = get_theorem_provider(recipe) if recipe.is_direct else None
-        for theorem in provider.proven() if provider else ():
+        for theorem in provider.applicable_theorems() if provider else ():
             if theorem.bounds != GRADIENT:
                 with self._record_inapplicable(theorem):
                     self.constants.needed("f_star")
@@ -187,7 +187,7 @@ class CertificateBuilder:
             reason = "the distance between views and the model has no bound"
         elif scheme.n_copies > 1:
             reason = "threads update copies of the model"
-        elif not scheme.takes_all:
+        elif not scheme.updates_all_coordinates:
             reason = "only one block of each gradient is applied"
         else:
             reason = ""
@@ -287,7 +287,7 @@ class CertificateBuilder:
     def _add_bound_for_distance(self, theorem: Theorem, b: float, scale: float = 1.0) -> None:
         """Add the bound of `theorem` for the consistency constant `b`, at `scale` times γ."""
         known = {"B": b, "ω": variance_factor(self.trace)}
-        symbols = symbols_of(self.constants, self.trace.n_steps, self.trace).and_also(known)
+        symbols = make_symbols(self.constants, self.trace.n_steps, self.trace).with_values(known)
         self.rates.append(theorem.bound(symbols, self.stepsize * scale))
 
     def _replay(self, steps: np.ndarray, seeds: int | Sequence[int] | None) -> Iterates:
@@ -329,7 +329,7 @@ class CertificateBuilder:
     def add_asgrad_bounds(self, iterates: Iterates) -> None:
         """Add the bounds of AsGrad's Theorems 1 and 2, computed from the replayed `iterates`."""
         gradients = Gradients(self.problem)
-        symbols = symbols_of(self.constants, self.trace.n_steps, self.trace)
+        symbols = make_symbols(self.constants, self.trace.n_steps, self.trace)
         for theorem in (ARRIVALS, ASSIGNMENTS):
             if theorem.source not in self.periods:
                 continue
@@ -341,7 +341,7 @@ class CertificateBuilder:
                     known["ν"] = np.sqrt(variation.delay_variance * self.trace.n_steps)
                 else:
                     known["F1"] = self._gap_after_first_jobs()
-                self.rates.append(theorem.bound(symbols.and_also(known), self.stepsize))
+                self.rates.append(theorem.bound(symbols.with_values(known), self.stepsize))
 
     def _gap_after_first_jobs(self) -> float:
         """Return F1 = f(y_1) − f*, y_1 = x_0 − γ Σ g_i(x_0) over the first jobs."""

@@ -11,7 +11,7 @@ from asgrad.errors import AsgradError, check_flag, check_integer, check_positive
 from asgrad.gossip import Gossip
 from asgrad.problems import Problem
 from asgrad.problems.validation import check_problem
-from asgrad.recipes import AnyRecipe, Parts, Recipe, parse_recipe, parts_of
+from asgrad.recipes import AnyRecipe, Parts, Recipe, parse_recipe, parse_replay_parts
 from asgrad.stepsizes import Constant, StatefulStepsize, Stepsize
 from asgrad.stepsizes.base import compute_factors
 from asgrad.theorems import GRADIENT, Constants, Promise
@@ -185,7 +185,9 @@ def theoretical_bounds(
         If no theorem covers the recipe, or a required constant is unknown.
     """
     parts = parse_recipe("certify", recipe)
-    changes_steps = parts.beside(Parts(stepsize=parts.stepsize))  # no theorem covers these parts
+    changes_steps = parts.differences_from(
+        Parts(stepsize=parts.stepsize)
+    )  # no theorem covers these parts
     provider = None if changes_steps else get_theorem_provider(parts)
     delays = Delays.of(run)
     if isinstance(provider, Stepsize) and parts.method.begin(delays.n_workers, 0).n_entries:
@@ -207,7 +209,7 @@ def _get_sgd_recipe(trace: Trace) -> Parts:
 
     A user-defined method cannot be rebuilt from its label, so only its parts are returned.
     """
-    parts = parts_of("certify", trace.recipe, trace.header)
+    parts = parse_replay_parts("certify", trace.recipe, trace.header)
     check_sgd_steps("certify", trace, parts, allow_local_steps=trace.header.replayable)
     if isinstance(parts, Recipe):
         return parts

@@ -20,7 +20,7 @@ from asgrad.gossip.base import get_network
 from asgrad.optimizers import SGD
 from asgrad.problems import Problem
 from asgrad.problems.validation import check_problem
-from asgrad.recipes import Parts, parts_of
+from asgrad.recipes import Parts, parse_replay_parts
 from asgrad.theorems import LAST, Theorem
 from asgrad.theorems.theorem import UNBIASED
 from asgrad.theory.iterates import check_start
@@ -219,7 +219,7 @@ def decentralized_consistency(views: Views, trace: Trace) -> Consistency:
     the mean square over workers, and H local steps add at most H γ M. Neither bound holds with
     outages. See `Consistency` for the symbols.
     """
-    parts = parts_of("consistency", trace.recipe, trace.header)
+    parts = parse_replay_parts("consistency", trace.recipe, trace.header)
     method = get_gossip_method(trace.header, parts)
     if not np.isfinite(views.largest).all():
         raise DivergedError(_DIVERGED)
@@ -267,7 +267,7 @@ def check_sgd_steps(
     work = parts.work if allow_local_steps and parts.work and parts.work.sums_gradients else None
     once = (trace.jobs.work == 1).all() and not trace.header.own_models
     optimizer = parts.optimizer if once and np.isfinite(parts.optimizer.reach) else SGD()
-    others = parts.beside(
+    others = parts.differences_from(
         Parts(stepsize=parts.stepsize, encoder=parts.encoder, work=work, optimizer=optimizer)
     )
     if others or (not allow_local_steps and (trace.jobs.work > 1).any()):
@@ -313,7 +313,7 @@ def server_consistency(result: Result, trace: Trace, problem: Problem) -> Consis
     AsgradError
         If the run diverged.
     """
-    rows, parts = trace.contributions, parts_of("consistency", trace.recipe, trace.header)
+    rows, parts = trace.contributions, parse_replay_parts("consistency", trace.recipe, trace.header)
     views = result.views
     assert views is not None
     parts = parts.fitted(problem.dim, problem.shapes, problem.n_workers)
@@ -417,7 +417,7 @@ def shared_memory_consistency(trace: Trace, problem: Problem) -> Consistency:
             "consistency: the run cannot be replayed and no view was measured; take more "
             "steps or use ag.SharedMemory(measure_every=1)."
         )
-    parts = parts_of("consistency", trace.recipe, trace.header)
+    parts = parse_replay_parts("consistency", trace.recipe, trace.header)
     parts = parts.fitted(problem.dim, problem.shapes, problem.n_workers)
     distances = jobs.view_distance[measured] / parts.reach
     is_known = ~np.isnan(jobs.gradient_length)  # includes jobs whose view was not measured
@@ -443,7 +443,7 @@ def shared_memory_consistency(trace: Trace, problem: Problem) -> Consistency:
         rounding = lag * trace.header.bound.get("rounding", 0.0)
         formula += " and rounding" if rounding > 1e-3 * bound else ""
         bound += rounding
-        formula += "" if scheme.takes_all else ", with blocks in place of gradients"
+        formula += "" if scheme.updates_all_coordinates else ", with blocks in place of gradients"
         share = is_known[jobs.fate == JobStatus.APPLIED].mean()
         if share < 1:
             formula += f", estimated, because M covers only a fraction {share:.2g} of the gradients"

@@ -24,7 +24,7 @@ from asgrad.errors import (
 )
 from asgrad.methods import Sync
 from asgrad.theorems import Constants, Symbols, Term
-from asgrad.theorems.formulas import shown, value_of
+from asgrad.theorems.formulas import evaluate_formula, format_formula
 from asgrad.times import AnyTimes
 from asgrad.trace import JobStatus
 
@@ -124,11 +124,11 @@ def time_lower_bound(
     check_choice("curvature", curvature, _SPEED)
     check_flag("theory", "same_data", same_data)
     epsilon = check_positive("theory", "accuracy", accuracy)
-    symbols = Symbols(constants, {}).and_also({"ε": epsilon, "m": 1})
+    symbols = Symbols(constants, {}).with_values({"ε": epsilon, "m": 1})
     if curvature == "strongly-convex":
         check_positive("theory", "strong_convexity", symbols["μ"])
-    speed = value_of(_SPEED[curvature], symbols)
-    noise = value_of(_NOISE[curvature].format("m"), symbols)
+    speed = evaluate_formula(_SPEED[curvature], symbols)
+    noise = evaluate_formula(_NOISE[curvature].format("m"), symbols)
     workers = np.arange(1, sorted_times.size + 1)
     if same_data:
         means = harmonic_means(sorted_times)
@@ -140,9 +140,15 @@ def time_lower_bound(
         speed_time, noise_time = sorted_times[-1], sorted_times.mean()
     noise_formula = _NOISE[curvature].format("m" if same_data else "n")
     terms = (
-        Term("speed", shown(f"{speed_symbol} * {_SPEED[curvature]}"), _product(speed_time, speed)),
         Term(
-            "noise", shown(f"{noise_symbol} * {noise_formula}"), _product(noise_time, noise / used)
+            "speed",
+            format_formula(f"{speed_symbol} * {_SPEED[curvature]}"),
+            _product(speed_time, speed),
+        ),
+        Term(
+            "noise",
+            format_formula(f"{noise_symbol} * {noise_formula}"),
+            _product(noise_time, noise / used),
         ),
     )
     return LeastTime(terms[0].value + terms[1].value, terms, used)

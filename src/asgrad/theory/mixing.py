@@ -9,7 +9,7 @@ import numpy as np
 from asgrad.engine.replay.gossip_plan import mixing_matrices
 from asgrad.engine.replay.gossip_task import get_gossip_method
 from asgrad.errors import AsgradError, check_type
-from asgrad.recipes import parts_of
+from asgrad.recipes import parse_replay_parts
 from asgrad.trace import Trace
 
 if TYPE_CHECKING:
@@ -56,7 +56,7 @@ def mixing_time(trace: Trace) -> float:
             f"mixing_time: a run must have at most {MAX_WORKERS} workers, got {n_workers}; "
             "ag.graphs.Network.of(...).mixing_time bounds that of its graph."
         )
-    parts = parts_of("mixing_time", trace.recipe, trace.header)
+    parts = parse_replay_parts("mixing_time", trace.recipe, trace.header)
     if parts.encoder is not None:
         raise AsgradError(
             "mixing_time: workers must exchange uncompressed models, got "

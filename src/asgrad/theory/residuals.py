@@ -154,7 +154,7 @@ def n_missed(trace: Trace, parts: Parts, seed: int | None = None) -> int:
 def _missed_mask(trace: Trace, encoder: Encoder, which: np.ndarray, seed: int) -> np.ndarray:
     """Return a mask of the jobs in `which` whose messages were lost or late."""
     jobs, key = trace.jobs, stream_key(seed, Purpose.GRADIENT)
-    return encoder.among(trace.n_workers).missed(jobs.worker[which], jobs.draw[which], key)
+    return encoder.for_workers(trace.n_workers).missed(jobs.worker[which], jobs.draw[which], key)
 
 
 def _late_message_bounds(

@@ -13,7 +13,7 @@ from math import cos, isclose, pi
 from asgrad.errors import AsgradError, check_choice, check_integer, check_positive, check_type
 from asgrad.graphs import Network
 from asgrad.theorems import Constants, Symbols, Term
-from asgrad.theorems.formulas import shown, value_of
+from asgrad.theorems.formulas import evaluate_formula, format_formula
 
 _SOURCE = "Lu, De Sa, arXiv 2006.08085"
 _AVERAGED_NOISE = "L * F0 * σ**2 / (n * B * ε**4)"
@@ -175,13 +175,13 @@ def _symbols(network: Network, constants: Constants, accuracy: float, batch: int
         "B": check_integer("rounds", "batch", batch, minimum=1),
         "ε": check_positive("rounds", "accuracy", accuracy),
     }
-    return Symbols(constants, {}).and_also(known)
+    return Symbols(constants, {}).with_values(known)
 
 
 def _rounds(noise: str, graph: str, symbols: Symbols) -> Rounds:
     """Evaluate the noise and graph formulas and return their sum."""
     terms = (
-        Term("noise", shown(noise), value_of(noise, symbols)),
-        Term("graph", shown(graph), value_of(graph, symbols)),
+        Term("noise", format_formula(noise), evaluate_formula(noise, symbols)),
+        Term("graph", format_formula(graph), evaluate_formula(graph, symbols)),
     )
     return Rounds(terms[0].value + terms[1].value, terms)

@@ -143,6 +143,7 @@ class Clock(NamedTuple):
     """The worker names; empty if workers are numbered from 0."""
 
 
+@has_deprecated_members
 class AnyTimes(ABC):
     """Base class of all worker time models, compiled (`ScaledTimes`) or in Python (`Times`)."""
 
@@ -173,7 +174,7 @@ class AnyTimes(ABC):
         return label(self)
 
     @property
-    def things(self) -> tuple[object, ...]:
+    def components(self) -> tuple[object, ...]:
         """The components of the time model: the job durations, then conditions such as outages."""
         return (self,)
 

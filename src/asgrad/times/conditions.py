@@ -8,6 +8,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, ClassVar
 
+from asgrad._compat.parameters import accepts_deprecated_keywords
 from asgrad._utils.catalog import catalogue, exporting_package
 from asgrad._utils.spec_parser import build
 from asgrad._utils.specs import label, split
@@ -104,7 +105,7 @@ class Conditions(AnyTimes):
         return "+".join([self.times.label, *(condition.label for condition in self.conditions)])
 
     @property
-    def things(self) -> tuple[object, ...]:
+    def components(self) -> tuple[object, ...]:
         """The components of the time model: the job durations, then conditions such as outages."""
         return (self.times, *self.conditions)
 
@@ -124,14 +125,15 @@ class Conditions(AnyTimes):
         return clock
 
 
-def parse_times(owner: str, said: object) -> AnyTimes:
+@accepts_deprecated_keywords
+def parse_times(caller: str, spec: object) -> AnyTimes:
     """Return the time model that an argument describes.
 
     Parameters
     ----------
-    owner : str
+    caller : str
         Name of the calling function, which prefixes error messages.
-    said : AnyTimes, str, path or tuple
+    spec : AnyTimes, str, path or tuple
         A time model, a spec string, or a tuple of a time model and conditions. The path of a
         recorded run or of a table gives the times measured there. A built-in name takes precedence
         over a path.
@@ -141,17 +143,17 @@ def parse_times(owner: str, said: object) -> AnyTimes:
     AsgradError
         If a name or parameter is unknown, a value is invalid, or the argument has another type.
     """
-    parts = _parse_parts(owner, said)
+    parts = _parse_parts(caller, spec)
     if len(parts) == 1 and isinstance(parts[0], AnyTimes):
         return parts[0]
     if parts and isinstance(parts[0], Condition):
         raise AsgradError(
-            f"{owner}: times {short_repr(said)}: {parts[0].name!r} is a condition and must "
+            f"{caller}: times {short_repr(spec)}: {parts[0].name!r} is a condition and must "
             f"follow a time model, as in linear+{parts[0].name}."
         )
-    check_type(owner, "times", parts[0] if parts else said, AnyTimes, _EXAMPLE)
+    check_type(caller, "times", parts[0] if parts else spec, AnyTimes, _EXAMPLE)
     for part in parts[1:]:
-        check_type(owner, "a condition", part, Condition, "ag.times.Outages(100)")
+        check_type(caller, "a condition", part, Condition, "ag.times.Outages(100)")
     first, rest = parts[0], tuple(parts[1:])
     if isinstance(first, Conditions):
         return Conditions(first.times, (*first.conditions, *rest))

@@ -26,6 +26,7 @@ from typing import Any
 
 import numpy as np
 
+from asgrad._compat.members import has_deprecated_members
 from asgrad._utils.atomic_folders import (
     FolderKind,
     new_folder,
@@ -67,6 +68,7 @@ class CheckpointWarning(AsgradWarning):
     """Warning that a checkpoint could not be written or is damaged."""
 
 
+@has_deprecated_members
 @dataclass(frozen=True)
 class Checkpoints:
     """Location and frequency of the checkpoints from which a training run can be resumed.
@@ -99,10 +101,10 @@ class Checkpoints:
             check_integer("Checkpoints", "steps", self.steps, minimum=1)
 
     @property
-    def begun(self) -> bool:
+    def has_checkpoint(self) -> bool:
         """Whether the folder contains a checkpoint.
 
-        Pass `resume=checkpoints.begun` to write a script that starts a run or resumes it.
+        Pass `resume=checkpoints.has_checkpoint` to write a script that starts a run or resumes it.
 
         Raises
         ------
@@ -123,7 +125,7 @@ class Checkpoints:
         AsgradError
             If there is no readable checkpoint, or another run is writing to the folder.
         """
-        if self.begun:
+        if self.has_checkpoint:
             for path in reversed(list_checkpoints(self.folder)):
                 try:
                     return load_checkpoint(path)[0]["models"][-1].reshape(-1)
@@ -316,7 +318,7 @@ def load_newest(
     paths = list_checkpoints(folder)
     if not paths:
         raise AsgradError(
-            f"no checkpoint in {folder} to resume from. Pass resume=checkpoints.begun to "
+            f"no checkpoint in {folder} to resume from. Pass resume=checkpoints.has_checkpoint to "
             "start a new run when the folder is empty."
         )
     for path in reversed(paths):

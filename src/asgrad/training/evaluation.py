@@ -183,7 +183,7 @@ class Evaluator:
         """Pass the latest evaluation to the callback and record its return value."""
         if self._callback is None:
             return
-        with suspend_timeouts(self._problem.undisturbed()):
+        with suspend_timeouts(self._problem.evaluation_context()):
             returned = self._callback(*self.history[-1], x)
         for name, number in extract_metrics(returned).items():
             self.metrics.setdefault(name, {})[len(self.history) - 1] = number

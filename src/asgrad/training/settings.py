@@ -52,7 +52,7 @@ class TrainArguments(NamedTuple):
     def settings(self) -> dict[str, Any]:
         """Return the settings that a resumed run must share with its checkpoint."""
         is_measured = isinstance(self.workers, Workers) and not self.workers.is_virtual
-        times = self.workers.times.things if isinstance(self.workers, Virtual) else ()
+        times = self.workers.times.components if isinstance(self.workers, Virtual) else ()
         return {
             "recipe": self.recipe.label,
             "dtype": self.dtype,

@@ -157,7 +157,7 @@ def train(
     check_target(problem, target, evaluate_every)
     recipe.check_stepsize("train", check_positive("train", "stepsize", stepsize))
     dtype = resolve_dtype(problem, dtype)
-    if recipe.encoder and recipe.encoder.is_own and recipe.encoder.sends_codes:
+    if recipe.encoder and recipe.encoder.is_user_defined and recipe.encoder.sends_codes:
         check_pack_roundtrip(recipe.encoder, problem.dim, dtype)
     arguments = TrainArguments(
         problem, requested, recipe, workers, float(stepsize), _resolve_x0(problem, x0, dtype),

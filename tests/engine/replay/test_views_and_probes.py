@@ -134,7 +134,7 @@ def test_probe_receives_every_evaluation():
 def test_padding_lanes_are_hidden():
     """Seven stepsizes of a linear model are padded to eight."""
     problem = ag.problems.Logistic("breast-cancer", n_workers=2)
-    assert problem.lanes_beside(7) == 1
+    assert problem.n_padding_lanes(7) == 1
     trace = ag.simulate("pure", "linear", n_workers=2, steps=4)
     seen = []
     stepsizes = [0.01 * k for k in range(1, 8)]
@@ -185,7 +185,7 @@ def test_large_models_replay_lane_by_lane(kind, monkeypatch):
 
     options = {"threads": 1, "evaluations": 1, "probe": probe}
     single = ag.replay(trace, problem, [0.1, 0.2, 0.3], **options)
-    monkeypatch.setattr(type(problem), "gains_by_lanes", True)
+    monkeypatch.setattr(type(problem), "benefits_from_batching", True)
     together = ag.replay(trace, problem, [0.1, 0.2, 0.3], **options)
     assert widths == [1] * 6 + [3] * 2
     assert np.array_equal(single.models, together.models)

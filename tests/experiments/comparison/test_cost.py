@@ -10,7 +10,7 @@ import pytest
 import asgrad as ag
 from asgrad.errors import AsgradWarning
 from asgrad.experiments.comparison import comparison, cost
-from asgrad.recipes import recipes_of
+from asgrad.recipes import parse_recipes
 
 
 def alternatives(count):
@@ -47,6 +47,8 @@ def test_too_many_recipes_are_rejected(error_line):
     )
     values = alternatives(1000)
     spec = f"ringmaster:max_delay={values}+clip:{values}+top-k:{values}"
-    assert "at most 10,000 recipes, got 1000000000;" in error_line(lambda: recipes_of("test", spec))
-    text = error_line(lambda: recipes_of("test", "pure" + "+clip" * 100))
+    assert "at most 10,000 recipes, got 1000000000;" in error_line(
+        lambda: parse_recipes("test", spec)
+    )
+    text = error_line(lambda: parse_recipes("test", "pure" + "+clip" * 100))
     assert text.endswith("at most 100 names and parameters, got 101.")

@@ -811,7 +811,7 @@ def test_part_of_holds_only_worker_data(data, options):
     )
     sizes = []
     for worker in range(3):
-        sent = pickle.dumps(problem.part_of(worker))
+        sent = pickle.dumps(problem.for_worker(worker))
         sizes.append(len(sent))
         part = pickle.loads(sent)
         for draw in (0, 1, 4, 2):
@@ -834,7 +834,7 @@ def test_views_are_pickled_without_their_base(are_objects):
     if are_objects:
         data, collate = [SimpleNamespace(row=i, label=k) for i, k in data], of_objects
     problem = TorchProblem(net(), CROSS, data, n_workers=2, collate_fn=collate)
-    assert len(pickle.dumps(problem.part_of(0))) < 1e6
+    assert len(pickle.dumps(problem.for_worker(0))) < 1e6
     assert len(pickle.dumps(problem)) < 1e6
 
 
@@ -865,8 +865,8 @@ def test_dataset_factory_is_sent_instead_of_data(error_line):
     module, loss = nn.Linear(1000, 2), nn.functional.cross_entropy
     problem = TorchProblem(module, loss, [partial(LargeNoisy, 0), partial(LargeNoisy, 1)], batch=4)
     given = TorchProblem(module, loss, [LargeNoisy(0), LargeNoisy(1)], batch=4)
-    sent = pickle.dumps(problem.part_of(1))
-    assert len(sent) < 50_000 < 400_000 < len(pickle.dumps(given.part_of(1)))
+    sent = pickle.dumps(problem.for_worker(1))
+    assert len(sent) < 50_000 < 400_000 < len(pickle.dumps(given.for_worker(1)))
     np.testing.assert_array_equal(
         pickle.loads(sent).gradient(given.x0, 1), given.gradient(given.x0, 1)
     )
@@ -980,9 +980,9 @@ def test_shared_data_is_pickled_out_of_band(draws):
     else:
         given, options = (rows, torch.arange(1000) % 2), {"split": "shared"}
     problem = TorchProblem(nn.Linear(1000, 2), CROSS, given, n_workers=2, batch=4, **options)
-    assert problem.part_of(0) is problem or problem.part_of(0).serves_all
+    assert problem.for_worker(0) is problem or problem.for_worker(0).serves_all
     buffers = []
-    rest = pickle.dumps(problem.part_of(1), 5, buffer_callback=buffers.append)
+    rest = pickle.dumps(problem.for_worker(1), 5, buffer_callback=buffers.append)
     assert len(rest) < rows.nbytes / 20
     assert sum(one.raw().nbytes for one in buffers) < 1.1 * rows.nbytes
     assert data.rows is rows

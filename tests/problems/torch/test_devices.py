@@ -96,7 +96,7 @@ def parts_do_not_copy_dataset(state):
         problem = build(device="auto", n_workers=8)
         state.n_bytes_uploaded = 0
         for worker in range(8):
-            problem.part_of(worker)
+            problem.for_worker(worker)
     assert state.n_bytes_uploaded < INPUTS.nbytes
 
 

@@ -397,7 +397,7 @@ def test_divergence_detected_without_evaluation():
 
 def test_batched_evaluation_respects_memory_budget(monkeypatch):
     problem = TorchProblem(SizeRecorder(), CROSS, ROWS, n_workers=2, batch=5, evaluation_batch=10)
-    assert not problem.gains_by_threads
+    assert not problem.benefits_from_threads
     x = problem.x0[:, None] + np.arange(7, dtype=np.float32) / 100
     for models, calls in ((7, 1), (3, 3), (1, 7), (0.01, 7)):
         monkeypatch.setattr(

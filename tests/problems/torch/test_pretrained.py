@@ -239,7 +239,7 @@ def test_peft_file_name_variants(own, written):
 
 def test_callback_may_replay_on_threads():
     problem, result = TorchProblem(Adapted(), CROSS, ROWS, n_workers=2, batch=8), []
-    vars(problem)["gains_by_threads"] = True
+    vars(problem)["benefits_from_threads"] = True
     trace = ag.simulate("pure", "linear", n_workers=2, steps=4)
 
     def go_on(model):

@@ -426,7 +426,7 @@ def test_resume_requires_same_loss_options(then, now, message, tmp_path, error_l
         problem = TorchProblem(module, data=rows, n_workers=1, **options)
         return ag.train(
             problem, "pure", 0.1, steps=steps, evaluate_every=None, checkpoints=saved,
-            resume=saved.begun,
+            resume=saved.has_checkpoint,
         )  # fmt: skip
 
     train(then, 2)

@@ -33,7 +33,7 @@ def test_detached_problem_gives_same_gradient(monkeypatch):
     monkeypatch.setattr(replica, "_LARGE", 0)
     problem = TorchProblem(make_module(), LOSS, DATA, n_workers=2, batch=4)
     light, arrays = problem.detach_arrays()
-    pickled = pickle.dumps(light.part_of(1))
+    pickled = pickle.dumps(light.for_worker(1))
     assert [array.nbytes for array in arrays] == [4 * 160**2] * 3
     assert len(pickled) < 4 * 160**2
     part = pickle.loads(pickled)

@@ -109,7 +109,7 @@ def test_resumed_run_matches_replay(method, is_large, request, tmp_path):
     for jobs in (5, 10, 17):
         run = ag.train(
             Bowl(), f"{method}+nesterov+download", 0.1, workers=Copying(), jobs=jobs,
-            checkpoints=checkpoints, resume=checkpoints.begun,
+            checkpoints=checkpoints, resume=checkpoints.has_checkpoint,
         )  # fmt: skip
     assert_replays(run, Bowl())
     assert run.loss[[0, -1]].tolist() == [Bowl().x0[0], run.model[0]]

@@ -103,7 +103,7 @@ def test_fsgdla_learns_and_is_not_replayable():
 
 def test_threads_are_divided_evenly(error_line):
     scheme = ag.memory.LAP(groups=3)
-    assert [scheme.places(worker, 5)[0] for worker in range(5)] == [0, 0, 1, 1, 2]
+    assert [scheme.vector_indices(worker, 5)[0] for worker in range(5)] == [0, 0, 1, 1, 2]
     blocks = [scheme.block(worker, 10, 5) for worker in range(5)]
     assert blocks == [(0, 5), (5, 10), (0, 5), (5, 10), (0, 10)]
     text = error_line(lambda: run_counting("lap:groups=5"))

@@ -36,7 +36,7 @@ def test_resumed_run_matches_replay(recipe, problem, tmp_path, monkeypatch):
     for steps in (4, 10):
         run = ag.train(
             problem, recipe, 0.01, workers=ag.Ray(), steps=steps, checkpoints=checkpoints,
-            resume=checkpoints.begun,
+            resume=checkpoints.has_checkpoint,
         )  # fmt: skip
     assert not run.failures
     replayed = ag.replay(run.trace, problem, 0.01, evaluations=0)

@@ -30,14 +30,14 @@ def test_dropout_and_unequal_shards_replay_exactly(monkeypatch):
     torch.manual_seed(0)
     module = nn.Sequential(nn.Linear(20, 16), nn.ReLU(), nn.Dropout(0.2), nn.Linear(16, 2))
     problem = TorchProblem(module, nn.functional.cross_entropy, data, batch=16)
-    sizes, part_of = [], TorchProblem.part_of
+    sizes, part_of = [], TorchProblem.for_worker
 
     def recording_part_of(self, worker):
         part = part_of(self, worker)
         sizes.append(part._training.source.n_rows)
         return part
 
-    monkeypatch.setattr(TorchProblem, "part_of", recording_part_of)
+    monkeypatch.setattr(TorchProblem, "for_worker", recording_part_of)
     workers = ag.Ray(wait_timeout=600.0)  # importing torch is slow on a busy machine
     run = ag.train(problem, "pure+private-momentum:0.5", 0.05, workers=workers, steps=60)
     assert not run.failures

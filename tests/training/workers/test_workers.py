@@ -638,7 +638,7 @@ def test_last_run_stops_shared_ray(fake):
 
     running = threading.Thread(target=first)
 
-    def beside(step, now):
+    def on_step(step, now):
         if step == 0:
             assert ended.wait(60.0)
             assert fake.is_initialized()
@@ -648,7 +648,7 @@ def test_last_run_stops_shared_ray(fake):
         assert opened.wait(60.0)
 
     run, _ = train(
-        Faulty(), ag.methods.Pure(), ag.Ray(), steps=5, on_open=start_first, on_step=beside
+        Faulty(), ag.methods.Pure(), ag.Ray(), steps=5, on_open=start_first, on_step=on_step
     )
     running.join()
     assert run.status == StopReason.STEPS

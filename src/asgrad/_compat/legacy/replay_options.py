@@ -60,7 +60,7 @@ def _with_stepsize_rule(path: Path, rule: str) -> str:
     from asgrad import stepsizes
     from asgrad._utils.spec_parser import build
     from asgrad._utils.specs import label
-    from asgrad.recipes import Parts, parts_of
+    from asgrad.recipes import Parts, parse_replay_parts
     from asgrad.trace import Trace
     from asgrad.trace.parquet import is_trace
 
@@ -68,5 +68,7 @@ def _with_stepsize_rule(path: Path, rule: str) -> str:
     folder = next((folder for folder in (path, path / "trace") if is_trace(folder)), None)
     if folder is None:  # the command reports this
         return rule
-    parts = replace(parts_of("replay", None, Trace.load(folder).header), stepsize=stepsize)
-    return "+".join(map(label, parts.beside(Parts()))) or rule
+    parts = replace(
+        parse_replay_parts("replay", None, Trace.load(folder).header), stepsize=stepsize
+    )
+    return "+".join(map(label, parts.differences_from(Parts()))) or rule

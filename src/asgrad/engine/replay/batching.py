@@ -230,7 +230,7 @@ class _LaneBatch:
     def __init__(self, task: ReplayTask, first: int, stepsizes: np.ndarray):
         self._task, self._first, self._n_lanes = task, first, stepsizes.size
         # Repeat the last lane if a wider batch is faster. `results` removes the padding.
-        padded = np.pad(stepsizes, (0, task.problem.lanes_beside(stepsizes.size)), "edge")
+        padded = np.pad(stepsizes, (0, task.problem.n_padding_lanes(stepsizes.size)), "edge")
         self.buffers = _with_snapshots(task, task.allocate(padded), stepsizes.size)
         self.alive = np.arange(padded.size)
         """Indices of the lanes that have not diverged, which are those in the buffers."""
@@ -319,7 +319,9 @@ def _with_snapshots(task: ReplayTask, buffers: ReplayBuffers, n_requested: int) 
     """
     problem, n_lanes, n_requested = task.problem, buffers.stepsizes.size, max(1, n_requested)
     n_columns = evaluation_batch_size(problem.dim, n_requested)
-    n_floats, n_picks = problem.workspace(max(n_lanes, n_columns + problem.lanes_beside(n_columns)))
+    n_floats, n_picks = problem.workspace(
+        max(n_lanes, n_columns + problem.n_padding_lanes(n_columns))
+    )
     snapshots = aligned_zeros((problem.dim, n_columns // n_requested * n_lanes), task.dtype)
     return buffers._replace(
         snapshots=snapshots, scratch=aligned_zeros(n_floats, task.dtype), picks=np.arange(n_picks)
@@ -344,7 +346,7 @@ def _evaluate(
     queued = buffers.snapshots[:, :n_queued].reshape(dim, -1, n_lanes)
     requested = queued[..., :n_requested].reshape(dim, -1)
     n_columns = requested.shape[1]
-    shape = dim, n_columns + task.problem.lanes_beside(n_columns)
+    shape = dim, n_columns + task.problem.n_padding_lanes(n_columns)
     x, gradients = aligned_zeros(shape, task.dtype), aligned_zeros(shape, task.dtype)
     x[:, :n_columns], gradients[:] = requested, np.nan
     metrics = np.full((4, shape[1]), np.nan)

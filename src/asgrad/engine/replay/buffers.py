@@ -201,7 +201,7 @@ def estimate_buffer_bytes(
 def describe_buffers(problem: Problem, parts: Parts, n_slots: int, n_entries: int) -> str:
     """Describe the buffers for an error message, naming the optimizer's state if it dominates."""
     description = f"{n_slots} models and {n_entries} table entries of dimension {problem.dim}"
-    if parts.optimizer.n_blocks_of(problem.dim) <= n_slots + n_entries:
+    if parts.optimizer.count_blocks(problem.dim) <= n_slots + n_entries:
         return description
     return f"{description}, and the state of {label(parts.optimizer)},"
 
@@ -259,7 +259,7 @@ def _count_state_blocks(problem: Problem, parts: Parts) -> tuple[int, int]:
     """Return the numbers of model-sized state arrays of the correction and of the optimizer."""
     correction = parts.correction
     corrected = correction.n_blocks(problem.n_workers) if correction else 0
-    return corrected, parts.optimizer.n_blocks_of(problem.dim)
+    return corrected, parts.optimizer.count_blocks(problem.dim)
 
 
 def evaluation_batch_size(dim: int, lanes: int) -> int:

@@ -36,7 +36,7 @@ from asgrad.errors import (
 from asgrad.kernels.random import Purpose, stream_key
 from asgrad.problems.base import Problem
 from asgrad.problems.initialization import validate_model
-from asgrad.recipes import Part, Parts, parts_of
+from asgrad.recipes import Part, Parts, parse_replay_parts
 from asgrad.trace import Trace
 from asgrad.work.base import Work
 
@@ -187,7 +187,7 @@ def replay(
     ]
     if not force:
         widest = max(part.size for *_, part in batches)
-        task.check_memory(widest + problem.lanes_beside(widest), min(threads, len(batches)))
+        task.check_memory(widest + problem.n_padding_lanes(widest), min(threads, len(batches)))
     with progress_context("replay", "replaying", progress) as callback:
         task.progress = callback
         results = run_batches(task, batches, threads)
@@ -226,15 +226,15 @@ def _make_result(
 
 def _fitted_parts(recipe: object, trace: Trace, problem: Problem) -> Parts:
     """Parse a recipe for replaying `trace`, and adapt its components to the problem's shapes."""
-    parts = parts_of("replay", recipe, trace.header)
+    parts = parse_replay_parts("replay", recipe, trace.header)
     return parts.fitted(problem.dim, problem.shapes, problem.n_workers)
 
 
 def _lanes_per_batch(problem: Problem, n_lanes: int, threads: int) -> int:
     """Return how many of the `n_lanes` (stepsize, seed) pairs one thread computes together."""
-    if problem.dim >= _LARGE_DIM and not problem.gains_by_lanes:
+    if problem.dim >= _LARGE_DIM and not problem.benefits_from_batching:
         return 1
-    return min(_MAX_BATCH_LANES, -(-n_lanes // (threads if problem.gains_by_threads else 1)))
+    return min(_MAX_BATCH_LANES, -(-n_lanes // (threads if problem.benefits_from_threads else 1)))
 
 
 def _check_work(trace: Trace, work: Work) -> None:
@@ -243,7 +243,7 @@ def _check_work(trace: Trace, work: Work) -> None:
     The job sizes determined the trace's timing, so a replay cannot change them.
     """
     try:
-        trace_work = parts_of("replay", trace.recipe, trace.header).work
+        trace_work = parse_replay_parts("replay", trace.recipe, trace.header).work
     except AsgradError:
         return  # the trace's recipe has user-defined parts
     n = trace.n_workers

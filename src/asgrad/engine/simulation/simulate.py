@@ -290,7 +290,7 @@ class _Simulation:
             time=limits.time < math.inf,
         )
         if recipe.encoder:
-            recipe.encoder.among(n_workers)  # validates the encoder before simulating
+            recipe.encoder.for_workers(n_workers)  # validates the encoder before simulating
         clock = times.sized(recipe.code_bytes).begin(n_workers, seed)
         self.names = list(clock.names)
         self.storage = StateStorage(

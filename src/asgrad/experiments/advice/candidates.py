@@ -65,7 +65,7 @@ def local_candidates(
     stepsizes : sequence of float or None
         The user's grid. If given, its smallest and its middle value are the local stepsizes.
     """
-    clock, measured = times.begin(speeds.size, 0), times.things[0]
+    clock, measured = times.begin(speeds.size, 0), times.components[0]
     is_useful = isinstance(measured, FromRun) and measured.trains_locally
     if (links := clock.links).size:
         link_seconds = links["download"] + links["upload"] + 2 * links["latency"]

@@ -100,7 +100,7 @@ def estimate_cost(plan: ComparisonPlan, backend: ReplayBackend) -> ComparisonCos
     first = next(iter(plan.problems.values()))
     n_seeds, n_lanes = len(plan.seeds), max(plan.initial_grid(name).size for name in plan.problems)
     n_rows = n_seeds * n_lanes * len(plan.recipes) * len(plan.problems)
-    n_rows *= plan.horizon.most_moments
+    n_rows *= plan.horizon.max_evaluations
     check_memory("compare", f"{n_rows:.2g} evaluations", n_rows * _ROW_BYTES, _TABLE_HINT)
     local_replays = 0 if backend.ray else backend.cores
     n_bytes = float(local_replays * max(_replay_bytes(plan, name) for name in plan.problems))

@@ -76,7 +76,7 @@ class ComparisonPlan:
             **{
                 f"{name} in {scenario}" if len(times) > 1 else name: text
                 for scenario, item in self.times.items()
-                for name, text in fingerprint_attributes(item.things, remember=True).items()
+                for name, text in fingerprint_attributes(item.components, remember=True).items()
             },
         }
 

@@ -37,7 +37,7 @@ from asgrad.experiments.comparison.plan import ComparisonPlan
 from asgrad.methods import AnyMethod, Pure
 from asgrad.problems import Problem
 from asgrad.problems.validation import check_problem
-from asgrad.recipes import AnyRecipe, Named, Parts, Recipe, is_part, parse_recipe, recipes_of
+from asgrad.recipes import AnyRecipe, Named, Parts, Recipe, is_part, parse_recipe, parse_recipes
 from asgrad.theorems import Constants
 from asgrad.theory import estimate_constants
 from asgrad.times import AnyTimes, Fixed, parse_times
@@ -254,7 +254,7 @@ def parse_methods(caller: str, methods: Any) -> list[Recipe]:
         raise ArgumentTypeError(
             f"{caller}: methods must be a list of methods, got {short_repr(methods)}."
         ) from None
-    return [recipe for spec in specs for recipe in recipes_of(caller, spec)]
+    return [recipe for spec in specs for recipe in parse_recipes(caller, spec)]
 
 
 def _merge_recipes(methods: AnyRecipe | Sequence[AnyRecipe], stored: Sequence[str]) -> list[Recipe]:

@@ -18,7 +18,7 @@ from asgrad._runs.sweep_folder import Label
 from asgrad._runs.toml import read_toml
 from asgrad.errors import AsgradError, unknown_name_error, warn
 from asgrad.experiments.sweeps.grid import Grid, Point, make_label
-from asgrad.recipes.parser import recipes_of
+from asgrad.recipes.parser import parse_recipes
 
 SHORTHANDS = ("epochs", "momentum", "weight_decay")
 """Options that `compare` converts to other settings. A sweep converts them at each point."""
@@ -91,7 +91,7 @@ class SweepConfig:
         new = old | {key: _resolve(key, value, None) for key, value in options.items()}
         if "methods" in options:
             specs = [*old["methods"], *new["methods"]]
-            new["methods"] = _unique([r.label for s in specs for r in recipes_of("sweep", s)])
+            new["methods"] = _unique([r.label for s in specs for r in parse_recipes("sweep", s)])
         if "seeds" in options:
             new["seeds"] = _unique([*_list_seeds(old["seeds"]), *_list_seeds(new["seeds"])])
         if "stepsizes" in options:

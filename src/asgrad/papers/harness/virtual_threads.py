@@ -109,7 +109,7 @@ def simulate_threads(
     n_threads, settings = problem.n_workers, scheme.settings()
     gradients, rng = Gradients(problem, seed), default_rng(seed)
     copies = np.tile(problem.x0.astype(problem.dtype), (scheme.n_copies, 1))
-    groups = [scheme.places(thread, n_threads)[0] for thread in range(n_threads)]
+    groups = [scheme.vector_indices(thread, n_threads)[0] for thread in range(n_threads)]
     blocks = [[written_block(scheme, problem, i, k) for k in (0, 1)] for i in range(n_threads)]
     costs = [[gradient_cost(problem.sizes, *block) for block in pair] for pair in blocks]
     draws, since_averaging = [0] * n_threads, [0] * scheme.n_copies
@@ -117,7 +117,7 @@ def simulate_threads(
     updates: dict[int, np.ndarray] = {}  # in flight, by thread
 
     def start_job(thread: int, now: float) -> None:
-        draw, mates = draws[thread], scheme.mates(thread, n_threads)
+        draw, mates = draws[thread], scheme.shard_group(thread, n_threads)
         shard = mates[(mates.index(thread) + draw // 2) % len(mates)]
         gradient = gradients.sampled(copies[groups[thread], :, None], shard, draw)[:, 0]
         updates[thread] = stepsize * gradient

@@ -141,7 +141,7 @@ class SharedMemoryPool:
             ENCODES: int(rules.encodes),
             FEEDBACK: rules.feedback,
         }
-        parameters, n_slots = (rules.stepsize, rules.encoder), scheme.n_places(n_threads)
+        parameters, n_slots = (rules.stepsize, rules.encoder), scheme.n_model_vectors(n_threads)
         has_copies = settings[KIND] == DOWNPOUR
         _check_buffers_fit(x, n_slots, n_threads, encoder, has_copies)
         speedup = n_threads if has_copies else 1  # a local copy steps by (γP) g, not γ (P g)
@@ -150,11 +150,11 @@ class SharedMemoryPool:
             n_slots, x, settings, speedup * stepsize, *parameters, *encoding
         )
         blocks = [scheme.block(i, problem.dim, n_threads, problem.shapes) for i in range(n_threads)]
-        groups = [scheme.mates(i, n_threads) for i in range(n_threads)]
+        groups = [scheme.shard_group(i, n_threads) for i in range(n_threads)]
         needed = partial(_updated_range, self.shared.settings, blocks, groups, problem.dim)
         problem = problem.for_threads(  # an encoder needs the full gradient
             list(self.shared.models[:, : problem.dim, 0]),
-            None if scheme.takes_all or encoder else needed,
+            None if scheme.updates_all_coordinates or encoder else needed,
         )
         self.error: BaseException | None = None
         """Exception raised by a gradient."""
@@ -172,7 +172,7 @@ class SharedMemoryPool:
         self.shared.cells[OBSERVING] = self._rule_has_state = bool(get_observer(parts.stepsize))
         self._buffers = [
             make_thread_buffers(
-                i, scheme.places(i, n_threads), blocks[i],
+                i, scheme.vector_indices(i, n_threads), blocks[i],
                 problem.dim, dtype, worker_buffers(problem, dtype), encoder,
                 self.shared.residuals[i] if encoder and not has_copies else None,
             )

@@ -103,7 +103,7 @@ def _describe_methods(context: ReportContext, methods: list[str]) -> str:
     for method in methods:
         with suppress(AsgradError):  # a user-defined method cannot be rebuilt from its label
             recipe = parse_recipe("report", context.recipes[method])
-            description = " ".join(first_sentence(type(part)) for part in recipe.things).strip()
+            description = " ".join(first_sentence(type(part)) for part in recipe.components).strip()
             if description:
                 items.append(f"<li><strong>{escape(method)}</strong> – {escape(description)}</li>")
     if not items:

@@ -23,7 +23,7 @@ def put_problems(ray: Any, problem: Problem) -> list[Any]:
     shared, refs = None, []
     try:
         for worker in range(problem.n_workers):
-            part = problem.part_of(worker)
+            part = problem.for_worker(worker)
             is_shared = part is problem or part.serves_all
             if is_shared:
                 shared = shared or ray.put(part)
