@@ -338,7 +338,7 @@ def test_idle_fraction_counts_complete_rounds_only():
     """Workers of 1, 2 and 3 s are idle for 2 + 1 of 9 s per round."""
     trace = ag.simulate("sync", "linear", n_workers=3, until_time=10)
     tuned = tuning.TunedRecipe("sync", 1.0, 9.0, 9.0, 9.0, 1, trace)
-    assert Choice.from_tuned(tuned, None, False, None).idle == pytest.approx(1 / 3)
+    assert Choice.of(tuned, None, False, None).idle == pytest.approx(1 / 3)
 
 
 def test_idle_fraction_of_baseline_too_slow_for_tuning(monkeypatch):

@@ -196,7 +196,7 @@ def advise(
     assumptions += _describe_shortcuts(tuner.budget.shortcuts, complexity)
     non_iid = _is_non_iid(problem, target)
     ranking = tuple(
-        Choice.from_tuned(
+        Choice.of(
             entry, complexity, non_iid, _times_with_outages(workers, problem, entry.recipe)
         )
         for entry in tuned

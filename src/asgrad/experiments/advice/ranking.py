@@ -22,7 +22,7 @@ class Choice(RankedRecipe):
     """
 
     @classmethod
-    def from_tuned(
+    def of(
         cls,
         tuned: TunedRecipe,
         complexity: StepComplexity | None,
