@@ -84,7 +84,7 @@ def estimate_constants(
         for name in values.keys() - estimates.keys():
             estimates[name], sources[name] = values[name], source
 
-    known = problem.known_constants()
+    known: dict[str, Any] = problem.known_constants()
     minimizer = known.pop("minimiser", None)
     if f_star is not None:
         record({"f_star": as_number("estimate_constants", "f_star", f_star)}, Source("given"))
