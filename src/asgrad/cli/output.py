@@ -262,7 +262,10 @@ def _describe_message_size(trace: Trace) -> str:
 
 
 def _count_missed_messages(trace: Trace) -> int:
-    """Return the number of lost or late messages, or 0 if the recipe has unknown parts."""
+    """Return the number of gradient messages that were lost or arrived late in a run.
+
+    Counting needs the run's encoder, so this is 0 if the run used a plugin that is not loaded.
+    """
     from asgrad.recipes import parse_replay_parts
     from asgrad.theory.residuals import n_missed
 

@@ -75,7 +75,7 @@ class LayerGroup:
 
     @property
     def was_changed(self) -> bool:
-        """Whether a gradient was modified or replaced after it was complete."""
+        """Whether a gradient was modified or replaced after the backward pass had computed it."""
         return any(
             self.tensors[i].grad is not gradient or compute_fingerprint(gradient) != fingerprint
             for i, (gradient, fingerprint) in self.ready.items()

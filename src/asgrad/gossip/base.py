@@ -203,13 +203,17 @@ class Gossip(AnyMethod):
         return int(bound.get("rounds", 1))
 
     def period(self, bound: Mapping[str, float]) -> int:
-        """Return the rounds between communications; `bound` holds the graph-dependent settings."""
+        """Return the number of local steps from one communication with the neighbors to the next.
+
+        `bound` holds the method's settings with their defaults resolved for the graph.
+        """
         return 1
 
     def exchanges(self, bound: Mapping[str, float]) -> int:
         """Return how many times in a row neighbors exchange messages when they communicate.
 
-        `bound` holds the graph-dependent settings. More than one exchange requires `sequential`.
+        `bound` holds the method's settings with their defaults resolved for the graph. More than
+        one exchange requires `sequential`.
         """
         return 1
 

@@ -81,9 +81,11 @@ class Jobs(NamedTuple):
 
 
 class Contributions(NamedTuple):
-    """The contributions table: one row per span of steps that use a gradient with one weight.
+    """The table that records which server steps used which gradients, and with which weights.
 
-    Rows are sorted by first_step, then by entry, then by arrival.
+    Each row is one gradient and a range of consecutive steps in which its weight is constant. The
+    range has one step, unless the method stores gradients in a table and reuses them, as ACE does.
+    Rows are sorted by first step, then by position in that table, then by arrival.
     """
 
     job: np.ndarray

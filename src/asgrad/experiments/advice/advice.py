@@ -196,9 +196,7 @@ def advise(
     assumptions += _describe_shortcuts(tuner.budget.shortcuts, complexity)
     non_iid = _is_non_iid(problem, target)
     ranking = tuple(
-        Choice.of(
-            entry, complexity, non_iid, _times_with_outages(workers, problem, entry.recipe)
-        )
+        Choice.of(entry, complexity, non_iid, _times_with_outages(workers, problem, entry.recipe))
         for entry in tuned
     )
     base = next(choice for choice in ranking if choice.recipe == BASELINE)
@@ -315,8 +313,8 @@ def _measure_complexity(
     This follows from the step counts of sequential and of synchronous SGD. They do not depend on
     worker times, so they also give the time of `sync` if it was too slow for the tuning rounds.
 
-    Returns the step complexity, or None if measuring it takes too long, and the recipes `tuned`
-    with that time of `sync` filled in.
+    Returns the fitted relation between steps and batch size, or None if measuring it takes too
+    long. Also returns `tuned`, with the time to target of `sync` added if it was missing.
     """
     delivered = max(tuned[0].time * float(np.sum(1.0 / speeds)), _MIN_STEPS)
     single = tuner.steps_to_target(_SEQUENTIAL, delivered, _STEP_MARGIN * delivered)

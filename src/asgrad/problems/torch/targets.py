@@ -1,4 +1,4 @@
-"""Inference of how a loss interprets its targets: as classes, padding or images."""
+"""Detection of what a dataset's targets are, such as class labels, and which are padding."""
 
 from __future__ import annotations
 

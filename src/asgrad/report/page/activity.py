@@ -88,7 +88,11 @@ def select_workers(trace: Trace) -> np.ndarray:
 
 
 def summarize_activity(trace: Trace, workers: np.ndarray, n_bins: int, n_jobs: int) -> Activity:
-    """Summarize the activity of `workers` in `n_bins` time bins and windows of `n_jobs` jobs."""
+    """Return how `workers` spent their time, for the Gantt chart of the HTML report.
+
+    The seconds spent computing, sending and offline are summed in `n_bins` time bins. Individual
+    jobs are listed only for a few time windows, which hold about `n_jobs` jobs each.
+    """
     end_time = trace.header.end_time or 1.0
     row_of_worker = np.full(trace.n_workers, -1, np.int64)
     row_of_worker[workers] = np.arange(workers.size)
