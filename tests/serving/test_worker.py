@@ -22,6 +22,7 @@ def train_one_step(monkeypatch, round_seconds, answer):
     endpoint.receive.side_effect = [welcome, job, answer]
     cluster = Mock(**{"ray.cloudpickle": pickle, "find_server.return_value": endpoint})
     monkeypatch.setattr("asgrad.serving.worker.ClusterConnection", lambda address: cluster)
+    monkeypatch.setattr("asgrad.serving.worker.time", Mock(monotonic=lambda: 0.0))
     model = torch.nn.ParameterDict({"weight": torch.zeros(1)})
     optimizer = torch.optim.SGD(model.parameters(), lr=0.5)
     with ag.join(model, optimizer, reseed=False) as worker:
@@ -37,7 +38,7 @@ def train_one_step(monkeypatch, round_seconds, answer):
 def test_timeout_at_exit_warns_and_keeps_progress(monkeypatch, caplog, round_seconds, timeout):
     weight, endpoint = train_one_step(monkeypatch, round_seconds, answer=None)
     assert weight == 0.5
-    assert timeout - 20 < endpoint.receive.call_args.args[0] <= timeout
+    assert endpoint.receive.call_args.args == (timeout,)
     (update,) = endpoint.send.call_args.args
     assert isinstance(update, Update)
     assert (update.steps, update.payload.view("float32").tolist()) == (1, [0.5])

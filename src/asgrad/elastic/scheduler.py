@@ -216,8 +216,8 @@ class Scheduler:
                 yield submodule.register_forward_hook(Hook(self._graphs.track_outputs))
         for group in self._layer_groups:
             for i, tensor in enumerate(group.tensors):
-                hook = partial(self._after_backward, group, i)
-                yield tensor.register_post_accumulate_grad_hook(hook)
+                send = partial(self._after_backward, group, i)
+                yield tensor.register_post_accumulate_grad_hook(send)
         yield optimizer.register_step_pre_hook(self._before_step)
         yield optimizer.register_step_post_hook(self._after_step)
         for target in (*module.modules(), optimizer):
@@ -246,7 +246,7 @@ class Scheduler:
     # Forward pass: apply the updates that have arrived and wait for others as the rule requires.
 
     def _before_forward(
-        self, module: torch.nn.Module, groups: list[LayerGroup], called: object, inputs: object
+        self, module: torch.nn.Module, groups: list[LayerGroup], called: Any, inputs: object
     ) -> None:
         """Update the layer `groups` of a submodule that is about to run (a forward pre-hook)."""
         if called is not module:  # a shallow copy, which shares the module's hooks
