@@ -199,21 +199,24 @@ class Gossip(AnyMethod):
         return {}
 
     def turns(self, bound: Mapping[str, float]) -> int:
-        """Return the gossip rounds per step; `bound` holds the graph-dependent settings."""
+        """Return the number of gossip rounds per step.
+
+        `bound` is the dictionary of graph-dependent settings that the method `bound` returns.
+        """
         return int(bound.get("rounds", 1))
 
     def period(self, bound: Mapping[str, float]) -> int:
         """Return the number of local steps from one communication with the neighbors to the next.
 
-        `bound` holds the method's settings with their defaults resolved for the graph.
+        `bound` is the dictionary of graph-dependent settings that the method `bound` returns.
         """
         return 1
 
     def exchanges(self, bound: Mapping[str, float]) -> int:
         """Return how many times in a row neighbors exchange messages when they communicate.
 
-        `bound` holds the method's settings with their defaults resolved for the graph. More than
-        one exchange requires `sequential`.
+        `bound` is the dictionary of graph-dependent settings that the method `bound` returns. More
+        than one exchange requires `sequential`.
         """
         return 1
 
