@@ -341,8 +341,9 @@ class FlowerSession(Session):
             jobs += [job for job, _ in worker.waiting]
             worker.running = None
             worker.waiting.clear()
-            lost = [failed_arrival(job, reason, offline=True) for job in jobs]
-            self._events += lost or [Left(index)]
+            self._events += [failed_arrival(job, reason, offline=True) for job in jobs]
+            if not jobs:
+                self._events.append(Left(index))
 
     def _slot_workers(self, slot: int) -> range:
         """Return the indices of the workers that run on the node in `slot`."""
