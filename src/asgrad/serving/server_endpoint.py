@@ -84,8 +84,9 @@ class ServerEndpoint:
     def _listen(self) -> None:
         """Move messages from the mailbox actor to the local inbox until the actor dies."""
         try:
-            while True:
+            while self._ray.is_initialized():  # a call after a shutdown would start a new Ray
                 self._enqueue(self._ray.get(self._mailbox.receive.remote(_POLL_SECONDS)))
+            self._inbox.put(ConnectionError("Ray was shut down"))
         except Exception as error:  # Ray raises its own exception types
             self._inbox.put(error)
 
