@@ -36,7 +36,7 @@ def trace() -> Trace:
         assign_time=np.array([0, 0, 0, 1, 3, 4, 6, 6.0]),
         start_time=np.array([0, 0, 0, 1, 3, 4, 6, NAN]),
         arrival_time=np.array([1, 3, NAN, 4, 5, 6, NAN, NAN]),
-        status=np.array([1, 1, 0, 2, 3, 1, 0, 0], np.int8),
+        fate=np.array([1, 1, 0, 2, 3, 1, 0, 0], np.int8),
     )
     rows = Contributions(
         job=np.array([0, 1, 5, 1]),
@@ -89,7 +89,7 @@ def test_worker_without_counted_jobs_has_nan_delay(trace):
     status = trace.jobs.fate.copy()
     status[2] = JobStatus.CANCELLED
     other = Trace(
-        trace.jobs._replace(status=status), trace.contributions, trace.step_times, trace.header
+        trace.jobs._replace(fate=status), trace.contributions, trace.step_times, trace.header
     )
     assert np.isnan(other.summary.worker_delays[2])
     assert other.summary.tau_max == 1
@@ -206,7 +206,7 @@ def test_summary_matches_numpy_for_random_traces(seed, n_jobs, n_timestamps):
 
 def test_read_only_and_noncontiguous_columns(trace):
     jobs = Jobs(*(np.repeat(column, 2)[::2] for column in trace.jobs))  # not contiguous
-    jobs = jobs._replace(worker=jobs.worker.astype(np.int64), status=jobs.fate.astype(np.int64))
+    jobs = jobs._replace(worker=jobs.worker.astype(np.int64), fate=jobs.fate.astype(np.int64))
     for column in jobs:
         column.flags.writeable = False
     assert_matches_numpy(Trace(jobs, trace.contributions, trace.step_times, trace.header))
