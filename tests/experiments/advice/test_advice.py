@@ -273,7 +273,7 @@ def test_longer_round_keeps_affordable_recipes(monkeypatch):
     """
     monkeypatch.setattr(tuning.CpuBudget, "left", tuning._RESERVE + 20.0)
     tuner = tuning.Tuner(PROBLEM, 0.1, None, None, None, None)
-    assert [tuner._affordable(26, took, 4.0) for took in (0.1, 8.0, 20.0)] == [26, 8, 0]
+    assert [tuner._count_affordable(26, cost, 4.0) for cost in (0.1, 8.0, 20.0)] == [26, 8, 0]
 
 
 def test_advice_reports_dropped_methods(rounds):
