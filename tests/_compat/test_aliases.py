@@ -87,6 +87,19 @@ def test_override_of_an_old_member_takes_effect():
 
 
 @pytest.mark.filterwarnings("ignore::DeprecationWarning")
+def test_old_member_can_be_set_per_instance():
+    @dataclasses.dataclass(frozen=True)
+    class WithField(ag.gossip.DPSGD):
+        tells_late: bool = False
+
+    assert WithField(tells_late=True).sends_last
+    assert not WithField().sends_last
+    method = ag.gossip.DPSGD()
+    object.__setattr__(method, "tells_late", True)
+    assert method.sends_last
+
+
+@pytest.mark.filterwarnings("ignore::DeprecationWarning")
 def test_override_of_an_old_member_can_call_super():
     class Inverted(ag.encoders.TopK):
         @property

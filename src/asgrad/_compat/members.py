@@ -18,7 +18,7 @@ RENAMED: dict[str, dict[str, str]] = {
     "Bucketed": {"centre": "center", "longest": "max_bucket_size"},
     "ChunkedEncoder": {"n_before": "payload_offset", "pieces": "chunks", "pieces_of": "get_chunks"},
     "Encoder": {"among": "for_workers", "is_certain": "is_deterministic", "strays": "local_drift"},
-    "Gossip": {"n_told": "n_sent", "outlasts": "fault_tolerant"},
+    "Gossip": {"n_told": "n_sent", "outlasts": "fault_tolerant", "tells_late": "sends_last"},
     "AnyTimes": {"things": "components"},
     "Checkpoints": {"begun": "has_checkpoint"},
     "Choco": {"told_in": "with_encoder_error"},
@@ -72,7 +72,20 @@ class _Alias:
 
     def __set__(self, instance: Any, value: Any) -> None:
         warn_deprecated(f"{self._class_name}.{self._old}", self._new)
-        setattr(instance, self._new, value)
+        object.__setattr__(instance, self._new, value)  # also serves frozen dataclasses
+
+
+class _Override:
+    """A descriptor that reads a current member from a subclass's attribute with the deprecated name.
+
+    It does not copy the value, because an instance or a dataclass field may still replace it.
+    """
+
+    def __init__(self, old: str) -> None:
+        self._old = old
+
+    def __get__(self, instance: Any, cls: type) -> Any:
+        return getattr(cls if instance is None else instance, self._old)
 
 
 class _Emulation:
@@ -120,7 +133,8 @@ def _add_aliases(cls: type) -> None:
             definer = next(b for b in subclass.__mro__ if old in vars(b) or new in vars(b))
             if definer is not cls and new not in vars(definer):
                 warn_deprecated(f"{subclass.__name__}.{old}", new)
-                setattr(subclass, new, vars(definer)[old])
+                member = vars(definer)[old]
+                setattr(subclass, new, member if hasattr(member, "__get__") else _Override(old))
 
     _on_subclassing(cls, before=follow_overrides)
 

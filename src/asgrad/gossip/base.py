@@ -53,9 +53,9 @@ def rule_type(f: Any) -> Any:
     - parameters: float64 array returned by `Gossip.parameters`.
     - turn, n_turns: zero-based index of the round within its step, and the rounds per step.
     - minus_gamma: −γ for each lane, shape (n_lanes,).
-    - sent: the node's message z, shape (n_sent, dim, n_lanes). Read-only unless `tells_late`.
+    - sent: the node's message z, shape (n_sent, dim, n_lanes). Read-only unless `sends_last`.
     - mixed: Σ_j W_ij z_j, same shape. The rule overwrites it with the node's next message. With
-      `tells_late`, the rule runs before sending, and both arrays are the outgoing message.
+      `sends_last`, the rule runs before sending, and both arrays are the outgoing message.
     - state: the node's private vectors, shape (n_own, dim, n_lanes).
     - g: the node's gradient, shape (dim, n_lanes). May be overwritten.
     """
@@ -106,7 +106,7 @@ class Gossip(AnyMethod):
     """Number of leading private vectors that are initialized to x_0; the rest start at 0."""
     rests: ClassVar[bool] = False
     """Whether gradients are computed at the first private vector instead of the sent model."""
-    tells_late: ClassVar[bool] = False
+    sends_last: ClassVar[bool] = False
     """Whether a node needs the round's gradient before it can send its message."""
     tells_changes: ClassVar[bool] = False
     """Whether the rule writes the change of the message to g, for the recipe's encoder to compress.
@@ -116,13 +116,13 @@ class Gossip(AnyMethod):
     adds_up: ClassVar[bool] = False
     """Whether the first private vector accumulates everything that mixing has added to the model.
 
-    The method must send after computing its gradient (`tells_late`), and send only the model.
+    The method must send after computing its gradient (`sends_last`), and send only the model.
     """
     sequential: ClassVar[bool] = False
     """Whether a step computes all its gradients first, and then gossips `exchanges` times.
 
     The rule also runs after each exchange, with turn = n_turns, n_turns + 1, … and no new gradient.
-    The method must send after computing its gradients (`tells_late`), once per step.
+    The method must send after computing its gradients (`sends_last`), once per step.
     """
     in_pairs: ClassVar[bool] = False
     """Whether nodes average in pairs without waiting, instead of running in rounds."""

@@ -55,7 +55,7 @@ class D2(Gossip):
     reference: ClassVar[str] = "arXiv 1803.07068"
     theorems: ClassVar[tuple[Theorem, ...]] = (corrected(),)
     n_own: ClassVar[int] = 1
-    tells_late: ClassVar[bool] = True
+    sends_last: ClassVar[bool] = True
     adds_up: ClassVar[bool] = True
 
     def bound(self, network: Network) -> dict[str, float]:

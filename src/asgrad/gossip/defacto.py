@@ -70,7 +70,7 @@ class DeFacto(Gossip):
         "work": "its parameter `rounds` sets the number of gradients per worker"
     }
     own_models: ClassVar[bool] = False
-    tells_late: ClassVar[bool] = True
+    sends_last: ClassVar[bool] = True
 
     def __post_init__(self) -> None:
         super().__post_init__()

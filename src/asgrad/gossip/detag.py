@@ -259,7 +259,7 @@ class DeTAGStar(_AcceleratedTracking):
     theorems: ClassVar[tuple[Theorem, ...]] = (corrected(),)
     n_sent: ClassVar[int] = 2
     n_own: ClassVar[int] = 4
-    tells_late: ClassVar[bool] = True
+    sends_last: ClassVar[bool] = True
     sequential: ClassVar[bool] = True
 
     def period(self, bound: Mapping[str, float]) -> int:

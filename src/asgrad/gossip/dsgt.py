@@ -88,7 +88,7 @@ class DSGT(Gossip):
     def __post_init__(self) -> None:
         super().__post_init__()
         check_flag("DSGT", "atc", self.atc)
-        object.__setattr__(self, "tells_late", self.atc)
+        object.__setattr__(self, "sends_last", self.atc)
 
     def symbols(self, n_workers: int) -> dict[str, float]:
         """Return the theorem's constants A, N and Z, from the mixing matrix's eigenvalues."""

@@ -43,7 +43,7 @@ class LocalGossip(Gossip):
     theorems: ClassVar[tuple[Theorem, ...]] = (drifting(),)
     fault_tolerant: ClassVar[bool] = True
     rule: ClassVar[Callable] = plain_step
-    tells_late: ClassVar[bool] = True
+    sends_last: ClassVar[bool] = True
 
     def __post_init__(self) -> None:
         super().__post_init__()

@@ -57,7 +57,7 @@ class NodeParameters(NamedTuple):
     exchanges: int
     """Number of consecutive exchanges per communication."""
     rests: bool
-    tells_late: bool
+    sends_last: bool
     tells_changes: bool
     adds_up: bool
     sequential: bool
@@ -200,14 +200,14 @@ def _mix_and_update(calls, key, plan, params, buffers, messages, mixed, position
             mixed[node, 0], buffers.private[node, 0],
         )  # fmt: skip
         return
-    takes_step = params.plain and not params.tells_late
+    takes_step = params.plain and not params.sends_last
     mix_messages(
         plan.column, buffers.weights, plan.first[row], plan.first[row + 1], messages, mixed[node],
         takes_step, buffers.minus_gamma, g,
     )  # fmt: skip
     if takes_step:
         return
-    if params.tells_late:
+    if params.sends_last:
         if not params.sequential:
             return
         turn += 1  # the first exchange belongs to the step's last round, n_turns − 1
@@ -228,7 +228,7 @@ def _run_round(calls, data, key, plan, params, buffers, cursor, step, turn):
         buffers.messages[cursor[ACTIVE_SIDE]], buffers.messages[1 - cursor[ACTIVE_SIDE]]
     )  # fmt: skip
     n_workers, draw, matrix = messages.shape[0], step * params.turns + turn, plan.matrix[step]
-    if params.tells_late:
+    if params.sends_last:
         for node in range(n_workers):
             if not _is_offline(plan, node, step):
                 _compute_gradient(calls, data, key, params, buffers, step, messages, node, draw)
@@ -240,7 +240,7 @@ def _run_round(calls, data, key, plan, params, buffers, cursor, step, turn):
             for vector in range(messages.shape[1]):
                 copy_columns(mixed[node, vector], 0, messages[node, vector])
             continue
-        if not params.tells_late:
+        if not params.sends_last:
             _compute_gradient(calls, data, key, params, buffers, step, messages, node, draw)
         _mix_and_update(
             calls, key, plan, params, buffers, messages, mixed, (matrix, node, draw, turn)
@@ -286,7 +286,7 @@ def node_compute(calls, data, key, plan, params, buffers, position):
     """
     messages = buffers.messages[position.side]
     _compute_gradient(calls, data, key, params, buffers, 0, messages, position.node, position.draw)
-    if params.tells_late:
+    if params.sends_last:
         _set_stepsizes(calls, params, buffers, position.step, position.time, position.n_used)
         _prepare_message(calls, params, buffers, messages, position.node, position.number)
 

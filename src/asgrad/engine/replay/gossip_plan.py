@@ -77,7 +77,7 @@ def plan_gossip(trace: Trace, method: Gossip, evaluated: np.ndarray) -> tuple[No
         return plan, np.zeros(0)
     matrix_index, matrices = mixing_matrices(trace.mixings, n_steps, n)
     # Methods that send late skip mixing instead.
-    if not method.tells_late and (matrix_index < 0).any():
+    if not method.sends_last and (matrix_index < 0).any():
         matrix_index[matrix_index < 0] = len(matrices)
         matrices.append(eye_array(n, format="csr"))
     first, column, weights = concatenate_csr(matrices)

@@ -233,7 +233,7 @@ def _make_parameters(method: Gossip, bound: Mapping[str, float], parts: Parts) -
         period=method.period(bound),
         exchanges=method.exchanges(bound),
         rests=method.rests,
-        tells_late=method.tells_late,
+        sends_last=method.sends_last,
         tells_changes=method.tells_changes,
         adds_up=method.adds_up,
         sequential=method.sequential,

@@ -165,7 +165,7 @@ class _RoundSimulation(_GossipSimulation):
         while True:
             part = np.empty((4 if self.timing.skips_offline else 3, size, n))
             period = self.method.period(self.bound)
-            late, exchanges = self.method.tells_late, self.method.exchanges(self.bound)
+            late, exchanges = self.method.sends_last, self.method.exchanges(self.bound)
             count = loop(self.timing, n_rounds, (period, exchanges), late, now, *part[:3], part[-1])
             self.check_status(count)
             parts.append(part)

@@ -179,7 +179,7 @@ def _find_missed_steps(
     fails[:-1] = np.isfinite(lost)
     worker, first = np.nonzero((~online[1:] & (online[:-1] | fails)).T)
     _, back = np.nonzero((~online[:-1] & (online[1:] | fails)).T)
-    has_sent = np.isfinite(lost[first, worker]) & (not method.tells_late)
+    has_sent = np.isfinite(lost[first, worker]) & (not method.sends_last)
     first //= turns
     return MissedSteps(
         worker, first, np.where(back < n_rounds, back // turns, NEVER), first + has_sent

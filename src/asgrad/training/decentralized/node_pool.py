@@ -144,7 +144,7 @@ class NodePool(ABC):
         partner = node if self.method.in_pairs else -1
         node_round = NodeRound(node, 0, 0, 0, 0, 0, other=partner, time=0.0)
         self._mix(self._calls, self.task.packed, self._key, plan, self.rules, small, node_round)
-        if self.method.tells_late:
+        if self.method.sends_last:
             self._calls.rule(
                 self.rules.rule, 0, self.rules.turns, small.minus_gamma, messages[0, node],
                 messages[0, node], private[node], number,

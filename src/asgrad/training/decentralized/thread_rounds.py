@@ -70,7 +70,7 @@ class ThreadRounds(NodePool):
 
         Return which half of the double buffer holds the node's new message.
         """
-        node, late = node_round.node, self.method.tells_late
+        node, late = node_round.node, self.method.sends_last
         mixes = (node_round.draw + 1) % self._period == 0
         if not late:
             self._send(node, node_round.side)
