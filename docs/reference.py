@@ -12,7 +12,7 @@ from typing import Any
 from docstrings import ARXIV
 
 import asgrad as ag
-from asgrad._compat.members import list_deprecated_members
+from asgrad._compat.class_members import list_deprecated_members
 from asgrad._utils.catalog import catalogue
 from asgrad.memory import schemes
 from asgrad.recipes.parser import component_packages

@@ -11,7 +11,8 @@ import numpy as np
 import pytest
 
 import asgrad as ag
-from asgrad._compat import members, modules, names, parameters, removed_members
+from asgrad._compat import class_members as members
+from asgrad._compat import modules, names, parameters, removed_members
 
 NAMES = [(module, *pair) for module, table in names.RENAMED.items() for pair in table.items()]
 

@@ -20,7 +20,7 @@ from asgrad._runs.train_io import StoredTraining, save_training
 from asgrad._runs.train_run import run_training
 from asgrad._runs.verification import compare_models
 from asgrad._utils.files import read_json, write_json
-from asgrad.trace.formats import Format
+from asgrad.trace.format_versions import Format
 from asgrad.training.checkpoint import digest
 
 pytest.importorskip("safetensors")

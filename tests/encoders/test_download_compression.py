@@ -9,7 +9,7 @@ from numpy.testing import assert_allclose, assert_array_equal
 import asgrad as ag
 from asgrad.encoders.wire_formats import FORMATS, add_decoded
 from asgrad.engine.replay.loop import N_CURSORS, PAUSE
-from asgrad.engine.replay.prepared import prepare
+from asgrad.engine.replay.preparation import prepare
 from asgrad.engine.replay.replay import _make_task
 from asgrad.kernels.random import Purpose, stream_key
 from asgrad.recipes import parse_recipe

@@ -8,7 +8,7 @@ import pytest
 import asgrad as ag
 from asgrad.kernels.random import Purpose, stream_key
 from asgrad.recipes import parse_replay_parts
-from asgrad.theory.residuals import n_missed
+from asgrad.theory.residual_bounds import n_missed
 from asgrad.trace import JobStatus
 
 # f = x²/2 on one worker, so the gradient is x.

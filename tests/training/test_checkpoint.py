@@ -13,7 +13,7 @@ import pytest
 import asgrad as ag
 from asgrad._utils.catalog import catalogue
 from asgrad.trace import JobStatus
-from asgrad.trace.formats import Format
+from asgrad.trace.format_versions import Format
 from asgrad.training import CheckpointWarning, StopReason
 from asgrad.training.checkpoint import list_checkpoints, load_newest
 

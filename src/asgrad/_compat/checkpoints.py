@@ -10,7 +10,7 @@ from typing import Any
 
 import numpy as np
 
-from asgrad._compat.behaviors import upgrade_label
+from asgrad._compat.old_behaviors import upgrade_label
 
 
 def _from_v2(checkpoint: dict[str, Any]) -> dict[str, Any]:

@@ -12,7 +12,7 @@ from typing import Any
 
 import numpy as np
 
-from asgrad._compat.behaviors import V1_ACE, upgrade_label
+from asgrad._compat.old_behaviors import V1_ACE, upgrade_label
 
 _V1_METRICS = ("gradient_norm", "loss", "accuracy")
 

@@ -36,7 +36,7 @@ def _from_v1(values: dict[str, Any]) -> dict[str, Any]:
     The key `engine` becomes `on`, and the optimizer moves into the recipe. The config.toml of a
     saved run also gets the settings that reproduce the behavior of version 1.
     """
-    from asgrad._compat.behaviors import upgrade_label  # imports NumPy
+    from asgrad._compat.old_behaviors import upgrade_label  # imports NumPy
 
     new = dict(values)
     if "engine" in new and "on" not in new:

@@ -12,7 +12,7 @@ from typing import Any
 
 import numpy as np
 
-from asgrad._compat.behaviors import upgrade_label
+from asgrad._compat.old_behaviors import upgrade_label
 
 _V1_KEYS = {"kind", "status", "stepsize", "failures", "n_refused", "digests", "written"}
 UNRECORDED_ARITHMETIC = 4

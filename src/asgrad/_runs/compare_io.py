@@ -14,8 +14,8 @@ from typing import Any
 
 import numpy as np
 
-from asgrad._compat.behaviors import upgrade_label
 from asgrad._compat.comparisons import v1_trace_name
+from asgrad._compat.old_behaviors import upgrade_label
 from asgrad._compat.removed_members import deprecated_columns
 from asgrad._runs.compare_result import Cell, ComparisonResult, Scenario
 from asgrad._runs.folder import (
@@ -44,7 +44,7 @@ from asgrad.errors import AsgradError, describe_error, describe_read_failure, un
 from asgrad.problems.fingerprint import hash_arrays
 from asgrad.recipes import Recipe
 from asgrad.trace import Trace
-from asgrad.trace.formats import COMPARISON_FORMAT, peek_json
+from asgrad.trace.format_versions import COMPARISON_FORMAT, peek_json
 from asgrad.trace.tables import stored_columns
 
 _RESULTS, _TRACES, _FIGURES = "results.parquet", "traces", "figures"

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
-from asgrad._compat.members import has_deprecated_members
+from asgrad._compat.class_members import has_deprecated_members
 from asgrad._runs.horizon import Horizon
 from asgrad._runs.stepsize_grid import Key
 from asgrad._runs.stepsize_selection import (

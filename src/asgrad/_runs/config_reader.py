@@ -195,7 +195,7 @@ def upgrade_config(path: Path, values: dict[str, Any]) -> dict[str, Any]:
 
     The keys that only asgrad writes for this purpose, such as the format version, are removed.
     """
-    from asgrad.trace.formats import CONFIG_FORMAT
+    from asgrad.trace.format_versions import CONFIG_FORMAT
 
     settings = {key: value for key, value in values.items() if key != VERSION_KEY}
     return make_absolute(CONFIG_FORMAT.upgrade(path, detect_version(values), settings), path.parent)

@@ -20,7 +20,7 @@ from asgrad.elastic.rules import parse_rule
 from asgrad.errors import AsgradError
 from asgrad.problems import Problem
 from asgrad.problems.fingerprint import fingerprint
-from asgrad.trace.formats import ELASTIC_FORMAT
+from asgrad.trace.format_versions import ELASTIC_FORMAT
 
 _ROUNDS = "rounds.parquet"
 _TABLES = {

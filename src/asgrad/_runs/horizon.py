@@ -6,7 +6,7 @@ from dataclasses import dataclass
 
 import numpy as np
 
-from asgrad._compat.members import has_deprecated_members
+from asgrad._compat.class_members import has_deprecated_members
 from asgrad.engine.replay.plan import model_times
 from asgrad.errors import AsgradError, check_integer, check_positive
 from asgrad.kernels.timestamps import latest_tied

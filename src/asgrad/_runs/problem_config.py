@@ -260,7 +260,7 @@ class ProblemConfig(Config):
 
     def _make_v1_owners(self) -> object:
         """Return the worker of each sample under the Dirichlet split of format version 1."""
-        from asgrad._compat.behaviors import v1_dirichlet_owners
+        from asgrad._compat.old_behaviors import v1_dirichlet_owners
         from asgrad.kernels.random import Purpose, generator, stream_key
 
         if self.problem in _NETWORKS:

@@ -14,7 +14,7 @@ from asgrad._runs.folder import CHECKSUM_PREFIX, CONFIG, final_path, quoted
 from asgrad._runs.toml import read_toml
 from asgrad._utils.limits import MAX_CONFIG_BYTES, read_limited
 from asgrad.errors import AsgradError
-from asgrad.trace.formats import CONFIG_FORMAT
+from asgrad.trace.format_versions import CONFIG_FORMAT
 
 
 def to_stored(settings: dict[str, Any], folder: str | Path) -> dict[str, Any]:

@@ -55,7 +55,7 @@ from asgrad._utils.atomic_folders import (
 )
 from asgrad._utils.files import explain_write_errors
 from asgrad.errors import AsgradError, warn_on_error
-from asgrad.trace.formats import SWEEP_FORMAT, peek_json
+from asgrad.trace.format_versions import SWEEP_FORMAT, peek_json
 
 Label = bool | int | float | str
 """The number or string that identifies one value of a varied setting in tables and folder names."""

@@ -41,7 +41,7 @@ from asgrad._utils.atomic_folders import FolderKind, check_target, copy_folder
 from asgrad._utils.files import explain_write_errors, require_safetensors
 from asgrad._utils.locks import lock_until_exit
 from asgrad.errors import AsgradError, AsgradWarning, warn
-from asgrad.trace.formats import TRAINING_FORMAT, Format, peek_json
+from asgrad.trace.format_versions import TRAINING_FORMAT, Format, peek_json
 from asgrad.training.checkpoint import list_checkpoints, load_metadata
 from asgrad.training.evaluation_callback import OnEvaluation, chain_callbacks
 

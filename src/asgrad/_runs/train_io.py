@@ -47,7 +47,7 @@ from asgrad.problems import Problem
 from asgrad.problems.fingerprint import difference, fingerprint
 from asgrad.times.measured import measured_times
 from asgrad.trace import Trace
-from asgrad.trace.formats import TRAINING_FORMAT, Format
+from asgrad.trace.format_versions import TRAINING_FORMAT, Format
 from asgrad.training import TrainingResult
 from asgrad.training.checkpoint import digest, list_checkpoints, load_checkpoint, load_metadata
 from asgrad.training.resume import ARITHMETIC_TOLERANCE, FIRST_ARITHMETIC

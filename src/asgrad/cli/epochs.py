@@ -95,7 +95,7 @@ def _size_messages(times: str, recipe: str, problem: Problem) -> AnyTimes:
     """Parse the worker `times`, with transfer times for the messages of a recipe and problem."""
     import numpy as np
 
-    from asgrad.engine.replay.prepared import resolve_dtype
+    from asgrad.engine.replay.preparation import resolve_dtype
     from asgrad.recipes import parse_recipe
     from asgrad.times import parse_times
     from asgrad.times.owner_matching import pair_with_owners

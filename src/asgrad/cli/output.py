@@ -267,7 +267,7 @@ def _count_missed_messages(trace: Trace) -> int:
     Counting needs the run's encoder, so this is 0 if the run used a plugin that is not loaded.
     """
     from asgrad.recipes import parse_replay_parts
-    from asgrad.theory.residuals import n_missed
+    from asgrad.theory.residual_bounds import n_missed
 
     with suppress(AsgradError):
         return n_missed(trace, parse_replay_parts("show", None, trace.header))

@@ -9,7 +9,7 @@ from typing import ClassVar
 
 import numpy as np
 
-from asgrad._compat.members import has_deprecated_members
+from asgrad._compat.class_members import has_deprecated_members
 from asgrad.encoders.bit_packing import PACK_SIZE, n_packed, n_words, pack_levels, unpack_levels
 from asgrad.encoders.bucket_scales import RANGE, SCALE_SCRATCH, bucket_scale
 from asgrad.encoders.chunked import ChunkedEncoder, gather_lane, scatter_lane

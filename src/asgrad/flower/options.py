@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, cast
 
-from asgrad._compat.members import has_deprecated_members
+from asgrad._compat.class_members import has_deprecated_members
 from asgrad._compat.parameters import accepts_deprecated_keywords
 from asgrad._utils.specs import label
 from asgrad.encoders.base import get_local_drift, n_state_blocks

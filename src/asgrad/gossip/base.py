@@ -20,7 +20,7 @@ from typing import Any, ClassVar
 import numpy as np
 from numba import types
 
-from asgrad._compat.members import has_deprecated_members
+from asgrad._compat.class_members import has_deprecated_members
 from asgrad._utils.specs import label
 from asgrad.encoders import Encoder
 from asgrad.encoders.base import n_state_blocks

@@ -12,7 +12,7 @@ from typing import ClassVar
 
 import numpy as np
 
-from asgrad._compat.members import has_deprecated_members
+from asgrad._compat.class_members import has_deprecated_members
 from asgrad.encoders import Drops, Encoder
 from asgrad.encoders.chained import chain_stages
 from asgrad.encoders.sparse import Sparse

@@ -10,7 +10,7 @@ from typing import ClassVar
 
 import numpy as np
 
-from asgrad._compat.members import has_deprecated_members
+from asgrad._compat.class_members import has_deprecated_members
 from asgrad._utils.system import check_memory
 from asgrad.errors import AsgradError, check_integer
 from asgrad.graphs.base import Graph, normalize_edges

@@ -29,7 +29,7 @@ from numba.core.typing.templates import infer_global
 from numba.experimental.function_type import FunctionModel
 from numba.extending import NativeValue, register_model, unbox
 
-from asgrad._compat.members import has_deprecated_members
+from asgrad._compat.class_members import has_deprecated_members
 from asgrad.errors import ArgumentTypeError, AsgradError, check_parameters, safe_ndim, short_repr
 from asgrad.kernels.cache import enable_cache, ensure_cache_folder
 from asgrad.kernels.compiler import HelperCompiler, KernelCompiler, gc_paused, is_builtin

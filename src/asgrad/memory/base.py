@@ -7,7 +7,7 @@ from typing import ClassVar
 
 import numpy as np
 
-from asgrad._compat.members import has_deprecated_members
+from asgrad._compat.class_members import has_deprecated_members
 from asgrad._utils.specs import label
 from asgrad.encoders.base import Shapes
 from asgrad.errors import AsgradError

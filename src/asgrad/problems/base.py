@@ -18,7 +18,7 @@ from typing import ClassVar, NamedTuple, cast
 import numpy as np
 from numpy.typing import DTypeLike
 
-from asgrad._compat.members import has_deprecated_members
+from asgrad._compat.class_members import has_deprecated_members
 from asgrad.errors import (
     ArgumentTypeError,
     AsgradError,

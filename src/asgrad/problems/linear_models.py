@@ -14,7 +14,7 @@ from numpy.typing import ArrayLike, DTypeLike
 from scipy import sparse
 from threadpoolctl import threadpool_limits
 
-from asgrad._compat.members import has_deprecated_members
+from asgrad._compat.class_members import has_deprecated_members
 from asgrad._compat.parameters import accepts_deprecated_keywords
 from asgrad._utils.limits import check_worker_count
 from asgrad._utils.system import check_memory
@@ -34,8 +34,8 @@ from asgrad.problems.datasets.holdout import hold_out
 from asgrad.problems.datasets.loading import DataSource, load
 from asgrad.problems.datasets.table import list_names
 from asgrad.problems.datasets.table_cells import MAX_MAGNITUDE
+from asgrad.problems.gram_eigenvalue import largest_eigenvalue
 from asgrad.problems.initialization import make_x0
-from asgrad.problems.smoothness import largest_eigenvalue
 from asgrad.problems.split import (
     DEFAULT_SPLIT,
     Shards,

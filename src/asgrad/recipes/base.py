@@ -12,7 +12,7 @@ from abc import ABC, abstractmethod
 from dataclasses import dataclass, field, replace
 from typing import Any, ClassVar, NamedTuple, Self
 
-from asgrad._compat.members import has_deprecated_members
+from asgrad._compat.class_members import has_deprecated_members
 from asgrad._compat.parameters import accepts_deprecated_keywords
 from asgrad._utils.specs import label
 from asgrad.corrections import Correction

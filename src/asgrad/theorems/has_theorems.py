@@ -9,7 +9,7 @@ from __future__ import annotations
 import math
 from typing import ClassVar
 
-from asgrad._compat.members import has_deprecated_members
+from asgrad._compat.class_members import has_deprecated_members
 from asgrad.errors import AsgradError, check_integer, check_positive, check_type
 from asgrad.theorems.constants import Constants
 from asgrad.theorems.formulas import AnyRun, Symbols, make_symbols

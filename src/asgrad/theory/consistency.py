@@ -25,7 +25,7 @@ from asgrad.theorems import LAST, Theorem
 from asgrad.theorems.theorem import UNBIASED
 from asgrad.theory.iterates import check_start
 from asgrad.theory.mixing import MAX_WORKERS, mixing_time
-from asgrad.theory.residuals import n_missed, residual_bound
+from asgrad.theory.residual_bounds import n_missed, residual_bound
 from asgrad.trace import Trace
 from asgrad.trace.tables import JobStatus
 

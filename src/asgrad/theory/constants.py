@@ -20,8 +20,8 @@ from asgrad.problems import Problem
 from asgrad.problems.initialization import validate_model
 from asgrad.problems.validation import check_problem
 from asgrad.theorems import Constants, Source
-from asgrad.theory.curvature import largest_curvature
 from asgrad.theory.gradients import Gradients
+from asgrad.theory.smoothness import largest_curvature
 
 _MAX_ITERATIONS = 500  # of L-BFGS
 _LOCAL_CONSTANTS = ("variance", "heterogeneity", "gradient_bound", "smoothness")

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import numpy as np
 
-from asgrad.engine.replay.prepared import resolve_dtype
+from asgrad.engine.replay.preparation import resolve_dtype
 from asgrad.kernels.random import Purpose, stream_key
 from asgrad.problems import Problem
 from asgrad.problems.base import WHOLE

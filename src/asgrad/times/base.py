@@ -16,7 +16,7 @@ from typing import ClassVar, NamedTuple, cast
 import numpy as np
 from numba import types
 
-from asgrad._compat.members import has_deprecated_members
+from asgrad._compat.class_members import has_deprecated_members
 from asgrad._utils.specs import label
 from asgrad.errors import (
     ArgumentTypeError,

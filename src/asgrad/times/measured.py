@@ -13,7 +13,7 @@ from typing import ClassVar
 
 import numpy as np
 
-from asgrad._compat.members import has_deprecated_members
+from asgrad._compat.class_members import has_deprecated_members
 from asgrad.errors import AsgradError, UnknownNameError, short_repr, warn
 from asgrad.kernels import compiled
 from asgrad.kernels.random import Purpose, stream_key, uniform

@@ -13,7 +13,7 @@ from dataclasses import dataclass, field, fields
 
 from asgrad.errors import sanitize_name
 from asgrad.trace.environment import current_environment
-from asgrad.trace.formats import TRACE_FORMAT
+from asgrad.trace.format_versions import TRACE_FORMAT
 
 SCHEMA_VERSION = TRACE_FORMAT.version
 _SKIPPABLE = {"may_skip": True}

@@ -19,7 +19,7 @@ from asgrad._utils.files import read_json, write_json, write_table
 from asgrad._utils.limits import check_parquet_fits
 from asgrad._utils.system import check_memory
 from asgrad.errors import AsgradError, TraceError, check_path, describe_read_failure, short_repr
-from asgrad.trace.formats import TRACE_FORMAT, VersionError, peek_json
+from asgrad.trace.format_versions import TRACE_FORMAT, VersionError, peek_json
 from asgrad.trace.header import MAY_SKIP, Header
 from asgrad.trace.tables import (
     COLUMNS,

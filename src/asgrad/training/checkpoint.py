@@ -26,7 +26,7 @@ from typing import Any
 
 import numpy as np
 
-from asgrad._compat.members import has_deprecated_members
+from asgrad._compat.class_members import has_deprecated_members
 from asgrad._utils.atomic_folders import (
     FolderKind,
     new_folder,
@@ -47,7 +47,7 @@ from asgrad.errors import (
     warn,
 )
 from asgrad.problems.fingerprint import difference
-from asgrad.trace.formats import CHECKPOINT_FORMAT, VersionError
+from asgrad.trace.format_versions import CHECKPOINT_FORMAT, VersionError
 from asgrad.training.checkpoint_log import LOG_FOLDER, LogSegment, SegmentStore, read_segments
 from asgrad.training.evaluation import evaluations_to_arrays
 from asgrad.training.event_log import EVENT_DTYPE, LogChunk

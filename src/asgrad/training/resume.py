@@ -18,7 +18,7 @@ from asgrad.methods.decisions import ASSIGN
 from asgrad.methods.python_method import Method
 from asgrad.methods.validation import init_method
 from asgrad.recipes import parse_recipe
-from asgrad.trace.formats import Format
+from asgrad.trace.format_versions import Format
 from asgrad.training.checkpoint import Checkpoints, list_checkpoints, load_newest, lock_folder
 from asgrad.training.checkpoint_log import LogSegment
 from asgrad.training.evaluation import Evaluation, Metrics, pop_evaluations

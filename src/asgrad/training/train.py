@@ -9,7 +9,7 @@ import numpy as np
 
 from asgrad._compat.parameters import accepts_deprecated_keywords
 from asgrad._utils.limits import check_backend_size
-from asgrad.engine.replay.prepared import resolve_dtype
+from asgrad.engine.replay.preparation import resolve_dtype
 from asgrad.errors import check_callable, check_flag, check_positive, check_type, warn
 from asgrad.gossip import Gossip
 from asgrad.memory import SharedMemory

@@ -8,7 +8,8 @@ import pytest
 import asgrad as ag
 from asgrad._runs.horizon import Horizon
 from asgrad._runs.stepsize_grid import Key
-from asgrad.engine.replay import prepare, prepared
+from asgrad.engine.replay import preparation as prepared
+from asgrad.engine.replay import prepare
 from asgrad.experiments.comparison.executor import ReplayPool
 
 

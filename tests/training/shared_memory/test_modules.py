@@ -109,7 +109,9 @@ def run_pool(module: torch.nn.Module, scheme: str) -> SharedMemoryPool:
 @pytest.mark.parametrize("scheme", ["leashed", "hogwild", "downpour"])
 def test_parameters_alias_aligned_shared_slots(scheme, monkeypatch):
     # The periodic drift check computes at a fixed model, which is not in a shared slot.
-    monkeypatch.setattr("asgrad.problems.torch.drift.DriftMonitor.check", lambda *args: None)
+    monkeypatch.setattr(
+        "asgrad.problems.torch.change_detection.DriftMonitor.check", lambda *args: None
+    )
     models = run_pool(Spy(7, 1, bias=False), scheme).shared.models
     assert Spy.seen
     assert Spy.seen <= {slot.ctypes.data for slot in models}

@@ -23,7 +23,7 @@ The modules, in reading order:
 """
 
 from asgrad.engine.replay.batching import Interrupted
-from asgrad.engine.replay.prepared import Prepared, prepare
+from asgrad.engine.replay.preparation import Prepared, prepare
 from asgrad.engine.replay.replay import replay
 from asgrad.engine.replay.result import Result, Status
 

@@ -25,7 +25,7 @@ from asgrad.engine.replay.gossip_loop import (
     node_mix,
 )
 from asgrad.engine.replay.gossip_plan import NodePlan, concatenate_csr, plan_gossip
-from asgrad.engine.replay.prepared import Prepared
+from asgrad.engine.replay.preparation import Prepared
 from asgrad.errors import TraceError
 from asgrad.gossip import Gossip
 from asgrad.gossip.base import plain_step

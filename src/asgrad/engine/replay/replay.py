@@ -22,7 +22,7 @@ from asgrad.engine.replay.diagnostics import Probe, make_views
 from asgrad.engine.replay.gossip_task import make_gossip_task
 from asgrad.engine.replay.kernel_parameters import make_kernel_parameters, make_run_constants
 from asgrad.engine.replay.loop import N_CURSORS, PAUSE, STEP
-from asgrad.engine.replay.prepared import Prepared, as_list, prepare
+from asgrad.engine.replay.preparation import Prepared, as_list, prepare
 from asgrad.engine.replay.result import Result
 from asgrad.engine.replay.weighted_means import with_means
 from asgrad.errors import (

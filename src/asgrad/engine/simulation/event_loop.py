@@ -24,7 +24,7 @@ import numpy as np
 from numba import typeof, types
 
 from asgrad.engine.simulation.aggregation import weigh_entry
-from asgrad.engine.simulation.capacity import lacks_capacity
+from asgrad.engine.simulation.capacity_checks import lacks_capacity
 from asgrad.engine.simulation.decisions import apply_decisions, find_invalid_decision
 from asgrad.engine.simulation.event_queue import (
     ALARMS_LAST,

@@ -7,7 +7,7 @@ import struct
 import numpy as np
 
 from asgrad._utils.system import check_memory
-from asgrad.engine.simulation.capacity import max_actions
+from asgrad.engine.simulation.capacity_checks import max_actions
 from asgrad.engine.simulation.decisions import find_invalid_decision
 from asgrad.engine.simulation.event_loop import close_entries
 from asgrad.engine.simulation.state_arrays import (

@@ -16,7 +16,7 @@ from asgrad._runs.stepsize_selection import BASELINE, MEASURES
 from asgrad._runs.theory_inputs import estimate_seconds_per_gradient
 from asgrad._utils.limits import check_worker_count
 from asgrad._utils.progress import Progress, progress_context
-from asgrad.engine.replay.prepared import resolve_dtype
+from asgrad.engine.replay.preparation import resolve_dtype
 from asgrad.engine.replay.replay import resolve_threads
 from asgrad.engine.simulation import simulate
 from asgrad.errors import AsgradError, as_number, check_positive

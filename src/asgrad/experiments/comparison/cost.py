@@ -11,7 +11,7 @@ from asgrad._utils.system import check_memory, thread_clock
 from asgrad.engine.replay import replay
 from asgrad.engine.replay.buffers import estimate_buffer_bytes
 from asgrad.engine.replay.gossip_task import estimate_node_bytes
-from asgrad.engine.replay.prepared import resolve_dtype
+from asgrad.engine.replay.preparation import resolve_dtype
 from asgrad.engine.simulation import simulate
 from asgrad.engine.simulation.simulate import expected_cost
 from asgrad.errors import AsgradError, pluralize, warn

@@ -15,7 +15,7 @@ from asgrad._runs.compare_result import Scenario
 from asgrad._runs.horizon import Horizon
 from asgrad._runs.stepsize_grid import Key, unite_stepsizes
 from asgrad._runs.stepsize_selection import SelectionRule
-from asgrad.engine.replay.prepared import resolve_dtype
+from asgrad.engine.replay.preparation import resolve_dtype
 from asgrad.errors import AsgradError
 from asgrad.experiments.comparison.initial_grid import BY_THEORY, grid_around
 from asgrad.gossip import Gossip

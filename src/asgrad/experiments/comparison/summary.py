@@ -14,7 +14,7 @@ from asgrad._runs.stepsize_grid import Key
 from asgrad._runs.stepsize_selection import BASELINE, has_improved
 from asgrad._runs.theory_inputs import TheoryInputs
 from asgrad._utils.system import format_bytes
-from asgrad.engine.replay.prepared import resolve_dtype
+from asgrad.engine.replay.preparation import resolve_dtype
 from asgrad.experiments.comparison.executor import ReplayPool, first_scenario_traces
 from asgrad.experiments.comparison.initial_grid import GRID_SIZE
 from asgrad.experiments.comparison.plan import ComparisonPlan

@@ -11,8 +11,8 @@ import torch
 
 from asgrad.errors import AsgradError, AsgradWarning, describe_error
 from asgrad.problems.torch.batch import Batch, get_tensors, map_tensors
+from asgrad.problems.torch.change_detection import DriftMonitor
 from asgrad.problems.torch.conformance import check_conformance, find_optional_tensors
-from asgrad.problems.torch.drift import DriftMonitor
 from asgrad.problems.torch.error_hints import get_error_hint
 from asgrad.problems.torch.flat_module import HALF_DTYPES, as_array
 from asgrad.problems.torch.global_rng import get_global_rng_state

@@ -19,7 +19,7 @@ from torch.utils.flop_counter import FlopCounterMode
 from asgrad.errors import ArgumentTypeError, AsgradError, GradientError, describe_error, short_repr
 from asgrad.problems.base import WHOLE, NeededRange, Problem, is_diverged
 from asgrad.problems.torch.batch import Batch, get_tensors, map_tensors
-from asgrad.problems.torch.drift import FIRST_CHECK, DriftMonitor
+from asgrad.problems.torch.change_detection import FIRST_CHECK, DriftMonitor
 from asgrad.problems.torch.evaluation import ModuleEvaluator
 from asgrad.problems.torch.flat_module import FlatModule, as_array
 from asgrad.problems.torch.global_rng import seed_global_rngs

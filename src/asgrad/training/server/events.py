@@ -15,7 +15,7 @@ from typing import Any, NamedTuple
 import numpy as np
 from numba import typeof, types
 
-from asgrad.engine.simulation.capacity import lacks_capacity
+from asgrad.engine.simulation.capacity_checks import lacks_capacity
 from asgrad.engine.simulation.decisions import (
     apply_decisions,
     dispatch_deferred,

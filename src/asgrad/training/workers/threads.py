@@ -14,7 +14,7 @@ from functools import partial
 
 import numpy as np
 
-from asgrad._compat.members import has_deprecated_members
+from asgrad._compat.class_members import has_deprecated_members
 from asgrad._compat.parameters import accepts_deprecated_keywords
 from asgrad.encoders.base import n_state_blocks
 from asgrad.errors import ArgumentTypeError, check_type, describe_error

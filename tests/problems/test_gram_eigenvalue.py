@@ -4,7 +4,7 @@ import numpy as np
 import pytest
 from scipy import sparse
 
-from asgrad.problems.smoothness import largest_eigenvalue
+from asgrad.problems.gram_eigenvalue import largest_eigenvalue
 
 
 @pytest.mark.parametrize("shape", [(2600, 200), (200, 2600)])

@@ -76,7 +76,7 @@ class _Alias:
 
 
 class _Override:
-    """A descriptor that reads a current member from a subclass's attribute with the deprecated name.
+    """A descriptor that reads a current member from a subclass's attribute with the old name.
 
     It does not copy the value, because an instance or a dataclass field may still replace it.
     """
