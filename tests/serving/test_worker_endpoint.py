@@ -1,11 +1,11 @@
-"""Retries of a ray:// connection, against a mock of Ray that opens no socket."""
+"""A worker's connection to the cluster, against a mock of Ray that opens no socket."""
 
 from unittest.mock import Mock
 
 import pytest
 
 from asgrad.serving import worker_endpoint
-from asgrad.serving.worker_endpoint import ClusterConnection
+from asgrad.serving.worker_endpoint import ClusterConnection, Disconnected, WorkerEndpoint
 from asgrad.training.workers.ray import connection
 
 ADDRESS = "ray://mock"
@@ -47,3 +47,15 @@ def test_other_connection_errors_are_not_retried(mock_ray, error_line):
     mock_ray.init.side_effect = ConnectionError("invalid token")
     assert "invalid token" in error_line(lambda: ClusterConnection(ADDRESS))
     assert list_calls(mock_ray) == ["init"]
+
+
+def test_no_call_after_ray_is_shut_down(mock_ray):
+    """Ray would answer such a call by starting a new instance with its default settings."""
+    mailbox = Mock()
+    endpoint = WorkerEndpoint(mock_ray, mailbox, max_idle=60.0)
+    with pytest.raises(Disconnected):
+        endpoint.send("update")
+    endpoint._listen()
+    with pytest.raises(Disconnected):
+        endpoint.receive(0)
+    assert mailbox.mock_calls == []

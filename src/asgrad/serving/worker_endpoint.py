@@ -27,6 +27,12 @@ class Disconnected(Exception):
     """The connection to the server has ended. The worker may open another."""
 
 
+def _check_connected(ray: Any) -> None:
+    """Raise after `ray.shutdown`, because the next call would start a new Ray instance."""
+    if not ray.is_initialized():
+        raise Disconnected
+
+
 class ClusterConnection:
     """A worker's connection to the Ray cluster, through which it finds the server."""
 
@@ -50,6 +56,7 @@ class ClusterConnection:
         start, is_announced = time.monotonic(), False
         while (waited := time.monotonic() - start) < timeout:
             try:
+                _check_connected(self.ray)
                 return WorkerEndpoint(
                     self.ray, self.ray.get_actor(name, namespace=NAMESPACE), timeout
                 )
@@ -119,6 +126,7 @@ class WorkerEndpoint:
 
     def send(self, message: object, timeout: float | None = 0.0) -> None:
         """Send a message and wait up to `timeout` seconds for delivery; None means no limit."""
+        _check_connected(self._ray)
         try:
             call = self._mailbox.send.remote(self.connection_id, message)
             if timeout != 0:
@@ -156,6 +164,7 @@ class WorkerEndpoint:
 
     def _fetch(self) -> None:
         """Add the next message to the inbox, after downloading the model that it refers to."""
+        _check_connected(self._ray)
         message = self._ray.get(self._mailbox.fetch.remote(self.connection_id, _FETCH_SECONDS))
         if isinstance(message, Assignment):
             message = message._replace(
