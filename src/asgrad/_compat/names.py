@@ -54,6 +54,7 @@ RENAMED: dict[str, dict[str, str]] = {
         "logged": "asgrad.training.tensorboard.tensorboard_callback",
     },
     "asgrad.theorems": {
+        "Condition": "TheoremCondition",
         "drawn": "random_assignment",
         "several": "multiple_local_steps",
         "symbols_of": "make_symbols",
@@ -65,6 +66,7 @@ RENAMED: dict[str, dict[str, str]] = {
         "value_of": "evaluate_formula",
     },
     "asgrad.theory": {
+        "Rounds": "RoundComplexity",
         "arrived": "arrivals",
         "asked": "assignments",
         "constants_of": "estimate_constants",

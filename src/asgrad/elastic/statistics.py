@@ -18,8 +18,6 @@ if TYPE_CHECKING:
 class Rounds:
     """Measured waiting times and staleness of an elastic run, by step and worker.
 
-    It is unrelated to `asgrad.theory.Rounds`, which is a bound on communication rounds.
-
     Attributes
     ----------
     rule : Rule

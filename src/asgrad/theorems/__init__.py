@@ -15,10 +15,9 @@ from asgrad.theorems.smooth import (
     smooth,
     varying_weights,
 )
-from asgrad.theorems.theorem import DRAWN, GRADIENT, LAST, Condition, Promise, Term, Theorem
+from asgrad.theorems.theorem import DRAWN, GRADIENT, LAST, Promise, Term, Theorem, TheoremCondition
 
 __all__ = [
-    "Condition",
     "Constants",
     "DRAWN",
     "Delays",
@@ -30,6 +29,7 @@ __all__ = [
     "Symbols",
     "Term",
     "Theorem",
+    "TheoremCondition",
     "adaptive",
     "balanced",
     "balanced_with_noise",

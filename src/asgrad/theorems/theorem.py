@@ -39,10 +39,8 @@ class Term:
 
 
 @dataclass(frozen=True)
-class Condition:
+class TheoremCondition:
     """A condition of a theorem, ``left <= right``, evaluated on a run.
-
-    It is unrelated to `asgrad.times.Condition`, which adds links or outages to worker times.
 
     Attributes
     ----------
@@ -72,7 +70,7 @@ class Promise:
         The evaluated theorem.
     terms : tuple of Term
         The terms of the stepsize or bound.
-    conditions : tuple of Condition
+    conditions : tuple of TheoremCondition
         The conditions that can be checked numerically; `theorem.assumes` lists the others.
     stepsize : float
         The γ at which the theorem was evaluated.
@@ -85,7 +83,7 @@ class Promise:
 
     theorem: Theorem = field(repr=False)
     terms: tuple[Term, ...]
-    conditions: tuple[Condition, ...]
+    conditions: tuple[TheoremCondition, ...]
     stepsize: float
     value: float
     own_stepsize: float
@@ -180,12 +178,16 @@ class Theorem:
             self, terms, self._evaluate_conditions(symbols, used), used, value, prescribed
         )
 
-    def _evaluate_conditions(self, symbols: Symbols, stepsize: float) -> tuple[Condition, ...]:
+    def _evaluate_conditions(
+        self, symbols: Symbols, stepsize: float
+    ) -> tuple[TheoremCondition, ...]:
         """Evaluate the conditions at a stepsize."""
         at = symbols.at(stepsize or _TINY_STEPSIZE)
         sides = ((text, *text.split("<=")) for text in self.conditions)
         return tuple(
-            Condition(format_formula(text), evaluate_formula(left, at), evaluate_formula(right, at))
+            TheoremCondition(
+                format_formula(text), evaluate_formula(left, at), evaluate_formula(right, at)
+            )
             for text, left, right in sides
         )
 

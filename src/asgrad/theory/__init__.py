@@ -18,7 +18,7 @@ from asgrad.theory.lower_bounds import (
     window_time,
 )
 from asgrad.theory.mixing import mixing_time
-from asgrad.theory.round_complexity import Rounds, rounds_lower_bound, rounds_upper_bound
+from asgrad.theory.round_complexity import RoundComplexity, rounds_lower_bound, rounds_upper_bound
 from asgrad.theory.variation import Variation, variation
 from asgrad.trace.sequences import arrivals, assignments, concurrency
 
@@ -27,7 +27,7 @@ __all__ = [
     "Consistency",
     "Constants",
     "LeastTime",
-    "Rounds",
+    "RoundComplexity",
     "Variation",
     "arrivals",
     "assignments",

@@ -34,11 +34,10 @@ _UPPER_BOUNDS = {
 
 
 @dataclass(frozen=True)
-class Rounds:
+class RoundComplexity:
     """A theoretical bound on the number of communication rounds, without constant factors.
 
-    `rounds_lower_bound` and `rounds_upper_bound` return it. It is unrelated to
-    `asgrad.elastic.Rounds`, which holds the measured statistics of an elastic run.
+    `rounds_lower_bound` and `rounds_upper_bound` return it.
 
     Attributes
     ----------
@@ -73,7 +72,7 @@ def rounds_lower_bound(
     *,
     protocol: str = "synchronous",
     batch: int = 1,
-) -> Rounds:
+) -> RoundComplexity:
     """Return the worst-case lower bound on the number of rounds to reach an accuracy.
 
     Parameters
@@ -94,7 +93,7 @@ def rounds_lower_bound(
 
     Returns
     -------
-    Rounds
+    RoundComplexity
 
     Raises
     ------
@@ -125,7 +124,7 @@ def rounds_lower_bound(
 
 def rounds_upper_bound(
     method: str, network: Network, constants: Constants, accuracy: float, *, batch: int = 1
-) -> Rounds:
+) -> RoundComplexity:
     """Return the upper bound on the number of rounds in which a tuned method reaches an accuracy.
 
     The formulas are those of the paper's table. ζ replaces both of its heterogeneity constants, ς
@@ -145,7 +144,7 @@ def rounds_upper_bound(
 
     Returns
     -------
-    Rounds
+    RoundComplexity
 
     References
     ----------
@@ -178,10 +177,10 @@ def _symbols(network: Network, constants: Constants, accuracy: float, batch: int
     return Symbols(constants, {}).with_values(known)
 
 
-def _rounds(noise: str, graph: str, symbols: Symbols) -> Rounds:
+def _rounds(noise: str, graph: str, symbols: Symbols) -> RoundComplexity:
     """Evaluate the noise and graph formulas and return their sum."""
     terms = (
         Term("noise", format_formula(noise), evaluate_formula(noise, symbols)),
         Term("graph", format_formula(graph), evaluate_formula(graph, symbols)),
     )
-    return Rounds(terms[0].value + terms[1].value, terms)
+    return RoundComplexity(terms[0].value + terms[1].value, terms)

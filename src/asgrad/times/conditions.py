@@ -23,10 +23,7 @@ _EXAMPLE = (
 
 
 class Condition(ABC):
-    """Base class of effects added to a time model, such as communication delays or outages.
-
-    It is unrelated to `asgrad.theorems.Condition`, an assumption of a convergence theorem.
-    """
+    """Base class of effects added to a time model, such as communication delays or outages."""
 
     name: ClassVar[str] = ""
     about: ClassVar[str] = ""
