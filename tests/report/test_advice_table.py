@@ -62,7 +62,7 @@ def test_text_shows_recommendation_ranking_and_limit():
     ]
     assert rows["sync"] == ["sync", "0.5", "250", "s", "250–500", "6", "300", "s", "25%", "12%"]
     assert rows["ace"] == ["ace", "—", "6", "—", "25%", "12%"]
-    assert any("or waiting: 50 s" in line and "takes 2 times as long" in line for line in lines)
+    assert any("or waiting: 50 s" in line and "takes 2.0 times as long" in line for line in lines)
 
 
 def test_slow_baseline_is_always_shown():

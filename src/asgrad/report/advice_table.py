@@ -108,7 +108,7 @@ def _make_notes(advice: AdviceResult) -> list[str]:
         notes.append(
             "Estimated time without staleness or waiting: "
             f"{format_seconds(advice.limit, ' s')}; {advice.best.recipe} takes "
-            f"{advice.best.time / advice.limit:.2g} times as long."
+            f"{advice.best.time / advice.limit:.1f} times as long."
         )
     if math.isfinite(advice.gain):
         notes.append(
