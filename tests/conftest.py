@@ -11,10 +11,14 @@ from pathlib import Path
 from typing import IO, Any
 
 import pytest
+from filelock import FileLock
 from matplotlib.backends.backend_agg import FigureCanvasAgg
+from numba.core.compiler_lock import global_compiler_lock
+from numba.core.dispatcher import Dispatcher
 
 from asgrad._utils.system import cpu_count
 from asgrad.errors import AsgradError
+from asgrad.kernels import is_builtin
 
 RAY = "Ray"
 """The group of tests that start Ray, so that no two clusters run at once."""
@@ -109,6 +113,33 @@ def all_checkpoints(monkeypatch: pytest.MonkeyPatch) -> None:
         writer._waiting.join()
 
     monkeypatch.setattr(CheckpointWriter, "save", save_and_wait)
+
+
+@pytest.fixture(autouse=True, scope="session")
+def compile_once(tmp_path_factory: pytest.TempPathFactory) -> Iterator[None]:
+    """Let one test process compile a kernel while the others wait and then load it from the cache.
+
+    Otherwise all of them compile the event loop and the replay loop at the same time. A process
+    holds at most one lock file, that of the outermost kernel, so they cannot deadlock.
+    """
+    compile_kernel, folder = Dispatcher.compile, tmp_path_factory.getbasetemp().parent
+    held: list[str] = []
+
+    def compile_in_turn(kernel: Dispatcher, signature: Any) -> Any:
+        with global_compiler_lock:
+            if held or not is_builtin(kernel.py_func):
+                return compile_kernel(kernel, signature)
+            held.append(f"{kernel.py_func.__module__}.{kernel.py_func.__name__}.lock")
+            try:
+                with FileLock(folder / held[0]):
+                    return compile_kernel(kernel, signature)
+            finally:
+                held.clear()
+
+    with pytest.MonkeyPatch.context() as patch:
+        if "PYTEST_XDIST_WORKER" in os.environ:
+            patch.setattr(Dispatcher, "compile", compile_in_turn)
+        yield
 
 
 @pytest.fixture(autouse=True, scope="session")

@@ -7,6 +7,7 @@ import pytest
 from cli.helpers import asgrad, get_error
 
 
+@pytest.mark.slow
 def test_open_needs_browser(comparison, tmp_path, monkeypatch):
     pytest.importorskip("plotly")
     page, opened = tmp_path / "a page.html", []

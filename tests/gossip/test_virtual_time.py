@@ -58,6 +58,7 @@ def test_communication_overlaps_computation():
     assert_array_equal(trace.step_times, [3.0])
 
 
+@pytest.mark.slow
 def test_compare_sets_message_size():
     """A model with 3 parameters has 24 bytes, which take 3 s at 8 B/s."""
     problem = ag.problems.Quadratic([1.0, 2.0, 3.0], n_workers=4)
@@ -209,6 +210,7 @@ def test_zero_duration_jobs(error_line):
         assert "job times must be > 0" in line
 
 
+@pytest.mark.slow
 def test_compare_reports_gossip_traffic():
     """Three edges, two directions and five rounds give 30 messages of 800 or 120 bytes."""
     problem = ag.problems.Quadratic(np.linspace(0.1, 1, 100), n_workers=3)

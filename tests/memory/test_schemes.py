@@ -153,6 +153,7 @@ def test_view_measurements_do_not_sync_with_exchanges():
 
 
 @pytest.mark.parametrize("is_sparse", [False, True])
+@pytest.mark.slow
 def test_downpour_view_distance_matches_trace(is_sparse):
     """After i local steps, a copy has moved by 2i and the model by i, plus τ steps of others."""
     problem, dim = Counting(100, is_sparse=is_sparse), 100

@@ -29,7 +29,6 @@ PROBLEMS = {
 
 
 @pytest.mark.parametrize("name", PROBLEMS)
-@pytest.mark.slow
 def test_full_gradient_is_mean_of_local_gradients(name):
     problem, x = PROBLEMS[name], RNG.normal(size=PROBLEMS[name].dim)
     local = [problem.local_gradient(x, worker) for worker in range(problem.n_workers)]

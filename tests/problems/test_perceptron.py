@@ -59,7 +59,6 @@ def test_initialization_matches_pytorch():
         assert numbers.std() == pytest.approx(edge / np.sqrt(3), rel=0.05)
 
 
-@pytest.mark.slow
 def test_shared_memory_training_learns_and_replays():
     problem = Perceptron("digits", hidden=(16,), n_workers=2, split="shared")
     run = ag.train(problem, "pure", 0.2, workers=ag.SharedMemory(scheme="leashed"), steps=3000)

@@ -71,6 +71,7 @@ def test_some_periods(problem):
     assert str(actual) == "σ²_{k,τ} and ν² over 3 of 5 periods of 5 steps, evenly spaced"
 
 
+@pytest.mark.slow
 def test_certificate_reports_partial_periods(problem):
     trace = ag.simulate("pure", "linear", n_workers=4, steps=N_STEPS)
     some, every = (certify(trace, problem, STEPSIZE, n_periods=n) for n in (2, None))

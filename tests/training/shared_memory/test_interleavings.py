@@ -88,9 +88,10 @@ def plain(scheduler: RandomScheduler) -> SimpleNamespace:
         "compare_and_swap": compare_and_swap,
     }
     names = {**vars(leashed), **atomics}
-    for name in leashed.__all__:
+    kernels = [k for k, v in names.items() if getattr(v, "__module__", "") == leashed.__name__]
+    for name in kernels:
         names[name] = FunctionType(getattr(leashed, name).py_func.__code__, names)
-    return SimpleNamespace(**{name: names[name] for name in (*leashed.__all__, *atomics)})
+    return SimpleNamespace(**{name: names[name] for name in (*kernels, *atomics)})
 
 
 def play(seed: int, plant=None) -> None:

@@ -31,6 +31,7 @@ def module_on_digits(seed: int) -> ag.Problem:
 
 
 @pytest.mark.parametrize("scheme", ["leashed", "locked", "hogwild"])
+@pytest.mark.slow
 def test_module_learns_and_consistent_schemes_replay(scheme):
     problem = module_on_digits(0)
     run = ag.train(problem, "pure", 0.2, workers=ag.SharedMemory(scheme=scheme), steps=600)
