@@ -11,7 +11,7 @@ N_JOBS, STEPSIZE = 4, 0.05
 
 
 class Diagonal(ag.Problem):
-    dim, n_workers = 2, 1
+    dim, n_workers, evaluates_gradient = 2, 1, False
 
     def gradient(self, x, worker, draw=0, rng=None):
         return CURVATURE * x
