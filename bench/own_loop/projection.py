@@ -1,4 +1,4 @@
-"""How many workers one server feeds, from its measured costs and the simulator."""
+"""The number of workers that one server can feed, from its measured costs and the simulator."""
 
 from __future__ import annotations
 

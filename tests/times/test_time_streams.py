@@ -107,7 +107,7 @@ class Outage(Times):
 
 
 class PythonLinear(Times):
-    """What `Linear` is, in plain Python."""
+    """`Linear`, written in plain Python."""
 
     def seconds(self, worker, draw, start):
         return float(worker + 1)

@@ -53,7 +53,7 @@ class Scenario:
     smoothness: float
     """The smoothness constant L; NaN if unknown."""
     smoothness_source: str
-    """How L was obtained."""
+    """The origin of the smoothness constant L, as text for reports."""
     in_units: bool
     """Whether stepsizes are displayed in units of 1/L; False if the user gave the grid."""
     start: dict[str, float]
@@ -61,7 +61,7 @@ class Scenario:
     targets: list[float]
     """Target values of the selection metric, easiest first."""
     target_source: str
-    """How the targets were chosen."""
+    """The rule by which the target values were chosen, as text for reports."""
 
     @property
     def label(self) -> str:

@@ -108,7 +108,7 @@ class Config(BaseModel):
 
     @classmethod
     def select_fields(cls, path: Path, file_values: dict[str, Any]) -> dict[str, Any]:
-        """Return those values of the TOML file `path` that are fields of this class, by field name.
+        """Return the `file_values`, read from the TOML file `path`, that are fields of this class.
 
         Keys that only a subclass has are dropped, and unknown keys raise an error.
         """

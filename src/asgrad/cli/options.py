@@ -95,7 +95,7 @@ Epochs = Annotated[
 
 
 class ValueType(NamedTuple):
-    """How a configuration field is typed as an option: Typer's type, a parser, and the metavar."""
+    """The command-line form of a configuration field: Typer's type, a parser and the metavar."""
 
     typer_type: type
     parse: Callable[[str, str], object] | None = None
