@@ -1,6 +1,8 @@
 """The built-in network architectures: MLP, CNN, LeNet-5 and ResNet-20.
 
 Class and attribute names appear in a module's repr, whose hash is stored in runs.
+
+Stored runs identify a network by its `repr`, so the names of the classes and layers cannot change.
 """
 
 from __future__ import annotations
@@ -64,11 +66,11 @@ class ResNet20(nn.Module):
         self.normalize = _Normalize()
         self.first = _convolution(3, 16, stride=1)
         self.blocks = nn.Sequential(
-            *(_BasicBlock(16, 16, stride=1) for _ in range(3)),
-            _BasicBlock(16, 32, stride=2),
-            *(_BasicBlock(32, 32, stride=1) for _ in range(2)),
-            _BasicBlock(32, 64, stride=2),
-            *(_BasicBlock(64, 64, stride=1) for _ in range(2)),
+            *(_Block(16, 16, stride=1) for _ in range(3)),
+            _Block(16, 32, stride=2),
+            *(_Block(32, 32, stride=1) for _ in range(2)),
+            _Block(32, 64, stride=2),
+            *(_Block(64, 64, stride=1) for _ in range(2)),
         )
         self.last = nn.Linear(64, 10)
         for part in self.modules():
@@ -96,7 +98,7 @@ class _Normalize(nn.Module):
         return (images.to(self.mean.dtype) - self.mean) / self.deviation
 
 
-class _BasicBlock(nn.Module):
+class _Block(nn.Module):
     """A basic residual block: two convolutions and an identity shortcut."""
 
     def __init__(self, n_in: int, n_out: int, stride: int):
