@@ -47,8 +47,12 @@ def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool 
 
 
 def pytest_configure() -> None:
-    """Collect garbage as rarely as the command line does, which some tests call in-process."""
+    """Collect garbage as rarely as the command line does, and give Ray's workers normal priority.
+
+    At Ray's default of niceness 15, the other test processes delay a worker's start by minutes.
+    """
     gc.set_threshold(20_000)
+    os.environ.setdefault("RAY_worker_niceness", "0")
 
 
 def pytest_xdist_auto_num_workers() -> int:

@@ -15,7 +15,6 @@ torch = pytest.importorskip("torch")
 
 from torch import nn  # noqa: E402
 
-from asgrad.kernels import is_builtin
 from asgrad.problems import networks  # noqa: E402
 
 FILES = [*(f"data_batch_{i}.bin" for i in range(1, 6)), "test_batch.bin"]
@@ -345,8 +344,9 @@ def test_network_accepts_shared_split(error_line):
 def test_names_in_fingerprints_match_the_release(cifar10):
     """Stored runs resume only if these names are those of release 5490280c."""
     problems = [networks.digits_mlp(2), networks.digits_cnn(2)]
-    problems += [networks.cifar10_lenet(cifar10[0], 2), networks.cifar10_resnet20(cifar10[0], 2)]
+    problems.append(networks.cifar10_lenet(cifar10[0], 2, batch=None))
+    problems.append(networks.cifar10_resnet20(cifar10[0], 2, batch=None))
     layers = [layer for problem in problems for layer in problem.module_at(problem.x0).modules()]
-    names = {type(layer).__name__ for layer in layers if is_builtin(type(layer))}
+    names = {type(layer).__name__ for layer in layers if "asgrad" in type(layer).__module__}
     assert names == {"MLP", "CNN", "LeNet", "ResNet20", "_Block", "_Normalize"}
     assert problems[-1].parts()["augment"] == "asgrad.problems.networks._crop_and_flip"

@@ -20,7 +20,7 @@ from asgrad._utils.catalog import catalogue
 from asgrad.encoders.base import n_state_blocks
 from asgrad.recipes.parser import component_packages, parse_recipe
 from asgrad.trace import JobStatus
-from asgrad.trace import validation as consistency
+from asgrad.trace.validation import check_tables
 from support.part_table import ROWS, N, spelt
 
 FIELD = {
@@ -167,7 +167,7 @@ def check_trace(case: Case, folder: Path) -> None:
     """Check a trace against its summary, limits, saved form and label."""
     recipe, trace = case.recipe, case.simulate()
     jobs = trace.jobs
-    consistency.check(trace.tables, N, "trace")
+    check_tables(trace.tables, N, "trace")
     assert (trace.delays >= 0).all()
     ended = np.isin(jobs.fate, (JobStatus.APPLIED, JobStatus.DROPPED))
     assert len(set(zip(jobs.worker.tolist(), jobs.draw.tolist(), strict=True))) == trace.n_jobs

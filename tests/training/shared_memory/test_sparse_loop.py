@@ -108,7 +108,7 @@ def test_batch_covering_an_eighth_of_columns_is_dense():
 def test_batch_lists_each_column_once(dtype):
     rows = sparse.hstack([ROWS[:9], sparse.csr_array((9, 1001))], format="csr")
     problem = ag.problems.Logistic(rows, np.arange(9) % 2, n_workers=2, batch=4)
-    workers = ag.SharedMemory(scheme="locked")
+    workers = ag.SharedMemory(scheme="locked", balanced=True)  # both shards must contribute
     run = ag.train(problem, "pure", 0.5, workers=workers, steps=20_000, dtype=dtype)
     assert problem.kernels().sparse is not None
     assert np.array_equal(run.model != 0, rows.sum(axis=0) != 0)

@@ -1,8 +1,6 @@
 """The built-in network architectures: MLP, CNN, LeNet-5 and ResNet-20.
 
 Class and attribute names appear in a module's repr, whose hash is stored in runs.
-
-Stored runs identify a network by its `repr`, so the names of the classes and layers cannot change.
 """
 
 from __future__ import annotations
