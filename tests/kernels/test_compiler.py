@@ -8,7 +8,7 @@ from numba.core.errors import TypingError
 from asgrad.kernels import compiled, inlined
 
 
-def test_helper_gets_a_python_wrapper_only_for_python_calls():
+def test_helper_gets_machine_code_only_for_python_calls():
     @inlined
     def doubled(x):
         return 2 * x
@@ -20,7 +20,7 @@ def test_helper_gets_a_python_wrapper_only_for_python_calls():
     assert kernel(3.0) == 7.0
     doubled._bare.compile((types.float64,))  # not compiled yet if the kernel came from the cache
     (result,) = doubled._bare.overloads.values()
-    assert "cpython" not in result.library.get_llvm_str()
+    assert result.library.get_pointer_to_function(result.fndesc.llvm_func_name) == 0
     assert doubled(np.float64(3.0)) == 6.0
 
 

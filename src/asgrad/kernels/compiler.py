@@ -1,7 +1,7 @@
 """A customized Numba compiler pipeline for asgrad's kernels.
 
 One override prevents wrong machine code (unique symbol names), and one speeds up array indexing
-(unsigned indices). Keeping long helpers out of line and pausing garbage collection only shorten
+(unsigned indices). Deferred optimization of helpers and paused garbage collection only shorten
 compilation.
 """
 
@@ -118,20 +118,20 @@ class KernelCompiler(Compiler):  # type: ignore[misc]
 
 
 class HelperCompiler(KernelCompiler):
-    """Compiler for helper functions, which only compiled code calls."""
+    """Compiler for helpers, which are linked into kernels before machine code is generated."""
 
     def compile_extra(self, function: Callable) -> Any:
-        """Compile a helper and return Numba's compile result."""
+        """Compile a helper to LLVM IR and return Numba's compile result."""
         self.state.library = _HelperLibrary(self.state.targetctx.codegen(), function.__qualname__)
         self.state.library.is_noinline = not self.state.flags.forceinline
         return super().compile_extra(function)
 
 
 class _HelperLibrary(JITCodeLibrary):  # type: ignore[misc]
-    """The LLVM code of a helper, with an attribute that Numba has no option for: noinline."""
+    """The LLVM code of a helper. It is optimized only as part of the kernels that link it."""
 
     is_noinline = False
-    """Whether the helper remains a separate function in the kernels that call it."""
+    """Whether the helper remains a separate function in those kernels."""
 
     def add_ir_module(self, module: Any) -> None:
         """Add the helper's IR, marked noinline if requested."""
@@ -140,3 +140,29 @@ class _HelperLibrary(JITCodeLibrary):  # type: ignore[misc]
                 if function.blocks:
                     function.attributes.add("noinline")
         super().add_ir_module(module)
+
+    def _optimize_final_module(self) -> None:
+        """Skip optimization, which would be repeated at every level of nested calls."""
+
+    def _finalize_final_module(self) -> None:
+        """Mark the library as ready for linking without generating machine code."""
+        self._finalize_dynamic_globals()
+        self._finalized = True
+
+    def get_pointer_to_function(self, name: str) -> int:
+        """Return a null pointer, since the helper has no machine code of its own."""
+        self._ensure_finalized()
+        return 0
+
+    @property
+    def codegen(self) -> Any:
+        """A stub for the code generator, with which Numba would register the environment."""
+        return _NullCodegen
+
+
+class _NullCodegen:
+    """A code generator that ignores environments."""
+
+    @staticmethod
+    def set_env(name: str, environment: Any) -> None:
+        """Do nothing."""

@@ -19,7 +19,14 @@ TESTED_VERSION = "0.68"
 HOOKS = {
     "numba.core.caching:FunctionCache": ("_index_key", "load_overload", "save_overload"),
     "numba.core.caching:IndexDataCacheFile": ("_load_index", "load", "save"),
-    "numba.core.codegen:JITCodeLibrary": ("add_ir_module",),
+    "numba.core.codegen:JITCodeLibrary": (
+        "_finalize_dynamic_globals",
+        "_finalize_final_module",
+        "_optimize_final_module",
+        "add_ir_module",
+        "codegen",
+        "get_pointer_to_function",
+    ),
     "numba.core.compiler:Compiler": ("_compile_bytecode", "compile_extra", "define_pipelines"),
     "numba.core.registry:CPUDispatcher": (
         "_rebuild",
