@@ -3,9 +3,21 @@ import gc
 import numpy as np
 import pytest
 from numba import config, types
+from numba.core.compiler import Flags
 from numba.core.errors import TypingError
 
 from asgrad.kernels import compiled, inlined
+from asgrad.kernels.compiler import _Flags
+
+
+def test_flags_compare_by_value():
+    plain, given, other = _Flags(), _Flags(), _Flags()
+    given.boundscheck = Flags.options["boundscheck"].default
+    other.boundscheck = True
+    assert plain == given == plain.copy()
+    assert hash(plain) == hash(given)
+    assert plain != other
+    assert {plain: 1}.get(other) is None
 
 
 def test_helper_gets_machine_code_only_for_python_calls():
@@ -24,7 +36,7 @@ def test_helper_gets_machine_code_only_for_python_calls():
     assert doubled(np.float64(3.0)) == 6.0
 
 
-def test_gc_is_restored_after_compile_error():
+def test_numba_is_restored_after_compile_error():
     @inlined
     def wrong(x):
         return x[0]
@@ -33,8 +45,10 @@ def test_gc_is_restored_after_compile_error():
     def kernel(x):
         return wrong(x + 1)
 
+    before = types.Function.get_call_type
     with pytest.raises(TypingError, match="getitem"):
         kernel(1.0)
+    assert types.Function.get_call_type is before
     assert gc.isenabled()
 
 

@@ -1,8 +1,9 @@
 """A customized Numba compiler pipeline for asgrad's kernels.
 
 One override prevents wrong machine code (unique symbol names), and one speeds up array indexing
-(unsigned indices). Deferred optimization of helpers and paused garbage collection only shorten
-compilation.
+(unsigned indices). The others only shorten compilation: memoized operator typing, cheap hashing of
+compiler flags, deferred optimization of helpers, and paused garbage collection. Together they save
+a third of the compile time of a first comparison.
 """
 
 from __future__ import annotations
@@ -13,12 +14,13 @@ import secrets
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from functools import cache
+from types import BuiltinFunctionType
 from typing import Any
 
 from numba import types
 from numba.core import ir
 from numba.core.codegen import JITCodeLibrary
-from numba.core.compiler import Compiler
+from numba.core.compiler import Compiler, Flags
 from numba.core.compiler_machinery import FunctionPass, register_pass
 from numba.core.typed_passes import NoPythonSupportedFeatureValidation
 
@@ -48,15 +50,62 @@ def gc_paused() -> Iterator[None]:
             gc.enable()
 
 
+@contextmanager
+def _memoized_operator_typing() -> Iterator[None]:
+    """Cache Numba's type inference of operators while a kernel and its helpers are compiled.
+
+    Otherwise Numba tries all templates several times for every x[i] and a + b. The temporary patch
+    is
+    safe because Numba's global compiler lock is held.
+    """
+    if "get_call_type" in vars(types.Function):  # already patched for the calling kernel
+        yield
+        return
+    infer, results = types.Function.get_call_type, {}
+
+    def memoized(function: Any, context: Any, args: Any, kwargs: Any) -> Any:
+        if kwargs or not isinstance(function.typing_key, BuiltinFunctionType):
+            return infer(function, context, args, kwargs)
+        key = function, context, *args
+        if key not in results:
+            results[key] = infer(function, context, args, kwargs)
+        return results[key]
+
+    types.Function.get_call_type = memoized
+    try:
+        yield
+    finally:
+        del types.Function.get_call_type
+
+
+class _Flags(Flags):  # type: ignore[misc]
+    """Numba's compiler flags with a constant hash.
+
+    Numba hashes the flags about 100,000 times. Its own hash reads every option, yet gives the same
+    value
+    for all instances.
+    """
+
+    __slots__ = ()
+
+    def __hash__(self) -> int:
+        return 0
+
+    def __eq__(self, other: object) -> bool:
+        same = isinstance(other, _Flags) and self._values == other._values
+        return same or bool(super().__eq__(other))
+
+
 @register_pass(mutates_CFG=False, analysis_only=False)
 class _UnsignedIndices(FunctionPass):  # type: ignore[misc]
     """Compiler pass that treats computed array indices in built-in kernels as unsigned.
 
     Numba's check for negative indices adds three cycles to every access and prevents LLVM from
     vectorizing many loops. Built-in kernels must therefore never use a computed negative index.
-    Slices and constants, as in x[i, -1], keep their meaning, and user-defined kernels are not
-    affected. With NUMBA_BOUNDSCHECK=1 (``make test-bounds``) a negative computed index raises
-    IndexError.
+    Slices
+    and constants, as in x[i, -1], keep their meaning, and user-defined kernels are not affected.
+    With
+    NUMBA_BOUNDSCHECK=1 (``make test-bounds``) a negative computed index raises IndexError.
     """
 
     _name = "asgrad_unsigned_indices"
@@ -93,6 +142,11 @@ def _unsigned(index: Any, inferred: Any) -> Any:
 class KernelCompiler(Compiler):  # type: ignore[misc]
     """Compiler for kernels that are called from Python or from other kernels."""
 
+    def __init__(
+        self, typing: Any, target: Any, library: Any, args: Any, result: Any, flags: Any, names: Any
+    ):
+        super().__init__(typing, target, library, args, result, _Flags(flags), names)
+
     def define_pipelines(self) -> list[Any]:
         """Return Numba's pipeline with the unsigned-index pass added."""
         (passes,) = super().define_pipelines()
@@ -103,15 +157,16 @@ class KernelCompiler(Compiler):  # type: ignore[misc]
     def compile_extra(self, function: Callable) -> Any:
         """Compile a function and return Numba's compile result."""
         _announce_compilation()
-        with gc_paused():
+        with gc_paused(), _memoized_operator_typing():
             return super().compile_extra(function)
 
     def _compile_bytecode(self) -> Any:
         """Give the machine code a symbol name that is unique across processes.
 
         Numba numbers functions from 1 in each process. If cached code from two processes contained
-        helpers with the same name, the first would be linked for both, even if their types or
-        constants differ.
+        helpers
+        with the same name, the first would be linked for both, even if their types or constants
+        differ.
         """
         self.state.func_id.unique_id = secrets.randbits(63)
         return super()._compile_bytecode()

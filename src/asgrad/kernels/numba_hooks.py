@@ -36,6 +36,7 @@ HOOKS = {
         "get_compile_result",
         "get_overload",
     ),
+    "numba.core.types:Function": ("get_call_type",),
 }
 """The methods that asgrad overrides or that its overrides call, by Numba class."""
 
