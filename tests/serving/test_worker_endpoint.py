@@ -1,10 +1,14 @@
 """A worker's connection to the cluster, against a mock of Ray that opens no socket."""
 
+import asyncio
+import threading
 from unittest.mock import Mock
 
 import pytest
 
 from asgrad.serving import worker_endpoint
+from asgrad.serving.mailbox import Mailbox
+from asgrad.serving.messages import Goodbye
 from asgrad.serving.worker_endpoint import ClusterConnection, Disconnected, WorkerEndpoint
 from asgrad.training.workers.ray import connection
 
@@ -59,3 +63,50 @@ def test_no_call_after_ray_is_shut_down(mock_ray):
     with pytest.raises(Disconnected):
         endpoint.receive(0)
     assert mailbox.mock_calls == []
+
+
+@pytest.fixture
+def blocked_listener(mock_ray):
+    """Yield a connection whose closed endpoint is inside `ray.get`, and an event to end that."""
+    cluster, mailbox = ClusterConnection(ADDRESS), Mock()
+    entered, release = threading.Event(), threading.Event()
+
+    def get(call, timeout=None):
+        if call is mailbox.fetch.remote.return_value:
+            entered.set()
+            release.wait(60)
+
+    mock_ray.is_initialized.return_value = True
+    mock_ray.get, mock_ray.get_actor = get, Mock(return_value=mailbox)
+    endpoint = cluster.find_server("asgrad", timeout=60.0)
+    endpoint.open("hello")
+    assert entered.wait(60)
+    endpoint.close()
+    yield cluster, release
+    release.set()
+
+
+def test_shutdown_waits_for_a_thread_inside_ray(mock_ray, blocked_listener):
+    cluster, release = blocked_listener
+    was_released = []
+    mock_ray.shutdown.side_effect = lambda: was_released.append(release.is_set())
+    threading.Timer(0.2, release.set).start()
+    cluster.close()
+    assert was_released == [True]
+
+
+def test_no_shutdown_while_a_thread_stays_inside_ray(mock_ray, blocked_listener, monkeypatch):
+    monkeypatch.setattr(worker_endpoint, "THREAD_EXIT_SECONDS", 0.01)
+    blocked_listener[0].close()
+    mock_ray.shutdown.assert_not_called()
+
+
+def test_goodbye_ends_the_pending_fetch():
+    async def leave():
+        mailbox = Mailbox()
+        fetch = asyncio.create_task(mailbox.fetch("worker", timeout=3600))
+        await asyncio.sleep(0)
+        await mailbox.send("worker", Goodbye(""))
+        return await asyncio.wait_for(fetch, 10), await mailbox.receive(10)
+
+    assert asyncio.run(leave()) == (None, [("worker", Goodbye(""))])

@@ -3,6 +3,7 @@
 import argparse
 import os
 import signal
+import threading
 import time
 from pathlib import Path
 
@@ -40,6 +41,8 @@ def main():
                 os.kill(os.getpid(), signal.SIGKILL)
             if worker.done or (arguments.stop_file and arguments.stop_file.exists()):
                 break
+    # A thread that is still inside Ray after the disconnection can crash the process.
+    assert not [thread for thread in threading.enumerate() if thread.name == "asgrad-worker"]
 
 
 if __name__ == "__main__":

@@ -10,6 +10,8 @@ import asyncio
 from collections import defaultdict
 from contextlib import suppress
 
+from asgrad.serving.messages import Goodbye
+
 _MAX_BATCH = 100  # small messages per call
 
 
@@ -23,8 +25,10 @@ class Mailbox:
         self._n_posted = 0
 
     async def send(self, connection_id: str, message: object) -> None:
-        """Queue a worker's message for the server."""
+        """Queue a worker's message for the server. `Goodbye` also ends that worker's `fetch`."""
         self._to_server.put_nowait((connection_id, message))
+        if isinstance(message, Goodbye) and connection_id in self._to_workers:
+            self._to_workers[connection_id].put_nowait(None)
 
     async def receive(self, timeout: float) -> list[tuple[str, object]]:
         """Return the server's queued (connection ID, message) pairs, waiting up to `timeout` s.

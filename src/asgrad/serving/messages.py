@@ -30,6 +30,8 @@ NAMESPACE = "asgrad"
 NAME_VARIABLE = "ASGRAD_NAME"
 """Environment variable with the name under which workers find the server on the cluster."""
 HEARTBEAT_SECONDS = 1.0
+THREAD_EXIT_SECONDS = 30.0
+"""How long a closing endpoint waits for a background thread, which may be downloading a model."""
 
 Shapes = dict[str, tuple[int, ...]]
 Arrays = dict[str, np.ndarray]

@@ -13,7 +13,7 @@ import numpy as np
 
 from asgrad.errors import AsgradError, describe_error
 from asgrad.serving.mailbox import Mailbox
-from asgrad.serving.messages import NAMESPACE
+from asgrad.serving.messages import NAMESPACE, THREAD_EXIT_SECONDS
 from asgrad.serving.object_store import unmap_object_store
 
 _POLL_SECONDS = 1.0
@@ -76,10 +76,10 @@ class ServerEndpoint:
         return self._ray.cloudpickle.dumps(value)
 
     def close(self) -> None:
-        """Kill the mailbox actor and wait for the receiving thread to end."""
+        """Kill the mailbox actor and wait for the receiving thread; it must not outlive Ray."""
         with suppress(Exception):  # Ray may already be gone
             self._ray.kill(self._mailbox)
-        self._thread.join(2 * _POLL_SECONDS)
+        self._thread.join(THREAD_EXIT_SECONDS)
 
     def _listen(self) -> None:
         """Move messages from the mailbox actor to the local inbox until the actor dies."""

@@ -13,7 +13,14 @@ from contextlib import suppress
 from typing import Any
 
 from asgrad.errors import AsgradError, describe_error
-from asgrad.serving.messages import HEARTBEAT_SECONDS, NAMESPACE, Assignment, Goodbye, Heartbeat
+from asgrad.serving.messages import (
+    HEARTBEAT_SECONDS,
+    NAMESPACE,
+    THREAD_EXIT_SECONDS,
+    Assignment,
+    Goodbye,
+    Heartbeat,
+)
 from asgrad.training.workers.ray.connection import Connection, connect, import_ray
 
 _LOG = logging.getLogger("asgrad")
@@ -38,6 +45,7 @@ class ClusterConnection:
 
     def __init__(self, address: str | None):
         self.ray = import_ray()
+        self._endpoints: list[WorkerEndpoint] = []
         self._address = address or os.environ.get("RAY_ADDRESS") or "auto"
         if self._address == "local":
             raise AsgradError("join: address must name the server's cluster, got 'local'.")
@@ -57,9 +65,10 @@ class ClusterConnection:
         while (waited := time.monotonic() - start) < timeout:
             try:
                 _check_connected(self.ray)
-                return WorkerEndpoint(
-                    self.ray, self.ray.get_actor(name, namespace=NAMESPACE), timeout
-                )
+                mailbox = self.ray.get_actor(name, namespace=NAMESPACE)
+                self._endpoints = [old for old in self._endpoints if not old.join(0.0)]
+                self._endpoints.append(WorkerEndpoint(self.ray, mailbox, timeout))
+                return self._endpoints[-1]
             except ValueError:  # no actor has this name
                 pass
             except Exception:  # a broken ray:// connection does not recover by itself
@@ -76,8 +85,13 @@ class ClusterConnection:
         )
 
     def close(self) -> None:
-        """Disconnect from Ray, unless the user called `ray.init` themselves."""
-        self._connection.close()
+        """Disconnect from Ray, unless the user called `ray.init` themselves.
+
+        A thread that is inside `ray.get` during `ray.shutdown` crashes the process later. This
+        therefore waits for the endpoints' threads, and stays connected if a download goes on.
+        """
+        if all(endpoint.join(THREAD_EXIT_SECONDS) for endpoint in self._endpoints):
+            self._connection.close()
 
     def _connect(self) -> Connection:
         """Connect to Ray, with retries: a busy head node sometimes aborts a ray:// connection."""
@@ -111,12 +125,15 @@ class WorkerEndpoint:
         self._ray, self._mailbox = ray, mailbox
         self._inbox: queue.SimpleQueue[object] = queue.SimpleQueue()
         self._closed = threading.Event()
+        self._threads: list[threading.Thread] = []
 
     def open(self, hello: object) -> None:
         """Send the join request `hello`, then start the receiving and heartbeat threads."""
         self.send(hello, timeout=None)
         for target in (self._listen, self._send_heartbeats):
-            threading.Thread(target=target, daemon=True, name="asgrad-worker").start()
+            thread = threading.Thread(target=target, daemon=True, name="asgrad-worker")
+            thread.start()
+            self._threads.append(thread)
 
     @property
     def has_message(self) -> bool:
@@ -154,6 +171,12 @@ class WorkerEndpoint:
             with suppress(Disconnected):
                 self.send(Goodbye(reason), _GOODBYE_SECONDS)
 
+    def join(self, timeout: float) -> bool:
+        """Wait up to `timeout` seconds for each thread to end, and return whether all have."""
+        for thread in self._threads:
+            thread.join(timeout)
+        return not any(thread.is_alive() for thread in self._threads)
+
     def _listen(self) -> None:
         """Receive the server's messages into the local inbox until the connection ends."""
         try:
@@ -166,6 +189,8 @@ class WorkerEndpoint:
         """Add the next message to the inbox, after downloading the model that it refers to."""
         _check_connected(self._ray)
         message = self._ray.get(self._mailbox.fetch.remote(self.connection_id, _FETCH_SECONDS))
+        if self._closed.is_set():
+            return
         if isinstance(message, Assignment):
             message = message._replace(
                 model=None if message.model is None else self._ray.get(message.model),
