@@ -55,8 +55,7 @@ def _memoized_operator_typing() -> Iterator[None]:
     """Cache Numba's type inference of operators while a kernel and its helpers are compiled.
 
     Otherwise Numba tries all templates several times for every x[i] and a + b. The temporary patch
-    is
-    safe because Numba's global compiler lock is held.
+    is safe because Numba's global compiler lock is held.
     """
     if "get_call_type" in vars(types.Function):  # already patched for the calling kernel
         yield
@@ -82,8 +81,7 @@ class _Flags(Flags):  # type: ignore[misc]
     """Numba's compiler flags with a constant hash.
 
     Numba hashes the flags about 100,000 times. Its own hash reads every option, yet gives the same
-    value
-    for all instances.
+    value for all instances.
     """
 
     __slots__ = ()
@@ -164,9 +162,8 @@ class KernelCompiler(Compiler):  # type: ignore[misc]
         """Give the machine code a symbol name that is unique across processes.
 
         Numba numbers functions from 1 in each process. If cached code from two processes contained
-        helpers
-        with the same name, the first would be linked for both, even if their types or constants
-        differ.
+        helpers with the same name, the first would be linked for both, even if their types or
+        constants differ.
         """
         self.state.func_id.unique_id = secrets.randbits(63)
         return super()._compile_bytecode()

@@ -89,8 +89,7 @@ def _judge(
     """Return the verdict on a `claim` about ratios of final losses, by round and by time.
 
     `measure` returns the named ratios along an axis, "steps" or "times". `holds` decides whether
-    they
-    meet the criterion that `rule` describes.
+    they meet the criterion that `rule` describes.
     """
     labels = {"steps": "by round", "times": "by time"}
     conclusive = made_progress(comparison, _GOSSIP_METHODS)

@@ -46,8 +46,7 @@ def seed_band(curves: np.ndarray) -> tuple[np.ndarray, np.ndarray, str]:
     """Return the lower edge, upper edge and name of the shaded band that shows the spread of seeds.
 
     `curves` has one row per seed. The band is the full range for fewer than ten seeds. Otherwise it
-    is
-    the interquartile range, because the extremes depend more on the number of seeds than on the
+    is the interquartile range, because the extremes depend more on the number of seeds than on the
     method.
     """
     if len(curves) < 10:

@@ -51,8 +51,7 @@ def local_candidates(
     """Return candidates with timed rounds, in which workers take several local steps per job.
 
     The list is empty unless communication takes at least half of a typical job's time, or the
-    worker
-    times were recorded from a run with local steps.
+    worker times were recorded from a run with local steps.
 
     Parameters
     ----------

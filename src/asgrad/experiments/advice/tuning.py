@@ -270,10 +270,8 @@ class Tuner:
         """Run the recipes ever longer, from `horizon` seconds on, until one reaches the target.
 
         It must do so well before the end, so that slightly slower recipes are measured too. Without
-        a
-        time limit, only as many recipes as the CPU budget allows continue, those closest to the
-        target.
-        A round that would exceed the budget even then is not started.
+        a time limit, only as many recipes as the CPU budget allows continue, those closest to the
+        target. A round that would exceed the budget even then is not started.
         """
         fraction, before, dropped = 0.2, (0.0, math.nan), list[TunedRecipe]()
         while True:
@@ -323,10 +321,8 @@ class Tuner:
         """Extrapolate a lower bound on the run length that reaches the target.
 
         `before` and `now` are the (run length, best metric value) of the last two rounds. The
-        logarithm
-        of the metric falls ever more slowly: fast directions converge first, then slow ones, and
-        finally
-        noise dominates. So it falls no faster than between these two rounds.
+        logarithm of the metric falls ever more slowly: fast directions converge first, then slow
+        ones, and finally noise dominates. So it falls no faster than between these two rounds.
         """
         (first, high), (horizon, low) = before, now
         if not 0 < self.target < low < high:  # target reached, or no usable slope

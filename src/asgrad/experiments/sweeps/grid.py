@@ -111,8 +111,7 @@ class Grid:
         """Return the union of this grid and that of a resumed sweep.
 
         `labels` lists the saved labels of each setting. `opaque` names the settings whose values
-        cannot
-        be restored from their labels, and must therefore be in this grid again.
+        cannot be restored from their labels, and must therefore be in this grid again.
         """
         if new := sorted(self.axes.keys() - labels.keys()):
             raise AsgradError(

@@ -234,10 +234,8 @@ def run_sweep(
     """Validate and run the sweep `plan`, and save it if there is a `writer`.
 
     `placement` holds the arguments `on`, `address` and `threads` of `sweep`. `announce` is called
-    with
-    each line of text about the sweep's size and automatic choices. `bar` yields the progress
-    callback,
-    and `force` skips the cost checks.
+    with each line of text about the sweep's size and automatic choices. `bar` yields the progress
+    callback, and `force` skips the cost checks.
     """
     check_backend("sweep", *placement)
     announce(plan.grid.describe_size())
