@@ -68,6 +68,13 @@ def test_import_does_not_load_heavy_libraries(statement):
     assert run.stdout.strip() == "[]"
 
 
+def test_compare_does_not_import_training_or_terminal_output():
+    unneeded = ["asgrad.training", "asgrad.report.page", "rich"]
+    check = f"import asgrad, sys; asgrad.compare; print(sorted(sys.modules.keys() & {unneeded}))"
+    run = subprocess.run([sys.executable, "-c", check], capture_output=True, text=True, check=True)
+    assert run.stdout.strip() == "[]"
+
+
 def test_reprs_of_large_objects_are_short():
     trace = ag.simulate("pure", "linear", n_workers=2000, steps=20_000)
     problem = ag.problems.Tridiagonal(5000, n_workers=2)

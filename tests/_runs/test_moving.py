@@ -11,7 +11,7 @@ import pytest
 from asgrad._runs.config import TrainConfig
 from asgrad._runs.stored_config import to_stored
 from asgrad._runs.toml import to_toml
-from asgrad.training.checkpoint import without_folders
+from asgrad._utils.specs import without_folders
 from compat.command_line import command
 
 pytest.importorskip("safetensors")

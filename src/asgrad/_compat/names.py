@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from importlib import import_module
 
 from asgrad._compat.modules import is_deprecated
@@ -10,6 +9,7 @@ from asgrad._compat.warn import warn_deprecated
 
 TYPE_CHECKING = False  # importing typing would take longer than importing asgrad
 if TYPE_CHECKING:
+    from collections.abc import Callable
     from typing import Any
 
 _SCHEMES = {

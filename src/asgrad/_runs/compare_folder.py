@@ -45,6 +45,7 @@ from asgrad._runs.folder import (
     final_path,
     find_missing_parents,
     format_resume_command,
+    is_unfinished_training,
     quoted,
     reject_symlinks,
     remove_unfinished,
@@ -56,13 +57,12 @@ from asgrad._runs.folder import (
 from asgrad._runs.stepsize_grid import Key
 from asgrad._runs.stored_config import check_stored_config, to_stored
 from asgrad._runs.toml import read_toml
-from asgrad._runs.train_folder import is_unfinished_training
 from asgrad._utils.atomic_folders import check_target
 from asgrad._utils.files import explain_write_errors, write_error
+from asgrad._utils.specs import without_folders
 from asgrad.engine.replay import Result
 from asgrad.errors import AsgradError, warn
 from asgrad.problems.fingerprint import difference
-from asgrad.training.checkpoint import without_folders
 
 DEFAULT_FOLDER = "runs/compare"
 """The folder used when none is given; a number is appended if it exists."""

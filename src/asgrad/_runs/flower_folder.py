@@ -6,8 +6,8 @@ from pathlib import Path
 
 import numpy as np
 
-from asgrad._runs.folder import RunKind
-from asgrad._runs.train_folder import CHECKPOINTS, TRACE, warn_of_later_checkpoint
+from asgrad._runs.folder import CHECKPOINTS, RunKind
+from asgrad._runs.train_folder import TRACE, warn_of_later_checkpoint
 from asgrad._utils.files import read_arrays
 from asgrad.engine.replay import replay
 from asgrad.errors import AsgradError

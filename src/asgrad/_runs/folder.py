@@ -26,6 +26,7 @@ from asgrad.errors import AsgradError, describe_error, describe_read_failure, wa
 CONFIG, METADATA, METRICS = "config.toml", "run.json", "metrics.parquet"
 SETTINGS, VERDICTS, PAPER_FIGURE = "settings.toml", "verdicts.csv", "figures/paper.png"
 """Extra files in the folder of a paper reproduction."""
+CHECKPOINTS = "checkpoints"
 PIECES = "pieces"
 """Subfolder in which an unfinished comparison saves each replay. Training runs never have it."""
 CHECKSUM_PREFIX = "# whole: CRC-32 "
@@ -131,6 +132,13 @@ def unfinished_path(path: str | Path) -> Path:
 def final_path(path: Path) -> Path:
     """Return the final folder of a run, given that folder or its working folder as `path`."""
     return path.parent / path.name.removesuffix(_UNFINISHED)
+
+
+def is_unfinished_training(folder: Path) -> bool:
+    """Return True if `folder` is the working folder of an unfinished training run."""
+    if os.path.lexists(folder / PIECES):
+        return False
+    return (folder / CONFIG).is_file() or (folder / CHECKPOINTS).is_dir()
 
 
 def quoted(path: str | Path) -> str:

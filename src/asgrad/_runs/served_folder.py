@@ -16,8 +16,8 @@ from typing import Any
 
 import numpy as np
 
-from asgrad._runs.folder import METADATA, RunKind, quoted, read_run_json
-from asgrad._runs.train_folder import CHECKPOINTS, MODEL, TRACE, warn_of_later_checkpoint
+from asgrad._runs.folder import CHECKPOINTS, METADATA, RunKind, quoted, read_run_json
+from asgrad._runs.train_folder import MODEL, TRACE, warn_of_later_checkpoint
 from asgrad._utils.files import read_arrays
 from asgrad.encoders.payload_encoder import decode_payload
 from asgrad.engine.replay.replay import replayed_models

@@ -19,6 +19,7 @@ from typing import Any
 from asgrad._compat.training_runs import detect_version
 from asgrad._runs.config import TrainConfig
 from asgrad._runs.folder import (
+    CHECKPOINTS,
     CONFIG,
     MANIFEST,
     METADATA,
@@ -30,6 +31,7 @@ from asgrad._runs.folder import (
     final_path,
     find_missing_parents,
     format_resume_command,
+    is_unfinished_training,
     quoted,
     read_run_json,
     reject_symlinks,
@@ -45,7 +47,7 @@ from asgrad.trace.format_versions import TRAINING_FORMAT, Format, peek_json
 from asgrad.training.checkpoint import list_checkpoints, load_metadata
 from asgrad.training.evaluation_callback import OnEvaluation, chain_callbacks
 
-MODEL, TRACE, CHECKPOINTS, LOGS = "model.safetensors", "trace", "checkpoints", "tensorboard"
+MODEL, TRACE, LOGS = "model.safetensors", "trace", "tensorboard"
 KIND = "asgrad training"
 
 
@@ -74,13 +76,6 @@ def reject_unfinished_training(path: Path) -> None:
     if is_unfinished_training(unfinished_path(run)):
         command = format_resume_command("train", run)
         raise AsgradError(f"{run} is unfinished; resume it with: {command}.")
-
-
-def is_unfinished_training(folder: Path) -> bool:
-    """Return True if `folder` is the working folder of an unfinished training run."""
-    if os.path.lexists(folder / PIECES):
-        return False
-    return (folder / CONFIG).is_file() or (folder / CHECKPOINTS).is_dir()
 
 
 def _reject_comparison(folder: Path) -> None:

@@ -13,6 +13,7 @@ import numpy as np
 from asgrad._compat.training_runs import UNRECORDED_ARITHMETIC, detect_version
 from asgrad._runs.config import TrainConfig
 from asgrad._runs.folder import (
+    CHECKPOINTS,
     METRICS,
     RunFolder,
     RunKind,
@@ -23,7 +24,6 @@ from asgrad._runs.folder import (
 from asgrad._runs.stored_config import check_stored_config, to_stored
 from asgrad._runs.theory_inputs import ProblemDifficulty, TheoryInputs
 from asgrad._runs.train_folder import (
-    CHECKPOINTS,
     KIND,
     LOGS,
     MODEL,

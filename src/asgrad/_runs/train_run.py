@@ -7,8 +7,8 @@ from contextlib import contextmanager
 from typing import Any
 
 from asgrad._runs.config import KEYWORDS, TrainConfig
-from asgrad._runs.folder import format_resume_command
-from asgrad._runs.train_folder import CHECKPOINTS, LOGS, make_folder_guard, open_training
+from asgrad._runs.folder import CHECKPOINTS, format_resume_command
+from asgrad._runs.train_folder import LOGS, make_folder_guard, open_training
 from asgrad.errors import AsgradError
 from asgrad.memory import SharedMemory
 from asgrad.methods import LocalSGD, Pure

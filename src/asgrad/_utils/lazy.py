@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
 from importlib import import_module
 
 from asgrad._compat.names import deprecated_names
 
 TYPE_CHECKING = False  # importing typing would take longer than importing asgrad
 if TYPE_CHECKING:
+    from collections.abc import Callable, Mapping
     from typing import Any
 
 

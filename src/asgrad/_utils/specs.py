@@ -36,6 +36,16 @@ def label(component: object) -> str:
     return f"{name}:{','.join(parameters)}" if parameters else name
 
 
+def without_folders(label: object) -> str:
+    """Remove the folders from the absolute paths in a label such as that of a time model.
+
+    A resumed run must have the same label, but its files may have moved.
+    """
+    root = r"(?:[A-Za-z]:)?[/\\]"
+    quoted, plain = rf'"{root}(?:[^"]*[/\\])?([^"]*)"', rf'{root}(?:[^,"=+]*[/\\])?'
+    return re.sub(rf"(?<==)(?:{quoted}|{plain})", r"\1", str(label))
+
+
 def get_fields(component: object) -> tuple[dataclasses.Field, ...]:
     """Return the fields of a dataclass or of its instance; other classes and objects have none."""
     return dataclasses.fields(component) if dataclasses.is_dataclass(component) else ()

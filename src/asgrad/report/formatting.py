@@ -7,9 +7,10 @@ import re
 from collections.abc import Callable, Iterable
 from html import escape
 from io import StringIO
-from typing import TypeVar
+from typing import TYPE_CHECKING, TypeVar
 
-from rich.console import Console
+if TYPE_CHECKING:
+    from rich.console import Console
 
 T = TypeVar("T")
 
@@ -29,6 +30,8 @@ def abbreviate(text: str) -> str:
 
 def render_text(printer: Callable[[Console, T], None], result: T) -> str:
     """Return what `printer` prints for `result` on a console with 160 columns."""
+    from rich.console import Console
+
     text = StringIO()
     printer(Console(file=text, width=160), result)
     return text.getvalue().rstrip()

@@ -14,9 +14,8 @@ from typing import Any
 
 import numpy as np
 
-from asgrad._runs.folder import lock_folder, quoted, remove_if_empty
+from asgrad._runs.folder import CHECKPOINTS, lock_folder, quoted, remove_if_empty
 from asgrad._runs.served_folder import is_served_run, read_served_json
-from asgrad._runs.train_folder import CHECKPOINTS
 from asgrad._utils.atomic_folders import numbered_names
 from asgrad._utils.files import require_safetensors, write_error
 from asgrad.errors import AsgradError, check_callable, check_flag, check_path

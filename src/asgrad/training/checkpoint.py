@@ -13,7 +13,6 @@ from __future__ import annotations
 import hashlib
 import json
 import queue
-import re
 import shutil
 import threading
 import time
@@ -37,6 +36,7 @@ from asgrad._utils.atomic_folders import (
 from asgrad._utils.files import checksum, read_arrays, require_safetensors, write_arrays, write_text
 from asgrad._utils.limits import read_limited
 from asgrad._utils.locks import locked
+from asgrad._utils.specs import without_folders
 from asgrad.errors import (
     AsgradError,
     AsgradWarning,
@@ -355,16 +355,6 @@ def _describe_difference(saved: dict[str, Any], current: dict[str, Any]) -> str:
 def _comparable(settings: dict[str, Any]) -> dict[str, Any]:
     """Return the run's settings with the entries blanked that are checked separately on resume."""
     return {**settings, "problem": 0, "arithmetic": 0, "times": without_folders(settings["times"])}
-
-
-def without_folders(label: object) -> str:
-    """Remove the folders from the absolute paths in a label such as that of a time model.
-
-    A resumed run must have the same label, but its files may have moved.
-    """
-    root = r"(?:[A-Za-z]:)?[/\\]"
-    quoted, plain = rf'"{root}(?:[^"]*[/\\])?([^"]*)"', rf'{root}(?:[^,"=+]*[/\\])?'
-    return re.sub(rf"(?<==)(?:{quoted}|{plain})", r"\1", str(label))
 
 
 def load_checkpoint(path: Path) -> tuple[dict[str, np.ndarray], dict[str, Any]]:

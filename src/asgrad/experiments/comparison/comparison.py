@@ -31,7 +31,7 @@ from asgrad._runs.compare_result import ComparisonResult, summarize_methods
 from asgrad._runs.theory_inputs import LazyTheoryInputs, TheoryInputs
 from asgrad._utils.progress import Progress, progress_context
 from asgrad.errors import AsgradError, check_flag, check_path, pluralize
-from asgrad.experiments.comparison.cluster import ReplayBackend, check_backend, open_backend
+from asgrad.experiments.comparison.backends import ReplayBackend, check_backend, open_backend
 from asgrad.experiments.comparison.cost import check_cost
 from asgrad.experiments.comparison.executor import (
     ReplayPool,

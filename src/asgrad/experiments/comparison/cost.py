@@ -15,7 +15,7 @@ from asgrad.engine.replay.preparation import resolve_dtype
 from asgrad.engine.simulation import simulate
 from asgrad.engine.simulation.simulate import expected_cost
 from asgrad.errors import AsgradError, pluralize, warn
-from asgrad.experiments.comparison.cluster import ReplayBackend
+from asgrad.experiments.comparison.backends import ReplayBackend
 from asgrad.experiments.comparison.plan import ComparisonPlan
 from asgrad.gossip import Gossip
 from asgrad.methods import Pure

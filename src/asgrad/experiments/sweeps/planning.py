@@ -16,7 +16,7 @@ from asgrad._runs.sweep_folder import SweepWriter
 from asgrad._utils.system import available_memory
 from asgrad.engine.simulation import simulate
 from asgrad.errors import AsgradError, pluralize
-from asgrad.experiments.comparison.cluster import ReplayBackend
+from asgrad.experiments.comparison.backends import ReplayBackend
 from asgrad.experiments.comparison.cost import ComparisonCost, estimate_cost
 from asgrad.experiments.comparison.executor import first_scenario_traces, simulate_traces
 from asgrad.experiments.comparison.initial_grid import GRID_SIZE

@@ -13,7 +13,7 @@ from asgrad._runs.stepsize_selection import BASELINE
 from asgrad._runs.sweep_folder import SweepWriter
 from asgrad.engine.replay import Result
 from asgrad.errors import AsgradError
-from asgrad.experiments.comparison.cluster import ReplayBackend
+from asgrad.experiments.comparison.backends import ReplayBackend
 from asgrad.experiments.comparison.comparison import Comparison
 from asgrad.experiments.comparison.executor import first_scenario_traces, simulate_traces
 from asgrad.experiments.comparison.plan import ComparisonPlan

@@ -14,7 +14,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from asgrad._runs.compare_folder import ComparisonWriter
-from asgrad.experiments.comparison.cluster import ReplayBackend
+from asgrad.experiments.comparison.backends import ReplayBackend
 from asgrad.experiments.comparison.executor import ReplayPool
 from asgrad.experiments.comparison.plan import ComparisonPlan
 from asgrad.experiments.comparison.tuning import continue_search, start_search

@@ -15,7 +15,7 @@ from asgrad._runs.sweep_folder import SweepWriter, load_sweep, open_sweep
 from asgrad._runs.sweep_result import SweepPoint, SweepResult
 from asgrad._utils.progress import Progress, progress_context
 from asgrad.errors import AsgradError, check_path, pluralize
-from asgrad.experiments.comparison.cluster import check_backend, open_backend
+from asgrad.experiments.comparison.backends import check_backend, open_backend
 from asgrad.experiments.comparison.comparison import Comparison
 from asgrad.experiments.comparison.validation import check_run_flags
 from asgrad.experiments.sweeps.arguments import bind_arguments

@@ -1,9 +1,4 @@
-"""The backends that compute the replays of a comparison: local threads or a Ray cluster.
-
-With Ray, simulation, tuning and saving stay on the driver. Each task is awaited by one of the
-threads that would otherwise compute it, so both backends share their scheduling and give the same
-results.
-"""
+"""Replays of a comparison as tasks on a Ray cluster."""
 
 from __future__ import annotations
 
@@ -11,113 +6,27 @@ import dataclasses
 import pickle
 import secrets
 import threading
-from collections.abc import Callable, Iterator, Mapping
-from contextlib import closing, contextmanager, suppress
-from dataclasses import dataclass
+from collections.abc import Mapping
+from contextlib import suppress
 from functools import cache
 from typing import Any
 
 import numpy as np
 
-from asgrad._runs.compare_folder import ComparisonWriter
-from asgrad._runs.stepsize_grid import Key
 from asgrad.engine.replay import Interrupted, Result
-from asgrad.engine.replay.replay import resolve_threads
-from asgrad.errors import AsgradError, check_choice, check_type, describe_error, short_repr, warn
-from asgrad.experiments.comparison.executor import ReplayChunk, ReplayPool, replay_chunk
-from asgrad.experiments.comparison.plan import ComparisonPlan
+from asgrad.errors import AsgradError, describe_error
+from asgrad.experiments.comparison.executor import ReplayChunk, replay_chunk
 from asgrad.problems import Problem
-from asgrad.trace import Trace
-from asgrad.training.workers.ray.connection import connect, import_ray
 from asgrad.training.workers.ray.environment import ActorEnvironment, explain_code_mismatch
 
 _RETRIES = 5  # of a task whose worker process or node died
 _POLL_SECONDS = 0.2  # between checks for Ctrl-C
-_TASKS_PER_CPU = 2  # a queued task hides the round trip to the driver
 _CACHED_PROBLEMS = 4
 _problems: dict[str, Problem] = {}
 """In a worker process, the most recently unpickled problems."""
 
 
-@dataclass(frozen=True)
-class ReplayBackend:
-    """The place where replays are computed: threads of this process, or Ray tasks.
-
-    Attributes
-    ----------
-    cores : int
-        Number of replays that are computed at the same time.
-    slots : int
-        Number of replays that are submitted at the same time.
-    ray : module or None
-        The connected `ray` module; None for threads.
-    """
-
-    cores: int
-    slots: int
-    ray: Any = None
-
-    def make_pool(
-        self,
-        plan: ComparisonPlan,
-        traces: Mapping[Key, Trace],
-        writer: ComparisonWriter | None,
-        progress: Callable[[float], None] | None,
-        force: bool,
-    ) -> ReplayPool:
-        """Return the pool that replays the `traces` of the comparison `plan` on this backend.
-
-        `writer`, if any, supplies saved results and saves new ones. `progress` and `force` are as
-        in `ReplayPool`.
-        """
-        return ReplayPool(
-            plan.problems,
-            {recipe.label: recipe for recipe in plan.recipes},
-            traces,
-            plan.horizon,
-            self.cores,
-            cached=writer.cached if writer else {},
-            on_result=writer.save_piece if writer else None,
-            progress=progress,
-            force=force,
-            remote=_RayReplay(self.ray, plan.problems) if self.ray else None,
-        )
-
-
-def check_backend(caller: str, on: str, address: str | None, threads: int | None) -> None:
-    """Validate the arguments `on`, `address` and `threads` of `compare` or `sweep`."""
-    resolve_threads(caller, threads)
-    if check_choice("value of on", on, ("threads", "ray")) == "ray":
-        import_ray()
-    if address is not None:
-        check_type(caller, "address", address, str, "'HOST:PORT'")
-        if on != "ray":
-            raise AsgradError(
-                f"{caller}: address requires on='ray' (--on ray), got {short_repr(address)} "
-                "without it."
-            )
-
-
-@contextmanager
-def open_backend(on: str, address: str | None, threads: int | None) -> Iterator[ReplayBackend]:
-    """Yield the thread or Ray backend that the validated options of `compare` select.
-
-    With ``on="ray"``, the connection to the cluster is open during the block.
-    """
-    if on == "threads":
-        cores = resolve_threads("compare", threads)
-        yield ReplayBackend(cores, cores)
-        return
-    ray = import_ray()
-    with closing(connect(ray, address, threads or 1)):
-        cpus = int(ray.cluster_resources().get("CPU", 0))
-        if not cpus:
-            warn("Ray: the cluster has no CPUs; replays wait until a node with CPUs joins.")
-        cores = threads or max(cpus, 1)
-        yield ReplayBackend(cores, threads or _TASKS_PER_CPU * cores, ray)
-
-
-class _RayReplay:
+class RayReplay:
     """A function that computes replays as Ray tasks.
 
     The problems stay in Ray's object store while this object exists.
