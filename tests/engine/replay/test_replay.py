@@ -152,7 +152,15 @@ def test_oversized_replay_is_rejected(method, monkeypatch, error_line):
     assert run(force=True).status == ["finished"] * 8
 
 
+def test_small_replay_does_not_read_memory_limits(monkeypatch):
+    problem = ag.problems.Tridiagonal(30, n_workers=4)
+    trace = ag.simulate("pure", ag.times.Linear(), n_workers=4, steps=60)
+    monkeypatch.setattr("asgrad._utils.system.available_memory", None)  # fails if called
+    assert ag.replay(trace, problem, 0.1).status == ["finished"]
+
+
 def test_memory_check_counts_concurrent_batches(monkeypatch, error_line):
+    monkeypatch.setattr("asgrad.engine.replay.batching._UNCHECKED_BYTES", 0)
     trace, problem = make_trace(ag.methods.Pure()), PROBLEMS["softmax"]
     one = estimate_buffer_bytes(problem, ag.recipes.Parts(), 5, "float64", 4, 0)
     monkeypatch.setattr("asgrad._utils.system.available_memory", lambda: 1.7 * one)

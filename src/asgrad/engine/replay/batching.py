@@ -46,6 +46,9 @@ from asgrad.kernels.vectors import aligned_zeros
 from asgrad.problems.base import CompiledProblem, Packed, Problem
 from asgrad.recipes import Parts
 
+# Reading the memory limits takes about half a millisecond, a noticeable part of a small replay.
+_UNCHECKED_BYTES = 2**20
+
 MEMORY_HINT = (
     "replay fewer stepsizes or seeds at once, use fewer threads or float32, or pass "
     "force=True (--force)"
@@ -138,13 +141,10 @@ class ReplayTask:
         result = self.n_lanes * (models + 2 * 4 * 8 * self.plan.evaluated.size)
         # The result holds a copy of the view distances.
         result += 2 * 8 * N_MEASURED * self.n_lanes * self.n_measured
-        description = describe_buffers(self.problem, self.parts, self.n_slots, self.n_entries)
-        check_memory(
-            "replay",
-            f"{self.n_lanes} lanes with {description}",
-            at_once * working + result,
-            MEMORY_HINT,
-        )
+        n_bytes = at_once * working + result
+        if n_bytes > _UNCHECKED_BYTES:
+            buffers = describe_buffers(self.problem, self.parts, self.n_slots, self.n_entries)
+            check_memory("replay", f"{self.n_lanes} lanes with {buffers}", n_bytes, MEMORY_HINT)
 
     def allocate(self, stepsizes: np.ndarray) -> ReplayBuffers:
         """Allocate the buffers for replaying `stepsizes` side by side, all starting at x_0."""
