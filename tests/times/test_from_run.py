@@ -117,3 +117,11 @@ def test_worker_names_are_preserved(tmp_path):
     (tmp_path / "times.csv").write_text("worker,seconds\n1,1\n2,2\n3,3\n")
     folder = ag.simulate("pure", tmp_path / "times.csv", n_workers=3, steps=9).save(tmp_path / "a")
     assert ag.times.FromRun(str(folder)).names == ("1", "2", "3")
+
+
+def test_unfinished_run_suggests_resuming(tmp_path, error_line):
+    (tmp_path / "checkpoints").mkdir()
+    times = ag.times.FromRun(str(tmp_path))
+    text = error_line(lambda: ag.simulate("pure", times, n_workers=2, steps=1))
+    assert "is unfinished" in text
+    assert "--resume" in text

@@ -14,7 +14,7 @@ from typing import ClassVar
 import numpy as np
 
 from asgrad._compat.class_members import has_deprecated_members
-from asgrad.errors import AsgradError, UnknownNameError, short_repr, warn
+from asgrad.errors import AsgradError, TraceError, UnknownNameError, short_repr, warn
 from asgrad.kernels import compiled
 from asgrad.kernels.random import Purpose, stream_key, uniform
 from asgrad.times.base import SECONDS, AnyTimes, Clock, worker_key
@@ -22,6 +22,7 @@ from asgrad.times.table_cells import UNITS
 from asgrad.times.table_columns import Columns
 from asgrad.times.table_reader import read_durations
 from asgrad.trace import JobStatus, Trace
+from asgrad.trace.parquet import is_trace
 
 _MAX_CANCELLED_FRACTION = 0.01  # warn if a larger fraction of the started jobs was cancelled
 _MAX_GRADIENTS = 1 << 16  # durations per worker that a run with local training yields
@@ -176,7 +177,13 @@ class FromRun(Measured):
                 "FromRun: run must name a folder, as in from-run:run=runs/profile, got "
                 f"{short_repr(self.run)}. Create one with trace.save(folder)."
             )
-        trace = Trace.load(self._folder())
+        folder = self._folder()
+        if os.path.isdir(folder / "checkpoints") and not is_trace(folder):
+            raise TraceError(
+                f"FromRun: {self.run} is unfinished and has no trace yet. Wait until the run ends "
+                "or, if it was killed, continue it with --resume."
+            )
+        trace = Trace.load(folder)
         times, names = measured_times(trace), trace.header.names
         if trace.header.open_membership and any(durations.size for durations in times):
             names = [name for name, durations in zip(names, times, strict=False) if durations.size]
