@@ -62,10 +62,10 @@ class Reference:
         oldest = self.now - 3 * self.length - 2 * self.latency
         stalled = {w for w, task in self.running.items() if task.assigned < oldest}
         known = [self.times[w] for w in self.present - stalled if self.n_replies[w] >= 2]
-        self.length = Fraction(self.method.seconds or 0)
+        previous, self.length = self.length, Fraction(self.method.seconds or 0)
         if known and not self.length:
             base = self.method.steps * min(known)
-            self.length = min(max(base, 4 * self.overhead), 4 * base)
+            self.length = min(max(base, 4 * self.overhead), 4 * base, 2 * previous or math.inf)
         self.end, self.deadline, self.waiting = self.now + self.length, None, set()
         for worker in sorted(self.present - set(self.running)):
             self.give(worker, self.length or None, True)
