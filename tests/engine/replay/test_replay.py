@@ -160,7 +160,6 @@ def test_small_replay_does_not_read_memory_limits(monkeypatch):
 
 
 def test_memory_check_counts_concurrent_batches(monkeypatch, error_line):
-    monkeypatch.setattr("asgrad.engine.replay.batching._UNCHECKED_BYTES", 0)
     trace, problem = make_trace(ag.methods.Pure()), PROBLEMS["softmax"]
     one = estimate_buffer_bytes(problem, ag.recipes.Parts(), 5, "float64", 4, 0)
     monkeypatch.setattr("asgrad._utils.system.available_memory", lambda: 1.7 * one)
