@@ -265,8 +265,8 @@ def test_resnet20_multi_lane_replay_matches_single(cifar10):
 def test_networks_can_be_pickled(cifar10):
     for problem in (networks.digits_cnn(2), networks.cifar10_resnet20(cifar10[0], 2, batch=4)):
         twin = pickle.loads(pickle.dumps(problem))
-        ours, theirs = (p.gradient(p.x0, 1, 0, np.random.default_rng(2)) for p in (problem, twin))
-        np.testing.assert_array_equal(ours, theirs)
+        first, second = (p.gradient(p.x0, 1, 0, np.random.default_rng(2)) for p in (problem, twin))
+        np.testing.assert_array_equal(first, second)
 
 
 def test_invalid_folder_is_rejected(tmp_path, error_line):

@@ -134,12 +134,12 @@ def test_user_times_match_builtin(method):
         simulate(method, times, n_workers=3, steps=50, seed=4)
         for times in (PythonLinear(), Linear())
     )
-    for mine, theirs in zip(
+    for actual, expected in zip(
         (*own.jobs, *own.contributions, own.step_times),
         (*built_in.jobs, *built_in.contributions, built_in.step_times),
         strict=True,
     ):
-        np.testing.assert_array_equal(mine, theirs, strict=True)
+        np.testing.assert_array_equal(actual, expected, strict=True)
 
 
 class Broken(Times):
@@ -223,7 +223,7 @@ def test_user_rng_depends_on_seed_worker_and_draw():
     np.testing.assert_array_equal(first, table(RandomTimes(), 5, seed=9)[:3])
     assert np.unique(first).size == first.size
     assert (first != table(RandomTimes(), 3, seed=10)).all()
-    # Means of 400 numbers lie within 4 standard deviations of theirs.
+    # The sample means of 400 draws are within 4 standard errors of the true means.
     means = table(RandomTimes(), 2, seed=1, n_draws=400).mean(axis=1)
     np.testing.assert_allclose(means, [1.0, 2.0], rtol=4 / 20)
 

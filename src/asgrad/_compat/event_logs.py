@@ -159,7 +159,7 @@ class _Converter:
         self.log(_LOST, worker, row, now)
         self.method.note_job(worker, None, now)
         if replacement >= 0:
-            self.bring_online(sorted(absent), now)  # later jobs of theirs have their own events
+            self.bring_online(sorted(absent), now)  # their later jobs are separate events
             self.assign(replacement, now)
 
     def join(self, worker: int, now: float) -> None:

@@ -49,7 +49,7 @@ class ServedRun:
     Attributes
     ----------
     folder : Path
-        The run folder. Hugging Face's `from_pretrained` accepts it if the model is one of theirs.
+        The run folder. For a Hugging Face model, it can be passed to `from_pretrained`.
     result : TrainingResult
         The trace, the flat model and the metrics. Without an `evaluate` function, `loss` is the
         mean of the losses that workers logged for each server step.

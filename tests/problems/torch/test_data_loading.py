@@ -1010,7 +1010,7 @@ def test_uint8_image_targets_are_scaled_once(kind):
     data, loss, expected_value = images, distance, images / 255
     if kind == "mask":
         data, expected_value = (images, (images > 99).byte()), (images > 99).float()
-    elif kind == "logits":  # of which 255 says more than 1
+    elif kind == "logits":  # the target is a 0/255 mask, which is scaled to 0/1
         data, expected_value = (images, 255 * (images > 99).byte()), (images > 99).float()
         distance = nn.functional.binary_cross_entropy_with_logits
     if kind in ("logits", "divided by the loss"):

@@ -190,7 +190,7 @@ def test_batched_cross_entropy_matches_per_lane(loss, outputs, targets):
 def test_fallback_when_vmap_fails():
 
     class Stubborn(nn.Module):
-        """A linear layer that looks at its output's numbers."""
+        """A linear layer whose control flow depends on its output."""
 
         def __init__(self):
             super().__init__()
@@ -198,7 +198,7 @@ def test_fallback_when_vmap_fails():
             self.linear = nn.Linear(64, 10)
 
         def forward(self, images):
-            """vmap refuses data-dependent control flow."""
+            """vmap does not support data-dependent control flow."""
             scores = self.linear(images.flatten(1))
             return scores if scores.sum().item() > -1e9 else scores * 2
 
@@ -236,8 +236,8 @@ def test_copies_compute_identical_results(copier):
     )  # fmt: skip
     for _ in range(2):
         twin = copy.deepcopy(chosen) if copier == "copy" else module.loads(module.dumps(chosen))
-        ours, theirs = (p.gradient(p.x0, 1, 4, np.random.default_rng(9)) for p in (chosen, twin))
-        np.testing.assert_array_equal(ours, theirs)
+        first, second = (p.gradient(p.x0, 1, 4, np.random.default_rng(9)) for p in (chosen, twin))
+        np.testing.assert_array_equal(first, second)
         np.testing.assert_array_equal(chosen.full_gradient(chosen.x0), twin.full_gradient(twin.x0))
         assert chosen.accuracy(chosen.x0) == twin.accuracy(twin.x0)
 
@@ -478,7 +478,7 @@ def test_auto_device_is_resolved_per_process(monkeypatch):
     assert list(module.frozen) == list(problem._module.frozen)
     fixed = TorchProblem.__new__(TorchProblem)
     fixed.__setstate__({**problem.__getstate__(), "_requested_device": "cpu"})
-    assert fixed.device.type == "cpu"  # where a device was asked for, it stays
+    assert fixed.device.type == "cpu"  # an explicit device is not changed
 
 
 def test_uncopyable_module_raises(error_line):

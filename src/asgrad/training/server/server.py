@@ -134,7 +134,7 @@ class ParameterServer:
         return int(used.max(initial=0)) + 1
 
     def start(self, now: float, vacant: Iterable[int] = ()) -> ServerActions:
-        """Assign the first jobs. The `vacant` worker indices get theirs when a worker joins."""
+        """Assign the first jobs. A `vacant` worker index gets its job when a worker joins."""
         for worker in vacant:
             self._process_notice(EventKind.VACANT, worker, -1, now)
         self._storage.state.out[0, 0] = self._storage.count("n_first")
