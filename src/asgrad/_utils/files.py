@@ -11,9 +11,10 @@ import inspect
 import json
 import os
 import secrets
+import stat
 import zlib
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from importlib.util import find_spec
 from pathlib import Path
 from typing import Any
@@ -91,13 +92,39 @@ def checksum(data: dict[str, Any]) -> int:
     return zlib.crc32(json.dumps(data, sort_keys=True).encode())
 
 
-def write_arrays(path: Path, arrays: dict[str, np.ndarray]) -> int:
-    """Write arrays as a safetensors file, flush it to the disk, and return its checksum."""
+@contextmanager
+def default_permissions(path: Path) -> Iterator[None]:
+    """Give the file that the block writes at `path` the permissions that `open` would give it.
+
+    safetensors renames a private temporary file, whose mode is 0600 regardless of the umask.
+    """
+    is_new = not path.exists()
+    path.touch()  # reading the umask would change it for all threads
+    mode = stat.S_IMODE(path.stat().st_mode)
+    try:
+        yield
+    except BaseException:
+        if is_new:
+            path.unlink(missing_ok=True)
+        raise
+    with suppress(OSError):  # some file systems have no permissions
+        path.chmod(mode)
+
+
+def write_arrays(
+    path: Path, arrays: dict[str, np.ndarray], metadata: dict[str, str] | None = None
+) -> int:
+    """Write arrays as a safetensors file, flush it to the disk, and return its checksum.
+
+    `metadata` is stored in the file's header.
+    """
     require_safetensors()
     from safetensors.numpy import save_file
 
+    contiguous = {name: np.asarray(array, order="C") for name, array in arrays.items()}
     try:
-        save_file({name: np.asarray(array, order="C") for name, array in arrays.items()}, path)
+        with default_permissions(path):
+            save_file(contiguous, path, metadata)
     except OSError:
         raise
     except Exception as error:  # safetensors has its own exception types

@@ -12,7 +12,7 @@ from typing import Any
 
 import torch
 
-from asgrad._utils.files import require_safetensors
+from asgrad._utils.files import default_permissions, require_safetensors
 from asgrad._utils.system import check_memory
 from asgrad.errors import AsgradError, check_path, describe_error, short_repr
 
@@ -129,8 +129,9 @@ def write_state(module: torch.nn.Module, path: str | Path) -> None:
             from safetensors.torch import save_file
 
             contiguous = {name: part.contiguous() for name, part in state.items()}
-            # Hugging Face's from_pretrained requires this metadata.
-            save_file(contiguous, temporary, metadata={"format": "pt"})
+            with default_permissions(temporary):
+                # Hugging Face's from_pretrained requires this metadata.
+                save_file(contiguous, temporary, metadata={"format": "pt"})
         else:
             torch.save(state, temporary)
         os.replace(temporary, target)
