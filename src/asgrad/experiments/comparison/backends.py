@@ -7,6 +7,8 @@ results.
 
 from __future__ import annotations
 
+import threading
+import time
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import closing, contextmanager
 from dataclasses import dataclass
@@ -14,13 +16,59 @@ from typing import Any
 
 from asgrad._runs.compare_folder import ComparisonWriter
 from asgrad._runs.stepsize_grid import Key
+from asgrad.engine.replay import Interrupted, Result
 from asgrad.engine.replay.replay import resolve_threads
 from asgrad.errors import AsgradError, check_choice, check_type, short_repr, warn
-from asgrad.experiments.comparison.executor import ReplayPool
+from asgrad.experiments.comparison.executor import RemoteReplay, ReplayChunk, ReplayPool
 from asgrad.experiments.comparison.plan import ComparisonPlan
 from asgrad.trace import Trace
 
-_TASKS_PER_CPU = 2  # a queued task hides the round trip to the driver
+_TASKS_PER_CPU = 2  # a queued task hides the round trip to the driver, and shows Ray the demand
+_MAX_TASKS = 2048  # however much a cluster grows; each task has a thread on the driver
+_PLANNED_CPUS = 64  # work is split for at least this many, since the cluster may grow afterwards
+CAPACITY_POLL_SECONDS = 0.5
+"""Seconds between two readings of a cluster's size."""
+
+
+class ClusterSlots:
+    """Limits the number of submitted Ray tasks by the cluster's current number of CPUs."""
+
+    def __init__(self, ray: Any):
+        self._ray = ray
+        self._n_cpus, self._expires = 0, 0.0
+        self._n_taken = 0
+        self._queue = threading.Lock()  # only the thread that holds it polls
+        self._released = threading.Condition()
+
+    def count_cpus(self) -> int:
+        """Return the number of CPUs that the cluster has now."""
+        if time.monotonic() >= self._expires:
+            self._n_cpus = int(self._ray.cluster_resources().get("CPU", 0))
+            self._expires = time.monotonic() + CAPACITY_POLL_SECONDS
+        return self._n_cpus
+
+    def capacity(self) -> int:
+        """Return the number of tasks that may be submitted at the same time."""
+        return _TASKS_PER_CPU * max(self.count_cpus(), 1)
+
+    def limit(self, remote: RemoteReplay) -> RemoteReplay:
+        """Return a function that waits for a free slot and then calls `remote`."""
+
+        def replay_in_slot(scenario: str, chunk: ReplayChunk, stop: threading.Event) -> Result:
+            with self._queue, self._released:
+                while not stop.is_set() and self._n_taken >= self.capacity():
+                    self._released.wait(CAPACITY_POLL_SECONDS)
+                if stop.is_set():
+                    raise Interrupted
+                self._n_taken += 1
+            try:
+                return remote(scenario, chunk, stop)
+            finally:
+                with self._released:
+                    self._n_taken -= 1
+                    self._released.notify()
+
+        return replay_in_slot
 
 
 @dataclass(frozen=True)
@@ -30,16 +78,23 @@ class ReplayBackend:
     Attributes
     ----------
     cores : int
-        Number of replays that are computed at the same time.
+        Number of replays that are computed at the same time, at the start.
     slots : int
-        Number of replays that are submitted at the same time.
+        Largest number of replays that are ever submitted at the same time.
     ray : module or None
         The connected `ray` module; None for threads.
+    cluster : ClusterSlots or None
+        Follows the size of the Ray cluster; None if the number of slots is fixed.
     """
 
     cores: int
     slots: int
     ray: Any = None
+    cluster: ClusterSlots | None = None
+
+    def capacity(self) -> int:
+        """Return the number of replays that can be submitted at the same time now."""
+        return self.cluster.capacity() if self.cluster else self.slots
 
     def make_pool(
         self,
@@ -54,17 +109,21 @@ class ReplayBackend:
         `writer`, if any, supplies saved results and saves new ones. `progress` and `force` are as
         in `ReplayPool`.
         """
-        remote = None
+        remote: RemoteReplay | None = None
+        cores = self.cores
         if self.ray:  # imported here, because it loads the whole training package
             from asgrad.experiments.comparison.ray_replay import RayReplay
 
             remote = RayReplay(self.ray, plan.problems)
+            if self.cluster:
+                remote = self.cluster.limit(remote)
+                cores = max(self.cluster.count_cpus(), _PLANNED_CPUS)
         return ReplayPool(
             plan.problems,
             {recipe.label: recipe for recipe in plan.recipes},
             traces,
             plan.horizon,
-            self.cores,
+            cores,
             cached=writer.cached if writer else {},
             on_result=writer.save_piece if writer else None,
             progress=progress,
@@ -103,8 +162,11 @@ def open_backend(on: str, address: str | None, threads: int | None) -> Iterator[
 
     ray = import_ray()
     with closing(connect(ray, address, threads or 1)):
-        cpus = int(ray.cluster_resources().get("CPU", 0))
+        cluster = ClusterSlots(ray)
+        cpus = cluster.count_cpus()
         if not cpus:
             warn("Ray: the cluster has no CPUs; replays wait until a node with CPUs joins.")
-        cores = threads or max(cpus, 1)
-        yield ReplayBackend(cores, threads or _TASKS_PER_CPU * cores, ray)
+        if threads:
+            yield ReplayBackend(threads, threads, ray)
+        else:
+            yield ReplayBackend(max(cpus, 1), max(_MAX_TASKS, cluster.capacity()), ray, cluster)

@@ -14,7 +14,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from asgrad._runs.compare_folder import ComparisonWriter
-from asgrad.experiments.comparison.backends import ReplayBackend
+from asgrad.experiments.comparison.backends import CAPACITY_POLL_SECONDS, ReplayBackend
 from asgrad.experiments.comparison.executor import ReplayPool
 from asgrad.experiments.comparison.plan import ComparisonPlan
 from asgrad.experiments.comparison.tuning import continue_search, start_search
@@ -43,8 +43,7 @@ class PointSearch:
         """Whether no other point may start until this one has finished.
 
         That is so if its problems run Python code in this process, which may use global state such
-        as
-        PyTorch's seed.
+        as PyTorch's seed.
         """
         compiled = all(isinstance(item, CompiledProblem) for item in self.plan.problems.values())
         return not (compiled or self.pool.remote)
@@ -75,7 +74,7 @@ def tune_points(
 
     def has_capacity() -> bool:
         n_pending = sum(len(search.pool.pending) for search in active)
-        is_short = n_pending < _QUEUED_PER_SLOT * backend.slots
+        is_short = n_pending < _QUEUED_PER_SLOT * backend.capacity()
         return is_short and len(active) < _MAX_OPEN and not any(s.is_exclusive for s in active)
 
     def finish_if_done(search: PointSearch) -> None:
@@ -96,7 +95,7 @@ def tune_points(
             if not active:
                 return
             pending = [future for search in active for future in search.pool.pending]
-            done = wait(pending, return_when=FIRST_COMPLETED).done
+            done = wait(pending, CAPACITY_POLL_SECONDS, FIRST_COMPLETED).done
             for search in list(active):
                 with search.point.named_in_errors():
                     continue_search(search.plan, search.pool, search.pool.collect(done))
