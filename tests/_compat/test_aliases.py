@@ -2,6 +2,7 @@
 
 import dataclasses
 import inspect
+import re
 import subprocess
 import sys
 from importlib import import_module
@@ -11,8 +12,7 @@ import numpy as np
 import pytest
 
 import asgrad as ag
-from asgrad._compat import class_members as members
-from asgrad._compat import modules, names, parameters, removed_members
+from asgrad._compat import modules, names
 
 NAMES = [(module, *pair) for module, table in names.RENAMED.items() for pair in table.items()]
 
@@ -150,10 +150,13 @@ def test_override_of_an_old_problem_member_takes_effect():
 
 def test_upgrade_page_lists_every_alias():
     page = (Path(__file__).parents[2] / "docs/reference/upgrading.md").read_text("utf-8")
-    tables = [*names.RENAMED.values(), *parameters.RENAMED.values(), *members.RENAMED.values()]
-    pairs = {pair for table in (*tables, modules.MOVED) for pair in table.items()}
+    source = "".join(path.read_text("utf-8") for path in Path(ag.__file__).parent.rglob("*.py"))
+    declarations = re.findall(r"[@ ]renamed_(?:members|keywords)\(([^)]*)\)", source)
+    pairs = set(re.findall(r'(\w+)="(\w+)"', " ".join(declarations)))
+    pairs |= {(old, "") for old in re.findall(r"(\w+) = RemovedMember\(", source)}
+    assert {("n_told", "n_sent"), ("insist", "force"), ("at_edge", "")} <= pairs
+    pairs |= {pair for table in (*names.RENAMED.values(), modules.MOVED) for pair in table.items()}
     pairs |= {(old, new) for old, (new, _) in modules.REMOVED.items()}
-    pairs |= {(old, "recipe") for old in parameters.RECIPE_PARTS}
-    pairs |= {(old, "") for table in removed_members.REMOVED.values() for old in table}
+    pairs |= {(old, "recipe") for old in ("method_stepsize", "transform", "optimizer")}
     rows = page.splitlines()
     assert not [(old, new) for old, new in pairs if not any(old in r and new in r for r in rows)]

@@ -8,7 +8,7 @@ import pyarrow.parquet as pq
 import pytest
 
 import asgrad as ag
-from asgrad._compat.removed_members import track_sessions
+from asgrad.training.workers.ray.deprecated import track_session
 
 
 @pytest.fixture(scope="module")
@@ -92,13 +92,8 @@ def test_ray_members_reach_the_session_of_their_object():
         def join(self, worker):
             self.calls.append(("join", worker))
 
-    class Offline(ag.Ray):
-        def open(self, context):
-            return Session()
-
-    track_sessions(Offline)
-    workers, idle = Offline(), Offline()
-    session = workers.open(None)
+    workers, idle, session = ag.Ray(), ag.Ray(), Session()
+    track_session(workers, session)
     workers.leave(1)
     workers.join(1)
     assert session.calls == [("leave", 1), ("join", 1)]

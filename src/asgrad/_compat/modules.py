@@ -18,7 +18,7 @@ MOVED: dict[str, str] = {
 """The current path of each deprecated one."""
 
 REMOVED: dict[str, tuple[str, str]] = {
-    "asgrad.transforms": ("asgrad.encoders", "asgrad._compat.legacy.transforms"),
+    "asgrad.transforms": ("asgrad.encoders", "asgrad.recipes.deprecated"),
 }
 """For each removed module, its replacement and the module that emulates it."""
 

@@ -16,7 +16,6 @@ import numpy as np
 
 from asgrad._compat.comparisons import v1_trace_name
 from asgrad._compat.old_behaviors import upgrade_label
-from asgrad._compat.removed_members import deprecated_columns
 from asgrad._runs.compare_result import Cell, ComparisonResult, Scenario
 from asgrad._runs.folder import (
     CONFIG,
@@ -48,6 +47,7 @@ from asgrad.trace.format_versions import COMPARISON_FORMAT, peek_json
 from asgrad.trace.tables import stored_columns
 
 _RESULTS, _TRACES, _FIGURES = "results.parquet", "traces", "figures"
+_FIRST_TARGET = "time_to_target"  # a deprecated column of _RESULTS that older programs still read
 SCHEMA_VERSION = COMPARISON_FORMAT.version
 KIND = "asgrad comparison"
 
@@ -102,7 +102,8 @@ def write_comparison(
     """
     with new_folder(path, COMPARISON, overwrite=True, elsewhere=elsewhere) as folder:
         cells = {f.name: [getattr(c, f.name) for c in comparison.cells] for f in fields(Cell)}
-        write_table(folder / _RESULTS, cells | deprecated_columns(comparison.cells))
+        first = [float([*cell.times_to_target, math.inf][0]) for cell in comparison.cells]
+        write_table(folder / _RESULTS, cells | {_FIRST_TARGET: first})
         write_table(folder / METRICS, metrics_table(comparison))
         for (method, seed), trace in comparison.traces.items():
             trace.save(folder / _TRACES / trace_name(method, seed))
@@ -285,8 +286,7 @@ def read_cells(folder: Path) -> list[Cell]:
     try:
         check_parquet_fits(folder / _RESULTS)
         rows = pq.read_table(folder / _RESULTS, page_checksum_verification=True).to_pylist()
-        ignored = deprecated_columns([])
-        return [Cell(**{k: v for k, v in row.items() if k not in ignored}) for row in rows]
+        return [Cell(**{k: v for k, v in row.items() if k != _FIRST_TARGET}) for row in rows]
     except (OSError, ValueError, TypeError, pa.ArrowException) as error:
         raise _damaged_error(folder, error) from error
 

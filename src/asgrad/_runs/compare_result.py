@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
-from asgrad._compat.class_members import has_deprecated_members
+from asgrad._compat.class_members import RemovedMember
 from asgrad._runs.horizon import Horizon
 from asgrad._runs.stepsize_grid import Key
 from asgrad._runs.stepsize_selection import (
@@ -74,7 +74,6 @@ class Scenario:
         return sanitize_name(f"{self.label}: {self.problem}" if self.name else self.problem, 200)
 
 
-@has_deprecated_members
 @dataclass(frozen=True)
 class Cell:
     """The result of one method, stepsize and seed in one scenario: a row of results.parquet.
@@ -102,8 +101,11 @@ class Cell:
     tau_max: int
     tau_c: int
 
+    time_to_target = RemovedMember(
+        "times_to_target[0]", property(lambda self: float([*self.times_to_target, math.inf][0]))
+    )
 
-@has_deprecated_members
+
 @dataclass(frozen=True)
 class MethodSummary:
     """The result of a method at its best stepsize in one scenario, as medians over seeds.
@@ -130,6 +132,11 @@ class MethodSummary:
     """Fraction of decided jobs that were dropped or canceled."""
     tau_avg: float
     tau_max: float
+
+    at_edge = RemovedMember("edge", property(lambda self: bool(self.edge)))
+    time_to_target = RemovedMember(
+        "times_to_target[0][0]", property(lambda self: [*self.times_to_target, [math.inf]][0][0])
+    )
 
 
 @dataclass(frozen=True, eq=False)

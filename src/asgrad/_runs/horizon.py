@@ -6,14 +6,14 @@ from dataclasses import dataclass
 
 import numpy as np
 
-from asgrad._compat.class_members import has_deprecated_members
+from asgrad._compat.class_members import renamed_members
 from asgrad.engine.replay.plan import model_times
 from asgrad.errors import AsgradError, check_integer, check_positive
 from asgrad.kernels.timestamps import latest_tied
 from asgrad.trace import Trace
 
 
-@has_deprecated_members
+@renamed_members(most_moments="max_evaluations")
 @dataclass(frozen=True)
 class Horizon:
     """The length of every run in a comparison, and how often it is evaluated.

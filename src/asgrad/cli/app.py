@@ -13,12 +13,12 @@ from typing import Annotated, Any, get_args
 import typer
 from typer.models import ArgumentInfo
 
-from asgrad._compat.cli import add_hidden_names
 from asgrad.cli.advise import advise
 from asgrad.cli.certify import certify
 from asgrad.cli.command import Command, get_typed_flags
 from asgrad.cli.compare import compare
 from asgrad.cli.consistency import consistency
+from asgrad.cli.deprecated import add_hidden_names
 from asgrad.cli.elastic import elastic
 from asgrad.cli.export import export
 from asgrad.cli.launch import launch

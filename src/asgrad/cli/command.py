@@ -10,9 +10,9 @@ from typing import Any
 import typer
 from typer.core import TyperCommand
 
-from asgrad._compat.cli import warn_about_deprecated_names
 from asgrad._runs.config import get_key_spellings, respell_error
 from asgrad._runs.toml import read_toml
+from asgrad.cli.deprecated import warn_about_deprecated_names
 from asgrad.errors import AsgradError
 
 _TYPED_FLAGS = "asgrad.typed_flags"

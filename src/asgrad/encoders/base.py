@@ -9,7 +9,7 @@ from typing import Any, ClassVar
 import numpy as np
 from numba import types
 
-from asgrad._compat.class_members import has_deprecated_members
+from asgrad._compat.class_members import renamed_members
 from asgrad.kernels import HasKernel, inlined, noinline
 
 
@@ -24,7 +24,7 @@ Shapes = tuple[tuple[int, ...], ...]
 """Shapes of the tensors in a gradient, in order; empty if the gradient is a single vector."""
 
 
-@has_deprecated_members
+@renamed_members(among="for_workers", is_certain="is_deterministic", strays="local_drift")
 class Encoder(HasKernel, ABC):
     """Base class of worker-side gradient transforms C(g), such as clipping and compression.
 

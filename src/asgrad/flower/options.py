@@ -8,8 +8,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, cast
 
-from asgrad._compat.class_members import has_deprecated_members
-from asgrad._compat.parameters import accepts_deprecated_keywords
+from asgrad._compat.class_members import renamed_members
 from asgrad._utils.specs import label
 from asgrad.encoders.base import get_local_drift, n_state_blocks
 from asgrad.errors import (
@@ -30,8 +29,7 @@ from asgrad.training.workers.base import RunContext, Workers
 from asgrad.training.workers.timeouts import FailurePolicy, make_worker_healths
 
 
-@has_deprecated_members
-@accepts_deprecated_keywords
+@renamed_members(deadline="timeout_factor", least_deadline="min_timeout", patience="wait_timeout")
 @dataclass(frozen=True)
 class SuperNodes(Workers):
     """Use the nodes of a Flower federation as workers. Most users should call `ag.Flower` instead.

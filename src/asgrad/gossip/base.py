@@ -20,7 +20,7 @@ from typing import Any, ClassVar
 import numpy as np
 from numba import types
 
-from asgrad._compat.class_members import has_deprecated_members
+from asgrad._compat.class_members import renamed_members
 from asgrad._utils.specs import label
 from asgrad.encoders import Encoder
 from asgrad.encoders.base import n_state_blocks
@@ -73,7 +73,7 @@ def plain_step(parameters, turn, n_turns, minus_gamma, sent, mixed, state, g):
     add_scaled(mixed[0], minus_gamma, g)
 
 
-@has_deprecated_members
+@renamed_members(n_told="n_sent", outlasts="fault_tolerant", tells_late="sends_last")
 @dataclass(frozen=True)
 class Gossip(AnyMethod):
     """Base class of decentralized methods.

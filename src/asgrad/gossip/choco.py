@@ -12,7 +12,7 @@ from typing import ClassVar
 
 import numpy as np
 
-from asgrad._compat.class_members import has_deprecated_members
+from asgrad._compat.class_members import renamed_members
 from asgrad.encoders import Drops, Encoder
 from asgrad.encoders.chained import chain_stages
 from asgrad.encoders.sparse import Sparse
@@ -37,7 +37,7 @@ def _consensus_step(x, g, sent, mixed, delta):
         change[i] = model[i] - estimate[i]
 
 
-@has_deprecated_members
+@renamed_members(told_in="with_encoder_error")
 @dataclass(frozen=True)
 class Choco(Gossip):
     """CHOCO-SGD is decentralized SGD that sends compressed model differences to its neighbors.

@@ -5,8 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from typing import Any
 
-from asgrad._compat.class_members import has_deprecated_members
-from asgrad._compat.parameters import accepts_deprecated_keywords
+from asgrad._compat.class_members import renamed_members
 from asgrad._utils.spec_parser import build
 from asgrad.errors import check_flag, check_integer, check_type
 from asgrad.memory import schemes
@@ -16,8 +15,7 @@ from asgrad.memory.schemes import Leashed
 _MAX_THREADS = 1024
 
 
-@has_deprecated_members
-@accepts_deprecated_keywords
+@renamed_members(evenly="balanced")
 @dataclass(frozen=True)
 class SharedMemory:
     """Threads that update one shared model directly, without a parameter server.

@@ -7,7 +7,7 @@ from dataclasses import FrozenInstanceError
 
 import numpy as np
 
-from asgrad._compat.class_members import has_deprecated_members
+from asgrad._compat.class_members import deprecated_isinstance
 from asgrad.errors import AsgradError, as_number, check_integer, check_parameters
 from asgrad.kernels.random import Purpose, generator, stream_key
 from asgrad.methods import decisions
@@ -23,7 +23,7 @@ _HOOK_PARAMETERS = {
 }
 
 
-@has_deprecated_members
+@deprecated_isinstance(AnyMethod)
 class Method(AnyMethod):
     """Base class for user-defined methods written in plain Python.
 

@@ -18,7 +18,7 @@ from typing import ClassVar, NamedTuple, cast
 import numpy as np
 from numpy.typing import DTypeLike
 
-from asgrad._compat.class_members import has_deprecated_members
+from asgrad._compat.class_members import renamed_members
 from asgrad.errors import (
     ArgumentTypeError,
     AsgradError,
@@ -70,7 +70,13 @@ class Packed(NamedTuple):
     """int64: sizes and offsets."""
 
 
-@has_deprecated_members
+@renamed_members(
+    gains_by_lanes="benefits_from_batching",
+    gains_by_threads="benefits_from_threads",
+    lanes_beside="n_padding_lanes",
+    part_of="for_worker",
+    undisturbed="evaluation_context",
+)
 class Problem(ABC):
     """Base class for an objective f = (1/n) Σ f_i, where worker i holds f_i.
 

@@ -14,8 +14,7 @@ from numpy.typing import ArrayLike, DTypeLike
 from scipy import sparse
 from threadpoolctl import threadpool_limits
 
-from asgrad._compat.class_members import has_deprecated_members
-from asgrad._compat.parameters import accepts_deprecated_keywords
+from asgrad._compat.class_members import renamed_members
 from asgrad._utils.limits import check_worker_count
 from asgrad._utils.system import check_memory
 from asgrad.errors import (
@@ -52,8 +51,7 @@ _CURVATURE = {"l2": 1.0, "nonconvex": 2.0}
 _FEW_CLASSES = 20
 
 
-@has_deprecated_members
-@accepts_deprecated_keywords
+@renamed_members(strength="regularization")
 class LinearModel(CompiledProblem):
     """Base class for linear models: f_i(x) = mean of ℓ(a·x, y) over shard i + a regularizer.
 

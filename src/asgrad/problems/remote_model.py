@@ -10,8 +10,8 @@ from typing import NamedTuple, TypeAlias
 import numpy as np
 from numpy.typing import ArrayLike, DTypeLike
 
-from asgrad._compat.class_members import has_deprecated_members
-from asgrad._compat.parameters import accepts_deprecated_keywords
+from asgrad._compat.class_members import renamed_members
+from asgrad._compat.parameters import renamed_keywords
 from asgrad._utils.files import read_arrays, write_arrays
 from asgrad._utils.limits import check_worker_count
 from asgrad.errors import (
@@ -46,8 +46,8 @@ class _TensorSpec(NamedTuple):
     """The array is stored in x[begin:end]."""
 
 
-@has_deprecated_members
-@accepts_deprecated_keywords
+@renamed_members(beside="buffer_values")
+@renamed_keywords(beside="buffer_names")
 class Remote(Problem):
     """A model whose updates are computed by remote workers on their own data.
 

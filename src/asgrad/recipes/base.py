@@ -12,8 +12,8 @@ from abc import ABC, abstractmethod
 from dataclasses import dataclass, field, replace
 from typing import Any, ClassVar, NamedTuple, Self
 
-from asgrad._compat.class_members import has_deprecated_members
-from asgrad._compat.parameters import accepts_deprecated_keywords
+from asgrad._compat.class_members import renamed_members
+from asgrad._compat.parameters import renamed_keywords
 from asgrad._utils.specs import label
 from asgrad.corrections import Correction
 from asgrad.encoders import Download, Encoder
@@ -54,7 +54,7 @@ PART_KINDS = {
 _OPTIONAL_PARTS = ("schedule", "work", "encoder", "correction", "download")
 
 
-@has_deprecated_members
+@renamed_members(beside="differences_from")
 @dataclass(frozen=True, kw_only=True)
 class Parts:
     """The components of a recipe other than its method. A replay needs only these.
@@ -135,7 +135,7 @@ class Parts:
         """The largest valid stepsize γ, e.g. 1 if γ is a mixing weight; otherwise infinity."""
         return self.correction.largest_stepsize if self.correction else math.inf
 
-    @accepts_deprecated_keywords
+    @renamed_keywords(owner="caller")
     def check_stepsize(self, caller: str, stepsize: float) -> None:
         """Raise if `stepsize` exceeds `largest_stepsize`; `caller` prefixes the error message."""
         if stepsize > self.largest_stepsize:
@@ -191,7 +191,7 @@ class Parts:
         return [part for name, part in parts.items() if part != getattr(other, name) and part]
 
 
-@has_deprecated_members
+@renamed_members(things="components")
 @dataclass(frozen=True)
 class Recipe(Parts):
     """A complete training algorithm: a method and its parts.
@@ -289,7 +289,7 @@ def part_field(component: object) -> str | None:
     )
 
 
-@accepts_deprecated_keywords
+@renamed_keywords(thing="value")
 def is_part(value: Any) -> bool:
     """Return True if the object `value` is a recipe part, such as an encoder or optimizer."""
     return part_field(value) is not None

@@ -14,7 +14,7 @@ from types import ModuleType
 from typing import Any
 
 from asgrad._compat.names import deprecated_names
-from asgrad._compat.parameters import accepts_deprecated_keywords
+from asgrad._compat.parameters import renamed_keywords
 from asgrad._utils.catalog import PLUGIN_CLASSES, catalogue, exporting_package
 from asgrad._utils.plugins import add_plugin_hint
 from asgrad._utils.spec_parser import build
@@ -49,7 +49,7 @@ _PLUS = r"\+(?![\d.])"  # not the + in a number such as 1e+3; no name starts wit
 _EXPECTED = "a string such as 'pure+koloskova' or an object such as ag.methods.Pure()"
 
 
-@accepts_deprecated_keywords
+@renamed_keywords(owner="caller", said="spec")
 def parse_recipes(caller: str, spec: Any) -> list[Recipe]:
     """Parse a recipe specification that may contain alternatives such as ``wait=1|2``.
 
@@ -74,7 +74,7 @@ def parse_recipes(caller: str, spec: Any) -> list[Recipe]:
     return [_build_recipe(caller, item) for item in specs]
 
 
-@accepts_deprecated_keywords
+@renamed_keywords(owner="caller", said="spec")
 def parse_recipe(caller: str, spec: Any) -> Recipe:
     """Parse the specification of a single recipe.
 
@@ -108,7 +108,7 @@ def _several_recipes_error(caller: str, spec: object, count: int) -> AsgradError
     )
 
 
-@accepts_deprecated_keywords
+@renamed_keywords(owner="caller", said="spec")
 def parse_replay_parts(caller: str, spec: Any, header: Header) -> Parts:
     """Return the recipe components (stepsize rule, encoder, ...) with which to replay a trace.
 

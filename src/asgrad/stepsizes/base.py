@@ -11,10 +11,10 @@ from typing import Any, ClassVar
 import numpy as np
 from numba import types
 
-from asgrad._compat.class_members import has_deprecated_members
 from asgrad._utils.specs import label
 from asgrad.errors import AsgradError
 from asgrad.kernels import HasKernel, inlined
+from asgrad.stepsizes.deprecated import adapt_parameters
 from asgrad.theorems import HasTheorems
 
 FACTOR = types.float64(types.float64[::1], types.float64, types.int64)
@@ -26,7 +26,6 @@ OBSERVE = types.boolean(types.float64[::1], types.float64, types.int64)
 _MIN_SMOOTHNESS, _MAX_SMOOTHNESS = 1e-300, 1e300
 
 
-@has_deprecated_members
 class Stepsize(HasKernel, HasTheorems, ABC):
     """Base class of rules that map the base stepsize γ and a job's delay τ to that job's stepsize.
 
@@ -36,6 +35,10 @@ class Stepsize(HasKernel, HasTheorems, ABC):
 
     name: ClassVar[str] = ""
     reference: ClassVar[str] = ""
+
+    def __init_subclass__(cls, **options: Any) -> None:
+        super().__init_subclass__(**options)
+        adapt_parameters(cls)
 
     @abstractmethod
     def parameters(self, run: Mapping[str, float]) -> np.ndarray:
@@ -52,6 +55,9 @@ class Stepsize(HasKernel, HasTheorems, ABC):
     def label(self) -> str:
         """The stepsize rule and its parameters in command-line syntax."""
         return label(self)
+
+
+adapt_parameters(Stepsize)
 
 
 class StatefulStepsize(Stepsize):

@@ -20,7 +20,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple, TypeAlias
 
 import numpy as np
 
-from asgrad._compat.class_members import has_deprecated_members
+from asgrad._compat.class_members import renamed_members
 from asgrad._compat.names import deprecated_names
 from asgrad.errors import check_type
 from asgrad.theorems.constants import Constants
@@ -41,7 +41,7 @@ _FUNCTIONS: dict[str, Any] = {
 }
 
 
-@has_deprecated_members
+@renamed_members(and_also="with_values")
 class Symbols(dict[str, Any]):
     """The variables available to formulas. Problem constants are looked up on first use.
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 import math
 from typing import ClassVar
 
-from asgrad._compat.class_members import has_deprecated_members
+from asgrad._compat.class_members import renamed_members
 from asgrad.errors import AsgradError, check_integer, check_positive, check_type
 from asgrad.theorems.constants import Constants
 from asgrad.theorems.formulas import AnyRun, Symbols, make_symbols
@@ -18,7 +18,7 @@ from asgrad.theorems.theorem import Promise, Theorem
 _MAX_STEPS = 2**60
 
 
-@has_deprecated_members
+@renamed_members(proven="applicable_theorems", symbols_of_run="run_symbols")
 class HasTheorems:
     """Base class of methods and stepsize rules that have convergence theorems."""
 

@@ -16,7 +16,7 @@ from typing import ClassVar, NamedTuple, cast
 import numpy as np
 from numba import types
 
-from asgrad._compat.class_members import has_deprecated_members
+from asgrad._compat.class_members import deprecated_isinstance, renamed_members
 from asgrad._utils.specs import label
 from asgrad.errors import (
     ArgumentTypeError,
@@ -143,7 +143,7 @@ class Clock(NamedTuple):
     """The worker names; empty if workers are numbered from 0."""
 
 
-@has_deprecated_members
+@renamed_members(things="components")
 class AnyTimes(ABC):
     """Base class of all worker time models, compiled (`ScaledTimes`) or in Python (`Times`)."""
 
@@ -179,7 +179,7 @@ class AnyTimes(ABC):
         return (self,)
 
 
-@has_deprecated_members
+@deprecated_isinstance(AnyTimes)
 class Times(AnyTimes):
     """Base class for user-defined worker times. Subclass it and implement `seconds`.
 

@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, ClassVar
 
-from asgrad._compat.parameters import accepts_deprecated_keywords
+from asgrad._compat.parameters import renamed_keywords
 from asgrad._utils.catalog import catalogue, exporting_package
 from asgrad._utils.spec_parser import build
 from asgrad._utils.specs import label, split
@@ -122,7 +122,7 @@ class Conditions(AnyTimes):
         return clock
 
 
-@accepts_deprecated_keywords
+@renamed_keywords(owner="caller", said="spec")
 def parse_times(caller: str, spec: object) -> AnyTimes:
     """Return the time model that an argument describes.
 

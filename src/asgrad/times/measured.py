@@ -13,7 +13,7 @@ from typing import ClassVar
 
 import numpy as np
 
-from asgrad._compat.class_members import has_deprecated_members
+from asgrad._compat.class_members import RemovedMember
 from asgrad.errors import AsgradError, TraceError, UnknownNameError, short_repr, warn
 from asgrad.kernels import compiled
 from asgrad.kernels.random import Purpose, stream_key, uniform
@@ -133,7 +133,6 @@ class Measured(AnyTimes):
         return path.absolute(), stat.st_dev, stat.st_ino, stat.st_size, stat.st_mtime_ns
 
 
-@has_deprecated_members
 @dataclass(frozen=True)
 class FromRun(Measured):
     """Job durations are sampled from each worker's durations in a recorded run.
@@ -148,6 +147,11 @@ class FromRun(Measured):
     run: str = ""
 
     name: ClassVar[str] = "from-run"
+
+    typical = RemovedMember(
+        "the medians of measured()",
+        lambda self: float(np.median([np.median(seconds) for seconds in self.measured()])),
+    )
 
     @property
     def source(self) -> str:

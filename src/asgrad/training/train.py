@@ -7,7 +7,7 @@ from contextlib import ExitStack, closing
 
 import numpy as np
 
-from asgrad._compat.parameters import accepts_deprecated_keywords
+from asgrad._compat.parameters import renamed_keywords
 from asgrad._utils.limits import check_backend_size
 from asgrad.engine.replay.preparation import resolve_dtype
 from asgrad.errors import check_callable, check_flag, check_positive, check_type, warn
@@ -17,6 +17,7 @@ from asgrad.problems.base import Problem
 from asgrad.problems.initialization import validate_model
 from asgrad.problems.validation import check_problem
 from asgrad.recipes import AnyRecipe, parse_recipe
+from asgrad.recipes.deprecated import accepts_recipe_parts
 from asgrad.recipes.kernel_validation import check_pack_roundtrip
 from asgrad.trace import Trace
 from asgrad.training.checkpoint import Checkpoints, CheckpointWriter
@@ -39,7 +40,8 @@ from asgrad.training.workers.threads import Threads
 _RESUME_NOTE = "asgrad: the run is saved in {}. Continue it with resume=True (--resume)."
 
 
-@accepts_deprecated_keywords
+@accepts_recipe_parts
+@renamed_keywords(engine="workers", max_refused="max_nonfinite", method="recipe")
 def train(
     problem: Problem,
     recipe: AnyRecipe,

@@ -10,7 +10,7 @@ from typing import Any
 
 import numpy as np
 
-from asgrad._compat.parameters import accepts_deprecated_keywords
+from asgrad._compat.parameters import renamed_keywords
 from asgrad._utils.limits import check_thread_count
 from asgrad._utils.progress import Progress, progress_context
 from asgrad._utils.specs import label
@@ -37,6 +37,7 @@ from asgrad.kernels.random import Purpose, stream_key
 from asgrad.problems.base import Problem
 from asgrad.problems.initialization import validate_model
 from asgrad.recipes import Part, Parts, parse_replay_parts
+from asgrad.recipes.deprecated import accepts_recipe_parts
 from asgrad.trace import Trace
 from asgrad.work.base import Work
 
@@ -44,7 +45,8 @@ _MAX_BATCH_LANES = 32
 _LARGE_DIM = 1 << 16  # from this dimension on, the versions of several lanes exceed the caches
 
 
-@accepts_deprecated_keywords
+@accepts_recipe_parts
+@renamed_keywords(insist="force")
 def replay(
     trace: Trace,
     problem: Problem,

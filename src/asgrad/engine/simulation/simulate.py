@@ -9,7 +9,7 @@ from typing import Literal, NamedTuple, overload
 
 import numpy as np
 
-from asgrad._compat.parameters import accepts_deprecated_keywords
+from asgrad._compat.parameters import renamed_keywords
 from asgrad._utils.limits import check_worker_count
 from asgrad._utils.progress import Progress, progress_context
 from asgrad._utils.system import check_memory
@@ -77,7 +77,7 @@ def simulate(
 ) -> Summary: ...
 
 
-@accepts_deprecated_keywords
+@renamed_keywords(insist="force", method="recipe")
 def simulate(
     recipe: AnyRecipe,
     times: AnyTimes | str,

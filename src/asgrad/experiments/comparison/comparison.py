@@ -17,8 +17,8 @@ from typing import TYPE_CHECKING
 import numpy as np
 
 from asgrad import report
-from asgrad._compat.class_members import has_deprecated_members
-from asgrad._compat.parameters import accepts_deprecated_keywords
+from asgrad._compat.class_members import RemovedMember
+from asgrad._compat.parameters import deprecated_signature, renamed_keywords
 from asgrad._runs.compare_folder import ComparisonWriter, open_comparison
 from asgrad._runs.compare_io import (
     is_comparison,
@@ -31,6 +31,7 @@ from asgrad._runs.compare_result import ComparisonResult, summarize_methods
 from asgrad._runs.theory_inputs import LazyTheoryInputs, TheoryInputs
 from asgrad._utils.progress import Progress, progress_context
 from asgrad.errors import AsgradError, check_flag, check_path, pluralize
+from asgrad.experiments.comparison import deprecated
 from asgrad.experiments.comparison.backends import ReplayBackend, check_backend, open_backend
 from asgrad.experiments.comparison.cost import check_cost
 from asgrad.experiments.comparison.executor import (
@@ -51,7 +52,6 @@ if TYPE_CHECKING:
     from pandas import DataFrame
 
 
-@has_deprecated_members
 @dataclass(frozen=True, eq=False, repr=False)
 class Comparison(ComparisonResult, Publishable):
     """The result of `compare`. Print it for a table.
@@ -81,6 +81,16 @@ class Comparison(ComparisonResult, Publishable):
         By scenario, the problem constants and worker speeds used for theoretical bounds.
     """
 
+    smoothness = RemovedMember(
+        "panels[0].smoothness", property(lambda self: self.panels[0].smoothness)
+    )
+    target = RemovedMember(
+        "panels[0].targets[0]", property(lambda self: [*self.panels[0].targets, np.nan][0])
+    )
+
+    def __post_init__(self) -> None:
+        object.__setattr__(self, "results", deprecated.Results(self.results))
+
     @classmethod
     def load(cls, path: str | Path, *, methods: AnyRecipe | Sequence[AnyRecipe] = ()) -> Comparison:
         """Load a finished comparison.
@@ -107,6 +117,7 @@ class Comparison(ComparisonResult, Publishable):
         recipes = {recipe.label: recipe for recipe in parse_methods("Comparison", methods)}
         return cls(**vars(load_comparison(Path(path).expanduser(), recipes)))
 
+    @deprecated_signature(deprecated.save)
     def save(self, path: str | Path, *, overwrite: bool = False) -> Path:
         """Save the results, metrics, traces, figures and HTML report to a folder.
 
@@ -180,7 +191,7 @@ class Comparison(ComparisonResult, Publishable):
         return report.table_html(self)
 
 
-@accepts_deprecated_keywords
+@renamed_keywords(best="metric", insist="force", widen="max_grid_extensions")
 def compare(
     problem: Problem | Mapping[str, Problem],
     times: str | AnyTimes | Mapping[str, str | AnyTimes],

@@ -14,8 +14,7 @@ from functools import partial
 
 import numpy as np
 
-from asgrad._compat.class_members import has_deprecated_members
-from asgrad._compat.parameters import accepts_deprecated_keywords
+from asgrad._compat.class_members import renamed_members
 from asgrad.encoders.base import n_state_blocks
 from asgrad.errors import ArgumentTypeError, check_type, describe_error
 from asgrad.problems.base import Packed
@@ -74,8 +73,7 @@ def _wait_for_last_jobs() -> None:
             thread.join(timeout=max(0.0, start + wait_timeout - time.monotonic()))
 
 
-@has_deprecated_members
-@accepts_deprecated_keywords
+@renamed_members(deadline="timeout_factor", least_deadline="min_timeout")
 @dataclass(frozen=True)
 class Threads(Workers):
     """Run each worker as a thread of this process.

@@ -1,17 +1,20 @@
 # mypy: allow-untyped-defs
-"""The deprecated module `asgrad.transforms`, and the recipe parts that replace its classes."""
+"""The deprecated module `asgrad.transforms`, and the keywords that recipe parts replaced."""
 
 from __future__ import annotations
 
+import inspect
 from abc import ABC, abstractmethod
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import ClassVar
+from functools import cache, wraps
+from typing import Any, ClassVar, TypeVar, cast
 
+import numba
 import numpy as np
 
 from asgrad import encoders
-from asgrad._compat.legacy.kernels import as_correction_kernel
+from asgrad._compat.warn import warn_deprecated
 from asgrad._utils.specs import label
 from asgrad.corrections import Correction
 from asgrad.errors import check_positive
@@ -19,6 +22,9 @@ from asgrad.kernels import inlined
 
 __all__ = ["Clip", "Identity", "Transform"]
 
+T = TypeVar("T", bound=Callable[..., Any])
+
+_PART_KEYWORDS = ("method_stepsize", "transform", "optimizer")
 _clip_encoder = encoders.Clip.kernel
 
 
@@ -83,7 +89,29 @@ class Clip(Transform):
         return np.array([self.threshold])
 
 
-def as_parts(transform: object) -> tuple[object, ...]:
+def accepts_recipe_parts(function: T) -> T:
+    """Wrap `replay` or `train` to move deprecated keywords such as `optimizer` into its recipe."""
+
+    @wraps(function)
+    def wrapper(*args: Any, **kwargs: Any) -> Any:
+        given = {old: kwargs.pop(old) for old in _PART_KEYWORDS if old in kwargs}
+        for old in given:
+            warn_deprecated(f"{function.__name__}({old}=)", "a part of recipe=")
+        values = [value for value in given.values() if value is not None]
+        if not values:
+            return function(*args, **kwargs)
+        parts = tuple(part for value in values for part in _as_parts(value))
+        if function.__name__ == "train" and len(args) > 1:
+            return function(args[0], (args[1], *parts), *args[2:], **kwargs)
+        key = "method" if "method" in kwargs else "recipe"
+        kwargs[key] = parts if kwargs.get(key) is None else (kwargs[key], *parts)
+        return function(*args, **kwargs)
+
+    vars(wrapper)["__renamed_parameters__"] |= dict.fromkeys(_PART_KEYWORDS)
+    return cast("T", wrapper)
+
+
+def _as_parts(transform: object) -> tuple[object, ...]:
     """Return the recipe parts that are equivalent to a transform; pass anything else through."""
     if type(transform) is Identity:
         return ()
@@ -98,7 +126,7 @@ def _as_correction(transform: Transform) -> Correction:
     class TransformCorrection(Correction):
         # The prefix keeps a subclass of Clip from being read back as the built-in encoder.
         name = f"transform-{label(transform)}"
-        kernel = as_correction_kernel(type(transform).kernel)
+        kernel = _as_correction_kernel(type(transform).kernel)
 
         def parameters(self) -> np.ndarray:
             return transform.parameters()
@@ -107,3 +135,16 @@ def _as_correction(transform: Transform) -> Correction:
             return transform.n_blocks(n_workers)
 
     return TransformCorrection()
+
+
+@cache
+def _as_correction_kernel(kernel: Callable) -> Callable:
+    """Wrap the kernel of a deprecated `Transform` in the signature of a `Correction` kernel."""
+    transform = inlined(kernel) if inspect.isfunction(kernel) else kernel
+
+    # Plain Numba: this closes over a user's kernel, so it must not be cached with asgrad's sources.
+    @numba.njit(nogil=True, error_model="numpy")
+    def correct(parameters, g, x_read, x_now, delay, stepsizes, worker, memory):
+        transform(parameters, g, x_read, x_now, worker, memory)
+
+    return correct
