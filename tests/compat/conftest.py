@@ -1,3 +1,3 @@
-"""Keep pytest from importing the frozen programs and their support module as doctest modules."""
+"""Keep pytest from importing the frozen programs and their support files as doctest modules."""
 
-collect_ignore = ["releases", "golden.py"]
+collect_ignore = ["releases", "golden.py", "own_loop.py"]

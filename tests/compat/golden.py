@@ -14,7 +14,9 @@ from pathlib import Path
 import numpy as np
 from command_line import command
 
-__all__ = ["command", "differs", "digest", "expect"]
+__all__ = ["LOOP", "command", "differs", "digest", "expect", "expect_among"]
+LOOP = Path(__file__).with_name("own_loop.py").read_text("utf-8")
+"""The source of a training script for `asgrad launch`."""
 
 _PROGRAM = Path(sys.argv[0]).resolve()
 _FILE = _PROGRAM.parent / "expected" / f"{_PROGRAM.stem}.json"
@@ -56,6 +58,15 @@ def expect(name, value, rtol=1e-9):
     """Assert that a value matches the recorded one."""
     difference = differs(name, value, rtol)
     assert not difference, difference
+
+
+def expect_among(name, strings):
+    """Assert that all recorded strings are among `strings`. Additions are allowed."""
+    strings = set(strings)
+    if _RECORDING:
+        _VALUES[name] = sorted(strings)
+    missing = sorted(set(_VALUES[name]) - strings)
+    assert not missing, f"{name}: {missing} are missing"
 
 
 def digest(trace):

@@ -30,10 +30,25 @@ PACKAGES = (
     "problems.networks",
     "problems.torch",
     "report",
+    "serving.huggingface",
+    "serving.lightning",
     "trace",
     "training",
 )
 """Packages whose `__all__` is public, besides those that asgrad exports or the docs mention."""
+IMPORT = re.compile(r"^ *from (asgrad[\w.]*) import (\([^)]*\)|[^#\n]+)", re.M)
+
+
+def find_replacements(text):
+    """Return the dotted names in the column "Current" of the first table of upgrading.md.
+
+    The modules that the page names are often internal, so their other contents are not public.
+    """
+    names = set()
+    for row in re.search(r"(^\|.*\n?)+", text, re.M)[0].splitlines()[2:]:
+        modules, _, current = (re.findall(r"`(.+?)`", cell) for cell in row.split("|")[1:-1])
+        names |= {name if "." in name else f"{modules[-1]}.{name}" for name in current}
+    return names
 
 
 def find_documented_names(docs):
@@ -41,10 +56,14 @@ def find_documented_names(docs):
     names = set()
     for path in [*docs.rglob("*.md"), docs / "reference.py", docs.parent / "README.md"]:
         text = path.read_text("utf-8") if path.exists() else ""
-        for module, imported in re.findall(r"^from (asgrad[\w.]*) import (.+)$", text, re.M):
-            names |= {f"{module}.{name.strip()}" for name in imported.split(",")}
+        if path.name == "upgrading.md":
+            names |= find_replacements(text)
+            continue
+        for module, imported in IMPORT.findall(text):
+            clauses = re.sub(r"#.*|[()]", "", imported).split(",")
+            names |= {f"{module}.{clause.split()[0]}" for clause in clauses if clause.strip()}
         # Importing one name from a module does not make the rest of the module public.
-        text = re.sub(r"^from asgrad.*$", "", text, flags=re.M)
+        text = IMPORT.sub("", text)
         names |= {f"asgrad{n}" for n in re.findall(r"(?<![\w/.-])(?:ag|asgrad)((?:\.\w+)+)", text)}
         if path.suffix == ".py":  # the API reference lists names as strings, without "asgrad."
             names |= {f"asgrad.{name}" for name in re.findall(r'"(\w+(?:\.\w+)+)"', text)}
@@ -65,7 +84,9 @@ def find_public_objects(docs):
                 queue.append(parent)  # members are recorded with their class
                 continue
             obj = objects[path] = resolve(path)
-        except (ImportError, AttributeError):
+        except (ImportError, AttributeError) as error:
+            if isinstance(error, ImportError) and not (error.name or "").startswith("asgrad"):
+                raise  # a missing extra must not make the surface smaller
             print(f"skipped, cannot be imported: {path}", file=sys.stderr)
             continue
         # The docs import asgrad.memory.schemes by name, without making its contents public.

@@ -1,10 +1,12 @@
 """Make small runs to observe table columns, returned objects and status strings."""
 
 import contextlib
+import dataclasses
 import json
 from pathlib import Path
 from typing import NamedTuple
 
+import numpy as np
 import pyarrow.parquet as pq
 
 import asgrad as ag
@@ -63,12 +65,27 @@ def collect_error(errors, label):
         errors.append(f"{label}: {type(error).__name__}: {error}")
 
 
+def save_trace_with_all_columns(folder):
+    """Save a trace in which no optional column of the jobs has its default value.
+
+    A column that holds only its default is not saved. In a real run that can depend on the timing
+    of threads, as it does for `retries`.
+    """
+    trace = ag.simulate("pure", "linear", n_workers=1, steps=1)
+    jobs, optional = trace.jobs, ag.trace.Jobs._field_defaults
+    values = {"work": 2, "finish_time": jobs.arrival_time}
+    columns = {name: np.full(trace.n_jobs, values.get(name, 1)) for name in optional}
+    dataclasses.replace(trace, jobs=jobs._replace(**columns)).save(folder)
+
+
 def read_saved_tables(errors):
     """Run the commands and return the columns and JSON keys that they save."""
     Path("compare.toml").write_text("evaluations = 2\n")
     for line in COMMANDS:
         with collect_error(errors, line):
             command(line)
+    with collect_error(errors, "a trace with all columns"):
+        save_trace_with_all_columns("all-columns")
     tables = {}
     for path in sorted(Path().rglob("*.parquet")):
         kind = "trace" if (path.parent / "header.json").exists() else path.parts[0]

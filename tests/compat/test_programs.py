@@ -12,6 +12,7 @@ from pathlib import Path
 import pytest
 
 from compat.versions import RELEASES, release_dir
+from training.workers.loopback import run_isolated
 
 pytestmark = [pytest.mark.compat, pytest.mark.filterwarnings("ignore::DeprecationWarning")]
 
@@ -19,6 +20,8 @@ GOLDEN_DIR = str(Path(__file__).resolve().parent)
 TIMEOUT = 1800  # seconds; with an empty Numba cache, a program first compiles its kernels
 CHANGES_GLOBAL_STATE = re.compile(r"^(class |import torch)", re.MULTILINE)
 """Matches programs that define components or use PyTorch. Each runs in a separate process."""
+STARTS_RAY = "_on_ray"
+"""The end of the name of a program that starts Ray. It runs in a network namespace."""
 
 
 def programs(release):
@@ -52,6 +55,12 @@ def run_in_subprocess(path, search_path):
     assert process.returncode == 0, process.stdout + process.stderr
 
 
+def run_without_network(path, search_path, folder, monkeypatch):
+    monkeypatch.setenv("PYTHONPATH", os.pathsep.join(search_path))
+    code = f"import runpy; runpy.run_path({str(path)!r}, run_name='__main__')"
+    assert not run_isolated(code, folder, TIMEOUT), "the program started Ray's dashboard"
+
+
 def run_in_this_process(path, monkeypatch):
     monkeypatch.syspath_prepend(GOLDEN_DIR)
     try:
@@ -68,17 +77,21 @@ def test_no_program_is_missing(release):
     assert recorded <= names
 
 
-@pytest.mark.parametrize(
-    "path",
-    [pytest.param(path, id=f"{r}-{path.stem}") for r in RELEASES for path in programs(r)],
-)
+def program_case(release, path):
+    marks = [pytest.mark.xdist_group("Ray")] if path.stem.endswith(STARTS_RAY) else []
+    return pytest.param(path, id=f"{release}-{path.stem}", marks=marks)
+
+
+@pytest.mark.parametrize("path", [program_case(r, path) for r in RELEASES for path in programs(r)])
 def test_program(path, tmp_path, monkeypatch):
     inherited = filter(None, os.environ.get("PYTHONPATH", "").split(os.pathsep))
     search_path = [*map(os.path.abspath, inherited), GOLDEN_DIR]  # before changing directory
     monkeypatch.delenv("GOLDEN", raising=False)
     monkeypatch.chdir(tmp_path)
     with expected_failure(path):
-        if CHANGES_GLOBAL_STATE.search(path.read_text("utf-8")):
+        if path.stem.endswith(STARTS_RAY):
+            run_without_network(path, search_path, tmp_path, monkeypatch)
+        elif CHANGES_GLOBAL_STATE.search(path.read_text("utf-8")):
             run_in_subprocess(path, search_path)
         else:
             run_in_this_process(path, monkeypatch)

@@ -7,6 +7,7 @@ import warnings
 from pathlib import Path
 
 import numpy as np
+import pandas as pd
 import pyarrow as pa
 import pyarrow.parquet as pq
 import pytest
@@ -17,6 +18,7 @@ from asgrad._runs.train_io import StoredTraining
 from compat.command_line import command
 from compat.flower_app import train_flower
 from compat.versions import RELEASES, release_dir
+from training.workers.loopback import run_isolated
 
 pytestmark = [
     pytest.mark.compat,
@@ -136,12 +138,12 @@ def test_every_kind_is_tested(release):
     assert kinds <= TESTED_KINDS
 
 
-@for_each("trace", "profile", "comparison", "paper", "flower")
+@for_each("trace", "profile", "comparison", "paper", "flower", "sweep", "served")
 def test_show(name):
     assert command(f"show {name}")
 
 
-@for_each("trace", "profile", "comparison", "paper", "training", "flower")
+@for_each("trace", "profile", "comparison", "paper", "training", "flower", "sweep", "served")
 def test_report(name):
     command(f"report {name} --out page.html")
     assert Path("page.html").stat().st_size > 0
@@ -163,8 +165,8 @@ def test_trace_replay_command(name):
     command(f"replay {name} --data breast-cancer --stepsizes 0.05")
 
 
-@for_each("profile")
-def test_profile_as_worker_times(name):
+@for_each("profile", "served")
+def test_run_as_worker_times(name):
     command(f"simulate pure --times from-run:{name} --workers 3 --steps 9")
 
 
@@ -194,7 +196,59 @@ def test_unfinished_comparison_resumes(name):
     assert_comparison_complete(target)
 
 
-@for_each("training", "flower")
+@for_each("sweep")
+def test_sweep_loads(name):
+    stored, frame = pd.read_csv(f"{name}/results.csv"), ag.Sweep.load(name).to_frame()
+    for column in ("workers", "method", "stepsize", "seed", "gradient_norm"):
+        assert_same(frame[column].tolist(), stored[column].tolist(), column, rtol=1e-9)
+    folders = list(Path(name).glob("points/*/comparison"))
+    assert len(folders) == stored["workers"].nunique()
+    for folder in folders:
+        assert_comparison_complete(folder)
+
+
+@for_each("sweep")
+def test_sweep_exports(name):
+    command(f"export {name} --out table.tex")
+    assert "ssp" in Path("table.tex").read_text("utf-8").lower()
+
+
+@for_each("sweep")
+def test_sweep_resumes_with_new_point_and_method(name):
+    before = {folder: result_rows(folder) for folder in Path(name).glob("points/*/comparison")}
+    command(f"sweep --resume {name} --vary workers=4 --methods ace")
+    assert len(ag.Sweep.load(name).points) == len(before) + 1
+    for folder, rows in before.items():
+        assert set(rows) < set(result_rows(folder))
+
+
+@for_each("sweep")
+def test_sweep_config_reproduces_results(name):
+    command(f"sweep {name}/config.toml --out again")
+    actual, expected = (pd.read_csv(f"{f}/results.csv")["gradient_norm"] for f in ("again", name))
+    assert_same(actual, expected, "gradient_norm", rtol=1e-9)
+
+
+@for_each("served")
+def test_served_run_status(name, entry):
+    assert json.loads(command(f"status {name} --json"))["step"] == entry["steps"]
+
+
+@for_each("served")
+@pytest.mark.xdist_group("Ray")
+def test_served_run_resumes(name, entry, tmp_path):
+    before, steps = ag.Trace.load(f"{name}/trace").step_times, entry["steps"] + 3
+    script = shutil.copy(Path(__file__).with_name("own_loop.py"), ".")
+    argv = ["asgrad", "launch", "--resume", name, "--steps", str(steps), script]
+    code = f"import sys; from asgrad.cli import main; sys.argv = {argv!r}; main()"
+    assert not run_isolated(code, tmp_path), "launch started Ray's dashboard"
+    trace = ag.Trace.load(f"{name}/trace")
+    assert trace.n_steps == steps
+    assert_same(trace.step_times[: before.size], before, "step_times")
+    assert "bit for bit" in command(f"verify {name}")
+
+
+@for_each("training", "flower", "served")
 def test_training_trace_loads(name):
     assert_trace_complete(f"{name}/trace")
 
@@ -212,7 +266,7 @@ def test_training_loads_completely(name):
         assert_same(run.metrics[column], values, f"metrics.{column}")
 
 
-@for_each("training", "flower")
+@for_each("training", "flower", "served")
 def test_training_verifies(release, name):
     output = command(f"verify {name}")
     assert ("within the relative tolerance" if release == "cab5d88" else "bit for bit") in output
@@ -236,7 +290,8 @@ def test_replay_ends_at_stored_model(name):
 
 
 @for_each(
-    "trace", "profile", "comparison", "paper", "training", "flower", "schedule", "checkpoints"
+    *("trace", "profile", "comparison", "paper", "training", "flower", "schedule", "checkpoints"),
+    *("sweep", "served"),
 )
 def test_reading_changes_no_file(name, entry):
     def contents():
@@ -247,7 +302,7 @@ def test_reading_changes_no_file(name, entry):
         assert ag.Checkpoints(name).model.size
     else:
         command(f"show {name}")
-    if kind in ("training", "flower"):
+    if kind in ("training", "flower", "served"):
         command(f"verify {name}")
     assert contents() == before
 

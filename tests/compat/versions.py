@@ -2,7 +2,7 @@
 
 from pathlib import Path
 
-RELEASES = ("cab5d88", "5490280c")
+RELEASES = ("cab5d88", "5490280c", "414abba2")
 
 
 def release_dir(release):

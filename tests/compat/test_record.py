@@ -1,0 +1,77 @@
+"""The recorder finds everything that is public, nothing else, and the same in every run."""
+
+import sys
+
+import pyarrow.parquet as pq
+import pytest
+
+import asgrad as ag
+from compat import record
+from compat.sample_runs import save_trace_with_all_columns
+
+pytestmark = [pytest.mark.compat, pytest.mark.filterwarnings("ignore::DeprecationWarning")]
+
+UPGRADING = """# Upgrading
+
+| Module | Deprecated | Current |
+|---|---|---|
+| `asgrad`, `asgrad.training` | `Training` | `TrainingResult` |
+| `asgrad.recipes.parser` | `rooms` | `component_packages` |
+| `asgrad.report` | `logged`, `live_line` | `asgrad.training.EarlyStop`, `progress_callbacks` |
+
+| Deprecated | Current |
+|---|---|
+| `asgrad.simulation` | `asgrad.engine.simulation` |
+"""
+
+
+@pytest.fixture
+def docs(tmp_path):
+    (tmp_path / "docs").mkdir()
+    return tmp_path / "docs"
+
+
+@pytest.mark.parametrize(
+    ("text", "names"),
+    [
+        ("from asgrad.a import B, c", {"a.B", "a.c"}),
+        ("from asgrad.a import B  # or from asgrad.d", {"a.B", "d"}),
+        ("    from asgrad.a import B as C", {"a.B"}),
+        ("from asgrad.a import (\n    B,  # first, and\n    c,\n)", {"a.B", "a.c"}),
+    ],
+)
+def test_imports_in_the_docs_are_found(docs, text, names):
+    (docs / "guide.md").write_text(text)
+    assert record.find_documented_names(docs) == {f"asgrad.{name}" for name in names}
+
+
+def test_upgrading_makes_only_its_replacements_public(docs):
+    (docs / "upgrading.md").write_text(UPGRADING)
+    assert record.find_documented_names(docs) == {
+        "asgrad.training.TrainingResult",
+        "asgrad.recipes.parser.component_packages",
+        "asgrad.training.EarlyStop",
+        "asgrad.report.progress_callbacks",
+    }
+
+
+def test_both_trainer_callbacks_are_recorded(docs):
+    names = record.read_names(docs)
+    assert names["asgrad.serving.huggingface.JoinCallback.on_train_begin"]["kind"] == "method"
+    assert names["asgrad.serving.lightning.JoinCallback.on_fit_start"]["kind"] == "method"
+
+
+def test_missing_extra_fails_the_recording(docs, monkeypatch):
+    monkeypatch.setattr(record, "PACKAGES", ("serving.huggingface",))
+    monkeypatch.delitem(sys.modules, "asgrad.serving.huggingface", raising=False)
+    monkeypatch.delattr(record.resolve("asgrad.serving"), "huggingface", raising=False)
+    monkeypatch.setitem(sys.modules, "transformers", None)
+    with pytest.raises(ImportError, match="transformers"):
+        record.find_public_objects(docs)
+
+
+def test_every_optional_column_is_recorded(tmp_path):
+    save_trace_with_all_columns(tmp_path / "trace")
+    columns = pq.read_schema(tmp_path / "trace/jobs.parquet").names
+    assert "retries" in columns
+    assert set(columns) == set(ag.trace.Jobs._fields)
