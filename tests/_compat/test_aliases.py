@@ -1,5 +1,6 @@
 """Deprecated names, keywords, members and import paths."""
 
+import copy
 import dataclasses
 import inspect
 import re
@@ -55,6 +56,21 @@ def test_old_keywords_set_the_new_options():
     assert "patience" not in inspect.signature(ag.Ray).parameters
     with pytest.warns(DeprecationWarning, match="wait_timeout"):
         assert dataclasses.replace(workers, patience=7.0).wait_timeout == 7.0
+
+
+@pytest.mark.filterwarnings("ignore::DeprecationWarning")
+def test_old_keywords_of_a_dataclass_that_extends_a_builtin():
+    @dataclasses.dataclass(frozen=True)
+    class Patient(ag.Ray):
+        patience: float = 600.0
+        tag: str = ""
+
+    workers = Patient(deadline=3.0, tag="a")
+    assert (workers.timeout_factor, workers.wait_timeout, workers.tag) == (3.0, 600.0, "a")
+    changed = dataclasses.replace(workers, patience=7.0, least_deadline=4.0)
+    assert (changed.timeout_factor, changed.wait_timeout, changed.min_timeout) == (3.0, 7.0, 4.0)
+    assert "tag" in inspect.signature(Patient).parameters
+    assert copy.deepcopy(changed) == changed
 
 
 def test_old_keyword_and_attribute_of_a_subclass():

@@ -45,6 +45,9 @@ class _Override:
     def __get__(self, instance: Any, cls: type) -> Any:
         return getattr(cls if instance is None else instance, self._old)
 
+    def __set__(self, instance: Any, value: Any) -> None:
+        object.__setattr__(instance, self._old, value)
+
 
 class RemovedMember:
     """A descriptor that warns, names the `replacement` and runs the `emulation` of a member."""
@@ -87,7 +90,8 @@ def renamed_members(**renamed: str) -> Callable[[C], C]:
         cls.__init_subclass__ = classmethod(init_subclass)  # type: ignore[arg-type]
         for old, new in renamed.items():
             setattr(cls, old, _Alias(cls, old, new))
-        parameters = inspect.signature(cls.__init__).parameters if "__init__" in vars(cls) else ()
+        has_constructor = "__init__" in vars(cls) or "_replace" in vars(cls)
+        parameters = inspect.signature(cls).parameters if has_constructor else ()
         keywords = {old: new for old, new in renamed.items() if new in parameters}
         return renamed_keywords(**keywords)(cls) if keywords else cls
 

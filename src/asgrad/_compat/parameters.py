@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import inspect
 from collections.abc import Callable
+from dataclasses import is_dataclass
 from functools import wraps
 from typing import Any, TypeVar
 
@@ -21,20 +22,32 @@ def renamed_keywords(**renamed: str) -> Callable[[T], T]:
     """
 
     def decorate(target: Any) -> Any:
-        function = vars(target)["__init__"] if isinstance(target, type) else target
+        def translate(function: Callable[..., Any]) -> Any:
+            @wraps(function)
+            def wrapper(*args: Any, **kwargs: Any) -> Any:
+                for old, new in renamed.items():
+                    if old in kwargs:
+                        # The old keyword wins: dataclasses.replace also passes the new one.
+                        warn_deprecated(f"{target.__qualname__}({old}=)", f"{new}=")
+                        kwargs[new] = kwargs.pop(old)
+                return function(*args, **kwargs)
 
-        @wraps(function)
-        def wrapper(*args: Any, **kwargs: Any) -> Any:
-            for old, new in renamed.items():
-                if old in kwargs:
-                    # The old keyword wins: dataclasses.replace also passes the unchanged new one.
-                    warn_deprecated(f"{target.__qualname__}({old}=)", f"{new}=")
-                    kwargs[new] = kwargs.pop(old)
-            return function(*args, **kwargs)
+            return wrapper
 
-        result: Any = wrapper
-        if function is not target:
-            target.__init__, result = wrapper, target
+        def create(cls: type, /, *args: Any, **kwargs: Any) -> Any:
+            # A dataclass gets its constructor only after __init_subclass__, so it is wrapped here.
+            if "__dataclass_fields__" in vars(cls) and "__renamed_parameters__" not in vars(cls):
+                fields = vars(cls)["__dataclass_fields__"]
+                renamed_keywords(**{o: n for o, n in renamed.items() if o not in fields})(cls)
+            return object.__new__(cls)
+
+        result = target if isinstance(target, type) else translate(target)
+        if hasattr(target, "_replace"):  # a named tuple
+            result.__new__, result._replace = translate(result.__new__), translate(result._replace)
+        elif result is target:
+            result.__init__ = translate(result.__init__)
+            if is_dataclass(target) and result.__new__ is object.__new__:
+                result.__new__ = wraps(result.__init__)(create)  # `inspect` reads its signature
         result.__renamed_parameters__ = {
             old: None if new == "recipe" else new for old, new in renamed.items()
         }
