@@ -190,8 +190,8 @@ def check_trace(case: Case, folder: Path) -> None:
     assert stopped == "time" or reached[stopped] == limits[stopped]
 
     # A lost job is replaced by one of the same size, possibly on another worker.
-    says_work = recipe.method.begin(N, 0).says_work
-    if recipe.work is not None and not says_work and not (jobs.fate == JobStatus.LOST).any():
+    sets_work = recipe.method.begin(N, 0).sets_work
+    if recipe.work is not None and not sets_work and not (jobs.fate == JobStatus.LOST).any():
         assert_array_equal(jobs.work, recipe.work.gradients(N)[jobs.worker])
     assert ag.Trace.load(trace.save(folder / "trace")).equals(trace)
     if not isinstance(recipe.method, Erratic):  # its name is not in the catalog

@@ -167,7 +167,7 @@ class ADPSGD(Gossip):
     asks_for_trace: ClassVar[bool] = True
     fault_tolerant: ClassVar[bool] = True
     rule: ClassVar[Callable] = plain_step
-    refuses = UNSUPPORTED_PARTS | {
+    unsupported_parts = UNSUPPORTED_PARTS | {
         "correction": "other workers' updates change a model while its gradient is computed"
     }
     n_own: ClassVar[int] = 1

@@ -95,7 +95,7 @@ class Gossip(AnyMethod):
     weights: str = "metropolis"
     slack: float = 1.0
 
-    refuses: ClassVar[Mapping[str, str]] = UNSUPPORTED_PARTS
+    unsupported_parts: ClassVar[Mapping[str, str]] = UNSUPPORTED_PARTS
     own_models: ClassVar[bool] = True
     """Whether each worker has a local model. If False, all workers share one sequence of steps."""
     n_sent: ClassVar[int] = 1

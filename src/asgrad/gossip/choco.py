@@ -73,7 +73,7 @@ class Choco(Gossip):
     left_out: ClassVar[float] = 0.0
     """The bound c on the compression error, E‖C(v) − v‖² <= c ‖v‖²; see `with_encoder_error`."""
     fault_tolerant: ClassVar[bool] = True
-    refuses: ClassVar[Mapping[str, str]] = {
+    unsupported_parts: ClassVar[Mapping[str, str]] = {
         k: v for k, v in UNSUPPORTED_PARTS.items() if k != "encoder"
     }
     n_own: ClassVar[int] = 1

@@ -66,7 +66,7 @@ class DeFacto(Gossip):
     name: ClassVar[str] = "defacto"
     reference: ClassVar[str] = "arXiv 2006.08085"
     theorems: ClassVar[tuple[Theorem, ...]] = (smooth("σ**2 / (n * R)", data=""),)
-    refuses: ClassVar[Mapping[str, str]] = {
+    unsupported_parts: ClassVar[Mapping[str, str]] = {
         "work": "its parameter `rounds` sets the number of gradients per worker"
     }
     own_models: ClassVar[bool] = False

@@ -18,6 +18,7 @@ from typing import ClassVar, NamedTuple
 import numpy as np
 from numba import types
 
+from asgrad._compat.class_members import renamed_members
 from asgrad._compat.names import deprecated_names
 from asgrad._utils.specs import label
 from asgrad._utils.system import check_memory
@@ -34,6 +35,7 @@ and writes its decisions to `out` (see `asgrad.methods.decisions`).
 """
 
 
+@renamed_members(says_work="sets_work")
 class MethodInit(NamedTuple):
     """Initial state, first jobs and decision rule of a method, as returned by `begin`.
 
@@ -48,7 +50,7 @@ class MethodInit(NamedTuple):
         decisions with an invalid worker, entry, timer, weight, work or duration.
     n_entries : int
         Number of entries in the server's table of held gradients.
-    says_work : bool
+    sets_work : bool
         Whether the rule sets the number of gradients per job.
     work : int
         Number of gradients in each of the first jobs; 0 uses the recipe's value.
@@ -75,7 +77,7 @@ class MethodInit(NamedTuple):
     workers: np.ndarray
     rule: Callable
     n_entries: int
-    says_work: bool = False
+    sets_work: bool = False
     work: int = 0
     alarms: np.ndarray = np.empty(0)
     keeps_ages: bool = False
@@ -92,6 +94,7 @@ class MethodInit(NamedTuple):
         return np.zeros((4 * n_workers + 4 * self.workers.size + 16, 3))
 
 
+@renamed_members(refuses="unsupported_parts")
 class AnyMethod(HasTheorems, ABC):
     """Base class of all methods, whether compiled (`CompiledMethod`) or in Python (`Method`)."""
 
@@ -99,7 +102,7 @@ class AnyMethod(HasTheorems, ABC):
     """The method's name on the command line and in figures."""
     reference: ClassVar[str] = ""
     """The publication that defines the method, with its arXiv number."""
-    refuses: ClassVar[Mapping[str, str]] = MappingProxyType({})
+    unsupported_parts: ClassVar[Mapping[str, str]] = MappingProxyType({})
     """Unsupported recipe parts: maps a kind ("work") or name ("accumulation") to the reason."""
     any_worker: ClassVar[bool] = False
     """Whether the job of a failed worker may be reassigned to any other worker."""

@@ -103,7 +103,7 @@ class LocalSGD(CompiledMethod):
     name: ClassVar[str] = "local-sgd"
     open_membership: ClassVar[bool] = True
     reference: ClassVar[str] = "Asynchronous local SGD, arXiv 2401.09135"
-    refuses: ClassVar[Mapping[str, str]] = {
+    unsupported_parts: ClassVar[Mapping[str, str]] = {
         "accumulation": "it sets the number of gradients per job itself; use its parameter n"
     }
 
@@ -126,4 +126,4 @@ class LocalSGD(CompiledMethod):
         """Return the initial state: every worker gets a job of H gradients at x_0."""
         record = np.array([self.n, 0, np.array(np.inf).view(np.int64)])
         state = np.concatenate([[self.n, self.least, _RECORDS], np.tile(record, n_workers)])
-        return MethodInit(state, np.arange(n_workers), _rule, 0, says_work=True, work=self.n)
+        return MethodInit(state, np.arange(n_workers), _rule, 0, sets_work=True, work=self.n)

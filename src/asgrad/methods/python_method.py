@@ -84,7 +84,7 @@ class Method(AnyMethod):
             np.array(workers, np.int64),
             server.rule,
             server.n_entries,
-            says_work=True,
+            sets_work=True,
             alarms=alarms,
         )
 

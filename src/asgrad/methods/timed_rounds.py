@@ -297,7 +297,7 @@ class TimedRounds(CompiledMethod):
     name: ClassVar[str] = "rounds"
     reference: ClassVar[str] = "DiLoCo with timed rounds, arXiv 2311.08105"
     open_membership: ClassVar[bool] = True
-    refuses: ClassVar[Mapping[str, str]] = {
+    unsupported_parts: ClassVar[Mapping[str, str]] = {
         "accumulation": "it sets the number of gradients per job itself; use its parameter steps"
     }
 
@@ -341,6 +341,6 @@ class TimedRounds(CompiledMethod):
             BUSY, seconds, self.first, math.inf, seconds,
         )  # fmt: skip
         return MethodInit(
-            s.view(np.int64), np.arange(n_workers), _rule, 0, says_work=True, work=self.first,
+            s.view(np.int64), np.arange(n_workers), _rule, 0, sets_work=True, work=self.first,
             alarms=np.full(2, math.inf), keeps_workers=True, averages=True,
         )  # fmt: skip

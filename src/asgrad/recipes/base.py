@@ -150,7 +150,9 @@ class Parts:
         defaults = Parts()
         for kind in PART_KINDS:
             part = getattr(self, kind)
-            reason = part and (method.refuses.get(kind) or method.refuses.get(part.name))
+            reason = part and (
+                method.unsupported_parts.get(kind) or method.unsupported_parts.get(part.name)
+            )
             if part and kind == "download" and isinstance(method, Gossip):
                 reason = "there is no server that sends models; use a parameter-server method"
             if reason and part != getattr(defaults, kind):

@@ -103,7 +103,7 @@ class StateStorage:
         rule = getattr(init.rule, "py_func", init.rule)
         counts["trusted"] = str(rule.__module__).startswith("asgrad.methods.")
         # A user-defined rule may set job sizes without declaring this in its MethodInit.
-        self.varies_work = works is not None or init.says_work or not counts["trusted"][0]
+        self.varies_work = works is not None or init.sets_work or not counts["trusted"][0]
         self.has_links = links is not None and links.size > 0
         self.sends, self.has_outages = sends or self.has_links, has_outages
         idle = np.zeros(1, WORKERS)
