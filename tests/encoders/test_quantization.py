@@ -151,7 +151,7 @@ def test_rejects_gradient_with_overflowing_norm(workers):
     # evaluating f(x_0) would stop it first
     limits = {"steps": 50, "max_nonfinite": 3, "evaluate_every": None}
     run = ag.train(problem, "pure+qsgd:1", 1.0, x0=x0, workers=workers, **limits)
-    assert (run.status, run.n_refused) == ("diverged", 4)
+    assert (run.status, run.n_nonfinite) == ("diverged", 4)
     np.testing.assert_array_equal(run.model, x0)
 
 
@@ -180,7 +180,7 @@ def test_feedback_discards_overflowing_gradient(workers):
         workers=workers,
         evaluate_every=None,
     )
-    assert run.n_refused == 1
+    assert run.n_nonfinite == 1
     np.testing.assert_array_equal(run.model, np.full(9, -4.0))
 
 

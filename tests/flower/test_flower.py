@@ -580,7 +580,7 @@ def test_nan_client_is_dropped():
     )
     run = run_flower(grid, jobs=60).run
     assert run.status == StopReason.JOBS
-    assert run.n_refused == 4  # restarts = 3
+    assert run.n_nonfinite == 4  # restarts = 3
     assert np.isfinite(run.model).all()
 
 
@@ -1015,7 +1015,7 @@ def test_rejected_reply_does_not_change_weights():
     grid = federation(2, rate=0.5)
     grid.add(make_app(2, rate=np.nan, n_examples=10_000), 2)
     run = run_flower(grid, stepsize=0.3, jobs=60).run
-    assert run.n_refused > 0
+    assert run.n_nonfinite > 0
     assert np.abs(run.model - 0.5).max() < 0.4
 
 
@@ -1122,7 +1122,7 @@ def test_client_without_examples_has_weight_zero(empty_value):
 def test_client_without_examples_does_not_stall(method, tmp_path):
     grid = make_weighted_grid(5.0)
     run = run_flower(grid, method, stepsize=0.1, steps=4, folder=tmp_path).run
-    assert (run.trace.n_steps, run.n_refused, len(run.failures)) == (4, 0, 0)
+    assert (run.trace.n_steps, run.n_nonfinite, len(run.failures)) == (4, 0, 0)
     replayed = ag.replay(run.trace, ag.problems.Remote.of_run(tmp_path), 0.1)
     np.testing.assert_array_equal(replayed.models[:, 0], run.model)
 

@@ -251,7 +251,7 @@ def _write_run(
             "status": str(training.status),
             "stepsize": training.stepsize,
             "failures": training.failures,
-            "n_refused": training.n_refused,
+            "n_refused": training.n_nonfinite,
             "problem": training.settings["problem"],
             "digests": _checkpoint_digests(working / CHECKPOINTS),
             "written": {name: _file_digest(folder / name) for name in _HASHED_FILES},

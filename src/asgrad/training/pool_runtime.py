@@ -35,7 +35,7 @@ class Pool(Protocol):
     @property
     def n_arrived(self) -> int: ...
     @property
-    def n_refused(self) -> int: ...
+    def n_nonfinite(self) -> int: ...
     @property
     def n_logged(self) -> int: ...
     @property
@@ -84,9 +84,9 @@ class PoolRuntime:
         return self.pool.n_arrived
 
     @property
-    def n_refused(self) -> int:
+    def n_nonfinite(self) -> int:
         """Number of non-finite gradients."""
-        return self.pool.n_refused
+        return self.pool.n_nonfinite
 
     @property
     def error(self) -> BaseException | None:
@@ -175,7 +175,7 @@ class PoolRuntime:
         exhaust memory.
         """
         has_ended = self.pool.ended.is_set()  # first, so that the counters below are final
-        if self.n_refused > self._max_nonfinite:
+        if self.n_nonfinite > self._max_nonfinite:
             return StopReason.DIVERGED
         reason = self._supervisor.stop_reason(now, idle=True)
         if has_ended and reason not in (StopReason.STEPS, StopReason.DIVERGED):

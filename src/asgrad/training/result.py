@@ -9,12 +9,14 @@ from typing import Any
 
 import numpy as np
 
+from asgrad._compat.class_members import renamed_members
 from asgrad.errors import pluralize
 from asgrad.trace import Trace
 from asgrad.training.missing_workers import find_missing_workers, format_workers
 from asgrad.training.stopping import StopReason
 
 
+@renamed_members(n_refused="n_nonfinite")
 @dataclass(frozen=True, eq=False)
 class TrainingResult:
     """The final model, trace and evaluation history returned by `train`.
@@ -36,7 +38,7 @@ class TrainingResult:
     failures : list of str
         Descriptions of the first hundred lost jobs, of workers that could not start, and of failed
         checkpoints.
-    n_refused : int
+    n_nonfinite : int
         Number of gradients rejected because they contained NaN or infinity.
     settings : dict
         The settings that determine the result, as stored in checkpoints.
@@ -55,7 +57,7 @@ class TrainingResult:
     accuracy: np.ndarray
     test_loss: np.ndarray
     failures: list[str] = field(default_factory=list)
-    n_refused: int = 0
+    n_nonfinite: int = 0
     settings: dict[str, Any] = field(default_factory=dict)
     metrics: dict[str, np.ndarray] = field(default_factory=dict)
 

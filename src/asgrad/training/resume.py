@@ -29,15 +29,17 @@ FIRST_ARITHMETIC = "first_arithmetic"
 ARITHMETIC_TOLERANCE = {"float64": 1e-9, "float32": 1e-4}
 """Relative error allowed, by dtype, in replaying a run that an older arithmetic version began.
 """
+_STORED_KEYS = {"n_nonfinite": "n_refused"}
+_FIELD_NAMES = {key: name for name, key in _STORED_KEYS.items()}
 
 
 @dataclass
 class RunProgress:
-    """The counters of a run. The field names are keys of the checkpoint's JSON metadata."""
+    """The counters of a run. They are stored in the checkpoint's JSON metadata."""
 
     elapsed: float = 0.0
     n_arrived: int = 0
-    n_refused: int = 0
+    n_nonfinite: int = 0
     failures: list[str] = field(default_factory=list)
     due: float = math.nan
     """Time of the next evaluation, or NaN before the first."""
@@ -45,6 +47,10 @@ class RunProgress:
     """Step of the last scheduled evaluation. The final evaluation of a run does not count."""
     workers: Mapping[str, object] | None = None
     """State that the workers' session needs on resume."""
+
+    def to_stored(self) -> dict[str, Any]:
+        """Return the counters under their stored keys."""
+        return {_STORED_KEYS.get(name, name): value for name, value in vars(self).items()}
 
 
 class SavedRun(NamedTuple):
@@ -91,7 +97,9 @@ def load_saved_run(
     digests = metadata["facts"].pop("digests")
     segments = [LogSegment(*fields) for fields in metadata["journal"]]
     return SavedRun(
-        metadata["settings"] | settings, RunProgress(**metadata["facts"]), *pop_evaluations(arrays),
+        metadata["settings"] | settings,
+        RunProgress(**{_FIELD_NAMES.get(key, key): v for key, v in metadata["facts"].items()}),
+        *pop_evaluations(arrays),
         digests, segments, arrays, event_log,
     )  # fmt: skip
 

@@ -56,7 +56,7 @@ class Runtime(Protocol):
         Set by `stop`, unless the user aborts it.
     is_consistent : bool
         False if an update may be half applied, in which case the state must not be saved.
-    n_steps, n_arrived, n_refused : int
+    n_steps, n_arrived, n_nonfinite : int
         Numbers of steps, arrived gradients and non-finite gradients.
     error : BaseException or None
         Exception from another thread that ended the run.
@@ -75,7 +75,7 @@ class Runtime(Protocol):
     @property
     def n_arrived(self) -> int: ...
     @property
-    def n_refused(self) -> int: ...
+    def n_nonfinite(self) -> int: ...
     @property
     def error(self) -> BaseException | None: ...
 

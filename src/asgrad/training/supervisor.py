@@ -77,7 +77,7 @@ class Supervisor:
             return StopReason.STEPS
         if runtime.n_arrived >= criteria.jobs:
             return StopReason.JOBS
-        if runtime.n_refused > criteria.max_nonfinite or evaluator.has_diverged():
+        if runtime.n_nonfinite > criteria.max_nonfinite or evaluator.has_diverged():
             return StopReason.DIVERGED
         if evaluator.reached(criteria.target):
             return StopReason.TARGET
@@ -113,10 +113,10 @@ class Supervisor:
         runtime = self.runtime
         snapshot, event_log, workers = runtime.checkpoint_state()
         progress = RunProgress(
-            now, runtime.n_arrived, runtime.n_refused, list(runtime.failures), self.evaluation_due,
+            now, runtime.n_arrived, runtime.n_nonfinite, list(runtime.failures), self.evaluation_due,
             self.evaluated_step, workers,
         )  # fmt: skip
-        metadata = vars(progress) | self.evaluator.checkpoint_state()
+        metadata = progress.to_stored() | self.evaluator.checkpoint_state()
         self.writer.save(runtime.n_steps, snapshot, event_log, metadata)
 
     def _submit_model(self, now: float) -> int:

@@ -242,7 +242,7 @@ def _run(supervisor: Supervisor, stepsize: float, settings: dict[str, object]) -
         return TrainingResult(
             trace, x[:, 0].copy(), status, stepsize, **evaluator.columns(),
             failures=runtime.failures + (writer.failures if writer else []),
-            n_refused=runtime.n_refused, settings=settings, metrics=evaluator.metric_columns(),
+            n_nonfinite=runtime.n_nonfinite, settings=settings, metrics=evaluator.metric_columns(),
         )  # fmt: skip
 
     try:

@@ -87,7 +87,7 @@ def test_gradient_exception_is_raised():
 def test_nonfinite_gradients_are_rejected():
     problem = Plain(lambda x: np.nan * x)
     run = ag.train(problem, "pure", 0.1, workers=SHARED, steps=50)
-    assert run.n_refused == (run.trace.jobs.fate == JobStatus.LOST).sum() > 0
+    assert run.n_nonfinite == (run.trace.jobs.fate == JobStatus.LOST).sum() > 0
     np.testing.assert_array_equal(ag.replay(run.trace, Plain(), 0.1).models[:, 0], run.model)
     run = ag.train(problem, "pure", 0.1, workers=SHARED, jobs=10_000, max_nonfinite=0)
     assert run.status == "diverged"

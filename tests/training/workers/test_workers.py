@@ -394,7 +394,7 @@ def test_worker_error_loses_only_its_job(kind):
     lost = jobs.fate == JobStatus.LOST
     pairs = zip(jobs.worker[lost].tolist(), jobs.draw[lost].tolist(), strict=True)
     assert sorted(pairs) == sorted(faults)
-    assert run.n_refused == 1
+    assert run.n_nonfinite == 1
     for draw in (3, 5):
         assert f"worker 1, draw {draw}: RuntimeError: out of memory" in run.failures
     assert (jobs.worker == 1).sum() > 8
@@ -520,7 +520,7 @@ def test_too_many_nonfinite_gradients_mean_divergence(kind):
     problem = Faulty(always=dict.fromkeys(range(3), "nan"))
     run, _ = train(problem, ag.methods.Pure(), kind(), steps=1000, max_nonfinite=5)
     assert run.status == StopReason.DIVERGED
-    assert run.n_refused == 6
+    assert run.n_nonfinite == 6
     assert np.isfinite(run.model).all()
 
 

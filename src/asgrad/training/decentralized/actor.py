@@ -178,7 +178,7 @@ class _RemoteNodeRounds(ThreadRounds):
             return NodeReport(
                 self._generation, self._log.take(), int(self._reached_step[node]),
                 int(self._draws[node]), self._in_flight[:, node].copy(), failures,
-                self.n_refused > 0, self.too_few_workers,
+                self.n_nonfinite > 0, self.too_few_workers,
                 describe_error(self.error) if self.error else "",
             )  # fmt: skip
 

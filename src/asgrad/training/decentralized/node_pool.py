@@ -74,7 +74,7 @@ class NodePool(ABC):
         self.task, self.network = task, network
         self.method, self.n_nodes = task.method, network.n_nodes
         self.rules: Any = task.params  # a `NodeParameters`
-        self.n_steps, self.n_arrived, self.n_refused = 0, 0, 0
+        self.n_steps, self.n_arrived, self.n_nonfinite = 0, 0, 0
         self.failures: list[str] = []
         """Descriptions of failed gradients."""
         self.error: BaseException | None = None
@@ -369,7 +369,7 @@ class NodePool(ABC):
         """End the run before a gradient with NaN or infinity corrupts the models."""
         with self.lock:
             self._raise_if_stopped(node)
-            self.n_refused += 1
+            self.n_nonfinite += 1
             self._record_failure(node, NOT_FINITE)
             self._close()
         raise NodeStopped

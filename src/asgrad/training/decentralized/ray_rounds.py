@@ -107,7 +107,7 @@ class RayRounds(ThreadRounds):
         self._reached_step[node], self._draws[node] = report.reached, report.draw
         self._in_flight[:, node] = report.in_flight
         self.failures += report.failures
-        self.n_refused += report.nonfinite
+        self.n_nonfinite += report.nonfinite
         self.too_few_workers |= report.too_few_workers
         if report.error:
             self.error = AsgradError(f"Ray: worker {node} failed: {report.error}.")

@@ -90,7 +90,7 @@ class ServerRuntime:
         if saved.arrays:
             self.server.restore(saved.event_log, saved.arrays)
         self._saved, progress = saved, saved.progress
-        self.n_arrived, self.n_refused = progress.n_arrived, progress.n_refused
+        self.n_arrived, self.n_nonfinite = progress.n_arrived, progress.n_nonfinite
         self.failures, self.clock = progress.failures, self._workers.clock(progress.elapsed)
 
     def open(self, supervisor: RunControl) -> None:
@@ -289,7 +289,7 @@ class ServerRuntime:
             self.server.leave(job.worker, now)
         if not self.server.expects(job):
             return  # cancelled or abandoned in the meantime
-        self.n_refused += arrival.nonfinite
+        self.n_nonfinite += arrival.nonfinite
         if failure:
             if len(self.failures) < MAX_FAILURE_MESSAGES:
                 self.failures.append(failure)

@@ -300,7 +300,7 @@ class SharedMemoryPool:
         return sum(log.size for log in self.logs)
 
     @property
-    def n_refused(self) -> int:
+    def n_nonfinite(self) -> int:
         """Number of gradients that contained NaN or infinity."""
         return int(self.shared.cells[NONFINITE_JOBS])
 
