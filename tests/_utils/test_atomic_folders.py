@@ -106,7 +106,7 @@ def test_elsewhere_picks_numbered_name(tmp_path, kind):
         "link": lambda: target.symlink_to(tmp_path),
         "box": lambda: write(target, "mine"),
     }[kind]()
-    assert write(target, "new", elsewhere=True) == tmp_path / "a-2"
+    assert write(target, "new", fallback=True) == tmp_path / "a-2"
     assert content(tmp_path / "a-2") == "new"
     assert names(tmp_path) == ["a", "a-2"]
 

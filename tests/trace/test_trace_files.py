@@ -317,6 +317,6 @@ def test_elsewhere_falls_back_to_temp_directory(tmp_path, monkeypatch):
     with pytest.raises(TraceError):
         trace.save(tmp_path / "file" / "name")
     with pytest.warns(AsgradWarning, match="The trace was saved to .* instead; move it"):
-        path = trace.save(tmp_path / "file" / "name", elsewhere=True)
+        path = trace.save(tmp_path / "file" / "name", fallback=True)
     assert path == tmp_path / "asgrad-saved" / "name"
     assert Trace.load(path).equals(trace)

@@ -193,7 +193,7 @@ class ComparisonWriter:
         """
         try:
             self.target = write_comparison(
-                comparison, self.target, self.config, draw, elsewhere=True
+                comparison, self.target, self.config, draw, fallback=True
             )
         except AsgradError as error:
             raise AsgradError(f"{error} {self.resume_hint}") from error

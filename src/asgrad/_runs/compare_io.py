@@ -83,7 +83,7 @@ def write_comparison(
     config: dict[str, Any] | None,
     draw: Callable[[Path], None],
     *,
-    elsewhere: bool = False,
+    fallback: bool = False,
 ) -> Path:
     """Write a comparison atomically, replacing an existing one, and return its folder.
 
@@ -97,10 +97,10 @@ def write_comparison(
         Settings to store as config.toml.
     draw : callable
         Receives the path of the figures folder, creates it and writes the figures.
-    elsewhere : bool
+    fallback : bool
         If `path` holds something else, use a free name next to it instead of raising.
     """
-    with new_folder(path, COMPARISON, overwrite=True, elsewhere=elsewhere) as folder:
+    with new_folder(path, COMPARISON, overwrite=True, fallback=fallback) as folder:
         cells = {f.name: [getattr(c, f.name) for c in comparison.cells] for f in fields(Cell)}
         first = [float([*cell.times_to_target, math.inf][0]) for cell in comparison.cells]
         write_table(folder / _RESULTS, cells | {_FIRST_TARGET: first})

@@ -84,7 +84,7 @@ def save_elastic_runs(
     """
 
     def write(target: Path) -> Path:
-        with new_folder(target, ELASTIC_RUN, overwrite=overwrite, elsewhere=True) as folder:
+        with new_folder(target, ELASTIC_RUN, overwrite=overwrite, fallback=True) as folder:
             checksums = {}
             for file, names in _TABLES.items():
                 columns = {name: np.ravel([getattr(run, name) for run in runs]) for name in names}

@@ -226,7 +226,7 @@ def _write_run(
     theory_inputs: dict | None,
 ) -> Path:
     """Write a finished run to `path`, or to a free name if that is taken; return the folder."""
-    with new_folder(path, TRAINING, overwrite=True, elsewhere=True) as folder:
+    with new_folder(path, TRAINING, overwrite=True, fallback=True) as folder:
         training.trace.save(folder / TRACE)
         write_table(
             folder / METRICS,

@@ -176,7 +176,7 @@ def _remove_empty(folder: Path) -> None:
 
 @contextmanager
 def new_folder(
-    path: str | Path, kind: FolderKind, *, overwrite: bool = False, elsewhere: bool = False
+    path: str | Path, kind: FolderKind, *, overwrite: bool = False, fallback: bool = False
 ) -> Iterator[NewFolder]:
     """Yield a temporary folder that is renamed to `path` on success and deleted on error.
 
@@ -191,7 +191,7 @@ def new_folder(
         The type of folder.
     overwrite : bool
         Replace the folder that is at `path` when this function is called.
-    elsewhere : bool
+    fallback : bool
         Also use a numbered name if `check_target` rejects `path`, so that finished work is not
         lost.
 
@@ -203,7 +203,7 @@ def new_folder(
     try:
         target = check_target(path, kind, overwrite=overwrite)
     except AsgradError:
-        if not elsewhere:
+        if not fallback:
             raise
         target = reserve_free_name(path)
     new = NewFolder(make_hidden_sibling(target, WRITING), target)

@@ -66,7 +66,7 @@ def profile(
     trace, interrupted = result.trace, result.status == "interrupted"
     if interrupted and overwrite and is_trace(folder):  # do not replace a complete profile
         folder, overwrite = reserve_free_name(f"{folder}-interrupted"), False
-    folder = trace.save(folder, overwrite=overwrite, elsewhere=True)
+    folder = trace.save(folder, overwrite=overwrite, fallback=True)
     times = label(FromRun(str(folder)))
     reporter.record(run=folder, times=times, seconds=trace.header.end_time)
     print_failures(reporter, result)

@@ -76,6 +76,6 @@ def simulate(
         )
     print_trace(reporter, trace)
     if out is not None:
-        folder = trace.save(out, overwrite=overwrite, elsewhere=True)
+        folder = trace.save(out, overwrite=overwrite, fallback=True)
         reporter.record(run=folder)
         print(f"Trace: {folder}")

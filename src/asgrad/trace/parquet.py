@@ -44,22 +44,22 @@ _OMITTED_IF_DEFAULT = (
 
 
 def write(
-    tables: Tables, header: Header, path: str | Path, *, overwrite: bool, elsewhere: bool
+    tables: Tables, header: Header, path: str | Path, *, overwrite: bool, fallback: bool
 ) -> Path:
     """Write a trace to the folder `path` and return its location; see `Trace.save`."""
     check_path("trace", "path", path)
     target = Path(os.path.expanduser(path))
-    if not elsewhere:
-        return _write(tables, header, target, overwrite, elsewhere=False)
+    if not fallback:
+        return _write(tables, header, target, overwrite, fallback=False)
     return write_with_fallback(
-        lambda folder: _write(tables, header, folder, overwrite, elsewhere=True), target, "trace"
+        lambda folder: _write(tables, header, folder, overwrite, fallback=True), target, "trace"
     )
 
 
-def _write(tables: Tables, header: Header, path: Path, overwrite: bool, elsewhere: bool) -> Path:
+def _write(tables: Tables, header: Header, path: Path, overwrite: bool, fallback: bool) -> Path:
     """Write a trace to one folder, without a fallback location."""
     try:
-        with new_folder(path, TRACE, overwrite=overwrite, elsewhere=elsewhere) as folder:
+        with new_folder(path, TRACE, overwrite=overwrite, fallback=fallback) as folder:
             write_table(folder / _table_file("jobs"), stored_columns(tables.jobs))
             write_table(folder / _table_file("contributions"), tables.contributions._asdict())
             write_table(folder / _table_file("steps"), {"time": tables.step_times})

@@ -9,6 +9,7 @@ from typing import Any
 
 import numpy as np
 
+from asgrad._compat.parameters import renamed_keywords
 from asgrad.errors import TraceError, pluralize
 from asgrad.trace import parquet
 from asgrad.trace.header import Header
@@ -254,7 +255,8 @@ class Trace:
             for a, b in zip(columns, other_columns, strict=True)
         )
 
-    def save(self, path: str | Path, *, overwrite: bool = True, elsewhere: bool = False) -> Path:
+    @renamed_keywords(elsewhere="fallback")
+    def save(self, path: str | Path, *, overwrite: bool = True, fallback: bool = False) -> Path:
         """Write the trace as a folder of Parquet files.
 
         Parameters
@@ -263,7 +265,7 @@ class Trace:
             The destination folder.
         overwrite : bool
             Replace an existing trace. If False, an existing trace is an error.
-        elsewhere : bool
+        fallback : bool
             If `path` is taken, use a numbered name next to it. If it is not writable, use the
             system's temporary directory.
 
@@ -277,9 +279,7 @@ class Trace:
         TraceError
             If the folder cannot be written.
         """
-        return parquet.write(
-            self.tables, self.header, path, overwrite=overwrite, elsewhere=elsewhere
-        )
+        return parquet.write(self.tables, self.header, path, overwrite=overwrite, fallback=fallback)
 
     @classmethod
     def load(cls, path: str | Path, *, recipe: Any = None) -> Trace:
