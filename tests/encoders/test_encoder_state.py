@@ -194,7 +194,7 @@ def test_cancelled_jobs_are_rolled_back():
     jobs[0].delivered = True
     assert sent(jobs[1], 0, 2) == [0, 3]  # e = (0, 0)
     assert sent(jobs[2], 5, 1) == [5, 0]  # e = (0, 1)
-    jobs[1].fate = jobs[2].fate = JobStatus.CANCELLED
+    jobs[1].status = jobs[2].status = JobStatus.CANCELLED
     assert sent(jobs[3], 0, 4) == [0, 5]  # uses e = (0, 1) from draw 0
     assert not any(job.fresh for job in jobs)
 
@@ -204,7 +204,7 @@ def test_first_delivered_job_is_fresh():
     history = JobHistory(fresh=True)
     jobs = [make_job(draw) for draw in range(5, 10)]
     assert history.begin_job(jobs[0]) == (-1, -1)
-    jobs[0].fate = JobStatus.CANCELLED
+    jobs[0].status = JobStatus.CANCELLED
     assert history.begin_job(jobs[1]) == (-1, -1)
     assert history.begin_job(jobs[2]) == (-1, 6)
     history.drop(jobs[2])

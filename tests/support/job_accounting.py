@@ -46,13 +46,13 @@ class Account:
         arrived = {id(job) for job in self.arrived}
         ended = [job for job in self.given if id(job) not in arrived]
         assert all(
-            job.fate in (JobStatus.APPLIED, JobStatus.DROPPED, JobStatus.IN_FLIGHT)
+            job.status in (JobStatus.APPLIED, JobStatus.DROPPED, JobStatus.IN_FLIGHT)
             for job in self.arrived
         )
-        assert not {JobStatus.APPLIED, JobStatus.DROPPED} & {job.fate for job in ended}
-        in_flight = [job for job in ended if job.fate == JobStatus.IN_FLIGHT]
+        assert not {JobStatus.APPLIED, JobStatus.DROPPED} & {job.status for job in ended}
+        in_flight = [job for job in ended if job.status == JobStatus.IN_FLIGHT]
         assert len(in_flight) <= self._n_workers  # one per worker, for every built-in method
-        return sum(job.fate == JobStatus.LOST for job in ended)
+        return sum(job.status == JobStatus.LOST for job in ended)
 
     def check(self, run: TrainingResult, resumed: bool = False) -> None:
         """Check the trace of a finished run, skipping earlier jobs if it was `resumed`."""
@@ -67,14 +67,14 @@ class Account:
         for job in self.given:
             assert (jobs.worker[job.row], jobs.draw[job.row]) == (job.worker, job.draw)
             # a held gradient that a step used from the table
-            assert jobs.fate[job.row] == job.fate or (
-                job.fate == JobStatus.IN_FLIGHT and jobs.fate[job.row] == JobStatus.APPLIED
+            assert jobs.fate[job.row] == job.status or (
+                job.status == JobStatus.IN_FLIGHT and jobs.fate[job.row] == JobStatus.APPLIED
             )
         if len(run.failures) < 100 and not resumed:
             reported = {
                 text.partition(":")[0] for text in run.failures if text.startswith("worker")
             }
-            lost = [job for job in self.given if job.fate == JobStatus.LOST]
+            lost = [job for job in self.given if job.status == JobStatus.LOST]
             silent = {id(job) for job in self.refused}
             seen = {f"worker {j.worker}, draw {j.draw}" for j in lost if id(j) not in silent}
             assert seen == reported

@@ -196,7 +196,7 @@ class FlowerSession(Session):
         for index, worker in enumerate(self._workers):
             job = worker.running
             if job and self._clock() > worker.expires_at:
-                if job.fate == JobStatus.IN_FLIGHT:
+                if job.status == JobStatus.IN_FLIGHT:
                     worker.health.record_timeout(worker.health.timeout)
                     self._fail(index, job, "no response from Flower")
                 else:
@@ -362,11 +362,11 @@ class FlowerSession(Session):
         be canceled before their turn, so a node that was slow once would never catch up.
         """
         worker, node = self._workers[index], self._get_node(index)
-        while worker.waiting and worker.waiting[0][0].fate != JobStatus.IN_FLIGHT:
+        while worker.waiting and worker.waiting[0][0].status != JobStatus.IN_FLIGHT:
             worker.waiting.popleft()
         while worker.waiting and worker.running is None:
             job, x = worker.waiting.popleft()
-            if job.fate == JobStatus.IN_FLIGHT:
+            if job.status == JobStatus.IN_FLIGHT:
                 timeout = worker.health.timeout
                 worker.running, worker.requested_at = job, self._clock()
                 worker.expires_at = worker.requested_at + timeout + _GRACE
@@ -380,7 +380,7 @@ class FlowerSession(Session):
         self, job: Job, node: int | None, x: np.ndarray, timeout: float
     ) -> Message | None:
         """Return a job's message, or None if it was canceled. Runs in the sending thread."""
-        if job.fate != JobStatus.IN_FLIGHT:
+        if job.status != JobStatus.IN_FLIGHT:
             self._post(self._finish_canceled, job)
             return None
         return self._codec.make_job(node, job.read_step, x, timeout)
@@ -392,7 +392,7 @@ class FlowerSession(Session):
     def _on_reply(self, job: Job, node: int | None, x: np.ndarray, reply: Message | str) -> None:
         """Parse a reply unless its job was canceled. Runs in the receiving thread."""
         self._reader.record_times(job, node, reply)
-        if job.fate == JobStatus.IN_FLIGHT:
+        if job.status == JobStatus.IN_FLIGHT:
             self._post(self._on_result, job, node, self._reader.read(job, x, reply))
         else:
             self._post(self._finish_canceled, job)

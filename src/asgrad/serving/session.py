@@ -121,7 +121,7 @@ class ServedSession(Session):
         for row in canceled:
             del member.jobs[row]
         member.jobs[job.row] = job
-        if member.delivered and member.delivered.fate == JobStatus.DROPPED:
+        if member.delivered and member.delivered.status == JobStatus.DROPPED:
             member.n_dropped += 1
             if member.n_dropped.bit_count() == 1:  # 1, 2, 4, ...
                 self.members.log(
@@ -352,7 +352,7 @@ class ServedSession(Session):
 
 def _is_pending(job: Job) -> bool:
     """Return True if the server still expects the result of a job."""
-    return job.fate == JobStatus.IN_FLIGHT and math.isnan(job.arrival_time)
+    return job.status == JobStatus.IN_FLIGHT and math.isnan(job.arrival_time)
 
 
 def _count_bytes(arrays: messages.Arrays) -> int:

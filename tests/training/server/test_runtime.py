@@ -103,7 +103,7 @@ def test_rejoining_worker_gets_exactly_one_job(method):
 
     workers = Scripted(back, stop, away=[2])
     assert train(method, workers, steps=5).status == StopReason.INTERRUPTED
-    in_flight = [job for job in workers.jobs[2] if job.fate == JobStatus.IN_FLIGHT]
+    in_flight = [job for job in workers.jobs[2] if job.status == JobStatus.IN_FLIGHT]
     assert len(in_flight) == 1
 
 

@@ -198,7 +198,7 @@ class ParameterServer:
 
     def expects(self, job: Job) -> bool:
         """Return True if the job is in flight: not cancelled, abandoned or arrived."""
-        return job.fate == JobStatus.IN_FLIGHT and math.isnan(job.arrival_time)
+        return job.status == JobStatus.IN_FLIGHT and math.isnan(job.arrival_time)
 
     def lose(self, job: Job, now: float) -> ServerActions:
         """Mark a job as lost. Its replacement is assigned now or when a worker is available."""
@@ -336,7 +336,7 @@ class ParameterServer:
                 actions.n_steps += 1
             elif code == _FINISHED:
                 job = self._jobs.pop(slot)
-                job.fate, job.gradient = _STATUSES[flag], None
+                job.status, job.gradient = _STATUSES[flag], None
                 updater.release(job.read_step)
             elif code == _ASSIGNED:
                 # Use the action's fields, because the slot may already have been reused.
@@ -356,7 +356,7 @@ class ParameterServer:
                 job.arrival_time = now
                 actions.cancelled.append(job)
         # Skip jobs that were cancelled immediately or assigned to an offline worker.
-        actions.assigned = [job for job in actions.assigned if job.fate == JobStatus.IN_FLIGHT]
+        actions.assigned = [job for job in actions.assigned if job.status == JobStatus.IN_FLIGHT]
         for job in actions.cancelled:
             self._log_start(job, now)
         return actions

@@ -22,6 +22,7 @@ from typing import TYPE_CHECKING, ClassVar, NamedTuple, Protocol, TypedDict
 import numpy as np
 from numpy.typing import ArrayLike
 
+from asgrad._compat.class_members import renamed_members
 from asgrad.encoders import Encoder
 from asgrad.errors import AsgradError
 from asgrad.problems.base import Problem
@@ -44,6 +45,7 @@ DEFAULT_EXPECTED_WORKERS = 4
 """Number of workers assumed if they may join at any time and the backend expects no other."""
 
 
+@renamed_members(fate="status")
 @dataclass(slots=True, eq=False)
 class Job:
     """A job of a training run whose outcome is not final yet.
@@ -61,7 +63,8 @@ class Job:
     finish_time: float = math.nan
     """Time at which the gradient was sent, if sending takes time."""
     arrival_time: float = math.nan
-    fate: JobStatus = JobStatus.IN_FLIGHT
+    status: JobStatus = JobStatus.IN_FLIGHT
+    """Stored in the column `fate`."""
     gradient: np.ndarray | None = None
     """The gradient, from its arrival until the first step that uses it."""
     slot: int = -1

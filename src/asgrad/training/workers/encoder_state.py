@@ -21,7 +21,7 @@ class TrackedJob(Protocol):
     """The fields of a job that `JobHistory` reads or writes."""
 
     draw: int
-    fate: JobStatus
+    status: JobStatus
     delivered: bool
     fresh: bool
 
@@ -62,7 +62,7 @@ class JobHistory:
                 self._delivered = self._jobs.popleft().draw
             # A cancellation applies to all undelivered jobs of the worker.
             for index, earlier in enumerate(self._jobs):
-                if earlier.fate == JobStatus.CANCELLED:
+                if earlier.status == JobStatus.CANCELLED:
                     self._jobs = deque(list(self._jobs)[:index])
                     break
             after = self._jobs[-1].draw if self._jobs else self._delivered

@@ -250,7 +250,7 @@ class _ThreadWorker:
         """Queue a job, and wake the thread if it is sleeping in a canceled one."""
         self.inbox.put((job, x))
         running = self.running
-        if running is not None and running.fate != JobStatus.IN_FLIGHT:
+        if running is not None and running.status != JobStatus.IN_FLIGHT:
             self._wake.set()
 
     def stop(self) -> None:
@@ -293,7 +293,7 @@ class _ThreadWorker:
             if context.deliver(()):  # help once to process the pending events
                 context.wake.set()  # no other thread may be free to process the rest
             job, x = item
-            if job.fate != JobStatus.IN_FLIGHT:
+            if job.status != JobStatus.IN_FLIGHT:
                 continue  # canceled while queued
             job.start_time = now()
             self.running = job
@@ -311,7 +311,7 @@ class _ThreadWorker:
                     self._sleep(job, now() + pause)
             except BaseException as error:  # user code may raise anything, even SystemExit
                 failure, finite = describe_error(error), False
-            if job.fate == JobStatus.IN_FLIGHT:
+            if job.status == JobStatus.IN_FLIGHT:
                 health.durations.append(now() - job.start_time)
             with self._finish_lock:
                 self.running = None
@@ -335,6 +335,6 @@ class _ThreadWorker:
     def _sleep(self, job: Job, end: float) -> None:
         """Sleep until `end` on the run's clock, or until the job is canceled."""
         now = self._settings[0].clock
-        while job.fate == JobStatus.IN_FLIGHT and not self._stopped and (left := end - now()) > 0:
+        while job.status == JobStatus.IN_FLIGHT and not self._stopped and (left := end - now()) > 0:
             self._wake.wait(left)
             self._wake.clear()

@@ -249,7 +249,7 @@ class VirtualSession(Session):
         """Transmit the next queued message in each direction. Return the workers sent a model."""
         to_start = []
         for direction, waiting in enumerate(self._link_queues if self._has_server_link else ()):
-            while waiting and waiting[0].job.fate != JobStatus.IN_FLIGHT:
+            while waiting and waiting[0].job.status != JobStatus.IN_FLIGHT:
                 waiting.popleft()
             if waiting and not is_later(self._timing.server[direction]["free"], self._now):
                 pending = waiting.popleft()
@@ -282,7 +282,7 @@ class VirtualSession(Session):
         running = self._running[worker]
         assigned = [*self._sent[worker], *([running] if running else []), *self._queues[worker]]
         self._lost.extend(
-            pending.job for pending in assigned if pending.job.fate == JobStatus.IN_FLIGHT
+            pending.job for pending in assigned if pending.job.status == JobStatus.IN_FLIGHT
         )
         self._compute[worker].encoder_state.blocks[:] = 0
         self._was_reset[worker] = True
@@ -419,7 +419,7 @@ class VirtualSession(Session):
         to_start = [*self._to_start, *self._start_last]
         # The worker of the last arrival continues with its queue before newly assigned jobs start,
         # unless all its queued jobs were canceled.
-        if any(job.fate == JobStatus.IN_FLIGHT for job in self._queued):
+        if any(job.status == JobStatus.IN_FLIGHT for job in self._queued):
             to_start.insert(0, self._arrived)
         if self._arrived >= 0:
             to_start.append(self._arrived)
@@ -429,12 +429,12 @@ class VirtualSession(Session):
     def _drop_canceled(self, worker: int) -> None:
         """Remove a worker's canceled jobs and free the links that they occupy."""
         running, queue, sent = self._running[worker], self._queues[worker], self._sent[worker]
-        is_canceled = running is not None and running.job.fate != JobStatus.IN_FLIGHT
+        is_canceled = running is not None and running.job.status != JobStatus.IN_FLIGHT
         if is_canceled:
             self._running[worker] = None
             self._start_last.append(worker)
-        queued = [pending for pending in queue if pending.job.fate == JobStatus.IN_FLIGHT]
-        in_transit = [pending for pending in sent if pending.job.fate == JobStatus.IN_FLIGHT]
+        queued = [pending for pending in queue if pending.job.status == JobStatus.IN_FLIGHT]
+        in_transit = [pending for pending in sent if pending.job.status == JobStatus.IN_FLIGHT]
         if is_canceled or len(queued) < len(queue) or len(in_transit) < len(sent):
             self._queues[worker], self._sent[worker] = deque(queued), deque(in_transit)
             self._free_links(worker)

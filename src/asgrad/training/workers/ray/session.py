@@ -149,7 +149,7 @@ class RaySession(Session):
             worker.waiting = deque(
                 (job, self._store(job, model) if isinstance(model, np.ndarray) else model)
                 for job, model in worker.waiting
-                if job.fate == JobStatus.IN_FLIGHT
+                if job.status == JobStatus.IN_FLIGHT
             )
 
     def wait(self, until: float) -> Sequence[Arrival | Joined]:
@@ -368,7 +368,7 @@ class RaySession(Session):
         """Send the next job that has not been canceled, if the worker is idle."""
         while worker.running is None and worker.waiting:
             job, model = worker.waiting.popleft()
-            if job.fate != JobStatus.IN_FLIGHT:
+            if job.status != JobStatus.IN_FLIGHT:
                 continue  # canceled while queued
             worker.running = job
             job.start_time = self._clock()
