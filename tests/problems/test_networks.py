@@ -349,4 +349,4 @@ def test_names_in_fingerprints_match_the_release(cifar10):
     layers = [layer for problem in problems for layer in problem.module_at(problem.x0).modules()]
     names = {type(layer).__name__ for layer in layers if "asgrad" in type(layer).__module__}
     assert names == {"MLP", "CNN", "LeNet", "ResNet20", "_Block", "_Normalize"}
-    assert problems[-1].parts()["augment"] == "asgrad.problems.networks._crop_and_flip"
+    assert problems[-1].fingerprint_inputs()["augment"] == "asgrad.problems.networks._crop_and_flip"

@@ -76,6 +76,8 @@ class Packed(NamedTuple):
     lanes_beside="n_padding_lanes",
     part_of="for_worker",
     undisturbed="evaluation_context",
+    measure="default_metric",
+    parts="fingerprint_inputs",
 )
 class Problem(ABC):
     """Base class for an objective f = (1/n) Σ f_i, where worker i holds f_i.
@@ -192,7 +194,7 @@ class Problem(ABC):
         """A smoothness constant L that holds for every f_i, or NaN if unknown."""
         return float("nan")
 
-    def parts(self) -> dict[str, object]:
+    def fingerprint_inputs(self) -> dict[str, object]:
         """Return the named settings and data that identify the problem, besides its size and x0.
 
         When a run is resumed, `asgrad.problems.fingerprint` compares the values that are numbers,
@@ -268,7 +270,7 @@ class Problem(ABC):
         return "given by the problem" if np.isfinite(self.smoothness) else "not known"
 
     @property
-    def measure(self) -> str:
+    def default_metric(self) -> str:
         """The default metric for selecting a stepsize.
 
         It is the gradient norm, which the theorems bound, if ∇f is evaluated. Neural networks use
@@ -441,7 +443,7 @@ class CompiledProblem(Problem):
         """The default initial model."""
         return np.zeros(self.dim) if self._x0 is None else self._x0.copy()
 
-    def parts(self) -> dict[str, object]:
+    def fingerprint_inputs(self) -> dict[str, object]:
         """Return no identifying settings: the packed data is hashed. Subclasses may add some."""
         return {}
 

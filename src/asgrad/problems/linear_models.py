@@ -254,7 +254,7 @@ class LinearModel(CompiledProblem):
         is_convex = self.regularizer == "l2" or self.regularization == 0
         return {"strong_convexity": self.regularization} if is_convex else {}
 
-    def parts(self) -> dict[str, object]:
+    def fingerprint_inputs(self) -> dict[str, object]:
         """Return the settings that a resumed run must share with the original one."""
         return {
             "batch": self.batch,

@@ -331,7 +331,7 @@ class Perceptron(Softmax):
         return {}
 
     @property
-    def measure(self) -> str:
+    def default_metric(self) -> str:
         """The default tuning metric: "loss", since dead units give a small gradient too."""
         return "loss"
 

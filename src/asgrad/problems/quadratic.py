@@ -255,7 +255,7 @@ class _Quadratic(CompiledProblem):
             return super().__repr__()
         return f"<{type(self).__name__}: {self.label}, noise {self.noise:g}>"
 
-    def parts(self) -> dict[str, object]:
+    def fingerprint_inputs(self) -> dict[str, object]:
         """Return the settings that a resumed run must share with the original one."""
         return {"noise": self.noise}
 

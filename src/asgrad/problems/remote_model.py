@@ -177,7 +177,7 @@ class Remote(Problem):
         """Whether an `evaluate` function was given."""
         return self._evaluate is not None
 
-    def parts(self) -> dict[str, object]:
+    def fingerprint_inputs(self) -> dict[str, object]:
         """Return the names, dtypes and shapes of the arrays. Remote data cannot be compared."""
         return {"arrays": ", ".join(f"{t.name}: {t.dtype}{list(t.shape)}" for t in self.tensors)}
 

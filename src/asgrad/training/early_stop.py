@@ -7,11 +7,13 @@ from collections.abc import Callable
 
 import numpy as np
 
+from asgrad._compat.parameters import renamed_keywords
 from asgrad.errors import AsgradError, check_choice, check_integer, check_positive
 
-_MEASURES = {"loss": 1, "gradient_norm": 1, "test_loss": 1, "accuracy": -1}
+_SIGNS = {"loss": 1, "gradient_norm": 1, "test_loss": 1, "accuracy": -1}
 
 
+@renamed_keywords(measure="metric", least="min_delta")
 class EarlyStop:
     """An `on_evaluation` callback for `train` that stops the run when a metric stops improving.
 
@@ -19,11 +21,11 @@ class EarlyStop:
 
     Parameters
     ----------
-    measure : {"test_loss", "loss", "gradient_norm", "accuracy"} or callable, default "test_loss"
+    metric : {"test_loss", "loss", "gradient_norm", "accuracy"} or callable, default "test_loss"
         Metric to monitor. A callable takes the model and returns a number, where lower is better.
     patience : int >= 1, default 5
         Number of consecutive evaluations without improvement after which the run stops.
-    least : float >= 0, default 0.0
+    min_delta : float >= 0, default 0.0
         A change must exceed this value to count as an improvement.
 
     Attributes
@@ -54,21 +56,21 @@ class EarlyStop:
 
     def __init__(
         self,
-        measure: str | Callable[[np.ndarray], float] = "test_loss",
+        metric: str | Callable[[np.ndarray], float] = "test_loss",
         patience: int = 5,
-        least: float = 0.0,
+        min_delta: float = 0.0,
     ):
-        self._measure = (
-            measure if callable(measure) else check_choice("measure", measure, _MEASURES)
-        )
+        self._metric = metric if callable(metric) else check_choice("metric", metric, _SIGNS)
         self._patience = check_integer("EarlyStop", "patience", patience, minimum=1)
-        self._min_delta = check_positive("EarlyStop", "least", least, zero=True)
+        self._min_delta = check_positive("EarlyStop", "min_delta", min_delta, zero=True)
         self.model: np.ndarray | None = None
         self.step, self.best, self._n_worse = -1, math.nan, 0
 
     def __repr__(self) -> str:
         """Show the options and the best value so far."""
-        text = f"EarlyStop({self._measure!r}, patience={self._patience}, least={self._min_delta:g})"
+        text = (
+            f"EarlyStop({self._metric!r}, patience={self._patience}, min_delta={self._min_delta:g})"
+        )
         return text if self.model is None else f"<{text}: {self.best:.5g} at step {self.step}>"
 
     def __call__(
@@ -98,16 +100,16 @@ class EarlyStop:
             "test_loss": test_loss,
             "accuracy": accuracy,
         }
-        if isinstance(self._measure, str):
-            value, sign = metrics[self._measure], _MEASURES[self._measure]
+        if isinstance(self._metric, str):
+            value, sign = metrics[self._metric], _SIGNS[self._metric]
         else:
-            value, sign = float(self._measure(model)), 1
+            value, sign = float(self._metric(model)), 1
         if step == 0:  # a new run starts
             self.model, self._n_worse = None, 0
         if self.model is None and math.isnan(value):
             raise AsgradError(
-                f"EarlyStop: {self._measure} must be measured in the run, got nan at the "
-                "first evaluation. Choose another measure, or give the problem test data "
+                f"EarlyStop: {self._metric} must be measured in the run, got nan at the "
+                "first evaluation. Choose another metric, or give the problem test data "
                 "(for test_loss) or gradient_norm=True (for gradient_norm)."
             )
         if self.model is None or sign * (self.best - value) > self._min_delta:

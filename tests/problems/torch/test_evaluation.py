@@ -301,7 +301,10 @@ def test_gradient_norm_is_optional():
     np.testing.assert_allclose(one.loss, other.loss, rtol=1e-6)
     norms = [np.linalg.norm(without.full_gradient(other.models[:, lane])) for lane in (0, 1)]
     np.testing.assert_allclose(other.gradient_norm[-1], norms, rtol=1e-5)
-    assert (without.measure, ag.problems.Tridiagonal(4).measure) == ("loss", "gradient_norm")
+    assert (without.default_metric, ag.problems.Tridiagonal(4).default_metric) == (
+        "loss",
+        "gradient_norm",
+    )
 
 
 def squares(outputs, targets):

@@ -56,7 +56,7 @@ class Bowl(ag.Problem):
     def x0(self):
         return np.random.default_rng(0).standard_normal(self.dim, np.float32)
 
-    def parts(self):
+    def fingerprint_inputs(self):
         return {}
 
     def gradient(self, x, worker, draw=0, rng=None):

@@ -99,7 +99,7 @@ def make_plan(
         max_grid_extensions = 0 if user_grid is not None else _DEFAULT_EXTENSIONS
     max_extensions = check_integer("compare", "max_grid_extensions", max_grid_extensions, minimum=0)
     first = next(iter(problems.values()))
-    rule = SelectionRule.of(metric, window, first.measure)
+    rule = SelectionRule.of(metric, window, first.default_metric)
     measured = _estimate_all(problems) if all_constants else {}
     for item in problems.values():
         if user_grid is None and not all_constants:
@@ -220,7 +220,7 @@ def _checked_problems(problem: Problem | Mapping[str, Problem]) -> dict[str, Pro
         check_problem("compare", item)
         as_number(type(item).__name__, "smoothness", item.smoothness)
     sizes = {item.n_workers for item in problems.values()}
-    measures = {item.measure for item in problems.values()}
+    measures = {item.default_metric for item in problems.values()}
     if len(sizes) > 1 or len(measures) > 1:
         raise AsgradError(
             "compare: all problems must have the same number of workers and the same default "

@@ -91,7 +91,7 @@ class ModuleEvaluator:
             value, accuracy = self._mean(flat, self.training, mode, buffers, shard)
         return value, accuracy, buffers
 
-    def measure(self, flat: torch.Tensor) -> tuple[Any, Any, Any]:
+    def evaluate(self, flat: torch.Tensor) -> tuple[Any, Any, Any]:
         """Return f, the accuracy and the test loss, per model if `flat` is two-dimensional."""
         value, accuracy, buffers = self.objective(flat)
         test_loss: Any = np.nan

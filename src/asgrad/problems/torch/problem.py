@@ -300,7 +300,7 @@ class TorchProblem(ProbedProblem):
             test=test.to_device(device) if test else None,
         )
 
-    def parts(self) -> dict[str, object]:
+    def fingerprint_inputs(self) -> dict[str, object]:
         """Return the settings and data that a resumed run must share with the original one.
 
         Functions are identified by their names and numeric options.
@@ -320,12 +320,12 @@ class TorchProblem(ProbedProblem):
             "training": np.array([part.training for part in module.module.modules()]),
             "parameters": list(iter_arrays(frozen)),
             "split": np.asarray(self._training.bounds),
-            "data": self._training.source.parts(),
-            "test": None if test is None else test.source.parts(),
+            "data": self._training.source.fingerprint_inputs(),
+            "test": None if test is None else test.source.fingerprint_inputs(),
         }
 
     @property
-    def measure(self) -> str:
+    def default_metric(self) -> str:
         """Default metric for comparisons: "loss", since the gradient norm is optional."""
         return "loss"
 
@@ -538,7 +538,7 @@ class TorchProblem(ProbedProblem):
     def test_loss(self, x: np.ndarray) -> float:
         """Return the test loss of a model x of shape (dim,), or NaN without test data."""
         with reproducible_settings(self.device):
-            return float(self._evaluation.measure(self._flat(x))[2])
+            return float(self._evaluation.evaluate(self._flat(x))[2])
 
     def accuracy(self, x: np.ndarray) -> float:
         """Return the accuracy of a model x of shape (dim,), on the test data if there is any.
@@ -546,7 +546,7 @@ class TorchProblem(ProbedProblem):
         The result is NaN unless the targets are class labels or class probabilities.
         """
         with reproducible_settings(self.device):
-            return float(self._evaluation.measure(self._flat(x))[1])
+            return float(self._evaluation.evaluate(self._flat(x))[1])
 
     def module_at(self, x: np.ndarray) -> torch.nn.Module:
         """Return a copy of the module with the parameters x and its original training modes.

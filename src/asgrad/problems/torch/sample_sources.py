@@ -73,7 +73,7 @@ class TensorSource:
         """Return the targets from which the kind of task is inferred: here, all of them."""
         return self.targets
 
-    def parts(self) -> tuple[np.ndarray, ...]:
+    def fingerprint_inputs(self) -> tuple[np.ndarray, ...]:
         """Return the inputs and targets as arrays, for the problem's fingerprint."""
         return tuple(iter_arrays((self.inputs, self.targets)))
 
@@ -230,7 +230,7 @@ class DatasetSource:
             items = [read_item(self.data, i) for i in self.probed]
             return as_batch(collate_items(self.collate, items, self.probed)).targets
 
-    def parts(self) -> tuple[np.ndarray, ...]:
+    def fingerprint_inputs(self) -> tuple[np.ndarray, ...]:
         """Return the sample order and a few items as arrays, for the problem's fingerprint."""
         with seed_global_rngs(0):
             items = [read_item(self.data, i) for i in self.probed]

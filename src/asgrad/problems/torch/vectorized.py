@@ -239,7 +239,7 @@ class VectorizedProblem(Problem):
             flat = torch.from_numpy(block[0]).to(self.device)
         else:
             flat = self._module.get_replica(block.dtype).load_parameters(block[0])
-        metrics[0], metrics[2], metrics[3] = self._evaluation.measure(flat)
+        metrics[0], metrics[2], metrics[3] = self._evaluation.evaluate(flat)
         metrics[1] = np.nan
         if self.evaluates_gradient:
             out[:] = as_array(flat.grad).reshape(-1, self.dim).T
