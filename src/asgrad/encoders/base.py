@@ -24,7 +24,9 @@ Shapes = tuple[tuple[int, ...], ...]
 """Shapes of the tensors in a gradient, in order; empty if the gradient is a single vector."""
 
 
-@renamed_members(among="for_workers", is_certain="is_deterministic", strays="local_drift")
+@renamed_members(
+    among="for_workers", is_certain="is_deterministic", strays="local_drift", reach="total_gain"
+)
 class Encoder(HasKernel, ABC):
     """Base class of worker-side gradient transforms C(g), such as clipping and compression.
 
@@ -73,7 +75,7 @@ class Encoder(HasKernel, ABC):
         return 0.0
 
     @property
-    def reach(self) -> float:
+    def total_gain(self) -> float:
         """The total distance that a gradient g moves the model over all steps, in units of γ g."""
         return 1.0
 

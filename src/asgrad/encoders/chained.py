@@ -133,9 +133,9 @@ class Chained(Encoder):
         return self.second.local_drift
 
     @property
-    def reach(self) -> float:
+    def total_gain(self) -> float:
         """The total distance that a gradient g moves the model through both encoders, per γ g."""
-        return self.first.reach * self.second.reach
+        return self.first.total_gain * self.second.total_gain
 
 
 def chain_stages(encoder: Encoder | None) -> list[Encoder]:

@@ -48,7 +48,7 @@ class PrivateMomentum(Encoder):
         return np.array([self.momentum])
 
     @property
-    def reach(self) -> float:
+    def total_gain(self) -> float:
         """Total weight of a gradient over all later steps, 1 + β + β² + …."""
         return 1.0 / (1.0 - self.momentum)
 

@@ -27,7 +27,7 @@ def optimizer_type(f: Any) -> Any:
     )
 
 
-@renamed_members(n_blocks_of="count_blocks")
+@renamed_members(n_blocks_of="count_blocks", reach="total_gain")
 class Optimizer(HasKernel, ABC):
     """Base class of rules that compute x_{s+1} from x_s, the stepsize and the direction d_s.
 
@@ -64,7 +64,7 @@ class Optimizer(HasKernel, ABC):
         adapt_kernel(cls)
 
     @property
-    def reach(self) -> float:
+    def total_gain(self) -> float:
         """The total distance that one step's direction d moves the model, in units of γ d.
 
         Momentum makes it larger than 1. It is NaN if the distance depends on more than d.

@@ -97,7 +97,7 @@ class SGD(Optimizer):
         check_weight_decay(self)
 
     @property
-    def reach(self) -> float:
+    def total_gain(self) -> float:
         """The total weight of a gradient over all steps: 1, or NaN with weight decay."""
         return momentum_gain(self, 0.0)
 
@@ -123,7 +123,7 @@ class _WithMomentum(Optimizer):
         check_weight_decay(self)
 
     @property
-    def reach(self) -> float:
+    def total_gain(self) -> float:
         """Total weight of a direction over all steps: 1/(1 − β), or NaN with weight decay."""
         return momentum_gain(self, self.momentum)
 

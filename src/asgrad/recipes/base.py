@@ -54,7 +54,7 @@ PART_KINDS = {
 _OPTIONAL_PARTS = ("schedule", "work", "encoder", "correction", "download")
 
 
-@renamed_members(beside="differences_from")
+@renamed_members(beside="differences_from", reach="total_gain")
 @dataclass(frozen=True, kw_only=True)
 class Parts:
     """The components of a recipe other than its method. A replay needs only these.
@@ -170,19 +170,19 @@ class Parts:
         return check_positive(caller, "the result of n_bytes()", n_bytes, zero=True)
 
     @property
-    def reach(self) -> float:
+    def total_gain(self) -> float:
         """The total distance that one gradient g moves the model over all steps, in units of γ g.
 
         It is 1 without momentum, and NaN if the distance depends on more than g.
         """
         if self.download is not None:
             return math.nan
-        return self.optimizer.reach * (self.encoder.reach if self.encoder else 1.0)
+        return self.optimizer.total_gain * (self.encoder.total_gain if self.encoder else 1.0)
 
     @property
     def is_direct(self) -> bool:
         """Whether gradients are applied unchanged and at once, without compression or momentum."""
-        return self.encoder is None and self.reach == 1.0
+        return self.encoder is None and self.total_gain == 1.0
 
     def differences_from(self, other: Parts) -> list[Part]:
         """Return the components (optimizer, encoder, ...) that differ from those in `other`.

@@ -265,7 +265,7 @@ class CertificateBuilder:
         with self._record_inapplicable(theorem):
             if not isinstance(recipe.stepsize, Constant):
                 raise AsgradError("it requires a constant stepsize")
-            self._add_bound_for_distance(theorem, b, recipe.reach)
+            self._add_bound_for_distance(theorem, b, recipe.total_gain)
 
     def add_strongly_convex_bound(
         self, recipe: Parts, b: float, last: np.ndarray

@@ -169,7 +169,7 @@ def theoretical_stepsize(trace: Trace, constants: Constants, dim: int) -> float:
         raise AsgradError(
             f"certify: no theorem gives a stepsize for {trace.header.recipe}; pass --stepsize."
         )
-    return stepsize / recipe.reach
+    return stepsize / recipe.total_gain
 
 
 def theoretical_bounds(

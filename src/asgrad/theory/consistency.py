@@ -266,7 +266,7 @@ def check_sgd_steps(
     """
     work = parts.work if allow_local_steps and parts.work and parts.work.sums_gradients else None
     once = (trace.jobs.work == 1).all() and not trace.header.own_models
-    optimizer = parts.optimizer if once and np.isfinite(parts.optimizer.reach) else SGD()
+    optimizer = parts.optimizer if once and np.isfinite(parts.optimizer.total_gain) else SGD()
     others = parts.differences_from(
         Parts(stepsize=parts.stepsize, encoder=parts.encoder, work=work, optimizer=optimizer)
     )
@@ -325,7 +325,7 @@ def server_consistency(result: Result, trace: Trace, problem: Problem) -> Consis
     if has_iterate and parts.encoder is not None:
         max_norm *= max(1.0, float(np.bincount(rows.first_step, abs(rows.weight)).max(initial=0.0)))
     max_norm *= _schedule_variation(trace, parts)
-    reach = parts.reach if has_iterate else 1.0
+    total_gain = parts.total_gain if has_iterate else 1.0
     seeds = np.unique(result.seeds).tolist()
     per_seed = [residual_bound(trace, problem.dim, parts, seed) for seed in seeds]
     residual = max(per_seed, key=lambda item: item.weight)
@@ -337,12 +337,17 @@ def server_consistency(result: Result, trace: Trace, problem: Problem) -> Consis
         formula += " and rounding" if rounding > 1e-3 * bound else ""
         bound += rounding
     substitutes = isinstance(parts.encoder, Faults) and parts.encoder.substitute
-    if substitutes and bound < np.inf and parts.optimizer.reach == 1 and _is_synchronous(trace):
+    if (
+        substitutes
+        and bound < np.inf
+        and parts.optimizer.total_gain == 1
+        and _is_synchronous(trace)
+    ):
         bound, formula = 2 * get_local_drift(parts.encoder) * noise, "2 σ f/p"
-    model = float(views.model.max(initial=0.0)) / reach
+    model = float(views.model.max(initial=0.0)) / total_gain
     return Consistency(
-        measured=float(views.largest.max(initial=0.0)) / reach,
-        typical=float(np.sqrt(np.square(views.root_mean_square).mean())) / reach,
+        measured=float(views.largest.max(initial=0.0)) / total_gain,
+        typical=float(np.sqrt(np.square(views.root_mean_square).mean())) / total_gain,
         model=model if has_iterate or parts.is_direct else np.nan,
         gradient=max_norm,
         bound=bound,
@@ -419,7 +424,7 @@ def shared_memory_consistency(trace: Trace, problem: Problem) -> Consistency:
         )
     parts = parse_replay_parts("consistency", trace.recipe, trace.header)
     parts = parts.fitted(problem.dim, problem.shapes, problem.n_workers)
-    distances = jobs.view_distance[measured] / parts.reach
+    distances = jobs.view_distance[measured] / parts.total_gain
     is_known = ~np.isnan(jobs.gradient_length)  # includes jobs whose view was not measured
     max_norm = float(jobs.gradient_length[is_known].max())
     scheme = get_scheme(trace)

@@ -57,7 +57,7 @@ def residual_bound(trace: Trace, dim: int, parts: Parts, seed: int) -> ResidualB
         return ResidualBound.unbounded("none is derived for a compressed download")
     if not (parts.is_direct or has_virtual_iterate(parts)):
         return ResidualBound.unbounded("the effect of a gradient depends on other gradients")
-    momentum = parts.optimizer.reach - 1.0  # β/(1 − β), of the server's momentum
+    momentum = parts.optimizer.total_gain - 1.0  # β/(1 − β), of the server's momentum
     if parts.encoder is None:
         formula = "(τ_max + β/(1 − β)) M" if momentum else "τ_max M"
         return ResidualBound(momentum, formula, np.inf if momentum else mixed)
@@ -90,12 +90,14 @@ def residual_bound(trace: Trace, dim: int, parts: Parts, seed: int) -> ResidualB
         late, max_wait, max_batched = _late_message_bounds(trace, messages, seed)
         weight += sent * (late + max_batched * get_local_drift(parts.encoder))
         sent *= 1 + max_batched  # a message also carries the late gradients
-        terms.append("ℓ (1 + √c)/(1 − √c)" if compressor and compressor.reach == 1 else "ℓ")
+        terms.append("ℓ (1 + √c)/(1 − √c)" if compressor and compressor.total_gain == 1 else "ℓ")
     if momentum:
         weight += momentum * sent
         terms.append("s β/(1 − β)")
     mixes = compressor is None and not momentum
-    in_mean = compressor is not None and compressor.reach == 1 and not compressor.is_deterministic
+    in_mean = (
+        compressor is not None and compressor.total_gain == 1 and not compressor.is_deterministic
+    )
     formula = f"({' + '.join(terms)}) M"
     mixing_time = mixed + max_wait if mixes else np.inf
     return ResidualBound(float(weight), formula, mixing_time, in_mean, float(sent))
@@ -131,8 +133,8 @@ def _compression_bounds(compressor: Encoder | None, dim: int) -> tuple[float, fl
     """
     if compressor is None:
         return 0.0, 1.0, ""
-    if compressor.reach != 1:
-        return compressor.reach - 1.0, 1.0, "β/(1 − β)"
+    if compressor.total_gain != 1:
+        return compressor.total_gain - 1.0, 1.0, "β/(1 − β)"
     root = np.sqrt(compressor.contraction(dim))
     if not (compressor.feedback and root < 1):
         return np.inf, np.inf, ""

@@ -231,7 +231,7 @@ def has_virtual_iterate(parts: Parts) -> bool:
     for the workers' views. It requires an encoder or momentum, and that the total effect of each
     gradient on the model is independent of the other gradients.
     """
-    return parts.correction is None and isfinite(parts.reach) and not parts.is_direct
+    return parts.correction is None and isfinite(parts.total_gain) and not parts.is_direct
 
 
 def count_diagnostics(parts: Parts) -> int:

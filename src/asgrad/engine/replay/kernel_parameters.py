@@ -39,7 +39,7 @@ class KernelParameters(NamedTuple):
     local_drift: float
     """Scale of the workers' local updates; see `Encoder.local_drift`."""
     reach: float
-    """Total eventual effect of a gradient on the model; see `Parts.reach`."""
+    """Total eventual effect of a gradient on the model; see `Parts.total_gain`."""
     work: np.ndarray
     """Parameters of the local steps within a job; see `asgrad.work.base`."""
     refresh: int
@@ -86,7 +86,7 @@ def make_kernel_parameters(
         feedback=feedback_mode(parts.encoder),
         twice=parts.encoder is not None and parts.encoder.twice,
         local_drift=get_local_drift(encoder),
-        reach=parts.reach,
+        reach=parts.total_gain,
         work=local_step_parameters(parts.work),
         refresh=table_refresh_period(problem.n_workers),
         decayed=get_decayed_ranges(parts, problem),

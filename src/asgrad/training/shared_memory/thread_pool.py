@@ -145,7 +145,7 @@ class SharedMemoryPool:
         has_copies = settings[KIND] == DOWNPOUR
         _check_buffers_fit(x, n_slots, n_threads, encoder, has_copies)
         speedup = n_threads if has_copies else 1  # a local copy steps by (γP) g, not γ (P g)
-        encoding = (n_threads, encoder.reach) if encoder else (0, 1.0)
+        encoding = (n_threads, encoder.total_gain) if encoder else (0, 1.0)
         self.shared = make_shared_buffers(
             n_slots, x, settings, speedup * stepsize, *parameters, *encoding
         )
