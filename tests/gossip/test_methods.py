@@ -139,7 +139,7 @@ def test_contributions_describe_mean_model(text):
     recipe = text + "+step-decay:length=6"
     trace = ag.simulate(recipe, "exponential", n_workers=N, steps=15, seed=SEED)
     means, rows = mean_models(trace, problem), trace.contributions
-    rounds = int(trace.header.bound.get("rounds", 1)) if "defacto" not in text else None
+    rounds = int(trace.header.constants.get("rounds", 1)) if "defacto" not in text else None
     for step in range(trace.n_steps):
         used = rows.first_step == step
         read = np.unique(trace.jobs.read_step[rows.job[used]])

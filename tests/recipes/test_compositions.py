@@ -214,7 +214,7 @@ def check_training(case: Case, folder: Path) -> None:
     case.train(jobs=case.limits["jobs"] // 3, checkpoints=checkpoints)
     resumed = case.train(checkpoints=checkpoints, resume=True)
     # A resumed run keeps its τ_C, which may differ from that of the longer run.
-    assume(resumed.trace.header.bound == run.trace.header.bound)
+    assume(resumed.trace.header.constants == run.trace.header.constants)
     assert resumed.trace.equals(run.trace)
     assert_array_equal(resumed.model, run.model)
 

@@ -454,7 +454,7 @@ def test_averaged_copies_are_within_bound(scheme):
     workers = ag.SharedMemory(scheme=scheme, measure_every=1)
     run = ag.train(problem, "pure", 0.05, workers=workers, steps=3000, evaluate_every=None)
     measured = theory.consistency(run.trace, problem, 0.05)
-    apart = run.trace.header.bound["apart"]
+    apart = run.trace.header.constants["apart"]
     assert measured.measured <= measured.bound
     assert measured.bound == (run.trace.delays.max() + apart + 5) * measured.gradient
     assert 0 < apart <= 3000

@@ -309,7 +309,7 @@ def test_header_without_recipe_loads(folder, trace):
     loaded = Trace.load(folder)
     assert loaded.equals(trace)
     assert loaded.header.recipe == "ringmaster:max_delay=2"
-    assert loaded.header.bound == {}
+    assert loaded.header.constants == {}
 
 
 def test_worker_index_beyond_n_workers(damaged, folder):

@@ -101,7 +101,7 @@ def test_run_constants_are_stored_in_trace(tmp_path):
     run = ag.train(problem, recipe, 0.2, steps=60, seed=4)
     assert run.trace.summary.tau_max == 5
     assert run.trace.header.recipe == "Growing+koloskova"
-    assert run.trace.header.bound == {"smoothness": problem.smoothness, "concurrency": 1}
+    assert run.trace.header.constants == {"smoothness": problem.smoothness, "concurrency": 1}
     assert run.trace.summary.tau_c == 6
     run.trace.save(tmp_path / "trace")
     loaded = ag.Trace.load(tmp_path / "trace")
@@ -116,15 +116,15 @@ def test_virtual_run_uses_simulated_concurrency(tmp_path):
     problem, recipe = quadratic(), (Growing(), ag.stepsizes.Koloskova())
     options = {"workers": ag.Virtual("linear"), "seed": 4, "evaluate_every": None}
     run = ag.train(problem, recipe, 0.2, steps=60, **options)
-    assert run.trace.header.bound == {"smoothness": problem.smoothness, "concurrency": 6}
+    assert run.trace.header.constants == {"smoothness": problem.smoothness, "concurrency": 6}
     trace = ag.simulate(recipe, "linear", n_workers=3, steps=60, seed=4)
     replayed = ag.replay(trace, problem, 0.2)
     np.testing.assert_array_equal(replayed.models[:, 0], run.model)
     saving = {"checkpoints": ag.Checkpoints(tmp_path), **options}
     first = ag.train(problem, recipe, 0.2, steps=3, **saving)
-    assert first.trace.header.bound["concurrency"] == 4
+    assert first.trace.header.constants["concurrency"] == 4
     longer = ag.train(problem, recipe, 0.2, steps=60, resume=True, **saving)
-    assert longer.trace.header.bound == first.trace.header.bound
+    assert longer.trace.header.constants == first.trace.header.constants
     replayed = ag.replay(longer.trace, problem, 0.2)
     np.testing.assert_array_equal(replayed.models[:, 0], longer.model)
 
@@ -138,15 +138,15 @@ def test_virtual_run_stops_when_all_workers_leave():
     run = ag.train(quadratic(), "sync+koloskova", 0.2, workers=ag.Virtual(times), steps=20)
     assert run.status == StopReason.TOO_FEW_WORKERS
     assert run.trace.n_steps == 3
-    assert run.trace.header.bound["concurrency"] == 3
+    assert run.trace.header.constants["concurrency"] == 3
 
 
 def test_settings_include_recipe_and_run_constants():
     problem = quadratic()
     run = ag.train(problem, "pure+mishchenko", 0.1, steps=3)
     assert run.settings["recipe"] == "pure+mishchenko"
-    assert run.settings["n_workers"] == run.trace.header.bound["n_workers"] == 3
-    assert ag.train(problem, "pure", 0.1, steps=3).trace.header.bound == {}
+    assert run.settings["n_workers"] == run.trace.header.constants["n_workers"] == 3
+    assert ag.train(problem, "pure", 0.1, steps=3).trace.header.constants == {}
 
 
 def test_replay_takes_missing_constants_from_trace():

@@ -21,6 +21,7 @@ import numpy as np
 from numba import types
 
 from asgrad._compat.class_members import renamed_members
+from asgrad._compat.parameters import renamed_keywords
 from asgrad._utils.specs import label
 from asgrad.encoders import Encoder
 from asgrad.encoders.base import n_state_blocks
@@ -73,7 +74,9 @@ def plain_step(parameters, turn, n_turns, minus_gamma, sent, mixed, state, g):
     add_scaled(mixed[0], minus_gamma, g)
 
 
-@renamed_members(n_told="n_sent", outlasts="fault_tolerant", tells_late="sends_last")
+@renamed_members(
+    n_told="n_sent", outlasts="fault_tolerant", tells_late="sends_last", bound="graph_constants"
+)
 @dataclass(frozen=True)
 class Gossip(AnyMethod):
     """Base class of decentralized methods.
@@ -191,31 +194,34 @@ class Gossip(AnyMethod):
             "server; use simulate, replay, compare or train, which run it without one."
         )
 
-    def bound(self, network: Network) -> dict[str, float]:
+    def graph_constants(self, network: Network) -> dict[str, float]:
         """Return the method's settings that depend on the graph `network`, such as rounds per step.
 
         They are stored in the trace header, so that a replay needs no eigenvalues.
         """
         return {}
 
-    def turns(self, bound: Mapping[str, float]) -> int:
+    @renamed_keywords(bound="constants")
+    def turns(self, constants: Mapping[str, float]) -> int:
         """Return the number of gossip rounds per step.
 
-        `bound` is the dictionary of graph-dependent settings that the method `bound` returns.
+        `constants` is the dictionary of graph-dependent settings that `graph_constants` returns.
         """
-        return int(bound.get("rounds", 1))
+        return int(constants.get("rounds", 1))
 
-    def period(self, bound: Mapping[str, float]) -> int:
+    @renamed_keywords(bound="constants")
+    def period(self, constants: Mapping[str, float]) -> int:
         """Return the number of local steps from one communication with the neighbors to the next.
 
-        `bound` is the dictionary of graph-dependent settings that the method `bound` returns.
+        `constants` is the dictionary of graph-dependent settings that `graph_constants` returns.
         """
         return 1
 
-    def exchanges(self, bound: Mapping[str, float]) -> int:
+    @renamed_keywords(bound="constants")
+    def exchanges(self, constants: Mapping[str, float]) -> int:
         """Return how many times in a row neighbors exchange messages when they communicate.
 
-        `bound` is the dictionary of graph-dependent settings that the method `bound` returns. More
+        `constants` is the dictionary of graph-dependent settings that `graph_constants` returns. More
         than one exchange requires `sequential`.
         """
         return 1
@@ -224,8 +230,9 @@ class Gossip(AnyMethod):
         """Return the consensus stepsize: how far models move toward their neighbors per round."""
         return 1.0
 
-    def parameters(self, bound: Mapping[str, float]) -> np.ndarray:
-        """Return the update rule's parameters; `bound` holds the graph-dependent settings."""
+    @renamed_keywords(bound="constants")
+    def parameters(self, constants: Mapping[str, float]) -> np.ndarray:
+        """Return the update rule's parameters; `constants` holds the graph-dependent settings."""
         return np.zeros(1)
 
 

@@ -13,6 +13,7 @@ from typing import ClassVar
 import numpy as np
 
 from asgrad._compat.class_members import renamed_members
+from asgrad._compat.parameters import renamed_keywords
 from asgrad.encoders import Drops, Encoder
 from asgrad.encoders.chained import chain_stages
 from asgrad.encoders.sparse import Sparse
@@ -135,7 +136,8 @@ class Choco(Gossip):
         """Return δ, the fraction by which models move toward their neighbors per round."""
         return self.share
 
-    def parameters(self, bound: Mapping[str, float]) -> np.ndarray:
+    @renamed_keywords(bound="constants")
+    def parameters(self, constants: Mapping[str, float]) -> np.ndarray:
         """Return the consensus stepsize δ as the update rule's parameter array."""
         return np.array([self.share], np.float64)
 

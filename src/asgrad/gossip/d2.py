@@ -58,7 +58,7 @@ class D2(Gossip):
     sends_last: ClassVar[bool] = True
     adds_up: ClassVar[bool] = True
 
-    def bound(self, network: Network) -> dict[str, float]:
+    def graph_constants(self, network: Network) -> dict[str, float]:
         """Raise if D² would diverge on `network`; otherwise return {}, as D² needs no settings.
 
         Along an eigenvector of the mixing matrix with eigenvalue μ, x⁺ = μ (2 x − x_prev), which

@@ -9,6 +9,7 @@ from typing import ClassVar
 
 import numpy as np
 
+from asgrad._compat.parameters import renamed_keywords
 from asgrad.errors import check_integer
 from asgrad.gossip.base import Gossip, get_network
 from asgrad.graphs import Network
@@ -77,13 +78,13 @@ class DeFacto(Gossip):
         if self.rounds is not None:
             check_integer("DeFacto", "rounds", self.rounds, minimum=1)
 
-    def bound(self, network: Network) -> dict[str, float]:
+    def graph_constants(self, network: Network) -> dict[str, float]:
         """Return {"rounds": R}, the number of gradients per worker and step on `network`."""
         return {"rounds": float(self.rounds or max(1, 2 * network.tree.height))}
 
     def begin(self, n_workers: int, seed: int) -> MethodInit:
         """Return the initial state for training, where a server loop computes the average."""
-        rounds = self.turns(self.bound(get_network(self, n_workers)))
+        rounds = self.turns(self.graph_constants(get_network(self, n_workers)))
         state = np.zeros(_COUNTS + n_workers, np.int64)
         state[_TOTAL], state[_PER_WORKER] = n_workers * rounds, rounds
         return MethodInit(state, np.arange(n_workers), _rule, 0)
@@ -92,12 +93,13 @@ class DeFacto(Gossip):
         """Describe the default of `rounds` for display; empty if the user set it."""
         if self.rounds is not None:
             return ""
-        return f"R = {self.bound(get_network(self, n_workers))['rounds']:g}"
+        return f"R = {self.graph_constants(get_network(self, n_workers))['rounds']:g}"
 
     def symbols(self, n_workers: int) -> dict[str, float]:
         """Return R, the gradients per worker and step, for use in the formulas of the theorem."""
-        return {"R": self.bound(get_network(self, n_workers))["rounds"]}
+        return {"R": self.graph_constants(get_network(self, n_workers))["rounds"]}
 
-    def period(self, bound: Mapping[str, float]) -> int:
+    @renamed_keywords(bound="constants")
+    def period(self, constants: Mapping[str, float]) -> int:
         """Return the number of rounds in a step, because workers communicate once per step."""
-        return self.turns(bound)
+        return self.turns(constants)

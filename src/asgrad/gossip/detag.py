@@ -10,6 +10,7 @@ from typing import ClassVar
 
 import numpy as np
 
+from asgrad._compat.parameters import renamed_keywords
 from asgrad.errors import check_decay, check_flag, check_integer, check_type
 from asgrad.gossip.base import MAX_SPECTRUM_NODES, Gossip, get_network
 from asgrad.gossip.dsgt import tracking_constants, update_tracker
@@ -71,7 +72,7 @@ class _AcceleratedTracking(Gossip):
         if self.acceleration is not None:
             check_decay(type(self).__name__, "acceleration", self.acceleration)
 
-    def bound(self, network: Network) -> dict[str, float]:
+    def graph_constants(self, network: Network) -> dict[str, float]:
         """Return the gossip "rounds" per step and their momentum "acceleration" on `network`."""
         rounds = self.rounds or network.rounds
         eta = network.acceleration if self.acceleration is None else self.acceleration
@@ -81,7 +82,7 @@ class _AcceleratedTracking(Gossip):
 
     def defaults(self, n_workers: int) -> str:
         """Describe the defaults of `rounds` and `acceleration`; empty if the user set both."""
-        resolved = self.bound(get_network(self, n_workers))
+        resolved = self.graph_constants(get_network(self, n_workers))
         options = {"R": (self.rounds, "rounds"), "η": (self.acceleration, "acceleration")}
         return ", ".join(
             f"{symbol} = {resolved[name]:.3g}"
@@ -202,9 +203,10 @@ class DeTAG(_AcceleratedTracking):
         symbols = Symbols(constants, {}).with_values(values)
         return max(1, math.ceil(evaluate_formula(_MIN_ROUNDS.format("T"), symbols)))
 
-    def parameters(self, bound: Mapping[str, float]) -> np.ndarray:
+    @renamed_keywords(bound="constants")
+    def parameters(self, constants: Mapping[str, float]) -> np.ndarray:
         """Return the update rule's parameters: `acceleration`, `momentum` and `gossiped`."""
-        return np.array([bound["acceleration"], self.momentum, self.gossiped], np.float64)
+        return np.array([constants["acceleration"], self.momentum, self.gossiped], np.float64)
 
     @staticmethod
     def rule(parameters, turn, n_turns, minus_gamma, sent, mixed, state, g):
@@ -262,21 +264,24 @@ class DeTAGStar(_AcceleratedTracking):
     sends_last: ClassVar[bool] = True
     sequential: ClassVar[bool] = True
 
-    def period(self, bound: Mapping[str, float]) -> int:
+    @renamed_keywords(bound="constants")
+    def period(self, constants: Mapping[str, float]) -> int:
         """Return the rounds in a step, because workers communicate only after its last gradient."""
-        return self.turns(bound)
+        return self.turns(constants)
 
-    def exchanges(self, bound: Mapping[str, float]) -> int:
+    @renamed_keywords(bound="constants")
+    def exchanges(self, constants: Mapping[str, float]) -> int:
         """Return the number of consecutive gossip exchanges after each step, which is `rounds`."""
-        return self.turns(bound)
+        return self.turns(constants)
 
     def symbols(self, n_workers: int) -> dict[str, float]:
         """Return the theorem's constants, treating a step as one round of `DSGT(atc=True)`."""
         return tracking_constants(self._phase_eigenvalues(get_network(self, n_workers)), atc=True)
 
-    def parameters(self, bound: Mapping[str, float]) -> np.ndarray:
+    @renamed_keywords(bound="constants")
+    def parameters(self, constants: Mapping[str, float]) -> np.ndarray:
         """Return the gossip momentum η as the update rule's parameter array."""
-        return np.array([bound["acceleration"]])
+        return np.array([constants["acceleration"]])
 
     @staticmethod
     def rule(parameters, turn, n_turns, minus_gamma, sent, mixed, state, g):

@@ -6,6 +6,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from typing import Any, ClassVar
 
+from asgrad._compat.parameters import renamed_keywords
 from asgrad.errors import check_integer
 from asgrad.gossip.base import Gossip, get_network, plain_step
 from asgrad.theorems import Theorem, drifting
@@ -49,7 +50,8 @@ class LocalGossip(Gossip):
         super().__post_init__()
         check_integer("LocalGossip", "every", self.every, minimum=1)
 
-    def period(self, bound: Mapping[str, float]) -> int:
+    @renamed_keywords(bound="constants")
+    def period(self, constants: Mapping[str, float]) -> int:
         """Return H, the number of rounds between communications."""
         return self.every
 

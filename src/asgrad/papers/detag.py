@@ -63,7 +63,7 @@ def by_round(
     for (scenario, method), source in chosen.items():
         for key, result in comparison.results.items():
             if key[:2] == source:
-                n_rounds = int(comparison.traces[key[1:]].header.bound.get("rounds", 1))
+                n_rounds = int(comparison.traces[key[1:]].header.constants.get("rounds", 1))
                 results[Key(scenario, method, key.seed)] = replace(
                     result, steps=n_rounds * result.steps
                 )

@@ -226,7 +226,7 @@ def _step_weights(trace: Trace, problem: Problem, recipe: Parts, stepsize: float
         if not rows.enter_once:  # gradient tables give all steps equal weight
             return np.ones(trace.n_steps)
         return np.bincount(rows.first_step, rows.weight, trace.n_steps)
-    run = make_run_constants(problem, lambda: trace.summary.tau_c, trace.header.bound)
+    run = make_run_constants(problem, lambda: trace.summary.tau_c, trace.header.constants)
     delays = rows.first_step - trace.jobs.read_step[rows.job]
     if isinstance(rule, StatefulStepsize):  # it sees each gradient once, in the replay's order
         order = np.lexsort((rows.entry, rows.first_step))

@@ -235,7 +235,10 @@ def decentralized_consistency(views: Views, trace: Trace) -> Consistency:
         if t_mix < np.inf:
             bound, formula = 2 * max_norm * t_mix, "2 M t_mix"
     elif method.strays_by_steps:
-        network, period = get_network(method, trace.n_workers), method.period(trace.header.bound)
+        network, period = (
+            get_network(method, trace.n_workers),
+            method.period(trace.header.constants),
+        )
         t_mix = period * network.mixing_time
         bound, formula = period * max_norm / network.gap, "H M/(1 − λ)"
     return Consistency(
@@ -435,7 +438,7 @@ def shared_memory_consistency(trace: Trace, problem: Problem) -> Consistency:
     lag = int(view_lags(trace).max(initial=0))
     if scheme.n_copies > 1 and not formula:
         lag_formula = lag_formula.replace("τ_max", "τ_max + A")
-        lag += int(trace.header.bound.get("apart", trace.n_steps))
+        lag += int(trace.header.constants.get("apart", trace.n_steps))
     t_mix = np.inf
     if not formula:
         bound, formula = lag * max_norm, f"({lag_formula}) M"
@@ -445,7 +448,7 @@ def shared_memory_consistency(trace: Trace, problem: Problem) -> Consistency:
             bound = (lag * (1 + 2 * residual.sent) + residual.weight) * max_norm
             bound *= 1 + _FLOAT32_TOLERANCE
             formula = residual.formula.replace("τ_max", f"({lag_formula}) (1 + 2s)")
-        rounding = lag * trace.header.bound.get("rounding", 0.0)
+        rounding = lag * trace.header.constants.get("rounding", 0.0)
         formula += " and rounding" if rounding > 1e-3 * bound else ""
         bound += rounding
         formula += "" if scheme.updates_all_coordinates else ", with blocks in place of gradients"

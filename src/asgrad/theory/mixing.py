@@ -88,7 +88,7 @@ def _steps_to_mix(
     `matrix_indices` selects each step's matrix, and `pull` is the consensus stepsize (see
     `Gossip.pull`).
     """
-    bound, uniform = trace.header.bound, 1.0 / trace.n_workers
+    bound, uniform = trace.header.constants, 1.0 / trace.n_workers
     eta, n_rounds = bound.get("acceleration", 0.0), int(bound.get("rounds", 1))
     # One column per point mass μ; every other μ is a convex combination of them.
     shares = np.eye(trace.n_workers)

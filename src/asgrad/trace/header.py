@@ -9,16 +9,21 @@ The header is stored as a JSON object. Fields can be added without a new schema 
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field, fields
+from dataclasses import asdict, dataclass, field, fields
+from typing import Any
 
+from asgrad._compat.class_members import renamed_members
 from asgrad.errors import sanitize_name
 from asgrad.trace.environment import current_environment
 from asgrad.trace.format_versions import TRACE_FORMAT
 
 SCHEMA_VERSION = TRACE_FORMAT.version
 _SKIPPABLE = {"may_skip": True}
+STORED_KEYS = {"constants": "bound"}
+"""The key in header.json of each field whose name differs."""
 
 
+@renamed_members(bound="constants")
 @dataclass(frozen=True)
 class Header:
     """The metadata of a trace.
@@ -41,7 +46,7 @@ class Header:
         The version of the file format.
     recipe : str
         The label of the recipe that a replay uses by default. Default: the method alone.
-    bound : dict of str to float
+    constants : dict of str to float
         The run constants (concurrency, n_workers, smoothness) that the parts of a training run
         used; a replay reuses them. Shared-memory schemes that average model copies add `apart`, the
         largest number of steps from the start of one averaging to the end of the next. Empty for a
@@ -80,7 +85,7 @@ class Header:
     versions: dict[str, str] = field(default_factory=dict, metadata=_SKIPPABLE)
     schema_version: int = SCHEMA_VERSION
     recipe: str = ""
-    bound: dict[str, float] = field(default_factory=dict)
+    constants: dict[str, float] = field(default_factory=dict)
     replayable: bool = True
     own_models: bool = False
     quantity: str = field(default="gradient", metadata=_SKIPPABLE)
@@ -96,6 +101,10 @@ class Header:
     def __post_init__(self) -> None:
         if not self.recipe:
             object.__setattr__(self, "recipe", self.method)
+
+    def to_stored(self) -> dict[str, Any]:
+        """Return the fields under the keys that header.json uses."""
+        return {STORED_KEYS.get(name, name): value for name, value in asdict(self).items()}
 
     def called(self, worker: int) -> str:
         """Return the printable name of the worker with index `worker`, or else that index."""

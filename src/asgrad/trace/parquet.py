@@ -20,7 +20,7 @@ from asgrad._utils.limits import check_parquet_fits
 from asgrad._utils.system import check_memory
 from asgrad.errors import AsgradError, TraceError, check_path, describe_read_failure, short_repr
 from asgrad.trace.format_versions import TRACE_FORMAT, VersionError, peek_json
-from asgrad.trace.header import MAY_SKIP, Header
+from asgrad.trace.header import MAY_SKIP, STORED_KEYS, Header
 from asgrad.trace.tables import (
     COLUMNS,
     OPTIONAL_COLUMNS,
@@ -114,7 +114,7 @@ def read(path: str | Path) -> tuple[Tables, Header]:
 
 def _header_fields(header: Header) -> dict[str, Any]:
     """Return the header fields to write, omitting newer defaults that old readers would reject."""
-    values = dataclasses.asdict(header)
+    values = header.to_stored()
     defaults = dataclasses.asdict(Header("", "", 1, 0, 0.0, ""))
     omitted = {name for name in _OMITTED_IF_DEFAULT if values[name] == defaults[name]}
     return {name: value for name, value in values.items() if name not in omitted}
@@ -159,21 +159,21 @@ def _read_header(folder: Path) -> Header:
     if not isinstance(values, dict):
         raise TraceError(f"{damaged} must contain a JSON object, got {short_repr(values)}.")
     optional = {"versions", "recipe", "bound", "environment", *_OMITTED_IF_DEFAULT}
-    names = {field.name for field in dataclasses.fields(Header)}
+    names = {STORED_KEYS.get(f.name, f.name): f.name for f in dataclasses.fields(Header)}
     skipped = values.pop("may_skip", [])
     if not (isinstance(skipped, list) and all(isinstance(name, str) for name in skipped)):
         raise TraceError(
             f"{damaged}: may_skip must be a list of strings, got {short_repr(skipped)}."
         )
-    if missing := sorted(names - values.keys() - optional):
+    if missing := sorted(names.keys() - values.keys() - optional):
         raise TraceError(f"{damaged} is missing {', '.join(missing)}.")
-    if unknown := sorted(values.keys() - names - set(skipped)):
+    if unknown := sorted(values.keys() - names.keys() - set(skipped)):
         raise TraceError(
             f"{damaged} has an unknown entry {short_repr(unknown[0])}, which may change the "
             "meaning of the trace."
         )
     values.setdefault("environment", {})  # not that of this process
-    header = Header(**{name: value for name, value in values.items() if name in names})
+    header = Header(**{names[key]: value for key, value in values.items() if key in names})
     _check_header(header, folder)
     return header
 
@@ -199,7 +199,7 @@ def _check_header(header: Header, folder: Path) -> None:
         ),
         "versions must map names to strings": _is_dict_of(header.versions, _is_string),
         "environment must map names to strings": _is_dict_of(header.environment, _is_string),
-        "bound must map names to finite numbers": _is_dict_of(header.bound, _is_number),
+        "bound must map names to finite numbers": _is_dict_of(header.constants, _is_number),
     }
     for rule, holds in rules.items():
         if not holds:

@@ -241,15 +241,15 @@ class Trace:
 
         `header.times` is ignored, because the same times have several spellings (`simulate` is
         given the model size, whereas `train` infers it) and their effect is in the tables.
-        `header.bound` is ignored if either is empty, as it is for a simulation.
+        `header.constants` is ignored if either is empty, as it is for a simulation.
         """
         columns, other_columns = (
             (*run.jobs, *run.contributions, run.step_times, *run.absences, *run.mixings)
             for run in (self, other)
         )
         ignored: dict[str, Any] = {"times": ""}
-        if not (self.header.bound and other.header.bound):
-            ignored["bound"] = {}
+        if not (self.header.constants and other.header.constants):
+            ignored["constants"] = {}
         return replace(self.header, **ignored) == replace(other.header, **ignored) and all(
             a.dtype == b.dtype and np.array_equal(a, b, equal_nan=a.dtype.kind == "f")
             for a, b in zip(columns, other_columns, strict=True)

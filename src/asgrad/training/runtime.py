@@ -63,7 +63,7 @@ class Runtime(Protocol):
     """
 
     event_dtype: np.dtype
-    bound: dict[str, float]
+    constants: dict[str, float]
     failures: list[str]
     interrupted: bool
     status: StopReason | None

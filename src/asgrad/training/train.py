@@ -171,10 +171,10 @@ def train(
 
     runtime = _select_runtime(arguments)(arguments)
     saved = load_saved_run(
-        checkpoints, settings | runtime.bound, resume, runtime.event_dtype, recipe.method
+        checkpoints, settings | runtime.constants, resume, runtime.event_dtype, recipe.method
     )
     runtime.restore(saved)
-    settings = saved.settings | runtime.bound
+    settings = saved.settings | runtime.constants
     with closing(runtime):
         with ExitStack() as on_failure:
             evaluator = _make_evaluator(arguments, saved, on_evaluation)

@@ -243,7 +243,7 @@ def test_run_stops_if_node_is_indispensable(text):
     assert run.status == "too few workers"
     assert all(why.endswith(": ZeroDivisionError: a mistake") for why in run.failures)
     assert (len(run.failures), run.failures[0][:16]) == (4, "worker 1, draw 7")
-    rounds = 4 if text == "defacto" else run.trace.header.bound.get("rounds", 1)
+    rounds = 4 if text == "defacto" else run.trace.header.constants.get("rounds", 1)
     assert 0 < run.trace.n_steps <= 7 // rounds
     assert_array_equal(replayed(run, Plain()), run.model)
 

@@ -102,7 +102,7 @@ def _absences(trace: Trace, method: Gossip) -> tuple[np.ndarray, np.ndarray, np.
         begin, end = absences.steps(trace.step_times)
     else:  # a worker missed the steps for which it has no gradient
         not_lost = jobs.fate != JobStatus.LOST
-        workers, step = np.arange(n), jobs.draw[not_lost] // method.turns(trace.header.bound)
+        workers, step = np.arange(n), jobs.draw[not_lost] // method.turns(trace.header.constants)
         node = np.concatenate([workers, jobs.worker[not_lost], workers])
         step = np.concatenate([np.full(n, -1), step, np.full(n, NEVER)])
         order = np.lexsort((step, node))

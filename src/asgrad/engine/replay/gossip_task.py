@@ -47,7 +47,7 @@ class NodeTask(ReplayTask):
     weights: np.ndarray = field(kw_only=True)
     """Nonzero values of the plan's mixing matrices, float64."""
     method: Gossip = field(kw_only=True)
-    bound: Mapping[str, float] = field(kw_only=True)
+    constants: Mapping[str, float] = field(kw_only=True)
     """Constants that the method derives from its graph."""
 
     @property
@@ -145,14 +145,14 @@ def make_gossip_task(prepared: Prepared, parts: Parts, x0: np.ndarray) -> NodeTa
     method.check_encoder(parts.encoder, prepared.problem.dim)
     plan, weights = plan_gossip(trace, method, prepared.plan.evaluated)
     return _make_task(
-        prepared.problem, parts, prepared.dtype, prepared.packed, x0, method, trace.header.bound,
+        prepared.problem, parts, prepared.dtype, prepared.packed, x0, method, trace.header.constants,
         plan, weights,
     )  # fmt: skip
 
 
 def make_training_task(
     problem: Problem, recipe: Recipe, dtype: str, x0: np.ndarray, network: Network,
-    bound: Mapping[str, float],
+    constants: Mapping[str, float],
 ) -> NodeTask:  # fmt: skip
     """Return the `NodeTask` whose kernels and buffers a decentralized training run uses.
 
@@ -169,7 +169,7 @@ def make_training_task(
         n_used=empty, first_absence=empty, absence_begin=empty, absence_end=empty,
     )  # fmt: skip
     packed = problem.packed(np.dtype(dtype))
-    return _make_task(problem, recipe, dtype, packed, x0, method, bound, plan, weights)
+    return _make_task(problem, recipe, dtype, packed, x0, method, constants, plan, weights)
 
 
 def network_csr(network: Network) -> tuple[np.ndarray, np.ndarray, np.ndarray]:
@@ -181,7 +181,7 @@ def network_csr(network: Network) -> tuple[np.ndarray, np.ndarray, np.ndarray]:
 
 def _make_task(
     problem: Problem, parts: Parts, dtype: str, packed: Packed, x0: np.ndarray, method: Gossip,
-    bound: Mapping[str, float], plan: NodePlan, weights: np.ndarray,
+    constants: Mapping[str, float], plan: NodePlan, weights: np.ndarray,
 ) -> NodeTask:  # fmt: skip
     """Build a `NodeTask` from a plan and `weights`, the nonzero values of its mixing matrices."""
     task_type: Any = NodeTask  # its plan and rules have other types than the base class declares
@@ -192,12 +192,12 @@ def _make_task(
         n_entries=0,
         dtype=dtype,
         x0=x0,
-        params=_make_parameters(method, bound, parts),
+        params=_make_parameters(method, constants, parts),
         parts=parts,
         packed=packed,
         weights=weights,
         method=method,
-        bound=bound,
+        constants=constants,
     )
     return task
 
@@ -220,18 +220,20 @@ def get_gossip_method(header: Header, parts: Parts) -> Gossip:
     return method
 
 
-def _make_parameters(method: Gossip, bound: Mapping[str, float], parts: Parts) -> NodeParameters:
+def _make_parameters(
+    method: Gossip, constants: Mapping[str, float], parts: Parts
+) -> NodeParameters:
     """Return the loop's parameters for a method, its schedule and its encoder."""
     schedule, encoder = parts.schedule, parts.encoder
-    numbers = np.array(method.parameters(bound), np.float64)
-    check_gossip_rule(method, numbers, method.turns(bound))
+    numbers = np.array(method.parameters(constants), np.float64)
+    check_gossip_rule(method, numbers, method.turns(constants))
     return NodeParameters(
         rule=numbers,
         schedule=schedule.numbers(schedule.parameters()) if schedule else np.zeros(1),
         schedules=schedule is not None,
-        turns=method.turns(bound),
-        period=method.period(bound),
-        exchanges=method.exchanges(bound),
+        turns=method.turns(constants),
+        period=method.period(constants),
+        exchanges=method.exchanges(constants),
         rests=method.rests,
         sends_last=method.sends_last,
         tells_changes=method.tells_changes,

@@ -293,7 +293,7 @@ def _make_task(
     problem, trace = prepared.problem, prepared.trace
     if trace.header.own_models:
         return make_gossip_task(prepared, parts, resolve_x0("replay", problem, x0))
-    run = make_run_constants(problem, lambda: trace.summary.tau_c, trace.header.bound)
+    run = make_run_constants(problem, lambda: trace.summary.tau_c, trace.header.constants)
     holds_updates = getattr(problem, "holds_updates", False)
     parts = _server_parts(parts) if holds_updates else parts
     params = make_kernel_parameters(parts, run, problem)

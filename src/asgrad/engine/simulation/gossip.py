@@ -62,16 +62,16 @@ def simulate_gossip(
     method.check_encoder(recipe.encoder if method.own_models else None)
     network = get_network(method, n_workers)
     clock = times.sized(recipe.code_bytes).begin(n_workers, seed)  # the server's link is ignored
-    bound = method.bound(network)
-    timing = GossipTiming.of(clock, network, method, method.turns(bound))
+    constants = method.graph_constants(network)
+    timing = GossipTiming.of(clock, network, method, method.turns(constants))
     simulator = _PairSimulation if method.in_pairs else _RoundSimulation
     progress = _GossipProgress(limits, callback, force)
-    result = simulator(method, bound, network, timing, clock, times, seed, progress).run(limits)
+    result = simulator(method, constants, network, timing, clock, times, seed, progress).run(limits)
     progress.end()
     latest = end = result.end_time
     header = make_header(
         recipe, times.label, n_workers, seed, end, result.stopped_by,
-        bound=bound if method.own_models else {}, own_models=method.own_models,
+        constants=constants if method.own_models else {}, own_models=method.own_models,
         names=list(clock.names),
     )  # fmt: skip
     if not timing.skips_offline:  # a job in flight at the end may restart after a later outage
@@ -80,7 +80,7 @@ def simulate_gossip(
     if outages.size and not timing.skips_offline:
         result = result._replace(jobs=with_interrupted(result.jobs, outages))
     absences = make_absences(outages[:, outages[1] <= end], end)
-    tables = make_gossip_tables(result, n_workers, method.turns(bound), absences)
+    tables = make_gossip_tables(result, n_workers, method.turns(constants), absences)
     return Trace.of(tables, header, recipe)
 
 
@@ -125,7 +125,7 @@ class _GossipSimulation:
     def __init__(
         self,
         method: Gossip,
-        bound: dict[str, float],
+        constants: dict[str, float],
         network: Network,
         timing: GossipTiming,
         clock: Clock,
@@ -133,7 +133,7 @@ class _GossipSimulation:
         seed: int,
         progress: _GossipProgress,
     ):
-        self.method, self.bound, self.network, self.timing = method, bound, network, timing
+        self.method, self.constants, self.network, self.timing = method, constants, network, timing
         self.clock, self.times, self.seed, self.progress = clock, times, seed, progress
 
     def check_status(self, count: int) -> None:
@@ -156,7 +156,7 @@ class _RoundSimulation(_GossipSimulation):
 
     def run(self, limits: RunLimits) -> GossipRecord:
         """Simulate rounds until all events before the end of the run are known."""
-        n, turns = self.network.n_nodes, self.method.turns(self.bound)
+        n, turns = self.network.n_nodes, self.method.turns(self.constants)
         loop = bind_loop(simulate_rounds, self.clock.seconds)
         now = np.zeros(n)
         parts: list[np.ndarray] = []  # started, ended, done, lost; each (n_rounds, n)
@@ -164,8 +164,8 @@ class _RoundSimulation(_GossipSimulation):
         self.progress.expect(n * size)
         while True:
             part = np.empty((4 if self.timing.skips_offline else 3, size, n))
-            period = self.method.period(self.bound)
-            late, exchanges = self.method.sends_last, self.method.exchanges(self.bound)
+            period = self.method.period(self.constants)
+            late, exchanges = self.method.sends_last, self.method.exchanges(self.constants)
             count = loop(self.timing, n_rounds, (period, exchanges), late, now, *part[:3], part[-1])
             self.check_status(count)
             parts.append(part)
@@ -185,7 +185,7 @@ class _RoundSimulation(_GossipSimulation):
 
         All events before `horizon` are known.
         """
-        step_times = round_step_times(round_times[2], self.method.turns(self.bound))
+        step_times = round_step_times(round_times[2], self.method.turns(self.constants))
         ends = [(limits.time, "time")]
         if limits.steps <= step_times.size:
             ends.append((step_times[limits.steps - 1] if limits.steps else 0.0, "steps"))
@@ -208,7 +208,7 @@ class _RoundSimulation(_GossipSimulation):
 
         Several steps may occur at `end`; only those within the limits on steps and jobs are kept.
         """
-        turns = self.method.turns(self.bound)
+        turns = self.method.turns(self.constants)
         n_jobs = np.cumsum(np.isfinite(round_times[1]).sum(axis=1))[turns - 1 :: turns]
         n_steps = int(np.searchsorted(n_jobs, limits.jobs)) + (limits.jobs > 0)  # whole steps
         step_times = round_step_times(round_times[2], turns)[: min(limits.steps, n_steps)]
@@ -216,7 +216,7 @@ class _RoundSimulation(_GossipSimulation):
         # A node that missed a round never completed it.
         round_times[2][np.isneginf(round_times[2])] = np.inf
         return record_rounds(
-            self.method, self.bound, self.network, round_times, step_times, end, stopped_by
+            self.method, self.constants, self.network, round_times, step_times, end, stopped_by
         )
 
 

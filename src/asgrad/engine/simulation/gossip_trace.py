@@ -133,7 +133,7 @@ def round_step_times(done: np.ndarray, turns: int) -> np.ndarray:
 
 
 def record_rounds(
-    method: Gossip, bound: Mapping[str, float], network: Network, round_times: np.ndarray,
+    method: Gossip, constants: Mapping[str, float], network: Network, round_times: np.ndarray,
     step_times: np.ndarray, end: float, stopped_by: str,
 ) -> GossipRecord:  # fmt: skip
     """Return the record of a round-based run that ends at `end`.
@@ -142,7 +142,7 @@ def record_rounds(
     round, had its gradient, and could continue, or infinity if it did not. If workers can fail, a
     fourth array holds the failure times. A worker that misses a round never starts it.
     """
-    n, turns = network.n_nodes, method.turns(bound)
+    n, turns = network.n_nodes, method.turns(constants)
     rounds = np.repeat(np.arange(round_times.shape[1]), n)
     lost, missed = np.full(round_times.shape[1:], np.inf), MissedSteps.empty()
     if len(round_times) > 3:
@@ -163,7 +163,7 @@ def record_rounds(
         step_times=np.minimum(step_times, end),
         end_time=end,
         stopped_by=stopped_by,
-        mixings=make_mixings(method, bound, network, step_times.size, missed),
+        mixings=make_mixings(method, constants, network, step_times.size, missed),
         missed=missed,
     )
 
@@ -214,7 +214,7 @@ def with_interrupted(jobs: GossipJobs, outages: np.ndarray) -> GossipJobs:
 
 
 def make_mixings(
-    method: Gossip, bound: Mapping[str, float], network: Network, n_steps: int,
+    method: Gossip, constants: Mapping[str, float], network: Network, n_steps: int,
     missed: MissedSteps | None = None,
 ) -> Mixings:  # fmt: skip
     """Return the mixings table: all edges, in every step or in every H-th step.
@@ -223,7 +223,7 @@ def make_mixings(
     message before failing.
     """
     missed = missed or MissedSteps.empty()
-    turns, period = method.turns(bound), method.period(bound)
+    turns, period = method.turns(constants), method.period(constants)
     every = max(1, period // turns)
     edges, weights = network.edges, network.weights
     if not method.own_models:  # gradients are reduced and broadcast along the tree
@@ -252,7 +252,9 @@ def make_mixings(
         first_step=expand(first[:, None], "int64"),
         end_step=expand(end[:, None], "int64"),
         weight=expand(weights, "float64"),
-        vectors=expand(method.n_sent * max(1, turns // period) * method.exchanges(bound), "int32"),
+        vectors=expand(
+            method.n_sent * max(1, turns // period) * method.exchanges(constants), "int32"
+        ),
     )
 
 

@@ -32,7 +32,7 @@ class NodeConfig(NamedTuple):
     network: Network
     dtype: str
     x0: np.ndarray
-    bound: dict[str, float]
+    constants: dict[str, float]
     stepsize: float
     seed: int
     workers: Threads
@@ -42,7 +42,7 @@ class NodeConfig(NamedTuple):
     def make_pool(self, kind: type[_Pool], problem: Problem, node: int) -> _Pool:
         """Return a pool of class `kind` in which only `node` is local to this process."""
         task = make_training_task(
-            problem, self.recipe, self.dtype, self.x0, self.network, self.bound
+            problem, self.recipe, self.dtype, self.x0, self.network, self.constants
         )
         options = self.seed, self.workers, self.steps, self.jobs
         return kind(task, self.network, self.stepsize, *options, local_nodes=[node])

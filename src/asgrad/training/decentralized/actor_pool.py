@@ -59,7 +59,9 @@ class NodeActors:
         self.n_nodes = n = task.problem.n_workers
         recipe: Any = task.parts
         options = stepsize, seed, self.threads, steps, jobs
-        self._config = NodeConfig(recipe, network, task.dtype, task.x0, dict(task.bound), *options)
+        self._config = NodeConfig(
+            recipe, network, task.dtype, task.x0, dict(task.constants), *options
+        )
         self._options = [workers.actor_options(node, n) for node in range(n)]
         self._environments = [
             ActorEnvironment.for_actor(requested["num_gpus"]) for requested in self._options

@@ -49,9 +49,9 @@ class DecentralizedRuntime(PoolRuntime):
         description = f"{problem.n_workers} models of dimension {problem.dim}"
         n_bytes = 2 * estimate_node_bytes(problem, method, 1, dtype)  # including the saved copies
         check_memory("train", description, n_bytes, "use fewer workers")
-        self.bound = method.bound(network)
+        self.constants = method.graph_constants(network)
         x0 = arguments.x0.astype(dtype)
-        task = make_training_task(problem, recipe, dtype, x0, network, self.bound)
+        task = make_training_task(problem, recipe, dtype, x0, network, self.constants)
         common = task, network, arguments.stepsize, arguments.seed
         limits = arguments.criteria.steps, arguments.criteria.jobs
         pool: NodePool
@@ -87,7 +87,7 @@ class DecentralizedRuntime(PoolRuntime):
     def result(self, status: StopReason) -> tuple[Trace, np.ndarray]:
         """Return the trace and the mean of the final models."""
         tables = self.pool.tables(self.end_time or 0.0, str(status))
-        return self._make_result(tables, status, bound=dict(self.bound), own_models=True)
+        return self._make_result(tables, status, constants=dict(self.constants), own_models=True)
 
     def _stop_reason(self, now: float) -> StopReason | None:
         """Poll the nodes, and stop if too few remain."""

@@ -177,5 +177,5 @@ class ThreadRounds(NodePool):
         done[lost["draw"], lost["node"]] = lost["done"]
         step_times = round_step_times(done, self._turns)[: self.n_steps]
         return record_rounds(
-            self.method, self.task.bound, self.network, times, step_times, end, reason
+            self.method, self.task.constants, self.network, times, step_times, end, reason
         )

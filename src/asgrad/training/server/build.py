@@ -38,21 +38,21 @@ def build_server(
     with compile_in_background(problem) as is_compiling:  # only with a cold kernel cache
         if is_compiling:
             compile_event_kernels()
-    bound = make_run_constants(problem, partial(_find_concurrency, arguments, method), settings)
+    constants = make_run_constants(problem, partial(_find_concurrency, arguments, method), settings)
     # Resolve the constants first: that may simulate the method, which may keep state from it.
-    make_kernel_parameters(recipe, bound, problem)
+    make_kernel_parameters(recipe, constants, problem)
     method_init = init_method(method, n, arguments.seed)
     # Ray sends a large model from a copy. A user's method might assign a job and then take a step.
     is_ray = isinstance(arguments.workers, Ray)
     copies_at_submit = is_ray and problem.dim >= LARGE and is_builtin(type(method))
     updater = ModelUpdater(
         problem, recipe, method_init, None if arguments.resumes else arguments.x0,
-        arguments.stepsize, arguments.dtype, bound, arguments.key, cast(Workers, arguments.workers),
+        arguments.stepsize, arguments.dtype, constants, arguments.key, cast(Workers, arguments.workers),
         copies_at_submit,
     )  # fmt: skip
     works = recipe.work.gradients(n) if recipe.work else None
     # A plain dict, because the lazy mapping would keep x_0 alive for the entire run.
-    return ParameterServer(method, method_init, n, updater, works), dict(bound)
+    return ParameterServer(method, method_init, n, updater, works), dict(constants)
 
 
 def _find_concurrency(arguments: TrainArguments, method: Method) -> int:

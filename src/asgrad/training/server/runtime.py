@@ -56,7 +56,7 @@ class ServerRuntime:
     def __init__(self, arguments: TrainArguments):
         self.arguments, self._workers = arguments, cast(Workers, arguments.workers)
         self._on_step, self._on_arrival = arguments.on_step, arguments.on_arrival
-        self.bound: dict[str, float] = {}
+        self.constants: dict[str, float] = {}
         self.status: StopReason | None = None
         self.end_time: float | None = None
         self.error: BaseException | None = None
@@ -83,7 +83,7 @@ class ServerRuntime:
             settings = {"n_workers": float(n), "concurrency": float(n), **settings}
             method = recipe.method.with_defaults_for(int(settings["n_workers"]))
             self.arguments = self.arguments._replace(recipe=replace(recipe, method=method))
-        self.server, self.bound = build_server(self.arguments, settings)
+        self.server, self.constants = build_server(self.arguments, settings)
         if self.server.mean:
             self.server.mean.sums = sums_before_scaling(recipe)
         self.arguments = self.arguments._replace(x0=np.empty(0))  # free x_0 for the long run
@@ -356,7 +356,7 @@ class ServerRuntime:
         arguments, n_workers, tables = self.arguments, self.server.n_workers, self.server.tables()
         if isinstance(method := arguments.recipe.method, Gossip):
             network = get_network(method, n_workers)
-            mixings = make_mixings(method, method.bound(network), network, tables.n_steps)
+            mixings = make_mixings(method, method.graph_constants(network), network, tables.n_steps)
             tables = tables._replace(mixings=mixings)
         if self._workers.open_membership:
             n_workers = self.server.n_slots_used
@@ -364,7 +364,7 @@ class ServerRuntime:
             tables = tables._replace(absences=Absences(*(c[is_used] for c in tables.absences)))
         fields = {
             "open_membership": self._workers.open_membership,
-            "bound": dict(self.bound),
+            "constants": dict(self.constants),
             "start": arguments.x0_hash,
             **self.session.trace_fields(),
         }

@@ -44,9 +44,11 @@ class SharedMemoryRuntime(PoolRuntime):
                 "thread, so the run may miss the optimum. Use split='shared'.",
                 stacklevel=3,
             )
-        self.bound: dict[str, float] = make_run_constants(problem, lambda: problem.n_workers, {})
+        self.constants: dict[str, float] = make_run_constants(
+            problem, lambda: problem.n_workers, {}
+        )
         pool = SharedMemoryPool(
-            problem, workers, recipe, make_kernel_parameters(recipe, self.bound, problem),
+            problem, workers, recipe, make_kernel_parameters(recipe, self.constants, problem),
             arguments.x0.astype(arguments.dtype), arguments.stepsize, arguments.key,
             ThreadLimits(criteria.steps, criteria.jobs, criteria.max_nonfinite),
         )  # fmt: skip
@@ -59,8 +61,10 @@ class SharedMemoryRuntime(PoolRuntime):
     def result(self, status: StopReason) -> tuple[Trace, np.ndarray]:
         """Return the trace and the final model. With one thread, any run can be replayed."""
         replayable = self._scheme.is_consistent or self.pool.n_threads == 1
-        bound = {**self.bound, **self.pool.bound}
-        return self._make_result(self.pool.tables(), status, bound=bound, replayable=replayable)
+        constants = {**self.constants, **self.pool.constants}
+        return self._make_result(
+            self.pool.tables(), status, constants=constants, replayable=replayable
+        )
 
 
 def _check_recipe(recipe: Recipe, scheme: Scheme) -> None:

@@ -49,7 +49,7 @@ def _format_configuration(context: ReportContext) -> str:
     if folder is not None and (folder / CONFIG).is_file():
         return config_text(folder)
     if isinstance(run, Trace):
-        return json.dumps(dataclasses.asdict(run.header), indent=1, ensure_ascii=False)
+        return json.dumps(run.header.to_stored(), indent=1, ensure_ascii=False)
     config = run.origin if isinstance(run, ComparisonResult) else run.settings
     return json.dumps(config, indent=1, ensure_ascii=False, default=str)
 
