@@ -3,6 +3,7 @@
 import copy
 import dataclasses
 import inspect
+import json
 import re
 import subprocess
 import sys
@@ -162,6 +163,44 @@ def test_override_of_an_old_problem_member_takes_effect():
                 return f"shard {worker}"
 
     assert Sharded(3, n_workers=2).for_worker(1) == "shard 1"
+
+
+@pytest.mark.filterwarnings("ignore::DeprecationWarning")
+def test_old_field_of_a_named_tuple():
+    init = ag.methods.MethodInit(np.zeros(1), np.arange(2), print, 0, says_work=True)
+    assert (init.sets_work, init.says_work) == (True, True)
+    assert init._replace(says_work=False).sets_work is False
+
+
+@pytest.mark.filterwarnings("ignore::DeprecationWarning")
+def test_renamed_header_field_keeps_its_stored_key(tmp_path):
+    trace = ag.simulate("pure", "linear", n_workers=2, steps=3)
+    header = dataclasses.replace(trace.header, bound={"concurrency": 2})
+    folder = ag.Trace(trace.jobs, trace.contributions, trace.step_times, header).save(
+        tmp_path / "t"
+    )
+    stored = json.loads((folder / "header.json").read_text("utf-8"))
+    assert "constants" not in stored
+    assert stored["bound"] == ag.Trace.load(folder).header.constants == {"concurrency": 2}
+
+
+@pytest.mark.filterwarnings("ignore::DeprecationWarning")
+def test_overrides_of_the_fingerprint_the_metric_and_the_gain():
+    class Tagged(ag.problems.Tridiagonal):
+        measure = "loss"
+
+        def parts(self):
+            return {**super().parts(), "tag": 1}
+
+    class Doubled(ag.optimizers.HeavyBall):
+        @property
+        def reach(self):
+            return 2 * super().reach
+
+    plain = ag.problems.Tridiagonal(3)
+    assert list(Tagged(3).fingerprint_inputs()) == [*plain.fingerprint_inputs(), "tag"]
+    assert (Tagged(3).default_metric, plain.default_metric) == ("loss", "gradient_norm")
+    assert Doubled(0.5).total_gain == 4.0
 
 
 def test_upgrade_page_lists_every_alias():

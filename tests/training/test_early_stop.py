@@ -73,12 +73,12 @@ def test_early_stop_after_patience():
     assert run.status == StopReason.CALLBACK
     assert run.steps.tolist() == [0, 1, 2, 3]
     assert (stop.step, stop.best, stop.model.tolist()) == (0, 0.5, [1.0])
-    assert repr(stop) == "<EarlyStop('loss', patience=3, least=0): 0.5 at step 0>"
+    assert repr(stop) == "<EarlyStop('loss', patience=3, min_delta=0): 0.5 at step 0>"
 
 
 def test_small_improvements_do_not_count():
     """f = 0.81^s/2 falls by 0.0505 in step 4 and by 0.0409 in step 5."""
-    stop = EarlyStop("loss", patience=1, least=0.05)
+    stop = EarlyStop("loss", patience=1, min_delta=0.05)
     run = ag.train(Bowl(), "pure", 0.1, steps=100, on_evaluation=stop, **OPTIONS)
     assert (stop.step, run.trace.n_steps) == (4, 5)
 

@@ -37,8 +37,9 @@ def renamed_keywords(**renamed: str) -> Callable[[T], T]:
         def create(cls: type, /, *args: Any, **kwargs: Any) -> Any:
             # A dataclass gets its constructor only after __init_subclass__, so it is wrapped here.
             if "__dataclass_fields__" in vars(cls) and "__renamed_parameters__" not in vars(cls):
-                fields = vars(cls)["__dataclass_fields__"]
-                renamed_keywords(**{o: n for o, n in renamed.items() if o not in fields})(cls)
+                names = inspect.signature(vars(cls).get("__init__", create)).parameters
+                missing = {o: n for o, n in renamed.items() if n in names and o not in names}
+                renamed_keywords(**missing)(cls)
             return object.__new__(cls)
 
         result = target if isinstance(target, type) else translate(target)

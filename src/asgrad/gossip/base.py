@@ -221,8 +221,8 @@ class Gossip(AnyMethod):
     def exchanges(self, constants: Mapping[str, float]) -> int:
         """Return how many times in a row neighbors exchange messages when they communicate.
 
-        `constants` is the dictionary of graph-dependent settings that `graph_constants` returns. More
-        than one exchange requires `sequential`.
+        `constants` is the dictionary of graph-dependent settings that `graph_constants` returns.
+        More than one exchange requires `sequential`.
         """
         return 1
 

@@ -149,7 +149,7 @@ def hash_arrays(arrays: Sequence[np.ndarray]) -> str:
 
 
 def _serialize_parts(problem: Problem) -> dict[str, str]:
-    """Return the entries of `problem.fingerprint_inputs()` as strings, except those without a string form."""
+    """Return `problem.fingerprint_inputs()` as strings, except those without a string form."""
     texts = ((name, _serialize(part)) for name, part in problem.fingerprint_inputs().items())
     return {name: text for name, text in texts if text}
 

@@ -44,7 +44,7 @@ class Runtime(Protocol):
     ----------
     event_dtype : numpy.dtype
         Record type of the event log.
-    bound : dict of str to float
+    constants : dict of str to float
         Run constants used by the recipe, such as the concurrency.
     failures : list of str
         Descriptions of lost jobs.

@@ -113,8 +113,8 @@ class Supervisor:
         runtime = self.runtime
         snapshot, event_log, workers = runtime.checkpoint_state()
         progress = RunProgress(
-            now, runtime.n_arrived, runtime.n_nonfinite, list(runtime.failures), self.evaluation_due,
-            self.evaluated_step, workers,
+            now, runtime.n_arrived, runtime.n_nonfinite, list(runtime.failures),
+            self.evaluation_due, self.evaluated_step, workers,
         )  # fmt: skip
         metadata = progress.to_stored() | self.evaluator.checkpoint_state()
         self.writer.save(runtime.n_steps, snapshot, event_log, metadata)

@@ -145,8 +145,8 @@ def make_gossip_task(prepared: Prepared, parts: Parts, x0: np.ndarray) -> NodeTa
     method.check_encoder(parts.encoder, prepared.problem.dim)
     plan, weights = plan_gossip(trace, method, prepared.plan.evaluated)
     return _make_task(
-        prepared.problem, parts, prepared.dtype, prepared.packed, x0, method, trace.header.constants,
-        plan, weights,
+        prepared.problem, parts, prepared.dtype, prepared.packed, x0, method,
+        trace.header.constants, plan, weights,
     )  # fmt: skip
 
 

@@ -47,8 +47,8 @@ def build_server(
     copies_at_submit = is_ray and problem.dim >= LARGE and is_builtin(type(method))
     updater = ModelUpdater(
         problem, recipe, method_init, None if arguments.resumes else arguments.x0,
-        arguments.stepsize, arguments.dtype, constants, arguments.key, cast(Workers, arguments.workers),
-        copies_at_submit,
+        arguments.stepsize, arguments.dtype, constants, arguments.key,
+        cast(Workers, arguments.workers), copies_at_submit,
     )  # fmt: skip
     works = recipe.work.gradients(n) if recipe.work else None
     # A plain dict, because the lazy mapping would keep x_0 alive for the entire run.

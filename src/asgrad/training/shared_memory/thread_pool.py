@@ -305,7 +305,7 @@ class SharedMemoryPool:
         return int(self.shared.cells[NONFINITE_JOBS])
 
     @property
-    def bound(self) -> dict[str, float]:
+    def constants(self) -> dict[str, float]:
         """Constants for the trace header, which bounds on the distance between models need.
 
         "apart" is the largest gap between averagings of the thread groups, in steps. "rounding"
