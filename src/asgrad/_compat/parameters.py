@@ -42,7 +42,7 @@ def renamed_keywords(**renamed: str) -> Callable[[T], T]:
                 renamed_keywords(**missing)(cls)
             return object.__new__(cls)
 
-        result = target if isinstance(target, type) else translate(target)
+        result: Any = target if isinstance(target, type) else translate(target)
         if hasattr(target, "_replace"):  # a named tuple
             result.__new__, result._replace = translate(result.__new__), translate(result._replace)
         elif result is target:

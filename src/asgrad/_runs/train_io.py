@@ -168,7 +168,10 @@ class StoredTraining:
         dtype = self.config.requested_dtype
         replayed = replayed_models(self.trace, problem, self.stepsize, steps, dtype=dtype)
         hint = environment_hint(self.trace.header)
-        if type(problem).parts is Problem.parts and "gradients" not in current:
+        if (
+            type(problem).fingerprint_inputs is Problem.fingerprint_inputs
+            and "gradients" not in current
+        ):
             hint = "its gradients are not reproducible: draw random numbers from rng."
         elif is_older:
             hint = f"it began under an earlier release, whose arithmetic differs; {hint}"

@@ -47,7 +47,7 @@ def fingerprint(problem: Problem) -> dict[str, str]:
         parts["data"] = hash_arrays(problem.pack(np.float64))
         if hasattr(problem, "_pack_as_released"):
             parts[_RELEASED_DATA] = hash_arrays(problem._pack_as_released())
-    elif type(problem).parts is Problem.parts:
+    elif type(problem).fingerprint_inputs is Problem.fingerprint_inputs:
         numbers = _probe_values(problem)
         after = _serialize_parts(problem)
         parts = {name: text for name, text in parts.items() if after.get(name) == text}

@@ -220,7 +220,7 @@ def advise(
         reasons=reasons,
         assumptions=tuple(assumptions),
         target=target,
-        measure=problem.measure,
+        measure=problem.default_metric,
     )
 
 
@@ -354,7 +354,7 @@ def _check_problem(problem: Problem, n_workers: int | None, stepsizes: list[floa
 
 def _checked_target(problem: Problem, target: float | None) -> float:
     """Return the validated or default target; reject one that is already met or unreachable."""
-    measure = MEASURES[problem.measure]
+    measure = MEASURES[problem.default_metric]
     start = initial_metrics(problem)[measure.name]
     if target is None:
         if measure.name != "gradient_norm":
@@ -385,6 +385,6 @@ def _is_non_iid(problem: Problem, target: float) -> bool:
         local = [problem.local_gradient(x0, worker) for worker in range(problem.n_workers)]
     except AsgradError:  # a user-defined problem without local gradients
         return False
-    is_norm = problem.measure == "gradient_norm"
+    is_norm = problem.default_metric == "gradient_norm"
     tolerance = target if is_norm else DEFAULT_TARGET_RATIO * float(np.linalg.norm(full))
     return any(float(np.linalg.norm(gradient - full)) > tolerance for gradient in local)
