@@ -17,7 +17,7 @@ from collections.abc import Iterator
 import numpy as np
 
 import asgrad as ag
-from asgrad._runs.config import CompareConfig
+from asgrad.experiments.comparison.config import CompareConfig
 
 TIMES = ("linear", "stragglers", "exponential", "log-normal:scale=1.0")
 REFERENCE_GRID = 2.0 ** np.arange(-12, 13)  # in units of 1/L
@@ -39,7 +39,7 @@ def make_problems(n_workers: int = 10) -> Iterator[ag.Problem]:
 
 def get_best_results(comparison: ag.Comparison) -> dict[str, tuple[float, int]]:
     """Return each method's best final gradient norm (at most the initial one) and grid size."""
-    start = comparison.panels[0].start["gradient_norm"]
+    start = comparison.scenarios[0].start["gradient_norm"]
     count = Counter(cell.method for cell in comparison.cells)
     return {
         cell.method: (min(cell.gradient_norm, start), count[cell.method])

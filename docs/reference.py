@@ -13,10 +13,10 @@ from docstrings import ARXIV
 
 import asgrad as ag
 from asgrad._compat.class_members import list_deprecated_members
+from asgrad._display.trace_figures import gantt
 from asgrad._utils.catalog import catalogue
 from asgrad.memory import schemes
 from asgrad.recipes.parser import component_packages
-from asgrad.report.figures import gantt
 from asgrad.theorems import Theorem
 from asgrad.theorems.formulas import format_formula
 

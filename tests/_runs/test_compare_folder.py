@@ -12,15 +12,16 @@ import numpy as np
 import pytest
 
 import asgrad as ag
-from asgrad._runs import compare_folder, compare_io
-from asgrad._runs.compare_folder import DEFAULT_FOLDER, open_comparison
-from asgrad._runs.compare_io import slug, trace_name
+from asgrad._run_kinds import load_run
 from asgrad._runs.folder import lock_folder, unfinished_path
-from asgrad._runs.load import load_run
-from asgrad._runs.sweep_folder import open_sweep
 from asgrad._runs.train_folder import check_training, reject_unfinished_training, resume_training
 from asgrad.errors import AsgradWarning
 from asgrad.experiments.comparison import executor
+from asgrad.experiments.comparison.storage import files as compare_io
+from asgrad.experiments.comparison.storage import folder as compare_folder
+from asgrad.experiments.comparison.storage.files import slug, trace_name
+from asgrad.experiments.comparison.storage.folder import DEFAULT_FOLDER, open_comparison
+from asgrad.experiments.sweeps.folder import open_sweep
 
 TIMES = ag.times.Linear()
 SETTINGS = {"stepsizes": [0.1, 0.2], "seeds": 2, "until_time": 30, "evaluations": 5, "threads": 1}
@@ -174,7 +175,7 @@ def test_resume_adds_stepsizes_to_default_grid(tmp_path):
         settings = {0.3, *(4.0**k for k in range(-3, 3))}  # L = 1
         assert settings <= set(comparison.results["", method, 0].stepsizes.tolist())
     assert any("for L and the delays, 0.3, then half and" in note for note in comparison.notes)
-    assert comparison.panels[0].in_units
+    assert comparison.scenarios[0].in_units
 
 
 def test_resume_keeps_theory_grid(tmp_path, error_line):

@@ -9,20 +9,21 @@ from pathlib import Path
 import pytest
 
 import asgrad as ag
-from asgrad._runs.compare_result import ComparisonResult, scenario_label
+from asgrad._run_kinds import load_run
 from asgrad._runs.config import ProblemConfig, TrainConfig
 from asgrad._runs.elastic_folder import StoredElasticRuns, reject_elastic_run, save_elastic_runs
 from asgrad._runs.folder import MANIFEST, RunFolder, RunKind
-from asgrad._runs.load import load_run
 from asgrad._runs.train_folder import check_training
 from asgrad._runs.train_io import StoredTraining, save_training
 from asgrad._runs.train_run import run_training
 from asgrad._utils.files import write_json
+from asgrad.experiments.comparison.records import scenario_label
+from asgrad.experiments.comparison.result import Comparison
 
 pytest.importorskip("safetensors")
 
 TYPES = {
-    "comparison": ComparisonResult,
+    "comparison": Comparison,
     "training": StoredTraining,
     "elastic": StoredElasticRuns,
     "flower": ag.Trace,
@@ -102,7 +103,7 @@ def test_resuming_adds_a_manifest_and_keeps_the_stored_scenario_name(runs):
     folder = runs / "comparison"
     (folder / MANIFEST).unlink()
     for _ in range(2):  # the second time, the manifest is replaced
-        (scenario,) = compare(folder, resume=True).panels
+        (scenario,) = compare(folder, resume=True).scenarios
         assert [path.name for path in folder.glob("asgrad-manifest*")] == [MANIFEST]
     assert (scenario.name, scenario.label) == ("equal data", "IID data")
     assert scenario_label("different data") == "non-IID data"

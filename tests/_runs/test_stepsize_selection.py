@@ -8,17 +8,12 @@ import numpy as np
 import pytest
 from scipy.ndimage import median_filter
 
-from asgrad._runs.stepsize_selection import (
-    MEASURES,
-    SelectionRule,
-    best_index,
-    has_improved,
-    window_median,
-)
+from asgrad.engine.replay.metrics import METRICS, has_improved
+from asgrad.experiments.comparison.selection import SelectionRule, best_index, window_median
 
-NORM = SelectionRule.of(None, 0.2, "gradient_norm")
-LOSS = SelectionRule.of("loss", 0.2, "gradient_norm")
-ACCURACY = SelectionRule.of("accuracy", 0.2, "loss")
+NORM = SelectionRule.parse(None, 0.2, "gradient_norm")
+LOSS = SelectionRule.parse("loss", 0.2, "gradient_norm")
+ACCURACY = SelectionRule.parse("accuracy", 0.2, "loss")
 
 
 def test_best_index_skips_diverged_stepsizes():
@@ -87,23 +82,23 @@ def test_first_evaluation_that_meets_a_target():
 
 
 def test_improvement_must_exceed_one_percent():
-    assert has_improved(MEASURES["gradient_norm"], 1.0, 0.98)
-    assert not has_improved(MEASURES["gradient_norm"], 1.0, 0.995)
-    assert has_improved(MEASURES["loss"], -1.0, -1.5)
-    assert has_improved(MEASURES["accuracy"], 0.1, 0.2)
-    assert not has_improved(MEASURES["accuracy"], 0.5, 0.2)
-    assert not has_improved(MEASURES["loss"], 1.0, math.nan)
+    assert has_improved(METRICS["gradient_norm"], 1.0, 0.98)
+    assert not has_improved(METRICS["gradient_norm"], 1.0, 0.995)
+    assert has_improved(METRICS["loss"], -1.0, -1.5)
+    assert has_improved(METRICS["accuracy"], 0.1, 0.2)
+    assert not has_improved(METRICS["accuracy"], 0.5, 0.2)
+    assert not has_improved(METRICS["loss"], 1.0, math.nan)
 
 
 def test_rule_validation_and_description(error_line):
     assert "Did you mean 'gradient_norm'" in error_line(
-        lambda: SelectionRule.of("gradient-norm", 0.2, "loss")
+        lambda: SelectionRule.parse("gradient-norm", 0.2, "loss")
     )
     assert "window must lie in (0, 1], got 2" in error_line(
-        lambda: SelectionRule.of("loss", 2.0, "loss")
+        lambda: SelectionRule.parse("loss", 2.0, "loss")
     )
-    assert SelectionRule.of(None, 0.2, "loss").measure == "loss"
-    by_time = SelectionRule.of("time_to_target", 0.2, "gradient_norm")
+    assert SelectionRule.parse(None, 0.2, "loss").measure == "loss"
+    by_time = SelectionRule.parse("time_to_target", 0.2, "gradient_norm")
     assert (by_time.by_time, by_time.measure) == (True, "gradient_norm")
     assert "highest accuracy" in ACCURACY.sentence(3)
     assert "median over 3 seeds" in ACCURACY.sentence(3)
@@ -129,12 +124,12 @@ def test_sustained_time_ignores_dips(curve, first, sustained):
             ("time_to_target", first),
             ("sustained_time_to_target", sustained),
         ):
-            rule = SelectionRule.of(metric, 0.2, measure)
+            rule = SelectionRule.parse(metric, 0.2, measure)
             assert rule.first(sign * np.array(curve), sign * 2) == expected
 
 
 def test_sustained_time_follows_the_running_median():
-    rule = SelectionRule.of("sustained_time_to_target", 0.2, "loss")
+    rule = SelectionRule.parse("sustained_time_to_target", 0.2, "loss")
     noise = np.random.default_rng(0).normal(size=(50, 201))
     for curve in noise + np.linspace(6, -1, 201):
         smooth = median_filter(curve, 17, mode="mirror")

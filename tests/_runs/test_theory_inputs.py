@@ -6,10 +6,10 @@ import numpy as np
 import pytest
 
 import asgrad as ag
-from asgrad._runs import theory_inputs
 from asgrad._runs.folder import write_metadata
-from asgrad._runs.theory_inputs import ProblemDifficulty, TheoryInputs
 from asgrad._utils.files import read_json
+from asgrad.theory import bound_inputs as theory_inputs
+from asgrad.theory.bound_inputs import ProblemDifficulty, TheoryInputs
 
 ROUNDS, NORMS = np.array([0.0, 10.0, 30.0]), np.array([1.0, 0.1, 0.01])
 
@@ -54,7 +54,7 @@ def test_comparison_records_permanent_departures():
     times = "fixed+away:workers=0/1,begins=3/2,ends=inf/4.5"
     problem = ag.problems.Tridiagonal(5, n_workers=2)
     result = ag.compare(problem, times, methods=["pure"], until_time=20.0)
-    (known,) = result.grounds.values()
+    (known,) = result.theory_inputs.values()
     assert known.leaves.tolist() == [3.0, np.inf]
 
 

@@ -13,13 +13,14 @@ import pytest
 
 import asgrad as ag
 from asgrad._compat import checkpoints
-from asgrad._runs.config import CompareConfig, TrainConfig
-from asgrad._runs.load import load_run
+from asgrad._run_kinds import load_run
+from asgrad._runs.config import TrainConfig
 from asgrad._runs.train_folder import resume_training
 from asgrad._runs.train_io import StoredTraining, save_training
 from asgrad._runs.train_run import run_training
 from asgrad._runs.verification import compare_models
 from asgrad._utils.files import read_json, write_json
+from asgrad.experiments.comparison.config import CompareConfig
 from asgrad.trace.format_versions import Format
 from asgrad.training.checkpoint import digest
 

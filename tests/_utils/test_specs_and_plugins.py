@@ -11,13 +11,14 @@ import pytest
 
 import asgrad as ag
 from asgrad import gossip, optimizers, times, work
-from asgrad._runs.config import CompareConfig, TrainConfig
+from asgrad._runs.config import TrainConfig
 from asgrad._runs.folder import write_config
 from asgrad._utils import catalog, plugins
 from asgrad._utils.plugins import load_plugin
 from asgrad._utils.spec_parser import build
 from asgrad._utils.specs import label
 from asgrad.errors import AsgradError, AsgradWarning
+from asgrad.experiments.comparison.config import CompareConfig
 from asgrad.optimizers import HeavyBall
 from asgrad.recipes.parser import parse_recipe
 from asgrad.times import Fixed, FromRun, Links

@@ -11,10 +11,11 @@ import pytest
 import typer
 from typer.main import get_command
 
-from asgrad._runs.config import CompareConfig, ProblemConfig, TrainConfig
+from asgrad._runs.config import ProblemConfig, TrainConfig
 from asgrad.cli.app import app
 from asgrad.cli.options import with_options
 from asgrad.experiments.advice.config import AdviseConfig
+from asgrad.experiments.comparison.config import CompareConfig
 from cli.helpers import asgrad
 
 RENAMED = {

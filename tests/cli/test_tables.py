@@ -6,8 +6,9 @@ import json
 
 import pytest
 
-from asgrad._runs.config import CompareConfig, TrainConfig
+from asgrad._runs.config import TrainConfig
 from asgrad._runs.train_io import StoredTraining
+from asgrad.experiments.comparison.config import CompareConfig
 from cli.helpers import asgrad, get_error
 
 TABLE = """length,color,farm,grade

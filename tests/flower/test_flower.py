@@ -23,8 +23,8 @@ import pytest
 import asgrad as ag
 import asgrad.flower.results
 import asgrad.flower.session
+from asgrad._run_kinds import load_run
 from asgrad._runs.flower_folder import verify_flower_run
-from asgrad._runs.load import load_run
 from asgrad._utils.files import write_arrays
 from asgrad.cli.load_recording import load_recording
 from asgrad.flower import transport

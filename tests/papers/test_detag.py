@@ -24,7 +24,7 @@ def test_by_round_counts_rounds_and_keeps_best_variant():
     rounds_view = by_round(
         comparison, lambda key: [("one", key.method[:4]), ("two", key.method[-1])]
     )
-    assert [panel.name for panel in rounds_view.panels] == ["one", "two"]
+    assert [panel.name for panel in rounds_view.scenarios] == ["one", "two"]
     for name in ("1", "3", "c"):
         (run,) = rounds_view.runs("two", name)
         assert run.steps[-1] == 60

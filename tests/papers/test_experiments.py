@@ -11,7 +11,7 @@ import pytest
 
 import asgrad as ag
 from asgrad import papers
-from asgrad._runs import compare_folder as run
+from asgrad.experiments.comparison.storage import folder as compare_folder as run
 from asgrad._utils.catalog import catalogue
 from asgrad.experiments.comparison import executor as work
 from asgrad.papers.experiment import ComparisonExperiment

@@ -8,8 +8,8 @@ from types import SimpleNamespace
 import numpy as np
 import pytest
 
-from asgrad._runs.stepsize_selection import SelectionRule
 from asgrad.engine.replay import Status
+from asgrad.experiments.comparison.selection import SelectionRule
 from asgrad.papers.asgrad import AsgradFigure
 from asgrad.papers.detag import DetagSlack
 from asgrad.papers.harness.final_values import (

@@ -5,7 +5,7 @@ from __future__ import annotations
 import numpy as np
 
 import asgrad as ag
-from asgrad.report.page.activity import OFFLINE, SENDING, select_workers, summarize_activity
+from asgrad._display.page.activity import OFFLINE, SENDING, select_workers, summarize_activity
 from asgrad.trace import Contributions, Header, Jobs, JobStatus, Tables
 from asgrad.trace.tables import Absences
 

@@ -7,9 +7,9 @@ import math
 import numpy as np
 import pytest
 
-from asgrad.experiments.advice.advice import Advice
 from asgrad.experiments.advice.explanation import explain
 from asgrad.experiments.advice.ranking import Choice
+from asgrad.experiments.advice.result import Advice
 from asgrad.report import advice_html, advice_text
 
 
@@ -17,8 +17,8 @@ def choice(recipe: str, time: float, **changes) -> Choice:
     """Return a ranked recipe with simple values."""
     values = {
         "stepsize": 0.5, "least": time, "most": 2 * time, "n_seeds": 6,
-        "predicted": math.nan, "idle": 0.25, "wasted": 0.125, "least_heard": 1,
-        "heard": 0.3,
+        "predicted": math.nan, "idle": 0.25, "wasted": 0.125, "lightest_worker": 1,
+        "lightest_weight": 0.3,
     }  # fmt: skip
     return Choice(recipe=recipe, time=time, **{**values, **changes})
 
@@ -43,7 +43,7 @@ def advice(*ranking: Choice, **changes) -> Advice:
 
 
 def test_text_shows_recommendation_ranking_and_limit():
-    lines = advice_text(advice(FAST, SYNC, choice("ace", math.inf, least=math.inf))).splitlines()
+    lines = advice_text(advice(FAST, SYNC, choice("ace", math.inf, min_time=math.inf))).splitlines()
     assert (
         lines[0]
         == "Recommended: m-sync:m=2 with stepsize 0.5 reaches ‖∇f‖ ≤ 0.1 after about 100 s."
@@ -101,5 +101,5 @@ def test_reasons_name_slow_and_underrepresented_worker():
     _, workers, data = reasons(FAST, [FAST, SYNC], True, ("PC", "Büro").__getitem__)
     assert workers.startswith("Worker Büro takes 8 times as long as worker PC")
     assert "gives worker Büro only 30%" in data
-    fair = choice("ace", 100.0, heard=1.0)
+    fair = choice("ace", 100.0, lightest_weight=1.0)
     assert "weights all workers about equally" in reasons(fair, [fair, SYNC], differ=True)[2]

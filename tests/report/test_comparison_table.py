@@ -9,8 +9,8 @@ import pytest
 from rich.console import Console
 
 import asgrad as ag
+from asgrad.experiments.comparison.views.table import table_remarks
 from asgrad.report import print_comparison, table_html, table_text
-from asgrad.report.comparison_table import table_remarks
 from support import fake_results
 from support.fake_results import NAN, NEVER, line
 
@@ -93,7 +93,7 @@ def test_fastest_method_is_compared_with_sync():
 def test_tiny_improvement_is_reported_as_such():
     """From 0.4 to 0.399 is less than 1%."""
     result = comparison([line("pure", gradient_norm=0.399, helps=False)])
-    (*_, remark) = table_remarks(result, result.panels[0], result.lines)
+    (*_, remark) = table_remarks(result, result.scenarios[0], result.lines)
     assert remark == "Almost no improvement in gradient norm at any stepsize: pure."
 
 

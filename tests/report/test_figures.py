@@ -11,9 +11,10 @@ import pytest
 from matplotlib import cbook
 
 import asgrad as ag
-from asgrad.report.curves import common_curves, seed_band
-from asgrad.report.figures import _plot_delays, draw_traces, write_figures
-from asgrad.report.styles import line_styles
+from asgrad._display.curves import common_curves, seed_band
+from asgrad._display.styles import line_styles
+from asgrad._display.trace_figures import plot_delays
+from asgrad.experiments.comparison.views.figures import draw_traces, write_figures
 
 
 def test_line_styles_are_unique():
@@ -57,7 +58,7 @@ def test_curves_span_the_run_and_titles_name_the_scenario():
 def test_identical_delay_curves_share_a_line():
     few, many, pure = (ag.simulate(m, "fixed", n_workers=2, steps=n) for m, n in
                       (("sync", 3), ("sync", 5), ("pure", 5)))  # fmt: skip
-    figure = _plot_delays({"sync": few, "other": many, "pure": pure})
+    figure = plot_delays({"sync": few, "other": many, "pure": pure})
     labels = [line.get_label() for line in figure.axes[0].lines]
     assert labels == ["Synchronous SGD, other", "Pure ASGD"]
 

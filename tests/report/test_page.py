@@ -14,20 +14,19 @@ import numpy as np
 import pytest
 
 import asgrad as ag
+from asgrad._display.page import document
+from asgrad._display.page.sections import make_sections
+from asgrad._display.page.sections.by_worker import by_worker_section
+from asgrad._display.page.sections.convergence import convergence_section
 from asgrad._runs.config import TrainConfig
 from asgrad._runs.train_io import save_training
 from asgrad._runs.train_run import run_training
 from asgrad._utils.atomic_folders import REPORT_FILE
 from asgrad.cli import main
 from asgrad.cli.output import print_page
+from asgrad.experiments.comparison.views.stepsize_heatmap import grid_section
 from asgrad.report import write_page, write_page_if_available
-from asgrad.report.page import document
-from asgrad.report.page.context import ReportContext
-from asgrad.report.page.sections import SECTIONS
-from asgrad.report.page.sections.by_worker import by_worker_section
-from asgrad.report.page.sections.convergence import convergence_section
-from asgrad.report.page.sections.settings import rerun_command
-from asgrad.report.page.sections.stepsize_heatmap import grid_section
+from asgrad.report.page import make_context
 
 pytest.importorskip("plotly")
 
@@ -176,8 +175,8 @@ def test_tables_match_results(result, text):
 
 def test_figures_pass_plotly_validation(result):
     go = pytest.importorskip("plotly.graph_objects")
-    subject = ReportContext.from_run(result, None)
-    for section in filter(None, (make(subject) for make in SECTIONS)):
+    subject = make_context(result, None)
+    for section in make_sections(subject):
         for chart in section.charts:
             figures = [view.figure for view in chart.views.values() if "gantt" not in view.figure]
             for figure in figures[:4]:
@@ -208,7 +207,7 @@ def test_report_command_accepts_training_trace_and_comparison(
             assert (section in text) == (title != "Trace")
     monkeypatch.chdir(tmp_path / "c")
     assert write_page(".") == tmp_path / "c" / REPORT_FILE
-    command = rerun_command(ReportContext.from_run(trace, None))
+    command = make_context(trace, None).command
     monkeypatch.setattr(sys, "argv", [*shlex.split(command), "--out", str(tmp_path / "again")])
     with pytest.raises(SystemExit) as ended:
         main()
@@ -219,7 +218,7 @@ def test_report_command_accepts_training_trace_and_comparison(
 def test_close_stepsizes_get_separate_columns():
     problem = ag.problems.Tridiagonal(4, n_workers=2)
     result = ag.compare(problem, "fixed", "sync", stepsizes=[0.0938, 0.09375, 2], seeds=1, steps=3)
-    table = grid_section(ReportContext.from_run(result, None)).charts[0].views[""].table
+    table = grid_section(result).charts[0].views[""].table
     assert table.header[1:] == ["0.09375", "0.0938", "2"]
     ends = {f"{cell.stepsize:g}": f"{cell.gradient_norm:.2e}" for cell in result.cells}
     assert [cell.removeprefix("★ ") for cell in table.rows[0][1:]] == [*ends.values()]
@@ -229,12 +228,7 @@ def test_color_bar_labels_are_thinned():
     """After 9 steps on x²/2, ‖∇f‖ is 10⁻⁹ at γ = 0.9 and 1 at γ = 2."""
     problem = ag.problems.LeastSquares([[1.0]], [0.0], n_workers=1, x0="ones")
     result = ag.compare(problem, "fixed", "sync", stepsizes=[0.9, 2], seeds=1, steps=9)
-    color_bar = (
-        grid_section(ReportContext.from_run(result, None))
-        .charts[0]
-        .views[""]
-        .figure["data"][0]["colorbar"]
-    )
+    color_bar = grid_section(result).charts[0].views[""].figure["data"][0]["colorbar"]
     assert color_bar["ticktext"] == ["1e-09", "1e-07", "1e-05", "0.001", "0.1"]
 
 
@@ -243,7 +237,7 @@ def test_table_shows_initial_model_at_time_zero(tmp_path):
     problem = ag.problems.Tridiagonal(4, n_workers=2)
     run = ag.train(problem, "sync", 0.5, workers=ag.Virtual("fixed"), steps=9, evaluate_every=1.0)
     late = dataclasses.replace(run, times=run.times + 1e-3)
-    view = convergence_section(ReportContext.from_run(late, None)).charts[0].views["times loss"]
+    view = convergence_section(make_context(late, None)).charts[0].views["times loss"]
     assert view.table.rows[0][1:3] == [f"{run.loss[i]:.4g}" for i in (0, 1)]
     assert run.loss[-1] < run.loss[0]
 
@@ -252,7 +246,7 @@ def test_diverged_run_shows_initial_point():
     problem = ag.problems.Tridiagonal(4, n_workers=2)
     run = ag.train(problem, "sync", 1e300, workers=ag.Virtual("fixed"), steps=9, evaluate_every=1.0)
     assert run.status == "diverged"
-    view = convergence_section(ReportContext.from_run(run, None)).charts[0].views["times loss"]
+    view = convergence_section(make_context(run, None)).charts[0].views["times loss"]
     assert [trace["mode"] for trace in view.figure["data"]] == ["markers"]
 
 
@@ -267,7 +261,7 @@ def test_run_without_metrics_has_report(tmp_path):
 
 
 def test_target_label_avoids_curves(result):
-    views = convergence_section(ReportContext.from_run(result, None)).charts[0].views
+    views = convergence_section(make_context(result, None)).charts[0].views
     (line,) = views["times gradient_norm"].figure["layout"]["shapes"]
     assert (line["label"]["textposition"], line["label"]["yanchor"]) == ("start", "top")
 
@@ -289,7 +283,7 @@ def test_invalid_runs_and_paths_are_rejected(tmp_path, result, error_line):
 def test_report_failure_warns_and_missing_plotly_is_explained(
     tmp_path, result, monkeypatch, error_line, capsys
 ):
-    monkeypatch.setattr(document, "render_page", lambda *_: 1 / 0)
+    monkeypatch.setattr("asgrad.report.page.render_page", lambda *_: 1 / 0)
     with pytest.warns(UserWarning, match="its report could not be written: ZeroDivision"):
         write_page_if_available(result, tmp_path)
     monkeypatch.setattr(document, "find_spec", lambda _: None)
@@ -319,7 +313,7 @@ def test_decentralized_report_explains_sending(tmp_path):
 
 def test_all_zero_charts_are_replaced_by_text():
     trace = ag.simulate("pure", "fixed", n_workers=1, steps=3)
-    section = by_worker_section(ReportContext.from_run(trace, None))
+    section = by_worker_section(make_context(trace, None))
     assert section.charts == []
     assert section.text[-1] == "Idle time, Mean delay, Maximum delay: 0 for every worker."
 
@@ -328,7 +322,7 @@ def test_methods_are_described_by_their_docstrings():
     problem = ag.problems.Quadratic(np.ones(1), n_workers=2)
     methods = ["sync", "fedbuff", Named(name="<mine>"), "pure+clip"]
     run = ag.compare(problem, "fixed", methods, stepsizes=[0.5], seeds=1, steps=2)
-    html = convergence_section(ReportContext.from_run(run, None)).html
+    html = convergence_section(make_context(run, None)).html
     for label, classes in {
         "sync": [ag.methods.Sync],
         "fedbuff": [ag.recipes.FedBuff],

@@ -7,11 +7,11 @@ import shlex
 import pytest
 
 from asgrad import papers
+from asgrad._display.page.paper_results import PaperResults
 from asgrad._runs.toml import to_toml
 from asgrad._utils.catalog import catalogue
 from asgrad._utils.spec_parser import build
 from asgrad.papers.reproduce import _format_settings
-from asgrad.report.page.paper_results import PaperResults
 
 
 def get_words(folder, settings: str) -> list[str]:

@@ -5,8 +5,8 @@ from __future__ import annotations
 from types import SimpleNamespace
 
 import asgrad as ag
+from asgrad._display.progress_line import _ProgressLine
 from asgrad.report import progress_callbacks
-from asgrad.report.progress_line import _ProgressLine
 
 
 def test_line_shows_speed_delays_and_metrics():

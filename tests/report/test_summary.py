@@ -7,8 +7,9 @@ from types import SimpleNamespace
 import numpy as np
 import pytest
 
-from asgrad.report.page.paper_results import PaperResults
-from asgrad.report.page.sections.summary import summarize_scenario, summarize_training
+from asgrad._display.page.paper_results import PaperResults
+from asgrad._display.page.training import summarize_training
+from asgrad.experiments.comparison.views.page_summary import summarize_scenario
 from support.fake_results import NAN, NEVER, comparison, line
 
 
@@ -20,7 +21,7 @@ def summary_of(*lines, values=None, **changes) -> str:
         for method, items in (values or {row.method: [row.gradient_norm] for row in lines}).items()
         for value in items
     ]
-    return summarize_scenario(result, result.panels[0])
+    return summarize_scenario(result, result.scenarios[0])
 
 
 def at(method: str, norm: float, time: float, **changes):

@@ -6,12 +6,12 @@ import numpy as np
 import pytest
 
 import asgrad as ag
+from asgrad._display.page.sections.certificates import guarantees_section
+from asgrad._display.page.sections.lower_bounds import lower_bound_section
 from asgrad._runs.config import TrainConfig
 from asgrad._runs.train_io import StoredTraining, save_training
 from asgrad._runs.train_run import run_training
-from asgrad.report.page.context import ReportContext
-from asgrad.report.page.sections.certificates import guarantees_section
-from asgrad.report.page.sections.lower_bounds import lower_bound_section
+from asgrad.report.page import make_context
 
 STEPS = 3
 
@@ -30,7 +30,7 @@ def test_bound_matches_hand_computation(run):
     MindFlayer with one worker and no time limit is the same method, but its theorem needs the
     trace.
     """
-    section = guarantees_section(ReportContext.from_run(run, None))
+    section = guarantees_section(make_context(run, None))
     (chart,) = section.charts
     assert chart.views[""].table.header[1:] == ["measured", "bound", "speed"]
     numbers = ["0.438", "0.667", "0.667"]
@@ -46,7 +46,7 @@ def test_initial_value_is_not_overweighted():
     result = ag.compare(
         problem, "fixed", ["sync"], stepsizes=[1.0], seeds=1, steps=100, evaluations=10
     )
-    (chart,) = guarantees_section(ReportContext.from_run(result, None)).charts
+    (chart,) = guarantees_section(make_context(result, None)).charts
     assert chart.views[""].table.rows == [["sync", "0.01", "0.01", "0.01"]]
 
 
@@ -55,7 +55,7 @@ def test_ace_has_bound_despite_wasted_gradients():
     problem = ag.problems.LeastSquares(np.ones((2, 1)), np.zeros(2), n_workers=2, x0="ones")
     result = ag.compare(problem, "fixed:scale=1/5", "ace", stepsizes=[0.1], seeds=1, steps=9)
     assert result.cells[0].wasted > 0
-    section = guarantees_section(ReportContext.from_run(result, None))
+    section = guarantees_section(make_context(result, None))
     assert [row[0] for row in section.charts[0].views[""].table.rows] == ["ace"]
 
 
@@ -63,7 +63,7 @@ def test_failed_condition_is_reported():
     """At γ = 9 the gradient norm grows, but stays below the divergence threshold."""
     problem = ag.problems.LeastSquares([[1.0]], [0.0], n_workers=1, x0="ones")
     result = ag.compare(problem, "fixed", ["sync"], stepsizes=[9.0], seeds=1, steps=STEPS)
-    section = guarantees_section(ReportContext.from_run(result, None))
+    section = guarantees_section(make_context(result, None))
     assert "FAILS</td><td>9 ≤ 1</td><td>L γ ≤ 1</td><td>no guarantee" in section.html
     bars = section.charts[0].views[""].figure["data"]
     assert [bar["marker"]["pattern"]["shape"] for bar in bars] == [["/"], ""]
@@ -73,7 +73,7 @@ def test_bound_stays_visible_next_to_large_measurement():
     """At γ = 99, ‖∇f‖² grows 9604-fold per step."""
     problem = ag.problems.LeastSquares([[1.0]], [0.0], n_workers=1, x0="ones")
     result = ag.compare(problem, "fixed", ["sync"], stepsizes=[99.0], seeds=1, steps=STEPS)
-    figure = guarantees_section(ReportContext.from_run(result, None)).charts[0].views[""].figure
+    figure = guarantees_section(make_context(result, None)).charts[0].views[""].figure
     speed, measured = (bar["x"][0] for bar in figure["data"])
     assert speed < measured / 1e3
     assert figure["layout"]["xaxis"]["range"][0] < np.log10(speed)
@@ -83,7 +83,7 @@ def test_ratio_to_time_bound():
     """The bound is one step of 2 s at γ = 1. At γ = 1/2, reaching 1/8 takes 6 s."""
     problem = ag.problems.LeastSquares([[1.0]], [0.0], n_workers=1, x0="ones")
     run = ag.compare(problem, "fixed:scale=2", "sync", stepsizes=[0.5], seeds=1, steps=STEPS)
-    (chart,) = lower_bound_section(ReportContext.from_run(run, None)).charts
+    (chart,) = lower_bound_section(make_context(run, None)).charts
     bound, sync = chart.views[""].table.rows
     assert chart.views[""].table.header[-1] == "0.125"
     assert bound[-1] == "2 s"
@@ -95,7 +95,7 @@ def test_time_bound_is_monotonic():
         np.linspace(0.1, 1, 5), n_workers=4, noise=0.3, heterogeneity=1.0
     )
     run = ag.compare(problem, "linear", "sync", stepsizes=[0.5], seeds=1, until_time=200)
-    (chart,) = lower_bound_section(ReportContext.from_run(run, None)).charts
+    (chart,) = lower_bound_section(make_context(run, None)).charts
     bound = chart.views[""].figure["data"][-1]
     assert bound["name"] == "worst-case bound (without constants)"
     assert np.all(np.diff(bound["x"]) >= 0)
@@ -109,7 +109,7 @@ def test_diverged_training_has_no_bound(tmp_path):
     config = TrainConfig(stepsize=1e200, steps=9, workers=1, out=f"{tmp_path}/run")
     stored = save_training(run_training(config, problem), config, problem)
     result = StoredTraining.load(stored)
-    assert "diverged" in guarantees_section(ReportContext.from_run(result, None)).text[0]
+    assert "diverged" in guarantees_section(make_context(result, None)).text[0]
 
 
 def test_hogwild_has_no_bound(tmp_path):
@@ -118,7 +118,7 @@ def test_hogwild_has_no_bound(tmp_path):
     config = TrainConfig(stepsize=0.01, steps=9, workers=2, on="memory", scheme="hogwild",
                          out=f"{tmp_path}/run")  # fmt: skip
     result = StoredTraining.load(save_training(run_training(config, problem), config, problem))
-    section = guarantees_section(ReportContext.from_run(result, None))
+    section = guarantees_section(make_context(result, None))
     assert not section.charts
     assert "theorems assume consistent reads" in section.text[0]
 
@@ -142,8 +142,8 @@ def test_unknown_constants_suggest_certify(tmp_path):
             return np.ones(1)
 
     result = ag.compare(CustomProblem(), "fixed", ["sync"], stepsizes=[0.5], seeds=1, steps=STEPS)
-    context = ReportContext.from_run(result, None)
+    context = make_context(result, None)
     assert "certify" in guarantees_section(context).text[0]
     assert lower_bound_section(context) is None
-    trace = ReportContext.from_run(result.traces["sync", 0], None)
+    trace = make_context(result.traces["sync", 0], None)
     assert guarantees_section(trace) is lower_bound_section(trace) is None

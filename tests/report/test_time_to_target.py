@@ -10,10 +10,10 @@ import pytest
 from matplotlib.colors import to_hex
 
 import asgrad as ag
+from asgrad._display.labels import method_name
+from asgrad._display.styles import line_styles, method_color
 from asgrad.report import convergence, summary_figure
-from asgrad.report.labels import method_name
-from asgrad.report.page.context import ReportContext
-from asgrad.report.styles import line_styles, method_color
+from asgrad.report.page import make_context
 
 
 def compare(methods, **options):
@@ -101,7 +101,7 @@ def test_color_is_the_same_everywhere(method):
         bars.patches[0].get_facecolor(),
         curves.lines[0].get_color(),
         convergence(together).axes[0].lines[2].get_color(),
-        ReportContext.from_run(together, None).styles[method]["color"],
+        make_context(together, None).styles[method]["color"],
     ]
     assert {to_hex(color) for color in colors} == {method_color(method).lower()}
 

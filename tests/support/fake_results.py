@@ -5,8 +5,9 @@ from __future__ import annotations
 import math
 from types import SimpleNamespace
 
-from asgrad._runs.compare_result import MethodSummary, Scenario
-from asgrad._runs.stepsize_selection import MEASURES, SelectionRule
+from asgrad.engine.replay.metrics import METRICS
+from asgrad.experiments.comparison.records import MethodSummary, Scenario
+from asgrad.experiments.comparison.selection import SelectionRule
 
 NAN, NEVER = math.nan, math.inf
 
@@ -38,7 +39,7 @@ def comparison(lines, best="gradient_norm", **changes) -> SimpleNamespace:
         panels=[panel(**changes)],
         lines=lines,
         cells=[],
-        rule=SelectionRule.of(best, 0.2, "gradient_norm"),
-        measures=list(MEASURES.values()),
+        rule=SelectionRule.parse(best, 0.2, "gradient_norm"),
+        measures=list(METRICS.values()),
         notes=["Horizon: 9 s."],
     )

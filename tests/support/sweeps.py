@@ -3,21 +3,16 @@
 from __future__ import annotations
 
 import math
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from functools import cache
 
 import numpy as np
 
 import asgrad as ag
-from asgrad._runs.sweep_result import SweepPoint, SweepResult
-from asgrad.report.export.plot_and_table_mixin import Publishable
+from asgrad.experiments.sweeps.records import SweepPoint
+from asgrad.experiments.sweeps.result import Sweep
 
 MISS = math.inf
-
-
-@dataclass(frozen=True, eq=False)
-class MadeSweep(SweepResult, Publishable):
-    """A sweep that was assembled instead of run."""
 
 
 @cache
@@ -39,7 +34,7 @@ def point(settings, **times):
 
 def make_sweep(*points):
     """Return a complete sweep of `points`."""
-    return MadeSweep(tuple(points[0].settings), list(points), "sustained_time_to_target", 0.5, True)
+    return Sweep(tuple(points[0].settings), list(points), "sustained_time_to_target", 0.5, True)
 
 
 def worker_sweep():

@@ -22,7 +22,6 @@ from asgrad._runs.folder import (
     unfinished_path,
 )
 from asgrad._runs.stored_config import check_stored_config, to_stored
-from asgrad._runs.theory_inputs import ProblemDifficulty, TheoryInputs
 from asgrad._runs.train_folder import (
     KIND,
     LOGS,
@@ -45,6 +44,7 @@ from asgrad.engine.replay.replay import replayed_models
 from asgrad.errors import AsgradError
 from asgrad.problems import Problem
 from asgrad.problems.fingerprint import difference, fingerprint
+from asgrad.theory.bound_inputs import ProblemDifficulty, TheoryInputs
 from asgrad.times.measured import measured_times
 from asgrad.trace import Trace
 from asgrad.trace.format_versions import TRAINING_FORMAT, Format

@@ -61,8 +61,8 @@ def certify(
     A run stores its problem. For a trace from `asgrad simulate`, give the problem with --config or
     the problem options.
     """
-    from asgrad._runs.compare_io import is_comparison
     from asgrad._runs.elastic_folder import is_elastic_run
+    from asgrad.experiments.comparison.storage.files import is_comparison
 
     certify_options = CertifyOptions(method, stepsize, _parse_constants(constants), quick)
     if stepsize is not None:

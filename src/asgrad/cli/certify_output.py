@@ -9,17 +9,18 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from asgrad._runs.config import CompareConfig
 from asgrad._utils.console import new_table, print_untruncated
 from asgrad.cli.load_recording import Recording, check_same_problem
 from asgrad.cli.output import describe_problem
 from asgrad.cli.reporter import Reporter
 from asgrad.cli.theorem_applicability import Applicability, assess_bounds
 from asgrad.errors import AsgradError, unknown_name_error
+from asgrad.experiments.comparison.config import CompareConfig
 
 if TYPE_CHECKING:
-    from asgrad._runs.compare_result import ComparisonResult, Scenario
     from asgrad.elastic import ElasticResult
+    from asgrad.experiments.comparison.records import Scenario
+    from asgrad.experiments.comparison.result import Comparison
     from asgrad.problems import Problem
     from asgrad.theorems import Constants, Promise
     from asgrad.theory import Certificate
@@ -107,14 +108,14 @@ def certify_comparison(
 
     `files` holds the new locations of data files that have moved.
     """
-    from asgrad._runs.compare_result import first_seeds
     from asgrad.experiments import Comparison
+    from asgrad.experiments.comparison.records import first_seeds
 
     comparison = Comparison.load(run)
     first_seed = first_seeds(comparison.traces)
     if options.method is not None and options.method not in first_seed:
         raise unknown_name_error(f"method of {run}", options.method, first_seed)
-    config, problems = _load_problems(run, files, [panel.name for panel in comparison.panels])
+    config, problems = _load_problems(run, files, [panel.name for panel in comparison.scenarios])
     if files:
         for name, fingerprint in comparison.origin["identity"]["problems"].items():
             check_same_problem("certify", run, fingerprint, problems[name])
@@ -140,7 +141,7 @@ def certify_comparison(
         reporter.settings(config)
     for scenario in scenarios:
         _print_scenario(scenario, in_detail=options.method is not None)
-    if len(comparison.traced) < len(comparison.panels):
+    if len(comparison.traced) < len(comparison.scenarios):
         print("The scenarios have different worker times; only the first one's traces are stored.")
     if options.method is None:
         reporter.hint(
@@ -151,13 +152,13 @@ def certify_comparison(
 
 def _certify_scenario(
     reporter: Reporter,
-    comparison: ComparisonResult,
+    comparison: Comparison,
     panel: Scenario,
     problem: Problem,
     options: CertifyOptions,
 ) -> _ScenarioCertificates:
     """Check the first seed of each method in one scenario of a comparison against the theorems."""
-    from asgrad._runs.compare_result import first_seeds
+    from asgrad.experiments.comparison.records import first_seeds
     from asgrad.theory.consistency import NoTheoremError, consistency
 
     scenario, constants = _ScenarioCertificates(panel.title), options.get_constants(problem)
@@ -165,7 +166,7 @@ def _certify_scenario(
     best_stepsizes = {
         summary.method: summary.stepsize
         for summary in comparison.lines
-        if summary.panel == panel.name and options.method in (None, summary.method)
+        if summary.scenario == panel.name and options.method in (None, summary.method)
     }
     with reporter.progress("certifying") as advance:
         for method, best in best_stepsizes.items():

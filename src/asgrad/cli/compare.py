@@ -2,23 +2,24 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from pathlib import Path
 from typing import Annotated, Any
 
 import typer
 
-from asgrad._runs.config import CompareConfig
 from asgrad.cli.command import reject_options_on_resume
 from asgrad.cli.compare_options import (
     ALLOWED_ON_RESUME,
     CompareOptions,
-    build_arguments,
+    build_settings,
     join_from_run_folder,
 )
 from asgrad.cli.epochs import check_epochs
 from asgrad.cli.options import ConfigArgument, with_option_group, with_options
 from asgrad.cli.output import exit_interrupted, print_comparison_tables, print_page
 from asgrad.cli.reporter import Reporter
+from asgrad.experiments.comparison.config import CompareConfig
 
 
 @with_options(CompareConfig, exclude={"extra_stepsizes"})
@@ -48,8 +49,9 @@ def compare(
 
     Example: asgrad compare --methods sync,asgd,ringmaster --workers 20 --times exponential
     """
-    from asgrad import experiments
-    from asgrad._runs.compare_folder import find_comparison_config, open_comparison
+    from asgrad.experiments.comparison.backends import BackendOptions
+    from asgrad.experiments.comparison.comparison import run_comparison
+    from asgrad.experiments.comparison.storage.folder import find_comparison_config, open_comparison
 
     config = join_from_run_folder(options, config)
     if resume is not None:
@@ -59,16 +61,16 @@ def compare(
         config = find_comparison_config(resume)
     if shared.epochs is not None:
         check_epochs(context, shared.epochs, replaces="until_time")
-        options["until_time"] = 1.0  # overrides a file's limits; the real value needs the problem
-    settings, arguments = build_arguments(
+        options["until_time"] = None  # discards a file's limits
+    settings, experiment = build_settings(
         "compare",
         CompareConfig.read(config, options),
         shared.epochs,
         shared.momentum,
         shared.weight_decay,
     )
-    built = arguments["problem"]
-    reporter.notes(*built.values() if isinstance(built, dict) else [built])
+    built = experiment.problem
+    reporter.notes(*built.values() if isinstance(built, Mapping) else [built])
     # Omit `out` so that the stored configuration can repeat the run in another folder.
     stored = settings.model_dump(exclude={"out"})
     with (
@@ -81,19 +83,13 @@ def compare(
         reporter.progress("comparing") as advance,
     ):
         try:
-            comparison = experiments.compare(
-                **arguments,
-                on=shared.on or "threads",
-                address=shared.address,
-                out=folder,
-                progress=advance,
-                force=shared.force,
-            )
+            backend = BackendOptions("compare", shared.on or "threads", shared.address)
+            comparison = run_comparison(experiment, folder, backend, advance, force=shared.force)
         except KeyboardInterrupt:
             reporter.record(run=folder.target, complete=False)
             exit_interrupted(f"interrupted. {folder.resume_hint}")
     reporter.record(run=folder.target, times=settings.times)
-    for scenario in comparison.panels:
+    for scenario in comparison.scenarios:
         if not scenario.name:
             print(scenario.problem)
     reporter.settings(settings)

@@ -2,17 +2,19 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from collections.abc import Mapping
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Annotated, Any
 
 import typer
 
-from asgrad._runs.config import KEYWORDS, CompareConfig, ProblemConfig
 from asgrad.cli.epochs import epochs_to_seconds
 from asgrad.cli.optimizer_options import set_optimizer_options
 from asgrad.cli.options import DURATION, RAY, Force, Momentum, Overwrite, WeightDecay
 from asgrad.errors import check_positive
+from asgrad.experiments.comparison.config import CompareConfig
+from asgrad.experiments.comparison.settings import ComparisonSettings
 
 _EXTENSIONS = ("methods", "seeds", "stepsizes", "best", "window", "target", "widen")
 ALLOWED_ON_RESUME = (*_EXTENSIONS, "on", "address")
@@ -62,16 +64,16 @@ def join_from_run_folder(options: dict[str, Any], config: Path | None) -> Path |
     return config
 
 
-def build_arguments(
+def build_settings(
     command: str,
-    settings: CompareConfig,
+    config: CompareConfig,
     epochs: float | None,
     momentum: float | None,
     weight_decay: float | None,
-) -> tuple[CompareConfig, dict[str, Any]]:
-    """Build the problems of `settings`, and apply --epochs, --momentum and --weight-decay.
+) -> tuple[CompareConfig, ComparisonSettings]:
+    """Build the problems of `config`, and apply --epochs, --momentum and --weight-decay.
 
-    Returns the final settings, and the arguments of `asgrad.compare` that describe the experiment.
+    Returns the final configuration, and the settings of the comparison.
     """
     from asgrad.experiments.sweeps.worker_times import resize_times
     from asgrad.recipes.parser import parse_recipes
@@ -80,15 +82,15 @@ def build_arguments(
     if momentum is not None or weight_decay is not None:
         methods = [
             set_optimizer_options(command, recipe, momentum, weight_decay).label
-            for spec in settings.methods
+            for spec in config.methods
             for recipe in parse_recipes(command, spec)
         ]
-        settings = settings.model_copy(update={"methods": methods})
-    built = settings.build_problems()
-    if epochs is not None:
-        first = next(iter(built.values())) if isinstance(built, dict) else built
-        times: Any = resize_times(parse_times(command, settings.times), first.n_workers)
-        seconds = epochs_to_seconds(first, check_positive(command, "epochs", epochs), times)
-        settings = settings.model_copy(update={"until_time": seconds})
-    values = settings.model_dump(exclude={*ProblemConfig.model_fields, "out"})
-    return settings, {"problem": built} | {KEYWORDS.get(k, k): v for k, v in values.items()}
+        config = config.model_copy(update={"methods": methods})
+    settings = config.to_settings()
+    if epochs is None:
+        return config, settings
+    built = settings.problem
+    first = next(iter(built.values())) if isinstance(built, Mapping) else built
+    times: Any = resize_times(parse_times(command, config.times), first.n_workers)
+    seconds = epochs_to_seconds(first, check_positive(command, "epochs", epochs), times)
+    return config.model_copy(update={"until_time": seconds}), replace(settings, until_time=seconds)

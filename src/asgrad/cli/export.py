@@ -61,7 +61,7 @@ def export(
     ] = False,
 ) -> None:
     """Write a figure or table of a run for a paper."""
-    from asgrad.report.export.to_file import export_run
+    from asgrad.report.export import export_run
 
     methods = [method for text in methods or () for method in parse_specs("methods", text)]
     path = export_run(

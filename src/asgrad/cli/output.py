@@ -16,12 +16,12 @@ from asgrad._utils.console import make_console, new_table, print_untruncated
 from asgrad.errors import AsgradError, pluralize
 
 if TYPE_CHECKING:
-    from asgrad._runs.compare_result import ComparisonResult
     from asgrad._runs.config import ProblemConfig
-    from asgrad._runs.sweep_result import SweepResult
     from asgrad._runs.train_io import StoredTraining
     from asgrad.cli.reporter import Reporter
     from asgrad.elastic import ElasticResult
+    from asgrad.experiments.comparison.result import Comparison
+    from asgrad.experiments.sweeps.result import Sweep
     from asgrad.problems import Problem
     from asgrad.trace import Trace
     from asgrad.training import TrainingResult
@@ -141,7 +141,7 @@ def print_page(folder: Path) -> None:
         )
 
 
-def print_comparison_tables(reporter: Reporter, comparison: ComparisonResult) -> None:
+def print_comparison_tables(reporter: Reporter, comparison: Comparison) -> None:
     """Print the tables and conclusion of a comparison; with --verbose, also how it was computed."""
     from asgrad.report import print_comparison
 
@@ -163,10 +163,10 @@ def print_comparison_tables(reporter: Reporter, comparison: ComparisonResult) ->
                     "max_delay": summary.tau_max,
                 }
                 for summary in comparison.lines
-                if summary.panel == scenario.name
+                if summary.scenario == scenario.name
             ],
         }
-        for scenario in comparison.panels
+        for scenario in comparison.scenarios
     ]
     reporter.record(
         complete=comparison.complete, scenarios=scenarios, method_notes=comparison.notes
@@ -174,7 +174,7 @@ def print_comparison_tables(reporter: Reporter, comparison: ComparisonResult) ->
     print_comparison(make_console(), comparison, verbose=reporter.verbose)
 
 
-def print_sweep_tables(reporter: Reporter, sweep: SweepResult) -> None:
+def print_sweep_tables(reporter: Reporter, sweep: Sweep) -> None:
     """Print the result table of a sweep, and record one row per run for --json."""
     from asgrad.report import print_sweep
 

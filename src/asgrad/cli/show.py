@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from asgrad._runs.config import CompareConfig, ProblemConfig
+from asgrad._runs.config import ProblemConfig
 from asgrad._runs.toml import read_toml
 from asgrad.cli.output import (
     print_comparison_tables,
@@ -19,9 +19,10 @@ from asgrad.cli.output import (
 )
 from asgrad.cli.reporter import Reporter
 from asgrad.cli.status import status
+from asgrad.experiments.comparison.config import CompareConfig
 
 if TYPE_CHECKING:
-    from asgrad._runs.compare_result import ComparisonResult
+    from asgrad.experiments.comparison.result import Comparison
 
 
 def show(
@@ -34,11 +35,11 @@ def show(
     ],
 ) -> None:
     """Print the results of a saved run."""
+    from asgrad._run_kinds import load_run
     from asgrad._runs.elastic_folder import StoredElasticRuns
-    from asgrad._runs.load import load_run
     from asgrad._runs.served_folder import is_served_run
-    from asgrad._runs.sweep_result import SweepResult
     from asgrad._runs.train_io import StoredTraining
+    from asgrad.experiments.sweeps.result import Sweep
     from asgrad.trace import Trace
 
     reporter.record(run=run)
@@ -52,7 +53,7 @@ def show(
         if is_served_run(run):
             status(reporter, run)
         print_trace(reporter, stored)
-    elif isinstance(stored, SweepResult):
+    elif isinstance(stored, Sweep):
         reporter.stored_notes(
             *(p for point in stored.points for p in _get_fingerprints(point.comparison))
         )
@@ -63,7 +64,7 @@ def show(
         print_comparison_tables(reporter, stored)
 
 
-def _get_fingerprints(comparison: ComparisonResult) -> list[dict[str, str]]:
+def _get_fingerprints(comparison: Comparison) -> list[dict[str, str]]:
     """Return the stored fingerprint of each problem of a comparison."""
     return list(comparison.origin.get("identity", {}).get("problems", {}).values())
 

@@ -7,10 +7,10 @@ from typing import Annotated, Any
 
 import typer
 
-from asgrad._runs.config import CompareConfig
 from asgrad.cli.options import DURATION, WORKERS, Force, Out, Overwrite, with_options
 from asgrad.cli.output import print_trace
 from asgrad.cli.reporter import Reporter
+from asgrad.experiments.comparison.config import CompareConfig
 
 
 @with_options(CompareConfig, only=("times", "workers"))

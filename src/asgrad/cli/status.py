@@ -73,7 +73,7 @@ def print_workers(
 
 def print_time_split(reporter: Reporter, seconds: dict[str, float]) -> None:
     """Print the fraction of worker time spent on useful training (goodput), and the other uses."""
-    from asgrad.report.goodput import describe_goodput
+    from asgrad._display.goodput import describe_goodput
 
     total = sum(seconds.values())
     reporter.record(goodput=seconds["training"] / total if total else 0.0, worker_seconds=seconds)

@@ -9,13 +9,12 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from asgrad._runs.config import CompareConfig
 from asgrad._utils.specs import split
 from asgrad.cli.command import reject_options_on_resume
 from asgrad.cli.compare_options import (
     ALLOWED_ON_RESUME,
     CompareOptions,
-    build_arguments,
+    build_settings,
     join_from_run_folder,
 )
 from asgrad.cli.options import (
@@ -28,12 +27,14 @@ from asgrad.cli.options import (
 from asgrad.cli.output import exit_interrupted, print_page, print_sweep_tables
 from asgrad.cli.reporter import Reporter
 from asgrad.errors import AsgradError, short_repr
+from asgrad.experiments.comparison.config import CompareConfig
+from asgrad.experiments.comparison.settings import ComparisonSettings
 
 if TYPE_CHECKING:
-    from asgrad._runs.sweep_folder import SweepWriter
     from asgrad.experiments.sweeps.config import SweepConfig
+    from asgrad.experiments.sweeps.folder import SweepWriter
     from asgrad.experiments.sweeps.grid import Point
-    from asgrad.experiments.sweeps.sweep import Sweep
+    from asgrad.experiments.sweeps.result import Sweep
 
 _NEXT_SPEC = r",(?!\s*(?:[\w-]+\s*=|\.?\d[\d.]*(?:e[+-]?\d+)?\s*(?:[,/+|]|$)))"
 """Matches a comma that starts a new spec string, not one before "name=value" or a number."""
@@ -74,8 +75,8 @@ def sweep(
 
     Example: asgrad sweep --vary workers=2,4,8,16 --vary alpha=0.1,1 --methods sync,asgd,ringmaster
     """
-    from asgrad._runs.sweep_folder import FIGURES, TABLE, find_sweep_config, open_sweep
     from asgrad.experiments.sweeps.config import SweepConfig
+    from asgrad.experiments.sweeps.folder import FIGURES, TABLE, find_sweep_config, open_sweep
 
     config = join_from_run_folder(options, config)
     for key in ("momentum", "weight_decay", "epochs", "on", "address"):
@@ -112,22 +113,25 @@ def sweep(
 
 def _run(reporter: Reporter, settings: SweepConfig, writer: SweepWriter, force: bool) -> Sweep:
     """Run the sweep that `settings` describe, and print its size and notes first."""
+    from asgrad.experiments.comparison.backends import BackendOptions
     from asgrad.experiments.sweeps.planning import SweepPlan
     from asgrad.experiments.sweeps.sweep import run_sweep
 
     configs = settings.point_configs()
 
-    def get_arguments(point: Point) -> dict[str, Any]:
+    def get_settings(point: Point) -> ComparisonSettings:
         config, shorthands = configs[tuple(point.settings.values())]
-        return build_arguments("sweep", config, **shorthands)[1]
+        return build_settings("sweep", config, **shorthands)[1]
 
     def announce(line: str) -> None:
         reporter.hint(line)
         sys.stdout.flush()
 
-    plan = SweepPlan(settings.grid, get_arguments, {})
-    placement = settings.fixed.get("on", "threads"), settings.fixed.get("address"), None
-    result = run_sweep(plan, writer, placement, announce, reporter.progress("sweeping"), force)
+    plan = SweepPlan(settings.grid, get_settings, {})
+    backend = BackendOptions(
+        "sweep", settings.fixed.get("on", "threads"), settings.fixed.get("address")
+    )
+    result = run_sweep(plan, writer, backend, announce, reporter.progress("sweeping"), force)
     reporter.record(notes=list(plan.notes))
     return result
 

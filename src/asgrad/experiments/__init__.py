@@ -7,17 +7,21 @@ from typing import TYPE_CHECKING
 from asgrad._utils.lazy import lazy_exports
 
 if TYPE_CHECKING:
-    from asgrad._runs.config import CompareConfig, TrainConfig
-    from asgrad.experiments.advice.advice import Advice, advise
-    from asgrad.experiments.comparison.comparison import Comparison, compare
-    from asgrad.experiments.sweeps.sweep import Sweep, sweep
+    from asgrad._runs.config import TrainConfig
+    from asgrad.experiments.advice.advice import advise
+    from asgrad.experiments.advice.result import Advice
+    from asgrad.experiments.comparison.comparison import compare
+    from asgrad.experiments.comparison.config import CompareConfig
+    from asgrad.experiments.comparison.result import Comparison
+    from asgrad.experiments.sweeps.result import Sweep
+    from asgrad.experiments.sweeps.sweep import sweep
 
 # Imported lazily: the command line needs only the configurations to build its options.
 _MODULES = {
-    "Advice": "asgrad.experiments.advice.advice",
-    "CompareConfig": "asgrad._runs.config",
-    "Comparison": "asgrad.experiments.comparison.comparison",
-    "Sweep": "asgrad.experiments.sweeps.sweep",
+    "Advice": "asgrad.experiments.advice.result",
+    "CompareConfig": "asgrad.experiments.comparison.config",
+    "Comparison": "asgrad.experiments.comparison.result",
+    "Sweep": "asgrad.experiments.sweeps.result",
     "TrainConfig": "asgrad._runs.config",
     "advise": "asgrad.experiments.advice.advice",
     "compare": "asgrad.experiments.comparison.comparison",

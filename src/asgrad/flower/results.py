@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
+from asgrad._display.page.training import write_training_page
 from asgrad._runs.folder import RunFolder, RunKind
 from asgrad._runs.metrics_log import MetricsLog
 from asgrad._utils.files import write_arrays
@@ -19,7 +20,6 @@ from asgrad.errors import ArgumentTypeError, AsgradError, describe_error, short_
 from asgrad.flower.messages import to_flower_array
 from asgrad.flower.session import LOG
 from asgrad.problems.remote_model import FINAL_ARRAYS_FILE, Remote, is_negative_variance
-from asgrad.report import write_page_if_available
 from asgrad.training import TrainingResult
 from asgrad.training.workers.base import Job, Session
 
@@ -137,7 +137,7 @@ class FlowerRecorder:
             with _log_write_errors():
                 run.trace.save(self._folder / _TRACE)
                 write_arrays(self._folder / FINAL_ARRAYS_FILE, problem.arrays(run.model))
-                write_page_if_available(run, self._folder)
+                write_training_page(run, self._folder)
 
     def result(self, problem: Remote, run: TrainingResult) -> FlowerRun:
         """Write the outputs of `run` on `problem` and return its result."""

@@ -55,7 +55,7 @@ def _judge_stall(comparison: Comparison, dim: int) -> Verdict:
     """
     exponent, level = (-2, "10⁻²") if dim == _PHISHING_DIM else (-1, "10⁻¹")
     norms, decreases = {}, {}
-    for scenario in comparison.panels:
+    for scenario in comparison.scenarios:
         norms[scenario.name] = final_value(comparison, scenario.name, "pure", "steps")
         earlier = final_value(comparison, scenario.name, "pure", "steps", fraction=0.8)
         decreases[scenario.name] = earlier / norms[scenario.name]

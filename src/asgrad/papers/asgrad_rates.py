@@ -10,6 +10,8 @@ from typing import TYPE_CHECKING, Any, ClassVar
 
 import numpy as np
 
+from asgrad._display.labels import method_name
+from asgrad._display.styles import line_styles
 from asgrad.errors import check_integer
 from asgrad.experiments import Comparison
 from asgrad.papers.asgrad import PAPER, logistic
@@ -18,8 +20,6 @@ from asgrad.papers.harness.final_values import best_score, mean_square
 from asgrad.papers.verdict import Verdict, make_measurements, make_verdict
 from asgrad.problems import synthetic
 from asgrad.recipes import parse_recipe
-from asgrad.report.labels import method_name
-from asgrad.report.styles import line_styles
 from asgrad.theory import estimate_constants
 
 if TYPE_CHECKING:

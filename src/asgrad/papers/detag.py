@@ -9,8 +9,9 @@ from typing import Any, ClassVar
 
 import numpy as np
 
-from asgrad._runs.stepsize_grid import Key
+from asgrad._display.curves import common_curves
 from asgrad.experiments import Comparison
+from asgrad.experiments.comparison.lanes import Key
 from asgrad.gossip import Gossip
 from asgrad.papers.experiment import ComparisonExperiment, Conclusion
 from asgrad.papers.harness.final_values import (
@@ -23,7 +24,6 @@ from asgrad.papers.harness.final_values import (
 from asgrad.papers.verdict import Verdict, make_measurements, make_verdict
 from asgrad.problems import Problem, Softmax, load
 from asgrad.recipes import parse_recipe
-from asgrad.report.curves import common_curves
 
 PAPER = "arXiv 2006.08085"
 LINKS = "fixed+links:latency=0.05,bandwidth=2e4,server_bandwidth=2e4"
@@ -50,7 +50,7 @@ def by_round(
         several methods map to the same pair, the one with the lowest final value is kept.
     """
     final_values = {
-        (summary.panel, summary.method): getattr(summary, comparison.rule.measure)
+        (summary.scenario, summary.method): getattr(summary, comparison.rule.metric_name)
         for summary in comparison.lines
     }
     chosen: dict[tuple[str, str], tuple[str, str]] = {}
@@ -67,12 +67,12 @@ def by_round(
                 results[Key(scenario, method, key.seed)] = replace(
                     result, steps=n_rounds * result.steps
                 )
-        source_cells = [cell for cell in comparison.cells if (cell.panel, cell.method) == source]
+        source_cells = [cell for cell in comparison.cells if (cell.scenario, cell.method) == source]
         cells += [replace(cell, panel=scenario, method=method) for cell in source_cells]
-    known = {scenario.name: scenario for scenario in comparison.panels}
+    known = {scenario.name: scenario for scenario in comparison.scenarios}
     names = dict.fromkeys(scenario for scenario, _ in chosen)
-    panels = [replace(known.get(name, comparison.panels[0]), name=name) for name in names]
-    return replace(comparison, panels=panels, cells=cells, results=results)
+    panels = [replace(known.get(name, comparison.scenarios[0]), name=name) for name in names]
+    return replace(comparison, scenarios=panels, cells=cells, results=results)
 
 
 def _judge(
@@ -165,7 +165,7 @@ class DetagFigure(ComparisonExperiment):
 
     def conclude(self, found: Comparison, question: dict[str, Any]) -> Conclusion:
         """Check how label-sorted data affects each gossip method, and DeTAG against a server."""
-        rounds = by_round(found, lambda key: [(key.panel, key.method.partition(":")[0])])
+        rounds = by_round(found, lambda key: [(key.scenario, key.method.partition(":")[0])])
         non_iid, *_, iid = self.shares
 
         def dpsgd_ratios(scenario: str) -> Callable[[str], dict[str, float]]:
@@ -269,7 +269,7 @@ def partly_sorted_split(share: float, labels: np.ndarray, n_workers: int) -> np.
 def _judge_steadiness(comparison: Comparison, scenario: str) -> Verdict:
     """Check that the loss of DSGT fluctuates less than that of D²."""
     fluctuations = {}
-    stepsizes = {s.method: s.stepsize for s in comparison.lines if s.panel == scenario}
+    stepsizes = {s.method: s.stepsize for s in comparison.lines if s.scenario == scenario}
     for method in ("d2", "dsgt"):
         if np.isnan(stepsizes[method]):  # diverged at every stepsize
             fluctuations[method] = np.inf

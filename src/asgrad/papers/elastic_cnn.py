@@ -9,7 +9,8 @@ from typing import TYPE_CHECKING, Any, ClassVar
 
 import numpy as np
 
-from asgrad._runs.stepsize_selection import MEASURES, has_improved
+from asgrad._display.styles import line_styles
+from asgrad.engine.replay.metrics import METRICS, has_improved
 from asgrad.errors import check_fraction
 from asgrad.papers.harness.final_values import MIN_FACTOR
 from asgrad.papers.harness.multi_run import RunMetrics
@@ -25,7 +26,6 @@ from asgrad.papers.harness.real_threads import (
 from asgrad.papers.verdict import Verdict, any_holds, make_measurements, make_verdict
 from asgrad.problems import Problem
 from asgrad.problems.datasets.download import FASHION_MNIST
-from asgrad.report.styles import line_styles
 from asgrad.theory import consistency
 
 if TYPE_CHECKING:
@@ -350,7 +350,7 @@ def _loss(run: RunMetrics) -> float:
 
 def _has_learned(loss: float) -> bool:
     """Return True if a loss is clearly below ln 10, the loss of a uniform prediction."""
-    return has_improved(MEASURES["loss"], math.log(10), loss)
+    return has_improved(METRICS["loss"], math.log(10), loss)
 
 
 def _accuracy(run: RunMetrics) -> float:

@@ -81,15 +81,15 @@ class KoloskovaSlowWorker(ComparisonExperiment):
         self, comparison: Comparison, method: str, claim: str, expected: bool
     ) -> Verdict:
         """Check whether a slower straggler delays the target; `expected` is the claimed answer."""
-        (goal,) = comparison.panels[0].targets
+        (goal,) = comparison.scenarios[0].targets
         measurements, holds = [], []
         for axis, unit in (("steps", "steps"), ("times", "seconds")):
             score = partial(_settling_point, axis=axis, goal=goal)
             needed = {
                 scenario.name: best_score(comparison.runs(scenario.name, method), score)
-                for scenario in comparison.panels
+                for scenario in comparison.scenarios
             }
-            slowest = comparison.runs(comparison.panels[-1].name, method)
+            slowest = comparison.runs(comparison.scenarios[-1].name, method)
             end = min(getattr(run, axis)[-1] for run in slowest)
             slowed = _is_slowed(list(needed.values()), end)
             holds.append(None if slowed is None else slowed == expected)
@@ -109,7 +109,7 @@ def _judge_average(comparison: Comparison, method: str) -> Verdict:
     """Check whether the mean of ‖∇f(x_t)‖², which the theorems bound, grows with the slowdown."""
     means = {
         scenario.name: best_score(comparison.runs(scenario.name, method), mean_square)
-        for scenario in comparison.panels
+        for scenario in comparison.scenarios
     }
     return make_verdict(
         "with a constant stepsize, the mean error grows like its bound",
@@ -186,11 +186,13 @@ class KoloskovaMinibatch(ComparisonExperiment):
     def conclude(self, found: Comparison, question: dict[str, Any]) -> Conclusion:
         """Check that asynchronous SGD reaches the target no later than minibatch SGD."""
         times = {
-            (s.panel, s.method): s.times_to_target[0][0] for s in found.lines if s.times_to_target
+            (s.scenario, s.method): s.times_to_target[0][0]
+            for s in found.lines
+            if s.times_to_target
         }
         sync, pure = question["methods"]
         speedups, holds = {}, list[bool | None]()
-        for scenario in found.panels:
+        for scenario in found.scenarios:
             speedups[scenario.name], is_enough = self._estimate_speedup(
                 times.get((scenario.name, sync), inf), times.get((scenario.name, pure), inf)
             )
@@ -286,7 +288,7 @@ class KoloskovaOddData(ComparisonExperiment):
             scenario.name: best_score(
                 comparison.runs(scenario.name, method), partial(mean_square, steps=steps)
             )
-            for scenario in comparison.panels
+            for scenario in comparison.scenarios
         }
         pairs = [(errors[f"slow, {s:g}×"], errors[f"fast, {s:g}×"]) for s in self.slower]
         return make_verdict(

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any, ClassVar
 
 import numpy as np
 
+from asgrad._display.styles import line_styles
 from asgrad._utils.system import cpu_count
 from asgrad.errors import AsgradError
 from asgrad.papers.harness.final_values import MIN_FACTOR
@@ -24,7 +25,6 @@ from asgrad.papers.harness.real_threads import (
 )
 from asgrad.papers.verdict import Verdict, make_measurements, make_verdict
 from asgrad.problems import Perceptron, load
-from asgrad.report.styles import line_styles
 
 if TYPE_CHECKING:
     from matplotlib.figure import Figure

@@ -68,7 +68,7 @@ class MixML(ComparisonExperiment):
             method: mixing_time(trace) for (method, seed), trace in found.traces.items() if not seed
         }
         return Conclusion(
-            [_judge_order(found, scenario.name, mixing_times) for scenario in found.panels]
+            [_judge_order(found, scenario.name, mixing_times) for scenario in found.scenarios]
             + [_judge_similar(found, mixing_times), _judge_distance(found, question["problem"])],
             by_round=found,
         )
@@ -115,7 +115,7 @@ def _judge_distance(comparison: Comparison, problems: dict[str, Softmax]) -> Ver
     """
     ratios = []
     for summary in comparison.lines:
-        if summary.panel == "sorted" and not np.isnan(summary.stepsize):
+        if summary.scenario == "sorted" and not np.isnan(summary.stepsize):
             run = consistency(
                 comparison.traces[summary.method, 0], problems["sorted"], summary.stepsize
             )

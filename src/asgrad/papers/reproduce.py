@@ -13,8 +13,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 from urllib.parse import urlsplit
 
-from asgrad._runs.compare_folder import open_comparison
-from asgrad._runs.compare_io import is_comparison, is_unfinished_comparison
+from asgrad._display.figures import as_png
 from asgrad._runs.folder import PAPER_FIGURE, SETTINGS, VERDICTS, quoted, unfinished_path
 from asgrad._runs.toml import to_toml
 from asgrad._utils.files import explain_write_errors, write_text
@@ -23,14 +22,18 @@ from asgrad._utils.progress import Progress, progress_context
 from asgrad._utils.spec_parser import resolve
 from asgrad._utils.specs import label
 from asgrad.errors import AsgradError, describe_error
-from asgrad.experiments import Comparison, compare
+from asgrad.experiments import Comparison
+from asgrad.experiments.comparison.backends import BackendOptions
+from asgrad.experiments.comparison.comparison import run_comparison
+from asgrad.experiments.comparison.settings import ComparisonSettings
+from asgrad.experiments.comparison.storage.files import is_comparison, is_unfinished_comparison
+from asgrad.experiments.comparison.storage.folder import open_comparison
+from asgrad.experiments.comparison.views.page import write_comparison_page
 from asgrad.papers.experiment import ComparisonExperiment, Experiment
 from asgrad.papers.harness.curve_figure import draw_comparison
 from asgrad.papers.harness.multi_run import MeasuredRuns, MultiRunExperiment, measure_all
 from asgrad.papers.verdict import Verdict
 from asgrad.papers.verdict_tables import MEASUREMENT_COLUMNS, measurement_rows
-from asgrad.report import write_page_if_available
-from asgrad.report.figures import as_png
 
 if TYPE_CHECKING:
     from matplotlib.figure import Figure
@@ -127,9 +130,15 @@ def reproduce(
     resume = not overwrite and (
         is_comparison(folder) or is_unfinished_comparison(unfinished_path(folder))
     )
-    with open_comparison(folder, overwrite=overwrite, resume=resume) as run:
+    backend, bar = (
+        BackendOptions("compare", threads=threads),
+        progress_context("compare", "comparing", progress),
+    )
+    with open_comparison(folder, overwrite=overwrite, resume=resume) as run, bar as advance:
         run.writes_report = False
-        comparison = compare(**question, out=run, threads=threads, progress=progress, force=True)
+        comparison = run_comparison(
+            ComparisonSettings(**question), run, backend, advance, force=True
+        )
     if not comparison.complete:
         return Reproduction(comparison, [], run.target, notes)
     conclusion = selected.conclude(comparison, question)
@@ -138,7 +147,7 @@ def reproduce(
     _write_outputs(
         run.target, conclusion.draw or curves, _format_settings(selected, data), conclusion.verdicts
     )
-    write_page_if_available(comparison, run.target)
+    write_comparison_page(comparison, run.target)
     return Reproduction(comparison, conclusion.verdicts, run.target, notes)
 
 

@@ -1,41 +1,44 @@
-"""Tables, figures, HTML reports and progress output for finished and running experiments."""
+"""Tables, figures, HTML reports and progress output, gathered from the features that own them."""
 
 from typing import TYPE_CHECKING
 
 from asgrad._utils.lazy import lazy_exports
 
 if TYPE_CHECKING:
-    from asgrad.report.advice_table import advice_html, advice_text, print_advice
-    from asgrad.report.comparison_table import print_comparison, table_html, table_text
-    from asgrad.report.figures import convergence, draw_traces, write_figures
+    from asgrad._display.progress_line import progress_callbacks
+    from asgrad.experiments.advice.result import advice_html, advice_text, print_advice
+    from asgrad.experiments.comparison.views.figures import convergence, draw_traces, write_figures
+    from asgrad.experiments.comparison.views.summary_figure import summary_figure
+    from asgrad.experiments.comparison.views.table import print_comparison, table_html, table_text
+    from asgrad.experiments.sweeps.views.output import (
+        print_sweep,
+        sweep_html,
+        sweep_text,
+        write_sweep_report,
+    )
     from asgrad.report.page import write_page, write_page_if_available
-    from asgrad.report.progress_line import progress_callbacks
-    from asgrad.report.sweep_output import print_sweep, sweep_html, sweep_text, write_sweep_report
-    from asgrad.report.time_to_target import summary_figure
 
-# Imported lazily, so that importing `compare` loads neither Rich nor the HTML report.
+# Imported lazily, so that a progress line does not load the experiments.
 _MODULES = {
-    "advice_html": ".advice_table",
-    "advice_text": ".advice_table",
+    "advice_html": "asgrad.experiments.advice.result",
+    "advice_text": "asgrad.experiments.advice.result",
     "convergence": ".figures",
+    "figures": ".figures",
+    "page": ".page",
     "draw_traces": ".figures",
-    "print_advice": ".advice_table",
-    "print_comparison": ".comparison_table",
-    "print_sweep": ".sweep_output",
-    "progress_callbacks": ".progress_line",
-    "summary_figure": ".time_to_target",
-    "sweep_html": ".sweep_output",
-    "sweep_text": ".sweep_output",
-    "table_html": ".comparison_table",
-    "table_text": ".comparison_table",
+    "print_advice": "asgrad.experiments.advice.result",
+    "print_comparison": "asgrad.experiments.comparison.views.table",
+    "print_sweep": "asgrad.experiments.sweeps.views.output",
+    "progress_callbacks": "asgrad._display.progress_line",
+    "summary_figure": "asgrad.experiments.comparison.views.summary_figure",
+    "sweep_html": "asgrad.experiments.sweeps.views.output",
+    "sweep_text": "asgrad.experiments.sweeps.views.output",
+    "table_html": "asgrad.experiments.comparison.views.table",
+    "table_text": "asgrad.experiments.comparison.views.table",
     "write_figures": ".figures",
     "write_page": ".page",
     "write_page_if_available": ".page",
-    "write_sweep_report": ".sweep_output",
-    **{
-        name: f".{name}"
-        for name in ("curves", "figures", "labels", "page", "styles", "time_to_target")
-    },
+    "write_sweep_report": "asgrad.experiments.sweeps.views.output",
 }
 
 __all__ = [

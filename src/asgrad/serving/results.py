@@ -27,9 +27,9 @@ from asgrad._runs.train_folder import MODEL, TRACE
 from asgrad._utils.files import checksum, read_arrays, write_arrays, write_table, write_text
 from asgrad.errors import pluralize, warn_on_error
 from asgrad.problems.remote_model import write_initial_arrays
-from asgrad.report import write_page_if_available
 from asgrad.serving.goodput import split_time
 from asgrad.serving.messages import Architecture, InitialModel
+from asgrad.serving.page import write_served_page
 from asgrad.serving.settings import ServeSettings
 from asgrad.trace import Trace
 from asgrad.training import TrainingResult
@@ -211,7 +211,7 @@ class ServedFolderWriter:
         seconds = split_time(trace, sum(worker.overlapped_seconds for worker in workers))
         write_metadata(folder, self._metadata | {"seconds": seconds})
         self.write_status(status, trace.n_steps, trace.header.end_time, workers)
-        write_page_if_available(result, folder)
+        write_served_page(result, folder)
         return ServedRun(folder, result, status, workers, seconds)
 
 

@@ -9,8 +9,6 @@ import numpy as np
 import pytest
 
 import asgrad as ag
-from asgrad._runs.stepsize_selection import BASELINE
-from asgrad._runs.theory_inputs import estimate_seconds_per_gradient
 from asgrad.experiments.advice import tuning
 from asgrad.experiments.advice.advice import _baseline_time, _departure_times
 from asgrad.experiments.advice.candidates import (
@@ -20,7 +18,9 @@ from asgrad.experiments.advice.candidates import (
 )
 from asgrad.experiments.advice.prediction import StepComplexity, time_of_step
 from asgrad.experiments.advice.ranking import Choice
+from asgrad.experiments.comparison.selection import BASELINE
 from asgrad.recipes import parse_recipe
+from asgrad.theory.bound_inputs import estimate_seconds_per_gradient
 from asgrad.times import parse_times
 
 
@@ -46,10 +46,12 @@ def test_straggler_rules_out_sync(advice):
 def test_recommended_run_reaches_target_at_predicted_time(advice):
     problem = ag.problems.Quadratic(np.geomspace(0.01, 1, 30), n_workers=4)  # the surrogate
     best = advice.best
-    trace = ag.simulate(best.recipe, "fixed:scale=1/1/1/100", n_workers=4, until_time=2 * best.most)
+    trace = ag.simulate(
+        best.recipe, "fixed:scale=1/1/1/100", n_workers=4, until_time=2 * best.max_time
+    )
     result = ag.replay(trace, problem, best.stepsize, evaluations=trace.n_steps)
     reached = result.times[result.gradient_norm[:, 0] <= advice.target][0]
-    assert 0.9 * best.least <= reached <= best.most
+    assert 0.9 * best.min_time <= reached <= best.max_time
 
 
 def test_sync_is_recommended_within_margin():

@@ -12,14 +12,14 @@ import pandas as pd
 import pytest
 
 import asgrad as ag
+from asgrad._display.page.document import render_page
 from asgrad._runs.folder import MANIFEST
-from asgrad._runs.horizon import Horizon
-from asgrad._runs.stepsize_grid import Key
 from asgrad._runs.toml import to_toml
 from asgrad._utils import system
 from asgrad.experiments.comparison import executor
-from asgrad.report.page.context import ReportContext
-from asgrad.report.page.document import render_page
+from asgrad.experiments.comparison.horizon import Horizon
+from asgrad.experiments.comparison.lanes import Key
+from asgrad.report.page import make_context
 
 
 @pytest.fixture(scope="module")
@@ -94,7 +94,7 @@ def test_link_times_depend_on_each_scenarios_model_size():
     assert [panel.name for panel in comparison.traced] == ["40"]
     sent = [note for note in comparison.notes if note.startswith("Sent between workers (")]
     assert len(sent) == 2
-    text = render_page(ReportContext.from_run(comparison, None))
+    text = render_page(make_context(comparison, None))
     assert "Only the workers of 40 are shown" in text
     assert "No bound for ad-psgd in some scenarios" in text  # its theorem needs a trace
 
@@ -165,7 +165,7 @@ def test_network_is_compared_by_loss(error_line):
 
 def test_default_target_follows_tuned_sync(comparison):
     chosen = [c.gradient_norm for c in comparison.cells if c.method == "sync" and c.chosen]
-    (panel,) = comparison.panels
+    (panel,) = comparison.scenarios
     assert panel.targets == [1.25 * np.median(chosen)]
     for cell in comparison.cells:
         if cell.chosen and np.isfinite(cell.times_to_target[0]):
@@ -318,8 +318,8 @@ def test_no_improvement_gives_no_target():
     noisy = Done(np.ones(2), n_workers=2, noise=1.0)
     comparison = ag.compare(noisy, "fixed", ["sync", "pure"], seeds=1, until_time=20)
     assert [line.helps for line in comparison.lines] == [False, False]
-    assert comparison.panels[0].start["gradient_norm"] < 1e-15
-    assert comparison.panels[0].targets == []
+    assert comparison.scenarios[0].start["gradient_norm"] < 1e-15
+    assert comparison.scenarios[0].targets == []
     sizes = {result.stepsizes.size for result in comparison.results.values()}
     assert min(sizes) > 8  # smaller ones were tried
     text = str(comparison)
@@ -336,7 +336,7 @@ def test_several_problems_match_separate_comparisons(problem):
         single = ag.compare(alone, "linear", ["sync", "pure"], **settings)
         cells = [dataclasses.replace(c, panel="") for c in both.cells if c.panel == name]
         assert repr(cells) == repr(single.cells)
-    assert [panel.name for panel in both.panels] == ["one", "two"]
+    assert [panel.name for panel in both.scenarios] == ["one", "two"]
     assert list(both.traces) == [(m, s) for m in ("sync", "pure") for s in (0, 1)]
     assert "one: " in str(both)
     assert "<caption>two: quadratic" in both._repr_html_()
@@ -351,7 +351,7 @@ def test_selection_by_time_to_target(problem):
         problem, "linear", ["pure"], stepsizes=[0.02, 0.1, 0.5], seeds=3, until_time=100,
         metric="time_to_target", target=[0.9, 1.5],
     )  # fmt: skip
-    assert comparison.panels[0].targets == [1.5, 0.9]  # the easiest first
+    assert comparison.scenarios[0].targets == [1.5, 0.9]  # the easiest first
     times = np.array(
         [[c.times_to_target[0] for c in comparison.cells if c.seed == s] for s in range(3)]
     )
@@ -373,10 +373,10 @@ def test_default_metric_follows_the_problem(problem):
     twin = Dead(np.linspace(0.1, 1.0, 6), n_workers=3, heterogeneity=1.0, noise=0.05)
     settings = {"stepsizes": [0.02, 0.2], "seeds": 1, "until_time": 50}
     comparison = ag.compare(twin, "linear", ["sync"], **settings)
-    assert (comparison.rule.best, comparison.rule.measure) == ("loss", "loss")
-    assert ag.compare(twin, "linear", "sync", metric="gradient_norm", **settings).rule.best == (
-        "gradient_norm"
-    )
+    assert (comparison.rule.criterion, comparison.rule.metric_name) == ("loss", "loss")
+    assert ag.compare(
+        twin, "linear", "sync", metric="gradient_norm", **settings
+    ).rule.criterion == ("gradient_norm")
     with pytest.raises(ag.AsgradError, match="its accuracy is not defined"):
         ag.compare(twin, "linear", "sync", metric="accuracy", **settings)
 
@@ -716,7 +716,7 @@ def test_interrupt_omits_scenario_without_results(problem, monkeypatch):
     monkeypatch.setattr(executor.ReplayPool, "_make_chunks", chunks)
     problems = {"first": problem, "second": problem}
     comparison = ag.compare(problems, "linear", ["sync"], **settings)
-    assert [panel.name for panel in comparison.panels] == ["first"]
+    assert [panel.name for panel in comparison.scenarios] == ["first"]
     assert comparison._repr_html_().count("<table>") == 1
 
 

@@ -6,11 +6,11 @@ import numpy as np
 import pytest
 
 import asgrad as ag
-from asgrad._runs.horizon import Horizon
-from asgrad._runs.stepsize_grid import Key
 from asgrad.engine.replay import preparation as prepared
 from asgrad.engine.replay import prepare
 from asgrad.experiments.comparison.executor import ReplayPool
+from asgrad.experiments.comparison.horizon import Horizon
+from asgrad.experiments.comparison.lanes import Key
 
 
 @pytest.mark.parametrize("threads", [1, 2, 4])

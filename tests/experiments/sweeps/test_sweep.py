@@ -9,13 +9,13 @@ import numpy as np
 import pytest
 
 import asgrad as ag
-from asgrad._runs import compare_folder
-from asgrad._runs.load import load_run
+from asgrad._run_kinds import load_run
 from asgrad.errors import AsgradWarning
 from asgrad.experiments.comparison import executor
+from asgrad.experiments.comparison.storage import folder as compare_folder
 from asgrad.experiments.sweeps import planning
 from asgrad.experiments.sweeps.config import SweepConfig
-from asgrad.report.export.to_file import export_run
+from asgrad.report.export import export_run
 
 SUSTAINED = "sustained_time_to_target"
 OPTIONS = {"until_time": 60, "seeds": 1, "evaluations": 20}
@@ -57,7 +57,7 @@ def test_points_are_comparisons_for_the_easiest_default_target(computed):
     result = sweep()
     assert len(computed) == len(set(computed))  # finding the target repeats no replay
     compare = partial(ag.compare, times="linear", methods=["sync", "pure"], force=True, **OPTIONS)
-    defaults = [compare(problem(n)).panels[0].targets[0] for n in (2, 4)]
+    defaults = [compare(problem(n)).scenarios[0].targets[0] for n in (2, 4)]
     assert defaults[0] != defaults[1]
     assert (result.target, result.metric) == (max(defaults), SUSTAINED)
     assert cells(result) == [
@@ -82,7 +82,7 @@ def test_time_to_target_matches_gradient_descent():
 def test_metric_is_tuned_for_its_final_value_unless_a_target_is_given(target, best):
     result = sweep(metric="loss", target=target)
     assert result.metric == best
-    assert {point.comparison.rule.measure for point in result.points} == {"loss"}
+    assert {point.comparison.rule.metric_name for point in result.points} == {"loss"}
 
 
 def test_times_are_sustained_when_tuning_for_a_final_value():

@@ -6,7 +6,8 @@ import json
 
 import pytest
 
-from asgrad._runs.config import CompareConfig, TrainConfig
+from asgrad._runs.config import TrainConfig
+from asgrad.experiments.comparison.config import CompareConfig
 from asgrad.problems import Logistic, load
 from asgrad.problems.datasets import leaf
 

@@ -14,9 +14,9 @@ from matplotlib.figure import Figure
 
 import asgrad as ag
 from asgrad import report
-from asgrad.report.page.context import ReportContext
-from asgrad.report.page.sections.convergence import convergence_section
-from asgrad.report.page.sections.stepsize_heatmap import grid_section
+from asgrad._display.page.sections.convergence import convergence_section
+from asgrad.experiments.comparison.views.stepsize_heatmap import grid_section
+from asgrad.report.page import make_context
 from support.sweeps import MISS, make_sweep, point, small_comparison, worker_sweep
 
 
@@ -138,12 +138,12 @@ def test_comparison_tables_carry_each_target():
 def test_report_panels_share_their_scale():
     problems = {str(x): ag.problems.Quadratic(np.ones(1), n_workers=1, x0=[x]) for x in (5.0, 90.0)}
     result = ag.compare(problems, "fixed", "sync", stepsizes=[0.1, 0.5], seeds=1, steps=4)
-    context = ReportContext.from_run(result, None)
+    context = make_context(result, None)
     left, right = (
         c.views["times gradient_norm"].figure for c in convergence_section(context).charts
     )
     assert left["extents"] == right["extents"]
-    highest = max(scenario.start["gradient_norm"] for scenario in result.panels)
+    highest = max(scenario.start["gradient_norm"] for scenario in result.scenarios)
     assert left["extents"]["linear"][1] == pytest.approx(highest, rel=1e-4)
     left, right = (chart.views[""].figure["data"][0] for chart in grid_section(context).charts)
     assert (left["zmin"], left["zmax"]) == (right["zmin"], right["zmax"])

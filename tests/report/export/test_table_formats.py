@@ -11,7 +11,7 @@ from html import unescape
 
 import pytest
 
-from asgrad.report.export.table_formats import (
+from asgrad._display.table_formats import (
     TextTable,
     escape_latex,
     format_csv,

@@ -5,17 +5,13 @@ from __future__ import annotations
 import dataclasses
 import math
 from collections.abc import Sequence
-from dataclasses import dataclass
 from typing import Any
 
 import numpy as np
 
-from asgrad import report
-from asgrad._runs.advice_result import AdviceResult
-from asgrad._runs.stepsize_selection import BASELINE, MEASURES
-from asgrad._runs.theory_inputs import estimate_seconds_per_gradient
 from asgrad._utils.limits import check_worker_count
 from asgrad._utils.progress import Progress, progress_context
+from asgrad.engine.replay.metrics import METRICS
 from asgrad.engine.replay.preparation import resolve_dtype
 from asgrad.engine.replay.replay import resolve_threads
 from asgrad.engine.simulation import simulate
@@ -28,14 +24,17 @@ from asgrad.experiments.advice.candidates import (
 from asgrad.experiments.advice.explanation import explain, explain_decentralized
 from asgrad.experiments.advice.prediction import StepComplexity, time_of_step
 from asgrad.experiments.advice.ranking import Choice
+from asgrad.experiments.advice.result import Advice
 from asgrad.experiments.advice.surrogate import DEFAULT_TARGET_RATIO, make_surrogate
 from asgrad.experiments.advice.tuning import TunedRecipe, Tuner, sort_by_time
+from asgrad.experiments.comparison.selection import BASELINE
 from asgrad.experiments.comparison.validation import initial_metrics
 from asgrad.gossip import ADPSGD
 from asgrad.problems import Problem
 from asgrad.problems.validation import check_problem
 from asgrad.recipes import parse_recipe
 from asgrad.stepsizes.base import require_smoothness
+from asgrad.theory.bound_inputs import estimate_seconds_per_gradient
 from asgrad.times import AnyTimes, known_workers, parse_times
 from asgrad.times.outages import outages_until
 from asgrad.times.owner_matching import pair_with_owners
@@ -46,52 +45,6 @@ _STEP_MARGIN = 2.0  # sequential SGD may use this many times the gradients of th
 _IDLE_ROUNDS = 10  # synchronous steps needed to measure idle time
 _MIN_STEPS = 20.0  # smallest number of steps to try
 _NOISE_RATIO = 10.0  # default σ²/ε
-
-
-@dataclass(frozen=True, eq=False, repr=False)
-class Advice(AdviceResult):
-    """The recommendation of `advise`. Print it for a table.
-
-    Attributes
-    ----------
-    best : Choice
-        The recommended recipe: the fastest, or `sync` if that is within the margin.
-    ranking : tuple of Choice
-        All recipes that were tried, fastest first.
-    limit : float
-        Estimated seconds to the target without staleness or idle time, capped at the fastest
-        measured time. NaN if the delay-free reference runs took too long, or if the fastest
-        recipe takes local steps.
-    gain : float
-        Theoretical maximum speed-up of asynchrony over the best `m-sync` on IID data. NaN if the
-        limit is, and for decentralized methods.
-    paces : numpy.ndarray, shape (n_workers,)
-        Each worker's effective seconds per gradient, until the fastest method reaches the target.
-    reasons : tuple of str
-        Sentences that explain the recommendation.
-    assumptions : tuple of str
-        Sentences that state what was assumed or skipped.
-    target : float
-        The target value.
-    measure : str
-        The metric of the target: "gradient_norm" or "loss".
-    """
-
-    def __str__(self) -> str:
-        """Return the table, as printed by the command line."""
-        return report.advice_text(self)
-
-    def __repr__(self) -> str:
-        """Return the recommendation in one line."""
-        best = self.best
-        return (
-            f"<Advice: {best.recipe}, stepsize {best.stepsize:.3g}, about {best.time:.3g} s to "
-            f"{self.judged.symbol} {self.target:.3g}; print it>"
-        )
-
-    def _repr_html_(self) -> str:
-        """Return the table as HTML, for notebooks."""
-        return report.advice_html(self)
 
 
 def advise(
@@ -327,15 +280,15 @@ def _measure_complexity(
     base = next(entry for entry in tuned if entry.recipe == BASELINE)
     if math.isinf(base.time):
         late = tuner.refine_steps(batched)
-        steps = late.time, late.least, late.most
-        median, least, most = (_baseline_time(count, times, tuner.problem) for count in steps)
+        steps = late.time, late.min_time, late.max_time
+        median, low, high = (_baseline_time(count, times, tuner.problem) for count in steps)
         trace = base.trace
         # The trace has too few steps to measure idle time, so a longer one is simulated.
         if trace.n_steps < _IDLE_ROUNDS and math.isfinite(median):
             n_rounds = min(_IDLE_ROUNDS, round(late.time))
             sized = _with_message_sizes(times, tuner.problem, BASELINE)
             trace = simulate(BASELINE, sized, n_workers=speeds.size, steps=n_rounds)
-        late = dataclasses.replace(late, time=median, least=least, most=most, trace=trace)
+        late = dataclasses.replace(late, time=median, min_time=low, max_time=high, trace=trace)
         tuned = sort_by_time([late if entry is base else entry for entry in tuned])
     return StepComplexity.fit(single.time, batched.time, speeds.size), tuned
 
@@ -354,21 +307,21 @@ def _check_problem(problem: Problem, n_workers: int | None, stepsizes: list[floa
 
 def _checked_target(problem: Problem, target: float | None) -> float:
     """Return the validated or default target; reject one that is already met or unreachable."""
-    measure = MEASURES[problem.default_metric]
-    start = initial_metrics(problem)[measure.name]
+    metric = METRICS[problem.default_metric]
+    start = initial_metrics(problem)[metric.name]
     if target is None:
-        if measure.name != "gradient_norm":
+        if metric.name != "gradient_norm":
             raise AsgradError(
-                f"advise: a target {measure.words} is required; pass target (--target)."
+                f"advise: a target {metric.words} is required; pass target (--target)."
             )
         if start == 0:
             raise AsgradError("advise: ∇f is 0 at the initial model; choose another x0.")
         return DEFAULT_TARGET_RATIO * start
-    check = check_positive if measure.name == "gradient_norm" else as_number  # a loss may be < 0
+    check = check_positive if metric.name == "gradient_norm" else as_number  # a loss may be < 0
     target = check("advise", "target", target)
     if not target < start:
         raise AsgradError(
-            f"advise: target must be below the initial {measure.words}, {start:.4g}, got "
+            f"advise: target must be below the initial {metric.words}, {start:.4g}, got "
             f"{target:.4g}."
         )
     return target

@@ -8,7 +8,7 @@ from typing import Any
 
 import numpy as np
 
-from asgrad._runs.stepsize_selection import BASELINE
+from asgrad.experiments.comparison.selection import BASELINE
 from asgrad.gossip import ADPSGD, D2, DPSGD, DSGT, DeFacto, DeTAG
 from asgrad.graphs import Network
 from asgrad.methods import TimedRounds

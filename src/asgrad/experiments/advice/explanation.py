@@ -7,9 +7,9 @@ from collections.abc import Callable, Sequence
 
 import numpy as np
 
-from asgrad._runs.stepsize_selection import BASELINE
 from asgrad.experiments.advice.prediction import StepComplexity
 from asgrad.experiments.advice.ranking import Choice
+from asgrad.experiments.comparison.selection import BASELINE
 from asgrad.gossip.base import Gossip, get_network
 from asgrad.recipes import parse_recipe
 from asgrad.trace import Trace
@@ -149,12 +149,12 @@ def _describe_departures(leaves: np.ndarray, worker_name: Callable[[int], str]) 
 
 def _describe_weights(best: Choice, worker_name: Callable[[int], str]) -> str:
     """Describe whether the recommended recipe weights all workers' data equally."""
-    if best.heard > _BALANCED_WEIGHT:
+    if best.lightest_weight > _BALANCED_WEIGHT:
         return f"The data are non-IID, and {best.recipe} weights all workers about equally."
     return (
-        f"The data are non-IID, and {best.recipe} gives worker {worker_name(best.least_heard)} "
-        f"only {best.heard:.0%} of an equal weight. It reaches this target, but may miss a "
-        "lower one."
+        f"The data are non-IID, and {best.recipe} gives worker "
+        f"{worker_name(best.lightest_worker)} only {best.lightest_weight:.0%} of an equal "
+        "weight. It reaches this target, but may miss a lower one."
     )
 
 

@@ -7,19 +7,40 @@ from dataclasses import dataclass, fields
 
 import numpy as np
 
-from asgrad._runs.advice_result import RankedRecipe, TimeToTarget
+from asgrad._compat.class_members import renamed_members
 from asgrad.experiments.advice.prediction import StepComplexity
-from asgrad.experiments.advice.tuning import TunedRecipe
+from asgrad.experiments.advice.tuning import TimeToTarget, TunedRecipe
 from asgrad.times import AnyTimes
 from asgrad.trace import Trace
 
 
+@renamed_members(
+    least="min_time", most="max_time", least_heard="lightest_worker", heard="lightest_weight"
+)
 @dataclass(frozen=True)
-class Choice(RankedRecipe):
-    """A recipe that `advise` tried, with its best stepsize, time to target and worker statistics.
+class Choice(TimeToTarget):
+    """A recipe that `advise` tried: its time to target, a prediction and worker statistics.
 
-    The base class `RankedRecipe` documents the fields.
+    Attributes
+    ----------
+    predicted : float
+        Seconds within which a theorem guarantees the target. NaN if no theorem applies; infinity if
+        the method would wait forever for a worker that has left.
+    idle : float
+        Fraction of worker time spent idle.
+    wasted : float
+        Fraction of gradients that no step uses.
+    lightest_worker : int
+        The worker whose gradients have the smallest total weight in the steps.
+    lightest_weight : float
+        That weight relative to the mean over workers; 1 if all workers contribute equally.
     """
+
+    predicted: float
+    idle: float
+    wasted: float
+    lightest_worker: int
+    lightest_weight: float
 
     @classmethod
     def of(
@@ -46,7 +67,7 @@ class Choice(RankedRecipe):
         rows = trace.contributions
         total_weight = rows.weight * (rows.end_step - rows.first_step)
         weights = np.bincount(trace.jobs.worker[rows.job], total_weight, trace.n_workers)
-        least = int(np.argmin(weights))
+        lightest = int(np.argmin(weights))
         predicted = math.nan
         if complexity:
             predicted = complexity.predicted_time(tuned.recipe, trace, non_iid, times)
@@ -55,8 +76,8 @@ class Choice(RankedRecipe):
             predicted=predicted,
             idle=_idle_fraction(trace),
             wasted=trace.summary.wasted_share,
-            least_heard=least,
-            heard=float(weights[least] / max(weights.mean(), 1e-300)),
+            lightest_worker=lightest,
+            lightest_weight=float(weights[lightest] / max(weights.mean(), 1e-300)),
         )
 
 

@@ -14,11 +14,11 @@ from dataclasses import dataclass, field
 
 import numpy as np
 
-from asgrad._runs.advice_result import TimeToTarget
-from asgrad._runs.stepsize_selection import BASELINE
 from asgrad.errors import AsgradError
-from asgrad.experiments.comparison.comparison import Comparison, compare
+from asgrad.experiments.comparison.comparison import compare
 from asgrad.experiments.comparison.initial_grid import POWERS
+from asgrad.experiments.comparison.result import Comparison
+from asgrad.experiments.comparison.selection import BASELINE
 from asgrad.problems import Problem
 from asgrad.times import AnyTimes, Fixed
 from asgrad.trace import Trace
@@ -45,6 +45,32 @@ _MEASURABLE = 1.0  # CPU seconds above which a round's cost can be extrapolated
 
 class _NotReachedError(AsgradError):
     """No recipe reached the target within the allowed run length."""
+
+
+@dataclass(frozen=True)
+class TimeToTarget:
+    """The time that a recipe needs to reach the target at its best stepsize.
+
+    Attributes
+    ----------
+    recipe : str
+        The recipe with its parameters, as accepted by `simulate`, `compare` and `train`.
+    stepsize : float
+        The stepsize that reached the target first; NaN if every stepsize diverged.
+    time : float
+        Median time to target over seeds, in seconds; infinity if the runs ended earlier.
+    min_time, max_time : float
+        Minimum and maximum time over seeds.
+    n_seeds : int
+        Number of seeds. Recipes that were slow in the first tuning round have fewer.
+    """
+
+    recipe: str
+    stepsize: float
+    time: float
+    min_time: float
+    max_time: float
+    n_seeds: int
 
 
 @dataclass(frozen=True)
@@ -244,8 +270,8 @@ class Tuner:
         """
         if self.budget.left < 0:
             return estimate
-        grid, most = self._grid_around([estimate.stepsize]), _FINAL_LENGTH * estimate.time
-        rerun = self._compare(Fixed(), [estimate.recipe], most, _FINAL_SEEDS, grid, 0.05)
+        grid, length = self._grid_around([estimate.stepsize]), _FINAL_LENGTH * estimate.time
+        rerun = self._compare(Fixed(), [estimate.recipe], length, _FINAL_SEEDS, grid, 0.05)
         tuned = self._rank(rerun)[0]
         return tuned if math.isfinite(tuned.time) else estimate
 
@@ -378,17 +404,17 @@ class Tuner:
 
     def _find_closest(self, comparison: Comparison) -> tuple[str, float]:
         """Return the recipe that ended closest to the target, and its final value."""
-        measure = comparison.rule.measure
-        finals = {summary.method: float(getattr(summary, measure)) for summary in comparison.lines}
+        metric = comparison.rule.metric_name
+        finals = {summary.method: float(getattr(summary, metric)) for summary in comparison.lines}
         return min(finals.items(), key=lambda item: math.inf if math.isnan(item[1]) else item[1])
 
     def _make_miss_error(self, comparison: Comparison, horizon: float) -> AsgradError:
         """Return the error for a missed target, with the best value that was reached."""
-        measure = comparison.rule.judged
+        metric = comparison.rule.metric
         nearest, value = self._find_closest(comparison)
         return _NotReachedError(
-            f"advise: no method and stepsize reaches {measure.symbol} ≤ {self.target:.4g} "
+            f"advise: no method and stepsize reaches {metric.symbol} ≤ {self.target:.4g} "
             f"within {horizon:.4g} simulated seconds; the closest, {nearest}, reaches "
-            f"{measure.text(value)}. Raise the target, use larger batches, or allow more time "
+            f"{metric.text(value)}. Raise the target, use larger batches, or allow more time "
             "with until_time (--until-time)."
         )

@@ -14,13 +14,13 @@ from contextlib import closing, contextmanager
 from dataclasses import dataclass
 from typing import Any
 
-from asgrad._runs.compare_folder import ComparisonWriter
-from asgrad._runs.stepsize_grid import Key
 from asgrad.engine.replay import Interrupted, Result
 from asgrad.engine.replay.replay import resolve_threads
 from asgrad.errors import AsgradError, check_choice, check_type, short_repr, warn
 from asgrad.experiments.comparison.executor import RemoteReplay, ReplayChunk, ReplayPool
+from asgrad.experiments.comparison.lanes import Key
 from asgrad.experiments.comparison.plan import ComparisonPlan
+from asgrad.experiments.comparison.storage.folder import ComparisonWriter
 from asgrad.trace import Trace
 
 _TASKS_PER_CPU = 2  # a queued task hides the round trip to the driver, and shows Ray the demand
@@ -132,41 +132,46 @@ class ReplayBackend:
         )
 
 
-def check_backend(caller: str, on: str, address: str | None, threads: int | None) -> None:
-    """Validate the arguments `on`, `address` and `threads` of `compare` or `sweep`."""
-    resolve_threads(caller, threads)
-    if check_choice("value of on", on, ("threads", "ray")) == "ray":
-        from asgrad.training.workers.ray.connection import import_ray
+@dataclass(frozen=True)
+class BackendOptions:
+    """The arguments of `compare` or `sweep`, the `caller`, that say where replays are computed."""
 
-        import_ray()
-    if address is not None:
-        check_type(caller, "address", address, str, "'HOST:PORT'")
-        if on != "ray":
-            raise AsgradError(
-                f"{caller}: address requires on='ray' (--on ray), got {short_repr(address)} "
-                "without it."
-            )
+    caller: str
+    on: str = "threads"
+    address: str | None = None
+    threads: int | None = None
 
+    def __post_init__(self) -> None:
+        resolve_threads(self.caller, self.threads)
+        if check_choice("value of on", self.on, ("threads", "ray")) == "ray":
+            from asgrad.training.workers.ray.connection import import_ray
 
-@contextmanager
-def open_backend(on: str, address: str | None, threads: int | None) -> Iterator[ReplayBackend]:
-    """Yield the thread or Ray backend that the validated options of `compare` select.
+            import_ray()
+        if self.address is not None:
+            check_type(self.caller, "address", self.address, str, "'HOST:PORT'")
+            if self.on != "ray":
+                raise AsgradError(
+                    f"{self.caller}: address requires on='ray' (--on ray), got "
+                    f"{short_repr(self.address)} without it."
+                )
 
-    With ``on="ray"``, the connection to the cluster is open during the block.
-    """
-    if on == "threads":
-        cores = resolve_threads("compare", threads)
-        yield ReplayBackend(cores, cores)
-        return
-    from asgrad.training.workers.ray.connection import connect, import_ray
+    @contextmanager
+    def open(self) -> Iterator[ReplayBackend]:
+        """Yield the backend. With Ray, the connection to the cluster is open during the block."""
+        threads = self.threads
+        if self.on == "threads":
+            cores = resolve_threads(self.caller, threads)
+            yield ReplayBackend(cores, cores)
+            return
+        from asgrad.training.workers.ray.connection import connect, import_ray
 
-    ray = import_ray()
-    with closing(connect(ray, address, threads or 1)):
-        cluster = ClusterSlots(ray)
-        cpus = cluster.count_cpus()
-        if not cpus:
-            warn("Ray: the cluster has no CPUs; replays wait until a node with CPUs joins.")
-        if threads:
-            yield ReplayBackend(threads, threads, ray)
-        else:
-            yield ReplayBackend(max(cpus, 1), max(_MAX_TASKS, cluster.capacity()), ray, cluster)
+        ray = import_ray()
+        with closing(connect(ray, self.address, threads or 1)):
+            cluster = ClusterSlots(ray)
+            cpus = cluster.count_cpus()
+            if not cpus:
+                warn("Ray: the cluster has no CPUs; replays wait until a node with CPUs joins.")
+            if threads:
+                yield ReplayBackend(threads, threads, ray)
+            else:
+                yield ReplayBackend(max(cpus, 1), max(_MAX_TASKS, cluster.capacity()), ray, cluster)

@@ -1,38 +1,21 @@
-"""`compare` and its result, `Comparison`.
-
-The stages are: validate and plan (`validation`, `plan`, `cost`), simulate and replay (`executor`,
-driven by `tuning`), summarize (`summary`), then store and report.
-"""
+"""`compare`, and the stages of a comparison."""
 
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import AbstractContextManager, nullcontext
-from dataclasses import dataclass
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-import numpy as np
-
-from asgrad import report
-from asgrad._compat.class_members import RemovedMember
-from asgrad._compat.parameters import deprecated_signature, renamed_keywords
-from asgrad._runs.compare_folder import ComparisonWriter, open_comparison
-from asgrad._runs.compare_io import (
-    is_comparison,
-    load_comparison,
-    metrics_table,
-    trace_digests,
-    write_comparison,
-)
-from asgrad._runs.compare_result import ComparisonResult, summarize_methods
-from asgrad._runs.theory_inputs import LazyTheoryInputs, TheoryInputs
+from asgrad._compat.parameters import renamed_keywords
 from asgrad._utils.progress import Progress, progress_context
-from asgrad.errors import AsgradError, check_flag, check_path, pluralize
-from asgrad.experiments.comparison import deprecated
-from asgrad.experiments.comparison.backends import ReplayBackend, check_backend, open_backend
+from asgrad.errors import check_path
+from asgrad.experiments.comparison.backends import (
+    BackendOptions,
+)
 from asgrad.experiments.comparison.cost import check_cost
 from asgrad.experiments.comparison.executor import (
     ReplayPool,
@@ -40,155 +23,24 @@ from asgrad.experiments.comparison.executor import (
     simulate_traces,
 )
 from asgrad.experiments.comparison.plan import ComparisonPlan
+from asgrad.experiments.comparison.result import Comparison
+from asgrad.experiments.comparison.settings import ComparisonSettings
+from asgrad.experiments.comparison.storage.files import (
+    trace_digests,
+)
+from asgrad.experiments.comparison.storage.folder import ComparisonWriter, open_comparison
 from asgrad.experiments.comparison.summary import summarize
+from asgrad.experiments.comparison.theory_inputs import LazyTheoryInputs
 from asgrad.experiments.comparison.tuning import tune_stepsizes
-from asgrad.experiments.comparison.validation import check_run_flags, make_plan, parse_methods
+from asgrad.experiments.comparison.validation import check_run_flags, make_plan
+from asgrad.experiments.comparison.views.figures import draw_traces, write_figures
 from asgrad.problems import Problem
 from asgrad.recipes import AnyRecipe
-from asgrad.report.export.plot_and_table_mixin import Publishable
+from asgrad.theory.bound_inputs import TheoryInputs
 from asgrad.times import AnyTimes
 
 if TYPE_CHECKING:
-    from pandas import DataFrame
-
-
-@dataclass(frozen=True, eq=False, repr=False)
-class Comparison(ComparisonResult, Publishable):
-    """The result of `compare`. Print it for a table.
-
-    Attributes
-    ----------
-    panels : list of Scenario
-        The scenarios, one per named problem. The name is empty for a single problem.
-    cells : list of Cell
-        The full grid: one cell per scenario, method, stepsize and seed.
-    results : dict
-        By (scenario, method, seed), a `Result` with one lane per stepsize. Its `steps` are the
-        latest steps at the evaluation `times`. Its `models` are empty after loading from disk.
-    traces : mapping
-        By (method, seed). If scenarios have different worker times, those of the first scenario.
-    rule : SelectionRule
-        How the best stepsizes were selected.
-    horizon : Horizon
-        The run length and the number of evaluations.
-    notes : list of str
-        Sentences that explain how the results were obtained.
-    origin : dict
-        The settings and problem fingerprints needed to resume the comparison.
-    complete : bool
-        False if the comparison was interrupted; unfinished methods are omitted.
-    grounds : mapping of str to TheoryInputs
-        By scenario, the problem constants and worker speeds used for theoretical bounds.
-    """
-
-    smoothness = RemovedMember(
-        "panels[0].smoothness", property(lambda self: self.panels[0].smoothness)
-    )
-    target = RemovedMember(
-        "panels[0].targets[0]", property(lambda self: [*self.panels[0].targets, np.nan][0])
-    )
-
-    def __post_init__(self) -> None:
-        object.__setattr__(self, "results", deprecated.Results(self.results))
-
-    @classmethod
-    def load(cls, path: str | Path, *, methods: AnyRecipe | Sequence[AnyRecipe] = ()) -> Comparison:
-        """Load a finished comparison.
-
-        Parameters
-        ----------
-        path : str or path
-            The run folder.
-        methods : sequence, optional
-            User-defined methods, or recipes with user-defined parts, as passed to `compare`. The
-            files store only their labels.
-
-        Returns
-        -------
-        Comparison
-
-        Raises
-        ------
-        AsgradError
-            If there is no finished comparison at `path`, it is damaged, or it lacks one of
-            `methods`.
-        """
-        check_path("Comparison", "path", path)
-        recipes = {recipe.label: recipe for recipe in parse_methods("Comparison", methods)}
-        return cls(**vars(load_comparison(Path(path).expanduser(), recipes)))
-
-    @deprecated_signature(deprecated.save)
-    def save(self, path: str | Path, *, overwrite: bool = False) -> Path:
-        """Save the results, metrics, traces, figures and HTML report to a folder.
-
-        Parameters
-        ----------
-        path : str or path
-            The run folder.
-        overwrite : bool
-            Replace a comparison that is already there.
-
-        Returns
-        -------
-        Path
-            The folder that was written.
-
-        Raises
-        ------
-        AsgradError
-            If the folder is taken or cannot be written.
-        """
-        check_path("Comparison", "path", path)
-        check_flag("Comparison", "overwrite", overwrite)
-        target = Path(path).expanduser()
-        if is_comparison(target) and not overwrite:
-            raise AsgradError(
-                f"{target} already holds a comparison; replace it with overwrite=True, or choose "
-                "another name."
-            )
-        path = write_comparison(self, target, None, self.draw)
-        report.write_page_if_available(self, path)
-        return path
-
-    def to_frame(self) -> DataFrame:
-        """Return the metrics as a pandas DataFrame in long format.
-
-        There is one row per scenario, method, stepsize, seed and evaluation. The column `chosen`
-        marks each method's best stepsize.
-
-        Raises
-        ------
-        AsgradError
-            If pandas is not installed.
-        """
-        try:
-            import pandas as pd
-        except ImportError as error:
-            raise AsgradError("Comparison.to_frame requires pandas: pip install pandas.") from error
-        return pd.DataFrame(metrics_table(self))
-
-    def draw(self, folder: Path) -> None:
-        """Create `folder` and write the comparison's figures into it as PNG files."""
-        report.write_figures(self, folder)
-
-    def __str__(self) -> str:
-        """Return the results table, as printed by the command line."""
-        return report.table_text(self)
-
-    def __repr__(self) -> str:
-        """Return a one-line summary."""
-        methods = pluralize(len({cell.method for cell in self.cells}), "method")
-        seeds = pluralize(len({cell.seed for cell in self.cells}), "seed")
-        best = "; ".join(
-            f"{scenario.label + ': ' if scenario.name else ''}best {summaries[0].method}"
-            for scenario in self.panels
-            if (summaries := summarize_methods(scenario, self.cells, self.rule))
-        )
-        return f"<Comparison of {methods} over {seeds}; {best}; print it>"
-
-    def _repr_html_(self) -> str:
-        """Return the results table as HTML, for notebooks."""
-        return report.table_html(self)
+    pass
 
 
 @renamed_keywords(best="metric", insist="force", widen="max_grid_extensions")
@@ -207,7 +59,7 @@ def compare(
     window: float = 0.2,
     target: float | Sequence[float] | None = None,
     evaluations: int | None = None,
-    out: str | Path | ComparisonWriter | None = None,
+    out: str | Path | None = None,
     overwrite: bool = False,
     resume: bool = False,
     on: str = "threads",
@@ -313,66 +165,52 @@ def compare(
     >>> ag.compare(problem, ag.times.Linear(), ["sync", "pure"], until_time=60, seeds=1)
     <Comparison of 2 methods over 1 seed; best pure; print it>
     """
+    settings = ComparisonSettings.from_arguments(locals())
     bar = progress_context("compare", "comparing", progress)
     check_run_flags("compare", out, overwrite=overwrite, resume=resume, force=force)
-    check_backend("compare", on, address, threads)
-    if isinstance(out, ComparisonWriter) or out is None:
-        opened: AbstractContextManager[ComparisonWriter | None] = nullcontext(out)
-    else:
+    backend = BackendOptions("compare", on, address, threads)
+    opened: AbstractContextManager[ComparisonWriter | None] = nullcontext()
+    if out is not None:
         check_path("compare", "out", out)
         opened = open_comparison(Path(out).expanduser(), overwrite=overwrite, resume=resume)
     with opened as writer, bar as report_progress:
-        stored = writer.metadata if writer else {}
-        if evaluations is None:  # a resumed comparison keeps its number of evaluations
-            evaluations = stored.get("identity", {}).get("evaluations")
-        plan = make_plan(
-            problem,
-            times,
-            methods,
-            grid=(stepsizes, extra_stepsizes, max_grid_extensions),
-            seeds=seeds,
-            horizon=(steps, until_time, evaluations),
-            metric=metric,
-            window=window,
-            target=target,
-            stored=stored.get("asked", {}),
-        )
-        options: dict[str, object] = {
-            "widen": max_grid_extensions,
-            "best": metric,
-            "window": plan.rule.window,
-            "target": None if target is None else np.ravel(target).tolist(),
-        }
-        with open_backend(on, address, threads) as backend:
-            if not force and not (writer and writer.resume):  # saved results cost nothing
-                check_cost(plan, backend)
-            return _run_plan(plan, backend, writer, options, report_progress, force)
+        return run_comparison(settings, writer, backend, report_progress, force=force)
 
 
-def _run_plan(
-    plan: ComparisonPlan,
-    backend: ReplayBackend,
+def run_comparison(
+    settings: ComparisonSettings,
     writer: ComparisonWriter | None,
-    options: dict[str, object],
+    backend_options: BackendOptions,
     progress: Callable[[float], None] | None,
+    *,
     force: bool,
 ) -> Comparison:
-    """Simulate, tune and summarize a validated comparison, and save it if there is a `writer`.
+    """Run a comparison, and save it if there is a `writer`. `force` skips the cost checks."""
+    # Validate and plan.
+    if writer and settings.evaluations is None:  # a resumed comparison keeps its number
+        settings = replace(settings, evaluations=writer.stored_identity.get("evaluations"))
+    plan = make_plan(settings, writer.stored_requests if writer else {})
+    with backend_options.open() as backend:
+        if not force and not (writer and writer.resume):  # saved results cost nothing
+            check_cost(plan, backend)
 
-    `options` holds the user's tuning options, under the keys with which they are saved.
-    """
-    traces = simulate_traces(plan, force)
-    plan = plan.with_theory_stepsizes(traces)  # default grids depend on the simulated delays
-    origin = {"identity": plan.identity(), "asked": plan.requested()}
-    if writer:
-        digests = trace_digests(first_scenario_traces(traces))
-        writer.begin(origin["identity"], origin["asked"], digests, options)
-    pool = backend.make_pool(plan, traces, writer, progress, force)
-    theory_inputs = LazyTheoryInputs(plan.scenario_inputs(), traces)
-    figures = _tune_and_draw(plan, pool, theory_inputs, writer, backend.slots)
-    if not pool.results:
-        raise KeyboardInterrupt  # no method had finished
-    comparison = Comparison(**vars(summarize(plan, pool, origin, theory_inputs)))
+        # Simulate.
+        traces = simulate_traces(plan, force)
+        plan = plan.with_theory_stepsizes(traces)  # default grids depend on the simulated delays
+        identity = plan.identity()
+        if writer:
+            digests = trace_digests(first_scenario_traces(traces))
+            writer.begin(identity, plan.requested(), digests, settings)
+
+        # Tune.
+        pool = backend.make_pool(plan, traces, writer, progress, force)
+        theory_inputs = LazyTheoryInputs(plan.scenario_inputs(), traces)
+        figures = _tune_and_draw(plan, pool, theory_inputs, writer, backend.slots)
+    if pool.interruption and not pool.results:
+        raise pool.interruption
+
+    # Summarize and store.
+    comparison = summarize(plan, pool, identity, theory_inputs)
     if writer and comparison.complete:
         _store(comparison, writer, figures)
     return comparison
@@ -390,7 +228,7 @@ def _tune_and_draw(
 
     def draw() -> None:
         if writer and writer.writes_report:
-            figures.update(report.draw_traces(first_scenario_traces(pool.traces)))
+            figures.update(draw_traces(first_scenario_traces(pool.traces)))
 
     with ThreadPoolExecutor(1) as background:
         if writer:  # saving needs them, so compute them concurrently
@@ -401,8 +239,10 @@ def _tune_and_draw(
 
 def _store(comparison: Comparison, writer: ComparisonWriter, figures: dict[str, bytes]) -> None:
     """Save a finished comparison, with its figures and report unless the caller writes its own."""
+    from asgrad.experiments.comparison.views.page import write_comparison_page  # slow to import
+
     if writer.writes_report:
-        path = writer.finish(comparison, partial(report.write_figures, comparison, drawn=figures))
-        report.write_page_if_available(comparison, path)
+        path = writer.finish(comparison, partial(write_figures, comparison, drawn=figures))
+        write_comparison_page(comparison, path)
     else:
         writer.finish(comparison, Path.mkdir)

@@ -14,11 +14,11 @@ from typing import NamedTuple
 
 import numpy as np
 
-from asgrad._runs.horizon import Horizon
-from asgrad._runs.stepsize_grid import STEPSIZE_RTOL, Key, join_lanes, take_lanes
-from asgrad._runs.stepsize_selection import MEASURES
 from asgrad.engine.replay import Interrupted, Prepared, Result, prepare, replay
+from asgrad.engine.replay.metrics import METRICS
 from asgrad.engine.simulation import simulate
+from asgrad.experiments.comparison.horizon import Horizon
+from asgrad.experiments.comparison.lanes import STEPSIZE_RTOL, Key, join_lanes, take_lanes
 from asgrad.experiments.comparison.plan import ComparisonPlan
 from asgrad.problems import Problem
 from asgrad.recipes import Recipe
@@ -48,8 +48,8 @@ def simulate_traces(plan: ComparisonPlan, force: bool) -> dict[Key, Trace]:
 
 def first_scenario_traces(traces: Mapping[Key, Trace]) -> dict[tuple[str, int], Trace]:
     """Return the traces of the first scenario, by method and seed."""
-    first = next(iter(traces)).panel
-    return {(key.method, key.seed): trace for key, trace in traces.items() if key.panel == first}
+    first = next(iter(traces)).scenario
+    return {(key.method, key.seed): trace for key, trace in traces.items() if key.scenario == first}
 
 
 class ReplayChunk(NamedTuple):
@@ -96,7 +96,7 @@ def replay_chunk(
         stop=stop,
         force=chunk.force,
     )
-    repeated = {name: getattr(result, name)[inverse] for name in ("gradients", *MEASURES)}
+    repeated = {name: getattr(result, name)[inverse] for name in ("gradients", *METRICS)}
     return dataclasses.replace(result, steps=steps, times=times, **repeated)
 
 
@@ -158,7 +158,8 @@ class ReplayPool:
     remote: RemoteReplay | None = None
     results: dict[Key, Result] = field(default_factory=dict)
     """The computed or cached results of all submitted stepsizes, in increasing order."""
-    complete: bool = True
+    interruption: KeyboardInterrupt | None = None
+    """The Ctrl-C that ended the replays early, if any."""
     _executor: ThreadPoolExecutor = field(init=False, repr=False)
     _pending: dict[Future[Result], Key] = field(default_factory=dict)
     _n_open: dict[tuple[str, str], int] = field(default_factory=dict)
@@ -173,14 +174,13 @@ class ReplayPool:
     def running(self, slots: int | None = None) -> Iterator[None]:
         """Start `slots` threads for the duration of the block; by default `threads` of them.
 
-        Ctrl-C in the block is not raised. It keeps the finished results and sets `complete` to
-        False.
+        Ctrl-C in the block is not raised. It keeps the finished results and sets `interruption`.
         """
         with ThreadPoolExecutor(slots or self.threads) as self._executor:
             try:
                 yield
-            except KeyboardInterrupt:
-                self.complete = False
+            except KeyboardInterrupt as interruption:
+                self.interruption = interruption
                 self._stop.set()
                 for future in [future for future in self._pending if future.done()]:
                     if future.exception() is None:  # finished, but not collected yet
@@ -235,7 +235,7 @@ class ReplayPool:
                 yield pair
 
     def runs(self, scenario: str, method: str) -> tuple[list[Result], list[Trace]]:
-        """Return the results and traces of `method` in the scenario `scenario`, one per seed."""
+        """Return the results and traces of `method` in `scenario`, one per seed."""
         keys = self._keys((scenario, method))
         return [self.results[key] for key in keys], [self.traces[key] for key in keys]
 
@@ -243,7 +243,7 @@ class ReplayPool:
         """Record a finished replay and return its (scenario, method) pair."""
         key = self._pending.pop(future)
         self._store(key, future.result())
-        pair = key.panel, key.method
+        pair = key.scenario, key.method
         self._n_open[pair] -= 1
         if self._n_open[pair] == 0:
             self._has_full_grid.add(pair)
@@ -285,7 +285,7 @@ class ReplayPool:
             # Split enough to keep all threads busy, but not below the number of stepsizes that the
             # problem computes together efficiently.
             wanted = -(-4 * self.threads // len(self.traces))
-            useful = -(-missing.size // self.problems[key.panel].lanes_at_once)
+            useful = -(-missing.size // self.problems[key.scenario].lanes_at_once)
             for part in np.array_split(missing, max(1, min(wanted, useful))):
                 if part.size:
                     yield key, part
@@ -297,12 +297,12 @@ class ReplayPool:
         recipe, load = self.recipes[key.method], self._estimate_cost(key, stepsizes)
         chunk = ReplayChunk(self.traces[key], recipe, key.seed, stepsizes, self.horizon, self.force)
         if self.remote:
-            result = self.remote(key.panel, chunk, self._stop)
+            result = self.remote(key.scenario, chunk, self._stop)
             self._report_progress(load)
             return result
         return replay_chunk(
             chunk,
-            self.problems[key.panel],
+            self.problems[key.scenario],
             self._shared[key],
             lambda fraction: self._report_progress(fraction * load),
             self._stop,

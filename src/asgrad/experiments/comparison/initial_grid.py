@@ -8,8 +8,8 @@ from typing import Any
 
 import numpy as np
 
-from asgrad._runs.stepsize_grid import unite_stepsizes
 from asgrad.errors import ArgumentTypeError, AsgradError, check_positive, safe_ndim, short_repr
+from asgrad.experiments.comparison.lanes import unite_stepsizes
 from asgrad.stepsizes.base import require_smoothness
 from asgrad.theorems import Constants
 

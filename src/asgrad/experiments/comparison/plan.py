@@ -11,13 +11,13 @@ from typing import Any
 
 import numpy as np
 
-from asgrad._runs.compare_result import Scenario
-from asgrad._runs.horizon import Horizon
-from asgrad._runs.stepsize_grid import Key, unite_stepsizes
-from asgrad._runs.stepsize_selection import SelectionRule
 from asgrad.engine.replay.preparation import resolve_dtype
 from asgrad.errors import AsgradError
+from asgrad.experiments.comparison.horizon import Horizon
 from asgrad.experiments.comparison.initial_grid import BY_THEORY, grid_around
+from asgrad.experiments.comparison.lanes import Key, unite_stepsizes
+from asgrad.experiments.comparison.records import Scenario
+from asgrad.experiments.comparison.selection import SelectionRule
 from asgrad.gossip import Gossip
 from asgrad.methods import Pure
 from asgrad.problems import Problem
@@ -102,7 +102,7 @@ class ComparisonPlan:
         return tuple(self.sized_times(scenario, recipe).label for recipe in self.recipes)
 
     def sized_times(self, scenario: str, recipe: Recipe) -> AnyTimes:
-        """Return the worker times of scenario `scenario` with the message sizes of `recipe` set."""
+        """Return the worker times of `scenario` with the message sizes of `recipe` set."""
         problem = self.problems[scenario]
         itemsize = np.dtype(resolve_dtype(problem, None)).itemsize
         fitted = recipe.fitted(problem.dim, problem.shapes, problem.n_workers)

@@ -9,27 +9,29 @@ from typing import Any
 
 import numpy as np
 
-from asgrad._runs.compare_result import ComparisonResult, Scenario, make_cells
-from asgrad._runs.stepsize_grid import Key
-from asgrad._runs.stepsize_selection import BASELINE, has_improved
-from asgrad._runs.theory_inputs import TheoryInputs
 from asgrad._utils.system import format_bytes
+from asgrad.engine.replay.metrics import has_improved
 from asgrad.engine.replay.preparation import resolve_dtype
 from asgrad.experiments.comparison.executor import ReplayPool, first_scenario_traces
 from asgrad.experiments.comparison.initial_grid import GRID_SIZE
+from asgrad.experiments.comparison.lanes import Key
 from asgrad.experiments.comparison.plan import ComparisonPlan
+from asgrad.experiments.comparison.records import Scenario, make_cells
+from asgrad.experiments.comparison.result import Comparison
+from asgrad.experiments.comparison.selection import BASELINE
 from asgrad.experiments.comparison.tuning import best_result
 from asgrad.gossip import Gossip
 from asgrad.recipes import Recipe
+from asgrad.theory.bound_inputs import TheoryInputs
 from asgrad.trace import Trace
 
 
 def summarize(
     plan: ComparisonPlan,
     pool: ReplayPool,
-    origin: dict[str, Any],
+    identity: dict[str, Any],
     theory_inputs: Mapping[str, TheoryInputs],
-) -> ComparisonResult:
+) -> Comparison:
     """Select targets and stepsizes, and assemble the result.
 
     Methods that an interruption left unfinished are omitted, as are scenarios without any method.
@@ -40,8 +42,8 @@ def summarize(
         The comparison.
     pool : ReplayPool
         Holds the traces and the finished replays.
-    origin : dict
-        The settings that identify the comparison on resuming.
+    identity : dict
+        The settings that must not change on resuming.
     theory_inputs : mapping of str to TheoryInputs
         By scenario.
     """
@@ -64,17 +66,17 @@ def summarize(
                 results[key], trace = pool.results[key], pool.traces[key]
                 cells += make_cells(scenario, method, seed, results[key], trace, best, plan.rule)
     finished, traces = {key[1:] for key in results}, first_scenario_traces(pool.traces)
-    return ComparisonResult(
-        panels=scenarios,
+    return Comparison(
+        scenarios=scenarios,
         cells=cells,
         results=results,
         traces={pair: trace for pair, trace in traces.items() if pair in finished},
         rule=plan.rule,
         horizon=plan.horizon,
         notes=_make_notes(plan, scenarios, pool.traces),
-        origin=origin,
-        complete=pool.complete,
-        grounds=theory_inputs,
+        origin={"identity": identity, "asked": plan.requested()},
+        complete=pool.interruption is None,
+        theory_inputs=theory_inputs,
     )
 
 
@@ -85,14 +87,14 @@ def with_default_target(
 
     The results of `methods`, which are labels of recipes in `plan`, are read from `pool`.
     """
-    measure = plan.rule.judged
-    start = scenario.start[measure.name]
+    metric = plan.rule.metric
+    start = scenario.start[metric.name]
     finals = {method: best_result(plan, pool, scenario, method)[1] for method in methods}
-    finals = {k: value for k, value in finals.items() if has_improved(measure, start, value)}
+    finals = {k: value for k, value in finals.items() if has_improved(metric, start, value)}
     if not finals:
         return dataclasses.replace(scenario, target_source="none, because no method improved")
     reference = (
-        BASELINE if BASELINE in finals else min(finals, key=lambda k: measure.sign * finals[k])
+        BASELINE if BASELINE in finals else min(finals, key=lambda k: metric.sign * finals[k])
     )
     return dataclasses.replace(
         scenario,

@@ -8,12 +8,13 @@ from itertools import product
 
 import numpy as np
 
-from asgrad._runs.compare_result import Scenario, select_stepsize
-from asgrad._runs.stepsize_grid import Key, unite_stepsizes
-from asgrad._runs.stepsize_selection import has_changed, window_median
 from asgrad.engine.replay import Result
+from asgrad.engine.replay.metrics import has_changed
 from asgrad.experiments.comparison.executor import ReplayPool
+from asgrad.experiments.comparison.lanes import Key, unite_stepsizes
 from asgrad.experiments.comparison.plan import ComparisonPlan
+from asgrad.experiments.comparison.records import Scenario, select_stepsize
+from asgrad.experiments.comparison.selection import window_median
 
 _EXTENSION = 2  # stepsizes added at a time at an edge of the grid
 _OCTAVE = 2.0 * (1.0 + 1e-9)  # largest ratio between the best stepsize and its neighbors
@@ -28,7 +29,7 @@ def tune_stepsizes(
 ) -> None:
     """Replay every method in every scenario until its grid needs no further stepsizes.
 
-    The results accumulate in `pool`. Ctrl-C ends the search and sets `pool.complete` to False.
+    The results accumulate in `pool`. Ctrl-C ends the search and sets `pool.interruption`.
 
     Parameters
     ----------
@@ -93,7 +94,7 @@ def best_result(
     best = select_stepsize(results, traces, rule, scenario.targets)
     if best is None:
         return None, math.nan
-    finals = [window_median(getattr(r, rule.measure), rule.window)[best] for r in results]
+    finals = [window_median(getattr(r, rule.metric_name), rule.window)[best] for r in results]
     return best, float(np.median(finals))
 
 
@@ -110,7 +111,7 @@ def _next_stepsizes(plan: ComparisonPlan, pool: ReplayPool, name: str, method: s
     grid = pool.results[Key(name, method, plan.seeds[0])].stepsizes
     best, final = best_result(plan, pool, scenario, method)
     more = []
-    if best is None or (best == 0 and has_changed(scenario.start[plan.rule.measure], final)):
+    if best is None or (best == 0 and has_changed(scenario.start[plan.rule.metric_name], final)):
         more += _extend(plan, grid, initial, -1)
     elif best == grid.size - 1:
         more += _extend(plan, grid, initial, 1)

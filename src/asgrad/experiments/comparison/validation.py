@@ -10,12 +10,10 @@ from typing import Any
 
 import numpy as np
 
-from asgrad._runs.compare_result import Scenario
-from asgrad._runs.horizon import Horizon
-from asgrad._runs.stepsize_selection import MEASURES, SelectionRule
 from asgrad._utils.plugins import command_prefix
 from asgrad.engine.replay import replay
 from asgrad.engine.replay.kernel_parameters import make_kernel_parameters, make_run_constants
+from asgrad.engine.replay.metrics import METRICS
 from asgrad.engine.replay.precompile import compile_in_background
 from asgrad.engine.simulation import simulate
 from asgrad.errors import (
@@ -28,12 +26,16 @@ from asgrad.errors import (
     short_repr,
 )
 from asgrad.experiments.comparison.cost import check_size
+from asgrad.experiments.comparison.horizon import Horizon
 from asgrad.experiments.comparison.initial_grid import (
     check_smoothness,
     noiseless_constants,
     parse_grid,
 )
 from asgrad.experiments.comparison.plan import ComparisonPlan
+from asgrad.experiments.comparison.records import Scenario
+from asgrad.experiments.comparison.selection import SelectionRule
+from asgrad.experiments.comparison.settings import ComparisonSettings
 from asgrad.methods import AnyMethod, Pure
 from asgrad.problems import Problem
 from asgrad.problems.validation import check_problem
@@ -56,33 +58,16 @@ def check_run_flags(caller: str, out: object, **flags: bool) -> None:
         raise AsgradError(f"{caller}: resume=True requires out, the folder of the run to resume.")
 
 
-def make_plan(
-    problem: Problem | Mapping[str, Problem],
-    times: str | AnyTimes | Mapping[str, str | AnyTimes],
-    methods: AnyRecipe | Sequence[AnyRecipe],
-    *,
-    grid: tuple[Sequence[float] | str | None, Sequence[float] | None, int | None],
-    seeds: int | Sequence[int],
-    horizon: tuple[int | None, float | None, int | None],
-    metric: str | None,
-    window: float,
-    target: float | Sequence[float] | None,
-    stored: Mapping[str, Any],
-) -> ComparisonPlan:
-    """Validate the arguments of `compare` and return its plan.
+def make_plan(settings: ComparisonSettings, stored: Mapping[str, Any]) -> ComparisonPlan:
+    """Validate the `settings` of a comparison and return its plan.
 
-    Parameters
-    ----------
-    problem, times, methods, seeds, metric, window, target
-        As passed to `compare`.
-    grid : tuple
-        Its `stepsizes`, `extra_stepsizes` and `max_grid_extensions`.
-    horizon : tuple
-        Its `steps`, `until_time` and `evaluations`.
-    stored : mapping
-        The methods, seeds and stepsizes of the run being resumed, which are merged in.
+    `stored` holds the methods, seeds and stepsizes of the run being resumed, which are merged in.
     """
-    stepsizes, extra_stepsizes, max_grid_extensions = grid
+    problem, times, max_grid_extensions = (
+        settings.problem,
+        settings.times,
+        settings.max_grid_extensions,
+    )
     if isinstance(times, Mapping) and not isinstance(problem, Mapping):
         problem = dict.fromkeys(times, problem)
     problems = _checked_problems(problem)
@@ -90,16 +75,18 @@ def make_plan(
         name: pair_with_owners("compare", item, problems[name].owner_names)
         for name, item in _checked_times(times, problems).items()
     }
-    limits = _checked_horizon(*horizon, problems, paired)
-    recipes = _merge_recipes(methods, stored.get("methods", []))
-    seed_list = list(dict.fromkeys([*stored.get("seeds", []), *_checked_seeds(seeds)]))
-    user_grid, extra, all_constants = parse_grid(stepsizes, extra_stepsizes, stored)
+    limits = _checked_horizon(settings, problems, paired)
+    recipes = _merge_recipes(settings.methods, stored.get("methods", []))
+    seed_list = list(dict.fromkeys([*stored.get("seeds", []), *_checked_seeds(settings.seeds)]))
+    user_grid, extra, all_constants = parse_grid(
+        settings.stepsizes, settings.extra_stepsizes, stored
+    )
     check_size(len(recipes), len(problems), len(seed_list), user_grid)
     if max_grid_extensions is None:
         max_grid_extensions = 0 if user_grid is not None else _DEFAULT_EXTENSIONS
     max_extensions = check_integer("compare", "max_grid_extensions", max_grid_extensions, minimum=0)
     first = next(iter(problems.values()))
-    rule = SelectionRule.of(metric, window, first.default_metric)
+    rule = SelectionRule.parse(settings.metric, settings.window, first.default_metric)
     measured = _estimate_all(problems) if all_constants else {}
     for item in problems.values():
         if user_grid is None and not all_constants:
@@ -127,7 +114,7 @@ def make_plan(
         horizon=limits,
         rule=rule,
         scenarios=[
-            _make_scenario(name, item, rule, target, user_grid is None, measured.get(name))
+            _make_scenario(name, item, rule, settings.target, user_grid is None, measured.get(name))
             for name, item in problems.items()
         ],
     )
@@ -150,13 +137,13 @@ def _make_scenario(
 ) -> Scenario:
     """Build a scenario from the problem's initial metrics and the requested targets."""
     start = initial_metrics(problem)
-    if math.isnan(start[rule.measure]):
-        reason = f"its {rule.judged.words} is not defined."
-        if rule.measure == "gradient_norm" and not problem.evaluates_gradient:
+    if math.isnan(start[rule.metric_name]):
+        reason = f"its {rule.metric.words} is not defined."
+        if rule.metric_name == "gradient_norm" and not problem.evaluates_gradient:
             reason = "its evaluations omit the gradient norm; build it with gradient_norm=True."
         raise AsgradError(
             "compare: metric must be one that the problem evaluates, got "
-            f"{short_repr(rule.best)}: {reason}"
+            f"{short_repr(rule.criterion)}: {reason}"
         )
     return Scenario(
         name=name,
@@ -167,7 +154,7 @@ def _make_scenario(
         ),
         in_units=in_units,
         start=start,
-        targets=[] if target is None else rule.checked_targets(target, start[rule.measure]),
+        targets=[] if target is None else rule.checked_targets(target, start[rule.metric_name]),
         target_source="as given",
     )
 
@@ -176,13 +163,11 @@ def initial_metrics(problem: Problem) -> dict[str, float]:
     """Return the value of every metric at the initial model of `problem`."""
     trace = simulate(Pure(), Fixed(), n_workers=problem.n_workers, steps=1)
     first = replay(trace, problem, 1.0, evaluations=[0])
-    return {measure: float(getattr(first, measure)[0, 0]) for measure in MEASURES}
+    return {metric: float(getattr(first, metric)[0, 0]) for metric in METRICS}
 
 
 def _checked_horizon(
-    steps: int | None,
-    until_time: float | None,
-    evaluations: int | None,
+    settings: ComparisonSettings,
     problems: Mapping[str, Problem],
     times: Mapping[str, AnyTimes],
 ) -> Horizon:
@@ -190,10 +175,10 @@ def _checked_horizon(
 
     By default, evaluations cost no more than the gradients of a run without idle workers.
     """
-    horizon = Horizon(steps, until_time, _MAX_EVALUATIONS if evaluations is None else evaluations)
-    horizon = horizon.checked()
+    evaluations = _MAX_EVALUATIONS if settings.evaluations is None else settings.evaluations
+    horizon = Horizon(settings.steps, settings.until_time, evaluations).checked()
     for scenario, problem in problems.items():
-        if evaluations is None and problem.evaluation_cost > 0:
+        if settings.evaluations is None and problem.evaluation_cost > 0:
             sized = times[scenario].sized(
                 Parts().code_bytes, problem.dim, np.dtype(problem.dtype).itemsize
             )

@@ -7,24 +7,25 @@ from collections.abc import Callable, Collection, Mapping
 from typing import Any
 
 from asgrad.errors import AsgradError, unknown_name_error
+from asgrad.experiments.comparison.settings import ComparisonSettings
 from asgrad.experiments.sweeps.grid import Point
 from asgrad.problems import Problem
 from asgrad.times import AnyTimes
 
-Arguments = Callable[[Point], dict[str, Any]]
-"""A function that returns the problem, times, methods and tuning options at a sweep's point."""
 _FUNCTIONS = ("problem", "times", "methods")
 _SYNONYMS = {"workers": "n_workers", "n_workers": "workers", "batch_size": "batch"}
 
 
-def bind_arguments(fixed: Mapping[str, Any], varied: Collection[str]) -> Arguments:
+def bind_arguments(
+    fixed: Mapping[str, Any], varied: Collection[str]
+) -> Callable[[Point], ComparisonSettings]:
     """Return the function that gives the arguments of `compare` at a point.
 
     A varied name replaces the argument of that name in `fixed`. It is also passed to those of
     `problem`, `times` and `methods` that are functions with such a parameter.
     """
 
-    def get_arguments(point: Point) -> dict[str, Any]:
+    def get_settings(point: Point) -> ComparisonSettings:
         values = point.values
         arguments = {name: values.get(name, value) for name, value in fixed.items()}
         unused = [name for name in varied if name not in fixed]
@@ -45,9 +46,9 @@ def bind_arguments(fixed: Mapping[str, Any], varied: Collection[str]) -> Argumen
             )
         if unused:
             raise unknown_name_error("setting in vary", unused[0], known)
-        return arguments
+        return ComparisonSettings(**arguments)
 
-    return get_arguments
+    return get_settings
 
 
 def _match_parameters(

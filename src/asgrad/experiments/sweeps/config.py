@@ -12,11 +12,12 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from asgrad._runs.config import STANDARD_NAMES, CompareConfig, upgrade_config
+from asgrad._runs.config import STANDARD_NAMES, upgrade_config
 from asgrad._runs.config_paths import FILE_KEYS, resolve_edges, resolve_path, resolve_times
-from asgrad._runs.sweep_folder import Label
 from asgrad._runs.toml import read_toml
 from asgrad.errors import AsgradError, unknown_name_error, warn
+from asgrad.experiments.comparison.config import CompareConfig
+from asgrad.experiments.sweeps.folder import Label
 from asgrad.experiments.sweeps.grid import Grid, Point, make_label
 from asgrad.recipes.parser import parse_recipes
 
@@ -80,8 +81,7 @@ class SweepConfig:
         """Return the settings of a resumed sweep, with the additional values in `vary`.
 
         Methods, seeds and stepsizes in `options` are added to the saved ones. Other `options`
-        replace the
-        saved values.
+        replace the saved values.
         """
         _reject_fixed_and_varied(options, self.grid.axes)
         added = _read_axes(vary, None)

@@ -11,9 +11,9 @@ from numbers import Integral, Real
 from pathlib import PurePath
 from typing import Any
 
-from asgrad._runs.sweep_folder import Label
 from asgrad._utils.specs import label
 from asgrad.errors import ArgumentTypeError, AsgradError, pluralize, short_repr
+from asgrad.experiments.sweeps.folder import Label
 from asgrad.problems import Problem
 
 _MAX_POINTS = 100_000

@@ -3,16 +3,13 @@
 from __future__ import annotations
 
 import dataclasses
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Any
 
 import numpy as np
 
-from asgrad._runs.compare_io import trace_digests
-from asgrad._runs.stepsize_selection import SUSTAINED, SelectionRule
-from asgrad._runs.sweep_folder import SweepWriter
 from asgrad._utils.system import available_memory
 from asgrad.engine.simulation import simulate
 from asgrad.errors import AsgradError, pluralize
@@ -21,8 +18,11 @@ from asgrad.experiments.comparison.cost import ComparisonCost, estimate_cost
 from asgrad.experiments.comparison.executor import first_scenario_traces, simulate_traces
 from asgrad.experiments.comparison.initial_grid import GRID_SIZE
 from asgrad.experiments.comparison.plan import ComparisonPlan
+from asgrad.experiments.comparison.selection import SUSTAINED, SelectionRule
+from asgrad.experiments.comparison.settings import ComparisonSettings
+from asgrad.experiments.comparison.storage.files import trace_digests
 from asgrad.experiments.comparison.validation import make_plan
-from asgrad.experiments.sweeps.arguments import Arguments
+from asgrad.experiments.sweeps.folder import SweepWriter
 from asgrad.experiments.sweeps.grid import Grid, Point
 from asgrad.experiments.sweeps.worker_times import resize_times
 from asgrad.problems import Problem
@@ -41,14 +41,14 @@ class SweepPlan:
     ----------
     grid : Grid
         The varied settings.
-    get_arguments : callable
-        Returns the arguments of `compare` at a point.
+    get_settings : callable
+        Returns the settings of the comparison at a point.
     stored : mapping
         The methods, seeds and stepsizes of the resumed sweep, which are merged into every point.
     """
 
     grid: Grid
-    get_arguments: Arguments
+    get_settings: Callable[[Point], ComparisonSettings]
     stored: Mapping[str, Any]
     points: list[Point] = field(init=False)
     rule: SelectionRule = field(init=False)
@@ -69,8 +69,7 @@ class SweepPlan:
         """Plan every point's comparison, and check it against the results saved in `writer`.
 
         Plans hold their problems, so they are cached only while memory is plentiful. `force` skips
-        the
-        simulator's cost check.
+        the simulator's cost check.
         """
         self.points = self.grid.points()
         reserve = (1 - _CACHE_SHARE) * available_memory()
@@ -86,7 +85,7 @@ class SweepPlan:
                     writer.check_point(point.settings, self._identities[point], digests)
             self.notes |= dict.fromkeys(n for item in plan.problems.values() for n in item.notes)
             self.targets.add(tuple(plan.scenarios[0].targets))
-            self.starts += [scenario.start[plan.rule.measure] for scenario in plan.scenarios]
+            self.starts += [scenario.start[plan.rule.metric_name] for scenario in plan.scenarios]
             n_stepsizes = GRID_SIZE if plan.user_grid is None else plan.user_grid.size
             size = len(plan.scenarios), len(plan.recipes), len(plan.seeds), n_stepsizes
             self._sizes.append(size)
@@ -117,7 +116,7 @@ class SweepPlan:
         """
         if () not in self.targets:
             return None if "target" in self.grid.axes else next(iter(self.targets))[0]
-        sign = self.rule.judged.sign
+        sign = self.rule.metric.sign
         if default is not None and not all(sign * default < sign * x for x in self.starts):
             raise AsgradError(
                 f"sweep: the initial model of a new point already meets the sweep's target, "
@@ -131,8 +130,8 @@ class SweepPlan:
             "vary": self.grid.labels,
             "opaque": self.grid.opaque,
             "asked": self.requested,
-            "metric": self.rule.best,
-            "measure": self.rule.measure,
+            "metric": self.rule.criterion,
+            "measure": self.rule.metric_name,
         }
 
     def describe_size(self, n_stored: int) -> str:
@@ -169,22 +168,12 @@ class SweepPlan:
         Stepsizes are selected by the sustained time to target, unless the user gave a metric but no
         target.
         """
-        given = self.get_arguments(point)
-        plan = make_plan(
-            given["problem"],
-            self._resized(given["times"], given["problem"]),
-            given["methods"],
-            grid=(given["stepsizes"], given["extra_stepsizes"], given["max_grid_extensions"]),
-            seeds=given["seeds"],
-            horizon=(given["steps"], given["until_time"], given["evaluations"]),
-            metric=given["metric"],
-            window=given["window"],
-            target=given["target"],
-            stored=self.stored,
-        )
-        if given["metric"] == plan.rule.measure and given["target"] is None:
+        given = self.get_settings(point)
+        times = self._resized(given.times, given.problem)
+        plan = make_plan(dataclasses.replace(given, times=times), self.stored)
+        if given.metric == plan.rule.metric_name and given.target is None:
             return plan  # tuned for the final value
-        rule = dataclasses.replace(plan.rule, best=SUSTAINED)
+        rule = dataclasses.replace(plan.rule, criterion=SUSTAINED)
         return dataclasses.replace(plan, rule=rule)
 
     def _resized(self, times: Any, problem: Any) -> AnyTimes | dict[str, AnyTimes]:
@@ -208,10 +197,11 @@ class SweepPlan:
 
     def _check(self, plan: ComparisonPlan) -> None:
         """Raise if `plan` has another metric than the first point, or cannot be simulated."""
-        if plan.rule.measure != self.rule.measure:
+        if plan.rule.metric_name != self.rule.metric_name:
             raise AsgradError(
                 "sweep: all points need the same metric, but the defaults of their problems are "
-                f"{self.rule.measure} and {plan.rule.measure}; pass metric='loss' (--metric loss)."
+                f"{self.rule.metric_name} and {plan.rule.metric_name}; pass metric='loss' "
+                "(--metric loss)."
             )
         limit = plan.horizon.until_time
         for scenarios in plan.trace_groups():

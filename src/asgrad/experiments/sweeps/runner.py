@@ -7,17 +7,17 @@ from collections.abc import Callable
 from contextlib import ExitStack
 from dataclasses import dataclass, field
 
-from asgrad._runs.compare_io import StoredTraces, trace_digests
-from asgrad._runs.stepsize_grid import Key
-from asgrad._runs.stepsize_selection import BASELINE
-from asgrad._runs.sweep_folder import SweepWriter
 from asgrad.engine.replay import Result
 from asgrad.errors import AsgradError
 from asgrad.experiments.comparison.backends import ReplayBackend
-from asgrad.experiments.comparison.comparison import Comparison
 from asgrad.experiments.comparison.executor import first_scenario_traces, simulate_traces
+from asgrad.experiments.comparison.lanes import Key
 from asgrad.experiments.comparison.plan import ComparisonPlan
+from asgrad.experiments.comparison.result import Comparison
+from asgrad.experiments.comparison.selection import BASELINE
+from asgrad.experiments.comparison.storage.files import StoredTraces, trace_digests
 from asgrad.experiments.comparison.summary import summarize, with_default_target
+from asgrad.experiments.sweeps.folder import SweepWriter
 from asgrad.experiments.sweeps.grid import Point
 from asgrad.experiments.sweeps.planning import SweepPlan
 from asgrad.experiments.sweeps.scheduler import PointSearch, tune_points
@@ -60,7 +60,7 @@ class SweepRunner:
         Returns None if no method improves the metric. Default targets come from tuned `sync` where
         possible, so it is tried alone first.
         """
-        sign = self.plan.rule.judged.sign
+        sign = self.plan.rule.metric.sign
         limit = min(sign * start for start in self.plan.starts)
         methods = self.plan.requested["methods"]
         for only_baseline in (True, False) if BASELINE in methods else (False,):
@@ -89,7 +89,7 @@ class SweepRunner:
             return self._start(point, plan, identity, stack, self._share_left)
 
         def finish(search: PointSearch) -> None:
-            comparison = summarize(search.plan, search.pool, search.origin, {})
+            comparison = summarize(search.plan, search.pool, search.identity, {})
             results = _without_models(comparison.results)
             comparison = dataclasses.replace(comparison, results=results)
             if search.writer:
@@ -97,7 +97,7 @@ class SweepRunner:
                 recipes = {recipe.label: recipe for recipe in search.plan.recipes}
                 traces = StoredTraces(folder, list(comparison.traces), recipes)
                 comparison = dataclasses.replace(comparison, traces=traces)  # frees the memory
-            self.finished[search.point] = Comparison(**vars(comparison))
+            self.finished[search.point] = comparison
             self._complete_progress(search.point, self._share_left)
 
         tune_points(self.plan.points, start, finish, self.backend)
@@ -113,7 +113,7 @@ class SweepRunner:
         def start(point: Point, stack: ExitStack) -> PointSearch:
             plan, identity = self.plan.get(point)
             baseline = [r for r in plan.recipes if only_baseline and r.label == BASELINE]
-            rule = dataclasses.replace(plan.rule, best=plan.rule.measure)
+            rule = dataclasses.replace(plan.rule, criterion=plan.rule.metric_name)
             plan = dataclasses.replace(plan, recipes=baseline or plan.recipes, rule=rule)
             return self._start(point, plan, identity, stack, share)
 
@@ -145,7 +145,7 @@ class SweepRunner:
         if self.writer:
             writer = stack.enter_context(self.writer.open_point(point.settings))
             digests = trace_digests(first_scenario_traces(traces))
-            writer.begin(identity, plan.requested(), digests, {"widen": None})
+            writer.begin(identity, plan.requested(), digests)
         reported = self._reported[point] = []
 
         def advance(fraction: float) -> None:
@@ -155,9 +155,7 @@ class SweepRunner:
 
         pool = self.backend.make_pool(plan, traces, writer, advance, self.force)
         pool.cached |= self._cached.pop(point, {})
-        return PointSearch(
-            point, plan, pool, {"identity": identity, "asked": plan.requested()}, writer
-        )
+        return PointSearch(point, plan, pool, identity, writer)
 
     def _complete_progress(self, point: Point, share: float) -> None:
         """Advance the progress bar over the replays of a finished point that were already saved."""

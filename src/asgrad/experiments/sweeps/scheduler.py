@@ -13,10 +13,10 @@ from contextlib import ExitStack
 from dataclasses import dataclass
 from typing import Any
 
-from asgrad._runs.compare_folder import ComparisonWriter
 from asgrad.experiments.comparison.backends import CAPACITY_POLL_SECONDS, ReplayBackend
 from asgrad.experiments.comparison.executor import ReplayPool
 from asgrad.experiments.comparison.plan import ComparisonPlan
+from asgrad.experiments.comparison.storage.folder import ComparisonWriter
 from asgrad.experiments.comparison.tuning import continue_search, start_search
 from asgrad.experiments.sweeps.grid import Point
 from asgrad.problems.base import CompiledProblem
@@ -29,13 +29,13 @@ _MAX_OPEN = 64  # points in progress; each holds its problems, its traces and a 
 class PointSearch:
     """The stepsize search in progress at one point of a sweep.
 
-    `origin` holds the settings that identify the point's comparison on resuming.
+    `identity` holds the settings that must not change on resuming.
     """
 
     point: Point
     plan: ComparisonPlan
     pool: ReplayPool
-    origin: dict[str, Any]
+    identity: dict[str, Any]
     writer: ComparisonWriter | None
 
     @property

@@ -6,29 +6,27 @@ import math
 import sys
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
-from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from asgrad import report
-from asgrad._runs.sweep_folder import SweepWriter, load_sweep, open_sweep
-from asgrad._runs.sweep_result import SweepPoint, SweepResult
 from asgrad._utils.progress import Progress, progress_context
-from asgrad.errors import AsgradError, check_path, pluralize
-from asgrad.experiments.comparison.backends import check_backend, open_backend
-from asgrad.experiments.comparison.comparison import Comparison
+from asgrad.errors import check_path
+from asgrad.experiments.comparison.backends import BackendOptions
+from asgrad.experiments.comparison.settings import ComparisonSettings
 from asgrad.experiments.comparison.validation import check_run_flags
 from asgrad.experiments.sweeps.arguments import bind_arguments
+from asgrad.experiments.sweeps.folder import SweepWriter, open_sweep
 from asgrad.experiments.sweeps.grid import Grid
 from asgrad.experiments.sweeps.planning import SweepPlan
+from asgrad.experiments.sweeps.records import SweepPoint
+from asgrad.experiments.sweeps.result import Sweep
 from asgrad.experiments.sweeps.runner import SweepRunner
 from asgrad.problems import Problem
 from asgrad.recipes import AnyRecipe
-from asgrad.report.export.plot_and_table_mixin import Publishable
 from asgrad.times import AnyTimes
 
 if TYPE_CHECKING:
-    from pandas import DataFrame
+    pass
 
 _MERGED_WITH = {
     "methods": {"methods"},
@@ -38,74 +36,6 @@ _MERGED_WITH = {
 }
 """For each saved setting, the arguments that extend it on resuming, unless one of them is varied.
 """
-
-
-@dataclass(frozen=True, eq=False, repr=False)
-class Sweep(SweepResult, Publishable):
-    """The result of `sweep`. Print it for a table.
-
-    Attributes
-    ----------
-    varied : tuple of str
-        Names of the varied settings.
-    points : list of SweepPoint
-        One per combination, with its `settings` and its `comparison`, a `Comparison` without final
-        models.
-    metric : str
-        What selected the stepsizes: "sustained_time_to_target", or a metric's final value.
-    target : float
-        The target that all points share; NaN if no method improved or the target is varied.
-    complete : bool
-        False if the sweep was interrupted; unfinished points are omitted.
-    """
-
-    @classmethod
-    def load(cls, path: str | Path) -> Sweep:
-        """Load a sweep. An unfinished one has only its finished points.
-
-        Parameters
-        ----------
-        path : str or path
-            The run folder.
-
-        Returns
-        -------
-        Sweep
-
-        Raises
-        ------
-        AsgradError
-            If there is no sweep at `path`, or it is damaged.
-        """
-        check_path("Sweep", "path", path)
-        return cls(**vars(load_sweep(Path(path).expanduser(), Comparison.load)))
-
-    def to_frame(self) -> DataFrame:
-        """Return the tidy table as a pandas DataFrame: a row per point, scenario, method and seed.
-
-        Raises
-        ------
-        AsgradError
-            If pandas is not installed.
-        """
-        try:
-            import pandas as pd
-        except ImportError as error:
-            raise AsgradError("Sweep.to_frame requires pandas: pip install pandas.") from error
-        return pd.DataFrame(self.table())
-
-    def __str__(self) -> str:
-        """Return the results table, as printed by the command line."""
-        return report.sweep_text(self)
-
-    def __repr__(self) -> str:
-        """Return a one-line summary."""
-        points = pluralize(len(self.points), "point")
-        return f"<Sweep of {points} over {', '.join(self.varied)}; print it>"
-
-    def _repr_html_(self) -> str:
-        """Return the results table as HTML, for notebooks."""
-        return report.sweep_html(self)
 
 
 def sweep(
@@ -191,14 +121,10 @@ def sweep(
     >>> ag.sweep(problem, "linear", ["sync", "pure"], vary={"workers": [2, 4]}, until_time=60)
     <Sweep of 2 points over workers; print it>
     """
+    fixed = ComparisonSettings.from_arguments(locals())
     bar = progress_context("sweep", "sweeping", progress)
     check_run_flags("sweep", out, overwrite=overwrite, resume=resume, force=force)
-    fixed = {
-        "problem": problem, "times": times, "methods": methods, "seeds": seeds, "steps": steps,
-        "until_time": until_time, "evaluations": evaluations, "metric": metric, "window": window,
-        "target": target, "stepsizes": stepsizes, "extra_stepsizes": extra_stepsizes,
-        "max_grid_extensions": max_grid_extensions,
-    }  # fmt: skip
+    backend = BackendOptions("sweep", on, address, threads)
     opened: AbstractContextManager[SweepWriter | None] = nullcontext()
     if out is not None:
         check_path("sweep", "out", out)
@@ -219,25 +145,23 @@ def sweep(
                 for key, value in writer.stored["asked"].items()
                 if not varied & _MERGED_WITH[key]
             }
-        plan = SweepPlan(grid, bind_arguments(fixed, grid.axes), merged)
-        return run_sweep(plan, writer, (on, address, threads), announce, bar, force)
+        plan = SweepPlan(grid, bind_arguments(vars(fixed), grid.axes), merged)
+        return run_sweep(plan, writer, backend, announce, bar, force)
 
 
 def run_sweep(
     plan: SweepPlan,
     writer: SweepWriter | None,
-    placement: tuple[str, str | None, int | None],
+    backend_options: BackendOptions,
     announce: Callable[[str], None],
     bar: AbstractContextManager[Callable[[float], None] | None],
     force: bool,
 ) -> Sweep:
     """Validate and run the sweep `plan`, and save it if there is a `writer`.
 
-    `placement` holds the arguments `on`, `address` and `threads` of `sweep`. `announce` is called
-    with each line of text about the sweep's size and automatic choices. `bar` yields the progress
-    callback, and `force` skips the cost checks.
+    `announce` is called with each line of text about the sweep's size and automatic choices. `bar`
+    yields the progress callback, and `force` skips the cost checks.
     """
-    check_backend("sweep", *placement)
     announce(plan.grid.describe_size())
     plan.validate(writer, force)
     new = [p for p in plan.points if not (writer and writer.stored_folder(p.settings))]
@@ -245,9 +169,9 @@ def run_sweep(
     for note in plan.notes:
         announce(f"note: {note}")
     stored = writer.stored if writer else {}
-    default = stored.get("target") if stored.get("measure") == plan.rule.measure else None
+    default = stored.get("target") if stored.get("measure") == plan.rule.metric_name else None
     target = plan.get_target(default)
-    with open_backend(*placement) as backend, bar as progress:
+    with backend_options.open() as backend, bar as progress:
         if new and not force:
             plan.check_cost(new, backend)
         if writer:
@@ -266,11 +190,13 @@ def run_sweep(
     result = Sweep(
         varied=tuple(plan.grid.axes),
         points=[SweepPoint({**p.settings}, finished[p]) for p in plan.points if p in finished],
-        metric=plan.rule.best,
+        metric=plan.rule.criterion,
         target=math.nan if target is None else target,
         complete=len(finished) == len(plan.points),
     )
     if writer and result.complete:
-        report.write_sweep_report(result, writer.target)
+        from asgrad.experiments.sweeps.views.output import write_sweep_report  # imports Rich
+
+        write_sweep_report(result, writer.target)
         writer.finish()
     return result

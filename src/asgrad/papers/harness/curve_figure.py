@@ -7,12 +7,12 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
+from asgrad._display.curves import common_curves
+from asgrad._display.figures import legend_handles
+from asgrad._display.labels import axis_label, method_name
+from asgrad._display.styles import line_styles
 from asgrad.experiments import Comparison
 from asgrad.papers.experiment import Curve
-from asgrad.report.curves import common_curves
-from asgrad.report.figures import legend_handles
-from asgrad.report.labels import axis_label, method_name
-from asgrad.report.styles import line_styles
 
 if TYPE_CHECKING:
     from matplotlib.figure import Figure
@@ -26,17 +26,17 @@ _MAX_POINTS = 400  # per curve; more than a panel has pixels
 
 def median_curves(comparison: Comparison) -> dict[str, dict[str, Curve]]:
     """Return the median curves over the seeds at the best stepsizes, by scenario and method."""
-    curves: dict[str, dict[str, Curve]] = {scenario.name: {} for scenario in comparison.panels}
+    curves: dict[str, dict[str, Curve]] = {scenario.name: {} for scenario in comparison.scenarios}
     for summary in comparison.lines:
         if np.isnan(summary.stepsize):
             continue
-        runs = comparison.runs(summary.panel, summary.method)
+        runs = comparison.runs(summary.scenario, summary.method)
         both = [
-            common_curves(runs, summary.stepsize, comparison.rule.measure, axis)
+            common_curves(runs, summary.stepsize, comparison.rule.metric_name, axis)
             for axis in ("steps", "times")
         ]
         medians = [(grid, np.median(values, axis=0)) for grid, values in both]
-        curves[summary.panel][summary.method] = Curve(*medians)
+        curves[summary.scenario][summary.method] = Curve(*medians)
     return curves
 
 
@@ -82,7 +82,7 @@ def draw_comparison(
     lowest, highest = rows[0, 0].get_ylim()  # the y axis is shared
     rows[0, 0].set_ylim(bottom=max(lowest, _MIN_RELATIVE_Y * highest))
     for axes in rows[:, 0]:
-        axes.set_ylabel(axis_label(comparison.rule.judged))
+        axes.set_ylabel(axis_label(comparison.rule.metric))
     handles = legend_handles(figure)
     n_columns = int(_LEGEND_CHARS_PER_INCH * figure.get_figwidth()) // (max(map(len, handles)) + 6)
     figure.legend(

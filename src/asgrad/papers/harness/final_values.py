@@ -9,8 +9,8 @@ from typing import Any
 
 import numpy as np
 
-from asgrad._runs.stepsize_selection import has_changed
 from asgrad.engine.replay import Result, Status
+from asgrad.engine.replay.metrics import has_changed
 from asgrad.experiments import Comparison
 from asgrad.papers.verdict import Verdict, make_measurements, make_verdict
 
@@ -84,7 +84,7 @@ def final_value(
     runs = comparison.runs(scenario, method)
     ends = [getattr(run, axis)[-1] for run in (*runs, *comparison.runs(scenario, versus))]
     score = partial(
-        tail_median, axis=axis, end=fraction * min(ends), measure=comparison.rule.measure
+        tail_median, axis=axis, end=fraction * min(ends), measure=comparison.rule.metric_name
     )
     return best_score(runs, score, np.median)
 
@@ -114,12 +114,12 @@ def tail_median(
 
 def made_progress(comparison: Comparison, methods: Sequence[str]) -> bool:
     """Return True if any of `methods` moved the metric by more than 1% in any scenario."""
-    name = comparison.rule.measure
+    name = comparison.rule.metric_name
     return any(
         has_changed(
             float(getattr(run, name)[0, 0]), final_value(comparison, scenario.name, method, "steps")
         )
-        for scenario in comparison.panels
+        for scenario in comparison.scenarios
         for method in methods
         for run in comparison.runs(scenario.name, method)[:1]
     )
@@ -166,7 +166,7 @@ def judge_ends_lower(
     ratios = {
         axis: {
             scenario.name: final_ratio(comparison, scenario.name, high, low, axis)
-            for scenario in comparison.panels
+            for scenario in comparison.scenarios
         }
         for axis in axes
     }
@@ -183,7 +183,7 @@ def judge_ends_lower(
     return make_verdict(
         claim,
         measurements,
-        f"the ratio of the final {comparison.rule.judged.symbol} is at least "
+        f"the ratio of the final {comparison.rule.metric.symbol} is at least "
         f"{min_ratio:.3g}{upper} in every scenario (medians over the last fifth of the common "
         "range, at the best stepsizes)",
         holds.get("steps"),

@@ -10,11 +10,11 @@ from typing import TYPE_CHECKING, Any, ClassVar, Generic, TypeVar
 
 import numpy as np
 
-from asgrad._runs.compare_io import is_comparison
 from asgrad._runs.folder import SETTINGS, lock_folder
 from asgrad._utils.files import flush, read_table, write_table, write_text
 from asgrad._utils.limits import MAX_CONFIG_BYTES, read_limited
 from asgrad.errors import AsgradError, describe_error
+from asgrad.experiments.comparison.storage.files import is_comparison
 from asgrad.papers.experiment import Experiment
 from asgrad.papers.verdict import Verdict
 

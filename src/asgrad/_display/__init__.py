@@ -1,0 +1,1 @@
+"""Text, figures and HTML pages that the features build their own reports from."""

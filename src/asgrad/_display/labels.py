@@ -1,0 +1,107 @@
+"""Display names of methods and scenarios. Saved runs keep their own labels."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping
+
+from asgrad.engine.replay.metrics import Metric
+from asgrad.errors import sanitize_name
+
+_PAPER_NAMES = {
+    "ace": "ACE",
+    "ad-psgd": "AD-PSGD",
+    "ata": "ATA",
+    "aced": "ACED",
+    "buffered": "Buffered ASGD",
+    "ca2fl": "CA²FL",
+    "choco": "CHOCO-SGD",
+    "d-psgd": "D-PSGD",
+    "d2": "D²",
+    "dc-asgd": "DC-ASGD",
+    "defacto": "DeFacto",
+    "detag": "DeTAG",
+    "detag-star": "DeTAG*",
+    "dsgt": "DSGT",
+    "fadas": "FADAS",
+    "fedasync": "FedAsync",
+    "fedavg": "FedAvg",
+    "fedbuff": "FedBuff",
+    "fedprox": "FedProx",
+    "local-gossip": "Decentralized local SGD",
+    "local-sgd": "Asynchronous local SGD",
+    "m-sync": "m-Sync SGD",
+    "malenia": "Malenia SGD",
+    "mindflayer": "MindFlayer SGD",
+    "minibatch": "Minibatch SGD",
+    "pure": "Pure ASGD",
+    "pure+koloskova": "Delay-adaptive ASGD (Koloskova)",
+    "pure+mishchenko": "Delay-adaptive ASGD (Mishchenko)",
+    "random": "Random ASGD",
+    "rennala": "Rennala SGD",
+    "rescaled": "Rescaled ASGD",
+    "reshuffling": "Random reshuffling",
+    "ringleader": "Ringleader ASGD",
+    "ringmaster": "Ringmaster ASGD",
+    "ringmaster-lmo": "Ringmaster LMO",
+    "shuffled": "Shuffled ASGD",
+    "ssp": "SSP",
+    "sync": "Synchronous SGD",
+}
+
+
+def method_name(recipe: str) -> str:
+    """Return a recipe label with the method named as in its paper; unknown methods are unchanged.
+
+    >>> method_name("ringmaster:max_delay=8+clip")
+    'Ringmaster ASGD (max_delay=8) + clip'
+    """
+    if recipe in _PAPER_NAMES:
+        return _PAPER_NAMES[recipe]
+    method, *parts = re.split(r"\+(?=[a-z])", recipe)  # not the sign of an exponent
+    name, _, parameters = method.partition(":")
+    if name not in _PAPER_NAMES:
+        return recipe
+    return " + ".join([_PAPER_NAMES[name] + (f" ({parameters})" if parameters else ""), *parts])
+
+
+def capitalize(text: str) -> str:
+    """Return `text` with its first letter in upper case and the others unchanged."""
+    return text[:1].upper() + text[1:]
+
+
+def with_settings(description: str, settings: Mapping[str, str]) -> str:
+    """Append the batch size and regularization to a problem's description if it lacks them.
+
+    `settings` is the problem's stored identity, in which "strength" is the regularization.
+    """
+    parts = [description]
+    if "batch" in settings and not re.search(r"\bbatch|full gradient", description):
+        is_full = str(settings["batch"]) in ("0", "None")
+        parts.append("full gradients" if is_full else f"batch size {settings['batch']}")
+    if "strength" in settings and not re.search("regulariz|λ", description):
+        strength = float(settings["strength"])
+        kind = str(settings.get("regularizer", "")).replace("l2", "L2")
+        text = f"{kind} regularization {strength:g}" if strength else "no regularization"
+        parts.append(text.strip())
+    return ", ".join(parts)
+
+
+def axis_label(metric: Metric) -> str:
+    """Return the axis label of a metric."""
+    return "gradient norm ‖∇f(x)‖" if metric.name == "gradient_norm" else metric.words
+
+
+def target_text(metric: Metric, target: float) -> str:
+    """Return a target as an inequality, such as "loss ≤ 0.3"."""
+    value = f"{target:.1%}" if metric.name == "accuracy" else f"{target:.3g}"
+    return f"{metric.symbol} {'≥' if metric.sign < 0 else '≤'} {value}"
+
+
+def literal_text(text: str, max_length: int = 70) -> str:
+    """Shorten a string and escape it so that Matplotlib draws it literally.
+
+    Matplotlib parses "$" as math and omits legend entries that start with "_".
+    """
+    text = sanitize_name(text, max_length)
+    return (" " if text.startswith("_") else "") + text.replace("$", r"\$")

@@ -1,0 +1,22 @@
+"""Report section with the figure of a paper reproduction, which may include additional runs."""
+
+from __future__ import annotations
+
+from base64 import b64encode
+
+from asgrad._display.page.components import Section
+from asgrad._display.page.context import ReportContext
+from asgrad._runs.folder import PAPER_FIGURE
+
+
+def paper_figure_section(context: ReportContext) -> Section | None:
+    """Return the reproduction's figure, or None if the run has none."""
+    path = context.folder / PAPER_FIGURE if context.paper and context.folder else None
+    if path is None or not path.is_file():
+        return None
+    image = b64encode(path.read_bytes()).decode()
+    return Section(
+        "Reproduced figure",
+        html=f'<img src="data:image/png;base64,{image}" alt="Results of the experiment; the '
+        'verdicts above give the numbers">',
+    )

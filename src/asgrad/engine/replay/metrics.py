@@ -1,0 +1,47 @@
+"""The metrics that a replay records at each evaluation."""
+
+from __future__ import annotations
+
+import math
+from dataclasses import dataclass
+
+_MIN_CHANGE = 0.01  # relative changes below this may be noise
+
+
+@dataclass(frozen=True)
+class Metric:
+    """A metric by which models are evaluated, with its display name, symbol and format."""
+
+    name: str
+    """Name of the `Result` field and of the column in results.parquet."""
+    words: str
+    symbol: str
+    form: str
+    """Format specification for values."""
+    sign: float = 1.0
+    """1 if lower is better, −1 if higher is better."""
+
+    def text(self, value: float) -> str:
+        """Format `value`; NaN becomes a dash."""
+        return "—" if math.isnan(value) else format(value, self.form)
+
+
+METRICS = {
+    measure.name: measure
+    for measure in (
+        Metric("gradient_norm", "gradient norm", "‖∇f‖", ".2e"),
+        Metric("loss", "loss", "loss", ".4g"),
+        Metric("test_loss", "test loss", "test loss", ".4g"),
+        Metric("accuracy", "accuracy", "accuracy", ".1%", -1.0),
+    )
+}
+
+
+def has_changed(start: float, value: float) -> bool:
+    """Return True if `value` differs from `start` by more than 1%."""
+    return bool(abs(start - value) > _MIN_CHANGE * abs(start))
+
+
+def has_improved(measure: Metric, start: float, value: float) -> bool:
+    """Return True if `value` is better than `start` in `measure` by more than 1%."""
+    return has_changed(start, value) and measure.sign * (start - value) > 0

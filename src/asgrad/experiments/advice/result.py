@@ -1,0 +1,202 @@
+"""`Advice`, the result of `advise`, and its table for terminals and notebooks."""
+
+from __future__ import annotations
+
+import math
+from dataclasses import dataclass
+from html import escape
+
+import numpy as np
+from rich.console import Console
+from rich.text import Text
+
+from asgrad._compat.class_members import renamed_members
+from asgrad._display.formatting import (
+    abbreviate,
+    format_range,
+    format_seconds,
+    html_paragraphs,
+    print_text,
+    render_text,
+)
+from asgrad._utils.console import new_table, print_untruncated
+from asgrad.engine.replay.metrics import METRICS, Metric
+from asgrad.experiments.advice.ranking import Choice
+from asgrad.experiments.comparison.selection import BASELINE
+
+_MAX_ROWS = 10
+_HEADER = ("method", "stepsize", "time", "range", "seeds", "theory", "idle", "wasted")
+
+
+@renamed_members(judged="metric")
+@dataclass(frozen=True, eq=False, repr=False)
+class Advice:
+    """The recommendation of `advise`. Print it for a table.
+
+    Attributes
+    ----------
+    best : Choice
+        The recommended recipe: the fastest, or `sync` if that is within the margin.
+    ranking : tuple of Choice
+        All recipes that were tried, fastest first.
+    limit : float
+        Estimated seconds to the target without staleness or idle time, capped at the fastest
+        measured time. NaN if the delay-free reference runs took too long, or if the fastest
+        recipe takes local steps.
+    gain : float
+        Theoretical maximum speed-up of asynchrony over the best `m-sync` on IID data. NaN if the
+        limit is, and for decentralized methods.
+    paces : numpy.ndarray, shape (n_workers,)
+        Each worker's effective seconds per gradient, until the fastest method reaches the target.
+    reasons : tuple of str
+        Sentences that explain the recommendation.
+    assumptions : tuple of str
+        Sentences that state what was assumed or skipped.
+    target : float
+        The target value.
+    measure : str
+        The metric of the target: "gradient_norm" or "loss".
+    """
+
+    best: Choice
+    ranking: tuple[Choice, ...]
+    limit: float
+    gain: float
+    paces: np.ndarray
+    reasons: tuple[str, ...]
+    assumptions: tuple[str, ...]
+    target: float
+    measure: str
+
+    @property
+    def baseline(self) -> Choice:
+        """The entry of `ranking` for synchronous SGD."""
+        return next(choice for choice in self.ranking if choice.recipe == BASELINE)
+
+    @property
+    def metric(self) -> Metric:
+        """The metric that `target` refers to."""
+        return METRICS[self.measure]
+
+    def __str__(self) -> str:
+        """Return the table, as printed by the command line."""
+        return advice_text(self)
+
+    def __repr__(self) -> str:
+        """Return the recommendation in one line."""
+        best = self.best
+        return (
+            f"<Advice: {best.recipe}, stepsize {best.stepsize:.3g}, about {best.time:.3g} s to "
+            f"{self.metric.symbol} {self.target:.3g}; print it>"
+        )
+
+    def _repr_html_(self) -> str:
+        """Return the table as HTML, for notebooks."""
+        return advice_html(self)
+
+
+def print_advice(console: Console, advice: Advice) -> None:
+    """Print the recommendation, its reasons, the ranking of recipes and the assumptions.
+
+    Parameters
+    ----------
+    console : rich.console.Console
+        The console to print to.
+    advice : Advice
+        The result of `asgrad.advise`.
+    """
+    print_text(console, _make_headline(advice), "bold")
+    for reason in advice.reasons:
+        print_text(console, reason)
+    console.print()
+    table = new_table(*_HEADER)
+    for row, is_best in _make_rows(advice):
+        table.add_row(*map(Text, row), style="bold" if is_best else None)
+    print_untruncated(table, console)
+    console.print()
+    for note in _make_notes(advice):
+        print_text(console, note, "dim")
+
+
+def advice_text(advice: Advice) -> str:
+    """Return the output of `print_advice` for `advice` as plain text."""
+    return render_text(print_advice, advice)
+
+
+def advice_html(advice: Advice) -> str:
+    """Return the output of `print_advice` for `advice` as HTML, for notebooks."""
+    head = "".join(f"<th>{escape(title)}</th>" for title in _HEADER)
+    body = ""
+    for row, is_best in _make_rows(advice):
+        kind = "th" if is_best else "td"
+        body += f"<tr>{''.join(f'<{kind}>{escape(cell)}</{kind}>' for cell in row)}</tr>"
+    headline = f"<p><b>{escape(abbreviate(_make_headline(advice)))}</b></p>"
+    table = f"<table><thead><tr>{head}</tr></thead><tbody>{body}</tbody></table>"
+    return headline + html_paragraphs(advice.reasons) + table + html_paragraphs(_make_notes(advice))
+
+
+def _make_headline(advice: Advice) -> str:
+    """Return the recommendation in one sentence."""
+    best = advice.best
+    return (
+        f"Recommended: {best.recipe} with stepsize {best.stepsize:.3g} reaches "
+        f"{_format_target(advice)} after about {format_seconds(best.time, ' s')}."
+    )
+
+
+def _format_target(advice: Advice) -> str:
+    """Return the target as an inequality, such as "loss ≤ 0.3"."""
+    return f"{advice.metric.symbol} ≤ {advice.target:.3g}"
+
+
+def _make_rows(advice: Advice) -> list[tuple[list[str], bool]]:
+    """Return the table rows of the fastest recipes, the recommended one and `sync`.
+
+    Each row is a list of cell texts, paired with whether it is the recommended recipe.
+    """
+    rows = []
+    for rank, choice in enumerate(advice.ranking):
+        if rank >= _MAX_ROWS and choice not in (advice.best, advice.baseline):
+            continue
+        reached = math.isfinite(choice.time)
+        row = [
+            abbreviate(choice.recipe),
+            f"{choice.stepsize:.3g}" if reached else "",
+            format_seconds(choice.time, " s"),
+            format_range(choice.min_time, choice.max_time) if reached else "",
+            str(choice.n_seeds),
+            format_seconds(choice.predicted, " s"),
+            f"{choice.idle:.0%}",
+            f"{choice.wasted:.0%}",
+        ]
+        rows.append((row, choice == advice.best))
+    return rows
+
+
+def _make_notes(advice: Advice) -> list[str]:
+    """Return the assumptions and the legend of the table."""
+    notes = [*advice.assumptions]
+    if math.isfinite(advice.limit):
+        notes.append(
+            "Estimated time without staleness or waiting: "
+            f"{format_seconds(advice.limit, ' s')}; {advice.best.recipe} takes "
+            f"{advice.best.time / advice.limit:.1f} times as long."
+        )
+    if math.isfinite(advice.gain):
+        notes.append(
+            "On IID data, theory limits the speed-up of asynchrony over the best m-sync to "
+            f"{advice.gain:.2g}×, up to a constant factor."
+        )
+    notes.append(
+        "time, range: median and range over seeds of the simulated time to reach "
+        f"{_format_target(advice)} at the best stepsize (—: not within the time limit). seeds: "
+        "lower for recipes eliminated in the first tuning round. theory: time predicted by "
+        "convergence bounds. idle: fraction of worker time not spent computing. wasted: "
+        "fraction of gradients never applied."
+    )
+    n_hidden = len(advice.ranking) - len(_make_rows(advice))
+    if n_hidden:
+        notes.append(
+            f"Slower recipes not shown: {n_hidden}. In Python, `advice.ranking` lists all."
+        )
+    return notes

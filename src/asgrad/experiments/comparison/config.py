@@ -1,0 +1,129 @@
+"""The options and configuration keys of `asgrad compare`."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any
+
+from pydantic import Field
+
+from asgrad._runs.config_keys import KEYWORDS
+from asgrad._runs.problem_config import SPLIT_HELP, ProblemConfig, get_default_duration, has_dataset
+from asgrad.errors import AsgradError
+from asgrad.experiments.comparison.settings import ComparisonSettings
+
+if TYPE_CHECKING:
+    from asgrad.problems import Problem
+
+_SCENARIO_NAMES = {"shared": "equal data", "label": "different data"}
+"""The name under which a comparison stores the scenario (table of results) of each data split.
+
+These names never change; reports display them as IID and non-IID.
+"""
+
+
+class CompareConfig(ProblemConfig):
+    """Settings of `asgrad compare`. Each field is a key of config.toml."""
+
+    split: str | list[str] = Field(  # type: ignore[assignment]
+        ["shared", "label"],
+        description=f"partitions of the data among workers, one table each: {SPLIT_HELP}",
+    )
+    times: str = Field(
+        "linear",
+        description="seconds per gradient of each worker, e.g. linear (worker i takes i seconds), "
+        "exponential, fixed:1,2,5, or the folder of a profile; see `asgrad methods`",
+    )
+    methods: list[str] = Field(
+        [
+            "sync",
+            "m-sync",
+            "pure",
+            "pure+mishchenko",
+            "random",
+            "shuffled",
+            "ringmaster",
+            "rennala",
+            "ringleader",
+            "ace",
+        ],
+        min_length=1,
+        description="methods to compare, optionally with parameters and parts, e.g. "
+        "sync,asgd+adam,ringmaster:max_delay=8; a quoted 'max_delay=4|8' tries both values; see "
+        "`asgrad methods`",
+    )
+    stepsizes: list[float] | str | None = Field(
+        None,
+        description="stepsizes (learning rates) to try, e.g. 0.01,0.1, or theory to center the "
+        "grid using all estimated problem constants (default: eight values a factor of 4 apart, "
+        "based on smoothness and delays, then half and twice the best)",
+    )
+    extra_stepsizes: list[float] | None = Field(
+        None, description="stepsizes to try besides the grid, such as those added with --resume"
+    )
+    widen: int | None = Field(
+        None,
+        ge=0,
+        description="how many stepsizes may be added on each side if the best one is at the edge "
+        "of the grid; 0 tries only the grid (default: 6, or 0 if stepsizes are given)",
+    )
+    steps: int | None = Field(None, ge=1, description="compare after this many model updates")
+    until_time: float | None = Field(
+        None,
+        gt=0,
+        description="compare after this many simulated seconds (default: 600; for measured times, "
+        "60 jobs of the slowest worker)",
+    )
+    seeds: int | list[int] = Field(3, description="number of seeds, or a list of seeds such as 5,7")
+    best: str | None = Field(
+        None,
+        description="metric that selects each method's best stepsize: gradient_norm, loss, "
+        "test_loss, accuracy, time_to_target, sustained_time_to_target (default: gradient_norm; "
+        "loss for neural networks)",
+    )
+    window: float = Field(
+        0.2,
+        gt=0,
+        le=1,
+        description="final values are medians over this last fraction of the evaluations",
+    )
+    target: float | list[float] | None = Field(
+        None,
+        description="report the time to reach each of these values of the metric (default: the "
+        "value that sync reaches at its best stepsize)",
+    )
+    evaluations: int | None = Field(
+        None, ge=1, description="evaluations per run (default: 60; 20 to 60 for neural networks)"
+    )
+    out: str | None = Field(
+        None, description="folder in which to save the run (default: a new one in runs/)"
+    )
+
+    def build_problems(self) -> Problem | dict[str, Problem]:
+        """Build the problem, or with several data splits, one problem per scenario name."""
+        splits = [self.split] if isinstance(self.split, str) else self.split
+        if len(set(splits)) < len(splits) or not splits:
+            raise AsgradError(
+                f"split: must name each split once, got {', '.join(splits) or 'none'}."
+            )
+        if not has_dataset(self.problem) or len(splits) == 1:
+            return self.model_copy(update={"split": splits[0]}).build_problem()
+        return {
+            _SCENARIO_NAMES.get(split, f"split {split}"): self.model_copy(
+                update={"split": split}
+            ).build_problem()
+            for split in splits
+        }
+
+    def to_settings(self) -> ComparisonSettings:
+        """Build the problems, and translate the stored keys into the arguments of `compare`."""
+        values = self.model_dump(exclude={*ProblemConfig.model_fields, "out"})
+        arguments = {KEYWORDS.get(key, key): value for key, value in values.items()}
+        return ComparisonSettings(self.build_problems(), **arguments)
+
+    @classmethod
+    def _add_defaults(cls, values: dict[str, Any]) -> None:
+        """Enable the gradient norm if it selects the stepsizes, and set the default time limit."""
+        if values.get("best") == "gradient_norm":
+            values["gradient_norm"] = True
+        if values.get("steps") is None and values.get("until_time") is None:
+            values["until_time"] = get_default_duration(str(values.get("times", "")))

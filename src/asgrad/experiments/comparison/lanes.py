@@ -1,0 +1,75 @@
+"""The replay results of a comparison over its stepsize grid: their keys, selection and merging.
+
+A replay computes all stepsizes of a trace together. Each one is a *lane* of its `Result`.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+from collections.abc import Iterable, Sequence
+from typing import Any, NamedTuple
+
+import numpy as np
+
+from asgrad.engine.replay import Result
+from asgrad.engine.replay.metrics import METRICS
+
+STEPSIZE_RTOL = 1e-12  # closer stepsizes are equal: L may differ in its last bit between machines
+
+
+class Key(NamedTuple):
+    """Identifies one replay of a comparison by its scenario, method and seed."""
+
+    scenario: str
+    method: str
+    seed: int
+
+    @property
+    def panel(self) -> str:
+        """The same as `scenario`; stored tables have this name."""
+        return self.scenario
+
+
+def take_lanes(result: Result, lanes: np.ndarray) -> Result:
+    """Return a replay's `result` for only some stepsizes; `lanes` holds their indices or a mask."""
+    return dataclasses.replace(
+        result,
+        stepsizes=result.stepsizes[lanes],
+        seeds=result.seeds[lanes],
+        status=[result.status[i] for i in np.arange(result.stepsizes.size)[lanes]],
+        models=result.models[:, lanes],
+        **{name: getattr(result, name)[:, lanes] for name in METRICS},
+    )
+
+
+def join_lanes(results: Sequence[Result]) -> Result:
+    """Merge replays of one trace at different stepsizes into one result, sorted by stepsize."""
+    # Results loaded from disk have no models; if any result lacks them, all are dropped.
+    n_rows = min(len(result.models) for result in results)
+    metrics: Any = {
+        name: np.concatenate([getattr(p, name) for p in results], axis=1) for name in METRICS
+    }
+    joined = dataclasses.replace(
+        results[0],
+        stepsizes=np.concatenate([result.stepsizes for result in results]),
+        seeds=np.concatenate([result.seeds for result in results]),
+        status=[status for result in results for status in result.status],
+        models=np.concatenate([result.models[:n_rows] for result in results], axis=1),
+        **metrics,
+    )
+    return take_lanes(joined, np.argsort(joined.stepsizes, kind="stable"))
+
+
+def unite_stepsizes(grids: Iterable[np.ndarray]) -> np.ndarray:
+    """Return the sorted union of several stepsize grids.
+
+    Among stepsizes within `STEPSIZE_RTOL` of each other, the one from the earliest grid is kept, so
+    that stored results keep their stepsizes on another machine.
+    """
+    arrays = list(grids)
+    values = np.concatenate(arrays)
+    rank = np.repeat(np.arange(len(arrays)), [grid.size for grid in arrays])
+    order = np.argsort(values, kind="stable")
+    group = np.cumsum(np.append(0, np.diff(values[order]) > STEPSIZE_RTOL * values[order][1:]))
+    order = order[np.lexsort((rank[order], group))]  # earliest grid first within each group
+    return values[order][np.unique(group, return_index=True)[1]]

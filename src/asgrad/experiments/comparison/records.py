@@ -1,0 +1,331 @@
+"""Result records of a comparison, and their computation from the replays of each method."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterable, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Any, Protocol
+
+import numpy as np
+
+from asgrad._compat.class_members import RemovedMember
+from asgrad.engine.replay import Status
+from asgrad.engine.replay.metrics import METRICS, has_improved
+from asgrad.engine.replay.plan import model_times
+from asgrad.errors import AsgradError, sanitize_name
+from asgrad.experiments.comparison.horizon import Horizon
+from asgrad.experiments.comparison.lanes import Key
+from asgrad.experiments.comparison.selection import SelectionRule, best_index, window_median
+from asgrad.recipes import parse_recipe
+
+if TYPE_CHECKING:
+    from asgrad.engine.replay import Result
+    from asgrad.theory.bound_inputs import TheoryInputs
+    from asgrad.trace import Trace
+
+
+_LABELS = {"equal data": "IID data", "different data": "non-IID data"}
+
+
+def scenario_label(name: str) -> str:
+    """Return the display name of a scenario. Stored names are fixed, because resuming uses them."""
+    return _LABELS.get(name, name)
+
+
+@dataclass(frozen=True)
+class Scenario:
+    """One problem, with its worker times, on which the methods are compared."""
+
+    name: str
+    problem: str
+    """A short description of the problem."""
+    smoothness: float
+    """The smoothness constant L; NaN if unknown."""
+    smoothness_source: str
+    """The origin of the smoothness constant L, as text for reports."""
+    in_units: bool
+    """Whether stepsizes are displayed in units of 1/L; False if the user gave the grid."""
+    start: dict[str, float]
+    """The value of each metric at the initial model."""
+    targets: list[float]
+    """Target values of the selection metric, easiest first."""
+    target_source: str
+    """The rule by which the target values were chosen, as text for reports."""
+
+    @property
+    def label(self) -> str:
+        """The name to display."""
+        return scenario_label(self.name)
+
+    @property
+    def title(self) -> str:
+        """The heading of the scenario's table and figures."""
+        return sanitize_name(f"{self.label}: {self.problem}" if self.name else self.problem, 200)
+
+
+@dataclass(frozen=True)
+class _InScenario:
+    """A row of results. Its first field keeps the name that the column has in stored tables."""
+
+    panel: str
+
+    @property
+    def scenario(self) -> str:
+        """The name of the scenario."""
+        return self.panel
+
+
+@dataclass(frozen=True)
+class Cell(_InScenario):
+    """The result of one method, stepsize and seed in one scenario: a row of results.parquet.
+
+    Gradient norm, losses and accuracy are medians over the final window of evaluations. Times are
+    in seconds; a time to target is infinite if the target was not reached.
+    """
+
+    method: str
+    stepsize: float
+    seed: int
+    status: str
+    chosen: bool
+    gradient_norm: float
+    loss: float
+    test_loss: float
+    accuracy: float
+    times_to_target: list[float]
+    n_steps: int
+    end_time: float
+    n_computed: int
+    wasted: float
+    tau_avg: float
+    tau_max: int
+    tau_c: int
+
+    time_to_target = RemovedMember(
+        "times_to_target[0]", property(lambda self: float([*self.times_to_target, math.inf][0]))
+    )
+
+
+@dataclass(frozen=True)
+class MethodSummary(_InScenario):
+    """The result of a method at its best stepsize in one scenario, as medians over seeds.
+
+    `stepsize` is NaN if every stepsize diverged.
+    """
+
+    method: str
+    stepsize: float
+    edge: str
+    """Whether the best stepsize is the "smallest" or "largest" of the grid; empty otherwise."""
+    helps: bool
+    """Whether the method improved on the initial model."""
+    n_steps: float
+    times_to_target: list[tuple[float, float, float]]
+    """For each target, the median, minimum and maximum time over seeds, in seconds."""
+    gradient_norm: float
+    loss: float
+    test_loss: float
+    accuracy: float
+    n_computed: float
+    wasted: float
+    """Fraction of decided jobs that were dropped or canceled."""
+    tau_avg: float
+    tau_max: float
+
+    at_edge = RemovedMember("edge", property(lambda self: bool(self.edge)))
+    time_to_target = RemovedMember(
+        "times_to_target[0][0]", property(lambda self: [*self.times_to_target, [math.inf]][0][0])
+    )
+
+
+class ComparisonLike(Protocol):
+    """What views and writers read of an `asgrad.Comparison`, which imports them for its methods."""
+
+    @property
+    def scenarios(self) -> list[Scenario]: ...
+    @property
+    def cells(self) -> list[Cell]: ...
+    @property
+    def results(self) -> dict[Key, Result]: ...
+    @property
+    def traces(self) -> Mapping[tuple[str, int], Trace]: ...
+    @property
+    def rule(self) -> SelectionRule: ...
+    @property
+    def horizon(self) -> Horizon: ...
+    @property
+    def notes(self) -> list[str]: ...
+    @property
+    def origin(self) -> dict[str, Any]: ...
+    @property
+    def complete(self) -> bool: ...
+    @property
+    def theory_inputs(self) -> Mapping[str, TheoryInputs]: ...
+    @property
+    def lines(self) -> list[MethodSummary]: ...
+    @property
+    def traced(self) -> list[Scenario]: ...
+    def runs(self, scenario: str, method: str) -> list[Result]: ...
+
+
+def select_stepsize(
+    results: Sequence[Result],
+    traces: Sequence[Trace],
+    rule: SelectionRule,
+    targets: Sequence[float],
+) -> int | None:
+    """Return the index of a method's best stepsize, or None if all diverged.
+
+    Parameters
+    ----------
+    results, traces : sequence
+        The method's results and traces, one per seed.
+    rule : SelectionRule
+        The selection criterion.
+    targets : sequence of float
+        Target values; the first is used if `rule` selects by time to target.
+    """
+    diverged = np.array([[s == Status.DIVERGED for s in result.status] for result in results])
+    sign = rule.metric.sign
+    scores = [
+        np.array([sign * window_median(getattr(r, rule.metric_name), rule.window) for r in results])
+    ]
+    if rule.by_time and targets:
+        times = [
+            [_time_to_target(rule, r, trace, lane, targets[0]) for lane in range(r.stepsizes.size)]
+            for r, trace in zip(results, traces, strict=True)
+        ]
+        scores.insert(0, np.array(times))
+    return best_index(diverged, *scores)
+
+
+def make_cells(
+    scenario: Scenario,
+    method: str,
+    seed: int,
+    result: Result,
+    trace: Trace,
+    best: int | None,
+    rule: SelectionRule,
+) -> list[Cell]:
+    """Return the rows of results.parquet for one method and seed: one `Cell` per stepsize.
+
+    Parameters
+    ----------
+    scenario : Scenario
+        The scenario, with its targets.
+    method : str
+        Label of the recipe.
+    seed : int
+        Seed of the run.
+    result, trace : Result, Trace
+        The replay of all stepsizes, and its trace.
+    best : int or None
+        Index of the selected stepsize.
+    rule : SelectionRule
+        Gives the metric and the fraction of evaluations over which final values are taken.
+    """
+    summary = trace.summary
+    last = {name: window_median(getattr(result, name), rule.window) for name in METRICS}
+    return [
+        Cell(
+            panel=scenario.name,
+            method=method,
+            stepsize=float(stepsize),
+            seed=seed,
+            status=str(result.status[lane]),
+            chosen=lane == best,
+            **{name: float(values[lane]) for name, values in last.items()},
+            times_to_target=[
+                _time_to_target(rule, result, trace, lane, t) for t in scenario.targets
+            ],
+            n_steps=summary.n_steps,
+            end_time=summary.end_time,
+            n_computed=trace.n_gradients,
+            wasted=summary.wasted_share,
+            tau_avg=summary.tau_avg,
+            tau_max=summary.tau_max,
+            tau_c=summary.tau_c,
+        )
+        for lane, stepsize in enumerate(result.stepsizes)
+    ]
+
+
+def _time_to_target(
+    rule: SelectionRule, result: Result, trace: Trace, lane: int, target: float
+) -> float:
+    """Return the seconds until the run at stepsize index `lane` reached `target`, or infinity."""
+    hit = rule.first(getattr(result, rule.metric_name)[:, lane], target)
+    return math.inf if hit is None else float(model_times(trace, result.steps[hit : hit + 1])[0])
+
+
+def first_seeds(pairs: Iterable[tuple[str, int]]) -> dict[str, int]:
+    """Return the first seed of each method among (method, seed) `pairs`."""
+    seeds: dict[str, int] = {}
+    for method, seed in pairs:
+        seeds.setdefault(method, seed)
+    return seeds
+
+
+def summarize_methods(
+    scenario: Scenario, cells: Sequence[Cell], rule: SelectionRule
+) -> list[MethodSummary]:
+    """Return each method's result at its best stepsize in `scenario`, best method first.
+
+    `cells` holds the results of all stepsizes and seeds, and `rule` ranks the methods. Methods that
+    diverged at every stepsize come last.
+    """
+    selected = [cell for cell in cells if cell.scenario == scenario.name]
+    names = dict.fromkeys(cell.method for cell in selected)
+    summaries = [
+        _summarize_method(scenario, [c for c in selected if c.method == name], rule)
+        for name in names
+    ]
+    sign = rule.metric.sign
+
+    def rank(summary: MethodSummary) -> tuple[float, float]:
+        value = sign * getattr(summary, rule.metric_name)
+        time = summary.times_to_target[0][0] if rule.by_time and summary.times_to_target else 0.0
+        return (math.inf, 0.0) if math.isnan(summary.stepsize) else (time, value)
+
+    return sorted(summaries, key=rank)
+
+
+def _summarize_method(
+    scenario: Scenario, cells: Sequence[Cell], rule: SelectionRule
+) -> MethodSummary:
+    """Return one method's medians over seeds at its best stepsize, given all of its results."""
+    grid = sorted({cell.stepsize for cell in cells})
+    chosen = [cell for cell in cells if cell.chosen]
+    reported = chosen or cells[:1]
+
+    def median(name: str) -> float:
+        return float(np.median([getattr(cell, name) for cell in reported]))
+
+    stepsize = chosen[0].stepsize if chosen else math.nan
+    ends = {} if len(grid) == 1 else {grid[0]: "smallest", grid[-1]: "largest"}
+    with suppress(AsgradError):  # the label of a user-defined recipe cannot be parsed
+        ends.pop(parse_recipe("compare", cells[0].method).largest_stepsize, None)
+    measures = {name: median(name) if chosen else math.nan for name in METRICS}
+    times = np.array([cell.times_to_target for cell in reported]).reshape(len(reported), -1)
+    spread = [np.median(times, axis=0), times.min(axis=0), times.max(axis=0)]
+    if not chosen:
+        spread = [np.full(times.shape[1], math.inf)] * 3
+    return MethodSummary(
+        panel=scenario.name,
+        method=cells[0].method,
+        stepsize=stepsize,
+        edge=ends.get(stepsize, ""),
+        helps=has_improved(
+            rule.metric, scenario.start[rule.metric_name], measures[rule.metric_name]
+        ),
+        n_steps=median("n_steps"),
+        times_to_target=[(float(m), float(a), float(b)) for m, a, b in zip(*spread, strict=True)],
+        **measures,
+        n_computed=median("n_computed"),
+        wasted=median("wasted"),
+        tau_avg=median("tau_avg"),
+        tau_max=median("tau_max"),
+    )

@@ -1,0 +1,270 @@
+"""`Comparison`, the result of `compare`."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+import numpy as np
+
+from asgrad._compat.class_members import RemovedMember, renamed_members
+from asgrad._compat.parameters import deprecated_signature, renamed_keywords
+from asgrad._display.table_formats import TextTable
+from asgrad.engine.replay import Result
+from asgrad.engine.replay.metrics import METRICS, Metric
+from asgrad.errors import AsgradError, check_flag, check_path, pluralize
+from asgrad.experiments.comparison import deprecated
+from asgrad.experiments.comparison.horizon import Horizon
+from asgrad.experiments.comparison.lanes import Key
+from asgrad.experiments.comparison.outcomes import Outcome, find_outcomes
+from asgrad.experiments.comparison.records import Cell, MethodSummary, Scenario, summarize_methods
+from asgrad.experiments.comparison.selection import SelectionRule
+from asgrad.experiments.comparison.storage.files import (
+    is_comparison,
+    metrics_table,
+    read_comparison,
+    write_comparison,
+)
+from asgrad.experiments.comparison.validation import parse_methods
+from asgrad.experiments.comparison.views.export_figures import plot_curves, plot_times
+from asgrad.experiments.comparison.views.export_tables import comparison_table
+from asgrad.experiments.comparison.views.figures import convergence, write_figures
+from asgrad.experiments.comparison.views.method_selection import MethodSelection
+from asgrad.experiments.comparison.views.publishable import Publishable
+from asgrad.recipes import AnyRecipe
+from asgrad.theory.bound_inputs import TheoryInputs
+from asgrad.trace import Trace
+
+if TYPE_CHECKING:
+    from matplotlib.figure import Figure
+    from pandas import DataFrame
+
+
+@renamed_members(panels="scenarios", grounds="theory_inputs")
+@dataclass(frozen=True, eq=False, repr=False)
+class Comparison(Publishable):
+    """The result of `compare`. Print it for a table.
+
+    Attributes
+    ----------
+    scenarios : list of Scenario
+        The scenarios, one per named problem. The name is empty for a single problem.
+    cells : list of Cell
+        The full grid: one cell per scenario, method, stepsize and seed.
+    results : dict
+        By (scenario, method, seed), a `Result` with one lane per stepsize. Its `steps` are the
+        latest steps at the evaluation `times`. Its `models` are empty after loading from disk.
+    traces : mapping
+        By (method, seed). If scenarios have different worker times, those of the first scenario.
+    rule : SelectionRule
+        How the best stepsizes were selected.
+    horizon : Horizon
+        The run length and the number of evaluations.
+    notes : list of str
+        Sentences that explain how the results were obtained.
+    origin : dict
+        The settings and problem fingerprints needed to resume the comparison.
+    complete : bool
+        False if the comparison was interrupted; unfinished methods are omitted.
+    theory_inputs : mapping of str to TheoryInputs
+        By scenario, the problem constants and worker speeds used for theoretical bounds.
+    """
+
+    scenarios: list[Scenario]
+    cells: list[Cell]
+    results: dict[Key, Result]
+    traces: Mapping[tuple[str, int], Trace]
+    rule: SelectionRule
+    horizon: Horizon
+    notes: list[str]
+    origin: dict[str, Any]
+    complete: bool
+    theory_inputs: Mapping[str, TheoryInputs]
+
+    smoothness = RemovedMember(
+        "scenarios[0].smoothness", property(lambda self: self.scenarios[0].smoothness)
+    )
+    target = RemovedMember(
+        "scenarios[0].targets[0]", property(lambda self: [*self.scenarios[0].targets, np.nan][0])
+    )
+
+    def __post_init__(self) -> None:
+        object.__setattr__(self, "results", deprecated.Results(self.results))
+
+    @property
+    def measures(self) -> list[Metric]:
+        """All metrics that are recorded at each evaluation."""
+        return list(METRICS.values())
+
+    @property
+    def lines(self) -> list[MethodSummary]:
+        """One summary per scenario and method at its best stepsize, best first in each scenario."""
+        return [
+            line
+            for scenario in self.scenarios
+            for line in summarize_methods(scenario, self.cells, self.rule)
+        ]
+
+    @property
+    def traced(self) -> list[Scenario]:
+        """The scenarios whose traces are stored: all, or only the first if worker times differ."""
+        times = self.origin["identity"]["times"]
+        names = list(times)[:1] if isinstance(times, dict) else None
+        return [scenario for scenario in self.scenarios if names is None or scenario.name in names]
+
+    @renamed_keywords(panel="scenario")
+    def runs(self, scenario: str, method: str) -> list[Result]:
+        """Return the results of one method in one scenario.
+
+        Parameters
+        ----------
+        scenario : str
+            Name of the scenario; empty if the comparison has a single problem.
+        method : str
+            Label of the recipe.
+
+        Returns
+        -------
+        list of Result
+            One per seed, each with all stepsizes.
+        """
+        return [result for key, result in self.results.items() if key[:2] == (scenario, method)]
+
+    @property
+    def metric(self) -> str:
+        """The name of the metric that figures and tables show by default."""
+        return self.rule.metric_name
+
+    @property
+    def time_metric(self) -> str:
+        """The name of the reported time: "sustained_time_to_target" or "time_to_target"."""
+        return self.rule.time_metric
+
+    def outcomes(self, time_metric: str | None = None) -> list[Outcome]:
+        """Return the result of each method at its best stepsize, for every scenario and target.
+
+        Parameters
+        ----------
+        time_metric : {"time_to_target", "sustained_time_to_target"}, optional
+            Whether a target is reached when it is first met, or only once the curve stays at it. By
+            default, the comparison's `time_metric`.
+        """
+        return list(find_outcomes(self, time_metric or self.time_metric))
+
+    @classmethod
+    def load(cls, path: str | Path, *, methods: AnyRecipe | Sequence[AnyRecipe] = ()) -> Comparison:
+        """Load a finished comparison.
+
+        Parameters
+        ----------
+        path : str or path
+            The run folder.
+        methods : sequence, optional
+            User-defined methods, or recipes with user-defined parts, as passed to `compare`. The
+            files store only their labels.
+
+        Returns
+        -------
+        Comparison
+
+        Raises
+        ------
+        AsgradError
+            If there is no finished comparison at `path`, it is damaged, or it lacks one of
+            `methods`.
+        """
+        check_path("Comparison", "path", path)
+        recipes = {recipe.label: recipe for recipe in parse_methods("Comparison", methods)}
+        return cls(**read_comparison(Path(path).expanduser(), recipes))
+
+    @deprecated_signature(deprecated.save)
+    def save(self, path: str | Path, *, overwrite: bool = False) -> Path:
+        """Save the results, metrics, traces, figures and HTML report to a folder.
+
+        Parameters
+        ----------
+        path : str or path
+            The run folder.
+        overwrite : bool
+            Replace a comparison that is already there.
+
+        Returns
+        -------
+        Path
+            The folder that was written.
+
+        Raises
+        ------
+        AsgradError
+            If the folder is taken or cannot be written.
+        """
+        check_path("Comparison", "path", path)
+        check_flag("Comparison", "overwrite", overwrite)
+        target = Path(path).expanduser()
+        if is_comparison(target) and not overwrite:
+            raise AsgradError(
+                f"{target} already holds a comparison; replace it with overwrite=True, or choose "
+                "another name."
+            )
+        from asgrad.experiments.comparison.views.page import write_comparison_page  # slow to import
+
+        path = write_comparison(self, target, None, self.draw)
+        write_comparison_page(self, path)
+        return path
+
+    def to_frame(self) -> DataFrame:
+        """Return the metrics as a pandas DataFrame in long format.
+
+        There is one row per scenario, method, stepsize, seed and evaluation. The column `chosen`
+        marks each method's best stepsize.
+
+        Raises
+        ------
+        AsgradError
+            If pandas is not installed.
+        """
+        try:
+            import pandas as pd
+        except ImportError as error:
+            raise AsgradError("Comparison.to_frame requires pandas: pip install pandas.") from error
+        return pd.DataFrame(metrics_table(self))
+
+    def draw(self, folder: Path) -> None:
+        """Create `folder` and write the comparison's figures into it as PNG files."""
+        write_figures(self, folder)
+
+    def __str__(self) -> str:
+        """Return the results table, as printed by the command line."""
+        from asgrad.experiments.comparison.views.table import table_text  # imports Rich
+
+        return table_text(self)
+
+    def __repr__(self) -> str:
+        """Return a one-line summary."""
+        methods = pluralize(len({cell.method for cell in self.cells}), "method")
+        seeds = pluralize(len({cell.seed for cell in self.cells}), "seed")
+        best = "; ".join(
+            f"{scenario.label + ': ' if scenario.name else ''}best {summaries[0].method}"
+            for scenario in self.scenarios
+            if (summaries := summarize_methods(scenario, self.cells, self.rule))
+        )
+        return f"<Comparison of {methods} over {seeds}; {best}; print it>"
+
+    def _repr_html_(self) -> str:
+        """Return the results table as HTML, for notebooks."""
+        from asgrad.experiments.comparison.views.table import table_html
+
+        return table_html(self)
+
+    def _make_overview(self) -> Figure:
+        return convergence(self)
+
+    def _make_figure(self, selection: MethodSelection, x: str | None, ax: object) -> Figure:
+        if selection.is_time:
+            return plot_times(selection, x, ax)
+        return plot_curves(self, selection, x, ax)
+
+    def _make_table(self, selection: MethodSelection) -> TextTable:
+        return comparison_table(selection)

@@ -1,0 +1,39 @@
+"""`ComparisonSettings`: the arguments of `compare` that describe the experiment."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, fields
+from typing import TYPE_CHECKING, Any
+
+if TYPE_CHECKING:
+    from asgrad.problems import Problem
+    from asgrad.recipes import AnyRecipe
+    from asgrad.times import AnyTimes
+
+
+@dataclass(frozen=True)
+class ComparisonSettings:
+    """The settings of a comparison as the user gave them; `compare` documents the fields.
+
+    `compare`, `sweep` and the command line all build one, and `make_plan` validates it.
+    """
+
+    problem: Problem | Mapping[str, Problem]
+    times: str | AnyTimes | Mapping[str, str | AnyTimes]
+    methods: AnyRecipe | Sequence[AnyRecipe]
+    stepsizes: Sequence[float] | str | None = None
+    extra_stepsizes: Sequence[float] | None = None
+    max_grid_extensions: int | None = None
+    seeds: int | Sequence[int] = 3
+    steps: int | None = None
+    until_time: float | None = None
+    metric: str | None = None
+    window: float = 0.2
+    target: float | Sequence[float] | None = None
+    evaluations: int | None = None
+
+    @classmethod
+    def from_arguments(cls, arguments: Mapping[str, Any]) -> ComparisonSettings:
+        """Pick the settings from the `arguments` of a function that has a parameter for each."""
+        return cls(**{field.name: arguments[field.name] for field in fields(cls)})

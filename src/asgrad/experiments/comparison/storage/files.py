@@ -1,0 +1,441 @@
+"""Reading and writing the files of a comparison: results, metrics, traces and metadata."""
+
+from __future__ import annotations
+
+import hashlib
+import math
+import re
+import warnings
+from collections.abc import Callable, Iterator, Mapping
+from dataclasses import asdict, astuple, fields, replace
+from itertools import pairwise
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+
+from asgrad._compat.comparisons import v1_trace_name
+from asgrad._compat.old_behaviors import upgrade_label
+from asgrad._runs.folder import (
+    CONFIG,
+    MANIFEST,
+    METADATA,
+    PIECES,
+    RunFolder,
+    RunKind,
+    quoted,
+    read_run_json,
+    unfinished_path,
+)
+from asgrad._runs.folder import (
+    METRICS as METRICS_FILE,
+)
+from asgrad._runs.stored_config import to_stored
+from asgrad._runs.toml import read_toml
+from asgrad._utils.atomic_folders import FolderKind, new_folder
+from asgrad._utils.files import read_table, write_table
+from asgrad._utils.limits import check_parquet_fits
+from asgrad.engine.replay import Result, Status
+from asgrad.engine.replay.metrics import METRICS
+from asgrad.errors import AsgradError, describe_error, describe_read_failure, unknown_name_error
+from asgrad.experiments.comparison.horizon import Horizon
+from asgrad.experiments.comparison.lanes import Key, join_lanes, take_lanes
+from asgrad.experiments.comparison.records import Cell, ComparisonLike, Scenario
+from asgrad.experiments.comparison.selection import SelectionRule
+from asgrad.problems.fingerprint import hash_arrays
+from asgrad.recipes import Recipe
+from asgrad.theory.bound_inputs import TheoryInputs
+from asgrad.trace import Trace
+from asgrad.trace.format_versions import COMPARISON_FORMAT, peek_json
+from asgrad.trace.tables import stored_columns
+
+_RESULTS, _TRACES, _FIGURES = "results.parquet", "traces", "figures"
+_FIRST_TARGET = "time_to_target"  # a deprecated column of _RESULTS that older programs still read
+SCHEMA_VERSION = COMPARISON_FORMAT.version
+KIND = "asgrad comparison"
+_RULE_KEYS = "best", "measure", "window"
+"""The stored name of each field of `SelectionRule`."""
+
+
+def is_comparison(folder: Path) -> bool:
+    """Return True if `folder` holds a finished comparison, even if damaged."""
+    return RunKind.COMPARISON.is_at(folder)
+
+
+COMPARISON = FolderKind(
+    "comparison",
+    is_comparison,
+    (MANIFEST, CONFIG, _RESULTS, METRICS_FILE, METADATA, _TRACES, _FIGURES),
+)
+
+
+def is_unfinished_comparison(folder: Path) -> bool:
+    """Return True if `folder` holds an unfinished comparison, even a damaged one."""
+    return (folder / METADATA).is_file() or any((folder / PIECES).glob("*.parquet"))
+
+
+def find_comparison(target: Path) -> Path | None:
+    """Return the folder that holds the latest state of the comparison `target`, or None.
+
+    That is its working folder if it is unfinished, and otherwise `target` itself.
+    """
+    if is_unfinished_comparison(working := unfinished_path(target)):
+        return working
+    return target if is_comparison(target) else None
+
+
+def write_comparison(
+    comparison: ComparisonLike,
+    path: str | Path,
+    config: dict[str, Any] | None,
+    draw: Callable[[Path], None],
+    *,
+    fallback: bool = False,
+) -> Path:
+    """Write a comparison atomically, replacing an existing one, and return its folder.
+
+    Parameters
+    ----------
+    comparison : ComparisonLike
+        The results to write.
+    path : str or Path
+        The run folder.
+    config : dict or None
+        Settings to store as config.toml.
+    draw : callable
+        Receives the path of the figures folder, creates it and writes the figures.
+    fallback : bool
+        If `path` holds something else, use a free name next to it instead of raising.
+    """
+    with new_folder(path, COMPARISON, overwrite=True, fallback=fallback) as folder:
+        cells = {f.name: [getattr(c, f.name) for c in comparison.cells] for f in fields(Cell)}
+        first = [float([*cell.times_to_target, math.inf][0]) for cell in comparison.cells]
+        write_table(folder / _RESULTS, cells | {_FIRST_TARGET: first})
+        write_table(folder / METRICS_FILE, metrics_table(comparison))
+        for (method, seed), trace in comparison.traces.items():
+            trace.save(folder / _TRACES / trace_name(method, seed))
+        draw(folder / _FIGURES)
+        metadata = {
+            "kind": KIND,
+            "schema_version": SCHEMA_VERSION,
+            "complete": comparison.complete,
+            "rule": dict(zip(_RULE_KEYS, astuple(comparison.rule), strict=True)),
+            "horizon": asdict(comparison.horizon),
+            "notes": comparison.notes,
+            "panels": [asdict(scenario) for scenario in comparison.scenarios],
+            "traces": [[method, seed] for method, seed in comparison.traces],
+            "played": trace_digests(comparison.traces),
+            "grounds": {
+                scenario: inputs.to_dict() for scenario, inputs in comparison.theory_inputs.items()
+            },
+        }
+        config = config and to_stored(config, path)
+        RunFolder.create(folder.folder, RunKind.COMPARISON, config, metadata | comparison.origin)
+    return folder.path
+
+
+def write_piece(path: Path, key: Key, result: Result) -> None:
+    """Atomically write the `result` of one replay, identified by `key`, to the Parquet file `path`.
+
+    An unfinished comparison consists of such files, called pieces. They are not flushed to disk,
+    because a piece lost in a power failure is recomputed.
+    """
+    temporary = path.with_suffix(".writing")
+    write_table(temporary, _to_columns(key, result))
+    temporary.replace(path)
+
+
+def metrics_table(comparison: ComparisonLike) -> dict[str, np.ndarray]:
+    """Return the columns of metrics.parquet: one row per method, stepsize, seed and evaluation."""
+    chosen = {(c.scenario, c.method): c.stepsize for c in comparison.cells if c.chosen}
+    tables = []
+    for key, result in comparison.results.items():
+        rows = _to_columns(key, result)
+        rows["chosen"] = rows["stepsize"] == chosen.get((key.scenario, key.method))
+        tables.append(rows)
+    return {name: np.concatenate([rows[name] for rows in tables]) for name in tables[0]}
+
+
+def trace_digests(traces: Mapping[tuple[str, int], Trace]) -> dict[str, str]:
+    """Return a hash of the jobs, contributions and step times of each of `traces`."""
+    return {
+        f"{method} (seed {seed})": hash_arrays(
+            [*stored_columns(trace.jobs).values(), *trace.contributions, trace.step_times]
+        )
+        for (method, seed), trace in traces.items()
+    }
+
+
+def slug(label: str) -> str:
+    """Convert `label` to a safe file name, adding a hash where needed to keep names distinct."""
+    cleaned = re.sub(r"[^\w.+=-]+", "_", label)[:80]
+    cleaned = cleaned.encode()[:200].decode(errors="ignore")  # file names are limited to 255 bytes
+    if cleaned == label and label == label.lower():  # some file systems ignore case
+        return cleaned
+    return f"{cleaned}-{hashlib.sha256(label.encode()).hexdigest()[:8]}"
+
+
+def trace_name(method: str, seed: int) -> str:
+    """Return the folder name of the trace of `method` and `seed`."""
+    return f"{slug(method)}-seed{seed}"
+
+
+def read_comparison_metadata(path: str | Path) -> dict[str, Any]:
+    """Read run.json of the finished or unfinished comparison at `path`.
+
+    Raises
+    ------
+    AsgradError
+        If there is no comparison, it is damaged, or its schema version is not supported.
+    """
+    folder = Path(path)
+    if not is_comparison(folder) and not is_unfinished_comparison(folder):
+        raise AsgradError(f"no asgrad run found at {folder}.")
+    if upgraded := _read_upgraded(folder):
+        return dict(upgraded["metadata"])
+    try:
+        metadata = read_run_json(folder)
+    except AsgradError as error:
+        if not (folder / CONFIG).is_file():
+            raise
+        command = f"asgrad compare {quoted(folder / CONFIG)} --out NAME"
+        raise AsgradError(f"{error} To recompute it, run: {command}.") from error
+    if metadata.get("kind") != KIND:
+        raise AsgradError(f"no comparison found at {folder}.")
+    return COMPARISON_FORMAT.upgrade(f"run {folder}", metadata.get("schema_version"), metadata)
+
+
+def _read_upgraded(folder: Path) -> dict[str, Any] | None:
+    """Return a comparison of an older release in the current format, or None for any other folder.
+
+    Raises
+    ------
+    AsgradError
+        If it is damaged or from a newer release.
+    """
+    metadata = peek_json(folder / METADATA)
+    version = metadata.get("schema_version")
+    if metadata.get("kind") != KIND:
+        return None
+    COMPARISON_FORMAT.reject_newer(f"run {folder}", version)
+    if version != 1 or "checksum" in metadata:  # version 1 has no checksum
+        return None
+    try:
+        results = read_table(folder / _RESULTS)
+        first_trace = v1_trace_name(results["method"][0], results["seed"][0])
+        stored = {
+            "metadata": metadata,
+            "results": results,
+            "metrics": read_table(folder / METRICS_FILE),
+            "config": read_toml(folder / CONFIG) if (folder / CONFIG).is_file() else {},
+            "header": peek_json(folder / _TRACES / first_trace / "header.json"),
+        }
+        return COMPARISON_FORMAT.upgrade(f"run {folder}", version, stored)
+    except AsgradError:
+        raise
+    except (LookupError, TypeError, ValueError) as error:
+        raise AsgradError(f"run {folder} is damaged: {describe_error(error)}.") from error
+
+
+def read_comparison(folder: Path, recipes: Mapping[str, Recipe]) -> dict[str, Any]:
+    """Read a finished comparison, and return the fields of `Comparison` by name.
+
+    Parameters
+    ----------
+    folder : Path
+        The run folder.
+    recipes : mapping of str to Recipe
+        User-defined recipes by label, to attach to their traces. Files store only the labels.
+
+    Raises
+    ------
+    AsgradError
+        If there is no finished comparison, it is damaged, or it lacks one of `recipes`.
+    """
+    metadata = read_comparison_metadata(folder)
+    if not is_comparison(folder):
+        raise AsgradError(f"no finished comparison found at {folder}.")
+    try:
+        keys = [(method, seed) for method, seed in metadata["traces"]]
+        for name in recipes.keys() - dict(keys).keys():
+            raise unknown_name_error(f"method of {folder}", name, dict(keys))
+        inputs = metadata.get("grounds", {})
+        return {
+            "scenarios": [_parse_scenario(stored) for stored in metadata["panels"]],
+            "cells": read_cells(folder),
+            "results": read_results(folder),
+            "traces": StoredTraces(folder, keys, recipes, metadata["schema_version"]),
+            "rule": SelectionRule(*(metadata["rule"][key] for key in _RULE_KEYS)),
+            "horizon": Horizon(**metadata["horizon"]),
+            "notes": list(metadata["notes"]),
+            "origin": {name: metadata[name] for name in ("identity", "asked")},
+            "complete": bool(metadata["complete"]),
+            "theory_inputs": {name: TheoryInputs.from_dict(inputs[name]) for name in inputs},
+        }
+    except AsgradError:
+        raise
+    except (KeyError, TypeError, ValueError) as error:
+        raise AsgradError(f"run {folder} is damaged: {error}.") from error
+
+
+def _parse_scenario(stored: dict[str, Any]) -> Scenario:
+    """Build a `Scenario` from its entry in run.json, in which NaN is stored as null."""
+    start = {name: math.nan if v is None else v for name, v in stored["start"].items()}
+    smoothness = math.nan if stored["smoothness"] is None else stored["smoothness"]
+    return Scenario(**{**stored, "start": start, "smoothness": smoothness})
+
+
+def read_cells(folder: Path) -> list[Cell]:
+    """Read the final metrics of every method, stepsize and seed of the comparison in `folder`."""
+    import pyarrow as pa
+    import pyarrow.parquet as pq
+
+    if upgraded := _read_upgraded(folder):
+        columns = {name: column.tolist() for name, column in upgraded["results"].items()}
+        return [Cell(**row) for row in pa.table(columns).to_pylist()]
+    try:
+        check_parquet_fits(folder / _RESULTS)
+        rows = pq.read_table(folder / _RESULTS, page_checksum_verification=True).to_pylist()
+        return [Cell(**{k: v for k, v in row.items() if k != _FIRST_TARGET}) for row in rows]
+    except (OSError, ValueError, TypeError, pa.ArrowException) as error:
+        raise _damaged_error(folder, error) from error
+
+
+def read_results(
+    folder: Path, known: Mapping[Key, Result] | None = None, *, skip_damaged: bool = False
+) -> dict[Key, Result]:
+    """Read all saved replays from metrics.parquet and pieces/. Their `models` are empty.
+
+    Parameters
+    ----------
+    folder : Path
+        The folder of a finished or unfinished comparison.
+    known : mapping, optional
+        Results to merge with; they take precedence for equal stepsizes.
+    skip_damaged : bool
+        Skip a damaged file with a warning instead of raising.
+    """
+    import pyarrow as pa
+    import pyarrow.parquet as pq
+
+    results = dict(known or {})
+    if upgraded := _read_upgraded(folder):
+        return dict(_from_columns(upgraded["metrics"])) | results
+    for path in [folder / METRICS_FILE, *sorted((folder / PIECES).glob("*.parquet"))]:
+        if not path.is_file() and not (path.name == METRICS_FILE and is_comparison(folder)):
+            continue
+        try:
+            check_parquet_fits(path)
+            table = pq.read_table(path, page_checksum_verification=True)
+            rows = {name: table[name].to_numpy() for name in table.column_names}
+            for key, result in _from_columns(rows):
+                if key in results:
+                    lanes = ~np.isin(result.stepsizes, results[key].stepsizes)
+                    result = join_lanes([results[key], take_lanes(result, lanes)])
+                results[key] = result
+        except (OSError, ValueError, KeyError, TypeError, pa.ArrowException) as error:
+            if not skip_damaged:
+                raise _damaged_error(path, error) from error
+            warnings.warn(f"{path} is damaged; its results will be recomputed.", stacklevel=2)
+    return results
+
+
+def _damaged_error(path: Path, error: Exception) -> AsgradError:
+    """Return the error for an unreadable table."""
+    lines = str(error).splitlines() or [type(error).__name__]
+    if isinstance(error, FileNotFoundError):  # Arrow's message is only the file name
+        lines = ["the file is missing"]
+    return AsgradError(f"run {path} {describe_read_failure(error)}: {lines[0].rstrip('.')}.")
+
+
+class StoredTraces(Mapping[tuple[str, int], Trace]):
+    """The traces of a saved comparison by (method, seed), loaded on access.
+
+    Parameters
+    ----------
+    folder : Path
+        The run folder.
+    keys : list of (str, int)
+        The method and seed of every saved trace.
+    recipes : mapping of str to Recipe
+        User-defined recipes by label, to attach to their traces.
+    version : int
+        Schema version of the stored comparison.
+    """
+
+    def __init__(
+        self,
+        folder: Path,
+        keys: list[tuple[str, int]],
+        recipes: Mapping[str, Recipe],
+        version: int = SCHEMA_VERSION,
+    ):
+        self._folder, self._keys, self._recipes = folder / _TRACES, keys, recipes
+        self._version = version
+
+    def __repr__(self) -> str:
+        """List the keys without loading any trace."""
+        return f"<traces in {self._folder}: {self._keys}>"
+
+    def __getitem__(self, key: tuple[str, int]) -> Trace:
+        """Load one trace."""
+        if key not in self._keys:
+            raise KeyError(key)
+        if self._version == 1:  # its headers name only the method
+            trace = Trace.load(self._folder / v1_trace_name(*key))
+            header = replace(trace.header, method=upgrade_label(trace.header.method), recipe=key[0])
+            return replace(trace, header=header, recipe=self._recipes.get(key[0]))
+        return Trace.load(self._folder / trace_name(*key), recipe=self._recipes.get(key[0]))
+
+    def __iter__(self) -> Iterator[tuple[str, int]]:
+        """Iterate over (method, seed) pairs."""
+        return iter(self._keys)
+
+    def __len__(self) -> int:
+        """Return the number of traces."""
+        return len(self._keys)
+
+
+def _to_columns(key: Key, result: Result) -> dict[str, Any]:
+    """Convert a replay's result to table columns, with one row per stepsize and evaluation."""
+    n_evaluations, n_lanes = result.loss.shape
+    size = n_evaluations * n_lanes
+    return {
+        "panel": np.full(size, key.scenario),
+        "method": np.full(size, key.method),
+        "stepsize": np.repeat(result.stepsizes, n_evaluations),
+        "seed": np.full(size, key.seed),
+        "status": np.repeat([str(status) for status in result.status], n_evaluations),
+        "evaluation": np.tile(np.arange(n_evaluations), n_lanes),
+        "time": np.tile(result.times, n_lanes),
+        "step": np.tile(result.steps, n_lanes),
+        "gradients": np.tile(result.gradients, n_lanes),
+        **{name: getattr(result, name).T.ravel() for name in METRICS},
+    }
+
+
+def _from_columns(rows: dict[str, np.ndarray]) -> Iterator[tuple[Key, Result]]:
+    """Yield the key and result of each replay in a table; the inverse of `_to_columns`."""
+    codes = [np.unique(rows[name], return_inverse=True)[1] for name in ("panel", "method", "seed")]
+    new_key = np.any([code[1:] != code[:-1] for code in codes], axis=0)
+    edges = [0, *(np.flatnonzero(new_key) + 1).tolist(), rows["seed"].size]
+    for first, end in pairwise(edges):
+        columns = {name: column[first:end] for name, column in rows.items()}
+        n_evaluations = int(columns["evaluation"].max()) + 1
+        lane = {name: column.reshape(-1, n_evaluations) for name, column in columns.items()}
+        n_lanes = len(lane["loss"])
+        key = Key(str(columns["panel"][0]), str(columns["method"][0]), int(columns["seed"][0]))
+        metrics: Any = {name: np.ascontiguousarray(lane[name].T) for name in METRICS}
+        yield (
+            key,
+            Result(
+                stepsizes=lane["stepsize"][:, 0].copy(),
+                seeds=np.full(n_lanes, key.seed, np.int64),
+                status=[Status(status) for status in lane["status"][:, 0]],
+                steps=lane["step"][0].astype(np.int64),
+                times=lane["time"][0].copy(),
+                gradients=lane["gradients"][0].copy(),
+                models=np.zeros((0, n_lanes)),
+                **metrics,
+            ),
+        )

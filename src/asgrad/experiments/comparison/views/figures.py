@@ -1,0 +1,146 @@
+"""The figures that are saved with a comparison."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+import numpy as np
+
+from asgrad._display.curves import common_curves, seed_band
+from asgrad._display.figures import add_legend, as_png
+from asgrad._display.labels import axis_label, literal_text, method_name
+from asgrad._display.styles import line_styles
+from asgrad._display.trace_figures import (
+    gantt,
+    plot_delays,
+)
+from asgrad.experiments.comparison.records import ComparisonLike, first_seeds
+from asgrad.experiments.comparison.views.labels import scenario_title
+from asgrad.experiments.comparison.views.summary_figure import summary_figure
+from asgrad.trace import Trace
+
+if TYPE_CHECKING:
+    from matplotlib.figure import Figure
+
+
+# The color and legend label of each job status.
+
+
+def write_figures(
+    comparison: ComparisonLike, folder: Path, drawn: Mapping[str, bytes] | None = None
+) -> None:
+    """Write summary.png, convergence.png, delays.png and gantt.png for a comparison.
+
+    Parameters
+    ----------
+    comparison : Comparison
+        The result of `asgrad.compare`.
+    folder : Path
+        The folder to create for the figures. It must not exist.
+    drawn : mapping of str to bytes, optional
+        The result of an earlier call to `draw_traces`, to avoid drawing those figures again.
+    """
+    folder.mkdir(parents=True)
+    drawn = {
+        **as_png("summary", lambda: summary_figure(comparison)),
+        **as_png("convergence", lambda: convergence(comparison)),
+        **(draw_traces(comparison.traces) if drawn is None else drawn),
+    }
+    for name, image in drawn.items():
+        (folder / f"{name}.png").write_bytes(image)
+
+
+def draw_traces(traces: Mapping[tuple[str, int], Trace]) -> dict[str, bytes]:
+    """Draw the delay distribution and the Gantt chart of the first seed of each method.
+
+    Parameters
+    ----------
+    traces : mapping of (str, int) to Trace
+        Traces by method and seed.
+
+    Returns
+    -------
+    dict of str to bytes
+        PNG images with the keys "delays" and "gantt".
+    """
+    first = {pair[0]: traces[pair] for pair in first_seeds(traces).items()}
+    return {
+        **as_png("delays", lambda: plot_delays(first)),
+        **as_png("gantt", lambda: gantt(first)),
+    }
+
+
+def convergence(comparison: ComparisonLike) -> Figure:
+    """Plot each method's metric by step and by time, with one row per scenario.
+
+    Each method is shown at its tuned stepsize. Lines are medians over seeds, and bands show the
+    range (the interquartile range for ten or more seeds). On the axis that limits the run, all
+    curves span the full length. All scenarios use the same type of scale, logarithmic or linear.
+
+    Parameters
+    ----------
+    comparison : Comparison
+        The result of `asgrad.compare`.
+
+    Returns
+    -------
+    matplotlib.figure.Figure
+        Two axes per scenario: by step and by time.
+    """
+    from matplotlib.figure import Figure
+
+    scenarios, metric = comparison.scenarios, comparison.rule.metric
+    styles = line_styles(list(dict.fromkeys(cell.method for cell in comparison.cells)))
+    figure = Figure(figsize=(11, 0.4 + 4.4 * len(scenarios)), layout="constrained")
+    rows = figure.subplots(len(scenarios), 2, sharey="row", squeeze=False)
+    heights = []
+    for scenario, (by_step, by_time) in zip(scenarios, rows, strict=True):
+        chosen = {
+            c.method: c.stepsize
+            for c in comparison.cells
+            if c.chosen and c.scenario == scenario.name
+        }
+        for method, stepsize in chosen.items():
+            runs = comparison.runs(scenario.name, method)
+            for axes, abscissa in ((by_step, "steps"), (by_time, "times")):
+                grid, curves = common_curves(runs, stepsize, metric.name, abscissa)
+                axes.plot(
+                    grid, np.median(curves, axis=0), label=literal_text(method_name(method)),
+                    linewidth=1.6,
+                    **styles[method],
+                )  # fmt: skip
+                if len(runs) > 1:
+                    low, high, _ = seed_band(curves)
+                    color = styles[method]["color"]
+                    axes.fill_between(grid, low, high, color=color, alpha=0.12, linewidth=0)
+        if not chosen:
+            for axes in (by_step, by_time):
+                placement = {"ha": "center", "transform": axes.transAxes}
+                axes.text(0.5, 0.5, "Every method diverged at every stepsize.", **placement)
+        for i, target in enumerate(scenario.targets):
+            by_time.axhline(target, color="#777777", linewidth=0.8)
+            by_time.annotate(
+                "target" if len(scenario.targets) == 1 else f"target {i + 1}", (1.01, target),
+                xycoords=("axes fraction", "data"), ha="left", va="center", fontsize=8,
+                color="#555555",
+            )  # fmt: skip
+        # Left-aligned, so that a long title extends over the second plot.
+        title = literal_text(scenario_title(comparison, scenario), 115)
+        by_step.set_title(f"{title}\nby step", fontsize=10, loc="left")
+        by_time.set_title("by time", fontsize=10, loc="left")
+        by_step.set(xlabel="server step", ylabel=axis_label(metric))
+        by_step.set_xscale("symlog", linthresh=1.0)  # includes step 0
+        by_time.set(xlabel="time (s)")
+        drawn = [np.ravel(line.get_ydata()) for line in by_time.lines]
+        heights.append(np.concatenate([*drawn, np.ravel(scenario.start[metric.name])]))
+    # Use a linear scale for accuracies, for negative losses and for ranges within one decade.
+    spans_decade = any(values.max() > 10 * values.min() for values in heights)
+    is_log = metric.sign > 0 and spans_decade and min(values.min() for values in heights) > 0
+    for axes in rows.flat:
+        axes.set_xlim(left=0)
+        axes.set_yscale("log" if is_log else "linear")
+        axes.grid(alpha=0.25)
+    add_legend(figure)
+    return figure

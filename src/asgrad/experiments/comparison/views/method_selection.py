@@ -1,0 +1,157 @@
+"""Selecting the methods, display names and metric that a figure or table of a run shows."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterable, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+from numbers import Real
+from typing import Protocol
+
+from asgrad._display.labels import method_name, target_text
+from asgrad.engine.replay.metrics import METRICS
+from asgrad.errors import ArgumentTypeError, AsgradError, check_choice, pluralize, short_repr
+from asgrad.experiments.comparison.outcomes import Outcome
+from asgrad.experiments.comparison.selection import CRITERIA, SUSTAINED, TIME_METRICS
+from asgrad.experiments.comparison.views.labels import time_words
+from asgrad.recipes import AnyRecipe, parse_recipe
+
+Methods = AnyRecipe | Sequence[AnyRecipe] | None
+Labels = Mapping[str, str] | Sequence[str] | None
+
+
+class HasOutcomes(Protocol):
+    """A comparison or a sweep."""
+
+    @property
+    def metric(self) -> str: ...
+    @property
+    def time_metric(self) -> str: ...
+    def outcomes(self, time_metric: str | None = None) -> list[Outcome]: ...
+
+
+@dataclass(frozen=True)
+class MethodSelection:
+    """The results that a figure or table shows: selected methods, their names and a metric."""
+
+    outcomes: list[Outcome]
+    labels: dict[str, str]
+    """The display name of each selected method, in display order."""
+    all_methods: list[str]
+    """The methods of the run. Styles follow this order, so they do not depend on the selection."""
+    metric: str
+    time_metric: str
+    """Whether times are "time_to_target" or "sustained_time_to_target"."""
+
+    @classmethod
+    def from_run(
+        cls,
+        caller: str,
+        run: HasOutcomes,
+        methods: Methods = None,
+        labels: Labels = None,
+        metric: str | None = None,
+    ) -> MethodSelection:
+        """Select `methods`, their `labels` and the `metric` from a comparison or sweep `run`.
+
+        The arguments are as in `Comparison.plot`. Error messages name the function `caller`.
+        """
+        metric = run.metric if metric is None else check_choice("metric", metric, CRITERIA)
+        time_metric = metric if metric in TIME_METRICS else run.time_metric
+        outcomes = run.outcomes(time_metric)
+        if not outcomes:
+            raise AsgradError(f"{caller}: the sweep has no finished point; resume it first.")
+        if metric in METRICS and all(math.isnan(o.scenario.start[metric]) for o in outcomes):
+            raise AsgradError(
+                f"{caller}: metric must be one that the run evaluated, got {metric!r}; "
+                f"use {outcomes[0].measure.name!r} or {time_metric!r}."
+            )
+        known = list(dict.fromkeys(outcome.method for outcome in outcomes))
+        names = _select_labels(caller, known, methods, labels)
+        return cls([o for o in outcomes if o.method in names], names, known, metric, time_metric)
+
+    @property
+    def is_time(self) -> bool:
+        """Whether the metric is a time to target."""
+        return self.metric in TIME_METRICS
+
+    @property
+    def quantity(self) -> str:
+        """The metric in words, for an axis label or caption, with the target if it is unique."""
+        if not self.is_time:
+            return f"final {METRICS[self.metric].words}"
+        targets = {describe_target(outcome) for outcome in self.outcomes}
+        target = targets.pop() if len(targets) == 1 and self.has_target else "target"
+        if "target" in self.outcomes[0].settings and target == "target":
+            target = f"target {self.outcomes[0].measure.symbol}"
+        return f"{time_words(self.metric == SUSTAINED)} to {target} (s)"
+
+    @property
+    def has_target(self) -> bool:
+        """Whether a target value is set for any of the selected results."""
+        return any(not math.isnan(outcome.target) for outcome in self.outcomes)
+
+    @property
+    def seeds(self) -> str:
+        """The number of seeds in words, such as "3 seeds"."""
+        counts = {len(outcome.seeds) for outcome in self.outcomes}
+        return (f"{min(counts)} to " if len(counts) > 1 else "") + pluralize(max(counts), "seed")
+
+    def groups(self, without: str | None = None) -> dict[tuple[str, ...], list[Outcome]]:
+        """Group the results by scenario and by the varied settings, except the one `without`.
+
+        Each key holds the values as text, followed by the scenario's name.
+        """
+        groups: dict[tuple[str, ...], list[Outcome]] = {}
+        for outcome in self.outcomes:
+            values = (setting_text(v) for k, v in outcome.settings.items() if k != without)
+            groups.setdefault((*values, outcome.scenario.label), []).append(outcome)
+        return groups
+
+
+def describe_target(outcome: Outcome) -> str:
+    """Return the target of a method's result as an inequality such as "loss ≤ 0.3", or "none"."""
+    return "none" if math.isnan(outcome.target) else target_text(outcome.measure, outcome.target)
+
+
+def setting_text(value: object) -> str:
+    """Return the value of a varied setting as text."""
+    if isinstance(value, list | tuple):
+        return ", ".join(map(setting_text, value))
+    return f"{value:.12g}" if isinstance(value, float) else str(value)
+
+
+def is_number(value: object) -> bool:
+    """Return True if `value` is a finite number other than a bool, so it fits a numeric axis."""
+    return isinstance(value, Real) and not isinstance(value, bool) and math.isfinite(value)
+
+
+def _select_labels(
+    caller: str, known: list[str], methods: Methods, labels: Labels
+) -> dict[str, str]:
+    """Return the display name of each of `methods`, by recipe label."""
+    requested: Iterable[object] = known if methods is None else [methods]
+    if isinstance(methods, Iterable) and not isinstance(methods, str):
+        requested = methods
+    selected = [_find_method(caller, known, method) for method in requested]
+    if not selected:
+        raise AsgradError(f"{caller}: methods is empty; choose from {', '.join(known)}.")
+    if labels is None or isinstance(labels, Mapping):
+        names = {_find_method(caller, known, key): name for key, name in (labels or {}).items()}
+    elif isinstance(labels, list | tuple) and len(labels) == len(selected):
+        names = dict(zip(selected, labels, strict=True))
+    else:
+        raise ArgumentTypeError(
+            f"{caller}: labels must be a mapping such as {{{selected[0]!r}: 'Ours'}} or a list "
+            f"of {pluralize(len(selected), 'string')}, got {short_repr(labels)}."
+        )
+    return {method: str(names.get(method, method_name(method))) for method in selected}
+
+
+def _find_method(caller: str, known: list[str], method: object) -> str:
+    """Return the label under which the run has `method`, which is a recipe in any form."""
+    if method not in known:
+        with suppress(AsgradError):
+            method = parse_recipe(caller, method).label
+    return check_choice("method of this run", method, known)

@@ -1,0 +1,196 @@
+"""Report section with the result of each method at each stepsize."""
+
+from __future__ import annotations
+
+import math
+from typing import Any
+
+import numpy as np
+
+from asgrad._display.page.components import Chart, ChartView, HtmlTable, Section, plotly_label
+from asgrad.engine.replay import Status
+from asgrad.engine.replay.metrics import Metric
+from asgrad.errors import sanitize_name
+from asgrad.experiments.comparison.lanes import unite_stepsizes
+from asgrad.experiments.comparison.records import Cell, ComparisonLike, Scenario, scenario_label
+from asgrad.experiments.comparison.views.labels import scenario_title
+
+_MARKS = {
+    "not tried": ("line-ew", "#888888", "#888888"),
+    "chosen": ("star", "#ffffff", "#000000"),
+    "diverged": ("x-thin", "#D55E00", "#D55E00"),
+}
+"""Symbol, fill color and outline color of each marker."""
+_MAX_DECADES = 7  # labeled on the color bar; more do not fit next to four methods
+
+
+def grid_section(run: ComparisonLike) -> Section:
+    """Return a heat map per scenario of the final metric by method and stepsize."""
+    metric = run.rule.metric
+    cells = [
+        [cell for cell in run.cells if cell.scenario == scenario.name] for scenario in run.scenarios
+    ]
+    shared = np.concatenate([_collect_medians(group, metric)[0].ravel() for group in cells])
+    charts = []
+    for scenario, group in zip(run.scenarios, cells, strict=True):
+        view, n_rows = _make_view(scenario, group, metric, shared[np.isfinite(shared)])
+        title = scenario_title(run, scenario)
+        charts.append(Chart(title, {"": view}, 150 + 30 * max(n_rows, 4)))
+    text = [
+        f"Final {run.rule.metric.words} (median over seeds) at each stepsize (learning rate). "
+        "A star marks the chosen stepsize, a cross divergence of at least one seed, and a "
+        "dash a stepsize that was not tried."
+    ]
+    return Section("Stepsizes", text, (), charts)
+
+
+def _collect_medians(
+    cells: list[Cell], metric: Metric
+) -> tuple[np.ndarray, np.ndarray, list[str], np.ndarray]:
+    """Return the final metric of one scenario by method and stepsize, as the median over seeds.
+
+    Returns the medians, a matching array of marks ("chosen", "diverged", "not tried" or ""), the
+    methods of the rows and the stepsizes of the columns.
+    """
+    methods = list(dict.fromkeys(cell.method for cell in cells))
+    steps = unite_stepsizes([np.array([cell.stepsize for cell in cells])])
+    shape = len(methods), len(steps)
+    values, marks = np.full(shape, np.nan), np.full(shape, "not tried", dtype=object)
+    groups: dict[tuple[int, int], list[Cell]] = {}
+    for cell in cells:
+        index = methods.index(cell.method), int(np.argmin(np.abs(steps - cell.stepsize)))
+        groups.setdefault(index, []).append(cell)
+    for index, seeds in groups.items():
+        if any(cell.status == Status.DIVERGED for cell in seeds):
+            marks[index] = "diverged"
+            continue
+        values[index] = np.median([getattr(cell, metric.name) for cell in seeds])
+        marks[index] = "chosen" if seeds[0].chosen else ""
+    return values, marks, methods, steps
+
+
+def _make_view(
+    scenario: Scenario, cells: list[Cell], metric: Metric, shared: np.ndarray
+) -> tuple[ChartView, int]:
+    """Return a scenario's heat map and its number of rows.
+
+    The color scale covers `shared`, the values of all scenarios.
+    """
+    values, marks, methods, steps = _collect_medians(cells, metric)
+    label = "stepsize·L" if scenario.in_units else "stepsize"
+    names = _distinct_labels(steps * (scenario.smoothness if scenario.in_units else 1.0))
+    rows = [
+        [method, *(_format_cell(metric, values[i, j], marks[i, j]) for j in range(len(names)))]
+        for i, method in enumerate(methods)
+    ]
+    alt = (
+        f"Heat map of {len(methods)} methods and {len(names)} stepsizes: {metric.words}. "
+        f"{scenario_label(scenario.name)}"
+    )
+    figure = {
+        "data": _make_heatmap(values, marks, metric, shared),
+        "layout": _make_layout(methods, names, label),
+    }
+    return ChartView(alt, figure, HtmlTable([label, *names], rows)), len(methods)
+
+
+def _distinct_labels(numbers: np.ndarray) -> list[str]:
+    """Format numbers with enough digits to distinguish them, and at least three."""
+    for digits in range(3, 17):
+        names = [f"{number:.{digits}g}" for number in numbers.tolist()]
+        if len(set(names)) == len(names):
+            break
+    return names
+
+
+def _format_cell(metric: Metric, value: float, mark: str) -> str:
+    """Return a cell of the heat map's table: the value, starred if chosen, or why it has none."""
+    if mark in ("diverged", "not tried"):
+        return mark
+    return f"★ {metric.text(value)}" if mark else metric.text(value)
+
+
+def _make_heatmap(
+    values: np.ndarray, marks: np.ndarray, metric: Metric, finite: np.ndarray
+) -> list[dict[str, Any]]:
+    """Return the heat map and its markers.
+
+    Colors span `finite`, the values of all scenarios, logarithmically if they cover a decade.
+    """
+    decades = bool(finite.size and finite.min() > 0 and finite.max() > 10 * finite.min())
+    with np.errstate(invalid="ignore"):
+        shades = np.log10(values) if decades else values
+    bar: dict[str, Any] = {"title": {"text": metric.symbol}, "thickness": 12, "outlinewidth": 0}
+    if decades:
+        ends = math.floor(math.log10(finite.min())), math.ceil(math.log10(finite.max()))
+        n_decades = ends[1] - ends[0]
+        digits = (1, 3) if n_decades <= 3 else (1,)
+        stride = -(-n_decades // _MAX_DECADES)
+        ticks = [digit * 10.0**power for power in range(*ends, stride) for digit in digits]
+        bar |= {"tickvals": np.log10(ticks).tolist(), "ticktext": [f"{t:.3g}" for t in ticks]}
+    elif metric.name == "accuracy":
+        bar["tickformat"] = ".0%"
+    heatmap = {
+        "type": "heatmap",
+        "z": [[float(v) if np.isfinite(v) else None for v in row] for row in shades.tolist()],
+        "text": [[metric.text(v) for v in row] for row in values.tolist()],
+        "hovertemplate": "%{text}<extra></extra>",
+        "hoverongaps": False,
+        "colorscale": "Cividis",
+        "reversescale": metric.sign > 0,  # lighter is better
+        "xgap": 1,
+        "ygap": 1,
+        "colorbar": bar,
+    }
+    if finite.size and finite.min() < finite.max():
+        limits = np.log10(finite) if decades else finite
+        heatmap |= {"zmin": float(limits.min()), "zmax": float(limits.max())}
+    traces = [heatmap]
+    for name, (symbol, fill, outline) in _MARKS.items():
+        rows, columns = np.nonzero(marks == name)
+        if rows.size:
+            border = {"color": outline, "width": 1.5}
+            trace = {
+                "type": "scatter",
+                "x": columns.tolist(),
+                "y": rows.tolist(),
+                "mode": "markers",
+                "name": name,
+                "marker": {"symbol": symbol, "size": 11, "color": fill, "line": border},
+                "hoverinfo": "skip" if name == "chosen" else "name",
+                "showlegend": True,
+            }
+            traces.append(trace)
+    return traces
+
+
+def _wrap_label(method: str) -> str:
+    """Break a long recipe label into two lines, to leave space for the heat map on a phone."""
+    text = sanitize_name(method, 28)
+    end = len(text) if len(text) <= 16 else 1 + max(text.rfind(sign, 9, 16) for sign in "+:,") or 14
+    return "<br>".join(plotly_label(line) for line in (text[:end], text[end:]) if line)
+
+
+def _make_layout(methods: list[str], names: list[str], label: str) -> dict[str, Any]:
+    """Return the Plotly layout. The axes are numeric, because shortened labels may be equal."""
+    return {
+        "xaxis": {
+            "title": {"text": label, "standoff": 10},
+            "tickvals": list(range(len(names))),
+            "ticktext": names,
+            "range": [-0.5, len(names) - 0.5],
+            "showgrid": False,
+            "zeroline": False,
+            "automargin": True,
+        },
+        "yaxis": {
+            "tickvals": list(range(len(methods))),
+            "ticktext": [_wrap_label(method) for method in methods],
+            "tickfont": {"size": 11},
+            "range": [len(methods) - 0.5, -0.5],
+            "showgrid": False,
+            "zeroline": False,
+            "automargin": True,
+        },
+        "legend": {"orientation": "h", "y": 1.0, "yanchor": "bottom", "x": 0},
+    }

@@ -1,0 +1,1 @@
+"""The tables, figures and HTML report of a sweep."""

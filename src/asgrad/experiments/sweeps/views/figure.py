@@ -1,0 +1,92 @@
+"""The figure of a sweep for publications: a metric against a varied setting."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any
+
+import numpy as np
+
+from asgrad._display.labels import literal_text
+from asgrad.experiments.comparison.views.canvas import (
+    CHARS_PER_INCH,
+    COLUMN_WIDTH,
+    PAGE_WIDTH,
+    Canvas,
+    format_y_axis,
+)
+from asgrad.experiments.comparison.views.method_selection import MethodSelection
+from asgrad.experiments.sweeps.views.layout import Series, SweepLayout, miss_label
+
+if TYPE_CHECKING:
+    from matplotlib.figure import Figure
+
+
+def plot_sweep(selection: MethodSelection, layout: SweepLayout, ax: object = None) -> Figure:
+    """Plot medians against a varied setting, with bars for the range over seeds."""
+    canvas = Canvas([title for title, _ in layout.panels], ax)
+    for i, (_, panel) in enumerate(layout.panels):
+        for method, series in panel.items():
+            _draw_series(canvas, i, selection, layout, method, series)
+    names = [literal_text(text, 40) for text in layout.ticks]
+    width = PAGE_WIDTH / min(len(canvas.axes), 3) if len(canvas.axes) > 1 else COLUMN_WIDTH
+    is_crowded = max(map(len, names), default=0) > CHARS_PER_INCH * (width - 1) * layout.tick_gap
+    if is_crowded and canvas.is_new:  # slanted labels need height
+        canvas.figure.set_figheight(canvas.figure.get_figheight() + 0.03 * max(map(len, names)))
+    slant: dict[str, Any] = {"rotation": 30, "ha": "right", "rotation_mode": "anchor"}
+    for axes in canvas.axes:
+        axes.set(xscale="log" if layout.x_scale == "log" else "linear", yscale=layout.y_scale)
+    for axes in canvas.axes:  # after all scales are set, because each resets the shared ticks
+        axes.set_ylim(layout.y_range)
+        format_y_axis(axes, selection.metric)
+        if names:
+            positions = list(layout.ticks.values())
+            axes.set_xticks(positions, names, usetex=False, **(slant if is_crowded else {}))
+            axes.set_xticks([], minor=True)
+        if layout.x_scale == "category":
+            axes.set_xlim(-0.5, len(names) - 0.5)
+            axes.grid(False, axis="x")
+        else:
+            axes.margins(x=0.1)
+        if layout.miss_band:
+            bottom, center, top = layout.miss_band
+            axes.axhspan(bottom, top, color="#ececec", linewidth=0, zorder=0.8)
+            has_values = any(
+                np.isfinite(o.values(selection.metric)).any() for o in selection.outcomes
+            )
+            ticks = [y for y in axes.get_yticks() if has_values and layout.y_range[0] <= y < bottom]
+            labels = axes.yaxis.get_major_formatter().format_ticks(ticks)
+            if axes.yaxis.get_major_formatter().get_offset():  # fixed labels have no offset
+                labels = [f"{y:.6g}" for y in ticks]
+            if center not in axes.get_yticks():  # shared axes have them already
+                axes.set_yticks([*ticks, center], [*labels, miss_label(selection)])
+                axes.set_yticks([], minor=True)
+    return canvas.finish(layout.x, selection.quantity)
+
+
+def _draw_series(
+    canvas: Canvas,
+    i: int,
+    selection: MethodSelection,
+    layout: SweepLayout,
+    method: str,
+    series: Series,
+) -> None:
+    """Draw one method of a sweep in subplot `i`: medians, ranges over seeds, and missed targets."""
+    from matplotlib.transforms import offset_copy
+
+    axes, is_category = canvas.panel(i), layout.x_scale == "category"
+    median = np.where(np.isfinite(series.median), series.median, np.nan)
+    options = {"linestyle": "none"} if is_category else {}
+    line = canvas.line(i, selection, method, series.x, median, **options)
+    color = line.get_color()
+    axes.update_datalim(np.column_stack([series.x, series.x]), updatey=False)  # also of misses
+    axes.vlines(series.x, *layout.bars(series), color=color, linewidth=0.8, alpha=0.7)
+    if layout.miss_band and series.missed.any():
+        rank = list(selection.labels).index(method) - (len(selection.labels) - 1) / 2
+        shift = 0 if is_category else rank * min(4.5, 24 / len(selection.labels))
+        x = series.x[series.missed]
+        axes.plot(
+            x, np.full(x.size, layout.miss_band[1]), linestyle="none", marker=line.get_marker(),
+            markersize=4, color=color, fillstyle="none", markeredgewidth=0.8,
+            transform=offset_copy(axes.transData, canvas.figure, x=shift, units="points"),
+        )  # fmt: skip

@@ -1,0 +1,112 @@
+"""The results of a sweep for terminals and notebooks, and the files in its folder."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from rich.console import Console
+from rich.text import Text
+
+from asgrad._display.figures import as_png
+from asgrad._display.formatting import abbreviate, html_paragraphs, print_text, render_text
+from asgrad._display.page.components import HtmlTable, render_table
+from asgrad._display.page.document import write_report_if_available
+from asgrad._utils.console import new_table, print_untruncated
+from asgrad._utils.files import write_text
+from asgrad.errors import warn_on_error
+from asgrad.experiments.comparison.views.export_tables import tidy_csv
+from asgrad.experiments.comparison.views.method_selection import MethodSelection
+from asgrad.experiments.sweeps.records import SweepLike
+from asgrad.experiments.sweeps.views.figure import plot_sweep
+from asgrad.experiments.sweeps.views.layout import MAX_PANELS, SweepLayout
+from asgrad.experiments.sweeps.views.page import render_sweep_page
+from asgrad.experiments.sweeps.views.table import sweep_remarks, sweep_table
+
+if TYPE_CHECKING:
+    from matplotlib.figure import Figure
+
+_EMPTY = "No point of the sweep has finished."
+
+
+def print_sweep(console: Console, sweep: SweepLike) -> None:
+    """Print a table with one row per point and one column per method, followed by remarks.
+
+    Parameters
+    ----------
+    console : rich.console.Console
+        The console to print to. Methods that do not fit its width continue in another table.
+    sweep : Sweep
+        The result of `asgrad.sweep`.
+    """
+    if not sweep.points:
+        print_text(console, _EMPTY)
+        return
+    selection = MethodSelection.from_run("sweep", sweep)
+    labels = {method: abbreviate(method) for method in selection.labels}
+    selection = replace(selection, labels=labels)
+    table = sweep_table(selection)
+    widths = [2 + max(map(len, column)) for column in zip(table.header, *table.rows, strict=True)]
+    words = list(range(table.n_words))
+    blocks: list[list[int]] = []
+    for j in range(table.n_words, len(widths)):
+        if not blocks or sum(widths[k] for k in (*blocks[-1], j)) > console.width + 2:
+            blocks.append(words.copy())
+        blocks[-1].append(j)
+    print_text(console, table.caption)
+    for block in blocks:
+        part = new_table(*(table.header[j] for j in block), n_words=table.n_words)
+        for i, row in enumerate(table.rows):
+            part.add_row(*(Text(row[j], "bold" if (i, j) in table.bold else "") for j in block))
+        print_untruncated(part, console)
+    for remark in sweep_remarks(sweep, selection):
+        print_text(console, remark)
+
+
+def sweep_text(sweep: SweepLike) -> str:
+    """Return the output of `print_sweep` for `sweep` as plain text."""
+    return render_text(print_sweep, sweep)
+
+
+def sweep_html(sweep: SweepLike) -> str:
+    """Return the table and remarks of `sweep` as HTML, for notebooks."""
+    if not sweep.points:
+        return html_paragraphs([_EMPTY])
+    selection = MethodSelection.from_run("sweep", sweep)
+    table = sweep_table(selection)
+    body = render_table("Results", HtmlTable(table.header, table.rows))
+    remarks = sweep_remarks(sweep, selection)
+    return html_paragraphs([table.caption]) + body + html_paragraphs(remarks)
+
+
+def write_sweep_report(sweep: SweepLike, folder: Path) -> None:
+    """Write results.csv, figures/sweep.png and, if Plotly is installed, report.html.
+
+    Errors become warnings, so that a failed report does not fail the sweep.
+
+    Parameters
+    ----------
+    sweep : Sweep
+        The result of `asgrad.sweep`.
+    folder : Path
+        The folder in which the sweep is saved. Earlier versions of the files are replaced.
+    """
+    with warn_on_error("the sweep was saved, but its table and figure could not be written"):
+        selection = MethodSelection.from_run("sweep", sweep)
+        write_text(folder / "results.csv", tidy_csv(selection))
+        (folder / "figures").mkdir(exist_ok=True)
+        for name, image in as_png("sweep", lambda: _draw_preview(selection), dpi=200).items():
+            path = folder / "figures" / f"{name}.png"
+            path.unlink(missing_ok=True)  # never write through a symbolic link
+            path.write_bytes(image)
+    write_report_if_available(folder, lambda: render_sweep_page(sweep, folder))
+
+
+def _draw_preview(selection: MethodSelection) -> Figure:
+    """Return the figure that is saved with a sweep, limited to its first `MAX_PANELS` subplots."""
+    layout = SweepLayout.from_selection(selection)
+    figure = plot_sweep(selection, replace(layout, panels=layout.panels[:MAX_PANELS]))
+    if len(layout.panels) > MAX_PANELS:
+        figure.suptitle(f"First {MAX_PANELS} of {len(layout.panels)} panels", fontsize=8)
+    return figure

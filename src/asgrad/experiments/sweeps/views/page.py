@@ -1,0 +1,186 @@
+"""The HTML report of a sweep."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+
+from asgrad._display.labels import capitalize
+from asgrad._display.page.components import (
+    Chart,
+    ChartView,
+    HtmlTable,
+    Section,
+    Switch,
+    format_number,
+    plotly_label,
+    render_table,
+    round_values,
+)
+from asgrad._display.page.context import plotly_styles
+from asgrad._display.page.document import render_document
+from asgrad._display.page.sections.settings import config_command, config_text, make_rerun_section
+from asgrad._runs.folder import CONFIG
+from asgrad.engine.replay.metrics import METRICS
+from asgrad.experiments.comparison.views.export_tables import outcome_text
+from asgrad.experiments.comparison.views.method_selection import MethodSelection, setting_text
+from asgrad.experiments.sweeps.records import SweepLike
+from asgrad.experiments.sweeps.views.layout import MAX_PANELS, Series, SweepLayout, miss_label
+from asgrad.experiments.sweeps.views.table import sweep_remarks, sweep_table
+
+_SYMBOLS = ("circle", "square", "triangle-up", "diamond", "triangle-down", "cross", "x", "star")
+
+
+def render_sweep_page(sweep: SweepLike, folder: Path | None) -> str:
+    """Return the HTML report of `sweep`, which is saved in `folder`."""
+    selection = MethodSelection.from_run("report", sweep)
+    table = sweep_table(selection)
+    results = render_table("Results", HtmlTable(table.header, table.rows))
+    sections = [
+        _make_chart_section(selection),
+        Section("Results", [table.caption], html=results),
+        _make_stepsize_section(selection, table.header),
+    ]
+    if folder is not None and (folder / CONFIG).is_file():
+        sections.append(make_rerun_section(config_command("sweep", folder), config_text(folder)))
+    title = f"Sweep over {' and '.join(sweep.varied)}"
+    return render_document(title, folder, sweep_remarks(sweep, selection), sections)
+
+
+def _make_chart_section(selection: MethodSelection) -> Section:
+    """Return the section with a sweep's charts and a switch that selects their metric."""
+    start = selection.outcomes[0].scenario.start
+    known = [name for name in METRICS if not math.isnan(start[name])]
+    metrics = list(dict.fromkeys([selection.metric, selection.time_metric, *known]))
+    selections = {metric: replace(selection, metric=metric) for metric in metrics}
+    layouts = {metric: SweepLayout.from_selection(selections[metric]) for metric in metrics}
+    styles, first = plotly_styles(selection.all_methods), layouts[selection.metric]
+    charts = [
+        Chart(
+            title or f"By {first.x}",
+            {
+                metric: _make_view(selections[metric], layouts[metric], i, styles)
+                for metric in metrics
+            },
+        )
+        for i, (title, _) in enumerate(first.panels[:MAX_PANELS])
+    ]
+    text = [
+        f"Markers are medians over {selection.seeds}, and bars show the range. An open marker in "
+        "the gray band means that at least one seed missed the target or diverged."
+    ]
+    if len(first.panels) > MAX_PANELS:
+        text.append(f"The first {MAX_PANELS} of {len(first.panels)} panels are shown.")
+    switch = Switch("measure", "metric", {metric: metric.replace("_", " ") for metric in metrics})
+    return Section(capitalize(f"results by {first.x}"), text, [switch], charts, styles)
+
+
+def _make_view(
+    selection: MethodSelection, layout: SweepLayout, i: int, styles: dict[str, dict[str, str]]
+) -> ChartView:
+    """Return the chart number `i` of a sweep's `layout` as a Plotly figure with its data table."""
+    title, panel = layout.panels[i]
+    data = [
+        trace
+        for method, series in panel.items()
+        for trace in _make_traces(selection, layout, method, series, styles[method])
+    ]
+    xaxis: dict[str, Any] = {
+        "title": {"text": plotly_label(layout.x)},
+        "type": "log" if layout.x_scale == "log" else "linear",
+        "automargin": True,
+        "zeroline": False,
+    }
+    x = np.concatenate([series.x for _, other in layout.panels for series in other.values()])
+    x = np.log10(x) if layout.x_scale == "log" else x
+    margin = 0.1 * np.ptp(x) or 0.5
+    xaxis["range"] = [x.min() - margin, x.max() + margin]
+    if layout.ticks:
+        names = [plotly_label(text, 24) for text in layout.ticks]
+        xaxis |= {"tickvals": list(layout.ticks.values()), "ticktext": names}
+    y_range = np.log10(layout.y_range).tolist() if layout.y_scale == "log" else list(layout.y_range)
+    yaxis = {"title": {"text": selection.quantity}, "type": layout.y_scale, "range": y_range}
+    if selection.metric == "accuracy":
+        yaxis["tickformat"] = ".1%"
+    figure: dict[str, Any] = {"xaxis": xaxis, "yaxis": yaxis, "hovermode": "closest"}
+    if layout.miss_band:
+        label = {"text": miss_label(selection), "textposition": "top left", "font": {"size": 11}}
+        figure["shapes"] = [
+            {
+                "type": "rect", "xref": "paper", "x0": 0, "x1": 1, "y0": layout.miss_band[0],
+                "y1": layout.miss_band[2], "fillcolor": "rgba(128,128,128,0.18)",
+                "line": {"width": 0}, "layer": "below", "label": label,
+            }
+        ]  # fmt: skip
+    rows: dict[str, dict[str, str]] = {}
+    for method, series in panel.items():
+        for outcome in series.outcomes:
+            row = rows.setdefault(setting_text(outcome.settings[layout.x]), {})
+            row[method] = outcome_text(outcome, selection.metric)
+    cells = [[value, *(row.get(method, "—") for method in panel)] for value, row in rows.items()]
+    alt = f"Chart of {len(panel)} methods: {selection.quantity} by {layout.x}. {title}"
+    return ChartView(alt, {"data": data, "layout": figure}, HtmlTable([layout.x, *panel], cells))
+
+
+def _make_traces(
+    selection: MethodSelection,
+    layout: SweepLayout,
+    method: str,
+    series: Series,
+    style: dict[str, str],
+) -> list[dict[str, Any]]:
+    """Return the Plotly traces of one method in a sweep's chart.
+
+    They are the bars for the range over seeds, the medians, and markers where a seed missed the
+    target.
+    """
+    symbol = _SYMBOLS[selection.all_methods.index(method) % len(_SYMBOLS)]
+    texts = np.array([outcome_text(outcome, selection.metric) for outcome in series.outcomes])
+    name = plotly_label(selection.labels[method])
+    common = {"type": "scatter", "meta": method, "name": name, "hoverinfo": "text+name"}
+    gaps = np.full(series.x.size, np.nan)
+    bars = {
+        "x": np.repeat(series.x, 3).tolist(),
+        "y": round_values(np.column_stack([*layout.bars(series), gaps]).ravel()),
+        "mode": "lines",
+        "line": {"color": style["color"], "width": 1},
+        "hoverinfo": "skip",
+        "showlegend": False,
+    }
+    medians = {
+        "x": series.x.tolist(),
+        "y": round_values(series.median),
+        "text": texts.tolist(),
+        "mode": "markers" if layout.x_scale == "category" else "lines+markers",
+        "line": {**style, "width": 2},
+        "marker": {"symbol": symbol, "size": 8},
+    }
+    traces: list[dict[str, Any]] = [bars, medians]
+    if layout.miss_band and series.missed.any():
+        misses = {
+            "x": series.x[series.missed].tolist(),
+            "y": [layout.miss_band[1]] * int(series.missed.sum()),
+            "text": texts[series.missed].tolist(),
+            "mode": "markers",
+            "line": {"color": style["color"]},  # markers take the color of their line
+            "marker": {"symbol": f"{symbol}-open", "size": 10},
+            "showlegend": False,
+        }
+        traces.append(misses)
+    return [common | trace for trace in traces]
+
+
+def _make_stepsize_section(selection: MethodSelection, header: Sequence[str]) -> Section:
+    """Return the section that lists each method's best stepsize at each point of a sweep."""
+    n_words = len(header) - len(selection.labels)
+    rows = []
+    for key, outcomes in selection.groups().items():
+        cells = {outcome.method: format_number(outcome.stepsize) for outcome in outcomes}
+        rows.append([*key[:n_words], *(cells.get(method, "—") for method in selection.labels)])
+    text = ["The best stepsize (learning rate) of each method at each point."]
+    return Section("Stepsizes", text, html=render_table("Stepsizes", HtmlTable(header, rows)))

@@ -1,1 +1,0 @@
-"""Figures and tables for publications: `asgrad export`, `Comparison.plot` and `to_latex`."""

@@ -1,0 +1,45 @@
+"""The HTML report of a served run, which adds how the workers spent their time."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from pathlib import Path
+
+from asgrad._display.goodput import ACTIVITIES, describe_goodput
+from asgrad._display.page.components import HtmlTable, Section, render_table
+from asgrad._display.page.context import ReportContext
+from asgrad._display.page.document import render_page, write_report_if_available
+from asgrad._display.page.training import training_context
+from asgrad._runs.served_folder import STATUS, read_served_json
+from asgrad._utils.system import format_bytes
+from asgrad.training import TrainingResult
+
+
+def write_served_page(result: TrainingResult, folder: Path) -> None:
+    """Write report.html into the `folder` of a served run, if Plotly is installed."""
+    write_report_if_available(
+        folder, lambda: render_page(with_goodput(training_context(result, folder), folder))
+    )
+
+
+def with_goodput(context: ReportContext, folder: Path) -> ReportContext:
+    """Add the workers' time by activity and their totals to the report of the run in `folder`."""
+    seconds = read_served_json(folder).get("seconds")
+    if not seconds or not (total := sum(seconds.values())):
+        return context
+    split = [
+        [text, f"{seconds[name]:,.1f}", f"{seconds[name] / total:.1%}"]
+        for name, text in ACTIVITIES.items()
+    ]
+    workers = [
+        [
+            f"{index} ({worker['name']})",
+            *(f"{worker[key]:,}" for key in ("n_joined", "n_updates", "steps", "samples")),
+            *(format_bytes(worker[key]) for key in ("bytes_up", "bytes_down")),
+        ]
+        for index, worker in enumerate(read_served_json(folder, STATUS)["workers"])
+    ]
+    columns = ["worker", "joins", "updates", "steps", "samples", "sent", "received"]
+    html = render_table("time by activity", HtmlTable(["activity", "seconds", "share"], split))
+    html += render_table("workers", HtmlTable(columns, workers))
+    return replace(context, sections=[Section("Goodput", [describe_goodput(seconds)], html=html)])
