@@ -20,7 +20,7 @@ from asgrad.errors import AsgradError, check_choice, check_type, short_repr, war
 from asgrad.experiments.comparison.executor import RemoteReplay, ReplayChunk, ReplayPool
 from asgrad.experiments.comparison.lanes import Key
 from asgrad.experiments.comparison.plan import ComparisonPlan
-from asgrad.experiments.comparison.storage.folder import ComparisonWriter
+from asgrad.experiments.comparison.storage.writer import ComparisonWriter
 from asgrad.trace import Trace
 
 _TASKS_PER_CPU = 2  # a queued task hides the round trip to the driver, and shows Ray the demand

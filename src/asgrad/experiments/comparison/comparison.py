@@ -28,7 +28,8 @@ from asgrad.experiments.comparison.settings import ComparisonSettings
 from asgrad.experiments.comparison.storage.files import (
     trace_digests,
 )
-from asgrad.experiments.comparison.storage.folder import ComparisonWriter, open_comparison
+from asgrad.experiments.comparison.storage.folder import open_comparison
+from asgrad.experiments.comparison.storage.writer import ComparisonWriter
 from asgrad.experiments.comparison.summary import summarize
 from asgrad.experiments.comparison.theory_inputs import LazyTheoryInputs
 from asgrad.experiments.comparison.tuning import tune_stepsizes

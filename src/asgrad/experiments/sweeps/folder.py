@@ -52,11 +52,11 @@ from asgrad.experiments.comparison.storage.files import (
     read_comparison_metadata,
     slug,
 )
-from asgrad.experiments.comparison.storage.folder import (
+from asgrad.experiments.comparison.storage.folder import open_comparison
+from asgrad.experiments.comparison.storage.writer import (
     ComparisonWriter,
     check_identity,
     check_traces,
-    open_comparison,
 )
 from asgrad.experiments.sweeps.records import SweepPoint
 from asgrad.trace.format_versions import SWEEP_FORMAT, peek_json

@@ -16,7 +16,7 @@ from typing import Any
 from asgrad.experiments.comparison.backends import CAPACITY_POLL_SECONDS, ReplayBackend
 from asgrad.experiments.comparison.executor import ReplayPool
 from asgrad.experiments.comparison.plan import ComparisonPlan
-from asgrad.experiments.comparison.storage.folder import ComparisonWriter
+from asgrad.experiments.comparison.storage.writer import ComparisonWriter
 from asgrad.experiments.comparison.tuning import continue_search, start_search
 from asgrad.experiments.sweeps.grid import Point
 from asgrad.problems.base import CompiledProblem

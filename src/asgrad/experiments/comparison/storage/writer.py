@@ -1,0 +1,238 @@
+"""`ComparisonWriter`, which saves each replay of a comparison and then the finished run."""
+
+from __future__ import annotations
+
+import shutil
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass, field
+from itertools import count
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+
+from asgrad._runs.folder import (
+    CONFIG,
+    METADATA,
+    PIECES,
+    format_resume_command,
+    remove_unfinished,
+    write_config,
+    write_metadata,
+)
+from asgrad._runs.stored_config import to_stored
+from asgrad._utils.files import explain_write_errors, write_error
+from asgrad._utils.specs import without_folders
+from asgrad.engine.replay import Result
+from asgrad.errors import AsgradError, warn
+from asgrad.experiments.comparison.lanes import Key
+from asgrad.experiments.comparison.records import ComparisonLike
+from asgrad.experiments.comparison.settings import ComparisonSettings
+from asgrad.experiments.comparison.storage.files import (
+    KIND,
+    SCHEMA_VERSION,
+    read_results,
+    write_comparison,
+    write_piece,
+)
+from asgrad.problems.fingerprint import difference
+
+WORKING_FILES = (CONFIG, METADATA, PIECES)
+"""The files that asgrad owns in the folder of an unfinished comparison."""
+
+
+@dataclass
+class ComparisonWriter:
+    """Writer of a comparison: saves each replay in `working`, then the final run in `target`."""
+
+    target: Path
+    working: Path
+    resume: bool
+    config: dict[str, Any] | None
+    """Contents of config.toml; None unless the comparison was started from the command line."""
+    cached: dict[Key, Result] = field(default_factory=dict)
+    """All results that are already on disk."""
+    finished: dict[Key, Result] = field(default_factory=dict)
+    """The results in `cached` that come from the finished run that is being resumed."""
+    metadata: dict[str, Any] = field(default_factory=dict)
+    """Contents of run.json of the run being resumed."""
+    from_cli: bool = False
+    """True if called from the command line, which changes the resume hint."""
+    replaces: bool = False
+    """True if this comparison overwrites another one at `target`."""
+    was_unfinished: bool = False
+    """True if an unfinished folder is being resumed; it is then kept even if it has no results."""
+    writes_report: bool = True
+    """Whether `compare` writes figures and the report. Paper reproductions write their own."""
+    hint: str = ""
+    """If set, the text of `resume_hint`. A sweep sets it, because it is resumed as a whole."""
+    _piece_numbers: Iterator[int] = field(default_factory=count)
+
+    @property
+    def stored_identity(self) -> dict[str, Any]:
+        """The settings of the resumed run that must not change; empty for a new run."""
+        return self.metadata.get("identity", {})
+
+    @property
+    def stored_requests(self) -> dict[str, Any]:
+        """The methods, seeds and stepsizes of the resumed run; empty for a new run."""
+        return self.metadata.get("asked", {})
+
+    def begin(
+        self,
+        identity: dict[str, Any],
+        requested: dict[str, Any],
+        digests: dict[str, str],
+        settings: ComparisonSettings | None = None,
+    ) -> None:
+        """Record the comparison's settings in the working folder.
+
+        Parameters
+        ----------
+        identity : dict
+            Settings that must not change on resuming: problems, worker times and limits.
+        requested : dict
+            Settings that may be extended on resuming: methods, stepsizes and seeds.
+        digests : dict of str to str
+            Hash of each trace, from `trace_digests`.
+        settings : ComparisonSettings, optional
+            The tuning options to record in config.toml. A point of a sweep has none.
+
+        Raises
+        ------
+        AsgradError
+            If a resumed run has a different `identity`, or one of its methods produces a different
+            trace.
+        """
+        if self.resume:
+            check_identity(self.target, self.metadata["identity"], identity)
+            check_traces(self.target, self.metadata.get("played", {}), digests)
+            extends_grid = bool(settings and settings.max_grid_extensions)
+            self._drop_unextendable_results(identity, requested, extends_grid)
+        metadata = {
+            "kind": KIND,
+            "schema_version": SCHEMA_VERSION,
+            "complete": False,
+            "replaces": self.replaces,
+            "identity": identity,
+            "asked": requested,
+            "played": digests,
+        }
+        if self.config and settings:  # includes the methods, stepsizes and seeds of a resumed run
+            seeds, count = requested["seeds"], len(requested["seeds"])
+            self.config.update(
+                methods=requested["methods"],
+                stepsizes=requested["stepsizes"],
+                extra_stepsizes=requested["extra"] or None,
+                seeds=count if seeds == list(range(count)) else seeds,
+                widen=settings.max_grid_extensions,
+                best=settings.metric,
+                window=float(settings.window),
+                target=None if settings.target is None else np.ravel(settings.target).tolist(),
+            )
+        with explain_write_errors(self.working):
+            # delete overwritten results only after the arguments were validated
+            if not self.resume:
+                shutil.rmtree(self.working / PIECES, ignore_errors=True)
+            (self.working / PIECES).mkdir(exist_ok=True)
+            if self.config:
+                write_config(self.working, to_stored(self.config, self.working))
+            write_metadata(self.working, metadata)
+
+    def _drop_unextendable_results(
+        self, identity: dict[str, Any], requested: dict[str, Any], extends_grid: bool
+    ) -> None:
+        """Discard saved results if new stepsizes or seeds would be evaluated at other times.
+
+        Discarded results are recomputed. This affects runs of schema version 1, which spaced its
+        evaluations evenly in steps, even under a time limit.
+        """
+        before = self.stored_requests
+        is_extended = any(before.get(key) != requested[key] for key in ("stepsizes", "seeds"))
+        if identity["until_time"] is None or not (is_extended or extends_grid):
+            return
+        times = np.linspace(0.0, identity["until_time"], identity["evaluations"] + 1)
+        if not all(np.array_equal(result.times, times) for result in self.finished.values()):
+            warn(
+                f"{self.target} has results of an earlier release, evaluated at other times; they "
+                "are recomputed to match the new stepsizes or seeds."
+            )
+            self.replaces, self.finished = True, {}
+            self.cached = read_results(self.working, skip_damaged=True)
+
+    def save_piece(self, key: Key, result: Result) -> None:
+        """Save the `result` of one replay in a new file, so that a resumed run can skip `key`."""
+        folder = self.working / PIECES
+        path = next(
+            p for i in self._piece_numbers if not (p := folder / f"{i:05}.parquet").exists()
+        )
+        try:
+            write_piece(path, key, result)
+        except OSError as error:
+            raise AsgradError(f"{write_error(str(path), error)} {self.resume_hint}") from error
+
+    def finish(self, comparison: ComparisonLike, draw: Callable[[Path], None]) -> Path:
+        """Write the finished `comparison` to the target folder and return its path.
+
+        `draw` receives the path of the figures folder and must create it.
+        """
+        try:
+            self.target = write_comparison(
+                comparison, self.target, self.config, draw, fallback=True
+            )
+        except AsgradError as error:
+            raise AsgradError(f"{error} {self.resume_hint}") from error
+        remove_unfinished(self.working, self.target, WORKING_FILES)
+        return self.target
+
+    @property
+    def resume_hint(self) -> str:
+        """A sentence that tells the user how to resume after an interruption."""
+        if self.hint:
+            return self.hint
+        if not (self.was_unfinished or any((self.working / PIECES).glob("*.parquet"))):
+            return "No results were computed yet."
+        if not self.writes_report:
+            return "Completed results are saved; run the same command to resume."
+        if not self.from_cli:
+            return (
+                "Completed results are saved; resume with resume=True and "
+                f"out={str(self.target)!r}."
+            )
+        command = format_resume_command("compare", self.target)
+        return f"Completed results are saved; resume with: {command}"
+
+
+def check_identity(target: Path, stored: dict[str, Any], current: dict[str, Any]) -> None:
+    """Raise if the run at `target` was `stored` with other problems, worker times or limits.
+
+    Results computed with the `current` settings would then not be comparable with the saved ones.
+    """
+    mismatch = ""
+    for name in dict.fromkeys([*stored["problems"], *current["problems"]]):
+        old, new = stored["problems"].get(name), current["problems"].get(name)
+        if old is None or new is None:
+            mismatch = mismatch or f"problems other than {', '.join(current['problems'])}"
+        else:
+            mismatch = mismatch or difference(old, new)
+    rest = [
+        {k: str(v) for k, v in identity.items() if k != "problems"}
+        | {"times": without_folders(identity["times"])}
+        for identity in (stored, current)
+    ]
+    mismatch = mismatch or difference(*rest)
+    if mismatch:
+        raise AsgradError(
+            f"compare: cannot resume {target}: it was run with {mismatch}, so the results would "
+            "not be comparable. Choose another folder with --out NAME (out=...)."
+        )
+
+
+def check_traces(target: Path, stored: dict[str, str], current: dict[str, str]) -> None:
+    """Raise if a method's `current` trace hash differs from the one `stored` in `target`."""
+    for name, before in stored.items():
+        if current.get(name, before) != before:
+            raise AsgradError(
+                f"compare: cannot resume {target}: {name} produces a different "
+                "trace than in the stored run; choose another output folder."
+            )
