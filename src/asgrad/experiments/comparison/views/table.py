@@ -11,6 +11,7 @@ from rich.measure import measure_renderables
 from rich.table import Table
 from rich.text import Text
 
+from asgrad._compat.parameters import deprecated_signature
 from asgrad._display.formatting import (
     abbreviate,
     format_range,
@@ -25,6 +26,7 @@ from asgrad._utils.console import new_table, print_untruncated
 from asgrad.engine.replay.metrics import METRICS
 from asgrad.experiments.comparison.records import ComparisonLike, MethodSummary, Scenario
 from asgrad.experiments.comparison.selection import BASELINE
+from asgrad.experiments.comparison.views import deprecated
 from asgrad.experiments.comparison.views.labels import (
     SUSTAINED_NOTE,
     display_notes,
@@ -44,6 +46,7 @@ _COLUMN_NOTE = (
 )
 
 
+@deprecated_signature(deprecated.print_comparison)
 def print_comparison(
     console: Console, comparison: ComparisonLike, *, verbose: bool = False
 ) -> None:
@@ -86,6 +89,7 @@ def print_comparison(
         print_text(console, note, "dim")
 
 
+@deprecated_signature(deprecated.table_text)
 def table_text(comparison: ComparisonLike, *, verbose: bool = False) -> str:
     """Return the output of `print_comparison` as plain text.
 
