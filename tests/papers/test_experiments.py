@@ -11,9 +11,9 @@ import pytest
 
 import asgrad as ag
 from asgrad import papers
-from asgrad.experiments.comparison.storage import folder as compare_folder as run
 from asgrad._utils.catalog import catalogue
 from asgrad.experiments.comparison import executor as work
+from asgrad.experiments.comparison.storage import folder as run
 from asgrad.papers.experiment import ComparisonExperiment
 
 SMALL = {

@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+import io
+import math
 import re
 from io import StringIO
 
+import numpy as np
 import pytest
 from rich.console import Console
 
