@@ -139,6 +139,22 @@ def test_deltas_over_size_limit_are_deleted(tmp_path, error_line):
     assert "contains no deltas" in error_line(lambda: DeltaReader(tmp_path / "d"))
 
 
+def test_full_disk_is_not_blamed_on_the_size_limit(tmp_path, monkeypatch, error_line):
+    def fail(path, arrays):
+        raise OSError(28, "No space left on device")
+
+    warnings = []
+    monkeypatch.setattr(recorded_updates, "write_arrays", fail)
+    monkeypatch.setattr(recorded_updates, "warn", warnings.append)
+    writer = DeltaWriter(tmp_path / "d", 1e6)
+    writer.add(0, 0, np.zeros(3), np.zeros((3, 1)))
+    writer.close()
+    (warning,) = warnings
+    for text in (warning, error_line(lambda: DeltaReader(tmp_path / "d"))):
+        assert "No space left on device" in text
+        assert "most_bytes" not in text
+
+
 def test_replay_skips_evaluation_without_evaluate():
     trace = ag.simulate("pure", "fixed", n_workers=2, steps=0)
     result = ag.replay(trace, Remote(ARRAYS, 2), 1.0, evaluations=5)

@@ -85,7 +85,9 @@ def test_kills_of_a_worker_and_of_the_server_and_a_late_join(start, tmp_path):
     stop.touch()
     assert [process.wait(60) for process in (survivor, late, server)] == [0, 0, 0]
 
-    assert "token" in intruder.communicate(timeout=60)[1].decode().splitlines()[-1]
+    output = intruder.communicate(timeout=60)[1].decode()
+    assert "is wrong or missing" in output.splitlines()[-1]
+    assert (output.count("Traceback"), output.count("InvalidAuthToken")) == (1, 0)
     trace = ag.Trace.load(folder / "trace")
     assert trace.n_workers == 2
     assert (trace.jobs.fate == JobStatus.LOST).any()

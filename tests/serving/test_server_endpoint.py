@@ -10,8 +10,8 @@ def test_no_call_after_ray_is_shut_down(monkeypatch, error_line):
     ray, mailbox = Mock(), Mock()
     ray.is_initialized.side_effect = [True, False]
     ray.get.side_effect = [[("worker", "message")]]
-    monkeypatch.setattr(server_endpoint, "_start_mailbox", lambda ray, name: mailbox)
-    endpoint = server_endpoint.ServerEndpoint(ray, "mock")
+    monkeypatch.setattr(server_endpoint, "_start_mailbox", lambda ray, name, run_id: mailbox)
+    endpoint = server_endpoint.ServerEndpoint(ray, "mock", "run")
     assert endpoint.receive(60)[:2] == ("worker", "message")
     assert "Ray was shut down" in error_line(lambda: endpoint.receive(60))
     assert mailbox.receive.remote.call_count == 1

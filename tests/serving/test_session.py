@@ -3,6 +3,7 @@
 import pickle
 import time
 from collections import deque
+from types import SimpleNamespace
 
 import numpy as np
 
@@ -17,15 +18,15 @@ class TwoWorkers:
 
     share, serialize = staticmethod(np.copy), staticmethod(pickle.dumps)
 
-    def __init__(self, ray, name):
-        self.last_seen = {}
+    def __init__(self, ray, name, run_id):
+        self.last_seen, self.run_id = {}, run_id
         self.inbox = deque(
             (worker, messages.Hello(messages.PROTOCOL, worker, ARCHITECTURE, "", 0))
             for worker in ("first", "second")
         )
 
     def receive(self, timeout):
-        return (*self.inbox.popleft(), time.monotonic())
+        return (*self.inbox.popleft(), time.monotonic()) if self.inbox else None
 
     def post(self, worker, message):
         if isinstance(message, messages.ModelRequest):
@@ -63,3 +64,64 @@ def test_dropped_updates_are_logged_at_powers_of_two(monkeypatch, tmp_path, caps
         "max_delay"
         for updates in ("1 update", "2 updates", "4 updates")
     ]
+
+
+def serve(folder, endpoint, monkeypatch, copies=None, resume=False, **settings):
+    """Run `sync` against a mock endpoint, and return the server and its result."""
+    monkeypatch.setattr(server, "ServerEndpoint", endpoint)
+    settings |= {"stepsize": 1.0, "workers": 2, "keep_payloads": 0}
+    with server.open_server(folder, "sync", settings, resume, server.UnsavedOptions()) as opened:
+        return opened, opened.run(None, "mock", copies)
+
+
+def test_run_id_survives_resuming_and_differs_between_runs(monkeypatch, tmp_path):
+    ids = []
+
+    def endpoint(ray, name, run_id):
+        ids.append(run_id)
+        return TwoWorkers(ray, name, run_id)
+
+    for name, resume in (("a", False), ("b", False), ("a", True)):
+        serve(tmp_path / name, endpoint, monkeypatch, resume=resume, steps=len(ids) + 1)
+    (tmp_path / "a/run-id").unlink()  # as in a run of an earlier release
+    for steps in (4, 5):
+        serve(tmp_path / "a", endpoint, monkeypatch, resume=True, steps=steps)
+    assert ids[0] == ids[2] != ids[1]
+    assert ids[3] == ids[4] != ids[1]
+
+
+def test_resumed_run_does_not_count_the_wait_for_its_first_worker(monkeypatch, tmp_path):
+    class LateWorkers(TwoWorkers):
+        n_calls = 0
+
+        def receive(self, timeout):
+            self.n_calls += 1
+            if self.n_calls == 2:
+                monkeypatch.setattr(time, "perf_counter", lambda: real_clock() + 5000)
+            return super().receive(timeout) if self.n_calls > 3 else None
+
+    real_clock = time.perf_counter
+    serve(tmp_path / "run", TwoWorkers, monkeypatch, steps=2)
+    _, run = serve(tmp_path / "run", LateWorkers, monkeypatch, None, True, steps=5, until_time=1000)
+    assert (run.status, run.result.model.tolist()) == ("steps", [-5, -5])
+    assert run.trace.header.end_time < 1000
+
+
+def test_run_ends_if_it_waits_for_a_copy_that_has_exited(monkeypatch, tmp_path):
+    copies = SimpleNamespace(n_running=2, exit_codes={})
+
+    class OneLeaves(TwoWorkers):
+        def post(self, worker, message):
+            is_job = isinstance(message, messages.Assignment)
+            if is_job and (message.is_final or (worker, message.step) == ("second", 3)):
+                self.inbox.append((worker, messages.Goodbye("")))
+                copies.exit_codes[int(worker == "second")] = 0
+                copies.n_running -= 1
+            else:
+                super().post(worker, message)
+
+    opened, run = serve(tmp_path / "run", OneLeaves, monkeypatch, copies)
+    assert "copy 1 has exited and sync cannot take a step with 1 worker" in opened.early_end
+    assert (run.status, run.result.model.tolist()) == ("workers finished", [-3, -3])
+    assert (run.trace.jobs.fate == JobStatus.LOST).any()
+    assert run.result.failures == []

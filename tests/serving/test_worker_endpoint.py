@@ -2,13 +2,15 @@
 
 import asyncio
 import threading
+from types import SimpleNamespace
 from unittest.mock import Mock
 
 import pytest
 
+from asgrad.errors import AsgradError
 from asgrad.serving import worker_endpoint
 from asgrad.serving.mailbox import Mailbox
-from asgrad.serving.messages import Goodbye
+from asgrad.serving.messages import Goodbye, Welcome
 from asgrad.serving.worker_endpoint import ClusterConnection, Disconnected, WorkerEndpoint
 from asgrad.training.workers.ray import connection
 
@@ -21,6 +23,7 @@ def mock_ray(monkeypatch):
     """Return a mock that replaces the `ray` module."""
     ray = Mock(spec=["init", "is_initialized", "shutdown"])
     ray.is_initialized.return_value = False
+    ray.exceptions = SimpleNamespace(RayError=ConnectionError)
     monkeypatch.setattr(worker_endpoint, "import_ray", lambda: ray)
     monkeypatch.setattr(connection, "_check_reachable", lambda address: None)
     monkeypatch.setattr(connection, "_users", [])
@@ -51,6 +54,32 @@ def test_other_connection_errors_are_not_retried(mock_ray, error_line):
     mock_ray.init.side_effect = ConnectionError("invalid token")
     assert "invalid token" in error_line(lambda: ClusterConnection(ADDRESS))
     assert list_calls(mock_ray) == ["init"]
+
+
+def test_rejected_token_is_reported_without_the_tracebacks_of_ray(mock_ray):
+    error = ConnectionError("Failed to connect")
+    error.__cause__ = RuntimeError("RPC error: InvalidAuthToken")
+    mock_ray.init.side_effect = error
+    with pytest.raises(AsgradError, match=r"token .* is wrong or missing") as caught:
+        ClusterConnection(ADDRESS)
+    assert caught.value.__cause__ is None
+    assert caught.value.__suppress_context__
+
+
+def test_worker_belongs_to_the_run_that_admitted_it(mock_ray, error_line):
+    cluster, mailbox = ClusterConnection(ADDRESS), Mock()
+    mock_ray.is_initialized.return_value = True
+    mock_ray.get, mock_ray.get_actor = lambda call, timeout=None: call, Mock(return_value=mailbox)
+    mailbox.fetch.remote.return_value = Welcome(*[0] * len(Welcome._fields))
+
+    def find(run_id):
+        mailbox.get_run_id.remote.return_value = run_id
+        return cluster.find_server("asgrad", timeout=60.0)
+
+    find("stopped before it admitted the worker")
+    find("first")._fetch()
+    find("first")
+    assert "has another run" in error_line(lambda: find("second"))
 
 
 def test_no_call_after_ray_is_shut_down(mock_ray):
@@ -103,7 +132,7 @@ def test_no_shutdown_while_a_thread_stays_inside_ray(mock_ray, blocked_listener,
 
 def test_goodbye_ends_the_pending_fetch():
     async def leave():
-        mailbox = Mailbox()
+        mailbox = Mailbox("run")
         fetch = asyncio.create_task(mailbox.fetch("worker", timeout=3600))
         await asyncio.sleep(0)
         await mailbox.send("worker", Goodbye(""))

@@ -45,8 +45,6 @@ if TYPE_CHECKING:
 _RESERVED = {"problem", "recipe", "stepsize", "workers", "x0", "checkpoints"}
 """Parameters of `train` that `Flower.start` sets itself."""
 _STATISTICS = ("running_mean", "running_var", "moving_mean", "moving_variance")
-_UNLIMITED = 2**62
-"""Default `max_nonfinite`. A client that keeps returning NaN is dropped, and the run continues."""
 _SET_BY_FLOWER = {"grid", "n_workers", "train_config", "deltas"}
 _OPTIONS = {option.name for option in fields(SuperNodes)} - _SET_BY_FLOWER
 
@@ -230,7 +228,7 @@ def _complete_train_options(
             raise AsgradError("Flower: pass either num_rounds or jobs, not both.")
         options["jobs"] = n_workers * check_integer("Flower", "num_rounds", num_rounds, minimum=1)
     options.setdefault("evaluate_every", 300.0 if clients_evaluate else 10.0)
-    options.setdefault("max_nonfinite", _UNLIMITED)
+    options.setdefault("max_nonfinite", None)  # a client that keeps returning NaN is dropped
 
 
 def _check_evaluate_fn(evaluate: Any) -> None:

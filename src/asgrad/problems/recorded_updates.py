@@ -15,16 +15,18 @@ import shutil
 import threading
 import zlib
 from collections.abc import Callable
+from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
 
 import numpy as np
 
 from asgrad._utils.files import require_safetensors, write_arrays
-from asgrad._utils.limits import check_file_fits
-from asgrad.errors import AsgradError, describe_error, warn
+from asgrad._utils.limits import check_file_fits, read_limited
+from asgrad.errors import AsgradError, describe_error, sanitize_name, warn
 
 _FILE_BYTES = 1 << 26  # approximate bytes per file
+_WRITE_ERROR = "write-error.txt"  # replaces the deltas if writing them failed
 
 
 class _DeltaLocation(NamedTuple):
@@ -72,10 +74,10 @@ class DeltaReader:
                     raise AsgradError(f"{path} is damaged: {describe_error(error)}.") from error
                 self._locations[worker, draw] = _DeltaLocation(path, name, model)
         if not self._locations:
+            reason = explain_missing_deltas(self.folder, "most_bytes")
             raise AsgradError(
-                f"{self.folder} contains no deltas; they are discarded if they exceed "
-                "most_bytes or fill the disk. The run's timings can still be used: --times "
-                "from-run:FOLDER."
+                f"{self.folder} contains no deltas: {reason}. The run's timings can still be used: "
+                "--times from-run:FOLDER."
             )
 
     def read(self, worker: int, draw: int, x: np.ndarray) -> np.ndarray:
@@ -167,7 +169,7 @@ class DeltaWriter:
                 pending[item[0]] = item[1]
                 self._bytes_left -= item[1].nbytes
             if self._bytes_left < 0 and self.is_complete:
-                self._discard_all()
+                self._discard_all(f"they exceeded {self._option}")
             n_bytes = sum(delta.nbytes for delta in pending.values())
             if pending and (request or n_bytes >= _FILE_BYTES):
                 self._write(pending)
@@ -186,17 +188,30 @@ class DeltaWriter:
             write_arrays(path.with_suffix(".writing"), pending)
             path.with_suffix(".writing").replace(path)  # atomic: no partial files
             self._n_files += 1
-        except (OSError, AsgradError):
-            self._discard_all()
+        except (OSError, AsgradError) as error:
+            reason = describe_error(error.__cause__ or error).rstrip(".")
+            self._discard_all(f"writing them failed ({reason})")
+            with suppress(OSError):
+                self.folder.mkdir(exist_ok=True)
+                (self.folder / _WRITE_ERROR).write_text(reason, "utf-8")
 
-    def _discard_all(self) -> None:
-        """Warn, delete all recorded updates and stop recording."""
-        warn(
-            f"{self.folder}: the deltas exceeded {self._option} or filled the disk and were "
-            "deleted. The run continues, but cannot be replayed."
-        )
+    def _discard_all(self, reason: str) -> None:
+        """Delete all recorded updates, stop recording, and warn with the `reason`."""
         self.is_complete = False
         shutil.rmtree(self.folder, ignore_errors=True)
+        warn(
+            f"{self.folder}: the deltas were deleted, because {reason}. The run continues, but "
+            "cannot be replayed."
+        )
+
+
+def explain_missing_deltas(folder: Path, option: str) -> str:
+    """Return why a run has no deltas in `folder`. `option` is the name of their size limit."""
+    try:
+        reason = read_limited(folder / _WRITE_ERROR).decode()
+    except (OSError, ValueError, AsgradError):  # a full disk may have no room even for the reason
+        return f"they exceeded {option}, or could not be written"
+    return f"writing them failed ({sanitize_name(reason, 300)})"
 
 
 def _list_files(folder: Path) -> list[Path]:

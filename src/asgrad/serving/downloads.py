@@ -3,11 +3,14 @@
 from __future__ import annotations
 
 from collections import deque
-from typing import Any
+from typing import TYPE_CHECKING
 
 import numpy as np
 
 from asgrad.serving.server_endpoint import ServerEndpoint
+
+if TYPE_CHECKING:
+    from ray import ObjectRef
 
 
 class Downloads:
@@ -25,10 +28,10 @@ class Downloads:
 
     def __init__(self, endpoint: ServerEndpoint):
         self._endpoint = endpoint
-        self._differences: deque[Any] = deque()
+        self._differences: deque[ObjectRef] = deque()
         """References to the compressed differences that lead to the newest model, oldest first."""
         self._payload_bytes = 0
-        self._model: Any = None
+        self._model: ObjectRef | None = None
 
     def record_step(self, payload: np.ndarray, n_needed: int, model_bytes: int) -> None:
         """Store the compressed model difference `payload` of a new server step.
@@ -45,7 +48,9 @@ class Downloads:
                 self._differences.popleft()
             self._differences.append(self._endpoint.share(payload))
 
-    def select(self, version: int, step: int, x: np.ndarray) -> tuple[Any, list[Any], int]:
+    def select(
+        self, version: int, step: int, x: np.ndarray
+    ) -> tuple[ObjectRef | None, list[ObjectRef], int]:
         """Choose the download that updates a worker's model from step `version` to `x` at `step`.
 
         `version` is −1 for a worker that has no model yet. Returns a reference to the whole model

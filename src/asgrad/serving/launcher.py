@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import os
 import secrets
-import subprocess
 import sys
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, closing, contextmanager
 from dataclasses import fields, replace
 from pathlib import Path
+from types import ModuleType
 from typing import Any
 
 from asgrad._utils.system import cpu_count
@@ -17,13 +17,11 @@ from asgrad.errors import AsgradError, check_choice, check_integer, check_path, 
 from asgrad.recipes import AnyRecipe
 from asgrad.serving import messages
 from asgrad.serving.results import ServedRun
+from asgrad.serving.script_copies import ScriptCopies
 from asgrad.serving.server import UnsavedOptions, open_server
 from asgrad.serving.settings import MAX_SLOTS, ServeSettings
 from asgrad.training.workers.ray.connection import connect, import_ray, local_only
 from asgrad.training.workers.ray.environment import temporary_environment
-
-_MAX_RESTARTS = 3
-_TERMINATE_SECONDS = 5.0
 
 
 def launch(
@@ -66,7 +64,8 @@ def launch(
     Warns
     -----
     AsgradWarning
-        If a copy fails. `ServedRun.n_failed` counts those.
+        If a copy fails. `ServedRun.n_failed` counts those. Also if the run ends early, because its
+        method waits for a copy that has exited.
     """
     check_path("launch", "script", script)
     if not Path(script).is_file():
@@ -89,15 +88,20 @@ def launch(
             {**os.environ, **variables, **_assign_resources(rank, n_copies, n_gpus)}
             for rank in range(n_copies)
         ]
-        with closing(_ScriptProcesses(command, environments, server.log)) as copies:
-            run = server.run(ray, variables[messages.NAME_VARIABLE], copies.supervise)
-        if copies.failures:
-            warn(f"launch: {'; '.join(copies.failures)}.")
-        return replace(run, n_failed=len(copies.failures))
+        with closing(ScriptCopies(command, environments, server.log)) as copies:
+            run = server.run(ray, variables[messages.NAME_VARIABLE], copies)
+        failures = [
+            f"copy {rank} exited with code {code}"
+            for rank, code in sorted(copies.exit_codes.items())
+            if code
+        ]
+        if problems := [*filter(None, [server.early_end]), *failures]:
+            warn(f"launch: {'; '.join(problems)}.")
+        return replace(run, n_failed=len(failures))
 
 
 @contextmanager
-def open_local_ray() -> Iterator[tuple[Any, dict[str, str]]]:
+def open_local_ray() -> Iterator[tuple[ModuleType, dict[str, str]]]:
     """Start a local Ray; yield the module and the environment variables that workers need."""
     ray = import_ray()
     with ExitStack() as stack:
@@ -127,47 +131,3 @@ def _assign_resources(rank: int, n_copies: int, n_gpus: int) -> dict[str, str]:
         devices = listed.split(",") if listed else [str(index) for index in range(n_gpus)]
         variables["CUDA_VISIBLE_DEVICES"] = devices[rank % len(devices)]
     return variables
-
-
-class _ScriptProcesses:
-    """The subprocesses in which `launch` runs the copies of the training script."""
-
-    def __init__(
-        self, command: list[str], environments: list[dict[str, str]], log: Callable[[str], None]
-    ):
-        self._command, self._environments, self._log = command, environments, log
-        self._restarts = [0] * len(environments)
-        self._running = {rank: self._start(rank) for rank in range(len(environments))}
-        self.failures: list[str] = []
-
-    def supervise(self) -> bool:
-        """Restart the processes that a signal killed, and return True if any is still running."""
-        for rank, process in list(self._running.items()):
-            if (code := process.poll()) is None:
-                continue
-            del self._running[rank]
-            if code < 0 and self._restarts[rank] < _MAX_RESTARTS:
-                self._log(f"copy {rank} was killed by signal {-code}; restarting it")
-                self._restarts[rank] += 1
-                self._running[rank] = self._start(rank)
-            elif code:
-                self.failures.append(f"copy {rank} exited with code {code}")
-        return bool(self._running)
-
-    def close(self) -> None:
-        """Terminate the processes that are still running, and kill those that do not exit."""
-        for process in self._running.values():
-            process.terminate()
-        for process in self._running.values():
-            try:
-                process.wait(_TERMINATE_SECONDS)
-            except subprocess.TimeoutExpired:
-                process.kill()
-                process.wait()
-
-    def _start(self, rank: int) -> subprocess.Popen[bytes]:
-        """Start one copy of the script, in its own session so Ctrl-C reaches only the server."""
-        return subprocess.Popen(
-            self._command, env=self._environments[rank], stdin=subprocess.DEVNULL,
-            start_new_session=True,
-        )  # fmt: skip

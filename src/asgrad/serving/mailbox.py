@@ -16,13 +16,21 @@ _MAX_BATCH = 100  # small messages per call
 
 
 class Mailbox:
-    """Ray actor with one message queue for the server and one for each worker connection."""
+    """Ray actor with one message queue for the server and one for each worker connection.
 
-    def __init__(self) -> None:
+    `run_id` identifies the server's run, and stays the same when the run is resumed.
+    """
+
+    def __init__(self, run_id: str) -> None:
+        self._run_id = run_id
         self._to_server: asyncio.Queue[tuple[str, object]] = asyncio.Queue()
         self._to_workers: dict[str, asyncio.Queue[object]] = defaultdict(asyncio.Queue)
         self._out_of_order: dict[int, tuple[str, object]] = {}
         self._n_posted = 0
+
+    async def get_run_id(self) -> str:
+        """Return the ID of the server's run."""
+        return self._run_id
 
     async def send(self, connection_id: str, message: object) -> None:
         """Queue a worker's message for the server. `Goodbye` also ends that worker's `fetch`."""

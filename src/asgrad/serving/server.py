@@ -3,43 +3,46 @@
 from __future__ import annotations
 
 import os
+import secrets
 import sys
 import time
-import warnings
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import ExitStack, closing, contextmanager
 from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import Any
+from types import ModuleType
+from typing import Any, cast
 
 import numpy as np
 
 from asgrad._runs.folder import CHECKPOINTS, lock_folder, quoted, remove_if_empty
 from asgrad._runs.served_folder import is_served_run, read_served_json
 from asgrad._utils.atomic_folders import numbered_names
-from asgrad._utils.files import require_safetensors, write_error
-from asgrad.errors import AsgradError, check_callable, check_flag, check_path
+from asgrad._utils.files import explain_write_errors, require_safetensors, write_error, write_text
+from asgrad.errors import AsgradError, check_callable, check_flag, check_path, pluralize
 from asgrad.problems.recorded_updates import DeltaWriter
-from asgrad.problems.remote_model import DELTAS
+from asgrad.problems.remote_model import DELTAS, Evaluate
 from asgrad.problems.served_model import Served
 from asgrad.recipes import AnyRecipe, Recipe
 from asgrad.serving import messages
 from asgrad.serving.membership import Membership
 from asgrad.serving.object_store import unmap_object_store
 from asgrad.serving.results import ServedFolderWriter, ServedRun
+from asgrad.serving.script_copies import ScriptCopies
 from asgrad.serving.server_endpoint import ServerEndpoint
 from asgrad.serving.session import LEFT, ServedSession, ServedWorkers
 from asgrad.serving.settings import ServeSettings, count_slots, parse_served_recipe
 from asgrad.training import Checkpoints
 from asgrad.training.evaluation_callback import OnEvaluation
-from asgrad.training.stopping import StopReason
-from asgrad.training.train import train
-from asgrad.training.workers.base import MAX_WAIT, POLL_INTERVAL
+from asgrad.training.run import open_run
+from asgrad.training.stopping import StopCriteria, StopReason
+from asgrad.training.workers.base import POLL_INTERVAL
 from asgrad.training.workers.ray.connection import connect, import_ray
 
 FINISHED = "workers finished"
 _PROGRESS_SECONDS = 10.0
-Evaluate = Callable[[int, dict[str, np.ndarray]], Any]
+_RUN_ID = "run-id"
+"""File with the random ID by which workers recognize their run when it is resumed."""
 
 
 def serve(
@@ -92,7 +95,8 @@ def serve(
     steps : int >= 0, optional
         Stop after this many server steps.
     until_time : float > 0, optional
-        Stop after this many seconds, counted from the first job.
+        Stop after this many seconds, counted from the first job. The time that a resumed run waits
+        for its first worker does not count.
     overlap : bool, default False
         Let workers keep training while their update and the next model are in transit. This takes
         one more copy of the trainable parameters on each worker.
@@ -202,7 +206,7 @@ def open_server(
 
 
 class RunServer:
-    """The server of a run: it waits for an initial model, calls `train` and saves the result."""
+    """The server of a run: it waits for an initial model, trains it and saves the result."""
 
     def __init__(
         self,
@@ -214,7 +218,10 @@ class RunServer:
     ):
         self._writer, self.settings, self._recipe = writer, settings, recipe
         self._n_slots, self._options = n_slots, options
-        self._expects_workers: Callable[[], bool] | None = None
+        self._copies: ScriptCopies | None = None
+        self._n_stalled = 0
+        self.early_end = ""
+        """The reason why `launch` ended the run while some workers were still waiting, if any."""
         self._last_progress = time.monotonic(), -1
 
     def log(self, line: str) -> None:
@@ -223,21 +230,26 @@ class RunServer:
             print(f"asgrad: {line}", file=sys.stderr, flush=True)
 
     def run(
-        self, ray: Any, name: str | None, expects_workers: Callable[[], bool] | None = None
+        self, ray: ModuleType, name: str | None, copies: ScriptCopies | None = None
     ) -> ServedRun:
         """Run the server, which workers find on the Ray cluster under `name`, to completion.
 
-        `launch` passes `expects_workers`, which restarts killed worker processes and returns True
-        while any is running. It is called about once per second.
+        `launch` passes its `copies` of the script, which are then the only possible workers.
         """
-        self._expects_workers = expects_workers
-        with closing(ServerEndpoint(ray, messages.resolve_server_name(name))) as endpoint:
+        self._copies, name = copies, messages.resolve_server_name(name)
+        id_file = self._writer.folder / _RUN_ID
+        run_id = id_file.read_bytes().decode(errors="replace") if id_file.is_file() else ""
+        is_new_id, run_id = not run_id, run_id or secrets.token_hex(8)
+        with closing(ServerEndpoint(ray, name, run_id)) as endpoint:
             members = Membership(endpoint, self.settings.worker_timeout, self.log)
             self.log(f"serving {self._writer.folder}; waiting for workers")
             if architecture := self._writer.architecture:
                 members.adopt_architecture(architecture)
             else:
                 self._receive_initial_model(members)
+            if is_new_id:  # only now, since a run that never started leaves no folder
+                with explain_write_errors(id_file):
+                    write_text(id_file, run_id)
             return self._train(members)
 
     def _receive_initial_model(self, members: Membership) -> None:
@@ -265,7 +277,7 @@ class RunServer:
             if model_source not in members.by_connection and members.by_connection:
                 model_source = next(iter(members.by_connection))
                 endpoint.post(model_source, messages.ModelRequest())
-            if self._expects_workers and not (self._expects_workers() or members.by_connection):
+            if self._copies and not (self._copies.n_running or members.by_connection):
                 raise AsgradError(
                     "launch: all copies of the script ended without joining. See their output, "
                     "and check that the training loop is inside `with ag.join(model, optimizer)`."
@@ -289,29 +301,25 @@ class RunServer:
         )
         interval = settings.checkpoint_seconds or max(10.0, problem.dim / 1e6)
         checkpoints = Checkpoints(folder / CHECKPOINTS, interval)
-        sessions: list[object] = []
-        with warnings.catch_warnings():
-            warnings.filterwarnings("ignore", "train: the run ended (without|early)")  # as expected
-            result = train(
-                problem, self._recipe, settings.stepsize, workers=backend, steps=settings.steps,
-                until_time=settings.until_time or (MAX_WAIT if settings.steps is None else None),
-                evaluate_every=options.evaluate_every if options.evaluate else None,
-                max_nonfinite=2**62, checkpoints=checkpoints, resume=checkpoints.has_checkpoint,
-                on_open=sessions.append, on_evaluation=options.on_evaluation,
-            )  # fmt: skip
-        (session,) = sessions
-        assert isinstance(session, ServedSession)
+        criteria = StopCriteria.checked(
+            steps=settings.steps, jobs=None, until_time=settings.until_time, target=None,
+            evaluate_every=options.evaluate_every if options.evaluate else None,
+            max_nonfinite=None,  # a worker that keeps sending NaN leaves, and the others continue
+        )  # fmt: skip
+        with open_run(
+            problem, self._recipe, settings.stepsize, backend, criteria, checkpoints=checkpoints,
+            resume=checkpoints.has_checkpoint, on_evaluation=options.on_evaluation,
+        ) as training:  # fmt: skip
+            session, result = cast(ServedSession, training.session), training.execute()
+        del training  # it holds the server's arrays
         is_over = result.status != StopReason.INTERRUPTED  # otherwise workers wait for a resume
         if is_over:
             session.send_final_model(result.trace.n_steps, result.model)
-        failures = [failure for failure in result.failures if not failure.endswith(f": {LEFT}")]
         status = FINISHED if result.status == StopReason.TOO_FEW_WORKERS else str(result.status)
-        run = self._writer.write_result(
-            replace(result, failures=failures), problem.arrays(result.model), status,
-            members.statistics,
-        )  # fmt: skip
-        if is_over and self._expects_workers:  # workers may still start, evaluate or save a model
-            session.send_final_model(result.trace.n_steps, result.model, self._expects_workers)
+        arrays = problem.arrays(result.model)
+        run = self._writer.write_result(result, arrays, status, members.statistics)
+        if is_over and self._copies:  # workers may still start, evaluate or save a model
+            session.send_final_model(result.trace.n_steps, result.model, self._copies)
         return run
 
     def _make_payload_writer(self, resumed: bool) -> DeltaWriter | None:
@@ -321,17 +329,33 @@ class RunServer:
         return DeltaWriter(path, limit, resumed, "keep_payloads") if limit else None
 
     def _may_join(self, session: ServedSession) -> bool:
-        """Return True if a run that has no workers should wait for one."""
-        if self._expects_workers is not None:
-            return self._expects_workers()
-        return self.settings.has_limit or session.members.last_state != LEFT
+        """Return True if a run that cannot continue with its present workers should wait."""
+        members, copies = session.members, self._copies
+        n_present = len(members.by_slot)
+        if not members.by_connection:
+            if copies:
+                return copies.n_running > 0
+            return self.settings.has_limit or members.last_state != LEFT
+        if n_present < len(members.by_connection):  # a worker is about to be admitted
+            return True
+        label = self._recipe.method.label
+        reason = f"{label} cannot take a step with {pluralize(n_present, 'worker')}"
+        if copies and copies.exit_codes and copies.n_running <= n_present:
+            rank = min(copies.exit_codes.copy())
+            self.early_end = (
+                f"the run ended early, because copy {rank} has exited and {reason}. Let every "
+                "loop run until worker.done, or use the default method"
+            )
+            return False
+        if n_present != self._n_stalled:
+            self._n_stalled = n_present
+            self.log(f"{reason}; waiting for more")
+        return True
 
     def _on_tick(self, session: ServedSession) -> None:
-        """Write status.json, let `launch` restart killed workers, and print progress if due."""
+        """Write status.json and print progress if due."""
         members, now = session.members, time.monotonic()
         self._writer.write_status("running", session.n_steps, session.clock(), members.statistics)
-        if self._expects_workers is not None:
-            self._expects_workers()
         last_time, last_samples = self._last_progress
         samples = sum(worker.samples for worker in members.statistics)
         if last_samples < 0 or now - last_time >= _PROGRESS_SECONDS:

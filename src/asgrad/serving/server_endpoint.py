@@ -7,7 +7,8 @@ import queue
 import threading
 import time
 from contextlib import suppress
-from typing import Any
+from types import ModuleType
+from typing import TYPE_CHECKING
 
 import numpy as np
 
@@ -15,6 +16,10 @@ from asgrad.errors import AsgradError, describe_error
 from asgrad.serving.mailbox import Mailbox
 from asgrad.serving.messages import NAMESPACE, THREAD_EXIT_SECONDS
 from asgrad.serving.object_store import unmap_object_store
+
+if TYPE_CHECKING:
+    from ray import ObjectRef
+    from ray.actor import ActorHandle
 
 _POLL_SECONDS = 1.0
 _NAME_RELEASE_SECONDS = 15.0  # Ray frees the name of a killed server within a few seconds
@@ -30,6 +35,8 @@ class ServerEndpoint:
         The connected `ray` module.
     name : str
         The name under which workers find this server.
+    run_id : str
+        Identifies the run, so that the workers of another run do not reconnect to this server.
 
     Attributes
     ----------
@@ -38,8 +45,8 @@ class ServerEndpoint:
         busy server does not mistake its own delay for an unresponsive worker.
     """
 
-    def __init__(self, ray: Any, name: str):
-        self._ray, self._mailbox = ray, _start_mailbox(ray, name)
+    def __init__(self, ray: ModuleType, name: str, run_id: str):
+        self._ray, self._mailbox = ray, _start_mailbox(ray, name, run_id)
         self._sequence_numbers = itertools.count()
         self._inbox: queue.SimpleQueue[tuple[str, object, float] | Exception] = queue.SimpleQueue()
         self.last_seen: dict[str, float] = {}
@@ -65,7 +72,7 @@ class ServerEndpoint:
         self.last_seen.pop(connection_id, None)
         self.post(connection_id, None)
 
-    def share(self, array: np.ndarray) -> Any:
+    def share(self, array: np.ndarray) -> ObjectRef:
         """Put an array in Ray's object store and return its reference; nodes download it once."""
         reference = self._ray.put(array)
         unmap_object_store(array.nbytes)
@@ -97,7 +104,7 @@ class ServerEndpoint:
             self._inbox.put((connection_id, message, now))
 
 
-def _start_mailbox(ray: Any, name: str) -> Any:
+def _start_mailbox(ray: ModuleType, name: str, run_id: str) -> ActorHandle:
     """Start the mailbox actor on the server's node, so that updates cross the network only once."""
     from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
@@ -109,7 +116,7 @@ def _start_mailbox(ray: Any, name: str) -> Any:
     deadline = time.monotonic() + _NAME_RELEASE_SECONDS
     while True:
         try:
-            return actor.remote()
+            return actor.remote(run_id)
         except ValueError as error:
             if time.monotonic() > deadline:
                 raise AsgradError(

@@ -20,6 +20,7 @@ from asgrad.serving import messages
 from asgrad.serving.downloads import Downloads
 from asgrad.serving.membership import Member, Membership
 from asgrad.serving.object_store import unmap_object_store
+from asgrad.serving.script_copies import ScriptCopies
 from asgrad.trace import JobStatus
 from asgrad.training.workers.base import (
     NOT_FINITE,
@@ -31,6 +32,7 @@ from asgrad.training.workers.base import (
     RunContext,
     ServerModel,
     Session,
+    Stopwatch,
     TraceFields,
     Workers,
     failed_arrival,
@@ -38,13 +40,29 @@ from asgrad.training.workers.base import (
 )
 
 LEFT = "left"
-"""The reason for which a job is lost if its worker's loop has ended normally."""
+"""The state of a worker whose loop has ended normally."""
 _TICK_SECONDS = 1.0
+
+
+class ServedClock(Stopwatch):
+    """A clock that stands still until the first worker is admitted, so start-up does not count."""
+
+    is_running = False
+
+    def release(self) -> None:
+        """Let the clock run from now on."""
+        if not self.is_running:
+            self.start()
+            self.is_running = True
+
+    def __call__(self) -> float:
+        """Return the elapsed seconds."""
+        return super().__call__() if self.is_running else self._elapsed
 
 
 @dataclass(eq=False, kw_only=True)
 class ServedWorkers(Workers):
-    """The worker backend that `serve` passes to `train`. Its workers are users' training loops."""
+    """The worker backend of `serve`. Its workers are users' training loops."""
 
     members: Membership
     open_membership: bool
@@ -55,7 +73,7 @@ class ServedWorkers(Workers):
     make_payload_writer: Callable[[bool], DeltaWriter | None]
     """Returns the writer of the workers' updates, given whether the run is resumed."""
     may_join: Callable[[ServedSession], bool]
-    """Returns True if a run that has no workers should wait for one."""
+    """Returns True if a run that cannot continue with its present workers should wait."""
     on_tick: Callable[[ServedSession], None]
     """Called about once per second, to report progress."""
     on_metrics: Callable[[int, Mapping[str, float]], None]
@@ -67,6 +85,10 @@ class ServedWorkers(Workers):
     def times_label(self) -> str:
         """Label of the worker times in the trace header."""
         return "measured:served"
+
+    def clock(self, elapsed: float) -> ServedClock:
+        """Return the clock for a run that has already taken `elapsed` seconds."""
+        return ServedClock(elapsed)
 
     def open(self, context: RunContext) -> ServedSession:
         """Return the session of the run described by `context`."""
@@ -82,7 +104,8 @@ class ServedSession(Session):
     sends = True
 
     def __init__(self, options: ServedWorkers, context: RunContext):
-        self._options, self._context, self.clock = options, context, context.clock
+        self._options, self._context = options, context
+        self.clock = cast(ServedClock, context.clock)
         self.members, self._endpoint = options.members, options.members.endpoint
         self._problem = cast(Served, context.problem)
         self._model_bytes = context.problem.dim * np.dtype(context.dtype).itemsize
@@ -94,7 +117,7 @@ class ServedSession(Session):
         self.loss = math.nan
         """The loss that a worker logged most recently."""
         state = cast("Mapping[str, Any]", context.saved_state or {})
-        self._admissions: list[list[Any]] = list(state.get("nodes", []))
+        self._admissions: list[list[int | str | float]] = list(state.get("nodes", []))
         """[worker index, host and process ID, time] of every admission, for the trace header."""
         self._averaged_buffers: set[str] = set()
         """Names of the module buffers that workers change and the server therefore averages."""
@@ -156,13 +179,13 @@ class ServedSession(Session):
 
     def may_join(self) -> bool:
         """Return True while the run should wait for workers."""
-        return bool(self._events or self.members.by_connection) or self._options.may_join(self)
+        return bool(self._events) or self._options.may_join(self)
 
     def is_offline(self, worker: int) -> bool:
         """Return True if no connected worker has the index `worker`."""
         return worker not in self.members.by_slot
 
-    def state(self) -> dict[str, Any]:
+    def state(self) -> dict[str, object]:
         """Flush the stored updates to disk, and return the session's state for a checkpoint."""
         if self._payloads:
             self._payloads.flush()
@@ -183,17 +206,17 @@ class ServedSession(Session):
         if self._payloads:
             self._payloads.close()
         self._updater.on_step = None
-        self._updater = self._context = cast(Any, None)  # they hold the server's arrays
+        del self._updater, self._context  # they hold the server's arrays
 
     def send_final_model(
-        self, step: int, x: np.ndarray, expects_workers: Callable[[], bool] = lambda: False
+        self, step: int, x: np.ndarray, copies: ScriptCopies | None = None
     ) -> None:
         """Send the final model `x` to all workers, and wait until each has left or timed out.
 
-        Workers that join late get it too, for as long as `expects_workers` returns True.
+        Workers that join late get it too, for as long as any of the `copies` is running.
         """
         members, informed = self.members, set()
-        while members.by_connection or expects_workers():
+        while members.by_connection or (copies and copies.n_running):
             for connection_id, member in members.by_connection.items():
                 if connection_id not in informed:
                     informed.add(connection_id)
@@ -232,6 +255,7 @@ class ServedSession(Session):
         """Admit waiting workers while worker indices are free, and send them the run's settings."""
         context, options = self._context, self._options
         for member in self.members.admit(self._problem.n_workers):
+            self.clock.release()
             welcome = messages.Welcome(
                 member.slot, len(self._admissions), self._endpoint.serialize(context.encoder),
                 context.key, options.download, options.overlap, self._payloads is not None,
@@ -244,7 +268,10 @@ class ServedSession(Session):
         """Remove a worker from the run, and report its unfinished jobs as lost."""
         self.members.remove(member, state, reason)
         jobs = [job for job in member.jobs.values() if _is_pending(job)]
-        self._events += [failed_arrival(job, reason or state, offline=True) for job in jobs]
+        if state == LEFT:
+            self._events += [Arrival(job, None, offline=True, withdrawn=True) for job in jobs]
+        else:
+            self._events += [failed_arrival(job, reason or state, offline=True) for job in jobs]
         if member.slot >= 0 and not jobs:
             self._events.append(Left(member.slot))
 

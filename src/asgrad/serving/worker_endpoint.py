@@ -10,7 +10,8 @@ import secrets
 import threading
 import time
 from contextlib import suppress
-from typing import Any
+from types import ModuleType
+from typing import TYPE_CHECKING
 
 from asgrad.errors import AsgradError, describe_error
 from asgrad.serving.messages import (
@@ -20,8 +21,12 @@ from asgrad.serving.messages import (
     Assignment,
     Goodbye,
     Heartbeat,
+    Welcome,
 )
 from asgrad.training.workers.ray.connection import Connection, connect, import_ray
+
+if TYPE_CHECKING:
+    from ray.actor import ActorHandle
 
 _LOG = logging.getLogger("asgrad")
 _FETCH_SECONDS = 5.0
@@ -34,7 +39,7 @@ class Disconnected(Exception):
     """The connection to the server has ended. The worker may open another."""
 
 
-def _check_connected(ray: Any) -> None:
+def _check_connected(ray: ModuleType) -> None:
     """Raise after `ray.shutdown`, because the next call would start a new Ray instance."""
     if not ray.is_initialized():
         raise Disconnected
@@ -46,6 +51,9 @@ class ClusterConnection:
     def __init__(self, address: str | None):
         self.ray = import_ray()
         self._endpoints: list[WorkerEndpoint] = []
+        self._run_id = ""
+        """ID of the run whose server was found last."""
+        self._has_joined = False
         self._address = address or os.environ.get("RAY_ADDRESS") or "auto"
         if self._address == "local":
             raise AsgradError("join: address must name the server's cluster, got 'local'.")
@@ -60,15 +68,34 @@ class ClusterConnection:
             ) from error
 
     def find_server(self, name: str, timeout: float) -> WorkerEndpoint:
-        """Return a new endpoint for the server `name`, waiting up to `timeout` seconds for it."""
+        """Return a new endpoint for the server `name`, waiting up to `timeout` seconds for it.
+
+        Once a server has admitted the worker, raise if the one found serves another run.
+        """
+        self._has_joined |= any(endpoint.was_admitted for endpoint in self._endpoints)
+        mailbox, run_id = self._wait_for_server(name, timeout)
+        if self._has_joined and self._run_id not in ("", run_id):
+            raise AsgradError(
+                f"join: this worker's server has stopped, and the server now named {name!r} has "
+                "another run. Start the script again to join that run."
+            )
+        self._run_id = run_id
+        self._endpoints = [old for old in self._endpoints if not old.join(0.0)]
+        self._endpoints.append(WorkerEndpoint(self.ray, mailbox, timeout))
+        return self._endpoints[-1]
+
+    def _wait_for_server(self, name: str, timeout: float) -> tuple[ActorHandle, str]:
+        """Return the mailbox of the server `name` and its run's ID, which is "" before 0.2."""
         start, is_announced = time.monotonic(), False
         while (waited := time.monotonic() - start) < timeout:
             try:
                 _check_connected(self.ray)
                 mailbox = self.ray.get_actor(name, namespace=NAMESPACE)
-                self._endpoints = [old for old in self._endpoints if not old.join(0.0)]
-                self._endpoints.append(WorkerEndpoint(self.ray, mailbox, timeout))
-                return self._endpoints[-1]
+                if not hasattr(mailbox, "get_run_id"):
+                    return mailbox, ""
+                with suppress(self.ray.exceptions.RayError):  # its server has just stopped
+                    call = mailbox.get_run_id.remote()
+                    return mailbox, self.ray.get(call, timeout=timeout - waited)
             except ValueError:  # no actor has this name
                 pass
             except Exception:  # a broken ray:// connection does not recover by itself
@@ -119,8 +146,9 @@ class WorkerEndpoint:
         Heartbeats then pause, so that the server can replace this worker.
     """
 
-    def __init__(self, ray: Any, mailbox: Any, max_idle: float):
+    def __init__(self, ray: ModuleType, mailbox: ActorHandle, max_idle: float):
         self.connection_id = secrets.token_hex(8)
+        self.was_admitted = False
         self._max_idle, self._active_at = max_idle, math.inf
         self._ray, self._mailbox = ray, mailbox
         self._inbox: queue.SimpleQueue[object] = queue.SimpleQueue()
@@ -191,6 +219,7 @@ class WorkerEndpoint:
         message = self._ray.get(self._mailbox.fetch.remote(self.connection_id, _FETCH_SECONDS))
         if self._closed.is_set():
             return
+        self.was_admitted |= isinstance(message, Welcome)
         if isinstance(message, Assignment):
             message = message._replace(
                 model=None if message.model is None else self._ray.get(message.model),

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import re
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple, cast
@@ -31,6 +32,8 @@ ARITHMETIC_TOLERANCE = {"float64": 1e-9, "float32": 1e-4}
 """
 _STORED_KEYS = {"n_nonfinite": "n_refused"}
 _FIELD_NAMES = {key: name for name, key in _STORED_KEYS.items()}
+_DEPARTURE = re.compile(r"worker \d+, draw \d+: left")
+"""Checkpoints of served runs before version 0.2 list orderly departures among the failures."""
 
 
 @dataclass
@@ -96,11 +99,13 @@ def load_saved_run(
         event_log = [_convert_event_log(arrays, settings, method)]
     digests = metadata["facts"].pop("digests")
     segments = [LogSegment(*fields) for fields in metadata["journal"]]
+    progress = RunProgress(
+        **{_FIELD_NAMES.get(key, key): v for key, v in metadata["facts"].items()}
+    )
+    progress.failures = [text for text in progress.failures if not _DEPARTURE.fullmatch(text)]
     return SavedRun(
-        metadata["settings"] | settings,
-        RunProgress(**{_FIELD_NAMES.get(key, key): v for key, v in metadata["facts"].items()}),
-        *pop_evaluations(arrays),
-        digests, segments, arrays, event_log,
+        metadata["settings"] | settings, progress, *pop_evaluations(arrays), digests, segments,
+        arrays, event_log,
     )  # fmt: skip
 
 

@@ -8,7 +8,7 @@ from enum import StrEnum
 from functools import partial
 from typing import Any
 
-from asgrad.errors import AsgradError, check_integer, check_positive
+from asgrad.errors import check_integer, check_positive
 
 
 class StopReason(StrEnum):
@@ -33,13 +33,18 @@ class StopCriteria:
     until_time: float
     target: float | None
     evaluate_every: float
-    max_nonfinite: int
+    max_nonfinite: float
 
     @property
     def limits(self) -> dict[str, Any]:
         """The finite limits on steps, jobs and time, as keyword arguments for `simulate`."""
         limits = {"steps": self.steps, "jobs": self.jobs, "until_time": self.until_time}
         return {name: limit for name, limit in limits.items() if limit < math.inf}
+
+    @property
+    def has_limit(self) -> bool:
+        """Whether the run has a limit or a target. Otherwise it ends when its workers leave."""
+        return bool(self.limits) or self.target is not None
 
     @classmethod
     def checked(
@@ -49,13 +54,9 @@ class StopCriteria:
         until_time: float | None,
         target: float | None,
         evaluate_every: float | None,
-        max_nonfinite: int,
+        max_nonfinite: int | None,
     ) -> StopCriteria:
-        """Validate the options of `train` with these names, and require at least one limit."""
-        if steps is None and jobs is None and until_time is None and target is None:
-            raise AsgradError(
-                "train: give a limit: at least one of steps, jobs, until_time or target."
-            )
+        """Validate the options of `train` with these names. None sets no limit."""
         positive = partial(check_positive, "train")
         count = partial(check_integer, "train", minimum=0)
         return cls(
@@ -64,5 +65,5 @@ class StopCriteria:
             math.inf if until_time is None else positive("until_time", until_time),
             None if target is None else positive("target", target),
             math.inf if evaluate_every is None else positive("evaluate_every", evaluate_every),
-            count("max_nonfinite", max_nonfinite),
+            math.inf if max_nonfinite is None else count("max_nonfinite", max_nonfinite),
         )

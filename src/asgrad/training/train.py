@@ -3,41 +3,24 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from contextlib import ExitStack, closing
 
 import numpy as np
 
 from asgrad._compat.parameters import renamed_keywords
-from asgrad._utils.limits import check_backend_size
-from asgrad.engine.replay.preparation import resolve_dtype
-from asgrad.errors import check_callable, check_flag, check_positive, check_type, warn
-from asgrad.gossip import Gossip
+from asgrad.errors import AsgradError, check_callable, check_flag, check_type, warn
 from asgrad.memory import SharedMemory
 from asgrad.problems.base import Problem
-from asgrad.problems.initialization import validate_model
 from asgrad.problems.validation import check_problem
 from asgrad.recipes import AnyRecipe, parse_recipe
 from asgrad.recipes.deprecated import accepts_recipe_parts
-from asgrad.recipes.kernel_validation import check_pack_roundtrip
-from asgrad.trace import Trace
-from asgrad.training.checkpoint import Checkpoints, CheckpointWriter
-from asgrad.training.decentralized.runtime import DecentralizedRuntime
-from asgrad.training.evaluation import Evaluator, check_initial_evaluation, check_target
+from asgrad.training.checkpoint import Checkpoints
 from asgrad.training.evaluation_callback import OnEvaluation
 from asgrad.training.missing_workers import format_workers
 from asgrad.training.result import TrainingResult
-from asgrad.training.resume import SavedRun, load_saved_run
-from asgrad.training.runtime import Runtime
-from asgrad.training.server.runtime import ServerRuntime
-from asgrad.training.settings import TrainArguments
-from asgrad.training.shared_memory.runtime import SharedMemoryRuntime
-from asgrad.training.snapshot import Snapshot
+from asgrad.training.run import open_run
 from asgrad.training.stopping import StopCriteria, StopReason
-from asgrad.training.supervisor import Supervisor
 from asgrad.training.workers.base import Job, Session, Workers
 from asgrad.training.workers.threads import Threads
-
-_RESUME_NOTE = "asgrad: the run is saved in {}. Continue it with resume=True (--resume)."
 
 
 @accepts_recipe_parts
@@ -56,7 +39,7 @@ def train(
     x0: np.ndarray | None = None,
     dtype: str | None = None,
     evaluate_every: float | None = 1.0,
-    max_nonfinite: int = 10,
+    max_nonfinite: int | None = 10,
     checkpoints: Checkpoints | None = None,
     resume: bool = False,
     on_open: Callable[[Session], None] | None = None,
@@ -100,8 +83,9 @@ def train(
     evaluate_every : float > 0 or None, default 1.0
         Seconds between evaluations, which run in a background thread. The initial and final models
         are also evaluated. None disables evaluation; only `max_nonfinite` then detects divergence.
-    max_nonfinite : int >= 0, default 10
-        Stop as diverged once more than this many gradients have contained NaN or infinity.
+    max_nonfinite : int >= 0 or None, default 10
+        Stop as diverged once more than this many gradients have contained NaN or infinity. None
+        sets no limit.
     checkpoints : Checkpoints, optional
         Where and how often to save the run.
     resume : bool, default False
@@ -146,57 +130,24 @@ def train(
     True
     """
     check_problem("train", problem)
-    requested = parse_recipe("train", recipe)
-    recipe = requested.fitted(problem.dim, problem.shapes, problem.n_workers)
+    recipe = parse_recipe("train", recipe)
     workers = Threads() if workers is None else workers
     check_flag("train", "resume", resume)
     _check_types(
         workers, checkpoints, on_open=on_open, on_step=on_step, on_arrival=on_arrival,
         on_evaluation=on_evaluation,
     )  # fmt: skip
-    check_backend_size(type(workers).__name__, problem.n_workers)
     criteria = StopCriteria.checked(steps, jobs, until_time, target, evaluate_every, max_nonfinite)
-    check_target(problem, target, evaluate_every)
-    recipe.check_stepsize("train", check_positive("train", "stepsize", stepsize))
-    dtype = resolve_dtype(problem, dtype)
-    if recipe.encoder and recipe.encoder.is_user_defined and recipe.encoder.sends_codes:
-        check_pack_roundtrip(recipe.encoder, problem.dim, dtype)
-    arguments = TrainArguments(
-        problem, requested, recipe, workers, float(stepsize), _resolve_x0(problem, x0, dtype),
-        dtype, criteria, seed, checkpoints is not None, on_open, on_step, on_arrival,
-        resumes=resume,
-    )  # fmt: skip
-    settings = arguments.settings()
-    arguments = arguments._replace(x0_hash="" if x0 is None else settings["x0"])
-
-    runtime = _select_runtime(arguments)(arguments)
-    saved = load_saved_run(
-        checkpoints, settings | runtime.constants, resume, runtime.event_dtype, recipe.method
-    )
-    runtime.restore(saved)
-    settings = saved.settings | runtime.constants
-    with closing(runtime):
-        with ExitStack() as on_failure:
-            evaluator = _make_evaluator(arguments, saved, on_evaluation)
-            on_failure.callback(evaluator.close)
-            writer = None
-            if checkpoints is not None:
-                writer = CheckpointWriter(
-                    checkpoints, settings, runtime.n_steps, saved.digests, saved.segments
-                )
-                on_failure.callback(writer.close)
-            del arguments  # free x_0 for the long run
-            supervisor = Supervisor(runtime, criteria, evaluator, writer, saved.progress)
-            runtime.open(supervisor)
-            on_failure.pop_all()
-        return _run(supervisor, stepsize, settings)
-
-
-def _resolve_x0(problem: Problem, x0: np.ndarray | None, dtype: str) -> np.ndarray:
-    """Return the validated initial model, without a copy if it has the run's `dtype`."""
-    if x0 is None:
-        return validate_model(type(problem).__name__, problem.x0, problem.dim, dtype)
-    return validate_model("train", x0, problem.dim, dtype)
+    if not criteria.has_limit:
+        raise AsgradError("train: give a limit: at least one of steps, jobs, until_time or target.")
+    with open_run(
+        problem, recipe, stepsize, workers, criteria, seed=seed, x0=x0, dtype=dtype,
+        checkpoints=checkpoints, resume=resume, on_open=on_open, on_step=on_step,
+        on_arrival=on_arrival, on_evaluation=on_evaluation,
+    ) as run:  # fmt: skip
+        result = run.execute()
+    _warn_of_missing_data(result)
+    return result
 
 
 def _check_types(workers: object, checkpoints: object, **callbacks: object) -> None:
@@ -207,58 +158,6 @@ def _check_types(workers: object, checkpoints: object, **callbacks: object) -> N
         check_type("train", "checkpoints", checkpoints, Checkpoints, "ag.Checkpoints('folder')")
     for name, callback in callbacks.items():
         check_callable("train", name, callback)
-
-
-def _select_runtime(arguments: TrainArguments) -> Callable[[TrainArguments], Runtime]:
-    """Return the class that executes the run: with a server, in shared memory or decentralized."""
-    if isinstance(arguments.workers, SharedMemory):
-        return SharedMemoryRuntime
-    method = arguments.recipe.method
-    has_local_models = isinstance(method, Gossip) and method.own_models
-    return DecentralizedRuntime if has_local_models else ServerRuntime
-
-
-def _make_evaluator(
-    arguments: TrainArguments, saved: SavedRun, callback: OnEvaluation | None
-) -> Evaluator:
-    """Return an evaluator that continues the saved history, after checking the problem matches."""
-    problem, dtype, workers = arguments.problem, arguments.dtype, arguments.workers
-    check_initial_evaluation(problem, dtype, arguments.x0, saved.evaluations)
-    disabled = arguments.criteria.evaluate_every == np.inf or not problem.is_evaluated
-    background = isinstance(workers, SharedMemory) or not workers.is_virtual
-    evaluator = Evaluator(problem, dtype, saved.evaluations, callback, disabled, background)
-    evaluator.metrics = saved.metrics
-    if saved.arrays and not saved.evaluations and not disabled:  # the saved run never evaluated x_0
-        x0 = arguments.x0.astype(dtype).reshape(-1, 1)
-        evaluator.submit(0, 0.0, Snapshot({"models": [x0]}, {}, []))
-    return evaluator
-
-
-def _run(supervisor: Supervisor, stepsize: float, settings: dict[str, object]) -> TrainingResult:
-    """Run the supervisor, and attach resume instructions to any exception of a saved run."""
-    runtime, evaluator, writer = supervisor.runtime, supervisor.evaluator, supervisor.writer
-
-    def make_result(trace: Trace, x: np.ndarray, status: StopReason) -> TrainingResult:
-        return TrainingResult(
-            trace, x[:, 0].copy(), status, stepsize, **evaluator.columns(),
-            failures=runtime.failures + (writer.failures if writer else []),
-            n_nonfinite=runtime.n_nonfinite, settings=settings, metrics=evaluator.metric_columns(),
-        )  # fmt: skip
-
-    try:
-        status = supervisor.run()
-    except BaseException as error:  # including a second Ctrl-C
-        if writer:
-            error.add_note(_RESUME_NOTE.format(writer.folder))
-        if isinstance(error, Exception):
-            runtime.rescue(make_result)
-        raise
-    finally:
-        if writer:
-            writer.release()
-    result = make_result(*runtime.result(status), status)
-    _warn_of_missing_data(result)
-    return result
 
 
 def _warn_of_missing_data(result: TrainingResult) -> None:

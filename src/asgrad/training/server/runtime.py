@@ -100,7 +100,8 @@ class ServerRuntime:
         self._stalls = StallDetector(
             "train", server.n_workers, server.method_init.rule,
             steps=criteria.steps < math.inf or criteria.target is not None,
-            jobs=criteria.jobs < math.inf, time=criteria.until_time < math.inf,
+            jobs=criteria.jobs < math.inf,
+            time=criteria.until_time < math.inf or not criteria.has_limit,
         )  # fmt: skip
         context = RunContext(
             arguments.problem, arguments.key, arguments.dtype, arguments.seed, self.clock,
@@ -108,6 +109,7 @@ class ServerRuntime:
             encoder=arguments.recipe.encoder, work=arguments.recipe.work,
             next_timer=lambda: server.next_timer, resumed=bool(saved.arrays),
             get_past_tables=server.tables if saved.arrays else None,
+            jobs_in_flight=server.jobs_in_flight() if saved.arrays else (),
             saved_state=saved.progress.workers,
             encoder_states=saved.arrays.get("memories"),
             has_checkpoints=arguments.has_checkpoints,
@@ -290,8 +292,8 @@ class ServerRuntime:
         if not self.server.expects(job):
             return  # cancelled or abandoned in the meantime
         self.n_nonfinite += arrival.nonfinite
-        if failure:
-            if len(self.failures) < MAX_FAILURE_MESSAGES:
+        if failure or arrival.withdrawn:
+            if failure and len(self.failures) < MAX_FAILURE_MESSAGES:
                 self.failures.append(failure)
             self._dispatch(self.server.lose(job, now), now)
             return

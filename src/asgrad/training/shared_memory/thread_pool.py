@@ -87,13 +87,13 @@ class ThreadLimits(NamedTuple):
 
     steps: float = math.inf
     jobs: float = math.inf
-    nonfinite: int = 0
+    nonfinite: float = 0
     """Number of gradients with NaN or infinity that is tolerated."""
 
     def settings(self) -> dict[int, int]:
         """Return the limits, keyed by their indices in `SharedBuffers.settings`."""
-        steps, jobs = (int(min(limit, NEVER)) for limit in (self.steps, self.jobs))
-        return {STEPS: steps, JOBS: jobs, MAX_NONFINITE: self.nonfinite}
+        limits = {STEPS: self.steps, JOBS: self.jobs, MAX_NONFINITE: self.nonfinite}
+        return {index: int(min(limit, NEVER)) for index, limit in limits.items()}
 
     def share(self, n_threads: int) -> int:
         """Return the number of jobs per thread if all threads must do equally many."""

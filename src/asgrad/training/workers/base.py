@@ -94,6 +94,8 @@ class Arrival(NamedTuple):
     """True if the gradient contained NaN or infinity. This is not a worker failure."""
     offline: bool = False
     """True if the worker accepts no more jobs until it rejoins."""
+    withdrawn: bool = False
+    """True if the worker left in good order. The job is lost, but that is not a failure."""
 
 
 def make_arrival(job: Job, result: np.ndarray | str) -> Arrival:
@@ -200,6 +202,8 @@ class RunContext:
     """True if the run resumes from a checkpoint."""
     get_past_tables: Callable[[], Tables] | None = None
     """Return the trace tables up to that checkpoint. None for a new run."""
+    jobs_in_flight: Sequence[Job] = ()
+    """The jobs that were in flight at that checkpoint. The run submits them again."""
     encoder_states: np.ndarray | None = None
     """The value of `Session.encoder_states` in that checkpoint."""
     has_checkpoints: bool = False

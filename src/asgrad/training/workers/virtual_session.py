@@ -6,7 +6,7 @@ import math
 from bisect import insort
 from collections import deque
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any, cast
 
 import numpy as np
@@ -22,15 +22,12 @@ from asgrad.engine.simulation.event_queue import (
 from asgrad.errors import describe_error
 from asgrad.kernels import precompile
 from asgrad.kernels.timestamps import due_correction, from_ordinal, is_later, rounding_error
-from asgrad.methods.decisions import MAX_WORK
 from asgrad.times import AnyTimes
 from asgrad.times.base import endless_run_error, invalid_duration_error, restore_time_model
 from asgrad.times.links import DOWN, UP, abort_transfers, delivered_at, received_at
 from asgrad.times.outages import next_change
 from asgrad.times.owner_matching import pair_with_owners
-from asgrad.times.slowdowns import slowness
-from asgrad.times.timed_jobs import fill_seconds
-from asgrad.trace import JobStatus
+from asgrad.trace import JobStatus, Tables
 from asgrad.training.workers.base import (
     NOT_FINITE,
     Arrival,
@@ -45,6 +42,7 @@ from asgrad.training.workers.base import (
     make_arrival,
 )
 from asgrad.training.workers.computation import make_computation, warm_up
+from asgrad.training.workers.job_durations import check_past_durations, sample_duration
 
 
 @dataclass(slots=True)
@@ -103,7 +101,8 @@ class VirtualSession(Session):
         times = times.sized(context.payload_bytes, context.problem.dim, itemsize)
         self._timing = timing = times.begin(n, context.seed)
         precompile(timing.seconds)
-        restore_time_model(timing, context.get_past_tables)
+        if context.get_past_tables:
+            self._restore_times(context.get_past_tables())
         warm_up(context)
         first = make_computation(context, 0)
         self._compute = [first, *(first.for_worker(worker) for worker in range(1, n))]
@@ -364,6 +363,18 @@ class VirtualSession(Session):
         leaf = self._tree[self._tree.size // 2 + entry]
         return [from_ordinal(int(leaf["finish"])), int(leaf["ticket"])]
 
+    def _restore_times(self, past: Tables) -> None:
+        """Restore the time model's state, and raise if it contradicts the checkpoint's jobs."""
+        restore_time_model(self._timing, lambda: past)
+        state = cast("dict[str, Any]", self._context.saved_state or {})
+        jobs = {job.row: job for job in self._context.jobs_in_flight}
+        running = [
+            (replace(jobs[row], start_time=start), end)
+            for row, _, end, _, _, start in state.get("running", ())
+            if row in jobs and start < math.inf
+        ]
+        check_past_durations(self._timing, past.jobs, running)
+
     def _restore(self, state: dict[str, Any]) -> None:
         """Restore the clock and the event queue from a checkpoint. The run resubmits the jobs."""
         self._now, self._remainder = state["moment"], state["remainder"]
@@ -485,17 +496,10 @@ class VirtualSession(Session):
 
         If the job has a time budget, also set its `work` to the number of gradients that fit.
         """
-        timing, position = self._timing, (job.worker, job.draw, job.start_time)
-        if job.seconds > 0:
-            job.work, seconds = fill_seconds(
-                timing.seconds, timing, *position, job.seconds, MAX_WORK
-            )
-        else:
-            seconds = timing.seconds(timing.scales, timing.shape, timing.key, *position)
-            seconds *= slowness(timing.slowing, timing.key, *position)
+        job.work, seconds = sample_duration(self._timing, job)
         if not seconds >= 0:
             raise invalid_duration_error(self._times, seconds, job.worker, job.draw)
-        return float(seconds if job.seconds > 0 else seconds * job.work)
+        return float(seconds)
 
     def _compute_arrival(self, job: Job, x: np.ndarray) -> Arrival:
         """Compute the gradient of a finishing job and return its arrival."""

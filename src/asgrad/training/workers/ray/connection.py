@@ -17,6 +17,7 @@ from typing import Any, NamedTuple
 from asgrad._utils.system import cpu_count
 from asgrad.errors import AsgradError, describe_error
 from asgrad.training.workers.ray.actor import MAX_INLINE_BYTES
+from asgrad.training.workers.ray.authentication import check_token, raise_if_token_rejected
 from asgrad.training.workers.ray.environment import find_user_modules, temporary_environment
 
 _LOCAL_INLINE_BYTES = 1_000_000  # replaces MAX_INLINE_BYTES in a local instance
@@ -105,6 +106,7 @@ def _preserve_sigterm() -> Iterator[None]:
 def _connect_to_cluster(ray: Any, address: str, ships_code: bool) -> None:
     """Connect to a running cluster, and upload the user's modules if `ships_code`."""
     _check_reachable(address)
+    check_token(ray, address)
     # A job from `ray job submit` has its own runtime environment, which must not be overridden.
     is_submitted = "RAY_JOB_CONFIG_JSON_ENV_VAR" in os.environ
     modules = find_user_modules() if ships_code and not is_submitted else []
@@ -113,6 +115,7 @@ def _connect_to_cluster(ray: Any, address: str, ships_code: bool) -> None:
             address=address, runtime_env={"py_modules": modules} if modules else None, **_QUIET
         )
     except Exception as error:  # Ray raises its own exception types
+        raise_if_token_rejected(error, address)
         reason = describe_error(error).rstrip(".")
         raise AsgradError(
             f"Ray: no cluster at {address}: {reason}. Pass the HOST:PORT of a cluster started "

@@ -1,0 +1,172 @@
+"""Opening and executing a training run. `train` and `serve` both enter training here."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, closing, contextmanager
+from dataclasses import dataclass
+
+import numpy as np
+
+from asgrad._utils.limits import check_backend_size
+from asgrad.engine.replay.preparation import resolve_dtype
+from asgrad.errors import check_positive
+from asgrad.gossip import Gossip
+from asgrad.memory import SharedMemory
+from asgrad.problems.base import Problem
+from asgrad.problems.initialization import validate_model
+from asgrad.recipes import Recipe
+from asgrad.recipes.kernel_validation import check_pack_roundtrip
+from asgrad.trace import Trace
+from asgrad.training.checkpoint import Checkpoints, CheckpointWriter
+from asgrad.training.decentralized.runtime import DecentralizedRuntime
+from asgrad.training.evaluation import Evaluator, check_initial_evaluation, check_target
+from asgrad.training.evaluation_callback import OnEvaluation
+from asgrad.training.result import TrainingResult
+from asgrad.training.resume import SavedRun, load_saved_run
+from asgrad.training.runtime import Runtime
+from asgrad.training.server.runtime import ServerRuntime
+from asgrad.training.settings import TrainArguments
+from asgrad.training.shared_memory.runtime import SharedMemoryRuntime
+from asgrad.training.snapshot import Snapshot
+from asgrad.training.stopping import StopCriteria, StopReason
+from asgrad.training.supervisor import Supervisor
+from asgrad.training.workers.base import Job, Session, Workers
+
+_RESUME_NOTE = "asgrad: the run is saved in {}. Continue it with resume=True (--resume)."
+
+
+@dataclass(frozen=True)
+class TrainingRun:
+    """A run whose state is restored and whose workers are open, but which has not started."""
+
+    supervisor: Supervisor
+    stepsize: float
+    settings: dict[str, object]
+
+    @property
+    def session(self) -> Session:
+        """The workers' session. Only runs with a server have one."""
+        runtime = self.supervisor.runtime
+        assert isinstance(runtime, ServerRuntime)
+        return runtime.session
+
+    def execute(self) -> TrainingResult:
+        """Train to the end, and attach resume instructions to any exception of a saved run."""
+        runtime, writer = self.supervisor.runtime, self.supervisor.writer
+        try:
+            status = self.supervisor.run()
+        except BaseException as error:  # including a second Ctrl-C
+            if writer:
+                error.add_note(_RESUME_NOTE.format(writer.folder))
+            if isinstance(error, Exception):
+                runtime.rescue(self._make_result)
+            raise
+        finally:
+            if writer:
+                writer.release()
+        return self._make_result(*runtime.result(status), status)
+
+    def _make_result(self, trace: Trace, x: np.ndarray, status: StopReason) -> TrainingResult:
+        supervisor = self.supervisor
+        runtime, evaluator, writer = supervisor.runtime, supervisor.evaluator, supervisor.writer
+        return TrainingResult(
+            trace, x[:, 0].copy(), status, self.stepsize, **evaluator.columns(),
+            failures=runtime.failures + (writer.failures if writer else []),
+            n_nonfinite=runtime.n_nonfinite, settings=self.settings,
+            metrics=evaluator.metric_columns(),
+        )  # fmt: skip
+
+
+@contextmanager
+def open_run(
+    problem: Problem,
+    requested: Recipe,
+    stepsize: float,
+    workers: Workers | SharedMemory,
+    criteria: StopCriteria,
+    *,
+    seed: int = 0,
+    x0: np.ndarray | None = None,
+    dtype: str | None = None,
+    checkpoints: Checkpoints | None = None,
+    resume: bool = False,
+    on_open: Callable[[Session], None] | None = None,
+    on_step: Callable[[int, float], None] | None = None,
+    on_arrival: Callable[[Job], None] | None = None,
+    on_evaluation: OnEvaluation | None = None,
+) -> Iterator[TrainingRun]:
+    """Check that the arguments fit together, load the checkpoint and open the workers.
+
+    The arguments are those of `train`, with the recipe `requested` and the limits `criteria`, which
+    may all be infinite. The block must call `TrainingRun.execute`, which also closes the workers.
+    """
+    recipe = requested.fitted(problem.dim, problem.shapes, problem.n_workers)
+    check_backend_size(type(workers).__name__, problem.n_workers)
+    interval = criteria.evaluate_every
+    check_target(problem, criteria.target, interval if interval < np.inf else None)
+    recipe.check_stepsize("train", check_positive("train", "stepsize", stepsize))
+    dtype = resolve_dtype(problem, dtype)
+    if recipe.encoder and recipe.encoder.is_user_defined and recipe.encoder.sends_codes:
+        check_pack_roundtrip(recipe.encoder, problem.dim, dtype)
+    arguments = TrainArguments(
+        problem, requested, recipe, workers, float(stepsize), _resolve_x0(problem, x0, dtype),
+        dtype, criteria, seed, checkpoints is not None, on_open, on_step, on_arrival,
+        resumes=resume,
+    )  # fmt: skip
+    settings = arguments.settings()
+    arguments = arguments._replace(x0_hash="" if x0 is None else settings["x0"])
+
+    runtime = _select_runtime(arguments)(arguments)
+    saved = load_saved_run(
+        checkpoints, settings | runtime.constants, resume, runtime.event_dtype, recipe.method
+    )
+    runtime.restore(saved)
+    settings = saved.settings | runtime.constants
+    with closing(runtime):
+        with ExitStack() as on_failure:
+            evaluator = _make_evaluator(arguments, saved, on_evaluation)
+            on_failure.callback(evaluator.close)
+            writer = None
+            if checkpoints is not None:
+                writer = CheckpointWriter(
+                    checkpoints, settings, runtime.n_steps, saved.digests, saved.segments
+                )
+                on_failure.callback(writer.close)
+            del arguments  # free x_0 for the long run
+            supervisor = Supervisor(runtime, criteria, evaluator, writer, saved.progress)
+            runtime.open(supervisor)
+            on_failure.pop_all()
+        yield TrainingRun(supervisor, stepsize, settings)
+
+
+def _resolve_x0(problem: Problem, x0: np.ndarray | None, dtype: str) -> np.ndarray:
+    """Return the validated initial model, without a copy if it has the run's `dtype`."""
+    if x0 is None:
+        return validate_model(type(problem).__name__, problem.x0, problem.dim, dtype)
+    return validate_model("train", x0, problem.dim, dtype)
+
+
+def _select_runtime(arguments: TrainArguments) -> Callable[[TrainArguments], Runtime]:
+    """Return the class that executes the run: with a server, in shared memory or decentralized."""
+    if isinstance(arguments.workers, SharedMemory):
+        return SharedMemoryRuntime
+    method = arguments.recipe.method
+    has_local_models = isinstance(method, Gossip) and method.own_models
+    return DecentralizedRuntime if has_local_models else ServerRuntime
+
+
+def _make_evaluator(
+    arguments: TrainArguments, saved: SavedRun, callback: OnEvaluation | None
+) -> Evaluator:
+    """Return an evaluator that continues the saved history, after checking the problem matches."""
+    problem, dtype, workers = arguments.problem, arguments.dtype, arguments.workers
+    check_initial_evaluation(problem, dtype, arguments.x0, saved.evaluations)
+    disabled = arguments.criteria.evaluate_every == np.inf or not problem.is_evaluated
+    background = isinstance(workers, SharedMemory) or not workers.is_virtual
+    evaluator = Evaluator(problem, dtype, saved.evaluations, callback, disabled, background)
+    evaluator.metrics = saved.metrics
+    if saved.arrays and not saved.evaluations and not disabled:  # the saved run never evaluated x_0
+        x0 = arguments.x0.astype(dtype).reshape(-1, 1)
+        evaluator.submit(0, 0.0, Snapshot({"models": [x0]}, {}, []))
+    return evaluator
