@@ -7,6 +7,7 @@ from types import SimpleNamespace
 
 import numpy as np
 
+from asgrad._utils.files import read_json, write_json
 from asgrad.serving import messages, server
 from asgrad.trace import JobStatus
 
@@ -83,7 +84,9 @@ def test_run_id_survives_resuming_and_differs_between_runs(monkeypatch, tmp_path
 
     for name, resume in (("a", False), ("b", False), ("a", True)):
         serve(tmp_path / name, endpoint, monkeypatch, resume=resume, steps=len(ids) + 1)
-    (tmp_path / "a/run-id").unlink()  # as in a run of an earlier release
+    metadata = read_json(tmp_path / "a/run.json")
+    del metadata["run_id"]  # as in a run of an earlier release
+    write_json(tmp_path / "a/run.json", metadata)
     for steps in (4, 5):
         serve(tmp_path / "a", endpoint, monkeypatch, resume=True, steps=steps)
     assert ids[0] == ids[2] != ids[1]

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import math
+import secrets
 import shutil
 import time
 from collections.abc import Callable, Mapping
@@ -131,6 +132,8 @@ class ServedFolderWriter:
         self._metadata.pop("seconds", None)
         limit = min(settings.keep_payloads, 1e300)  # JSON has no infinity
         self._metadata["settings"] = asdict(replace(settings, keep_payloads=limit))
+        self.run_id: str = self._metadata.setdefault("run_id", secrets.token_hex(8))
+        """The ID by which workers recognize their run when it is resumed."""
         self._log = MetricsLog(folder / WORKER_METRICS, resume)
         if resume:
             write_metadata(folder, self._metadata)

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import secrets
 import sys
 import time
 from collections.abc import Iterator
@@ -18,7 +17,7 @@ import numpy as np
 from asgrad._runs.folder import CHECKPOINTS, lock_folder, quoted, remove_if_empty
 from asgrad._runs.served_folder import is_served_run, read_served_json
 from asgrad._utils.atomic_folders import numbered_names
-from asgrad._utils.files import explain_write_errors, require_safetensors, write_error, write_text
+from asgrad._utils.files import require_safetensors, write_error
 from asgrad.errors import AsgradError, check_callable, check_flag, check_path, pluralize
 from asgrad.problems.recorded_updates import DeltaWriter
 from asgrad.problems.remote_model import DELTAS, Evaluate
@@ -41,8 +40,6 @@ from asgrad.training.workers.ray.connection import connect, import_ray
 
 FINISHED = "workers finished"
 _PROGRESS_SECONDS = 10.0
-_RUN_ID = "run-id"
-"""File with the random ID by which workers recognize their run when it is resumed."""
 
 
 def serve(
@@ -237,19 +234,13 @@ class RunServer:
         `launch` passes its `copies` of the script, which are then the only possible workers.
         """
         self._copies, name = copies, messages.resolve_server_name(name)
-        id_file = self._writer.folder / _RUN_ID
-        run_id = id_file.read_bytes().decode(errors="replace") if id_file.is_file() else ""
-        is_new_id, run_id = not run_id, run_id or secrets.token_hex(8)
-        with closing(ServerEndpoint(ray, name, run_id)) as endpoint:
+        with closing(ServerEndpoint(ray, name, self._writer.run_id)) as endpoint:
             members = Membership(endpoint, self.settings.worker_timeout, self.log)
             self.log(f"serving {self._writer.folder}; waiting for workers")
             if architecture := self._writer.architecture:
                 members.adopt_architecture(architecture)
             else:
                 self._receive_initial_model(members)
-            if is_new_id:  # only now, since a run that never started leaves no folder
-                with explain_write_errors(id_file):
-                    write_text(id_file, run_id)
             return self._train(members)
 
     def _receive_initial_model(self, members: Membership) -> None:
