@@ -12,7 +12,7 @@ import numpy as np
 import pytest
 
 import asgrad as ag
-from asgrad._runs.train_io import StoredTraining
+from asgrad.training.stored_run import StoredTraining
 
 PACKAGES = [
     "asgrad",

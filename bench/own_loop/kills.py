@@ -15,8 +15,8 @@ from pathlib import Path
 import torch
 
 import asgrad as ag
-from asgrad._runs.served_folder import verify_served_run
 from asgrad.serving.launcher import open_local_ray
+from asgrad.serving.run_folder import verify_served_run
 from bench.own_loop.systems import SLOWDOWNS, STEP_SECONDS
 from bench.own_loop.workloads import get_workload
 

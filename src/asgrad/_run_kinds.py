@@ -5,18 +5,18 @@ from __future__ import annotations
 from collections.abc import Callable
 from pathlib import Path
 
-from asgrad._runs.elastic_folder import StoredElasticRuns, load_elastic_runs
-from asgrad._runs.flower_folder import load_flower_trace
 from asgrad._runs.folder import MANIFEST, RunFolder, RunKind
-from asgrad._runs.served_folder import load_served_trace
-from asgrad._runs.train_folder import TRACE, reject_unfinished_training
-from asgrad._runs.train_io import StoredTraining
+from asgrad.elastic.run_folder import StoredElasticRuns, load_elastic_runs
 from asgrad.errors import AsgradError
 from asgrad.experiments.comparison.result import Comparison
 from asgrad.experiments.comparison.storage.folder import reject_unfinished_comparison
 from asgrad.experiments.sweeps.result import Sweep
+from asgrad.flower.run_folder import load_flower_trace
+from asgrad.serving.run_folder import load_served_trace
 from asgrad.trace import Trace
 from asgrad.trace.parquet import is_trace
+from asgrad.training.run_folder import TRACE, reject_unfinished_training
+from asgrad.training.stored_run import StoredTraining
 
 Run = Comparison | StoredTraining | Trace | StoredElasticRuns | Sweep
 

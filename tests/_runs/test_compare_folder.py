@@ -14,7 +14,6 @@ import pytest
 import asgrad as ag
 from asgrad._run_kinds import load_run
 from asgrad._runs.folder import lock_folder, unfinished_path
-from asgrad._runs.train_folder import check_training, reject_unfinished_training, resume_training
 from asgrad.errors import AsgradWarning
 from asgrad.experiments.comparison import executor
 from asgrad.experiments.comparison.storage import files as compare_io
@@ -22,6 +21,7 @@ from asgrad.experiments.comparison.storage import folder as compare_folder
 from asgrad.experiments.comparison.storage.files import slug, trace_name
 from asgrad.experiments.comparison.storage.folder import DEFAULT_FOLDER, open_comparison
 from asgrad.experiments.sweeps.folder import open_sweep
+from asgrad.training.run_folder import check_training, reject_unfinished_training, resume_training
 
 TIMES = ag.times.Linear()
 SETTINGS = {"stepsizes": [0.1, 0.2], "seeds": 2, "until_time": 30, "evaluations": 5, "threads": 1}

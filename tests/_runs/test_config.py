@@ -13,11 +13,11 @@ import pytest
 import asgrad as ag
 from asgrad._runs.config import KEYWORDS, ProblemConfig, TrainConfig
 from asgrad._runs.toml import to_toml
-from asgrad._runs.train_io import StoredTraining, save_training
-from asgrad._runs.train_run import make_workers, profile, run_training
 from asgrad.experiments.comparison import cost, executor
 from asgrad.experiments.comparison.config import CompareConfig
 from asgrad.recipes.parser import parse_recipe
+from asgrad.training.from_config import make_workers, profile, run_training
+from asgrad.training.stored_run import StoredTraining, save_training
 
 _NO_TORCH = """
 import sys

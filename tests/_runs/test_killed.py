@@ -14,10 +14,10 @@ import pandas as pd
 import pytest
 
 import asgrad as ag
-from asgrad._runs.train_folder import check_training, resume_training
-from asgrad._runs.train_io import StoredTraining, save_training
-from asgrad._runs.train_run import run_training
 from asgrad.trace import JobStatus
+from asgrad.training.from_config import run_training
+from asgrad.training.run_folder import check_training, resume_training
+from asgrad.training.stored_run import StoredTraining, save_training
 
 pytest.importorskip("safetensors")
 

@@ -11,14 +11,14 @@ import pytest
 import asgrad as ag
 from asgrad._run_kinds import load_run
 from asgrad._runs.config import ProblemConfig, TrainConfig
-from asgrad._runs.elastic_folder import StoredElasticRuns, reject_elastic_run, save_elastic_runs
 from asgrad._runs.folder import MANIFEST, RunFolder, RunKind
-from asgrad._runs.train_folder import check_training
-from asgrad._runs.train_io import StoredTraining, save_training
-from asgrad._runs.train_run import run_training
 from asgrad._utils.files import write_json
+from asgrad.elastic.run_folder import StoredElasticRuns, reject_elastic_run, save_elastic_runs
 from asgrad.experiments.comparison.records import scenario_label
 from asgrad.experiments.comparison.result import Comparison
+from asgrad.training.from_config import run_training
+from asgrad.training.run_folder import check_training
+from asgrad.training.stored_run import StoredTraining, save_training
 
 pytest.importorskip("safetensors")
 

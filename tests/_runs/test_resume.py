@@ -12,17 +12,17 @@ import numpy as np
 import pytest
 
 import asgrad as ag
-from asgrad._runs import folder, train_io, train_run
+from asgrad._runs import folder
 from asgrad._runs.folder import write_metadata
-from asgrad._runs.train_folder import check_training, read_metadata, resume_training
-from asgrad._runs.train_io import StoredTraining, save_training
-from asgrad._runs.train_run import run_training
 from asgrad._utils import atomic_folders, locks
 from asgrad._utils.files import read_json, write_json
 from asgrad.errors import AsgradWarning
 from asgrad.experiments import TrainConfig
-from asgrad.training import CheckpointWarning, tensorboard
+from asgrad.training import CheckpointWarning, from_config, stored_run, tensorboard
 from asgrad.training.checkpoint import list_checkpoints, load_checkpoint
+from asgrad.training.from_config import run_training
+from asgrad.training.run_folder import check_training, read_metadata, resume_training
+from asgrad.training.stored_run import StoredTraining, save_training
 
 pytest.importorskip("safetensors")
 
@@ -129,7 +129,7 @@ def test_verify_detects_altered_checkpoint(which, tmp_path, monkeypatch):
             state["models"][-1, 3] += 1.0
         return state, head
 
-    monkeypatch.setattr(train_io, "load_checkpoint", altered)
+    monkeypatch.setattr(stored_run, "load_checkpoint", altered)
     with pytest.raises(ag.AsgradError, match=f"the model at step {[0, 20][which]} differs"):
         stored.verify(problem)
 
@@ -216,7 +216,7 @@ def test_concurrent_training_in_same_folder_is_rejected(tmp_path):
 
 @pytest.mark.parametrize(
     "moment",
-    [(folder, "write_text"), (os, "replace"), (shutil, "copytree"), (train_run, "train")],
+    [(folder, "write_text"), (os, "replace"), (shutil, "copytree"), (from_config, "train")],
     ids=lambda moment: moment[1],
 )
 def test_resume_killed_at_startup_can_resume_again(moment, tmp_path, monkeypatch):
@@ -365,7 +365,7 @@ def test_rejected_run_keeps_sibling_folders(tmp_path, monkeypatch, error_line):
             neighbor.mkdir()
         raise ag.AsgradError("not today")
 
-    monkeypatch.setattr(train_run, "train", fail)
+    monkeypatch.setattr(from_config, "train", fail)
     for neighbors in (False, True):
         assert "not today" in error_line(lambda: run_training(config, problem))
         assert list(tmp_path.rglob("*")) == ([tmp_path / "runs", neighbor] if neighbors else [])
@@ -537,20 +537,20 @@ def test_full_disk_saves_to_fallback_folder(tmp_path, monkeypatch):
     done = run_training(config, problem)
     monkeypatch.setattr(atomic_folders, "gettempdir", lambda: str(tmp_path / "temp"))
     (tmp_path / "temp").mkdir()
-    written = train_io.write_table
+    written = stored_run.write_table
 
     def full(path, columns):
         if "full" in path.parts:
             raise OSError(28, "No space left on device", str(path))
         written(path, columns)
 
-    monkeypatch.setattr(train_io, "write_table", full)
+    monkeypatch.setattr(stored_run, "write_table", full)
     with pytest.warns(AsgradWarning, match=r"No space left .* The run was saved to .*; move it"):
         path = save_training(done, config)
     assert path == tmp_path / "temp" / "asgrad-saved" / "run"
     assert len(StoredTraining.load(path).verify(problem)) >= 2
     assert [p.name for p in (tmp_path / "full").iterdir()] == ["run-unfinished"]
-    monkeypatch.setattr(train_io, "write_table", written)
+    monkeypatch.setattr(stored_run, "write_table", written)
     assert resume_to(config.out, 40, problem).trace.n_steps == 40
 
 

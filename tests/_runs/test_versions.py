@@ -15,14 +15,14 @@ import asgrad as ag
 from asgrad._compat import checkpoints
 from asgrad._run_kinds import load_run
 from asgrad._runs.config import TrainConfig
-from asgrad._runs.train_folder import resume_training
-from asgrad._runs.train_io import StoredTraining, save_training
-from asgrad._runs.train_run import run_training
-from asgrad._runs.verification import compare_models
 from asgrad._utils.files import read_json, write_json
 from asgrad.experiments.comparison.config import CompareConfig
 from asgrad.trace.format_versions import Format
 from asgrad.training.checkpoint import digest
+from asgrad.training.from_config import run_training
+from asgrad.training.run_folder import resume_training
+from asgrad.training.stored_run import StoredTraining, save_training
+from asgrad.training.verification import compare_models
 
 pytest.importorskip("safetensors")
 

@@ -8,8 +8,8 @@ import shlex
 import pytest
 
 import asgrad as ag
-from asgrad._runs.train_folder import KIND
 from asgrad.experiments.advice.config import AdviseConfig
+from asgrad.training.run_folder import KIND
 from cli.helpers import asgrad, get_json
 
 

@@ -7,8 +7,8 @@ import json
 import pytest
 
 from asgrad._runs.config import TrainConfig
-from asgrad._runs.train_io import StoredTraining
 from asgrad.experiments.comparison.config import CompareConfig
+from asgrad.training.stored_run import StoredTraining
 from cli.helpers import asgrad, get_error
 
 TABLE = """length,color,farm,grade

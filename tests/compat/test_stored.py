@@ -14,7 +14,7 @@ import pytest
 from safetensors.numpy import load_file, save_file
 
 import asgrad as ag
-from asgrad._runs.train_io import StoredTraining
+from asgrad.training.stored_run import StoredTraining
 from compat.command_line import command
 from compat.flower_app import train_flower
 from compat.versions import RELEASES, release_dir

@@ -24,11 +24,11 @@ import asgrad as ag
 import asgrad.flower.results
 import asgrad.flower.session
 from asgrad._run_kinds import load_run
-from asgrad._runs.flower_folder import verify_flower_run
 from asgrad._utils.files import write_arrays
 from asgrad.cli.load_recording import load_recording
 from asgrad.flower import transport
 from asgrad.flower.node_slots import NodeSlots
+from asgrad.flower.run_folder import verify_flower_run
 from asgrad.trace import JobStatus
 from asgrad.training import StopReason
 from support.job_accounting import Account

@@ -19,14 +19,14 @@ from asgrad._display.page.sections import make_sections
 from asgrad._display.page.sections.by_worker import by_worker_section
 from asgrad._display.page.sections.convergence import convergence_section
 from asgrad._runs.config import TrainConfig
-from asgrad._runs.train_io import save_training
-from asgrad._runs.train_run import run_training
 from asgrad._utils.atomic_folders import REPORT_FILE
 from asgrad.cli import main
 from asgrad.cli.output import print_page
 from asgrad.experiments.comparison.views.stepsize_heatmap import grid_section
 from asgrad.report import write_page, write_page_if_available
 from asgrad.report.page import make_context
+from asgrad.training.from_config import run_training
+from asgrad.training.stored_run import save_training
 
 pytest.importorskip("plotly")
 

@@ -9,9 +9,9 @@ import asgrad as ag
 from asgrad._display.page.sections.certificates import guarantees_section
 from asgrad._display.page.sections.lower_bounds import lower_bound_section
 from asgrad._runs.config import TrainConfig
-from asgrad._runs.train_io import StoredTraining, save_training
-from asgrad._runs.train_run import run_training
 from asgrad.report.page import make_context
+from asgrad.training.from_config import run_training
+from asgrad.training.stored_run import StoredTraining, save_training
 
 STEPS = 3
 

@@ -8,7 +8,7 @@ import pytest
 import torch
 
 import asgrad as ag
-from asgrad._runs.served_folder import verify_served_run
+from asgrad.serving.run_folder import verify_served_run
 from asgrad.trace import JobStatus
 
 WAIT = 120

@@ -61,7 +61,7 @@ def certify(
     A run stores its problem. For a trace from `asgrad simulate`, give the problem with --config or
     the problem options.
     """
-    from asgrad._runs.elastic_folder import is_elastic_run
+    from asgrad.elastic.run_folder import is_elastic_run
     from asgrad.experiments.comparison.storage.files import is_comparison
 
     certify_options = CertifyOptions(method, stepsize, _parse_constants(constants), quick)

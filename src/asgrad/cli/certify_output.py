@@ -194,8 +194,8 @@ def certify_elastic_runs(
 
     `files` holds the new locations of data files that have moved.
     """
-    from asgrad._runs.elastic_folder import load_elastic_runs
     from asgrad.elastic.rules import parse_rule
+    from asgrad.elastic.run_folder import load_elastic_runs
 
     stored = load_elastic_runs(run)
     rule = None if options.method is None else parse_rule("certify", options.method)

@@ -121,9 +121,9 @@ def elastic(
     the convergence bound; for several, save them with --out and run `asgrad certify`.
     """
     from asgrad import elastic as scheduling
-    from asgrad._runs.elastic_folder import ELASTIC_RUN, save_elastic_runs
     from asgrad._runs.folder import quoted
     from asgrad._utils.atomic_folders import check_target
+    from asgrad.elastic.run_folder import ELASTIC_RUN, save_elastic_runs
 
     target = None
     if out is not None:  # fail before training, not after it

@@ -56,14 +56,14 @@ def load_recording(
     -------
     Recording
     """
-    from asgrad._runs.elastic_folder import reject_elastic_run
-    from asgrad._runs.flower_folder import is_flower_run
-    from asgrad._runs.served_folder import is_served_run
-    from asgrad._runs.train_folder import is_training, reject_unfinished_training
-    from asgrad._runs.train_io import StoredTraining
+    from asgrad.elastic.run_folder import reject_elastic_run
     from asgrad.experiments.comparison.storage.files import is_comparison
+    from asgrad.flower.run_folder import is_flower_run
+    from asgrad.serving.run_folder import is_served_run
     from asgrad.trace import Trace
     from asgrad.trace.parquet import is_trace
+    from asgrad.training.run_folder import is_training, reject_unfinished_training
+    from asgrad.training.stored_run import StoredTraining
 
     reject_elastic_run(path)
     parent = path.absolute().parent

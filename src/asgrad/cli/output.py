@@ -17,7 +17,6 @@ from asgrad.errors import AsgradError, pluralize
 
 if TYPE_CHECKING:
     from asgrad._runs.config import ProblemConfig
-    from asgrad._runs.train_io import StoredTraining
     from asgrad.cli.reporter import Reporter
     from asgrad.elastic import ElasticResult
     from asgrad.experiments.comparison.result import Comparison
@@ -25,6 +24,7 @@ if TYPE_CHECKING:
     from asgrad.problems import Problem
     from asgrad.trace import Trace
     from asgrad.training import TrainingResult
+    from asgrad.training.stored_run import StoredTraining
 
 METRICS = ("gradient_norm", "loss", "test_loss", "accuracy")
 

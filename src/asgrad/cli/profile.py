@@ -47,12 +47,12 @@ def profile(
     --on must be threads or ray. Only the worker-side parts of --method are used: local steps and
     compression.
     """
-    from asgrad._runs.train_run import profile as profile_workers
     from asgrad._utils.atomic_folders import check_target, reserve_free_name
     from asgrad._utils.specs import label
     from asgrad.times import FromRun
     from asgrad.times.measured import measured_times
     from asgrad.trace.parquet import TRACE, is_trace
+    from asgrad.training.from_config import profile as profile_workers
 
     check_positive("profile", "seconds", seconds)
     settings = TrainConfig.read(config, options)

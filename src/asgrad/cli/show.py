@@ -36,11 +36,11 @@ def show(
 ) -> None:
     """Print the results of a saved run."""
     from asgrad._run_kinds import load_run
-    from asgrad._runs.elastic_folder import StoredElasticRuns
-    from asgrad._runs.served_folder import is_served_run
-    from asgrad._runs.train_io import StoredTraining
+    from asgrad.elastic.run_folder import StoredElasticRuns
     from asgrad.experiments.sweeps.result import Sweep
+    from asgrad.serving.run_folder import is_served_run
     from asgrad.trace import Trace
+    from asgrad.training.stored_run import StoredTraining
 
     reporter.record(run=run)
     stored = load_run(run)

@@ -13,7 +13,7 @@ import typer
 from asgrad.cli.reporter import Reporter
 
 if TYPE_CHECKING:
-    from asgrad._runs.served_folder import WorkerStatistics
+    from asgrad.serving.run_folder import WorkerStatistics
 
 _STALE_SECONDS = 5.0  # a running server writes its status every second
 _COLUMNS = ("worker", "name", "state", "steps", "samples/s", "staleness", "sent", "received")
@@ -29,8 +29,8 @@ def status(
     staleness of its latest update in server steps, the bytes that it sent and received, and when it
     was last heard from.
     """
-    from asgrad._runs.served_folder import STATUS, WorkerStatistics, read_served_json
     from asgrad._utils.locks import locked
+    from asgrad.serving.run_folder import STATUS, WorkerStatistics, read_served_json
 
     metadata, stored = read_served_json(run), read_served_json(run, STATUS)
     state, now = stored["state"], time.time()

@@ -54,12 +54,12 @@ def train(
 
     Example: asgrad train --method ringmaster --workers 4 --lr 0.1 --batch-size 64 --epochs 5
     """
-    from asgrad._runs.train_folder import check_training, is_training, resume_training
-    from asgrad._runs.train_io import StoredTraining, save_training
-    from asgrad._runs.train_run import run_training
     from asgrad._utils.atomic_folders import numbered_names
     from asgrad.recipes import parse_recipe
     from asgrad.report import write_page_if_available
+    from asgrad.training.from_config import run_training
+    from asgrad.training.run_folder import check_training, is_training, resume_training
+    from asgrad.training.stored_run import StoredTraining, save_training
 
     if epochs is not None:
         check_epochs(context, epochs, replaces="steps")

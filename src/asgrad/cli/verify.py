@@ -25,12 +25,12 @@ def verify(
     This holds on the same kind of processor. A run of a release with other arithmetic is checked
     within a tolerance. Give --data, --test or --x0 only if the run's files have moved.
     """
-    from asgrad._runs.elastic_folder import reject_elastic_run
-    from asgrad._runs.flower_folder import is_flower_run, verify_flower_run
-    from asgrad._runs.served_folder import is_served_run, verify_served_run
-    from asgrad._runs.train_folder import is_training
-    from asgrad._runs.train_io import StoredTraining
+    from asgrad.elastic.run_folder import reject_elastic_run
+    from asgrad.flower.run_folder import is_flower_run, verify_flower_run
+    from asgrad.serving.run_folder import is_served_run, verify_served_run
     from asgrad.trace.parquet import is_trace
+    from asgrad.training.run_folder import is_training
+    from asgrad.training.stored_run import StoredTraining
 
     reject_elastic_run(run)
     if is_flower_run(run):

@@ -1,6 +1,16 @@
 """Asynchronous training inside a Flower ServerApp."""
 
-from asgrad.flower.results import FlowerRun
-from asgrad.flower.strategy import Flower
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from asgrad._utils.lazy import lazy_exports
+
+if TYPE_CHECKING:
+    from asgrad.flower.results import FlowerRun
+    from asgrad.flower.strategy import Flower
 
 __all__ = ["Flower", "FlowerRun"]
+
+# Imported lazily: loading a stored run needs none of the strategy.
+__getattr__ = lazy_exports(__name__, {"Flower": ".strategy", "FlowerRun": ".results"})

@@ -12,22 +12,22 @@ from asgrad._display.page.context import ReportContext
 from asgrad._display.page.document import render_page, write_report, write_report_if_available
 from asgrad._display.page.training import trace_context, training_context
 from asgrad._run_kinds import load_run
-from asgrad._runs.elastic_folder import StoredElasticRuns, reject_elastic_run
-from asgrad._runs.flower_folder import is_flower_run
-from asgrad._runs.served_folder import is_served_run
-from asgrad._runs.train_io import StoredTraining
 from asgrad._utils.atomic_folders import REPORT_FILE
+from asgrad.elastic.run_folder import StoredElasticRuns, reject_elastic_run
 from asgrad.engine.replay.metrics import METRICS
 from asgrad.errors import ArgumentTypeError, AsgradError, check_path, short_repr
 from asgrad.experiments.comparison.result import Comparison
 from asgrad.experiments.comparison.views.page import comparison_context
 from asgrad.experiments.sweeps.result import Sweep
 from asgrad.experiments.sweeps.views.page import render_sweep_page
+from asgrad.flower.run_folder import is_flower_run
 from asgrad.serving.page import with_goodput
+from asgrad.serving.run_folder import is_served_run
 from asgrad.theory.bound_inputs import TheoryInputs
 from asgrad.trace import Trace
 from asgrad.training import TrainingResult
 from asgrad.training.stopping import StopReason
+from asgrad.training.stored_run import StoredTraining
 
 Run = Comparison | StoredTraining | TrainingResult | Trace
 

@@ -10,10 +10,10 @@ import time
 from collections.abc import Callable
 from dataclasses import dataclass, field
 
-from asgrad._runs.served_folder import WorkerStatistics
 from asgrad.errors import sanitize_name
 from asgrad.serving import messages
 from asgrad.serving.messages import Architecture, Arrays, Hello
+from asgrad.serving.run_folder import WorkerStatistics
 from asgrad.serving.server_endpoint import ServerEndpoint
 from asgrad.training.workers.base import Job
 

@@ -10,8 +10,8 @@ from asgrad._display.page.components import HtmlTable, Section, render_table
 from asgrad._display.page.context import ReportContext
 from asgrad._display.page.document import render_page, write_report_if_available
 from asgrad._display.page.training import training_context
-from asgrad._runs.served_folder import STATUS, read_served_json
 from asgrad._utils.system import format_bytes
+from asgrad.serving.run_folder import STATUS, read_served_json
 from asgrad.training import TrainingResult
 
 

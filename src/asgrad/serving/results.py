@@ -17,23 +17,23 @@ import numpy as np
 
 from asgrad._runs.folder import METRICS, RunFolder, RunKind, write_metadata
 from asgrad._runs.metrics_log import MetricsLog
-from asgrad._runs.served_folder import (
-    STATUS,
-    WORKER_METRICS,
-    WorkerStatistics,
-    load_served_problem,
-    read_served_json,
-)
-from asgrad._runs.train_folder import MODEL, TRACE
 from asgrad._utils.files import checksum, read_arrays, write_arrays, write_table, write_text
 from asgrad.errors import pluralize, warn_on_error
 from asgrad.problems.remote_model import write_initial_arrays
 from asgrad.serving.goodput import split_time
 from asgrad.serving.messages import Architecture, InitialModel
 from asgrad.serving.page import write_served_page
+from asgrad.serving.run_folder import (
+    STATUS,
+    WORKER_METRICS,
+    WorkerStatistics,
+    load_served_problem,
+    read_served_json,
+)
 from asgrad.serving.settings import ServeSettings
 from asgrad.trace import Trace
 from asgrad.training import TrainingResult
+from asgrad.training.run_folder import MODEL, TRACE
 
 if TYPE_CHECKING:
     from asgrad.problems import Problem

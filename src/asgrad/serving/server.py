@@ -15,7 +15,6 @@ from typing import Any, cast
 import numpy as np
 
 from asgrad._runs.folder import CHECKPOINTS, lock_folder, quoted, remove_if_empty
-from asgrad._runs.served_folder import is_served_run, read_served_json
 from asgrad._utils.atomic_folders import numbered_names
 from asgrad._utils.files import require_safetensors, write_error
 from asgrad.errors import AsgradError, check_callable, check_flag, check_path, pluralize
@@ -27,6 +26,7 @@ from asgrad.serving import messages
 from asgrad.serving.membership import Membership
 from asgrad.serving.object_store import unmap_object_store
 from asgrad.serving.results import ServedFolderWriter, ServedRun
+from asgrad.serving.run_folder import is_served_run, read_served_json
 from asgrad.serving.script_copies import ScriptCopies
 from asgrad.serving.server_endpoint import ServerEndpoint
 from asgrad.serving.session import LEFT, ServedSession, ServedWorkers

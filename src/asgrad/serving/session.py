@@ -10,7 +10,6 @@ from typing import Any, cast
 
 import numpy as np
 
-from asgrad._runs.served_folder import WorkerStatistics
 from asgrad.encoders.payload_encoder import decode_payload
 from asgrad.errors import describe_error, pluralize
 from asgrad.kernels.vectors import is_finite
@@ -20,6 +19,7 @@ from asgrad.serving import messages
 from asgrad.serving.downloads import Downloads
 from asgrad.serving.membership import Member, Membership
 from asgrad.serving.object_store import unmap_object_store
+from asgrad.serving.run_folder import WorkerStatistics
 from asgrad.serving.script_copies import ScriptCopies
 from asgrad.trace import JobStatus
 from asgrad.training.workers.base import (

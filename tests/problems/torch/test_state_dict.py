@@ -16,10 +16,10 @@ from torch.nn.utils import prune  # noqa: E402
 from torch.nn.utils.parametrizations import weight_norm  # noqa: E402
 from torch.nn.utils.parametrize import remove_parametrizations  # noqa: E402
 
-from asgrad._runs.train_io import StoredTraining  # noqa: E402
 from asgrad.problems.networks import digits_mlp  # noqa: E402
 from asgrad.problems.torch import TorchProblem  # noqa: E402
 from asgrad.problems.torch.state_dict import load_state  # noqa: E402
+from asgrad.training.stored_run import StoredTraining  # noqa: E402
 
 CROSS = nn.functional.cross_entropy
 INPUTS = torch.randn(60, 4, generator=torch.Generator().manual_seed(0))

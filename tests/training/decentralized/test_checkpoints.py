@@ -12,11 +12,11 @@ from numpy.testing import assert_array_equal
 
 import asgrad as ag
 from asgrad._runs.config import TrainConfig
-from asgrad._runs.train_folder import resume_training
-from asgrad._runs.train_io import StoredTraining, save_training
-from asgrad._runs.train_run import run_training
 from asgrad.trace.validation import check_tables
 from asgrad.training.checkpoint import digest, list_checkpoints, load_checkpoint
+from asgrad.training.from_config import run_training
+from asgrad.training.run_folder import resume_training
+from asgrad.training.stored_run import StoredTraining, save_training
 
 pytest.importorskip("safetensors")
 

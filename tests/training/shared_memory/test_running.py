@@ -11,11 +11,11 @@ import pytest
 
 import asgrad as ag
 from asgrad._runs.config import TrainConfig
-from asgrad._runs.train_folder import resume_training
-from asgrad._runs.train_io import StoredTraining, save_training
-from asgrad._runs.train_run import run_training
 from asgrad.errors import ArgumentTypeError, AsgradError, AsgradWarning, GradientError, TraceError
 from asgrad.trace import JobStatus
+from asgrad.training.from_config import run_training
+from asgrad.training.run_folder import resume_training
+from asgrad.training.stored_run import StoredTraining, save_training
 
 QUADRATIC = ag.problems.Tridiagonal(8, n_workers=2, noise=0.01)
 SHARED = ag.SharedMemory()

@@ -56,8 +56,8 @@ class AdviseConfig(ProblemConfig):
         Its stepsizes, targets and limits do not apply here. A training run on real workers provides
         its measured times.
         """
-        from asgrad._runs.train_folder import is_training
         from asgrad.times import FromRun
+        from asgrad.training.run_folder import is_training
 
         if not values.keys() & {"method", "methods"}:
             return values

@@ -8,7 +8,6 @@ from typing import Any
 
 from asgrad._runs.config import KEYWORDS, TrainConfig
 from asgrad._runs.folder import CHECKPOINTS, format_resume_command
-from asgrad._runs.train_folder import LOGS, make_folder_guard, open_training
 from asgrad.errors import AsgradError
 from asgrad.memory import SharedMemory
 from asgrad.methods import LocalSGD, Pure
@@ -18,10 +17,12 @@ from asgrad.recipes.typical_stepsize import get_typical_stepsize
 from asgrad.stepsizes.base import require_smoothness
 from asgrad.times import parse_times
 from asgrad.times.measured import measured_times
-from asgrad.training import Checkpoints, TrainingResult, train
-from asgrad.training.checkpoint import list_checkpoints
+from asgrad.training.checkpoint import Checkpoints, list_checkpoints
 from asgrad.training.evaluation_callback import OnEvaluation
+from asgrad.training.result import TrainingResult
+from asgrad.training.run_folder import LOGS, make_folder_guard, open_training
 from asgrad.training.tensorboard import tensorboard_callback
+from asgrad.training.train import train
 from asgrad.training.workers import Ray, Threads, Virtual
 from asgrad.training.workers.base import Job, Workers
 

@@ -22,17 +22,6 @@ from asgrad._runs.folder import (
     unfinished_path,
 )
 from asgrad._runs.stored_config import check_stored_config, to_stored
-from asgrad._runs.train_folder import (
-    KIND,
-    LOGS,
-    MODEL,
-    TRACE,
-    TRAINING,
-    is_training,
-    read_metadata,
-    reject_unfinished_training,
-)
-from asgrad._runs.verification import Verification, compare_models, environment_hint
 from asgrad._utils.atomic_folders import (
     FALLBACK_FOLDER,
     copy_folder,
@@ -48,10 +37,21 @@ from asgrad.theory.bound_inputs import ProblemDifficulty, TheoryInputs
 from asgrad.times.measured import measured_times
 from asgrad.trace import Trace
 from asgrad.trace.format_versions import TRAINING_FORMAT, Format
-from asgrad.training import TrainingResult
 from asgrad.training.checkpoint import digest, list_checkpoints, load_checkpoint, load_metadata
+from asgrad.training.result import TrainingResult
 from asgrad.training.resume import ARITHMETIC_TOLERANCE, FIRST_ARITHMETIC
+from asgrad.training.run_folder import (
+    KIND,
+    LOGS,
+    MODEL,
+    TRACE,
+    TRAINING,
+    is_training,
+    read_metadata,
+    reject_unfinished_training,
+)
 from asgrad.training.settings import ARITHMETIC_VERSION
+from asgrad.training.verification import Verification, compare_models, environment_hint
 
 _HASHED_FILES = (f"{TRACE}/header.json", METRICS)
 """The files of a run that `verify` checks by their hash, because a replay cannot check them."""

@@ -17,7 +17,6 @@ from typing import Any
 import numpy as np
 
 from asgrad._runs.folder import CHECKPOINTS, METADATA, RunKind, quoted, read_run_json
-from asgrad._runs.train_folder import MODEL, TRACE, warn_of_later_checkpoint
 from asgrad._utils.files import read_arrays
 from asgrad.encoders.payload_encoder import decode_payload
 from asgrad.engine.replay.replay import replayed_models
@@ -30,6 +29,7 @@ from asgrad.trace import Trace
 from asgrad.trace.environment import describe_changes
 from asgrad.trace.parquet import is_trace
 from asgrad.training.checkpoint import digest, list_checkpoints, load_metadata
+from asgrad.training.run_folder import MODEL, TRACE, warn_of_later_checkpoint
 
 STATUS, WORKER_METRICS = "status.json", "workers.jsonl"
 

@@ -12,15 +12,15 @@ import numpy as np
 from asgrad._runs.config import ProblemConfig
 from asgrad._runs.folder import CONFIG, MANIFEST, METADATA, METRICS, RunFolder, RunKind
 from asgrad._runs.stored_config import to_stored
-from asgrad._runs.train_folder import read_metadata
 from asgrad._utils.atomic_folders import FolderKind, new_folder, write_with_fallback
 from asgrad._utils.files import read_table, write_table
-from asgrad.elastic import ElasticResult
 from asgrad.elastic.rules import parse_rule
+from asgrad.elastic.simulation import ElasticResult
 from asgrad.errors import AsgradError
 from asgrad.problems import Problem
 from asgrad.problems.fingerprint import fingerprint
 from asgrad.trace.format_versions import ELASTIC_FORMAT
+from asgrad.training.run_folder import read_metadata
 
 _ROUNDS = "rounds.parquet"
 _TABLES = {

@@ -7,7 +7,6 @@ from pathlib import Path
 import numpy as np
 
 from asgrad._runs.folder import CHECKPOINTS, RunKind
-from asgrad._runs.train_folder import TRACE, warn_of_later_checkpoint
 from asgrad._utils.files import read_arrays
 from asgrad.engine.replay import replay
 from asgrad.errors import AsgradError
@@ -16,6 +15,7 @@ from asgrad.trace import Trace
 from asgrad.trace.environment import describe_changes
 from asgrad.trace.parquet import is_trace
 from asgrad.training.checkpoint import digest, list_checkpoints, load_checkpoint
+from asgrad.training.run_folder import TRACE, warn_of_later_checkpoint
 
 _RESUME_HINT = (
     "resume it with start(..., resume=True) once a node is connected; steps=0 only writes "
