@@ -16,7 +16,7 @@ from asgrad.report import advice_html, advice_text
 def choice(recipe: str, time: float, **changes) -> Choice:
     """Return a ranked recipe with simple values."""
     values = {
-        "stepsize": 0.5, "least": time, "most": 2 * time, "n_seeds": 6,
+        "stepsize": 0.5, "min_time": time, "max_time": 2 * time, "n_seeds": 6,
         "predicted": math.nan, "idle": 0.25, "wasted": 0.125, "lightest_worker": 1,
         "lightest_weight": 0.3,
     }  # fmt: skip

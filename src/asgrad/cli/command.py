@@ -23,7 +23,11 @@ class Command(TyperCommand):
 
     def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
         """Record the typed flags, warn about deprecated ones, and parse the arguments."""
-        names = {flag: option.name for option in self.params for flag in option.opts}
+        names = {
+            flag: option.name
+            for option in self.params
+            for flag in (*option.opts, *option.secondary_opts)
+        }
         words = (arg.partition("=")[0] for arg in args if arg.startswith("--"))
         flags = [word for word in words if word in names]
         ctx.meta[_TYPED_FLAGS] = {names[flag]: flag for flag in flags}
