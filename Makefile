@@ -49,7 +49,7 @@ test-lowest: .venv-lowest/installed
 tables: .venv/installed
 	$(BIN)/python .ci/tables.py
 
-## Measure the consistency and throughput tables in the docs (about a minute).
+## Measure the consistency table in the docs (about a minute).
 elastic: .venv/installed
 	$(BIN)/python .ci/elastic.py
 

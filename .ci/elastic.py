@@ -1,4 +1,4 @@
-"""Measure the elastic consistency and throughput of all systems, and update the docs' tables."""
+"""Measure the elastic consistency of all systems, and update the table in the docs."""
 
 import math
 from collections.abc import Iterable
@@ -43,5 +43,3 @@ if __name__ == "__main__":
     problem = Softmax("digits", n_workers=8, split="shared", batch=32)
     results = list(systems(problem, 0.1, steps=10_000))
     write_table(DOCS / "theory/elastic-consistency.md", COLUMNS, map(consistency_row, results))
-    speeds = ([f"`{r.name}`", f"{r.speed:.0f}"] for r in results if not math.isnan(r.speed))
-    write_table(DOCS / "reference/benchmarks.md", ["System", "Updates/s"], speeds)

@@ -20,7 +20,6 @@ from __future__ import annotations
 import argparse
 import json
 import os
-import platform
 import sys
 from importlib.util import find_spec
 from pathlib import Path
@@ -44,6 +43,7 @@ from bench import (
     threads,
     worker,
 )
+from bench.processor import describe_processor
 
 SUITES = {
     "notebook": notebook,
@@ -80,6 +80,7 @@ def main() -> int:
     out.parent.mkdir(parents=True, exist_ok=True)
     rows: list[dict[str, object]] = []
     exit_code = 0
+    print(f"Processor: {describe_processor()}")
     print_row("benchmark", "asgrad", "baseline", "ratio", "goal")
     try:
         for name in [args.only] if args.only else list(SUITES):
@@ -116,7 +117,7 @@ def print_row(*cells: object) -> None:
 
 def save_results(out: Path, rows: list[dict[str, object]]) -> None:
     """Write the results so far to the JSON file `out`, atomically."""
-    machine = platform.processor() or platform.machine()
+    machine = describe_processor()
     temporary = out.with_suffix(".writing")
     temporary.write_text(json.dumps({"machine": machine, "rows": rows}, indent=1), encoding="utf-8")
     os.replace(temporary, out)

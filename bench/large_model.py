@@ -2,6 +2,10 @@
 
 An update lasts from the arrival of a gradient to the new model. It runs on all cores and in place,
 as for workers that read only the current model. The copy runs on one core, into existing memory.
+
+A copy moves two arrays through memory, a step with momentum five, and one with Adam or a compressed
+download seven. The steps without Adam or a download run at about the bandwidth of the copy. Adam
+also divides and takes roots in float64, which the results of stored runs depend on.
 """
 
 from __future__ import annotations

@@ -1,4 +1,9 @@
-"""Time breakdown of the full-gradient evaluation that dominates the `notebook` suite."""
+"""Time breakdown of the full-gradient evaluation that dominates the `notebook` suite.
+
+The loss derivatives are bound by one exponential and one division per sample and model, and the two
+matrix products by loads and stores. The data stay in cache, so memory bandwidth is not the limit.
+The products take just over half of the time, so making them free would only double the speed.
+"""
 
 from __future__ import annotations
 

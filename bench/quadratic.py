@@ -1,4 +1,8 @@
-"""Updates per second on a noisy tridiagonal quadratic with 1000 workers."""
+"""Updates per second on a noisy tridiagonal quadratic with 1000 workers.
+
+Methods that use every gradient spend about half of the replay on its Gaussian noise. That code is
+vectorized, and a cheaper generator would change the results of stored runs.
+"""
 
 from __future__ import annotations
 

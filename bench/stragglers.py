@@ -17,6 +17,7 @@ import numpy as np
 
 import asgrad as ag
 from asgrad.problems.networks import digits_cnn
+from bench.processor import describe_processor
 
 METHODS = {
     "sync": ag.methods.Sync(),
@@ -66,6 +67,7 @@ def main() -> None:
     parser.add_argument("--equal", action="store_true", help="run without a straggler")
     parser.add_argument("--figure", default="docs/images/stragglers.png", help="output image")
     args = parser.parse_args()
+    print(f"Processor: {describe_processor()}")
     slow = FAST if args.equal else SLOW
     figure = Figure(figsize=(11, 4.6), layout="constrained")
     axes = figure.subplots(1, 2)

@@ -16,6 +16,7 @@ from pathlib import Path
 from bench.__main__ import print_row
 from bench.own_loop import footprint, kills, projection, race
 from bench.own_loop.workloads import get_workload
+from bench.processor import describe_processor
 
 
 def main() -> None:
@@ -41,6 +42,7 @@ def main() -> None:
         command = [sys.executable, "-m", "bench.own_loop", *sys.argv[1:]]
         os.execvp("unshare", ["unshare", "-rnu", "sh", "-c", script, "sh", *command])
     arguments.cache.parent.mkdir(parents=True, exist_ok=True)
+    print(f"Processor: {describe_processor()}")
     for name in arguments.scenarios:
         others = {"kills": kills.run, "memory": footprint.run, "projection": projection.run}
         seeds = arguments.seeds, arguments.other_seeds

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import importlib
 import json
+import re
 import sys
 from pathlib import Path
 from types import SimpleNamespace
@@ -48,6 +49,9 @@ def test_results_survive_failed_or_skipped_suite(
     monkeypatch.setattr(bench, "REQUIRED_PACKAGES", {"without": "nowhere"})
     monkeypatch.setattr(sys, "argv", ["bench", "--out", str(out)])
     assert bench.main() == code
-    assert message in capsys.readouterr().out.splitlines()
+    lines = capsys.readouterr().out.splitlines()
+    assert message in lines
+    assert lines[0] == f"Processor: {json.loads(out.read_text())['machine']}"
+    assert re.fullmatch(r"Processor: \S.+ \(.+\), \d+ CPUs", lines[0])
     measured = json.loads(out.read_text())["rows"]
     assert measured == [ROW] * (2 if code == 130 else 3)

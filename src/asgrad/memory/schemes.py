@@ -178,7 +178,7 @@ class Downpour(Scheme):
 
     Parameters
     ----------
-    every : int >= 1, default 4
+    every : int in [1, 2^20], default 4
         Exchange interval K: K dense gradients, or sparse gradients with K·d nonzeros in total.
 
     References

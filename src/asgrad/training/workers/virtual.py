@@ -21,9 +21,8 @@ class Virtual(Workers):
     `train` computes each gradient when its job ends, and skips canceled jobs. Limits, evaluations
     and checkpoints follow the virtual clock, and jobs never time out.
 
-    Use this backend for methods whose decisions depend on gradients (which `simulate` cannot run),
-    for tests, and for exactly reproducible runs. For a grid of stepsizes, `simulate` and `replay`
-    are much faster.
+    Use this backend for tests, and for exactly reproducible runs with callbacks or checkpoints. For
+    a grid of stepsizes, `simulate` and `replay` are much faster.
 
     Parameters
     ----------
