@@ -22,6 +22,7 @@ from asgrad.methods.shuffled import Reshuffling, Shuffled
 from asgrad.methods.ssp import SSP
 from asgrad.methods.sync import MSync, Sync
 from asgrad.methods.timed_rounds import TimedRounds
+from asgrad.methods.tuning import TuningRange
 
 __all__ = [
     "ACE",
@@ -49,6 +50,7 @@ __all__ = [
     "Shuffled",
     "Sync",
     "TimedRounds",
+    "TuningRange",
 ]
 
 

@@ -12,6 +12,7 @@ from asgrad.errors import check_flag, check_integer
 from asgrad.kernels import compiled, inlined
 from asgrad.methods.base import RULE, CompiledMethod, MethodInit
 from asgrad.methods.decisions import assign, clear, drop, hold, take_step, weigh
+from asgrad.methods.tuning import TuningRange, scale_by_workers
 
 # State layout: the cap, the number of entries needed for a step, the number of filled entries now
 # and in the last step, a lower bound on their read steps, and each entry's read step (or _EMPTY).
@@ -98,6 +99,12 @@ class ACED(CompiledMethod):
         check_flag("ACED", "wait", self.wait)
         if self.max_delay is not None:
             check_integer("ACED", "max_delay", self.max_delay, minimum=1)
+
+    def tuning_range(self, n_workers: int) -> TuningRange | None:
+        """Return n, 2n and 8n for `max_delay`, unless the user set it."""
+        if self.max_delay is not None:
+            return None
+        return TuningRange("max_delay", scale_by_workers(n_workers, 1, 2, 8), minimum=1)
 
     def defaults(self, n_workers: int) -> str:
         """Describe the default of `max_delay` for display; empty if the user set it."""

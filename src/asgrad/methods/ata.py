@@ -14,6 +14,7 @@ from asgrad.kernels import compiled, inlined
 from asgrad.methods.base import RULE, CompiledMethod, MethodInit, check_jobs
 from asgrad.methods.decisions import apply, assign, job_time, take_step
 from asgrad.methods.float_state import get_float, set_float
+from asgrad.methods.tuning import TuningRange, scale_by_workers
 from asgrad.theorems import Theorem, smooth
 
 # State layout: B, n, gradients still missing in this round, the round number, and α and the width
@@ -150,6 +151,12 @@ class ATA(CompiledMethod):
         if self.alpha is not None:
             check_positive("ATA", "alpha", self.alpha)
         check_positive("ATA", "width", self.width, zero=True)
+
+    def tuning_range(self, n_workers: int) -> TuningRange | None:
+        """Return 0.3n, n and 4n for `batch`, unless the user set it."""
+        if self.batch is not None:
+            return None
+        return TuningRange("batch", scale_by_workers(n_workers, 0.3, 1, 4), minimum=1)
 
     def defaults(self, n_workers: int) -> str:
         """Describe the default of `batch` for display; empty if the user set it."""

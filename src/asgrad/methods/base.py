@@ -23,6 +23,7 @@ from asgrad._compat.names import deprecated_names
 from asgrad._utils.specs import label
 from asgrad._utils.system import check_memory
 from asgrad.errors import AsgradError
+from asgrad.methods.tuning import TuningRange
 from asgrad.theorems import HasTheorems
 
 __all__ = ["AnyMethod", "CompiledMethod", "MethodInit", "RULE", "check_at_most", "check_jobs"]
@@ -135,6 +136,13 @@ class AnyMethod(HasTheorems, ABC):
     def defaults(self, n_workers: int) -> str:
         """Describe the parameter values that are derived from `n_workers`; empty if none."""
         return ""
+
+    def tuning_range(self, n_workers: int) -> TuningRange | None:
+        """Return the main parameter and the values that `compare` tries with `n_workers` workers.
+
+        The result is None if the method has no such parameter (the default) or the user has set it.
+        """
+        return None
 
     @property
     def label(self) -> str:

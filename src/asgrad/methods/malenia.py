@@ -12,6 +12,7 @@ from asgrad.kernels import compiled, inlined
 from asgrad.methods.base import RULE, MethodInit
 from asgrad.methods.decisions import assign, clear, drop, hold, restart, take_step, weigh
 from asgrad.methods.rennala import Rennala
+from asgrad.methods.tuning import TuningRange
 from asgrad.theorems import Theorem, smooth
 
 # State layout: S, the stop_stale flag, n, the number of workers without a gradient at the current
@@ -98,6 +99,13 @@ class Malenia(Rennala):
     open_membership: ClassVar[bool] = False
     reference: ClassVar[str] = "Malenia SGD, arXiv 2305.12387"
     theorems: ClassVar[tuple[Theorem, ...]] = (smooth("σ**2 / S", data=""),)
+
+    def tuning_range(self, n_workers: int) -> TuningRange | None:
+        """Return n − 1, n and 4n for `batch`, unless the user set it."""
+        if self.batch is not None:
+            return None
+        least = max(1, n_workers - 1)  # all smaller batches give the same steps
+        return TuningRange("batch", (least, n_workers, 4 * n_workers), minimum=least)
 
     def begin(self, n_workers: int, seed: int) -> MethodInit:
         """Return the initial state: no stored gradients, and one job per worker at x_0."""

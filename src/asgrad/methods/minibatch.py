@@ -14,6 +14,7 @@ from asgrad.kernels.random import Purpose, shuffle, stream_key
 from asgrad.methods.base import RULE, CompiledMethod, MethodInit, check_at_most
 from asgrad.methods.batching import add_to_batch
 from asgrad.methods.decisions import assign
+from asgrad.methods.tuning import TuningRange, scale_by_workers
 from asgrad.theorems import Theorem, smooth
 
 # State layout: the random stream's key and position (as `shuffle` expects), b, the arrivals in this
@@ -69,6 +70,12 @@ class Minibatch(CompiledMethod):
     def __post_init__(self) -> None:
         if self.batch is not None:
             check_integer("Minibatch", "batch", self.batch, minimum=1)
+
+    def tuning_range(self, n_workers: int) -> TuningRange | None:
+        """Return 0.3n, 0.5n and 0.8n for `batch`, unless the user set it."""
+        if self.batch is not None:
+            return None
+        return TuningRange("batch", scale_by_workers(n_workers, 0.3, 0.5, 0.8), 1, n_workers)
 
     def defaults(self, n_workers: int) -> str:
         """Describe the default of `batch` for display; empty if the user set it."""

@@ -13,6 +13,7 @@ from asgrad.kernels import compiled
 from asgrad.methods.ages import get_read_step, new_ages, next_younger
 from asgrad.methods.base import RULE, CompiledMethod, MethodInit
 from asgrad.methods.decisions import apply, assign, drop, restart, take_step
+from asgrad.methods.tuning import TuningRange, scale_by_workers
 from asgrad.theorems import Theorem, smooth
 
 _MAX_DELAY, _STOP, _N, _AGES = 0, 1, 2, 3  # state: R, the stop_stale flag, n, the job ages
@@ -86,6 +87,12 @@ class Ringmaster(CompiledMethod):
     def with_defaults_for(self, n_workers: int) -> Ringmaster:
         """Return a copy whose `max_delay` is fixed at `n_workers` unless the user set it."""
         return replace(self, max_delay=self.max_delay or n_workers)
+
+    def tuning_range(self, n_workers: int) -> TuningRange | None:
+        """Return 0.3n, n and 4n for `max_delay`, unless the user set it."""
+        if self.max_delay is not None:
+            return None
+        return TuningRange("max_delay", scale_by_workers(n_workers, 0.3, 1, 4), minimum=1)
 
     def defaults(self, n_workers: int) -> str:
         """Describe the default of `max_delay` for display; empty if the user set it."""

@@ -13,6 +13,7 @@ from asgrad.kernels import compiled
 from asgrad.methods.base import RULE, CompiledMethod, MethodInit, check_at_most
 from asgrad.methods.batching import add_to_batch
 from asgrad.methods.decisions import restart
+from asgrad.methods.tuning import TuningRange, scale_by_workers
 from asgrad.theorems import Theorem, smooth
 
 _M, _COUNT, _ARRIVED = 0, 1, 2  # state: m, the arrival count, one flag per worker
@@ -55,6 +56,12 @@ class MSync(CompiledMethod):
     def __post_init__(self) -> None:
         if self.m is not None:
             check_integer("MSync", "m", self.m, minimum=1)
+
+    def tuning_range(self, n_workers: int) -> TuningRange | None:
+        """Return 0.3n, 0.5n and 0.8n for `m`, unless the user set it."""
+        if self.m is not None:
+            return None
+        return TuningRange("m", scale_by_workers(n_workers, 0.3, 0.5, 0.8), 1, n_workers)
 
     def defaults(self, n_workers: int) -> str:
         """Describe the default of `m` for display; empty if the user set it."""

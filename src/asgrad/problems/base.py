@@ -210,6 +210,30 @@ class Problem(ABC):
             and not isinstance(getattr(type(self), name, None), cached_property)
         }
 
+    def redraw(self, seed: int) -> Problem:
+        """Return the problem with its random data partition and test split drawn again.
+
+        `compare` calls it for each of its seeds. The default returns the problem itself. An
+        override must keep `n_workers`, `dim` and `x0`, and must not modify this problem.
+
+        Built-in problems return what their constructor builds from its own seed plus `seed`, except
+        that the initial model stays the same. A draw that leaves a worker empty is repeated. A
+        partition or test set that the user supplied stays fixed. So does the data of a subclass
+        that defines a constructor, which may derive other attributes from the partition.
+
+        Parameters
+        ----------
+        seed : int >= 0
+            The seed of a run. Seed 0 gives the problem itself.
+        """
+        return self
+
+    @cached_property
+    def redraw_note(self) -> str:
+        """One sentence that says what `redraw` changes; empty for a problem without data."""
+        is_default = type(self).redraw is Problem.redraw
+        return "" if is_default else f"Each seed gets its data from {type(self).__name__}.redraw."
+
     serves_all = False
     """True if the result of `for_worker` is the same for all workers and need be sent only once."""
 

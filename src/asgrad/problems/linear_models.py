@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+import zlib
 from collections.abc import Callable
 from copy import copy
 from functools import cached_property
 from itertools import pairwise
 from pathlib import Path
-from typing import ClassVar, cast
+from typing import ClassVar, Self, cast
 
 import numpy as np
 from numpy.typing import ArrayLike, DTypeLike
@@ -35,6 +36,12 @@ from asgrad.problems.datasets.table import list_names
 from asgrad.problems.datasets.table_cells import MAX_MAGNITUDE
 from asgrad.problems.gram_eigenvalue import largest_eigenvalue
 from asgrad.problems.initialization import make_x0
+from asgrad.problems.redrawing import (
+    DataOrigin,
+    copy_for_redraw,
+    describe_redraw,
+    has_user_constructor,
+)
 from asgrad.problems.split import (
     DEFAULT_SPLIT,
     Shards,
@@ -113,6 +120,7 @@ class LinearModel(CompiledProblem):
 
     _loss: ClassVar[int]
     _loss_curvature: ClassVar[float]
+    _origin: DataOrigin | None = None
 
     def __init__(
         self,
@@ -165,7 +173,8 @@ class LinearModel(CompiledProblem):
         dataset, test_set, training_indices, notes = hold_out(caller, all_data, test, seed)
         if not isinstance(split, str):
             check_order(caller, "split", data[0] if isinstance(data, tuple) else data, split)
-            split = parse_owners(split, all_data.targets.size)[training_indices]
+            split = parse_owners(split, all_data.targets.size)
+        how = split if isinstance(split, str) else np.asarray(split)[training_indices]
         self.n_outputs = len(classes) if self._loss == linear.SOFTMAX else 1
         self.dim = self._size(dataset.features.shape[1])
         # The minimum for any use: x0, a model and a gradient.
@@ -173,7 +182,7 @@ class LinearModel(CompiledProblem):
         encoded = self._encode_targets(classes, dataset, "training")
         self.split_name = normalize_split(split) if isinstance(split, str) else "by owner"
         rows = Dataset(dataset.features, encoded)
-        self.shards = split_rows(rows, self.n_workers, split, alpha=alpha, equal=equal, seed=seed)
+        self.shards = split_rows(rows, self.n_workers, how, alpha=alpha, equal=equal, seed=seed)
         self.owner_names = self.shards.owner_names
         self.features: sparse.csr_matrix = dataset.features[self.shards.order]
         self.targets = encoded[self.shards.order]
@@ -185,6 +194,15 @@ class LinearModel(CompiledProblem):
         self.data_name, self.class_names = all_data.name, all_data.class_names
         self.preprocessing = dataset.preprocessing
         self._x0 = make_x0(caller, x0, self.dim, seed)
+        origin = DataOrigin.of(
+            encoded, self.shards, self.n_workers, how, alpha=alpha, equal=equal, seed=seed
+        )
+        unused = origin.positions[self.targets.size :]
+        self._dropped = dataset.features[unused], encoded[unused]
+        self._origin = origin.with_test_split(
+            all_data, split, test, training_indices, self.preprocessing
+        )
+        self._checksum = self._compute_checksum() if self._origin.is_random else None
         dropped = self.shards.dropped_row_notes(encoded.size)
         self.notes = (*self._label_notes(classes, all_data), *notes, *dropped)
         warn_of_small_shards(caller, self.shards.sizes, self.batch)
@@ -269,6 +287,47 @@ class LinearModel(CompiledProblem):
         per_row = self.features.nnz * self.n_outputs / self.features.shape[0]
         return bool(10 * (self.batch or self._largest_shard) * per_row > self.dim)
 
+    def redraw(self, seed: int) -> Self:
+        """Return the problem with its data drawn with the constructor's seed plus `seed`.
+
+        Data that was modified after construction stays fixed. See `Problem.redraw`.
+        """
+        check_integer(type(self).__name__, "seed", seed, minimum=0)
+        origin = self._get_origin() if seed else None
+        if origin is None or not origin.is_random or has_user_constructor(self):
+            return self
+        draw, clone = origin.draw(type(self).__name__, seed), copy_for_redraw(self)
+        parts = [(self.features, self.targets), self._dropped]
+        parts += [] if draw.test is None else [(self.test_features, self.test_targets)]
+        blocks = [rows for rows, _ in parts if rows.shape[0]]
+        if draw.table is not None:
+            blocks, clone.preprocessing = [draw.table.features], draw.table.preprocessing
+        features = blocks[0] if len(blocks) == 1 else sparse.vstack(blocks, "csr")
+        targets = np.concatenate([values for _, values in parts])
+        clone.features, clone.targets = features[draw.training], targets[draw.training]
+        clone._dropped = features[draw.dropped], targets[draw.dropped]
+        if draw.test is not None:
+            clone.test_features, clone.test_targets = features[draw.test], targets[draw.test]
+        clone.shards, clone._largest_shard = draw.shards, int(draw.shards.sizes.max())
+        clone._origin, clone._checksum = draw.origin, clone._compute_checksum()
+        vars(clone).pop("smoothness", None)
+        return clone
+
+    @cached_property
+    def redraw_note(self) -> str:
+        """One sentence that says what `redraw` changes."""
+        return describe_redraw(self, self._get_origin(), self.test_targets.size > 0)
+
+    def _get_origin(self) -> DataOrigin | None:
+        """Return the origin of the data, or None if the data was modified after it was drawn."""
+        if self._origin is None or self._checksum is None:
+            return self._origin
+        return self._origin if self._checksum == self._compute_checksum() else None
+
+    def _compute_checksum(self) -> list[int]:
+        arrays = self.features.data, self.targets, self.test_targets, self.shards.bounds
+        return [zlib.crc32(np.ascontiguousarray(array).data) for array in arrays]
+
     def for_worker(self, worker: int) -> LinearModel:
         """Return the problem with only the shard of `worker`, or all data for a shared split."""
         if self.shards.sizes.size == 1:
@@ -278,6 +337,7 @@ class LinearModel(CompiledProblem):
         part.features, part.targets = self.features[first:end], self.targets[first:end]
         part.preprocessing = None  # unpickling it would import scikit-learn on every worker
         part.test_features, part.test_targets = self.features[:0], self.targets[:0]
+        part._origin, part._dropped = None, (part.test_features, part.test_targets)
         return part
 
     @property

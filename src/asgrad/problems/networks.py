@@ -304,6 +304,7 @@ def _make_classifier(
             f"{caller}: targets must be labels of two or more classes, got {classes.size} distinct "
             f"values in {data.targets.size} rows of {data.name}. Use a linear model for regression."
         )
+    split, training_indices = options["split"], np.arange(data.targets.size)
     if test is None and isinstance(source, str) and source == "digits":
         in_test = _test_mask(data.targets.size)
         training, notes = data.take(np.flatnonzero(~in_test)), list[str]()
@@ -336,6 +337,10 @@ def _make_classifier(
         **options,
     )
     problem.notes = (*notes, *problem.notes)
+    assert problem._origin is not None
+    problem._origin = problem._origin.with_test_split(
+        data, split, test, training_indices, training.preprocessing
+    )
     vars(problem).update(preprocessing=training.preprocessing, class_names=data.class_names)
     return problem
 

@@ -7,28 +7,33 @@ and parses back to an equal recipe.
 
 from __future__ import annotations
 
+import inspect
 import math
 from abc import ABC, abstractmethod
+from contextlib import suppress
+from copy import copy
 from dataclasses import dataclass, field, replace
-from typing import Any, ClassVar, NamedTuple, Self
+from typing import Any, ClassVar, NamedTuple, Self, TypeVar
 
 from asgrad._compat.class_members import renamed_members
 from asgrad._compat.parameters import renamed_keywords
-from asgrad._utils.specs import label
+from asgrad._utils.specs import get_fields, label
 from asgrad.corrections import Correction
 from asgrad.encoders import Download, Encoder
 from asgrad.encoders.base import Shapes
 from asgrad.encoders.chained import chain_stages
-from asgrad.errors import AsgradError, check_positive, check_type
+from asgrad.errors import AsgradError, check_positive, check_type, short_repr
 from asgrad.gossip import Gossip
 from asgrad.kernels import HasKernel
-from asgrad.methods import AnyMethod
+from asgrad.methods import AnyMethod, TuningRange
 from asgrad.optimizers import SGD, Optimizer
 from asgrad.problems.fingerprint import fingerprint_attributes
 from asgrad.recipes.kernel_validation import ModelLayout, check_user_part
 from asgrad.schedules import Schedule
 from asgrad.stepsizes import Constant, Stepsize
 from asgrad.work import Work
+
+T = TypeVar("T")
 
 Part = Stepsize | Schedule | Work | Encoder | Correction | Optimizer | Download
 
@@ -241,6 +246,61 @@ class Recipe(Parts):
     def label(self) -> str:
         """The canonical string form, which identifies the recipe in results."""
         return "+".join(map(label, self.components))
+
+    def tuning_range(self, n_workers: int) -> TuningRange | None:
+        """Return the method's `tuning_range` for `n_workers`, after checking all of its values."""
+        declared = self.method.tuning_range(n_workers)
+        if declared is not None:
+            caller, example = type(self.method).__name__, 'TuningRange("batch", [1, 4, 16])'
+            check_type(caller, "the result of tuning_range", declared, TuningRange, example)
+            for value in declared.values:
+                self.with_parameter(declared.parameter, value)
+        return declared
+
+    def with_parameter(self, name: str, value: int | float) -> Recipe:
+        """Return the recipe with one parameter of its method set to `value`.
+
+        A predefined recipe keeps its name in the label if it has the same parameter.
+
+        Parameters
+        ----------
+        name : str
+            A field of the method's dataclass.
+        value : int or float
+            The new value, which the method validates.
+
+        Examples
+        --------
+        >>> import asgrad as ag
+        >>> ag.Recipe(ag.methods.Rennala()).with_parameter("batch", 4).label
+        'rennala:batch=4'
+        """
+        if name not in (names := _get_parameter_names(self.method)):
+            hint = f"use one of {', '.join(names)}" if names else "make it a dataclass field"
+            raise AsgradError(
+                f"{type(self.method).__name__}: a tuned parameter must be a field of the method, "
+                f"got {short_repr(name)}; {hint}."
+            )
+        method, named = _replace_field(self.method, name, value), None
+        if self.named is not None and name in _get_parameter_names(self.named):
+            with suppress(AsgradError):  # the field may have another meaning there
+                renamed = _replace_field(self.named, name, value)
+                named = renamed if renamed.build().method == method else None
+        return replace(self, method=method, named=named)
+
+
+def _get_parameter_names(component: object) -> list[str]:
+    return [item.name for item in get_fields(component) if item.init]
+
+
+def _replace_field(component: T, name: str, value: object) -> T:
+    """Like `dataclasses.replace`, but also for a subclass whose constructor has other arguments."""
+    if {*_get_parameter_names(component)} <= inspect.signature(type(component)).parameters.keys():
+        return replace(component, **{name: value})  # type: ignore[type-var]
+    clone = copy(component)
+    object.__setattr__(clone, name, value)
+    getattr(clone, "__post_init__", lambda: None)()
+    return clone
 
 
 class Named(ABC):

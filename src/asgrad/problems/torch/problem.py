@@ -28,6 +28,7 @@ from asgrad.errors import (
 from asgrad.problems.base import NeededRange, Packed, Problem
 from asgrad.problems.datasets.dataset import Dataset, check_columns, check_order, get_column_names
 from asgrad.problems.initialization import make_x0
+from asgrad.problems.redrawing import DataOrigin
 from asgrad.problems.split import normalize_split, warn_of_small_shards
 from asgrad.problems.split import split as split_rows
 from asgrad.problems.torch.argument_checks import (
@@ -47,7 +48,8 @@ from asgrad.problems.torch.global_rng import block_worker_rngs, seed_global_rngs
 from asgrad.problems.torch.iterable import IterableShards, read_first_items
 from asgrad.problems.torch.lazy_dataset import resolve_factories
 from asgrad.problems.torch.model_checks import warn_of_evaluation_mode
-from asgrad.problems.torch.probing import MAX_CHUNK_SIZE, ProbedProblem
+from asgrad.problems.torch.probing import MAX_CHUNK_SIZE
+from asgrad.problems.torch.redrawing import RedrawableProblem
 from asgrad.problems.torch.reproducibility import reproducible_settings
 from asgrad.problems.torch.shards import ShardedData
 from asgrad.problems.torch.shared_memory import adapt_to_threads
@@ -58,7 +60,7 @@ from asgrad.problems.torch.weight_transfer import attach_weights, detach_weights
 _AUTO = "auto"
 
 
-class TorchProblem(ProbedProblem):
+class TorchProblem(RedrawableProblem):
     """Problem defined by an `nn.Module`, a loss and data: f_i(x) = loss(module(X_i), y_i).
 
     (X_i, y_i) are worker i's samples. x is the flat vector of the module's trainable parameters, in
@@ -265,6 +267,12 @@ class TorchProblem(ProbedProblem):
         self.owner_names = shards.owner_names
         warn_of_small_shards("TorchProblem", shards.sizes, self.batch)
         self.notes = tuple(shards.dropped_row_notes(len(labels)))
+        self._origin = DataOrigin.of(
+            labels, shards, self.n_workers, split, alpha=alpha, equal=equal, seed=seed
+        )
+        dropped = self._origin.positions[shards.order.size :]
+        self._dropped = source.ordered(dropped) if dropped.size else None
+        self._n_evaluated = n_evaluated
         return ShardedData(source.ordered(shards.order), shards.bounds, n_evaluated, seed)
 
     def _make_iterable_shards(
@@ -392,6 +400,7 @@ class TorchProblem(ProbedProblem):
         if self.n_workers > 1 and self._training.is_shared:
             return self
         part = copy.copy(self)
+        part._origin = part._dropped = None
         part._training = self._training.for_worker(worker)
         part.serves_all = part._training is self._training
         part._evaluation = replace(self._evaluation, training=part._training, test=None)

@@ -1,0 +1,89 @@
+"""Redrawing of the data partition and the test split of a `TorchProblem`."""
+
+from __future__ import annotations
+
+import copy
+from dataclasses import replace
+from functools import cached_property
+from typing import Self
+
+import numpy as np
+import torch
+
+from asgrad.errors import check_integer
+from asgrad.problems.redrawing import (
+    DataOrigin,
+    copy_for_redraw,
+    describe_redraw,
+    has_user_constructor,
+)
+from asgrad.problems.torch.batch import get_tensors, map_tensors
+from asgrad.problems.torch.probing import ProbedProblem
+from asgrad.problems.torch.sample_sources import DatasetSource, TensorSource
+from asgrad.problems.torch.shards import ShardedData
+
+_Source = TensorSource | DatasetSource
+
+
+class RedrawableProblem(ProbedProblem):
+    """Base of `TorchProblem` that partitions its samples again, without probing the module."""
+
+    _origin: DataOrigin | None = None
+    """None for iterable datasets and for one worker's part of a problem."""
+    _dropped: _Source | None = None
+    """The samples that were dropped to get equal shards, if any."""
+    _n_evaluated: int | None
+
+    def redraw(self, seed: int) -> Self:
+        """Return the problem with its data drawn with the constructor's seed plus `seed`.
+
+        The module and the initial model are shared with this problem. See `Problem.redraw`.
+        """
+        caller, origin = type(self).__name__, self._origin
+        check_integer(caller, "seed", seed, minimum=0)
+        if seed == 0 or origin is None or not origin.is_random or has_user_constructor(self):
+            return self
+        # BatchNorm cannot train on a single sample.
+        draw = origin.draw(caller, seed, min_size=2 if self._evaluation.updates_buffers else 1)
+        test = self._evaluation.test and self._evaluation.test.source
+        parts = self._training.source, self._dropped, None if draw.test is None else test
+        stored = _concatenate([part.to_device(self.device) for part in parts if part is not None])
+        clone = copy_for_redraw(self)
+        if draw.table is not None:  # a built-in network
+            assert isinstance(stored, TensorSource)
+            inputs = torch.from_numpy(draw.table.features.astype(np.float32).toarray())
+            stored = TensorSource(inputs.to(self.device), stored.targets)
+            vars(clone)["preprocessing"] = draw.table.preprocessing
+        if draw.test is not None:
+            test = stored.ordered(draw.test)
+        evaluated = self._n_evaluated, draw.origin.seed
+        clone._origin = draw.origin
+        clone._dropped = stored.ordered(draw.dropped) if draw.dropped.size else None
+        clone._training = ShardedData(stored.ordered(draw.training), draw.shards.bounds, *evaluated)
+        clone._evaluation = replace(
+            self._evaluation,
+            training=clone._training,
+            test=test and ShardedData(test, np.array([0, test.n_rows]), *evaluated),
+            weights_cache={},
+        )
+        return clone
+
+    @cached_property
+    def redraw_note(self) -> str:
+        """One sentence that says what `redraw` changes."""
+        return describe_redraw(self, self._origin, self._evaluation.test is not None)
+
+
+def _concatenate(sources: list[_Source]) -> _Source:
+    """Return the samples of sources that are subsets of one source, in order."""
+    first = sources[0]
+    if len(sources) == 1:
+        return first
+    if isinstance(first, DatasetSource):
+        joined = copy.copy(first)
+        joined.order = np.concatenate([s.order for s in sources if isinstance(s, DatasetSource)])
+        joined.n_rows = joined.order.size
+        return joined
+    batches = [source.take(slice(None)) for source in sources]
+    tensors = map(torch.cat, zip(*map(get_tensors, batches), strict=True))
+    return TensorSource(*map_tensors(lambda _: next(tensors), batches[0]))
