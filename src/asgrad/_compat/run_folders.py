@@ -12,7 +12,7 @@ _MAX_BYTES = 64 << 20  # a longer run.json is cut off here and counts as unreada
 
 
 def detect_kind(folder: Path) -> str | None:
-    """Return the `RunKind` value that the files in `folder` indicate, or None. Writes nothing."""
+    """Return the name of the kind that the files in `folder` indicate, or None. Writes nothing."""
 
     def has(*names: str) -> bool:
         return all((folder / name).is_file() for name in names)

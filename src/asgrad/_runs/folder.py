@@ -1,4 +1,4 @@
-"""`RunFolder`, its manifest, and the file operations that all kinds of run folder share."""
+"""The file names and file operations that all kinds of run folder share."""
 
 from __future__ import annotations
 
@@ -7,118 +7,29 @@ import os
 import shlex
 import shutil
 import zlib
-from collections.abc import Callable, Collection, Iterator
+from collections.abc import Collection, Iterator
 from contextlib import contextmanager, suppress
-from dataclasses import dataclass
-from enum import StrEnum
 from pathlib import Path
 from typing import Any
 
-from asgrad._compat.run_folders import detect_kind
 from asgrad._runs.config import WITH
 from asgrad._runs.toml import to_toml
-from asgrad._utils.atomic_folders import move_user_files, numbered_names, try_mkdir
+from asgrad._utils.atomic_folders import move_user_files
 from asgrad._utils.files import explain_write_errors, read_json, write_json, write_text
 from asgrad._utils.locks import locked
 from asgrad._utils.plugins import command_prefix, plugin_files
 from asgrad.errors import AsgradError, describe_error, describe_read_failure, warn_on_error
 
-CONFIG, METADATA, METRICS = "config.toml", "run.json", "metrics.parquet"
+MANIFEST, CONFIG, METADATA = "asgrad-manifest.json", "config.toml", "run.json"
+METRICS_FILE, MODEL_FILE = "metrics.parquet", "model.safetensors"
 SETTINGS, VERDICTS, PAPER_FIGURE = "settings.toml", "verdicts.csv", "figures/paper.png"
 """Extra files in the folder of a paper reproduction."""
-CHECKPOINTS = "checkpoints"
+CHECKPOINTS, TRACE = "checkpoints", "trace"
 PIECES = "pieces"
 """Subfolder in which an unfinished comparison saves each replay. Training runs never have it."""
 CHECKSUM_PREFIX = "# whole: CRC-32 "
 """The start of the last line of a run's config.toml, which is followed by the checksum."""
 _UNFINISHED = "-unfinished"
-MANIFEST, FORMAT_VERSION = "asgrad-manifest.json", 1
-
-
-class RunKind(StrEnum):
-    """The kinds of run folder, as named in the manifest."""
-
-    COMPARISON = "comparison"
-    TRAINING = "training"
-    FLOWER = "flower"
-    ELASTIC = "elastic"
-    SWEEP = "sweep"
-    SERVED = "served"
-
-    def is_at(self, path: Path) -> bool:
-        """Return True if `path` holds a run of this kind, even a damaged one."""
-        folder = RunFolder.open(path)
-        return folder is not None and folder.kind is self
-
-
-@dataclass(frozen=True)
-class RunFolder:
-    """A folder that holds a saved run.
-
-    Attributes
-    ----------
-    path : Path
-        The folder.
-    kind : RunKind
-        The kind of run.
-    format_version : int
-        Version of the folder's layout; 0 if it has no readable manifest.
-    """
-
-    path: Path
-    kind: RunKind
-    format_version: int = FORMAT_VERSION
-
-    @classmethod
-    def create(
-        cls,
-        path: Path,
-        kind: RunKind,
-        config: dict[str, Any] | None = None,
-        metadata: dict[str, Any] | None = None,
-    ) -> RunFolder:
-        """Write the manifest and the common files of a run.
-
-        Parameters
-        ----------
-        path : Path
-            An existing folder.
-        kind : RunKind
-            The kind of run.
-        config, metadata : dict, optional
-            Contents of config.toml and run.json.
-        """
-        if config:
-            write_config(path, config)
-        if metadata:
-            write_metadata(path, metadata)
-        write_json(path / MANIFEST, {"kind": kind.value, "format_version": FORMAT_VERSION})
-        return cls(path, kind)
-
-    @classmethod
-    def open(cls, path: Path) -> RunFolder | None:
-        """Identify the run in `path` without changing any file; return None if there is none.
-
-        If the manifest is missing or damaged, the kind is detected from the other files.
-
-        Raises
-        ------
-        AsgradError
-            If the manifest was written by a newer release.
-        """
-        try:
-            manifest = read_json(path / MANIFEST)
-            kind, version = manifest["kind"], int(manifest["format_version"])
-        except (OSError, ValueError, KeyError, TypeError, RecursionError):
-            kind, version = detect_kind(path), 0
-        if kind is None:
-            return None
-        if version > FORMAT_VERSION or kind not in list(RunKind):
-            raise AsgradError(
-                f"{path} was written by a newer release of asgrad (kind {kind!r}, format version "
-                f"{version}; this release reads up to version {FORMAT_VERSION}); upgrade asgrad."
-            )
-        return cls(path, RunKind(kind), version)
 
 
 def unfinished_path(path: str | Path) -> Path:
@@ -134,13 +45,6 @@ def final_path(path: Path) -> Path:
     return path.parent / path.name.removesuffix(_UNFINISHED)
 
 
-def is_unfinished_training(folder: Path) -> bool:
-    """Return True if `folder` is the working folder of an unfinished training run."""
-    if os.path.lexists(folder / PIECES):
-        return False
-    return (folder / CONFIG).is_file() or (folder / CHECKPOINTS).is_dir()
-
-
 def quoted(path: str | Path) -> str:
     """Return `path` quoted for a shell."""
     return shlex.quote(str(path))
@@ -149,23 +53,6 @@ def quoted(path: str | Path) -> str:
 def format_resume_command(command: str, folder: str | Path) -> str:
     """Return the shell command that resumes the run of `asgrad COMMAND` in `folder`."""
     return f"{command_prefix()} {command} --resume {quoted(folder)}"
-
-
-def reserve_default_name(default: str, get_working: Callable[[Path], Path] = Path) -> Path:
-    """Return the first unused name among `default`, `default`-2, ... for a new run.
-
-    The name is reserved by creating the run's working folder, which is ``get_working(name)``.
-    """
-    for path in numbered_names(default):
-        with explain_write_errors(working := get_working(path)):
-            if not path.exists() and try_mkdir(working):
-                return path
-    raise AssertionError("numbered_names is infinite")
-
-
-def find_missing_parents(path: str | Path) -> list[Path]:
-    """Return the parents of `path` that do not exist yet, innermost first."""
-    return [parent for parent in Path(path).parents if not parent.exists()]
 
 
 def reject_symlinks(owned: Collection[str], *folders: Path) -> None:
@@ -180,16 +67,6 @@ def reject_symlinks(owned: Collection[str], *folders: Path) -> None:
                     f"{path} is a symbolic link, and asgrad does not modify files outside a "
                     "run folder. Replace the link with its target, or choose another name."
                 )
-
-
-def check_name(target: Path) -> None:
-    """Raise if the name of `target` has the suffix reserved for working folders."""
-    if target.name.endswith(_UNFINISHED):
-        raise AsgradError(
-            f"{target}: names that end in {_UNFINISHED} are reserved for unfinished runs; "
-            "choose another name with --out, or resume the run with --resume "
-            f"{quoted(final_path(target))}."
-        )
 
 
 def read_run_json(folder: Path, name: str = METADATA, *, bare: bool = False) -> dict[str, Any]:
@@ -241,26 +118,28 @@ def lock_folder(folder: Path) -> Iterator[None]:
 
 
 @contextmanager
-def remove_if_empty(parents: list[Path]) -> Iterator[None]:
-    """On exit, remove those `parents` that are empty. Enter it before `lock_folder`.
-
-    The lock file is stored in the nearest parent, which is therefore not empty until its release.
-    """
-    try:
-        yield
-    finally:
-        with suppress(OSError):
-            for parent in parents:
-                parent.rmdir()
-
-
-@contextmanager
 def create_and_lock(folder: Path, new_parents: list[Path]) -> Iterator[None]:
     """Create `folder` if needed and lock it. On exit, remove the `new_parents` that are empty."""
     with explain_write_errors(folder):
         folder.mkdir(parents=True, exist_ok=True)
-    with remove_if_empty(new_parents), lock_folder(folder):
-        yield
+    try:
+        with lock_folder(folder):
+            yield
+    finally:  # the nearest parent holds the lock file until its release
+        remove_empty(new_parents)
+
+
+def remove_empty(folders: list[Path]) -> None:
+    """Remove `folders` in order, up to the first one that is not empty."""
+    with suppress(OSError):
+        for folder in folders:
+            folder.rmdir()
+
+
+def delete_entries(folder: Path, owned: Collection[str]) -> None:
+    """Delete the entries of `folder` named in `owned`, in order, and any partly written ones."""
+    for path in (*(folder / name for name in owned), *folder.glob(".*.writing")):
+        shutil.rmtree(path) if path.is_dir() else path.unlink(missing_ok=True)
 
 
 def remove_unfinished(folder: Path, target: Path, owned: Collection[str]) -> None:

@@ -61,18 +61,15 @@ def certify(
     A run stores its problem. For a trace from `asgrad simulate`, give the problem with --config or
     the problem options.
     """
-    from asgrad.elastic.run_folder import is_elastic_run
-    from asgrad.experiments.comparison.storage.files import is_comparison
+    from asgrad._runs.kind import read_kind
 
     certify_options = CertifyOptions(method, stepsize, _parse_constants(constants), quick)
     if stepsize is not None:
         check_positive("certify", "stepsize", stepsize)
-    if is_elastic_run(run):
+    certifiers = {"elastic": certify_elastic_runs, "comparison": certify_comparison}
+    if certify_all := certifiers.get(read_kind(run) or ""):
         reject_problem_options("certify", run, config, options)
-        certify_elastic_runs(reporter, run, options, certify_options)
-    elif is_comparison(run):
-        reject_problem_options("certify", run, config, options)
-        certify_comparison(reporter, run, options, certify_options)
+        certify_all(reporter, run, options, certify_options)
     elif method is not None and run.exists():  # a missing folder is reported when it is loaded
         raise AsgradError(
             f"certify: --method needs a comparison or an elastic run, got {run}; remove it."

@@ -123,11 +123,11 @@ def elastic(
     from asgrad import elastic as scheduling
     from asgrad._runs.folder import quoted
     from asgrad._utils.atomic_folders import check_target
-    from asgrad.elastic.run_folder import ELASTIC_RUN, save_elastic_runs
+    from asgrad.elastic.run_folder import ELASTIC, save_elastic_runs
 
     target = None
     if out is not None:  # fail before training, not after it
-        target = check_target(os.path.expanduser(out), ELASTIC_RUN, overwrite=overwrite)
+        target = check_target(os.path.expanduser(out), ELASTIC.files, overwrite=overwrite)
     settings = ProblemConfig.read(config, options)
     problem = settings.build_problem()
     reporter.notes(problem)

@@ -56,31 +56,27 @@ def load_recording(
     -------
     Recording
     """
-    from asgrad.elastic.run_folder import reject_elastic_run
+    from asgrad._run_kinds import find_reader
     from asgrad.experiments.comparison.storage.files import is_comparison
-    from asgrad.flower.run_folder import is_flower_run
-    from asgrad.serving.run_folder import is_served_run
     from asgrad.trace import Trace
     from asgrad.trace.parquet import is_trace
-    from asgrad.training.run_folder import is_training, reject_unfinished_training
+    from asgrad.training.run_folder import TRAINING, reject_unfinished_training
     from asgrad.training.stored_run import StoredTraining
 
-    reject_elastic_run(path)
-    parent = path.absolute().parent
-    for is_kind, description in (
-        (is_flower_run, "a Flower run, whose data stays on its clients"),
-        (is_served_run, "a served run, whose data stays on its workers"),
-    ):
-        if is_kind(path) or (is_kind(parent) and config is None and not options):
-            raise AsgradError(
-                f"{command}: {path} is {description}. Check it with asgrad verify, or pass its "
-                "trace and --problem to use another problem."
-            )
+    parent, reader = path.absolute().parent, find_reader(path, needs_trace=True)
+    if reader is None and config is None and not options:
+        reader = find_reader(parent)
+    if reader and reader.data_holders:
+        raise AsgradError(
+            f"{command}: {path} is from a {reader.kind.name} run, whose data stays on its "
+            f"{reader.data_holders}. Check it with asgrad verify, or pass its trace and --problem "
+            "to use another problem."
+        )
     is_bare_trace = is_trace(path)
     norms = {"gradient_norm": True} if with_norms else {}
     if config is None:  # take the problem from the run that contains the trace
         comparison_config = parent.parent / "config.toml"
-        if path.name == "trace" and is_training(parent):
+        if path.name == "trace" and TRAINING.is_at(parent):
             if options.keys() - FILE_KEYS:  # a variation of the run's problem
                 config = parent / "config.toml"
             else:
@@ -93,7 +89,7 @@ def load_recording(
                     f"{command}: {path} belongs to a run from Python or asgrad paper, which does "
                     "not store its problem; give it with --config or options such as --data."
                 )
-    if is_training(path):
+    if TRAINING.is_at(path):
         reject_problem_options(command, path, config, options)
         stored = StoredTraining.load(path)
         run_config = stored.config.model_copy(update={**options, **norms})

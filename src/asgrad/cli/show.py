@@ -37,8 +37,9 @@ def show(
     """Print the results of a saved run."""
     from asgrad._run_kinds import load_run
     from asgrad.elastic.run_folder import StoredElasticRuns
+    from asgrad.experiments.comparison.result import Comparison
     from asgrad.experiments.sweeps.result import Sweep
-    from asgrad.serving.run_folder import is_served_run
+    from asgrad.serving.run_folder import SERVED
     from asgrad.trace import Trace
     from asgrad.training.stored_run import StoredTraining
 
@@ -50,7 +51,7 @@ def show(
         reporter.stored_notes(stored.metadata.get("problem", {}))
         print_training(reporter, str(run), stored)
     elif isinstance(stored, Trace):
-        if is_served_run(run):
+        if SERVED.is_at(run):
             status(reporter, run)
         print_trace(reporter, stored)
     elif isinstance(stored, Sweep):
@@ -58,10 +59,12 @@ def show(
             *(p for point in stored.points for p in _get_fingerprints(point.comparison))
         )
         print_sweep_tables(reporter, stored)
-    else:
+    elif isinstance(stored, Comparison):
         reporter.stored_notes(*_get_fingerprints(stored))
         _print_comparison_settings(reporter, run)
         print_comparison_tables(reporter, stored)
+    else:
+        print(stored)
 
 
 def _get_fingerprints(comparison: Comparison) -> list[dict[str, str]]:

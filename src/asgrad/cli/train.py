@@ -58,7 +58,7 @@ def train(
     from asgrad.recipes import parse_recipe
     from asgrad.report import write_page_if_available
     from asgrad.training.from_config import run_training
-    from asgrad.training.run_folder import check_training, is_training, resume_training
+    from asgrad.training.run_folder import TRAINING, check_training, resume_training
     from asgrad.training.stored_run import StoredTraining, save_training
 
     if epochs is not None:
@@ -70,7 +70,7 @@ def train(
     else:
         settings = TrainConfig.read(config, options)
         if "out" not in settings.model_fields_set:
-            out = next(path for path in numbered_names(settings.out) if not is_training(path))
+            out = next(path for path in numbered_names(settings.out) if not TRAINING.is_at(path))
             settings = settings.model_copy(update={"out": str(out)})
         check_training(settings.out)
     if momentum is not None or weight_decay is not None:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from pathlib import Path
-from typing import Annotated, Any
+from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
@@ -12,6 +12,9 @@ from asgrad._runs.config_paths import FILE_KEYS
 from asgrad.cli.options import with_options
 from asgrad.cli.reporter import Reporter
 from asgrad.errors import AsgradError
+
+if TYPE_CHECKING:
+    from asgrad.problems import Problem
 
 
 @with_options(ProblemConfig, only=FILE_KEYS, show_defaults=False)
@@ -25,41 +28,35 @@ def verify(
     This holds on the same kind of processor. A run of a release with other arithmetic is checked
     within a tolerance. Give --data, --test or --x0 only if the run's files have moved.
     """
-    from asgrad.elastic.run_folder import reject_elastic_run
-    from asgrad.flower.run_folder import is_flower_run, verify_flower_run
-    from asgrad.serving.run_folder import is_served_run, verify_served_run
+    from asgrad._run_kinds import find_reader
     from asgrad.trace.parquet import is_trace
-    from asgrad.training.run_folder import is_training
-    from asgrad.training.stored_run import StoredTraining
+    from asgrad.training.run_folder import TRAINING
+    from asgrad.training.stored_run import verify_training
 
-    reject_elastic_run(run)
-    if is_flower_run(run):
-        step = verify_flower_run(run)
-        reporter.record(run=run, verified_steps=[step])
-        print(f"{run}: the replay reproduces the model of step {step} bit for bit.")
-        return
-    if is_served_run(run):
-        steps = verify_served_run(run)
-        reporter.record(run=run, verified_steps=steps)
-        print(f"{run}: the replay reproduces the run bit for bit, up to step {steps[-1]}.")
-        return
-    if run.name == "trace" and is_training(run.absolute().parent):
+    configs: list[ProblemConfig] = []
+
+    def build_problem(config: ProblemConfig) -> Problem:
+        configs.append(config)
+        reporter.notes(problem := config.model_copy(update=options).build_problem())
+        return problem
+
+    if run.name == "trace" and TRAINING.is_at(run.absolute().parent):
         run = run.absolute().parent
-    if is_trace(run):
+    reader = find_reader(run)
+    verifier = reader.verify if reader else None
+    if not verifier and not find_reader(run, needs_trace=True) and is_trace(run):
         raise AsgradError(
             f"verify: {run} is a trace without a model; pass a folder written by asgrad train."
         )
-    stored = StoredTraining.load(run)
-    problem = stored.config.model_copy(update=options).build_problem()
-    reporter.notes(problem)
-    steps, tolerance, error = stored.compare_with_replay(problem)
+    steps, tolerance, error = (verifier or verify_training)(run, build_problem)
     reporter.record(run=run, verified_steps=steps, tolerance=tolerance, relative_error=error)
-    reporter.settings(stored.config)
+    for config in configs:
+        reporter.settings(config)
     agreement = "bit for bit"
     if tolerance:
         print(f"{run} began under an earlier release, whose arithmetic rounds differently.")
         agreement = f"within the relative tolerance {tolerance:g} (largest error {error:.1e})"
-    print(
-        f"{run}: the replay reproduces the run {agreement}: {len(steps)} models compared, from "
-        f"step {steps[0]} to {steps[-1]}."
-    )
+    compared = f"{len(steps)} models compared, from step {steps[0]} to {steps[-1]}"
+    if len(steps) == 1:
+        compared = f"the model of step {steps[0]} compared"
+    print(f"{run}: the replay reproduces the run {agreement}: {compared}.")

@@ -10,9 +10,10 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from asgrad._runs.config import ProblemConfig
-from asgrad._runs.folder import CONFIG, MANIFEST, METADATA, METRICS, RunFolder, RunKind
+from asgrad._runs.folder import CONFIG, METADATA, METRICS_FILE
+from asgrad._runs.kind import RunKind
 from asgrad._runs.stored_config import to_stored
-from asgrad._utils.atomic_folders import FolderKind, new_folder, write_with_fallback
+from asgrad._utils.atomic_folders import new_folder, write_with_fallback
 from asgrad._utils.files import read_table, write_table
 from asgrad.elastic.rules import parse_rule
 from asgrad.elastic.simulation import ElasticResult
@@ -20,12 +21,11 @@ from asgrad.errors import AsgradError
 from asgrad.problems import Problem
 from asgrad.problems.fingerprint import fingerprint
 from asgrad.trace.format_versions import ELASTIC_FORMAT
-from asgrad.training.run_folder import read_metadata
 
 _ROUNDS = "rounds.parquet"
 _TABLES = {
     _ROUNDS: ("waited", "late", "apart"),
-    METRICS: ("steps", "times", "loss", "accuracy", "gradient_norm"),
+    METRICS_FILE: ("steps", "times", "loss", "accuracy", "gradient_norm"),
     "models.parquet": ("model",),
 }
 """The columns of each table. The arrays of all runs are flattened and concatenated."""
@@ -41,23 +41,7 @@ class StoredElasticRuns(NamedTuple):
     """Fingerprint of the problem."""
 
 
-def is_elastic_run(folder: Path) -> bool:
-    """Return True if `folder` holds elastic scheduling runs, even if damaged."""
-    return RunKind.ELASTIC.is_at(folder)
-
-
-ELASTIC_RUN = FolderKind(
-    "elastic scheduling run", is_elastic_run, (MANIFEST, CONFIG, METADATA, *_TABLES)
-)
-
-
-def reject_elastic_run(folder: Path) -> None:
-    """Raise if `folder` was written by `asgrad elastic`, whose runs have no trace to replay."""
-    if is_elastic_run(folder):
-        raise AsgradError(
-            f"{folder} holds elastic scheduling runs, which have no trace; use asgrad show or "
-            "asgrad certify."
-        )
+ELASTIC = RunKind("elastic", "elastic scheduling run", "elastic", (*_TABLES,), ELASTIC_FORMAT)
 
 
 def save_elastic_runs(
@@ -84,7 +68,7 @@ def save_elastic_runs(
     """
 
     def write(target: Path) -> Path:
-        with new_folder(target, ELASTIC_RUN, overwrite=overwrite, fallback=True) as folder:
+        with new_folder(target, ELASTIC.files, overwrite=overwrite, fallback=True) as folder:
             checksums = {}
             for file, names in _TABLES.items():
                 columns = {name: np.ravel([getattr(run, name) for run in runs]) for name in names}
@@ -102,10 +86,10 @@ def save_elastic_runs(
                 "tables": checksums,
             }
             settings = to_stored(config.model_dump(), target)
-            RunFolder.create(folder.folder, RunKind.ELASTIC, settings, metadata)
+            ELASTIC.create(folder.folder, settings, metadata)
         return folder.path
 
-    return write_with_fallback(write, path, ELASTIC_RUN.noun)
+    return write_with_fallback(write, path, ELASTIC.noun)
 
 
 def load_elastic_runs(folder: Path) -> StoredElasticRuns:
@@ -116,8 +100,7 @@ def load_elastic_runs(folder: Path) -> StoredElasticRuns:
     AsgradError
         If a file is damaged, or the files belong to different runs.
     """
-    metadata = read_metadata(folder, ELASTIC_FORMAT)
-    metadata = ELASTIC_FORMAT.upgrade(f"run {folder}", metadata.get("schema_version", 1), metadata)
+    metadata = ELASTIC.read_metadata(folder)
     config = ProblemConfig.read(folder / CONFIG, {})
     tables = {file: read_table(folder / file) for file in _TABLES}
     for file, table in tables.items():

@@ -13,11 +13,12 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 
 from asgrad._display.page.training import write_training_page
-from asgrad._runs.folder import RunFolder, RunKind
+from asgrad._runs.folder import TRACE
 from asgrad._runs.metrics_log import MetricsLog
 from asgrad._utils.files import write_arrays
 from asgrad.errors import ArgumentTypeError, AsgradError, describe_error, short_repr
 from asgrad.flower.messages import to_flower_array
+from asgrad.flower.run_folder import FLOWER
 from asgrad.flower.session import LOG
 from asgrad.problems.remote_model import FINAL_ARRAYS_FILE, Remote, is_negative_variance
 from asgrad.training import TrainingResult
@@ -28,7 +29,6 @@ if TYPE_CHECKING:
 
 Evaluate = Callable[[int, "ArrayRecord"], Mapping[str, Any] | None]
 """Takes a step and the model as an ArrayRecord. Returns metrics or None."""
-_TRACE = "trace"
 _METRIC_SUFFIXES = {"loss": ("loss",), "accuracy": ("accuracy", "acc"), "test_loss": ("test_loss",)}
 _TOP_K = re.compile(r"(top|_at|@)_?(?!1(?!\d))\d")
 _NEUTRAL_PREFIX = re.compile(
@@ -122,7 +122,7 @@ class FlowerRecorder:
             session.rescue = partial(self._write, problem)
             if not self._resume:
                 problem.write_start(folder)
-                RunFolder.create(folder, RunKind.FLOWER)
+                FLOWER.create(folder)
         for name in self._logs:
             self._logs[name] = MetricsLog(folder and folder / f"{name}.jsonl", self._resume)
 
@@ -135,7 +135,7 @@ class FlowerRecorder:
         """Write the trace, final model and report, if there is a run folder."""
         if self._folder:
             with _log_write_errors():
-                run.trace.save(self._folder / _TRACE)
+                run.trace.save(self._folder / TRACE)
                 write_arrays(self._folder / FINAL_ARRAYS_FILE, problem.arrays(run.model))
                 write_training_page(run, self._folder)
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import inspect
 import signal
 from collections.abc import Callable, Mapping
-from contextlib import AbstractContextManager
+from contextlib import AbstractContextManager, nullcontext
 from dataclasses import fields, replace
 from functools import partial
 from importlib.util import find_spec
@@ -16,7 +16,6 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 
 from asgrad._compat.parameters import renamed_keywords
-from asgrad._utils.files import explain_write_errors
 from asgrad._utils.limits import check_worker_count
 from asgrad._utils.system import on_ctrl_c
 from asgrad.errors import (
@@ -30,6 +29,7 @@ from asgrad.errors import (
 )
 from asgrad.flower.options import SuperNodes
 from asgrad.flower.results import Evaluate, FlowerRecorder, FlowerRun, to_numpy_arrays
+from asgrad.flower.run_folder import FLOWER
 from asgrad.flower.session import LOG
 from asgrad.methods import Sync
 from asgrad.problems.remote_model import DELTAS, Remote, read_initial_arrays
@@ -182,9 +182,6 @@ class Flower:
             arrays, buffers = _load_initial_arrays(initial_arrays, path)
         else:
             arrays, buffers = _prepare_initial_arrays(initial_arrays, self.recipe, self.stepsize)
-        if path:
-            with explain_write_errors(f"run {path}"):  # fail before waiting for nodes
-                path.mkdir(parents=True, exist_ok=True)
         recorder = FlowerRecorder(path, resume)
         deltas = path and path / DELTAS
         nodes = replace(self._nodes, grid=grid, train_config=train_config or {}, deltas=deltas)
@@ -193,7 +190,9 @@ class Flower:
         problem = Remote(arrays, self.n_workers, evaluate, buffer_names=buffers)
         on_open = _chain_callback(partial(recorder.on_open, problem), "on_open", options)
         on_arrival = _chain_callback(recorder.on_arrival, "on_arrival", options)
-        with _ignore_repeated_sigint(recorder):
+        # `train` rejects the checkpoints of an earlier run; without any, the folder can be reused.
+        opened = FLOWER.open(path, overwrite=True) if path else nullcontext()
+        with opened, _ignore_repeated_sigint(recorder):
             run = train(
                 problem,
                 self.recipe,

@@ -11,18 +11,16 @@ import numpy as np
 from asgrad._display.page.context import ReportContext
 from asgrad._display.page.document import render_page, write_report, write_report_if_available
 from asgrad._display.page.training import trace_context, training_context
-from asgrad._run_kinds import load_run
+from asgrad._run_kinds import find_reader, load_run
 from asgrad._utils.atomic_folders import REPORT_FILE
-from asgrad.elastic.run_folder import StoredElasticRuns, reject_elastic_run
 from asgrad.engine.replay.metrics import METRICS
 from asgrad.errors import ArgumentTypeError, AsgradError, check_path, short_repr
 from asgrad.experiments.comparison.result import Comparison
 from asgrad.experiments.comparison.views.page import comparison_context
 from asgrad.experiments.sweeps.result import Sweep
 from asgrad.experiments.sweeps.views.page import render_sweep_page
-from asgrad.flower.run_folder import is_flower_run
 from asgrad.serving.page import with_goodput
-from asgrad.serving.run_folder import is_served_run
+from asgrad.serving.run_folder import SERVED
 from asgrad.theory.bound_inputs import TheoryInputs
 from asgrad.trace import Trace
 from asgrad.training import TrainingResult
@@ -65,11 +63,11 @@ def write_page(run: Run | Sweep | str | Path, path: str | Path | None = None) ->
         folder = Path(run).expanduser()
         if folder.name in ("", ".."):  # the report needs the folder's name
             folder = folder.resolve()
-        reject_elastic_run(folder)
-        stored = load_run(folder)
-        assert not isinstance(stored, StoredElasticRuns)
+        reader, stored = find_reader(folder, needs_trace=True), load_run(folder)
+        if not isinstance(stored, Run | Sweep):
+            raise AsgradError(f"report: {folder} holds a run without a report; use asgrad show.")
         result, target = stored, folder / REPORT_FILE if path is None else Path(path)
-        if (is_flower_run(folder) or is_served_run(folder)) and path is None and target.is_file():
+        if reader and reader.data_holders and path is None and target.is_file():
             return target  # the run wrote it from more data than its trace contains
     elif isinstance(run, Run | Sweep):
         if path is None:
@@ -117,7 +115,7 @@ def make_context(run: Run, folder: Path | None) -> ReportContext:
     context = (
         trace_context(run, folder) if isinstance(run, Trace) else training_context(run, folder)
     )
-    return with_goodput(context, folder) if folder and is_served_run(folder) else context
+    return with_goodput(context, folder) if folder and SERVED.is_at(folder) else context
 
 
 def _to_training_result(run: StoredTraining) -> TrainingResult:

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
-from asgrad._runs.folder import METRICS, RunFolder, RunKind, write_metadata
+from asgrad._runs.folder import METRICS_FILE, MODEL_FILE, TRACE, write_metadata
 from asgrad._runs.metrics_log import MetricsLog
 from asgrad._utils.files import checksum, read_arrays, write_arrays, write_table, write_text
 from asgrad.errors import pluralize, warn_on_error
@@ -24,6 +24,7 @@ from asgrad.serving.goodput import split_time
 from asgrad.serving.messages import Architecture, InitialModel
 from asgrad.serving.page import write_served_page
 from asgrad.serving.run_folder import (
+    SERVED,
     STATUS,
     WORKER_METRICS,
     WorkerStatistics,
@@ -33,12 +34,11 @@ from asgrad.serving.run_folder import (
 from asgrad.serving.settings import ServeSettings
 from asgrad.trace import Trace
 from asgrad.training import TrainingResult
-from asgrad.training.run_folder import MODEL, TRACE
 
 if TYPE_CHECKING:
     from asgrad.problems import Problem
 
-_MODEL_FILES = {MODEL, "adapter_model.safetensors", "config.json", "adapter_config.json"}
+_MODEL_FILES = {MODEL_FILE, "adapter_model.safetensors", "config.json", "adapter_config.json"}
 """The only files that a worker can ask the server to write."""
 _METRICS = ("loss", "gradient_norm", "accuracy", "test_loss")
 
@@ -91,7 +91,9 @@ class ServedRun:
         """
         import torch
 
-        return {key: torch.from_numpy(a) for key, a in read_arrays(self.folder / MODEL).items()}
+        return {
+            key: torch.from_numpy(a) for key, a in read_arrays(self.folder / MODEL_FILE).items()
+        }
 
     def problem(
         self, evaluate: Callable[[int, dict[str, np.ndarray]], Any] | None = None
@@ -162,7 +164,7 @@ class ServedFolderWriter:
             "buffers": [[name, list(shape)] for name, shape in architecture.buffers.items()],
         }
         self.write_status("starting", 0, 0.0, [])
-        RunFolder.create(self.folder, RunKind.SERVED, metadata=self._metadata)
+        SERVED.create(self.folder, metadata=self._metadata)
 
     def write_status(
         self, state: str, step: int, seconds: float, workers: list[WorkerStatistics]
@@ -208,7 +210,7 @@ class ServedFolderWriter:
         columns = {name: getattr(result, name) for name in _METRICS}
         with warn_on_error("the run was saved, but its metrics could not be written"):
             write_table(
-                folder / METRICS,
+                folder / METRICS_FILE,
                 result.metrics | {"step": result.steps, "time": result.times} | columns,
             )
         seconds = split_time(trace, sum(worker.overlapped_seconds for worker in workers))

@@ -16,22 +16,21 @@ from typing import Any
 
 import numpy as np
 
-from asgrad._runs.folder import CHECKPOINTS, METADATA, RunKind, quoted, read_run_json
-from asgrad._utils.files import read_arrays
+from asgrad._runs.folder import CHECKPOINTS, METADATA, MODEL_FILE, quoted, read_run_json
+from asgrad._runs.kind import RunKind
 from asgrad.encoders.payload_encoder import decode_payload
-from asgrad.engine.replay.replay import replayed_models
 from asgrad.errors import AsgradError
 from asgrad.problems.recorded_updates import DeltaReader
 from asgrad.problems.remote_model import DELTAS
 from asgrad.problems.served_model import Served
 from asgrad.recipes import parse_replay_parts
 from asgrad.trace import Trace
-from asgrad.trace.environment import describe_changes
-from asgrad.trace.parquet import is_trace
-from asgrad.training.checkpoint import digest, list_checkpoints, load_metadata
-from asgrad.training.run_folder import MODEL, TRACE, warn_of_later_checkpoint
+from asgrad.training.checkpoint import list_checkpoints, load_metadata
+from asgrad.training.run_folder import load_latest_trace
+from asgrad.training.verification import verify_stored_updates
 
 STATUS, WORKER_METRICS = "status.json", "workers.jsonl"
+SERVED = RunKind("served", "served run", "serve", any_folder=True)
 
 
 @dataclass
@@ -61,14 +60,9 @@ class WorkerStatistics:
     """Unix time of the latest message."""
 
 
-def is_served_run(folder: Path) -> bool:
-    """Return True if `folder` holds a run of `asgrad serve` or `asgrad launch`, finished or not."""
-    return RunKind.SERVED.is_at(folder)
-
-
 def read_served_json(folder: Path, name: str = METADATA) -> dict[str, Any]:
     """Read run.json or status.json of the served run in `folder`."""
-    if not is_served_run(folder):
+    if not SERVED.is_at(folder):
         raise AsgradError(
             f"{folder} is not a run of asgrad serve or asgrad launch, or no worker has joined yet."
         )
@@ -81,11 +75,7 @@ def load_served_trace(folder: Path) -> Trace:
         f"see asgrad status {quoted(folder)}. If its server was killed, continue it with asgrad "
         f"serve --resume {quoted(folder)}; add --steps 0 to only write the results"
     )
-    if not is_trace(folder / TRACE):
-        raise AsgradError(f"{folder} is unfinished; {hint}.")
-    trace = Trace.load(folder / TRACE)
-    warn_of_later_checkpoint(folder, trace.n_steps, hint)
-    return trace
+    return load_latest_trace(SERVED, folder, hint)
 
 
 def load_served_problem(
@@ -117,31 +107,15 @@ def verify_served_run(folder: Path) -> list[int]:
         If the updates were not stored, or a model differs.
     """
     trace, metadata = load_served_trace(folder), read_served_json(folder)
-    if trace.n_steps == 0:
-        raise AsgradError(f"verify: {folder} has no steps to verify.")
     problem, digests = load_served_problem(folder, trace), {}
     for newest in list_checkpoints(folder / CHECKPOINTS)[-1:]:
         digests = load_metadata(newest)["facts"]["digests"]
-    steps = sorted({trace.n_steps, *(int(step) for step in digests if int(step) < trace.n_steps)})
-    changes = describe_changes(trace.header.versions, trace.header.environment)
-    hint = f"; the run was made with {changes}" if changes else ""
-    models = replayed_models(trace, problem, metadata["settings"]["stepsize"], steps)
-    for step, x in zip(steps, models, strict=True):
-        if str(step) in digests and digest(x) != digests[str(step)]:
-            raise AsgradError(f"verify: the model at step {step} differs from the replay{hint}.")
-        if step == trace.n_steps:
-            _check_saved_model(folder / MODEL, metadata["exports"][MODEL], problem, x)
-    return steps
-
-
-def _check_saved_model(path: Path, names: dict[str, str], problem: Served, x: np.ndarray) -> None:
-    """Raise unless the trained tensors in the file `path` equal the replayed flat model `x`.
-
-    `names` maps each key of the file to the name of its tensor in `problem`.
-    """
-    saved, replayed = read_arrays(path), problem.arrays(x)
-    for key, name in names.items():
-        if name not in problem.buffer_values and not np.array_equal(
-            saved.get(key, ()), replayed[name]
-        ):
-            raise AsgradError(f"verify: {key!r} in {path} differs from the replay.")
+    exports = metadata["exports"][MODEL_FILE]
+    return verify_stored_updates(
+        trace,
+        problem,
+        metadata["settings"]["stepsize"],
+        {int(step): value for step, value in digests.items()},
+        folder / MODEL_FILE,
+        {key: name for key, name in exports.items() if name not in problem.buffer_values},
+    )

@@ -6,7 +6,7 @@ import os
 import sys
 import time
 from collections.abc import Iterator
-from contextlib import ExitStack, closing, contextmanager
+from contextlib import closing, contextmanager
 from dataclasses import dataclass, replace
 from pathlib import Path
 from types import ModuleType
@@ -14,9 +14,8 @@ from typing import Any, cast
 
 import numpy as np
 
-from asgrad._runs.folder import CHECKPOINTS, lock_folder, quoted, remove_if_empty
-from asgrad._utils.atomic_folders import numbered_names
-from asgrad._utils.files import require_safetensors, write_error
+from asgrad._runs.folder import CHECKPOINTS
+from asgrad._utils.files import require_safetensors
 from asgrad.errors import AsgradError, check_callable, check_flag, check_path, pluralize
 from asgrad.problems.recorded_updates import DeltaWriter
 from asgrad.problems.remote_model import DELTAS, Evaluate
@@ -26,7 +25,7 @@ from asgrad.serving import messages
 from asgrad.serving.membership import Membership
 from asgrad.serving.object_store import unmap_object_store
 from asgrad.serving.results import ServedFolderWriter, ServedRun
-from asgrad.serving.run_folder import is_served_run, read_served_json
+from asgrad.serving.run_folder import SERVED, read_served_json
 from asgrad.serving.script_copies import ScriptCopies
 from asgrad.serving.server_endpoint import ServerEndpoint
 from asgrad.serving.session import LEFT, ServedSession, ServedWorkers
@@ -172,30 +171,17 @@ def open_server(
     require_safetensors()
     if out is None and resume:
         raise AsgradError("serve: resume=True requires out, the folder of the run.")
-    if out is None:
-        out = next(path for path in numbered_names("runs/serve") if not path.exists())
-    check_path("serve", "out", out)
-    folder = Path(out).expanduser()
+    if out is not None:
+        check_path("serve", "out", out)
+        out = Path(out).expanduser()
     parsed = None if recipe is None else parse_served_recipe(recipe)
-    stored = read_served_json(folder)["settings"] if resume else None
+    stored = read_served_json(out)["settings"] if out and resume else None
     settings = ServeSettings.merge(stored, {**overrides, "recipe": parsed and parsed.label})
     parsed = parsed or parse_served_recipe(settings.recipe)
     settings = replace(settings, recipe=parsed.label)
     parsed.check_stepsize("serve", settings.stepsize)
     n_slots = count_slots(parsed, settings.workers)
-    with ExitStack() as stack:
-        created = [path for path in (folder, *folder.parents) if not path.exists()]
-        try:
-            folder.mkdir(parents=True, exist_ok=True)
-        except OSError as error:
-            raise write_error(f"run {folder}", error) from error
-        stack.enter_context(remove_if_empty(created))
-        stack.enter_context(lock_folder(folder))
-        if not resume and is_served_run(folder):
-            raise AsgradError(
-                f"{folder} already holds a run: continue it with --resume {quoted(folder)} "
-                "(resume=True), or choose another name with --out."
-            )
+    with SERVED.open(out, resume=resume) as (folder, _):
         if not resume and any(folder.iterdir()):
             raise AsgradError(f"{folder} is not empty; choose another name with --out.")
         writer = ServedFolderWriter(folder, settings, resume)

@@ -20,7 +20,7 @@ from asgrad.times.measured import measured_times
 from asgrad.training.checkpoint import Checkpoints, list_checkpoints
 from asgrad.training.evaluation_callback import OnEvaluation
 from asgrad.training.result import TrainingResult
-from asgrad.training.run_folder import LOGS, make_folder_guard, open_training
+from asgrad.training.run_folder import TENSORBOARD, make_folder_guard, open_training
 from asgrad.training.tensorboard import tensorboard_callback
 from asgrad.training.train import train
 from asgrad.training.workers import Ray, Threads, Virtual
@@ -81,7 +81,8 @@ def run_training(
         _resume_hint_on_error(config),
         open_training(config, resume) as folder,
         tensorboard_callback(
-            folder / LOGS, make_folder_guard(folder, config, on_evaluation, on_evaluated_step)
+            folder / TENSORBOARD,
+            make_folder_guard(folder, config, on_evaluation, on_evaluated_step),
         ) as callback,
     ):
         checkpoints = Checkpoints(

@@ -23,79 +23,65 @@ from asgrad._runs.folder import (
     CONFIG,
     MANIFEST,
     METADATA,
-    METRICS,
-    PIECES,
-    RunKind,
-    check_name,
-    create_and_lock,
+    METRICS_FILE,
+    MODEL_FILE,
+    TRACE,
+    delete_entries,
     final_path,
-    find_missing_parents,
     format_resume_command,
-    is_unfinished_training,
-    quoted,
     read_run_json,
     reject_symlinks,
     unfinished_path,
     write_config,
 )
+from asgrad._runs.kind import RunKind, Staging, read_unfinished_kind
 from asgrad._runs.stored_config import check_stored_config, to_stored
-from asgrad._utils.atomic_folders import FolderKind, check_target, copy_folder
+from asgrad._utils.atomic_folders import copy_folder
 from asgrad._utils.files import explain_write_errors, require_safetensors
 from asgrad._utils.locks import lock_until_exit
 from asgrad.errors import AsgradError, AsgradWarning, warn
-from asgrad.trace.format_versions import TRAINING_FORMAT, Format, peek_json
+from asgrad.trace import Trace
+from asgrad.trace.format_versions import TRAINING_FORMAT, peek_json
+from asgrad.trace.parquet import is_trace
 from asgrad.training.checkpoint import list_checkpoints, load_metadata
 from asgrad.training.evaluation_callback import OnEvaluation, chain_callbacks
 
-MODEL, TRACE, LOGS = "model.safetensors", "trace", "tensorboard"
+TENSORBOARD = "tensorboard"
 KIND = "asgrad training"
-
-
-def warn_of_later_checkpoint(folder: Path, n_steps: int, hint: str) -> None:
-    """Warn, with `hint`, if `folder` has a checkpoint beyond the `n_steps` steps of its trace."""
-    for newest in list_checkpoints(folder / CHECKPOINTS)[-1:]:
-        if (step := load_metadata(newest)["step"]) > n_steps:
-            warn(f"{folder} has a checkpoint at step {step}, later than its trace; {hint}.")
-
-
-def is_training(folder: Path) -> bool:
-    """Return True if `folder` holds a finished training run, even if damaged."""
-    return RunKind.TRAINING.is_at(folder)
-
-
-TRAINING = FolderKind(
+_ENTRIES = (MODEL_FILE, TENSORBOARD, TRACE, METRICS_FILE, CHECKPOINTS)
+TRAINING = RunKind(  # never overwritten, because a run may have taken days
+    "training",
     "training run",
-    is_training,
-    (MANIFEST, CONFIG, METADATA, MODEL, LOGS, TRACE, METRICS, CHECKPOINTS),
+    "train",
+    _ENTRIES,
+    TRAINING_FORMAT,
+    Staging(
+        (*_ENTRIES, CONFIG, METADATA, MANIFEST),
+        lambda folder: read_unfinished_kind(folder) == "training run",
+        lambda folder: "a checkpoint" if list_checkpoints(folder / CHECKPOINTS) else "",
+    ),
 )
+reject_unfinished_training = TRAINING.reject_unfinished
 
 
-def reject_unfinished_training(path: Path) -> None:
-    """Raise with a resume hint if `path` names an unfinished training run or its working folder."""
-    run = final_path(path)
-    if is_unfinished_training(unfinished_path(run)):
-        command = format_resume_command("train", run)
-        raise AsgradError(f"{run} is unfinished; resume it with: {command}.")
+def load_latest_trace(kind: RunKind, folder: Path, hint: str) -> Trace:
+    """Load the trace of a run that rewrites it whenever it stops; `hint` says how to resume.
 
-
-def _reject_comparison(folder: Path) -> None:
-    """Raise if `folder` is the working folder of a comparison."""
-    if os.path.lexists(folder / PIECES):
-        raise AsgradError(
-            f"{folder} holds an unfinished comparison; choose another name with --out."
-        )
-
-
-def read_metadata(folder: Path, file_format: Format = TRAINING_FORMAT) -> dict[str, Any]:
-    """Read run.json in `folder` as stored, without upgrading it.
-
-    Raises
-    ------
-    AsgradError
-        If the file is missing, damaged or from a newer release.
+    Warn if a checkpoint is newer, which happens when a resumed run was killed.
     """
+    if not is_trace(folder / TRACE):
+        raise AsgradError(f"{folder} holds an unfinished {kind.noun}; {hint}.")
+    trace = Trace.load(folder / TRACE)
+    for newest in list_checkpoints(folder / CHECKPOINTS)[-1:]:
+        if (step := load_metadata(newest)["step"]) > trace.n_steps:
+            warn(f"{folder} has a checkpoint at step {step}, later than its trace; {hint}.")
+    return trace
+
+
+def read_metadata(folder: Path) -> dict[str, Any]:
+    """Read run.json of the finished run in `folder` as stored, without upgrading it."""
+    TRAINING.require(folder)
     unverified = peek_json(folder / METADATA)
-    file_format.reject_newer(f"run {folder}", unverified.get("schema_version"))
     has_no_checksum = "schema_version" not in unverified and detect_version(unverified) == 1
     try:
         return read_run_json(folder, bare=has_no_checksum)
@@ -107,28 +93,9 @@ def read_metadata(folder: Path, file_format: Format = TRAINING_FORMAT) -> dict[s
 
 
 def check_training(path: str | Path) -> None:
-    """Check, before training starts, that a new run can be saved at `path`.
-
-    Raises
-    ------
-    AsgradError
-        If the folder is not writable or holds another run, finished or not. A run is never
-        overwritten, because it may have taken days.
-    """
+    """Raise, before the problem is built, if a new run cannot be saved at `path`."""
     require_safetensors()
-    target, folder = check_target(path, TRAINING, overwrite=True), unfinished_path(path)
-    check_name(target)
-    _reject_comparison(folder)
-    if list_checkpoints(folder / CHECKPOINTS):
-        raise AsgradError(
-            f"{folder} holds an unfinished run: continue it with --resume {quoted(path)}, "
-            "remove it, or choose another name with --out."
-        )
-    if is_training(target):
-        raise AsgradError(
-            f"{target} already holds a run: continue it with --resume {quoted(path)}, remove "
-            "it, or choose another name with --out."
-        )
+    TRAINING.check(Path(path))
 
 
 def resume_training(path: str | Path, options: dict[str, Any]) -> TrainConfig:
@@ -149,25 +116,20 @@ def resume_training(path: str | Path, options: dict[str, Any]) -> TrainConfig:
     target = final_path(Path(path))  # `path` may name the unfinished folder
     folder = unfinished_path(target)
     checkpoints = folder / CHECKPOINTS
-    if not is_unfinished_training(folder) and not is_training(target):
-        reject_unfinished_training(target)
-        raise AsgradError(f"no training run found at {target}; nothing to resume.")
-    _reject_comparison(folder)
-    check_target(target, TRAINING, overwrite=True)
-    # Resuming does not need run.json, but replaces it.
-    TRAINING_FORMAT.reject_newer(
-        f"run {target}", peek_json(target / METADATA).get("schema_version")
-    )
-    damaged = any(checkpoints.glob("damaged-*"))
-    if is_training(target) and not list_checkpoints(checkpoints) and not damaged:
-        if not list_checkpoints(target / CHECKPOINTS):
-            raise AsgradError(f"{target} has no checkpoint to resume from; it was left unchanged.")
-        folder = target
-    if damaged and not list_checkpoints(checkpoints):
-        raise AsgradError(
-            f"{target} cannot be resumed: all its checkpoints are damaged (see {checkpoints}). "
-            f"Remove {folder} to train from scratch."
-        )
+    TRAINING.check(target, resume=True)
+    TRAINING.reject_newer(target)  # resuming does not need run.json, but replaces it
+    if not list_checkpoints(checkpoints):
+        if any(checkpoints.glob("damaged-*")):
+            raise AsgradError(
+                f"{target} cannot be resumed: all its checkpoints are damaged (see {checkpoints}). "
+                f"Remove {folder} to train from scratch."
+            )
+        if TRAINING.is_at(target):
+            folder = target
+            if not list_checkpoints(target / CHECKPOINTS):
+                raise AsgradError(
+                    f"{target} has no checkpoint to resume from; it was left unchanged."
+                )
     limits = "steps", "until_time", "target"
     if options.keys() & set(limits):  # the old limit would stop the run again at once
         options = {**dict.fromkeys(limits), **options}
@@ -180,30 +142,21 @@ def open_training(config: TrainConfig, resume: bool) -> Iterator[Path]:
 
     With `resume`, a finished run stays untouched, and training continues from a copy of it.
     """
-    folder = unfinished_path(config.out)
-    reject_symlinks(TRAINING.entries, folder, Path(config.out))
-    is_new = not is_unfinished_training(folder)
-    is_created = not folder.exists()
-    before = list[Path]()
-    with create_and_lock(folder, find_missing_parents(folder)):
+    require_safetensors()
+    reject_symlinks(TRAINING.files.entries, Path(config.out))
+    with TRAINING.open(config.out, resume=resume) as (target, folder):
+        is_new, before = not read_unfinished_kind(folder), list[Path]()
         try:
             with explain_write_errors(folder):
-                if not resume:  # check again under the lock: another process may have finished
-                    check_training(config.out)
                 write_config(folder, to_stored(config.model_dump(), folder))
                 if resume:
-                    _copy_finished(Path(config.out), folder)
+                    _copy_finished(target, folder)
             before += list_checkpoints(folder / CHECKPOINTS)
             yield folder
         except AsgradError:
             if is_new and list_checkpoints(folder / CHECKPOINTS) == before:
-                for name in (CHECKPOINTS, LOGS):
-                    for path in (folder / name, _copy_path(folder, name)):
-                        shutil.rmtree(path, ignore_errors=True)
-                with suppress(OSError):  # the folder contains other files
-                    (folder / CONFIG).unlink(missing_ok=True)
-                    if is_created:
-                        folder.rmdir()
+                with suppress(OSError):
+                    delete_entries(folder, (CHECKPOINTS, TENSORBOARD, CONFIG))
             raise
 
 
@@ -250,15 +203,10 @@ def _copy_finished(target: Path, folder: Path) -> None:
     """
     if list_checkpoints(folder / CHECKPOINTS):
         return
-    for name in (LOGS, CHECKPOINTS):
+    for name in (TENSORBOARD, CHECKPOINTS):
         if (target / name).is_dir():
-            copy = _copy_path(folder, name)
+            copy = folder / f".{name}.writing"
             for stale in (copy, folder / name):
                 shutil.rmtree(stale, ignore_errors=True)
             copy_folder(target / name, copy)
             os.replace(copy, folder / name)
-
-
-def _copy_path(folder: Path, name: str) -> Path:
-    """Return the temporary path of a subfolder while it is being copied."""
-    return folder / f".{name}.writing"

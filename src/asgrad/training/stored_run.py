@@ -14,9 +14,9 @@ from asgrad._compat.training_runs import UNRECORDED_ARITHMETIC, detect_version
 from asgrad._runs.config import TrainConfig
 from asgrad._runs.folder import (
     CHECKPOINTS,
-    METRICS,
-    RunFolder,
-    RunKind,
+    METRICS_FILE,
+    MODEL_FILE,
+    TRACE,
     lock_folder,
     remove_unfinished,
     unfinished_path,
@@ -40,20 +40,16 @@ from asgrad.trace.format_versions import TRAINING_FORMAT, Format
 from asgrad.training.checkpoint import digest, list_checkpoints, load_checkpoint, load_metadata
 from asgrad.training.result import TrainingResult
 from asgrad.training.resume import ARITHMETIC_TOLERANCE, FIRST_ARITHMETIC
-from asgrad.training.run_folder import (
-    KIND,
-    LOGS,
-    MODEL,
-    TRACE,
-    TRAINING,
-    is_training,
-    read_metadata,
-    reject_unfinished_training,
-)
+from asgrad.training.run_folder import KIND, TENSORBOARD, TRAINING, read_metadata
 from asgrad.training.settings import ARITHMETIC_VERSION
-from asgrad.training.verification import Verification, compare_models, environment_hint
+from asgrad.training.verification import (
+    BuildProblem,
+    Verification,
+    compare_models,
+    environment_hint,
+)
 
-_HASHED_FILES = (f"{TRACE}/header.json", METRICS)
+_HASHED_FILES = (f"{TRACE}/header.json", METRICS_FILE)
 """The files of a run that `verify` checks by their hash, because a replay cannot check them."""
 
 
@@ -101,14 +97,11 @@ class StoredTraining:
             If there is no run, or it is unfinished, damaged or from a newer release.
         """
         folder = Path(path)
-        if not is_training(folder):
-            reject_unfinished_training(folder)
-            raise AsgradError(f"no training run found at {folder}.")
         metadata = read_metadata(folder)
-        model = read_arrays(folder / MODEL).get("model")
+        model = read_arrays(folder / MODEL_FILE).get("model")
         if model is None or model.ndim != 1:
-            raise AsgradError(f"run {folder} is damaged: {MODEL} holds no model.")
-        metrics = read_table(folder / METRICS)
+            raise AsgradError(f"run {folder} is damaged: {MODEL_FILE} holds no model.")
+        metrics = read_table(folder / METRICS_FILE)
         config = TrainConfig.read(check_stored_config(folder, "train"), {})
         trace = Trace.load(folder / TRACE)
         stored = {
@@ -178,6 +171,12 @@ class StoredTraining:
         return compare_models(zip(steps, replayed, strict=True), by_step, models, tolerance, hint)
 
 
+def verify_training(folder: Path, build_problem: BuildProblem) -> Verification:
+    """Check that a replay reproduces the models of the training run in `folder`."""
+    stored = StoredTraining.load(folder)
+    return stored.compare_with_replay(build_problem(stored.config))
+
+
 def save_training(
     training: TrainingResult, config: TrainConfig, problem: Problem | None = None
 ) -> Path:
@@ -217,7 +216,7 @@ def save_training(
             "run",
         )
         if path.parent.name != FALLBACK_FOLDER:
-            remove_unfinished(working, path, TRAINING.entries)
+            remove_unfinished(working, path, TRAINING.files.entries)
     return path
 
 
@@ -229,10 +228,10 @@ def _write_run(
     theory_inputs: dict | None,
 ) -> Path:
     """Write a finished run to `path`, or to a free name if that is taken; return the folder."""
-    with new_folder(path, TRAINING, overwrite=True, fallback=True) as folder:
+    with new_folder(path, TRAINING.files, overwrite=True, fallback=True) as folder:
         training.trace.save(folder / TRACE)
         write_table(
-            folder / METRICS,
+            folder / METRICS_FILE,
             {
                 "step": training.steps,
                 "time": training.times,
@@ -243,8 +242,8 @@ def _write_run(
                 **{f"own.{name}": column for name, column in training.metrics.items()},
             },
         )
-        write_arrays(folder / MODEL, {"model": training.model})
-        for name in (CHECKPOINTS, LOGS):
+        write_arrays(folder / MODEL_FILE, {"model": training.model})
+        for name in (CHECKPOINTS, TENSORBOARD):
             if (working / name).is_dir():
                 copy_folder(working / name, folder / name)
         metadata = {
@@ -261,7 +260,7 @@ def _write_run(
             "grounds": theory_inputs,
         }
         settings = to_stored({**config.model_dump(), "stepsize": training.stepsize}, path)
-        RunFolder.create(folder.folder, RunKind.TRAINING, settings, metadata)
+        TRAINING.create(folder.folder, settings, metadata)
     return folder.path
 
 

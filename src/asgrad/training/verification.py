@@ -3,15 +3,24 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from pathlib import Path
 from typing import NamedTuple
 
 import numpy as np
 
+from asgrad._runs.config import ProblemConfig
+from asgrad._utils.files import read_arrays
+from asgrad.engine.replay.replay import replayed_models
 from asgrad.errors import AsgradError
-from asgrad.trace import Header
+from asgrad.problems import Problem
+from asgrad.problems.remote_model import Remote
+from asgrad.trace import Header, Trace
 from asgrad.trace.environment import describe_changes
 from asgrad.training.checkpoint import digest
+
+BuildProblem = Callable[[ProblemConfig], Problem]
+"""Builds the problem of a stored configuration, whose files may have moved."""
 
 
 class Verification(NamedTuple):
@@ -19,10 +28,38 @@ class Verification(NamedTuple):
 
     steps: list[int]
     """The steps whose models were compared."""
-    tolerance: float
+    tolerance: float = 0.0
     """The allowed relative error; 0 if the models had to agree bit for bit."""
-    error: float
+    error: float = 0.0
     """The largest relative error, max |x − replayed| / max |x|."""
+
+
+def verify_stored_updates(
+    trace: Trace,
+    problem: Remote,
+    stepsize: float,
+    digests: Mapping[int, str],
+    model_file: Path,
+    names: Mapping[str, str],
+    dtype: str | None = None,
+) -> list[int]:
+    """Replay a run from the updates that its remote workers sent; return the steps checked.
+
+    The replay must reproduce the `digests` of models by step, and the final arrays in `model_file`.
+    `names` maps the keys of that file to the names of the arrays in `problem`.
+    """
+    if trace.n_steps == 0:
+        raise AsgradError(f"verify: {model_file.parent} has no steps to verify.")
+    expected = {step: {value} for step, value in digests.items() if step <= trace.n_steps}
+    steps, hint = sorted({*expected, trace.n_steps}), environment_hint(trace.header)
+    models = replayed_models(trace, problem, stepsize, steps, dtype=dtype)
+    for step, model in zip(steps, models, strict=True):
+        compare_models([(step, model)] if step in expected else [], expected, {}, 0.0, hint)
+    saved, replayed = read_arrays(model_file), problem.arrays(model)
+    for key, name in names.items():
+        if key not in saved or not np.array_equal(saved[key], replayed[name], equal_nan=True):
+            raise AsgradError(f"verify: {key!r} in {model_file} differs from the replay.")
+    return steps
 
 
 def compare_models(

@@ -57,12 +57,12 @@ class AdviseConfig(ProblemConfig):
         its measured times.
         """
         from asgrad.times import FromRun
-        from asgrad.training.run_folder import is_training
+        from asgrad.training.run_folder import TRAINING
 
         if not values.keys() & {"method", "methods"}:
             return values
         selected = {k: v for k, v in values.items() if k in {*ProblemConfig.model_fields, "times"}}
-        if is_training(folder):
+        if TRAINING.is_at(folder):
             selected.setdefault("times", FromRun(str(folder.absolute())).label)
         elif values.get("sleep"):  # the only timing information before the run
             selected.setdefault("times", values["sleep"])

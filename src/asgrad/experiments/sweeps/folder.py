@@ -20,27 +20,11 @@ from itertools import product
 from pathlib import Path
 from typing import Any
 
-from asgrad._runs.folder import (
-    CONFIG,
-    MANIFEST,
-    METADATA,
-    RunFolder,
-    RunKind,
-    check_name,
-    create_and_lock,
-    find_missing_parents,
-    format_resume_command,
-    quoted,
-    read_run_json,
-    reject_symlinks,
-    reserve_default_name,
-    write_metadata,
-)
-from asgrad._runs.stored_config import check_stored_config, to_stored
+from asgrad._runs.folder import CONFIG, METADATA, delete_entries, reject_symlinks, write_metadata
+from asgrad._runs.kind import RunKind
+from asgrad._runs.stored_config import to_stored
 from asgrad._utils.atomic_folders import (
     REPORT_FILE,
-    FolderKind,
-    check_target,
     move_user_files,
     uninterrupted,
 )
@@ -63,11 +47,18 @@ from asgrad.trace.format_versions import SWEEP_FORMAT, peek_json
 
 Label = bool | int | float | str
 """The number or string that identifies one value of a varied setting in tables and folder names."""
-DEFAULT_FOLDER = "runs/sweep"
 KIND, POINTS, TABLE, FIGURES = "asgrad sweep", "points", "results.csv", "figures"
-_OWNED_FILES = (POINTS, FIGURES, TABLE, REPORT_FILE, CONFIG, METADATA, MANIFEST)
 _BACKUP = "overwritten-sweep"
-SWEEP = FolderKind("sweep", RunKind.SWEEP.is_at, _OWNED_FILES)
+SWEEP = RunKind(
+    "sweep",
+    "sweep",
+    "sweep",
+    (POINTS, FIGURES, TABLE, REPORT_FILE),
+    SWEEP_FORMAT,
+    description="a sweep",
+    can_overwrite=True,
+)
+_OWNED_FILES = SWEEP.files.entries
 
 
 def point_folder(folder: Path, settings: Mapping[str, object]) -> Path:
@@ -97,7 +88,7 @@ class SweepWriter:
             return "No results were computed yet."
         backup = self.target / _BACKUP
         backup_note = f"The overwritten sweep is still in {backup}. " if backup.exists() else ""
-        hint = _resume_hint(self.target, self.config is not None)
+        hint = SWEEP.resume_hint(self.target, self.config is not None)
         return f"{backup_note}Completed results are saved; {hint}"
 
     def stored_folder(self, settings: Mapping[str, object]) -> Path | None:
@@ -127,11 +118,11 @@ class SweepWriter:
         """Write `metadata` and mark the sweep as unfinished; move any older sweep to a backup."""
         version = {"kind": KIND, "schema_version": SWEEP_FORMAT.version}
         with explain_write_errors(self.target), uninterrupted():
-            if not self.stored and RunKind.SWEEP.is_at(self.target):
+            if not self.stored and SWEEP.is_at(self.target):
                 self._move_to_backup()
             self._metadata = {**version, "complete": False, **metadata}
             config = self.config and to_stored(self.config, self.target)
-            RunFolder.create(self.target, RunKind.SWEEP, config, self._metadata)
+            SWEEP.create(self.target, config, self._metadata)
 
     def update(self, **changes: object) -> None:
         """Set the entries `changes` in the sweep's run.json."""
@@ -145,13 +136,13 @@ class SweepWriter:
         folder = point_folder(self.target, settings)
         reject_symlinks((), folder.parent)
         with open_comparison(folder, resume=find_comparison(folder) is not None) as writer:
-            writer.hint = f"To continue, {_resume_hint(self.target, self.config is not None)}"
+            writer.hint = f"To continue, {SWEEP.resume_hint(self.target, self.config is not None)}"
             yield writer
 
     def finish(self) -> None:
         """Mark the sweep as complete, and delete the backup of the sweep that it replaces."""
         self.update(complete=True)
-        if RunKind.SWEEP.is_at(backup := self.target / _BACKUP):
+        if SWEEP.is_at(backup := self.target / _BACKUP):
             with warn_on_error(f"the sweep was saved, but {backup} could not be removed"):
                 move_user_files(backup, self.target, _OWNED_FILES)
                 shutil.rmtree(backup)
@@ -163,7 +154,6 @@ class SweepWriter:
                 _move_owned_files(self.target / _BACKUP, self.target)
                 with suppress(FileNotFoundError):
                     (self.target / _BACKUP).rmdir()
-            self.target.rmdir()
 
     def _move_to_backup(self) -> None:
         """Move the sweep that is being overwritten to the backup folder.
@@ -171,8 +161,8 @@ class SweepWriter:
         If that sweep is itself an unfinished replacement, delete it and keep the older backup.
         """
         backup = self.target / _BACKUP
-        if RunKind.SWEEP.is_at(backup) and not peek_json(self.target / METADATA).get("complete"):
-            _delete_owned_files(self.target)
+        if SWEEP.is_at(backup) and not peek_json(self.target / METADATA).get("complete"):
+            delete_entries(self.target, _OWNED_FILES)
         else:
             backup.mkdir(exist_ok=True)
             _move_owned_files(self.target, backup)
@@ -192,29 +182,17 @@ def open_sweep(
 ) -> Iterator[SweepWriter]:
     """Lock the folder of a new or resumed sweep and yield its writer.
 
-    Parameters
-    ----------
-    path : str, Path or None
-        The sweep's folder; None picks a free name based on `DEFAULT_FOLDER`.
-    config : dict, optional
-        Command-line settings to store as config.toml.
-    overwrite : bool
-        Replace an existing sweep.
-    resume : bool
-        Continue an existing sweep, finished or not.
+    `config` holds the command-line settings to store as config.toml. For the other arguments, see
+    `RunKind.open`.
     """
-    if resume and overwrite:
-        raise AsgradError("sweep: resume and overwrite cannot both be set; remove one of them.")
-    new_parents = find_missing_parents(DEFAULT_FOLDER if path is None else path)
-    target = reserve_default_name(DEFAULT_FOLDER) if path is None else Path(path)
-    _check_folder(target, overwrite, resume)
-    with create_and_lock(target, new_parents):
-        _check_folder(target, overwrite, resume)  # another process may have finished meanwhile
+    with SWEEP.open(path, resume=resume, overwrite=overwrite) as (target, _):
+        reject_symlinks(_OWNED_FILES, target / _BACKUP)
         if resume and config is None and (target / CONFIG).exists():
             raise AsgradError(
-                f"sweep: {target} was started from the command line; {_resume_hint(target, True)}"
+                f"sweep: {target} was started from the command line; "
+                f"{SWEEP.resume_hint(target, True)}"
             )
-        writer = SweepWriter(target, config, read_sweep_metadata(target) if resume else {})
+        writer = SweepWriter(target, config, SWEEP.read_metadata(target) if resume else {})
         try:
             yield writer
         finally:
@@ -223,21 +201,8 @@ def open_sweep(
 
 def find_sweep_config(folder: Path) -> Path:
     """Return the path of the verified config.toml of the sweep in `folder`."""
-    read_sweep_metadata(folder)
-    if not (folder / CONFIG).is_file():
-        raise AsgradError(
-            f"the sweep at {folder} was started from Python; {_resume_hint(folder, False)}"
-        )
-    return check_stored_config(folder, "sweep")
-
-
-def read_sweep_metadata(folder: Path) -> dict[str, Any]:
-    """Read run.json of the sweep in `folder`."""
-    if not RunKind.SWEEP.is_at(folder):
-        raise AsgradError(f"no sweep found at {folder}.")
-    SWEEP_FORMAT.reject_newer(f"run {folder}", peek_json(folder / METADATA).get("schema_version"))
-    metadata = read_run_json(folder)
-    return SWEEP_FORMAT.upgrade(f"run {folder}", metadata.get("schema_version"), metadata)
+    SWEEP.read_metadata(folder)
+    return SWEEP.find_config(folder)
 
 
 def read_sweep(folder: Path) -> dict[str, Any]:
@@ -246,14 +211,14 @@ def read_sweep(folder: Path) -> dict[str, Any]:
     Of an unfinished sweep, only the comparisons that are finished and were tuned for its current
     metric and target are loaded.
     """
-    metadata = read_sweep_metadata(folder)
+    metadata = SWEEP.read_metadata(folder)
     varied, points = tuple(metadata["vary"]), []
     for labels in product(*metadata["vary"].values()):
         settings = dict(zip(varied, labels, strict=True))
         path = point_folder(folder, settings)
         if metadata["complete"] or find_comparison(path) == path:
             points.append(SweepPoint(settings, Comparison.load(path)))
-    hint = _resume_hint(folder, (folder / CONFIG).is_file())
+    hint = SWEEP.resume_hint(folder, (folder / CONFIG).is_file())
     if not metadata["complete"]:  # skip the points that are still tuned for an earlier target
         points = [point for point in points if _has_current_target(point.comparison, metadata)]
     if not points:
@@ -274,38 +239,9 @@ def _has_current_target(comparison: Comparison, metadata: dict[str, Any]) -> boo
     ]
 
 
-def _delete_owned_files(folder: Path) -> None:
-    """Delete the sweep files that asgrad wrote in `folder`, and keep the user's files."""
-    for name in _OWNED_FILES:
-        path = folder / name
-        shutil.rmtree(path) if path.is_dir() else path.unlink(missing_ok=True)
-
-
 def _move_owned_files(source: Path, target: Path) -> None:
     """Replace the sweep files that asgrad wrote in `target` by moving them there from `source`."""
-    _delete_owned_files(target)
+    delete_entries(target, _OWNED_FILES)
     for name in _OWNED_FILES:
         if (source / name).exists():
             (source / name).rename(target / name)
-
-
-def _resume_hint(folder: Path, from_cli: bool) -> str:
-    """Return the end of a message that explains how to resume the sweep in `folder`."""
-    if from_cli:
-        return f"resume with: {format_resume_command('sweep', folder)}"
-    return f"resume with resume=True and out={str(folder)!r}."
-
-
-def _check_folder(target: Path, overwrite: bool, resume: bool) -> None:
-    """Raise if writing to `target` would destroy data, or if there is nothing to resume."""
-    check_name(target)
-    check_target(target, SWEEP, overwrite=True)  # an existing sweep gets a clearer error below
-    reject_symlinks(_OWNED_FILES, target, target / _BACKUP)
-    exists = RunKind.SWEEP.is_at(target)
-    if resume and not exists:
-        raise AsgradError(f"no sweep found at {target}; nothing to resume.")
-    if exists and not (resume or overwrite):
-        raise AsgradError(
-            f"{target} holds a sweep: continue it with --resume {quoted(target)} (resume=True), "
-            "replace it with --overwrite (overwrite=True), or choose another name."
-        )

@@ -18,21 +18,16 @@ from asgrad._compat.comparisons import v1_trace_name
 from asgrad._compat.old_behaviors import upgrade_label
 from asgrad._runs.folder import (
     CONFIG,
-    MANIFEST,
     METADATA,
+    METRICS_FILE,
     PIECES,
-    RunFolder,
-    RunKind,
     quoted,
     read_run_json,
-    unfinished_path,
 )
-from asgrad._runs.folder import (
-    METRICS as METRICS_FILE,
-)
+from asgrad._runs.kind import RunKind, Staging
 from asgrad._runs.stored_config import to_stored
 from asgrad._runs.toml import read_toml
-from asgrad._utils.atomic_folders import FolderKind, new_folder
+from asgrad._utils.atomic_folders import new_folder
 from asgrad._utils.files import read_table, write_table
 from asgrad._utils.limits import check_parquet_fits
 from asgrad.engine.replay import Result, Status
@@ -57,31 +52,29 @@ _RULE_KEYS = "best", "measure", "window"
 """The stored name of each field of `SelectionRule`."""
 
 
-def is_comparison(folder: Path) -> bool:
-    """Return True if `folder` holds a finished comparison, even if damaged."""
-    return RunKind.COMPARISON.is_at(folder)
-
-
-COMPARISON = FolderKind(
-    "comparison",
-    is_comparison,
-    (MANIFEST, CONFIG, _RESULTS, METRICS_FILE, METADATA, _TRACES, _FIGURES),
-)
-
-
 def is_unfinished_comparison(folder: Path) -> bool:
     """Return True if `folder` holds an unfinished comparison, even a damaged one."""
     return (folder / METADATA).is_file() or any((folder / PIECES).glob("*.parquet"))
 
 
-def find_comparison(target: Path) -> Path | None:
-    """Return the folder that holds the latest state of the comparison `target`, or None.
+def _describe_progress(folder: Path) -> str:
+    n_pieces = len(list((folder / PIECES).glob("*.parquet")))
+    return f"{n_pieces} replays saved" if is_unfinished_comparison(folder) else ""
 
-    That is its working folder if it is unfinished, and otherwise `target` itself.
-    """
-    if is_unfinished_comparison(working := unfinished_path(target)):
-        return working
-    return target if is_comparison(target) else None
+
+WORKING_FILES = (PIECES, CONFIG, METADATA)
+"""The files that asgrad owns in the folder of an unfinished comparison."""
+COMPARISON = RunKind(
+    "comparison",
+    "comparison",
+    "compare",
+    (_RESULTS, METRICS_FILE, _TRACES, _FIGURES),
+    COMPARISON_FORMAT,
+    Staging(WORKING_FILES, is_unfinished_comparison, _describe_progress),
+    description="a finished comparison",
+    can_overwrite=True,
+)
+is_comparison, find_comparison = COMPARISON.is_at, COMPARISON.find
 
 
 def write_comparison(
@@ -107,7 +100,7 @@ def write_comparison(
     fallback : bool
         If `path` holds something else, use a free name next to it instead of raising.
     """
-    with new_folder(path, COMPARISON, overwrite=True, fallback=fallback) as folder:
+    with new_folder(path, COMPARISON.files, overwrite=True, fallback=fallback) as folder:
         cells = {f.name: [getattr(c, f.name) for c in comparison.cells] for f in fields(Cell)}
         first = [float([*cell.times_to_target, math.inf][0]) for cell in comparison.cells]
         write_table(folder / _RESULTS, cells | {_FIRST_TARGET: first})
@@ -130,7 +123,7 @@ def write_comparison(
             },
         }
         config = config and to_stored(config, path)
-        RunFolder.create(folder.folder, RunKind.COMPARISON, config, metadata | comparison.origin)
+        COMPARISON.create(folder.folder, config, metadata | comparison.origin)
     return folder.path
 
 

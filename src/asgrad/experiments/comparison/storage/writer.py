@@ -12,10 +12,7 @@ from typing import Any
 import numpy as np
 
 from asgrad._runs.folder import (
-    CONFIG,
-    METADATA,
     PIECES,
-    format_resume_command,
     remove_unfinished,
     write_config,
     write_metadata,
@@ -29,16 +26,15 @@ from asgrad.experiments.comparison.lanes import Key
 from asgrad.experiments.comparison.records import ComparisonLike
 from asgrad.experiments.comparison.settings import ComparisonSettings
 from asgrad.experiments.comparison.storage.files import (
+    COMPARISON,
     KIND,
     SCHEMA_VERSION,
+    WORKING_FILES,
     read_results,
     write_comparison,
     write_piece,
 )
 from asgrad.problems.fingerprint import difference
-
-WORKING_FILES = (CONFIG, METADATA, PIECES)
-"""The files that asgrad owns in the folder of an unfinished comparison."""
 
 
 @dataclass
@@ -194,13 +190,7 @@ class ComparisonWriter:
             return "No results were computed yet."
         if not self.writes_report:
             return "Completed results are saved; run the same command to resume."
-        if not self.from_cli:
-            return (
-                "Completed results are saved; resume with resume=True and "
-                f"out={str(self.target)!r}."
-            )
-        command = format_resume_command("compare", self.target)
-        return f"Completed results are saved; resume with: {command}"
+        return f"Completed results are saved; {COMPARISON.resume_hint(self.target, self.from_cli)}"
 
 
 def check_identity(target: Path, stored: dict[str, Any], current: dict[str, Any]) -> None:

@@ -9,13 +9,15 @@ from pathlib import Path
 import pytest
 
 import asgrad as ag
-from asgrad._run_kinds import load_run
+from asgrad._run_kinds import find_reader, load_run
 from asgrad._runs.config import ProblemConfig, TrainConfig
-from asgrad._runs.folder import MANIFEST, RunFolder, RunKind
+from asgrad._runs.folder import MANIFEST
+from asgrad._runs.kind import read_kind
 from asgrad._utils.files import write_json
-from asgrad.elastic.run_folder import StoredElasticRuns, reject_elastic_run, save_elastic_runs
+from asgrad.elastic.run_folder import StoredElasticRuns, save_elastic_runs
 from asgrad.experiments.comparison.records import scenario_label
 from asgrad.experiments.comparison.result import Comparison
+from asgrad.flower.run_folder import FLOWER
 from asgrad.training.from_config import run_training
 from asgrad.training.run_folder import check_training
 from asgrad.training.stored_run import StoredTraining, save_training
@@ -50,7 +52,7 @@ def originals(tmp_path_factory) -> Path:
     save_elastic_runs(root / "elastic", [run], ProblemConfig.read(None, SMALL), problem, False)
     ag.simulate("pure", "linear", n_workers=2, steps=5).save(root / "flower" / "trace")
     (root / "flower" / "start.safetensors").touch()
-    RunFolder.create(root / "flower", RunKind.FLOWER)
+    FLOWER.create(root / "flower")
     return root
 
 
@@ -67,7 +69,7 @@ def snapshot(folder: Path) -> dict[Path, int]:
 def test_manifest_names_kind_and_version(runs, kind):
     manifest = json.loads((runs / kind / "asgrad-manifest.json").read_text())
     assert (manifest["kind"], manifest["format_version"]) == (kind, 1)
-    assert RunFolder.open(runs / kind) == RunFolder(runs / kind, RunKind(kind), 1)
+    assert read_kind(runs / kind) == kind
     assert isinstance(load_run(runs / kind), TYPES[kind])
 
 
@@ -77,7 +79,7 @@ def test_missing_or_damaged_manifest_loads_without_writing(runs, kind, content):
     path = runs / kind / MANIFEST
     path.unlink() if content is None else path.write_text(content)
     before = snapshot(runs)
-    assert RunFolder.open(runs / kind) == RunFolder(runs / kind, RunKind(kind), 0)
+    assert read_kind(runs / kind) == kind
     assert isinstance(load_run(runs / kind), TYPES[kind])
     assert snapshot(runs) == before
 
@@ -87,14 +89,14 @@ def test_newer_manifest_is_rejected_and_never_overwritten(runs, error_line, kind
     folder = runs / "comparison"
     write_json(folder / MANIFEST, {"kind": kind, "format_version": version})
     before = snapshot(folder)
+    assert "was written by a newer release of asgrad" in error_line(lambda: load_run(folder))
     for call in (
-        lambda: load_run(folder),
         lambda: ag.Comparison.load(folder),
         lambda: compare(folder, resume=True),
         lambda: compare(folder, overwrite=True),
         lambda: check_training(folder),
     ):
-        assert "was written by a newer release of asgrad" in error_line(call)
+        assert ("newer release of asgrad" in error_line(call)) == (version > 1)
     assert snapshot(folder) == before
     assert "contains 4; choose one" in error_line(lambda: load_run(runs))
 
@@ -110,4 +112,4 @@ def test_resuming_adds_a_manifest_and_keeps_the_stored_scenario_name(runs):
 
 
 def test_elastic_run_has_no_trace(runs, error_line):
-    assert "have no trace" in error_line(lambda: reject_elastic_run(runs / "elastic"))
+    assert "have no trace" in error_line(lambda: find_reader(runs / "elastic", needs_trace=True))
