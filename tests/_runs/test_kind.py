@@ -7,6 +7,7 @@ from asgrad._run_kinds import RunReader, load_run
 from asgrad._runs.kind import RunKind
 from asgrad.errors import AsgradError
 from asgrad.training.verification import Verification
+from cli.helpers import asgrad, get_error
 
 COUNTER = RunKind("counter", "counter", "count", entries=("ticks",))
 
@@ -39,8 +40,8 @@ def table(monkeypatch, tmp_path):
 def test_new_kind_resumes_loads_and_verifies(tmp_path):
     run = count(tmp_path / "run", 2)
     assert load_run(count(run, 3, resume=True)) == 5
-    assert get_output("show", str(run)).strip() == "5"
-    assert "the model of step 5" in get_output("verify", str(run))
+    assert asgrad("show", run).stdout.strip() == "5"
+    assert "the model of step 5" in asgrad("verify", run).stdout
     assert "have no trace" in get_error("replay", str(run))
     (run / "ticks").write_text("|")
     assert "the ticks differ" in get_error("verify", str(run))

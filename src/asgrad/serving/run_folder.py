@@ -20,7 +20,7 @@ from asgrad._runs.folder import CHECKPOINTS, METADATA, MODEL_FILE, quoted, read_
 from asgrad._runs.kind import RunKind
 from asgrad.encoders.payload_encoder import decode_payload
 from asgrad.errors import AsgradError
-from asgrad.problems.recorded_updates import DeltaReader
+from asgrad.problems.recorded_updates import DeltaReader, explain_missing_deltas
 from asgrad.problems.remote_model import DELTAS
 from asgrad.problems.served_model import Served
 from asgrad.recipes import parse_replay_parts
@@ -83,8 +83,9 @@ def load_served_problem(
 ) -> Served:
     """Return a problem that replays the served run in `folder` from the workers' stored updates."""
     if trace.header.gradients != "stored":
+        reason = explain_missing_deltas(folder / DELTAS, "--keep-payloads")
         raise AsgradError(
-            f"{folder} cannot be replayed, because its payloads were not kept (--keep-payloads). "
+            f"{folder} cannot be replayed, because its payloads were not kept: {reason}. "
             f"Its worker times can still be used: asgrad advise --times from-run:{quoted(folder)}."
         )
     problem = Served(folder, trace.n_workers, evaluate)
