@@ -29,7 +29,8 @@ sys.addaudithook(block_dashboard)
 def run_isolated(code: str, folder: Path, timeout: float = 280.0) -> bool:
     """Run Python code in isolation; return True if any process tried to start the dashboard.
 
-    Skips the test if no network namespace can be created, and fails it if the code fails.
+    Fails the test if the code fails. If no network namespace can be created, the test is skipped,
+    or fails if ASGRAD_REQUIRE_NAMESPACES is set, as it is in CI.
     """
     prefix = _namespace_prefix()
     site, marker = folder / "site", folder / "dashboard-blocked"
@@ -54,4 +55,5 @@ def _namespace_prefix() -> list[str]:
             prefix = ["unshare", *flags, "sh", "-c", 'ip link set lo up && exec "$@"', "sh"]
             if subprocess.run([*prefix, "true"], capture_output=True).returncode == 0:
                 return prefix
-    pytest.skip("cannot create a loopback-only network namespace (needs Linux, unshare and ip)")
+    stop = pytest.fail if os.environ.get("ASGRAD_REQUIRE_NAMESPACES") else pytest.skip
+    stop("cannot create a loopback-only network namespace (needs Linux, unshare and ip)")
