@@ -55,5 +55,7 @@ def _namespace_prefix() -> list[str]:
             prefix = ["unshare", *flags, "sh", "-c", 'ip link set lo up && exec "$@"', "sh"]
             if subprocess.run([*prefix, "true"], capture_output=True).returncode == 0:
                 return prefix
-    stop = pytest.fail if os.environ.get("ASGRAD_REQUIRE_NAMESPACES") else pytest.skip
-    stop("cannot create a loopback-only network namespace (needs Linux, unshare and ip)")
+    reason = "cannot create a loopback-only network namespace (needs Linux, unshare and ip)"
+    if os.environ.get("ASGRAD_REQUIRE_NAMESPACES"):
+        pytest.fail(reason)
+    pytest.skip(reason)
