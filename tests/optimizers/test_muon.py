@@ -59,6 +59,49 @@ def test_matches_svd_reference(shapes, dtype, atol):
     assert_array_equal(run.model, models[:, 1])
 
 
+POLAR_EXPRESS = [
+    (8.156554524902461, -22.48329292557795, 15.878769915207462),
+    (4.042929935166739, -2.808917465908714, 0.5000178451051316),
+    (3.8916678022926607, -2.772484153217685, 0.5060648178503393),
+    (3.285753657755655, -2.3681294933425376, 0.46449024233003106),
+    (2.3465413258596377, -1.7097828382687081, 0.42323551169305323),
+]
+
+
+class AuthorsMuon(reference.Muon):
+    """The rule of Ringmaster LMO's authors, with the polynomials applied to singular values."""
+
+    def lmo(self, tensor):
+        if tensor.ndim < 2:
+            return tensor.ravel()
+        matrix = tensor.reshape(len(tensor), -1)
+        u, s, vt = np.linalg.svd(matrix, full_matrices=False)
+        s = s / (math.hypot(*s) + 1e-7)
+        for a, b, c in POLAR_EXPRESS:
+            s = a * s + b * s**3 + c * s**5
+        return (u * s @ vt).ravel() * max(1, len(u) / vt.shape[1]) ** 0.5
+
+
+@pytest.mark.parametrize(
+    "shapes", [((9, 5), (5,), (2, 7), (3, 2, 2, 2), (1, 4), (3, 1), (), (2, 2)), ()], ids=str
+)
+@pytest.mark.slow
+def test_authors_rule_matches_svd_reference(shapes):
+    layout = shapes or ((1, 9),)  # a model without shapes is one row
+    problem, recipe = Tensors(layout, n_flat=4), "ringmaster-lmo:momentum=0.8,rule=authors"
+    problem.shapes = shapes
+    x, muon = problem.x0, AuthorsMuon(0.8, layout)
+    for _ in range(STEPS):
+        x = muon(x, problem.full_gradient(x), 0.1, 0)
+    run = ag.train(problem, recipe, 0.1, steps=STEPS)
+    assert_allclose(run.model, x, rtol=0, atol=1e-9)
+    assert_array_equal(ag.replay(run.trace, problem, [0.02, 0.1]).models[:, 1], run.model)
+
+
+def test_authors_rule_has_five_iterations(error_line):
+    assert "iterations" in error_line(lambda: ag.optimizers.Muon(iterations=6, rule="authors"))
+
+
 def test_matches_torch_up_to_bfloat16():
     """PyTorch does not rescale the stepsize of a wide matrix."""
     torch = pytest.importorskip("torch")

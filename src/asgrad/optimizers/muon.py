@@ -9,14 +9,23 @@ from typing import ClassVar
 
 import numpy as np
 
-from asgrad.errors import check_decay, check_integer
+from asgrad.errors import check_choice, check_decay, check_integer
 from asgrad.kernels import inlined, noinline
 from asgrad.kernels.vectors import flattened
 from asgrad.optimizers.base import Optimizer, check_weight_decay
 
-# Parameters: β, the number of iterations, then the rows and columns of each tensor.
-_MOMENTUM, _ITERATIONS, _SHAPES = 0, 1, 2
-_A, _B, _C = 3.4445, -4.7750, 2.0315  # the usual coefficients, as in torch.optim.Muon
+# Parameters: β, the number of iterations, whether the rule is the authors', then for each tensor
+# its rows, its columns and whether it is orthogonalized.
+_MOMENTUM, _ITERATIONS, _AUTHORS, _SHAPES = 0, 1, 2, 3
+_USUAL = 3.4445, -4.7750, 2.0315  # the coefficients (a, b, c) of torch.optim.Muon
+_POLAR_EXPRESS = (  # those of the authors of Ringmaster LMO, by iteration
+    (8.156554524902461, -22.48329292557795, 15.878769915207462),
+    (4.042929935166739, -2.808917465908714, 0.5000178451051316),
+    (3.8916678022926607, -2.772484153217685, 0.5060648178503393),
+    (3.285753657755655, -2.3681294933425376, 0.46449024233003106),
+    (2.3465413258596377, -1.7097828382687081, 0.42323551169305323),
+)
+_AUTHORS_EPSILON = 1e-7
 _MAX_ITERATIONS = 99
 
 
@@ -44,19 +53,20 @@ def _combine_rows(out, weights, stride, rows, n_rows):
 
 
 @noinline
-def _newton_schulz_step(x, n_rows, n, gram, factor):
+def _newton_schulz_step(x, n_rows, n, coefficients, gram, factor):
     """Set X ← X (a I + b XᵀX + c (XᵀX)²) for the flattened n_rows × n matrix X, n <= n_rows.
 
     `gram` and `factor` are scratch buffers of n² elements.
     """
+    a, b, c = coefficients
     for i in range(n):
         _combine_rows(gram[i * n : (i + 1) * n], x[i:], n, x, n_rows)
     for i in range(n):
         _combine_rows(factor[i * n : (i + 1) * n], gram[i * n :], 1, gram, n)
     for i in range(n * n):
-        factor[i] = _B * gram[i] + _C * factor[i]
+        factor[i] = b * gram[i] + c * factor[i]
     for i in range(n):
-        factor[i * n + i] += _A
+        factor[i * n + i] += a
     for i in range(n_rows):
         _combine_rows(gram[:n], x[i * n :], 1, factor, n)
         for j in range(n):
@@ -64,15 +74,33 @@ def _newton_schulz_step(x, n_rows, n, gram, factor):
 
 
 @noinline
-def _normalize(x):
-    """Divide `x` by its Euclidean norm, unless it is 0."""
+def _normalize(x, epsilon):
+    """Divide `x` by its Euclidean norm plus `epsilon`, unless it is 0."""
     total = 0.0
     for i in range(x.size):
         total += np.float64(x[i]) * np.float64(x[i])
     if total != 0:
-        norm = math.sqrt(total)
+        norm = math.sqrt(total) + epsilon
         for i in range(x.size):
             x[i] /= norm
+
+
+@noinline
+def _orthogonalize(parameters, u, n_rows, n_columns, gram, factor):
+    """Replace a matrix by its LMO. `u` holds the matrix, or its transpose if it is wide."""
+    longer, n = max(n_rows, n_columns), min(n_rows, n_columns)
+    n_iterations = int(parameters[_ITERATIONS])
+    if parameters[_AUTHORS]:
+        _normalize(u, _AUTHORS_EPSILON)
+        for k in range(n_iterations):
+            _newton_schulz_step(u, longer, n, _POLAR_EXPRESS[k], gram, factor)
+        scale = math.sqrt(longer / n_columns)  # √max(1, rows/columns)
+        for i in range(u.size):
+            u[i] *= scale
+    else:
+        _normalize(u, 0.0)
+        for _ in range(n_iterations if n > 1 else 0):
+            _newton_schulz_step(u, longer, n, _USUAL, gram, factor)
 
 
 @inlined
@@ -80,11 +108,11 @@ def _muon(parameters, stepsizes, step, delay, direction, memory, x, x_new):
     """Update the momentum and step along its orthogonalized form, separately for each tensor."""
     beta, m, start = parameters[_MOMENTUM], memory[0], 0
     gram, factor = flattened(memory[2]), flattened(memory[3])
-    for at in range(_SHAPES, parameters.size, 2):
+    for at in range(_SHAPES, parameters.size, 3):
         n_rows, n_columns = int(parameters[at]), int(parameters[at + 1])
         # A wide matrix is stored transposed in `u`, so that its Gram matrix is the smaller one.
         down, across = (n_columns, 1) if n_rows >= n_columns else (1, n_rows)
-        u, n = flattened(memory[1])[: n_rows * n_columns], min(n_rows, n_columns)
+        u = flattened(memory[1])[: n_rows * n_columns]
         for lane in range(x.shape[1]):
             for row in range(n_rows):
                 for column in range(n_columns):
@@ -92,9 +120,8 @@ def _muon(parameters, stepsizes, step, delay, direction, memory, x, x_new):
                     new = (1.0 - beta) * direction[i, lane]
                     m[i, lane] = beta * m[i, lane] + new
                     u[row * down + column * across] = beta * m[i, lane] + new
-            _normalize(u)
-            for _ in range(int(parameters[_ITERATIONS]) if n > 1 else 0):
-                _newton_schulz_step(u, max(n_rows, n_columns), n, gram, factor)
+            if parameters[at + 2] and u.size:
+                _orthogonalize(parameters, u, n_rows, n_columns, gram, factor)
             for row in range(n_rows):
                 for column in range(n_columns):
                     i = start + row * n_columns + column
@@ -126,12 +153,18 @@ class Muon(Optimizer):
         If False, weight decay instead changes the direction to d + λ x.
     weight_decay_on : "all" or "matrices"
         Parameters to decay; "matrices" excludes biases and normalization scales.
+    rule : "lmo" or "authors"
+        "lmo" is described above. "authors" follows the code of Ringmaster LMO's authors: at most
+        five iterations with the Polar Express coefficients, and a step that is multiplied by
+        √max(1, rows/columns). Vectors step along β m + (1 − β) d without normalization, and a model
+        without tensor shapes is a matrix with one row.
 
     References
     ----------
-    Ringmaster LMO, arXiv 2605.18174, from a secondary source. Deviations from torch.optim.Muon: the
-    iterations use the model's dtype instead of bfloat16, γ is not scaled by the matrix's shape, and
-    vectors are normalized instead of being left to another optimizer.
+    Ringmaster LMO, arXiv 2605.18174, from a secondary source, and its code at
+    github.com/vectozavr/ringmaster-lmo. Deviations of "lmo" from torch.optim.Muon: the iterations
+    use the model's dtype instead of bfloat16, γ is not scaled by the matrix's shape, and vectors
+    are normalized instead of being left to another optimizer.
     """
 
     momentum: float = 0.95
@@ -139,6 +172,7 @@ class Muon(Optimizer):
     weight_decay: float = 0.0
     decoupled: bool = True
     weight_decay_on: str = "all"
+    rule: str = "lmo"
 
     name: ClassVar[str] = "muon"
     reference: ClassVar[str] = "Ringmaster LMO, arXiv 2605.18174"
@@ -147,19 +181,24 @@ class Muon(Optimizer):
 
     def __post_init__(self) -> None:
         check_decay("Muon", "momentum", self.momentum)
-        check_integer("Muon", "iterations", self.iterations, minimum=1, maximum=_MAX_ITERATIONS)
+        is_authors = check_choice("rule", self.rule, ("lmo", "authors")) == "authors"
+        limit = len(_POLAR_EXPRESS) if is_authors else _MAX_ITERATIONS
+        check_integer("Muon", "iterations", self.iterations, minimum=1, maximum=limit)
         check_weight_decay(self)
 
     def parameters(self) -> np.ndarray:
-        """Return the momentum coefficient and the number of Newton–Schulz iterations."""
-        return np.array([self.momentum, self.iterations], np.float64)
+        """Return the momentum coefficient, the number of iterations and a flag for the rule."""
+        return np.array([self.momentum, self.iterations, self.rule == "authors"], np.float64)
 
     def parameters_for(self, dim: int, shapes: tuple[tuple[int, ...], ...]) -> np.ndarray:
-        """Return the kernel's parameters, followed by each tensor's row and column count.
+        """Return the kernel's parameters, then each tensor's rows, columns and a flag for the LMO.
 
-        A model without tensor `shapes` counts as one vector of `dim` values.
+        A model without tensor `shapes` counts as one row of `dim` values.
         """
-        matrices = [(math.prod(shape[:1]), math.prod(shape[1:])) for shape in shapes or [(dim,)]]
+        matrices = [
+            (math.prod(shape[:1]), math.prod(shape[1:]), len(shape) > 1 or self.rule == "lmo")
+            for shape in shapes or [(1, dim)]
+        ]
         return np.append(self.parameters(), matrices)
 
     def n_blocks(self) -> int:

@@ -12,7 +12,7 @@ from asgrad.recipes.base import BuiltinRecipe, Recipe
 
 @dataclass(frozen=True)
 class RingmasterLMO(BuiltinRecipe):
-    """Ringmaster LMO takes a Muon step with each gradient and cancels jobs at a delay of R.
+    """Ringmaster LMO: a Muon step per gradient; jobs stop at delay R (prefer rule=authors).
 
     m ← β m + (1 − β) g and x ← x − γ LMO(β m + (1 − β) g); see `ag.optimizers.Muon`.
 
@@ -22,19 +22,25 @@ class RingmasterLMO(BuiltinRecipe):
         The delay threshold R. Defaults to the number of workers.
     momentum : float in [0, 1)
         The momentum coefficient β.
+    rule : "lmo" or "authors"
+        "authors" is the update of the authors' code; prefer it as a baseline. "lmo" uses the
+        coefficients of PyTorch's Muon and normalizes vectors. See `ag.optimizers.Muon`.
 
     References
     ----------
-    arXiv 2605.18174. Deviations: the rule follows a secondary source. The parameter-free variant,
-    in which R, β and γ change with the step, is not included.
+    arXiv 2605.18174; code at github.com/vectozavr/ringmaster-lmo. Deviations: "lmo" follows a
+    secondary source. The parameter-free variant, in which R, β and γ change with the step, is not
+    included.
     """
 
     max_delay: int | None = None
     momentum: float = 0.95
+    rule: str = "lmo"
 
     name: ClassVar[str] = "ringmaster-lmo"
     reference: ClassVar[str] = "Ringmaster LMO, arXiv 2605.18174"
 
     def build(self) -> Recipe:
         """Return Ringmaster with cancellation of stale jobs, and Muon."""
-        return Recipe(Ringmaster(self.max_delay, stop_stale=True), optimizer=Muon(self.momentum))
+        optimizer = Muon(self.momentum, rule=self.rule)
+        return Recipe(Ringmaster(self.max_delay, stop_stale=True), optimizer=optimizer)
