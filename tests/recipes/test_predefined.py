@@ -77,16 +77,16 @@ def fadas(gamma, threshold):
     return step
 
 
-def fadas_authors(gamma, threshold):
+def fadas_authors(gamma, threshold, beta=0.99):
     """Bias-corrected AMSGrad as in PyTorch, with γ/τ_max above the threshold."""
 
     def step(x, jobs, memory):
         d, t = np.mean([g for _, _, g in jobs], axis=0), memory.get("t", 0) + 1
-        m, v = 0.9 * memory.get("m", 0) + 0.1 * d, 0.999 * memory.get("v", 0) + 0.001 * d * d
+        m, v = 0.9 * memory.get("m", 0) + 0.1 * d, beta * memory.get("v", 0) + (1 - beta) * d * d
         memory.update(t=t, m=m, v=v, top=np.maximum(memory.get("top", 0), v))
         max_delay = max(delay for delay, _, _ in jobs)
         size = gamma / max_delay if max_delay > threshold else gamma
-        return x - size * m / (1 - 0.9**t) / (np.sqrt(memory["top"] / (1 - 0.999**t)) + 1e-8)
+        return x - size * m / (1 - 0.9**t) / (np.sqrt(memory["top"] / (1 - beta**t)) + 1e-8)
 
     return step
 
@@ -138,6 +138,7 @@ CASES = {
     "fadas:size=2,local_steps=5,local_stepsize=0.2": (0.4, fadas(0.4, 1)),
     "fadas:size=2,rule=authors": (0.001, fadas_authors(0.001, 1)),
     "fadas:size=1,max_delay=3,rule=authors": (0.1, fadas_authors(0.1, 3)),
+    "fadas:size=2,rule=authors,decay=0.999": (0.001, fadas_authors(0.001, 1, 0.999)),
     "ringmaster-lmo:3,momentum=0.8": (0.05, ringmaster_lmo(0.05, 0.8, 3)),
     "dc-asgd:strength=0.5": (0.3, dc_asgd(0.3, 0.5, None)),
     "dc-asgd:strength=0.5,decay=0.9": (0.3, dc_asgd(0.3, 0.5, 0.9)),

@@ -477,7 +477,7 @@ NAMED: dict[str, dict[str, str]] = {
         "size=3,max_delay=0": "buffered:3+amsgrad:max_delay=0",
         "size=2": "buffered:2+amsgrad:max_delay=1",
         "size=2,rule=authors": (
-            "buffered:2+amsgrad:max_delay=1,delay_rule=divide,bias_correction=true"
+            "buffered:2+amsgrad:decay=0.99,max_delay=1,delay_rule=divide,bias_correction=true"
         ),
         "size=2,local_steps=3": "buffered:2+amsgrad:max_delay=1+local-steps:n=3,stepsize=0.01",
     },
@@ -489,6 +489,7 @@ NAMED: dict[str, dict[str, str]] = {
     },
     "ringmaster-lmo": {
         "2,momentum=0.5": "ringmaster:max_delay=2,stop_stale=true+muon:0.5",
+        "2,rule=authors": "ringmaster:max_delay=2,stop_stale=true+muon:rule=authors",
     },
     "fedasync": {
         "": "pure+polynomial:0.5+mixing:1",

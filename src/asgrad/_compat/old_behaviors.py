@@ -1,4 +1,4 @@
-"""Behaviors of release cab5d88 that have changed, and that the runs it stored depend on."""
+"""Behaviors of earlier releases that have changed, and that the runs they stored depend on."""
 
 from __future__ import annotations
 
@@ -6,6 +6,19 @@ import numpy as np
 
 V1_ACE = "ace:wait=false"
 """The method "ace" of release cab5d88, which did not wait for a gradient from every worker."""
+DECAYS_UNUSED = "decays_unused"
+"""The run constant of a run that began under release 5490280c or earlier, where weight decay also
+applied to parameters without a gradient."""
+MODULE_CHANGE = (
+    "layers that the module calls through a lambda, a hook or a wrapped forward are now trained, "
+    "and identical views of one storage are now one parameter"
+)
+
+
+def has_changed_module(problem: object) -> bool:
+    """Return True if `MODULE_CHANGE`, which followed release 5490280c, affects `problem`."""
+    module = getattr(problem, "_module", None)
+    return bool(getattr(module, "needs_rebinding", False))
 
 
 def upgrade_label(label: str) -> str:

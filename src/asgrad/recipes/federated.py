@@ -15,6 +15,10 @@ from asgrad.stepsizes import Hinge, Polynomial, Stepsize
 from asgrad.work import LocalSteps
 from asgrad.work.local_steps import check_steps
 
+AUTHORS_DECAY = 0.99
+"""β₂ in the code of FADAS's authors."""
+DEFAULT_DECAY = AMSGrad.decay
+
 
 @dataclass(frozen=True)
 class FedAvg(BuiltinRecipe):
@@ -223,6 +227,8 @@ class FADAS(BuiltinRecipe):
         "authors" follows the authors' code: γ/τ, and Adam's bias correction. "cap" is min(γ, 1/τ)
         without bias correction, a reconstruction of the paper's rule. At the authors' γ = 0.001,
         "cap" has no effect for delays up to 1,000.
+    decay : float in [0, 1), optional
+        The decay rate β₂ of the second moment. Default: 0.99 for "authors", 0.999 for "cap".
 
     References
     ----------
@@ -236,14 +242,22 @@ class FADAS(BuiltinRecipe):
     local_stepsize: float = 0.01
     concurrency: int | None = None
     rule: str = "cap"
+    decay: float | None = None
 
     name: ClassVar[str] = "fadas"
     reference: ClassVar[str] = "FADAS, arXiv 2407.18365"
 
+    def __post_init__(self) -> None:
+        if self.decay is None and self.rule == "authors":
+            # The label must state the value; see `stored_labels`.
+            object.__setattr__(self, "decay", AUTHORS_DECAY)
+        super().__post_init__()
+
     def build(self) -> Recipe:
         """Return the buffered method with local steps and AMSGrad."""
         work = _make_local_steps("FADAS", self.local_steps, self.local_stepsize)
-        optimizer = AMSGrad(max_delay=self.max_delay)
+        decay = DEFAULT_DECAY if self.decay is None else self.decay
+        optimizer = AMSGrad(decay=decay, max_delay=self.max_delay)
         if check_choice("rule", self.rule, ("cap", "authors")) == "authors":
             optimizer = replace(optimizer, delay_rule="divide", bias_correction=True)
         return Recipe(Buffered(self.size, self.concurrency), work=work, optimizer=optimizer)

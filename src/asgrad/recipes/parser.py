@@ -28,6 +28,7 @@ from asgrad.gossip import Gossip
 from asgrad.methods import AnyMethod
 from asgrad.recipes.base import PART_KINDS, Named, Parts, Recipe, as_recipe, part_field
 from asgrad.recipes.name_hints import METHOD_ALIASES, unknown_component_error
+from asgrad.recipes.stored_labels import as_stored
 from asgrad.trace import Header
 
 __all__ = [
@@ -164,6 +165,8 @@ def parse_replay_parts(caller: str, spec: Any, header: Header) -> Parts:
             f"has {parts.method.label!r}; omit the method to replay the trace with other "
             "parts."
         )
+    if isinstance(parts, Recipe) and isinstance(text, str) and text == header.recipe:
+        return as_stored(parts, [text])
     return parts
 
 

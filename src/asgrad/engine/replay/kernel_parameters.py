@@ -7,6 +7,7 @@ from typing import NamedTuple
 
 import numpy as np
 
+from asgrad._compat.old_behaviors import DECAYS_UNUSED
 from asgrad.encoders.base import feedback_mode, get_local_drift
 from asgrad.encoders.wire_formats import format_index
 from asgrad.engine.replay.gradient_table import table_refresh_period
@@ -89,20 +90,20 @@ def make_kernel_parameters(
         reach=parts.total_gain,
         work=local_step_parameters(parts.work),
         refresh=table_refresh_period(problem.n_workers),
-        decayed=get_decayed_ranges(parts, problem),
+        decayed=get_decayed_ranges(parts, run, problem),
         download=format_index(parts.download.format) if parts.download else -1,
     )
 
 
-def get_decayed_ranges(parts: Parts, problem: Problem) -> np.ndarray:
+def get_decayed_ranges(parts: Parts, run: Mapping[str, float], problem: Problem) -> np.ndarray:
     """Return int64 rows (start, stop, optional) of the parameters to which weight decay applies.
 
     An optional range is one of the problem's `optional_tensors`, which may get no gradient. It
-    decays only in steps whose direction is nonzero there.
+    decays only in steps whose direction is nonzero there, unless the run is older than this rule.
     """
     ranges = parts.optimizer.ranges_decayed(problem.dim, problem.shapes)
     optional = getattr(problem, "optional_tensors", ())
-    if not optional:
+    if not optional or DECAYS_UNUSED in run:
         return np.column_stack([ranges, np.zeros(len(ranges), np.int64)])
     bounds = np.cumsum([0, *(np.prod(shape, dtype=np.int64) for shape in problem.shapes)])
     rows = [

@@ -10,6 +10,7 @@ from typing import Any
 
 import numpy as np
 
+from asgrad._compat.old_behaviors import DECAYS_UNUSED, MODULE_CHANGE, has_changed_module
 from asgrad._compat.parameters import renamed_keywords
 from asgrad._utils.limits import check_thread_count
 from asgrad._utils.progress import Progress, progress_context
@@ -32,6 +33,7 @@ from asgrad.errors import (
     check_integer,
     check_positive,
     check_type,
+    warn,
 )
 from asgrad.kernels.random import Purpose, stream_key
 from asgrad.problems.base import Problem
@@ -291,9 +293,17 @@ def _make_task(
 ) -> ReplayTask:
     """Return the `ReplayTask` of a prepared trace: its plan, kernel parameters and x_0."""
     problem, trace = prepared.problem, prepared.trace
+    known = dict(trace.header.constants)
+    if not trace.header.environment:  # written by release 5490280c or earlier
+        known[DECAYS_UNUSED] = 1.0
+        if has_changed_module(problem):
+            warn(
+                "replay: the trace was written by release 5490280c or earlier, which computed "
+                f"other models: {MODULE_CHANGE}."
+            )
     if trace.header.own_models:
         return make_gossip_task(prepared, parts, resolve_x0("replay", problem, x0))
-    run = make_run_constants(problem, lambda: trace.summary.tau_c, trace.header.constants)
+    run = make_run_constants(problem, lambda: trace.summary.tau_c, known)
     holds_updates = getattr(problem, "holds_updates", False)
     parts = _server_parts(parts) if holds_updates else parts
     params = make_kernel_parameters(parts, run, problem)

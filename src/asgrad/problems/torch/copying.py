@@ -72,9 +72,7 @@ def deep_copy(module: torch.nn.Module, memo: dict[int, Any]) -> torch.nn.Module:
     the original layers. Such functions are created empty first and filled after the layers have
     been copied, because the references are cyclic.
     """
-    owned = set(map(id, chain(module.modules(), module.parameters(), module.buffers())))
-    stored = [value for _, value in walk(module) if isinstance(value, FunctionType | MethodType)]
-    bound = _find_bound(stored, owned)
+    owned, bound = _find_owned_and_bound(module)
     cells: dict[int, tuple[CellType, CellType]] = {}
     for key, value in bound.items():
         if isinstance(value, FunctionType) and _get_uncompiled(value) is None:
@@ -107,6 +105,19 @@ def deep_copy(module: torch.nn.Module, memo: dict[int, Any]) -> torch.nn.Module:
         elif isinstance(old, FunctionType):
             new.__setstate__((rebind(_get_uncompiled(old)), (), {}, None))
     return clone
+
+
+def has_bound_functions(module: torch.nn.Module) -> bool:
+    """Return True if the module stores a function that `deep_copy` must rebind."""
+    bound = _find_owned_and_bound(module)[1]
+    return any(isinstance(value, FunctionType) for value in bound.values())
+
+
+def _find_owned_and_bound(module: torch.nn.Module) -> tuple[set[int], dict[int, Any]]:
+    """Return the ids of a module's layers and tensors, and `_find_bound` of its functions."""
+    owned = set(map(id, chain(module.modules(), module.parameters(), module.buffers())))
+    stored = [value for _, value in walk(module) if isinstance(value, FunctionType | MethodType)]
+    return owned, _find_bound(stored, owned)
 
 
 def walk(root: Any) -> Iterator[tuple[str, Any]]:

@@ -18,7 +18,7 @@ from asgrad._utils.allocator import trim_heap
 from asgrad.errors import AsgradError, describe_error
 from asgrad.problems.torch.argument_checks import check_loss, check_module, check_module_tensors
 from asgrad.problems.torch.batch import map_tensors
-from asgrad.problems.torch.copying import copy_module, deep_copy
+from asgrad.problems.torch.copying import copy_module, deep_copy, has_bound_functions
 from asgrad.problems.torch.embeddings import PureEmbeddings
 from asgrad.problems.torch.global_rng import register_device
 from asgrad.problems.torch.replica import ModuleReplica, is_large
@@ -107,6 +107,7 @@ class FlatModule:
             raise AsgradError(
                 f"TorchProblem: the module must support copy.deepcopy: {describe_error(error)}"
             ) from error
+        self._has_merged_views = len([*module.parameters()]) > len([*self.module.parameters()])
         self.has_loaded_state = state is not None
         if state is not None:
             load_state(self.module, state)
@@ -123,6 +124,11 @@ class FlatModule:
         """A CPU copy of the initial trainable parameters, of shape (dim,)."""
         trained = (part for part in self.module.parameters() if part.requires_grad)
         return torch.cat([part.detach().reshape(-1) for part in trained]).cpu()
+
+    @property
+    def needs_rebinding(self) -> bool:
+        """Whether a plain deep copy would be wrong, because of closures or views of one storage."""
+        return self._has_merged_views or has_bound_functions(self.module)
 
     @property
     def is_large(self) -> bool:
