@@ -42,9 +42,9 @@ def test_views_match_model_distances(recipe):
 
 
 class Halved(ag.optimizers.Optimizer):
-    """A user-defined optimizer, x − γ d/2, that declares its reach."""
+    """A user-defined optimizer, x − γ d/2, that declares its total gain."""
 
-    reach = 0.5
+    total_gain = 0.5
 
     @staticmethod
     def kernel(parameters, stepsizes, step, delay, direction, memory, x, x_new):

@@ -368,7 +368,7 @@ def test_default_metric_follows_the_problem(problem):
     class Dead(type(problem)):
         """Uses the loss as its default metric."""
 
-        measure = "loss"
+        default_metric = "loss"
 
     twin = Dead(np.linspace(0.1, 1.0, 6), n_workers=3, heterogeneity=1.0, noise=0.05)
     settings = {"stepsizes": [0.02, 0.2], "seeds": 1, "until_time": 50}
