@@ -52,7 +52,7 @@ def test_saved_run_is_shown_and_certified(tmp_path):
     assert run.gradient_norm[-1] == pytest.approx(np.linalg.norm(problem.full_gradient(run.model)))
     output = asgrad("certify", out, "--method", "variance-bounded", "--constants", "smoothness=2")
     known = ag.theory.estimate_constants(problem).replace(smoothness=2.0)
-    assert output.stdout.endswith(f"{run.consistency}\nbound: {run.promise(problem, known)}\n")
+    assert output.stdout.endswith(f"{run.consistency}\nbound: {run.guarantee(problem, known)}\n")
     assert output.stdout.count("derived bound") == 1
     for arguments, expected in {
         ("elastic", *options, "--out", out): "elastic scheduling run; choose another name",

@@ -177,8 +177,8 @@ def test_promise_matches_formula():
     result = schedule(problem, 0.1, "norm-bounded:beta=0", layers=Layers(3, exchange=9), steps=50)
     known, b = ag.theory.estimate_constants(problem), result.consistency
     expected_value = 2 * known.gap / (0.1 * 50) + 0.1 * known.variance / 3 + (0.1 * b.typical) ** 2
-    assert result.promise(problem).holds
-    assert result.promise(problem).value == pytest.approx(expected_value)
+    assert result.guarantee(problem).holds
+    assert result.guarantee(problem).value == pytest.approx(expected_value)
     assert 0 < b.measured <= b.mixed == 2 * b.gradient * (result.behind + 1)
 
 

@@ -55,6 +55,7 @@ RENAMED: dict[str, dict[str, str]] = {
     },
     "asgrad.theorems": {
         "Condition": "TheoremCondition",
+        "Promise": "Guarantee",
         "drawn": "random_assignment",
         "several": "multiple_local_steps",
         "symbols_of": "make_symbols",

@@ -22,7 +22,7 @@ if TYPE_CHECKING:
     from asgrad.experiments.comparison.records import Scenario
     from asgrad.experiments.comparison.result import Comparison
     from asgrad.problems import Problem
-    from asgrad.theorems import Constants, Promise
+    from asgrad.theorems import Constants, Guarantee
     from asgrad.theory import Certificate
     from asgrad.trace import Trace
 
@@ -243,7 +243,7 @@ def describe_elastic_bound(
     elif math.isnan(mean):
         measured = "is unknown: neural networks evaluate it only with --gradient-norm"
     try:
-        bound = run.promise(problem, constants)
+        bound = run.guarantee(problem, constants)
         text = f"bound: {bound}" if bound.holds else f"no guarantee, a condition fails: {bound}"
     except AsgradError as error:
         text = f"not applicable: {error}"
@@ -256,7 +256,7 @@ def _certify(
     """Check a run against the convergence theorems; return the certificate and which ones apply."""
     from asgrad.theory import certify
 
-    def get_bounds(probe: float) -> Sequence[Promise]:
+    def get_bounds(probe: float) -> Sequence[Guarantee]:
         # Only the conditions are needed, so measure as little as possible.
         return certify(
             trace, problem, probe, constants=constants, along=not quick, evaluations=1, n_periods=1
@@ -271,9 +271,9 @@ def _assess_elastic_run(
 ) -> Applicability:
     """Return whether the convergence theorem applies to an elastic run."""
 
-    def get_bounds(stepsize: float) -> Sequence[Promise]:
+    def get_bounds(stepsize: float) -> Sequence[Guarantee]:
         with suppress(AsgradError):
-            return [replace(run, stepsize=stepsize).promise(problem, constants)]
+            return [replace(run, stepsize=stepsize).guarantee(problem, constants)]
         return []
 
     return assess_bounds(get_bounds(run.stepsize), run.stepsize, get_bounds)

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, NamedTuple
 from asgrad.errors import AsgradError
 
 if TYPE_CHECKING:
-    from asgrad.theorems import Promise
+    from asgrad.theorems import Guarantee
 
 _PROBES = (1.0, 0.5, 0.25)  # multiples of the stepsize at which conditions are evaluated
 
@@ -42,7 +42,7 @@ class Applicability(NamedTuple):
 
 
 def assess_bounds(
-    bounds: Sequence[Promise], stepsize: float, get_bounds: Callable[[float], Sequence[Promise]]
+    bounds: Sequence[Guarantee], stepsize: float, get_bounds: Callable[[float], Sequence[Guarantee]]
 ) -> Applicability:
     """Return which theorems apply to a run, or the largest stepsize at which one would.
 
@@ -51,7 +51,7 @@ def assess_bounds(
 
     Parameters
     ----------
-    bounds : sequence of Promise
+    bounds : sequence of Guarantee
         Bounds of all candidate theorems at `stepsize`.
     stepsize : float
         Stepsize of the run.
@@ -89,7 +89,7 @@ def assess_bounds(
     return Applicability(stepsize, [], float(rounded), best_source)
 
 
-def _is_same(first: Promise, second: Promise) -> bool:
+def _is_same(first: Guarantee, second: Guarantee) -> bool:
     """Return True if two bounds come from the same theorem with the same conditions."""
     formulas = [[condition.formula for condition in b.conditions] for b in (first, second)]
     return first.theorem.source == second.theorem.source and formulas[0] == formulas[1]

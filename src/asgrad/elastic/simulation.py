@@ -10,6 +10,7 @@ from itertools import pairwise
 
 import numpy as np
 
+from asgrad._compat.class_members import renamed_members
 from asgrad.elastic.layers import Layers
 from asgrad.elastic.rules import Rule, parse_rule
 from asgrad.elastic.statistics import Rounds
@@ -18,11 +19,12 @@ from asgrad.kernels.timestamps import latest_tied
 from asgrad.kernels.vectors import squared_norm
 from asgrad.problems import Problem
 from asgrad.problems.validation import check_problem
-from asgrad.theorems import Constants, Promise
+from asgrad.theorems import Constants, Guarantee
 from asgrad.theory.gradients import Gradients
 from asgrad.times import AnyTimes, Conditions, parse_times
 
 
+@renamed_members(promise="guarantee")
 @dataclass(frozen=True, eq=False, repr=False)
 class ElasticResult(Rounds):
     """Result of an elastic run: the statistics of `Rounds`, the metrics and the final model.
@@ -50,7 +52,7 @@ class ElasticResult(Rounds):
     stepsize: float = field(kw_only=True)
     momentum: float = field(default=0.0, kw_only=True)
 
-    def promise(self, problem: Problem, constants: Constants | None = None) -> Promise:
+    def guarantee(self, problem: Problem, constants: Constants | None = None) -> Guarantee:
         """Return the bound on the mean of ‖∇f(x_t)‖² that follows from the measured constant B.
 
         Parameters

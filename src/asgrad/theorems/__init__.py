@@ -15,16 +15,24 @@ from asgrad.theorems.smooth import (
     smooth,
     varying_weights,
 )
-from asgrad.theorems.theorem import DRAWN, GRADIENT, LAST, Promise, Term, Theorem, TheoremCondition
+from asgrad.theorems.theorem import (
+    DRAWN,
+    GRADIENT,
+    LAST,
+    Guarantee,
+    Term,
+    Theorem,
+    TheoremCondition,
+)
 
 __all__ = [
-    "Constants",
     "DRAWN",
-    "Delays",
     "GRADIENT",
-    "HasTheorems",
     "LAST",
-    "Promise",
+    "Constants",
+    "Delays",
+    "Guarantee",
+    "HasTheorems",
     "Source",
     "Symbols",
     "Term",

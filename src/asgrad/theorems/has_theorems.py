@@ -13,7 +13,7 @@ from asgrad._compat.class_members import renamed_members
 from asgrad.errors import AsgradError, check_integer, check_positive, check_type
 from asgrad.theorems.constants import Constants
 from asgrad.theorems.formulas import AnyRun, Symbols, make_symbols
-from asgrad.theorems.theorem import Promise, Theorem
+from asgrad.theorems.theorem import Guarantee, Theorem
 
 _MAX_STEPS = 2**60
 
@@ -41,7 +41,7 @@ class HasTheorems:
         """Return additional formula variables computed from `run`; by default none."""
         return {}
 
-    def theory_stepsize(self, constants: Constants, n_steps: int, trace: AnyRun) -> Promise:
+    def theory_stepsize(self, constants: Constants, n_steps: int, trace: AnyRun) -> Guarantee:
         """Return the stepsize of the theorem with the best rate.
 
         Parameters
@@ -55,7 +55,7 @@ class HasTheorems:
 
         Returns
         -------
-        Promise
+        Guarantee
             The stepsize with its terms. It is accepted wherever a number is.
 
         Raises
@@ -68,7 +68,7 @@ class HasTheorems:
 
     def rate(
         self, constants: Constants, n_steps: int, trace: AnyRun, stepsize: float | None = None
-    ) -> Promise:
+    ) -> Guarantee:
         """Return the best upper bound on the mean of E‖∇f(x_t)‖² over T steps, term by term.
 
         Parameters
@@ -110,8 +110,8 @@ class HasTheorems:
         stepsize: float | None = None,
         *,
         bounds: str = "",
-    ) -> list[Promise]:
-        """Return the bound of every theorem whose constants are known, sorted by `Promise.rank`.
+    ) -> list[Guarantee]:
+        """Return the bound of every theorem whose constants are known, sorted by `Guarantee.rank`.
 
         Parameters
         ----------
@@ -124,9 +124,9 @@ class HasTheorems:
             stepsize = check_positive(type(self).__name__, "stepsize", stepsize)
         return self._rates(self._symbols(constants, n_steps, trace), stepsize, bounds)
 
-    def _rates(self, symbols: Symbols, stepsize: float | None, bounds: str = "") -> list[Promise]:
+    def _rates(self, symbols: Symbols, stepsize: float | None, bounds: str = "") -> list[Guarantee]:
         """Evaluate the theorems that bound the quantity `bounds`, best first."""
-        proven, rates, errors = self.applicable_theorems(), list[Promise](), list[AsgradError]()
+        proven, rates, errors = self.applicable_theorems(), list[Guarantee](), list[AsgradError]()
         bounds = bounds or proven[0].bounds
         for theorem in proven:
             if theorem.bounds != bounds:

@@ -61,7 +61,7 @@ class TheoremCondition:
 
 
 @dataclass(frozen=True)
-class Promise:
+class Guarantee:
     """A theorem's stepsize or convergence bound, evaluated on a run. `float` returns its value.
 
     Attributes
@@ -159,14 +159,16 @@ class Theorem:
     up_to_constants: bool = field(default=False, kw_only=True)
     bounds: str = field(default=GRADIENT, kw_only=True)
 
-    def tuned(self, symbols: Symbols) -> Promise:
+    def tuned(self, symbols: Symbols) -> Guarantee:
         """Return the stepsize that the theorem prescribes for the variables in `symbols`."""
         terms = _evaluate_terms(self.stepsize, symbols)
         # A 0/0 term (no noise, starting at a minimum) does not constrain the stepsize.
         value = min(np.inf if np.isnan(term.value) else term.value for term in terms)
-        return Promise(self, terms, self._evaluate_conditions(symbols, value), value, value, value)
+        return Guarantee(
+            self, terms, self._evaluate_conditions(symbols, value), value, value, value
+        )
 
-    def bound(self, symbols: Symbols, stepsize: float | None = None) -> Promise:
+    def bound(self, symbols: Symbols, stepsize: float | None = None) -> Guarantee:
         """Return the bound for the variables in `symbols`, at `stepsize` or the prescribed one."""
         prescribed = self.tuned(symbols).value
         used = prescribed if stepsize is None else stepsize
@@ -174,7 +176,7 @@ class Theorem:
         if used == 0:  # starting at a minimum with noise, the 0/0 terms are zero
             terms = tuple(replace(t, value=0.0) if np.isnan(t.value) else t for t in terms)
         value = float(sum(term.value for term in terms))
-        return Promise(
+        return Guarantee(
             self, terms, self._evaluate_conditions(symbols, used), used, value, prescribed
         )
 

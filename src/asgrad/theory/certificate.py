@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 
 import numpy as np
 
-from asgrad.theorems import Constants, Promise
+from asgrad.theorems import Constants, Guarantee
 from asgrad.theory.consistency import Consistency
 from asgrad.theory.suboptimality import Estimate
 from asgrad.theory.variation import Variation
@@ -36,7 +36,7 @@ class Certificate:
         Number of evaluated models, and T.
     stepsize : float
         γ, the stepsize of the run.
-    rates : tuple of Promise
+    rates : tuple of Guarantee
         One bound per theorem, starting with those whose conditions hold.
     left_out : tuple of str
         The theorems that do not apply to this run, each with the reason.
@@ -55,24 +55,24 @@ class Certificate:
     n_evaluated: int
     n_steps: int
     stepsize: float
-    rates: tuple[Promise, ...]
+    rates: tuple[Guarantee, ...]
     left_out: tuple[str, ...]
     constants: Constants
     consistency: Consistency | None
     variation: Variation | None = field(default=None, repr=False)
     excess: Mapping[str, Estimate] = field(default_factory=dict, repr=False)
 
-    def slack(self, rate: Promise) -> float:
+    def slack(self, rate: Guarantee) -> float:
         """Return the ratio of the bound `rate` to the measured value of the quantity it bounds."""
         measured = self._measured(rate).value
         return rate.value / measured if measured > 0 else np.inf
 
-    def _measured(self, rate: Promise) -> Estimate:
+    def _measured(self, rate: Guarantee) -> Estimate:
         """Return the measured value of the quantity that `rate` bounds."""
         return self.excess.get(rate.theorem.bounds, Estimate(self.measured, self.error))
 
     @property
-    def violated(self) -> list[Promise]:
+    def violated(self) -> list[Guarantee]:
         """The bounds that the run exceeds although their conditions hold; normally empty.
 
         Rates without constant factors cannot be violated. A bound is on the expectation, so with

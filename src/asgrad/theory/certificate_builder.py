@@ -17,8 +17,8 @@ from asgrad.theorems import (
     GRADIENT,
     LAST,
     Constants,
+    Guarantee,
     HasTheorems,
-    Promise,
     Symbols,
     Theorem,
     make_symbols,
@@ -109,7 +109,7 @@ class CertificateBuilder:
     def __init__(self, trace: Trace, problem: Problem, stepsize: float, constants: Constants):
         self.trace, self.problem, self.constants = trace, problem, constants
         self.stepsize = stepsize
-        self.rates: list[Promise] = []
+        self.rates: list[Guarantee] = []
         self.left_out: list[str] = []
         self.measures_suboptimality = False
         self.periods: dict[str, Periods] = {}

@@ -14,7 +14,7 @@ from asgrad.problems.validation import check_problem
 from asgrad.recipes import AnyRecipe, Parts, Recipe, parse_recipe, parse_replay_parts
 from asgrad.stepsizes import Constant, StatefulStepsize, Stepsize
 from asgrad.stepsizes.base import compute_factors
-from asgrad.theorems import GRADIENT, Constants, Promise
+from asgrad.theorems import GRADIENT, Constants, Guarantee
 from asgrad.theorems.formulas import AnyRun, Delays
 from asgrad.theory.certificate import Certificate
 from asgrad.theory.certificate_builder import (
@@ -174,7 +174,7 @@ def theoretical_stepsize(trace: Trace, constants: Constants, dim: int) -> float:
 
 def theoretical_bounds(
     recipe: AnyRecipe, constants: Constants, n_steps: int, run: AnyRun, stepsize: float
-) -> list[Promise]:
+) -> list[Guarantee]:
     """Return the theorems' bounds for a recipe, like `HasTheorems.rates`.
 
     AsGrad's theorems need gradients along the run, so only `certify` includes them.

@@ -21,7 +21,7 @@ from asgrad._runs.folder import CONFIG, SETTINGS, quoted
 from asgrad._utils.plugins import command_prefix
 from asgrad.engine.replay import Result, Status
 from asgrad.errors import AsgradError
-from asgrad.theorems import Promise
+from asgrad.theorems import Guarantee
 from asgrad.theory.certify import theoretical_bounds
 
 _TERMS = {
@@ -39,7 +39,7 @@ _COLLAPSE_FROM = 3  # scenarios from which the tables of conditions start collap
 class _MeasuredBound(NamedTuple):
     """A convergence bound and the measured value of the quantity that it bounds."""
 
-    rate: Promise
+    rate: Guarantee
     measured: float
 
     @property
