@@ -8,6 +8,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, ClassVar
 
+from asgrad._compat.class_members import renamed_members
 from asgrad._compat.parameters import renamed_keywords
 from asgrad._utils.catalog import catalogue, exporting_package
 from asgrad._utils.spec_parser import build
@@ -22,6 +23,7 @@ _EXAMPLE = (
 )
 
 
+@renamed_members(called="with_names")
 class Condition(ABC):
     """Base class of effects added to a time model, such as communication delays or outages."""
 
@@ -47,7 +49,7 @@ class Condition(ABC):
         """
         return self
 
-    def called(self, names: tuple[str, ...]) -> Condition:
+    def with_names(self, names: tuple[str, ...]) -> Condition:
         """Return the condition for workers that have the given `names` in a table of times."""
         return self
 
@@ -118,7 +120,7 @@ class Conditions(AnyTimes):
         """Return the clock for a run with `n_workers` workers and the given random `seed`."""
         clock = self.times.begin(n_workers, seed)
         for condition in self.conditions:
-            clock = condition.called(clock.names).add_to(clock, n_workers)
+            clock = condition.with_names(clock.names).add_to(clock, n_workers)
         return clock
 
 

@@ -183,7 +183,7 @@ class Availability(Condition):
     about: ClassVar[str] = "outages"
     _names: ClassVar[tuple[str, ...]] = ()
 
-    def called(self, names: tuple[str, ...]) -> Availability:
+    def with_names(self, names: tuple[str, ...]) -> Availability:
         """Return a copy that resolves the file's worker names to their positions in `names`."""
         named = dataclasses.replace(self)
         vars(named)["_names"] = names  # not a dataclass field: it comes from the time model

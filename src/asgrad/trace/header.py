@@ -23,7 +23,7 @@ STORED_KEYS = {"constants": "bound"}
 """The key in header.json of each field whose name differs."""
 
 
-@renamed_members(bound="constants")
+@renamed_members(bound="constants", called="worker_name")
 @dataclass(frozen=True)
 class Header:
     """The metadata of a trace.
@@ -106,7 +106,7 @@ class Header:
         """Return the fields under the keys that header.json uses."""
         return {STORED_KEYS.get(name, name): value for name, value in asdict(self).items()}
 
-    def called(self, worker: int) -> str:
+    def worker_name(self, worker: int) -> str:
         """Return the printable name of the worker with index `worker`, or else that index."""
         return sanitize_name(self.names[worker], 40) if self.names else str(worker)
 

@@ -118,7 +118,7 @@ def summarize_activity(trace: Trace, workers: np.ndarray, n_bins: int, n_jobs: i
     ages = trace.n_steps - trace.jobs.read_step[in_flight]
     np.maximum.at(longest, trace.jobs.worker[in_flight], ages)
     return Activity(
-        workers=[trace.header.called(worker) for worker in workers.tolist()],
+        workers=[trace.header.worker_name(worker) for worker in workers.tolist()],
         n_workers=trace.n_workers,
         end_time=end_time,
         shares=seconds.shares(),
