@@ -66,9 +66,9 @@ class Koloskova(Stepsize):
             "Koloskova, Stich, Jaggi, arXiv 2206.08307, Theorem 8",
             "2 / (L * (1 + sqrt(1 + 8 * τ_C**2)))",
             scaled_delay=scaled_delay,
-            slowdown=slowdown,
+            inverse_factor=inverse_factor,
         )
-        for scaled_delay, slowdown in (
+        for scaled_delay, inverse_factor in (
             ("max(τ_C, 1 / (4 * L * γ))", "1 + 4 * L * γ * τ_C"),
             ("τ_C", "(τ_C + 1) / 2"),
         )

@@ -48,9 +48,9 @@ def smooth(variance: str, *, delay: str = "0", overlap: str = "0", data: str = "
     )
 
 
-@renamed_keywords(reach="scaled_delay", spared="slowdown")
+@renamed_keywords(reach="scaled_delay", spared="inverse_factor")
 def adaptive(
-    source: str, largest: str, *, scaled_delay: str, slowdown: str, same_data: bool = True
+    source: str, largest: str, *, scaled_delay: str, inverse_factor: str, same_data: bool = True
 ) -> Theorem:
     """Return the theorem for smooth f where a gradient of delay τ is scaled by φ(τ) <= 1.
 
@@ -67,7 +67,7 @@ def adaptive(
         Formula of the largest γ that satisfies the condition.
     scaled_delay : str
         Formula of D.
-    slowdown : str
+    inverse_factor : str
         Formula of s.
     same_data : bool
         If True, the theorem requires IID data.
@@ -77,7 +77,7 @@ def adaptive(
         f"{source}, constants from docs/reference/derivations.md",
         stepsize={"speed": largest, "noise": "sqrt(2 * F0 / (L * T * σ**2))"},
         rate={
-            "speed": f"2 * F0 * ({slowdown}) / (γ * T)",
+            "speed": f"2 * F0 * ({inverse_factor}) / (γ * T)",
             "noise": "L * γ * σ**2",
             "delay": f"{factor} * (L * γ)**2 * τ_C * σ**2",
             **extra_terms,

@@ -155,7 +155,7 @@ def advise(
     base = next(choice for choice in ranking if choice.recipe == BASELINE)
     if graph is None:
         best = base if base.time <= (1 + margin) * ranking[0].time else ranking[0]
-        worker_name = tuned[0].trace.header.called
+        worker_name = tuned[0].trace.header.worker_name
         reasons = explain(best, ranking, speeds, leaves, margin, non_iid, worker_name)
     else:
         best = next(choice for choice in ranking if choice is not base)
