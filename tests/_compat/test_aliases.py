@@ -90,7 +90,7 @@ def test_old_keyword_of_a_function():
     options = {"stepsizes": [0.1], "steps": 9, "seeds": 1}
     with pytest.warns(DeprecationWarning, match="is deprecated"):
         old = ag.compare(problem, "linear", "pure", best="loss", widen=0, insist=True, **options)
-    assert old.rule.best == "loss"
+    assert old.rule.criterion == "loss"
     assert np.unique([cell.stepsize for cell in old.cells]).tolist() == [0.1]
 
 

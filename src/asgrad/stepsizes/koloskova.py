@@ -65,10 +65,10 @@ class Koloskova(Stepsize):
         adaptive(
             "Koloskova, Stich, Jaggi, arXiv 2206.08307, Theorem 8",
             "2 / (L * (1 + sqrt(1 + 8 * τ_C**2)))",
-            scaled_delay=scaled_delay,
-            inverse_factor=inverse_factor,
+            reach=reach,
+            spared=spared,
         )
-        for scaled_delay, inverse_factor in (
+        for reach, spared in (
             ("max(τ_C, 1 / (4 * L * γ))", "1 + 4 * L * γ * τ_C"),
             ("τ_C", "(τ_C + 1) / 2"),
         )

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from asgrad._compat.parameters import renamed_keywords
 from asgrad.theorems.theorem import UNBIASED, Theorem
 
 _SOURCE = "descent lemma, docs/reference/derivations.md"
@@ -48,9 +47,8 @@ def smooth(variance: str, *, delay: str = "0", overlap: str = "0", data: str = "
     )
 
 
-@renamed_keywords(reach="scaled_delay", spared="inverse_factor")
 def adaptive(
-    source: str, largest: str, *, scaled_delay: str, inverse_factor: str, same_data: bool = True
+    source: str, largest: str, *, reach: str, spared: str, same_data: bool = True
 ) -> Theorem:
     """Return the theorem for smooth f where a gradient of delay τ is scaled by φ(τ) <= 1.
 
@@ -65,9 +63,9 @@ def adaptive(
         Citation of the theorem.
     largest : str
         Formula of the largest γ that satisfies the condition.
-    scaled_delay : str
+    reach : str
         Formula of D.
-    inverse_factor : str
+    spared : str
         Formula of s.
     same_data : bool
         If True, the theorem requires IID data.
@@ -77,13 +75,13 @@ def adaptive(
         f"{source}, constants from docs/reference/derivations.md",
         stepsize={"speed": largest, "noise": "sqrt(2 * F0 / (L * T * σ**2))"},
         rate={
-            "speed": f"2 * F0 * ({inverse_factor}) / (γ * T)",
+            "speed": f"2 * F0 * ({spared}) / (γ * T)",
             "noise": "L * γ * σ**2",
             "delay": f"{factor} * (L * γ)**2 * τ_C * σ**2",
             **extra_terms,
         },
         conditions=(
-            f"L * γ + {factor} * (L * γ)**2 * τ_C * {scaled_delay} <= 1",
+            f"L * γ + {factor} * (L * γ)**2 * τ_C * {reach} <= 1",
             *(("ζ <= 0",) if same_data else ()),
         ),
         assumes=(UNBIASED,),
