@@ -65,7 +65,7 @@ def test_exact_column_name_takes_precedence(read):
     [
         ("worker,seconds\n1,1,5\n", "line 2: there must be 2 columns, got 3; a decimal comma"),
         ("worker,seconds,\n1,1,5\n", "line 2: there must be 2 columns, got 3; a decimal comma"),
-        ('"worker","seconds"\n"1",0,1.5\n', "line 2: there must be 2 columns, got 3"),
+        ("worker,seconds\n1,1,5\n2,2,5\n", "line 2: there must be 2 columns, got 3"),
         ("worker;seconds\n1;3\n1;1,250\n", "line 3: '1,250' is ambiguous; write 1250 or 1,2500."),
         ("worker;seconds\n1;1.250\n", "line 2: '1.250' is ambiguous; write 1250 or 1.2500."),
         ("worker;seconds\n1;1,5\n1;1.250\n", "line 3: all numbers must use the same decimal mark"),

@@ -39,6 +39,28 @@ def test_owners_set_the_split_and_the_workers(table, error_line):
     assert "each of the 3 owners" in error_line(lambda: CompareConfig.read(None, options))
 
 
+def test_options_in_a_file(table, tmp_path):
+    (path := tmp_path / "config.toml").write_text(
+        'data = "fruit.csv"\nlabel = -1\nowner = 2\ndrop = "color"\nmissing = [3]\nbatch = 0\n'
+    )
+    problem = TrainConfig.read(path, {}).build_problem()
+    assert (problem.n_workers, problem.preprocessing.columns) == (3, ("length",))
+    assert problem.preprocessing.to_dict()["median"] == [1.25]
+
+
+@pytest.mark.slow
+def test_options_on_the_command_line(tmp_path):
+    (path := tmp_path / "t.csv").write_text("1;2;3;0\n1.250;5;1;1\n-9;1;7;1\n3;8;2;0\n")
+    result = asgrad("train", "--data", path, "--label", "-1", "--no-header", "--decimal", "comma",
+                    "--missing", "-9,n a", "--features", "0,2", "--workers", "1", "--on", "virtual",
+                    "--steps", "2", "--batch-size", "0", "--out", tmp_path / "run")  # fmt: skip
+    assert result.returncode == 0, result.stderr
+    stored = StoredTraining.load(tmp_path / "run")
+    fitted = json.loads(stored.metadata["problem"]["preprocessing"])
+    assert (fitted["features"], fitted["median"]) == (["0", "2", "(intercept)"], [3, 2.5])
+    assert (stored.config.header, stored.config.missing) == (False, ["-9", "n a"])
+
+
 @pytest.mark.slow
 def test_train_show_resume_and_verify(table, tmp_path):
     (tmp_path / "times.csv").write_text("worker,seconds\nWest,1\nHill,2\nEast,4\n")

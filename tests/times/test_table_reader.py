@@ -41,6 +41,10 @@ def read(tmp_path_factory):
         ("worker,seconds\nn1,250 ms\nn1,1.5min\nn2,0:00:01.500\n", {}),
         ("worker;seconds\nn1;0,25s\nn1;00:01:30\nn2;1500000 µs\n", {}),
         ("Log of May\ndate,Node,Step time (ms)\nx,n1,250\nx,n1,9e4\nx,n2,1.5 s\n", {}),
+        ("worker|seconds\nn1|.25\nn1|90\nn2|1.5\n", {}),
+        ("worker   seconds\nn1  .25\nn1   90 \nn2  1.5\n", {}),
+        ("worker,duration_us\nn1,250 000\nn1,90'000'000\nn2,1 500 000\n", {}),
+        ("worker;duration_ms\nn1;250\nn1;90.000\nn2;1.500\n", {"decimal": "comma"}),
         ("hostname,elapsedMs\nn1,250\nn1,90000\nn2,1500\n", {}),
         ("pc,t_ms\nn1,250\nn1,90000\nn2,1500\n", {"worker": "pc", "seconds": "t_ms"}),
         ("worker,t\nn1,250\nn1,90000\nn2,1500\n", {"seconds": "t", "unit": "ms"}),
@@ -80,6 +84,8 @@ def test_one_column_per_worker(read, text):
         ("worker,seconds\nn1,.25\nn2,NaN\nn1,90\nn2,1.5\nn1\n", "2 rows .* first at line 3"),
         ("worker,start,end\nn1,0,.25\nn1,0,90\nn2,0,1.5\nn2,2,\n", "skipped 1 row without"),
         ("n1,n2\n.25,1.5\n90,\n", "skipped 1 cell without"),
+        ("n1,n2\n.25,1.5\n90,#DIV/0!\n\\N,NaT\n", "skipped 3 cells without"),
+        ('"worker","seconds"\n"1","n1",.25\n"2","n1",90\n"3","n2",1.5\n', "holds row names"),
     ],
 )
 def test_skipped_rows_are_reported(read, text, message):

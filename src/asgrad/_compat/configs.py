@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Mapping
 from typing import Any
 
@@ -12,6 +13,8 @@ _V1_ALWAYS_STORED = {
     *("data", "problem", "split", "alpha", "batch", "regularizer", "strength"),
     *("dim", "noise", "device", "workers", "out"),
 }
+_V2_ALWAYS_STORED = {*_V1_ALWAYS_STORED - {"out"}, "equal", "evaluation_rows", "evaluation_batch"}
+_TABLE_OF_TIMES = r'\bfrom-table:(?:"(?:[^"\\]|\\.)*"|[^+"])+'
 
 
 def is_stored_v1(values: Mapping[str, Any]) -> bool:
@@ -68,4 +71,22 @@ def _ignored_v1_keys(values: Mapping[str, Any]) -> tuple[str, ...]:
     return ("dim", "noise") if values["split"] == "dirichlet" else ("dim", "noise", "alpha")
 
 
-MIGRATIONS = {1: (2, _from_v1)}
+def _from_v2(values: dict[str, Any]) -> dict[str, Any]:
+    """Convert a configuration from format version 2 to 3: a saved run keeps its rules for tables.
+
+    Release 414abba2 wrote the version key and had data tables. Release 5490280c wrote no version
+    key, but every setting. A file that a user wrote has neither, and gets the current rules.
+    """
+    new = dict(values)
+    if VERSION_KEY in values:
+        varied = values["vary"] if isinstance(values.get("vary"), dict) else {}  # of a sweep
+        if "label" in values or "label" in varied:
+            new.setdefault("legacy_table", True)
+    elif values.keys() >= _V2_ALWAYS_STORED and "label" not in values:
+        for key in ("times", "sleep"):
+            if isinstance(values.get(key), str) and "legacy=" not in values[key]:
+                new[key] = re.sub(_TABLE_OF_TIMES, r"\g<0>,legacy=true", values[key])
+    return new
+
+
+MIGRATIONS = {1: (2, _from_v1), 2: (3, _from_v2)}

@@ -197,5 +197,6 @@ def upgrade_config(path: Path, values: dict[str, Any]) -> dict[str, Any]:
     """
     from asgrad.trace.format_versions import CONFIG_FORMAT
 
-    settings = {key: value for key, value in values.items() if key != VERSION_KEY}
-    return make_absolute(CONFIG_FORMAT.upgrade(path, detect_version(values), settings), path.parent)
+    upgraded = CONFIG_FORMAT.upgrade(path, detect_version(values), values)
+    settings = {key: value for key, value in upgraded.items() if key != VERSION_KEY}
+    return make_absolute(settings, path.parent)

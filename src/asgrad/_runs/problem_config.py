@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import re
 from collections.abc import Collection
+from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal
 
@@ -34,7 +35,7 @@ _UNEQUAL_SPLITS = {"dirichlet", "owner", "shared"}
 """Splits to which the key `equal` does not apply."""
 _NETWORK_KEYS = ("device", "evaluation_rows", "evaluation_batch")
 _LINEAR_KEYS = ("regularizer", "strength")
-_TABLE_KEYS = ("label", "owner")
+_TABLE_KEYS = ("label", "owner", "drop", "features", "missing", "decimal", "header", "legacy_table")
 _DATA_KEYS = ("data", *_TABLE_KEYS, "test", *_LINEAR_KEYS, "split", "equal", "alpha", "batch")
 _INAPPLICABLE_KEYS = {
     "tridiagonal": (*_DATA_KEYS, *_NETWORK_KEYS),
@@ -56,13 +57,34 @@ class ProblemConfig(Config):
 
     data: str = Field(
         "digits",
-        description="dataset: digits, breast-cancer, fashion-mnist, a CSV or Parquet table with "
-        "--label, a LIBSVM file, LEAF JSON, a folder of IDX files, or URL#sha256=HASH; for lenet "
-        "and resnet20, the CIFAR-10 folder",
+        description="dataset: digits, breast-cancer, fashion-mnist, a CSV, Excel or Parquet table "
+        "with --label, a LIBSVM file, LEAF JSON, a folder of IDX files, or URL#sha256=HASH; for "
+        "lenet and resnet20, the CIFAR-10 folder",
     )
-    label: str | None = Field(None, description="column of the table to predict")
+    label: str | None = Field(
+        None,
+        description="column of the table to predict: its name, or its position (0, 1, ..., -1)",
+    )
     owner: str | None = Field(
         None, description="column of the table that assigns each row to a worker"
+    )
+    drop: list[str] | None = Field(None, description="columns of the table that are not features")
+    features: list[str] | None = Field(
+        None,
+        description="the only columns to use as features, even if they look like counters, "
+        "identifiers or dates",
+    )
+    missing: list[str] | None = Field(
+        None, description="cells that denote a missing value, e.g. NA,-999 (default: NA, ?, ...)"
+    )
+    decimal: str | None = Field(
+        None, description="decimal mark of the table: point, comma (default: detected)"
+    )
+    header: bool | None = Field(
+        None, description="whether the table's first row names the columns (default: detected)"
+    )
+    legacy_table: bool | None = Field(
+        None, description="read the table by the rules of version 0.1; set for that version's runs"
     )
     test: float | str | None = Field(
         None, description="test set: a fraction of the data to hold out, such as 0.2, or a file"
@@ -117,6 +139,19 @@ class ProblemConfig(Config):
             return value
         path = os.path.expanduser(value)
         return os.path.abspath(path) if os.path.exists(path) else value
+
+    @field_validator("label", "owner", mode="before")
+    @classmethod
+    def _accept_position(cls, column: object) -> object:
+        """Return the position of a column as a string, like a name."""
+        return str(column) if type(column) is int else column
+
+    @field_validator("drop", "features", "missing", mode="before")
+    @classmethod
+    def _accept_numbers(cls, value: object) -> object:
+        """Return one value or a list, which may hold numbers, as a list of strings."""
+        items = value if isinstance(value, list) else [value]
+        return value if value is None else [str(i) if type(i) in (int, float) else i for i in items]
 
     @field_validator("split")
     @classmethod
@@ -188,7 +223,7 @@ class ProblemConfig(Config):
         if self.problem not in _NETWORKS:
             settings |= {"regularization": self.strength, "regularizer": self.regularizer}
         settings["split"] = self.split
-        settings |= {key: getattr(self, key) for key in _TABLE_KEYS if getattr(self, key)}
+        settings |= {key: getattr(self, key) for key in ("label", "owner") if getattr(self, key)}
         if "dirichlet" in self.split:
             settings["alpha"] = self.alpha
         return settings
@@ -249,7 +284,9 @@ class ProblemConfig(Config):
         from asgrad.problems import load
         from asgrad.problems.split import default_n_workers
 
-        data = load(self.data, label=self.label, owner=self.owner)
+        data = load(self.data, **_get_table_options(vars(self)))
+        if self.test is not None:  # it replaces the dataset's own test set
+            data = replace(data, test=None)
         owners = data.owners if self.split == "owner" else None
         if owners is not None and (count := default_n_workers(owners)) != self.workers:
             raise AsgradError(
@@ -324,7 +361,7 @@ class ProblemConfig(Config):
             return factories[self.problem](self.data, self.workers, **options)
         make = networks.mlp if self.problem == "mlp" else networks.cnn
         # Only by name do the digits have their fixed test set.
-        data = self.data if self.data == "digits" and not (self.label or self.owner) else None
+        data = self.data if self.data == "digits" and not _get_table_options(vars(self)) else None
         return make(data or self._load_data(), self.workers, test=self.test, **options)
 
 
@@ -351,6 +388,12 @@ def get_default_duration(times: str) -> float:
     return 60 * float(getattr(measured, "times", measured).slowest())
 
 
+def _get_table_options(values: dict[str, Any]) -> dict[str, Any]:
+    """Return the settings that say how to read a table, as keyword arguments of `load`."""
+    given = (key for key in _TABLE_KEYS if values.get(key) is not None)
+    return {key.removesuffix("_table"): values[key] for key in given}
+
+
 def _has_owners(values: dict[str, Any]) -> bool:
     """Return True if the data in the raw settings `values` assigns each sample to an owner.
 
@@ -361,19 +404,24 @@ def _has_owners(values: dict[str, Any]) -> bool:
         return False
     from asgrad.problems.datasets.loading import is_leaf
 
-    return (isinstance(owner, str) and isinstance(label, str | None)) or is_leaf(data)
+    return (isinstance(owner, str | int) and isinstance(label, str | int | None)) or is_leaf(data)
 
 
 def _count_owners(values: dict[str, Any]) -> int:
     """Return the number of distinct owners of samples; raise if the worker times list another."""
     from asgrad.problems.datasets.loading import find_table, load
     from asgrad.problems.datasets.table import read_table
+    from asgrad.problems.datasets.table_options import TableOptions
     from asgrad.problems.split import default_n_workers
     from asgrad.times import known_workers, parse_times
 
     data: Any = values.get("data")
-    label, owner = values.get("label"), values.get("owner")
-    rows = load(data) if owner is None else read_table(find_table(data, label), label, owner)
+    options = TableOptions.parse(**_get_table_options(values))
+    rows = (
+        load(data)
+        if options.owner is None
+        else read_table(find_table(data, options.given[0]), options)
+    )
     assert rows.owners is not None  # see `_has_owners`
     count = default_n_workers(rows.owners)
     for key in TIMES_KEYS:

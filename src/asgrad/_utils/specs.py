@@ -39,11 +39,12 @@ def label(component: object) -> str:
 def without_folders(label: object) -> str:
     """Remove the folders from the absolute paths in a label such as that of a time model.
 
-    A resumed run must have the same label, but its files may have moved.
+    A resumed run must have the same label, but its files may have moved. The parameter `legacy`
+    is removed too: it restores the meaning that the stored label had without it.
     """
     root = r"(?:[A-Za-z]:)?[/\\]"
     quoted, plain = rf'"{root}(?:[^"]*[/\\])?([^"]*)"', rf'{root}(?:[^,"=+]*[/\\])?'
-    return re.sub(rf"(?<==)(?:{quoted}|{plain})", r"\1", str(label))
+    return re.sub(rf"(?<==)(?:{quoted}|{plain})", r"\1", str(label)).replace(",legacy=true", "")
 
 
 def get_fields(component: object) -> tuple[dataclasses.Field, ...]:

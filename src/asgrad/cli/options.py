@@ -47,6 +47,7 @@ _COMPLETIONS = {
         "time_to_target",
         "sustained_time_to_target",
     ),
+    "decimal": ("point", "comma"),
     "problem": PROBLEMS,
     "split": ("shared", "iid", "shuffled", "contiguous", "label", "dirichlet", "owner"),
 }
@@ -239,8 +240,9 @@ def _make_option(
     def complete(incomplete: str) -> list[str]:
         return [choice for choice in choices or () if choice.startswith(incomplete)]
 
+    flag = get_flag(name)
     option = typer.Option(
-        get_flag(name),
+        f"{flag}/--no-{flag[2:]}" if field.annotation == bool | None else flag,
         *(["--lr"] if name in ("stepsize", "stepsizes") else []),
         help=f"{text[0].upper() if text[0].isascii() else text[0]}{text[1:]}.",
         metavar=value_type.metavar,
@@ -264,6 +266,8 @@ def get_value_type(name: str, annotation: Any) -> ValueType | None:
     """Return the type and parser of the option for a configuration field; None if it has none."""
     if name in ("times", "sleep"):
         return ValueType(str, parsing.parse_times_spec)
+    if name in ("drop", "features", "missing"):
+        return ValueType(str, parsing.parse_cells, "LIST")
     is_union = get_origin(annotation) in (Union, UnionType)
     members = set(get_args(annotation)) - {NoneType} if is_union else {annotation}
     if len(members) == 1:

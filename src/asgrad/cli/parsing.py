@@ -5,6 +5,7 @@ Each takes the option's `name`, for error messages, and the typed `text`.
 
 from __future__ import annotations
 
+import csv
 import os
 import re
 
@@ -61,6 +62,13 @@ def parse_word_or_words(name: str, text: str) -> str | list[str]:
     """Return a single word, or the words of a list separated by commas or spaces."""
     words = text.replace(",", " ").split()
     return words[0] if len(words) == 1 else words
+
+
+def parse_cells(name: str, text: str) -> list[str]:
+    """Return the column names or values of a comma-separated list, quoted as in a CSV file."""
+    return [
+        cell.strip() for row in csv.reader(text.splitlines(), skipinitialspace=True) for cell in row
+    ]
 
 
 def parse_specs(name: str, text: str) -> list[str]:

@@ -54,6 +54,7 @@ def fingerprint(problem: Problem) -> dict[str, str]:
         parts |= numbers
     if isinstance(preprocessing := getattr(problem, "preprocessing", None), Preprocessing):
         record = {"notes": problem.notes, "classes": getattr(problem, "class_names", None)}
+        record["legacy"] = preprocessing.is_legacy
         parts[_PREPROCESSING] = json.dumps(record | preprocessing.to_dict())
     return {**basics, "x0": hash_arrays([problem.x0]), **parts}
 
@@ -134,9 +135,22 @@ def difference(saved: Mapping[str, str], current: Mapping[str, str]) -> str:
             continue
         if name in current and not _is_same(value, current[name]):
             if str(value).startswith((_HASH, _NUMBERS)):
-                return f"another {name}" if name == "x0" else f"other {name}"
-            return f"{name} = {value}, this one has {current[name]}"
+                text = f"another {name}" if name == "x0" else f"other {name}"
+            else:
+                text = f"{name} = {value}, this one has {current[name]}"
+            return text + _get_legacy_hint(name, saved, current)
     return ""
+
+
+def _get_legacy_hint(name: str, saved: Mapping[str, str], current: Mapping[str, str]) -> str:
+    """Return a hint if the entry `name` may differ because a table is now read by other rules."""
+    if name not in ("n_workers", "dim", "x0", "split", "data"):
+        return ""
+    if _PREPROCESSING not in saved or _PREPROCESSING not in current:
+        return ""
+    was, now = (json.loads(parts[_PREPROCESSING]).get("legacy", True) for parts in (saved, current))
+    hint = " (version 0.1 read tables by other rules; use ag.problems.load(..., legacy=True))"
+    return hint if was and not now else ""
 
 
 def hash_arrays(arrays: Sequence[np.ndarray]) -> str:

@@ -18,6 +18,8 @@ from threadpoolctl import threadpool_limits
 from asgrad._compat.class_members import renamed_members
 from asgrad._utils.limits import check_worker_count
 from asgrad._utils.system import check_memory
+from asgrad._utils.tables.cells import MAX_MAGNITUDE
+from asgrad._utils.tables.names import list_names
 from asgrad.errors import (
     AsgradError,
     check_choice,
@@ -29,11 +31,16 @@ from asgrad.errors import (
 from asgrad.kernels.simd import SIMD_WIDTH
 from asgrad.problems import linear, sampling, sparse_gradients
 from asgrad.problems.base import CompiledProblem, Kernels, Packed
-from asgrad.problems.datasets.dataset import MAX_CLASSES, Dataset, Features, check_order
+from asgrad.problems.datasets.dataset import (
+    MAX_CLASSES,
+    Dataset,
+    Features,
+    check_order,
+    with_test_labels,
+)
 from asgrad.problems.datasets.holdout import hold_out
 from asgrad.problems.datasets.loading import DataSource, load
-from asgrad.problems.datasets.table import list_names
-from asgrad.problems.datasets.table_cells import MAX_MAGNITUDE
+from asgrad.problems.datasets.table_options import Column, Columns, Marks
 from asgrad.problems.gram_eigenvalue import largest_eigenvalue
 from asgrad.problems.initialization import make_x0
 from asgrad.problems.redrawing import (
@@ -70,8 +77,10 @@ class LinearModel(CompiledProblem):
         See `asgrad.problems.load`. If `targets` is given, the feature matrix.
     targets : array of shape (n_samples,), optional
         The targets, if `data` holds only the features.
-    label, owner : str, optional
+    label, owner : str or int, optional
         If `data` is a table, its column to predict and its column that assigns rows to workers.
+    drop, features, missing, decimal, header : optional
+        Override how a table is read; see `asgrad.problems.load`.
     n_workers : int >= 1, optional
         Default: 10, or the number of distinct owners for a split by owner.
     split : str or array
@@ -127,8 +136,13 @@ class LinearModel(CompiledProblem):
         data: DataSource | Features,
         targets: ArrayLike | None = None,
         *,
-        label: str | None = None,
-        owner: str | None = None,
+        label: Column | None = None,
+        owner: Column | None = None,
+        drop: Columns | None = None,
+        features: Columns | None = None,
+        missing: Marks | None = None,
+        decimal: str | None = None,
+        header: bool | None = None,
         n_workers: int | None = None,
         split: str | ArrayLike = DEFAULT_SPLIT,
         alpha: float | None = None,
@@ -165,12 +179,20 @@ class LinearModel(CompiledProblem):
                 "regularization=0.1."
             )
         source = data if targets is None else _as_pair(caller, data, targets)
-        all_data = load(cast(DataSource, source), label=label, owner=owner)
+        all_data = load(
+            cast(DataSource, source), label=label, owner=owner, drop=drop, features=features,
+            missing=missing, decimal=decimal, header=header,
+        )  # fmt: skip
         split = resolve_split(all_data, split)
         count = default_n_workers(split) if n_workers is None else n_workers
         self.n_workers = check_worker_count(caller, count)
         classes = self._classes(all_data)
         dataset, test_set, training_indices, notes = hold_out(caller, all_data, test, seed)
+        n_trained, classes = classes.size, self._classes(with_test_labels(all_data, test_set))
+        if classes.size > n_trained:
+            notes.append(
+                f"{classes.size - n_trained} of {classes.size} classes occur only in the test set"
+            )
         if not isinstance(split, str):
             check_order(caller, "split", data[0] if isinstance(data, tuple) else data, split)
             split = parse_owners(split, all_data.targets.size)
@@ -498,6 +520,8 @@ def select_model(data: Dataset) -> tuple[type[LinearModel], str]:
     consecutively from 0 or 1. Everything else gives least squares.
     """
     values, n_rows = np.unique(data.targets), data.targets.size
+    if values.size == 2:
+        values = np.unique(with_test_labels(data, data.test).targets)
     if values.size <= 2:
         labels = " and ".join(_format_label(data, label) for label in values)
         return Logistic, f"the targets of {data.name} have two classes, {labels}"

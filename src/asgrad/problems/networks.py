@@ -14,7 +14,7 @@ from torch import nn
 from asgrad._utils.system import check_memory
 from asgrad.errors import AsgradError, check_flag, check_integer
 from asgrad.problems.datasets.cifar10 import read_cifar10
-from asgrad.problems.datasets.dataset import Dataset
+from asgrad.problems.datasets.dataset import Dataset, with_test_labels
 from asgrad.problems.datasets.download import FASHION_MNIST
 from asgrad.problems.datasets.holdout import hold_out
 from asgrad.problems.datasets.idx import find_idx_files
@@ -63,7 +63,8 @@ def mlp(
     seed : int >= 0
         Seeds the split, the test set and the initial parameters.
     **options
-        For a table, label and owner; see `asgrad.problems.load`. Passed to `TorchProblem`: split,
+        For a table, label, owner, drop, features, missing, decimal and header; see
+        `asgrad.problems.load`. Passed to `TorchProblem`: split,
         alpha, equal, evaluation_rows, evaluation_batch, gradient_norm, device, x0.
 
     Examples
@@ -296,7 +297,8 @@ def _make_classifier(
 ) -> TorchProblem:  # fmt: skip
     """Return a cross-entropy problem: an MLP with `hidden` units, or a CNN if that is None."""
     check_integer(caller, "seed", seed, minimum=0)
-    data = load(source, label=options.pop("label", None), owner=options.pop("owner", None))
+    keys = "label", "owner", "drop", "features", "missing", "decimal", "header"
+    data = load(source, **{key: options.pop(key, None) for key in keys})
     options["split"] = resolve_split(data, options.get("split", DEFAULT_SPLIT))
     classes = np.unique(data.targets)
     if select_model(data)[0] is LeastSquares or classes.size < 2:
@@ -313,6 +315,7 @@ def _make_classifier(
         training, test_set, training_indices, notes = hold_out(caller, data, test, seed)
         if not isinstance(options["split"], str):
             options["split"] = parse_owners(options["split"], data.targets.size)[training_indices]
+    classes = np.unique(with_test_labels(data, test_set).targets)
     if test_set is not None and (unknown := ~np.isin(test_set.targets, classes)).any():
         raise AsgradError(
             f"{caller}: test labels must be {classes[0]:g} to {classes[-1]:g}, got "

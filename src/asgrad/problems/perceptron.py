@@ -24,6 +24,7 @@ from asgrad.kernels.vectors import exp_nonpositive
 from asgrad.problems.base import Kernels, Packed
 from asgrad.problems.datasets.dataset import Features
 from asgrad.problems.datasets.loading import DataSource
+from asgrad.problems.datasets.table_options import Column, Columns, Marks
 from asgrad.problems.linear_models import Softmax
 from asgrad.problems.sampling import FEATURES, HEAD, N_SHARDS, N_STORED, restore_picks, sample_batch
 from asgrad.problems.split import DEFAULT_SPLIT
@@ -239,7 +240,7 @@ class Perceptron(Softmax):
 
     Parameters
     ----------
-    data, targets, label, owner
+    data, targets, label, owner, drop, features, missing, decimal, header
         See `Softmax`. The features are stored densely.
     hidden : sequence of int >= 1
         Width of each hidden layer.
@@ -270,8 +271,13 @@ class Perceptron(Softmax):
         data: DataSource | Features,
         targets: ArrayLike | None = None,
         *,
-        label: str | None = None,
-        owner: str | None = None,
+        label: Column | None = None,
+        owner: Column | None = None,
+        drop: Columns | None = None,
+        features: Columns | None = None,
+        missing: Marks | None = None,
+        decimal: str | None = None,
+        header: bool | None = None,
         hidden: Sequence[int] = (32,),
         n_workers: int | None = None,
         split: str | ArrayLike = DEFAULT_SPLIT,
@@ -292,7 +298,8 @@ class Perceptron(Softmax):
             check_integer("Perceptron", "a hidden layer's width", n, minimum=1) for n in hidden
         )
         super().__init__(
-            data, targets, label=label, owner=owner, n_workers=n_workers, split=split, alpha=alpha,
+            data, targets, label=label, owner=owner, drop=drop, features=features, missing=missing,
+            decimal=decimal, header=header, n_workers=n_workers, split=split, alpha=alpha,
             equal=equal, test=test, batch=batch, reshuffle=reshuffle, x0=x0, seed=seed,
         )  # fmt: skip
         n_features = self.features.shape[1]

@@ -14,11 +14,12 @@ from typing import ClassVar
 import numpy as np
 
 from asgrad._compat.class_members import RemovedMember
+from asgrad._utils.tables.cells import parse_decimal_mark
+from asgrad._utils.tables.durations import UNITS
 from asgrad.errors import AsgradError, TraceError, UnknownNameError, short_repr, warn
 from asgrad.kernels import compiled
 from asgrad.kernels.random import Purpose, stream_key, uniform
 from asgrad.times.base import SECONDS, AnyTimes, Clock, worker_key
-from asgrad.times.table_cells import UNITS
 from asgrad.times.table_columns import Columns
 from asgrad.times.table_reader import read_durations
 from asgrad.trace import JobStatus, Trace
@@ -214,7 +215,7 @@ class FromRun(Measured):
 
 @dataclass(frozen=True)
 class FromTable(Measured):
-    """Job durations are sampled from each worker's durations in a CSV or Parquet table.
+    """Job durations are sampled from each worker's durations in a table.
 
     Workers are identified by consecutive integers (0, 1, 2 or 1, 2, 3) or by strings. They are
     numbered in sorted order, so "w10" comes before "w2". If a problem's data is split by owner,
@@ -227,7 +228,7 @@ class FromTable(Measured):
     Parameters
     ----------
     path : str
-        A Parquet file, or a CSV file with a header (spreadsheet exports work).
+        A Parquet file, or a CSV or Excel file with a header.
     worker : str
         The column that identifies the worker.
     seconds : str
@@ -238,6 +239,11 @@ class FromTable(Measured):
         are given or there is no column of durations.
     unit : {"", "ns", "us", "ms", "s", "min", "h", "days"}
         The unit of bare numbers. By default it is the unit that ends the column name, or seconds.
+    decimal : {"", "point", "comma"}
+        The decimal mark. By default it is detected from the numbers.
+    legacy : bool
+        Read the table as release 5490280c did, to resume its runs: all times are in seconds, and
+        every name is a worker, even "Total". Reading such a run's configuration sets it.
     """
 
     path: str = ""
@@ -246,6 +252,8 @@ class FromTable(Measured):
     start: str = "start"
     end: str = "end"
     unit: str = ""
+    decimal: str = ""
+    legacy: bool = False
 
     name: ClassVar[str] = "from-table"
 
@@ -272,8 +280,9 @@ class FromTable(Measured):
                 f"{short_repr(self.unit)}."
             )
         columns = Columns(*map(str, (self.worker, self.seconds, self.start, self.end)))
+        decimal = self.decimal and parse_decimal_mark("FromTable: decimal", self.decimal)
         try:
-            durations = read_durations(str(self.path), columns, unit)
+            durations = read_durations(str(self.path), columns, unit, decimal, legacy=self.legacy)
         except UnknownNameError as error:
             raise UnknownNameError(
                 f"{error} Name the columns with from-table:{self.path},worker=...,seconds=..."

@@ -13,7 +13,8 @@ from typing import ClassVar
 import numpy as np
 from numba import typeof, types
 
-from asgrad._utils.text_io import name_key, read_csv
+from asgrad._utils.tables.names import name_key
+from asgrad._utils.tables.worker_rows import read_csv
 from asgrad.errors import ArgumentTypeError, AsgradError, as_number, safe_ndim, short_repr
 from asgrad.kernels import compiled, inlined
 from asgrad.kernels.random import mix, uniform

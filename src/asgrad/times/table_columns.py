@@ -6,8 +6,8 @@ import re
 from collections.abc import Sequence
 from typing import NamedTuple
 
-from asgrad._utils.text_io import column_index
-from asgrad.times.table_cells import split_unit
+from asgrad._utils.tables.durations import split_unit
+from asgrad._utils.tables.names import column_index
 
 _ALIASES = {
     "worker": r"(worker|host|node|client|site|machine|device|rank)(_?(id|name))?",

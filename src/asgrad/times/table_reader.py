@@ -1,4 +1,4 @@
-"""Reading of job durations from CSV and Parquet tables."""
+"""Reading of job durations from CSV, Excel and Parquet tables."""
 
 from __future__ import annotations
 
@@ -15,16 +15,13 @@ from typing import Any
 import numpy as np
 
 from asgrad._utils.system import check_memory
-from asgrad._utils.text_io import (
-    MAX_LINES,
-    MAX_TEXT_BYTES,
-    CsvFile,
-    Row,
-    name_key,
-    normalize_worker_name,
-)
+from asgrad._utils.tables.cells import is_missing_number
+from asgrad._utils.tables.csv_file import CsvFile
+from asgrad._utils.tables.durations import UNITS, parse_seconds, parse_timestamp, split_unit
+from asgrad._utils.tables.names import name_key, normalize_worker_name
+from asgrad._utils.tables.worker_rows import Row, read_rows
+from asgrad._utils.text_io import MAX_LINES, MAX_TEXT_BYTES
 from asgrad.errors import AsgradError, pluralize, short_repr, warn
-from asgrad.times.table_cells import UNITS, is_missing, parse_seconds, parse_timestamp, split_unit
 from asgrad.times.table_columns import Columns, Layout, find_layout, is_summary, score_header
 
 MAX_WORKERS = 1_000_000
@@ -34,7 +31,9 @@ _SPREADSHEET_DAYS = 43_831, 54_789  # the years 2020 to 2049, in days since 1900
 _SECOND = UNITS["s"]
 
 
-def read_durations(path: str, columns: Columns, unit: str) -> dict[str, np.ndarray]:
+def read_durations(
+    path: str, columns: Columns, unit: str, decimal: str, *, legacy: bool
+) -> dict[str, np.ndarray]:
     """Read a table of times and return each worker's durations in seconds, by worker name.
 
     The entries are in the order of the worker indices. See `FromTable` for the parameters and the
@@ -48,10 +47,16 @@ def read_durations(path: str, columns: Columns, unit: str) -> dict[str, np.ndarr
         else CsvFile("FromTable", path, partial(score_header, columns))
     )
     layout = find_layout(path, columns, table.header)
-    reader = _DurationCollector(path, table.header, layout, UNITS.get(unit.casefold()))
+    size = _SECOND if legacy else UNITS.get(unit.casefold())
+    reader = _DurationCollector(path, table.header, layout, size, legacy)
+    rows = (
+        read_rows(table, layout.label, layout.values, decimal)
+        if isinstance(table, CsvFile)
+        else table.rows(layout.label, layout.values)
+    )
     # The caller's context may have a lower precision.
     with localcontext(Context(prec=50, traps=[InvalidOperation])):
-        for location, label, cells in table.rows(layout.label, layout.values):
+        for location, label, cells in rows:
             reader.add_row(location, label, cells)
     durations = reader.finish()
     return {name: np.array(durations[name]) for name in _sort_names(path, durations)}
@@ -60,8 +65,10 @@ def read_durations(path: str, columns: Columns, unit: str) -> dict[str, np.ndarr
 class _DurationCollector:
     """Collects the durations in the rows of a table, and counts what it skips."""
 
-    def __init__(self, path: str, header: Sequence[str], layout: Layout, unit: Decimal | None):
-        self._path, self._is_wide = path, layout.is_wide
+    def __init__(
+        self, path: str, header: Sequence[str], layout: Layout, unit: Decimal | None, legacy: bool
+    ):
+        self._path, self._is_wide, self._legacy = path, layout.is_wide, legacy
         self._titles = [header[index] for index in layout.values]
         self._units = [unit or split_unit(title)[1] for title in self._titles]
         self._durations: dict[str, array[float]] = defaultdict(lambda: array("d"))
@@ -125,12 +132,12 @@ class _DurationCollector:
     def _add(self, location: str, name: str, cells: list[str], column: int) -> None:
         """Add one job, given by its duration or by its start and end."""
         if name not in self._durations:
-            if is_summary(name):
+            if is_summary(name) and not self._legacy:
                 self._summaries[name] += 1
                 return
             name = self._register(location, name)
         durations = self._durations[name]
-        if any(map(is_missing, cells)):
+        if any(map(is_missing_number, cells)):
             self._n_missing += 1
             self._first_missing = self._first_missing or location.rpartition(", ")[2]
         elif len(cells) == 1:
@@ -142,7 +149,7 @@ class _DurationCollector:
         """Validate a worker's name and return its first spelling, whose Unicode form may differ."""
         if not name:
             raise AsgradError(f"FromTable: {location}: the worker is missing.")
-        first = self._names.setdefault(name_key(name), name)
+        first = self._names.setdefault(name if self._legacy else name_key(name), name)
         if unicodedata.normalize("NFC", first) != unicodedata.normalize("NFC", name):
             raise AsgradError(
                 f"FromTable: {location}: the workers {short_repr(first)} and {short_repr(name)} "
@@ -210,7 +217,7 @@ def _sort_names(path: str, unsorted: Iterable[str]) -> list[str]:
 
 
 class _ParquetFile:
-    """A Parquet file with the interface of `CsvFile`."""
+    """A Parquet file whose rows are read as strings, like those of a `CsvFile`."""
 
     def __init__(self, path: str):
         import pyarrow

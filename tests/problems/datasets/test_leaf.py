@@ -8,7 +8,7 @@ import pytest
 
 from asgrad._runs.config import TrainConfig
 from asgrad.experiments.comparison.config import CompareConfig
-from asgrad.problems import Logistic, load
+from asgrad.problems import Logistic, Softmax, load
 from asgrad.problems.datasets import leaf
 
 
@@ -34,6 +34,17 @@ def test_users_are_workers(tmp_path):
     assert (config.split, config.workers) == (["shared", "owner"], 2)
     config = TrainConfig.read(None, {"data": str(tmp_path / "train/1.json"), "split": "iid"})
     assert (config.split, config.workers) == ("shuffled", 10)
+
+
+def test_class_that_occurs_only_in_the_test_files(tmp_path):
+    write(tmp_path / "train/0.json", amy=([[1, 2]] * 6, [0, 2] * 3))
+    test = write(tmp_path / "test/0.json", amy=([[9, 0], [8, 0]], [1, 2]))
+    automatic = TrainConfig.read(None, {"data": str(tmp_path), "batch": 0}).build_problem()
+    for problem in (automatic, Softmax(tmp_path / "train", test=test)):
+        assert (problem.dim, problem.test_targets.tolist()) == (6, [1, 2])
+        assert sorted(problem.targets) == [0, 0, 0, 2, 2, 2]
+        assert "1 of 3 classes occur only in the test set" in problem.notes
+    assert Softmax(tmp_path, test=0.2).dim == 4  # the test files are not used
 
 
 @pytest.mark.parametrize(

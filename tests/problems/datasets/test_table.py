@@ -17,6 +17,7 @@ from asgrad.problems import LeastSquares, Logistic, Softmax, load
 from asgrad.problems.datasets import table_io
 from asgrad.problems.datasets.holdout import hold_out
 from asgrad.problems.datasets.table import read_table
+from asgrad.problems.datasets.table_options import TableOptions
 from asgrad.problems.linear_models import select_model
 
 CLEAN = """weight,city,lab,result
@@ -139,7 +140,7 @@ def test_useless_columns_are_dropped_with_notes():
             "bin": pd.cut(np.zeros(600), 1),
             "empty": None,
             "shop_id": rows % 2,
-            "size": [row if row % 50 else "unknown" for row in rows],
+            "size": [row % 97 if row % 50 else "unknown" for row in rows],
             "town": [f"t{row % 150}" for row in rows],
             "y": ["rare", *np.where(rows[1:] % 2, "a", "b")],
         }
@@ -206,7 +207,7 @@ def test_numbers_survive_any_locale(tmp_path_factory, cents, style):
     path = tmp_path_factory.mktemp("table") / "rows.csv"
     path.write_text(f"Title\nx{separator}y\n" + "".join(f'"{t}"{separator}a\n' for t in texts))
     expected = [np.nan if n is None else n / 100 for n in [1, *cents]]
-    np.testing.assert_array_equal(read_table(path, "y").columns["x"], expected)
+    np.testing.assert_array_equal(read_table(path, TableOptions("y")).columns["x"], expected)
 
 
 CELLS = st.sampled_from(

@@ -10,7 +10,7 @@ from typing import Any
 
 import numpy as np
 
-from asgrad._utils.text_io import name_key
+from asgrad._utils.tables.names import name_key
 from asgrad.errors import AsgradError, short_repr
 from asgrad.times import AnyTimes, known_workers
 from asgrad.times.conditions import Conditions

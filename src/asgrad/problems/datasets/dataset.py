@@ -11,12 +11,13 @@ import numpy as np
 from numpy.typing import ArrayLike
 from scipy import sparse
 
+from asgrad._utils.tables.cells import MAX_MAGNITUDE
+from asgrad._utils.tables.names import list_names
 from asgrad.errors import AsgradError, describe_error, short_repr
-from asgrad.problems.datasets import table_cells
+from asgrad.problems.datasets import categories
 from asgrad.problems.datasets.libsvm import MAX_COLUMNS
 from asgrad.problems.datasets.preprocessing import Preprocessing
-from asgrad.problems.datasets.table import DataFrame, Table, list_names
-from asgrad.problems.datasets.table_cells import MAX_MAGNITUDE
+from asgrad.problems.datasets.table import DataFrame, Table
 
 Features: TypeAlias = ArrayLike | DataFrame | sparse.spmatrix | sparse.sparray
 """A matrix with one row per sample."""
@@ -141,6 +142,16 @@ class Dataset:
         )
 
 
+def with_test_labels(data: Dataset, test: Dataset | None) -> Dataset:
+    """Return `data` with the targets of `test` appended if it is LEAF data, to find its classes.
+
+    LEAF holds out users or samples at random, so a rare class may occur only in its test files.
+    """
+    if test is None or data.owners is None or data.table is not None:
+        return data
+    return replace(data, targets=np.concatenate([data.targets, test.targets]))
+
+
 def encode_table(
     table: Table, class_names: tuple[str, ...] | None, preprocessing: Preprocessing | None = None
 ) -> Dataset:
@@ -148,7 +159,7 @@ def encode_table(
     preprocessing = preprocessing or Preprocessing(table)
     targets, notes = table.labels, table.notes
     if class_names or targets.dtype == object:
-        labels = table_cells.respell(table_cells.to_text(targets), class_names or ())
+        labels = categories.respell(categories.to_text(targets), class_names or ())
         indices = {name: index for index, name in enumerate(class_names or ())}
         if unknown := sorted(set(labels).difference(indices)):
             known = list_names(class_names) if class_names else "numbers"

@@ -14,7 +14,7 @@ from asgrad.errors import ArgumentTypeError, AsgradError, short_repr
 from asgrad.kernels.random import Purpose, generator, stream_key
 from asgrad.problems.datasets.dataset import Dataset, check_columns, encode_table
 from asgrad.problems.datasets.loading import DataSource, find_table, load
-from asgrad.problems.datasets.table import is_frame, read_table
+from asgrad.problems.datasets.table import is_frame, read_test_table
 
 
 def hold_out(
@@ -81,8 +81,11 @@ def _load_test_set(data: Dataset, test: DataSource) -> Dataset:
     """Load a test set. For a table, it is converted with the preprocessing of `data`."""
     if data.table is None or isinstance(test, tuple):
         return load(test)
-    label = data.table.label
-    table = test.table if isinstance(test, Dataset) else read_table(find_table(test, label), label)
+    table = (
+        test.table
+        if isinstance(test, Dataset)
+        else read_test_table(find_table(test, "label"), data.table)
+    )
     return encode_table(table, data.class_names, data.preprocessing) if table else load(test)
 
 

@@ -14,14 +14,17 @@ from typing import TypeAlias, cast
 import numpy as np
 from numpy.typing import ArrayLike
 
+from asgrad._utils.tables.names import list_names
 from asgrad.errors import (
     ArgumentTypeError,
     AsgradError,
     sanitize_name,
     short_repr,
     unknown_name_error,
+    warn,
 )
-from asgrad.problems.datasets import table_cells
+from asgrad.problems.datasets.categories import sort_categories
+from asgrad.problems.datasets.column_roles import predicts_label
 from asgrad.problems.datasets.dataset import MAX_CLASSES, Dataset, Features, encode_table
 from asgrad.problems.datasets.download import (
     FASHION_MNIST,
@@ -38,22 +41,34 @@ from asgrad.problems.datasets.table import (
     Table,
     is_frame,
     is_table_file,
-    list_names,
     read_table,
 )
+from asgrad.problems.datasets.table_options import Column, Columns, Marks, TableOptions
 
 DataSource: TypeAlias = str | Path | DataFrame | Dataset | tuple[Features, ArrayLike]
 """The data that `load` accepts."""
 
 
-def load(source: DataSource, *, label: str | None = None, owner: str | None = None) -> Dataset:
+def load(
+    source: DataSource,
+    *,
+    label: Column | None = None,
+    owner: Column | None = None,
+    drop: Columns | None = None,
+    features: Columns | None = None,
+    missing: Marks | None = None,
+    decimal: str | None = None,
+    header: bool | None = None,
+    legacy: bool | None = None,
+) -> Dataset:
     """Load a dataset.
 
     Parameters
     ----------
     source : str, path, data frame, Dataset or (features, targets)
-        - A table with `label`: a CSV file, a Parquet file or a data frame. Numeric columns are
-          imputed and standardized, text is one-hot encoded, and an intercept is added.
+        - A table with `label`: a CSV, Excel or Parquet file, a folder of Parquet files or a data
+          frame. Numeric columns are imputed and standardized, text is one-hot encoded, and an
+          intercept is added.
         - LEAF data, whose users are the owners: a JSON file, or a folder with train/ and test/.
         - "digits": 1797 images of 8×8 pixels scaled to [0, 1], ten classes (from scikit-learn).
         - "breast-cancer": 569 samples, 30 standardized features, two classes (from scikit-learn).
@@ -68,10 +83,24 @@ def load(source: DataSource, *, label: str | None = None, owner: str | None = No
         - The path of a LIBSVM file, plain or compressed with gzip, bzip2 or xz. A leading ~ is
           expanded.
         - (features, targets) as NumPy arrays, SciPy sparse matrices, lists or data frames.
-    label : str, optional
-        The table's column to predict: class labels, as text or numbers, or regression targets.
-    owner : str, optional
+    label : str or int, optional
+        The table's column to predict: class labels, as text or numbers, or regression targets. A
+        column is given by its name, or by its position from 0; -1 is the last.
+    owner : str or int, optional
         The table's column that assigns each row to a worker.
+    drop : list of str or int, optional
+        Columns of the table that are not features.
+    features : list of str or int, optional
+        The only columns to use as features, even if they look like counters, identifiers or dates.
+    missing : list of str or float, optional
+        The cells that denote a missing value, instead of "NA", "?" and the like. Empty cells are
+        always missing.
+    decimal : {".", ",", "point", "comma"}, optional
+        The decimal mark. By default it is detected from the numbers.
+    header : bool, optional
+        Whether the first row of a CSV or Excel file names the columns. By default it is detected.
+    legacy : bool, optional
+        Read the table by the rules of version 0.1, to replay or resume a run of that version.
 
     Returns
     -------
@@ -82,8 +111,12 @@ def load(source: DataSource, *, label: str | None = None, owner: str | None = No
     AsgradError
         If the dataset or file does not exist, or its content is invalid.
     """
-    if is_frame(source) or label is not None or owner is not None:
-        return _load_table(read_table(find_table(source, label), label, owner))
+    options = TableOptions.parse(
+        label=label, owner=owner, drop=drop, features=features, missing=missing, decimal=decimal,
+        header=header, legacy=legacy,
+    )  # fmt: skip
+    if is_frame(source) or options.given:
+        return _load_table(read_table(find_table(source, *options.given[:1]), options))
     if isinstance(source, Dataset):
         return source
     if isinstance(source, tuple) and len(source) == 2:
@@ -102,6 +135,8 @@ def load(source: DataSource, *, label: str | None = None, owner: str | None = No
             return _load_idx(files, path.resolve().name)
         if is_leaf(path):
             return _load_leaf(path)
+        if _has_parquet_parts(path):
+            read_table(path, TableOptions())  # raises an error that lists the columns
         raise AsgradError(
             f"data: {sanitize_name(str(path), 200)} is a folder. Give the path of a file in it, or "
             "of a folder with IDX files such as train-images-idx3-ubyte.gz or LEAF's JSON files."
@@ -111,21 +146,29 @@ def load(source: DataSource, *, label: str | None = None, owner: str | None = No
     raise unknown_name_error("data set", str(source), [*BUNDLED, *FETCHED])
 
 
-def find_table(source: DataSource, label: str | None) -> Path | DataFrame:
-    """Return the data frame or the path of the file that `source` names; raise for other data."""
+def find_table(source: DataSource, key: str = "label") -> Path | DataFrame:
+    """Return the data frame or the path of the table `source`, which the option `key` needs."""
     if is_frame(source):
         return cast(DataFrame, source)
     if isinstance(source, str | Path) and str(source) not in BUNDLED and not is_leaf(source):
         if file := _find_file(source):
             return file
-        if not os.path.isdir(os.path.expanduser(source)):
+        if not os.path.isdir(folder := os.path.expanduser(source)):
             raise AsgradError(f"data: no file {sanitize_name(str(source), 200)}.")
-    key = "owner" if label is None else "label"
+        if _has_parquet_parts(Path(folder)):
+            return Path(folder)
     got = short_repr(str(source)) if isinstance(source, str | Path) else type(source).__name__
     raise AsgradError(
-        f"{key}: applies only if the data is a CSV file, a Parquet file or a data frame, got "
-        f"{got}; remove it."
+        f"{key}: applies only if the data is a table (a CSV, Excel or Parquet file, a folder of "
+        f"Parquet files or a data frame), got {got}; remove it."
     )
+
+
+def _has_parquet_parts(folder: Path) -> bool:
+    """Return True if a folder holds a table as Parquet files."""
+    from asgrad.problems.datasets.table_io import find_parquet_parts  # imports pyarrow
+
+    return bool(find_parquet_parts(folder))
 
 
 def is_leaf(source: str | Path) -> bool:
@@ -150,7 +193,7 @@ def _load_libsvm(path: Path) -> Dataset:
         features, targets, zero_based = read_libsvm(path)
     except AsgradError:
         if is_table_file(path):  # tried second, because a LIBSVM file may have any name
-            read_table(path, None)  # raises an error that lists the columns
+            read_table(path, TableOptions())  # raises an error that lists the columns
         raise
 
     def where(row: int, column: int | None) -> str:
@@ -168,15 +211,36 @@ def _load_libsvm(path: Path) -> Dataset:
 def _load_table(table: Table) -> Dataset:
     """Return a table as a dataset, with its text labels as classes."""
     if table.labels.dtype != object:
-        return encode_table(table, None)
-    names, n_rows = tuple(table_cells.sort_categories(table.labels)), table.labels.size
+        return _warn_of_leaks(encode_table(table, None))
+    names, n_rows = tuple(sort_categories(table.labels)), table.labels.size
     if len(names) > min(MAX_CLASSES, max(20, n_rows / 2)):
         raise AsgradError(
             f"label: column {short_repr(table.label)} must hold numbers or at most {MAX_CLASSES} "
             f"classes that repeat, got {len(names)} different texts in {n_rows} rows: "
             f"{list_names(names, 3)}. Choose another column."
         )
-    return encode_table(table, names)
+    return _warn_of_leaks(encode_table(table, names))
+
+
+def _warn_of_leaks(data: Dataset) -> Dataset:
+    """Warn if a single column of a table predicts its label, and add that to the notes."""
+    table, preprocessing = data.table, data.preprocessing
+    assert table is not None
+    assert preprocessing is not None
+    codes = np.unique(data.targets, return_inverse=True)[1]
+    leaks = [
+        n for n in preprocessing.columns if predicts_label(table.columns[n], table.labels, codes)
+    ]
+    if not leaks:
+        return data
+    subject = f"each of {list_names(leaks, 8)}" if len(leaks) > 1 else short_repr(leaks[0])
+    note = f"{subject} alone predicts {short_repr(table.label)} perfectly"
+    warn(
+        f"data: in {table.name}, {note}. If such a column is derived from the label or from the "
+        "order of the rows, exclude it with --drop (drop= in Python)."
+    )
+    notes = (*table.notes, note)
+    return replace(data, table=replace(table, notes=notes), notes=notes)
 
 
 def _load_leaf(path: Path) -> Dataset:

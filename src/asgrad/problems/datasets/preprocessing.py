@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 from collections import defaultdict
 from pathlib import Path
 from typing import cast
@@ -10,26 +9,16 @@ from typing import cast
 import numpy as np
 from scipy import sparse
 
-from asgrad._utils.text_io import name_key
+from asgrad._utils.tables.cells import parse_numbers
+from asgrad._utils.tables.names import list_names, name_key
 from asgrad.errors import AsgradError, pluralize, short_repr
-from asgrad.problems.datasets import table_cells
-from asgrad.problems.datasets.table import (
-    DataFrame,
-    Table,
-    is_frame,
-    is_missing,
-    list_names,
-    read_features,
-)
+from asgrad.problems.datasets.categories import respell, sort_categories, to_text
+from asgrad.problems.datasets.column_roles import CATEGORICAL, NUMERIC, choose_role
+from asgrad.problems.datasets.table import DataFrame, Table, is_frame, read_features
 
 MAX_CATEGORIES = 100
 """Maximum number of features per categorical column. The rarest categories share the last one."""
-_FEW_CATEGORIES = 20  # a column with more, most of which occur once, identifies the rows
 _MISSING_CATEGORY = "(missing)"
-_ID_NAME = re.compile(r"(?i:(.*[\s_.-])?(id|uuid)|index)|.*[a-z](Id|ID)|__index_level_\d+__")
-_UNNAMED = re.compile(r"Unnamed: \d+")
-_DATE_NAME = re.compile(r"(.*[\s_.-])?(date|datetime|timestamp)([\s_.-].*)?", re.IGNORECASE)
-_MIN_DATE_NUMBER = 10_000  # spreadsheets count days since 1900, and logs seconds since 1970
 _LISTED = 8
 
 
@@ -37,8 +26,8 @@ class Preprocessing:
     """The fitted conversion of a table's columns to features.
 
     The features are, in this order: the numeric columns, imputed with the median and standardized;
-    the categorical columns, one-hot encoded; and an intercept of 1. Identifiers, free text, dates
-    and constant columns are dropped.
+    the categorical columns, one-hot encoded; and an intercept of 1. Row counters, identifiers, free
+    text, dates and constant columns are dropped.
 
     Parameters
     ----------
@@ -58,19 +47,18 @@ class Preprocessing:
         from sklearn.pipeline import make_pipeline
         from sklearn.preprocessing import OneHotEncoder, StandardScaler
 
-        roles = defaultdict[str, list[str]](list)
-        for name, values in table.columns.items():
-            roles[_choose_role(name, values)].append(name)
-        self._numeric, categorical = roles.pop("numeric", []), roles.pop("categorical", [])
+        roles = _choose_roles(table)
+        self._numeric, categorical = roles.pop(NUMERIC, []), roles.pop(CATEGORICAL, [])
+        self._layout = table.take(np.arange(0))  # new rows are read like the training rows
         dropped = [f"dropped {role}: {list_names(roles[role], _LISTED)}" for role in sorted(roles)]
         if not (self._numeric or categorical):
             raise AsgradError(
                 f"data: {table.name} must have a feature column that varies among the training "
-                f"rows, got none{''.join(f'; {note}' for note in dropped)}."
+                f"rows, got none{''.join(f'; {note}' for note in dropped)}. To use a column "
+                "regardless, list it in --features (features= in Python)."
             )
         self._categories = {
-            name: table_cells.sort_categories(_as_categories(table.columns[name]))
-            for name in categorical
+            name: sort_categories(_as_categories(table.columns[name])) for name in categorical
         }
         self._scaler = make_pipeline(SimpleImputer(strategy="median"), StandardScaler())
         self._encoder = OneHotEncoder(
@@ -95,6 +83,16 @@ class Preprocessing:
         """Return a one-line summary of the preprocessing steps."""
         return f"<Preprocessing: {'; '.join(self.notes)}>"
 
+    @property
+    def columns(self) -> tuple[str, ...]:
+        """The names of the table's columns that the features are computed from."""
+        return (*self._numeric, *self._categories)
+
+    @property
+    def is_legacy(self) -> bool:
+        """Whether the table was read by the rules of version 0.1."""
+        return bool(self._layout.options.legacy)
+
     def transform(self, table: Table | DataFrame | str | Path) -> sparse.csr_matrix:
         """Return the features of new rows, float64 of shape (n_rows, n_features).
 
@@ -110,7 +108,7 @@ class Preprocessing:
             source = (
                 cast(DataFrame, table) if is_frame(table) else Path(cast(str, table)).expanduser()
             )
-            columns = read_features(source, [*self._numeric, *self._categories])
+            columns = read_features(source, list(self.columns), self._layout)
             numbers, texts = self._select(columns, "the table")
         blocks = [sparse.csr_matrix(self._scaler.transform(numbers))] if self._numeric else []
         blocks += [self._encoder.transform(texts)] if self._categories else []
@@ -158,8 +156,7 @@ class Preprocessing:
 
         numbers = [_as_numbers(get(name), name, source) for name in self._numeric]
         texts = [
-            table_cells.respell(_as_categories(get(name)), known)
-            for name, known in self._categories.items()
+            respell(_as_categories(get(name)), known) for name, known in self._categories.items()
         ]
         return np.array(numbers, np.float64).T, np.array(texts, object).T
 
@@ -187,33 +184,24 @@ class Preprocessing:
         ]
 
 
-def _choose_role(name: str, values: np.ndarray) -> str:
-    """Return a column's role: "numeric", "categorical", or why it is dropped ("empty columns")."""
-    is_text, present = values.dtype == object, values[~is_missing(values)]
-    distinct = set(present) if is_text else np.unique(present)
-    if len(distinct) == 0:
-        return "empty columns"
-    if is_text:
-        is_date = bool(np.mean([table_cells.is_date(cell) for cell in present[:1000]]) > 0.5)
-    else:
-        is_date = bool(_DATE_NAME.fullmatch(name)) and present.min() > _MIN_DATE_NUMBER
-    if is_date:
-        return "dates and times (to use one, derive a column such as age or month)"
-    if len(distinct) == 1 and not (is_text and present.size < values.size):
-        return "constant columns"
-    is_unique = len(distinct) == values.size > 2
-    is_integer = not is_text and (present == np.round(present)).all()
-    is_id = is_integer and (_ID_NAME.fullmatch(name) or (is_unique and _UNNAMED.fullmatch(name)))
-    if not (is_text or is_id):
-        return "numeric"
-    if is_unique or len(distinct) > max(_FEW_CATEGORIES, present.size / 2):
-        return "identifiers and free text"
-    return "categorical"
+def _choose_roles(table: Table) -> dict[str, list[str]]:
+    """Return the names of a table's columns by role; see `choose_role`."""
+    roles, options = defaultdict[str, list[str]](list), table.options
+    for name, values in table.columns.items():
+        role = choose_role(
+            name,
+            values,
+            is_index=name in table.indexes,
+            is_requested=options.features is not None,
+            legacy=bool(options.legacy),
+        )
+        roles[role].append(name)
+    return roles
 
 
 def _as_categories(values: np.ndarray) -> np.ndarray:
     """Return a column as text, with a category for missing values."""
-    text = table_cells.to_text(values)
+    text = to_text(values)
     return np.where(text == "", _MISSING_CATEGORY, text)
 
 
@@ -222,7 +210,7 @@ def _as_numbers(values: np.ndarray, name: str, source: str) -> np.ndarray:
     if values.dtype != object:
         return values
     distinct, codes = np.unique(values, return_inverse=True)
-    parsed = table_cells.parse_numbers([*distinct, "0"], lambda cell: ".", min_ratio=1)
+    parsed = parse_numbers([*distinct, "0"], lambda cell: ".", min_ratio=1)
     if parsed is None:
         raise AsgradError(
             f"{source}: column {short_repr(name)} must hold numbers, as in training, got "

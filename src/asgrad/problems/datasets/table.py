@@ -3,27 +3,25 @@
 from __future__ import annotations
 
 from collections import Counter
+from collections.abc import Sequence
 from dataclasses import dataclass, replace
-from functools import cached_property
+from itertools import count
 from pathlib import Path
 from typing import TYPE_CHECKING, Protocol
 
 import numpy as np
 
-from asgrad._utils.text_io import column_index, name_key
+from asgrad._utils.tables.names import MAX_LISTED, column_index, list_names, name_key
 from asgrad.errors import AsgradError, pluralize, sanitize_name, short_repr
-from asgrad.problems.datasets import table_cells
+from asgrad.problems.datasets.column_roles import find_indexes, is_missing
+from asgrad.problems.datasets.table_options import TableOptions, is_position
 
 if TYPE_CHECKING:
+    from asgrad.problems.datasets.column_parser import ColumnParser
     from asgrad.problems.datasets.table_io import RawTable
 
-_SUFFIXES = {".csv", ".tsv", ".parquet", ".pq"}
-# A column that mixes numbers and words, such as 0, 1, 2, 3+, is categorical if it has fewer
-# distinct numbers per word than this.
-_NUMBERS_PER_WORD = 5
-# In a label column with at most this many distinct values, a word is a class, not a missing value.
-_FEW_LABELS = 20
-_MAX_LISTED = 30
+_SUFFIXES = {".csv", ".tsv", ".psv", ".xlsx", ".zip", ".parquet", ".pq"}
+_LISTED = 8
 
 
 class DataFrame(Protocol):
@@ -49,7 +47,7 @@ class Table:
     name : str
         Name used in labels and messages.
     columns : dict of str to numpy.ndarray
-        All columns except the label and the owner.
+        All columns except the label, the owner and those that the user has excluded.
     label : str
         Name of the label column.
     labels : numpy.ndarray
@@ -58,6 +56,14 @@ class Table:
         The owner of each row, as strings.
     notes : tuple of str
         The choices made while reading.
+    options : TableOptions
+        The user's overrides.
+    header : tuple of str
+        The names of all columns of the source, in order.
+    indexes : frozenset of str
+        The columns that number the rows. They are found before any rows are left out.
+    placeholders : dict of str to frozenset of str
+        For each column of text, the cells such as "NA" that were kept as values.
     """
 
     name: str
@@ -66,6 +72,10 @@ class Table:
     labels: np.ndarray
     owners: np.ndarray | None
     notes: tuple[str, ...]
+    options: TableOptions
+    header: tuple[str, ...]
+    indexes: frozenset[str]
+    placeholders: dict[str, frozenset[str]]
 
     def take(self, rows: np.ndarray) -> Table:
         """Return the subset with the given row indices, in that order."""
@@ -80,196 +90,204 @@ def is_frame(source: object) -> bool:
 
 
 def is_table_file(path: Path) -> bool:
-    """Return True if a file is named like a CSV or Parquet file, compressed or not."""
+    """Return True if a file is named like a CSV, Excel or Parquet file, compressed or not."""
     return not _SUFFIXES.isdisjoint(suffix.lower() for suffix in path.suffixes[-2:])
 
 
-def read_table(source: Path | DataFrame, label: str | None, owner: str | None = None) -> Table:
-    """Read a CSV file, a Parquet file or a data frame, and drop rows without a label or owner.
+def read_table(source: Path | DataFrame, options: TableOptions) -> Table:
+    """Read a file, a folder of Parquet files or a data frame; drop rows without a label or owner.
 
-    Parameters
-    ----------
-    source : Path or data frame
-        The table.
-    label : str or None
-        Name of the label column. None raises an error that lists the columns.
-    owner : str, optional
-        Name of the column that assigns each row to a worker.
+    Without `options.label`, an error lists the columns.
     """
-    from asgrad.problems.datasets.table_io import read_columns  # imports pyarrow
-
-    where, name = "the data frame", "table"
-    if isinstance(source, Path):
-        where, name = sanitize_name(str(source), 200), source.name.split(".")[0] or source.name
-    raw = read_columns(source, [str(column) for column in (label, owner) if column is not None])
-    header = [title or f"Unnamed: {index}" for index, title in enumerate(raw.header)]
-    if label is None:
+    reader = _Reader(source, options, [c for c in (options.label, options.owner) if c is not None])
+    header = reader.header
+    if options.label is None:
+        how = "name the column to predict" if reader.raw.has_header else "give the label's position"
         raise AsgradError(
-            f"data: {where} is a table, so name the column to predict with --label (label= in "
-            f"Python). Its columns are {list_names(header)}."
+            f"data: {reader.where} is a table, so {how} with --label (label= in Python). Its "
+            f"columns are {list_names(header)}."
         )
-    for title, n_uses in Counter(header).items():
-        if n_uses > 1:
-            raise AsgradError(
-                f"data: {where}: column names must be unique, got {short_repr(title)} {n_uses} "
-                "times. Rename them."
-            )
-    label_at = _find_column(where, str(label), header)
-    owner_at = None if owner is None else _find_column(where, str(owner), header)
-    if label_at == owner_at:
-        raise AsgradError(f"owner: must differ from the label, got {short_repr(owner)} for both.")
-    parser = _ColumnParser(where, raw._replace(header=header))
-    labels = parser.parse(label_at, is_label=True)
-    owners = None if owner_at is None else parser.parse_owners(owner_at)
-    is_complete = np.ones(labels.size, bool)
-    for index, values in ((label_at, labels), (owner_at, owners)):
-        if index is not None and values is not None and (absent := is_missing(values)).any():
-            count = pluralize(int((absent & is_complete).sum()), "row")
-            is_complete = is_complete & ~absent
-            parser.notes.append(f"dropped {count} of {name} without {short_repr(header[index])}")
-    if not is_complete.any():
-        needed = " and ".join(short_repr(header[i]) for i in (label_at, owner_at) if i is not None)
-        raise AsgradError(f"data: {where} has no row with a value of {needed}.")
+    label = reader.find(options.label, "label")
+    owner = None if options.owner is None else reader.find(options.owner, "owner")
+    if label == owner:
+        raise AsgradError(
+            f"owner: must differ from the label, got {short_repr(options.owner)} for both."
+        )
+    labels = reader.parser.parse(label, is_label=True)
+    owners = None if owner is None else reader.parser.parse_text(owner, fold_case=True)
+    is_requested = options.features is not None
     columns = {
-        title: parser.parse(index)
-        for index, title in enumerate(header)
-        if index not in (label_at, owner_at)
+        header[index]: reader.parser.parse(index, is_requested=is_requested)
+        for index in reader.select([i for i in (label, owner) if i is not None])
     }
-    owners = None if owners is None else owners.astype(str)
-    table = Table(name, columns, header[label_at], labels, owners, (*raw.notes, *parser.notes))
-    return table if is_complete.all() else table.take(np.flatnonzero(is_complete))
-
-
-def read_features(source: Path | DataFrame, names: list[str]) -> dict[str, np.ndarray]:
-    """Return all columns of a table that needs no label. `names` identify a CSV file's header."""
-    from asgrad.problems.datasets.table_io import read_columns
-
-    raw = read_columns(source, names)
-    parser = _ColumnParser(str(source) if isinstance(source, Path) else "the data frame", raw)
-    return {title: parser.parse(index) for index, title in enumerate(raw.header)}
-
-
-def is_missing(values: np.ndarray) -> np.ndarray:
-    """Return the boolean mask of the missing values in a column of a `Table`."""
-    mask: np.ndarray = values == "" if values.dtype == object else np.isnan(values)
-    return mask
-
-
-def list_names(names: list[str] | tuple[str, ...], limit: int = _MAX_LISTED) -> str:
-    """Return up to `limit` quoted names for a message, and the number of the others."""
-    rest = f" and {len(names) - limit} more" if len(names) > limit else ""
-    return ", ".join(map(short_repr, names[:limit])) + rest
-
-
-def _find_column(where: str, name: str, header: list[str]) -> int:
-    """Return the index of a column, ignoring case and spacing unless there is an exact match."""
-    similar = [title for title in header if name_key(title) == name_key(name)]
-    if not similar and len(header) > _MAX_LISTED:
-        raise AsgradError(
-            f"data: {where} has no column {short_repr(name)}. Its columns are {list_names(header)}."
+    indexes = set[str]()
+    if options.legacy:
+        reader.notes.append(
+            "the table is read by the rules of version 0.1, which may keep row counters as "
+            "features; for a new run, use --no-legacy-table"
         )
-    return column_index(where, similar[0] if len(similar) == 1 else name, header)
-
-
-class _ColumnParser:
-    """Converts a table's Arrow columns to numbers or text, and records its choices for the user."""
-
-    def __init__(self, where: str, raw: RawTable):
-        self._where, self._raw, self.notes = where, raw, list[str]()
-
-    def parse(self, index: int, *, is_label: bool = False) -> np.ndarray:
-        """Return a column as numbers if it holds numbers, otherwise as text."""
-        import pyarrow as pa
-
-        name, array = self._raw.header[index], self._raw.columns[index]
-        if pa.types.is_integer(array.type) or pa.types.is_floating(array.type):
-            return self._check_finite(name, array.to_numpy(zero_copy_only=False).astype(float))
-        distinct, codes = self._encode(index)
-        if name in self._raw.categorical:
-            return self._to_categories(name, distinct, codes, fold_case=False)
-        numbers = table_cells.parse_plain_numbers(distinct, has_point=self._raw.has_point)
-        if numbers is not None:
-            return self._check_finite(name, numbers[codes])
-        ratio = np.inf if is_label and len(distinct) <= _FEW_LABELS else _NUMBERS_PER_WORD
-        try:
-            parsed = table_cells.parse_numbers(distinct, self._get_decimal_mark, min_ratio=ratio)
-        except AsgradError as error:
-            raise AsgradError(f"data: {self._where}, column {short_repr(name)}: {error}") from None
-        if parsed is None:
-            return self._to_categories(name, distinct, codes, fold_case=False)
-        numbers, words = parsed
-        if words:
-            self.notes.append(
-                f"text among the numbers of {short_repr(name)} counts as missing: "
-                f"{list_names(words, 5)}"
+    elif not is_requested:
+        kept = [name for name in header if name in columns or name not in reader.excluded]
+        indexes = find_indexes(kept, columns) | (reader.raw.stored_index & columns.keys())
+        if len(columns) == 1 and indexes and options.drop is None and not reader.raw.stored_index:
+            reader.notes.append(
+                f"{short_repr(indexes.pop())} counts the rows, but is the only feature"
             )
-        return self._check_finite(name, numbers[codes])
+    return reader.make_table(columns, label, labels, owner, owners, indexes)
 
-    def parse_owners(self, index: int) -> np.ndarray:
-        """Return the column of data owners as names, normalized like those in a table of times."""
-        return self._to_categories(self._raw.header[index], *self._encode(index), fold_case=True)
 
-    def _encode(self, index: int) -> tuple[list[str], np.ndarray]:
-        """Return the distinct cells of a column as strings, and each row's index into them."""
-        import pyarrow as pa
+def read_test_table(source: Path | DataFrame, training: Table) -> Table:
+    """Read labeled rows with the options and the column types of the table `training`."""
+    reader = _Reader(source, training.options, [training.label], training)
+    label = reader.find(training.label)
+    labels = reader.parse_like(label, training, is_label=True)
+    return reader.make_table(reader.parse_features(training), label, labels, None, None, set())
 
-        array = self._raw.columns[index]
-        try:
-            encoded = array.dictionary_encode()
-            distinct = encoded.dictionary.cast(pa.large_string()).fill_null("").to_pylist()
-        except (pa.ArrowException, UnicodeError):
+
+def read_features(
+    source: Path | DataFrame, names: list[str], training: Table
+) -> dict[str, np.ndarray]:
+    """Return the columns of new rows, which need no label. `names` identify a CSV file's header."""
+    return _Reader(source, training.options, names, training).parse_features(training)
+
+
+class _Reader:
+    """Finds and parses the columns of one table, and records its choices for the user."""
+
+    def __init__(
+        self,
+        source: Path | DataFrame,
+        options: TableOptions,
+        required: Sequence[str],
+        training: Table | None = None,
+    ):
+        # These modules import pyarrow.
+        from asgrad.problems.datasets import column_parser, table_io
+
+        self.where, self._name, self._options = "the data frame", "table", options
+        if isinstance(source, Path):
+            self.where = sanitize_name(str(source), 200)
+            self._name = source.name.split(".")[0] or source.name
+        raw = table_io.read_columns(source, required, options)
+        self.header = self._name_columns(raw, training)
+        self.raw: RawTable = raw._replace(header=self.header)
+        self.parser: ColumnParser = column_parser.ColumnParser(self.where, self.raw, options)
+        self.notes, self.excluded = list(raw.notes), set[str]()
+        self._n_named = max((i for i, title in enumerate(raw.header, 1) if title), default=0)
+
+    def _name_columns(self, raw: RawTable, training: Table | None) -> list[str]:
+        """Return unique column names. A file without a header takes those of `training`."""
+        if training and not raw.has_header:
+            unlabeled = [name for name in training.header if name != training.label]
+            for names in (list(training.header), unlabeled):
+                if len(names) == len(raw.header):
+                    return names
             raise AsgradError(
-                f"data: {self._where}: column {short_repr(self._raw.header[index])} must hold "
-                f"numbers or text, got {short_repr(str(array.type))}. Remove or convert it."
-            ) from None
-        codes = encoded.indices.cast(pa.int64()).fill_null(len(distinct)).to_numpy()
-        return [*map(str.strip, distinct), ""], codes
-
-    def _to_categories(
-        self, name: str, distinct: list[str], codes: np.ndarray, *, fold_case: bool
-    ) -> np.ndarray:
-        """Return a column of text with one spelling per category."""
-        counts = np.bincount(codes, minlength=len(distinct))
-        names = table_cells.parse_categories(distinct, counts, fold_case=fold_case)
-        spelled = set(distinct)
-        for cell, merged in zip(distinct, names, strict=True):
-            if merged and merged != cell and merged in spelled:
-                self.notes.append(
-                    f"spellings in {short_repr(name)} such as {short_repr(cell)} and "
-                    f"{short_repr(merged)} count as the same value"
+                f"data: {self.where} has no header, so it must have the {len(training.header)} "
+                f"columns of the training table, got {len(raw.header)}."
+            )
+        header = list(raw.header)
+        for index in (index for index, title in enumerate(header) if not title):
+            candidates = (f"Unnamed: {index}{f'.{n}' if n else ''}" for n in count())
+            header[index] = next(name for name in candidates if name not in header)
+        for title, n_uses in Counter(header).items():
+            if n_uses > 1:
+                raise AsgradError(
+                    f"data: {self.where}: column names must be unique, got {short_repr(title)} "
+                    f"{n_uses} times. Rename them."
                 )
-                break
-        return np.array(names, object)[codes]
+        return header
 
-    def _check_finite(self, name: str, numbers: np.ndarray) -> np.ndarray:
-        """Return `numbers` after checking that their squares can be summed."""
-        if (too_large := np.abs(numbers) > table_cells.MAX_MAGNITUDE).any():
+    def find(self, column: str, role: str = "") -> int:
+        """Return the index of a column, given by its name in any spelling or else by position."""
+        header, where = self.header, self.where
+        similar = [title for title in header if name_key(title) == name_key(column)]
+        if not similar and is_position(column):
+            if not -self._n_named <= int(column) < self._n_named:
+                raise AsgradError(
+                    f"data: {where} has columns 0 to {self._n_named - 1}, got position {column}."
+                )
+            index = int(column) % self._n_named
+            if role:
+                self.notes.append(f"the {role} is column {column}, {short_repr(header[index])}")
+            return index
+        if not similar and not self.raw.has_header:
             raise AsgradError(
-                f"data: {self._where}: column {short_repr(name)} must be finite and at most "
-                f"{table_cells.MAX_MAGNITUDE:g} in magnitude, got {numbers[too_large][0]} in "
-                f"data row {np.argmax(too_large) + 1}. Leave the cell empty to mark it as missing."
+                f"data: {where} has no header, so give {short_repr(column)} by its position, from "
+                "0 or as -1 for the last column. If the first row is the header, add --header "
+                "(header=True in Python)."
             )
-        return numbers
+        if not similar and len(header) > MAX_LISTED:
+            raise AsgradError(
+                f"data: {where} has no column {short_repr(column)}. Its columns are "
+                f"{list_names(header)}."
+            )
+        return column_index(where, similar[0] if len(similar) == 1 else column, header)
 
-    @cached_property
-    def _decimal_marks(self) -> dict[str, str]:
-        """The decimal marks that the numbers in all text columns require."""
-        import pyarrow as pa
+    def select(self, reserved: list[int]) -> list[int]:
+        """Return the indices of the columns that `drop` or `features` leave, without `reserved`."""
+        options = self._options
+        key = "drop" if options.features is None else "features"
+        listed = {self.find(column) for column in options.features or options.drop or ()}
+        if overlap := listed.intersection(reserved):
+            raise AsgradError(
+                f"{key}: must not list the label or the owner, got "
+                f"{short_repr(self.header[min(overlap)])}."
+            )
+        others = set(range(len(self.header))).difference(reserved)
+        selected = others - listed if key == "drop" else listed
+        if excluded := [self.header[index] for index in sorted(others - selected)]:
+            self.notes.append(f"dropped as requested: {list_names(excluded, _LISTED)}")
+        self.excluded.update(excluded)
+        return sorted(selected)
 
-        texts = (column for column in self._raw.columns if column.type == pa.string())
-        return table_cells.find_decimal_marks(
-            cell for column in texts for cell in column.unique().drop_null().to_pylist()
+    def parse_features(self, training: Table) -> dict[str, np.ndarray]:
+        """Return the columns, except those that are no candidates for features in `training`."""
+        unused = set(training.header).difference(training.columns)
+        return {
+            name: self.parse_like(index, training)
+            for index, name in enumerate(self.header)
+            if name not in unused
+        }
+
+    def parse_like(self, index: int, training: Table, *, is_label: bool = False) -> np.ndarray:
+        """Return a column, as text if it is text in `training`."""
+        key = name_key(self.header[index])
+        kept = [cells for name, cells in training.placeholders.items() if name_key(name) == key]
+        if kept and not self._options.legacy:
+            return self.parser.parse_text(index, kept=kept[0])
+        return self.parser.parse(index, is_label=is_label, is_requested=True)
+
+    def make_table(
+        self,
+        columns: dict[str, np.ndarray],
+        label: int,
+        labels: np.ndarray,
+        owner: int | None,
+        owners: np.ndarray | None,
+        indexes: set[str],
+    ) -> Table:
+        """Return the rows that have a label and, if there is such a column, an owner."""
+        header, notes = self.header, [*self.notes, *self.parser.notes]
+        is_complete = np.ones(labels.size, bool)
+        for index, values in ((label, labels), (owner, owners)):
+            if index is not None and values is not None and (absent := is_missing(values)).any():
+                rows = pluralize(int((absent & is_complete).sum()), "row")
+                is_complete = is_complete & ~absent
+                notes.append(f"dropped {rows} of {self._name} without {short_repr(header[index])}")
+        if not is_complete.any():
+            needed = " and ".join(short_repr(header[i]) for i in (label, owner) if i is not None)
+            raise AsgradError(f"data: {self.where} has no row with a value of {needed}.")
+        table = Table(
+            self._name,
+            columns,
+            header[label],
+            labels,
+            None if owners is None else owners.astype(str),
+            tuple(notes),
+            self._options,
+            tuple(header),
+            frozenset(indexes),
+            self.parser.placeholders,
         )
-
-    def _get_decimal_mark(self, cell: str) -> str:
-        """Return the table's decimal mark, to interpret an ambiguous `cell` such as 1,250."""
-        if len(self._decimal_marks) == 1:
-            return next(iter(self._decimal_marks))
-        if not self._raw.has_point:
-            raise AsgradError(
-                f"{short_repr(cell)} is ambiguous; remove the thousands separators, or write "
-                "decimals with more or fewer than three digits."
-            )
-        if "," in cell:
-            self.notes.append(f"the comma in {short_repr(cell)} is read as a thousands separator")
-        return "."
+        return table if is_complete.all() else table.take(np.flatnonzero(is_complete))

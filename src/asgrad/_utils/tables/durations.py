@@ -19,16 +19,10 @@ _SPELLINGS = {
 UNITS = {name: Decimal(size) for size, names in _SPELLINGS.items() for name in names.split()}
 """Seconds per unit, by the case-folded name of the unit."""
 
-_MISSING = {"na", "n/a", "n.a.", "#n/a", "<na>", "nan", "nat", "null", "none", "-", "–", "—", "?"}
 _WITH_UNIT = re.compile(r"(\d+\.?\d*(?:e[+-]?\d{1,3})?|\.\d+)\s*([^\W\d_]+)")
 _CLOCK = re.compile(r"(?:(\d+) days?,? )?(\d+):([0-5]\d):([0-5]\d(?:[.,]\d+)?)")
 _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 _MAX_CELL_LENGTH = 100
-
-
-def is_missing(cell: str) -> bool:
-    """Return True if a cell is empty or holds a placeholder such as "n/a"."""
-    return not cell or cell.casefold() in _MISSING
 
 
 def split_unit(title: str) -> tuple[str, Decimal | None]:

@@ -1,24 +1,26 @@
-"""Interpretation of a table column's text: numbers as spreadsheets write them, and categories."""
+"""Interpretation of a table's cells: missing values, dates, and numbers as people write them."""
 
 from __future__ import annotations
 
 import re
 import unicodedata
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Collection, Iterable, Sequence
 
 import numpy as np
 
-from asgrad._utils.text_io import AMBIGUOUS_NUMBER, name_key, normalize_worker_name
 from asgrad.errors import AsgradError, short_repr
 
 # The squares of 10^9 values of this magnitude can be summed without overflow.
 MAX_MAGNITUDE = 1e140
-MISSING = {
+_MISSING_TEXT = {
     *("", "?", "na", "n/a", "n.a.", "<na>", "nan", "null", "\\n"),
     *("#n/a", "#div/0!", "#value!", "#ref!", "#num!", "#name?"),  # errors in spreadsheets
 }
 """Cells that denote a missing value in any column, in lower case."""
-_MISSING_NUMBER = {*MISSING, "none", "-", "--", "–", "—", "."}
+_MISSING_NUMBER = {*_MISSING_TEXT, "nat", "none", "-", "--", "–", "—", "."}
+"""Cells that denote a missing value among numbers. In text, "Nat" and "none" are values."""
+_SALES_REGIONS = {"emea", "apac", "latam"}
+AMBIGUOUS_NUMBER = re.compile(r"[+-]?[1-9]\d{0,2}[.,]\d{3}")
 _CURRENCY = "[$€£¥₹]"
 _NUMBER = re.compile(
     rf"(?P<sign>[-+(]?)(?:{_CURRENCY} ?)?(?P<minus>-?)"
@@ -38,12 +40,62 @@ _DATE = re.compile(
 )
 
 
+def is_missing_number(cell: str) -> bool:
+    """Return True if a cell in a column of numbers or times is empty or a placeholder."""
+    return cell.casefold() in _MISSING_NUMBER
+
+
+def is_missing_text(cell: str) -> bool:
+    """Return True if a cell in a column of text is empty or a common placeholder, such as "n/a"."""
+    return cell.casefold() in _MISSING_TEXT
+
+
+def is_code(cell: str, others: Collection[str]) -> bool:
+    """Return True if `cell` is a spelling of "NA" that fits in with the codes in `others`.
+
+    Examples
+    --------
+    >>> is_code("NA", ["EU", "AS"]), is_code("Na", ["K", "Cl"]), is_code("NA", ["YES", "NO"])
+    (True, True, False)
+    """
+    if cell.casefold() != "na" or not others:
+        return False
+    folded = {other.casefold() for other in others}
+    spell = str.upper if cell.isupper() else str.lower if cell.islower() else str.title
+    n_alike = sum(len(other) == 2 and other.isalpha() and other == spell(other) for other in others)
+    is_short = max(map(len, others)) <= 5 and "yes" not in folded
+    return (is_short and 2 * n_alike >= len(others)) or not folded.isdisjoint(_SALES_REGIONS)
+
+
+def is_number(cell: str) -> bool:
+    """Return True if a cell is a number in any notation."""
+    return _match_number(cell) is not None
+
+
+def get_possible_marks(digits: str) -> list[str]:
+    """Return the decimal marks under which `digits` is a number: both for "1,250" and for "7"."""
+    return [mark for mark, form in _DIGITS.items() if form.fullmatch(digits)]
+
+
+def with_decimal_point(digits: str, mark: str) -> str:
+    """Return `digits`, whose decimal mark is `mark`, with a point and no thousands separators."""
+    return re.sub(f"[^0-9{mark}]", "", digits).replace(",", ".")
+
+
+def parse_decimal_mark(caller: str, decimal: object) -> str:
+    """Return "." or "," for the option `decimal`, which may also be "point" or "comma"."""
+    marks = {".": ".", "point": ".", ",": ",", "comma": ","}
+    if not isinstance(decimal, str) or decimal not in marks:
+        raise AsgradError(f"{caller} must be point or comma, got {short_repr(decimal)}.")
+    return marks[decimal]
+
+
 def find_decimal_marks(cells: Iterable[str]) -> dict[str, str]:
     """Map each decimal mark ("." or ",") that some number in `cells` requires to such a cell."""
     examples = {}
     for cell in cells:
         if ("." in cell or "," in cell) and (match := _match_number(cell)):
-            marks = [mark for mark, form in _DIGITS.items() if form.fullmatch(match["digits"])]
+            marks = get_possible_marks(match["digits"])
             if len(marks) == 1:
                 examples[marks[0]] = cell
     return examples
@@ -67,7 +119,7 @@ def parse_plain_numbers(cells: Sequence[str], *, has_point: bool) -> np.ndarray 
 
 
 def parse_numbers(
-    cells: Sequence[str], get_mark: Callable[[str], str], *, min_ratio: float
+    cells: Sequence[str], get_mark: Callable[[str], str], *, min_ratio: float, decimal: str = ""
 ) -> tuple[np.ndarray, list[str]] | None:
     """Return the distinct cells of a column as numbers, or None if the column is text.
 
@@ -80,6 +132,8 @@ def parse_numbers(
         not reveal it.
     min_ratio : float
         The column is numeric if it has at least this many numbers per cell of other text.
+    decimal : str
+        The decimal mark, if the user has given it.
 
     Returns
     -------
@@ -93,19 +147,21 @@ def parse_numbers(
     text = [
         cell
         for cell, match in zip(cells, matches, strict=True)
-        if not match and cell.casefold() not in _MISSING_NUMBER
+        if not match and not is_missing_number(cell)
     ]
     units = {match["unit"].strip() for match in numbers if match["unit"]}
     if not numbers or len(units) > 1 or (text and len(numbers) < min_ratio * len(text)):
         return None
     marks = find_decimal_marks(cells)
+    if decimal and (other := marks.get("." if decimal == "," else ",")):
+        raise AsgradError(f"the decimal mark must be {decimal!r}, got {short_repr(other)}.")
     if len(marks) > 1:
         raise AsgradError(
             f"all numbers must use the same decimal mark, got {short_repr(marks['.'])} and "
             f"{short_repr(marks[','])}."
         )
     unclear = (match[0] for match in numbers if {".", ","} & set(match["digits"]))
-    mark = next(iter(marks), None) or next(map(get_mark, unclear), ".")
+    mark = decimal or next(iter(marks), None) or next(map(get_mark, unclear), ".")
     return np.array([_to_float(match, mark) if match else np.nan for match in matches]), text
 
 
@@ -116,55 +172,23 @@ def _match_number(cell: str) -> re.Match[str] | None:
     match = _NUMBER.fullmatch(f"-{cell[:-1]}" if cell.endswith("-") else cell)  # a trailing minus
     if not match or (match["sign"] == "(") != cell.endswith(")"):
         return None
-    return match if any(form.fullmatch(match["digits"]) for form in _DIGITS.values()) else None
+    return match if get_possible_marks(match["digits"]) else None
 
 
 def _to_float(match: re.Match[str], mark: str) -> float:
     """Return the value of a match of `_NUMBER`. Accountants put negative numbers in parentheses."""
-    digits = re.sub(f"[^0-9{mark}]", "", match["digits"]).replace(",", ".")
+    digits = with_decimal_point(match["digits"], mark)
     sign = "-" if match["minus"] or match["sign"] in ("-", "(") else ""
     value = float(sign + digits + (match["exponent"] or ""))
     return value / 100 if "%" in (match["unit"] or "") else value
 
 
-def parse_categories(cells: Sequence[str], counts: np.ndarray, *, fold_case: bool) -> list[str]:
-    """Return the most frequent spelling of each distinct cell, and "" for a missing value.
-
-    Spellings may differ in spacing, Unicode form, a final period and letter case. Unless
-    `fold_case` is set, case matters in a column of short codes, such as the genotypes Aa and aa.
-    """
-    names = ["" if cell.casefold() in MISSING else normalize_worker_name(cell) for cell in cells]
-    if not fold_case and max(map(len, names), default=0) <= 2:
-        return names
-    keys, spellings = [_category_key(name) for name in names], dict[str, str]()
-    for index in np.argsort(-counts, kind="stable"):
-        spellings.setdefault(keys[index], names[index])
-    return [spellings[key] for key in keys]
-
-
-def _category_key(name: str) -> str:
-    """Return a key that is equal for all spellings of a category."""
-    return name_key(name).rstrip(".") or name
-
-
-def to_text(values: np.ndarray) -> np.ndarray:
-    """Return a column as an object array of strings, with "" for a missing value."""
-    if values.dtype == object:
-        return values
-    distinct, codes = np.unique(values, return_inverse=True)
-    return np.array(["" if np.isnan(x) else f"{x:.16g}" for x in distinct], object)[codes]
-
-
-def sort_categories(values: Iterable[str]) -> list[str]:
-    """Return the distinct values in an order that does not depend on their letter case."""
-    return sorted(set(values), key=lambda value: (name_key(value), value))
-
-
-def respell(values: np.ndarray, known: Sequence[str]) -> np.ndarray:
-    """Return text values in the spelling of the `known` categories, where one matches."""
-    by_key, exact = {_category_key(name): name for name in known}, set(known)
-    spellings = {value: by_key.get(_category_key(value), value) for value in set(values) - exact}
-    return np.array([spellings.get(value, value) for value in values], object)
+def split_digits(cell: str) -> tuple[str, str, str] | None:
+    """Split a number into the text before its digits, the digits and the rest; None for text."""
+    if not (match := _match_number(cell)) or cell.endswith("-"):
+        return None
+    start, end = match.span("digits")
+    return match.string[:start], match["digits"], match.string[end:]
 
 
 def is_date(cell: str) -> bool:

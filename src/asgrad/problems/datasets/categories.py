@@ -1,0 +1,49 @@
+"""The values of a table's text columns: their spellings and their order."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+
+import numpy as np
+
+from asgrad._utils.tables.names import name_key, normalize_worker_name
+
+
+def parse_categories(cells: Sequence[str], counts: np.ndarray, *, fold_case: bool) -> list[str]:
+    """Return the most frequent spelling of each distinct cell.
+
+    Spellings may differ in spacing, Unicode form, a final period and letter case. Unless
+    `fold_case` is set, case matters in a column of short codes, such as the genotypes Aa and aa.
+    """
+    names = [normalize_worker_name(cell) for cell in cells]
+    if not fold_case and max(map(len, names), default=0) <= 2:
+        return names
+    keys, spellings = [_category_key(name) for name in names], dict[str, str]()
+    for index in np.argsort(-counts, kind="stable"):
+        spellings.setdefault(keys[index], names[index])
+    return [spellings[key] for key in keys]
+
+
+def _category_key(name: str) -> str:
+    """Return a key that is equal for all spellings of a category."""
+    return name_key(name).rstrip(".") or name
+
+
+def to_text(values: np.ndarray) -> np.ndarray:
+    """Return a column as an object array of strings, with "" for a missing value."""
+    if values.dtype == object:
+        return values
+    distinct, codes = np.unique(values, return_inverse=True)
+    return np.array(["" if np.isnan(x) else f"{x:.16g}" for x in distinct], object)[codes]
+
+
+def sort_categories(values: Iterable[str]) -> list[str]:
+    """Return the distinct values in an order that does not depend on their letter case."""
+    return sorted(set(values), key=lambda value: (name_key(value), value))
+
+
+def respell(values: np.ndarray, known: Sequence[str]) -> np.ndarray:
+    """Return text values in the spelling of the `known` categories, where one matches."""
+    by_key, exact = {_category_key(name): name for name in known}, set(known)
+    spellings = {value: by_key.get(_category_key(value), value) for value in set(values) - exact}
+    return np.array([spellings.get(value, value) for value in values], object)

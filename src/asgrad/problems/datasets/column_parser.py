@@ -1,0 +1,230 @@
+"""Conversion of a table's stored columns to numbers or text."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Collection
+from contextlib import suppress
+from functools import cached_property
+
+import numpy as np
+import pyarrow as pa
+
+from asgrad._utils.tables import cells
+from asgrad._utils.tables.names import list_names
+from asgrad.errors import AsgradError, short_repr
+from asgrad.problems.datasets.categories import parse_categories
+from asgrad.problems.datasets.column_roles import FEW_CATEGORIES
+from asgrad.problems.datasets.table_io import RawTable
+from asgrad.problems.datasets.table_options import TableOptions
+
+# A column that mixes numbers and words, such as 0, 1, 2, 3+, is categorical if it has fewer
+# distinct numbers per word than this.
+_NUMBERS_PER_WORD = 5
+# In a label column with at most this many distinct values, a word is a class, not a missing value.
+_FEW_LABELS = 20
+_MAX_EXACT_INTEGER = 2**53
+_INTEGER = re.compile(r"[+-]?[0-9]{1,100}")
+
+
+class ColumnParser:
+    """Converts a table's Arrow columns to numbers or text, and records its choices for the user.
+
+    Attributes
+    ----------
+    placeholders : dict of str to frozenset of str
+        For each column that was read as text, the cells such as "NA" that were kept as values.
+    """
+
+    def __init__(self, where: str, raw: RawTable, options: TableOptions):
+        self._where, self._raw, self._options = where, raw, options
+        self._marks = set(options.missing or ())
+        self._numeric_marks = []
+        for mark in self._marks:
+            with suppress(ValueError):
+                self._numeric_marks.append(float(mark))
+        self.placeholders: dict[str, frozenset[str]] = {}
+        self._notes: list[str] = []
+        self._columns_by_note: dict[str, list[str]] = {}
+
+    @property
+    def notes(self) -> list[str]:
+        """The choices made so far."""
+        grouped = (
+            f"{note}: {list_names(names, 8)}" for note, names in self._columns_by_note.items()
+        )
+        return list(dict.fromkeys([*self._notes, *grouped]))
+
+    def parse(
+        self, index: int, *, is_label: bool = False, is_requested: bool = False
+    ) -> np.ndarray:
+        """Return a column as numbers if it holds numbers, otherwise as text."""
+        name, array = self._raw.header[index], self._raw.columns[index]
+        if pa.types.is_integer(array.type) or pa.types.is_floating(array.type):
+            numbers = array.to_numpy(zero_copy_only=False).astype(float)
+        elif (parsed := self._parse_numbers(index, is_label=is_label)) is not None:
+            numbers = parsed
+        else:
+            return self.parse_text(index)
+        if self._holds_long_codes(index, numbers, may_measure=is_label or is_requested):
+            self._note("integers above 2^53 are read as codes", name)
+            return self.parse_text(index)
+        if (is_marked := np.isin(numbers, self._numeric_marks)).any():
+            self._note(f"{numbers[is_marked][0]:g} counts as missing", name)
+            numbers[is_marked] = np.nan
+        return self._check_finite(name, numbers)
+
+    def parse_text(
+        self, index: int, *, fold_case: bool = False, kept: Collection[str] | None = None
+    ) -> np.ndarray:
+        """Return a column as text with one spelling per category, and "" for a missing value.
+
+        `kept` lists the cells such as "NA" that were values in this column of the training table.
+        """
+        name, (distinct, codes) = self._raw.header[index], self._encode(index)
+        missing = self._find_missing(name, distinct, kept)
+        distinct = ["" if cell in missing else cell for cell in distinct]
+        counts = np.bincount(codes, minlength=len(distinct))
+        names = parse_categories(distinct, counts, fold_case=fold_case)
+        spelled = set(distinct)
+        for cell, merged in zip(distinct, names, strict=True):
+            if merged and merged != cell and merged in spelled:
+                self._notes.append(
+                    f"spellings in {short_repr(name)} such as {short_repr(cell)} and "
+                    f"{short_repr(merged)} count as the same value"
+                )
+                break
+        return np.array(names, object)[codes]
+
+    def _find_missing(
+        self, name: str, distinct: list[str], kept: Collection[str] | None
+    ) -> set[str]:
+        """Return the cells of a text column that denote a missing value."""
+        suspects = {cell for cell in distinct if cell and cells.is_missing_text(cell)}
+        if "NaT" in distinct and not self._options.legacy:  # "Nat" is a name
+            suspects.add("NaT")
+        if self._options.missing is not None:
+            missing = self._marks.intersection(filter(None, distinct))
+        elif self._options.legacy:
+            missing = suspects
+        elif self._raw.has_nulls:
+            missing = set()
+        elif kept is not None:
+            missing = suspects.difference(kept)
+        else:
+            others = set(distinct) - suspects - {""}
+            missing = {cell for cell in suspects if not cells.is_code(cell, others)}
+        self.placeholders[name] = frozenset(suspects - missing)
+        for cell in sorted(suspects | missing):
+            meaning = "counts as missing" if cell in missing else "is a value, not missing"
+            self._note(f"{short_repr(cell)} {meaning}", name)
+        return missing
+
+    def _parse_numbers(self, index: int, *, is_label: bool) -> np.ndarray | None:
+        """Return a column that is stored as text as numbers, or None if it holds categories."""
+        name, decimal = self._raw.header[index], self._options.decimal or ""
+        if name in self._raw.categorical:
+            return None
+        distinct, codes = self._encode(index)
+        for mark in sorted(self._marks.intersection(filter(None, distinct))):
+            self._note(f"{short_repr(mark)} counts as missing", name)
+        distinct = ["" if cell in self._marks else cell for cell in distinct]
+        joined = "".join(distinct)
+        if not decimal or ("," if decimal == "." else ".") not in joined:
+            has_point = bool(decimal) or self._raw.separator == ","
+            if (numbers := cells.parse_plain_numbers(distinct, has_point=has_point)) is not None:
+                if "," in joined:
+                    self._note("read with decimal commas", name)
+                return np.asarray(numbers[codes])
+        ratio = np.inf if is_label and len(distinct) <= _FEW_LABELS else _NUMBERS_PER_WORD
+        try:
+            parsed = cells.parse_numbers(
+                distinct,
+                lambda cell: self._get_decimal_mark(cell, distinct),
+                min_ratio=ratio,
+                decimal=decimal,
+            )
+        except AsgradError as error:
+            raise AsgradError(f"data: {self._where}, column {short_repr(name)}: {error}") from None
+        if parsed is None:
+            return None
+        numbers, words = parsed
+        if words:
+            self._notes.append(
+                f"text among the numbers of {short_repr(name)} counts as missing: "
+                f"{list_names(words, 5)}"
+            )
+        return np.asarray(numbers[codes])
+
+    def _holds_long_codes(self, index: int, numbers: np.ndarray, *, may_measure: bool) -> bool:
+        """Return True if a column holds integers that float64 could not keep distinct.
+
+        With `may_measure`, they are codes only if they repeat.
+        """
+        if self._options.legacy or not (np.abs(numbers) >= _MAX_EXACT_INTEGER).any():
+            return False
+        if pa.types.is_floating(self._raw.columns[index].type):
+            return False
+        present = [cell for cell in self._encode(index)[0] if cells.is_number(cell)]
+        if may_measure and len(present) > max(FEW_CATEGORIES, numbers.size / 2):
+            return False
+        return (
+            bool(present) and all(map(_INTEGER.fullmatch, present)) and not np.isinf(numbers).any()
+        )
+
+    def _note(self, text: str, name: str) -> None:
+        """Record that the choice `text` applies to the column `name`."""
+        if name not in (names := self._columns_by_note.setdefault(text, [])):
+            names.append(name)
+
+    def _encode(self, index: int) -> tuple[list[str], np.ndarray]:
+        """Return the distinct cells of a column as strings, and each row's index into them."""
+        array = self._raw.columns[index]
+        try:
+            encoded = array.dictionary_encode()
+            distinct = encoded.dictionary.cast(pa.large_string()).fill_null("").to_pylist()
+        except (pa.ArrowException, UnicodeError):
+            raise AsgradError(
+                f"data: {self._where}: column {short_repr(self._raw.header[index])} must hold "
+                f"numbers or text, got {short_repr(str(array.type))}. Drop or convert it."
+            ) from None
+        codes = encoded.indices.cast(pa.int64()).fill_null(len(distinct)).to_numpy()
+        return [*map(str.strip, distinct), ""], codes
+
+    def _check_finite(self, name: str, numbers: np.ndarray) -> np.ndarray:
+        """Return `numbers` after checking that their squares can be summed."""
+        if (too_large := np.abs(numbers) > cells.MAX_MAGNITUDE).any():
+            raise AsgradError(
+                f"data: {self._where}: column {short_repr(name)} must be finite and at most "
+                f"{cells.MAX_MAGNITUDE:g} in magnitude, got {numbers[too_large][0]} in "
+                f"data row {np.argmax(too_large) + 1}. Leave the cell empty to mark it as missing."
+            )
+        return numbers
+
+    @cached_property
+    def _decimal_marks(self) -> dict[str, str]:
+        """The decimal marks that the numbers in all text columns require."""
+        texts = (column for column in self._raw.columns if column.type == pa.string())
+        return cells.find_decimal_marks(
+            cell for column in texts for cell in column.unique().drop_null().to_pylist()
+        )
+
+    def _get_decimal_mark(self, cell: str, column: list[str]) -> str:
+        """Return the table's decimal mark, to interpret an ambiguous `cell` such as 1,250."""
+        if len(self._decimal_marks) == 1:
+            mark = next(iter(self._decimal_marks))
+        # With thousands separators, some number is likely to be below 1000 and to have no point.
+        elif self._raw.separator == "," or (
+            self._raw.separator != ";" and all("." in c for c in column if cells.is_number(c))
+        ):
+            mark = "."
+        else:
+            raise AsgradError(
+                f"{short_repr(cell)} is ambiguous; give the decimal mark with --decimal point or "
+                "--decimal comma (decimal= in Python)."
+            )
+        meaning = "decimal mark" if mark in cell else "thousands separator"
+        found = "comma" if "," in cell else "point"
+        if (found, meaning, self._raw.separator) != ("point", "decimal mark", ","):
+            self._notes.append(f"the {found} in {short_repr(cell)} is read as a {meaning}")
+        return mark

@@ -1,0 +1,65 @@
+"""The options with which a user overrides the decisions of the table reader."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable
+from dataclasses import dataclass, fields
+from typing import TypeAlias
+
+from asgrad._utils.tables.cells import parse_decimal_mark
+from asgrad.errors import ArgumentTypeError, AsgradError, short_repr
+
+Column: TypeAlias = str | int
+"""The name of a column, or its position from 0. Negative positions count from the end."""
+Columns: TypeAlias = Column | Iterable[Column]
+Marks: TypeAlias = str | float | Iterable[str | float]
+
+
+@dataclass(frozen=True)
+class TableOptions:
+    """How to read a table; see `asgrad.problems.load`. None leaves a decision to the reader."""
+
+    label: str | None = None
+    owner: str | None = None
+    drop: tuple[str, ...] | None = None
+    features: tuple[str, ...] | None = None
+    missing: tuple[str, ...] | None = None
+    decimal: str | None = None
+    header: bool | None = None
+    legacy: bool | None = None
+
+    @classmethod
+    def parse(cls, **values: object) -> TableOptions:
+        """Validate the options as a user passes them."""
+        options = cls()
+        for key, value in values.items():
+            if value is not None:
+                vars(options)[key] = _parse_option(key, value)
+        if options.drop and options.features is not None:
+            raise AsgradError("drop: cannot be combined with features; remove one of them.")
+        return options
+
+    @property
+    def given(self) -> list[str]:
+        """The names of the options that are set."""
+        return [field.name for field in fields(self) if getattr(self, field.name) is not None]
+
+
+def _parse_option(key: str, value: object) -> object:
+    """Return the value of an option in the type of its field."""
+    if key in ("label", "owner"):
+        return str(value)
+    if key == "decimal":
+        return parse_decimal_mark("decimal:", value)
+    if key in ("header", "legacy"):
+        if not isinstance(value, bool):
+            raise ArgumentTypeError(f"{key}: must be True, False or None, got {short_repr(value)}.")
+        return value
+    items = value if isinstance(value, Iterable) and not isinstance(value, str) else [value]
+    return tuple(str(item).strip() if key == "missing" else str(item) for item in items)
+
+
+def is_position(column: str) -> bool:
+    """Return True if `column` can be the position of a column, such as "0" or "-1"."""
+    return re.fullmatch(r"-?[0-9]{1,9}", column) is not None

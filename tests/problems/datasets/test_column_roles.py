@@ -1,0 +1,146 @@
+"""Tests of the choice of a table's features: counters, dates, long codes and leaked labels."""
+
+from __future__ import annotations
+
+import numpy as np
+import pandas as pd
+import pyarrow as pa
+import pytest
+
+from asgrad.errors import AsgradWarning
+from asgrad.problems import Logistic, Perceptron, load
+
+N = 120
+ROWS = np.arange(N)
+RNG = np.random.default_rng(0)
+NOISE = pd.DataFrame({"x": RNG.normal(size=N), "y": np.repeat(["no", "yes"], N // 2)})
+KEPT = ("x", "(intercept)")
+
+COUNTERS = {
+    "from 1": ROWS + 1,
+    "from 892": ROWS + 892,
+    "in tens": 10 * ROWS,
+    "descending": N - ROWS,
+    "as floats": ROWS * 1.0,
+    "shuffled": RNG.permutation(N),
+    "filtered": np.sort(RNG.choice(4 * N, N, replace=False)),
+    "filtered and shuffled": RNG.choice(3 * N, N, replace=False),
+    "in two blocks": np.where(ROWS < 60, ROWS, ROWS + 10**6),
+    "with a duplicated row": np.append(ROWS[:-1], 7),
+    "restarting": np.concatenate([np.arange(70), np.arange(50)]),
+    "restarting from 1": ROWS % 40 + 1,
+    "restarting with gaps": np.append(np.delete(np.arange(70), ROWS[3:60:6]), np.arange(60)),
+}
+MEASUREMENTS = {
+    "age": np.sort(RNG.integers(18, 90, N)),
+    "visits": np.sort(RNG.poisson(9, N)),
+    "income": np.sort(RNG.choice(10**6, N, replace=False)),
+    "year": 1950 + ROWS,
+    "built": 1900 + ROWS,
+    "season": 2000 + ROWS % 20,
+    "patient_age": ROWS,
+    "month": ROWS % 12 + 1,
+    "h": ROWS % 24,
+    "dose": ROWS % 5,
+    "revenue_to_date": RNG.uniform(3e4, 5e4, N).round(2),
+    "balance at date": RNG.integers(2e4, 9e5, N),
+}
+
+
+def with_column(name, values, position=0):
+    frame = NOISE.assign(y=np.resize(["no", "yes", "yes"], N))
+    frame.insert(position, name, values)
+    return frame
+
+
+@pytest.mark.parametrize("position", [0, 1])
+@pytest.mark.parametrize("kind", COUNTERS)
+def test_counter_is_dropped(kind, position):
+    problem = Logistic(with_column("k", COUNTERS[kind], position), label="y", test=0.5)
+    assert problem.preprocessing.feature_names == KEPT
+    assert "dropped row counters and indexes: 'k'" in problem.notes
+
+
+@pytest.mark.parametrize("name", MEASUREMENTS)
+def test_measurement_is_kept(name):
+    values = MEASUREMENTS[name]
+    data = load(with_column(name, values), label="y")
+    assert data.columns == (name, *KEPT)
+    expected = (values - values.mean()) / values.std()
+    np.testing.assert_allclose(data.features.toarray()[:, 0], expected, atol=1e-12)
+
+
+def test_random_integers_are_kept():
+    rng = np.random.default_rng(1)
+    columns = {f"c{high}": rng.integers(0, high, N) for high in range(2, 2000, 20)}
+    columns |= {f"s{name}": np.sort(values) for name, values in columns.items()}
+    frame = pd.DataFrame(columns | {"y": np.resize([0, 1], N)})
+    assert load(frame, label="y").columns[:-1] == tuple(columns)
+
+
+def test_saved_indexes_are_dropped(tmp_path):
+    path = tmp_path / "t.csv"
+    NOISE.set_axis(ROWS % 3).to_csv(path)
+    for _ in range(3):
+        assert load(path, label="y").columns == KEPT
+        pd.read_csv(path).to_csv(path)
+    named = NOISE.set_index([pd.Index(ROWS**2, name="patient"), pd.Index(ROWS % 2, name="eye")])
+    named.to_parquet(path := tmp_path / "t.parquet")
+    assert load(path, label="y").columns == load(pa.table(named), label="y").columns == KEPT
+    assert Logistic(path, label="y", owner="eye").n_workers == 2
+
+
+@pytest.mark.parametrize(
+    ("name", "values"),
+    [
+        ("order date", 45_000 + ROWS % 50),
+        ("timestamp", 1.7e9 + RNG.uniform(0, 1e6, N)),
+        ("born", 1970_00_01 + 100 * (ROWS % 12 + 1) + ROWS % 28),
+    ],
+)
+def test_numeric_date_is_dropped(name, values):
+    assert load(with_column(name, values), label="y").columns == KEPT
+
+
+@pytest.mark.parametrize("as_file", [False, True])
+def test_long_codes_stay_distinct(tmp_path, as_file):
+    codes = 2**60 + ROWS % 4
+    source = with_column("shop", codes)
+    if as_file:
+        source.to_csv(source := tmp_path / "t.csv", index=False)
+    data = load(source, label="y")
+    assert data.columns == ("x", *(f"shop={2**60 + i}" for i in range(4)), "(intercept)")
+    np.testing.assert_array_equal(data.features.toarray()[:, 1:5], np.eye(4)[ROWS % 4])
+    new = data.preprocessing.transform(pd.DataFrame({"shop": [2**60 + 2], "x": [0.0]}))
+    assert new.toarray()[0, 1:5].tolist() == [0, 0, 1, 0]
+    assert load(source, label="shop").targets.tolist() == (ROWS % 4).tolist()
+
+
+@pytest.mark.parametrize(
+    ("values", "labels"),
+    [
+        (ROWS**2, NOISE.y),
+        (np.repeat(["a", "b", "c", "d"], 30), NOISE.y),
+        (np.sin(ROWS), 3 * np.sin(ROWS) + 1),
+    ],
+)
+def test_perfect_predictor_is_reported(values, labels):
+    frame = NOISE.assign(leak=values, y=labels)
+    with pytest.warns(AsgradWarning, match="'leak' alone predicts 'y' perfectly"):
+        assert "'leak' alone predicts 'y' perfectly" in load(frame, label="y").notes
+    assert load(frame, label="y", drop="leak").columns == KEPT
+
+
+def test_drop_and_features_override_the_choice(error_line):
+    frame = with_column("k", ROWS).assign(bad=np.inf)
+    for make in (Logistic, Perceptron):
+        problem = make(frame, label=2, features=["K", 1], test=frame, batch=4)
+        assert problem.preprocessing.feature_names == ("k", *KEPT)
+    assert "dropped as requested: 'bad'" in load(frame, label="y", drop=-1).notes
+    for options, message in [
+        ({"drop": ["bda"]}, "Valid: bad, k, x, y."),
+        ({"drop": [4]}, "has columns 0 to 3, got position 4"),
+        ({"features": ["x", "y"]}, "must not list the label"),
+        ({"features": ["x"], "drop": ["k"]}, "cannot be combined"),
+    ]:
+        assert message in error_line(lambda o=options: load(frame, label="y", **o))
