@@ -43,6 +43,7 @@ MEASUREMENTS = {
     "h": ROWS % 24,
     "dose": ROWS % 5,
     "revenue_to_date": RNG.uniform(3e4, 5e4, N).round(2),
+    "salary": RNG.integers(41_000, 50_000, N),
     "balance at date": RNG.integers(2e4, 9e5, N),
 }
 
@@ -94,6 +95,7 @@ def test_saved_indexes_are_dropped(tmp_path):
     ("name", "values"),
     [
         ("order date", 45_000 + ROWS % 50),
+        ("sold", 45_700 + ROWS % 50),
         ("timestamp", 1.7e9 + RNG.uniform(0, 1e6, N)),
         ("born", 1970_00_01 + 100 * (ROWS % 12 + 1) + ROWS % 28),
     ],

@@ -63,6 +63,8 @@ def test_file_without_header_loses_no_rows(tmp_path, error_line):
     (path := tmp_path / "t.csv").write_text("7,5,2\n0,1,2\n4,4,3\n9,1,3\n")
     assert load(path, label="2").targets.tolist() == [2, 2, 3, 3]
     assert load(path, label=-1, header=True).targets.tolist() == [2, 3, 3]
+    path.write_text("7,5,ca. 3,2\n0,1,1,2\n4,4,5,3\n")
+    assert load(path, label=-1).targets.tolist() == [2, 2, 3]
     path.write_text("0,1,2\n7,5,2\n0,1,2\n4,4,3\n")  # pandas numbers unnamed columns
     assert load(path, label=2).targets.tolist() == [2, 2, 3]
     assert load(path, label=2, header=False).targets.tolist() == [2, 2, 2, 3]

@@ -96,7 +96,7 @@ def _is_title(cells: list[str], width: int) -> bool:
 
 def is_data(first: Sequence[str], rows: Sequence[Sequence[str]]) -> bool:
     """Return True if the row `first` resembles the `rows` below it, and so is no header."""
-    numbers, n_recurring, n_new = list[str](), 0, 0
+    numbers, n_words, n_recurring, n_new = list[str](), 0, 0, 0
     for cell, column in zip(first, zip(*rows, strict=True), strict=False):
         present = [value for value in column if not is_missing_number(value)]
         if is_missing_number(cell) or not present:
@@ -105,11 +105,14 @@ def is_data(first: Sequence[str], rows: Sequence[Sequence[str]]) -> bool:
             if is_number(cell):
                 numbers.append(cell)
             elif cell not in present:
-                return False  # a word above numbers
+                n_words += 1
         elif cell in present:
             n_recurring += 1
         elif 2 * len(set(present)) <= len(present):
             n_new += 1
+    # A word above numbers is a name, unless it is a stray cell among many that fit.
+    if 2 * n_words >= len(numbers) + n_recurring:
+        return False
     # Numbers that name columns, such as years or wavelengths, are increasing.
     steps = list(_get_steps(numbers))
     if not all(step > 0 for step in steps):
@@ -117,7 +120,7 @@ def is_data(first: Sequence[str], rows: Sequence[Sequence[str]]) -> bool:
     if n_recurring != n_new:
         return n_recurring > n_new
     is_numbered = numbers == ["0", "1"] or (len(steps) > 1 and len(set(steps)) == 1)
-    return bool(numbers) and not is_numbered
+    return bool(numbers) and not (is_numbered or n_words)
 
 
 def _get_steps(numbers: list[str]) -> Iterator[float]:

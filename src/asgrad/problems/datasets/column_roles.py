@@ -28,6 +28,7 @@ _YEARS = 1800, 2050
 _CALENDAR_RANGES = {(0, 11), (0, 23), *((1, n) for n in (12, 24, 31, 52, 53, 365, 366))}
 _TIME_OF_DAY = re.compile(r"minute|second", re.IGNORECASE)
 _MIN_DATE_NUMBER = 10_000  # spreadsheets count days since 1900, and logs seconds since 1970
+_RECENT_DAYS = 40_179, 51_136  # the years 2010 to 2039
 _CHANCE = 1e-6
 
 
@@ -64,7 +65,7 @@ def choose_role(
 
 
 def _holds_dates(name: str, present: np.ndarray, *, legacy: bool) -> bool:
-    """Return True for dates as text, as 20250131, or as serial numbers under a fitting name."""
+    """Return True for dates as text, as 20250131, or as serial numbers."""
     if present.dtype == object:
         return bool(np.mean([is_date(cell) for cell in present[:1000]]) > 0.5)
     low, high = present.min(), present.max()
@@ -77,7 +78,9 @@ def _holds_dates(name: str, present: np.ndarray, *, legacy: bool) -> bool:
         if ((month >= 1) & (month <= 12) & (day >= 1) & (day <= 31)).all():
             return is_named or np.unique(month).size > 2
     if not is_named or _AMOUNT_TO_DATE.fullmatch(name):
-        return False
+        # Amounts of this size rarely vary as little as the days of three recent years do.
+        is_recent = is_integer and _RECENT_DAYS[0] <= low and high <= _RECENT_DAYS[1]
+        return bool(is_recent and high - low <= 3 * 365 and np.unique(present).size >= 10)
     ranges = [
         (1e4, 73_051) if is_integer else (29_221, 54_789),  # days to 2099; times, 1980 to 2049
         (1900_01, 2099_12),
