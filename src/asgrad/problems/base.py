@@ -231,8 +231,7 @@ class Problem(ABC):
     @cached_property
     def redraw_note(self) -> str:
         """One sentence that says what `redraw` changes; empty for a problem without data."""
-        is_default = type(self).redraw is Problem.redraw
-        return "" if is_default else f"Each seed gets its data from {type(self).__name__}.redraw."
+        return "" if type(self).redraw is Problem.redraw else describe_user_redraw(self)
 
     serves_all = False
     """True if the result of `for_worker` is the same for all workers and need be sent only once."""
@@ -422,6 +421,11 @@ class Problem(ABC):
                 f"got {got}."
             )
         return vector
+
+
+def describe_user_redraw(problem: Problem) -> str:
+    """Return the default `redraw_note` of a problem whose class overrides `redraw`."""
+    return f"Each seed gets its data from {type(problem).__name__}.redraw."
 
 
 def is_diverged(x: np.ndarray) -> bool:

@@ -19,7 +19,7 @@ from scipy import sparse
 
 from asgrad.errors import AsgradError
 from asgrad.kernels import is_builtin
-from asgrad.problems.base import Problem
+from asgrad.problems.base import Problem, describe_user_redraw
 from asgrad.problems.datasets.dataset import Dataset, encode_table
 from asgrad.problems.datasets.holdout import hold_out
 from asgrad.problems.datasets.preprocessing import Preprocessing
@@ -190,7 +190,7 @@ def describe_redraw(problem: Problem, origin: DataOrigin | None, has_test_set: b
     """Return the `redraw_note` of a built-in problem with data, or of a subclass of one."""
     name = type(problem).__name__
     if not is_builtin(next(cls for cls in type(problem).__mro__ if "redraw" in vars(cls))):
-        return Problem.redraw_note.func(problem)
+        return describe_user_redraw(problem)
     if origin is None:
         return FIXED_NOTE
     if origin.is_random and has_user_constructor(problem):

@@ -45,7 +45,7 @@ class RedrawableProblem(ProbedProblem):
             return self
         # BatchNorm cannot train on a single sample.
         draw = origin.draw(caller, seed, min_size=2 if self._evaluation.updates_buffers else 1)
-        test = self._evaluation.test and self._evaluation.test.source
+        test = self._evaluation.test.source if self._evaluation.test else None
         parts = self._training.source, self._dropped, None if draw.test is None else test
         stored = _concatenate([part.to_device(self.device) for part in parts if part is not None])
         clone = copy_for_redraw(self)
@@ -63,7 +63,7 @@ class RedrawableProblem(ProbedProblem):
         clone._evaluation = replace(
             self._evaluation,
             training=clone._training,
-            test=test and ShardedData(test, np.array([0, test.n_rows]), *evaluated),
+            test=ShardedData(test, np.array([0, test.n_rows]), *evaluated) if test else None,
             weights_cache={},
         )
         return clone
