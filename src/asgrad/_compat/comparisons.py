@@ -125,4 +125,9 @@ def _v1_metadata(run: dict[str, Any], metrics: dict[str, np.ndarray]) -> dict[st
     }
 
 
-MIGRATIONS = {1: (3, _from_v1)}
+def with_protocol(requested: dict[str, Any]) -> dict[str, Any]:
+    """Complete the stored settings "asked". Before version 4, there was only the grid protocol."""
+    return {"seed": 0, "protocol": "grid", **requested}
+
+
+MIGRATIONS = {1: (3, _from_v1), 3: (4, lambda run: run)}  # version 4 only adds files and keys

@@ -55,6 +55,7 @@ def _from_v1(values: dict[str, Any]) -> dict[str, Any]:
     if isinstance(new.get("method"), str):
         new["method"] = upgrade_label(new["method"])
     if isinstance(new.get("methods"), list):
+        new["protocol"] = "grid"
         new["methods"] = [upgrade_label(str(label)) for label in new["methods"]]
     if values["problem"] in ("cnn", "mlp", "resnet20"):
         new.setdefault("gradient_norm", True)  # version 1 evaluated it for every problem
@@ -72,12 +73,17 @@ def _ignored_v1_keys(values: Mapping[str, Any]) -> tuple[str, ...]:
 
 
 def _from_v2(values: dict[str, Any]) -> dict[str, Any]:
-    """Convert a configuration from format version 2 to 3: a saved run keeps its rules for tables.
+    """Convert a configuration from format version 2 to 3: a saved run keeps the rules it ran with.
+
+    These are the rules for reading tables, and the protocol of a comparison.
 
     Release 414abba2 wrote the version key and had data tables. Release 5490280c wrote no version
     key, but every setting. A file that a user wrote has neither, and gets the current rules.
     """
     new = dict(values)
+    is_stored = VERSION_KEY in values or values.keys() >= _V2_ALWAYS_STORED
+    if is_stored and values.keys() & {"methods", "vary"}:  # of a comparison or a sweep
+        new.setdefault("protocol", "grid")
     if VERSION_KEY in values:
         varied = values["vary"] if isinstance(values.get("vary"), dict) else {}  # of a sweep
         if "label" in values or "label" in varied:

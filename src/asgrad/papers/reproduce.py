@@ -25,7 +25,7 @@ from asgrad.errors import AsgradError, describe_error
 from asgrad.experiments import Comparison
 from asgrad.experiments.comparison.backends import BackendOptions
 from asgrad.experiments.comparison.comparison import run_comparison
-from asgrad.experiments.comparison.settings import ComparisonSettings
+from asgrad.experiments.comparison.settings import GRID, ComparisonSettings
 from asgrad.experiments.comparison.storage.files import is_comparison, is_unfinished_comparison
 from asgrad.experiments.comparison.storage.folder import open_comparison
 from asgrad.experiments.comparison.views.page import write_comparison_page
@@ -137,7 +137,7 @@ def reproduce(
     with open_comparison(folder, overwrite=overwrite, resume=resume) as run, bar as advance:
         run.writes_report = False
         comparison = run_comparison(
-            ComparisonSettings(**question), run, backend, advance, force=True
+            ComparisonSettings(**question, protocol=GRID), run, backend, advance, force=True
         )
     if not comparison.complete:
         return Reproduction(comparison, [], run.target, notes)

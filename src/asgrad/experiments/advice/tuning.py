@@ -240,6 +240,7 @@ class Tuner:
             target=self.target,
             evaluations=1,
             threads=self.threads,
+            protocol="grid",
         )
         self.budget.begin()
 
@@ -382,6 +383,7 @@ class Tuner:
             target=self.target,
             evaluations=_EVALUATIONS,
             threads=self.threads,
+            protocol="grid",
             progress=None if progress is None else lambda done: progress(fraction * done),
         )
         if not comparison.complete:

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import threading
 import time
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager
 from dataclasses import dataclass
 from typing import Any
@@ -18,10 +18,8 @@ from asgrad.engine.replay import Interrupted, Result
 from asgrad.engine.replay.replay import resolve_threads
 from asgrad.errors import AsgradError, check_choice, check_type, short_repr, warn
 from asgrad.experiments.comparison.executor import RemoteReplay, ReplayChunk, ReplayPool
-from asgrad.experiments.comparison.lanes import Key
 from asgrad.experiments.comparison.plan import ComparisonPlan
 from asgrad.experiments.comparison.storage.writer import ComparisonWriter
-from asgrad.trace import Trace
 
 _TASKS_PER_CPU = 2  # a queued task hides the round trip to the driver, and shows Ray the demand
 _MAX_TASKS = 2048  # however much a cluster grows; each task has a thread on the driver
@@ -54,7 +52,7 @@ class ClusterSlots:
     def limit(self, remote: RemoteReplay) -> RemoteReplay:
         """Return a function that waits for a free slot and then calls `remote`."""
 
-        def replay_in_slot(scenario: str, chunk: ReplayChunk, stop: threading.Event) -> Result:
+        def replay_in_slot(chunk: ReplayChunk, stop: threading.Event) -> Result:
             with self._queue, self._released:
                 while not stop.is_set() and self._n_taken >= self.capacity():
                     self._released.wait(CAPACITY_POLL_SECONDS)
@@ -62,7 +60,7 @@ class ClusterSlots:
                     raise Interrupted
                 self._n_taken += 1
             try:
-                return remote(scenario, chunk, stop)
+                return remote(chunk, stop)
             finally:
                 with self._released:
                     self._n_taken -= 1
@@ -99,12 +97,11 @@ class ReplayBackend:
     def make_pool(
         self,
         plan: ComparisonPlan,
-        traces: Mapping[Key, Trace],
         writer: ComparisonWriter | None,
         progress: Callable[[float], None] | None,
         force: bool,
     ) -> ReplayPool:
-        """Return the pool that replays the `traces` of the comparison `plan` on this backend.
+        """Return the pool that computes the replays of the comparison `plan` on this backend.
 
         `writer`, if any, supplies saved results and saves new ones. `progress` and `force` are as
         in `ReplayPool`.
@@ -120,10 +117,7 @@ class ReplayBackend:
                 cores = max(self.cluster.count_cpus(), _PLANNED_CPUS)
         return ReplayPool(
             plan.problems,
-            {recipe.label: recipe for recipe in plan.recipes},
-            traces,
-            plan.horizon,
-            cores,
+            -(-4 * cores // plan.n_concurrent_runs),  # enough parts to keep all cores busy
             cached=writer.cached if writer else {},
             on_result=writer.save_piece if writer else None,
             progress=progress,

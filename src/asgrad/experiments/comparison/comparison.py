@@ -17,22 +17,15 @@ from asgrad.experiments.comparison.backends import (
     BackendOptions,
 )
 from asgrad.experiments.comparison.cost import check_cost
-from asgrad.experiments.comparison.executor import (
-    ReplayPool,
-    first_scenario_traces,
-    simulate_traces,
-)
-from asgrad.experiments.comparison.plan import ComparisonPlan
 from asgrad.experiments.comparison.result import Comparison
 from asgrad.experiments.comparison.settings import ComparisonSettings
-from asgrad.experiments.comparison.storage.files import (
-    trace_digests,
-)
+from asgrad.experiments.comparison.simulation import digest_traces, simulate_traces
 from asgrad.experiments.comparison.storage.folder import open_comparison
 from asgrad.experiments.comparison.storage.writer import ComparisonWriter
 from asgrad.experiments.comparison.summary import summarize
 from asgrad.experiments.comparison.theory_inputs import LazyTheoryInputs
-from asgrad.experiments.comparison.tuning import tune_stepsizes
+from asgrad.experiments.comparison.tuning.base import Tuner
+from asgrad.experiments.comparison.tuning.protocols import make_tuner
 from asgrad.experiments.comparison.validation import check_run_flags, make_plan
 from asgrad.experiments.comparison.views.figures import draw_traces, write_figures
 from asgrad.problems import Problem
@@ -53,7 +46,9 @@ def compare(
     stepsizes: Sequence[float] | str | None = None,
     extra_stepsizes: Sequence[float] | None = None,
     max_grid_extensions: int | None = None,
-    seeds: int | Sequence[int] = 3,
+    seeds: int | Sequence[int] | None = None,
+    seed: int = 0,
+    protocol: str | None = None,
     steps: int | None = None,
     until_time: float | None = None,
     metric: str | None = None,
@@ -69,15 +64,13 @@ def compare(
     progress: Progress = None,
     force: bool = False,
 ) -> Comparison:
-    """Compare methods in simulated time, each at its best stepsize.
+    """Tune methods in simulated time, and name the fastest if other seeds would agree.
 
-    Every method is run with every stepsize and seed. One trace is simulated per method and seed,
-    and reused for all stepsizes and problems. Pass `until_time` to compare at equal wall-clock
-    time, or `steps` to compare at equal step counts. With `until_time`, all methods are evaluated
-    at the same times, each on its latest model.
-
-    A run is scored by the median of its final window of evaluations. The best stepsize has the best
-    median score over seeds, among stepsizes at which no seed diverged.
+    Six seeds choose each method's stepsize and main parameter. The chosen settings then run on
+    other seeds, which give paired speed-ups with intervals. Every seed redraws the data partition.
+    Pass `until_time` to compare at equal wall-clock time, or `steps` to compare at equal step
+    counts. With `until_time`, all methods are evaluated at the same times, each on its latest
+    model.
 
     Parameters
     ----------
@@ -91,9 +84,10 @@ def compare(
         "ringmaster:max_delay=8" or "pure+koloskova+clip:0.5". "shuffled:wait=1|2|5" expands to
         three recipes.
     stepsizes : sequence of float or "theory", optional
-        The stepsize (learning rate) grid. The default is eight values 4^k/L around the stepsize
-        that the method's theorem prescribes for L and the simulated delays, followed by half and
-        twice the best. Decentralized methods and methods without a theorem are centered on 1/L.
+        The stepsizes (learning rates) to choose from, all of which are reported. The default is
+        seven values 4^k/L around the stepsize that the method's theorem prescribes for L and the
+        simulated delays, followed by half and twice the best; only the chosen one is reported.
+        Decentralized methods and methods without a theorem are centered on 1/L.
         With "theory", the center uses all constants of the problem; unknown ones, including L, are
         estimated.
     extra_stepsizes : sequence of float, optional
@@ -104,22 +98,30 @@ def compare(
         edge. The grid is not extended downward if its smallest stepsize barely changes the metric.
         The default is 6 for the default grid and 0 for explicit `stepsizes`. With 0, only the
         initial grid is tried.
-    seeds : int or sequence of int
-        The number of seeds (0, 1, ...), or the seeds themselves. A seed fixes worker times, the
+    seeds : int or sequence of int, optional
+        The number of reporting seeds (0, 1, ...), or the seeds themselves. The default is 12, and
+        a verdict needs 6. A seed fixes the data partition, the test split, worker times, the
         method's random choices, batches and noise.
+    seed : int >= 0
+        Adds 1000 × `seed` to all reporting and tuning seeds, for an independent repetition.
+    protocol : {"held-out", "grid"}, optional
+        The default is "held-out", or that of a resumed run. "grid" is the rule of earlier releases:
+        every stepsize runs on every seed, by default 3, all on one data partition. The best median
+        final value selects the stepsize, and no parameter is tuned.
     steps : int, optional
         Limit in server steps.
     until_time : float, optional
         Limit in seconds of virtual time.
     metric : str, optional
-        What selects the stepsize: "gradient_norm", "loss", "test_loss", "accuracy",
-        "time_to_target", or "sustained_time_to_target", the first time from which the smoothed
-        curve stays at the target. The default is the loss for neural networks, else the gradient
-        norm.
+        What is tuned and ranked. The default is "sustained_time_to_target", the first time from
+        which the smoothed curve stays at the target; "time_to_target" counts the first crossing.
+        The target refers to the loss for neural networks, and else to the gradient norm.
+        "gradient_norm", "loss", "test_loss" or "accuracy" is the metric of the `target`.
+        Without a `target`, its final value is ranked.
     window : float, 0 < window <= 1
         Final fraction of the evaluations whose median scores a run.
     target : float or sequence of float, optional
-        Values of the metric for which the time to target is reported. The default is based on the
+        Values of the metric to reach; the easiest is ranked. The default is based on the
         final value of tuned "sync", or of the best method if "sync" is absent or does not improve:
         1.25 times that value for the gradient norm, and 90% of the way from the initial value for
         other metrics.
@@ -163,8 +165,8 @@ def compare(
     --------
     >>> import asgrad as ag
     >>> problem = ag.problems.Tridiagonal(8, n_workers=3)
-    >>> ag.compare(problem, ag.times.Linear(), ["sync", "pure"], until_time=60, seeds=1)
-    <Comparison of 2 methods over 1 seed; best pure; print it>
+    >>> ag.compare(problem, ag.times.Linear(), ["sync", "pure"], until_time=60)
+    <Comparison of 2 methods over 12 seeds; winner pure; print it>
     """
     settings = ComparisonSettings.from_arguments(locals())
     bar = progress_context("compare", "comparing", progress)
@@ -200,41 +202,39 @@ def run_comparison(
         plan = plan.with_theory_stepsizes(traces)  # default grids depend on the simulated delays
         identity = plan.identity()
         if writer:
-            digests = trace_digests(first_scenario_traces(traces))
-            writer.begin(identity, plan.requested(), digests, settings)
+            writer.begin(identity, plan.requested(), digest_traces(plan, traces), settings)
 
         # Tune.
-        pool = backend.make_pool(plan, traces, writer, progress, force)
+        pool = backend.make_pool(plan, writer, progress, force)
+        tuner = make_tuner(plan, pool, traces, writer.finished if writer else {})
         theory_inputs = LazyTheoryInputs(plan.scenario_inputs(), traces)
-        figures = _tune_and_draw(plan, pool, theory_inputs, writer, backend.slots)
-    if pool.interruption and not pool.results:
-        raise pool.interruption
+        figures = _tune_and_draw(tuner, theory_inputs, writer, backend.slots)
 
     # Summarize and store.
-    comparison = summarize(plan, pool, identity, theory_inputs)
+    comparison = summarize(tuner, identity, theory_inputs)
+    if pool.interruption and not comparison.cells:
+        raise pool.interruption
     if writer and comparison.complete:
         _store(comparison, writer, figures)
     return comparison
 
 
 def _tune_and_draw(
-    plan: ComparisonPlan,
-    pool: ReplayPool,
+    tuner: Tuner,
     theory_inputs: Mapping[str, TheoryInputs],
     writer: ComparisonWriter | None,
     slots: int,
 ) -> dict[str, bytes]:
-    """Run the stepsize search, and meanwhile draw and return the figures that need only traces."""
-    figures: dict[str, bytes] = {}
-
-    def draw() -> None:
-        if writer and writer.writes_report:
-            figures.update(draw_traces(first_scenario_traces(pool.traces)))
-
-    with ThreadPoolExecutor(1) as background:
+    """Run the search, and meanwhile draw and return the figures that need only traces."""
+    figures, pool = {}, tuner.pool
+    with ThreadPoolExecutor(1) as background, pool.running(slots):
         if writer:  # saving needs them, so compute them concurrently
             background.submit(lambda: list(theory_inputs.values()))
-        tune_stepsizes(plan, pool, writer.finished if writer else {}, draw, slots)
+        pool.start(tuner.search())
+        if writer and writer.writes_report:
+            pool.wait(until=lambda: tuner.get_first_traces() is not None)
+            figures = draw_traces(tuner.get_first_traces() or {})
+        pool.wait()
     return figures
 
 

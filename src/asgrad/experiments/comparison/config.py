@@ -54,7 +54,7 @@ class CompareConfig(ProblemConfig):
     stepsizes: list[float] | str | None = Field(
         None,
         description="stepsizes (learning rates) to try, e.g. 0.01,0.1, or theory to center the "
-        "grid using all estimated problem constants (default: eight values a factor of 4 apart, "
+        "grid using all estimated problem constants (default: seven values a factor of 4 apart, "
         "based on smoothness and delays, then half and twice the best)",
     )
     extra_stepsizes: list[float] | None = Field(
@@ -73,12 +73,24 @@ class CompareConfig(ProblemConfig):
         description="compare after this many simulated seconds (default: 600; for measured times, "
         "60 jobs of the slowest worker)",
     )
-    seeds: int | list[int] = Field(3, description="number of seeds, or a list of seeds such as 5,7")
+    seeds: int | list[int] | None = Field(
+        None,
+        description="number of reporting seeds, or a list of seeds such as 5,7; a verdict needs 6 "
+        "(default: 12)",
+    )
+    seed: int = Field(
+        0, ge=0, description="shifts all tuning and reporting seeds, for an independent repetition"
+    )
+    protocol: str | None = Field(
+        None,
+        description="held-out tunes on six other seeds than it reports; grid, the rule of earlier "
+        "releases, selects by final value on the reported seeds (default: held-out)",
+    )
     best: str | None = Field(
         None,
-        description="metric that selects each method's best stepsize: gradient_norm, loss, "
-        "test_loss, accuracy, time_to_target, sustained_time_to_target (default: gradient_norm; "
-        "loss for neural networks)",
+        description="what is tuned and ranked: sustained_time_to_target (the default) or "
+        "time_to_target; gradient_norm, loss, test_loss or accuracy ranks its final value, or with "
+        "--target the time to it",
     )
     window: float = Field(
         0.2,

@@ -16,7 +16,7 @@ from asgrad.engine.simulation import simulate
 from asgrad.engine.simulation.simulate import expected_cost
 from asgrad.errors import AsgradError, pluralize, warn
 from asgrad.experiments.comparison.backends import ReplayBackend
-from asgrad.experiments.comparison.plan import ComparisonPlan
+from asgrad.experiments.comparison.plan import TUNING_RUNS, ComparisonPlan
 from asgrad.gossip import Gossip
 from asgrad.methods import Pure
 from asgrad.recipes import Recipe
@@ -99,7 +99,10 @@ def estimate_cost(plan: ComparisonPlan, backend: ReplayBackend) -> ComparisonCos
     """
     first = next(iter(plan.problems.values()))
     n_seeds, n_lanes = len(plan.seeds), max(plan.initial_grid(name).size for name in plan.problems)
-    n_rows = n_seeds * n_lanes * len(plan.recipes) * len(plan.problems)
+    n_runs = n_seeds * n_lanes  # of each method, at one stepsize
+    if plan.tuning_seeds:
+        n_runs = TUNING_RUNS + (n_seeds if plan.user_grid is None else n_runs)
+    n_rows = n_runs * len(plan.recipes) * len(plan.problems)
     n_rows *= plan.horizon.max_evaluations
     check_memory("compare", f"{n_rows:.2g} evaluations", n_rows * _ROW_BYTES, _TABLE_HINT)
     local_replays = 0 if backend.ray else backend.cores
@@ -122,9 +125,11 @@ def estimate_cost(plan: ComparisonPlan, backend: ReplayBackend) -> ComparisonCos
             return None
         all_jobs += jobs
         # An upper bound: some gradients of dropped and canceled jobs are never computed.
-        gradients += jobs * n_lanes * len(scenarios)
+        runs_per_seed = n_runs / n_seeds
+        gradients += jobs * runs_per_seed * len(scenarios)
         seconds += n_seeds * sum(cost.seconds for cost in costs)
-        seconds += sum(_job_seconds(plan, name) * jobs for name in scenarios) / backend.cores
+        job_seconds = sum(_job_seconds(plan, name) for name in scenarios) / n_lanes
+        seconds += job_seconds * jobs * runs_per_seed / backend.cores
         n_bytes += n_seeds * sum(cost.n_bytes for cost in costs)
     return ComparisonCost(all_jobs, gradients, seconds, n_bytes)
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from dataclasses import dataclass
 
 import numpy as np
@@ -11,6 +12,8 @@ from asgrad.engine.replay.plan import model_times
 from asgrad.errors import AsgradError, check_integer, check_positive
 from asgrad.kernels.timestamps import latest_tied
 from asgrad.trace import Trace
+
+_MIN_EVALUATIONS = 6  # of a shortened run, so that its curve can be smoothed
 
 
 @renamed_members(most_moments="max_evaluations")
@@ -48,6 +51,15 @@ class Horizon:
         steps = np.searchsorted(trace.step_times, latest_tied(times), side="right")
         steps[0] = 0
         return steps, times
+
+    def shortened(self, fraction: float) -> Horizon:
+        """Return the first `fraction` of this horizon, up to the next of its evaluations."""
+        n = min(max(math.ceil(fraction * self.evaluations), _MIN_EVALUATIONS), self.evaluations)
+        if n == self.evaluations:
+            return self
+        if self.until_time is not None:
+            return Horizon(self.steps, self.until_time * n / self.evaluations, n)
+        return Horizon(math.ceil((self.steps or 0) * n / self.evaluations), None, n)
 
     def checked(self) -> Horizon:
         """Return a copy with plain Python numbers; raise if the limits are invalid or missing."""

@@ -6,7 +6,7 @@ A replay computes all stepsizes of a trace together. Each one is a *lane* of its
 from __future__ import annotations
 
 import dataclasses
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -42,8 +42,11 @@ def take_lanes(result: Result, lanes: np.ndarray) -> Result:
     )
 
 
-def join_lanes(results: Sequence[Result]) -> Result:
-    """Merge replays of one trace at different stepsizes into one result, sorted by stepsize."""
+def merge_lanes(known: Result | None, new: Result) -> Result:
+    """Add the stepsizes of `new` that `known`, a replay of the same trace, lacks; sort them."""
+    results = [new]
+    if known is not None:
+        results = [known, take_lanes(new, ~np.isin(new.stepsizes, known.stepsizes))]
     # Results loaded from disk have no models; if any result lacks them, all are dropped.
     n_rows = min(len(result.models) for result in results)
     metrics: Any = {

@@ -12,7 +12,7 @@ import numpy as np
 from asgrad.engine.replay.metrics import METRICS, Metric
 from asgrad.engine.replay.plan import model_times
 from asgrad.experiments.comparison.lanes import Key
-from asgrad.experiments.comparison.records import Cell, ComparisonLike, Scenario
+from asgrad.experiments.comparison.records import Cell, ComparisonLike, Scenario, median_final
 from asgrad.experiments.comparison.selection import TIME_METRICS
 
 
@@ -34,7 +34,13 @@ class Outcome:
     times: list[float]
     """Time to target of each seed, in seconds; infinite if the seed missed the target."""
     finals: Mapping[str, list[float]]
-    """By metric, the final value of each seed; NaN if every stepsize diverged."""
+    """By metric, the final value of each seed; NaN if it diverged."""
+    end_times: list[float]
+    """The length of each seed's run, in seconds."""
+    held_out: bool
+    """Whether other seeds than these chose the settings."""
+    parameter: str = ""
+    """The tuned main parameter, such as "max_delay=3"; empty if none was tuned."""
 
     def values(self, metric: str) -> list[float]:
         """Return each seed's time to target or final value of `metric`."""
@@ -46,7 +52,13 @@ class Outcome:
         Seeds that missed the target are included, with an infinite time.
         """
         values = self.values(metric)
-        return statistics.median(values), min(values), max(values)
+        if metric in TIME_METRICS:
+            return statistics.median(values), min(values), max(values)
+        worst = METRICS[metric].sign * math.inf  # stands for a run that diverged
+        known = [worst if math.isnan(value) else value for value in values]
+        if math.isnan(median := median_final(METRICS[metric], values)):
+            return math.nan, math.nan, math.nan
+        return median, min(known), max(known)
 
 
 def find_outcomes(
@@ -68,7 +80,7 @@ def find_outcomes(
     settings : mapping, optional
         If the comparison is part of a sweep, the value of each varied setting.
     """
-    is_stored = time_metric == comparison.rule.time_metric
+    is_stored, tuning = time_metric == comparison.rule.time_metric, comparison.tuning
     for scenario in comparison.scenarios:
         groups: dict[str, list[Cell]] = {}
         for cell in comparison.cells:
@@ -95,6 +107,9 @@ def find_outcomes(
                     seeds,
                     times or [math.inf] * len(seeds),
                     {name: [getattr(c, name) for c in chosen] or unknown for name in METRICS},
+                    [next(c.end_time for c in cells if c.seed == seed) for seed in seeds],
+                    tuning is not None,
+                    tuning.find(scenario.name, method).parameter if tuning else "",
                 )
 
 
@@ -108,8 +123,7 @@ def _compute_time_to_target(
     hit = rule.first(getattr(result, rule.metric_name)[:, lane], target)
     if hit is None:
         return math.inf
-    trace = comparison.traces.get((cell.method, cell.seed))
-    if trace is None or all(cell.scenario != traced.name for traced in comparison.traced):
+    if (trace := comparison.trace(cell.scenario, cell.method, cell.seed)) is None:
         return float(result.times[hit])  # without the trace, the step's own time is unknown
     return float(model_times(trace, result.steps[hit : hit + 1])[0])
 
@@ -132,6 +146,7 @@ def tidy_table(outcomes: Sequence[Outcome], time_metric: str) -> dict[str, list[
                 "reached": math.isfinite(outcome.times[i]),
                 time_metric: outcome.times[i],
                 **{name: values[i] for name, values in outcome.finals.items()},
+                "parameter": outcome.parameter,
             }
             settings = {f"varied_{k}" if k in row else k: v for k, v in outcome.settings.items()}
             for name, value in (settings | row).items():

@@ -18,6 +18,7 @@ from asgrad.experiments.comparison.initial_grid import BY_THEORY, grid_around
 from asgrad.experiments.comparison.lanes import Key, unite_stepsizes
 from asgrad.experiments.comparison.records import Scenario
 from asgrad.experiments.comparison.selection import SelectionRule
+from asgrad.experiments.comparison.settings import HELD_OUT
 from asgrad.gossip import Gossip
 from asgrad.methods import Pure
 from asgrad.problems import Problem
@@ -28,6 +29,10 @@ from asgrad.theorems import Constants
 from asgrad.theory.certify import theoretical_stepsize
 from asgrad.times import AnyTimes
 from asgrad.trace import Trace
+
+TUNING_RUNS = 25  # typical cost of tuning one method under the held-out protocol, in full runs
+SEED_STRIDE = 1000  # between two base seeds, so that their comparisons share no seed
+FIRST_TUNING_SEED = 10**9  # beyond any count of reporting seeds, so that resuming can add more
 
 
 @dataclass(frozen=True)
@@ -47,7 +52,10 @@ class ComparisonPlan:
     all_constants: bool
     """True if all constants were estimated; otherwise only L is used, which costs nothing."""
     max_extensions: int
-    seeds: list[int]
+    protocol: str
+    base_seed: int
+    given_seeds: list[int]
+    """The reporting seeds before `base_seed` shifts them."""
     horizon: Horizon
     rule: SelectionRule
     scenarios: list[Scenario]
@@ -59,6 +67,24 @@ class ComparisonPlan:
     def n_workers(self) -> int:
         """The number of workers, which is the same in all scenarios."""
         return next(iter(self.problems.values())).n_workers
+
+    @property
+    def seeds(self) -> list[int]:
+        """The reporting seeds."""
+        return [SEED_STRIDE * self.base_seed + seed for seed in self.given_seeds]
+
+    @property
+    def tuning_seeds(self) -> list[int]:
+        """The seeds that choose the settings; empty if the reporting seeds do."""
+        first = SEED_STRIDE * self.base_seed + FIRST_TUNING_SEED
+        return list(range(first, first + 6)) if self.protocol == HELD_OUT else []
+
+    @property
+    def n_concurrent_runs(self) -> int:
+        """The number of traces that can be replayed at the same time when tuning starts."""
+        return (
+            len(self.problems) * len(self.recipes) * (1 if self.tuning_seeds else len(self.seeds))
+        )
 
     def identity(self) -> dict[str, Any]:
         """Return the settings that must not change when the comparison is resumed."""
@@ -81,13 +107,15 @@ class ComparisonPlan:
         }
 
     def requested(self) -> dict[str, Any]:
-        """Return the settings that may be extended when the comparison is resumed."""
+        """Return the settings that a resumed comparison inherits, and may extend."""
         grid = BY_THEORY if self.all_constants else None
         return {
             "methods": [recipe.label for recipe in self.recipes],
             "stepsizes": grid if self.user_grid is None else self.user_grid.tolist(),
             "extra": self.extra_stepsizes.tolist(),
-            "seeds": self.seeds,
+            "seeds": self.given_seeds,
+            "seed": self.base_seed,
+            "protocol": self.protocol,
         }
 
     def trace_groups(self) -> list[list[str]]:
@@ -146,5 +174,7 @@ class ComparisonPlan:
         middle = min(self.theory_stepsizes.get((scenario, label), 1.0 / smoothness), largest)
         if recipe and (typical := get_typical_stepsize(recipe)):  # independent of L
             middle, smoothness = typical, 1.0
-        grid = np.append(grid_around(middle, smoothness), self.extra_stepsizes)
+        # The held-out protocol omits the smallest, since theorems err on that side.
+        grid = grid_around(middle, smoothness)[bool(self.tuning_seeds) :]
+        grid = np.append(grid, self.extra_stepsizes)
         return unite_stepsizes([np.minimum(grid, largest)])

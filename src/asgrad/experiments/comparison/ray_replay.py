@@ -52,10 +52,10 @@ class RayReplay:
                 f"{describe_error(error).rstrip('.')}. Make it picklable, or use on='threads'."
             ) from error
 
-    def __call__(self, scenario: str, chunk: ReplayChunk, stop: threading.Event) -> Result:
-        """Replay `chunk` on Ray with the problem of `scenario`; abort once `stop` is set."""
+    def __call__(self, chunk: ReplayChunk, stop: threading.Event) -> Result:
+        """Replay `chunk` on Ray with its scenario's problem; abort once `stop` is set."""
         ray, payload = self._ray, self._pickle("recipe", chunk)
-        task = self._task.remote(self._environment, *self._problems[scenario], payload)
+        task = self._task.remote(self._environment, *self._problems[chunk.key.scenario], payload)
         while not stop.is_set():
             try:
                 result: Result = pickle.loads(ray.get(task, timeout=_POLL_SECONDS))
@@ -88,8 +88,9 @@ def _replay_task(
             del _problems[next(iter(_problems))]
         _problems[key] = pickle.loads(problem.data)
     chunk: ReplayChunk = pickle.loads(payload.data)
+    drawn = _problems[key].redraw(chunk.problem_seed) if chunk.problem_seed else _problems[key]
     trace = dataclasses.replace(chunk.trace, recipe=chunk.recipe)  # traces are pickled without it
-    return pickle.dumps(replay_chunk(chunk._replace(trace=trace), _problems[key]))
+    return pickle.dumps(replay_chunk(chunk._replace(trace=trace), drawn))
 
 
 def _explain(ray: Any, chunk: ReplayChunk, error: Exception) -> AsgradError:

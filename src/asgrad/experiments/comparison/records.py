@@ -5,14 +5,14 @@ from __future__ import annotations
 import math
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any, Protocol
 
 import numpy as np
 
 from asgrad._compat.class_members import RemovedMember
 from asgrad.engine.replay import Status
-from asgrad.engine.replay.metrics import METRICS, has_improved
+from asgrad.engine.replay.metrics import METRICS, Metric, has_improved
 from asgrad.engine.replay.plan import model_times
 from asgrad.errors import AsgradError, sanitize_name
 from asgrad.experiments.comparison.horizon import Horizon
@@ -22,6 +22,7 @@ from asgrad.recipes import parse_recipe
 
 if TYPE_CHECKING:
     from asgrad.engine.replay import Result
+    from asgrad.experiments.comparison.tuning_records import Tuning
     from asgrad.theory.bound_inputs import TheoryInputs
     from asgrad.trace import Trace
 
@@ -53,6 +54,8 @@ class Scenario:
     """Target values of the selection metric, easiest first."""
     target_source: str
     """The rule by which the target values were chosen, as text for reports."""
+    redraw_note: str = ""
+    """A sentence on which data each seed redraws, and which stays fixed."""
 
     @property
     def label(self) -> str:
@@ -133,6 +136,10 @@ class MethodSummary(_InScenario):
     """Fraction of decided jobs that were dropped or canceled."""
     tau_avg: float
     tau_max: float
+    parameter: str = ""
+    """The tuned main parameter, such as "max_delay=3"; empty if none was tuned."""
+    parameter_edge: str = ""
+    """Whether that value is the "smallest" or "largest" that was tried; empty otherwise."""
 
     at_edge = RemovedMember("edge", property(lambda self: bool(self.edge)))
     time_to_target = RemovedMember(
@@ -164,10 +171,13 @@ class ComparisonLike(Protocol):
     @property
     def theory_inputs(self) -> Mapping[str, TheoryInputs]: ...
     @property
+    def tuning(self) -> Tuning | None: ...
+    @property
     def lines(self) -> list[MethodSummary]: ...
     @property
     def traced(self) -> list[Scenario]: ...
     def runs(self, scenario: str, method: str) -> list[Result]: ...
+    def trace(self, scenario: str, method: str, seed: int) -> Trace | None: ...
 
 
 def select_stepsize(
@@ -194,7 +204,7 @@ def select_stepsize(
     ]
     if rule.by_time and targets:
         times = [
-            [_time_to_target(rule, r, trace, lane, targets[0]) for lane in range(r.stepsizes.size)]
+            [time_to_target(rule, r, trace, lane, targets[0]) for lane in range(r.stepsizes.size)]
             for r, trace in zip(results, traces, strict=True)
         ]
         scores.insert(0, np.array(times))
@@ -239,7 +249,7 @@ def make_cells(
             chosen=lane == best,
             **{name: float(values[lane]) for name, values in last.items()},
             times_to_target=[
-                _time_to_target(rule, result, trace, lane, t) for t in scenario.targets
+                time_to_target(rule, result, trace, lane, t) for t in scenario.targets
             ],
             n_steps=summary.n_steps,
             end_time=summary.end_time,
@@ -253,7 +263,18 @@ def make_cells(
     ]
 
 
-def _time_to_target(
+def median_final(metric: Metric, finals: Sequence[float]) -> float:
+    """Return the median of the seeds' final values, in which a diverged run counts as the worst.
+
+    It is NaN if half of them diverged, or if the metric is not defined.
+    """
+    values = np.nan_to_num(
+        np.array(finals, float), nan=metric.sign * math.inf, posinf=math.inf, neginf=-math.inf
+    )
+    return float(np.median(values)) if 2 * np.isfinite(values).sum() > values.size else math.nan
+
+
+def time_to_target(
     rule: SelectionRule, result: Result, trace: Trace, lane: int, target: float
 ) -> float:
     """Return the seconds until the run at stepsize index `lane` reached `target`, or infinity."""
@@ -270,7 +291,7 @@ def first_seeds(pairs: Iterable[tuple[str, int]]) -> dict[str, int]:
 
 
 def summarize_methods(
-    scenario: Scenario, cells: Sequence[Cell], rule: SelectionRule
+    scenario: Scenario, cells: Sequence[Cell], rule: SelectionRule, tuning: Tuning | None
 ) -> list[MethodSummary]:
     """Return each method's result at its best stepsize in `scenario`, best method first.
 
@@ -283,12 +304,18 @@ def summarize_methods(
         _summarize_method(scenario, [c for c in selected if c.method == name], rule)
         for name in names
     ]
+    if tuning:  # the reporting runs do not show what was tried
+        settings = [tuning.find(scenario.name, name) for name in names]
+        summaries = [
+            replace(summary, edge=s.edge, parameter=s.parameter, parameter_edge=s.parameter_edge)
+            for summary, s in zip(summaries, settings, strict=True)
+        ]
     sign = rule.metric.sign
 
     def rank(summary: MethodSummary) -> tuple[float, float]:
-        value = sign * getattr(summary, rule.metric_name)
+        value = np.nan_to_num(sign * getattr(summary, rule.metric_name), nan=math.inf)
         time = summary.times_to_target[0][0] if rule.by_time and summary.times_to_target else 0.0
-        return (math.inf, 0.0) if math.isnan(summary.stepsize) else (time, value)
+        return (math.inf, math.inf) if math.isnan(summary.stepsize) else (time, value)
 
     return sorted(summaries, key=rank)
 
@@ -308,7 +335,10 @@ def _summarize_method(
     ends = {} if len(grid) == 1 else {grid[0]: "smallest", grid[-1]: "largest"}
     with suppress(AsgradError):  # the label of a user-defined recipe cannot be parsed
         ends.pop(parse_recipe("compare", cells[0].method).largest_stepsize, None)
-    measures = {name: median(name) if chosen else math.nan for name in METRICS}
+    measures = {
+        name: median_final(metric, [getattr(cell, name) for cell in chosen])
+        for name, metric in METRICS.items()
+    }
     times = np.array([cell.times_to_target for cell in reported]).reshape(len(reported), -1)
     spread = [np.median(times, axis=0), times.min(axis=0), times.max(axis=0)]
     if not chosen:

@@ -27,7 +27,9 @@ from asgrad.experiments.comparison.storage.files import (
     read_comparison,
     write_comparison,
 )
+from asgrad.experiments.comparison.tuning_records import Tuning
 from asgrad.experiments.comparison.validation import parse_methods
+from asgrad.experiments.comparison.verdict import Ranking, rank_outcomes
 from asgrad.experiments.comparison.views.export_figures import plot_curves, plot_times
 from asgrad.experiments.comparison.views.export_tables import comparison_table
 from asgrad.experiments.comparison.views.figures import convergence, write_figures
@@ -52,12 +54,12 @@ class Comparison(Publishable):
     scenarios : list of Scenario
         The scenarios, one per named problem. The name is empty for a single problem.
     cells : list of Cell
-        The full grid: one cell per scenario, method, stepsize and seed.
+        One cell per scenario, method, reported stepsize and reporting seed.
     results : dict
         By (scenario, method, seed), a `Result` with one lane per stepsize. Its `steps` are the
         latest steps at the evaluation `times`. Its `models` are empty after loading from disk.
     traces : mapping
-        By (method, seed). If scenarios have different worker times, those of the first scenario.
+        By (method, seed), those of the first scenario. `trace` also finds the others.
     rule : SelectionRule
         How the best stepsizes were selected.
     horizon : Horizon
@@ -70,6 +72,8 @@ class Comparison(Publishable):
         False if the comparison was interrupted; unfinished methods are omitted.
     theory_inputs : mapping of str to TheoryInputs
         By scenario, the problem constants and worker speeds used for theoretical bounds.
+    tuning : Tuning or None
+        The tuning seeds, the candidates and the chosen settings. None under the protocol "grid".
     """
 
     scenarios: list[Scenario]
@@ -82,6 +86,7 @@ class Comparison(Publishable):
     origin: dict[str, Any]
     complete: bool
     theory_inputs: Mapping[str, TheoryInputs]
+    tuning: Tuning | None = None
 
     smoothness = RemovedMember(
         "scenarios[0].smoothness", property(lambda self: self.scenarios[0].smoothness)
@@ -104,7 +109,7 @@ class Comparison(Publishable):
         return [
             line
             for scenario in self.scenarios
-            for line in summarize_methods(scenario, self.cells, self.rule)
+            for line in summarize_methods(scenario, self.cells, self.rule, self.tuning)
         ]
 
     @property
@@ -131,6 +136,33 @@ class Comparison(Publishable):
             One per seed, each with all stepsizes.
         """
         return [result for key, result in self.results.items() if key[:2] == (scenario, method)]
+
+    def trace(self, scenario: str, method: str, seed: int) -> Trace | None:
+        """Return the trace of a reporting run; None if its worker times are not the stored ones.
+
+        Parameters
+        ----------
+        scenario : str
+            Name of the scenario; empty if the comparison has a single problem.
+        method : str
+            Label of the recipe, as it was given.
+        seed : int
+            A reporting seed.
+        """
+        if all(scenario != traced.name for traced in self.traced):
+            return None
+        if (
+            self.tuning
+            and (key := (self.tuning.find(scenario, method).recipe, seed)) in self.tuning.traces
+        ):
+            return self.tuning.traces[key]
+        return self.traces.get((method, seed))
+
+    @property
+    def rankings(self) -> list[Ranking]:
+        """The verdict of each scenario, for its first target: the winner, and all speed-ups."""
+        first = [o for o in self.outcomes() if o.scenario.targets[:1] in ([], [o.target])]
+        return rank_outcomes(first, self.rule.criterion)
 
     @property
     def metric(self) -> str:
@@ -245,12 +277,12 @@ class Comparison(Publishable):
         """Return a one-line summary."""
         methods = pluralize(len({cell.method for cell in self.cells}), "method")
         seeds = pluralize(len({cell.seed for cell in self.cells}), "seed")
-        best = "; ".join(
-            f"{scenario.label + ': ' if scenario.name else ''}best {summaries[0].method}"
-            for scenario in self.scenarios
-            if (summaries := summarize_methods(scenario, self.cells, self.rule))
+        verdicts = "; ".join(
+            (f"{scenario.label}: " if scenario.name else "")
+            + (f"winner {ranking.winner}" if ranking.winner else "no clear winner")
+            for scenario, ranking in zip(self.scenarios, self.rankings, strict=True)
         )
-        return f"<Comparison of {methods} over {seeds}; {best}; print it>"
+        return f"<Comparison of {methods} over {seeds}; {verdicts}; print it>"
 
     def _repr_html_(self) -> str:
         """Return the results table as HTML, for notebooks."""

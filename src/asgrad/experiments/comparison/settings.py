@@ -11,6 +11,10 @@ if TYPE_CHECKING:
     from asgrad.recipes import AnyRecipe
     from asgrad.times import AnyTimes
 
+HELD_OUT, GRID = PROTOCOLS = "held-out", "grid"
+DEFAULT_SEEDS = {HELD_OUT: 12, GRID: 3}
+"""The number of reporting seeds of each protocol."""
+
 
 @dataclass(frozen=True)
 class ComparisonSettings:
@@ -25,13 +29,22 @@ class ComparisonSettings:
     stepsizes: Sequence[float] | str | None = None
     extra_stepsizes: Sequence[float] | None = None
     max_grid_extensions: int | None = None
-    seeds: int | Sequence[int] = 3
+    seeds: int | Sequence[int] | None = None
+    seed: int = 0
+    protocol: str | None = None
     steps: int | None = None
     until_time: float | None = None
     metric: str | None = None
     window: float = 0.2
     target: float | Sequence[float] | None = None
     evaluations: int | None = None
+
+    @property
+    def ranks_final_value(self) -> bool:
+        """Whether the user asked for the best final value: a metric was given, but no target."""
+        return (
+            self.metric is not None and not self.metric.endswith("_target") and self.target is None
+        )
 
     @classmethod
     def from_arguments(cls, arguments: Mapping[str, Any]) -> ComparisonSettings:

@@ -1,4 +1,4 @@
-"""Turning the replays of a comparison into its result: targets, grid cells and notes."""
+"""Turning the replays of a comparison into its result: cells, traces and notes."""
 
 from __future__ import annotations
 
@@ -10,16 +10,14 @@ from typing import Any
 import numpy as np
 
 from asgrad._utils.system import format_bytes
-from asgrad.engine.replay.metrics import has_improved
 from asgrad.engine.replay.preparation import resolve_dtype
-from asgrad.experiments.comparison.executor import ReplayPool, first_scenario_traces
+from asgrad.errors import pluralize
 from asgrad.experiments.comparison.initial_grid import GRID_SIZE
 from asgrad.experiments.comparison.lanes import Key
 from asgrad.experiments.comparison.plan import ComparisonPlan
 from asgrad.experiments.comparison.records import Scenario, make_cells
 from asgrad.experiments.comparison.result import Comparison
-from asgrad.experiments.comparison.selection import BASELINE
-from asgrad.experiments.comparison.tuning import best_result
+from asgrad.experiments.comparison.tuning.base import Tuner
 from asgrad.gossip import Gossip
 from asgrad.recipes import Recipe
 from asgrad.theory.bound_inputs import TheoryInputs
@@ -27,79 +25,48 @@ from asgrad.trace import Trace
 
 
 def summarize(
-    plan: ComparisonPlan,
-    pool: ReplayPool,
-    identity: dict[str, Any],
-    theory_inputs: Mapping[str, TheoryInputs],
+    tuner: Tuner, identity: dict[str, Any], theory_inputs: Mapping[str, TheoryInputs]
 ) -> Comparison:
-    """Select targets and stepsizes, and assemble the result.
+    """Assemble the result from the runs that `tuner` reports.
 
     Methods that an interruption left unfinished are omitted, as are scenarios without any method.
-
-    Parameters
-    ----------
-    plan : ComparisonPlan
-        The comparison.
-    pool : ReplayPool
-        Holds the traces and the finished replays.
-    identity : dict
-        The settings that must not change on resuming.
-    theory_inputs : mapping of str to TheoryInputs
-        By scenario.
+    `identity` holds the settings that must not change on resuming.
     """
-    scenarios, cells, results = [], [], {}
-    for scenario in plan.scenarios:
-        methods = [
-            recipe.label
-            for recipe in plan.recipes
-            if all(Key(scenario.name, recipe.label, seed) in pool.results for seed in plan.seeds)
-        ]
-        if not methods:
-            continue
-        if not scenario.targets:
-            scenario = with_default_target(plan, pool, scenario, methods)
-        scenarios.append(scenario)
-        for method in methods:
-            best, _ = best_result(plan, pool, scenario, method)
-            for seed in plan.seeds:
-                key = Key(scenario.name, method, seed)
-                results[key], trace = pool.results[key], pool.traces[key]
-                cells += make_cells(scenario, method, seed, results[key], trace, best, plan.rule)
-    finished, traces = {key[1:] for key in results}, first_scenario_traces(pool.traces)
+    plan, tuning = tuner.plan, tuner.get_tuning()
+    scenarios, cells, results, traces = [], [], {}, {}
+    for given in plan.scenarios:
+        finished = {r.label: runs for r in plan.recipes if (runs := tuner.get_runs(given, r.label))}
+        if finished:
+            scenarios.append(tuner.with_target(given))
+        for method, runs in finished.items():
+            for seed, result, trace in zip(plan.seeds, runs.results, runs.traces, strict=True):
+                key = Key(given.name, method, seed)
+                results[key], traces[key] = result, trace
+                cells += make_cells(
+                    scenarios[-1], method, seed, result, trace, runs.best, plan.rule
+                )
+    first: dict[tuple[str, int], Trace] = {}
+    for key, trace in traces.items():
+        first.setdefault(key[1:], trace)
+    if tuning:  # other scenarios with these worker times may have chosen other parameters
+        others = {
+            (tuning.find(scenario, method).recipe, seed): trace
+            for (scenario, method, seed), trace in traces.items()
+            if scenario in plan.trace_groups()[0] and trace is not first[method, seed]
+        }
+        tuning = dataclasses.replace(tuning, traces=others)
     return Comparison(
         scenarios=scenarios,
         cells=cells,
         results=results,
-        traces={pair: trace for pair, trace in traces.items() if pair in finished},
+        traces=first,
         rule=plan.rule,
         horizon=plan.horizon,
-        notes=_make_notes(plan, scenarios, pool.traces),
+        notes=_make_notes(plan, scenarios, {**tuner.traces, **traces}),
         origin={"identity": identity, "asked": plan.requested()},
-        complete=pool.interruption is None,
+        complete=tuner.pool.interruption is None,
         theory_inputs=theory_inputs,
-    )
-
-
-def with_default_target(
-    plan: ComparisonPlan, pool: ReplayPool, scenario: Scenario, methods: Sequence[str]
-) -> Scenario:
-    """Return `scenario` with a target near the final metric of tuned `sync`, or of the best method.
-
-    The results of `methods`, which are labels of recipes in `plan`, are read from `pool`.
-    """
-    metric = plan.rule.metric
-    start = scenario.start[metric.name]
-    finals = {method: best_result(plan, pool, scenario, method)[1] for method in methods}
-    finals = {k: value for k, value in finals.items() if has_improved(metric, start, value)}
-    if not finals:
-        return dataclasses.replace(scenario, target_source="none, because no method improved")
-    reference = (
-        BASELINE if BASELINE in finals else min(finals, key=lambda k: metric.sign * finals[k])
-    )
-    return dataclasses.replace(
-        scenario,
-        targets=[plan.rule.target(start, finals[reference])],
-        target_source=f"near the final value of tuned {reference}",
+        tuning=tuning,
     )
 
 
@@ -109,7 +76,7 @@ def _make_notes(
     """Return sentences that explain how the results were obtained."""
     notes = [
         f"Horizon: {plan.horizon.words}.",
-        plan.rule.sentence(len(plan.seeds)),
+        _describe_tuning(plan) if plan.tuning_seeds else plan.rule.sentence(len(plan.seeds)),
         _describe_grid(plan),
     ]
     for scenario in scenarios:
@@ -124,9 +91,8 @@ def _make_notes(
             listed = "; ".join(f"{k} {f'{s:.4g}' if s else none}" for k, s in values)
             notes.append(f"Theoretical stepsizes{name}: {listed}.")
         notes.append(f"Target{name}: {scenario.target_source}.")
-    defaults = [
-        f"{r.label} {text}" for r in plan.recipes if (text := r.method.defaults(plan.n_workers))
-    ]
+    fixed = [r for r in plan.recipes if not (plan.tuning_seeds and r.tuning_range(plan.n_workers))]
+    defaults = [f"{r.label} {text}" for r in fixed if (text := r.method.defaults(plan.n_workers))]
     if defaults:
         notes.append(f"Default parameters: {'; '.join(defaults)}.")
     routes = {"between workers": _describe_peer_traffic, "to the server": _describe_server_traffic}
@@ -140,6 +106,17 @@ def _make_notes(
     return list(dict.fromkeys(notes))
 
 
+def _describe_tuning(plan: ComparisonPlan) -> str:
+    """Describe the held-out protocol."""
+    goal = plan.rule.criterion.replace("_", " ")
+    goal = goal if plan.rule.by_time else f"final {goal}"
+    return (
+        f"Tuning: {len(plan.tuning_seeds)} seeds chose each method's learning rate and main "
+        f"parameter for the {goal}. The results are from {pluralize(len(plan.seeds), 'other seed')}"
+        "; their intervals describe these settings and this dataset, not the luck of tuning."
+    )
+
+
 def _describe_grid(plan: ComparisonPlan) -> str:
     """Describe the stepsize grid in one sentence."""
     if plan.user_grid is not None:
@@ -147,9 +124,9 @@ def _describe_grid(plan: ComparisonPlan) -> str:
     else:
         inputs = "all constants" if plan.all_constants else "L and the delays"
         center = f"the theoretical stepsize for {inputs}" if plan.theory_stepsizes else "1/L"
-        grid = f"{GRID_SIZE} stepsizes 4^k/L around {center}"
+        grid = f"{GRID_SIZE - bool(plan.tuning_seeds)} stepsizes 4^k/L around {center}"
         grid += "".join(f", {stepsize:.4g}" for stepsize in plan.extra_stepsizes)
-        if plan.max_extensions:
+        if plan.max_extensions or plan.tuning_seeds:
             grid += ", then half and twice the best"
     if plan.max_extensions:
         grid += f"; extended by up to {plan.max_extensions} stepsizes if the best is at an edge"

@@ -20,6 +20,7 @@ from asgrad.errors import (
     ArgumentTypeError,
     AsgradError,
     as_number,
+    check_choice,
     check_flag,
     check_integer,
     safe_ndim,
@@ -32,10 +33,15 @@ from asgrad.experiments.comparison.initial_grid import (
     noiseless_constants,
     parse_grid,
 )
-from asgrad.experiments.comparison.plan import ComparisonPlan
+from asgrad.experiments.comparison.plan import FIRST_TUNING_SEED, ComparisonPlan
 from asgrad.experiments.comparison.records import Scenario
-from asgrad.experiments.comparison.selection import SelectionRule
-from asgrad.experiments.comparison.settings import ComparisonSettings
+from asgrad.experiments.comparison.selection import SUSTAINED, SelectionRule
+from asgrad.experiments.comparison.settings import (
+    DEFAULT_SEEDS,
+    HELD_OUT,
+    PROTOCOLS,
+    ComparisonSettings,
+)
 from asgrad.methods import AnyMethod, Pure
 from asgrad.problems import Problem
 from asgrad.problems.validation import check_problem
@@ -77,7 +83,7 @@ def make_plan(settings: ComparisonSettings, stored: Mapping[str, Any]) -> Compar
     }
     limits = _checked_horizon(settings, problems, paired)
     recipes = _merge_recipes(settings.methods, stored.get("methods", []))
-    seed_list = list(dict.fromkeys([*stored.get("seeds", []), *_checked_seeds(settings.seeds)]))
+    protocol, base_seed, seed_list = _resolve_seeds(settings, stored)
     user_grid, extra, all_constants = parse_grid(
         settings.stepsizes, settings.extra_stepsizes, stored
     )
@@ -87,12 +93,15 @@ def make_plan(settings: ComparisonSettings, stored: Mapping[str, Any]) -> Compar
     max_extensions = check_integer("compare", "max_grid_extensions", max_grid_extensions, minimum=0)
     first = next(iter(problems.values()))
     rule = SelectionRule.parse(settings.metric, settings.window, first.default_metric)
+    if protocol == HELD_OUT and not rule.by_time and not settings.ranks_final_value:
+        rule = replace(rule, criterion=SUSTAINED)
     measured = _estimate_all(problems) if all_constants else {}
     for item in problems.values():
         if user_grid is None and not all_constants:
             check_smoothness(item.smoothness)
         for recipe in recipes:  # reject a stepsize rule that needs an unknown L before any work
-            make_kernel_parameters(recipe, make_run_constants(item, lambda: 1, {}), item)
+            fitted = recipe.fitted(item.dim, item.shapes, item.n_workers)
+            make_kernel_parameters(fitted, make_run_constants(item, lambda: 1, {}), item)
     with compile_in_background(first) as is_compiling:
         for recipe in recipes if is_compiling else ():
             with suppress(AsgradError):  # raised again by the real simulation
@@ -110,11 +119,21 @@ def make_plan(settings: ComparisonSettings, stored: Mapping[str, Any]) -> Compar
         constants=constants,
         all_constants=all_constants,
         max_extensions=max_extensions,
-        seeds=seed_list,
+        protocol=protocol,
+        base_seed=base_seed,
+        given_seeds=seed_list,
         horizon=limits,
         rule=rule,
         scenarios=[
-            _make_scenario(name, item, rule, settings.target, user_grid is None, measured.get(name))
+            _make_scenario(
+                name,
+                item,
+                rule,
+                settings.target,
+                user_grid is None,
+                protocol == HELD_OUT,
+                measured.get(name),
+            )
             for name, item in problems.items()
         ],
     )
@@ -133,6 +152,7 @@ def _make_scenario(
     rule: SelectionRule,
     target: float | Sequence[float] | None,
     in_units: bool,
+    redraws: bool,
     constants: Constants | None,
 ) -> Scenario:
     """Build a scenario from the problem's initial metrics and the requested targets."""
@@ -143,7 +163,7 @@ def _make_scenario(
             reason = "its evaluations omit the gradient norm; build it with gradient_norm=True."
         raise AsgradError(
             "compare: metric must be one that the problem evaluates, got "
-            f"{short_repr(rule.criterion)}: {reason}"
+            f"{short_repr(rule.metric_name)}: {reason}"
         )
     return Scenario(
         name=name,
@@ -153,6 +173,7 @@ def _make_scenario(
             constants.source("smoothness").how if constants else str(problem.smoothness_source)
         ),
         in_units=in_units,
+        redraw_note=problem.redraw_note if redraws else "",
         start=start,
         targets=[] if target is None else rule.checked_targets(target, start[rule.metric_name]),
         target_source="as given",
@@ -280,6 +301,36 @@ def _check_printable(what: str, name: str) -> None:
             f"compare: a {what}'s name must be a single line of printable characters, got "
             f"{short_repr(name)}."
         )
+
+
+def _resolve_seeds(
+    settings: ComparisonSettings, stored: Mapping[str, Any]
+) -> tuple[str, int, list[int]]:
+    """Return the protocol, the base seed and the reporting seeds, merged with the `stored` ones."""
+    protocol = stored.get("protocol", HELD_OUT) if settings.protocol is None else settings.protocol
+    protocol = check_choice("protocol", protocol, PROTOCOLS)
+    seed = check_integer("compare", "seed", settings.seed, minimum=0, maximum=10**5)
+    seed = seed or stored.get("seed", 0)
+    for name, value in {"protocol": protocol, "seed": seed}.items():
+        if stored.get(name, value) != value:
+            raise AsgradError(
+                f"compare: {name} must be that of the resumed run, {stored[name]!r}, got "
+                f"{value!r}; omit it, or choose another folder."
+            )
+    given = settings.seeds
+    if given is None:
+        given = (
+            stored["seeds"]
+            if protocol == HELD_OUT and "seeds" in stored
+            else DEFAULT_SEEDS[protocol]
+        )
+    seeds = list(dict.fromkeys([*stored.get("seeds", []), *_checked_seeds(given)]))
+    if protocol == HELD_OUT and any(0 <= s - FIRST_TUNING_SEED < 6 for s in seeds):
+        raise AsgradError(
+            f"compare: seeds must not include the six tuning seeds from {FIRST_TUNING_SEED} on; "
+            "choose others."
+        )
+    return protocol, seed, seeds
 
 
 def _checked_seeds(seeds: int | Sequence[int]) -> list[int]:

@@ -29,7 +29,7 @@ def bind_arguments(
         values = point.values
         arguments = {name: values.get(name, value) for name, value in fixed.items()}
         unused = [name for name in varied if name not in fixed]
-        free, known = list(unused), set(fixed) - {"metric"}
+        free, known = [*unused, "seed"], set(fixed) - {"metric"}
         for argument in _FUNCTIONS:
             function = arguments[argument]
             if callable(function) and not isinstance(function, Problem | AnyTimes):
@@ -37,6 +37,8 @@ def bind_arguments(
                 parameters = _match_parameters(argument, function, names, free)
                 arguments[argument] = function(**{p: values[n] for n, p in parameters.items()})
                 unused = [name for name in unused if name not in parameters]
+                if "seed" in parameters:  # it is the function's own seed, not that of the runs
+                    arguments["seed"] = fixed["seed"]
                 known |= inspect.signature(function).parameters.keys()
         if unused and not callable(values.get("problem", fixed["problem"])):
             name = unused[0]

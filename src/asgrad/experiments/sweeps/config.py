@@ -17,6 +17,7 @@ from asgrad._runs.config_paths import FILE_KEYS, resolve_edges, resolve_path, re
 from asgrad._runs.toml import read_toml
 from asgrad.errors import AsgradError, unknown_name_error, warn
 from asgrad.experiments.comparison.config import CompareConfig
+from asgrad.experiments.comparison.settings import DEFAULT_SEEDS, HELD_OUT
 from asgrad.experiments.sweeps.folder import Label
 from asgrad.experiments.sweeps.grid import Grid, Point, make_label
 from asgrad.recipes.parser import parse_recipes
@@ -73,8 +74,13 @@ class SweepConfig:
             raise AsgradError("sweep: epochs and until_time set the same limit; remove one.")
         if "alpha" in keys and "split" not in keys:
             fixed["split"] = "dirichlet"
-        for key in {"methods", "seeds"} - keys:  # stored, so that resuming can add to them
-            fixed[key] = CompareConfig.model_fields[key].default
+        protocol = fixed.get("protocol", HELD_OUT)
+        defaults = {
+            "methods": CompareConfig.model_fields["methods"].default,
+            "seeds": DEFAULT_SEEDS.get(str(protocol)),
+            "protocol": protocol,
+        }  # stored, so that resuming can add to them and keeps the protocol
+        fixed |= {key: value for key, value in defaults.items() if key not in keys}
         return cls(fixed, Grid.parse(axes))
 
     def extended(self, options: dict[str, Any], vary: Mapping[str, list[Any]]) -> SweepConfig:

@@ -15,12 +15,11 @@ from asgrad.engine.simulation import simulate
 from asgrad.errors import AsgradError, pluralize
 from asgrad.experiments.comparison.backends import ReplayBackend
 from asgrad.experiments.comparison.cost import ComparisonCost, estimate_cost
-from asgrad.experiments.comparison.executor import first_scenario_traces, simulate_traces
 from asgrad.experiments.comparison.initial_grid import GRID_SIZE
 from asgrad.experiments.comparison.plan import ComparisonPlan
 from asgrad.experiments.comparison.selection import SUSTAINED, SelectionRule
-from asgrad.experiments.comparison.settings import ComparisonSettings
-from asgrad.experiments.comparison.storage.files import trace_digests
+from asgrad.experiments.comparison.settings import HELD_OUT, ComparisonSettings
+from asgrad.experiments.comparison.simulation import digest_traces, simulate_traces
 from asgrad.experiments.comparison.validation import make_plan
 from asgrad.experiments.sweeps.folder import SweepWriter
 from asgrad.experiments.sweeps.grid import Grid, Point
@@ -86,7 +85,8 @@ class SweepPlan:
             self.notes |= dict.fromkeys(n for item in plan.problems.values() for n in item.notes)
             self.targets.add(tuple(plan.scenarios[0].targets))
             self.starts += [scenario.start[plan.rule.metric_name] for scenario in plan.scenarios]
-            n_stepsizes = GRID_SIZE if plan.user_grid is None else plan.user_grid.size
+            n_stepsizes = 1 if plan.tuning_seeds else GRID_SIZE
+            n_stepsizes = n_stepsizes if plan.user_grid is None else plan.user_grid.size
             size = len(plan.scenarios), len(plan.recipes), len(plan.seeds), n_stepsizes
             self._sizes.append(size)
             if available_memory() >= reserve:
@@ -148,7 +148,10 @@ class SweepPlan:
         ]
         runs = pluralize(int(sizes.prod(axis=1).sum()), "run")
         reused = f"; saved results of {pluralize(n_stored, 'point')} are reused" if n_stored else ""
-        return f"each point: {' × '.join(factors)}; {runs} in all, before grid refinement{reused}"
+        extra = (
+            "besides tuning" if self.requested["protocol"] == HELD_OUT else "before grid refinement"
+        )
+        return f"each point: {' × '.join(factors)}; {runs} in all, {extra}{reused}"
 
     def check_cost(self, points: Sequence[Point], backend: ReplayBackend) -> None:
         """Raise if `points` would take too much time or memory, judging by a few of them."""
@@ -171,7 +174,7 @@ class SweepPlan:
         given = self.get_settings(point)
         times = self._resized(given.times, given.problem)
         plan = make_plan(dataclasses.replace(given, times=times), self.stored)
-        if given.metric == plan.rule.metric_name and given.target is None:
+        if given.ranks_final_value:
             return plan  # tuned for the final value
         rule = dataclasses.replace(plan.rule, criterion=SUSTAINED)
         return dataclasses.replace(plan, rule=rule)
@@ -212,4 +215,4 @@ class SweepPlan:
 
 def _simulate_digests(plan: ComparisonPlan, force: bool) -> dict[str, str]:
     """Return the digests of the traces of `plan`, which reveal an edited log of worker times."""
-    return trace_digests(first_scenario_traces(simulate_traces(plan, force)))
+    return digest_traces(plan, simulate_traces(plan, force))

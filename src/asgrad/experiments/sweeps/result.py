@@ -11,6 +11,7 @@ from asgrad._display.table_formats import TextTable
 from asgrad.errors import AsgradError, check_path, pluralize
 from asgrad.experiments.comparison.outcomes import Outcome, find_outcomes, tidy_table
 from asgrad.experiments.comparison.selection import SUSTAINED, TIME_METRICS
+from asgrad.experiments.comparison.verdict import Ranking, rank_outcomes
 from asgrad.experiments.comparison.views.method_selection import MethodSelection
 from asgrad.experiments.comparison.views.publishable import Publishable
 from asgrad.experiments.sweeps.folder import read_sweep
@@ -72,6 +73,11 @@ class Sweep(Publishable):
             for point in self.points
             for outcome in find_outcomes(point.comparison, name, targets, point.settings)
         ]
+
+    @property
+    def rankings(self) -> list[Ranking]:
+        """The verdict at each point and scenario: the winner, and all speed-ups."""
+        return rank_outcomes(self.outcomes(), self.metric)
 
     def table(self) -> dict[str, list[object]]:
         """Return the tidy table, with one row per point, scenario, method and seed.

@@ -10,13 +10,14 @@ from dataclasses import dataclass, field
 from asgrad.engine.replay import Result
 from asgrad.errors import AsgradError
 from asgrad.experiments.comparison.backends import ReplayBackend
-from asgrad.experiments.comparison.executor import first_scenario_traces, simulate_traces
 from asgrad.experiments.comparison.lanes import Key
 from asgrad.experiments.comparison.plan import ComparisonPlan
 from asgrad.experiments.comparison.result import Comparison
 from asgrad.experiments.comparison.selection import BASELINE
-from asgrad.experiments.comparison.storage.files import StoredTraces, trace_digests
-from asgrad.experiments.comparison.summary import summarize, with_default_target
+from asgrad.experiments.comparison.simulation import digest_traces, simulate_traces
+from asgrad.experiments.comparison.storage.files import StoredTraces
+from asgrad.experiments.comparison.summary import summarize
+from asgrad.experiments.comparison.tuning.protocols import make_tuner
 from asgrad.experiments.sweeps.folder import SweepWriter
 from asgrad.experiments.sweeps.grid import Point
 from asgrad.experiments.sweeps.planning import SweepPlan
@@ -89,14 +90,19 @@ class SweepRunner:
             return self._start(point, plan, identity, stack, self._share_left)
 
         def finish(search: PointSearch) -> None:
-            comparison = summarize(search.plan, search.pool, search.identity, {})
+            comparison = summarize(search.tuner, search.identity, {})
+            tuning = comparison.tuning
+            tuning = tuning and dataclasses.replace(tuning, results=_without_models(tuning.results))
             results = _without_models(comparison.results)
-            comparison = dataclasses.replace(comparison, results=results)
-            if search.writer:
+            comparison = dataclasses.replace(comparison, results=results, tuning=tuning)
+            if search.writer:  # traces are then loaded on access, which frees their memory
                 folder = search.writer.finish(comparison, lambda figures: None)
-                recipes = {recipe.label: recipe for recipe in search.plan.recipes}
+                recipes = {recipe.label: recipe for recipe in search.tuner.plan.recipes}
                 traces = StoredTraces(folder, list(comparison.traces), recipes)
-                comparison = dataclasses.replace(comparison, traces=traces)  # frees the memory
+                tuning = tuning and dataclasses.replace(
+                    tuning, traces=StoredTraces(folder, list(tuning.traces), {})
+                )
+                comparison = dataclasses.replace(comparison, traces=traces, tuning=tuning)
             self.finished[search.point] = comparison
             self._complete_progress(search.point, self._share_left)
 
@@ -115,15 +121,14 @@ class SweepRunner:
             baseline = [r for r in plan.recipes if only_baseline and r.label == BASELINE]
             rule = dataclasses.replace(plan.rule, criterion=plan.rule.metric_name)
             plan = dataclasses.replace(plan, recipes=baseline or plan.recipes, rule=rule)
-            return self._start(point, plan, identity, stack, share)
+            search = self._start(point, plan, identity, stack, share)
+            return dataclasses.replace(search, search=search.tuner.search_targets())
 
         def finish(search: PointSearch) -> None:
-            methods = [recipe.label for recipe in search.plan.recipes]
-            for scenario in search.plan.scenarios:
-                scenario = with_default_target(search.plan, search.pool, scenario, methods)
-                targets.extend(scenario.targets)
+            for scenario in search.tuner.plan.scenarios:
+                targets.extend(search.tuner.with_target(scenario).targets)
             if not search.writer:
-                self._cached[search.point] = _without_models(search.pool.results)
+                self._cached[search.point] = _without_models(search.tuner.pool.results)
             self._complete_progress(search.point, share)
 
         tune_points(self.plan.points, start, finish, self.backend)
@@ -144,8 +149,7 @@ class SweepRunner:
         writer = None
         if self.writer:
             writer = stack.enter_context(self.writer.open_point(point.settings))
-            digests = trace_digests(first_scenario_traces(traces))
-            writer.begin(identity, plan.requested(), digests)
+            writer.begin(identity, plan.requested(), digest_traces(plan, traces))
         reported = self._reported[point] = []
 
         def advance(fraction: float) -> None:
@@ -153,9 +157,10 @@ class SweepRunner:
             if self.progress:
                 self.progress(fraction * share / len(self.plan.points))
 
-        pool = self.backend.make_pool(plan, traces, writer, advance, self.force)
+        pool = self.backend.make_pool(plan, writer, advance, self.force)
         pool.cached |= self._cached.pop(point, {})
-        return PointSearch(point, plan, pool, identity, writer)
+        tuner = make_tuner(plan, pool, traces, {})  # results must not depend on saved stepsizes
+        return PointSearch(point, tuner, tuner.search(), identity, writer)
 
     def _complete_progress(self, point: Point, share: float) -> None:
         """Advance the progress bar over the replays of a finished point that were already saved."""

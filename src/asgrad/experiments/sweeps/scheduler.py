@@ -14,10 +14,9 @@ from dataclasses import dataclass
 from typing import Any
 
 from asgrad.experiments.comparison.backends import CAPACITY_POLL_SECONDS, ReplayBackend
-from asgrad.experiments.comparison.executor import ReplayPool
-from asgrad.experiments.comparison.plan import ComparisonPlan
+from asgrad.experiments.comparison.executor import Search
 from asgrad.experiments.comparison.storage.writer import ComparisonWriter
-from asgrad.experiments.comparison.tuning import continue_search, start_search
+from asgrad.experiments.comparison.tuning.base import Tuner
 from asgrad.experiments.sweeps.grid import Point
 from asgrad.problems.base import CompiledProblem
 
@@ -33,8 +32,8 @@ class PointSearch:
     """
 
     point: Point
-    plan: ComparisonPlan
-    pool: ReplayPool
+    tuner: Tuner
+    search: Search
     identity: dict[str, Any]
     writer: ComparisonWriter | None
 
@@ -45,8 +44,10 @@ class PointSearch:
         That is so if its problems run Python code in this process, which may use global state such
         as PyTorch's seed.
         """
-        compiled = all(isinstance(item, CompiledProblem) for item in self.plan.problems.values())
-        return not (compiled or self.pool.remote)
+        compiled = all(
+            isinstance(item, CompiledProblem) for item in self.tuner.plan.problems.values()
+        )
+        return not (compiled or self.tuner.pool.remote)
 
 
 def tune_points(
@@ -73,12 +74,12 @@ def tune_points(
     stop, executor = threading.Event(), ThreadPoolExecutor(backend.slots)
 
     def has_capacity() -> bool:
-        n_pending = sum(len(search.pool.pending) for search in active)
+        n_pending = sum(len(search.tuner.pool.pending) for search in active)
         is_short = n_pending < _QUEUED_PER_SLOT * backend.capacity()
         return is_short and len(active) < _MAX_OPEN and not any(s.is_exclusive for s in active)
 
     def finish_if_done(search: PointSearch) -> None:
-        if not search.pool.pending:
+        if not search.tuner.pool.pending:
             with active.pop(search), search.point.named_in_errors():
                 finish(search)
 
@@ -88,17 +89,16 @@ def tune_points(
                 with ExitStack() as stack, point.named_in_errors():
                     search = start(point, stack)
                     active[search] = stack.pop_all()
-                    search.pool.attach(executor, stop)
-                    # Saved stepsizes do not join the grid: results must not depend on history.
-                    start_search(search.plan, search.pool, {})
+                    search.tuner.pool.attach(executor, stop)
+                    search.tuner.pool.start(search.search)
                 finish_if_done(search)
             if not active:
                 return
-            pending = [future for search in active for future in search.pool.pending]
+            pending = [future for search in active for future in search.tuner.pool.pending]
             done = wait(pending, CAPACITY_POLL_SECONDS, FIRST_COMPLETED).done
             for search in list(active):
                 with search.point.named_in_errors():
-                    continue_search(search.plan, search.pool, search.pool.collect(done))
+                    search.tuner.pool.collect(done)
                 finish_if_done(search)
     finally:
         stop.set()

@@ -9,6 +9,7 @@ from contextlib import AbstractContextManager, nullcontext
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from asgrad._compat.comparisons import with_protocol
 from asgrad._utils.progress import Progress, progress_context
 from asgrad.errors import check_path
 from asgrad.experiments.comparison.backends import BackendOptions
@@ -31,6 +32,8 @@ if TYPE_CHECKING:
 _MERGED_WITH = {
     "methods": {"methods"},
     "seeds": {"seeds"},
+    "seed": {"seed"},
+    "protocol": {"protocol"},
     "stepsizes": {"stepsizes", "extra_stepsizes"},
     "extra": {"stepsizes", "extra_stepsizes"},
 }
@@ -47,7 +50,9 @@ def sweep(
     stepsizes: Sequence[float] | str | None = None,
     extra_stepsizes: Sequence[float] | None = None,
     max_grid_extensions: int | None = None,
-    seeds: int | Sequence[int] = 3,
+    seeds: int | Sequence[int] | None = None,
+    seed: int = 0,
+    protocol: str | None = None,
     steps: int | None = None,
     until_time: float | None = None,
     metric: str | None = None,
@@ -65,7 +70,7 @@ def sweep(
 ) -> Sweep:
     """Run a tuned comparison for every combination of some settings, all with the same target.
 
-    Stepsizes are tuned at each point for the sustained time to target: the first time from which
+    Methods are tuned at each point for the sustained time to target: the first time from which
     the smoothed metric stays at the target.
 
     Parameters
@@ -80,7 +85,9 @@ def sweep(
         The values of each setting: a parameter of those functions, or any argument that describes
         the experiment, except `metric`. Values that have no short label, such as problems, are
         given as a mapping from names.
-    stepsizes, extra_stepsizes, max_grid_extensions, seeds, steps, until_time, window, evaluations
+    stepsizes, extra_stepsizes, max_grid_extensions, steps, until_time, window, evaluations
+        As in `compare`.
+    seeds, seed, protocol
         As in `compare`.
     metric : str, optional
         The metric that the target refers to; by default that of the problem. If it is given without
@@ -142,7 +149,7 @@ def sweep(
             varied = {*grid.axes, *(["methods"] if callable(methods) else [])}
             merged = {
                 key: value
-                for key, value in writer.stored["asked"].items()
+                for key, value in with_protocol(writer.stored["asked"]).items()
                 if not varied & _MERGED_WITH[key]
             }
         plan = SweepPlan(grid, bind_arguments(vars(fixed), grid.axes), merged)

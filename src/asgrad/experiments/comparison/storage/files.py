@@ -6,7 +6,7 @@ import hashlib
 import math
 import re
 import warnings
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import asdict, astuple, fields, replace
 from itertools import pairwise
 from pathlib import Path
@@ -34,9 +34,10 @@ from asgrad.engine.replay import Result, Status
 from asgrad.engine.replay.metrics import METRICS
 from asgrad.errors import AsgradError, describe_error, describe_read_failure, unknown_name_error
 from asgrad.experiments.comparison.horizon import Horizon
-from asgrad.experiments.comparison.lanes import Key, join_lanes, take_lanes
+from asgrad.experiments.comparison.lanes import Key, merge_lanes
 from asgrad.experiments.comparison.records import Cell, ComparisonLike, Scenario
 from asgrad.experiments.comparison.selection import SelectionRule
+from asgrad.experiments.comparison.tuning_records import Trial, TunedSettings, Tuning
 from asgrad.problems.fingerprint import hash_arrays
 from asgrad.recipes import Recipe
 from asgrad.theory.bound_inputs import TheoryInputs
@@ -45,6 +46,7 @@ from asgrad.trace.format_versions import COMPARISON_FORMAT, peek_json
 from asgrad.trace.tables import stored_columns
 
 _RESULTS, _TRACES, _FIGURES = "results.parquet", "traces", "figures"
+_TRIALS, _TUNING = "trials.parquet", "tuning.parquet"
 _FIRST_TARGET = "time_to_target"  # a deprecated column of _RESULTS that older programs still read
 SCHEMA_VERSION = COMPARISON_FORMAT.version
 KIND = "asgrad comparison"
@@ -68,7 +70,7 @@ COMPARISON = RunKind(
     "comparison",
     "comparison",
     "compare",
-    (_RESULTS, METRICS_FILE, _TRACES, _FIGURES),
+    (_RESULTS, METRICS_FILE, _TRACES, _FIGURES, _TRIALS, _TUNING),
     COMPARISON_FORMAT,
     Staging(WORKING_FILES, is_unfinished_comparison, _describe_progress),
     description="a finished comparison",
@@ -101,7 +103,7 @@ def write_comparison(
         If `path` holds something else, use a free name next to it instead of raising.
     """
     with new_folder(path, COMPARISON.files, overwrite=True, fallback=fallback) as folder:
-        cells = {f.name: [getattr(c, f.name) for c in comparison.cells] for f in fields(Cell)}
+        cells = _to_table(comparison.cells)
         first = [float([*cell.times_to_target, math.inf][0]) for cell in comparison.cells]
         write_table(folder / _RESULTS, cells | {_FIRST_TARGET: first})
         write_table(folder / METRICS_FILE, metrics_table(comparison))
@@ -122,9 +124,49 @@ def write_comparison(
                 scenario: inputs.to_dict() for scenario, inputs in comparison.theory_inputs.items()
             },
         }
+        if comparison.tuning:
+            metadata |= _write_tuning(folder.folder, comparison.tuning)
         config = config and to_stored(config, path)
         COMPARISON.create(folder.folder, config, metadata | comparison.origin)
     return folder.path
+
+
+def _to_table(rows: Sequence[Any]) -> dict[str, list[Any]]:
+    """Return the fields of a list of records as columns."""
+    return {field.name: [getattr(row, field.name) for row in rows] for field in fields(rows[0])}
+
+
+def _write_tuning(folder: Path, tuning: Tuning) -> dict[str, Any]:
+    """Write the files of `tuning` into a comparison's `folder`; return its entries of run.json."""
+    write_table(folder / _TRIALS, _to_table(tuning.trials))
+    write_table(
+        folder / _TUNING, _concatenate([_to_columns(*item) for item in tuning.results.items()])
+    )
+    for (recipe, seed), trace in tuning.traces.items():
+        if not (path := folder / _TRACES / trace_name(recipe, seed)).exists():  # also listed itself
+            trace.save(path)
+    settings, traces = [asdict(s) for s in tuning.settings], [list(key) for key in tuning.traces]
+    stored = {"seeds": tuning.seeds, "settings": settings, "traces": traces}
+    return {"tuning": stored, "played": tuning.digests}
+
+
+def _read_tuning(folder: Path, metadata: dict[str, Any]) -> Tuning:
+    """Read what `_write_tuning` wrote."""
+    stored, trials = metadata["tuning"], read_table(folder / _TRIALS)
+    columns = (trials[field.name].tolist() for field in fields(Trial))
+    return Tuning(
+        stored["seeds"],
+        [TunedSettings(**settings) for settings in stored["settings"]],
+        [Trial(*row) for row in zip(*columns, strict=True)],
+        dict(_from_columns(read_table(folder / _TUNING))),
+        StoredTraces(folder, [tuple(key) for key in stored["traces"]], {}),
+        metadata["played"],
+    )
+
+
+def _concatenate(tables: list[dict[str, Any]]) -> dict[str, np.ndarray]:
+    """Return one table with the rows of all `tables`."""
+    return {name: np.concatenate([rows[name] for rows in tables]) for name in tables[0]}
 
 
 def write_piece(path: Path, key: Key, result: Result) -> None:
@@ -141,12 +183,15 @@ def write_piece(path: Path, key: Key, result: Result) -> None:
 def metrics_table(comparison: ComparisonLike) -> dict[str, np.ndarray]:
     """Return the columns of metrics.parquet: one row per method, stepsize, seed and evaluation."""
     chosen = {(c.scenario, c.method): c.stepsize for c in comparison.cells if c.chosen}
-    tables = []
+    tables, tuning = [], comparison.tuning
     for key, result in comparison.results.items():
         rows = _to_columns(key, result)
         rows["chosen"] = rows["stepsize"] == chosen.get((key.scenario, key.method))
-        tables.append(rows)
-    return {name: np.concatenate([rows[name] for rows in tables]) for name in tables[0]}
+        recipe = tuning.find(*key[:2]).recipe if tuning else key.method
+        tables.append(
+            rows | {"scenario": rows["panel"], "recipe": np.full(rows["seed"].size, recipe)}
+        )
+    return _concatenate(tables)
 
 
 def trace_digests(traces: Mapping[tuple[str, int], Trace]) -> dict[str, str]:
@@ -264,6 +309,7 @@ def read_comparison(folder: Path, recipes: Mapping[str, Recipe]) -> dict[str, An
             "origin": {name: metadata[name] for name in ("identity", "asked")},
             "complete": bool(metadata["complete"]),
             "theory_inputs": {name: TheoryInputs.from_dict(inputs[name]) for name in inputs},
+            "tuning": _read_tuning(folder, metadata) if "tuning" in metadata else None,
         }
     except AsgradError:
         raise
@@ -306,7 +352,8 @@ def read_results(
     known : mapping, optional
         Results to merge with; they take precedence for equal stepsizes.
     skip_damaged : bool
-        Skip a damaged file with a warning instead of raising.
+        Read them for resuming: skip a damaged file with a warning instead of raising, include the
+        tuning runs, and identify a run by its tuned recipe.
     """
     import pyarrow as pa
     import pyarrow.parquet as pq
@@ -314,18 +361,17 @@ def read_results(
     results = dict(known or {})
     if upgraded := _read_upgraded(folder):
         return dict(_from_columns(upgraded["metrics"])) | results
-    for path in [folder / METRICS_FILE, *sorted((folder / PIECES).glob("*.parquet"))]:
+    tables = [METRICS_FILE, _TUNING] if skip_damaged else [METRICS_FILE]
+    for path in [*(folder / name for name in tables), *sorted((folder / PIECES).glob("*.parquet"))]:
         if not path.is_file() and not (path.name == METRICS_FILE and is_comparison(folder)):
             continue
         try:
             check_parquet_fits(path)
             table = pq.read_table(path, page_checksum_verification=True)
             rows = {name: table[name].to_numpy() for name in table.column_names}
-            for key, result in _from_columns(rows):
-                if key in results:
-                    lanes = ~np.isin(result.stepsizes, results[key].stepsizes)
-                    result = join_lanes([results[key], take_lanes(result, lanes)])
-                results[key] = result
+            column = "recipe" if skip_damaged and "recipe" in rows else "method"
+            for key, result in _from_columns(rows, column):
+                results[key] = merge_lanes(results.get(key), result)
         except (OSError, ValueError, KeyError, TypeError, pa.ArrowException) as error:
             if not skip_damaged:
                 raise _damaged_error(path, error) from error
@@ -407,8 +453,13 @@ def _to_columns(key: Key, result: Result) -> dict[str, Any]:
     }
 
 
-def _from_columns(rows: dict[str, np.ndarray]) -> Iterator[tuple[Key, Result]]:
-    """Yield the key and result of each replay in a table; the inverse of `_to_columns`."""
+def _from_columns(
+    rows: dict[str, np.ndarray], label: str = "method"
+) -> Iterator[tuple[Key, Result]]:
+    """Yield the key and result of each replay in a table; the inverse of `_to_columns`.
+
+    The column `label` gives the method of a key.
+    """
     codes = [np.unique(rows[name], return_inverse=True)[1] for name in ("panel", "method", "seed")]
     new_key = np.any([code[1:] != code[:-1] for code in codes], axis=0)
     edges = [0, *(np.flatnonzero(new_key) + 1).tolist(), rows["seed"].size]
@@ -417,7 +468,7 @@ def _from_columns(rows: dict[str, np.ndarray]) -> Iterator[tuple[Key, Result]]:
         n_evaluations = int(columns["evaluation"].max()) + 1
         lane = {name: column.reshape(-1, n_evaluations) for name, column in columns.items()}
         n_lanes = len(lane["loss"])
-        key = Key(str(columns["panel"][0]), str(columns["method"][0]), int(columns["seed"][0]))
+        key = Key(str(columns["panel"][0]), str(columns[label][0]), int(columns["seed"][0]))
         metrics: Any = {name: np.ascontiguousarray(lane[name].T) for name in METRICS}
         yield (
             key,

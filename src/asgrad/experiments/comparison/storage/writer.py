@@ -11,6 +11,7 @@ from typing import Any
 
 import numpy as np
 
+from asgrad._compat.comparisons import with_protocol
 from asgrad._runs.folder import (
     PIECES,
     remove_unfinished,
@@ -24,7 +25,7 @@ from asgrad.engine.replay import Result
 from asgrad.errors import AsgradError, warn
 from asgrad.experiments.comparison.lanes import Key
 from asgrad.experiments.comparison.records import ComparisonLike
-from asgrad.experiments.comparison.settings import ComparisonSettings
+from asgrad.experiments.comparison.settings import GRID, ComparisonSettings
 from asgrad.experiments.comparison.storage.files import (
     COMPARISON,
     KIND,
@@ -71,8 +72,8 @@ class ComparisonWriter:
 
     @property
     def stored_requests(self) -> dict[str, Any]:
-        """The methods, seeds and stepsizes of the resumed run; empty for a new run."""
-        return self.metadata.get("asked", {})
+        """The protocol, methods, seeds and stepsizes of the resumed run; empty for a new run."""
+        return with_protocol(self.metadata["asked"]) if self.metadata else {}
 
     def begin(
         self,
@@ -121,6 +122,8 @@ class ComparisonWriter:
                 stepsizes=requested["stepsizes"],
                 extra_stepsizes=requested["extra"] or None,
                 seeds=count if seeds == list(range(count)) else seeds,
+                seed=requested["seed"],
+                protocol=requested["protocol"],
                 widen=settings.max_grid_extensions,
                 best=settings.metric,
                 window=float(settings.window),
@@ -145,7 +148,9 @@ class ComparisonWriter:
         """
         before = self.stored_requests
         is_extended = any(before.get(key) != requested[key] for key in ("stepsizes", "seeds"))
-        if identity["until_time"] is None or not (is_extended or extends_grid):
+        if requested["protocol"] != GRID or identity["until_time"] is None:
+            return
+        if not (is_extended or extends_grid):
             return
         times = np.linspace(0.0, identity["until_time"], identity["evaluations"] + 1)
         if not all(np.array_equal(result.times, times) for result in self.finished.values()):

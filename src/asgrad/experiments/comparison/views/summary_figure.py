@@ -107,7 +107,9 @@ def _format_label(method: str) -> str:
 def _sorted_bars(comparison: ComparisonLike, scenario: Scenario) -> list[_Bar]:
     """Return one bar per method, fastest first. Ties keep the order of the comparison table."""
     bars = []
-    for summary in summarize_methods(scenario, comparison.cells, comparison.rule):
+    for summary in summarize_methods(
+        scenario, comparison.cells, comparison.rule, comparison.tuning
+    ):
         key = summary.scenario, summary.method
         cells = [cell for cell in comparison.cells if (cell.scenario, cell.method) == key]
         times = [c.times_to_target[0] for c in cells if c.chosen and c.times_to_target]

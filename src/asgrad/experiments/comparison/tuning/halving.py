@@ -1,0 +1,235 @@
+"""The three rounds in which the held-out protocol tunes one method in one scenario.
+
+1. One seed and half the budget: the initial stepsizes, for each value of the main parameter. Both
+   ranges are extended while the best is at their edge.
+2. Two new seeds: the two best parameter values, each at its best stepsize and the two next to it. A
+   method without a parameter tries the four next to its best. The range is extended again if the
+   best is at its edge. Three candidates remain.
+3. Three new seeds: the candidate with the lowest mean log time over rounds 2 and 3 is chosen.
+
+Runs of rounds 2 and 3 stop at twice the leading candidate's time. When a final value is tuned, all
+runs have the full length, because the best stepsize depends on it.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass, field
+from typing import NamedTuple
+
+import numpy as np
+
+from asgrad.engine.replay.metrics import has_improved
+from asgrad.experiments.comparison.executor import ReplayChunk, ReplayPool, Search
+from asgrad.experiments.comparison.horizon import Horizon
+from asgrad.experiments.comparison.lanes import Key
+from asgrad.experiments.comparison.plan import ComparisonPlan
+from asgrad.experiments.comparison.records import Scenario
+from asgrad.experiments.comparison.selection import SelectionRule
+from asgrad.experiments.comparison.simulation import simulate_run
+from asgrad.experiments.comparison.tuning.base import extend_grid
+from asgrad.experiments.comparison.tuning.scores import RunScore, combine, score_run, sort_key
+from asgrad.experiments.comparison.tuning_records import Trial, TunedSettings
+from asgrad.methods import TuningRange
+from asgrad.recipes import Recipe
+
+_ROUND_SEEDS = {1: slice(0, 1), 2: slice(1, 3), 3: slice(3, 6)}
+_N_VALUES, _N_FINALISTS = 2, 3  # parameter values in round 2, and candidates in round 3
+_PATIENCE = 2.0  # later rounds last this many times as long as the leader needed
+_VALUE_RATIO = 3.0  # between a parameter's value at an edge and the next one
+_MAX_EXTENSIONS = 3  # of the values in round 1, and of the stepsizes in round 2
+
+Value = int | float | None
+"""A value of the method's main parameter; None if it has none to tune."""
+
+
+class Candidate(NamedTuple):
+    """A value of the main parameter, with a stepsize."""
+
+    value: Value
+    stepsize: float
+
+
+@dataclass
+class MethodSearch:
+    """The search for the settings of `recipe` in `scenario` that are best under `rule`.
+
+    After `run`, `best` holds the chosen candidate and `score` its score. If every candidate
+    diverged, `score.final` is NaN and `best` has the smallest stepsize.
+    """
+
+    plan: ComparisonPlan
+    pool: ReplayPool
+    scenario: Scenario
+    recipe: Recipe
+    rule: SelectionRule
+    trials: list[Trial] = field(default_factory=list)
+    best: Candidate = field(init=False)
+    score: RunScore = field(init=False)
+    _range: TuningRange | None = field(init=False)
+    _scores: dict[int, dict[Candidate, list[RunScore]]] = field(default_factory=dict)
+
+    def __post_init__(self) -> None:
+        self._range = self.recipe.tuning_range(self.plan.n_workers)
+
+    def get_recipe(self, value: Value) -> Recipe:
+        """Return the recipe whose main parameter has `value`."""
+        if self._range is None:
+            return self.recipe
+        return self.recipe.with_parameter(self._range.parameter, value)
+
+    def run(self) -> Search:
+        """Request the runs of the three rounds."""
+        yield [self._first_round()]
+        yield [self._second_round()]
+        yield [self._try(3, self._rank(2)[:_N_FINALISTS], self._next_fraction(2))]
+        scores = {c: combine(self._scores[2][c] + last) for c, last in self._scores[3].items()}
+        self.best = min(scores, key=lambda candidate: sort_key(self.rule, scores[candidate]))
+        self.score = scores[self.best]
+        if math.isnan(self.score.final):
+            self.best = min(scores, key=lambda candidate: candidate.stepsize)
+
+    def get_settings(self) -> TunedSettings:
+        """Return the chosen settings, and whether they are at the edge of what was tried."""
+        (value, stepsize), span = self.best, self._range
+        tried = [candidate for scores in self._scores.values() for candidate in scores]
+        stepsizes = {candidate.stepsize for candidate in tried if candidate.value == value}
+        values = {candidate.value for candidate in tried if candidate.value is not None}
+        return TunedSettings(
+            self.scenario.name,
+            self.recipe.label,
+            self.get_recipe(value).label,
+            None if math.isnan(self.score.final) else stepsize,
+            _find_edge(stepsize, stepsizes, (None, self.recipe.largest_stepsize)),
+            f"{span.parameter}={value:g}" if span else "",
+            _find_edge(value, values, (span.minimum, span.maximum)) if span else "",
+        )
+
+    def _first_round(self) -> Search:
+        """Try the initial ranges, and extend them while the best candidate is at an edge."""
+        values: list[Value] = list(self._range.values) if self._range else [None]
+        for _ in range(1 + _MAX_EXTENSIONS):
+            yield [self._search_stepsize(value) for value in values]
+            if not (values := self._extend_values()):
+                return
+
+    def _second_round(self) -> Search:
+        """Try the neighbors of round 1's best, and those of the new leader while it has new ones.
+
+        One seed and half the budget can favor a stepsize that is four times too large.
+        """
+        values = list(dict.fromkeys(candidate.value for candidate in self._rank(1)))[:_N_VALUES]
+        width, fraction = 1 if len(values) > 1 else 2, self._next_fraction(1)
+        near = [c for value in values for c in self._neighbors(self._rank(1, value)[0], width)]
+        for _ in range(1 + min(self.plan.max_extensions, _MAX_EXTENSIONS)):
+            yield [self._try(2, near, fraction)]
+            leader = self._rank(2)[0]
+            near = [c for c in self._neighbors(leader, 1) if c not in self._scores[2]]
+            start = self.scenario.start[self.rule.metric_name]
+            if not near or not has_improved(
+                self.rule.metric, start, combine(self._scores[2][leader]).final
+            ):
+                return
+
+    def _search_stepsize(self, value: Value) -> Search:
+        """Find the best stepsize of round 1 for one `value` of the parameter."""
+        more = initial = self.plan.initial_grid(self.scenario.name, self.recipe)
+        while more.size:
+            candidates = [Candidate(value, stepsize) for stepsize in more.tolist()]
+            yield [self._try(1, candidates, 0.5 if self._is_timed else 1.0)]
+            ranked = self._rank(1, value)
+            grid, final = np.sort([c.stepsize for c in ranked]), self._scores[1][ranked[0]][0].final
+            best = None if math.isnan(final) else grid.tolist().index(ranked[0].stepsize)
+            beyond = extend_grid(self.plan, self.scenario, grid, initial, best, final, 4.0)
+            more = np.setdiff1d(np.minimum(beyond, self.recipe.largest_stepsize), grid)
+
+    def _extend_values(self) -> list[Value]:
+        """Return the next value of the parameter, if one at an edge is better than all others."""
+        ranked, span = self._rank(1), self._range
+        value, tried = ranked[0].value, {c.value for c in ranked if c.value is not None}
+        edge = _find_edge(value, tried, (span.minimum, span.maximum)) if span else ""
+        if not (span and edge and value):
+            return []
+        second = next(candidate for candidate in ranked if candidate.value != value)
+        if self._key(1, ranked[0]) == self._key(1, second):  # the parameter has no effect there
+            return []
+        new = value * _VALUE_RATIO if (edge == "largest") == (value > 0) else value / _VALUE_RATIO
+        low = -math.inf if span.minimum is None else span.minimum
+        new = min(max(new, low), math.inf if span.maximum is None else span.maximum)
+        new = round(new) if isinstance(value, int) else float(f"{new:.3g}")
+        return [] if new in tried or new == 0 else [new]
+
+    def _neighbors(self, candidate: Candidate, width: int) -> list[Candidate]:
+        """Return `candidate` and `width` stepsizes on each side: octaves, or the user's values."""
+        value, stepsize = candidate
+        if self.plan.user_grid is None:
+            near = stepsize * 2.0 ** np.arange(-width, width + 1)
+            near = np.unique(np.minimum(near, self.recipe.largest_stepsize))
+        else:
+            grid = np.sort([other.stepsize for other in self._rank(1, value)])
+            index = grid.tolist().index(stepsize)
+            near = grid[max(index - width, 0) : index + width + 1]
+        return [Candidate(value, other) for other in near.tolist()]
+
+    def _try(self, number: int, candidates: Sequence[Candidate], fraction: float) -> Search:
+        """Run and score `candidates` on the seeds of round `number`, for `fraction` of a run."""
+        horizon = self.plan.horizon.shortened(fraction)
+        fraction = horizon.evaluations / self.plan.horizon.evaluations
+        requests, seeds = [], self.plan.tuning_seeds[_ROUND_SEEDS[number]]
+        for value in dict.fromkeys(candidate.value for candidate in candidates):
+            stepsizes = np.sort([c.stepsize for c in candidates if c.value == value])
+            requests += [(value, self._make_request(value, s, stepsizes, horizon)) for s in seeds]
+        yield [request for _, request in requests]
+        scores = self._scores.setdefault(number, {})
+        for value, request in requests:
+            result = self.pool.get(request.key, request.stepsizes)
+            for lane, stepsize in enumerate(request.stepsizes.tolist()):
+                score = score_run(self.rule, self.scenario, result, request.trace, lane, fraction)
+                scores.setdefault(Candidate(value, stepsize), []).append(score)
+        for value, stepsize in candidates:
+            time, final, _ = combine(scores[Candidate(value, stepsize)])
+            names = self.scenario.name, self.recipe.label, self.get_recipe(value).label
+            self.trials.append(Trial(*names, stepsize, number, time, final))
+
+    def _make_request(
+        self, value: Value, seed: int, stepsizes: np.ndarray, horizon: Horizon
+    ) -> ReplayChunk:
+        """Simulate a tuning run, and return the request to replay it at `stepsizes`."""
+        recipe, name = self.get_recipe(value), self.scenario.name
+        trace = simulate_run(self.plan, name, recipe, seed, horizon, self.pool.force)
+        key = Key(name, f"{recipe.label}@{horizon.evaluations}", seed)
+        return ReplayChunk(key, trace, recipe, seed, stepsizes, horizon)
+
+    @property
+    def _is_timed(self) -> bool:
+        return self.rule.by_time and bool(self.scenario.targets)
+
+    def _next_fraction(self, number: int) -> float:
+        """Return the fraction of the budget that runs may take after round `number`."""
+        time, _, budget = combine(self._scores[number][self._rank(number)[0]])
+        return min(_PATIENCE * time / budget, 1.0) if self._is_timed and budget > 0 else 1.0
+
+    def _key(self, number: int, candidate: Candidate) -> tuple[float, float]:
+        return sort_key(self.rule, combine(self._scores[number][candidate]))
+
+    def _rank(self, number: int, value: Value = None) -> list[Candidate]:
+        """Return the candidates of round `number`, or only those with `value`, best first.
+
+        Ties go to the smaller stepsize and then to the value nearer to the initial range, not to
+        the run that happened to end first.
+        """
+        initial = self._range.values if self._range else [0]
+        middle = initial[len(initial) // 2]
+        return sorted(
+            (c for c in self._scores[number] if value in (None, c.value)),
+            key=lambda c: (self._key(number, c), c.stepsize, abs((c.value or 0) - middle), c.value),
+        )
+
+
+def _find_edge(value: Value, tried: Iterable[float], limits: tuple[Value, Value]) -> str:
+    """Return "smallest" or "largest" if `value` is that among several, and not one of `limits`."""
+    tried = sorted(tried)
+    if len(tried) < 2 or value in limits:
+        return ""
+    return "smallest" if value == tried[0] else "largest" if value == tried[-1] else ""

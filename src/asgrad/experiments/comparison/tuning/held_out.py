@@ -1,0 +1,145 @@
+"""The protocol "held-out": tune on some seeds, then report the chosen settings on others.
+
+Every seed redraws the problem's data partition and test split. Reporting the seeds that chose the
+settings would make times 10 to 17% too short.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field, replace
+
+import numpy as np
+
+from asgrad.experiments.comparison.executor import ReplayChunk, Search
+from asgrad.experiments.comparison.lanes import Key, unite_stepsizes
+from asgrad.experiments.comparison.records import Scenario
+from asgrad.experiments.comparison.selection import BASELINE
+from asgrad.experiments.comparison.simulation import digest_traces, simulate_run
+from asgrad.experiments.comparison.tuning.base import ReportedRuns, Tuner
+from asgrad.experiments.comparison.tuning.halving import MethodSearch
+from asgrad.experiments.comparison.tuning_records import Tuning
+from asgrad.recipes import Recipe
+from asgrad.trace import Trace
+
+
+@dataclass
+class HeldOutTuner(Tuner):
+    """Finds each scenario's target, tunes each method for it, and runs the reporting seeds."""
+
+    _scenarios: dict[str, Scenario] = field(default_factory=dict)
+    _searches: dict[tuple[str, str], MethodSearch] = field(default_factory=dict)
+    _requests: dict[tuple[str, str], list[ReplayChunk]] = field(default_factory=dict)
+    """By scenario and method, the reporting runs of a method whose tuning has ended."""
+    _tuned_traces: dict[Key, Trace] = field(default_factory=dict)
+
+    def search(self) -> Search:
+        """Tune and report all scenarios."""
+        for scenario in self.plan.scenarios:
+            self.pool.expect(sum(self._later_cost(scenario, r) for r in self.plan.recipes))
+        yield [self._search_scenario(scenario) for scenario in self.plan.scenarios]
+
+    def search_targets(self) -> Search:
+        """Find the default targets."""
+        yield [self._search_target(scenario) for scenario in self.plan.scenarios]
+
+    def with_target(self, scenario: Scenario) -> Scenario:
+        """Return `scenario` with the target that the tuning seeds gave."""
+        return self._scenarios.get(scenario.name, scenario)
+
+    def get_runs(self, scenario: Scenario, method: str) -> ReportedRuns | None:
+        """Return the reporting runs of a method, if all have ended."""
+        requests, results = self._requests.get((scenario.name, method), []), self.pool.results
+        if not requests or not all(
+            r.key in results and np.isin(r.stepsizes, results[r.key].stepsizes).all()
+            for r in requests
+        ):
+            return None
+        stepsize = self._searches[scenario.name, method].get_settings().stepsize
+        return ReportedRuns(
+            [self.pool.get(request.key, request.stepsizes) for request in requests],
+            [request.trace for request in requests],
+            None if stepsize is None else requests[0].stepsizes.tolist().index(stepsize),
+        )
+
+    def get_first_traces(self) -> dict[tuple[str, int], Trace] | None:
+        """Return the first scenario's traces, once all its methods are tuned."""
+        pairs = [(self.plan.scenarios[0].name, recipe.label) for recipe in self.plan.recipes]
+        if not all(pair in self._requests for pair in pairs):
+            return None
+        return {(pair[1], r.key.seed): r.trace for pair in pairs for r in self._requests[pair]}
+
+    def get_tuning(self) -> Tuning:
+        """Return the record of the methods whose tuning has ended, in the order of the plan."""
+        pairs = [(s.name, r.label) for s in self.plan.scenarios for r in self.plan.recipes]
+        searches = [self._searches[pair] for pair in pairs if pair in self._requests]
+        trials = [
+            t
+            for s in searches
+            for t in sorted(s.trials, key=lambda t: (t.round, t.recipe, t.stepsize))
+        ]
+        seeds, results = self.plan.tuning_seeds, self.pool.results
+        return Tuning(
+            seeds,
+            [search.get_settings() for search in searches],
+            trials,
+            {key: results[key] for key in sorted(results) if key.seed in seeds},
+            {},
+            digest_traces(self.plan, self.traces),
+        )
+
+    def _search_scenario(self, scenario: Scenario) -> Search:
+        """Find the target of a scenario, then tune and report its methods."""
+        yield [self._search_target(scenario)]
+        yield [self._search_method(self.with_target(scenario), r) for r in self.plan.recipes]
+
+    def _search_target(self, scenario: Scenario) -> Search:
+        """Tune `sync` for its final value, and all methods if it is absent or does not improve."""
+        plan, finals = self.plan, dict[str, float]()
+        rule = replace(plan.rule, criterion=plan.rule.metric_name)
+        for is_baseline in (True, False):
+            if not self.with_target(scenario).targets:
+                recipes = [r for r in plan.recipes if (r.label == BASELINE) == is_baseline]
+                searches = [MethodSearch(plan, self.pool, scenario, r, rule) for r in recipes]
+                yield [search.run() for search in searches]
+                finals |= {search.recipe.label: search.score.final for search in searches}
+                self._scenarios[scenario.name] = self._target_from(scenario, finals)
+
+    def _search_method(self, scenario: Scenario, given: Recipe) -> Search:
+        """Tune one method, and run the chosen settings on the reporting seeds.
+
+        The user's own stepsizes are all reported, beside the chosen one.
+        """
+        plan, pair = self.plan, (scenario.name, given.label)
+        search = self._searches[pair] = MethodSearch(plan, self.pool, scenario, given, plan.rule)
+        yield [search.run()]
+        recipe = search.get_recipe(search.best.value)
+        listed = plan.extra_stepsizes if plan.user_grid is None else plan.user_grid
+        stepsizes = unite_stepsizes([np.array([search.best.stepsize]), listed])
+        keys = [Key(scenario.name, recipe.label, seed) for seed in plan.seeds]
+        self._requests[pair] = [
+            ReplayChunk(
+                key, self._get_trace(key, recipe), recipe, key.seed, stepsizes, plan.horizon
+            )
+            for key in keys
+        ]
+        self.pool.expect(-self._later_cost(scenario, given))
+        yield self._requests[pair]
+
+    def _get_trace(self, key: Key, recipe: Recipe) -> Trace:
+        """Return the trace of a reporting run; scenarios with the same worker times share it."""
+        if key in self.traces:
+            return self.traces[key]
+        group = next(group for group in self.plan.trace_groups() if key.scenario in group)
+        key = key._replace(scenario=group[0])
+        if key not in self._tuned_traces:
+            plan, force = self.plan, self.pool.force
+            self._tuned_traces[key] = simulate_run(
+                plan, group[0], recipe, key.seed, plan.horizon, force
+            )
+        return self._tuned_traces[key]
+
+    def _later_cost(self, scenario: Scenario, recipe: Recipe) -> float:
+        """Estimate the cost of a method's runs that are not requested at the start."""
+        key = Key(scenario.name, recipe.label, self.plan.seeds[0])
+        run = ReplayChunk(key, self.traces[key], recipe, 0, np.ones(1), self.plan.horizon)
+        return len(self.plan.seeds) * run.cost

@@ -1,0 +1,26 @@
+"""Choosing the tuner of a comparison's protocol."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+from asgrad.engine.replay import Result
+from asgrad.experiments.comparison.executor import ReplayPool
+from asgrad.experiments.comparison.lanes import Key
+from asgrad.experiments.comparison.plan import ComparisonPlan
+from asgrad.experiments.comparison.tuning.base import Tuner
+from asgrad.experiments.comparison.tuning.grid_search import GridTuner
+from asgrad.experiments.comparison.tuning.held_out import HeldOutTuner
+from asgrad.trace import Trace
+
+
+def make_tuner(
+    plan: ComparisonPlan,
+    pool: ReplayPool,
+    traces: Mapping[Key, Trace],
+    finished: Mapping[Key, Result],
+) -> Tuner:
+    """Return the tuner of `plan`; `finished` holds the results of a resumed, finished run."""
+    if plan.tuning_seeds:
+        return HeldOutTuner(plan, pool, traces)
+    return GridTuner(plan, pool, traces, finished)

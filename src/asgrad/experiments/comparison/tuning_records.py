@@ -1,0 +1,85 @@
+"""The record of how a comparison chose each method's settings on its tuning seeds."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass
+
+from asgrad.engine.replay import Result
+from asgrad.experiments.comparison.lanes import Key
+from asgrad.trace import Trace
+
+
+@dataclass(frozen=True)
+class Trial:
+    """One stepsize and parameter value in one tuning round: a row of trials.parquet."""
+
+    scenario: str
+    method: str
+    """The method as it was given."""
+    recipe: str
+    """The method with the parameter value that was tried."""
+    stepsize: float
+    round: int
+    """1, 2 or 3. These rounds use one, two and three seeds."""
+    time: float
+    """Geometric mean of the time to target, in seconds. A miss counts as longer than its run, and a
+    diverged run as infinite. NaN if the final value was tuned.
+    """
+    final: float
+    """Median final value of the metric, in runs that may be shortened; NaN if one diverged."""
+
+
+@dataclass(frozen=True)
+class TunedSettings:
+    """The stepsize and the main parameter that tuning chose for one method in one scenario."""
+
+    scenario: str
+    method: str
+    recipe: str
+    """The label of the recipe that was run on the reporting seeds."""
+    stepsize: float | None
+    """None if every stepsize diverged."""
+    edge: str
+    """Whether the stepsize is the "smallest" or "largest" that was tried; empty otherwise."""
+    parameter: str
+    """The tuned parameter, such as "max_delay=3"; empty if there is none."""
+    parameter_edge: str
+    """Like `edge`, but also empty at a limit of the parameter."""
+
+
+@dataclass(frozen=True, eq=False, repr=False)
+class Tuning:
+    """The tuning runs of a comparison, whose seeds are not among the reported ones.
+
+    Attributes
+    ----------
+    seeds : list of int
+        The tuning seeds.
+    settings : list of TunedSettings
+        The choice for each scenario and method.
+    trials : list of Trial
+        The candidates of each round, with their scores.
+    results : dict of Key to Result
+        The curves. The method of a key is a recipe, "@" and the run's number of evaluations.
+    traces : mapping of (str, int) to Trace
+        By recipe and reporting seed, the traces that `Comparison.traces` lacks because another
+        scenario chose another parameter than the first.
+    digests : dict of str to str
+        Hashes of the traces of the methods as they were given, which resuming checks.
+    """
+
+    seeds: list[int]
+    settings: list[TunedSettings]
+    trials: list[Trial]
+    results: dict[Key, Result]
+    traces: Mapping[tuple[str, int], Trace]
+    digests: dict[str, str]
+
+    def find(self, scenario: str, method: str) -> TunedSettings:
+        """Return the settings that were chosen for `method` in `scenario`."""
+        return next(s for s in self.settings if (s.scenario, s.method) == (scenario, method))
+
+    def __repr__(self) -> str:
+        """Return a one-line summary."""
+        return f"<Tuning of {len(self.trials)} trials on the seeds {self.seeds}>"
