@@ -103,6 +103,7 @@ class ServerRuntime:
             jobs=criteria.jobs < math.inf,
             time=criteria.until_time < math.inf or not criteria.has_limit,
         )  # fmt: skip
+        server.sends = True  # until the session is open, so that past tables have finish times
         context = RunContext(
             arguments.problem, arguments.key, arguments.dtype, arguments.seed, self.clock,
             self.deliver, self._wake, until_time=criteria.until_time,
