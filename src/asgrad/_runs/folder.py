@@ -120,7 +120,7 @@ def lock_folder(folder: Path) -> Iterator[None]:
 @contextmanager
 def create_and_lock(folder: Path, new_parents: list[Path]) -> Iterator[None]:
     """Create `folder` if needed and lock it. On exit, remove the `new_parents` that are empty."""
-    with explain_write_errors(folder):
+    with explain_write_errors(f"run {folder}"):
         folder.mkdir(parents=True, exist_ok=True)
     try:
         with lock_folder(folder):
