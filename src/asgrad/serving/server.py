@@ -21,6 +21,7 @@ from asgrad.problems.recorded_updates import DeltaWriter
 from asgrad.problems.remote_model import DELTAS, Evaluate
 from asgrad.problems.served_model import Served
 from asgrad.recipes import AnyRecipe, Recipe
+from asgrad.recipes.stored_labels import as_resumed, as_stored
 from asgrad.serving import messages
 from asgrad.serving.membership import Membership
 from asgrad.serving.object_store import unmap_object_store
@@ -174,10 +175,11 @@ def open_server(
     if out is not None:
         check_path("serve", "out", out)
         out = Path(out).expanduser()
-    parsed = None if recipe is None else parse_served_recipe(recipe)
     stored = read_served_json(out)["settings"] if out and resume else None
+    labels = [stored["recipe"]] if stored else []
+    parsed = None if recipe is None else as_resumed(parse_served_recipe(recipe), labels)
     settings = ServeSettings.merge(stored, {**overrides, "recipe": parsed and parsed.label})
-    parsed = parsed or parse_served_recipe(settings.recipe)
+    parsed = parsed or as_stored(parse_served_recipe(settings.recipe), labels)
     settings = replace(settings, recipe=parsed.label)
     parsed.check_stepsize("serve", settings.stepsize)
     n_slots = count_slots(parsed, settings.workers)

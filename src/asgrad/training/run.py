@@ -20,6 +20,7 @@ from asgrad.recipes.kernel_validation import check_pack_roundtrip
 from asgrad.trace import Trace
 from asgrad.training.checkpoint import Checkpoints, CheckpointWriter
 from asgrad.training.decentralized.runtime import DecentralizedRuntime
+from asgrad.training.earlier_releases import handle_corrections, match_saved_recipe
 from asgrad.training.evaluation import Evaluator, check_initial_evaluation, check_target
 from asgrad.training.evaluation_callback import OnEvaluation
 from asgrad.training.result import TrainingResult
@@ -101,6 +102,8 @@ def open_run(
     The arguments are those of `train`, with the recipe `requested` and the limits `criteria`, which
     may all be infinite. The block must call `TrainingRun.execute`, which also closes the workers.
     """
+    if resume and checkpoints is not None:
+        requested = match_saved_recipe(requested, checkpoints)
     recipe = requested.fitted(problem.dim, problem.shapes, problem.n_workers)
     check_backend_size(type(workers).__name__, problem.n_workers)
     interval = criteria.evaluate_every
@@ -121,6 +124,7 @@ def open_run(
     saved = load_saved_run(
         checkpoints, settings | runtime.constants, resume, runtime.event_dtype, recipe.method
     )
+    handle_corrections(saved, arguments)
     runtime.restore(saved)
     settings = saved.settings | runtime.constants
     with closing(runtime):

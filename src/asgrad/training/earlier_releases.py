@@ -1,0 +1,67 @@
+"""Resuming runs that began before a result was corrected.
+
+A run continues with its old arithmetic where that still exists. Otherwise there is a warning.
+"""
+
+from __future__ import annotations
+
+from contextlib import suppress
+
+from asgrad._compat.old_behaviors import DECAYS_UNUSED, MODULE_CHANGE, has_changed_module
+from asgrad.errors import AsgradError, warn
+from asgrad.memory import FSGDLA, LPP, SharedMemory
+from asgrad.recipes import FADAS, Recipe
+from asgrad.recipes.stored_labels import as_resumed
+from asgrad.training.checkpoint import Checkpoints, list_checkpoints, load_metadata, lock_folder
+from asgrad.training.resume import SavedRun
+from asgrad.training.settings import TrainArguments
+
+_CORRECTED = "corrected"
+"""Key in the settings of a run that a correction affects, and that was computed with it."""
+
+
+def match_saved_recipe(recipe: Recipe, checkpoints: Checkpoints) -> Recipe:
+    """Return `recipe` with the meaning that it had when the checkpoints were written."""
+    if not isinstance(recipe.named, FADAS):
+        return recipe
+    with lock_folder(checkpoints.folder):  # listing repairs the folder, which may be in use
+        paths = list_checkpoints(checkpoints.folder)
+    for path in reversed(paths):
+        with suppress(AsgradError):  # loading the checkpoint reports the damage
+            return as_resumed(recipe, [load_metadata(path)["settings"]["recipe"]])
+    return recipe
+
+
+def handle_corrections(saved: SavedRun, arguments: TrainArguments) -> None:
+    """Select the arithmetic of release 5490280c in `saved.settings` if it wrote the checkpoint.
+
+    Warn of the corrections that apply nevertheless. Checkpoints do not name their release. Those of
+    a server can be told apart by their arrays, but those of other runs cannot.
+    """
+    problem, workers = arguments.problem, arguments.workers
+    has_server = "model_steps" in saved.arrays
+    is_old = bool(saved.arrays) and "stepsize_memory" not in saved.arrays
+    changes = [MODULE_CHANGE] if has_changed_module(problem) else []
+    if arguments.recipe.optimizer.weight_decay and getattr(problem, "optional_tensors", ()):
+        if isinstance(workers, SharedMemory):
+            changes.append("weight decay now skips parameters without a gradient")
+        elif is_old:
+            saved.settings[DECAYS_UNUSED] = 1.0
+    if _has_partial_gradients(workers) and problem.is_split:
+        changes.append("the threads of a group now exchange their data every second draw")
+    if not changes:
+        return
+    if is_old and _CORRECTED not in saved.settings:
+        origin = "was" if has_server else "may have been"
+        warn(
+            f"train: the checkpoint {origin} written by release 5490280c or earlier, and such a "
+            f"run continues differently: {'; '.join(changes)}. Start a new run for a result "
+            "that does not mix the two."
+        )
+    saved.settings[_CORRECTED] = True
+
+
+def _has_partial_gradients(workers: object) -> bool:
+    """Return True for LPP-SGD and FSGDLA, whose limit the old rotation of shards biased."""
+    scheme = getattr(workers, "scheme", None)
+    return isinstance(scheme, LPP | FSGDLA)

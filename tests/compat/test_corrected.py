@@ -1,0 +1,100 @@
+"""A correction never changes a stored run silently: the run keeps its arithmetic, or warns.
+
+The expected values are those that the releases computed; see corrected_runs.py.
+"""
+
+import json
+import shutil
+import warnings
+
+import numpy as np
+import pytest
+from numpy.testing import assert_allclose
+
+import asgrad as ag
+from asgrad.errors import AsgradWarning
+from asgrad.training.stored_run import StoredTraining
+from compat.command_line import command
+from compat.corrected_runs import FADAS, STEPS, STEPSIZE, make_problem, train
+from compat.versions import release_dir
+
+pytestmark = [
+    pytest.mark.compat,
+    pytest.mark.filterwarnings("ignore:the resumed run has fadas"),  # tested separately
+]
+
+KEPT = pytest.mark.parametrize(
+    ("release", "name"),
+    [("5490280c", "unused"), ("414abba2", "unused"), ("414abba2", "lambda"), ("414abba2", "fadas")],
+)
+
+
+@pytest.fixture
+def expected(release, name, tmp_path, monkeypatch):
+    """Enter a copy of the stored run, and return the results that its release computed."""
+    folder = release_dir(release) / "stored" / "corrected"
+    monkeypatch.chdir(shutil.copytree(folder / name, tmp_path / name))
+    return json.loads((folder / "expected.json").read_text("utf-8"))[name]
+
+
+def replay(trace, name):
+    return ag.replay(trace, make_problem(name), STEPSIZE).models[:, 0]
+
+
+def resume(name, steps):
+    return train(name, steps, checkpoints=ag.Checkpoints("checkpoints"), resume=True)
+
+
+@pytest.mark.parametrize(("release", "name"), [("5490280c", "unused"), ("414abba2", "fadas")])
+def test_new_run_is_corrected(name, expected):
+    assert np.abs(train(name, STEPS).model - expected["model"]).max() > 1e-3
+
+
+@KEPT
+def test_replay_keeps_the_arithmetic(name, expected):
+    assert_allclose(replay(ag.Trace.load("trace"), name), expected["model"], rtol=1e-9)
+
+
+@KEPT
+def test_resuming_twice_keeps_the_arithmetic(name, expected):
+    resume(name, STEPS - 10)
+    run = resume(name, STEPS)
+    assert_allclose(run.model, expected["model"], rtol=1e-9)
+    run.trace.save("resumed")
+    assert_allclose(replay(ag.Trace.load("resumed"), name), expected["model"], rtol=1e-9)
+
+
+@pytest.mark.parametrize(("release", "name"), [("5490280c", "lambda"), ("5490280c", "views")])
+@pytest.mark.usefixtures("expected")
+def test_replay_of_a_changed_module_warns(name):
+    with pytest.warns(AsgradWarning, match="5490280c.*lambda.*views"):
+        replay(ag.Trace.load("trace"), name)
+
+
+@pytest.mark.parametrize(("release", "name"), [("5490280c", "lambda"), ("5490280c", "lpp")])
+@pytest.mark.usefixtures("expected")
+def test_resuming_warns_once_if_the_arithmetic_is_gone(name):
+    with pytest.warns(AsgradWarning, match="5490280c.*continues differently"):
+        resume(name, STEPS)
+    with warnings.catch_warnings(record=True, action="always") as caught:
+        resume(name, STEPS + 10)
+    assert not [warning for warning in caught if "5490280c" in str(warning.message)]
+
+
+@pytest.mark.parametrize(("release", "name"), [("5490280c", "views")])
+@pytest.mark.usefixtures("expected")
+def test_resuming_with_merged_views_is_rejected(name, error_line):
+    assert "dim = 12, this one has 8" in error_line(lambda: resume(name, STEPS))
+
+
+@pytest.mark.parametrize(("release", "name"), [("414abba2", "fadas")])
+@pytest.mark.usefixtures("expected")
+def test_fadas_keeps_its_label_on_the_command_line(name):
+    with pytest.warns(AsgradWarning, match="continues with its decay=0.999"):
+        resume(name, STEPS)
+    command(f"train --resume training --steps {STEPS}")
+    run = StoredTraining.load("training")
+    assert run.trace.header.recipe == FADAS
+    old = ag.replay(run.trace, run.config.build_problem(), STEPSIZE, recipe=f"{FADAS},decay=0.999")
+    assert_allclose(run.model, old.models[:, 0], rtol=1e-9)
+    assert "bit for bit" in command("verify training")
