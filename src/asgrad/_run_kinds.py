@@ -6,7 +6,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import NamedTuple
 
-from asgrad._runs.folder import MANIFEST, TRACE
+from asgrad._runs.folder import MANIFEST, TRACE_FOLDER
 from asgrad._runs.kind import RunKind, read_kind
 from asgrad.elastic.run_folder import ELASTIC, load_elastic_runs
 from asgrad.errors import AsgradError
@@ -87,7 +87,7 @@ def load_run(folder: Path) -> object:
     """
     if reader := find_reader(folder):
         return reader.load(folder)
-    for path in (folder, folder / TRACE):
+    for path in (folder, folder / TRACE_FOLDER):
         if is_trace(path):
             return Trace.load(path)
     for reader in READERS:

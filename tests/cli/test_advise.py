@@ -9,7 +9,7 @@ import pytest
 
 import asgrad as ag
 from asgrad.experiments.advice.config import AdviseConfig
-from asgrad.training.run_folder import KIND
+from asgrad.training.run_folder import METADATA_KIND
 from cli.helpers import asgrad, get_json
 
 
@@ -45,7 +45,7 @@ def test_config_takes_problem_and_workers_of_run(tmp_path):
     trained.parent.mkdir()
     trained.write_text(common + 'method = "pure"\nstepsize = 0.1\ntarget = 0.1\n')
     assert AdviseConfig.read(trained, {}).times == "linear"
-    (trained.parent / "run.json").write_text(json.dumps({"kind": KIND}))
+    (trained.parent / "run.json").write_text(json.dumps({"kind": METADATA_KIND}))
     assert AdviseConfig.read(trained, {}).times == f"from-run:run={trained.parent}"
     assert AdviseConfig.read(trained, {"times": "fixed", "target": 0.3}).target == 0.3
     compared.write_text(common + 'methos = ["pure"]\n')

@@ -30,9 +30,9 @@ def status(
     was last heard from.
     """
     from asgrad._utils.locks import locked
-    from asgrad.serving.run_folder import STATUS, WorkerStatistics, read_served_json
+    from asgrad.serving.run_folder import STATUS_FILE, WorkerStatistics, read_served_json
 
-    metadata, stored = read_served_json(run), read_served_json(run, STATUS)
+    metadata, stored = read_served_json(run), read_served_json(run, STATUS_FILE)
     state, now = stored["state"], time.time()
     is_live = state in ("starting", "running")
     if is_live and now - stored["written"] > _STALE_SECONDS:

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 
 from asgrad._display.page.training import write_training_page
-from asgrad._runs.folder import TRACE
+from asgrad._runs.folder import TRACE_FOLDER
 from asgrad._runs.metrics_log import MetricsLog
 from asgrad._utils.files import write_arrays
 from asgrad.errors import ArgumentTypeError, AsgradError, describe_error, short_repr
@@ -135,7 +135,7 @@ class FlowerRecorder:
         """Write the trace, final model and report, if there is a run folder."""
         if self._folder:
             with _log_write_errors():
-                run.trace.save(self._folder / TRACE)
+                run.trace.save(self._folder / TRACE_FOLDER)
                 write_arrays(self._folder / FINAL_ARRAYS_FILE, problem.arrays(run.model))
                 write_training_page(run, self._folder)
 

@@ -11,7 +11,7 @@ from asgrad._display.page.context import ReportContext
 from asgrad._display.page.document import render_page, write_report_if_available
 from asgrad._display.page.training import training_context
 from asgrad._utils.system import format_bytes
-from asgrad.serving.run_folder import STATUS, read_served_json
+from asgrad.serving.run_folder import STATUS_FILE, read_served_json
 from asgrad.training import TrainingResult
 
 
@@ -37,7 +37,7 @@ def with_goodput(context: ReportContext, folder: Path) -> ReportContext:
             *(f"{worker[key]:,}" for key in ("n_joined", "n_updates", "steps", "samples")),
             *(format_bytes(worker[key]) for key in ("bytes_up", "bytes_down")),
         ]
-        for index, worker in enumerate(read_served_json(folder, STATUS)["workers"])
+        for index, worker in enumerate(read_served_json(folder, STATUS_FILE)["workers"])
     ]
     columns = ["worker", "joins", "updates", "steps", "samples", "sent", "received"]
     html = render_table("time by activity", HtmlTable(["activity", "seconds", "share"], split))

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
-from asgrad._runs.folder import METRICS_FILE, MODEL_FILE, TRACE, write_metadata
+from asgrad._runs.folder import METRICS_FILE, MODEL_FILE, TRACE_FOLDER, write_metadata
 from asgrad._runs.metrics_log import MetricsLog
 from asgrad._utils.files import checksum, read_arrays, write_arrays, write_table, write_text
 from asgrad.errors import pluralize, warn_on_error
@@ -25,8 +25,8 @@ from asgrad.serving.messages import Architecture, InitialModel
 from asgrad.serving.page import write_served_page
 from asgrad.serving.run_folder import (
     SERVED,
-    STATUS,
-    WORKER_METRICS,
+    STATUS_FILE,
+    WORKER_METRICS_FILE,
     WorkerStatistics,
     load_served_problem,
     read_served_json,
@@ -136,7 +136,7 @@ class ServedFolderWriter:
         self._metadata["settings"] = asdict(replace(settings, keep_payloads=limit))
         self.run_id: str = self._metadata.setdefault("run_id", secrets.token_hex(8))
         """The ID by which workers recognize their run when it is resumed."""
-        self._log = MetricsLog(folder / WORKER_METRICS, resume)
+        self._log = MetricsLog(folder / WORKER_METRICS_FILE, resume)
         if resume:
             write_metadata(folder, self._metadata)
 
@@ -178,9 +178,9 @@ class ServedFolderWriter:
             "workers": [asdict(worker) for worker in workers],
         }
         with suppress(OSError):  # a failed checkpoint warns about a full disk
-            temporary = self.folder / f".{STATUS}.writing"
+            temporary = self.folder / f".{STATUS_FILE}.writing"
             temporary.write_text(json.dumps({**status, "checksum": checksum(status)}), "utf-8")
-            temporary.replace(self.folder / STATUS)
+            temporary.replace(self.folder / STATUS_FILE)
 
     def log_metrics(self, row: int, metrics: Mapping[str, float]) -> None:
         """Store the metrics that a worker logged during a job, identified by its trace `row`."""
@@ -201,11 +201,11 @@ class ServedFolderWriter:
             temporary = folder / f".{file}.writing"
             write_arrays(temporary, {key: arrays[name] for key, name in names.items()})
             temporary.replace(folder / file)
-        temporary = folder / f".{TRACE}.writing"
+        temporary = folder / f".{TRACE_FOLDER}.writing"
         shutil.rmtree(temporary, ignore_errors=True)
         trace.save(temporary)
-        shutil.rmtree(folder / TRACE, ignore_errors=True)  # the checkpoint can rebuild it
-        temporary.replace(folder / TRACE)
+        shutil.rmtree(folder / TRACE_FOLDER, ignore_errors=True)  # the checkpoint can rebuild it
+        temporary.replace(folder / TRACE_FOLDER)
         result = _add_logged_metrics(result, self._log.records)
         columns = {name: getattr(result, name) for name in _METRICS}
         with warn_on_error("the run was saved, but its metrics could not be written"):

@@ -29,7 +29,7 @@ from asgrad.training.checkpoint import list_checkpoints, load_metadata
 from asgrad.training.run_folder import load_latest_trace
 from asgrad.training.verification import verify_stored_updates
 
-STATUS, WORKER_METRICS = "status.json", "workers.jsonl"
+STATUS_FILE, WORKER_METRICS_FILE = "status.json", "workers.jsonl"
 SERVED = RunKind("served", "served run", "serve", any_folder=True)
 
 

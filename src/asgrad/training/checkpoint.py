@@ -113,7 +113,7 @@ class Checkpoints:
         """
         if not Path(self.folder).exists():
             return False
-        with lock_folder(self.folder):
+        with lock_checkpoints(self.folder):
             return bool(list_checkpoints(self.folder))
 
     @property
@@ -137,7 +137,7 @@ class Checkpoints:
 
 
 @contextmanager
-def lock_folder(folder: str | Path) -> Iterator[None]:
+def lock_checkpoints(folder: str | Path) -> Iterator[None]:
     """Lock a checkpoint folder for the duration of the context.
 
     Raises
@@ -195,7 +195,7 @@ class CheckpointWriter:
         with suppress(OSError):  # `save` will warn that the folder is not writable
             (self.folder / LOG_FOLDER).mkdir(parents=True, exist_ok=True)
         # Two runs would delete each other's log segments.
-        self._folder_lock.enter_context(lock_folder(self.folder))
+        self._folder_lock.enter_context(lock_checkpoints(self.folder))
         remove_stale_temporaries(self.folder)
         self._thread = threading.Thread(target=self._work, daemon=True, name="asgrad-checkpoints")
         self._thread.start()

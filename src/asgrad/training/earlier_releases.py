@@ -12,7 +12,12 @@ from asgrad.errors import AsgradError, warn
 from asgrad.memory import FSGDLA, LPP, SharedMemory
 from asgrad.recipes import FADAS, Recipe
 from asgrad.recipes.stored_labels import as_resumed
-from asgrad.training.checkpoint import Checkpoints, list_checkpoints, load_metadata, lock_folder
+from asgrad.training.checkpoint import (
+    Checkpoints,
+    list_checkpoints,
+    load_metadata,
+    lock_checkpoints,
+)
 from asgrad.training.resume import SavedRun
 from asgrad.training.settings import TrainArguments
 
@@ -24,7 +29,7 @@ def match_saved_recipe(recipe: Recipe, checkpoints: Checkpoints) -> Recipe:
     """Return `recipe` with the meaning that it had when the checkpoints were written."""
     if not isinstance(recipe.named, FADAS):
         return recipe
-    with lock_folder(checkpoints.folder):  # listing repairs the folder, which may be in use
+    with lock_checkpoints(checkpoints.folder):  # listing repairs the folder, which may be in use
         paths = list_checkpoints(checkpoints.folder)
     for path in reversed(paths):
         with suppress(AsgradError):  # loading the checkpoint reports the damage

@@ -20,7 +20,7 @@ from asgrad.methods.python_method import Method
 from asgrad.methods.validation import init_method
 from asgrad.recipes import parse_recipe
 from asgrad.trace.format_versions import Format
-from asgrad.training.checkpoint import Checkpoints, list_checkpoints, load_newest, lock_folder
+from asgrad.training.checkpoint import Checkpoints, list_checkpoints, load_newest, lock_checkpoints
 from asgrad.training.checkpoint_log import LogSegment
 from asgrad.training.evaluation import Evaluation, Metrics, pop_evaluations
 from asgrad.training.event_log import DECISION_DTYPE, EVENT_DTYPE, LogChunk
@@ -82,7 +82,7 @@ def load_saved_run(
     """
     if checkpoints is not None:
         require_safetensors()
-        with lock_folder(checkpoints.folder):  # a half-written checkpoint would look damaged
+        with lock_checkpoints(checkpoints.folder):  # a half-written checkpoint would look damaged
             pass
     if not resume:
         if checkpoints is not None and list_checkpoints(checkpoints.folder):

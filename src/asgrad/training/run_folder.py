@@ -25,7 +25,7 @@ from asgrad._runs.folder import (
     METADATA,
     METRICS_FILE,
     MODEL_FILE,
-    TRACE,
+    TRACE_FOLDER,
     delete_entries,
     final_path,
     format_resume_command,
@@ -47,8 +47,8 @@ from asgrad.training.checkpoint import list_checkpoints, load_metadata
 from asgrad.training.evaluation_callback import OnEvaluation, chain_callbacks
 
 TENSORBOARD = "tensorboard"
-KIND = "asgrad training"
-_ENTRIES = (MODEL_FILE, TENSORBOARD, TRACE, METRICS_FILE, CHECKPOINTS)
+METADATA_KIND = "asgrad training"  # the entry "kind" of run.json
+_ENTRIES = (MODEL_FILE, TENSORBOARD, TRACE_FOLDER, METRICS_FILE, CHECKPOINTS)
 TRAINING = RunKind(  # never overwritten, because a run may have taken days
     "training",
     "training run",
@@ -69,9 +69,9 @@ def load_latest_trace(kind: RunKind, folder: Path, hint: str) -> Trace:
 
     Warn if a checkpoint is newer, which happens when a resumed run was killed.
     """
-    if not is_trace(folder / TRACE):
+    if not is_trace(folder / TRACE_FOLDER):
         raise AsgradError(f"{folder} holds an unfinished {kind.noun}; {hint}.")
-    trace = Trace.load(folder / TRACE)
+    trace = Trace.load(folder / TRACE_FOLDER)
     for newest in list_checkpoints(folder / CHECKPOINTS)[-1:]:
         if (step := load_metadata(newest)["step"]) > trace.n_steps:
             warn(f"{folder} has a checkpoint at step {step}, later than its trace; {hint}.")
@@ -145,16 +145,16 @@ def open_training(config: TrainConfig, resume: bool) -> Iterator[Path]:
     require_safetensors()
     reject_symlinks(TRAINING.files.entries, Path(config.out))
     with TRAINING.open(config.out, resume=resume) as (target, folder):
-        is_new, before = not read_unfinished_kind(folder), list[Path]()
+        is_new, inherited = not read_unfinished_kind(folder), list[Path]()
         try:
             with explain_write_errors(folder):
                 write_config(folder, to_stored(config.model_dump(), folder))
                 if resume:
                     _copy_finished(target, folder)
-            before += list_checkpoints(folder / CHECKPOINTS)
+            inherited += list_checkpoints(folder / CHECKPOINTS)
             yield folder
         except AsgradError:
-            if is_new and list_checkpoints(folder / CHECKPOINTS) == before:
+            if is_new and list_checkpoints(folder / CHECKPOINTS) == inherited:
                 with suppress(OSError):
                     delete_entries(folder, (CHECKPOINTS, TENSORBOARD, CONFIG))
             raise

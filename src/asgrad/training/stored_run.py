@@ -16,7 +16,7 @@ from asgrad._runs.folder import (
     CHECKPOINTS,
     METRICS_FILE,
     MODEL_FILE,
-    TRACE,
+    TRACE_FOLDER,
     lock_folder,
     remove_unfinished,
     unfinished_path,
@@ -40,7 +40,7 @@ from asgrad.trace.format_versions import TRAINING_FORMAT, Format
 from asgrad.training.checkpoint import digest, list_checkpoints, load_checkpoint, load_metadata
 from asgrad.training.result import TrainingResult
 from asgrad.training.resume import ARITHMETIC_TOLERANCE, FIRST_ARITHMETIC
-from asgrad.training.run_folder import KIND, TENSORBOARD, TRAINING, read_metadata
+from asgrad.training.run_folder import METADATA_KIND, TENSORBOARD, TRAINING, read_metadata
 from asgrad.training.settings import ARITHMETIC_VERSION
 from asgrad.training.verification import (
     BuildProblem,
@@ -49,7 +49,7 @@ from asgrad.training.verification import (
     environment_hint,
 )
 
-_HASHED_FILES = (f"{TRACE}/header.json", METRICS_FILE)
+_HASHED_FILES = (f"{TRACE_FOLDER}/header.json", METRICS_FILE)
 """The files of a run that `verify` checks by their hash, because a replay cannot check them."""
 
 
@@ -103,7 +103,7 @@ class StoredTraining:
             raise AsgradError(f"run {folder} is damaged: {MODEL_FILE} holds no model.")
         metrics = read_table(folder / METRICS_FILE)
         config = TrainConfig.read(check_stored_config(folder, "train"), {})
-        trace = Trace.load(folder / TRACE)
+        trace = Trace.load(folder / TRACE_FOLDER)
         stored = {
             "metadata": metadata,
             "metrics": metrics,
@@ -229,7 +229,7 @@ def _write_run(
 ) -> Path:
     """Write a finished run to `path`, or to a free name if that is taken; return the folder."""
     with new_folder(path, TRAINING.files, overwrite=True, fallback=True) as folder:
-        training.trace.save(folder / TRACE)
+        training.trace.save(folder / TRACE_FOLDER)
         write_table(
             folder / METRICS_FILE,
             {
@@ -247,7 +247,7 @@ def _write_run(
             if (working / name).is_dir():
                 copy_folder(working / name, folder / name)
         metadata = {
-            "kind": KIND,
+            "kind": METADATA_KIND,
             "schema_version": TRAINING_FORMAT.version,
             "arithmetic": training.settings.get(FIRST_ARITHMETIC, ARITHMETIC_VERSION),
             "status": str(training.status),
