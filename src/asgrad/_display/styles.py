@@ -2,10 +2,15 @@
 
 from __future__ import annotations
 
+import re
 import zlib
 from collections import Counter
 from collections.abc import Sequence
+from itertools import cycle
 from typing import Any
+
+from asgrad._utils.catalog import PLUGIN_CLASSES
+from asgrad.recipes.parser import kinds_by_name
 
 # The first six colors are Okabe and Ito's, which most color-blind readers can distinguish. Methods
 # that are usually compared with each other have different colors.
@@ -25,10 +30,26 @@ _METHODS_BY_COLOR = {
 }
 _COLORS = {method: color for color, methods in _METHODS_BY_COLOR.items() for method in methods}
 _PALETTE = tuple(_METHODS_BY_COLOR)[1:]  # black is reserved for the baseline
+_USER_COLORS = ("#E0001B", "#2200CC", "#C800D2", "#005A1E")  # stronger than all of the above
+
+
+def is_user_defined(method: str) -> bool:
+    """Return True if a recipe label names a method or a part that is not built in.
+
+    Figures emphasize these recipes. The answer is the same whether or not the plugin is loaded.
+
+    >>> is_user_defined("ringmaster:max_delay=8+clip"), is_user_defined("pure+my-optimizer")
+    (False, True)
+    """
+    built_in = {*kinds_by_name(), *_COLORS}.difference(*PLUGIN_CLASSES.values())
+    parts = re.split(r"\+(?![\d.])", method)  # not the sign of an exponent
+    return any(part.partition(":")[0] not in built_in for part in parts)
 
 
 def method_color(method: str) -> str:
     """Return the color of a recipe label as "#RRGGBB". It depends on the label only."""
+    if is_user_defined(method):
+        return _USER_COLORS[0]
     # CRC-32, because hash() differs between processes.
     checksum = zlib.crc32(method.encode(errors="replace"))
     return _COLORS.get(method, _PALETTE[checksum % len(_PALETTE)])
@@ -37,12 +58,14 @@ def method_color(method: str) -> str:
 def line_styles(methods: Sequence[str]) -> dict[str, dict[str, Any]]:
     """Return the Matplotlib `color` and `linestyle` of each recipe label in `methods`.
 
-    The color is that of `method_color`. Methods that share a color get different dash patterns.
+    The color is that of `method_color`, except that further user-defined recipes get other strong
+    colors. Methods that share a color get different dash patterns.
     """
     styles: dict[str, dict[str, Any]] = {}
     n_uses: Counter[str] = Counter()
+    user_colors = cycle(_USER_COLORS)
     for method in sorted(methods, key=lambda method: (method not in _COLORS, method)):
-        color = method_color(method)
+        color = next(user_colors) if is_user_defined(method) else method_color(method)
         n = n_uses[color]
         n_uses[color] += 1
         # Solid, dashed, dotted, then dashes separated by a growing number of dots.
