@@ -103,9 +103,9 @@ def _draw(
 
     The rates omit constant factors, so each is scaled to start at the measured error.
     """
-    from matplotlib.figure import Figure
+    from asgrad._display.paper_figure import PaperFigure
 
-    figure = Figure(figsize=(7.0, 4.2), layout="constrained")
+    figure = PaperFigure(figsize=(7.0, 4.2), layout="constrained")
     axes = figure.subplots()
     styles = line_styles(sorted(errors))
     for (method, style), marker in zip(styles.items(), cycle("os^Dv")):  # colors may repeat

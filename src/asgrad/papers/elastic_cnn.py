@@ -163,10 +163,10 @@ class ElasticCNN(ThreadExperiment):
 
         A last plot shows the loss against γB, the stepsize times the elastic consistency constant.
         """
-        from matplotlib.figure import Figure
+        from asgrad._display.paper_figure import PaperFigure
 
         width = max(len(self.shares), 3)
-        figure = Figure(figsize=(2.0 + 2.2 * width, 6.0), layout="constrained")
+        figure = PaperFigure(figsize=(2.0 + 2.2 * width, 6.0), layout="constrained")
         panels = figure.subplots(2, width, squeeze=False)
         names = ("all coordinates", "without error feedback", "with error feedback")
         styles = line_styles(list(names))

@@ -176,9 +176,9 @@ class LeashedThreads(ThreadExperiment):
 
     def draw(self, found: ThreadRuns) -> Figure:
         """Return a figure of throughput, delay and retries by thread count, and of loss by time."""
-        from matplotlib.figure import Figure
+        from asgrad._display.paper_figure import PaperFigure
 
-        figure = Figure(figsize=(9.5, 6.0), layout="constrained")
+        figure = PaperFigure(figsize=(9.5, 6.0), layout="constrained")
         panels = figure.subplots(2, 3)
         styles = line_styles(list(_SCHEMES))
         measures = {

@@ -56,7 +56,7 @@ def draw_comparison(
     step_label : str
         Label of the step axis.
     """
-    from matplotlib.figure import Figure
+    from asgrad._display.paper_figure import PaperFigure
 
     curves = {
         scenario: {**lines, **extra_curves.get(scenario, {})}
@@ -65,7 +65,7 @@ def draw_comparison(
     extra_names = (name for extra in extra_curves.values() for name in extra)
     methods = list(dict.fromkeys([*(cell.method for cell in comparison.cells), *extra_names]))
     styles = line_styles(methods)
-    figure = Figure(figsize=(2.0 + 2.5 * max(len(curves), 2), 5.2), layout="constrained")
+    figure = PaperFigure(figsize=(2.0 + 2.5 * max(len(curves), 2), 5.2), layout="constrained")
     rows = figure.subplots(2, len(curves), sharey=True, squeeze=False)
     for column, (scenario, lines) in enumerate(curves.items()):
         for row, xlabel in enumerate((step_label, "time (s)")):

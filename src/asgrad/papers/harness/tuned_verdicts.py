@@ -289,11 +289,12 @@ def draw_outcomes(outcomes: SystemOutcomes, plotted: str) -> Figure:
     plotted : {"step", "time"}
         Horizontal axis of the curves.
     """
-    from matplotlib.figure import Figure
     from matplotlib.ticker import LogLocator, NullFormatter
 
+    from asgrad._display.paper_figure import PaperFigure
+
     n_rows = len(outcomes.by_scenario)
-    figure = Figure(figsize=(8.5, 1.0 + 2.7 * n_rows), layout="constrained")
+    figure = PaperFigure(figsize=(8.5, 1.0 + 2.7 * n_rows), layout="constrained")
     panels = figure.subplots(n_rows, 2, sharey="row", squeeze=False)
     for row, (scenario, systems) in enumerate(outcomes.by_scenario.items()):
         curves, search = panels[row]

@@ -59,7 +59,7 @@ class Canvas:
 
     def _new_axes(self, height: float) -> list[Axes]:
         """Create a figure as wide as a column for one panel, and as a page for several."""
-        from asgrad._display.font_embedding import PaperFigure
+        from asgrad._display.paper_figure import PaperFigure
 
         n = len(self.titles)
         self.n_columns = 2 if n == 4 else min(n, 3)

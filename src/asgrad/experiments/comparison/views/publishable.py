@@ -176,7 +176,7 @@ def make_figure(
     run: Publishable, selection: MethodSelection, x: str | None, ax: object = None
 ) -> Figure:
     """Plot the `selection` of `run` against `x` in the style of a paper."""
-    from asgrad._display.font_embedding import paper_style
+    from asgrad._display.paper_figure import paper_style
 
     with paper_style():
         return run._make_figure(selection, x, ax)

@@ -1,8 +1,9 @@
-"""A Matplotlib figure that saves itself as publishers require. Importing this loads Matplotlib."""
+"""The class of every figure that asgrad creates. Importing this loads Matplotlib."""
 
 from __future__ import annotations
 
 from contextlib import AbstractContextManager
+from io import BytesIO
 from typing import Any
 
 from matplotlib import rc_context
@@ -23,9 +24,18 @@ def paper_style() -> AbstractContextManager[None]:
 
 
 class PaperFigure(Figure):
-    """A figure whose PDF and PostScript files embed TrueType fonts, whatever rcParams say."""
+    """A figure that notebooks show, and whose PDF and PostScript files embed TrueType fonts."""
 
     def savefig(self, *arguments: Any, **options: Any) -> None:
         """Save the figure; see `matplotlib.figure.Figure.savefig`."""
         with paper_style():
             super().savefig(*arguments, **options)
+
+    def _repr_png_(self) -> tuple[bytes, dict[str, int]]:
+        """Return the figure as a PNG image, with its width on the screen in pixels.
+
+        IPython knows how to show a plain `Figure` only after pyplot has loaded its backend.
+        """
+        image = BytesIO()
+        self.savefig(image, format="png", dpi=200)
+        return image.getvalue(), {"width": round(120 * self.get_figwidth())}
