@@ -116,6 +116,8 @@ def resume_training(path: str | Path, options: dict[str, Any]) -> TrainConfig:
     target = final_path(Path(path))  # `path` may name the unfinished folder
     folder = unfinished_path(target)
     checkpoints = folder / CHECKPOINTS
+    if not TRAINING.find(target):  # before `check`, which would ask for another name
+        raise AsgradError(f"no training run found at {target}; nothing to resume.")
     TRAINING.check(target, resume=True)
     TRAINING.reject_newer(target)  # resuming does not need run.json, but replaces it
     if not list_checkpoints(checkpoints):
