@@ -37,7 +37,9 @@ def test_straggler_rules_out_sync(advice):
     assert advice.best.recipe != BASELINE
     assert advice.best == advice.ranking[0]
     assert advice.baseline.time > 30 * advice.best.time
-    assert advice.baseline.n_seeds == advice.best.n_seeds == 15
+    assert advice.best.n_seeds == 12
+    assert advice.verdict.speedup(advice.best.recipe).verdict == "faster"
+    assert set(advice.verdict.outcomes[BASELINE].seeds).isdisjoint(tuning._FINAL_SEEDS)
     np.testing.assert_allclose(advice.paces, [1, 1, 1, 100])
     assert 0.5 * advice.best.time < advice.limit <= advice.best.time
     assert "Worker 3 takes 100 times as long as worker 0" in advice.reasons[1]
@@ -73,7 +75,9 @@ def test_graph_advice_compares_with_a_server(bandwidth, message):
     result = ag.advise(f"fixed+{links}", n_workers=4, noise_ratio=0.0, graph="ring", same_data=same)
     method = parse_recipe("test", result.best.recipe).method
     assert isinstance(method, ag.gossip.Gossip)
-    assert ("corrects for that" in result.reasons[-1]) == (not same and not method.strays_by_steps)
+    assert ("corrects for that" in " ".join(result.reasons)) == (
+        not same and not method.strays_by_steps
+    )
     assert re.search(message, result.reasons[0])
     assert (result.baseline.time > 10 * result.best.time) == same
     np.testing.assert_allclose(result.paces, 1, rtol=1e-6)  # excludes the server's link

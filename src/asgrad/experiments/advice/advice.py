@@ -21,6 +21,7 @@ from asgrad.experiments.advice.candidates import (
     decentralized_candidates,
     local_candidates,
 )
+from asgrad.experiments.advice.confirmation import confirm
 from asgrad.experiments.advice.explanation import explain, explain_decentralized
 from asgrad.experiments.advice.prediction import StepComplexity, time_of_step
 from asgrad.experiments.advice.ranking import Choice
@@ -29,6 +30,7 @@ from asgrad.experiments.advice.surrogate import DEFAULT_TARGET_RATIO, make_surro
 from asgrad.experiments.advice.tuning import TunedRecipe, Tuner, sort_by_time
 from asgrad.experiments.comparison.selection import BASELINE
 from asgrad.experiments.comparison.validation import initial_metrics
+from asgrad.experiments.comparison.verdict import FASTER
 from asgrad.gossip import ADPSGD
 from asgrad.problems import Problem
 from asgrad.problems.validation import check_problem
@@ -64,8 +66,8 @@ def advise(
 ) -> Advice:
     """Recommend the method that reaches a target soonest on the given workers.
 
-    Every candidate is simulated and replayed at many stepsizes, and the fastest are rerun with more
-    seeds. Synchronous SGD is recommended if it is about as fast as the best.
+    Every candidate is simulated and replayed at many stepsizes, and the fastest are rerun on new
+    seeds. Synchronous SGD is recommended unless another method is clearly faster.
 
     Parameters
     ----------
@@ -142,6 +144,7 @@ def advise(
     with progress_context("advise", "advising", progress) as report_progress:
         tuner = Tuner(problem, target, grid, until_time, threads, report_progress)
         tuned = tuner.run(workers, recipes, horizon)
+        tuned, verdict = confirm(tuner, workers, tuned, ranks_baseline=graph is None)
         best_time = tuned[0].time
         leaves = _departure_times(workers, problem, best_time)
         effective_speeds = speeds * np.maximum(best_time / leaves, 1.0)
@@ -154,7 +157,9 @@ def advise(
     )
     base = next(choice for choice in ranking if choice.recipe == BASELINE)
     if graph is None:
-        best = base if base.time <= (1 + margin) * ranking[0].time else ranking[0]
+        speedup = verdict.speedup(ranking[0].recipe)
+        is_unclear = speedup is not None and speedup.verdict != FASTER and math.isfinite(base.time)
+        best = base if is_unclear or base.time <= (1 + margin) * ranking[0].time else ranking[0]
         worker_name = tuned[0].trace.header.worker_name
         reasons = explain(best, ranking, speeds, leaves, margin, non_iid, worker_name)
     else:
@@ -170,10 +175,11 @@ def advise(
         limit=min(limit, ranking[0].time) if complexity else math.nan,
         gain=complexity.gain(effective_speeds) if complexity and graph is None else math.nan,
         paces=effective_speeds,
-        reasons=reasons,
+        reasons=(*reasons, *verdict.sentences()),
         assumptions=tuple(assumptions),
         target=target,
         measure=problem.default_metric,
+        verdict=verdict,
     )
 
 

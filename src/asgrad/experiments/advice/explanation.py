@@ -112,15 +112,16 @@ def _compare_with_baseline(
             return f"{best.recipe} takes {time}; synchronous SGD takes far longer."
         return (
             f"{best.recipe} takes {_format_seconds(best.time)}; synchronous SGD takes "
-            f"{_format_seconds(base.time)}, {base.time / best.time:.1f} times as long."
+            f"{_format_seconds(base.time)}."
         )
     first = ranking[0]
     if first is base:
-        return f"Synchronous SGD is the fastest method and takes {_format_seconds(base.time)}."
+        return f"Synchronous SGD takes {_format_seconds(base.time)}, the lowest median time."
+    is_small = base.time <= (1 + margin) * first.time
+    difference = f"below {margin:.0%}" if is_small else "that other seeds may reverse"
     return (
-        f"Synchronous SGD takes {_format_seconds(base.time)}, and the fastest method, "
-        f"{first.recipe}, takes {_format_seconds(first.time)}. A difference below {margin:.0%} "
-        "does not justify asynchrony."
+        f"Synchronous SGD takes {_format_seconds(base.time)}, and {first.recipe} takes "
+        f"{_format_seconds(first.time)}. A difference {difference} does not justify asynchrony."
     )
 
 

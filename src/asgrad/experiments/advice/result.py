@@ -23,6 +23,7 @@ from asgrad._utils.console import new_table, print_untruncated
 from asgrad.engine.replay.metrics import METRICS, Metric
 from asgrad.experiments.advice.ranking import Choice
 from asgrad.experiments.comparison.selection import BASELINE
+from asgrad.experiments.comparison.verdict import Ranking
 
 _MAX_ROWS = 10
 _HEADER = ("method", "stepsize", "time", "range", "seeds", "theory", "idle", "wasted")
@@ -36,7 +37,8 @@ class Advice:
     Attributes
     ----------
     best : Choice
-        The recommended recipe: the fastest, or `sync` if that is within the margin.
+        The recommended recipe: the one with the lowest median time, or `sync` unless that one is
+        clearly faster, and by more than the margin.
     ranking : tuple of Choice
         All recipes that were tried, fastest first.
     limit : float
@@ -56,6 +58,8 @@ class Advice:
         The target value.
     measure : str
         The metric of the target: "gradient_norm" or "loss".
+    verdict : Ranking
+        The winner, if there is one, and the speed-ups among the fastest recipes on new seeds.
     """
 
     best: Choice
@@ -67,6 +71,7 @@ class Advice:
     assumptions: tuple[str, ...]
     target: float
     measure: str
+    verdict: Ranking | None = None
 
     @property
     def baseline(self) -> Choice:
@@ -188,7 +193,7 @@ def _make_notes(advice: Advice) -> list[str]:
             f"{advice.gain:.2g}×, up to a constant factor."
         )
     notes.append(
-        "time, range: median and range over seeds of the simulated time to reach "
+        "time, range: median and range over seeds of the sustained time to reach "
         f"{_format_target(advice)} at the best stepsize (—: not within the time limit). seeds: "
         "lower for recipes eliminated in the first tuning round. theory: time predicted by "
         "convergence bounds. idle: fraction of worker time not spent computing. wasted: "

@@ -18,7 +18,7 @@ from asgrad.errors import AsgradError
 from asgrad.experiments.comparison.comparison import compare
 from asgrad.experiments.comparison.initial_grid import POWERS
 from asgrad.experiments.comparison.result import Comparison
-from asgrad.experiments.comparison.selection import BASELINE
+from asgrad.experiments.comparison.selection import BASELINE, SUSTAINED
 from asgrad.problems import Problem
 from asgrad.times import AnyTimes, Fixed
 from asgrad.trace import Trace
@@ -35,7 +35,7 @@ _EARLY = 0.15  # a time below this fraction of the horizon is resolved too coars
 _NEAR = 2.0  # recipes within this factor of the fastest are finalists
 _MIN_FINALISTS, _MAX_FINALISTS = 5, 8  # a minimum, since a large lead may be luck
 _PLAIN = "pure"  # always a finalist, like the baseline: a few seeds must not rule out the simplest
-_FINAL_LENGTH = 2.5  # horizon of the final round over the fastest time
+FINAL_LENGTH = 2.5  # horizon of the final round over the fastest time
 _HEADROOM = 1.6  # minimum horizon over the fastest time
 _BUDGET = 40.0  # CPU seconds in total: about half a minute on two cores
 _RESERVE = 8.0  # CPU seconds reserved for measuring the step complexity
@@ -167,7 +167,7 @@ class Tuner:
             # A stepsize between those of the coarse grid may still reach the target in time.
             first = self._until_reached(times, recipes, self.until_time, _FIRST_SEEDS, _FINE)
         while 0 < first.best_time < _EARLY * first.horizon and len(recipes) > 1:
-            horizon = _FINAL_LENGTH * first.best_time
+            horizon = FINAL_LENGTH * first.best_time
             first = self._until_reached(times, recipes, horizon, _FIRST_SEEDS, _COARSE)
         near = _NEAR * first.best_time + first.horizon / _EVALUATIONS
         n_near = sum(entry.time <= near for entry in first.entries)
@@ -175,7 +175,7 @@ class Tuner:
         finalists = [entry.recipe for entry in first.entries[:count]]
         simple = [entry for entry in (BASELINE, _PLAIN) if entry in recipes]
         finalists += [entry for entry in simple if entry not in finalists]
-        longest = _FINAL_LENGTH * first.best_time
+        longest = FINAL_LENGTH * first.best_time
         near_best = self._grid_around(
             [entry.stepsize for entry in first.entries if entry.recipe in finalists]
         )
@@ -271,7 +271,7 @@ class Tuner:
         """
         if self.budget.left < 0:
             return estimate
-        grid, length = self._grid_around([estimate.stepsize]), _FINAL_LENGTH * estimate.time
+        grid, length = self._grid_around([estimate.stepsize]), FINAL_LENGTH * estimate.time
         rerun = self._compare(Fixed(), [estimate.recipe], length, _FINAL_SEEDS, grid, 0.05)
         tuned = self._rank(rerun)[0]
         return tuned if math.isfinite(tuned.time) else estimate
@@ -365,7 +365,7 @@ class Tuner:
         grid: np.ndarray,
         fraction: float,
     ) -> Comparison:
-        """Compare recipes by time to target; this counts as `fraction` of the total progress.
+        """Tune recipes for the sustained time to target; this is `fraction` of the progress.
 
         `grid` is in units of 1/L, and is ignored if the user gave stepsizes.
         """
@@ -379,7 +379,7 @@ class Tuner:
             max_grid_extensions=n_extensions,
             seeds=seeds,
             until_time=horizon,
-            metric="time_to_target",
+            metric=SUSTAINED,
             target=self.target,
             evaluations=_EVALUATIONS,
             threads=self.threads,

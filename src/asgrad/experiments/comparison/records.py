@@ -335,7 +335,7 @@ def _summarize_method(
     ends = {} if len(grid) == 1 else {grid[0]: "smallest", grid[-1]: "largest"}
     with suppress(AsgradError):  # the label of a user-defined recipe cannot be parsed
         ends.pop(parse_recipe("compare", cells[0].method).largest_stepsize, None)
-    measures = {
+    measures: dict[str, Any] = {
         name: median_final(metric, [getattr(cell, name) for cell in chosen])
         for name, metric in METRICS.items()
     }

@@ -75,7 +75,7 @@ class MethodSearch:
 
     def get_recipe(self, value: Value) -> Recipe:
         """Return the recipe whose main parameter has `value`."""
-        if self._range is None:
+        if self._range is None or value is None:
             return self.recipe
         return self.recipe.with_parameter(self._range.parameter, value)
 
