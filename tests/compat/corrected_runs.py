@@ -22,6 +22,10 @@ STEPSIZE, SAVED_STEPS, STEPS = 0.05, 20, 40
 FADAS = "fadas:size=2,rule=authors"
 RECIPES = {"unused": "pure+sgd:weight_decay=0.5", "lambda": "pure", "views": "pure", "fadas": FADAS}
 COMPARISON = {"steps": STEPS, "seeds": 1, "evaluations": 2}
+SWEEP = (
+    f"sweep --data breast-cancer --split label --vary workers=2,3 --methods {FADAS} --lr 0.05 "
+    "--steps 30 --seeds 1 --evaluations 2 --out fadas/sweep"
+)
 
 
 class Net(torch.nn.Module):
@@ -89,6 +93,7 @@ def main():
             data = "--data breast-cancer --workers 4 --split label --batch 8 --stepsize 0.05"
             start = f"train {data} --on virtual --times linear --method {FADAS}"
             command(f"{start} --steps {SAVED_STEPS} --out fadas/training")
+            command(SWEEP)
         Path("expected.json").write_text(json.dumps(expected) + "\n")
         ignore = shutil.ignore_patterns("tensorboard", "*.html", "*.png", "*.svg", "*.pdf")
         shutil.copytree(".", target, ignore=ignore)

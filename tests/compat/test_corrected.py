@@ -15,7 +15,7 @@ import asgrad as ag
 from asgrad.errors import AsgradWarning
 from asgrad.training.stored_run import StoredTraining
 from compat.command_line import command
-from compat.corrected_runs import FADAS, STEPS, STEPSIZE, make_problem, train
+from compat.corrected_runs import FADAS, STEPS, STEPSIZE, compare, make_problem, train
 from compat.versions import release_dir
 
 pytestmark = [
@@ -98,3 +98,30 @@ def test_fadas_keeps_its_label_on_the_command_line(name):
     old = ag.replay(run.trace, run.config.build_problem(), STEPSIZE, recipe=f"{FADAS},decay=0.999")
     assert_allclose(run.model, old.models[:, 0], rtol=1e-9)
     assert "bit for bit" in command("verify training")
+
+
+@pytest.mark.parametrize(
+    ("release", "name"), [("5490280c", "unused"), ("414abba2", "unused"), ("414abba2", "fadas")]
+)
+def test_extended_comparison_keeps_the_arithmetic(name, expected):
+    compare(name, [3 * STEPSIZE], out="comparison", resume=True)
+    comparison = compare(name, [2 * STEPSIZE], out="comparison", resume=True)
+    (result,) = comparison.results.values()
+    assert_allclose(result.loss[-1, :2], expected["losses"], rtol=1e-9)
+    (trace,) = ag.Comparison.load("comparison").traces.values()
+    assert_allclose(replay(trace, name), expected["model"], rtol=1e-9)
+
+
+@pytest.mark.parametrize(("release", "name"), [("414abba2", "fadas")])
+@pytest.mark.usefixtures("expected")
+def test_extended_sweep_keeps_its_results_and_labels():
+    def rows():
+        frame = ag.Sweep.load("sweep").to_frame()
+        return set(frame[["workers", "method", "gradient_norm"]].itertuples(index=False))
+
+    before = rows()
+    command("sweep --resume sweep --vary workers=4 --methods sync")
+    command("sweep --resume sweep --vary workers=5")
+    after = rows()
+    assert before < after
+    assert {row.method for row in after} == {FADAS, "sync"}

@@ -17,6 +17,7 @@ from asgrad.experiments.comparison.backends import (
     BackendOptions,
 )
 from asgrad.experiments.comparison.cost import check_cost
+from asgrad.experiments.comparison.earlier_releases import match_saved_traces
 from asgrad.experiments.comparison.result import Comparison
 from asgrad.experiments.comparison.settings import ComparisonSettings
 from asgrad.experiments.comparison.simulation import digest_traces, simulate_traces
@@ -199,6 +200,8 @@ def run_comparison(
 
         # Simulate.
         traces = simulate_traces(plan, force)
+        if writer and writer.resume:
+            traces = match_saved_traces(traces, plan.problems.values(), writer.target)
         plan = plan.with_theory_stepsizes(traces)  # default grids depend on the simulated delays
         identity = plan.identity()
         if writer:

@@ -46,6 +46,7 @@ from asgrad.methods import AnyMethod, Pure
 from asgrad.problems import Problem
 from asgrad.problems.validation import check_problem
 from asgrad.recipes import AnyRecipe, Named, Parts, Recipe, is_part, parse_recipe, parse_recipes
+from asgrad.recipes.stored_labels import as_resumed, as_stored
 from asgrad.theorems import Constants
 from asgrad.theory import estimate_constants
 from asgrad.times import AnyTimes, Fixed, parse_times
@@ -265,7 +266,7 @@ def parse_methods(caller: str, methods: Any) -> list[Recipe]:
 
 def _merge_recipes(methods: AnyRecipe | Sequence[AnyRecipe], stored: Sequence[str]) -> list[Recipe]:
     """Return the recipes to compare, with those of a resumed run first."""
-    requested = parse_methods("compare", methods)
+    requested = [as_resumed(recipe, stored) for recipe in parse_methods("compare", methods)]
     new = {recipe.label: recipe for recipe in requested}
     if len(new) < len(requested):
         labels = [recipe.label for recipe in requested]
@@ -278,7 +279,8 @@ def _merge_recipes(methods: AnyRecipe | Sequence[AnyRecipe], stored: Sequence[st
     recipes = []
     for label in stored:
         try:
-            recipes.append(new.pop(label) if label in new else parse_recipe("compare", label))
+            recipe = new.pop(label) if label in new else parse_recipe("compare", label)
+            recipes.append(as_stored(recipe, [label]))
         except AsgradError as error:
             prefix = command_prefix()
             hint = f", or load its file: {prefix} ..." if "--with" in prefix else "."

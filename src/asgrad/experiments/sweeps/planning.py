@@ -20,12 +20,14 @@ from asgrad.experiments.comparison.plan import ComparisonPlan
 from asgrad.experiments.comparison.selection import SUSTAINED, SelectionRule
 from asgrad.experiments.comparison.settings import HELD_OUT, ComparisonSettings
 from asgrad.experiments.comparison.simulation import digest_traces, simulate_traces
+from asgrad.experiments.comparison.storage.files import read_comparison_metadata
 from asgrad.experiments.comparison.validation import make_plan
 from asgrad.experiments.sweeps.folder import SweepWriter
 from asgrad.experiments.sweeps.grid import Grid, Point
 from asgrad.experiments.sweeps.worker_times import resize_times
 from asgrad.problems import Problem
 from asgrad.problems.fingerprint import difference
+from asgrad.recipes.stored_labels import as_resumed
 from asgrad.times import AnyTimes, known_workers, parse_times
 
 _CACHE_SHARE = 0.25  # of the available memory that the problems of waiting points may take
@@ -62,6 +64,7 @@ class SweepPlan:
     """Sentences that tell the user about automatic choices. The dict serves as an ordered set."""
     _sizes: list[tuple[int, int, int, int]] = field(default_factory=list)
     _identities: dict[Point, dict[str, Any]] = field(default_factory=dict)
+    _saved_methods: dict[Point, list[str]] = field(default_factory=dict)
     _plans: dict[Point, ComparisonPlan] = field(default_factory=dict)
 
     def validate(self, writer: SweepWriter | None, force: bool) -> None:
@@ -74,6 +77,10 @@ class SweepPlan:
         reserve = (1 - _CACHE_SHARE) * available_memory()
         for point in self.points:
             with point.named_in_errors():
+                if writer and writer.stored:
+                    folder = writer.stored_folder(point.settings)
+                    saved = read_comparison_metadata(folder) if folder else writer.stored
+                    self._saved_methods[point] = saved["asked"]["methods"]
                 plan = self._make_plan(point)
                 if point is self.points[0]:
                     self.rule, self.requested = plan.rule, plan.requested()
@@ -174,6 +181,8 @@ class SweepPlan:
         given = self.get_settings(point)
         times = self._resized(given.times, given.problem)
         plan = make_plan(dataclasses.replace(given, times=times), self.stored)
+        recipes = (as_resumed(item, self._saved_methods.get(point, ())) for item in plan.recipes)
+        plan = dataclasses.replace(plan, recipes=list({r.label: r for r in recipes}.values()))
         if given.ranks_final_value:
             return plan  # tuned for the final value
         rule = dataclasses.replace(plan.rule, criterion=SUSTAINED)
