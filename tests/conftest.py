@@ -105,6 +105,29 @@ def error_line() -> Callable[..., str]:
     return error_line
 
 
+@pytest.fixture(scope="module")
+def grid_protocol() -> Iterator[None]:
+    """Make "grid" the default protocol in a file whose tests count the replays of a full grid."""
+    from asgrad.experiments.comparison.settings import GRID, ComparisonSettings
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(ComparisonSettings, "default_protocol", GRID)
+        yield
+
+
+@pytest.fixture
+def no_figures(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Skip the figures of saved comparisons and sweeps, which take a second each."""
+    package = "asgrad.experiments.comparison"
+    for module in ("comparison", "result"):
+        target = f"{package}.{module}.write_figures"
+        monkeypatch.setattr(target, lambda _, folder, drawn=None: folder.mkdir())
+    monkeypatch.setattr(f"{package}.comparison.draw_traces", lambda traces: {})
+    monkeypatch.setattr(
+        "asgrad.experiments.sweeps.views.output.write_sweep_report", lambda *_: None
+    )
+
+
 @pytest.fixture
 def all_checkpoints(monkeypatch: pytest.MonkeyPatch) -> None:
     """Wait for every checkpoint to be written, so that a slow disk skips none."""

@@ -12,7 +12,6 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-import asgrad.report
 from asgrad.cli import entry
 
 COMPARE = {
@@ -100,11 +99,10 @@ def is_expensive(content: bytes) -> bool:
 
 
 @pytest.fixture
-def workspace(tmp_path, monkeypatch):
+def workspace(tmp_path, monkeypatch, no_figures):
     """A folder of oddly named files, used as the working and the home directory."""
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("HOME", str(tmp_path))
-    monkeypatch.setattr(asgrad.report, "write_figures", lambda comparison, folder, drawn=None: None)
     rows = "".join(f"{1 - i % 2 * 2} 1:{i % 5} 2:{i * 7 % 3} 3:1\n" for i in range(12))
     for name in ("rows.svm", "a=b.svm", "sp ace.svm", "ü.svm", "noext"):
         Path(name).write_text(rows)

@@ -2,6 +2,9 @@
 
 The programs import this module as `golden`. The values of NAME.py are in expected/NAME.json. With
 GOLDEN=record in the environment, a program writes that file if it does not exist yet.
+
+The releases compared methods under the protocol "grid". GOLDEN=grid makes that the default, so that
+their values can be checked. With GOLDEN=unchecked, only the names of columns and keys are checked.
 """
 
 import atexit
@@ -27,6 +30,11 @@ _COLUMNS = {
     "contributions": ("job", "entry", "first_step", "end_step", "weight"),
 }
 
+if os.environ.get("GOLDEN") == "grid":
+    from asgrad.experiments.comparison.settings import ComparisonSettings
+
+    ComparisonSettings.default_protocol = "grid"
+
 
 def differs(name, value, rtol=1e-9):
     """Describe how a value differs from the recorded one; return "" if they match.
@@ -38,6 +46,8 @@ def differs(name, value, rtol=1e-9):
     if _RECORDING:
         assert name not in _VALUES, f"{name} is recorded twice"
         _VALUES[name] = actual.tolist()
+        return ""
+    if os.environ.get("GOLDEN") == "unchecked":
         return ""
     if name not in _VALUES:
         return f"{name}: no value is recorded"

@@ -11,6 +11,7 @@ from pathlib import Path
 
 import pytest
 
+from asgrad.experiments.comparison.settings import HELD_OUT, ComparisonSettings
 from compat.versions import RELEASES, release_dir
 from training.workers.loopback import run_isolated
 
@@ -20,6 +21,7 @@ GOLDEN_DIR = str(Path(__file__).resolve().parent)
 TIMEOUT = 1800  # seconds; with an empty Numba cache, a program first compiles its kernels
 CHANGES_GLOBAL_STATE = re.compile(r"^(class |import torch)", re.MULTILINE)
 """Matches programs that define components or use PyTorch. Each runs in a separate process."""
+COMPARES = re.compile(r'\bag\.(compare|sweep)\(|"(compare|sweep) ')
 STARTS_RAY = "_on_ray"
 """The end of the name of a program that starts Ray. It runs in a network namespace."""
 
@@ -77,16 +79,23 @@ def test_no_program_is_missing(release):
     assert recorded <= names
 
 
-def program_case(release, path):
+def program_cases(release, path):
+    """Yield one case, or two for a program whose values come from the old comparison protocol."""
     marks = [pytest.mark.xdist_group("Ray")] if path.stem.endswith(STARTS_RAY) else []
-    return pytest.param(path, id=f"{release}-{path.stem}", marks=marks)
+    compares = COMPARES.search(path.read_text("utf-8")) and (path.parent / "expected").exists()
+    for mode in ("grid", "unchecked") if compares else ("",):
+        yield pytest.param(path, mode, id=f"{release}-{path.stem}-{mode}".rstrip("-"), marks=marks)
 
 
-@pytest.mark.parametrize("path", [program_case(r, path) for r in RELEASES for path in programs(r)])
-def test_program(path, tmp_path, monkeypatch):
+CASES = [case for r in RELEASES for path in programs(r) for case in program_cases(r, path)]
+
+
+@pytest.mark.parametrize(("path", "mode"), CASES)
+def test_program(path, mode, tmp_path, monkeypatch):
     inherited = filter(None, os.environ.get("PYTHONPATH", "").split(os.pathsep))
     search_path = [*map(os.path.abspath, inherited), GOLDEN_DIR]  # before changing directory
-    monkeypatch.delenv("GOLDEN", raising=False)
+    monkeypatch.setenv("GOLDEN", mode)
+    monkeypatch.setattr(ComparisonSettings, "default_protocol", HELD_OUT)  # restores it afterward
     monkeypatch.chdir(tmp_path)
     with expected_failure(path):
         if path.stem.endswith(STARTS_RAY):

@@ -1,4 +1,4 @@
-"""Tests of `compare`: stepsize selection, saving and interruption."""
+"""Tests of `compare` under the grid protocol: stepsize selection, saving and interruption."""
 
 from __future__ import annotations
 
@@ -20,6 +20,8 @@ from asgrad.experiments.comparison import executor
 from asgrad.experiments.comparison.horizon import Horizon
 from asgrad.experiments.comparison.lanes import Key
 from asgrad.report.page import make_context
+
+pytestmark = pytest.mark.usefixtures("grid_protocol")
 
 
 @pytest.fixture(scope="module")
@@ -663,7 +665,7 @@ def test_unprintable_problem_name_is_rejected(name, problem, error_line):
     ("attribute", "value", "text"),
     [
         ("smoothness", "3", "Mine: smoothness must be a number, got '3'"),
-        ("measure", "speed", "unknown measure of a problem 'speed'"),
+        ("default_metric", "speed", "unknown measure of a problem 'speed'"),
     ],
 )
 def test_invalid_problem_attribute_is_rejected(attribute, value, text, error_line):
@@ -686,16 +688,16 @@ def test_interrupt_during_extension_keeps_common_stepsizes(problem, monkeypatch)
     """One seed has the new stepsize cached, and the other does not."""
     settings = {"stepsizes": [0.01], "until_time": 50, "threads": 1}
     before = ag.compare(problem, "linear", ["sync"], **{**settings, "stepsizes": [0.02]}, seeds=1)
-    real, known = executor.ReplayPool._make_chunks, before.results["", "sync", 0]
+    real, known = executor.ReplayPool._submit, before.results["", "sync", 0]
 
-    def chunks(self, pair, stepsizes):
-        if 0.02 in stepsizes:
+    def submit(self, request, waiting):
+        if 0.02 in request.stepsizes:
+            if request.key.seed == 1:
+                raise KeyboardInterrupt
             self.cached[Key("", "sync", 0)] = known
-            yield from real(self, pair, stepsizes[:1])
-            raise KeyboardInterrupt
-        yield from real(self, pair, stepsizes)
+        return real(self, request, waiting)
 
-    monkeypatch.setattr(executor.ReplayPool, "_make_chunks", chunks)
+    monkeypatch.setattr(executor.ReplayPool, "_submit", submit)
     comparison = ag.compare(problem, "linear", ["sync"], **settings, seeds=2, max_grid_extensions=1)
     assert not comparison.complete
     saved = [result.stepsizes.tolist() for result in comparison.results.values()]
@@ -705,15 +707,15 @@ def test_interrupt_during_extension_keeps_common_stepsizes(problem, monkeypatch)
 def test_interrupt_omits_scenario_without_results(problem, monkeypatch):
     settings = {"stepsizes": [0.01], "until_time": 50, "seeds": 1, "target": 1e-3}
     before = ag.compare({"first": problem}, "linear", ["sync"], **settings)
-    real = executor.ReplayPool._make_chunks
+    real = executor.ReplayPool._submit
 
-    def chunks(self, pair, stepsizes):
-        if pair[0] == "second":
+    def submit(self, request, waiting):
+        if request.key.scenario == "second":
             raise KeyboardInterrupt
         self.cached.update(before.results)
-        return real(self, pair, stepsizes)
+        return real(self, request, waiting)
 
-    monkeypatch.setattr(executor.ReplayPool, "_make_chunks", chunks)
+    monkeypatch.setattr(executor.ReplayPool, "_submit", submit)
     problems = {"first": problem, "second": problem}
     comparison = ag.compare(problems, "linear", ["sync"], **settings)
     assert [panel.name for panel in comparison.scenarios] == ["first"]

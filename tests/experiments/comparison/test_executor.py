@@ -8,7 +8,7 @@ import pytest
 import asgrad as ag
 from asgrad.engine.replay import preparation as prepared
 from asgrad.engine.replay import prepare
-from asgrad.experiments.comparison.executor import ReplayPool
+from asgrad.experiments.comparison.executor import ReplayChunk, ReplayPool
 from asgrad.experiments.comparison.horizon import Horizon
 from asgrad.experiments.comparison.lanes import Key
 
@@ -25,18 +25,21 @@ def test_trace_is_planned_once_per_submission(threads, monkeypatch):
         Key("", "pure", seed): ag.simulate("pure", "linear", n_workers=2, steps=20)
         for seed in (0, 1)
     }
-    horizon, extensions = Horizon(20, None, 4), [np.array([0.4, 0.5])]
-    pool = ReplayPool(
-        {"": problem}, {"pure": ag.stepsizes.Constant()}, traces, horizon, threads, cached={}
-    )
+    pool, recipe = ReplayPool({"": problem}, threads, cached={}), ag.stepsizes.Constant()
     grid = np.array([0.05, 0.1, 0.2, 0.3])
-    with pool.running():
-        assert pool.submit(("", "pure"), grid)
-        for pair in pool.completed():
-            if extensions:
-                pool.submit(pair, extensions.pop())
+
+    def search():
+        for stepsizes in (grid, np.array([0.3, 0.4, 0.5])):
+            yield [
+                ReplayChunk(key, traces[key], recipe, 0, stepsizes, Horizon(20, None, 4))
+                for key in traces
+            ]
+
+    with pool.running(threads):
+        pool.start(search())
+        pool.wait()
     assert len(planned) == 4
-    assert not pool._shared
+    assert pool.results.keys() == traces.keys()
     for key, result in pool.results.items():
         alone = ag.replay(traces[key], problem, [*grid, 0.4, 0.5], seeds=key.seed, evaluations=4)
         np.testing.assert_array_equal(result.models, alone.models)

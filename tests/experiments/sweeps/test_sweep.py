@@ -12,11 +12,12 @@ import asgrad as ag
 from asgrad._run_kinds import load_run
 from asgrad.errors import AsgradWarning
 from asgrad.experiments.comparison import executor
-from asgrad.experiments.comparison.storage import folder as compare_folder
+from asgrad.experiments.comparison.storage import writer as comparison_writer
 from asgrad.experiments.sweeps import planning
 from asgrad.experiments.sweeps.config import SweepConfig
 from asgrad.report.export import export_run
 
+pytestmark = pytest.mark.usefixtures("grid_protocol", "no_figures")
 SUSTAINED = "sustained_time_to_target"
 OPTIONS = {"until_time": 60, "seeds": 1, "evaluations": 20}
 
@@ -32,12 +33,6 @@ def sweep(workers=(2, 4), methods=("sync", "pure"), build=problem, times="linear
 
 def cells(result):
     return [repr(point.comparison.cells) for point in result.points]
-
-
-@pytest.fixture(autouse=True)
-def no_report(monkeypatch):
-    """Skip the figure and the page, which take a second and are tested elsewhere."""
-    monkeypatch.setattr("asgrad.report.write_sweep_report", lambda *_: None)
 
 
 @pytest.fixture
@@ -163,7 +158,7 @@ def test_extension_reuses_results_and_keeps_the_target(tmp_path, computed):
 @pytest.mark.parametrize("n_saved", [1, 5, 8])
 def test_interrupted_sweep_resumes_without_recomputing(tmp_path, monkeypatch, computed, n_saved):
     options, saved = {"workers": (2, 3, 4), "stepsizes": [0.1, 0.5], "threads": 1}, []
-    expected, real = sweep(**options), compare_folder.write_piece
+    expected, real = sweep(**options), comparison_writer.write_piece
 
     def write_piece(path, key, result):
         if len(saved) == n_saved:
@@ -174,7 +169,7 @@ def test_interrupted_sweep_resumes_without_recomputing(tmp_path, monkeypatch, co
     n_lanes = len(computed)
     monkeypatch.setattr(ag.problems.Tridiagonal, "lanes_at_once", 1)
     with monkeypatch.context() as patch:
-        patch.setattr(compare_folder, "write_piece", write_piece)
+        patch.setattr(comparison_writer, "write_piece", write_piece)
         with pytest.raises(SystemExit):
             sweep(**options, out=tmp_path / "run")
     computed.clear()
@@ -183,7 +178,7 @@ def test_interrupted_sweep_resumes_without_recomputing(tmp_path, monkeypatch, co
 
 
 def test_ctrl_c_returns_the_finished_points(tmp_path, monkeypatch):
-    real, finished = compare_folder.ComparisonWriter.finish, []
+    real, finished = comparison_writer.ComparisonWriter.finish, []
 
     def finish(*arguments):
         if finished:
@@ -191,7 +186,7 @@ def test_ctrl_c_returns_the_finished_points(tmp_path, monkeypatch):
         finished.append(real(*arguments))
         return finished[0]
 
-    monkeypatch.setattr(compare_folder.ComparisonWriter, "finish", finish)
+    monkeypatch.setattr(comparison_writer.ComparisonWriter, "finish", finish)
     result = sweep(out=tmp_path / "run")
     loaded = ag.Sweep.load(tmp_path / "run")
     assert (result.complete, loaded.complete, len(result.points)) == (False, False, 1)
@@ -239,7 +234,7 @@ def test_overwrite_keeps_the_files_of_the_user(tmp_path):
 
 @pytest.mark.parametrize("n_saved", [0, 1])
 def test_overwritten_sweep_is_kept_until_the_new_one_is_complete(tmp_path, monkeypatch, n_saved):
-    out, real = tmp_path / "run", compare_folder.write_piece
+    out, real = tmp_path / "run", comparison_writer.write_piece
     old = cells(sweep([2], out=out))
 
     def write_piece(*arguments):
@@ -248,7 +243,7 @@ def test_overwritten_sweep_is_kept_until_the_new_one_is_complete(tmp_path, monke
         real(*arguments)
 
     with monkeypatch.context() as patch:
-        patch.setattr(compare_folder, "write_piece", write_piece)
+        patch.setattr(comparison_writer, "write_piece", write_piece)
         for _ in range(2):
             with pytest.raises(SystemExit):
                 sweep([3], out=out, overwrite=True, threads=1)

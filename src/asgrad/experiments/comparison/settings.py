@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, fields
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, ClassVar
 
 if TYPE_CHECKING:
     from asgrad.problems import Problem
@@ -22,6 +22,8 @@ class ComparisonSettings:
 
     `compare`, `sweep` and the command line all build one, and `make_plan` validates it.
     """
+
+    default_protocol: ClassVar[str] = HELD_OUT
 
     problem: Problem | Mapping[str, Problem]
     times: str | AnyTimes | Mapping[str, str | AnyTimes]

@@ -309,7 +309,8 @@ def _resolve_seeds(
     settings: ComparisonSettings, stored: Mapping[str, Any]
 ) -> tuple[str, int, list[int]]:
     """Return the protocol, the base seed and the reporting seeds, merged with the `stored` ones."""
-    protocol = stored.get("protocol", HELD_OUT) if settings.protocol is None else settings.protocol
+    default = stored.get("protocol", settings.default_protocol)
+    protocol = default if settings.protocol is None else settings.protocol
     protocol = check_choice("protocol", protocol, PROTOCOLS)
     seed = check_integer("compare", "seed", settings.seed, minimum=0, maximum=10**5)
     seed = seed or stored.get("seed", 0)

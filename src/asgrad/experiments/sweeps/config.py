@@ -17,7 +17,7 @@ from asgrad._runs.config_paths import FILE_KEYS, resolve_edges, resolve_path, re
 from asgrad._runs.toml import read_toml
 from asgrad.errors import AsgradError, unknown_name_error, warn
 from asgrad.experiments.comparison.config import CompareConfig
-from asgrad.experiments.comparison.settings import DEFAULT_SEEDS, HELD_OUT
+from asgrad.experiments.comparison.settings import DEFAULT_SEEDS, ComparisonSettings
 from asgrad.experiments.sweeps.folder import Label
 from asgrad.experiments.sweeps.grid import Grid, Point, make_label
 from asgrad.recipes.parser import parse_recipes
@@ -74,7 +74,7 @@ class SweepConfig:
             raise AsgradError("sweep: epochs and until_time set the same limit; remove one.")
         if "alpha" in keys and "split" not in keys:
             fixed["split"] = "dirichlet"
-        protocol = fixed.get("protocol", HELD_OUT)
+        protocol = fixed.get("protocol", ComparisonSettings.default_protocol)
         defaults = {
             "methods": CompareConfig.model_fields["methods"].default,
             "seeds": DEFAULT_SEEDS.get(str(protocol)),

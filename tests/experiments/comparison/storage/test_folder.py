@@ -16,6 +16,9 @@ from asgrad._run_kinds import load_run
 from asgrad._runs.folder import lock_folder, unfinished_path
 from asgrad.errors import AsgradWarning
 from asgrad.experiments.comparison import executor
+from asgrad.experiments.comparison.backends import BackendOptions
+from asgrad.experiments.comparison.comparison import run_comparison
+from asgrad.experiments.comparison.settings import ComparisonSettings
 from asgrad.experiments.comparison.storage import files as compare_io
 from asgrad.experiments.comparison.storage import folder as compare_folder
 from asgrad.experiments.comparison.storage.files import slug, trace_name
@@ -23,6 +26,7 @@ from asgrad.experiments.comparison.storage.folder import DEFAULT_FOLDER, open_co
 from asgrad.experiments.sweeps.folder import open_sweep
 from asgrad.training.run_folder import check_training, reject_unfinished_training, resume_training
 
+pytestmark = pytest.mark.usefixtures("grid_protocol", "no_figures")
 TIMES = ag.times.Linear()
 SETTINGS = {"stepsizes": [0.1, 0.2], "seeds": 2, "until_time": 30, "evaluations": 5, "threads": 1}
 
@@ -32,13 +36,6 @@ def problem(noise: float = 0.05) -> ag.Problem:
     return ag.problems.Quadratic(
         np.linspace(0.1, 1.0, 4), n_workers=3, heterogeneity=1.0, noise=noise
     )
-
-
-@pytest.fixture(autouse=True)
-def no_figures(monkeypatch):
-    """Skip the figures, which take a second each and are tested elsewhere."""
-    monkeypatch.setattr("asgrad.report.write_figures", lambda _, folder, drawn=None: folder.mkdir())
-    monkeypatch.setattr("asgrad.report.draw_traces", lambda traces: {})
 
 
 @pytest.fixture
@@ -60,6 +57,14 @@ def compare(path: Path, methods: list, **overrides) -> ag.Comparison:
     return ag.compare(
         overrides.pop("problem", problem()), TIMES, methods, out=path, **{**SETTINGS, **overrides}
     )
+
+
+def compare_into(writer, methods, progress=None, **overrides) -> ag.Comparison:
+    """Compare on the quadratic in an open folder, as the command line does."""
+    options = {**SETTINGS, **overrides}
+    backend = BackendOptions("compare", threads=options.pop("threads"))
+    settings = ComparisonSettings(problem(), TIMES, methods, **options)
+    return run_comparison(settings, writer, backend, progress, force=False)
 
 
 def have_equal_results(first: ag.Comparison, second: ag.Comparison) -> bool:
@@ -95,15 +100,15 @@ def test_resume_adds_methods_seeds_and_stepsizes_without_recomputing(tmp_path, c
 def test_killed_comparison_keeps_finished_replays(tmp_path, computed, monkeypatch):
     """It is killed as its third replay ends; resuming computes the other half."""
     path = tmp_path / "run"
-    real = executor.ReplayPool._store
+    real = executor.ReplayPool._record
 
-    def die(self, key, result):
+    def die(self, future):
         if len(list((tmp_path / "run-unfinished" / "pieces").glob("*.parquet"))) == 2:
             raise SystemExit("killed")
-        real(self, key, result)
+        return real(self, future)
 
     with monkeypatch.context() as patch:
-        patch.setattr(executor.ReplayPool, "_store", die)
+        patch.setattr(executor.ReplayPool, "_record", die)
         with pytest.raises(SystemExit):
             compare(path, ["sync", "pure"])
     assert not path.exists()
@@ -580,8 +585,7 @@ def cli_run(tmp_path) -> Path:
     """A finished comparison with a config.toml, as the command line writes it."""
     config = {"methods": ["sync"], "window": 0.2, "target": None, "seeds": 2, "stepsizes": [0.1]}
     with open_comparison(tmp_path / "run", config=config) as folder:
-        settings = {**SETTINGS, "stepsizes": [0.1]}
-        ag.compare(problem(), TIMES, ["sync"], out=folder, **settings)
+        compare_into(folder, ["sync"], stepsizes=[0.1])
     return tmp_path / "run"
 
 
@@ -611,9 +615,7 @@ def test_truncated_or_edited_config_is_detected(cli_run, error_line):
 def test_resume_skips_cost_check(cli_run, monkeypatch):
     monkeypatch.setattr("asgrad.experiments.comparison.comparison.check_cost", lambda *_: 1 / 0)
     with open_comparison(cli_run, config={"methods": []}, resume=True) as folder:
-        comparison = ag.compare(
-            problem(), TIMES, ["pure"], out=folder, **{**SETTINGS, "stepsizes": [0.1]}
-        )
+        comparison = compare_into(folder, ["pure"], stepsizes=[0.1])
     assert {cell.method for cell in comparison.cells} == {"sync", "pure"}
 
 
@@ -653,7 +655,7 @@ def test_name_taken_during_comparison_saves_under_another(tmp_path):
             (tmp_path / "run" / "thesis.txt").write_text("mine")
 
         with pytest.warns(AsgradWarning, match="is no longer available"):
-            ag.compare(problem(), TIMES, "sync", out=folder, **SETTINGS, progress=take_the_name)
+            compare_into(folder, "sync", take_the_name)
     assert folder.target == tmp_path / "run-2"
     assert len(ag.Comparison.load(tmp_path / "run-2").cells) == 4
     assert [p.name for p in (tmp_path / "run").iterdir()] == ["thesis.txt"]

@@ -97,9 +97,9 @@ def test_rule_validation_and_description(error_line):
     assert "window must lie in (0, 1], got 2" in error_line(
         lambda: SelectionRule.parse("loss", 2.0, "loss")
     )
-    assert SelectionRule.parse(None, 0.2, "loss").measure == "loss"
+    assert SelectionRule.parse(None, 0.2, "loss").metric_name == "loss"
     by_time = SelectionRule.parse("time_to_target", 0.2, "gradient_norm")
-    assert (by_time.by_time, by_time.measure) == (True, "gradient_norm")
+    assert (by_time.by_time, by_time.metric_name) == (True, "gradient_norm")
     assert "highest accuracy" in ACCURACY.sentence(3)
     assert "median over 3 seeds" in ACCURACY.sentence(3)
     assert "the last 20% of evaluations" in NORM.sentence(1)
