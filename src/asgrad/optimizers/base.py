@@ -113,6 +113,10 @@ class Optimizer(HasKernel, ABC):
         """
         return self.parameters()
 
+    def for_workers(self, n_workers: int) -> Optimizer:
+        """Return this optimizer configured for `n_workers` workers, or raise if it does not fit."""
+        return self
+
     def n_blocks(self) -> int:
         """Return the number of model-sized state vectors, such as momentum buffers."""
         return 0

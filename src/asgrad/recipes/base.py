@@ -125,9 +125,11 @@ class Parts:
         for part in (*others, *chain_stages(self.encoder)):
             if part is not None:
                 check_user_part(part, ModelLayout(dim, shapes, n_workers))
-        if self.encoder is None:
+        optimizer = self.optimizer.for_workers(n_workers)
+        if self.encoder is None and optimizer is self.optimizer:
             return self
-        return replace(self, encoder=self.encoder.fitted(dim, shapes).for_workers(n_workers))
+        encoder = self.encoder and self.encoder.fitted(dim, shapes).for_workers(n_workers)
+        return replace(self, encoder=encoder, optimizer=optimizer)
 
     @property
     def attributes(self) -> dict[str, str]:

@@ -21,6 +21,7 @@ from asgrad.errors import (
     AsgradError,
     check_flag,
     check_integer,
+    check_type,
     describe_error,
     describe_error_line,
     pluralize,
@@ -144,9 +145,15 @@ def _check_flags(part: HasKernel) -> None:
 
 
 def _fit_part(part: HasKernel, model: ModelLayout) -> HasKernel:
-    """Configure an encoder for the model and worker count; other components need no change."""
+    """Configure an encoder or optimizer for the run; other components need no change."""
+    if not isinstance(part, Encoder | Optimizer):
+        return part
+    caller, base = type(part).__name__, Encoder if isinstance(part, Encoder) else Optimizer
     if isinstance(part, Encoder):
-        return part.fitted(model.dim, model.shapes).for_workers(model.n_workers)
+        part = part.fitted(model.dim, model.shapes)
+        check_type(caller, "the result of fitted()", part, base, "self")
+    part = part.for_workers(model.n_workers)
+    check_type(caller, "the result of for_workers()", part, base, "replace(self, n=n_workers)")
     return part
 
 
