@@ -3,12 +3,14 @@
 import os
 import threading
 from concurrent.futures import Future
+from functools import partial
 from types import SimpleNamespace
 
 import pytest
 
 import asgrad as ag
 from asgrad.serving.launcher import open_local_ray
+from serving import in_process
 
 
 @pytest.fixture(scope="module")
@@ -41,6 +43,12 @@ def threads():
         return future
 
     return SimpleNamespace(submit=submit)
+
+
+@pytest.fixture
+def serve(monkeypatch, threads, tmp_path):
+    """Return a function that starts a server without Ray; see `in_process.start`."""
+    return partial(in_process.start, monkeypatch, threads, tmp_path / "run")
 
 
 @pytest.fixture

@@ -43,3 +43,33 @@ def test_parameter_that_is_unfrozen_later_is_an_error(error_line):
     replica = Replica(model)
     model.bias.requires_grad_(True)
     assert "'bias' became trainable" in error_line(lambda: replica.add_pseudo_gradient(np.zeros(1)))
+
+
+def test_checksum_error_names_other_dtypes():
+    model = torch.nn.Linear(2, 2)
+    model.weight.requires_grad_(False)
+    expected = Replica(model).describe()
+    text = describe_mismatch(expected, Replica(model.bfloat16()).describe())
+    assert text == "the frozen parameters must be in float32, got bfloat16"
+
+
+def test_replaced_parameter_is_followed_unless_resized(error_line):
+    model, delta = torch.nn.Linear(1, 1, bias=False), np.zeros(1, "float32")
+    replica = Replica(model)
+    replica.load(Assignment(np.ones(1, "float32"), [], {}, 1), "")
+    model.load_state_dict({"weight": torch.full((1, 1), 4.0)}, assign=True)
+    replica.add_pseudo_gradient(delta)
+    assert delta.tolist() == [-3]
+    model.weight = torch.nn.Parameter(torch.ones(2, 1))
+    assert "'weight' was removed or resized" in error_line(
+        lambda: replica.add_pseudo_gradient(delta)
+    )
+
+
+def test_fsdp_is_rejected(error_line):
+    from torch.distributed.fsdp import FullyShardedDataParallel
+
+    wrapper = object.__new__(FullyShardedDataParallel)  # its constructor needs a GPU
+    torch.nn.Module.__init__(wrapper)
+    wrapper._fsdp_wrapped_module = torch.nn.Linear(2, 2)
+    assert "is sharded" in error_line(lambda: Replica(torch.nn.Sequential(wrapper)))

@@ -1,9 +1,10 @@
-"""A worker that leaves a run, against a mock of the server."""
+"""A worker that logs metrics, and that leaves a run."""
 
 import pickle
 from unittest.mock import Mock
 
 import numpy as np
+import pyarrow.parquet
 import pytest
 import torch
 
@@ -50,3 +51,14 @@ def test_answer_at_exit_replaces_the_model(monkeypatch, caplog):
     answer = Assignment(np.full(1, 0.25, "float32"), [], {}, step=1, row=1, steps=10)
     weight, _ = train_one_step(monkeypatch, 0.0, answer)
     assert (weight, caplog.messages) == (0.25, [])
+
+
+def test_metrics_named_like_columns_of_the_run_are_kept(serve):
+    result = serve("pure+local-steps:n=1", steps=2)
+    with ag.join(torch.nn.Linear(1, 1)) as worker:
+        while not worker.done:
+            worker.log(time=1234.5, step=77, train_step=5)
+            worker.step()
+    table = pyarrow.parquet.read_table(result().folder / "metrics.parquet").to_pydict()
+    assert (table["step"], table["train_time"]) == ([1, 2], [1234.5] * 2)
+    assert (table["train_step"], table["train_train_step"]) == ([5, 5], [77, 77])

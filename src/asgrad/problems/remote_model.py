@@ -299,7 +299,11 @@ class Remote(Problem):
 
         `step` is passed to `evaluate`.
         """
-        result = self._evaluate(step, self.arrays(x.reshape(-1))) if self._evaluate else None
+        result = (
+            self._evaluate(step, self._get_evaluated_arrays(x.reshape(-1)))
+            if self._evaluate
+            else None
+        )
         if not isinstance(result, Mapping):
             result = {} if result is None else {"loss": result}
         for name in result:
@@ -310,6 +314,10 @@ class Remote(Problem):
         )
         self.said_nan = "loss" in result and math.isnan(loss)
         return loss, math.nan, accuracy, test_loss
+
+    def _get_evaluated_arrays(self, x: np.ndarray) -> dict[str, np.ndarray]:
+        """Return the arrays that `evaluate` receives."""
+        return self.arrays(x)
 
     def _evaluate_models(self, x: np.ndarray, metrics: np.ndarray, out: np.ndarray) -> None:
         """Write the metrics that the user's `evaluate` reports for each column of `x`."""

@@ -7,17 +7,18 @@ from typing import TYPE_CHECKING
 from asgrad._utils.lazy import lazy_exports
 
 if TYPE_CHECKING:
+    from asgrad.serving.joining import join
     from asgrad.serving.launcher import launch
     from asgrad.serving.results import ServedRun
     from asgrad.serving.server import serve
-    from asgrad.serving.worker import Worker, join
+    from asgrad.serving.worker import Worker
 
 # Imported lazily: a worker needs no server code, a server needs no PyTorch, and the mailbox actor
 # needs neither.
 _MODULES = {
     "ServedRun": ".results",
     "Worker": ".worker",
-    "join": ".worker",
+    "join": ".joining",
     "launch": ".launcher",
     "serve": ".server",
 }

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 import torch
-from transformers import TrainerCallback
+from transformers import TrainerCallback, TrainerControl, TrainerState, TrainingArguments
 
 from asgrad.errors import AsgradError
 from asgrad.serving.trainer_callback import JoinCallbackBase
@@ -27,7 +27,11 @@ class JoinCallback(JoinCallbackBase, TrainerCallback):
         The worker, once training has started.
     """
 
-    def on_train_begin(self, args: Any, state: Any, control: Any, **objects: Any) -> None:
+    _is_resuming = False
+
+    def on_train_begin(
+        self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **objects: Any
+    ) -> None:
         """Join the run, and give the data sampler a seed that differs between workers."""
         hint = "start the script without torchrun or accelerate launch"
         self._check_single_process(args.world_size, hint)
@@ -36,9 +40,9 @@ class JoinCallback(JoinCallbackBase, TrainerCallback):
                 "JoinCallback: load_best_model_at_end would send an old checkpoint to the server "
                 "as an update; turn it off."
             )
-        if self.worker is not None and not self.worker.done:  # the last call of train raised
-            self._leave(RuntimeError("training was restarted"))
-        self._join(objects["model"], objects["optimizer"])
+        self._leave(RuntimeError("training was restarted"))  # if the last call of train raised
+        self._join(objects["model"], [objects["optimizer"]], reseed_now=True)
+        self._is_resuming = state.global_step > 0
         # The trainer's sampler has a seed of its own, which is the same in every copy of a script.
         sampler = objects["train_dataloader"]
         while sampler is not None and self._options.get("reseed", True):
@@ -47,16 +51,30 @@ class JoinCallback(JoinCallbackBase, TrainerCallback):
             inner = getattr(sampler, "batch_sampler", None)
             sampler = getattr(sampler, "sampler", None) if inner is None else inner
 
-    def on_step_end(self, args: Any, state: Any, control: Any, **objects: Any) -> None:
+    def on_step_begin(
+        self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **objects: Any
+    ) -> None:
+        """Reseed again after the trainer has restored a checkpoint's generators."""
+        if self.worker is not None and self._is_resuming:
+            self._is_resuming = False
+            self.worker._reseed(state.global_step)
+
+    def on_step_end(
+        self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **objects: Any
+    ) -> None:
         """Stop training if the run is over."""
         if self.worker is not None and self.worker.done:
             control.should_training_stop = True
 
-    def on_log(self, args: Any, state: Any, control: Any, **objects: Any) -> None:
+    def on_log(
+        self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **objects: Any
+    ) -> None:
         """Record the training loss."""
         if self.worker is not None and "loss" in (logs := objects.get("logs") or {}):
             self.worker.log(loss=float(logs["loss"]))
 
-    def on_train_end(self, args: Any, state: Any, control: Any, **objects: Any) -> None:
+    def on_train_end(
+        self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **objects: Any
+    ) -> None:
         """Send the remaining progress and leave the run."""
         self._leave()

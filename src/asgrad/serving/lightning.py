@@ -4,10 +4,13 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Mapping
-from typing import Any
+from typing import TYPE_CHECKING
 
 from asgrad.serving.trainer_callback import JoinCallbackBase
-from asgrad.serving.worker import find_batch_size
+
+if TYPE_CHECKING:
+    from lightning.pytorch import LightningModule, Trainer
+    from lightning.pytorch.utilities.types import STEP_OUTPUT
 
 # Lightning is published under two names, and a trainer accepts only callbacks of its own package.
 if "pytorch_lightning" in sys.modules and "lightning.pytorch" not in sys.modules:
@@ -22,8 +25,7 @@ else:
 class JoinCallback(JoinCallbackBase, Callback):
     """Joins a run for the duration of `Trainer.fit`, and stops training when the run is over.
 
-    The loss that `training_step` returns is recorded. With several optimizers, a step of the last
-    one counts as the worker's step.
+    The loss that `training_step` returns is recorded.
 
     Parameters
     ----------
@@ -36,18 +38,30 @@ class JoinCallback(JoinCallbackBase, Callback):
         The worker, once fitting has started.
     """
 
-    def on_fit_start(self, trainer: Any, pl_module: Any) -> None:
-        """Join the run. This happens before the data loader draws its seed, so reseeding works."""
+    def on_fit_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
+        """Join the run."""
         self._check_single_process(trainer.world_size, "pass devices=1 to the Trainer")
-        self._join(pl_module, trainer.optimizers[-1], samples_per_step=0)
+        self._join(pl_module, trainer.optimizers, reseed_now=False, samples_per_step=0)
 
-    def on_train_batch_start(self, trainer: Any, pl_module: Any, batch: Any, index: int) -> None:
+    def on_train_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
+        """Reseed. The data hooks have run by now, so a seeded split is equal on all workers."""
+        assert self.worker is not None
+        self.worker._reseed()
+
+    def on_train_batch_start(
+        self, trainer: Trainer, pl_module: LightningModule, batch: object, index: int
+    ) -> None:
         """Count the batch's samples; a forward hook would miss steps that never call `forward`."""
-        if self.worker is not None and "samples_per_step" not in self._options:
-            self.worker.add_samples(find_batch_size(batch))
+        if self.worker is not None:
+            self.worker._observe_batch(batch, "samples_per_step" not in self._options)
 
     def on_train_batch_end(
-        self, trainer: Any, pl_module: Any, outputs: Any, batch: Any, index: int
+        self,
+        trainer: Trainer,
+        pl_module: LightningModule,
+        outputs: STEP_OUTPUT,
+        batch: object,
+        index: int,
     ) -> None:
         """Record the loss, and stop training if the run is over."""
         assert self.worker is not None
@@ -56,10 +70,12 @@ class JoinCallback(JoinCallbackBase, Callback):
             self.worker.log(loss=loss * trainer.accumulate_grad_batches)
         trainer.should_stop = trainer.should_stop or self.worker.done
 
-    def on_train_end(self, trainer: Any, pl_module: Any) -> None:
+    def on_train_end(self, trainer: Trainer, pl_module: LightningModule) -> None:
         """Send the remaining progress and leave the run."""
         self._leave()
 
-    def on_exception(self, trainer: Any, pl_module: Any, exception: BaseException) -> None:
+    def on_exception(
+        self, trainer: Trainer, pl_module: LightningModule, exception: BaseException
+    ) -> None:
         """Leave the run without sending an update."""
         self._leave(exception)

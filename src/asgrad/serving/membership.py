@@ -45,6 +45,8 @@ class Member:
     """The job of the worker's latest valid update, until the next job is assigned."""
     n_dropped: int = 0
     """Number of the worker's updates that the method dropped as too stale."""
+    first_batch: str = ""
+    """The digest of the worker's first batch, or "" if it is not known yet."""
 
 
 class Membership:
@@ -69,6 +71,8 @@ class Membership:
         self.statistics: list[WorkerStatistics] = []
         self.architecture: Architecture | None = None
         """The architecture that all workers must share; None until there is an initial model."""
+        self._first_batch_senders: dict[str, str] = {}
+        """The name of the first worker that sent each digest."""
 
     @property
     def last_state(self) -> str:
@@ -120,12 +124,31 @@ class Membership:
                 self.log(f"worker {member.slot} {state}{suffix}")
         del self.by_connection[member.connection_id]
         self.endpoint.forget(member.connection_id)
+        if member.first_batch:
+            self._announce_same_data(member.first_batch)
+
+    def record_first_batch(self, member: Member, digest: str) -> None:
+        """Record a worker's first batch, and warn if another worker began with the same one."""
+        member.first_batch = digest
+        other = self._first_batch_senders.setdefault(digest, member.name)
+        if other != member.name or len(self._get_members_with(digest)) > 1:
+            self.log(f"worker {member.slot} began with the same batch as {other}")
+            self._announce_same_data(digest)
+
+    def _get_members_with(self, digest: str) -> list[Member]:
+        return [member for member in self.by_slot.values() if member.first_batch == digest]
+
+    def _announce_same_data(self, digest: str) -> None:
+        """Number the workers whose first batch has `digest`, so that they can divide their data."""
+        members = self._get_members_with(digest)
+        for position, member in enumerate(members):
+            self.endpoint.post(member.connection_id, messages.SameData(position, len(members)))
 
     def reject(self, connection_id: str, reason: str) -> None:
         """Reject a worker that has not been admitted yet, and send it the reason."""
         member = self.by_connection.pop(connection_id, None)
         self.log(f"rejected {member.name if member else 'a worker'}: {sanitize_name(reason, 300)}")
-        self.endpoint.post(connection_id, messages.Rejection(reason))
+        self.endpoint.post(connection_id, messages.Rejection(reason, self.architecture))
 
     def find_timed_out(self) -> list[Member]:
         """Return the workers that have sent no message within their timeout."""

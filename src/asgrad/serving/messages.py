@@ -9,6 +9,8 @@
                            <-    Welcome or Rejection
                            <-    Assignment     |
     Started, Update        ->                   | once per job
+    FirstBatch             ->                   (after the worker's first step)
+                           <-    SameData       (to all workers whose first batches are equal)
                            <-    Assignment     (the last one has no job and ends the run)
     Goodbye                ->
 
@@ -24,7 +26,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-PROTOCOL = 1
+PROTOCOL = 2
 """Version of the message formats. Increment it whenever a message changes."""
 NAMESPACE = "asgrad"
 NAME_VARIABLE = "ASGRAD_NAME"
@@ -32,6 +34,7 @@ NAME_VARIABLE = "ASGRAD_NAME"
 HEARTBEAT_SECONDS = 1.0
 THREAD_EXIT_SECONDS = 30.0
 """How long a closing endpoint waits for a background thread, which may be downloading a model."""
+ADAPTER_FILE, EXTRA_FILE = "adapter_model.safetensors", "extra_parameters.safetensors"
 
 Shapes = dict[str, tuple[int, ...]]
 Arrays = dict[str, np.ndarray]
@@ -43,8 +46,10 @@ class Architecture(NamedTuple):
     trainable: Shapes
     buffers: Shapes
     frozen: int
-    """CRC-32 of the frozen parameters, which are never sent."""
+    """CRC-32 of the frozen parameters, which are not part of the model that is sent."""
     dtype: str
+    frozen_dtypes: str = ""
+    """The dtypes of the frozen parameters, to explain another checksum; "" if unknown."""
 
 
 class Hello(NamedTuple):
@@ -68,6 +73,8 @@ class InitialModel(NamedTuple):
     """For each file of the final model: the parameter or buffer to store under each key."""
     files: dict[str, str]
     """Text of the configuration files to store with the final model, by file name."""
+    constants: Arrays | None = None
+    """The frozen tensors of a PEFT adapter, by their key in its file."""
 
 
 class Started(NamedTuple):
@@ -94,6 +101,20 @@ class Update(NamedTuple):
     metrics: dict[str, float]
 
 
+class FirstBatch(NamedTuple):
+    """A worker's digest of its first batch, or of its first update if it saw no batch."""
+
+    digest: str
+
+
+class SameData(NamedTuple):
+    """The server's notice that other workers began with the same batch as this one."""
+
+    position: int
+    """This worker's position among the `n_present` connected workers with that batch."""
+    n_present: int
+
+
 class Heartbeat(NamedTuple):
     """A worker's periodic notice that it is alive."""
 
@@ -113,6 +134,8 @@ class Rejection(NamedTuple):
     """The server's answer to a worker that cannot join, for example because its model differs."""
 
     reason: str
+    architecture: Architecture | None = None
+    """The run's architecture, if it is known."""
 
 
 class Eviction(NamedTuple):
@@ -185,5 +208,10 @@ def describe_mismatch(expected: Architecture, actual: Architecture) -> str:
     if expected.dtype != actual.dtype:
         return f"the run is in {expected.dtype}, got {actual.dtype}"
     if expected.frozen != actual.frozen:
+        if expected.frozen_dtypes not in ("", actual.frozen_dtypes) and actual.frozen_dtypes:
+            return (
+                f"the frozen parameters must be in {expected.frozen_dtypes}, got "
+                f"{actual.frozen_dtypes}"
+            )
         return "the frozen parameters have other values (use the same checkpoint or seed)"
     return ""

@@ -2,67 +2,117 @@
 
 from __future__ import annotations
 
-import json
+import logging
 import zlib
-from collections.abc import Iterator, Mapping
-from typing import Any
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 
 import numpy as np
 import torch
+from torch.optim import Optimizer
 
 from asgrad.encoders import wire_formats
 from asgrad.errors import ArgumentTypeError, AsgradError, short_repr
+from asgrad.problems.served_model import EXTRA_PREFIX
+from asgrad.serving.exports import describe_exports
 from asgrad.serving.messages import Architecture, Arrays, Assignment, InitialModel
+from asgrad.serving.optimizer_tensors import (
+    OverwriteCheck,
+    Tensors,
+    find_private_masters,
+    get_parameters,
+    split_outside_parameters,
+)
+from asgrad.serving.tensors import sum_bits, synchronize, to_array
 
+_LOG = logging.getLogger("asgrad")
 _CHUNK = 1 << 22  # values per transfer, which bounds the size of temporaries
+_SHARD_ATTRIBUTES = "to_local", "_is_flat_param", "_fsdp_flattened", "ds_id"  # DTensor, FSDP, ZeRO
 
 
 class Replica:
-    """Moves the trainable parameters and buffers of a module to and from flat CPU arrays.
+    """Moves the state of a module to and from CPU arrays, and accounts for every change to it.
+
+    Trainable parameters, including those that only an optimizer holds, form the flat model `x`.
+    Buffers and frozen parameters travel by name, and only once they have changed.
 
     Parameters
     ----------
     module : torch.nn.Module
         The user's model, on any device.
+    optimizers : sequence of torch.optim.Optimizer
+        The optimizers given to `join`.
 
     Attributes
     ----------
     x : numpy.ndarray of shape (dim,)
         The last model received from the server, bit for bit.
+    optimizers : list of torch.optim.Optimizer
+        The optimizers that are known to train the module.
     """
 
-    def __init__(self, module: Any):
+    def __init__(self, module: torch.nn.Module, optimizers: Sequence[Optimizer] = ()):
         if not isinstance(module, torch.nn.Module):
             raise ArgumentTypeError(
                 f"join: model must be a torch.nn.Module, got {short_repr(module)}."
             )
         self.module = module = getattr(module, "_orig_mod", module)  # names without torch.compile
-        self._parameters = {n: p for n, p in module.named_parameters() if p.requires_grad}
-        _check_parameters(dict(module.named_parameters()), self._parameters)
-        is_double = any(p.dtype == torch.float64 for p in self._parameters.values())
-        self._dtype = "float64" if is_double else "float32"
+        self.optimizers = list(optimizers)
+        parameters = dict(module.named_parameters())
+        _check_parameters(module, parameters)
+        self._masters, extra = split_outside_parameters(module, optimizers)
+        self._extra = {f"{EXTRA_PREFIX}{index}": tensor for index, tensor in enumerate(extra)}
+        _check_parameters(module, self._extra)
+        self._parameters = {n: p for n, p in parameters.items() if p.requires_grad}
+        if not any(parameter.numel() for parameter in self._parameters.values()):
+            raise AsgradError(
+                "join: model must have a parameter with requires_grad=True, got none."
+            )
+        self._allocate()
+        self._frozen_names = [name for name in parameters if name not in self._parameters]
+        self._frozen_sums = self._sum_frozen_bits()
         self._state_dict_keys = module.state_dict(keep_vars=True).keys()
         self._sent_buffers = self._read_buffers()
-        self._changed_buffer_names: set[str] = set()
-        self.x = np.empty(sum(p.numel() for p in self._parameters.values()), self._dtype)
+        self._changed_names: set[str] = set()
+        """The buffers and frozen parameters that have ever changed."""
         self._y_sent: np.ndarray | None = None
+        self._loaded_sums: list[int] = []
+        self._overwrite_check = OverwriteCheck()
+        self._has_warned = False
+
+    def _allocate(self) -> None:
+        """Append the extra parameters to the module's, and allocate `x` for all of them."""
+        self._parameters |= self._extra
+        is_double = any(p.dtype == torch.float64 for p in self._parameters.values())
+        size = sum(p.numel() for p in self._parameters.values())
+        self.x = np.empty(size, "float64" if is_double else "float32")
+
+    def drop_extra_parameters(self, run: Architecture) -> bool:
+        """Stop sharing the parameters outside the module if `run` has none; return True if so."""
+        if not self._extra or any(name.startswith(EXTRA_PREFIX) for name in run.trainable):
+            return False
+        self._parameters = {n: p for n, p in self._parameters.items() if n not in self._extra}
+        self._extra, self._has_warned = {}, True
+        self._allocate()
+        return True
 
     def describe(self) -> Architecture:
         """Return the shapes, dtype and frozen-weight checksum that all workers must share."""
-        frozen = 0
-        for parameter in self.module.parameters():
-            if not parameter.requires_grad:
-                for chunk in parameter.detach().reshape(-1).split(_CHUNK):
-                    frozen = zlib.crc32(chunk.contiguous().view(torch.uint8).cpu().numpy(), frozen)
+        checksum, frozen = 0, self._get_frozen().values()
+        for parameter in frozen:
+            for chunk in parameter.detach().reshape(-1).split(_CHUNK):
+                checksum = zlib.crc32(chunk.contiguous().view(torch.uint8).cpu().numpy(), checksum)
         trainable = {name: tuple(p.shape) for name, p in self._parameters.items()}
         buffers = {name: array.shape for name, array in self._sent_buffers.items()}
-        return Architecture(trainable, buffers, frozen, self._dtype)
+        dtypes = " and ".join(sorted({str(p.dtype).removeprefix("torch.") for p in frozen}))
+        return Architecture(trainable, buffers, checksum, self.x.dtype.name, dtypes)
 
     def make_initial_model(self) -> InitialModel:
         """Copy the module's parameters to the flat array `x`, and return them for the server."""
-        for y, x in self._iter_chunks(self.x):
+        for y, x in self._iter_chunks(self._find_sources(), self.x):
             x.copy_(y)
-        return InitialModel(self.x, self._read_buffers(), *self._describe_files())
+        buffers = {n: b for n, b in self.module.named_buffers() if n in self._sent_buffers}
+        exports = describe_exports(self.module, self._parameters | buffers)
+        return InitialModel(self.x, self._read_buffers(), *exports)
 
     def load(self, assignment: Assignment, wire_format: str, keep_progress: bool = False) -> None:
         """Load the server's model from `assignment` into the flat copy `x` and into the module.
@@ -74,27 +124,40 @@ class Replica:
             self.x[:] = assignment.model
         for payload in assignment.differences:
             wire_formats.add_decoded(wire_format, payload, self.x)
-        if keep_progress and self._y_sent is not None:
-            for y, x, sent in self._iter_chunks(self.x, self._y_sent):
-                y.copy_(sent.neg_().add_(y.cpu()).add_(x))
-        else:
-            self.restore()
-        buffers = dict(self.module.named_buffers())
+        self._overwrite_check.restart(self._parameters)
+        self._write(self._y_sent if keep_progress else None)
+        self._overwrite_check.record(self._parameters)
+        tensors = dict(self.module.named_buffers()) | self._get_frozen()
         for name, array in assignment.buffers.items():
-            buffers[name].detach().copy_(torch.from_numpy(array.copy()))
-            self._sent_buffers[name] = array.copy()
+            tensors[name].detach().copy_(torch.from_numpy(array.copy()))
+            if name in self._sent_buffers:
+                self._sent_buffers[name] = array.copy()
 
     def restore(self) -> None:
         """Reset the module's parameters to `x`, the last model received from the server."""
-        for y, x in self._iter_chunks(self.x):
-            y.copy_(x)
+        self._write(None)
+
+    def _write(self, y_sent: np.ndarray | None) -> None:
+        """Set the parameters and their master weights to `x`, plus the progress since `y_sent`."""
+        sources = self._find_sources()
+        if y_sent is None:
+            for y, x in self._iter_chunks(sources, self.x):
+                y.copy_(x)
+        else:
+            for y, x, sent in self._iter_chunks(sources, self.x, y_sent):
+                y.copy_(sent.neg_().add_(y.cpu()).add_(x))
+        for name, parameter in self._parameters.items():
+            if sources[name] is not parameter:
+                parameter.detach().copy_(sources[name].detach())
+        self._loaded_sums = self.sum_bits()
 
     def mark_sent(self) -> None:
         """Copy the parameters when an update is sent, to measure later progress against them."""
         if self._y_sent is None:
             self._y_sent = np.empty_like(self.x)
-        for y, sent in self._iter_chunks(self._y_sent):
+        for y, sent in self._iter_chunks(self._find_sources(), self._y_sent):
             sent.copy_(y)
+        self._loaded_sums = self.sum_bits()
 
     def add_pseudo_gradient(self, out: np.ndarray) -> None:
         """Add the pseudo-gradient x − y, the server's model minus the module's, to the array `out`.
@@ -102,27 +165,102 @@ class Replica:
         x is first rounded to each parameter's dtype. Otherwise a half-precision worker would undo
         the small updates that it cannot represent yet.
         """
-        for name, parameter in self.module.named_parameters():
+        self._check_all_shared()
+        for y, x, total in self._iter_chunks(self._find_sources(), self.x, out):
+            total.add_(x.to(y.dtype).to(x.dtype) - y.cpu().to(x.dtype))
+
+    def read_changed_buffers(self) -> Arrays:
+        """Return the float buffers and frozen parameters, such as an EMA, that have ever changed.
+
+        Constants, such as masks and the base model of an adapter, are never sent.
+        """
+        buffers, frozen = self._read_buffers(), self._get_frozen()
+        for name, array in buffers.items():
+            if array.dtype.kind == "f" and not np.array_equal(array, self._sent_buffers[name]):
+                self._changed_names.add(name)
+        for name, checksum in self._sum_frozen_bits().items():
+            if checksum != self._frozen_sums.get(name):
+                self._changed_names.add(name)
+        return {n: buffers[n] if n in buffers else to_array(frozen[n]) for n in self._changed_names}
+
+    def check_step(self) -> None:
+        """After a training step, check that it did not overwrite the model that was just loaded."""
+        self._overwrite_check.record(self._parameters)
+
+    def sum_bits(self) -> list[int]:
+        """Return checksums of the trainable parameters."""
+        return sum_bits(self._parameters.values())
+
+    def has_changed(self) -> bool:
+        """Return True if the trainable parameters have changed since they were loaded or sent."""
+        self._rebind()
+        return self.sum_bits() != self._loaded_sums
+
+    def get_update_tensors(self) -> list[torch.Tensor]:
+        """Return the tensors that identify the latest update, or nothing if there was none."""
+        gradients = [p.grad for p in self._parameters.values() if p.grad is not None]
+        return [*self._parameters.values(), *gradients] if gradients or self.has_changed() else []
+
+    def synchronize(self) -> None:
+        """Wait until the devices have run the queued training steps."""
+        synchronize(self._parameters.values())
+
+    def is_trained_by(self, optimizer: Optimizer) -> bool:
+        """Return True if `optimizer` holds one of the parameters or master weights."""
+        own = {*self.module.parameters(), *self._masters.values(), *self._extra.values()}
+        return not own.isdisjoint(get_parameters([optimizer]))
+
+    def is_covered_by(self, optimizers: Iterable[Optimizer]) -> bool:
+        """Return True if `optimizers` together hold all trainable parameters."""
+        return set(get_parameters(optimizers)) >= set((self._parameters | self._masters).values())
+
+    def _check_all_shared(self) -> None:
+        """Raise or warn if the loop has begun to train a tensor that is not part of `x`."""
+        self._rebind()
+        known = {*self.module.parameters(), *self._masters.values(), *self._extra.values()}
+        outside = [p for p in get_parameters(self.optimizers) if p not in known]
+        if not self._has_warned and any(p.grad is not None for p in outside):
+            self._has_warned = True
+            _LOG.warning(
+                "join: an optimizer trains a parameter that is not in the model, so it is neither "
+                "shared nor saved. Add it to the model before the run starts."
+            )
+
+    def _rebind(self) -> None:
+        """Follow parameters that were replaced, as by `load_state_dict(assign=True)`."""
+        current = dict(self.module.named_parameters()) | self._extra
+        for name, parameter in current.items():
             if parameter.requires_grad and name not in self._parameters:
                 raise AsgradError(
                     f"join: {name!r} became trainable after joining, so it would not be shared. "
                     "Set requires_grad=True before join, and give it a learning rate of 0 at first."
                 )
-        for y, x, total in self._iter_chunks(self.x, out):
-            total.add_(x.to(y.dtype).to(x.dtype) - y.cpu().to(x.dtype))
+        for name, old in self._parameters.items():
+            if name not in current or current[name].shape != old.shape:
+                raise AsgradError(
+                    f"join: {name!r} was removed or resized after joining. Change the model's "
+                    "architecture before join."
+                )
+            self._parameters[name] = current[name]
 
-    def read_changed_buffers(self) -> Arrays:
-        """Return the float buffers that have ever changed, omitting constants such as masks."""
-        current = self._read_buffers()
-        for name, array in current.items():
-            if array.dtype.kind == "f" and not np.array_equal(array, self._sent_buffers[name]):
-                self._changed_buffer_names.add(name)
-        return {name: current[name] for name in self._changed_buffer_names}
+    def _find_sources(self) -> Tensors:
+        """Return the tensor that training updates for each parameter: itself, or its master."""
+        private = find_private_masters(self._parameters, self.optimizers)
+        return self._parameters | private | self._masters
 
-    def _iter_chunks(self, *flats: np.ndarray) -> Iterator[tuple[Any, ...]]:
-        """Yield chunks of the parameters, each with views of the same chunk of the flat arrays."""
+    def _get_frozen(self) -> Tensors:
+        parameters = dict(self.module.named_parameters())
+        return {name: parameters[name] for name in self._frozen_names if name in parameters}
+
+    def _sum_frozen_bits(self) -> dict[str, int]:
+        frozen = {name: p for name, p in self._get_frozen().items() if p.is_floating_point()}
+        return dict(zip(frozen, sum_bits(frozen.values()), strict=True))
+
+    @staticmethod
+    def _iter_chunks(tensors: Tensors, *flats: np.ndarray) -> Iterator[tuple[torch.Tensor, ...]]:
+        """Yield chunks of `tensors`, each with views of the same chunk of the flat arrays."""
         begin = 0
-        for parameter in self._parameters.values():
+        for parameter in tensors.values():
             y, end = torch.atleast_1d(parameter.detach()), begin + parameter.numel()
             views = [y, *(torch.from_numpy(flat[begin:end]).view(y.shape) for flat in flats)]
             rows = max(1, _CHUNK * len(y) // max(y.numel(), 1))
@@ -131,48 +269,27 @@ class Replica:
 
     def _read_buffers(self) -> Arrays:
         """Return copies of the buffers in the state dict, with half precision as float32."""
-        arrays = {}
-        for name, buffer in self.module.named_buffers():
-            if name in self._state_dict_keys and not buffer.is_complex():
-                values = buffer.detach().cpu()
-                is_narrow = values.is_floating_point() and values.element_size() < 4
-                arrays[name] = (values.float() if is_narrow else values).numpy().copy()
-        return arrays
-
-    def _describe_files(self) -> tuple[dict[str, dict[str, str]], dict[str, str]]:
-        """Return the tensor names for each safetensors file, and the Hugging Face config files."""
-        buffers = {n: b for n, b in self.module.named_buffers() if n in self._sent_buffers}
-        names = {id(tensor): name for name, tensor in {**self._parameters, **buffers}.items()}
-
-        def by_key(state: Mapping[str, Any]) -> dict[str, str]:  # tied weights have several keys
-            return {key: names[id(value)] for key, value in state.items() if id(value) in names}
-
-        module, state = self.module, self.module.state_dict(keep_vars=True)
-        exports, files = {"model.safetensors": by_key(state)}, {}
-        # With frozen weights missing, from_pretrained would silently reinitialize them.
-        is_whole = len(by_key(state)) == len(state)
-        if hasattr(module, "active_peft_config"):
-            from peft import get_peft_model_state_dict
-
-            adapter = get_peft_model_state_dict(module, state, save_embedding_layers=False)
-            exports["adapter_model.safetensors"] = by_key(adapter)
-            settings = module.active_peft_config.to_dict()
-            files["adapter_config.json"] = json.dumps(settings, indent=2, default=sorted)
-        elif is_whole and hasattr(getattr(module, "config", None), "to_json_string"):
-            files["config.json"] = module.config.to_json_string()
-        return exports, files
+        return {
+            name: to_array(buffer)
+            for name, buffer in self.module.named_buffers()
+            if name in self._state_dict_keys and not buffer.is_complex()
+        }
 
 
-def _check_parameters(parameters: Mapping[str, Any], trainable: Mapping[str, Any]) -> None:
-    """Raise unless there is something to train and every parameter holds plain real numbers."""
+def _check_parameters(module: torch.nn.Module, parameters: Mapping[str, torch.Tensor]) -> None:
+    """Raise unless every parameter is initialized and complete, and the trainable ones are real."""
+    # FSDP's shards can be plain tensors, and are gathered temporarily during a forward pass.
+    classes = {kind.__name__ for child in module.modules() for kind in type(child).__mro__}
+    has_fsdp = not classes.isdisjoint({"FullyShardedDataParallel", "FSDPModule"})
     for name, parameter in parameters.items():
+        if has_fsdp or any(hasattr(parameter, mark) for mark in _SHARD_ATTRIBUTES):
+            raise AsgradError(
+                f"join: a worker must hold the whole model, but {name!r} is sharded. Remove FSDP, "
+                "ZeRO-3 or tensor parallelism."
+            )
         if torch.nn.parameter.is_lazy(parameter) or parameter.is_meta:
             raise AsgradError(
                 f"join: {name!r} is not initialized; run one forward pass before joining."
             )
-        if name in trainable and (parameter.is_complex() or hasattr(parameter, "to_local")):
-            raise AsgradError(
-                f"join: {name!r} must be a real tensor on one device, got a complex or sharded one."
-            )
-    if not any(parameter.numel() for parameter in trainable.values()):
-        raise AsgradError("join: model must have a parameter with requires_grad=True, got none.")
+        if parameter.requires_grad and parameter.is_complex():
+            raise AsgradError(f"join: {name!r} must be a real tensor, got a complex one.")

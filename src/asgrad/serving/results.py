@@ -7,7 +7,7 @@ import math
 import secrets
 import shutil
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import asdict, dataclass, replace
 from pathlib import Path
@@ -19,9 +19,9 @@ from asgrad._runs.folder import METRICS_FILE, MODEL_FILE, TRACE_FOLDER, write_me
 from asgrad._runs.metrics_log import MetricsLog
 from asgrad._utils.files import checksum, read_arrays, write_arrays, write_table, write_text
 from asgrad.errors import pluralize, warn_on_error
-from asgrad.problems.remote_model import write_initial_arrays
+from asgrad.problems.remote_model import Evaluate, write_initial_arrays
 from asgrad.serving.goodput import split_time
-from asgrad.serving.messages import Architecture, InitialModel
+from asgrad.serving.messages import ADAPTER_FILE, EXTRA_FILE, Architecture, InitialModel
 from asgrad.serving.page import write_served_page
 from asgrad.serving.run_folder import (
     SERVED,
@@ -36,10 +36,14 @@ from asgrad.trace import Trace
 from asgrad.training import TrainingResult
 
 if TYPE_CHECKING:
+    from torch import Tensor
+
     from asgrad.problems import Problem
 
-_MODEL_FILES = {MODEL_FILE, "adapter_model.safetensors", "config.json", "adapter_config.json"}
-"""The only files that a worker can ask the server to write."""
+_CONFIG_FILES = {"config.json", "generation_config.json", "adapter_config.json"}
+_MODEL_FILES = {MODEL_FILE, ADAPTER_FILE, EXTRA_FILE}
+"""With `_CONFIG_FILES`, the only files that a worker can ask the server to write."""
+_CONSTANTS = "adapter_constants.safetensors"
 _METRICS = ("loss", "gradient_norm", "accuracy", "test_loss")
 
 
@@ -83,11 +87,11 @@ class ServedRun:
         total = sum(self.seconds.values())
         return self.seconds["training"] / total if total else 0.0
 
-    def state_dict(self) -> dict[str, Any]:
+    def state_dict(self) -> dict[str, Tensor]:
         """Return the final model as tensors for `load_state_dict`.
 
-        Frozen parameters are missing, because they never leave the workers. If the model has any,
-        pass ``strict=False``.
+        Frozen parameters that never changed are missing, because they stay on the workers. If the
+        model has any, pass ``strict=False``.
         """
         import torch
 
@@ -95,9 +99,7 @@ class ServedRun:
             key: torch.from_numpy(a) for key, a in read_arrays(self.folder / MODEL_FILE).items()
         }
 
-    def problem(
-        self, evaluate: Callable[[int, dict[str, np.ndarray]], Any] | None = None
-    ) -> Problem:
+    def problem(self, evaluate: Evaluate | None = None) -> Problem:
         """Return the problem with which `replay` repeats this run from the stored updates.
 
         Parameters
@@ -147,7 +149,13 @@ class ServedFolderWriter:
             trainable, buffers = (
                 {n: tuple(shape) for n, shape in stored[key]} for key in ("trainable", "buffers")
             )
-            return Architecture(trainable, buffers, stored["frozen"], stored["dtype"])
+            return Architecture(
+                trainable,
+                buffers,
+                stored["frozen"],
+                stored["dtype"],
+                stored.get("frozen_dtypes", ""),
+            )
         return None
 
     def write_start(self, architecture: Architecture, model: InitialModel) -> None:
@@ -156,7 +164,9 @@ class ServedFolderWriter:
         pieces = np.split(model.x, np.cumsum([math.prod(shape) for shape in shapes.values()])[:-1])
         arrays = {n: piece.reshape(shapes[n]) for n, piece in zip(shapes, pieces, strict=True)}
         write_initial_arrays(self.folder, arrays | model.buffers, model.buffers)
-        for name in _MODEL_FILES & model.files.keys():
+        if model.constants:
+            write_arrays(self.folder / _CONSTANTS, model.constants)
+        for name in _CONFIG_FILES & model.files.keys():
             write_text(self.folder / name, model.files[name])
         self._metadata["exports"] = {n: model.exports[n] for n in _MODEL_FILES & {*model.exports}}
         self._metadata["architecture"] = architecture._asdict() | {
@@ -197,10 +207,7 @@ class ServedFolderWriter:
     ) -> ServedRun:
         """Write the final model, trace, metrics and report, and return the run."""
         folder, trace = self.folder, result.trace
-        for file, names in self._metadata["exports"].items():
-            temporary = folder / f".{file}.writing"
-            write_arrays(temporary, {key: arrays[name] for key, name in names.items()})
-            temporary.replace(folder / file)
+        self._write_model_files(arrays)
         temporary = folder / f".{TRACE_FOLDER}.writing"
         shutil.rmtree(temporary, ignore_errors=True)
         trace.save(temporary)
@@ -219,6 +226,24 @@ class ServedFolderWriter:
         write_served_page(result, folder)
         return ServedRun(folder, result, status, workers, seconds)
 
+    def _write_model_files(self, arrays: Mapping[str, np.ndarray]) -> None:
+        """Write the safetensors files that the first worker asked for."""
+        folder, exports = self.folder, self._metadata["exports"]
+        architecture = self.architecture
+        assert architecture is not None
+        declared = architecture.trainable | architecture.buffers
+        changed_frozen = [name for name in arrays if name not in declared]
+        for file, names in exports.items():
+            tensors = {key: arrays[name] for key, name in names.items() if name in arrays}
+            if file == ADAPTER_FILE and len(tensors) < len(names):
+                tensors = read_arrays(folder / _CONSTANTS) | tensors
+            if file != EXTRA_FILE:
+                exported = set(names.values())
+                tensors |= {name: arrays[name] for name in changed_frozen if name not in exported}
+            temporary = folder / f".{file}.writing"
+            write_arrays(temporary, tensors, metadata={"format": "pt"})  # Transformers 4 needs it
+            temporary.replace(folder / file)
+
 
 def _add_logged_metrics(
     result: TrainingResult, records: Mapping[int, Mapping[str, float]]
@@ -226,7 +251,7 @@ def _add_logged_metrics(
     """Return `result` with the workers' metrics, averaged between consecutive evaluations.
 
     A run without evaluations gets one row per step, and the logged metrics keep their names.
-    Otherwise they get the prefix "train_".
+    Otherwise they get the prefix "train_", as does a metric named like a column of the run.
     """
     trace, prefix = result.trace, "train_" if result.steps.size else ""
     rows = [row for row in np.flatnonzero(trace.jobs.delivered).tolist() if records.get(row)]
@@ -236,14 +261,16 @@ def _add_logged_metrics(
             result, steps=np.arange(1, trace.n_steps + 1), times=trace.step_times, **empty
         )
     n, means = result.steps.size, {}
-    for name in sorted({name for row in rows for name in records[row]}):
+    names = {name for row in rows for name in records[row]}
+    for name in sorted(names):
+        column = prefix + name
+        while column in ("step", "time") or (not prefix and column != name and column in names):
+            column = f"train_{column}"
         logged_rows = [row for row in rows if name in records[row]]
         bins = np.searchsorted(result.times, trace.jobs.arrival_time[logged_rows])
         weights = trace.jobs.work[logged_rows].astype(float)
         values = weights * [records[row][name] for row in logged_rows]
         with np.errstate(invalid="ignore"):
-            means[prefix + name] = (
-                np.bincount(bins, values, n)[:n] / np.bincount(bins, weights, n)[:n]
-            )
+            means[column] = np.bincount(bins, values, n)[:n] / np.bincount(bins, weights, n)[:n]
     standard: Any = {name: means.pop(name) for name in _METRICS if name in means}
     return replace(result, metrics=means | result.metrics, **standard)

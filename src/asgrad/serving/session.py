@@ -11,7 +11,7 @@ from typing import Any, cast
 import numpy as np
 
 from asgrad.encoders.payload_encoder import decode_payload
-from asgrad.errors import describe_error, pluralize
+from asgrad.errors import describe_error, pluralize, warn_on_error
 from asgrad.kernels.vectors import is_finite
 from asgrad.problems.recorded_updates import DeltaWriter
 from asgrad.problems.served_model import Served
@@ -189,11 +189,14 @@ class ServedSession(Session):
         """Flush the stored updates to disk, and return the session's state for a checkpoint."""
         if self._payloads:
             self._payloads.flush()
+        with warn_on_error("serve: the frozen parameters that changed could not be saved"):
+            self._problem.save_changed_frozen()
+        buffers = self._averaged_buffers - self._problem.changed_frozen.keys()
         return {
             "nodes": list(self._admissions),
             "payloads": bool(self._payloads and self._payloads.is_complete),
             "statistics": [asdict(statistics) for statistics in self.members.statistics],
-            "buffers": {n: self._problem.buffer_values[n].tolist() for n in self._averaged_buffers},
+            "buffers": {n: self._problem.buffer_values[n].tolist() for n in buffers},
         }
 
     def trace_fields(self) -> TraceFields:
@@ -238,7 +241,8 @@ class ServedSession(Session):
             for fields in state["statistics"]
         ]
         self._events += map(Left, range(len(self.members.statistics)))
-        self._averaged_buffers = set(state["buffers"])
+        self._problem.load_changed_frozen()
+        self._averaged_buffers = {*state["buffers"], *self._problem.changed_frozen}
         buffers = self._problem.buffer_values
         self._problem.buffer_values = buffers | {
             name: np.array(values, buffers[name].dtype) for name, values in state["buffers"].items()
@@ -290,6 +294,8 @@ class ServedSession(Session):
             self._remove(member, "failed" if message.reason else LEFT, message.reason)
         elif isinstance(message, messages.Started) and (job := member.jobs.get(message.row)):
             job.start_time = max(now, job.assign_time)
+        elif isinstance(message, messages.FirstBatch):
+            members.record_first_batch(member, message.digest)
         elif isinstance(message, messages.Update):
             job = member.jobs.pop(message.row, None)
             if job is not None and _is_pending(job):
@@ -338,7 +344,7 @@ class ServedSession(Session):
                 context.encoder, update.payload, self._problem.dim, context.dtype
             )
             for name, array in update.buffers.items():
-                if not (np.isfinite(array) | (array == server_buffers[name])).all():
+                if not (np.isfinite(array) | (array == server_buffers.get(name, np.nan))).all():
                     return f"the buffer {name!r} contains NaN or infinity"
         except Exception as error:  # one broken worker must not end the run
             return f"it cannot be decoded: {describe_error(error)}"

@@ -1,4 +1,4 @@
-"""`join`, which connects the user's own training loop to a server."""
+"""A training loop's side of a served run: it exchanges updates for the server's models."""
 
 from __future__ import annotations
 
@@ -9,112 +9,33 @@ import socket
 import time
 import zlib
 from collections import defaultdict, deque
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from contextlib import ExitStack
 from dataclasses import dataclass
 from types import TracebackType
-from typing import Any, Self
-
-import numpy as np
+from typing import TYPE_CHECKING, Self
 
 from asgrad.encoders.payload_encoder import PayloadEncoder
-from asgrad.errors import (
-    ArgumentTypeError,
-    AsgradError,
-    as_number,
-    check_flag,
-    check_integer,
-    check_positive,
-    describe_error,
-    short_repr,
-)
+from asgrad.errors import AsgradError, as_number, describe_error
 from asgrad.serving import messages
 from asgrad.serving.messages import Assignment
 from asgrad.serving.object_store import unmap_object_store
 from asgrad.serving.worker_endpoint import ClusterConnection, Disconnected, WorkerEndpoint
 from asgrad.work.local_steps import MAX_WORK
 
+if TYPE_CHECKING:
+    from torch import Tensor
+    from torch.nn import Module
+    from torch.optim import Optimizer
+
 _LOG = logging.getLogger("asgrad")
 _MAX_REJECTIONS = 3  # consecutive updates with NaN or infinity
 _MIN_EXIT_SECONDS = 30.0  # minimum wait of a leaving worker for the answer to its last update
-
-
-def join(
-    model: Any,
-    optimizer: Any = None,
-    *,
-    address: str | None = None,
-    name: str | None = None,
-    timeout: float = 600.0,
-    samples_per_step: int | None = None,
-    reseed: bool = True,
-) -> Worker:
-    """Make a PyTorch training loop one of several workers that train one model together.
-
-    Use the result as a context manager around the loop. Entering it loads the server's model, or
-    supplies it if this is the first worker. From then on, `optimizer.step()` periodically sends the
-    change in the trainable parameters to the server and loads the new shared model. The optimizer's
-    state stays on the worker. If the server dies, the worker waits for it to be resumed.
-
-    Parameters
-    ----------
-    model : torch.nn.Module
-        The model, on any device. Frozen parameters are not sent and must be equal on all workers.
-    optimizer : torch.optim.Optimizer, optional
-        The loop's optimizer. Without it, call `Worker.step` after each update of the model.
-    address : str, optional
-        The Ray cluster: HOST:PORT on one of its nodes, or ray://HOST:PORT elsewhere. Default: the
-        variable RAY_ADDRESS, which `asgrad launch` sets, or else the Ray node on this machine.
-    name : str, optional
-        The server's name, if the cluster has several. Default: the variable ASGRAD_NAME, or
-        "asgrad".
-    timeout : float > 0, default 600.0
-        Seconds to wait for a server that is not running. A loop that takes no step for this long
-        is removed from the run, and joins again when it continues.
-    samples_per_step : int >= 0, optional
-        Samples in one optimizer step. By default, the first dimension of the model's first input is
-        summed over the forward passes in training mode. With 0, use `Worker.add_samples`.
-    reseed : bool, default True
-        Give PyTorch's global generator a seed that differs between workers. Otherwise copies of a
-        script with a fixed seed would all draw the same batches.
-
-    Returns
-    -------
-    Worker
-
-    Raises
-    ------
-    AsgradError
-        If there is no server, the model differs from the run's, or three updates in a row contain
-        NaN or infinity.
-
-    Examples
-    --------
-    >>> with ag.join(model, optimizer) as worker:  # doctest: +SKIP
-    ...     for inputs, targets in loader:
-    ...         optimizer.zero_grad()
-    ...         loss_fn(model(inputs), targets).backward()
-    ...         optimizer.step()
-    ...         if worker.done:
-    ...             break
-    """
-    if optimizer is not None:
-        while hasattr(optimizer, "optimizer"):  # the wrappers of Accelerate and Lightning
-            optimizer = optimizer.optimizer
-        if not hasattr(optimizer, "register_step_post_hook"):
-            raise ArgumentTypeError(
-                f"join: optimizer must be a torch.optim.Optimizer, got {short_repr(optimizer)}."
-            )
-    if samples_per_step is not None:
-        check_integer("join", "samples_per_step", samples_per_step, minimum=0)
-    check_flag("join", "reseed", reseed)
-    name = messages.resolve_server_name(name)
-    timeout = check_positive("join", "timeout", timeout)
-    return Worker(model, optimizer, _Options(address, name, timeout, samples_per_step, reseed))
+_MAX_LATE_STEPS = 20  # steps after the end of the run that are discarded without a warning
 
 
 @dataclass(frozen=True)
-class _Options:
+class JoinOptions:
     """The keyword arguments of `join`."""
 
     address: str | None
@@ -132,15 +53,15 @@ class Worker:
 
     Parameters
     ----------
-    model, optimizer
+    model
         See `join`.
+    optimizer
+        The list of the optimizers given to `join`.
     options
         The validated keyword arguments of `join`.
 
     Attributes
     ----------
-    done : bool
-        Whether the run has reached its limit. The model is then the final one.
     index : int
         The worker's index, from 0. It is unique among the present workers, and may change after a
         reconnection.
@@ -148,12 +69,20 @@ class Worker:
         The number of server steps in the model that was last loaded.
     """
 
-    def __init__(self, model: Any, optimizer: Any, options: _Options):
-        from asgrad.serving.replica import Replica
+    _reseeds_on_entry = True
+    """False if a trainer's callback calls `_reseed` later."""
 
-        self.done, self.index, self.server_step = False, -1, 0
-        self._replica, self._optimizer, self._options = Replica(model), optimizer, options
+    def __init__(self, model: Module, optimizer: Sequence[Optimizer], options: JoinOptions):
+        from asgrad.serving.batches import DataMonitor
+        from asgrad.serving.replica import Replica
+        from asgrad.serving.step_counter import StepCounter
+
+        self._done, self.index, self.server_step = False, -1, 0
+        self._replica, self._options = Replica(model, optimizer), options
+        self._counter = StepCounter(self._replica, optimizer, self._advance)
+        self._data = DataMonitor(may_divide=options.reseed)
         self._model, self._cleanup = model, ExitStack()
+        self._has_stepped, self._n_late_steps = False, 0
         self._endpoint: WorkerEndpoint | None = None
         self._queued_jobs: deque[Assignment] = deque()
         """Jobs whose model has not been loaded yet."""
@@ -164,7 +93,24 @@ class Worker:
         self._phase_start = 0.0
         """When the current job started, or when the last update was sent if there is no job."""
         self._last_duration = 0.0
-        self._metrics: dict[str, list[Any]] = defaultdict(list)
+        self._next_synchronization = 0
+        """The step of a timed job at which the worker next waits for the device."""
+        self._metrics: dict[str, list[float | Tensor]] = defaultdict(list)
+
+    @property
+    def done(self) -> bool:
+        """Whether the run has reached its limit. The model is then the final one.
+
+        Read it between iterations. If the model has changed since the last read without a counted
+        step, as under a CUDA graph, reading it counts one.
+        """
+        if not self._done and self._endpoint is not None:
+            self._counter.poll()
+        return self._done
+
+    @done.setter
+    def done(self, value: bool) -> None:
+        self._done = value
 
     def __enter__(self) -> Self:
         """Connect to the server and load its model."""
@@ -178,15 +124,14 @@ class Worker:
             cleanup.callback(self._cluster.close)
             cleanup.push(self._leave)
             self._reconnect()
-            if self._options.reseed and not self.done:
-                _reseed(self._welcome.n_joined)
-            if self._optimizer is not None:
-                hook = self._optimizer.register_step_post_hook(lambda *_: self.step())
-                cleanup.callback(hook.remove)
-            if self._options.samples_per_step is None:
-                counter = Hook(self._count_samples)
-                hook = self._model.register_forward_pre_hook(counter, with_kwargs=True)
-                cleanup.callback(hook.remove)
+            self._counter.start()
+            cleanup.callback(self._counter.stop)
+            cleanup.callback(self._data.close)
+            observer = Hook(self._observe_forward)
+            cleanup.enter_context(self._model.register_forward_pre_hook(observer, with_kwargs=True))
+            self._cleanup = cleanup
+            if self._reseeds_on_entry:
+                self._reseed()
             self._cleanup = cleanup.pop_all()
         return self
 
@@ -206,16 +151,27 @@ class Worker:
     def step(self) -> None:
         """Count one update of the model, and synchronize with the server if that is due.
 
-        The optimizer given to `join` calls this by itself.
+        Steps of the optimizers given to `join` are counted without this call, and never twice.
         """
         if self._endpoint is None:
             raise AsgradError("join: step() must be called inside `with ag.join(...) as worker`.")
-        if self.done:
+        self._counter.count_explicit_step()
+
+    def _advance(self, n_steps: int) -> None:
+        """Count the steps of an iteration, and synchronize with the server if that is due."""
+        assert self._endpoint is not None
+        if self._done:
+            self._n_late_steps += n_steps
             return
-        self._steps += 1
-        self._samples += self._options.samples_per_step or 0
+        self._add_steps(n_steps)
+        self._replica.check_step()
         try:
-            while self._endpoint.has_message and not self.done:
+            if not self._has_stepped:
+                self._has_stepped = True
+                self._data.observe(self._replica.get_update_tensors())
+            if digest := self._data.take_digest():
+                self._endpoint.send(messages.FirstBatch(digest))
+            while self._endpoint.has_message and not self._done:
                 self._handle(self._endpoint.receive())
             if self._job is not None and self._is_job_over(self._job):
                 self._send_update(self._job)
@@ -224,6 +180,10 @@ class Worker:
         except Disconnected:
             _LOG.warning("join: lost the connection to the server; reconnecting")
             self._reconnect()
+
+    def _add_steps(self, n_steps: int) -> None:
+        self._steps += n_steps
+        self._samples += n_steps * (self._options.samples_per_step or 0)
 
     def add_samples(self, n_samples: int) -> None:
         """Count training samples, for the statistics and for weighting updates by samples.
@@ -235,7 +195,7 @@ class Worker:
         """
         self._samples += n_samples
 
-    def log(self, **metrics: Any) -> None:
+    def log(self, **metrics: float | Tensor) -> None:
         """Record metrics, as in ``worker.log(loss=loss)``.
 
         The run stores the mean of each metric per server step. Tensors are read only when an update
@@ -244,20 +204,44 @@ class Worker:
         Parameters
         ----------
         **metrics : float or torch.Tensor
-            Scalars by name.
+            Scalars by name. "step" and "time" are stored as "train_step" and "train_time".
         """
-        for name, value in () if self.done else metrics.items():
-            if hasattr(value, "detach") and value.numel() == 1:
+        for name, value in () if self._done else metrics.items():
+            if hasattr(value, "detach") and hasattr(value, "numel") and value.numel() == 1:
                 self._metrics[name].append(value.detach())
             else:
                 self._metrics[name].append(as_number("log", name, value))
 
-    def _count_samples(self, module: Any, arguments: tuple, keywords: Mapping[str, Any]) -> None:
-        """Count the samples of a forward pass in training mode (a forward pre-hook)."""
+    def _observe_forward(self, module: Module, arguments: tuple, keywords: Mapping) -> None:
+        """Observe the batch of a forward pass in training mode (a forward pre-hook)."""
         import torch
 
         if module.training and torch.is_grad_enabled() and not torch.compiler.is_compiling():
-            self.add_samples(find_batch_size([arguments, keywords]))
+            self._observe_batch([arguments, keywords], self._options.samples_per_step is None)
+
+    def _observe_batch(self, batch: object, count_samples: bool) -> None:
+        from asgrad.serving.batches import find_batch_size
+
+        self._data.observe(batch)
+        if count_samples:
+            self.add_samples(find_batch_size(batch))
+
+    def _reseed(self, resumed_step: int | None = None) -> None:
+        """Seed the generators and loaders by this worker's admission, whose number is unique.
+
+        With `resumed_step`, seed only the generators, which a checkpoint has just restored.
+        """
+        from asgrad.serving import reseeding
+
+        if self._done or not self._options.reseed:
+            return
+        key = self._welcome.n_joined
+        if resumed_step is None:
+            self._cleanup.enter_context(reseeding.keep_random_split())
+            reseeding.reseed_generators(key)
+            reseeding.reseed_loaders(key)
+        else:
+            reseeding.reseed_generators(key, resumed_step)
 
     def _reconnect(self) -> None:
         """Connect to the server, retrying until the timeout. Unsent progress is discarded."""
@@ -269,6 +253,7 @@ class Worker:
             self._endpoint = self._cluster.find_server(options.name, options.timeout)
             self._job, self._overlapped, self._steps, self._samples = None, (0, 0.0), 0, 0
             self._queued_jobs.clear()
+            self._data.reset()
             name = f"{socket.gethostname()}:{os.getpid()}"
             hello = messages.Hello(
                 messages.PROTOCOL, name, self._architecture, previous, self._n_timeouts
@@ -290,7 +275,14 @@ class Worker:
         assert self._endpoint is not None
         replica = self._replica
         if isinstance(message, messages.Rejection):
-            raise AsgradError(f"join: {message.reason}.")
+            if not (message.architecture and replica.drop_extra_parameters(message.architecture)):
+                raise AsgradError(f"join: {message.reason}.")
+            _LOG.warning(
+                "join: the run does not have the optimizer's parameters that are not in the model, "
+                "so they are neither shared nor saved"
+            )
+            self._architecture = replica.describe()
+            raise Disconnected
         if isinstance(message, messages.Eviction):
             self._n_timeouts += 1
             raise Disconnected
@@ -302,6 +294,8 @@ class Worker:
             self._encoder = PayloadEncoder(
                 encoder, replica.x.size, replica.x.dtype.name, message.slot, message.key
             )
+        elif isinstance(message, messages.SameData):
+            self._data.divide(message.position, message.n_present)
         elif isinstance(message, Assignment):
             self._accept_assignment(message)
 
@@ -317,7 +311,7 @@ class Worker:
             self._replica.load(queued.popleft(), self._welcome.download)  # later models build on it
         if is_final:  # a worker that joins after the end gets the whole model, and no Welcome
             self._replica.load(assignment, self._welcome.download if assignment.differences else "")
-            self.done, self.server_step = True, assignment.step
+            self._done, self.server_step = True, assignment.step
         else:
             queued.append(assignment)
 
@@ -332,20 +326,30 @@ class Worker:
         _LOG.warning("join: %s and was discarded; continuing from the server's model", problem)
         self._steps = self._samples = 0
         self._encoder.reset()
-        if self._optimizer is not None:
-            self._optimizer.state.clear()
+        for optimizer in self._replica.optimizers:
+            optimizer.state.clear()
 
     def _is_job_over(self, job: Assignment) -> bool:
         """Return True if the job has all its local steps, or no time is left for another."""
         if job.seconds <= 0:
             return self._steps >= job.steps
-        elapsed = time.monotonic() - self._phase_start
+        # Waiting for the device at every step would stall it, so this halves the remaining time.
+        is_synchronized = self._steps >= self._next_synchronization
+        elapsed = self._measure_phase() if is_synchronized else time.monotonic() - self._phase_start
+        if is_synchronized and elapsed > 0:
+            remaining = self._steps * (job.seconds / elapsed - 1)
+            self._next_synchronization = self._steps + int(min(remaining / 2, self._steps))
         return self._steps >= MAX_WORK or elapsed + elapsed / self._steps > job.seconds
+
+    def _measure_phase(self) -> float:
+        """Return the seconds since the phase started, after the device has run its queued work."""
+        self._replica.synchronize()
+        return time.monotonic() - self._phase_start
 
     def _send_update(self, job: Assignment) -> None:
         """Encode the model's change during `job` (the pseudo-gradient) and start uploading it."""
         assert self._endpoint is not None
-        replica, seconds = self._replica, time.monotonic() - self._phase_start
+        replica, seconds = self._replica, self._measure_phase()
         payload = self._encoder.encode(replica.add_pseudo_gradient, job.draw)
         checksum = zlib.crc32(replica.x.data) if self._welcome.wants_checksum else 0
         metrics = {name: math.fsum(map(float, v)) / len(v) for name, v in self._metrics.items()}
@@ -371,20 +375,30 @@ class Worker:
         overlapped_seconds = time.monotonic() - self._phase_start if self._steps else 0.0
         if may_overlap and not self._queued_jobs and overlapped_seconds < self._last_duration:
             return
-        while not (self._queued_jobs or self.done):
+        if self._steps:
+            overlapped_seconds = self._measure_phase()
+        while not self._done and (not self._queued_jobs or self._endpoint.has_message):
             self._handle(self._endpoint.receive())
-        if not self.done:
+        if not self._done:
             self._job = job = self._queued_jobs.popleft()
             self._replica.load(job, self._welcome.download, keep_progress=self._steps > 0)
             self._job = job._replace(model=None, differences=[])  # release Ray's copies
             unmap_object_store(self._replica.x.nbytes)
             self._endpoint.send(messages.Started(job.row))
             self.server_step, self._overlapped = job.step, (self._steps, overlapped_seconds)
-            self._steps, self._phase_start = 0, time.monotonic()
+            self._steps, self._next_synchronization, self._phase_start = 0, 0, time.monotonic()
 
     def _finish(self) -> None:
         """Send the steps taken since the last update, and load the model that contains them."""
+        if self._n_late_steps > _MAX_LATE_STEPS:
+            _LOG.warning(
+                "join: %d steps were taken after the run had ended, and the model is reset to the "
+                "run's final one. End the loop when worker.done is set.",
+                self._n_late_steps,
+            )
         try:
+            if not self._done and not self._count_remaining_changes():
+                return
             self._exchange_last_update()
         except Disconnected:
             _LOG.warning(
@@ -393,6 +407,26 @@ class Worker:
             )
         else:
             self._replica.restore()
+
+    def _count_remaining_changes(self) -> bool:
+        """Count the changes that no step has reported; return False if it is too late to send them.
+
+        That is so if the loop never reported a step, and the run has ended in the meantime.
+        """
+        assert self._endpoint is not None
+        self._add_steps(self._counter.take_unreported())
+        if not self._steps and self._replica.has_changed():
+            self._add_steps(1)
+        while self._steps and not self._has_stepped and self._endpoint.has_message:
+            message = self._endpoint.receive()
+            if isinstance(message, Assignment) and (message.is_final or message.canceled):
+                _LOG.warning(
+                    "join: the loop reported no step in time, so its training is missing from the "
+                    "run; the model keeps it. Call worker.step() after each update."
+                )
+                return False
+            self._handle(message)
+        return True
 
     def _exchange_last_update(self) -> None:
         """Send the last update and wait for the next model; raise `Disconnected` on a timeout."""
@@ -403,7 +437,7 @@ class Worker:
             if self._job is not None and (self._steps or self._overlapped[0]):
                 self._steps = max(self._steps, 1)
                 self._send_update(self._job)
-            while not (self._job or self._queued_jobs or self.done):
+            while not (self._job or self._queued_jobs or self._done):
                 if (message := self._endpoint.receive(max(deadline - time.monotonic(), 0))) is None:
                     raise Disconnected
                 self._handle(message)
@@ -414,21 +448,4 @@ class Worker:
         """Close the connection to the server, and report the error that ended the loop, if any."""
         if self._endpoint is not None:
             self._endpoint.close("" if error is None else describe_error(error))
-        self.done = True
-
-
-def find_batch_size(inputs: Any) -> int:
-    """Return the batch size: the first dimension of the first tensor in `inputs`, or 0."""
-    if isinstance(inputs, Mapping):
-        inputs = list(inputs.values())
-    if isinstance(inputs, list | tuple):
-        return next(filter(None, map(find_batch_size, inputs)), 0)
-    return inputs.shape[0] if getattr(inputs, "ndim", 0) else 0
-
-
-def _reseed(n_joined: int) -> None:
-    """Reseed PyTorch from its current seed and `n_joined`, which is unique to each admission."""
-    import torch
-
-    sequence = np.random.SeedSequence([torch.initial_seed(), n_joined])
-    torch.manual_seed(int(sequence.generate_state(1)[0]))
+        self._done = True

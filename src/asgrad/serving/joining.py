@@ -1,0 +1,98 @@
+"""`join`, which connects the user's own training loop to a server."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import TYPE_CHECKING
+
+from asgrad.errors import ArgumentTypeError, check_flag, check_integer, check_positive, short_repr
+from asgrad.serving import messages
+from asgrad.serving.worker import JoinOptions, Worker
+
+if TYPE_CHECKING:
+    from torch.nn import Module
+    from torch.optim import Optimizer
+
+
+def join(
+    model: Module,
+    optimizer: Optimizer | Sequence[Optimizer] | None = None,
+    *,
+    address: str | None = None,
+    name: str | None = None,
+    timeout: float = 600.0,
+    samples_per_step: int | None = None,
+    reseed: bool = True,
+) -> Worker:
+    """Make a PyTorch training loop one of several workers that train one model together.
+
+    Use the result as a context manager around the loop. Entering it loads the server's model, or
+    supplies it if this is the first worker. From then on, `optimizer.step()` periodically sends the
+    change in the trainable parameters to the server and loads the new shared model. The optimizer's
+    state stays on the worker. If the server dies, the worker waits for it to be resumed.
+
+    Parameters
+    ----------
+    model : torch.nn.Module
+        The model, on any device. Frozen parameters must be equal on all workers when they join, and
+        are sent only if they change.
+    optimizer : torch.optim.Optimizer or list of them, optional
+        The loop's optimizers. Their parameters are shared even if they are not in `model`. Without
+        an optimizer, call `Worker.step` after each update of the model.
+    address : str, optional
+        The Ray cluster: HOST:PORT on one of its nodes, or ray://HOST:PORT elsewhere. Default: the
+        variable RAY_ADDRESS, which `asgrad launch` sets, or else the Ray node on this machine.
+    name : str, optional
+        The server's name, if the cluster has several. Default: the variable ASGRAD_NAME, or
+        "asgrad".
+    timeout : float > 0, default 600.0
+        Seconds to wait for a server that is not running. A loop that takes no step for this long
+        is removed from the run, and joins again when it continues.
+    samples_per_step : int >= 0, optional
+        Samples in one optimizer step. By default, the first dimension of the model's first input is
+        summed over the forward passes in training mode. With 0, use `Worker.add_samples`.
+    reseed : bool, default True
+        Give the global generators of PyTorch, NumPy and Python, and shuffling data loaders, seeds
+        that differ between workers, and divide a stream that several workers read. Otherwise copies
+        of a seeded script would all draw the same batches. `random_split` is not affected.
+
+    Returns
+    -------
+    Worker
+
+    Raises
+    ------
+    AsgradError
+        If there is no server, the model differs from the run's, or three updates in a row contain
+        NaN or infinity.
+
+    Examples
+    --------
+    >>> with ag.join(model, optimizer) as worker:  # doctest: +SKIP
+    ...     for inputs, targets in loader:
+    ...         optimizer.zero_grad()
+    ...         loss_fn(model(inputs), targets).backward()
+    ...         optimizer.step()
+    ...         if worker.done:
+    ...             break
+    """
+    given = optimizer if isinstance(optimizer, list | tuple) else [optimizer]
+    optimizers = [] if optimizer is None else [_unwrap(item) for item in given]
+    if samples_per_step is not None:
+        check_integer("join", "samples_per_step", samples_per_step, minimum=0)
+    check_flag("join", "reseed", reseed)
+    name = messages.resolve_server_name(name)
+    timeout = check_positive("join", "timeout", timeout)
+    return Worker(model, optimizers, JoinOptions(address, name, timeout, samples_per_step, reseed))
+
+
+def _unwrap(optimizer: Optimizer) -> Optimizer:
+    """Return the optimizer inside the wrappers of Accelerate and Lightning; raise if it is none."""
+    while hasattr(optimizer, "optimizer"):
+        optimizer = optimizer.optimizer
+    if not hasattr(optimizer, "register_step_post_hook"):
+        raise ArgumentTypeError(
+            "join: optimizer must be a torch.optim.Optimizer or a list of them, got "
+            f"{short_repr(optimizer)}."
+        )
+    return optimizer

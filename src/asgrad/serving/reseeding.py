@@ -1,0 +1,79 @@
+"""Seeds that differ between workers, so that copies of a seeded script draw different batches."""
+
+from __future__ import annotations
+
+import gc
+import random
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+
+import numpy as np
+import torch
+from torch.utils import data
+from torch.utils.data.dataloader import _BaseDataLoaderIter
+
+_RANDOM_SAMPLERS = data.RandomSampler, data.SubsetRandomSampler, data.WeightedRandomSampler
+
+
+def reseed_generators(*key: int) -> None:
+    """Reseed the global generators of PyTorch, NumPy and Python from their seeds and `key`."""
+    torch.manual_seed(_derive_seed(torch.initial_seed(), *key))
+    np.random.seed(_derive_seed(np.random.randint(2**31), *key))  # noqa: NPY002
+    random.seed(_derive_seed(random.getrandbits(64), *key))
+
+
+def reseed_loaders(key: int) -> None:
+    """Make the shuffling data loaders of this process draw a new order that depends on `key`.
+
+    This reaches loaders with their own generator, and iterators that have drawn their order.
+    """
+    for loader, iterators in find_loaders():
+        sampler = getattr(loader.batch_sampler, "sampler", loader.sampler)
+        if not isinstance(sampler, _RANDOM_SAMPLERS):
+            continue
+        for owner in (sampler, loader):
+            if (old := owner.generator) is not None:  # the user may use it for a split too
+                seed = _derive_seed(old.initial_seed(), key)
+                owner.generator = torch.Generator(old.device).manual_seed(seed)
+        for iterator in iterators:
+            if not getattr(iterator, "_shutdown", False):
+                n_yielded = iterator._num_yielded
+                iterator._reset(loader)
+                for _ in range(n_yielded):  # the epoch keeps its length
+                    next(iterator._sampler_iter, None)
+
+
+@contextmanager
+def keep_random_split() -> Iterator[None]:
+    """Let `random_split` continue the global generator's present stream, whatever is reseeded.
+
+    A seeded split must be equal on all workers, or one would train on another's validation data.
+    """
+    defaults = data.random_split.__defaults__
+    if defaults != (torch.default_generator,):  # a worker in another thread has replaced it
+        yield
+        return
+    data.random_split.__defaults__ = (torch.Generator().set_state(torch.get_rng_state()),)
+    try:
+        yield
+    finally:
+        data.random_split.__defaults__ = defaults
+
+
+def find_loaders() -> list[tuple[data.DataLoader, list[_BaseDataLoaderIter]]]:
+    """Return the data loaders of this process, each with its iterators; `join` is given neither."""
+    kinds = data.DataLoader, _BaseDataLoaderIter
+    objects = [item for item in gc.get_objects() if issubclass(type(item), kinds)]
+    iterators = [item for item in objects if isinstance(item, _BaseDataLoaderIter)]
+    loaders = []
+    for loader in objects:
+        # The wrappers of Accelerate have no attributes of their own; their loaders are found too.
+        if isinstance(loader, data.DataLoader) and "sampler" in vars(loader):
+            with suppress(AttributeError):  # an object whose constructor raised
+                sampler = loader._index_sampler
+                loaders.append((loader, [it for it in iterators if it._index_sampler is sampler]))
+    return loaders
+
+
+def _derive_seed(*entropy: int) -> int:
+    return int(np.random.SeedSequence(entropy).generate_state(1)[0])

@@ -1,0 +1,189 @@
+"""Detection of a loop's training steps, whichever way the loop updates the model.
+
+A step is reported by the first of these that applies:
+
+1. The loop calls `Worker.step`.
+2. An optimizer steps that holds one of the model's parameters. The hook is global, so it also sees
+   an optimizer that replaces the given one, or that the given one wraps (as in SAM).
+3. The parameters have changed between two reads of `Worker.done`. This covers CUDA graphs and
+   hand-written updates, which run no hook.
+"""
+
+from __future__ import annotations
+
+import sys
+import threading
+from collections import Counter
+from collections.abc import Callable, Sequence
+from types import FrameType
+from typing import ClassVar
+
+import torch
+from torch.optim import Optimizer
+from torch.optim.optimizer import register_optimizer_step_post_hook
+
+from asgrad.serving.optimizer_tensors import get_parameters
+from asgrad.serving.replica import Replica
+
+_MAX_WAIT = 20  # steps of one optimizer after which the loop's last optimizer counts as retired
+_MAX_UNREPORTED = 100  # updates after which a loop counts as having stopped calling Worker.step
+_STEP_WRAPPER = Optimizer.profile_hook_step(lambda: None).__code__
+
+
+class StepCounter:
+    """Reports a loop's steps at the end of its iterations, when the model may be replaced.
+
+    With several optimizers, an iteration ends with the one whose first step came last. Loading a
+    model any earlier could fall between a forward pass and its backward pass, as in a GAN.
+
+    Parameters
+    ----------
+    replica : Replica
+        The worker's model.
+    optimizers : sequence of torch.optim.Optimizer
+        The optimizers given to `join`. Without any, the loop is expected to call `Worker.step`.
+    on_steps : callable
+        Receives the number of steps since its last call.
+    """
+
+    _active: ClassVar[tuple[StepCounter, ...]] = ()
+    _lock: ClassVar[threading.Lock] = threading.Lock()
+    _handle: ClassVar[torch.utils.hooks.RemovableHandle]
+
+    def __init__(
+        self, replica: Replica, optimizers: Sequence[Optimizer], on_steps: Callable[[int], None]
+    ):
+        self._replica, self._given, self._on_steps = replica, optimizers, on_steps
+        self._thread: int | None = None
+        self._seen: list[Optimizer] = []
+        """The optimizers in use, in the order of their first steps."""
+        self._pending: Counter[Optimizer] = Counter()
+        """Steps of each optimizer in the current iteration."""
+        self._unreported, self._tolerance = 0, 0 if optimizers else 1
+        """Detected steps that await a call of `Worker.step`, and how many of them may do so."""
+        self._just_counted = False
+        self._idle_polls = self._usual_idle_polls = 0
+        self._checksums: list[int] | None = None
+
+    def start(self) -> None:
+        """Start observing optimizers.
+
+        All counters share one hook: PyTorch raises if hooks are added while one of them runs, and
+        the hook of a worker in another thread may be waiting for the server.
+        """
+        self._thread, self._checksums = threading.get_ident(), self._replica.sum_bits()
+        with self._lock:
+            if not self._active:
+                hook = torch.compiler.disable(_notify_counters)
+                StepCounter._handle = register_optimizer_step_post_hook(hook)
+            StepCounter._active += (self,)
+
+    def stop(self) -> None:
+        """Stop observing optimizers."""
+        with self._lock:
+            StepCounter._active = tuple(other for other in self._active if other is not self)
+            if not self._active:
+                self._handle.remove()
+
+    def count_explicit_step(self) -> None:
+        """Handle a call of `Worker.step`, without counting a detected step twice."""
+        is_counted, self._just_counted = self._just_counted, False
+        if not self._given:
+            self._unreported, self._tolerance = 0, _MAX_UNREPORTED
+        self._pending.clear()
+        self._reset_polls()
+        if not is_counted:
+            self._on_steps(1)
+
+    def poll(self) -> None:
+        """Count a step if the parameters have changed although no step was reported."""
+        if threading.get_ident() != self._thread:
+            return
+        if self._seen and self._seen[-1] in self._pending:
+            self._end_iteration()
+        self._just_counted = False
+        self._idle_polls += 1
+        # A checksum waits for the device, so a loop that accumulates gradients is spared.
+        if self._pending or self._idle_polls <= self._usual_idle_polls:
+            return
+        previous, self._checksums = self._checksums, self._replica.sum_bits()
+        if previous is not None and previous != self._checksums:
+            self._idle_polls = self._usual_idle_polls = 0
+            self._report(1)
+            self._checksums, self._just_counted = self._replica.sum_bits(), False
+
+    def take_unreported(self) -> int:
+        """Return the number of detected steps that have not been reported, and reset it."""
+        n_steps, self._unreported = self._unreported + self._take_pending(), 0
+        return n_steps
+
+    def observe(self, optimizer: Optimizer) -> None:
+        """Handle a step of any optimizer in this process."""
+        if optimizer not in self._seen:
+            if optimizer not in self._given and not self._replica.is_trained_by(optimizer):
+                return
+            if not self._add_optimizer(optimizer):
+                return
+        else:
+            self._pending[optimizer] += 1
+        if self._pending[optimizer] > _MAX_WAIT:
+            self._seen = [optimizer]
+        if optimizer is self._seen[-1]:
+            self._end_iteration()
+
+    def _add_optimizer(self, optimizer: Optimizer) -> bool:
+        """Record the first step of an optimizer; return True if it surely ends an iteration."""
+        own = set(get_parameters([optimizer]))
+        others = [old for old in self._seen if own.isdisjoint(get_parameters([old]))]
+        extends_counted_iteration = others == self._seen != [] and not self._pending
+        self._seen = [*others, optimizer]
+        self._replica.optimizers = list(dict.fromkeys([*self._given, *self._seen]))
+        if extends_counted_iteration:
+            return False
+        self._pending[optimizer] += 1
+        return self._replica.is_covered_by(self._seen)
+
+    def _take_pending(self) -> int:
+        """Return the steps of the current iteration: those of the last given optimizer, if any."""
+        given = self._pending[self._given[-1]] if self._given else 0
+        n_steps = given or max(self._pending.values(), default=0)
+        self._pending.clear()
+        return n_steps
+
+    def _end_iteration(self) -> None:
+        self._reset_polls()
+        self._report(self._take_pending())
+
+    def _reset_polls(self) -> None:
+        self._usual_idle_polls = max(self._usual_idle_polls, self._idle_polls, 1)
+        self._idle_polls, self._checksums = 0, None
+
+    def _report(self, n_steps: int) -> None:
+        """Report detected steps, unless the loop may still do so itself."""
+        self._unreported += n_steps
+        if self._unreported > self._tolerance:
+            n_steps, self._unreported, self._tolerance = self._unreported, 0, 0
+            self._just_counted = True
+            self._on_steps(n_steps)
+
+
+def _notify_counters(optimizer: Optimizer, *_: object) -> None:
+    """Pass an optimizer's step to the counters (a global post-hook)."""
+    if torch.cuda.is_initialized() and torch.cuda.is_current_stream_capturing():
+        return  # the step is being recorded in a CUDA graph, and has not run
+    if not _is_nested_step():
+        for counter in StepCounter._active:
+            counter.observe(optimizer)
+
+
+def _is_nested_step() -> bool:
+    """Return True inside the step of a wrapping optimizer, or of a subclass, which is yet to end.
+
+    A depth counter in a pre-hook would go wrong after a step that raises.
+    """
+    frame: FrameType | None = sys._getframe()
+    depth = 0
+    while frame is not None:
+        depth += frame.f_code is _STEP_WRAPPER
+        frame = frame.f_back
+    return depth > 1

@@ -1,0 +1,38 @@
+"""Operations on a worker's tensors that must work on any device and in any dtype."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+import numpy as np
+import torch
+
+_INTEGERS = {1: torch.uint8, 2: torch.int16, 4: torch.int32, 8: torch.int64}
+
+
+def sum_bits(tensors: Iterable[torch.Tensor]) -> list[int]:
+    """Return a checksum of each tensor, computed on its device without copying it.
+
+    `Tensor._version` would be cheaper, but misses CUDA graphs and writes through `Tensor.data`.
+    """
+    sums = []
+    for tensor in tensors:
+        values = tensor.detach()
+        values = torch.view_as_real(values) if values.is_complex() else values
+        dtype = _INTEGERS[values.element_size()]
+        sums.append(values.view(dtype).sum(dtype=dtype).long())  # a wider sum would copy it
+    return torch.stack([total.to(sums[0].device) for total in sums]).tolist() if sums else []
+
+
+def to_array(tensor: torch.Tensor) -> np.ndarray:
+    """Return a copy of `tensor` as a NumPy array, with half precision as float32."""
+    values = tensor.detach().cpu()
+    is_narrow = values.is_floating_point() and values.element_size() < 4
+    return (values.float() if is_narrow else values).numpy().copy()
+
+
+def synchronize(tensors: Iterable[torch.Tensor]) -> None:
+    """Wait for the queued work of the devices that hold `tensors`."""
+    for device in {tensor.device for tensor in tensors}:
+        if wait := getattr(getattr(torch, device.type, None), "synchronize", None):
+            wait(*([] if device.type == "mps" else [device]))

@@ -1,0 +1,78 @@
+"""Whatever a run exports reloads to the trained model's outputs."""
+
+import pytest
+import torch
+from safetensors import safe_open
+
+import asgrad as ag
+
+pytestmark = [pytest.mark.filterwarnings("ignore"), pytest.mark.slow]
+TOKENS = torch.tensor([[1, 2, 3, 4]])
+
+
+def make_gpt():
+    from transformers import GPT2Config, GPT2LMHeadModel
+
+    torch.manual_seed(0)
+    return GPT2LMHeadModel(GPT2Config(vocab_size=50, n_positions=16, n_embd=8, n_layer=1, n_head=1))
+
+
+def train(serve, model):
+    result = serve(steps=2)
+    optimizer = torch.optim.Adam([p for p in model.parameters() if p.requires_grad], 0.05)
+    with ag.join(model, optimizer) as worker:
+        while not worker.done:
+            optimizer.zero_grad()
+            model(input_ids=TOKENS, labels=TOKENS).loss.backward()
+            optimizer.step()
+    return result().folder
+
+
+def get_logits(model):
+    return model.eval()(input_ids=TOKENS).logits
+
+
+@pytest.mark.parametrize("kind", ["prompt", "prefix", "wte", "ln_f", "frozen A", "named", "head"])
+def test_adapter_reloads_to_the_trained_outputs(serve, kind):
+    import peft
+
+    prompts = {"prompt": peft.PromptTuningConfig, "prefix": peft.PrefixTuningConfig}
+    if kind in prompts:
+        config = prompts[kind](task_type="CAUSAL_LM", num_virtual_tokens=2)
+    else:
+        saved = ["ln_f"] if kind == "head" else None
+        config = peft.LoraConfig(r=2, target_modules=["c_attn"], modules_to_save=saved)
+    model = peft.get_peft_model(make_gpt(), config, "other" if kind == "named" else "default")
+    for name, parameter in model.named_parameters():
+        if f".{kind}." in name and kind in ("wte", "ln_f"):
+            parameter.requires_grad_(True)
+        if kind == "frozen A" and "lora_A" in name:
+            parameter.requires_grad_(False).normal_()
+    before = get_logits(model)
+    loaded = peft.PeftModel.from_pretrained(make_gpt(), train(serve, model))
+    assert not torch.allclose(get_logits(model), before, atol=1e-4)
+    torch.testing.assert_close(get_logits(loaded), get_logits(model), rtol=0, atol=1e-6)
+
+
+def test_computed_prompt_is_not_exported_as_an_adapter(serve, caplog):
+    import peft
+
+    config = peft.PromptEncoderConfig(
+        task_type="CAUSAL_LM", num_virtual_tokens=2, encoder_hidden_size=4
+    )
+    folder = train(serve, peft.get_peft_model(make_gpt(), config))
+    assert not list(folder.glob("adapter*"))
+    assert "Call model.save_pretrained" in caplog.text
+
+
+def test_model_reloads_with_its_generation_config(serve):
+    from transformers import AutoModelForCausalLM
+
+    model = make_gpt()
+    model.generation_config.eos_token_id = [2, 20]
+    folder = train(serve, model)
+    loaded = AutoModelForCausalLM.from_pretrained(folder)
+    assert loaded.generation_config.eos_token_id == [2, 20]
+    torch.testing.assert_close(get_logits(loaded), get_logits(model), rtol=0, atol=0)
+    with safe_open(folder / "model.safetensors", "pt") as file:
+        assert file.metadata() == {"format": "pt"}
