@@ -66,14 +66,16 @@ def test_arrays_with_infinite_entries_are_buffers():
 def test_moved_returns_delta_in_dtype_of_x():
     problem = Remote(ARRAYS, 2)
     x = problem.x0.astype("float32")
-    moved = problem.moved(x, {**ARRAYS, "weight": np.full((2, 3), 1.0), "seen": np.array(10)})
+    moved = problem.compute_update(
+        x, {**ARRAYS, "weight": np.full((2, 3), 1.0), "seen": np.array(10)}
+    )
     np.testing.assert_array_equal(moved, np.array([-1, 0, 1, 2, 3, 4, -3, 0, 0], "float32"))
 
 
 def test_evaluate_may_return_number_mapping_or_none(error_line):
 
     def measured(actual):
-        return Remote(ARRAYS, 2, lambda step, arrays: actual).measured(np.zeros(9), 3)
+        return Remote(ARRAYS, 2, lambda step, arrays: actual).compute_metrics(np.zeros(9), 3)
 
     nan = float("nan")
     np.testing.assert_equal(measured(2.0), (2.0, nan, nan, nan))
@@ -166,7 +168,7 @@ def test_unchanged_model_gives_zero_delta():
     """Holds even if x has changes that the arrays' dtypes cannot represent."""
     problem = Remote(ARRAYS, 2)
     x = (problem.x0 + 1e-4).astype(problem.dtype)
-    assert not problem.moved(x, problem.arrays(x)).any()
+    assert not problem.compute_update(x, problem.arrays(x)).any()
 
 
 def test_integer_arrays_are_exact_and_clipped(error_line):

@@ -121,7 +121,7 @@ class ReplyReader:
         try:
             arrays, n_examples, metrics = self._codec.read(reply)
             with np.errstate(all="ignore"):
-                delta = self._problem.moved(x[:, 0], arrays).reshape(-1, 1)
+                delta = self._problem.compute_update(x[:, 0], arrays).reshape(-1, 1)
         except Exception as error:  # a client may send anything
             reason = str(error) if isinstance(error, AsgradError) else describe_error(error)
             return ReplyFailure(reason.rstrip("."))

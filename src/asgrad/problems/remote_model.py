@@ -46,7 +46,21 @@ class _TensorSpec(NamedTuple):
     """The array is stored in x[begin:end]."""
 
 
-@renamed_members(beside="buffer_values")
+class RemoteMetrics(NamedTuple):
+    """The metrics of a model. Those that `evaluate` does not report are NaN."""
+
+    loss: float
+    gradient_norm: float
+    accuracy: float
+    test_loss: float
+
+
+@renamed_members(
+    beside="buffer_values",
+    measured="compute_metrics",
+    moved="compute_update",
+    said_nan="last_loss_was_nan",
+)
 @renamed_keywords(beside="buffer_names")
 class Remote(Problem):
     """A model whose updates are computed by remote workers on their own data.
@@ -81,6 +95,8 @@ class Remote(Problem):
         The name, shape, dtype and range in x of each array.
     buffer_values : dict of str to numpy.ndarray
         The current values of the buffers.
+    last_loss_was_nan : bool
+        Whether `evaluate` returned a NaN loss in its latest call, as opposed to no loss.
 
     Examples
     --------
@@ -127,8 +143,7 @@ class Remote(Problem):
         self.dtype = "float64" if is_double or _max_integer(trained) > 2**24 else "float32"
         self._keep_x0(initial)
         self._evaluate = evaluate
-        self.said_nan = False
-        """Whether the last evaluation returned a NaN loss, as opposed to no loss."""
+        self.last_loss_was_nan = False
         self.deltas = None if deltas is None else DeltaReader(deltas)
         """The workers' recorded updates, if the run is being replayed."""
 
@@ -204,7 +219,7 @@ class Remote(Problem):
             x[tensor.begin : tensor.end] = numbers
         return x
 
-    def moved(self, x: np.ndarray, arrays: Mapping[str, ArrayLike]) -> np.ndarray:
+    def compute_update(self, x: np.ndarray, arrays: Mapping[str, ArrayLike]) -> np.ndarray:
         """Return a worker's update: the model `x` that it read minus the `arrays` that it returned.
 
         The result is a new vector of shape (dim,). `x` is first rounded to the dtypes in which it
@@ -280,25 +295,22 @@ class Remote(Problem):
 
     def loss(self, x: np.ndarray) -> float:
         """Return the loss that `evaluate` reports at `x`, or NaN if it reports none."""
-        return self.measured(x)[0]
+        return self.compute_metrics(x).loss
 
     def accuracy(self, x: np.ndarray) -> float:
         """Return the accuracy that `evaluate` reports at `x`, or NaN if it reports none."""
-        return self.measured(x)[2]
+        return self.compute_metrics(x).accuracy
 
     def test_loss(self, x: np.ndarray) -> float:
         """Return the test loss that `evaluate` reports at `x`, or NaN if it reports none."""
-        return self.measured(x)[3]
+        return self.compute_metrics(x).test_loss
 
     def full_gradient(self, x: np.ndarray) -> np.ndarray:
         """Raise, because the full gradient at `x` needs all of the data."""
         raise AsgradError("Remote: ∇f is not available, because the data stays on the workers.")
 
-    def measured(self, x: np.ndarray, step: int = -1) -> tuple[float, float, float, float]:
-        """Return (loss, ‖∇f‖, accuracy, test loss) of the model `x`, with NaN where unknown.
-
-        `step` is passed to `evaluate`.
-        """
+    def compute_metrics(self, x: np.ndarray, step: int = -1) -> RemoteMetrics:
+        """Call `evaluate` with `step` and the model `x`, and update `last_loss_was_nan`."""
         result = (
             self._evaluate(step, self._get_evaluated_arrays(x.reshape(-1)))
             if self._evaluate
@@ -312,8 +324,8 @@ class Remote(Problem):
             as_number("Remote", f"the {name} that evaluate returns", result.get(name, math.nan))
             for name in _METRICS
         )
-        self.said_nan = "loss" in result and math.isnan(loss)
-        return loss, math.nan, accuracy, test_loss
+        self.last_loss_was_nan = "loss" in result and math.isnan(loss)
+        return RemoteMetrics(loss, math.nan, accuracy, test_loss)
 
     def _get_evaluated_arrays(self, x: np.ndarray) -> dict[str, np.ndarray]:
         """Return the arrays that `evaluate` receives."""
@@ -322,7 +334,7 @@ class Remote(Problem):
     def _evaluate_models(self, x: np.ndarray, metrics: np.ndarray, out: np.ndarray) -> None:
         """Write the metrics that the user's `evaluate` reports for each column of `x`."""
         for column in range(x.shape[1]):
-            metrics[:, column] = self.measured(x[:, column].copy())
+            metrics[:, column] = self.compute_metrics(x[:, column].copy())
 
 
 def is_negative_variance(name: str, array: np.ndarray) -> bool:

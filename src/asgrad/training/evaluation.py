@@ -141,7 +141,7 @@ class Evaluator:
         initial: Evaluation | None = self.history[0]
         # the user may report the loss only sometimes, or never
         if isinstance(self._problem, Remote):
-            if math.isnan(self.history[-1].loss) and not self._problem.said_nan:
+            if math.isnan(self.history[-1].loss) and not self._problem.last_loss_was_nan:
                 return False
             initial = next((entry for entry in self.history if not math.isnan(entry.loss)), None)
         if initial is None:
@@ -264,7 +264,7 @@ def _make_evaluate(
 ) -> Callable[[np.ndarray, int], tuple[float, float, float, float]]:
     """Return a function mapping (x of shape (dim, 1), step) to f, ‖∇f‖, accuracy and test loss."""
     if isinstance(problem, Remote):  # the user's evaluation function may need the step
-        return problem.measured
+        return problem.compute_metrics
     kernel, packed = problem.kernels().evaluation, problem.packed(np.dtype(dtype))
     scratch, picks = worker_buffers(problem, dtype)
     metrics = np.full((4, 1), np.nan)
