@@ -119,7 +119,7 @@ def run_comparison(case: Case) -> dict[str, float]:
             problem, case.times, [*candidates(case.n_workers), *EXTRA_METHODS],
             until_time=until_time, stepsizes=STEPSIZES / problem.smoothness, max_grid_extensions=12,
             metric="time_to_target", target=target, evaluations=N_EVALUATIONS, seeds=seeds,
-            force=True,
+            protocol="grid", force=True,
         )  # fmt: skip
         return {line.method: line.times_to_target[0][0] for line in comparison.lines}
 

@@ -58,10 +58,14 @@ def main() -> None:
     for problem, times in itertools.product(make_problems(), TIMES):
         options = {"until_time": 300.0, "seeds": 1, "evaluations": 60}
         automatic = get_best_results(
-            ag.compare(problem, times, methods, stepsizes=args.stepsizes, **options)
+            ag.compare(
+                problem, times, methods, stepsizes=args.stepsizes, protocol="grid", **options
+            )
         )
         grid = REFERENCE_GRID / problem.smoothness
-        reference = get_best_results(ag.compare(problem, times, methods, stepsizes=grid, **options))
+        reference = get_best_results(
+            ag.compare(problem, times, methods, stepsizes=grid, protocol="grid", **options)
+        )
         for method, (value, size) in automatic.items():
             sizes.append(size)
             log_ratios.append(max(np.log(value / reference[method][0]), 0.0))

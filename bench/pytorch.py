@@ -225,7 +225,7 @@ def benchmark_compare() -> dict[str, object]:
         start = time.process_time()
         ag.compare(
             problem, ag.times.Linear(), [ag.methods.Pure()], steps=steps, stepsizes=stepsizes,
-            seeds=1,
+            seeds=1, protocol="grid",
         )  # fmt: skip
         return time.process_time() - start
 

@@ -48,7 +48,7 @@ def time_sweep(until_time: float, **options: object) -> tuple[float, ag.Sweep]:
     start = time.perf_counter()
     sweep = ag.sweep(
         problem, "linear", METHODS, vary={"workers": [2, 4, 8, 16]}, until_time=until_time,
-        seeds=2, evaluations=20, progress=False, **options,
+        seeds=2, protocol="grid", evaluations=20, progress=False, **options,
     )  # fmt: skip
     return time.perf_counter() - start, sweep
 
@@ -83,7 +83,7 @@ def seconds_per_point(n_points: int) -> float:
         ag.sweep(
             lambda noise: ag.problems.Tridiagonal(4, n_workers=2, noise=noise), "linear", "pure",
             vary={"noise": [1e-6 * (i + 1) for i in range(n_points)]}, steps=10, seeds=1,
-            stepsizes=[0.1, 0.5], target=0.2, out=f"{folder}/run", force=True,
+            protocol="grid", stepsizes=[0.1, 0.5], target=0.2, out=f"{folder}/run", force=True,
             progress=lambda _: ends.append(time.perf_counter()),
         )  # fmt: skip
     return (ends[-1] - start) / n_points

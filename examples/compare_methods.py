@@ -5,9 +5,9 @@ import asgrad as ag
 problem = ag.problems.Softmax("digits", n_workers=10, split="label", batch=32, regularization=0.001)
 
 # With "linear" worker times, the ten workers take 1, 2, ..., 10 seconds per gradient.
-comparison = ag.compare(problem, "linear", ["sync", "pure", "ace"], until_time=300, seeds=2)
+comparison = ag.compare(problem, "linear", ["sync", "pure", "ace"], until_time=300)
 print(comparison)
 ag.report.summary_figure(comparison).savefig("comparison.png")
 
-best = min(comparison.lines, key=lambda line: line.gradient_norm)
-print(f"lowest gradient norm: {best.method}")
+(ranking,) = comparison.rankings
+print(f"winner: {ranking.winner}; speed-up of ACE over sync: {ranking.speedup('ace')}")

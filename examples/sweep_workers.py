@@ -27,7 +27,6 @@ sweep = ag.sweep(
     vary={"workers": [2, 4, 8, 16]},
     until_time=200,
     evaluations=200,
-    seeds=3,
 )
 print(sweep)
 

@@ -96,7 +96,7 @@ def advise(
         computation allows.
     stepsizes : sequence of float, optional
         The stepsize grid; required if the problem's smoothness L is unknown.
-    threads : int >= 1, optional
+    threads : int in [1, 10000], optional
         Number of concurrent replays; by default one per core.
     progress : callable or bool, optional
         As in `compare`.

@@ -142,7 +142,7 @@ def compare(
         the same. A task whose worker dies is repeated, up to five times.
     address : str, optional
         Address of a running Ray cluster, as in `Ray`. By default, a local instance is started.
-    threads : int >= 1, optional
+    threads : int in [1, 10000], optional
         Number of concurrent replays; by default one per core of the machine or the cluster.
     progress : callable or bool, optional
         Called with the fraction of the work done since the last call. True shows a progress bar in

@@ -47,7 +47,7 @@ def computed(monkeypatch):
 def test_reported_run_is_the_tuned_recipe_on_the_redrawn_problem():
     def build(seed):
         return ag.problems.Logistic(
-            "breast-cancer", n_workers=4, split="iid", batch=8, regularization=0.01, seed=seed
+            "breast-cancer", n_workers=4, split="shuffled", batch=8, regularization=0.01, seed=seed
         )
 
     comparison = compare(["rennala"], build(0), "exponential", seeds=[0, 3], target=0.1)
