@@ -1,13 +1,20 @@
-"""Startup times: import, ``--help``, and `compare` with a cold and a warm compilation cache."""
+"""Startup times: import, ``--help``, and `compare` with a cold and a warm compilation cache.
+
+``python -m bench.startup CHECKOUT [--repeats N]`` times `compare` side by side with another
+checkout of asgrad, in alternating runs.
+"""
 
 from __future__ import annotations
 
+import argparse
 import os
 import subprocess
 import sys
 import tempfile
 import time
 from collections.abc import Iterator
+from pathlib import Path
+from statistics import median
 
 
 def _time_command(command: list[str], **environment: str) -> tuple[float, float]:
@@ -46,3 +53,48 @@ def run(path: str | None) -> Iterator[dict[str, object]]:
             seconds, cpu_seconds = _time_command(command, **environment)
             result = f"{seconds:.2f} s ({cpu_seconds:.2f} s CPU)"
             yield {"job": job, "asgrad": result, "plain": "", "ratio": None, "goal": None}
+
+
+def _time_compare(checkout: Path) -> dict[str, tuple[float, float]]:
+    """Return the wall-clock and CPU seconds of a first and a second `compare` of `checkout`."""
+    with tempfile.TemporaryDirectory() as folder:
+        return {
+            name: _time_command(
+                [sys.executable, "-m", "asgrad", "compare", "--out", f"{folder}/{name}"],
+                NUMBA_CACHE_DIR=folder,
+                PYTHONPATH=str(checkout / "src"),
+            )
+            for name in ("first", "second")
+        }
+
+
+def main() -> None:
+    """Print the median times of `compare` in this checkout and in another one, and their ratio."""
+    parser = argparse.ArgumentParser(prog="bench.startup")
+    parser.add_argument("checkout", type=Path, help="root folder of the other checkout")
+    parser.add_argument("--repeats", type=int, default=3, help="runs of each kind (default: 3)")
+    args = parser.parse_args()
+    # Otherwise Python would import the installed asgrad, and compare it with itself.
+    if not (args.checkout / "src/asgrad/__init__.py").is_file():
+        parser.error(f"checkout must contain src/asgrad, got {args.checkout}")
+    if args.repeats < 1:
+        parser.error(f"--repeats must be at least 1, got {args.repeats}")
+    checkouts = {"this": Path(__file__).resolve().parents[1], "other": args.checkout.resolve()}
+    runs = [
+        {side: _time_compare(checkout) for side, checkout in checkouts.items()}
+        for _ in range(args.repeats)
+    ]
+    for name in ("first", "second"):
+        medians = {}
+        for side in checkouts:
+            seconds, cpu_seconds = zip(*(run[side][name] for run in runs), strict=True)
+            medians[side] = median(seconds)
+            print(
+                f"{name} compare, {side} checkout: {medians[side]:.1f} s "
+                f"({min(seconds):.1f}–{max(seconds):.1f}; {median(cpu_seconds):.1f} s CPU)"
+            )
+        print(f"{name} compare, this / other: {medians['this'] / medians['other']:.2f}")
+
+
+if __name__ == "__main__":
+    main()
