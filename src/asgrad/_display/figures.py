@@ -29,7 +29,9 @@ def as_png(name: str, draw: Callable[[], Figure], dpi: int = 150) -> dict[str, b
         with warnings.catch_warnings():  # missing glyphs are drawn as boxes
             warnings.filterwarnings("ignore", "Glyph .* missing from font")
             figure.set_dpi(dpi)
-            FigureCanvasAgg(figure).print_png(image)  # `savefig` would draw everything twice
+            # `savefig` would draw everything twice. The default compression level takes almost
+            # twice as long for files that are a tenth smaller.
+            FigureCanvasAgg(figure).print_png(image, pil_kwargs={"compress_level": 3})
         return {name: image.getvalue()}
     return {}
 

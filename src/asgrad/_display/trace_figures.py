@@ -95,8 +95,12 @@ def gantt(traces: Mapping[str, Trace]) -> Figure:
     n_rows = -(-len(traces) // n_columns)
     n_workers = max(trace.n_workers for trace in traces.values())
     height = min(0.16 * min(n_workers, 30) + 0.7, 4.0)
-    figure = Figure(figsize=(11, n_rows * height + 0.5), layout="constrained")
+    names, total = next(iter(traces.values())).header.names[:30], n_rows * height + 0.5
+    # Automatic layout takes as long as drawing, and only the workers' names need it.
+    figure = Figure(figsize=(11, total), layout="constrained" if names else "none")
     panels = figure.subplots(n_rows, n_columns, sharex=True, sharey=True, squeeze=False)
+    if not names:
+        figure.subplots_adjust(0.055, 0.85 / total, 0.97, 1 - 0.28 / total, 0.11, 0.45 / height)
     window = max(_choose_time_span(trace) for trace in traces.values())
     for axes in panels.flat[len(traces) :]:
         axes.set_visible(False)
@@ -105,7 +109,7 @@ def gantt(traces: Mapping[str, Trace]) -> Figure:
         steps = trace.step_times[trace.step_times <= window]
         axes.plot(steps, np.full(steps.size, -0.9), "|", color="black", markersize=5)
         suffix = " (first 30 workers)" if trace.n_workers > 30 else ""
-        axes.set_title(literal_text(method_name(method)) + suffix, fontsize=9)
+        axes.set_title(literal_text(method_name(method)) + suffix, fontsize=9, y=1)
         axes.set(xlim=(0, window), ylim=(min(n_workers, 30) - 0.4, -1.4))
     for column in panels.T:
         for lowest in [axes for axes in column if axes.get_visible()][-1:]:
@@ -113,7 +117,6 @@ def gantt(traces: Mapping[str, Trace]) -> Figure:
             lowest.tick_params(labelbottom=True)
     for axes in panels[:, 0]:
         axes.set_ylabel("worker")
-    names = next(iter(traces.values())).header.names[:30]
     if names:  # all charts share the y-axis
         labels = [literal_text(name, 20) for name in names]
         panels[0, 0].set_yticks(range(len(names)), labels, fontsize=7)
