@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import atexit
 import errno
-import glob
 import itertools
 import os
 import re
@@ -301,14 +300,23 @@ def remove_stale_temporaries(folder: Path, name: str | None = None) -> None:
     By default, those for any name are removed. Nothing is removed on file systems without locks,
     because the writer may still be alive.
     """
-    pattern = "*" if name is None else glob.escape(name)
     with suppress(OSError), locked_entries(folder):
-        for temporary in folder.glob(f".{pattern}.{RANDOM_GLOB}{WRITING}"):
+        for temporary in _find_hidden(folder, name, WRITING):
             if not temporary.is_symlink():
                 with locked_unguarded(temporary, wait=False) as held:
                     if held:
                         shutil.rmtree(temporary, ignore_errors=True)
         remove_stale_locks(folder)
+
+
+def _find_hidden(folder: Path, name: str | None, suffix: str) -> list[Path]:
+    """Return the hidden siblings of `folder / name` that end in `suffix`; for None, of any name.
+
+    The name is kept out of the pattern, because compiling a pattern for each name took a fifth of
+    the time of saving a small trace.
+    """
+    paths = folder.glob(f".*.{RANDOM_GLOB}{suffix}")
+    return [path for path in paths if name in (None, path.name[1 : -len(".12345678" + suffix)])]
 
 
 def recover_replacements(folder: Path, kind: FolderKind) -> None:
@@ -329,7 +337,7 @@ def _recover_replacement(target: Path, kind: FolderKind) -> None:
     If the new folder is in place, the user's files move to it from the backup, which is deleted.
     Otherwise the backup is restored.
     """
-    for backup in target.parent.glob(f".{glob.escape(target.name)}.{RANDOM_GLOB}{_OLD}"):
+    for backup in _find_hidden(target.parent, target.name, _OLD):
         if backup.is_symlink() or not backup.is_dir():
             continue
         if target.exists():

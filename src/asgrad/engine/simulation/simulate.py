@@ -43,6 +43,7 @@ from asgrad.trace import Summary, Trace
 _EVENTS_PER_CALL = 500_000  # a few tenths of a second, so that Ctrl-C is handled promptly
 _PILOT = 50_000  # events from which the cost of a run is estimated
 _PYTHON_SLOWDOWN = 25  # divides both counts if the loop runs as plain Python
+_UNCHECKED_WORKERS = 100  # for so few, querying the free memory is a tenth of a short simulation
 
 
 @overload
@@ -255,7 +256,8 @@ def _check_settings(
     parsed = parse_recipe("simulate", recipe)
     time_model = parse_times("simulate", times)
     n_workers = check_worker_count("simulate", n_workers)
-    check_memory("simulate", f"{n_workers} workers", BYTES_PER_WORKER * n_workers)
+    if n_workers > _UNCHECKED_WORKERS:
+        check_memory("simulate", f"{n_workers} workers", BYTES_PER_WORKER * n_workers)
     if steps is None and jobs is None and until_time is None:
         raise AsgradError("simulate: a limit is required; set steps, jobs or until_time.")
     end = math.inf
