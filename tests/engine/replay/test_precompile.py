@@ -4,6 +4,9 @@ from __future__ import annotations
 
 import subprocess
 import sys
+from contextlib import nullcontext
+
+import pytest
 
 import asgrad as ag
 from asgrad.engine.replay import precompile
@@ -11,7 +14,8 @@ from asgrad.kernels.cache import is_cached
 from asgrad.problems.linear import gradient
 
 
-def test_subprocess_fills_the_kernel_cache(monkeypatch):
+@pytest.mark.parametrize("n_cpus", [2, 3])
+def test_subprocess_fills_the_kernel_cache(monkeypatch, n_cpus):
     problem = ag.problems.LeastSquares([[1.0]], [0.0], n_workers=1)
     start, processes = subprocess.Popen, []
 
@@ -21,7 +25,7 @@ def test_subprocess_fills_the_kernel_cache(monkeypatch):
         return processes[-1]
 
     monkeypatch.setattr(precompile.subprocess, "Popen", begin)
-    monkeypatch.setattr(precompile, "cpu_count", lambda: 2)
+    monkeypatch.setattr(precompile, "cpu_count", lambda: n_cpus)
     monkeypatch.setattr(precompile, "is_cached", lambda function: False)
     with precompile.compile_in_background(problem) as in_background:
         assert in_background
@@ -31,3 +35,15 @@ def test_subprocess_fills_the_kernel_cache(monkeypatch):
     with precompile.compile_in_background(problem) as in_background:
         assert not in_background
     assert len(processes) == 1
+
+
+@pytest.mark.parametrize(
+    ("n_cpus", "is_busy", "target"), [(2, True, "linear"), (2, False, "split"), (3, True, "split")]
+)
+def test_work_is_split_only_if_two_cores_are_free(monkeypatch, n_cpus, is_busy, target):
+    problem, targets = ag.problems.LeastSquares([[1.0]], [0.0], n_workers=1), []
+    monkeypatch.setattr(precompile, "_spawn", lambda name, _: nullcontext(targets.append(name)))
+    monkeypatch.setattr(precompile, "cpu_count", lambda: n_cpus)
+    monkeypatch.setattr(precompile, "is_cached", lambda function: False)
+    with precompile.compile_in_background(problem, is_busy=is_busy):
+        assert targets == [target]

@@ -30,17 +30,20 @@ _PROBLEM = LeastSquares([[1.0]], [0.0], n_workers=1)
 
 
 @contextmanager
-def compile_in_background(problem: Problem) -> Iterator[bool]:
+def compile_in_background(problem: Problem, *, is_busy: bool = True) -> Iterator[bool]:
     """Compile the replay kernels of a linear model in a subprocess, and wait for it on exit.
 
     Yields True if the subprocess was started. It is not started for other problems, if the kernels
     are already cached, or on a single core.
+
+    `is_busy` says that the caller compiles the simulator meanwhile, which takes a core for the
+    whole time. The work is split between two subprocesses only if each of them gets a core.
     """
     if problem.kernels().gradient is not gradient or is_cached(gradient) or cpu_count() == 1:
         yield False
         return
     try:
-        process = _spawn("linear", problem.dtype)
+        process = _spawn("linear" if cpu_count() - is_busy < 2 else "split", problem.dtype)
     except OSError:  # the kernels are then compiled in this process
         yield False
         return
@@ -59,14 +62,15 @@ def _spawn(target: str, dtype: str) -> subprocess.Popen:
     return subprocess.Popen(command, stdin=devnull, stdout=devnull, stderr=devnull)
 
 
-def compile_linear(dtype: str) -> None:
-    """Compile the replay loop and the trace summary for linear models, by replaying one step.
-
-    This runs in the subprocess of `compile_in_background`. A third process compiles the problem's
-    kernels while this one compiles the loop.
-    """
+def compile_split(dtype: str) -> None:
+    """Do the work of `compile_linear`, but leave the problem's kernels to another process."""
     with suppress(OSError), _spawn("kernels", dtype):
         compile_replay_loop(dtype)
+    compile_linear(dtype)
+
+
+def compile_linear(dtype: str) -> None:
+    """Compile the replay loop and the kernels of linear models, by replaying one step."""
     zero, one = np.zeros(1, np.int64), np.ones(1)
     jobs = Jobs(zero.astype(np.int32), zero, zero, 0 * one, 0 * one, one, JobStatus.APPLIED * one)
     rows = Contributions(zero, zero.astype(np.int32) - 1, zero, zero + 1, one)
