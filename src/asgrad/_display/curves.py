@@ -7,6 +7,7 @@ from collections.abc import Sequence
 import numpy as np
 
 from asgrad.engine.replay import Result
+from asgrad.engine.replay.metrics import METRICS
 
 AXIS_LABELS = {"times": "time (s)", "steps": "server step", "gradients": "gradients computed"}
 
@@ -32,14 +33,19 @@ def common_curves(
     grid : ndarray of shape (n_points,)
         The union of the seeds' evaluation points.
     curves : ndarray of shape (n_seeds, n_points)
-        Linear interpolation of each seed. A curve that ends early keeps its last value.
+        Linear interpolation of each seed. A curve that ends early keeps its last value. Where
+        fewer than half of the seeds have diverged, they take the worst value of the others, so that
+        the median counts them as the worst.
     """
     grid = np.unique(np.concatenate([getattr(run, abscissa) for run in runs]))
     curves = []
     for run in runs:
         lane = int(np.flatnonzero(np.isclose(run.stepsizes, stepsize, rtol=1e-12, atol=0))[0])
         curves.append(np.interp(grid, getattr(run, abscissa), getattr(run, measure)[:, lane]))
-    return grid, np.array(curves)
+    values, sign = np.array(curves), METRICS[measure].sign
+    diverged = np.isnan(values)
+    worst = sign * np.fmax.reduce(sign * values, axis=0)
+    return grid, np.where(diverged & (2 * diverged.sum(axis=0) < len(runs)), worst, values)
 
 
 def seed_band(curves: np.ndarray) -> tuple[np.ndarray, np.ndarray, str]:

@@ -14,6 +14,9 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 
+NOT_REACHED = "not reached"
+"""What every table and figure shows in place of a time if the target was missed."""
+
 _LONG_LIST = re.compile(r"((?:[\d.e+-]+/){6})(?:[\d.e+-]+/){8,}(?=[\d.e+-]+/[\d.e+-]+)")
 """A long list of numbers in a recipe, such as the edges of a graph."""
 

@@ -43,6 +43,9 @@ _LATEX_START = r"""\begin{table}
 \providecommand{\bottomrule}{\hline}\providecommand{\resizebox}[3]{#3}
 \centering"""
 _LATEX_SHRINK = r"\resizebox{\ifdim\width>\linewidth\linewidth\else\width\fi}{!}{%"
+# In points: the text width of NeurIPS (5.5 in), a digit in \small, and the space around a cell.
+_TEXT_WIDTH, _DIGIT_WIDTH, _PADDING = 397, 4.7, 6
+_MIN_WRAPPED_WIDTH = 90
 
 
 @dataclass(frozen=True)
@@ -57,6 +60,20 @@ class TextTable:
     """Number of leading columns that hold text; the others hold numbers."""
     bold: Collection[tuple[int, int]] = ()
     """Row and column of the cells to emphasize."""
+    notes: Sequence[str] = ()
+    """Sentences below the table."""
+    label: str = "results"
+    """The LaTeX label after "tab:", in letters, digits and hyphens."""
+
+
+def split_columns(widths: Sequence[float], n_words: int, limit: float) -> list[list[int]]:
+    """Return blocks of column indices that fit into `limit`, each with the first `n_words`."""
+    blocks = [list(range(min(n_words + 1, len(widths))))]
+    for j in range(n_words + 1, len(widths)):
+        if sum(widths[k] for k in (*blocks[-1], j)) > limit:
+            blocks.append(list(range(n_words)))
+        blocks[-1].append(j)
+    return blocks
 
 
 def escape_latex(text: str) -> str:
@@ -96,31 +113,75 @@ def escape_markdown(text: str) -> str:
 
 
 def format_latex(table: TextTable) -> str:
-    """Return `table` as a LaTeX float."""
-    header, *rows = (
-        _latex_row(table, i, row) for i, row in enumerate([table.header, *table.rows], -1)
-    )
-    columns = ("l" * table.n_words).ljust(len(table.header), "r")
+    """Return `table` as a LaTeX float that fits a text width of 5.5 inches.
+
+    Long text wraps. Columns that still do not fit continue in another block below.
+    """
+    widths = [0.0] * len(table.header)
+    for i, row in enumerate([table.header, *table.rows], -1):
+        for j, cell in enumerate(row if len(row) == len(widths) else ()):
+            width = _estimate_width(cell) * (1.16 if (i, j) in table.bold else 1)
+            widths[j] = max(widths[j], width)
+    n_words, wrap = table.n_words, _TEXT_WIDTH - _PADDING
+    narrowest = min(_MIN_WRAPPED_WIDTH, _TEXT_WIDTH // max(n_words, 1) - _PADDING)
+    while True:
+        padded = [_PADDING + (min(w, wrap) if j < n_words else w) for j, w in enumerate(widths)]
+        if sum(padded) <= _TEXT_WIDTH or wrap <= narrowest:
+            break
+        wrap -= 1
     lines = [
-        _LATEX_START, rf"\caption{{{escape_latex(table.caption)}}}", r"\smallskip", _LATEX_SHRINK,
-        rf"\begin{{tabular}}{{{columns}}}", r"\toprule", header, r"\midrule", *rows,
-        r"\bottomrule", r"\end{tabular}}", r"\end{table}",
-    ]  # fmt: skip
-    return "\n".join(lines) + "\n"
+        _LATEX_START,
+        rf"\caption{{{escape_latex(table.caption)}}}",
+        rf"\label{{tab:{table.label}}}",
+        rf"\small\setlength{{\tabcolsep}}{{{_PADDING / 2:g}pt}}",
+    ]
+    for block in split_columns(padded, n_words, _TEXT_WIDTH):
+        header, *rows = (_latex_row(table, i, block, wrap) for i in range(-1, len(table.rows)))
+        columns = ("l" * n_words).ljust(len(block), "r")
+        lines += [
+            r"\par\smallskip", _LATEX_SHRINK, rf"\begin{{tabular}}{{{columns}}}", r"\toprule",
+            header, r"\midrule", *rows, r"\bottomrule", r"\end{tabular}}",
+        ]  # fmt: skip
+    if table.notes:
+        notes = escape_latex(" ".join(table.notes))
+        lines.append(rf"\par\smallskip\parbox{{\linewidth}}{{\footnotesize\raggedright {notes}}}")
+    return "\n".join([*lines, r"\end{table}", ""])
 
 
-def _latex_row(table: TextTable, i: int, row: Sequence[str]) -> str:
-    """Return the LaTeX source of row `i` of `table`; the header is row −1."""
-    cells = [escape_latex(cell) for cell in row]
+def _estimate_width(text: str) -> float:
+    """Return the approximate width of `text` in points, in the font of a LaTeX table."""
+    return _DIGIT_WIDTH * sum(
+        0.7 if c in " .,:;()-ijlft" else 1.6 if c.isupper() or c in "mw%=+×∞∇≤≥—" else 1.0
+        for c in text
+    )
+
+
+def _latex_row(table: TextTable, i: int, block: Sequence[int], wrap: float) -> str:
+    """Return the columns `block` of row `i`, the header being −1. Text wraps at `wrap` points."""
+    row = table.rows[i] if i >= 0 else table.header
     if len(row) < len(table.header):
         rule = "\\midrule\n" if i else ""
-        return rf"{rule}\multicolumn{{{len(table.header)}}}{{l}}{{\emph{{{cells[0]}}}}} \\"
-    cells = [rf"\textbf{{{c}}}" if (i, j) in table.bold else c for j, c in enumerate(cells)]
+        heading = _latex_cell(row[0], r"\emph", _TEXT_WIDTH - _PADDING)
+        return rf"{rule}\multicolumn{{{len(block)}}}{{l}}{{{heading}}} \\"
+    cells = (
+        _latex_cell(
+            row[j], r"\textbf" * ((i, j) in table.bold), wrap if j < table.n_words else None
+        )
+        for j in block
+    )
     return " & ".join(cells) + r" \\"
 
 
+def _latex_cell(text: str, command: str, wrap: float | None) -> str:
+    """Return the source of `text` in the font `command`, wrapped if wider than `wrap` points."""
+    source = f"{command}{{{escape_latex(text)}}}" if command else escape_latex(text)
+    if wrap is None or _estimate_width(text) <= wrap:
+        return source
+    return rf"\parbox[t]{{{wrap}pt}}{{\raggedright {source}\strut}}"
+
+
 def format_markdown(table: TextTable) -> str:
-    """Return `table` as a Markdown pipe table, followed by its caption."""
+    """Return `table` as a Markdown pipe table, followed by its caption and notes."""
     header, *rows = (
         [
             f"**{cell}**" if (i, j) in table.bold else cell
@@ -131,7 +192,7 @@ def format_markdown(table: TextTable) -> str:
     rows = [row if len(row) > 1 else [f"*{row[0]}*", *[""] * len(header[1:])] for row in rows]
     rule = [":--" if j < table.n_words else "--:" for j in range(len(header))]
     lines = [f"| {' | '.join(row)} |" for row in (header, rule, *rows)]
-    return "\n".join([*lines, "", escape_markdown(table.caption), ""])
+    return "\n".join([*lines, "", escape_markdown(" ".join([table.caption, *table.notes])), ""])
 
 
 def format_csv(header: Iterable[str], rows: Iterable[Iterable[object]]) -> str:

@@ -115,13 +115,13 @@ def certify_comparison(
     first_seed = first_seeds(comparison.traces)
     if options.method is not None and options.method not in first_seed:
         raise unknown_name_error(f"method of {run}", options.method, first_seed)
-    config, problems = _load_problems(run, files, [panel.name for panel in comparison.scenarios])
+    config, problems = _load_problems(run, files, [item.name for item in comparison.scenarios])
     if files:
         for name, fingerprint in comparison.origin["identity"]["problems"].items():
             check_same_problem("certify", run, fingerprint, problems[name])
     scenarios = [
-        _certify_scenario(reporter, comparison, panel, problems[panel.name], options)
-        for panel in comparison.traced
+        _certify_scenario(reporter, comparison, scenario, problems[scenario.name], options)
+        for scenario in comparison.traced
     ]
     if not any(scenario.certified for scenario in scenarios):
         reasons = [reason for scenario in scenarios for reason in scenario.skipped]
@@ -145,7 +145,7 @@ def certify_comparison(
         print("The scenarios have different worker times; only the first one's traces are stored.")
     if options.method is None:
         reporter.hint(
-            "Each row uses the method's first seed and, unless --stepsize is given, its best "
+            "Each row uses the method's first seed and, unless --stepsize is given, its tuned "
             "stepsize. ~: up to constant factors.\nFor all terms and conditions, add --method NAME."
         )
 
@@ -153,7 +153,7 @@ def certify_comparison(
 def _certify_scenario(
     reporter: Reporter,
     comparison: Comparison,
-    panel: Scenario,
+    scenario: Scenario,
     problem: Problem,
     options: CertifyOptions,
 ) -> _ScenarioCertificates:
@@ -161,30 +161,32 @@ def _certify_scenario(
     from asgrad.experiments.comparison.records import first_seeds
     from asgrad.theory.consistency import NoTheoremError, consistency
 
-    scenario, constants = _ScenarioCertificates(panel.title), options.get_constants(problem)
-    first_seed = first_seeds(comparison.traces)
+    checks, first_seed = _ScenarioCertificates(scenario.title), first_seeds(comparison.traces)
     best_stepsizes = {
         summary.method: summary.stepsize
         for summary in comparison.lines
-        if summary.scenario == panel.name and options.method in (None, summary.method)
+        if summary.scenario == scenario.name and options.method in (None, summary.method)
     }
+    seeds = {first_seed[method] for method in best_stepsizes}
+    problems = {seed: problem.redraw(seed) if comparison.tuning else problem for seed in seeds}
+    constants = {seed: options.get_constants(drawn) for seed, drawn in problems.items()}
     with reporter.progress("certifying") as advance:
         for method, best in best_stepsizes.items():
-            stepsize = options.stepsize or best
+            stepsize, seed = options.stepsize or best, first_seed[method]
             try:
                 if math.isnan(stepsize):
                     raise AsgradError("it diverged at every stepsize.")
-                trace = comparison.traces[method, first_seed[method]]
-                scenario.certified[method] = _certify(
-                    trace, problem, stepsize, constants, options.quick
-                )
+                if (trace := comparison.trace(scenario.name, method, seed)) is None:
+                    raise AsgradError("its trace is not stored.")
+                run = trace, problems[seed], stepsize
+                checks.certified[method] = _certify(*run, constants[seed], options.quick)
             except AsgradError as error:  # continue with the other methods
-                scenario.skipped.append(f"no certificate for {method}: {error}")
+                checks.skipped.append(f"no certificate for {method}: {error}")
                 if isinstance(error, NoTheoremError):
                     with suppress(AsgradError):  # it may diverge at a given --stepsize
-                        scenario.skipped.append(f"  {consistency(trace, problem, stepsize)}")
+                        checks.skipped.append(f"  {consistency(*run)}")
             advance(1 / len(best_stepsizes))
-    return scenario
+    return checks
 
 
 def certify_elastic_runs(
@@ -331,7 +333,8 @@ def _load_problems(
     if not (run / CONFIG).is_file():
         raise AsgradError(
             f"certify: {run} was not written by asgrad compare and does not store its problem; in "
-            "Python, call ag.theory.certify(comparison.traces[method, seed], problem, stepsize)."
+            "Python, call ag.theory.certify(comparison.trace(scenario, method, seed), "
+            "problem.redraw(seed), stepsize); under the protocol 'grid', omit redraw."
         )
     config = CompareConfig.read(
         check_stored_config(run, "compare"), {**files, "gradient_norm": True}

@@ -19,7 +19,9 @@ if TYPE_CHECKING:
     from asgrad._runs.config import ProblemConfig
     from asgrad.cli.reporter import Reporter
     from asgrad.elastic import ElasticResult
+    from asgrad.experiments.comparison.records import MethodSummary
     from asgrad.experiments.comparison.result import Comparison
+    from asgrad.experiments.comparison.verdict import Ranking
     from asgrad.experiments.sweeps.result import Sweep
     from asgrad.problems import Problem
     from asgrad.trace import Trace
@@ -145,15 +147,17 @@ def print_comparison_tables(reporter: Reporter, comparison: Comparison) -> None:
     """Print the tables and conclusion of a comparison; with --verbose, also how it was computed."""
     from asgrad.report import print_comparison
 
+    lines = {(summary.scenario, summary.method): summary for summary in comparison.lines}
     scenarios = [
         {
             "name": scenario.name,
             "problem": scenario.problem,
             "targets": scenario.targets,
+            **_verdict_to_json(ranking),
+            "redraw_note": scenario.redraw_note,
             "results": [
                 {
-                    "method": summary.method,
-                    "stepsize": summary.stepsize,
+                    **_method_to_json(ranking, summary),
                     "steps": summary.n_steps,
                     "time_to_target": [median for median, _, _ in summary.times_to_target],
                     **{name: getattr(summary, name) for name in METRICS},
@@ -162,11 +166,10 @@ def print_comparison_tables(reporter: Reporter, comparison: Comparison) -> None:
                     "mean_delay": summary.tau_avg,
                     "max_delay": summary.tau_max,
                 }
-                for summary in comparison.lines
-                if summary.scenario == scenario.name
+                for summary in (lines[scenario.name, method] for method in ranking.outcomes)
             ],
         }
-        for scenario in comparison.scenarios
+        for scenario, ranking in zip(comparison.scenarios, comparison.rankings, strict=True)
     ]
     reporter.record(
         complete=comparison.complete, scenarios=scenarios, method_notes=comparison.notes
@@ -174,16 +177,62 @@ def print_comparison_tables(reporter: Reporter, comparison: Comparison) -> None:
     print_comparison(make_console(), comparison, verbose=reporter.verbose)
 
 
+def _verdict_to_json(ranking: Ranking) -> dict[str, object]:
+    """Return the JSON entries of one scenario's verdict."""
+    return {
+        "ranked_by": ranking.criterion,
+        "n_seeds": ranking.n_seeds,
+        "winner": ranking.winner,
+        "unbeaten": ranking.unbeaten,
+        "conclusion": ranking.sentences(),
+    }
+
+
+def _method_to_json(ranking: Ranking, summary: MethodSummary) -> dict[str, object]:
+    """Return the JSON entries of one method's settings and its speed-up over `sync`."""
+    from asgrad.experiments.comparison.views.labels import count_reached
+
+    speedup = ranking.speedup(summary.method)
+    return {
+        "method": summary.method,
+        "stepsize": summary.stepsize,
+        "stepsize_edge": summary.edge or None,
+        "parameter": summary.parameter or None,
+        "parameter_edge": summary.parameter_edge or None,
+        "reached": count_reached(ranking.outcomes[summary.method]),
+        "speedup": speedup and speedup.value,
+        "speedup_bound": (speedup and speedup.bound) or None,
+        "speedup_interval": speedup and speedup.interval,
+        "verdict": speedup and speedup.verdict,
+    }
+
+
 def print_sweep_tables(reporter: Reporter, sweep: Sweep) -> None:
-    """Print the result table of a sweep, and record one row per run for --json."""
+    """Print the result table of a sweep, and record its runs and verdicts for --json."""
+    from asgrad.experiments.comparison.views.method_selection import MethodSelection
     from asgrad.report import print_sweep
 
-    columns = sweep.table()
+    columns, scenarios = sweep.table(), []
+    if sweep.points:
+        selection = MethodSelection.from_run("sweep", sweep)
+        for outcomes in selection.contests():
+            first, ranking = outcomes[0], selection.ranking(outcomes[0])
+            scenarios.append(
+                {
+                    "settings": first.settings,
+                    "name": first.scenario.name,
+                    "target": first.target,
+                    **_verdict_to_json(ranking),
+                    "redraw_note": first.scenario.redraw_note,
+                    "results": [_method_to_json(ranking, selection.summary(o)) for o in outcomes],
+                }
+            )
     reporter.record(
         complete=sweep.complete,
         varied=sweep.varied,
         metric=sweep.metric,
         target=sweep.target,
+        scenarios=scenarios,
         results=[
             dict(zip(columns, row, strict=True)) for row in zip(*columns.values(), strict=True)
         ],

@@ -8,7 +8,7 @@ data. Figures are Plotly dictionaries without text or grid colors, which the pag
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 from html import escape
 from typing import Any
@@ -39,6 +39,8 @@ class HtmlTable:
 
     header: Sequence[str]
     rows: Sequence[Sequence[str]]
+    bold: Collection[tuple[int, int]] = ()
+    """Row and column of the cells to emphasize."""
 
 
 @dataclass(frozen=True)
@@ -154,12 +156,14 @@ def render_table(name: str, table: HtmlTable) -> str:
         f'<th scope="col"{kind}>{escape(cell)}</th>'
         for cell, kind in zip(table.header, kinds, strict=True)
     )
-    body = "".join(
-        f'<tr><th scope="row">{escape(row[0])}</th>'
-        + "".join(f"<td{kind}>{escape(t)}</td>" for t, kind in zip(row[1:], kinds[1:], strict=True))
-        + "</tr>"
-        for row in table.rows
-    )
+    body = ""
+    for i, row in enumerate(table.rows):
+        first, *cells = (
+            f"<strong>{cell}</strong>" if (i, j) in table.bold else cell
+            for j, cell in enumerate(map(escape, row))
+        )
+        data = "".join(f"<td{k}>{cell}</td>" for cell, k in zip(cells, kinds[1:], strict=True))
+        body += f'<tr><th scope="row">{first}</th>{data}</tr>'
     return (
         f'<div class="table" tabindex="0" role="region" aria-label="{escape(name)}: table">'
         f"<table><thead><tr>{head}</tr></thead><tbody>{body}</tbody></table></div>"

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
@@ -43,6 +43,10 @@ class ScenarioCurves:
     theory: TheoryInputs | None
     """The problem constants and worker speeds that bounds need; None if the run did not store them.
     """
+    recipes: Mapping[str, Any] = field(default_factory=dict)
+    """The recipes whose parameter was tuned for this scenario, as objects or labels, by method."""
+    bound_runs: Mapping[str, list[Result]] = field(default_factory=dict)
+    """If each seed redraws the data, the runs on the data that `theory` describes, by method."""
 
 
 @dataclass(frozen=True)

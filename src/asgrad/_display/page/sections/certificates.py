@@ -82,9 +82,14 @@ def guarantees_section(context: ReportContext) -> Section | None:
         "interpolated geometrically between evaluations. Hatched bars mean that a condition "
         "fails, so the bound does not apply.",
     ]
+    if any(curves.bound_runs for curves in context.curves):
+        text.append(
+            "The bounds and measurements are those of the first seed, because the constants "
+            "depend on the data that a seed draws."
+        )
     if context.is_tuned:
         text.append(
-            "Each method is shown at the tried stepsize with the best bound. If no bound "
+            "Each method is shown at the reported stepsize with the best bound. If no bound "
             "applies, it is shown at its tuned stepsize, which is often larger than the "
             "theorems allow."
         )
@@ -130,7 +135,8 @@ def _find_best_bounds(
 ) -> dict[str, _MeasuredBound]:
     """Return the best bound of each method, and record in `missing` why a method has none."""
     bounds = {}
-    for method, runs in curves.runs.items():
+    for method, runs in (curves.bound_runs or curves.runs).items():
+        recipe = curves.recipes.get(method, context.recipes[method])
         if curves.theory is None or math.isnan(curves.theory.difficulty.constants.smoothness):
             missing[method] = "the problem's constants are unknown or too expensive to estimate"
             continue
@@ -139,9 +145,7 @@ def _find_best_bounds(
         measured = np.mean([_mean_squares(run) for run in runs], axis=0)
         try:
             tried = [
-                _MeasuredBound(
-                    theoretical_bounds(context.recipes[method], *inputs, stepsize)[0], float(mean)
-                )
+                _MeasuredBound(theoretical_bounds(recipe, *inputs, stepsize)[0], float(mean))
                 for stepsize, mean in zip(runs[0].stepsizes.tolist(), measured, strict=True)
                 if math.isfinite(mean)
             ]

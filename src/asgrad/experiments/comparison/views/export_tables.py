@@ -1,18 +1,29 @@
-"""The tables of a comparison for papers: medians with the range over seeds."""
+"""The tables of a comparison for papers: times, speed-ups and the verdict."""
 
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
+import re
 from dataclasses import replace
 
-from asgrad._display.formatting import format_seconds
 from asgrad._display.labels import capitalize
 from asgrad._display.table_formats import TextTable, format_csv
 from asgrad.engine.replay.metrics import METRICS
 from asgrad.experiments.comparison.outcomes import Outcome, tidy_table
 from asgrad.experiments.comparison.selection import SUSTAINED, TIME_METRICS
-from asgrad.experiments.comparison.views.labels import SUSTAINED_NOTE
+from asgrad.experiments.comparison.views.labels import (
+    BOLD_NOTE,
+    SUSTAINED_NOTE,
+    has_speedups,
+    is_bold,
+    median_text,
+    outcome_text,
+    parameter_text,
+    reached_text,
+    speedup_note,
+    speedup_text,
+    stepsize_text,
+)
 from asgrad.experiments.comparison.views.method_selection import (
     MethodSelection,
     describe_target,
@@ -20,66 +31,52 @@ from asgrad.experiments.comparison.views.method_selection import (
 )
 
 
-def outcome_text(outcome: Outcome, metric: str) -> str:
-    """Return a table cell: the median of `metric` with its range over seeds.
-
-    If seeds missed the target, the cell says how many. It may also read "diverged" or "no target".
-    """
-    median, low, high = outcome.spread(metric)
-    is_time = metric in TIME_METRICS
-    if math.isnan(outcome.stepsize):
-        return "diverged"
-    if is_time and math.isnan(outcome.target):
-        return "no target"
-    if is_time and math.isinf(high):
-        count = f"{sum(map(math.isinf, outcome.times))} of {len(outcome.times)} missed"
-        if math.isinf(median):
-            return "not reached" if math.isinf(low) else f"not reached ({count})"
-        return f"{format_seconds(median)} ({count})"
-    text = format_seconds if is_time else METRICS[metric].text
-    if metric == "gradient_norm":  # without an exponent where possible, to fit a column
-        text = "{:.3g}".format
-    if text(low) == text(high):
-        return text(median)
-    return f"{text(median)} ({text(low)}{' to ' if low < 0 else '–'}{text(high)})"
-
-
-def best_methods(outcomes: Sequence[Outcome], metric: str) -> list[str]:
-    """Return the methods with the best finite median of `metric`."""
-    sign = METRICS[metric].sign if metric in METRICS else 1.0
-    scores = {outcome.method: sign * outcome.spread(metric)[0] for outcome in outcomes}
-    best = min(filter(math.isfinite, scores.values()), default=math.nan)
-    return [method for method, score in scores.items() if score == best]
-
-
 def comparison_table(selection: MethodSelection) -> TextTable:
-    """Return a table with one row per scenario, target and method."""
+    """Return a table with one row per scenario, target and method, best method first."""
     final = selection.outcomes[0].measure.name if selection.is_time else selection.metric
-    metrics = selection.time_metric, final
-    groups: dict[tuple[str, str], list[Outcome]] = {}
-    for outcome in selection.outcomes:
-        groups.setdefault((outcome.scenario.name, repr(outcome.target)), []).append(outcome)
+    time, by_time = selection.time_metric, selection.criterion in TIME_METRICS
+    groups = selection.contests()
+    rankings = [selection.ranking(group[0]) for group in groups]
+    compared = [ranking for ranking in rankings if has_speedups(ranking)]
+    header = ["Method", "Stepsize", "Time (s)", "Reached", *["Speed-up"] * bool(compared)]
+    header.append(f"Final {METRICS[final].symbol}")
     rows: list[list[str]] = []
-    bold = set()
-    for outcomes in groups.values():
-        if len(groups) > 1:
-            rows.append([target_heading(outcomes[0])])
-        best = [best_methods(outcomes, metric) * (len(outcomes) > 1) for metric in metrics]
-        for o in sorted(outcomes, key=lambda o: list(selection.labels).index(o.method)):
-            bold |= {(len(rows), 2 + j) for j in (0, 1) if o.method in best[j]}
-            stepsize = "—" if math.isnan(o.stepsize) else f"{o.stepsize:.3g}"
+    bold, verdicts = set(), {}
+    for outcomes, ranking in zip(groups, rankings, strict=True):
+        heading = target_heading(outcomes[0])
+        rows += [[heading]] * (len(groups) > 1)
+        verdicts[heading] = ranking.sentences(selection.name)
+        for outcome in outcomes:
+            method, summary = outcome.method, selection.summary(outcome)
+            if is_bold(ranking, method):
+                bold.add((len(rows), 2 if by_time else len(header) - 1))
+            parameter = f" ({parameter_text(summary)})" if summary.parameter else ""
             rows.append(
-                [selection.labels[o.method], stepsize, *(outcome_text(o, m) for m in metrics)]
+                [
+                    selection.name(method) + parameter,
+                    stepsize_text(summary),
+                    outcome_text(outcome, time, count=False),
+                    reached_text(outcome),
+                    *[speedup_text(ranking, method)] * bool(compared),
+                    (median_text if by_time else outcome_text)(outcome, final),
+                ]
             )
-    time, measure = replace(selection, metric=selection.time_metric).quantity, METRICS[final]
-    return TextTable(
-        make_caption(
-            selection, f"{time} and final {measure.words}", selection.time_metric == SUSTAINED
-        ),
-        ["Method", "Stepsize", "Time to target (s)", f"Final {measure.symbol}"],
-        rows,
-        bold=bold,
-    )
+    notes = [speedup_note(ranking, selection.name) for ranking in compared[:1]]
+    notes += [BOLD_NOTE] * bool(bold) + merge_verdicts(verdicts) + selection.caveats()
+    subject = f"{replace(selection, metric=time).quantity} and final {METRICS[final].words}"
+    caption = make_caption(selection, subject, time == SUSTAINED)
+    return TextTable(caption, header, rows, bold=bold, notes=notes, label=make_label(selection))
+
+
+def merge_verdicts(verdicts: dict[str, list[str]]) -> list[str]:
+    """Return the sentences of several rankings after their headings, and shared ones only once."""
+    first = next(iter(verdicts.values()))
+    shared = [sentence for sentence in first if all(sentence in v for v in verdicts.values())]
+    headings: dict[str, list[str]] = {}
+    for heading, sentences in verdicts.items():
+        if text := " ".join(sentence for sentence in sentences if sentence not in shared):
+            headings.setdefault(text, []).append(heading)
+    return [f"{'; '.join(names)}: {text}" for text, names in headings.items()] + shared
 
 
 def target_heading(outcome: Outcome) -> str:
@@ -88,17 +85,43 @@ def target_heading(outcome: Outcome) -> str:
 
 
 def make_caption(selection: MethodSelection, subject: str, sustained: bool) -> str:
-    """Return the caption of a table that shows the quantity `subject`, with its number of seeds."""
-    spread = selection.seeds
-    spread = spread if spread == "1 seed" else f"median and range over {spread}"
+    """Return the caption of a table of the quantity `subject`: data, model, budget and seeds."""
+    seeds = selection.seeds
+    seeds = seeds if seeds == "1 seed" else f"median and range over {seeds}"
+    tuned = "tuned on other seeds" if selection.outcomes[0].held_out else "at its best stepsize"
     note = f" {SUSTAINED_NOTE}" if sustained else ""
-    return f"{capitalize(subject)} at the best stepsize of each method; {spread}.{note}"
+    return f"{capitalize(subject)} of each method, {tuned}; {seeds}. {selection.description}{note}"
+
+
+def make_label(selection: MethodSelection) -> str:
+    """Return a LaTeX label that stays the same if the run is repeated or extended."""
+    first = selection.outcomes[0]
+    words = [first.scenario.problem.partition(",")[0], *first.settings, selection.metric]
+    return "-".join(re.findall("[a-z0-9]+", " ".join(words).lower()))
 
 
 def tidy_csv(selection: MethodSelection) -> str:
-    """Return the results as CSV, one row per seed, with the method's display name last."""
-    columns = tidy_table(selection.outcomes, selection.time_metric)
+    """Return the results as CSV, one row per seed, with each method's display name and verdict."""
+    outcomes = [outcome for group in selection.contests() for outcome in group]
+    columns = tidy_table(outcomes, selection.time_metric)
     for name, values in columns.items():
         columns[name] = [setting_text(v) if isinstance(v, list | tuple) else v for v in values]
-    columns["method_label"] = [selection.labels[str(method)] for method in columns["method"]]
+    for outcome in outcomes:
+        ranking, summary = selection.ranking(outcome), selection.summary(outcome)
+        speedup = ranking.speedup(outcome.method)
+        low, high = (speedup and speedup.interval) or (math.nan, math.nan)
+        row = {
+            "method_label": selection.name(outcome.method),
+            "stepsize_edge": summary.edge,
+            "parameter_edge": summary.parameter_edge,
+            "speedup": speedup.value if speedup else math.nan,
+            "speedup_bound": speedup.bound if speedup else "",
+            "speedup_low": low,
+            "speedup_high": high,
+            "verdict": (speedup and speedup.verdict) or "",
+            "unbeaten": outcome.method in ranking.unbeaten if ranking.has_verdict else "",
+            "winner": outcome.method == ranking.winner,
+        }
+        for name, value in row.items():
+            columns.setdefault(name, []).extend([value] * len(outcome.seeds))
     return format_csv(columns, zip(*columns.values(), strict=True))

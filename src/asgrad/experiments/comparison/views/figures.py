@@ -25,9 +25,6 @@ if TYPE_CHECKING:
     from matplotlib.figure import Figure
 
 
-# The color and legend label of each job status.
-
-
 def write_figures(
     comparison: ComparisonLike, folder: Path, drawn: Mapping[str, bytes] | None = None
 ) -> None:
@@ -134,7 +131,8 @@ def convergence(comparison: ComparisonLike) -> Figure:
         by_step.set_xscale("symlog", linthresh=1.0)  # includes step 0
         by_time.set(xlabel="time (s)")
         drawn = [np.ravel(line.get_ydata()) for line in by_time.lines]
-        heights.append(np.concatenate([*drawn, np.ravel(scenario.start[metric.name])]))
+        values = np.concatenate([*drawn, np.ravel(scenario.start[metric.name])])
+        heights.append(values[~np.isnan(values)] if np.isfinite(values).any() else values)
     # Use a linear scale for accuracies, for negative losses and for ranges within one decade.
     spans_decade = any(values.max() > 10 * values.min() for values in heights)
     is_log = metric.sign > 0 and spans_decade and min(values.min() for values in heights) > 0

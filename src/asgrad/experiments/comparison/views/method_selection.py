@@ -6,15 +6,24 @@ import math
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
+from functools import cached_property
 from numbers import Real
-from typing import Protocol
+from typing import Any, Protocol
 
-from asgrad._display.labels import method_name, target_text
+from asgrad._display.formatting import abbreviate
+from asgrad._display.labels import capitalize, method_name, target_text
 from asgrad.engine.replay.metrics import METRICS
 from asgrad.errors import ArgumentTypeError, AsgradError, check_choice, pluralize, short_repr
 from asgrad.experiments.comparison.outcomes import Outcome
+from asgrad.experiments.comparison.records import ComparisonLike, MethodSummary
 from asgrad.experiments.comparison.selection import CRITERIA, SUSTAINED, TIME_METRICS
-from asgrad.experiments.comparison.views.labels import time_words
+from asgrad.experiments.comparison.verdict import Ranking, rank_outcomes
+from asgrad.experiments.comparison.views.labels import (
+    edge_warnings,
+    redraw_notes,
+    scenario_settings,
+    time_words,
+)
 from asgrad.recipes import AnyRecipe, parse_recipe
 
 Methods = AnyRecipe | Sequence[AnyRecipe] | None
@@ -43,6 +52,12 @@ class MethodSelection:
     metric: str
     time_metric: str
     """Whether times are "time_to_target" or "sustained_time_to_target"."""
+    all_outcomes: list[Outcome]
+    """The results of all methods. Verdicts use them, so omitting a method creates no winner."""
+    comparisons: list[tuple[Mapping[str, object], ComparisonLike]]
+    """The comparisons of the run, each after the values of its varied settings."""
+    keeps_order: bool
+    """Whether the user listed the methods; otherwise, the best comes first."""
 
     @classmethod
     def from_run(
@@ -69,7 +84,86 @@ class MethodSelection:
             )
         known = list(dict.fromkeys(outcome.method for outcome in outcomes))
         names = _select_labels(caller, known, methods, labels)
-        return cls([o for o in outcomes if o.method in names], names, known, metric, time_metric)
+        selected, comparisons = [o for o in outcomes if o.method in names], _list_comparisons(run)
+        keeps_order = methods is not None
+        return cls(selected, names, known, metric, time_metric, outcomes, comparisons, keeps_order)
+
+    def name(self, method: str) -> str:
+        """Return the display name of any method of the run, selected or not."""
+        return self.labels.get(method, method_name(method))
+
+    @property
+    def criterion(self) -> str:
+        """What is ranked: `metric`, or the time if a single comparison was tuned for it."""
+        settings, comparison = self.comparisons[0]
+        return self.time_metric if comparison.rule.by_time and not settings else self.metric
+
+    def ranking(self, outcome: Outcome) -> Ranking:
+        """Return the verdict on all methods at the point, scenario and target of `outcome`."""
+        return self._rankings[_contest_key(outcome)]
+
+    @cached_property
+    def _rankings(self) -> dict[str, Ranking]:
+        rankings = rank_outcomes(self.all_outcomes, self.criterion)
+        return {_contest_key(r.outcomes[r.unbeaten[0]]): r for r in rankings}
+
+    def summary(self, outcome: Outcome) -> MethodSummary:
+        """Return the summary of the method of `outcome`, which knows the edges of its ranges."""
+        return self._summaries[repr(outcome.settings), outcome.scenario.name, outcome.method]
+
+    @cached_property
+    def _summaries(self) -> dict[tuple[str, str, str], MethodSummary]:
+        return {
+            (repr(settings), summary.scenario, summary.method): summary
+            for settings, comparison in self.comparisons
+            for summary in comparison.lines
+        }
+
+    def ordered(self, outcomes: Sequence[Outcome]) -> list[Outcome]:
+        """Return the `outcomes` of one scenario in the user's order, or else best first."""
+        order = list(self.labels if self.keeps_order else self.ranking(outcomes[0]).outcomes)
+        return sorted(outcomes, key=lambda outcome: order.index(outcome.method))
+
+    def contests(self) -> list[list[Outcome]]:
+        """Return the ordered results of each point, scenario and target."""
+        groups: dict[str, list[Outcome]] = {}
+        for outcome in self.outcomes:
+            groups.setdefault(_contest_key(outcome), []).append(outcome)
+        return [self.ordered(group) for group in groups.values()]
+
+    def edge_warnings(self) -> list[str]:
+        """Return the sentences on stepsizes and parameters at the edge of their ranges."""
+        warnings = edge_warnings([self.summary(outcome) for outcome in self.outcomes], self.name)
+        if self.outcomes[0].settings:  # the results of a sweep have no asterisks
+            return [
+                warning.replace("* The", "At one or more points, the", 1) for warning in warnings
+            ]
+        return warnings
+
+    def caveats(self) -> list[str]:
+        """Return the sentences on omitted methods, edges of ranges and the data of the seeds."""
+        n_methods = len(self.all_methods)
+        omitted = f"Only {len(self.labels)} of the {n_methods} compared methods are shown."
+        scenarios = [outcome.scenario for outcome in self.outcomes]
+        notes = [*self.edge_warnings(), *redraw_notes(scenarios)]
+        return [omitted] * (len(self.labels) < n_methods) + notes
+
+    @property
+    def description(self) -> str:
+        """Sentences that name the model, data, worker times and budget, for a caption."""
+        runs = [comparison for _, comparison in self.comparisons]
+        pairs = [(s.label, scenario_settings(c, s).split(", ")) for c in runs for s in c.scenarios]
+        problems = dict.fromkeys(parts[0] for _, parts in pairs)
+        shared = [part for part in pairs[0][1][1:] if all(part in parts for _, parts in pairs)]
+        text = ", ".join([" or ".join(problems), *shared])
+        for label, parts in pairs if len(runs) == 1 < len(pairs) else ():
+            if own := [part for part in parts[len(problems) == 1 :] if part not in shared]:
+                text += f"; {label}: {', '.join(own)}"
+        times = [run.origin.get("identity", {}).get("times") for run in runs]
+        if isinstance(times[0], str) and times.count(times[0]) == len(times):
+            text += f"; worker times: {abbreviate(times[0])}"
+        budgets = dict.fromkeys(run.horizon.words.partition(", evaluated")[0] for run in runs)
+        return f"{capitalize(text)}. Simulated budget per run: {', '.join(budgets)}."
 
     @property
     def is_time(self) -> bool:
@@ -108,6 +202,17 @@ class MethodSelection:
             values = (setting_text(v) for k, v in outcome.settings.items() if k != without)
             groups.setdefault((*values, outcome.scenario.label), []).append(outcome)
         return groups
+
+
+def _list_comparisons(run: Any) -> list[tuple[Mapping[str, object], ComparisonLike]]:
+    """Return the settings and comparison of each point of a sweep, or a comparison itself."""
+    if hasattr(run, "points"):  # `Sweep` imports this module
+        return [(point.settings, point.comparison) for point in run.points]
+    return [({}, run)]
+
+
+def _contest_key(outcome: Outcome) -> str:
+    return repr((outcome.settings, outcome.scenario.name, outcome.target))
 
 
 def describe_target(outcome: Outcome) -> str:

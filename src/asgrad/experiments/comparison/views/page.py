@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
-from html import escape
 from pathlib import Path
+from typing import Any
 
+from asgrad._display.formatting import html_paragraphs
 from asgrad._display.page.components import HtmlTable, Section, render_titled_table
 from asgrad._display.page.context import (
     ReportContext,
@@ -14,15 +14,15 @@ from asgrad._display.page.context import (
 from asgrad._display.page.document import render_page, write_report_if_available
 from asgrad._display.page.sections.settings import config_command
 from asgrad.errors import AsgradError, pluralize
-from asgrad.experiments.comparison.records import Cell, ComparisonLike, first_seeds
+from asgrad.experiments.comparison.lanes import Key
+from asgrad.experiments.comparison.records import Cell, ComparisonLike, Scenario, first_seeds
 from asgrad.experiments.comparison.views.labels import scenario_title
 from asgrad.experiments.comparison.views.page_summary import summarize_scenario
 from asgrad.experiments.comparison.views.stepsize_heatmap import grid_section
-from asgrad.experiments.comparison.views.table import notes_html, table_remarks, table_rows
+from asgrad.experiments.comparison.views.table import notes_html, scenario_table
 from asgrad.recipes import parse_recipe
 from asgrad.theorems import Delays
 from asgrad.theorems.formulas import AnyRun
-from asgrad.trace import Trace
 
 
 def write_comparison_page(run: ComparisonLike, folder: Path) -> None:
@@ -57,31 +57,54 @@ def _results_section(run: ComparisonLike) -> Section:
     """Return one results table per scenario, followed by the notes."""
     parts = []
     for scenario in run.scenarios:
-        summaries = [summary for summary in run.lines if summary.scenario == scenario.name]
-        header, *rows = table_rows(run, scenario, summaries)
-        title = scenario_title(run, scenario)
-        parts.append(render_titled_table("", title, HtmlTable(header, rows)))
-        parts += [f"<p>{escape(remark)}</p>" for remark in table_remarks(run, scenario, summaries)]
+        table = scenario_table(run, scenario)
+        parts.append(
+            render_titled_table("", table.caption, HtmlTable(table.header, table.rows, table.bold))
+        )
+        parts.append(html_paragraphs(table.notes))
     parts.append(notes_html(run))
     return Section("Results", html="".join(parts))
 
 
 def _comparison_curves(run: ComparisonLike) -> list[ScenarioCurves]:
     """Return the curves of each scenario, without methods that diverged at every stepsize."""
-    curves = []
+    curves, seeds = [], first_seeds(run.traces)
     for scenario in run.scenarios:
         cells = [cell for cell in run.cells if cell.chosen and cell.scenario == scenario.name]
         chosen = {cell.method: cell.stepsize for cell in cells}
         runs = {method: run.runs(scenario.name, method) for method in chosen}
+        first = {}
+        if run.tuning:  # the constants are those of the first seed's data
+            cells = [cell for cell in cells if cell.seed == seeds[cell.method]]
+            first = {m: [run.results[Key(scenario.name, m, seeds[m])]] for m in chosen}
         inputs = run.theory_inputs.get(scenario.name)
+        recipes = _tuned_recipes(run, scenario, {method: seeds[method] for method in chosen})
         delays: dict[str, AnyRun] = {}
         if inputs:
             delays |= _worst_delays(cells, inputs.paces.size)
-            delays |= _required_traces(run, delays) if scenario in run.traced else {}
+            for method in filter(_needs_trace, chosen):
+                if (trace := run.trace(scenario.name, method, seeds[method])) is not None:
+                    delays[method] = trace
         metric, targets = run.rule.metric, scenario.targets
         title = scenario_title(run, scenario)
-        curves.append(ScenarioCurves(title, runs, chosen, metric, targets, delays, inputs))
+        curves.append(
+            ScenarioCurves(title, runs, chosen, metric, targets, delays, inputs, recipes, first)
+        )
     return curves
+
+
+def _tuned_recipes(
+    run: ComparisonLike, scenario: Scenario, seeds: dict[str, int]
+) -> dict[str, Any]:
+    """Return the recipe of each method of `seeds` whose parameter was tuned in `scenario`."""
+    recipes: dict[str, Any] = {}
+    for method, seed in seeds.items():
+        if run.tuning and (settings := run.tuning.find(scenario.name, method)).parameter:
+            trace = run.trace(scenario.name, method, seed)
+            recipes[method] = (
+                settings.recipe if trace is None or trace.recipe is None else trace.recipe
+            )
+    return recipes
 
 
 def _worst_delays(cells: list[Cell], n_workers: int) -> dict[str, Delays]:
@@ -98,14 +121,9 @@ def _worst_delays(cells: list[Cell], n_workers: int) -> dict[str, Delays]:
     return delays
 
 
-def _required_traces(run: ComparisonLike, methods: Iterable[str]) -> dict[str, Trace]:
-    """Return the first seed's trace for each of `methods` whose theorem needs a trace."""
-    traces = {}
-    for method, seed in run.traces:
-        try:
-            needs_trace = parse_recipe("report", method).method.asks_for_trace
-        except AsgradError:  # a user-defined method cannot be rebuilt from its label
-            continue
-        if needs_trace and method in methods and method not in traces:
-            traces[method] = run.traces[method, seed]
-    return traces
+def _needs_trace(method: str) -> bool:
+    """Return True if the theorem of the recipe with the label `method` needs a trace."""
+    try:
+        return parse_recipe("report", method).method.asks_for_trace
+    except AsgradError:  # a user-defined method cannot be rebuilt from its label
+        return False

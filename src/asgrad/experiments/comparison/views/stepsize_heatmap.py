@@ -13,6 +13,7 @@ from asgrad.engine.replay.metrics import Metric
 from asgrad.errors import sanitize_name
 from asgrad.experiments.comparison.lanes import unite_stepsizes
 from asgrad.experiments.comparison.records import Cell, ComparisonLike, Scenario, scenario_label
+from asgrad.experiments.comparison.tuning_records import Tuning
 from asgrad.experiments.comparison.views.labels import scenario_title
 
 _MARKS = {
@@ -22,63 +23,88 @@ _MARKS = {
 }
 """Symbol, fill color and outline color of each marker."""
 _MAX_DECADES = 7  # labeled on the color bar; more do not fit next to four methods
+_TIME = Metric("time", "time to target in seconds", "time (s)", ".4g")
+
+_Entry = tuple[str, float, float, str]
+"""The row, stepsize, value and mark ("chosen", "diverged" or "") of one field of a heat map."""
 
 
 def grid_section(run: ComparisonLike) -> Section:
-    """Return a heat map per scenario of the final metric by method and stepsize."""
-    metric = run.rule.metric
-    cells = [
-        [cell for cell in run.cells if cell.scenario == scenario.name] for scenario in run.scenarios
-    ]
-    shared = np.concatenate([_collect_medians(group, metric)[0].ravel() for group in cells])
+    """Return a heat map per scenario of the tuning trials, or of the results of a grid search."""
+    metric, tuning = run.rule.metric, run.tuning
+    if tuning and tuning.trials:
+        metric = metric if any(math.isnan(trial.time) for trial in tuning.trials) else _TIME
+        entries = [_list_trials(tuning, scenario, metric) for scenario in run.scenarios]
+        subject = "Time to target" if metric is _TIME else f"Final {metric.words}"
+        text = [
+            f"{subject} of each candidate on the tuning seeds, in the last round that tried it. "
+            "Rounds use different seeds and may stop early, so these scores are not results."
+        ]
+        text += ["If the target was not reached, the score is longer than the run."] * (
+            metric is _TIME
+        )
+    else:
+        entries = [_list_cells(run, scenario) for scenario in run.scenarios]
+        text = [f"Final {metric.words} (median over seeds) at each stepsize."]
+    text.append(
+        "A star marks the chosen stepsize (learning rate), a cross divergence of at least one "
+        "seed, and a dash a stepsize that was not tried."
+    )
+    shared = np.array([value for group in entries for _, _, value, _ in group])
     charts = []
-    for scenario, group in zip(run.scenarios, cells, strict=True):
-        view, n_rows = _make_view(scenario, group, metric, shared[np.isfinite(shared)])
-        title = scenario_title(run, scenario)
-        charts.append(Chart(title, {"": view}, 150 + 30 * max(n_rows, 4)))
-    text = [
-        f"Final {run.rule.metric.words} (median over seeds) at each stepsize (learning rate). "
-        "A star marks the chosen stepsize, a cross divergence of at least one seed, and a "
-        "dash a stepsize that was not tried."
-    ]
-    return Section("Stepsizes", text, (), charts)
+    for scenario, group in zip(run.scenarios, entries, strict=True):
+        if group:
+            view, n_rows = _make_view(scenario, group, metric, shared[np.isfinite(shared)])
+            title = scenario_title(run, scenario)
+            charts.append(Chart(title, {"": view}, 150 + 30 * max(n_rows, 4)))
+    return Section("Stepsizes", [" ".join(text)], (), charts)
 
 
-def _collect_medians(
-    cells: list[Cell], metric: Metric
-) -> tuple[np.ndarray, np.ndarray, list[str], np.ndarray]:
-    """Return the final metric of one scenario by method and stepsize, as the median over seeds.
+def _list_trials(tuning: Tuning, scenario: Scenario, metric: Metric) -> list[_Entry]:
+    """Return the score of each recipe and stepsize in the last round that tried it."""
+    settings = [s for s in tuning.settings if s.scenario == scenario.name]
+    order, chosen = [s.method for s in settings], {(s.recipe, s.stepsize) for s in settings}
+    trials = [t for t in tuning.trials if t.scenario == scenario.name and t.method in order]
+    trials.sort(key=lambda trial: (order.index(trial.method), trial.round))
+    entries = []
+    for key, trial in {(t.recipe, t.stepsize): t for t in trials}.items():
+        value = trial.time if metric is _TIME else trial.final
+        mark = "chosen" if key in chosen else "" if math.isfinite(value) else "diverged"
+        entries.append((*key, value if math.isfinite(value) else math.nan, mark))
+    return entries
 
-    Returns the medians, a matching array of marks ("chosen", "diverged", "not tried" or ""), the
-    methods of the rows and the stepsizes of the columns.
-    """
-    methods = list(dict.fromkeys(cell.method for cell in cells))
-    steps = unite_stepsizes([np.array([cell.stepsize for cell in cells])])
-    shape = len(methods), len(steps)
-    values, marks = np.full(shape, np.nan), np.full(shape, "not tried", dtype=object)
-    groups: dict[tuple[int, int], list[Cell]] = {}
-    for cell in cells:
-        index = methods.index(cell.method), int(np.argmin(np.abs(steps - cell.stepsize)))
-        groups.setdefault(index, []).append(cell)
-    for index, seeds in groups.items():
-        if any(cell.status == Status.DIVERGED for cell in seeds):
-            marks[index] = "diverged"
-            continue
-        values[index] = np.median([getattr(cell, metric.name) for cell in seeds])
-        marks[index] = "chosen" if seeds[0].chosen else ""
-    return values, marks, methods, steps
+
+def _list_cells(run: ComparisonLike, scenario: Scenario) -> list[_Entry]:
+    """Return the final metric of each method and stepsize, as the median over seeds."""
+    groups: dict[tuple[str, float], list[Cell]] = {}
+    for cell in run.cells:
+        if cell.scenario == scenario.name:
+            groups.setdefault((cell.method, cell.stepsize), []).append(cell)
+    entries = []
+    for key, cells in groups.items():
+        if any(cell.status == Status.DIVERGED for cell in cells):
+            entries.append((*key, math.nan, "diverged"))
+        else:
+            median = float(np.median([getattr(cell, run.rule.metric_name) for cell in cells]))
+            entries.append((*key, median, "chosen" if cells[0].chosen else ""))
+    return entries
 
 
 def _make_view(
-    scenario: Scenario, cells: list[Cell], metric: Metric, shared: np.ndarray
+    scenario: Scenario, entries: list[_Entry], metric: Metric, shared: np.ndarray
 ) -> tuple[ChartView, int]:
     """Return a scenario's heat map and its number of rows.
 
     The color scale covers `shared`, the values of all scenarios.
     """
-    values, marks, methods, steps = _collect_medians(cells, metric)
-    label = "stepsize·L" if scenario.in_units else "stepsize"
-    names = _distinct_labels(steps * (scenario.smoothness if scenario.in_units else 1.0))
+    methods = list(dict.fromkeys(entry[0] for entry in entries))
+    steps = unite_stepsizes([np.array([entry[1] for entry in entries])])
+    shape = len(methods), len(steps)
+    values, marks = np.full(shape, np.nan), np.full(shape, "not tried", dtype=object)
+    for method, stepsize, value, mark in entries:
+        index = methods.index(method), int(np.argmin(np.abs(steps - stepsize)))
+        values[index], marks[index] = value, mark
+    label, names = "stepsize", _distinct_labels(steps)
     rows = [
         [method, *(_format_cell(metric, values[i, j], marks[i, j]) for j in range(len(names)))]
         for i, method in enumerate(methods)

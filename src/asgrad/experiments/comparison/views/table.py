@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import math
+from collections import Counter
+from dataclasses import replace
 from functools import partial
 from html import escape
 
@@ -12,37 +14,45 @@ from rich.table import Table
 from rich.text import Text
 
 from asgrad._compat.parameters import deprecated_signature
-from asgrad._display.formatting import (
-    abbreviate,
-    format_range,
-    format_seconds,
-    format_speedup,
-    html_paragraphs,
-    print_text,
-    render_text,
-)
+from asgrad._display.formatting import abbreviate, html_paragraphs, print_text, render_text
 from asgrad._display.labels import target_text
+from asgrad._display.table_formats import TextTable
 from asgrad._utils.console import new_table, print_untruncated
+from asgrad.engine.replay import Status
 from asgrad.engine.replay.metrics import METRICS
+from asgrad.errors import pluralize
 from asgrad.experiments.comparison.records import ComparisonLike, MethodSummary, Scenario
-from asgrad.experiments.comparison.selection import BASELINE
+from asgrad.experiments.comparison.verdict import Ranking
 from asgrad.experiments.comparison.views import deprecated
 from asgrad.experiments.comparison.views.labels import (
     SUSTAINED_NOTE,
     display_notes,
+    edge_warnings,
+    has_speedups,
+    is_bold,
+    outcome_text,
+    parameter_text,
+    rank_scenario,
+    reached_text,
+    redraw_notes,
     scenario_title,
+    speedup_note,
+    speedup_text,
+    stepsize_text,
     time_words,
 )
 
+_TIME = "time to target (s)"
 _HIDE_ORDER = (
     "gradients", "avg delay", "wasted", "max delay", "test loss", "steps", "loss", "accuracy",
+    "‖∇f‖", "parameter",
 )  # fmt: skip
 """Columns to hide on a narrow terminal, least important first."""
 _MIN_NAME_WIDTH = 10
 _START = "(start)"
 _COLUMN_NOTE = (
-    "Delays are in server steps and include gradients still in flight at the end. Wasted jobs "
-    "were dropped or cancelled."
+    "Bold methods are those that no other method beats. Delays are in server steps and include "
+    "gradients still in flight at the end. Wasted jobs were dropped or cancelled."
 )
 
 
@@ -50,7 +60,7 @@ _COLUMN_NOTE = (
 def print_comparison(
     console: Console, comparison: ComparisonLike, *, verbose: bool = False
 ) -> None:
-    """Print one table per scenario, best method first, followed by the fastest method.
+    """Print one table per scenario, best method first, followed by its verdict.
 
     Parameters
     ----------
@@ -61,27 +71,25 @@ def print_comparison(
     verbose : bool
         Also print the notes on the run length, stepsize grid, selection rule and targets.
     """
-    all_summaries = comparison.lines
+    tables = [scenario_table(comparison, scenario) for scenario in comparison.scenarios]
+    # The ranked column determines the row order, so it is never hidden.
+    ranked = _TIME if comparison.rule.by_time else comparison.rule.metric.symbol
     hidden: list[str] = []
-    for scenario in comparison.scenarios:
-        summaries = [summary for summary in all_summaries if summary.scenario == scenario.name]
-        # The selection metric determines the row order, so it is never hidden.
-        metric = comparison.rule.metric.symbol
-        optional = [column for column in _HIDE_ORDER if column != metric]
-        rows = table_rows(comparison, scenario, summaries)
-        while _table_width(console, rows, hidden) > console.width and optional:
-            hidden.append(optional.pop(0))
-        # Names may wrap but must stay visible. The remarks repeat the time to target.
-        wrapped = [[row[0][:_MIN_NAME_WIDTH], *row[1:]] for row in rows]
-        others = [title for title in rows[0][1:] if title != metric and title not in hidden]
-        while _table_width(console, wrapped, hidden) > console.width and others:
-            hidden.append(others.pop())
-        print_text(console, scenario_title(comparison, scenario), "bold")
-        print_untruncated(_rich_table(rows, hidden), console)
-        for remark in table_remarks(comparison, scenario, summaries):
+    for table in tables:
+        _hide_columns(console, table, ranked, hidden)
+    for table in tables:
+        print_text(console, table.caption, "bold")
+        print_untruncated(_rich_table(table, hidden), console)
+        if "parameter" in hidden and "parameter" in table.header:
+            j = table.header.index("parameter")
+            tuned = ", ".join(f"{row[0]} {row[j]}" for row in table.rows if row[j])
+            print_text(console, f"Tuned parameters: {tuned}.")
+        for remark in table.notes:
             print_text(console, remark)
-        if scenario is not comparison.scenarios[-1]:
+        if len(tables) > 1:
             console.print()
+    for note in _common_notes(comparison):
+        print_text(console, note)
     notes = [*display_notes(comparison), _COLUMN_NOTE] if verbose else []
     if hidden:
         notes.append(f"Columns hidden at this width: {', '.join(dict.fromkeys(hidden))}.")
@@ -107,132 +115,149 @@ def table_html(comparison: ComparisonLike) -> str:
     """Return the tables and notes of `comparison` as HTML, for notebooks."""
     parts = []
     for scenario in comparison.scenarios:
-        summaries = [summary for summary in comparison.lines if summary.scenario == scenario.name]
-        header, *rows = table_rows(comparison, scenario, summaries)
-        caption = f"<caption>{escape(scenario_title(comparison, scenario))}</caption>"
-        head = "".join(f"<th>{escape(cell)}</th>" for cell in header)
-        body = "".join(
-            f"<tr>{''.join(f'<td>{escape(cell)}</td>' for cell in row)}</tr>" for row in rows
-        )
+        table = scenario_table(comparison, scenario)
+        head = "".join(f"<th>{escape(cell)}</th>" for cell in table.header)
+        body = ""
+        for i, row in enumerate(table.rows):
+            style = ' style="font-weight:bold"' if (i, 0) in table.bold else ""
+            body += f"<tr{style}>{''.join(f'<td>{escape(cell)}</td>' for cell in row)}</tr>"
         parts.append(
-            f"<table>{caption}<thead><tr>{head}</tr></thead><tbody>{body}</tbody></table>"
-            + html_paragraphs(table_remarks(comparison, scenario, summaries))
+            f"<table><caption>{escape(table.caption)}</caption><thead><tr>{head}</tr></thead>"
+            f"<tbody>{body}</tbody></table>{html_paragraphs(table.notes)}"
         )
     return "".join(parts) + notes_html(comparison)
 
 
 def notes_html(comparison: ComparisonLike) -> str:
-    """Return the notes on how a comparison was computed as a collapsible HTML element."""
+    """Return the notes below the tables as HTML, with the details in a collapsible element."""
     notes = html_paragraphs([*display_notes(comparison), _COLUMN_NOTE])
-    return f"<details><summary>How these results were computed</summary>{notes}</details>"
+    details = f"<details><summary>How these results were computed</summary>{notes}</details>"
+    return html_paragraphs(_common_notes(comparison)) + details
 
 
-def _table_width(console: Console, rows: list[list[str]], hidden: list[str]) -> int:
-    """Return the width in characters of a table without the `hidden` columns."""
+def _common_notes(comparison: ComparisonLike) -> list[str]:
+    """Return the sentences that follow the last table: the columns, and the data of the seeds."""
+    rankings = (rank_scenario(comparison, scenario)[0] for scenario in comparison.scenarios)
+    notes = [speedup_note(ranking) for ranking in rankings if has_speedups(ranking)][:1]
+    if comparison.rule.sustained and any(scenario.targets for scenario in comparison.scenarios):
+        notes.append(SUSTAINED_NOTE)
+    return notes + redraw_notes(comparison.scenarios)
+
+
+def _hide_columns(console: Console, table: TextTable, ranked: str, hidden: list[str]) -> None:
+    """Add columns other than `ranked` to `hidden` until `table` fits the console."""
     wide = console.options.update(width=1000)
-    return int(measure_renderables(console, wide, [_rich_table(rows, hidden)]).maximum)
+    # Names may wrap, but only after the optional columns are hidden.
+    wrapped = replace(table, rows=[[row[0][:_MIN_NAME_WIDTH], *row[1:]] for row in table.rows])
+    for measured, titles in ((table, _HIDE_ORDER), (wrapped, table.header[:0:-1])):
+        for title in titles:
+            width = measure_renderables(console, wide, [_rich_table(measured, hidden)]).maximum
+            if width <= console.width:
+                break
+            if title != ranked and title in table.header and title not in hidden:
+                hidden.append(title)
 
 
-def _rich_table(rows: list[list[str]], hidden: list[str]) -> Table:
+def _rich_table(table: TextTable, hidden: list[str]) -> Table:
     """Return a Rich table without the `hidden` columns."""
-    visible = [i for i, title in enumerate(rows[0]) if title not in hidden]
-    table: Table = new_table(*(rows[0][i] for i in visible))
-    for row in rows[1:]:
-        table.add_row(*(Text(row[i]) for i in visible), style="dim" if row[0] == _START else None)
-    return table
+    visible = [j for j, title in enumerate(table.header) if title not in hidden]
+    result: Table = new_table(*(table.header[j] for j in visible))
+    for i, row in enumerate(table.rows):
+        style = "bold" if (i, 0) in table.bold else "dim" if row[0] == _START else None
+        result.add_row(*(Text(row[j]) for j in visible), style=style)
+    return result
 
 
-def table_rows(
-    comparison: ComparisonLike, scenario: Scenario, summaries: list[MethodSummary]
-) -> list[list[str]]:
-    """Return the header and rows of a scenario's table, with one row per method's summary.
+def scenario_table(comparison: ComparisonLike, scenario: Scenario) -> TextTable:
+    """Return a scenario's table, best method first, with its verdict and warnings as notes.
 
     The initial model is a further row, placed where its metric ranks among the methods.
     """
     rule, metric = comparison.rule, comparison.rule.metric
-    unit = scenario.smoothness if scenario.in_units else 1.0
-    metrics = [m for m in METRICS.values() if not math.isnan(scenario.start[m.name])]
-    header = ["method", "stepsize·L" if scenario.in_units else "stepsize", "steps"]
-    time = time_words(rule.sustained)
-    header += [f"{time} to {target_text(metric, target)}" for target in scenario.targets]
-    header += [m.symbol for m in metrics] + ["gradients", "wasted", "avg delay", "max delay"]
-    start = [_START, "", "0", *("" for _ in scenario.targets)]
-    start += [m.text(scenario.start[m.name]) for m in metrics] + ["0", "", "", ""]
-    names = [abbreviate(summary.method) for summary in summaries]
-    if len({*names}) < len(summaries):  # abbreviations would be ambiguous
-        names = [summary.method for summary in summaries]
-    rows = []
-    for name, summary in zip(names, summaries, strict=True):
-        stepsize = f"{summary.stepsize * unit:.3g}{'*' if summary.edge and summary.helps else ''}"
-        rows.append(
-            [
-                name,
-                "diverged" if math.isnan(summary.stepsize) else stepsize,
-                f"{summary.n_steps:.0f}",
-                *(_time_with_range(*times) for times in summary.times_to_target),
-                *(m.text(getattr(summary, m.name)) for m in metrics),
-                f"{summary.n_computed:.0f}",
-                f"{summary.wasted:.0%}",
-                f"{summary.tau_avg:.1f}",
-                f"{summary.tau_max:.0f}",
-            ]
-        )
+    rankings = rank_scenario(comparison, scenario)
+    lines = {line.method: line for line in comparison.lines if line.scenario == scenario.name}
+    summaries = [lines[method] for method in rankings[0].outcomes]
+    rows = [_make_row(scenario, summary, rankings, rule.time_metric) for summary in summaries]
+    if len({row["method"] for row in rows}) < len(rows):  # abbreviations would be ambiguous
+        rows = [row | {"method": s.method} for row, s in zip(rows, summaries, strict=True)]
+    header = [title for title in rows[0] if any(row[title] for row in rows)]
+    start = {m.symbol: m.text(scenario.start[m.name]) for m in METRICS.values()}
     initial = metric.sign * scenario.start[metric.name]
     worse = [not metric.sign * getattr(summary, metric.name) < initial for summary in summaries]
     # Rows sorted by time need not be sorted by the metric, so the initial model goes last.
     index = worse.index(True) if True in worse and not rule.by_time else len(rows)
-    return [header, *rows[:index], start, *rows[index:]]
+    rows.insert(index, start | {"method": _START, "steps": "0", "gradients": "0"})
+    bold = {
+        (i + (i >= index), 0) for i, s in enumerate(summaries) if is_bold(rankings[0], s.method)
+    }
+    cells = [[row.get(title, "") for title in header] for row in rows]
+    notes = [*rankings[0].sentences(), *_make_warnings(comparison, scenario, summaries)]
+    if scenario.targets:
+        seeds = pluralize(rankings[0].n_seeds, "seed")
+        seeds = seeds if seeds == "1 seed" else f"median and range over {seeds}"
+        target = target_text(metric, scenario.targets[0])
+        notes.append(f"{time_words(rule.sustained).capitalize()} to {target}: {seeds}.")
+    return TextTable(scenario_title(comparison, scenario), header, cells, bold=bold, notes=notes)
 
 
-def table_remarks(
+def _make_row(
+    scenario: Scenario, summary: MethodSummary, rankings: list[Ranking], time_metric: str
+) -> dict[str, str]:
+    """Return a method's cells by column title, given one ranking per target."""
+    method = summary.method
+    first, *further = (ranking.outcomes[method] for ranking in rankings)
+    row = {
+        "method": abbreviate(method),
+        "stepsize": "diverged" if math.isnan(summary.stepsize) else stepsize_text(summary),
+        "parameter": parameter_text(summary),
+    }
+    if scenario.targets:
+        row[_TIME] = outcome_text(first, time_metric, count=False)
+        row["reached"] = reached_text(first)
+    if has_speedups(rankings[0]):
+        row["speed-up"] = speedup_text(rankings[0], method)
+    for outcome in further:
+        title = f"time to {target_text(outcome.measure, outcome.target)} (s)"
+        while title in row:  # targets that differ only in later digits
+            title += " "
+        row[title] = outcome_text(outcome, time_metric)
+    for metric in METRICS.values():
+        if not math.isnan(scenario.start[metric.name]):
+            row[metric.symbol] = metric.text(getattr(summary, metric.name))
+    return row | {
+        "steps": f"{summary.n_steps:.0f}",
+        "gradients": f"{summary.n_computed:.0f}",
+        "wasted": f"{summary.wasted:.0%}",
+        "avg delay": f"{summary.tau_avg:.1f}",
+        "max delay": f"{summary.tau_max:.0f}",
+    }
+
+
+def _make_warnings(
     comparison: ComparisonLike, scenario: Scenario, summaries: list[MethodSummary]
 ) -> list[str]:
-    """Return the sentences below a scenario's table: the fastest method, then any warnings."""
-    metric = comparison.rule.metric
-    remarks = []
-    if scenario.targets:
-        remarks.append(_fastest_remark(target_text(metric, scenario.targets[0]), summaries))
-        remarks += [SUSTAINED_NOTE] * comparison.rule.sustained
-    helpful = [summary for summary in summaries if summary.helps]
-    edges = {e: [s.method for s in helpful if s.edge == e] for e in ("smallest", "largest")}
-    at_edge = [f"the {edge} tried ({', '.join(m)})" for edge, m in edges.items() if m]
-    if at_edge:
-        remarks.append(f"* The best stepsize is {' or '.join(at_edge)}; try a wider grid.")
+    """Return the sentences on choices at an edge, and on methods that stalled or diverged."""
+    metric, remarks = comparison.rule.metric, edge_warnings(summaries)
     converged = [summary for summary in summaries if not math.isnan(summary.stepsize)]
     stalled = [summary for summary in converged if not summary.helps and summary.n_steps]
     if stalled:
-        best = min(metric.sign * getattr(summary, metric.name) for summary in stalled)
-        amount = "Almost no" if best < metric.sign * scenario.start[metric.name] else "No"
+        start = metric.sign * scenario.start[metric.name]
+        moved = any(metric.sign * getattr(summary, metric.name) < start for summary in stalled)
+        amount, where = "Almost no" if moved else "No", "the chosen" if comparison.tuning else "any"
         names = ", ".join(summary.method for summary in stalled)
-        remarks.append(f"{amount} improvement in {metric.words} at any stepsize: {names}.")
+        remarks.append(f"{amount} improvement in {metric.words} at {where} stepsize: {names}.")
     idle = [summary.method for summary in converged if not summary.n_steps]
     if idle:
         remarks.append(f"No step was taken before the run ended: {', '.join(idle)}.")
     diverged = [summary.method for summary in summaries if math.isnan(summary.stepsize)]
     if diverged:
         remarks.append(f"Diverged at every stepsize: {', '.join(diverged)}.")
+    unstable = Counter(
+        cell.method
+        for cell in comparison.cells
+        if cell.chosen and cell.scenario == scenario.name and cell.status == Status.DIVERGED
+    )
+    if unstable:
+        counts = ", ".join(f"{method} ({pluralize(n, 'seed')})" for method, n in unstable.items())
+        remarks.append(f"Diverged at the chosen stepsize: {counts}.")
     return remarks
-
-
-def _fastest_remark(target: str, summaries: list[MethodSummary]) -> str:
-    """Return a sentence that compares the fastest method to the first target with the baseline."""
-    times = {summary.method: summary.times_to_target[0][0] for summary in summaries}
-    shortest = min(times.values(), default=math.inf)
-    if not math.isfinite(shortest):
-        return f"No method reached {target}."
-    fastest = [method for method, time in times.items() if time == shortest]
-    text = f"Fastest to {target}: {', '.join(fastest)} in {format_seconds(shortest, ' s')}"
-    if BASELINE in fastest or BASELINE not in times:
-        return f"{text}."
-    baseline = times[BASELINE]
-    if not math.isfinite(baseline):
-        return f"{text}; {BASELINE} did not reach it."
-    ratio = f", {format_speedup(baseline / shortest)} as long" if shortest else ""
-    return f"{text}; {BASELINE} needs {format_seconds(baseline, ' s')}{ratio}."
-
-
-def _time_with_range(median: float, low: float, high: float) -> str:
-    """Format a median time, followed by its range over seeds if the seeds differ."""
-    if median == low == high:
-        return format_seconds(median, " s")
-    return f"{format_seconds(median, ' s')} ({format_range(low, high)})"

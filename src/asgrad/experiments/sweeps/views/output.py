@@ -11,8 +11,8 @@ from rich.text import Text
 
 from asgrad._display.figures import as_png
 from asgrad._display.formatting import abbreviate, html_paragraphs, print_text, render_text
-from asgrad._display.page.components import HtmlTable, render_table
 from asgrad._display.page.document import write_report_if_available
+from asgrad._display.table_formats import split_columns
 from asgrad._utils.console import new_table, print_untruncated
 from asgrad._utils.files import write_text
 from asgrad.errors import warn_on_error
@@ -21,8 +21,8 @@ from asgrad.experiments.comparison.views.method_selection import MethodSelection
 from asgrad.experiments.sweeps.records import SweepLike
 from asgrad.experiments.sweeps.views.figure import plot_sweep
 from asgrad.experiments.sweeps.views.layout import MAX_PANELS, SweepLayout
-from asgrad.experiments.sweeps.views.page import render_sweep_page
-from asgrad.experiments.sweeps.views.table import sweep_remarks, sweep_table
+from asgrad.experiments.sweeps.views.page import render_sweep_page, results_html
+from asgrad.experiments.sweeps.views.table import result_tables, sweep_remarks
 
 if TYPE_CHECKING:
     from matplotlib.figure import Figure
@@ -31,7 +31,7 @@ _EMPTY = "No point of the sweep has finished."
 
 
 def print_sweep(console: Console, sweep: SweepLike) -> None:
-    """Print a table with one row per point and one column per method, followed by remarks.
+    """Print tables with one row per point and one column per method, followed by the verdicts.
 
     Parameters
     ----------
@@ -46,20 +46,15 @@ def print_sweep(console: Console, sweep: SweepLike) -> None:
     selection = MethodSelection.from_run("sweep", sweep)
     labels = {method: abbreviate(method) for method in selection.labels}
     selection = replace(selection, labels=labels)
-    table = sweep_table(selection)
-    widths = [2 + max(map(len, column)) for column in zip(table.header, *table.rows, strict=True)]
-    words = list(range(table.n_words))
-    blocks: list[list[int]] = []
-    for j in range(table.n_words, len(widths)):
-        if not blocks or sum(widths[k] for k in (*blocks[-1], j)) > console.width + 2:
-            blocks.append(words.copy())
-        blocks[-1].append(j)
-    print_text(console, table.caption)
-    for block in blocks:
-        part = new_table(*(table.header[j] for j in block), n_words=table.n_words)
-        for i, row in enumerate(table.rows):
-            part.add_row(*(Text(row[j], "bold" if (i, j) in table.bold else "") for j in block))
-        print_untruncated(part, console)
+    for table in result_tables(selection):
+        columns = zip(table.header, *table.rows, strict=True)
+        widths = [2 + max(map(len, column)) for column in columns]
+        print_text(console, table.caption)
+        for block in split_columns(widths, table.n_words, console.width + 2):
+            part = new_table(*(table.header[j] for j in block), n_words=table.n_words)
+            for i, row in enumerate(table.rows):
+                part.add_row(*(Text(row[j], "bold" if (i, j) in table.bold else "") for j in block))
+            print_untruncated(part, console)
     for remark in sweep_remarks(sweep, selection):
         print_text(console, remark)
 
@@ -74,10 +69,7 @@ def sweep_html(sweep: SweepLike) -> str:
     if not sweep.points:
         return html_paragraphs([_EMPTY])
     selection = MethodSelection.from_run("sweep", sweep)
-    table = sweep_table(selection)
-    body = render_table("Results", HtmlTable(table.header, table.rows))
-    remarks = sweep_remarks(sweep, selection)
-    return html_paragraphs([table.caption]) + body + html_paragraphs(remarks)
+    return results_html(selection) + html_paragraphs(sweep_remarks(sweep, selection))
 
 
 def write_sweep_report(sweep: SweepLike, folder: Path) -> None:
@@ -108,5 +100,5 @@ def _draw_preview(selection: MethodSelection) -> Figure:
     layout = SweepLayout.from_selection(selection)
     figure = plot_sweep(selection, replace(layout, panels=layout.panels[:MAX_PANELS]))
     if len(layout.panels) > MAX_PANELS:
-        figure.suptitle(f"First {MAX_PANELS} of {len(layout.panels)} panels", fontsize=8)
+        figure.suptitle(f"First {MAX_PANELS} of {len(layout.panels)} plots", fontsize=8)
     return figure

@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
 import numpy as np
 
+from asgrad._display.formatting import html_paragraphs
 from asgrad._display.labels import capitalize
 from asgrad._display.page.components import (
     Chart,
@@ -17,7 +17,6 @@ from asgrad._display.page.components import (
     HtmlTable,
     Section,
     Switch,
-    format_number,
     plotly_label,
     render_table,
     round_values,
@@ -25,13 +24,14 @@ from asgrad._display.page.components import (
 from asgrad._display.page.context import plotly_styles
 from asgrad._display.page.document import render_document
 from asgrad._display.page.sections.settings import config_command, config_text, make_rerun_section
+from asgrad._display.table_formats import TextTable
 from asgrad._runs.folder import CONFIG
 from asgrad.engine.replay.metrics import METRICS
-from asgrad.experiments.comparison.views.export_tables import outcome_text
+from asgrad.experiments.comparison.views.labels import outcome_text
 from asgrad.experiments.comparison.views.method_selection import MethodSelection, setting_text
 from asgrad.experiments.sweeps.records import SweepLike
 from asgrad.experiments.sweeps.views.layout import MAX_PANELS, Series, SweepLayout, miss_label
-from asgrad.experiments.sweeps.views.table import sweep_remarks, sweep_table
+from asgrad.experiments.sweeps.views.table import result_tables, settings_table, sweep_remarks
 
 _SYMBOLS = ("circle", "square", "triangle-up", "diamond", "triangle-down", "cross", "x", "star")
 
@@ -39,17 +39,30 @@ _SYMBOLS = ("circle", "square", "triangle-up", "diamond", "triangle-down", "cros
 def render_sweep_page(sweep: SweepLike, folder: Path | None) -> str:
     """Return the HTML report of `sweep`, which is saved in `folder`."""
     selection = MethodSelection.from_run("report", sweep)
-    table = sweep_table(selection)
-    results = render_table("Results", HtmlTable(table.header, table.rows))
     sections = [
         _make_chart_section(selection),
-        Section("Results", [table.caption], html=results),
-        _make_stepsize_section(selection, table.header),
+        Section("Results", html=results_html(selection)),
+        Section(
+            "Stepsizes",
+            html=_render("Stepsizes", settings_table(selection))
+            + html_paragraphs(selection.edge_warnings()),
+        ),
     ]
     if folder is not None and (folder / CONFIG).is_file():
         sections.append(make_rerun_section(config_command("sweep", folder), config_text(folder)))
     title = f"Sweep over {' and '.join(sweep.varied)}"
     return render_document(title, folder, sweep_remarks(sweep, selection), sections)
+
+
+def results_html(selection: MethodSelection) -> str:
+    """Return the tables of a sweep's results and speed-ups as HTML."""
+    tables = zip(("Results", "Speed-ups"), result_tables(selection), strict=False)
+    return "".join(_render(name, table) for name, table in tables)
+
+
+def _render(name: str, table: TextTable) -> str:
+    body = render_table(name, HtmlTable(table.header, table.rows, table.bold))
+    return html_paragraphs([table.caption]) + body
 
 
 def _make_chart_section(selection: MethodSelection) -> Section:
@@ -72,10 +85,10 @@ def _make_chart_section(selection: MethodSelection) -> Section:
     ]
     text = [
         f"Markers are medians over {selection.seeds}, and bars show the range. An open marker in "
-        "the gray band means that at least one seed missed the target or diverged."
+        "the gray band means that at least one seed diverged or has not reached the target."
     ]
     if len(first.panels) > MAX_PANELS:
-        text.append(f"The first {MAX_PANELS} of {len(first.panels)} panels are shown.")
+        text.append(f"The first {MAX_PANELS} of {len(first.panels)} charts are shown.")
     switch = Switch("measure", "metric", {metric: metric.replace("_", " ") for metric in metrics})
     return Section(capitalize(f"results by {first.x}"), text, [switch], charts, styles)
 
@@ -173,14 +186,3 @@ def _make_traces(
         }
         traces.append(misses)
     return [common | trace for trace in traces]
-
-
-def _make_stepsize_section(selection: MethodSelection, header: Sequence[str]) -> Section:
-    """Return the section that lists each method's best stepsize at each point of a sweep."""
-    n_words = len(header) - len(selection.labels)
-    rows = []
-    for key, outcomes in selection.groups().items():
-        cells = {outcome.method: format_number(outcome.stepsize) for outcome in outcomes}
-        rows.append([*key[:n_words], *(cells.get(method, "—") for method in selection.labels)])
-    text = ["The best stepsize (learning rate) of each method at each point."]
-    return Section("Stepsizes", text, html=render_table("Stepsizes", HtmlTable(header, rows)))

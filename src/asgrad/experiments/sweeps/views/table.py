@@ -1,67 +1,127 @@
-"""The table of a sweep, and the sentences below it."""
+"""The tables of a sweep, and the sentences below them."""
 
 from __future__ import annotations
 
 import math
-from collections import Counter
+from collections.abc import Callable
+from dataclasses import replace
 
 from asgrad._display.table_formats import TextTable
 from asgrad.errors import pluralize
+from asgrad.experiments.comparison.outcomes import Outcome
 from asgrad.experiments.comparison.selection import SUSTAINED
 from asgrad.experiments.comparison.views.export_tables import (
-    best_methods,
     make_caption,
+    make_label,
+    merge_verdicts,
+)
+from asgrad.experiments.comparison.views.labels import (
+    BOLD_NOTE,
+    has_speedups,
+    is_bold,
     outcome_text,
+    parameter_text,
+    speedup_note,
+    speedup_text,
+    stepsize_text,
 )
 from asgrad.experiments.comparison.views.method_selection import (
     MethodSelection,
     describe_target,
+    setting_text,
 )
 from asgrad.experiments.sweeps.records import SweepLike
 
 
 def sweep_table(selection: MethodSelection) -> TextTable:
+    """Return the table of a sweep for export: the results, then the speed-ups, and the verdicts."""
+    results, *others = result_tables(selection)
+    rows = [*results.rows, *(row for table in others for row in (["Speed-up"], *table.rows))]
+    notes = [*(table.caption for table in others), *_verdicts(selection), *selection.caveats()]
+    return replace(results, rows=rows, notes=notes, label=make_label(selection))
+
+
+def result_tables(selection: MethodSelection) -> list[TextTable]:
+    """Return the table of the selected metric and, if there are any, that of the speed-ups."""
+    caption = make_caption(selection, selection.quantity, selection.metric == SUSTAINED)
+    targets = {outcome.target for outcome in selection.outcomes}
+    if selection.has_target and selection.is_time:
+        caption += " Fractions count the seeds that reached the target."
+    elif selection.has_target and len(targets) == 1:
+        caption += f" The target of the sweep is {describe_target(selection.outcomes[0])}."
+    results = _tabulate(selection, caption, lambda o: outcome_text(o, selection.metric))
+    columns = {method: j for j, method in enumerate(selection.labels, results.n_words)}
+    bold = {
+        (i, columns[outcome.method])
+        for i, outcomes in enumerate(selection.groups().values())
+        for outcome in outcomes
+        if is_bold(selection.ranking(outcome), outcome.method)
+    }
+    tables = [replace(results, caption=caption + f" {BOLD_NOTE}" * bool(bold), bold=bold)]
+    if compared := next(filter(has_speedups, map(selection.ranking, selection.outcomes)), None):
+        note = speedup_note(compared, selection.name)
+        tables.append(
+            _tabulate(selection, note, lambda o: speedup_text(selection.ranking(o), o.method))
+        )
+    return tables
+
+
+def settings_table(selection: MethodSelection) -> TextTable:
+    """Return the table of each method's stepsize and tuned parameter."""
+
+    def get_cell(outcome: Outcome) -> str:
+        summary = selection.summary(outcome)
+        return f"{stepsize_text(summary)}, {parameter_text(summary)}".removesuffix(", ")
+
+    caption = "The chosen stepsize (learning rate) and tuned parameter of each method. An asterisk "
+    caption += "marks a value at the edge of its range."
+    return _tabulate(selection, caption, get_cell)
+
+
+def _tabulate(
+    selection: MethodSelection, caption: str, get_cell: Callable[[Outcome], str]
+) -> TextTable:
     """Return a table with one row per point and scenario, and one column per method."""
     groups, first = selection.groups(), selection.outcomes[0]
     words = [*first.settings, *["scenario"] * (len({key[-1] for key in groups}) > 1)]
-    rows, bold = [], set()
-    for i, (key, outcomes) in enumerate(groups.items()):
-        cells = {outcome.method: outcome_text(outcome, selection.metric) for outcome in outcomes}
+    rows = []
+    for key, outcomes in groups.items():
+        cells = {outcome.method: get_cell(outcome) for outcome in outcomes}
         rows.append([*key[: len(words)], *(cells.get(method, "—") for method in selection.labels)])
-        best = best_methods(outcomes, selection.metric) if len(outcomes) > 1 else []
-        bold |= {(i, j) for j, method in enumerate(selection.labels, len(words)) if method in best}
-    caption = make_caption(selection, selection.quantity, selection.metric == SUSTAINED)
-    targets = {outcome.target for outcome in selection.outcomes}
-    if selection.has_target and len(targets) == 1 and not selection.is_time:
-        caption += f" The target of the sweep is {describe_target(first)}."
-    return TextTable(caption, [*words, *selection.labels.values()], rows, len(words), bold)
+    return TextTable(caption, [*words, *selection.labels.values()], rows, len(words))
+
+
+def _verdicts(selection: MethodSelection) -> list[str]:
+    """Return the verdict at each point and scenario, without the speed-ups, which have a table."""
+    sentences = {}
+    for outcome, *_ in selection.groups().values():
+        settings = [f"{name}={setting_text(value)}" for name, value in outcome.settings.items()]
+        heading = ", ".join([*settings, outcome.scenario.label]).removesuffix(", ")
+        sentences[heading] = selection.ranking(outcome).sentences(selection.name)
+    return merge_verdicts(
+        {
+            heading: [
+                s for i, s in enumerate(own) if not i or all(s in o for o in sentences.values())
+            ]
+            for heading, own in sentences.items()
+        }
+    )
 
 
 def sweep_remarks(sweep: SweepLike, selection: MethodSelection) -> list[str]:
-    """Return sentences on the best methods of a sweep, followed by any caveats."""
-    groups = selection.groups()
-    has_scenarios = len({key[-1] for key in groups}) > 1
-    total = pluralize(len(groups), "case" if has_scenarios else "point")
-    contests = [outcomes for outcomes in groups.values() if len(outcomes) > 1]
-    wins = Counter(m for outcomes in contests for m in best_methods(outcomes, selection.metric))
-    counts = ", ".join(f"{selection.labels[method]} at {n}" for method, n in wins.most_common())
-    remarks = []
-    if wins:
-        remarks.append(f"Best {selection.quantity.removesuffix(' (s)')}: {counts} of {total}.")
+    """Return the verdicts of a sweep, followed by any caveats."""
+    remarks = _verdicts(selection)
     times = [time for outcome in selection.outcomes for time in outcome.times]
     if not selection.has_target:
         remarks.append("The sweep has no target.")
     elif selection.is_time and (n_missed := sum(map(math.isinf, times))):
         remarks.append(
-            f"{n_missed} of {pluralize(len(times), 'run')} missed the target; try longer runs or "
-            "an easier target."
+            f"The target was not reached in {n_missed} of {pluralize(len(times), 'run')}; try "
+            "longer runs or an easier target."
         )
     if n_diverged := sum(math.isnan(outcome.stepsize) for outcome in selection.outcomes):
         remarks.append(f"Every stepsize diverged in {pluralize(n_diverged, 'cell')} of the table.")
-    summaries = [summary for point in sweep.points for summary in point.comparison.lines]
-    if edges := Counter(summary.method for summary in summaries if summary.edge and summary.helps):
-        names = ", ".join(f"{selection.labels[method]} at {n}" for method, n in edges.items())
-        remarks.append(f"The best stepsize is at an edge for {names} of {total}; try a wider grid.")
+    remarks += selection.caveats()
     if not sweep.complete:
         remarks.append("The sweep was interrupted; only its finished points are shown.")
     return remarks
