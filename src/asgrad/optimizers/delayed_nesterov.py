@@ -47,7 +47,7 @@ class DelayedNesterov(Optimizer):
     ----------
     momentum : float in [0, 1)
         Momentum coefficient β.
-    every : int >= 1
+    every : int in [1, 2^53]
         Steps between momentum updates, N. The number of workers is a good choice.
     share : float in [0, 1/N]
         Fraction c of the momentum applied in each intermediate step.

@@ -45,7 +45,7 @@ def launch(
     ----------
     script : path
         The Python file to run.
-    workers : int >= 1, default 2
+    workers : int in [1, 1024], default 2
         Number of copies. A resumed run defaults to its earlier number.
     arguments : sequence of str
         The script's command-line arguments.

@@ -100,7 +100,8 @@ def serve(
     keep_payloads : float >= 0, default 2e9
         Bytes of compressed updates to keep for `asgrad verify`. Beyond that all are deleted.
     worker_timeout : float > 0, default 20.0
-        Seconds without a heartbeat after which a worker counts as dead and can be replaced.
+        Seconds without a heartbeat after which a worker counts as dead and can be replaced. It
+        doubles for a worker each time, up to 64-fold.
     checkpoint_seconds : float > 0, optional
         Seconds between checkpoints. A killed server loses the steps since the last one. Default:
         one second per million parameters, and at least 10.

@@ -20,6 +20,7 @@ import numpy as np
 from asgrad._utils.system import available_memory
 from asgrad.engine.replay import Interrupted, Prepared, Result, prepare, replay
 from asgrad.engine.replay.metrics import METRICS
+from asgrad.engine.replay.preparation import resolve_dtype
 from asgrad.experiments.comparison.horizon import Horizon
 from asgrad.experiments.comparison.lanes import (
     STEPSIZE_RTOL,
@@ -28,6 +29,7 @@ from asgrad.experiments.comparison.lanes import (
     take_lanes,
 )
 from asgrad.problems import Problem
+from asgrad.problems.base import CompiledProblem
 from asgrad.recipes import Recipe
 from asgrad.trace import Trace
 
@@ -151,6 +153,8 @@ class ReplayPool:
     _executor: ThreadPoolExecutor = field(init=False, repr=False)
     _pending: dict[Future[Result], tuple[Key, _Waiting]] = field(default_factory=dict)
     _redrawn: dict[tuple[int, int], Problem] = field(default_factory=dict)
+    _packed: list[object] = field(default_factory=list)
+    """The packed data of these problems, which is shared only while something refers to it."""
     _memory_reserve: float = field(default_factory=lambda: available_memory() / 2)
     _stop: threading.Event = field(default_factory=threading.Event)
     _lock: threading.Lock = field(default_factory=threading.Lock)
@@ -273,6 +277,8 @@ class ReplayPool:
                 drawn = problem.redraw(seed) if seed else problem
                 if available_memory() >= self._memory_reserve:
                     self._redrawn[id(problem), seed] = drawn
+                    if isinstance(drawn, CompiledProblem):
+                        self._packed.append(drawn.packed(resolve_dtype(drawn, None)))
         return drawn
 
     def _record(self, future: Future[Result]) -> _Waiting:

@@ -14,32 +14,40 @@ from asgrad.recipes import Recipe
 from asgrad.trace import Trace
 
 
-def simulate_traces(plan: ComparisonPlan, force: bool) -> dict[Key, Trace]:
-    """Simulate every method of `plan` as it was given, on every reporting seed.
+class Simulator:
+    """Simulates the runs of the comparison `plan`. Scenarios with equal worker times share traces.
 
-    Scenarios with the same worker times share traces. `force` skips the simulator's cost check.
+    `force` skips the simulator's cost check.
     """
-    traces = {}
-    for scenarios in plan.trace_groups():
-        for recipe, seed in product(plan.recipes, plan.seeds):
-            trace = simulate_run(plan, scenarios[0], recipe, seed, plan.horizon, force)
-            traces.update({Key(scenario, recipe.label, seed): trace for scenario in scenarios})
-    return traces
+
+    def __init__(self, plan: ComparisonPlan, force: bool):
+        self._plan, self._force = plan, force
+        self._first = {name: group[0] for group in plan.trace_groups() for name in group}
+        self._traces: dict[tuple[str, str, int, Horizon], Trace] = {}
+
+    def get(self, scenario: str, recipe: Recipe, seed: int, horizon: Horizon) -> Trace:
+        """Return one run of `recipe` on the workers of `scenario`, of the length `horizon`."""
+        key = self._first[scenario], recipe.label, seed, horizon
+        if key not in self._traces:
+            self._traces[key] = simulate(
+                recipe,
+                self._plan.sized_times(key[0], recipe),
+                n_workers=self._plan.n_workers,
+                steps=horizon.steps,
+                until_time=horizon.until_time,
+                seed=seed,
+                force=self._force,
+            )
+        return self._traces[key]
 
 
-def simulate_run(
-    plan: ComparisonPlan, scenario: str, recipe: Recipe, seed: int, horizon: Horizon, force: bool
-) -> Trace:
-    """Simulate one run of `recipe` on the workers of `scenario`, for the length `horizon`."""
-    return simulate(
-        recipe,
-        plan.sized_times(scenario, recipe),
-        n_workers=plan.n_workers,
-        steps=horizon.steps,
-        until_time=horizon.until_time,
-        seed=seed,
-        force=force,
-    )
+def simulate_traces(plan: ComparisonPlan, force: bool) -> dict[Key, Trace]:
+    """Simulate every method of `plan` as it was given, in every scenario and reporting seed."""
+    simulator = Simulator(plan, force)
+    return {
+        Key(scenario, recipe.label, seed): simulator.get(scenario, recipe, seed, plan.horizon)
+        for recipe, seed, scenario in product(plan.recipes, plan.seeds, plan.problems)
+    }
 
 
 def digest_traces(plan: ComparisonPlan, traces: Mapping[Key, Trace]) -> dict[str, str]:

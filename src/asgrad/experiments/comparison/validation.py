@@ -11,7 +11,7 @@ from typing import Any
 import numpy as np
 
 from asgrad._utils.plugins import command_prefix
-from asgrad.engine.replay import replay
+from asgrad.engine.replay import prepare, replay
 from asgrad.engine.replay.kernel_parameters import make_kernel_parameters, make_run_constants
 from asgrad.engine.replay.metrics import METRICS
 from asgrad.engine.replay.precompile import compile_in_background
@@ -106,7 +106,8 @@ def make_plan(settings: ComparisonSettings, stored: Mapping[str, Any]) -> Compar
     with compile_in_background(first) as is_compiling:
         for recipe in recipes if is_compiling else ():
             with suppress(AsgradError):  # raised again by the real simulation
-                simulate(recipe, Fixed(), n_workers=first.n_workers, steps=1)
+                trace = simulate(recipe, Fixed(), n_workers=first.n_workers, steps=1)
+                _ = trace.summary, prepare(trace, first, 0)  # compiled while the other core is busy
     constants = measured or {
         name: noiseless_constants(item.smoothness, item.n_workers)
         for name, item in problems.items()

@@ -27,7 +27,7 @@ from asgrad.experiments.comparison.lanes import Key
 from asgrad.experiments.comparison.plan import ComparisonPlan
 from asgrad.experiments.comparison.records import Scenario
 from asgrad.experiments.comparison.selection import SelectionRule
-from asgrad.experiments.comparison.simulation import simulate_run
+from asgrad.experiments.comparison.simulation import Simulator
 from asgrad.experiments.comparison.tuning.base import extend_grid
 from asgrad.experiments.comparison.tuning.scores import RunScore, combine, score_run, sort_key
 from asgrad.experiments.comparison.tuning_records import Trial, TunedSettings
@@ -61,6 +61,7 @@ class MethodSearch:
 
     plan: ComparisonPlan
     pool: ReplayPool
+    simulator: Simulator
     scenario: Scenario
     recipe: Recipe
     rule: SelectionRule
@@ -197,7 +198,7 @@ class MethodSearch:
     ) -> ReplayChunk:
         """Simulate a tuning run, and return the request to replay it at `stepsizes`."""
         recipe, name = self.get_recipe(value), self.scenario.name
-        trace = simulate_run(self.plan, name, recipe, seed, horizon, self.pool.force)
+        trace = self.simulator.get(name, recipe, seed, horizon)
         key = Key(name, f"{recipe.label}@{horizon.evaluations}", seed)
         return ReplayChunk(key, trace, recipe, seed, stepsizes, horizon)
 

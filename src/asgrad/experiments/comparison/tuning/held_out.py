@@ -13,8 +13,8 @@ import numpy as np
 from asgrad.experiments.comparison.executor import ReplayChunk, Search
 from asgrad.experiments.comparison.lanes import Key, unite_stepsizes
 from asgrad.experiments.comparison.records import Scenario
-from asgrad.experiments.comparison.selection import BASELINE
-from asgrad.experiments.comparison.simulation import digest_traces, simulate_run
+from asgrad.experiments.comparison.selection import BASELINE, SelectionRule
+from asgrad.experiments.comparison.simulation import Simulator, digest_traces
 from asgrad.experiments.comparison.tuning.base import ReportedRuns, Tuner
 from asgrad.experiments.comparison.tuning.halving import MethodSearch
 from asgrad.experiments.comparison.tuning_records import Tuning
@@ -30,7 +30,10 @@ class HeldOutTuner(Tuner):
     _searches: dict[tuple[str, str], MethodSearch] = field(default_factory=dict)
     _requests: dict[tuple[str, str], list[ReplayChunk]] = field(default_factory=dict)
     """By scenario and method, the reporting runs of a method whose tuning has ended."""
-    _tuned_traces: dict[Key, Trace] = field(default_factory=dict)
+    _simulator: Simulator = field(init=False)
+
+    def __post_init__(self) -> None:
+        self._simulator = Simulator(self.plan, self.pool.force)
 
     def search(self) -> Search:
         """Tune and report all scenarios."""
@@ -99,7 +102,7 @@ class HeldOutTuner(Tuner):
         for is_baseline in (True, False):
             if not self.with_target(scenario).targets:
                 recipes = [r for r in plan.recipes if (r.label == BASELINE) == is_baseline]
-                searches = [MethodSearch(plan, self.pool, scenario, r, rule) for r in recipes]
+                searches = [self._new_search(scenario, r, rule) for r in recipes]
                 yield [search.run() for search in searches]
                 finals |= {search.recipe.label: search.score.final for search in searches}
                 self._scenarios[scenario.name] = self._target_from(scenario, finals)
@@ -110,7 +113,7 @@ class HeldOutTuner(Tuner):
         The user's own stepsizes are all reported, beside the chosen one.
         """
         plan, pair = self.plan, (scenario.name, given.label)
-        search = self._searches[pair] = MethodSearch(plan, self.pool, scenario, given, plan.rule)
+        search = self._searches[pair] = self._new_search(scenario, given, plan.rule)
         yield [search.run()]
         recipe = search.get_recipe(search.best.value)
         listed = plan.extra_stepsizes if plan.user_grid is None else plan.user_grid
@@ -125,18 +128,14 @@ class HeldOutTuner(Tuner):
         self.pool.expect(-self._later_cost(scenario, given))
         yield self._requests[pair]
 
+    def _new_search(self, scenario: Scenario, recipe: Recipe, rule: SelectionRule) -> MethodSearch:
+        return MethodSearch(self.plan, self.pool, self._simulator, scenario, recipe, rule)
+
     def _get_trace(self, key: Key, recipe: Recipe) -> Trace:
-        """Return the trace of a reporting run; scenarios with the same worker times share it."""
+        """Return the trace of a reporting run. Only tuned recipes need a new one."""
         if key in self.traces:
             return self.traces[key]
-        group = next(group for group in self.plan.trace_groups() if key.scenario in group)
-        key = key._replace(scenario=group[0])
-        if key not in self._tuned_traces:
-            plan, force = self.plan, self.pool.force
-            self._tuned_traces[key] = simulate_run(
-                plan, group[0], recipe, key.seed, plan.horizon, force
-            )
-        return self._tuned_traces[key]
+        return self._simulator.get(key.scenario, recipe, key.seed, self.plan.horizon)
 
     def _later_cost(self, scenario: Scenario, recipe: Recipe) -> float:
         """Estimate the cost of a method's runs that are not requested at the start."""
