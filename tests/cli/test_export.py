@@ -31,6 +31,14 @@ def test_methods_and_labels(comparison, tmp_path):
     assert {row["method_label"] for row in rows} == {"'=τ=8", "Synchronous SGD"}
 
 
+def test_width_and_math(comparison, tmp_path):
+    options = ["--label", r"ace=Ours $\tau$", "--math", "--out", tmp_path]
+    assert asgrad("export", comparison, *options, "--width", "4.5").returncode == 0
+    assert b"/MediaBox [ 0 0 324 " in (tmp_path / "figure.pdf").read_bytes()  # 72 points per inch
+    assert asgrad("export", comparison, *options, "--format", "tex").returncode == 0
+    assert r"Ours $\tau$" in (tmp_path / "table.tex").read_text()
+
+
 def test_other_file_is_replaced_only_on_request(comparison, tmp_path):
     (path := tmp_path / "a.tex").write_text("mine")
     assert "--overwrite" in get_error("export", comparison, "--out", path)
@@ -46,6 +54,9 @@ def test_other_file_is_replaced_only_on_request(comparison, tmp_path):
         (["--format", "pdf", "--out", "a.csv"], "ends in .pdf"),
         (["--label", "Ours"], "METHOD=LABEL"),
         (["--format", "tex", "--x", "step"], "only to figures"),
+        (["--format", "md", "--width", "3"], "--width applies only to figures"),
+        (["--width", "397"], "from 2 to 20 inches"),
+        (["--math", "--label", "ace=$x"], "pair of $"),
     ],
 )
 def test_invalid_options(comparison, tmp_path, options, message):

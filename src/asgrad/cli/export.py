@@ -15,6 +15,7 @@ from asgrad.cli.reporter import Reporter
 def export(
     reporter: Reporter,
     run: Annotated[Path, typer.Argument(help="Folder written by compare, sweep or paper.")],
+    *,
     form: Annotated[
         str | None,
         typer.Option(
@@ -33,6 +34,9 @@ def export(
             "--label", help="Display name of a method, e.g. 'pure=Our method'. Can be repeated."
         ),
     ] = None,
+    math: Annotated[
+        bool, typer.Option("--math", help="Typeset the parts of labels between $ signs as math.")
+    ] = False,
     metric: Annotated[
         str | None,
         typer.Option(
@@ -46,6 +50,12 @@ def export(
             "--x",
             help="The figure's x-axis: time, step or gradients, or a varied setting of a sweep "
             "(default: time, or the first varied setting).",
+        ),
+    ] = None,
+    width: Annotated[
+        float | None,
+        typer.Option(
+            help="The figure's width in inches (default: 3.25 for one panel, 5.5 for several)."
         ),
     ] = None,
     out: Annotated[
@@ -65,7 +75,8 @@ def export(
 
     methods = [method for text in methods or () for method in parse_specs("methods", text)]
     path = export_run(
-        run, form, out, methods=methods, labels=labels, metric=metric, x=x, overwrite=overwrite
-    )
+        run, form, out, methods=methods, labels=labels, metric=metric, x=x, overwrite=overwrite,
+        width=width, math=math,
+    )  # fmt: skip
     reporter.record(run=run, file=path)
     print(f"Exported: {path}")

@@ -36,6 +36,8 @@ def export_run(
     metric: str | None,
     x: str | None,
     overwrite: bool,
+    width: float | None = None,
+    math: bool = False,
 ) -> Path:
     """Write a figure or table of the run in `folder` and return its path.
 
@@ -43,8 +45,11 @@ def export_run(
     """
     folder = folder.expanduser()
     form, path = _choose_file(folder, form, folder if out is None else out.expanduser())
-    if x is not None and form not in _FIGURE_METADATA:
-        raise AsgradError(f"export: --x applies only to figures, got --format {form}; omit it.")
+    for option, value in {"--x": x, "--width": width}.items():
+        if value is not None and form not in _FIGURE_METADATA:
+            raise AsgradError(
+                f"export: {option} applies only to figures, got --format {form}; omit it."
+            )
     if (folder / VERDICTS).is_file() and not is_comparison(folder):
         if methods or labels or metric:
             raise AsgradError(
@@ -65,12 +70,13 @@ def export_run(
     selection = MethodSelection.from_run("export", run, methods or None, names, metric)
     if form in _FIGURE_METADATA:
         image = io.BytesIO()
-        make_figure(run, selection, x).savefig(
+        make_figure("export", run, selection, x=x, width=width, math=math).savefig(
             image, format=form, dpi=300, metadata=_FIGURE_METADATA[form]
         )
         _write(path, image.getvalue(), overwrite)
     else:
-        _write(path, make_table(run, selection, form).encode(errors="replace"), overwrite)
+        table = make_table("export", run, selection, form, math=math)
+        _write(path, table.encode(errors="replace"), overwrite)
     return path
 
 

@@ -30,6 +30,7 @@ from asgrad.experiments.comparison.storage.files import (
 from asgrad.experiments.comparison.tuning_records import Tuning
 from asgrad.experiments.comparison.validation import parse_methods
 from asgrad.experiments.comparison.verdict import Ranking, rank_outcomes
+from asgrad.experiments.comparison.views.canvas import FigureOptions
 from asgrad.experiments.comparison.views.export_figures import plot_curves, plot_times
 from asgrad.experiments.comparison.views.export_tables import comparison_table
 from asgrad.experiments.comparison.views.figures import convergence, write_figures
@@ -293,10 +294,10 @@ class Comparison(Publishable):
     def _make_overview(self) -> Figure:
         return convergence(self)
 
-    def _make_figure(self, selection: MethodSelection, x: str | None, ax: object) -> Figure:
+    def _make_figure(self, selection: MethodSelection, options: FigureOptions) -> Figure:
         if selection.is_time:
-            return plot_times(selection, x, ax)
-        return plot_curves(self, selection, x, ax)
+            return plot_times(selection, options)
+        return plot_curves(self, selection, options)
 
     def _make_table(self, selection: MethodSelection) -> TextTable:
         return comparison_table(selection)

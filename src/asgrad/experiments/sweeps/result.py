@@ -12,6 +12,7 @@ from asgrad.errors import AsgradError, check_path, pluralize
 from asgrad.experiments.comparison.outcomes import Outcome, find_outcomes, tidy_table
 from asgrad.experiments.comparison.selection import SUSTAINED, TIME_METRICS
 from asgrad.experiments.comparison.verdict import Ranking, rank_outcomes
+from asgrad.experiments.comparison.views.canvas import FigureOptions
 from asgrad.experiments.comparison.views.method_selection import MethodSelection
 from asgrad.experiments.comparison.views.publishable import Publishable
 from asgrad.experiments.sweeps.folder import read_sweep
@@ -142,8 +143,8 @@ class Sweep(Publishable):
 
         return sweep_html(self)
 
-    def _make_figure(self, selection: MethodSelection, x: str | None, ax: object) -> Figure:
-        return plot_sweep(selection, SweepLayout.from_selection(selection, x), ax)
+    def _make_figure(self, selection: MethodSelection, options: FigureOptions) -> Figure:
+        return plot_sweep(selection, SweepLayout.from_selection(selection, options.x), options)
 
     def _make_table(self, selection: MethodSelection) -> TextTable:
         return sweep_table(selection)

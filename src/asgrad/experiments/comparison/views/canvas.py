@@ -6,14 +6,14 @@ grayscale. Subplots (panels) share their scales.
 
 from __future__ import annotations
 
-import textwrap
 from collections.abc import Sequence
+from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
-from asgrad._display.labels import literal_text
-from asgrad._display.styles import method_color
+from asgrad._display.formulas import wrap
+from asgrad._display.styles import is_user_defined, line_styles
 from asgrad.errors import ArgumentTypeError, short_repr
 from asgrad.experiments.comparison.views.method_selection import MethodSelection
 
@@ -21,27 +21,53 @@ if TYPE_CHECKING:
     from matplotlib.axes import Axes
     from matplotlib.figure import Figure
 
-COLUMN_WIDTH, PAGE_WIDTH, _PANEL_HEIGHT = 3.3, 6.75, 2.2  # inches
-FONT_SIZE = 8  # points
+COLUMN_WIDTH, PAGE_WIDTH = 3.25, 5.5  # inches
+FONT_SIZE = 8  # points, at every width
 CHARS_PER_INCH = 16
 _MARKERS = "os^Dv<>PXph*"
 _DASHES = ("-", (0, (4, 1.5)), (0, (1, 1.2)), (0, (5, 1.2, 1, 1.2)), (0, (8, 2)))
+
+
+@dataclass(frozen=True)
+class FigureOptions:
+    """The arguments of `plot` that concern only figures."""
+
+    x: str | None = None
+    ax: object = None
+    width: float | None = None
+    """In inches; by default a column for one panel, and a page for several."""
+    formulas: Sequence[str] = ()
+    """The parts of the methods' labels to draw as math."""
 
 
 class Canvas:
     """The Matplotlib axes of a figure's subplots (panels): newly created, or supplied by the user.
 
     If the user passes a single axes, all panels are drawn into it, and their titles go into the
-    legend.
+    legend. Otherwise a row holds as many panels as fit with `min_width` inches each. Panels with a
+    given `height` in inches list categories, and do not share their y-axis.
     """
 
-    def __init__(self, titles: Sequence[str], ax: object, height: float = _PANEL_HEIGHT):
+    def __init__(
+        self,
+        titles: Sequence[str],
+        options: FigureOptions,
+        *,
+        min_width: float = 1.75,
+        height: float | None = None,
+    ):
         from matplotlib.axes import Axes
 
-        self.titles, self.is_new = titles, ax is None
+        ax, n = options.ax, len(titles)
+        self.titles, self.is_new, self.formulas = titles, ax is None, options.formulas
         self.handles: dict[tuple[str, str], Any] = {}
+        self.width = options.width or (COLUMN_WIDTH if n == 1 else PAGE_WIDTH)
+        n_rows = -(-n // min(max(int(self.width / min_width), 1), 4))
+        self.n_columns = -(-n // n_rows)
         self.axes: list[Axes] = (
-            self._new_axes(height) if ax is None else list(np.ravel(np.array(ax, dtype=object)))
+            self._new_axes(n_rows, height)
+            if ax is None
+            else list(np.ravel(np.array(ax, dtype=object)))
         )
         if len(self.axes) not in (1, len(titles)) or not all(
             isinstance(axes, Axes) for axes in self.axes
@@ -53,20 +79,25 @@ class Canvas:
         self.is_overlaid = len(self.axes) < len(titles)
         self.font: dict[str, Any] = {"fontsize": FONT_SIZE} if self.is_new else {}
         self.figure: Figure = self.axes[0].figure.figure  # the root of a subfigure
+        # The width of one panel's data area in inches, estimated before the layout is computed.
+        self.panel_width = (
+            (self.width - 0.7) / self.n_columns - 0.1
+            if self.is_new
+            else self.axes[0].bbox.width / self.figure.dpi
+        )
+        self.line_length = max(int(CHARS_PER_INCH * self.panel_width), 12)
         for axes, title in zip(self.axes, titles, strict=False):
             if title and not self.is_overlaid:
-                axes.set_title(wrap(title, 34), usetex=False, **self.font)
+                axes.set_title(self.wrap(title), usetex=False, **self.font)
 
-    def _new_axes(self, height: float) -> list[Axes]:
-        """Create a figure as wide as a column for one panel, and as a page for several."""
+    def _new_axes(self, n_rows: int, height: float | None) -> list[Axes]:
+        """Create a figure with `n_rows` rows of panels, each `height` inches high."""
         from asgrad._display.paper_figure import PaperFigure
 
-        n = len(self.titles)
-        self.n_columns = 2 if n == 4 else min(n, 3)
-        n_rows = -(-n // self.n_columns)
-        size = COLUMN_WIDTH if n == 1 else PAGE_WIDTH, height * n_rows
-        figure = PaperFigure(figsize=size, dpi=200, layout="constrained")
-        grid = figure.subplots(n_rows, self.n_columns, sharex=True, sharey=True, squeeze=False)
+        n, has_scale = len(self.titles), height is None
+        height = height or min(max(0.67 * self.width / self.n_columns, 1.9), 2.6)
+        figure = PaperFigure(figsize=(self.width, height * n_rows), dpi=200, layout="constrained")
+        grid = figure.subplots(n_rows, self.n_columns, sharex=True, sharey=has_scale, squeeze=False)
         for axes in grid.flat[n:]:
             axes.remove()
         for i, axes in enumerate(grid.flat[:n]):
@@ -79,6 +110,10 @@ class Canvas:
             axes.grid(color="#e4e4e4", linewidth=0.5)
         return list(grid.flat[:n])
 
+    def wrap(self, text: str) -> str:
+        """Escape `text` and break it into lines as wide as a panel."""
+        return wrap(text, self.line_length)
+
     def panel(self, i: int) -> Axes:
         """Return the Matplotlib axes in which subplot `i` is drawn."""
         return self.axes[0 if self.is_overlaid else i]
@@ -89,14 +124,18 @@ class Canvas:
         """Draw the curve `xy` of `method` in subplot `i`, add it to the legend and return it."""
         index, label = selection.all_methods.index(method), selection.labels[method]
         title = self.titles[i] if self.is_overlaid else ""
+        n_chars = int(CHARS_PER_INCH * self.width) - 8 if self.is_new else 200
+        is_own = is_user_defined(method)
+        dash = i if self.is_overlaid else 0 if is_own else index
         style = {
-            "color": method_color(method),
+            "color": line_styles(selection.all_methods)[method]["color"],
             "marker": _MARKERS[index % len(_MARKERS)],
-            "linestyle": _DASHES[(i if self.is_overlaid else index) % len(_DASHES)],
+            "linestyle": _DASHES[dash % len(_DASHES)],
             "fillstyle": ("full", "none", "left", "top")[i % 4 * self.is_overlaid],
-            "linewidth": 1.2,
+            "linewidth": 2.0 if is_own else 1.1,
+            "zorder": 3 if is_own else 2,
             "markersize": 4,
-            "label": literal_text(f"{label}, {title}" if title else label, 200),
+            "label": wrap(f"{label}, {title}" if title else label, n_chars, self.formulas),
         }
         (line,) = self.panel(i).plot(*xy, **(style | options))
         self.handles[method, title] = line
@@ -106,31 +145,31 @@ class Canvas:
         """Label the axes, add the legend and return the figure."""
         for i, axes in enumerate(self.axes):
             if not self.is_new or i + self.n_columns >= len(self.axes):
-                axes.set_xlabel(wrap(xlabel, 36), usetex=False, **self.font)
+                axes.set_xlabel(self.wrap(xlabel), usetex=False, **self.font)
             if not self.is_new or i % self.n_columns == 0:
-                axes.set_ylabel(wrap(ylabel, 26), usetex=False, **self.font)
+                axes.set_ylabel(wrap(ylabel, 24), usetex=False, **self.font)
         handles = list(self.handles.values())
         if handles and self.is_new:
-            width, height = self.figure.get_size_inches()
-            n_chars = int(CHARS_PER_INCH * width)
-            labels = [textwrap.fill(h.get_label(), n_chars - 8) for h in handles]
-            n_columns = min(max(n_chars // (max(map(len, labels)) + 7), 1), len(labels))
-            n_lines = -(-sum(label.count("\n") + 1 for label in labels) // n_columns)
-            self.figure.set_size_inches(width, height + 0.16 * n_lines + 0.1)
-            self.figure.legend(
-                handles, labels, loc="outside lower center", ncols=n_columns, frameon=False,
-                fontsize=FONT_SIZE - 1, handlelength=3, columnspacing=1.2,
-            )  # fmt: skip
+            self._add_legend(handles)
         elif handles:
             self.axes[0].legend(fontsize="small", handlelength=3)
         return self.figure
 
+    def _add_legend(self, handles: list[Any]) -> None:
+        """Add a legend below the panels, in as many columns as fit, and make room for it."""
+        from matplotlib.backends.backend_agg import RendererAgg
 
-def wrap(text: str, width: int) -> str:
-    """Escape `text` and break it into lines, but not in an inequality or before a unit."""
-    for part in (" ≤ ", " ≥ ", " (s)"):
-        text = text.replace(part, part.replace(" ", "\ue000"))
-    return textwrap.fill(literal_text(text, 200), width).replace("\ue000", " ")
+        renderer = RendererAgg(1, 1, self.figure.dpi)  # measures text
+        for n_columns in range(min(len(handles), int(self.width / 0.8)), 0, -1):
+            legend = self.figure.legend(
+                handles=handles, loc="outside lower center", ncols=n_columns, frameon=False,
+                fontsize=FONT_SIZE - 1, handlelength=2.6, handletextpad=0.5, columnspacing=1,
+            )  # fmt: skip
+            width, height = legend.get_window_extent(renderer).size / self.figure.dpi
+            if width <= self.width or n_columns == 1:
+                break
+            legend.remove()
+        self.figure.set_figheight(self.figure.get_figheight() + height)
 
 
 def format_y_axis(axes: Axes, metric: str) -> None:

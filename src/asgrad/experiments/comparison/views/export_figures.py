@@ -8,18 +8,21 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 
 from asgrad._display.curves import AXIS_LABELS, common_curves, seed_band
+from asgrad._display.formulas import wrap
 from asgrad._display.labels import axis_label
-from asgrad._display.styles import method_color
+from asgrad._display.styles import line_styles
 from asgrad.engine.replay.metrics import METRICS
 from asgrad.errors import AsgradError, check_choice, short_repr
+from asgrad.experiments.comparison.outcomes import Outcome
 from asgrad.experiments.comparison.records import ComparisonLike
 from asgrad.experiments.comparison.views.canvas import (
     FONT_SIZE,
     Canvas,
+    FigureOptions,
     format_y_axis,
-    wrap,
 )
-from asgrad.experiments.comparison.views.export_tables import outcome_text, target_heading
+from asgrad.experiments.comparison.views.export_tables import target_heading
+from asgrad.experiments.comparison.views.labels import is_bold, outcome_text
 from asgrad.experiments.comparison.views.method_selection import MethodSelection
 
 if TYPE_CHECKING:
@@ -29,14 +32,12 @@ _X_AXES = {"time": "times", "step": "steps", "gradients": "gradients"}
 _GRAY = "#555555"
 
 
-def plot_curves(
-    run: ComparisonLike, selection: MethodSelection, x: str | None, ax: object
-) -> Figure:
+def plot_curves(run: ComparisonLike, selection: MethodSelection, options: FigureOptions) -> Figure:
     """Plot the median curve of each method, with a band over seeds and a panel per scenario."""
-    x = "time" if x is None else x
+    x = "time" if options.x is None else options.x
     abscissa = x if x in _X_AXES.values() else _X_AXES[check_choice("x", x, _X_AXES)]
     metric = METRICS[selection.metric]
-    canvas = Canvas([scenario.label for scenario in run.scenarios], ax)
+    canvas = Canvas([scenario.label for scenario in run.scenarios], options)
     drawn = []
     for i, scenario in enumerate(run.scenarios):
         axes = canvas.panel(i)
@@ -56,7 +57,7 @@ def plot_curves(
                 low, high, _ = seed_band(curves)
                 axes.fill_between(grid, low, high, color=line.get_color(), alpha=0.15, linewidth=0)
         if diverged:
-            note = wrap(f"diverged: {', '.join(diverged)}", 36)
+            note = wrap(f"diverged: {', '.join(diverged)}", canvas.line_length, options.formulas)
             axes.text(
                 0.98, 0.98, note, ha="right", va="top", color=_GRAY, transform=axes.transAxes,
                 **canvas.font,
@@ -76,35 +77,45 @@ def plot_curves(
     return canvas.finish(AXIS_LABELS[abscissa], axis_label(metric))
 
 
-def plot_times(selection: MethodSelection, x: str | None, ax: object) -> Figure:
-    """Plot each method's time to the first target as a bar, with a panel per scenario."""
-    if x not in (None, "time"):
+def plot_times(selection: MethodSelection, options: FigureOptions) -> Figure:
+    """Plot each method's time to the first target as a bar, with a panel per scenario.
+
+    Whiskers show the range over seeds. As in the tables, a time is bold if no method beats it.
+    """
+    if options.x not in (None, "time"):
         raise AsgradError(
-            f"plot: x applies only to curves, got x={short_repr(x)} with "
+            f"plot: x applies only to curves, got x={short_repr(options.x)} with "
             f"metric={selection.metric!r}; omit x."
         )
-    groups = [
-        {o.method: o for o in reversed(outcomes)} for outcomes in selection.groups().values()
-    ]  # reversed, so that the first target is kept
-    titles = [target_heading(next(iter(group.values()))) for group in groups]
-    canvas = Canvas(titles, ax, 0.8 + 0.3 * len(selection.labels))
+    first_targets: dict[str, list[Outcome]] = {}
+    for group in selection.contests():
+        first_targets.setdefault(group[0].scenario.name, group)
+    groups = list(first_targets.values())
+    titles = [target_heading(group[0]) for group in groups]
+    canvas = Canvas(titles, options, min_width=2.7, height=0.8 + 0.3 * len(selection.labels))
     if canvas.is_overlaid:
         raise AsgradError(f"plot: ax must hold {len(titles)} Axes, one per scenario, got 1.")
-    times = [time for group in groups for o in group.values() for time in o.times]
+    times = [time for group in groups for outcome in group for time in outcome.times]
     limit = 1.05 * max(filter(math.isfinite, times), default=0.0) or 1.0
+    styles = line_styles(selection.all_methods)
+    n_chars = max(canvas.line_length // 2 + 1, 12)
+    names = {m: wrap(label, n_chars, options.formulas) for m, label in selection.labels.items()}
     for axes, group in zip(canvas.axes, groups, strict=True):
-        for y, method in enumerate(selection.labels):
-            if method not in group:
-                continue
-            median, low, high = group[method].spread(selection.metric)
+        ranking = selection.ranking(group[0])
+        for y, outcome in enumerate(group):
+            median, low, high = outcome.spread(selection.metric)
             if math.isfinite(median):
-                axes.barh(y, median, 0.36, color=method_color(method))
+                axes.barh(y, median, 0.36, color=styles[outcome.method]["color"])
                 axes.plot([low, min(high, limit)], [y, y], "|-", color="#888888", linewidth=0.8)
-            text = outcome_text(group[method], selection.metric)
-            offset = -0.2 if math.isfinite(median) else 0.15
-            axes.text(0.015 * limit, y + offset, text, va="bottom", fontsize=FONT_SIZE - 1)
-        names = [wrap(label, 22) for label in selection.labels.values()]
-        axes.set_yticks(range(len(names)), names, usetex=False)
-        axes.set(xlim=(0, limit), ylim=(len(names) - 0.6, -0.8))
+            axes.text(
+                0.015 * limit, y + (-0.2 if math.isfinite(median) else 0.15),
+                outcome_text(outcome, selection.metric), va="bottom", fontsize=FONT_SIZE - 1,
+                weight="bold" if is_bold(ranking, outcome.method) else "normal",
+            )  # fmt: skip
+        axes.set_yticks(range(len(group)), [names[o.method] for o in group], usetex=False)
+        axes.set(xlim=(0, limit), ylim=(len(group) - 0.6, -0.8))
         axes.grid(False)
+    if canvas.is_new:  # each row must be as high as the longest name
+        n_lines = 1 + max(name.count("\n") for name in names.values())
+        canvas.figure.set_figheight(canvas.figure.get_figheight() * max(0.4 * n_lines, 1))
     return canvas.finish(f"{selection.metric.replace('_', ' ')} (s)", "")

@@ -7,10 +7,12 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from asgrad._display.formulas import check_drawable, find_formulas, restore_formulas
 from asgrad._display.table_formats import TextTable, format_latex, format_markdown
 from asgrad._utils.files import explain_write_errors, write_text
-from asgrad.errors import check_path
+from asgrad.errors import AsgradError, check_flag, check_path, check_positive
 from asgrad.experiments.comparison.outcomes import Outcome
+from asgrad.experiments.comparison.views.canvas import FigureOptions
 from asgrad.experiments.comparison.views.export_tables import tidy_csv
 from asgrad.experiments.comparison.views.method_selection import (
     Labels,
@@ -21,6 +23,8 @@ from asgrad.experiments.comparison.views.method_selection import (
 if TYPE_CHECKING:
     from matplotlib.axes import Axes
     from matplotlib.figure import Figure
+
+_MIN_WIDTH, _MAX_WIDTH = 2, 20  # inches
 
 
 class Publishable(ABC):
@@ -35,8 +39,8 @@ class Publishable(ABC):
         def outcomes(self, time_metric: str | None = None) -> list[Outcome]: ...
 
     @abstractmethod
-    def _make_figure(self, selection: MethodSelection, x: str | None, ax: object) -> Figure:
-        """Plot the `selection` against `x`, in a new figure or in `ax`."""
+    def _make_figure(self, selection: MethodSelection, options: FigureOptions) -> Figure:
+        """Plot the `selection`."""
 
     @abstractmethod
     def _make_table(self, selection: MethodSelection) -> TextTable:
@@ -44,7 +48,7 @@ class Publishable(ABC):
 
     def _make_overview(self) -> Figure:
         """Return the figure of `plot` without arguments."""
-        return make_figure(self, MethodSelection.from_run("plot", self), None)
+        return make_figure("plot", self, MethodSelection.from_run("plot", self))
 
     def plot(
         self,
@@ -54,20 +58,22 @@ class Publishable(ABC):
         metric: str | None = None,
         x: str | None = None,
         ax: Axes | Sequence[Axes] | None = None,
+        width: float | None = None,
+        math: bool = False,
     ) -> Figure:
         """Plot each method at its best stepsize, with the median and the spread over seeds.
 
         A comparison shows curves, or bars for a time to target. A sweep shows the metric against a
-        varied setting. There is one panel per scenario and value of the other varied settings. The
-        figure fits a paper's column, or its page if there are several panels. Without any argument,
-        a comparison returns a larger overview, with curves by step and by time.
+        varied setting. There is one panel per scenario and value of the other varied settings.
+        Without any argument, a comparison returns a larger overview, by step and by time.
 
         Parameters
         ----------
         methods : sequence, optional
-            The methods to show, in this order. The default is all.
+            The methods to show, in this order. The default is all; bars and tables of a
+            comparison then list the best first.
         labels : mapping of str to str, or list of str, optional
-            Display names by method, or one per method. They are drawn as plain text.
+            Display names by method, or one per method.
         metric : str, optional
             "gradient_norm", "loss", "test_loss", "accuracy", "time_to_target" or
             "sustained_time_to_target". The default is the run's metric. Stepsizes are not selected
@@ -77,16 +83,22 @@ class Publishable(ABC):
             setting; the default is the first.
         ax : matplotlib.axes.Axes or sequence of them, optional
             The axes to draw in: one per panel, or one for all panels.
+        width : float, optional
+            The figure's width in inches, from 2 to 20. The default is 3.25 for one panel and 5.5
+            for several. The font size does not depend on it.
+        math : bool, default False
+            Whether to typeset the parts of `labels` between dollar signs as math. By default,
+            labels appear as typed.
 
         Returns
         -------
         matplotlib.figure.Figure
             The new figure, or that of `ax`.
         """
-        if all(option is None for option in (methods, labels, metric, x, ax)):
+        if all(option is None for option in (methods, labels, metric, x, ax, width)) and not math:
             return self._make_overview()
         selection = MethodSelection.from_run("plot", self, methods, labels, metric)
-        return make_figure(self, selection, x, ax)
+        return make_figure("plot", self, selection, x=x, ax=ax, width=width, math=math)
 
     def to_csv(
         self,
@@ -120,6 +132,7 @@ class Publishable(ABC):
         methods: Methods = None,
         labels: Labels = None,
         metric: str | None = None,
+        math: bool = False,
     ) -> str:
         """Return a LaTeX table of medians and ranges over seeds, with its caption and target.
 
@@ -127,10 +140,10 @@ class Publishable(ABC):
         ----------
         path : str or path, optional
             A file to write the table to as well. An existing file is replaced.
-        methods, labels, metric : optional
-            As in `plot`. Labels are escaped, so they are typeset as plain text.
+        methods, labels, metric, math : optional
+            As in `plot`.
         """
-        return self._export_table("to_latex", "tex", path, methods, labels, metric)
+        return self._export_table("to_latex", "tex", path, methods, labels, metric, math)
 
     def to_markdown(
         self,
@@ -139,6 +152,7 @@ class Publishable(ABC):
         methods: Methods = None,
         labels: Labels = None,
         metric: str | None = None,
+        math: bool = False,
     ) -> str:
         """Return the table of `to_latex` as Markdown.
 
@@ -146,10 +160,10 @@ class Publishable(ABC):
         ----------
         path : str or path, optional
             A file to write the table to as well. An existing file is replaced.
-        methods, labels, metric : optional
-            As in `plot`. Labels are escaped, so they are shown as plain text.
+        methods, labels, metric, math : optional
+            As in `plot`.
         """
-        return self._export_table("to_markdown", "md", path, methods, labels, metric)
+        return self._export_table("to_markdown", "md", path, methods, labels, metric, math)
 
     def _export_table(
         self,
@@ -159,10 +173,11 @@ class Publishable(ABC):
         methods: Methods,
         labels: Labels,
         metric: str | None,
+        math: bool = False,
     ) -> str:
         """Return the table in the format `form`, and write it to `path` if there is one."""
         selection = MethodSelection.from_run(caller, self, methods, labels, metric)
-        text = make_table(self, selection, form)
+        text = make_table(caller, self, selection, form, math=math)
         if path is not None:
             check_path(caller, "path", path)
             target = Path(path).expanduser().absolute()
@@ -173,18 +188,45 @@ class Publishable(ABC):
 
 
 def make_figure(
-    run: Publishable, selection: MethodSelection, x: str | None, ax: object = None
+    caller: str,
+    run: Publishable,
+    selection: MethodSelection,
+    *,
+    x: str | None = None,
+    ax: object = None,
+    width: float | None = None,
+    math: bool = False,
 ) -> Figure:
-    """Plot the `selection` of `run` against `x` in the style of a paper."""
+    """Plot the `selection` of `run` in the style of a paper. The options are those of `plot`."""
     from asgrad._display.paper_figure import paper_style
 
+    if width is not None:
+        width = check_positive(caller, "width", width)
+        if not _MIN_WIDTH <= width <= _MAX_WIDTH:
+            raise AsgradError(
+                f"{caller}: width must be from {_MIN_WIDTH} to {_MAX_WIDTH} inches, got {width:g}; "
+                "an inch is 72.27 pt or 2.54 cm."
+            )
+        if ax is not None:
+            raise AsgradError(f"{caller}: width applies only to a new figure; omit width or ax.")
+    formulas = _requested_formulas(caller, selection, math)
     with paper_style():
-        return run._make_figure(selection, x, ax)
+        check_drawable(caller, formulas)
+        return run._make_figure(selection, FigureOptions(x, ax, width, formulas))
 
 
-def make_table(run: Publishable, selection: MethodSelection, form: str) -> str:
+def make_table(
+    caller: str, run: Publishable, selection: MethodSelection, form: str, *, math: bool = False
+) -> str:
     """Return the `selection` of `run` as a table in the format `form`: "csv", "tex" or "md"."""
     if form == "csv":
         return tidy_csv(selection)
     table = run._make_table(selection)
-    return format_latex(table) if form == "tex" else format_markdown(table)
+    text = format_latex(table) if form == "tex" else format_markdown(table)
+    return restore_formulas(text, _requested_formulas(caller, selection, math), form)
+
+
+def _requested_formulas(caller: str, selection: MethodSelection, math: bool) -> list[str]:
+    return find_formulas(
+        caller, selection.labels.values() if check_flag(caller, "math", math) else ()
+    )

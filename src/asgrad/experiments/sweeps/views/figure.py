@@ -8,10 +8,8 @@ import numpy as np
 
 from asgrad._display.labels import literal_text
 from asgrad.experiments.comparison.views.canvas import (
-    CHARS_PER_INCH,
-    COLUMN_WIDTH,
-    PAGE_WIDTH,
     Canvas,
+    FigureOptions,
     format_y_axis,
 )
 from asgrad.experiments.comparison.views.method_selection import MethodSelection
@@ -20,16 +18,19 @@ from asgrad.experiments.sweeps.views.layout import Series, SweepLayout, miss_lab
 if TYPE_CHECKING:
     from matplotlib.figure import Figure
 
+_SPACING, _MAX_SPREAD, _MIN_SPACING = 4.0, 20.0, 1.2  # points between range bars
 
-def plot_sweep(selection: MethodSelection, layout: SweepLayout, ax: object = None) -> Figure:
+
+def plot_sweep(
+    selection: MethodSelection, layout: SweepLayout, options: FigureOptions | None = None
+) -> Figure:
     """Plot medians against a varied setting, with bars for the range over seeds."""
-    canvas = Canvas([title for title, _ in layout.panels], ax)
+    canvas = Canvas([title for title, _ in layout.panels], options or FigureOptions())
     for i, (_, panel) in enumerate(layout.panels):
         for method, series in panel.items():
             _draw_series(canvas, i, selection, layout, method, series)
     names = [literal_text(text, 40) for text in layout.ticks]
-    width = PAGE_WIDTH / min(len(canvas.axes), 3) if len(canvas.axes) > 1 else COLUMN_WIDTH
-    is_crowded = max(map(len, names), default=0) > CHARS_PER_INCH * (width - 1) * layout.tick_gap
+    is_crowded = max(map(len, names), default=0) > 0.8 * canvas.line_length * layout.tick_gap
     if is_crowded and canvas.is_new:  # slanted labels need height
         canvas.figure.set_figheight(canvas.figure.get_figheight() + 0.03 * max(map(len, names)))
     slant: dict[str, Any] = {"rotation": 30, "ha": "right", "rotation_mode": "anchor"}
@@ -46,7 +47,7 @@ def plot_sweep(selection: MethodSelection, layout: SweepLayout, ax: object = Non
             axes.set_xlim(-0.5, len(names) - 0.5)
             axes.grid(False, axis="x")
         else:
-            axes.margins(x=0.1)
+            axes.margins(x=0.13)
         if layout.miss_band:
             bottom, center, top = layout.miss_band
             axes.axhspan(bottom, top, color="#ececec", linewidth=0, zorder=0.8)
@@ -72,21 +73,37 @@ def _draw_series(
     series: Series,
 ) -> None:
     """Draw one method of a sweep in subplot `i`: medians, ranges over seeds, and missed targets."""
+    from matplotlib.collections import LineCollection
     from matplotlib.transforms import offset_copy
 
     axes, is_category = canvas.panel(i), layout.x_scale == "category"
     median = np.where(np.isfinite(series.median), series.median, np.nan)
+    shift = _shift(canvas, i, selection, layout, method)
+    moved = offset_copy(axes.transData, canvas.figure, x=shift, units="points")
     options = {"linestyle": "none"} if is_category else {}
-    line = canvas.line(i, selection, method, series.x, median, **options)
-    color = line.get_color()
-    axes.update_datalim(np.column_stack([series.x, series.x]), updatey=False)  # also of misses
-    axes.vlines(series.x, *layout.bars(series), color=color, linewidth=0.8, alpha=0.7)
+    line = canvas.line(i, selection, method, series.x, median, transform=moved, **options)
+    style = {"color": line.get_color(), "zorder": line.get_zorder(), "transform": moved}
+    axes.update_datalim(np.column_stack([series.x, series.x]), updatey=False)
+    bars = np.column_stack([series.x, series.x]), np.column_stack(layout.bars(series))
+    lines = LineCollection(list(np.stack(bars, axis=-1)), linewidth=0.8, **style)
+    axes.add_collection(lines, autolim=False)
     if layout.miss_band and series.missed.any():
-        rank = list(selection.labels).index(method) - (len(selection.labels) - 1) / 2
-        shift = 0 if is_category else rank * min(4.5, 24 / len(selection.labels))
         x = series.x[series.missed]
         axes.plot(
             x, np.full(x.size, layout.miss_band[1]), linestyle="none", marker=line.get_marker(),
-            markersize=4, color=color, fillstyle="none", markeredgewidth=0.8,
-            transform=offset_copy(axes.transData, canvas.figure, x=shift, units="points"),
+            markersize=4, fillstyle="none", markeredgewidth=0.8, **style,
         )  # fmt: skip
+
+
+def _shift(
+    canvas: Canvas, i: int, selection: MethodSelection, layout: SweepLayout, method: str
+) -> float:
+    """Return the points by which a series moves right, so that range bars stand side by side."""
+    n_panels, panel = (len(layout.panels), i) if canvas.is_overlaid else (1, 0)
+    methods = list(selection.labels)
+    gap = 0.8 * 72 * canvas.panel_width * (layout.tick_gap if layout.ticks else 0.1)
+    if layout.x_scale == "category":  # the layout has moved the methods apart
+        methods, gap = [method], gap / len(methods) / 2
+    n = len(methods) * n_panels
+    spacing = min(max(min(0.6 * gap, _MAX_SPREAD) / n, _MIN_SPACING), _SPACING)
+    return spacing * (methods.index(method) * n_panels + panel - (n - 1) / 2)

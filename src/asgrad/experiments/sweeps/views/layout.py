@@ -12,6 +12,7 @@ from typing import Any
 
 import numpy as np
 
+from asgrad._display.formatting import NOT_REACHED
 from asgrad.errors import check_choice
 from asgrad.experiments.comparison.outcomes import Outcome
 from asgrad.experiments.comparison.views.method_selection import (
@@ -30,7 +31,8 @@ _MAX_TICKS = 10
 class Series:
     """One method's curve in a sweep's figure: the median and range over seeds at each position `x`.
 
-    `high`, and possibly `median`, is not finite where a seed missed the target or diverged.
+    The worse end of the range, and possibly `median`, is not finite where a seed missed the target
+    or diverged.
     """
 
     x: np.ndarray
@@ -42,7 +44,7 @@ class Series:
     @property
     def missed(self) -> np.ndarray:
         """Whether any seed missed the target or diverged, at each position."""
-        return ~np.isfinite(self.high)
+        return ~(np.isfinite(self.low) & np.isfinite(self.high))
 
 
 @dataclass(frozen=True)
@@ -110,18 +112,19 @@ class SweepLayout:
     def bars(self, series: Series) -> tuple[np.ndarray, np.ndarray]:
         """Return the lower and upper ends of the error bars of `series`, its ranges over seeds.
 
-        Where a seed missed the target, the bar extends to the band that marks such seeds.
+        Where a seed missed the target, the bar extends to the band that marks such seeds. A
+        diverged seed has the worst accuracy, so that bar extends to the bottom instead.
         """
         top = self.miss_band[0] if self.miss_band else math.nan
-        low = np.where(np.isfinite(series.low), series.low, np.nan)
-        return low, np.where(series.missed, top, series.high)
+        low = np.nan_to_num(series.low, nan=np.nan, posinf=np.nan, neginf=self.y_range[0])
+        return low, np.where(np.isfinite(series.high), series.high, top)
 
 
 def miss_label(selection: MethodSelection) -> str:
     """Return the axis label of the band that marks seeds which missed the target or diverged."""
     if not selection.is_time:
         return "diverged"
-    return "missed" if selection.has_target else "no target"
+    return NOT_REACHED if selection.has_target else "no target"
 
 
 def _make_x_axis(values: dict[str, Any]) -> tuple[dict[str, float], str]:
