@@ -25,12 +25,17 @@ class LazyTheoryInputs(Mapping[str, TheoryInputs]):
         The problem and worker times of each scenario, by name.
     traces : mapping of Key to Trace
         The traces of the comparison.
+    seed : int
+        The seed whose draw of the problems is measured.
     """
 
     def __init__(
-        self, scenarios: Mapping[str, tuple[Problem, AnyTimes]], traces: Mapping[Key, Trace]
+        self,
+        scenarios: Mapping[str, tuple[Problem, AnyTimes]],
+        traces: Mapping[Key, Trace],
+        seed: int,
     ):
-        self._scenarios, self._traces = scenarios, traces
+        self._scenarios, self._traces, self._seed = scenarios, traces, seed
         self._difficulties: dict[int, ProblemDifficulty] = {}  # scenarios may share a problem
         self._cache: dict[str, TheoryInputs] = {}
 
@@ -40,8 +45,9 @@ class LazyTheoryInputs(Mapping[str, TheoryInputs]):
             problem, times = self._scenarios[scenario]
             if id(problem) not in self._difficulties:
                 n_gradients = max(trace.n_gradients for trace in self._traces.values())
+                drawn = problem.redraw(self._seed) if self._seed else problem
                 n_rounds = math.ceil(n_gradients / problem.n_workers)
-                self._difficulties[id(problem)] = ProblemDifficulty.of(problem, n_rounds)
+                self._difficulties[id(problem)] = ProblemDifficulty.of(drawn, n_rounds)
             speeds = estimate_seconds_per_gradient(times, problem.n_workers)
             longest = max(
                 (trace for key, trace in self._traces.items() if key.scenario == scenario),
