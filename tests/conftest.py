@@ -179,7 +179,7 @@ def skip_fsync() -> Iterator[None]:
 
 @pytest.fixture(autouse=True, scope="session")
 def skip_rendering() -> Iterator[None]:
-    """Rasterize figures only in tests/report; elsewhere it takes half the time of a comparison.
+    """Rasterize figures only in tests of views; elsewhere it takes half the time of a comparison.
 
     Other tests still build the figures, but write placeholder files. Figures that the docs save by
     path are rendered, as is matplotlib's layout pass, which overrides the figure's draw method.
@@ -188,8 +188,8 @@ def skip_rendering() -> Iterator[None]:
 
     @wraps(draw)  # matplotlib inspects the signature
     def print_png(canvas: FigureCanvasAgg, target: IO[bytes] | str, **options: Any) -> None:
-        is_report_test = os.environ["PYTEST_CURRENT_TEST"].startswith("tests/report/")
-        if is_report_test or isinstance(target, str) or "draw" in vars(canvas.figure):
+        is_view_test = "/views/" in os.environ["PYTEST_CURRENT_TEST"]
+        if is_view_test or isinstance(target, str) or "draw" in vars(canvas.figure):
             draw(canvas, target, **options)
         else:
             target.write(b"a figure")

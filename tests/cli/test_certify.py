@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 
 import asgrad as ag
+from asgrad.experiments.comparison.config import CompareConfig
 from cli.helpers import asgrad, get_error, get_json
 
 
@@ -47,6 +48,20 @@ def test_comparison_table_and_single_method(comparison):
         "certify", str(comparison / "traces/ace-seed0"), "--method=ace"
     )
     assert "no trace at" in get_error("certify", str(comparison / "nope"), "--method=ace")
+
+
+def test_comparison_uses_the_data_and_tuned_recipe_of_its_seed(tmp_path):
+    out = tmp_path / "run"
+    asgrad("compare", "--workers", "4", "--data", "breast-cancer", "--split", "dirichlet",
+           "--methods", "ringmaster", "--seed", "5", "--seeds", "1", "--until-time", "30",
+           "--lr", "0.1", "--out", out)  # fmt: skip
+    problem = CompareConfig.read(out / "config.toml", {}).build_problems()
+    trace = ag.Comparison.load(out).trace("", "ringmaster", 5)
+    drawn, given = (
+        ag.theory.certify(trace, p, 0.1, along=False).measured for p in (problem.redraw(5), problem)
+    )
+    (result,) = get_json("certify", out, "--quick")["results"]
+    assert result["mean_squared_gradient_norm"] == drawn != given
 
 
 def test_unreplayable_run_requires_its_stepsize(tmp_path):

@@ -8,7 +8,7 @@ import tomllib
 import pandas as pd
 import pytest
 
-from cli.helpers import SMALL, asgrad, get_error
+from cli.helpers import SMALL, asgrad, get_error, get_json
 
 
 @pytest.mark.parametrize("first", [[], ["--stepsizes", "0.05,0.2"]], ids=["default", "given"])
@@ -17,6 +17,7 @@ def test_resumed_config_repeats_run(first, tmp_path):
     folder, again = tmp_path / "run", tmp_path / "again"
     options = ["--workers", "3", "--until-time", "30", "--batch-size", "8", "--evaluations", "4"]
     grown = ["--seeds", "1", "--max-grid-extensions", "0", "--split", "label", *first]
+    grown += ["--protocol", "grid"]
     asgrad("compare", *options, *grown, "--methods", "sync", "--out", str(folder))
     add = ["compare", "--resume", str(folder)]
     asgrad(*add, "--methods", "pure:wait=2+mishchenko", "--stepsizes", "0.031,0.2")
@@ -39,6 +40,24 @@ def test_stored_config_repeats_run(comparison, tmp_path):
     pd.testing.assert_frame_equal(
         pd.read_parquet(comparison / "results.parquet"), pd.read_parquet(again / "results.parquet")
     )
+
+
+def test_json_has_the_verdict_and_null_for_an_unbounded_end(tmp_path):
+    """Sync takes no step in 20 s, because its slow worker needs 50 s."""
+    options = ["--problem", "tridiagonal", "--dim", "2", "--noise", "0", "--workers", "2"]
+    options += ["--times", "fixed:1/50", "--until-time", "20", "--target", "0.1", "--lr", "1"]
+    folder = tmp_path / "run"
+    output = get_json(
+        "compare", *options, "--methods", "sync,pure", "--seeds", "6", "--out", folder
+    )
+    (scenario,) = output["scenarios"]
+    assert (scenario["winner"], scenario["unbeaten"]) == ("pure", ["pure"])
+    pure, sync = scenario["results"]
+    ratio = 20 / pure["time_to_target"][0]
+    assert (pure["speedup"], pure["speedup_bound"]) == (ratio, "at least")
+    assert (pure["speedup_interval"], pure["verdict"]) == ([ratio, None], "faster")
+    assert (pure["reached"], sync["reached"], pure["parameter"]) == (6, 0, None)
+    assert get_json("show", folder)["scenarios"] == output["scenarios"]
 
 
 def test_overwrite_keeps_user_files(tmp_path):

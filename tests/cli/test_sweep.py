@@ -29,7 +29,9 @@ times = ["log.csv", "fixed:1/3"]
 @pytest.fixture(autouse=True)
 def no_report(monkeypatch):
     """Skip the figure and the page; the test of the example covers them."""
-    monkeypatch.setattr("asgrad.report.write_sweep_report", lambda *_: None)
+    monkeypatch.setattr(
+        "asgrad.experiments.sweeps.views.output.write_sweep_report", lambda *_: None
+    )
 
 
 def get_rows(*arguments, **options):
@@ -90,6 +92,18 @@ def test_config_file_runs_extends_and_repeats(tmp_path):
     assert get_rows("sweep", "--resume", moved) == rows
     assert "keeps the settings" in get_error("sweep", "--resume", moved, "--dim", "5")
     assert "cannot vary another" in get_error("sweep", "--resume", moved, "--vary", "dim=5")
+
+
+def test_json_has_a_verdict_per_point(tmp_path):
+    options = ["--vary", "workers=2,3", "--methods", "sync,pure", "--lr", "0.5", "--steps", "20"]
+    result = asgrad("sweep", *SMALL, *options, "--out", tmp_path / "run", "--json")
+    scenarios = json.loads(result.stdout)["scenarios"]
+    assert [scenario["settings"] for scenario in scenarios] == [{"workers": 2}, {"workers": 3}]
+    for scenario in scenarios:  # one seed gives no verdict
+        assert (scenario["winner"], sorted(scenario["unbeaten"])) == (None, ["pure", "sync"])
+        assert [(r["verdict"], r["speedup_interval"]) for r in scenario["results"]] == [
+            (None, None)
+        ] * 2
 
 
 def test_shorthands_are_converted_at_each_point(tmp_path):

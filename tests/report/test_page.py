@@ -91,8 +91,7 @@ class Page(HTMLParser):
 @pytest.fixture(autouse=True)
 def no_figures(monkeypatch):
     """Skip the PNG figures, which are slow and tested separately."""
-    monkeypatch.setattr("asgrad.report.write_figures", lambda _, folder, drawn=None: folder.mkdir())
-    monkeypatch.setattr("asgrad.report.draw_traces", lambda traces: {})
+    monkeypatch.setattr(ag.Comparison, "draw", lambda _, folder: folder.mkdir())
 
 
 @pytest.fixture(scope="module")
@@ -104,7 +103,7 @@ def result():
     problems = {"equal": flat, "<i>other</i>": steep}
     return ag.compare(
         problems, "linear", methods, stepsizes=[0.1, 0.5, 900.0], seeds=2, until_time=30,
-        evaluations=10,
+        evaluations=10, protocol="grid",
     )  # fmt: skip
 
 
@@ -217,7 +216,9 @@ def test_report_command_accepts_training_trace_and_comparison(
 
 def test_close_stepsizes_get_separate_columns():
     problem = ag.problems.Tridiagonal(4, n_workers=2)
-    result = ag.compare(problem, "fixed", "sync", stepsizes=[0.0938, 0.09375, 2], seeds=1, steps=3)
+    result = ag.compare(
+        problem, "fixed", "sync", stepsizes=[0.0938, 0.09375, 2], protocol="grid", seeds=1, steps=3
+    )
     table = grid_section(result).charts[0].views[""].table
     assert table.header[1:] == ["0.09375", "0.0938", "2"]
     ends = {f"{cell.stepsize:g}": f"{cell.gradient_norm:.2e}" for cell in result.cells}
@@ -227,7 +228,9 @@ def test_close_stepsizes_get_separate_columns():
 def test_color_bar_labels_are_thinned():
     """After 9 steps on x²/2, ‖∇f‖ is 10⁻⁹ at γ = 0.9 and 1 at γ = 2."""
     problem = ag.problems.LeastSquares([[1.0]], [0.0], n_workers=1, x0="ones")
-    result = ag.compare(problem, "fixed", "sync", stepsizes=[0.9, 2], seeds=1, steps=9)
+    result = ag.compare(
+        problem, "fixed", "sync", stepsizes=[0.9, 2], protocol="grid", seeds=1, steps=9
+    )
     color_bar = grid_section(result).charts[0].views[""].figure["data"][0]["colorbar"]
     assert color_bar["ticktext"] == ["1e-09", "1e-07", "1e-05", "0.001", "0.1"]
 
@@ -286,6 +289,7 @@ def test_report_failure_warns_and_missing_plotly_is_explained(
     monkeypatch.setattr("asgrad.report.page.render_page", lambda *_: 1 / 0)
     with pytest.warns(UserWarning, match="its report could not be written: ZeroDivision"):
         write_page_if_available(result, tmp_path)
+    monkeypatch.undo()
     monkeypatch.setattr(document, "find_spec", lambda _: None)
     write_page_if_available(result, tmp_path)
     assert not list(tmp_path.iterdir())
@@ -331,3 +335,59 @@ def test_methods_are_described_by_their_docstrings():
         description = " ".join(cls.__doc__.splitlines()[0] for cls in classes)
         assert f"<strong>{label}</strong> – {escape(description)}" in html
     assert "<strong>&lt;mine&gt;</strong> – Pure by another name.<" in html
+
+
+def test_scenarios_share_their_scale():
+    problems = {str(x): ag.problems.Quadratic(np.ones(1), n_workers=1, x0=[x]) for x in (5.0, 90.0)}
+    result = ag.compare(problems, "fixed", "sync", stepsizes=[0.1, 0.5], seeds=1, steps=4)
+    context = make_context(result, None)
+    left, right = (
+        c.views["times gradient_norm"].figure for c in convergence_section(context).charts
+    )
+    assert left["extents"] == right["extents"]
+    highest = max(scenario.start["gradient_norm"] for scenario in result.scenarios)
+    assert left["extents"]["linear"][1] == pytest.approx(highest, rel=1e-4)
+    left, right = (chart.views[""].figure["data"][0] for chart in grid_section(result).charts)
+    assert (left["zmin"], left["zmax"]) == (right["zmin"], right["zmax"])
+
+
+@pytest.fixture(scope="module")
+def tuned():
+    """Return a comparison in which the scenarios choose different values of m."""
+    problems = {
+        name: ag.problems.Quadratic(
+            np.ones(3), n_workers=4, noise=0.05, heterogeneity=h, x0=[3.0] * 3
+        )
+        for name, h in (("equal", 0.0), ("different", 3.0))
+    }
+    result = ag.compare(problems, "linear", ["sync", "m-sync"], seeds=2, until_time=80, target=0.3)
+    assert len({s.recipe for s in result.tuning.settings if s.method == "m-sync"}) == 2
+    return result
+
+
+def test_heat_map_shows_the_tuning_trials(tuned):
+    for scenario, chart in zip(tuned.scenarios, grid_section(tuned).charts, strict=True):
+        table = chart.views[""].table
+        shown = {
+            (row[0], stepsize): cell
+            for row in table.rows
+            for stepsize, cell in zip(table.header[1:], row[1:], strict=True)
+            if cell != "not tried"
+        }
+        trials = [t for t in tuned.tuning.trials if t.scenario == scenario.name]
+        last = {
+            (t.recipe, f"{t.stepsize:.3g}"): t.time for t in sorted(trials, key=lambda t: t.round)
+        }
+        assert shown.keys() == last.keys()
+        chosen = [tuned.tuning.find(scenario.name, method) for method in ("sync", "m-sync")]
+        keys = [(settings.recipe, f"{settings.stepsize:.3g}") for settings in chosen]
+        stars = {key: cell for key, cell in shown.items() if "★" in cell}
+        assert stars == {key: f"★ {last[key]:.4g}" for key in keys}
+
+
+def test_bounds_use_each_scenario_s_recipe_and_first_seed(tuned, tmp_path):
+    loaded = ag.Comparison.load(tuned.save(tmp_path / "run"))
+    for scenario, curves in zip(loaded.scenarios, make_context(loaded, None).curves, strict=True):
+        recipe = ag.recipes.parse_recipe("test", curves.recipes["m-sync"])
+        assert recipe.label == tuned.tuning.find(scenario.name, "m-sync").recipe
+        assert curves.bound_runs["m-sync"] == [loaded.results[scenario.name, "m-sync", 0]]

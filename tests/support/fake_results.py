@@ -1,45 +1,63 @@
-"""Synthetic comparison results for testing tables and reports."""
+"""Comparisons with chosen results, for testing tables and reports."""
 
 from __future__ import annotations
 
 import math
-from types import SimpleNamespace
 
-from asgrad.engine.replay.metrics import METRICS
-from asgrad.experiments.comparison.records import MethodSummary, Scenario
+import asgrad as ag
+from asgrad.experiments.comparison.horizon import Horizon
+from asgrad.experiments.comparison.records import Cell, Scenario
 from asgrad.experiments.comparison.selection import SelectionRule
+from asgrad.experiments.comparison.tuning_records import TunedSettings, Tuning
 
 NAN, NEVER = math.nan, math.inf
+TIME = "sustained_time_to_target"
 
 
-def line(method: str, **changes) -> MethodSummary:
-    """Return a method summary with simple values."""
+def line(method: str, times=(123.4,), *, edge="", parameter="", parameter_edge="", **changes):
+    """Return the cells and tuned settings of a method whose seeds take `times` to the target."""
     values = {
-        "panel": "", "method": method, "stepsize": 0.5, "edge": "", "helps": True, "n_steps": 10.0,
-        "times_to_target": [(123.4, 123.4, 123.4)], "gradient_norm": 0.25, "loss": 1.5,
-        "test_loss": NAN, "accuracy": 0.875, "n_computed": 40.0, "wasted": 0.125, "tau_avg": 2.25,
-        "tau_max": 7.0,
+        "panel": "", "method": method, "stepsize": 0.5, "status": "ok", "chosen": True,
+        "n_steps": 10, "end_time": 200.0, "gradient_norm": 0.25, "loss": 1.5, "test_loss": NAN,
+        "accuracy": 0.875, "n_computed": 40, "wasted": 0.125, "tau_avg": 2.25, "tau_max": 7,
+        "tau_c": 1,
     }  # fmt: skip
-    return MethodSummary(**{**values, **changes})
+    cells = [
+        Cell(**values | {"seed": seed, "times_to_target": [time]} | changes)
+        for seed, time in enumerate(times)
+    ]
+    return cells, TunedSettings(
+        cells[0].panel, method, method, 0.5, edge, parameter, parameter_edge
+    )
 
 
-def panel(**changes) -> Scenario:
-    """Return a scenario with L = 4."""
+def comparison(lines, best="gradient_norm", **changes) -> ag.Comparison:
+    """Return a comparison of `lines` without curves, ranked by `best`, on a scenario with L = 4."""
     values = {
         "name": "", "problem": "toy", "smoothness": 4.0, "smoothness_source": "made up",
         "in_units": True, "targets": [0.3], "target_source": "as given",
         "start": {"gradient_norm": 0.4, "loss": 2.0, "test_loss": NAN, "accuracy": 0.1},
     }  # fmt: skip
-    return Scenario(**{**values, **changes})
-
-
-def comparison(lines, best="gradient_norm", **changes) -> SimpleNamespace:
-    """Return a stub with the members of a comparison that the table reads."""
-    return SimpleNamespace(
-        panels=[panel(**changes)],
-        lines=lines,
-        cells=[],
+    return ag.Comparison(
+        scenarios=[Scenario(**values | changes)],
+        cells=[cell for cells, _ in lines for cell in cells],
+        results={},
+        traces={},
         rule=SelectionRule.parse(best, 0.2, "gradient_norm"),
-        measures=list(METRICS.values()),
+        horizon=Horizon(None, 200.0, 10),
         notes=["Horizon: 9 s."],
+        origin={},
+        complete=True,
+        theory_inputs={},
+        tuning=Tuning([], [settings for _, settings in lines], [], {}, {}, {}),
     )
+
+
+def race(**times) -> ag.Comparison:
+    """Return a comparison by time, given each method's time on each seed."""
+    return comparison([line(method, values) for method, values in times.items()], TIME)
+
+
+def tie() -> ag.Comparison:
+    """Return six seeds on which ace and pure beat sync, and each wins half against the other."""
+    return race(sync=[60] * 6, ace=[20, 30] * 3, pure=[24] * 6)

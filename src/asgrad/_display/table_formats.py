@@ -45,7 +45,8 @@ _LATEX_START = r"""\begin{table}
 _LATEX_SHRINK = r"\resizebox{\ifdim\width>\linewidth\linewidth\else\width\fi}{!}{%"
 # In points: the text width of NeurIPS (5.5 in), a digit in \small, and the space around a cell.
 _TEXT_WIDTH, _DIGIT_WIDTH, _PADDING = 397, 4.7, 6
-_MIN_WRAPPED_WIDTH = 90
+_MIN_WRAPPED_WIDTH = 88
+_FONT_SCALES = {r"\small": 1.0, r"\scriptsize": 0.88}
 
 
 @dataclass(frozen=True)
@@ -115,29 +116,23 @@ def escape_markdown(text: str) -> str:
 def format_latex(table: TextTable) -> str:
     """Return `table` as a LaTeX float that fits a text width of 5.5 inches.
 
-    Long text wraps. Columns that still do not fit continue in another block below.
+    Long text wraps, then the font shrinks. Columns that still do not fit continue below.
     """
     widths = [0.0] * len(table.header)
     for i, row in enumerate([table.header, *table.rows], -1):
         for j, cell in enumerate(row if len(row) == len(widths) else ()):
             width = _estimate_width(cell) * (1.16 if (i, j) in table.bold else 1)
             widths[j] = max(widths[j], width)
-    n_words, wrap = table.n_words, _TEXT_WIDTH - _PADDING
-    narrowest = min(_MIN_WRAPPED_WIDTH, _TEXT_WIDTH // max(n_words, 1) - _PADDING)
-    while True:
-        padded = [_PADDING + (min(w, wrap) if j < n_words else w) for j, w in enumerate(widths)]
-        if sum(padded) <= _TEXT_WIDTH or wrap <= narrowest:
-            break
-        wrap -= 1
+    font, wrap, blocks = _fit_columns(widths, table.n_words)
     lines = [
         _LATEX_START,
         rf"\caption{{{escape_latex(table.caption)}}}",
         rf"\label{{tab:{table.label}}}",
-        rf"\small\setlength{{\tabcolsep}}{{{_PADDING / 2:g}pt}}",
+        rf"{font}\setlength{{\tabcolsep}}{{{_PADDING / 2:g}pt}}",
     ]
-    for block in split_columns(padded, n_words, _TEXT_WIDTH):
+    for block in blocks:
         header, *rows = (_latex_row(table, i, block, wrap) for i in range(-1, len(table.rows)))
-        columns = ("l" * n_words).ljust(len(block), "r")
+        columns = ("l" * table.n_words).ljust(len(block), "r")
         lines += [
             r"\par\smallskip", _LATEX_SHRINK, rf"\begin{{tabular}}{{{columns}}}", r"\toprule",
             header, r"\midrule", *rows, r"\bottomrule", r"\end{tabular}}",
@@ -146,6 +141,20 @@ def format_latex(table: TextTable) -> str:
         notes = escape_latex(" ".join(table.notes))
         lines.append(rf"\par\smallskip\parbox{{\linewidth}}{{\footnotesize\raggedright {notes}}}")
     return "\n".join([*lines, r"\end{table}", ""])
+
+
+def _fit_columns(widths: Sequence[float], n_words: int) -> tuple[str, float, list[list[int]]]:
+    """Return the font, the width at which text wraps, and the blocks of columns of a table."""
+    narrowest = min(_MIN_WRAPPED_WIDTH, _TEXT_WIDTH // max(n_words, 1) - _PADDING)
+    for font, scale in _FONT_SCALES.items():
+        for wrap in range(_TEXT_WIDTH - _PADDING, max(narrowest, 1) - 1, -1):
+            padded = [
+                _PADDING + scale * (min(width, wrap) if j < n_words else width)
+                for j, width in enumerate(widths)
+            ]
+            if sum(padded) <= _TEXT_WIDTH:
+                return font, wrap, [list(range(len(widths)))]
+    return font, wrap, split_columns(padded, n_words, _TEXT_WIDTH)
 
 
 def _estimate_width(text: str) -> float:
@@ -177,7 +186,7 @@ def _latex_cell(text: str, command: str, wrap: float | None) -> str:
     source = f"{command}{{{escape_latex(text)}}}" if command else escape_latex(text)
     if wrap is None or _estimate_width(text) <= wrap:
         return source
-    return rf"\parbox[t]{{{wrap}pt}}{{\raggedright {source}\strut}}"
+    return rf"\parbox[t]{{{wrap / _DIGIT_WIDTH / 2:.1f}em}}{{\raggedright {source}\strut}}"
 
 
 def format_markdown(table: TextTable) -> str:

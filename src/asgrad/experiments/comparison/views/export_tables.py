@@ -39,7 +39,7 @@ def comparison_table(selection: MethodSelection) -> TextTable:
     rankings = [selection.ranking(group[0]) for group in groups]
     compared = [ranking for ranking in rankings if has_speedups(ranking)]
     header = ["Method", "Stepsize", "Time (s)", "Reached", *["Speed-up"] * bool(compared)]
-    header.append(f"Final {METRICS[final].symbol}")
+    header.append(capitalize(METRICS[final].symbol))
     rows: list[list[str]] = []
     bold, verdicts = set(), {}
     for outcomes, ranking in zip(groups, rankings, strict=True):

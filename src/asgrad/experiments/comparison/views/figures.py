@@ -4,14 +4,14 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
 from asgrad._display.curves import common_curves, seed_band
 from asgrad._display.figures import add_legend, as_png
 from asgrad._display.labels import axis_label, literal_text, method_name
-from asgrad._display.styles import line_styles
+from asgrad._display.styles import is_user_defined, line_styles
 from asgrad._display.trace_figures import (
     gantt,
     plot_delays,
@@ -86,11 +86,11 @@ def convergence(comparison: ComparisonLike) -> Figure:
     matplotlib.figure.Figure
         Two axes per scenario: by step and by time.
     """
-    from matplotlib.figure import Figure
+    from asgrad._display.paper_figure import PaperFigure
 
     scenarios, metric = comparison.scenarios, comparison.rule.metric
     styles = line_styles(list(dict.fromkeys(cell.method for cell in comparison.cells)))
-    figure = Figure(figsize=(11, 0.4 + 4.4 * len(scenarios)), layout="constrained")
+    figure = PaperFigure(figsize=(11, 0.4 + 4.4 * len(scenarios)), layout="constrained")
     rows = figure.subplots(len(scenarios), 2, sharey="row", squeeze=False)
     heights = []
     for scenario, (by_step, by_time) in zip(scenarios, rows, strict=True):
@@ -101,12 +101,14 @@ def convergence(comparison: ComparisonLike) -> Figure:
         }
         for method, stepsize in chosen.items():
             runs = comparison.runs(scenario.name, method)
+            emphasis: dict[str, Any] = {"linewidth": 1.6}
+            if is_user_defined(method):
+                emphasis = {"linewidth": 2.6, "zorder": 3}
             for axes, abscissa in ((by_step, "steps"), (by_time, "times")):
                 grid, curves = common_curves(runs, stepsize, metric.name, abscissa)
                 axes.plot(
                     grid, np.median(curves, axis=0), label=literal_text(method_name(method)),
-                    linewidth=1.6,
-                    **styles[method],
+                    **emphasis, **styles[method],
                 )  # fmt: skip
                 if len(runs) > 1:
                     low, high, _ = seed_band(curves)

@@ -10,7 +10,7 @@ import numpy as np
 
 from asgrad._display.curves import common_curves
 from asgrad._display.labels import capitalize, literal_text, method_name, target_text
-from asgrad._display.styles import line_styles, method_color
+from asgrad._display.styles import is_user_defined, line_styles
 from asgrad.experiments.comparison.outcomes import Outcome
 from asgrad.experiments.comparison.records import ComparisonLike, Scenario
 from asgrad.experiments.comparison.selection import BASELINE, SelectionRule
@@ -58,7 +58,7 @@ def summary_figure(comparison: ComparisonLike) -> Figure:
     matplotlib.figure.Figure
         Two axes per scenario: the bars and the curves.
     """
-    from matplotlib.figure import Figure
+    from asgrad._display.paper_figure import PaperFigure
 
     methods, rule = {cell.method for cell in comparison.cells}, comparison.rule
     left = 0.3 + 0.085 * max(len(_format_label(method)) for method in methods)
@@ -69,7 +69,7 @@ def summary_figure(comparison: ComparisonLike) -> Figure:
     headers = [_make_header(comparison, scenario, ranking, width) for scenario, ranking in rows]
     text_height = sum(_text_height(*item) for header in headers for item in header)
     top = height = text_height + (0.5 + plot_height + _FOOTER) * len(rows)
-    figure = Figure(figsize=(width, height))
+    figure = PaperFigure(figsize=(width, height))
     for (scenario, ranking), header in zip(rows, headers, strict=True):
         top -= 0.15
         for text, font in header:
@@ -125,9 +125,10 @@ def _draw_bars(axes: Axes, bars: list[Outcome], ranking: Ranking, rule: Selectio
             position = {"ha": "right", "va": "center", "transform": axes.get_yaxis_transform()}
             axes.text(1 + x / _BARS_WIDTH, y, cell, size=9, **position, **font)
 
+    styles = line_styles([bar.method for bar in bars])
     weights = ["bold" if is_bold(ranking, bar.method) else "normal" for bar in bars]
     for y, (bar, end) in enumerate(zip(bars, ends, strict=True)):
-        color, (median, low, _) = method_color(bar.method), bar.spread(rule.time_metric)
+        color, (median, low, _) = styles[bar.method]["color"], bar.spread(rule.time_metric)
         if math.isfinite(median):
             axes.barh(y, median, 0.7, color=color)
             if len(bar.times) > 1:
@@ -156,7 +157,7 @@ def _draw_curves(
     bars: list[Outcome],
     ranking: Ranking,
 ) -> None:
-    """Draw each method's curve and the first target. The unbeaten methods and `sync` are named."""
+    """Draw the curves and the first target; beaten built-in methods other than `sync` are faint."""
     rule, metric = comparison.rule, comparison.rule.metric
     styles = line_styles([bar.method for bar in bars])
     values = [scenario.start[metric.name], *scenario.targets[:1]]
@@ -170,8 +171,8 @@ def _draw_curves(
         values += [value for value in median[-1:] if math.isfinite(value)]
         if is_bold(ranking, bar.method):
             style |= {"linewidth": 2.2, "label": _format_label(bar.method)}
-        elif bar.method == BASELINE or not ranking.has_verdict:
-            style |= {"linewidth": 1.2, "label": _format_label(bar.method)}
+        elif bar.method == BASELINE or is_user_defined(bar.method) or not ranking.has_verdict:
+            style |= {"linewidth": 1.4, "label": _format_label(bar.method)}
         else:
             style |= {"linewidth": 0.9, "alpha": 0.3, "zorder": 1}
         axes.plot(times, median, **style)

@@ -35,6 +35,15 @@ def test_common_curves_interpolate_and_hold_last_value():
     assert curves.tolist() == [[5, 4.5, 4, 4], [5, 3, 2.5, 2]]
 
 
+def test_diverged_seeds_count_as_the_worst():
+    runs = [
+        SimpleNamespace(stepsizes=np.ones(1), steps=np.arange(3), loss=np.array(loss)[:, None])
+        for loss in ([9.0, 1, 1], [9.0, 2, np.nan], [9.0, np.nan, np.nan])
+    ]
+    _, curves = common_curves(runs, 1.0, "loss", "steps")
+    np.testing.assert_array_equal(np.median(curves, axis=0), [9, 2, np.nan])
+
+
 def test_curves_span_the_run_and_titles_name_the_scenario():
     problems = {
         name: ag.problems.Quadratic(np.ones(3), n_workers=3, heterogeneity=h, noise=0.1)
@@ -118,7 +127,7 @@ def test_long_names_leave_space_for_axes(longest):
     named = [Named(name=f"{n}".rjust(longest, "m")) for n in range(12)]
     problem = ag.problems.Quadratic(np.ones(2), n_workers=2)
     options = {"stepsizes": [0.1], "seeds": 1, "until_time": 5, "evaluations": 2}
-    figure = ag.compare({"a panel of a long name " * 3: problem}, "fixed", named, **options).plot()
+    figure = ag.compare({"a title of a long name " * 3: problem}, "fixed", named, **options).plot()
     figure.draw_without_rendering()
     by_step, by_time = figure.axes
     assert by_time.get_window_extent().x1 - by_step.get_window_extent().x0 > 0.6 * figure.bbox.width
