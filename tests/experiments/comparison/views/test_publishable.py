@@ -146,6 +146,33 @@ def test_bars_are_sorted_unless_methods_give_an_order():
         assert names(result, labels=labels, methods=[slow, fast]) == ["slow", "fast"]
 
 
+def test_bars_show_the_verdict_of_all_methods_inside_the_figure():
+    problem = ag.problems.Quadratic(np.ones(1), n_workers=4, x0=[3.0])
+    result = ag.compare(
+        {"first scenario": problem, "second scenario": problem}, "linear", ["sync", "pure"],
+        stepsizes=[0.1], seeds=6, until_time=100, target=0.5,
+    )  # fmt: skip
+    times = {
+        m: [c.times_to_target[0] for c in result.cells if c.method == m] for m in ("sync", "pure")
+    }
+    assert max(times["pure"]) < min(times["sync"]) < MISS
+    figure = result.plot(metric="sustained_time_to_target")
+    assert [text.get_weight() for text in figure.axes[0].texts] == ["bold", "normal"]
+    figure.draw_without_rendering()
+    assert figure.get_tightbbox().x1 <= 5.5
+    alone = result.plot(metric="sustained_time_to_target", methods="sync")
+    assert alone.axes[0].texts[0].get_weight() == "normal"
+
+
+def test_diverged_seeds_are_counted():
+    base = small_comparison()
+    cells = [
+        replace(c, loss=math.nan) if (c.method, c.seed) == ("pure", 0) else c for c in base.cells
+    ]
+    (note,) = replace(base, cells=cells).plot(metric="loss").axes[0].texts
+    assert note.get_text() == "diverged: Pure ASGD (1/3)"
+
+
 def test_pdf_embeds_truetype_and_leaves_rcparams():
     with mpl.rc_context({"text.usetex": True, "pdf.fonttype": 3}):
         before, file = dict(mpl.rcParams), io.BytesIO()

@@ -81,7 +81,7 @@ class Canvas:
         self.figure: Figure = self.axes[0].figure.figure  # the root of a subfigure
         # The width of one panel's data area in inches, estimated before the layout is computed.
         self.panel_width = (
-            (self.width - 0.7) / self.n_columns - 0.1
+            (self.width - 1) / self.n_columns - 0.1
             if self.is_new
             else self.axes[0].bbox.width / self.figure.dpi
         )
@@ -165,8 +165,8 @@ class Canvas:
                 handles=handles, loc="outside lower center", ncols=n_columns, frameon=False,
                 fontsize=FONT_SIZE - 1, handlelength=2.6, handletextpad=0.5, columnspacing=1,
             )  # fmt: skip
-            width, height = legend.get_window_extent(renderer).size / self.figure.dpi
-            if width <= self.width or n_columns == 1:
+            width, height = np.array(legend.get_window_extent(renderer).size) / self.figure.dpi
+            if width <= self.width - 0.1 or n_columns == 1:
                 break
             legend.remove()
         self.figure.set_figheight(self.figure.get_figheight() + height)

@@ -26,6 +26,7 @@ from asgrad.experiments.comparison.views.labels import is_bold, outcome_text
 from asgrad.experiments.comparison.views.method_selection import MethodSelection
 
 if TYPE_CHECKING:
+    from matplotlib.axes import Axes
     from matplotlib.figure import Figure
 
 _X_AXES = {"time": "times", "step": "steps", "gradients": "gradients"}
@@ -41,17 +42,20 @@ def plot_curves(run: ComparisonLike, selection: MethodSelection, options: Figure
     drawn = []
     for i, scenario in enumerate(run.scenarios):
         axes = canvas.panel(i)
-        stepsizes = {o.method: o.stepsize for o in selection.outcomes if o.scenario is scenario}
+        outcomes = {o.method: o for o in selection.outcomes if o.scenario is scenario}
         diverged = []
-        for j, method in enumerate(m for m in selection.labels if m in stepsizes):
-            if math.isnan(stepsizes[method]):
+        for j, method in enumerate(m for m in selection.labels if m in outcomes):
+            outcome = outcomes[method]
+            if math.isnan(outcome.stepsize):
                 diverged.append(selection.labels[method])
                 continue
+            if n_diverged := sum(map(math.isnan, outcome.values(metric.name))):
+                diverged.append(f"{selection.labels[method]} ({n_diverged}/{len(outcome.seeds)})")
             runs = run.runs(scenario.name, method)
-            grid, curves = common_curves(runs, stepsizes[method], metric.name, abscissa)
+            grid, curves = common_curves(runs, outcome.stepsize, metric.name, abscissa)
             drawn.append(np.median(curves, axis=0))
             stride = max(grid.size // 6, 1)  # markers are staggered, so that none hides another
-            every = stride * (j + 1) // (len(stepsizes) + 1), stride
+            every = stride * (j + 1) // (len(outcomes) + 1), stride
             line = canvas.line(i, selection, method, grid, drawn[-1], markevery=every)
             if len(runs) > 1:
                 low, high, _ = seed_band(curves)
@@ -106,7 +110,7 @@ def plot_times(selection: MethodSelection, options: FigureOptions) -> Figure:
             median, low, high = outcome.spread(selection.metric)
             if math.isfinite(median):
                 axes.barh(y, median, 0.36, color=styles[outcome.method]["color"])
-                axes.plot([low, min(high, limit)], [y, y], "|-", color="#888888", linewidth=0.8)
+                _draw_whisker(axes, y, low, high, limit)
             axes.text(
                 0.015 * limit, y + (-0.2 if math.isfinite(median) else 0.15),
                 outcome_text(outcome, selection.metric), va="bottom", fontsize=FONT_SIZE - 1,
@@ -115,7 +119,19 @@ def plot_times(selection: MethodSelection, options: FigureOptions) -> Figure:
         axes.set_yticks(range(len(group)), [names[o.method] for o in group], usetex=False)
         axes.set(xlim=(0, limit), ylim=(len(group) - 0.6, -0.8))
         axes.grid(False)
+        if canvas.is_new:  # the names take half of the width, so centered text could be cut off
+            axes.title.set(x=1, ha="right")
+            axes.xaxis.label.set(x=1, ha="right")
     if canvas.is_new:  # each row must be as high as the longest name
         n_lines = 1 + max(name.count("\n") for name in names.values())
         canvas.figure.set_figheight(canvas.figure.get_figheight() * max(0.4 * n_lines, 1))
     return canvas.finish(f"{selection.metric.replace('_', ' ')} (s)", "")
+
+
+def _draw_whisker(axes: Axes, y: int, low: float, high: float, limit: float) -> None:
+    """Draw the range of times. If a seed missed the target, it ends in an arrow at `limit`."""
+    style: dict[str, Any] = {"color": "#888888", "linewidth": 0.8, "clip_on": False}
+    is_open = math.isinf(high)
+    axes.plot([low, min(high, limit)], [y, y], "|-", markevery=[0] if is_open else None, **style)
+    if is_open:
+        axes.plot(limit, y, ">", markersize=3, **style)

@@ -1,0 +1,63 @@
+"""Tests that notebooks show the figures of asgrad."""
+
+from __future__ import annotations
+
+import base64
+from pathlib import Path
+
+import pytest
+
+_SETUP = """
+from asgrad import report
+from support.sweeps import small_comparison, worker_sweep
+result = small_comparison()
+"""
+_FIGURES = (
+    "result.plot()",
+    "result.plot(metric='loss')",
+    "result.plot(metric='time_to_target')",
+    "worker_sweep().plot()",
+    "report.summary_figure(result)",
+    "report.convergence(result)",
+)
+
+
+@pytest.fixture
+def run_cell(tmp_path, monkeypatch):
+    """Start a Jupyter kernel, and return a function that runs code and returns its PNG images."""
+    monkeypatch.setenv("JUPYTER_PLATFORM_DIRS", "1")  # older versions warn otherwise
+    pytest.importorskip("ipykernel")
+    from jupyter_client import KernelManager
+
+    monkeypatch.setenv("IPYTHONDIR", str(tmp_path))
+    monkeypatch.delenv("MPLBACKEND", raising=False)
+    manager = KernelManager(
+        transport="ipc", ip=str(tmp_path / "k"), connection_file=str(tmp_path / "kernel.json")
+    )
+    manager.start_kernel(cwd=str(Path(__file__).parents[1]))
+    client = manager.client()
+    client.start_channels()
+
+    def run(code):
+        messages = []
+        reply = client.execute_interactive(code, output_hook=messages.append, timeout=240)
+        assert reply["content"]["status"] == "ok", reply["content"]
+        outputs = [message["content"].get("data", {}) for message in messages]
+        return [base64.b64decode(data["image/png"]) for data in outputs if "image/png" in data]
+
+    try:
+        client.wait_for_ready(timeout=120)
+        yield run
+    finally:
+        client.stop_channels()
+        manager.shutdown_kernel(now=True)
+
+
+@pytest.mark.slow
+def test_fresh_kernel_shows_each_figure_once(run_cell):
+    run_cell(_SETUP)
+    assert run_cell("from matplotlib.figure import Figure; Figure()") == []
+    for code in _FIGURES:
+        assert [image[:4] for image in run_cell(code)] == [b"\x89PNG"], code
+    run_cell("%matplotlib inline")
+    assert len(run_cell(_FIGURES[1])) == 1
