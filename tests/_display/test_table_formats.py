@@ -64,17 +64,19 @@ def test_wide_latex_tables_fit_a_neurips_page(tmp_path):
     row = [name, "3.74e-05*", time, "12/12", speedup, "0.0425"]
     tables = [
         TextTable("c", ["a"] * 6, [row], bold={(0, 2)}),
-        TextTable("c", ["workers", *[name] * 10], [["16", *[speedup] * 10]]),
+        TextTable("c", ["workers", *[name] * 10], [["16", *[speedup] * 10]] * 12),
+        TextTable("c", ["a"] * 6, [row] * 70, notes=[f"{name} " * 4] * 60),
         TextTable("c", ["a"] * 3, [[f"{name} " * 4] * 3], 3, notes=[f"{name} " * 9]),
     ]  # fmt: skip
     body = "".join(map(format_latex, tables))
-    start = r"\documentclass{article}\setlength{\textwidth}{5.5in}\begin{document}"
+    start = r"\documentclass{article}\setlength{\textwidth}{5.5in}\textheight=9in\begin{document}"
     (tmp_path / "a.tex").write_text(rf"{start}{body}\end{{document}}", "utf-8")
     command = ["pdflatex", "-interaction=nonstopmode", "-halt-on-error", "a.tex"]
     done = subprocess.run(command, cwd=tmp_path, capture_output=True, timeout=120)
     assert done.returncode == 0, done.stdout[-1000:]
     assert b"Overfull" not in done.stdout
-    assert format_latex(tables[1]).count("at least") == 10
+    assert b"too large" not in done.stdout
+    assert [format_latex(table).count("at least") for table in tables] == [1, 120, 70, 0]
 
 
 def test_markdown_renders_labels_literally():

@@ -289,7 +289,7 @@ def test_report_failure_warns_and_missing_plotly_is_explained(
     monkeypatch.setattr("asgrad.report.page.render_page", lambda *_: 1 / 0)
     with pytest.warns(UserWarning, match="its report could not be written: ZeroDivision"):
         write_page_if_available(result, tmp_path)
-    monkeypatch.undo()
+    monkeypatch.setattr("asgrad.report.page.find_spec", lambda _: None)
     monkeypatch.setattr(document, "find_spec", lambda _: None)
     write_page_if_available(result, tmp_path)
     assert not list(tmp_path.iterdir())

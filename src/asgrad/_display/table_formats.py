@@ -45,6 +45,7 @@ _LATEX_START = r"""\begin{table}
 _LATEX_SHRINK = r"\resizebox{\ifdim\width>\linewidth\linewidth\else\width\fi}{!}{%"
 # In points: the text width of NeurIPS (5.5 in), a digit in \small, and the space around a cell.
 _TEXT_WIDTH, _DIGIT_WIDTH, _PADDING = 397, 4.7, 6
+_TEXT_HEIGHT, _LINE_HEIGHT = 600, 11.5  # NeurIPS has 650 pt; heights are only estimated
 _MIN_WRAPPED_WIDTH = 88
 _FONT_SCALES = {r"\small": 1.0, r"\scriptsize": 0.88}
 
@@ -81,6 +82,7 @@ def escape_latex(text: str) -> str:
     """Return LaTeX source that typesets `text` literally, without any package."""
     text = unicodedata.normalize("NFC", sanitize_name(text, sys.maxsize))
     text = re.sub("-(?=-)", "-\0", text)  # two hyphens would become a dash
+    text = re.sub(r"(?<!\S)'(?=\S)", "‘", text)
     return "".join(map(_latex_character, text)).replace("\0", "{}")
 
 
@@ -116,7 +118,8 @@ def escape_markdown(text: str) -> str:
 def format_latex(table: TextTable) -> str:
     """Return `table` as a LaTeX float that fits a text width of 5.5 inches.
 
-    Long text wraps, then the font shrinks. Columns that still do not fit continue below.
+    Long text wraps, then the font shrinks. Columns that still do not fit continue below, and a
+    table that is longer than a page continues in another float.
     """
     widths = [0.0] * len(table.header)
     for i, row in enumerate([table.header, *table.rows], -1):
@@ -124,23 +127,50 @@ def format_latex(table: TextTable) -> str:
             width = _estimate_width(cell) * (1.16 if (i, j) in table.bold else 1)
             widths[j] = max(widths[j], width)
     font, wrap, blocks = _fit_columns(widths, table.n_words)
-    lines = [
-        _LATEX_START,
-        rf"\caption{{{escape_latex(table.caption)}}}",
-        rf"\label{{tab:{table.label}}}",
-        rf"{font}\setlength{{\tabcolsep}}{{{_PADDING / 2:g}pt}}",
-    ]
-    for block in blocks:
-        header, *rows = (_latex_row(table, i, block, wrap) for i in range(-1, len(table.rows)))
-        columns = ("l" * table.n_words).ljust(len(block), "r")
-        lines += [
+    # The height in points and the source of each part that must stay on one page.
+    parts = [part for block in blocks for part in _latex_tabulars(table, block, wrap)]
+    for i, note in enumerate(table.notes):
+        start = "" if i else r"\par\smallskip"
+        parts.append((_paragraph_height(note), rf"{start}\raggedright {escape_latex(note)}"))
+    style = rf"{font}\setlength{{\tabcolsep}}{{{_PADDING / 2:g}pt}}"
+    caption = rf"\caption{{{escape_latex(table.caption)}}}"
+    lines = [_LATEX_START, caption, rf"\label{{tab:{table.label}}}", style]
+    used = 1.2 * _paragraph_height(table.caption)
+    for i, (height, source) in enumerate(parts):
+        if i and used + height > _TEXT_HEIGHT:
+            continued = r"\addtocounter{table}{-1}\caption[]{Continued.}"
+            lines, used = [*lines, r"\end{table}", _LATEX_START, continued, style], 0.0
+        lines.append(source)
+        used += height
+    return "\n".join([*lines, r"\end{table}", ""])
+
+
+def _paragraph_height(text: str) -> float:
+    return _LINE_HEIGHT * _estimate_width(text) / _TEXT_WIDTH
+
+
+def _latex_tabulars(table: TextTable, block: Sequence[int], wrap: float) -> list[tuple[float, str]]:
+    """Return the height and source of the columns `block`, in parts that each fit a page."""
+    chunks: list[list[int]] = [[]]
+    heights = [2.0 * _LINE_HEIGHT]
+    for i, row in enumerate(table.rows):
+        text = row[: table.n_words] if len(row) == len(table.header) else ()
+        height = _LINE_HEIGHT * max([1, *(math.ceil(_estimate_width(t) / wrap) for t in text)])
+        if chunks[-1] and heights[-1] + height > 0.8 * _TEXT_HEIGHT:  # the rest is for the caption
+            chunks.append([])
+            heights.append(2.0 * _LINE_HEIGHT)
+        chunks[-1].append(i)
+        heights[-1] += height
+    columns = ("l" * table.n_words).ljust(len(block), "r")
+    sources = []
+    for chunk in chunks:
+        header, *rows = (_latex_row(table, i, block, wrap) for i in (-1, *chunk))
+        lines = [
             r"\par\smallskip", _LATEX_SHRINK, rf"\begin{{tabular}}{{{columns}}}", r"\toprule",
             header, r"\midrule", *rows, r"\bottomrule", r"\end{tabular}}",
         ]  # fmt: skip
-    if table.notes:
-        notes = escape_latex(" ".join(table.notes))
-        lines.append(rf"\par\smallskip\parbox{{\linewidth}}{{\footnotesize\raggedright {notes}}}")
-    return "\n".join([*lines, r"\end{table}", ""])
+        sources.append("\n".join(lines))
+    return list(zip(heights, sources, strict=True))
 
 
 def _fit_columns(widths: Sequence[float], n_words: int) -> tuple[str, float, list[list[int]]]:

@@ -90,6 +90,7 @@ def test_tie_is_sorted_by_time_and_names_no_winner():
         (race(sync=[60] * 6, ace=[20] * 6), ["ace"]),
         (race(sync=[60] * 5, ace=[20] * 5), []),
         (race(sync=[NEVER] * 6, ace=[NEVER] * 6), []),
+        (race(sync=[NEVER] * 6, ace=[5] * 5 + [NEVER]), ["ace"]),
     ],
 )
 def test_only_unbeaten_methods_are_bold(result, bold):

@@ -70,8 +70,12 @@ def rank_scenario(comparison: ComparisonLike, scenario: Scenario) -> list[Rankin
 
 
 def is_bold(ranking: Ranking, method: str) -> bool:
-    """Return True if `method` is emphasized: there is a verdict, and no other method beats it."""
-    return ranking.has_verdict and method in ranking.unbeaten
+    """Return True if `method` is emphasized: there is a verdict, and no other method beats it.
+
+    A method without a median is never emphasized, because readers take bold for a good result.
+    """
+    median = ranking.outcomes[method].spread(ranking.criterion)[0]
+    return ranking.has_verdict and method in ranking.unbeaten and math.isfinite(median)
 
 
 def has_speedups(ranking: Ranking) -> bool:
