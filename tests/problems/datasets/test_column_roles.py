@@ -42,6 +42,14 @@ MEASUREMENTS = {
     "month": ROWS % 12 + 1,
     "h": ROWS % 24,
     "dose": ROWS % 5,
+    "dose_mg": 5 * ROWS,
+    "waterTemp": 20 + ROWS,
+    "Days": ROWS % 10,
+    "week": ROWS % 40 + 1,
+    "flops": np.logspace(9, 18, N).astype(int),
+    "sales_to_date_usd": RNG.integers(2e4, 5e4, N),
+    "spend since date": RNG.uniform(3e4, 5e4, N).round(2),
+    "date_diff": RNG.integers(2e4, 7e4, N),
     "revenue_to_date": RNG.uniform(3e4, 5e4, N).round(2),
     "salary": RNG.integers(41_000, 50_000, N),
     "balance at date": RNG.integers(2e4, 9e5, N),
@@ -69,6 +77,21 @@ def test_measurement_is_kept(name):
     assert data.columns == (name, *KEPT)
     expected = (values - values.mean()) / values.std()
     np.testing.assert_allclose(data.features.toarray()[:, 0], expected, atol=1e-12)
+
+
+def test_few_even_levels_are_kept():
+    assert load(with_column("k", 25 * ROWS)[:20], label="y").columns == ("k", *KEPT)
+
+
+def test_only_feature_is_kept_beside_a_saved_index(tmp_path):
+    with_column("k", ROWS + 1).drop(columns="x").to_csv(path := tmp_path / "t.csv")
+    assert load(path, label="y").columns == ("k", "(intercept)")
+
+
+def test_na_among_codes_of_several_lengths_is_a_class(tmp_path):
+    frame = NOISE.assign(y=np.resize(["NA", "EUW", "EUNE", "OCE", "KR"], N))
+    frame.to_csv(path := tmp_path / "t.csv", index=False)
+    assert np.bincount(load(path, label="y").targets.astype(int)).tolist() == [N // 5] * 5
 
 
 def test_random_integers_are_kept():

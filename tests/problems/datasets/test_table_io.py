@@ -167,3 +167,23 @@ def test_numbers(tmp_path, cells, options, expected):
     (path := tmp_path / "t.tsv").write_text("x\ty\n" + "".join(f"{c}\t1\n" for c in cells.split()))
     table = read_table(path, TableOptions.parse(label="y", **options))
     np.testing.assert_array_equal(table.columns["x"], expected)
+
+
+@pytest.mark.parametrize(
+    ("first", "row", "label", "n_rows"),
+    [
+        ("1,2,3", "{a},{b},{b}", -1, 31),
+        ("0,1", "{a},{b}", 1, 31),
+        ("1.5,2.5,rare", "{a}.25,{b}.75,c{b}", 2, 31),
+        ("0,1,2", "{a}.25,{b}.75,{b}", 2, 30),
+        ("0,1,2,kind", "{a},{b},{a},c{b}", -1, 30),
+        ("400.5,410.5,kind", "{a}.25,{b}.75,c{b}", -1, 30),
+        ("2023,2022,2020", "{a}.25,{b}.75,{b}", 2020, 30),
+        ("0,1,0.1", "{a}.25,{b}.75,{b}", "0.1", 30),
+        ("| a | b | y |\n|---|:---:|---|", "| {a} | {b}.5 | c{b} |", "y", 30),
+    ],
+)
+def test_first_row_is_data_only_if_it_fits(tmp_path, first, row, label, n_rows):
+    rows = [row.format(a=k % 5, b=k % 3 + 1) for k in range(30)]
+    (path := tmp_path / "t.csv").write_text("\n".join([first, *rows]))
+    assert load(path, label=label).features.shape[0] == n_rows

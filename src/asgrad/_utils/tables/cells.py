@@ -64,7 +64,10 @@ def is_code(cell: str, others: Collection[str]) -> bool:
     spell = str.upper if cell.isupper() else str.lower if cell.islower() else str.title
     n_alike = sum(len(other) == 2 and other.isalpha() and other == spell(other) for other in others)
     is_short = max(map(len, others)) <= 5 and "yes" not in folded
-    return (is_short and 2 * n_alike >= len(others)) or not folded.isdisjoint(_SALES_REGIONS)
+    is_alike = 2 * n_alike >= len(others) or (
+        n_alike > 0 and all(map(str.isupper, [cell, *others]))
+    )
+    return (is_short and is_alike) or not folded.isdisjoint(_SALES_REGIONS)
 
 
 def is_number(cell: str) -> bool:

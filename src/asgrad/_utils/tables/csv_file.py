@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import csv
 import os
+import re
 from collections.abc import Iterator
 from contextlib import suppress
 from itertools import islice
@@ -16,12 +17,13 @@ from asgrad.errors import AsgradError, short_repr
 
 _SAMPLE_ROWS = 1000
 _SAMPLE_CELLS = 200_000
+_RULE = re.compile(r"[\s:+]*---[-\s:+]*")  # below the header in Markdown and in database shells
 
 
 class CsvFile:
     """A sheet of an Excel file, or text separated by commas, semicolons, tabs, pipes or spaces.
 
-    Blank rows and lines above the header are skipped.
+    Blank rows, lines above the header and rules between pipes are skipped.
 
     Parameters
     ----------
@@ -142,7 +144,8 @@ class CsvFile:
         rows = self._split_at_spaces(lines) if self.separator == " " else lines
         try:
             for row in islice(rows, self._top, None):
-                if "".join(row).strip():
+                text = "".join(row)
+                if text.strip() and not (self.separator == "|" and _RULE.fullmatch(text)):
                     yield lines.line_num, row
         except csv.Error as error:
             raise AsgradError(

@@ -96,7 +96,7 @@ def _is_title(cells: list[str], width: int) -> bool:
 
 def is_data(first: Sequence[str], rows: Sequence[Sequence[str]]) -> bool:
     """Return True if the row `first` resembles the `rows` below it, and so is no header."""
-    numbers, n_words, n_recurring, n_new = list[str](), 0, 0, 0
+    numbers, n_words, n_recurring, n_new, numbers_fit = list[str](), 0, 0, 0, True
     for cell, column in zip(first, zip(*rows, strict=True), strict=False):
         present = [value for value in column if not is_missing_number(value)]
         if is_missing_number(cell) or not present:
@@ -104,6 +104,7 @@ def is_data(first: Sequence[str], rows: Sequence[Sequence[str]]) -> bool:
         if 2 * sum(map(is_number, present[:50])) > len(present[:50]):
             if is_number(cell):
                 numbers.append(cell)
+                numbers_fit &= cell in present or _is_among_fractions(cell, present)
             elif cell not in present:
                 n_words += 1
         elif cell in present:
@@ -117,10 +118,21 @@ def is_data(first: Sequence[str], rows: Sequence[Sequence[str]]) -> bool:
     steps = list(_get_steps(numbers))
     if not all(step > 0 for step in steps):
         return True
+    is_numbered = numbers == ["0", "1"] or (len(steps) > 1 and len(set(steps)) == 1)
+    if len(numbers) > 1 and numbers_fit and not (n_words or (is_numbered and n_new)):
+        return True
     if n_recurring != n_new:
         return n_recurring > n_new
-    is_numbered = numbers == ["0", "1"] or (len(steps) > 1 and len(set(steps)) == 1)
     return bool(numbers) and not (is_numbered or n_words)
+
+
+def _is_among_fractions(cell: str, column: list[str]) -> bool:
+    """Return True if `cell` has decimals, and as many digits before them as a cell of `column`."""
+    lengths = [
+        match.end() if (match := re.search(r"[.,](?=\d)", number.lstrip("+-"))) else 0
+        for number in (cell, *column)
+    ]
+    return lengths[0] > 0 and lengths[0] in lengths[1:]
 
 
 def _get_steps(numbers: list[str]) -> Iterator[float]:

@@ -159,14 +159,16 @@ class ColumnParser:
     def _holds_long_codes(self, index: int, numbers: np.ndarray, *, may_measure: bool) -> bool:
         """Return True if a column holds integers that float64 could not keep distinct.
 
-        With `may_measure`, they are codes only if they repeat.
+        With `may_measure`, or if they span orders of magnitude, they are codes only if they repeat.
         """
         if self._options.legacy or not (np.abs(numbers) >= _MAX_EXACT_INTEGER).any():
             return False
         if pa.types.is_floating(self._raw.columns[index].type):
             return False
         present = [cell for cell in self._encode(index)[0] if cells.is_number(cell)]
-        if may_measure and len(present) > max(FEW_CATEGORIES, numbers.size / 2):
+        low, high = np.nanpercentile(np.abs(numbers), [25, 100], method="lower")
+        is_varied = len(present) > max(FEW_CATEGORIES, numbers.size / 2)
+        if is_varied and (may_measure or high > 100 * low):
             return False
         return (
             bool(present) and all(map(_INTEGER.fullmatch, present)) and not np.isinf(numbers).any()

@@ -22,8 +22,13 @@ _UNNAMED = re.compile(r"Unnamed: \d+")
 _SAVED_INDEX = re.compile(r"Unnamed: 0(\.\d+|_[xy])*|__index_level_\d+__")
 _INDEX_NAME = re.compile(r"index|idx|level_\d+|row[\s_.]?(names?|no|num|number)", re.IGNORECASE)
 _DATE_NAME = re.compile(r"(.*[\s_.-])?(date|datetime|timestamp)([\s_.-].*)?", re.IGNORECASE)
-_AMOUNT_TO_DATE = re.compile(r"(?!(valid|effective)).+[\s_.-]to[\s_.-]date\b.*", re.IGNORECASE)
-_YEAR_OR_AGE = re.compile(r"(?<![a-z])(years?|yr|age)(?![a-z])|(?<=[a-z])(?-i:Year|Age)\b", re.I)
+_AMOUNT_TO_DATE = re.compile(r"(?!valid|effective)(.+ to date\b.*|to date .+)")
+_QUANTITY = re.compile(
+    r"\b(year|yr|age|month|week|day|hour|dose|dosage|concentration|temp|temperature|pressure"
+    r"|distance|depth|wavelength|frequency|speed|price|mg|kg|ml|mm|cm|km)s?\b"
+)
+"""Words for quantities that studies vary in even steps, which values alone cannot tell apart."""
+_MIN_STEPPED_ROWS = 50  # fewer values in steps of 5 or 10 are more likely levels than a counter
 _YEARS = 1800, 2050
 _CALENDAR_RANGES = {(0, 11), (0, 23), *((1, n) for n in (12, 24, 31, 52, 53, 365, 366))}
 _TIME_OF_DAY = re.compile(r"minute|second", re.IGNORECASE)
@@ -77,12 +82,14 @@ def _holds_dates(name: str, present: np.ndarray, *, legacy: bool) -> bool:
         month, day = present // 100 % 100, present % 100
         if ((month >= 1) & (month <= 12) & (day >= 1) & (day <= 31)).all():
             return is_named or np.unique(month).size > 2
-    if not is_named or _AMOUNT_TO_DATE.fullmatch(name):
+    if not is_named or _AMOUNT_TO_DATE.fullmatch(_to_words(name)):
         # Amounts of this size rarely vary as little as the days of three recent years do.
         is_recent = is_integer and _RECENT_DAYS[0] <= low and high <= _RECENT_DAYS[1]
         return bool(is_recent and high - low <= 3 * 365 and np.unique(present).size >= 10)
+    if high < 1e6 and not is_integer and (present == np.round(present, 2)).all():  # cents
+        return False
     ranges = [
-        (1e4, 73_051) if is_integer else (29_221, 54_789),  # days to 2099; times, 1980 to 2049
+        (1e4 if is_integer else 29_221, 54_789),  # days from 1927, times from 1980; both to 2049
         (1900_01, 2099_12),
         (1e13, 2.1e13),  # 20250131120000
         *((1e8 * unit, 4.2e9 * unit) for unit in (1, 1e3, 1e6, 1e9)),  # Unix time, 1973 to 2103
@@ -90,6 +97,16 @@ def _holds_dates(name: str, present: np.ndarray, *, legacy: bool) -> bool:
     # Percentiles, because a distant date often stands for "none".
     low, high = np.percentile(present, [10, 90])
     return any(first <= low and high <= last for first, last in ranges)
+
+
+def _to_words(name: str) -> str:
+    """Return a column's name as words in lower case: "dose mg" for "doseMg" and "DOSE_MG"."""
+    return " ".join(re.findall(r"[A-Z]?[a-z]+|[A-Z]+(?![a-z])", name)).lower()
+
+
+def is_saved_index(name: str) -> bool:
+    """Return True for a name that a program gives to an index."""
+    return any(form.fullmatch(name) for form in (_SAVED_INDEX, _UNNAMED, _INDEX_NAME))
 
 
 def find_indexes(header: list[str], columns: Mapping[str, np.ndarray]) -> set[str]:
@@ -123,9 +140,10 @@ def _counts_rows(name: str, values: np.ndarray, *, is_leading: bool) -> bool:
         return False
     if is_leading and _INDEX_NAME.fullmatch(name):
         return True
-    # By its values alone, one row per year or age cannot be told from a counter.
-    is_in_years = _YEARS[0] <= distinct[0] and distinct[-1] <= _YEARS[1]
-    if _YEAR_OR_AGE.search(name) or (is_in_years and np.diff(distinct).min() <= 10):
+    gaps = np.diff(distinct)
+    is_years = _YEARS[0] <= distinct[0] and distinct[-1] <= _YEARS[1] and gaps.min() <= 10
+    is_levels = np.gcd.reduce(gaps) > 1 and distinct.size < _MIN_STEPPED_ROWS
+    if is_years or is_levels or _QUANTITY.search(_to_words(name)):
         return False
     if is_leading and present[0] in (0, 1) and (np.diff(present) == 1).all():
         return True

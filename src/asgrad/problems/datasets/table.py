@@ -13,7 +13,7 @@ import numpy as np
 
 from asgrad._utils.tables.names import MAX_LISTED, column_index, list_names, name_key
 from asgrad.errors import AsgradError, pluralize, sanitize_name, short_repr
-from asgrad.problems.datasets.column_roles import find_indexes, is_missing
+from asgrad.problems.datasets.column_roles import find_indexes, is_missing, is_saved_index
 from asgrad.problems.datasets.table_options import TableOptions, is_position
 
 if TYPE_CHECKING:
@@ -129,10 +129,12 @@ def read_table(source: Path | DataFrame, options: TableOptions) -> Table:
     elif not is_requested:
         kept = [name for name in header if name in columns or name not in reader.excluded]
         indexes = find_indexes(kept, columns) | (reader.raw.stored_index & columns.keys())
-        if len(columns) == 1 and indexes and options.drop is None and not reader.raw.stored_index:
-            reader.notes.append(
-                f"{short_repr(indexes.pop())} counts the rows, but is the only feature"
-            )
+        named = [
+            name for name in columns.keys() - reader.raw.stored_index if not is_saved_index(name)
+        ]
+        if indexes == columns.keys() and len(named) == 1 and options.drop is None:
+            indexes.remove(named[0])
+            reader.notes.append(f"{short_repr(named[0])} counts the rows, but is the only feature")
     return reader.make_table(columns, label, labels, owner, owners, indexes)
 
 

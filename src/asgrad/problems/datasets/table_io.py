@@ -100,11 +100,19 @@ def _open_csv(path: Path, required: Sequence[str], options: TableOptions) -> tup
         # The required names may have been found among the values of a file without a header.
         sample = file.sample()
         found = [(i, name) for i, name in enumerate(file.header) if name_key(name) in wanted]
-        are_values = (is_number(name) or any(row[i] == name for row in sample) for i, name in found)
+        are_values = (any(row[i] == name for row in sample) for i, name in found)
         if not (all(are_values) and is_data(file.header, sample)):
             return file, True
     file.begin_at_first_row()
-    if options.header or (options.header is None and not is_data(file.header, file.sample())):
+    # A number such as 2023 that is no position must be the name of a column.
+    is_named = any(
+        name.isdecimal() and len(file.header) <= int(name)
+        for name in filter(is_position, set(required) & set(file.header))
+    )
+    if options.header is None:
+        if is_named or not is_data(file.header, file.sample()):
+            return file, True
+    elif options.header:
         return file, True
     file.number_columns()
     return file, False
