@@ -49,7 +49,7 @@ def check_section(release, section, compare, run_errors=()):
 
 
 def compare_name(path, recorded):
-    """Return the breaks of a name. A function may accept its recorded signature as a second form."""
+    """Return the breaks of a name. A function may accept its old signature as a second form."""
     found = list(breaks.compare_name(path, recorded))
     if found and recorded["kind"] in ("function", "method"):
         with contextlib.suppress(AttributeError):

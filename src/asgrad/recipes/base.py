@@ -24,7 +24,7 @@ from asgrad.encoders.base import Shapes
 from asgrad.encoders.chained import chain_stages
 from asgrad.errors import AsgradError, check_positive, check_type, short_repr
 from asgrad.gossip import Gossip
-from asgrad.kernels import HasKernel
+from asgrad.kernels import HasKernel, is_builtin
 from asgrad.methods import AnyMethod, TuningRange
 from asgrad.optimizers import SGD, Optimizer
 from asgrad.problems.fingerprint import fingerprint_attributes
@@ -250,7 +250,14 @@ class Recipe(Parts):
         return "+".join(map(label, self.components))
 
     def tuning_range(self, n_workers: int) -> TuningRange | None:
-        """Return the method's `tuning_range` for `n_workers`, after checking all of its values."""
+        """Return the method's `tuning_range` for `n_workers`, after checking all of its values.
+
+        A user's subclass of a built-in method may use the parameter differently, so it does not
+        inherit the range.
+        """
+        cls = type(self.method)
+        if is_builtin(cls.tuning_range) and not is_builtin(cls):
+            return None
         declared = self.method.tuning_range(n_workers)
         if declared is not None:
             caller, example = type(self.method).__name__, 'TuningRange("batch", [1, 4, 16])'

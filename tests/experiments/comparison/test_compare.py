@@ -431,7 +431,7 @@ def test_evaluations_use_the_latest_model(problem):
 
 def test_repr_frame_and_plot(comparison):
     assert len(repr(comparison)) < 200
-    assert "3 methods over 3 seeds; best" in repr(comparison)
+    assert "3 methods over 3 seeds; no clear winner" in repr(comparison)
     frame = comparison.to_frame()
     assert len(frame) == 3 * 3 * 3 * 21
     assert {"method", "seed", "stepsize", "time", "step", "gradient_norm", "chosen"} <= {*frame}

@@ -34,11 +34,17 @@ def test_small_comparison_is_not_announced():
     assert not caught
 
 
-def test_long_comparison_states_its_duration(monkeypatch):
-    monkeypatch.setattr(cost, "_job_seconds", lambda *_: 120.0)
+@pytest.mark.parametrize(
+    ("protocol", "cost_text"),
+    [("grid", "10 gradients, 10 minutes"), ("held-out", "70 gradients, 71 minutes")],
+)
+def test_long_comparison_states_its_duration(monkeypatch, protocol, cost_text):
+    """Ten jobs of 61 s each, on one reporting seed and on six tuning seeds."""
+    monkeypatch.setattr(cost, "_job_seconds", lambda *_: 61.0)
     problem = ag.problems.Tridiagonal(4, n_workers=2)
-    with pytest.warns(AsgradWarning, match="will take about 10 jobs, 10 gradients, 20 minutes"):
-        ag.compare(problem, "fixed", ["pure"], stepsizes=[0.1], seeds=1, until_time=5, threads=1)
+    options = {"stepsizes": [0.1], "seeds": 1, "until_time": 5, "threads": 1}
+    with pytest.warns(AsgradWarning, match=f"will take about 10 jobs, {cost_text}"):
+        ag.compare(problem, "fixed", ["pure"], protocol=protocol, **options)
 
 
 def test_too_many_recipes_are_rejected(error_line):

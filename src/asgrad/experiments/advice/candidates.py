@@ -17,7 +17,7 @@ from asgrad.recipes import Recipe
 from asgrad.times import AnyTimes, FromRun
 from asgrad.work import LocalSteps
 
-_WITHOUT_PARAMETERS = ("pure", "shuffled", "ringleader", "ace", "malenia")
+_WITHOUT_PARAMETERS = ("pure", "shuffled", "ringleader", "ace")
 _PARAMETER_FRACTIONS = {
     "m-sync:m": (0.1, 0.25, 0.5, 0.75, 0.9),
     "ringmaster:max_delay": (0.1, 0.25, 0.5, 1.0, 2.0),
@@ -37,7 +37,7 @@ def candidates(n_workers: int) -> list[str]:
     """Return the candidate recipes for `n_workers` workers, with the synchronous baseline first."""
     if n_workers == 1:  # every method reduces to plain SGD
         return [BASELINE]
-    recipes = [BASELINE, *_WITHOUT_PARAMETERS]
+    recipes = [BASELINE, *_WITHOUT_PARAMETERS, f"malenia:batch={n_workers}"]
     for prefix, fractions in _PARAMETER_FRACTIONS.items():
         values = dict.fromkeys(math.ceil(fraction * n_workers) for fraction in fractions)
         is_duplicate = _IDENTICAL.get(prefix, lambda value, n: False)

@@ -18,7 +18,7 @@ from asgrad.errors import AsgradError
 from asgrad.experiments.comparison.comparison import compare
 from asgrad.experiments.comparison.initial_grid import POWERS
 from asgrad.experiments.comparison.result import Comparison
-from asgrad.experiments.comparison.selection import BASELINE, SUSTAINED
+from asgrad.experiments.comparison.selection import BASELINE, SUSTAINED, TIME_TO_TARGET
 from asgrad.problems import Problem
 from asgrad.times import AnyTimes, Fixed
 from asgrad.trace import Trace
@@ -248,11 +248,12 @@ class Tuner:
         """Count the steps in which a delay-free `recipe` reaches the target at its best stepsize.
 
         Every step takes one second, so the `time` of the result is the step count. Runs start with
-        `initial_steps` steps and are lengthened up to `max_steps`.
+        `initial_steps` steps and are lengthened up to `max_steps`. As in the theory, the first
+        crossing counts.
         """
         while True:
             comparison = self._compare(
-                Fixed(), [recipe], initial_steps, _FINAL_SEEDS[:3], _FINE, 0.05
+                Fixed(), [recipe], initial_steps, _FINAL_SEEDS[:3], _FINE, 0.05, TIME_TO_TARGET
             )
             tuned = self._rank(comparison)[0]
             if (
@@ -364,8 +365,9 @@ class Tuner:
         seeds: Sequence[int],
         grid: np.ndarray,
         fraction: float,
+        metric: str = SUSTAINED,
     ) -> Comparison:
-        """Tune recipes for the sustained time to target; this is `fraction` of the progress.
+        """Tune recipes for the time to target `metric`; this is `fraction` of the progress.
 
         `grid` is in units of 1/L, and is ignored if the user gave stepsizes.
         """
@@ -379,7 +381,7 @@ class Tuner:
             max_grid_extensions=n_extensions,
             seeds=seeds,
             until_time=horizon,
-            metric=SUSTAINED,
+            metric=metric,
             target=self.target,
             evaluations=_EVALUATIONS,
             threads=self.threads,

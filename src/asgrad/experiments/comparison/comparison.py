@@ -8,7 +8,6 @@ from contextlib import AbstractContextManager, nullcontext
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 from asgrad._compat.parameters import renamed_keywords
 from asgrad._utils.progress import Progress, progress_context
@@ -20,7 +19,7 @@ from asgrad.experiments.comparison.cost import check_cost
 from asgrad.experiments.comparison.earlier_releases import match_saved_traces
 from asgrad.experiments.comparison.result import Comparison
 from asgrad.experiments.comparison.settings import ComparisonSettings
-from asgrad.experiments.comparison.simulation import digest_traces, simulate_traces
+from asgrad.experiments.comparison.simulation import center_grids, digest_traces, simulate_traces
 from asgrad.experiments.comparison.storage.folder import open_comparison
 from asgrad.experiments.comparison.storage.writer import ComparisonWriter
 from asgrad.experiments.comparison.summary import summarize
@@ -34,9 +33,6 @@ from asgrad.recipes import AnyRecipe
 from asgrad.theory.bound_inputs import TheoryInputs
 from asgrad.times import AnyTimes
 
-if TYPE_CHECKING:
-    pass
-
 
 @renamed_keywords(best="metric", insist="force", widen="max_grid_extensions")
 def compare(
@@ -48,7 +44,7 @@ def compare(
     extra_stepsizes: Sequence[float] | None = None,
     max_grid_extensions: int | None = None,
     seeds: int | Sequence[int] | None = None,
-    seed: int = 0,
+    seed: int | None = None,
     protocol: str | None = None,
     steps: int | None = None,
     until_time: float | None = None,
@@ -103,7 +99,7 @@ def compare(
         The number of reporting seeds (0, 1, ...), or the seeds themselves. The default is 12, and
         a verdict needs 6. A seed fixes the data partition, the test split, worker times, the
         method's random choices, batches and noise.
-    seed : int >= 0
+    seed : int >= 0, optional
         Adds 1000 × `seed` to all reporting and tuning seeds, for an independent repetition.
     protocol : {"held-out", "grid"}, optional
         The default is "held-out", or that of a resumed run. "grid" is the rule of earlier releases:
@@ -202,7 +198,7 @@ def run_comparison(
         traces = simulate_traces(plan, force)
         if writer and writer.resume:
             traces = match_saved_traces(traces, plan.problems.values(), writer.target)
-        plan = plan.with_theory_stepsizes(traces)  # default grids depend on the simulated delays
+        plan = center_grids(plan, traces, force)
         identity = plan.identity()
         if writer:
             writer.begin(identity, plan.requested(), digest_traces(plan, traces), settings)

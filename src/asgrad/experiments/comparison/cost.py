@@ -101,7 +101,8 @@ def estimate_cost(plan: ComparisonPlan, backend: ReplayBackend) -> ComparisonCos
     n_seeds, n_lanes = len(plan.seeds), max(plan.initial_grid(name).size for name in plan.problems)
     n_runs = n_seeds * n_lanes  # of each method, at one stepsize
     if plan.tuning_seeds:
-        n_runs = TUNING_RUNS + (n_seeds if plan.user_grid is None else n_runs)
+        n_tuning = min(TUNING_RUNS, len(plan.tuning_seeds) * n_lanes)
+        n_runs = n_tuning + (n_seeds if plan.user_grid is None else n_runs)
     n_rows = n_runs * len(plan.recipes) * len(plan.problems)
     n_rows *= plan.horizon.max_evaluations
     check_memory("compare", f"{n_rows:.2g} evaluations", n_rows * _ROW_BYTES, _TABLE_HINT)

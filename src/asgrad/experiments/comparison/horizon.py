@@ -52,14 +52,20 @@ class Horizon:
         steps[0] = 0
         return steps, times
 
-    def shortened(self, fraction: float) -> Horizon:
-        """Return the first `fraction` of this horizon, up to the next of its evaluations."""
-        n = min(max(math.ceil(fraction * self.evaluations), _MIN_EVALUATIONS), self.evaluations)
-        if n == self.evaluations:
+    def shortened(self, seconds: float) -> Horizon:
+        """Return the start of this horizon, up to its first evaluation at or after `seconds`.
+
+        A horizon with a step limit stays as it is, because its steps take any time.
+        """
+        if self.steps is not None or not seconds < (self.until_time or 0.0):
             return self
-        if self.until_time is not None:
-            return Horizon(self.steps, self.until_time * n / self.evaluations, n)
-        return Horizon(math.ceil((self.steps or 0) * n / self.evaluations), None, n)
+        assert self.until_time
+        n = max(math.ceil(seconds / self.until_time * self.evaluations - 1e-9), _MIN_EVALUATIONS)
+        return (
+            Horizon(None, self.until_time * n / self.evaluations, n)
+            if n < self.evaluations
+            else self
+        )
 
     def checked(self) -> Horizon:
         """Return a copy with plain Python numbers; raise if the limits are invalid or missing."""

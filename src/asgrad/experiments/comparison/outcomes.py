@@ -41,6 +41,10 @@ class Outcome:
     """Whether other seeds than these chose the settings."""
     parameter: str = ""
     """The tuned main parameter, such as "max_delay=3"; empty if none was tuned."""
+    earliest: list[float] | None = None
+    """For each seed, the last evaluation before its time; the target was reached in between. It is
+    the time itself if no step lies in between.
+    """
 
     def values(self, metric: str) -> list[float]:
         """Return each seed's time to target or final value of `metric`."""
@@ -110,7 +114,18 @@ def find_outcomes(
                     [next(c.end_time for c in cells if c.seed == seed) for seed in seeds],
                     tuning is not None,
                     tuning.find(scenario.name, method).parameter if tuning else "",
+                    [_find_earliest(comparison, *pair) for pair in zip(chosen, times, strict=True)]
+                    or None,
                 )
+
+
+def _find_earliest(comparison: ComparisonLike, cell: Cell, time: float) -> float:
+    """Return the time after which the run of `cell` met the target that was seen at `time`."""
+    result = comparison.results.get(Key(cell.scenario, cell.method, cell.seed))
+    if result is None or not 0 < time < math.inf:
+        return time
+    hit = min(int(np.searchsorted(result.times, time * (1 - 1e-9))), result.times.size - 1)
+    return float(result.times[hit - 1]) if result.steps[hit] - result.steps[hit - 1] > 1 else time
 
 
 def _compute_time_to_target(

@@ -147,7 +147,7 @@ class ComparisonPlan:
     def with_theory_stepsizes(self, traces: Mapping[Key, Trace]) -> ComparisonPlan:
         """Return a copy with the stepsize that each method's theorem prescribes for its trace.
 
-        `traces` give the delays. No stepsizes are computed if the user gave a grid.
+        The first seed of `traces` gives the delays. A grid of the user needs none.
         """
         stepsizes = {}
         for scenario, constants in self.constants.items() if self.user_grid is None else ():
@@ -156,7 +156,7 @@ class ComparisonPlan:
                     # on slowly mixing graphs, the best stepsize is thousands of times larger
                     continue
                 with suppress(AsgradError):  # no theorem applies
-                    trace = traces[Key(scenario, recipe.label, self.seeds[0])]
+                    trace = traces[Key(scenario, recipe.label, next(iter(traces)).seed)]
                     stepsize = theoretical_stepsize(trace, constants, self.problems[scenario].dim)
                     if 0 < stepsize < math.inf:
                         stepsizes[scenario, recipe.label] = stepsize

@@ -204,7 +204,7 @@ def select_stepsize(
     ]
     if rule.by_time and targets:
         times = [
-            [time_to_target(rule, r, trace, lane, targets[0]) for lane in range(r.stepsizes.size)]
+            [_time_to_target(rule, r, trace, lane, targets[0]) for lane in range(r.stepsizes.size)]
             for r, trace in zip(results, traces, strict=True)
         ]
         scores.insert(0, np.array(times))
@@ -249,7 +249,7 @@ def make_cells(
             chosen=lane == best,
             **{name: float(values[lane]) for name, values in last.items()},
             times_to_target=[
-                time_to_target(rule, result, trace, lane, t) for t in scenario.targets
+                _time_to_target(rule, result, trace, lane, t) for t in scenario.targets
             ],
             n_steps=summary.n_steps,
             end_time=summary.end_time,
@@ -274,7 +274,7 @@ def median_final(metric: Metric, finals: Sequence[float]) -> float:
     return float(np.median(values)) if 2 * np.isfinite(values).sum() > values.size else math.nan
 
 
-def time_to_target(
+def _time_to_target(
     rule: SelectionRule, result: Result, trace: Trace, lane: int, target: float
 ) -> float:
     """Return the seconds until the run at stepsize index `lane` reached `target`, or infinity."""

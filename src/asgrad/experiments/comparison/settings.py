@@ -32,7 +32,7 @@ class ComparisonSettings:
     extra_stepsizes: Sequence[float] | None = None
     max_grid_extensions: int | None = None
     seeds: int | Sequence[int] | None = None
-    seed: int = 0
+    seed: int | None = None
     protocol: str | None = None
     steps: int | None = None
     until_time: float | None = None

@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from dataclasses import replace
 from itertools import product
 
 from asgrad.engine.simulation import simulate
 from asgrad.experiments.comparison.horizon import Horizon
 from asgrad.experiments.comparison.lanes import Key
-from asgrad.experiments.comparison.plan import ComparisonPlan
+from asgrad.experiments.comparison.plan import FIRST_TUNING_SEED, ComparisonPlan
 from asgrad.experiments.comparison.storage.files import trace_digests
 from asgrad.recipes import Recipe
 from asgrad.trace import Trace
@@ -48,6 +49,16 @@ def simulate_traces(plan: ComparisonPlan, force: bool) -> dict[Key, Trace]:
         Key(scenario, recipe.label, seed): simulator.get(scenario, recipe, seed, plan.horizon)
         for recipe, seed, scenario in product(plan.recipes, plan.seeds, plan.problems)
     }
+
+
+def center_grids(plan: ComparisonPlan, traces: Mapping[Key, Trace], force: bool) -> ComparisonPlan:
+    """Return `plan` with the theoretical stepsizes, which depend on the delays in one trace each.
+
+    That is a tuning seed's if there are any, so that the reporting seeds do not affect the tuning.
+    """
+    if plan.tuning_seeds and plan.user_grid is None:
+        traces = simulate_traces(replace(plan, given_seeds=[FIRST_TUNING_SEED]), force)
+    return plan.with_theory_stepsizes(traces)
 
 
 def digest_traces(plan: ComparisonPlan, traces: Mapping[Key, Trace]) -> dict[str, str]:

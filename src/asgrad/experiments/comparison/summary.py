@@ -48,11 +48,11 @@ def summarize(
     first: dict[tuple[str, int], Trace] = {}
     for key, trace in traces.items():
         first.setdefault(key[1:], trace)
-    if tuning:  # other scenarios with these worker times may have chosen other parameters
+    if tuning and not isinstance(identity["times"], dict):  # see `Comparison.traced`
         others = {
             (tuning.find(scenario, method).recipe, seed): trace
             for (scenario, method, seed), trace in traces.items()
-            if scenario in plan.trace_groups()[0] and trace is not first[method, seed]
+            if trace.header.recipe != first[method, seed].header.recipe  # another parameter
         }
         tuning = dataclasses.replace(tuning, traces=others)
     return Comparison(

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from ast import literal_eval
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
 from asgrad.engine.replay import Result
 from asgrad.experiments.comparison.lanes import Key
+from asgrad.recipes import Recipe
 from asgrad.trace import Trace
 
 
@@ -47,6 +49,11 @@ class TunedSettings:
     parameter_edge: str
     """Like `edge`, but also empty at a limit of the parameter."""
 
+    def apply(self, recipe: Recipe) -> Recipe:
+        """Return `recipe`, the method as it was given, with the tuned parameter."""
+        name, _, value = self.parameter.partition("=")
+        return recipe.with_parameter(name, literal_eval(value)) if name else recipe
+
 
 @dataclass(frozen=True, eq=False, repr=False)
 class Tuning:
@@ -83,3 +90,17 @@ class Tuning:
     def __repr__(self) -> str:
         """Return a one-line summary."""
         return f"<Tuning of {len(self.trials)} trials on the seeds {self.seeds}>"
+
+
+def tuned_recipes(
+    settings: Sequence[TunedSettings], given: Mapping[str, Recipe]
+) -> dict[str, Recipe]:
+    """Return the recipes of a comparison's traces, from the `given` ones and the tuned `settings`.
+
+    A method's label maps to its recipe in the first scenario, and a tuned label to its own.
+    """
+    recipes = dict(given)
+    for tuned in reversed(settings):
+        if tuned.method in given:
+            recipes[tuned.method] = recipes[tuned.recipe] = tuned.apply(given[tuned.method])
+    return recipes

@@ -313,8 +313,8 @@ def _resolve_seeds(
     default = stored.get("protocol", settings.default_protocol)
     protocol = default if settings.protocol is None else settings.protocol
     protocol = check_choice("protocol", protocol, PROTOCOLS)
-    seed = check_integer("compare", "seed", settings.seed, minimum=0, maximum=10**5)
-    seed = seed or stored.get("seed", 0)
+    seed = stored.get("seed", 0) if settings.seed is None else settings.seed
+    seed = check_integer("compare", "seed", seed, minimum=0, maximum=10**5)
     for name, value in {"protocol": protocol, "seed": seed}.items():
         if stored.get(name, value) != value:
             raise AsgradError(

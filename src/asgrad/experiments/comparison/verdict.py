@@ -24,6 +24,7 @@ from asgrad.experiments.comparison.selection import BASELINE, TIME_METRICS
 FASTER, SLOWER, UNCLEAR = "faster", "slower", "no clear difference"
 MIN_SEEDS = 6
 """The fewest seeds that give an interval of 95%: their whole range covers 1 − 2/2⁶."""
+_COARSE = 0.25  # uncertainty of the leading time, relative to it, above which the user is told
 _SAME_SEEDS = (
     "These seeds also chose the stepsizes and share one data partition, so other seeds may "
     "disagree."
@@ -65,12 +66,8 @@ class Speedup:
 
     @classmethod
     def between(cls, method: Outcome, other: Outcome) -> Speedup:
-        """Return the speed-up of `method` over `other`, which ran on the same seeds.
-
-        A run that missed the target took longer than it lasted, so it only bounds its seed's ratio.
-        """
-        lows = _divide(np.minimum(other.times, other.end_times), np.array(method.times))
-        highs = _divide(np.array(other.times), np.minimum(method.times, method.end_times))
+        """Return the speed-up of `method` over `other`, which ran on the same seeds."""
+        lows, highs = _bound_ratios(method, other)
         low, high = float(np.median(lows)), float(np.median(highs))
         k = interval_rank(lows.size)
         interval = (float(np.sort(lows)[k - 1]), float(np.sort(highs)[-k])) if k else None
@@ -101,10 +98,19 @@ class Speedup:
         return f"{text} ({low}–{high})"
 
 
-def _divide(times: np.ndarray, others: np.ndarray) -> np.ndarray:
-    """Return `times` / `others`, where two runs that start at the target are equally fast."""
+def _bound_ratios(method: Outcome, other: Outcome) -> tuple[np.ndarray, np.ndarray]:
+    """Return the lowest and the highest speed-up of `method` over `other` that each seed allows.
+
+    A run that missed the target took longer than it lasted. Two runs that reached it between the
+    same evaluations tie: the earlier time would only belong to the method that steps less often.
+    """
+    times, others = np.array(method.times), np.array(other.times)
+    overlap = np.less(method.earliest or times, others) & np.less(other.earliest or others, times)
+    is_tie = (overlap | (times == others)) & np.isfinite(times) & np.isfinite(others)
     with np.errstate(divide="ignore", invalid="ignore"):
-        return np.where(times == others, 1.0, times / others)
+        lows = np.minimum(others, other.end_times) / times
+        highs = others / np.minimum(times, method.end_times)
+    return np.where(is_tie, 1.0, lows), np.where(is_tie, 1.0, highs)
 
 
 @dataclass(frozen=True)
@@ -177,6 +183,7 @@ class Ranking:
             return []
         sentences = [self._describe_winner(name), self._describe_speedup(name)]
         sentences.append(_SAME_SEEDS if self.has_verdict and not self._first.held_out else "")
+        sentences.append(self._describe_resolution())
         return [sentence for sentence in sentences if sentence]
 
     @property
@@ -186,6 +193,16 @@ class Ranking:
     @property
     def _has_result(self) -> bool:
         return any(np.isfinite(o.values(self.criterion)).any() for o in self.outcomes.values())
+
+    def _describe_resolution(self) -> str:
+        """Return a warning if the leading method reaches the target within a few evaluations."""
+        first = self._first
+        if not np.median(first.earliest or first.times) < (1 - _COARSE) * np.median(first.times):
+            return ""
+        return (
+            "The target is reached within the first few evaluations, so the times are coarse; use "
+            "a shorter run or more evaluations."
+        )
 
     def _describe_winner(self, name: Callable[[str], str]) -> str:
         """Return the sentence that names the winner, or else the methods that tie."""
@@ -245,7 +262,7 @@ def _beats(method: Outcome, other: Outcome, criterion: str) -> bool:
     """Return True if the whole interval of the paired difference favors `method`."""
     n_seeds = len(method.seeds)
     if criterion in TIME_METRICS:
-        n_wins = np.less(method.times, np.minimum(other.times, other.end_times)).sum()
+        n_wins = (_bound_ratios(method, other)[0] > 1).sum()
     else:
         n_wins = np.less(_costs(method, criterion), _costs(other, criterion)).sum()
     return bool(n_wins > n_seeds - interval_rank(n_seeds))

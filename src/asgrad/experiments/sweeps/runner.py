@@ -14,10 +14,11 @@ from asgrad.experiments.comparison.lanes import Key
 from asgrad.experiments.comparison.plan import ComparisonPlan
 from asgrad.experiments.comparison.result import Comparison
 from asgrad.experiments.comparison.selection import BASELINE
-from asgrad.experiments.comparison.simulation import digest_traces, simulate_traces
+from asgrad.experiments.comparison.simulation import center_grids, digest_traces, simulate_traces
 from asgrad.experiments.comparison.storage.files import StoredTraces
 from asgrad.experiments.comparison.summary import summarize
 from asgrad.experiments.comparison.tuning.protocols import make_tuner
+from asgrad.experiments.comparison.tuning_records import tuned_recipes
 from asgrad.experiments.sweeps.folder import SweepWriter
 from asgrad.experiments.sweeps.grid import Point
 from asgrad.experiments.sweeps.planning import SweepPlan
@@ -98,9 +99,10 @@ class SweepRunner:
             if search.writer:  # traces are then loaded on access, which frees their memory
                 folder = search.writer.finish(comparison, lambda figures: None)
                 recipes = {recipe.label: recipe for recipe in search.tuner.plan.recipes}
+                recipes = tuned_recipes(tuning.settings if tuning else (), recipes)
                 traces = StoredTraces(folder, list(comparison.traces), recipes)
                 tuning = tuning and dataclasses.replace(
-                    tuning, traces=StoredTraces(folder, list(tuning.traces), {})
+                    tuning, traces=StoredTraces(folder, list(tuning.traces), recipes)
                 )
                 comparison = dataclasses.replace(comparison, traces=traces, tuning=tuning)
             self.finished[search.point] = comparison
@@ -145,7 +147,7 @@ class SweepRunner:
     ) -> PointSearch:
         """Simulate the traces of a sweep's point, open its folder, and set up its tuning."""
         traces = simulate_traces(plan, self.force)
-        plan = plan.with_theory_stepsizes(traces)
+        plan = center_grids(plan, traces, self.force)
         writer = None
         if self.writer:
             writer = stack.enter_context(self.writer.open_point(point.settings))

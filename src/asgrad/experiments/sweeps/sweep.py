@@ -7,7 +7,7 @@ import sys
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from asgrad._compat.comparisons import with_protocol
 from asgrad._utils.progress import Progress, progress_context
@@ -25,9 +25,6 @@ from asgrad.experiments.sweeps.runner import SweepRunner
 from asgrad.problems import Problem
 from asgrad.recipes import AnyRecipe
 from asgrad.times import AnyTimes
-
-if TYPE_CHECKING:
-    pass
 
 _MERGED_WITH = {
     "methods": {"methods"},
@@ -51,7 +48,7 @@ def sweep(
     extra_stepsizes: Sequence[float] | None = None,
     max_grid_extensions: int | None = None,
     seeds: int | Sequence[int] | None = None,
-    seed: int = 0,
+    seed: int | None = None,
     protocol: str | None = None,
     steps: int | None = None,
     until_time: float | None = None,

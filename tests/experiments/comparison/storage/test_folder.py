@@ -310,7 +310,7 @@ def test_edited_metadata_is_detected(tmp_path, error_line, change):
     assert "checksum mismatch" in error_line(lambda: compare(path, ["pure"], resume=True))
     bare = json.loads(written)
     del bare["checksum"]
-    for version, message in ((3, "checksum mismatch"), (4, "newer release of asgrad")):
+    for version, message in ((4, "checksum mismatch"), (5, "newer release of asgrad")):
         (path / "run.json").write_text(json.dumps({**bare, "schema_version": version}))
         assert message in error_line(lambda: ag.Comparison.load(path))
 
@@ -594,7 +594,7 @@ def test_resume_from_python_updates_config(cli_run):
     compare(cli_run, ["pure"], resume=True, stepsizes=[0.2], window=0.5, target=1.5, seeds=[7])
     assert tomllib.loads(compare_folder.find_comparison_config(cli_run).read_text()) == {
         "methods": ["sync", "pure"], "window": 0.5, "target": [1.5], "seeds": [0, 1, 7],
-        "stepsizes": [0.1, 0.2], "format_version": 2,
+        "stepsizes": [0.1, 0.2], "format_version": 3, "protocol": "grid", "seed": 0,
     }  # fmt: skip
 
 

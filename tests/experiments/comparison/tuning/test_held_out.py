@@ -80,7 +80,7 @@ def test_rounds_use_one_two_and_three_seeds_that_are_not_reported(computed):
     assert (set(first.values()), first.total()) == ({7}, n_first)
     lengths = {seed: length for _, seed, _, length in computed}
     leader = min(trial.time for trial in trials if trial.round == 1)
-    assert (lengths[seeds[0]], lengths[0]) == (60, 120)
+    assert (lengths[seeds[0]], lengths[seeds[5]], lengths[0]) == (60, 120, 120)
     assert lengths[seeds[1]] == max(5 * math.ceil(2 * leader / 5), 30) < 120
     scores = Counter()
     finalists = {(trial.recipe, trial.stepsize) for trial in trials if trial.round == 3}
@@ -169,14 +169,22 @@ def test_interrupted_comparison_ends_like_an_uninterrupted_one(tmp_path, monkeyp
 def test_each_scenario_keeps_the_traces_of_its_own_parameter(tmp_path):
     quiet = ag.problems.Quadratic(np.geomspace(0.05, 1, 4), n_workers=10, x0=np.full(4, 3.0))
     unequal = ag.problems.Quadratic(np.ones(4), n_workers=10, heterogeneity=3.0, x0=np.full(4, 3.0))
-    compare(["m-sync"], {"a": quiet, "b": unequal}, target=0.02, out=tmp_path / "run")
-    loaded = ag.Comparison.load(tmp_path / "run")
-    recipes = [loaded.trace(name, "m-sync", 5).header.recipe for name in "ab"]
-    assert recipes == ["m-sync:m=1", "m-sync:m=10"]
+    compare(
+        ["m-sync"],
+        {"a": quiet, "b": unequal},
+        dict.fromkeys("ab", "linear"),
+        target=0.02,
+        out=tmp_path / "run",
+    )
+    loaded = ag.Comparison.load(tmp_path / "run", methods=["m-sync"])
+    traces = [loaded.trace(name, "m-sync", 5) for name in "ab"]
+    assert [trace.header.recipe for trace in traces] == [trace.recipe.label for trace in traces]
+    assert [trace.recipe.label for trace in traces] == ["m-sync:m=1", "m-sync:m=10"]
 
 
 @pytest.mark.parametrize(
-    ("stored", "given"), [({"protocol": "grid"}, {"protocol": "held-out"}), ({}, {"seed": 1})]
+    ("stored", "given"),
+    [({"protocol": "grid"}, {"protocol": "held-out"}), ({"seed": 3}, {"seed": 0})],
 )
 def test_resumed_run_keeps_its_protocol_and_seed(tmp_path, error_line, stored, given):
     options = {"out": tmp_path / "run", "stepsizes": [0.1]}
@@ -216,6 +224,38 @@ def test_progress_sums_to_one_and_is_not_spent_on_tuning_alone():
 
 
 def test_shortened_horizon_keeps_the_evaluation_times():
-    assert Horizon(None, 600.0, 60).shortened(0.251) == Horizon(None, 160.0, 16)
-    assert Horizon(1000, None, 50).shortened(0.01) == Horizon(120, None, 6)
-    assert Horizon(None, 9.0, 4).shortened(0.5) == Horizon(None, 9.0, 4)
+    assert Horizon(None, 600.0, 60).shortened(151) == Horizon(None, 160.0, 16)
+    assert Horizon(None, 600.0, 60).shortened(1) == Horizon(None, 60.0, 6)
+    for whole in (Horizon(None, 9.0, 4), Horizon(1000, 600.0, 50)):
+        assert whole.shortened(2) == whole
+
+
+def test_method_that_steps_rarely_does_not_win_between_two_evaluations():
+    """Both reach the target before the first evaluation at 51 s, where sync's model is of 48 s."""
+    problem = ag.problems.Tridiagonal(8, n_workers=4)
+    options = {"target": 0.1, "until_time": 3060}
+    (coarse,) = compare(["sync", "pure"], problem, evaluations=60, **options).rankings
+    assert (coarse.winner, coarse.speedup("pure").value) == (None, 1)
+    assert "times are coarse" in coarse.sentences()[-1]
+    (fine,) = compare(["sync", "pure"], problem, target=0.1, evaluations=120).rankings
+    assert (fine.winner, len(fine.sentences())) == ("pure", 2)
+
+
+def test_short_runs_that_miss_are_not_preferred_under_a_step_limit():
+    problem = ag.problems.Tridiagonal(8, n_workers=8, noise=0.1)
+    comparison = compare(["sync", "rennala"], problem, steps=100, until_time=None)
+    assert math.isfinite(comparison.rankings[0].outcomes["rennala"].spread("time_to_target")[0])
+
+
+def test_parameter_value_that_would_wait_forever_is_skipped():
+    times = ag.times.Fixed([1, 1, math.inf, math.inf])
+    (line,) = compare(["m-sync"], times=times, steps=60, until_time=None).lines
+    assert line.parameter in ("m=1", "m=2")
+
+
+def test_subclass_of_a_built_in_method_is_not_tuned():
+    @dataclasses.dataclass(frozen=True)
+    class Mine(ag.methods.Rennala):
+        name = "mine"
+
+    assert compare([Mine()], stepsizes=[0.1]).lines[0].parameter == ""

@@ -37,7 +37,7 @@ from asgrad.experiments.comparison.horizon import Horizon
 from asgrad.experiments.comparison.lanes import Key, merge_lanes
 from asgrad.experiments.comparison.records import Cell, ComparisonLike, Scenario
 from asgrad.experiments.comparison.selection import SelectionRule
-from asgrad.experiments.comparison.tuning_records import Trial, TunedSettings, Tuning
+from asgrad.experiments.comparison.tuning_records import Trial, TunedSettings, Tuning, tuned_recipes
 from asgrad.problems.fingerprint import hash_arrays
 from asgrad.recipes import Recipe
 from asgrad.theory.bound_inputs import TheoryInputs
@@ -150,16 +150,21 @@ def _write_tuning(folder: Path, tuning: Tuning) -> dict[str, Any]:
     return {"tuning": stored, "played": tuning.digests}
 
 
-def _read_tuning(folder: Path, metadata: dict[str, Any]) -> Tuning:
+def _read_tuning(
+    folder: Path,
+    metadata: dict[str, Any],
+    settings: list[TunedSettings],
+    recipes: Mapping[str, Recipe],
+) -> Tuning:
     """Read what `_write_tuning` wrote."""
     stored, trials = metadata["tuning"], read_table(folder / _TRIALS)
     columns = (trials[field.name].tolist() for field in fields(Trial))
     return Tuning(
         stored["seeds"],
-        [TunedSettings(**settings) for settings in stored["settings"]],
+        settings,
         [Trial(*row) for row in zip(*columns, strict=True)],
         dict(_from_columns(read_table(folder / _TUNING))),
-        StoredTraces(folder, [tuple(key) for key in stored["traces"]], {}),
+        StoredTraces(folder, [tuple(key) for key in stored["traces"]], recipes),
         metadata["played"],
     )
 
@@ -298,6 +303,10 @@ def read_comparison(folder: Path, recipes: Mapping[str, Recipe]) -> dict[str, An
         for name in recipes.keys() - dict(keys).keys():
             raise unknown_name_error(f"method of {folder}", name, dict(keys))
         inputs = metadata.get("grounds", {})
+        settings = [
+            TunedSettings(**each) for each in metadata.get("tuning", {}).get("settings", ())
+        ]
+        recipes = tuned_recipes(settings, recipes)
         return {
             "scenarios": [_parse_scenario(stored) for stored in metadata["panels"]],
             "cells": read_cells(folder),
@@ -309,7 +318,7 @@ def read_comparison(folder: Path, recipes: Mapping[str, Recipe]) -> dict[str, An
             "origin": {name: metadata[name] for name in ("identity", "asked")},
             "complete": bool(metadata["complete"]),
             "theory_inputs": {name: TheoryInputs.from_dict(inputs[name]) for name in inputs},
-            "tuning": _read_tuning(folder, metadata) if "tuning" in metadata else None,
+            "tuning": _read_tuning(folder, metadata, settings, recipes) if settings else None,
         }
     except AsgradError:
         raise

@@ -7,20 +7,24 @@
    best is at its edge. Three candidates remain.
 3. Three new seeds: the candidate with the lowest mean log time over rounds 2 and 3 is chosen.
 
-Runs of rounds 2 and 3 stop at twice the leading candidate's time. When a final value is tuned, all
-runs have the full length, because the best stepsize depends on it.
+Runs of rounds 2 and 3 stop at twice the leading candidate's time. For the sustained time, round 3
+has the full length, because a noisy run may leave the target later. All runs have the full length
+if a final value is tuned, and under a step limit.
 """
 
 from __future__ import annotations
 
 import math
 from collections.abc import Iterable, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field
+from itertools import product
 from typing import NamedTuple
 
 import numpy as np
 
 from asgrad.engine.replay.metrics import has_improved
+from asgrad.errors import AsgradError
 from asgrad.experiments.comparison.executor import ReplayChunk, ReplayPool, Search
 from asgrad.experiments.comparison.horizon import Horizon
 from asgrad.experiments.comparison.lanes import Key
@@ -29,7 +33,13 @@ from asgrad.experiments.comparison.records import Scenario
 from asgrad.experiments.comparison.selection import SelectionRule
 from asgrad.experiments.comparison.simulation import Simulator
 from asgrad.experiments.comparison.tuning.base import extend_grid
-from asgrad.experiments.comparison.tuning.scores import RunScore, combine, score_run, sort_key
+from asgrad.experiments.comparison.tuning.scores import (
+    FAILED,
+    RunScore,
+    combine,
+    score_run,
+    sort_key,
+)
 from asgrad.experiments.comparison.tuning_records import Trial, TunedSettings
 from asgrad.methods import TuningRange
 from asgrad.recipes import Recipe
@@ -56,7 +66,7 @@ class MethodSearch:
     """The search for the settings of `recipe` in `scenario` that are best under `rule`.
 
     After `run`, `best` holds the chosen candidate and `score` its score. If every candidate
-    diverged, `score.final` is NaN and `best` has the smallest stepsize.
+    diverged, `score.final` is NaN and `best` is the given recipe at the smallest stepsize.
     """
 
     plan: ComparisonPlan
@@ -84,12 +94,15 @@ class MethodSearch:
         """Request the runs of the three rounds."""
         yield [self._first_round()]
         yield [self._second_round()]
-        yield [self._try(3, self._rank(2)[:_N_FINALISTS], self._next_fraction(2))]
+        seconds = math.inf if self.rule.sustained else self._next_length(2)
+        yield [self._try(3, self._rank(2)[:_N_FINALISTS], seconds)]
         scores = {c: combine(self._scores[2][c] + last) for c, last in self._scores[3].items()}
-        self.best = min(scores, key=lambda candidate: sort_key(self.rule, scores[candidate]))
+        self.best = min(
+            scores, key=lambda candidate: sort_key(self.rule, self.plan.horizon, scores[candidate])
+        )
         self.score = scores[self.best]
         if math.isnan(self.score.final):
-            self.best = min(scores, key=lambda candidate: candidate.stepsize)
+            self.best = Candidate(None, min(candidate.stepsize for candidate in scores))
 
     def get_settings(self) -> TunedSettings:
         """Return the chosen settings, and whether they are at the edge of what was tried."""
@@ -103,7 +116,7 @@ class MethodSearch:
             self.get_recipe(value).label,
             None if math.isnan(self.score.final) else stepsize,
             _find_edge(stepsize, stepsizes, (None, self.recipe.largest_stepsize)),
-            f"{span.parameter}={value:g}" if span else "",
+            f"{span.parameter}={value!r}" if span and value is not None else "",
             _find_edge(value, values, (span.minimum, span.maximum)) if span else "",
         )
 
@@ -121,10 +134,10 @@ class MethodSearch:
         One seed and half the budget can favor a stepsize that is four times too large.
         """
         values = list(dict.fromkeys(candidate.value for candidate in self._rank(1)))[:_N_VALUES]
-        width, fraction = 1 if len(values) > 1 else 2, self._next_fraction(1)
+        width, seconds = 1 if len(values) > 1 else 2, self._next_length(1)
         near = [c for value in values for c in self._neighbors(self._rank(1, value)[0], width)]
         for _ in range(1 + min(self.plan.max_extensions, _MAX_EXTENSIONS)):
-            yield [self._try(2, near, fraction)]
+            yield [self._try(2, near, seconds)]
             leader = self._rank(2)[0]
             near = [c for c in self._neighbors(leader, 1) if c not in self._scores[2]]
             start = self.scenario.start[self.rule.metric_name]
@@ -136,9 +149,10 @@ class MethodSearch:
     def _search_stepsize(self, value: Value) -> Search:
         """Find the best stepsize of round 1 for one `value` of the parameter."""
         more = initial = self.plan.initial_grid(self.scenario.name, self.recipe)
+        half = (self.plan.horizon.until_time or math.inf) / 2
         while more.size:
             candidates = [Candidate(value, stepsize) for stepsize in more.tolist()]
-            yield [self._try(1, candidates, 0.5 if self._is_timed else 1.0)]
+            yield [self._try(1, candidates, half if self._is_timed else math.inf)]
             ranked = self._rank(1, value)
             grid, final = np.sort([c.stepsize for c in ranked]), self._scores[1][ranked[0]][0].final
             best = None if math.isnan(final) else grid.tolist().index(ranked[0].stepsize)
@@ -159,10 +173,16 @@ class MethodSearch:
         low = -math.inf if span.minimum is None else span.minimum
         new = min(max(new, low), math.inf if span.maximum is None else span.maximum)
         new = round(new) if isinstance(value, int) else float(f"{new:.3g}")
-        return [] if new in tried or new == 0 else [new]
+        with suppress(AsgradError):  # the method may reject it
+            if new and new not in tried and self.get_recipe(new):
+                return [new]
+        return []
 
     def _neighbors(self, candidate: Candidate, width: int) -> list[Candidate]:
-        """Return `candidate` and `width` stepsizes on each side: octaves, or the user's values."""
+        """Return `candidate` and `width` stepsizes on each side: octaves, or the user's values.
+
+        Those that diverged in round 1 are left out: a shorter run might not show it.
+        """
         value, stepsize = candidate
         if self.plan.user_grid is None:
             near = stepsize * 2.0 ** np.arange(-width, width + 1)
@@ -171,23 +191,32 @@ class MethodSearch:
             grid = np.sort([other.stepsize for other in self._rank(1, value)])
             index = grid.tolist().index(stepsize)
             near = grid[max(index - width, 0) : index + width + 1]
-        return [Candidate(value, other) for other in near.tolist()]
+        failed = [
+            c for c, (score,) in self._scores[1].items() if score is FAILED and c != candidate
+        ]
+        return [c for other in near.tolist() if (c := Candidate(value, other)) not in failed]
 
-    def _try(self, number: int, candidates: Sequence[Candidate], fraction: float) -> Search:
-        """Run and score `candidates` on the seeds of round `number`, for `fraction` of a run."""
-        horizon = self.plan.horizon.shortened(fraction)
-        fraction = horizon.evaluations / self.plan.horizon.evaluations
-        requests, seeds = [], self.plan.tuning_seeds[_ROUND_SEEDS[number]]
-        for value in dict.fromkeys(candidate.value for candidate in candidates):
+    def _try(self, number: int, candidates: Sequence[Candidate], seconds: float) -> Search:
+        """Run and score `candidates` on the seeds of round `number`, for about `seconds`."""
+        horizon, seeds = (
+            self.plan.horizon.shortened(seconds),
+            self.plan.tuning_seeds[_ROUND_SEEDS[number]],
+        )
+        requests = {}
+        for value, seed in product(dict.fromkeys(c.value for c in candidates), seeds):
             stepsizes = np.sort([c.stepsize for c in candidates if c.value == value])
-            requests += [(value, self._make_request(value, s, stepsizes, horizon)) for s in seeds]
-        yield [request for _, request in requests]
+            # A value that the method rejects, or with which it would wait forever, only fails.
+            with suppress(*([] if value is None else [AsgradError])):
+                requests[value, seed] = self._make_request(value, seed, stepsizes, horizon)
+        yield list(requests.values())
         scores = self._scores.setdefault(number, {})
-        for value, request in requests:
-            result = self.pool.get(request.key, request.stepsizes)
-            for lane, stepsize in enumerate(request.stepsizes.tolist()):
-                score = score_run(self.rule, self.scenario, result, request.trace, lane, fraction)
-                scores.setdefault(Candidate(value, stepsize), []).append(score)
+        for candidate, seed in product(candidates, seeds):
+            score = FAILED
+            if request := requests.get((candidate.value, seed)):
+                result = self.pool.results[request.key]
+                lane = result.stepsizes.tolist().index(candidate.stepsize)
+                score = score_run(self.rule, self.scenario, result, lane)
+            scores.setdefault(candidate, []).append(score)
         for value, stepsize in candidates:
             time, final, _ = combine(scores[Candidate(value, stepsize)])
             names = self.scenario.name, self.recipe.label, self.get_recipe(value).label
@@ -206,13 +235,13 @@ class MethodSearch:
     def _is_timed(self) -> bool:
         return self.rule.by_time and bool(self.scenario.targets)
 
-    def _next_fraction(self, number: int) -> float:
-        """Return the fraction of the budget that runs may take after round `number`."""
-        time, _, budget = combine(self._scores[number][self._rank(number)[0]])
-        return min(_PATIENCE * time / budget, 1.0) if self._is_timed and budget > 0 else 1.0
+    def _next_length(self, number: int) -> float:
+        """Return the seconds that runs may take after round `number`."""
+        leader = combine(self._scores[number][self._rank(number)[0]])
+        return _PATIENCE * leader.time if self._is_timed else math.inf
 
-    def _key(self, number: int, candidate: Candidate) -> tuple[float, float]:
-        return sort_key(self.rule, combine(self._scores[number][candidate]))
+    def _key(self, number: int, candidate: Candidate) -> tuple[float, ...]:
+        return sort_key(self.rule, self.plan.horizon, combine(self._scores[number][candidate]))
 
     def _rank(self, number: int, value: Value = None) -> list[Candidate]:
         """Return the candidates of round `number`, or only those with `value`, best first.
