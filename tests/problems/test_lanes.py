@@ -48,7 +48,7 @@ every_problem = pytest.mark.parametrize(
     "problem", [make() for make in PROBLEMS.values()], ids=PROBLEMS
 )
 both_precisions = pytest.mark.parametrize("dtype", [np.float64, np.float32])
-N_LANES = (1, 2, 3, 4, 5, 8, 16, 33)
+N_LANES = (1, 2, 3, 4, 5, 8, 12, 16, 33)
 
 
 def gradient(problem, x: np.ndarray, worker: int, draw: int, key: int = -99) -> np.ndarray:
@@ -151,3 +151,14 @@ def test_float32_is_close_to_float64(problem):
     np.testing.assert_allclose(metrics[:2], expected[:2], rtol=2e-5)
     np.testing.assert_allclose(metrics[2], expected[2], atol=1.5 / N_ROWS)
     assert np.abs(slopes - wanted_slopes).max() <= 2e-5 * np.abs(wanted_slopes).max()
+
+
+@both_precisions
+def test_every_grouping_of_columns_matches_single_lane(dtype):
+    """The linear kernels split the lanes into groups of 32, 16, 8 and single columns."""
+    problem = PROBLEMS["least squares"]()
+    x = models(problem, 65, dtype)
+    alone = np.hstack([gradient(problem, x[:, [lane]].copy(), 0, 0) for lane in range(65)])
+    for n_lanes in range(2, 66):
+        together = gradient(problem, x[:, :n_lanes].copy(), 0, 0)
+        assert together.tobytes() == alone[:, :n_lanes].tobytes()

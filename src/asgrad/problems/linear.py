@@ -70,15 +70,25 @@ def n_floats(n_outputs: int, n_columns: int) -> int:
     return tile + 2 * n_columns + powers
 
 
+@inlined
+def _group_ends(width):
+    """Return the columns at which the groups of four and of two SIMD vectors end.
+
+    The last pair may extend beyond `width`. At most one vector's columns remain after it.
+    """
+    rounded = width + SIMD_WIDTH - 1
+    return width - width % (4 * SIMD_WIDTH), rounded - rounded % (2 * SIMD_WIDTH)
+
+
 @noinline
 def compute_scores(values, indices, starts, x, first, picks, begin, end, z):
     """Compute the scores z = A x for the data rows first + picks[begin:end].
 
     Columns of x are processed in groups, so that their part of the model stays in the L1 cache. A
-    group is four SIMD vectors where possible, to hide the latency of dependent additions.
+    group is four or two SIMD vectors where possible, to hide the latency of dependent additions.
     """
     width, table, scores = x.shape[1], flattened(x), flattened(z)
-    unrolled, is_narrow = width - width % (4 * SIMD_WIDTH), width < SIMD_WIDTH
+    unrolled, paired = _group_ends(width)
     for w in range(0, unrolled, 4 * SIMD_WIDTH):
         for r in range(end - begin):
             row = first + picks[begin + r]
@@ -96,14 +106,22 @@ def compute_scores(values, indices, starts, x, first, picks, begin, end, z):
             store(scores, r * width + w + 3 * SIMD_WIDTH, sums3)
     for r in range(end - begin):
         row = first + picks[begin + r]
-        for w in range(unrolled, 0 if is_narrow else width, SIMD_WIDTH):
-            column = min(w, width - SIMD_WIDTH)  # the last vector overlaps; same result
-            sums = zero_vector(table)
+        for w in range(unrolled, paired, 2 * SIMD_WIDTH):
+            column = min(w + SIMD_WIDTH, width - SIMD_WIDTH)  # may overlap; same result
+            sums = sums1 = zero_vector(table)
+            for p in range(starts[row], starts[row + 1]):
+                value, feature = _get_entry(values, indices, p)
+                sums = add_product(sums, value, load(table, feature * width + w))
+                sums1 = add_product(sums1, value, load(table, feature * width + column))
+            store(scores, r * width + w, sums)
+            store(scores, r * width + column, sums1)
+        if paired < width and width >= SIMD_WIDTH:
+            column, sums = width - SIMD_WIDTH, zero_vector(table)
             for p in range(starts[row], starts[row + 1]):
                 value, feature = _get_entry(values, indices, p)
                 sums = add_product(sums, value, load(table, feature * width + column))
             store(scores, r * width + column, sums)
-        for w in range(width if is_narrow else 0):
+        for w in range(width if width < SIMD_WIDTH else 0):
             total = table.dtype.type(0)
             for p in range(starts[row], starts[row + 1]):
                 value, feature = _get_entry(values, indices, p)
@@ -156,7 +174,7 @@ def _add_transposed_product(values, indices, starts, z, first, picks, begin, end
     Columns are grouped as in `compute_scores`.
     """
     width, sums, scores = out.shape[1], flattened(out), flattened(z)
-    unrolled, is_narrow = width - width % (4 * SIMD_WIDTH), width < SIMD_WIDTH
+    unrolled, paired = _group_ends(width)
     for w in range(0, unrolled, 4 * SIMD_WIDTH):
         for r in range(end - begin):
             row = first + picks[begin + r]
@@ -173,13 +191,22 @@ def _add_transposed_product(values, indices, starts, z, first, picks, begin, end
                 _accumulate(sums, at + 3 * SIMD_WIDTH, value, entry3)
     for r in range(end - begin):
         row = first + picks[begin + r]
-        for w in range(unrolled, 0 if is_narrow else width, SIMD_WIDTH):
-            column = min(w, width - SIMD_WIDTH)  # overlapping columns get +0; no sum is −0
-            entry = keep_last(load(scores, r * width + column), width - w)
+        for w in range(unrolled, paired, 2 * SIMD_WIDTH):
+            column = min(w + SIMD_WIDTH, width - SIMD_WIDTH)
+            entry, entry1 = load(scores, r * width + w), load(scores, r * width + column)
+            for p in range(starts[row], starts[row + 1]):
+                value, feature = _get_entry(values, indices, p)
+                # The vectors may overlap, so both are read before either is written.
+                last = add_product(load(sums, feature * width + column), value, entry1)
+                _accumulate(sums, feature * width + w, value, entry)
+                store(sums, feature * width + column, last)
+        if paired < width and width >= SIMD_WIDTH:
+            column = width - SIMD_WIDTH  # overlapping columns get +0; no sum is −0
+            entry = keep_last(load(scores, r * width + column), width - paired)
             for p in range(starts[row], starts[row + 1]):
                 value, feature = _get_entry(values, indices, p)
                 _accumulate(sums, feature * width + column, value, entry)
-        for w in range(width if is_narrow else 0):
+        for w in range(width if width < SIMD_WIDTH else 0):
             score = scores[r * width + w]
             for p in range(starts[row], starts[row + 1]):
                 value, feature = _get_entry(values, indices, p)
@@ -263,37 +290,34 @@ def softmax_slopes(targets, first, picks, begin, end, scale, z, metrics, mode, a
     processed in groups that fit in the L1 cache.
     """
     width, n_lanes, scores = z.shape[1], aux.size // 2, flattened(z)
-    n_rows = max(1, _EXP_BATCH // width)
+    n_rows, vectorized = max(1, _EXP_BATCH // width), n_lanes - n_lanes % SIMD_WIDTH
+    vectors, scalars = (0, vectorized, SIMD_WIDTH), (vectorized, n_lanes, 1)
+    vector, scalar = zero_vector(z), z.dtype.type(0)
     for row in range(0, end - begin, n_rows):
         stop = min(row + n_rows, end - begin)
         labels = targets, first, picks, begin
-        if n_lanes % SIMD_WIDTH == 0:
-            _subtract_max(
-                labels, row, stop, scale, z, metrics, mode, aux, SIMD_WIDTH, zero_vector(z)
-            )
-        else:
-            _subtract_max(labels, row, stop, scale, z, metrics, mode, aux, 1, z.dtype.type(0))
+        _subtract_max(labels, row, stop, scale, z, metrics, mode, aux, vectors, vector)
+        _subtract_max(labels, row, stop, scale, z, metrics, mode, aux, scalars, scalar)
         _exponentials(scores, row * width, stop * width)
-        if n_lanes % SIMD_WIDTH == 0:
-            _normalize_softmax(
-                labels, row, stop, scale, z, metrics, mode, aux, SIMD_WIDTH, zero_vector(z)
-            )
-        else:
-            _normalize_softmax(labels, row, stop, scale, z, metrics, mode, aux, 1, z.dtype.type(0))
+        _normalize_softmax(labels, row, stop, scale, z, metrics, mode, aux, vectors, vector)
+        _normalize_softmax(labels, row, stop, scale, z, metrics, mode, aux, scalars, scalar)
 
 
 @inlined
-def _subtract_max(labels, row, stop, scale, z, metrics, mode, aux, step, zero):
+def _subtract_max(labels, row, stop, scale, z, metrics, mode, aux, lanes, zero):
     """Subtract each sample's largest score from its scores, so that the softmax cannot overflow.
 
-    `step` models are processed at a time, and `zero` is a zero scalar or SIMD vector of that width.
+    `lanes` is the range (begin, end, step) of the models. `step` of them are processed at a time,
+    and `zero` is a zero scalar or SIMD vector of that width.
     """
-    targets, first, picks, begin = labels
+    (targets, first, picks, begin), (first_lane, end_lane, step) = labels, lanes
+    if first_lane == end_lane:
+        return
     width, n_lanes, scores = z.shape[1], aux.size // 2, flattened(z)
     margins, ranks = aux[:n_lanes], aux[n_lanes:]
     for r in range(row, stop):
         label = int(targets[first + picks[begin + r]])
-        for lane in range(0, n_lanes, step):
+        for lane in range(first_lane, end_lane, step):
             at, end = r * width + lane, (r + 1) * width
             top = load(scores, at, zero)
             for i in range(at + n_lanes, end, n_lanes):
@@ -312,14 +336,16 @@ def _subtract_max(labels, row, stop, scale, z, metrics, mode, aux, step, zero):
 
 
 @inlined
-def _normalize_softmax(labels, row, stop, scale, z, metrics, mode, aux, step, zero):
-    """Replace exponentiated scores by scale · (softmax − one-hot label), `step` models at once."""
-    targets, first, picks, begin = labels
+def _normalize_softmax(labels, row, stop, scale, z, metrics, mode, aux, lanes, zero):
+    """Replace exponentiated scores by scale · (softmax − one-hot label); see `_subtract_max`."""
+    (targets, first, picks, begin), (first_lane, end_lane, step) = labels, lanes
+    if first_lane == end_lane:
+        return
     width, n_lanes, scores = z.shape[1], aux.size // 2, flattened(z)
     factors, totals = aux[:n_lanes], aux[n_lanes:]
     for r in range(row, stop):
         label = int(targets[first + picks[begin + r]])
-        for lane in range(0, n_lanes, step):
+        for lane in range(first_lane, end_lane, step):
             at, end, total = r * width + lane, (r + 1) * width, zero
             for i in range(at, end, n_lanes):
                 total = add(total, load(scores, i, zero))
@@ -393,13 +419,17 @@ def accumulate_gradient(data, x, shard, picks, count, scale, out, metrics, mode,
 @noinline
 def _regularize(kind, strength, x, out, metrics, add_loss):
     """Add the regularizer's gradient to `out`, and its value to the losses if `add_loss`."""
+    if kind == L2 and not add_loss:  # one contiguous loop, which is vectorized even for one lane
+        flat, sums = flattened(x), flattened(out)
+        for i in range(flat.size):
+            sums[i] += strength * flat[i]
+        return
     for i in range(x.shape[0]):
         for lane in range(x.shape[1]):
             v = x[i, lane]
             if kind == L2:  # (λ/2) ‖x‖²
                 out[i, lane] += strength * v
-                if add_loss:
-                    metrics[LOSS_SUM, lane] += 0.5 * strength * v * v
+                metrics[LOSS_SUM, lane] += 0.5 * strength * v * v
             else:  # λ Σ x²/(1 + x²)
                 q = 1.0 / (1.0 + v * v)
                 out[i, lane] += 2.0 * strength * v * q * q
