@@ -32,10 +32,10 @@ _OFFLINE: dict[str, Any] = {
 
 def plot_delays(traces: Mapping[str, Trace]) -> Figure:
     """Plot the fraction of applied gradients whose delay is at least τ."""
-    from matplotlib.figure import Figure
+    from asgrad._display.paper_figure import PaperFigure
 
     styles = line_styles(list(traces))
-    figure = Figure(figsize=(8.5, 4.4), layout="constrained")
+    figure = PaperFigure(figsize=(8.5, 4.4), layout="constrained")
     axes = figure.subplots()
     curves = {method: _tail_fractions(trace.delays) for method, trace in traces.items()}
     groups: dict[bytes, list[str]] = {}  # identical curves would hide each other
@@ -89,7 +89,7 @@ def gantt(traces: Mapping[str, Trace]) -> Figure:
     matplotlib.figure.Figure
         One chart per trace.
     """
-    from matplotlib.figure import Figure
+    from asgrad._display.paper_figure import PaperFigure
 
     n_columns = min(2, len(traces))
     n_rows = -(-len(traces) // n_columns)
@@ -97,7 +97,7 @@ def gantt(traces: Mapping[str, Trace]) -> Figure:
     height = min(0.16 * min(n_workers, 30) + 0.7, 4.0)
     names, total = next(iter(traces.values())).header.names[:30], n_rows * height + 0.5
     # Automatic layout takes as long as drawing, and only the workers' names need it.
-    figure = Figure(figsize=(11, total), layout="constrained" if names else "none")
+    figure = PaperFigure(figsize=(11, total), layout="constrained" if names else "none")
     panels = figure.subplots(n_rows, n_columns, sharex=True, sharey=True, squeeze=False)
     if not names:
         figure.subplots_adjust(0.055, 0.85 / total, 0.97, 1 - 0.28 / total, 0.11, 0.45 / height)
