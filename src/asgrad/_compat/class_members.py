@@ -98,10 +98,6 @@ def renamed_members(**renamed: str) -> Callable[[C], C]:
     return decorate
 
 
-has_deprecated_members = renamed_members(is_own="is_user_defined")
-"""The decorator of `HasKernel`. Editing that class's file invalidates every compiled kernel."""
-
-
 def deprecated_isinstance(base: type) -> Callable[[C], C]:
     """Return a decorator that makes every instance of `base` an instance of the decorated ABC.
 

@@ -29,7 +29,7 @@ from numba.core.typing.templates import infer_global
 from numba.experimental.function_type import FunctionModel
 from numba.extending import NativeValue, register_model, unbox
 
-from asgrad._compat.class_members import has_deprecated_members
+from asgrad._compat.class_members import renamed_members
 from asgrad.errors import ArgumentTypeError, AsgradError, check_parameters, safe_ndim, short_repr
 from asgrad.kernels.cache import enable_cache, ensure_cache_folder
 from asgrad.kernels.compiler import HelperCompiler, KernelCompiler, gc_paused, is_builtin
@@ -116,6 +116,9 @@ class Kernel(CPUDispatcher):  # type: ignore[misc]
     def get_compile_result(self, sig: Any) -> Any:
         """Compile the kernel, and return Numba's compile result for the signature `sig`."""
         self.ensure_compiled()
+        for own, result in zip(self._signatures, self.overloads.values(), strict=False):
+            if own is sig:  # Numba's lookup hashes the types: a fifth of a short simulation
+                return result
         return super().get_compile_result(sig)
 
     def _reduce_states(self) -> dict[str, Any]:
@@ -332,7 +335,7 @@ def precompile(*functions: Any) -> None:
                 raise _compile_error(function, function._signatures[0], error) from error
 
 
-@has_deprecated_members
+@renamed_members(is_own="is_user_defined")
 class HasKernel:
     """Base class of components with a compiled `kernel`, such as encoders and optimizers.
 

@@ -39,7 +39,7 @@ class KernelParameters(NamedTuple):
     """Whether the server also encodes the direction."""
     local_drift: float
     """Scale of the workers' local updates; see `Encoder.local_drift`."""
-    reach: float
+    total_gain: float
     """Total eventual effect of a gradient on the model; see `Parts.total_gain`."""
     work: np.ndarray
     """Parameters of the local steps within a job; see `asgrad.work.base`."""
@@ -87,7 +87,7 @@ def make_kernel_parameters(
         feedback=feedback_mode(parts.encoder),
         twice=parts.encoder is not None and parts.encoder.twice,
         local_drift=get_local_drift(encoder),
-        reach=parts.total_gain,
+        total_gain=parts.total_gain,
         work=local_step_parameters(parts.work),
         refresh=table_refresh_period(problem.n_workers),
         decayed=get_decayed_ranges(parts, run, problem),

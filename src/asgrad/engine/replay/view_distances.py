@@ -97,7 +97,7 @@ def _scheduled_momentum_step(plan, params, buffers, step, row, d):
     Also records how far the models that workers read are from x̃.
     """
     m, x_new = buffers.optimizer_memory[0], buffers.models[plan.slot[step + 1]]
-    _measure_step(plan, params, buffers, step, params.reach, d, x_new, m, buffers.virtual[0])
+    _measure_step(plan, params, buffers, step, params.total_gain, d, x_new, m, buffers.virtual[0])
     _record_max(buffers, GAP, MODEL, step)
     return True
 
@@ -108,7 +108,7 @@ def _follow_direction(plan, params, buffers, step, row, d):
 
     Returns False, because the optimizer still has to take the step.
     """
-    _move_virtual(plan, params, buffers, step, params.reach, d)
+    _move_virtual(plan, params, buffers, step, params.total_gain, d)
     return False
 
 
@@ -128,7 +128,7 @@ def _follow_gradients(plan, params, buffers, step, row, d):
         _record_max(buffers, FIRST_VIEW, NOISE, step)
     if buffers.table_weights.size > 0:
         _add_virtual_table(params, buffers, step)
-    _move_virtual(plan, params, buffers, step, params.reach, computed)
+    _move_virtual(plan, params, buffers, step, params.total_gain, computed)
     set_zero(computed)
     return False
 
@@ -153,7 +153,7 @@ def _follow_gradient(plan, params, buffers, step, row, g):
     """
     weight, entry, virtual = plan.weight[row], plan.entry[row], buffers.virtual
     if _is_single_gradient(plan, params, buffers, step):
-        _move_virtual(plan, params, buffers, step, weight * params.reach, g)
+        _move_virtual(plan, params, buffers, step, weight * params.total_gain, g)
         return False
     sums, factors, has_factors = (
         buffers.distance_sums, buffers.tiled_factors, buffers.version_sum.shape[0] > 0
@@ -291,7 +291,7 @@ def _make_scalars(params, scale, m):
     if m is None:
         return np.float64(scale), 0.0, 0.0, False
     momentum, nesterov = params.optimizer[0], params.optimizer[1] != 0
-    lag = momentum * params.reach * (momentum if nesterov else 1.0)
+    lag = momentum * params.total_gain * (momentum if nesterov else 1.0)
     return np.float64(scale), lag, momentum, nesterov
 
 

@@ -93,7 +93,7 @@ class SharedBuffers(NamedTuple):
     """Parameters and state of the stepsize rule, as float64."""
     encoder: np.ndarray
     """Parameters of the encoder, as float64."""
-    reach: float
+    total_gain: float
     """Factor by which the encoder scales a gradient's total effect on the model."""
 
 
@@ -135,7 +135,7 @@ def make_shared_buffers(
     rule: np.ndarray = _NO_PARAMETERS,
     encoder: np.ndarray = _NO_PARAMETERS,
     n_encoding: int = 0,
-    reach: float = 1.0,
+    total_gain: float = 1.0,
 ) -> SharedBuffers:
     """Allocate the shared buffers, with the model `x` of shape (dim,) published in slot 0.
 
@@ -155,7 +155,17 @@ def make_shared_buffers(
     gamma = np.array([stepsize], x.dtype)
     rule = rule.copy()
     return SharedBuffers(
-        models, x.size, residuals, references, cells, counts, options, gamma, rule, encoder, reach
+        models,
+        x.size,
+        residuals,
+        references,
+        cells,
+        counts,
+        options,
+        gamma,
+        rule,
+        encoder,
+        total_gain,
     )
 
 

@@ -2,8 +2,8 @@
 """The virtual iterate x̃: the path of uncompressed SGD, to which the threads' reads are compared.
 
 x̃ is not stored, because small updates to a model-sized value would be lost to rounding. Instead
-each thread accumulates its encoder's residual k_i = Σ factor · (reach · g − encoded g), where
-`reach` is the total effect of a gradient on the model in units of γ g. Then x̃ = x − γ Σ_i k_i.
+each thread accumulates its encoder's residual k_i = Σ factor · (total_gain · g − encoded g), where
+`total_gain` is the total effect of a gradient on the model in units of γ g. Then x̃ = x − γ Σ_i k_i.
 With several thread groups, x̃ is the mean over their copies.
 """
 
@@ -22,9 +22,9 @@ def accumulate_residual(shared, private, first, end):
     residual = flattened(private.residuals)[first:end]
     computed = flattened(private.computed)[first:end]
     encoded = flattened(private.gradient)[first:end]
-    factor, reach = private.scale[0], residual.dtype.type(shared.reach)
+    factor, total_gain = private.scale[0], residual.dtype.type(shared.total_gain)
     for i in range(residual.size):
-        residual[i] += factor * (reach * computed[i] - encoded[i])
+        residual[i] += factor * (total_gain * computed[i] - encoded[i])
 
 
 @noinline
