@@ -54,7 +54,7 @@ def test_comparison_uses_the_data_and_tuned_recipe_of_its_seed(tmp_path):
     out = tmp_path / "run"
     get_json("compare", "--workers", "4", "--data", "breast-cancer", "--split", "dirichlet",
              "--methods", "ringmaster", "--seed", "5", "--seeds", "1", "--until-time", "30",
-             "--lr", "0.1", "--out", out)  # fmt: skip
+             "--lr", "0.1", "--batch-size", "0", "--out", out)  # fmt: skip
     problem = CompareConfig.read(out / "config.toml", {}).build_problems()
     trace = ag.Comparison.load(out).trace("", "ringmaster", 5)
     drawn, given = (

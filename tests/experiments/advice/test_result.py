@@ -84,9 +84,9 @@ def test_html_is_escaped_and_marks_best_row():
 @pytest.mark.parametrize(
     ("best", "ranking", "expected"),
     [
-        (FAST, [FAST, SYNC], "m-sync:m=2 takes 100 s; synchronous SGD takes 250 s, 2.5 times"),
-        (SYNC, [SYNC, FAST], "Synchronous SGD is the fastest method and takes 250 s."),
-        (SYNC, [choice("pure", 240.0), SYNC], "pure, takes 240 s. A difference below 10%"),
+        (FAST, [FAST, SYNC], "m-sync:m=2 takes 100 s; synchronous SGD takes 250 s."),
+        (SYNC, [SYNC, FAST], "Synchronous SGD takes 250 s, the lowest median time."),
+        (SYNC, [choice("pure", 240.0), SYNC], "pure takes 240 s. A difference below 10%"),
     ],
 )
 def test_reasons_compare_with_synchronous_sgd(best, ranking, expected):

@@ -122,8 +122,16 @@ def _draw_bars(axes: Axes, bars: list[Outcome], ranking: Ranking, rule: Selectio
 
     def write_row(y: float, cells: list[str], **font: Any) -> None:
         for x, cell in zip(_COLUMN_ENDS[:n_columns], cells, strict=False):
-            position = {"ha": "right", "va": "center", "transform": axes.get_yaxis_transform()}
-            axes.text(1 + x / _BARS_WIDTH, y, cell, size=9, **position, **font)
+            axes.text(
+                1 + x / _BARS_WIDTH,
+                y,
+                cell,
+                size=9,
+                ha="right",
+                va="center",
+                transform=axes.get_yaxis_transform(),
+                **font,
+            )
 
     styles = line_styles([bar.method for bar in bars])
     weights = ["bold" if is_bold(ranking, bar.method) else "normal" for bar in bars]
