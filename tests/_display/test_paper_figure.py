@@ -3,9 +3,12 @@
 from __future__ import annotations
 
 import base64
+import re
 from pathlib import Path
 
 import pytest
+
+import asgrad as ag
 
 _SETUP = """
 from asgrad import report
@@ -20,6 +23,11 @@ _FIGURES = (
     "report.summary_figure(result)",
     "report.convergence(result)",
 )
+
+
+def test_no_module_creates_a_plain_figure():
+    files = Path(ag.__file__).parent.rglob("*.py")
+    assert [f.name for f in files if re.search(r"= Figure\(", f.read_text("utf-8"))] == []
 
 
 @pytest.fixture
