@@ -97,7 +97,8 @@ def gantt(traces: Mapping[str, Trace]) -> Figure:
     height = min(0.16 * min(n_workers, 30) + 0.7, 4.0)
     names, total = next(iter(traces.values())).header.names[:30], n_rows * height + 0.5
     # Automatic layout takes as long as drawing, and only the workers' names need it.
-    figure = PaperFigure(figsize=(11, total), layout="constrained" if names else "none")
+    layout: Any = "constrained" if names else "none"  # Matplotlib's annotation omits "none"
+    figure = PaperFigure(figsize=(11, total), layout=layout)
     panels = figure.subplots(n_rows, n_columns, sharex=True, sharey=True, squeeze=False)
     if not names:
         figure.subplots_adjust(0.055, 0.85 / total, 0.97, 1 - 0.28 / total, 0.11, 0.45 / height)
