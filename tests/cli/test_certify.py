@@ -56,9 +56,12 @@ def test_comparison_uses_the_data_and_tuned_recipe_of_its_seed(tmp_path):
              "--methods", "ringmaster", "--seed", "5", "--seeds", "1", "--until-time", "30",
              "--lr", "0.1", "--batch-size", "0", "--out", out)  # fmt: skip
     problem = CompareConfig.read(out / "config.toml", {}).build_problems()
-    trace = ag.Comparison.load(out).trace("", "ringmaster", 5)
+    loaded = ag.Comparison.load(out)
+    seed = loaded.cells[0].seed
+    trace = loaded.trace(loaded.scenarios[0].name, "ringmaster", seed)
     drawn, given = (
-        ag.theory.certify(trace, p, 0.1, along=False).measured for p in (problem.redraw(5), problem)
+        ag.theory.certify(trace, p, 0.1, along=False).measured
+        for p in (problem.redraw(seed), problem)
     )
     (result,) = get_json("certify", out, "--quick")["results"]
     assert result["mean_squared_gradient_norm"] == drawn != given

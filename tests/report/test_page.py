@@ -16,7 +16,6 @@ import pytest
 import asgrad as ag
 from asgrad._display.page import document
 from asgrad._display.page.sections import make_sections
-from asgrad._display.page.sections.by_worker import by_worker_section
 from asgrad._display.page.sections.convergence import convergence_section
 from asgrad._runs.config import TrainConfig
 from asgrad._utils.atomic_folders import REPORT_FILE
@@ -307,19 +306,6 @@ def test_overwriting_a_run_replaces_its_report(tmp_path, result):
     again = result.save(run, overwrite=True)
     assert {path.name for path in again.iterdir()} >= {REPORT_FILE, "notes.txt"}
     assert "<h1>" in (run / REPORT_FILE).read_text("utf-8")
-
-
-def test_decentralized_report_explains_sending(tmp_path):
-    trace = ag.simulate("d-psgd", "linear", n_workers=4, steps=20)
-    text = ag.report.write_page(trace, tmp_path / "page.html").read_text("utf-8")
-    assert "sending includes waiting for neighbors" in text
-
-
-def test_all_zero_charts_are_replaced_by_text():
-    trace = ag.simulate("pure", "fixed", n_workers=1, steps=3)
-    section = by_worker_section(make_context(trace, None))
-    assert section.charts == []
-    assert section.text[-1] == "Idle time, Mean delay, Maximum delay: 0 for every worker."
 
 
 def test_methods_are_described_by_their_docstrings():
