@@ -173,3 +173,30 @@ def test_trainer_checkpoint_does_not_undo_the_reseeding(serve, tmp_path):
         train(7, [JoinCallback()], str(tmp_path / "out/checkpoint-4"))
     result()
     assert len(set(draws)) == len(draws) == 10
+
+
+def test_split_follows_a_seed_inside_the_block(serve):
+    result = serve(steps=1)
+    with ag.join(torch.nn.Linear(1, 1)) as worker:
+        torch.manual_seed(3)
+        rows = random_split(range(100), [80, 20])[1].indices
+        for _ in range(3):
+            worker.step()
+    result()
+    assert rows == torch.randperm(100, generator=torch.Generator().manual_seed(3))[80:].tolist()
+
+
+def test_sampler_without_a_generator(serve):
+    class Reversed(torch.utils.data.RandomSampler):
+        def __init__(self):
+            pass
+
+        def __iter__(self):
+            return iter([2, 1, 0])
+
+    result, loader = (
+        serve("pure+local-steps:n=1", steps=1),
+        DataLoader(range(3), 3, None, Reversed()),
+    )
+    end_run(result)
+    assert next(iter(loader)).tolist() == [2, 1, 0]

@@ -53,6 +53,10 @@ LOOPS = {  # the optimizer to pass, and the update in iteration k
     "forgotten worker.step": (False, lambda model, given, worker, k: given.step()),
     "worker.step": (False, lambda model, given, worker, k: (given.step(), worker.step())),
     "worker.step too": (True, lambda model, given, worker, k: (given.step(), worker.step())),
+    "worker.step after done": (
+        True,
+        lambda model, given, worker, k: (given.step(), worker.done, worker.step()),
+    ),
     "worker.step, no hook": (
         True,
         lambda model, given, worker, k: (update_by_hand(model), worker.step()),
@@ -135,6 +139,58 @@ def test_two_optimizers_exchange_after_the_last(serve, given, n_local):
             optimizers[1].step()
     for x in (result().result.model, torch.cat([model.a, model.b]).detach()):
         np.testing.assert_allclose(x, 1 - 0.9 ** (2 * n_local), rtol=1e-5)
+
+
+def test_other_changes_are_not_steps(serve):
+    result, model = serve(steps=3), make_model()
+    optimizer, k = SGD(model.parameters(), 0.1), 0
+    with ag.join(model, optimizer) as worker:
+        model.load_state_dict({"x": torch.full([4], 0.5)})
+        while not worker.done:
+            k += 1
+            backward(model)
+            optimizer.step()
+            for _ in range(4):
+                if not worker.done:
+                    model.x.data *= 0.99
+    assert k == result().workers[0].steps == 9
+
+
+def test_hook_that_stops_running_is_not_awaited(serve):
+    """As with a CUDA graph that is captured after some ordinary steps."""
+    result, model, k = serve(steps=3), make_model(), 0
+    with ag.join(model, optimizer := SGD(model.parameters(), 0.1)) as worker:
+        while not worker.done and (k := k + 1) < 100:
+            backward(model)
+            optimizer.step() if k <= 3 else update_by_hand(model)
+    assert k < 30
+    np.testing.assert_allclose(result().result.model, 1 - 0.9**k, rtol=1e-5)
+
+
+@pytest.mark.parametrize("given", [[1], [0, 1], [1, 0]])
+def test_several_steps_of_an_earlier_optimizer_are_one_iteration(serve, given):
+    result, model, k = serve(steps=2), make_model("a", "b"), 0
+    optimizers = [SGD([model.a], 0.1), SGD([model.b], 0.1)]
+    with ag.join(model, [optimizers[index] for index in given]) as worker:
+        while not worker.done:
+            k += 1
+            for index in (0, 0, 0, 0, 1):
+                backward(model)
+                optimizers[index].step()
+    run = result()
+    assert k == run.workers[0].steps == 6
+    np.testing.assert_allclose(run.result.model, np.repeat([1 - 0.9**24, 1 - 0.9**6], 4), rtol=1e-5)
+
+
+def test_inner_optimizer_counts_only_in_the_first_iteration(serve):
+    result, model, k = serve(steps=4), make_model(), 0
+    with ag.join(model, outer := SGD(model.parameters(), 0.1)) as worker:
+        while not worker.done:
+            k += 1
+            for optimizer in [SGD(model.parameters(), 0.1)] * 2 + [outer]:
+                backward(model)
+                optimizer.step()
+    assert (k, result().workers[0].steps) == (10, 12)
 
 
 def test_retired_optimizer_is_not_awaited(serve):

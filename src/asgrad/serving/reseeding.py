@@ -32,7 +32,8 @@ def reseed_loaders(key: int) -> None:
         if not isinstance(sampler, _RANDOM_SAMPLERS):
             continue
         for owner in (sampler, loader):
-            if (old := owner.generator) is not None:  # the user may use it for a split too
+            # It is replaced, because the user may use it for a split too.
+            if (old := getattr(owner, "generator", None)) is not None:
                 seed = _derive_seed(old.initial_seed(), key)
                 owner.generator = torch.Generator(old.device).manual_seed(seed)
         for iterator in iterators:
@@ -44,20 +45,30 @@ def reseed_loaders(key: int) -> None:
 
 
 @contextmanager
-def keep_random_split() -> Iterator[None]:
-    """Let `random_split` continue the global generator's present stream, whatever is reseeded.
+def reseed_except_splits(key: int) -> Iterator[None]:
+    """Reseed the global generators, but let `random_split` continue PyTorch's previous stream.
 
     A seeded split must be equal on all workers, or one would train on another's validation data.
+    If the user sets a seed in the meantime, `random_split` follows it.
     """
-    defaults = data.random_split.__defaults__
-    if defaults != (torch.default_generator,):  # a worker in another thread has replaced it
+    previous = torch.Generator().set_state(torch.get_rng_state())
+    reseed_generators(key)
+    seed = torch.initial_seed()
+
+    def permute(n: int, *, generator: torch.Generator | None) -> torch.Tensor:
+        is_reseeded = generator in (None, torch.default_generator) and torch.initial_seed() == seed
+        return torch.randperm(n, generator=previous if is_reseeded else generator)
+
+    # Scripts import `random_split` by name, so only the function that it calls can be replaced.
+    names = vars(data.dataset)
+    if names.get("randperm") is not torch.randperm:  # a worker in another thread has replaced it
         yield
         return
-    data.random_split.__defaults__ = (torch.Generator().set_state(torch.get_rng_state()),)
+    names["randperm"] = permute
     try:
         yield
     finally:
-        data.random_split.__defaults__ = defaults
+        names["randperm"] = torch.randperm
 
 
 def find_loaders() -> list[tuple[data.DataLoader, list[_BaseDataLoaderIter]]]:

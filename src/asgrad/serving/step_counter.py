@@ -4,9 +4,11 @@ A step is reported by the first of these that applies:
 
 1. The loop calls `Worker.step`.
 2. An optimizer steps that holds one of the model's parameters. The hook is global, so it also sees
-   an optimizer that replaces the given one, or that the given one wraps (as in SAM).
-3. The parameters have changed between two reads of `Worker.done`. This covers CUDA graphs and
-   hand-written updates, which run no hook.
+   an optimizer that replaces the given one, or that the given one wraps (as in SAM). One that takes
+   turns with a given one on the same parameters (as in Reptile) is ignored.
+3. The parameters keep changing between reads of `Worker.done`. This covers CUDA graphs and
+   hand-written updates, which run no hook. Changes that are soon followed by a step of the first
+   two kinds, such as clipping or loading a checkpoint, belong to that step.
 """
 
 from __future__ import annotations
@@ -25,7 +27,7 @@ from torch.optim.optimizer import register_optimizer_step_post_hook
 from asgrad.serving.optimizer_tensors import get_parameters
 from asgrad.serving.replica import Replica
 
-_MAX_WAIT = 20  # steps of one optimizer after which the loop's last optimizer counts as retired
+_MAX_WAIT = 20  # updates after which an optimizer that has not stepped counts as retired
 _MAX_UNREPORTED = 100  # updates after which a loop counts as having stopped calling Worker.step
 _STEP_WRAPPER = Optimizer.profile_hook_step(lambda: None).__code__
 
@@ -61,7 +63,11 @@ class StepCounter:
         """Steps of each optimizer in the current iteration."""
         self._unreported, self._tolerance = 0, 0 if optimizers else 1
         """Detected steps that await a call of `Worker.step`, and how many of them may do so."""
-        self._just_counted = False
+        self._awaited = list(optimizers)
+        """The given optimizers that may still take their first step in the first iteration."""
+        self._n_changes, self._change_tolerance = 0, 1
+        """Changes of the parameters since the last step, and how many may belong to the next."""
+        self._just_counted = self._has_inner_optimizer = False
         self._idle_polls = self._usual_idle_polls = 0
         self._checksums: list[int] | None = None
 
@@ -101,40 +107,49 @@ class StepCounter:
             return
         if self._seen and self._seen[-1] in self._pending:
             self._end_iteration()
-        self._just_counted = False
         self._idle_polls += 1
         # A checksum waits for the device, so a loop that accumulates gradients is spared.
         if self._pending or self._idle_polls <= self._usual_idle_polls:
             return
         previous, self._checksums = self._checksums, self._replica.sum_bits()
-        if previous is not None and previous != self._checksums:
+        self._n_changes += previous is not None and previous != self._checksums
+        if self._n_changes > self._change_tolerance:
+            n_steps, self._n_changes, self._change_tolerance = self._n_changes, 0, 0
             self._idle_polls = self._usual_idle_polls = 0
-            self._report(1)
+            self._report(n_steps)
             self._checksums, self._just_counted = self._replica.sum_bits(), False
 
     def take_unreported(self) -> int:
         """Return the number of detected steps that have not been reported, and reset it."""
-        n_steps, self._unreported = self._unreported + self._take_pending(), 0
+        n_steps = self._unreported + self._n_changes + self._take_pending()
+        self._unreported = self._n_changes = 0
         return n_steps
 
     def observe(self, optimizer: Optimizer) -> None:
         """Handle a step of any optimizer in this process."""
         if optimizer not in self._seen:
-            if optimizer not in self._given and not self._replica.is_trained_by(optimizer):
-                return
-            if not self._add_optimizer(optimizer):
+            if not (self._is_relevant(optimizer) and self._add_optimizer(optimizer)):
                 return
         else:
             self._pending[optimizer] += 1
         if self._pending[optimizer] > _MAX_WAIT:
-            self._seen = [optimizer]
-        if optimizer is self._seen[-1]:
+            self._seen, self._awaited = [optimizer], []
+        self._awaited = [other for other in self._awaited if not _overlaps(other, self._seen)]
+        if optimizer is self._seen[-1] and not self._awaited:
             self._end_iteration()
+
+    def _is_relevant(self, optimizer: Optimizer) -> bool:
+        """Return True if the steps of `optimizer` can count."""
+        if optimizer in self._given:
+            others = [old for old in self._seen if old not in self._given]
+            self._has_inner_optimizer |= _overlaps(optimizer, others)
+            return True
+        is_inner = self._has_inner_optimizer and _overlaps(optimizer, self._given)
+        return not is_inner and self._replica.is_trained_by(optimizer)
 
     def _add_optimizer(self, optimizer: Optimizer) -> bool:
         """Record the first step of an optimizer; return True if it surely ends an iteration."""
-        own = set(get_parameters([optimizer]))
-        others = [old for old in self._seen if own.isdisjoint(get_parameters([old]))]
+        others = [old for old in self._seen if not _overlaps(optimizer, [old])]
         extends_counted_iteration = others == self._seen != [] and not self._pending
         self._seen = [*others, optimizer]
         self._replica.optimizers = list(dict.fromkeys([*self._given, *self._seen]))
@@ -144,9 +159,9 @@ class StepCounter:
         return self._replica.is_covered_by(self._seen)
 
     def _take_pending(self) -> int:
-        """Return the steps of the current iteration: those of the last given optimizer, if any."""
-        given = self._pending[self._given[-1]] if self._given else 0
-        n_steps = given or max(self._pending.values(), default=0)
+        """Return the steps of the current iteration: those of the given optimizer that ran last."""
+        given = [count for optimizer, count in self._pending.items() if optimizer in self._given]
+        n_steps = given[-1] if given else max(self._pending.values(), default=0)
         self._pending.clear()
         return n_steps
 
@@ -156,7 +171,8 @@ class StepCounter:
 
     def _reset_polls(self) -> None:
         self._usual_idle_polls = max(self._usual_idle_polls, self._idle_polls, 1)
-        self._idle_polls, self._checksums = 0, None
+        self._idle_polls, self._checksums, self._awaited = 0, None, []
+        self._n_changes, self._change_tolerance = 0, _MAX_WAIT
 
     def _report(self, n_steps: int) -> None:
         """Report detected steps, unless the loop may still do so itself."""
@@ -165,6 +181,12 @@ class StepCounter:
             n_steps, self._unreported, self._tolerance = self._unreported, 0, 0
             self._just_counted = True
             self._on_steps(n_steps)
+
+
+def _overlaps(optimizer: Optimizer, others: Sequence[Optimizer]) -> bool:
+    """Return True if `optimizer` is among `others`, or shares a parameter with one of them."""
+    own = set(get_parameters([optimizer]))
+    return optimizer in others or not own.isdisjoint(get_parameters(others))
 
 
 def _notify_counters(optimizer: Optimizer, *_: object) -> None:

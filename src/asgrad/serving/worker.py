@@ -101,8 +101,8 @@ class Worker:
     def done(self) -> bool:
         """Whether the run has reached its limit. The model is then the final one.
 
-        Read it between iterations. If the model has changed since the last read without a counted
-        step, as under a CUDA graph, reading it counts one.
+        Read it between iterations. If the model keeps changing between reads without a counted
+        step, as under a CUDA graph, each such read counts one.
         """
         if not self._done and self._endpoint is not None:
             self._counter.poll()
@@ -237,8 +237,7 @@ class Worker:
             return
         key = self._welcome.n_joined
         if resumed_step is None:
-            self._cleanup.enter_context(reseeding.keep_random_split())
-            reseeding.reseed_generators(key)
+            self._cleanup.enter_context(reseeding.reseed_except_splits(key))
             reseeding.reseed_loaders(key)
         else:
             reseeding.reseed_generators(key, resumed_step)
