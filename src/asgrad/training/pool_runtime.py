@@ -15,10 +15,10 @@ from asgrad.errors import AsgradError, AsgradWarning
 from asgrad.trace import Tables, Trace
 from asgrad.training.event_log import DECISION_DTYPE, LogChunk
 from asgrad.training.resume import SavedRun
-from asgrad.training.runtime import MakeResult, RunControl, RuntimeState
 from asgrad.training.settings import TrainArguments
 from asgrad.training.snapshot import Snapshot
 from asgrad.training.stopping import StopReason
+from asgrad.training.supervisor import MakeResult, RuntimeState, Supervisor
 
 _POLL_SECONDS = 0.05
 _BYTES_PER_JOB = 200  # log plus trace, while one is converted to the other
@@ -101,7 +101,7 @@ class PoolRuntime:
             self.pool.restore(saved.arrays, logs, self._start_time)
             self.failures += saved.progress.failures
 
-    def open(self, supervisor: RunControl) -> None:
+    def open(self, supervisor: Supervisor) -> None:
         """Keep the supervisor, which evaluates and saves the run and decides when it stops."""
         self._supervisor = supervisor
 

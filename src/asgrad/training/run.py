@@ -25,13 +25,12 @@ from asgrad.training.evaluation import Evaluator, check_initial_evaluation, chec
 from asgrad.training.evaluation_callback import OnEvaluation
 from asgrad.training.result import TrainingResult
 from asgrad.training.resume import SavedRun, load_saved_run
-from asgrad.training.runtime import Runtime
 from asgrad.training.server.runtime import ServerRuntime
 from asgrad.training.settings import TrainArguments
 from asgrad.training.shared_memory.runtime import SharedMemoryRuntime
 from asgrad.training.snapshot import Snapshot
 from asgrad.training.stopping import StopCriteria, StopReason
-from asgrad.training.supervisor import Supervisor
+from asgrad.training.supervisor import Runtime, Supervisor
 from asgrad.training.workers.base import Job, Session, Workers
 
 _RESUME_NOTE = "asgrad: the run is saved in {}. Continue it with resume=True (--resume)."

@@ -23,12 +23,12 @@ from asgrad.trace import Trace
 from asgrad.trace.tables import Absences
 from asgrad.training.event_log import EVENT_DTYPE
 from asgrad.training.resume import SavedRun
-from asgrad.training.runtime import MakeResult, RunControl, RuntimeState
 from asgrad.training.server.build import build_server
 from asgrad.training.server.server import ServerActions
 from asgrad.training.settings import TrainArguments
 from asgrad.training.snapshot import Snapshot
 from asgrad.training.stopping import StopReason
+from asgrad.training.supervisor import MakeResult, RuntimeState, Supervisor
 from asgrad.training.workers.base import (
     DEFAULT_EXPECTED_WORKERS,
     MAX_FAILURE_MESSAGES,
@@ -93,7 +93,7 @@ class ServerRuntime:
         self.n_arrived, self.n_nonfinite = progress.n_arrived, progress.n_nonfinite
         self.failures, self.clock = progress.failures, self._workers.clock(progress.elapsed)
 
-    def open(self, supervisor: RunControl) -> None:
+    def open(self, supervisor: Supervisor) -> None:
         """Attach the supervisor, start the workers and call the user's `on_open` callback."""
         arguments, server, saved = self.arguments, self.server, self._saved
         self._supervisor, criteria = supervisor, arguments.criteria

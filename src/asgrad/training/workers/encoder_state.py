@@ -10,20 +10,12 @@ from __future__ import annotations
 
 import threading
 from collections import deque
-from typing import NamedTuple, Protocol
+from typing import NamedTuple
 
 import numpy as np
 
 from asgrad.trace import JobStatus
-
-
-class TrackedJob(Protocol):
-    """The fields of a job that `JobHistory` reads or writes."""
-
-    draw: int
-    status: JobStatus
-    delivered: bool
-    fresh: bool
+from asgrad.training.workers.base import Job
 
 
 class RollbackMark(NamedTuple):
@@ -49,10 +41,10 @@ class JobHistory:
 
     def __init__(self, fresh: bool):
         self._fresh, self._delivered = fresh, -1
-        self._jobs: deque[TrackedJob] = deque()
+        self._jobs: deque[Job] = deque()
         self._lock = threading.Lock()
 
-    def begin_job(self, job: TrackedJob) -> RollbackMark:
+    def begin_job(self, job: Job) -> RollbackMark:
         """Register a starting job, and return the earlier jobs that its encoder state must reflect.
 
         The job's `fresh` flag is set if it starts from a reset encoder state.
@@ -81,7 +73,7 @@ class JobHistory:
         """True if the worker was restarted and the server has accepted none of its jobs since."""
         return self._fresh and self.delivered < 0
 
-    def drop(self, job: TrackedJob) -> None:
+    def drop(self, job: Job) -> None:
         """Remove a failed job, which left the encoder state unchanged."""
         with self._lock:
             self._jobs.remove(job)
