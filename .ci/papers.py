@@ -12,7 +12,7 @@ import sys
 import tomllib
 from pathlib import Path
 
-from asgrad.papers.verdict_tables import make_tables
+from asgrad.papers.verdict import make_tables
 
 DOCS = Path(__file__).parents[1] / "docs" / "papers"
 

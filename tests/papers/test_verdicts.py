@@ -24,8 +24,13 @@ from asgrad.papers.koloskova import (
     _is_slowed,
     _settling_point,
 )
-from asgrad.papers.verdict import Verdict, make_measurements, make_verdict
-from asgrad.papers.verdict_tables import make_tables, measurement_rows
+from asgrad.papers.verdict import (
+    Verdict,
+    make_measurements,
+    make_tables,
+    make_verdict,
+    measurement_rows,
+)
 
 
 def make_run(norms: list[list[float]], seconds: float = 1.0, diverged: tuple[int, ...] = ()):

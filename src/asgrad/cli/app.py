@@ -21,7 +21,6 @@ from asgrad.cli.consistency import consistency
 from asgrad.cli.deprecated import add_hidden_names
 from asgrad.cli.elastic import elastic
 from asgrad.cli.export import export
-from asgrad.cli.launch import launch
 from asgrad.cli.methods import methods
 from asgrad.cli.options import PANELS
 from asgrad.cli.paper import paper
@@ -29,7 +28,7 @@ from asgrad.cli.profile import profile
 from asgrad.cli.replay import replay
 from asgrad.cli.report import report
 from asgrad.cli.reporter import with_reporter
-from asgrad.cli.serve import serve
+from asgrad.cli.serve import launch, serve
 from asgrad.cli.show import show
 from asgrad.cli.simulate import simulate
 from asgrad.cli.status import status

@@ -33,7 +33,7 @@ def paper(
     the same command to resume an interrupted experiment.
     """
     from asgrad.papers import reproduce
-    from asgrad.papers.verdict_tables import MEASUREMENT_COLUMNS, make_tables, measurement_rows
+    from asgrad.papers.verdict import MEASUREMENT_COLUMNS, make_tables, measurement_rows
 
     if name is None:
         _list_experiments(reporter)

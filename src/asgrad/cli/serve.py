@@ -1,4 +1,4 @@
-"""The `asgrad serve` command, and the options and output that `asgrad launch` shares with it."""
+"""The commands `asgrad serve` and `asgrad launch`, which share their options and output."""
 
 from __future__ import annotations
 
@@ -132,3 +132,29 @@ def print_served_run(reporter: Reporter, run: ServedRun, resume_command: str) ->
         exit_interrupted(f"interrupted; resume with: asgrad {command}")
     if run.n_failed or run.status == "diverged":
         raise typer.Exit(1)
+
+
+@with_server_options
+def launch(
+    reporter: Reporter,
+    options: dict[str, Any],
+    script: Annotated[Path, typer.Argument(help="Training script that calls ag.join.")],
+    arguments: Annotated[list[str] | None, typer.Argument(help="Arguments of the script.")] = None,
+    workers: Annotated[
+        int | None,
+        typer.Option(help="Number of copies of the script (default: 2).", rich_help_panel=WORKERS),
+    ] = None,
+) -> None:
+    """Train one model with several copies of your own training script on this machine.
+
+    It starts a local Ray, the server and the copies. The script keeps its loop, optimizer and data
+    loader, inside `with ag.join(model, optimizer) as worker`. Options of launch come before the
+    script, and the script's own arguments after it.
+
+    Example: asgrad launch --workers 4 --until-time 60 train.py --batch-size 64
+    """
+    from asgrad import serving
+
+    run = serving.launch(script, workers, arguments or (), **options)
+    command = shlex.join([str(script), *(arguments or ())])
+    print_served_run(reporter, run, f"launch --resume {{}} {command}")

@@ -32,8 +32,7 @@ from asgrad.experiments.comparison.views.page import write_comparison_page
 from asgrad.papers.experiment import ComparisonExperiment, Experiment
 from asgrad.papers.harness.curve_figure import draw_comparison
 from asgrad.papers.harness.multi_run import MeasuredRuns, MultiRunExperiment, measure_all
-from asgrad.papers.verdict import Verdict
-from asgrad.papers.verdict_tables import MEASUREMENT_COLUMNS, measurement_rows
+from asgrad.papers.verdict import MEASUREMENT_COLUMNS, Verdict, measurement_rows
 
 if TYPE_CHECKING:
     from matplotlib.figure import Figure

@@ -6,6 +6,7 @@ from collections.abc import Sequence
 from typing import Any, NamedTuple
 
 import numpy as np
+from scipy.sparse.linalg import LinearOperator, eigsh
 from threadpoolctl import threadpool_limits
 
 from asgrad.errors import (
@@ -21,11 +22,11 @@ from asgrad.problems.initialization import validate_model
 from asgrad.problems.validation import check_problem
 from asgrad.theorems import Constants, Source
 from asgrad.theory.gradients import Gradients
-from asgrad.theory.smoothness import largest_curvature
 
 _MAX_ITERATIONS = 500  # of L-BFGS
 _LOCAL_CONSTANTS = ("variance", "heterogeneity", "gradient_bound", "smoothness")
 """The constants that are measured on the gradients of single workers."""
+_CURVATURE_TOLERANCE = 1e-3
 
 
 def estimate_constants(
@@ -105,7 +106,7 @@ def estimate_constants(
     for values, source in statistics.constants(where, n_samples):
         record(values, source)
     if "smoothness" not in estimates:
-        value, source = largest_curvature(gradients, models, where)
+        value, source = _largest_curvature(gradients, models, where)
         record({"smoothness": value}, source)
     return Constants(**estimates, sources=sources)
 
@@ -201,3 +202,33 @@ def _measure_gradients(
     for part in (statistics.variance, statistics.error, statistics.heterogeneity):
         part[part <= threshold] = 0.0
     return statistics
+
+
+def _largest_curvature(
+    gradients: Gradients, models: np.ndarray, where: str
+) -> tuple[float, Source]:
+    """Return the largest |eigenvalue| of ∇²f_i over workers and models, by Lanczos iteration.
+
+    This is a lower bound on L, because the curvature may be larger at other points.
+    """
+    problem = gradients.problem
+    largest = 0.0
+    for x in models.T:
+        for worker in range(problem.n_workers):
+            product = LinearOperator(
+                (problem.dim, problem.dim),
+                matvec=lambda v, x=x, worker=worker: gradients.hessian_vector_product(
+                    x, v.ravel(), worker
+                ),
+                dtype=np.float64,
+            )
+            if problem.dim < 3:  # too small for the iteration
+                eigenvalues = np.linalg.eigvalsh(product @ np.eye(problem.dim))
+            else:
+                eigenvalues = eigsh(
+                    product, k=1, which="LM", tol=_CURVATURE_TOLERANCE, v0=np.ones(problem.dim),
+                    return_eigenvectors=False,
+                )  # fmt: skip
+            largest = max(largest, float(abs(eigenvalues).max()))
+    text = f"the largest curvature of any f_i {where}, a lower bound"
+    return largest, Source(text, error=_CURVATURE_TOLERANCE * largest)

@@ -3,20 +3,22 @@
 from __future__ import annotations
 
 import zlib
+from collections.abc import Mapping
 from contextlib import suppress
 from typing import Any
 
 import numpy as np
 import torch
 
-from asgrad.errors import AsgradError, AsgradWarning, describe_error
-from asgrad.problems.torch.batch import Batch, get_tensors, map_tensors
+from asgrad.errors import AsgradError, AsgradWarning, describe_error, short_repr
+from asgrad.problems.torch.batch import Batch, get_tensors, iter_arrays, map_tensors
 from asgrad.problems.torch.change_detection import DriftMonitor
 from asgrad.problems.torch.conformance import check_conformance, find_optional_tensors
-from asgrad.problems.torch.error_hints import get_error_hint
-from asgrad.problems.torch.flat_module import HALF_DTYPES, as_array
+from asgrad.problems.torch.flat_module import HALF_DTYPES, FlatModule, as_array
 from asgrad.problems.torch.global_rng import get_global_rng_state
 from asgrad.problems.torch.model_checks import (
+    NO_GRAD_MESSAGE,
+    TARGETS_HINT,
     check_outputs,
     check_test_loss,
     check_that_loss_is_a_mean,
@@ -74,7 +76,7 @@ class ProbedProblem(VectorizedProblem):
         except Exception as error:
             raise AsgradError(
                 "TorchProblem: the gradient of loss(module(inputs), targets) fails on the data: "
-                f"{describe_error(error).rstrip('.')}{get_error_hint(error, batch, module)}"
+                f"{describe_error(error).rstrip('.')}{_get_error_hint(error, batch, module)}"
             ) from error
         self._probe_targets(flat, batch, outputs)
         is_large = flat.nbytes > MEMORY_BUDGET  # one model alone exceeds the budget for vmap
@@ -228,3 +230,65 @@ class ProbedProblem(VectorizedProblem):
                 "state or uses its own random generator. Use augment's rng or the global "
                 "generators, which are seeded for every gradient."
             )
+
+
+def _get_error_hint(error: Exception, batch: Batch, module: FlatModule) -> str:
+    """Return a suffix for the error message that suggests a fix, or "" if none is known."""
+    if isinstance(error, TypeError) and (returned := _get_output_type(module, batch.inputs)):
+        return (
+            f"; the loss receives the module's output, a {returned}: pass lambda outputs, "
+            "targets: loss(outputs.logits, targets), or select another field"
+        )
+    inputs, targets = (b"".join(part.tobytes() for part in iter_arrays(side)) for side in batch)
+    if inputs == targets:
+        return "; the data have no targets, so the inputs are used as targets: is that intended?"
+    inputs = batch.inputs
+    if isinstance(error, TypeError) and "missing" in str(error):
+        return (
+            "; the last entry of an item is the target: if the module takes all entries, use "
+            "items ((input, input), target) with any target"
+        )
+    if isinstance(error, TypeError) and isinstance(inputs, Mapping):
+        return (
+            "; dict entries are passed as keyword arguments: drop the others in collate_fn, "
+            "or return ((inputs,), targets) if the module takes the dict itself"
+        )
+    if isinstance(error, TypeError) and isinstance(inputs, tuple | list):
+        return (
+            "; the last entry of an item is the target and the others are positional "
+            "arguments: in collate_fn, drop unused entries and make one tensor per input, or "
+            "return ((inputs,), targets) if the module takes the list itself"
+        )
+    if isinstance(error, ValueError) and isinstance(inputs, Mapping):
+        return TARGETS_HINT
+    if isinstance(inputs, torch.Tensor | Mapping) and (wanted := _find_required_key(module)):
+        return (
+            f"; the module looks for {short_repr(wanted)} in a dict: to pass it the dict, "
+            "return ((inputs,), targets) from collate_fn"
+        )
+    if NO_GRAD_MESSAGE in str(error):
+        return "; compute derivatives in the module's forward() and return them"
+    if module.autocast:
+        return "; some operations do not support bfloat16: omit autocast"
+    return ""
+
+
+def _get_output_type(module: FlatModule, inputs: Any) -> str:
+    """Return the type name of the module's output if it has a `logits` attribute, else ""."""
+    try:
+        with torch.no_grad():
+            outputs = module.outputs(module.start.to(module.device), inputs)
+    except Exception:  # the module itself fails
+        return ""
+    return type(outputs).__name__ if hasattr(outputs, "logits") else ""
+
+
+def _find_required_key(module: FlatModule) -> str:
+    """Return the first key that the module looks up in a dict argument, or "" if there is none."""
+    try:
+        with torch.no_grad():
+            module.outputs(module.start.to(module.device), ({},))
+    except Exception as error:
+        # The caller reports the failure on the real batch. Only a KeyError here adds a hint to it.
+        return str(error.args[0]) if isinstance(error, KeyError) and error.args else ""
+    return ""

@@ -12,12 +12,12 @@ import tempfile
 import threading
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager, suppress
+from types import ModuleType
 from typing import Any, NamedTuple
 
 from asgrad._utils.system import cpu_count
 from asgrad.errors import AsgradError, describe_error
 from asgrad.training.workers.ray.actor import MAX_INLINE_BYTES
-from asgrad.training.workers.ray.authentication import check_token, raise_if_token_rejected
 from asgrad.training.workers.ray.environment import find_user_modules, temporary_environment
 
 _LOCAL_INLINE_BYTES = 1_000_000  # replaces MAX_INLINE_BYTES in a local instance
@@ -106,7 +106,7 @@ def _preserve_sigterm() -> Iterator[None]:
 def _connect_to_cluster(ray: Any, address: str, ships_code: bool) -> None:
     """Connect to a running cluster, and upload the user's modules if `ships_code`."""
     _check_reachable(address)
-    check_token(ray, address)
+    _check_token(ray, address)
     # A job from `ray job submit` has its own runtime environment, which must not be overridden.
     is_submitted = "RAY_JOB_CONFIG_JSON_ENV_VAR" in os.environ
     modules = find_user_modules() if ships_code and not is_submitted else []
@@ -115,7 +115,7 @@ def _connect_to_cluster(ray: Any, address: str, ships_code: bool) -> None:
             address=address, runtime_env={"py_modules": modules} if modules else None, **_QUIET
         )
     except Exception as error:  # Ray raises its own exception types
-        raise_if_token_rejected(error, address)
+        _raise_if_token_rejected(error, address)
         reason = describe_error(error).rstrip(".")
         raise AsgradError(
             f"Ray: no cluster at {address}: {reason}. Pass the HOST:PORT of a cluster started "
@@ -249,3 +249,47 @@ def _check_reachable(address: str) -> None:
             f"Ray: no cluster at {address}: {error}. Start one with ray start --head, or omit "
             "the address and unset RAY_ADDRESS."
         ) from error
+
+
+def _check_token(ray: ModuleType, address: str) -> None:
+    """Raise if the cluster at `address` rejects the token; leave other failures to `ray.init`.
+
+    `ray.init` would try for 20 seconds and print a line per attempt. Ray has no public call that
+    tries once, so this does nothing if the private ones have changed.
+    """
+    if "://" in address:  # Ray's client does not repeat a rejected attempt
+        return
+    try:
+        setup = ray._private.authentication.authentication_token_setup
+        server = ray._private.services.canonicalize_bootstrap_address(address)
+        if address == "auto":  # as ray.init does
+            setup.maybe_enable_token_auth_if_token_available(warn_if_disabled=False)
+        setup.ensure_token_if_auth_enabled(create_token_if_missing=False)
+        with _discard_stderr():
+            ray._raylet.GcsClient(address=server)
+    except Exception as error:  # Ray raises its own exception types
+        _raise_if_token_rejected(error, address)
+
+
+def _raise_if_token_rejected(error: BaseException, address: str) -> None:
+    """Raise a one-line error, without Ray's tracebacks, if a token is the cause of `error`."""
+    cause: BaseException | None = error
+    while cause is not None:
+        if type(cause).__name__ == "AuthenticationError" or "InvalidAuthToken" in str(cause):
+            raise AsgradError(
+                f"Ray: the token for the cluster at {address} is wrong or missing. Set "
+                "RAY_AUTH_MODE=token, and put the cluster's token in RAY_AUTH_TOKEN or "
+                "~/.ray/auth_token."
+            ) from None
+        cause = cause.__cause__
+
+
+@contextmanager
+def _discard_stderr() -> Iterator[None]:
+    """Discard what is written to file descriptor 2, where Ray's C++ code logs."""
+    with open(os.devnull, "wb") as null, open(os.dup(2), "wb") as original:
+        os.dup2(null.fileno(), 2)
+        try:
+            yield
+        finally:
+            os.dup2(original.fileno(), 2)
