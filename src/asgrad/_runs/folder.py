@@ -8,13 +8,13 @@ import shlex
 import shutil
 import zlib
 from collections.abc import Collection, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
 from asgrad._runs.config import WITH
 from asgrad._runs.toml import to_toml
-from asgrad._utils.atomic_folders import move_user_files
+from asgrad._utils.atomic_folders import move_user_files, remove_empty
 from asgrad._utils.files import explain_write_errors, read_json, write_json, write_text
 from asgrad._utils.locks import locked
 from asgrad._utils.plugins import command_prefix, plugin_files
@@ -127,13 +127,6 @@ def create_and_lock(folder: Path, new_parents: list[Path]) -> Iterator[None]:
             yield
     finally:  # the nearest parent holds the lock file until its release
         remove_empty(new_parents)
-
-
-def remove_empty(folders: list[Path]) -> None:
-    """Remove `folders` in order, up to the first one that is not empty."""
-    with suppress(OSError):
-        for folder in folders:
-            folder.rmdir()
 
 
 def delete_entries(folder: Path, owned: Collection[str]) -> None:

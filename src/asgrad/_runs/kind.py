@@ -22,13 +22,18 @@ from asgrad._runs.folder import (
     quoted,
     read_run_json,
     reject_symlinks,
-    remove_empty,
     unfinished_path,
     write_config,
     write_metadata,
 )
 from asgrad._runs.stored_config import check_stored_config
-from asgrad._utils.atomic_folders import FolderKind, check_target, numbered_names, try_mkdir
+from asgrad._utils.atomic_folders import (
+    FolderKind,
+    check_target,
+    numbered_names,
+    remove_empty,
+    try_mkdir,
+)
 from asgrad._utils.files import explain_write_errors, read_json, write_json
 from asgrad.errors import AsgradError
 from asgrad.trace.format_versions import Format, peek_json

@@ -163,14 +163,15 @@ def _try_reserve(folder: Path) -> bool:
         unlock(get_identity(folder))
         return False
     if is_new:
-        atexit.register(_remove_empty, folder)
+        atexit.register(remove_empty, [folder])
     return True
 
 
-def _remove_empty(folder: Path) -> None:
-    """Remove a folder if it is empty."""
+def remove_empty(folders: list[Path]) -> None:
+    """Remove `folders` in order, up to the first one that is not empty."""
     with suppress(OSError):
-        folder.rmdir()
+        for folder in folders:
+            folder.rmdir()
 
 
 @contextmanager

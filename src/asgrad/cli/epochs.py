@@ -6,6 +6,7 @@ One epoch is as many sampled training examples, summed over all workers, as the 
 from __future__ import annotations
 
 import math
+from bisect import bisect_left
 from typing import TYPE_CHECKING, Any
 
 import typer
@@ -69,13 +70,7 @@ def epochs_to_steps(problem: Problem, epochs: float, recipe: str, times: str | N
     too_few, enough = 0, 1
     while count_received(enough) < n_gradients:
         too_few, enough = enough, 2 * enough
-    while enough - too_few > 1:
-        middle = (too_few + enough) // 2
-        if count_received(middle) < n_gradients:
-            too_few = middle
-        else:
-            enough = middle
-    return enough
+    return bisect_left(range(enough), n_gradients, lo=too_few + 1, key=count_received)
 
 
 def epochs_to_seconds(problem: Problem, epochs: float, times: str) -> float:

@@ -69,12 +69,8 @@ class MessageCodec:
 
         `x` is the model at `step`, of shape (dim, 1).
         """
-        from flwr.app import ArrayRecord
-
         if self._latest[0] != step:
-            arrays = self._problem.arrays(x[:, 0])
-            record = ArrayRecord({name: to_flower_array(array) for name, array in arrays.items()})
-            self._latest = step, record
+            self._latest = step, to_array_record(self._problem.arrays(x[:, 0]))
         return make_message("train", node, step, self._latest[1], self._config, self.keys, ttl)
 
     def read_n_examples(self, reply: Message) -> float:
@@ -167,6 +163,13 @@ def read_metrics(reply: Message, keys: RecordKeys) -> tuple[dict[str, Any], floa
             f">= 0, got {metrics}. To weight all clients equally, pass weighted_by_key=None."
         )
     return metrics, float(n_examples)
+
+
+def to_array_record(arrays: dict[str, np.ndarray]) -> ArrayRecord:
+    """Return named NumPy arrays as a Flower ArrayRecord."""
+    from flwr.app import ArrayRecord
+
+    return ArrayRecord({name: to_flower_array(array) for name, array in arrays.items()})
 
 
 def to_flower_array(array: np.ndarray) -> Array:

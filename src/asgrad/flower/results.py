@@ -17,7 +17,7 @@ from asgrad._runs.folder import TRACE_FOLDER
 from asgrad._runs.metrics_log import MetricsLog
 from asgrad._utils.files import write_arrays
 from asgrad.errors import ArgumentTypeError, AsgradError, describe_error, short_repr
-from asgrad.flower.messages import to_flower_array
+from asgrad.flower.messages import to_array_record
 from asgrad.flower.run_folder import FLOWER
 from asgrad.flower.session import LOG
 from asgrad.problems.remote_model import FINAL_ARRAYS_FILE, Remote, is_negative_variance
@@ -101,7 +101,7 @@ class FlowerRecorder:
             return None
 
         def evaluate(step: int, arrays: dict[str, np.ndarray]) -> dict[str, float]:
-            model, measures = _to_array_record(arrays), dict[str, float]()
+            model, measures = to_array_record(arrays), dict[str, float]()
             for name, function in ((_ON_SERVER, on_server), (_ON_CLIENTS, on_clients)):
                 if function is None or (name == _ON_CLIENTS and step <= 0):
                     continue
@@ -152,7 +152,7 @@ class FlowerRecorder:
         # Ignore metrics logged after the checkpoint that was resumed: those jobs were rolled back.
         arrived = np.flatnonzero(run.trace.jobs.delivered)
         return FlowerRun(
-            _to_array_record(arrays),
+            to_array_record(arrays),
             _select_records(self._logs[_TRAINED], arrived),
             _select_records(self._logs[_ON_CLIENTS], run.steps),
             _select_records(self._logs[_ON_SERVER], run.steps),
@@ -222,10 +222,3 @@ def to_numpy_arrays(record: ArrayRecord) -> dict[str, np.ndarray]:
             "Flower: initial_arrays must be an ArrayRecord, for instance "
             f"ArrayRecord(model.state_dict()), got {short_repr(record)}."
         ) from error
-
-
-def _to_array_record(arrays: dict[str, np.ndarray]) -> ArrayRecord:
-    """Return named NumPy arrays as an ArrayRecord."""
-    from flwr.app import ArrayRecord
-
-    return ArrayRecord({name: to_flower_array(array) for name, array in arrays.items()})
