@@ -48,8 +48,8 @@ def make_run(norms: list[list[float]], seconds: float = 1.0, diverged: tuple[int
 def make_comparison(**runs: SimpleNamespace) -> SimpleNamespace:
     """Return a fake comparison of the given methods."""
     return SimpleNamespace(
-        runs=lambda panel, method: [run for name, run in runs.items() if name == method],
-        panels=[SimpleNamespace(name="")],
+        runs=lambda scenario, method: [run for name, run in runs.items() if name == method],
+        scenarios=[SimpleNamespace(name="")],
         rule=SelectionRule("gradient_norm", "gradient_norm", 0.2),
     )
 
@@ -84,7 +84,7 @@ def test_final_value_is_median_over_seeds():
     """The medians are 2 and 1.5; the means, 2 and 4, would select the other stepsize."""
     seeds = [make_run([[2.0] * 11, [end] * 11]) for end in (1.0, 1.5, 9.5)]
     measured = make_comparison()
-    measured.runs = lambda panel, method: seeds if method == "pure" else []
+    measured.runs = lambda scenario, method: seeds if method == "pure" else []
     assert final_value(measured, "", "pure", "times") == 1.5
 
 
