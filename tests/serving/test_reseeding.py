@@ -13,9 +13,9 @@ import asgrad as ag
 WAIT = 60
 
 
-def run_two_copies(serve, script):
+def run_two_copies(serve, script, steps=1):
     """Run `script` as two workers, one after the other because they share global generators."""
-    result, outputs = serve("pure+local-steps:n=1000", steps=1), []
+    result, outputs = serve("pure+local-steps:n=1000", steps=steps), []
     for _ in range(2):
         random.seed(0), np.random.seed(0), torch.manual_seed(0)  # noqa: NPY002
         outputs.append(script())
@@ -30,12 +30,15 @@ def end_run(result):
 
 def test_generators_differ_but_the_split_does_not(serve):
     def script():
-        with ag.join(torch.nn.Linear(1, 1)):
+        with ag.join(torch.nn.Linear(1, 1)) as worker:
+            splits = np.random.permutation(100).tolist(), random.sample(range(100), 20)  # noqa: NPY002
+            worker.step()
             draws = random.random(), np.random.rand(), torch.rand(()).item()  # noqa: NPY002
-            return draws, random_split(range(100), [80, 20])[1].indices
+            return draws, random_split(range(100), [80, 20])[1].indices, splits
 
-    (first, second), result = run_two_copies(serve, script)
-    end_run(result)
+    (first, second), result = run_two_copies(serve, script, steps=2)
+    result()
+    assert first[2] == second[2]
     assert all(a != b for a, b in zip(first[0], second[0], strict=True))
     torch.manual_seed(0)
     torch.nn.Linear(1, 1)  # draws from the generator, as in the script

@@ -49,7 +49,7 @@ def _iter_leaves(inputs: object) -> Iterator[Any]:
 
 
 class DataMonitor:
-    """Identifies a worker's data by its first batch, and reacts if other workers have the same.
+    """Identifies a worker's data by an early batch, and reacts if other workers have the same.
 
     Parameters
     ----------
@@ -60,6 +60,11 @@ class DataMonitor:
     def __init__(self, may_divide: bool):
         self._may_divide, self._shard = may_divide, _StreamShard()
         self._digest, self._is_sent, self._has_warned = "", False, False
+
+    @property
+    def has_digest(self) -> bool:
+        """Whether a batch with tensors has been observed."""
+        return bool(self._digest)
 
     def observe(self, batch: object) -> None:
         """Record the digest of `batch`, if it is the first with tensors."""

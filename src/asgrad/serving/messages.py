@@ -102,7 +102,7 @@ class Update(NamedTuple):
 
 
 class FirstBatch(NamedTuple):
-    """A worker's digest of its first batch, or of its first update if it saw no batch."""
+    """A worker's digest of the first batch after its first step, or else of its second update."""
 
     digest: str
 

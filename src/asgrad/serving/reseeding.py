@@ -15,9 +15,13 @@ from torch.utils.data.dataloader import _BaseDataLoaderIter
 _RANDOM_SAMPLERS = data.RandomSampler, data.SubsetRandomSampler, data.WeightedRandomSampler
 
 
-def reseed_generators(*key: int) -> None:
-    """Reseed the global generators of PyTorch, NumPy and Python from their seeds and `key`."""
+def reseed_torch(*key: int) -> None:
+    """Reseed PyTorch's global generators from their seed and `key`."""
     torch.manual_seed(_derive_seed(torch.initial_seed(), *key))
+
+
+def reseed_numpy_and_python(*key: int) -> None:
+    """Reseed the global generators of NumPy and Python from their states and `key`."""
     np.random.seed(_derive_seed(np.random.randint(2**31), *key))  # noqa: NPY002
     random.seed(_derive_seed(random.getrandbits(64), *key))
 
@@ -46,13 +50,13 @@ def reseed_loaders(key: int) -> None:
 
 @contextmanager
 def reseed_except_splits(key: int) -> Iterator[None]:
-    """Reseed the global generators, but let `random_split` continue PyTorch's previous stream.
+    """Reseed PyTorch, but let `random_split` continue the previous stream.
 
     A seeded split must be equal on all workers, or one would train on another's validation data.
     If the user sets a seed in the meantime, `random_split` follows it.
     """
     previous = torch.Generator().set_state(torch.get_rng_state())
-    reseed_generators(key)
+    reseed_torch(key)
     seed = torch.initial_seed()
 
     def permute(n: int, *, generator: torch.Generator | None) -> torch.Tensor:

@@ -168,6 +168,8 @@ class Worker:
         try:
             if not self._has_stepped:
                 self._has_stepped = True
+                self._reseed_after_first_step()
+            elif not self._data.has_digest:
                 self._data.observe(self._replica.get_update_tensors())
             if digest := self._data.take_digest():
                 self._endpoint.send(messages.FirstBatch(digest))
@@ -222,14 +224,15 @@ class Worker:
     def _observe_batch(self, batch: object, count_samples: bool) -> None:
         from asgrad.serving.batches import find_batch_size
 
-        self._data.observe(batch)
+        if self._has_stepped:  # earlier batches may be dummies, or precede the reseeding
+            self._data.observe(batch)
         if count_samples:
             self.add_samples(find_batch_size(batch))
 
     def _reseed(self, resumed_step: int | None = None) -> None:
-        """Seed the generators and loaders by this worker's admission, whose number is unique.
+        """Seed PyTorch and the loaders by this worker's admission, whose number is unique.
 
-        With `resumed_step`, seed only the generators, which a checkpoint has just restored.
+        With `resumed_step`, seed only PyTorch, whose state a checkpoint has just restored.
         """
         from asgrad.serving import reseeding
 
@@ -240,7 +243,14 @@ class Worker:
             self._cleanup.enter_context(reseeding.reseed_except_splits(key))
             reseeding.reseed_loaders(key)
         else:
-            reseeding.reseed_generators(key, resumed_step)
+            reseeding.reseed_torch(key, resumed_step)
+
+    def _reseed_after_first_step(self) -> None:
+        """Reseed NumPy and Python. Until now they may have drawn a split, which must be equal."""
+        from asgrad.serving.reseeding import reseed_numpy_and_python
+
+        if self._options.reseed:
+            reseed_numpy_and_python(self._welcome.n_joined)
 
     def _reconnect(self) -> None:
         """Connect to the server, retrying until the timeout. Unsent progress is discarded."""
