@@ -47,7 +47,7 @@ def handle_corrections(saved: SavedRun, arguments: TrainArguments) -> None:
     has_server = "model_steps" in saved.arrays
     is_old = bool(saved.arrays) and "stepsize_memory" not in saved.arrays
     changes = [MODULE_CHANGE] if has_changed_module(problem) else []
-    if arguments.recipe.optimizer.weight_decay and getattr(problem, "optional_tensors", ()):
+    if arguments.recipe.optimizer.weight_decay and getattr(problem, "optional_tensors", None):
         if isinstance(workers, SharedMemory):
             changes.append("weight decay now skips parameters without a gradient")
         elif is_old:

@@ -68,7 +68,7 @@ class Tuning:
     trials : list of Trial
         The candidates of each round, with their scores.
     results : dict of Key to Result
-        The curves. The method of a key is a recipe, "@" and the run's number of evaluations.
+        The curves. The method of a key reads "RECIPE@LENGTH/EVALUATIONS".
     traces : mapping of (str, int) to Trace
         By recipe and reporting seed, the traces that `Comparison.traces` lacks because another
         scenario chose another parameter than the first.

@@ -9,7 +9,8 @@
 
 Runs of rounds 2 and 3 stop at twice the leading candidate's time. For the sustained time, round 3
 has the full length, because a noisy run may leave the target later. All runs have the full length
-if a final value is tuned, and under a step limit.
+if a final value is tuned, and under a step limit. Evaluation costs more than training, so only the
+last round of a time is evaluated as often as the reporting runs.
 """
 
 from __future__ import annotations
@@ -17,7 +18,7 @@ from __future__ import annotations
 import math
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from itertools import product
 from typing import NamedTuple
 
@@ -46,6 +47,7 @@ from asgrad.recipes import Recipe
 
 _ROUND_SEEDS = {1: slice(0, 1), 2: slice(1, 3), 3: slice(3, 6)}
 _N_VALUES, _N_FINALISTS = 2, 3  # parameter values in round 2, and candidates in round 3
+_FEWEST_EVALUATIONS = 25  # per budget; above twice that, most rounds evaluate half as often
 _PATIENCE = 2.0  # later rounds last this many times as long as the leader needed
 _VALUE_RATIO = 3.0  # between a parameter's value at an edge and the next one
 _MAX_EXTENSIONS = 3  # of the values in round 1, and of the stepsizes in round 2
@@ -198,10 +200,10 @@ class MethodSearch:
 
     def _try(self, number: int, candidates: Sequence[Candidate], seconds: float) -> Search:
         """Run and score `candidates` on the seeds of round `number`, for about `seconds`."""
-        horizon, seeds = (
-            self.plan.horizon.shortened(seconds),
-            self.plan.tuning_seeds[_ROUND_SEEDS[number]],
-        )
+        horizon, seeds = self.plan.horizon, self.plan.tuning_seeds[_ROUND_SEEDS[number]]
+        if (number < 3 or not self._is_timed) and horizon.evaluations >= 2 * _FEWEST_EVALUATIONS:
+            horizon = replace(horizon, evaluations=horizon.evaluations // 2)
+        horizon = horizon.shortened(seconds)
         requests = {}
         for value, seed in product(dict.fromkeys(c.value for c in candidates), seeds):
             stepsizes = np.sort([c.stepsize for c in candidates if c.value == value])
@@ -228,7 +230,11 @@ class MethodSearch:
         """Simulate a tuning run, and return the request to replay it at `stepsizes`."""
         recipe, name = self.get_recipe(value), self.scenario.name
         trace = self.simulator.get(name, recipe, seed, horizon)
-        key = Key(name, f"{recipe.label}@{horizon.evaluations}", seed)
+        key = Key(
+            name,
+            f"{recipe.label}@{horizon.until_time or horizon.steps}/{horizon.evaluations}",
+            seed,
+        )
         return ReplayChunk(key, trace, recipe, seed, stepsizes, horizon)
 
     @property

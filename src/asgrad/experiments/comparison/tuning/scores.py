@@ -3,10 +3,9 @@
 from __future__ import annotations
 
 import math
+import statistics
 from collections.abc import Sequence
 from typing import NamedTuple
-
-import numpy as np
 
 from asgrad.engine.replay import Result, Status
 from asgrad.experiments.comparison.horizon import Horizon
@@ -54,9 +53,11 @@ def score_run(rule: SelectionRule, scenario: Scenario, result: Result, lane: int
 
 def combine(scores: Sequence[RunScore]) -> RunScore:
     """Return the geometric mean time, the median final value and the misses of several seeds."""
-    times, finals, misses = np.array(scores).T
-    time = math.inf if np.isinf(times).any() else np.exp(np.log(times).mean())
-    return RunScore(float(time), float(np.median(finals)), int(misses.sum()))
+    times, finals, misses = zip(*scores, strict=True)
+    if any(map(math.isnan, finals)):
+        return FAILED
+    time = math.exp(statistics.fmean(map(math.log, times)))
+    return RunScore(time, statistics.median(finals), sum(misses))
 
 
 def sort_key(rule: SelectionRule, horizon: Horizon, score: RunScore) -> tuple[float, ...]:
