@@ -240,3 +240,14 @@ def test_job_times_include_queued_device_work(serve, monkeypatch):
     (statistics,) = result().workers
     assert (statistics.steps, statistics.samples_per_second) == (100, 8)
     assert clock["waits"] < 30
+
+
+def test_frozen_copy_added_after_joining_warns(serve, caplog):
+    result, model = serve(steps=2), make_model()
+    with ag.join(model, optimizer := SGD(model.parameters(), 0.1)) as worker:
+        model["ema"] = torch.nn.Parameter(torch.zeros(4), requires_grad=False)
+        while not worker.done:
+            backward(model)
+            optimizer.step()
+    result()
+    assert caplog.text.count("'ema' was added to the model after joining") == 1

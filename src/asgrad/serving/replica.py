@@ -215,10 +215,21 @@ class Replica:
         return set(get_parameters(optimizers)) >= set((self._parameters | self._masters).values())
 
     def _check_all_shared(self) -> None:
-        """Raise or warn if the loop has begun to train a tensor that is not part of `x`."""
+        """Raise or warn if the loop has begun to use a parameter that the run does not have."""
         self._rebind()
         known = {*self.module.parameters(), *self._masters.values(), *self._extra.values()}
         outside = [p for p in get_parameters(self.optimizers) if p not in known]
+        added = dict(self.module.named_parameters()).keys() - {
+            *self._parameters,
+            *self._frozen_names,
+        }
+        if added and not self._has_warned:
+            self._has_warned = True
+            _LOG.warning(
+                "join: %r was added to the model after joining, so it is neither shared nor saved. "
+                "Add it before join.",
+                min(added),
+            )
         if not self._has_warned and any(p.grad is not None for p in outside):
             self._has_warned = True
             _LOG.warning(

@@ -28,6 +28,7 @@ COUNTERS = {
     "in two blocks": np.where(ROWS < 60, ROWS, ROWS + 10**6),
     "with a duplicated row": np.append(ROWS[:-1], 7),
     "restarting": np.concatenate([np.arange(70), np.arange(50)]),
+    "restarting from 2": np.concatenate([np.arange(70), np.arange(50)]) + 2,
     "restarting from 1": ROWS % 40 + 1,
     "restarting with gaps": np.append(np.delete(np.arange(70), ROWS[3:60:6]), np.arange(60)),
 }
@@ -44,6 +45,7 @@ MEASUREMENTS = {
     "dose": ROWS % 5,
     "dose_mg": 5 * ROWS,
     "waterTemp": 20 + ROWS,
+    "nm": 400 + ROWS % 40,
     "Days": ROWS % 10,
     "week": ROWS % 40 + 1,
     "flops": np.logspace(9, 18, N).astype(int),

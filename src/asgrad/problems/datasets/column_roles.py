@@ -171,8 +171,10 @@ def _avoids_repeats(distinct: np.ndarray, n_rows: int) -> bool:
 def _restarts(
     values: np.ndarray, distinct: np.ndarray, counts: np.ndarray, *, is_leading: bool
 ) -> bool:
-    """Return True for the index of concatenated tables, each of which counts from 0 or 1."""
-    if distinct[0] not in (0, 1) or (distinct[0], distinct[-1]) in _CALENDAR_RANGES:
+    """Return True for the index of concatenated tables."""
+    if (distinct[0], distinct[-1]) in _CALENDAR_RANGES:
+        return False
+    if distinct[0] not in (0, 1) and (distinct.size < 32 or np.ptp(counts) == 0):  # a repeated grid
         return False
     if distinct.size < (10 if is_leading else 32):  # short cycles are usually designed features
         return False
@@ -181,7 +183,8 @@ def _restarts(
     # Filtering leaves gaps, but each run still rises strictly. Sorted measurements have ties.
     is_ordered = n_runs > 1 and values.size >= 10 * n_runs and (steps != 0).all()
     is_complete = distinct[-1] - distinct[0] == distinct.size - 1 and (np.diff(counts) <= 0).all()
-    is_shuffled = is_leading and is_complete and distinct.size >= max(32, counts[0])
+    is_long = distinct.size >= max(32, counts[0])
+    is_shuffled = is_leading and is_complete and is_long and distinct[0] in (0, 1)
     return bool((is_ordered and np.median(steps) <= 3) or (is_shuffled and (steps < 0).any()))
 
 
