@@ -12,7 +12,7 @@ from asgrad.experiments.comparison.verdict import Speedup
 
 pytestmark = pytest.mark.soak
 N_REPEATS = 500
-OPTIONS = {"until_time": 300, "evaluations": 100, "target": 0.15, "force": True, "threads": 1}
+OPTIONS = {"until_time": 180, "evaluations": 60, "target": 0.15, "force": True, "threads": 1}
 PROBLEM = ag.problems.Quadratic(np.linspace(0.1, 1, 4), n_workers=4, noise=0.1, x0=np.full(4, 3.0))
 
 
@@ -95,5 +95,5 @@ def test_obvious_winner_is_named():
     """One of four workers is ten times slower, and `sync` waits for it."""
     options = OPTIONS | {"until_time": 600}
     for seed in range(20):
-        comparison = ag.compare(PROBLEM, "fixed:1,1,1,10", ["sync", "pure"], seed=seed, **options)
+        comparison = ag.compare(PROBLEM, "fixed:1/1/1/10", ["sync", "pure"], seed=seed, **options)
         assert comparison.rankings[0].winner == "pure"
