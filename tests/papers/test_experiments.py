@@ -13,7 +13,7 @@ import asgrad as ag
 from asgrad import papers
 from asgrad._utils.catalog import catalogue
 from asgrad.experiments.comparison import executor as work
-from asgrad.experiments.comparison.storage import folder as run
+from asgrad.experiments.comparison.storage import writer as run
 from asgrad.papers.experiment import ComparisonExperiment
 
 SMALL = {

@@ -21,9 +21,9 @@ from asgrad.experiments.comparison.lanes import Key
 from asgrad.experiments.comparison.outcomes import Outcome, find_outcomes
 from asgrad.experiments.comparison.records import Cell, MethodSummary, Scenario, summarize_methods
 from asgrad.experiments.comparison.selection import SelectionRule
+from asgrad.experiments.comparison.storage.curves import metrics_table
 from asgrad.experiments.comparison.storage.files import (
     is_comparison,
-    metrics_table,
     read_comparison,
     write_comparison,
 )

@@ -8,11 +8,8 @@ import re
 import warnings
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import asdict, astuple, fields, replace
-from itertools import pairwise
 from pathlib import Path
 from typing import Any
-
-import numpy as np
 
 from asgrad._compat.comparisons import v1_trace_name
 from asgrad._compat.old_behaviors import upgrade_label
@@ -30,13 +27,18 @@ from asgrad._runs.toml import read_toml
 from asgrad._utils.atomic_folders import new_folder
 from asgrad._utils.files import read_table, write_table
 from asgrad._utils.limits import check_parquet_fits
-from asgrad.engine.replay import Result, Status
-from asgrad.engine.replay.metrics import METRICS
+from asgrad.engine.replay import Result
 from asgrad.errors import AsgradError, describe_error, describe_read_failure, unknown_name_error
 from asgrad.experiments.comparison.horizon import Horizon
 from asgrad.experiments.comparison.lanes import Key, merge_lanes
 from asgrad.experiments.comparison.records import Cell, ComparisonLike, Scenario
 from asgrad.experiments.comparison.selection import SelectionRule
+from asgrad.experiments.comparison.storage.curves import (
+    concatenate,
+    from_columns,
+    metrics_table,
+    to_columns,
+)
 from asgrad.experiments.comparison.tuning_records import Trial, TunedSettings, Tuning, tuned_recipes
 from asgrad.problems.fingerprint import hash_arrays
 from asgrad.recipes import Recipe
@@ -140,7 +142,7 @@ def _write_tuning(folder: Path, tuning: Tuning) -> dict[str, Any]:
     """Write the files of `tuning` into a comparison's `folder`; return its entries of run.json."""
     write_table(folder / _TRIALS, _to_table(tuning.trials))
     write_table(
-        folder / _TUNING, _concatenate([_to_columns(*item) for item in tuning.results.items()])
+        folder / _TUNING, concatenate([to_columns(*item) for item in tuning.results.items()])
     )
     for (recipe, seed), trace in tuning.traces.items():
         if not (path := folder / _TRACES / trace_name(recipe, seed)).exists():  # also listed itself
@@ -163,40 +165,10 @@ def _read_tuning(
         stored["seeds"],
         settings,
         [Trial(*row) for row in zip(*columns, strict=True)],
-        dict(_from_columns(read_table(folder / _TUNING))),
+        dict(from_columns(read_table(folder / _TUNING))),
         StoredTraces(folder, [tuple(key) for key in stored["traces"]], recipes),
         metadata["played"],
     )
-
-
-def _concatenate(tables: list[dict[str, Any]]) -> dict[str, np.ndarray]:
-    """Return one table with the rows of all `tables`."""
-    return {name: np.concatenate([rows[name] for rows in tables]) for name in tables[0]}
-
-
-def write_piece(path: Path, key: Key, result: Result) -> None:
-    """Atomically write the `result` of one replay, identified by `key`, to the Parquet file `path`.
-
-    An unfinished comparison consists of such files, called pieces. They are not flushed to disk,
-    because a piece lost in a power failure is recomputed.
-    """
-    temporary = path.with_suffix(".writing")
-    write_table(temporary, _to_columns(key, result))
-    temporary.replace(path)
-
-
-def metrics_table(comparison: ComparisonLike) -> dict[str, np.ndarray]:
-    """Return the columns of metrics.parquet: one row per method, stepsize, seed and evaluation."""
-    chosen = {(c.scenario, c.method): c.stepsize for c in comparison.cells if c.chosen}
-    tables, tuning = [], comparison.tuning
-    for key, result in comparison.results.items():
-        rows = _to_columns(key, result)
-        rows["chosen"] = rows["stepsize"] == chosen.get((key.scenario, key.method))
-        recipe = tuning.find(*key[:2]).recipe if tuning else key.method
-        tables.append(
-            rows | {"scenario": rows["panel"], "recipe": np.full(rows["seed"].size, recipe)}
-        )
-    return _concatenate(tables)
 
 
 def trace_digests(traces: Mapping[tuple[str, int], Trace]) -> dict[str, str]:
@@ -369,7 +341,7 @@ def read_results(
 
     results = dict(known or {})
     if upgraded := _read_upgraded(folder):
-        return dict(_from_columns(upgraded["metrics"])) | results
+        return dict(from_columns(upgraded["metrics"])) | results
     tables = [METRICS_FILE, _TUNING] if skip_damaged else [METRICS_FILE]
     for path in [*(folder / name for name in tables), *sorted((folder / PIECES).glob("*.parquet"))]:
         if not path.is_file() and not (path.name == METRICS_FILE and is_comparison(folder)):
@@ -379,7 +351,7 @@ def read_results(
             table = pq.read_table(path, page_checksum_verification=True)
             rows = {name: table[name].to_numpy() for name in table.column_names}
             column = "recipe" if skip_damaged and "recipe" in rows else "method"
-            for key, result in _from_columns(rows, column):
+            for key, result in from_columns(rows, column):
                 results[key] = merge_lanes(results.get(key), result)
         except (OSError, ValueError, KeyError, TypeError, pa.ArrowException) as error:
             if not skip_damaged:
@@ -442,53 +414,3 @@ class StoredTraces(Mapping[tuple[str, int], Trace]):
     def __len__(self) -> int:
         """Return the number of traces."""
         return len(self._keys)
-
-
-def _to_columns(key: Key, result: Result) -> dict[str, Any]:
-    """Convert a replay's result to table columns, with one row per stepsize and evaluation."""
-    n_evaluations, n_lanes = result.loss.shape
-    size = n_evaluations * n_lanes
-    return {
-        "panel": np.full(size, key.scenario),
-        "method": np.full(size, key.method),
-        "stepsize": np.repeat(result.stepsizes, n_evaluations),
-        "seed": np.full(size, key.seed),
-        "status": np.repeat([str(status) for status in result.status], n_evaluations),
-        "evaluation": np.tile(np.arange(n_evaluations), n_lanes),
-        "time": np.tile(result.times, n_lanes),
-        "step": np.tile(result.steps, n_lanes),
-        "gradients": np.tile(result.gradients, n_lanes),
-        **{name: getattr(result, name).T.ravel() for name in METRICS},
-    }
-
-
-def _from_columns(
-    rows: dict[str, np.ndarray], label: str = "method"
-) -> Iterator[tuple[Key, Result]]:
-    """Yield the key and result of each replay in a table; the inverse of `_to_columns`.
-
-    The column `label` gives the method of a key.
-    """
-    codes = [np.unique(rows[name], return_inverse=True)[1] for name in ("panel", "method", "seed")]
-    new_key = np.any([code[1:] != code[:-1] for code in codes], axis=0)
-    edges = [0, *(np.flatnonzero(new_key) + 1).tolist(), rows["seed"].size]
-    for first, end in pairwise(edges):
-        columns = {name: column[first:end] for name, column in rows.items()}
-        n_evaluations = int(columns["evaluation"].max()) + 1
-        lane = {name: column.reshape(-1, n_evaluations) for name, column in columns.items()}
-        n_lanes = len(lane["loss"])
-        key = Key(str(columns["panel"][0]), str(columns[label][0]), int(columns["seed"][0]))
-        metrics: Any = {name: np.ascontiguousarray(lane[name].T) for name in METRICS}
-        yield (
-            key,
-            Result(
-                stepsizes=lane["stepsize"][:, 0].copy(),
-                seeds=np.full(n_lanes, key.seed, np.int64),
-                status=[Status(status) for status in lane["status"][:, 0]],
-                steps=lane["step"][0].astype(np.int64),
-                times=lane["time"][0].copy(),
-                gradients=lane["gradients"][0].copy(),
-                models=np.zeros((0, n_lanes)),
-                **metrics,
-            ),
-        )

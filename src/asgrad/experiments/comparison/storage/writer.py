@@ -26,6 +26,7 @@ from asgrad.errors import AsgradError, warn
 from asgrad.experiments.comparison.lanes import Key
 from asgrad.experiments.comparison.records import ComparisonLike
 from asgrad.experiments.comparison.settings import GRID, ComparisonSettings
+from asgrad.experiments.comparison.storage.curves import write_piece
 from asgrad.experiments.comparison.storage.files import (
     COMPARISON,
     KIND,
@@ -33,7 +34,6 @@ from asgrad.experiments.comparison.storage.files import (
     WORKING_FILES,
     read_results,
     write_comparison,
-    write_piece,
 )
 from asgrad.problems.fingerprint import difference
 
