@@ -13,7 +13,7 @@ import pytest
 import asgrad as ag
 from asgrad._runs.config import KEYWORDS, ProblemConfig, TrainConfig
 from asgrad._runs.toml import to_toml
-from asgrad.experiments.comparison import cost, executor
+from asgrad.experiments.comparison import cost, simulation
 from asgrad.experiments.comparison.config import CompareConfig
 from asgrad.recipes.parser import parse_recipe
 from asgrad.training.from_config import make_workers, profile, run_training
@@ -140,7 +140,7 @@ def test_network_needs_stepsize(error_line, monkeypatch):
     config = TrainConfig.read(None, {"problem": "mlp", "workers": 2})
     problem = config.build_problem()
     assert "pass --stepsize" in error_line(lambda: run_training(config, problem))
-    for module in (cost, executor):
+    for module in (cost, simulation):
         monkeypatch.setattr(module, "simulate", None)  # must not be called
     times, methods = ag.times.Linear(), ["sync", "pure+koloskova"]
     assert "pass the stepsizes" in error_line(lambda: ag.compare(problem, times, methods, steps=9))

@@ -66,7 +66,7 @@ def test_killed_worker_costs_only_its_task(real_ray, tmp_path):
             killed.touch()
             os.kill(os.getpid(), signal.SIGKILL)
 
-    options = {**OPTIONS, "stepsizes": [0.1], "metric": "loss", "threads": 1}
+    options = {**OPTIONS, "stepsizes": [0.1], "metric": "loss", "threads": 1, "protocol": "grid"}
     arguments = make_problem(count_and_die_once), "linear", "pure"
     remote = ag.compare(*arguments, on="ray", **options)
     assert killed.exists()

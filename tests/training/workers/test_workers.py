@@ -958,9 +958,7 @@ def test_authentication_error_mentions_token(fake, monkeypatch, error_line):
     monkeypatch.setattr(fake, "init", init)
     workers = ag.Ray(address="auto")
     text = error_line(lambda: ag.train(Faulty(), ag.methods.Pure(), 0.1, workers=workers, steps=5))
-    assert (
-        "Ray: no cluster at auto: AuthenticationError: no token found. Pass the HOST:PORT" in text
-    )
+    assert "Ray: the token for the cluster at auto is wrong or missing." in text
     assert "RAY_AUTH_MODE=token" in text
 
 

@@ -101,8 +101,11 @@ def make_label(selection: MethodSelection) -> str:
 
 
 def tidy_csv(selection: MethodSelection) -> str:
-    """Return the results as CSV, one row per seed, with each method's display name and verdict."""
-    outcomes = [outcome for group in selection.contests() for outcome in group]
+    """Return the results as CSV, one row per seed, with each method's display name and verdict.
+
+    The rows keep the order of the run's methods, because programs read them by position.
+    """
+    outcomes = selection.outcomes
     columns = tidy_table(outcomes, selection.time_metric)
     for name, values in columns.items():
         columns[name] = [setting_text(v) if isinstance(v, list | tuple) else v for v in values]
