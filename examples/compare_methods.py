@@ -10,4 +10,5 @@ print(comparison)
 ag.report.summary_figure(comparison).savefig("comparison.png")
 
 (ranking,) = comparison.rankings
-print(f"winner: {ranking.winner}; speed-up of ACE over sync: {ranking.speedup('ace')}")
+print(f"winner: {ranking.winner}")
+print(f"unbeaten: {', '.join(ranking.unbeaten)}")

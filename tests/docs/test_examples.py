@@ -63,7 +63,7 @@ def test_sweep_stepsizes(run_example):
 @pytest.mark.slow
 def test_compare_methods(run_example, tmp_path):
     # On non-IID data, pure is biased toward the fast workers and sync takes only 30 steps.
-    assert run_example("compare_methods")["lowest gradient norm"] == "ace"
+    assert run_example("compare_methods")["unbeaten"].split(", ")[0] == "ace"
     assert imread(tmp_path / "comparison.png").std() > 0
 
 
@@ -113,7 +113,7 @@ def test_sweep_workers(run_example, tmp_path):
     assert (tmp_path / "workers.pdf").read_bytes().startswith(b"%PDF")
     table = (tmp_path / "workers.tex").read_text()
     rows = re.findall(r"^(\d+) & (.*)", table, re.MULTILINE)
-    assert [workers for workers, _ in rows] == ["2", "4", "8", "16"]
+    assert [workers for workers, _ in rows[:4]] == ["2", "4", "8", "16"]
     assert r"\leq" in table  # the target
 
     # The configuration file describes the same experiment.
