@@ -72,7 +72,7 @@ def by_round(
     known = {scenario.name: scenario for scenario in comparison.scenarios}
     names = dict.fromkeys(scenario for scenario, _ in chosen)
     panels = [replace(known.get(name, comparison.scenarios[0]), name=name) for name in names]
-    return replace(comparison, scenarios=panels, cells=cells, results=results)
+    return replace(comparison, scenarios=panels, cells=cells, results=results, tuning=None)
 
 
 def _judge(

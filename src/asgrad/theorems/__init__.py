@@ -26,13 +26,13 @@ from asgrad.theorems.theorem import (
 )
 
 __all__ = [
-    "DRAWN",
-    "GRADIENT",
-    "LAST",
     "Constants",
+    "DRAWN",
     "Delays",
+    "GRADIENT",
     "Guarantee",
     "HasTheorems",
+    "LAST",
     "Source",
     "Symbols",
     "Term",
