@@ -363,7 +363,7 @@ def test_numpy_floats_are_accepted_as_times():
         ({"steps": 5, "evaluate_every": 0.0}, "evaluate_every must be finite and > 0"),
         ({"target": 1.0, "evaluate_every": None}, "a target requires evaluations"),
         ({"steps": 5, "dtype": "int8"}, "unknown dtype 'int8'"),
-        ({"steps": 5, "max_nonfinite": None}, "max_nonfinite must be an integer, got None"),
+        ({"steps": 5, "max_nonfinite": 1.5}, "max_nonfinite must be an integer, got 1.5"),
         ({"steps": 5, "workers": ag.Threads(slowdown=[1.0])}, "one number for each of the 3"),
         ({"steps": 5, "method": ag.methods.Pure(wait=9)}, "wait must be at most 3"),
     ],
