@@ -355,7 +355,7 @@ def test_full_disk_keeps_computed_results(tmp_path, monkeypatch, error_line, com
     compare(path, [], resume=True)
     assert computed == []
     with monkeypatch.context() as patch:  # while it runs
-        patch.setattr(compare_io, "write_table", full)
+        patch.setattr("asgrad.experiments.comparison.storage.curves.write_table", full)
         assert "No space left" in error_line(lambda: compare(tmp_path / "other", ["sync"]))
     assert [p.name for p in tmp_path.iterdir()] == ["run"]
 
