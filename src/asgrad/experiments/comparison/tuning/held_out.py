@@ -1,7 +1,7 @@
 """The protocol "held-out": tune on some seeds, then report the chosen settings on others.
 
 Every seed redraws the problem's data partition and test split. Reporting the seeds that chose the
-settings would make times 10 to 17% too short.
+settings would make the times look shorter than they are.
 """
 
 from __future__ import annotations
