@@ -8,10 +8,10 @@ from typing import Annotated, Any
 import typer
 
 from asgrad._runs.config import ProblemConfig
+from asgrad.cli.certify_elastic import certify_elastic_runs
 from asgrad.cli.certify_output import (
     CertifyOptions,
     certify_comparison,
-    certify_elastic_runs,
     certify_run,
 )
 from asgrad.cli.load_recording import load_recording, reject_problem_options

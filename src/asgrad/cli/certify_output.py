@@ -1,11 +1,11 @@
-"""Output of `asgrad certify` for single runs, comparisons and elastic runs."""
+"""Output of `asgrad certify` for single runs and comparisons."""
 
 from __future__ import annotations
 
 import math
 from collections.abc import Sequence
 from contextlib import suppress
-from dataclasses import asdict, dataclass, field, replace
+from dataclasses import asdict, dataclass, field
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -13,12 +13,16 @@ from asgrad._utils.console import new_table, print_untruncated
 from asgrad.cli.load_recording import Recording, check_same_problem
 from asgrad.cli.output import describe_problem
 from asgrad.cli.reporter import Reporter
-from asgrad.cli.theorem_applicability import Applicability, assess_bounds
+from asgrad.cli.theorem_applicability import (
+    Applicability,
+    assess_bounds,
+    run_to_json,
+    summarize_runs,
+)
 from asgrad.errors import AsgradError, unknown_name_error
 from asgrad.experiments.comparison.config import CompareConfig
 
 if TYPE_CHECKING:
-    from asgrad.elastic import ElasticResult
     from asgrad.experiments.comparison.records import Scenario
     from asgrad.experiments.comparison.result import Comparison
     from asgrad.problems import Problem
@@ -96,7 +100,7 @@ def certify_run(reporter: Reporter, run: Recording, options: CertifyOptions) -> 
         results = []
     else:
         summary, details = str(applicability), str(certificate)
-        results = [_to_json(trace.header.recipe, applicability, certificate)]
+        results = [run_to_json(trace.header.recipe, applicability, certificate)]
     diagnoses = [_diagnosis_to_json(trace.header.recipe, diagnosis)]
     reporter.record(summary=summary, results=results, diagnoses=diagnoses)
     print(summary)
@@ -138,12 +142,12 @@ def certify_comparison(
         print(*reasons, sep="\n")
         raise AsgradError(f"certify: no method of {run} can be certified; {''.join(reasons[:1])}")
     results = [
-        {"scenario": scenario.title, **_to_json(method, applicability, certificate)}
+        {"scenario": scenario.title, **run_to_json(method, applicability, certificate)}
         for scenario in scenarios
         for method, (certificate, applicability) in scenario.certified.items()
     ]
     assessed = [(name, pair[1]) for s in scenarios for name, pair in s.certified.items()]
-    summary = _summarize(assessed)
+    summary = summarize_runs(assessed)
     diagnoses = [
         {"scenario": scenario.title, **_diagnosis_to_json(*pair)}
         for scenario in scenarios
@@ -207,69 +211,6 @@ def _certify_scenario(
     return checks
 
 
-def certify_elastic_runs(
-    reporter: Reporter, run: Path, files: dict[str, str], options: CertifyOptions
-) -> None:
-    """Print the consistency constant and convergence bound of each rule of an elastic run.
-
-    `files` holds the new locations of data files that have moved.
-    """
-    from asgrad.elastic.rules import parse_rule
-    from asgrad.elastic.run_folder import load_elastic_runs
-
-    stored = load_elastic_runs(run)
-    rule = None if options.method is None else parse_rule("certify", options.method)
-    results = [result for result in stored.runs if rule is None or result.rule == rule]
-    if not results:
-        rules = ", ".join(result.rule.label for result in stored.runs)
-        raise AsgradError(
-            f"certify: --method must be a rule of {run}, one of {rules}, got {options.method}."
-        )
-    stepsize = results[0].stepsize
-    if options.stepsize not in (None, stepsize):
-        raise AsgradError(
-            f"certify: --stepsize must be the run's stepsize, {stepsize:g}, because it determined "
-            f"which layers were late, got {options.stepsize:g}; remove it."
-        )
-    problem = stored.config.model_copy(update=files).build_problem()
-    check_same_problem("certify", run, stored.problem, problem)
-    try:
-        constants = options.get_constants(problem)
-    except AsgradError:  # B can be shown without the constants
-        print(*(f"{result.rule.label}: {result.consistency}" for result in results), sep="\n")
-        raise
-    assessed = [(r.rule.label, _assess_elastic_run(r, problem, constants)) for r in results]
-    summary = _summarize(assessed)
-    reporter.record(summary=summary, results=[_to_json(*pair) for pair in assessed])
-    print(summary)
-    reporter.notes(problem)
-    print(f"{describe_problem(problem)}, {results[0].steps[-1]} steps, stepsize {stepsize:g}")
-    reporter.settings(stored.config)
-    print(constants)
-    for result in results:
-        print(f"\n{result.rule.label}\n{describe_elastic_bound(result, problem, constants)}")
-
-
-def describe_elastic_bound(
-    run: ElasticResult, problem: Problem, constants: Constants | None = None
-) -> str:
-    """Return the mean squared gradient norm, consistency constant and bound of an elastic run."""
-    squared_norms, n_steps = run.gradient_norm[:-1] ** 2, run.steps[-1]
-    # Each evaluation is weighted by the number of steps until the next one.
-    mean = float(squared_norms @ (run.steps[1:] - run.steps[:-1]) / n_steps)
-    measured = f"= {mean:.4g} over {squared_norms.size} of {n_steps} steps"
-    if squared_norms.size == 1 < n_steps:
-        measured = "is unknown: runs with --real are not evaluated during training"
-    elif math.isnan(mean):
-        measured = "is unknown: neural networks evaluate it only with --gradient-norm"
-    try:
-        bound = run.guarantee(problem, constants)
-        text = f"bound: {bound}" if bound.holds else f"no guarantee, a condition fails: {bound}"
-    except AsgradError as error:
-        text = f"not applicable: {error}"
-    return f"mean ‖∇f(x_t)‖² {measured}\n{run.consistency}\n{text}"
-
-
 def _certify(
     trace: Trace, problem: Problem, stepsize: float, constants: Constants, quick: bool
 ) -> tuple[Certificate, Applicability]:
@@ -286,64 +227,6 @@ def _certify(
     vacuous = [certificate.is_vacuous(rate) for rate in certificate.rates if rate.holds]
     applicability = assess_bounds(certificate.rates, stepsize, get_bounds)
     return certificate, applicability._replace(is_vacuous=bool(vacuous) and all(vacuous))
-
-
-def _assess_elastic_run(
-    run: ElasticResult, problem: Problem, constants: Constants
-) -> Applicability:
-    """Return whether the convergence theorem applies to an elastic run."""
-
-    def get_bounds(stepsize: float) -> Sequence[Guarantee]:
-        with suppress(AsgradError):
-            return [replace(run, stepsize=stepsize).guarantee(problem, constants)]
-        return []
-
-    return assess_bounds(get_bounds(run.stepsize), run.stepsize, get_bounds)
-
-
-def _summarize(assessed: list[tuple[str, Applicability]]) -> str:
-    """Return the summary line of several runs, given as (method, applicability) pairs."""
-    if len(assessed) == 1:
-        return str(assessed[0][1])
-    covered = [(method, result) for method, result in assessed if result.theorems]
-    if covered:
-        methods = ", ".join(dict.fromkeys(method for method, _ in covered))
-        sources = "; ".join(dict.fromkeys(s for _, result in covered for s in result.theorems))
-        n_vacuous = sum(result.is_vacuous for _, result in covered)
-        return (
-            f"Theorems apply to {len(covered)} of {len(assessed)} runs ({methods}): {sources}."
-            + f" For {n_vacuous} of them, every bound is vacuous." * bool(n_vacuous)
-        )
-    method, nearest = max(assessed, key=lambda pair: pair[1].largest_stepsize or 0.0)
-    prefix = f"No theorem applies to any of the {len(assessed)} runs"
-    if nearest.largest_stepsize is None:
-        return f"{prefix}, and no smaller stepsize was found at which one would."
-    return (
-        f"{prefix}; the largest stepsize at which one would is {nearest.largest_stepsize:g} "
-        f"(for {method}, {nearest.nearest_theorem})."
-    )
-
-
-def _to_json(
-    method: str, applicability: Applicability, certificate: Certificate | None = None
-) -> dict[str, object]:
-    """Return the JSON entry of one certified run."""
-    entry: dict[str, object] = {"method": method, **applicability._asdict()}
-    if certificate is not None:
-        entry["mean_squared_gradient_norm"] = certificate.measured
-        entry["expected_mean_squared_gradient_norm"] = certificate.expected
-        entry["bounds"] = [
-            {
-                "theorem": bound.theorem.source,
-                "bounded_quantity": bound.theorem.bounds,
-                "value": bound.value,
-                "conditions_hold": bound.holds,
-                "is_vacuous": certificate.is_vacuous(bound),
-                "up_to_constants": bound.theorem.up_to_constants,
-            }
-            for bound in certificate.rates
-        ]
-    return entry
 
 
 def _diagnosis_to_json(method: str, diagnosis: Diagnosis) -> dict[str, object]:

@@ -11,7 +11,7 @@ import typer
 
 from asgrad._runs.config import ProblemConfig
 from asgrad._utils.plugins import command_prefix
-from asgrad.cli.certify_output import describe_elastic_bound
+from asgrad.cli.certify_elastic import describe_elastic_bound
 from asgrad.cli.epochs import check_epochs, count_gradients
 from asgrad.cli.options import (
     DURATION,

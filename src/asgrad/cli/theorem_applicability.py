@@ -11,6 +11,7 @@ from asgrad.errors import AsgradError
 
 if TYPE_CHECKING:
     from asgrad.theorems import Guarantee
+    from asgrad.theory import Certificate
 
 _PROBES = (1.0, 0.5, 0.25)  # multiples of the stepsize at which conditions are evaluated
 
@@ -90,6 +91,51 @@ def assess_bounds(
         return Applicability(stepsize, [])
     rounded = Context(prec=3, rounding=ROUND_FLOOR).create_decimal(best_factor * stepsize)
     return Applicability(stepsize, [], float(rounded), best_source)
+
+
+def summarize_runs(assessed: list[tuple[str, Applicability]]) -> str:
+    """Return the summary line of several runs, given as (method, applicability) pairs."""
+    if len(assessed) == 1:
+        return str(assessed[0][1])
+    covered = [(method, result) for method, result in assessed if result.theorems]
+    if covered:
+        methods = ", ".join(dict.fromkeys(method for method, _ in covered))
+        sources = "; ".join(dict.fromkeys(s for _, result in covered for s in result.theorems))
+        n_vacuous = sum(result.is_vacuous for _, result in covered)
+        return (
+            f"Theorems apply to {len(covered)} of {len(assessed)} runs ({methods}): {sources}."
+            + f" For {n_vacuous} of them, every bound is vacuous." * bool(n_vacuous)
+        )
+    method, nearest = max(assessed, key=lambda pair: pair[1].largest_stepsize or 0.0)
+    prefix = f"No theorem applies to any of the {len(assessed)} runs"
+    if nearest.largest_stepsize is None:
+        return f"{prefix}, and no smaller stepsize was found at which one would."
+    return (
+        f"{prefix}; the largest stepsize at which one would is {nearest.largest_stepsize:g} "
+        f"(for {method}, {nearest.nearest_theorem})."
+    )
+
+
+def run_to_json(
+    method: str, applicability: Applicability, certificate: Certificate | None = None
+) -> dict[str, object]:
+    """Return the JSON entry of one certified run."""
+    entry: dict[str, object] = {"method": method, **applicability._asdict()}
+    if certificate is not None:
+        entry["mean_squared_gradient_norm"] = certificate.measured
+        entry["expected_mean_squared_gradient_norm"] = certificate.expected
+        entry["bounds"] = [
+            {
+                "theorem": bound.theorem.source,
+                "bounded_quantity": bound.theorem.bounds,
+                "value": bound.value,
+                "conditions_hold": bound.holds,
+                "is_vacuous": certificate.is_vacuous(bound),
+                "up_to_constants": bound.theorem.up_to_constants,
+            }
+            for bound in certificate.rates
+        ]
+    return entry
 
 
 def _is_same(first: Guarantee, second: Guarantee) -> bool:
