@@ -6,7 +6,9 @@ import numpy as np
 import pytest
 
 import asgrad as ag
+from asgrad.papers import detag_star
 from asgrad.papers.detag import _judge_steadiness, by_round, partly_sorted_split
+from asgrad.papers.harness.stepsize_search import TunedCase
 
 
 def test_partly_sorted_split():
@@ -39,7 +41,7 @@ def test_by_round_counts_rounds_and_keeps_best_variant():
 @pytest.mark.parametrize(("stepsize", "steps"), [(1e9, 9), (0.1, 1)])
 def test_steadiness_is_inconclusive_if_diverged_or_too_short(stepsize, steps):
     problem = ag.problems.Quadratic([0.5, 1.0], n_workers=4, x0="normal")
-    options = {"until_time": steps, "seeds": 1, "stepsizes": [stepsize], "max_grid_extensions": 0}
+    options = {"until_time": steps, "seeds": 6, "stepsizes": [stepsize], "max_grid_extensions": 0}
     comparison = ag.compare(problem, "fixed", ["d-psgd", "dsgt", "d2", "detag"], **options)
     assert _judge_steadiness(comparison, "").outcome == "cannot be judged"
 
@@ -74,3 +76,18 @@ def test_slack_accepts_cifar10_files(cifar10):
     experiment = ag.papers.DetagSlack(batch=2)
     sizes = {data: experiment.question(data)["problem"].dim for data in (cifar10, "digits")}
     assert sizes == {cifar10: 269_722, "digits": 640}
+
+
+@pytest.mark.parametrize(
+    ("system", "seconds"),
+    [("DeTAG*", 3 + 3 * 0.5), ("large-batch DSGT", 3 + 0.5), ("large-batch D-PSGD", 3)],
+)
+def test_star_and_baselines_use_equally_many_samples(system, seconds, monkeypatch):
+    """A step takes three batches of four per worker. Only D-PSGD sends while it computes."""
+    monkeypatch.setattr(detag_star, "simulate_and_evaluate", lambda *args, steps: args)
+    experiment = ag.papers.DetagStarRounds(rounds=3, latency=0.5, rows=320)
+    case = TunedCase("IID", system, 0.1, 0, "final")
+    problem, _, recipe, times, _ = experiment.train(case, "digits", np.ones(1))
+    trace = ag.simulate(recipe, times, n_workers=16, steps=10)
+    assert trace.step_times[-1] == pytest.approx(10 * seconds)
+    assert ag.replay(trace, problem, 0.1).gradients[-1] * problem.batch == 10 * 16 * 3 * 4

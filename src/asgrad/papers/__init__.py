@@ -11,8 +11,10 @@ from asgrad.papers.asgrad_code import AsgradCode
 from asgrad.papers.asgrad_rates import AsgradRates
 from asgrad.papers.cgx import CGXQuantization
 from asgrad.papers.detag import DetagCNN, DetagFigure, DetagSlack
+from asgrad.papers.detag_star import DetagStarRounds
 from asgrad.papers.efcp import SparsePreconditioners
 from asgrad.papers.elastic_cnn import ElasticCNN
+from asgrad.papers.elastic_resnet import ElasticResNet
 from asgrad.papers.elastic_scheduler import ElasticScheduler
 from asgrad.papers.error_feedback import ErrorFeedback
 from asgrad.papers.exact_rates import AsgradAssignment, KoloskovaExponent
@@ -41,7 +43,9 @@ __all__ = [
     "DetagCNN",
     "DetagFigure",
     "DetagSlack",
+    "DetagStarRounds",
     "ElasticCNN",
+    "ElasticResNet",
     "ElasticScheduler",
     "ErrorFeedback",
     "Experiment",

@@ -52,7 +52,7 @@ class ErrorFeedback(TunedExperiment):
     def __post_init__(self) -> None:
         super().__post_init__()
         for share in self.shares:
-            check_fraction("ErrorFeedback", "shares", share)
+            check_fraction(type(self).__name__, "shares", share)
 
     @property
     def scenarios(self) -> tuple[str, ...]:

@@ -251,7 +251,7 @@ def cifar10_lenet(
     return _make_cifar10_problem("cifar10_lenet", LeNet, folder, augment, seed, **options)
 
 
-def _build_seeded(caller: str, make: Callable[[], nn.Module], seed: int) -> nn.Module:
+def build_seeded(caller: str, make: Callable[[], nn.Module], seed: int) -> nn.Module:
     """Build a module under `seed` without changing torch's global random state."""
     check_integer(caller, "seed", seed, minimum=0)
     with torch.random.fork_rng(devices=[]):
@@ -323,9 +323,9 @@ def _make_classifier(
         )
     shape: tuple[int, ...] = training.features.shape[1:]
     if hidden is not None:
-        module = _build_seeded(caller, lambda: MLP(hidden, shape[0], classes.size), seed)
+        module = build_seeded(caller, lambda: MLP(hidden, shape[0], classes.size), seed)
     elif (size := data.image_shape) and min(size) >= 4:
-        module, shape = _build_seeded(caller, lambda: CNN(size, classes.size), seed), (1, *size)
+        module, shape = build_seeded(caller, lambda: CNN(size, classes.size), seed), (1, *size)
     else:
         raise AsgradError(
             f"{caller}: data must be images of at least 4×4 pixels (digits, fashion-mnist or an "
@@ -334,8 +334,8 @@ def _make_classifier(
     problem = TorchProblem(
         module,
         nn.functional.cross_entropy,
-        _to_tensors(training, shape, classes),
-        test=None if test_set is None else _to_tensors(test_set, shape, classes),
+        to_tensors(training, shape, classes),
+        test=None if test_set is None else to_tensors(test_set, shape, classes),
         seed=seed,
         **options,
     )
@@ -356,7 +356,7 @@ def _make_cifar10_problem(
     check_flag(caller, "augment", augment)
     training, test = (tuple(map(torch.from_numpy, arrays)) for arrays in read_cifar10(folder))
     return TorchProblem(
-        _build_seeded(caller, make, seed),
+        build_seeded(caller, make, seed),
         nn.functional.cross_entropy,
         training,
         augment=_crop_and_flip if augment else None,
@@ -366,7 +366,7 @@ def _make_cifar10_problem(
     )
 
 
-def _to_tensors(
+def to_tensors(
     data: Dataset, shape: tuple[int, ...], classes: np.ndarray
 ) -> tuple[torch.Tensor, torch.Tensor]:
     """Return a dataset as float32 inputs of the given shape and int64 indices into `classes`."""

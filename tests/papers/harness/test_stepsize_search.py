@@ -20,6 +20,8 @@ from asgrad.problems import Dataset, Perceptron
 TINY = {"stepsizes": 0.1, "tuning_seeds": 1, "seeds": 1, "rows": 320}
 SMALL = {
     "cgx": papers.CGXQuantization(steps=3, **TINY),
+    "detag-star": papers.DetagStarRounds(steps=3, **TINY),
+    "elastic-resnet": papers.ElasticResNet(steps=5, threads=2, **TINY | {"rows": 32}),
     "efcp": papers.SparsePreconditioners(steps=3, window=2, **TINY),
     "elastic-scheduler": papers.ElasticScheduler(steps=3, **TINY),
     "error-feedback": papers.ErrorFeedback(steps=2, threads=2, shares=0.1, **TINY),

@@ -57,12 +57,15 @@ class LeNet(nn.Sequential):
 
 
 class ResNet20(nn.Module):
-    """A 20-layer residual network on uint8 images of shape (N, 3, 32, 32)."""
+    """A 20-layer residual network on uint8 images of shape (N, 3, 32, 32).
 
-    def __init__(self) -> None:
+    With `grayscale`, the images are floats of shape (N, 1, height, width).
+    """
+
+    def __init__(self, *, grayscale: bool = False, n_classes: int = 10) -> None:
         super().__init__()
-        self.normalize = _Normalize()
-        self.first = _convolution(3, 16, stride=1)
+        self.normalize = nn.Identity() if grayscale else _Normalize()
+        self.first = _convolution(1 if grayscale else 3, 16, stride=1)
         self.blocks = nn.Sequential(
             *(_Block(16, 16, stride=1) for _ in range(3)),
             _Block(16, 32, stride=2),
@@ -70,14 +73,14 @@ class ResNet20(nn.Module):
             _Block(32, 64, stride=2),
             *(_Block(64, 64, stride=1) for _ in range(2)),
         )
-        self.last = nn.Linear(64, 10)
+        self.last = nn.Linear(64, n_classes)
         for part in self.modules():
             if isinstance(part, nn.Conv2d | nn.Linear):
                 nn.init.kaiming_normal_(part.weight)
         nn.init.zeros_(self.last.bias)
 
     def forward(self, images: torch.Tensor) -> torch.Tensor:
-        """Return the class logits, of shape (N, 10)."""
+        """Return the class logits, of shape (N, n_classes)."""
         features = self.blocks(torch.relu(self.first(self.normalize(images))))
         scores: torch.Tensor = self.last(features.mean(dim=(2, 3)))
         return scores
