@@ -17,13 +17,15 @@ from asgrad.experiments.comparison.storage import writer as run
 from asgrad.papers.experiment import ComparisonExperiment
 
 SMALL = {
-    "asgrad": papers.AsgradFigure(steps=20, evaluations=10),
+    "asgrad": papers.AsgradFigure(steps=20, evaluations=10, seeds=1),
     "asgrad-code": papers.AsgradCode(steps=60, evaluations=10, seeds=3),
-    "asgrad-notebook": papers.AsgradNotebook(steps=20, evaluations=10),
+    "asgrad-notebook": papers.AsgradNotebook(steps=20, evaluations=10, seeds=1),
     "asgrad-rates": papers.AsgradRates(steps=128, seeds=1),
-    "asgrad-small-stepsizes": papers.AsgradSmallStepsizes(steps=20, evaluations=10),
-    "asgrad-synthetic": papers.AsgradSynthetic(steps=20, evaluations=5, spreads=(1.0,), rows=10),
-    "asgrad-waiting": papers.AsgradWaiting(steps=20, evaluations=10),
+    "asgrad-small-stepsizes": papers.AsgradSmallStepsizes(steps=20, evaluations=10, seeds=1),
+    "asgrad-synthetic": papers.AsgradSynthetic(
+        steps=20, evaluations=5, spreads=(1.0,), rows=10, seeds=1
+    ),
+    "asgrad-waiting": papers.AsgradWaiting(steps=20, evaluations=10, seeds=1),
     "detag": papers.DetagFigure(until_time=40.0, seeds=1),
     "detag-cnn": papers.DetagCNN(until_time=3.0, batch=2, seeds=1),
     "detag-slack": papers.DetagSlack(until_time=60.0, seeds=1, slacks=(1.0, 0.1)),
@@ -57,6 +59,7 @@ def test_experiment_produces_verdicts(name):
     for verdict in conclusion.verdicts:
         assert verdict.measurements
         assert "nan" not in verdict.measured
+        assert verdict.status == "inconclusive"  # too few seeds for an interval
 
 
 def test_resume_computes_only_missing_replays(tmp_path, monkeypatch):
@@ -79,9 +82,9 @@ def test_resume_computes_only_missing_replays(tmp_path, monkeypatch):
         papers.reproduce(SMALL["asgrad"], **options)
     monkeypatch.setattr(run, "write_piece", write)
     monkeypatch.setattr(work, "replay", counted)
-    first = papers.reproduce("asgrad:steps=20,evaluations=10", **options)
+    first = papers.reproduce("asgrad:steps=20,evaluations=10,seeds=1", **options)
     assert len(replayed) == 7
-    again = papers.reproduce("asgrad:steps=20,evaluations=10", **options)
+    again = papers.reproduce("asgrad:steps=20,evaluations=10,seeds=1", **options)
     assert len(replayed) == 7
     assert again.verdicts == first.verdicts
     with open(first.folder / "verdicts.csv", encoding="utf-8") as file:

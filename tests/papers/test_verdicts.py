@@ -11,19 +11,21 @@ import pytest
 from asgrad.engine.replay import Status
 from asgrad.experiments.comparison.selection import SelectionRule
 from asgrad.papers.asgrad import AsgradFigure
-from asgrad.papers.detag import DetagSlack
+from asgrad.papers.detag import DetagSlack, _judge_growing_lead
 from asgrad.papers.harness.final_values import (
-    best_score,
-    final_value,
+    final_values,
     judge_ends_lower,
     mean_square,
+    tuned_scores,
 )
 from asgrad.papers.koloskova import (
     KoloskovaMinibatch,
     KoloskovaSlowWorker,
     _settling_point,
 )
+from asgrad.papers.mixml import _judge_order, _judge_similar
 from asgrad.papers.verdict import (
+    OURS,
     Verdict,
 )
 
@@ -41,9 +43,9 @@ def make_run(norms: list[list[float]], seconds: float = 1.0, diverged: tuple[int
 
 
 def make_comparison(**runs: SimpleNamespace) -> SimpleNamespace:
-    """Return a fake comparison of the given methods."""
+    """Return a fake comparison of the given methods, with six equal seeds."""
     return SimpleNamespace(
-        runs=lambda scenario, method: [run for name, run in runs.items() if name == method],
+        runs=lambda scenario, method: [runs[method]] * 6 if method in runs else [],
         scenarios=[SimpleNamespace(name="")],
         rule=SelectionRule("gradient_norm", "gradient_norm", 0.2),
     )
@@ -68,19 +70,20 @@ def test_final_value_uses_last_fifth_at_best_stepsize():
     """The last fifth is steps 9 and 10. The second stepsize is best; the third diverged."""
     falling = [10.0 - step for step in range(11)]
     measured = make_comparison(pure=make_run([[4.0] * 11, falling, [0.1] * 11], diverged=(2,)))
-    assert final_value(measured, "", "pure", "steps") == pytest.approx(0.5)
-    assert final_value(measured, "", "pure", "steps", fraction=0.5) == pytest.approx(
+    assert final_values(measured, "", "pure", "steps") == pytest.approx(0.5)
+    assert final_values(measured, "", "pure", "steps", fraction=0.5) == pytest.approx(
         4.0
     )  # falling: 5
-    assert best_score([make_run([[1.0, 1.0]], diverged=(0,))], mean_square) == math.inf
+    assert tuned_scores([make_run([[1.0, 1.0]], diverged=(0,))], mean_square)[0] == math.inf
 
 
-def test_final_value_is_median_over_seeds():
-    """The medians are 2 and 1.5; the means, 2 and 4, would select the other stepsize."""
-    seeds = [make_run([[2.0] * 11, [end] * 11]) for end in (1.0, 1.5, 9.5)]
+def test_one_contrary_seed_of_six_is_inconclusive():
+    """The median ratio of 2 would meet the rule."""
+    ends = {"high": [2.0] * 6, "low": [1.0] * 5 + [2.0], "": []}
     measured = make_comparison()
-    measured.runs = lambda scenario, method: seeds if method == "pure" else []
-    assert final_value(measured, "", "pure", "times") == 1.5
+    measured.runs = lambda _, method: [make_run([[9.0] + [end] * 10]) for end in ends[method]]
+    verdict = judge_ends_lower(measured, "", "high", "low", source=OURS)
+    assert (verdict.status, verdict.measurements[0].ours) == ("inconclusive", "2 (1 to 2)")
 
 
 def test_slow_method_leads_by_step_but_not_by_time():
@@ -88,16 +91,21 @@ def test_slow_method_leads_by_step_but_not_by_time():
     quick = make_run([[1.0] * 11])
     slow = make_run([[10.0, 2.0, 1.0, 0.5, 0.4, 0.3, 0.2, 0.1, 0.1, 0.1, 0.1]], seconds=10.0)
     verdict = judge_ends_lower(
-        make_comparison(quick=quick, slow=slow), "slow leads", "quick", "slow", 1.25
+        make_comparison(quick=quick, slow=slow), "slow leads", "quick", "slow", source=OURS
     )
     assert verdict.outcome == "holds by step but not by time"
-    assert verdict.measured == "quick / slow, by step: 10; quick / slow, by time: 0.5"
+    assert verdict.measured == "quick / slow, by step ≥ 1.25: 10; quick / slow, by time ≥ 1.25: 0.5"
     by_time = judge_ends_lower(
-        make_comparison(quick=quick, slow=slow), "now", "quick", "slow", 1.25, axes=["times"]
+        make_comparison(quick=quick, slow=slow), "now", "quick", "slow", source=OURS, axes=["times"]
     )
     assert by_time.outcome == "does not hold"
     bounded = judge_ends_lower(
-        make_comparison(quick=quick, slow=slow), "a little", "quick", "slow", 1.25, 5.0
+        make_comparison(quick=quick, slow=slow),
+        "a little",
+        "quick",
+        "slow",
+        source=OURS,
+        at_most=5.0,
     )
     assert bounded.outcome == "does not hold"  # the ratio of 10 is out of range
 
@@ -105,7 +113,10 @@ def test_slow_method_leads_by_step_but_not_by_time():
 def test_no_progress_is_inconclusive():
     """Neither method ends 1% below its initial value."""
     still = make_comparison(high=make_run([[1.0] * 4]), low=make_run([[1.0, 1.0, 1.0, 0.995]]))
-    assert judge_ends_lower(still, "low leads", "high", "low", 1.25).outcome == "cannot be judged"
+    assert (
+        judge_ends_lower(still, "low leads", "high", "low", source=OURS).outcome
+        == "cannot be judged"
+    )
 
 
 def test_shorter_describes_reduced_length():
@@ -133,7 +144,10 @@ def test_two_diverged_methods_are_inconclusive():
     both = make_comparison(
         high=make_run([[1.0, 9.0]], diverged=(0,)), low=make_run([[1.0, 9.0]], diverged=(0,))
     )
-    assert judge_ends_lower(both, "low leads", "high", "low", 1.25).outcome == "cannot be judged"
+    assert (
+        judge_ends_lower(both, "low leads", "high", "low", source=OURS).outcome
+        == "cannot be judged"
+    )
 
 
 def test_scenarios_are_sorted():
@@ -175,3 +189,27 @@ def test_tenfold_claim(factor, expected):
 def test_stall_level_is_lower_on_phishing():
     assert judge_asgrad(0.01, 1e-3, 1e-4, dim=68)[0] == "reproduced"
     assert judge_asgrad(0.01, 1e-3, 1e-4, dim=300)[0] == "not reproduced in our setting"
+
+
+def make_levels(**levels: float) -> SimpleNamespace:
+    """Return a fake comparison of methods that fall from 99 to the given levels."""
+    return make_comparison(**{name: make_run([[99.0] + [x] * 10]) for name, x in levels.items()})
+
+
+@pytest.mark.parametrize(
+    ("fast", "slow", "outcome"),
+    [(1, 2, "holds"), (2, 2, "does not hold"), (0.2, 0.5, "does not hold")],
+)
+def test_growing_lead_needs_both_lead_and_growth(fast, slow, outcome):
+    measured = make_levels()
+    scenarios = {"": make_levels(d2=fast, detag=1), "slow": make_levels(d2=slow, detag=1)}
+    measured.runs = lambda scenario, method: scenarios[scenario].runs("", method)
+    assert _judge_growing_lead(measured, "d2", "", "slow").outcome == outcome
+    assert _judge_growing_lead(measured, "d2", "", "").status == "inconclusive"
+
+
+def test_mixing_time_claims():
+    """One swap among four ranks gives the correlation 1 − 6 · 2/(4 · 15)."""
+    measured, times = make_levels(a=1, b=3, c=2, d=4), {"a": 1, "b": 16, "c": 24, "d": 50}
+    assert _judge_order(measured, "", times).measurements[0].ours == "0.8"
+    assert _judge_similar(measured, times).measurements[0].ours == "1.5"

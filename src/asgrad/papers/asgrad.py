@@ -2,19 +2,21 @@
 
 from __future__ import annotations
 
-import math
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
+from functools import partial
 from typing import Any, ClassVar
 
 from asgrad.experiments import Comparison
+from asgrad.papers import verdict
+from asgrad.papers.estimate import Estimate
 from asgrad.papers.experiment import ComparisonExperiment, Conclusion
 from asgrad.papers.harness.final_values import (
     MIN_FACTOR,
-    final_value,
+    final_values,
     judge_ends_lower,
     made_progress,
 )
-from asgrad.papers.verdict import Verdict, make_measurements, make_verdict
+from asgrad.papers.verdict import OURS, Verdict, check, judge
 from asgrad.problems import Logistic, synthetic
 
 PAPER = "AsGrad, arXiv 2310.20452"
@@ -56,28 +58,36 @@ def _judge_stall(comparison: Comparison, dim: int) -> Verdict:
     exponent, level = (-2, "10⁻²") if dim == _PHISHING_DIM else (-1, "10⁻¹")
     norms, decreases = {}, {}
     for scenario in comparison.scenarios:
-        norms[scenario.name] = final_value(comparison, scenario.name, "pure", "steps")
-        earlier = final_value(comparison, scenario.name, "pure", "steps", fraction=0.8)
-        decreases[scenario.name] = earlier / norms[scenario.name]
-    holds = None
-    if made_progress(comparison, ["pure"]):
-        holds = all(abs(math.log10(norm) - exponent) <= 0.5 for norm in norms.values())
-        holds = holds and all(decrease < MIN_FACTOR for decrease in decreases.values())
-    return make_verdict(
-        "pure assignment stalls",
-        make_measurements("final ‖∇f‖", norms, f"order {level}")
-        + make_measurements("previous / last fifth", decreases, "≈ 1"),
-        f"in every scenario, the nearest power of ten is {level} and ‖∇f‖ decreases by a factor "
-        f"below {MIN_FACTOR:g} (medians over the last two fifths of the run, best stepsize)",
-        by_step=holds,
-    )
+        values = partial(final_values, comparison, scenario.name, "pure", "steps")
+        norms[scenario.name] = Estimate.from_seeds(values())
+        decreases[scenario.name] = Estimate.from_ratios(values(fraction=0.8), values())
+    valid = made_progress(comparison, ["pure"])
+    low, high = 10 ** (exponent - 0.5), 10 ** (exponent + 0.5)
+    checks = [
+        *check(
+            "final ‖∇f‖", norms, at_least=low, at_most=high, paper=f"order {level}", valid=valid
+        ),
+        *check("previous / last fifth", decreases, at_most=MIN_FACTOR, paper="≈ 1", valid=valid),
+    ]
+    rule = "medians over the last two fifths of the run, at the best stepsizes"
+    return judge("pure assignment stalls", checks, rule, source=verdict.PAPER)
 
 
-def _judge_random(comparison: Comparison) -> Verdict:
-    """Check that random assignment ends lower than pure assignment."""
-    return judge_ends_lower(
-        comparison, "random ends lower than pure", "pure", "random", MIN_FACTOR, paper="> 1"
-    )
+def _judge_lower(comparison: Comparison, low: str, high: str) -> Verdict:
+    """Check that the assignment `low` ends lower than `high`."""
+    claim = f"{low} ends lower than {high}"
+    return judge_ends_lower(comparison, claim, high, low, source=verdict.PAPER, paper="> 1")
+
+
+def _judge_tenfold(comparison: Comparison) -> Verdict:
+    """Check the gain of shuffled assignment; another clear gain reproduces the claim in part."""
+    tenfold = judge_ends_lower(
+        comparison, "shuffled ends about ten times lower than random", "random", "shuffled",
+        source=verdict.PAPER, at_least=10 / MIN_FACTOR, at_most=10 * MIN_FACTOR, paper="≈ 10",
+        axes=["steps"],  # the paper gives the factor by step
+    )  # fmt: skip
+    is_lower = _judge_lower(comparison, "shuffled", "random").by_step
+    return replace(tenfold, partial=True) if is_lower else tenfold
 
 
 @dataclass(frozen=True)
@@ -94,11 +104,14 @@ class AsgradFigure(ComparisonExperiment):
         Number of evaluations per run.
     stepsizes : tuple of float
         Stepsize grid; by default that of the authors' notebook, 2^−1, ..., 2^−10.
+    seeds : int
+        Number of seeds.
     """
 
     steps: int = 5000
     evaluations: int = 500
     stepsizes: tuple[float, ...] = NOTEBOOK_GRID
+    seeds: int = 9
 
     name: ClassVar[str] = "asgrad"
     reference: ClassVar[str] = PAPER
@@ -112,18 +125,15 @@ class AsgradFigure(ComparisonExperiment):
             "times": WORKER_TIMES,
             "methods": self.methods,
             "stepsizes": self.stepsizes,
-            "seeds": 1,
+            "seeds": self.seeds,
             "steps": self.steps,
             "evaluations": self.evaluations,
         }
 
     def conclude(self, found: Comparison, question: dict[str, Any]) -> Conclusion:
         """Check where pure ASGD stalls, and how much lower random and shuffled ASGD end."""
-        claim = "shuffled ends about ten times lower than random"
-        limits = 10 / MIN_FACTOR, 10 * MIN_FACTOR
-        tenfold = judge_ends_lower(found, claim, "random", "shuffled", *limits, paper="≈ 10")
         stall = _judge_stall(found, question["problem"].dim)
-        return Conclusion([stall, _judge_random(found), tenfold])
+        return Conclusion([stall, _judge_lower(found, "random", "pure"), _judge_tenfold(found)])
 
 
 @dataclass(frozen=True)
@@ -138,6 +148,8 @@ class AsgradSmallStepsizes(AsgradFigure):
         Number of evaluations per run.
     stepsizes : tuple of float
         Stepsize grid; by default 0.0001 to 0.005.
+    seeds : int
+        Number of seeds.
     """
 
     stepsizes: tuple[float, ...] = SYNTHETIC_GRID
@@ -161,6 +173,8 @@ class AsgradNotebook(AsgradFigure):
         Number of evaluations per run.
     stepsizes : tuple of float
         Stepsize grid; by default that of the authors' notebook, 2^−1, ..., 2^−10.
+    seeds : int
+        Number of seeds.
     """
 
     name: ClassVar[str] = "asgrad-notebook"
@@ -169,7 +183,9 @@ class AsgradNotebook(AsgradFigure):
     def conclude(self, found: Comparison, question: dict[str, Any]) -> Conclusion:
         """Check the claims of Figure 1, and that shuffling once is as good as reshuffling."""
         claim = "shuffling once is no worse than reshuffling"
-        once = judge_ends_lower(found, claim, "shuffled", "shuffled:once=true", 1 / MIN_FACTOR)
+        once = judge_ends_lower(
+            found, claim, "shuffled", "shuffled:once=true", source=OURS, at_least=1 / MIN_FACTOR
+        )
         return Conclusion([*super().conclude(found, question).verdicts, once])
 
 
@@ -190,12 +206,15 @@ class AsgradSynthetic(ComparisonExperiment):
         Values of α = β.
     rows : int
         Number of samples m per worker. Stochastic gradients use a batch size of m/10.
+    seeds : int
+        Number of seeds.
     """
 
     steps: int = 50_000
     evaluations: int = 200
     spreads: tuple[float, ...] = (0.5, 1.0, 1.5)
     rows: int = 200
+    seeds: int = 6
 
     name: ClassVar[str] = "asgrad-synthetic"
     reference: ClassVar[str] = PAPER
@@ -212,7 +231,7 @@ class AsgradSynthetic(ComparisonExperiment):
             "times": WORKER_TIMES["normal"],
             "methods": AsgradFigure.methods,
             "stepsizes": SYNTHETIC_GRID,
-            "seeds": 1,
+            "seeds": self.seeds,
             "steps": self.steps,
             "evaluations": self.evaluations,
         }
@@ -222,10 +241,8 @@ class AsgradSynthetic(ComparisonExperiment):
 
         The paper's factor of ten is claimed for Figure 1 only, so it is not required here.
         """
-        shuffled = judge_ends_lower(
-            found, "shuffled ends lower than random", "random", "shuffled", MIN_FACTOR, paper="> 1"
-        )
-        return Conclusion([_judge_random(found), shuffled])
+        shuffled = _judge_lower(found, "shuffled", "random")
+        return Conclusion([_judge_lower(found, "random", "pure"), shuffled])
 
 
 @dataclass(frozen=True)
@@ -238,10 +255,13 @@ class AsgradWaiting(ComparisonExperiment):
         Number of server steps.
     evaluations : int
         Number of evaluations per run.
+    seeds : int
+        Number of seeds.
     """
 
     steps: int = 5000
     evaluations: int = 250
+    seeds: int = 6
 
     name: ClassVar[str] = "asgrad-waiting"
     reference: ClassVar[str] = PAPER
@@ -254,7 +274,7 @@ class AsgradWaiting(ComparisonExperiment):
             "times": WORKER_TIMES["normal"],
             "methods": ["random:wait=1|2|5|10", "pure:wait=1|2|5|10"],
             "stepsizes": NOTEBOOK_GRID,
-            "seeds": 1,
+            "seeds": self.seeds,
             "steps": self.steps,
             "evaluations": self.evaluations,
         }
@@ -264,5 +284,7 @@ class AsgradWaiting(ComparisonExperiment):
         verdicts = []
         for method in ("random", "pure"):
             claim = f"waiting improves {method} assignment"
-            verdicts.append(judge_ends_lower(found, claim, method, f"{method}:wait=10", MIN_FACTOR))
+            verdicts.append(
+                judge_ends_lower(found, claim, method, f"{method}:wait=10", source=OURS)
+            )
         return Conclusion(verdicts)

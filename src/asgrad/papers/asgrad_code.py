@@ -7,13 +7,22 @@ from typing import Any, ClassVar
 
 import numpy as np
 
+from asgrad._display.curves import common_curves
 from asgrad.engine.replay import Result, replay
 from asgrad.experiments import Comparison
 from asgrad.papers.asgrad import NOTEBOOK_GRID, PAPER, logistic
+from asgrad.papers.estimate import Estimate
 from asgrad.papers.experiment import ComparisonExperiment, Conclusion, Curve
-from asgrad.papers.harness.final_values import MIN_FACTOR, final_value, tail_median
+from asgrad.papers.harness.final_values import (
+    MIN_FACTOR,
+    TAIL_RULE,
+    final_values,
+    made_progress,
+    tail_median,
+    tuned_scores,
+)
 from asgrad.papers.published import published
-from asgrad.papers.verdict import Verdict, make_measurements, make_verdict
+from asgrad.papers.verdict import OURS, Verdict, check, judge
 
 _SCENARIO = "fixed"
 _TIMES = np.arange(1.0, 11.0)
@@ -30,7 +39,7 @@ class AsgradCode(ComparisonExperiment):
     evaluations : int
         Number of evaluations per run.
     seeds : int
-        Number of seeds with which the published loop is run until it stops.
+        Number of seeds.
     """
 
     steps: int = 5000
@@ -49,7 +58,7 @@ class AsgradCode(ComparisonExperiment):
             "times": "linear",
             "methods": ["random", "shuffled"],
             "stepsizes": NOTEBOOK_GRID,
-            "seeds": 1,
+            "seeds": self.seeds,
             "steps": self.steps,
             "evaluations": self.evaluations,
         }
@@ -61,22 +70,25 @@ class AsgradCode(ComparisonExperiment):
         """
         verdicts, curves = [], {}
         for method in question["methods"]:
-            result = self._replay_published(method, question)
-            final_norms = tail_median(result)
-            lane = int(np.nanargmin(final_norms))
-            by_code = float(final_norms[lane])
-            by_paper = final_value(found, _SCENARIO, method, "steps")
-            same_norm = make_verdict(
-                f"with working queues, the {method} loop matches the algorithm",
-                make_measurements("final ‖∇f‖, algorithm", by_paper)
-                + make_measurements("final ‖∇f‖, loop", by_code),
-                f"the final values are within a factor of {MIN_FACTOR:g} (medians over the last "
-                "fifth of the steps, at the best stepsizes)",
-                by_step=1 / MIN_FACTOR <= by_code / by_paper <= MIN_FACTOR,
+            runs = [
+                self._replay_published(method, question, s) for s in self.seed_range(self.seeds)
+            ]
+            ratio = Estimate.from_ratios(
+                tuned_scores(runs, tail_median), final_values(found, _SCENARIO, method, "steps")
             )
-            verdicts += [self._judge_completion(method), same_norm]
-            norms = result.gradient_norm[:, lane]
-            curves[f"{method}, published"] = Curve((result.steps, norms), (result.times, norms))
+            checks = check(
+                "final ‖∇f‖, loop / algorithm", ratio, at_least=1 / MIN_FACTOR, at_most=MIN_FACTOR,
+                valid=made_progress(found, [method]),
+            )  # fmt: skip
+            claim = f"with working queues, the {method} loop matches the algorithm"
+            verdicts += [
+                self._judge_completion(method),
+                judge(claim, checks, TAIL_RULE, source=OURS),
+            ]
+            best = runs[0].stepsizes[np.nanargmin(np.median(list(map(tail_median, runs)), axis=0))]
+            curves[f"{method}, published"] = Curve(
+                *(common_curves(runs, best, "gradient_norm", axis) for axis in ("steps", "times"))
+            )
         return Conclusion(verdicts, {_SCENARIO: curves})
 
     def _judge_completion(self, method: str) -> Verdict:
@@ -85,17 +97,13 @@ class AsgradCode(ComparisonExperiment):
             published(method, _TIMES, self.steps, seed, queues_move=False).n_steps
             for seed in self.seed_range(self.seeds)
         ]
-        spread = {"min": min(lengths), "median": float(np.median(lengths)), "max": max(lengths)}
-        return make_verdict(
-            f"the published {method} loop runs to completion",
-            make_measurements("steps", spread),
-            f"it takes {self.steps} steps with every seed",
-            by_step=min(lengths) == self.steps,
-        )
+        checks = check("steps", Estimate.from_seeds(lengths), at_least=self.steps)
+        claim = f"the published {method} loop runs to completion"
+        return judge(claim, checks, "steps until all workers are idle", source=OURS)
 
-    def _replay_published(self, method: str, question: dict[str, Any]) -> Result:
+    def _replay_published(self, method: str, question: dict[str, Any], seed: int) -> Result:
         """Return a replay of the published loop, modified so that queued jobs start."""
-        trace = published(method, _TIMES, self.steps, self.seed_range(1)[0], queues_move=True)
+        trace = published(method, _TIMES, self.steps, seed, queues_move=True)
         return replay(
             trace,
             question["problem"][_SCENARIO],

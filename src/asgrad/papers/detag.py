@@ -13,15 +13,17 @@ from asgrad._display.curves import common_curves
 from asgrad.experiments import Comparison
 from asgrad.experiments.comparison.lanes import Key
 from asgrad.gossip import Gossip
+from asgrad.papers import verdict
+from asgrad.papers.estimate import Estimate
 from asgrad.papers.experiment import ComparisonExperiment, Conclusion
 from asgrad.papers.harness.final_values import (
-    AXES,
     MIN_FACTOR,
-    all_defined,
-    final_ratio,
+    TAIL_RULE,
+    final_ratios,
+    judge_ends_lower,
     made_progress,
 )
-from asgrad.papers.verdict import Verdict, make_measurements, make_verdict
+from asgrad.papers.verdict import OURS, Check, Verdict, check, judge
 from asgrad.problems import Problem, Softmax, load
 from asgrad.recipes import parse_recipe
 
@@ -30,6 +32,7 @@ LINKS = "fixed+links:latency=0.05,bandwidth=2e4,server_bandwidth=2e4"
 """Worker times: 1 s per gradient and 0.3 s to send a digits model. The server's link sends one
 model at a time.
 """
+ROUND_AXES = {"steps": "by round", "times": "by time"}
 _BASELINES = ("d-psgd", "dsgt", "d2")
 _GOSSIP_METHODS = (*_BASELINES, "detag")
 _NETWORK_OPTIONS = {"stepsizes": [0.1, 0.2, 0.4, 0.8], "evaluations": 50}
@@ -75,38 +78,26 @@ def by_round(
     return replace(comparison, scenarios=panels, cells=cells, results=results, tuning=None)
 
 
-def _judge(
-    comparison: Comparison,
-    claim: str,
-    quantity: str,
-    measure: Callable[[str], dict[str, float]],
-    *,
-    rule: str = f"every ratio is at least {MIN_FACTOR:g}",
-    holds: Callable[[list[float]], bool | None] = lambda ratios: min(ratios) >= MIN_FACTOR,
-    axes: Sequence[str] = tuple(AXES),
-    paper: str = "",
-) -> Verdict:
-    """Return the verdict on a `claim` about ratios of final losses, by round and by time.
+def _check_axes(
+    comparison: Comparison, quantity: str, measure: Callable[[str], np.ndarray], **options: Any
+) -> list[Check]:
+    """Check by round and by time what `measure(axis)` gives per seed, with `check`'s `options`."""
+    checks, valid = [], made_progress(comparison, _GOSSIP_METHODS)
+    for axis, label in ROUND_AXES.items():
+        estimate = {label: Estimate.from_seeds(measure(axis))}
+        checks += check(quantity, estimate, axis=axis.removesuffix("s"), valid=valid, **options)
+    return checks
 
-    `measure` returns the named ratios along an axis, "steps" or "times". `holds` decides whether
-    they meet the criterion that `rule` describes.
-    """
-    labels = {"steps": "by round", "times": "by time"}
-    conclusive = made_progress(comparison, _GOSSIP_METHODS)
-    results, measurements = {}, []
-    for axis in axes:
-        ratios = measure(axis)
-        reported = paper if axis == axes[0] else ""
-        measurements += make_measurements(f"{quantity}, {labels[axis]}", ratios, reported)
-        if conclusive and all_defined(ratios.values()):
-            results[axis] = holds(list(ratios.values()))
-    return make_verdict(
-        claim,
-        measurements,
-        f"{rule} (median losses over the last fifth of the common range, at the best stepsizes)",
-        results.get("steps"),
-        results.get("times"),
-    )
+
+def _judge_pairs(
+    comparison: Comparison, claim: str, scenario: str, pairs: list[tuple[str, str]], **options: Any
+) -> Verdict:
+    """Check a claim of the paper about the loss ratios of all `pairs` of methods in a scenario."""
+    checks = []
+    for high, low in pairs:
+        ratios = partial(final_ratios, comparison, scenario, high, low)
+        checks += _check_axes(comparison, f"{high} / {low}", ratios, **options)
+    return judge(claim, checks, TAIL_RULE, source=verdict.PAPER)
 
 
 @dataclass(frozen=True)
@@ -126,7 +117,7 @@ class DetagFigure(ComparisonExperiment):
     """
 
     until_time: float = 1000.0
-    seeds: int = 3
+    seeds: int = 9
     batch: int = 16
 
     name: ClassVar[str] = "detag"
@@ -167,39 +158,17 @@ class DetagFigure(ComparisonExperiment):
         """Check how label-sorted data affects each gossip method, and DeTAG against a server."""
         rounds = by_round(found, lambda key: [(key.scenario, key.method.partition(":")[0])])
         non_iid, *_, iid = self.shares
-
-        def dpsgd_ratios(scenario: str) -> Callable[[str], dict[str, float]]:
-            return lambda axis: {
-                low: final_ratio(rounds, scenario, "d-psgd", low, axis)
-                for low in _GOSSIP_METHODS[1:]
-            }
-
-        def detag_ratios(axis: str) -> dict[str, float]:
-            return {high: final_ratio(rounds, non_iid, high, "detag", axis) for high in _BASELINES}
-
-        def server_ratios(axis: str) -> dict[str, float]:
-            return {
-                scenario: final_ratio(rounds, scenario, "sync", "detag", axis)
-                for scenario in self.shares
-            }
-
-        equal = _judge(
-            rounds,
-            "on shuffled data, all methods are equal",
-            "d-psgd / method",
-            dpsgd_ratios(iid),
-            rule=f"every ratio is between {1 / MIN_FACTOR:g} and {MIN_FACTOR:g}",
-            holds=lambda ratios: min(ratios) >= 1 / MIN_FACTOR and max(ratios) <= MIN_FACTOR,
-            paper="≈ 1",
-        )
-        judge = partial(_judge, rounds, paper="> 1")
+        dpsgd = [("d-psgd", method) for method in _GOSSIP_METHODS[1:]]
+        detag = [(method, "detag") for method in _BASELINES]
+        judge_pairs = partial(_judge_pairs, rounds, at_least=MIN_FACTOR, paper="> 1")
+        equal = {"at_least": 1 / MIN_FACTOR, "at_most": MIN_FACTOR, "paper": "≈ 1"}
         server_claim = "DeTAG beats a server with a slow link"
         verdicts = [
-            equal,
-            judge("on sorted data, D-PSGD falls behind", "d-psgd / method", dpsgd_ratios(non_iid)),
-            judge("on sorted data, DeTAG is fastest", "method / detag", detag_ratios),
+            judge_pairs("on shuffled data, all methods are equal", iid, dpsgd, **equal),
+            judge_pairs("on sorted data, D-PSGD falls behind", non_iid, dpsgd),
+            judge_pairs("on sorted data, DeTAG is fastest", non_iid, detag),
             _judge_steadiness(rounds, non_iid),
-            _judge(rounds, server_claim, "sync / detag", server_ratios, axes=["times"]),
+            judge_ends_lower(rounds, server_claim, "sync", "detag", source=OURS, axes=["times"]),
         ]
         return Conclusion(verdicts, by_round=rounds)
 
@@ -219,7 +188,7 @@ class DetagCNN(DetagFigure):
     """
 
     until_time: float = 250.0
-    seeds: int = 2
+    seeds: int = 6
 
     name: ClassVar[str] = "detag-cnn"
     data: ClassVar[str] = "CIFAR-10"
@@ -268,29 +237,23 @@ def partly_sorted_split(share: float, labels: np.ndarray, n_workers: int) -> np.
 
 def _judge_steadiness(comparison: Comparison, scenario: str) -> Verdict:
     """Check that the loss of DSGT fluctuates less than that of D²."""
-    fluctuations = {}
     stepsizes = {s.method: s.stepsize for s in comparison.lines if s.scenario == scenario}
-    for method in ("d2", "dsgt"):
-        if np.isnan(stepsizes[method]):  # diverged at every stepsize
-            fluctuations[method] = np.inf
-            continue
+
+    def get_fluctuations(method: str) -> np.ndarray:
         runs = comparison.runs(scenario, method)
+        if np.isnan(stepsizes[method]):  # diverged at every stepsize
+            return np.full(len(runs), np.inf)
         _, losses = common_curves(runs, stepsizes[method], "loss", "steps")
-        late = np.log(losses[:, losses.shape[1] // 2 :])
-        changes = np.diff(late, axis=1)
-        fluctuations[method] = float(np.std(changes)) if changes.size else 0.0
-    conclusive = (
-        made_progress(comparison, _GOSSIP_METHODS)
-        and max(fluctuations.values()) > 0
-        and min(fluctuations.values()) < np.inf
-    )
-    return make_verdict(
-        "DSGT is steadier than D²",
-        make_measurements("std of Δ ln loss", fluctuations),
-        f"the value for d2 is at least {MIN_FACTOR:g} times that for dsgt (changes between "
-        "evaluations in the second half of the run, on sorted data, at the best stepsizes)",
-        by_step=fluctuations["d2"] >= MIN_FACTOR * fluctuations["dsgt"] if conclusive else None,
-    )
+        changes = np.diff(np.log(losses[:, losses.shape[1] // 2 :]), axis=1)
+        return changes.std(axis=1) if changes.size else np.zeros(len(runs))
+
+    ratio = Estimate.from_ratios(get_fluctuations("d2"), get_fluctuations("dsgt"))
+    checks = check(
+        "std of Δ ln loss, d2 / dsgt", {ROUND_AXES["steps"]: ratio}, at_least=MIN_FACTOR,
+        paper="> 1", valid=made_progress(comparison, _GOSSIP_METHODS),
+    )  # fmt: skip
+    rule = "changes between evaluations in the second half, on sorted data, at the best stepsizes"
+    return judge("DSGT is steadier than D²", checks, rule, source=verdict.PAPER)
 
 
 @dataclass(frozen=True)
@@ -313,7 +276,7 @@ class DetagSlack(ComparisonExperiment):
     """
 
     until_time: float = 3000.0
-    seeds: int = 1
+    seeds: int = 6
     batch: int = 16
     slacks: tuple[float, ...] = (1.0, 0.1, 0.05, 0.01)
 
@@ -364,27 +327,22 @@ class DetagSlack(ComparisonExperiment):
             return [(scenarios[slack], method.name) for slack in slacks]
 
         rounds = by_round(found, get_targets)
-
-        def leads(baseline: str) -> Callable[[str], dict[str, float]]:
-            return lambda axis: {
-                scenario: final_ratio(rounds, scenario, baseline, "detag", axis)
-                for scenario in scenarios.values()
-            }
-
-        def grows(ratios: list[float]) -> bool | None:
-            return ratios[-1] >= max(1.0, MIN_FACTOR * ratios[0]) if len(ratios) > 1 else None
-
-        verdicts = [
-            _judge(
-                rounds,
-                f"DeTAG's lead over {baseline} grows as κ falls",
-                f"{baseline} / detag",
-                leads(baseline),
-                rule=f"the ratio at the smallest κ is at least 1, and at least {MIN_FACTOR:g} "
-                "times the ratio at the largest κ",
-                holds=grows,
-                paper="grows",
-            )
-            for baseline in _BASELINES
-        ]
+        fast, slow = scenarios[self.slacks[0]], scenarios[self.slacks[-1]]
+        verdicts = [_judge_growing_lead(rounds, baseline, fast, slow) for baseline in _BASELINES]
         return Conclusion(verdicts, by_round=rounds)
+
+
+def _judge_growing_lead(comparison: Comparison, baseline: str, fast: str, slow: str) -> Verdict:
+    """Check that DeTAG leads `baseline` in the scenario `slow`, and by more than in `fast`."""
+    lead = partial(final_ratios, comparison, slow, baseline, "detag")
+
+    def growth(axis: str) -> np.ndarray:
+        with np.errstate(divide="ignore", invalid="ignore"):
+            return np.asarray(lead(axis) / final_ratios(comparison, fast, baseline, "detag", axis))
+
+    checks = _check_axes(comparison, f"{baseline} / detag at {slow},", lead, at_least=1)
+    checks += _check_axes(comparison, f"relative to {fast},", growth, at_least=MIN_FACTOR)
+    if fast == slow:
+        checks = [item._replace(result=None) for item in checks]
+    claim = f"DeTAG's lead over {baseline} grows as κ falls"
+    return judge(claim, checks, TAIL_RULE, source=verdict.PAPER)

@@ -5,25 +5,26 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
+from itertools import chain
 from typing import TYPE_CHECKING, Any, ClassVar
 
 import numpy as np
 
 from asgrad._display.styles import line_styles
-from asgrad.engine.replay.metrics import METRICS, has_improved
-from asgrad.errors import check_fraction
-from asgrad.papers.harness.final_values import MIN_FACTOR
+from asgrad.errors import check_fraction, pluralize
+from asgrad.papers.error_feedback import ErrorFeedback
+from asgrad.papers.harness.curve_figure import plot_seeds
 from asgrad.papers.harness.multi_run import RunMetrics
 from asgrad.papers.harness.real_threads import (
     ThreadCase,
     ThreadExperiment,
     ThreadRuns,
-    by_threads,
     run_case,
     set_log_scale,
     speed,
 )
-from asgrad.papers.verdict import Verdict, any_holds, make_measurements, make_verdict
+from asgrad.papers.harness.tuned_verdicts import SystemOutcome, SystemOutcomes
+from asgrad.papers.verdict import Verdict
 from asgrad.problems import Problem
 from asgrad.problems.datasets.download import FASHION_MNIST
 from asgrad.theory import consistency
@@ -41,7 +42,7 @@ class ElasticCNN(ThreadExperiment):
     A small CNN is trained on the bundled digits or on "fashion-mnist". Given the folder of the
     CIFAR-10 binary files, the model is ResNet-20 and a run takes hours, so reduce `steps`,
     `threads` and `shares`. The stepsize is tuned on the threads, for each recipe and thread count.
-    Requires PyTorch. `ErrorFeedback` is a faster version that is tuned in virtual time.
+    Requires PyTorch. `ErrorFeedback` and `ElasticResNet` are tuned in virtual time and vary less.
 
     Parameters
     ----------
@@ -64,7 +65,7 @@ class ElasticCNN(ThreadExperiment):
     threads: tuple[int, ...] = (1, 2, 4, 8)
     shares: tuple[float, ...] = (0.01, 0.05, 0.1, 0.5)
     stepsizes: tuple[float, ...] = (0.025, 0.05, 0.1, 0.2, 0.4, 0.8, 1.6)
-    seeds: int = 3
+    seeds: int = 6
 
     name: ClassVar[str] = "elastic-cnn"
     reference: ClassVar[str] = "arXiv 2001.05918"
@@ -114,37 +115,17 @@ class ElasticCNN(ThreadExperiment):
         yield {**stats, "loss": loss, "accuracy": problem.accuracy(run.model), "B": constant}
 
     def judge(self, found: ThreadRuns) -> list[Verdict]:
-        """Check whether error feedback helps, and whether elastic consistency predicts the loss."""
-        smallest = min(self.shares)
-        recipes = _top_k_recipes(smallest)[1], _DENSE
-        ratios = self._loss_ratios(found, *recipes)
-        matches_dense = make_verdict(
-            f"top {_percent(smallest)} with feedback matches dense gradients",
-            make_measurements("loss, sparse / dense", by_threads(ratios)),
-            f"the ratio is at most {MIN_FACTOR:g} for every thread count",
-            by_step=self._has_no_gap(found, ratios, *recipes),
-        )
-        return [self._judge_feedback(found), matches_dense, self._judge_consistency(found)]
-
-    def _judge_feedback(self, runs: ThreadRuns) -> Verdict:
-        """Check the claim that error feedback "may not necessarily help".
-
-        One setting without a gain confirms it. Settings with a gain do not refute it.
-        """
-        measurements, no_gain = [], []
-        for share in self.shares:
-            recipes = _top_k_recipes(share)
-            ratios = self._loss_ratios(runs, *recipes)
-            quantity = f"loss without / with, top {_percent(share)}"
-            measurements += make_measurements(quantity, by_threads(ratios))
-            no_gain.append(self._has_no_gap(runs, ratios, *recipes))
-        return make_verdict(
-            'error feedback "may not necessarily help"',
-            measurements,
-            f"for some fraction, the ratio is at most {MIN_FACTOR:g} for every thread count "
-            "(medians over the seeds at the best stepsize; n/a marks an unstable stepsize)",
-            by_step=any_holds(no_gain),
-        )
+        """Check the claims of `ErrorFeedback` on the runs `found`."""
+        study = ErrorFeedback(threads=self.threads, shares=self.shares)
+        pairs = map(_top_k_recipes, dict.fromkeys(self.shares))
+        recipes = dict(zip(study.systems, chain([_DENSE], *pairs), strict=True))
+        outcomes = {
+            pluralize(n, "thread"): {
+                system: self._summarize(found, n, recipe) for system, recipe in recipes.items()
+            }
+            for n in self.threads
+        }
+        return study.check_claims(SystemOutcomes(outcomes, study.axis))
 
     def table(self, found: ThreadRuns) -> list[dict[str, Any]]:
         """Return one row per recipe and thread count, with medians at the best stepsize."""
@@ -173,8 +154,8 @@ class ElasticCNN(ThreadExperiment):
         for axes, share in zip(panels[0], self.shares, strict=False):
             axes.sharey(panels[0, 0])  # before plotting, or it takes the first panel's limits
             for name, recipe in zip(names, (_DENSE, *_top_k_recipes(share)), strict=True):
-                losses = [self._at_best(found, _loss, n, recipe) for n in self.threads]
-                axes.plot(self.threads, losses, marker=".", label=name, **styles[name])
+                losses = self._by_seed(found, _loss, recipe)
+                plot_seeds(axes, self.threads, losses, marker=".", label=name, **styles[name])
             axes.set(title=_percent(share), xlabel="threads", xscale="log")
         for axes in panels[0, : len(self.shares)]:
             set_log_scale(axes, "y")
@@ -183,8 +164,8 @@ class ElasticCNN(ThreadExperiment):
         measures = {"accuracy": _accuracy, "steps per second": speed}
         for axes, (label, measure) in zip(panels[1], measures.items(), strict=False):
             for name, recipe in smallest.items():
-                values = [self._at_best(found, measure, n, recipe) for n in self.threads]
-                axes.plot(self.threads, values, marker=".", **styles[name])
+                values = self._by_seed(found, measure, recipe)
+                plot_seeds(axes, self.threads, values, marker=".", **styles[name])
             axes.set(xlabel=f"threads, {_percent(min(self.shares))}", ylabel=label, xscale="log")
         for axes in (*panels[0], *panels[1, :2]):
             axes.set_xticks(self.threads, self.threads)
@@ -205,12 +186,12 @@ class ElasticCNN(ThreadExperiment):
     @property
     def _search_seeds(self) -> range:
         """Seeds of the stepsize search."""
-        return range(min(2, self.seeds))
+        return self.seed_range(min(2, self.seeds))
 
     @property
     def _final_seeds(self) -> range:
         """Seeds of the final runs at the best stepsize."""
-        return range(len(self._search_seeds), len(self._search_seeds) + self.seeds)
+        return self.seed_range(self.seeds, skip=len(self._search_seeds))
 
     @property
     def _recipe_groups(self) -> tuple[list[str], list[str], list[str]]:
@@ -245,11 +226,16 @@ class ElasticCNN(ThreadExperiment):
 
     def _best_stepsize(self, runs: ThreadRuns, threads: int, recipe: str) -> float:
         """Return the stepsize with the lowest worst-case loss over the search seeds."""
+        worst = self._worst_losses(runs, threads, recipe)
+        return min(sorted(worst), key=worst.__getitem__)
+
+    def _worst_losses(self, runs: ThreadRuns, threads: int, recipe: str) -> dict[float, float]:
+        """Return the highest loss among the search seeds, by stepsize."""
         worse: dict[float, float] = {}
         for case, run in runs.measured.items():
             if (case.threads, case.recipe) == (threads, recipe) and case.seed in self._search_seeds:
                 worse[case.stepsize] = max(_loss(run), worse.get(case.stepsize, -np.inf))
-        return min(sorted(worse), key=lambda stepsize: worse[stepsize])
+        return worse
 
     def _at_best(
         self,
@@ -260,36 +246,29 @@ class ElasticCNN(ThreadExperiment):
         over: Callable[[list[float]], Any] = np.median,
     ) -> float:
         """Return `measure` at the best stepsize, reduced over the seeds with `over`."""
+        return float(over([measure(run) for run in self._final_runs(runs, threads, recipe)]))
+
+    def _final_runs(self, runs: ThreadRuns, threads: int, recipe: str) -> list[RunMetrics]:
+        """Return the runs at the best stepsize, one per final seed."""
         best = self._best_stepsize(runs, threads, recipe)
-        filters = {"threads": threads, "recipe": recipe, "stepsize": best}
-        return float(over([runs.median(measure, seed=s, **filters) for s in self._final_seeds]))
+        cases = (ThreadCase(threads, "leashed", recipe, best, seed) for seed in self._final_seeds)
+        return [runs.measured[case] for case in cases]
 
-    def _is_unstable(self, runs: ThreadRuns, threads: int, recipe: str) -> bool:
-        """Return True if some final runs learned and others failed at the selected stepsize."""
-        lowest, highest = (
-            self._at_best(runs, _loss, threads, recipe, over) for over in (np.min, np.max)
-        )
-        return _has_learned(lowest) and not _has_learned(highest)
+    def _by_seed(
+        self, runs: ThreadRuns, measure: Callable[[RunMetrics], float], recipe: str
+    ) -> np.ndarray:
+        """Return `measure` at the best stepsizes, of shape (n_seeds, n_thread_counts)."""
+        finals = (self._final_runs(runs, n, recipe) for n in self.threads)
+        return np.transpose([[measure(run) for run in seeds] for seeds in finals])
 
-    def _loss_ratios(self, runs: ThreadRuns, high: str, low: str) -> dict[int, float]:
-        """Return the loss ratio of two recipes by thread count; NaN for an unstable stepsize."""
-        return {
-            n: math.nan
-            if self._is_unstable(runs, n, high) or self._is_unstable(runs, n, low)
-            else self._at_best(runs, _loss, n, high) / self._at_best(runs, _loss, n, low)
-            for n in self.threads
-        }
-
-    def _has_no_gap(self, runs: ThreadRuns, ratios: dict[int, float], *recipes: str) -> bool | None:
-        """Return whether no loss ratio of `recipes` is clearly above 1; None if inconclusive."""
-        if not all(
-            any(_has_learned(self._at_best(runs, _loss, n, recipe)) for recipe in recipes)
-            for n in self.threads
-        ):
-            return None
-        if any(ratio > MIN_FACTOR for ratio in ratios.values()):
-            return False
-        return None if np.isnan(list(ratios.values())).any() else True
+    def _summarize(self, runs: ThreadRuns, threads: int, recipe: str) -> SystemOutcome:
+        """Return a recipe's result. The initial loss is that of a uniform guess, ln 10."""
+        finals = [
+            run | {"loss": np.append(math.log(10), run["loss"])}
+            for run in self._final_runs(runs, threads, recipe)
+        ]
+        search = self._worst_losses(runs, threads, recipe)
+        return SystemOutcome(self._best_stepsize(runs, threads, recipe), search, finals, [])
 
     def _distance_and_loss(
         self, runs: ThreadRuns, threads: int, recipe: str
@@ -299,38 +278,6 @@ class ElasticCNN(ThreadExperiment):
             self._at_best(runs, measure, threads, recipe) for measure in (_constant, _loss)
         )
         return self._best_stepsize(runs, threads, recipe) * constant, loss
-
-    def _judge_consistency(self, runs: ThreadRuns) -> Verdict:
-        """Check that recipes whose workers stay closer to the model reach a lower loss.
-
-        The distance is γB, the stepsize times the elastic consistency constant. Only runs with the
-        largest thread count are compared.
-        """
-        threads = max(self.threads)
-        names = [f"top {_percent(share)}" for share in self.shares]
-        names += [f"{name} with feedback" for name in names]
-        points = {
-            name: self._distance_and_loss(runs, threads, recipe)
-            for name, recipe in zip(["dense", *names], self._recipes, strict=True)
-            if not self._is_unstable(runs, threads, recipe)
-        }
-        has_inversion = any(
-            near[0] < far[0] and near[1] > MIN_FACTOR * far[1]
-            for near in points.values()
-            for far in points.values()
-        )
-        conclusive = not np.isnan(list(points.values())).any()
-        conclusive = conclusive and any(_has_learned(loss) for _, loss in points.values())
-        measurements = []
-        for name, (distance, loss) in points.items():
-            measurements += make_measurements(name, {"γB": distance, "loss": loss})
-        return make_verdict(
-            f"on {threads} threads, γB predicts the loss",
-            measurements,
-            f"no recipe with a stable stepsize ends {MIN_FACTOR:g} times lower than one with a "
-            "smaller γB",
-            by_step=not has_inversion if conclusive else None,
-        )
 
 
 def _top_k_recipes(share: float) -> tuple[str, str]:
@@ -346,11 +293,6 @@ def _percent(share: float) -> str:
 def _loss(run: RunMetrics) -> float:
     """Return the loss of the last model; infinity if the run diverged."""
     return float(np.nan_to_num(run["loss"][-1], nan=np.inf))
-
-
-def _has_learned(loss: float) -> bool:
-    """Return True if a loss is clearly below ln 10, the loss of a uniform prediction."""
-    return has_improved(METRICS["loss"], math.log(10), loss)
 
 
 def _accuracy(run: RunMetrics) -> float:

@@ -11,19 +11,20 @@ import numpy as np
 
 from asgrad._display.styles import line_styles
 from asgrad._utils.system import cpu_count
-from asgrad.errors import AsgradError
+from asgrad.errors import AsgradError, pluralize
+from asgrad.papers.estimate import Estimate
+from asgrad.papers.harness.curve_figure import plot_seeds
 from asgrad.papers.harness.final_values import MIN_FACTOR
 from asgrad.papers.harness.multi_run import RunMetrics
 from asgrad.papers.harness.real_threads import (
     ThreadCase,
     ThreadExperiment,
     ThreadRuns,
-    by_threads,
     run_case,
     set_log_scale,
     speed,
 )
-from asgrad.papers.verdict import Verdict, make_measurements, make_verdict
+from asgrad.papers.verdict import OURS, Verdict, check, judge, make_measurements
 from asgrad.problems import Perceptron, load
 
 if TYPE_CHECKING:
@@ -74,7 +75,7 @@ class LeashedThreads(ThreadExperiment):
 
     seconds: float = 1.0
     threads: tuple[int, ...] = (1, 2, 4, 8)
-    seeds: int = 3
+    seeds: int = 9
     stepsize: float = 0.05
     looks: int = 8
 
@@ -87,7 +88,7 @@ class LeashedThreads(ThreadExperiment):
 
     def cases(self, found: ThreadRuns) -> Iterator[ThreadCase]:
         """Yield the configurations, interleaved so that background load affects all schemes."""
-        for seed in range(self.seeds):
+        for seed in self.seed_range(self.seeds):
             for threads in self.threads:
                 for scheme in _SCHEMES:
                     yield ThreadCase(threads, scheme, "pure", self.stepsize, seed)
@@ -121,58 +122,57 @@ class LeashedThreads(ThreadExperiment):
 
     def judge(self, found: ThreadRuns) -> list[Verdict]:
         """Check throughput, drop rate and time to target; inconclusive if the CPU was shared."""
-        speeds = {name: self._by_threads(found, name, speed) for name in _SCHEMES}
+        hogwild, locked, leashed = (self._by_threads(found, name, speed) for name in _SCHEMES[:3])
         few, more = self.threads[0], self.threads[min(1, len(self.threads) - 1)]
         n_used = found.median(_mean_processors, threads=more)
         is_idle = n_used >= _MIN_CPU_SHARE * min(more, cpu_count())
-        speedups = {name: speeds[name][more] / speeds[name][few] for name in ("hogwild", "leashed")}
-        read_cost = {n: speeds["hogwild"][n] / speeds["leashed"][n] for n in self.threads}
-        lock_cost = {n: speeds["leashed"][n] / speeds["locked"][n] for n in self.threads}
+        case, rule = pluralize(more, "thread"), "wall-clock time, paired by seed"
+        speedups = []
+        for name, speeds in (("hogwild", hogwild), ("leashed", leashed)):
+            speedups += check(
+                f"speedup, {name}", {case: Estimate.from_ratios(speeds[more], speeds[few])},
+                at_least=MIN_FACTOR, axis="time", valid=is_idle and few < more,
+            )  # fmt: skip
         drops = self._by_threads(found, "leashed:max_retries=0", _drop_rate)
-        times = {name: self._by_threads(found, name, _time_to_target) for name in _SCHEMES[:3]}
-        leads = {
-            n: min(times["hogwild"][n], times["locked"][n]) / times["leashed"][n]
-            for n in self.threads
-        }
+        *others, own = (self._by_threads(found, name, _time_to_target) for name in _SCHEMES[:3])
+
+        def get_lead(n: int) -> Estimate:
+            # The faster scheme of each seed would profit from the noise of two runs.
+            best = min((times[n] for times in others), key=lambda times: float(np.median(times)))
+            return Estimate.from_times(best, own[n], self.seconds, self.seconds)
+
+        def judge_threads(
+            claim: str, quantity: str, measure: Callable[[int], Estimate], **limits: Any
+        ) -> Verdict:
+            counts = [n for n in self.threads if n > 1]  # a single thread never contends
+            estimates = {pluralize(n, "thread"): measure(n) for n in counts or self.threads}
+            valid = is_idle and bool(counts)
+            checks = check(quantity, estimates, axis="time", valid=valid, **limits)
+            return judge(claim, checks, rule, source=OURS)
+
         return [
-            make_verdict(
-                f"without locks, {more} threads are faster than {few}",
-                make_measurements("speedup, hogwild", speedups["hogwild"])
-                + make_measurements("speedup, leashed", speedups["leashed"])
-                + make_measurements(f"processors used, of {cpu_count()}", n_used),
-                f"the throughput is at least {MIN_FACTOR:g} times as high",
-                by_time=min(speedups.values()) >= MIN_FACTOR if is_idle and few < more else None,
+            judge(
+                f"without locks, {more} threads are faster than {few}", speedups, rule, source=OURS,
+                context=make_measurements(f"processors used, of {cpu_count()}", {case: n_used}),
             ),
-            make_verdict(
-                "consistent reads cost little",
-                make_measurements("throughput, hogwild / leashed", by_threads(read_cost)),
-                f"the ratio is at most 1.1 with {more} threads",
-                by_time=read_cost[more] <= 1.1 if is_idle else None,
+            judge_threads(
+                "consistent reads cost little", "throughput, hogwild / leashed",
+                lambda n: Estimate.from_ratios(hogwild[n], leashed[n]), at_most=1.1,
             ),
-            make_verdict(
-                "locks reduce throughput",
-                make_measurements("throughput, leashed / locked", by_threads(lock_cost)),
-                f"the ratio is at least {MIN_FACTOR:g} for some thread count",
-                by_time=max(lock_cost.values()) >= MIN_FACTOR if is_idle else None,
+            judge_threads(
+                "locks reduce throughput", "throughput, leashed / locked",
+                lambda n: Estimate.from_ratios(leashed[n], locked[n]), at_least=MIN_FACTOR,
             ),
-            make_verdict(
+            judge_threads(
                 "without retries, at least 20% are dropped, as with the authors' code",
-                make_measurements("fraction dropped", by_threads(drops)),
-                "the fraction of dropped gradients is at least 0.2 for some thread count",
-                by_time=max(drops.values()) >= 0.2 if is_idle else None,
+                "fraction dropped", lambda n: Estimate.from_seeds(drops[n]), at_least=0.2,
             ),
-            make_verdict(
+            judge_threads(
                 "Leashed-SGD converges at least as fast",
-                make_measurements(
-                    f"time to loss {_TARGET_LOSS:g}, best other / leashed", by_threads(leads)
-                ),
-                f"the ratio is at least {1 / MIN_FACTOR:g} for every thread count, against the "
-                "faster of hogwild and locked",
-                by_time=min(leads.values()) >= 1 / MIN_FACTOR
-                if is_idle and not np.isnan(list(leads.values())).any()
-                else None,
+                f"time to loss {_TARGET_LOSS:g}, best other / leashed", get_lead,
+                at_least=1 / MIN_FACTOR,
             ),
-        ]
+        ]  # fmt: skip
 
     def draw(self, found: ThreadRuns) -> Figure:
         """Return a figure of throughput, delay and retries by thread count, and of loss by time."""
@@ -189,15 +189,19 @@ class LeashedThreads(ThreadExperiment):
         for axes, (label, measure) in zip(panels[0], measures.items(), strict=True):
             for scheme in _SCHEMES:
                 values = self._by_threads(found, scheme, measure).values()
-                axes.plot(self.threads, values, marker=".", **styles[scheme])
+                plot_seeds(
+                    axes, self.threads, np.transpose(list(values)), marker=".", **styles[scheme]
+                )
             axes.set(xlabel="threads", ylabel=label, xscale="log", ylim=(0, None))
             axes.set_xticks(self.threads, self.threads)
             axes.minorticks_off()
         for axes, threads in zip(panels[1], self.threads[-3:], strict=False):
             for scheme in _SCHEMES:
                 runs = found.of(threads=threads, scheme=scheme)
-                curve = np.median([[run["at"], run["loss"]] for run in runs], axis=0)
-                axes.plot(*curve, label=scheme, **styles[scheme])
+                times = np.median([run["at"] for run in runs], axis=0)
+                plot_seeds(
+                    axes, times, [run["loss"] for run in runs], label=scheme, **styles[scheme]
+                )
             axes.set(xlabel=f"time (s), {threads} threads", ylabel="loss")
             set_log_scale(axes, "y")
         for axes in panels.flat:
@@ -208,9 +212,12 @@ class LeashedThreads(ThreadExperiment):
 
     def _by_threads(
         self, runs: ThreadRuns, scheme: str, measure: Callable[[RunMetrics], float]
-    ) -> dict[int, float]:
-        """Return the median over the seeds for each number of threads."""
-        return {n: runs.median(measure, threads=n, scheme=scheme) for n in self.threads}
+    ) -> dict[int, np.ndarray]:
+        """Return the values of all seeds for each number of threads."""
+        return {
+            n: np.array([measure(run) for run in runs.of(threads=n, scheme=scheme)])
+            for n in self.threads
+        }
 
 
 def _mean_processors(run: RunMetrics) -> float:

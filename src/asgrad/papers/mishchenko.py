@@ -11,6 +11,7 @@ import numpy as np
 from asgrad.experiments import Comparison
 from asgrad.papers.experiment import ComparisonExperiment, Conclusion
 from asgrad.papers.harness.final_values import MIN_FACTOR, judge_ends_lower
+from asgrad.papers.verdict import OURS, PAPER
 from asgrad.problems import LeastSquares
 from asgrad.times import Exponential, Fixed
 
@@ -37,7 +38,7 @@ class MishchenkoLeastSquares(ComparisonExperiment):
     """
 
     until_time: float = 800.0
-    seeds: int = 3
+    seeds: int = 6
     rows: int = 10_000
     dim: int = 400
     batch: int = 256
@@ -68,10 +69,17 @@ class MishchenkoLeastSquares(ComparisonExperiment):
     def conclude(self, found: Comparison, question: dict[str, Any]) -> Conclusion:
         """Compare the losses of minibatch, asynchronous and delay-adaptive SGD at equal time."""
         sync, constant, adaptive = question["methods"]
-        judge = partial(judge_ends_lower, found, axes=["times"])
+        judge = partial(judge_ends_lower, found, axes=["times"], source=OURS)
         verdicts = [
-            judge("asynchronous SGD beats minibatch SGD", sync, constant, MIN_FACTOR, paper="> 1"),
-            judge("the delay-adaptive stepsize is no worse", constant, adaptive, 1 / MIN_FACTOR),
-            judge("the delay-adaptive stepsize is better", constant, adaptive, MIN_FACTOR),
+            judge(
+                "asynchronous SGD beats minibatch SGD", sync, constant, source=PAPER, paper="> 1"
+            ),
+            judge(
+                "the delay-adaptive stepsize is no worse",
+                constant,
+                adaptive,
+                at_least=1 / MIN_FACTOR,
+            ),
+            judge("the delay-adaptive stepsize is better", constant, adaptive),
         ]
         return Conclusion(verdicts)

@@ -9,10 +9,11 @@ import numpy as np
 
 from asgrad.experiments import Comparison
 from asgrad.experiments.comparison.records import first_seeds
-from asgrad.papers.detag import LINKS
+from asgrad.papers.detag import LINKS, ROUND_AXES
+from asgrad.papers.estimate import Estimate
 from asgrad.papers.experiment import ComparisonExperiment, Conclusion
-from asgrad.papers.harness.final_values import AXES, MIN_FACTOR, final_value, made_progress
-from asgrad.papers.verdict import OURS, Verdict, make_measurements, make_verdict
+from asgrad.papers.harness.final_values import MIN_FACTOR, TAIL_RULE, final_values, made_progress
+from asgrad.papers.verdict import OURS, Verdict, check, judge
 from asgrad.problems import Softmax
 from asgrad.theory import consistency, mixing_time
 
@@ -34,7 +35,7 @@ class MixML(ComparisonExperiment):
     """
 
     steps: int = 2000
-    seeds: int = 2
+    seeds: int = 6
     batch: int = 16
 
     name: ClassVar[str] = "mixml"
@@ -78,38 +79,29 @@ class MixML(ComparisonExperiment):
 
 def _judge_order(comparison: Comparison, scenario: str, mixing_times: dict[str, float]) -> Verdict:
     """Check that the final loss increases with the mixing time."""
-    correlations, measurements = {}, []
-    for axis, label in (("steps", "by round"), ("times", "by time")):
-        losses = [final_value(comparison, scenario, method, axis) for method in mixing_times]
-        ranks = np.argsort(np.argsort([list(mixing_times.values()), losses]))
-        correlations[axis] = float(np.corrcoef(ranks).min())  # the diagonal entries are 1
-        measurements += make_measurements(f"rank correlation, {label}", f"{correlations[axis]:.2f}")
-    conclusive = made_progress(comparison, [*mixing_times])
-    return make_verdict(
-        f"on {scenario} data, loss increases with t_mix",
-        measurements,
-        f"the rank correlation of t_mix and the final loss is at least {_MIN_CORRELATION:g} "
-        "(medians over the last fifth, at the best stepsizes)",
-        *(correlations[axis] >= _MIN_CORRELATION if conclusive else None for axis in AXES),
-        source=OURS,
-    )
+    checks, valid = [], made_progress(comparison, [*mixing_times])
+    for axis, label in ROUND_AXES.items():
+        losses = [final_values(comparison, scenario, method, axis) for method in mixing_times]
+        ranks = np.argsort(np.argsort([list(mixing_times.values()), *np.transpose(losses)]))
+        checks += check(
+            f"rank correlation, {label}", Estimate.from_seeds(np.corrcoef(ranks)[0, 1:]),
+            at_least=_MIN_CORRELATION, axis=axis.removesuffix("s"), valid=valid,
+        )  # fmt: skip
+    return judge(f"on {scenario} data, loss increases with t_mix", checks, TAIL_RULE, source=OURS)
 
 
 def _judge_similar(comparison: Comparison, mixing_times: dict[str, float]) -> Verdict:
     """Check that patterns with similar mixing times reach similar losses."""
     similar = [method for method, t_mix in mixing_times.items() if 16 <= t_mix <= 24]
-    losses = {method: final_value(comparison, "sorted", method, "steps") for method in similar}
-    measurements = []
-    for method, loss in losses.items():
-        measurements += make_measurements(f"loss, {method} (t_mix {mixing_times[method]:g})", loss)
-    conclusive = len(similar) > 1 and made_progress(comparison, [*mixing_times])
-    return make_verdict(
-        "similar t_mix gives similar loss",
-        measurements,
-        f"for t_mix from 16 to 24, the losses on sorted data are within a factor of {MIN_FACTOR:g}",
-        by_step=max(losses.values()) <= MIN_FACTOR * min(losses.values()) if conclusive else None,
-        source=OURS,
-    )
+    spread = Estimate.exact(np.nan)
+    if len(similar) > 1:
+        losses = [final_values(comparison, "sorted", method, "steps") for method in similar]
+        spread = Estimate.from_ratios(np.max(losses, axis=0), np.min(losses, axis=0))
+    checks = check(
+        "highest / lowest loss, t_mix 16 to 24", spread, at_most=MIN_FACTOR,
+        valid=made_progress(comparison, [*mixing_times]),
+    )  # fmt: skip
+    return judge("on sorted data, similar t_mix gives similar loss", checks, TAIL_RULE, source=OURS)
 
 
 def _judge_distance(comparison: Comparison, problems: dict[str, Softmax]) -> Verdict:
@@ -117,20 +109,17 @@ def _judge_distance(comparison: Comparison, problems: dict[str, Softmax]) -> Ver
 
     Here γ is the stepsize, M the largest gradient norm and t_mix the mixing time.
     """
-    ratios = []
-    for summary in comparison.lines:
-        if summary.scenario == "sorted" and not np.isnan(summary.stepsize):
-            run = consistency(
-                comparison.traces[summary.method, first_seeds(comparison.traces)[summary.method]],
-                problems["sorted"],
-                summary.stepsize,
-            )
-            ratios.append(run.typical / run.mixed)
-    return make_verdict(
+    stepsizes = {s.method: s.stepsize for s in comparison.lines if s.scenario == "sorted"}
+    largest: dict[int, float] = {}
+    for (method, seed), trace in comparison.traces.items():
+        largest.setdefault(seed, np.nan)
+        if not np.isnan(stepsizes[method]):
+            run = consistency(trace, problems["sorted"], stepsizes[method])
+            largest[seed] = np.fmax(largest[seed], run.typical / run.mixed)
+    return judge(
         "models stay within 2γ M t_mix of their mean",
-        make_measurements("largest distance / bound", max(ratios, default=np.nan)),
-        "the root mean square distance over workers and steps is at most the bound, where M is the "
-        "largest gradient norm (sorted data, at the best stepsizes γ)",
-        by_step=max(ratios) <= 1 if ratios else None,
+        check("largest distance / bound", Estimate.from_seeds(list(largest.values())), at_most=1),
+        "the root mean square distance over workers and steps, where M is the largest gradient "
+        "norm (sorted data, at the best stepsizes γ)",
         source=OURS,
     )

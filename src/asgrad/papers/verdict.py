@@ -144,7 +144,9 @@ def check(
         measured, for example because nothing was learned.
     """
     limits = (("≥", at_least), ("≤", at_most))
-    rule = " and ".join(f"{sign} {limit:.3g}" for sign, limit in limits if math.isfinite(limit))
+    rule = " and ".join(
+        f"{sign} {format_number(limit)}" for sign, limit in limits if math.isfinite(limit)
+    )
     checks = []
     for case, estimate in (
         estimates if isinstance(estimates, Mapping) else {"": estimates}

@@ -6,6 +6,7 @@ import csv
 import itertools
 import math
 import sys
+from dataclasses import replace
 from types import SimpleNamespace
 
 import numpy as np
@@ -120,7 +121,7 @@ def test_elastic_cnn_accepts_cifar10_files(tmp_path, error_line):
         == "recipe,threads,stepsize,accuracy,loss,B,steps a second,least loss,largest loss"
     )
     assert [row.count(",1,0.01,") for row in summary[1:]] == [1, 1, 1]
-    assert done.verdicts[1].claim.startswith("top 0.1% with")
+    assert done.verdicts[2].claim.startswith("top 0.1% with")
     assert done.figure.is_file()
 
 
@@ -163,7 +164,7 @@ def make_runs(processors: float) -> ThreadRuns:
     """
     runs = ThreadRuns(complete=True)
     for threads in (1, 2):
-        for case in papers.LeashedThreads(threads=(threads,), seeds=1).cases(runs):
+        for case in papers.LeashedThreads(threads=(threads,), seeds=6).cases(runs):
             gain = 1 if threads == 1 else 1.8 if case.scheme == "hogwild" else 1.6
             once = case.scheme.endswith("=0") and threads == 2
             runs.measured[case] = {
@@ -178,7 +179,7 @@ def make_runs(processors: float) -> ThreadRuns:
 def test_throughput_verdicts_need_idle_processors(monkeypatch):
     """1.8/1.6 = 1.125 exceeds 1.1. With half a processor per thread, all are inconclusive."""
     monkeypatch.setattr(leashed, "cpu_count", lambda: 2)
-    experiment = papers.LeashedThreads(threads=(1, 2), seeds=1)
+    experiment = papers.LeashedThreads(seconds=2.0, threads=(1, 2), seeds=6)
     outcomes = [verdict.outcome for verdict in experiment.judge(make_runs(1.9))]
     assert outcomes == ["holds", "does not hold", "does not hold", "does not hold", "holds"]
     verdicts = experiment.judge(make_runs(1.0))
@@ -214,36 +215,29 @@ def test_stepsize_search_uses_worse_seed():
     assert experiment._at_best(runs, elastic_cnn._loss, 1, "pure") == 4.5
 
 
-@pytest.mark.parametrize(("loss", "outcome"), [(2.3, "cannot be judged"), (0.5, "holds")])
-def test_equal_losses_count_only_after_learning(loss, outcome):
-    """A uniform prediction over ten classes has the loss ln 10 = 2.303."""
-    experiment = papers.ElasticCNN(threads=(1,), shares=(0.5,), stepsizes=(0.1,), seeds=1)
+@pytest.mark.parametrize(
+    ("dense", "plain", "feedback", "statuses"),
+    [
+        (0.1, 0.2, 0.1, ["not reproduced in our setting", "holds", "holds"]),
+        (0.1, 0.2, 0.2, ["reproduced", "does not hold", "does not hold"]),
+        (0.1, 0.1, 0.1, ["inconclusive", "does not hold", "holds"]),  # nothing to gain
+        (2.3, 2.3, 2.3, ["inconclusive"] * 3),  # a uniform guess has the loss ln 10 = 2.303
+    ],
+)
+def test_feedback_verdicts(dense, plain, feedback, statuses):
+    experiment = papers.ElasticCNN(threads=(1,), shares=(0.5,), stepsizes=(0.05, 0.1, 0.2))
+    sparse = "pure+top-k:share=0.5"
+    losses = {"pure": dense, sparse: plain, f"{sparse},feedback=true": feedback}
     runs = ThreadRuns(complete=True)
     for case in experiment.cases(runs):
-        runs.measured[case] = {n: np.array([loss]) for n in ("loss", "accuracy", "B")}
-    assert {verdict.outcome for verdict in experiment.judge(runs)} == {outcome}
+        loss = losses[case.recipe] + abs(case.stepsize - 0.1)
+        runs.measured[case] = {"loss": np.array([loss]), "accuracy": np.ones(1)}
+    assert [verdict.status for verdict in experiment.judge(runs)] == statuses
 
 
-def judge_feedback(losses):
-    """Return the error feedback verdict for final losses by (recipe, seed); the default is 0.1."""
-    experiment = papers.ElasticCNN(threads=(1,), shares=(0.05, 0.5), stepsizes=(0.1,), seeds=2)
-    runs = ThreadRuns(complete=True)
-    for case in experiment.cases(runs):
-        loss = losses.get((case.recipe, case.seed), 0.1)
-        runs.measured[case] = {name: np.array([loss]) for name in ("loss", "accuracy", "B")}
-    return experiment.judge(runs)[0]
-
-
-def test_one_setting_without_gain_confirms_feedback_claim():
-    losses = {("pure+top-k:share=0.05", seed): 1.0 for seed in (2, 3)}
-    verdict = judge_feedback(losses)
-    assert [item.ours for item in verdict.measurements] == ["10", "1"]
-    assert verdict.status == "reproduced"
-    losses |= {("pure+top-k:share=0.5", seed): 0.2 for seed in (2, 3)}
-    assert judge_feedback(losses).status == "not reproduced in our setting"
-
-
-def test_unstable_stepsize_gives_no_ratio():
-    """One final seed learns; the other stays at ln 10."""
-    verdict = judge_feedback({("pure+top-k:share=0.05", 3): 2.3})
-    assert [item.ours for item in verdict.measurements] == ["n/a", "1"]
+@pytest.mark.parametrize("name", SMALL)
+def test_setting_seed_selects_other_seeds(name):
+    runs = ThreadRuns()
+    for case in replace(SMALL[name], seed=1).cases(runs):
+        runs.measured[case] = {"loss": np.ones(1)}
+    assert min(case.seed for case in runs.measured) == 1000

@@ -8,7 +8,6 @@ from typing import Any, ClassVar
 
 import numpy as np
 
-from asgrad.errors import pluralize
 from asgrad.memory import SharedMemory
 from asgrad.papers.harness.multi_run import MeasuredRuns, MultiRunExperiment, RunMetrics
 from asgrad.problems import Problem
@@ -92,8 +91,3 @@ def set_log_scale(axes: Any, *names: str) -> None:
 def speed(run: RunMetrics) -> float:
     """Return the throughput in steps per second."""
     return float(run["steps"].sum() / run["time"].sum())
-
-
-def by_threads(values: dict[int, float]) -> dict[str, float]:
-    """Replace the thread counts that key `values` with labels such as "2 threads"."""
-    return {pluralize(n, "thread"): value for n, value in values.items()}
