@@ -59,7 +59,8 @@ def test_experiment_produces_verdicts(name):
     for verdict in conclusion.verdicts:
         assert verdict.measurements
         assert "nan" not in verdict.measured
-        assert verdict.status == "inconclusive"  # too few seeds for an interval
+        if not verdict.measured.startswith(("fewest", "largest")):  # the worst seed decides these
+            assert verdict.status == "inconclusive"  # too few seeds for an interval
 
 
 def test_resume_computes_only_missing_replays(tmp_path, monkeypatch):
@@ -124,3 +125,18 @@ def test_setting_seed_selects_other_seeds(tmp_path):
         "koloskova-minibatch:until_time=20,seeds=2,seed=1", out=tmp_path / "run"
     )
     assert {key.seed for key in done.found.results} == {1000, 1001}
+
+
+def test_stored_run_gains_seeds_only_on_request(tmp_path, error_line):
+    def reproduce(**settings):
+        experiment = papers.AsgradCode(steps=20, evaluations=5, **settings)
+        done = papers.reproduce(experiment, out=tmp_path / "run")
+        stored = tomllib.loads((done.folder / "settings.toml").read_text("utf-8"))["seeds"]
+        assert {key.seed for key in done.found.results} == set(range(stored))
+        return stored, "stored run's seeds" in done.notes[-1]
+
+    assert reproduce(seeds=1) == (1, False)
+    assert reproduce() == (1, True)
+    assert reproduce(seeds=3) == (3, False)
+    assert reproduce(seeds=2) == (3, True)
+    assert "seed must be that of the stored run" in error_line(lambda: reproduce(seed=1))

@@ -26,6 +26,7 @@ from asgrad.papers.koloskova import (
 from asgrad.papers.mixml import _judge_order, _judge_similar
 from asgrad.papers.verdict import (
     OURS,
+    PAPER,
     Verdict,
 )
 
@@ -95,6 +96,9 @@ def test_slow_method_leads_by_step_but_not_by_time():
     )
     assert verdict.outcome == "holds by step but not by time"
     assert verdict.measured == "quick / slow, by step ≥ 1.25: 10; quick / slow, by time ≥ 1.25: 0.5"
+    pair = make_comparison(quick=quick, slow=slow)
+    of_paper = judge_ends_lower(pair, "", "quick", "slow", source=PAPER)
+    assert (of_paper.status, of_paper.measurements[-1].ours) == ("reproduced", "0.5")
     by_time = judge_ends_lower(
         make_comparison(quick=quick, slow=slow), "now", "quick", "slow", source=OURS, axes=["times"]
     )

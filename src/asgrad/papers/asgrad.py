@@ -80,14 +80,14 @@ def _judge_lower(comparison: Comparison, low: str, high: str) -> Verdict:
 
 
 def _judge_tenfold(comparison: Comparison) -> Verdict:
-    """Check the gain of shuffled assignment; another clear gain reproduces the claim in part."""
+    """Check the tenfold gain of shuffled assignment."""
     tenfold = judge_ends_lower(
         comparison, "shuffled ends about ten times lower than random", "random", "shuffled",
         source=verdict.PAPER, at_least=10 / MIN_FACTOR, at_most=10 * MIN_FACTOR, paper="≈ 10",
-        axes=["steps"],  # the paper gives the factor by step
     )  # fmt: skip
     is_lower = _judge_lower(comparison, "shuffled", "random").by_step
-    return replace(tenfold, partial=True) if is_lower else tenfold
+    rule = f"{tenfold.rule}; any ratio of at least {MIN_FACTOR:g} reproduces the claim in part"
+    return replace(tenfold, rule=rule, partial=tenfold.partial or bool(is_lower))
 
 
 @dataclass(frozen=True)

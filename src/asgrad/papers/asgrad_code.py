@@ -22,7 +22,7 @@ from asgrad.papers.harness.final_values import (
     tuned_scores,
 )
 from asgrad.papers.published import published
-from asgrad.papers.verdict import OURS, Verdict, check, judge
+from asgrad.papers.verdict import OURS, Verdict, check, judge, make_measurements
 
 _SCENARIO = "fixed"
 _TIMES = np.arange(1.0, 11.0)
@@ -97,9 +97,15 @@ class AsgradCode(ComparisonExperiment):
             published(method, _TIMES, self.steps, seed, queues_move=False).n_steps
             for seed in self.seed_range(self.seeds)
         ]
-        checks = check("steps", Estimate.from_seeds(lengths), at_least=self.steps)
+        checks = check("fewest steps", Estimate.exact(min(lengths)), at_least=self.steps)
         claim = f"the published {method} loop runs to completion"
-        return judge(claim, checks, "steps until all workers are idle", source=OURS)
+        return judge(
+            claim,
+            checks,
+            "no seed may end with all workers idle",
+            source=OURS,
+            context=make_measurements("steps", Estimate.from_seeds(lengths)),
+        )
 
     def _replay_published(self, method: str, question: dict[str, Any], seed: int) -> Result:
         """Return a replay of the published loop, modified so that queued jobs start."""

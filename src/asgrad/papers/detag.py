@@ -81,12 +81,19 @@ def by_round(
 def _check_axes(
     comparison: Comparison, quantity: str, measure: Callable[[str], np.ndarray], **options: Any
 ) -> list[Check]:
-    """Check by round and by time what `measure(axis)` gives per seed, with `check`'s `options`."""
+    """Check the seeds' values `measure(axis)` by round and by time, with `check`'s `options`."""
     checks, valid = [], made_progress(comparison, _GOSSIP_METHODS)
     for axis, label in ROUND_AXES.items():
         estimate = {label: Estimate.from_seeds(measure(axis))}
         checks += check(quantity, estimate, axis=axis.removesuffix("s"), valid=valid, **options)
     return checks
+
+
+def _judge_by_round(claim: str, checks: list[Check]) -> Verdict:
+    """Judge a claim of the paper by round. The times depend on our links, and are only shown."""
+    by_time = [item.measurement for item in checks if item.axis == "time"]
+    judged = [item for item in checks if item.axis == "step"]
+    return judge(claim, judged, f"by round; {TAIL_RULE}", source=verdict.PAPER, context=by_time)
 
 
 def _judge_pairs(
@@ -97,7 +104,7 @@ def _judge_pairs(
     for high, low in pairs:
         ratios = partial(final_ratios, comparison, scenario, high, low)
         checks += _check_axes(comparison, f"{high} / {low}", ratios, **options)
-    return judge(claim, checks, TAIL_RULE, source=verdict.PAPER)
+    return _judge_by_round(claim, checks)
 
 
 @dataclass(frozen=True)
@@ -340,9 +347,11 @@ def _judge_growing_lead(comparison: Comparison, baseline: str, fast: str, slow: 
         with np.errstate(divide="ignore", invalid="ignore"):
             return np.asarray(lead(axis) / final_ratios(comparison, fast, baseline, "detag", axis))
 
-    checks = _check_axes(comparison, f"{baseline} / detag at {slow},", lead, at_least=1)
-    checks += _check_axes(comparison, f"relative to {fast},", growth, at_least=MIN_FACTOR)
+    checks = _check_axes(comparison, f"{baseline} / detag ({slow})", lead, at_least=1)
+    checks += _check_axes(
+        comparison, f"growth of that ratio (from {fast})", growth, at_least=MIN_FACTOR
+    )
     if fast == slow:
         checks = [item._replace(result=None) for item in checks]
     claim = f"DeTAG's lead over {baseline} grows as κ falls"
-    return judge(claim, checks, TAIL_RULE, source=verdict.PAPER)
+    return _judge_by_round(claim, checks)

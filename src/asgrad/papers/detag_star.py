@@ -24,8 +24,8 @@ _SPLITS = {"IID": "shuffled", "non-IID": "label"}
 class DetagStarRounds(TunedExperiment):
     """DeTAG* with R gossip rounds per step versus one round with an R times larger batch.
 
-    All methods use equally many samples per step, on a ring of 16 workers. DSGT differs from DeTAG*
-    only in the number of gossip rounds, and D-PSGD also lacks gradient tracking.
+    All methods use equally many samples per step, on a ring of 16 workers. DSGT is DeTAG* with a
+    single gossip round. D-PSGD lacks gradient tracking, and sends while it computes.
 
     Parameters
     ----------
@@ -46,7 +46,10 @@ class DetagStarRounds(TunedExperiment):
 
     name: ClassVar[str] = "detag-star"
     reference: ClassVar[str] = "Lu and De Sa, JMLR 24(93), 2023"
-    note: ClassVar[str] = "the paper describes DeTAG* in words; the update and the claims are ours"
+    note: ClassVar[str] = (
+        "the paper describes DeTAG* in words; the update and the claims are ours, and the times "
+        "depend on the setting latency"
+    )
 
     @property
     def scenarios(self) -> tuple[str, ...]:
@@ -72,7 +75,7 @@ class DetagStarRounds(TunedExperiment):
         return simulate_and_evaluate(problem, case, recipe, times, marks, steps=self.steps)
 
     def check_claims(self, outcomes: SystemOutcomes) -> list[Verdict]:
-        """Check in `outcomes` whether the further rounds pay, by step and by time."""
+        """Check in `outcomes` whether DeTAG* has a lower final loss and time to target."""
         verdicts = []
         for other in (system for system in self.systems if system != _STAR):
             verdicts += [

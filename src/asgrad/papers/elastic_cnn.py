@@ -125,7 +125,8 @@ class ElasticCNN(ThreadExperiment):
             }
             for n in self.threads
         }
-        return study.check_claims(SystemOutcomes(outcomes, study.axis))
+        no_gain, helps, matches = study.check_claims(SystemOutcomes(outcomes, study.axis))
+        return [no_gain, matches, helps]
 
     def table(self, found: ThreadRuns) -> list[dict[str, Any]]:
         """Return one row per recipe and thread count, with medians at the best stepsize."""

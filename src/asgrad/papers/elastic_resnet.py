@@ -34,9 +34,9 @@ _EVALUATION_ROWS = 2000  # training images of the loss and of BatchNorm's statis
 class ElasticResNet(ErrorFeedback):
     """Top-k sparsification with and without error feedback, for ResNet-20 on Fashion-MNIST.
 
-    The stepsize decays along a cosine. It is tuned and the claims are checked in virtual time. The
-    last setting, top-k with feedback on the most threads, is repeated on real ones. Requires
-    PyTorch and about an hour of one core.
+    The images are reduced to 14 × 14 pixels, and the stepsize decays along a cosine. It is tuned
+    and the claims are checked in virtual time. The last setting, top-k with feedback on the most
+    threads, is repeated on real ones. Requires PyTorch and about an hour of one core.
 
     Parameters
     ----------
@@ -54,7 +54,8 @@ class ElasticResNet(ErrorFeedback):
 
     name: ClassVar[str] = "elastic-resnet"
     note: ClassVar[str] = (
-        "only the abstract of the paper was read; the first claim is from it, the others are ours"
+        "only the abstract of the paper was read; the first claim is from it, and is tested only "
+        "at the given shares, with a parameter server, reduced images and a short run"
     )
     evaluations: ClassVar[int] = 5  # so the last fifth of a run holds only its last model
 
@@ -63,7 +64,7 @@ class ElasticResNet(ErrorFeedback):
         check_integer(type(self).__name__, "steps", self.steps, minimum=self.evaluations)
 
     def runs_on_threads(self, scenario: str, system: str) -> bool:
-        """Return True for the last `system` in the `scenario` with the most threads, if several."""
+        """Return True for the last `system` in the asynchronous `scenario` with most threads."""
         is_most = self._thread_counts[scenario] == max(self.threads) > 1
         return is_most and system == list(self.systems)[-1]
 

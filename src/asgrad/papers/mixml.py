@@ -79,12 +79,16 @@ class MixML(ComparisonExperiment):
 
 def _judge_order(comparison: Comparison, scenario: str, mixing_times: dict[str, float]) -> Verdict:
     """Check that the final loss increases with the mixing time."""
+    from scipy.stats import rankdata  # slow to import
+
     checks, valid = [], made_progress(comparison, [*mixing_times])
     for axis, label in ROUND_AXES.items():
         losses = [final_values(comparison, scenario, method, axis) for method in mixing_times]
-        ranks = np.argsort(np.argsort([list(mixing_times.values()), *np.transpose(losses)]))
+        ranks = rankdata([list(mixing_times.values()), *np.transpose(losses)], axis=1)
+        with np.errstate(invalid="ignore"):  # equal losses have no correlation
+            correlations = np.asarray(np.corrcoef(ranks))[0, 1:]
         checks += check(
-            f"rank correlation, {label}", Estimate.from_seeds(np.corrcoef(ranks)[0, 1:]),
+            f"rank correlation, {label}", Estimate.from_seeds(correlations),
             at_least=_MIN_CORRELATION, axis=axis.removesuffix("s"), valid=valid,
         )  # fmt: skip
     return judge(f"on {scenario} data, loss increases with t_mix", checks, TAIL_RULE, source=OURS)
@@ -96,7 +100,8 @@ def _judge_similar(comparison: Comparison, mixing_times: dict[str, float]) -> Ve
     spread = Estimate.exact(np.nan)
     if len(similar) > 1:
         losses = [final_values(comparison, "sorted", method, "steps") for method in similar]
-        spread = Estimate.from_ratios(np.max(losses, axis=0), np.min(losses, axis=0))
+        losses.sort(key=lambda values: float(np.median(values)))
+        spread = Estimate.from_ratios(losses[-1], losses[0])
     checks = check(
         "highest / lowest loss, t_mix 16 to 24", spread, at_most=MIN_FACTOR,
         valid=made_progress(comparison, [*mixing_times]),
@@ -110,15 +115,14 @@ def _judge_distance(comparison: Comparison, problems: dict[str, Softmax]) -> Ver
     Here γ is the stepsize, M the largest gradient norm and t_mix the mixing time.
     """
     stepsizes = {s.method: s.stepsize for s in comparison.lines if s.scenario == "sorted"}
-    largest: dict[int, float] = {}
-    for (method, seed), trace in comparison.traces.items():
-        largest.setdefault(seed, np.nan)
+    largest = np.nan  # one violation refutes a bound, so the worst seed counts
+    for (method, _), trace in comparison.traces.items():
         if not np.isnan(stepsizes[method]):
             run = consistency(trace, problems["sorted"], stepsizes[method])
-            largest[seed] = np.fmax(largest[seed], run.typical / run.mixed)
+            largest = np.fmax(largest, run.typical / run.mixed)
     return judge(
         "models stay within 2γ M t_mix of their mean",
-        check("largest distance / bound", Estimate.from_seeds(list(largest.values())), at_most=1),
+        check("largest distance / bound", Estimate.exact(largest), at_most=1),
         "the root mean square distance over workers and steps, where M is the largest gradient "
         "norm (sorted data, at the best stepsizes γ)",
         source=OURS,

@@ -7,7 +7,7 @@ import io
 import shlex
 import tomllib
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, replace
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -77,7 +77,8 @@ def reproduce(
     """Run a paper experiment and check the paper's claims.
 
     An interrupted run is resumed. For a finished run, only the verdicts and the figure are
-    recomputed.
+    recomputed. A comparison keeps its seeds, unless the setting `seeds` is larger than their
+    number and differs from its default.
 
     Parameters
     ----------
@@ -137,6 +138,11 @@ def reproduce(
     )
     with open_comparison(folder, overwrite=overwrite, resume=resume) as run, bar as advance:
         run.writes_report = False
+        stored = run.stored_requests.get("seeds", [])
+        if count := _get_seeds_to_keep(selected, stored):
+            notes += (f"using the stored run's seeds={count}; pass --overwrite to start again",)
+            selected = replace(selected, seeds=count)  # type: ignore[call-arg]
+            question["seeds"] = count
         comparison = run_comparison(
             ComparisonSettings(**question, protocol=GRID, seed=selected.seed or None),
             run,
@@ -187,6 +193,21 @@ def load_problems(
     )
     problem = experiment.question(data or settings.get("data", ""))["problem"]
     return dict(problem) if isinstance(problem, Mapping) else dict.fromkeys(scenarios, problem)
+
+
+def _get_seeds_to_keep(experiment: Experiment, stored: Sequence[int]) -> int:
+    """Return the number of `stored` seeds if it overrides the setting `seeds`, or else 0.
+
+    A comparison never drops seeds, and a default that has grown must not extend an earlier run.
+    """
+    if stored and stored[0] != experiment.seed_range(1)[0] and hasattr(experiment, "seeds"):
+        raise AsgradError(
+            "reproduce: the setting seed must be that of the stored run, got "
+            f"{experiment.seed}; choose another folder with --out, or pass --overwrite."
+        )
+    count = getattr(experiment, "seeds", len(stored))
+    is_default = count == getattr(type(experiment), "seeds", None)
+    return len(stored) if count < len(stored) or (count > len(stored) and is_default) else 0
 
 
 def _reproduce_run_by_run(

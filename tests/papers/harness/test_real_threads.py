@@ -121,7 +121,7 @@ def test_elastic_cnn_accepts_cifar10_files(tmp_path, error_line):
         == "recipe,threads,stepsize,accuracy,loss,B,steps a second,least loss,largest loss"
     )
     assert [row.count(",1,0.01,") for row in summary[1:]] == [1, 1, 1]
-    assert done.verdicts[2].claim.startswith("top 0.1% with")
+    assert done.verdicts[1].claim.startswith("top 0.1% with")
     assert done.figure.is_file()
 
 
@@ -220,7 +220,7 @@ def test_stepsize_search_uses_worse_seed():
     [
         (0.1, 0.2, 0.1, ["not reproduced in our setting", "holds", "holds"]),
         (0.1, 0.2, 0.2, ["reproduced", "does not hold", "does not hold"]),
-        (0.1, 0.1, 0.1, ["inconclusive", "does not hold", "holds"]),  # nothing to gain
+        (0.1, 0.1, 0.1, ["inconclusive", "holds", "does not hold"]),  # nothing to gain
         (2.3, 2.3, 2.3, ["inconclusive"] * 3),  # a uniform guess has the loss ln 10 = 2.303
     ],
 )

@@ -12,13 +12,13 @@ from asgrad.engine.replay import Result, Status
 from asgrad.engine.replay.metrics import has_changed
 from asgrad.experiments import Comparison
 from asgrad.papers.estimate import Estimate
-from asgrad.papers.verdict import Verdict, check, judge
+from asgrad.papers.verdict import PAPER, Verdict, check, judge, make_measurements
 
 MIN_FACTOR = 1.25
 """Smallest ratio that counts as a difference; smaller ones may be noise."""
 
 AXES = {"steps": "by step", "times": "by time"}
-TAIL_RULE = "medians over the last fifth of the common range, at the best stepsizes, paired by seed"
+TAIL_RULE = "medians over the last fifth, paired by seed, at the stepsizes that other seeds choose"
 _WINDOW = 0.2  # final fraction of a run over which the median is taken, so no single point decides
 
 
@@ -116,11 +116,12 @@ def judge_ends_lower(
     at_least, at_most : float
         Accepted range of the ratio.
     axes : sequence of {"steps", "times"}
-        Axes along which the methods are compared, each at their common end.
+        Axes along which the methods are compared, each at their common end. A claim of the paper
+        is judged on the first, which must be the paper's; the others are only shown.
     paper : str
         The paper's value of the ratio. It is shown for the first of `axes`.
     """
-    checks = []
+    checks, context = [], []
     for axis in axes:
         ratios = {
             scenario.name: Estimate.from_seeds(
@@ -128,8 +129,12 @@ def judge_ends_lower(
             )
             for scenario in comparison.scenarios
         }
+        quantity = f"{high} / {low}, {AXES[axis]}"
+        if source == PAPER and axis != axes[0]:
+            context += make_measurements(quantity, ratios)
+            continue
         checks += check(
-            f"{high} / {low}, {AXES[axis]}",
+            quantity,
             ratios,
             at_least=at_least,
             at_most=at_most,
@@ -137,7 +142,7 @@ def judge_ends_lower(
             paper=paper if axis == axes[0] else "",
             valid=made_progress(comparison, [high, low]),
         )
-    return judge(claim, checks, TAIL_RULE, source=source)
+    return judge(claim, checks, TAIL_RULE, source=source, context=context)
 
 
 def mean_square(run: Result, *, steps: int | None = None) -> np.ndarray:
