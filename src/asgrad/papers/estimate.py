@@ -91,9 +91,10 @@ class Estimate:
     def __str__(self) -> str:
         """Return the value with its interval, such as "1.3 (1.1 to 1.5)"."""
         text = f"{self.bound} {format_number(self.value)}".lstrip()
-        if self.interval is None or math.isnan(self.value) or self.interval[0] == self.interval[1]:
+        if self.interval is None or math.isnan(self.value):
             return text
-        return f"{text} ({' to '.join(map(format_number, self.interval))})"
+        low, high = map(format_number, self.interval)
+        return text if low == high else f"{text} ({low} to {high})"
 
 
 def format_number(value: float) -> str:

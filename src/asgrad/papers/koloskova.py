@@ -5,10 +5,11 @@ from __future__ import annotations
 from dataclasses import dataclass
 from functools import partial
 from math import inf, isnan, nan
-from typing import Any, ClassVar
+from typing import TYPE_CHECKING, Any, ClassVar
 
 import numpy as np
 
+from asgrad._display.labels import method_name
 from asgrad.engine.replay import Result
 from asgrad.engine.simulation import simulate
 from asgrad.experiments import Comparison
@@ -16,9 +17,13 @@ from asgrad.papers import verdict
 from asgrad.papers.estimate import Estimate
 from asgrad.papers.experiment import ComparisonExperiment, Conclusion
 from asgrad.papers.harness.final_values import MIN_FACTOR, mean_square, tuned_scores
+from asgrad.papers.harness.power_laws import PowerLaw, draw_power_laws
 from asgrad.papers.verdict import OURS, Verdict, check, judge, make_measurements
 from asgrad.problems import LeastSquares, Logistic, Quadratic
 from asgrad.times import Fixed
+
+if TYPE_CHECKING:
+    from matplotlib.figure import Figure
 
 PAPER = "arXiv 2206.08307"
 
@@ -66,7 +71,7 @@ class KoloskovaSlowWorker(ComparisonExperiment):
             "seeds": self.seeds,
             "steps": self.steps,
             "evaluations": self.evaluations,
-            # with this metric, the figure shows the straggler's gradients
+            # with this metric, the report shows the straggler's gradients
             "metric": "time_to_target",
             "target": self.goal * float(np.linalg.norm(problem.full_gradient(problem.x0))),
         }
@@ -85,7 +90,17 @@ class KoloskovaSlowWorker(ComparisonExperiment):
                 at_most=MIN_FACTOR,
             ),
         ]
-        return Conclusion(verdicts)
+        return Conclusion(verdicts, draw=partial(self._draw, found, question))
+
+    def _draw(self, comparison: Comparison, question: dict[str, Any]) -> Figure:
+        """Return a figure of the steps to the target by slowdown; a miss counts as all steps."""
+        score, laws = partial(_settling_point, axis="steps", goal=question["target"]), {}
+        for method in question["methods"]:
+            steps = [tuned_scores(comparison.runs(s, method), score) for s in question["times"]]
+            shown = np.clip(np.transpose(steps), 1, self.steps)
+            laws[method_name(method)] = PowerLaw(np.array(self.slower), shown)
+        ylabel = f"steps to the target (at most {self.steps})"
+        return draw_power_laws([("slowdown of the straggler", ylabel, laws)])
 
     def _judge_slowdown(
         self, comparison: Comparison, method: str, claim: str, **limits: Any

@@ -47,7 +47,8 @@ def draw_power_laws(panels: Sequence[tuple[str, str, Mapping[str, PowerLaw]]]) -
             for exponent in law.reference:
                 line = np.median(law.y[:, 0]) * (law.x / law.x[0]) ** exponent
                 axes.plot(law.x, line, ":", color=f"C{index}")
-        axes.plot([], [], ":", color="#666666", label="theory")
+        if any(item.reference for item in laws.values()):
+            axes.plot([], [], ":", color="#666666", label="theory")
         axes.set(xscale="log", yscale="log", xlabel=xlabel, ylabel=ylabel)
         axes.set_xticks(law.x, [f"{x:g}" for x in law.x])
         axes.set_xticks([], minor=True)
