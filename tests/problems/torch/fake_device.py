@@ -109,6 +109,9 @@ def install():
             return [torch.bfloat16]
 
     backend_registration._setup_privateuseone_for_python_backend("gpu", Backend())
+    # Autograd's device thread may release Python tensors after backward() has returned. If the
+    # interpreter is exiting by then, the process aborts.
+    torch.autograd.set_multithreading_enabled(False)
     STATE.library = torch.library.Library("aten", "IMPL")
     STATE.library.impl("empty.memory_format", _empty, "PrivateUse1")
     STATE.library.impl("empty_strided", _empty_strided, "PrivateUse1")
