@@ -120,11 +120,14 @@ def test_default_grid_is_from_notebook():
     assert max(papers.AsgradSmallStepsizes().stepsizes) == 0.005
 
 
-def test_setting_seed_selects_other_seeds(tmp_path):
-    done = papers.reproduce(
-        "koloskova-minibatch:until_time=20,seeds=2,seed=1", out=tmp_path / "run"
-    )
-    assert {key.seed for key in done.found.results} == {1000, 1001}
+def test_setting_seed_selects_other_seeds_and_resumes(tmp_path, error_line):
+    def reproduce(settings):
+        spec = f"koloskova-minibatch:until_time=20,{settings}"
+        return {key.seed for key in papers.reproduce(spec, out=tmp_path / "run").found.results}
+
+    assert reproduce("seeds=1,seed=1") == {1000}
+    assert reproduce("seeds=2,seed=1") == {1000, 1001}
+    assert "seed must be that of the stored run" in error_line(lambda: reproduce("seeds=2"))
 
 
 def test_stored_run_gains_seeds_only_on_request(tmp_path, error_line):

@@ -138,8 +138,7 @@ def reproduce(
     )
     with open_comparison(folder, overwrite=overwrite, resume=resume) as run, bar as advance:
         run.writes_report = False
-        stored = run.stored_requests.get("seeds", [])
-        if count := _get_seeds_to_keep(selected, stored):
+        if count := _get_seeds_to_keep(selected, run.stored_requests):
             notes += (f"using the stored run's seeds={count}; pass --overwrite to start again",)
             selected = replace(selected, seeds=count)  # type: ignore[call-arg]
             question["seeds"] = count
@@ -195,12 +194,13 @@ def load_problems(
     return dict(problem) if isinstance(problem, Mapping) else dict.fromkeys(scenarios, problem)
 
 
-def _get_seeds_to_keep(experiment: Experiment, stored: Sequence[int]) -> int:
-    """Return the number of `stored` seeds if it overrides the setting `seeds`, or else 0.
+def _get_seeds_to_keep(experiment: Experiment, requests: Mapping[str, Any]) -> int:
+    """Return the number of seeds in the stored `requests` if it overrides `seeds`, or else 0.
 
     A comparison never drops seeds, and a default that has grown must not extend an earlier run.
     """
-    if stored and stored[0] != experiment.seed_range(1)[0] and hasattr(experiment, "seeds"):
+    stored = requests.get("seeds", [])
+    if stored and (requests.get("seed") or 0) != experiment.seed:
         raise AsgradError(
             "reproduce: the setting seed must be that of the stored run, got "
             f"{experiment.seed}; choose another folder with --out, or pass --overwrite."
