@@ -1,4 +1,4 @@
-"""Startup times: import, ``--help``, and `compare` with a cold and a warm compilation cache.
+"""Startup times: import, ``--help``, and `compare` and `certify` with a cold and a warm cache.
 
 ``python -m bench.startup CHECKOUT [--repeats N]`` times `compare` side by side with another
 checkout of asgrad, in alternating runs.
@@ -53,6 +53,27 @@ def run(path: str | None) -> Iterator[dict[str, object]]:
             seconds, cpu_seconds = _time_command(command, **environment)
             result = f"{seconds:.2f} s ({cpu_seconds:.2f} s CPU)"
             yield {"job": job, "asgrad": result, "plain": "", "ratio": None, "goal": None}
+        yield _measure_certify(folder)
+
+
+def _measure_certify(folder: str) -> dict[str, object]:
+    """Time `certify` and the comparison that it explains, in alternating runs."""
+    asgrad = [sys.executable, "-m", "asgrad"]
+    first, *warm = (
+        [
+            _time_command([*asgrad, *command, f"{folder}/{repeat}"], NUMBA_CACHE_DIR=folder)[0]
+            for command in (["compare", "--out"], ["certify"])
+        ]
+        for repeat in range(4)
+    )
+    compare, certify = map(median, zip(*warm, strict=True))
+    return {
+        "job": "certify the default comparison",
+        "asgrad": f"{certify:.1f} s ({first[1]:.1f} s with compilation)",
+        "plain": f"{compare:.1f} s (compare)",
+        "ratio": compare / certify,
+        "goal": 1.0,
+    }
 
 
 def _time_compare(checkout: Path) -> dict[str, tuple[float, float]]:
