@@ -51,13 +51,13 @@ ENTRIES = (
         "A shortened paper reproduction: one worker is 10 or 100 times slower than the other "
         "nine. A constant stepsize is compared with a delay-adaptive one.",
         "asgrad paper koloskova-slow-worker:steps=4000,evaluations=400,slower=10/100",
-        {"figures/paper.png": "Gradient norm by step and by time, for two speeds of one worker"},
+        {"figures/paper.png": "Steps to the target, for two speeds of one worker"},
     ),
     Entry(
         "Four distributions of worker times",
         "A shortened version of the main figure of the AsGrad paper, on bundled data. It "
         "compares pure, random and shuffled job assignment.",
-        "asgrad paper asgrad:steps=2500,evaluations=250",
+        "asgrad paper asgrad:steps=2500,evaluations=250,seeds=6",
         {"figures/paper.png": "Gradient norm by step and by time, for four distributions"},
     ),
 )

@@ -22,6 +22,7 @@ if TYPE_CHECKING:
 # would squeeze all other curves together.
 _MIN_RELATIVE_Y = 1e-5
 _LEGEND_CHARS_PER_INCH = 13
+_PANELS_INCHES, _LEGEND_ROW_INCHES = 5.0, 0.2  # heights
 _MAX_POINTS = 400  # per curve; more than a panel has pixels
 
 
@@ -79,7 +80,8 @@ def draw_comparison(
     extra_names = (name for extra in extra_curves.values() for name in extra)
     methods = list(dict.fromkeys([*(cell.method for cell in comparison.cells), *extra_names]))
     styles = line_styles(methods)
-    figure = PaperFigure(figsize=(2.0 + 2.5 * max(len(curves), 2), 5.2), layout="constrained")
+    figure = PaperFigure(layout="constrained")
+    figure.set_figwidth(2.0 + 2.5 * max(len(curves), 2))
     rows = figure.subplots(2, len(curves), sharey=True, squeeze=False)
     for column, (scenario, lines) in enumerate(curves.items()):
         for row, xlabel in enumerate((step_label, "time (s)")):
@@ -91,6 +93,7 @@ def draw_comparison(
                 plot_seeds(axes, grid[indices], values[..., indices], **style)
             axes.set(xlabel=xlabel, yscale="log")
             axes.set_xlim(left=0)
+            axes.locator_params(axis="x", nbins=4)
             axes.grid(alpha=0.25)
         rows[0, column].set_title(scenario, fontsize=10)
     lowest, highest = rows[0, 0].get_ylim()  # the y axis is shared
@@ -99,11 +102,9 @@ def draw_comparison(
         axes.set_ylabel(axis_label(comparison.rule.metric))
     handles = legend_handles(figure)
     n_columns = int(_LEGEND_CHARS_PER_INCH * figure.get_figwidth()) // (max(map(len, handles)) + 6)
+    n_columns = min(max(1, n_columns), 4)
+    figure.set_figheight(_PANELS_INCHES + _LEGEND_ROW_INCHES * np.ceil(len(handles) / n_columns))
     figure.legend(
-        handles.values(),
-        handles.keys(),
-        loc="outside lower center",
-        ncols=min(max(1, n_columns), 4),
-        fontsize=9,
+        handles.values(), handles.keys(), loc="outside lower center", ncols=n_columns, fontsize=9
     )
     return figure
