@@ -70,10 +70,11 @@ def replace_tables(page: str, kind: str, name: str, tables: str) -> str:
 if __name__ == "__main__":
     for run in map(Path, sys.argv[1:]):
         name = tomllib.loads((run / "settings.toml").read_text("utf-8"))["experiment"]
+        verdicts = format_verdicts(run)
         for path in DOCS.glob("*.md"):
             page = path.read_text("utf-8")
             if f"({name}.png)" in page:
                 shutil.copyfile(run / "figures" / "paper.png", DOCS / f"{name}.png")
             if (run / "summary.csv").exists():
                 page = replace_tables(page, "summary", name, format_summary(run))
-            path.write_text(replace_tables(page, "verdicts", name, format_verdicts(run)), "utf-8")
+            path.write_text(replace_tables(page, "verdicts", name, verdicts), "utf-8")
