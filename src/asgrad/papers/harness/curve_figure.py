@@ -18,9 +18,9 @@ if TYPE_CHECKING:
     from matplotlib.figure import Figure
     from numpy.typing import ArrayLike
 
-# Lower axis limit relative to the upper one. Without it, a method that converges to rounding error
-# would squeeze all other curves together.
-_MIN_RELATIVE_Y = 1e-5
+# Lower axis limit relative to the initial value. Without it, a method that converges to rounding
+# error would squeeze all other curves together.
+_MIN_RELATIVE_Y = 1e-6
 _LEGEND_CHARS_PER_INCH = 13
 _PANELS_INCHES, _LEGEND_ROW_INCHES = 5.0, 0.2  # heights
 _MAX_POINTS = 400  # per curve; more than a panel has pixels
@@ -96,8 +96,10 @@ def draw_comparison(
             axes.locator_params(axis="x", nbins=4)
             axes.grid(alpha=0.25)
         rows[0, column].set_title(scenario, fontsize=10)
-    lowest, highest = rows[0, 0].get_ylim()  # the y axis is shared
-    rows[0, 0].set_ylim(bottom=max(lowest, _MIN_RELATIVE_Y * highest))
+    lowest, _ = rows[0, 0].get_ylim()  # the y axis is shared
+    starts = (line.get_ydata()[0] for axes in rows[0] for line in axes.lines)
+    initial = min(filter(np.isfinite, starts), default=0.0)
+    rows[0, 0].set_ylim(bottom=max(lowest, _MIN_RELATIVE_Y * initial))
     for axes in rows[:, 0]:
         axes.set_ylabel(axis_label(comparison.rule.metric))
     handles = legend_handles(figure)
