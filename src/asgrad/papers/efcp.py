@@ -13,7 +13,7 @@ from asgrad.papers.estimate import Estimate
 from asgrad.papers.harness.image_perceptron import make_perceptron
 from asgrad.papers.harness.stepsize_search import TunedCase, TunedExperiment
 from asgrad.papers.harness.tuned_training import simulate_and_evaluate
-from asgrad.papers.harness.tuned_verdicts import SystemOutcomes
+from asgrad.papers.harness.tuned_verdicts import FINAL_RULE, SystemOutcomes
 from asgrad.papers.verdict import PAPER, Verdict, check, judge, make_measurements
 from asgrad.recipes import parse_recipe
 
@@ -91,15 +91,19 @@ class SparsePreconditioners(TunedExperiment):
         """Check the sparse optimizers in `outcomes` against dense ones, SGD, and no feedback."""
         matches, lower = outcomes.check_matches, outcomes.check_lower
         return [
-            matches(
-                "sparse M-FAC matches dense M-FAC", "sparse M-FAC", "dense M-FAC", "no loss", PAPER
-            ),
-            matches("sparse GGT matches dense GGT", "sparse GGT", "dense GGT", "no loss", PAPER),
+            matches("sparse M-FAC matches dense M-FAC", "sparse M-FAC", "dense M-FAC"),
+            matches("sparse GGT matches dense GGT", "sparse GGT", "dense GGT"),
             self._check_memory(),
             lower("error feedback is needed", "sparse M-FAC", "no-feedback M-FAC"),
             lower("sparse M-FAC ends lower than SGD", "sparse M-FAC", "momentum SGD"),
             lower("sparse GGT ends lower than SGD", "sparse GGT", "momentum SGD"),
+            *(self._check_accuracy(outcomes, name) for name in _AUTHORS_WINDOWS),
         ]
+
+    def _check_accuracy(self, outcomes: SystemOutcomes, name: str) -> Verdict:
+        """Check the paper's claim, which concerns the accuracy and not the training loss."""
+        checks = outcomes.check_accuracies(f"sparse {name}", f"dense {name}", "no loss")
+        return judge(f"sparse {name} keeps the accuracy", checks, FINAL_RULE, source=PAPER)
 
     def _check_memory(self) -> Verdict:
         """Compare all state of a sparse optimizer with only the window of a dense one."""

@@ -80,13 +80,15 @@ class KoloskovaSlowWorker(ComparisonExperiment):
         """Check whether the straggler slows down SGD with constant and delay-adaptive stepsizes."""
         constant, adaptive = question["methods"]
         verdicts = [
+            # The theorem is only an upper bound, and does not cover the last model.
             self._judge_slowdown(
-                found, constant, "τ_max slows down a constant stepsize", at_least=MIN_FACTOR
+                found, constant, "τ_max slows down a constant stepsize", OURS, at_least=MIN_FACTOR
             ),
             self._judge_slowdown(
                 found,
                 adaptive,
                 "τ_max does not slow down the delay-adaptive stepsize",
+                verdict.PAPER,
                 at_most=MIN_FACTOR,
             ),
         ]
@@ -103,7 +105,7 @@ class KoloskovaSlowWorker(ComparisonExperiment):
         return draw_power_laws([("slowdown of the straggler", ylabel, laws)])
 
     def _judge_slowdown(
-        self, comparison: Comparison, method: str, claim: str, **limits: Any
+        self, comparison: Comparison, method: str, claim: str, source: str, **limits: Any
     ) -> Verdict:
         """Check by how much the slowest straggler delays the target, against `check`'s `limits`."""
         (goal,) = comparison.scenarios[0].targets
@@ -119,7 +121,7 @@ class KoloskovaSlowWorker(ComparisonExperiment):
         rule = (
             f"until ‖∇f‖ stays below {self.goal:g} times its initial value, at the best stepsizes"
         )
-        return judge(claim, checks, rule, source=verdict.PAPER)
+        return judge(claim, checks, rule, source=source)
 
 
 def _settling_point(run: Result, *, axis: str, goal: float) -> np.ndarray:

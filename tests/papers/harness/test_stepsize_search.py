@@ -150,6 +150,15 @@ def test_matching_needs_loss_accuracy_and_sound_tuning(outcomes, status):
     assert against_baseline(*outcomes).check_matches("", "a", "b", source="paper").status == status
 
 
+@pytest.mark.parametrize(("accuracy", "outcome"), [(0.795, "holds"), (0.785, "does not hold")])
+def test_efcp_paper_is_judged_by_accuracy_alone(accuracy, outcome):
+    experiment = papers.SparsePreconditioners()
+    systems = dict.fromkeys(experiment.systems, make_outcome(1.0))
+    systems["sparse GGT"] = make_outcome(1.1, accuracy=accuracy)
+    verdicts = experiment.check_claims(SystemOutcomes({"": systems}, "step"))
+    assert [v.outcome for v in verdicts if v.source == "paper" and "GGT" in v.claim] == [outcome]
+
+
 def test_equal_losses_count_only_after_learning():
     outcomes = SystemOutcomes({"": dict.fromkeys("ab", make_outcome(1.9))}, "step")
     assert outcomes.check_matches("", "a", "b").status == "inconclusive"

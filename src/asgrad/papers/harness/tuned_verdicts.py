@@ -135,12 +135,17 @@ class SystemOutcomes:
         source : {"paper", "ours"}
             Whether the paper makes the claim.
         """
-        checks = self.check_losses(system, baseline, at_most=LOSS_FACTOR) + self._check(
+        checks = self.check_losses(system, baseline, at_most=LOSS_FACTOR)
+        checks += self.check_accuracies(system, baseline, paper)
+        return judge(claim, checks, FINAL_RULE, source=source)
+
+    def check_accuracies(self, system: str, baseline: str, paper: str = "") -> list[Check]:
+        """Check that `system` keeps the accuracy of `baseline`; `paper` is the reported change."""
+        return self._check(
             "change in accuracy, points", system, baseline,
             lambda new, base: Estimate.from_seeds(new.accuracies - base.accuracies),
             at_least=-_ACCURACY_POINTS, axis=self.axis, paper=paper,
         )  # fmt: skip
-        return judge(claim, checks, FINAL_RULE, source=source)
 
     def check_lower(self, claim: str, system: str, baseline: str, source: str = OURS) -> Verdict:
         """Check the `claim` of `source` that `system` ends clearly lower than `baseline`."""
