@@ -44,7 +44,10 @@ class ClientEvaluation:
         self, grid: Grid, config: Mapping[str, Any], keys: RecordKeys, wait_timeout: float
     ):
         check_config("evaluate_config", config)
-        self._grid, self._config, self._keys, self._wait_timeout = grid, config, keys, wait_timeout
+        self._grid = grid
+        self._config = config
+        self._keys = keys
+        self._wait_timeout = wait_timeout
 
     def __call__(self, step: int, arrays: ArrayRecord) -> dict[str, Any] | None:
         """Evaluate the model `arrays` of `step` on the clients.

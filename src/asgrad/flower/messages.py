@@ -52,7 +52,9 @@ class MessageCodec:
     """
 
     def __init__(self, problem: Remote, config: Mapping[str, Any], keys: RecordKeys):
-        self._problem, self._config, self.keys = problem, config, keys
+        self._problem = problem
+        self._config = config
+        self.keys = keys
         check_config("train_config", config)
         self._latest: tuple[int, ArrayRecord | None] = (-1, None)
         """Step and ArrayRecord of the most recently serialized model."""

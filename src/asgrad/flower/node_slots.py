@@ -33,7 +33,8 @@ class NodeSlots:
         Return the IDs that were not online before.
         """
         new = sorted(set(online) - self._online)
-        self._online, self._silent = set(online), set(silent)
+        self._online = set(online)
+        self._silent = set(silent)
         for node in self._waiting.keys() - self._online:
             del self._waiting[node]
         return new

@@ -73,10 +73,15 @@ class ReplyReader:
         n_examples: list[float],
         deltas: DeltaWriter | None,
     ):
-        self.n_examples, self.deltas = n_examples, deltas
-        self._problem, self._codec, self._clock = problem, codec, clock
-        self._encode, self._initial = encode, problem.buffer_values
-        self._n_mixed, self._mix_lock = 0, threading.Lock()
+        self.n_examples = n_examples
+        self.deltas = deltas
+        self._problem = problem
+        self._codec = codec
+        self._clock = clock
+        self._encode = encode
+        self._initial = problem.buffer_values
+        self._n_mixed = 0
+        self._mix_lock = threading.Lock()
         self._nodes: dict[int | None, _NodeTiming] = {}
 
     @property
@@ -163,7 +168,8 @@ class ReplyReader:
 
     def restore(self, statistics: dict[str, Any]) -> None:
         """Restore the averaged running statistics, such as BatchNorm's, from a checkpoint."""
-        self._n_mixed, buffers = statistics["n_mixed"], self._problem.buffer_values
+        self._n_mixed = statistics["n_mixed"]
+        buffers = self._problem.buffer_values
         saved = statistics["arrays"]
         mixed = {name: np.array(values, buffers[name].dtype) for name, values in saved.items()}
         self._problem.buffer_values = buffers | mixed
@@ -209,7 +215,8 @@ class _NodeTiming:
     """
 
     def __init__(self) -> None:
-        self._min_offset, self._max_offset = -np.inf, np.inf
+        self._min_offset = -np.inf
+        self._max_offset = np.inf
         """Bounds on the seconds by which the node's clock is ahead of the server's."""
         self._last_finish = -np.inf
         """Time at which the node finished its last job, on the run's clock."""
@@ -232,7 +239,8 @@ class _NodeTiming:
         A job cannot start before it was sent or while the node runs another. The earliest possible
         time is used unless the client reported its training time in `seconds`.
         """
-        before, self._last_finish = self._last_finish, max(self._last_finish, ended)
+        before = self._last_finish
+        self._last_finish = max(self._last_finish, ended)
         earliest = max(sent, before) if before <= ended else sent  # replies may overtake others
         return earliest if seconds is None else max(earliest, ended - seconds)
 

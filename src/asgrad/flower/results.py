@@ -79,7 +79,8 @@ class FlowerRecorder:
     """
 
     def __init__(self, folder: Path | None, resume: bool):
-        self._folder, self._resume = folder, resume
+        self._folder = folder
+        self._resume = resume
         names = _TRAINED, _ON_CLIENTS, _ON_SERVER
         self._logs = {name: MetricsLog(None, resume) for name in names}
         self._session: Any = None
@@ -117,7 +118,8 @@ class FlowerRecorder:
 
     def on_open(self, problem: Remote, session: Session) -> None:
         """Keep `session` for its client metrics, and write the initial model and manifest."""
-        self._session, folder = session, self._folder
+        self._session = session
+        folder = self._folder
         if folder:
             session.rescue = partial(self._write, problem)
             if not self._resume:

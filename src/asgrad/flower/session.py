@@ -108,8 +108,11 @@ class FlowerSession(Session):
         asks_partition: bool,
     ):
         self._asks_partition = asks_partition
-        self._clock, self._codec, self._reader = context.clock, codec, reader
-        self._per_node, self._wait_timeout = jobs_per_node, wait_timeout
+        self._clock = context.clock
+        self._codec = codec
+        self._reader = reader
+        self._per_node = jobs_per_node
+        self._wait_timeout = wait_timeout
         self._workers = [_NodeWorker(health) for health in healths]
         self._slots = NodeSlots(len(healths) // jobs_per_node)
         state = cast("Mapping[str, Any]", context.saved_state or {})
@@ -201,7 +204,8 @@ class FlowerSession(Session):
                     self._fail(index, job, "no response from Flower")
                 else:
                     self._finish_canceled(job)
-        events, self._events = self._events, []
+        events = self._events
+        self._events = []
         return events
 
     def may_join(self) -> bool:
@@ -368,7 +372,8 @@ class FlowerSession(Session):
             job, x = worker.waiting.popleft()
             if job.status == JobStatus.IN_FLIGHT:
                 timeout = worker.health.timeout
-                worker.running, worker.requested_at = job, self._clock()
+                worker.running = job
+                worker.requested_at = self._clock()
                 worker.expires_at = worker.requested_at + timeout + _GRACE
                 self._transport.send(
                     partial(self._make_request, job, node, x, timeout),
@@ -417,7 +422,8 @@ class FlowerSession(Session):
                 reason = "no reply in time" if result.code in _NO_REPLY else result.reason
                 self._fail(job.worker, job, reason)
             return
-        self._last_activity, self._has_delivered = time.monotonic(), True
+        self._last_activity = time.monotonic()
+        self._has_delivered = True
         worker.health.record_duration(self._clock() - worker.requested_at)
         worker.health.failures = 0
         worker.running = None

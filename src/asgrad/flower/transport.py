@@ -56,11 +56,14 @@ class GridTransport:
         on_nodes: Callable[[Mapping[int, bool]], None],
         on_stop: Callable[[], None],
     ):
-        self._grid, self._poll_interval = grid, poll_interval
-        self._on_nodes, self._on_stop = on_nodes, on_stop
+        self._grid = grid
+        self._poll_interval = poll_interval
+        self._on_nodes = on_nodes
+        self._on_stop = on_stop
         self.failure = ""
         """The error that made the grid unreachable, or an empty string."""
-        self._n_failures, self._failed_at = 0, 0.0
+        self._n_failures = 0
+        self._failed_at = 0.0
         self._outbox: queue.SimpleQueue[tuple[Callable, ReplyCallback, Callable] | None]
         self._outbox = queue.SimpleQueue()
         self._pending: dict[str, ReplyCallback] = {}

@@ -58,8 +58,11 @@ class DataMonitor:
     """
 
     def __init__(self, may_divide: bool):
-        self._may_divide, self._shard = may_divide, _StreamShard()
-        self._digest, self._is_sent, self._has_warned = "", False, False
+        self._may_divide = may_divide
+        self._shard = _StreamShard()
+        self._digest = ""
+        self._is_sent = False
+        self._has_warned = False
 
     @property
     def has_digest(self) -> bool:
@@ -88,11 +91,14 @@ class DataMonitor:
 
     def reset(self) -> None:
         """Prepare for a new connection to the server."""
-        self._is_sent, self._shard.index, self._shard.count = False, 0, 1
+        self._is_sent = False
+        self._shard.index = 0
+        self._shard.count = 1
 
     def divide(self, position: int, n_present: int, *, quietly: bool = False) -> None:
         """Handle `messages.SameData`: divide the stream if there is one, and warn once."""
-        self._shard.index, self._shard.count = position, n_present
+        self._shard.index = position
+        self._shard.count = n_present
         if self._has_warned:
             return
         self._has_warned = True
@@ -115,7 +121,8 @@ class _StreamShard:
     """
 
     def __init__(self) -> None:
-        self.index, self.count = 0, 1
+        self.index = 0
+        self.count = 1
         self._loader: DataLoader | None = None
 
     def attach(self) -> bool:
@@ -138,7 +145,8 @@ class _StreamShard:
 
     def detach(self) -> None:
         """Let the loader yield all batches again."""
-        self.index, self.count = 0, 1
+        self.index = 0
+        self.count = 1
         if self._loader is not None:
             del self._loader._get_iterator
             self._loader = None

@@ -45,7 +45,8 @@ class Budget:
     """
 
     def __init__(self, settings: ServeSettings, method: AnyMethod, members: Membership):
-        self._settings, self._members = settings, members
+        self._settings = settings
+        self._members = members
         self.stragglers = Stragglers(method, members)
         self._total_steps: int | None = None
         self.initial_steps: int | None = 0

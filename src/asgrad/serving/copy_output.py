@@ -37,8 +37,10 @@ class OutputRelay:
     """
 
     def __init__(self, pipe: IO[bytes], stream: TextIO, prefix: str):
-        self._stream, self._prefix = stream, prefix.encode()
-        self._lock, self._is_closed = threading.Lock(), False
+        self._stream = stream
+        self._prefix = prefix.encode()
+        self._lock = threading.Lock()
+        self._is_closed = False
         self._unfinished = b""
         self._printed_bar: bytes | None = None
         """The state of the unfinished line that was printed last."""
@@ -95,9 +97,11 @@ class OutputRelay:
     def _print_bar(self) -> None:
         """Print the current state of a progress bar, if it has changed."""
         with self._lock:
-            self._timer, state = None, _get_last_state(self._unfinished)
+            self._timer = None
+            state = _get_last_state(self._unfinished)
             if b"\r" in self._unfinished and state and state != self._printed_bar:
-                self._printed_bar, self._bar_due = state, time.monotonic() + _BAR_SECONDS
+                self._printed_bar = state
+                self._bar_due = time.monotonic() + _BAR_SECONDS
                 self._write([state])
 
     def _write(self, lines: list[bytes]) -> None:

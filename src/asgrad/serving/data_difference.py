@@ -54,8 +54,11 @@ class _WorkerTest:
         if len(self.directions) == _LAG:
             self.scores.append(min(own @ self.directions[0], -others @ self.directions[0]))
         self.directions.append(_normalize(own - others))
-        self.total_at_start, self.updates_at_start = total.copy(), n_updates
-        self.own[:], self.n_updates, self.n_steps = 0.0, 0, 0
+        self.total_at_start = total.copy()
+        self.updates_at_start = n_updates
+        self.own[:] = 0.0
+        self.n_updates = 0
+        self.n_steps = 0
 
 
 class DataDifference:
@@ -78,13 +81,15 @@ class DataDifference:
     def __init__(
         self, dim: int, method: AnyMethod, members: Membership, tested: Iterable[int] = ()
     ):
-        self._method, self._members = method, members
+        self._method = method
+        self._members = members
         self.tested = set(tested)
         """The indices of the workers whose test has ended."""
         self._differing = next((i for i, w in enumerate(members.statistics) if w.data_differ), None)
         size = min(dim, _N_COORDINATES)
         self._coordinates = np.sort(np.random.default_rng(0).choice(dim, size, replace=False))
-        self._total, self._n_updates = np.zeros(size), 0
+        self._total = np.zeros(size)
+        self._n_updates = 0
         self._tests: dict[int, _WorkerTest] = {}
 
     def has_tested(self, worker: int) -> bool:

@@ -39,7 +39,8 @@ class Downloads:
         Old differences are dropped once there are `n_needed`, the number of steps that the most
         outdated worker lacks, or once they are larger than the model, `model_bytes`.
         """
-        self._model, self._payload_bytes = None, payload.nbytes
+        self._model = None
+        self._payload_bytes = payload.nbytes
         if payload.size:
             while self._differences and (
                 len(self._differences) >= n_needed

@@ -57,7 +57,8 @@ class _SharedReplica(Replica):
 
     def __init__(self, module: torch.nn.Module, optimizers: Sequence[Optimizer]):
         super().__init__(module, optimizers)
-        self.is_written, self.n_frozen = False, len(self._frozen_names)
+        self.is_written = False
+        self.n_frozen = len(self._frozen_names)
         self.loaded_frozen: set[int] = set()
         """Indices of the frozen parameters that the server has sent. Most never change."""
         self._all_extra = list(self._extra.values())  # only rank 0 learns if the run lacks them
@@ -108,8 +109,11 @@ class GroupWorker(Worker):
         for wrapper in self._wrappers:
             _check_replicated(wrapper)
         super().__init__(model, optimizer, options)
-        self._group, self._n_processes, self._is_first = group, group.size(), group.rank() == 0
-        self._optimizers, self._is_acting = optimizer, False
+        self._group = group
+        self._n_processes = group.size()
+        self._is_first = group.rank() == 0
+        self._optimizers = optimizer
+        self._is_acting = False
         self._n_resets = self._n_frozen = 0
         self._has_compared_batches = False
         inner = getattr(model, "_orig_mod", model)
@@ -201,9 +205,17 @@ class GroupWorker(Worker):
         """Send the state of rank 0, and its tensors if they were overwritten."""
         replica = self._replica
         state = _State(
-            self._done, self._progress, self.index, self.server_step, self._status, self._seed_key,
-            self._n_resets, self._data.shard, replica.is_written, len(replica.loaded_frozen),
-        )  # fmt: skip
+            done=self._done,
+            progress=self._progress,
+            slot=self.index,
+            server_step=self.server_step,
+            status=self._status,
+            seed_key=self._seed_key,
+            n_resets=self._n_resets,
+            stream_shard=self._data.shard,
+            is_written=replica.is_written,
+            n_frozen=len(replica.loaded_frozen),
+        )
         self._channel.broadcast(state)
         began = time.monotonic()
         self._share_tensors(state)
@@ -214,8 +226,11 @@ class GroupWorker(Worker):
         if isinstance(message, str):
             raise AsgradError(f"join: on rank 0 of this worker: {message}")
         state = _State(*message)
-        self._done, self._progress, self._seed_key = state.done, state.progress, state.seed_key
-        self.index, self.server_step = state.slot, state.server_step
+        self._done = state.done
+        self._progress = state.progress
+        self._seed_key = state.seed_key
+        self.index = state.slot
+        self.server_step = state.server_step
         self._status = messages.RunStatus._make(state.status)
         if state.n_resets != self._n_resets:
             self._n_resets = state.n_resets
@@ -229,7 +244,8 @@ class GroupWorker(Worker):
     def _share_tensors(self, state: _State) -> None:
         replica = self._replica
         if state.n_frozen != self._n_frozen:
-            self._n_frozen, n_bytes = state.n_frozen, 12 * replica.n_frozen
+            self._n_frozen = state.n_frozen
+            n_bytes = 12 * replica.n_frozen
             indices = self._channel.broadcast(sorted(replica.loaded_frozen), n_bytes)
             replica.loaded_frozen = set(indices)
         if state.is_written and self._n_processes > 1:

@@ -119,6 +119,7 @@ class JoinCallback(JoinCallbackBase, TrainerCallback):
     ) -> None:
         """Load the final model and leave the run."""
         if self._saves_best:
-            args.save_strategy, self._saves_best = type(args.save_strategy)("best"), False
+            args.save_strategy = type(args.save_strategy)("best")
+            self._saves_best = False
         self._wait()
         self._leave()

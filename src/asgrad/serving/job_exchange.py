@@ -62,14 +62,19 @@ class JobExchange:
         from asgrad.serving.replica import Replica
         from asgrad.serving.schedule import RateTracker
 
-        self._done, self.index, self.server_step = False, -1, 0
+        self._done = False
+        self.index = -1
+        self.server_step = 0
         self._has_left = self._is_waiting = False
         self._seed_key = 0
         """The number of this worker's admission, which is unique in the run."""
-        self._status, self._progress = messages.RunStatus(), 0.0
+        self._status = messages.RunStatus()
+        self._progress = 0.0
         self._schedulers: list[FollowingScheduler] = []
-        self._rates, self._pacer = RateTracker(), Pacer()
-        self._replica, self._options = Replica(model, optimizer), options
+        self._rates = RateTracker()
+        self._pacer = Pacer()
+        self._replica = Replica(model, optimizer)
+        self._options = options
         self._data = DataMonitor(may_divide=options.reseed)
         self._endpoint: WorkerEndpoint | None = None
         self._queued_jobs: deque[Assignment] = deque()
@@ -148,15 +153,25 @@ class JobExchange:
             if self._endpoint is not None:
                 self._endpoint.close("its connection broke")
             self._endpoint = self._cluster.find_server(options.name, options.timeout)
-            self._job, self._overlapped, self._steps, self._samples = None, (0, 0.0), 0, 0
+            self._job = None
+            self._overlapped = (0, 0.0)
+            self._steps = 0
+            self._samples = 0
             self._queued_jobs.clear()
             self._data.reset()
-            self._pacer, rank = Pacer(), os.environ.get("ASGRAD_RANK", "")
+            self._pacer = Pacer()
+            rank = os.environ.get("ASGRAD_RANK", "")
             name = f"{socket.gethostname()}:{os.getpid()}"
             hello = messages.Hello(
-                messages.PROTOCOL, name, self._architecture, previous, self._n_timeouts,
-                int(rank) if rank.isdecimal() else -1, options.total_steps, self._is_waiting,
-            )  # fmt: skip
+                protocol=messages.PROTOCOL,
+                name=name,
+                architecture=self._architecture,
+                previous_connection=previous,
+                n_timeouts=self._n_timeouts,
+                rank=int(rank) if rank.isdecimal() else -1,
+                total_steps=options.total_steps,
+                has_finished=self._is_waiting,
+            )
             try:
                 self._endpoint.open(hello)
                 self._start_next_job(may_overlap=False)
@@ -189,7 +204,9 @@ class JobExchange:
             self._endpoint.send(replica.make_initial_model(), timeout=None)
         elif isinstance(message, messages.Welcome):
             replica.blends_buffers = message.is_paced
-            self._welcome, self.index, self._seed_key = message, message.slot, message.n_joined
+            self._welcome = message
+            self.index = message.slot
+            self._seed_key = message.n_joined
             encoder = self._cluster.ray.cloudpickle.loads(message.encoder)
             self._encoder = PayloadEncoder(
                 encoder, replica.x.size, replica.x.dtype.name, message.slot, message.key
@@ -206,13 +223,17 @@ class JobExchange:
         if assignment.was_rejected:
             self._recover_from_nonfinite()
         if is_final or (self._job and self._job.row in assignment.canceled):
-            self._job, self._steps, self._samples = None, 0, 0
+            self._job = None
+            self._steps = 0
+            self._samples = 0
         while queued and (is_final or queued[0].row in assignment.canceled):
             self._replica.load(queued.popleft(), self._welcome.download)  # later models build on it
         if is_final:  # a worker that joins after the end gets the whole model, and no Welcome
             self._replica.load(assignment, self._welcome.download if assignment.differences else "")
-            self._done, self.server_step = True, assignment.step
-            self._status, self._progress = assignment.status, 1.0
+            self._done = True
+            self.server_step = assignment.step
+            self._status = assignment.status
+            self._progress = 1.0
         else:
             self._pacer.observe(assignment.status.time, assignment.received_at)
             queued.append(assignment)
@@ -262,9 +283,17 @@ class JobExchange:
         checksum = zlib.crc32(replica.x.data) if self._welcome.wants_checksum else 0
         metrics = {name: math.fsum(map(float, v)) / len(v) for name, v in self._metrics.items()}
         update = messages.Update(
-            job.row, payload, checksum, replica.read_changed_buffers(is_last), self._steps,
-            self._samples, seconds, *self._overlapped, metrics,
-        )  # fmt: skip
+            row=job.row,
+            payload=payload,
+            checksum=checksum,
+            buffers=replica.read_changed_buffers(is_last),
+            steps=self._steps,
+            samples=self._samples,
+            seconds=seconds,
+            overlapped_steps=self._overlapped[0],
+            overlapped_seconds=self._overlapped[1],
+            metrics=metrics,
+        )
         if self._welcome.is_paced:  # the job started when its model had arrived
             trained = max(seconds - self._pacer.cost, 0.0)
             own = min(max(finish - job.received_at - self._pacer.cost, 0.0), trained)
@@ -275,9 +304,13 @@ class JobExchange:
         self._endpoint.send(update)
         unmap_object_store(replica.x.nbytes)
         self._metrics.clear()
-        self._n_unconfirmed, self._overlapped = self._overlapped[0] + self._steps, (0, 0.0)
-        self._job, self._steps, self._samples = None, 0, 0
-        self._phase_start, self._last_duration = time.monotonic(), seconds
+        self._n_unconfirmed = self._overlapped[0] + self._steps
+        self._overlapped = (0, 0.0)
+        self._job = None
+        self._steps = 0
+        self._samples = 0
+        self._phase_start = time.monotonic()
+        self._last_duration = seconds
         self._pacer.cost += self._phase_start - finish
         self._pacer.end_exchange()
 
@@ -303,11 +336,13 @@ class JobExchange:
         self._replica.load(job, self._welcome.download, keep_progress=self._steps > 0)
         self._job = job = job._replace(model=None, differences=[])  # release Ray's copies
         unmap_object_store(self._replica.x.nbytes)
-        self.server_step, self._status = job.step, job.status
+        self.server_step = job.step
+        self._status = job.status
         self._n_unconfirmed = self._next_synchronization = 0
         if not self._welcome.is_paced:
             self._endpoint.send(messages.Started(job.row))
-            self._overlapped, self._steps = (self._steps, overlapped_seconds), 0
+            self._overlapped = (self._steps, overlapped_seconds)
+            self._steps = 0
         if not self._steps:
             self._phase_start = time.monotonic()
         else:

@@ -76,7 +76,9 @@ class Membership:
     """
 
     def __init__(self, endpoint: ServerEndpoint, timeout: float, log: Callable[[str], None]):
-        self.endpoint, self._timeout, self.log = endpoint, timeout, log
+        self.endpoint = endpoint
+        self._timeout = timeout
+        self.log = log
         self.by_connection: dict[str, Member] = {}
         self.by_slot: dict[int, Member] = {}
         self.statistics: list[WorkerStatistics] = []
@@ -109,7 +111,8 @@ class Membership:
             return
         timeout = self._timeout * 2 ** min(hello.n_timeouts, _MAX_DOUBLINGS)
         member = Member(connection_id, sanitize_name(hello.name, 80), hello.architecture, timeout)
-        member.rank, member.total_steps = hello.rank, hello.total_steps
+        member.rank = hello.rank
+        member.total_steps = hello.total_steps
         member.has_finished = hello.has_finished
         self.by_connection[connection_id] = member
         self._check_architecture(member)
@@ -133,9 +136,11 @@ class Membership:
             slot = next((i for i in chain(wanted, range(n_slots)) if i not in self.by_slot), -1)
             if slot < 0:
                 break
-            member.slot, self.by_slot[slot] = slot, member
+            member.slot = slot
+            self.by_slot[slot] = member
             self.statistics += [WorkerStatistics() for _ in range(len(self.statistics), slot + 1)]
-            self.statistics[slot].name, self.statistics[slot].state = member.name, "training"
+            self.statistics[slot].name = member.name
+            self.statistics[slot].state = "training"
             self.statistics[slot].n_joined += 1
             self.log(f"worker {slot} joined from {member.name}")
             admitted.append(member)
@@ -166,7 +171,8 @@ class Membership:
             if not quietly:
                 suffix = f": {sanitize_name(reason, 300)}" if reason else ""
                 self.log(f"worker {member.slot} {state}{suffix}")
-        member.slot, member.jobs = -1, {}
+        member.slot = -1
+        member.jobs = {}
         if member.first_batch:
             self._announce_same_data(member.first_batch)
 

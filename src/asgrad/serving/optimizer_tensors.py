@@ -120,7 +120,8 @@ class OverwriteCheck:
     def __init__(self) -> None:
         self._samples: list[torch.Tensor] = []
         """The parameters before loading, after loading, and after each following step."""
-        self._has_warned, self._n_loads = False, 0
+        self._has_warned = False
+        self._n_loads = 0
 
     def start(self, parameters: Tensors) -> bool:
         """Record the parameters before a load, and return True, if this load is to be checked.
@@ -141,7 +142,8 @@ class OverwriteCheck:
         self._samples.append(_sample(parameters))
         if len(self._samples) < 4:
             return
-        (old, loaded, first, second), self._samples = self._samples, []
+        (old, loaded, first, second) = self._samples
+        self._samples = []
         rounding = 2 * max(torch.finfo(parameter.dtype).eps for parameter in parameters.values())
         if ((loaded - old).abs() > rounding * old.abs()).sum() < 4:  # it could be chance
             return

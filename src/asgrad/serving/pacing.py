@@ -22,7 +22,8 @@ class Pacer:
     """
 
     def __init__(self) -> None:
-        self.offset, self._last_receipt = math.inf, 0.0
+        self.offset = math.inf
+        self._last_receipt = 0.0
         self.cost = 0.0
         self._costs = deque([0.0] * 3, maxlen=3)  # their median ignores a single hiccup
 
@@ -34,7 +35,8 @@ class Pacer:
     def observe(self, sent: float, received: float) -> None:
         """Learn from a message that was `sent` on the server's clock and `received` on this one."""
         drift = _MAX_DRIFT * abs(received - self._last_receipt)
-        self.offset, self._last_receipt = min(self.offset + drift, received - sent), received
+        self.offset = min(self.offset + drift, received - sent)
+        self._last_receipt = received
 
     def end_exchange(self) -> None:
         """Record the cost of the exchange that has ended with an update."""

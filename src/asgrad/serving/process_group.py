@@ -70,7 +70,9 @@ class GroupChannel:
 
     def __init__(self, group: dist.ProcessGroup):
         ranks = dist.get_process_group_ranks(group)
-        self._size, self._source, self._is_source = len(ranks), min(ranks), group.rank() == 0
+        self._size = len(ranks)
+        self._source = min(ranks)
+        self._is_source = group.rank() == 0
         self._device_group = group
         self._control_group = dist.new_group(
             ranks, _TIMEOUT, "gloo", use_local_synchronization=len(ranks) < dist.get_world_size()

@@ -109,7 +109,8 @@ class Replica:
         if not self._extra or any(name.startswith(EXTRA_PREFIX) for name in run.trainable):
             return False
         self._parameters = {n: p for n, p in self._parameters.items() if n not in self._extra}
-        self._extra, self._has_warned = {}, True
+        self._extra = {}
+        self._has_warned = True
         self._allocate()
         self._unchanged = self._x_chunks
         return True
@@ -305,7 +306,8 @@ class Replica:
         The search is slow, so for a model in full precision it is repeated ever more rarely.
         """
         if self._plain_optimizers != self.optimizers:
-            self._plain_optimizers, self._n_plain_lookups = list(self.optimizers), 0
+            self._plain_optimizers = list(self.optimizers)
+            self._n_plain_lookups = 0
         self._n_plain_lookups += 1
         private: Tensors = {}
         if self._n_plain_lookups < 8 or self._n_plain_lookups.bit_count() == 1:

@@ -33,8 +33,10 @@ class FollowingScheduler:
                 f"{short_repr(scheduler)}."
             )
         self._n_steps = check_integer("follow", "n_steps", n_steps, minimum=1)
-        self._scheduler, self._class = scheduler, type(scheduler)
-        self._n_taken, self._before_step = 0, before_step
+        self._scheduler = scheduler
+        self._class = type(scheduler)
+        self._n_taken = 0
+        self._before_step = before_step
         # An attribute of the instance would end up in its state dict.
         members = {"step": lambda *_, **__: None, "__module__": self._class.__module__}
         scheduler.__class__ = type(self._class.__name__, (self._class,), members)

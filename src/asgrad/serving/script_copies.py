@@ -57,9 +57,12 @@ class ScriptCopies:
     def __init__(
         self, command: list[str], environments: list[dict[str, str]], log: Callable[[str], None]
     ):
-        self._command, self._environments, self._log = command, environments, log
+        self._command = command
+        self._environments = environments
+        self._log = log
         self.exit_codes: dict[int, int] = {}
-        self._lock, self._is_closed = threading.Lock(), False
+        self._lock = threading.Lock()
+        self._is_closed = False
         self._streams = sys.stdout, sys.stderr
         self._relays: dict[int, list[OutputRelay]] = {}
         self._markers = [

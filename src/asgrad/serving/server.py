@@ -221,8 +221,11 @@ class RunServer:
         n_slots: int,
         options: UnsavedOptions,
     ):
-        self._writer, self.settings, self._recipe = writer, settings, recipe
-        self._n_slots, self._options = n_slots, options
+        self._writer = writer
+        self.settings = settings
+        self._recipe = recipe
+        self._n_slots = n_slots
+        self._options = options
         self._copies: ScriptCopies | None = None
         self._n_stalled = 0
         self._only_finished_since = -1, 0.0
@@ -243,7 +246,8 @@ class RunServer:
 
         `launch` passes its `copies` of the script, which are then the only possible workers.
         """
-        self._copies, name = copies, messages.resolve_server_name(name)
+        self._copies = copies
+        name = messages.resolve_server_name(name)
         with (
             closing(ServerEndpoint(ray, name, self._writer.run_id)) as endpoint,
             closing(copies) if copies else nullcontext(),  # first, or they would try to reconnect

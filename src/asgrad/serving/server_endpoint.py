@@ -47,7 +47,8 @@ class ServerEndpoint:
     """
 
     def __init__(self, ray: ModuleType, name: str, run_id: str):
-        self._ray, self._mailbox = ray, _start_mailbox(ray, name, run_id)
+        self._ray = ray
+        self._mailbox = _start_mailbox(ray, name, run_id)
         self._sequence_numbers = itertools.count()
         self._inbox: queue.SimpleQueue[tuple[str, object, float] | Exception] = queue.SimpleQueue()
         self.last_seen: dict[str, float] = {}

@@ -109,17 +109,21 @@ class ServedSession(Session):
     sends = True
 
     def __init__(self, options: ServedWorkers, context: RunContext):
-        self._options, self._context = options, context
+        self._options = options
+        self._context = context
         load_payload_kernels(context.dtype)
         self.clock = cast(ServedClock, context.clock)
-        self.members, self._endpoint = options.members, options.members.endpoint
+        self.members = options.members
+        self._endpoint = options.members.endpoint
         self._problem = cast(Served, context.problem)
         self._model_bytes = context.problem.dim * np.dtype(context.dtype).itemsize
-        self._downloads, self._budget = Downloads(self._endpoint), options.budget
+        self._downloads = Downloads(self._endpoint)
+        self._budget = options.budget
         self._updater = cast(ServerModel, context.updater)
         self._updater.on_step = self._on_step
         self._events: list[Arrival | Joined | Left] = []
-        self._next_tick, self._has_final_leader = 0.0, False
+        self._next_tick = 0.0
+        self._has_final_leader = False
         self.loss = math.nan
         """The loss that a worker logged most recently."""
         state = cast("Mapping[str, Any]", context.saved_state or {})
@@ -289,10 +293,15 @@ class ServedSession(Session):
             self.clock.release()
             self._budget.record_admission(member)
             welcome = messages.Welcome(
-                member.slot, len(self._admissions), self._endpoint.serialize(context.encoder),
-                context.key, options.download, options.overlap or options.is_paced,
-                self._payloads is not None, options.is_paced,
-            )  # fmt: skip
+                slot=member.slot,
+                n_joined=len(self._admissions),
+                encoder=self._endpoint.serialize(context.encoder),
+                key=context.key,
+                download=options.download,
+                overlap=options.overlap or options.is_paced,
+                wants_checksum=self._payloads is not None,
+                is_paced=options.is_paced,
+            )
             self._endpoint.post(member.connection_id, welcome)
             self._admissions.append([member.slot, member.name, self.clock()])
             self._events.append(Joined(member.slot))
@@ -362,10 +371,12 @@ class ServedSession(Session):
             return make_arrival(job, delta)
         assert update.payload is not None
         steps = update.steps + update.overlapped_steps
-        job.work, job.samples = update.steps, self._budget.count(member, steps, update.samples)
+        job.work = update.steps
+        job.samples = self._budget.count(member, steps, update.samples)
         if self._payloads:
             self._payloads.add_payload(job.worker, job.draw, update.checksum, update.payload)
-        member.buffers, member.delivered = update.buffers, job
+        member.buffers = update.buffers
+        member.delivered = job
         seconds = update.seconds + update.overlapped_seconds
         statistics.n_updates += 1
         statistics.steps += steps
@@ -397,7 +408,8 @@ class ServedSession(Session):
 
     def _on_step(self) -> None:
         """After a server step, store its model difference and average the workers' buffers."""
-        present, self.is_budget_spent = list(self.members.by_slot.values()), self._budget.is_spent
+        present = list(self.members.by_slot.values())
+        self.is_budget_spent = self._budget.is_spent
         oldest = min((m.version for m in present if m.version >= 0), default=self.n_steps)
         self._downloads.record_step(
             self._updater.download_payload, self.n_steps - oldest, self._model_bytes
@@ -422,7 +434,9 @@ class ServedSession(Session):
         assignment = messages.Assignment(
             model, differences, buffers, step, was_rejected=member.was_rejected
         )
-        member.version, member.needs_buffers, member.was_rejected = step, False, False
+        member.version = step
+        member.needs_buffers = False
+        member.was_rejected = False
         if member.slot >= 0:
             self.members.statistics[member.slot].bytes_down += n_bytes + _count_bytes(buffers)
         return assignment

@@ -55,17 +55,21 @@ class StepCounter:
     def __init__(
         self, replica: Replica, optimizers: Sequence[Optimizer], on_steps: Callable[[int], None]
     ):
-        self._replica, self._given, self._on_steps = replica, optimizers, on_steps
+        self._replica = replica
+        self._given = optimizers
+        self._on_steps = on_steps
         self._thread: int | None = None
         self._seen: list[Optimizer] = []
         """The optimizers in use, in the order of their first steps."""
         self._pending: Counter[Optimizer] = Counter()
         """Steps of each optimizer in the current iteration."""
-        self._unreported, self._tolerance = 0, 0 if optimizers else 1
+        self._unreported = 0
+        self._tolerance = 0 if optimizers else 1
         """Detected steps that await a call of `Worker.step`, and how many of them may do so."""
         self._awaited = list(optimizers)
         """The given optimizers that may still take their first step in the first iteration."""
-        self._n_changes, self._change_tolerance = 0, 1
+        self._n_changes = 0
+        self._change_tolerance = 1
         """Changes of the parameters since the last step, and how many may belong to the next."""
         self._just_counted = self._has_inner_optimizer = False
         self._idle_polls = self._usual_idle_polls = 0
@@ -77,7 +81,8 @@ class StepCounter:
         All counters share one hook: PyTorch raises if hooks are added while one of them runs, and
         the hook of a worker in another thread may be waiting for the server.
         """
-        self._thread, self._checksums = threading.get_ident(), self._replica.sum_bits()
+        self._thread = threading.get_ident()
+        self._checksums = self._replica.sum_bits()
         with self._lock:
             if not self._active:
                 hook = torch.compiler.disable(_notify_counters)
@@ -93,9 +98,11 @@ class StepCounter:
 
     def count_explicit_step(self) -> None:
         """Handle a call of `Worker.step`, without counting a detected step twice."""
-        is_counted, self._just_counted = self._just_counted, False
+        is_counted = self._just_counted
+        self._just_counted = False
         if not self._given:
-            self._unreported, self._tolerance = 0, _MAX_UNREPORTED
+            self._unreported = 0
+            self._tolerance = _MAX_UNREPORTED
         self._pending.clear()
         self._reset_polls()
         if not is_counted:
@@ -111,13 +118,17 @@ class StepCounter:
         # A checksum waits for the device, so a loop that accumulates gradients is spared.
         if self._pending or self._idle_polls <= self._usual_idle_polls:
             return
-        previous, self._checksums = self._checksums, self._replica.sum_bits()
+        previous = self._checksums
+        self._checksums = self._replica.sum_bits()
         self._n_changes += previous is not None and previous != self._checksums
         if self._n_changes > self._change_tolerance:
-            n_steps, self._n_changes, self._change_tolerance = self._n_changes, 0, 0
+            n_steps = self._n_changes
+            self._n_changes = 0
+            self._change_tolerance = 0
             self._idle_polls = self._usual_idle_polls = 0
             self._report(n_steps)
-            self._checksums, self._just_counted = self._replica.sum_bits(), False
+            self._checksums = self._replica.sum_bits()
+            self._just_counted = False
 
     def take_unreported(self) -> int:
         """Return the number of detected steps that have not been reported, and reset it."""
@@ -133,7 +144,8 @@ class StepCounter:
         else:
             self._pending[optimizer] += 1
         if self._pending[optimizer] > _MAX_WAIT:
-            self._seen, self._awaited = [optimizer], []
+            self._seen = [optimizer]
+            self._awaited = []
         self._awaited = [other for other in self._awaited if not _overlaps(other, self._seen)]
         if optimizer is self._seen[-1] and not self._awaited:
             self._end_iteration()
@@ -171,14 +183,19 @@ class StepCounter:
 
     def _reset_polls(self) -> None:
         self._usual_idle_polls = max(self._usual_idle_polls, self._idle_polls, 1)
-        self._idle_polls, self._checksums, self._awaited = 0, None, []
-        self._n_changes, self._change_tolerance = 0, _MAX_WAIT
+        self._idle_polls = 0
+        self._checksums = None
+        self._awaited = []
+        self._n_changes = 0
+        self._change_tolerance = _MAX_WAIT
 
     def _report(self, n_steps: int) -> None:
         """Report detected steps, unless the loop may still do so itself."""
         self._unreported += n_steps
         if self._unreported > self._tolerance:
-            n_steps, self._unreported, self._tolerance = self._unreported, 0, 0
+            n_steps = self._unreported
+            self._unreported = 0
+            self._tolerance = 0
             self._just_counted = True
             self._on_steps(n_steps)
 

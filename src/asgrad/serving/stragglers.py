@@ -61,7 +61,8 @@ class Stragglers:
         """Continue from a result of `state`."""
         if state:
             self._ended = [_EndedLoop(*loop) for loop in state["ended"]]
-            self._n_tail_steps, self._n_fading_steps = state["tail"], state["fading"]
+            self._n_tail_steps = state["tail"]
+            self._n_fading_steps = state["fading"]
 
     def record_admission(self, member: Member) -> None:
         """Record a new worker. It replaces one whose loop has ended, unless one was lost."""

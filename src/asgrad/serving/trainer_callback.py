@@ -50,7 +50,9 @@ class JoinCallbackBase:
         """Join the run. The user's options override the `defaults` for `asgrad.join`."""
         worker = join(model, optimizers, **(defaults | self._options))
         worker._reseeds_on_entry = reseed_now
-        self.worker, self._is_joined, self._n_steps = worker.__enter__(), True, 0
+        self.worker = worker.__enter__()
+        self._is_joined = True
+        self._n_steps = 0
 
     def _share_budget(self, n_steps: int, position: int) -> None:
         """Make the trainer's `n_steps` (0 if unknown) the budget of the run.

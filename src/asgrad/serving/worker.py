@@ -58,7 +58,8 @@ class Worker(JobExchange):
 
         super().__init__(model, optimizer, options)
         self._counter = StepCounter(self._replica, optimizer, self._advance)
-        self._model, self._cleanup = model, ExitStack()
+        self._model = model
+        self._cleanup = ExitStack()
         self._has_entered = self._has_stepped = False
         self._n_late_steps = 0
 

@@ -151,8 +151,10 @@ class WorkerEndpoint:
     def __init__(self, ray: ModuleType, mailbox: ActorHandle, max_idle: float):
         self.connection_id = secrets.token_hex(8)
         self.was_admitted = False
-        self._max_idle, self._active_at = max_idle, math.inf
-        self._ray, self._mailbox = ray, mailbox
+        self._max_idle = max_idle
+        self._active_at = math.inf
+        self._ray = ray
+        self._mailbox = mailbox
         self._inbox: queue.SimpleQueue[object] = queue.SimpleQueue()
         self._outbox: queue.SimpleQueue[object] = queue.SimpleQueue()
         self._closed = threading.Event()

@@ -192,9 +192,12 @@ class CheckpointWriter:
         segments: list[LogSegment],
     ):
         require_safetensors()
-        self._options, self._settings = options, settings
+        self._options = options
+        self._settings = settings
         self.folder = Path(options.folder)
-        self._step, self._time, self._digests = step, time.monotonic(), digests
+        self._step = step
+        self._time = time.monotonic()
+        self._digests = digests
         self._segments = SegmentStore(self.folder, segments)
         self._waiting: queue.Queue[_Request | None] = queue.Queue()
         self.failures: list[str] = []
@@ -224,7 +227,8 @@ class CheckpointWriter:
 
         `state` holds the arrays. `metadata` holds JSON values, the evaluations and the metrics.
         """
-        self._step, self._time = step, time.monotonic()
+        self._step = step
+        self._time = time.monotonic()
         self._waiting.put((step, state, event_log, metadata))
 
     def close(self) -> None:

@@ -41,7 +41,8 @@ class SegmentStore:
     """
 
     def __init__(self, folder: Path, segments: list[LogSegment]):
-        self._folder, self._segments = folder / LOG_FOLDER, segments
+        self._folder = folder / LOG_FOLDER
+        self._segments = segments
 
     def write(self, chunks: Sequence[LogChunk]) -> list[LogSegment]:
         """Write the events of the log `chunks` that are not yet on disk; return all segments."""

@@ -64,7 +64,9 @@ class EarlyStop:
         self._patience = check_integer("EarlyStop", "patience", patience, minimum=1)
         self._min_delta = check_positive("EarlyStop", "min_delta", min_delta, zero=True)
         self.model: np.ndarray | None = None
-        self.step, self.best, self._n_worse = -1, math.nan, 0
+        self.step = -1
+        self.best = math.nan
+        self._n_worse = 0
 
     def __repr__(self) -> str:
         """Show the options and the best value so far."""
@@ -105,7 +107,8 @@ class EarlyStop:
         else:
             value, sign = float(self._metric(model)), 1
         if step == 0:  # a new run starts
-            self.model, self._n_worse = None, 0
+            self.model = None
+            self._n_worse = 0
         if self.model is None and math.isnan(value):
             raise AsgradError(
                 f"EarlyStop: {self._metric} must be measured in the run, got nan at the "
@@ -113,7 +116,10 @@ class EarlyStop:
                 "(for test_loss) or gradient_norm=True (for gradient_norm)."
             )
         if self.model is None or sign * (self.best - value) > self._min_delta:
-            self.model, self.step, self.best, self._n_worse = model, step, value, 0
+            self.model = model
+            self.step = step
+            self.best = value
+            self._n_worse = 0
         else:  # NaN is never better
             self._n_worse += 1
         return self._n_worse >= self._patience

@@ -72,16 +72,20 @@ class Evaluator:
         disabled: bool = False,
         background: bool = True,
     ):
-        self.history, self._n_restored = history, len(history)
+        self.history = history
+        self._n_restored = len(history)
         self.metrics: Metrics = {}
         self._n_completed = len(history)
         """Number of evaluations for which the callback has returned."""
-        self.background, self._pending, self._paused_until = background, False, -math.inf
+        self.background = background
+        self._pending = False
+        self._paused_until = -math.inf
         self.stopped = False
         """Whether the callback has requested a stop."""
         self.error: BaseException | None = None
         """Exception from the problem or the callback that ended the evaluation thread."""
-        self._problem, self._callback = problem, adapt_callback(callback)
+        self._problem = problem
+        self._callback = adapt_callback(callback)
         self._compute = None if disabled else _make_evaluate(problem, dtype)
         if self._compute and isinstance(problem, CompiledProblem):
             # Compile before the run's clock starts, because it can take seconds.

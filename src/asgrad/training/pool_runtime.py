@@ -65,12 +65,15 @@ class PoolRuntime:
     """
 
     def __init__(self, arguments: TrainArguments, pool: Pool):
-        self.arguments, self.pool = arguments, pool
+        self.arguments = arguments
+        self.pool = pool
         self.failures: list[str] = []
         self.status: StopReason | None = None
         self.end_time: float | None = None
-        self.interrupted, self.is_consistent = False, True
-        self._start_time, self._has_started = 0.0, False
+        self.interrupted = False
+        self.is_consistent = True
+        self._start_time = 0.0
+        self._has_started = False
         self._max_nonfinite = arguments.criteria.max_nonfinite
 
     @property

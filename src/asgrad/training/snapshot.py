@@ -38,10 +38,13 @@ class Snapshot:
         steps: list[int],
         is_lent: bool = False,
     ):
-        self.frozen, self.steps, self.is_lent = frozen, steps, is_lent
+        self.frozen = frozen
+        self.steps = steps
+        self.is_lent = is_lent
         self._released = threading.Event()
         if is_lent:
-            self.frozen, changing = {**frozen, **changing}, {}
+            self.frozen = {**frozen, **changing}
+            changing = {}
         self._changing = {name: _CopyOnWrite(array) for name, array in changing.items()}
 
     @property
@@ -51,7 +54,8 @@ class Snapshot:
 
     def release(self) -> None:
         """Give the arrays back to the run, and drop all references to them."""
-        self.frozen, self._changing = {}, {}
+        self.frozen = {}
+        self._changing = {}
         self._released.set()
 
     def wait(self) -> None:
@@ -95,7 +99,8 @@ class _CopyOnWrite:
     """An array that steps modify in place, and its partially completed copy."""
 
     def __init__(self, array: np.ndarray):
-        self._values, self._copy = array.reshape(-1), np.empty_like(array)
+        self._values = array.reshape(-1)
+        self._copy = np.empty_like(array)
         n_chunks = -(-array.size // _CHUNK)
         # One lock per chunk: the copying thread would keep re-acquiring a single lock.
         self._locks = [threading.Lock() for _ in range(n_chunks)]

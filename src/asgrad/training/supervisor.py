@@ -134,9 +134,12 @@ class Supervisor:
         self, runtime: Runtime, criteria: StopCriteria, evaluator: Evaluator,
         writer: CheckpointWriter | None, progress: RunProgress,
     ):  # fmt: skip
-        self.runtime, self.criteria = runtime, criteria
-        self.evaluator, self.writer = evaluator, writer
-        self.evaluation_due, self.evaluated_step = progress.due, progress.evaluated
+        self.runtime = runtime
+        self.criteria = criteria
+        self.evaluator = evaluator
+        self.writer = writer
+        self.evaluation_due = progress.due
+        self.evaluated_step = progress.evaluated
 
     def run(self) -> StopReason:
         """Run until a stop criterion is met, then evaluate and save the final model.

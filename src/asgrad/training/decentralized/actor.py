@@ -82,7 +82,9 @@ class RoundsActor(NodeActor):
     """Actor for one node of a round-based method. It receives messages while a thread computes."""
 
     def __init__(self, node: int, config: NodeConfig):
-        self._node, self._config, self._generation = node, config, -1
+        self._node = node
+        self._config = config
+        self._generation = -1
         self._pool: _RemoteNodeRounds | None = None
 
     def prepare(
@@ -98,7 +100,8 @@ class RoundsActor(NodeActor):
             self._pool.stop()
         pool = self._config.make_pool(_RemoteNodeRounds, problem, self._node)
         pool.attach(self._node, generation, neighbors, step, state)
-        self._pool, self._generation = pool, generation
+        self._pool = pool
+        self._generation = generation
 
     def start_rounds(self, seconds: float) -> None:
         """Start the rounds, with the run's clock at `seconds`."""
@@ -131,7 +134,9 @@ class _RemoteNodeRounds(ThreadRounds):
 
         `neighbors` maps node indices to actors, and `generation` counts the restarts of all nodes.
         """
-        self._node, self._generation, self._has_sent = node, generation, False
+        self._node = node
+        self._generation = generation
+        self._has_sent = False
         # in older Ray versions a method holds only a weak reference to its actor
         self._actors = neighbors
         # Per-call task events for Ray's dashboard would cost more than sending a small model.
@@ -193,7 +198,9 @@ class _RemoteNodeRounds(ThreadRounds):
 
     def _make_message(self, node: int, side: int) -> np.ndarray | bytes:
         """Return the node's message: whole at first, then its compressed change if possible."""
-        encoder, was_known, self._has_sent = self.task.parts.encoder, self._has_sent, True
+        encoder = self.task.parts.encoder
+        was_known = self._has_sent
+        self._has_sent = True
         if was_known and encoder is not None and encoder.sends_codes:
             _, workspace = self._workspaces[node]  # mixing left the encoded change in these buffers
             return encoder.pack(workspace.gradient, workspace.encoder_scratch)
@@ -211,7 +218,8 @@ class PairsActor(NodeActor):
     """Actor for one node of a pairwise gossip method. A replacement can recompute its state."""
 
     def __init__(self, node: int, config: NodeConfig):
-        self._node, self._config = node, config
+        self._node = node
+        self._config = config
         self._draw = -1
         """Index of the node's gradient that is in the buffer, or −1 for none."""
 

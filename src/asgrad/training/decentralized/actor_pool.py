@@ -55,7 +55,9 @@ class NodeActors:
         self.threads = Threads(**{name: getattr(workers, name) for name in _THREAD_OPTIONS})
         """The `Threads` backend with the same timeouts, slowdowns and restarts as the Ray backend.
         """
-        self._kind, self._ray, self._problem = kind, workers, task.problem
+        self._kind = kind
+        self._ray = workers
+        self._problem = task.problem
         self.n_nodes = n = task.problem.n_workers
         recipe: Any = task.parts
         options = stepsize, seed, self.threads, steps, jobs
@@ -69,7 +71,8 @@ class NodeActors:
         self._initialized: dict[int, Future] = {}
         """The `initialize` call of each node's actor, which completes once its process runs."""
         self._replaced: set[int] = set()
-        self._is_over, self._over_at = is_over, math.inf
+        self._is_over = is_over
+        self._over_at = math.inf
         self._connection: Connection | None = None
         self._lock = threading.Lock()
         self.actors: list[Any] = []
@@ -179,7 +182,8 @@ class NodeActors:
         with self._lock:
             for node in range(len(self.actors)):
                 self.kill(node)
-            self.actors, self.problems = [], []
+            self.actors = []
+            self.problems = []
 
     def close(self) -> None:
         """Disconnect from Ray. No thread may still be waiting for a result."""

@@ -46,7 +46,8 @@ class NodeLog:
 
     def take(self) -> np.ndarray:
         """Return all rows and clear the log."""
-        parts, self._parts = self.parts(), []
+        parts = self.parts()
+        self._parts = []
         return join_rows(parts)
 
     def parts(self) -> list[np.ndarray]:

@@ -71,10 +71,14 @@ class NodePool(ABC):
         self, task: NodeTask, network: Network, stepsize: float, seed: int, workers: Threads,
         steps: float, jobs: float, local_nodes: Sequence[int] | None = None,
     ):  # fmt: skip
-        self.task, self.network = task, network
-        self.method, self.n_nodes = task.method, network.n_nodes
+        self.task = task
+        self.network = network
+        self.method = task.method
+        self.n_nodes = network.n_nodes
         self.rules: Any = task.params  # a `NodeParameters`
-        self.n_steps, self.n_arrived, self.n_nonfinite = 0, 0, 0
+        self.n_steps = 0
+        self.n_arrived = 0
+        self.n_nonfinite = 0
         self.failures: list[str] = []
         """Descriptions of failed gradients."""
         self.error: BaseException | None = None
@@ -92,10 +96,13 @@ class NodePool(ABC):
         """Protects the log and the progress counters."""
         self._failed_at = np.full(self.n_nodes, np.inf)
         self._log = NodeLog()
-        self._closed, self._steps, self._jobs = False, steps, jobs
+        self._closed = False
+        self._steps = steps
+        self._jobs = jobs
         self._seed = seed
         self._compute, self._mix = task.get_node_phases()
-        self._calls, self._key = task.calls(), stream_key(seed, Purpose.GRADIENT)
+        self._calls = task.calls()
+        self._key = stream_key(seed, Purpose.GRADIENT)
         self._local_nodes = range(self.n_nodes) if local_nodes is None else local_nodes
         self.buffers: NodeBuffers = task.allocate(np.array([stepsize]), self._local_nodes)
         """The nodes' message buffers and private state."""
@@ -109,7 +116,8 @@ class NodePool(ABC):
         """Start and end time of each node's current gradient computation."""
         self._draws = np.zeros(self.n_nodes, np.int64)
         """Index of each node's current gradient among all gradients of that node."""
-        self._stopwatch, self._end_time = Stopwatch(0.0), np.inf
+        self._stopwatch = Stopwatch(0.0)
+        self._end_time = np.inf
         self._timeout_clock = TimeoutClock(self.clock)
         self._threads = [
             threading.Thread(target=self._run, args=(node,), daemon=True, name=f"asgrad-{node}")
@@ -184,7 +192,8 @@ class NodePool(ABC):
 
     def restore(self, state: dict[str, np.ndarray], logs: list[np.ndarray], seconds: float) -> None:
         """Restore the pool from the `state` and `logs` of a checkpoint taken at time `seconds`."""
-        self._stopwatch, self.n_steps = Stopwatch(seconds), int(state["step"][0])
+        self._stopwatch = Stopwatch(seconds)
+        self.n_steps = int(state["step"][0])
         self._log = NodeLog(logs)
         if not self.method.in_pairs:
             self._log.add(-1, ROLLBACK, self.n_steps * self.rules.turns, 0.0, 0.0, 0.0)
@@ -417,7 +426,8 @@ class NodePool(ABC):
         """Stop the clock and ignore all further results."""
         with self.lock:
             if not self._closed:
-                self._end_time, self._closed = self.clock(), True
+                self._end_time = self.clock()
+                self._closed = True
         self.ended.set()
 
     def _run(self, node: int) -> None:

@@ -62,7 +62,8 @@ class DecentralizedRuntime(PoolRuntime):
         if isinstance(problem, CompiledProblem) or not isinstance(workers, Ray):
             run_in_temporary_thread(pool.warm_up)
         super().__init__(arguments, pool)
-        pool.on_step, pool.on_arrival = arguments.on_step, arguments.on_arrival
+        pool.on_step = arguments.on_step
+        pool.on_arrival = arguments.on_arrival
         self.failures = pool.failures
         self._max_nonfinite = 0  # a round has no substitute for a rejected gradient
         reject_server_callbacks("decentralized", "another method", on_open=arguments.on_open)

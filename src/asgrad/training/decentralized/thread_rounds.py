@@ -36,7 +36,9 @@ class ThreadRounds(NodePool):
 
     def __init__(self, *args: Any, **options: Any):
         super().__init__(*args, **options)
-        n, self._turns, self._period = self.n_nodes, self.rules.turns, self.rules.period
+        n = self.n_nodes
+        self._turns = self.rules.turns
+        self._period = self.rules.period
         self._step_limit = min(self._steps, self._jobs / (n * self._turns))
         """Maximum number of steps; fractional if the job limit ends within a step."""
         self._inboxes: list[dict[int, SimpleQueue[int]]] = [{} for _ in range(n)]

@@ -48,8 +48,10 @@ class ModelStore:
     def __init__(
         self, buffers: ReplayBuffers, x0: np.ndarray | None, in_place: bool, is_large: bool
     ):
-        self.n_steps, self.in_place = 0, in_place
-        self._buffers, self._is_large = buffers, is_large
+        self.n_steps = 0
+        self.in_place = in_place
+        self._buffers = buffers
+        self._is_large = is_large
         self._free = list(range(buffers.models.shape[0]))
         self._readers = {0: 1}
         """Number of holders of each stored model version, by step."""
@@ -57,7 +59,8 @@ class ModelStore:
         """Snapshots that another thread is still copying. They hold their model versions."""
         self._lent_sums: list[np.ndarray] = []
         """Gradients and sums that are read-only until the lent snapshots are released."""
-        self._plan, self._n_rows = _empty_plan(1024, 64), 0
+        self._plan = _empty_plan(1024, 64)
+        self._n_rows = 0
         """The replay plan, which also locates the versions, and its rows for the next step."""
         self._plan.slot[0] = slot = self._free.pop()
         if x0 is not None:
@@ -137,7 +140,9 @@ class ModelStore:
 
     def _restore_models(self, n_steps: int, readers: dict[int, int], models: np.ndarray) -> None:
         """Store the `models` of a checkpoint at `n_steps`: one per key of `readers`, in order."""
-        self.n_steps, self._readers, steps = n_steps, readers, sorted(readers)
+        self.n_steps = n_steps
+        self._readers = readers
+        steps = sorted(readers)
         if n_steps + 2 > self._plan.slot.size:
             self._plan = _empty_plan(n_steps + 2 + STEPS_AHEAD, self._plan.entry.size)
         self._free = list(range(self._buffers.models.shape[0]))

@@ -53,7 +53,8 @@ class ParallelStep:
         """The array to pass to `record_step` as its parameters."""
         signature = optimizer_type(numba.from_dtype(np.dtype(dtype)))
         self._optimizer = KernelPointer(type(parts.optimizer).kernel, signature)
-        self._parameters, self._step_range = parameters, _compile_step_range(dtype)
+        self._parameters = parameters
+        self._step_range = _compile_step_range(dtype)
         self._format = format_index(parts.download.format) if parts.download else _NO_DOWNLOAD
         self._decays = parts.optimizer.weight_decay > 0
 

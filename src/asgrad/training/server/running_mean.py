@@ -28,7 +28,9 @@ class RunningMean:
         if not self.sums:
             return
         self.restore(job, weight)
-        first, g, job.gradient = self._first or job, job.gradient, None
+        first = self._first or job
+        g = job.gradient
+        job.gradient = None
         assert g is not None
         first.gradient = self.updater.accumulate(first.gradient, weight, g)
 
@@ -44,5 +46,7 @@ class RunningMean:
         """
         if not self.sums or job is not self._first:
             return normalized
-        total, self._first, self._total_weight = self._total_weight, None, 0.0
+        total = self._total_weight
+        self._first = None
+        self._total_weight = 0.0
         return 1.0 / total

@@ -69,20 +69,24 @@ class ServerRuntime:
     event_dtype = EVENT_DTYPE
 
     def __init__(self, arguments: TrainArguments):
-        self.arguments, self._workers = arguments, cast(Workers, arguments.workers)
-        self._on_step, self._on_arrival = arguments.on_step, arguments.on_arrival
+        self.arguments = arguments
+        self._workers = cast(Workers, arguments.workers)
+        self._on_step = arguments.on_step
+        self._on_arrival = arguments.on_arrival
         self.constants: dict[str, float] = {}
         self.status: StopReason | None = None
         self.end_time: float | None = None
         self.error: BaseException | None = None
-        self.interrupted, self.is_consistent = False, True
+        self.interrupted = False
+        self.is_consistent = True
         self._wake = threading.Event()
         self._lock = threading.Lock()
         self._queue: deque[Sequence[WorkerEvent] | None] = deque()
         # Batches that a thread processes before it returns to its own work. With only one, it
         # would never catch up on batches that others have left.
         self._max_batches = max(2, arguments.problem.n_workers)
-        self._n_events, self._has_backlog = 0, False
+        self._n_events = 0
+        self._has_backlog = False
 
     @property
     def n_steps(self) -> int:
@@ -104,14 +108,18 @@ class ServerRuntime:
         self.arguments = self.arguments._replace(x0=np.empty(0))  # free x_0 for the long run
         if saved.arrays:
             self.server.restore(saved.event_log, saved.arrays)
-        self._saved, progress = saved, saved.progress
-        self.n_arrived, self.n_nonfinite = progress.n_arrived, progress.n_nonfinite
-        self.failures, self.clock = progress.failures, self._workers.clock(progress.elapsed)
+        self._saved = saved
+        progress = saved.progress
+        self.n_arrived = progress.n_arrived
+        self.n_nonfinite = progress.n_nonfinite
+        self.failures = progress.failures
+        self.clock = self._workers.clock(progress.elapsed)
 
     def open(self, supervisor: Supervisor) -> None:
         """Attach the supervisor, start the workers and call the user's `on_open` callback."""
         arguments, server, saved = self.arguments, self.server, self._saved
-        self._supervisor, criteria = supervisor, arguments.criteria
+        self._supervisor = supervisor
+        criteria = arguments.criteria
         self._stalls = StallDetector(
             "train", server.n_workers, server.method_init.rule,
             steps=criteria.steps < math.inf or criteria.target is not None,
@@ -298,7 +306,8 @@ class ServerRuntime:
             if self._n_events > self._stalls.due:
                 self._stalls.check(self._n_events, server.n_steps, self.n_arrived, now)
         except BaseException as error:  # re-raised by the supervisor
-            self.error, self.status = error, StopReason.INTERRUPTED
+            self.error = error
+            self.status = StopReason.INTERRUPTED
         if self.status is not None:
             self._wake.set()
 

@@ -80,7 +80,9 @@ class ParameterServer:
         updater: ModelUpdater,
         works: np.ndarray | None = None,
     ):
-        self.method, self.method_init, self.n_workers = method, method_init, n_workers
+        self.method = method
+        self.method_init = method_init
+        self.n_workers = n_workers
         self.event_log = EventLog()
         self.sends = False
         """Whether workers report the transmission time of their gradients."""
@@ -168,7 +170,8 @@ class ParameterServer:
         out[0, 0], out[0, 1], out[0, 2] = 0, now, now - job.start_time
         self._storage.set_count("arriving", job.slot)
         self._rule(self.method_init.state, job.worker, job.read_step, self.n_steps, out)
-        job.arrival_time, job.gradient = now, gradient
+        job.arrival_time = now
+        job.gradient = gradient
         kind = EventKind.ARRIVED_IN_BATCH if more else EventKind.ARRIVED
         return self._process(kind, job.worker, job.row, now, job.start_time)
 
@@ -258,9 +261,11 @@ class ParameterServer:
                 int(fields[name]) for name in ("row", "worker", "read_step", "draw", "work")
             )
             job = Job(row, worker, read_step, draw, math.nan, slot=slot, work=work)
-            job.assigned_work, job.seconds = work, self._get_seconds(worker)
+            job.assigned_work = work
+            job.seconds = self._get_seconds(worker)
             if storage.state.slots["arrived"][slot]:
-                job.arrival_time, job.gradient = 0.0, gradients.pop(job.row, None)
+                job.arrival_time = 0.0
+                job.gradient = gradients.pop(job.row, None)
                 if job.gradient is None and not self.updater.sums:
                     raise mismatch
             self._jobs[slot] = job
@@ -336,12 +341,14 @@ class ParameterServer:
                 actions.n_steps += 1
             elif code == _FINISHED:
                 job = self._jobs.pop(slot)
-                job.status, job.gradient = _STATUSES[flag], None
+                job.status = _STATUSES[flag]
+                job.gradient = None
                 updater.release(job.read_step)
             elif code == _ASSIGNED:
                 # Use the action's fields, because the slot may already have been reused.
                 job = Job(flag, entry, updater.n_steps, int(weight), now, slot=slot, work=work)
-                job.assigned_work, job.seconds = work, self._get_seconds(entry)
+                job.assigned_work = work
+                job.seconds = self._get_seconds(entry)
                 self._jobs[slot] = job
                 updater.hold(job.read_step)
                 actions.assigned.append(job)

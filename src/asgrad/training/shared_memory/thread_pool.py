@@ -161,9 +161,12 @@ class SharedMemoryPool:
         self.ended = threading.Event()
         """Set once a thread has seen that the run is over."""
         self._aborted = False
-        self._dim, self._dtype, self._stepsize = problem.dim, dtype, stepsize
+        self._dim = problem.dim
+        self._dtype = dtype
+        self._stepsize = stepsize
         self._initial_norm = math.sqrt(squared_norm(x))
-        self._data, self._key = problem.packed(x.dtype), key
+        self._data = problem.packed(x.dtype)
+        self._key = key
         self._work = make_thread_loop(
             problem, scheme.takes_sparse and encoder is None, parts, dtype
         )
@@ -184,7 +187,8 @@ class SharedMemoryPool:
             private.cursor[GROUP_START], private.cursor[GROUP_SIZE] = group.start, len(group)
         self.logs: list[np.ndarray] = []
         """Flushed job logs in order of arrival. Each is a `JOB_DTYPE` array from one thread."""
-        self._origin_ns, self._start_seconds = now(), 0.0  # reset when the threads start
+        self._origin_ns = now()  # reset when the threads start
+        self._start_seconds = 0.0
         self._barrier = threading.Barrier(n_threads + 1)  # the extra party is the supervisor
         self._threads = [
             threading.Thread(target=self._run, args=(private,), daemon=True, name="asgrad-memory")

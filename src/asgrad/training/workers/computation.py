@@ -66,7 +66,9 @@ class Computation:
     ):
         self._gradient = problem.kernels().gradient
         self._packed = problem.packed(np.dtype(dtype))
-        self._worker, self._key, self._dtype = worker, key, dtype
+        self._worker = worker
+        self._key = key
+        self._dtype = dtype
         self._buffers = worker_buffers(problem, dtype)
         self._encoder = encoder
         self._encode = type(encoder).kernel if encoder else None
@@ -83,7 +85,8 @@ class Computation:
             self._estimator_jobs = EstimatorJobs(work, problem, self._packed, encoder)
             work = None
         self._rule = local_step_parameters(work)
-        self._drift, self._stepsizes = get_local_drift(encoder), np.array([stepsize], dtype)
+        self._drift = get_local_drift(encoder)
+        self._stepsizes = np.array([stepsize], dtype)
         n_local = n_local_blocks(work, self._drift > 0)
         self._local = np.empty((n_local or 2, problem.dim if n_local else 0, 1), dtype)
 

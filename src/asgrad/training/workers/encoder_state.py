@@ -40,7 +40,8 @@ class JobHistory:
     """
 
     def __init__(self, fresh: bool):
-        self._fresh, self._delivered = fresh, -1
+        self._fresh = fresh
+        self._delivered = -1
         self._jobs: deque[Job] = deque()
         self._lock = threading.Lock()
 

@@ -146,7 +146,9 @@ class _ThreadSession(Session):
     """The worker threads of one run."""
 
     def __init__(self, context: RunContext, data: Packed | None, names: list[str]):
-        self._context, self._data, self._names = context, data, names
+        self._context = context
+        self._data = data
+        self._names = names
         self._workers: list[_ThreadWorker] = []
         self._timeout_clock = TimeoutClock(context.clock)
         self._swap_lock = threading.Lock()
@@ -272,7 +274,8 @@ class _ThreadWorker:
         with self._finish_lock:
             if self.running is not late:  # finished, or another thread replaced this worker
                 return None
-            self.running, self._stopped = None, True
+            self.running = None
+            self._stopped = True
         self._wake.set()
         self.health.n_abandoned += 1
         replacement = _ThreadWorker(*self._settings, fresh=True)

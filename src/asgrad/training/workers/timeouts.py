@@ -90,7 +90,8 @@ class WorkerHealth:
     def record_timeout(self, missed: float = 0.0) -> None:
         """Count a timeout, and allow the next jobs twice the `missed` seconds."""
         self.n_timeouts += 1
-        self.extended_timeout, self._n_since_timeout = max(self.extended_timeout, 2 * missed), 0
+        self.extended_timeout = max(self.extended_timeout, 2 * missed)
+        self._n_since_timeout = 0
 
     def record_duration(self, seconds: float) -> None:
         """Record a finished job's duration.
@@ -145,7 +146,9 @@ class TimeoutClock:
     """
 
     def __init__(self, clock: Callable[[], float]):
-        self._clock, self._last_check, self._resumed_at = clock, math.inf, -math.inf
+        self._clock = clock
+        self._last_check = math.inf
+        self._resumed_at = -math.inf
 
     def check_suspension(self) -> None:
         """Detect whether the process was suspended. Call this about every `POLL_INTERVAL`."""

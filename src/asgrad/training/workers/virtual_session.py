@@ -92,7 +92,9 @@ class VirtualSession(Session):
 
     def __init__(self, times: AnyTimes, restarts: int, context: RunContext):
         n = context.problem.n_workers
-        self._context, self._times, self._restarts = context, times, restarts
+        self._context = context
+        self._times = times
+        self._restarts = restarts
         assert isinstance(context.clock, VirtualClock)
         self._clock = context.clock
         itemsize = np.dtype(context.dtype).itemsize
@@ -115,12 +117,14 @@ class VirtualSession(Session):
         """Each worker's gradients in transit."""
         self._link_queues: tuple[deque[_PendingJob], deque[_PendingJob]] = deque(), deque()
         """Messages waiting for the server's link, per direction."""
-        self._offline, self._was_reset = [False] * n, [False] * n
+        self._offline = [False] * n
+        self._was_reset = [False] * n
         self._to_start: list[int] = []
         """Workers that may have to start a job, in start order."""
         self._start_last: list[int] = []
         """Workers that may be left without a job. They start after those in `_to_start`."""
-        self._has_links, self._has_outages = timing.links.size > 0, timing.changes.own.size > 0
+        self._has_links = timing.links.size > 0
+        self._has_outages = timing.changes.own.size > 0
         self.sends = self._has_links
         self._has_server_link = bool(timing.server["seconds"].any())
         self._link_offset = n * (1 + self._has_links)
@@ -130,7 +134,8 @@ class VirtualSession(Session):
         # `_now` is the time of the last arrival. Adding `_remainder` gives the exact sum of the
         # durations that led to it. `_remainders` holds the same correction for each running job's
         # end.
-        self._now, self._remainder = 0.0, 0.0
+        self._now = 0.0
+        self._remainder = 0.0
         self._remainders = [0.0] * n
         self._arrived = -1
         """The worker of the last arrival until its next job is started, otherwise −1."""
@@ -376,10 +381,12 @@ class VirtualSession(Session):
 
     def _restore(self, state: dict[str, Any]) -> None:
         """Restore the clock and the event queue from a checkpoint. The run resubmits the jobs."""
-        self._now, self._remainder = state["moment"], state["remainder"]
+        self._now = state["moment"]
+        self._remainder = state["remainder"]
         self._n_started = state["n_started"]
         self._n_failures = list(state["n_failures"])
-        self._offline, self._start_last = list(state["away"]), list(state["last"])
+        self._offline = list(state["away"])
+        self._start_last = list(state["last"])
         self._to_start = list(state["to_start"])
         self._was_reset = list(state["forgot"])
         leaves, n = self._tree.size // 2, len(self._running)
@@ -433,7 +440,10 @@ class VirtualSession(Session):
             to_start.insert(0, self._arrived)
         if self._arrived >= 0:
             to_start.append(self._arrived)
-        self._to_start, self._start_last, self._arrived, self._queued = [], [], -1, []
+        self._to_start = []
+        self._start_last = []
+        self._arrived = -1
+        self._queued = []
         self._start_idle([*to_start, *self._serve_link_queues()], correction)
 
     def _drop_canceled(self, worker: int) -> None:
@@ -513,5 +523,6 @@ class VirtualSession(Session):
             return failed_arrival(job, describe_error(error), offline=offline)
         self._n_failures[job.worker] = 0
         if finite:
-            job.fresh, self._was_reset[job.worker] = self._was_reset[job.worker], False
+            job.fresh = self._was_reset[job.worker]
+            self._was_reset[job.worker] = False
         return make_arrival(job, gradient if finite else NOT_FINITE)

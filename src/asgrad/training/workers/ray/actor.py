@@ -53,8 +53,13 @@ class WorkerActor:
         stepsize: float,
     ):
         self._stepsize = stepsize
-        self._key, self._dtype, self._encoder, self._work = key, np.dtype(dtype), encoder, work
-        self._index, self._slowdown, self._inline = index, slowdown, inline
+        self._key = key
+        self._dtype = np.dtype(dtype)
+        self._encoder = encoder
+        self._work = work
+        self._index = index
+        self._slowdown = slowdown
+        self._inline = inline
 
     def initialize(self, environment: ActorEnvironment) -> int:
         """Set up the process and return its ID. Any later startup time is due to the problem."""
@@ -92,7 +97,8 @@ class WorkerActor:
         self._x = np.empty((problem.dim + n_sent, 1), self._dtype)
         self._x_bytes = self._x.data.cast("B")
         x = (np.asarray if problem.copies_model else np.array)(problem.x0, self._dtype)
-        slowdown, self._slowdown = self._slowdown, 1.0  # do not slow down the warm-up
+        slowdown = self._slowdown
+        self._slowdown = 1.0  # do not slow down the warm-up
         n = 2 if self._work else 1
         fields = n, TRIAL_STEP, -1, -1, -1
         try_first_draws(lambda draw: self.compute(JOB_HEADER.pack(draw, *fields), x.reshape(-1, 1)))

@@ -228,7 +228,8 @@ def local_only(ray: Any) -> Iterator[None]:
     variables = {_CLUSTER_VARIABLE: "0", "RAY_AUTH_MODE": os.environ.get("RAY_AUTH_MODE")}
     if not {"RAY_AUTH_TOKEN", "RAY_AUTH_TOKEN_PATH"} & os.environ.keys():
         variables["RAY_AUTH_TOKEN"] = secrets.token_hex(32)
-    constants.ENABLE_RAY_CLUSTER, node.start_api_server = False, lambda *args, **kwargs: None
+    constants.ENABLE_RAY_CLUSTER = False
+    node.start_api_server = lambda *args, **kwargs: None
     try:
         with temporary_environment(variables):
             _reload_authentication(ray)

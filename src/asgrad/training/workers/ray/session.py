@@ -76,11 +76,15 @@ class RaySession(Session):
         wait_timeout: float,
         start_deadline: float,
     ):
-        self._connection, (self._ray, self._inline) = connection, connection
-        self._context, self._clock = context, context.clock
+        self._connection = connection
+        (self._ray, self._inline) = connection
+        self._context = context
+        self._clock = context.clock
         self._timeout_clock = TimeoutClock(context.clock)
-        self._wait_timeout, self._start_deadline = wait_timeout, start_deadline
-        self._dim, self._dtype = context.problem.dim, context.dtype
+        self._wait_timeout = wait_timeout
+        self._start_deadline = start_deadline
+        self._dim = context.problem.dim
+        self._dtype = context.dtype
         self._workers: list[RayWorker] = []
         self._calls: queue.SimpleQueue[tuple[Callable, tuple]] = queue.SimpleQueue()
         self._events: list[Arrival | Joined] = []
@@ -95,7 +99,8 @@ class RaySession(Session):
         )
         if self._uses_slots_for_models and context.updater and context.updater.in_place:
             context.updater.before_step = self._store_queued_models
-        self._next_check, self._has_started = 0.0, False
+        self._next_check = 0.0
+        self._has_started = False
         self.setup_failures: list[str] = []
         self._last_result_at = -math.inf
         """Time at which the last job finished."""
@@ -164,7 +169,8 @@ class RaySession(Session):
         if time.monotonic() >= self._next_check:
             self._enforce_timeouts()
             self._next_check = time.monotonic() + POLL_INTERVAL
-        events, self._events = self._events, []
+        events = self._events
+        self._events = []
         return events
 
     def may_join(self) -> bool:
@@ -200,12 +206,15 @@ class RaySession(Session):
         for worker in self._workers:
             if worker.actor is not None:
                 self._ray.kill(worker.actor)
-        self._workers, self._latest, self._problems = [], (-1, None), []
+        self._workers = []
+        self._latest = (-1, None)
+        self._problems = []
         self._arrays = ()
         if self._context.updater:
             self._context.updater.before_step = None  # it refers back to this session
         self._connection.close()
-        self._calls, self._events = queue.SimpleQueue(), []  # they may hold gradients
+        self._calls = queue.SimpleQueue()
+        self._events = []  # they may hold gradients
 
     def _post(self, function: Callable, worker: int) -> None:
         """Queue `function(worker)` for the server's thread."""
@@ -238,7 +247,8 @@ class RaySession(Session):
         if (error := future.exception()) is not None:
             self._on_setup_error(index, error)
             return
-        worker.pid, worker.started_at = future.result(), time.monotonic()
+        worker.pid = future.result()
+        worker.started_at = time.monotonic()
         slots = self._make_slot_pool()
         address = slots.address if slots else None
         ref = actor.ready.remote(self._problems[index], address, worker.initial_state, self._arrays)

@@ -48,7 +48,9 @@ class SharedSlots:
     _file = -1
 
     def __init__(self, file: int, dim: int, dtype: str):
-        self._file, self._dim, self._dtype = file, dim, np.dtype(dtype)
+        self._file = file
+        self._dim = dim
+        self._dtype = np.dtype(dtype)
         page = mmap.ALLOCATIONGRANULARITY
         self._n_bytes = dim * self._dtype.itemsize
         self._stride = -(-self._n_bytes // page) * page
@@ -127,7 +129,9 @@ class SlotLease:
     """
 
     def __init__(self, slot: int, array: np.ndarray, free: list[int]):
-        self.slot, self._array, self._free = slot, array, free
+        self.slot = slot
+        self._array = array
+        self._free = free
         # Arrays created through this interface, and their views, keep the lease alive. Views of
         # `array` would reference only the underlying memory.
         self.__array_interface__ = array.__array_interface__

@@ -69,7 +69,8 @@ class RayWorker:
     def start(self) -> Any:
         """Start an actor. Return a reference that completes once its process is running."""
         self.status = ActorStatus.STARTING
-        self.started_at, self.requested_at = math.inf, time.monotonic()
+        self.started_at = math.inf
+        self.requested_at = time.monotonic()
         self.actor = self.actor_class.remote(*self.arguments)
         # Task events for Ray's dashboard would cost more than a cheap gradient.
         self.compute = self.actor.compute.options(enable_task_events=False)
@@ -106,7 +107,9 @@ class RayWorker:
 
     def stop(self, status: ActorStatus) -> None:
         """Record that the actor was killed, and set `status`."""
-        self.status, self.pid, self.slots = status, 0, None
+        self.status = status
+        self.pid = 0
+        self.slots = None
 
     def abandon_jobs(self, reason: str) -> list[Arrival]:
         """Clear the running and queued jobs, and return them as failed for `reason`."""
@@ -124,7 +127,9 @@ class PendingEncoderStates:
     """
 
     def __init__(self, states: list[Any], blank: np.ndarray, wait_timeout: float):
-        self._states, self._blank, self._wait_timeout = states, blank, wait_timeout
+        self._states = states
+        self._blank = blank
+        self._wait_timeout = wait_timeout
 
     def __array__(self, dtype: DTypeLike | None = None, copy: bool | None = None) -> np.ndarray:
         """Wait for the actors and return their states as one array."""
