@@ -26,7 +26,7 @@ from asgrad._utils.encoding import fit_encoding
 from asgrad._utils.shell import join_command, quoted
 from asgrad.cli import entry
 from asgrad.experiments.comparison.storage.files import slug
-from asgrad.serving import script_copies
+from asgrad.serving._server import script_copies
 from asgrad.training.workers.ray.shared_memory import SlotPool
 from cli.helpers import asgrad
 
@@ -98,7 +98,7 @@ def test_a_copy_prints_any_character(encoding, text):
 def test_a_killed_copy_is_restarted_although_its_exit_code_is_that_of_an_error(monkeypatch):
     monkeypatch.setattr(script_copies, "_HAS_SIGNALS", False)
     monkeypatch.setattr(script_copies, "_MAX_RESTARTS", 1)
-    code = "from asgrad.serving.script_copies import mark_running; mark_running()\n"
+    code = "from asgrad.serving._server.script_copies import mark_running; mark_running()\n"
     code += "os._exit(1) if CASE == 'killed' else 1 / 0"  # taskkill /F also gives the code 1
     exit_codes, lines = run_copies(code, "error", "killed")
     assert exit_codes == {0: 1, 1: 1}

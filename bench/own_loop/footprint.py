@@ -12,7 +12,7 @@ from contextlib import nullcontext
 from pathlib import Path
 
 import asgrad as ag
-from asgrad.serving.launcher import open_local_ray
+from asgrad.serving._server.launcher import open_local_ray
 
 _MODEL, _MODEL_BYTES = "distilbert/distilgpt2", 4 * 81_912_576
 _SECONDS = 60

@@ -15,7 +15,7 @@ from asgrad.experiments.comparison.storage.files import COMPARISON
 from asgrad.experiments.sweeps.folder import SWEEP
 from asgrad.experiments.sweeps.result import Sweep
 from asgrad.flower.run_folder import FLOWER, load_flower_trace, verify_flower_run
-from asgrad.serving.run_folder import SERVED, load_served_trace, verify_served_run
+from asgrad.serving._server.run_folder import SERVED, load_served_trace, verify_served_run
 from asgrad.trace import Trace
 from asgrad.trace.parquet import is_trace
 from asgrad.training.run_folder import TRAINING

@@ -20,7 +20,7 @@ from safetensors.numpy import load_file
 
 import asgrad as ag
 from asgrad.cli.evaluation import load_evaluate
-from asgrad.serving.worker_board import WorkerBoard
+from asgrad.serving._server.worker_board import WorkerBoard
 from cli.helpers import get_error
 
 SCRIPT = """

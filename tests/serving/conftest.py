@@ -10,7 +10,7 @@ from types import SimpleNamespace
 import pytest
 
 import asgrad as ag
-from asgrad.serving.launcher import open_local_ray
+from asgrad.serving._server.launcher import open_local_ray
 from serving import in_process
 
 

@@ -15,7 +15,7 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.utils.data import DataLoader, DistributedSampler
 
 import asgrad as ag
-from asgrad.serving.worker import Worker
+from asgrad.serving._worker.worker import Worker
 from serving import in_process
 from serving.conftest import submit
 

@@ -11,7 +11,8 @@ from types import SimpleNamespace
 
 import numpy as np
 
-from asgrad.serving import messages, server
+from asgrad.serving import messages
+from asgrad.serving._server import server
 
 WAIT = 60
 
@@ -82,8 +83,10 @@ def start(monkeypatch, threads, folder, recipe="sync+local-steps:n=3", resume=Fa
     """Start a server that averages the workers' models, and return a function for its result."""
     side = ServerSide()
     monkeypatch.setattr(server, "ServerEndpoint", lambda *_: side)
-    monkeypatch.setattr("asgrad.serving.job_exchange.ClusterConnection", lambda address: side)
-    monkeypatch.setattr("asgrad.serving.results.write_served_page", lambda *_: None)
+    monkeypatch.setattr(
+        "asgrad.serving._worker.job_exchange.ClusterConnection", lambda address: side
+    )
+    monkeypatch.setattr("asgrad.serving._server.results.write_served_page", lambda *_: None)
     options = server.UnsavedOptions(evaluate=settings.pop("evaluate", None), quiet=True)
 
     def serve():

@@ -12,11 +12,11 @@ from torch.optim import lr_scheduler
 
 import asgrad as ag
 from asgrad.errors import AsgradWarning
-from asgrad.serving.pacing import Pacer
-from asgrad.serving.run_folder import verify_served_run
-from asgrad.serving.schedule import FollowingScheduler
-from asgrad.serving.server import UnsavedOptions, open_server
-from asgrad.serving.settings import DEFAULT_RECIPE, choose_settings
+from asgrad.serving._server.run_folder import verify_served_run
+from asgrad.serving._server.server import UnsavedOptions, open_server
+from asgrad.serving._server.settings import DEFAULT_RECIPE, choose_settings
+from asgrad.serving._worker.pacing import Pacer
+from asgrad.serving._worker.schedule import FollowingScheduler
 
 EVERY_STEP = "sync+local-steps:n=1"
 EXACT_DEFAULT = "rounds:max_delay=1000,weights=share,steps=2,overlap=true"

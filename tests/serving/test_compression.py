@@ -7,7 +7,7 @@ import pytest
 
 import asgrad as ag
 from asgrad.encoders.payload_encoder import PayloadEncoder, decode_payload
-from asgrad.serving.downloads import Downloads
+from asgrad.serving._server.downloads import Downloads
 
 
 @pytest.mark.parametrize("spec", ["int8", "bf16", "top-k:share=0.5,feedback=true"])

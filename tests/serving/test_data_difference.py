@@ -8,8 +8,8 @@ import pytest
 import asgrad as ag
 from asgrad.errors import AsgradWarning
 from asgrad.methods import Pure, Sync, TimedRounds
-from asgrad.serving.data_difference import DataDifference
-from asgrad.serving.run_folder import WorkerStatistics, verify_served_run
+from asgrad.serving._server.data_difference import DataDifference
+from asgrad.serving._server.run_folder import WorkerStatistics, verify_served_run
 from serving import unequal_script
 
 DIM = 200

@@ -4,7 +4,7 @@ from types import SimpleNamespace
 
 import numpy as np
 
-from asgrad.serving.goodput import split_time
+from asgrad.serving._server.goodput import split_time
 from asgrad.trace import JobStatus
 
 

@@ -11,7 +11,7 @@ import pytest
 from safetensors.numpy import load_file
 
 import asgrad as ag
-from asgrad.serving.run_folder import verify_served_run
+from asgrad.serving._server.run_folder import verify_served_run
 from asgrad.trace import JobStatus
 from asgrad.training.checkpoint import list_checkpoints
 

@@ -2,7 +2,7 @@
 
 import pytest
 
-from asgrad.serving.launcher import _assign_resources, _describe_resources
+from asgrad.serving._server.launcher import _assign_resources, _describe_resources
 
 
 def test_copies_take_the_visible_gpus_in_turn(monkeypatch):

@@ -9,7 +9,7 @@ from safetensors.torch import load_file
 from torch.optim import SGD
 
 import asgrad as ag
-from asgrad.serving.run_folder import verify_served_run
+from asgrad.serving._server.run_folder import verify_served_run
 
 WAIT = 60
 

@@ -2,7 +2,7 @@
 
 import pytest
 
-from asgrad.serving.pacing import Pacer
+from asgrad.serving._worker.pacing import Pacer
 
 
 def test_offset_follows_the_fastest_message_and_a_drifting_clock():

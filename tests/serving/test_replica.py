@@ -3,8 +3,8 @@
 import numpy as np
 import torch
 
+from asgrad.serving._worker.replica import Replica
 from asgrad.serving.messages import Assignment, describe_mismatch
-from asgrad.serving.replica import Replica
 
 
 def test_overlap_adds_the_progress_made_in_transit():
@@ -92,7 +92,7 @@ def test_blended_buffers_keep_their_change_since_the_upload():
 
 
 def test_large_tensors_are_moved_in_chunks(monkeypatch):
-    monkeypatch.setattr("asgrad.serving.tensors.CHUNK", 4)
+    monkeypatch.setattr("asgrad.serving._worker.tensors.CHUNK", 4)
     model = torch.nn.Linear(3, 5)
     replica = Replica(model)
     replica.load(Assignment(np.arange(20, dtype="float32"), [], {}, 1), "")

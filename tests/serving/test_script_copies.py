@@ -7,7 +7,7 @@ from contextlib import closing
 
 import pytest
 
-from asgrad.serving.script_copies import ScriptCopies
+from asgrad.serving._server.script_copies import ScriptCopies
 
 
 @pytest.mark.skipif(sys.platform == "win32", reason="needs signals")

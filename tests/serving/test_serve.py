@@ -8,7 +8,7 @@ import pytest
 import torch
 
 import asgrad as ag
-from asgrad.serving.run_folder import verify_served_run
+from asgrad.serving._server.run_folder import verify_served_run
 from asgrad.trace import JobStatus
 
 WAIT = 120

@@ -2,7 +2,7 @@
 
 from unittest.mock import Mock
 
-from asgrad.serving import server_endpoint
+from asgrad.serving._server import server_endpoint
 
 
 def test_no_call_after_ray_is_shut_down(monkeypatch, error_line):

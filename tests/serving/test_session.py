@@ -8,7 +8,8 @@ from types import SimpleNamespace
 import numpy as np
 
 from asgrad._utils.files import read_json, write_json
-from asgrad.serving import messages, server
+from asgrad.serving import messages
+from asgrad.serving._server import server
 from asgrad.trace import JobStatus
 
 ARCHITECTURE = messages.Architecture({"x": (2,)}, {}, frozen=0, dtype="float32")

@@ -6,8 +6,8 @@ from types import SimpleNamespace
 import pytest
 
 from asgrad.methods import TimedRounds
-from asgrad.serving.run_folder import WorkerStatistics
-from asgrad.serving.stragglers import Stragglers
+from asgrad.serving._server.run_folder import WorkerStatistics
+from asgrad.serving._server.stragglers import Stragglers
 
 
 class Run:

@@ -15,7 +15,7 @@ from asgrad._utils.shell import join_command
 from asgrad.errors import AsgradError, warn
 from asgrad.methods import TimedRounds
 from asgrad.recipes import parse_recipe
-from asgrad.serving.run_folder import SERVED, STATUS_FILE, read_served_json
+from asgrad.serving._server.run_folder import SERVED, STATUS_FILE, read_served_json
 from asgrad.times import FromRun, parse_times
 from asgrad.trace import Trace
 

@@ -40,7 +40,7 @@ def show(
     from asgrad.elastic.run_folder import StoredElasticRuns
     from asgrad.experiments.comparison.result import Comparison
     from asgrad.experiments.sweeps.result import Sweep
-    from asgrad.serving.run_folder import SERVED
+    from asgrad.serving._server.run_folder import SERVED
     from asgrad.trace import Trace
     from asgrad.training.stored_run import StoredTraining
 

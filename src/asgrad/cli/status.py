@@ -13,7 +13,7 @@ from asgrad._utils.shell import quoted
 from asgrad.cli.reporter import Reporter
 
 if TYPE_CHECKING:
-    from asgrad.serving.run_folder import WorkerStatistics
+    from asgrad.serving._server.run_folder import WorkerStatistics
 
 _STALE_SECONDS = 5.0  # a running server writes its status every second
 _COLUMNS = ("worker", "name", "state", "steps", "samples/s", "staleness", "sent", "received")
@@ -30,7 +30,7 @@ def status(
     was last heard from.
     """
     from asgrad._utils.locks import locked
-    from asgrad.serving.run_folder import STATUS_FILE, WorkerStatistics, read_served_json
+    from asgrad.serving._server.run_folder import STATUS_FILE, WorkerStatistics, read_served_json
 
     metadata, stored = read_served_json(run), read_served_json(run, STATUS_FILE)
     state, now = stored["state"], time.time()

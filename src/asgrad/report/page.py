@@ -24,8 +24,8 @@ from asgrad.experiments.sweeps.result import Sweep
 from asgrad.experiments.sweeps.views.page import render_sweep_page
 from asgrad.problems.fingerprint import difference, fingerprint
 from asgrad.problems.rereading import match_fingerprint
-from asgrad.serving.page import with_goodput
-from asgrad.serving.run_folder import SERVED
+from asgrad.serving._server.page import with_goodput
+from asgrad.serving._server.run_folder import SERVED
 from asgrad.theory.bound_inputs import TheoryInputs
 from asgrad.trace import Trace
 from asgrad.training import TrainingResult

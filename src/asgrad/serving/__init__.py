@@ -7,20 +7,20 @@ from typing import TYPE_CHECKING
 from asgrad._utils.lazy import lazy_exports
 
 if TYPE_CHECKING:
-    from asgrad.serving.joining import join
-    from asgrad.serving.launcher import launch
-    from asgrad.serving.results import ServedRun
-    from asgrad.serving.server import serve
-    from asgrad.serving.worker import Worker
+    from asgrad.serving._server.launcher import launch
+    from asgrad.serving._server.results import ServedRun
+    from asgrad.serving._server.server import serve
+    from asgrad.serving._worker.joining import join
+    from asgrad.serving._worker.worker import Worker
 
 # Imported lazily: a worker needs no server code, a server needs no PyTorch, and the mailbox actor
 # needs neither.
 _MODULES = {
-    "ServedRun": ".results",
-    "Worker": ".worker",
-    "join": ".joining",
-    "launch": ".launcher",
-    "serve": ".server",
+    "ServedRun": "._server.results",
+    "Worker": "._worker.worker",
+    "join": "._worker.joining",
+    "launch": "._server.launcher",
+    "serve": "._server.server",
 }
 
 __all__ = ["ServedRun", "Worker", "join", "launch", "serve"]

@@ -8,8 +8,8 @@ import torch
 from transformers import TrainerCallback, TrainerControl, TrainerState, TrainingArguments
 
 from asgrad.errors import AsgradError
-from asgrad.serving.reseeding import derive_seed
-from asgrad.serving.trainer_callback import JoinCallbackBase
+from asgrad.serving._trainers.trainer_callback import JoinCallbackBase
+from asgrad.serving._worker.reseeding import derive_seed
 
 
 class JoinCallback(JoinCallbackBase, TrainerCallback):

@@ -9,9 +9,9 @@ from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from asgrad.errors import AsgradError
-from asgrad.serving.group_worker import GroupWorker
-from asgrad.serving.process_group import find_wrappers
-from asgrad.serving.trainer_callback import JoinCallbackBase
+from asgrad.serving._trainers.trainer_callback import JoinCallbackBase
+from asgrad.serving._worker.group_worker import GroupWorker
+from asgrad.serving._worker.process_group import find_wrappers
 
 if TYPE_CHECKING:
     from lightning.pytorch import LightningModule, Trainer

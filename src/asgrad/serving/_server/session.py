@@ -17,13 +17,13 @@ from asgrad.methods.base import AnyMethod
 from asgrad.problems.recorded_updates import DeltaWriter
 from asgrad.problems.served_model import Served
 from asgrad.serving import messages
-from asgrad.serving.budget import Budget
-from asgrad.serving.data_difference import DataDifference
-from asgrad.serving.downloads import Downloads
-from asgrad.serving.membership import LEFT, Member, Membership
+from asgrad.serving._server.budget import Budget
+from asgrad.serving._server.data_difference import DataDifference
+from asgrad.serving._server.downloads import Downloads
+from asgrad.serving._server.membership import LEFT, Member, Membership
+from asgrad.serving._server.run_folder import WorkerStatistics
+from asgrad.serving._server.script_copies import ScriptCopies
 from asgrad.serving.object_store import unmap_object_store
-from asgrad.serving.run_folder import WorkerStatistics
-from asgrad.serving.script_copies import ScriptCopies
 from asgrad.trace import JobStatus
 from asgrad.training.workers.base import (
     NOT_FINITE,

@@ -9,7 +9,7 @@ from typing import Any, NamedTuple
 from asgrad.errors import warn
 from asgrad.methods import TimedRounds
 from asgrad.methods.base import AnyMethod
-from asgrad.serving.membership import Member, Membership
+from asgrad.serving._server.membership import Member, Membership
 
 _MAX_TAIL = 0.2  # fraction of all steps that stragglers may take without a warning
 _MINORITY = 0.6  # stragglers with less than this share of the steps may erase the others' work

@@ -14,7 +14,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
 
-from asgrad.serving.copy_output import OutputRelay
+from asgrad.serving._server.copy_output import OutputRelay
 
 _MAX_RESTARTS = 3
 _TERMINATE_SECONDS = 5.0

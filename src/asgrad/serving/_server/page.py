@@ -12,7 +12,7 @@ from asgrad._display.page.document import render_page, write_report_if_available
 from asgrad._display.page.training import training_context
 from asgrad._display.table_formats import TextTable, format_html
 from asgrad._utils.system import format_bytes
-from asgrad.serving.run_folder import STATUS_FILE, read_served_json
+from asgrad.serving._server.run_folder import STATUS_FILE, read_served_json
 from asgrad.training import TrainingResult
 
 

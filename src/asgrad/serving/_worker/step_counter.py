@@ -24,8 +24,8 @@ import torch
 from torch.optim import Optimizer
 from torch.optim.optimizer import register_optimizer_step_post_hook
 
-from asgrad.serving.optimizer_tensors import get_parameters
-from asgrad.serving.replica import Replica
+from asgrad.serving._worker.optimizer_tensors import get_parameters
+from asgrad.serving._worker.replica import Replica
 
 _MAX_WAIT = 20  # updates after which an optimizer that has not stepped counts as retired
 _MAX_UNREPORTED = 100  # updates after which a loop counts as having stopped calling Worker.step

@@ -13,7 +13,7 @@ import torch
 from torch.utils.data import DataLoader, IterableDataset
 from torch.utils.data.dataloader import _BaseDataLoaderIter
 
-from asgrad.serving.reseeding import find_loaders
+from asgrad.serving._worker.reseeding import find_loaders
 
 _LOG = logging.getLogger("asgrad")
 

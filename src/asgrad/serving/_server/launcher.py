@@ -16,10 +16,10 @@ from asgrad._utils.system import cpu_count, defer_ctrl_c
 from asgrad.errors import AsgradError, check_choice, check_integer, check_path, short_repr, warn
 from asgrad.recipes import AnyRecipe
 from asgrad.serving import messages
-from asgrad.serving.results import ServedRun
-from asgrad.serving.script_copies import ScriptCopies
-from asgrad.serving.server import UnsavedOptions, open_server
-from asgrad.serving.settings import MAX_SLOTS, ServeSettings
+from asgrad.serving._server.results import ServedRun
+from asgrad.serving._server.script_copies import ScriptCopies
+from asgrad.serving._server.server import UnsavedOptions, open_server
+from asgrad.serving._server.settings import MAX_SLOTS, ServeSettings
 from asgrad.training.workers.ray.connection import connect, import_ray, local_only
 from asgrad.training.workers.ray.environment import temporary_environment
 

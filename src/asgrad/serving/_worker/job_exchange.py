@@ -18,10 +18,10 @@ from typing import TYPE_CHECKING
 from asgrad.encoders.payload_encoder import PayloadEncoder, load_payload_kernels
 from asgrad.errors import AsgradError, describe_error
 from asgrad.serving import messages
+from asgrad.serving._worker.pacing import Pacer
+from asgrad.serving._worker.worker_endpoint import ClusterConnection, Disconnected, WorkerEndpoint
 from asgrad.serving.messages import Assignment
 from asgrad.serving.object_store import unmap_object_store
-from asgrad.serving.pacing import Pacer
-from asgrad.serving.worker_endpoint import ClusterConnection, Disconnected, WorkerEndpoint
 from asgrad.work.local_steps import MAX_WORK
 
 if TYPE_CHECKING:
@@ -29,7 +29,7 @@ if TYPE_CHECKING:
     from torch.nn import Module
     from torch.optim import Optimizer
 
-    from asgrad.serving.schedule import FollowingScheduler
+    from asgrad.serving._worker.schedule import FollowingScheduler
 
 _LOG = logging.getLogger("asgrad")
 _MAX_REJECTIONS = 3  # consecutive updates with NaN or infinity
@@ -58,9 +58,9 @@ class JobExchange:
     """
 
     def __init__(self, model: Module, optimizer: Sequence[Optimizer], options: JoinOptions):
-        from asgrad.serving.batches import DataMonitor
-        from asgrad.serving.replica import Replica
-        from asgrad.serving.schedule import RateTracker
+        from asgrad.serving._worker.batches import DataMonitor
+        from asgrad.serving._worker.replica import Replica
+        from asgrad.serving._worker.schedule import RateTracker
 
         self._done = False
         self.index = -1

@@ -13,9 +13,9 @@ from itertools import chain
 
 from asgrad.errors import sanitize_name
 from asgrad.serving import messages
+from asgrad.serving._server.run_folder import WorkerStatistics
+from asgrad.serving._server.server_endpoint import ServerEndpoint
 from asgrad.serving.messages import Architecture, Arrays, Hello
-from asgrad.serving.run_folder import WorkerStatistics
-from asgrad.serving.server_endpoint import ServerEndpoint
 from asgrad.training.workers.base import Job
 
 LEFT = "left"

@@ -29,10 +29,9 @@ from asgrad._utils.shell import quoted
 from asgrad._utils.system import defer_ctrl_c
 from asgrad.errors import AsgradError, pluralize, warn_on_error
 from asgrad.problems.remote_model import Evaluate, write_initial_arrays
-from asgrad.serving.goodput import split_time
-from asgrad.serving.messages import ADAPTER_FILE, EXTRA_FILE, Architecture, InitialModel
-from asgrad.serving.page import write_served_page
-from asgrad.serving.run_folder import (
+from asgrad.serving._server.goodput import split_time
+from asgrad.serving._server.page import write_served_page
+from asgrad.serving._server.run_folder import (
     SERVED,
     STATUS_FILE,
     WORKER_METRICS_FILE,
@@ -40,8 +39,9 @@ from asgrad.serving.run_folder import (
     load_served_problem,
     read_served_json,
 )
-from asgrad.serving.settings import ServeSettings
-from asgrad.serving.worker_board import WorkerBoard
+from asgrad.serving._server.settings import ServeSettings
+from asgrad.serving._server.worker_board import WorkerBoard
+from asgrad.serving.messages import ADAPTER_FILE, EXTRA_FILE, Architecture, InitialModel
 from asgrad.trace import Trace
 from asgrad.training import TrainingResult
 

@@ -8,9 +8,9 @@ from typing import TYPE_CHECKING, Any
 from torch.optim.lr_scheduler import LRScheduler, ReduceLROnPlateau
 
 from asgrad.errors import check_integer
-from asgrad.serving.joining import join
-from asgrad.serving.schedule import FollowingScheduler
-from asgrad.serving.worker import Worker
+from asgrad.serving._worker.joining import join
+from asgrad.serving._worker.schedule import FollowingScheduler
+from asgrad.serving._worker.worker import Worker
 
 if TYPE_CHECKING:
     from torch.nn import Module

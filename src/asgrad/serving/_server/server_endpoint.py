@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING
 import numpy as np
 
 from asgrad.errors import AsgradError, describe_error
-from asgrad.serving.mailbox import Mailbox
+from asgrad.serving._server.mailbox import Mailbox
 from asgrad.serving.messages import NAMESPACE, THREAD_EXIT_SECONDS
 from asgrad.serving.object_store import unmap_object_store
 

@@ -10,9 +10,9 @@ from typing import TYPE_CHECKING, Self
 
 from asgrad.errors import AsgradError, as_number
 from asgrad.serving import messages
-from asgrad.serving.job_exchange import JobExchange, JoinOptions
+from asgrad.serving._worker.job_exchange import JobExchange, JoinOptions
+from asgrad.serving._worker.worker_endpoint import Disconnected
 from asgrad.serving.messages import Assignment
-from asgrad.serving.worker_endpoint import Disconnected
 
 if TYPE_CHECKING:
     from torch import Tensor
@@ -54,7 +54,7 @@ class Worker(JobExchange):
     _n_processes = 1
 
     def __init__(self, model: Module, optimizer: Sequence[Optimizer], options: JoinOptions):
-        from asgrad.serving.step_counter import StepCounter
+        from asgrad.serving._worker.step_counter import StepCounter
 
         super().__init__(model, optimizer, options)
         self._counter = StepCounter(self._replica, optimizer, self._advance)
@@ -108,7 +108,7 @@ class Worker(JobExchange):
         AsgradError
             If the run has no budget.
         """
-        from asgrad.serving.schedule import FollowingScheduler
+        from asgrad.serving._worker.schedule import FollowingScheduler
 
         self._check_joined("follow")
         if not (self._status.has_budget or self._done):
@@ -240,13 +240,13 @@ class Worker(JobExchange):
 
         if module.training and torch.is_grad_enabled() and not torch.compiler.is_compiling():
             if not self._has_stepped:
-                from asgrad.serving.process_group import check_running_wrapper
+                from asgrad.serving._worker.process_group import check_running_wrapper
 
                 check_running_wrapper(self._n_processes)
             self._observe_batch([arguments, keywords], self._options.samples_per_step is None)
 
     def _observe_batch(self, batch: object, count_samples: bool) -> None:
-        from asgrad.serving.batches import find_batch_size
+        from asgrad.serving._worker.batches import find_batch_size
 
         if self._has_stepped:  # earlier batches may be dummies, or precede the reseeding
             self._data.observe(batch)
@@ -258,7 +258,7 @@ class Worker(JobExchange):
 
         With `resumed_step`, seed only PyTorch, whose state a checkpoint has just restored.
         """
-        from asgrad.serving import reseeding
+        from asgrad.serving._worker import reseeding
 
         if self._done or not self._options.reseed:
             return
@@ -271,7 +271,7 @@ class Worker(JobExchange):
 
     def _reseed_after_first_step(self) -> None:
         """Reseed NumPy and Python. Until now they may have drawn a split, which must be equal."""
-        from asgrad.serving.reseeding import reseed_numpy_and_python
+        from asgrad.serving._worker.reseeding import reseed_numpy_and_python
 
         if self._options.reseed:
             reseed_numpy_and_python(self._seed_key)

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
-from asgrad.serving.server_endpoint import ServerEndpoint
+from asgrad.serving._server.server_endpoint import ServerEndpoint
 
 if TYPE_CHECKING:
     from ray import ObjectRef

@@ -7,9 +7,9 @@ from typing import TYPE_CHECKING
 
 from asgrad.errors import ArgumentTypeError, check_flag, check_integer, check_positive, short_repr
 from asgrad.serving import messages
-from asgrad.serving.job_exchange import JoinOptions
-from asgrad.serving.script_copies import mark_running
-from asgrad.serving.worker import Worker
+from asgrad.serving._server.script_copies import mark_running
+from asgrad.serving._worker.job_exchange import JoinOptions
+from asgrad.serving._worker.worker import Worker
 
 if TYPE_CHECKING:
     from torch.distributed import ProcessGroup
@@ -89,8 +89,8 @@ def join(
     ...         if worker.done:
     ...             break
     """
-    from asgrad.serving.group_worker import GroupWorker
-    from asgrad.serving.process_group import choose_process_group
+    from asgrad.serving._worker.group_worker import GroupWorker
+    from asgrad.serving._worker.process_group import choose_process_group
 
     given = optimizer if isinstance(optimizer, list | tuple) else [optimizer]
     optimizers = [] if optimizer is None else [_unwrap(item) for item in given]

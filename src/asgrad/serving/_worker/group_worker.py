@@ -20,13 +20,14 @@ from torch.optim import Optimizer
 
 from asgrad.errors import AsgradError, describe_error
 from asgrad.problems.served_model import EXTRA_PREFIX
-from asgrad.serving import messages, reseeding
-from asgrad.serving.job_exchange import JoinOptions
-from asgrad.serving.process_group import GroupChannel, find_wrappers
-from asgrad.serving.replica import Replica
-from asgrad.serving.step_counter import StepCounter
-from asgrad.serving.worker import Worker
-from asgrad.serving.worker_endpoint import Disconnected
+from asgrad.serving import messages
+from asgrad.serving._worker import reseeding
+from asgrad.serving._worker.job_exchange import JoinOptions
+from asgrad.serving._worker.process_group import GroupChannel, find_wrappers
+from asgrad.serving._worker.replica import Replica
+from asgrad.serving._worker.step_counter import StepCounter
+from asgrad.serving._worker.worker import Worker
+from asgrad.serving._worker.worker_endpoint import Disconnected
 
 _LOG = logging.getLogger("asgrad")
 _ACTIONS = "joined", "took a step", "called wait()", "left the block"

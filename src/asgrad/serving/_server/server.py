@@ -23,15 +23,15 @@ from asgrad.problems.remote_model import DELTAS, Evaluate
 from asgrad.problems.served_model import Served
 from asgrad.recipes import AnyRecipe, Recipe
 from asgrad.serving import messages
-from asgrad.serving.budget import Budget, warn_of_short_rounds
-from asgrad.serving.membership import LEFT, Membership
+from asgrad.serving._server.budget import Budget, warn_of_short_rounds
+from asgrad.serving._server.membership import LEFT, Membership
+from asgrad.serving._server.results import ServedFolderWriter, ServedRun, add_resume_hint
+from asgrad.serving._server.run_folder import SERVED, read_served_json
+from asgrad.serving._server.script_copies import ScriptCopies
+from asgrad.serving._server.server_endpoint import ServerEndpoint
+from asgrad.serving._server.session import ServedSession, ServedWorkers
+from asgrad.serving._server.settings import ServeSettings, choose_settings, count_slots
 from asgrad.serving.object_store import unmap_object_store
-from asgrad.serving.results import ServedFolderWriter, ServedRun, add_resume_hint
-from asgrad.serving.run_folder import SERVED, read_served_json
-from asgrad.serving.script_copies import ScriptCopies
-from asgrad.serving.server_endpoint import ServerEndpoint
-from asgrad.serving.session import ServedSession, ServedWorkers
-from asgrad.serving.settings import ServeSettings, choose_settings, count_slots
 from asgrad.training import Checkpoints
 from asgrad.training.evaluation_callback import OnEvaluation
 from asgrad.training.run import open_run

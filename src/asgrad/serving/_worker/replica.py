@@ -13,16 +13,15 @@ from torch.optim import Optimizer
 from asgrad.encoders import wire_formats
 from asgrad.errors import ArgumentTypeError, AsgradError, short_repr
 from asgrad.problems.served_model import EXTRA_PREFIX
-from asgrad.serving.exports import describe_exports
-from asgrad.serving.messages import Architecture, Arrays, Assignment, InitialModel
-from asgrad.serving.optimizer_tensors import (
+from asgrad.serving._worker.exports import describe_exports
+from asgrad.serving._worker.optimizer_tensors import (
     OverwriteCheck,
     Tensors,
     find_private_masters,
     get_parameters,
     split_outside_parameters,
 )
-from asgrad.serving.tensors import (
+from asgrad.serving._worker.tensors import (
     CHUNK,
     iter_chunks,
     sum_bits,
@@ -30,6 +29,7 @@ from asgrad.serving.tensors import (
     to_array,
     view_as_chunks,
 )
+from asgrad.serving.messages import Architecture, Arrays, Assignment, InitialModel
 
 _LOG = logging.getLogger("asgrad")
 _MAX_FROZEN_PERIOD = 32  # updates between two checks of a large frozen model for changes

@@ -24,7 +24,7 @@ import numpy as np
 from asgrad.errors import warn
 from asgrad.methods import TimedRounds
 from asgrad.methods.base import AnyMethod
-from asgrad.serving.membership import Membership
+from asgrad.serving._server.membership import Membership
 
 _N_COORDINATES = 4096
 _WINDOW_STEPS = 10

@@ -9,10 +9,10 @@ from __future__ import annotations
 from asgrad.errors import warn
 from asgrad.methods import TimedRounds
 from asgrad.methods.base import AnyMethod
-from asgrad.serving.membership import Member, Membership
+from asgrad.serving._server.membership import Member, Membership
+from asgrad.serving._server.settings import ServeSettings
+from asgrad.serving._server.stragglers import Stragglers
 from asgrad.serving.messages import RunStatus, StepBudget
-from asgrad.serving.settings import ServeSettings
-from asgrad.serving.stragglers import Stragglers
 
 _MAX_UNCOUNTED = 3  # updates without samples after which that is reported
 

@@ -12,7 +12,7 @@ import torch
 
 from asgrad.problems.served_model import EXTRA_PREFIX
 from asgrad.serving import messages
-from asgrad.serving.tensors import to_array
+from asgrad.serving._worker.tensors import to_array
 
 _LOG = logging.getLogger("asgrad")
 

@@ -1,0 +1,1 @@
+"""The server of a served run, and `launch`. Neither needs PyTorch."""

@@ -1,0 +1,1 @@
+"""What the public callbacks for Hugging Face and Lightning are built from."""
