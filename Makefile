@@ -5,7 +5,7 @@ BIN := .venv/bin
 PARALLEL := -n logical --maxprocesses 4 --dist loadgroup --no-loadscope-reorder
 
 .PHONY: compare test test-slow test-compat test-all test-bounds test-lowest test-windows check \
-	docs tables elastic soak bench clean same-python
+	docs outputs words tables elastic soak bench clean same-python
 
 ## Compare six methods on the bundled digits; write figures and tables to runs/compare.
 compare: .venv/installed
@@ -52,6 +52,14 @@ test-windows:
 ## Regenerate the catalog and the theorem table in the docs; a test checks that they are current.
 tables: .venv/installed
 	$(BIN)/python .ci/tables.py
+
+## Run the code in the docs and rewrite the outputs shown there. PAGE=data.md selects one page.
+outputs: .venv/installed-for-tests
+	ASGRAD_UPDATE_OUTPUTS=1 $(BIN)/pytest tests/docs -m 'slow and not soak' $(if $(PAGE),-k $(PAGE))
+
+## Print the length of each page of the manual against its budget.
+words:
+	@$(PYTHON) .ci/words.py
 
 ## Measure the consistency table in the docs (about a minute).
 elastic: .venv/installed

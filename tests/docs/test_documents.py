@@ -19,6 +19,7 @@ import asgrad as ag
 from asgrad._utils.catalog import catalogue
 from asgrad.cli import main
 from asgrad.cli.app import build_commands
+from support.shown_output import Block, check_output, read_blocks
 
 ROOT = Path(__file__).parents[2]
 _ADVISE_COMMANDS = set[str]()
@@ -51,38 +52,53 @@ def _process_group(name: str) -> str:
 @pytest.mark.slow
 @rc_context()  # a page may change matplotlib's settings
 def test_page_code_runs(document, tmp_path, monkeypatch, capsys):
-    """Run a page's blocks in order in an empty folder; each must print something.
+    """Run a page's blocks in order in an empty folder, and check the outputs that it shows.
 
-    Only asgrad commands are run, except those with a "# needs ..." comment. A Python block that
-    starts with "# needs MODULE" runs only if that module is installed.
+    A Python block that imports asgrad starts a new program, which must print something; any other
+    continues the last one. A block that starts with "# needs MODULE" runs only if that module is
+    installed.
     """
     monkeypatch.chdir(tmp_path)
-    for kind, block in _CODE.findall((ROOT / document).read_text("utf-8")):
-        if kind == "python":
-            needs = re.match(r"# needs (\w+)\n", block)
+    namespace = {"__name__": "example"}
+    outputs = []  # of each program
+    for block in read_blocks(ROOT / document):
+        if block.language == "sh":
+            printed = _run_commands(block, monkeypatch, capsys)
+            if printed:
+                check_output(block, printed)
+        elif block.language == "python":
+            needs = re.match(r"# needs (\w+)\n", block.code)
             if needs and find_spec(needs[1]) is None:
                 continue
+            if not outputs or re.search(r"^import asgrad\b", block.code, re.MULTILINE):
+                namespace = {"__name__": "example"}
+                outputs.append("")
             # do not inherit postponed annotations
-            code = compile(block, document, "exec", dont_inherit=True)
-            exec(code, {"__name__": "example"})
-            assert capsys.readouterr().out
+            exec(compile(block.code, document, "exec", dont_inherit=True), namespace)
+            printed = capsys.readouterr().out
+            outputs[-1] += printed
+            check_output(block, printed)
+    assert all(outputs)
+
+
+def _run_commands(block: Block, monkeypatch, capsys) -> str:
+    """Run a block's asgrad commands, except those marked "# needs ...", and return their output."""
+    output = ""
+    for line in _commands(block.code):
+        words = shlex.split(line, comments=True)
+        is_repeated = shlex.join(words) in _ADVISE_COMMANDS and block.shown is None
+        if words[0] != "asgrad" or "# needs " in line or is_repeated:
             continue
-        for line in _commands(block):
-            words = shlex.split(line, comments=True)
-            if (
-                words[0] != "asgrad"
-                or re.search("# needs ", line)
-                or shlex.join(words) in _ADVISE_COMMANDS
-            ):
-                continue
-            if words[1] == "advise":
-                _ADVISE_COMMANDS.add(shlex.join(words))
-            monkeypatch.setattr(sys, "argv", words)
-            with pytest.raises(SystemExit) as ended:
-                main()
-            printed = capsys.readouterr()
-            assert not ended.value.code, (line, printed.err)
-            assert printed.out
+        if words[1] == "advise":
+            _ADVISE_COMMANDS.add(shlex.join(words))
+        monkeypatch.setattr(sys, "argv", words)
+        with pytest.raises(SystemExit) as ended:
+            main()
+        printed = capsys.readouterr()
+        assert not ended.value.code, (line, printed.err)
+        assert printed.out
+        output += printed.out
+    return output
 
 
 def test_other_commands_exist():

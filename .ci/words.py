@@ -1,0 +1,84 @@
+"""Print the length of each page of the manual against its budget.
+
+A word is whatever stands between spaces, as for `wc -w`: code, output and table rules count.
+The optional argument is the root of another checkout.
+"""
+
+import re
+import sys
+from pathlib import Path
+
+ROOT = Path(__file__).parents[1]
+TOTALS = {"core path": 18_000, "manual": 62_000, "README": 700}
+TOPICS = {
+    "index": 450,
+    "getting-started/tutorial": 1800,
+    "getting-started/concepts": 700,
+    "guide/extending": 1300,
+    "guide/comparing": 1200,
+    "guide/data": 700,
+    "guide/worker-times": 800,
+    "guide/sweeps": 1200,
+    "guide/choosing": 700,
+    "theory/diagnosis": 500,
+    "guide/own-loop": 1400,
+    "guide/trainers": 500,
+    "guide/ray guide/clusters": 1200,
+    "guide/training guide/checkpointing": 1300,
+    "guide/pytorch": 800,
+    "guide/flower": 800,
+    "methods/index": 900,
+    "theory/guarantees": 600,
+    "papers/index": 500,
+    "limits": 500,
+}
+"""How the budget of the core path is shared. The pages of one key have one share."""
+
+
+def count_words(path: Path) -> int:
+    """Return the number of words in a file."""
+    return len(path.read_text("utf-8").split())
+
+
+def count_pages(root: Path) -> dict[str, int]:
+    """Return the words of each written page, by its name in a table of contents."""
+    docs = root / "docs"
+    paths = {path.relative_to(docs).with_suffix("").as_posix(): path for path in docs.rglob("*.md")}
+    return {name: count_words(paths[name]) for name in sorted(paths) if not name.startswith("api/")}
+
+
+def core_pages(root: Path) -> set[str]:
+    """Return the home page and the pages that its table of contents lists before the reference."""
+    home = (root / "docs/index.md").read_text("utf-8")
+    contents = home.partition("```{toctree}")[2].partition(":caption: Reference")[0]
+    return {"index", *re.findall(r"^[\w/-]+$", contents, re.MULTILINE)}
+
+
+def count_totals(root: Path) -> dict[str, int]:
+    """Return the words of each part in TOTALS."""
+    pages = count_pages(root)
+    return {
+        "core path": sum(pages.get(name, 0) for name in core_pages(root)),
+        "manual": sum(pages.values()),
+        "README": count_words(root / "README.md"),
+    }
+
+
+def print_row(name: str, words: int, budget: int | None = None) -> None:
+    """Print one line of the table."""
+    excess = f"  {words - budget} too many" if budget and words > budget else ""
+    print(f"{name:<38}{words:>7}{budget or '':>7}{excess}".rstrip())
+
+
+if __name__ == "__main__":
+    root = Path(sys.argv[1]) if sys.argv[1:] else ROOT
+    pages = count_pages(root)
+    for topic, budget in TOPICS.items():
+        print_row(topic, sum(pages.pop(name, 0) for name in topic.split()), budget)
+    print()
+    core = core_pages(root)
+    for name, words in pages.items():
+        print_row(f"{name} (core)" if name in core else name, words)
+    print()
+    for part, words in count_totals(root).items():
+        print_row(part, words, TOTALS[part])
