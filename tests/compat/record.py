@@ -40,12 +40,13 @@ IMPORT = re.compile(r"^ *from (asgrad[\w.]*) import (\([^)]*\)|[^#\n]+)", re.M)
 
 
 def find_replacements(text):
-    """Return the dotted names in the column "Current" of the first table of upgrading.md.
+    """Return the dotted names in the column "Current" of upgrading.md's table of renamed names.
 
     The modules that the page names are often internal, so their other contents are not public.
     """
+    table = re.search(r"^\| Module \| Deprecated \| Current \|\n(\|.*\n?)+", text, re.M)[0]
     names = set()
-    for row in re.search(r"(^\|.*\n?)+", text, re.M)[0].splitlines()[2:]:
+    for row in table.splitlines()[2:]:
         modules, _, current = (re.findall(r"`(.+?)`", cell) for cell in row.split("|")[1:-1])
         names |= {name if "." in name else f"{modules[-1]}.{name}" for name in current}
     return names

@@ -69,18 +69,18 @@ def test_resuming_twice_keeps_the_arithmetic(name, expected):
 @pytest.mark.parametrize(("release", "name"), [("5490280c", "lambda"), ("5490280c", "views")])
 @pytest.mark.usefixtures("expected")
 def test_replay_of_a_changed_module_warns(name):
-    with pytest.warns(AsgradWarning, match="5490280c.*lambda.*views"):
+    with pytest.warns(AsgradWarning, match="release 0.1b.*lambda.*views"):
         replay(ag.Trace.load("trace"), name)
 
 
 @pytest.mark.parametrize(("release", "name"), [("5490280c", "lambda"), ("5490280c", "lpp")])
 @pytest.mark.usefixtures("expected")
 def test_resuming_warns_once_if_the_arithmetic_is_gone(name):
-    with pytest.warns(AsgradWarning, match="5490280c.*continues differently"):
+    with pytest.warns(AsgradWarning, match="release 0.1b.*continues differently"):
         resume(name, STEPS)
     with warnings.catch_warnings(record=True, action="always") as caught:
         resume(name, STEPS + 10)
-    assert not [warning for warning in caught if "5490280c" in str(warning.message)]
+    assert not [warning for warning in caught if "release 0.1b" in str(warning.message)]
 
 
 @pytest.mark.parametrize(("release", "name"), [("5490280c", "views")])
@@ -143,7 +143,9 @@ def test_unfinished_comparison_of_unknown_release_warns(name, change, tmp_path):
         recording = warnings.catch_warnings(record=True, action="always")
         with recording as caught, suppress(KeyboardInterrupt):
             ag.compare(make_problem(name), "linear", [recipe], out=tmp_path / "c", **options)
-        return [str(warning.message) for warning in caught if "5490280c" in str(warning.message)]
+        return [
+            str(warning.message) for warning in caught if "release 0.1b" in str(warning.message)
+        ]
 
     run(threads=1, progress=interrupt)
     assert not run(threads=1, progress=interrupt, resume=True)

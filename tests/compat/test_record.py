@@ -13,6 +13,10 @@ pytestmark = [pytest.mark.compat, pytest.mark.filterwarnings("ignore::Deprecatio
 
 UPGRADING = """# Upgrading
 
+| Release | Change | To get the earlier result |
+|---|---|---|
+| 0.2.0 | `compare` tunes more | `protocol="grid"` |
+
 | Module | Deprecated | Current |
 |---|---|---|
 | `asgrad`, `asgrad.training` | `Training` | `TrainingResult` |

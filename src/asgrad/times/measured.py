@@ -255,7 +255,7 @@ class FromTable(Measured):
     decimal : {"", "point", "comma"}
         The decimal mark. By default it is detected from the numbers.
     legacy : bool or "0.2"
-        Read the table as release 5490280c did (True) or as 414abba2 and 0.2.0 did ("0.2"). A
+        Read the table as release 0.1b did (True) or as 0.1c and 0.2.0 did ("0.2"). A
         resumed run selects the rules of its release itself.
     """
 

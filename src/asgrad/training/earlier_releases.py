@@ -65,7 +65,7 @@ def handle_corrections(saved: SavedRun, arguments: TrainArguments) -> None:
     if is_old and _CORRECTED not in saved.settings:
         origin = "was" if has_server else "may have been"
         warn(
-            f"train: the checkpoint {origin} written by release 5490280c or earlier, and such a "
+            f"train: the checkpoint {origin} written by release 0.1b or earlier, and such a "
             f"run continues differently: {'; '.join(changes)}. Start a new run for a result "
             "that does not mix the two."
         )

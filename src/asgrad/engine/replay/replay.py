@@ -301,7 +301,7 @@ def _make_task(
         known[DECAYS_UNUSED] = 1.0
         if has_changed_module(problem):
             warn(
-                "replay: the trace was written by release 5490280c or earlier, which computed "
+                "replay: the trace was written by release 0.1b or earlier, which computed "
                 f"other models: {MODULE_CHANGE}."
             )
     if trace.header.own_models:

@@ -45,14 +45,14 @@ def match_saved_traces(
             changes.append(DECAY_CHANGE)
         if changes:
             warn(
-                f"compare: {folder} was begun by version 0.1.0. If that was release 5490280c, new "
+                f"compare: {folder} was begun by version 0.1.0. If that was release 0.1b, new "
                 f"results differ from the saved ones: {'; '.join(changes)}. Start a new comparison "
                 "for results that do not mix the two."
             )
     is_old = bool(header) and not header.get("environment")
     if is_old and any(map(has_changed_module, problems)):
         warn(
-            f"compare: {folder} was written by release 5490280c or earlier, and new results differ "
+            f"compare: {folder} was written by release 0.1b or earlier, and new results differ "
             f"from the saved ones: {MODULE_CHANGE}. Start a new comparison."
         )
     if not (has_unused and (is_old or DECAYS_UNUSED in header.get("bound", ()))):
