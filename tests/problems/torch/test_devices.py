@@ -10,6 +10,7 @@ import pickle
 import subprocess
 import sys
 import traceback
+import weakref
 from unittest import mock
 
 import numpy as np
@@ -19,6 +20,7 @@ torch = pytest.importorskip("torch")
 
 from torch import nn  # noqa: E402
 
+import asgrad as ag  # noqa: E402
 from asgrad.errors import AsgradError  # noqa: E402
 from asgrad.problems.torch import TorchProblem  # noqa: E402
 from asgrad.problems.torch import problem as problem_module  # noqa: E402
@@ -136,6 +138,24 @@ def device_generator_is_seeded_and_restored(state):
     assert state.seed == 5
 
 
+def compare_frees_the_data_of_finished_seeds(state):
+    alive, counts, redraw = weakref.WeakSet(), [], TorchProblem.redraw
+
+    def redraw_and_count(problem, seed):
+        drawn = redraw(problem, seed)
+        alive.add(drawn._training.source)
+        counts.append(len(alive))
+        return drawn
+
+    problem = TorchProblem(
+        linear(), CROSS, (INPUTS, LABELS), n_workers=2, split="iid", device="gpu"
+    )
+    with mock.patch.object(TorchProblem, "redraw", redraw_and_count):
+        ag.compare(problem, "fixed:1", "pure", stepsizes=[0.1], steps=4, evaluations=2, threads=1)
+    assert len(counts) >= 12
+    assert max(counts) <= 3
+
+
 SCENARIOS = [
     results_match_cpu,
     loss_buffers_follow_module,
@@ -144,6 +164,7 @@ SCENARIOS = [
     parts_do_not_copy_dataset,
     relocation_is_not_clipping,
     device_generator_is_seeded_and_restored,
+    compare_frees_the_data_of_finished_seeds,
 ]
 
 

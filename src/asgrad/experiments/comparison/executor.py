@@ -15,6 +15,7 @@ from contextlib import contextmanager, nullcontext
 from dataclasses import dataclass, field
 from itertools import islice
 from typing import NamedTuple, TypeAlias
+from weakref import WeakValueDictionary
 
 import numpy as np
 
@@ -197,9 +198,11 @@ class ReplayPool:
     _slots: int | None = None
     _similar: dict[tuple[object, ...], list[ReplayChunk]] = field(default_factory=dict)
     """The requests so far, grouped by the properties that duplicates share."""
-    _redrawn: dict[tuple[int, int], Problem] = field(default_factory=dict)
-    _packed: list[object] = field(default_factory=list)
-    """The packed data of these problems, which is shared only while something refers to it."""
+    _redrawn: WeakValueDictionary[tuple[int, int], Problem] = field(
+        default_factory=WeakValueDictionary
+    )
+    _retained: list[object] = field(default_factory=list)
+    """Redrawn problems and their packed data, which are shared while something refers to them."""
     _memory_reserve: float = field(default_factory=lambda: available_memory() / 2)
     _stop: threading.Event = field(default_factory=threading.Event)
     _lock: threading.Lock = field(default_factory=threading.Lock)
@@ -344,15 +347,20 @@ class ReplayPool:
         )
 
     def _redraw(self, problem: Problem, seed: int) -> Problem:
-        """Return `problem` as `seed` draws it; keep it while memory is plentiful."""
+        """Return `problem` as `seed` draws it; keep it while memory is plentiful.
+
+        Data on a GPU is kept only while a replay uses it, because training needs that memory.
+        """
         with self._lock:
             drawn = self._redrawn.get((id(problem), seed))
             if drawn is None:
                 drawn = problem.redraw(seed) if seed else problem
-                if available_memory() >= self._memory_reserve:
-                    self._redrawn[id(problem), seed] = drawn
+                self._redrawn[id(problem), seed] = drawn
+                is_on_host = str(getattr(drawn, "device", "cpu")).startswith("cpu")
+                if is_on_host and available_memory() >= self._memory_reserve:
+                    self._retained.append(drawn)
                     if isinstance(drawn, CompiledProblem):
-                        self._packed.append(drawn.packed(resolve_dtype(drawn, None)))
+                        self._retained.append(drawn.packed(resolve_dtype(drawn, None)))
         return drawn
 
     def _record(self, future: Future[Result]) -> _Waiting:
