@@ -58,6 +58,7 @@ def test_experiment_produces_verdicts(name):
     assert conclusion.draw is None or conclusion.draw().axes
     for verdict in conclusion.verdicts:
         assert verdict.measurements
+        assert verdict.source == "ours" or experiment.based_on == "full text"
         assert "nan" not in verdict.measured
         if not verdict.measured.startswith(("fewest", "largest")):  # the worst seed decides these
             assert verdict.status == "inconclusive"  # too few seeds for an interval

@@ -27,10 +27,11 @@ def paper(
     out: Out = None,
     overwrite: Overwrite = False,
 ) -> None:
-    """Reproduce an experiment from a paper and check its claims.
+    """Reproduce an experiment from a paper, or run our test of its method.
 
-    Without NAME, it lists the experiments. Results are saved in runs/papers/NAME by default. Repeat
-    the same command to resume an interrupted experiment.
+    Without NAME, it lists the experiments. One that is not based on the paper's full text checks
+    only claims of ours. Results are saved in runs/papers/NAME by default. Repeat the same command
+    to resume an interrupted experiment.
     """
     from asgrad.papers import reproduce
     from asgrad.papers.verdict import MEASUREMENT_COLUMNS, make_tables, measurement_rows
@@ -38,7 +39,7 @@ def paper(
     if name is None:
         _list_experiments(reporter)
         return
-    with reporter.progress("reproducing") as advance:
+    with reporter.progress("running") as advance:
         result = reproduce(name, data=data, out=out, overwrite=overwrite, progress=advance)
     reporter.record(run=result.folder, notes=result.notes, complete=result.found.complete)
     for note in result.notes:
@@ -56,7 +57,7 @@ def paper(
 
 
 def _list_experiments(reporter: Reporter) -> None:
-    """Print the name, summary, paper and dataset of every experiment."""
+    """Print the name, summary, paper, source and dataset of every experiment."""
     from asgrad import papers
     from asgrad._utils.catalog import catalogue
 
@@ -65,10 +66,11 @@ def _list_experiments(reporter: Reporter) -> None:
             "name": name,
             "description": str(cls.__doc__).partition("\n")[0],
             "reference": cls.reference,  # type: ignore[attr-defined]
+            "based_on": cls.based_on,  # type: ignore[attr-defined]
             "data": cls.data,  # type: ignore[attr-defined]
         }
         for name, cls in catalogue(papers).items()
     ]
     reporter.record(results=rows)
-    header = ["experiment", "description", "paper", "--data"]
-    print_table(TextTable(header, [list(row.values()) for row in rows], n_words=4), wide=200)
+    header = ["experiment", "description", "paper", "source", "--data"]
+    print_table(TextTable(header, [list(row.values()) for row in rows], n_words=5), wide=200)

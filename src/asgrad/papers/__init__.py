@@ -1,4 +1,4 @@
-"""Reproductions of experiments from papers, with a verdict on each claim."""
+"""Reproductions of papers and our own tests of their methods, with a verdict on each claim."""
 
 from asgrad.papers.asgrad import (
     AsgradFigure,

@@ -12,7 +12,7 @@ from asgrad.papers.harness.image_perceptron import make_perceptron
 from asgrad.papers.harness.stepsize_search import TunedCase, TunedExperiment
 from asgrad.papers.harness.tuned_training import simulate_and_evaluate
 from asgrad.papers.harness.tuned_verdicts import SystemOutcomes
-from asgrad.papers.verdict import PAPER, Verdict
+from asgrad.papers.verdict import Verdict
 from asgrad.recipes import parse_recipe
 
 _WORKERS = 4
@@ -40,9 +40,10 @@ class CGXQuantization(TunedExperiment):
 
     name: ClassVar[str] = "cgx"
     reference: ClassVar[str] = "arXiv 2111.08617"
+    based_on: ClassVar[str] = "code"
     note: ClassVar[str] = (
-        "the paper's accuracies are for ResNet-50, ViT and BERT; time is virtual, and quantizing "
-        "takes none"
+        "the paper was not read, and the claims are ours; its accuracies are quoted second-hand, "
+        "for ResNet-50, ViT and BERT; time is virtual, and quantizing takes none"
     )
     evaluations: ClassVar[int] = 25
 
@@ -71,7 +72,7 @@ class CGXQuantization(TunedExperiment):
     def check_claims(self, outcomes: SystemOutcomes) -> list[Verdict]:
         """Check in `outcomes` which bit widths recover the accuracy, and that 4 bits save time."""
         return [
-            outcomes.check_matches("4 bits suffice", "4 bits", "32 bits", "−0.6 to +0.1", PAPER),
+            outcomes.check_matches("4 bits suffice", "4 bits", "32 bits", "−0.6 to +0.1"),
             outcomes.check_faster("4 bits are faster", "4 bits", "32 bits"),
             outcomes.check_matches("2 bits suffice", "2 bits", "32 bits"),
             outcomes.check_matches(

@@ -14,7 +14,7 @@ from asgrad.papers.harness.image_perceptron import make_perceptron
 from asgrad.papers.harness.stepsize_search import TunedCase, TunedExperiment
 from asgrad.papers.harness.tuned_training import simulate_and_evaluate
 from asgrad.papers.harness.tuned_verdicts import FINAL_RULE, SystemOutcomes
-from asgrad.papers.verdict import PAPER, Verdict, check, judge, make_measurements
+from asgrad.papers.verdict import OURS, Verdict, check, judge, make_measurements
 from asgrad.recipes import parse_recipe
 
 _GRID_SCALES = {"M-FAC": 2**-8, "GGT": 1.0, "SGD": 0.25}  # by the end of a system's label
@@ -48,7 +48,8 @@ class SparsePreconditioners(TunedExperiment):
 
     name: ClassVar[str] = "efcp"
     reference: ClassVar[str] = "arXiv 2306.06098"
-    note: ClassVar[str] = "only the abstract of the paper was read"
+    based_on: ClassVar[str] = "abstract"
+    note: ClassVar[str] = "only the abstract of the paper was read; the claims are ours"
     plotted: ClassVar[str] = "step"
     evaluations: ClassVar[int] = 25
 
@@ -101,9 +102,9 @@ class SparsePreconditioners(TunedExperiment):
         ]
 
     def _check_accuracy(self, outcomes: SystemOutcomes, name: str) -> Verdict:
-        """Check the paper's claim, which concerns the accuracy and not the training loss."""
+        """Check the accuracy alone, because the abstract does not mention the training loss."""
         checks = outcomes.check_accuracies(f"sparse {name}", f"dense {name}", "no loss")
-        return judge(f"sparse {name} keeps the accuracy", checks, FINAL_RULE, source=PAPER)
+        return judge(f"sparse {name} keeps the accuracy", checks, FINAL_RULE, source=OURS)
 
     def _check_memory(self) -> Verdict:
         """Compare all state of a sparse optimizer with only the window of a dense one."""
@@ -124,5 +125,5 @@ class SparsePreconditioners(TunedExperiment):
             )
         rule = "the allocated state of the sparse optimizer, divided by a window of dense gradients"
         return judge(
-            "sparsity saves most of the memory", checks, rule, source=PAPER, context=context
+            "sparsity saves most of the memory", checks, rule, source=OURS, context=context
         )

@@ -70,10 +70,11 @@ class ElasticCNN(ThreadExperiment):
 
     name: ClassVar[str] = "elastic-cnn"
     reference: ClassVar[str] = "arXiv 2001.05918"
+    based_on: ClassVar[str] = "abstract"
     data: ClassVar[str] = "CIFAR-10"
     stand_in: ClassVar[str] = "digits"
     note: ClassVar[str] = (
-        "only the abstract of the paper was read; the first claim is from it, the others are ours"
+        "only the abstract of the paper was read; the claims and the setup are ours"
     )
 
     def __post_init__(self) -> None:

@@ -35,6 +35,7 @@ class ElasticScheduler(TunedExperiment):
 
     name: ClassVar[str] = "elastic-scheduler"
     reference: ClassVar[str] = "arXiv 2001.05918"
+    based_on: ClassVar[str] = "code"
     note: ClassVar[str] = "the paper's results were not read; the claims and the setup are ours"
     evaluations: ClassVar[int] = 25
 

@@ -14,7 +14,7 @@ from asgrad.papers.harness.stepsize_search import TunedCase, TunedExperiment
 from asgrad.papers.harness.tuned_training import simulate_and_evaluate, train_on_threads
 from asgrad.papers.harness.tuned_verdicts import FINAL_RULE, SystemOutcomes
 from asgrad.papers.harness.virtual_threads import JOB_TIMES
-from asgrad.papers.verdict import LOSS_FACTOR, PAPER, Verdict, any_holds, make_verdict
+from asgrad.papers.verdict import LOSS_FACTOR, OURS, Verdict, any_holds, make_verdict
 
 
 @dataclass(frozen=True)
@@ -43,9 +43,9 @@ class ErrorFeedback(TunedExperiment):
 
     name: ClassVar[str] = "error-feedback"
     reference: ClassVar[str] = "arXiv 2001.05918"
+    based_on: ClassVar[str] = "abstract"
     note: ClassVar[str] = (
-        "only the abstract of the paper was read; the first claim is from it and concerns CNNs, "
-        "the others are ours"
+        "only the abstract of the paper was read; the claims and the setup are ours"
     )
     plotted: ClassVar[str] = "step"
 
@@ -93,11 +93,10 @@ class ErrorFeedback(TunedExperiment):
         ]
 
     def _check_no_gain(self, outcomes: SystemOutcomes) -> Verdict:
-        """Check that error feedback "may not necessarily help" with the most threads.
+        """Check that error feedback does not help at some fraction, with the most threads.
 
         One fraction without a gain confirms the claim, but only if top-k without feedback ends
         clearly above dense gradients there. At a large enough fraction there is nothing to gain.
-        Gains at all fractions mean that it is not reproduced here; they do not refute it.
         """
         scenario = pluralize(max(self.threads), "thread")
         most = SystemOutcomes({scenario: outcomes.by_scenario[scenario]}, outcomes.axis)
@@ -109,11 +108,11 @@ class ErrorFeedback(TunedExperiment):
             if has_gap.result is not False:
                 results.append(has_gap.result and no_gain.result)
         return make_verdict(
-            'error feedback "may not necessarily help"',
+            "at some fraction, error feedback does not help",
             [item.measurement for item in checks],
             f"both limits are met at some fraction ({FINAL_RULE})",
             by_step=any_holds(results) if results else None,
-            source=PAPER,
+            source=OURS,
         )
 
     @property

@@ -58,6 +58,9 @@ class Experiment:
         Name of the experiment in `asgrad paper` and `reproduce`.
     reference : str
         The paper.
+    based_on : {"full text", "abstract", "code"}
+        What was read of the paper. Without the full text, the experiment is our own test: all its
+        claims are ours, so none is reported as reproduced or not reproduced.
     seed : int >= 0
         Selects the set of seeds. As in `ag.compare`, 1000 × `seed` is added to all seeds, so
         `seed=1` is an independent repetition.
@@ -67,6 +70,7 @@ class Experiment:
 
     name: ClassVar[str] = ""
     reference: ClassVar[str] = ""
+    based_on: ClassVar[str] = "full text"
     data: ClassVar[str] = ""
     """Dataset of the paper, which the user may supply; empty if the experiment takes no data."""
     stand_in: ClassVar[str] = "breast-cancer"

@@ -81,6 +81,7 @@ class LeashedThreads(ThreadExperiment):
 
     name: ClassVar[str] = "leashed"
     reference: ClassVar[str] = "Leashed-SGD, IPDPS 2021"
+    based_on: ClassVar[str] = "code"
     note: ClassVar[str] = (
         "the paper was not read; the claims are ours, and the drop rate of 20% was measured with "
         "the authors' code"

@@ -41,6 +41,7 @@ class LocalAsynchrony(TunedExperiment):
 
     name: ClassVar[str] = "local-asynchrony"
     reference: ClassVar[str] = "arXiv 2203.06638; FSGDLA, ICDCS 2024"
+    based_on: ClassVar[str] = "code"
     note: ClassVar[str] = (
         "the papers were not read; the claims are ours, and time is virtual and counts "
         "multiplications"

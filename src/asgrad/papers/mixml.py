@@ -40,6 +40,7 @@ class MixML(ComparisonExperiment):
 
     name: ClassVar[str] = "mixml"
     reference: ClassVar[str] = "arXiv 2005.06706"
+    based_on: ClassVar[str] = "abstract"
     note: ClassVar[str] = (
         "only the abstract of the paper was read; the claims, the setup and the bound "
         "2 M t_mix are ours"

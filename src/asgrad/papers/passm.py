@@ -13,7 +13,7 @@ from asgrad.papers.harness.stepsize_search import TunedCase, TunedExperiment
 from asgrad.papers.harness.tuned_training import run_scheme, simulate_and_evaluate
 from asgrad.papers.harness.tuned_verdicts import SystemOutcomes
 from asgrad.papers.harness.virtual_threads import JOB_TIMES
-from asgrad.papers.verdict import PAPER, Verdict
+from asgrad.papers.verdict import Verdict
 
 _THREADS = 4
 
@@ -35,8 +35,10 @@ class PartitionedThreads(TunedExperiment):
 
     name: ClassVar[str] = "passm"
     reference: ClassVar[str] = "arXiv 1905.11845"
+    based_on: ClassVar[str] = "abstract"
     note: ClassVar[str] = (
-        "only the abstract of the paper was read; time is virtual and counts multiplications"
+        "only the abstract of the paper was read; the claims and the setup are ours, and time is "
+        "virtual and counts multiplications"
     )
     axis: ClassVar[str] = "time"
 
@@ -60,14 +62,10 @@ class PartitionedThreads(TunedExperiment):
         return run_scheme(problem, case, spec, marks, end)
 
     def check_claims(self, outcomes: SystemOutcomes) -> list[Verdict]:
-        """Check in `outcomes` the paper's speedup of 1.2, and whether partial gradients help."""
+        """Check in `outcomes` the abstract's speedup of 1.2, and whether partial gradients help."""
         return [
-            outcomes.check_faster(
-                "PASSM is faster than synchronous SGD", "PASSM", "sync", "1.2", PAPER
-            ),
-            outcomes.check_faster(
-                "PASSM+ is faster than synchronous SGD", "PASSM+", "sync", "1.2", PAPER
-            ),
-            outcomes.check_matches("PASSM+ loses no accuracy", "PASSM+", "sync", source=PAPER),
+            outcomes.check_faster("PASSM is faster than synchronous SGD", "PASSM", "sync", "1.2"),
+            outcomes.check_faster("PASSM+ is faster than synchronous SGD", "PASSM+", "sync", "1.2"),
+            outcomes.check_matches("PASSM+ loses no accuracy", "PASSM+", "sync"),
             outcomes.check_faster("partial gradients speed up ASSM", "PASSM+", "ASSM"),
         ]

@@ -79,7 +79,9 @@ def reproduce(
     threads: int | None = None,
     progress: Progress = None,
 ) -> Reproduction:
-    """Run a paper experiment and check the paper's claims.
+    """Run a paper experiment and check its claims.
+
+    Unless the experiment is `based_on` the full text of its paper, the claims are ours.
 
     An interrupted run is resumed. For a finished run, only the verdicts and the figure are
     recomputed. Settings that are not given, and `data`, are those of the stored run. In an

@@ -13,7 +13,7 @@ from asgrad.papers.harness.stepsize_search import TunedCase, TunedExperiment
 from asgrad.papers.harness.tuned_training import simulate_and_evaluate
 from asgrad.papers.harness.tuned_verdicts import SystemOutcomes
 from asgrad.papers.harness.virtual_threads import JOB_TIMES
-from asgrad.papers.verdict import PAPER, Verdict
+from asgrad.papers.verdict import Verdict
 
 _TIMES = {"similar delays": JOB_TIMES, "geometric delays": "exponential:scale=1"}
 
@@ -41,9 +41,9 @@ class AdaptiveStepsizes(TunedExperiment):
 
     name: ClassVar[str] = "staleness"
     reference: ClassVar[str] = "MindTheStep; ASAP.SGD, ICML 2022"
+    based_on: ClassVar[str] = "abstract"
     note: ClassVar[str] = (
-        "only the abstract of ASAP.SGD was read; the two claims on TAIL-τ and a constant "
-        "stepsize are from it"
+        "only the abstract of ASAP.SGD was read; the claims and the setup are ours"
     )
     plotted: ClassVar[str] = "step"
     _added_settings: ClassVar[dict[str, str]] = {
@@ -89,7 +89,7 @@ class AdaptiveStepsizes(TunedExperiment):
         return [
             outcomes.check_faster("MindTheStep is faster", "MindTheStep", "constant"),
             outcomes.check_lower("MindTheStep ends lower", "MindTheStep", "constant"),
-            outcomes.check_faster("TAIL-τ is faster", "TAIL-τ", "constant", source=PAPER),
-            outcomes.check_lower("TAIL-τ ends lower", "TAIL-τ", "constant", PAPER),
+            outcomes.check_faster("TAIL-τ is faster", "TAIL-τ", "constant"),
+            outcomes.check_lower("TAIL-τ ends lower", "TAIL-τ", "constant"),
             outcomes.check_lower("TAIL-τ ends lower than a fixed rule", "TAIL-τ", "inverse"),
         ]

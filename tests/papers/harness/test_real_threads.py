@@ -218,8 +218,8 @@ def test_stepsize_search_uses_worse_seed():
 @pytest.mark.parametrize(
     ("dense", "plain", "feedback", "statuses"),
     [
-        (0.1, 0.2, 0.1, ["not reproduced in our setting", "holds", "holds"]),
-        (0.1, 0.2, 0.2, ["reproduced", "does not hold", "does not hold"]),
+        (0.1, 0.2, 0.1, ["does not hold", "holds", "holds"]),
+        (0.1, 0.2, 0.2, ["holds", "does not hold", "does not hold"]),
         (0.1, 0.1, 0.1, ["inconclusive", "holds", "does not hold"]),  # nothing to gain
         (2.3, 2.3, 2.3, ["inconclusive"] * 3),  # a uniform guess has the loss ln 10 = 2.303
     ],

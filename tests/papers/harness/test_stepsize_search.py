@@ -151,12 +151,12 @@ def test_matching_needs_loss_accuracy_and_sound_tuning(outcomes, status):
 
 
 @pytest.mark.parametrize(("accuracy", "outcome"), [(0.795, "holds"), (0.785, "does not hold")])
-def test_efcp_paper_is_judged_by_accuracy_alone(accuracy, outcome):
+def test_efcp_accuracy_claim_ignores_the_loss(accuracy, outcome):
     experiment = papers.SparsePreconditioners()
     systems = dict.fromkeys(experiment.systems, make_outcome(1.0))
     systems["sparse GGT"] = make_outcome(1.1, accuracy=accuracy)
     verdicts = experiment.check_claims(SystemOutcomes({"": systems}, "step"))
-    assert [v.outcome for v in verdicts if v.source == "paper" and "GGT" in v.claim] == [outcome]
+    assert [v.outcome for v in verdicts if v.claim == "sparse GGT keeps the accuracy"] == [outcome]
 
 
 def test_equal_losses_count_only_after_learning():
@@ -194,8 +194,8 @@ def test_check_on_threads_can_fail():
 @pytest.mark.parametrize(
     ("plain", "with_feedback", "status"),
     [
-        (1.2, 1.19, "reproduced"),
-        (1.2, 1.0, "not reproduced in our setting"),
+        (1.2, 1.19, "holds"),
+        (1.2, 1.0, "does not hold"),
         (1.01, 1.0, "inconclusive"),  # top-k loses nothing, so feedback has nothing to gain
     ],
 )
@@ -204,6 +204,18 @@ def test_feedback_claim_needs_a_gap_with_most_threads(plain, with_feedback, stat
     sparse = {"top 1%": make_outcome(plain), "top 1% with feedback": make_outcome(with_feedback)}
     outcomes = SystemOutcomes({"1 thread": same, "8 threads": same | sparse}, "step")
     assert papers.ErrorFeedback(shares=0.01).check_claims(outcomes)[0].status == status
+
+
+@pytest.mark.parametrize(
+    "name",
+    [name for name, cls in catalogue(papers).items() if issubclass(cls, TunedExperiment)],
+)
+def test_claims_of_a_paper_need_its_full_text(name):
+    experiment = catalogue(papers)[name]()
+    systems = dict.fromkeys(experiment.systems, make_outcome(1.0))
+    outcomes = SystemOutcomes(dict.fromkeys(experiment.scenarios, systems), experiment.axis)
+    sources = {verdict.source for verdict in experiment.check_claims(outcomes)}
+    assert sources == {"ours"} or experiment.based_on == "full text"
 
 
 def test_second_set_of_seeds_is_disjoint(tmp_path):

@@ -16,7 +16,7 @@ def paper_figure_section(context: ReportContext) -> Section | None:
         return None
     image = b64encode(path.read_bytes()).decode()
     return Section(
-        "Reproduced figure",
+        "Figure of the experiment",
         html=f'<img src="data:image/png;base64,{image}" alt="Results of the experiment; the '
         'verdicts above give the numbers">',
     )
