@@ -1,4 +1,4 @@
-"""The bf16, int8 and int2 wire formats, and the encoders that use them."""
+"""The wire formats, and the encoders that use them."""
 
 from __future__ import annotations
 
@@ -15,7 +15,12 @@ from support.wire_reference import rounded
 
 every_format = pytest.mark.parametrize("format", FORMATS)
 every_dtype = pytest.mark.parametrize("dtype", [np.float32, np.float64])
-ENCODERS = {"int2": ag.encoders.Int2, "int8": ag.encoders.Int8, "bf16": ag.encoders.BFloat16}
+ENCODERS = {
+    "int2": ag.encoders.Int2,
+    "int8": ag.encoders.Int8,
+    "bf16": ag.encoders.BFloat16,
+    "int2z": ag.encoders.Int2Z,
+}
 
 
 def send(format: str, values: np.ndarray) -> tuple[np.ndarray, np.ndarray, np.ndarray]:
@@ -38,6 +43,7 @@ def test_payload_sizes():
     assert [payload_bytes("int8", dim) for dim in (0, 1, 1024, 1025)] == [0, 5, 1028, 1033]
     assert payload_bytes("bf16", 7) == 14
     assert [payload_bytes("int2", dim) for dim in (0, 1, 9, 1024, 1025)] == [0, 10, 12, 264, 274]
+    assert [payload_bytes("int2z", dim) for dim in (0, 1, 9, 1024, 1025)] == [0, 18, 20, 272, 290]
 
 
 @every_format

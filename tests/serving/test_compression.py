@@ -4,10 +4,13 @@ from types import SimpleNamespace
 
 import numpy as np
 import pytest
+import torch
 
 import asgrad as ag
 from asgrad.encoders.payload_encoder import PayloadEncoder, decode_payload
 from asgrad.serving._server.downloads import Downloads
+from asgrad.serving._server.run_folder import verify_served_run
+from asgrad.serving._server.settings import choose_settings
 
 
 @pytest.mark.parametrize("spec", ["int8", "bf16", "top-k:share=0.5,feedback=true"])
@@ -29,3 +32,41 @@ def test_workers_far_behind_get_the_whole_model():
     assert (model, [payload[0] for payload in differences], n_bytes) == (None, [4, 5, 6], 36)
     assert downloads.select(6, 6, x) == (None, [], 0)
     assert downloads.select(2, 6, x)[1:] == downloads.select(-1, 6, x)[1:] == ([], 40)
+
+
+def test_only_stored_runs_keep_int2():
+    def choose(recipe, stored_recipe=None):
+        stored = stored_recipe and {"recipe": stored_recipe, "stepsize": 0.7}
+        return choose_settings(recipe, stored, {})[1].label
+
+    old = "rounds+clip+int2:feedback=false+download:format=int2"
+    new = old.replace("int2", "int2z")
+    assert choose(old) == choose(new) == new
+    assert choose(None, new) == choose(old, new) == new
+    assert choose(None, old) == choose(old, old) == old
+
+
+def train_pruned(start, is_pruned, seed):
+    model = torch.nn.ParameterDict({"x": start.clone()})
+    optimizer = torch.optim.Adam(model.parameters(), 0.01)
+    generator = torch.Generator().manual_seed(seed)
+    with ag.join(model, optimizer, reseed=False) as worker:
+        while not worker.done:
+            gradient = torch.randn(start.shape, generator=generator)
+            model.x.grad = gradient.masked_fill(is_pruned, 0)
+            optimizer.step()
+    return model.x.detach()
+
+
+@pytest.mark.parametrize(
+    "recipe", [None, "sync+local-steps:n=2+int2+nesterov+download:format=int2", "pure+int2"]
+)
+def test_values_that_no_worker_changes_keep_their_bits(serve, threads, tmp_path, recipe):
+    generator = torch.Generator().manual_seed(0)
+    is_pruned = torch.rand(5000, generator=generator) < torch.linspace(-0.1, 1.3, 5000)
+    start = torch.tensor([0.0, -0.0, 0.3, -1e-20]).repeat(1250)
+    result = serve(recipe, workers=2, steps=30)
+    workers = [threads.submit(train_pruned, start, is_pruned, seed) for seed in (1, 2)]
+    for x in (result().state_dict()["x"], *(worker.result(60) for worker in workers)):
+        assert torch.equal(x.view(torch.int32) == start.view(torch.int32), is_pruned)
+    assert verify_served_run(tmp_path / "run")

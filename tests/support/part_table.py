@@ -275,6 +275,7 @@ FORMULAS = {
     "natural": _natural,
     "int8": lambda part, a, noise: rounded("int8", a),
     "int2": lambda part, a, noise: rounded("int2", a),
+    "int2z": lambda part, a, noise: rounded("int2z", a),
     "bf16": lambda part, a, noise: rounded("bf16", a),
 }
 """Reference quantizers, given a vector and one uniform random value per coordinate."""
@@ -415,9 +416,11 @@ ROWS: dict[str, Row] = {
     ),
     "int8": Row(("", "feedback=false"), quantized),
     "int2": Row(("", "feedback=false"), quantized),
+    "int2z": Row(("", "feedback=false"), quantized),
     "bf16": Row(("",), quantized),
     "download": Row(
-        ("", "format=bf16", "format=int2"), moves=lambda part: Published(part.format, Descent())
+        ("", "format=bf16", "format=int2", "format=int2z"),
+        moves=lambda part: Published(part.format, Descent()),
     ),
     "natural": Row(("", "feedback=true"), quantized),
     "drops": Row(("share=0.3", "share=0.3,feedback=true"), drops),

@@ -27,7 +27,7 @@ _OPTIONS: dict[str, tuple[type, list[str], str, str]] = {
     "recipe": (
         str, ["--method"], METHOD,
         "Method and parts that are applied to the workers' updates (default: short overlapped "
-        "rounds with int2 messages in both directions); see `asgrad methods`.",
+        "rounds with int2z messages in both directions); see `asgrad methods`.",
     ),
     "stepsize": (
         float, ["--lr", "--stepsize"], METHOD,

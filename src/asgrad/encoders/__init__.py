@@ -4,7 +4,7 @@ from asgrad.encoders.base import Encoder
 from asgrad.encoders.clip import Clip
 from asgrad.encoders.crash_faults import Faults
 from asgrad.encoders.download_compression import Download
-from asgrad.encoders.low_precision import BFloat16, Int2, Int8
+from asgrad.encoders.low_precision import BFloat16, Int2, Int2Z, Int8
 from asgrad.encoders.message_drops import Drops
 from asgrad.encoders.natural import Natural
 from asgrad.encoders.power_sgd import PowerSGD
@@ -23,6 +23,7 @@ __all__ = [
     "Encoder",
     "Faults",
     "Int2",
+    "Int2Z",
     "Int8",
     "Natural",
     "PowerSGD",

@@ -66,8 +66,8 @@ class Download:
 
     Parameters
     ----------
-    format : "int8", "int2" or "bf16"
-        The quantizer Q, as in `Int8`, `Int2` and `BFloat16`.
+    format : "int8", "int2", "int2z" or "bf16"
+        The quantizer Q, as in `Int8`, `Int2`, `Int2Z` and `BFloat16`.
     """
 
     format: str = "int8"

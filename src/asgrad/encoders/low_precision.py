@@ -1,5 +1,5 @@
 # mypy: allow-untyped-defs
-"""The `Int2`, `Int8` and `BFloat16` encoders; `wire_formats` defines their payloads."""
+"""The encoders that send one of the formats of `wire_formats`."""
 
 from __future__ import annotations
 
@@ -93,7 +93,8 @@ class Int2(_WireEncoder):
 
     The magnitudes of a block are split at their root mean square into a low and a high group. C(g)
     has the sign of g and the mean magnitude of its group. Blocks ignore tensor boundaries. For
-    normally distributed values, ‖C(g) − g‖² is about 0.12 ‖g‖².
+    normally distributed values, ‖C(g) − g‖² is about 0.12 ‖g‖². Zeros do not stay zero, so new
+    runs of `serve` and `launch` use `Int2Z` instead.
 
     Parameters
     ----------
@@ -111,6 +112,34 @@ class Int2(_WireEncoder):
         Two mean magnitudes fit a block at least as well as one, which has this bound.
         """
         return 1 - 1 / min(dim, BLOCK) + 2.0**-44  # the levels are float32
+
+
+@dataclass(frozen=True)
+class Int2Z(_WireEncoder):
+    """Int2z quantization sends two bits per value, and keeps zeros exact.
+
+    C(g) rounds each value to the nearest of four levels, which are fitted to its block of 1024
+    values. If the block contains a zero, one of its levels is zero. Blocks ignore tensor
+    boundaries. For normally distributed values, ‖C(g) − g‖² is about 0.12 ‖g‖², or 0.13 ‖g‖² in
+    blocks with zeros.
+
+    Parameters
+    ----------
+    feedback : bool
+        Use error feedback. Stores one model-sized residual per worker.
+    """
+
+    name: ClassVar[str] = "int2z"
+    reference: ClassVar[str] = "four fitted levels in blocks, with exact zeros"
+    wire_format: ClassVar[str] = "int2z"
+
+    def contraction(self, dim: int) -> float:
+        """Return the bound 1 − 1/(2n) on the relative squared error, for blocks of n values.
+
+        The values in the part whose level is zero have less than half of the sum of squares. The
+        mean of at most n other values of one sign removes at least 1/n of theirs.
+        """
+        return 1 - 1 / (2 * min(dim, BLOCK))
 
 
 @dataclass(frozen=True)

@@ -40,14 +40,14 @@ GROUP = 8
 """Values per pair of bytes, which are those of one SIMD vector."""
 LEVEL_BYTES = 8
 _MIN_LEVEL = float(np.finfo(np.float32).tiny)  # some processes flush smaller values to zero
-_SIGNS = 1 - 2 * (np.arange(256)[:, None] >> np.arange(GROUP) & 1).astype(np.float32)
+SIGNS = 1 - 2 * (np.arange(256)[:, None] >> np.arange(GROUP) & 1).astype(np.float32)
 """Row b has −1 in the places of the bits that are set in the byte b, and 1 elsewhere."""
 
 
 @inlined
 def quantize_int2(values, block):
     """Quantize `values` into one int2 `block`, and leave the quantization errors in `values`."""
-    if _is_dense(values):
+    if has_dense_groups(values):
         _quantize(values, block, True)
     else:
         _quantize(values, block, False)
@@ -57,7 +57,7 @@ def quantize_int2(values, block):
 def add_int2(block, values):
     """Decode one int2 `block` and add it to `values`."""
     levels = block[:LEVEL_BYTES].view(np.float32)
-    if _is_dense(values):
+    if has_dense_groups(values):
         _add_levels(levels[0], levels[1], block, values, True)
     else:
         _add_levels(levels[0], levels[1], block, values, False)
@@ -68,13 +68,13 @@ def _quantize(values, block, is_dense):
     zeros = to_float64(zero_vector(values))
     sums = zeros
     for first in range(0, values.size, GROUP):
-        wide = to_float64(_load_group(values, first, is_dense))
+        wide = to_float64(load_group(values, first, is_dense))
         sums = add(sums, multiply(wide, wide))
-    threshold = np.sqrt(_total(sums) / values.size)
+    threshold = np.sqrt(add_elements(sums) / values.size)
 
     low_sums, high_sums, n_high, offset = zeros, zeros, 0, np.uint64(LEVEL_BYTES)
     for first in range(0, values.size, GROUP):
-        group = _load_group(values, first, is_dense)
+        group = load_group(values, first, is_dense)
         magnitudes = to_float64(absolute(group))
         low_sums = add(low_sums, select_greater(magnitudes, threshold, 0.0, magnitudes))
         high_sums = add(high_sums, select_greater(magnitudes, threshold, magnitudes, 0.0))
@@ -93,7 +93,7 @@ def _quantize(values, block, is_dense):
 @inlined
 def _level(sums, count):
     """Return the float32 mean of `count` magnitudes from their partial `sums`, or 0 for none."""
-    level = np.float32(_total(sums) / max(count, 1))
+    level = np.float32(add_elements(sums) / max(count, 1))
     return np.float32(0) if level < _MIN_LEVEL else level
 
 
@@ -102,16 +102,16 @@ def _add_levels(low, high, block, values, is_dense):
     """Add ±`low` or ±`high` to each of `values`, as the bits of `block` select."""
     zeros, offset = zero_vector(values), np.uint64(LEVEL_BYTES)
     for first in range(0, values.size, GROUP):
-        signs = load(_SIGNS, GROUP * block[offset])
-        sides = load(_SIGNS, GROUP * block[offset + np.uint64(1)])
+        signs = load(SIGNS, GROUP * block[offset])
+        sides = load(SIGNS, GROUP * block[offset + np.uint64(1)])
         levels = select_greater(sides, np.float32(0), low, high)
         decoded = round_like(to_float64(multiply(signs, levels)), zeros)
-        _store_group(values, first, add(_load_group(values, first, is_dense), decoded), is_dense)
+        store_group(values, first, add(load_group(values, first, is_dense), decoded), is_dense)
         offset += np.uint64(2)
 
 
 @inlined
-def _is_dense(values):
+def has_dense_groups(values):
     """Return True if `values` is contiguous and consists of whole groups.
 
     Callers branch on this and pass it on as a constant, so that the loops of the usual case are
@@ -121,7 +121,7 @@ def _is_dense(values):
 
 
 @inlined
-def _load_group(values, first, is_dense):
+def load_group(values, first, is_dense):
     """Return values[first : first + 8] as a SIMD vector, padded with zeros."""
     if is_dense:
         return load(values, first)
@@ -133,7 +133,7 @@ def _load_group(values, first, is_dense):
 
 
 @inlined
-def _store_group(values, first, group, is_dense):
+def store_group(values, first, group, is_dense):
     """Write the SIMD vector `group` to values[first : first + 8], without its padding."""
     if is_dense:
         store(values, first, group)
@@ -144,7 +144,7 @@ def _store_group(values, first, group, is_dense):
 
 
 @inlined
-def _total(sums):
+def add_elements(sums):
     """Return the sum of the elements of a SIMD vector, added in order."""
     total = 0.0
     for i in range(GROUP):

@@ -1,35 +1,37 @@
 # mypy: allow-untyped-defs
-"""The bf16, int8 and int2 wire formats, in which updates and model differences are sent.
+"""The wire formats, in which updates and model differences are sent.
 
 A payload is a sequence of independent blocks of 1024 values; the last block may be shorter.
 
 - bf16: two bytes per value, the upper half of its float32, rounded to the nearest even.
 - int8: the float32 scale s = max |v| / 127, then one signed byte round(v / s) per value.
 - int2: two float32 levels, then a sign bit and a high/low bit per value; see `two_bits`.
+- int2z: four float32 levels, then two bits per value; zeros stay zero. See `four_levels`.
 
 A vector may therefore be split at any multiple of `BLOCK`, for example among threads: the values
 from index i on start at byte ``payload_bytes(format, i)``. The byte order is the machine's.
 
-A NaN or infinite value decodes to a non-finite value, and in int8 and int2 so does the rest of its
+A NaN or infinite value decodes to a non-finite value, and except in bf16 so does the rest of its
 block. All formats have the range of float32: much larger values become non-finite, and much smaller
-ones decode to 0 and stay in the residual.
+ones decode to 0 and stay in the residual. In int2z, the sum of a block must be in that range too.
 """
 
 from __future__ import annotations
 
 import numpy as np
 
+from asgrad.encoders.four_levels import HEADER_BYTES, add_int2z, quantize_int2z
 from asgrad.encoders.two_bits import GROUP, LEVEL_BYTES, add_int2, quantize_int2
 from asgrad.errors import AsgradError, check_choice
 from asgrad.kernels import inlined, noinline
 
-FORMATS = ("bf16", "int8", "int2")
-BF16, INT8, INT2 = range(3)
+FORMATS = ("bf16", "int8", "int2", "int2z")
+BF16, INT8, INT2, INT2Z = range(4)
 """The formats in compiled code, as indices into `FORMATS`."""
 BLOCK = 1024
 INT8_LEVELS = 127
 _SCALE_BYTES = 4
-_SCALES_PER_BLOCK = {"bf16": 0, "int8": 1, "int2": 2}
+_SCALES_PER_BLOCK = {"bf16": 0, "int8": 1, "int2": 2, "int2z": 4}
 _MIN_SCALE = float(np.finfo(np.float32).tiny)  # the inverse of a smaller scale could overflow
 _MAGNITUDE, _INFINITY, _BF16_NAN = 0x7FFFFFFF, 0x7F800000, 0x7FC0  # bit patterns
 
@@ -39,14 +41,14 @@ def payload_bytes(format: str, dim: int) -> int:
 
     Parameters
     ----------
-    format : "bf16", "int8" or "int2"
+    format : "bf16", "int8", "int2" or "int2z"
         The wire format.
     dim : int
         Number of values.
     """
     index, n_blocks = format_index(format), -(-dim // BLOCK)
-    if index == INT2:
-        return 2 * -(-dim // GROUP) + LEVEL_BYTES * n_blocks
+    if index in (INT2, INT2Z):
+        return 2 * -(-dim // GROUP) + _SCALE_BYTES * _SCALES_PER_BLOCK[format] * n_blocks
     return 2 * dim if index == BF16 else dim + _SCALE_BYTES * n_blocks
 
 
@@ -55,7 +57,7 @@ def encode_with_feedback(format: str, residual: np.ndarray, payload: np.ndarray)
 
     Parameters
     ----------
-    format : "bf16", "int8" or "int2"
+    format : "bf16", "int8", "int2" or "int2z"
         The wire format.
     residual : ndarray of float32 or float64, shape (dim,)
         The contiguous values to send. It is left with their quantization error, which is
@@ -76,7 +78,7 @@ def add_decoded(format: str, payload: np.ndarray, out: np.ndarray) -> None:
 
     Parameters
     ----------
-    format : "bf16", "int8" or "int2"
+    format : "bf16", "int8", "int2" or "int2z"
         The wire format.
     payload : ndarray of uint8, shape (payload_bytes(format, dim),)
         The payload, which may be read-only.
@@ -85,7 +87,7 @@ def add_decoded(format: str, payload: np.ndarray, out: np.ndarray) -> None:
         which raises an error.
     """
     _check_arrays("add_decoded", format, out, payload)
-    if ((scales := _get_scales(format, payload)) < 0).any():
+    if format != "int2z" and ((scales := _get_scales(format, payload)) < 0).any():
         raise AsgradError(
             f"add_decoded: the scales of an {format} payload must be >= 0, got "
             f"{np.nanmin(scales):g}; the payload is corrupt."
@@ -98,7 +100,7 @@ def add_decoded(format: str, payload: np.ndarray, out: np.ndarray) -> None:
 def is_finite_payload(format: str, payload: np.ndarray) -> bool:
     """Return True if a `payload` that `encode_with_feedback` wrote decodes to finite values.
 
-    In int8 and int2, only the scales of the blocks are read.
+    Except in bf16, only the scales of the blocks are read.
     """
     if format == "bf16":
         # Magnitudes are ordered like their bits, with NaN last. The first maximum is that of the
@@ -147,6 +149,8 @@ def block_offset(format, first):
     """Return the byte offset in a payload of the block that starts with value number `first`."""
     if format == INT2:
         return 2 * (first // GROUP) + LEVEL_BYTES * (first // BLOCK)
+    if format == INT2Z:
+        return 2 * (first // GROUP) + HEADER_BYTES * (first // BLOCK)
     return 2 * first if format == BF16 else first + _SCALE_BYTES * (first // BLOCK)
 
 
@@ -161,7 +165,9 @@ def quantize(format, residual, payload):
         return
     for first in range(0, residual.size, BLOCK):
         values, block = residual[first : first + BLOCK], payload[block_offset(format, first) :]
-        if format == INT2:
+        if format == INT2Z:
+            quantize_int2z(values, block)
+        elif format == INT2:
             quantize_int2(values, block)
         else:
             _quantize_int8(values, block)
@@ -180,7 +186,9 @@ def add_dequantized(format, payload, out):
         return
     for first in range(0, out.size, BLOCK):
         values, block = out[first : first + BLOCK], payload[block_offset(format, first) :]
-        if format == INT2:
+        if format == INT2Z:
+            add_int2z(block, values)
+        elif format == INT2:
             add_int2(block, values)
         else:
             _add_int8(block, values)

@@ -81,8 +81,9 @@ def serve(
     recipe : Recipe, method or str, optional
         Applied to the workers' pseudo-gradients. Default: short overlapped rounds with two bits per
         parameter both ways,
-        "rounds:max_delay=1000,weights=share,steps=2,overlap=true+int2+download:format=int2". With a
-        method other than `rounds` or `local-sgd`, `+local-steps:n=...` sets the steps per update.
+        "rounds:max_delay=1000,weights=share,steps=2,overlap=true+int2z+download:format=int2z". With
+        a method other than `rounds` or `local-sgd`, `+local-steps:n=...` sets the steps per update.
+        A new run replaces `int2` with `int2z`, which keeps unchanged values exact.
     stepsize : float > 0, optional
         The outer learning rate. With 1 and no server optimizer, a step averages the workers'
         models. Default: 1 for `rounds` with the weights "share" or "workers", otherwise 0.7.

@@ -6,6 +6,8 @@ from dataclasses import dataclass, fields, replace
 from typing import Any, Self
 
 from asgrad._utils.limits import MAX_THREADS
+from asgrad.encoders import Download, Int2, Int2Z
+from asgrad.encoders.chained import chain_stages, replace_stage
 from asgrad.errors import AsgradError, check_flag, check_integer, check_positive, short_repr
 from asgrad.gossip import Gossip
 from asgrad.methods import TimedRounds
@@ -15,7 +17,7 @@ from asgrad.recipes.stored_labels import as_resumed, as_stored, match_legacy
 from asgrad.work._estimator import reject_estimator
 
 DEFAULT_RECIPE = (
-    "rounds:max_delay=1000,weights=share,steps=2,overlap=true+int2+download:format=int2"
+    "rounds:max_delay=1000,weights=share,steps=2,overlap=true+int2z+download:format=int2z"
 )
 DEFAULT_STEPSIZE = 0.7
 """The outer learning rate of recipes whose weights do not follow the speeds; theirs is 1."""
@@ -107,6 +109,8 @@ def choose_settings(
     check_flag("serve", "own_data", own_data)
     if own_data:
         parsed = _with_equal_weights(parsed)
+    if not stored or _with_exact_zeros(parsed).label in labels:
+        parsed = _with_exact_zeros(parsed)
     if recipe is not None or own_data or not stored:
         overrides["recipe"] = parsed.label
     if not stored and follows_speeds(parsed):
@@ -130,6 +134,17 @@ def _with_equal_weights(recipe: Recipe) -> Recipe:
             "them."
         )
     return replace(recipe, method=replace(recipe.method, weights="workers"))
+
+
+def _with_exact_zeros(recipe: Recipe) -> Recipe:
+    """Return `recipe` with int2z in place of int2, which changes values that no worker changed."""
+    if recipe.download == Download("int2"):
+        recipe = replace(recipe, download=Download("int2z"))
+    for stage in chain_stages(recipe.encoder):
+        if recipe.encoder and type(stage) is Int2:
+            encoder = replace_stage(recipe.encoder, stage, Int2Z(stage.feedback))
+            recipe = replace(recipe, encoder=encoder)
+    return recipe
 
 
 def parse_served_recipe(recipe: AnyRecipe) -> Recipe:
