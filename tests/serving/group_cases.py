@@ -15,6 +15,7 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.utils.data import DataLoader, DistributedSampler
 
 import asgrad as ag
+from asgrad.serving._worker.job_exchange import JobExchange
 from asgrad.serving._worker.worker import Worker
 from serving import in_process
 from serving.conftest import submit
@@ -97,9 +98,9 @@ def case_waiting_for_a_server_outlasts_the_group_timeout(rank, serve):
     group = dist.new_group()
     result, model = serve(steps=1, **HALVING), make_line(group=group)[1]
     dist.distributed_c10d._set_pg_timeout(timedelta(seconds=0.2), group)
-    connect = Worker._reconnect
+    connect = JobExchange.connect
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(Worker, "_reconnect", lambda self: (time.sleep(1), connect(self)))
+        patch.setattr(JobExchange, "connect", lambda self: (time.sleep(1), connect(self)))
         with ag.join(model) as worker:
             worker.step()
             worker.step()

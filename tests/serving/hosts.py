@@ -109,7 +109,8 @@ def run_worker(torch, join, host, life, record):
         ray.init(f"{HEAD}:6379", _node_ip_address=f"10.99.0.{host}", logging_level="error")
     model = torch.nn.ParameterDict({"x": torch.zeros(N_LIVES, dtype=torch.float64)})
     with join(model, address=f"ray://{HEAD}:10001") as worker:
-        send, reconnect, steps, previous = worker._send_update, worker._reconnect, 0, ""
+        exchange = worker._exchange
+        send, reconnect, steps, previous = exchange._send_update, exchange.reconnect, 0, ""
 
         def record_and_send(job):
             nonlocal steps, previous
@@ -124,7 +125,7 @@ def run_worker(torch, join, host, life, record):
             steps, previous = 0, ""
             reconnect()
 
-        worker._send_update, worker._reconnect = record_and_send, forget_and_reconnect
+        exchange._send_update, exchange.reconnect = record_and_send, forget_and_reconnect
         while True:
             model.x.data[life] += 1
             steps += 1

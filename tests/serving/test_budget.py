@@ -155,9 +155,9 @@ def test_waiting_worker_gets_the_final_model_and_the_straggler_is_damped(serve, 
             for _ in range(40 if is_fast else 10):
                 step(0.002 if is_fast else 0.008)
             if not is_fast:
-                while not (has_ended.is_set() and worker._status.share < 1):
+                while not (has_ended.is_set() and worker._state.run.status.share < 1):
                     step(0.05)
-                share, optimizer.param_groups[0]["lr"] = worker._status.share, 1.0
+                share, optimizer.param_groups[0]["lr"] = worker._state.run.status.share, 1.0
                 for _ in range(16):
                     step(0.005)
                 return share
@@ -190,7 +190,7 @@ def test_waiting_worker_gets_its_model_after_the_last_other_one_has_failed(serve
         model, optimizer, step = make_loop(lr=0.0)
         with ag.join(model, optimizer, reseed=False) as worker:
             together.wait(60)
-            while worker._status.share == 1:
+            while worker._state.run.status.share == 1:
                 step(0.01)
             raise ZeroDivisionError
 

@@ -94,6 +94,25 @@ def test_other_biased_methods_are_pointed_to_the_default():
         detector.warn_of_bias()
 
 
+class UsersMethod(ag.Method):
+    def start(self, server):
+        pass
+
+    def arrive(self, server, worker, read_step):
+        pass
+
+
+def test_users_method_warns_unless_it_declares_equal_influence():
+    detector, _ = make_detector(UsersMethod())
+    train(detector, 160, 3)
+    with pytest.warns(AsgradWarning, match="data differ"):
+        detector.warn_of_bias()
+    fair = type("Fair", (UsersMethod,), {"favors_fast_workers": False})
+    detector, members = make_detector(fair())
+    train(detector, 160, 3)
+    assert not members.lines
+
+
 @pytest.mark.parametrize("distance", [0, 3])
 def test_resumed_run_keeps_its_verdict(distance):
     detector, members = make_detector()

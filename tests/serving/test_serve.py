@@ -135,7 +135,7 @@ def test_worker_recovers_from_one_nan(start_server):
 def test_hung_worker_is_evicted_and_rejoins(start_server, tmp_path):
     def hang(step, model, worker):
         if step == 4:
-            worker._endpoint._max_idle = 0.1
+            worker._exchange.endpoint._max_idle = 0.1
             while '"was lost"' not in (tmp_path / "run/status.json").read_text():
                 time.sleep(0.05)
 

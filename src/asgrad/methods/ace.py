@@ -66,6 +66,7 @@ class ACE(CompiledMethod):
 
     name: ClassVar[str] = "ace"
     reference: ClassVar[str] = "ACE / IA²SGD, arXiv 2511.19066"
+    favors_fast_workers: ClassVar[bool] = False
     theorems: ClassVar[tuple[Theorem, ...]] = (
         balanced("D"),
         balanced_with_noise("D"),

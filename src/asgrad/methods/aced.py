@@ -94,6 +94,7 @@ class ACED(CompiledMethod):
 
     name: ClassVar[str] = "aced"
     reference: ClassVar[str] = "ACED, arXiv 2511.19066"
+    favors_fast_workers: ClassVar[bool] = False
 
     def __post_init__(self) -> None:
         check_flag("ACED", "wait", self.wait)

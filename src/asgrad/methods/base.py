@@ -109,6 +109,10 @@ class AnyMethod(HasTheorems, ABC):
     """Whether the job of a failed worker may be reassigned to any other worker."""
     open_membership: ClassVar[bool] = False
     """Whether the method works with any number of present workers, which may change in a run."""
+    favors_fast_workers: ClassVar[bool] = True
+    """Whether faster workers have more influence. If so, `serve` warns when their data differ."""
+    follows_speeds: ClassVar[bool] = False
+    """Whether weights follow the workers' speeds. If so, `serve` scales the last ones' updates."""
 
     @abstractmethod
     def begin(self, n_workers: int, seed: int) -> MethodInit:

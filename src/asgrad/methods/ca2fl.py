@@ -87,6 +87,7 @@ class CA2FL(CompiledMethod):
 
     name: ClassVar[str] = "ca2fl"
     reference: ClassVar[str] = "CA²FL"
+    favors_fast_workers: ClassVar[bool] = False
 
     def __post_init__(self) -> None:
         for name in ("size", "concurrency"):

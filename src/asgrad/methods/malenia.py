@@ -96,6 +96,7 @@ class Malenia(Rennala):
     """
 
     name: ClassVar[str] = "malenia"
+    favors_fast_workers: ClassVar[bool] = False
     open_membership: ClassVar[bool] = False
     reference: ClassVar[str] = "Malenia SGD, arXiv 2305.12387"
     theorems: ClassVar[tuple[Theorem, ...]] = (smooth("σ**2 / S", data=""),)

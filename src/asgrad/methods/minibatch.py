@@ -55,6 +55,7 @@ class Minibatch(CompiledMethod):
 
     name: ClassVar[str] = "minibatch"
     reference: ClassVar[str] = "AsGrad, arXiv 2310.20452, Table 1"
+    favors_fast_workers: ClassVar[bool] = False
     any_worker: ClassVar[bool] = True
     theorems: ClassVar[tuple[Theorem, ...]] = (
         smooth("(σ**2 + ζ**2 * (n - b) / max(n - 1, 1)) / b", data="ζ * wasted <= 0"),

@@ -58,6 +58,7 @@ class Random(CompiledMethod):
 
     name: ClassVar[str] = "random"
     reference: ClassVar[str] = "AsGrad, arXiv 2310.20452, Alg. 4 and 5; arXiv 2206.08307, Alg. 2"
+    favors_fast_workers: ClassVar[bool] = False
     any_worker: ClassVar[bool] = True
     theorems: ClassVar[tuple[Theorem, ...]] = (
         smooth("σ**2 / b", delay="τ_max", overlap="min(τ_max, τ_C / b)"),

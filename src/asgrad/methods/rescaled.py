@@ -55,6 +55,7 @@ class Rescaled(CompiledMethod):
 
     name: ClassVar[str] = "rescaled"
     reference: ClassVar[str] = "Rescaled ASGD, arXiv 2605.13434"
+    favors_fast_workers: ClassVar[bool] = False
 
     def begin(self, n_workers: int, seed: int) -> MethodInit:
         """Return the initial state: no measurements and one job per worker at x_0."""

@@ -93,6 +93,7 @@ class Ringleader(CompiledMethod):
 
     name: ClassVar[str] = "ringleader"
     reference: ClassVar[str] = "Ringleader ASGD, arXiv 2509.22860"
+    favors_fast_workers: ClassVar[bool] = False
     theorems: ClassVar[tuple[Theorem, ...]] = (
         balanced("(2 * n - 2)"),
         balanced_with_noise("(2 * n - 2)"),

@@ -79,6 +79,7 @@ class Shuffled(CompiledMethod):
 
     name: ClassVar[str] = "shuffled"
     reference: ClassVar[str] = "AsGrad, arXiv 2310.20452, Alg. 6"
+    favors_fast_workers: ClassVar[bool] = False
     any_worker: ClassVar[bool] = True
     theorems: ClassVar[tuple[Theorem, ...]] = (
         smooth("σ**2 / b", delay="τ_max", overlap="min(τ_max, τ_C / b)"),
@@ -148,6 +149,7 @@ class Reshuffling(CompiledMethod):
 
     name: ClassVar[str] = "reshuffling"
     reference: ClassVar[str] = "AsGrad, arXiv 2310.20452, Table 1"
+    favors_fast_workers: ClassVar[bool] = False
     any_worker: ClassVar[bool] = True
     theorems: ClassVar[tuple[Theorem, ...]] = (
         smooth("σ**2"),

@@ -65,6 +65,7 @@ class SSP(CompiledMethod):
 
     name: ClassVar[str] = "ssp"
     reference: ClassVar[str] = "stale synchronous parallel"
+    favors_fast_workers: ClassVar[bool] = False
     theorems: ClassVar[tuple[Theorem, ...]] = (
         smooth("σ**2", delay="τ_max", overlap="min(τ_max, τ_C)"),
     )

@@ -94,6 +94,7 @@ class Sync(CompiledMethod):
 
     name: ClassVar[str] = "sync"
     reference: ClassVar[str] = "synchronous data-parallel SGD"
+    favors_fast_workers: ClassVar[bool] = False
     theorems: ClassVar[tuple[Theorem, ...]] = (smooth("σ**2 / n", data=""),)
 
     def begin(self, n_workers: int, seed: int) -> MethodInit:

@@ -412,9 +412,14 @@ class TimedRounds(CompiledMethod):
             raise AsgradError(f"{caller}: stretch must be >= 1, got {self.stretch:g}.")
 
     @property
-    def follows_speeds(self) -> bool:
+    def follows_speeds(self) -> bool:  # type: ignore[override]
         """Whether the weights are set from the workers' measured speeds."""
         return _WEIGHTINGS.index(self.weights) >= _BY_SHARE
+
+    @property
+    def favors_fast_workers(self) -> bool:  # type: ignore[override]
+        """Whether a faster worker has more influence on the model."""
+        return self.weights != "workers"
 
     def defaults(self, n_workers: int) -> str:
         """Describe the default of `seconds` for display; empty if the user set it."""

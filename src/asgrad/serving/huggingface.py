@@ -52,7 +52,6 @@ class JoinCallback(JoinCallbackBase, TrainerCallback):
         self._leave(RuntimeError("training was restarted"))  # if the last call of train raised
         group = torch.distributed.group.WORLD if args.world_size > 1 else None
         self._join(objects["model"], [objects["optimizer"]], reseed_now=True, process_group=group)
-        assert self.worker is not None
         self._is_resuming = state.global_step > 0
         self._saves_best |= args.save_strategy == "best"
         # A checkpoint's global_step counts one worker's steps, and its scheduler those of all.
@@ -64,7 +63,7 @@ class JoinCallback(JoinCallbackBase, TrainerCallback):
         sampler = objects["train_dataloader"]
         while sampler is not None and self._options.get("reseed", True):
             if hasattr(sampler, "initial_seed"):
-                sampler.initial_seed = derive_seed(sampler.initial_seed, self.worker._seed_key)
+                sampler.initial_seed = derive_seed(sampler.initial_seed, self._link.run.seed_key)
             inner = getattr(sampler, "batch_sampler", None)
             sampler = getattr(sampler, "sampler", None) if inner is None else inner
 
@@ -74,7 +73,7 @@ class JoinCallback(JoinCallbackBase, TrainerCallback):
         """Reseed again after the trainer has restored a checkpoint's generators."""
         if self.worker is not None and self._is_resuming:
             self._is_resuming = False
-            self.worker._reseed(state.global_step)
+            self._link.reseed(state.global_step)
 
     def on_step_end(
         self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **objects: Any

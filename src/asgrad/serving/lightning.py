@@ -10,7 +10,6 @@ from typing import TYPE_CHECKING, Any
 
 from asgrad.errors import AsgradError
 from asgrad.serving._trainers.trainer_callback import JoinCallbackBase
-from asgrad.serving._worker.group_worker import GroupWorker
 from asgrad.serving._worker.process_group import find_wrappers
 
 if TYPE_CHECKING:
@@ -82,8 +81,7 @@ class JoinCallback(JoinCallbackBase, Callback):
 
         The data hooks have run by now, so a seeded split is equal on all workers.
         """
-        assert self.worker is not None
-        self.worker._reseed()
+        self._link.reseed()
         position = self._saved_position or trainer.global_step // len(trainer.optimizers or [0])
         self._share_budget(_count_steps(trainer), position)
         self._saved_position = 0
@@ -104,15 +102,15 @@ class JoinCallback(JoinCallbackBase, Callback):
     def on_train_epoch_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
         """Reseed the samplers that Lightning has just created for reloaded data."""
         is_reloaded = trainer.reload_dataloaders_every_n_epochs and trainer.current_epoch
-        if is_reloaded and isinstance(self.worker, GroupWorker):
-            self.worker._reseed_samplers()
+        if is_reloaded and self.worker is not None:
+            self._link.reseed_samplers()
 
     def on_train_batch_start(
         self, trainer: Trainer, pl_module: LightningModule, batch: object, index: int
     ) -> None:
         """Count the batch's samples; a forward hook would miss steps that never call `forward`."""
         if self.worker is not None:
-            self.worker._observe_batch(batch, "samples_per_step" not in self._options)
+            self._link.observe_batch(batch, "samples_per_step" not in self._options)
 
     def on_train_batch_end(
         self,

@@ -22,7 +22,6 @@ from dataclasses import dataclass, field
 import numpy as np
 
 from asgrad.errors import warn
-from asgrad.methods import TimedRounds
 from asgrad.methods.base import AnyMethod
 from asgrad.serving._server.membership import Membership
 
@@ -31,9 +30,6 @@ _WINDOW_STEPS = 10
 _LAG = 3  # windows, after which momentum and error feedback have forgotten their noise
 _N_SCORES = 10  # with fewer, a model of very few parameters passes by chance
 _MIN_MEAN_SCORE = 0.3  # large IID shards give up to 0.2, and Dirichlet(0.3) shards 0.3 or more
-_FAVOR_FAST_WORKERS = (
-    "pure", "buffered", "rennala", "ringmaster", "mindflayer", "local-sgd", "m-sync", "ata",
-)  # fmt: skip
 
 
 @dataclass
@@ -98,7 +94,7 @@ class DataDifference:
 
     def observe(self, worker: int, delta: np.ndarray, n_steps: int) -> None:
         """Add the finite update `delta`, which is the result of a worker's `n_steps` steps."""
-        if not _favors_fast_workers(self._method) or self._differing is not None:
+        if not self._method.favors_fast_workers or self._differing is not None:
             return
         sample = delta[self._coordinates].ravel()
         if worker not in self._tests and worker not in self.tested:
@@ -135,18 +131,12 @@ class DataDifference:
             self._tests.clear()
 
     def _describe(self, worker: int) -> str:
-        method = "" if isinstance(self._method, TimedRounds) else "the default method and "
+        method = "" if self._method.follows_speeds else "the default method and "
         return (
             f"the updates of worker {worker} show that the workers' data differ, so the model is "
             "biased toward faster workers. To give every worker the same influence, start the run "
             f"with {method}--own-data (own_data=True)"
         )
-
-
-def _favors_fast_workers(method: AnyMethod) -> bool:
-    if isinstance(method, TimedRounds):
-        return method.weights != "workers"
-    return method.name in _FAVOR_FAST_WORKERS
 
 
 def _normalize(vector: np.ndarray) -> np.ndarray:

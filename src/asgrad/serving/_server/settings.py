@@ -113,17 +113,12 @@ def choose_settings(
         parsed = _with_exact_zeros(parsed)
     if recipe is not None or own_data or not stored:
         overrides["recipe"] = parsed.label
-    if not stored and follows_speeds(parsed):
+    if not stored and parsed.method.follows_speeds:
         decay = DEFAULT_DECAY if parsed.schedule is None else 0.0
         overrides = {"stepsize": 1.0, "decay": decay} | overrides
     settings = replace(ServeSettings.merge(stored, overrides), recipe=parsed.label)
     parsed.check_stepsize("serve", settings.stepsize)
     return settings, parsed
-
-
-def follows_speeds(recipe: Recipe) -> bool:
-    """Return True if a recipe weights updates by the workers' speeds, as the default does."""
-    return isinstance(recipe.method, TimedRounds) and recipe.method.follows_speeds
 
 
 def _with_equal_weights(recipe: Recipe) -> Recipe:

@@ -1,4 +1,19 @@
-"""How much updates count once the loops of some workers have ended, and the others train on."""
+"""The factor of the updates that arrive after the loops of some workers have ended.
+
+Let s_j be worker j's share of the steps when its loop ended. Later updates are multiplied by
+
+    f = S exp(−S n / 3),    S = Π_j (1 − s_j).
+
+S is the remaining workers' former share of the steps, so they move the model no faster than they
+did before. If the data are not known to differ, worker j leaves the product once a remaining worker
+has taken as many steps, so a worker that leaves early does not slow down the whole run.
+
+On other data, a constant factor would still erase the work of the ended loops, only later. So n
+counts the steps taken while S < 0.6 and the data differ or are not known to agree; otherwise n = 0.
+All these steps together then move the model about as far as 3 unscaled steps.
+
+f = 1 unless the method's weights follow the workers' speeds.
+"""
 
 from __future__ import annotations
 
@@ -7,13 +22,12 @@ from collections.abc import Mapping
 from typing import Any, NamedTuple
 
 from asgrad.errors import warn
-from asgrad.methods import TimedRounds
 from asgrad.methods.base import AnyMethod
 from asgrad.serving._server.membership import Member, Membership
 
 _MAX_TAIL = 0.2  # fraction of all steps that stragglers may take without a warning
-_MINORITY = 0.6  # stragglers with less than this share of the steps may erase the others' work
-_FADING_STEPS = 3.0  # their updates then add up to this many full steps
+_MINORITY = 0.6  # the share S below which updates may fade
+_FADING_STEPS = 3.0  # the sum of f over all fading steps
 _MIN_TESTED_STEPS = 160  # a shorter time together does not show whether the data differ
 _ANNOUNCED_STEPS = 10  # loops that run until the end of the run also end a few steps apart
 
@@ -22,15 +36,15 @@ class _EndedLoop(NamedTuple):
     """A worker whose loop has ended before the run."""
 
     lead: float
-    """The steps after which another worker has caught up with it."""
+    """The steps after which a remaining worker has caught up with it."""
     others: float
-    """The other workers' share of the steps until then."""
+    """Its term 1 − s_j of S."""
     n_left: int
     """The number of workers that went on. One more than that replaces this one."""
 
 
 class Stragglers:
-    """Keeps the workers that finish last from overwriting what the others have learned.
+    """Computes the factor f, and reports the steps that were taken after a loop had ended.
 
     Parameters
     ----------
@@ -42,15 +56,15 @@ class Stragglers:
 
     def __init__(self, method: AnyMethod, members: Membership):
         self._members = members
-        self._scales = isinstance(method, TimedRounds) and method.follows_speeds
-        self._has_own_data = isinstance(method, TimedRounds) and method.weights == "workers"
+        self._scales = method.follows_speeds
+        self._has_own_data = method.follows_speeds and not method.favors_fast_workers
         self._starts: dict[int, tuple[int, int]] = {}
         """By worker index: its step count and the total step count at its last admission."""
         self._ended: list[_EndedLoop] = []
         self._n_tail_steps = 0
         """The steps that the others have taken since the first loop ended."""
         self._n_fading_steps = 0
-        """The number of tail steps during which the updates faded out."""
+        """n: the tail steps during which the updates faded out."""
 
     def state(self) -> dict[str, object]:
         """Return what a checkpoint must store."""
@@ -98,11 +112,7 @@ class Stragglers:
         self._n_fading_steps += steps
 
     def get_factor(self) -> float:
-        """Return the factor of updates, which is below 1 once other workers' loops have ended.
-
-        Scaled by their share, stragglers move the model no faster than before. On other data, that
-        still erases the others' work, only later, so there the factor falls to zero.
-        """
+        """Return f, the factor of the next updates."""
         share = self._get_share()
         n_steps = self._n_fading_steps if self._must_fade() else 0
         return share * math.exp(-share * n_steps / _FADING_STEPS)
@@ -133,11 +143,7 @@ class Stragglers:
         return self._has_own_data or any(worker.data_differ for worker in self._members.statistics)
 
     def _get_share(self) -> float:
-        """Return the present workers' share of the steps from before faster ones ended.
-
-        On IID data, a worker counts only until another has caught up with it, so one that leaves
-        early does not slow down the run.
-        """
+        """Return S, the remaining workers' share of the steps before the other loops ended."""
         if not (self._ended and self._scales):
             return 1.0
         present = () if self._data_differ() else self._members.by_slot
@@ -145,7 +151,7 @@ class Stragglers:
         return math.prod(loop.others for loop in self._ended if loop.lead > most)
 
     def _must_fade(self) -> bool:
-        """Return True if a minority trains on, with data that differ or are not known to agree."""
+        """Return True if S is small, and the data differ or are not known to agree."""
         return self._get_share() < _MINORITY and (
             self._data_differ() or max(loop.lead for loop in self._ended) < _MIN_TESTED_STEPS
         )

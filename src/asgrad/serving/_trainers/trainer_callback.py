@@ -10,7 +10,7 @@ from torch.optim.lr_scheduler import LRScheduler, ReduceLROnPlateau
 from asgrad.errors import check_integer
 from asgrad.serving._worker.joining import join
 from asgrad.serving._worker.schedule import FollowingScheduler
-from asgrad.serving._worker.worker import Worker
+from asgrad.serving._worker.worker import TrainerLink, Worker
 
 if TYPE_CHECKING:
     from torch.nn import Module
@@ -25,6 +25,9 @@ class JoinCallbackBase:
     **options
         Keyword arguments of `asgrad.join`.
     """
+
+    _link: TrainerLink
+    """Exists once `worker` does."""
 
     def __init__(self, **options: Any):
         self._is_independent = options.get("total_steps", 0) is None
@@ -49,8 +52,8 @@ class JoinCallbackBase:
     ) -> None:
         """Join the run. The user's options override the `defaults` for `asgrad.join`."""
         worker = join(model, optimizers, **(defaults | self._options))
-        worker._reseeds_on_entry = reseed_now
-        self.worker = worker.__enter__()
+        self._link = TrainerLink(worker, reseed_now)
+        self.worker = worker
         self._is_joined = True
         self._n_steps = 0
 
@@ -59,11 +62,11 @@ class JoinCallbackBase:
 
         `position` is the step of the schedule at which a checkpoint has resumed the trainer.
         """
-        assert self.worker is not None
-        total_steps, n_steps = self._total_steps or n_steps, n_steps or self._total_steps or 0
+        total_steps = self._total_steps or n_steps
+        n_steps = n_steps or total_steps
         if total_steps and not self._is_independent:
-            self.worker._propose_budget(total_steps, position * total_steps // n_steps)
-            self._n_steps = n_steps if self.worker._status.progress_per_step else 0
+            self._link.propose_budget(total_steps, position * total_steps // n_steps)
+            self._n_steps = n_steps if self._link.run.status.progress_per_step else 0
 
     def _follow(self, scheduler: object, count_steps: Callable[[int], int] = int) -> None:
         """Put a scheduler on the run's progress, unless it reacts to a metric.
@@ -73,9 +76,8 @@ class JoinCallbackBase:
         scheduler = getattr(scheduler, "scheduler", scheduler)  # Accelerate's wrapper
         is_plateau = isinstance(scheduler, ReduceLROnPlateau)
         if self._n_steps and isinstance(scheduler, LRScheduler) and not is_plateau:
-            assert self.worker is not None
             n_steps = count_steps(self._n_steps) + 1
-            follower = FollowingScheduler(scheduler, n_steps, self.worker._observe_rate)
+            follower = FollowingScheduler(scheduler, n_steps, self._link.observe_rate)
             self._schedules.append((follower, count_steps))
             self._step_schedulers()
 

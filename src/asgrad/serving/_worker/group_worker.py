@@ -11,8 +11,9 @@ import logging
 import time
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack
+from dataclasses import asdict
 from functools import partial
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import torch
 from torch.nn.parallel import DistributedDataParallel
@@ -22,12 +23,10 @@ from asgrad.errors import AsgradError, describe_error
 from asgrad.problems.served_model import EXTRA_PREFIX
 from asgrad.serving import messages
 from asgrad.serving._worker import reseeding
-from asgrad.serving._worker.job_exchange import JoinOptions
 from asgrad.serving._worker.process_group import GroupChannel, find_wrappers
 from asgrad.serving._worker.replica import Replica
-from asgrad.serving._worker.step_counter import StepCounter
+from asgrad.serving._worker.state import JoinOptions, RunView
 from asgrad.serving._worker.worker import Worker
-from asgrad.serving._worker.worker_endpoint import Disconnected
 
 _LOG = logging.getLogger("asgrad")
 _ACTIONS = "joined", "took a step", "called wait()", "left the block"
@@ -35,17 +34,11 @@ _JOIN, _STEP, _WAIT, _LEAVE = range(len(_ACTIONS))
 _MAX_ERROR_BYTES = 400  # JSON takes up to three times as many
 
 
-class _State(NamedTuple):
+class _Broadcast(NamedTuple):
     """What rank 0 tells the other ranks after each action."""
 
-    done: bool
-    progress: float
-    slot: int
-    server_step: int
-    status: Sequence[float]
-    seed_key: int
-    n_resets: int
-    """Number of times that the optimizers' state was cleared."""
+    run: dict[str, Any]
+    """The fields of `RunView`."""
     stream_shard: Sequence[int]
     is_written: bool
     """Whether the model was overwritten, so that a broadcast of its tensors follows."""
@@ -56,13 +49,23 @@ class _State(NamedTuple):
 class _SharedReplica(Replica):
     """A replica that records whether it was overwritten, and lists the affected tensors."""
 
-    def __init__(self, module: torch.nn.Module, optimizers: Sequence[Optimizer]):
-        super().__init__(module, optimizers)
+    def __init__(self, model: torch.nn.Module, optimizers: Sequence[Optimizer]):
+        self._wrapped = getattr(model, "_orig_mod", model)
+        is_wrapped = isinstance(self._wrapped, DistributedDataParallel)
+        super().__init__(self._wrapped.module if is_wrapped else model, optimizers)
         self.is_written = False
         self.n_frozen = len(self._frozen_names)
         self.loaded_frozen: set[int] = set()
         """Indices of the frozen parameters that the server has sent. Most never change."""
         self._all_extra = list(self._extra.values())  # only rank 0 learns if the run lacks them
+
+    def adapt_to(self, run: messages.Architecture) -> bool:
+        """Adapt to `run`, which has the names of the DDP wrapper if an earlier release began it."""
+        names = {name for name in run.trainable if not name.startswith(EXTRA_PREFIX)}
+        if self._wrapped is not self.module and names <= self._wrapped.state_dict().keys():
+            Replica.__init__(self, self._wrapped, self.optimizers)
+            return True
+        return super().adapt_to(run)
 
     def load(
         self, assignment: messages.Assignment, wire_format: str, keep_progress: bool = False
@@ -97,8 +100,6 @@ class GroupWorker(Worker):
         The worker's processes.
     """
 
-    _replica: _SharedReplica
-
     def __init__(
         self,
         model: torch.nn.Module,
@@ -113,17 +114,13 @@ class GroupWorker(Worker):
         self._group = group
         self._n_processes = group.size()
         self._is_first = group.rank() == 0
-        self._optimizers = optimizer
         self._is_acting = False
-        self._n_resets = self._n_frozen = 0
+        self._n_frozen = 0
         self._has_compared_batches = False
-        inner = getattr(model, "_orig_mod", model)
-        self._use_module(inner.module if isinstance(inner, DistributedDataParallel) else model)
 
-    def _use_module(self, module: torch.nn.Module) -> None:
-        """Share the parameters of `module` under its names. The counter must not have started."""
-        self._replica = _SharedReplica(module, self._optimizers)
-        self._counter = StepCounter(self._replica, self._optimizers, self._advance)
+    def _make_replica(self, model: torch.nn.Module, optimizers: Sequence[Optimizer]) -> Replica:
+        self._shared = _SharedReplica(model, optimizers)
+        return self._shared
 
     def wait(self) -> None:
         """Wait for the run's final model, as `Worker.wait` does. Call it on every rank."""
@@ -136,7 +133,6 @@ class GroupWorker(Worker):
         self._act(_JOIN, partial(super()._connect, cleanup))
 
     def _close_channel(self, kind: object, error: BaseException | None, traceback: object) -> None:
-        self._has_left = True
         self._channel.close(has_failed=error is not None)
         del self._group
 
@@ -147,8 +143,8 @@ class GroupWorker(Worker):
         if is_first_step and self._is_first:
             self._warn_of_uneven_inputs()
         if not self._is_first:
-            self._samples += n_steps * (self._options.samples_per_step or 0)
-            if is_first_step and not self._done:
+            self._state.add_steps(n_steps)
+            if is_first_step and not self._state.run.done:
                 self._has_stepped = True
                 self._reseed_after_first_step()
         self._act(_STEP, partial(super()._advance, n_steps))
@@ -159,16 +155,15 @@ class GroupWorker(Worker):
         else:
             self._act(_LEAVE, super()._finish)
 
-    def _propose_budget(self, total_steps: int, steps_done: int = 0) -> None:
+    def _propose_budget(self, total_steps: int, steps_done: int) -> None:
         self._act(_JOIN, partial(super()._propose_budget, total_steps, steps_done))
 
     def _act(self, action: int, run: Callable[[], None]) -> None:
         """Call `run` on rank 0, and bring the other ranks to the state in which it leaves that."""
-        digest = int(self._data.digest[:12] or "0", 16)
-        reports = self._channel.gather([action, self._samples, digest])
+        digest = int(self._state.data.digest[:12] or "0", 16)
+        reports = self._channel.gather([action, self._state.counts.samples, digest])
         if not self._is_first:
-            self._samples = 0
-            self._metrics.clear()
+            self._state.counts.reset()
             self._mirror(self._channel.broadcast(None))
             return
         self._is_acting = True
@@ -193,7 +188,7 @@ class GroupWorker(Worker):
                     f"join: all processes of a worker must take the same steps, but rank {rank} "
                     f"{_ACTIONS[int(action)]} when rank 0 {_ACTIONS[int(actions[0])]}."
                 )
-        self._samples += int(sum(samples[1:]))
+        self._state.counts.samples += int(sum(samples[1:]))
         if all(digests) and not self._has_compared_batches:
             self._has_compared_batches = True
             if len(set(digests)) < len(digests):
@@ -204,46 +199,35 @@ class GroupWorker(Worker):
 
     def _publish(self) -> None:
         """Send the state of rank 0, and its tensors if they were overwritten."""
-        replica = self._replica
-        state = _State(
-            done=self._done,
-            progress=self._progress,
-            slot=self.index,
-            server_step=self.server_step,
-            status=self._status,
-            seed_key=self._seed_key,
-            n_resets=self._n_resets,
-            stream_shard=self._data.shard,
+        replica = self._shared
+        state = _Broadcast(
+            run=asdict(self._state.run),
+            stream_shard=self._state.data.shard,
             is_written=replica.is_written,
             n_frozen=len(replica.loaded_frozen),
         )
         self._channel.broadcast(state)
         began = time.monotonic()
         self._share_tensors(state)
-        self._pacer.cost += time.monotonic() - began
+        self._exchange.timing.add_cost(time.monotonic() - began)
 
     def _mirror(self, message: list | str) -> None:
         """Adopt the state of rank 0, or raise its error."""
         if isinstance(message, str):
             raise AsgradError(f"join: on rank 0 of this worker: {message}")
-        state = _State(*message)
-        self._done = state.done
-        self._progress = state.progress
-        self._seed_key = state.seed_key
-        self.index = state.slot
-        self.server_step = state.server_step
-        self._status = messages.RunStatus._make(state.status)
-        if state.n_resets != self._n_resets:
-            self._n_resets = state.n_resets
-            for optimizer in self._replica.optimizers:
-                optimizer.state.clear()
-        if tuple(state.stream_shard) != self._data.shard:
-            self._data.divide(*state.stream_shard, quietly=True)
+        state = _Broadcast(*message)
+        run = RunView(**state.run)
+        run.status = messages.RunStatus._make(run.status)
+        if run.n_resets != self._state.run.n_resets:
+            self._shared.reset_optimizers()
+        self._state.run = run
+        if tuple(state.stream_shard) != self._state.data.shard:
+            self._state.data.divide(*state.stream_shard, quietly=True)
         self._share_tensors(state)
         self._update_progress()
 
-    def _share_tensors(self, state: _State) -> None:
-        replica = self._replica
+    def _share_tensors(self, state: _Broadcast) -> None:
+        replica = self._shared
         if state.n_frozen != self._n_frozen:
             self._n_frozen = state.n_frozen
             n_bytes = 12 * replica.n_frozen
@@ -253,21 +237,6 @@ class GroupWorker(Worker):
             self._channel.copy_tensors(replica.list_tensors())
         replica.is_written = False
 
-    def _handle(self, message: object) -> None:
-        """Process a message. A run of an earlier release has the names of the DDP wrapper."""
-        if isinstance(message, messages.Rejection) and message.architecture:
-            names = {n for n in message.architecture.trainable if not n.startswith(EXTRA_PREFIX)}
-            wrapped = getattr(self._model, "_orig_mod", self._model)
-            if wrapped is not self._replica.module and names <= wrapped.state_dict().keys():
-                self._use_module(wrapped)
-                self._architecture = self._replica.describe()
-                raise Disconnected
-        super()._handle(message)
-
-    def _recover_from_nonfinite(self) -> None:
-        super()._recover_from_nonfinite()
-        self._n_resets += 1
-
     def _reseed(self, resumed_step: int | None = None) -> None:
         if resumed_step is None:
             self._reseed_samplers()
@@ -275,8 +244,8 @@ class GroupWorker(Worker):
 
     def _reseed_samplers(self) -> None:
         """Give the samplers that divide data between the ranks an order of this worker's own."""
-        if self._options.reseed and not self._done:
-            reseeding.reseed_distributed_samplers(self._seed_key, self._n_processes)
+        if self._state.options.reseed and not self._state.run.done:
+            reseeding.reseed_distributed_samplers(self._state.run.seed_key, self._n_processes)
 
     def _warn_of_uneven_inputs(self) -> None:
         configs = [wrapper._join_config for wrapper in self._wrappers]

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 from asgrad.errors import ArgumentTypeError, check_flag, check_integer, check_positive, short_repr
 from asgrad.serving import messages
 from asgrad.serving._server.script_copies import mark_running
-from asgrad.serving._worker.job_exchange import JoinOptions
+from asgrad.serving._worker.state import JoinOptions
 from asgrad.serving._worker.worker import Worker
 
 if TYPE_CHECKING:

@@ -104,7 +104,7 @@ class Replica:
         self.x = np.empty(size, "float64" if is_double else "float32")
         self._x_chunks = view_as_chunks(self.x, self._parameters.values())
 
-    def drop_extra_parameters(self, run: Architecture) -> bool:
+    def adapt_to(self, run: Architecture) -> bool:
         """Stop sharing the parameters outside the module if `run` has none; return True if so."""
         if not self._extra or any(name.startswith(EXTRA_PREFIX) for name in run.trainable):
             return False
@@ -113,7 +113,16 @@ class Replica:
         self._has_warned = True
         self._allocate()
         self._unchanged = self._x_chunks
+        _LOG.warning(
+            "join: the run does not have the optimizer's parameters that are not in the model, "
+            "so they are neither shared nor saved"
+        )
         return True
+
+    def reset_optimizers(self) -> None:
+        """Discard the optimizers' state, which may contain NaN or infinity."""
+        for optimizer in self.optimizers:
+            optimizer.state.clear()
 
     def describe(self) -> Architecture:
         """Return the shapes, dtype and frozen-weight checksum that all workers must share."""

@@ -9,10 +9,9 @@ from types import TracebackType
 from typing import TYPE_CHECKING, Self
 
 from asgrad.errors import AsgradError, as_number
-from asgrad.serving import messages
-from asgrad.serving._worker.job_exchange import JobExchange, JoinOptions
+from asgrad.serving._worker.job_exchange import JobExchange, open_exchange
+from asgrad.serving._worker.state import JoinOptions, RunView, WorkerState
 from asgrad.serving._worker.worker_endpoint import Disconnected
-from asgrad.serving.messages import Assignment
 
 if TYPE_CHECKING:
     from torch import Tensor
@@ -20,12 +19,15 @@ if TYPE_CHECKING:
     from torch.optim import Optimizer
     from torch.optim.lr_scheduler import LRScheduler
 
+    from asgrad.serving._worker.replica import Replica
+    from asgrad.serving._worker.schedule import FollowingScheduler
+
 
 _LOG = logging.getLogger("asgrad")
 _MAX_LATE_STEPS = 20  # steps after the end of the run that are discarded without a warning
 
 
-class Worker(JobExchange):
+class Worker:
     """A training loop's membership in a run. Create it with `join`.
 
     When the `with` block ends normally, the remaining progress is sent, and the model is set to the
@@ -39,29 +41,54 @@ class Worker(JobExchange):
         The list of the optimizers given to `join`.
     options
         The validated keyword arguments of `join`.
-
-    Attributes
-    ----------
-    index : int
-        The worker's index, from 0. It is unique among the present workers. Under `launch` it is the
-        copy's rank; otherwise it may change after a reconnection.
-    server_step : int
-        The number of server steps in the model that was last loaded.
     """
 
-    _reseeds_on_entry = True
-    """False if a trainer's callback calls `_reseed` later."""
+    _exchange: JobExchange
+    """Exists from entry on, in the process that talks to the server."""
     _n_processes = 1
 
     def __init__(self, model: Module, optimizer: Sequence[Optimizer], options: JoinOptions):
+        from asgrad.serving._worker.batches import DataMonitor
+        from asgrad.serving._worker.schedule import RateTracker
         from asgrad.serving._worker.step_counter import StepCounter
 
-        super().__init__(model, optimizer, options)
-        self._counter = StepCounter(self._replica, optimizer, self._advance)
+        replica = self._make_replica(model, optimizer)
+        data = DataMonitor(may_divide=options.reseed)
+        self._state = WorkerState(options, replica, data, RateTracker())
+        self._counter = StepCounter(replica, optimizer, self._advance)
         self._model = model
+        self._schedulers: list[FollowingScheduler] = []
         self._cleanup = ExitStack()
-        self._has_entered = self._has_stepped = False
+        self._has_entered = False
+        self._has_stepped = False
+        self._has_left = False
         self._n_late_steps = 0
+
+    def _make_replica(self, model: Module, optimizers: Sequence[Optimizer]) -> Replica:
+        from asgrad.serving._worker.replica import Replica
+
+        return Replica(model, optimizers)
+
+    @property
+    def index(self) -> int:
+        """The worker's index, from 0. It is unique among the present workers.
+
+        Under `launch` it is the copy's rank; otherwise it may change after a reconnection.
+        """
+        return self._state.run.index
+
+    @index.setter
+    def index(self, value: int) -> None:
+        self._state.run.index = value
+
+    @property
+    def server_step(self) -> int:
+        """The number of server steps in the model that was last loaded."""
+        return self._state.run.server_step
+
+    @server_step.setter
+    def server_step(self, value: int) -> None:
+        self._state.run.server_step = value
 
     @property
     def done(self) -> bool:
@@ -70,18 +97,18 @@ class Worker(JobExchange):
         Read it between iterations. If the model keeps changing between reads without a counted
         step, as under a CUDA graph, each such read counts one.
         """
-        if self._has_entered and not (self._done or self._has_left):
+        if self._has_entered and not (self._state.run.done or self._has_left):
             self._counter.poll()
-        return self._done
+        return self._state.run.done
 
     @done.setter
     def done(self, value: bool) -> None:
-        self._done = value
+        self._state.run.done = value
 
     @property
     def progress(self) -> float:
         """The spent fraction of the run's budget, from 0 to 1. Without a budget it stays 0."""
-        return self._progress
+        return self._state.run.progress
 
     @property
     def is_leader(self) -> bool:
@@ -89,7 +116,7 @@ class Worker(JobExchange):
 
         That is the worker that has been present longest. Another takes over when it leaves.
         """
-        return self._status.is_leader
+        return self._state.run.status.is_leader
 
     def follow(self, scheduler: LRScheduler, n_steps: int) -> None:
         """Put a learning-rate scheduler on the run's `progress`, so that all workers share it.
@@ -111,13 +138,14 @@ class Worker(JobExchange):
         from asgrad.serving._worker.schedule import FollowingScheduler
 
         self._check_joined("follow")
-        if not (self._status.has_budget or self._done):
+        if not (self._state.run.status.has_budget or self._state.run.done):
             raise AsgradError(
                 "follow: the run must have a budget. Pass total_steps to join, or give the server "
                 "--until-time, --steps or --samples."
             )
-        self._schedulers.append(FollowingScheduler(scheduler, n_steps, self._observe_rate))
-        self._cleanup.callback(self._schedulers[-1].release)
+        follower = FollowingScheduler(scheduler, n_steps, self._state.observe_rate)
+        self._schedulers.append(follower)
+        self._cleanup.callback(follower.release)
         self._update_progress()
 
     def wait(self) -> None:
@@ -127,13 +155,7 @@ class Worker(JobExchange):
         """
         self._check_joined("wait")
         self._finish()
-        self._is_waiting = True
-        try:
-            if not self._done and self._endpoint is not None:
-                self._endpoint.send(messages.Finished())
-                self._start_next_job(may_overlap=False)
-        except Disconnected:
-            self._reconnect()
+        self._exchange.wait_for_final_model()
 
     def _check_joined(self, method: str) -> None:
         if not self._has_entered or (self._has_left and method != "step"):
@@ -143,23 +165,42 @@ class Worker(JobExchange):
 
     def __enter__(self) -> Self:
         """Connect to the server and load its model."""
+        self._enter(reseed=True)
+        return self
+
+    def _enter(self, reseed: bool) -> None:
         from asgrad.elastic.hooks import Hook  # keeps this worker out of copies of the model
 
         if self._has_entered or self._has_left:
             raise AsgradError("join: a worker can be entered only once; call join again.")
         with ExitStack() as cleanup:
+            cleanup.callback(setattr, self, "_has_left", True)
             self._connect(cleanup)
+            self._update_progress()
             self._has_entered = True
             self._counter.start()
             cleanup.callback(self._counter.stop)
-            cleanup.callback(self._data.close)
+            cleanup.callback(self._state.data.close)
             observer = Hook(self._observe_forward)
             cleanup.enter_context(self._model.register_forward_pre_hook(observer, with_kwargs=True))
             self._cleanup = cleanup
-            if self._reseeds_on_entry:
+            if reseed:
                 self._reseed()
             self._cleanup = cleanup.pop_all()
-        return self
+
+    def _connect(self, cleanup: ExitStack) -> None:
+        """Load the server's model, and let `cleanup` leave the run."""
+        self._exchange = cleanup.enter_context(open_exchange(self._state))
+
+    def _propose_budget(self, total_steps: int, steps_done: int) -> None:
+        self._exchange.propose_budget(total_steps, steps_done)
+        self._update_progress()
+
+    def _update_progress(self) -> None:
+        """Bring the progress and the schedulers that follow it up to date."""
+        self._state.update_progress()
+        for scheduler in self._schedulers:
+            scheduler.advance(self.progress)
 
     def __exit__(
         self,
@@ -184,27 +225,24 @@ class Worker(JobExchange):
 
     def _advance(self, n_steps: int) -> None:
         """Count the steps of an iteration, and synchronize with the server if that is due."""
-        assert self._endpoint is not None
         if self._has_left:
             return
-        if self._done:
+        if self._state.run.done:
             self._n_late_steps += n_steps
-            self._replica.restore()
+            self._state.replica.restore()
             return
-        self._add_steps(n_steps)
-        self._replica.check_step()
+        self._state.add_steps(n_steps)
+        self._state.replica.check_step()
         try:
             if not self._has_stepped:
                 self._has_stepped = True
                 self._reseed_after_first_step()
-            elif not self._data.has_digest:
-                self._data.observe(self._replica.get_update_tensors())
-            if digest := self._data.take_digest():
-                self._endpoint.send(messages.FirstBatch(digest))
-            self._exchange_if_due()
+            elif not self._state.data.has_digest:
+                self._state.data.observe(self._state.replica.get_update_tensors())
+            self._exchange.exchange_if_due()
         except Disconnected:
             _LOG.warning("join: lost the connection to the server; reconnecting")
-            self._reconnect()
+            self._exchange.reconnect()
         self._update_progress()
 
     def add_samples(self, n_samples: int) -> None:
@@ -215,7 +253,7 @@ class Worker(JobExchange):
         n_samples : int
             The size of a batch.
         """
-        self._samples += n_samples
+        self._state.counts.samples += n_samples
 
     def log(self, **metrics: float | Tensor) -> None:
         """Record metrics, as in ``worker.log(loss=loss)``.
@@ -228,11 +266,11 @@ class Worker(JobExchange):
         **metrics : float or torch.Tensor
             Scalars by name. "step" and "time" are stored as "train_step" and "train_time".
         """
-        for name, value in () if self._done or self._has_left else metrics.items():
+        for name, value in () if self._state.run.done or self._has_left else metrics.items():
             if hasattr(value, "detach") and hasattr(value, "numel") and value.numel() == 1:
-                self._metrics[name].append(value.detach())
+                self._state.counts.metrics[name].append(value.detach())
             else:
-                self._metrics[name].append(as_number("log", name, value))
+                self._state.counts.metrics[name].append(as_number("log", name, value))
 
     def _observe_forward(self, module: Module, arguments: tuple, keywords: Mapping) -> None:
         """Observe the batch of a forward pass in training mode (a forward pre-hook)."""
@@ -243,13 +281,13 @@ class Worker(JobExchange):
                 from asgrad.serving._worker.process_group import check_running_wrapper
 
                 check_running_wrapper(self._n_processes)
-            self._observe_batch([arguments, keywords], self._options.samples_per_step is None)
+            self._observe_batch([arguments, keywords], self._state.options.samples_per_step is None)
 
     def _observe_batch(self, batch: object, count_samples: bool) -> None:
         from asgrad.serving._worker.batches import find_batch_size
 
         if self._has_stepped:  # earlier batches may be dummies, or precede the reseeding
-            self._data.observe(batch)
+            self._state.data.observe(batch)
         if count_samples:
             self.add_samples(find_batch_size(batch))
 
@@ -260,21 +298,24 @@ class Worker(JobExchange):
         """
         from asgrad.serving._worker import reseeding
 
-        if self._done or not self._options.reseed:
+        if self._state.run.done or not self._state.options.reseed:
             return
-        key = self._seed_key
+        key = self._state.run.seed_key
         if resumed_step is None:
             self._cleanup.enter_context(reseeding.reseed_except_splits(key))
             reseeding.reseed_loaders(key)
         else:
             reseeding.reseed_torch(key, resumed_step)
 
+    def _reseed_samplers(self) -> None:
+        """Reseed the samplers that divide data between a worker's processes; one has none."""
+
     def _reseed_after_first_step(self) -> None:
         """Reseed NumPy and Python. Until now they may have drawn a split, which must be equal."""
         from asgrad.serving._worker.reseeding import reseed_numpy_and_python
 
-        if self._options.reseed:
-            reseed_numpy_and_python(self._seed_key)
+        if self._state.options.reseed:
+            reseed_numpy_and_python(self._state.run.seed_key)
 
     def _finish(self) -> None:
         """Send the steps taken since the last update, and load the model that contains them."""
@@ -286,33 +327,66 @@ class Worker(JobExchange):
             )
             self._n_late_steps = 0
         try:
-            if not self._done and not self._count_remaining_changes():
+            if not self._state.run.done and not self._count_remaining_changes():
                 return
-            self._exchange_last_update()
+            self._exchange.exchange_last_update()
         except Disconnected:
             _LOG.warning(
                 "join: the server did not answer the last update, so it may be missing from the "
                 "run. The model keeps this worker's own progress."
             )
         else:
-            self._replica.restore()
+            self._state.replica.restore()
+        self._update_progress()
 
     def _count_remaining_changes(self) -> bool:
         """Count the changes that no step has reported; return False if it is too late to send them.
 
         That is so if the loop never reported a step, and the run has ended in the meantime.
         """
-        assert self._endpoint is not None
-        self._add_steps(self._counter.take_unreported())
-        if not self._steps and self._replica.has_changed():
-            self._add_steps(1)
-        while self._steps and not self._has_stepped and self._endpoint.has_message:
-            message = self._endpoint.receive()
-            if isinstance(message, Assignment) and (message.is_final or message.canceled):
-                _LOG.warning(
-                    "join: the loop reported no step in time, so its training is missing from the "
-                    "run; the model keeps it. Call worker.step() after each update."
-                )
-                return False
-            self._handle(message)
+        self._state.add_steps(self._counter.take_unreported())
+        if not self._state.counts.steps and self._state.replica.has_changed():
+            self._state.add_steps(1)
+        if not self._has_stepped and self._exchange.is_job_canceled():
+            _LOG.warning(
+                "join: the loop reported no step in time, so its training is missing from the "
+                "run; the model keeps it. Call worker.step() after each update."
+            )
+            return False
         return True
+
+
+class TrainerLink:
+    """What a trainer's callback needs of a worker beyond its public interface.
+
+    Creating the link enters the worker. Without `reseed`, the callback calls `reseed` later.
+    """
+
+    def __init__(self, worker: Worker, reseed: bool):
+        worker._enter(reseed)
+        self._worker = worker
+
+    @property
+    def run(self) -> RunView:
+        """What the worker knows about the run."""
+        return self._worker._state.run
+
+    def propose_budget(self, total_steps: int, steps_done: int) -> None:
+        """Offer a trainer's length as the run's budget, and wait for the new status of the run."""
+        self._worker._propose_budget(total_steps, steps_done)
+
+    def reseed(self, resumed_step: int | None = None) -> None:
+        """Seed PyTorch and the loaders, or only PyTorch after a checkpoint at `resumed_step`."""
+        self._worker._reseed(resumed_step)
+
+    def reseed_samplers(self) -> None:
+        """Reseed the samplers that divide data between the worker's processes, if it has any."""
+        self._worker._reseed_samplers()
+
+    def observe_batch(self, batch: object, count_samples: bool) -> None:
+        """Observe a training batch that may not pass through the model's `forward`."""
+        self._worker._observe_batch(batch, count_samples)
+
+    def observe_rate(self) -> None:
+        """Record the learning rate before a scheduler changes it."""
+        self._worker._state.observe_rate()
