@@ -5,9 +5,20 @@ import pytest
 from asgrad.serving._server.launcher import _assign_resources, _describe_resources
 
 
-def test_copies_take_the_visible_gpus_in_turn(monkeypatch):
-    monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "2,5")
-    assert [_assign_resources(rank, 3, 2)["CUDA_VISIBLE_DEVICES"] for rank in range(3)] == [*"252"]
+@pytest.mark.parametrize(
+    ("visible", "expected"),
+    [
+        ("2,5", ["2", "5", "2"]),
+        ("2,5", ["2,5"]),
+        ("0,1,2,3", ["0,1", "2,3"]),
+        ("3,4,5,6,7", ["3", "4,5", "6,7"]),
+    ],
+)
+def test_copies_divide_the_visible_gpus(visible, expected, monkeypatch):
+    monkeypatch.setenv("CUDA_VISIBLE_DEVICES", visible)
+    n_copies = len(expected)
+    shares = [_assign_resources(rank, n_copies, visible.count(",") + 1) for rank in range(n_copies)]
+    assert [share["CUDA_VISIBLE_DEVICES"] for share in shares] == expected
 
 
 @pytest.mark.parametrize(
@@ -15,7 +26,7 @@ def test_copies_take_the_visible_gpus_in_turn(monkeypatch):
     [
         ({"CUDA_VISIBLE_DEVICES": "2,5"}, 2, "on GPU 5"),
         ({"CUDA_VISIBLE_DEVICES": "7"}, 1, "on GPU 7"),
-        ({}, 4, "on GPU 1"),
+        ({}, 4, "on GPU 2,3"),
         ({}, 1, "on GPU 0"),
         ({}, 0, "without a GPU"),
     ],

@@ -11,6 +11,7 @@ import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
+from types import FrameType
 from typing import Any
 
 from asgrad._utils.cgroups import cgroup_free_memory
@@ -32,6 +33,14 @@ def cpu_count() -> int:
         quota, period = Path("/sys/fs/cgroup/cpu.max").read_text("ascii").split()
         count = min(count, max(1, round(int(quota) / int(period))))
     return count
+
+
+def handle_as_ctrl_c(number: int, frame: FrameType | None) -> None:
+    """Handle a termination signal like Ctrl-C, which shuts the run down cleanly."""
+    interrupt_handler = signal.getsignal(signal.SIGINT)
+    if not callable(interrupt_handler):  # SIGINT is ignored, as in a shell's background job
+        raise KeyboardInterrupt
+    interrupt_handler(signal.SIGINT, frame)
 
 
 @contextmanager

@@ -17,12 +17,12 @@ import threading
 import warnings
 from collections.abc import Iterator
 from contextlib import suppress
-from types import FrameType
 from typing import Any, TextIO
 
 from asgrad._utils.control_characters import MaskedStream, mask_controls
 from asgrad._utils.encoding import SUBSTITUTE
 from asgrad._utils.limits import explain_exhaustion
+from asgrad._utils.system import handle_as_ctrl_c
 from asgrad.cli.log_handler import log_to_stderr, logger
 from asgrad.errors import AsgradError, sanitize_name
 
@@ -32,7 +32,7 @@ def main() -> None:
     hook, signal_numbers = sys.unraisablehook, list(_termination_signals())
     try:
         for number in signal_numbers:
-            signal.signal(number, _handle_termination)
+            signal.signal(number, handle_as_ctrl_c)
         _prepare_streams()
         _reduce_garbage_collection()
         with warnings.catch_warnings(), log_to_stderr(), explain_exhaustion():
@@ -83,14 +83,6 @@ def _termination_signals() -> Iterator[int]:
         number = getattr(signal, name, None)  # Windows has SIGBREAK instead of SIGHUP
         if number is not None and signal.getsignal(number) is signal.SIG_DFL:
             yield number
-
-
-def _handle_termination(number: int, frame: FrameType | None) -> None:
-    """Handle a termination signal like Ctrl-C, which shuts the run down cleanly."""
-    interrupt_handler = signal.getsignal(signal.SIGINT)
-    if not callable(interrupt_handler):  # SIGINT is ignored, as in a shell's background job
-        raise KeyboardInterrupt
-    interrupt_handler(signal.SIGINT, frame)
 
 
 def _print_error(text: str, code: int) -> int:

@@ -59,6 +59,10 @@ _OPTIONS: dict[str, tuple[type, list[str], str, str]] = {
         float, ["--worker-timeout"], WORKERS,
         "Seconds without a heartbeat after which a worker counts as dead (default: 20).",
     ),
+    "idle_timeout": (
+        float, ["--idle-timeout"], WORKERS,
+        "Save and stop after this many seconds without a connected worker (default: keep waiting).",
+    ),
     "evaluate": (
         str, ["--evaluate"], OUTPUT,
         "FILE.py or FILE.py:FUNCTION, whose evaluate(step, arrays) gets the model as NumPy arrays "
@@ -70,6 +74,11 @@ _OPTIONS: dict[str, tuple[type, list[str], str, str]] = {
     ),
     "out": (Path, ["--out"], OUTPUT, "Run folder (default: runs/serve, runs/serve-2, ...)."),
     "resume": (Path, ["--resume"], OUTPUT, "Continue this run from its latest checkpoint."),
+    "auto_resume": (
+        bool, ["--auto-resume"], OUTPUT,
+        "Start the run in --out, or continue it if it exists, as in a batch job that is requeued. "
+        "Workers that come after its end get the final model and leave.",
+    ),
     "checkpoint_seconds": (
         float, ["--checkpoint-seconds"], OUTPUT,
         "Seconds between checkpoints (default: one per million parameters, at least 10).",
@@ -80,6 +89,7 @@ _OPTIONS: dict[str, tuple[type, list[str], str, str]] = {
     ),
 }  # fmt: skip
 """Type, flags, help panel and help of each keyword of `serve` that is an option."""
+_UNSAVED_OPTIONS = ("address", "name", "evaluate", "evaluate_every", "idle_timeout")
 
 
 def with_server_options(command: Callable[..., None]) -> Callable[..., None]:
@@ -92,6 +102,10 @@ def with_server_options(command: Callable[..., None]) -> Callable[..., None]:
                 raise AsgradError("--resume continues a run in its own folder; remove --out.")
             options["out"] = resumed
         options |= {"resume": bool(resumed), "quiet": arguments["reporter"].quiet}
+        if options.pop("auto_resume"):
+            if resumed or options["out"] is None:
+                raise AsgradError("--auto-resume requires --out FOLDER, and no --resume.")
+            options["resume"] = "auto"
         options["own_data"] = bool(options["own_data"])
         command(options=options, **arguments)
 
@@ -186,15 +200,18 @@ def _exit_unless_successful(
     run: ServedRun, command: str, options: dict[str, Any], arguments: Sequence[str] = ()
 ) -> None:
     """Exit with an error code after a failure, or with the resume command after an interruption."""
-    if run.status == "interrupted":
+    if run.status in ("interrupted", "no workers"):
         words = [command, "--resume", str(run.folder)]
-        for name in ("address", "name", "evaluate", "evaluate_every"):  # the run stores the others
+        if options["resume"] == "auto":
+            words = [command, "--auto-resume", "--out", str(run.folder)]
+        for name in _UNSAVED_OPTIONS:
             if options.get(name) is not None:
                 words += [f"--{name.replace('_', '-')}", str(options[name])]
-        exit_interrupted(
-            f"interrupted; resume with: {command_prefix()} {join_command([*words, *arguments])}"
-        )
-    if run.n_failed or run.status == "diverged":
+        hint = f"{run.status}; resume with: {command_prefix()} {join_command([*words, *arguments])}"
+        if run.status == "interrupted":
+            exit_interrupted(hint)
+        print(f"asgrad: {hint}", file=sys.stderr)
+    if run.n_failed or run.status in ("diverged", "no workers"):
         raise typer.Exit(1)
 
 

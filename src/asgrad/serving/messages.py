@@ -30,9 +30,11 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-PROTOCOL = 3
+PROTOCOL = 4
 """Version of the message formats. Increment it whenever a message changes."""
 NAMESPACE = "asgrad"
+ENDED_SUFFIX = "/ended"
+"""Added to a server's name for the actor that answers workers after the end of its run."""
 NAME_VARIABLE = "ASGRAD_NAME"
 """Environment variable with the name under which workers find the server on the cluster."""
 HEARTBEAT_SECONDS = 1.0

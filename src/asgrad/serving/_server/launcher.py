@@ -18,7 +18,7 @@ from asgrad.recipes import AnyRecipe
 from asgrad.serving import messages
 from asgrad.serving._server.results import ServedRun
 from asgrad.serving._server.script_copies import ScriptCopies
-from asgrad.serving._server.server import UnsavedOptions, open_server
+from asgrad.serving._server.server import Resume, UnsavedOptions, open_server, resolve_resume
 from asgrad.serving._server.settings import MAX_SLOTS, ServeSettings
 from asgrad.training.workers.ray.connection import connect, import_ray, local_only
 from asgrad.training.workers.ray.environment import temporary_environment
@@ -26,6 +26,12 @@ from asgrad.training.workers.ray.environment import temporary_environment
 _DEFAULT_VARIABLES = {
     "PYTHONUNBUFFERED": "1",  # Python would hold back what it writes to a pipe
     "RAY_DISABLE_FAILURE_SIGNAL_HANDLER": "1",  # it prints a C++ stack trace on SIGTERM
+}
+_RAY_VARIABLES: dict[str, str | None] = {
+    # Ray lowers the priority of actors, but every round waits for the mailbox.
+    "RAY_worker_niceness": "0",
+    # If the copies fill the memory, Ray's monitor would kill the mailbox, its only process.
+    "RAY_memory_monitor_refresh_ms": "0",
 }
 
 
@@ -36,16 +42,16 @@ def launch(
     *,
     out: str | Path | None = None,
     recipe: AnyRecipe | None = None,
-    resume: bool = False,
+    resume: Resume = False,
     **options: Any,
 ) -> ServedRun:
     """Train on this machine with several copies of a script that calls `join`.
 
     It starts a Ray instance that listens only on the loopback interface, runs the server in this
     process, and returns when all copies have exited. A copy that is killed or crashes is restarted
-    up to three times. Each copy gets an equal share of the cores, and the GPUs are dealt out in
-    turn. The variables ASGRAD_RANK and ASGRAD_WORKERS give it its number and the number of copies.
-    Each line of its output gets the prefix "[worker RANK]".
+    up to three times. The cores and the GPUs are divided among the copies, which share GPUs only if
+    there are too few. The variables ASGRAD_RANK and ASGRAD_WORKERS give each copy its number and
+    the number of copies. Each line of its output gets the prefix "[worker RANK]".
 
     Parameters
     ----------
@@ -82,7 +88,7 @@ def launch(
     for name in options:
         check_choice("option of launch", name, [*unsaved, *saved, "own_data"])
     extras = UnsavedOptions(**{name: options.pop(name) for name in unsaved if name in options})
-    overrides = options | {"workers": None if resume else workers or 2}
+    overrides = options | {"workers": None if resolve_resume(out, resume) else workers or 2}
     command = [sys.executable, str(script), *map(str, arguments)]
     with (
         open_server(out, recipe, overrides, resume, extras) as server,
@@ -125,8 +131,7 @@ def open_local_ray() -> Iterator[tuple[ModuleType, dict[str, str]]]:
             if not ray.is_initialized():  # the copies need the token that is set in this block
                 starting.enter_context(local_only(ray))
                 os.environ.setdefault("RAY_AUTH_MODE", "token")
-                # Ray lowers the priority of actors, but every round waits for the mailbox.
-                starting.enter_context(temporary_environment({"RAY_worker_niceness": "0"}))
+                starting.enter_context(temporary_environment(_RAY_VARIABLES))
             stack.enter_context(closing(connect(ray, "local", 0)))
             variables = {key: value for key, value in os.environ.items() if key.startswith("RAY_")}
         address = ray.get_runtime_context().gcs_address
@@ -135,7 +140,7 @@ def open_local_ray() -> Iterator[tuple[ModuleType, dict[str, str]]]:
 
 
 def _assign_resources(rank: int, n_copies: int, n_gpus: int) -> dict[str, str]:
-    """Return the environment variables that set a script copy's rank, thread count and GPU."""
+    """Return the environment variables that set a script copy's rank, thread count and GPUs."""
     threads = os.environ.get("OMP_NUM_THREADS", str(max(1, cpu_count() // n_copies)))
     variables = {
         "ASGRAD_RANK": str(rank),
@@ -145,11 +150,14 @@ def _assign_resources(rank: int, n_copies: int, n_gpus: int) -> dict[str, str]:
     if n_gpus > 1:
         listed = os.environ.get("CUDA_VISIBLE_DEVICES")
         devices = listed.split(",") if listed else [str(index) for index in range(n_gpus)]
-        variables["CUDA_VISIBLE_DEVICES"] = devices[rank % len(devices)]
+        start = rank * len(devices) // n_copies
+        end = (rank + 1) * len(devices) // n_copies
+        share = devices[start:end] if n_copies <= len(devices) else [devices[rank % len(devices)]]
+        variables["CUDA_VISIBLE_DEVICES"] = ",".join(share)
     return variables
 
 
 def _describe_resources(environment: dict[str, str], n_gpus: int) -> str:
-    """Describe the GPU and the thread count in a copy's environment."""
+    """Describe the GPUs and the thread count in a copy's environment."""
     gpu = f"on GPU {environment.get('CUDA_VISIBLE_DEVICES', '0')}" if n_gpus else "without a GPU"
     return f"{gpu} (OMP_NUM_THREADS={environment['OMP_NUM_THREADS']})"

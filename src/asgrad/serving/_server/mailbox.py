@@ -1,7 +1,8 @@
 """The Ray actor that relays messages between the server and its workers.
 
 Server and workers are Ray drivers, which cannot call each other directly. The actor belongs to the
-server's process and dies with it, which is how workers notice a dead server.
+server's process and dies with it, which is how workers notice a dead server. An `EndedMailbox`
+can take its place after the end of the run.
 """
 
 from __future__ import annotations
@@ -10,7 +11,15 @@ import asyncio
 from collections import defaultdict
 from contextlib import suppress
 
-from asgrad.serving.messages import Goodbye
+from asgrad.serving.messages import (
+    PROTOCOL,
+    Architecture,
+    Assignment,
+    Goodbye,
+    Hello,
+    Rejection,
+    describe_mismatch,
+)
 
 _MAX_BATCH = 100  # small messages per call
 
@@ -41,7 +50,7 @@ class Mailbox:
     async def receive(self, timeout: float) -> list[tuple[str, object]]:
         """Return the server's queued (connection ID, message) pairs, waiting up to `timeout` s.
 
-        A batch ends at its first update, because each update can be as large as the model.
+        A batch ends at its first update or piece, which can be as large as the model.
         """
         batch = []
         with suppress(TimeoutError):
@@ -74,3 +83,30 @@ class Mailbox:
             async with asyncio.timeout(timeout):
                 return await self._to_workers[connection_id].get()
         return None
+
+
+class EndedMailbox(Mailbox):
+    """Ray actor that outlives the server of a finished run, and answers the workers that are late.
+
+    Each gets the `final` assignment if its model has the run's `architecture`.
+    """
+
+    def __init__(self, run_id: str, final: Assignment, architecture: Architecture) -> None:
+        super().__init__(run_id)
+        self._final = final
+        self._architecture = architecture
+
+    async def send(self, connection_id: str, message: object) -> None:
+        """Answer a worker's `Hello`, and end its `fetch` on `Goodbye`."""
+        if isinstance(message, Hello):
+            self._to_workers[connection_id].put_nowait(self._answer(message))
+        elif isinstance(message, Goodbye) and connection_id in self._to_workers:
+            self._to_workers.pop(connection_id).put_nowait(None)
+
+    def _answer(self, hello: Hello) -> Assignment | Rejection:
+        if hello[0] != PROTOCOL:
+            return Rejection("the run has ended, and had another version of asgrad")
+        if mismatch := describe_mismatch(self._architecture, hello.architecture):
+            reason = f"the run has ended, and the model differs from the run's: {mismatch}"
+            return Rejection(reason, self._architecture)
+        return self._final

@@ -15,7 +15,15 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
-from asgrad._runs.folder import METRICS_FILE, MODEL_FILE, TRACE_FOLDER, write_metadata
+from asgrad._runs.folder import (
+    CHECKPOINTS,
+    METADATA,
+    METRICS_FILE,
+    MODEL_FILE,
+    TRACE_FOLDER,
+    delete_entries,
+    write_metadata,
+)
 from asgrad._runs.metrics_log import MetricsLog
 from asgrad._utils.files import (
     checksum,
@@ -28,7 +36,7 @@ from asgrad._utils.files import (
 from asgrad._utils.shell import quoted
 from asgrad._utils.system import defer_ctrl_c
 from asgrad.errors import AsgradError, pluralize, warn_on_error
-from asgrad.problems.remote_model import Evaluate, write_initial_arrays
+from asgrad.problems.remote_model import INITIAL_ARRAYS_FILE, Evaluate, write_initial_arrays
 from asgrad.serving._server.goodput import split_time
 from asgrad.serving._server.page import write_served_page
 from asgrad.serving._server.run_folder import (
@@ -38,12 +46,14 @@ from asgrad.serving._server.run_folder import (
     WorkerStatistics,
     load_served_problem,
     read_served_json,
+    read_state,
 )
 from asgrad.serving._server.settings import ServeSettings
 from asgrad.serving._server.worker_board import WorkerBoard
 from asgrad.serving.messages import ADAPTER_FILE, EXTRA_FILE, Architecture, InitialModel
 from asgrad.trace import Trace
 from asgrad.training import TrainingResult
+from asgrad.training.stopping import StopReason
 
 if TYPE_CHECKING:
     from torch import Tensor
@@ -70,7 +80,7 @@ class ServedRun:
         mean of the losses that workers logged for each server step.
     status : str
         Why the run stopped: "steps", "time", "budget" (samples or local steps), "workers finished",
-        "callback", "diverged" or "interrupted".
+        "callback", "diverged", "interrupted" or "no workers" (after `idle_timeout`).
     workers : list of WorkerStatistics
         The totals of each worker index, summed over the workers that have held it.
     seconds : dict of str to float
@@ -138,10 +148,13 @@ class ServedFolderWriter:
         The settings to store.
     resume : bool
         Whether the folder holds the run already.
+    is_finished : bool
+        Whether that run has ended and does not continue, so that its results must not change.
     """
 
-    def __init__(self, folder: Path, settings: ServeSettings, resume: bool):
+    def __init__(self, folder: Path, settings: ServeSettings, resume: bool, is_finished: bool):
         self.folder = folder
+        self.is_finished = is_finished
         self._metadata: dict[str, Any] = read_served_json(folder) if resume else {}
         self._metadata.pop("seconds", None)
         limit = min(settings.keep_payloads, 1e300)  # JSON has no infinity
@@ -150,7 +163,7 @@ class ServedFolderWriter:
         """The ID by which workers recognize their run when it is resumed."""
         self._log = MetricsLog(folder / WORKER_METRICS_FILE, resume)
         self._board = WorkerBoard(folder)
-        if resume:
+        if resume and not is_finished:
             write_metadata(folder, self._metadata)
 
     @property
@@ -169,9 +182,10 @@ class ServedFolderWriter:
             )
         return None
 
-    @defer_ctrl_c()  # a partial start could be neither resumed nor replaced
+    @defer_ctrl_c()
     def write_start(self, architecture: Architecture, model: InitialModel) -> None:
         """Write the initial model, and then the metadata that marks the folder as a served run."""
+        self.write_status("starting", 0, 0.0, [])  # first, for `clear_aborted_start`
         shapes = architecture.trainable
         pieces = np.split(model.x, np.cumsum([math.prod(shape) for shape in shapes.values()])[:-1])
         arrays = {n: piece.reshape(shapes[n]) for n, piece in zip(shapes, pieces, strict=True)}
@@ -185,7 +199,6 @@ class ServedFolderWriter:
             "trainable": [[name, list(shape)] for name, shape in shapes.items()],
             "buffers": [[name, list(shape)] for name, shape in architecture.buffers.items()],
         }
-        self.write_status("starting", 0, 0.0, [])
         SERVED.create(self.folder, metadata=self._metadata)
 
     def write_status(
@@ -240,6 +253,19 @@ class ServedFolderWriter:
         write_served_page(result, folder)
         return ServedRun(folder, result, status, workers, seconds)
 
+    def read_result(self, result: TrainingResult) -> ServedRun:
+        """Return a finished run as it was saved; `result` is the state of its last checkpoint."""
+        status = read_served_json(self.folder, STATUS_FILE)
+        trace = Trace.load(self.folder / TRACE_FOLDER)
+        result = replace(result, trace=trace, status=StopReason(trace.header.stopped_by))
+        return ServedRun(
+            folder=self.folder,
+            result=_add_logged_metrics(result, self._log.records),
+            status=status["state"],
+            workers=[WorkerStatistics(**fields) for fields in status["workers"]],
+            seconds=read_served_json(self.folder)["seconds"],
+        )
+
     def _write_model_files(self, arrays: Mapping[str, np.ndarray]) -> None:
         """Write the safetensors files that the first worker asked for."""
         folder, exports = self.folder, self._metadata["exports"]
@@ -257,6 +283,13 @@ class ServedFolderWriter:
             temporary = folder / f".{file}.writing"
             write_arrays(temporary, tensors, metadata={"format": "pt"})  # Transformers 4 needs it
             replace_path(temporary, folder / file)
+
+
+def clear_aborted_start(folder: Path) -> None:
+    """Delete the files of a server that was killed while it wrote the initial model."""
+    if read_state(folder) == "starting" and not (folder / CHECKPOINTS).exists():
+        start = INITIAL_ARRAYS_FILE, _CONSTANTS, *_CONFIG_FILES, METADATA
+        delete_entries(folder, (*start, STATUS_FILE))
 
 
 @contextmanager

@@ -32,6 +32,9 @@ from asgrad.training.verification import verify_stored_updates
 
 STATUS_FILE, WORKER_METRICS_FILE = "status.json", "workers.jsonl"
 SERVED = RunKind("served", "served run", "serve", any_folder=True)
+NO_WORKERS = "no workers"
+"""The status of a run whose server has stopped after its `idle_timeout`."""
+UNFINISHED = ("starting", "running", "interrupted", NO_WORKERS)
 
 
 @dataclass
@@ -70,6 +73,20 @@ def read_served_json(folder: Path, name: str = METADATA) -> dict[str, Any]:
             f"{folder} is not a run of asgrad serve or asgrad launch, or no worker has joined yet."
         )
     return read_run_json(folder, name)
+
+
+def read_state(folder: Path) -> str:
+    """Return the state in status.json, such as "running" or "time"; "" if it cannot be read."""
+    try:
+        return str(read_run_json(folder, STATUS_FILE).get("state", ""))
+    except AsgradError:
+        return ""
+
+
+def has_finished(folder: Path) -> bool:
+    """Return True if the served run in `folder` has reached its end and saved its results."""
+    has_results = "seconds" in read_served_json(folder)  # a resumed server removes this key
+    return has_results and read_state(folder) not in ("", *UNFINISHED)
 
 
 def load_served_trace(folder: Path) -> Trace:

@@ -6,17 +6,26 @@ import os
 import sys
 import time
 from collections.abc import Iterator
-from contextlib import closing, contextmanager, nullcontext
+from contextlib import ExitStack, closing, contextmanager, nullcontext
 from dataclasses import dataclass, replace
 from pathlib import Path
 from types import ModuleType
-from typing import Any, cast
+from typing import Any, Literal, cast
 
 import numpy as np
 
 from asgrad._runs.folder import CHECKPOINTS
 from asgrad._utils.files import require_safetensors
-from asgrad.errors import AsgradError, check_callable, check_flag, check_path, pluralize
+from asgrad.errors import (
+    AsgradError,
+    check_callable,
+    check_choice,
+    check_flag,
+    check_path,
+    check_positive,
+    pluralize,
+    warn_on_error,
+)
 from asgrad.methods import TimedRounds
 from asgrad.problems.recorded_updates import DeltaWriter
 from asgrad.problems.remote_model import DELTAS, Evaluate
@@ -25,14 +34,26 @@ from asgrad.recipes import AnyRecipe, Recipe
 from asgrad.serving import messages
 from asgrad.serving._server.budget import Budget, warn_of_short_rounds
 from asgrad.serving._server.membership import LEFT, Membership
-from asgrad.serving._server.results import ServedFolderWriter, ServedRun, add_resume_hint
-from asgrad.serving._server.run_folder import SERVED, read_served_json
+from asgrad.serving._server.results import (
+    ServedFolderWriter,
+    ServedRun,
+    add_resume_hint,
+    clear_aborted_start,
+)
+from asgrad.serving._server.run_folder import (
+    NO_WORKERS,
+    SERVED,
+    UNFINISHED,
+    has_finished,
+    read_served_json,
+)
 from asgrad.serving._server.script_copies import ScriptCopies
 from asgrad.serving._server.server_endpoint import ServerEndpoint
 from asgrad.serving._server.session import ServedSession, ServedWorkers
 from asgrad.serving._server.settings import ServeSettings, choose_settings, count_slots
+from asgrad.serving._server.stopping import StopRequest
 from asgrad.serving.object_store import unmap_object_store
-from asgrad.training import Checkpoints
+from asgrad.training import Checkpoints, TrainingResult
 from asgrad.training.evaluation_callback import OnEvaluation
 from asgrad.training.run import open_run
 from asgrad.training.run_folder import TENSORBOARD
@@ -41,6 +62,7 @@ from asgrad.training.tensorboard import tensorboard_callback
 from asgrad.training.workers.base import POLL_INTERVAL
 from asgrad.training.workers.ray.connection import connect, import_ray
 
+Resume = bool | Literal["auto"]
 FINISHED = "workers finished"
 _PROGRESS_SECONDS = 10.0
 
@@ -65,14 +87,16 @@ def serve(
     evaluate: Evaluate | None = None,
     evaluate_every: float = 10.0,
     on_evaluation: OnEvaluation | None = None,
-    resume: bool = False,
+    resume: Resume = False,
+    idle_timeout: float | None = None,
     quiet: bool = False,
 ) -> ServedRun:
     """Run the server for training loops that call `join`, on an existing Ray cluster.
 
     Workers may join, leave and die at any time. The first one supplies the initial model. Without a
-    limit, the run ends when the loop of the last present worker ends. After Ctrl-C or a crash of
-    the server, the workers wait for it to be resumed.
+    limit, the run ends when the loop of the last present worker ends. Ctrl-C and SIGTERM save the
+    run, and no further signal interrupts that; SIGTERM then ends the program. After either, or a
+    crash of the server, the workers wait for it to be resumed.
 
     Parameters
     ----------
@@ -129,8 +153,14 @@ def serve(
         Seconds between calls of `evaluate`, which runs in a background thread.
     on_evaluation : callable, optional
         As in `train`; it can stop the run.
-    resume : bool, default False
-        Continue the run in `out` from its newest checkpoint. Its settings are the defaults.
+    resume : bool or "auto", default False
+        Continue the run in `out` from its newest checkpoint. Its settings are the defaults. "auto"
+        starts the run if `out` has none yet, and returns a finished run unless the limits have
+        changed. It also leaves the final model on the cluster until the next server takes `name`,
+        so that workers that come after the end get it and leave at once.
+    idle_timeout : float > 0, optional
+        Save the run and stop with the status "no workers" after this many seconds without a
+        connected worker. The run can be resumed. Default: keep waiting.
     quiet : bool, default False
         Do not print membership changes and progress to stderr.
 
@@ -141,7 +171,8 @@ def serve(
     Raises
     ------
     AsgradError
-        If an argument is invalid, there is no cluster, or `out` holds another run.
+        If an argument is invalid, there is no cluster, `out` holds another run, or `idle_timeout`
+        passes before the first worker of a new run.
     """
     overrides = {
         "stepsize": stepsize, "workers": workers, "steps": steps, "until_time": until_time,
@@ -149,7 +180,7 @@ def serve(
         "checkpoint_seconds": checkpoint_seconds, "samples": samples, "decay": decay,
         "own_data": own_data,
     }  # fmt: skip
-    options = UnsavedOptions(evaluate, evaluate_every, on_evaluation, quiet)
+    options = UnsavedOptions(evaluate, evaluate_every, on_evaluation, quiet, idle_timeout)
     address = address or os.environ.get("RAY_ADDRESS") or "auto"
     if address == "local":
         raise AsgradError("serve: address must name a running cluster; on one machine use launch.")
@@ -167,12 +198,29 @@ class UnsavedOptions:
     evaluate_every: float = 10.0
     on_evaluation: OnEvaluation | None = None
     quiet: bool = False
+    idle_timeout: float | None = None
 
     def __post_init__(self) -> None:
+        if self.idle_timeout is not None:
+            check_positive("serve", "idle_timeout", self.idle_timeout)
         check_callable("serve", "evaluate", self.evaluate)
         check_callable("serve", "on_evaluation", self.on_evaluation)
         if self.on_evaluation and not self.evaluate:
             raise AsgradError("serve: on_evaluation requires evaluate; pass both or neither.")
+
+
+def resolve_resume(out: str | Path | None, resume: Resume) -> bool:
+    """Validate `out` and `resume`, and return True if an existing run is to be opened."""
+    if isinstance(resume, str):
+        check_choice("value of resume", resume, ["auto"])
+    else:
+        check_flag("serve", "resume", resume)
+    if out is None:
+        if resume:
+            raise AsgradError(f"serve: resume={resume!r} requires out, the folder of the run.")
+        return False
+    check_path("serve", "out", out)
+    return SERVED.is_at(Path(out).expanduser()) if resume == "auto" else bool(resume)
 
 
 @contextmanager
@@ -180,35 +228,37 @@ def open_server(
     out: str | Path | None,
     recipe: AnyRecipe | None,
     overrides: dict[str, Any],
-    resume: bool,
+    resume: Resume,
     options: UnsavedOptions,
 ) -> Iterator[RunServer]:
     """Validate the arguments of `serve`, lock the run folder, and yield a server for the run.
 
     See `choose_settings` for `overrides`.
     """
-    check_flag("serve", "resume", resume)
+    is_automatic = resume == "auto"
+    resume = resolve_resume(out, resume)
     require_safetensors()
-    if out is None and resume:
-        raise AsgradError("serve: resume=True requires out, the folder of the run.")
     if out is not None:
-        check_path("serve", "out", out)
         out = Path(out).expanduser()
     stored = read_served_json(out)["settings"] if out and resume else None
     settings, parsed = choose_settings(recipe, stored, overrides)
     n_slots = count_slots(parsed, settings.workers)
     with SERVED.open(out, resume=resume) as (folder, _):
+        if not resume:
+            clear_aborted_start(folder)
         if not resume and any(folder.iterdir()):
             raise AsgradError(f"{folder} is not empty; choose another name with --out.")
         if recipe is None and not resume:
             warn_of_short_rounds(settings, parsed.method)
-        writer = ServedFolderWriter(folder, settings, resume)
+        has_same_limits = stored is not None and settings.has_limits_of(stored)
+        is_finished = is_automatic and has_same_limits and has_finished(folder)
+        writer = ServedFolderWriter(folder, settings, resume, is_finished)
         with (
             add_resume_hint(folder),
             tensorboard_callback(folder / TENSORBOARD, options.on_evaluation) as callback,
         ):
             options = replace(options, on_evaluation=callback) if options.evaluate else options
-            yield RunServer(writer, settings, parsed, n_slots, options)
+            yield RunServer(writer, settings, parsed, n_slots, options, is_automatic)
 
 
 class RunServer:
@@ -221,12 +271,15 @@ class RunServer:
         recipe: Recipe,
         n_slots: int,
         options: UnsavedOptions,
+        serves_late_workers: bool,
     ):
         self._writer = writer
         self.settings = settings
         self._recipe = recipe
         self._n_slots = n_slots
         self._options = options
+        self._serves_late_workers = serves_late_workers
+        self._stop = StopRequest(options.idle_timeout, self.log)
         self._copies: ScriptCopies | None = None
         self._n_stalled = 0
         self._only_finished_since = -1, 0.0
@@ -254,12 +307,17 @@ class RunServer:
             closing(copies) if copies else nullcontext(),  # first, or they would try to reconnect
         ):
             members = Membership(endpoint, self.settings.worker_timeout, self.log)
-            self.log(f"serving {self._writer.folder}; waiting for workers")
+            if self._writer.is_finished:
+                self.log(f"{self._writer.folder} has finished; to train on, pass a larger limit")
+            else:
+                self.log(f"serving {self._writer.folder}; waiting for workers")
             if architecture := self._writer.architecture:
                 members.adopt_architecture(architecture)
             else:
                 self._receive_initial_model(members)
-            return self._train(members)
+            run = self._train(members)
+        self._stop.forward_signals()
+        return run
 
     def _receive_initial_model(self, members: Membership) -> None:
         """Wait for a worker, ask it for its model, and save that as the start of the run."""
@@ -291,9 +349,15 @@ class RunServer:
                     "launch: all copies of the script ended without joining. See their output, "
                     "and check that the training loop is inside `with ag.join(model, optimizer)`."
                 )
+            self._stop.check_idle(bool(members.by_connection))
+            if self._stop.is_idle:
+                raise AsgradError(
+                    f"serve: no worker joined within {self._options.idle_timeout:g} s. See the "
+                    "workers' output, or increase --idle-timeout (idle_timeout=)."
+                )
 
     def _train(self, members: Membership) -> ServedRun:
-        """Train until a limit is reached, send the final model and save the result."""
+        """Train until a limit is reached, save the result, and only then send the final model."""
         settings, options, folder = self.settings, self._options, self._writer.folder
         problem = Served(folder, self._n_slots, options.evaluate)
         download, method = self._recipe.download, self._recipe.method
@@ -314,28 +378,66 @@ class RunServer:
         )
         interval = settings.checkpoint_seconds or max(10.0, problem.dim / 1e6)
         checkpoints = Checkpoints(folder / CHECKPOINTS, interval)
+        steps = 0 if self._writer.is_finished else settings.steps
         criteria = StopCriteria.checked(
-            steps=settings.steps, jobs=None, until_time=settings.until_time, target=None,
+            steps=steps, jobs=None, until_time=settings.until_time, target=None,
             evaluate_every=options.evaluate_every if options.evaluate else None,
             max_nonfinite=None,  # a worker that keeps sending NaN leaves, and the others continue
         )  # fmt: skip
-        with open_run(
-            problem, self._recipe, settings.stepsize, backend, criteria, checkpoints=checkpoints,
-            resume=checkpoints.has_checkpoint, on_evaluation=options.on_evaluation,
-        ) as training:  # fmt: skip
-            session, result = cast(ServedSession, training.session), training.execute()
-        del training  # it holds the server's arrays
-        is_over = result.status != StopReason.INTERRUPTED  # otherwise workers wait for a resume
-        if is_over:
-            session.send_final_model(result.trace.n_steps, result.model)
-        status = FINISHED if result.status == StopReason.TOO_FEW_WORKERS else str(result.status)
-        arrays = problem.arrays(result.model)
-        run = self._writer.write_result(result, arrays, status, members.statistics)
-        if is_over and self._copies:  # workers may still start, evaluate or save a model
-            session.send_final_model(result.trace.n_steps, result.model, self._copies)
+        stop = self._stop
+        with ExitStack() as until_saved:
+            with open_run(
+                problem, self._recipe, settings.stepsize, backend, criteria,
+                checkpoints=checkpoints, resume=checkpoints.has_checkpoint,
+                on_evaluation=options.on_evaluation,
+            ) as training:  # fmt: skip
+                stop.runtime = training.supervisor.runtime
+                until_saved.enter_context(stop.hold_signals())
+                members.endpoint.on_error = stop.record_error
+                session = cast(ServedSession, training.session)
+                result = training.execute()
+            stop.runtime = None
+            del training  # it holds the server's arrays
+            members.endpoint.on_error = None
+            run = self._save(result, problem, members)
+        if run.status not in UNFINISHED:  # otherwise the workers wait for a resume
+            with warn_on_error("serve: the run was saved, but not every worker got the model"):
+                self._release_workers(run, session, problem)
+        elif stop.error and not stop.signals:  # a scheduler signals Ray and the server together
+            stop.error.add_note("The run is saved.")
+            raise stop.error
         session.data_difference.warn_of_bias()
         budget.stragglers.warn_of_tail()
         return run
+
+    def _save(self, result: TrainingResult, problem: Served, members: Membership) -> ServedRun:
+        """Write the model and the other results, and return the run."""
+        if self._writer.is_finished:
+            return self._writer.read_result(result)
+        status = str(result.status)
+        if result.status == StopReason.TOO_FEW_WORKERS:
+            status = FINISHED
+        elif result.status == StopReason.INTERRUPTED and self._stop.is_idle:
+            status = NO_WORKERS
+        arrays = problem.arrays(result.model)
+        return self._writer.write_result(result, arrays, status, members.statistics)
+
+    def _release_workers(self, run: ServedRun, session: ServedSession, problem: Served) -> None:
+        """Send the final model of a saved run to its workers, which ends their loops."""
+        step = run.trace.n_steps
+        seconds = run.trace.header.end_time
+        model = run.result.model
+        session.send_final_model(step, model)
+        if not self._writer.is_finished:
+            self._writer.write_status(run.status, step, seconds, run.workers)
+        if self._stop.signals:
+            return
+        if self._copies:  # they may still start, evaluate or save a model
+            session.send_final_model(step, model, self._copies)
+        elif self._serves_late_workers:
+            status = messages.RunStatus(time=seconds, progress=1.0)
+            final = messages.Assignment(model, [], problem.buffer_values, step, status=status)
+            session.members.endpoint.leave_final_model(final, session.members.architecture)
 
     def _make_payload_writer(self, resumed: bool) -> DeltaWriter | None:
         """Return the writer that stores the workers' updates for `verify`, or None if disabled."""
@@ -384,6 +486,7 @@ class RunServer:
         """Write status.json and print progress if due."""
         members, now = session.members, time.monotonic()
         self._writer.write_status("running", session.n_steps, session.clock(), members.statistics)
+        self._stop.check_idle(bool(members.by_connection))
         last_time, last_samples = self._last_progress
         samples = sum(worker.samples for worker in members.statistics)
         if last_samples < 0 or now - last_time >= _PROGRESS_SECONDS:

@@ -76,7 +76,7 @@ class ServeSettings:
             if name in overrides and overrides[name] != stored[name]:
                 raise AsgradError(
                     f"serve: a resumed run must keep its {name}, {stored[name]!r}, got "
-                    f"{short_repr(overrides[name])}; omit it."
+                    f"{short_repr(overrides[name])}; omit it, or start a new run in another folder."
                 )
         limits = dict.fromkeys(_LIMITS) if overrides.keys() & set(_LIMITS) else {}
         return replace(settings, **{**limits, **overrides})
@@ -85,6 +85,10 @@ class ServeSettings:
     def has_limit(self) -> bool:
         """Whether a limit on steps, time or samples ends the run."""
         return any(getattr(self, name) is not None for name in _LIMITS)
+
+    def has_limits_of(self, stored: dict[str, Any]) -> bool:
+        """Return True if the limits equal those in the `stored` settings of a run."""
+        return all(getattr(self, name) == stored.get(name) for name in _LIMITS)
 
 
 def choose_settings(

@@ -16,13 +16,16 @@ from typing import TYPE_CHECKING
 import numpy as np
 
 from asgrad.errors import AsgradError, describe_error
+from asgrad.serving._pieces import split_message
 from asgrad.serving.messages import (
+    ENDED_SUFFIX,
     HEARTBEAT_SECONDS,
     NAMESPACE,
     THREAD_EXIT_SECONDS,
     Assignment,
     Goodbye,
     Heartbeat,
+    InitialModel,
     Welcome,
 )
 from asgrad.training.workers.ray.connection import Connection, connect, import_ray
@@ -92,7 +95,7 @@ class ClusterConnection:
         while (waited := time.monotonic() - start) < timeout:
             try:
                 _check_connected(self.ray)
-                mailbox = self.ray.get_actor(name, namespace=NAMESPACE)
+                mailbox = self._find_mailbox(name)
                 if not hasattr(mailbox, "get_run_id"):
                     return mailbox, ""
                 with suppress(self.ray.exceptions.RayError):  # its server has just stopped
@@ -112,6 +115,13 @@ class ClusterConnection:
             f"join: no server named {name!r} appeared at {self._address} within {timeout:g} s. "
             "Start it with asgrad serve, or increase timeout."
         )
+
+    def _find_mailbox(self, name: str) -> ActorHandle:
+        """Return the mailbox of the server `name`, or else the one that its finished run left."""
+        try:
+            return self.ray.get_actor(name, namespace=NAMESPACE)
+        except ValueError:
+            return self.ray.get_actor(name + ENDED_SUFFIX, namespace=NAMESPACE)
 
     def close(self) -> None:
         """Disconnect from Ray, unless the user called `ray.init` themselves.
@@ -155,6 +165,8 @@ class WorkerEndpoint:
         self._active_at = math.inf
         self._ray = ray
         self._mailbox = mailbox
+        self._is_client = type(mailbox).__name__ == "ClientActorHandle"
+        """Whether the connection is through Ray Client, also if the user has opened it."""
         self._inbox: queue.SimpleQueue[object] = queue.SimpleQueue()
         self._outbox: queue.SimpleQueue[object] = queue.SimpleQueue()
         self._closed = threading.Event()
@@ -185,9 +197,15 @@ class WorkerEndpoint:
     def _call(self, message: object, timeout: float | None) -> None:
         _check_connected(self._ray)
         try:
-            call = self._mailbox.send.remote(self.connection_id, message)
-            if timeout != 0:
-                self._ray.get(call, timeout=timeout)
+            # A driver's updates go through the object store, which has no limit and saves a copy.
+            may_split = self._is_client or isinstance(message, InitialModel)
+            for piece in split_message(message) if may_split else [message]:
+                _check_connected(self._ray)
+                call = self._mailbox.send.remote(self.connection_id, piece)
+                if piece is not message:  # waiting keeps the pieces in order
+                    self._ray.get(call, timeout=self._max_idle)
+                elif timeout != 0:
+                    self._ray.get(call, timeout=timeout)
         except Exception as error:  # Ray raises its own exception types
             raise Disconnected from error
 
