@@ -100,7 +100,7 @@ def test_options_reach_the_server(command, options, expected, monkeypatch):
         raise ag.AsgradError("opened")
 
     for module in ("server", "launcher"):
-        monkeypatch.setattr(f"asgrad.serving.{module}.open_server", open_server)
+        monkeypatch.setattr(f"asgrad.serving._server.{module}.open_server", open_server)
     script = [__file__] if command == "launch" else []
     assert get_error(command, *options.split(), *script) == "asgrad: opened"
     assert expected.items() <= received.items()
