@@ -4,15 +4,12 @@ import math
 from collections.abc import Iterable
 from pathlib import Path
 
-from asgrad.experiments.consistency import SYSTEMS, SystemResult, systems
+from asgrad.experiments.consistency import SystemResult, systems
 from asgrad.problems import Softmax
 
 DOCS = Path(__file__).parents[1] / "docs"
 BEGIN, END = "<!-- systems: made by make elastic -->\n", "<!-- end of systems -->\n"
-COLUMNS = [
-    *("System", "Description", "Measured B", "Formula of the bound", "Bound", "Ratio"),
-    *("t_mix", "2 M t_mix", "Loss"),
-]
+COLUMNS = ["System", "Measured B", "Bound", "Ratio", "t_mix", "Loss"]
 
 
 def consistency_row(result: SystemResult) -> list[str]:
@@ -21,12 +18,10 @@ def consistency_row(result: SystemResult) -> list[str]:
     bounded = b.bound < math.inf
     return [
         f"`{result.name}`",
-        SYSTEMS[result.name],
         f"{b.measured:.2g}" if b.measured < 100 else f"{b.measured:.0f}",
-        b.formula,
         f"{b.bound:.2g}" if b.bound < 100 else f"{b.bound:.0f}" if bounded else "none",
         "" if math.isnan(b.ratio) else f"{b.ratio:.2g}",
-        *(f"{value:.0f}" if value < math.inf else "" for value in (b.mixing_time, b.mixed)),
+        f"{b.mixing_time:.0f}" if b.mixing_time < math.inf else "",
         f"{result.loss:.4f}",
     ]
 

@@ -4,13 +4,12 @@ import re
 import runpy
 import sys
 from pathlib import Path
+from types import ModuleType
 
 from asgrad import gossip, graphs, methods, stepsizes, times
-from asgrad._utils.catalog import catalogue, describe_classes
+from asgrad._utils.catalog import catalogue
 from asgrad.memory import schemes
 from asgrad.recipes.parser import component_packages
-from asgrad.theorems import GRADIENT
-from asgrad.theorems.formulas import format_formula
 
 DOCS = Path(__file__).parents[1] / "docs"
 sys.path.append(str(DOCS))  # reference.py imports its neighbors
@@ -23,38 +22,40 @@ def link_arxiv(text: str) -> str:
 
 
 def names() -> str:
-    """Return one table per component family, with names, summaries and references."""
+    """Return the names of each component family, each linked to its page in the API reference."""
     parts = set(component_packages().values()) - {
         component_packages()[kind] for kind in ("method", "gossip", "recipe")
     }
-    tables = []
+    sections = []
     for package in (*component_packages().values(), times, graphs, schemes):
-        rows = [("Name", "Description", "Reference"), ("---",) * 3]
-        for name, _, sentence, reference in describe_classes(package):
-            text = sentence.replace("|", r"\|")
-            rows.append((f"`{'+' * (package in parts)}{name}`", text, link_arxiv(reference)))
-        width = 3 if any(row[2] for row in rows[2:]) else 2
-        lines = (f"| {' | '.join(row[:width])} |" for row in rows)
-        tables.append("\n".join([f"## {TITLES[package.__name__.rpartition('.')[2]]}\n", *lines]))
-    return "\n\n".join(tables)
+        links = (link_page(package, name, package in parts) for name in catalogue(package))
+        sections.append(f"## {TITLES[short_name(package)]}\n\n" + ",\n".join(links))
+    return "\n\n".join(sections)
 
 
 def theorems() -> str:
-    """Return the table of theorems, with stepsize, bound, conditions and source."""
-    lines = [
-        "| Method | γ (minimum of) | Bound (sum of) | Conditions | Source |",
-        "|---|---|---|---|---|",
-    ]
-    for plus, package in (("", methods), ("", gossip), ("+", stepsizes)):
+    """Return one row per source of theorems, with the methods that it covers."""
+    covered: dict[str, dict[str, None]] = {}
+    for package in (methods, gossip, stepsizes):
         for name, cls in catalogue(package).items():
             for theorem in cls.theorems:
-                formulas = theorem.stepsize.values(), theorem.rate.values(), theorem.conditions
-                cells = ["<br>".join(map(format_formula, each)) for each in formulas]
-                order = "; up to constants" if theorem.up_to_constants else ""
-                about = "" if theorem.bounds == GRADIENT else f"; bounds {theorem.bounds}"
-                row = [f"`{plus}{name}`", *cells, f"{link_arxiv(theorem.source)}{order}{about}"]
-                lines.append(f"| {' | '.join(row)} |")
-    return "\n".join(lines)
+                source = re.sub(r", (constants from )?docs/\S+", "", theorem.source)
+                source += "; up to constants" if theorem.up_to_constants else ""
+                covered.setdefault(source, {})[link_page(package, name, package is stepsizes)] = (
+                    None
+                )
+    rows = [f"| {link_arxiv(source)} | {', '.join(links)} |" for source, links in covered.items()]
+    return "\n".join(["| Theorem | Covers |", "|---|---|", *rows])
+
+
+def short_name(package: ModuleType) -> str:
+    """Return the name of a package's folder in the API reference."""
+    return package.__name__.rpartition(".")[2]
+
+
+def link_page(package: ModuleType, name: str, is_part: bool) -> str:
+    """Return a Markdown link to the API page of a component."""
+    return f"[`{'+' * is_part}{name}`](../api/{short_name(package)}/{name}.md)"
 
 
 TABLES = {"names": names, "theorems": theorems}

@@ -28,7 +28,7 @@ TOPICS = {
     "guide/pytorch": 800,
     "guide/flower": 800,
     "methods/index": 900,
-    "theory/guarantees": 600,
+    "theory/index": 600,
     "papers/index": 500,
     "limits": 500,
 }

@@ -140,14 +140,17 @@ def _class_directive(name: str) -> str:
 
 def _package_page(name: str, classes: dict[str, type]) -> str:
     """Return a package's index page, with a summary line per component."""
-    rows = [f"| [`{key}`]({key}.md) | {_summary_line(cls)} |" for key, cls in classes.items()]
+    has_papers = any(getattr(cls, "reference", "") for cls in classes.values())
+    header = ["Name", "Description", "Reference"] if has_papers else ["Name", "Description"]
+    table = [header, ["---"] * len(header)]
+    for key, cls in classes.items():
+        table.append([f"[`{key}`]({key}.md)", _summary_line(cls), getattr(cls, "reference", "")])
+    rows = [f"| {' | '.join(row[: len(header)])} |" for row in table]
     base = _BASES.get(name)
     base_docs = f"\n```{{eval-rst}}\n{_class_directive(f'asgrad.{name}.{base}')}```" if base else ""
     return "\n".join(
         [
             f"# {TITLES[name]}\n",
-            "| Name | Description |",
-            "|---|---|",
             *rows,
             base_docs,
             "\n```{toctree}\n:hidden:\n",
@@ -182,7 +185,8 @@ def _has_fields(cls: Any) -> bool:
 def _format_theorem(theorem: Theorem) -> str:
     """Return the statement of a theorem as Markdown."""
     order = ", up to constant factors" if theorem.up_to_constants else ""
-    lines = [f"\n**{theorem.source}**{order} ([notation](../../theory/guarantees.md)):\n"]
+    notation = "[notation](../../theory/guarantees.md#stepsizes-and-rates)"
+    lines = [f"\n**{theorem.source}**{order} ({notation}):\n"]
     for label, formulas, separator in (
         ("Stepsize: γ is the minimum of", theorem.stepsize.values(), ", "),
         (f"Bound: in expectation, {theorem.bounds} is at most", theorem.rate.values(), " + "),

@@ -149,7 +149,7 @@ def test_generated_tables_are_current(monkeypatch):
         text = document.read_text("utf-8")
         assert script["update_tables"](text) == text
         for name, cls in catalogue(ag.methods).items():
-            assert f"| `{name}` |" in text or not (cls.theorems or document.stem == "catalog")
+            assert f"[`{name}`]" in text or not (cls.theorems or document.stem == "catalog")
 
 
 def test_architecture_lists_every_package():

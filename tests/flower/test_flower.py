@@ -7,6 +7,7 @@ import itertools
 import os
 import random
 import re
+import runpy
 import shutil
 import signal
 import subprocess
@@ -32,9 +33,11 @@ from asgrad.flower.run_folder import verify_flower_run
 from asgrad.trace import JobStatus
 from asgrad.training import StopReason
 from support.job_accounting import Account
+from support.shown_output import check_output, find_block
 
 pytest.importorskip("flwr")
 sys.path.insert(0, os.path.dirname(__file__))
+from deployment import extract_app
 from fake_grid import FakeGrid, Node, make_record, make_reply
 from flwr.app import Error, Message, MetricRecord, RecordDict
 from flwr.supercore.run import RunNotRunningException
@@ -953,6 +956,23 @@ def test_guide_recipes_are_accepted():
         ag.Flower(recipe, 10, 0.5)
 
 
+def test_guide_app_prints_what_the_guide_shows(tmp_path, capsys):
+    page = Path(__file__).parents[2] / "docs/guide/flower.md"
+    app = extract_app(page, tmp_path / "app")
+    server, client = (runpy.run_path(str(app / f"{n}_app.py")) for n in ("server", "client"))
+
+    def train(index, message):
+        context = SimpleNamespace(node_config={"partition-id": index, "num-partitions": 3})
+        return client["train"](message, context).content
+
+    grid = FakeGrid()
+    for index in range(3):
+        grid.add(partial(train, index), index)
+    run_config = {"seconds": 3, "folder": str(tmp_path / "run")}
+    server["main"](grid, SimpleNamespace(run_config=run_config))
+    check_output(find_block(page, "flwr run"), capsys.readouterr().out)
+
+
 def test_threads_end_with_run():
     before, during = set(threading.enumerate()), set()
 
@@ -1064,7 +1084,7 @@ def test_ringleader_error_names_client_with_wrong_shapes(error_line):
 
 
 def test_guide_mod_reports_train_time():
-    page = (Path(__file__).parents[2] / "docs/guide/flower.md").read_text("utf-8")
+    page = (Path(__file__).parents[2] / "docs/reference/flower.md").read_text("utf-8")
     namespace, inner = {}, []
     exec(re.search(r"```py\n(import time\n.*?)```", page, re.DOTALL)[1], namespace)
 

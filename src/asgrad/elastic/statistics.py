@@ -1,4 +1,20 @@
-"""Waiting times and staleness statistics of an elastic run."""
+"""Waiting times and staleness statistics of an elastic run.
+
+x is the model, v a view, and M the largest norm of an update direction.
+
+Norm-bounded elastic scheduling. Each layer of a view lacks at most the last τ steps. So x_t − v is
+a sum of τ partial steps, each of norm at most γM, and B ≤ τM. For β > 0 a worker waits for all
+steps but the last, so τ ≤ 1. Otherwise τ is less than `max_outstanding`. Rounding adds about 10⁻⁷
+‖x‖/γ per step in single precision.
+
+Variance-bounded elastic scheduling. In the late layers, x_t − v = γ(g_i − ḡ), the difference
+between the worker's last gradient and the mean. With IID data, gradients differ by noise, at most σ
+in mean square, and by their views. Two views are at most 2γB apart, so for γ ≤ 1/(6L) the true
+gradients differ by at most 2LγB ≤ B/3. Hence B ≤ σ + B/3, so B ≤ 3σ/2, within the stated 3σ. With
+heavy-ball momentum the steps differ by the same amount, and with Nesterov momentum by at most twice
+as much. Adaptive optimizers have no bound. asgrad measures σ as the run's largest ‖g_i − ḡ‖, so
+B = σ when all layers are late.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""Theorems for smooth non-convex objectives that many methods share, with explicit constants."""
+"""Theorems for smooth non-convex objectives that many methods share, with explicit constants.
+
+The proofs use the notation and the descent lemma of docs/reference/derivations.md.
+"""
 
 from __future__ import annotations
 
@@ -55,7 +58,7 @@ def adaptive(
     Let D >= φ(τ) τ, and let 1/s be a lower bound on the mean of φ. If L γ + 2 L² γ² D τ_C ≤ 1, the
     mean of E‖∇f(x_t)‖², weighted by the factors of step t, is at most 2 F0 s/(γ T) + L γ σ² + 2 L²
     γ² τ_C σ². On non-IID data the terms with τ_C double and 2 ζ² is added. The papers omit the
-    constants; they are derived in docs/reference/derivations.md.
+    constants.
 
     Parameters
     ----------
@@ -69,6 +72,13 @@ def adaptive(
         Formula of s.
     same_data : bool
         If True, the theorem requires IID data.
+
+    Notes
+    -----
+    Proof. Let Φ_t = Σ_j w_j φ(τ_j). Repeat the descent lemma with a_j = w_j φ(τ_j) in place of w_j.
+    The variance of d_t is at most σ²Φ_t. In the sum over t and j, G_s has the coefficient L²γ³ Σ
+    a_j τ_j, summed over the jobs that read x_s or an older model and are applied later. Their
+    weights w_j total at most τ_C, and φ(τ_j) τ_j ≤ D.
     """
     factor, extra_terms = ("2", {}) if same_data else ("4", {"heterogeneity": "2 * ζ**2"})
     return Theorem(
@@ -93,12 +103,17 @@ def balanced(delay: str) -> Theorem:
 
     Let d_t = Σ_j w_j ∇f_{i_j}(x_{π_j}) with Σ w_j = 1/n over each worker's jobs; a gradient may be
     used in many steps. If L γ + (L γ D)² ≤ 1, the mean over t < T of ‖∇f(x_t)‖² is at most 2 F0/(γ
-    T) for any data split. Derived in docs/reference/derivations.md.
+    T) for any data split.
 
     Parameters
     ----------
     delay : str
         Formula of D, the maximum age of a gradient, in steps, at any step that uses it.
+
+    Notes
+    -----
+    Proof. Follow the descent lemma with ‖∇f(x_t) − d_t‖² ≤ L² Σ_j w_j ‖x_t − x_{π_j}‖² ≤ L²γ²D
+    Σ_{s=t−D}^{t−1} ‖d_s‖². Each s appears at most D times.
     """
     return Theorem(
         _SOURCE,
@@ -112,13 +127,30 @@ def balanced_with_noise(delay: str) -> Theorem:
     """Return the theorem for noisy gradients and steps that give every worker the weight 1/n.
 
     The noise of a reused gradient affects the models at which later gradients are computed. If 2 L
-    γ + L γ D + 2 (L γ D)² ≤ 1, the mean over t < T of E‖∇f(x_t)‖² is at most 2 F0/(γ T) + (2 L γ +
-    3 L γ D + 2 (L γ D)²) σ²/n. Derived in docs/reference/derivations.md.
+    γ + L γ D + 2 (L γ D)² ≤ 1, the mean over t < T of E‖∇f(x_t)‖² is at most 2 F0/(γ T) + (2 L
+    γ + 3 L γ D + 2 (L γ D)²) σ²/n.
 
     Parameters
     ----------
     delay : str
         Formula of D, as in `balanced`.
+
+    Notes
+    -----
+    Proof. Write d_t = D_t + N_t, where the noise satisfies E‖N_t‖² ≤ v = σ²/n. As in `balanced`,
+
+        −⟨∇f(x_t), D_t⟩ ≤ −½‖∇f(x_t)‖² − ½‖D_t‖² + ½L²γ²D Σ_{s=t−D}^{t−1} ‖d_s‖².
+
+    Since E⟨∇f(x_{t−D}), N_t⟩ = 0,
+
+        −E⟨∇f(x_t), N_t⟩ ≤ Lγ Σ_{s=t−D}^{t−1} E‖d_s‖‖N_t‖ ≤ Lγ Σ_{s=t−D}^{t−1} E(¼‖d_s‖² + ‖N_t‖²).
+
+    Apply ‖d_s‖² ≤ 2‖D_s‖² + 2‖N_s‖² here and in the smoothness term, and sum over t:
+
+        (γ/2) Σ_t E‖∇f(x_t)‖² ≤ F0 + Tγv (Lγ + 3/2 LγD + (LγD)²)
+                                + γ Σ_t E‖D_t‖² (−½ + Lγ + ½LγD + (LγD)²).
+
+    The condition makes the last term nonpositive.
     """
     root = f"sqrt((2 + {delay})**2 + 8 * {delay}**2)"
     return Theorem(
@@ -142,13 +174,32 @@ def random_assignment(source: str) -> Theorem:
 
     Each step averages b gradients, and M = τ_C/b − 1. If L γ max(2, τ_C/b) + 4 L² γ² M τ_max ≤ 1,
     the mean over t < T of E‖∇f(x_t)‖² is at most 4 F0/(γ T) + (1 + τ_C/(b T)) (2 L γ (σ² + mean
-    ζ_i²)/b + 4 L² γ² M mean(ζ_i² τ_i)) + 2 L² γ² M σ²/b. The paper omits the constants; they are
-    derived in docs/reference/derivations.md.
+    ζ_i²)/b + 4 L² γ² M mean(ζ_i² τ_i)) + 2 L² γ² M σ²/b. The paper omits the constants.
 
     Parameters
     ----------
     source : str
         Citation of the theorem.
+
+    Notes
+    -----
+    Proof. Let v = (σ² + mean_i ζ_i²)/b. Define a virtual iterate that applies each job when it is
+    assigned: y_0 = x_0 and y_{t+1} = y_t − (γ/b) Σ g_k(x_t), summed over the b jobs assigned at x_t
+    (τ_C jobs at x_0). The workers are drawn independently of x_t and y_t. If no job is lost, the
+    mean of these gradients therefore has expectation ∇f(x_t) and variance at most v. For t > 0,
+    smoothness gives
+
+        E f(y_{t+1}) ≤ E f(y_t) − (γ/2)(1 − Lγ) E‖∇f(x_t)‖² + (γ/2)L² E‖x_t − y_t‖² + Lγ²v/2.
+
+    The initial jobs decrease f by γ(τ_C/b)(1 − Lγτ_C/(2b)) ‖∇f(x_0)‖², up to a noise term
+    Lγ²vτ_C/(2b). The iterates x_t and y_t differ by τ_C − b jobs, whose noise is independent of the
+    models that they read:
+
+        E‖x_t − y_t‖² ≤ γ²Mσ²/b + 2γ²(M/b) Σ_j (E‖∇f(x_{π_j})‖² + ζ_j²).
+
+    In the sum over t, job j appears τ_j ≤ τ_max times. Worker i has a fraction 1/n of the bT + τ_C
+    jobs, and each appears τ_i times on average. Under the condition, every E‖∇f(x_t)‖² keeps a
+    coefficient of at least γ/4.
     """
     concurrency, overlap, startup = "max(2, τ_C / b)", "(τ_C / b - 1)", "(1 + τ_C / (b * T))"
     return Theorem(
@@ -178,8 +229,14 @@ def multiple_local_steps() -> Theorem:
     A job has at most H gradients, a step has h on average, and η is the local stepsize of
     `LocalSteps`. Let M = min(τ_max, τ_C). If 2 L γ H + 4 (L γ H)² τ_max M + 2 (L η H)² ≤ 1, the
     mean of E‖∇f(x_t)‖² over t < T, weighted by the number of gradients in step t, is at most 2
-    F0/(γ h T) + 2 L γ σ² + (4 (L γ H)² M + 2 (L η H)²) σ²/h. Derived in
-    docs/reference/derivations.md.
+    F0/(γ h T) + 2 L γ σ² + (4 (L γ H)² M + 2 (L η H)²) σ²/h.
+
+    Notes
+    -----
+    Proof. Repeat the descent lemma with the local iterates y in place of x_π. Later gradients
+    depend on the noise of earlier ones, so separate noise and mean with ‖a + b‖² ≤ 2‖a‖² + 2‖b‖².
+    The path from x_t to y has at most D server steps and fewer than H local steps; the local steps
+    contribute 2(LηH)².
     """
     overlap, margin = "min(τ_max, τ_C)", "max(0, 1 - 2 * (L * η * H)**2)"
     return Theorem(
@@ -207,7 +264,12 @@ def varying_weights() -> Theorem:
 
     The total weight Σ_j w_j of a step has mean s and maximum s_max, and w = Σ w_j²/Σ w_j over the
     run. If s_max L γ ≤ 1, the mean of E‖∇f(x_t)‖², weighted by the total weight of step t, is at
-    most 2 F0/(s γ T) + L γ w σ². Derived in docs/reference/derivations.md.
+    most 2 F0/(s γ T) + L γ w σ².
+
+    Notes
+    -----
+    Proof. Let s_t be the total weight of step t. Conditioned on the times, E f(x_{t+1}) ≤ E
+    f(x_t) − γs_t(1 − Lγs_t/2) E‖∇f(x_t)‖² + (Lγ²/2) Σ_j w_j²σ². Sum over t.
     """
     return Theorem(
         _SOURCE,

@@ -1,4 +1,45 @@
-"""Elastic consistency: the distance between the workers' views and the model, and its bounds."""
+"""Elastic consistency: the distance between the workers' views and the model, and its bounds.
+
+The bounds for threads that share one model follow. P is the number of threads, and M the largest
+norm of a gradient.
+
+Shared memory. A view lacks the writes made since it was read. A thread counts its step before
+writing, so these are the τ steps counted in between and at most P − 1 writes already in progress.
+Each moves the model by at most γM, in any coordinate order. If we only know that each coordinate
+lacks at most τ_max updates, the bound is √d τ_max M. M is taken over all gradients, and the
+measured B over the sampled jobs.
+
+With compression, thread i accumulates k_i = Σ (g − payload), and views are compared with x̃ = x − γ
+Σ_i k_i. At the step that a view read, Σ_i k_i is bounded as with a server. For each of the
+τ + P − 1 later steps, the measurement may see any coordinates of the payload, whose norm is at most
+sM, and of g − payload. That totals (1 + 2s) M per step, with s = (1 + √c)/(1 − √c) under error
+feedback. If alternate gradients are restricted to a block (`passm:alternate=true`, `fsgdla`), part
+of the residual may be discarded and no bound holds.
+
+Block updates (`passm`, `lpp`, `fsgdla`). x̃ moves by the block gradient, so B measures staleness
+and not the omitted coordinates. Block gradients are biased, so the convergence bound does not
+apply.
+
+Lost writes (`hogwild`). No bound holds, even for short delays. Let two threads alternate so that
+each reads just before the other writes. The model then alternates between two histories, one per
+thread, although no delay exceeds two. A thread that reads one history and writes to the other is
+T/2 steps away.
+
+Averaged copies (`lap`, `fsgdla`). Views are compared with the mean of the copies. In each
+coordinate, a copy is x_0 minus γ times a weighted sum of gradients. A step starts with weight 1 in
+its group's copy and 0 elsewhere. An average equalizes the weights of all steps written before it
+began, and later averages preserve them. A view and the mean therefore differ, by weight at most 1,
+only in steps not yet written when the last average before the view began. These are P − 1 writes in
+progress, at most A steps until the view was read, and τ steps since. A is the largest number of
+steps from the start of one average to the end of the next, including both ends of the run. With
+`sampled`, a group can be omitted arbitrarily long and no bound holds.
+
+Downpour. A thread's steps are counted when it merges them into the model. Consider a gradient that
+follows i local steps. The model moves by γ times their sum, and the thread's copy by Pγ times their
+sum. The τ' steps that other threads merged since the read are only in the model. The view is thus
+within γ((P − 1) i + τ') M of x̃, with delay τ = i + τ'. The bound is the maximum over all
+gradients.
+"""
 
 from __future__ import annotations
 
@@ -119,7 +160,7 @@ class Consistency:
     References
     ----------
     Nadiradze, Markov, Chatterjee, Kungurtsev, Alistarh: Elastic consistency, arXiv 2001.05918,
-    Definition 1. The bounds are derived in docs/reference/derivations.md.
+    Definition 1. The bounds are listed in docs/theory/elastic-consistency.md.
     """
 
     measured: float
@@ -317,6 +358,10 @@ def server_consistency(result: Result, trace: Trace, problem: Problem) -> Consis
     ------
     AsgradError
         If the run diverged.
+
+    At most τ_max steps of length at most γM separate a view from the step that uses it. Rounding
+    adds about 10⁻⁷ ‖x‖ per step in single precision, which matters when γ is small. With a gradient
+    table, the delay extends to the last step that uses the gradient.
     """
     rows, parts = trace.contributions, parse_replay_parts("consistency", trace.recipe, trace.header)
     views = result.views
@@ -368,6 +413,16 @@ def _schedule_variation(trace: Trace, parts: Parts) -> float:
 
     S is the schedule's last factor plus the total variation of its factors, or 1 without a
     schedule.
+
+    Let step t have stepsize γ s_t, and let k_t be the total residual from error feedback, late
+    messages or momentum before it. Summation by parts gives
+
+        x_t − x̃_t = γ Σ_{u<t} s_u (k_{u+1} − k_u) = γ (s_{t−1} k_t + Σ_{0<u<t} (s_{u−1} − s_u) k_u).
+
+    Every bound therefore holds with SM in place of M, where S is the last factor plus the total
+    variation of the factors. S is 1 for a decay from 1 and almost 2 with a warm-up. A
+    delay-adaptive stepsize or a gradient table applies the residual of one gradient with the weight
+    of another, and then no bound holds.
     """
     if parts.schedule is None:
         return 1.0

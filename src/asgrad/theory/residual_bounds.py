@@ -1,4 +1,31 @@
-"""Bounds on the residual: late messages and compression error not yet applied to the model."""
+"""Bounds on the residual: late messages and compression error not yet applied to the model.
+
+x is the model, x̃ the auxiliary sequence, and M the largest norm of a gradient or step direction.
+
+Late messages. x̃ contains a late gradient and the model does not, so x_t − x̃_t = γ Σ w_j g_j over
+the gradients that are currently late. ℓ is the maximum of their total weight. In synchronous rounds
+of p workers with f late messages, ℓ = f/p and no view is stale.
+
+Substituted gradients. The view is v = x_t − γ (f/p) g_i, so v − x̃_t = (γ/p) Σ_j (g_j − g_i) over
+the f late gradients. Let σ be the largest ‖g_j − ḡ‖, where ḡ is the round's mean gradient. Each
+term is at most 2σ, so B ≤ 2σf/p. For methods without rounds, add M f/p to the bound for late
+messages.
+
+Error feedback. A worker keeps the residual e ← a − C(a), where a = g + e. Then ‖e⁺‖ ≤ √c (M + ‖e‖),
+so ‖e‖ ≤ M √c/(1 − √c). If every message of worker i is applied with the same weight w_i, then
+x_t − x̃_t = γ Σ_i w_i e_i. With W = Σ_i w_i, this distance is at most γWM √c/(1 − √c), in addition
+to the staleness term. For top-k, c = 1 − K/d. For random compressors the argument holds in mean
+square, and the reported ratio uses the typical distance. A late message has norm
+‖C(a)‖ ≤ (1 + √c)‖a‖ ≤ M (1 + √c)/(1 − √c).
+
+Momentum. For a gradient g that arrived k steps ago, the model still lacks γ β^k g/(1 − β), or β
+times that with `nesterov`. Thus x_t − x̃_t = γβ m_t/(1 − β), where m_t = Σ_k β^k g_{t−1−k} has norm
+at most M/(1 − β). Worker momentum is the same with weights w_i. If compressed or late messages have
+norm up to sM, server momentum contributes sMβ/(1 − β).
+
+No error feedback. x_t − x̃_t is the sum of everything ever discarded, which is unbounded. The same
+applies to a compressed step direction and to residuals that a worker loses when it goes offline.
+"""
 
 from __future__ import annotations
 
