@@ -1,4 +1,9 @@
-"""Training on real or virtual workers, with evaluation, checkpoints and a recorded trace."""
+"""Training on real or virtual workers, with evaluation, checkpoints and a recorded trace.
+
+`settings.py` validates the arguments of `train`, `resume.py` loads the checkpoint, and `run.py`
+opens the runtime that `supervisor.py` drives. On the command line, `from_config.py` builds the
+arguments from a configuration, and `stored_run.py` saves, loads and verifies the run.
+"""
 
 from asgrad._compat.names import deprecated_names
 from asgrad.training.checkpoint import Checkpoints, CheckpointWarning
