@@ -15,6 +15,7 @@
                            <-    SameData       (to all workers whose first batches are equal)
                            <-    Assignment     (the last one has no job and ends the run)
     Finished               ->                   (from a worker that only waits for that one)
+    Shortfall              <->                  (at any time)
     Goodbye                ->
 
 A worker also sends a `Heartbeat` every second. Each connection has a new random ID, and an update
@@ -40,6 +41,8 @@ NAME_VARIABLE = "ASGRAD_NAME"
 HEARTBEAT_SECONDS = 1.0
 THREAD_EXIT_SECONDS = 30.0
 """How long a closing endpoint waits for a background thread, which may be downloading a model."""
+MIN_SPENT_BUDGET = 0.95
+"""The fraction from which a budget counts as reached; a few lost steps are normal."""
 ADAPTER_FILE, EXTRA_FILE = "adapter_model.safetensors", "extra_parameters.safetensors"
 
 Shapes = dict[str, tuple[int, ...]]
@@ -144,12 +147,23 @@ class StepBudget(NamedTuple):
 class Finished(NamedTuple):
     """A worker's notice that it takes no more jobs, and waits for the final model."""
 
+    is_early_stop: bool = False
+    """Whether its loop has stopped before the end of the budget on purpose."""
+
 
 class Goodbye(NamedTuple):
     """A worker's notice that it leaves the run."""
 
     reason: str
     """The error that ended the worker's training loop, or "" if the loop ended normally."""
+
+
+class Shortfall(NamedTuple):
+    """Either side's notice that the run does not do what was asked."""
+
+    kind: str
+    """Identifies the cause, so that the summary names it once."""
+    text: str
 
 
 class ModelRequest(NamedTuple):
@@ -201,6 +215,8 @@ class RunStatus(NamedTuple):
     """A further factor for the update, below 1 if this worker trains on after faster ones."""
     is_leader: bool = False
     has_budget: bool = False
+    is_alone: bool = False
+    """Whether no other worker is training."""
 
 
 class Assignment(NamedTuple):

@@ -11,8 +11,9 @@ from asgrad.methods import TimedRounds
 from asgrad.methods.base import AnyMethod
 from asgrad.serving._server.membership import Member, Membership
 from asgrad.serving._server.settings import ServeSettings
+from asgrad.serving._server.shortfalls import Shortfalls
 from asgrad.serving._server.stragglers import Stragglers
-from asgrad.serving.messages import RunStatus, StepBudget
+from asgrad.serving.messages import RunStatus, Shortfall, StepBudget
 
 _MAX_UNCOUNTED = 3  # updates without samples after which that is reported
 
@@ -48,6 +49,10 @@ class Budget:
         self._settings = settings
         self._members = members
         self.stragglers = Stragglers(method, members)
+        self.shortfalls = Shortfalls(members)
+        self._needs_samples = bool(settings.samples) or getattr(method, "weights", "") == "samples"
+        self._n_new_steps = 0
+        """The steps since the server was started or resumed."""
         self._total_steps: int | None = None
         self.initial_steps: int | None = 0
         """Steps of the budget that a trainer took before the run. None in a run of an earlier
@@ -98,12 +103,16 @@ class Budget:
             self._counted_samples += samples
         elif self._counted_steps and self.initial_steps is not None:
             samples = max(1, round(steps * self._counted_samples / self._counted_steps))
-        if n_uncounted == _MAX_UNCOUNTED and (samples or self._settings.samples):
+        if n_uncounted == _MAX_UNCOUNTED and (samples or self._needs_samples):
             assumed = "the other workers' batch size" if samples else "one sample per step"
-            self._members.log(
+            text = (
                 f"worker {member.slot} counts no samples, so {assumed} is assumed; pass "
                 "samples_per_step to join"
             )
+            self._members.log(text)
+            if self._needs_samples:
+                self.shortfalls.announce(Shortfall("samples", f"{text}."))
+        self._n_new_steps += steps
         self._steps += steps
         self._samples += samples or steps
         self.stragglers.count(steps)
@@ -120,8 +129,20 @@ class Budget:
             min(1.0, remaining / decay) if decay else 1.0,
             self.stragglers.get_factor(),
             member is self._members.leader,
-            self._settings.has_limit or self._total_steps is not None,
+            self._has_budget,
+            len(self._members.by_slot) == 1,
         )
+
+    def check_outcome(self, step: int, now: float) -> None:
+        """Record the shortfalls of a run that has ended by itself at `step` and `now`."""
+        if self._settings.steps == 0:  # this only writes the results
+            return
+        spent = self._get_progress(step, now - self.shortfalls.get_deserted_seconds())
+        self.shortfalls.check_outcome(self._n_new_steps, spent if self._has_budget else None)
+
+    @property
+    def _has_budget(self) -> bool:
+        return self._settings.has_limit or self._total_steps is not None
 
     def _get_work_progress(self) -> float:
         steps = self._steps + (self.initial_steps or 0)

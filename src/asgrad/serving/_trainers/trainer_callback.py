@@ -9,7 +9,7 @@ from torch.optim.lr_scheduler import LRScheduler, ReduceLROnPlateau
 
 from asgrad.errors import check_integer
 from asgrad.serving._worker.joining import join
-from asgrad.serving._worker.schedule import FollowingScheduler
+from asgrad.serving._worker.schedule import FollowingScheduler, move_schedulers
 from asgrad.serving._worker.worker import TrainerLink, Worker
 
 if TYPE_CHECKING:
@@ -91,8 +91,11 @@ class JoinCallbackBase:
 
         `Worker.follow` would do so inside `optimizer.step`, before a trainer logs that step's rate.
         """
-        for follower, count_steps in self._schedules:
-            follower.advance(count_steps(self._get_position()) / (count_steps(self._n_steps) + 1))
+        targets = [
+            (follower, count_steps(self._get_position()) / (count_steps(self._n_steps) + 1))
+            for follower, count_steps in self._schedules
+        ]
+        move_schedulers(targets)
 
     def _wait(self) -> None:
         """Stop training, and load the run's final model."""

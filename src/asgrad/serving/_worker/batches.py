@@ -6,22 +6,78 @@ import gc
 import hashlib
 import logging
 import weakref
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from typing import Any
 
 import torch
 from torch.utils.data import DataLoader, IterableDataset
 from torch.utils.data.dataloader import _BaseDataLoaderIter
+from torch.utils.hooks import RemovableHandle
 
 from asgrad.serving._worker.reseeding import find_loaders
 
 _LOG = logging.getLogger("asgrad")
 
 
-def find_batch_size(inputs: object) -> int:
+def find_batch_size(inputs: Any) -> int:
     """Return the batch size: the first dimension of the first tensor in `inputs`, or 0."""
-    sizes = (leaf.shape[0] for leaf in _iter_leaves(inputs) if getattr(leaf, "ndim", 0))
-    return next(filter(None, sizes), 0)
+    # torch.compile traces this function, and older versions cannot trace generators or unions.
+    if isinstance(inputs, (list, tuple)):
+        items = list(inputs)
+    elif isinstance(inputs, (dict, Mapping)):
+        items = list(inputs.values())
+    else:
+        return inputs.shape[0] if getattr(inputs, "ndim", 0) else 0
+    for item in items:
+        size = find_batch_size(item)
+        if size != 0:
+            return size
+    return 0
+
+
+class CompiledSamples:
+    """Counts the samples of forward passes that run inside `torch.compile`.
+
+    Compiled code cannot add to a Python number, because each value would compile it again. So it
+    only stores the size of its batch, which is counted in the backward pass or at the step.
+
+    Parameters
+    ----------
+    model : torch.nn.Module
+        The worker's model.
+    add_samples : callable
+        Receives the size of each batch.
+    """
+
+    def __init__(self, model: torch.nn.Module, add_samples: Callable[[int], None]):
+        self._model = model
+        self._add_samples = add_samples
+        self._size = 0
+        self._is_compiled = False
+        self._handles: list[RemovableHandle] = []
+
+    def observe(self, batch: object) -> None:
+        """Store the size of `batch`. This runs in compiled code."""
+        self._size = find_batch_size(batch)
+        self._is_compiled = True
+
+    def end_step(self) -> None:
+        """Count the last batch, and from now on each batch whose gradients are accumulated."""
+        self._count()
+        if self._is_compiled and not self._handles:
+            trainable = [p for p in self._model.parameters() if p.requires_grad]
+            for parameter in trainable[:1] + trainable[-1:]:  # one of them may be unused
+                self._handles.append(parameter.register_post_accumulate_grad_hook(self._count))
+
+    def close(self) -> None:
+        """Stop observing backward passes."""
+        while self._handles:
+            self._handles.pop().remove()
+
+    def _count(self, *_: object) -> None:
+        if self._size:
+            self._add_samples(self._size)
+            self._size = 0
 
 
 def _digest_tensors(inputs: object) -> str:

@@ -122,10 +122,10 @@ class GroupWorker(Worker):
         self._shared = _SharedReplica(model, optimizers)
         return self._shared
 
-    def wait(self) -> None:
+    def wait(self, *, early_stop: bool = False) -> None:
         """Wait for the run's final model, as `Worker.wait` does. Call it on every rank."""
         self._check_joined("wait")
-        self._act(_WAIT, super().wait)
+        self._act(_WAIT, partial(super().wait, early_stop=early_stop))
 
     def _connect(self, cleanup: ExitStack) -> None:
         self._channel = GroupChannel(self._group)

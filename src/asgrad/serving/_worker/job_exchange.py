@@ -9,7 +9,7 @@ import time
 import zlib
 from collections import deque
 from collections.abc import Iterator
-from contextlib import closing, contextmanager
+from contextlib import closing, contextmanager, suppress
 from dataclasses import replace
 from functools import partial
 
@@ -24,6 +24,7 @@ from asgrad.serving.object_store import unmap_object_store
 
 _LOG = logging.getLogger("asgrad")
 _MAX_REJECTIONS = 3  # consecutive updates with NaN or infinity
+_SHORTFALL_SECONDS = 5.0
 _MIN_EXIT_SECONDS = 30.0  # minimum wait of a leaving worker for the answer to its last update
 
 
@@ -148,12 +149,17 @@ class JobExchange:
             if self._job is None:
                 self._start_next_job()
 
-    def wait_for_final_model(self) -> None:
+    def send_shortfall(self, shortfall: messages.Shortfall) -> None:
+        """Add a shortfall to the run's summary, if the server can be reached."""
+        with suppress(Disconnected):  # a queued message would be lost if the worker left next
+            self.endpoint.send(shortfall, timeout=_SHORTFALL_SECONDS)
+
+    def wait_for_final_model(self, is_early_stop: bool) -> None:
         """Take no more jobs, and load the final model when the run ends."""
         self._is_waiting = True
         try:
             if not self._state.run.done:
-                self.endpoint.send(messages.Finished())
+                self.endpoint.send(messages.Finished(is_early_stop))
                 self._start_next_job()
         except Disconnected:
             self.reconnect()
@@ -167,6 +173,7 @@ class JobExchange:
         self._abandon_job()
         self._queued_jobs.clear()
         self._state.data.reset()
+        self._state.run.progress = 0.0  # the server may have been resumed with a larger budget
 
     def _make_hello(self) -> messages.Hello:
         rank = os.environ.get("ASGRAD_RANK", "")
@@ -196,6 +203,8 @@ class JobExchange:
             self.endpoint.send(replica.make_initial_model(), timeout=None)
         elif isinstance(message, messages.Welcome):
             self._accept_welcome(message)
+        elif isinstance(message, messages.Shortfall):
+            _LOG.warning("join: %s", message.text)
         elif isinstance(message, messages.SameData):
             self._state.data.divide(message.position, message.n_present)
         elif isinstance(message, Assignment):

@@ -48,6 +48,8 @@ class JobCounts:
     """The training that the next update will report."""
 
     def __init__(self) -> None:
+        self.total_steps = 0
+        """All steps since the worker joined."""
         self.unconfirmed_steps = 0
         """Steps of the last update, until the model that contains them is loaded."""
         self.reset()
@@ -85,6 +87,7 @@ class WorkerState:
     def add_steps(self, n_steps: int) -> None:
         """Count local steps, and their samples if the number per step is fixed."""
         self.counts.steps += n_steps
+        self.counts.total_steps += n_steps
         self.counts.samples += n_steps * (self.options.samples_per_step or 0)
 
     def update_progress(self) -> None:

@@ -12,6 +12,7 @@ from asgrad.errors import AsgradError, as_number
 from asgrad.serving._worker.job_exchange import JobExchange, open_exchange
 from asgrad.serving._worker.state import JoinOptions, RunView, WorkerState
 from asgrad.serving._worker.worker_endpoint import Disconnected
+from asgrad.serving.messages import Shortfall
 
 if TYPE_CHECKING:
     from torch import Tensor
@@ -48,14 +49,17 @@ class Worker:
     _n_processes = 1
 
     def __init__(self, model: Module, optimizer: Sequence[Optimizer], options: JoinOptions):
-        from asgrad.serving._worker.batches import DataMonitor
+        from asgrad.serving._worker.batches import CompiledSamples, DataMonitor
+        from asgrad.serving._worker.loop_audit import LoopAudit
         from asgrad.serving._worker.schedule import RateTracker
         from asgrad.serving._worker.step_counter import StepCounter
 
         replica = self._make_replica(model, optimizer)
         data = DataMonitor(may_divide=options.reseed)
         self._state = WorkerState(options, replica, data, RateTracker())
-        self._counter = StepCounter(replica, optimizer, self._advance)
+        self._counter = StepCounter(replica, optimizer, self._on_steps)
+        self._audit = LoopAudit(self._state, self._send_shortfall)
+        self._compiled_samples = CompiledSamples(model, self.add_samples)
         self._model = model
         self._schedulers: list[FollowingScheduler] = []
         self._cleanup = ExitStack()
@@ -148,14 +152,20 @@ class Worker:
         self._cleanup.callback(follower.release)
         self._update_progress()
 
-    def wait(self) -> None:
+    def wait(self, *, early_stop: bool = False) -> None:
         """Send the remaining progress, stop training, and wait for the run's final model.
 
         Afterwards `done` is set. If all present workers wait, the run ends.
+
+        Parameters
+        ----------
+        early_stop : bool, default False
+            The loop has stopped on purpose, so do not warn that the budget was not reached.
         """
         self._check_joined("wait")
         self._finish()
-        self._exchange.wait_for_final_model()
+        self._audit.finish()
+        self._exchange.wait_for_final_model(early_stop)
 
     def _check_joined(self, method: str) -> None:
         if not self._has_entered or (self._has_left and method != "step"):
@@ -181,6 +191,7 @@ class Worker:
             self._counter.start()
             cleanup.callback(self._counter.stop)
             cleanup.callback(self._state.data.close)
+            cleanup.callback(self._compiled_samples.close)
             observer = Hook(self._observe_forward)
             cleanup.enter_context(self._model.register_forward_pre_hook(observer, with_kwargs=True))
             self._cleanup = cleanup
@@ -191,6 +202,10 @@ class Worker:
     def _connect(self, cleanup: ExitStack) -> None:
         """Load the server's model, and let `cleanup` leave the run."""
         self._exchange = cleanup.enter_context(open_exchange(self._state))
+        self._audit.start(cleanup)
+
+    def _send_shortfall(self, shortfall: Shortfall) -> None:
+        self._exchange.send_shortfall(shortfall)
 
     def _propose_budget(self, total_steps: int, steps_done: int) -> None:
         self._exchange.propose_budget(total_steps, steps_done)
@@ -198,9 +213,10 @@ class Worker:
 
     def _update_progress(self) -> None:
         """Bring the progress and the schedulers that follow it up to date."""
+        from asgrad.serving._worker.schedule import move_schedulers
+
         self._state.update_progress()
-        for scheduler in self._schedulers:
-            scheduler.advance(self.progress)
+        move_schedulers([(scheduler, self.progress) for scheduler in self._schedulers])
 
     def __exit__(
         self,
@@ -212,6 +228,7 @@ class Worker:
         try:
             if error is None:
                 self._finish()
+                self._audit.close()
         finally:
             self._cleanup.__exit__(kind, error, traceback)
 
@@ -223,6 +240,10 @@ class Worker:
         self._check_joined("step")
         self._counter.count_explicit_step()
 
+    def _on_steps(self, n_steps: int) -> None:
+        self._compiled_samples.end_step()
+        self._advance(n_steps)
+
     def _advance(self, n_steps: int) -> None:
         """Count the steps of an iteration, and synchronize with the server if that is due."""
         if self._has_left:
@@ -233,6 +254,7 @@ class Worker:
             return
         self._state.add_steps(n_steps)
         self._state.replica.check_step()
+        self._audit.end_step(n_steps)
         try:
             if not self._has_stepped:
                 self._has_stepped = True
@@ -244,6 +266,7 @@ class Worker:
             _LOG.warning("join: lost the connection to the server; reconnecting")
             self._exchange.reconnect()
         self._update_progress()
+        self._audit.end_exchange()
 
     def add_samples(self, n_samples: int) -> None:
         """Count training samples, for the statistics and for weighting updates by samples.
@@ -258,8 +281,8 @@ class Worker:
     def log(self, **metrics: float | Tensor) -> None:
         """Record metrics, as in ``worker.log(loss=loss)``.
 
-        The run stores the mean of each metric per server step. Tensors are read only when an update
-        is sent, so logging does not wait for a GPU.
+        The run stores the mean of each metric per server step. Tensors are copied on their device
+        and read only when an update is sent, so logging does not wait for a GPU.
 
         Parameters
         ----------
@@ -268,7 +291,8 @@ class Worker:
         """
         for name, value in () if self._state.run.done or self._has_left else metrics.items():
             if hasattr(value, "detach") and hasattr(value, "numel") and value.numel() == 1:
-                self._state.counts.metrics[name].append(value.detach())
+                # A CUDA graph overwrites its output in the next step.
+                self._state.counts.metrics[name].append(value.detach().clone())
             else:
                 self._state.counts.metrics[name].append(as_number("log", name, value))
 
@@ -276,16 +300,23 @@ class Worker:
         """Observe the batch of a forward pass in training mode (a forward pre-hook)."""
         import torch
 
-        if module.training and torch.is_grad_enabled() and not torch.compiler.is_compiling():
-            if not self._has_stepped:
-                from asgrad.serving._worker.process_group import check_running_wrapper
+        if not (module.training and torch.is_grad_enabled()):
+            return
+        count_samples = self._state.options.samples_per_step is None
+        if torch.compiler.is_compiling():
+            if count_samples:
+                self._compiled_samples.observe([arguments, keywords])
+            return
+        if not self._has_stepped:
+            from asgrad.serving._worker.process_group import check_running_wrapper
 
-                check_running_wrapper(self._n_processes)
-            self._observe_batch([arguments, keywords], self._state.options.samples_per_step is None)
+            check_running_wrapper(self._n_processes)
+        self._observe_batch([arguments, keywords], count_samples)
 
     def _observe_batch(self, batch: object, count_samples: bool) -> None:
         from asgrad.serving._worker.batches import find_batch_size
 
+        self._audit.begin_step()
         if self._has_stepped:  # earlier batches may be dummies, or precede the reseeding
             self._state.data.observe(batch)
         if count_samples:
@@ -386,6 +417,11 @@ class TrainerLink:
     def observe_batch(self, batch: object, count_samples: bool) -> None:
         """Observe a training batch that may not pass through the model's `forward`."""
         self._worker._observe_batch(batch, count_samples)
+
+    def report(self, shortfall: Shortfall) -> None:
+        """Warn of a shortfall and add it to the run's summary, on the rank that talks to it."""
+        if hasattr(self._worker, "_exchange"):
+            self._worker._audit.report(shortfall)
 
     def observe_rate(self) -> None:
         """Record the learning rate before a scheduler changes it."""

@@ -1,0 +1,88 @@
+"""The ways in which a served run did not do what was asked, for its workers and its summary.
+
+The server compares the work that was done with the budget. What only a worker can see, it reports
+in a `Shortfall` message; see `asgrad.serving._worker.loop_audit`.
+"""
+
+from __future__ import annotations
+
+import time
+
+from asgrad.errors import sanitize_name
+from asgrad.serving._server.membership import Member, Membership
+from asgrad.serving.messages import MIN_SPENT_BUDGET, Shortfall
+
+_MAX_KINDS = 20
+_MAX_LENGTH = 400
+
+
+class Shortfalls:
+    """Collects the first shortfall of each kind.
+
+    Parameters
+    ----------
+    members : Membership
+        The workers, and their statistics.
+    """
+
+    def __init__(self, members: Membership):
+        self._members = members
+        self._texts: dict[str, str] = {}
+        self.is_stopped_on_purpose = False
+        """Whether a loop has said that it stops early, so that the budget need not be spent."""
+
+    @property
+    def texts(self) -> list[str]:
+        """One or two sentences for each shortfall, in the order of their discovery."""
+        return list(self._texts.values())
+
+    def record(self, member: Member, shortfall: Shortfall) -> None:
+        """Record a shortfall that a worker has found."""
+        if len(self._texts) < _MAX_KINDS:
+            source = f"worker {member.slot}" if member.slot >= 0 else member.name
+            text = sanitize_name(shortfall.text, _MAX_LENGTH)
+            self._texts.setdefault(shortfall.kind, f"{source}: {text}")
+
+    def announce(self, shortfall: Shortfall) -> None:
+        """Record a shortfall that the server has found, and send it to the connected workers."""
+        if shortfall.kind not in self._texts:
+            self._texts[shortfall.kind] = shortfall.text
+            for connection_id in self._members.by_connection:
+                self._members.endpoint.post(connection_id, shortfall)
+
+    def get_deserted_seconds(self) -> float:
+        """Return the seconds since the last worker stopped training, or 0 if one still trains."""
+        members = self._members
+        if members.by_slot or not members.statistics:
+            return 0.0
+        return time.time() - max(worker.last_seen for worker in members.statistics)
+
+    def check_outcome(self, n_steps: int, spent: float | None) -> None:
+        """Check a run that has ended by itself.
+
+        Parameters
+        ----------
+        n_steps : int
+            The local steps of all workers since the server was started.
+        spent : float or None
+            The fraction of the budget that was spent on training, or None without a budget.
+        """
+        if self.is_stopped_on_purpose:
+            return
+        if not n_steps:
+            has_resumed = any(worker.steps for worker in self._members.statistics)
+            hint = (
+                "To train on, resume it with a larger budget."
+                if has_resumed and (spent or 0) >= MIN_SPENT_BUDGET
+                else "Check that the loop gets batches, and that its optimizer holds the model's "
+                "parameters."
+            )
+            subject = "the resumed run" if has_resumed else "the run"
+            self.announce(Shortfall("steps", f"{subject} took no steps. {hint}"))
+        elif spent is not None and spent < MIN_SPENT_BUDGET:
+            text = (
+                f"the workers stopped at {spent:.0%} of the budget, so the rest of the training "
+                "and of the learning-rate decay is missing. Repeat the data until worker.done, or "
+                "raise the trainer's max_steps."
+            )
+            self.announce(Shortfall("budget", text))
