@@ -1,8 +1,12 @@
 """A worker's copy of the model: loading, pseudo-gradients and architecture checks."""
 
 import numpy as np
+import pytest
 import torch
 
+from asgrad.encoders import Int2Z
+from asgrad.encoders.payload_encoder import PayloadEncoder
+from asgrad.kernels.checksum import compute_checksum
 from asgrad.serving._worker.replica import Replica
 from asgrad.serving.messages import Assignment, describe_mismatch
 
@@ -103,3 +107,26 @@ def test_large_tensors_are_moved_in_chunks(monkeypatch):
     replica.add_pseudo_gradient(delta, factor=0.5)
     assert replica.has_changed()
     assert delta.tolist() == [0] * 14 + [1] + [0] * 5
+
+
+@pytest.mark.parametrize("remember", [True, False])
+@pytest.mark.parametrize("layout", [torch.contiguous_format, torch.channels_last])
+@pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
+def test_every_path_exchanges_the_same_values(remember, layout, dtype):
+    """Small integers are exact in bfloat16, and int2z is exact for these four values."""
+    model = torch.nn.Conv2d(2, 2, 2, bias=False).to(dtype, memory_format=layout)
+    start = np.resize(np.float32([-0.0, 1, 2, 3]), 16)
+    change = torch.tensor([0.0, 4, -6, 10]).repeat(4).reshape(2, 2, 2, 2)
+    replica = Replica(model)
+    replica.load(Assignment(start, [], {}, 0), "")
+    model.weight.data -= change
+    encoder = PayloadEncoder(Int2Z(), 16, "float32", 0, 0)
+    payload, checksum = replica.encode_update(encoder, 0, 0.5, remember)
+    assert checksum == compute_checksum(start)
+    version = model.weight._version
+    model.weight.data -= 2 * change
+    replica.load(Assignment(None, [payload, payload], {}, 2), "int2z", keep_progress=True)
+    expected = torch.from_numpy(start) + (-1 if remember else 1) * change.ravel()
+    expected[::4] = -0.0
+    assert model.weight.detach().float().numpy().tobytes() == expected.numpy().tobytes()
+    assert model.weight._version > version

@@ -17,7 +17,7 @@ def train_one_step(monkeypatch, round_seconds, answer):
 
     `answer` is the server's reply to the last update; None is a timeout.
     """
-    welcome = Welcome(0, 0, pickle.dumps(None), 0, "", overlap=False, wants_checksum=False)
+    welcome = Welcome(0, 0, pickle.dumps(None), 0, "", overlap=False)
     job = Assignment(np.ones(1, "float32"), [], {}, step=0, row=0, steps=10, seconds=round_seconds)
     endpoint = Mock(has_message=False)
     endpoint.receive.side_effect = [welcome, job, answer]

@@ -16,12 +16,17 @@ ALIGNMENT = 4096
 _RANGES_PER_THREAD = 4  # so that a thread that shares its core with a worker can take fewer
 
 
-def for_ranges(size: int, function: Callable[[int, int], None]) -> None:
+def for_ranges(size: int, function: Callable[[int, int], None], max_threads: int = 0) -> None:
     """Call function(begin, end) on all cores, for ranges that cover [0, size).
 
-    Each range begins at a multiple of `ALIGNMENT`. The function should release the GIL.
+    Each range begins at a multiple of `ALIGNMENT`. The function should release the GIL. A size
+    below `LARGE` gets one thread, and a positive `max_threads` limits their number.
     """
-    n_threads, pool = _get_pool()
+    n_cores, pool = _get_pool()
+    n_threads = min(max_threads or n_cores, n_cores)
+    if size < LARGE or n_threads == 1:
+        function(0, size)
+        return
     length = ALIGNMENT * -(-size // (ALIGNMENT * _RANGES_PER_THREAD * n_threads))
     begins = deque(range(0, size, length))
 

@@ -2,19 +2,20 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 
 import numpy as np
 
 from asgrad.encoders.base import Encoder, feedback_mode, n_state_blocks
+from asgrad.encoders.encoded_update import EncodedUpdate, as_array
 from asgrad.encoders.error_feedback import encode_job
+from asgrad.encoders.fused_exchange import encode_change, load_exchange_kernels
 from asgrad.encoders.wire_formats import (
-    add_decoded,
     encode_with_feedback,
     is_finite_payload,
-    load_kernels,
     payload_bytes,
 )
+from asgrad.kernels.checksum import compute_checksum
 from asgrad.kernels.vectors import is_finite
 
 
@@ -37,8 +38,25 @@ class PayloadEncoder:
         self._encoder, self._worker, self._key = encoder, worker, key
         self._state = np.zeros((n_state_blocks(encoder), dim, 1), dtype)
         self._wire_format: str = getattr(encoder, "wire_format", "")
-        if self._wire_format:  # takes half a second, which must not count as the cost of encoding
-            load_kernels(self._wire_format, dtype)
+        self.encodes_in_place = bool(self._wire_format and len(self._state))
+        """Whether the encoder is a wire format with error feedback, as `encode_change` requires."""
+
+    def encode_change(
+        self,
+        y: Sequence[np.ndarray],
+        x: np.ndarray,
+        sent: np.ndarray,
+        factor: float,
+        max_threads: int,
+    ) -> tuple[np.ndarray | None, int]:
+        """Return the result of `encode` for `factor` times x − y, and the checksum of `x`.
+
+        See `fused_exchange` for the arguments.
+        """
+        format = self._wire_format
+        residual = self._state[-1, :, 0]
+        payload, checksum = encode_change(format, y, x, sent, residual, factor, max_threads)
+        return self._check_finite(payload), checksum
 
     def encode(self, add_delta: Callable[[np.ndarray], None], draw: int) -> np.ndarray | None:
         """Compress a job's model update into uint8 bytes; return None if it has NaN or infinity.
@@ -48,16 +66,12 @@ class PayloadEncoder:
         `draw` is the job's index in the worker's random stream.
         """
         encoder, (_, dim, _) = self._encoder, self._state.shape
-        is_in_place = self._wire_format and len(self._state)
-        delta = self._state[-1] if is_in_place else np.zeros((dim, 1), self._state.dtype)
+        delta = self._state[-1] if self.encodes_in_place else np.zeros((dim, 1), self._state.dtype)
         add_delta(delta[:, 0])
         if self._wire_format:
             payload = np.empty(payload_bytes(self._wire_format, dim), np.uint8)
             encode_with_feedback(self._wire_format, delta[:, 0], payload)
-            if is_finite_payload(self._wire_format, payload):
-                return payload
-            self.reset()
-            return None
+            return self._check_finite(payload)
         if not is_finite(delta):
             self.reset()
             return None
@@ -74,30 +88,48 @@ class PayloadEncoder:
                 return np.frombuffer(encoder.pack(delta, scratch), np.uint8)
         return delta[:, 0].view(np.uint8)
 
+    def _check_finite(self, payload: np.ndarray) -> np.ndarray | None:
+        """Return a `payload` of the wire format if it is finite. Otherwise reset the state."""
+        if is_finite_payload(self._wire_format, payload):
+            return payload
+        self.reset()
+        return None
+
     def reset(self) -> None:
         """Zero the encoder's state, such as the residual of error feedback."""
         self._state[:] = 0
 
 
 def load_payload_kernels(dtype: str) -> None:
-    """Load the kernels of the wire formats, so that a run's first exchange need not."""
+    """Load the kernels of a worker, so that a run's first exchange need not."""
     values = np.zeros((1, 1), dtype)
     payload = np.empty(payload_bytes("int8", 1), np.uint8)
     is_finite(values)
     encode_with_feedback("int8", values[:, 0], payload)
-    for is_writable in (True, False):  # Ray delivers read-only arrays
-        payload.flags.writeable = is_writable
-        add_decoded("int8", payload, values[:, 0])
+    compute_checksum(values)
+    load_exchange_kernels(dtype)
+
+
+def load_server_kernels(dtype: str) -> None:
+    """Load the kernels that read updates, so that a run's first exchange need not."""
+    update = EncodedUpdate("int8", np.zeros(payload_bytes("int8", 1), np.uint8), 1, dtype)
+    is_finite(update.decode())
+    is_finite(update[np.zeros(1, np.int64)])
 
 
 def decode_payload(
     encoder: Encoder | None, payload: np.ndarray, dim: int, dtype: str
 ) -> np.ndarray:
     """Return the pseudo-gradient in a payload of `PayloadEncoder` as a new (dim, 1) array."""
+    return as_array(read_payload(encoder, payload, dim, dtype))
+
+
+def read_payload(
+    encoder: Encoder | None, payload: np.ndarray, dim: int, dtype: str
+) -> np.ndarray | EncodedUpdate:
+    """Return the result of `decode_payload`, but leave a wire format compressed."""
     if wire_format := getattr(encoder, "wire_format", ""):
-        delta = np.zeros((dim, 1), dtype)
-        add_decoded(wire_format, payload, delta[:, 0])
-        return delta
+        return EncodedUpdate(wire_format, payload, dim, dtype)
     if encoder is not None and encoder.sends_codes:
         return np.require(encoder.unpack(payload.tobytes(), dim, dtype), requirements=["C", "W"])
     return payload.copy().view(dtype).reshape(dim, 1)

@@ -65,7 +65,8 @@ def encode_with_feedback(format: str, residual: np.ndarray, payload: np.ndarray)
     payload : ndarray of uint8, shape (payload_bytes(format, dim),)
         Receives the payload.
     """
-    _check_arrays("encode_with_feedback", format, residual, payload)
+    _check_values("encode_with_feedback", residual)
+    _check_size("encode_with_feedback", format, payload, residual.size)
     if not payload.flags.writeable:
         raise AsgradError(
             "encode_with_feedback: the payload must be writable, got a read-only one."
@@ -86,15 +87,22 @@ def add_decoded(format: str, payload: np.ndarray, out: np.ndarray) -> None:
         A contiguous array. It is unchanged if the payload has a wrong size or a negative scale,
         which raises an error.
     """
-    _check_arrays("add_decoded", format, out, payload)
+    _check_values("add_decoded", out)
+    read_only = check_payload("add_decoded", format, payload, out.size)
+    add_dequantized(format_index(format), read_only, out)
+
+
+def check_payload(caller: str, format: str, payload: np.ndarray, dim: int) -> np.ndarray:
+    """Return a read-only view of a received `payload` of `dim` values; raise if it is corrupt."""
+    _check_size(caller, format, payload, dim)
     if format != "int2z" and ((scales := _get_scales(format, payload)) < 0).any():
         raise AsgradError(
-            f"add_decoded: the scales of an {format} payload must be >= 0, got "
+            f"{caller}: the scales of an {format} payload must be >= 0, got "
             f"{np.nanmin(scales):g}; the payload is corrupt."
         )
     read_only = payload.view()
     read_only.flags.writeable = False  # a writable array would need a second kernel
-    add_dequantized(format_index(format), read_only, out)
+    return read_only
 
 
 def is_finite_payload(format: str, payload: np.ndarray) -> bool:
@@ -110,13 +118,6 @@ def is_finite_payload(format: str, payload: np.ndarray) -> bool:
     return bool(np.isfinite(_get_scales(format, payload)).all())
 
 
-def load_kernels(format: str, dtype: str) -> None:
-    """Load or compile the kernels of `format` for `dtype`, so that their first use is not slow."""
-    values, payload = np.zeros(1, dtype), np.empty(payload_bytes(format, 1), np.uint8)
-    encode_with_feedback(format, values, payload)
-    add_decoded(format, payload, values)
-
-
 def _get_scales(format: str, payload: np.ndarray) -> np.ndarray:
     """Return a view of the float32 scales or levels in a payload, with one row per block."""
     stride, n_scales = payload_bytes(format, BLOCK), _SCALES_PER_BLOCK[format]
@@ -129,17 +130,21 @@ def format_index(format: str) -> int:
     return FORMATS.index(check_choice("wire format", format, FORMATS))
 
 
-def _check_arrays(caller: str, format: str, values: np.ndarray, payload: np.ndarray) -> None:
-    """Raise unless the arrays match each other, because the kernels do not check bounds."""
+def _check_values(caller: str, values: np.ndarray) -> None:
+    """Raise unless the kernels can write to `values`."""
     if values.ndim != 1 or values.dtype not in (np.float32, np.float64) or not values.flags.carray:
         raise AsgradError(
             f"{caller}: the values must be a writable, contiguous 1-D array of float32 or float64, "
             f"got {values.dtype} of shape {values.shape}."
         )
-    size = payload_bytes(format, values.size)
+
+
+def _check_size(caller: str, format: str, payload: np.ndarray, dim: int) -> None:
+    """Raise unless `payload` holds `dim` values, because the kernels do not check bounds."""
+    size = payload_bytes(format, dim)
     if payload.shape != (size,) or payload.dtype != np.uint8 or not payload.flags.c_contiguous:
         raise AsgradError(
-            f"{caller}: the {format} payload of {values.size} values must be a contiguous array of "
+            f"{caller}: the {format} payload of {dim} values must be a contiguous array of "
             f"{size} uint8, got {payload.dtype} of shape {payload.shape}."
         )
 

@@ -3,9 +3,9 @@
 An update is a delta: the model that a job read, minus the model that it returned. The folder holds
 000000.safetensors, 000001.safetensors, ... Each file contains several deltas under keys
 "worker.draw.model", where draw is the index of the gradient among the worker's gradients and model
-is the CRC-32 of the model that the job read. If two deltas have the same worker and draw, as can
-happen after resuming, the later one is used. A delta is stored either as an array or as the
-compressed payload in which it was sent.
+is a checksum of the model that the job read: its CRC-32, or that of `kernels.checksum`. If two
+deltas have the same worker and draw, as can happen after resuming, the later one is used. A delta
+is stored either as an array or as the compressed payload in which it was sent.
 """
 
 from __future__ import annotations
@@ -24,13 +24,14 @@ import numpy as np
 from asgrad._utils.files import replace_path, require_safetensors, write_arrays
 from asgrad._utils.limits import check_file_fits, read_limited
 from asgrad.errors import AsgradError, describe_error, sanitize_name, warn
+from asgrad.kernels.checksum import SMALLEST_CHECKSUM, compute_checksum
 
 _FILE_BYTES = 1 << 26  # approximate bytes per file
 _WRITE_ERROR = "write-error.txt"  # replaces the deltas if writing them failed
 
 
 class _DeltaLocation(NamedTuple):
-    """The file and key of a stored update, and the CRC-32 of the model it was computed from."""
+    """The file and key of a stored update, and the checksum of the model that its job read."""
 
     path: Path
     name: str
@@ -91,7 +92,8 @@ class DeltaReader:
         location = self._locations.get((worker, draw))
         if location is None:
             raise AsgradError(f"{self.folder} contains no delta for worker {worker}, draw {draw}.")
-        if location.model != _compute_crc(x):
+        checksum = compute_checksum if location.model >= SMALLEST_CHECKSUM else _compute_crc
+        if location.model != checksum(x):
             raise AsgradError(
                 f"{self.folder}: the delta of worker {worker}, draw {draw} was computed from "
                 "a different model. Replay this run with its original recipe, stepsize, x0 "
@@ -142,7 +144,7 @@ class DeltaWriter:
             delta.flags.writeable = False
 
     def add_payload(self, worker: int, draw: int, checksum: int, payload: np.ndarray) -> None:
-        """Queue an encoded update; `checksum` is the CRC-32 of the model that the job read."""
+        """Queue an encoded update; `checksum` is that of the model that the job read."""
         if self.is_complete:
             self._queue.put((f"{worker}.{draw}.{checksum}", payload))
 

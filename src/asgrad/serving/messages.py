@@ -105,7 +105,7 @@ class Update(NamedTuple):
     payload: np.ndarray | None
     """The encoded pseudo-gradient, or None if it contained NaN or infinity."""
     checksum: int
-    """CRC-32 of the model from which the job started, or 0 if the server did not ask for it."""
+    """Of the model from which the job started; see `kernels.checksum`."""
     buffers: Arrays
     steps: int
     samples: int
@@ -195,7 +195,6 @@ class Welcome(NamedTuple):
     download: str
     """Format of compressed model differences, such as "int8", or "" if models are sent whole."""
     overlap: bool
-    wants_checksum: bool
     is_paced: bool = False
     """Whether jobs end at the server's deadlines, and the worker never waits for a model."""
 

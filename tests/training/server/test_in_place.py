@@ -70,6 +70,7 @@ class Bowl(ag.Problem):
 def large(monkeypatch):
     """Treat every model as large."""
     monkeypatch.setattr(updates, "LARGE", 1)
+    monkeypatch.setattr("asgrad._utils.parallel.LARGE", 1)
 
 
 def assert_replays(run, problem):

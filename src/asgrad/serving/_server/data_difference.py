@@ -21,6 +21,7 @@ from dataclasses import dataclass, field
 
 import numpy as np
 
+from asgrad.encoders.encoded_update import EncodedUpdate
 from asgrad.errors import warn
 from asgrad.methods.base import AnyMethod
 from asgrad.serving._server.membership import Membership
@@ -92,7 +93,7 @@ class DataDifference:
         """Return True if enough updates of `worker` have been compared with the others'."""
         return worker in self.tested
 
-    def observe(self, worker: int, delta: np.ndarray, n_steps: int) -> None:
+    def observe(self, worker: int, delta: np.ndarray | EncodedUpdate, n_steps: int) -> None:
         """Add the finite update `delta`, which is the result of a worker's `n_steps` steps."""
         if not self._method.favors_fast_workers or self._differing is not None:
             return

@@ -10,7 +10,8 @@ from typing import Any, cast
 
 import numpy as np
 
-from asgrad.encoders.payload_encoder import decode_payload, load_payload_kernels
+from asgrad.encoders.encoded_update import EncodedUpdate
+from asgrad.encoders.payload_encoder import load_server_kernels, read_payload
 from asgrad.errors import describe_error, pluralize, warn_on_error
 from asgrad.kernels.vectors import is_finite
 from asgrad.methods.base import AnyMethod
@@ -111,7 +112,7 @@ class ServedSession(Session):
     def __init__(self, options: ServedWorkers, context: RunContext):
         self._options = options
         self._context = context
-        load_payload_kernels(context.dtype)
+        load_server_kernels(context.dtype)
         self.clock = cast(ServedClock, context.clock)
         self.members = options.members
         self._endpoint = options.members.endpoint
@@ -299,7 +300,6 @@ class ServedSession(Session):
                 key=context.key,
                 download=options.download,
                 overlap=options.overlap or options.is_paced,
-                wants_checksum=self._payloads is not None,
                 is_paced=options.is_paced,
             )
             self._endpoint.post(member.connection_id, welcome)
@@ -390,21 +390,20 @@ class ServedSession(Session):
         self._options.on_metrics(job.row, update.metrics)
         return Arrival(job, delta)
 
-    def _decode(self, update: messages.Update) -> np.ndarray | str:
+    def _decode(self, update: messages.Update) -> np.ndarray | EncodedUpdate | str:
         """Return the pseudo-gradient of an update, or the reason why it must be discarded."""
         context, server_buffers = self._context, self._problem.buffer_values
         if update.payload is None:
             return NOT_FINITE
         try:
-            delta = decode_payload(
-                context.encoder, update.payload, self._problem.dim, context.dtype
-            )
+            delta = read_payload(context.encoder, update.payload, self._problem.dim, context.dtype)
             for name, array in update.buffers.items():
                 if not (np.isfinite(array) | (array == server_buffers.get(name, np.nan))).all():
                     return f"the buffer {name!r} contains NaN or infinity"
         except Exception as error:  # one broken worker must not end the run
             return f"it cannot be decoded: {describe_error(error)}"
-        return delta if is_finite(delta) else NOT_FINITE
+        is_valid = delta.is_finite if isinstance(delta, EncodedUpdate) else is_finite(delta)
+        return delta if is_valid else NOT_FINITE
 
     def _on_step(self) -> None:
         """After a server step, store its model difference and average the workers' buffers."""

@@ -74,8 +74,8 @@ class _SharedReplica(Replica):
         names = enumerate(self._frozen_names)
         self.loaded_frozen |= {index for index, name in names if name in assignment.buffers}
 
-    def _write(self, keep_progress: bool) -> None:
-        super()._write(keep_progress)
+    def _write(self, *arguments: Any, **options: Any) -> None:
+        super()._write(*arguments, **options)
         self.is_written = True
 
     def list_tensors(self) -> list[torch.Tensor]:

@@ -6,12 +6,10 @@ import logging
 import os
 import socket
 import time
-import zlib
 from collections import deque
 from collections.abc import Iterator
 from contextlib import closing, contextmanager, suppress
 from dataclasses import replace
-from functools import partial
 
 from asgrad.encoders.payload_encoder import PayloadEncoder, load_payload_kernels
 from asgrad.errors import AsgradError, describe_error
@@ -269,11 +267,12 @@ class JobExchange:
         counts = self._state.counts
         seconds = self.timing.measure()
         factor = job.status.share * self._state.rates.top_up(job.status.decay, replica.optimizers)
-        add = partial(replica.add_pseudo_gradient, factor=factor, remember=self._welcome.overlap)
+        remember = self._welcome.overlap
+        payload, checksum = replica.encode_update(self._encoder, job.draw, factor, remember)
         update = messages.Update(
             row=job.row,
-            payload=self._encoder.encode(add, job.draw),
-            checksum=zlib.crc32(replica.x.data) if self._welcome.wants_checksum else 0,
+            payload=payload,
+            checksum=checksum,
             buffers=replica.read_changed_buffers(is_last),
             steps=counts.steps,
             samples=counts.samples,

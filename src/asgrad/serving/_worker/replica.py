@@ -5,13 +5,16 @@ from __future__ import annotations
 import logging
 import zlib
 from collections.abc import Iterable, Mapping, Sequence
+from functools import partial
 
 import numpy as np
 import torch
 from torch.optim import Optimizer
 
-from asgrad.encoders import wire_formats
+from asgrad.encoders.fused_exchange import add_difference, load_difference
+from asgrad.encoders.payload_encoder import PayloadEncoder
 from asgrad.errors import ArgumentTypeError, AsgradError, short_repr
+from asgrad.kernels.checksum import compute_checksum
 from asgrad.problems.served_model import EXTRA_PREFIX
 from asgrad.serving._worker.exports import describe_exports
 from asgrad.serving._worker.optimizer_tensors import (
@@ -23,10 +26,12 @@ from asgrad.serving._worker.optimizer_tensors import (
 )
 from asgrad.serving._worker.tensors import (
     CHUNK,
+    count_threads,
     iter_chunks,
     sum_bits,
     synchronize,
     to_array,
+    view_as_arrays,
     view_as_chunks,
 )
 from asgrad.serving.messages import Architecture, Arrays, Assignment, InitialModel
@@ -151,10 +156,8 @@ class Replica:
         """
         if assignment.model is not None:
             self.x[:] = assignment.model
-        for payload in assignment.differences:
-            wire_formats.add_decoded(wire_format, payload, self.x)
         is_checked = self._overwrite_check.start(self._parameters)
-        self._write(keep_progress and bool(self._sent_chunks))
+        self._write(keep_progress and bool(self._sent_chunks), assignment.differences, wire_format)
         if is_checked:
             self._overwrite_check.record(self._parameters)
         if not assignment.buffers:
@@ -175,20 +178,63 @@ class Replica:
             if name in self._sent_buffers and buffer.is_floating_point():
                 buffer.detach().copy_(torch.from_numpy(self._sent_buffers[name]))
 
-    def _write(self, keep_progress: bool) -> None:
-        """Set the parameters and their master weights to `x`, plus any progress that is kept."""
+    def _write(
+        self, keep_progress: bool, differences: Sequence[np.ndarray] = (), wire_format: str = ""
+    ) -> None:
+        """Set the parameters and their master weights to `x`, plus any progress that is kept.
+
+        The compressed `differences` are first added to `x`; if possible, the last in the same pass.
+        """
         sources = self._find_sources()
-        chunks = [y.detach() for y in iter_chunks(sources.values())]
-        if keep_progress:
-            np.subtract(self.x, self._y_sent, out=self._y_sent)
-            for y, correction in zip(chunks, self._sent_chunks, strict=True):
-                y.add_(correction.to(y.device))
+        tensors = list(sources.values())
+        arrays = view_as_arrays(tensors, self.x.dtype) if differences else []
+        n_threads = count_threads(tensors)
+        for payload in differences[:-1] if arrays else differences:
+            add_difference(wire_format, payload, self.x, n_threads)
+        if arrays:
+            sent = self._y_sent if keep_progress else self.x[:0]
+            load_difference(wire_format, differences[-1], arrays, self.x, sent, n_threads)
+            torch.autograd.graph.increment_version(tensors)
+        elif keep_progress:
+            torch.from_numpy(self._y_sent).sub_(torch.from_numpy(self.x))
+            for y, excess in zip(iter_chunks(tensors), self._sent_chunks, strict=True):
+                y.detach().sub_(excess.to(y.device))  # adding 0 would change −0.0
         else:
-            _copy(chunks, self._x_chunks)
+            _copy([y.detach() for y in iter_chunks(tensors)], self._x_chunks)
         for name, parameter in self._parameters.items():
             if sources[name] is not parameter:
                 parameter.detach().copy_(sources[name].detach())
         self._unchanged = [] if keep_progress else self._x_chunks
+
+    @torch.no_grad()
+    def encode_update(
+        self, encoder: PayloadEncoder, draw: int, factor: float, remember: bool
+    ) -> tuple[np.ndarray | None, int]:
+        """Return the payload of the pseudo-gradient, and the checksum of `x`.
+
+        See `add_pseudo_gradient` and `PayloadEncoder.encode` for the arguments.
+        """
+        self._check_all_shared()
+        tensors = list(self._find_sources().values())
+        arrays = view_as_arrays(tensors, self.x.dtype)
+        is_copy_exact = remember and all(y.element_size() == self.x.itemsize for y in tensors)
+        if not (encoder.encodes_in_place and (arrays or is_copy_exact)):
+            add = partial(self.add_pseudo_gradient, factor=factor, remember=remember)
+            return encoder.encode(add, draw), compute_checksum(self.x)
+        if remember:
+            self._prepare_sent(tensors)
+        sent = self._y_sent if remember and arrays else self.x[:0]
+        if not arrays:
+            _copy(self._sent_chunks, list(iter_chunks(tensors)))
+            arrays = [self._y_sent]
+        return encoder.encode_change(arrays, self.x, sent, factor, count_threads(tensors))
+
+    def _prepare_sent(self, sources: Iterable[torch.Tensor]) -> None:
+        """Provide the array for a copy of the parameters, which the caller must fill."""
+        if not self._sent_chunks:
+            self._y_sent = np.empty_like(self.x)
+            self._sent_chunks = view_as_chunks(self._y_sent, sources)
+        self._unchanged = self._sent_chunks
 
     @torch.no_grad()
     def add_pseudo_gradient(
@@ -205,11 +251,8 @@ class Replica:
         chunks = list(iter_chunks(sources))
         x, total = torch.from_numpy(self.x), torch.from_numpy(out)
         if remember:
-            if not self._sent_chunks:
-                self._y_sent = np.empty_like(self.x)
-                self._sent_chunks = view_as_chunks(self._y_sent, sources)
+            self._prepare_sent(sources)
             _copy(self._sent_chunks, chunks)
-            self._unchanged = self._sent_chunks
             if all(y.dtype == x.dtype for y in chunks):  # a few large chunks are faster
                 chunks = list(torch.from_numpy(self._y_sent).split(CHUNK))
         sizes = [y.numel() for y in chunks]

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+import ctypes
+from collections.abc import Iterable, Iterator, Sequence
 
 import numpy as np
 import torch
@@ -47,6 +48,25 @@ def iter_chunks(tensors: Iterable[torch.Tensor]) -> Iterator[torch.Tensor]:
             yield tensor
         else:
             yield from tensor.detach().split(max(1, CHUNK * len(tensor) // tensor.numel()))
+
+
+def view_as_arrays(tensors: Sequence[torch.Tensor], dtype: np.dtype) -> list[np.ndarray]:
+    """Return flat views of `tensors`, or none unless all are contiguous CPU tensors of `dtype`.
+
+    The views do not keep the tensors alive. `Tensor.numpy` would forbid resizing them from then on.
+    """
+    for tensor in tensors:
+        is_plain = type(tensor) in (torch.Tensor, torch.nn.Parameter) and tensor.is_cpu
+        if not (is_plain and tensor.is_contiguous() and tensor.element_size() == dtype.itemsize):
+            return []
+    buffers = [(ctypes.c_char * t.nbytes).from_address(t.data_ptr()) for t in tensors if t.nbytes]
+    arrays = [np.frombuffer(buffer, dtype) for buffer in buffers]
+    return arrays if all(array.flags.carray for array in arrays) else []
+
+
+def count_threads(tensors: Iterable[torch.Tensor]) -> int:
+    """Return the threads for encoding `tensors`: as many as train them on the CPU, or 0 for all."""
+    return torch.get_num_threads() if any(tensor.is_cpu for tensor in tensors) else 0
 
 
 def view_as_chunks(flat: np.ndarray, tensors: Iterable[torch.Tensor]) -> list[torch.Tensor]:

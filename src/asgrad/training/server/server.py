@@ -13,6 +13,7 @@ from dataclasses import dataclass, field
 
 import numpy as np
 
+from asgrad.encoders.encoded_update import EncodedUpdate, as_array
 from asgrad.engine.simulation.state_arrays import VACANT, ActionCode
 from asgrad.engine.simulation.state_storage import (
     MAX_RESERVED_JOBS,
@@ -152,7 +153,12 @@ class ParameterServer:
         return self.model(self.n_steps)
 
     def arrive(
-        self, job: Job, gradient: np.ndarray | None, now: float, *, more: bool = False
+        self,
+        job: Job,
+        gradient: np.ndarray | EncodedUpdate | None,
+        now: float,
+        *,
+        more: bool = False,
     ) -> ServerActions:
         """Pass a job's gradient, of shape (dim, 1), to the method and apply its decisions.
 
@@ -227,7 +233,8 @@ class ParameterServer:
 
     def snapshot(self) -> Snapshot:
         """Return the models, optimizer state and pending gradients to store in a checkpoint."""
-        waiting = {job.row: job.gradient for job in self._jobs.values() if job.gradient is not None}
+        jobs = self._jobs.values()
+        waiting = {job.row: as_array(job.gradient) for job in jobs if job.gradient is not None}
         snapshot = self.updater.snapshot(list(waiting.values()))
         snapshot.frozen["gradient_rows"] = np.array(list(waiting), np.int64)
         return snapshot

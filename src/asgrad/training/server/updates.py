@@ -18,6 +18,7 @@ import numpy as np
 from asgrad._utils.parallel import LARGE, for_ranges
 from asgrad._utils.system import check_memory
 from asgrad.encoders import Encoder
+from asgrad.encoders.encoded_update import EncodedUpdate, as_array
 from asgrad.engine.replay._estimator_calls import make_server_calls
 from asgrad.engine.replay.buffers import (
     ReplayBuffers,
@@ -155,6 +156,10 @@ class ModelUpdater(ModelStore):
         self._by_version = sums_by_version(parts)
         self._pending_sums: dict[int, list[_GradientSum]] = {}
         """Pending sums by table entry. Key −1 holds those used only by the next step."""
+        self._decoded_sum: np.ndarray | None = None
+        """The newest pending sum that began with an `EncodedUpdate`."""
+        self._spare_sum: np.ndarray | None = None
+        """That array after its step. Reusing it saves the system zeroing the pages of another."""
         self._is_direction_read_only = self.sums and not self._by_version and n_entries == 0
         is_plain = not self._rules.twice and self._rules.weight_decay == 0
         self._scales_in_slices = (
@@ -253,7 +258,8 @@ class ModelUpdater(ModelStore):
         """
         self._n_used += job.work
         if job.gradient is not None:
-            self.add_row(entry, weight, keeps, job.worker, job.read_step, job.gradient, job.work)
+            gradient = as_array(job.gradient)
+            self.add_row(entry, weight, keeps, job.worker, job.read_step, gradient, job.work)
             return
         weight = 1.0 if entry < 0 else weight  # the weight was applied when it was summed
         for total in self._pending_sums.pop(entry, []):
@@ -271,12 +277,19 @@ class ModelUpdater(ModelStore):
         total.values = self.accumulate(total.values, weight, g)
         total.read_step = min(total.read_step, job.read_step)
 
-    def accumulate(self, total: np.ndarray | None, weight: float, g: np.ndarray) -> np.ndarray:
+    def accumulate(
+        self, total: np.ndarray | None, weight: float, g: np.ndarray | EncodedUpdate
+    ) -> np.ndarray:
         """Return total + weight · g, or weight · g without a `total`, reusing their memory.
 
         Both have shape (dim, 1). Read-only arrays, such as those in a snapshot, are not changed.
         """
-        if weight != 1.0 and (total is None or not self._is_large):
+        if isinstance(g, EncodedUpdate):
+            if total is None:
+                self._decoded_sum = g.decode(weight, out=self._spare_sum)
+                self._spare_sum = None
+                return self._decoded_sum
+        elif weight != 1.0 and (total is None or not self._is_large):
             is_reused = self._is_large and g.flags.writeable
             g = np.multiply(g, g.dtype.type(weight), out=g if is_reused else None)
         if total is None:
@@ -284,7 +297,9 @@ class ModelUpdater(ModelStore):
         if not total.flags.writeable:
             self._wait_for_lent_snapshots()
             total = total if total.flags.writeable else total.copy()
-        if self._is_large:
+        if isinstance(g, EncodedUpdate):
+            g.add_to(total, weight)
+        elif self._is_large:
             _add_scaled(total, weight, g)
         else:
             total += g
@@ -410,6 +425,10 @@ class ModelUpdater(ModelStore):
             used = buffers if isinstance(buffers, ReplayBuffers) else self._buffers
             self._parallel_step(used, step, scale, self.model(step), self.model(step + 1))
         self._n_rows = 0
+        for gradient in gradients:
+            if gradient is self._decoded_sum and gradient.flags.writeable:  # no snapshot has it
+                self._spare_sum = gradient
+        self._decoded_sum = None
         self._gradients.clear()
 
     def _can_skip_copy(self, gradient: np.ndarray) -> bool:

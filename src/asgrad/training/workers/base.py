@@ -24,6 +24,7 @@ from numpy.typing import ArrayLike
 
 from asgrad._compat.class_members import renamed_members
 from asgrad.encoders import Encoder
+from asgrad.encoders.encoded_update import EncodedUpdate
 from asgrad.engine.replay.buffers import count_worker_blocks
 from asgrad.errors import AsgradError
 from asgrad.problems.base import Problem
@@ -66,7 +67,7 @@ class Job:
     arrival_time: float = math.nan
     status: JobStatus = JobStatus.IN_FLIGHT
     """Stored in the column `fate`."""
-    gradient: np.ndarray | None = None
+    gradient: np.ndarray | EncodedUpdate | None = None
     """The gradient, from its arrival until the first step that uses it."""
     slot: int = -1
     """Index of the job in the server's table of open jobs."""
@@ -88,7 +89,7 @@ class Arrival(NamedTuple):
     """The outcome of a job: its gradient, or the reason for its failure."""
 
     job: Job
-    gradient: np.ndarray | None
+    gradient: np.ndarray | EncodedUpdate | None
     """Float array of shape (dim, 1), or None if the job failed."""
     failure: str = ""
     nonfinite: bool = False
