@@ -1,4 +1,20 @@
-"""The mixing time t_mix: the number of steps until each worker's update has reached all others."""
+"""The mixing time t_mix: the number of steps until each worker's update has reached all others.
+
+B is the elastic consistency constant, and M the largest norm of a gradient.
+
+A view lacks at most the last t_mix steps, and a worker's local change adds at most M, so B ≤ 2 M
+t_mix.
+
+In decentralized methods each worker's view is its local model, and x̃ is their mean. A round of
+`d-psgd` contracts the deviation by λ and a step adds at most γM, so B ≤ M/(1 − λ) in mean square
+over the workers. With H steps between mixing rounds, the bound is H times larger.
+
+For `d-psgd`, `local-gossip` and `ad-psgd`, a gradient stays unmixed for at most t_mix steps, half
+of it for another t_mix steps, and so on. The sum is 2 M t_mix, provided that no worker went
+offline. For `ad-psgd` this bounds the current models; a straggler's gradient was computed at an
+older model, which may be farther away. If every worker contributes a gradient to every step, the
+convergence bound holds for the mean model with the mean square of B, also on non-IID data.
+"""
 
 from __future__ import annotations
 
