@@ -23,11 +23,13 @@ from bench.processor import describe_processor
 
 def main() -> None:
     """Run the selected scenarios and print their rows."""
-    choices = [*race.SCENARIOS, "unequal-data", "kills", "memory", "projection"]
+    choices = [*race.SCENARIOS, "unequal-data", "data-warning", "kills", "memory", "projection"]
     parser = argparse.ArgumentParser(prog="bench.own_loop")
     parser.add_argument("scenarios", nargs="*", default=choices, help=", ".join(choices))
     parser.add_argument("--seeds", type=int, default=5, help="reporting seeds per system")
     parser.add_argument("--seconds", type=float, default=40.0, help="length of a run")
+    rows = list(unequal_data.ROWS)
+    parser.add_argument("--rows", nargs="+", default=rows, choices=rows, help="of unequal-data")
     mode = parser.add_mutually_exclusive_group()
     mode.add_argument("--virtual", action="store_true", help="emulate the reporting runs too")
     mode.add_argument("--once", action="store_true", help="one untuned run of asgrad")
@@ -56,7 +58,9 @@ def main() -> None:
         if name in others:
             rows = others[name]()
         elif name == "unequal-data":
-            rows = unequal_data.run(arguments.cache, *options)
+            rows = unequal_data.run(arguments.cache, *options, arguments.rows)
+        elif name == "data-warning":
+            rows = unequal_data.run_warning(arguments.cache, arguments.seconds)
         elif arguments.once:
             rows = race.run_once(name, arguments.seconds)
         else:

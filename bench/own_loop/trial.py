@@ -17,7 +17,7 @@ Result = dict[str, float]
 
 Fashion-MNIST adds the test `accuracy`, and asgrad whether it `warned` that the data differ.
 """
-_OPTIONAL_FIELDS = ("dirichlet", "own_data")
+_OPTIONAL_FIELDS = ("dirichlet", "own_data", "disjoint")
 """They are part of a cached result's name only if they are set."""
 
 
@@ -46,6 +46,8 @@ class Trial:
     """The concentration with which Fashion-MNIST is sharded; 0 gives every worker all data."""
     own_data: bool = False
     """The option of asgrad."""
+    disjoint: bool = False
+    """Whether each class of Fashion-MNIST belongs to one worker."""
 
     @property
     def step_seconds(self) -> float:
@@ -60,6 +62,8 @@ class Trial:
     def load_shard(self, rank: int) -> Fashion | Text:
         """Return the workload with the training data of one worker."""
         workload = get_workload(self.workload)
+        if self.disjoint:
+            return workload.keep_classes(rank, len(self.slowdowns), self.seed)
         if not self.dirichlet:
             return workload
         return workload.make_shard(rank, len(self.slowdowns), self.dirichlet, self.seed)

@@ -1,47 +1,129 @@
-"""Test accuracy on Fashion-MNIST with IID and non-IID data, with and without `own_data`."""
+"""Test accuracy with IID and non-IID data, with and without `own_data`, and the server's warning.
+
+With `--virtual`, the real server and workers run as threads in virtual time.
+"""
 
 from __future__ import annotations
 
+import random
 import statistics
-from collections.abc import Iterator
+import tempfile
+import time
+import warnings
+from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, closing
 from dataclasses import replace
+from functools import cache, partial
 from pathlib import Path
 
+import asgrad as ag
+from asgrad.errors import AsgradWarning
+from bench.own_loop import slow_tail
 from bench.own_loop.harness import Harness
-from bench.own_loop.trial import Trial, get_cached
-from bench.own_loop.virtual import emulate
+from bench.own_loop.systems import Loop
+from bench.own_loop.threads import serve_threads
+from bench.own_loop.trial import Result, Trial, get_cached
+from bench.own_loop.workloads import evaluate
 
-# For each setting, the best of 0.001, 0.002, 0.003 and 0.0045 in virtual time with seed 100.
-_IID = Trial("fashion", lr=0.0045, compression="int2")
-SETTINGS = {
-    "IID": _IID,
-    "Dirichlet(0.3)": replace(_IID, dirichlet=0.3),
-    "Dirichlet(0.3), own_data": replace(_IID, dirichlet=0.3, own_data=True),
+# For each split, the best of 0.001, 0.002, 0.003 and 0.0045 in virtual time with seed 100.
+_IID = Trial("fashion", lr=0.0045)
+_DIRICHLET = replace(_IID, dirichlet=0.3)
+_DISJOINT = replace(_IID, disjoint=True)
+_TAIL = Trial("tail", slowdowns=(1, 4), lr=0.1)
+ROWS = {
+    "iid": _IID,
+    "dirichlet-own": replace(_DIRICHLET, own_data=True),
+    "disjoint-own": replace(_DISJOINT, own_data=True),
+    "iid-own": replace(_IID, own_data=True),
+    "dirichlet": _DIRICHLET,
+    "disjoint": _DISJOINT,
+    "tail-own": replace(_TAIL, own_data=True),
+    "tail": _TAIL,
 }
-_GOAL = 1.5
-"""Percentage points that `own_data` may lose against IID data."""
+"""The rows of the tail come last, because `launch` needs a Ray of its own."""
+_WARNING_SEEDS = range(200, 210)
 
 
-def run(cache: Path, n_seeds: int, seconds: float, is_virtual: bool) -> Iterator[dict[str, object]]:
-    """Yield one row per setting, with the mean and the range of the accuracy over the seeds."""
-    folder, means = cache / "unequal-data" / ("virtual" if is_virtual else "real"), []
+def run(
+    folder: Path, n_seeds: int, seconds: float, is_virtual: bool, rows: Sequence[str]
+) -> Iterator[dict[str, object]]:
+    """Yield the selected `rows`, with the mean and the range of the accuracy over the seeds."""
+    folder = folder / "unequal-data" / ("threads" if is_virtual else "processes")
+    iid_mean = None
     with ExitStack() as cleanup:
-        measure = emulate if is_virtual else cleanup.enter_context(closing(Harness(False))).measure
-        for name, setting in SETTINGS.items():
-            trials = [replace(setting, seconds=seconds, seed=seed) for seed in range(n_seeds)]
+        get_harness = cache(lambda: cleanup.enter_context(closing(Harness(False))))
+
+        def measure(trial: Trial) -> Result:
+            if trial.workload == "tail":
+                cleanup.close()
+                return measure_tail(trial, is_virtual)
+            return measure_in_threads(trial) if is_virtual else get_harness().measure(trial)
+
+        for name in (name for name in ROWS if name in rows):
+            trials = [replace(ROWS[name], seconds=seconds, seed=seed) for seed in range(n_seeds)]
             results = [get_cached(folder, trial, measure) for trial in trials]
             percents = [100 * result["accuracy"] for result in results]
-            means.append(statistics.mean(percents))
-            text = f"{means[-1]:.1f}% ({min(percents):.1f} to {max(percents):.1f})"
-            if setting.dirichlet:
-                text += f", {means[-1] - means[0]:+.2f}"
-                text += f" (goal -{_GOAL})" if setting.own_data else ""
-            n_warned = sum(result.get("warned", 0) for result in results)
-            yield {
-                "job": f"unequal-data: {name} (lr {setting.lr:g})",
-                "asgrad": text,
-                "plain": "" if is_virtual else f"warned in {n_warned} of {n_seeds} runs",
-                "ratio": None,
-                "goal": None,
-            }
+            mean = statistics.mean(percents)
+            text = f"{mean:.1f}% ({min(percents):.1f} to {max(percents):.1f})"
+            if name == "iid":
+                iid_mean = mean
+            elif iid_mean is not None and ROWS[name].workload == "fashion":
+                text += f", {mean - iid_mean:+.2f}"
+            yield _make_row(f"unequal-data: {name}", text, _count_warnings(results))
+
+
+def run_warning(folder: Path, seconds: float) -> Iterator[dict[str, object]]:
+    """Yield how often the server warns that the data differ, on seeds that did not tune it."""
+    folder = folder / "unequal-data" / "threads"
+    for name in ("iid", "dirichlet", "disjoint"):
+        trials = [replace(ROWS[name], seconds=seconds, seed=seed) for seed in _WARNING_SEEDS]
+        results = [get_cached(folder, trial, measure_in_threads) for trial in trials]
+        yield _make_row(f"data-warning: {name}", _count_warnings(results), "")
+
+
+def measure_in_threads(trial: Trial) -> Result:
+    """Run a trial on Fashion-MNIST in virtual time."""
+    loops = [Loop(trial, rank) for rank in range(len(trial.slowdowns))]
+
+    def train(loop: Loop) -> None:
+        jitter = random.Random(1000 * trial.seed + loop.rank)
+        seconds = trial.step_seconds * trial.slowdowns[loop.rank]
+        with ag.join(loop.model, loop.optimizer, reseed=False) as worker:
+            while not worker.done:
+                loop.backward(loop.model, 1)
+                time.sleep(seconds * jitter.uniform(0.9, 1.1))
+                loop.optimizer.step()
+
+    options = {"until_time": trial.seconds, "own_data": trial.own_data, "keep_payloads": 0}
+    with tempfile.TemporaryDirectory() as folder, _ignore_warnings():
+        served = serve_threads(Path(folder), [partial(train, loop) for loop in loops], **options)
+    return evaluate(trial.workload, loops[0].model) | {"warned": _has_warned(served)}
+
+
+def measure_tail(trial: Trial, is_virtual: bool) -> Result:
+    """Run the loops of `slow_tail`. The accuracy is that on the worse worker's classes."""
+    with tempfile.TemporaryDirectory() as folder, _ignore_warnings():
+        out = Path(folder, "run")
+        if is_virtual:
+            loops = [partial(slow_tail.train, rank, trial.seed) for rank in range(2)]
+            served = serve_threads(out, loops, own_data=trial.own_data)
+        else:
+            options = {"out": out, "own_data": trial.own_data, "quiet": True}
+            served = ag.launch(slow_tail.__file__, 2, [trial.seed, folder], **options)
+        return {"accuracy": slow_tail.score(served), "warned": _has_warned(served)}
+
+
+def _ignore_warnings() -> warnings.catch_warnings:
+    return warnings.catch_warnings(action="ignore", category=AsgradWarning)
+
+
+def _has_warned(served: ag.serving.ServedRun) -> bool:
+    return any(worker.data_differ for worker in served.workers)
+
+
+def _count_warnings(results: Sequence[Result]) -> str:
+    return f"warned in {sum(result['warned'] for result in results)} of {len(results)} runs"
+
+
+def _make_row(job: str, text: str, note: str) -> dict[str, object]:
+    return {"job": job, "asgrad": text, "plain": note, "ratio": None, "goal": None}

@@ -51,11 +51,20 @@ class Fashion:
 
     def make_shard(self, rank: int, n_shards: int, alpha: float, seed: int) -> Fashion:
         """Return this task with one shard of its images. Dirichlet(`alpha`) divides each class."""
-        (images, labels), random = self._train, np.random.default_rng(seed)
+        labels = self._train[1]
+        random = np.random.default_rng(seed)
         bounds = random.dirichlet([alpha] * n_shards, 10).cumsum(1)[labels.long().numpy(), :-1]
         rows = torch.from_numpy((random.random((len(labels), 1)) > bounds).sum(1) == rank)
+        return self._select(rows)
+
+    def keep_classes(self, rank: int, n_shards: int, seed: int) -> Fashion:
+        """Return this task with the images of every `n_shards`-th class, in a random order."""
+        owners = torch.from_numpy(np.random.default_rng(seed).permutation(10) % n_shards)
+        return self._select(owners[self._train[1].long()] == rank)
+
+    def _select(self, rows: torch.Tensor) -> Fashion:
         shard = copy.copy(self)
-        shard._train = images[rows], labels[rows]
+        shard._train = tuple(part[rows] for part in self._train)
         return shard
 
 

@@ -142,9 +142,10 @@ def test_served_run_with_unequal_data_is_simulated_as_non_iid(served, parse_laun
 def test_served_source_reads_own_data_and_keeps_given_links(served):
     times = f"from-run:{served}+links:latency=2"
     assert ServedSource.find(times) == ServedSource(times, False, {"until_time": 60.0})
-    recipe = choose_settings(None, None, {"own_data": True})[0].recipe
-    edit_json(served / "run.json", lambda data: data["settings"].update(recipe=recipe))
-    assert ServedSource.find(times).data_differ
+    for recipe in (None, "rounds"):
+        settings = vars(choose_settings(recipe, None, {"own_data": True})[0])
+        edit_json(served / "run.json", lambda data, new=settings: data["settings"].update(new))
+        assert ServedSource.find(times).data_differ
     (served / "status.json").unlink()
     with pytest.warns(ag.errors.AsgradWarning, match="status.json"):
         assert ServedSource.find(times).data_differ

@@ -64,6 +64,30 @@ def case_master_weights(rank, serve):
     assert rank or result().workers[0].samples == 4 * 2 * 5
 
 
+def case_ranks_share_the_gradient_correction(rank, serve):
+    # Compression makes h depart from zero even for a single worker.
+    result = serve(recipe=None, own_data=True, samples=400, decay=1.0)
+    net = torch.nn.Linear(4, 1)
+    model = DistributedDataParallel(net, gradient_as_bucket_view=True)
+    optimizer = torch.optim.Adam(net.parameters(), 0.01)
+    largest = 0.0
+    with ag.join(model, optimizer) as worker:
+        while not worker.done:
+            optimizer.zero_grad()
+            model(torch.arange(4.0)[None] + rank).mean().backward()
+            time.sleep(0.002)
+            optimizer.step()
+            torch.testing.assert_close(net.weight.grad, torch.arange(4.0)[None] + 0.5)
+            corrections = worker._state.correction.tensors
+            largest = max([largest, *(h.abs().max().item() for h in corrections)])
+            own = torch.cat([t.detach().flatten() for t in (*net.parameters(), *corrections)])
+            both = [torch.empty_like(own) for _ in range(2)]
+            dist.all_gather(both, own)
+            assert torch.equal(*both)
+    assert largest > 0
+    assert rank or result().workers[0].own_data_rule == "correction"
+
+
 def case_rejected_update_clears_every_optimizer(rank, serve):
     result, (net, model) = serve(steps=1, **HALVING), make_line()
     optimizer = torch.optim.SGD(net.parameters(), 1.0, momentum=0.5)

@@ -240,7 +240,6 @@ def test_defaults_depend_on_the_recipe():
 
     assert choose(None) == choose(DEFAULT_RECIPE) == (DEFAULT_RECIPE, 1, 0.3)
     assert choose("rounds+nesterov") == ("rounds+nesterov", 0.7, 0)
-    assert choose(None, own_data=True)[0] == DEFAULT_RECIPE.replace("share", "workers")
     assert "overlap" not in choose(None, overlap=False)[0]
     released = "rounds:weights=samples+int8+nesterov:momentum=0.5+download"
     stored = {"recipe": released, "stepsize": 0.7, "workers": 2}

@@ -54,8 +54,10 @@ class ServedSource:
         except AsgradError as error:
             warn(f"advise: {error} If the workers' data differ, add --different-data.")
             workers = []
-        data_differ = "weights=workers" in settings.get("recipe", "") or any(
-            worker.get("data_differ") for worker in workers
+        data_differ = (
+            "weights=workers" in settings.get("recipe", "")
+            or settings.get("gradient_correction", False)
+            or any(worker.get("data_differ") for worker in workers)
         )
         limits = {name: settings[name] for name in _LIMITS if settings.get(name) is not None}
         return cls(times, data_differ, limits)

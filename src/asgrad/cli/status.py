@@ -18,6 +18,12 @@ if TYPE_CHECKING:
 _STALE_SECONDS = 5.0  # a running server writes its status every second
 _COLUMNS = ("worker", "name", "state", "steps", "samples/s", "staleness", "sent", "received")
 
+_OWN_DATA_RULES = {
+    "weights": "updates weighted by step time, because a worker cannot correct its gradients",
+    "cautious correction": "gradient correction, with the lower gain for SGD",
+    "correction": "gradient correction",
+}
+
 
 def status(
     reporter: Reporter,
@@ -69,6 +75,9 @@ def print_workers(
             for index, (cell, width) in enumerate(zip(row, widths, strict=False))
         )
         print("  ".join(cells))
+    rules = {worker.own_data_rule for worker in workers}
+    if rule := next((rule for rule in _OWN_DATA_RULES if rule in rules), None):
+        print(f"own data: {_OWN_DATA_RULES[rule]}")
 
 
 def print_time_split(reporter: Reporter, seconds: dict[str, float]) -> None:

@@ -98,6 +98,26 @@ class Started(NamedTuple):
     row: int
 
 
+class GradientSums(NamedTuple):
+    """A worker's statistics for the gradient correction; see `asgrad.serving._server.own_data`."""
+
+    sums: np.ndarray | None
+    """(a, b, c, d) for each trainable tensor, or None before the first corrected step."""
+    is_adaptive: bool
+    obstacle: str
+    """The reason why this worker cannot correct its gradients, or "" if it can."""
+
+
+class Correction(NamedTuple):
+    """The terms with which a worker changes its gradient correction h when it loads a model."""
+
+    gains: np.ndarray | None
+    """k for each trainable tensor. Where it is 0, or if it is None, h is set to zero."""
+    pace: float
+    retention: float
+    """The factor of the previous h."""
+
+
 class Update(NamedTuple):
     """A worker's result of a job: the change in its model, and its training statistics."""
 
@@ -116,6 +136,7 @@ class Update(NamedTuple):
     metrics: dict[str, float]
     finish_time: float = math.nan
     """When a paced job ended, on the server's clock. Its `steps` include the overlapped ones."""
+    gradient_sums: GradientSums | None = None
 
 
 class FirstBatch(NamedTuple):
@@ -239,6 +260,8 @@ class Assignment(NamedTuple):
     was_rejected: bool = False
     """Whether the worker's previous update contained NaN or infinity."""
     status: RunStatus = RunStatus()
+    correction: Correction | None = None
+    """None unless the workers correct their gradients."""
     received_at: float = 0.0
     """The worker's `time.monotonic` after the download. Its endpoint sets this."""
 

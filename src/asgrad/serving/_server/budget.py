@@ -48,7 +48,7 @@ class Budget:
     def __init__(self, settings: ServeSettings, method: AnyMethod, members: Membership):
         self._settings = settings
         self._members = members
-        self.stragglers = Stragglers(method, members)
+        self.stragglers = Stragglers(method, members, settings.gradient_correction)
         self.shortfalls = Shortfalls(members)
         self._needs_samples = bool(settings.samples) or getattr(method, "weights", "") == "samples"
         self._n_new_steps = 0

@@ -64,6 +64,8 @@ class WorkerStatistics:
     """Unix time of the latest message."""
     data_differ: bool = False
     """Whether this worker's updates were the first to show that the workers' data differ."""
+    own_data_rule: str = ""
+    """With `own_data` and the default recipe: "correction", "cautious correction" or "weights"."""
 
 
 def read_served_json(folder: Path, name: str = METADATA) -> dict[str, Any]:

@@ -34,6 +34,7 @@ from asgrad.recipes import AnyRecipe, Recipe
 from asgrad.serving import messages
 from asgrad.serving._server.budget import Budget, warn_of_short_rounds
 from asgrad.serving._server.membership import LEFT, Membership
+from asgrad.serving._server.own_data import OwnData
 from asgrad.serving._server.results import (
     ServedFolderWriter,
     ServedRun,
@@ -362,6 +363,7 @@ class RunServer:
         problem = Served(folder, self._n_slots, options.evaluate)
         download, method = self._recipe.download, self._recipe.method
         budget = Budget(settings, method, members)
+        own_data = OwnData(members, settings.stepsize) if settings.gradient_correction else None
         backend = ServedWorkers(
             members=members,
             open_membership=method.open_membership,
@@ -370,6 +372,7 @@ class RunServer:
             overlap=settings.overlap,
             is_paced=isinstance(method, TimedRounds) and method.overlap,
             budget=budget,
+            own_data=own_data,
             method=method,
             make_payload_writer=self._make_payload_writer,
             may_join=self._may_join,
@@ -407,6 +410,8 @@ class RunServer:
             stop.error.add_note("The run is saved.")
             raise stop.error
         session.data_difference.warn_of_bias()
+        if own_data:
+            own_data.warn_of_weights()
         budget.stragglers.warn_of_tail()
         return run
 

@@ -22,6 +22,7 @@ from asgrad.serving._server.budget import Budget
 from asgrad.serving._server.data_difference import DataDifference
 from asgrad.serving._server.downloads import Downloads
 from asgrad.serving._server.membership import LEFT, Member, Membership
+from asgrad.serving._server.own_data import OwnData
 from asgrad.serving._server.run_folder import WorkerStatistics
 from asgrad.serving._server.script_copies import ScriptCopies
 from asgrad.serving.object_store import unmap_object_store
@@ -75,6 +76,7 @@ class ServedWorkers(Workers):
     is_paced: bool
     """Whether jobs end at the method's deadlines, and workers never wait for a model."""
     budget: Budget
+    own_data: OwnData | None
     method: AnyMethod
     make_payload_writer: Callable[[bool], DeltaWriter | None]
     """Returns the writer of the workers' updates, given whether the run is resumed."""
@@ -120,6 +122,7 @@ class ServedSession(Session):
         self._model_bytes = context.problem.dim * np.dtype(context.dtype).itemsize
         self._downloads = Downloads(self._endpoint)
         self._budget = options.budget
+        self._own_data = options.own_data
         self._updater = cast(ServerModel, context.updater)
         self._updater.on_step = self._on_step
         self._events: list[Arrival | Joined | Left] = []
@@ -174,6 +177,8 @@ class ServedSession(Session):
             row=job.row, draw=job.draw, steps=job.work, seconds=job.seconds, canceled=canceled,
             status=self._budget.get_status(member, self.n_steps, job.assign_time, job.seconds),
         )  # fmt: skip
+        if self._own_data:
+            assignment = self._own_data.extend(member, assignment)
         self._endpoint.post(member.connection_id, assignment)
         return True
 
@@ -293,6 +298,8 @@ class ServedSession(Session):
         for member in self.members.admit(self._problem.n_workers):
             self.clock.release()
             self._budget.record_admission(member)
+            if self._own_data:
+                self._own_data.record_admission(member)
             welcome = messages.Welcome(
                 slot=member.slot,
                 n_joined=len(self._admissions),
@@ -311,6 +318,8 @@ class ServedSession(Session):
         slot, jobs = member.slot, [job for job in member.jobs.values() if _is_pending(job)]
         if state == LEFT and slot >= 0:
             self._budget.stragglers.record_end_of_loop(member)
+        if self._own_data:
+            self._own_data.record_departure(member, is_lost=state != LEFT)
         if member.has_finished and slot >= 0:
             self.members.release(member, state)
         else:
@@ -367,6 +376,8 @@ class ServedSession(Session):
         if isinstance(delta, str):
             member.was_rejected = member.needs_buffers = True
             statistics.n_rejected += 1
+            if self._own_data:
+                self._own_data.reset()
             self.members.log(f"worker {member.slot}: update discarded: {delta}")
             return make_arrival(job, delta)
         assert update.payload is not None
@@ -385,7 +396,10 @@ class ServedSession(Session):
         statistics.overlapped_seconds += update.overlapped_seconds
         statistics.staleness = self.n_steps - job.read_step
         statistics.bytes_up += update.payload.nbytes + _count_bytes(update.buffers)
-        self.data_difference.observe(member.slot, delta, steps)
+        if self._own_data:
+            self._own_data.observe(member, job, update)
+        else:
+            self.data_difference.observe(member.slot, delta, steps)
         self.loss = update.metrics.get("loss", self.loss)
         self._options.on_metrics(job.row, update.metrics)
         return Arrival(job, delta)
@@ -409,6 +423,8 @@ class ServedSession(Session):
         """After a server step, store its model difference and average the workers' buffers."""
         present = list(self.members.by_slot.values())
         self.is_budget_spent = self._budget.is_spent
+        if self._own_data:
+            self._own_data.record_step()
         oldest = min((m.version for m in present if m.version >= 0), default=self.n_steps)
         self._downloads.record_step(
             self._updater.download_payload, self.n_steps - oldest, self._model_bytes

@@ -43,6 +43,8 @@ class ServeSettings:
     checkpoint_seconds: float | None = None
     samples: int | None = None
     decay: float = 0.0
+    gradient_correction: bool = False
+    """Whether the run began with `own_data` and the default recipe."""
 
     def __post_init__(self) -> None:
         for name in ("stepsize", "worker_timeout"):
@@ -111,7 +113,9 @@ def choose_settings(
             parsed = replace(parsed, method=TimedRounds(weights="share"))
     own_data = overrides.pop("own_data", False)
     check_flag("serve", "own_data", own_data)
-    if own_data:
+    if own_data and recipe is None and not stored:
+        overrides["gradient_correction"] = True
+    elif own_data and not (stored and stored.get("gradient_correction")):
         parsed = _with_equal_weights(parsed)
     if not stored or _with_exact_zeros(parsed).label in labels:
         parsed = _with_exact_zeros(parsed)

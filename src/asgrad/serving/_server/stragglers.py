@@ -52,12 +52,15 @@ class Stragglers:
         The run's method. Updates are scaled only if its weights follow the workers' speeds.
     members : Membership
         The workers, and their statistics.
+    has_own_data : bool
+        Whether the workers' data are known to differ, although the method's weights do not say so.
     """
 
-    def __init__(self, method: AnyMethod, members: Membership):
+    def __init__(self, method: AnyMethod, members: Membership, has_own_data: bool = False):
         self._members = members
         self._scales = method.follows_speeds
-        self._has_own_data = method.follows_speeds and not method.favors_fast_workers
+        has_equal_weights = method.follows_speeds and not method.favors_fast_workers
+        self._has_own_data = has_own_data or has_equal_weights
         self._starts: dict[int, tuple[int, int]] = {}
         """By worker index: its step count and the total step count at its last admission."""
         self._ended: list[_EndedLoop] = []

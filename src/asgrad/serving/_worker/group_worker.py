@@ -44,6 +44,8 @@ class _Broadcast(NamedTuple):
     """Whether the model was overwritten, so that a broadcast of its tensors follows."""
     n_frozen: int
     """Number of frozen parameters that the server has sent. If it grows, their indices follow."""
+    n_corrected: int
+    """Number of tensors of the gradient correction, which are broadcast with the model's."""
 
 
 class _SharedReplica(Replica):
@@ -68,9 +70,13 @@ class _SharedReplica(Replica):
         return super().adapt_to(run)
 
     def load(
-        self, assignment: messages.Assignment, wire_format: str, keep_progress: bool = False
+        self,
+        assignment: messages.Assignment,
+        wire_format: str,
+        keep_progress: bool = False,
+        on_decoded: Callable[[], None] | None = None,
     ) -> None:
-        super().load(assignment, wire_format, keep_progress)
+        super().load(assignment, wire_format, keep_progress, on_decoded)
         names = enumerate(self._frozen_names)
         self.loaded_frozen |= {index for index, name in names if name in assignment.buffers}
 
@@ -205,6 +211,7 @@ class GroupWorker(Worker):
             stream_shard=self._state.data.shard,
             is_written=replica.is_written,
             n_frozen=len(replica.loaded_frozen),
+            n_corrected=len(self._state.correction.tensors),
         )
         self._channel.broadcast(state)
         began = time.monotonic()
@@ -234,7 +241,9 @@ class GroupWorker(Worker):
             indices = self._channel.broadcast(sorted(replica.loaded_frozen), n_bytes)
             replica.loaded_frozen = set(indices)
         if state.is_written and self._n_processes > 1:
-            self._channel.copy_tensors(replica.list_tensors())
+            tensors = replica.list_tensors()
+            self._state.correction.resize(state.n_corrected)
+            self._channel.copy_tensors(tensors + self._state.correction.tensors)
         replica.is_written = False
 
     def _reseed(self, resumed_step: int | None = None) -> None:

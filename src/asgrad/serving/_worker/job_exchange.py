@@ -280,6 +280,7 @@ class JobExchange:
             overlapped_steps=counts.overlapped_steps,
             overlapped_seconds=counts.overlapped_seconds,
             metrics=counts.average_metrics(),
+            gradient_sums=self._state.correction.report(factor, counts.unsent_steps),
         )
         self.endpoint.send(self.timing.stamp(update, job))
         unmap_object_store(replica.x.nbytes)
@@ -317,6 +318,6 @@ class JobExchange:
         """Load the model of `assignment`, and adopt its view of the run."""
         # A worker that joins after the end gets the whole model, and no Welcome.
         wire_format = self._welcome.download if assignment.differences else ""
-        self._state.replica.load(assignment, wire_format, keep_progress)
+        self._state.correction.load(assignment, wire_format, keep_progress)
         self._state.run.server_step = assignment.step
         self._state.run.status = assignment.status

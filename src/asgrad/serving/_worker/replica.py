@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import logging
 import zlib
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import partial
 
 import numpy as np
@@ -148,16 +148,29 @@ class Replica:
         exports = describe_exports(self.module, self._parameters | buffers)
         return InitialModel(self.x, self._read_buffers(), *exports)
 
-    def load(self, assignment: Assignment, wire_format: str, keep_progress: bool = False) -> None:
+    def load(
+        self,
+        assignment: Assignment,
+        wire_format: str,
+        keep_progress: bool = False,
+        on_decoded: Callable[[], None] | None = None,
+    ) -> None:
         """Load the server's model from `assignment` into the flat copy `x` and into the module.
 
         `wire_format` is the format of compressed model differences. With `keep_progress`, the
         module also keeps the change in its parameters since the last pseudo-gradient.
+        `on_decoded` is called when `x` is the new model, and nothing else has changed yet.
         """
         if assignment.model is not None:
             self.x[:] = assignment.model
+        differences = assignment.differences
+        if on_decoded:
+            for payload in differences:
+                add_difference(wire_format, payload, self.x, count_threads(self.list_parameters()))
+            differences = []
+            on_decoded()
         is_checked = self._overwrite_check.start(self._parameters)
-        self._write(keep_progress and bool(self._sent_chunks), assignment.differences, wire_format)
+        self._write(keep_progress and bool(self._sent_chunks), differences, wire_format)
         if is_checked:
             self._overwrite_check.record(self._parameters)
         if not assignment.buffers:
@@ -278,6 +291,32 @@ class Replica:
         changed = {n: buffers[n] if n in buffers else to_array(frozen[n]) for n in names}
         self._uploaded = changed if self.blends_buffers else {}
         return changed
+
+    @torch.no_grad()
+    def add_lead(self, targets: Sequence[torch.Tensor], factors: Sequence[float]) -> None:
+        """Add a multiple of y − x to one target per parameter, with y from the last update.
+
+        Call it between that update and the next write to the module. x is rounded as in
+        `add_pseudo_gradient`.
+        """
+        sources = list(self._find_sources().values())
+        sent = self._sent_chunks or iter_chunks(sources)
+        pairs = zip(sent, self._x_chunks, strict=True)
+        for target, source, factor in zip(targets, sources, factors, strict=True):
+            for part, (y, x) in zip(iter_chunks([target]), pairs, strict=False):
+                if factor:
+                    lead = y.cpu() - x.to(source.dtype).to(x.dtype)
+                    part.add_(lead.to(part), alpha=factor)
+
+    def list_parameters(self) -> list[torch.Tensor]:
+        """Return the trainable parameters, in the order of `x`."""
+        return list(self._parameters.values())
+
+    def index_trained_tensors(self) -> dict[torch.Tensor, int]:
+        """Return the position in that list of every tensor that an optimizer may hold."""
+        positions = {name: index for index, name in enumerate(self._parameters)}
+        named = (*self._parameters.items(), *self._masters.items())
+        return {tensor: positions[name] for name, tensor in named}
 
     def check_step(self) -> None:
         """After a training step, check that it did not overwrite the model that was just loaded."""

@@ -13,6 +13,7 @@ if TYPE_CHECKING:
     from torch import Tensor
 
     from asgrad.serving._worker.batches import DataMonitor
+    from asgrad.serving._worker.gradient_correction import GradientCorrection
     from asgrad.serving._worker.replica import Replica
     from asgrad.serving._worker.schedule import RateTracker
 
@@ -81,6 +82,7 @@ class WorkerState:
     replica: Replica
     data: DataMonitor
     rates: RateTracker
+    correction: GradientCorrection
     run: RunView = field(default_factory=RunView)
     counts: JobCounts = field(default_factory=JobCounts)
 

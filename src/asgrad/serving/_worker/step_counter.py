@@ -46,6 +46,8 @@ class StepCounter:
         The optimizers given to `join`. Without any, the loop is expected to call `Worker.step`.
     on_steps : callable
         Receives the number of steps since its last call.
+    on_any_step : callable
+        Receives every optimizer that has stepped, and whether that was inside another one's step.
     """
 
     _active: ClassVar[tuple[StepCounter, ...]] = ()
@@ -53,11 +55,16 @@ class StepCounter:
     _handle: ClassVar[torch.utils.hooks.RemovableHandle]
 
     def __init__(
-        self, replica: Replica, optimizers: Sequence[Optimizer], on_steps: Callable[[int], None]
+        self,
+        replica: Replica,
+        optimizers: Sequence[Optimizer],
+        on_steps: Callable[[int], None],
+        on_any_step: Callable[[Optimizer, bool], None],
     ):
         self._replica = replica
         self._given = optimizers
         self._on_steps = on_steps
+        self.on_any_step = on_any_step
         self._thread: int | None = None
         self._seen: list[Optimizer] = []
         """The optimizers in use, in the order of their first steps."""
@@ -210,8 +217,10 @@ def _notify_counters(optimizer: Optimizer, *_: object) -> None:
     """Pass an optimizer's step to the counters (a global post-hook)."""
     if torch.cuda.is_initialized() and torch.cuda.is_current_stream_capturing():
         return  # the step is being recorded in a CUDA graph, and has not run
-    if not _is_nested_step():
-        for counter in StepCounter._active:
+    is_nested = _is_nested_step()
+    for counter in StepCounter._active:
+        counter.on_any_step(optimizer, is_nested)
+        if not is_nested:
             counter.observe(optimizer)
 
 

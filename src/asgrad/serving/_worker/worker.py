@@ -50,14 +50,16 @@ class Worker:
 
     def __init__(self, model: Module, optimizer: Sequence[Optimizer], options: JoinOptions):
         from asgrad.serving._worker.batches import CompiledSamples, DataMonitor
+        from asgrad.serving._worker.gradient_correction import GradientCorrection
         from asgrad.serving._worker.loop_audit import LoopAudit
         from asgrad.serving._worker.schedule import RateTracker
         from asgrad.serving._worker.step_counter import StepCounter
 
         replica = self._make_replica(model, optimizer)
         data = DataMonitor(may_divide=options.reseed)
-        self._state = WorkerState(options, replica, data, RateTracker())
-        self._counter = StepCounter(replica, optimizer, self._on_steps)
+        correction = GradientCorrection(replica)
+        self._state = WorkerState(options, replica, data, RateTracker(), correction)
+        self._counter = StepCounter(replica, optimizer, self._on_steps, correction.observe)
         self._audit = LoopAudit(self._state, self._send_shortfall)
         self._compiled_samples = CompiledSamples(model, self.add_samples)
         self._model = model
@@ -185,6 +187,7 @@ class Worker:
             raise AsgradError("join: a worker can be entered only once; call join again.")
         with ExitStack() as cleanup:
             cleanup.callback(setattr, self, "_has_left", True)
+            cleanup.callback(self._state.correction.resize, 0)
             self._connect(cleanup)
             self._update_progress()
             self._has_entered = True

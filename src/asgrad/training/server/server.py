@@ -339,6 +339,7 @@ class ParameterServer:
         actions, updater, mean = ServerActions(), self.updater, self.mean
         for code, slot, entry, weight, flag, work in storage.actions():
             if code == _APPLIED:
+                self._jobs[slot].weight = weight
                 (mean or updater).apply(self._jobs[slot], weight)
             elif code == _ROW:
                 job = self._jobs[slot]

@@ -83,6 +83,8 @@ class Job:
     """The number of gradients that the server assigned, before the worker reported the real one."""
     samples: int = 0
     """Number of samples that the job used, if the session reports it; otherwise 0."""
+    weight: float = 0.0
+    """The weight with which the method added the gradient to a step on arrival, if it did."""
 
 
 class Arrival(NamedTuple):
