@@ -14,6 +14,7 @@ from functools import cache
 import torch
 from torch.nn.utils import parameters_to_vector
 
+from bench.own_loop.gradients import differentiate_mlp, differentiate_transformer
 from bench.own_loop.trial import DECAY, Result, Trial, get_lr_factor
 from bench.own_loop.workloads import evaluate, get_workload
 
@@ -21,6 +22,7 @@ _LATENCY = {"ddp": 0.003, "torchft": 0.015, "asgrad": 0.02, "powersgd": 0.03}
 """Approximate seconds of an exchange between real processes on loopback."""
 _BITS = {"": 32, "fp16": 16, "int8": 8.03, "int2": 2.06}
 _BLOCK = 1024
+_GRADIENTS = {"fashion": differentiate_mlp, "text": differentiate_transformer}
 
 
 class _Task:
@@ -34,6 +36,9 @@ class _Task:
         self._x = parameters_to_vector(parameters).detach()
         for parameter, part in zip(parameters, self.split(self._x), strict=True):
             parameter.data = part
+        self._gradient = torch.empty_like(self._x)
+        self._arrays = [part.numpy() for part in self.split(self._x)]
+        self._gradient_arrays = [part.numpy() for part in self.split(self._gradient)]
 
     def split(self, x: torch.Tensor) -> list[torch.Tensor]:
         parts = x.split([shape.numel() for shape in self.shapes])
@@ -47,6 +52,10 @@ class _Task:
     def compute_gradient(self, x: torch.Tensor, n_batches: float, generator, shard) -> torch.Tensor:
         self._x.copy_(x)
         size = round(n_batches * self._workload.batch_size)
+        if differentiate := _GRADIENTS.get(self._name):
+            batch = [tensor.numpy() for tensor in shard.sample(size, generator)]
+            differentiate(self._arrays, batch, self._gradient_arrays)
+            return self._gradient  # valid until the next call
         loss = shard.sample_loss(self._model, size, generator)
         return torch.cat([g.flatten() for g in torch.autograd.grad(loss, self._parameters)])
 

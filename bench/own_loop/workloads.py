@@ -33,11 +33,16 @@ class Fashion:
         """Return a new model."""
         return nn.Sequential(nn.Linear(784, 256), nn.ReLU(), nn.Linear(256, 10))
 
-    def sample_loss(self, model: nn.Module, size: int, generator: torch.Generator) -> torch.Tensor:
-        """Return the loss of a random batch of `size` samples."""
+    def sample(self, size: int, generator: torch.Generator) -> tuple[torch.Tensor, ...]:
+        """Return `size` random images and their labels."""
         images, labels = self._train
         rows = torch.randint(len(labels), (size,), generator=generator)
-        return nn.functional.cross_entropy(model(images[rows]), labels[rows].long())
+        return images[rows], labels[rows].long()
+
+    def sample_loss(self, model: nn.Module, size: int, generator: torch.Generator) -> torch.Tensor:
+        """Return the loss of a random batch of `size` samples."""
+        images, labels = self.sample(size, generator)
+        return nn.functional.cross_entropy(model(images), labels)
 
     def test_loss(self, model: nn.Module) -> float:
         """Return the loss on the 10,000 test images."""
@@ -111,10 +116,14 @@ class Text:
         """Return a new model."""
         return _Transformer(self._LENGTH)
 
+    def sample(self, size: int, generator: torch.Generator) -> tuple[torch.Tensor, ...]:
+        """Return a tuple of one tensor, which holds `size` random passages."""
+        starts = torch.randint(len(self._train) - self._LENGTH, (size, 1), generator=generator)
+        return (self._train[starts + torch.arange(self._LENGTH + 1)],)
+
     def sample_loss(self, model: nn.Module, size: int, generator: torch.Generator) -> torch.Tensor:
         """Return the loss of `size` random passages."""
-        starts = torch.randint(len(self._train) - self._LENGTH, (size, 1), generator=generator)
-        return self._loss(model, self._train[starts + torch.arange(self._LENGTH + 1)])
+        return self._loss(model, *self.sample(size, generator))
 
     def test_loss(self, model: nn.Module) -> float:
         """Return the loss per token on held-out passages."""
