@@ -36,7 +36,7 @@ TITLES = {
 }
 _FUNCTIONS = (
     *("simulate", "replay", "train", "compare", "advise"),
-    *("report.write_page", "report.summary_figure", "report.convergence"),
+    *("report.write_page", "report.summary_figure", "report.convergence", "report.gantt"),
     *("report.progress_callbacks", "training.tensorboard.tensorboard_callback"),
 )
 _CLASSES = (

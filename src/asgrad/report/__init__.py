@@ -6,6 +6,7 @@ from asgrad._utils.lazy import lazy_exports
 
 if TYPE_CHECKING:
     from asgrad._display.progress_line import progress_callbacks
+    from asgrad._display.trace_figures import gantt
     from asgrad.experiments.advice.result import advice_html, advice_text, print_advice
     from asgrad.experiments.comparison.views.figures import convergence, draw_traces, write_figures
     from asgrad.experiments.comparison.views.summary_figure import summary_figure
@@ -24,6 +25,7 @@ _MODULES = {
     "advice_text": "asgrad.experiments.advice.result",
     "convergence": ".figures",
     "figures": ".figures",
+    "gantt": ".figures",
     "page": ".page",
     "draw_traces": ".figures",
     "print_advice": "asgrad.experiments.advice.result",
@@ -46,6 +48,7 @@ __all__ = [
     "advice_text",
     "convergence",
     "draw_traces",
+    "gantt",
     "print_advice",
     "print_comparison",
     "print_sweep",

@@ -9,12 +9,19 @@ from typing import TYPE_CHECKING
 from rich.console import Console
 
 from asgrad._display.figures import as_png
-from asgrad._display.formatting import abbreviate, html_paragraphs, print_text, render_text
+from asgrad._display.formatting import (
+    TEXT_WIDTH,
+    abbreviate,
+    html_paragraphs,
+    print_text,
+    render_text,
+)
 from asgrad._display.page.document import write_report_if_available
 from asgrad._display.table_formats import TERMINAL_GAP, print_table, split_columns, terminal_widths
 from asgrad._utils.files import write_text
 from asgrad.errors import warn_on_error
 from asgrad.experiments.comparison.views.export_tables import tidy_csv
+from asgrad.experiments.comparison.views.labels import BOLD_NOTE
 from asgrad.experiments.comparison.views.method_selection import MethodSelection
 from asgrad.experiments.sweeps.records import SweepLike
 from asgrad.experiments.sweeps.views.figure import plot_sweep
@@ -45,7 +52,9 @@ def print_sweep(console: Console, sweep: SweepLike) -> None:
     labels = {method: abbreviate(method) for method in selection.labels}
     selection = replace(selection, labels=labels)
     for table in result_tables(selection):
-        print_text(console, table.caption)
+        # Only a terminal shows bold text.
+        note = "" if console.is_terminal else f" {BOLD_NOTE}"
+        print_text(console, table.caption.removesuffix(note))
         widths = terminal_widths(table)
         for block in split_columns(widths, table.n_words, console.width + TERMINAL_GAP):
             print_table(table.select(block), console)
@@ -55,7 +64,7 @@ def print_sweep(console: Console, sweep: SweepLike) -> None:
 
 def sweep_text(sweep: SweepLike) -> str:
     """Return the output of `print_sweep` for `sweep` as plain text."""
-    return render_text(print_sweep, sweep)
+    return render_text(print_sweep, sweep, TEXT_WIDTH)
 
 
 def sweep_html(sweep: SweepLike) -> str:
