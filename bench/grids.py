@@ -1,4 +1,4 @@
-"""Quality of the automatic stepsize grid of `ag.compare`, reported in docs/guide/comparing.md.
+"""Quality of the automatic stepsize grid of `ag.compare`, reported in docs/reference/tuning.md.
 
 python -m bench.grids [--stepsizes theory]
 

@@ -19,7 +19,7 @@ import asgrad as ag
 from asgrad._utils.catalog import catalogue
 from asgrad.cli import main
 from asgrad.cli.app import build_commands
-from support.shown_output import Block, check_output, read_blocks
+from support.shown_output import Block, check_figures, check_output, read_blocks
 
 ROOT = Path(__file__).parents[2]
 _ADVISE_COMMANDS = set[str]()
@@ -31,6 +31,7 @@ DOCUMENTS = [
     *(page for page in _PAGES if not page.startswith("docs/api/")),
 ]
 _CODE = re.compile(r"^```(sh|python)\n(.*?)^```", re.DOTALL | re.MULTILINE)
+_PROGRAMS = ("asgrad", "chmod", "export", "flwr", "pip", "ray", "torchrun")
 _ON_RAY = "docs/guide/ray.md"
 WITH_CODE = [name for name in DOCUMENTS if _CODE.search((ROOT / name).read_text("utf-8"))]
 
@@ -79,6 +80,7 @@ def test_page_code_runs(document, tmp_path, monkeypatch, capsys):
             outputs[-1] += printed
             check_output(block, printed)
     assert all(outputs)
+    check_figures(ROOT / document, tmp_path)
 
 
 def _run_commands(block: Block, monkeypatch, capsys) -> str:
@@ -110,7 +112,7 @@ def test_other_commands_exist():
                 if program == "make":
                     assert re.search(rf"^{target}:", makefile, re.MULTILINE), line
                 else:
-                    assert program in ("asgrad", "chmod", "export", "flwr", "ray", "torchrun"), line
+                    assert program in _PROGRAMS, line
 
 
 @pytest.mark.parametrize("document", DOCUMENTS)
@@ -132,13 +134,24 @@ def test_documented_options_exist(document):
         assert {word for word in words if word.startswith("--")} <= known, words
 
 
+def _anchors(page: Path) -> set[str]:
+    """Return the anchors of a page's headings, as GitHub and MyST form them."""
+    headings = re.findall(r"^#+ (.*)", page.read_text("utf-8"), re.MULTILINE)
+    return {re.sub(r"[^\w -]", "", heading.lower()).replace(" ", "-") for heading in headings}
+
+
 def test_relative_links_exist():
     """Links to generated pages are checked by the Sphinx build."""
-    for document in DOCUMENTS:
-        folder = (ROOT / document).parent
-        for target in re.findall(r"\]\(([^)#:]+)\)", (ROOT / document).read_text()):
-            is_generated = "api/" in target
-            assert is_generated or (folder / target).exists(), (document, target)
+    broken = []
+    for document in [*DOCUMENTS, "examples/README.md"]:
+        page = ROOT / document
+        for path, anchor in re.findall(r"\]\(([^)#:]*)#?([^):]*)\)", page.read_text("utf-8")):
+            target = page.parent / path if path else page
+            if "api/" in path:
+                continue
+            if not target.exists() or (anchor and anchor not in _anchors(target)):
+                broken.append(f"{document}: {path}#{anchor}")
+    assert not broken, "\n".join(broken)
 
 
 def test_generated_tables_are_current(monkeypatch):

@@ -13,6 +13,7 @@ import pytest
 from matplotlib.image import imread
 
 from cli.helpers import asgrad
+from support.shown_output import read_blocks
 
 EXAMPLES = Path(__file__).parents[2] / "examples"
 SCRIPTS = sorted(path.stem for path in EXAMPLES.glob("*.py"))
@@ -37,6 +38,14 @@ def test_every_script_is_listed_and_tested():
     for name in SCRIPTS:
         assert f"]({name}.py)" in readme
         assert f"test_{name}" in globals()
+
+
+def test_tutorial():
+    """The script is the code of the tutorial, which test_documents.py runs and checks."""
+    cells = re.split(r"^# %%.*\n", (EXAMPLES / "tutorial.py").read_text("utf-8"), flags=re.M)[1:]
+    blocks = read_blocks(EXAMPLES.parent / "docs/getting-started/tutorial.md")
+    shown = [block.code.strip() for block in blocks if block.language == "python"]
+    assert shown == [cell.strip() for cell in cells]
 
 
 @pytest.mark.slow

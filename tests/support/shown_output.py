@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import os
 import re
+import shutil
 from collections.abc import Callable
 from pathlib import Path
 from typing import NamedTuple
@@ -55,6 +56,17 @@ def check_output(block: Block, printed: str) -> None:
         f"{block.page.name} shows\n\n{block.shown}\nbut the code printed\n\n{printed}\n"
         f"If that is right, run: make outputs PAGE={block.page.name}"
     )
+
+
+def check_figures(page: Path, folder: Path) -> None:
+    """Assert that a page's code wrote each figure `images/PAGE/NAME` that it shows to `folder`."""
+    pattern = rf"\]\(([./]*images/{page.stem}/[^)]+)\)"
+    for link in re.findall(pattern, page.read_text("utf-8")):
+        shown = page.parent / link
+        assert (folder / shown.name).is_file(), link
+        if os.environ.get(UPDATE):
+            shown.parent.mkdir(exist_ok=True)
+            shutil.copyfile(folder / shown.name, shown)
 
 
 def matches(shown: str, printed: str) -> bool:
