@@ -165,6 +165,14 @@ def test_generated_tables_are_current(monkeypatch):
             assert f"[`{name}`]" in text or not (cls.theorems or document.stem == "catalog")
 
 
+def test_word_budgets():
+    """Run make words to see which pages are too long."""
+    script = runpy.run_path(str(ROOT / ".ci/words.py"))
+    assert script["core_pages"](ROOT) <= script["count_pages"](ROOT).keys()
+    for part, words in script["count_totals"](ROOT).items():
+        assert 0 < words <= script["TOTALS"][part], part
+
+
 def test_architecture_lists_every_package():
     text = (ROOT / "docs/architecture.md").read_text()
     for path in (ROOT / "src/asgrad").iterdir():
