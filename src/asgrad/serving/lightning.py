@@ -2,14 +2,21 @@
 
 from __future__ import annotations
 
+import atexit
 import math
+import os
+import shutil
 import sys
+import tempfile
 from collections.abc import Callable, Mapping
-from functools import partial
+from contextlib import ExitStack
+from functools import cached_property, partial
 from typing import TYPE_CHECKING, Any
 
-from asgrad.errors import AsgradError
+from asgrad.errors import AsgradError, warn_on_error
+from asgrad.serving._trainers.missed_events import Counter, find_missed_events
 from asgrad.serving._trainers.trainer_callback import JoinCallbackBase
+from asgrad.serving._trainers.weight_averaging import SwaClock, find_swa, has_batch_norm_epoch
 from asgrad.serving._worker.process_group import find_wrappers
 
 if TYPE_CHECKING:
@@ -43,8 +50,8 @@ class JoinCallback(JoinCallbackBase, Callback):
     ----------
     **options
         Keyword arguments of `asgrad.join`. `total_steps` replaces the trainer's length as the
-        budget. With ``total_steps=None``, the trainer keeps its own length, schedule and
-        checkpoints, and does not wait for the final model.
+        budget, and a shorter trainer repeats its data. With ``total_steps=None``, the trainer keeps
+        its own length, schedule and checkpoints, and does not wait for the final model.
 
     Attributes
     ----------
@@ -53,6 +60,15 @@ class JoinCallback(JoinCallbackBase, Callback):
     """
 
     _saved_position = 0
+    _n_epochs = 0
+    """The number of epochs that the trainer would run alone, or 0 if it is unknown."""
+    _swa: SwaClock | None = None
+    _is_in_batch_norm_epoch = False
+
+    @cached_property
+    def _undo(self) -> ExitStack:
+        """Takes back the changes to the trainer and its callbacks."""
+        return ExitStack()
 
     def state_dict(self) -> dict[str, Any]:
         """Return the position in the shared schedule; `global_step` counts one worker's steps."""
@@ -64,6 +80,7 @@ class JoinCallback(JoinCallbackBase, Callback):
 
     def on_fit_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
         """Join the run."""
+        self._undo.close()  # if the last call of fit raised
         group = None
         if trainer.world_size > 1:
             if not (wrappers := find_wrappers(trainer.strategy.model)):
@@ -82,9 +99,7 @@ class JoinCallback(JoinCallbackBase, Callback):
         The data hooks have run by now, so a seeded split is equal on all workers.
         """
         self._link.reseed()
-        position = self._saved_position or trainer.global_step // len(trainer.optimizers or [0])
-        self._share_budget(_count_steps(trainer), position)
-        self._saved_position = 0
+        self._share_length(trainer)
         hook = type(pl_module).lr_scheduler_step
         if pl_module.automatic_optimization and hook.__qualname__.startswith("LightningModule."):
             for config in trainer.lr_scheduler_configs:
@@ -92,8 +107,49 @@ class JoinCallback(JoinCallbackBase, Callback):
                     self._follow(config.scheduler, _make_step_count(trainer, config))
         for checkpoint in trainer.checkpoint_callbacks:
             for name in _SAVING_HOOKS:
-                method = partial(getattr(type(checkpoint), name), checkpoint)
-                setattr(checkpoint, name, partial(self._call_if_writer, method))
+                self._wrap(checkpoint, name, self._call_if_writer)
+        # No hook runs before, or after, all the others at the end of training.
+        self._wrap(trainer.fit_loop, "on_run_end", partial(self._end_training, trainer))
+
+    def _share_length(self, trainer: Trainer) -> None:
+        """Make the trainer's length the run's budget, or let it train up to a longer budget."""
+        loop = trainer.fit_loop
+        swa = None if self._is_independent else find_swa(trainer)
+        max_epochs = loop.max_epochs or 0
+        own_epochs = max_epochs - has_batch_norm_epoch(swa)
+        loop.max_epochs = own_epochs
+        n_steps = _count_steps(trainer)
+        position = self._saved_position or trainer.global_step // len(trainer.optimizers or [0])
+        self._share_budget(n_steps, position)
+        self._saved_position = 0
+        self._n_epochs = 0
+        self._swa = None
+        self._is_in_batch_norm_epoch = False
+        if not self._n_steps:
+            loop.max_epochs = max_epochs
+            return
+        self._undo.callback(setattr, loop, "max_epochs", own_epochs)
+        self._n_epochs = _count_epochs(trainer, n_steps)
+        if swa is not None and self._n_epochs:
+            self._swa = SwaClock(swa, self._n_epochs)
+            self._undo.callback(self._swa.release)
+            self._swa.prepare_epoch(trainer.current_epoch, self._link.run.progress)
+        if n_steps and (factor := math.ceil((self._total_steps or 0) / n_steps)) > 1:
+            if own_epochs > 0:
+                loop.max_epochs = factor * own_epochs
+            if trainer.max_steps > 0:
+                self._set(loop.epoch_loop, "max_steps", factor * trainer.max_steps)
+
+    def _set(self, owner: object, name: str, value: object) -> None:
+        """Change an attribute until the end of fitting."""
+        self._undo.callback(setattr, owner, name, getattr(owner, name))
+        setattr(owner, name, value)
+
+    def _wrap(self, owner: object, name: str, wrapper: Callable[..., None]) -> None:
+        """Until the end of fitting, replace a method by `wrapper`, which receives it first."""
+        method = partial(getattr(type(owner), name), owner)
+        setattr(owner, name, partial(wrapper, method))
+        self._undo.callback(vars(owner).pop, name, None)
 
     def _call_if_writer(self, hook: Callable[..., None], *arguments: object) -> None:
         if self._may_write:
@@ -111,6 +167,7 @@ class JoinCallback(JoinCallbackBase, Callback):
         """Count the batch's samples; a forward hook would miss steps that never call `forward`."""
         if self.worker is not None:
             self._link.observe_batch(batch, "samples_per_step" not in self._options)
+            self._follow_only([config.scheduler for config in trainer.lr_scheduler_configs])
 
     def on_train_batch_end(
         self,
@@ -122,6 +179,8 @@ class JoinCallback(JoinCallbackBase, Callback):
     ) -> None:
         """Record the loss, step the schedule, and stop training if the run is over."""
         assert self.worker is not None
+        if self._is_in_batch_norm_epoch:
+            return
         loss = outputs.get("loss") if isinstance(outputs, Mapping) else outputs
         if loss is not None:  # Lightning has divided it by the number of accumulated batches
             self.worker.log(loss=loss * trainer.accumulate_grad_batches)
@@ -129,19 +188,54 @@ class JoinCallback(JoinCallbackBase, Callback):
         if is_last_batch or 0 <= trainer.max_steps <= trainer.global_step:
             self._wait()  # before the last validation and checkpoint
         self._step_schedulers()
-        trainer.should_stop = trainer.should_stop or self.worker.done
+        if self.worker.done:
+            trainer.should_stop = True
+            period = trainer.check_val_every_n_epoch or 1
+            is_cut_short = trainer.current_epoch + 1 < self._n_epochs
+            if is_cut_short and 1 < period <= self._n_epochs:  # validate the final model
+                self._set(trainer, "check_val_every_n_epoch", 1)
 
-    def on_train_end(self, trainer: Trainer, pl_module: LightningModule) -> None:
-        """Load the final model and leave the run."""
-        self._wait()
+    def on_train_epoch_end(self, trainer: Trainer, pl_module: LightningModule) -> None:
+        """Keep stochastic weight averaging on the run's clock."""
+        if self._swa is None or self._is_in_batch_norm_epoch:
+            return
+        epoch = trainer.current_epoch
+        if not self._link.run.done:
+            self._swa.prepare_epoch(epoch + 1, self._link.run.progress)
+        elif self._swa.end(epoch):
+            self._is_in_batch_norm_epoch = True
+            self._link.ignore_steps()  # Lightning ends that epoch with an empty optimizer step
+            trainer.should_stop = False
+            trainer.fit_loop.max_epochs = epoch + 2
+
+    def _end_training(self, trainer: Trainer, run_hooks: Callable[[], None]) -> None:
+        """Load the final model, run the `on_train_end` hooks, which may change it, and leave."""
+        is_early_stop = trainer.should_stop and not self._link.run.done
+        self._wait(is_early_stop)
+        run_hooks()
+        if self._n_steps and not is_early_stop:
+            self._report_missed_events(trainer)
         self._leave()
+        if not self._may_write:
+            _save_stand_in_checkpoint(trainer)
+
+    def _report_missed_events(self, trainer: Trainer) -> None:
+        epochs = Counter("epoch", trainer.current_epoch, self._n_epochs)
+        n_optimizers = len(trainer.optimizers or [0])
+        steps = Counter("step", trainer.global_step, self._n_steps * n_optimizers)
+        ignored = [self] if self._may_write else [self, *trainer.checkpoint_callbacks]
+        shortfalls = []
+        if self._swa is not None:
+            ignored.append(self._swa.callback)
+            shortfalls += self._swa.find_shortfalls(epochs)
+        owners = [each for each in trainer.callbacks if each not in ignored]
+        shortfalls += find_missed_events([*owners, trainer.lightning_module], [epochs, steps])
+        self._report(shortfalls)
 
     def on_fit_end(self, trainer: Trainer, pl_module: LightningModule) -> None:
-        """Give the checkpoint callbacks their own hooks back."""
-        for checkpoint in trainer.checkpoint_callbacks:
-            for name in _SAVING_HOOKS:
-                vars(checkpoint).pop(name, None)
-        self._leave()  # on_train_end is skipped if there is nothing to train
+        """Give the trainer and its callbacks their own settings back."""
+        self._undo.close()
+        self._leave()  # if there was nothing to train
 
     def on_exception(
         self, trainer: Trainer, pl_module: LightningModule, exception: BaseException
@@ -150,12 +244,39 @@ class JoinCallback(JoinCallbackBase, Callback):
         self._leave(exception)
 
 
+def _save_stand_in_checkpoint(trainer: Trainer) -> None:
+    """Make the final model the best checkpoint of a worker that has written none.
+
+    `Trainer.test` loads that checkpoint by default. The file is deleted when the program ends.
+    """
+    callbacks: list[Any] = [
+        each
+        for each in trainer.checkpoint_callbacks
+        if getattr(each, "save_top_k", 0) and not getattr(each, "best_model_path", True)
+    ]
+    if not callbacks or trainer.fast_dev_run:
+        return
+    folder = tempfile.mkdtemp(prefix="asgrad-")
+    atexit.register(shutil.rmtree, folder, ignore_errors=True)
+    path = trainer.strategy.broadcast(os.path.join(folder, "final.ckpt"))
+    with warn_on_error("JoinCallback: this worker has no best checkpoint; use trainer.test(model)"):
+        trainer.save_checkpoint(path, weights_only=True)
+        for callback in callbacks:
+            callback.best_model_path = path
+
+
 def _count_steps(trainer: Trainer) -> int:
     """Return the number of iterations that the trainer would run alone, or 0 if it is unknown."""
     n_steps = trainer.estimated_stepping_batches
     if trainer.max_steps > 0:  # it counts the step of every optimizer
         n_steps = min(n_steps, math.ceil(trainer.max_steps / len(trainer.optimizers or [0])))
     return int(n_steps) if 0 < n_steps < math.inf else 0
+
+
+def _count_epochs(trainer: Trainer, n_steps: int) -> int:
+    """Return the number of epochs that `n_steps` iterations take, or 0 if it is unknown."""
+    per_epoch = trainer.num_training_batches / trainer.accumulate_grad_batches
+    return math.ceil(n_steps / math.ceil(per_epoch)) if 0 < per_epoch < math.inf else 0
 
 
 def _make_step_count(trainer: Trainer, config: LRSchedulerConfig) -> Callable[[int], int]:

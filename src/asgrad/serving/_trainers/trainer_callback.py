@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from typing import TYPE_CHECKING, Any
 
 from torch.optim.lr_scheduler import LRScheduler, ReduceLROnPlateau
@@ -11,6 +11,7 @@ from asgrad.errors import check_integer
 from asgrad.serving._worker.joining import join
 from asgrad.serving._worker.schedule import FollowingScheduler, move_schedulers
 from asgrad.serving._worker.worker import TrainerLink, Worker
+from asgrad.serving.messages import Shortfall
 
 if TYPE_CHECKING:
     from torch.nn import Module
@@ -38,6 +39,7 @@ class JoinCallbackBase:
         self._options = options
         self.worker: Worker | None = None
         self._is_joined = False
+        self._is_late = False
         self._n_steps = 0
         """The length of the trainer's schedule in optimizer steps, or 0 if it is not shared."""
         self._schedules: list[tuple[FollowingScheduler, Callable[[int], int]]] = []
@@ -55,6 +57,7 @@ class JoinCallbackBase:
         self._link = TrainerLink(worker, reseed_now)
         self.worker = worker
         self._is_joined = True
+        self._is_late = self._link.run.done
         self._n_steps = 0
 
     def _share_budget(self, n_steps: int, position: int) -> None:
@@ -81,6 +84,18 @@ class JoinCallbackBase:
             self._schedules.append((follower, count_steps))
             self._step_schedulers()
 
+    def _follow_only(self, schedulers: list[object]) -> None:
+        """Release the schedulers that the trainer no longer has, because it has replaced them."""
+        for schedule in list(self._schedules):
+            if schedule[0].scheduler not in schedulers:
+                schedule[0].release()
+                self._schedules.remove(schedule)
+
+    def _report(self, shortfalls: Iterable[Shortfall]) -> None:
+        """Warn of `shortfalls`, unless this worker came too late to train at all."""
+        for shortfall in () if self._is_late else shortfalls:
+            self._link.report(shortfall)
+
     def _get_position(self) -> int:
         """Return the step of the trainer's schedule that corresponds to the run's progress."""
         assert self.worker is not None
@@ -97,10 +112,10 @@ class JoinCallbackBase:
         ]
         move_schedulers(targets)
 
-    def _wait(self) -> None:
+    def _wait(self, is_early_stop: bool = False) -> None:
         """Stop training, and load the run's final model."""
         if self.worker is not None and self._is_joined and not self._is_independent:
-            self.worker.wait()
+            self.worker.wait(early_stop=is_early_stop)
 
     def _leave(self, error: BaseException | None = None) -> None:
         """Leave the run, if joined. The remaining progress is sent unless there is an `error`."""

@@ -115,6 +115,8 @@ class LoopAudit:
                 self._n_surprises += 1
         if self._n_steps > _N_EARLY_STEPS:
             self._report_early_jump()
+        if self._state.run.progress >= MIN_SPENT_BUDGET:  # the server may not listen after the end
+            self._judge()
 
     def end_exchange(self) -> None:
         """After a step and its exchange: take the checksums that the next step needs, if any."""
@@ -134,10 +136,7 @@ class LoopAudit:
         self._is_active = False
         self._before_gap = None
         self._report_early_jump()
-        if 0 < self._n_loads <= _MAX_LOADS and self._n_steps > _N_EARLY_STEPS:
-            self._report_jump("load_state_dict replaced the model during training.")
-        if self._n_idle_steps >= _MIN_IDLE_STEPS and 2 * self._n_idle_steps > self._n_steps:
-            self._report_idle_steps()
+        self._judge()
 
     def close(self) -> None:
         """Finish as the worker leaves without an error."""
@@ -146,6 +145,13 @@ class LoopAudit:
         elif self._is_active:
             self._log_early_end()
         self.finish()
+
+    def _judge(self) -> None:
+        """Report the shortfalls that depend on the length of the loop."""
+        if 0 < self._n_loads <= _MAX_LOADS and self._n_steps > _N_EARLY_STEPS:
+            self._report_jump("load_state_dict replaced the model during training.")
+        if self._n_idle_steps >= _MIN_IDLE_STEPS and 2 * self._n_idle_steps > self._n_steps:
+            self._report_idle_steps()
 
     def _observe_load(self, *_: object) -> None:
         """Remember the model before a load. Weights that are swapped back change nothing."""

@@ -426,6 +426,10 @@ class TrainerLink:
         if hasattr(self._worker, "_exchange"):
             self._worker._audit.report(shortfall)
 
+    def ignore_steps(self) -> None:
+        """Let optimizer steps after the end of the run no longer reset the model."""
+        self._worker._counter.stop()
+
     def observe_rate(self) -> None:
         """Record the learning rate before a scheduler changes it."""
         self._worker._state.observe_rate()
