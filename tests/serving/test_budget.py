@@ -144,6 +144,7 @@ def test_any_scheduler_follows_the_progress(name):
     assert type(scheduler) is type(reference)
 
 
+@pytest.mark.filterwarnings("ignore:.*The learning rate was 0")
 def test_waiting_worker_gets_the_final_model_and_the_straggler_is_damped(serve, threads):
     finish, has_ended = serve(EXACT_DEFAULT, workers=2), threading.Event()
     together = threading.Barrier(2)

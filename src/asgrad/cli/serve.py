@@ -17,7 +17,7 @@ from asgrad.cli.evaluation import METRICS, describe, load_evaluate, log_evaluati
 from asgrad.cli.options import DURATION, METHOD, OUTPUT, WORKERS, make_parameter, set_signature
 from asgrad.cli.output import exit_interrupted, print_page
 from asgrad.cli.reporter import Reporter
-from asgrad.cli.status import print_time_split, print_workers
+from asgrad.cli.status import print_time_split, print_warnings, print_workers
 from asgrad.errors import AsgradError, check_positive, pluralize
 
 if TYPE_CHECKING:
@@ -185,6 +185,7 @@ def _print_run(reporter: Reporter, run: ServedRun, options: dict[str, Any]) -> N
     )
     print_workers(reporter, run.workers)
     print_time_split(reporter, run.seconds)
+    print_warnings(reporter, run.warnings)
     if _evaluates(options) and run.result.steps.size:
         metrics = {name: getattr(run.result, name)[-1] for name in METRICS}
         reporter.record(metrics=metrics)

@@ -53,6 +53,14 @@ def status(
     print_workers(reporter, workers, now if is_live else None)
     if "seconds" in metadata:
         print_time_split(reporter, metadata["seconds"])
+    print_warnings(reporter, stored.get("warnings", []))
+
+
+def print_warnings(reporter: Reporter, warnings: list[str]) -> None:
+    """Print the ways in which a served run did not do what was asked."""
+    reporter.record(run_warnings=warnings)
+    for text in warnings:
+        print(f"Warning: {text}")
 
 
 def print_workers(

@@ -24,10 +24,12 @@ def write_served_page(result: TrainingResult, folder: Path) -> None:
 
 
 def with_goodput(context: ReportContext, folder: Path) -> ReportContext:
-    """Add the workers' time by activity and their totals to the report of the run in `folder`."""
+    """Add the warnings, the workers' time and their totals to the report of the run in `folder`."""
+    status = read_served_json(folder, STATUS_FILE)
+    sections = [Section("Warnings", status["warnings"])] if status.get("warnings") else []
     seconds = read_served_json(folder).get("seconds")
     if not seconds or not (total := sum(seconds.values())):
-        return context
+        return replace(context, sections=[*context.sections, *sections])
     split = [
         [text, f"{seconds[name]:,.1f}", f"{seconds[name] / total:.1%}"]
         for name, text in ACTIVITIES.items()
@@ -38,9 +40,10 @@ def with_goodput(context: ReportContext, folder: Path) -> ReportContext:
             *(f"{worker[key]:,}" for key in ("n_joined", "n_updates", "steps", "samples")),
             *(format_bytes(worker[key]) for key in ("bytes_up", "bytes_down")),
         ]
-        for index, worker in enumerate(read_served_json(folder, STATUS_FILE)["workers"])
+        for index, worker in enumerate(status["workers"])
     ]
     columns = ["worker", "joins", "updates", "steps", "samples", "sent", "received"]
     html = format_html(TextTable(["activity", "seconds", "share"], split), "time by activity")
     html += format_html(TextTable(columns, workers), "workers")
-    return replace(context, sections=[Section("Goodput", [describe_goodput(seconds)], html=html)])
+    sections.append(Section("Goodput", [describe_goodput(seconds)], html=html))
+    return replace(context, sections=sections)

@@ -9,7 +9,7 @@ import shutil
 import time
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager, suppress
-from dataclasses import asdict, dataclass, replace
+from dataclasses import asdict, dataclass, field, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -35,7 +35,7 @@ from asgrad._utils.files import (
 )
 from asgrad._utils.shell import quoted
 from asgrad._utils.system import defer_ctrl_c
-from asgrad.errors import AsgradError, pluralize, warn_on_error
+from asgrad.errors import AsgradError, pluralize, warn, warn_on_error
 from asgrad.problems.remote_model import INITIAL_ARRAYS_FILE, Evaluate, write_initial_arrays
 from asgrad.serving._server.goodput import split_time
 from asgrad.serving._server.page import write_served_page
@@ -87,6 +87,8 @@ class ServedRun:
         The workers' time by activity: training, discarded, unfinished, download, upload, waiting.
     n_failed : int
         Number of copies of the script that `launch` started and that ended with an error.
+    warnings : list of str
+        The ways in which the run did not do what was asked, such as a budget that was not reached.
     """
 
     folder: Path
@@ -95,6 +97,7 @@ class ServedRun:
     workers: list[WorkerStatistics]
     seconds: dict[str, float]
     n_failed: int = 0
+    warnings: list[str] = field(default_factory=list)
 
     @property
     def trace(self) -> Trace:
@@ -163,6 +166,9 @@ class ServedFolderWriter:
         """The ID by which workers recognize their run when it is resumed."""
         self._log = MetricsLog(folder / WORKER_METRICS_FILE, resume)
         self._board = WorkerBoard(folder)
+        self.warnings: list[str] = []
+        self._n_reported_warnings = 0
+        """The number of `warnings` that report.html has."""
         if resume and not is_finished:
             write_metadata(folder, self._metadata)
 
@@ -212,6 +218,7 @@ class ServedFolderWriter:
             "step": step,
             "seconds": seconds,
             "workers": [asdict(worker) for worker in workers],
+            "warnings": self.warnings,
         }
         with suppress(OSError):  # a failed checkpoint warns about a full disk
             temporary = self.folder / f".{STATUS_FILE}.writing"
@@ -251,7 +258,16 @@ class ServedFolderWriter:
         write_metadata(folder, self._metadata | {"seconds": seconds})
         self.write_status(status, trace.n_steps, trace.header.end_time, workers)
         write_served_page(result, folder)
-        return ServedRun(folder, result, status, workers, seconds)
+        self._n_reported_warnings = len(self.warnings)
+        return ServedRun(folder, result, status, workers, seconds, warnings=self.warnings)
+
+    def publish_warnings(self, run: ServedRun) -> None:
+        """Issue the warnings of a saved run, and store those that its workers have sent since."""
+        if len(self.warnings) > self._n_reported_warnings and not self.is_finished:
+            self.write_status(run.status, run.trace.n_steps, run.trace.header.end_time, run.workers)
+            write_served_page(run.result, self.folder)
+        for text in run.warnings:
+            warn(f"serve: {text}")
 
     def read_result(self, result: TrainingResult) -> ServedRun:
         """Return a finished run as it was saved; `result` is the state of its last checkpoint."""
@@ -264,6 +280,7 @@ class ServedFolderWriter:
             status=status["state"],
             workers=[WorkerStatistics(**fields) for fields in status["workers"]],
             seconds=read_served_json(self.folder)["seconds"],
+            warnings=status.get("warnings", []),
         )
 
     def _write_model_files(self, arrays: Mapping[str, np.ndarray]) -> None:

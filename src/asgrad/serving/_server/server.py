@@ -66,6 +66,7 @@ from asgrad.training.workers.ray.connection import connect, import_ray
 Resume = bool | Literal["auto"]
 FINISHED = "workers finished"
 _PROGRESS_SECONDS = 10.0
+_STOPPED_EARLY = StopReason.INTERRUPTED, StopReason.CALLBACK, StopReason.DIVERGED
 
 
 def serve(
@@ -364,6 +365,7 @@ class RunServer:
         download, method = self._recipe.download, self._recipe.method
         budget = Budget(settings, method, members)
         own_data = OwnData(members, settings.stepsize) if settings.gradient_correction else None
+        self._writer.warnings = budget.shortfalls.texts
         backend = ServedWorkers(
             members=members,
             open_membership=method.open_membership,
@@ -402,6 +404,8 @@ class RunServer:
             stop.runtime = None
             del training  # it holds the server's arrays
             members.endpoint.on_error = None
+            if result.status not in _STOPPED_EARLY and not self._writer.is_finished:
+                budget.check_outcome(result.trace.n_steps, result.trace.header.end_time)
             run = self._save(result, problem, members)
         if run.status not in UNFINISHED:  # otherwise the workers wait for a resume
             with warn_on_error("serve: the run was saved, but not every worker got the model"):
@@ -413,6 +417,7 @@ class RunServer:
         if own_data:
             own_data.warn_of_weights()
         budget.stragglers.warn_of_tail()
+        self._writer.publish_warnings(run)
         return run
 
     def _save(self, result: TrainingResult, problem: Served, members: Membership) -> ServedRun:

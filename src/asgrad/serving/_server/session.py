@@ -255,6 +255,8 @@ class ServedSession(Session):
                 sender = members.by_connection.get(connection_id)
                 if isinstance(message, messages.Hello):
                     members.register(connection_id, message)
+                elif isinstance(message, messages.Shortfall):
+                    self._budget.shortfalls.record(sender, message)
                 elif sender and isinstance(message, messages.Goodbye):
                     members.remove(sender, "finished", quietly=True)
             for member in members.find_timed_out():
@@ -340,12 +342,15 @@ class ServedSession(Session):
             if previous := members.by_connection.get(message.previous_connection):
                 self._remove(previous, "disconnected")
             members.register(connection_id, message)
+        elif isinstance(message, messages.Shortfall):
+            self._budget.shortfalls.record(member, message)
         elif member is None:
             members.answer_non_member(connection_id, message)
         elif isinstance(message, messages.Goodbye):
             self._remove(member, "failed" if message.reason else LEFT, message.reason)
         elif isinstance(message, messages.Finished):
             member.has_finished = True
+            self._budget.shortfalls.is_stopped_on_purpose |= message.is_early_stop
             self._remove(member, LEFT)
         elif isinstance(message, messages.StepBudget):
             self._budget.consider(member, message)

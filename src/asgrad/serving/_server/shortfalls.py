@@ -27,26 +27,24 @@ class Shortfalls:
 
     def __init__(self, members: Membership):
         self._members = members
-        self._texts: dict[str, str] = {}
+        self._kinds: set[str] = set()
+        self.texts: list[str] = []
+        """The text of each shortfall. The list grows in place, so the summary can share it."""
         self.is_stopped_on_purpose = False
         """Whether a loop has said that it stops early, so that the budget need not be spent."""
 
-    @property
-    def texts(self) -> list[str]:
-        """One or two sentences for each shortfall, in the order of their discovery."""
-        return list(self._texts.values())
-
-    def record(self, member: Member, shortfall: Shortfall) -> None:
-        """Record a shortfall that a worker has found."""
-        if len(self._texts) < _MAX_KINDS:
-            source = f"worker {member.slot}" if member.slot >= 0 else member.name
-            text = sanitize_name(shortfall.text, _MAX_LENGTH)
-            self._texts.setdefault(shortfall.kind, f"{source}: {text}")
+    def record(self, member: Member | None, shortfall: Shortfall) -> None:
+        """Record a shortfall that a worker has found. It may have left since."""
+        if shortfall.kind not in self._kinds and len(self._kinds) < _MAX_KINDS:
+            source = f"worker {member.slot}" if member and member.slot >= 0 else "a worker"
+            self._kinds.add(shortfall.kind)
+            self.texts.append(f"{source}: {sanitize_name(shortfall.text, _MAX_LENGTH)}")
 
     def announce(self, shortfall: Shortfall) -> None:
         """Record a shortfall that the server has found, and send it to the connected workers."""
-        if shortfall.kind not in self._texts:
-            self._texts[shortfall.kind] = shortfall.text
+        if shortfall.kind not in self._kinds:
+            self._kinds.add(shortfall.kind)
+            self.texts.append(shortfall.text)
             for connection_id in self._members.by_connection:
                 self._members.endpoint.post(connection_id, shortfall)
 
