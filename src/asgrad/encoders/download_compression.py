@@ -15,6 +15,7 @@ from asgrad.encoders.wire_formats import (
     format_index,
     payload_bytes,
     quantize,
+    quantize_block,
 )
 from asgrad.kernels import inlined
 from asgrad.kernels.vectors import flattened
@@ -39,9 +40,7 @@ def publish_model(format, x, x_new, residual, payload):
         end, message = first + BLOCK, payload[block_offset(format, first) :]
         old, new, error = x[first:end], x_new[first:end], residual[first:end]
         flat_old, flat_new, flat_error = flattened(old), flattened(new), flattened(error)
-        for i in range(flat_old.size):
-            flat_error[i] += flat_new[i] - flat_old[i]
-            flat_new[i] = flat_old[i]
+        _defer_step(flat_old, flat_new, flat_error)
         if x.shape[1] == 1:  # contiguous, so it is vectorized
             quantize(format, flat_error, message)
             add_dequantized(format, message, flat_new)
@@ -49,6 +48,22 @@ def publish_model(format, x, x_new, residual, payload):
         for lane in range(x.shape[1] - 1, -1, -1):
             quantize(format, error[:, lane], message)
             add_dequantized(format, message, new[:, lane])
+
+
+@inlined
+def publish_block(format, x, x_new, residual, payload, ahead):
+    """Apply `publish_model` to one block of flat arrays. See `quantize_block` for `ahead`."""
+    _defer_step(x, x_new, residual)
+    quantize_block(format, residual, payload, ahead)
+    add_dequantized(format, payload, x_new)
+
+
+@inlined
+def _defer_step(x, x_new, residual):
+    """Add the step from `x` to `x_new` to `residual`, and reset `x_new` to `x`."""
+    for i in range(x.size):
+        residual[i] += x_new[i] - x[i]
+        x_new[i] = x[i]
 
 
 @dataclass(frozen=True)

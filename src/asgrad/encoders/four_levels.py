@@ -39,6 +39,7 @@ from asgrad.kernels.simd import (
     zero_vector,
 )
 from asgrad.kernels.simd_elements import absolute, count_bits, greater_bits
+from asgrad.kernels.vectors import prefetch
 
 HEADER_BYTES = 16
 _MIN_LEVEL = 4 * float(np.finfo(np.float32).tiny)  # half of it must survive flushing to zero
@@ -48,15 +49,18 @@ _ONLY, _INNER, _OUTER = 0.7, 0.45, 1.4
 
 
 @inlined
-def quantize_int2z(values, block):
-    """Quantize `values` into one int2z `block`, and leave the quantization errors in `values`."""
+def quantize_int2z(values, block, ahead):
+    """Quantize `values` into one int2z `block`, and leave the quantization errors in `values`.
+
+    Meanwhile, as many elements of each array in the tuple `ahead` are prefetched.
+    """
     levels = block[:HEADER_BYTES].view(np.float32)
     if has_dense_groups(values):
-        _fit_levels(values, levels, True)
-        _round_to_levels(values, levels, block, True)
+        _fit_levels(values, levels, ahead, True)
+        _round_to_levels(values, levels, block, ahead, True)
     else:
-        _fit_levels(values, levels, False)
-        _round_to_levels(values, levels, block, False)
+        _fit_levels(values, levels, ahead, False)
+        _round_to_levels(values, levels, block, ahead, False)
 
 
 @inlined
@@ -70,17 +74,16 @@ def add_int2z(block, values):
 
 
 @inlined
-def _fit_levels(values, levels, is_dense):
+def _fit_levels(values, levels, ahead, is_dense):
     """Write the four `levels` of a block of `values`. Either all are finite, or all are NaN."""
     rms, has_zero = _measure(values, is_dense)
-    if not has_zero:
-        _write_means(values, -rms, 0.0, rms, levels, is_dense)
-    elif _leans_negative(values, is_dense):
-        _write_means(values, -_OUTER * rms, -_INNER * rms, _ONLY * rms, levels, is_dense)
-        levels[2] = 0
-    else:
-        _write_means(values, -_ONLY * rms, _INNER * rms, _OUTER * rms, levels, is_dense)
-        levels[1] = 0
+    low, middle, high = -1.0, 0.0, 1.0
+    if has_zero:
+        is_mirrored = _leans_negative(values, is_dense)
+        low, middle, high = (-_OUTER, -_INNER, _ONLY) if is_mirrored else (-_ONLY, _INNER, _OUTER)
+    _write_means(values, low * rms, middle * rms, high * rms, levels, ahead, is_dense)
+    if has_zero:
+        levels[2 if middle < 0 else 1] = 0
     is_finite = np.isfinite(rms)
     for i in range(levels.size):
         is_finite &= np.isfinite(levels[i])
@@ -116,7 +119,7 @@ def _leans_negative(values, is_dense):
 
 
 @inlined
-def _write_means(values, low, middle, high, levels, is_dense):
+def _write_means(values, low, middle, high, levels, ahead, is_dense):
     """Write to `levels` the means of the four parts into which three thresholds split `values`.
 
     An empty part gets one of its thresholds, which keeps the levels in order.
@@ -129,6 +132,7 @@ def _write_means(values, low, middle, high, levels, is_dense):
     n_above_low = n_above_middle = n_above_high = 0
     for first in range(0, values.size, GROUP):
         group = load_group(values, first, is_dense)
+        _prefetch_all(ahead, first >> 1)
         above_low = select_greater(group, lows, group, zeros)
         above_middle = select_greater(group, middles, group, zeros)
         sums_0 = add(sums_0, select_greater(group, lows, zeros, group))
@@ -148,6 +152,12 @@ def _write_means(values, low, middle, high, levels, is_dense):
 
 
 @inlined
+def _prefetch_all(arrays, index):
+    for array in arrays:
+        prefetch(array, index)
+
+
+@inlined
 def _mean(sums, count, default):
     return add_elements(sums) / count if count > 0 else default
 
@@ -159,7 +169,7 @@ def _repeat(number, values):
 
 
 @inlined
-def _round_to_levels(values, levels, block, is_dense):
+def _round_to_levels(values, levels, block, ahead, is_dense):
     """Write the bits of each value's nearest level to `block`, and subtract that level."""
     level_0, level_1, level_2, level_3 = _repeat_levels(levels, values)
     low = _repeat((np.float64(levels[0]) + levels[1]) / 2, values)
@@ -168,6 +178,7 @@ def _round_to_levels(values, levels, block, is_dense):
     offset = np.uint64(HEADER_BYTES)
     for first in range(0, values.size, GROUP):
         group = load_group(values, first, is_dense)
+        _prefetch_all(ahead, values.size + first >> 1)
         upper_level = select_greater(group, high, level_3, level_2)
         lower_level = select_greater(group, low, level_1, level_0)
         level = select_greater(group, middle, upper_level, lower_level)

@@ -25,7 +25,7 @@ from asgrad.encoders.wire_formats import (
     check_payload,
     format_index,
     payload_bytes,
-    quantize,
+    quantize_block,
 )
 from asgrad.kernels import noinline
 from asgrad.kernels.checksum import combine_sums, sum_words
@@ -149,7 +149,9 @@ def _encode_span(format, first, y, x, sent, residual, factor, payload):
                 error[i] += factor * (old[i] - new[i])
         checksum += sum_words(old, begin)
         if end == block_end:
-            quantize(format, residual[block:end], payload[block_offset(format, block) :])
+            ahead = y[end - first :], x[end:], residual[end:], sent[end:]
+            message = payload[block_offset(format, block) :]
+            quantize_block(format, residual[block:end], message, ahead)
     return checksum
 
 

@@ -171,11 +171,23 @@ def quantize(format, residual, payload):
     for first in range(0, residual.size, BLOCK):
         values, block = residual[first : first + BLOCK], payload[block_offset(format, first) :]
         if format == INT2Z:
-            quantize_int2z(values, block)
+            quantize_int2z(values, block, (residual[first + BLOCK :],))
         elif format == INT2:
             quantize_int2(values, block)
         else:
             _quantize_int8(values, block)
+
+
+@inlined
+def quantize_block(format, residual, payload, ahead):
+    """Apply `quantize` to one block, and prefetch the first block of each array in `ahead`.
+
+    int2z computes for about as long as memory takes to deliver a block, so the two should overlap.
+    """
+    if format == INT2Z:
+        quantize_int2z(residual, payload, ahead)
+    else:
+        quantize(format, residual, payload)
 
 
 @noinline

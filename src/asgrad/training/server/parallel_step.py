@@ -17,7 +17,7 @@ import numpy as np
 from numba import types
 
 from asgrad._utils.parallel import for_ranges
-from asgrad.encoders.download_compression import publish_model
+from asgrad.encoders.download_compression import publish_block
 from asgrad.encoders.wire_formats import BLOCK, block_offset, format_index
 from asgrad.engine.replay.buffers import ReplayBuffers
 from asgrad.kernels import KernelPointer, KernelPointerType, compiled, entry_point, inlined
@@ -28,7 +28,6 @@ from asgrad.recipes import Parts
 
 _ELEMENTWISE = (SGD, HeavyBall, Nesterov, DelayedNesterov, Adam, AMSGrad)
 """Optimizers whose kernels treat all coordinates alike and use only `x.size` values per block."""
-_SLICE = 4 * BLOCK  # values; the slices of all arrays fit in the L2 cache
 _DELAY, _DIRECTION = range(2)
 _NO_DOWNLOAD = -1
 
@@ -80,7 +79,7 @@ class ParallelStep:
         download = self._format, buffers.download_residual, buffers.download_payload
 
         def step_range(begin: int, end: int) -> None:
-            scratch = np.empty((2, _SLICE, 1), x.dtype)
+            scratch = np.empty((2, BLOCK, 1), x.dtype)
             self._step_range(
                 self._optimizer, settings, arrays, scale, download, scratch, begin, end
             )
@@ -104,8 +103,8 @@ def _step_range(optimizer, settings, arrays, scale, download, scratch, begin, en
     direction, memory, x, x_new = arrays
     format, residual, payload = download
     in_place = x.ctypes.data == x_new.ctypes.data
-    for first in range(begin, end, _SLICE):
-        last = min(first + _SLICE, end)
+    for first in range(begin, end, BLOCK):
+        last = min(first + BLOCK, end)
         d, old, new = direction[first:last], x[first:last], x_new[first:last]
         if scale != 1:
             d = _scaled(d, scale, scratch[0, : last - first])
@@ -115,7 +114,9 @@ def _step_range(optimizer, settings, arrays, scale, download, scratch, begin, en
         optimizer(parameters, stepsizes, step, delay, d, shifted(memory, first), old, new)
         if format != _NO_DOWNLOAD:
             message = payload[block_offset(format, first) :]
-            publish_model(format, old, new, residual[first:last], message)
+            error = flattened(residual[first:last])
+            ahead = flattened(direction[last:]), flattened(x[last:]), flattened(residual[last:])
+            publish_block(format, flattened(old), flattened(new), error, message, ahead)
 
 
 @inlined
