@@ -68,9 +68,9 @@ def test_update_on_the_server(format, dtype, error_line):
     payload, decoded = encode(format, values)
     decoded = decoded[:, None]
     update = EncodedUpdate(format, payload, DIM, dtype)
-    total = update.decode(0.3)
-    update.add_to(total, 0.1)
-    assert_array_equal(total, decoded * decoded.dtype.type(0.3) + decoded * decoded.dtype.type(0.1))
+    total = update.times(0.3).plus(update.times(0.1)).decode()
+    update.times(0.7).add_to(total)
+    assert_array_equal(total, 0.3 * decoded + 0.1 * decoded + 0.7 * decoded)
     rows = np.array([0, 5, 1023, 1024, DIM - 1, 7])
     assert_array_equal(update[rows], decoded[rows])
     assert "uint8" in error_line(lambda: EncodedUpdate(format, payload[:-1], DIM, dtype))

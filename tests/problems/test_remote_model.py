@@ -116,13 +116,13 @@ def test_deltas_require_matching_model(tmp_path, error_line, resumed):
 
 
 def test_flush_waits_for_slow_disk(tmp_path, monkeypatch):
-    write = recorded_updates.write_arrays
+    write = recorded_updates.save_arrays
 
     def slowly(path, arrays):
         time.sleep(0.3)
         return write(path, arrays)
 
-    monkeypatch.setattr(recorded_updates, "write_arrays", slowly)
+    monkeypatch.setattr(recorded_updates, "save_arrays", slowly)
     writer = DeltaWriter(tmp_path / "d", 1e6)
     writer.add(0, 0, np.zeros(3), np.ones((3, 1)))
     writer.flush()
@@ -146,7 +146,7 @@ def test_full_disk_is_not_blamed_on_the_size_limit(tmp_path, monkeypatch, error_
         raise OSError(28, "No space left on device")
 
     warnings = []
-    monkeypatch.setattr(recorded_updates, "write_arrays", fail)
+    monkeypatch.setattr(recorded_updates, "save_arrays", fail)
     monkeypatch.setattr(recorded_updates, "warn", warnings.append)
     writer = DeltaWriter(tmp_path / "d", 1e6)
     writer.add(0, 0, np.zeros(3), np.zeros((3, 1)))

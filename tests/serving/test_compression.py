@@ -1,5 +1,6 @@
 """Compression of the workers' updates and of the model downloads."""
 
+from concurrent.futures import wait
 from types import SimpleNamespace
 
 import numpy as np
@@ -70,3 +71,29 @@ def test_values_that_no_worker_changes_keep_their_bits(serve, threads, tmp_path,
     for x in (result().state_dict()["x"], *(worker.result(60) for worker in workers)):
         assert torch.equal(x.view(torch.int32) == start.view(torch.int32), is_pruned)
     assert verify_served_run(tmp_path / "run")
+
+
+@pytest.mark.parametrize(
+    ("recipe", "n_workers"),
+    [
+        ("sync+local-steps:n=2", 2),
+        ("sync+local-steps:n=2+nesterov", 6),
+        ("rounds:weights=samples", 3),
+        ("buffered:size=2+adam:weight_decay=0.1", 3),
+        ("ringleader", 2),
+    ],
+)
+def test_updates_that_stay_compressed_replay(
+    serve, threads, tmp_path, monkeypatch, recipe, n_workers
+):
+    """A large model's step decodes up to four updates itself, unless a checkpoint comes first."""
+    monkeypatch.setattr("asgrad.training.server.updates.LARGE", 1)
+    monkeypatch.setattr("asgrad._utils.parallel.LARGE", 1)
+    start, is_pruned = torch.ones(9000), torch.arange(9000) % 3 == 0
+    recipe += "+int2z+download:format=int2z"
+    for steps in (4, 8):
+        result = serve(recipe, steps > 4, workers=n_workers, steps=steps, checkpoint_seconds=0.02)
+        workers = [threads.submit(train_pruned, start, is_pruned, i) for i in range(n_workers)]
+        assert result().trace.n_steps == steps
+        wait(workers, 60)
+    assert 8 in verify_served_run(tmp_path / "run")

@@ -151,6 +151,14 @@ def write_arrays(
 
     `metadata` is stored in the file's header.
     """
+    save_arrays(path, arrays, metadata)
+    return _file_checksum(path)
+
+
+def save_arrays(
+    path: Path, arrays: dict[str, np.ndarray], metadata: dict[str, str] | None = None
+) -> None:
+    """Write arrays as `write_arrays` does, without reading the file again for its checksum."""
     require_safetensors()
     from safetensors.numpy import save_file
 
@@ -163,7 +171,6 @@ def write_arrays(
     except Exception as error:  # safetensors has its own exception types
         raise AsgradError(f"cannot write {path}: {describe_error(error)}.") from error
     flush(path)
-    return _file_checksum(path)
 
 
 def read_arrays(path: Path, checksum: int | None = None) -> dict[str, np.ndarray]:

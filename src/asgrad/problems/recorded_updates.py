@@ -21,7 +21,7 @@ from typing import NamedTuple
 
 import numpy as np
 
-from asgrad._utils.files import replace_path, require_safetensors, write_arrays
+from asgrad._utils.files import replace_path, require_safetensors, save_arrays
 from asgrad._utils.limits import check_file_fits, read_limited
 from asgrad.errors import AsgradError, describe_error, sanitize_name, warn
 from asgrad.kernels.checksum import SMALLEST_CHECKSUM, compute_checksum
@@ -187,7 +187,7 @@ class DeltaWriter:
         try:
             self.folder.mkdir(parents=True, exist_ok=True)
             path = self.folder / f"{self._n_files:06}.safetensors"
-            write_arrays(path.with_suffix(".writing"), pending)
+            save_arrays(path.with_suffix(".writing"), pending)
             replace_path(path.with_suffix(".writing"), path)  # atomic: no partial files
             self._n_files += 1
         except (OSError, AsgradError) as error:

@@ -22,9 +22,10 @@ def unmap_object_store(model_bytes: int) -> None:
     if model_bytes < _MIN_BYTES or sys.platform != "linux":
         return
     with suppress(OSError):
-        for line in Path("/proc/self/maps").read_text("utf-8", "replace").splitlines():
+        lines = Path("/proc/self/maps").read_text("utf-8", "replace").splitlines()
+        for line in [line for line in lines if "/plasma" in line]:
             span, permissions = line.split()[:2]
-            if permissions.endswith("s") and "/plasma" in line:
+            if permissions.endswith("s"):
                 begin, end = (int(address, 16) for address in span.split("-"))
                 region = ctypes.c_void_p(begin), ctypes.c_size_t(end - begin)
                 ctypes.CDLL(None).madvise(*region, mmap.MADV_DONTNEED)

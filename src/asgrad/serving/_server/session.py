@@ -110,6 +110,7 @@ class ServedSession(Session):
     """
 
     sends = True
+    calls_deliver = False
 
     def __init__(self, options: ServedWorkers, context: RunContext):
         self._options = options

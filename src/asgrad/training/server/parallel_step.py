@@ -18,6 +18,7 @@ from numba import types
 
 from asgrad._utils.parallel import for_ranges
 from asgrad.encoders.download_compression import publish_block
+from asgrad.encoders.encoded_update import EncodedUpdate, empty_terms, sum_block, terms_type
 from asgrad.encoders.wire_formats import BLOCK, block_offset, format_index
 from asgrad.engine.replay.buffers import ReplayBuffers
 from asgrad.kernels import KernelPointer, KernelPointerType, compiled, entry_point, inlined
@@ -64,11 +65,18 @@ class ParallelStep:
         return type(parts.optimizer) in _ELEMENTWISE and not overwrites_old_model
 
     def __call__(
-        self, buffers: ReplayBuffers, step: int, scale: float, x: np.ndarray, x_new: np.ndarray
+        self,
+        buffers: ReplayBuffers,
+        step: int,
+        scale: float,
+        x: np.ndarray,
+        x_new: np.ndarray,
+        encoded: EncodedUpdate | None,
     ) -> None:
         """Compute `x_new` from `x` and the recorded direction times `scale`.
 
-        Both models have shape (dim, 1), and they may be one array.
+        Both models have shape (dim, 1), and they may be one array. An `encoded` update replaces the
+        recorded direction.
         """
         delay, address = map(int, self.record)
         candidates = buffers.direction, buffers.gradient, buffers.table_sum
@@ -76,12 +84,13 @@ class ParallelStep:
         x = x_new if self._decays else x  # the loop has written the decayed model there
         settings = self._parameters, buffers.tiled_stepsizes, step, delay
         arrays = direction, buffers.optimizer_memory, x, x_new
+        terms = encoded.terms if encoded else empty_terms(x.dtype)
         download = self._format, buffers.download_residual, buffers.download_payload
 
         def step_range(begin: int, end: int) -> None:
-            scratch = np.empty((2, BLOCK, 1), x.dtype)
+            scratch = np.empty((3, BLOCK, 1), x.dtype)
             self._step_range(
-                self._optimizer, settings, arrays, scale, download, scratch, begin, end
+                self._optimizer, settings, arrays, terms, scale, download, scratch, begin, end
             )
 
         for_ranges(x.size, step_range)
@@ -97,15 +106,19 @@ def record_step(parameters, stepsizes, step, delay, direction, memory, x, x_new)
     parameters[_DIRECTION] = direction.ctypes.data  # float64 holds a user-space address exactly
 
 
-def _step_range(optimizer, settings, arrays, scale, download, scratch, begin, end):
+def _step_range(optimizer, settings, arrays, terms, scale, download, scratch, begin, end):
     """Take the step along scale · direction on the coordinates [begin, end), slice by slice."""
     parameters, stepsizes, step, delay = settings
     direction, memory, x, x_new = arrays
     format, residual, payload = download
     in_place = x.ctypes.data == x_new.ctypes.data
+    is_encoded = terms[2].size > 0
     for first in range(begin, end, BLOCK):
         last = min(first + BLOCK, end)
         d, old, new = direction[first:last], x[first:last], x_new[first:last]
+        if is_encoded:
+            d = scratch[2, : last - first]
+            sum_block(terms, first, flattened(d), True, flattened(scratch[0]))
         if scale != 1:
             d = _scaled(d, scale, scratch[0, : last - first])
         if in_place:  # the download needs the old model, and aliased loops are not vectorized
@@ -115,7 +128,8 @@ def _step_range(optimizer, settings, arrays, scale, download, scratch, begin, en
         if format != _NO_DOWNLOAD:
             message = payload[block_offset(format, first) :]
             error = flattened(residual[first:last])
-            ahead = flattened(direction[last:]), flattened(x[last:]), flattened(residual[last:])
+            next_d = d if is_encoded else direction[last:]
+            ahead = flattened(next_d), flattened(x[last:]), flattened(residual[last:])
             publish_block(format, flattened(old), flattened(new), error, message, ahead)
 
 
@@ -136,6 +150,14 @@ def _compile_step_range(dtype: str) -> Callable[..., None]:
     settings, arrays = types.Tuple(optimizer.args[:4]), types.Tuple(optimizer.args[4:])
     download = types.Tuple((integer, f[:, ::1], types.uint8[::1]))
     signature = types.void(
-        KernelPointerType(optimizer), settings, arrays, f, download, f[:, :, ::1], integer, integer
+        KernelPointerType(optimizer),
+        settings,
+        arrays,
+        terms_type(f),
+        f,
+        download,
+        f[:, :, ::1],
+        integer,
+        integer,
     )
     return entry_point(compiled(signature)(_step_range))

@@ -367,7 +367,9 @@ class ServerRuntime:
         elif is_evaluated:
             due = math.inf
         if self.server.has_timers and not is_virtual:  # virtual workers track the timers themselves
-            due = min(due, max(self.server.next_timer, self.clock()), self.clock() + _TIMER_POLL)
+            due = min(due, max(self.server.next_timer, self.clock()))
+            if self.session.calls_deliver:
+                due = min(due, self.clock() + _TIMER_POLL)
         return min(due, supervisor.criteria.until_time)
 
     def _check_workers(self) -> StopReason | None:

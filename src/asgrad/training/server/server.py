@@ -13,7 +13,7 @@ from dataclasses import dataclass, field
 
 import numpy as np
 
-from asgrad.encoders.encoded_update import EncodedUpdate, as_array
+from asgrad.encoders.encoded_update import Gradient, as_array
 from asgrad.engine.simulation.state_arrays import VACANT, ActionCode
 from asgrad.engine.simulation.state_storage import (
     MAX_RESERVED_JOBS,
@@ -155,7 +155,7 @@ class ParameterServer:
     def arrive(
         self,
         job: Job,
-        gradient: np.ndarray | EncodedUpdate | None,
+        gradient: Gradient | None,
         now: float,
         *,
         more: bool = False,

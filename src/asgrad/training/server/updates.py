@@ -18,7 +18,7 @@ import numpy as np
 from asgrad._utils.parallel import LARGE, for_ranges
 from asgrad._utils.system import check_memory
 from asgrad.encoders import Encoder
-from asgrad.encoders.encoded_update import EncodedUpdate, as_array
+from asgrad.encoders.encoded_update import EncodedUpdate, Gradient, as_array
 from asgrad.engine.replay._estimator_calls import make_server_calls
 from asgrad.engine.replay.buffers import (
     ReplayBuffers,
@@ -62,7 +62,7 @@ _NO_LAYOUT = np.zeros(1, np.int64)
 class _GradientSum:
     """A running sum of gradients that will share one stepsize factor."""
 
-    values: np.ndarray
+    values: Gradient
     """The sum, of shape (dim, 1)."""
     read_step: int
     """The oldest model version at which one of the gradients was computed."""
@@ -119,7 +119,7 @@ class ModelUpdater(ModelStore):
         encoder = parts.encoder
         parts = replace(parts, encoder=None, work=as_estimator(parts.work))
         self._key = key
-        self._gradients: list[np.ndarray] = []
+        self._gradients: list[Gradient] = []
         self._bind_kernels(problem, parts, encoder, dtype, constants)
 
         reads_current = workers is not None and workers.reads_current_model
@@ -157,7 +157,7 @@ class ModelUpdater(ModelStore):
         self._pending_sums: dict[int, list[_GradientSum]] = {}
         """Pending sums by table entry. Key −1 holds those used only by the next step."""
         self._decoded_sum: np.ndarray | None = None
-        """The newest pending sum that began with an `EncodedUpdate`."""
+        """The array into which an `EncodedUpdate` was last decoded, until the next step."""
         self._spare_sum: np.ndarray | None = None
         """That array after its step. Reusing it saves the system zeroing the pages of another."""
         self._is_direction_read_only = self.sums and not self._by_version and n_entries == 0
@@ -211,7 +211,7 @@ class ModelUpdater(ModelStore):
         keeps: int = 0,
         worker: int = 0,
         read_step: int = 0,
-        gradient: np.ndarray | None = None,
+        gradient: Gradient | None = None,
         work: int = 0,
     ) -> None:
         """Add a weighted gradient to the next step, as a row of its replay plan.
@@ -258,8 +258,7 @@ class ModelUpdater(ModelStore):
         """
         self._n_used += job.work
         if job.gradient is not None:
-            gradient = as_array(job.gradient)
-            self.add_row(entry, weight, keeps, job.worker, job.read_step, gradient, job.work)
+            self.add_row(entry, weight, keeps, job.worker, job.read_step, job.gradient, job.work)
             return
         weight = 1.0 if entry < 0 else weight  # the weight was applied when it was summed
         for total in self._pending_sums.pop(entry, []):
@@ -277,33 +276,39 @@ class ModelUpdater(ModelStore):
         total.values = self.accumulate(total.values, weight, g)
         total.read_step = min(total.read_step, job.read_step)
 
-    def accumulate(
-        self, total: np.ndarray | None, weight: float, g: np.ndarray | EncodedUpdate
-    ) -> np.ndarray:
+    def accumulate(self, total: Gradient | None, weight: float, g: Gradient) -> Gradient:
         """Return total + weight · g, or weight · g without a `total`, reusing their memory.
 
         Both have shape (dim, 1). Read-only arrays, such as those in a snapshot, are not changed.
         """
         if isinstance(g, EncodedUpdate):
-            if total is None:
-                self._decoded_sum = g.decode(weight, out=self._spare_sum)
-                self._spare_sum = None
-                return self._decoded_sum
+            g = g.times(weight)
+            if isinstance(total, EncodedUpdate) and (joined := total.plus(g)):
+                return joined
         elif weight != 1.0 and (total is None or not self._is_large):
             is_reused = self._is_large and g.flags.writeable
             g = np.multiply(g, g.dtype.type(weight), out=g if is_reused else None)
         if total is None:
             return g
+        total = self._decode(total)
         if not total.flags.writeable:
             self._wait_for_lent_snapshots()
             total = total if total.flags.writeable else total.copy()
         if isinstance(g, EncodedUpdate):
-            g.add_to(total, weight)
+            g.add_to(total)
         elif self._is_large:
             _add_scaled(total, weight, g)
         else:
             total += g
         return total
+
+    def _decode(self, gradient: Gradient) -> np.ndarray:
+        """Return `gradient` as an array."""
+        if not isinstance(gradient, EncodedUpdate):
+            return gradient
+        self._decoded_sum = gradient.decode(out=self._spare_sum)
+        self._spare_sum = None
+        return self._decoded_sum
 
     def step(self, now: float = 0.0) -> None:
         """Update the model with the gradients added since the last step, at time `now`."""
@@ -333,7 +338,7 @@ class ModelUpdater(ModelStore):
     def snapshot(self, gradients: list[np.ndarray]) -> Snapshot:
         """Return the models, optimizer state and pending `gradients` to store in a checkpoint."""
         sums = [(entry, total) for entry, totals in self._pending_sums.items() for total in totals]
-        waiting = [total.values for _, total in sums]
+        waiting = [as_array(total.values) for _, total in sums]
         for array in (*waiting, *gradients):
             if self._lends_arrays and array.flags.writeable:
                 self._lent_sums.append(array)
@@ -400,14 +405,11 @@ class ModelUpdater(ModelStore):
     def _compute_step(self) -> None:
         """Compute the next model version with the replay loop."""
         plan, values, (as_plan, as_rules, as_buffers) = self._plan, self._no_values, self._laid_out
-        step, gradients = self.n_steps, self._gradients
+        step = self.n_steps
         buffers: Any = as_buffers(self._buffers)
         plan.first_row[step], plan.first_row[step + 1] = 0, self._n_rows
-        scale = 1.0
-        if self._scales_in_slices and len(gradients) == 1 and self._n_rows == 1:
-            weight = float(gradients[0].dtype.type(plan.weight[0]))
-            if weight != 0:  # the loop ignores a gradient with weight 0
-                scale, plan.weight[0] = weight, 1.0
+        scale, encoded = self._defer_to_slices()
+        self._gradients[:] = gradients = [self._decode(g) for g in self._gradients]
         if len(gradients) != 1:
             values = np.concatenate(gradients).reshape(-1) if gradients else values
         elif (
@@ -423,13 +425,31 @@ class ModelUpdater(ModelStore):
         self._replay_loop(self._calls, data, self._key, as_plan(plan), rules, buffers, self._cursor)
         if self._parallel_step:
             used = buffers if isinstance(buffers, ReplayBuffers) else self._buffers
-            self._parallel_step(used, step, scale, self.model(step), self.model(step + 1))
+            self._parallel_step(used, step, scale, self.model(step), self.model(step + 1), encoded)
         self._n_rows = 0
         for gradient in gradients:
             if gradient is self._decoded_sum and gradient.flags.writeable:  # no snapshot has it
                 self._spare_sum = gradient
         self._decoded_sum = None
         self._gradients.clear()
+
+    def _defer_to_slices(self) -> tuple[float, EncodedUpdate | None]:
+        """Take the weight of a step's only gradient out of the plan, and an encoded gradient too.
+
+        `ParallelStep` applies them while a slice is in the cache. Returns 1 and None otherwise.
+        """
+        if not (self._scales_in_slices and len(self._gradients) == self._n_rows == 1):
+            return 1.0, None
+        gradient = self._gradients[0]
+        weight = float(gradient.dtype.type(self._plan.weight[0]))
+        if weight == 0:  # the loop ignores such a gradient
+            return 1.0, None
+        self._plan.weight[0] = 1.0
+        if not isinstance(gradient, EncodedUpdate):
+            return weight, None
+        self._gradients.clear()
+        self._plan.draw[0] = -1
+        return weight, gradient
 
     def _can_skip_copy(self, gradient: np.ndarray) -> bool:
         """Return True if the gradient can serve as the direction buffer without a copy.

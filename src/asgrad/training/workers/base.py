@@ -24,7 +24,7 @@ from numpy.typing import ArrayLike
 
 from asgrad._compat.class_members import renamed_members
 from asgrad.encoders import Encoder
-from asgrad.encoders.encoded_update import EncodedUpdate
+from asgrad.encoders.encoded_update import Gradient
 from asgrad.engine.replay.buffers import count_worker_blocks
 from asgrad.errors import AsgradError
 from asgrad.problems.base import Problem
@@ -67,7 +67,7 @@ class Job:
     arrival_time: float = math.nan
     status: JobStatus = JobStatus.IN_FLIGHT
     """Stored in the column `fate`."""
-    gradient: np.ndarray | EncodedUpdate | None = None
+    gradient: Gradient | None = None
     """The gradient, from its arrival until the first step that uses it."""
     slot: int = -1
     """Index of the job in the server's table of open jobs."""
@@ -91,7 +91,7 @@ class Arrival(NamedTuple):
     """The outcome of a job: its gradient, or the reason for its failure."""
 
     job: Job
-    gradient: np.ndarray | EncodedUpdate | None
+    gradient: Gradient | None
     """Float array of shape (dim, 1), or None if the job failed."""
     failure: str = ""
     nonfinite: bool = False
@@ -274,6 +274,9 @@ class Session(ABC):
 
     sends: bool = False
     """True if sending a gradient takes time. Each job then records its `finish_time`."""
+
+    calls_deliver: bool = True
+    """False if all events come from `wait`, so that no timer can be set during that call."""
 
     is_budget_spent: bool = False
     """True once the workers have done all the work that they were given, which ends the run."""
