@@ -24,6 +24,7 @@ from bench.peak_memory import GeneratedStart, InstantWorkers
 DIM, REPEATS = 82_000_000, 8  # a multiple of delayed Nesterov's period
 PARTS = (
     "sgd", "heavy-ball", "nesterov", "delayed-nesterov", "adam", "amsgrad", "nesterov+download",
+    "download:format=int2z",
 )  # fmt: skip
 
 

@@ -115,7 +115,7 @@ def _measure_certify(folder: str) -> dict[str, object]:
     }
 
 
-def _copy_sources(checkout: Path | None, folder: Path) -> None:
+def copy_sources(checkout: Path | None, folder: Path) -> None:
     """Put the sources of `checkout`, or of the release, into `folder`, without compiled files."""
     if checkout:
         shutil.copytree(
@@ -142,8 +142,8 @@ def _time_cases(checkout: Path | None, cases: list[str]) -> Iterator[tuple[str, 
     """Yield the name of each case with its times here and in `checkout`, from fresh copies."""
     with tempfile.TemporaryDirectory() as temporary:
         folders = [Path(temporary, side) for side in ("this", "other")]
-        _copy_sources(_ROOT, folders[0])
-        _copy_sources(checkout, folders[1])
+        copy_sources(_ROOT, folders[0])
+        copy_sources(checkout, folders[1])
         for name in cases:
             case = _CASES[name]
             if case.is_warm:
