@@ -40,7 +40,11 @@ class ServerSide:
 
     def post(self, connection_id, message):
         self._posted.append((connection_id, copy.deepcopy(message)))
-        if isinstance(message, messages.Assignment) and message.is_final:
+        if (
+            isinstance(message, messages.Assignment)
+            and message.is_final
+            and not message.status.is_leader
+        ):
             self.inbox.put((connection_id, messages.Goodbye("")))
 
     def find_server(self, name, timeout):

@@ -96,7 +96,7 @@ def test_resumed_run_counts_the_samples_so_far_and_replays_with_another_limit(se
 
 
 def test_steps_after_the_end_leave_the_final_model(serve):
-    finish, (model, optimizer, step) = serve(EVERY_STEP, steps=2), make_loop()
+    finish, (model, optimizer, step) = serve(EVERY_STEP, steps=2, worker_timeout=0.2), make_loop()
     with ag.join(model, optimizer) as worker:
         for _ in range(5):
             step()

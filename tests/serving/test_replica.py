@@ -82,10 +82,10 @@ def test_fsdp_is_rejected(error_line):
 def test_blended_buffers_keep_their_change_since_the_upload():
     model = torch.nn.BatchNorm1d(2)
     replica = Replica(model)
-    replica.blends_buffers = True
+    replica.named.blends = True
     model.running_mean += 1
     model.running_var.copy_(torch.tensor([8.0, 8.0]))
-    replica.read_changed_buffers()
+    replica.named.read_changed()
     replica.add_pseudo_gradient(np.zeros(4, "float32"), remember=True)
     model.running_mean += 10
     model.running_var.copy_(torch.tensor([1.0, 9.0]))

@@ -91,7 +91,7 @@ def test_unreported_training_is_sent_at_exit(serve):
 
 
 def test_unreported_training_survives_the_end_of_the_run(serve, caplog):
-    result, model = serve(until_time=0.05), make_model()
+    result, model = serve(until_time=0.05, worker_timeout=0.2), make_model()
     with ag.join(model):
         backward(model)
         update_by_hand(model)

@@ -16,6 +16,7 @@
                            <-    Assignment     (the last one has no job and ends the run)
     Finished               ->                   (from a worker that only waits for that one)
     Shortfall              <->                  (at any time)
+    FinalChanges           ->                   (before Finished, and before Goodbye)
     Goodbye                ->
 
 A worker also sends a `Heartbeat` every second. Each connection has a new random ID, and an update
@@ -27,6 +28,8 @@ from __future__ import annotations
 
 import math
 import os
+import socket
+from collections.abc import Collection
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -172,6 +175,17 @@ class Finished(NamedTuple):
     """Whether its loop has stopped before the end of the budget on purpose."""
 
 
+class FinalChanges(NamedTuple):
+    """The tensors in which a worker's model differs from the server's when its loop has ended."""
+
+    step: int
+    """The server step of the model that they apply to."""
+    arrays: Arrays
+    is_leader: bool
+    is_done: bool
+    """Whether that model is the final one, which includes earlier such changes."""
+
+
 class Goodbye(NamedTuple):
     """A worker's notice that it leaves the run."""
 
@@ -259,6 +273,8 @@ class Assignment(NamedTuple):
     """Trace rows of the earlier jobs that the worker must abandon."""
     was_rejected: bool = False
     """Whether the worker's previous update contained NaN or infinity."""
+    has_all_buffers: bool = False
+    """Whether `buffers` is the run's whole state, and not only the means that may have changed."""
     status: RunStatus = RunStatus()
     correction: Correction | None = None
     """None unless the workers correct their gradients."""
@@ -276,13 +292,25 @@ def resolve_server_name(name: str | None) -> str:
     return name or os.environ.get(NAME_VARIABLE) or "asgrad"
 
 
-def describe_mismatch(expected: Architecture, actual: Architecture) -> str:
-    """Describe the first difference between the run's and a worker's architecture; "" if none."""
+def get_process_name() -> str:
+    """Return the name of a worker in this process."""
+    return f"{socket.gethostname()}:{os.getpid()}"
+
+
+def describe_mismatch(
+    expected: Architecture, actual: Architecture, resized: Collection[str] = ()
+) -> str:
+    """Describe the first difference between the run's and a worker's architecture; "" if none.
+
+    The buffers that workers have `resized` or created may have any shape.
+    """
     for kind, run_shapes, worker_shapes in (
         ("trainable parameter", expected.trainable, actual.trainable),
         ("buffer", expected.buffers, actual.buffers),
     ):
         for name in {**run_shapes, **worker_shapes}:
+            if name in resized:
+                continue
             if name not in run_shapes:
                 return f"the run has no {kind} {name!r}"
             if name not in worker_shapes:

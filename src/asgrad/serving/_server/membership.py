@@ -42,7 +42,7 @@ class Member:
     buffers: Arrays = field(default_factory=dict)
     """The module buffers, such as BatchNorm statistics, in the worker's latest update."""
     needs_buffers: bool = True
-    """Whether the next assignment must carry all float buffers, not only the averaged ones."""
+    """Whether the next assignment must carry all buffers, not only the averaged ones."""
     was_rejected: bool = False
     """Whether the next assignment must report that the latest update was invalid."""
     delivered: Job | None = None
@@ -84,6 +84,8 @@ class Membership:
         self.statistics: list[WorkerStatistics] = []
         self.architecture: Architecture | None = None
         """The architecture that all workers must share; None until there is an initial model."""
+        self.resized_buffers: set[str] = set()
+        """The buffers whose shape has changed during the run, and is therefore not checked."""
         self._first_batch_senders: dict[str, str] = {}
         """The name of the first worker that sent each digest."""
 
@@ -212,6 +214,14 @@ class Membership:
         members = self.by_connection.values()
         return [member for member in members if self._get_silent_seconds(member) > member.timeout]
 
+    def find_blocking(self, waited: float) -> list[Member]:
+        """Return the workers of this process that are still present `waited` s after the end.
+
+        Their loops may be waiting for the server to return, so it must not wait for them forever.
+        """
+        name = sanitize_name(messages.get_process_name(), 80)
+        return [m for m in self.by_connection.values() if m.name == name and waited > m.timeout]
+
     def answer_non_member(self, connection_id: str, message: object) -> None:
         """Answer a message from an unknown or removed worker, which must then join again."""
         if isinstance(message, messages.Goodbye):
@@ -230,6 +240,8 @@ class Membership:
 
     def _check_architecture(self, member: Member) -> None:
         """Reject a worker if the run's model architecture is known and the worker's differs."""
-        expected = self.architecture
-        if expected and (mismatch := messages.describe_mismatch(expected, member.architecture)):
+        if self.architecture is None:
+            return
+        actual = member.architecture
+        if mismatch := messages.describe_mismatch(self.architecture, actual, self.resized_buffers):
             self.reject(member.connection_id, f"the model differs from the run's: {mismatch}")

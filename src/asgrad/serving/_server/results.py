@@ -241,7 +241,7 @@ class ServedFolderWriter:
     ) -> ServedRun:
         """Write the final model, trace, metrics and report, and return the run."""
         folder, trace = self.folder, result.trace
-        self._write_model_files(arrays)
+        self.write_model_files(arrays)
         temporary = folder / f".{TRACE_FOLDER}.writing"
         shutil.rmtree(temporary, ignore_errors=True)
         trace.save(temporary)
@@ -283,7 +283,7 @@ class ServedFolderWriter:
             warnings=status.get("warnings", []),
         )
 
-    def _write_model_files(self, arrays: Mapping[str, np.ndarray]) -> None:
+    def write_model_files(self, arrays: Mapping[str, np.ndarray]) -> None:
         """Write the safetensors files that the first worker asked for."""
         folder, exports = self.folder, self._metadata["exports"]
         architecture = self.architecture

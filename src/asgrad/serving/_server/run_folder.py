@@ -25,6 +25,7 @@ from asgrad.problems.recorded_updates import DeltaReader, explain_missing_deltas
 from asgrad.problems.remote_model import DELTAS
 from asgrad.problems.served_model import Served
 from asgrad.recipes import parse_replay_parts
+from asgrad.serving._server.final_model import verify_changes
 from asgrad.trace import Trace
 from asgrad.training.checkpoint import list_checkpoints, load_metadata
 from asgrad.training.run_folder import load_latest_trace
@@ -122,7 +123,8 @@ def verify_served_run(folder: Path) -> list[int]:
     """Replay the served run in `folder` from the workers' stored updates; return the steps checked.
 
     The replay must reproduce the model of every checkpoint, the final model, and the checksum of
-    the model that each worker read.
+    the model that each worker read. Tensors that a loop changed after its last step are compared
+    with their stored copies.
 
     Raises
     ------
@@ -134,11 +136,15 @@ def verify_served_run(folder: Path) -> list[int]:
     for newest in list_checkpoints(folder / CHECKPOINTS)[-1:]:
         digests = load_metadata(newest)["facts"]["digests"]
     exports = metadata["exports"][MODEL_FILE]
+    unreplayed = {
+        *problem.buffer_values,
+        *verify_changes(folder / MODEL_FILE, trace.n_steps, exports),
+    }
     return verify_stored_updates(
         trace,
         problem,
         metadata["settings"]["stepsize"],
         {int(step): value for step, value in digests.items()},
         folder / MODEL_FILE,
-        {key: name for key, name in exports.items() if name not in problem.buffer_values},
+        {key: name for key, name in exports.items() if name not in unreplayed},
     )

@@ -8,6 +8,7 @@ import time
 from collections.abc import Iterator
 from contextlib import ExitStack, closing, contextmanager, nullcontext
 from dataclasses import dataclass, replace
+from functools import partial
 from pathlib import Path
 from types import ModuleType
 from typing import Any, Literal, cast
@@ -33,6 +34,7 @@ from asgrad.problems.served_model import Served
 from asgrad.recipes import AnyRecipe, Recipe
 from asgrad.serving import messages
 from asgrad.serving._server.budget import Budget, warn_of_short_rounds
+from asgrad.serving._server.final_model import FinalModel
 from asgrad.serving._server.membership import LEFT, Membership
 from asgrad.serving._server.own_data import OwnData
 from asgrad.serving._server.results import (
@@ -375,6 +377,7 @@ class RunServer:
             is_paced=isinstance(method, TimedRounds) and method.overlap,
             budget=budget,
             own_data=own_data,
+            final_model=FinalModel(folder, problem),
             method=method,
             make_payload_writer=self._make_payload_writer,
             may_join=self._may_join,
@@ -406,7 +409,7 @@ class RunServer:
             members.endpoint.on_error = None
             if result.status not in _STOPPED_EARLY and not self._writer.is_finished:
                 budget.check_outcome(result.trace.n_steps, result.trace.header.end_time)
-            run = self._save(result, problem, members)
+            run = self._save(result, session)
         if run.status not in UNFINISHED:  # otherwise the workers wait for a resume
             with warn_on_error("serve: the run was saved, but not every worker got the model"):
                 self._release_workers(run, session, problem)
@@ -420,7 +423,7 @@ class RunServer:
         self._writer.publish_warnings(run)
         return run
 
-    def _save(self, result: TrainingResult, problem: Served, members: Membership) -> ServedRun:
+    def _save(self, result: TrainingResult, session: ServedSession) -> ServedRun:
         """Write the model and the other results, and return the run."""
         if self._writer.is_finished:
             return self._writer.read_result(result)
@@ -429,25 +432,34 @@ class RunServer:
             status = FINISHED
         elif result.status == StopReason.INTERRUPTED and self._stop.is_idle:
             status = NO_WORKERS
-        arrays = problem.arrays(result.model)
-        return self._writer.write_result(result, arrays, status, members.statistics)
+        arrays = session.final_model.save(result.trace.n_steps, result.model)
+        return self._writer.write_result(result, arrays, status, session.members.statistics)
 
     def _release_workers(self, run: ServedRun, session: ServedSession, problem: Served) -> None:
         """Send the final model of a saved run to its workers, which ends their loops."""
         step = run.trace.n_steps
         seconds = run.trace.header.end_time
         model = run.result.model
-        session.send_final_model(step, model)
+        save = None if self._writer.is_finished else partial(self._save_changes, run, session)
+        session.send_final_model(step, model, save)
         if not self._writer.is_finished:
             self._writer.write_status(run.status, step, seconds, run.workers)
         if self._stop.signals:
             return
         if self._copies:  # they may still start, evaluate or save a model
-            session.send_final_model(step, model, self._copies)
+            session.send_final_model(step, model, save, self._copies)
         elif self._serves_late_workers:
             status = messages.RunStatus(time=seconds, progress=1.0)
-            final = messages.Assignment(model, [], problem.buffer_values, step, status=status)
+            model, changed = session.final_model.apply(step, model)
+            buffers = problem.buffer_values | changed
+            final = messages.Assignment(model, [], buffers, step, status=status)
             session.members.endpoint.leave_final_model(final, session.members.architecture)
+
+    def _save_changes(self, run: ServedRun, session: ServedSession) -> None:
+        """Write the model files again, after the leader has changed the final model."""
+        with self._stop.hold_signals(), warn_on_error("serve: the leader's model was not saved"):
+            arrays = session.final_model.save(run.trace.n_steps, run.result.model)
+            self._writer.write_model_files(arrays)
 
     def _make_payload_writer(self, resumed: bool) -> DeltaWriter | None:
         """Return the writer that stores the workers' updates for `verify`, or None if disabled."""

@@ -21,6 +21,7 @@ from asgrad.serving import messages
 from asgrad.serving._server.budget import Budget
 from asgrad.serving._server.data_difference import DataDifference
 from asgrad.serving._server.downloads import Downloads
+from asgrad.serving._server.final_model import FinalModel
 from asgrad.serving._server.membership import LEFT, Member, Membership
 from asgrad.serving._server.own_data import OwnData
 from asgrad.serving._server.run_folder import WorkerStatistics
@@ -77,6 +78,7 @@ class ServedWorkers(Workers):
     """Whether jobs end at the method's deadlines, and workers never wait for a model."""
     budget: Budget
     own_data: OwnData | None
+    final_model: FinalModel
     method: AnyMethod
     make_payload_writer: Callable[[bool], DeltaWriter | None]
     """Returns the writer of the workers' updates, given whether the run is resumed."""
@@ -128,14 +130,16 @@ class ServedSession(Session):
         self._updater.on_step = self._on_step
         self._events: list[Arrival | Joined | Left] = []
         self._next_tick = 0.0
-        self._has_final_leader = False
+        self.final_model = options.final_model
+        self._final_leader = ""
+        """The connection that was told with the final model that it leads."""
         self.loss = math.nan
         """The loss that a worker logged most recently."""
         state = cast("Mapping[str, Any]", context.saved_state or {})
         self._admissions: list[list[int | str | float]] = list(state.get("nodes", []))
         """[worker index, host and process ID, time] of every admission, for the trace header."""
         self._averaged_buffers: set[str] = set()
-        """Names of the module buffers that workers change and the server therefore averages."""
+        """Names of the module buffers that workers change and the server therefore merges."""
         self._payloads = None
         if state.get("payloads", True):
             self._payloads = options.make_payload_writer(context.resumed)
@@ -239,13 +243,20 @@ class ServedSession(Session):
         del self._updater, self._context  # they hold the server's arrays
 
     def send_final_model(
-        self, step: int, x: np.ndarray, copies: ScriptCopies | None = None
+        self,
+        step: int,
+        x: np.ndarray,
+        save: Callable[[], None] | None,
+        copies: ScriptCopies | None = None,
     ) -> None:
         """Send the final model `x` to all workers, and wait until each has left or timed out.
 
-        Workers that join late get it too, for as long as any of the `copies` is running.
+        Workers that join late get it too, for as long as any of the `copies` is running. If
+        the leader changes the model before it leaves, `save` is called.
         """
-        members, informed = self.members, set()
+        members = self.members
+        informed = set()
+        began = time.monotonic()
         while members.by_connection or (copies and copies.n_running):
             for connection_id, member in members.by_connection.items():
                 if connection_id not in informed:
@@ -258,19 +269,31 @@ class ServedSession(Session):
                     members.register(connection_id, message)
                 elif isinstance(message, messages.Shortfall):
                     self._budget.shortfalls.record(sender, message)
+                elif isinstance(message, messages.FinalChanges):
+                    is_wanted = connection_id == self._final_leader and message.step == step
+                    if save and is_wanted and self.final_model.offer(message):
+                        save()
                 elif sender and isinstance(message, messages.Goodbye):
                     members.remove(sender, "finished", quietly=True)
             for member in members.find_timed_out():
                 members.remove(member, "was lost")
+            for member in members.find_blocking(time.monotonic() - began):
+                members.remove(member, "finished", quietly=True)
 
     def _make_final_assignment(
         self, member: Member, step: int, x: np.ndarray
     ) -> messages.Assignment:
         """Return the message with the final model. Exactly one worker is told that it leads."""
-        is_leader = not self._has_final_leader and member is self.members.find_live_leader()
-        self._has_final_leader |= is_leader
+        is_leader = not self._final_leader and member is self.members.find_live_leader()
+        if is_leader:
+            self._final_leader = member.connection_id
         status = messages.RunStatus(self.clock(), 1.0, is_leader=is_leader)
-        return self._make_assignment(member, step, x)._replace(status=status)
+        model, changed = self.final_model.apply(step, x)
+        assignment = self._make_assignment(member, step, x)
+        if model is not x:
+            assignment = assignment._replace(model=self._endpoint.share(model), differences=[])
+        merged = {name: self._problem.buffer_values[name] for name in self._averaged_buffers}
+        return assignment._replace(buffers=assignment.buffers | merged | changed, status=status)
 
     def _restore(self, state: Mapping[str, Any]) -> None:
         """Restore a checkpoint's state. Its workers count as absent until they reconnect."""
@@ -285,6 +308,7 @@ class ServedSession(Session):
         self._problem.buffer_values = buffers | {
             name: np.array(values, buffers[name].dtype) for name, values in state["buffers"].items()
         }
+        self.members.resized_buffers = self._problem.find_resized()
 
     def _tick(self) -> None:
         """Remove the workers whose heartbeats have stopped, and report progress."""
@@ -359,6 +383,8 @@ class ServedSession(Session):
             self._endpoint.post(connection_id, status)
         elif isinstance(message, messages.Started) and (job := member.jobs.get(message.row)):
             job.start_time = max(now, job.assign_time)
+        elif isinstance(message, messages.FinalChanges):
+            self.final_model.offer(message)
         elif isinstance(message, messages.FirstBatch):
             members.record_first_batch(member, message.digest)
         elif isinstance(message, messages.Update):
@@ -412,14 +438,13 @@ class ServedSession(Session):
 
     def _decode(self, update: messages.Update) -> np.ndarray | EncodedUpdate | str:
         """Return the pseudo-gradient of an update, or the reason why it must be discarded."""
-        context, server_buffers = self._context, self._problem.buffer_values
+        context = self._context
         if update.payload is None:
             return NOT_FINITE
         try:
             delta = read_payload(context.encoder, update.payload, self._problem.dim, context.dtype)
-            for name, array in update.buffers.items():
-                if not (np.isfinite(array) | (array == server_buffers.get(name, np.nan))).all():
-                    return f"the buffer {name!r} contains NaN or infinity"
+            if name := self._problem.find_nonfinite(update.buffers):
+                return f"the buffer {name!r} contains NaN or infinity"
         except Exception as error:  # one broken worker must not end the run
             return f"it cannot be decoded: {describe_error(error)}"
         is_valid = delta.is_finite if isinstance(delta, EncodedUpdate) else is_finite(delta)
@@ -435,14 +460,9 @@ class ServedSession(Session):
         self._downloads.record_step(
             self._updater.download_payload, self.n_steps - oldest, self._model_bytes
         )
-        means = {
-            name: np.mean([m.buffers[name] for m in present if name in m.buffers], axis=0)
-            for name in {name for member in present for name in member.buffers}
-        }
-        self._averaged_buffers |= means.keys()
-        self._problem.buffer_values = self._problem.buffer_values | {
-            n: np.asarray(a) for n, a in means.items()
-        }
+        self._averaged_buffers |= self._problem.merge_buffers([m.buffers for m in present])
+        self.members.resized_buffers |= self._problem.find_resized()
+        self.final_model.discard_before(self.n_steps)
 
     def _make_assignment(self, member: Member, step: int, x: np.ndarray) -> messages.Assignment:
         """Return the message that updates a worker's model to `x`, the server's at `step`."""
@@ -450,10 +470,15 @@ class ServedSession(Session):
         buffers = {
             name: array
             for name, array in self._problem.buffer_values.items()
-            if name in self._averaged_buffers or (member.needs_buffers and array.dtype.kind == "f")
+            if member.needs_buffers or (name in self._averaged_buffers and array.dtype.kind == "f")
         }
         assignment = messages.Assignment(
-            model, differences, buffers, step, was_rejected=member.was_rejected
+            model,
+            differences,
+            buffers,
+            step,
+            was_rejected=member.was_rejected,
+            has_all_buffers=member.needs_buffers,
         )
         member.version = step
         member.needs_buffers = False

@@ -12,6 +12,7 @@ import torch
 
 from asgrad.problems.served_model import EXTRA_PREFIX
 from asgrad.serving import messages
+from asgrad.serving._worker.module_names import ModuleNames
 from asgrad.serving._worker.tensors import to_array
 
 _LOG = logging.getLogger("asgrad")
@@ -25,19 +26,20 @@ class Exports(NamedTuple):
     constants: messages.Arrays
 
 
-def describe_exports(module: torch.nn.Module, shared: Mapping[str, torch.Tensor]) -> Exports:
-    """Describe the files for `module`, given the tensors that the server holds, by name.
+def describe_exports(model: ModuleNames, shared: Mapping[str, torch.Tensor]) -> Exports:
+    """Describe the files for `model`, given the tensors that the server holds, by name.
 
     Hugging Face files are included only if `from_pretrained` restores the trained model from them.
     """
     names = {id(tensor): name for name, tensor in shared.items()}
-    state = module.state_dict(keep_vars=True)
+    module = model.module
+    state = model.get_state_dict()
     keys = {key: names[id(value)] for key, value in state.items() if id(value) in names}
     result = Exports({"model.safetensors": keys}, {}, {})  # tied weights have several keys
     if extra := {name: name for name in shared if name.startswith(EXTRA_PREFIX)}:
         result.exports[messages.EXTRA_FILE] = extra
     if hasattr(module, "active_peft_config"):
-        _add_adapter(module, state, keys, result)
+        _add_adapter(model, state, keys, result)
     # With frozen weights missing, from_pretrained would silently reinitialize them.
     elif len(keys) == len(state) and hasattr(module, "save_pretrained"):
         _add_configs(module, result)
@@ -55,7 +57,7 @@ def _add_configs(module: torch.nn.Module, result: Exports) -> None:
 
 
 def _add_adapter(
-    module: torch.nn.Module,
+    model: ModuleNames,
     state: Mapping[str, torch.Tensor],
     keys: Mapping[str, str],
     result: Exports,
@@ -63,13 +65,14 @@ def _add_adapter(
     """Add the files of a PEFT adapter to `result`; `keys` names the shared entries of `state`."""
     from peft import get_peft_model_state_dict
 
+    module = model.module
     if len(module.active_adapters) > 1:
         _warn_of_missing_adapter("several adapters are active")
         return
     adapter = get_peft_model_state_dict(
         module, dict(state), module.active_adapter, save_embedding_layers=False
     )
-    tensors = {**dict(module.named_buffers()), **dict(module.named_parameters())}
+    tensors = model.get_buffers() | model.get_parameters()
     names = {id(tensor): name for name, tensor in tensors.items()}
     exported, constants, shared = {}, {}, set(keys.values())
     for key, value in adapter.items():

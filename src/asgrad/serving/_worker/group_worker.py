@@ -7,6 +7,7 @@ it broadcasts its tensors, so that all ranks continue from the same bits.
 
 from __future__ import annotations
 
+import json
 import logging
 import time
 from collections.abc import Callable, Sequence
@@ -20,9 +21,9 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
 
 from asgrad.errors import AsgradError, describe_error
-from asgrad.problems.served_model import EXTRA_PREFIX
 from asgrad.serving import messages
 from asgrad.serving._worker import reseeding
+from asgrad.serving._worker.named_tensors import allocate
 from asgrad.serving._worker.process_group import GroupChannel, find_wrappers
 from asgrad.serving._worker.replica import Replica
 from asgrad.serving._worker.state import JoinOptions, RunView
@@ -42,8 +43,8 @@ class _Broadcast(NamedTuple):
     stream_shard: Sequence[int]
     is_written: bool
     """Whether the model was overwritten, so that a broadcast of its tensors follows."""
-    n_frozen: int
-    """Number of frozen parameters that the server has sent. If it grows, their indices follow."""
+    n_layout_bytes: int
+    """If positive, a new layout of the buffers and frozen parameters follows."""
     n_corrected: int
     """Number of tensors of the gradient correction, which are broadcast with the model's."""
 
@@ -52,33 +53,23 @@ class _SharedReplica(Replica):
     """A replica that records whether it was overwritten, and lists the affected tensors."""
 
     def __init__(self, model: torch.nn.Module, optimizers: Sequence[Optimizer]):
-        self._wrapped = getattr(model, "_orig_mod", model)
-        is_wrapped = isinstance(self._wrapped, DistributedDataParallel)
-        super().__init__(self._wrapped.module if is_wrapped else model, optimizers)
+        super().__init__(model, optimizers)
         self.is_written = False
-        self.n_frozen = len(self._frozen_names)
-        self.loaded_frozen: set[int] = set()
-        """Indices of the frozen parameters that the server has sent. Most never change."""
+        self.layout: list[list[Any]] = []
+        """The path, shape and dtype of the buffers and frozen parameters that rank 0 loads."""
         self._all_extra = list(self._extra.values())  # only rank 0 learns if the run lacks them
 
-    def adapt_to(self, run: messages.Architecture) -> bool:
-        """Adapt to `run`, which has the names of the DDP wrapper if an earlier release began it."""
-        names = {name for name in run.trainable if not name.startswith(EXTRA_PREFIX)}
-        if self._wrapped is not self.module and names <= self._wrapped.state_dict().keys():
-            Replica.__init__(self, self._wrapped, self.optimizers)
-            return True
-        return super().adapt_to(run)
-
-    def load(
-        self,
-        assignment: messages.Assignment,
-        wire_format: str,
-        keep_progress: bool = False,
-        on_decoded: Callable[[], None] | None = None,
-    ) -> None:
-        super().load(assignment, wire_format, keep_progress, on_decoded)
-        names = enumerate(self._frozen_names)
-        self.loaded_frozen |= {index for index, name in names if name in assignment.buffers}
+    def update_layout(self) -> int:
+        """Bring `layout` up to date. Return its size as JSON if it has changed, and otherwise 0."""
+        loaded = self.named.list_loaded()
+        tensors = (*self.module.named_buffers(), *self.module.named_parameters())
+        previous = self.layout
+        self.layout = [
+            [path, list(tensor.shape), str(tensor.dtype).removeprefix("torch.")]
+            for path, tensor in tensors
+            if self.names.get_name(path) in loaded
+        ]
+        return len(json.dumps(self.layout)) if self.layout != previous else 0
 
     def _write(self, *arguments: Any, **options: Any) -> None:
         super()._write(*arguments, **options)
@@ -87,11 +78,11 @@ class _SharedReplica(Replica):
     def list_tensors(self) -> list[torch.Tensor]:
         """Return the parameters, master weights and buffers, in the same order on every rank."""
         self._rebind()
-        sources, frozen = self._find_sources(), self._get_frozen()
+        sources = self._find_sources()
         tensors = [p for name, p in self._parameters.items() if name not in self._extra]
         tensors += [sources[n] for n, p in self._parameters.items() if sources[n] is not p]
-        tensors += [b for name, b in self.module.named_buffers() if name in self._sent_buffers]
-        tensors += [frozen[self._frozen_names[index]] for index in sorted(self.loaded_frozen)]
+        for path, shape, dtype in self.layout:
+            tensors.append(allocate(self.module, path, tuple(shape), getattr(torch, dtype)))
         return tensors + self._all_extra
 
 
@@ -121,7 +112,6 @@ class GroupWorker(Worker):
         self._n_processes = group.size()
         self._is_first = group.rank() == 0
         self._is_acting = False
-        self._n_frozen = 0
         self._has_compared_batches = False
 
     def _make_replica(self, model: torch.nn.Module, optimizers: Sequence[Optimizer]) -> Replica:
@@ -210,7 +200,7 @@ class GroupWorker(Worker):
             run=asdict(self._state.run),
             stream_shard=self._state.data.shard,
             is_written=replica.is_written,
-            n_frozen=len(replica.loaded_frozen),
+            n_layout_bytes=replica.update_layout() if replica.is_written else 0,
             n_corrected=len(self._state.correction.tensors),
         )
         self._channel.broadcast(state)
@@ -235,11 +225,8 @@ class GroupWorker(Worker):
 
     def _share_tensors(self, state: _Broadcast) -> None:
         replica = self._shared
-        if state.n_frozen != self._n_frozen:
-            self._n_frozen = state.n_frozen
-            n_bytes = 12 * replica.n_frozen
-            indices = self._channel.broadcast(sorted(replica.loaded_frozen), n_bytes)
-            replica.loaded_frozen = set(indices)
+        if state.n_layout_bytes:
+            replica.layout = self._channel.broadcast(replica.layout, state.n_layout_bytes)
         if state.is_written and self._n_processes > 1:
             tensors = replica.list_tensors()
             self._state.correction.resize(state.n_corrected)

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import logging
 import os
-import socket
 import time
 from collections import deque
 from collections.abc import Iterator
@@ -68,6 +67,8 @@ class JobExchange:
         self._queued_jobs: deque[Assignment] = deque()
         """Jobs whose model has not been loaded yet."""
         self._is_waiting = False
+        self.is_update_due = False
+        """Whether the job is over, and its update waits for the end of the iteration."""
         self._n_rejections = 0
         self._n_timeouts = 0
 
@@ -94,8 +95,15 @@ class JobExchange:
         self._replace_endpoint()
         self.connect()
 
-    def exchange_if_due(self) -> None:
-        """Between two steps: handle messages, send the update if the job is over, load a model."""
+    def exchange_if_due(self, may_defer: bool) -> None:
+        """After a step: handle messages, send the update if the job is over, and load a model.
+
+        Models are loaded here, so that a projection after the step applies to them. With
+        `may_defer`, an update that the loop need not wait for is left to `send_due_update`, so
+        that it contains the projection.
+        """
+        may_defer = may_defer and not self.is_update_due
+        self.is_update_due = False
         state = self._state
         if digest := state.data.take_digest():
             self.endpoint.send(messages.FirstBatch(digest))
@@ -103,8 +111,16 @@ class JobExchange:
             self._handle(self.endpoint.receive())
         self._start_job_if_due()
         if self._job is not None and state.counts.steps and self.timing.is_over(self._job):
-            self._send_update(self._job)
-            self._start_job_if_due()
+            self.is_update_due = may_defer and self._welcome.overlap
+            if not self.is_update_due:
+                self._send_update(self._job)
+                self._start_job_if_due()
+
+    def send_due_update(self) -> None:
+        """At the end of an iteration, send the update that `exchange_if_due` has left."""
+        if self.is_update_due and self._job is not None:
+            with suppress(Disconnected):  # the next step reconnects
+                self._send_update(self._job)
 
     def propose_budget(self, total_steps: int, steps_done: int) -> None:
         """Offer a trainer's length as the run's budget, and wait for the new status of the run."""
@@ -168,7 +184,7 @@ class JobExchange:
         self._previous_connection = self.endpoint.connection_id
         self.endpoint.close("its connection broke")
         self.endpoint = self._cluster.find_server(options.name, options.timeout)
-        self._abandon_job()
+        self._end_job()
         self._queued_jobs.clear()
         self._state.data.reset()
         self._state.run.progress = 0.0  # the server may have been resumed with a larger budget
@@ -177,7 +193,7 @@ class JobExchange:
         rank = os.environ.get("ASGRAD_RANK", "")
         return messages.Hello(
             protocol=messages.PROTOCOL,
-            name=f"{socket.gethostname()}:{os.getpid()}",
+            name=messages.get_process_name(),
             architecture=self._architecture,
             previous_connection=self._previous_connection,
             n_timeouts=self._n_timeouts,
@@ -215,7 +231,7 @@ class JobExchange:
         self._welcome = welcome
         state.run.index = welcome.slot
         state.run.seed_key = welcome.n_joined
-        replica.blends_buffers = welcome.is_paced
+        replica.named.blends = welcome.is_paced
         if welcome.is_paced:
             self.timing = PacedTiming(state.counts, replica.synchronize)
         else:
@@ -232,7 +248,7 @@ class JobExchange:
         if assignment.was_rejected:
             self._recover_from_nonfinite()
         if assignment.is_final or (self._job and self._job.row in assignment.canceled):
-            self._abandon_job()
+            self._end_job()
         while queued and (assignment.is_final or queued[0].row in assignment.canceled):
             self._load(queued.popleft())  # later models build on it
         if assignment.is_final:
@@ -243,8 +259,9 @@ class JobExchange:
             self.timing.observe(assignment)
             queued.append(assignment)
 
-    def _abandon_job(self) -> None:
+    def _end_job(self) -> None:
         self._job = None
+        self.is_update_due = False
         self._state.counts.reset()
 
     def _recover_from_nonfinite(self) -> None:
@@ -273,7 +290,7 @@ class JobExchange:
             row=job.row,
             payload=payload,
             checksum=checksum,
-            buffers=replica.read_changed_buffers(is_last),
+            buffers=replica.named.read_changed(is_last),
             steps=counts.steps,
             samples=counts.samples,
             seconds=seconds,
@@ -285,8 +302,7 @@ class JobExchange:
         self.endpoint.send(self.timing.stamp(update, job))
         unmap_object_store(replica.x.nbytes)
         counts.unconfirmed_steps = counts.unsent_steps
-        counts.reset()
-        self._job = None
+        self._end_job()
         self.timing.end_job(seconds)
 
     def _start_job_if_due(self) -> None:

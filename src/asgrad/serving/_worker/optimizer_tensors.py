@@ -8,26 +8,51 @@ from __future__ import annotations
 
 import inspect
 import logging
+import re
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
-from typing import TypeAlias
 
 import torch
 from torch.optim import Optimizer
 
 from asgrad.errors import AsgradError
-
-Tensors: TypeAlias = dict[str, torch.Tensor]
+from asgrad.serving._worker.module_names import Tensors
 
 _LOG = logging.getLogger("asgrad")
 _SAMPLED_TENSORS, _SAMPLED_VALUES = 8, 256
 _PERIOD = 8  # after this many loads, only one in so many is checked
+_MIN_MOVED_VALUES = 4  # fewer could return by chance
+_MIN_MOVED_IN_FULL_PRECISION = 64  # a few parameters can converge in one step
+_PLAIN_STATE = re.compile(
+    r"step|momentum_buffer|(max_)?exp_(avg|avg_sq|inf)|(square|grad)_avg|acc_delta|sum|(row|col)_var"
+    r"|variance|mu_product"
+)
+"""The keys in the state of PyTorch's optimizers that start at 0, or at 1 for NAdam's product."""
 
 
 def get_parameters(optimizers: Iterable[Optimizer]) -> list[torch.Tensor]:
     """Return the tensors that the optimizers update, each once."""
     groups = (group for optimizer in optimizers for group in optimizer.param_groups)
     return list(dict.fromkeys(tensor for group in groups for tensor in group["params"]))
+
+
+def reset_state(optimizer: Optimizer) -> None:
+    """Reset an optimizer's state, in place if its initial values are known.
+
+    A captured CUDA graph keeps writing to the same tensors. Other state is deleted, so that the
+    optimizer creates it again.
+    """
+    for parameter, state in list(optimizer.state.items()):
+        if isinstance(state, Mapping) and all(
+            _PLAIN_STATE.fullmatch(str(key)) and torch.is_tensor(value)
+            for key, value in state.items()
+        ):
+            for key, value in state.items():
+                value.detach().zero_()
+                if key == "mu_product":
+                    value.detach().fill_(1)
+        else:
+            del optimizer.state[parameter]
 
 
 def split_outside_parameters(
@@ -135,6 +160,14 @@ class OverwriteCheck:
         self._samples = [_sample(parameters)] if is_due else []
         return is_due
 
+    def end_iteration(self, parameters: Tensors) -> None:
+        """Give up the check if the loop has changed the loaded model, as a clamp does.
+
+        That may well lead back to the previous values.
+        """
+        if len(self._samples) == 2 and not torch.equal(self._samples[1], _sample(parameters)):
+            self._samples = []
+
     def record(self, parameters: Tensors) -> None:
         """Record the parameters after a load or a step, and report if they were overwritten."""
         if not self._samples or self._has_warned:
@@ -145,7 +178,9 @@ class OverwriteCheck:
         (old, loaded, first, second) = self._samples
         self._samples = []
         rounding = 2 * max(torch.finfo(parameter.dtype).eps for parameter in parameters.values())
-        if ((loaded - old).abs() > rounding * old.abs()).sum() < 4:  # it could be chance
+        is_narrow = any(parameter.element_size() < 4 for parameter in parameters.values())
+        n_moved = ((loaded - old).abs() > rounding * old.abs()).sum()
+        if n_moved < (_MIN_MOVED_VALUES if is_narrow else _MIN_MOVED_IN_FULL_PRECISION):
             return
         if max((first - old).norm(), (second - first).norm()) < (loaded - old).norm() / 4:
             text = (
@@ -153,7 +188,7 @@ class OverwriteCheck:
                 "weights, so master weights seem to overwrite it. Keep them in optimizer.state or "
                 "optimizer.param_groups, or train a float32 model under torch.autocast."
             )
-            if any(parameter.element_size() < 4 for parameter in parameters.values()):
+            if is_narrow:
                 raise AsgradError(text)
             _LOG.warning(text)  # an exact solver such as L-BFGS behaves the same way
             self._has_warned = True

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import logging
-import zlib
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import partial
 
@@ -17,16 +16,20 @@ from asgrad.errors import ArgumentTypeError, AsgradError, short_repr
 from asgrad.kernels.checksum import compute_checksum
 from asgrad.problems.served_model import EXTRA_PREFIX
 from asgrad.serving._worker.exports import describe_exports
+from asgrad.serving._worker.module_names import ModuleNames, Tensors
+from asgrad.serving._worker.named_tensors import NamedTensors
 from asgrad.serving._worker.optimizer_tensors import (
     OverwriteCheck,
-    Tensors,
     find_private_masters,
     get_parameters,
+    reset_state,
     split_outside_parameters,
 )
 from asgrad.serving._worker.tensors import (
     CHUNK,
+    copy_all,
     count_threads,
+    is_equal,
     iter_chunks,
     sum_bits,
     synchronize,
@@ -37,7 +40,6 @@ from asgrad.serving._worker.tensors import (
 from asgrad.serving.messages import Architecture, Arrays, Assignment, InitialModel
 
 _LOG = logging.getLogger("asgrad")
-_MAX_FROZEN_PERIOD = 32  # updates between two checks of a large frozen model for changes
 _SHARD_ATTRIBUTES = "to_local", "_is_flat_param", "_fsdp_flattened", "ds_id"  # DTensor, FSDP, ZeRO
 
 
@@ -60,8 +62,8 @@ class Replica:
         The last model received from the server, bit for bit.
     optimizers : list of torch.optim.Optimizer
         The optimizers that are known to train the module.
-    blends_buffers : bool
-        Whether buffers and frozen parameters keep their progress when the parameters do.
+    named : NamedTensors
+        The buffers and frozen parameters.
     """
 
     def __init__(self, module: torch.nn.Module, optimizers: Sequence[Optimizer] = ()):
@@ -69,11 +71,18 @@ class Replica:
             raise ArgumentTypeError(
                 f"join: model must be a torch.nn.Module, got {short_repr(module)}."
             )
-        self.module = module = getattr(module, "_orig_mod", module)  # names without torch.compile
         self.optimizers = list(optimizers)
-        parameters = dict(module.named_parameters())
+        self._bind(ModuleNames(module))
+        self.named.warn_of_local_state()
+
+    def _bind(self, names: ModuleNames) -> None:
+        """Collect the tensors of the module and the optimizers under the given names."""
+        self.names = names
+        self.module = module = names.module
+        parameters = names.get_parameters()
         _check_parameters(module, parameters)
-        self._masters, extra = split_outside_parameters(module, optimizers)
+        masters, extra = split_outside_parameters(module, self.optimizers)
+        self._masters = {names.get_name(path): master for path, master in masters.items()}
         self._extra = {f"{EXTRA_PREFIX}{index}": tensor for index, tensor in enumerate(extra)}
         _check_parameters(module, self._extra)
         self._parameters = {n: p for n, p in parameters.items() if p.requires_grad}
@@ -82,16 +91,7 @@ class Replica:
                 "join: model must have a parameter with requires_grad=True, got none."
             )
         self._allocate()
-        self._frozen_names = [name for name in parameters if name not in self._parameters]
-        self._frozen_sums = self._sum_frozen_bits()
-        self._state_dict_keys = module.state_dict(keep_vars=True).keys()
-        self._sent_buffers = self._read_buffers()
-        self._changed_names: set[str] = set()
-        """The buffers and frozen parameters that have ever changed."""
-        self.blends_buffers = False
-        self._uploaded: Arrays = {}
-        """Their values in the last update, if `blends_buffers`."""
-        self._n_reads = 0
+        self.named = NamedTensors(names)
         self._y_sent = np.empty(0)
         self._sent_chunks: list[torch.Tensor] = []
         self._unchanged = self._x_chunks
@@ -110,6 +110,21 @@ class Replica:
         self._x_chunks = view_as_chunks(self.x, self._parameters.values())
 
     def adapt_to(self, run: Architecture) -> bool:
+        """Share what a `run` of an earlier release does; return True if that changes anything."""
+        return self._adopt_names(run) or self._drop_extra_parameters(run)
+
+    def _adopt_names(self, run: Architecture) -> bool:
+        """Keep the prefixes of wrappers in the names if `run` does; return True if that is new."""
+        wanted = {n for n in run.trainable | run.buffers if not n.startswith(EXTRA_PREFIX)}
+        for names in (self.names, *self.names.iter_legacy_names()):
+            if wanted <= {*names.get_parameters(), *names.get_buffers()}:
+                is_new = names is not self.names
+                if is_new:
+                    self._bind(names)
+                return is_new
+        return False
+
+    def _drop_extra_parameters(self, run: Architecture) -> bool:
         """Stop sharing the parameters outside the module if `run` has none; return True if so."""
         if not self._extra or any(name.startswith(EXTRA_PREFIX) for name in run.trainable):
             return False
@@ -125,28 +140,24 @@ class Replica:
         return True
 
     def reset_optimizers(self) -> None:
-        """Discard the optimizers' state, which may contain NaN or infinity."""
+        """Reset the optimizers' state, which may contain NaN or infinity."""
         for optimizer in self.optimizers:
-            optimizer.state.clear()
+            reset_state(optimizer)
 
     def describe(self) -> Architecture:
         """Return the shapes, dtype and frozen-weight checksum that all workers must share."""
-        checksum, frozen = 0, self._get_frozen().values()
-        for parameter in frozen:
-            for chunk in parameter.detach().reshape(-1).split(CHUNK):
-                checksum = zlib.crc32(chunk.contiguous().view(torch.uint8).cpu().numpy(), checksum)
+        checksum, dtypes = self.named.describe_frozen()
         trainable = {name: tuple(p.shape) for name, p in self._parameters.items()}
-        buffers = {name: array.shape for name, array in self._sent_buffers.items()}
-        dtypes = " and ".join(sorted({str(p.dtype).removeprefix("torch.") for p in frozen}))
+        buffers = {name: tuple(b.shape) for name, b in self.named.get_buffers().items()}
         return Architecture(trainable, buffers, checksum, self.x.dtype.name, dtypes)
 
     def make_initial_model(self) -> InitialModel:
         """Copy the module's parameters to the flat array `x`, and return them for the server."""
         sources = self._find_sources().values()
-        _copy(self._x_chunks, [y.detach() for y in iter_chunks(sources)])
-        buffers = {n: b for n, b in self.module.named_buffers() if n in self._sent_buffers}
-        exports = describe_exports(self.module, self._parameters | buffers)
-        return InitialModel(self.x, self._read_buffers(), *exports)
+        copy_all(self._x_chunks, iter_chunks(sources))
+        buffers = self.named.get_buffers()
+        exports = describe_exports(self.names, self._parameters | buffers)
+        return InitialModel(self.x, {name: to_array(b) for name, b in buffers.items()}, *exports)
 
     def load(
         self,
@@ -173,23 +184,30 @@ class Replica:
         self._write(keep_progress and bool(self._sent_chunks), differences, wire_format)
         if is_checked:
             self._overwrite_check.record(self._parameters)
-        if not assignment.buffers:
-            return
-        tensors = dict(self.module.named_buffers()) | self._get_frozen()
-        for name, array in assignment.buffers.items():
-            values = array.copy()
-            if keep_progress and name in self._uploaded:
-                values = _blend(to_array(tensors[name]), self._uploaded[name], array)
-            tensors[name].detach().copy_(torch.from_numpy(values))
-            if name in self._sent_buffers:
-                self._sent_buffers[name] = array.copy()
+        is_whole = assignment.has_all_buffers or (assignment.is_final and not keep_progress)
+        self.named.load(assignment.buffers, is_whole, keep_progress)
 
-    def restore(self) -> None:
-        """Reset the module's parameters and shared buffers to the last model from the server."""
+    def restore(self, is_final: bool) -> None:
+        """Reset the module to the last model from the server, which may be the run's final one."""
         self._write(keep_progress=False)
-        for name, buffer in self.module.named_buffers():
-            if name in self._sent_buffers and buffer.is_floating_point():
-                buffer.detach().copy_(torch.from_numpy(self._sent_buffers[name]))
+        self.named.restore(with_integers=is_final)
+
+    def read_differences(self) -> Arrays:
+        """Return copies of all tensors that differ from the last model from the server."""
+        self._rebind()
+        differences = self.named.read_differences()
+        sizes = [parameter.numel() for parameter in self._parameters.values()]
+        parts = torch.from_numpy(self.x).split(sizes)
+        for (name, parameter), part in zip(self._parameters.items(), parts, strict=True):
+            if not is_equal(parameter, part.view(parameter.shape)):
+                differences[name] = to_array(parameter)
+        return differences
+
+    def write(self, arrays: Arrays) -> None:
+        """Overwrite tensors with a result of `read_differences`."""
+        for name in arrays.keys() & self._parameters.keys():
+            self._parameters[name].detach().copy_(torch.from_numpy(arrays[name]))
+        self.named.write({name: a for name, a in arrays.items() if name not in self._parameters})
 
     def _write(
         self, keep_progress: bool, differences: Sequence[np.ndarray] = (), wire_format: str = ""
@@ -213,7 +231,7 @@ class Replica:
             for y, excess in zip(iter_chunks(tensors), self._sent_chunks, strict=True):
                 y.detach().sub_(excess.to(y.device))  # adding 0 would change −0.0
         else:
-            _copy([y.detach() for y in iter_chunks(tensors)], self._x_chunks)
+            copy_all(iter_chunks(tensors), self._x_chunks)
         for name, parameter in self._parameters.items():
             if sources[name] is not parameter:
                 parameter.detach().copy_(sources[name].detach())
@@ -238,7 +256,7 @@ class Replica:
             self._prepare_sent(tensors)
         sent = self._y_sent if remember and arrays else self.x[:0]
         if not arrays:
-            _copy(self._sent_chunks, list(iter_chunks(tensors)))
+            copy_all(self._sent_chunks, list(iter_chunks(tensors)))
             arrays = [self._y_sent]
         return encoder.encode_change(arrays, self.x, sent, factor, count_threads(tensors))
 
@@ -265,32 +283,12 @@ class Replica:
         x, total = torch.from_numpy(self.x), torch.from_numpy(out)
         if remember:
             self._prepare_sent(sources)
-            _copy(self._sent_chunks, chunks)
+            copy_all(self._sent_chunks, chunks)
             if all(y.dtype == x.dtype for y in chunks):  # a few large chunks are faster
                 chunks = list(torch.from_numpy(self._y_sent).split(CHUNK))
         sizes = [y.numel() for y in chunks]
         for y, old, part in zip(chunks, x.split(sizes), total.split(sizes), strict=True):
             part.add_(old.to(y.dtype).to(x.dtype) - y.cpu().reshape(-1), alpha=factor)
-
-    def read_changed_buffers(self, is_last: bool = True) -> Arrays:
-        """Return the float buffers and frozen parameters, such as an EMA, that have ever changed.
-
-        Constants, such as masks and the base model of an adapter, are never sent. A large frozen
-        model is checked for changes only now and then, and if the update `is_last`.
-        """
-        buffers, frozen = self._read_buffers() if self._sent_buffers else {}, self._get_frozen()
-        for name, array in buffers.items():
-            if array.dtype.kind == "f" and not np.array_equal(array, self._sent_buffers[name]):
-                self._changed_names.add(name)
-        period = min(1 + sum(p.numel() for p in frozen.values()) // CHUNK, _MAX_FROZEN_PERIOD)
-        if is_last or self._n_reads % period == 0:
-            sums = self._sum_frozen_bits().items()
-            self._changed_names |= {n for n, total in sums if total != self._frozen_sums.get(n)}
-        self._n_reads += 1
-        names = self._changed_names
-        changed = {n: buffers[n] if n in buffers else to_array(frozen[n]) for n in names}
-        self._uploaded = changed if self.blends_buffers else {}
-        return changed
 
     @torch.no_grad()
     def add_lead(self, targets: Sequence[torch.Tensor], factors: Sequence[float]) -> None:
@@ -322,6 +320,26 @@ class Replica:
         """After a training step, check that it did not overwrite the model that was just loaded."""
         self._overwrite_check.record(self._parameters)
 
+    def check_iteration(self) -> None:
+        """At the end of an iteration, note whether the loop has changed the loaded model."""
+        self._overwrite_check.end_iteration(self._parameters)
+
+    @torch.no_grad()
+    def compute_norms(self) -> list[torch.Tensor]:
+        """Return the norms of the trained tensors. Unlike `sum_bits`, this waits for no device."""
+        tensors = list((self._parameters | self._masters).values())
+        return torch._foreach_norm(tensors, 2, dtype=getattr(torch, self.x.dtype.name))
+
+    def has_norms(self, norms: Sequence[torch.Tensor]) -> bool:
+        """Return True if a result of `compute_norms` still holds."""
+        self._rebind()
+        return list(map(float, norms)) == list(map(float, self.compute_norms()))
+
+    def is_bound(self) -> bool:
+        """Return False while the module has other parameters, as inside `functional_call`."""
+        current = self.names.get_parameters() | self._extra
+        return all(current.get(name) is p for name, p in self._parameters.items())
+
     def sum_bits(self) -> list[int]:
         """Return checksums of the trainable parameters."""
         return sum_bits(self._parameters.values())
@@ -332,7 +350,7 @@ class Replica:
         if not self._unchanged:
             return True
         pairs = zip(iter_chunks(self._parameters.values()), self._unchanged, strict=True)
-        return not all(torch.equal(y.detach().cpu(), old.to(y.dtype)) for y, old in pairs)
+        return not all(is_equal(y, old) for y, old in pairs)
 
     def get_update_tensors(self) -> list[torch.Tensor]:
         """Return the tensors that identify the latest update, or nothing if there was none."""
@@ -358,7 +376,7 @@ class Replica:
         known = {*map(id, current.values()), *map(id, self._masters.values())}
         trained = (p for o in self.optimizers for group in o.param_groups for p in group["params"])
         outside = [p for p in trained if id(p) not in known]
-        added = current.keys() - {*self._parameters, *self._frozen_names}
+        added = current.keys() - {*self._parameters, *self.named.frozen_names}
         if added and not self._has_warned:
             self._has_warned = True
             _LOG.warning(
@@ -375,7 +393,7 @@ class Replica:
 
     def _rebind(self) -> Tensors:
         """Follow replaced parameters, as after `load_state_dict(assign=True)`; return them all."""
-        current = dict(self.module.named_parameters()) | self._extra
+        current = self.names.get_parameters() | self._extra
         for name, parameter in current.items():
             if parameter.requires_grad and name not in self._parameters:
                 raise AsgradError(
@@ -406,39 +424,6 @@ class Replica:
             if private or any(p.element_size() < 4 for p in self._parameters.values()):
                 self._n_plain_lookups = 0
         return self._parameters | private | self._masters
-
-    def _get_frozen(self) -> Tensors:
-        parameters = dict(self.module.named_parameters()) if self._frozen_names else {}
-        return {name: parameters[name] for name in self._frozen_names if name in parameters}
-
-    def _sum_frozen_bits(self) -> dict[str, int]:
-        frozen = {name: p for name, p in self._get_frozen().items() if p.is_floating_point()}
-        return dict(zip(frozen, sum_bits(frozen.values()), strict=True))
-
-    def _read_buffers(self) -> Arrays:
-        """Return copies of the buffers in the state dict, with half precision as float32."""
-        return {
-            name: to_array(buffer)
-            for name, buffer in self.module.named_buffers()
-            if name in self._state_dict_keys and not buffer.is_complex()
-        }
-
-
-def _copy(targets: list[torch.Tensor], sources: list[torch.Tensor]) -> None:
-    for target, source in zip(targets, sources, strict=True):
-        target.copy_(source)
-
-
-def _blend(current: np.ndarray, uploaded: np.ndarray, mean: np.ndarray) -> np.ndarray:
-    """Move a buffer toward the workers' `mean`, keeping its change since it was `uploaded`.
-
-    The whole difference could make fast statistics oscillate, because it is a round old. No value
-    crosses zero unless the mean has, so variances stay positive.
-    """
-    with np.errstate(invalid="ignore"):
-        blended = current + (mean - uploaded) / 2
-        crosses = (np.sign(current) == np.sign(mean)) & (np.sign(blended) != np.sign(mean))
-    return np.where(np.isfinite(blended) & ~crosses, blended, mean)
 
 
 def _check_parameters(module: torch.nn.Module, parameters: Mapping[str, torch.Tensor]) -> None:

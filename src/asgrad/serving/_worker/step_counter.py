@@ -26,6 +26,7 @@ from torch.optim.optimizer import register_optimizer_step_post_hook
 
 from asgrad.serving._worker.optimizer_tensors import get_parameters
 from asgrad.serving._worker.replica import Replica
+from asgrad.serving._worker.tensors import is_capturing
 
 _MAX_WAIT = 20  # updates after which an optimizer that has not stepped counts as retired
 _MAX_UNREPORTED = 100  # updates after which a loop counts as having stopped calling Worker.step
@@ -137,6 +138,10 @@ class StepCounter:
             self._checksums = self._replica.sum_bits()
             self._just_counted = False
 
+    def is_between_steps(self) -> bool:
+        """Return True if the loop's own thread runs, with no step pending or being captured."""
+        return threading.get_ident() == self._thread and not (self._pending or is_capturing())
+
     def take_unreported(self) -> int:
         """Return the number of detected steps that have not been reported, and reset it."""
         n_steps = self._unreported + self._n_changes + self._take_pending()
@@ -215,7 +220,7 @@ def _overlaps(optimizer: Optimizer, others: Sequence[Optimizer]) -> bool:
 
 def _notify_counters(optimizer: Optimizer, *_: object) -> None:
     """Pass an optimizer's step to the counters (a global post-hook)."""
-    if torch.cuda.is_initialized() and torch.cuda.is_current_stream_capturing():
+    if is_capturing():
         return  # the step is being recorded in a CUDA graph, and has not run
     is_nested = _is_nested_step()
     for counter in StepCounter._active:

@@ -29,9 +29,25 @@ def sum_bits(tensors: Iterable[torch.Tensor]) -> list[int]:
 
 def to_array(tensor: torch.Tensor) -> np.ndarray:
     """Return a copy of `tensor` as a NumPy array, with half precision as float32."""
-    values = tensor.detach().cpu()
+    values = tensor.detach().to("cpu", copy=True)  # `numpy` forbids resizing its tensor
     is_narrow = values.is_floating_point() and values.element_size() < 4
-    return (values.float() if is_narrow else values).numpy().copy()
+    return (values.float() if is_narrow else values).numpy()
+
+
+def is_equal(tensor: torch.Tensor, values: np.ndarray | torch.Tensor) -> bool:
+    """Return True if `tensor` holds `values`, which are on the CPU, rounded to its dtype."""
+    return torch.equal(tensor.detach().cpu(), torch.as_tensor(values).to(tensor.dtype))
+
+
+def copy_all(targets: Iterable[torch.Tensor], sources: Iterable[torch.Tensor]) -> None:
+    """Copy tensors between devices and dtypes.
+
+    On MPS, one copy that both leaves the device and converts is wrong for a view with an offset
+    (PyTorch issue 194344), so conversions are made on the CPU.
+    """
+    for target, source in zip(targets, sources, strict=True):
+        must_move = target.is_cpu and target.dtype != source.dtype
+        target.detach().copy_(source.detach().cpu() if must_move else source.detach())
 
 
 def synchronize(tensors: Iterable[torch.Tensor]) -> None:
@@ -39,6 +55,11 @@ def synchronize(tensors: Iterable[torch.Tensor]) -> None:
     for device in {tensor.device for tensor in tensors}:
         if wait := getattr(getattr(torch, device.type, None), "synchronize", None):
             wait(*([] if device.type == "mps" else [device]))
+
+
+def is_capturing() -> bool:
+    """Return True while a CUDA graph is being recorded, which forbids waiting for the device."""
+    return torch.cuda.is_initialized() and torch.cuda.is_current_stream_capturing()
 
 
 def iter_chunks(tensors: Iterable[torch.Tensor]) -> Iterator[torch.Tensor]:

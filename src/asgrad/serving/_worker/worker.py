@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Self
 
 from asgrad.errors import AsgradError, as_number
 from asgrad.serving._worker.job_exchange import JobExchange, open_exchange
+from asgrad.serving._worker.loop_end import LoopEnd
 from asgrad.serving._worker.state import JoinOptions, RunView, WorkerState
 from asgrad.serving._worker.worker_endpoint import Disconnected
 from asgrad.serving.messages import Shortfall
@@ -25,14 +26,14 @@ if TYPE_CHECKING:
 
 
 _LOG = logging.getLogger("asgrad")
-_MAX_LATE_STEPS = 20  # steps after the end of the run that are discarded without a warning
 
 
 class Worker:
     """A training loop's membership in a run. Create it with `join`.
 
     When the `with` block ends normally, the remaining progress is sent, and the model is set to the
-    server's newest one. That is the final model only if `done` is set; see `wait`.
+    server's newest one. That is the final model only if `done` is set; see `wait`. Whatever the
+    loop then changes stays in the model, and the leader's changes are saved in the run folder.
 
     Parameters
     ----------
@@ -47,6 +48,8 @@ class Worker:
     _exchange: JobExchange
     """Exists from entry on, in the process that talks to the server."""
     _n_processes = 1
+    _done_ends_iteration = True
+    """False under a trainer, whose other callbacks may change the model after a read of `done`."""
 
     def __init__(self, model: Module, optimizer: Sequence[Optimizer], options: JoinOptions):
         from asgrad.serving._worker.batches import CompiledSamples, DataMonitor
@@ -68,7 +71,9 @@ class Worker:
         self._has_entered = False
         self._has_stepped = False
         self._has_left = False
-        self._n_late_steps = 0
+        self._loop_end = LoopEnd(self._state, self._counter)
+        self._has_ended_iteration = False
+        """Whether the loop has shown the end of an iteration since its last step."""
 
     def _make_replica(self, model: Module, optimizers: Sequence[Optimizer]) -> Replica:
         from asgrad.serving._worker.replica import Replica
@@ -105,6 +110,8 @@ class Worker:
         """
         if self._has_entered and not (self._state.run.done or self._has_left):
             self._counter.poll()
+            if self._done_ends_iteration:
+                self._end_iteration()
         return self._state.run.done
 
     @done.setter
@@ -242,6 +249,17 @@ class Worker:
         """
         self._check_joined("step")
         self._counter.count_explicit_step()
+        self._end_iteration()
+
+    def _end_iteration(self) -> None:
+        """Send an update that is due, now that the loop has made all changes of the last step."""
+        if self._has_ended_iteration or self._has_left or not self._counter.is_between_steps():
+            return
+        self._has_ended_iteration = True
+        if hasattr(self, "_exchange"):
+            self._state.replica.check_iteration()
+            if self._exchange.is_update_due and self._state.replica.is_bound():
+                self._exchange.send_due_update()
 
     def _on_steps(self, n_steps: int) -> None:
         self._compiled_samples.end_step()
@@ -252,8 +270,7 @@ class Worker:
         if self._has_left:
             return
         if self._state.run.done:
-            self._n_late_steps += n_steps
-            self._state.replica.restore()
+            self._loop_end.discard_steps(n_steps)
             return
         self._state.add_steps(n_steps)
         self._state.replica.check_step()
@@ -264,10 +281,12 @@ class Worker:
                 self._reseed_after_first_step()
             elif not self._state.data.has_digest:
                 self._state.data.observe(self._state.replica.get_update_tensors())
-            self._exchange.exchange_if_due()
+            self._exchange.exchange_if_due(may_defer=self._has_ended_iteration)
         except Disconnected:
             _LOG.warning("join: lost the connection to the server; reconnecting")
             self._exchange.reconnect()
+        self._has_ended_iteration = False
+        self._loop_end.record_step()
         self._update_progress()
         self._audit.end_exchange()
 
@@ -319,6 +338,7 @@ class Worker:
     def _observe_batch(self, batch: object, count_samples: bool) -> None:
         from asgrad.serving._worker.batches import find_batch_size
 
+        self._end_iteration()
         self._audit.begin_step()
         if self._has_stepped:  # earlier batches may be dummies, or precede the reseeding
             self._state.data.observe(batch)
@@ -353,41 +373,8 @@ class Worker:
 
     def _finish(self) -> None:
         """Send the steps taken since the last update, and load the model that contains them."""
-        if self._n_late_steps > _MAX_LATE_STEPS:
-            _LOG.warning(
-                "join: %d steps were taken after the run had ended, and the model is reset to the "
-                "run's final one. End the loop when worker.done is set.",
-                self._n_late_steps,
-            )
-            self._n_late_steps = 0
-        try:
-            if not self._state.run.done and not self._count_remaining_changes():
-                return
-            self._exchange.exchange_last_update()
-        except Disconnected:
-            _LOG.warning(
-                "join: the server did not answer the last update, so it may be missing from the "
-                "run. The model keeps this worker's own progress."
-            )
-        else:
-            self._state.replica.restore()
+        self._loop_end.finish(self._exchange)
         self._update_progress()
-
-    def _count_remaining_changes(self) -> bool:
-        """Count the changes that no step has reported; return False if it is too late to send them.
-
-        That is so if the loop never reported a step, and the run has ended in the meantime.
-        """
-        self._state.add_steps(self._counter.take_unreported())
-        if not self._state.counts.steps and self._state.replica.has_changed():
-            self._state.add_steps(1)
-        if not self._has_stepped and self._exchange.is_job_canceled():
-            _LOG.warning(
-                "join: the loop reported no step in time, so its training is missing from the "
-                "run; the model keeps it. Call worker.step() after each update."
-            )
-            return False
-        return True
 
 
 class TrainerLink:
@@ -397,6 +384,7 @@ class TrainerLink:
     """
 
     def __init__(self, worker: Worker, reseed: bool):
+        worker._done_ends_iteration = False
         worker._enter(reseed)
         self._worker = worker
 

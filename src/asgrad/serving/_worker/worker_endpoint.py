@@ -260,7 +260,8 @@ class WorkerEndpoint:
             )
         if message is not None:
             self._inbox.put(message)
-        if isinstance(message, Assignment) and message.is_final:
+        # The leader stays, because it may still send `FinalChanges`.
+        if isinstance(message, Assignment) and message.is_final and not message.status.is_leader:
             self.close()  # at once, so that the server need not wait for the end of a step
 
     def _download(self, array: object) -> object:

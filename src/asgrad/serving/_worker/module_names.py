@@ -1,0 +1,91 @@
+"""The names under which a module's tensors are shared and saved."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import TypeAlias
+
+import torch
+from torch.nn.parallel import DataParallel, DistributedDataParallel
+
+Tensors: TypeAlias = dict[str, torch.Tensor]
+
+_WRAPPED = "_orig_mod", "_checkpoint_wrapped_module"  # torch.compile, activation checkpointing
+
+
+class ModuleNames:
+    """Names a module's tensors as if neither it nor its submodules were wrapped.
+
+    Parameters
+    ----------
+    model : torch.nn.Module
+        The user's model.
+    legacy_prefix : str, optional
+        Name the tensors as releases up to 0.2 did: with this prefix and the submodules' wrappers.
+
+    Attributes
+    ----------
+    module : torch.nn.Module
+        The model without its outer wrappers.
+    """
+
+    def __init__(self, model: torch.nn.Module, legacy_prefix: str | None = None):
+        self._model = model
+        self._legacy_prefix = legacy_prefix
+        self._outer_path: list[str] = []
+        while child := "module" if _is_parallel(model) else _find_compiled(model):
+            self._outer_path.append(child)
+            model = getattr(model, child)
+        self.module = model
+        self._parallel = {path for path, child in model.named_modules() if _is_parallel(child)}
+        self._names: dict[str, str] = {}
+
+    def iter_legacy_names(self) -> Iterator[ModuleNames]:
+        """Yield the namings that a run of an earlier release may have."""
+        for start in range(len(self._outer_path) + 1):
+            prefix = "".join(f"{child}." for child in self._outer_path[start:])
+            yield ModuleNames(self._model, prefix)
+
+    def get_name(self, path: str) -> str:
+        """Return the name of the tensor that has the attribute path `path` in `module`."""
+        if self._legacy_prefix is not None:
+            return self._legacy_prefix + path
+        if path not in self._names:
+            parts = path.split(".")
+            self._names[path] = ".".join(
+                part
+                for depth, part in enumerate(parts)
+                if part not in _WRAPPED
+                and not (part == "module" and ".".join(parts[:depth]) in self._parallel)
+            )
+        return self._names[path]
+
+    def find_path(self, name: str) -> str:
+        """Return the attribute path for `name`, or "" if no submodule could hold that tensor."""
+        leaf = name.rpartition(".")[2]
+        paths = (f"{owner}.{leaf}".lstrip(".") for owner, _ in self.module.named_modules())
+        matching = [path for path in paths if self.get_name(path) == name]
+        return max(matching, key=len, default="")  # a shorter one belongs to a wrapper
+
+    def get_parameters(self) -> Tensors:
+        """Return the parameters by name."""
+        return {self.get_name(path): p for path, p in self.module.named_parameters()}
+
+    def get_buffers(self) -> Tensors:
+        """Return the buffers by name."""
+        return {self.get_name(path): buffer for path, buffer in self.module.named_buffers()}
+
+    def get_state_dict(self) -> Tensors:
+        """Return the entries of the state dict by name."""
+        state = self.module.state_dict(keep_vars=True)
+        return {self.get_name(key): value for key, value in state.items()}
+
+
+def _is_parallel(module: torch.nn.Module) -> bool:
+    """Return True for a data-parallel wrapper that holds nothing but the wrapped module."""
+    is_wrapper = isinstance(module, DataParallel | DistributedDataParallel)
+    return is_wrapper and [*module._modules, *module._parameters, *module._buffers] == ["module"]
+
+
+def _find_compiled(module: torch.nn.Module) -> str:
+    return "_orig_mod" if "_orig_mod" in module._modules else ""
