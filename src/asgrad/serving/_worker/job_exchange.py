@@ -300,7 +300,6 @@ class JobExchange:
             gradient_sums=self._state.correction.report(factor, counts.unsent_steps),
         )
         self.endpoint.send(self.timing.stamp(update, job))
-        unmap_object_store(replica.x.nbytes)
         counts.unconfirmed_steps = counts.unsent_steps
         self._end_job()
         self.timing.end_job(seconds)
