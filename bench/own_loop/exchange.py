@@ -4,7 +4,7 @@
 version 0.2.0 or another checkout. The workers' steps sleep, as if a GPU ran them, and every value
 of the model changes in every round. All times are in nanoseconds per parameter:
 
-- training thread: the CPU time that the upload and the load add to `optimizer.step()`.
+- training thread: the CPU time that the upload and the load add to the training loop.
 - worker: that, and the CPU time of all other threads of the worker's process, per exchange.
 - server: the CPU time of the server's process and of its mailbox actor per update. It includes
   the update's share of the step, and storing the update for `asgrad verify`.
@@ -71,11 +71,13 @@ def _train(folder: Path, n_tensors: int) -> None:
     exchange_seconds = 0.0
     with ag.join(model, optimizer) as worker:
         version = worker.server_step
-        while not worker.done:
+        is_done = worker.done
+        while not is_done:
             start = time.thread_time()
             optimizer.step()
+            is_done = worker.done  # the upload may wait for the end of the iteration
             overheads.append(time.thread_time() - start - optimizer.cpu_seconds)
-            if worker.server_step != version and not worker.done:
+            if worker.server_step != version and not is_done:
                 version = worker.server_step
                 optimizer.is_new_round = True
                 exchange_seconds += sum(sorted(overheads)[-2:])  # the upload and the load

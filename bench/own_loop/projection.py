@@ -7,12 +7,12 @@ from collections.abc import Callable, Iterator
 
 import numpy as np
 
-from asgrad.encoders import Int2, wire_formats
-from asgrad.encoders.payload_encoder import decode_payload
-from asgrad.kernels.vectors import is_finite
+from asgrad.encoders import wire_formats
+from asgrad.encoders.encoded_update import EncodedUpdate
 from bench import large_model
 
 _DIM, _ROUND_SECONDS = 82_000_000, (10, 60)
+_FORMAT = "int2z"
 
 
 def _time(function: Callable[[], object]) -> float:
@@ -28,16 +28,15 @@ def _time(function: Callable[[], object]) -> float:
 def _measure_costs() -> tuple[float, float]:
     """Return the server's seconds per parameter for receiving one update, and for one step."""
     total = np.random.default_rng(0).standard_normal((_DIM, 1), np.float32)
-    payload = np.empty(wire_formats.payload_bytes("int2", _DIM), np.uint8)
-    wire_formats.encode_with_feedback("int2", total[:, 0].copy(), payload)
+    payload = np.empty(wire_formats.payload_bytes(_FORMAT, _DIM), np.uint8)
+    wire_formats.encode_with_feedback(_FORMAT, total[:, 0].copy(), payload)
 
-    def receive() -> None:
-        delta = decode_payload(Int2(), payload, _DIM, "float32")
-        assert is_finite(delta)
-        delta *= 0.5  # its weight
-        np.add(total, delta, out=total)
+    def receive() -> None:  # as for every update of a round after its first four
+        update = EncodedUpdate(_FORMAT, payload, _DIM, "float32")
+        assert update.is_finite
+        update.times(0.5).add_to(total)
 
-    step = large_model.measure("download:format=int2", total)[0]
+    step = large_model.measure(f"download:format={_FORMAT}", total)[0]
     return _time(receive) / _DIM, step / _DIM
 
 
@@ -47,7 +46,7 @@ def count_workers(dim: int, bandwidth: float, seconds: float, costs: tuple[float
     All uploads precede the step, which precedes all downloads. The server decodes one update while
     it receives the next, so the slower of the two counts.
     """
-    transfer = wire_formats.payload_bytes("int2", dim) / bandwidth
+    transfer = wire_formats.payload_bytes(_FORMAT, dim) / bandwidth
     return max(0, int((seconds - costs[1] * dim) / (max(transfer, costs[0] * dim) + transfer)))
 
 
