@@ -1,7 +1,7 @@
 """The real server and workers of `ag.join` as threads in virtual time, without Ray.
 
-Only one thread runs at a time, and computation takes no time. A run therefore costs only its
-arithmetic, and its result does not depend on the load of the machine.
+Only one thread runs at a time, and an exchange takes the time that `Costs` gives it. A run
+therefore costs only its arithmetic, and its result does not depend on the load of the machine.
 """
 
 from __future__ import annotations
@@ -15,6 +15,7 @@ import time
 from collections import defaultdict, deque
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
+from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
@@ -25,9 +26,26 @@ import numpy as np
 
 from asgrad.serving import ServedRun, messages
 from asgrad.serving._server import server
+from asgrad.serving._worker.replica import Replica
 
-LATENCY = 0.01
-"""Seconds that every message takes."""
+
+@dataclass(frozen=True)
+class Costs:
+    """The seconds that the parts of an exchange take. Every worker has its own processor."""
+
+    latency: float = 0.01
+    """Of every message."""
+    per_byte: float = 0.0
+    """Of a compressed update or model difference on the server's link, which carries them all."""
+    is_duplex: bool = True
+    """Whether uploads and downloads have separate queues."""
+    encode: float = 0.0
+    load: float = 0.0
+    look_ahead: float = 0.0
+    """What outer momentum adds to a load."""
+    receive: float = 0.0
+    """The server's time for one update."""
+    step: float = 0.0
 
 
 class _Scheduler:
@@ -88,19 +106,34 @@ class _Scheduler:
         first[1].set()
 
 
-class _Link:
-    """Delivers messages in order, after `LATENCY`."""
+class _Wire:
+    """Transmits one message at a time."""
 
-    def __init__(self, scheduler: _Scheduler):
+    def __init__(self, costs: Costs):
+        self._costs = costs
+        self._free_at = 0.0
+
+    def transmit(self, now: float, n_bytes: int) -> float:
+        """Return the time of arrival."""
+        self._free_at = max(self._free_at, now) + n_bytes * self._costs.per_byte
+        return self._free_at + self._costs.latency
+
+
+class _Link:
+    """Delivers messages in order, through `wire`."""
+
+    def __init__(self, scheduler: _Scheduler, wire: _Wire):
         self._scheduler = scheduler
+        self._wire = wire
         self._queue: deque[tuple[float, Any]] = deque()
 
     @property
     def next_arrival(self) -> float:
         return self._queue[0][0] if self._queue else math.inf
 
-    def put(self, message: object) -> None:
-        self._queue.append((self._scheduler.now + LATENCY, copy.deepcopy(message)))
+    def put(self, message: object, n_bytes: int) -> None:
+        arrival = self._wire.transmit(self._scheduler.now, n_bytes)
+        self._queue.append((arrival, copy.deepcopy(message)))
 
     def get(self, timeout: float | None) -> tuple[float, Any] | None:
         """Return the next message's time of arrival and the message, or None after `timeout`."""
@@ -113,22 +146,32 @@ class _Link:
 class _Cluster:
     """Replaces the server's endpoint, and every worker's connection to the cluster."""
 
-    share = staticmethod(np.copy)
     serialize = staticmethod(pickle.dumps)
     ray = SimpleNamespace(cloudpickle=pickle)
 
-    def __init__(self, scheduler: _Scheduler):
+    def __init__(self, scheduler: _Scheduler, costs: Costs):
+        self.costs = costs
         self.last_seen: dict[str, float] = {}
-        self.inbox = _Link(scheduler)
-        self.outboxes: dict[str, _Link] = defaultdict(partial(_Link, scheduler))
+        up = _Wire(costs)
+        down = _Wire(costs) if costs.is_duplex else up
+        self.inbox = _Link(scheduler, up)
+        self.outboxes: dict[str, _Link] = defaultdict(partial(_Link, scheduler, down))
         self._ids = itertools.count()
 
     def receive(self, timeout: float) -> tuple[str, object, float] | None:
         received = self.inbox.get(timeout)
+        if received and isinstance(received[1][1], messages.Update):
+            _spend(self.costs.receive)
         return received and (*received[1], received[0])
 
+    def share(self, array: np.ndarray) -> np.ndarray:
+        if array.dtype == np.uint8:  # the difference of a server step, and not a whole model
+            _spend(self.costs.step)
+        return array.copy()
+
     def post(self, connection_id: str, message: object) -> None:
-        self.outboxes[connection_id].put(message)
+        payloads = message.differences if isinstance(message, messages.Assignment) else []
+        self.outboxes[connection_id].put(message, sum(payload.nbytes for payload in payloads))
 
     def find_server(self, name: str, timeout: float) -> _WorkerEndpoint:
         return _WorkerEndpoint(self, str(next(self._ids)))
@@ -143,6 +186,7 @@ class _Cluster:
 class _WorkerEndpoint:
     def __init__(self, cluster: _Cluster, connection_id: str):
         self.connection_id = connection_id
+        self._costs = cluster.costs
         self._outbox = cluster.inbox
         self._inbox = cluster.outboxes[connection_id]
 
@@ -151,7 +195,11 @@ class _WorkerEndpoint:
         return self._inbox.next_arrival <= time.monotonic()
 
     def send(self, message: object, timeout: float | None = None) -> None:
-        self._outbox.put((self.connection_id, message))
+        n_bytes = 0
+        if isinstance(message, messages.Update) and message.payload is not None:
+            _spend(self._costs.encode)
+            n_bytes = message.payload.nbytes
+        self._outbox.put((self.connection_id, message), n_bytes)
 
     open = send
 
@@ -164,10 +212,22 @@ class _WorkerEndpoint:
         self.send(messages.Goodbye(reason))
 
 
+def _spend(seconds: float) -> None:
+    if seconds:
+        time.sleep(seconds)
+
+
 @contextmanager
-def _replace_clock_and_cluster(scheduler: _Scheduler) -> Iterator[None]:
-    cluster = _Cluster(scheduler)
+def _replace_clock_and_cluster(scheduler: _Scheduler, costs: Costs) -> Iterator[None]:
+    cluster = _Cluster(scheduler, costs)
+    load = Replica.load
+
+    def load_slowly(replica: Replica, job: messages.Assignment, *more: Any, **named: Any) -> None:
+        _spend(len(job.differences) * (costs.load + costs.look_ahead * bool(job.status.momentum)))
+        load(replica, job, *more, **named)
+
     with (
+        mock.patch.object(Replica, "load", load_slowly),
         mock.patch.object(time, "monotonic", scheduler.get_time),
         mock.patch.object(time, "perf_counter", scheduler.get_time),
         mock.patch.object(time, "sleep", scheduler.sleep),
@@ -183,6 +243,7 @@ def serve_threads(
     loops: Sequence[Callable[[], object]],
     recipe: str | None = None,
     resume: bool = False,
+    costs: Costs | None = None,
     **settings: Any,
 ) -> ServedRun:
     """Serve the training `loops`, whose steps take as long as they call `time.sleep`.
@@ -197,6 +258,6 @@ def serve_threads(
         with server.open_server(out, recipe, settings, resume, options) as run_server:
             runs.append(run_server.run(None, "threads"))
 
-    with _replace_clock_and_cluster(scheduler):
+    with _replace_clock_and_cluster(scheduler, costs or Costs()):
         scheduler.run([serve, *loops])
     return runs[0]

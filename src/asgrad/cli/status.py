@@ -33,7 +33,7 @@ def status(
 
     For each worker it lists the optimizer steps, the samples per second while training, the
     staleness of its latest update in server steps, the bytes that it sent and received, and when it
-    was last heard from.
+    was last heard from. It also gives the optimizer steps per round, and the delay in steps.
     """
     from asgrad._utils.locks import locked
     from asgrad.serving._server.run_folder import STATUS_FILE, WorkerStatistics, read_served_json
@@ -67,6 +67,7 @@ def print_workers(
     reporter: Reporter, workers: list[WorkerStatistics], now: float | None = None
 ) -> None:
     """Print a table of a served run's workers; given the Unix time `now`, with when last seen."""
+    from asgrad._display.rounds import describe_rounds
     from asgrad._utils.system import format_bytes
 
     reporter.record(workers=[asdict(worker) for worker in workers])
@@ -86,6 +87,8 @@ def print_workers(
     rules = {worker.own_data_rule for worker in workers}
     if rule := next((rule for rule in _OWN_DATA_RULES if rule in rules), None):
         print(f"own data: {_OWN_DATA_RULES[rule]}")
+    for line in describe_rounds(workers):
+        print(line)
 
 
 def print_time_split(reporter: Reporter, seconds: dict[str, float]) -> None:

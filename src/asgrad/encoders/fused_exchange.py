@@ -87,12 +87,28 @@ def add_difference(format: str, payload: np.ndarray, x: np.ndarray, max_threads:
     for_ranges(x.size, add_range, max_threads)
 
 
+def add_scaled(
+    format: str, payload: np.ndarray, scale: float, out: np.ndarray, max_threads: int = 0
+) -> None:
+    """Add `scale` times the values in `payload` to `out`, which keeps its bits at their zeros."""
+    index = format_index(format)
+    payload = check_payload("join", format, payload, out.size)
+
+    def add_range(begin: int, end: int) -> None:
+        message = payload[payload_bytes(format, begin) :]
+        scratch = np.empty(BLOCK, out.dtype)
+        _add_scaled(index, message, out.dtype.type(scale), out[begin:end], scratch)
+
+    for_ranges(out.size, add_range, max_threads)
+
+
 def load_exchange_kernels(dtype: str) -> None:
     """Load the kernels of this module, so that a run's first exchange need not."""
     x = np.zeros(1, dtype)
     payload, _ = encode_change("int8", [x], x, x, x, 1.0)
     load_difference("int8", payload, [x], x, x)
     add_difference("int8", payload, x)
+    add_scaled("int8", payload, 1.0, x)
 
 
 def _check_arrays(
@@ -153,6 +169,17 @@ def _encode_span(format, first, y, x, sent, residual, factor, payload):
             message = payload[block_offset(format, block) :]
             quantize_block(format, residual[block:end], message, ahead)
     return checksum
+
+
+@noinline
+def _add_scaled(format, payload, scale, out, values):
+    for first in range(0, out.size, BLOCK):
+        target = out[first : first + BLOCK]
+        for i in range(target.size):
+            values[i] = 0
+        add_dequantized(format, payload[block_offset(format, first) :], values[: target.size])
+        for i in range(target.size):
+            target[i] = target[i] + scale * values[i] if values[i] != 0 else target[i]
 
 
 @noinline

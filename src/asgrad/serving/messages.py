@@ -246,11 +246,13 @@ class RunStatus(NamedTuple):
     decay: float = 1.0
     """The largest fraction of its peak learning rate with which the job's update may count."""
     share: float = 1.0
-    """A further factor for the update, below 1 if this worker trains on after faster ones."""
+    """A further factor for the update, below 1 for a slow worker in long rounds or left alone."""
     is_leader: bool = False
     has_budget: bool = False
     is_alone: bool = False
     """Whether no other worker is training."""
+    momentum: float = 0.0
+    """The worker continues from beyond the new model, by this multiple of the model's change."""
 
 
 class Assignment(NamedTuple):

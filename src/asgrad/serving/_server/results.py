@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
+from asgrad._display.rounds import find_busiest
 from asgrad._runs.folder import (
     CHECKPOINTS,
     METADATA,
@@ -134,9 +135,12 @@ class ServedRun:
 
     def __repr__(self) -> str:
         """Summarize the run in one line."""
+        worker = find_busiest(self.workers)
+        rounds = f", {worker.steps / worker.n_updates:,.1f} steps per round" if worker else ""
         return (
             f"<ServedRun {self.folder}: {pluralize(self.trace.n_steps, 'step')} in "
-            f"{self.trace.header.end_time:.3g} s, {self.status}, goodput {self.goodput:.0%}>"
+            f"{self.trace.header.end_time:.3g} s, {self.status}, goodput {self.goodput:.0%}"
+            f"{rounds}>"
         )
 
 

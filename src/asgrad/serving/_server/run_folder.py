@@ -67,6 +67,12 @@ class WorkerStatistics:
     """Whether this worker's updates were the first to show that the workers' data differ."""
     own_data_rule: str = ""
     """With `own_data` and the default recipe: "correction", "cautious correction" or "weights"."""
+    delay_steps: float | None = None
+    """Mean local steps from an upload until the next model arrived; None if it was not recorded."""
+    n_adapted: int = 0
+    """Updates in rounds that the default recipe had adapted to fast steps."""
+    momentum: float = 0.0
+    """The latest outer momentum other than 0, of the recipe or of that adaptation."""
 
 
 def read_served_json(folder: Path, name: str = METADATA) -> dict[str, Any]:

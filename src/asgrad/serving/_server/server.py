@@ -35,6 +35,7 @@ from asgrad.recipes import AnyRecipe, Recipe
 from asgrad.serving import messages
 from asgrad.serving._server.budget import Budget, warn_of_short_rounds
 from asgrad.serving._server.final_model import FinalModel
+from asgrad.serving._server.long_rounds import LongRounds
 from asgrad.serving._server.membership import LEFT, Membership
 from asgrad.serving._server.own_data import OwnData
 from asgrad.serving._server.results import (
@@ -368,6 +369,7 @@ class RunServer:
         budget = Budget(settings, method, members)
         own_data = OwnData(members, settings.stepsize) if settings.gradient_correction else None
         self._writer.warnings = budget.shortfalls.texts
+        momentum = getattr(self._recipe.optimizer, "momentum", 0.0)
         backend = ServedWorkers(
             members=members,
             open_membership=method.open_membership,
@@ -377,6 +379,7 @@ class RunServer:
             is_paced=isinstance(method, TimedRounds) and method.overlap,
             budget=budget,
             own_data=own_data,
+            long_rounds=LongRounds(members, settings.adapts, momentum),
             final_model=FinalModel(folder, problem),
             method=method,
             make_payload_writer=self._make_payload_writer,

@@ -22,6 +22,7 @@ from asgrad.serving._server.budget import Budget
 from asgrad.serving._server.data_difference import DataDifference
 from asgrad.serving._server.downloads import Downloads
 from asgrad.serving._server.final_model import FinalModel
+from asgrad.serving._server.long_rounds import LongRounds
 from asgrad.serving._server.membership import LEFT, Member, Membership
 from asgrad.serving._server.own_data import OwnData
 from asgrad.serving._server.run_folder import WorkerStatistics
@@ -78,6 +79,7 @@ class ServedWorkers(Workers):
     """Whether jobs end at the method's deadlines, and workers never wait for a model."""
     budget: Budget
     own_data: OwnData | None
+    long_rounds: LongRounds
     final_model: FinalModel
     method: AnyMethod
     make_payload_writer: Callable[[bool], DeltaWriter | None]
@@ -126,6 +128,7 @@ class ServedSession(Session):
         self._downloads = Downloads(self._endpoint)
         self._budget = options.budget
         self._own_data = options.own_data
+        self._long_rounds = options.long_rounds
         self._updater = cast(ServerModel, context.updater)
         self._updater.on_step = self._on_step
         self._events: list[Arrival | Joined | Left] = []
@@ -178,9 +181,11 @@ class ServedSession(Session):
                 )
         member.delivered = None
         self.members.statistics[member.slot].state = "training"
+        seconds = self._long_rounds.stretch(job.assign_time, job.seconds)
+        status = self._budget.get_status(member, self.n_steps, job.assign_time, seconds)
         assignment = self._make_assignment(member, job.read_step, x)._replace(
-            row=job.row, draw=job.draw, steps=job.work, seconds=job.seconds, canceled=canceled,
-            status=self._budget.get_status(member, self.n_steps, job.assign_time, job.seconds),
+            row=job.row, draw=job.draw, steps=job.work, seconds=seconds, canceled=canceled,
+            status=self._long_rounds.adapt(member, status),
         )  # fmt: skip
         if self._own_data:
             assignment = self._own_data.extend(member, assignment)
@@ -428,6 +433,7 @@ class ServedSession(Session):
         statistics.overlapped_seconds += update.overlapped_seconds
         statistics.staleness = self.n_steps - job.read_step
         statistics.bytes_up += update.payload.nbytes + _count_bytes(update.buffers)
+        self._long_rounds.observe(member, update)
         if self._own_data:
             self._own_data.observe(member, job, update)
         else:
@@ -454,6 +460,7 @@ class ServedSession(Session):
         """After a server step, store its model difference and average the workers' buffers."""
         present = list(self.members.by_slot.values())
         self.is_budget_spent = self._budget.is_spent
+        self._long_rounds.choose()
         if self._own_data:
             self._own_data.record_step()
         oldest = min((m.version for m in present if m.version >= 0), default=self.n_steps)

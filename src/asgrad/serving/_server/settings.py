@@ -45,6 +45,8 @@ class ServeSettings:
     decay: float = 0.0
     gradient_correction: bool = False
     """Whether the run began with `own_data` and the default recipe."""
+    adapts: bool = False
+    """Whether the run began with the default recipe and stepsize, which adapt to long rounds."""
 
     def __post_init__(self) -> None:
         for name in ("stepsize", "worker_timeout"):
@@ -113,6 +115,8 @@ def choose_settings(
             parsed = replace(parsed, method=TimedRounds(weights="share"))
     own_data = overrides.pop("own_data", False)
     check_flag("serve", "own_data", own_data)
+    if recipe is None and not (stored or own_data or "stepsize" in overrides):
+        overrides["adapts"] = overrides.get("overlap", True)
     if own_data and recipe is None and not stored:
         overrides["gradient_correction"] = True
     elif own_data and not (stored and stored.get("gradient_correction")):

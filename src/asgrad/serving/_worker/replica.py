@@ -10,7 +10,7 @@ import numpy as np
 import torch
 from torch.optim import Optimizer
 
-from asgrad.encoders.fused_exchange import add_difference, load_difference
+from asgrad.encoders.fused_exchange import add_difference, add_scaled, load_difference
 from asgrad.encoders.payload_encoder import PayloadEncoder
 from asgrad.errors import ArgumentTypeError, AsgradError, short_repr
 from asgrad.kernels.checksum import compute_checksum
@@ -181,6 +181,11 @@ class Replica:
             differences = []
             on_decoded()
         is_checked = self._overwrite_check.start(self._parameters)
+        if keep_progress and self._sent_chunks and (momentum := assignment.status.momentum):
+            # `_write` keeps the parameters' distance from `_y_sent`, so they move the other way.
+            n_threads = count_threads(self.list_parameters())
+            for payload in assignment.differences:
+                add_scaled(wire_format, payload, -momentum, self._y_sent, n_threads)
         self._write(keep_progress and bool(self._sent_chunks), differences, wire_format)
         if is_checked:
             self._overwrite_check.record(self._parameters)

@@ -1,0 +1,50 @@
+"""Describing the rounds of a served run: their length and delay in local steps."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Protocol
+
+LONG_ROUND = 10
+"""Steps per round above which a plain average of the workers' models gains little."""
+_ENOUGH_ROUNDS = 100  # with outer momentum, a run of so many long rounds gains again
+
+
+class RoundTotals(Protocol):
+    """The fields of a worker's statistics that describe its rounds."""
+
+    steps: int
+    n_updates: int
+    delay_steps: float | None
+    momentum: float
+    n_adapted: int
+
+
+def find_busiest(workers: Sequence[RoundTotals]) -> RoundTotals | None:
+    """Return the worker that has reported the most steps, if any has."""
+    return max((w for w in workers if w.n_updates), key=lambda w: w.steps, default=None)
+
+
+def describe_rounds(workers: Sequence[RoundTotals]) -> list[str]:
+    """Return a line on the mean round of the busiest worker, and a warning if it is too long."""
+    if (worker := find_busiest(workers)) is None:
+        return []
+    steps = worker.steps / worker.n_updates
+    line = f"Rounds: {steps:,.1f} steps per round"
+    if worker.delay_steps is not None:
+        line += f", with a delay of {worker.delay_steps:,.1f} steps"
+    if worker.n_adapted:
+        line += (
+            f". {worker.n_adapted:,} of {worker.n_updates:,} were adapted to fast steps, with "
+            f"outer momentum {worker.momentum:.2f}"
+        )
+    is_alone = sum(other.n_updates > 0 for other in workers) == 1
+    has_recovered = worker.momentum > 0 and worker.n_updates >= _ENOUGH_ROUNDS
+    if steps <= LONG_ROUND or is_alone or has_recovered:
+        return [f"{line}."]
+    warning = (
+        f"Warning: with over {LONG_ROUND} steps per round, several workers gain little over one "
+        f"unless the run has outer momentum and about {_ENOUGH_ROUNDS} rounds. Use larger batches "
+        "or gradient accumulation, train fewer parameters, or use DDP on a fast link."
+    )
+    return [f"{line}.", warning]

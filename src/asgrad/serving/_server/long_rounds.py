@@ -1,0 +1,169 @@
+"""Rounds of many local steps: their measurement, and how the default recipe adapts to them.
+
+If steps are fast beside an exchange, as on a GPU, the workers' models drift apart during a round,
+and their plain average is no better than one worker's model. The default recipe then changes in
+three ways. With p_i the speed of worker i relative to the fastest:
+
+- A round lasts 15 c + 4 d, for the worker's cost c and the delay d of an exchange. In a short
+  run it lasts a 25th of the run, but at least 11 c. All workers get the same deadline.
+- Worker i scales its update by p_i. The weights then sum to 1, so that directions in which every
+  worker converges within a round do not overshoot. The model moves at v = Σ p_i² / Σ p_i times
+  the speed of the fastest worker.
+- A worker that loads the change X of the server's model continues from μ X beyond it. Its next
+  update contains that offset, which makes this Nesterov momentum. μ = 1 − v / sqrt(Σ p_i), but at
+  most 0.5, so the model's speed grows with the root of the total batch size.
+
+Workers apply all of this before they encode their updates. The server therefore needs no further
+copy of the model, and the stored updates replay exactly.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import deque
+from dataclasses import dataclass, field
+from typing import NamedTuple
+
+from asgrad._display.rounds import LONG_ROUND, describe_rounds
+from asgrad.serving._server.membership import Member, Membership
+from asgrad.serving.messages import RunStatus, Update
+
+_WINDOW = 3  # updates; the smallest of their times counts, so that a pause changes nothing
+_COST_MULTIPLE = 15
+_DELAY_MULTIPLE = 4
+_MIN_COST_MULTIPLE = 11  # above the workers' own limit, so that the common deadline ends a round
+_MIN_ROUNDS = 25
+_MAX_MOMENTUM = 0.5
+
+
+class _Timing(NamedTuple):
+    """How a worker spent the time between two updates."""
+
+    steps: int
+    step_seconds: float
+    cost: float
+    """Seconds in which it did not train."""
+    delay: float
+    """Seconds that it trained before the answer to its previous update arrived."""
+
+
+@dataclass
+class _History:
+    """The latest updates of one connected worker."""
+
+    finish_time: float
+    timings: deque[_Timing] = field(default_factory=lambda: deque(maxlen=_WINDOW))
+
+    @property
+    def best(self) -> _Timing:
+        """The smallest recent value of each field."""
+        return _Timing(*map(min, zip(*self.timings, strict=True)))
+
+
+class LongRounds:
+    """Measures the steps per round and the delay, and chooses the settings for long rounds.
+
+    It keeps the measurements and the choices in the workers' statistics.
+
+    Parameters
+    ----------
+    members : Membership
+        The workers, and their statistics.
+    adapts : bool
+        Whether the run may adapt. Otherwise its rounds are only measured.
+    momentum : float
+        The momentum of the recipe's own server optimizer.
+    """
+
+    def __init__(self, members: Membership, adapts: bool, momentum: float = 0.0):
+        self._members = members
+        self._adapts = adapts
+        self._recipe_momentum = momentum
+        self._histories: dict[str, _History] = {}
+        self._paces: dict[int, float] = {}
+        """p_i by worker index. It is empty unless the run is adapted."""
+        self._momentum = 0.0
+        self._seconds = 0.0
+        self._deadline = -math.inf
+        self._run_seconds = 0.0
+        """The expected length of the run or, if it has no budget, its length so far."""
+        self._has_reported = False
+
+    def observe(self, member: Member, update: Update) -> None:
+        """Learn from a valid update, which the worker's statistics already count."""
+        steps = update.steps + update.overlapped_steps
+        seconds = update.seconds + update.overlapped_seconds
+        statistics = self._members.statistics[member.slot]
+        delay_steps = steps * update.overlapped_seconds / seconds if seconds > 0 else 0.0
+        mean = statistics.delay_steps or 0.0
+        statistics.delay_steps = mean + (delay_steps - mean) / statistics.n_updates
+        statistics.n_adapted += member.slot in self._paces
+        if momentum := self._recipe_momentum or self._momentum:
+            statistics.momentum = momentum
+        history = self._histories.setdefault(member.connection_id, _History(math.nan))
+        period = update.finish_time - history.finish_time
+        history.finish_time = update.finish_time
+        if period > 0 and seconds > 0 and steps:
+            cost = max(period - seconds, 0.0)
+            history.timings.append(_Timing(steps, seconds / steps, cost, update.overlapped_seconds))
+        is_long = statistics.steps > LONG_ROUND * statistics.n_updates
+        if is_long and statistics.n_updates > _WINDOW and not self._has_reported:
+            self._has_reported = True
+            for line in describe_rounds(self._members.statistics):
+                self._members.log(line[0].lower() + line[1:])
+
+    def choose(self) -> None:
+        """After a server step, choose the settings of the next round."""
+        present = self._members.by_slot
+        self._histories = {
+            m.connection_id: self._histories[m.connection_id]
+            for m in present.values()
+            if m.connection_id in self._histories
+        }
+        if not self._adapts:
+            return
+        histories = {slot: self._histories.get(m.connection_id) for slot, m in present.items()}
+        measured = {slot: h for slot, h in histories.items() if h and h.timings}
+        timings = {slot: history.best for slot, history in measured.items()}
+        was_adapted = bool(self._paces)
+        self._paces = {}
+        self._momentum = 0.0
+        # Scaling by the speeds would add to the bias toward the fast workers' data.
+        if len(timings) < 2 or any(worker.data_differ for worker in self._members.statistics):
+            return
+        slot = min(timings, key=lambda slot: timings[slot].step_seconds)
+        fastest = timings[slot]
+        best = _COST_MULTIPLE * fastest.cost + _DELAY_MULTIPLE * fastest.delay
+        if was_adapted:  # the measured steps now follow from this choice
+            is_long = best > LONG_ROUND * fastest.step_seconds
+        else:
+            is_long = fastest.steps > LONG_ROUND and len(measured[slot].timings) == _WINDOW
+        if is_long:
+            affordable = max(self._run_seconds / _MIN_ROUNDS, _MIN_COST_MULTIPLE * fastest.cost)
+            self._seconds = min(best, affordable)
+            self._paces = {i: fastest.step_seconds / t.step_seconds for i, t in timings.items()}
+            self._momentum = compute_momentum(list(self._paces.values()))
+
+    def stretch(self, now: float, seconds: float) -> float:
+        """Return the duration of a job to which the method has given `seconds` at `now`."""
+        if not self._paces or seconds <= 0:
+            return seconds
+        length = self._seconds
+        if now > self._deadline - length / 4:
+            self._deadline = max(self._deadline, now - length) + length
+        return max(seconds, self._deadline - now)
+
+    def adapt(self, member: Member, status: RunStatus) -> RunStatus:
+        """Return the status of a worker's next job, with its factor and momentum."""
+        self._run_seconds = status.time / (status.progress or 1.0)
+        if member.slot not in self._paces:
+            return status
+        share = status.share * self._paces[member.slot]
+        return status._replace(share=share, momentum=self._momentum)
+
+
+def compute_momentum(paces: list[float]) -> float:
+    """Return μ for workers with these speeds, relative to the fastest."""
+    capacity = sum(paces)
+    speed = sum(pace**2 for pace in paces) / capacity
+    return min(1 - speed / math.sqrt(capacity), _MAX_MOMENTUM)

@@ -1,0 +1,122 @@
+"""Rounds of many steps, with the real server and workers in virtual time."""
+
+import importlib
+import time
+from dataclasses import replace
+from functools import partial
+from pathlib import Path
+
+import numpy as np
+import pytest
+import torch
+
+import asgrad as ag
+from asgrad._display.rounds import describe_rounds
+from asgrad.encoders import wire_formats
+from asgrad.encoders.fused_exchange import add_scaled
+from asgrad.serving._server.long_rounds import compute_momentum
+from asgrad.serving._server.run_folder import WorkerStatistics, read_served_json, verify_served_run
+from asgrad.serving._server.settings import DEFAULT_RECIPE, choose_settings
+
+STEP = 0.01
+SLOW_EXCHANGE = {"encode": STEP, "load": STEP / 2, "latency": 2 * STEP}
+
+
+def walk(slowdown, positions):
+    """Lower one weight by 1 per step, and leave the others alone."""
+    model = torch.nn.ParameterList([torch.tensor([0.0, -0.0, 0.3])])
+    with ag.join(model, samples_per_step=1, reseed=False) as worker:
+        while not worker.done:
+            time.sleep(STEP * slowdown)
+            model[0].data[0] -= 1
+            worker.step()
+            positions.append((worker.progress, model[0].data[0].item()))
+
+
+@pytest.fixture
+def serve(monkeypatch, tmp_path):
+    """Return a function for a run of `walk`, and the speed of the model relative to worker 0."""
+    monkeypatch.syspath_prepend(Path(__file__).parents[2])
+    threads = importlib.import_module("bench.own_loop.threads")
+
+    def serve(slowdowns, costs, until_time=12.0, **options):
+        logs = [[] for _ in slowdowns]
+        loops = [partial(walk, *pair) for pair in zip(slowdowns, logs, strict=True)]
+        run = threads.serve_threads(
+            tmp_path, loops, costs=threads.Costs(**costs), until_time=until_time, decay=0, **options
+        )
+        positions = [position for progress, position in logs[0] if 0.5 < progress < 1]
+        return run, -np.polyfit(np.arange(len(positions)), positions, 1)[0]
+
+    return serve
+
+
+def test_long_rounds_gain_momentum_and_replay_exactly(serve):
+    run, speed = serve((1, 1, 2), SLOW_EXCHANGE)
+    fastest = run.workers[0]
+    assert speed == pytest.approx(2.5**0.5, rel=0.05)
+    assert fastest.momentum == pytest.approx(1 - 2.25 / 2.5**1.5, abs=0.01)
+    assert fastest.n_updates - 8 <= fastest.n_adapted < fastest.n_updates
+    assert 4 <= fastest.delay_steps <= 7  # two latencies, and the wait for the other workers
+    assert np.median(np.diff(run.trace.step_times)) > 30 * STEP
+    assert read_served_json(run.folder)["settings"]["adapts"]
+    assert verify_served_run(run.folder)[-1] == run.trace.n_steps
+    assert run.result.model[1:].tobytes() == np.float32([-0.0, 0.3]).tobytes()
+
+
+@pytest.mark.parametrize(
+    ("slowdowns", "costs", "options"),
+    [
+        ((1, 1, 2), {"encode": STEP / 2, "latency": STEP}, {}),
+        ((1,), SLOW_EXCHANGE, {}),
+        ((1, 1), SLOW_EXCHANGE, {"recipe": DEFAULT_RECIPE}),
+    ],
+    ids=["short rounds", "one worker", "explicit recipe"],
+)
+def test_other_runs_move_as_fast_as_their_fastest_worker(serve, slowdowns, costs, options):
+    run, speed = serve(slowdowns, costs, until_time=4.0, **options)
+    assert speed == pytest.approx(1, rel=0.05)
+    assert not any(worker.n_adapted or worker.momentum for worker in run.workers)
+    assert "steps per round" in repr(run)
+
+
+@pytest.mark.parametrize("overrides", [{"stepsize": 1.0}, {"own_data": True}, {"overlap": False}])
+def test_explicit_options_turn_adaptation_off(overrides):
+    assert not choose_settings(None, None, overrides)[0].adapts
+
+
+@pytest.mark.parametrize("stored", [{}, {"adapts": False}, {"adapts": True}])
+def test_resumed_run_keeps_its_choice(stored):
+    settings, _ = choose_settings(None, {"recipe": DEFAULT_RECIPE} | stored, {})
+    assert settings.adapts == stored.get("adapts", False)
+
+
+@pytest.mark.parametrize(("n_workers", "expected"), [(1, 0), (2, 1 - 0.5**0.5), (4, 0.5), (9, 0.5)])
+def test_momentum_of_equal_workers(n_workers, expected):
+    assert compute_momentum([1.0] * n_workers) == pytest.approx(expected)
+
+
+@pytest.mark.parametrize("format", ["int2z", "int8", "bf16"])
+def test_add_scaled_matches_decoding(format):
+    values = np.random.default_rng(0).standard_normal(2500, np.float32)
+    payload = np.empty(wire_formats.payload_bytes(format, values.size), np.uint8)
+    wire_formats.encode_with_feedback(format, values.copy(), payload)
+    decoded = np.zeros_like(values)
+    wire_formats.add_decoded(format, payload, decoded)
+    expected = values - decoded / 2
+    add_scaled(format, payload, -0.5, values)
+    np.testing.assert_array_equal(values, expected)
+
+
+def test_warning_needs_long_rounds_and_several_workers():
+    old = WorkerStatistics(steps=800, n_updates=20)
+    assert describe_rounds([]) == []
+    assert describe_rounds([old]) == ["Rounds: 40.0 steps per round."]
+    assert "gain little" in describe_rounds([old, old])[1]
+    assert len(describe_rounds([replace(old, steps=200)] * 2)) == 1
+    many = replace(old, steps=4000, n_updates=100, delay_steps=7.0)
+    assert len(describe_rounds([many, old])) == 2
+    assert describe_rounds([replace(many, momentum=0.5, n_adapted=95), old]) == [
+        "Rounds: 40.0 steps per round, with a delay of 7.0 steps. 95 of 100 were adapted to fast "
+        "steps, with outer momentum 0.50."
+    ]
