@@ -1,6 +1,6 @@
 """Run the benchmarks of `ag.join`. They need Linux, `pip install ".[bench]"` and about two hours.
 
-Usage: ``python -m bench.own_loop [SCENARIO ...] [--seeds N] [--seconds S] [--virtual | --once]``
+Usage: ``python -m bench.own_loop [SCENARIO ...] [--systems NAME ...] [--seeds N] [--retune]``
 
 They run in a network namespace of their own, because torchft listens on all interfaces and the
 slow link is a queue on the loopback interface.
@@ -28,11 +28,13 @@ def main() -> None:
     parser.add_argument("scenarios", nargs="*", default=choices, help=", ".join(choices))
     parser.add_argument("--seeds", type=int, default=5, help="reporting seeds per system")
     parser.add_argument("--seconds", type=float, default=40.0, help="length of a run")
+    parser.add_argument("--systems", nargs="+", default=race.SYSTEMS, choices=race.SYSTEMS)
+    parser.add_argument("--retune", action="store_true", help="tune again, from tuned.toml")
     rows = list(unequal_data.ROWS)
     parser.add_argument("--rows", nargs="+", default=rows, choices=rows, help="of unequal-data")
     mode = parser.add_mutually_exclusive_group()
     mode.add_argument("--virtual", action="store_true", help="emulate the reporting runs too")
-    mode.add_argument("--once", action="store_true", help="one untuned run of asgrad")
+    mode.add_argument("--once", action="store_true", help="one uncached run of asgrad")
     parser.add_argument(
         "--cache", type=Path, default="bench/results/own_loop",
         help="folder of finished trials; delete it to measure them again",
@@ -51,8 +53,10 @@ def main() -> None:
         command = [sys.executable, "-m", "bench.own_loop", *sys.argv[1:]]
         os.execvp("unshare", ["unshare", "-rnu", "sh", "-c", script, "sh", *command])
     torch.set_num_threads(1)
+    torch.set_flush_denormal(True)  # Adam's moments of unused weights would slow virtual runs down
     print(f"Processor: {describe_processor()}")
     options = arguments.seeds, arguments.seconds, arguments.virtual
+    selection = race.Options(arguments.cache, *options, arguments.systems, arguments.retune)
     for name in arguments.scenarios:
         others = {"kills": kills.run, "memory": footprint.run, "projection": projection.run}
         if name in others:
@@ -64,7 +68,7 @@ def main() -> None:
         elif arguments.once:
             rows = race.run_once(name, arguments.seconds)
         else:
-            rows = race.run(name, arguments.cache, *options)
+            rows = race.run(name, selection)
         for row in rows:
             ratio, goal = (f"{row[key]:.3g}×" if row[key] else "" for key in ("ratio", "goal"))
             print_row(row["job"], row["asgrad"], row["plain"], ratio, goal)

@@ -88,15 +88,20 @@ class Harness:
     remote : bool
         Whether asgrad's workers connect through ray://. Otherwise they would exchange models in
         shared memory, which a limit on the link does not affect.
+    has_ray : bool
+        Whether to start Ray. Only asgrad needs it.
     """
 
-    def __init__(self, remote: bool):
+    def __init__(self, remote: bool, has_ray: bool = True):
         torch.set_num_threads(1)
         self._cleanup, self._n_trials, self._warm = ExitStack(), 0, set()
         self._folder = Path(self._cleanup.enter_context(tempfile.TemporaryDirectory()))
-        ray, variables = self._cleanup.enter_context(open_local_ray())
-        os.environ.update(variables)  # the client server needs the token too
-        self._address = start_client_server(ray) if remote else variables["RAY_ADDRESS"]
+        self._address = ""
+        variables: dict[str, str] = {}
+        if has_ray:
+            ray, variables = self._cleanup.enter_context(open_local_ray())
+            os.environ.update(variables)  # the client server needs the token too
+            self._address = start_client_server(ray) if remote else variables["RAY_ADDRESS"]
         context = multiprocessing.get_context("spawn")
         self._barrier, self._pipes = context.Barrier(len(SLOWDOWNS) + 1), []
         for rank in range(len(SLOWDOWNS)):
@@ -115,7 +120,7 @@ class Harness:
         """Run a trial. Its time and loss are those of worker 0."""
         if trial.system not in self._warm:  # imports, compilation and connecting are not timed
             self._warm.add(trial.system)
-            self.measure(replace(trial, seconds=8.0, megabits=0, local_steps=4))
+            self.measure(replace(trial, seconds=2.0, megabits=0, local_steps=4))
         self._n_trials += 1
         name, is_asgrad, served = f"trial-{self._n_trials}", trial.system == "asgrad", []
         addresses = {"name": name, "ray": self._address, "store": f"file://{self._folder}/{name}"}
@@ -162,5 +167,6 @@ class Harness:
             server.join()
             result["rounds"] = served[0].trace.n_steps
             result["received"] = sum(worker.steps for worker in served[0].workers) / possible
+            result["adapted"] = served[0].workers[0].n_adapted
             result["warned"] = any(worker.data_differ for worker in served[0].workers)
         return result

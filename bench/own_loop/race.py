@@ -4,17 +4,17 @@ from __future__ import annotations
 
 import statistics
 from collections.abc import Iterator, Sequence
-from contextlib import closing
-from dataclasses import replace
+from contextlib import ExitStack, closing
+from dataclasses import dataclass, replace
+from functools import cache
 from pathlib import Path
 
 from asgrad.experiments._statistics import interval_rank
 from asgrad.experiments.comparison.speedup import Speedup
 from bench.own_loop.harness import Harness
 from bench.own_loop.trial import Result, Trial, get_cached
-from bench.own_loop.tuning import Tuner
+from bench.own_loop.tuning import TUNED, Tuner
 from bench.own_loop.virtual import emulate
-from bench.own_loop.workloads import WORKLOADS
 
 SCENARIOS = {
     "transformer": (Trial("text"), 1.8),
@@ -23,23 +23,35 @@ SCENARIOS = {
     "mlp-slow-link": (Trial("fashion", megabits=20), 1.7),
     "equal-workers": (Trial("text", slowdowns=(1, 1, 1, 1)), 2.6),
     "lora": (Trial("lora"), 1.5),
+    "fast-transformer-10": (Trial("text", gigabits=10), 1.5),
+    "fast-transformer-1": (Trial("text", gigabits=1), 1.2),
+    "fast-mlp-10": (Trial("fashion", gigabits=10), 1.5),
+    "fast-mlp-1": (Trial("fashion", gigabits=1), 1.2),
+    "fast-long-10": (Trial("text", gigabits=10, seconds=400.0), 1.5),
+    "fast-long-1": (Trial("text", gigabits=1, seconds=400.0), 1.2),
 }
 """The setting of each scenario, and the goal for asgrad's speed-up."""
-_WITHOUT_TORCHFT = ("equal-workers", "lora")
+SYSTEMS = ("asgrad", "unadapted", "ddp", "torchft")
 
 
-def list_systems(scenario: str) -> dict[str, Trial]:
-    """Return the settings from which the tuning of each system starts."""
+@dataclass(frozen=True)
+class Options:
+    """Which runs of a scenario to make, and how."""
+
+    cache: Path
+    n_seeds: int
+    seconds: float
+    """The length of a run. Long scenarios keep their multiple of it."""
+    is_virtual: bool
+    systems: Sequence[str]
+    retunes: bool
+
+
+def list_systems(scenario: str, seconds: float) -> dict[str, Trial]:
+    """Return the tuned settings of each system that takes part in a scenario."""
     trial = SCENARIOS[scenario][0]
-    trial, is_slow = replace(trial, lr=WORKLOADS[trial.workload].first_lr), trial.megabits > 0
-    systems = {
-        "asgrad": {"compression": "int2"},
-        "ddp": {"local_steps": 2, "compression": "powersgd-4"} if is_slow else {"local_steps": 1},
-        "torchft": {"local_steps": 64 if is_slow else 4, "momentum": 0.5},
-    }
-    if scenario in _WITHOUT_TORCHFT:
-        del systems["torchft"]
-    return {name: replace(trial, system=name, **fields) for name, fields in systems.items()}
+    trial = replace(trial, seconds=seconds * trial.seconds / Trial.seconds)
+    return {name: replace(trial, system=name, **fields) for name, fields in TUNED[scenario].items()}
 
 
 def summarize(ratios: Sequence[float]) -> Speedup:
@@ -60,39 +72,63 @@ def _describe(trial: Trial) -> str:
 
 def _compare(tuner: Tuner, trial: Trial, results: Sequence[Result]) -> Speedup:
     """Return the speed-up over one worker of `results`, which are those of seeds 0, 1, ..."""
+    guess = trial.seconds * (1.0 if trial.gigabits else 1.5)
     return summarize([
-        tuner.find_time_alone(trial.workload, seed, result["loss"], 2 * trial.seconds)
+        tuner.find_time_alone(trial.workload, seed, result["loss"], guess)
         / result["seconds"]
         for seed, result in enumerate(results)
     ])  # fmt: skip
 
 
-def run(
-    scenario: str, cache: Path, n_seeds: int, seconds: float, is_virtual: bool
-) -> Iterator[dict[str, object]]:
-    """Tune every system, run it on seeds that tuning did not use, and yield one row for it."""
-    tuner, (setting, goal) = Tuner(cache / "virtual"), SCENARIOS[scenario]
-    for name, start in list_systems(scenario).items():
-        best = tuner.tune(replace(start, seconds=seconds))
+def _measure(trials: Sequence[Trial], folder: Path) -> list[Result]:
+    """Return the results of one system's trials. Its processes start only if one is not cached."""
+    is_asgrad = trials[0].system == "asgrad"
+    with ExitStack() as cleanup:
+
+        @cache
+        def get_harness() -> Harness:
+            harness = Harness(remote=is_asgrad and trials[0].megabits > 0, has_ray=is_asgrad)
+            return cleanup.enter_context(closing(harness))
+
+        return [get_cached(folder, trial, lambda t: get_harness().measure(t)) for trial in trials]
+
+
+def _describe_results(results: Sequence[Result]) -> str:
+    """Return the share of the possible steps in real runs, or the rounds in virtual ones."""
+    if shares := [result["share"] for result in results if "share" in result]:
+        return f"{min(shares):.1%} to {max(shares):.1%} of the steps"
+    if "round_steps" not in results[0]:
+        return ""
+    steps, delay = (statistics.mean(r[k] for r in results) for k in ("round_steps", "delay_steps"))
+    return f"{steps:.1f} steps per round, delay {delay:.1f}"
+
+
+def run(scenario: str, options: Options) -> Iterator[dict[str, object]]:
+    """Run each selected system on seeds that tuning did not use, and yield one row for it."""
+    tuner = Tuner(options.cache / "virtual", options.retunes)
+    for name, tuned in list_systems(scenario, options.seconds).items():
+        if name not in options.systems:
+            continue
+        best = tuner.tune(tuned) if options.retunes else tuned
+        n_seeds = options.n_seeds if best.seconds == options.seconds else 1
         trials = [replace(best, seed=seed) for seed in range(n_seeds)]
-        if is_virtual:
-            results = [get_cached(cache / "virtual", trial, emulate) for trial in trials]
+        if options.is_virtual or best.gigabits:
+            results = [get_cached(options.cache / "virtual", trial, emulate) for trial in trials]
         else:
-            with closing(Harness(remote=setting.megabits > 0 and name == "asgrad")) as harness:
-                results = [get_cached(cache / "real", trial, harness.measure) for trial in trials]
-        speedup, shares = _compare(tuner, best, results), [r.get("share", 0) for r in results]
+            results = _measure(trials, options.cache / "real")
+        speedup = _compare(tuner, best, results)
         yield {
             "job": f"{scenario}: {name} ({_describe(best)})",
             "asgrad": str(speedup),
-            "plain": "" if is_virtual else f"{min(shares):.1%} to {max(shares):.1%} of the steps",
+            "plain": _describe_results(results),
             "ratio": speedup.value,
-            "goal": goal if name == "asgrad" else None,
+            "goal": SCENARIOS[scenario][1] if name == "asgrad" else None,
         }
 
 
 def run_once(scenario: str, seconds: float) -> Iterator[dict[str, object]]:
-    """Yield the share of the possible steps in one untuned run of asgrad, which is not cached."""
-    trial = replace(list_systems(scenario)["asgrad"], seconds=seconds)
+    """Yield the share of the possible steps in one run of asgrad, which is not cached."""
+    trial = list_systems(scenario, seconds)["asgrad"]
     with closing(Harness(remote=trial.megabits > 0)) as harness:
         result = harness.measure(trial)
     yield {

@@ -17,7 +17,7 @@ Result = dict[str, float]
 
 Fashion-MNIST adds the test `accuracy`, and asgrad whether it `warned` that the data differ.
 """
-_OPTIONAL_FIELDS = ("dirichlet", "own_data", "disjoint")
+_OPTIONAL_FIELDS = ("dirichlet", "own_data", "disjoint", "gigabits")
 """They are part of a cached result's name only if they are set."""
 
 
@@ -27,7 +27,10 @@ class Trial:
 
     workload: str
     system: str = "asgrad"
-    """"asgrad", "ddp", "torchft", or "alone" for one unslowed worker."""
+    """"asgrad", "ddp", "torchft", or "alone" for one unslowed worker.
+
+    In virtual time, "unadapted" is asgrad without its adaptation to long rounds.
+    """
     slowdowns: tuple[int, ...] = SLOWDOWNS
     megabits: int = 0
     """Bandwidth of the shared link; 0 for no limit."""
@@ -37,7 +40,7 @@ class Trial:
     local_steps: int = 2
     """Batches of an unslowed worker per round. DDP accumulates their gradients."""
     compression: str = ""
-    """For DDP "fp16" or "powersgd-RANK". For asgrad in virtual time "int2" or "int8"."""
+    """For DDP "fp16" or "powersgd-RANK"."""
     outer_lr: float = 1.0
     momentum: float = 0.0
     """Of torchft's outer Nesterov step."""
@@ -48,6 +51,8 @@ class Trial:
     """The option of asgrad."""
     disjoint: bool = False
     """Whether each class of Fashion-MNIST belongs to one worker."""
+    gigabits: int = 0
+    """If positive, steps are as fast as a GPU's, and every machine has a link of this bandwidth."""
 
     @property
     def step_seconds(self) -> float:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 import statistics
+import tomllib
 from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path
@@ -13,24 +14,28 @@ from bench.own_loop.virtual import emulate
 from bench.own_loop.workloads import WORKLOADS
 
 _RATES = [round(m * 10.0**e, 6) for e in range(-4, 0) for m in (1, 1.5, 2, 3, 4.5, 7)]
-_BUDGETS = [round(40 * 2 ** (n / 2), 1) for n in range(-8, 9)]
+_BUDGETS = [round(40 * 2 ** (n / 2), 1) for n in range(-8, 11)]
 """Seconds of the single worker's runs."""
 _TUNING_SEEDS = (100, 101)
+TUNED = tomllib.loads(Path(__file__).with_name("tuned.toml").read_text("utf-8"))
 
 
 class Tuner:
-    """Emulates trials, and keeps their results in `folder`."""
+    """Emulates trials, and keeps their results in `folder`.
 
-    def __init__(self, folder: Path):
+    Unless it `retunes`, the single worker has the learning rates in `TUNED`.
+    """
+
+    def __init__(self, folder: Path, retunes: bool = False):
         self._folder = folder
+        self._retunes = retunes
 
     def get_loss(self, trial: Trial) -> float:
         """Return the final test loss in virtual time."""
         return get_cached(self._folder, trial, emulate)["loss"]
 
     def _score(self, trial: Trial) -> float:
-        # Every speed-up depends on the single worker, so it gets both seeds on the costly tasks.
-        n_seeds = 2 if trial.system == "alone" or trial.workload == "fashion" else 1
+        n_seeds = 2 if trial.workload == "fashion" else 1  # it is cheap, and its loss is noisy
         seeds = _TUNING_SEEDS[:n_seeds]
         return statistics.mean(self.get_loss(replace(trial, seed=seed)) for seed in seeds)
 
@@ -48,7 +53,7 @@ class Tuner:
     def tune(self, trial: Trial) -> Trial:
         """Return the settings at which no change of one setting by one grid point helps."""
         grids: dict[str, Sequence[object]] = {"lr": _RATES}
-        if trial.system == "ddp" and trial.megabits:
+        if trial.system == "ddp" and (trial.megabits or trial.gigabits):
             grids["compression"] = [*(f"powersgd-{2**n}" for n in range(5)), "fp16"]
             grids["local_steps"] = [1, 2, 3, 4, 6, 8]
         if trial.system == "torchft":
@@ -66,8 +71,9 @@ class Tuner:
 
     def tune_alone(self, workload: str, seconds: float) -> Trial:
         """Return the single worker with the best learning rate for this budget."""
-        lr = WORKLOADS[workload].first_lr
-        return self.tune(Trial(workload, "alone", seconds=seconds, lr=lr))
+        known = TUNED["alone"].get(workload, {}).get(f"{seconds:g}")
+        trial = Trial(workload, "alone", seconds=seconds, lr=known or WORKLOADS[workload].first_lr)
+        return trial if known and not self._retunes else self.tune(trial)
 
     def find_time_alone(self, workload: str, seed: int, loss: float, guess: float) -> float:
         """Return the budget with which one tuned worker ends at `loss`, interpolated in log time.

@@ -1,27 +1,38 @@
-"""The systems in virtual time and plain PyTorch, for tuning and for the single worker's curve.
+"""The systems in virtual time, for tuning, the single worker's curve, and steps at a GPU's speed.
 
 Steps take exactly their padded time, and an exchange takes the time of its bytes plus a constant.
+asgrad runs its own code, and the others are written in plain PyTorch. At a GPU's speed, a task
+stands for a model so large that its step takes `GPU_STEP` nanoseconds per parameter.
 """
 
 from __future__ import annotations
 
 import copy
 import math
-from collections import deque
+import tempfile
+import time
 from dataclasses import replace
-from functools import cache
+from functools import cache, partial
+from pathlib import Path
 
 import torch
 from torch.nn.utils import parameters_to_vector
 
+import asgrad as ag
 from bench.own_loop.gradients import differentiate_mlp, differentiate_transformer
+from bench.own_loop.threads import Costs, serve_threads
 from bench.own_loop.trial import DECAY, Result, Trial, get_lr_factor
 from bench.own_loop.workloads import evaluate, get_workload
 
 _LATENCY = {"ddp": 0.003, "torchft": 0.015, "asgrad": 0.02, "powersgd": 0.03}
 """Approximate seconds of an exchange between real processes on loopback."""
-_BITS = {"": 32, "fp16": 16, "int8": 8.03, "int2": 2.06}
-_BLOCK = 1024
+GPU_STEP = 0.5
+"""Nanoseconds per parameter: a transformer with 8,192 tokens per step at 100 TFLOP/s."""
+EXCHANGE_COSTS = {"encode": 1.2, "load": 0.9, "look_ahead": 0.4, "receive": 0.5, "step": 1.3}
+"""Nanoseconds per parameter for the fields of `Costs`, from the scenario `exchange`."""
+_BACKWARD = 2 / 3
+"""The part of a batch during which DDP can already communicate."""
+_BITS = {"": 32, "fp16": 16}
 _GRADIENTS = {"fashion": differentiate_mlp, "text": differentiate_transformer}
 
 
@@ -36,6 +47,7 @@ class _Task:
         self._x = parameters_to_vector(parameters).detach()
         for parameter, part in zip(parameters, self.split(self._x), strict=True):
             parameter.data = part
+        self.dim = len(self._x)
         self._gradient = torch.empty_like(self._x)
         self._arrays = [part.numpy() for part in self.split(self._x)]
         self._gradient_arrays = [part.numpy() for part in self.split(self._gradient)]
@@ -50,7 +62,7 @@ class _Task:
         return parameters_to_vector(p for p in parameters if p.requires_grad).detach()
 
     def compute_gradient(self, x: torch.Tensor, n_batches: float, generator, shard) -> torch.Tensor:
-        self._x.copy_(x)
+        self._x.copy_(x.detach())
         size = round(n_batches * self._workload.batch_size)
         if differentiate := _GRADIENTS.get(self._name):
             batch = [tensor.numpy() for tensor in shard.sample(size, generator)]
@@ -73,8 +85,8 @@ class _Worker:
 
     def __init__(self, trial: Trial, rank: int = 0):
         self._trial, self.n_steps = trial, 0
-        self.x = _get_task(trial.workload).make_start(trial.seed)
-        self._optimizer = torch.optim.AdamW([self.x], trial.lr, fused=True)
+        self.x = torch.nn.Parameter(_get_task(trial.workload).make_start(trial.seed))
+        self.optimizer = torch.optim.AdamW([self.x], trial.lr, fused=True)
         self._generator = torch.Generator().manual_seed(1000 * trial.seed + rank)
         # A function is not duplicated by `deepcopy`, unlike the data.
         self._get_shard = cache(lambda: trial.load_shard(rank))
@@ -83,34 +95,9 @@ class _Worker:
         task = _get_task(self._trial.workload)
         gradient = task.compute_gradient(self.x, n_batches, self._generator, self._get_shard())
         self.x.grad = compress(gradient) if compress else gradient
-        self._optimizer.param_groups[0]["lr"] = self._trial.lr * get_lr_factor(progress)
-        self._optimizer.step()
+        self.optimizer.param_groups[0]["lr"] = self._trial.lr * get_lr_factor(progress)
+        self.optimizer.step()
         self.n_steps += 1
-
-
-class _Quantizer:
-    """The format "int2" or "int8", with error feedback."""
-
-    def __init__(self, format: str):
-        self._format, self._residual = format, 0.0
-
-    def __call__(self, x: torch.Tensor) -> torch.Tensor:
-        x = x + self._residual
-        blocks = torch.nn.functional.pad(x, (0, -len(x) % _BLOCK)).view(-1, _BLOCK)
-        sizes = blocks.abs()
-        if self._format == "int8":
-            unit = sizes.amax(1, keepdim=True).clamp(min=1e-30) / 127
-            rounded = (blocks / unit).round_().mul_(unit)
-        else:
-            total = sizes.sum(1, keepdim=True)
-            root_mean_square = blocks.norm(dim=1, keepdim=True) / math.sqrt(_BLOCK)
-            is_high = (sizes - root_mean_square).sign_().clamp_(min=0)
-            n_high, high = is_high.sum(1, keepdim=True), sizes.mul_(is_high).sum(1, keepdim=True)
-            low = (total - high) / (_BLOCK - n_high).clamp(min=1)
-            rounded = is_high.mul_(high / n_high.clamp(min=1) - low).add_(low).copysign_(blocks)
-        sent = rounded.flatten()[: len(x)]
-        self._residual = x - sent
-        return sent
 
 
 class _PowerSGD:
@@ -146,17 +133,20 @@ def _make_powersgd(trial: Trial) -> _PowerSGD | None:
 
 
 def estimate_exchange(trial: Trial) -> float:
-    """Return the seconds of one exchange, all of whose messages share one link."""
-    if not trial.megabits:
-        return _LATENCY[trial.system]
+    """Return the seconds for which an all-reduce on a ring stops the workers of DDP or torchft."""
     latency = _LATENCY[trial.system]
-    if powersgd := _make_powersgd(trial):
-        latency, n_bits = _LATENCY["powersgd"], 32 * powersgd.n_values
-    else:
-        shapes = _get_task(trial.workload).shapes
-        n_bits = _BITS[trial.compression] * sum(shape.numel() for shape in shapes)
-    n_messages = 2 * (len(trial.slowdowns) - (trial.system != "asgrad"))  # a ring, or a server
-    return latency + n_messages * n_bits / (1e6 * trial.megabits)
+    if not (trial.megabits or trial.gigabits):
+        return latency
+    dim = _get_task(trial.workload).dim
+    powersgd = _make_powersgd(trial)
+    n_bits = 32 * powersgd.n_values if powersgd else _BITS[trial.compression] * dim
+    n_messages = 2 * (len(trial.slowdowns) - 1)
+    if trial.megabits:  # all messages share one link
+        latency = _LATENCY["powersgd"] if powersgd else latency
+        return latency + n_messages * n_bits / (1e6 * trial.megabits)
+    n_steps = n_messages / len(trial.slowdowns) * n_bits / dim / trial.gigabits / GPU_STEP
+    hidden = _BACKWARD if trial.system == "ddp" else 0.0
+    return latency + max(n_steps - hidden, 0.0) * trial.step_seconds
 
 
 def count_rounds(trial: Trial) -> int:
@@ -191,57 +181,67 @@ def _ddp(trial: Trial) -> torch.Tensor:
 
 def _torchft(trial: Trial) -> torch.Tensor:
     workers = [_Worker(trial, rank) for rank in range(len(trial.slowdowns))]
-    x, n_rounds = workers[0].x.clone(), count_rounds(trial)
+    x, n_rounds = workers[0].x.detach().clone(), count_rounds(trial)
     outer = torch.optim.SGD([x], trial.outer_lr, trial.momentum, nesterov=trial.momentum > 0)
     for _ in range(n_rounds):
         for worker, slowdown in zip(workers, trial.slowdowns, strict=True):
-            worker.x.copy_(x)
+            worker.x.detach().copy_(x)
             n_steps = trial.local_steps // slowdown
             for _ in range(n_steps):
                 worker.step(worker.n_steps / (n_rounds * n_steps))
-        x.grad = x - sum(worker.x for worker in workers) / len(workers)
+        x.grad = x - sum(worker.x.detach() for worker in workers) / len(workers)
         outer.step()
     return x
 
 
-def _asgrad(trial: Trial) -> torch.Tensor:
-    """Overlapped rounds: at each deadline, the workers send the steps that they have finished."""
+def get_costs(trial: Trial) -> Costs:
+    """Return the costs of asgrad's exchange."""
+    if not trial.gigabits:
+        per_byte = 8 / (1e6 * trial.megabits) if trial.megabits else 0.0
+        return Costs(latency=_LATENCY["asgrad"] / 2, per_byte=per_byte, is_duplex=False)
+    nanosecond = trial.step_seconds / GPU_STEP  # one nanosecond per parameter
+    return Costs(
+        latency=_LATENCY["asgrad"] / 2,
+        per_byte=8 * nanosecond / trial.gigabits / _get_task(trial.workload).dim,
+        **{name: value * nanosecond for name, value in EXCHANGE_COSTS.items()},
+    )
+
+
+def _asgrad(trial: Trial) -> tuple[torch.Tensor, Result]:
+    """Run asgrad's own server and workers; return the model, and the fastest worker's rounds."""
     workers = [_Worker(trial, rank) for rank in range(len(trial.slowdowns))]
-    x, exchange = workers[0].x.clone(), estimate_exchange(trial)
-    period = max(trial.local_steps * trial.step_seconds, exchange)
-    download, *uploads = (_Quantizer(trial.compression) for _ in range(len(workers) + 1))
-    durations = [trial.step_seconds * slowdown for slowdown in trial.slowdowns]
-    # Real workers' steps are not aligned with the deadlines or with each other.
-    ends = [duration * (1 + rank / len(workers)) for rank, duration in enumerate(durations)]
-    bases = [x.clone() for _ in workers]  # the models without their unsent progress
-    weights = [1.0] * len(workers)
-    if trial.own_data:  # in proportion to the step times, and at most 1 after the division below
-        scale = trial.capacity / max(len(workers), *trial.slowdowns)
-        weights = [scale * slowdown for slowdown in trial.slowdowns]
-    in_transit: list[deque] = [deque() for _ in workers]
-    for deadline in (period * (n + 1) for n in range(int(trial.seconds / period))):
-        changes, total = {}, torch.zeros_like(x)
-        for rank, worker in enumerate(workers):
-            while ends[rank] <= deadline:
-                worker.step()
-                while in_transit[rank] and in_transit[rank][0][0] <= ends[rank]:
-                    correction = in_transit[rank].popleft()[1]
-                    worker.x += correction
-                    bases[rank] += correction
-                ends[rank] += durations[rank]
-            if not torch.equal(worker.x, bases[rank]):
-                changes[rank], bases[rank] = worker.x - bases[rank], worker.x.clone()
-                update = uploads[rank](get_lr_factor(deadline / trial.seconds) * changes[rank])
-                total += weights[rank] * update
-        change = download(total / trial.capacity)
-        x += change
-        for rank, queue in enumerate(in_transit):
-            queue.append((deadline + exchange, change - changes.get(rank, 0.0)))
-    return x
+    batch_size = get_workload(trial.workload).batch_size
+
+    def train(worker: _Worker, slowdown: int) -> None:
+        model = torch.nn.ParameterList([worker.x])
+        with ag.join(model, worker.optimizer, samples_per_step=batch_size, reseed=False) as run:
+            while not run.done:
+                time.sleep(trial.step_seconds * slowdown)
+                worker.step(run.progress if trial.gigabits else 0.0)
+
+    loops = [partial(train, *pair) for pair in zip(workers, trial.slowdowns, strict=True)]
+    with tempfile.TemporaryDirectory() as folder:
+        served = serve_threads(
+            Path(folder),
+            loops,
+            costs=get_costs(trial),
+            until_time=trial.seconds,
+            stepsize=1.0 if trial.system == "unadapted" else None,
+            keep_payloads=0,
+            checkpoint_seconds=10 * trial.seconds,
+        )
+    busiest = max(served.workers, key=lambda worker: worker.steps)
+    return workers[0].x, {
+        "round_steps": busiest.steps / busiest.n_updates,
+        "delay_steps": busiest.delay_steps or 0.0,
+        "adapted": busiest.n_adapted / busiest.n_updates,
+    }
 
 
 def emulate(trial: Trial) -> Result:
     """Return the final test loss of a trial, and its duration in virtual time."""
-    systems = {"alone": _alone, "ddp": _ddp, "torchft": _torchft, "asgrad": _asgrad}
-    scores = _get_task(trial.workload).evaluate(systems[trial.system](trial))
-    return scores | {"seconds": trial.seconds}
+    baselines = {"alone": _alone, "ddp": _ddp, "torchft": _torchft}
+    x, rounds = (
+        (baselines[trial.system](trial), {}) if trial.system in baselines else _asgrad(trial)
+    )
+    return _get_task(trial.workload).evaluate(x.detach()) | rounds | {"seconds": trial.seconds}
