@@ -90,7 +90,8 @@ def fit_lightning(task):
             return [optimizer], [{"scheduler": scheduler, "interval": "step"}]
 
         def on_save_checkpoint(self, checkpoint):
-            task.record(saved=self.global_step)
+            if "optimizer_states" in checkpoint:  # not the temporary copy of the final weights
+                task.record(saved=self.global_step)
 
     task.callback, n_processes = JoinCallback(), task.arguments.processes
     trainer = lightning.Trainer(

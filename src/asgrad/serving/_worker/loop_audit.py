@@ -17,6 +17,7 @@ import torch
 from asgrad.elastic.hooks import Hook
 from asgrad.errors import pluralize
 from asgrad.serving._worker.state import WorkerState
+from asgrad.serving._worker.tensors import is_capturing
 from asgrad.serving.messages import MIN_SPENT_BUDGET, Shortfall
 
 _LOG = logging.getLogger("asgrad")
@@ -86,7 +87,7 @@ class LoopAudit:
 
     def begin_step(self) -> None:
         """Before a forward pass or an optimizer step: check for a change since the last step."""
-        if self._before_gap is None or _is_capturing():
+        if self._before_gap is None or is_capturing():
             return
         current = self._state.replica.sum_bits()
         has_jumped = current != self._before_gap
@@ -204,8 +205,3 @@ class LoopAudit:
             self.report(Shortfall("second join", text))
         else:
             _LOG.warning("join: the run had ended before this worker joined, %s", effect)
-
-
-def _is_capturing() -> bool:
-    """Return True while a CUDA graph is being recorded, which forbids waiting for the device."""
-    return torch.cuda.is_initialized() and torch.cuda.is_current_stream_capturing()
