@@ -211,6 +211,23 @@ def case_module_inside_the_wrapper(rank, serve):
     assert rank or result().workers[0].samples == 4
 
 
+def case_resized_and_integer_buffers_reach_every_rank(rank, serve):
+    for steps in (1, 2):
+        result = serve(steps=steps, resume=steps == 2, **HALVING)
+        net = torch.nn.Linear(1, 1, bias=False)
+        net.register_buffer("seen", torch.zeros(0, dtype=torch.long))
+        model = DistributedDataParallel(net)
+        optimizer = torch.optim.SGD(net.parameters(), 1.0)
+        with ag.join(model, optimizer) as worker:
+            assert net.seen.tolist() == list(range(2 * steps - 2))
+            while not worker.done:
+                net.seen = torch.arange(len(net.seen) + 1)
+                take_step(model, optimizer)
+                net.weight.data.fill_(7)
+        assert (net.weight.item(), len(net.seen)) == (7, 2 * steps)
+        assert rank or result().state_dict()["weight"].item() == 7
+
+
 def case_wrapping_after_join_raises(rank, serve):
     result, net = serve(**HALVING), torch.nn.Linear(1, 1, bias=False)
     with ExitStack() as stack:

@@ -180,7 +180,7 @@ def functional_call_as_in_maml(loop):
             optimizer.step()
 
 
-@idiom(is_cpu_only=True)
+@idiom()
 def penalty_first_and_activation_checkpointing(loop):
     model = loop.build(mlp)
     optimizer = SGD(model.parameters(), 0.05)
@@ -260,7 +260,7 @@ def spectral_and_weight_norm(loop):
     fit(loop, loop.build(make))
 
 
-@idiom(holds=lambda state: state["1.weight_fake_quant.scale"].shape == (2,), is_cpu_only=True)
+@idiom(holds=lambda state: state["1.weight_fake_quant.scale"].shape == (2,))
 def quantization_aware_training(loop):
     from torch.ao import quantization
 
@@ -314,7 +314,7 @@ def growing_and_created_buffers(loop):
     fit(loop, loop.build(lambda: mlp(Tables())))
 
 
-@idiom(says="'adjacency' is a sparse.*persistent=False", is_cpu_only=True)
+@idiom(says="'adjacency' is a sparse.*persistent=False")
 def sparse_buffer(loop):
     model = loop.build(mlp)
     model.register_buffer("adjacency", torch.eye(3).to_sparse())

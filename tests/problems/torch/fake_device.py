@@ -60,7 +60,7 @@ class DeviceTensor(torch.Tensor):
         target = kwargs.pop("device", None)
         result = func(*tree_map(_unwrap, args), **tree_map(_unwrap, kwargs))
         if func._schema.arguments[0].is_write:
-            return args[0]
+            return args[0] if func._schema.returns else None
         if target is not None and torch.device(target).type == "cpu":
             return result
         return tree_map(lambda part: cls(part) if torch.is_tensor(part) else part, result)

@@ -151,10 +151,11 @@ class OverwriteCheck:
     def start(self, parameters: Tensors) -> bool:
         """Record the parameters before a load, and return True, if this load is to be checked.
 
-        A check that has seen one step goes on, because a round may have no second one.
+        A load between its two steps ends a check: a slow worker's loads may undo each of its steps,
+        which looks the same. The first load follows no step, so its check goes on.
         """
         self._n_loads += 1
-        if len(self._samples) > 2:
+        if len(self._samples) > 2 and self._n_loads == 2:
             return False
         is_due = self._n_loads < _PERIOD or self._n_loads % _PERIOD == 0
         self._samples = [_sample(parameters)] if is_due else []

@@ -24,7 +24,7 @@ def sum_bits(tensors: Iterable[torch.Tensor]) -> list[int]:
         values = torch.view_as_real(values) if values.is_complex() else values
         dtype = _INTEGERS[values.element_size()]
         sums.append(values.view(dtype).sum(dtype=dtype).long())  # a wider sum would copy it
-    return torch.stack([total.to(sums[0].device) for total in sums]).tolist() if sums else []
+    return torch.stack([total.to(sums[0].device) for total in sums]).cpu().tolist() if sums else []
 
 
 def to_array(tensor: torch.Tensor) -> np.ndarray:
