@@ -5,6 +5,7 @@ With `--virtual`, the real server and workers run as threads in virtual time.
 
 from __future__ import annotations
 
+import itertools
 import random
 import statistics
 import tempfile
@@ -16,8 +17,11 @@ from dataclasses import replace
 from functools import cache, partial
 from pathlib import Path
 
+import torch
+
 import asgrad as ag
 from asgrad.errors import AsgradWarning
+from asgrad.serving._server.run_folder import STATUS_FILE, read_served_json
 from bench.own_loop import slow_tail
 from bench.own_loop.harness import Harness
 from bench.own_loop.systems import Loop
@@ -74,29 +78,39 @@ def run(
 
 def run_warning(folder: Path, seconds: float) -> Iterator[dict[str, object]]:
     """Yield how often the server warns that the data differ, on seeds that did not tune it."""
-    folder = folder / "unequal-data" / "threads"
+    folder = folder / "unequal-data" / "warning"
+    measure = partial(measure_in_threads, stops_at_warning=True)
     for name in ("iid", "dirichlet", "disjoint"):
         trials = [replace(ROWS[name], seconds=seconds, seed=seed) for seed in _WARNING_SEEDS]
-        results = [get_cached(folder, trial, measure_in_threads) for trial in trials]
+        results = [get_cached(folder, trial, measure) for trial in trials]
         yield _make_row(f"data-warning: {name}", _count_warnings(results), "")
 
 
-def measure_in_threads(trial: Trial) -> Result:
+def measure_in_threads(trial: Trial, stops_at_warning: bool = False) -> Result:
     """Run a trial on Fashion-MNIST in virtual time."""
     loops = [Loop(trial, rank) for rank in range(len(trial.slowdowns))]
 
-    def train(loop: Loop) -> None:
+    def is_over(folder: Path) -> bool:
+        workers = read_served_json(folder, STATUS_FILE)["workers"] if stops_at_warning else []
+        return any(worker["data_differ"] for worker in workers)
+
+    def train(loop: Loop, folder: Path) -> None:
+        torch.set_flush_denormal(True)  # the moments of dead units would slow every step down
         jitter = random.Random(1000 * trial.seed + loop.rank)
         seconds = trial.step_seconds * trial.slowdowns[loop.rank]
         with ag.join(loop.model, loop.optimizer, reseed=False) as worker:
-            while not worker.done:
+            for step in itertools.count(1):
+                if worker.done or (step % 20 == 0 and is_over(folder)):
+                    worker.wait(early_stop=True)
+                    break
                 loop.backward(loop.model, 1)
                 time.sleep(seconds * jitter.uniform(0.9, 1.1))
                 loop.optimizer.step()
 
     options = {"until_time": trial.seconds, "own_data": trial.own_data, "keep_payloads": 0}
     with tempfile.TemporaryDirectory() as folder, _ignore_warnings():
-        served = serve_threads(Path(folder), [partial(train, loop) for loop in loops], **options)
+        functions = [partial(train, loop, Path(folder)) for loop in loops]
+        served = serve_threads(Path(folder), functions, **options)
     return evaluate(trial.workload, loops[0].model) | {"warned": _has_warned(served)}
 
 

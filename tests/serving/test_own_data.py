@@ -195,10 +195,10 @@ def test_influence_follows_the_batch_size_up_to_the_leak(serve, fast, stepsize):
 
 
 @pytest.mark.filterwarnings("ignore:.*data differ")
-@pytest.mark.parametrize(("slow", "rule"), [(Loop, "correction"), (Plain, "cautious correction")])
-def test_most_of_the_bias_of_adam_is_removed(serve, slow, rule):
-    default = serve([Loop(0), slow(1)], 15.0, own_data=False)
-    run = serve([Loop(0), slow(1)], 15.0)
+@pytest.mark.parametrize(("fast", "rule"), [(Loop, "correction"), (Plain, "cautious correction")])
+def test_most_of_the_bias_of_adam_is_removed(serve, fast, rule):
+    default = serve([fast(0), Loop(1)], 12.0, own_data=False)
+    run = serve([fast(0), Loop(1)], 12.0)
     assert (abs(get_weight(run) - OPTIMUM) < abs(get_weight(default) - OPTIMUM) / 2).all()
     assert get_rules(run) == {rule}
 

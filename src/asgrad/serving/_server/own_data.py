@@ -5,9 +5,11 @@ Every worker adds a tensor h to each gradient, and changes it whenever it loads 
     h ← exp(−0.005 · decay · N) h + k (f Δ − s X).
 
 Δ is the worker's change in its last update, f that update's factor, and X the change of the
-server's model. N = Σ w_j n_j counts the steps n_j in X with their weights w_j, and s = n / (γ N),
-where γ is the outer learning rate. So s X is what the worker's n steps would have done at the run's
-mean velocity. The weighted sum of all h stays zero, and a worker is at rest when g + h vanishes.
+server's model. N = Σ w_j n_j counts the steps n_j in X with their weights w_j. The pace s is
+n / (γ N) over the recent rounds, with the worker's own steps n and the outer learning rate γ. So
+s X is what these steps would have done at the run's mean velocity.
+
+The weighted sum of all h stays zero, and a worker is at rest when g + h vanishes.
 Training therefore settles where Σ w_j g_j = 0, whatever the speeds and the optimizer, except for a
 bias from the leak of h: with SGD at the full gain, worker j counts with s_j / (s_j + 0.1).
 
@@ -41,6 +43,7 @@ _TRUST = {_ADAPTIVE: 10.0, _CAUTIOUS: 1.0}
 _MAX_GAIN = 0.05
 _MIN_GAIN_FRACTION = 0.05
 _LEAK = 0.005  # per step of the model
+_PACE_DECAY = 0.95  # the pace of one round would depend on whose updates it has, and bias h
 _TIME_DECAY = 0.5  # weight of the earlier updates in a worker's step time, as in `TimedRounds`
 
 
@@ -62,8 +65,9 @@ class _Record:
 
     total_at_load: float
     """The weighted steps in the model that it was sent last."""
-    n_steps: int = 0
-    """Its own steps since then."""
+    own_steps: float = 0.0
+    model_steps: float = 0.0
+    """Decaying sums of its own steps, and of the weighted steps in the models that it was sent."""
     must_reset: bool = True
     report: GradientSums | None = None
     weight: float = 0.0
@@ -116,7 +120,7 @@ class OwnData:
         record = self._records[member.slot]
         n_steps = update.steps + update.overlapped_steps
         seconds = update.seconds + update.overlapped_seconds
-        record.n_steps += n_steps
+        record.own_steps += n_steps
         record.recent_steps = _TIME_DECAY * record.recent_steps + n_steps
         record.recent_seconds = _TIME_DECAY * record.recent_seconds + seconds
         record.report = update.gradient_sums
@@ -157,12 +161,13 @@ class OwnData:
 
     def _make_correction(self, record: _Record, decay: float) -> Correction:
         n_weighted = self._total - record.total_at_load
-        pace = record.n_steps / (self._stepsize * n_weighted) if n_weighted else 0.0
+        record.model_steps += n_weighted
+        pace = record.own_steps / (self._stepsize * record.model_steps) if n_weighted else 0.0
         gains = None if record.must_reset else self._get_gains()
         record.must_reset = False
         record.total_at_load = self._total
-        if n_weighted:
-            record.n_steps = 0
+        record.own_steps *= _PACE_DECAY
+        record.model_steps *= _PACE_DECAY
         return Correction(gains, pace, math.exp(-_LEAK * decay * n_weighted))
 
     def _get_factor(self, own: _Record) -> float:
