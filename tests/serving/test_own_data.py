@@ -184,6 +184,7 @@ class LargeBatch(Plain):
     batch_size = 3
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("fast", "stepsize"), [(Plain, 1.0), (Plain, 0.5), (LargeBatch, 1.0)])
 def test_influence_follows_the_batch_size_up_to_the_leak(serve, fast, stepsize):
     # At rest, the leak 0.005 h balances 0.05 s (g + h), so a worker counts with s / (s + 0.1).
@@ -194,6 +195,7 @@ def test_influence_follows_the_batch_size_up_to_the_leak(serve, fast, stepsize):
     assert get_rules(run) == {"cautious correction"}
 
 
+@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore:.*data differ")
 @pytest.mark.parametrize(("fast", "rule"), [(Loop, "correction"), (Plain, "cautious correction")])
 def test_most_of_the_bias_of_adam_is_removed(serve, fast, rule):
@@ -293,6 +295,38 @@ def test_other_ways_to_step_give_the_same_model(serve, kind):
     assert get_rules(run) == {"correction"}
 
 
+@pytest.mark.slow
+@pytest.mark.filterwarnings("ignore")  # Lightning warns about missing GPUs and more
+def test_lightning_is_corrected(serve):
+    import lightning
+
+    from asgrad.serving.lightning import JoinCallback
+
+    class Module(lightning.LightningModule):
+        def __init__(self, rank):
+            super().__init__()
+            self.loop = Loop(rank)
+            self.weight = self.loop.weight
+
+        def training_step(self, batch):
+            time.sleep(SECONDS[self.loop.rank])
+            return self.loop.compute_loss()
+
+        def configure_optimizers(self):
+            return self.loop.optimizer
+
+    def fit(rank):
+        callback = JoinCallback(total_steps=None, samples_per_step=1, reseed=False)
+        lightning.Trainer(
+            accelerator="cpu", max_steps=1000, barebones=True, callbacks=[callback]
+        ).fit(Module(rank), torch.utils.data.DataLoader(range(1000)))
+
+    run = serve([partial(fit, 0), partial(fit, 1)], 6.0)
+    np.testing.assert_allclose(get_weight(run), get_weight(serve(pair(Loop), 6.0)), atol=0.03)
+    assert get_rules(run) == {"correction"}
+
+
+@pytest.mark.slow
 @pytest.mark.parametrize("fused", [False, True])
 def test_overflows_under_a_scaler_leave_the_correction_intact(serve, fused):
     class Overflowing(Loop):
@@ -364,6 +398,7 @@ class LineSearch(Closure):
         return torch.optim.LBFGS(self.model.parameters(), 0.01, max_iter=2, max_eval=9)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("kind", "reason"),
     [(WithoutOptimizer, "do not call"), (Sparse, "sparse"), (LineSearch, "several times")],

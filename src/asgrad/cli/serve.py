@@ -41,7 +41,7 @@ _OPTIONS: dict[str, tuple[type, list[str], str, str]] = {
     ),
     "own_data": (
         bool, ["--own-data"], METHOD,
-        "Each worker has its own data: give all the same influence, whatever their speeds.",
+        "Each worker has its own data: correct the bias toward fast workers, and that of Adam.",
     ),
     "overlap": (
         bool, ["--overlap/--no-overlap"], METHOD,

@@ -137,8 +137,10 @@ def serve(
         the loop's own learning rate is lower already. Default: 0.3 for `rounds` with the weights
         "share" or "workers" and no schedule, otherwise 0.
     own_data : bool, default False
-        Each worker has its own data, so give all the same influence, whatever their speeds. On
-        equal data this slows training down.
+        Each worker has its own data, so make its influence independent of its speed. Workers add a
+        correction to their gradients, which takes one more copy of the trainable parameters. With
+        a `recipe`, or if a worker's gradients cannot be corrected, updates are weighted by their
+        workers' step times instead.
     overlap : bool, optional
         Let workers keep training while their update and the next model are in transit. This takes
         one more copy of the trainable parameters on each worker. The default recipe overlaps unless

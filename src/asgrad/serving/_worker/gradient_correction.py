@@ -19,6 +19,7 @@ from torch.utils.hooks import RemovableHandle
 
 from asgrad.serving._worker.replica import Replica
 from asgrad.serving._worker.step_statistics import StepStatistics
+from asgrad.serving._worker.tensors import is_capturing
 from asgrad.serving.messages import Assignment, Correction, GradientSums
 
 _MAX_UNSEEN_STEPS = 20
@@ -164,7 +165,7 @@ class GradientCorrection:
     def _add_to_gradients(self, optimizer: Optimizer, skipped: set[int]) -> None:
         """Add h to the optimizer's gradients, and sample them and the parameters."""
         self._remove_from_gradients()  # a step that raised, or that calls its base class's step
-        if self._obstacle or self._statistics is None or _is_capturing():
+        if self._obstacle or self._statistics is None or is_capturing():
             return
         # A GradScaler sets these on a fused optimizer, which unscales the gradients or skips.
         scale = getattr(optimizer, "grad_scale", None)
@@ -252,8 +253,3 @@ def _add_scaled(out: torch.Tensor, h: torch.Tensor, scale: torch.Tensor | None, 
         out.add_(h, alpha=sign)
     else:
         out.addcmul_(h, scale.to(out.device), value=sign)
-
-
-def _is_capturing() -> bool:
-    """Return True while a CUDA graph is recorded. Its replays would run no hook."""
-    return torch.cuda.is_initialized() and torch.cuda.is_current_stream_capturing()
