@@ -58,9 +58,11 @@ def main() -> None:
     options = arguments.seeds, arguments.seconds, arguments.virtual
     selection = race.Options(arguments.cache, *options, arguments.systems, arguments.retune)
     for name in arguments.scenarios:
-        others = {"kills": kills.run, "memory": footprint.run, "projection": projection.run}
+        others = {"kills": kills.run, "projection": projection.run}
         if name in others:
             rows = others[name]()
+        elif name == "memory":
+            rows = footprint.run(arguments.seconds)
         elif name == "unequal-data":
             rows = unequal_data.run(arguments.cache, *options, arguments.rows)
         elif name == "data-warning":

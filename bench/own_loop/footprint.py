@@ -2,20 +2,23 @@
 
 from __future__ import annotations
 
+import itertools
 import os
 import subprocess
 import sys
 import tempfile
 import time
 from collections.abc import Iterator
-from contextlib import nullcontext
+from contextlib import ExitStack, nullcontext
 from pathlib import Path
 
 import asgrad as ag
 from asgrad.serving._server.launcher import open_local_ray
 
 _MODEL, _MODEL_BYTES = "distilbert/distilgpt2", 4 * 81_912_576
-_SECONDS = 60
+_N_WORKERS = 4
+_SLACK_SECONDS = 180
+"""Beyond the budget, after which a process counts as hung."""
 
 
 def download() -> None:
@@ -43,8 +46,9 @@ def _train(joins: bool) -> None:
     optimizer = torch.optim.AdamW(model.parameters(), 1e-5, fused=True)
     stepped, in_hooks = [], 0.0
     optimizer.register_step_post_hook(lambda *_: stepped.append(time.monotonic()))
+    print("ready", flush=True)
     with join(model, optimizer) if joins else nullcontext() as worker:
-        for step in range(1000):
+        for step in itertools.count():
             tokens = torch.randint(50_000, (1, 16))
             optimizer.zero_grad()
             model(input_ids=tokens, labels=tokens).loss.backward()
@@ -55,44 +59,54 @@ def _train(joins: bool) -> None:
     print(_read_status("VmHWM") - before, in_hooks / (stepped[-1] - stepped[0]))
 
 
-def _serve(out: str) -> None:
+def _serve(out: str, seconds: float) -> None:
     """Print the growth of the server's peak resident memory beyond its imports."""
     import ray  # noqa: F401
 
     serve, before = ag.serve, _read_status("VmRSS")
-    serve(out, until_time=_SECONDS, checkpoint_seconds=20, quiet=True)
+    serve(out, until_time=seconds, checkpoint_seconds=seconds / 3)
     print(_read_status("VmHWM") - before)
 
 
-def run() -> Iterator[dict[str, object]]:
-    """Yield the peaks with two and four workers. Ray's object store counts while it is mapped."""
-    with open_local_ray() as (_, variables), tempfile.TemporaryDirectory() as folder:
+def run(seconds: float) -> Iterator[dict[str, object]]:
+    """Yield the peaks with four workers. Ray's object store counts while it is mapped."""
+    with (
+        open_local_ray() as (_, variables),
+        tempfile.TemporaryDirectory() as folder,
+        ExitStack() as cleanup,
+    ):
 
         def start(*arguments: str) -> subprocess.Popen[bytes]:
             command = [sys.executable, "-m", __name__, *arguments]
             quiet = {"HF_HUB_DISABLE_PROGRESS_BARS": "1", "TRANSFORMERS_VERBOSITY": "error"}
             environment = os.environ | variables | quiet
-            return subprocess.Popen(command, env=environment, stdout=subprocess.PIPE)
+            process = subprocess.Popen(command, env=environment, stdout=subprocess.PIPE)
+            cleanup.callback(process.kill)
+            return process
 
         def read(process: subprocess.Popen[bytes]) -> list[float]:
-            return list(map(float, process.communicate()[0].split()))
+            output = process.communicate(timeout=seconds + _SLACK_SECONDS)[0]
+            if process.returncode:
+                raise RuntimeError(f"{process.args} ended with code {process.returncode}.")
+            return list(map(float, output.splitlines()[-1].split()))
 
         plain, _ = read(start("plain"))
-        for n in (2, 4):
-            processes = [start("serve", f"{folder}/{n}"), *(start("join") for _ in range(n))]
-            (server,), *workers = map(read, processes)
-            worker, share = map(max, zip(*workers, strict=True))
-            yield {
-                "job": f"memory: distilgpt2, {n} workers (goals: worker +4 M, server 7 M, 10%)",
-                "asgrad": f"worker {worker:.2f} M, server {server:.2f} M, exchanges {share:.1%}",
-                "plain": f"plain loop {plain:.2f} M",
-                "ratio": None,
-                "goal": None,
-            }
+        workers = [start("join") for _ in range(_N_WORKERS)]
+        for process in workers:  # one that came after the end would wait for another server
+            process.stdout.readline()
+        (server,) = read(start("serve", f"{folder}/run", str(seconds)))
+        worker, share = map(max, zip(*map(read, workers), strict=True))
+    yield {
+        "job": f"memory: distilgpt2, {_N_WORKERS} workers (goals: worker +4 M, server 7 M, 10%)",
+        "asgrad": f"worker {worker:.2f} M, server {server:.2f} M, exchanges {share:.1%}",
+        "plain": f"plain loop {plain:.2f} M",
+        "ratio": None,
+        "goal": None,
+    }
 
 
 if __name__ == "__main__":
     if sys.argv[1] == "serve":
-        _serve(sys.argv[2])
+        _serve(sys.argv[2], float(sys.argv[3]))
     else:
         _train(sys.argv[1] == "join")
