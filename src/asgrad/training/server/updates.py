@@ -462,7 +462,7 @@ class ModelUpdater(ModelStore):
 
 
 def _read_message(
-    messages: list[np.ndarray],
+    messages: list[Gradient],
     plan: Plan,
     params: object,
     buffers: object,
@@ -472,7 +472,7 @@ def _read_message(
 ) -> None:
     """Copy the message of an estimator's job to `g`, like `read_delivered_gradient`."""
     if plan.draw[row] >= 0:
-        g[:] = messages[plan.draw[row]]
+        g[:] = as_array(messages[plan.draw[row]])
 
 
 def _count_initial_jobs(method_init: MethodInit, workers: Workers | None) -> int:
