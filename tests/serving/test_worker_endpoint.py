@@ -50,6 +50,18 @@ def test_fourth_aborted_connection_raises(mock_ray, error_line):
     assert mock_ray.init.call_count == 4
 
 
+def test_port_of_a_starting_head_is_awaited(mock_ray, monkeypatch, error_line):
+    refused = AsgradError("no cluster")
+    refused.__cause__ = ConnectionRefusedError()
+    monkeypatch.setattr(worker_endpoint, "_RETRY_SECONDS", 0.0)
+    monkeypatch.setattr(connection, "_check_reachable", Mock(side_effect=[refused, refused, None]))
+    ClusterConnection(ADDRESS).close()
+    assert list_calls(mock_ray) == ["init", "shutdown"]
+    monkeypatch.setattr(worker_endpoint, "_PORT_SECONDS", 0.0)
+    monkeypatch.setattr(connection, "_check_reachable", Mock(side_effect=refused))
+    assert "no cluster" in error_line(lambda: ClusterConnection(ADDRESS))
+
+
 def test_other_connection_errors_are_not_retried(mock_ray, error_line):
     mock_ray.init.side_effect = ConnectionError("invalid token")
     assert "invalid token" in error_line(lambda: ClusterConnection(ADDRESS))

@@ -37,6 +37,7 @@ _LOG = logging.getLogger("asgrad")
 _FETCH_SECONDS = 5.0
 _RETRY_SECONDS = 0.2
 _GOODBYE_SECONDS = 5.0
+_PORT_SECONDS = 30.0
 _MAX_RETRIES = 3
 
 
@@ -63,7 +64,7 @@ class ClusterConnection:
         if self._address == "local":
             raise AsgradError("join: address must name the server's cluster, got 'local'.")
         try:
-            self._connection = self._connect()
+            self._connection = self._connect_to_starting_head()
         except AsgradError as error:
             if self._address != "auto" or "token" in describe_error(error.__cause__ or error):
                 raise
@@ -131,6 +132,18 @@ class ClusterConnection:
         """
         if all(endpoint.join(THREAD_EXIT_SECONDS) for endpoint in self._endpoints):
             self._connection.close()
+
+    def _connect_to_starting_head(self) -> Connection:
+        """Connect, and wait a little for a ray:// port: it opens after `ray start` has returned."""
+        deadline = time.monotonic() + _PORT_SECONDS
+        while self._address.startswith("ray://") and time.monotonic() < deadline:
+            try:
+                return self._connect()
+            except AsgradError as error:
+                if not isinstance(error.__cause__, ConnectionRefusedError):
+                    raise
+            time.sleep(_RETRY_SECONDS)
+        return self._connect()
 
     def _connect(self) -> Connection:
         """Connect to Ray, with retries: a busy head node sometimes aborts a ray:// connection."""
@@ -204,6 +217,8 @@ class WorkerEndpoint:
                 call = self._mailbox.send.remote(self.connection_id, piece)
                 if piece is not message:  # waiting keeps the pieces in order
                     self._ray.get(call, timeout=self._max_idle)
+                    if self._closed.is_set():  # the server would discard the rest
+                        return
                 elif timeout != 0:
                     self._ray.get(call, timeout=timeout)
         except Exception as error:  # Ray raises its own exception types
