@@ -40,6 +40,7 @@ def theorems() -> str:
         for name, cls in catalogue(package).items():
             for theorem in cls.theorems:
                 source = re.sub(r", (constants from )?docs/\S+", "", theorem.source)
+                source = re.sub(r"(?<=\d{4}\.\d{5}),.*", "", source)  # one row per paper
                 source += "; up to constants" if theorem.up_to_constants else ""
                 covered.setdefault(source, {})[link_page(package, name, package is stepsizes)] = (
                     None
