@@ -105,7 +105,7 @@ class JoinCallback(JoinCallbackBase, TrainerCallback):
         """Step the schedule. At the end, let the trainer evaluate and save the final model."""
         if self.worker is None:
             return
-        if state.global_step >= state.max_steps:
+        if state.global_step >= state.max_steps or self._is_budget_spent:
             self._wait()
         self._step_schedulers()
         if self.worker.done:

@@ -185,7 +185,7 @@ class JoinCallback(JoinCallbackBase, Callback):
         if loss is not None:  # Lightning has divided it by the number of accumulated batches
             self.worker.log(loss=loss * trainer.accumulate_grad_batches)
         is_last_batch = trainer.is_last_batch and trainer.current_epoch + 1 == trainer.max_epochs
-        if is_last_batch or 0 <= trainer.max_steps <= trainer.global_step:
+        if is_last_batch or self._is_budget_spent or 0 <= trainer.max_steps <= trainer.global_step:
             self._wait()  # before the last validation and checkpoint
         self._step_schedulers()
         if self.worker.done:

@@ -49,6 +49,11 @@ class JoinCallbackBase:
         """Whether this worker writes the trainer's checkpoints."""
         return self._is_independent or self.worker is None or self.worker.is_leader
 
+    @property
+    def _is_budget_spent(self) -> bool:
+        """Whether further steps would be discarded, while the server saves the final model."""
+        return self._n_steps > 0 and self._link.run.progress >= 1
+
     def _join(
         self, model: Module, optimizers: list[Optimizer], reseed_now: bool, **defaults: Any
     ) -> None:
