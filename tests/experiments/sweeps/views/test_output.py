@@ -46,6 +46,13 @@ def test_each_point_has_its_verdict_and_speedups():
     assert re.findall("<strong>(.+?)</strong>", report.sweep_html(sweep)) == bold
 
 
+def test_plain_text_fits_80_columns_and_does_not_explain_bold():
+    sweep = sweep_of(tie())
+    assert max(map(len, str(sweep).splitlines())) <= 80
+    assert "Bold" not in str(sweep)
+    assert "Bold" in sweep.to_markdown()
+
+
 def test_every_format_keeps_the_warning_about_the_edge():
     sweep = sweep_of(comparison([line("sync"), line("ace", edge="largest")], TIME))
     for text in (str(sweep), report.sweep_html(sweep), sweep.to_markdown(), sweep.to_latex()):
