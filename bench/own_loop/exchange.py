@@ -8,6 +8,8 @@ of the model changes in every round. All times are in nanoseconds per parameter:
 - worker: that, and the CPU time of all other threads of the worker's process, per exchange.
 - server: the CPU time of the server's process and of its mailbox actor per update. It includes
   the update's share of the step, and storing the update for `asgrad verify`.
+- server thread: the part of it on the thread that handles updates. With idle cores, this is the
+  time for which an update keeps the server busy.
 - delay: the median wall-clock time from the end of a job until the worker has loaded the next
   model. It includes the wait for the other workers, but no network.
 
@@ -34,7 +36,13 @@ _ROOT = Path(__file__).resolve().parents[2]
 _TENSOR_SIZE = 1_000_003  # the blocks of the wire formats straddle such tensors
 _STEP_SECONDS = 0.5e-9  # per parameter
 _N_SKIPPED = 3  # exchanges
-_GOALS = {"worker": 0.33, "training thread": None, "server": 0.25, "delay": None}
+_GOALS = {
+    "worker": 0.33,
+    "training thread": None,
+    "server": 0.25,
+    "server thread": 0.25,
+    "delay": None,
+}
 
 
 def _train(folder: Path, n_tensors: int) -> None:
@@ -87,10 +95,11 @@ def _train(folder: Path, n_tensors: int) -> None:
     (folder / f"worker-{os.environ['ASGRAD_RANK']}.json").write_text(json.dumps(loads))
 
 
-def _sample_server(samples: list[tuple[float, float]]) -> None:
-    """Keep appending the time, and the CPU seconds of this process and the mailbox actor."""
+def _sample_server(samples: list[tuple[float, float, float]]) -> None:
+    """Keep appending the time, and the CPU seconds of the whole server and of its main thread."""
     import psutil
 
+    main_clock = time.pthread_getcpuclockid(threading.main_thread().ident)
     mailbox = None
     while mailbox is None:
         time.sleep(1)
@@ -100,7 +109,7 @@ def _sample_server(samples: list[tuple[float, float]]) -> None:
     with suppress(psutil.Error):
         while True:
             seconds = time.process_time() - time.thread_time() + sum(mailbox.cpu_times()[:2])
-            samples.append((time.monotonic(), seconds))
+            samples.append((time.monotonic(), seconds, time.clock_gettime(main_clock)))
             time.sleep(0.05)
 
 
@@ -108,7 +117,7 @@ def _serve(folder: Path, n_tensors: int, n_workers: int, n_exchanges: int) -> No
     """Launch the workers, and save the seconds per exchange of each entry of `_GOALS`."""
     import asgrad as ag
 
-    samples: list[tuple[float, float]] = []
+    samples: list[tuple[float, float, float]] = []
     threading.Thread(target=_sample_server, args=(samples,), daemon=True).start()
     run = ag.launch(
         __file__,
@@ -127,13 +136,14 @@ def _serve(folder: Path, n_tensors: int, n_workers: int, n_exchanges: int) -> No
     n_updates = sum(len(times) - 1 for times in loads)
     _, worker, thread = sum(times[-1] - times[0] for times in loads) / n_updates
     begin, end = np.mean([times[[0, -1], 0] for times in loads], axis=0)
-    server = np.diff(np.interp([begin, end], *np.transpose(samples)))[0] / n_updates
+    clock, *columns = np.transpose(samples)
+    server = [np.ptp(np.interp([begin, end], clock, column)) / n_updates for column in columns]
     delays = []
     jobs = run.trace.jobs
     for index in range(n_workers):
         rows = np.flatnonzero(jobs.worker == index)[_N_SKIPPED:]
         delays += list(jobs.start_time[rows[1:]] - jobs.finish_time[rows[:-1]])
-    seconds = dict(zip(_GOALS, (worker, thread, server, np.nanmedian(delays)), strict=True))
+    seconds = dict(zip(_GOALS, (worker, thread, *server, np.nanmedian(delays)), strict=True))
     (folder / "seconds.json").write_text(json.dumps(seconds))
 
 

@@ -65,12 +65,13 @@ def test_download(format, dtype, max_threads, n_sent):
 
 def test_update_on_the_server(format, dtype, error_line):
     (values,) = make_arrays(1, dtype)
+    values[:3000:7] = 0
     payload, decoded = encode(format, values)
     decoded = decoded[:, None]
     update = EncodedUpdate(format, payload, DIM, dtype)
     total = update.times(0.3).plus(update.times(0.1)).decode()
     update.times(0.7).add_to(total)
-    assert_array_equal(total, 0.3 * decoded + 0.1 * decoded + 0.7 * decoded)
+    assert total.tobytes() == (0.3 * decoded + 0.1 * decoded + 0.7 * decoded).tobytes()
     rows = np.array([0, 5, 1023, 1024, DIM - 1, 7])
     assert_array_equal(update[rows], decoded[rows])
     assert "uint8" in error_line(lambda: EncodedUpdate(format, payload[:-1], DIM, dtype))

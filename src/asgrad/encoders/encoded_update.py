@@ -15,8 +15,10 @@ import numpy as np
 from numba import types
 
 from asgrad._utils.parallel import for_ranges
+from asgrad.encoders.four_levels import add_scaled_int2z
 from asgrad.encoders.wire_formats import (
     BLOCK,
+    INT2Z,
     add_dequantized,
     block_offset,
     check_payload,
@@ -141,17 +143,20 @@ def sum_block(terms, first, out, overwrites, scratch):
     """Add the block of `terms` that starts with value number `first` to `out`, or overwrite it."""
     format, payloads, weights = terms
     values = scratch[: out.size]
+    if overwrites:
+        for i in range(out.size):
+            out[i] = -0.0  # adding to −0 keeps every bit
     for term in range(weights.size):
+        block = payloads[term][block_offset(format, first) :]
+        weight = weights[term]
+        if format == INT2Z:
+            add_scaled_int2z(block, weight, out, scratch)
+            continue
         for i in range(values.size):
             values[i] = 0
-        add_dequantized(format, payloads[term][block_offset(format, first) :], values)
-        weight = weights[term]
-        if overwrites and term == 0:
-            for i in range(out.size):
-                out[i] = weight * values[i]
-        else:
-            for i in range(out.size):
-                out[i] += weight * values[i]
+        add_dequantized(format, block, values)
+        for i in range(out.size):
+            out[i] += weight * values[i]
 
 
 @noinline

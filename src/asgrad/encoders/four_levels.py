@@ -66,7 +66,20 @@ def quantize_int2z(values, block, ahead):
 @inlined
 def add_int2z(block, values):
     """Decode one int2z `block` and add it to `values`."""
+    _add_selected(block[:HEADER_BYTES].view(np.float32), block, values)
+
+
+@inlined
+def add_scaled_int2z(block, weight, values, scratch):
+    """Add `weight` times the sum of 0 and one int2z `block` to `values`; `scratch` holds four."""
     levels = block[:HEADER_BYTES].view(np.float32)
+    for i in range(levels.size):
+        scratch[i] = weight * (levels[i] + np.float32(0))
+    _add_selected(scratch, block, values)
+
+
+@inlined
+def _add_selected(levels, block, values):
     if has_dense_groups(values):
         _add_levels(levels, block, values, True)
     else:
