@@ -13,7 +13,7 @@ import pytest
 from matplotlib.image import imread
 
 from cli.helpers import asgrad
-from support.shown_output import read_blocks
+from support.shown_output import check_output, find_block, read_blocks
 
 EXAMPLES = Path(__file__).parents[2] / "examples"
 SCRIPTS = sorted(path.stem for path in EXAMPLES.glob("*.py"))
@@ -146,6 +146,9 @@ def test_own_loop(tmp_path):
     first, second = re.findall(r"test accuracy: (\d\.\d{3})", result.stdout)
     assert first == second
     assert float(first) > 0.8
+    check_output(
+        find_block(EXAMPLES.parent / "docs/guide/own-loop.md", "asgrad launch"), result.stdout
+    )
     for page in ("README.md", "docs/guide/own-loop.md"):  # they show the loop of this script
         loop = re.search(r"```py\n(with ag.join.*?)```", (EXAMPLES.parent / page).read_text(), re.S)
         assert all(line.split("  #")[0] in script.read_text() for line in loop[1].splitlines())
