@@ -29,7 +29,8 @@ from bench.own_loop.threads import serve_threads
 from bench.own_loop.trial import Result, Trial, get_cached
 from bench.own_loop.workloads import evaluate
 
-# For each split, the best of 0.001, 0.002, 0.003 and 0.0045 in virtual time with seed 100.
+# The best of 0.001, 0.002, 0.003 and 0.0045 without the correction, on IID and Dirichlet shards
+# in virtual time with seed 100.
 _IID = Trial("fashion", lr=0.0045)
 _DIRICHLET = replace(_IID, dirichlet=0.3)
 _DISJOINT = replace(_IID, disjoint=True)
