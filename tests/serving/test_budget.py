@@ -274,3 +274,18 @@ def test_a_budget_of_default_rounds_is_stated_in_optimizer_steps(tmp_path):
     open_run("d", steps=12, until_time=5.0)
     open_run("e", steps=12, overlap=False)
     open_run("f", DEFAULT_RECIPE, steps=12)
+
+
+def test_run_ends_if_ringleader_lacks_a_worker_that_has_finished(serve, threads):
+    def train(n_steps):
+        with ag.join(torch.nn.Linear(1, 1), reseed=False) as worker:
+            while not worker.done and (n_steps := n_steps - 1):
+                time.sleep(0.002)
+                worker.step()
+            worker.wait(early_stop=True)
+
+    result = serve("ringleader+local-steps:n=2", workers=2, until_time=30)
+    other = threads.submit(train, 31)
+    train(10**6)
+    other.result(60)
+    assert result().status == "workers finished"

@@ -69,6 +69,7 @@ from asgrad.training.workers.ray.connection import connect, import_ray
 Resume = bool | Literal["auto"]
 FINISHED = "workers finished"
 _PROGRESS_SECONDS = 10.0
+_MIN_UNUSED_UPDATES = 20  # beyond those of three usual steps, before a method counts as stuck
 _STOPPED_EARLY = StopReason.INTERRUPTED, StopReason.CALLBACK, StopReason.DIVERGED
 
 
@@ -289,6 +290,9 @@ class RunServer:
         self._stop = StopRequest(options.idle_timeout, self.log)
         self._copies: ScriptCopies | None = None
         self._n_stalled = 0
+        self._latest_step = 0, 0
+        """The server step at the latest tick, and the number of updates when it was first seen."""
+        self._is_starved = False
         self._only_finished_since = -1, 0.0
         """The server step at which only finished workers were left, and since when."""
         self.early_end = ""
@@ -433,7 +437,7 @@ class RunServer:
         if self._writer.is_finished:
             return self._writer.read_result(result)
         status = str(result.status)
-        if result.status == StopReason.TOO_FEW_WORKERS:
+        if result.status == StopReason.TOO_FEW_WORKERS or self._is_starved:
             status = FINISHED
         elif result.status == StopReason.INTERRUPTED and self._stop.is_idle:
             status = NO_WORKERS
@@ -501,6 +505,19 @@ class RunServer:
             self.log(f"{reason}; waiting for more")
         return True
 
+    def _lacks_a_worker(self, session: ServedSession) -> bool:
+        """Return True if a slot is empty, and the others' updates no longer lead to a step.
+
+        A method such as `ringleader` keeps its present workers busy, so the run never falls idle.
+        """
+        n_updates = sum(worker.n_updates for worker in session.members.statistics)
+        if self._latest_step[0] != session.n_steps:
+            self._latest_step = session.n_steps, n_updates
+        step, n_used = self._latest_step
+        if self._recipe.method.open_membership or len(session.members.by_slot) == self._n_slots:
+            return False
+        return n_updates - n_used > _MIN_UNUSED_UPDATES + 3 * n_used / max(step, 1)
+
     def _may_return(self, step: int) -> bool:
         """Return True while a lost worker may come back before the waiting ones get their model."""
         timeout = self.settings.worker_timeout
@@ -514,6 +531,8 @@ class RunServer:
         members, now = session.members, time.monotonic()
         self._writer.write_status("running", session.n_steps, session.clock(), members.statistics)
         self._stop.check_idle(bool(members.by_connection))
+        if self._lacks_a_worker(session) and not self._may_join(session):
+            self._is_starved = session.is_budget_spent = True  # which ends the run
         last_time, last_samples = self._last_progress
         samples = sum(worker.samples for worker in members.statistics)
         if last_samples < 0 or now - last_time >= _PROGRESS_SECONDS:
