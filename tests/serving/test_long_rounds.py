@@ -70,11 +70,12 @@ def test_long_rounds_gain_momentum_and_replay_exactly(serve):
         ((1, 1, 2), {"encode": STEP / 2, "latency": STEP}, {}),
         ((1,), SLOW_EXCHANGE, {}),
         ((1, 1), SLOW_EXCHANGE, {"recipe": DEFAULT_RECIPE}),
+        ((1, 1), SLOW_EXCHANGE | {"encode": 2 * STEP}, {}),
     ],
-    ids=["short rounds", "one worker", "explicit recipe"],
+    ids=["short rounds", "one worker", "explicit recipe", "too few rounds"],
 )
 def test_other_runs_move_as_fast_as_their_fastest_worker(serve, slowdowns, costs, options):
-    run, speed = serve(slowdowns, costs, until_time=4.0, **options)
+    run, speed = serve(slowdowns, costs, until_time=5.0, **options)
     assert speed == pytest.approx(1, rel=0.05)
     assert not any(worker.n_adapted or worker.momentum for worker in run.workers)
     assert "steps per round" in repr(run)

@@ -4,8 +4,8 @@ If steps are fast beside an exchange, as on a GPU, the workers' models drift apa
 and their plain average is no better than one worker's model. The default recipe then changes in
 three ways. With p_i the speed of worker i relative to the fastest:
 
-- A round lasts 15 c + 4 d, for the worker's cost c and the delay d of an exchange. In a short
-  run it lasts a 25th of the run, but at least 11 c. All workers get the same deadline.
+- A round lasts 15 c + 4 d, for the worker's cost c and the delay d of an exchange. It lasts at
+  most a 25th of the run. All workers get the same deadline.
 - Worker i scales its update by p_i. The weights then sum to 1, so that directions in which every
   worker converges within a round do not overshoot. The model moves at v = Σ p_i² / Σ p_i times
   the speed of the fastest worker.
@@ -13,6 +13,7 @@ three ways. With p_i the speed of worker i relative to the fastest:
   update contains that offset, which makes this Nesterov momentum. μ = 1 − v / sqrt(Σ p_i), but at
   most 0.5, so the model's speed grows with the root of the total batch size.
 
+A run that has no time for 25 rounds of 11 c does not adapt, because momentum needs many rounds.
 Workers apply all of this before they encode their updates. The server therefore needs no further
 copy of the model, and the stored updates replay exactly.
 """
@@ -134,13 +135,15 @@ class LongRounds:
         slot = min(timings, key=lambda slot: timings[slot].step_seconds)
         fastest = timings[slot]
         best = _COST_MULTIPLE * fastest.cost + _DELAY_MULTIPLE * fastest.delay
+        shortest = _MIN_COST_MULTIPLE * fastest.cost
+        affordable = self._run_seconds / _MIN_ROUNDS
         if was_adapted:  # the measured steps now follow from this choice
-            is_long = best > LONG_ROUND * fastest.step_seconds
+            is_worthwhile = best > LONG_ROUND * fastest.step_seconds
         else:
             is_long = fastest.steps > LONG_ROUND and len(measured[slot].timings) == _WINDOW
-        if is_long:
-            affordable = max(self._run_seconds / _MIN_ROUNDS, _MIN_COST_MULTIPLE * fastest.cost)
-            self._seconds = min(best, affordable)
+            is_worthwhile = is_long and affordable >= shortest
+        if is_worthwhile:
+            self._seconds = min(best, max(affordable, shortest))
             self._paces = {i: fastest.step_seconds / t.step_seconds for i, t in timings.items()}
             self._momentum = compute_momentum(list(self._paces.values()))
 
