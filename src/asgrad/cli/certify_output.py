@@ -73,8 +73,9 @@ class _ScenarioCertificates:
 def certify_run(reporter: Reporter, run: Recording, options: CertifyOptions) -> None:
     """Print the diagnosis and the certificate of a training run or a trace."""
     from asgrad.theory import diagnose
+    from asgrad.theory._consistency_theorems import NoTheoremError
     from asgrad.theory.certify import theoretical_stepsize
-    from asgrad.theory.consistency import NoTheoremError, consistency
+    from asgrad.theory.consistency import consistency
 
     trace, problem = run.trace, run.problem
     if (
@@ -180,7 +181,8 @@ def _certify_scenario(
     """Check the first seed of each method in one scenario of a comparison against the theorems."""
     from asgrad.experiments.comparison.records import first_seeds
     from asgrad.theory import diagnose
-    from asgrad.theory.consistency import NoTheoremError, consistency
+    from asgrad.theory._consistency_theorems import NoTheoremError
+    from asgrad.theory.consistency import consistency
 
     checks, first_seed = _ScenarioCertificates(scenario.title), first_seeds(comparison.traces)
     best_stepsizes = {

@@ -69,7 +69,7 @@ class ElasticResult(Rounds):
         """
         from asgrad.theorems.formulas import Delays, make_symbols
         from asgrad.theory import estimate_constants
-        from asgrad.theory.consistency import DECENTRALIZED_THEOREM
+        from asgrad.theory._consistency_theorems import DECENTRALIZED_THEOREM
 
         if self.momentum:
             raise AsgradError(

@@ -24,17 +24,19 @@ from asgrad.theorems import (
     make_symbols,
     multiple_local_steps,
 )
-from asgrad.theory.certificate import Certificate
-from asgrad.theory.consistency import (
+from asgrad.theory._consistency_theorems import (
     DECENTRALIZED_THEOREM,
     STRONGLY_CONVEX_THEOREM,
+    get_consistency_theorem,
+    variance_factor,
+)
+from asgrad.theory.certificate import Certificate
+from asgrad.theory.consistency import (
     Consistency,
     decentralized_consistency,
-    get_consistency_theorem,
     get_scheme,
     server_consistency,
     shared_memory_consistency,
-    variance_factor,
     view_lags,
 )
 from asgrad.theory.exact_error import expected_error, find_obstacle

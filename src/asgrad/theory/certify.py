@@ -17,6 +17,7 @@ from asgrad.stepsizes import Constant, StatefulStepsize, Stepsize
 from asgrad.stepsizes.base import compute_factors
 from asgrad.theorems import GRADIENT, Constants, Guarantee
 from asgrad.theorems.formulas import AnyRun, Delays
+from asgrad.theory._consistency_theorems import check_sgd_steps
 from asgrad.theory.certificate import Certificate
 from asgrad.theory.certificate_builder import (
     ARRIVALS,
@@ -25,7 +26,7 @@ from asgrad.theory.certificate_builder import (
     get_theorem_provider,
     local_steps_symbols,
 )
-from asgrad.theory.consistency import check_sgd_steps, server_consistency
+from asgrad.theory.consistency import server_consistency
 from asgrad.theory.constants import estimate_constants
 from asgrad.theory.iterates import StepIntervals, check_evaluates, check_start, collect_iterates
 from asgrad.trace import Trace
