@@ -106,6 +106,14 @@ def test_json_has_a_verdict_per_point(tmp_path):
         ] * 2
 
 
+def test_piped_tables_wrap_as_in_python(tmp_path):
+    options = ["--vary", "workers=2,3", "--methods", "sync,pure", "--lr", "0.5", "--steps", "20"]
+    result = asgrad("sweep", *SMALL, *options, "--out", tmp_path / "run")
+    text = str(ag.Sweep.load(tmp_path / "run"))
+    assert text in result.stdout
+    assert max(map(len, text.splitlines())) <= 80
+
+
 def test_shorthands_are_converted_at_each_point(tmp_path):
     varied = ["--vary", "momentum=0,0.5", "--vary", "epochs=1,2", "--out", tmp_path / "run"]
     fixed = ["--data", "breast-cancer", "--split", "shared", "--batch-size", "0", "--workers", "1"]

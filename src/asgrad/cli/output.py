@@ -257,7 +257,7 @@ def print_sweep_tables(reporter: Reporter, sweep: Sweep) -> None:
             dict(zip(columns, row, strict=True)) for row in zip(*columns.values(), strict=True)
         ],
     )
-    print_sweep(make_console(), sweep)
+    print_sweep(make_console(WIDE_TEXT_WIDTH if reporter.verbose else TEXT_WIDTH), sweep)
 
 
 def print_trace(reporter: Reporter, trace: Trace) -> None:
