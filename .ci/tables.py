@@ -6,7 +6,7 @@ import sys
 from pathlib import Path
 from types import ModuleType
 
-from asgrad import gossip, graphs, methods, stepsizes, times
+from asgrad import gossip, graphs, methods, recipes, stepsizes, times
 from asgrad._utils.catalog import catalogue
 from asgrad.memory import schemes
 from asgrad.recipes.parser import component_packages
@@ -14,23 +14,42 @@ from asgrad.recipes.parser import component_packages
 DOCS = Path(__file__).parents[1] / "docs"
 sys.path.append(str(DOCS))  # reference.py imports its neighbors
 TITLES = runpy.run_path(str(DOCS / "reference.py"))["TITLES"]  # titles of the API pages
+ARXIV_NUMBER = re.compile(r"\b\d{4}\.\d{4,5}\b")
 
 
 def link_arxiv(text: str) -> str:
     """Turn the arXiv numbers in a citation into Markdown links."""
-    return re.sub(r"\b\d{4}\.\d{4,5}\b", r"[\g<0>](https://arxiv.org/abs/\g<0>)", text)
+    return ARXIV_NUMBER.sub(r"[\g<0>](https://arxiv.org/abs/\g<0>)", text)
 
 
 def names() -> str:
-    """Return the names of each component family, each linked to its page in the API reference."""
+    """Return the names of each component family, with links to their API pages and papers."""
     parts = set(component_packages().values()) - {
         component_packages()[kind] for kind in ("method", "gossip", "recipe")
     }
     sections = []
     for package in (*component_packages().values(), times, graphs, schemes):
-        links = (link_page(package, name, package in parts) for name in catalogue(package))
-        sections.append(f"## {TITLES[short_name(package)]}\n\n" + ",\n".join(links))
+        entries = {
+            link_page(package, name, package in parts) + link_paper(cls): cls
+            for name, cls in catalogue(package).items()
+        }
+        if package is recipes:  # no written page describes them all
+            text = "\n".join(f"- {entry} — {summary(cls)}" for entry, cls in entries.items())
+        else:
+            text = ",\n".join(entries)
+        sections.append(f"## {TITLES[short_name(package)]}\n\n{text}")
     return "\n\n".join(sections)
+
+
+def link_paper(cls: type) -> str:
+    """Return a link to a component's paper, in parentheses; empty if it has no arXiv number."""
+    number = ARXIV_NUMBER.search(getattr(cls, "reference", ""))
+    return f" ({link_arxiv(number[0])})" if number else ""
+
+
+def summary(cls: type) -> str:
+    """Return the first line of a class's docstring."""
+    return cls.__doc__.splitlines()[0]
 
 
 def theorems() -> str:
