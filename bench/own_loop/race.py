@@ -72,9 +72,8 @@ def _describe(trial: Trial) -> str:
 
 def _compare(tuner: Tuner, trial: Trial, results: Sequence[Result]) -> Speedup:
     """Return the speed-up over one worker of `results`, which are those of seeds 0, 1, ..."""
-    guess = trial.seconds * (1.0 if trial.gigabits else 1.5)
     return summarize([
-        tuner.find_time_alone(trial.workload, seed, result["loss"], guess)
+        tuner.find_time_alone(trial.workload, seed, result["loss"], trial.seconds)
         / result["seconds"]
         for seed, result in enumerate(results)
     ])  # fmt: skip

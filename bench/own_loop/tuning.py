@@ -14,8 +14,8 @@ from bench.own_loop.virtual import emulate
 from bench.own_loop.workloads import WORKLOADS
 
 _RATES = [round(m * 10.0**e, 6) for e in range(-4, 0) for m in (1, 1.5, 2, 3, 4.5, 7)]
-_BUDGETS = [round(40 * 2 ** (n / 2), 1) for n in range(-8, 11)]
-"""Seconds of the single worker's runs."""
+_MULTIPLES = [2 ** (n / 2) for n in range(-8, 9)]
+"""The lengths of the single worker's runs, relative to the run that it is compared with."""
 _TUNING_SEEDS = (100, 101)
 TUNED = tomllib.loads(Path(__file__).with_name("tuned.toml").read_text("utf-8"))
 
@@ -75,21 +75,22 @@ class Tuner:
         trial = Trial(workload, "alone", seconds=seconds, lr=known or WORKLOADS[workload].first_lr)
         return trial if known and not self._retunes else self.tune(trial)
 
-    def find_time_alone(self, workload: str, seed: int, loss: float, guess: float) -> float:
+    def find_time_alone(self, workload: str, seed: int, loss: float, seconds: float) -> float:
         """Return the budget with which one tuned worker ends at `loss`, interpolated in log time.
 
-        The search starts at `guess` seconds. It raises rather than extrapolate.
+        The search starts at `seconds`. It raises rather than extrapolate.
         """
+        budgets = [round(seconds * multiple, 1) for multiple in _MULTIPLES]
 
         def get_loss(index: int) -> float:
-            if not 0 <= index < len(_BUDGETS):
+            if not 0 <= index < len(budgets):
                 raise RuntimeError(f"{workload}: no budget of one worker ends at loss {loss:.4f}.")
-            return self.get_loss(replace(self.tune_alone(workload, _BUDGETS[index]), seed=seed))
+            return self.get_loss(replace(self.tune_alone(workload, budgets[index]), seed=seed))
 
-        index = max(n for n, seconds in enumerate(_BUDGETS) if seconds <= guess)
+        index = _MULTIPLES.index(1)
         while get_loss(index) <= loss:
             index -= 1
         while get_loss(index + 1) > loss:
             index += 1
         part = (get_loss(index) - loss) / (get_loss(index) - get_loss(index + 1))
-        return _BUDGETS[index] * math.pow(_BUDGETS[index + 1] / _BUDGETS[index], part)
+        return budgets[index] * math.pow(budgets[index + 1] / budgets[index], part)
