@@ -5,7 +5,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import astuple, dataclass
 from typing import ClassVar
 
 import numpy as np
@@ -312,6 +312,16 @@ def _rule(state, worker, read_step, step, out):
                 _assign_remaining_time(s, row, out)
 
 
+@compiled(RULE)
+def _served_rule(state, worker, read_step, step, out):
+    """Apply `_rule`, but without the common factor if a worker is alone in the run and the step."""
+    s = state.view(np.float64)
+    is_only_reply = worker >= 0 and s[_N_PRESENT] == 1 and s[_N_APPLIED] == 0
+    if is_only_reply and s[_TABLE + WIDTH * worker + OFFLINE] == 0:
+        s[_SCALE] = 0.0
+    _rule(state, worker, read_step, step, out)
+
+
 @dataclass(frozen=True)
 class TimedRounds(CompiledMethod):
     """Timed rounds let every worker train for the same time and step with the mean of the replies.
@@ -443,3 +453,21 @@ class TimedRounds(CompiledMethod):
             s.view(np.int64), np.arange(n_workers), _rule, 0, sets_work=True, work=self.first,
             alarms=np.full(2, math.inf), keeps_workers=True, averages=not self.follows_speeds,
         )  # fmt: skip
+
+
+class ServedRounds(TimedRounds):
+    """The rounds of a new served run, in which a worker that is alone always has the weight 1.
+
+    The common factor is a round old, so it would shrink an update whose batches are smaller than
+    the earlier ones. Stored runs keep that rule, because a resume repeats their decisions.
+    """
+
+    __hash__ = TimedRounds.__hash__
+
+    def __eq__(self, other: object) -> bool:
+        """Compare the parameters, so that a run's recipe equals the one that was given."""
+        return isinstance(other, TimedRounds) and astuple(self) == astuple(other)
+
+    def begin(self, n_workers: int, seed: int) -> MethodInit:
+        """Return the initial state of `TimedRounds`, with the rule for served runs."""
+        return super().begin(n_workers, seed)._replace(rule=_served_rule)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass, fields, replace
+from dataclasses import asdict, dataclass, fields, replace
 from typing import Any, Self
 
 from asgrad._utils.limits import MAX_THREADS
@@ -11,6 +11,7 @@ from asgrad.encoders.chained import chain_stages, replace_stage
 from asgrad.errors import AsgradError, check_flag, check_integer, check_positive, short_repr
 from asgrad.gossip import Gossip
 from asgrad.methods import TimedRounds
+from asgrad.methods.timed_rounds import ServedRounds
 from asgrad.recipes import AnyRecipe, Recipe, parse_recipe
 from asgrad.recipes.parser import parse_label
 from asgrad.recipes.stored_labels import as_resumed, as_stored, match_legacy
@@ -47,6 +48,8 @@ class ServeSettings:
     """Whether the run began with `own_data` and the default recipe."""
     adapts: bool = False
     """Whether the run began with the default recipe and stepsize, which adapt to long rounds."""
+    unit_weight_alone: bool = False
+    """Whether the run began with `ServedRounds`."""
 
     def __post_init__(self) -> None:
         for name in ("stepsize", "worker_timeout"):
@@ -128,8 +131,11 @@ def choose_settings(
     if not stored and parsed.method.follows_speeds:
         decay = DEFAULT_DECAY if parsed.schedule is None else 0.0
         overrides = {"stepsize": 1.0, "decay": decay} | overrides
+        overrides["unit_weight_alone"] = type(parsed.method) in (TimedRounds, ServedRounds)
     settings = replace(ServeSettings.merge(stored, overrides), recipe=parsed.label)
     parsed.check_stepsize("serve", settings.stepsize)
+    if settings.unit_weight_alone and isinstance(parsed.method, TimedRounds):
+        parsed = replace(parsed, method=ServedRounds(**asdict(parsed.method)))
     return settings, parsed
 
 
