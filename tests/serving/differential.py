@@ -112,8 +112,7 @@ def check_one_worker(idiom, setup, serve, device="cpu"):
     """Without compression, one worker ends with the state dict of the plain loop.
 
     Integers must be equal. Floats may differ by rounding: the server computes x − (x − y), which
-    can miss y by one unit in the last place of x in each round. The samples per step must be
-    constant, because the default method weights an update below 1 while they fall.
+    can miss y by one unit in the last place of x in each round.
     """
     recipe, n_steps, has_budget = SETUPS[setup]
     plain = Loop(device, n_steps, joins=False)

@@ -429,3 +429,200 @@ def unfreezing(loop):
 def pruning_inside_the_block(loop):
     model = loop.build(mlp)
     fit(loop, model, after_step=lambda: prune.l1_unstructured(model[0], "weight", 1))
+
+
+# Loops that evaluate, switch or export inside the block
+
+
+@idiom()
+def batches_of_varying_size(loop):
+    model = loop.build(mlp)
+    optimizer = SGD(model.parameters(), 0.05)
+    with loop.join(model, optimizer):
+        for index, (inputs, targets) in enumerate(loop.batches()):
+            size = 8 - index % 7
+            step(model, optimizer, inputs[:size], targets[:size])
+
+
+@idiom()
+def validation_with_swapped_weights(loop):
+    model = loop.build(mlp)
+    optimizer = SGD(model.parameters(), 0.05)
+    with loop.join(model, optimizer):
+        old = copy.deepcopy(model.state_dict())
+        for index, (inputs, targets) in enumerate(loop.batches()):
+            step(model, optimizer, inputs, targets)
+            if index % 5 == 4:
+                current = copy.deepcopy(model.state_dict())
+                model.load_state_dict(old)
+                with torch.inference_mode():
+                    model.eval()(inputs)
+                model.train().load_state_dict(current)
+
+
+@idiom()
+def best_weights_restored(loop):
+    model = loop.build(lambda: mlp(nn.BatchNorm1d(16)))
+    optimizer = SGD(model.parameters(), 0.05)
+    with loop.join(model, optimizer):
+        for index, (inputs, targets) in enumerate(loop.batches()):
+            step(model, optimizer, inputs, targets)
+            if index < 4:
+                best = copy.deepcopy(model.state_dict())
+        model.load_state_dict(best)
+    torch.testing.assert_close(model.state_dict(), best, rtol=0, atol=0)
+
+
+@idiom()
+def done_read_in_inference_mode(loop):
+    model = loop.build(lambda: mlp(nn.BatchNorm1d(16)))
+    optimizer = SGD(model.parameters(), 0.05)
+    with loop.join(model, optimizer):
+        for inputs, targets in iter(torch.inference_mode()(loop.batches().__next__), None):
+            step(model, optimizer, inputs, targets)
+
+
+@idiom()
+def weight_noise(loop):
+    model = loop.build(mlp)
+    optimizer = SGD(model.parameters(), 0.05)
+    with loop.join(model, optimizer):
+        for inputs, targets in loop.batches():
+            clean = model[0].weight.data
+            model[0].weight.data = clean + 0.1 * inputs[0]
+            optimizer.zero_grad()
+            mse_loss(model(inputs), targets).backward()
+            model[0].weight.data = clean
+            optimizer.step()
+
+
+@idiom()
+def recurrent_network_with_warm_up(loop):
+    model = loop.build(lambda: nn.LSTM(8, 2))
+    optimizer = AdamW(model.parameters(), 0.01)
+    scheduler = torch.optim.lr_scheduler.LambdaLR(optimizer, lambda index: min(index / 5, 1))
+    hidden = None
+    with loop.join(model, optimizer):
+        for inputs, targets in loop.batches():
+            optimizer.zero_grad()
+            outputs, hidden = model(inputs, hidden and [h.detach() for h in hidden])
+            mse_loss(outputs, targets).backward()
+            optimizer.step()
+            scheduler.step()
+
+
+@idiom()
+def embedding_with_max_norm(loop):
+    model = loop.build(lambda: nn.Embedding(6, 2, max_norm=0.5))
+    optimizer = SGD(model.parameters(), 0.05)
+    with loop.join(model, optimizer):
+        for inputs, targets in loop.batches():
+            step(model, optimizer, to_tokens(inputs), targets)
+
+
+@idiom()
+def optimizer_step_in_backward(loop):
+    model = loop.build(mlp)
+    optimizers = {p: Adam([p], 0.01) for p in model.parameters()}
+
+    def update(parameter):
+        optimizers[parameter].step()
+        optimizers[parameter].zero_grad()
+
+    for parameter in optimizers:
+        parameter.register_post_accumulate_grad_hook(update)
+    with loop.join(model, list(optimizers.values())):
+        for inputs, targets in loop.batches():
+            mse_loss(model(inputs), targets).backward()
+
+
+@idiom()
+def target_network(loop):
+    model = loop.build(make_pair, is_seeded=True)
+    optimizer = SGD(model.net.parameters(), 0.05)
+    with loop.join(model, optimizer):
+        for index, (inputs, targets) in enumerate(loop.batches()):
+            step(model.net, optimizer, inputs, targets + 0.5 * model.ema(inputs))
+            if index % 4 == 3:
+                model.ema.load_state_dict(model.net.state_dict())
+
+
+@idiom()
+def channels_last(loop):
+    def make():
+        layers = nn.Unflatten(1, (2, 2, 2)), nn.Conv2d(2, 2, 2), nn.Flatten()
+        return nn.Sequential(*layers).to(memory_format=torch.channels_last)
+
+    fit(loop, loop.build(make))
+
+
+@idiom()
+def flat_vector_update(loop):
+    model = loop.build(mlp)
+    with loop.join(model, None):
+        for inputs, targets in loop.batches():
+            parameters = list(model.parameters())
+            gradients = torch.autograd.grad(mse_loss(model(inputs), targets), parameters)
+            old, gradient = map(nn.utils.parameters_to_vector, (parameters, gradients))
+            nn.utils.vector_to_parameters(old.detach() - 0.05 * gradient, parameters)
+            loop.step()
+
+
+@idiom()
+def new_optimizer_and_frozen_layer(loop):
+    model = loop.build(mlp)
+    optimizer = Adam(model.parameters(), 0.01)
+    with loop.join(model, optimizer):
+        for index, (inputs, targets) in enumerate(loop.batches()):
+            if index == 4:
+                model[0].requires_grad_(False)
+                optimizer = SGD(model[2].parameters(), 0.05)
+            step(model, optimizer, inputs, targets)
+
+
+@idiom()
+def weights_shrunk_once(loop):
+    model = loop.build(mlp)
+    optimizer = SGD(model.parameters(), 0.05)
+    with loop.join(model, optimizer):
+        for index, (inputs, targets) in enumerate(loop.batches()):
+            step(model, optimizer, inputs, targets)
+            if index == 5:
+                with torch.no_grad():
+                    model[2].weight.mul_(0.5)
+
+
+@idiom()
+def half_precision_export(loop):
+    model = loop.build(mlp)
+    optimizer = SGD(model.parameters(), 0.05)
+    with loop.join(model, optimizer):
+        for inputs, targets in loop.batches():
+            step(model, optimizer, inputs, targets)
+        model.bfloat16()
+
+
+@idiom()
+def averaged_model_inside(loop):
+    def make():
+        net = mlp()
+        return nn.ModuleDict({"net": net, "swa": swa_utils.AveragedModel(net)})
+
+    model = loop.build(make)
+    optimizer = SGD(model.net.parameters(), 0.05)
+    with loop.join(model, optimizer):
+        for inputs, targets in loop.batches():
+            step(model.net, optimizer, inputs, targets)
+            model.swa.update_parameters(model.net)
+
+
+@idiom(says="added, removed or resized after the last step.*Save this worker's model")
+def pruning_made_permanent(loop):
+    model = loop.build(mlp)
+    prune.l1_unstructured(model[0], "weight", 0.5)
+    optimizer = SGD(model.parameters(), 0.05)
+    with loop.join(model, optimizer):
+        for inputs, targets in loop.batches():
+            step(model, optimizer, inputs, targets)
+        loop.wait()
+        prune.remove(model[0], "weight")

@@ -145,11 +145,11 @@ class GroupWorker(Worker):
                 self._reseed_after_first_step()
         self._act(_STEP, partial(super()._advance, n_steps))
 
-    def _finish(self) -> None:
+    def _finish(self, is_leaving: bool) -> None:
         if self._is_acting:  # `wait` calls this
-            super()._finish()
+            super()._finish(is_leaving)
         else:
-            self._act(_LEAVE, super()._finish)
+            self._act(_LEAVE, partial(super()._finish, is_leaving))
 
     def _propose_budget(self, total_steps: int, steps_done: int) -> None:
         self._act(_JOIN, partial(super()._propose_budget, total_steps, steps_done))

@@ -10,6 +10,7 @@ from __future__ import annotations
 import logging
 from typing import TYPE_CHECKING
 
+from asgrad.errors import AsgradError
 from asgrad.serving._worker.worker_endpoint import Disconnected
 from asgrad.serving.messages import Arrays, FinalChanges
 
@@ -52,16 +53,23 @@ class LoopEnd:
         self._n_late_steps += n_steps
         self._state.replica.restore(is_final=True)
 
-    def finish(self, exchange: JobExchange) -> None:
+    def finish(self, exchange: JobExchange, is_leaving: bool) -> None:
         """Send the remaining progress, and then any difference to the server's model."""
         if self._state.run.done:
             self._discard_late_steps()
-        elif not self._send_progress(exchange):
+        elif not self._send_progress(exchange, is_leaving):
             return
         run = self._state.run
         if run.done and not run.status.is_leader:
             return
-        arrays = self._state.replica.read_differences()
+        try:
+            arrays = self._state.replica.read_differences()
+        except AsgradError:  # the training is complete, so the script may go on
+            _LOG.warning(
+                "join: parameters were added, removed or resized after the last step, so the run "
+                "folder lacks all changes since then. Save this worker's model yourself."
+            )
+            return
         if not (arrays or run.status.is_leader):
             return
         try:
@@ -86,7 +94,7 @@ class LoopEnd:
             )
             self._n_late_steps = 0
 
-    def _send_progress(self, exchange: JobExchange) -> bool:
+    def _send_progress(self, exchange: JobExchange, is_leaving: bool) -> bool:
         """Exchange the last update for the model that contains it; return False if that fails."""
         state = self._state
         replica = state.replica
@@ -118,9 +126,9 @@ class LoopEnd:
         replica.restore(is_final=state.run.done)
         if state.run.server_step - step <= _MAX_LAG:
             replica.write(kept)
-        elif is_edited and state.run.done:
+        elif is_edited and (is_leaving or state.run.done):
             _LOG.warning(
-                "join: the loop changed the model after its last step, but the run's final model "
+                "join: the loop changed the model after its last step, but the server's model "
                 "is newer and replaces it. Call worker.wait(), and then make that change."
             )
         return True

@@ -172,7 +172,7 @@ class Worker:
             The loop has stopped on purpose, so do not warn that the budget was not reached.
         """
         self._check_joined("wait")
-        self._finish()
+        self._finish(is_leaving=False)
         self._audit.finish()
         self._exchange.wait_for_final_model(early_stop)
 
@@ -237,7 +237,7 @@ class Worker:
         """Send the remaining progress unless the loop raised, and leave the run."""
         try:
             if error is None:
-                self._finish()
+                self._finish(is_leaving=True)
                 self._audit.close()
         finally:
             self._cleanup.__exit__(kind, error, traceback)
@@ -371,9 +371,9 @@ class Worker:
         if self._state.options.reseed:
             reseed_numpy_and_python(self._state.run.seed_key)
 
-    def _finish(self) -> None:
+    def _finish(self, is_leaving: bool) -> None:
         """Send the steps taken since the last update, and load the model that contains them."""
-        self._loop_end.finish(self._exchange)
+        self._loop_end.finish(self._exchange, is_leaving)
         self._update_progress()
 
 
