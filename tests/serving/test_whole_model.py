@@ -6,7 +6,7 @@ import time
 import numpy as np
 import pytest
 import torch
-from safetensors.torch import save_file
+from safetensors.torch import load_file, save_file
 from torch import nn
 
 import asgrad as ag
@@ -79,6 +79,63 @@ def test_waiting_worker_gets_the_last_projection(serve):
     run = result()
     assert run.result.model.item() == 1.25
     assert model.weight.item() == run.state_dict()["weight"].item() == 2.5
+
+
+def test_export_after_the_run_warns_and_keeps_both_models(serve, caplog):
+    result = serve(EVERY_STEP, steps=2)
+    model, optimizer, step = make_line()
+    with ag.join(model, optimizer) as worker:
+        while not worker.done:
+            step()
+        model.weight = nn.Parameter(model.weight.detach().repeat(2, 1))
+    assert model.weight.tolist() == [[2], [2]]
+    assert result().state_dict()["weight"].item() == 2
+    (line,) = caplog.messages
+    assert "run folder lacks all changes" in line
+
+
+def test_leaving_worker_is_told_that_its_last_change_is_replaced(serve, threads, caplog):
+    def train_other():
+        model, optimizer, step = make_line()
+        with ag.join(model, optimizer, reseed=False):
+            for _ in range(6):
+                step()
+
+    result = serve(EVERY_STEP)
+    model, optimizer, step = make_line()
+    with ag.join(model, optimizer, reseed=False):
+        step()
+        threads.submit(train_other).result(60)
+        model.weight.data.fill_(0.5)
+    result()
+    assert model.weight.item() == 7 - 0.5
+    assert sum("is newer and replaces it" in line for line in caplog.messages) == 1
+
+
+@pytest.mark.parametrize("is_new", [True, False])
+def test_resumed_run_keeps_its_weights_for_a_single_worker(serve, monkeypatch, is_new):
+    """Release 0.2 weighted an update below 1 if its batches had shrunk."""
+
+    def train():
+        model, optimizer, step = make_line()
+        with ag.join(model, optimizer) as worker:
+            while not worker.done:
+                worker.add_samples(100 - 10 * worker.server_step)
+                step()
+        return model.weight.item()
+
+    with monkeypatch.context() as patch:
+        if not is_new:
+            patch.setattr("asgrad.serving._server.settings.TimedRounds", type("Other", (), {}))
+        result = serve("rounds:weights=share,steps=2", steps=5, decay=0.0)
+        train()
+        result()
+    result = serve(None, steps=8, resume=True)
+    weight = train()
+    run = result()
+    assert (weight == run.workers[0].steps) == is_new
+    assert run.trace.recipe.method == ag.methods.TimedRounds(weights="share", steps=2)
+    assert verify_served_run(run.folder)[-1] == 8
 
 
 @pytest.mark.parametrize("reads_done", [False, True])
@@ -190,8 +247,17 @@ def test_saved_names_have_no_wrappers(serve):
     result = serve(EVERY_STEP, steps=2)
     count_batches(make_wrapped())
     plain = nn.ModuleDict({"norm": nn.BatchNorm1d(1), "module": nn.Linear(1, 1, bias=False)})
-    plain.load_state_dict(result().state_dict())
+    plain.load_state_dict(load_file(result().folder / "model.safetensors"))
     assert plain.norm.num_batches_tracked == 2
+
+
+def test_state_dict_and_evaluate_fit_the_wrapped_model(serve):
+    keys = []
+    result = serve(EVERY_STEP, steps=2, evaluate=lambda _, arrays: keys.append({*arrays}) or 0.0)
+    count_batches(make_wrapped())
+    state = result().state_dict()
+    assert state.keys() == keys[-1] == make_wrapped()._orig_mod.state_dict().keys()
+    assert state["module.norm.module._orig_mod.num_batches_tracked"] == 2
 
 
 def test_run_with_the_names_of_wrappers_resumes(serve, monkeypatch):

@@ -93,6 +93,8 @@ class InitialModel(NamedTuple):
     """Text of the configuration files to store with the final model, by file name."""
     constants: Arrays | None = None
     """The frozen tensors of a PEFT adapter, by their key in its file."""
+    wrapped_paths: dict[str, str] | None = None
+    """The path in the worker's model of each submodule whose name omits a wrapper."""
 
 
 class Started(NamedTuple):

@@ -45,6 +45,7 @@ from asgrad.serving._server.run_folder import (
     STATUS_FILE,
     WORKER_METRICS_FILE,
     WorkerStatistics,
+    add_wrappers,
     load_served_problem,
     read_served_json,
     read_state,
@@ -115,13 +116,13 @@ class ServedRun:
         """Return the final model as tensors for `load_state_dict`.
 
         Frozen parameters that never changed are missing, because they stay on the workers. If the
-        model has any, pass ``strict=False``.
+        model has any, pass ``strict=False``. Unlike in model.safetensors, the keys include the
+        first worker's `DataParallel` wrappers and compiled submodules.
         """
         import torch
 
-        return {
-            key: torch.from_numpy(a) for key, a in read_arrays(self.folder / MODEL_FILE).items()
-        }
+        arrays = add_wrappers(read_arrays(self.folder / MODEL_FILE), read_served_json(self.folder))
+        return {key: torch.from_numpy(array) for key, array in arrays.items()}
 
     def problem(self, evaluate: Evaluate | None = None) -> Problem:
         """Return the problem with which `replay` repeats this run from the stored updates.
@@ -205,6 +206,8 @@ class ServedFolderWriter:
         for name in _CONFIG_FILES & model.files.keys():
             write_text(self.folder / name, model.files[name])
         self._metadata["exports"] = {n: model.exports[n] for n in _MODEL_FILES & {*model.exports}}
+        if model.wrapped_paths:
+            self._metadata["wrapped_paths"] = model.wrapped_paths
         self._metadata["architecture"] = architecture._asdict() | {
             "trainable": [[name, list(shape)] for name, shape in shapes.items()],
             "buffers": [[name, list(shape)] for name, shape in architecture.buffers.items()],

@@ -8,7 +8,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Mapping
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
@@ -22,7 +22,7 @@ from asgrad._utils.shell import quoted
 from asgrad.encoders.payload_encoder import decode_payload
 from asgrad.errors import AsgradError
 from asgrad.problems.recorded_updates import DeltaReader, explain_missing_deltas
-from asgrad.problems.remote_model import DELTAS
+from asgrad.problems.remote_model import DELTAS, Evaluate
 from asgrad.problems.served_model import Served
 from asgrad.recipes import parse_replay_parts
 from asgrad.serving._server.final_model import verify_changes
@@ -98,6 +98,28 @@ def has_finished(folder: Path) -> bool:
     return has_results and read_state(folder) not in ("", *UNFINISHED)
 
 
+def add_wrappers(
+    arrays: Mapping[str, np.ndarray], metadata: Mapping[str, Any]
+) -> dict[str, np.ndarray]:
+    """Return `arrays` under the keys of the first worker's model, given the run's `metadata`."""
+    paths = metadata.get("wrapped_paths", {})
+    wrapped = {}
+    for name, array in arrays.items():
+        owner, _, leaf = name.rpartition(".")
+        wrapped[f"{paths[owner]}.{leaf}" if owner in paths else name] = array
+    return wrapped
+
+
+def open_served_problem(folder: Path, n_workers: int, evaluate: Evaluate | None) -> Served:
+    """Return the model of the run in `folder`; `evaluate` gets the keys of `add_wrappers`."""
+    metadata = read_served_json(folder)
+    if evaluate is None or "wrapped_paths" not in metadata:
+        return Served(folder, n_workers, evaluate)
+    return Served(
+        folder, n_workers, lambda step, arrays: evaluate(step, add_wrappers(arrays, metadata))
+    )
+
+
 def load_served_trace(folder: Path) -> Trace:
     """Load the trace of the served run in `folder`; warn if a checkpoint is newer."""
     hint = (
@@ -107,9 +129,7 @@ def load_served_trace(folder: Path) -> Trace:
     return load_latest_trace(SERVED, folder, hint)
 
 
-def load_served_problem(
-    folder: Path, trace: Trace, evaluate: Callable[[int, dict[str, np.ndarray]], Any] | None = None
-) -> Served:
+def load_served_problem(folder: Path, trace: Trace, evaluate: Evaluate | None = None) -> Served:
     """Return a problem that replays the served run in `folder` from the workers' stored updates."""
     if trace.header.gradients != "stored":
         reason = explain_missing_deltas(folder / DELTAS, "--keep-payloads")
@@ -117,7 +137,7 @@ def load_served_problem(
             f"{folder} cannot be replayed, because its payloads were not kept: {reason}. "
             f"Its worker times can still be used: asgrad advise --times from-run:{quoted(folder)}."
         )
-    problem = Served(folder, trace.n_workers, evaluate)
+    problem = open_served_problem(folder, trace.n_workers, evaluate)
     parts = parse_replay_parts("replay", trace.recipe, trace.header)
     encoder = parts.fitted(problem.dim, problem.shapes, trace.n_workers).encoder
     decode = partial(decode_payload, encoder, dim=problem.dim, dtype=problem.dtype)

@@ -49,6 +49,7 @@ from asgrad.serving._server.run_folder import (
     SERVED,
     UNFINISHED,
     has_finished,
+    open_served_problem,
     read_served_json,
 )
 from asgrad.serving._server.script_copies import ScriptCopies
@@ -370,7 +371,7 @@ class RunServer:
     def _train(self, members: Membership) -> ServedRun:
         """Train until a limit is reached, save the result, and only then send the final model."""
         settings, options, folder = self.settings, self._options, self._writer.folder
-        problem = Served(folder, self._n_slots, options.evaluate)
+        problem = open_served_problem(folder, self._n_slots, options.evaluate)
         download, method = self._recipe.download, self._recipe.method
         budget = Budget(settings, method, members)
         own_data = OwnData(members, settings.stepsize) if settings.gradient_correction else None

@@ -46,6 +46,22 @@ class ModuleNames:
             prefix = "".join(f"{child}." for child in self._outer_path[start:])
             yield ModuleNames(self._model, prefix)
 
+    def find_wrapped_paths(self) -> dict[str, str]:
+        """Return the state dict's path of each submodule whose name omits a wrapper.
+
+        The paths start inside an outermost `torch.compile` and DDP, which keys never included.
+        """
+        start = int(bool(_find_compiled(self._model)))
+        model = getattr(self._model, "_orig_mod", self._model)
+        if isinstance(model, DistributedDataParallel):
+            start += 1 + bool(_find_compiled(model.module))
+        prefix = "".join(f"{child}." for child in self._outer_path[start:])
+        paths = {
+            self.get_name(key).rpartition(".")[0]: (prefix + key).rpartition(".")[0]
+            for key in self.module.state_dict(keep_vars=True)
+        }
+        return {name: path for name, path in paths.items() if name != path}
+
     def get_name(self, path: str) -> str:
         """Return the name of the tensor that has the attribute path `path` in `module`."""
         if self._legacy_prefix is not None:

@@ -157,7 +157,8 @@ class Replica:
         copy_all(self._x_chunks, iter_chunks(sources))
         buffers = self.named.get_buffers()
         exports = describe_exports(self.names, self._parameters | buffers)
-        return InitialModel(self.x, {name: to_array(b) for name, b in buffers.items()}, *exports)
+        arrays = {name: to_array(buffer) for name, buffer in buffers.items()}
+        return InitialModel(self.x, arrays, *exports, self.names.find_wrapped_paths())
 
     def load(
         self,
@@ -409,7 +410,7 @@ class Replica:
             if name not in current or current[name].shape != old.shape:
                 raise AsgradError(
                     f"join: {name!r} was removed or resized after joining. Change the model's "
-                    "architecture before join."
+                    "architecture before join, or after the block."
                 )
             self._parameters[name] = current[name]
         return current
