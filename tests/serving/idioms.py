@@ -24,7 +24,7 @@ class Idiom(NamedTuple):
     """For a loop that cannot work: a pattern for the one line that names it and the remedy."""
     tolerance: float = 1e-5
     is_cpu_only: bool = False
-    """Whether the plain loop needs an operation that the simulated device lacks."""
+    """Whether the loop needs what the simulated device lacks, such as assigning to `data`."""
 
 
 IDIOMS = {}
@@ -473,7 +473,7 @@ def best_weights_restored(loop):
     torch.testing.assert_close(model.state_dict(), best, rtol=0, atol=0)
 
 
-@idiom()
+@idiom(is_cpu_only=True)
 def done_read_in_inference_mode(loop):
     model = loop.build(lambda: mlp(nn.BatchNorm1d(16)))
     optimizer = SGD(model.parameters(), 0.05)
@@ -482,7 +482,7 @@ def done_read_in_inference_mode(loop):
             step(model, optimizer, inputs, targets)
 
 
-@idiom()
+@idiom(is_cpu_only=True)
 def weight_noise(loop):
     model = loop.build(mlp)
     optimizer = SGD(model.parameters(), 0.05)
@@ -496,7 +496,7 @@ def weight_noise(loop):
             optimizer.step()
 
 
-@idiom()
+@idiom(is_cpu_only=True)
 def recurrent_network_with_warm_up(loop):
     model = loop.build(lambda: nn.LSTM(8, 2))
     optimizer = AdamW(model.parameters(), 0.01)
@@ -556,7 +556,7 @@ def channels_last(loop):
     fit(loop, loop.build(make))
 
 
-@idiom()
+@idiom(is_cpu_only=True)
 def flat_vector_update(loop):
     model = loop.build(mlp)
     with loop.join(model, None):
