@@ -9,7 +9,7 @@ from asgrad._utils.lazy import lazy_exports
 if TYPE_CHECKING:
     from asgrad.serving._server.launcher import launch
     from asgrad.serving._server.results import ServedRun
-    from asgrad.serving._server.server import serve
+    from asgrad.serving._server.serve import serve
     from asgrad.serving._worker.joining import join
     from asgrad.serving._worker.worker import Worker
 
@@ -20,7 +20,7 @@ _MODULES = {
     "Worker": "._worker.worker",
     "join": "._worker.joining",
     "launch": "._server.launcher",
-    "serve": "._server.server",
+    "serve": "._server.serve",
 }
 
 __all__ = ["ServedRun", "Worker", "join", "launch", "serve"]

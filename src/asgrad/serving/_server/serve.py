@@ -1,0 +1,140 @@
+"""`serve`, which runs the server that users' training loops join."""
+
+from __future__ import annotations
+
+import os
+from contextlib import closing
+from pathlib import Path
+
+from asgrad.errors import AsgradError
+from asgrad.problems.remote_model import Evaluate
+from asgrad.recipes import AnyRecipe
+from asgrad.serving._server.results import ServedRun
+from asgrad.serving._server.server import Resume, UnsavedOptions, open_server
+from asgrad.training.evaluation_callback import OnEvaluation
+from asgrad.training.workers.ray.connection import connect, import_ray
+
+
+def serve(
+    out: str | Path | None = None,
+    recipe: AnyRecipe | None = None,
+    stepsize: float | None = None,
+    *,
+    address: str | None = None,
+    name: str | None = None,
+    workers: int | None = None,
+    steps: int | None = None,
+    until_time: float | None = None,
+    samples: int | None = None,
+    decay: float | None = None,
+    own_data: bool = False,
+    overlap: bool | None = None,
+    keep_payloads: float | None = None,
+    worker_timeout: float | None = None,
+    checkpoint_seconds: float | None = None,
+    evaluate: Evaluate | None = None,
+    evaluate_every: float = 10.0,
+    on_evaluation: OnEvaluation | None = None,
+    resume: Resume = False,
+    idle_timeout: float | None = None,
+    quiet: bool = False,
+) -> ServedRun:
+    """Run the server for training loops that call `join`, on an existing Ray cluster.
+
+    Workers may join, leave and die at any time. The first one supplies the initial model. Without a
+    limit, the run ends when the loop of the last present worker ends. Ctrl-C and SIGTERM save the
+    run, and no further signal interrupts that; SIGTERM then ends the program. After either, or a
+    crash of the server, the workers wait for it to be resumed.
+
+    Parameters
+    ----------
+    out : path, optional
+        The run folder. Default: runs/serve, runs/serve-2, ...
+    recipe : Recipe, method or str, optional
+        Applied to the workers' pseudo-gradients. Default: short overlapped rounds with two bits per
+        parameter both ways,
+        "rounds:max_delay=1000,weights=share,steps=2,overlap=true+int2z+download:format=int2z". With
+        a method other than `rounds` or `local-sgd`, `+local-steps:n=...` sets the steps per update.
+        A new run replaces `int2` with `int2z`, which keeps unchanged values exact.
+    stepsize : float > 0, optional
+        The outer learning rate. With 1 and no server optimizer, a step averages the workers'
+        models. Default: 1 for `rounds` with the weights "share" or "workers", otherwise 0.7.
+    address : str, optional
+        The Ray cluster. Default: the variable RAY_ADDRESS, or else "auto", the node on this
+        machine.
+    name : str, optional
+        The name under which workers find this server. Default: the variable ASGRAD_NAME, or
+        "asgrad".
+    workers : int >= 1, optional
+        The expected number of workers, for defaults that depend on it. Methods such as `sync` that
+        need every worker require it, and further workers then wait until one leaves.
+    steps : int >= 0, optional
+        Stop after this many server steps.
+    until_time : float > 0, optional
+        Stop after this many seconds, counted from the first job. The time that a resumed run waits
+        for its first worker does not count.
+    samples : int >= 1, optional
+        Stop once the workers together have trained on this many samples.
+    decay : float in [0, 1], optional
+        The final fraction of a run with a limit over which updates fade linearly to zero, unless
+        the loop's own learning rate is lower already. Default: 0.3 for `rounds` with the weights
+        "share" or "workers" and no schedule, otherwise 0.
+    own_data : bool, default False
+        Each worker has its own data, so make its influence independent of its speed. Workers add a
+        correction to their gradients, which takes one more copy of the trainable parameters. With
+        a `recipe`, or if a worker's gradients cannot be corrected, updates are weighted by their
+        workers' step times instead.
+    overlap : bool, optional
+        Let workers keep training while their update and the next model are in transit. This takes
+        one more copy of the trainable parameters on each worker. The default recipe overlaps unless
+        this is False.
+    keep_payloads : float >= 0, default 2e9
+        Bytes of compressed updates to keep for `asgrad verify`. Beyond that all are deleted.
+    worker_timeout : float > 0, default 20.0
+        Seconds without a heartbeat after which a worker counts as dead and can be replaced. It
+        doubles for a worker each time, up to 64-fold.
+    checkpoint_seconds : float > 0, optional
+        Seconds between checkpoints. A killed server loses the steps since the last one. Default:
+        one second per million parameters, and at least 10.
+    evaluate : callable, optional
+        evaluate(step, arrays) receives the trainable parameters and buffers as NumPy arrays by
+        name. It returns the loss, or a dict with the keys "loss", "accuracy" or "test_loss".
+    evaluate_every : float > 0, default 10.0
+        Seconds between calls of `evaluate`, which runs in a background thread.
+    on_evaluation : callable, optional
+        As in `train`; it can stop the run.
+    resume : bool or "auto", default False
+        Continue the run in `out` from its newest checkpoint. Its settings are the defaults. "auto"
+        starts the run if `out` has none yet, and returns a finished run unless the limits have
+        changed. It also leaves the final model on the cluster until the next server takes `name`,
+        so that workers that come after the end get it and leave at once.
+    idle_timeout : float > 0, optional
+        Save the run and stop with the status "no workers" after this many seconds without a
+        connected worker. The run can be resumed. Default: keep waiting.
+    quiet : bool, default False
+        Do not print membership changes and progress to stderr.
+
+    Returns
+    -------
+    ServedRun
+
+    Raises
+    ------
+    AsgradError
+        If an argument is invalid, there is no cluster, `out` holds another run, or `idle_timeout`
+        passes before the first worker of a new run.
+    """
+    overrides = {
+        "stepsize": stepsize, "workers": workers, "steps": steps, "until_time": until_time,
+        "overlap": overlap, "keep_payloads": keep_payloads, "worker_timeout": worker_timeout,
+        "checkpoint_seconds": checkpoint_seconds, "samples": samples, "decay": decay,
+        "own_data": own_data,
+    }  # fmt: skip
+    options = UnsavedOptions(evaluate, evaluate_every, on_evaluation, quiet, idle_timeout)
+    address = address or os.environ.get("RAY_ADDRESS") or "auto"
+    if address == "local":
+        raise AsgradError("serve: address must name a running cluster; on one machine use launch.")
+    with open_server(out, recipe, overrides, resume, options) as server:
+        ray = import_ray()
+        with closing(connect(ray, address, 0, ships_code=False)):
+            return server.run(ray, name)
