@@ -81,6 +81,14 @@ def test_other_runs_move_as_fast_as_their_fastest_worker(serve, slowdowns, costs
     assert "steps per round" in repr(run)
 
 
+def test_few_long_rounds_keep_the_workers_in_one_server_step(serve):
+    steps = {"encode": 3, "load": 2.2, "receive": 3.5, "step": 3.8, "latency": 0.2}
+    run, _ = serve((1, 1, 2, 4), {name: n * STEP for name, n in steps.items()}, until_time=7.5)
+    assert not any(worker.n_adapted for worker in run.workers)
+    assert [worker.staleness for worker in run.workers] == [0] * 4
+    assert np.diff(run.trace.step_times)[-3:].min() > 10 * (3 + 2.2) * STEP
+
+
 @pytest.mark.parametrize("overrides", [{"stepsize": 1.0}, {"own_data": True}, {"overlap": False}])
 def test_explicit_options_turn_adaptation_off(overrides):
     assert not choose_settings(None, None, overrides)[0].adapts
@@ -117,6 +125,8 @@ def test_warning_needs_long_rounds_and_several_workers():
     assert len(describe_rounds([replace(old, steps=200)] * 2)) == 1
     many = replace(old, steps=4000, n_updates=100, delay_steps=7.0)
     assert len(describe_rounds([many, old])) == 2
+    assert len(describe_rounds([replace(many, momentum=0.5), old])) == 1
+    assert len(describe_rounds([replace(many, momentum=0.5, n_adapted=3), old])) == 2
     assert describe_rounds([replace(many, momentum=0.5, n_adapted=95), old]) == [
         "Rounds: 40.0 steps per round, with a delay of 7.0 steps. 95 of 100 were adapted to fast "
         "steps, with outer momentum 0.50."

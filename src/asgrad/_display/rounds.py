@@ -39,7 +39,9 @@ def describe_rounds(workers: Sequence[RoundTotals]) -> list[str]:
             f"outer momentum {worker.momentum:.2f}"
         )
     is_alone = sum(other.n_updates > 0 for other in workers) == 1
-    has_recovered = worker.momentum > 0 and worker.n_updates >= _ENOUGH_ROUNDS
+    has_stopped_adapting = 0 < worker.n_adapted < worker.n_updates / 2
+    has_momentum = worker.momentum > 0 and not has_stopped_adapting
+    has_recovered = has_momentum and worker.n_updates >= _ENOUGH_ROUNDS
     if steps <= LONG_ROUND or is_alone or has_recovered:
         return [f"{line}."]
     warning = (

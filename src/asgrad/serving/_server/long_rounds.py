@@ -13,9 +13,12 @@ three ways. With p_i the speed of worker i relative to the fastest:
   update contains that offset, which makes this Nesterov momentum. μ = 1 − v / sqrt(Σ p_i), but at
   most 0.5, so the model's speed grows with the root of the total batch size.
 
-A run that has no time for 25 rounds of 11 c does not adapt, because momentum needs many rounds.
-Workers apply all of this before they encode their updates. The server therefore needs no further
-copy of the model, and the stored updates replay exactly.
+A run that has no time for 25 rounds of 11 c gets only a common deadline, every 11 c, because
+momentum needs many rounds. Without it, each worker would end its rounds by its own clock, and the
+workers would split into groups that take turns, with more delay and two models to load per round.
+
+Workers apply the factor and the momentum before they encode their updates. The server therefore
+needs no further copy of the model, and the stored updates replay exactly.
 """
 
 from __future__ import annotations
@@ -23,6 +26,7 @@ from __future__ import annotations
 import math
 from collections import deque
 from dataclasses import dataclass, field
+from statistics import median
 from typing import NamedTuple
 
 from asgrad._display.rounds import LONG_ROUND, describe_rounds
@@ -60,6 +64,11 @@ class _History:
         """The smallest recent value of each field."""
         return _Timing(*map(min, zip(*self.timings, strict=True)))
 
+    @property
+    def usual_cost(self) -> float:
+        """The cost from which the worker derives its own shortest job."""
+        return median(timing.cost for timing in self.timings)
+
 
 class LongRounds:
     """Measures the steps per round and the delay, and chooses the settings for long rounds.
@@ -85,6 +94,7 @@ class LongRounds:
         """p_i by worker index. It is empty unless the run is adapted."""
         self._momentum = 0.0
         self._seconds = 0.0
+        """The length of a round, or 0 unless the workers get a common deadline."""
         self._deadline = -math.inf
         self._run_seconds = 0.0
         """The expected length of the run or, if it has no budget, its length so far."""
@@ -129,27 +139,29 @@ class LongRounds:
         was_adapted = bool(self._paces)
         self._paces = {}
         self._momentum = 0.0
+        self._seconds = 0.0
         # Scaling by the speeds would add to the bias toward the fast workers' data.
         if len(timings) < 2 or any(worker.data_differ for worker in self._members.statistics):
             return
         slot = min(timings, key=lambda slot: timings[slot].step_seconds)
         fastest = timings[slot]
         best = _COST_MULTIPLE * fastest.cost + _DELAY_MULTIPLE * fastest.delay
-        shortest = _MIN_COST_MULTIPLE * fastest.cost
         affordable = self._run_seconds / _MIN_ROUNDS
         if was_adapted:  # the measured steps now follow from this choice
-            is_worthwhile = best > LONG_ROUND * fastest.step_seconds
+            is_long = best > LONG_ROUND * fastest.step_seconds
         else:
             is_long = fastest.steps > LONG_ROUND and len(measured[slot].timings) == _WINDOW
-            is_worthwhile = is_long and affordable >= shortest
-        if is_worthwhile:
-            self._seconds = min(best, max(affordable, shortest))
+        if not is_long:
+            return
+        highest_cost = max(history.usual_cost for history in measured.values())
+        self._seconds = min(best, max(affordable, _MIN_COST_MULTIPLE * highest_cost))
+        if was_adapted or affordable >= _MIN_COST_MULTIPLE * fastest.cost:
             self._paces = {i: fastest.step_seconds / t.step_seconds for i, t in timings.items()}
             self._momentum = compute_momentum(list(self._paces.values()))
 
     def stretch(self, now: float, seconds: float) -> float:
         """Return the duration of a job to which the method has given `seconds` at `now`."""
-        if not self._paces or seconds <= 0:
+        if not self._seconds or seconds <= 0:
             return seconds
         length = self._seconds
         if now > self._deadline - length / 4:
