@@ -88,7 +88,7 @@ def test_compression_shrinks_both_directions(start_server):
     server = start_server(steps=10)
     descend(1, model=Point(10240), pause=0.001)
     (worker,) = server.result(WAIT).workers
-    assert worker.bytes_up == worker.bytes_down == 10 * (10240 // 4 + 8 * 10)
+    assert worker.bytes_up == worker.bytes_down == 10 * (10240 // 4 + 16 * 10)  # 10 blocks
 
 
 def test_run_without_limit_ends_with_the_loop_and_keeps_every_step(start_server):
@@ -170,7 +170,8 @@ def test_buffers_are_averaged_and_frozen_weights_stay(start_server, threads):
     assert missing == ["1.weight", "1.bias"]
     for model in (restored, *(model.result(WAIT) for model in models)):
         assert model[0].running_mean.item() == pytest.approx(20 * (1 - 0.9**6))
-    assert run.workers[0].bytes_up == 2 * 4 * 4  # weight, bias, mean and variance, twice
+    # Two updates with the weight, the bias, the mean, the variance and the int64 count of batches.
+    assert run.workers[0].bytes_up == 2 * (4 * 4 + 8)
 
 
 def test_run_without_payloads_feeds_the_simulator(start_server, threads, error_line):
