@@ -23,6 +23,7 @@ from typing import Any
 from unittest import mock
 
 import numpy as np
+from numba.core.compiler_lock import global_compiler_lock
 
 from asgrad.serving import ServedRun, messages
 from asgrad.serving._server import server
@@ -70,6 +71,9 @@ class _Scheduler:
 
     def sleep(self, seconds: float) -> None:
         """Replace `time.sleep`."""
+        if global_compiler_lock.is_locked():  # the next thread could block on it, and never yield
+            threading.Event().wait(seconds)
+            return
         end = self.now + seconds
         self.wait(lambda: end)
 
