@@ -115,8 +115,8 @@ class Consistency:
 
     References
     ----------
-    Nadiradze, Markov, Chatterjee, Kungurtsev, Alistarh: Elastic consistency, arXiv 2001.05918,
-    Definition 1. The bounds are listed in docs/theory/elastic-consistency.md.
+    Nadiradze, Markov, Chatterjee, Kungurtsev, Alistarh: Elastic consistency, arXiv 2001.05918.
+    The bounds are listed in docs/theory/elastic-consistency.md.
     """
 
     measured: float

@@ -30,7 +30,7 @@ class Views:
 
     A view is the model that a job read. Step s measures the gradients that it uses for the first
     time and, with a gradient table, those that it uses for the last time. The elastic consistency
-    constant B bounds these distances (arXiv 2001.05918, Definition 1). Steps after a lane has
+    constant B bounds these distances (arXiv 2001.05918). Steps after a lane has
     diverged are NaN, and a step without a new gradient is 0.
 
     If the recipe only encodes gradients or adds momentum, the virtual iterate x̃_s replaces x_s. It
