@@ -99,7 +99,7 @@ def test_options_reach_the_server(command, options, expected, monkeypatch):
         received.update(overrides)
         raise ag.AsgradError("opened")
 
-    for module in ("server", "launcher"):
+    for module in ("serve", "launcher"):
         monkeypatch.setattr(f"asgrad.serving._server.{module}.open_server", open_server)
     script = [__file__] if command == "launch" else []
     assert get_error(command, *options.split(), *script) == "asgrad: opened"
