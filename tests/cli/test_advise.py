@@ -136,7 +136,7 @@ def test_served_run_with_unequal_data_is_simulated_as_non_iid(served, parse_laun
     result = get_json("advise", str(served), "--noise-ratio", "0")
     assert "non-IID" in result["assumptions"][0]
     assert any(row["method"].startswith("rounds:weights=workers") for row in result["ranking"])
-    assert "weights=workers" in parse_launch(result["launch_command"]).recipe
+    assert parse_launch(result["launch_command"]).gradient_correction
 
 
 def test_served_source_reads_own_data_and_keeps_given_links(served):

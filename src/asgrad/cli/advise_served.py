@@ -88,7 +88,7 @@ class ServedSource:
             where = "served run" if self.data_differ else "simulated problem"
             notes.append(
                 f"The workers' data differ in the {where}, so the command uses the default rounds "
-                "with --own-data, which gives all workers the same influence."
+                "with --own-data, which counters the bias toward the fast workers."
             )
             if fastest is not None and not equal:
                 notes.append("The simulated problem has IID data, so its ranking may not apply.")
