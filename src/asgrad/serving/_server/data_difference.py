@@ -135,7 +135,7 @@ class DataDifference:
         method = "" if self._method.follows_speeds else "the default method and "
         return (
             f"the updates of worker {worker} show that the workers' data differ, so the model is "
-            "biased toward faster workers. To give every worker the same influence, start the run "
+            "biased toward faster workers. To counter that bias, start the run "
             f"with {method}--own-data (own_data=True)"
         )
 
