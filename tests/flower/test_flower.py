@@ -321,7 +321,8 @@ def test_new_node_replaces_dead_node(monkeypatch):
 
     run = run_flower(grid, until_time=60.0, on_arrival=on_arrival).run
     nodes = run.trace.header.nodes
-    assert [entry[:2] for entry in nodes[:3]] == [[i, str(node)] for i, node in enumerate(first)]
+    initial = sorted(entry[:2] for entry in nodes[:3])  # the nodes may answer in any order
+    assert initial == [[i, str(node)] for i, node in enumerate(first)]
     assert [entry[0] for entry in nodes[3:]] == [1]
     jobs = run.trace.jobs
     assert np.sum(jobs.fate == JobStatus.LOST) >= 1
@@ -744,9 +745,8 @@ def test_two_jobs_per_node_run_in_sequence(monkeypatch):
         node.app = one_at_a_time(grid, node)
     run = run_flower(grid, n=4, jobs=16, nodes={"jobs_per_node": 2}).run
     nodes = list(map(str, grid.nodes))
-    assert [entry[:2] for entry in run.trace.header.nodes] == [
-        [0, nodes[0]], [1, nodes[0]], [2, nodes[1]], [3, nodes[1]]
-    ]  # fmt: skip
+    slots = sorted(entry[:2] for entry in run.trace.header.nodes)  # they may answer in any order
+    assert slots == [[0, nodes[0]], [1, nodes[0]], [2, nodes[1]], [3, nodes[1]]]
     assert run.trace.summary.tau_max >= 2
     jobs = run.trace.jobs
     for node in range(2):  # a node's jobs do not overlap
