@@ -18,8 +18,10 @@ from itertools import accumulate
 import numpy as np
 
 from asgrad._utils.parallel import for_ranges
+from asgrad.encoders.four_levels import add_scaled_int2z
 from asgrad.encoders.wire_formats import (
     BLOCK,
+    INT2Z,
     add_dequantized,
     block_offset,
     check_payload,
@@ -64,14 +66,19 @@ def load_difference(
     x: np.ndarray,
     sent: np.ndarray,
     max_threads: int = 0,
+    momentum: float = 0.0,
 ) -> None:
-    """Add the model difference in `payload` to `x`, and set y to x + (y − sent), or else to x."""
+    """Add the model difference in `payload` to `x`, and set y to x + (y − sent), or else to x.
+
+    `momentum` times the difference is first subtracted from `sent`, as by `add_scaled`.
+    """
     _check_arrays(y, x, sent)
     index = format_index(format)
     payload = check_payload("join", format, payload, x.size)
 
     def load_span(first: int, values: np.ndarray) -> None:
-        _load_span(index, first, values, x, sent, payload)
+        scratch = np.empty(BLOCK, x.dtype)
+        _load_span(index, first, values, x, sent, payload, x.dtype.type(-momentum), scratch)
 
     _for_spans(y, load_span, max_threads)
 
@@ -90,7 +97,7 @@ def add_difference(format: str, payload: np.ndarray, x: np.ndarray, max_threads:
 def add_scaled(
     format: str, payload: np.ndarray, scale: float, out: np.ndarray, max_threads: int = 0
 ) -> None:
-    """Add `scale` times the values in `payload` to `out`, which keeps its bits at their zeros."""
+    """Add `scale` times the values in `payload` to `out`."""
     index = format_index(format)
     payload = check_payload("join", format, payload, out.size)
 
@@ -175,15 +182,19 @@ def _encode_span(format, first, y, x, sent, residual, factor, payload):
 def _add_scaled(format, payload, scale, out, values):
     for first in range(0, out.size, BLOCK):
         target = out[first : first + BLOCK]
+        message = payload[block_offset(format, first) :]
+        if format == INT2Z:
+            add_scaled_int2z(message, scale, target, values)
+            continue
         for i in range(target.size):
             values[i] = 0
-        add_dequantized(format, payload[block_offset(format, first) :], values[: target.size])
+        add_dequantized(format, message, values[: target.size])
         for i in range(target.size):
-            target[i] = target[i] + scale * values[i] if values[i] != 0 else target[i]
+            target[i] += scale * values[i]
 
 
 @noinline
-def _load_span(format, first, y, x, sent, payload):
+def _load_span(format, first, y, x, sent, payload, sent_scale, scratch):
     """Load the values `y` from index `first` on.
 
     A block is decoded by the call that has its first value.
@@ -192,6 +203,8 @@ def _load_span(format, first, y, x, sent, payload):
         if block >= first:
             message = payload[block_offset(format, block) :]
             add_dequantized(format, message, x[block : block + BLOCK])
+            if sent_scale != 0:
+                _add_scaled(format, message, sent_scale, sent[block : block + BLOCK], scratch)
         begin = max(block, first)
         end = min(block + BLOCK, first + y.size)
         own = y[begin - first : end - first]

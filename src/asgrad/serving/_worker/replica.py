@@ -182,12 +182,9 @@ class Replica:
             differences = []
             on_decoded()
         is_checked = self._overwrite_check.start(self._parameters)
-        if keep_progress and self._sent_chunks and (momentum := assignment.status.momentum):
-            # `_write` keeps the parameters' distance from `_y_sent`, so they move the other way.
-            n_threads = count_threads(self.list_parameters())
-            for payload in assignment.differences:
-                add_scaled(wire_format, payload, -momentum, self._y_sent, n_threads)
-        self._write(keep_progress and bool(self._sent_chunks), differences, wire_format)
+        has_progress = keep_progress and bool(self._sent_chunks)
+        momentum = assignment.status.momentum if has_progress else 0.0
+        self._write(has_progress, differences, wire_format, momentum)
         if is_checked:
             self._overwrite_check.record(self._parameters)
         is_whole = assignment.has_all_buffers or (assignment.is_final and not keep_progress)
@@ -216,11 +213,16 @@ class Replica:
         self.named.write({name: a for name, a in arrays.items() if name not in self._parameters})
 
     def _write(
-        self, keep_progress: bool, differences: Sequence[np.ndarray] = (), wire_format: str = ""
+        self,
+        keep_progress: bool,
+        differences: Sequence[np.ndarray] = (),
+        wire_format: str = "",
+        momentum: float = 0.0,
     ) -> None:
         """Set the parameters and their master weights to `x`, plus any progress that is kept.
 
         The compressed `differences` are first added to `x`; if possible, the last in the same pass.
+        The parameters move further by `momentum` times their sum, which is taken from `_y_sent`.
         """
         sources = self._find_sources()
         tensors = list(sources.values())
@@ -228,9 +230,11 @@ class Replica:
         n_threads = count_threads(tensors)
         for payload in differences[:-1] if arrays else differences:
             add_difference(wire_format, payload, self.x, n_threads)
+            if momentum:
+                add_scaled(wire_format, payload, -momentum, self._y_sent, n_threads)
         if arrays:
             sent = self._y_sent if keep_progress else self.x[:0]
-            load_difference(wire_format, differences[-1], arrays, self.x, sent, n_threads)
+            load_difference(wire_format, differences[-1], arrays, self.x, sent, n_threads, momentum)
             torch.autograd.graph.increment_version(tensors)
         elif keep_progress:
             torch.from_numpy(self._y_sent).sub_(torch.from_numpy(self.x))
