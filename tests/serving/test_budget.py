@@ -206,7 +206,7 @@ def test_waiting_worker_gets_its_model_after_the_last_other_one_has_failed(serve
 
 
 def test_workers_whose_jobs_outlast_the_rounds_are_still_averaged(serve, threads, monkeypatch):
-    monkeypatch.setattr(Pacer, "shortest_job", 0.2)  # as if encoding took 22 ms
+    monkeypatch.setattr(Pacer, "get_shortest_job", lambda *_: 0.2)  # as if encoding took 22 ms
     finish = serve(EXACT_DEFAULT, workers=2, until_time=3.0)
 
     def train(delay):

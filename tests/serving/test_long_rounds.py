@@ -13,7 +13,7 @@ import torch
 import asgrad as ag
 from asgrad._display.rounds import describe_rounds
 from asgrad.encoders import wire_formats
-from asgrad.encoders.fused_exchange import add_scaled
+from asgrad.encoders.fused_exchange import add_scaled, load_difference
 from asgrad.serving._server.long_rounds import compute_momentum
 from asgrad.serving._server.run_folder import WorkerStatistics, read_served_json, verify_served_run
 from asgrad.serving._server.settings import DEFAULT_RECIPE, choose_settings
@@ -70,9 +70,8 @@ def test_long_rounds_gain_momentum_and_replay_exactly(serve):
         ((1, 1, 2), {"encode": STEP / 2, "latency": STEP}, {}),
         ((1,), SLOW_EXCHANGE, {}),
         ((1, 1), SLOW_EXCHANGE, {"recipe": DEFAULT_RECIPE}),
-        ((1, 1), SLOW_EXCHANGE | {"encode": 2 * STEP}, {}),
     ],
-    ids=["short rounds", "one worker", "explicit recipe", "too few rounds"],
+    ids=["short rounds", "one worker", "explicit recipe"],
 )
 def test_other_runs_move_as_fast_as_their_fastest_worker(serve, slowdowns, costs, options):
     run, speed = serve(slowdowns, costs, until_time=5.0, **options)
@@ -81,12 +80,31 @@ def test_other_runs_move_as_fast_as_their_fastest_worker(serve, slowdowns, costs
     assert "steps per round" in repr(run)
 
 
-def test_few_long_rounds_keep_the_workers_in_one_server_step(serve):
-    steps = {"encode": 3, "load": 2.2, "receive": 3.5, "step": 3.8, "latency": 0.2}
-    run, _ = serve((1, 1, 2, 4), {name: n * STEP for name, n in steps.items()}, until_time=7.5)
-    assert not any(worker.n_adapted for worker in run.workers)
-    assert [worker.staleness for worker in run.workers] == [0] * 4
-    assert np.diff(run.trace.step_times)[-3:].min() > 10 * (3 + 2.2) * STEP
+def costs_of_a_gpu(receive):
+    steps = {"encode": 3, "load": 2.5, "receive": receive, "step": 1.7, "latency": 0.2}
+    return {name: n * STEP for name, n in steps.items()}
+
+
+@pytest.mark.parametrize("slowdowns", [(1, 1, 2, 4), (4, 1, 3, 1), (1, 1.1, 1.2, 1.3), (1, 6)])
+@pytest.mark.parametrize("receive", [0.7, 3.5])
+def test_workers_soon_share_every_server_step(serve, slowdowns, receive):
+    run, _ = serve(slowdowns, costs_of_a_gpu(receive), until_time=7.5)
+    jobs = run.trace.jobs
+    _, sizes = np.unique(jobs.read_step[jobs.assign_time > 2.5], return_counts=True)
+    assert set(sizes) == {len(slowdowns)}
+    assert np.diff(run.trace.step_times)[-5:] == pytest.approx(8 * 5.5 * STEP, rel=0.2)
+
+
+@pytest.mark.parametrize("until_time", [5.0, 5.15, 5.3])
+def test_last_round_ends_just_before_the_time_limit(serve, until_time):
+    run, _ = serve((1, 1, 2, 4), costs_of_a_gpu(0.7), until_time=until_time)
+    assert until_time - 10 * STEP < run.trace.step_times[-1] < until_time
+
+
+def test_first_long_rounds_have_no_momentum(serve):
+    run, _ = serve((1, 1, 2, 4), costs_of_a_gpu(0.7), until_time=1.4)
+    assert run.workers[0].n_adapted
+    assert not any(worker.momentum for worker in run.workers)
 
 
 @pytest.mark.parametrize("overrides", [{"stepsize": 1.0}, {"own_data": True}, {"overlap": False}])
@@ -106,15 +124,19 @@ def test_momentum_of_equal_workers(n_workers, expected):
 
 
 @pytest.mark.parametrize("format", ["int2z", "int8", "bf16"])
-def test_add_scaled_matches_decoding(format):
+def test_momentum_matches_decoding(format):
     values = np.random.default_rng(0).standard_normal(2500, np.float32)
     payload = np.empty(wire_formats.payload_bytes(format, values.size), np.uint8)
     wire_formats.encode_with_feedback(format, values.copy(), payload)
     decoded = np.zeros_like(values)
     wire_formats.add_decoded(format, payload, decoded)
     expected = values - decoded / 2
+    sent = values.copy()
     add_scaled(format, payload, -0.5, values)
     np.testing.assert_array_equal(values, expected)
+    y = sent + 1
+    load_difference(format, payload, np.split(y, [700, 1500]), np.zeros_like(y), sent, momentum=0.5)
+    np.testing.assert_allclose(y, 1 + 1.5 * decoded, atol=1e-6)
 
 
 def test_warning_needs_long_rounds_and_several_workers():

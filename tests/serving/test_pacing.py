@@ -19,5 +19,6 @@ def test_exchanges_take_a_tenth_of_the_time_but_one_slow_exchange_is_ignored():
     pacer, shortest = Pacer(), []
     for pacer.cost in (30.0, 0.1, 0.1, 0.1):
         pacer.end_exchange()
-        shortest.append(pacer.shortest_job)
+        shortest.append(pacer.get_shortest_job(has_common_deadline=False))
     assert shortest == pytest.approx([0, 0.9, 0.9, 0.9])
+    assert pacer.get_shortest_job(has_common_deadline=True) == pytest.approx(0.1)

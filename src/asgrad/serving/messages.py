@@ -35,6 +35,8 @@ from typing import Any, NamedTuple
 import numpy as np
 
 PROTOCOL = 4
+MAX_COST = 0.1
+"""The fraction of its time that a paced worker spends on encoding updates and loading models."""
 """Version of the message formats. Increment it whenever a message changes."""
 NAMESPACE = "asgrad"
 ENDED_SUFFIX = "/ended"
@@ -255,6 +257,8 @@ class RunStatus(NamedTuple):
     """Whether no other worker is training."""
     momentum: float = 0.0
     """The worker continues from beyond the new model, by this multiple of the model's change."""
+    has_common_deadline: bool = False
+    """Whether the server has chosen the end of the job from the measured cost of an exchange."""
 
 
 class Assignment(NamedTuple):

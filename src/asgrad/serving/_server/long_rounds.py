@@ -4,8 +4,9 @@ If steps are fast beside an exchange, as on a GPU, the workers' models drift apa
 and their plain average is no better than one worker's model. The default recipe then changes in
 three ways. With p_i the speed of worker i relative to the fastest:
 
-- A round lasts 15 c + 4 d, for the worker's cost c and the delay d of an exchange. It lasts at
-  most a 25th of the run. All workers get the same deadline.
+- A round lasts 15 c + 4 d, for the worker's cost c and the delay d of an exchange. In a short run
+  it lasts a 25th of the run, but at least 8 c. All workers get the same deadline, and the last
+  one leaves time for the updates to arrive before the run's time limit.
 - Worker i scales its update by p_i. The weights then sum to 1, so that directions in which every
   worker converges within a round do not overshoot. The model moves at v = Σ p_i² / Σ p_i times
   the speed of the fastest worker.
@@ -13,9 +14,9 @@ three ways. With p_i the speed of worker i relative to the fastest:
   update contains that offset, which makes this Nesterov momentum. μ = 1 − v / sqrt(Σ p_i), but at
   most 0.5, so the model's speed grows with the root of the total batch size.
 
-A run that has no time for 25 rounds of 11 c gets only a common deadline, every 11 c, because
-momentum needs many rounds. Without it, each worker would end its rounds by its own clock, and the
-workers would split into groups that take turns, with more delay and two models to load per round.
+Without the common deadline, each worker ends its rounds by its own clock, and the workers split
+into groups that take turns, with more delay and two models to load per round. Momentum does lasting
+harm in that state, so it starts only after three common deadlines.
 
 Workers apply the factor and the momentum before they encode their updates. The server therefore
 needs no further copy of the model, and the stored updates replay exactly.
@@ -26,18 +27,19 @@ from __future__ import annotations
 import math
 from collections import deque
 from dataclasses import dataclass, field
-from statistics import median
 from typing import NamedTuple
 
 from asgrad._display.rounds import LONG_ROUND, describe_rounds
 from asgrad.serving._server.membership import Member, Membership
-from asgrad.serving.messages import RunStatus, Update
+from asgrad.serving.messages import MAX_COST, RunStatus, Update
 
 _WINDOW = 3  # updates; the smallest of their times counts, so that a pause changes nothing
 _COST_MULTIPLE = 15
 _DELAY_MULTIPLE = 4
-_MIN_COST_MULTIPLE = 11  # above the workers' own limit, so that the common deadline ends a round
-_MIN_ROUNDS = 25
+_MIN_COST_MULTIPLE = 8
+_WANTED_ROUNDS = 25
+_ROUNDS_WITHOUT_MOMENTUM = 3
+_STAGGER = 1 / 12  # of a round; the method waits a quarter of a round for its latest jobs
 _MAX_MOMENTUM = 0.5
 
 
@@ -65,9 +67,12 @@ class _History:
         return _Timing(*map(min, zip(*self.timings, strict=True)))
 
     @property
-    def usual_cost(self) -> float:
-        """The cost from which the worker derives its own shortest job."""
-        return median(timing.cost for timing in self.timings)
+    def shows_long_rounds(self) -> bool:
+        """Whether the worker's rounds are long, or its own limit on the cost will make them so."""
+        best = self.best
+        is_costly = (1 / MAX_COST - 1) * best.cost > LONG_ROUND * best.step_seconds
+        n_timings = len(self.timings)
+        return (is_costly and n_timings > 1) or (best.steps > LONG_ROUND and n_timings == _WINDOW)
 
 
 class LongRounds:
@@ -83,19 +88,29 @@ class LongRounds:
         Whether the run may adapt. Otherwise its rounds are only measured.
     momentum : float
         The momentum of the recipe's own server optimizer.
+    until_time : float, optional
+        The run's time limit.
     """
 
-    def __init__(self, members: Membership, adapts: bool, momentum: float = 0.0):
+    def __init__(
+        self, members: Membership, adapts: bool, momentum: float, until_time: float | None
+    ):
         self._members = members
         self._adapts = adapts
         self._recipe_momentum = momentum
+        self._until_time = until_time
         self._histories: dict[str, _History] = {}
         self._paces: dict[int, float] = {}
         """p_i by worker index. It is empty unless the run is adapted."""
         self._momentum = 0.0
         self._seconds = 0.0
-        """The length of a round, or 0 unless the workers get a common deadline."""
+        """The length of a round, or 0 unless the run is adapted."""
         self._deadline = -math.inf
+        self._n_deadlines = 0
+        self._exchange_seconds = 0.0
+        """The time from a deadline until the server has certainly taken its step."""
+        self._has_stepped = False
+        """Whether the server has taken a step since it last gave a worker the deadline."""
         self._run_seconds = 0.0
         """The expected length of the run or, if it has no budget, its length so far."""
         self._has_reported = False
@@ -137,6 +152,7 @@ class LongRounds:
         measured = {slot: h for slot, h in histories.items() if h and h.timings}
         timings = {slot: history.best for slot, history in measured.items()}
         was_adapted = bool(self._paces)
+        self._has_stepped = True
         self._paces = {}
         self._momentum = 0.0
         self._seconds = 0.0
@@ -146,17 +162,17 @@ class LongRounds:
         slot = min(timings, key=lambda slot: timings[slot].step_seconds)
         fastest = timings[slot]
         best = _COST_MULTIPLE * fastest.cost + _DELAY_MULTIPLE * fastest.delay
-        affordable = self._run_seconds / _MIN_ROUNDS
         if was_adapted:  # the measured steps now follow from this choice
             is_long = best > LONG_ROUND * fastest.step_seconds
         else:
-            is_long = fastest.steps > LONG_ROUND and len(measured[slot].timings) == _WINDOW
+            is_long = measured[slot].shows_long_rounds
         if not is_long:
             return
-        highest_cost = max(history.usual_cost for history in measured.values())
-        self._seconds = min(best, max(affordable, _MIN_COST_MULTIPLE * highest_cost))
-        if was_adapted or affordable >= _MIN_COST_MULTIPLE * fastest.cost:
-            self._paces = {i: fastest.step_seconds / t.step_seconds for i, t in timings.items()}
+        shortest = _MIN_COST_MULTIPLE * fastest.cost
+        self._seconds = min(best, max(self._run_seconds / _WANTED_ROUNDS, shortest))
+        self._exchange_seconds = fastest.cost + fastest.delay
+        self._paces = {i: fastest.step_seconds / t.step_seconds for i, t in timings.items()}
+        if self._n_deadlines >= _ROUNDS_WITHOUT_MOMENTUM:
             self._momentum = compute_momentum(list(self._paces.values()))
 
     def stretch(self, now: float, seconds: float) -> float:
@@ -164,13 +180,26 @@ class LongRounds:
         if not self._seconds or seconds <= 0:
             return seconds
         length = self._seconds
-        if now > self._deadline - length / 4:
-            self._deadline = max(self._deadline, now - length) + length
+        if now > self._deadline - (length / 4 if self._has_stepped else 0.0):
+            self._deadline = self._find_deadline(max(self._deadline, now - length / 2))
+            self._n_deadlines += 1
+        elif self._has_stepped:
+            # The method waits only for the jobs of its latest step. If these end last, the next
+            # step has the updates of all workers again.
+            self._deadline += _STAGGER * length
+        self._has_stepped = False
         return max(seconds, self._deadline - now)
+
+    def _find_deadline(self, start: float) -> float:
+        """Return the end of a round from `start`, so that whole rounds fill the time left."""
+        left = self._until_time - self._exchange_seconds - start if self._until_time else 0.0
+        n_rounds = round(left / self._seconds)
+        return start + (left / n_rounds if n_rounds > 0 else self._seconds)
 
     def adapt(self, member: Member, status: RunStatus) -> RunStatus:
         """Return the status of a worker's next job, with its factor and momentum."""
         self._run_seconds = status.time / (status.progress or 1.0)
+        status = status._replace(has_common_deadline=self._seconds > 0)
         if member.slot not in self._paces:
             return status
         share = status.share * self._paces[member.slot]

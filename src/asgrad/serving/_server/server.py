@@ -259,7 +259,7 @@ class RunServer:
             is_paced=isinstance(method, TimedRounds) and method.overlap,
             budget=budget,
             own_data=own_data,
-            long_rounds=LongRounds(members, settings.adapts, momentum),
+            long_rounds=LongRounds(members, settings.adapts, momentum, settings.until_time),
             final_model=FinalModel(folder, problem),
             method=method,
             make_payload_writer=self._make_payload_writer,

@@ -6,7 +6,9 @@ import math
 from collections import deque
 from statistics import median
 
-_MAX_COST = 0.1  # fraction of a worker's time for encoding updates and loading models
+from asgrad.serving.messages import MAX_COST
+
+_MAX_COST_TO_KEEP_UP = 0.5  # missing a common deadline would split the workers into groups
 _MAX_DRIFT = 1e-3  # between the rates of two machines' clocks
 
 
@@ -27,10 +29,10 @@ class Pacer:
         self.cost = 0.0
         self._costs = deque([0.0] * 3, maxlen=3)  # their median ignores a single hiccup
 
-    @property
-    def shortest_job(self) -> float:
-        """The seconds to train between two updates, so that exchanges take little of the time."""
-        return (1 / _MAX_COST - 1) * median(self._costs)
+    def get_shortest_job(self, has_common_deadline: bool) -> float:
+        """Return the seconds to train between two updates, which limit the share of exchanges."""
+        max_cost = _MAX_COST_TO_KEEP_UP if has_common_deadline else MAX_COST
+        return (1 / max_cost - 1) * median(self._costs)
 
     def observe(self, sent: float, received: float) -> None:
         """Learn from a message that was `sent` on the server's clock and `received` on this one."""
