@@ -17,6 +17,7 @@ from asgrad.encoders.fused_exchange import add_scaled, load_difference
 from asgrad.serving._server.long_rounds import compute_momentum
 from asgrad.serving._server.run_folder import WorkerStatistics, read_served_json, verify_served_run
 from asgrad.serving._server.settings import DEFAULT_RECIPE, choose_settings
+from asgrad.serving._worker.replica import Replica
 
 STEP = 0.01
 SLOW_EXCHANGE = {"encode": STEP, "load": STEP / 2, "latency": 2 * STEP}
@@ -51,7 +52,10 @@ def serve(monkeypatch, tmp_path):
     return serve
 
 
-def test_long_rounds_gain_momentum_and_replay_exactly(serve):
+@pytest.mark.parametrize("is_fused", [True, False], ids=["CPU", "as on a GPU"])
+def test_long_rounds_gain_momentum_and_replay_exactly(serve, monkeypatch, is_fused):
+    if not is_fused:
+        monkeypatch.setattr("asgrad.serving._worker.replica.view_as_arrays", lambda *_: [])
     run, speed = serve((1, 1, 2), SLOW_EXCHANGE)
     fastest = run.workers[0]
     assert speed == pytest.approx(2.5**0.5, rel=0.05)
@@ -105,6 +109,25 @@ def test_first_long_rounds_have_no_momentum(serve):
     run, _ = serve((1, 1, 2, 4), costs_of_a_gpu(0.7), until_time=1.4)
     assert run.workers[0].n_adapted
     assert not any(worker.momentum for worker in run.workers)
+    assert describe_rounds(run.workers)[0].endswith("were adapted to fast steps.")
+
+
+def test_worker_with_costly_exchanges_keeps_up(serve, monkeypatch):
+    load = Replica.load
+
+    def load_slowly(replica, job, *arguments):
+        if not job.status.is_leader:
+            time.sleep(12 * STEP)
+        load(replica, job, *arguments)
+
+    monkeypatch.setattr(Replica, "load", load_slowly)
+    run, speed = serve((1, 1), costs_of_a_gpu(0.7))
+    jobs = run.trace.jobs
+    _, sizes = np.unique(jobs.read_step[jobs.assign_time > 4], return_counts=True)
+    assert set(sizes) == {2}
+    # Rounds of four times its cost leave it 52.5 of 70 steps, and the other worker 64.5.
+    assert np.diff(run.trace.step_times)[-5:] == pytest.approx(70 * STEP, rel=0.1)
+    assert speed == pytest.approx((1 + 52.5 / 64.5) ** 0.5, rel=0.05)
 
 
 @pytest.mark.parametrize("overrides", [{"stepsize": 1.0}, {"own_data": True}, {"overlap": False}])

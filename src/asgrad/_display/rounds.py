@@ -34,10 +34,9 @@ def describe_rounds(workers: Sequence[RoundTotals]) -> list[str]:
     if worker.delay_steps is not None:
         line += f", with a delay of {worker.delay_steps:,.1f} steps"
     if worker.n_adapted:
-        line += (
-            f". {worker.n_adapted:,} of {worker.n_updates:,} were adapted to fast steps, with "
-            f"outer momentum {worker.momentum:.2f}"
-        )
+        line += f". {worker.n_adapted:,} of {worker.n_updates:,} were adapted to fast steps"
+        if worker.momentum:
+            line += f", with outer momentum {worker.momentum:.2f}"
     is_alone = sum(other.n_updates > 0 for other in workers) == 1
     has_stopped_adapting = 0 < worker.n_adapted < worker.n_updates / 2
     has_momentum = worker.momentum > 0 and not has_stopped_adapting

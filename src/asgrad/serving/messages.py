@@ -35,9 +35,11 @@ from typing import Any, NamedTuple
 import numpy as np
 
 PROTOCOL = 4
-MAX_COST = 0.1
-"""The fraction of its time that a paced worker spends on encoding updates and loading models."""
 """Version of the message formats. Increment it whenever a message changes."""
+MAX_COST = 0.1
+"""The largest fraction of its time that a paced worker spends on encoding and loading."""
+MAX_COST_TO_KEEP_UP = 0.5
+"""The same with a common deadline. Missing that would split the workers into groups."""
 NAMESPACE = "asgrad"
 ENDED_SUFFIX = "/ended"
 """Added to a server's name for the actor that answers workers after the end of its run."""

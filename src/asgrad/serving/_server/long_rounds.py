@@ -5,8 +5,8 @@ and their plain average is no better than one worker's model. The default recipe
 three ways. With p_i the speed of worker i relative to the fastest:
 
 - A round lasts 15 c + 4 d, for the worker's cost c and the delay d of an exchange. In a short run
-  it lasts a 25th of the run, but at least 8 c. All workers get the same deadline, and the last
-  one leaves time for the updates to arrive before the run's time limit.
+  it lasts a 25th of the run, but at least 8 c, and 4 times any worker's cost. All workers get the
+  same deadline, and the last one leaves time for the updates to arrive before the run's time limit.
 - Worker i scales its update by p_i. The weights then sum to 1, so that directions in which every
   worker converges within a round do not overshoot. The model moves at v = Σ p_i² / Σ p_i times
   the speed of the fastest worker.
@@ -31,12 +31,13 @@ from typing import NamedTuple
 
 from asgrad._display.rounds import LONG_ROUND, describe_rounds
 from asgrad.serving._server.membership import Member, Membership
-from asgrad.serving.messages import MAX_COST, RunStatus, Update
+from asgrad.serving.messages import MAX_COST, MAX_COST_TO_KEEP_UP, RunStatus, Update
 
 _WINDOW = 3  # updates; the smallest of their times counts, so that a pause changes nothing
 _COST_MULTIPLE = 15
 _DELAY_MULTIPLE = 4
 _MIN_COST_MULTIPLE = 8
+_HIGHEST_COST_MULTIPLE = 4
 _WANTED_ROUNDS = 25
 _ROUNDS_WITHOUT_MOMENTUM = 3
 _STAGGER = 1 / 12  # of a round; the method waits a quarter of a round for its latest jobs
@@ -52,6 +53,10 @@ class _Timing(NamedTuple):
     """Seconds in which it did not train."""
     delay: float
     """Seconds that it trained before the answer to its previous update arrived."""
+
+    def get_speed(self, round_seconds: float) -> float:
+        """Return the steps per second in rounds of this length, including their exchanges."""
+        return (1 - min(self.cost / round_seconds, MAX_COST_TO_KEEP_UP)) / self.step_seconds
 
 
 @dataclass
@@ -98,7 +103,7 @@ class LongRounds:
         self._members = members
         self._adapts = adapts
         self._recipe_momentum = momentum
-        self._until_time = until_time
+        self._until_time = until_time or math.inf
         self._histories: dict[str, _History] = {}
         self._paces: dict[int, float] = {}
         """p_i by worker index. It is empty unless the run is adapted."""
@@ -107,8 +112,8 @@ class LongRounds:
         """The length of a round, or 0 unless the run is adapted."""
         self._deadline = -math.inf
         self._n_deadlines = 0
-        self._exchange_seconds = 0.0
-        """The time from a deadline until the server has certainly taken its step."""
+        self._last_deadline = math.inf
+        """The time limit, less the estimated time from a deadline to the server's step."""
         self._has_stepped = False
         """Whether the server has taken a step since it last gave a worker the deadline."""
         self._run_seconds = 0.0
@@ -168,10 +173,13 @@ class LongRounds:
             is_long = measured[slot].shows_long_rounds
         if not is_long:
             return
-        shortest = _MIN_COST_MULTIPLE * fastest.cost
+        highest_cost = max(timing.cost for timing in timings.values())
+        shortest = max(_MIN_COST_MULTIPLE * fastest.cost, _HIGHEST_COST_MULTIPLE * highest_cost)
         self._seconds = min(best, max(self._run_seconds / _WANTED_ROUNDS, shortest))
-        self._exchange_seconds = fastest.cost + fastest.delay
-        self._paces = {i: fastest.step_seconds / t.step_seconds for i, t in timings.items()}
+        self._last_deadline = self._until_time - fastest.cost - fastest.delay
+        speeds = {i: timing.get_speed(self._seconds) for i, timing in timings.items()}
+        self._paces = {i: speed / max(speeds.values()) for i, speed in speeds.items()}
+        self._n_deadlines = self._n_deadlines if was_adapted else 0
         if self._n_deadlines >= _ROUNDS_WITHOUT_MOMENTUM:
             self._momentum = compute_momentum(list(self._paces.values()))
 
@@ -183,7 +191,7 @@ class LongRounds:
         if now > self._deadline - (length / 4 if self._has_stepped else 0.0):
             self._deadline = self._find_deadline(max(self._deadline, now - length / 2))
             self._n_deadlines += 1
-        elif self._has_stepped:
+        elif self._has_stepped and self._deadline + _STAGGER * length < self._last_deadline:
             # The method waits only for the jobs of its latest step. If these end last, the next
             # step has the updates of all workers again.
             self._deadline += _STAGGER * length
@@ -192,9 +200,10 @@ class LongRounds:
 
     def _find_deadline(self, start: float) -> float:
         """Return the end of a round from `start`, so that whole rounds fill the time left."""
-        left = self._until_time - self._exchange_seconds - start if self._until_time else 0.0
-        n_rounds = round(left / self._seconds)
-        return start + (left / n_rounds if n_rounds > 0 else self._seconds)
+        left = self._last_deadline - start
+        if not self._seconds / 2 < left < math.inf:
+            return start + self._seconds
+        return start + left / round(left / self._seconds)
 
     def adapt(self, member: Member, status: RunStatus) -> RunStatus:
         """Return the status of a worker's next job, with its factor and momentum."""

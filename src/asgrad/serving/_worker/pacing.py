@@ -6,9 +6,8 @@ import math
 from collections import deque
 from statistics import median
 
-from asgrad.serving.messages import MAX_COST
+from asgrad.serving.messages import MAX_COST, MAX_COST_TO_KEEP_UP
 
-_MAX_COST_TO_KEEP_UP = 0.5  # missing a common deadline would split the workers into groups
 _MAX_DRIFT = 1e-3  # between the rates of two machines' clocks
 
 
@@ -31,7 +30,7 @@ class Pacer:
 
     def get_shortest_job(self, has_common_deadline: bool) -> float:
         """Return the seconds to train between two updates, which limit the share of exchanges."""
-        max_cost = _MAX_COST_TO_KEEP_UP if has_common_deadline else MAX_COST
+        max_cost = MAX_COST_TO_KEEP_UP if has_common_deadline else MAX_COST
         return (1 / max_cost - 1) * median(self._costs)
 
     def observe(self, sent: float, received: float) -> None:

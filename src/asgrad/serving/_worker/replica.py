@@ -222,7 +222,7 @@ class Replica:
         """Set the parameters and their master weights to `x`, plus any progress that is kept.
 
         The compressed `differences` are first added to `x`; if possible, the last in the same pass.
-        The parameters move further by `momentum` times their sum, which is taken from `_y_sent`.
+        `momentum` times their sum is subtracted from `_y_sent`, so the parameters move further.
         """
         sources = self._find_sources()
         tensors = list(sources.values())
