@@ -81,9 +81,10 @@ def get_lr_factor(progress: float) -> float:
 
 def get_cached(folder: Path, trial: Trial, measure: Callable[[Trial], Result]) -> Result:
     """Return the result of `trial` that is saved in `folder`; measure it first if there is none."""
-    values = (v for name, v in asdict(trial).items() if v or name not in _OPTIONAL_FIELDS)
-    words = ("".join(map(str, v)) if isinstance(v, tuple) else str(v) for v in values)
-    path = folder / f"{'_'.join(words)}.json"
+    fields = asdict(trial)
+    optional = [f"{name}={value}" for name in _OPTIONAL_FIELDS if (value := fields.pop(name))]
+    words = ["".join(map(str, v)) if isinstance(v, tuple) else str(v) for v in fields.values()]
+    path = folder / f"{'_'.join(words + optional)}.json"
     if not path.exists():
         result = measure(trial)
         folder.mkdir(parents=True, exist_ok=True)
