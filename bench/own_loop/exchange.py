@@ -4,8 +4,8 @@
 version 0.2.0 or another checkout. The workers' steps sleep, as if a GPU ran them, and every value
 of the model changes in every round. All times are in nanoseconds per parameter:
 
-- training thread: the CPU time that the upload and the load add to the training loop.
-- worker: that, and the CPU time of all other threads of the worker's process, per exchange.
+- upload, load: the CPU time that each adds to the training loop, on one core.
+- worker: both, and the CPU time of all other threads of the worker's process, per exchange.
 - server: the CPU time of the server's process and of its mailbox actor per update. It includes
   the update's share of the step, and storing the update for `asgrad verify`.
 - server thread: the part of it on the thread that handles updates. With idle cores, this is the
@@ -38,7 +38,8 @@ _STEP_SECONDS = 0.5e-9  # per parameter
 _N_SKIPPED = 3  # exchanges
 _GOALS = {
     "worker": 0.33,
-    "training thread": None,
+    "upload": None,
+    "load": None,
     "server": 0.25,
     "server thread": 0.25,
     "delay": None,
@@ -76,7 +77,8 @@ def _train(folder: Path, n_tensors: int) -> None:
         parameter.grad = noise[:_TENSOR_SIZE]
     loads = []
     overheads = []
-    exchange_seconds = 0.0
+    upload_seconds = 0.0
+    load_seconds = 0.0
     with ag.join(model, optimizer) as worker:
         version = worker.server_step
         is_done = worker.done
@@ -88,10 +90,12 @@ def _train(folder: Path, n_tensors: int) -> None:
             if worker.server_step != version and not is_done:
                 version = worker.server_step
                 optimizer.is_new_round = True
-                exchange_seconds += sum(sorted(overheads)[-2:])  # the upload and the load
+                load_seconds += overheads.pop()
+                upload_seconds += max(overheads, default=0.0)
                 overheads.clear()
                 other_threads = time.process_time() - time.thread_time()
-                loads.append((time.monotonic(), exchange_seconds + other_threads, exchange_seconds))
+                total = upload_seconds + load_seconds + other_threads
+                loads.append((time.monotonic(), total, upload_seconds, load_seconds))
     (folder / f"worker-{os.environ['ASGRAD_RANK']}.json").write_text(json.dumps(loads))
 
 
@@ -134,7 +138,7 @@ def _serve(folder: Path, n_tensors: int, n_workers: int, n_exchanges: int) -> No
     if len(loads) < n_workers:
         sys.exit("a worker took part in too few exchanges; raise --exchanges")
     n_updates = sum(len(times) - 1 for times in loads)
-    _, worker, thread = sum(times[-1] - times[0] for times in loads) / n_updates
+    _, *worker = sum(times[-1] - times[0] for times in loads) / n_updates
     begin, end = np.mean([times[[0, -1], 0] for times in loads], axis=0)
     clock, *columns = np.transpose(samples)
     server = [np.ptp(np.interp([begin, end], clock, column)) / n_updates for column in columns]
@@ -143,7 +147,7 @@ def _serve(folder: Path, n_tensors: int, n_workers: int, n_exchanges: int) -> No
     for index in range(n_workers):
         rows = np.flatnonzero(jobs.worker == index)[_N_SKIPPED:]
         delays += list(jobs.start_time[rows[1:]] - jobs.finish_time[rows[:-1]])
-    seconds = dict(zip(_GOALS, (worker, thread, *server, np.nanmedian(delays)), strict=True))
+    seconds = dict(zip(_GOALS, (*worker, *server, np.nanmedian(delays)), strict=True))
     (folder / "seconds.json").write_text(json.dumps(seconds))
 
 

@@ -13,6 +13,8 @@ from bench import large_model
 
 _DIM, _ROUND_SECONDS = 82_000_000, (10, 60)
 _FORMAT = "int2z"
+_TRANSFER_SECONDS = 1.4e-9
+"""Per parameter of an update: what `exchange` measures for the server beyond its main thread."""
 
 
 def _time(function: Callable[[], object]) -> float:
@@ -37,7 +39,7 @@ def _measure_costs() -> tuple[float, float]:
         update.times(0.5).add_to(total)
 
     step = large_model.measure(f"download:format={_FORMAT}", total)[0]
-    return _time(receive) / _DIM, step / _DIM
+    return _TRANSFER_SECONDS + _time(receive) / _DIM, step / _DIM
 
 
 def count_workers(dim: int, bandwidth: float, seconds: float, costs: tuple[float, float]) -> int:

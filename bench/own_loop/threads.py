@@ -42,8 +42,6 @@ class Costs:
     """Whether uploads and downloads have separate queues."""
     encode: float = 0.0
     load: float = 0.0
-    look_ahead: float = 0.0
-    """What outer momentum adds to a load."""
     receive: float = 0.0
     """The server's time for one update."""
     step: float = 0.0
@@ -227,7 +225,7 @@ def _replace_clock_and_cluster(scheduler: _Scheduler, costs: Costs) -> Iterator[
     load = Replica.load
 
     def load_slowly(replica: Replica, job: messages.Assignment, *more: Any, **named: Any) -> None:
-        _spend(len(job.differences) * (costs.load + costs.look_ahead * bool(job.status.momentum)))
+        _spend(len(job.differences) * costs.load)
         load(replica, job, *more, **named)
 
     with (

@@ -28,8 +28,9 @@ _LATENCY = {"ddp": 0.003, "torchft": 0.015, "asgrad": 0.02, "powersgd": 0.03}
 """Approximate seconds of an exchange between real processes on loopback."""
 GPU_STEP = 0.5
 """Nanoseconds per parameter: a transformer with 8,192 tokens per step at 100 TFLOP/s."""
-EXCHANGE_COSTS = {"encode": 1.5, "load": 1.1, "look_ahead": 0.9, "receive": 1.75, "step": 1.9}
-"""CPU nanoseconds per parameter on one core of an AMD EPYC. `receive` includes 1.5 for Ray."""
+EXCHANGE_COSTS = {"encode": 1.55, "load": 1.6, "receive": 0.3, "step": 0.7}
+"""Nanoseconds per parameter on an AMD EPYC, from `exchange`: the upload, the load, and the server
+thread, whose time is divided with the step that `projection` measures."""
 _BACKWARD = 2 / 3
 """The part of a batch during which DDP can already communicate."""
 _BITS = {"": 32, "fp16": 16}
