@@ -39,7 +39,7 @@ PROTOCOL = 4
 MAX_COST = 0.1
 """The largest fraction of its time that a paced worker spends on encoding and loading."""
 MAX_COST_TO_KEEP_UP = 0.5
-"""The same with a common deadline. Missing that would split the workers into groups."""
+"""The limit with a common deadline. It is higher, because late workers miss the server's step."""
 NAMESPACE = "asgrad"
 ENDED_SUFFIX = "/ended"
 """Added to a server's name for the actor that answers workers after the end of its run."""

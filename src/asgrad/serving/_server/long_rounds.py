@@ -105,7 +105,7 @@ class LongRounds:
         self._recipe_momentum = momentum
         self._until_time = until_time or math.inf
         self._histories: dict[str, _History] = {}
-        self._paces: dict[int, float] = {}
+        self._speeds: dict[int, float] = {}
         """p_i by worker index. It is empty unless the run is adapted."""
         self._momentum = 0.0
         self._seconds = 0.0
@@ -128,7 +128,7 @@ class LongRounds:
         delay_steps = steps * update.overlapped_seconds / seconds if seconds > 0 else 0.0
         mean = statistics.delay_steps or 0.0
         statistics.delay_steps = mean + (delay_steps - mean) / statistics.n_updates
-        statistics.n_adapted += member.slot in self._paces
+        statistics.n_adapted += member.slot in self._speeds
         if momentum := self._recipe_momentum or self._momentum:
             statistics.momentum = momentum
         history = self._histories.setdefault(member.connection_id, _History(math.nan))
@@ -156,9 +156,9 @@ class LongRounds:
         histories = {slot: self._histories.get(m.connection_id) for slot, m in present.items()}
         measured = {slot: h for slot, h in histories.items() if h and h.timings}
         timings = {slot: history.best for slot, history in measured.items()}
-        was_adapted = bool(self._paces)
+        was_adapted = bool(self._speeds)
         self._has_stepped = True
-        self._paces = {}
+        self._speeds = {}
         self._momentum = 0.0
         self._seconds = 0.0
         # Scaling by the speeds would add to the bias toward the fast workers' data.
@@ -178,10 +178,10 @@ class LongRounds:
         self._seconds = min(best, max(self._run_seconds / _WANTED_ROUNDS, shortest))
         self._last_deadline = self._until_time - fastest.cost - fastest.delay
         speeds = {i: timing.get_speed(self._seconds) for i, timing in timings.items()}
-        self._paces = {i: speed / max(speeds.values()) for i, speed in speeds.items()}
+        self._speeds = {i: speed / max(speeds.values()) for i, speed in speeds.items()}
         self._n_deadlines = self._n_deadlines if was_adapted else 0
         if self._n_deadlines >= _ROUNDS_WITHOUT_MOMENTUM:
-            self._momentum = compute_momentum(list(self._paces.values()))
+            self._momentum = compute_momentum(list(self._speeds.values()))
 
     def stretch(self, now: float, seconds: float) -> float:
         """Return the duration of a job to which the method has given `seconds` at `now`."""
@@ -209,14 +209,14 @@ class LongRounds:
         """Return the status of a worker's next job, with its factor and momentum."""
         self._run_seconds = status.time / (status.progress or 1.0)
         status = status._replace(has_common_deadline=self._seconds > 0)
-        if member.slot not in self._paces:
+        if member.slot not in self._speeds:
             return status
-        share = status.share * self._paces[member.slot]
+        share = status.share * self._speeds[member.slot]
         return status._replace(share=share, momentum=self._momentum)
 
 
-def compute_momentum(paces: list[float]) -> float:
+def compute_momentum(speeds: list[float]) -> float:
     """Return μ for workers with these speeds, relative to the fastest."""
-    capacity = sum(paces)
-    speed = sum(pace**2 for pace in paces) / capacity
+    capacity = sum(speeds)
+    speed = sum(p**2 for p in speeds) / capacity
     return min(1 - speed / math.sqrt(capacity), _MAX_MOMENTUM)
