@@ -6,7 +6,9 @@ import gc
 import os
 import signal
 from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager, contextmanager, suppress
 from functools import wraps
+from itertools import count
 from pathlib import Path
 from typing import IO, Any
 
@@ -126,6 +128,31 @@ def no_figures(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(
         "asgrad.experiments.sweeps.views.output.write_sweep_report", lambda *_: None
     )
+
+
+@pytest.fixture
+def interrupted() -> Callable[[], AbstractContextManager[None]]:
+    """Return a context in which a comparison with `threads=1` gets Ctrl-C after one replay.
+
+    A progress callback cannot wait for a saved result instead: it runs on the replay thread, which
+    may finish all replays before the main thread saves the first.
+    """
+    from asgrad.experiments.comparison import executor
+
+    @contextmanager
+    def interrupted() -> Iterator[None]:
+        replay, calls = executor.replay_chunk, count()
+
+        def replay_once(*arguments: Any) -> Any:
+            if next(calls):
+                raise KeyboardInterrupt
+            return replay(*arguments)
+
+        with pytest.MonkeyPatch.context() as patch, suppress(KeyboardInterrupt):
+            patch.setattr(executor, "replay_chunk", replay_once)
+            yield
+
+    return interrupted
 
 
 @pytest.fixture
