@@ -6,7 +6,7 @@ import gc
 import os
 import signal
 from collections.abc import Callable, Iterator
-from contextlib import AbstractContextManager, contextmanager, suppress
+from contextlib import AbstractContextManager, contextmanager
 from functools import wraps
 from itertools import count
 from pathlib import Path
@@ -148,7 +148,7 @@ def interrupted() -> Callable[[], AbstractContextManager[None]]:
                 raise KeyboardInterrupt
             return replay(*arguments)
 
-        with pytest.MonkeyPatch.context() as patch, suppress(KeyboardInterrupt):
+        with pytest.MonkeyPatch.context() as patch:
             patch.setattr(executor, "replay_chunk", replay_once)
             yield
 

@@ -6,6 +6,7 @@ The expected values are those that the releases computed; see corrected_runs.py.
 import json
 import shutil
 import warnings
+from contextlib import suppress
 
 import numpy as np
 import pytest
@@ -135,7 +136,8 @@ def test_unfinished_comparison_of_unknown_release_warns(name, change, tmp_path, 
     def run(**options):
         options |= {"stepsizes": [STEPSIZE], "steps": STEPS, "seeds": 9, "protocol": "grid"}
         recipe = RECIPES.get(name, RECIPES["unused"])
-        with warnings.catch_warnings(record=True, action="always") as caught:
+        recording = warnings.catch_warnings(record=True, action="always")
+        with recording as caught, suppress(KeyboardInterrupt):
             ag.compare(make_problem(name), "linear", [recipe], out=tmp_path / "c", **options)
         return [
             str(warning.message) for warning in caught if "release 0.1b" in str(warning.message)
@@ -144,8 +146,7 @@ def test_unfinished_comparison_of_unknown_release_warns(name, change, tmp_path, 
     with interrupted():
         run(threads=1)
     with interrupted():
-        warned = run(threads=1, resume=True)
-    assert not warned
+        assert not run(threads=1, resume=True)
     path = tmp_path / "c-unfinished/run.json"
     write_json(path, read_json(path) | {"schema_version": 3})  # as 5490280c and 414abba2 wrote
     assert [change in text for text in run(resume=True)] == ([True] if change else [])

@@ -1,6 +1,7 @@
 """A paper run continues with its stored settings, or says why it cannot."""
 
 import tomllib
+from contextlib import suppress
 from dataclasses import dataclass
 from typing import ClassVar
 
@@ -90,7 +91,7 @@ def test_a_run_from_before_a_correction_says_why_it_cannot_continue(folder, erro
 def test_an_interrupted_comparison_keeps_its_settings(tmp_path, error_line, interrupted):
     options = {"out": tmp_path / "run", "threads": 1}
     small = "mishchenko:until_time=10,seeds=3,rows=100,dim=5,batch=10,n_workers=4"
-    with interrupted():
+    with interrupted(), suppress(KeyboardInterrupt):
         papers.reproduce(small, **options)
     assert not (tmp_path / "run").exists()
     default = papers.MishchenkoLeastSquares.until_time  # naming a default gives it
