@@ -223,6 +223,7 @@ def _spend(seconds: float) -> None:
 def _replace_clock_and_cluster(scheduler: _Scheduler, costs: Costs) -> Iterator[None]:
     cluster = _Cluster(scheduler, costs)
     load = Replica.load
+    epoch = time.time() - scheduler.now
 
     def load_slowly(replica: Replica, job: messages.Assignment, *more: Any, **named: Any) -> None:
         _spend(len(job.differences) * costs.load)
@@ -232,6 +233,7 @@ def _replace_clock_and_cluster(scheduler: _Scheduler, costs: Costs) -> Iterator[
         mock.patch.object(Replica, "load", load_slowly),
         mock.patch.object(time, "monotonic", scheduler.get_time),
         mock.patch.object(time, "perf_counter", scheduler.get_time),
+        mock.patch.object(time, "time", lambda: epoch + scheduler.now),
         mock.patch.object(time, "sleep", scheduler.sleep),
         mock.patch.object(server, "ServerEndpoint", return_value=cluster),
         mock.patch("asgrad.serving._worker.job_exchange.ClusterConnection", return_value=cluster),

@@ -1,10 +1,12 @@
 """A local Ray for the whole module, and servers and workers that run in threads."""
 
+import importlib
 import os
 import subprocess
 import threading
 from concurrent.futures import Future
 from functools import partial
+from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
@@ -51,6 +53,23 @@ def threads():
 def serve(monkeypatch, threads, tmp_path):
     """Return a function that starts a server without Ray; see `in_process.start`."""
     return partial(in_process.start, monkeypatch, threads, tmp_path / "run")
+
+
+@pytest.fixture
+def virtual(monkeypatch):
+    """Return the module that runs a server and its workers in virtual time.
+
+    Use it wherever the result depends on how long steps take or on who arrives first.
+    """
+    monkeypatch.syspath_prepend(Path(__file__).parents[2])
+    return importlib.import_module("bench.own_loop.threads")
+
+
+@pytest.fixture
+def serve_loops(virtual, tmp_path):
+    """Return a function that serves a list of loops in virtual time, and returns the run."""
+    costs = virtual.Costs(latency=0.0005)
+    return partial(virtual.serve_threads, tmp_path / "run", costs=costs, stepsize=1.0)
 
 
 @pytest.fixture

@@ -2,8 +2,9 @@
 
 import copy
 import math
-import threading
 import time
+from contextlib import suppress
+from functools import partial
 
 import numpy as np
 import pytest
@@ -145,33 +146,32 @@ def test_any_scheduler_follows_the_progress(name):
 
 
 @pytest.mark.filterwarnings("ignore:.*The learning rate was 0")
-def test_waiting_worker_gets_the_final_model_and_the_straggler_is_damped(serve, threads):
-    finish, has_ended = serve(EXACT_DEFAULT, workers=2), threading.Event()
-    together = threading.Barrier(2)
+def test_waiting_worker_gets_the_final_model_and_the_straggler_is_damped(serve_loops):
+    seen = {}
 
-    def train(is_fast):
+    def fast():
         model, optimizer, step = make_loop(lr=0.0)
         with ag.join(model, optimizer, reseed=False) as worker:
-            together.wait(60)
-            for _ in range(40 if is_fast else 10):
-                step(0.002 if is_fast else 0.008)
-            if not is_fast:
-                while not (has_ended.is_set() and worker._state.run.status.share < 1):
-                    step(0.05)
-                share, optimizer.param_groups[0]["lr"] = worker._state.run.status.share, 1.0
-                for _ in range(16):
-                    step(0.005)
-                return share
-            has_ended.set()
+            for _ in range(40):
+                step(0.01)
             worker.wait()
-            return worker.done, model.weight.item()
+            seen["final"] = worker.done, model.weight.item()
 
-    fast, slow = threads.submit(train, True), threads.submit(train, False)
+    def slow():
+        model, optimizer, step = make_loop(lr=0.0)
+        with ag.join(model, optimizer, reseed=False) as worker:
+            while worker._state.run.status.share == 1:
+                step(0.04)
+            seen["share"] = worker._state.run.status.share
+            optimizer.param_groups[0]["lr"] = 1.0
+            for _ in range(16):
+                step(0.04)
+
     with pytest.warns(AsgradWarning, match="after a worker's loop had ended"):
-        final = finish().result.model.item()
-    assert fast.result(60) == (True, final)
-    assert 0.1 < slow.result(60) < 0.35
-    assert 0 < final <= 16 * slow.result(60) * 1.001
+        final = serve_loops([fast, slow], EXACT_DEFAULT, workers=2).result.model.item()
+    assert seen["final"] == (True, final)
+    assert seen["share"] == pytest.approx(1 / 5, abs=0.05)
+    assert 0 < final <= 16 * seen["share"] * 1.001
 
 
 def test_run_ends_when_every_worker_waits(serve):
@@ -184,30 +184,31 @@ def test_run_ends_when_every_worker_waits(serve):
     assert finish().status == "workers finished"
 
 
-def test_waiting_worker_gets_its_model_after_the_last_other_one_has_failed(serve, threads):
-    finish, together = serve(EXACT_DEFAULT, workers=2, worker_timeout=1.0), threading.Barrier(2)
+@pytest.mark.parametrize("n_steps", [15, 21], ids=["before its wait", "during its wait"])
+def test_waiting_worker_gets_its_model_after_the_last_other_one_has_failed(serve_loops, n_steps):
+    model, optimizer, step = make_loop()
+
+    def wait():
+        with ag.join(model, optimizer, reseed=False) as worker:
+            for _ in range(100):
+                step(0.002)
+            worker.wait()
+            assert worker.done
 
     def fail():
         model, optimizer, step = make_loop(lr=0.0)
-        with ag.join(model, optimizer, reseed=False) as worker:
-            together.wait(60)
-            while worker._state.run.status.share == 1:
+        with suppress(ZeroDivisionError), ag.join(model, optimizer, reseed=False):
+            for _ in range(n_steps):
                 step(0.01)
             raise ZeroDivisionError
 
-    failing, (model, optimizer, step) = threads.submit(fail), make_loop()
-    with ag.join(model, optimizer, reseed=False) as worker:
-        together.wait(60)
-        for _ in range(100):
-            step(0.002)
-        worker.wait()
-    assert isinstance(failing.exception(60), ZeroDivisionError)
-    assert (worker.done, model.weight.item()) == (True, finish().result.model.item())
+    run = serve_loops([wait, fail], EXACT_DEFAULT, workers=2)
+    assert [worker.state for worker in run.workers] == ["left", "failed"]
+    assert model.weight.item() == run.result.model.item() > 0
 
 
-def test_workers_whose_jobs_outlast_the_rounds_are_still_averaged(serve, threads, monkeypatch):
+def test_workers_whose_jobs_outlast_the_rounds_are_still_averaged(serve_loops, monkeypatch):
     monkeypatch.setattr(Pacer, "get_shortest_job", lambda *_: 0.2)  # as if encoding took 22 ms
-    finish = serve(EXACT_DEFAULT, workers=2, until_time=3.0)
 
     def train(delay):
         model, optimizer, step = make_loop()
@@ -216,10 +217,9 @@ def test_workers_whose_jobs_outlast_the_rounds_are_still_averaged(serve, threads
             while not worker.done:
                 step(0.002)
 
-    other = threads.submit(train, 0.1)
-    train(0.0)
-    other.result(60)
-    assert np.median(finish().trace.contributions.weight) == pytest.approx(0.5, abs=0.15)
+    loops = [partial(train, 0.0), partial(train, 0.1)]
+    run = serve_loops(loops, EXACT_DEFAULT, workers=2, until_time=3.0)
+    assert np.median(run.trace.contributions.weight) == pytest.approx(0.5, abs=0.15)
 
 
 def test_batch_norm_statistics_advance_in_overlapped_rounds(serve):
@@ -276,7 +276,7 @@ def test_a_budget_of_default_rounds_is_stated_in_optimizer_steps(tmp_path):
     open_run("f", DEFAULT_RECIPE, steps=12)
 
 
-def test_run_ends_if_ringleader_lacks_a_worker_that_has_finished(serve, threads):
+def test_run_ends_if_ringleader_lacks_a_worker_that_has_finished(serve_loops):
     def train(n_steps):
         with ag.join(torch.nn.Linear(1, 1), reseed=False) as worker:
             while not worker.done and (n_steps := n_steps - 1):
@@ -284,8 +284,6 @@ def test_run_ends_if_ringleader_lacks_a_worker_that_has_finished(serve, threads)
                 worker.step()
             worker.wait(early_stop=True)
 
-    result = serve("ringleader+local-steps:n=2", workers=2, until_time=30)
-    other = threads.submit(train, 31)
-    train(10**6)
-    other.result(60)
-    assert result().status == "workers finished"
+    loops = [partial(train, 31), partial(train, 10**6)]
+    run = serve_loops(loops, "ringleader+local-steps:n=2", workers=2, until_time=30)
+    assert run.status == "workers finished"

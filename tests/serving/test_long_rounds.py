@@ -1,10 +1,8 @@
 """Rounds of many steps, with the real server and workers in virtual time."""
 
-import importlib
 import time
 from dataclasses import replace
 from functools import partial
-from pathlib import Path
 
 import numpy as np
 import pytest
@@ -35,16 +33,14 @@ def walk(slowdown, positions):
 
 
 @pytest.fixture
-def serve(monkeypatch, tmp_path):
+def serve(virtual, tmp_path):
     """Return a function for a run of `walk`, and the speed of the model relative to worker 0."""
-    monkeypatch.syspath_prepend(Path(__file__).parents[2])
-    threads = importlib.import_module("bench.own_loop.threads")
 
     def serve(slowdowns, costs, until_time=12.0, **options):
         logs = [[] for _ in slowdowns]
         loops = [partial(walk, *pair) for pair in zip(slowdowns, logs, strict=True)]
-        run = threads.serve_threads(
-            tmp_path, loops, costs=threads.Costs(**costs), until_time=until_time, decay=0, **options
+        run = virtual.serve_threads(
+            tmp_path, loops, costs=virtual.Costs(**costs), until_time=until_time, decay=0, **options
         )
         positions = [position for progress, position in logs[0] if 0.5 < progress < 1]
         return run, -np.polyfit(np.arange(len(positions)), positions, 1)[0]

@@ -1,10 +1,8 @@
 """The gradient correction of `own_data`, with the real server and workers in virtual time."""
 
-import importlib
 import math
 import time
 from functools import partial
-from pathlib import Path
 
 import numpy as np
 import pytest
@@ -25,14 +23,12 @@ OPTIMUM = 0.75  # of the sum of both losses
 
 
 @pytest.fixture
-def serve(monkeypatch, tmp_path_factory):
+def serve(virtual, tmp_path_factory):
     """Return a function that runs loops with `own_data` for `until_time` virtual seconds."""
-    monkeypatch.syspath_prepend(Path(__file__).parents[2])
-    threads = importlib.import_module("bench.own_loop.threads")
 
     def serve(loops, until_time=2.0, out=None, own_data=True, **options):
         out = out or tmp_path_factory.mktemp("run")
-        return threads.serve_threads(
+        return virtual.serve_threads(
             out, loops, until_time=until_time, own_data=own_data, **options
         )
 

@@ -102,12 +102,13 @@ def test_worker_and_summary_name_the_shortfall(name, serve, caplog, tmp_path):
 
 
 @pytest.mark.filterwarnings("ignore::asgrad.errors.AsgradWarning")
-def test_time_that_passes_without_workers_is_not_training(serve):
-    finish = serve(EVERY_STEP, until_time=2.0)
-    model, optimizer, step = make_loop()
-    with ag.join(model, optimizer):
-        step()
-    run = finish()
+def test_time_that_passes_without_workers_is_not_training(serve_loops):
+    def train():
+        model, optimizer, step = make_loop()
+        with ag.join(model, optimizer):
+            step(0.01)
+
+    run = serve_loops([train], EVERY_STEP, workers=1, until_time=2.0)
     assert run.status == "time"
     assert ["of the budget" in text for text in run.warnings] == [True]
 

@@ -90,12 +90,16 @@ def test_unreported_training_is_sent_at_exit(serve):
         np.testing.assert_allclose(x, 1 - 0.9**7, rtol=1e-5)
 
 
-def test_unreported_training_survives_the_end_of_the_run(serve, caplog):
-    result, model = serve(until_time=0.05, worker_timeout=0.2), make_model()
-    with ag.join(model):
-        backward(model)
-        update_by_hand(model)
-        result()
+def test_unreported_training_survives_the_end_of_the_run(serve_loops, caplog):
+    model = make_model()
+
+    def train():
+        with ag.join(model):
+            backward(model)
+            update_by_hand(model)
+            time.sleep(10)
+
+    serve_loops([train], "sync+local-steps:n=3", workers=1, until_time=1.0, worker_timeout=2.0)
     np.testing.assert_allclose(model.x.detach(), 0.1)
     assert "the model keeps it" in caplog.text
 
