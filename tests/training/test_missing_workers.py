@@ -5,6 +5,7 @@ from __future__ import annotations
 import threading
 import time
 import warnings
+from collections import Counter
 
 import pytest
 
@@ -37,18 +38,25 @@ class FailsOnWorkerOne(ag.Problem):
         return x
 
 
-def fail():
-    raise OSError("disk failed")
-
-
 @pytest.mark.parametrize(
     ("method", "workers"),
     [("pure", ag.Threads()), ("pure", ag.Virtual("fixed")), ("ad-psgd:complete", ag.Threads())],
 )
 def test_failed_worker_is_in_result_summary_and_warning(method, workers):
+    failed, later = [], Counter()
+
+    def fail():
+        failed.append(True)
+        raise OSError("disk failed")
+
+    def on_arrival(job):
+        later[job.worker] += len(failed) > ag.Threads().restarts
+
+    options = {"workers": workers, "until_time": 600.0, "evaluate_every": 0.05}
+    options |= {"on_arrival": on_arrival, "on_evaluation": lambda: min(later[0], later[2]) > 20}
     with pytest.warns(AsgradWarning, match="without the data of worker 1 .*OSError: disk failed"):
-        run = ag.train(FailsOnWorkerOne(fail), method, 0.1, workers=workers, steps=200)
-    assert (run.status, run.missing_workers) == ("steps", [1])
+        run = ag.train(FailsOnWorkerOne(fail), method, 0.1, **options)
+    assert (run.status, run.missing_workers) == ("callback", [1])
     assert repr(run).endswith("; ended without the data of worker 1>")
 
 

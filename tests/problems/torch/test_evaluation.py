@@ -558,7 +558,7 @@ def test_gradient_error_names_worker_and_draw(module, loss, options, message, er
         )
         assert f"the gradient of {where}" in text
         assert text.endswith(f"failed: {message}")
-    run = ag.train(problem, ag.methods.Pure(), 0.1, steps=60)
+    run = ag.train(problem, ag.methods.Sync(), 0.1, steps=30)  # worker 0 cannot take all steps
     assert run.failures
     assert all(failure.startswith(where) for failure in run.failures)
     assert all(failure.endswith(f": {message}") for failure in run.failures)

@@ -204,7 +204,8 @@ def test_only_adapters_are_trained_and_saved(tmp_path):
     problem = TorchProblem(adapted(0), CROSS, DATA, n_workers=2, batch=8)
     assert problem.dim == 12 * 2
     checkpoints = ag.Checkpoints(tmp_path)
-    run = ag.train(problem, "pure+adam", 0.05, steps=30, checkpoints=checkpoints)
+    workers = ag.Virtual("fixed")  # the loss depends on the order of the gradients
+    run = ag.train(problem, "pure+adam", 0.05, workers=workers, steps=30, checkpoints=checkpoints)
     sizes = [file.stat().st_size for file in tmp_path.rglob("*") if file.is_file()]
     assert 24 * 4 * 3 < sum(sizes) < 50_000  # with Adam's two moments
     assert run.loss[-1] < run.loss[0]

@@ -265,7 +265,8 @@ def test_hanging_node_is_dropped_after_timeout():
 
 @pytest.mark.parametrize("text", ["dsgt:atc=true", "d-psgd", "ad-psgd"])
 def test_nonfinite_gradient_stops_run_before_update(text):
-    run = ag.train(Plain(Once((2, 5), result=np.full(DIM, np.nan))), text, GAMMA, steps=1000)
+    problem = Plain(Once((2, 5), result=np.full(DIM, np.nan)))
+    run = ag.train(problem, text, GAMMA, until_time=60.0)
     assert (run.status, run.n_nonfinite) == ("diverged", 1)
     assert run.failures == [
         "worker 2, draw 5: the gradient or its encoding contains NaN or infinity"

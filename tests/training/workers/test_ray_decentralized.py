@@ -111,13 +111,14 @@ def test_dead_actor_is_replaced(fake):
         seen.append(step)
         if len(seen) in (3, 6):
             fake.actors[6 - len(seen)].die()
+        return len(seen) >= 9
 
     options = {"workers": ag.Ray(), "evaluate_every": 0.05, "on_evaluation": callback}
-    run = ag.train(NOISY, "dsgt", GAMMA, steps=1500, **options)
-    assert (run.status, run.trace.n_steps, len(run.failures)) == ("steps", 1500, 2)
+    run = ag.train(NOISY, "dsgt", GAMMA, until_time=60.0, **options)
+    assert (run.status, len(run.failures)) == ("callback", 2)
     assert len(fake.actors) == N + 2
     assert (np.diff(run.steps) > 0).all()
-    assert_array_equal(ag.train(NOISY, "dsgt", GAMMA, steps=1500).model, run.model)
+    assert_array_equal(ag.train(NOISY, "dsgt", GAMMA, steps=run.trace.n_steps).model, run.model)
     assert_replays(run, NOISY)
 
 

@@ -106,16 +106,19 @@ def test_unreachable_actor_does_not_use_up_restarts(fake):
 )
 def test_broken_process_is_replaced(method, message, n_failures, fake):
     """After one error, every gradient in that actor fails."""
-    broken = []
+    broken, is_back = [], threading.Event()
 
     def fault(worker, draw):
         if (worker, draw) == (1, 5) and not broken:
             broken.append(threading.current_thread())
         if threading.current_thread() in broken:
             raise RuntimeError(message)
+        if worker == 1 and draw >= 40:
+            is_back.set()
 
-    run = ag.train(Centers(fault), method, 0.1, workers=ag.Ray(), steps=200)
-    assert (run.status, run.missing_workers, len(fake.actors)) == ("steps", [], 3)
+    limits = {"until_time": 60.0, "evaluate_every": 0.05, "on_evaluation": is_back.is_set}
+    run = ag.train(Centers(fault), method, 0.1, workers=ag.Ray(), **limits)
+    assert (run.status, run.missing_workers, len(fake.actors)) == ("callback", [], 3)
     assert [text.split(": ", 1)[1] for text in run.failures] == [
         f"RuntimeError: {message}"
     ] * n_failures

@@ -148,9 +148,21 @@ def interrupt_when(condition):
     return callback
 
 
-def train(problem, method, workers, on_arrival=None, on_open=None, **options):
-    """Train from a vector of ones, then check the job accounting and the exact replay."""
+def count(jobs, worker, status=None):
+    """Return how many `jobs` belong to `worker`, and have `status` if it is given."""
+    return sum(job.worker == worker and status in (None, job.status) for job in jobs)
+
+
+def train(problem, method, workers, on_arrival=None, on_open=None, until=None, **options):
+    """Train from a vector of ones, then check the job accounting and the exact replay.
+
+    With `until`, the run is interrupted once `until(account)` holds. A number of steps does not
+    ensure that a given worker gets anywhere, because the others can take them all.
+    """
     start = np.ones(problem.dim)
+    if until:
+        on_arrival = interrupt_when(lambda job: until(account))
+        options["until_time"] = 60.0
     account = Account(problem.n_workers, on_arrival)
 
     def opened(session):
@@ -466,8 +478,13 @@ def test_jobs_of_offline_worker_are_reassigned(method, kind):
 
 def test_worker_is_dropped_after_repeated_failures(kind):
     problem = Faulty(always={2: "raise"})
-    run, counts = train(problem, ag.methods.Pure(), kind(restarts=1), steps=40)
-    assert (run.status, run.missing_workers) == (StopReason.STEPS, [2])
+
+    def others_went_on(account):
+        n_arrived = min(count(account.arrived, worker) for worker in (0, 1))
+        return count(account.given, 2, JobStatus.LOST) >= 2 and n_arrived >= 20
+
+    run, counts = train(problem, ag.methods.Pure(), kind(restarts=1), until=others_went_on)
+    assert (run.status, run.missing_workers) == (StopReason.INTERRUPTED, [2])
     assert counts[JobStatus.LOST] == 2
     stuck, counts = train(problem, ag.methods.Sync(), kind(restarts=2), steps=40)
     assert (stuck.status, stuck.missing_workers) == (StopReason.TOO_FEW_WORKERS, [2])
@@ -525,12 +542,16 @@ def test_too_many_nonfinite_gradients_mean_divergence(kind):
 
 
 def test_slowdown_lengthens_jobs(real):
-    run, _ = train(Faulty(), ag.methods.Pure(), real(slowdown=[1.0, 1.0, 20.0]), steps=400)
+    def has_timings(account):
+        return count(account.arrived, 2) >= 5 and count(account.arrived, 0) >= 50
+
+    workers = real(slowdown=[1.0, 1.0, 20.0])
+    run, _ = train(Faulty(), ag.methods.Pure(), workers, until=has_timings)
     took = run.trace.jobs.arrival_time - run.trace.jobs.start_time
     done = run.trace.jobs.fate == JobStatus.APPLIED
     slow = done & (run.trace.jobs.worker == 2)
     fast = done & (run.trace.jobs.worker == 0)
-    assert slow.sum() >= 1
+    assert run.status == StopReason.INTERRUPTED
     assert np.median(took[slow]) > 4 * np.median(took[fast])
 
 
@@ -552,8 +573,12 @@ def test_interrupted_run_resumes(kind, tmp_path):
 
 def test_backend_is_reusable_while_old_job_runs(real):
     workers = real()
-    run, _ = train(Faulty({(1, 1): 2.0}), ag.methods.Pure(), workers, steps=20)
-    assert run.status == StopReason.STEPS
+
+    def has_given_the_job(account):
+        return count(account.given, 1) == 2 and len(account.arrived) >= 20
+
+    run, _ = train(Faulty({(1, 1): "hang"}), ag.methods.Pure(), workers, until=has_given_the_job)
+    assert run.status == StopReason.INTERRUPTED
     late = (run.trace.jobs.worker == 1) & (run.trace.jobs.draw == 1)
     assert run.trace.jobs.fate[late] == JobStatus.IN_FLIGHT
     run, _ = train(Faulty(dim=7), ag.methods.Sync(), workers, steps=20)
