@@ -21,12 +21,13 @@ N_KILLS = 100
 @pytest.mark.soak
 @pytest.mark.skipif(sys.platform != "linux" or os.geteuid() != 0, reason="needs root on Linux")
 @pytest.mark.parametrize(
-    "options", [[], ["--method", "rounds:seconds=0.1", "--lr", "1"]], ids=["default", "waiting"]
+    "options", [[], ["--method", "rounds:seconds=0.1"]], ids=["default", "waiting"]
 )
 def test_no_update_is_lost_or_applied_twice(tmp_path, options):
     isolate = ["unshare", "--net", "--mount", "--pid", "--fork", "--mount-proc", "--kill-child"]
     script = Path(__file__).with_name("hosts.py")
-    command = [*isolate, sys.executable, script, tmp_path, str(N_KILLS), *options]
+    # An explicit rate turns off the adaptation to long rounds, which scales the updates.
+    command = [*isolate, sys.executable, script, tmp_path, str(N_KILLS), "--lr", "1", *options]
     subprocess.run(command, check=True, timeout=1500)
 
     folder = tmp_path / "run"

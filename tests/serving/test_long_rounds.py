@@ -36,9 +36,9 @@ def walk(slowdown, positions):
 def serve(virtual, tmp_path):
     """Return a function for a run of `walk`, and the speed of the model relative to worker 0."""
 
-    def serve(slowdowns, costs, until_time=12.0, **options):
+    def serve(slowdowns, costs, until_time=12.0, loop=walk, **options):
         logs = [[] for _ in slowdowns]
-        loops = [partial(walk, *pair) for pair in zip(slowdowns, logs, strict=True)]
+        loops = [partial(loop, *pair) for pair in zip(slowdowns, logs, strict=True)]
         run = virtual.serve_threads(
             tmp_path, loops, costs=virtual.Costs(**costs), until_time=until_time, decay=0, **options
         )
@@ -106,6 +106,32 @@ def test_first_long_rounds_have_no_momentum(serve):
     assert run.workers[0].n_adapted
     assert not any(worker.momentum for worker in run.workers)
     assert describe_rounds(run.workers)[0].endswith("were adapted to fast steps.")
+
+
+@pytest.mark.parametrize("pause", [0.0, 1.0])
+def test_long_rounds_recover_from_a_failed_worker(serve, monkeypatch, pause):
+    step = ag.serving.Worker.step
+    failed = []
+
+    def fail_once(worker):
+        if worker.index == 2 and worker.progress > 0.25 and not failed:
+            failed.append(worker._state.run.status.momentum)
+            raise ZeroDivisionError
+        step(worker)
+
+    def walk_again(slowdown, positions):
+        try:
+            walk(slowdown, positions)
+        except ZeroDivisionError:
+            time.sleep(pause)
+            walk(slowdown, positions)
+
+    monkeypatch.setattr(ag.serving.Worker, "step", fail_once)
+    run, speed = serve((1, 1, 1), SLOW_EXCHANGE, until_time=20.0, loop=walk_again)
+    assert failed[0] > 0
+    assert [worker.n_joined for worker in run.workers] == [1, 1, 2]
+    assert speed == pytest.approx(3**0.5, rel=0.05)
+    assert verify_served_run(run.folder)[-1] == run.trace.n_steps
 
 
 def test_worker_with_costly_exchanges_keeps_up(serve, monkeypatch):
