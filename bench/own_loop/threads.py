@@ -52,6 +52,7 @@ class _Scheduler:
 
     def __init__(self) -> None:
         self.now = 1000.0
+        self._epoch = time.time() - self.now
         self._waiting: list[tuple[Callable[[], float], threading.Event]] = []
         self._errors: list[BaseException] = []
         self._is_over = threading.Event()
@@ -59,6 +60,10 @@ class _Scheduler:
     def get_time(self) -> float:
         """Replace `time.monotonic`."""
         return self.now
+
+    def get_date(self) -> float:
+        """Replace `time.time`."""
+        return self._epoch + self.now
 
     def wait(self, get_end: Callable[[], float]) -> None:
         """Let other threads run until the time `get_end()`, which they may bring forward."""
@@ -223,7 +228,6 @@ def _spend(seconds: float) -> None:
 def _replace_clock_and_cluster(scheduler: _Scheduler, costs: Costs) -> Iterator[None]:
     cluster = _Cluster(scheduler, costs)
     load = Replica.load
-    epoch = time.time() - scheduler.now
 
     def load_slowly(replica: Replica, job: messages.Assignment, *more: Any, **named: Any) -> None:
         _spend(len(job.differences) * costs.load)
@@ -233,7 +237,7 @@ def _replace_clock_and_cluster(scheduler: _Scheduler, costs: Costs) -> Iterator[
         mock.patch.object(Replica, "load", load_slowly),
         mock.patch.object(time, "monotonic", scheduler.get_time),
         mock.patch.object(time, "perf_counter", scheduler.get_time),
-        mock.patch.object(time, "time", lambda: epoch + scheduler.now),
+        mock.patch.object(time, "time", scheduler.get_date),
         mock.patch.object(time, "sleep", scheduler.sleep),
         mock.patch.object(server, "ServerEndpoint", return_value=cluster),
         mock.patch("asgrad.serving._worker.job_exchange.ClusterConnection", return_value=cluster),
