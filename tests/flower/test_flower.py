@@ -157,7 +157,7 @@ def test_replay_rejects_other_stepsize_or_recipe(tmp_path, error_line):
 
 def test_trace_without_updates_serves_as_worker_times(tmp_path, error_line):
     nodes = {"most_bytes": 7 * 8 * 5}  # five models
-    run = run_flower(federation(), folder=tmp_path, jobs=9, nodes=nodes).run
+    run = run_flower(federation(), "sync", folder=tmp_path, jobs=9, nodes=nodes).run
     assert run.trace.header.gradients == "not kept"
     assert not (tmp_path / "deltas").exists()
     trace, problem = run.trace, ag.problems.Remote(START, 3)
