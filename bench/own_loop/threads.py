@@ -61,7 +61,7 @@ class _Scheduler:
         """Replace `time.monotonic`."""
         return self.now
 
-    def get_date(self) -> float:
+    def get_unix_time(self) -> float:
         """Replace `time.time`."""
         return self._epoch + self.now
 
@@ -237,7 +237,7 @@ def _replace_clock_and_cluster(scheduler: _Scheduler, costs: Costs) -> Iterator[
         mock.patch.object(Replica, "load", load_slowly),
         mock.patch.object(time, "monotonic", scheduler.get_time),
         mock.patch.object(time, "perf_counter", scheduler.get_time),
-        mock.patch.object(time, "time", scheduler.get_date),
+        mock.patch.object(time, "time", scheduler.get_unix_time),
         mock.patch.object(time, "sleep", scheduler.sleep),
         mock.patch.object(server, "ServerEndpoint", return_value=cluster),
         mock.patch("asgrad.serving._worker.job_exchange.ClusterConnection", return_value=cluster),

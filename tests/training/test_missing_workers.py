@@ -50,7 +50,8 @@ def test_failed_worker_is_in_result_summary_and_warning(method, workers):
         raise OSError("disk failed")
 
     def on_arrival(job):
-        later[job.worker] += len(failed) > ag.Threads().restarts
+        if len(failed) > ag.Threads().restarts:  # worker 1 has been dropped
+            later[job.worker] += 1
 
     options = {"workers": workers, "until_time": 600.0, "evaluate_every": 0.05}
     options |= {"on_arrival": on_arrival, "on_evaluation": lambda: min(later[0], later[2]) > 20}

@@ -157,7 +157,7 @@ def train(problem, method, workers, on_arrival=None, on_open=None, until=None, *
     """Train from a vector of ones, then check the job accounting and the exact replay.
 
     With `until`, the run is interrupted once `until(account)` holds. A number of steps does not
-    ensure that a given worker gets anywhere, because the others can take them all.
+    ensure that a given worker takes part, because the others can take all of them.
     """
     start = np.ones(problem.dim)
     if until:
@@ -479,11 +479,11 @@ def test_jobs_of_offline_worker_are_reassigned(method, kind):
 def test_worker_is_dropped_after_repeated_failures(kind):
     problem = Faulty(always={2: "raise"})
 
-    def others_went_on(account):
+    def others_continued(account):
         n_arrived = min(count(account.arrived, worker) for worker in (0, 1))
         return count(account.given, 2, JobStatus.LOST) >= 2 and n_arrived >= 20
 
-    run, counts = train(problem, ag.methods.Pure(), kind(restarts=1), until=others_went_on)
+    run, counts = train(problem, ag.methods.Pure(), kind(restarts=1), until=others_continued)
     assert (run.status, run.missing_workers) == (StopReason.INTERRUPTED, [2])
     assert counts[JobStatus.LOST] == 2
     stuck, counts = train(problem, ag.methods.Sync(), kind(restarts=2), steps=40)
