@@ -4,20 +4,23 @@ BIN := .venv/bin
 # Test files are distributed over at most four processes; more would need too much memory.
 PARALLEL := -n logical --maxprocesses 4 --dist loadgroup --no-loadscope-reorder
 
-.PHONY: compare test test-slow test-compat test-all test-bounds test-lowest test-windows check \
+.PHONY: compare test lint test-slow test-compat test-all test-bounds test-lowest test-windows check \
 	docs outputs words tables elastic soak bench clean same-python
 
 ## Compare six methods on the bundled digits; write figures and tables to runs/compare.
 compare: .venv/installed
 	$(BIN)/asgrad compare --preset first-run
 
-## Lint, types, import contracts and the quick tests of every package.
+## The quick tests of every package.
 test: .venv/installed-for-tests
+	$(BIN)/pytest $(PARALLEL) --quick -m 'not (slow or compat or soak)'
+
+## Style, types and import contracts.
+lint: .venv/installed-for-tests
 	$(BIN)/ruff check .
 	$(BIN)/ruff format --check .
 	$(BIN)/mypy
 	$(BIN)/lint-imports
-	$(BIN)/pytest $(PARALLEL) --quick -m 'not (slow or compat or soak)'
 
 ## Real Ray, Flower, the browser, the code in the docs and other long tests.
 test-slow: .venv/installed-for-tests
@@ -30,7 +33,8 @@ test-compat: .venv/installed-for-tests
 ## All three suites; no test is in more than one.
 test-all: test test-slow test-compat
 
-check: test-all
+## The linters and all three suites.
+check: lint test-all
 
 ## Build the documentation in build/docs; warnings are errors.
 docs: .venv/installed-for-tests

@@ -25,10 +25,9 @@ def cpu_count() -> int:
 
     ``joblib.cpu_count`` is not used: it rounds a fractional quota up, and is slow to import.
     """
-    try:
+    count = os.cpu_count() or 1
+    if hasattr(os, "sched_getaffinity"):  # not on macOS and Windows
         count = len(os.sched_getaffinity(0))
-    except AttributeError:  # not available on every platform
-        count = os.cpu_count() or 1
     with suppress(OSError, ValueError):  # no cgroup, or "max" (no limit)
         quota, period = Path("/sys/fs/cgroup/cpu.max").read_text("ascii").split()
         count = min(count, max(1, round(int(quota) / int(period))))

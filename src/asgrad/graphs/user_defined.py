@@ -93,6 +93,7 @@ class Weighted(Graph):
     def __post_init__(self) -> None:
         given = self.weights
         given = given.toarray() if hasattr(given, "toarray") else given
+        numbers: np.ndarray
         try:
             numbers = np.zeros(()) if np.iscomplexobj(given) else np.asarray(given, np.float64)
         except (TypeError, ValueError, OverflowError):
