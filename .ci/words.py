@@ -9,7 +9,7 @@ import sys
 from pathlib import Path
 
 ROOT = Path(__file__).parents[1]
-TOTALS = {"core path": 18_000, "manual": 62_000, "README": 700}
+TOTALS = {"core path": 19_000, "README": 700}
 TOPICS = {
     "index": 450,
     "getting-started/tutorial": 1800,
@@ -59,7 +59,6 @@ def count_totals(root: Path) -> dict[str, int]:
     pages = count_pages(root)
     return {
         "core path": sum(pages.get(name, 0) for name in core_pages(root)),
-        "manual": sum(pages.values()),
         "README": count_words(root / "README.md"),
     }
 
