@@ -10,6 +10,7 @@ from contextlib import suppress
 from numbers import Integral, Real
 from typing import Any
 
+from asgrad._utils._defaults import is_default
 from asgrad._utils.subclasses import get_base_package, has_inherited_name
 
 LEGACY = "_is_legacy"
@@ -28,16 +29,30 @@ def split(text: str, separator: str) -> list[str]:
     return [*segments, text[start:]]
 
 
-def label(component: object) -> str:
-    """Return an object's name and non-default parameters as a string, such as "top-k:k=10"."""
+def label(component: object, *, given: bool = False) -> str:
+    """Return an object's name and non-default parameters as a string, such as "top-k:k=10".
+
+    With `given`, it also has the main parameters that the user set to their default values.
+    """
     name = label_name(component)
     parameters = [
-        f"{field.name}={format_value(value)}"
+        f"{field.name}={format_value(getattr(component, field.name))}"
         for field in get_fields(component)
         if field.name != "name"
-        and (value := getattr(component, field.name)) != field_default(field)
+        and (
+            getattr(component, field.name) != field_default(field)
+            or (given and is_given(component, field.name))
+        )
     ]
     return f"{name}:{','.join(parameters)}" if parameters else name
+
+
+def is_given(component: object, name: str) -> bool:
+    """Return True if `component` has a field `name` that the user is known to have set."""
+    field = next((field for field in get_fields(component) if field.name == name), None)
+    if field is None or is_default(value := getattr(component, name)):
+        return False
+    return is_default(field.default) or bool(value != field_default(field))
 
 
 def label_name(component: object) -> str:

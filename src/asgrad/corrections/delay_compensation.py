@@ -9,6 +9,7 @@ from typing import ClassVar
 
 import numpy as np
 
+from asgrad._utils._defaults import DefaultFloat
 from asgrad.corrections.base import Correction
 from asgrad.errors import check_decay, check_positive
 from asgrad.kernels import inlined
@@ -60,7 +61,7 @@ class DelayCompensation(Correction):
     that uses it.
     """
 
-    strength: float = 0.04
+    strength: float = DefaultFloat(0.04)
     decay: float | None = None
 
     name: ClassVar[str] = "delay-compensation"

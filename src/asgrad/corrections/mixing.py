@@ -8,6 +8,7 @@ from typing import ClassVar
 
 import numpy as np
 
+from asgrad._utils._defaults import DefaultFloat
 from asgrad.corrections.base import Correction
 from asgrad.errors import check_positive
 from asgrad.kernels import inlined
@@ -44,7 +45,7 @@ class Mixing(Correction):
     the gradient of the local regularizer (ρ/2) ‖x − x_read‖² is 0.
     """
 
-    local_stepsize: float = 0.1
+    local_stepsize: float = DefaultFloat(0.1)
 
     name: ClassVar[str] = "mixing"
     reference: ClassVar[str] = "FedAsync, arXiv 1903.03934"

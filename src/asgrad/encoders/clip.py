@@ -9,6 +9,7 @@ from typing import ClassVar
 
 import numpy as np
 
+from asgrad._utils._defaults import DefaultFloat
 from asgrad.encoders.base import Encoder
 from asgrad.errors import check_positive
 from asgrad.kernels import inlined
@@ -49,7 +50,7 @@ class Clip(Encoder):
     Clipped asynchronous SGD, arXiv 2606.13287. Deviations: none.
     """
 
-    threshold: float = 1.0
+    threshold: float = DefaultFloat(1.0)
 
     name: ClassVar[str] = "clip"
     reference: ClassVar[str] = "arXiv 2606.13287"

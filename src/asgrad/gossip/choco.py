@@ -14,6 +14,7 @@ import numpy as np
 
 from asgrad._compat.class_members import renamed_members
 from asgrad._compat.parameters import renamed_keywords
+from asgrad._utils._defaults import DefaultFloat
 from asgrad.encoders import Drops, Encoder
 from asgrad.encoders.chained import chain_stages
 from asgrad.encoders.sparse import Sparse
@@ -66,7 +67,7 @@ class Choco(Gossip):
     previous round, so that communication overlaps with computation, and it starts at x_0.
     """
 
-    share: float = 0.5
+    share: float = DefaultFloat(0.5)
 
     name: ClassVar[str] = "choco"
     reference: ClassVar[str] = "arXiv 1902.00340"

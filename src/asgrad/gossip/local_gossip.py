@@ -7,6 +7,7 @@ from dataclasses import dataclass
 from typing import Any, ClassVar
 
 from asgrad._compat.parameters import renamed_keywords
+from asgrad._utils._defaults import DefaultInt
 from asgrad.errors import check_integer
 from asgrad.gossip.base import Gossip, get_network, plain_step
 from asgrad.theorems import Theorem, drifting
@@ -36,7 +37,7 @@ class LocalGossip(Gossip):
     """
 
     graph: Any = "complete"
-    every: int = 10
+    every: int = DefaultInt(10)
 
     name: ClassVar[str] = "local-gossip"
     strays_by_steps: ClassVar[bool] = True

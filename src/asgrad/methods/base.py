@@ -11,7 +11,7 @@ so its decisions must be a deterministic function of the seed and the events.
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from types import MappingProxyType
 from typing import ClassVar, NamedTuple
 
@@ -141,10 +141,11 @@ class AnyMethod(HasTheorems, ABC):
         """Describe the parameter values that are derived from `n_workers`; empty if none."""
         return ""
 
-    def tuning_range(self, n_workers: int) -> TuningRange | None:
+    def tuning_range(self, n_workers: int) -> TuningRange | Sequence[TuningRange] | None:
         """Return the main parameter and the values that `compare` tries with `n_workers` workers.
 
         The result is None if the method has no such parameter (the default) or the user has set it.
+        Several ranges are tuned together.
         """
         return None
 

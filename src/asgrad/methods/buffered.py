@@ -8,6 +8,7 @@ from typing import ClassVar
 
 import numpy as np
 
+from asgrad._utils._defaults import DefaultInt
 from asgrad.errors import check_integer
 from asgrad.kernels import compiled
 from asgrad.methods.base import RULE, CompiledMethod, MethodInit, check_at_most
@@ -53,7 +54,7 @@ class Buffered(CompiledMethod):
     are not resampled; staleness weighting is a separate stepsize rule.
     """
 
-    size: int = 10
+    size: int = DefaultInt(10)
     concurrency: int | None = None
 
     name: ClassVar[str] = "buffered"

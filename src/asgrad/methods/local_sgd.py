@@ -9,6 +9,7 @@ from typing import ClassVar
 
 import numpy as np
 
+from asgrad._utils._defaults import DefaultInt
 from asgrad.errors import AsgradError, check_integer
 from asgrad.kernels import compiled, inlined
 from asgrad.methods.base import RULE, CompiledMethod, MethodInit
@@ -97,7 +98,7 @@ class LocalSGD(CompiledMethod):
     unusually fast job does not make all other workers appear slow.
     """
 
-    n: int = 50
+    n: int = DefaultInt(50)
     least: int = 5
 
     name: ClassVar[str] = "local-sgd"

@@ -10,6 +10,7 @@ from typing import ClassVar
 
 import numpy as np
 
+from asgrad._utils._defaults import DefaultFloat
 from asgrad.errors import AsgradError, as_number, check_integer, safe_ndim
 from asgrad.kernels import compiled, inlined
 from asgrad.kernels.timestamps import is_later
@@ -121,7 +122,7 @@ class MindFlayer(CompiledMethod):
     estimated.
     """
 
-    allotted: float | Sequence[float] = math.inf
+    allotted: float | Sequence[float] = DefaultFloat(math.inf)
     trials: int | None = None
     success: float | Sequence[float] | None = None
 

@@ -8,6 +8,7 @@ from typing import ClassVar
 
 import numpy as np
 
+from asgrad._utils._defaults import DefaultInt
 from asgrad.errors import check_integer
 from asgrad.kernels import compiled
 from asgrad.methods.base import RULE, CompiledMethod, MethodInit
@@ -61,7 +62,7 @@ class SSP(CompiledMethod):
     description, not from its paper. Workers always read the current model, never a cached one.
     """
 
-    staleness: int = 3
+    staleness: int = DefaultInt(3)
 
     name: ClassVar[str] = "ssp"
     reference: ClassVar[str] = "stale synchronous parallel"

@@ -10,6 +10,7 @@ from typing import ClassVar
 
 import numpy as np
 
+from asgrad._utils._defaults import DefaultInt
 from asgrad.errors import AsgradError, check_flag, check_integer, check_positive, short_repr
 from asgrad.kernels import compiled, inlined, noinline
 from asgrad.methods.base import RULE, CompiledMethod, MethodInit, check_at_most
@@ -385,7 +386,7 @@ class TimedRounds(CompiledMethod):
     grace: float | None = None
     max_delay: int = 4
     weights: str = "uniform"
-    steps: int = 10
+    steps: int = DefaultInt(10)
     first: int = 2
     communication: float = 0.2
     stretch: float = 4.0

@@ -35,28 +35,47 @@ def choose_tuning_range(
     """
     chosen = None
     for component in components:
-        is_legacy_part = hasattr(component, LEGACY) and not isinstance(component, AnyMethod)
-        if is_legacy_part or not declares_range(component):
-            continue
-        caller = type(component).__name__
-        check_parameters(caller, "tuning_range", component.tuning_range, "n_workers")
-        declared = component.tuning_range(n_workers)
+        for declared in get_declared_ranges(component, n_workers):
+            name = declared.parameter
+            if chosen is None:
+                chosen = replace(declared, parameter=qualify(components, component, name))
+                continue
+            warn(
+                f"{label}: only one parameter is tuned, so the tuning_range of "
+                f"{type(component).__name__} is ignored. To tune {name} instead of "
+                f"{chosen.parameter}, set {chosen.parameter}; to tune both, list values of one, as "
+                "in name=1|2|4."
+            )
+    return chosen
+
+
+def get_declared_ranges(component: Any, n_workers: int) -> list[TuningRange]:
+    """Return the validated ranges that the hook `tuning_range` of a method or part declares."""
+    is_legacy_part = hasattr(component, LEGACY) and not isinstance(component, AnyMethod)
+    if is_legacy_part or not declares_range(component):
+        return []
+    caller = type(component).__name__
+    check_parameters(caller, "tuning_range", component.tuning_range, "n_workers")
+    result = component.tuning_range(n_workers)
+    ranges: dict[str, TuningRange] = {}
+    for declared in result if isinstance(result, list | tuple) else [result]:
         if declared is None:
             continue
         check_type(caller, "the result of tuning_range", declared, TuningRange, _EXAMPLE)
-        name = declared.parameter
-        _check_field(component, name)
-        if chosen is not None:
-            warn(
-                f"{label}: only one parameter is tuned, so the tuning_range of {caller} is "
-                f"ignored. To tune {name} instead of {chosen.parameter}, set {chosen.parameter}; "
-                "to tune both, list values of one, as in name=1|2|4."
+        _check_field(component, declared.parameter)
+        if declared.parameter in ranges:
+            raise AsgradError(
+                f"{caller}: tuning_range must return one range per parameter, got two for "
+                f"{declared.parameter}."
             )
-        elif find_parameter(components, name)[0] is component:
-            chosen = declared
-        else:
-            chosen = replace(declared, parameter=f"{label_name(component)}.{name}")
-    return chosen
+        ranges[declared.parameter] = declared
+    return list(ranges.values())
+
+
+def qualify(components: Sequence[Any], component: object, name: str) -> str:
+    """Return the name under which `find_parameter` finds the field `name` of `component`."""
+    is_first = find_parameter(components, name)[0] is component
+    return name if is_first else f"{label_name(component)}.{name}"
 
 
 def find_parameter(components: Sequence[Any], name: str) -> tuple[Any, str]:

@@ -301,11 +301,11 @@ class Recipe(Parts):
         return "+".join(map(label, self.components))
 
     def tuning_range(self, n_workers: int) -> TuningRange | None:
-        """Return the range that `compare` tunes with `n_workers`, after checking all of its values.
+        """Return the first range that is declared for `n_workers`, after checking its values.
 
         It is the `tuning_range` of the method or, if that has none, of a part. Any further range
         gives a warning. A user's subclass of a built-in class may use the parameter differently, so
-        it does not inherit the range.
+        it does not inherit the range. By default, `compare` tunes more; the catalog lists what.
         """
         declared = choose_tuning_range(self.label, [self.method, *self.stages], n_workers)
         if declared is not None:
@@ -322,6 +322,7 @@ class Recipe(Parts):
         ----------
         name : str
             A dataclass field of the method or else of a part. "PART.FIELD" selects the part.
+            "local_stepsize" is that of a predefined recipe, if it has one.
         value : int or float
             The new value, which the method or part validates.
 
@@ -331,6 +332,10 @@ class Recipe(Parts):
         >>> ag.Recipe(ag.methods.Rennala()).with_parameter("batch", 4).label
         'rennala:batch=4'
         """
+        if name == "local_stepsize" and name in get_parameter_names(self.named):
+            rebuilt = replace_named(self, name, value)
+            if getattr(rebuilt.correction, name, value) == value:
+                return rebuilt
         old, name = find_parameter([self.method, *self.stages], name)
         new = replace_field(old, name, value)
         kind = part_field(old) or "method"
@@ -378,6 +383,20 @@ class BuiltinRecipe(Named):
 
 AnyRecipe = Recipe | Named | AnyMethod | str | tuple[Any, ...]
 """Any accepted form of a recipe, including a string or a tuple of a method and parts."""
+
+
+def replace_named(recipe: Recipe, name: str, value: object) -> Recipe:
+    """Return `recipe` with a parameter of its predefined recipe set; added parts stay."""
+    assert recipe.named is not None
+    named = replace_field(recipe.named, name, value)
+    old = recipe.named.build()
+    new = named.build()
+    changes = {
+        kind: getattr(new, kind)
+        for kind in ("method", *PART_KINDS)
+        if getattr(recipe, kind) == getattr(old, kind)
+    }
+    return replace(recipe, named=named, **changes)
 
 
 def as_recipe(component: object) -> Recipe | None:

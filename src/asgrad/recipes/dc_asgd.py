@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import ClassVar
 
+from asgrad._utils._defaults import DefaultFloat
 from asgrad.corrections import DelayCompensation
 from asgrad.methods import Pure
 from asgrad.recipes.base import BuiltinRecipe, Recipe
@@ -26,7 +27,7 @@ class DCASGD(BuiltinRecipe):
     Zheng et al., arXiv 1609.08326. For deviations, see `ag.corrections.DelayCompensation`.
     """
 
-    strength: float = 0.04
+    strength: float = DefaultFloat(0.04)
     decay: float | None = None
 
     name: ClassVar[str] = "dc-asgd"

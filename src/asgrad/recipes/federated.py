@@ -6,6 +6,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from typing import ClassVar
 
+from asgrad._utils._defaults import DefaultFloat, DefaultInt, is_default
 from asgrad.corrections import Mixing, SampleWeights
 from asgrad.errors import AsgradError, check_choice, check_flag, check_integer, check_positive
 from asgrad.methods import Buffered, Pure, Sync
@@ -43,8 +44,8 @@ class FedAvg(BuiltinRecipe):
     and local work is counted in steps, not epochs.
     """
 
-    local_steps: int | Sequence[int] = 10
-    local_stepsize: float = 0.01
+    local_steps: int | Sequence[int] = DefaultInt(10)
+    local_stepsize: float = DefaultFloat(0.01)
     weighted: bool = False
 
     name: ClassVar[str] = "fedavg"
@@ -78,9 +79,9 @@ class FedProx(BuiltinRecipe):
     FedProx, from a secondary source. Deviations: see `FedAvg`.
     """
 
-    mu: float = 0.1
-    local_steps: int | Sequence[int] = 10
-    local_stepsize: float = 0.01
+    mu: float = DefaultFloat(0.1)
+    local_steps: int | Sequence[int] = DefaultInt(10)
+    local_stepsize: float = DefaultFloat(0.01)
     weighted: bool = False
 
     name: ClassVar[str] = "fedprox"
@@ -88,7 +89,8 @@ class FedProx(BuiltinRecipe):
 
     def build(self) -> Recipe:
         """Return FedAvg with a proximal term in the local steps."""
-        return _average_models(self, check_positive("FedProx", "mu", self.mu, zero=True))
+        mu = check_positive("FedProx", "mu", self.mu, zero=True)
+        return _average_models(self, self.mu if is_default(self.mu) else mu)
 
 
 def _average_models(options: FedAvg | FedProx, proximal: float) -> Recipe:
@@ -127,11 +129,11 @@ class FedAsync(Named):
     Xie, Koyejo, Gupta, arXiv 1903.03934. Deviations: no proximal term.
     """
 
-    local_stepsize: float = 1.0
+    local_stepsize: float = DefaultFloat(1.0)
     rule: str = "polynomial"
     slope: float | None = None
     max_delay: int | None = None
-    local_steps: int | Sequence[int] = 1
+    local_steps: int | Sequence[int] = DefaultInt(1)
 
     name: ClassVar[str] = "fedasync"
     reference: ClassVar[str] = "FedAsync, arXiv 1903.03934"
@@ -188,10 +190,10 @@ class FedBuff(BuiltinRecipe):
     of gradients, whereas the paper's server stepsize multiplies y_0 − y_Q, so γ = η η_server.
     """
 
-    size: int = 10
+    size: int = DefaultInt(10)
     power: float = 0.5
-    local_steps: int | Sequence[int] = 1
-    local_stepsize: float = 0.01
+    local_steps: int | Sequence[int] = DefaultInt(1)
+    local_stepsize: float = DefaultFloat(0.01)
     concurrency: int | None = None
 
     name: ClassVar[str] = "fedbuff"
@@ -236,10 +238,10 @@ class FADAS(BuiltinRecipe):
     receives sums of gradients, whereas the paper's receives y_Q − y_0, which is −η times that sum.
     """
 
-    size: int = 10
-    max_delay: int = 1
-    local_steps: int | Sequence[int] = 1
-    local_stepsize: float = 0.01
+    size: int = DefaultInt(10)
+    max_delay: int = DefaultInt(1)
+    local_steps: int | Sequence[int] = DefaultInt(1)
+    local_stepsize: float = DefaultFloat(0.01)
     concurrency: int | None = None
     rule: str = "cap"
     decay: float | None = None

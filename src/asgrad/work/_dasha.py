@@ -9,6 +9,7 @@ from typing import Any, ClassVar, Self
 
 import numpy as np
 
+from asgrad._utils._defaults import DefaultFloat
 from asgrad.errors import AsgradError, check_fraction
 from asgrad.work._estimator import Estimator
 
@@ -38,7 +39,7 @@ class Dasha(Estimator):
     """
 
     a: float | None = None
-    b: float = 0.1
+    b: float = DefaultFloat(0.1)
 
     name: ClassVar[str] = "dasha"
     reference: ClassVar[str] = "DASHA, arXiv 2202.01268"

@@ -7,6 +7,7 @@ from typing import Any, ClassVar
 
 import numpy as np
 
+from asgrad._utils._defaults import DefaultFloat
 from asgrad.errors import check_flag, check_fraction, check_positive
 from asgrad.work._estimator import Estimator
 
@@ -37,7 +38,7 @@ class RobustMu2(Estimator):
     constant γ.
     """
 
-    beta: float = 0.25
+    beta: float = DefaultFloat(0.25)
     mix: float = 0.1
     weighted: bool = True
 

@@ -7,6 +7,7 @@ from typing import Any, ClassVar
 
 import numpy as np
 
+from asgrad._utils._defaults import DefaultFloat
 from asgrad.errors import check_fraction
 from asgrad.work._estimator import Estimator
 
@@ -31,7 +32,7 @@ class MVR(Estimator):
     constant, and g is not clipped. The jobs of the first step are charged for two gradients too.
     """
 
-    p: float = 0.1
+    p: float = DefaultFloat(0.1)
 
     name: ClassVar[str] = "mvr"
     reference: ClassVar[str] = "STORM, arXiv 1905.10018"

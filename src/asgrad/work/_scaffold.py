@@ -8,6 +8,7 @@ from typing import Any, ClassVar
 
 import numpy as np
 
+from asgrad._utils._defaults import DefaultFloat, DefaultInt
 from asgrad.errors import check_positive
 from asgrad.work._estimator import Estimator
 from asgrad.work.local_steps import check_steps
@@ -37,8 +38,8 @@ class Scaffold(Estimator):
     server derives c_i⁺ − c_i. With an encoder, both sides use the encoded x − y.
     """
 
-    n: int | Sequence[int] = 10
-    stepsize: float = 0.01
+    n: int | Sequence[int] = DefaultInt(10)
+    stepsize: float = DefaultFloat(0.01)
 
     name: ClassVar[str] = "scaffold"
     reference: ClassVar[str] = "SCAFFOLD, arXiv 1910.06378"
@@ -56,7 +57,7 @@ class Scaffold(Estimator):
         correction = job.c - job.c_i
         y = job.x
         for k in range(job.work):
-            y = y - self.stepsize * (job.gradient(y, k) + correction)
+            y = y - float(self.stepsize) * (job.gradient(y, k) + correction)
         job.c_i += self._get_change(job.send(job.x - y), job)
 
     def receive(self, server: Any, message: np.ndarray, job: Any) -> np.ndarray:

@@ -8,6 +8,7 @@ from typing import ClassVar
 
 import numpy as np
 
+from asgrad._utils._defaults import DefaultInt
 from asgrad.work.base import Work
 from asgrad.work.local_steps import broadcast_steps, check_steps
 
@@ -29,7 +30,7 @@ class Accumulation(Work):
     Textbook rule. Deviations: none.
     """
 
-    n: int | Sequence[int] = 4
+    n: int | Sequence[int] = DefaultInt(4)
 
     name: ClassVar[str] = "accumulation"
     reference: ClassVar[str] = "textbook rule"

@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import ClassVar
 
+from asgrad._utils._defaults import DefaultFloat
 from asgrad.errors import check_decay, check_positive
 from asgrad.work.local_steps import LocalSteps
 
@@ -41,7 +42,7 @@ class LocalAdam(LocalSteps):
     workers keep them.
     """
 
-    stepsize: float = 0.001
+    stepsize: float = DefaultFloat(0.001)
     momentum: float = 0.9
     decay: float = 0.999
     epsilon: float = 1e-8

@@ -8,6 +8,7 @@ from typing import ClassVar, cast
 
 import numpy as np
 
+from asgrad._utils._defaults import DefaultFloat, DefaultInt
 from asgrad.errors import (
     ArgumentTypeError,
     AsgradError,
@@ -28,6 +29,8 @@ def check_steps(caller: str, name: str, value: int | Sequence[int]) -> int | tup
 
     The error message names the class `caller` and its parameter `name`.
     """
+    if isinstance(value, DefaultInt):
+        return value
     if safe_ndim(value) > 1 or isinstance(value, str) or np.size(value) == 0:
         raise ArgumentTypeError(
             f"{caller}: {name} must be an integer or one integer per worker, "
@@ -73,8 +76,8 @@ class LocalSteps(Work):
     FedBuff, arXiv 2106.06639, with Q local steps. Deviations: none.
     """
 
-    n: int | Sequence[int] = 10
-    stepsize: float = 0.01
+    n: int | Sequence[int] = DefaultInt(10)
+    stepsize: float = DefaultFloat(0.01)
     pseudo_gradient: bool = field(default=False, kw_only=True)
     proximal: float = field(default=0.0, kw_only=True)
 

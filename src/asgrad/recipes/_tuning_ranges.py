@@ -1,0 +1,190 @@
+"""The parameters that `compare` tunes together with the stepsize, and those that it leaves.
+
+The table of built-in ranges takes precedence over the hooks `tuning_range` of the same classes,
+whose narrower ranges stored comparisons still use. A user's subclass may use a parameter
+differently, so it inherits neither.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterator
+from dataclasses import replace
+from typing import Any
+
+import numpy as np
+
+from asgrad import gossip, methods
+from asgrad._utils._defaults import is_default
+from asgrad._utils.specs import format_value, get_fields, is_given, label, label_name
+from asgrad.corrections import DelayCompensation, Mixing
+from asgrad.encoders import Encoder
+from asgrad.encoders.chained import chain_stages
+from asgrad.kernels import is_builtin
+from asgrad.methods.decisions import MAX_WORK
+from asgrad.methods.tuning import TuningRange, scale_by_workers
+from asgrad.recipes._page import PageBatches
+from asgrad.recipes._tuned_parameter import get_declared_ranges, get_parameter_names, qualify
+from asgrad.recipes.base import PART_KINDS, Recipe
+from asgrad.work import MVR, Accumulation, Dasha, LocalAdam, LocalSteps, Scaffold
+
+_LOCAL_STEPSIZES = (0.1, 0.4, 1.6)  # times 1/L; local steps on a quadratic diverge from 2/L
+_WEIGHTS = (0.025, 0.1, 0.3, 1.0)
+_PERIODS = (1, 3, 10, 40)
+
+
+def list_tuning_ranges(recipe: Recipe, n_workers: int, smoothness: float) -> list[TuningRange]:
+    """Return the ranges of all parameters to tune, named for `Recipe.with_parameter`.
+
+    `smoothness` is the problem's L, or a rough curvature.
+    """
+    ranges: dict[str, TuningRange] = {}
+    for component in (recipe.method, *recipe.stages):
+        span = _get_builtin_range(component, n_workers, smoothness)
+        if span is None or not is_builtin(type(component)):
+            spans = get_declared_ranges(component, n_workers)
+        else:
+            spans = [span] if _is_tunable(recipe, component, span.parameter) else []
+        for span in spans:
+            name = _get_name(recipe, component, span.parameter)
+            ranges[name] = replace(span, parameter=name)
+            for value in span.values:
+                recipe.with_parameter(name, value)  # validates it
+    return list(ranges.values())
+
+
+def list_untuned_parameters(recipe: Recipe, n_workers: int) -> list[str]:
+    """Return "name=value" for the main parameters that are neither given by the user nor tuned."""
+    values = {
+        _get_name(recipe, component, name): value
+        for component in (recipe.method, *recipe.stages)
+        for name, value in _find_defaults(component, n_workers)
+        if _has_effect(recipe, component, name)
+    }
+    if recipe.work is None and is_default(steps := getattr(recipe.named, "local_steps", None)):
+        values["local_steps"] = steps
+    tuned = {span.parameter for span in list_tuning_ranges(recipe, n_workers, 1.0)}
+    return [f"{name}={format_value(value)}" for name, value in values.items() if name not in tuned]
+
+
+def spell_out(recipe: Recipe) -> str:
+    """Return the label of `recipe`, with the main parameters that the user set to their defaults.
+
+    It parses to an equal recipe that also has the same tuning ranges.
+    """
+    listed: list[Any] = recipe.components
+    if listed[0] is recipe.named:
+        preset = listed[0].build()
+        for kind in PART_KINDS:
+            part = getattr(recipe, kind)
+            own = getattr(preset, kind)
+            if part == own and label(part, given=True) != label(own, given=True):
+                listed.append(part)
+    stages = (chain_stages(item) if isinstance(item, Encoder) else [item] for item in listed)
+    return "+".join(label(stage, given=True) for chain in stages for stage in chain)
+
+
+def _get_builtin_range(component: object, n_workers: int, smoothness: float) -> TuningRange | None:
+    """Return the range of a built-in class, whether or not the parameter is set."""
+    match component:
+        case methods.Malenia():  # its hook already starts at the simplest case
+            return None
+        case methods.Rennala() | methods.ATA() | PageBatches():
+            return TuningRange("batch", _list_counts(n_workers, 4), minimum=1)
+        case methods.Ringmaster():
+            return TuningRange("max_delay", _list_counts(n_workers, 4), minimum=1)
+        case methods.MindFlayer():
+            return TuningRange("trials", _list_counts(n_workers, 4), minimum=1)
+        case methods.Buffered() | methods.CA2FL():
+            sizes = _list_counts(min(component.concurrency or n_workers, n_workers), 2)
+            limit = 2 * n_workers if isinstance(component, methods.CA2FL) else None
+            return TuningRange("size", sizes, 1, limit)
+        case methods.MSync() | methods.Minibatch():
+            name = "m" if isinstance(component, methods.MSync) else "batch"
+            return TuningRange(name, scale_by_workers(n_workers, 0, 0.2, 0.5, 0.8, 1), 1, n_workers)
+        case methods.SSP():
+            return TuningRange("staleness", (0, 3, 12, 48), minimum=0)
+        case methods.LocalSGD(least=least):
+            steps = [min(factor * least, MAX_WORK) for factor in (1, 3, 10)]
+            return TuningRange("n", steps, least, MAX_WORK)
+        case methods.TimedRounds():
+            return TuningRange("steps", _PERIODS, 1, MAX_WORK)
+        case gossip.LocalGossip():
+            return TuningRange("every", _PERIODS, minimum=1)
+        case gossip.Choco():
+            return TuningRange("share", (0.04, 0.15, 0.5, 1.0), maximum=1.0)
+        case LocalAdam():  # Adam's stepsize is a distance
+            return TuningRange("stepsize", (0.001, 0.004, 0.016))
+        case LocalSteps() | Scaffold() | Mixing():
+            name = "local_stepsize" if isinstance(component, Mixing) else "stepsize"
+            return TuningRange(name, [factor / smoothness for factor in _LOCAL_STEPSIZES])
+        case MVR():
+            return TuningRange("p", _WEIGHTS, maximum=1.0)
+        case Dasha():
+            return TuningRange("b", _WEIGHTS, maximum=1.0)
+        case DelayCompensation():
+            return TuningRange("strength", (0.01, 0.04, 0.16, 0.64, 2.5))
+    return None
+
+
+def _list_counts(n: int, largest: int) -> list[int]:
+    """Return 1, 0.3 n, n and `largest` times n, and one more count if the first gap is wide."""
+    counts = scale_by_workers(n, 0, 0.3, 1, largest)
+    return [*counts, round(math.sqrt(counts[1]))] if counts[1] > 4 else counts
+
+
+def _is_tunable(recipe: Recipe, component: object, name: str) -> bool:
+    """Return True if the field `name` of a built-in `component` is free, and has an effect."""
+    if is_given(component, name) or not _has_effect(recipe, component, name):
+        return False
+    work = recipe.work
+    mixing = recipe.correction
+    if isinstance(mixing, Mixing) and isinstance(work, LocalSteps) and not work.pseudo_gradient:
+        # The two stepsizes must stay equal, and only a predefined recipe sets both at once.
+        return component not in (work, mixing) or work.stepsize is mixing.local_stepsize
+    return True
+
+
+def _has_effect(recipe: Recipe, component: Any, name: str) -> bool:
+    """Return False if the rest of `recipe` leaves no choice for a field of `component`."""
+    sets_steps = isinstance(recipe.method, methods.LocalSGD | methods.TimedRounds)
+    match component, name:
+        case LocalSteps() | Scaffold() | Accumulation(), "n":
+            return not sets_steps
+        case LocalSteps(), "stepsize":
+            return sets_steps or component.pseudo_gradient or bool(np.max(component.n) > 1)
+        case Mixing(), "local_stepsize":
+            return not (recipe.work and recipe.work.pseudo_gradient)
+        case methods.TimedRounds(), "steps":
+            return component.seconds is None
+    return True
+
+
+def _find_defaults(component: Any, n_workers: int) -> Iterator[tuple[str, object]]:
+    """Yield the name and value of each main parameter of `component` that has its default.
+
+    Every number that a user's class adds counts as a main parameter.
+    """
+    base: Any = next(cls for cls in type(component).__mro__ if is_builtin(cls))
+    span = _get_builtin_range(component, n_workers, 1.0)
+    if span is None and isinstance(component, methods.AnyMethod):
+        span = base.tuning_range(component, n_workers)
+    for field in get_fields(component):
+        value = getattr(component, field.name)
+        is_own_number = field.name not in get_parameter_names(base) and type(value) in (int, float)
+        if is_default(value) or (is_own_number and field.init and value == field.default):
+            yield field.name, value
+        elif value is None and span is not None and span.parameter == field.name:
+            yield field.name, "default"
+
+
+def _get_name(recipe: Recipe, component: object, name: str) -> str:
+    """Return the name of a field of `component`, or of the predefined recipe's that sets it."""
+    value = getattr(component, name)
+    if is_default(value):
+        for own in get_parameter_names(recipe.named):
+            if getattr(recipe.named, own) is value:
+                return own
+    if component is recipe.work and name in ("n", "stepsize"):  # alone, they would read as n and γ
+        return f"{label_name(component)}.{name}"
+    return qualify([recipe.method, *recipe.stages], component, name)
