@@ -17,6 +17,7 @@ from asgrad.engine.replay import Result
 from asgrad.engine.replay.metrics import METRICS, Metric
 from asgrad.errors import AsgradError, check_flag, check_path, pluralize
 from asgrad.experiments.comparison import deprecated
+from asgrad.experiments.comparison._label_lookup import resolve_label, warn_if_unknown
 from asgrad.experiments.comparison.horizon import Horizon
 from asgrad.experiments.comparison.lanes import Key
 from asgrad.experiments.comparison.outcomes import Outcome, find_outcomes
@@ -135,8 +136,9 @@ class Comparison(Publishable):
         Returns
         -------
         list of Result
-            One per seed, each with all stepsizes.
+            One per seed, each with all stepsizes. Empty, with a warning, if a name is unknown.
         """
+        method = self._find_label("Comparison.runs", scenario, method)
         return [result for key, result in self.results.items() if key[:2] == (scenario, method)]
 
     def trace(self, scenario: str, method: str, seed: int) -> Trace | None:
@@ -151,7 +153,10 @@ class Comparison(Publishable):
         seed : int
             A reporting seed.
         """
+        method = self._find_label("Comparison.trace", scenario, method)
         if all(scenario != traced.name for traced in self.traced):
+            return None
+        if all(method != key[1] for key in self.results):
             return None
         if (
             self.tuning
@@ -293,6 +298,14 @@ class Comparison(Publishable):
         from asgrad.experiments.comparison.views.table import table_html
 
         return table_html(self)
+
+    def _find_label(self, caller: str, scenario: str, method: str) -> str:
+        """Return the label under which `method` is stored; warn of an unknown name."""
+        labels = [key[1] for key in self.results]
+        method = resolve_label(method, labels)
+        warn_if_unknown(caller, "scenario", scenario, [known.name for known in self.scenarios])
+        warn_if_unknown(caller, "method", method, labels)
+        return method
 
     def _make_overview(self) -> Figure:
         return convergence(self)
