@@ -67,6 +67,11 @@ def format_seconds(value: float, unit: str = "") -> str:
     return f"{value:.0f}{unit}" if value >= 100 else f"{value:.3g}{unit}"
 
 
+def format_significant(value: float, digits: int) -> str:
+    """Round `value` to `digits` significant digits, and write 1200 without an exponent."""
+    return f"{float(f'{value:.{digits}g}'):.{max(digits, 6)}g}"
+
+
 def format_speedup(ratio: float) -> str:
     """Format a ratio of times, with two decimals if one would round it to 1."""
     return f"{ratio:.{2 if ratio < 1.1 else 1 if ratio < 10 else 0}f}×"

@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 from collections.abc import Mapping
 
+from asgrad._display.formatting import format_significant
 from asgrad.engine.replay.metrics import Metric
 from asgrad.errors import sanitize_name
 
@@ -85,6 +86,16 @@ def with_settings(description: str, settings: Mapping[str, str]) -> str:
         text = f"{kind} regularization {strength:g}" if strength else "no regularization"
         parts.append(text.strip())
     return ", ".join(parts)
+
+
+def round_parameters(text: str) -> str:
+    """Return tuned parameters with their fractional values rounded to three digits.
+
+    >>> round_parameters("size=1024,local_stepsize=0.0123456")
+    'size=1024,local_stepsize=0.0123'
+    """
+    number = r"(?<==)-?\d+\.\d{3,}(?:e[-+]?\d+)?"
+    return re.sub(number, lambda match: format_significant(float(match[0]), 3), text)
 
 
 def axis_label(metric: Metric) -> str:
