@@ -12,6 +12,7 @@ from typing import Any
 
 import numpy as np
 
+from asgrad._compat.configs import with_rules_of_0_3
 from asgrad._compat.old_behaviors import V1_ACE, upgrade_label
 
 _V1_METRICS = ("gradient_norm", "loss", "accuracy")
@@ -133,5 +134,17 @@ def with_protocol(requested: dict[str, Any]) -> dict[str, Any]:
     return {"seed": 0, "protocol": "grid", "legacy": requested.get("methods", []), **requested}
 
 
-MIGRATIONS = {1: (3, _from_v1), 3: (4, lambda run: run), 4: (5, lambda run: run)}
+def _keep_rules(run: dict[str, Any]) -> dict[str, Any]:
+    """Mark run.json of a comparison or sweep of release 0.3.0 to resume under its own rules."""
+    asked = run.get("asked")
+    return run | {"asked": with_rules_of_0_3(asked)} if isinstance(asked, dict) else run
+
+
+MIGRATIONS = {
+    1: (3, _from_v1),
+    3: (4, lambda run: run),
+    4: (5, lambda run: run),
+    5: (6, _keep_rules),
+}
 """Versions 4 and 5 only add files and keys."""
+SWEEP_MIGRATIONS = {1: (2, _keep_rules)}

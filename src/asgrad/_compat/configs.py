@@ -9,6 +9,8 @@ from typing import Any
 VERSION_KEY = "format_version"
 V1_DIRICHLET = "dirichlet-v1"
 """Value of the key `split` for the Dirichlet split of version 1, which rounded to nearest."""
+STAGED_0_3 = "staged-0.3"
+"""Value of the key `protocol` for a run that release 0.3.0 began under "staged"."""
 _V1_ALWAYS_STORED = {
     *("data", "problem", "split", "alpha", "batch", "regularizer", "strength"),
     *("dim", "noise", "device", "workers", "out"),
@@ -111,6 +113,16 @@ def _from_v3(values: dict[str, Any]) -> dict[str, Any]:
     return new
 
 
+def _from_v4(values: dict[str, Any]) -> dict[str, Any]:
+    """Convert a configuration from format version 4 to 5: a saved run keeps its tuning rules."""
+    return with_rules_of_0_3(values) if VERSION_KEY in values else values
+
+
+def with_rules_of_0_3(values: dict[str, Any]) -> dict[str, Any]:
+    """Return stored settings in which the protocol "staged" is that of release 0.3.0."""
+    return values | {"protocol": STAGED_0_3} if values.get("protocol") == "staged" else values
+
+
 def with_table_rules(times: str, legacy: str) -> str:
     """Return a worker times string with the rules `legacy` for its table, unless it has some."""
     if "legacy=" in times:
@@ -118,4 +130,4 @@ def with_table_rules(times: str, legacy: str) -> str:
     return re.sub(_TABLE_OF_TIMES, rf"\g<0>,legacy={legacy}", times)
 
 
-MIGRATIONS = {1: (2, _from_v1), 2: (3, _from_v2), 3: (4, _from_v3)}
+MIGRATIONS = {1: (2, _from_v1), 2: (3, _from_v2), 3: (4, _from_v3), 4: (5, _from_v4)}

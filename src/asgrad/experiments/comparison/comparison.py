@@ -219,7 +219,9 @@ def run_comparison(
         # Tune.
         pool = backend.make_pool(plan, writer, progress and phases.advance_replays, force)
         tuner = make_tuner(plan, pool, traces, writer.finished if writer else {})
-        drawn_by = plan.seeds[0] if plan.tuning_seeds else 0  # bounds are shown for the first seed
+        drawn_by = (
+            plan.seeds[0] if plan.protocol.redraws else 0
+        )  # bounds are shown for the first seed
         theory_inputs = LazyTheoryInputs(plan.scenario_inputs(), traces, drawn_by)
         figures = _tune_and_draw(tuner, theory_inputs, writer, backend.slots)
 

@@ -22,7 +22,7 @@ from asgrad.experiments.comparison.initial_grid import BY_THEORY, grid_around
 from asgrad.experiments.comparison.lanes import Key, unite_stepsizes
 from asgrad.experiments.comparison.records import Scenario
 from asgrad.experiments.comparison.selection import SelectionRule
-from asgrad.experiments.comparison.settings import GRID, STAGED
+from asgrad.experiments.comparison.settings import TuningProtocol
 from asgrad.gossip import Gossip
 from asgrad.methods import Pure
 from asgrad.problems import Problem
@@ -61,7 +61,7 @@ class ComparisonPlan:
     all_constants: bool
     """True if all constants were estimated; otherwise only L is used, which costs nothing."""
     max_extensions: int
-    protocol: str
+    protocol: TuningProtocol
     base_seed: int
     given_seeds: list[int]
     """The reporting seeds before `base_seed` shifts them."""
@@ -88,7 +88,7 @@ class ComparisonPlan:
     def tuning_seeds(self) -> list[int]:
         """The seeds that choose the settings; empty if the reporting seeds do."""
         first = SEED_STRIDE * self.base_seed + FIRST_TUNING_SEED
-        return list(range(first, first + 6)) if self.protocol != GRID else []
+        return list(range(first, first + self.protocol.n_tuning_seeds))
 
     @property
     def stages(self) -> tuple[Stage, ...]:
@@ -104,7 +104,7 @@ class ComparisonPlan:
     @property
     def refines_stepsizes(self) -> bool:
         """Whether tuning has a fourth round, with stepsizes a factor of √2 from the best."""
-        return self.protocol == STAGED and self.user_grid is None
+        return self.protocol.refines and self.user_grid is None
 
     @cached_property
     def sampled_scenarios(self) -> frozenset[str]:
@@ -112,7 +112,7 @@ class ComparisonPlan:
 
         That would not do for the gradient norm, to which a subsample adds a floor.
         """
-        if self.protocol != STAGED or self.rule.metric_name == "gradient_norm":
+        if not self.protocol.subsamples or self.rule.metric_name == "gradient_norm":
             return frozenset()
         return frozenset(
             name
@@ -130,7 +130,7 @@ class ComparisonPlan:
     @property
     def n_follow_up_runs(self) -> int:
         """The typical cost of one method's later stages and extended runs, in full runs."""
-        if self.protocol != STAGED or not self.rule.by_time:
+        if not self.protocol.follows_up or not self.rule.by_time:
             return 0
         return _EXTENDED_RUNS + _FURTHER_RUNS * (self.adds_seeds and len(self.recipes) > 1)
 
@@ -172,8 +172,8 @@ class ComparisonPlan:
             "extra": self.extra_stepsizes.tolist(),
             "seeds": self.given_seeds,
             "seed": self.base_seed,
-            "protocol": self.protocol,
-            **({"adds_seeds": self.adds_seeds} if self.protocol == STAGED else {}),
+            "protocol": self.protocol.name,
+            **({"adds_seeds": self.adds_seeds} if self.protocol.follows_up else {}),
         }
 
     def trace_groups(self) -> list[list[str]]:
@@ -232,7 +232,7 @@ class ComparisonPlan:
         middle = min(self.theory_stepsizes.get((scenario, label), 1.0 / smoothness), largest)
         if recipe and (typical := get_typical_stepsize(recipe)):  # independent of L
             middle, smoothness = typical, 1.0
-        # Tuning on separate seeds omits the smallest, since theorems err on that side.
-        grid = grid_around(middle, smoothness)[bool(self.tuning_seeds) :]
+        # A shorter grid omits the smallest, since theorems err on that side.
+        grid = grid_around(middle, smoothness)[-self.protocol.grid_size :]
         grid = np.append(grid, self.extra_stepsizes)
         return unite_stepsizes([np.minimum(grid, largest)])

@@ -3,8 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, fields
+from dataclasses import dataclass, fields, replace
 from typing import TYPE_CHECKING, Any, ClassVar
+
+from asgrad._compat.configs import STAGED_0_3
+from asgrad.errors import check_choice
 
 if TYPE_CHECKING:
     from asgrad.problems import Problem
@@ -12,10 +15,51 @@ if TYPE_CHECKING:
     from asgrad.times import AnyTimes
 
 STAGED, HELD_OUT, GRID = PROTOCOLS = "staged", "held-out", "grid"
-DEFAULT_SEEDS = {STAGED: 12, HELD_OUT: 12, GRID: 3}
-"""The number of reporting seeds that all methods get under each protocol."""
 AUTO = "auto"
 """The value of `target` that asks for the default target of any metric."""
+
+
+@dataclass(frozen=True)
+class TuningProtocol:
+    """The rules by which a comparison tunes and judges its methods. Runs store only the name."""
+
+    name: str
+    n_tuning_seeds: int
+    """0 if the reporting seeds choose the settings."""
+    n_seeds: int
+    """The default number of reporting seeds that all methods get."""
+    grid_size: int
+    """The number of stepsizes in a default grid."""
+    redraws: bool = False
+    """Whether every seed redraws the data partition."""
+    interpolates: bool = False
+    """Whether a time to target is interpolated between two evaluations."""
+    refines: bool = False
+    """Whether tuning ends with finer steps, and breaks ties in accuracy by the grid's middle."""
+    subsamples: bool = False
+    """Whether tuning runs are evaluated on a part of a large dataset."""
+    follows_up: bool = False
+    """Whether close pairs get further seeds, and methods that miss the target run longer."""
+    is_strict: bool = False
+    """Whether the guarantees of the guide apply: early times are measured, all declared parameters
+    are tuned, final values are tested like times, and a constant in the loss has no effect.
+    """
+
+
+_GRID = TuningProtocol(GRID, n_tuning_seeds=0, n_seeds=3, grid_size=8)
+_HELD_OUT = TuningProtocol(HELD_OUT, n_tuning_seeds=6, n_seeds=12, grid_size=7, redraws=True)
+_STAGED_0_3 = replace(
+    _HELD_OUT, name=STAGED_0_3, interpolates=True, refines=True, subsamples=True, follows_up=True
+)
+_STAGED = replace(_STAGED_0_3, name=STAGED, is_strict=True)
+_BY_NAME = {protocol.name: protocol for protocol in (_GRID, _HELD_OUT, _STAGED_0_3, _STAGED)}
+
+
+def get_protocol(name: object, stored: str | None = None) -> TuningProtocol:
+    """Return the protocol `name`. `stored` is the protocol of a run that is being resumed."""
+    if isinstance(name, str) and (name == STAGED_0_3 or (name, stored) == (STAGED, STAGED_0_3)):
+        return _STAGED_0_3
+    return _BY_NAME[check_choice("protocol", name, PROTOCOLS)]
 
 
 @dataclass(frozen=True)

@@ -13,7 +13,6 @@ from asgrad._utils.system import format_bytes
 from asgrad.engine.replay.preparation import resolve_dtype
 from asgrad.errors import pluralize
 from asgrad.experiments.comparison.executor import N_TUNING_SAMPLES
-from asgrad.experiments.comparison.initial_grid import GRID_SIZE
 from asgrad.experiments.comparison.lanes import Key
 from asgrad.experiments.comparison.plan import ComparisonPlan
 from asgrad.experiments.comparison.records import Scenario, make_cells
@@ -130,7 +129,7 @@ def _describe_grid(plan: ComparisonPlan) -> str:
     else:
         inputs = "all constants" if plan.all_constants else "L and the delays"
         center = f"the theoretical stepsize for {inputs}" if plan.theory_stepsizes else "1/L"
-        grid = f"{GRID_SIZE - bool(plan.tuning_seeds)} stepsizes 4^k/L around {center}"
+        grid = f"{plan.protocol.grid_size} stepsizes 4^k/L around {center}"
         if any(math.isnan(scenario.smoothness) for scenario in plan.scenarios):
             grid += " (with the curvature at the initial model for the unknown L)"
         grid += "".join(f", {stepsize:.4g}" for stepsize in plan.extra_stepsizes)

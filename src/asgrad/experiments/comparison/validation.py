@@ -20,7 +20,6 @@ from asgrad.errors import (
     ArgumentTypeError,
     AsgradError,
     as_number,
-    check_choice,
     check_flag,
     check_integer,
     safe_ndim,
@@ -38,11 +37,9 @@ from asgrad.experiments.comparison.records import Scenario
 from asgrad.experiments.comparison.selection import SUSTAINED, SelectionRule
 from asgrad.experiments.comparison.settings import (
     AUTO,
-    DEFAULT_SEEDS,
-    GRID,
-    PROTOCOLS,
-    STAGED,
     ComparisonSettings,
+    TuningProtocol,
+    get_protocol,
 )
 from asgrad.methods import AnyMethod, Pure
 from asgrad.problems import Problem
@@ -94,7 +91,7 @@ def make_plan(
     limits = _checked_horizon(settings, problems, paired)
     recipes = _merge_recipes(settings.methods, stored.get("methods", []), stored.get("legacy", []))
     protocol, base_seed, seed_list = _resolve_seeds(settings, stored)
-    has_default_seeds = settings.seeds is None and seed_list == list(range(DEFAULT_SEEDS[STAGED]))
+    has_default_seeds = settings.seeds is None and seed_list == list(range(protocol.n_seeds))
     user_grid, extra, all_constants = parse_grid(
         settings.stepsizes, settings.extra_stepsizes, stored
     )
@@ -132,7 +129,7 @@ def make_plan(
         protocol=protocol,
         base_seed=base_seed,
         given_seeds=seed_list,
-        adds_seeds=protocol == STAGED and has_default_seeds and stored.get("adds_seeds", True),
+        adds_seeds=protocol.follows_up and has_default_seeds and stored.get("adds_seeds", True),
         horizon=limits,
         rule=rule,
         scenarios=[
@@ -142,7 +139,7 @@ def make_plan(
                 rule,
                 settings.target,
                 user_grid is None,
-                protocol != GRID,
+                protocol.redraws,
                 measured.get(name),
             )
             for name, item in problems.items()
@@ -151,14 +148,14 @@ def make_plan(
 
 
 def _make_rule(
-    settings: ComparisonSettings, problem: Problem, protocol: str, horizon: Horizon
+    settings: ComparisonSettings, problem: Problem, protocol: TuningProtocol, horizon: Horizon
 ) -> SelectionRule:
     """Return what is tuned and ranked. The user's `window` is a share of the budget."""
     rule = SelectionRule.parse(settings.metric, settings.window, problem.default_metric)
-    if protocol != GRID and not rule.by_time and not settings.ranks_final_value:
+    if protocol.n_tuning_seeds and not rule.by_time and not settings.ranks_final_value:
         rule = replace(rule, criterion=SUSTAINED)
     window = horizon.evaluation_share(rule.window)
-    return replace(rule, window=window, interpolates=protocol == STAGED)
+    return replace(rule, window=window, interpolates=protocol.interpolates)
 
 
 def _estimate_all(
@@ -351,14 +348,13 @@ def _check_printable(what: str, name: str) -> None:
 
 def _resolve_seeds(
     settings: ComparisonSettings, stored: Mapping[str, Any]
-) -> tuple[str, int, list[int]]:
+) -> tuple[TuningProtocol, int, list[int]]:
     """Return the protocol, the base seed and the reporting seeds, merged with the `stored` ones."""
     default = stored.get("protocol", settings.default_protocol)
-    protocol = default if settings.protocol is None else settings.protocol
-    protocol = check_choice("protocol", protocol, PROTOCOLS)
+    protocol = get_protocol(default if settings.protocol is None else settings.protocol, default)
     seed = stored.get("seed", 0) if settings.seed is None else settings.seed
     seed = check_integer("compare", "seed", seed, minimum=0, maximum=10**5)
-    for name, value in {"protocol": protocol, "seed": seed}.items():
+    for name, value in {"protocol": protocol.name, "seed": seed}.items():
         if stored.get(name, value) != value:
             raise AsgradError(
                 f"compare: {name} must be that of the resumed run, {stored[name]!r}, got "
@@ -367,10 +363,10 @@ def _resolve_seeds(
     given = settings.seeds
     if given is None:
         given = (
-            stored["seeds"] if protocol != GRID and "seeds" in stored else DEFAULT_SEEDS[protocol]
+            stored["seeds"] if protocol.n_tuning_seeds and "seeds" in stored else protocol.n_seeds
         )
     seeds = list(dict.fromkeys([*stored.get("seeds", []), *_checked_seeds(given)]))
-    if protocol != GRID and any(0 <= s - FIRST_TUNING_SEED < 6 for s in seeds):
+    if any(0 <= s - FIRST_TUNING_SEED < protocol.n_tuning_seeds for s in seeds):
         raise AsgradError(
             f"compare: seeds must not include the six tuning seeds from {FIRST_TUNING_SEED} on; "
             "choose others."

@@ -17,7 +17,11 @@ from asgrad._runs.config_paths import FILE_KEYS, resolve_edges, resolve_path, re
 from asgrad._runs.toml import read_toml
 from asgrad.errors import AsgradError, unknown_name_error, warn
 from asgrad.experiments.comparison.config import CompareConfig
-from asgrad.experiments.comparison.settings import DEFAULT_SEEDS, STAGED, ComparisonSettings
+from asgrad.experiments.comparison.settings import (
+    STAGED,
+    ComparisonSettings,
+    get_protocol,
+)
 from asgrad.experiments.sweeps.folder import Label
 from asgrad.experiments.sweeps.grid import Grid, Point, make_label
 from asgrad.recipes.parser import parse_recipes
@@ -81,8 +85,8 @@ class SweepConfig:
         }  # stored, so that resuming can add to them and keeps the protocol
         protocols = list(axes["protocol"].values()) if "protocol" in axes else [protocol]
         # Under "staged", a number of seeds would turn the later stages off.
-        if STAGED not in protocols:
-            defaults["seeds"] = DEFAULT_SEEDS.get(str(protocol))
+        if not any(get_protocol(name).follows_up for name in protocols):
+            defaults["seeds"] = get_protocol(protocol).n_seeds
         fixed |= {key: value for key, value in defaults.items() if key not in keys}
         return cls(fixed, Grid.parse(axes))
 
@@ -102,7 +106,7 @@ class SweepConfig:
             specs = [*old["methods"], *new["methods"]]
             new["methods"] = _unique([r.label for s in specs for r in parse_recipes("sweep", s)])
         if "seeds" in options:
-            saved = old.get("seeds", DEFAULT_SEEDS[STAGED])
+            saved = old.get("seeds", get_protocol(STAGED).n_seeds)
             new["seeds"] = _unique([*_list_seeds(saved), *_list_seeds(new["seeds"])])
         if "stepsizes" in options:
             if isinstance(options["stepsizes"], str):

@@ -17,10 +17,9 @@ from asgrad.errors import AsgradError, pluralize
 from asgrad.experiments.comparison.backends import ReplayBackend
 from asgrad.experiments.comparison.cost import ComparisonCost, estimate_cost
 from asgrad.experiments.comparison.earlier_releases import match_saved_tables
-from asgrad.experiments.comparison.initial_grid import GRID_SIZE
 from asgrad.experiments.comparison.plan import ComparisonPlan
 from asgrad.experiments.comparison.selection import SUSTAINED, SelectionRule
-from asgrad.experiments.comparison.settings import GRID, ComparisonSettings
+from asgrad.experiments.comparison.settings import ComparisonSettings, get_protocol
 from asgrad.experiments.comparison.simulation import digest_traces, simulate_traces
 from asgrad.experiments.comparison.storage.files import read_comparison_metadata
 from asgrad.experiments.comparison.validation import make_plan
@@ -93,7 +92,7 @@ class SweepPlan:
             self.notes |= dict.fromkeys(n for item in plan.problems.values() for n in item.notes)
             self.targets.add(tuple(plan.scenarios[0].targets))
             self.starts += [scenario.start[plan.rule.metric_name] for scenario in plan.scenarios]
-            n_stepsizes = 1 if plan.tuning_seeds else GRID_SIZE
+            n_stepsizes = 1 if plan.tuning_seeds else plan.protocol.grid_size
             n_stepsizes = n_stepsizes if plan.user_grid is None else plan.user_grid.size
             size = len(plan.scenarios), len(plan.recipes), len(plan.seeds), n_stepsizes
             self._sizes.append(size)
@@ -156,7 +155,8 @@ class SweepPlan:
         ]
         runs = pluralize(int(sizes.prod(axis=1).sum()), "run")
         reused = f"; saved results of {pluralize(n_stored, 'point')} are reused" if n_stored else ""
-        extra = "besides tuning" if self.requested["protocol"] != GRID else "before grid refinement"
+        protocol = get_protocol(self.requested["protocol"])
+        extra = "besides tuning" if protocol.n_tuning_seeds else "before grid refinement"
         return f"each point: {' × '.join(factors)}; {runs} in all, {extra}{reused}"
 
     def check_cost(self, points: Sequence[Point], backend: ReplayBackend) -> None:
@@ -196,6 +196,8 @@ class SweepPlan:
         stored = dict(self.stored)
         if "protocol" in self.grid.axes and "seeds" in stored:  # each protocol has its own seeds
             stored |= {key: saved[key] for key in ("seeds", "adds_seeds") if key in saved}
+        if "protocol" in self.grid.axes and point in self._saved_identities:
+            stored["protocol"] = saved["protocol"]
         plan = make_plan(dataclasses.replace(given, times=times), stored)
         matched = match_legacy(plan.recipes, saved.get("legacy", ()))
         recipes = (as_resumed(item, saved.get("methods", ())) for item in matched)

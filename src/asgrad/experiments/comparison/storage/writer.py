@@ -25,7 +25,7 @@ from asgrad.engine.replay import Result
 from asgrad.errors import AsgradError, warn
 from asgrad.experiments.comparison.lanes import Key
 from asgrad.experiments.comparison.records import ComparisonLike
-from asgrad.experiments.comparison.settings import GRID, ComparisonSettings
+from asgrad.experiments.comparison.settings import ComparisonSettings, get_protocol
 from asgrad.experiments.comparison.storage.curves import write_piece
 from asgrad.experiments.comparison.storage.files import (
     COMPARISON,
@@ -150,7 +150,8 @@ class ComparisonWriter:
         """
         before = self.stored_requests
         is_extended = any(before.get(key) != requested[key] for key in ("stepsizes", "seeds"))
-        if requested["protocol"] != GRID or identity["until_time"] is None or "spacing" in identity:
+        is_held_out = get_protocol(requested["protocol"]).n_tuning_seeds > 0
+        if is_held_out or identity["until_time"] is None or "spacing" in identity:
             return
         if not (is_extended or extends_grid):
             return

@@ -35,7 +35,6 @@ from asgrad.experiments.comparison.lanes import Key
 from asgrad.experiments.comparison.plan import ComparisonPlan
 from asgrad.experiments.comparison.records import Scenario
 from asgrad.experiments.comparison.selection import SelectionRule
-from asgrad.experiments.comparison.settings import STAGED
 from asgrad.experiments.comparison.simulation import Simulator
 from asgrad.experiments.comparison.tuning.base import extend_grid
 from asgrad.experiments.comparison.tuning.scores import (
@@ -291,7 +290,7 @@ class MethodSearch:
         initial = self._range.values if self._range else [0]
         middle = initial[len(initial) // 2]
         center = 0.0
-        if self.plan.protocol == STAGED and self.rule.metric_name == "accuracy":
+        if self.plan.protocol.refines and self.rule.metric_name == "accuracy":
             center = float(np.median(self.plan.initial_grid(self.scenario.name, self.recipe)))
 
         def order(c: Candidate) -> tuple[object, ...]:

@@ -8,7 +8,6 @@ from asgrad.engine.replay import Result
 from asgrad.experiments.comparison.executor import ReplayPool
 from asgrad.experiments.comparison.lanes import Key
 from asgrad.experiments.comparison.plan import ComparisonPlan
-from asgrad.experiments.comparison.settings import GRID, STAGED
 from asgrad.experiments.comparison.tuning.base import Tuner
 from asgrad.experiments.comparison.tuning.grid_search import GridTuner
 from asgrad.experiments.comparison.tuning.held_out import HeldOutTuner
@@ -23,6 +22,6 @@ def make_tuner(
     finished: Mapping[Key, Result],
 ) -> Tuner:
     """Return the tuner of `plan`; `finished` holds the results of a resumed, finished run."""
-    if plan.protocol == GRID:
+    if not plan.protocol.n_tuning_seeds:
         return GridTuner(plan, pool, traces, finished)
-    return (StagedTuner if plan.protocol == STAGED else HeldOutTuner)(plan, pool, traces)
+    return (StagedTuner if plan.protocol.follows_up else HeldOutTuner)(plan, pool, traces)
