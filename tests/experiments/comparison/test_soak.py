@@ -6,24 +6,35 @@ import subprocess
 import sys
 from dataclasses import replace
 from functools import cache
+from typing import NamedTuple
 
 import numpy as np
 import pytest
 
 import asgrad as ag
-from asgrad.experiments.comparison import executor, simulation, verdict
-from asgrad.experiments.comparison.plan import ComparisonPlan
+from asgrad.experiments.comparison import executor, simulation
 from asgrad.experiments.comparison.speedup import Speedup
 from asgrad.recipes import parse_recipe
 
 pytestmark = pytest.mark.soak
 N_REPEATS = 500
+COPY_SEEDS = range(1000, 1100)  # use smaller seeds while you change the verdict
 OPTIONS = {"until_time": 180, "evaluations": 60, "target": 0.15, "force": True, "threads": 1}
 PROBLEM = ag.problems.Quadratic(np.linspace(0.1, 1, 4), n_workers=4, noise=0.1, x0=np.full(4, 3.0))
 
 
-TWINS = {"equal": (1, 1), "shifted": (1, 2**0.5), "1.3": (1.3, 1), "1.5": (1.5, 1)}
-"""By name, how much faster a twin's machines are, and the factor on its stepsize grid."""
+class Twin(NamedTuple):
+    """How a copy of a method differs from it."""
+
+    speed: float = 1.0
+    """The factor by which its machines are faster."""
+    shift: float = 1.0
+    """The factor on every stepsize that tuning tries."""
+    is_independent: bool = True
+    """Whether it draws its own job times and minibatches."""
+
+
+TWINS = {"equal": Twin(), "shifted": Twin(shift=2**0.25), "1.3": Twin(1.3), "1.5": Twin(1.5)}
 SECONDS = np.arange(1.0, 9.0)
 
 
@@ -42,35 +53,32 @@ def make_setting(name):
     return quadratic, ag.times.Exponential(SECONDS**0.5), 1500, "sync"
 
 
-def install_twins(monkeypatch, method):
-    """Return the labels of copies of `method` that draw their own job times and minibatches.
+def install_twins(monkeypatch, method, twins):
+    """Return the labels of copies of `method` that behave as the `twins` say.
 
-    They differ from it by a clipping threshold that is never reached.
+    Their recipes differ from it by a clipping threshold that is never reached.
     """
-    labels = [parse_recipe("test", f"{method}+clip:{i + 1}e30").label for i in range(len(TWINS))]
-    twins = dict(zip(labels, TWINS.values(), strict=True))
-    offsets = {label: 10**12 * (i + 1) for i, label in enumerate(labels)}
-    simulate, replay, grid = simulation.simulate, executor.replay, ComparisonPlan.initial_grid
+    labels = [parse_recipe("test", f"{method}+clip:{i + 1}e30").label for i in range(len(twins))]
+    by_label = dict(zip(labels, twins, strict=True))
+    offsets = {
+        label: 10**12 * (i + 1) for i, label in enumerate(labels) if by_label[label].is_independent
+    }
+    simulate = simulation.simulate
+    replay = executor.replay
 
     def simulate_twin(recipe, times, *, seed, **options):
-        if recipe.label in twins:
-            times = replace(times, scale=np.array(times.scale) / twins[recipe.label][0])
+        if recipe.label in by_label:
+            times = replace(times, scale=np.array(times.scale) / by_label[recipe.label].speed)
         return simulate(recipe, times, seed=seed + offsets.get(recipe.label, 0), **options)
 
     def replay_twin(trace, problem, stepsizes, *, seeds, recipe, **options):
-        shifted = seeds + offsets.get(recipe.label, 0)
-        result = replay(trace, problem, stepsizes, seeds=shifted, recipe=recipe, **options)
-        return replace(result, seeds=np.full_like(result.seeds, seeds))
-
-    def twin_grid(plan, scenario, recipe=None):
-        if recipe is None or recipe.label not in twins:
-            return grid(plan, scenario, recipe)
-        return grid(plan, scenario, plan.recipes[0]) * twins[recipe.label][1]
+        shifted = stepsizes * by_label.get(recipe.label, Twin()).shift
+        seed = seeds + offsets.get(recipe.label, 0)
+        result = replay(trace, problem, shifted, seeds=seed, recipe=recipe, **options)
+        return replace(result, stepsizes=stepsizes, seeds=np.full_like(result.seeds, seeds))
 
     monkeypatch.setattr(simulation, "simulate", simulate_twin)
     monkeypatch.setattr(executor, "replay", replay_twin)
-    monkeypatch.setattr(ComparisonPlan, "initial_grid", twin_grid)
-    monkeypatch.setattr(verdict, "BASELINE", method)  # every twin is judged against the original
     return labels
 
 
@@ -80,11 +88,11 @@ def count_verdicts(setting, seeds):
     options = {"until_time": budget, "metric": "loss", "target": "auto", "force": True}
     rows = []
     with pytest.MonkeyPatch.context() as patch:
-        twins = install_twins(patch, method)
+        twins = install_twins(patch, method, TWINS.values())
         methods = list(dict.fromkeys([method, *twins, "sync"]))
         for seed in seeds:
             (ranking,) = ag.compare(
-                problem, times, methods, seed=seed, threads=1, **options
+                problem, times, methods, baseline=method, seed=seed, threads=1, **options
             ).rankings
             verdicts = [ranking.speedup(twin, method).verdict for twin in twins]
             assert not any(outcome.same_as for outcome in ranking.outcomes.values())
@@ -104,6 +112,43 @@ def test_twins_are_told_apart_only_if_they_differ():
     assert small_gap >= 0.8 - 0.017  # the true share is near 80%; this is one standard error
     assert large_gap >= 0.92
     assert missed <= 0.03
+
+
+@cache
+def make_small_problems():
+    return (
+        ag.problems.Logistic("breast-cancer", n_workers=4, batch=8, regularization=1e-3),
+        ag.problems.Quadratic(np.geomspace(0.01, 1, 20), n_workers=4, noise=0.1),
+        ag.problems.Tridiagonal(20, n_workers=4, noise=0.03),
+    )
+
+
+def find_winner(seed, target, speed):
+    """Return "original", "copy" or None for `pure` and a copy with a randomly shifted grid.
+
+    Both get the same random draws, so that even a tiny gap has the same sign on all seeds.
+    """
+    twin = Twin(speed, shift=2 ** np.random.default_rng(seed).uniform(-1, 1), is_independent=False)
+    problem = make_small_problems()[seed % 3]
+    times = ag.times.Exponential(SECONDS[:4])
+    options = {"until_time": 100, "metric": "loss", "target": target, "force": True, "threads": 1}
+    with pytest.MonkeyPatch.context() as patch:
+        (label,) = install_twins(patch, "pure", [twin])
+        (ranking,) = ag.compare(problem, times, ["pure", label], seed=seed, **options).rankings
+    return {"pure": "original", label: "copy", None: None}[ranking.winner]
+
+
+@pytest.mark.parametrize("target", [None, "auto"], ids=["final loss", "time"])
+def test_copy_with_shifted_grid_is_not_separated(target):
+    n_separated = sum(find_winner(seed, target, 1) is not None for seed in COPY_SEEDS)
+    print(f"separated by {'time' if target else 'final loss'}: {n_separated} of {len(COPY_SEEDS)}")
+    assert n_separated <= 0.06 * len(COPY_SEEDS)
+
+
+def test_copy_on_faster_machines_has_the_best_final_loss():
+    n_found = sum(find_winner(seed, None, 1.5) == "copy" for seed in COPY_SEEDS)
+    print(f"found by final loss: {n_found} of {len(COPY_SEEDS)}")
+    assert n_found >= 0.9 * len(COPY_SEEDS)
 
 
 def test_intervals_cover_the_true_ratio():

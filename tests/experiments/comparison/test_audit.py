@@ -1,0 +1,48 @@
+"""`compare` against brute force, on randomly drawn settings."""
+
+from __future__ import annotations
+
+import numpy as np
+import pytest
+
+import asgrad as ag
+from support.audit import audit, draw_setting
+from support.brute_force import BruteForce
+
+pytestmark = pytest.mark.filterwarnings("ignore::asgrad.errors.AsgradWarning")
+HELD_OUT_SEEDS = range(1000, 1060)
+"""Use smaller seeds while you change the tuner."""
+
+
+@pytest.mark.slow
+def test_brute_force_finds_the_optimal_stepsize_of_gradient_descent():
+    """With curvatures 1/4 and 7/4, γ = 1 is optimal, and the loss after s steps is (9/16)^s."""
+    problem = ag.problems.Quadratic([0.25, 1.75], n_workers=2, x0=np.ones(2))
+    search = BruteForce(problem, "fixed:1/3", "loss", 90)
+    assert search.find_fastest(["sync"], (9 / 16) ** 11.5) == ("sync", 1, 36)
+    assert search.find_lowest(["sync"], [0]) == ("sync", 1, pytest.approx((9 / 16) ** 27))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", range(4))
+def test_drawn_setting_agrees_with_brute_force(seed):
+    finding = audit(draw_setting(seed))
+    assert finding.agrees, str(finding)
+    assert not finding.has_wrong_winner, str(finding)
+
+
+@pytest.mark.soak
+def test_held_out_settings_agree_with_brute_force():
+    findings = []
+    for seed in HELD_OUT_SEEDS:
+        findings.append(audit(draw_setting(seed)))
+        print(findings[-1], flush=True)
+    n_agreeing = sum(finding.agrees for finding in findings)
+    n_winners = sum(finding.winner is not None for finding in findings)
+    n_wrong = sum(finding.has_wrong_winner for finding in findings)
+    timed = [finding.agrees for finding in findings if finding.setting.target is not None]
+    print(f"Settings that agree with brute force: {n_agreeing} of {len(findings)}")
+    print(f"Among those ranked by time: {sum(timed)} of {len(timed)}")
+    print(f"Wrong winners: {n_wrong} of {n_winners}")
+    assert n_agreeing >= 0.85 * len(findings)
+    assert n_wrong <= 0.02 * n_winners

@@ -1,0 +1,203 @@
+"""Randomly drawn settings on which `compare`, with its defaults, is held against brute force."""
+
+from __future__ import annotations
+
+import math
+from dataclasses import dataclass
+from typing import NamedTuple
+
+import numpy as np
+
+import asgrad as ag
+from support.brute_force import STEPSIZES, Best, BruteForce
+
+TIME_FACTOR = 1.5
+"""A time agrees with brute force within this factor."""
+WINNER_FACTOR = 1.25
+"""A winner is wrong if brute force puts it behind by more than this factor."""
+_PLATEAU = 0.005  # share of the descent; on a flat curve, more time changes nothing
+_N_SAMPLES = 160
+_TIMES = ("linear", "exponential", "stragglers:share=0.25,slowdown=8", "gamma:scale=sqrt")
+_RANGES = {
+    "rennala": ("batch", (1, 2, 4, 8, 16)),
+    "buffered": ("size", (1, 2, 4, 8)),
+    "ringmaster": ("max_delay", (1, 2, 4, 8, 32)),
+    "ssp": ("staleness", (0, 1, 4, 16)),
+}
+
+
+@dataclass
+class Setting:
+    """The arguments of one comparison."""
+
+    seed: int
+    search: BruteForce
+    methods: dict[str, list[str]]
+    """By method as `compare` gets it, the recipes that brute force tries."""
+    target: float | str | None
+    """None if final values are ranked."""
+    multiple: int
+    """The budget over the time that `sync` needs."""
+
+    def compare(self, **changes):
+        """Return the comparison, with `changes` to its arguments."""
+        arguments = {
+            "problem": self.search.problem,
+            "times": self.search.times,
+            "methods": list(self.methods),
+            "metric": self.search.metric,
+            "target": self.target,
+            "until_time": self.search.budget,
+            "seed": self.seed,
+            "threads": 1,
+            "force": True,
+        }
+        return ag.compare(**arguments | changes)
+
+    def __str__(self):
+        search = self.search
+        return (
+            f"{self.seed}: {search.problem!r}\n  {search.times}; {search.metric}, target "
+            f"{self.target}; budget {search.budget:.4g} s ({self.multiple} times the need)"
+        )
+
+
+class Row(NamedTuple):
+    """The result of one method by `compare` and by brute force."""
+
+    reported: Best
+    reference: Best
+    agrees: bool
+    is_behind: bool
+    """Whether naming it the winner would be wrong."""
+
+
+@dataclass
+class Finding:
+    """The result of auditing one setting."""
+
+    setting: Setting
+    rows: dict[str, Row]
+    winner: str | None
+
+    @property
+    def agrees(self):
+        return all(row.agrees for row in self.rows.values())
+
+    @property
+    def has_wrong_winner(self):
+        return self.winner is not None and self.rows[self.winner].is_behind
+
+    def __str__(self):
+        lines = [str(self.setting)]
+        for row in self.rows.values():
+            cells = [f"{b.value:9.4g} {b.recipe:28} γ={b.stepsize:<8.3g}" for b in row[:2]]
+            lines.append(f"  {'ok  ' if row.agrees else 'FAIL'}{' | brute force'.join(cells)}")
+        lines.append(f"  winner: {self.winner}{' (WRONG)' * self.has_wrong_winner}")
+        return "\n".join(lines)
+
+
+def draw_setting(seed):
+    """Return a problem, workers, three methods, a goal and a budget, all drawn from `seed`."""
+    rng = np.random.default_rng(seed)
+    goal = _pick(rng, ("loss", "loss", "accuracy", "default", "final"))
+    problem = _draw_problem(rng, classifies=goal == "accuracy")
+    times = _pick(rng, _TIMES)
+    metric = "accuracy" if goal == "accuracy" else "loss"
+    optimizer = _pick(rng, ("", "", "", "+adam"))
+    methods = {name: [name] for name in ("sync", f"pure{optimizer}")}
+    name = _pick(rng, tuple(_RANGES))
+    parameter, values = _RANGES[name]
+    methods[name + optimizer] = [
+        f"{name}:{parameter}={value}{optimizer}"
+        for value in values
+        if name != "buffered" or value <= problem.n_workers
+    ]
+    level, need = _find_need(problem, times, metric, _pick(rng, (0.1, 0.2)))
+    is_network = isinstance(problem, ag.problems.Perceptron)  # a gradient costs ten times as much
+    multiple = _pick(rng, (2, 6) if is_network or goal == "final" else (2, 6, 20, 100))
+    target = {"default": "auto", "final": None}.get(goal, level)
+    search = BruteForce(problem, times, metric, multiple * need)
+    return Setting(seed, search, methods, target, multiple)
+
+
+def _pick(rng, options):
+    return options[rng.integers(len(options))]
+
+
+def _draw_problem(rng, classifies):
+    dim = _pick(rng, (4, 8))
+    features = rng.normal(size=(_N_SAMPLES, dim)) * np.geomspace(1, _pick(rng, (0.1, 0.25)), dim)
+    scores = features @ (rng.choice([-1, 1], dim) / features.std(axis=0)) / math.sqrt(dim)
+    options = {"n_workers": _pick(rng, (4, 6, 8)), "batch": _pick(rng, (2, 8))}
+    if not classifies and rng.random() < 0.4:
+        targets = scores + 0.3 * rng.normal(size=_N_SAMPLES)
+        split = _pick(rng, ("shared", "shuffled", "label"))
+        return ag.problems.LeastSquares(features, targets, split=split, **options)
+    labels = (3 * scores + rng.logistic(size=_N_SAMPLES) > 0).astype(int)
+    options["split"] = _pick(rng, ("shared", "shuffled", "dirichlet"))
+    if options["split"] == "dirichlet":
+        options["alpha"] = 2.0
+    if rng.random() < 0.25:
+        return ag.problems.Perceptron(features, labels, hidden=(6,), **options)
+    return ag.problems.Logistic(features, labels, **options)
+
+
+def _find_need(problem, times, metric, remaining):
+    """Return a target and the time in which tuned `sync` reaches it.
+
+    The target leaves the share `remaining` of what `sync` gains in 100 steps.
+    """
+    budget = ag.simulate("sync", times, n_workers=problem.n_workers, steps=100).step_times[-1]
+    pilot = BruteForce(problem, times, metric, float(budget))
+    runs = [pilot.run("sync", STEPSIZES, seed, True)[1] for seed in range(3)]
+    floor = np.mean([np.median(costs[-20:], axis=0).min() for costs in runs])
+    start = -0.5 if metric == "accuracy" else runs[0][0, 0]  # guessing gets half of the labels
+    start = min(start, runs[0][0, 0])
+    target = float(f"{pilot.sign * (floor + remaining * (start - floor)):.4g}")
+    return target, min(pilot.budget, pilot.find_fastest(["sync"], target).value)
+
+
+def audit(setting):
+    """Run `compare` and brute force on `setting`, and return the `Finding`."""
+    comparison = setting.compare()
+    (ranking,) = comparison.rankings
+    outcomes = [ranking.outcomes[method] for method in setting.methods]
+    recipes = {tuned.method: tuned.recipe for tuned in comparison.tuning.settings}
+    judge = _judge_finals if setting.target is None else _judge_times
+    return Finding(setting, dict(judge(setting, outcomes, recipes)), ranking.winner)
+
+
+def _judge_times(setting, outcomes, recipes):
+    """Yield each method and its row. A miss counts as the whole budget."""
+    search = setting.search
+    references = [search.find_fastest(setting.methods[o.method], o.target) for o in outcomes]
+    fastest = min(reference.value for reference in references)
+    for outcome, reference in zip(outcomes, references, strict=True):
+        reported = Best(recipes[outcome.method], outcome.stepsize, outcome.median_time)
+        ratio = min(reported.value, search.budget) / min(reference.value, search.budget)
+        agrees = 1 / TIME_FACTOR <= ratio <= TIME_FACTOR and not math.isnan(outcome.target)
+        is_behind = reference.value > WINNER_FACTOR * fastest
+        yield outcome.method, Row(reported, reference, agrees, is_behind)
+
+
+def _judge_finals(setting, outcomes, recipes):
+    """Yield each method and its row, with the factors on times applied to the budget.
+
+    A final loss may differ from that of brute force by as much as brute force loses with a shorter
+    budget. Both are measured on the same seeds, because each partition has its own optimum.
+    """
+
+    def find(outcome, factor):
+        candidates = setting.methods[outcome.method]
+        return setting.search.find_lowest(candidates, outcome.seeds, 1 / factor)
+
+    for outcome in outcomes:
+        final = float(np.median(outcome.finals["loss"]))
+        reported = Best(recipes[outcome.method], outcome.stepsize, final)
+        reference = find(outcome, 1)
+        descent = outcome.scenario.start["loss"] - reference.value
+        allowed = max(find(outcome, TIME_FACTOR).value - reference.value, _PLATEAU * descent)
+        rival = min(find(other, WINNER_FACTOR).value for other in outcomes if other is not outcome)
+        agrees = abs(final - reference.value) <= allowed
+        yield outcome.method, Row(reported, reference, agrees, rival < reference.value)

@@ -1,0 +1,98 @@
+"""An exhaustive search for a method's best settings, which shares no tuning code with `compare`.
+
+It tries every listed parameter at every stepsize of a fine grid, for the whole budget. Settings are
+chosen on some seeds and measured on others.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from functools import cache
+from typing import NamedTuple
+
+import numpy as np
+from scipy.ndimage import median_filter
+
+import asgrad as ag
+
+STEPSIZES = tuple(2.0 ** np.arange(-10, 5.6, 0.5))
+TUNING_SEEDS = range(5 * 10**8, 5 * 10**8 + 8)
+MEASURING_SEEDS = range(6 * 10**8, 6 * 10**8 + 24)
+_DIVERGED = 1e30
+
+
+class Best(NamedTuple):
+    """The chosen settings, and their median time or final cost on other seeds."""
+
+    recipe: str
+    stepsize: float
+    value: float
+
+
+@dataclass
+class BruteForce:
+    """The search on one problem. A cost is the loss, or the negative accuracy."""
+
+    problem: ag.Problem
+    times: str
+    metric: str
+    budget: float
+
+    def __post_init__(self):
+        self.sign = -1 if self.metric == "accuracy" else 1
+        self._redraw = cache(self.problem.redraw)
+        self._run = cache(self.run)
+
+    def run(self, recipe, stepsizes, seed, is_final):
+        """Return the times of the evaluations, and costs of shape (evaluations, stepsizes).
+
+        Evaluations are spaced logarithmically, or evenly over the second half if `is_final`.
+        """
+        trace = ag.simulate(
+            recipe, self.times, n_workers=self.problem.n_workers, until_time=self.budget, seed=seed
+        )
+        if is_final:
+            times = np.r_[0, np.linspace(0.5, 1, 61)] * self.budget
+            steps = np.searchsorted(trace.step_times, times * (1 + 1e-12), "right")
+        else:
+            spaced = np.geomspace(1, max(trace.n_steps, 1), 120).round().astype(int)
+            steps = np.unique(np.r_[0, spaced].clip(max=trace.n_steps))
+            times = np.r_[0, trace.step_times][steps]
+        distinct, index = np.unique(steps, return_inverse=True)
+        result = ag.replay(trace, self._redraw(seed), stepsizes, evaluations=distinct, threads=1)
+        costs = self.sign * getattr(result, self.metric)[index]
+        return times, np.where(np.isfinite(costs), costs, _DIVERGED)
+
+    def find_fastest(self, recipes, target):
+        """Return the settings whose smoothed curve stays at `target` from the earliest time on."""
+
+        def measure(recipe, stepsizes, seed):
+            times, costs = self._run(recipe, stepsizes, seed, False)
+            is_above = median_filter(costs, (9, 1), mode="mirror") > self.sign * target
+            is_above[0] = True
+            return np.r_[times, np.inf][len(times) - is_above[::-1].argmax(axis=0)]
+
+        def score(times):
+            return np.log(np.minimum(times, 2 * self.budget)).mean(axis=0)
+
+        return _search(recipes, measure, score, MEASURING_SEEDS)
+
+    def find_lowest(self, recipes, seeds, share=1.0):
+        """Return the settings with the lowest final cost after `share` >= 5/8 of the budget."""
+        end = share * self.budget * (1 + 1e-9)
+
+        def measure(recipe, stepsizes, seed):
+            times, costs = self._run(recipe, stepsizes, seed, True)
+            return np.median(costs[(times > 0.8 * end) & (times <= end)], axis=0)
+
+        return _search(recipes, measure, lambda costs: np.mean(costs, axis=0), seeds)
+
+
+def _search(recipes, measure, score, seeds):
+    """Choose by the `score` of what `measure` gives on the tuning seeds; measure on `seeds`."""
+    scores = [score([measure(recipe, STEPSIZES, s) for s in TUNING_SEEDS]) for recipe in recipes]
+    row, column = np.unravel_index(np.argmin(scores), np.shape(scores))
+    recipe = recipes[row]
+    stepsize = STEPSIZES[column]
+    values = [measure(recipe, (stepsize,), seed) for seed in seeds]
+    return Best(recipe, float(stepsize), float(np.median(values)))
