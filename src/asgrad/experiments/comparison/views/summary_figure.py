@@ -242,8 +242,8 @@ def _draw_curves(
     axes.set_visible(bool(lines))
     if not lines:
         return
-    last = max(np.max(line.get_xdata()) for line in lines.values())
-    first = min(np.min(line.get_xdata()) for line in lines.values())
+    last = max(np.asarray(line.get_xdata()).max() for line in lines.values())
+    first = min(np.asarray(line.get_xdata()).min() for line in lines.values())
     fastest = min((bar.median_time for bar in bars if bar.median_time > 0), default=math.inf)
     first = max(first, min(last / 500, fastest / 20))  # little happens before that
     set_log_axis(axes, "x", float(min(first, last / 2)), float(last))
