@@ -57,6 +57,12 @@ def bound_median(lows: np.ndarray, highs: np.ndarray, level: float = LEVEL) -> M
         return MedianBounds(float(np.median(lows)), float(np.median(highs)), interval)
 
 
+def median_deviation(values: ArrayLike) -> float:
+    """Return the median distance of the finite `values` from their median; 0 without any."""
+    finite = np.extract(np.isfinite(values), values)
+    return float(np.median(np.abs(finite - np.median(finite)))) if finite.size else 0.0
+
+
 def bound_speedups(
     times: ArrayLike, baseline: ArrayLike, ends: ArrayLike, baseline_ends: ArrayLike
 ) -> tuple[np.ndarray, np.ndarray]:

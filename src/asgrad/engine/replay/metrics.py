@@ -20,6 +20,8 @@ class Metric:
     """Format specification for values."""
     sign: float = 1.0
     """1 if lower is better, −1 if higher is better."""
+    extra_digits: int = 0
+    """The significant digits that `form` adds because all values share their leading ones."""
 
     def text(self, value: float) -> str:
         """Format `value`; NaN becomes a dash."""

@@ -12,13 +12,14 @@ from pathlib import Path
 from asgrad._compat.parameters import renamed_keywords
 from asgrad._utils.progress import Progress, progress_context
 from asgrad.errors import check_path
+from asgrad.experiments.comparison._goal import inherit_goal
 from asgrad.experiments.comparison.backends import (
     BackendOptions,
 )
 from asgrad.experiments.comparison.cost import check_cost
 from asgrad.experiments.comparison.earlier_releases import match_saved_tables, match_saved_traces
 from asgrad.experiments.comparison.result import Comparison
-from asgrad.experiments.comparison.settings import ComparisonSettings
+from asgrad.experiments.comparison.settings import ComparisonSettings, Stepsizes
 from asgrad.experiments.comparison.simulation import center_grids, digest_traces, simulate_traces
 from asgrad.experiments.comparison.storage.folder import open_comparison
 from asgrad.experiments.comparison.storage.writer import ComparisonWriter
@@ -40,7 +41,7 @@ def compare(
     times: str | AnyTimes | Mapping[str, str | AnyTimes],
     methods: AnyRecipe | Sequence[AnyRecipe],
     *,
-    stepsizes: Sequence[float] | str | None = None,
+    stepsizes: Stepsizes = None,
     extra_stepsizes: Sequence[float] | None = None,
     max_grid_extensions: int | None = None,
     seeds: int | Sequence[int] | None = None,
@@ -48,11 +49,13 @@ def compare(
     protocol: str | None = None,
     steps: int | None = None,
     until_time: float | None = None,
+    jobs: int | None = None,
     metric: str | None = None,
     window: float = 0.2,
     target: float | Sequence[float] | str | None = None,
     evaluations: int | None = None,
     spacing: str | None = None,
+    baseline: AnyRecipe | None = None,
     out: str | Path | None = None,
     overwrite: bool = False,
     resume: bool = False,
@@ -64,7 +67,7 @@ def compare(
 ) -> Comparison:
     """Tune methods in simulated time, and name the fastest if other seeds would agree.
 
-    Six seeds choose each method's stepsize and main parameter. The chosen settings then run on
+    Six seeds choose each method's stepsize and main parameters. The chosen settings then run on
     12 other seeds, which give paired speed-ups with intervals. Close pairs get up to 48, and
     methods that miss the target run longer. Every seed redraws the data partition.
 
@@ -83,22 +86,24 @@ def compare(
         Recipes: methods, tuples of a method and parts, `Recipe` objects, or strings such as "pure",
         "ringmaster:max_delay=8" or "pure+koloskova+clip:0.5". "shuffled:wait=1|2|5" expands to
         three recipes.
-    stepsizes : sequence of float or "theory", optional
+    stepsizes : sequence of float, mapping or "theory", optional
         The stepsizes (learning rates) to choose from, all of which are reported. The default is
         seven values 4^k/L around the stepsize that the method's theorem prescribes for L and the
         simulated delays, followed by finer steps around the best; only the chosen one is reported.
         Decentralized methods and methods without a theorem are centered on 1/L. If L is unknown,
         as for a neural network, the curvature at the initial model takes its place.
         With "theory", the center uses all constants of the problem; unknown ones, including L, are
-        estimated, which takes minutes for a neural network.
+        estimated, which takes minutes for a neural network. A mapping such as {"fedavg": 1} gives
+        one or several stepsizes per method; the other methods keep the default. A method with one
+        stepsize and no parameter to tune gets no tuning runs.
     extra_stepsizes : sequence of float, optional
         Added to the grid. When a run on the default grid is resumed, `stepsizes` are added in the
         same way.
     max_grid_extensions : int >= 0, optional
         How many stepsizes may be added on each side of a method's grid while the best is at that
         edge. The grid is not extended downward if its smallest stepsize barely changes the metric.
-        The default is 6 for the default grid and 0 for explicit `stepsizes`. With 0, only the
-        initial grid is tried.
+        The default is 6 for the default grid and 0 for explicit `stepsizes`. The finer steps
+        around the best value of a default grid do not count as extensions.
     seeds : int or sequence of int, optional
         The number of reporting seeds (0, 1, ...), or the seeds themselves. By default there are 12,
         and up to 48 for close pairs; if given, no more are added. A verdict needs 6. A seed fixes
@@ -115,6 +120,8 @@ def compare(
         Limit in server steps.
     until_time : float, optional
         Limit in seconds of virtual time.
+    jobs : int, optional
+        Limit in finished jobs, which are the client trips of federated learning.
     metric : str, optional
         What is tuned and ranked. The default is "sustained_time_to_target", the first time from
         which the smoothed curve stays at the target; "time_to_target" counts the first crossing.
@@ -132,15 +139,20 @@ def compare(
         20 to 60: as many as cost no more than the run's gradients.
     spacing : {"even", "quadratic"}, optional
         "quadratic" puts evaluation j of E at the fraction (j/E)² of the budget, which resolves a
-        method that needs a small part of it. The default is "even".
+        method that needs a small part of it. The default is "even". With either, the start of a
+        run is evaluated again more densely if it meets the target within four evaluations.
+    baseline : method, optional
+        The one of `methods` over which speed-ups and differences are given. The default is "sync",
+        or without it another synchronous method, such as "fedavg".
     out : path, optional
         Folder to save the run in. Each replay is saved as soon as it ends.
     overwrite : bool
         Replace a comparison that is already in `out`.
     resume : bool
         Continue the interrupted or finished comparison in `out`. Saved results are reused, and its
-        methods, seeds and stepsizes are merged with those given here. User-defined methods must be
-        passed again, so the command line cannot resume those defined in Python.
+        methods, seeds and stepsizes are merged with those given here. Without `metric` and
+        `target`, it keeps both. User-defined methods must be passed again, so the command line
+        cannot resume those defined in Python.
     on : {"threads", "ray"}
         Where replays are computed: on threads of this process, or as Ray tasks. The results are
         the same. A task whose worker dies is repeated, up to five times.
@@ -200,6 +212,7 @@ def run_comparison(
     if writer and settings.spacing is None:
         settings = replace(settings, spacing=writer.stored_identity.get("spacing"))
     if writer:
+        settings = inherit_goal(settings, writer.stored_requests)
         settings = match_saved_tables(settings, writer.stored_identity, writer.target)
     phases = _Phases(progress)
     plan = make_plan(settings, writer.stored_requests if writer else {}, phases.advance_planning)

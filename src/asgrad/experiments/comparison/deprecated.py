@@ -9,6 +9,7 @@ from typing import Any
 from asgrad._compat.warn import warn_deprecated
 from asgrad._runs.toml import to_toml
 from asgrad._utils.files import write_text
+from asgrad.experiments.comparison._label_lookup import resolve_label
 
 
 def save(
@@ -39,6 +40,13 @@ class Results(dict[Any, Any]):
 
     def __getitem__(self, key: Any) -> Any:
         return super().__getitem__(self._current_key(key))
+
+    def __missing__(self, key: Any) -> Any:
+        if isinstance(key, tuple) and len(key) == 3:
+            method = resolve_label(key[1], [stored[1] for stored in self])
+            if method != key[1]:
+                return self[key[0], method, key[2]]
+        raise KeyError(key)
 
     def __contains__(self, key: Any) -> bool:
         return super().__contains__(self._current_key(key))

@@ -22,7 +22,10 @@ import numpy as np
 from asgrad._utils.system import available_memory, frequent_thread_switches
 from asgrad.engine.replay import Interrupted, Prepared, Result, prepare, replay
 from asgrad.engine.replay.metrics import METRICS
+from asgrad.engine.replay.plan import model_times
 from asgrad.engine.replay.preparation import resolve_dtype
+from asgrad.experiments.comparison._run_start import get_start_key, list_start_steps
+from asgrad.experiments.comparison._subsample import LevelCorrection
 from asgrad.experiments.comparison.horizon import Horizon
 from asgrad.experiments.comparison.lanes import (
     STEPSIZE_RTOL,
@@ -30,6 +33,7 @@ from asgrad.experiments.comparison.lanes import (
     merge_lanes,
     take_lanes,
 )
+from asgrad.experiments.comparison.selection import SelectionRule
 from asgrad.kernels import is_builtin
 from asgrad.problems import Problem
 from asgrad.problems.base import CompiledProblem
@@ -38,6 +42,7 @@ from asgrad.trace import Trace
 
 N_TUNING_SAMPLES = 2000
 """The number of training samples, and of test samples, in a sampled evaluation."""
+_BATCHED_LANES = 3  # stepsizes that are replayed together, unless the problem is compiled
 
 
 class ReplayChunk(NamedTuple):
@@ -55,14 +60,17 @@ class ReplayChunk(NamedTuple):
     """Whether to skip the check that the replay fits in memory."""
     is_sampled: bool = False
     """Whether it is evaluated on a subsample, which its seed draws."""
+    corrects_level: bool = False
+    """Whether such curves are shifted to end at the values of a full evaluation."""
+    is_start: bool = False
+    """Whether only the start of the trace is replayed, with dense evaluations."""
 
     @property
     def cost(self) -> float:
         """The estimated cost in gradient computations. One evaluation counts as 20."""
-        return float(
-            self.stepsizes.size
-            * (self.trace.contributions.job.size + 20 * self.horizon.evaluations)
-        )
+        share = 0.1 if self.is_start else 1.0
+        n_gradients = share * self.trace.contributions.job.size
+        return self.stepsizes.size * (n_gradients + 20 * self.horizon.evaluations)
 
 
 Search: TypeAlias = Iterator[Sequence["ReplayChunk | Search"]]
@@ -83,6 +91,10 @@ def replay_chunk(
     `progress` and `stop` are passed to `replay`.
     """
     steps, times = chunk.horizon.moments(chunk.trace)
+    if chunk.is_start:
+        steps = list_start_steps(steps)
+        times = model_times(chunk.trace, steps)
+    correction = LevelCorrection(problem, int(steps[-1])) if chunk.corrects_level else None
     evaluated, inverse = np.unique(steps, return_inverse=True)
 
     def make_prepared() -> Prepared:
@@ -100,10 +112,13 @@ def replay_chunk(
         recipe=chunk.recipe,
         prepared=prepared,
         threads=1,
+        probe=correction.keep_models if correction else None,
         progress=progress,
         stop=stop,
         force=chunk.force,
     )
+    if correction:
+        result = correction.apply(result)
     repeated = {name: getattr(result, name)[inverse] for name in ("gradients", *METRICS)}
     return dataclasses.replace(result, steps=steps, times=times, **repeated)
 
@@ -275,6 +290,20 @@ class ReplayPool:
         result = self.results[key]
         return take_lanes(result, np.isin(result.stepsizes, stepsizes))
 
+    def measure(
+        self, request: ReplayChunk, rules: Sequence[SelectionRule], targets: Sequence[float]
+    ) -> Search:
+        """Replay `request`, and then the start of each run that meets one of `targets` early."""
+        yield [request]
+        result = self.get(request.key, request.stepsizes)
+        is_early = [
+            any(rule.is_early(result, lane, target) for rule in rules for target in targets)
+            for lane in range(result.stepsizes.size)
+        ]
+        if any(is_early):
+            key = get_start_key(request.key)
+            yield [request._replace(key=key, stepsizes=result.stepsizes[is_early], is_start=True)]
+
     def _advance(self, waiting: _Waiting) -> bool:
         """Resume a search until it has to wait; return True if it has ended instead."""
         for requests in waiting.search:
@@ -298,15 +327,23 @@ class ReplayPool:
                     # Use the requested stepsizes, so that all seeds have identical values.
                     self._add(key, dataclasses.replace(lanes, stepsizes=missing[is_known]))
                 missing = missing[~is_known]
-        # Do not split below the number of stepsizes that the problem computes together efficiently.
-        n_parts = min(self.n_parts, -(-missing.size // self.problems[key.scenario].lanes_at_once))
+        parts = self._split(self.problems[key.scenario], missing) if missing.size else []
         shared = _SharedReplay()
-        twins = self._find_twins(request) if n_parts else []
-        for stepsizes in np.array_split(missing, n_parts) if n_parts else ():
+        twins = self._find_twins(request) if parts else []
+        for stepsizes in parts:
             chunk = request._replace(stepsizes=stepsizes, force=self.force)
             self.expect(chunk.cost)
             self._pending[self._executor.submit(self._replay, chunk, shared, twins)] = key, waiting
-        return n_parts
+        return len(parts)
+
+    def _split(self, problem: Problem, stepsizes: np.ndarray) -> list[np.ndarray]:
+        """Return the groups of `stepsizes` that are each replayed by one thread."""
+        if not isinstance(problem, CompiledProblem):
+            # PyTorch rounds by group, so groups must not depend on the number of threads.
+            return np.split(stepsizes, range(_BATCHED_LANES, stepsizes.size, _BATCHED_LANES))
+        # Do not split below the number of stepsizes that the problem computes together efficiently.
+        n_parts = min(self.n_parts, -(-stepsizes.size // problem.lanes_at_once))
+        return np.array_split(stepsizes, n_parts)
 
     def _find_twins(self, request: ReplayChunk) -> list[Key]:
         """Register `request`, and return the keys of earlier ones that give the same curves.

@@ -9,12 +9,15 @@ from __future__ import annotations
 import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
+from itertools import takewhile
 from typing import NamedTuple
 
 import numpy as np
 
 from asgrad.engine.replay import Result
+from asgrad.engine.replay.metrics import METRICS
 from asgrad.experiments._statistics import window_median
+from asgrad.experiments.comparison._run_start import find_start
 from asgrad.experiments.comparison.horizon import Horizon
 from asgrad.experiments.comparison.lanes import Key, take_lanes
 from asgrad.experiments.comparison.selection import SelectionRule
@@ -44,6 +47,7 @@ class ChosenRuns(NamedTuple):
     """The label of the tuned recipe."""
     stepsize: float
     results: Sequence[Result]
+    neighbors: Sequence[float] = ()
 
 
 class Findings(NamedTuple):
@@ -54,6 +58,8 @@ class Findings(NamedTuple):
     further_end_times: list[float]
     miss: str | None
     extended_final: float
+    further_finals: dict[str, list[float]]
+    neighbor_finals: list[list[float]] | None
 
 
 @dataclass(frozen=True, eq=False, repr=False)
@@ -68,12 +74,15 @@ class FollowUp:
         The seeds of the stages after the first, in order.
     results : mapping of Key to Result
         The curves. The method of a key is the tuned recipe. For an extended run, it reads
-        "RECIPE@LENGTH/EVALUATIONS".
+        "RECIPE@LENGTH/EVALUATIONS", and for the densely evaluated start of a run "RECIPE/start".
+    tests_finals : bool
+        Whether the stages test final values instead of times.
     """
 
     stages: tuple[Stage, ...]
     seeds: list[int]
     results: Mapping[Key, Result]
+    tests_finals: bool = False
 
     def examine(
         self,
@@ -83,7 +92,7 @@ class FollowUp:
         horizon: Horizon,
         target: float,
     ) -> dict[str, Findings]:
-        """Return the findings on each method of `runs`, which are in the order of the user."""
+        """Return the findings on each method of `runs`. The first of clones stands for the rest."""
         findings: dict[str, Findings] = {}
         for method, chosen in runs.items():
             distinct = (other for other, each in findings.items() if each.same_as is None)
@@ -92,18 +101,34 @@ class FollowUp:
                 continue
             further = self._get_further(scenario, chosen)
             results = [*chosen.results, *further]
-            times = [rule.time_to_target(result, 0, target) for result in results]
-            extended = self._compute_extended_final(scenario, chosen, rule, horizon)
-            is_explained = math.isinf(np.median(times)) and not math.isnan(extended)
+            keys = [Key(scenario, chosen.recipe, int(result.seeds[0])) for result in results]
+            times = [
+                rule.time_to_target(result, 0, target, start=find_start(self.results, key))
+                for result, key in zip(results, keys, strict=True)
+            ]
+            extended = self._get_extended(scenario, chosen, rule, horizon)
+            extended_cost = _median_final_cost(extended, rule) if extended else math.nan
+            is_explained = math.isinf(np.median(times)) and bool(extended)
             is_explained &= math.isfinite(_median_final_cost(chosen.results, rule))  # not diverged
+            tested = further if self.tests_finals else []
+            neighbors = [self._get_finals(keys, stepsize, rule) for stepsize in chosen.neighbors]
             findings[method] = Findings(
                 same_as=None,
                 further_times=times[len(chosen.results) :],
                 further_end_times=[_get_end_time(result, horizon) for result in further],
-                miss=_explain_miss(chosen, rule, target, extended) if is_explained else None,
-                extended_final=extended,
+                miss=_explain_miss(chosen, extended, rule, horizon, target)
+                if is_explained
+                else None,
+                extended_final=rule.metric.sign * extended_cost,
+                further_finals={name: _list_finals(tested, name, rule) for name in METRICS},
+                neighbor_finals=neighbors if self.tests_finals else None,
             )
         return findings
+
+    def _get_finals(self, keys: Sequence[Key], stepsize: float, rule: SelectionRule) -> list[float]:
+        """Return the final values at `stepsize`, up to the first of `keys` that has no such run."""
+        runs = takewhile(bool, (self._get_lane(key, stepsize) for key in keys))
+        return _list_finals([run for run in runs if run], rule.metric_name, rule)
 
     def _get_lane(self, key: Key, stepsize: float) -> Result | None:
         """Return the run of `key` at `stepsize`, if it was computed."""
@@ -123,19 +148,19 @@ class FollowUp:
             further += [run for run in runs if run]
         return further
 
-    def _compute_extended_final(
+    def _get_extended(
         self, scenario: str, chosen: ChosenRuns, rule: SelectionRule, horizon: Horizon
-    ) -> float:
-        """Return the better median final value of the extended runs; NaN if there are none."""
+    ) -> list[Result]:
+        """Return the extended runs at the stepsize with the better final value, if any."""
         label = extend_horizon(horizon).run_label(chosen.recipe)
         keys = [Key(scenario, label, int(r.seeds[0])) for r in chosen.results[:N_EXTENDED_SEEDS]]
-        costs = []
+        groups = []
         for stepsize in get_extended_stepsizes(chosen.stepsize):
             runs = [run for key in keys if (run := self._get_lane(key, stepsize))]
             if len(runs) < len(keys):
-                return math.nan
-            costs.append(_median_final_cost(runs, rule))
-        return rule.metric.sign * min(costs)
+                return []
+            groups.append(runs)
+        return min(groups, key=lambda runs: _median_final_cost(runs, rule))
 
 
 def extend_horizon(horizon: Horizon) -> Horizon:
@@ -143,6 +168,7 @@ def extend_horizon(horizon: Horizon) -> Horizon:
     return replace(
         horizon,
         steps=horizon.steps and EXTENSION * horizon.steps,
+        jobs=horizon.jobs and EXTENSION * horizon.jobs,
         until_time=horizon.until_time and EXTENSION * horizon.until_time,
     )
 
@@ -152,8 +178,14 @@ def get_extended_stepsizes(stepsize: float) -> np.ndarray:
     return np.array([stepsize / 2, stepsize])
 
 
-def _explain_miss(chosen: ChosenRuns, rule: SelectionRule, target: float, extended: float) -> str:
-    """Return "stalls" if longer runs, which end at `extended`, gain little; else "too slow".
+def _explain_miss(
+    chosen: ChosenRuns,
+    extended: Sequence[Result],
+    rule: SelectionRule,
+    horizon: Horizon,
+    target: float,
+) -> str:
+    """Return "stalls" if the `extended` runs gain little and end flat; else "too slow".
 
     The slope within the budget does not tell, because a tuned method reaches its floor only at the
     end.
@@ -161,14 +193,34 @@ def _explain_miss(chosen: ChosenRuns, rule: SelectionRule, target: float, extend
     sign = rule.metric.sign
     start = sign * float(np.median([getattr(r, rule.metric_name)[0, 0] for r in chosen.results]))
     final = _median_final_cost(chosen.results, rule)
-    stays_away = sign * (extended - target) > max((final - sign * target) / 3, 0.0)
-    gains_little = final - sign * extended < abs(start - final) / 10
-    return STALLS if stays_away and gains_little else TOO_SLOW
+    end = _median_final_cost(extended, rule)
+    gap = end - sign * target
+    stays_away = gap > max((final - sign * target) / 3, 0.0)
+    gains_little = final - end < abs(start - final) / 10
+    still_falls = rule.is_strict and _measure_late_gain(extended, rule, horizon) > gap / 10
+    return STALLS if stays_away and gains_little and not still_falls else TOO_SLOW
+
+
+def _measure_late_gain(results: Sequence[Result], rule: SelectionRule, horizon: Horizon) -> float:
+    """Return the least gain of any run from its second quarter to its last one.
+
+    The least, because noise lowers some runs of a flat curve, but rarely all of them.
+    """
+    gains = []
+    for result in results:
+        curve = rule.metric.sign * getattr(result, rule.metric_name)[:, 0]
+        first, middle, last = (horizon.index_at(share, curve.size) for share in (0.25, 0.5, 0.75))
+        gains.append(np.median(curve[first : middle + 1]) - np.median(curve[last:]))
+    return float(np.min(gains))
+
+
+def _list_finals(results: Sequence[Result], metric: str, rule: SelectionRule) -> list[float]:
+    return [float(window_median(getattr(result, metric), rule.window)[0]) for result in results]
 
 
 def _median_final_cost(results: Sequence[Result], rule: SelectionRule) -> float:
     """Return the median final value such that lower is better. A diverged run is the worst."""
-    finals = np.array([window_median(getattr(r, rule.metric_name), rule.window) for r in results])
+    finals = np.array(_list_finals(results, rule.metric_name, rule))
     return float(np.median(np.where(np.isnan(finals), np.inf, rule.metric.sign * finals)))
 
 
@@ -186,8 +238,8 @@ def _are_clones(first: ChosenRuns, second: ChosenRuns) -> bool:
 
 
 def _get_end_time(result: Result, horizon: Horizon) -> float:
-    """Return a time until which a run lasted. A step limit may end it before the time limit."""
-    if horizon.until_time is None or result.steps[-1] != horizon.steps:
+    """Return a time until which a run lasted. Another limit may end it before the time limit."""
+    if horizon.until_time is None or not (horizon.jobs or result.steps[-1] == horizon.steps):
         return float(result.times[-1])
     first_after_end = int(np.argmax(result.steps))
     return float(result.times[max(first_after_end - 1, 0)])

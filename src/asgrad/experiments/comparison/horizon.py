@@ -34,18 +34,31 @@ class Horizon:
         Number of evaluations after the initial one.
     spacing : {"even", "quadratic"}
         Whether evaluation j of E is at the fraction j/E or (j/E)² of the run.
+    jobs : int or None
+        Limit in finished jobs, which are the client trips of federated learning.
     """
 
     steps: int | None
     until_time: float | None
     evaluations: int
     spacing: str = EVEN
+    jobs: int | None = None
+
+    @property
+    def limits(self) -> dict[str, Any]:
+        """The limits as keyword arguments of `simulate`."""
+        return {"steps": self.steps, "until_time": self.until_time, "jobs": self.jobs}
+
+    @property
+    def is_counted(self) -> bool:
+        """Whether steps or jobs limit the runs, so that they differ in their length in seconds."""
+        return self.steps is not None or self.jobs is not None
 
     def moments(self, trace: Trace) -> tuple[np.ndarray, np.ndarray]:
         """Return the steps at which `trace` is evaluated, and their times in seconds.
 
         With a time limit, evaluations are spaced in time and common to all methods and seeds. Each
-        uses the latest model at that time, so a step may repeat. With only a step limit, they are
+        uses the latest model at that time, so a step may repeat. Without a time limit, they are
         spaced in steps.
         """
         if self.until_time is None:
@@ -76,18 +89,19 @@ class Horizon:
 
     def run_label(self, recipe: str) -> str:
         """Return the name under which a run of `recipe` with this length is stored."""
-        return f"{recipe}@{self.until_time or self.steps}/{self.evaluations}"
+        return f"{recipe}@{self.until_time or self.jobs or self.steps}/{self.evaluations}"
 
     def to_dict(self) -> dict[str, Any]:
-        """Return the fields by name. Even spacing is left out, as in runs of earlier releases."""
-        return {name: value for name, value in asdict(self).items() if value != EVEN}
+        """Return the fields by name, without defaults that runs of earlier releases lack."""
+        omitted = ("spacing", EVEN), ("jobs", None)
+        return dict(item for item in asdict(self).items() if item not in omitted)
 
     def shortened(self, seconds: float) -> Horizon:
         """Return the start of this horizon, up to its first evaluation at or after `seconds`.
 
         A horizon with a step limit stays as it is, because its steps take any time.
         """
-        if self.steps is not None or not seconds < (self.until_time or 0.0):
+        if self.is_counted or not seconds < (self.until_time or 0.0):
             return self
         assert self.until_time
         n = max(self.index_at(seconds / self.until_time, self.evaluations + 1), _MIN_EVALUATIONS)
@@ -99,13 +113,14 @@ class Horizon:
     def checked(self) -> Horizon:
         """Return a copy with plain Python numbers; raise if the limits are invalid or missing."""
         steps, time = self.steps, self.until_time
-        if steps is None and time is None:
-            raise AsgradError("compare: a limit is required; pass until_time or steps.")
+        if time is None and not self.is_counted:
+            raise AsgradError("compare: a limit is required; pass until_time or steps, or jobs.")
         return Horizon(
             None if steps is None else check_integer("compare", "steps", steps, minimum=0),
             None if time is None else check_positive("compare", "until_time", time, zero=True),
             check_integer("compare", "evaluations", self.evaluations, minimum=1),
             check_choice("spacing", self.spacing, _EXPONENTS),
+            None if self.jobs is None else check_integer("compare", "jobs", self.jobs, minimum=1),
         )
 
     @property
@@ -119,10 +134,12 @@ class Horizon:
     def words(self) -> str:
         """The length of the runs as text, such as "600 s, evaluated every 10 s"."""
         denser = "" if self.spacing == EVEN else ", more often at the start"
+        counts = {"steps": self.steps, "jobs": self.jobs}
+        counted = [f"{count} {unit}" for unit, count in counts.items() if count is not None]
         if self.until_time is None:
-            count = min(self.evaluations, self.steps or 1)
-            return f"{self.steps} steps, evaluated {count} times{denser}"
-        limit = "" if self.steps is None else f" or {self.steps} steps"
+            count = max(self.max_evaluations - 1, 1)
+            return f"{' or '.join(counted)}, evaluated {count} times{denser}"
+        limit = "".join(f" or {text}" for text in counted)
         if denser:
             return f"{self.until_time:g} s{limit}, evaluated {self.evaluations} times{denser}"
         interval = self.until_time / self.evaluations

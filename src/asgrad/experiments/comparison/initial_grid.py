@@ -9,10 +9,14 @@ from typing import Any
 
 import numpy as np
 
+from asgrad.engine.replay.preparation import as_list
 from asgrad.errors import ArgumentTypeError, AsgradError, check_positive, safe_ndim, short_repr
+from asgrad.experiments.comparison._goal import find_label
 from asgrad.experiments.comparison.lanes import unite_stepsizes
+from asgrad.experiments.comparison.settings import Stepsizes
 from asgrad.kernels.random import generator
 from asgrad.problems import Problem
+from asgrad.recipes import Recipe
 from asgrad.stepsizes.base import require_smoothness
 from asgrad.theorems import Constants
 
@@ -78,7 +82,7 @@ def noiseless_constants(smoothness: float, n_workers: int) -> Constants:
 
 
 def parse_grid(
-    stepsizes: Sequence[float] | str | None,
+    stepsizes: Stepsizes,
     extra_stepsizes: Sequence[float] | None,
     stored: Mapping[str, Any],
 ) -> tuple[np.ndarray | None, np.ndarray, bool]:
@@ -100,6 +104,8 @@ def parse_grid(
     by_theory : bool
         Whether the default grid is centered using all constants of the problem.
     """
+    if isinstance(stepsizes, Mapping):  # see `parse_method_grids`
+        stepsizes = None
     extra = np.array(stored.get("extra", []))
     if extra_stepsizes is not None:
         extra = unite_stepsizes([extra, _checked_grid(extra_stepsizes)])
@@ -121,6 +127,18 @@ def parse_grid(
     if user_grid is not None:
         return unite_stepsizes([user_grid, extra]), extra[:0], False
     return None, extra, by_theory
+
+
+def parse_method_grids(
+    stepsizes: Stepsizes, recipes: Sequence[Recipe], stored: Mapping[str, Any]
+) -> dict[str, list[float]]:
+    """Return the stepsizes of single methods by label, merged with those of a resumed run."""
+    grids = dict(stored.get("method_stepsizes", {}))
+    for method, given in stepsizes.items() if isinstance(stepsizes, Mapping) else ():
+        label = find_label("stepsizes", method, recipes)
+        grid = _checked_grid(as_list(given))
+        grids[label] = unite_stepsizes([np.array(grids.get(label, [])), grid]).tolist()
+    return grids
 
 
 def _checked_grid(stepsizes: Sequence[float] | str) -> np.ndarray:

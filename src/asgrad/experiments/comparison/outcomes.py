@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 import statistics
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from functools import partial
 
 import numpy as np
@@ -47,17 +47,17 @@ class Outcome:
     held_out: bool
     """Whether other seeds than these chose the settings."""
     parameter: str = ""
-    """The tuned main parameter, such as "max_delay=3"; empty if none was tuned."""
+    """The tuned parameters, such as "size=3,local_stepsize=0.1"; empty if none was tuned."""
     earliest: list[float] | None = None
     """For each seed, the last evaluation before its time; the target was reached in between. It is
     the time itself if no step lies in between.
     """
     evaluations_to_target: float = math.inf
-    """The median number of evaluations up to the one that met the target."""
+    """The median number of regular evaluations up to the one that met the target."""
     stages: tuple[Stage, ...] = ()
     """The tests of the protocol "staged"; empty under the others."""
     same_as: str | None = None
-    """An earlier method that has the same curves, and stands for this one in the verdict."""
+    """Another method that has the same curves, and stands for this one in the verdict."""
     further_times: Sequence[float] = ()
     """The times on the seeds of later stages, which only the methods of close pairs get."""
     further_end_times: Sequence[float] = ()
@@ -67,6 +67,22 @@ class Outcome:
     """After a miss, the median final value of runs with four times the budget."""
     spacing: str = EVEN
     """The spacing of the evaluations."""
+    further_finals: Mapping[str, list[float]] = field(default_factory=dict)
+    """By metric, the final values on the seeds of later stages, if those test final values."""
+    neighbor_finals: list[list[float]] | None = None
+    """For each stepsize next to the chosen one, the final values of `measure` on the seeds that ran
+    at it. None unless the stages test final values.
+    """
+    untuned: Sequence[str] = ()
+    """The main parameters that kept their defaults, such as "local_steps=10"."""
+    is_baseline: bool = False
+    """Whether speed-ups are given over this method."""
+    is_strict: bool = False
+    """Whether early times come from dense evaluations."""
+
+    def all_finals(self, metric: str) -> list[float]:
+        """Return each seed's final value of `metric`, including those of later stages."""
+        return [*self.finals[metric], *self.further_finals.get(metric, ())]
 
     @property
     def all_times(self) -> list[float]:
@@ -100,11 +116,11 @@ class Outcome:
     def spread(self, metric: str) -> tuple[float, float, float]:
         """Return the median, minimum and maximum of `metric` over all seeds.
 
-        Times include the seeds of later stages. Those of seeds that missed the target are infinite.
+        The seeds of later stages are included. The time of one that missed the target is infinite.
         """
         if metric in TIME_METRICS:
             return self.median_time, min(self.all_times), max(self.all_times)
-        values = self.finals[metric]
+        values = self.all_finals(metric)
         worst = METRICS[metric].sign * math.inf  # stands for a run that diverged
         known = [worst if math.isnan(value) else value for value in values]
         if math.isnan(median := median_final(METRICS[metric], values)):
@@ -182,7 +198,7 @@ def make_outcomes(
             scenario=scenario,
             method=method,
             stepsize=chosen[0].stepsize if chosen else math.nan,
-            measure=rule.metric,
+            measure=scenario.get_metric(rule.metric_name),
             target=target,
             seeds=seeds,
             times=times or [math.inf] * len(seeds),
@@ -194,15 +210,25 @@ def make_outcomes(
             evaluations_to_target=statistics.median([n for n, _ in crossings] or [math.inf]),
             stages=follow_up.stages if follow_up else (),
             spacing=horizon.spacing,
+            untuned=tuned.untuned if tuned else (),
+            is_baseline=method == scenario.baseline,
+            is_strict=rule.is_strict,
         )
         if follow_up and tuned and chosen:
             stepsize = chosen[0].stepsize
             lanes = [take_lanes(r, r.stepsizes == stepsize) for r in curves if r]
-            runs[method] = ChosenRuns(tuned.recipe, stepsize, lanes)
+            runs[method] = ChosenRuns(tuned.recipe, stepsize, lanes, tuned.neighbors)
+    if rule.is_strict:
+        runs = dict(sorted(runs.items(), key=lambda item: _simplicity(outcomes[item[0]])))
     if follow_up:
         for method, each in follow_up.examine(scenario.name, runs, rule, horizon, target).items():
             outcomes[method] = replace(outcomes[method], **each._asdict())
     return list(outcomes.values())
+
+
+def _simplicity(outcome: Outcome) -> tuple[object, ...]:
+    """Order methods so that the plainest of several clones comes first, however they are listed."""
+    return not outcome.is_baseline, bool(outcome.parameter), len(outcome.method), outcome.method
 
 
 def _locate_crossing(result: Result | None, time: float) -> tuple[float, float]:
@@ -220,9 +246,11 @@ def _get_time(
     """Return the seconds until the run of one method, stepsize and seed reached `target`."""
     if rule.time_metric == comparison.rule.time_metric and target in scenario.targets:
         return cell.times_to_target[scenario.targets.index(target)]
-    result = comparison.results[Key(cell.scenario, cell.method, cell.seed)]
+    key = Key(cell.scenario, cell.method, cell.seed)
+    result = comparison.results[key]
+    start = comparison.tuning.find_start(key) if comparison.tuning else None
     lane = int(np.argmin(np.abs(result.stepsizes - cell.stepsize)))
-    time = rule.time_to_target(result, lane, target)
+    time = rule.time_to_target(result, lane, target, start=start)
     if rule.interpolates or math.isinf(time):  # loading the trace would not change it
         return time
     trace = comparison.trace(cell.scenario, cell.method, cell.seed)

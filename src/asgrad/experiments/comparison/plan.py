@@ -23,11 +23,15 @@ from asgrad.experiments.comparison.lanes import Key, unite_stepsizes
 from asgrad.experiments.comparison.records import Scenario
 from asgrad.experiments.comparison.selection import SelectionRule
 from asgrad.experiments.comparison.settings import TuningProtocol
+from asgrad.experiments.comparison.speedup import MIN_SEEDS
+from asgrad.experiments.comparison.tuning._parameters import ParameterSpace
 from asgrad.gossip import Gossip
 from asgrad.methods import Pure
+from asgrad.optimizers import Adam, AMSGrad
 from asgrad.problems import Problem
 from asgrad.problems.fingerprint import fingerprint, fingerprint_attributes
 from asgrad.recipes import Recipe, parse_recipe
+from asgrad.recipes._tuning_ranges import list_tuning_ranges, list_untuned_parameters, spell_out
 from asgrad.recipes.stored_labels import is_legacy
 from asgrad.recipes.typical_stepsize import get_typical_stepsize
 from asgrad.theorems import Constants
@@ -40,6 +44,7 @@ _TUNING_RUNS = 25  # typical cost of one method's first three tuning rounds, in 
 _REFINING_RUNS = 12  # the cost of round 4
 _FURTHER_RUNS = 12  # typical cost of a method's later stages; at most 36
 _EXTENDED_RUNS = 6  # typical cost of explaining misses; 24 for a method that has one
+_ADAM_STEPSIZE = 0.004  # the center of its grid, which is a distance and does not scale with 1/L
 SEED_STRIDE = 1000  # between two base seeds, so that their comparisons share no seed
 FIRST_TUNING_SEED = 10**9  # beyond any count of reporting seeds, so that resuming can add more
 
@@ -73,6 +78,49 @@ class ComparisonPlan:
     """The scenarios, with only the targets that the user gave."""
     theory_stepsizes: Mapping[tuple[str, str], float] = field(default_factory=dict)
     """The theoretical stepsize by (scenario, method), set once the traces give the delays."""
+    method_grids: Mapping[str, list[float]] = field(default_factory=dict)
+    """By label, the explicit stepsizes of single methods; see `for_method`."""
+    extends_method_grids: bool = False
+    """Whether `max_extensions` applies to `method_grids` too."""
+    goal: Mapping[str, Any] = field(default_factory=dict)
+    """The arguments on what is ranked, which a resumed comparison inherits."""
+
+    def for_method(self, recipe: Recipe) -> ComparisonPlan:
+        """Return the plan by which `recipe` is tuned: with its own stepsizes, if it has any."""
+        if recipe.label not in self.method_grids:
+            return self
+        shared = self.extra_stepsizes if self.user_grid is None else self.user_grid
+        grid = unite_stepsizes([np.array(self.method_grids[recipe.label]), shared])
+        max_extensions = self.max_extensions if self.extends_method_grids else 0
+        return dataclasses.replace(self, user_grid=grid, max_extensions=max_extensions)
+
+    def get_parameters(self, scenario: str, recipe: Recipe) -> ParameterSpace:
+        """Return the parameters of `recipe` that are tuned with its stepsize in `scenario`."""
+        if self.protocol.is_strict:
+            smoothness = self.constants[scenario].smoothness
+            smoothness = smoothness if 0 < smoothness < math.inf else 1.0
+            return ParameterSpace(recipe, list_tuning_ranges(recipe, self.n_workers, smoothness))
+        span = recipe.tuning_range(self.n_workers) if self.tuning_seeds else None
+        return ParameterSpace(recipe, [span] if span else [])
+
+    def list_untuned(self, recipe: Recipe) -> list[str]:
+        """Return the main parameters of `recipe` that keep their defaults, as "name=value"."""
+        return list_untuned_parameters(recipe, self.n_workers) if self.protocol.is_strict else []
+
+    def has_choice(self, recipe: Recipe) -> bool:
+        """Return False if `recipe` needs no tuning run, because it has a single candidate."""
+        plan = self.for_method(recipe)
+        if not self.protocol.is_strict or plan.user_grid is None or plan.max_extensions:
+            return True
+        return plan.user_grid.size * self._count_combinations(recipe) > 1
+
+    def _count_combinations(self, recipe: Recipe) -> int:
+        return len(self.get_parameters(next(iter(self.problems)), recipe).list_initial())
+
+    @property
+    def tests_finals(self) -> bool:
+        """Whether final values are ranked, and tested in stages as times are."""
+        return self.protocol.is_strict and not self.rule.by_time
 
     @property
     def n_workers(self) -> int:
@@ -93,7 +141,8 @@ class ComparisonPlan:
     @property
     def stages(self) -> tuple[Stage, ...]:
         """The tests by which the protocol "staged" judges a pair of methods."""
-        return STAGES if self.adds_seeds and self.rule.by_time else (Stage(len(self.seeds), LEVEL),)
+        is_staged = self.adds_seeds and (self.rule.by_time or self.tests_finals)
+        return STAGES if is_staged else (Stage(len(self.seeds), LEVEL),)
 
     @property
     def further_seeds(self) -> list[int]:
@@ -123,16 +172,26 @@ class ComparisonPlan:
     @property
     def n_tuning_runs(self) -> int:
         """The typical cost of tuning one method, in full runs."""
+        costs = [self.for_method(recipe)._count_tuning_runs(recipe) for recipe in self.recipes]
+        return math.ceil(np.mean(costs))
+
+    def _count_tuning_runs(self, recipe: Recipe) -> float:
+        if not (self.tuning_seeds and self.has_choice(recipe)):
+            return 0
         n_lanes = max(self.initial_grid(name).size for name in self.problems)
-        first_rounds = min(_TUNING_RUNS, len(self.tuning_seeds) * n_lanes)
-        return first_rounds + _REFINING_RUNS * self.refines_stepsizes
+        n_combinations = self._count_combinations(recipe)
+        first_rounds = min(_TUNING_RUNS, len(self.tuning_seeds) * n_lanes * n_combinations)
+        other_values = (n_combinations - 1) * n_lanes * (0.5 if self.rule.by_time else 1)
+        return first_rounds + other_values + _REFINING_RUNS * self.refines_stepsizes
 
     @property
     def n_follow_up_runs(self) -> int:
-        """The typical cost of one method's later stages and extended runs, in full runs."""
-        if not self.protocol.follows_up or not self.rule.by_time:
-            return 0
-        return _EXTENDED_RUNS + _FURTHER_RUNS * (self.adds_seeds and len(self.recipes) > 1)
+        """The typical cost of one method's runs after the first reporting runs, in full runs."""
+        has_pairs = len(self.recipes) > 1 and len(self.seeds) >= MIN_SEEDS
+        further = _FURTHER_RUNS * (self.adds_seeds and has_pairs)
+        if self.tests_finals:  # about half of the methods run at two neighboring stepsizes
+            return further + len(self.seeds) * (has_pairs and self.refines_stepsizes)
+        return _EXTENDED_RUNS + further if self.protocol.follows_up and self.rule.by_time else 0
 
     @property
     def n_concurrent_runs(self) -> int:
@@ -165,6 +224,11 @@ class ComparisonPlan:
     def requested(self) -> dict[str, Any]:
         """Return the settings that a resumed comparison inherits, and may extend."""
         grid = BY_THEORY if self.all_constants else None
+        optional = {
+            "spelled": {r.label: text for r in self.recipes if (text := spell_out(r)) != r.label},
+            "method_stepsizes": dict(self.method_grids),
+            "goal": dict(self.goal),
+        }
         return {
             "methods": [recipe.label for recipe in self.recipes],
             "legacy": [recipe.label for recipe in self.recipes if is_legacy(recipe)],
@@ -174,6 +238,7 @@ class ComparisonPlan:
             "seed": self.base_seed,
             "protocol": self.protocol.name,
             **({"adds_seeds": self.adds_seeds} if self.protocol.follows_up else {}),
+            **{key: value for key, value in optional.items() if value},
         }
 
     def trace_groups(self) -> list[list[str]]:
@@ -230,9 +295,13 @@ class ComparisonPlan:
         smoothness = self.constants[scenario].smoothness
         label, largest = (recipe.label, recipe.largest_stepsize) if recipe else ("", math.inf)
         middle = min(self.theory_stepsizes.get((scenario, label), 1.0 / smoothness), largest)
-        if recipe and (typical := get_typical_stepsize(recipe)):  # independent of L
+        if recipe and (typical := self._get_typical_stepsize(recipe)):  # independent of L
             middle, smoothness = typical, 1.0
         # A shorter grid omits the smallest, since theorems err on that side.
         grid = grid_around(middle, smoothness)[-self.protocol.grid_size :]
         grid = np.append(grid, self.extra_stepsizes)
         return unite_stepsizes([np.minimum(grid, largest)])
+
+    def _get_typical_stepsize(self, recipe: Recipe) -> float | None:
+        normalizes = self.protocol.is_strict and isinstance(recipe.optimizer, Adam | AMSGrad)
+        return get_typical_stepsize(recipe) or (_ADAM_STEPSIZE if normalizes else None)

@@ -5,19 +5,19 @@ from __future__ import annotations
 import math
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Any, Protocol
 
 import numpy as np
 
 from asgrad._compat.class_members import RemovedMember
 from asgrad.engine.replay import Status
-from asgrad.engine.replay.metrics import METRICS, Metric, has_improved
+from asgrad.engine.replay.metrics import METRICS, Metric
 from asgrad.errors import AsgradError, sanitize_name
-from asgrad.experiments._statistics import window_median
+from asgrad.experiments._statistics import median_deviation, window_median
 from asgrad.experiments.comparison.horizon import Horizon
 from asgrad.experiments.comparison.lanes import Key
-from asgrad.experiments.comparison.selection import SelectionRule, best_index
+from asgrad.experiments.comparison.selection import BASELINE, SelectionRule, best_index
 from asgrad.recipes import parse_recipe
 
 if TYPE_CHECKING:
@@ -28,6 +28,7 @@ if TYPE_CHECKING:
 
 
 _LABELS = {"equal data": "IID data", "different data": "non-IID data"}
+_MIN_PROGRESS = 0.01  # of the way to the target; less is no improvement of a loss
 
 
 def scenario_label(name: str) -> str:
@@ -56,6 +57,30 @@ class Scenario:
     """The rule by which the target values were chosen, as text for reports."""
     redraw_note: str = ""
     """A sentence on which data each seed redraws, and which stays fixed."""
+    baseline: str = BASELINE
+    """The method over which speed-ups are given. It need not be among the compared ones."""
+    is_target_requested: bool = True
+    """False if the user asked for a final value, and gave no target."""
+    warnings: list[str] = field(default_factory=list)
+    """Sentences that bear on the conclusions, and are shown with them."""
+    accuracy_data: str | None = None
+    """Either "training" or "test"; empty for a user's own function, and None in older runs."""
+
+    def get_metric(self, name: str) -> Metric:
+        """Return the metric `name`, with the words and the digits that this scenario needs."""
+        metric = METRICS[name]
+        if name == "accuracy":
+            data = self.accuracy_data
+            if data is None:
+                data = "" if math.isnan(self.start.get("test_loss", math.nan)) else "test"
+            words = f"{data} accuracy".lstrip()
+            return replace(metric, words=words, symbol=words)
+        start = self.start.get(name, math.nan)
+        descent = max((start - target for target in self.targets), default=0.0)
+        if name == "gradient_norm" or not 0 < 10 * descent < abs(start) < math.inf:
+            return metric
+        extra = min(math.ceil(math.log10(abs(start) / descent)), 11)
+        return replace(metric, form=f".{4 + extra}g", extra_digits=extra)
 
     @property
     def label(self) -> str:
@@ -137,9 +162,9 @@ class MethodSummary(_InScenario):
     tau_avg: float
     tau_max: float
     parameter: str = ""
-    """The tuned main parameter, such as "max_delay=3"; empty if none was tuned."""
+    """The tuned parameters, such as "size=3,local_stepsize=0.1"; empty if none was tuned."""
     parameter_edge: str = ""
-    """Whether that value is the "smallest" or "largest" that was tried; empty otherwise."""
+    """Whether one of them is the "smallest" or "largest" that was tried; empty otherwise."""
 
     at_edge = RemovedMember("edge", property(lambda self: bool(self.edge)))
     time_to_target = RemovedMember(
@@ -219,6 +244,7 @@ def make_cells(
     trace: Trace,
     best: int | None,
     rule: SelectionRule,
+    start: Result | None = None,
 ) -> list[Cell]:
     """Return the rows of results.parquet for one method and seed: one `Cell` per stepsize.
 
@@ -236,6 +262,8 @@ def make_cells(
         Index of the selected stepsize.
     rule : SelectionRule
         Gives the metric and the fraction of evaluations over which final values are taken.
+    start : Result, optional
+        The densely evaluated start of the run.
     """
     summary = trace.summary
     last = {name: window_median(getattr(result, name), rule.window) for name in METRICS}
@@ -248,7 +276,9 @@ def make_cells(
             status=str(result.status[lane]),
             chosen=lane == best,
             **{name: float(values[lane]) for name, values in last.items()},
-            times_to_target=[rule.time_to_target(result, lane, t, trace) for t in scenario.targets],
+            times_to_target=[
+                rule.time_to_target(result, lane, t, trace, start) for t in scenario.targets
+            ],
             n_steps=summary.n_steps,
             end_time=summary.end_time,
             n_computed=trace.n_gradients,
@@ -333,14 +363,16 @@ def _summarize_method(
     spread = [np.median(times, axis=0), times.min(axis=0), times.max(axis=0)]
     if not chosen:
         spread = [np.full(times.shape[1], math.inf)] * 3
+    start = scenario.start[rule.metric_name]
+    noise = median_deviation([getattr(cell, rule.metric_name) for cell in chosen])
+    if scenario.targets:
+        noise = max(noise, _MIN_PROGRESS * abs(start - scenario.targets[0]))
     return MethodSummary(
         panel=scenario.name,
         method=cells[0].method,
         stepsize=stepsize,
         edge=ends.get(stepsize, ""),
-        helps=has_improved(
-            rule.metric, scenario.start[rule.metric_name], measures[rule.metric_name]
-        ),
+        helps=rule.has_improved(start, measures[rule.metric_name], noise),
         n_steps=median("n_steps"),
         times_to_target=[(float(m), float(a), float(b)) for m, a, b in zip(*spread, strict=True)],
         **measures,

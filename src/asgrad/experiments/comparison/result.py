@@ -18,10 +18,11 @@ from asgrad.engine.replay.metrics import METRICS, Metric
 from asgrad.errors import AsgradError, check_flag, check_path, pluralize
 from asgrad.experiments.comparison import deprecated
 from asgrad.experiments.comparison._label_lookup import resolve_label, warn_if_unknown
+from asgrad.experiments.comparison._lines import summarize_comparison
 from asgrad.experiments.comparison.horizon import Horizon
 from asgrad.experiments.comparison.lanes import Key
 from asgrad.experiments.comparison.outcomes import Outcome, find_outcomes
-from asgrad.experiments.comparison.records import Cell, MethodSummary, Scenario, summarize_methods
+from asgrad.experiments.comparison.records import Cell, MethodSummary, Scenario
 from asgrad.experiments.comparison.selection import SelectionRule
 from asgrad.experiments.comparison.storage.curves import metrics_table
 from asgrad.experiments.comparison.storage.files import (
@@ -109,11 +110,7 @@ class Comparison(Publishable):
     @property
     def lines(self) -> list[MethodSummary]:
         """One summary per scenario and method at its best stepsize, best first in each scenario."""
-        return [
-            line
-            for scenario in self.scenarios
-            for line in summarize_methods(scenario, self.cells, self.rule, self.tuning)
-        ]
+        return summarize_comparison(self)
 
     @property
     def traced(self) -> list[Scenario]:

@@ -9,10 +9,11 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 
 from asgrad._compat.class_members import renamed_members
-from asgrad.engine.replay.metrics import METRICS, Metric
+from asgrad.engine.replay.metrics import METRICS, Metric, has_changed
 from asgrad.engine.replay.plan import model_times
 from asgrad.errors import AsgradError, as_number, check_choice, check_positive, safe_ndim
 from asgrad.experiments._statistics import first_crossing, interpolate_crossing, sustained_curve
+from asgrad.experiments.comparison._run_start import is_early, measure_early_time
 
 if TYPE_CHECKING:
     from asgrad.engine.replay import Result
@@ -24,7 +25,8 @@ ROUNDING_FLOOR = 1e-6
 """The least share of the way from the initial value that a default target leaves to go."""
 _NORM_MARGIN = 1.25  # default target over the final gradient norm, which is dominated by noise
 _PROGRESS_FRACTION = 0.9  # other metrics: fraction of the way from the initial to the final value
-
+_LOSSES = ("loss", "test_loss")  # they may contain any constant
+_ROUNDING = 1e-12  # of a loss
 
 CRITERIA = (*METRICS, *TIME_METRICS)
 """The names by which stepsizes can be selected."""
@@ -46,12 +48,15 @@ class SelectionRule:
         is not judged by a single evaluation.
     interpolates : bool
         Whether a time to target is interpolated between two evaluations.
+    is_strict : bool
+        Whether early times come from dense evaluations, and a constant in a loss has no effect.
     """
 
     criterion: str
     metric_name: str
     window: float
     interpolates: bool = False
+    is_strict: bool = False
 
     @classmethod
     def parse(cls, metric: str | None, window: float, default: str) -> SelectionRule:
@@ -83,6 +88,21 @@ class SelectionRule:
         """The name of the reported time: "sustained_time_to_target" or "time_to_target"."""
         return SUSTAINED if self.sustained else TIME_TO_TARGET
 
+    @property
+    def uses_ratios(self) -> bool:
+        """Whether values of the metric are compared by their ratio, not by their difference."""
+        return not (self.is_strict and self.metric_name in _LOSSES)
+
+    def has_changed(self, start: float, value: float, noise: float = 0.0) -> bool:
+        """Return True if `value` differs from `start` by 1%, or for a loss by more than `noise`."""
+        if self.uses_ratios:
+            return has_changed(start, value)
+        return abs(start - value) > max(noise, _ROUNDING * abs(start))
+
+    def has_improved(self, start: float, value: float, noise: float = 0.0) -> bool:
+        """Return True if `value` is better than `start`, and `has_changed`."""
+        return self.has_changed(start, value, noise) and self.metric.sign * (start - value) > 0
+
     def sentence(self, n_seeds: int) -> str:
         """Describe the rule in one sentence, for a comparison with `n_seeds` seeds."""
         metric = self.metric
@@ -112,19 +132,27 @@ class SelectionRule:
             return min(goal, math.sqrt(start * max(reached, ROUNDING_FLOOR * start)))
         return start + _PROGRESS_FRACTION * (reached - start)
 
-    def checked_targets(self, targets: Any, start: float) -> list[float]:
+    def checked_targets(
+        self, targets: Any, start: float, *, is_fraction: bool = True
+    ) -> list[float]:
         """Return the user's `targets` as floats, easiest first.
 
         Raise if one is invalid, or if the initial value of the metric, `start`, already meets it.
+        `is_fraction` is False for a user's own accuracy function, which may return percent.
         """
         metric = self.metric
         values = []
         for target in [targets] if safe_ndim(targets) == 0 else targets:
-            if metric.name == "loss":  # it may well be negative
+            if metric.name in _LOSSES:  # it may well be negative
                 values.append(as_number("compare", "target", target))
             else:
                 values.append(check_positive("compare", "target", target))
         for target in values:
+            if metric.name == "accuracy" and start <= 1 < target and is_fraction:
+                raise AsgradError(
+                    f"compare: a target accuracy must be a fraction of at most 1, got {target:g}; "
+                    f"for {target:g}%, pass {target / 100:g}."
+                )
             if not metric.sign * target < metric.sign * start:
                 raise AsgradError(
                     f"compare: target must be {'above' if metric.sign < 0 else 'below'} the "
@@ -140,15 +168,36 @@ class SelectionRule:
         """
         return first_crossing(self._judged_curve(values), self.metric.sign * target)
 
+    def is_early(self, result: Result, lane: int, target: float) -> bool:
+        """Return True if the run at stepsize index `lane` needs dense evaluations for `target`."""
+        values = getattr(result, self.metric_name)[:, lane]
+        return self.is_strict and is_early(result.steps, self.first(values, target))
+
     def time_to_target(
-        self, result: Result, lane: int, target: float, trace: Trace | None = None
+        self,
+        result: Result,
+        lane: int,
+        target: float,
+        trace: Trace | None = None,
+        start: Result | None = None,
     ) -> float:
         """Return the seconds until the run at stepsize index `lane` reached `target`, or infinity.
 
         Without interpolation, it is the time of the first evaluation that meets the target, or of
-        the step that made its model if the `trace` is given.
+        the step that made its model if the `trace` is given. An early time is read from `start`,
+        the densely evaluated start of the run, if that has the stepsize.
         """
         values = getattr(result, self.metric_name)[:, lane]
+        if start is not None and self.is_early(result, lane, target):
+            sign = self.metric.sign
+            for index in np.flatnonzero(start.stepsizes == result.stepsizes[lane]):
+                curve = sign * getattr(start, self.metric_name)[:, index]
+                time = measure_early_time(start, curve, sign * target, sustained=self.sustained)
+                return (
+                    time
+                    if self.sustained
+                    else min(time, float(result.times[self.first(values, target)]))
+                )
         if self.interpolates:
             curve = self._judged_curve(values)
             return interpolate_crossing(curve, result.times, self.metric.sign * target)

@@ -17,6 +17,7 @@ if TYPE_CHECKING:
 STAGED, HELD_OUT, GRID = PROTOCOLS = "staged", "held-out", "grid"
 AUTO = "auto"
 """The value of `target` that asks for the default target of any metric."""
+Stepsizes = Sequence[float] | Mapping[Any, float | Sequence[float]] | str | None
 
 
 @dataclass(frozen=True)
@@ -74,7 +75,7 @@ class ComparisonSettings:
     problem: Problem | Mapping[str, Problem]
     times: str | AnyTimes | Mapping[str, str | AnyTimes]
     methods: AnyRecipe | Sequence[AnyRecipe]
-    stepsizes: Sequence[float] | str | None = None
+    stepsizes: Stepsizes = None
     extra_stepsizes: Sequence[float] | None = None
     max_grid_extensions: int | None = None
     seeds: int | Sequence[int] | None = None
@@ -87,6 +88,8 @@ class ComparisonSettings:
     target: float | Sequence[float] | str | None = None
     evaluations: int | None = None
     spacing: str | None = None
+    jobs: int | None = None
+    baseline: AnyRecipe | None = None
 
     @property
     def ranks_final_value(self) -> bool:

@@ -37,8 +37,7 @@ class Simulator:
                 recipe,
                 self._plan.sized_times(key[0], recipe),
                 n_workers=self._plan.n_workers,
-                steps=horizon.steps,
-                until_time=horizon.until_time,
+                **horizon.limits,
                 seed=seed,
                 force=self._force,
             )

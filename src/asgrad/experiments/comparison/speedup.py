@@ -14,7 +14,7 @@ import numpy as np
 
 from asgrad._display.formatting import format_speedup
 from asgrad._utils.encoding import printable
-from asgrad.experiments._statistics import MedianBounds, bound_median, bound_speedups
+from asgrad.experiments._statistics import LEVEL, MedianBounds, bound_median, bound_speedups
 from asgrad.experiments.comparison.follow_up import Stage
 from asgrad.experiments.comparison.outcomes import Outcome
 
@@ -64,6 +64,8 @@ class Speedup:
         if not method.stages:
             return cls._from_median(bound_median(*_bound_with_ties(method, other)), method.n_seeds)
         n_common = min(method.n_seeds, other.n_seeds)
+        if method.neighbor_finals is not None:  # the stages served the final values
+            return cls._at_stage(method, other, Stage(n_common, LEVEL))
         for stage in (stage for stage in method.stages if stage.n_seeds <= n_common):
             speedup = cls._at_stage(method, other, stage)
             if speedup.is_settled:
@@ -87,7 +89,8 @@ class Speedup:
         speedup = replace(cls._from_median(median, n_seeds), min_gap=_MIN_GAP)
         low, high = median.interval or (0.0, math.inf)
         # Before the first evaluation, interpolation gives any two methods nearly the same time.
-        is_resolved = max(method.evaluations_to_target, other.evaluations_to_target) > 1
+        n_evaluations = max(method.evaluations_to_target, other.evaluations_to_target)
+        is_resolved = method.is_strict or n_evaluations > 1
         if speedup.verdict == UNCLEAR and low >= 1 / _EQUAL and high <= _EQUAL and is_resolved:
             return replace(speedup, equal_within=max(high, 1 / low) - 1)
         return speedup

@@ -42,8 +42,9 @@ def summarize(
             for seed, result, trace in zip(plan.seeds, runs.results, runs.traces, strict=True):
                 key = Key(given.name, method, seed)
                 results[key], traces[key] = result, trace
+                start = tuning.find_start(key) if tuning else None
                 cells += make_cells(
-                    scenarios[-1], method, seed, result, trace, runs.best, plan.rule
+                    scenarios[-1], method, seed, result, trace, runs.best, plan.rule, start
                 )
     first: dict[tuple[str, int], Trace] = {}
     for key, trace in traces.items():
@@ -79,7 +80,7 @@ def _make_notes(
         _describe_tuning(plan) if plan.tuning_seeds else plan.rule.sentence(len(plan.seeds)),
         _describe_grid(plan),
     ]
-    if plan.sampled_scenarios:
+    if plan.sampled_scenarios and any(map(plan.has_choice, plan.recipes)):
         notes.append(
             f"Tuning runs are evaluated on {N_TUNING_SAMPLES:,} samples that their seed draws."
         )
@@ -95,7 +96,7 @@ def _make_notes(
             listed = "; ".join(f"{k} {f'{s:.4g}' if s else none}" for k, s in values)
             notes.append(f"Theoretical stepsizes{name}: {listed}.")
         notes.append(f"Target{name}: {scenario.target_source}.")
-    fixed = [r for r in plan.recipes if not (plan.tuning_seeds and r.tuning_range(plan.n_workers))]
+    fixed = [r for r in plan.recipes if not plan.get_parameters(plan.scenarios[0].name, r).ranges]
     defaults = [f"{r.label} {text}" for r in fixed if (text := r.method.defaults(plan.n_workers))]
     if defaults:
         notes.append(f"Default parameters: {'; '.join(defaults)}.")
@@ -113,11 +114,14 @@ def _make_notes(
 def _describe_tuning(plan: ComparisonPlan) -> str:
     """Describe how the settings were chosen, and on which seeds they are reported."""
     more = f", or up to {plan.stages[-1].n_seeds} for close pairs" if plan.further_seeds else ""
+    if not any(map(plan.has_choice, plan.recipes)):
+        seeds = pluralize(len(plan.seeds), "seed")
+        return f"Tuning: none, because all settings were given. The results are from {seeds}{more}."
     goal = plan.rule.criterion.replace("_", " ")
     goal = goal if plan.rule.by_time else f"final {goal}"
     return (
-        f"Tuning: {len(plan.tuning_seeds)} seeds chose each method's learning rate and main "
-        f"parameter for the {goal}. The results are from {pluralize(len(plan.seeds), 'other seed')}"
+        f"Tuning: {len(plan.tuning_seeds)} seeds chose each method's learning rate and parameters "
+        f"for the {goal}. The results are from {pluralize(len(plan.seeds), 'other seed')}"
         f"{more}; their intervals describe these settings and this dataset, not the luck of tuning."
     )
 
@@ -138,7 +142,13 @@ def _describe_grid(plan: ComparisonPlan) -> str:
         grid += ", then the best times and divided by √2" * plan.refines_stepsizes
     if plan.max_extensions:
         grid += f"; extended by up to {plan.max_extensions} stepsizes if the best is at an edge"
-    return f"Grid: {grid}."
+    own = [
+        f"{', '.join(f'{s:.4g}' for s in stepsizes)} for {method}"
+        for method, stepsizes in plan.method_grids.items()
+    ]
+    if len(own) < len(plan.recipes):
+        own.append(f"otherwise {grid}" if own else grid)
+    return f"Grid: {'; '.join(own)}."
 
 
 def _describe_peer_traffic(plan: ComparisonPlan, scenario: str, traces: Mapping[Key, Trace]) -> str:

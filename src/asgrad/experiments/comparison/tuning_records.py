@@ -4,9 +4,11 @@ from __future__ import annotations
 
 from ast import literal_eval
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 from asgrad.engine.replay import Result
+from asgrad.experiments.comparison._label_lookup import resolve_label
+from asgrad.experiments.comparison._run_start import find_start
 from asgrad.experiments.comparison.follow_up import FollowUp
 from asgrad.experiments.comparison.lanes import Key
 from asgrad.recipes import Recipe
@@ -35,7 +37,7 @@ class Trial:
 
 @dataclass(frozen=True)
 class TunedSettings:
-    """The stepsize and the main parameter that tuning chose for one method in one scenario."""
+    """The stepsize and the parameters that tuning chose for one method in one scenario."""
 
     scenario: str
     method: str
@@ -46,14 +48,20 @@ class TunedSettings:
     edge: str
     """Whether the stepsize is the "smallest" or "largest" that was tried; empty otherwise."""
     parameter: str
-    """The tuned parameter, such as "max_delay=3"; empty if there is none."""
+    """The tuned parameters, such as "size=3,local_stepsize=0.1"; empty if there are none."""
     parameter_edge: str
-    """Like `edge`, but also empty at a limit of the parameter."""
+    """Like `edge`, for the first parameter that is at an edge other than one of its limits."""
+    untuned: list[str] = field(default_factory=list)
+    """The main parameters that kept their defaults, such as "local_steps=10"."""
+    neighbors: list[float] = field(default_factory=list)
+    """The stepsizes at which the method must also lose, to lose by its final value."""
 
     def apply(self, recipe: Recipe) -> Recipe:
-        """Return `recipe`, the method as it was given, with the tuned parameter."""
-        name, _, value = self.parameter.partition("=")
-        return recipe.with_parameter(name, literal_eval(value)) if name else recipe
+        """Return `recipe`, the method as it was given, with the tuned parameters."""
+        for setting in filter(None, self.parameter.split(",")):
+            name, _, value = setting.partition("=")
+            recipe = recipe.with_parameter(name, literal_eval(value))
+        return recipe
 
 
 @dataclass(frozen=True, eq=False, repr=False)
@@ -70,7 +78,7 @@ class Tuning:
         The candidates of each round, with their scores.
     results : dict of Key to Result
         The curves. The method of a key reads "RECIPE@LENGTH/EVALUATIONS", followed by "/sampled" if
-        the run was evaluated on a subsample.
+        the run was evaluated on a subsample, and by "/start" for its densely evaluated start.
     traces : mapping of (str, int) to Trace
         By recipe and reporting seed, the traces that `Comparison.traces` lacks because another
         scenario chose another parameter than the first.
@@ -90,7 +98,13 @@ class Tuning:
 
     def find(self, scenario: str, method: str) -> TunedSettings:
         """Return the settings that were chosen for `method` in `scenario`."""
+        method = resolve_label(method, [s.method for s in self.settings])
         return next(s for s in self.settings if (s.scenario, s.method) == (scenario, method))
+
+    def find_start(self, key: Key) -> Result | None:
+        """Return the densely evaluated start of the reporting run `key`, if it needed one."""
+        tuned = key._replace(method=self.find(key.scenario, key.method).recipe)
+        return find_start(self.follow_up.results, tuned) if self.follow_up else None
 
     def __repr__(self) -> str:
         """Return a one-line summary."""

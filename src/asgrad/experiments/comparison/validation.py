@@ -6,14 +6,14 @@ import math
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
+from functools import partial
 from typing import Any
 
 import numpy as np
 
 from asgrad._utils.plugins import command_prefix
-from asgrad.engine.replay import prepare, replay
+from asgrad.engine.replay import prepare
 from asgrad.engine.replay.kernel_parameters import make_kernel_parameters, make_run_constants
-from asgrad.engine.replay.metrics import METRICS
 from asgrad.engine.replay.precompile import compile_in_background
 from asgrad.engine.simulation import simulate
 from asgrad.errors import (
@@ -25,18 +25,23 @@ from asgrad.errors import (
     safe_ndim,
     short_repr,
 )
+from asgrad.experiments.comparison._goal import (
+    choose_baseline,
+    describe_goal,
+    make_rule,
+    make_scenario,
+)
+from asgrad.experiments.comparison._subsample import evaluate_model
 from asgrad.experiments.comparison.cost import check_size
 from asgrad.experiments.comparison.horizon import EVEN, Horizon
 from asgrad.experiments.comparison.initial_grid import (
     find_grid_smoothness,
     noiseless_constants,
     parse_grid,
+    parse_method_grids,
 )
 from asgrad.experiments.comparison.plan import FIRST_TUNING_SEED, ComparisonPlan
-from asgrad.experiments.comparison.records import Scenario
-from asgrad.experiments.comparison.selection import SUSTAINED, SelectionRule
 from asgrad.experiments.comparison.settings import (
-    AUTO,
     ComparisonSettings,
     TuningProtocol,
     get_protocol,
@@ -45,6 +50,7 @@ from asgrad.methods import AnyMethod, Pure
 from asgrad.problems import Problem
 from asgrad.problems.validation import check_problem
 from asgrad.recipes import AnyRecipe, Named, Parts, Recipe, is_part, parse_recipes
+from asgrad.recipes._tuning_ranges import list_tuning_ranges
 from asgrad.recipes.parser import parse_label
 from asgrad.recipes.stored_labels import as_resumed, as_stored, match_legacy
 from asgrad.theorems import Constants
@@ -76,11 +82,8 @@ def make_plan(
     `progress` is called with fractions of the work if the constants of a problem with an unknown
     L are estimated, which can take longer than the comparison.
     """
-    problem, times, max_grid_extensions = (
-        settings.problem,
-        settings.times,
-        settings.max_grid_extensions,
-    )
+    problem = settings.problem
+    times = settings.times
     if isinstance(times, Mapping) and not isinstance(problem, Mapping):
         problem = dict.fromkeys(times, problem)
     problems = _checked_problems(problem)
@@ -89,34 +92,31 @@ def make_plan(
         for name, item in _checked_times(times, problems).items()
     }
     limits = _checked_horizon(settings, problems, paired)
-    recipes = _merge_recipes(settings.methods, stored.get("methods", []), stored.get("legacy", []))
+    recipes = _merge_recipes(settings.methods, stored)
     protocol, base_seed, seed_list = _resolve_seeds(settings, stored)
     has_default_seeds = settings.seeds is None and seed_list == list(range(protocol.n_seeds))
     user_grid, extra, all_constants = parse_grid(
         settings.stepsizes, settings.extra_stepsizes, stored
     )
     check_size(len(recipes), len(problems), len(seed_list), user_grid)
-    if max_grid_extensions is None:
+    method_grids = parse_method_grids(settings.stepsizes, recipes, stored)
+    if (max_grid_extensions := settings.max_grid_extensions) is None:
         max_grid_extensions = 0 if user_grid is not None else _DEFAULT_EXTENSIONS
     max_extensions = check_integer("compare", "max_grid_extensions", max_grid_extensions, minimum=0)
-    first = next(iter(problems.values()))
-    rule = _make_rule(settings, first, protocol, limits)
+    rule = make_rule(settings, next(iter(problems.values())), protocol, limits)
+    baseline = choose_baseline(settings.baseline, recipes, protocol)
     measured = _estimate_all(problems, progress) if all_constants else {}
-    for item in problems.values():
-        for recipe in recipes:  # reject a stepsize rule that needs an unknown L before any work
-            fitted = recipe.fitted(item.dim, item.shapes, item.n_workers)
-            make_kernel_parameters(fitted, make_run_constants(item, lambda: 1, {}), item)
-    with compile_in_background(first) as is_compiling:
-        for recipe in recipes if is_compiling else ():
-            with suppress(AsgradError):  # raised again by the real simulation
-                trace = simulate(recipe, Fixed(), n_workers=first.n_workers, steps=1)
-                _ = trace.summary, prepare(trace, first, 0)  # compiled while the other core is busy
+    _prepare_recipes(recipes, list(problems.values()))
+    has_default_grid = user_grid is None and len(method_grids) < len(recipes)
+    tuned = recipes if protocol.is_strict else []
     constants = measured or {
-        name: noiseless_constants(
-            find_grid_smoothness(item) if user_grid is None else item.smoothness, item.n_workers
-        )
-        for name, item in problems.items()
+        name: _guess_constants(item, tuned, user_grid is None) for name, item in problems.items()
     }
+    describe = partial(make_scenario, baseline=baseline, in_units=has_default_grid)
+    scenarios = [
+        describe(name, item, settings, rule, protocol, measured.get(name))
+        for name, item in problems.items()
+    ]
     return ComparisonPlan(
         problems=problems,
         times=paired,
@@ -132,30 +132,39 @@ def make_plan(
         adds_seeds=protocol.follows_up and has_default_seeds and stored.get("adds_seeds", True),
         horizon=limits,
         rule=rule,
-        scenarios=[
-            _make_scenario(
-                name,
-                item,
-                rule,
-                settings.target,
-                user_grid is None,
-                protocol.redraws,
-                measured.get(name),
-            )
-            for name, item in problems.items()
-        ],
+        scenarios=scenarios,
+        method_grids=method_grids,
+        extends_method_grids=settings.max_grid_extensions is not None,
+        goal=describe_goal(settings, scenarios[0]),
     )
 
 
-def _make_rule(
-    settings: ComparisonSettings, problem: Problem, protocol: TuningProtocol, horizon: Horizon
-) -> SelectionRule:
-    """Return what is tuned and ranked. The user's `window` is a share of the budget."""
-    rule = SelectionRule.parse(settings.metric, settings.window, problem.default_metric)
-    if protocol.n_tuning_seeds and not rule.by_time and not settings.ranks_final_value:
-        rule = replace(rule, criterion=SUSTAINED)
-    window = horizon.evaluation_share(rule.window)
-    return replace(rule, window=window, interpolates=protocol.interpolates)
+def _prepare_recipes(recipes: Sequence[Recipe], problems: Sequence[Problem]) -> None:
+    """Reject a stepsize rule that needs an unknown L before any work, and compile the kernels."""
+    for item in problems:
+        for recipe in recipes:
+            fitted = recipe.fitted(item.dim, item.shapes, item.n_workers)
+            make_kernel_parameters(fitted, make_run_constants(item, lambda: 1, {}), item)
+    first = problems[0]
+    with compile_in_background(first) as is_compiling:
+        for recipe in recipes if is_compiling else ():
+            with suppress(AsgradError):  # raised again by the real simulation
+                trace = simulate(recipe, Fixed(), n_workers=first.n_workers, steps=1)
+                _ = trace.summary, prepare(trace, first, 0)  # compiled while the other core is busy
+
+
+def _guess_constants(
+    problem: Problem, tuned: Sequence[Recipe], has_default_grid: bool
+) -> Constants:
+    """Return the constants that center a default grid and the ranges of `tuned` recipes."""
+    n = problem.n_workers
+    needs_curvature = math.isnan(problem.smoothness) and any(
+        list_tuning_ranges(recipe, n, 1.0) != list_tuning_ranges(recipe, n, 2.0) for recipe in tuned
+    )
+    is_needed = has_default_grid or needs_curvature
+    return noiseless_constants(
+        find_grid_smoothness(problem) if is_needed else problem.smoothness, n
+    )
 
 
 def _estimate_all(
@@ -173,53 +182,9 @@ def _estimate_all(
     return {name: by_id[id(problem)] for name, problem in problems.items()}
 
 
-def _make_scenario(
-    name: str,
-    problem: Problem,
-    rule: SelectionRule,
-    target: float | Sequence[float] | str | None,
-    in_units: bool,
-    redraws: bool,
-    constants: Constants | None,
-) -> Scenario:
-    """Build a scenario from the problem's initial metrics and the requested targets."""
-    start = initial_metrics(problem)
-    if math.isnan(start[rule.metric_name]):
-        reason = f"its {rule.metric.words} is not defined."
-        if rule.metric_name == "gradient_norm" and not problem.evaluates_gradient:
-            reason = "its evaluations omit the gradient norm; build it with gradient_norm=True."
-        raise AsgradError(
-            "compare: metric must be one that the problem evaluates, got "
-            f"{short_repr(rule.metric_name)}: {reason}"
-        )
-    if isinstance(target, str):
-        if target != AUTO:
-            raise ArgumentTypeError(
-                f"compare: target must be a number, a list of numbers or {AUTO!r}, got "
-                f"{short_repr(target)}."
-            )
-        target = None
-    smoothness = constants.smoothness if constants else float(problem.smoothness)
-    return Scenario(
-        name=name,
-        problem=str(getattr(problem, "label", problem.name)),
-        smoothness=smoothness,
-        smoothness_source=(
-            constants.source("smoothness").how if constants else str(problem.smoothness_source)
-        ),
-        in_units=in_units and not math.isnan(smoothness),
-        redraw_note=problem.redraw_note if redraws else "",
-        start=start,
-        targets=[] if target is None else rule.checked_targets(target, start[rule.metric_name]),
-        target_source="as given",
-    )
-
-
 def initial_metrics(problem: Problem) -> dict[str, float]:
     """Return the value of every metric at the initial model of `problem`."""
-    trace = simulate(Pure(), Fixed(), n_workers=problem.n_workers, steps=1)
-    first = replay(trace, problem, 1.0, evaluations=[0])
-    return {metric: float(getattr(first, metric)[0, 0]) for metric in METRICS}
+    return evaluate_model(problem)
 
 
 def _checked_horizon(
@@ -233,14 +198,16 @@ def _checked_horizon(
     """
     evaluations = _MAX_EVALUATIONS if settings.evaluations is None else settings.evaluations
     spacing = EVEN if settings.spacing is None else settings.spacing
-    horizon = Horizon(settings.steps, settings.until_time, evaluations, spacing).checked()
+    horizon = Horizon(
+        settings.steps, settings.until_time, evaluations, spacing, settings.jobs
+    ).checked()
     for scenario, problem in problems.items():
         if settings.evaluations is None and problem.evaluation_cost > 0:
             sized = times[scenario].sized(
                 Parts().code_bytes, problem.dim, np.dtype(problem.dtype).itemsize
             )
             enough = math.ceil(horizon.evaluations * problem.evaluation_cost)
-            limits: Any = {"steps": horizon.steps, "until_time": horizon.until_time, "jobs": enough}
+            limits = horizon.limits | {"jobs": min(enough, horizon.jobs or enough)}
             with suppress(AsgradError):  # the real simulation gives a better error
                 n_used = simulate(Pure(), sized, n_workers=problem.n_workers, **limits).n_steps
                 affordable = max(int(n_used / problem.evaluation_cost), _MIN_EVALUATIONS)
@@ -300,13 +267,11 @@ def parse_methods(caller: str, methods: Any) -> list[Recipe]:
 
 
 def _merge_recipes(
-    methods: AnyRecipe | Sequence[AnyRecipe], stored: Sequence[str], legacy: Sequence[str]
+    methods: AnyRecipe | Sequence[AnyRecipe], resumed: Mapping[str, Any]
 ) -> list[Recipe]:
-    """Return the recipes to compare, with the `stored` ones of a resumed run first.
-
-    Those with a label in `legacy` come from release 0.2.0 or earlier.
-    """
-    given = match_legacy(parse_methods("compare", methods), legacy)
+    """Return the recipes to compare, with those that the `resumed` run requested first."""
+    stored = resumed.get("methods", [])
+    given = match_legacy(parse_methods("compare", methods), resumed.get("legacy", []))
     requested = [as_resumed(recipe, stored) for recipe in given]
     new = {recipe.label: recipe for recipe in requested}
     if len(new) < len(requested):
@@ -320,7 +285,8 @@ def _merge_recipes(
     recipes = []
     for label in stored:
         try:
-            recipe = new.pop(label) if label in new else parse_label("compare", label)
+            text = resumed.get("spelled", {}).get(label, label)
+            recipe = new.pop(label) if label in new else parse_label("compare", text)
             recipes.append(as_stored(recipe, [label]))
         except AsgradError as error:
             prefix = command_prefix()

@@ -12,19 +12,19 @@ from dataclasses import dataclass
 import numpy as np
 
 from asgrad._display.formatting import format_seconds
-from asgrad._display.labels import target_text
+from asgrad._display.labels import round_parameters, target_text
 from asgrad.engine.replay.metrics import METRICS
 from asgrad.errors import pluralize
-from asgrad.experiments._statistics import interval_rank
+from asgrad.experiments.comparison._caveats import describe_caveats
+from asgrad.experiments.comparison._difference import BETTER, Difference, is_tested_in_stages
+from asgrad.experiments.comparison._label_lookup import resolve_label
 from asgrad.experiments.comparison.follow_up import STALLS
-from asgrad.experiments.comparison.horizon import EVEN
 from asgrad.experiments.comparison.outcomes import Outcome
 from asgrad.experiments.comparison.selection import BASELINE, TIME_METRICS
-from asgrad.experiments.comparison.speedup import FASTER, MIN_SEEDS, Speedup
+from asgrad.experiments.comparison.speedup import FASTER, MIN_SEEDS, UNCLEAR, Speedup
 
 Name = Callable[[str], str]
 """A function that returns the display name of a method."""
-_COARSE = 4  # evaluations; a leading time within so few is too coarse
 _SAME_SEEDS = (
     "These seeds also chose the stepsizes and share one data partition, so other seeds may "
     "disagree."
@@ -45,8 +45,8 @@ class Ranking:
     winner : str or None
         The method that beats every other one, if there is one.
     unbeaten : list of str
-        The leader and the methods that it does not beat: all if there are too few seeds. For final
-        values and under the other protocols than "staged", the methods that no method beats.
+        The leader and the methods that it does not beat: all if there are too few seeds. Under
+        other protocols than "staged", the methods that no method beats.
     """
 
     outcomes: dict[str, Outcome]
@@ -58,10 +58,13 @@ class Ranking:
     def from_outcomes(cls, outcomes: Iterable[Outcome], criterion: str) -> Ranking:
         """Rank `outcomes`, one per method on the same seeds, by `criterion`."""
         given = list(outcomes)
+        if given[0].is_strict:  # not even exact ties depend on the order of the methods
+            given.sort(key=lambda outcome: (not outcome.is_baseline, outcome.method))
         methods = {outcome.method for outcome in given}
         distinct = [outcome for outcome in given if outcome.same_as not in methods]
         ranked = sorted(distinct, key=lambda outcome: _sort_key(outcome, criterion))
-        judges = ranked[:1] if ranked[0].stages and criterion in TIME_METRICS else ranked
+        is_staged = criterion in TIME_METRICS or is_tested_in_stages(ranked[0], criterion)
+        judges = ranked[:1] if ranked[0].stages and is_staged else ranked
         unbeaten = [a for a in ranked if not any(_beats(b, a, criterion) for b in judges)]
         unbeaten = unbeaten or ranked  # with many seeds, methods can beat each other in a circle
         first = unbeaten[0]
@@ -84,8 +87,17 @@ class Ranking:
         """Whether there are several methods, enough seeds, and a run that can be ranked."""
         return len(self._distinct) > 1 and self.n_seeds >= MIN_SEEDS and self._has_result
 
-    def speedup(self, method: str, other: str = BASELINE) -> Speedup | None:
-        """Return the speed-up of `method` over `other`; None without `other` or a target."""
+    @property
+    def baseline(self) -> str:
+        """The method over which speed-ups are given. It need not be among the `outcomes`."""
+        return next((method for method, o in self.outcomes.items() if o.is_baseline), BASELINE)
+
+    def speedup(self, method: str, other: str | None = None) -> Speedup | None:
+        """Return the speed-up of `method` over `other`, by default the baseline.
+
+        It is None if `other` was not compared, or if there is no target.
+        """
+        other = self._find_other(other)
         if other not in self.outcomes or math.isnan(self._first.target):
             return None
         first = self._resolve(method)
@@ -95,20 +107,38 @@ class Ranking:
         interval = (1.0, 1.0) if self.n_seeds >= MIN_SEEDS else None  # also if seeds missed
         return Speedup(1.0, "", interval, None if method == other else 0.0, self.n_seeds)
 
-    def find_unsettled(self) -> dict[str, int]:
-        """Return the number of seeds that each method needs for the next stage of its open pairs.
+    def difference(self, method: str, other: str | None = None) -> Difference | None:
+        """Return the final value of `method` minus that of `other`, by default the baseline.
 
-        Each method is judged against the leader and against `sync`.
+        It is None if `other` was not compared, or if times are ranked.
         """
+        other = self._find_other(other)
+        if other not in self.outcomes or self.criterion in TIME_METRICS:
+            return None
+        return Difference.between(self._resolve(method), self._resolve(other), self.criterion)
+
+    def find_unsettled(self) -> dict[str, int]:
+        """Return how many seeds each method needs for the next stage of its open pairs."""
         needed: dict[str, int] = {}
-        judges = [self._first, *([self._resolve(BASELINE)] if BASELINE in self.outcomes else [])]
-        for pair in ((a, b) for a in self._distinct for b in judges if a is not b):
-            speedup = Speedup.between(*pair)
-            later = [stage.n_seeds for stage in pair[0].stages if stage.n_seeds > speedup.n_seeds]
-            for outcome in pair if later and not speedup.is_settled else ():
+        for pair in self._list_pairs():
+            gap = _judge(*pair, self.criterion)
+            later = [stage.n_seeds for stage in pair[0].stages if stage.n_seeds > gap.n_seeds]
+            for outcome in pair if later and not gap.is_settled else ():
                 if outcome.n_seeds < later[0] and not math.isnan(outcome.stepsize):
                     needed[outcome.method] = later[0]
         return needed
+
+    def find_unchecked(self) -> dict[str, int]:
+        """Return the number of seeds on which each method must run at its neighboring stepsizes."""
+        gaps = [_judge(*pair, self.criterion) for pair in self._list_pairs()]
+        return {g.unchecked: g.n_seeds for g in gaps if isinstance(g, Difference) and g.unchecked}
+
+    def _list_pairs(self) -> list[tuple[Outcome, Outcome]]:
+        """Return the pairs that are judged: each method with the leader and with the baseline."""
+        judges = [self._first]
+        if self.baseline in self.outcomes:
+            judges.append(self._resolve(self.baseline))
+        return [(a, b) for a in self._distinct for b in judges if a is not b]
 
     def headline(self, name: Name = str) -> str:
         """Return the verdict in one sentence. `name` gives the display name of a method."""
@@ -128,20 +158,21 @@ class Ranking:
         if not self.winner:
             return self._describe_tie(name)
         others = [outcome.method for outcome in self._distinct if outcome.method != self.winner]
-        has_baseline = BASELINE in self.outcomes and self._resolve(BASELINE).method in others
-        other = BASELINE if has_baseline else others[0]
+        baseline = self.baseline
+        has_baseline = baseline in self.outcomes and self._resolve(baseline).method in others
+        other = baseline if has_baseline else others[0]
         speedup = Speedup.between(self.outcomes[self.winner], self._resolve(other))
         return f"{name(self.winner)} is fastest, {speedup.brief} as fast as {name(other)}."
 
     def notes(self, name: Name = str) -> list[str]:
-        """Return the sentences that follow the headline: on `sync`, clones, stalls and caveats."""
+        """Return the sentences that follow the headline: on speed, clones, stalls and caveats."""
         clones = [o for o in self.outcomes.values() if o.same_as in self.outcomes]
         notes = [
             self._describe_baseline(name),
             *(_describe_clone(outcome, name) for outcome in clones),
             self._describe_stalls(name),
             _SAME_SEEDS if self.has_verdict and not self._first.held_out else "",
-            self._describe_resolution(),
+            *describe_caveats(list(self.outcomes.values()), self.criterion, name),
         ]
         return [note for note in notes if note]
 
@@ -162,9 +193,15 @@ class Ranking:
     def _has_result(self) -> bool:
         return any(np.isfinite(_costs(o, self.criterion)).any() for o in self.outcomes.values())
 
+    def _find_other(self, other: str | None) -> str:
+        """Return the label of the second method of a pair. A subclass of `Sync` is not "sync"."""
+        if other is None:
+            return self.baseline
+        return other if other == BASELINE else resolve_label(other, self.outcomes)
+
     def _resolve(self, method: str) -> Outcome:
         """Return the outcome of `method`, or of the method that stands for it if it is a clone."""
-        outcome = self.outcomes[method]
+        outcome = self.outcomes[resolve_label(method, self.outcomes)]
         return self.outcomes.get(outcome.same_as or method, outcome)
 
     def _find_tied(self) -> list[Outcome]:
@@ -177,11 +214,15 @@ class Ranking:
 
     def _describe_best_final(self, name: Name) -> str:
         """Return the headline of a ranking by final value."""
-        final = f"final {METRICS[self.criterion].words}"
-        seeds = pluralize(self.n_seeds, "seed")
+        final = f"final {self._first.scenario.get_metric(self.criterion).words}"
+        leader, *others = self._distinct if self.winner else self._find_tied()
+        gaps = [Difference.between(leader, other, self.criterion) for other in others]
+        seeds = pluralize(max(gap.n_seeds for gap in gaps), "seed")
         if self.winner:
             return f"{name(self.winner)} has the best {final} ({seeds})."
-        names = _join([name(outcome.method) for outcome in self._find_tied()], "or")
+        names = _join([name(outcome.method) for outcome in (leader, *others)], "or")
+        if all(gap.verdict == UNCLEAR and np.prod(np.sign(gap.interval or 0)) > 0 for gap in gaps):
+            return f"Best {final}: {names}; the gap is within the luck of tuning."
         return f"Best {final}: {names}; {seeds} do not separate them."
 
     def _describe_tie(self, name: Name) -> str:
@@ -202,14 +243,17 @@ class Ranking:
         return f"Fastest: {_join(names, 'or')}; {seeds} do not separate them."
 
     def _describe_baseline(self, name: Name) -> str:
-        """Return how much faster than `sync` the leader is, unless the headline says so."""
+        """Return how much faster than the baseline the leader is, unless the headline says so."""
         leader = self._first.method
         speedup = self.speedup(leader)
         if not speedup or speedup.verdict != FASTER:
             return ""
-        if self.winner and self.criterion in TIME_METRICS:
+        if self.criterion in TIME_METRICS:
+            if self.winner:
+                return ""
+        elif not self._first.scenario.is_target_requested:
             return ""
-        return f"{name(leader)} is {speedup.brief} as fast as {name(BASELINE)}."
+        return f"{name(leader)} is {speedup.brief} as fast as {name(self.baseline)}."
 
     def _describe_stalls(self, name: Name) -> str:
         """Return the sentence on the methods that a longer run does not bring to the target."""
@@ -223,21 +267,8 @@ class Ranking:
         if math.isinf(best):
             return f"{subject}: runs with four times the budget diverge."
         owner = "its" if len(stalled) == 1 else "their best"
-        value = metric.text(best) if metric.sign < 0 else f"{best:.3g}"
+        value = metric.text(best) if metric.sign < 0 else f"{best:.{3 + metric.extra_digits}g}"
         return f"{subject}: after four times the budget, {owner} {metric.words} is still {value}."
-
-    def _describe_resolution(self) -> str:
-        """Return a warning if the leading method reaches the target within a few evaluations."""
-        first = self._first
-        if not first.evaluations_to_target <= _COARSE or self.criterion not in TIME_METRICS:
-            return ""
-        if len(self.outcomes) == 1 or np.median(first.earliest or [0]) == np.median(first.times):
-            return ""  # the model was evaluated after every step
-        spacing = 'spacing="quadratic" (--spacing quadratic), ' if first.spacing == EVEN else ""
-        return (
-            "The target is reached within the first four evaluations, so the times are coarse; use "
-            f"{spacing}a shorter run or more evaluations."
-        )
 
 
 def rank_outcomes(outcomes: Iterable[Outcome], criterion: str) -> list[Ranking]:
@@ -253,7 +284,7 @@ def _costs(outcome: Outcome, criterion: str) -> np.ndarray:
     """Return each seed's value of `criterion` such that lower is better; infinite if undefined."""
     if criterion in TIME_METRICS:
         return np.array(outcome.all_times)
-    costs = METRICS[criterion].sign * np.array(outcome.finals[criterion], float)
+    costs = METRICS[criterion].sign * np.array(outcome.all_finals(criterion), float)
     return np.where(np.isfinite(costs), costs, np.inf)
 
 
@@ -268,19 +299,22 @@ def _sort_key(outcome: Outcome, criterion: str) -> tuple[float, float, float]:
     return median, missed, float(np.median(_costs(outcome, outcome.measure.name)))
 
 
+def _judge(method: Outcome, other: Outcome, criterion: str) -> Speedup | Difference:
+    """Return the result of the paired test of two methods."""
+    if criterion in TIME_METRICS:
+        return Speedup.between(method, other)
+    return Difference.between(method, other, criterion)
+
+
 def _beats(method: Outcome, other: Outcome, criterion: str) -> bool:
     """Return True if the paired test favors `method`."""
-    if criterion in TIME_METRICS:
-        return method is not other and Speedup.between(method, other).verdict == FASTER
-    n_seeds = len(method.seeds)
-    n_wins = np.less(_costs(method, criterion), _costs(other, criterion)).sum()
-    return bool(n_wins > n_seeds - interval_rank(n_seeds))
+    return method is not other and _judge(method, other, criterion).verdict in (FASTER, BETTER)
 
 
 def _describe_result(outcome: Outcome, name: Name) -> str:
     """Return the result of a method that has no competitor."""
     metric = outcome.measure
-    if math.isfinite(outcome.median_time):
+    if math.isfinite(outcome.median_time) and outcome.scenario.is_target_requested:
         seconds = format_seconds(outcome.median_time, " s")
         result = f"reaches {target_text(metric, outcome.target)} in {seconds}"
     else:
@@ -292,7 +326,8 @@ def _describe_clone(outcome: Outcome, name: Name) -> str:
     """Return the sentence that names the method whose curves a clone has."""
     original = name(outcome.same_as or "")
     if outcome.parameter:
-        return f"{name(outcome.method)} is best with {outcome.parameter}, which is {original}."
+        parameters = round_parameters(outcome.parameter)
+        return f"{name(outcome.method)} is best with {parameters}, which is {original}."
     return f"{name(outcome.method)} gives the same curves as {original}."
 
 

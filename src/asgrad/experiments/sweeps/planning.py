@@ -14,6 +14,7 @@ from asgrad._compat.comparisons import with_protocol
 from asgrad._utils.system import available_memory
 from asgrad.engine.simulation import simulate
 from asgrad.errors import AsgradError, pluralize
+from asgrad.experiments.comparison._goal import inherit_goal
 from asgrad.experiments.comparison.backends import ReplayBackend
 from asgrad.experiments.comparison.cost import ComparisonCost, estimate_cost
 from asgrad.experiments.comparison.earlier_releases import match_saved_tables
@@ -190,7 +191,7 @@ class SweepPlan:
         # A point that is added to a stored sweep reads its tables like the stored points.
         first: dict[str, Any] = next(iter(self._saved_identities.values()), {})
         identity = self._saved_identities.get(point, first)
-        given = match_saved_tables(self.get_settings(point), identity)
+        given = match_saved_tables(inherit_goal(self.get_settings(point), self.stored), identity)
         times = self._resized(given.times, given.problem)
         saved = self._saved_requests.get(point, {})
         stored = dict(self.stored)

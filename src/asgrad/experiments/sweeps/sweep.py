@@ -13,7 +13,7 @@ from asgrad._compat.comparisons import with_protocol
 from asgrad._utils.progress import Progress, progress_context
 from asgrad.errors import check_path
 from asgrad.experiments.comparison.backends import BackendOptions
-from asgrad.experiments.comparison.settings import ComparisonSettings
+from asgrad.experiments.comparison.settings import ComparisonSettings, Stepsizes
 from asgrad.experiments.comparison.validation import check_run_flags
 from asgrad.experiments.sweeps.arguments import bind_arguments
 from asgrad.experiments.sweeps.folder import SweepWriter, open_sweep
@@ -29,6 +29,9 @@ from asgrad.times import AnyTimes
 _MERGED_WITH = {
     "methods": {"methods"},
     "legacy": {"methods"},
+    "spelled": {"methods"},
+    "method_stepsizes": {"methods", "stepsizes"},
+    "goal": {"target", "baseline"},
     "seeds": {"seeds"},
     "adds_seeds": {"seeds"},
     "seed": {"seed"},
@@ -46,7 +49,7 @@ def sweep(
     methods: AnyRecipe | Sequence[AnyRecipe] | Callable[..., Any] | None = None,
     *,
     vary: Mapping[str, Iterable[Any] | Mapping[str, Any]],
-    stepsizes: Sequence[float] | str | None = None,
+    stepsizes: Stepsizes = None,
     extra_stepsizes: Sequence[float] | None = None,
     max_grid_extensions: int | None = None,
     seeds: int | Sequence[int] | None = None,
@@ -54,11 +57,13 @@ def sweep(
     protocol: str | None = None,
     steps: int | None = None,
     until_time: float | None = None,
+    jobs: int | None = None,
     metric: str | None = None,
     window: float = 0.2,
     target: float | Sequence[float] | str | None = None,
     evaluations: int | None = None,
     spacing: str | None = None,
+    baseline: AnyRecipe | None = None,
     out: str | Path | None = None,
     overwrite: bool = False,
     resume: bool = False,
@@ -87,7 +92,7 @@ def sweep(
         given as a mapping from names.
     stepsizes, extra_stepsizes, max_grid_extensions, steps, until_time, window, evaluations
         As in `compare`.
-    seeds, seed, protocol, spacing
+    seeds, seed, protocol, spacing, jobs, baseline
         As in `compare`.
     metric : str, optional
         The metric that the target refers to; by default that of the problem. If it is given without

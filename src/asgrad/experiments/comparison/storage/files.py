@@ -30,6 +30,7 @@ from asgrad._utils.files import read_table, write_table
 from asgrad._utils.limits import check_parquet_fits
 from asgrad._utils.shell import quoted
 from asgrad._utils.system import frequent_thread_switches
+from asgrad._utils.version import VERSION
 from asgrad.engine.replay import Result
 from asgrad.errors import AsgradError, describe_error, describe_read_failure, unknown_name_error
 from asgrad.experiments.comparison.follow_up import FollowUp, Stage
@@ -58,7 +59,7 @@ _FOLLOW_UP = "follow-up.parquet"
 _FIRST_TARGET = "time_to_target"  # a deprecated column of _RESULTS that older programs still read
 SCHEMA_VERSION = COMPARISON_FORMAT.version
 KIND = "asgrad comparison"
-_RULE_KEYS = "best", "measure", "window", "interpolates"
+_RULE_KEYS = "best", "measure", "window", "interpolates", "is_strict"
 """The stored name of each field of `SelectionRule`."""
 
 
@@ -118,6 +119,7 @@ def write_comparison(
         metadata = {
             "kind": KIND,
             "schema_version": SCHEMA_VERSION,
+            "asgrad_version": VERSION,
             "complete": comparison.complete,
             "rule": dict(zip(_RULE_KEYS, astuple(comparison.rule), strict=True)),
             "horizon": comparison.horizon.to_dict(),
@@ -153,18 +155,21 @@ def _to_table(rows: Sequence[Any]) -> dict[str, list[Any]]:
 
 def _write_tuning(folder: Path, tuning: Tuning) -> dict[str, Any]:
     """Write the files of `tuning` into a comparison's `folder`; return its entries of run.json."""
-    write_table(folder / _TRIALS, _to_table(tuning.trials))
-    _write_curves(folder / _TUNING, tuning.results)
+    if tuning.trials:
+        write_table(folder / _TRIALS, _to_table(tuning.trials))
+        _write_curves(folder / _TUNING, tuning.results)
     for (recipe, seed), trace in tuning.traces.items():
         if not (path := _trace_path(folder / _TRACES, recipe, seed)).exists():  # also listed itself
             trace.save(path)
     settings, traces = [asdict(s) for s in tuning.settings], [list(key) for key in tuning.traces]
     stored: dict[str, Any] = {"seeds": tuning.seeds, "settings": settings, "traces": traces}
+    stored["has_trials"] = bool(tuning.trials)
     if follow_up := tuning.follow_up:
         stored["follow_up"] = {
             "stages": [list(stage) for stage in follow_up.stages],
             "seeds": follow_up.seeds,
             "n_runs": len(follow_up.results),
+            "tests_finals": follow_up.tests_finals,
         }
         if follow_up.results:
             _write_curves(folder / _FOLLOW_UP, follow_up.results)
@@ -179,7 +184,8 @@ def _write_curves(path: Path, results: Mapping[Key, Result]) -> None:
 def _read_follow_up(folder: Path, stored: dict[str, Any]) -> FollowUp:
     """Read the follow-up runs that the entry `stored` of run.json describes."""
     results = dict(from_columns(read_table(folder / _FOLLOW_UP))) if stored["n_runs"] else {}
-    return FollowUp(tuple(Stage(*stage) for stage in stored["stages"]), stored["seeds"], results)
+    stages = tuple(Stage(*stage) for stage in stored["stages"])
+    return FollowUp(stages, stored["seeds"], results, stored.get("tests_finals", False))
 
 
 def _read_tuning(
@@ -189,13 +195,19 @@ def _read_tuning(
     recipes: Mapping[str, Recipe],
 ) -> Tuning:
     """Read what `_write_tuning` wrote."""
-    stored, trials = metadata["tuning"], read_table(folder / _TRIALS)
-    columns = (trials[field.name].tolist() for field in fields(Trial))
+    stored = metadata["tuning"]
+    trials = []
+    results = {}
+    if stored.get("has_trials", True):
+        table = read_table(folder / _TRIALS)
+        columns = (table[field.name].tolist() for field in fields(Trial))
+        trials = [Trial(*row) for row in zip(*columns, strict=True)]
+        results = dict(from_columns(read_table(folder / _TUNING)))
     return Tuning(
         stored["seeds"],
         settings,
-        [Trial(*row) for row in zip(*columns, strict=True)],
-        dict(from_columns(read_table(folder / _TUNING))),
+        trials,
+        results,
         StoredTraces(folder, [tuple(key) for key in stored["traces"]], recipes),
         metadata["played"],
         _read_follow_up(folder, stored["follow_up"]) if "follow_up" in stored else None,
@@ -322,7 +334,7 @@ def read_comparison(folder: Path, recipes: Mapping[str, Recipe]) -> dict[str, An
             TunedSettings(**each) for each in metadata.get("tuning", {}).get("settings", ())
         ]
         recipes = tuned_recipes(settings, recipes)
-        rule = {"interpolates": False, **metadata["rule"]}  # the key is new in version 5
+        rule = {"interpolates": False, "is_strict": False, **metadata["rule"]}  # from versions 5, 6
         return {
             "scenarios": [_parse_scenario(stored) for stored in metadata["panels"]],
             "cells": read_cells(folder),

@@ -21,6 +21,7 @@ from asgrad._runs.folder import (
 from asgrad._runs.stored_config import to_stored
 from asgrad._utils.files import explain_write_errors, write_error
 from asgrad._utils.specs import without_folders
+from asgrad._utils.version import VERSION
 from asgrad.engine.replay import Result
 from asgrad.errors import AsgradError, warn
 from asgrad.experiments.comparison.lanes import Key
@@ -109,6 +110,7 @@ class ComparisonWriter:
         metadata = {
             "kind": KIND,
             "schema_version": SCHEMA_VERSION,
+            "asgrad_version": VERSION,
             "complete": False,
             "replaces": self.replaces,
             "identity": identity,
@@ -120,8 +122,8 @@ class ComparisonWriter:
             seeds = count if seeds == list(range(count)) else seeds
             target = settings.target
             self.config.update(
-                methods=requested["methods"],
-                stepsizes=requested["stepsizes"],
+                methods=[requested.get("spelled", {}).get(m, m) for m in requested["methods"]],
+                stepsizes=requested.get("method_stepsizes", requested["stepsizes"]),
                 extra_stepsizes=requested["extra"] or None,
                 seeds=None if requested.get("adds_seeds") else seeds,
                 seed=requested["seed"],

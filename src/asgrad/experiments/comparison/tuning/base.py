@@ -11,12 +11,12 @@ from typing import NamedTuple
 import numpy as np
 
 from asgrad.engine.replay import Result
-from asgrad.engine.replay.metrics import has_changed, has_improved
 from asgrad.experiments.comparison.executor import ReplayPool, Search
 from asgrad.experiments.comparison.lanes import Key
 from asgrad.experiments.comparison.plan import ComparisonPlan
 from asgrad.experiments.comparison.records import Scenario
 from asgrad.experiments.comparison.selection import BASELINE
+from asgrad.experiments.comparison.tuning.scores import RunScore
 from asgrad.experiments.comparison.tuning_records import Tuning
 from asgrad.trace import Trace
 
@@ -68,23 +68,25 @@ class Tuner(ABC):
         """Return the record of the tuning runs, if they are not the reported ones."""
         return None
 
-    def _find_reference(self, scenario: Scenario, finals: Mapping[str, float]) -> str | None:
+    def _find_reference(self, scenario: Scenario, scores: Mapping[str, RunScore]) -> str | None:
         """Return the method that sets the default target: `sync` if it improves, else the best."""
-        metric = self.plan.rule.metric
-        start = scenario.start[metric.name]
-        improved = [method for method, x in finals.items() if has_improved(metric, start, x)]
+        rule = self.plan.rule
+        start = scenario.start[rule.metric_name]
+        improved = [m for m, s in scores.items() if rule.has_improved(start, s.final, s.noise)]
         if BASELINE in improved:
             return BASELINE
-        return min(improved, key=lambda method: metric.sign * finals[method], default=None)
+        if rule.is_strict:
+            improved.sort()
+        return min(improved, key=lambda m: rule.metric.sign * scores[m].final, default=None)
 
-    def _target_from(self, scenario: Scenario, finals: Mapping[str, float]) -> Scenario:
+    def _target_from(self, scenario: Scenario, scores: Mapping[str, RunScore]) -> Scenario:
         """Return `scenario` with a target near the final value of the reference method."""
         rule = self.plan.rule
-        if (best := self._find_reference(scenario, finals)) is None:
+        if (best := self._find_reference(scenario, scores)) is None:
             return dataclasses.replace(scenario, target_source="none, because no method improved")
         return dataclasses.replace(
             scenario,
-            targets=[rule.target(scenario.start[rule.metric_name], finals[best])],
+            targets=[rule.target(scenario.start[rule.metric_name], scores[best].final)],
             target_source=f"near the final value of tuned {best}",
         )
 
@@ -103,7 +105,8 @@ def extend_grid(
     A grid is not extended downward if its smallest stepsize barely changes the metric, whose
     final value is `final`. New values are `ratio` apart, or as far as those of the user's grid.
     """
-    if best is None or (best == 0 and has_changed(scenario.start[plan.rule.metric_name], final)):
+    start = scenario.start[plan.rule.metric_name]
+    if best is None or (best == 0 and plan.rule.has_changed(start, final)):
         side = -1
     elif best == grid.size - 1:
         side = 1

@@ -18,6 +18,7 @@ from asgrad.experiments.comparison.executor import ReplayChunk, Search
 from asgrad.experiments.comparison.lanes import Key, unite_stepsizes
 from asgrad.experiments.comparison.records import Scenario, select_stepsize
 from asgrad.experiments.comparison.tuning.base import ReportedRuns, Tuner, extend_grid
+from asgrad.experiments.comparison.tuning.scores import RunScore
 from asgrad.recipes import Recipe
 
 _OCTAVE = 2.0 * (1.0 + 1e-9)  # largest ratio between the best stepsize and its neighbors
@@ -45,7 +46,8 @@ class GridTuner(Tuner):
         if scenario.targets:
             return scenario
         runs = {r.label: self.get_runs(scenario, r.label) for r in self.plan.recipes}
-        return self._target_from(scenario, {k: self._final(v) for k, v in runs.items() if v})
+        scores = {k: RunScore(math.nan, self._final(v), 0) for k, v in runs.items() if v}
+        return self._target_from(scenario, scores)
 
     def get_runs(self, scenario: Scenario, method: str) -> ReportedRuns | None:
         """Return the stepsizes that all seeds have finished, if they include the initial grid."""
@@ -67,7 +69,9 @@ class GridTuner(Tuner):
         """Return the initial grid of a method, with the stepsizes of its saved results."""
         pair = scenario.name, recipe.label
         stored = [result.stepsizes for key, result in self.finished.items() if key[:2] == pair]
-        return unite_stepsizes([*stored, self.plan.initial_grid(scenario.name, recipe)])
+        return unite_stepsizes(
+            [*stored, self.plan.for_method(recipe).initial_grid(scenario.name, recipe)]
+        )
 
     def _search_method(self, scenario: Scenario, recipe: Recipe) -> Search:
         """Replay one method on all seeds until its grid needs no further stepsizes."""
@@ -82,7 +86,8 @@ class GridTuner(Tuner):
 
     def _next_stepsizes(self, scenario: Scenario, recipe: Recipe) -> np.ndarray:
         """Return those beyond an edge, and in a default grid half and twice the best stepsize."""
-        plan, runs = self.plan, self.get_runs(scenario, recipe.label)
+        plan = self.plan.for_method(recipe)
+        runs = self.get_runs(scenario, recipe.label)
         assert runs is not None
         grid, best = runs.results[0].stepsizes, runs.best
         initial = plan.initial_grid(scenario.name, recipe)

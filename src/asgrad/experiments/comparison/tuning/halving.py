@@ -1,6 +1,6 @@
 """The rounds in which one method is tuned in one scenario, on seeds that are not reported.
 
-1. One seed and half the budget: the initial stepsizes, for each value of the main parameter. Both
+1. One seed and half the budget: the initial stepsizes, for each combination of the parameters. All
    ranges are extended while the best is at their edge.
 2. Two new seeds: the two best parameter values, each at its best stepsize and the two next to it. A
    method without a parameter tries the four next to its best. The range is extended again if the
@@ -19,7 +19,7 @@ rounds 3 and 4 of a time are evaluated as often as the reporting runs.
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from itertools import product
@@ -27,8 +27,8 @@ from typing import NamedTuple
 
 import numpy as np
 
-from asgrad.engine.replay.metrics import has_improved
 from asgrad.errors import AsgradError
+from asgrad.experiments.comparison._run_start import find_start
 from asgrad.experiments.comparison.executor import ReplayChunk, ReplayPool, Search
 from asgrad.experiments.comparison.horizon import Horizon
 from asgrad.experiments.comparison.lanes import Key
@@ -36,6 +36,7 @@ from asgrad.experiments.comparison.plan import ComparisonPlan
 from asgrad.experiments.comparison.records import Scenario
 from asgrad.experiments.comparison.selection import SelectionRule
 from asgrad.experiments.comparison.simulation import Simulator
+from asgrad.experiments.comparison.tuning._parameters import ParameterSpace, Values, find_edge
 from asgrad.experiments.comparison.tuning.base import extend_grid
 from asgrad.experiments.comparison.tuning.scores import (
     FAILED,
@@ -45,24 +46,20 @@ from asgrad.experiments.comparison.tuning.scores import (
     sort_key,
 )
 from asgrad.experiments.comparison.tuning_records import Trial, TunedSettings
-from asgrad.methods import TuningRange
 from asgrad.recipes import Recipe
 
 _ROUND_SEEDS = {1: slice(0, 1), 2: slice(1, 3), 3: slice(3, 6), 4: slice(1, 6)}
 _N_VALUES, _N_FINALISTS = 2, 3  # parameter values in round 2, and candidates in round 3
 _FEWEST_EVALUATIONS = 25  # per budget; above twice that, most rounds evaluate half as often
 _PATIENCE = 2.0  # later rounds last this many times as long as the leader needed
-_VALUE_RATIO = 3.0  # between a parameter's value at an edge and the next one
+_NEIGHBOR = 2**0.25  # half of the finest step, so that no shift of the grid is further from it
 _MAX_EXTENSIONS = 3  # of the values in round 1, and of the stepsizes in round 2
-
-Value = int | float | None
-"""A value of the method's main parameter; None if it has none to tune."""
 
 
 class Candidate(NamedTuple):
-    """A value of the main parameter, with a stepsize."""
+    """A value of each tuned parameter, with a stepsize."""
 
-    value: Value
+    value: Values
     stepsize: float
 
 
@@ -83,20 +80,21 @@ class MethodSearch:
     trials: list[Trial] = field(default_factory=list)
     best: Candidate = field(init=False)
     score: RunScore = field(init=False)
-    _range: TuningRange | None = field(init=False)
+    _space: ParameterSpace = field(init=False)
     _scores: dict[int, dict[Candidate, list[RunScore]]] = field(default_factory=dict)
 
     def __post_init__(self) -> None:
-        self._range = self.recipe.tuning_range(self.plan.n_workers)
+        self._space = self.plan.get_parameters(self.scenario.name, self.recipe)
 
-    def get_recipe(self, value: Value) -> Recipe:
-        """Return the recipe whose main parameter has `value`."""
-        if self._range is None or value is None:
-            return self.recipe
-        return self.recipe.with_parameter(self._range.parameter, value)
+    def get_recipe(self, value: Values) -> Recipe:
+        """Return the recipe whose tuned parameters have `value`."""
+        return self._space.get_recipe(value)
 
     def run(self) -> Search:
         """Request the runs of the three rounds."""
+        if not self.plan.has_choice(self.recipe):
+            yield [self._score_given()]
+            return
         yield [self._first_round()]
         yield [self._second_round()]
         seconds = math.inf if self.rule.sustained else self._next_length(2)
@@ -107,7 +105,7 @@ class MethodSearch:
         )
         self.score = scores[self.best]
         if math.isnan(self.score.final):
-            self.best = Candidate(None, min(candidate.stepsize for candidate in scores))
+            self.best = Candidate((), min(candidate.stepsize for candidate in scores))
 
     def refine(self) -> Search:
         """Request the runs of round 4, after `run`."""
@@ -117,7 +115,7 @@ class MethodSearch:
         near = np.minimum(stepsize * 2.0 ** np.array([-0.5, 0, 0.5]), self.recipe.largest_stepsize)
         candidates = [Candidate(value, each) for each in np.unique(near).tolist()]
         # Round 1 extends the parameter's range only if its single seed favors the edge.
-        for beyond in self._find_value_beyond(value) if self._has_effect(value) else ():
+        for beyond in self._find_values_beyond(value):
             yield [self._search_stepsize(beyond)]
             candidates.append(self._rank(1, beyond)[0])
         yield [self._try(4, candidates, math.inf if self.rule.sustained else self._next_length(3))]
@@ -125,35 +123,62 @@ class MethodSearch:
         self.best = min([self.best, *candidates], key=lambda candidate: self._key(4, candidate))
 
     def request_chosen(self) -> list[ReplayChunk]:
-        """Return runs of `best` on the seeds of rounds 2 and 3, evaluated as reporting runs are."""
+        """Return five runs of `best` that are evaluated as the reporting runs are.
+
+        Their seeds are those of rounds 2 and 3, or with nothing to tune, the first reporting seeds.
+        """
+        plan = self.plan
         value, stepsize = self.best
-        return [
-            self._make_request(value, seed, np.array([stepsize]), self.plan.horizon)
-            for seed in self.plan.tuning_seeds[_ROUND_SEEDS[4]]
-        ]
+        seeds = plan.tuning_seeds[_ROUND_SEEDS[4]]
+        if not plan.has_choice(self.recipe):
+            seeds = plan.seeds[: len(seeds)]
+        return [self._make_request(value, s, np.array([stepsize]), plan.horizon) for s in seeds]
 
     def get_settings(self) -> TunedSettings:
         """Return the chosen settings, and whether they are at the edge of what was tried."""
-        (value, stepsize), span = self.best, self._range
+        value, stepsize = self.best
         tried = [candidate for scores in self._scores.values() for candidate in scores]
         stepsizes = {candidate.stepsize for candidate in tried if candidate.value == value}
-        values = {candidate.value for candidate in tried if candidate.value is not None}
+        values = {candidate.value for candidate in tried}
+        edges = (self._space.find_edge(value, index, values) for index in range(len(value)))
         return TunedSettings(
             self.scenario.name,
             self.recipe.label,
             self.get_recipe(value).label,
             None if math.isnan(self.score.final) else stepsize,
-            _find_edge(stepsize, stepsizes, (None, self.recipe.largest_stepsize)),
-            f"{span.parameter}={value!r}" if span and value is not None else "",
-            _find_edge(value, values, (span.minimum, span.maximum)) if span else "",
+            find_edge(stepsize, stepsizes, [self.recipe.largest_stepsize]),
+            self._space.describe(value),
+            next(filter(None, edges), ""),
+            self.plan.list_untuned(self.recipe),
+            self._list_neighbors(stepsizes) if self.plan.tests_finals else [],
         )
+
+    def _list_neighbors(self, tried: set[float]) -> list[float]:
+        """Return the stepsizes on both sides of the chosen one: of the user's grid, or finer."""
+        stepsize = self.best.stepsize
+        if self.plan.user_grid is None:
+            tried = {stepsize / _NEIGHBOR, min(stepsize * _NEIGHBOR, self.recipe.largest_stepsize)}
+        grid = np.array(sorted(tried))
+        return [*grid[grid < stepsize][-1:].tolist(), *grid[grid > stepsize][:1].tolist()]
+
+    def _score_given(self) -> Search:
+        """Score the only candidate on reporting runs, which a default target may need."""
+        (stepsize,) = self.plan.initial_grid(self.scenario.name, self.recipe).tolist()
+        self.best = Candidate(self._space.middle, stepsize)
+        requests = self.request_chosen()
+        yield requests
+        results = [self.pool.get(request.key, request.stepsizes) for request in requests]
+        scores = [score_run(self.rule, self.scenario, result, 0) for result in results]
+        self.score = combine([score for score in scores if score is not FAILED] or scores)
 
     def _first_round(self) -> Search:
         """Try the initial ranges, and extend them while the best candidate is at an edge."""
-        values: list[Value] = list(self._range.values) if self._range else [None]
+        values = self._space.list_initial()
         for _ in range(1 + _MAX_EXTENSIONS):
             yield [self._search_stepsize(value) for value in values]
-            if not (values := self._extend_values()):
+            best = self._rank(1)[0].value
+            values = [*self._space.list_cross(best), *self._find_values_beyond(best)]
+            if not (values := [value for value in values if not self._rank(1, value)]):
                 return
 
     def _second_round(self) -> Search:
@@ -169,13 +194,12 @@ class MethodSearch:
             leader = self._rank(2)[0]
             near = [c for c in self._neighbors(leader, 1) if c not in self._scores[2]]
             start = self.scenario.start[self.rule.metric_name]
-            if not near or not has_improved(
-                self.rule.metric, start, combine(self._scores[2][leader]).final
-            ):
+            final = combine(self._scores[2][leader]).final
+            if not near or not self.rule.has_improved(start, final):
                 return
 
-    def _search_stepsize(self, value: Value) -> Search:
-        """Find the best stepsize of round 1 for one `value` of the parameter."""
+    def _search_stepsize(self, value: Values) -> Search:
+        """Find the best stepsize of round 1 for one `value` of the parameters."""
         more = initial = self.plan.initial_grid(self.scenario.name, self.recipe)
         half = (self.plan.horizon.until_time or math.inf) / 2
         while more.size:
@@ -187,31 +211,16 @@ class MethodSearch:
             beyond = extend_grid(self.plan, self.scenario, grid, initial, best, final, 4.0)
             more = np.setdiff1d(np.minimum(beyond, self.recipe.largest_stepsize), grid)
 
-    def _extend_values(self) -> list[Value]:
-        """Return the next value of the parameter, if one at an edge is better than all others."""
-        value = self._rank(1)[0].value
-        return self._find_value_beyond(value) if self._has_effect(value) else []
+    def _find_values_beyond(self, value: Values) -> list[Values]:
+        """Return the next value of each parameter that has an effect and is at an edge."""
+        tried = {candidate.value for candidate in self._scores[1]}
+        indices = [index for index in range(len(value)) if self._has_effect(value, index)]
+        return [new for index in indices for new in self._space.list_beyond(value, index, tried)]
 
-    def _has_effect(self, value: Value) -> bool:
-        """Return True if `value` scored differently in round 1 than the best other value."""
-        others = [candidate for candidate in self._rank(1) if candidate.value != value]
+    def _has_effect(self, value: Values, index: int) -> bool:
+        """Return True if the best other value of parameter `index` differed in round 1."""
+        others = [c for c in self._rank(1) if c.value[index] != value[index]]
         return bool(others) and self._key(1, self._rank(1, value)[0]) != self._key(1, others[0])
-
-    def _find_value_beyond(self, value: Value) -> list[Value]:
-        """Return the next value of the parameter, if `value` is at the edge of those tried."""
-        span = self._range
-        tried = {candidate.value for candidate in self._scores[1] if candidate.value is not None}
-        edge = _find_edge(value, tried, (span.minimum, span.maximum)) if span else ""
-        if not (span and edge and value):
-            return []
-        new = value * _VALUE_RATIO if (edge == "largest") == (value > 0) else value / _VALUE_RATIO
-        low = -math.inf if span.minimum is None else span.minimum
-        new = min(max(new, low), math.inf if span.maximum is None else span.maximum)
-        new = round(new) if isinstance(value, int) else float(f"{new:.3g}")
-        with suppress(AsgradError):  # the method may reject it
-            if new and new not in tried and self.get_recipe(new):
-                return [new]
-        return []
 
     def _neighbors(self, candidate: Candidate, width: int) -> list[Candidate]:
         """Return `candidate` and `width` stepsizes on each side: octaves, or the user's values.
@@ -241,32 +250,39 @@ class MethodSearch:
         for value, seed in product(dict.fromkeys(c.value for c in candidates), seeds):
             stepsizes = np.sort([c.stepsize for c in candidates if c.value == value])
             # A value that the method rejects, or with which it would wait forever, only fails.
-            with suppress(*([] if value is None else [AsgradError])):
+            with suppress(*([AsgradError] if value else [])):
                 requests[value, seed] = self._make_request(value, seed, stepsizes, horizon)
         if self.scenario.name in self.plan.sampled_scenarios:
-            requests = {pair: _sample(request) for pair, request in requests.items()}
-        yield list(requests.values())
+            requests = {pair: self._sample(request) for pair, request in requests.items()}
+        targets = self.scenario.targets[:1] if self._is_timed else []
+        yield [self.pool.measure(request, [self.rule], targets) for request in requests.values()]
         scores = self._scores.setdefault(number, {})
         for candidate, seed in product(candidates, seeds):
             score = FAILED
             if request := requests.get((candidate.value, seed)):
                 result = self.pool.results[request.key]
                 lane = result.stepsizes.tolist().index(candidate.stepsize)
-                score = score_run(self.rule, self.scenario, result, lane)
+                start = find_start(self.pool.results, request.key)
+                score = score_run(self.rule, self.scenario, result, lane, start)
             scores.setdefault(candidate, []).append(score)
         for value, stepsize in candidates:
-            time, final, _ = combine(scores[Candidate(value, stepsize)])
+            time, final, *_ = combine(scores[Candidate(value, stepsize)])
             names = self.scenario.name, self.recipe.label, self.get_recipe(value).label
             self.trials.append(Trial(*names, stepsize, number, time, final))
 
     def _make_request(
-        self, value: Value, seed: int, stepsizes: np.ndarray, horizon: Horizon
+        self, value: Values, seed: int, stepsizes: np.ndarray, horizon: Horizon
     ) -> ReplayChunk:
         """Simulate a tuning run, and return the request to replay it at `stepsizes`."""
         recipe, name = self.get_recipe(value), self.scenario.name
         trace = self.simulator.get(name, recipe, seed, horizon)
-        key = Key(name, horizon.run_label(recipe.label), seed)
-        return ReplayChunk(key, trace, recipe, seed, stepsizes, horizon)
+        label = recipe.label if seed in self.plan.seeds else horizon.run_label(recipe.label)
+        return ReplayChunk(Key(name, label, seed), trace, recipe, seed, stepsizes, horizon)
+
+    def _sample(self, request: ReplayChunk) -> ReplayChunk:
+        """Return the request for the same runs, evaluated on a subsample that their seed draws."""
+        key = request.key._replace(method=f"{request.key.method}/sampled")
+        return request._replace(key=key, is_sampled=True, corrects_level=self.rule.is_strict)
 
     @property
     def _is_timed(self) -> bool:
@@ -280,15 +296,13 @@ class MethodSearch:
     def _key(self, number: int, candidate: Candidate) -> tuple[float, ...]:
         return sort_key(self.rule, self.plan.horizon, combine(self._scores[number][candidate]))
 
-    def _rank(self, number: int, value: Value = None) -> list[Candidate]:
+    def _rank(self, number: int, value: Values | None = None) -> list[Candidate]:
         """Return the candidates of round `number`, or only those with `value`, best first.
 
         Ties go to the smaller stepsize and then to the value nearer to the initial range, not to
         the run that happened to end first. But stepsizes that only scale a linear model all give
         the same accuracy, so under "staged" such ties go to the middle of the initial grid.
         """
-        initial = self._range.values if self._range else [0]
-        middle = initial[len(initial) // 2]
         center = 0.0
         if self.plan.protocol.refines and self.rule.metric_name == "accuracy":
             center = float(np.median(self.plan.initial_grid(self.scenario.name, self.recipe)))
@@ -296,23 +310,7 @@ class MethodSearch:
         def order(c: Candidate) -> tuple[object, ...]:
             key = self._key(number, c)
             distance = abs(math.log(c.stepsize / center)) if center and key[0] < math.inf else 0.0
-            return key, distance, c.stepsize, abs((c.value or 0) - middle), c.value
+            offsets = [abs(a - b) for a, b in zip(c.value, self._space.middle, strict=True)]
+            return key, distance, c.stepsize, offsets, c.value
 
         return sorted((c for c in self._scores[number] if value in (None, c.value)), key=order)
-
-
-def _sample(request: ReplayChunk) -> ReplayChunk:
-    """Return the request for the same runs, evaluated on a subsample.
-
-    Each seed draws its own, so that the error in the level of the curves averages out.
-    """
-    key = request.key._replace(method=f"{request.key.method}/sampled")
-    return request._replace(key=key, is_sampled=True)
-
-
-def _find_edge(value: Value, tried: Iterable[float], limits: tuple[Value, Value]) -> str:
-    """Return "smallest" or "largest" if `value` is that among several, and not one of `limits`."""
-    tried = sorted(tried)
-    if len(tried) < 2 or value in limits:
-        return ""
-    return "smallest" if value == tried[0] else "largest" if value == tried[-1] else ""

@@ -13,7 +13,7 @@ import numpy as np
 from asgrad.experiments.comparison.executor import ReplayChunk, Search
 from asgrad.experiments.comparison.lanes import Key, unite_stepsizes
 from asgrad.experiments.comparison.records import Scenario
-from asgrad.experiments.comparison.selection import BASELINE, SelectionRule
+from asgrad.experiments.comparison.selection import BASELINE, TIME_METRICS, SelectionRule
 from asgrad.experiments.comparison.simulation import Simulator, digest_traces
 from asgrad.experiments.comparison.tuning.base import ReportedRuns, Tuner
 from asgrad.experiments.comparison.tuning.halving import MethodSearch
@@ -30,6 +30,8 @@ class HeldOutTuner(Tuner):
     _searches: dict[tuple[str, str], MethodSearch] = field(default_factory=dict)
     _requests: dict[tuple[str, str], list[ReplayChunk]] = field(default_factory=dict)
     """By scenario and method, the reporting runs of a method whose tuning has ended."""
+    _reported: set[tuple[str, str]] = field(default_factory=set)
+    """The scenarios and methods whose reporting runs have all ended."""
     _simulator: Simulator = field(init=False)
 
     def __post_init__(self) -> None:
@@ -51,12 +53,9 @@ class HeldOutTuner(Tuner):
 
     def get_runs(self, scenario: Scenario, method: str) -> ReportedRuns | None:
         """Return the reporting runs of a method, if all have ended."""
-        requests, results = self._requests.get((scenario.name, method), []), self.pool.results
-        if not requests or not all(
-            r.key in results and np.isin(r.stepsizes, results[r.key].stepsizes).all()
-            for r in requests
-        ):
+        if (scenario.name, method) not in self._reported:
             return None
+        requests = self._requests[scenario.name, method]
         stepsize = self._searches[scenario.name, method].get_settings().stepsize
         return ReportedRuns(
             [self.pool.get(request.key, request.stepsizes) for request in requests],
@@ -104,9 +103,9 @@ class HeldOutTuner(Tuner):
                 recipes = [r for r in plan.recipes if (r.label == BASELINE) == is_baseline]
                 searches = {r.label: self._new_search(scenario, r, rule) for r in recipes}
                 yield [search.run() for search in searches.values()]
-                finals = {method: search.score.final for method, search in searches.items()}
-                self._scenarios[scenario.name] = self._target_from(scenario, finals)
-                if reference := self._find_reference(scenario, finals):
+                scores = {method: search.score for method, search in searches.items()}
+                self._scenarios[scenario.name] = self._target_from(scenario, scores)
+                if reference := self._find_reference(scenario, scores):
                     yield [self._refine_target(scenario, searches[reference])]
 
     def _refine_target(self, scenario: Scenario, baseline: MethodSearch) -> Search:
@@ -118,7 +117,8 @@ class HeldOutTuner(Tuner):
 
         The user's own stepsizes are all reported, beside the chosen one.
         """
-        plan, pair = self.plan, (scenario.name, given.label)
+        plan = self.plan.for_method(given)
+        pair = scenario.name, given.label
         search = self._searches[pair] = self._new_search(scenario, given, plan.rule)
         yield [search.run()]
         if plan.refines_stepsizes:
@@ -134,10 +134,17 @@ class HeldOutTuner(Tuner):
             for key in keys
         ]
         self.pool.expect(-self._later_cost(scenario, given))
-        yield self._requests[pair]
+        yield [self._measure(scenario, request) for request in self._requests[pair]]
+        self._reported.add(pair)
+
+    def _measure(self, scenario: Scenario, request: ReplayChunk) -> Search:
+        """Replay a reporting run. Exports may ask for either kind of time, so both are measured."""
+        rules = [replace(self.plan.rule, criterion=name) for name in TIME_METRICS]
+        return self.pool.measure(request, rules, scenario.targets)
 
     def _new_search(self, scenario: Scenario, recipe: Recipe, rule: SelectionRule) -> MethodSearch:
-        return MethodSearch(self.plan, self.pool, self._simulator, scenario, recipe, rule)
+        plan = self.plan.for_method(recipe)
+        return MethodSearch(plan, self.pool, self._simulator, scenario, recipe, rule)
 
     def _get_trace(self, key: Key, recipe: Recipe) -> Trace:
         """Return the trace of a reporting run. Only tuned recipes need a new one."""

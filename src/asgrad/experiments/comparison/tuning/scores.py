@@ -8,7 +8,7 @@ from collections.abc import Sequence
 from typing import NamedTuple
 
 from asgrad.engine.replay import Result, Status
-from asgrad.experiments._statistics import window_median
+from asgrad.experiments._statistics import median_deviation, window_median
 from asgrad.experiments.comparison.horizon import Horizon
 from asgrad.experiments.comparison.records import Scenario
 from asgrad.experiments.comparison.selection import SelectionRule
@@ -24,13 +24,17 @@ class RunScore(NamedTuple):
     final: float
     """The final value of the metric; NaN if the run diverged."""
     n_missed: int
+    noise: float = 0.0
+    """The typical distance of a seed's final value from `final`."""
 
 
 FAILED = RunScore(math.inf, math.nan, 1)
 
 
-def score_run(rule: SelectionRule, scenario: Scenario, result: Result, lane: int) -> RunScore:
-    """Score the run at one stepsize of `result`.
+def score_run(
+    rule: SelectionRule, scenario: Scenario, result: Result, lane: int, start: Result | None = None
+) -> RunScore:
+    """Score the run at one stepsize of `result`, whose densely evaluated `start` may be known.
 
     Unless `rule` interpolates, runs that reach the target between the same evaluations tie. A run
     that missed the target scores its length times the ratio of its final value to the target. The
@@ -43,22 +47,22 @@ def score_run(rule: SelectionRule, scenario: Scenario, result: Result, lane: int
     if not (rule.by_time and scenario.targets):
         return RunScore(math.nan, final, 0)
     target = scenario.targets[0]
-    if math.isfinite(time := rule.time_to_target(result, lane, target)):
+    if math.isfinite(time := rule.time_to_target(result, lane, target, start=start)):
         return RunScore(max(time, _SHORTEST), final, 0)
-    if min(final, target) > 0:
+    if rule.uses_ratios and min(final, target) > 0:
         shortfall = (final / target) ** rule.metric.sign
-    else:  # a ratio says nothing about negative losses
+    else:  # a ratio says nothing about a loss that contains a constant
         shortfall = 1 + (final - target) / (scenario.start[rule.metric_name] - target)
     return RunScore(max(float(result.times[-1]) * max(shortfall, 1.0), _SHORTEST), final, 1)
 
 
 def combine(scores: Sequence[RunScore]) -> RunScore:
     """Return the geometric mean time, the median final value and the misses of several seeds."""
-    times, finals, misses = zip(*scores, strict=True)
+    times, finals, misses, _ = zip(*scores, strict=True)
     if any(map(math.isnan, finals)):
         return FAILED
     time = math.exp(statistics.fmean(map(math.log, times)))
-    return RunScore(time, statistics.median(finals), sum(misses))
+    return RunScore(time, statistics.median(finals), sum(misses), median_deviation(finals))
 
 
 def sort_key(rule: SelectionRule, horizon: Horizon, score: RunScore) -> tuple[float, ...]:
@@ -69,6 +73,6 @@ def sort_key(rule: SelectionRule, horizon: Horizon, score: RunScore) -> tuple[fl
     """
     if math.isnan(score.final):
         return (math.inf,)
-    n_missed = 0 if horizon.steps is None else score.n_missed
+    n_missed = score.n_missed if horizon.is_counted else 0
     time = 0.0 if n_missed or math.isnan(score.time) else round(math.log(score.time), 9)
     return n_missed, time, rule.metric.sign * score.final

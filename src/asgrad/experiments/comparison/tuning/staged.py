@@ -1,23 +1,23 @@
 """The protocol "staged": the held-out protocol, with further seeds where the verdict is open.
 
 It adds three steps to `HeldOutTuner`. The default target is one that the baseline reaches on nearly
-every seed. Pairs of methods that the first seeds do not settle get more. Methods that miss the
-target run longer, to tell a stall from a slow descent.
+every seed. Pairs of methods that the first seeds do not settle get more, and a method that is
+behind in its final value also runs at the neighboring stepsizes. Methods that miss the target run
+longer, to tell a stall from a slow descent.
 """
 
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 
 import numpy as np
 
 from asgrad.engine.replay import Result
-from asgrad.engine.replay.metrics import has_improved
 from asgrad.errors import AsgradError
 from asgrad.experiments._statistics import sustained_curve
+from asgrad.experiments.comparison._run_start import find_start, get_start_key
 from asgrad.experiments.comparison.executor import ReplayChunk, Search
 from asgrad.experiments.comparison.follow_up import (
     N_EXTENDED_SEEDS,
@@ -44,12 +44,17 @@ class StagedTuner(HeldOutTuner):
 
     def get_tuning(self) -> Tuning:
         """Return the record of the tuning, with the follow-up runs that have ended."""
+        return replace(super().get_tuning(), follow_up=self._make_follow_up())
+
+    def _make_follow_up(self) -> FollowUp:
         keys = sorted(self._follow_up_keys & self.pool.results.keys())
         results = {key: self.pool.results[key] for key in keys}
-        return replace(super().get_tuning(), follow_up=self._make_follow_up(results))
+        return FollowUp(self.plan.stages, self.plan.further_seeds, results, self.plan.tests_finals)
 
-    def _make_follow_up(self, results: Mapping[Key, Result]) -> FollowUp:
-        return FollowUp(self.plan.stages, self.plan.further_seeds, results)
+    def _measure(self, scenario: Scenario, request: ReplayChunk) -> Search:
+        """Replay a reporting run, and keep its densely evaluated start with the follow-up runs."""
+        self._follow_up_keys.add(get_start_key(request.key))
+        return super()._measure(scenario, request)
 
     def _refine_target(self, scenario: Scenario, baseline: MethodSearch) -> Search:
         """Set the target to the worst smoothed value of the baseline's second half, on five seeds.
@@ -68,7 +73,7 @@ class StagedTuner(HeldOutTuner):
         start = scenario.start[rule.metric_name]
         final = sign * baseline.score.final
         target = float(sign * max(worst, final + ROUNDING_FLOOR * (sign * start - final)))
-        if has_improved(rule.metric, start, target):
+        if rule.has_improved(start, target, baseline.score.noise):
             source = f"what tuned {baseline.recipe.label} sustains from half of the budget on"
             self._scenarios[scenario.name] = replace(
                 scenario, targets=[target], target_source=source
@@ -82,16 +87,34 @@ class StagedTuner(HeldOutTuner):
         yield [super()._search_scenario(scenario)]
         self.pool.expect(-expected)
         scenario = self.with_target(scenario)
-        if not (self.plan.rule.by_time and scenario.targets):
+        is_timed = self.plan.rule.by_time and scenario.targets
+        if not (is_timed or self.plan.tests_finals):
             return
         cells, results = self._collect(scenario)
         ranking = self._rank(scenario, cells, results)
-        while needed := ranking.find_unsettled():
-            outcomes = ranking.outcomes
-            yield [r for m, n in needed.items() for r in self._request_seeds(outcomes[m], n)]
+        while requests := self._request_next(scenario, ranking):
+            yield requests
             ranking = self._rank(scenario, cells, results)
-        missed = [o for o in ranking.outcomes.values() if math.isinf(o.median_time)]
-        yield [request for outcome in missed for request in self._request_extension(outcome)]
+        if is_timed:
+            missed = [o for o in ranking.outcomes.values() if math.isinf(o.median_time)]
+            yield [request for outcome in missed for request in self._request_extension(outcome)]
+
+    def _request_next(self, scenario: Scenario, ranking: Ranking) -> list[ReplayChunk | Search]:
+        """Return the runs that open pairs need: at neighboring stepsizes, or else on more seeds."""
+        seeds = [*self.plan.seeds, *self.plan.further_seeds]
+        requests: list[ReplayChunk | Search] = []
+        for method, n_seeds in ranking.find_unchecked().items():
+            neighbors = self._searches[scenario.name, method].get_settings().neighbors
+            outcome = ranking.outcomes[method]
+            requests += [self._request_seed(outcome, seed, neighbors) for seed in seeds[:n_seeds]]
+        if requests:
+            return requests
+        for method, n_seeds in ranking.find_unsettled().items():
+            outcome = ranking.outcomes[method]
+            for seed in seeds[outcome.n_seeds : n_seeds]:
+                request = self._request_seed(outcome, seed, [outcome.stepsize])
+                requests.append(self._measure(scenario, request))
+        return requests
 
     def _collect(self, scenario: Scenario) -> tuple[list[Cell], dict[Key, Result]]:
         """Return the cells and the curves of the first reporting seeds."""
@@ -99,10 +122,14 @@ class StagedTuner(HeldOutTuner):
         for method in (recipe.label for recipe in self.plan.recipes):
             runs = self.get_runs(scenario, method)
             assert runs is not None
-            for seed, result, trace in zip(self.plan.seeds, runs.results, runs.traces, strict=True):
+            for request, result in zip(
+                self._requests[scenario.name, method], runs.results, strict=True
+            ):
+                seed = request.key.seed
                 results[Key(scenario.name, method, seed)] = result
+                start = find_start(self.pool.results, request.key)
                 cells += make_cells(
-                    scenario, method, seed, result, trace, runs.best, self.plan.rule
+                    scenario, method, seed, result, request.trace, runs.best, self.plan.rule, start
                 )
         return cells, results
 
@@ -110,34 +137,29 @@ class StagedTuner(HeldOutTuner):
         """Return the verdict for the first target, from the runs so far."""
         plan = self.plan
         settings = [self._searches[scenario.name, r.label].get_settings() for r in plan.recipes]
-        tuning = Tuning([], settings, [], {}, {}, {}, self._make_follow_up(self.pool.results))
+        tuning = Tuning([], settings, [], {}, {}, {}, self._make_follow_up())
         outcomes = make_outcomes(
             scenario,
-            scenario.targets[0],
+            next(iter(scenario.targets), math.nan),
             cells,
             results,
             rule=plan.rule,
             horizon=plan.horizon,
             tuning=tuning,
-            get_time=lambda cell: cell.times_to_target[0],
+            get_time=lambda cell: next(iter(cell.times_to_target), math.inf),
         )
         return Ranking.from_outcomes(outcomes, plan.rule.criterion)
 
     def _get_tuned_recipe(self, outcome: Outcome) -> Recipe:
         return self._requests[outcome.scenario.name, outcome.method][0].recipe
 
-    def _request_seeds(self, outcome: Outcome, n_seeds: int) -> list[ReplayChunk]:
-        """Return the runs that bring a method to `n_seeds` reporting seeds."""
-        plan = self.plan
+    def _request_seed(self, outcome: Outcome, seed: int, stepsizes: list[float]) -> ReplayChunk:
+        """Return the request to run a tuned method on a reporting seed."""
         recipe = self._get_tuned_recipe(outcome)
-        stepsizes = np.array([outcome.stepsize])
-        requests = []
-        for seed in [*plan.seeds, *plan.further_seeds][outcome.n_seeds : n_seeds]:
-            key = Key(outcome.scenario.name, recipe.label, seed)
-            trace = self._simulator.get(key.scenario, recipe, seed, plan.horizon)
-            requests.append(ReplayChunk(key, trace, recipe, seed, stepsizes, plan.horizon))
-            self._follow_up_keys.add(key)
-        return requests
+        key = Key(outcome.scenario.name, recipe.label, seed)
+        self._follow_up_keys.add(key)
+        trace = self._get_trace(key, recipe)
+        return ReplayChunk(key, trace, recipe, seed, np.array(stepsizes), self.plan.horizon)
 
     def _request_extension(self, outcome: Outcome) -> list[ReplayChunk]:
         """Return the longer runs of a method that missed the target."""

@@ -1,0 +1,70 @@
+"""The sentences that qualify a verdict, and that every output shows with it."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Sequence
+
+import numpy as np
+
+from asgrad.experiments.comparison.horizon import EVEN
+from asgrad.experiments.comparison.outcomes import Outcome
+from asgrad.experiments.comparison.selection import TIME_METRICS
+from asgrad.experiments.comparison.speedup import MIN_SEEDS
+
+_COARSE = 4  # evaluations; a leading time within so few is too coarse
+
+
+def describe_caveats(
+    outcomes: Sequence[Outcome], criterion: str, name: Callable[[str], str]
+) -> list[str]:
+    """Return the caveats of a ranking of `outcomes`, best first; some may be empty."""
+    caveats = [_describe_untuned(outcomes, name), *outcomes[0].scenario.warnings]
+    if criterion not in TIME_METRICS:
+        return caveats
+    if outcomes[0].is_strict:
+        return [_describe_unequal_seeds(outcomes, name), *caveats]
+    return [_describe_resolution(outcomes), *caveats]
+
+
+def _describe_untuned(outcomes: Sequence[Outcome], name: Callable[[str], str]) -> str:
+    """Name the main parameters that ran at their defaults."""
+    listed = [f"{' and '.join(o.untuned)} of {name(o.method)}" for o in outcomes if o.untuned]
+    return f"Not tuned: {'; '.join(listed)}." if listed else ""
+
+
+def _describe_unequal_seeds(outcomes: Sequence[Outcome], name: Callable[[str], str]) -> str:
+    """Warn if the target lies within the spread of the final values, even for the best method.
+
+    A redrawn partition or test set moves the optimum. One target is then easy on some seeds, and
+    out of reach on others.
+    """
+    metric = outcomes[0].measure
+    reached = [o for o in outcomes if math.isfinite(o.median_time)]
+    stable = [o for o in reached if np.isfinite(o.finals[metric.name]).all()]
+    if metric.name == "gradient_norm" or not stable or len(stable[0].seeds) < MIN_SEEDS:
+        return ""
+    best = min(stable, key=lambda outcome: metric.sign * outcome.spread(metric.name)[0])
+    median, low, high = best.spread(metric.name)
+    quartiles = np.percentile(best.finals[metric.name], [25, 75])
+    if 1.5 * np.ptp(quartiles) <= metric.sign * (best.target - median):
+        return ""
+    return (
+        f"The target is much easier on some seeds than on others: the final {metric.words} of "
+        f"{name(best.method)} varies between the seeds from {metric.text(low)} to "
+        f"{metric.text(high)}. An easier target, or the final value, gives a steadier ranking."
+    )
+
+
+def _describe_resolution(outcomes: Sequence[Outcome]) -> str:
+    """Warn if the leading method reaches the target within a few evaluations."""
+    first = outcomes[0]
+    if not first.evaluations_to_target <= _COARSE:
+        return ""
+    if len(outcomes) == 1 or np.median(first.earliest or [0]) == np.median(first.times):
+        return ""  # the model was evaluated after every step
+    spacing = 'spacing="quadratic" (--spacing quadratic), ' if first.spacing == EVEN else ""
+    return (
+        "The target is reached within the first four evaluations, so the times are coarse; use "
+        f"{spacing}a shorter run or more evaluations."
+    )

@@ -1,0 +1,96 @@
+"""The difference between the final values of two methods, with its interval and its verdict.
+
+A final value has no natural unit for a minimum gap. Instead, the better method must also beat the
+other at the stepsizes next to the other's tuned one, so that luck in tuning names no winner.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+from dataclasses import dataclass, field, replace
+
+import numpy as np
+
+from asgrad.engine.replay.metrics import METRICS
+from asgrad.experiments._statistics import LEVEL, MedianBounds, bound_median
+from asgrad.experiments.comparison.follow_up import Stage
+from asgrad.experiments.comparison.outcomes import Outcome
+from asgrad.experiments.comparison.speedup import UNCLEAR
+
+BETTER, WORSE = "better", "worse"
+
+
+@dataclass(frozen=True)
+class Difference:
+    """One method's final value minus that of another: the median over seeds.
+
+    Attributes
+    ----------
+    value : float
+        The median of the paired differences. A diverged run counts as infinitely bad.
+    interval : tuple of two floats, or None
+        The 95% interval of the median; None with fewer than six seeds.
+    verdict : str or None
+        "better", "worse" or "no clear difference"; None with fewer than six seeds.
+    n_seeds : int
+        The number of seeds on which the pair was judged.
+    is_settled : bool
+        Whether more seeds are needless: one method is better, or the gap is the luck of tuning.
+    unchecked : str or None
+        The method that is behind, if the verdict awaits its runs at the neighboring stepsizes.
+    """
+
+    value: float
+    interval: tuple[float, float] | None
+    verdict: str | None
+    n_seeds: int
+    is_settled: bool = field(default=True, repr=False)
+    unchecked: str | None = field(default=None, repr=False)
+
+    @classmethod
+    def between(cls, method: Outcome, other: Outcome, metric: str) -> Difference:
+        """Return the difference in `metric` at the stage that settles the pair, or the last."""
+        n_common = min(len(outcome.all_finals(metric)) for outcome in (method, other))
+        is_staged = is_tested_in_stages(method, metric) or is_tested_in_stages(other, metric)
+        stages = method.stages if is_staged else [Stage(n_common, LEVEL)]
+        for stage in (stage for stage in stages if stage.n_seeds <= n_common):
+            difference = cls._at_stage(method, other, metric, stage)
+            if difference.is_settled or difference.unchecked:
+                break
+        return difference
+
+    @classmethod
+    def _at_stage(cls, method: Outcome, other: Outcome, metric: str, stage: Stage) -> Difference:
+        sign = METRICS[metric].sign
+        lead = _measure_lead(method.all_finals(metric), other.all_finals(metric), sign, stage)
+        value = 0.0 - sign * lead.low
+        if lead.interval is None:
+            return cls(value, None, None, stage.n_seeds)
+        low, high = sorted(0.0 - sign * end for end in lead.interval)
+        unclear = cls(value, (low, high), UNCLEAR, stage.n_seeds, is_settled=False)
+        if low <= 0 <= high:
+            return replace(unclear, is_settled=low == high)
+        ahead, behind = (method, other) if lead.low > 0 else (other, method)
+        neighbors = behind.neighbor_finals if is_tested_in_stages(behind, metric) else None
+        if any(len(finals) < stage.n_seeds for finals in neighbors or ()):
+            return replace(unclear, unchecked=behind.method)
+        leads = [_measure_lead(ahead.all_finals(metric), f, sign, stage) for f in neighbors or ()]
+        if all(each.interval and each.interval[0] > 0 for each in leads):
+            return replace(unclear, verdict=BETTER if ahead is method else WORSE, is_settled=True)
+        return replace(unclear, is_settled=any(each.low <= 0 for each in leads))
+
+
+def is_tested_in_stages(outcome: Outcome, metric: str) -> bool:
+    """Return True if the method was tuned for the final `metric`, and the stages test that."""
+    return outcome.neighbor_finals is not None and metric == outcome.measure.name
+
+
+def _measure_lead(
+    finals: Sequence[float], others: Sequence[float], sign: float, stage: Stage
+) -> MedianBounds:
+    """Return by how much `finals` are better than `others` on the seeds of `stage`."""
+    values = sign * np.array([finals[: stage.n_seeds], others[: stage.n_seeds]])
+    costs, other_costs = np.where(np.isfinite(values), values, math.inf)
+    leads = np.subtract(other_costs, costs, out=np.zeros(costs.size), where=costs != other_costs)
+    return bound_median(leads, leads, stage.level)

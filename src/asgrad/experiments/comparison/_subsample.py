@@ -1,0 +1,49 @@
+"""Correcting the level of curves that were evaluated on a subsample.
+
+The error of a subsample can exceed a target's distance from the optimum. The target would then be
+too easy on some tuning seeds and out of reach on others, which does not average out.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+
+import numpy as np
+
+from asgrad.engine.replay import Result, replay
+from asgrad.engine.replay.metrics import METRICS
+from asgrad.engine.simulation import simulate
+from asgrad.methods import Pure
+from asgrad.problems import Problem
+from asgrad.times import Fixed
+
+
+def evaluate_model(problem: Problem, x: np.ndarray | None = None) -> dict[str, float]:
+    """Return every metric of the model `x`, by default the initial one, as a replay computes it."""
+    trace = simulate(Pure(), Fixed(), n_workers=problem.n_workers, steps=1)
+    first = replay(trace, problem, 1.0, x0=x, evaluations=[0])
+    return {metric: float(getattr(first, metric)[0, 0]) for metric in METRICS}
+
+
+@dataclass
+class LevelCorrection:
+    """Shifts the curves of one replay, so that they end at the values on all of `problem`."""
+
+    problem: Problem
+    last_step: int
+    _models: dict[int, np.ndarray] = field(default_factory=dict)
+
+    def keep_models(self, step: int, lanes: np.ndarray, models: np.ndarray, _: np.ndarray) -> None:
+        """Record the models of the last evaluation; this is the `probe` of the replay."""
+        if step == self.last_step:
+            self._models.update(zip(lanes.tolist(), models.T.copy(), strict=True))
+
+    def apply(self, result: Result) -> Result:
+        """Shift the curves of `result` in place, and return it."""
+        for lane, model in self._models.items():
+            # The error at a bad model says nothing about that near the target.
+            if result.loss[-1, lane] < result.loss[0, lane]:
+                for name, value in evaluate_model(self.problem, model).items():
+                    curve = getattr(result, name)[:, lane]
+                    curve[1:] += value - curve[-1]
+        return result
