@@ -16,7 +16,7 @@ from asgrad.errors import check_positive
 from asgrad.experiments.comparison.config import CompareConfig
 from asgrad.experiments.comparison.settings import ComparisonSettings
 
-_EXTENSIONS = ("methods", "seeds", "stepsizes", "best", "window", "target", "widen")
+_EXTENSIONS = ("methods", "seeds", "stepsizes", "best", "window", "target", "widen", "baseline")
 ALLOWED_ON_RESUME = (*_EXTENSIONS, "on", "address")
 
 

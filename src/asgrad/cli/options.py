@@ -24,10 +24,10 @@ RAY = "Ray (--on ray)"
 OUTPUT = "Output"
 _PANEL_FIELDS = {
     METHOD: "method methods stepsize stepsizes widen seed seeds protocol dtype margin",
-    DURATION: "steps until_time target",
+    DURATION: "steps until_time jobs target",
     WORKERS: "workers on times sleep slowdown graph",
     PROBLEM: "",  # all remaining fields
-    EVALUATION: "best window evaluations spacing evaluate_every",
+    EVALUATION: "best baseline window evaluations spacing evaluate_every",
     NETWORKS: "device evaluation_rows evaluation_batch gradient_norm",
     "Shared memory (--on memory)": "scheme measure_every evenly",
     RAY: "address cpus gpus strategy patience start_deadline",
@@ -48,6 +48,7 @@ _COMPLETIONS = {
         "sustained_time_to_target",
     ),
     "decimal": ("point", "comma"),
+    "doubtful_rows": ("keep", "skip"),
     "problem": PROBLEMS,
     "split": ("shared", "iid", "shuffled", "contiguous", "label", "dirichlet", "owner"),
 }

@@ -64,7 +64,7 @@ class CompareConfig(ProblemConfig):
         None,
         ge=0,
         description="how many stepsizes may be added on each side if the best one is at the edge "
-        "of the grid; 0 tries only the grid (default: 6, or 0 if stepsizes are given)",
+        "of the grid, besides the finer steps (default: 6, or 0 if stepsizes are given)",
     )
     steps: int | None = Field(None, ge=1, description="compare after this many model updates")
     until_time: float | None = Field(
@@ -72,6 +72,14 @@ class CompareConfig(ProblemConfig):
         gt=0,
         description="compare after this many simulated seconds (default: 600; for measured times, "
         "60 jobs of the slowest worker)",
+    )
+    jobs: int | None = Field(
+        None, ge=1, description="compare after this many finished jobs (client trips)"
+    )
+    baseline: str | None = Field(
+        None,
+        description="the method over which speed-ups are given (default: sync, or another "
+        "synchronous method such as fedavg)",
     )
     seeds: int | list[int] | None = Field(
         None,
@@ -143,5 +151,5 @@ class CompareConfig(ProblemConfig):
         """Enable the gradient norm if it selects the stepsizes, and set the default time limit."""
         if values.get("best") == "gradient_norm":
             values["gradient_norm"] = True
-        if values.get("steps") is None and values.get("until_time") is None:
+        if all(values.get(limit) is None for limit in ("steps", "until_time", "jobs")):
             values["until_time"] = get_default_duration(str(values.get("times", "")))

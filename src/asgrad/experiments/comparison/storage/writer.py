@@ -123,7 +123,7 @@ class ComparisonWriter:
             target = settings.target
             self.config.update(
                 methods=[requested.get("spelled", {}).get(m, m) for m in requested["methods"]],
-                stepsizes=requested.get("method_stepsizes", requested["stepsizes"]),
+                stepsizes=requested["stepsizes"],
                 extra_stepsizes=requested["extra"] or None,
                 seeds=None if requested.get("adds_seeds") else seeds,
                 seed=requested["seed"],
