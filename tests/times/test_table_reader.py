@@ -104,11 +104,59 @@ def test_wide_table_with_totals_and_plain_names(read):
     assert "one column per worker: 'oslo', 'rome'" in str(caught[1].message)
 
 
-def test_spreadsheet_dates_need_a_unit(read, error_line):
+def test_spreadsheet_dates_are_told_from_seconds(read):
     text = "worker,start,end\na,46000.25,46000.5\n"
     assert read(text, unit="days") == {"a": [6 * 3600]}
     assert read(text, unit="s") == read(text, legacy="0.2") == {"a": [0.25]}
-    assert "Give the unit with unit=days or unit=s" in error_line(lambda: read(text))
+    with pytest.warns(AsgradWarning, match="as seconds; otherwise use unit=days"):
+        assert read(text) == {"a": [0.25]}
+    with pytest.warns(AsgradWarning, match="as days; otherwise use unit=s"):
+        assert read("worker,start,end\na,46000.25,46000.2501\n") == {"a": [8.64]}
+
+
+@pytest.mark.parametrize("names", [("köln", "KÖLN"), ("pc 1", "pc\u00a01"), ("alpha", "alpha.")])
+def test_similar_names_are_one_worker(read, names):
+    text = "worker,seconds\n{},1\n{},2\n".format(*names)
+    with pytest.warns(AsgradWarning, match="as one worker.*legacy=true"):
+        assert read(text) == {names[0]: [1, 2]}
+    assert len(read(text, legacy=True)) == 2
+
+
+@pytest.mark.parametrize(("name", "is_worker"), [("Total", False), ("Max", True)])
+def test_doubtful_row_gets_the_likelier_reading_and_an_option(read, name, is_worker):
+    text = f"{LONG}{name},7\n"
+    other = "skip" if is_worker else "keep"
+    with pytest.warns(AsgradWarning, match=f"'{name}' from line 5.*doubtful_rows={other}"):
+        assert (name in read(text)) == is_worker
+    assert read(text, doubtful_rows="skip") == EXPECTED
+    assert read(text, doubtful_rows="keep") == EXPECTED | {name: [7]}
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        "worker,seconds\nn1,.25\nn1,90\nn2,1.5\nMean,30.58\np95,81\np99,88\n",
+        "worker,seconds\nn1,.25\nn1,90\nn1 Ergebnis,90.25\nn2,1.5\nn2 Ergebnis,1.5\nAlle,91.75\n",
+    ],
+)
+def test_statistics_with_unknown_names_are_skipped(read, text):
+    with pytest.warns(AsgradWarning, match="skipped"):
+        assert read(text) == EXPECTED
+
+
+@pytest.mark.parametrize("axis", ["Step", "Relative Time (Process)"])
+def test_chart_export_has_one_worker_per_run(read, error_line, axis):
+    def export(metric):
+        series = {f"a - b - {metric}": 500, f"mean-fog - {metric}": 250, "mean-fog - _step": 7}
+        cells = {name + end: x for name, x in series.items() for end in ("", "__MIN", "__MAX")}
+        rows = [[axis, *cells], [1, *cells.values()], [2, *cells.values()]]
+        return "\n".join(",".join(f'"{cell}"' for cell in row) for row in rows)
+
+    expected = {"a - b": [0.5, 0.5], "mean-fog": [0.25, 0.25]}
+    assert read(export("train/step_time_ms")) == expected
+    assert read(export("dt"), seconds="dt", unit="ms") == expected
+    for metric in ("loss", "samples_per_second"):
+        assert f"is a chart of '{metric}'" in error_line(lambda m=metric: read(export(m)))
 
 
 @pytest.mark.parametrize(
@@ -182,17 +230,11 @@ def test_unicode_forms_are_one_worker(read):
 @pytest.mark.parametrize(
     ("text", "message"),
     [
-        ("worker,seconds\nköln,1\nKÖLN,2\n", "line 3: the workers 'köln' and 'KÖLN' differ only"),
-        ("worker,seconds\npc 1,1\npc\u00a01,2\n", "differ only in letter case or spacing"),
-        ("worker,seconds\nalpha,1\nalpha.,2\n", "or by a period"),
-        (LONG + "Total,7\n", "line 5: the row 'Total' looks like a summary"),
-        (LONG + "Mean,30.58\np95,81\n", "line 6: the row 'p95' looks like a summary"),
-        (LONG + "Max,7\n", "line 5: the row 'Max' looks like a summary"),
         (LONG + "n3,timeout\n", "line 5: seconds must be a number >= 0, got 'timeout'"),
         (LONG + "node 3,timed out\n", "line 5: seconds must be a number >= 0, got 'timed out'"),
         ("worker,seconds,gpu\na,1,x\nb,,\nc,3,x\n", "all times of 'b' are missing"),
         ("gpu0,gpu1,gpu2\n1,2,OOM\n3,4,OOM\n", "gpu2 must be a number >= 0, got 'OOM'"),
-        (LONG + "\nhost,memory\nn1,16\n", "line 6: the row 'host, memory' looks like the header"),
+        (LONG + "\nhost,memory\nn1,16\n", "line 6: seconds must be a number >= 0, got 'memory'"),
         ("worker,seconds\n,ticks\na,1\n", "or a unit such as ms, got 'ticks'"),
         ("worker,start,end\na,3/4/26 23:59,3/5/26 0:01\n", "may begin with the day or the month"),
         ("worker,seconds\na,3 kg\n", "seconds must be a number >= 0, got '3 kg'"),

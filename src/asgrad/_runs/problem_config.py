@@ -35,7 +35,17 @@ _UNEQUAL_SPLITS = {"dirichlet", "owner", "shared"}
 """Splits to which the key `equal` does not apply."""
 _NETWORK_KEYS = ("device", "evaluation_rows", "evaluation_batch")
 _LINEAR_KEYS = ("regularizer", "strength")
-_TABLE_KEYS = ("label", "owner", "drop", "features", "missing", "decimal", "header", "legacy_table")
+_TABLE_KEYS = (
+    "label",
+    "owner",
+    "drop",
+    "features",
+    "missing",
+    "decimal",
+    "header",
+    "doubtful_rows",
+    "legacy_table",
+)
 _DATA_KEYS = ("data", *_TABLE_KEYS, "test", *_LINEAR_KEYS, "split", "equal", "alpha", "batch")
 _INAPPLICABLE_KEYS = {
     "tridiagonal": (*_DATA_KEYS, *_NETWORK_KEYS),
@@ -82,6 +92,11 @@ class ProblemConfig(Config):
     )
     header: bool | None = Field(
         None, description="whether the table's first row names the columns (default: detected)"
+    )
+    doubtful_rows: str | None = Field(
+        None,
+        description="rows that may not be data, such as a Total that is no sum: keep, skip "
+        "(default: the likelier, with a warning)",
     )
     legacy_table: bool | None = Field(
         None,

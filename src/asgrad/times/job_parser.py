@@ -57,13 +57,10 @@ class JobParser:
             return [math.nan]
         return [self._parse_interval(line, cells)]
 
-    def reject_serial_dates(self) -> None:
-        """Raise if the starts and ends so far may count days, as spreadsheets store dates."""
-        if self._may_be_days and self._first_start:
-            raise AsgradError(
-                f"FromTable: {self._file.path}: {' and '.join(self._titles)} look like spreadsheet "
-                f"dates, such as {self._first_start}. Give the unit with unit=days or unit=s."
-            )
+    @property
+    def serial_date(self) -> str:
+        """The first start if all so far may count days, as spreadsheets store dates; else ""."""
+        return self._first_start if self._may_be_days else ""
 
     def _parse_duration(self, line: int, cell: str, column: int) -> float:
         """Parse a duration >= 0, which may be infinite."""

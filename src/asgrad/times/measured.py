@@ -15,6 +15,7 @@ from typing import Any, ClassVar
 import numpy as np
 
 from asgrad._compat.class_members import RemovedMember
+from asgrad._utils.tables._doubts import parse_choice
 from asgrad._utils.tables.cells import parse_decimal_mark
 from asgrad._utils.tables.decisions import (
     TIMES_READINGS,
@@ -246,7 +247,7 @@ class FromTable(Measured):
         The column that identifies the worker.
     seconds : str
         The column of durations, such as 1.5, "300 ms", "1m30s" or "00:01:30". "inf" marks a job
-        that never finished.
+        that never finished. In a chart export of Weights & Biases, the name of the metric.
     start, end : str
         The columns of each job's start and end, as numbers or dates with times. They are used if
         they are given or there is no column of durations.
@@ -257,6 +258,9 @@ class FromTable(Measured):
     legacy : bool or "0.2"
         Read the table as release 0.1b did (True) or as 0.1c and 0.2.0 did ("0.2"). A
         resumed run selects the rules of its release itself.
+    doubtful_rows : {"", "keep", "skip"}
+        How to read rows and columns that may not be jobs, such as a "Total" that is no sum. By
+        default each gets its likelier reading, with a warning.
     """
 
     path: str = ""
@@ -267,6 +271,7 @@ class FromTable(Measured):
     unit: str = ""
     decimal: str = ""
     legacy: Legacy = False
+    doubtful_rows: str = ""
 
     name: ClassVar[str] = "from-table"
 
@@ -295,11 +300,16 @@ class FromTable(Measured):
         columns = Columns(*map(str, (self.worker, self.seconds, self.start, self.end)))
         decimal = self.decimal and parse_decimal_mark("FromTable: decimal", self.decimal)
         legacy = parse_legacy("FromTable: legacy", self.legacy)
+        options = [columns, unit, decimal]
+        if self.doubtful_rows != "":  # the checksums of 0.3.0 lack it
+            options.append(parse_choice(self.doubtful_rows))
         try:
-            checksum = compute_checksum(read_blocks(self._get_file()), [columns, unit, decimal])
+            checksum = compute_checksum(read_blocks(self._get_file()), options)
             stored = select_decisions(vars(self).get("_stored", {}), checksum)
             stored = {"legacy": legacy} if legacy else stored
-            durations, decisions = read_durations(str(self.path), columns, unit, decimal, stored)
+            durations, decisions = read_durations(
+                str(self.path), columns, unit, decimal, stored, self.doubtful_rows
+            )
         except UnknownNameError as error:
             raise UnknownNameError(
                 f"{error} Name the columns with from-table:{self.path},worker=...,seconds=..."

@@ -9,8 +9,9 @@ from typing import NamedTuple
 
 from asgrad._utils.tables.cells import is_missing_number, is_number
 from asgrad._utils.tables.durations import DATE_ORDERS, UNITS, parse_timestamp, split_unit
-from asgrad._utils.tables.names import column_index
+from asgrad._utils.tables.names import column_index, list_names
 from asgrad._utils.tables.summaries import names_aggregate
+from asgrad.errors import AsgradError
 
 _ALIASES = {
     "worker": r"(worker|host|node|client|site|machine|device|rank)(_?(id|name))?",
@@ -23,6 +24,7 @@ _ROW_LABEL = re.compile(
 )
 _NOT_A_WORKER = re.compile("|".join([*_ALIASES.values(), r"(\w+_)?(times?|id|name|loss)|workers"]))
 _REMARKS = re.compile(r"remarks?|notes?|comments?")
+_TIME_METRIC = re.compile(r"(\w+_)?(time|seconds|duration|latency)(_per_\w+)?")
 
 
 class Columns(NamedTuple):
@@ -84,6 +86,32 @@ def find_layout(
     )
     roles = ("start", "end") if is_interval else ("seconds",)
     return Layout(index("worker"), tuple(map(index, roles)))
+
+
+def find_chart_layout(path: str, columns: Columns, header: Sequence[str]) -> Layout | None:
+    """Return the layout of a chart export of Weights & Biases, or None for another table.
+
+    After the x-axis, each run has the columns "RUN - METRIC", "...__MIN" and "...__MAX".
+    """
+    titles = set(header)
+    metrics = {
+        index: title.rpartition(" - ")[2]
+        for index, title in enumerate(header)
+        if " - " in title and f"{title}__MIN" in titles
+    }
+    if not metrics or _find_candidates(columns, "worker", header):
+        return None
+    names = list(dict.fromkeys(metrics.values()))
+    chosen = [name for name in names if name == columns.seconds]
+    if not chosen and columns == Columns():
+        chosen = [name for name in names if _TIME_METRIC.fullmatch(split_unit(name)[0])]
+    if len(chosen) != 1:
+        raise AsgradError(
+            f"FromTable: {path} is a chart of {list_names(names)}; name the metric that holds "
+            "the durations with seconds=..."
+        )
+    values = tuple(index for index, name in metrics.items() if name in chosen)
+    return Layout(None if 0 in metrics else 0, values, is_wide=True)
 
 
 def _find_candidates(columns: Columns, role: str, header: Sequence[str]) -> list[str]:

@@ -16,6 +16,7 @@ from typing import NamedTuple
 import numpy as np
 
 from asgrad._utils.tables import deprecated
+from asgrad._utils.tables._doubts import Doubts
 from asgrad._utils.tables.body import Body
 from asgrad._utils.tables.cells import is_missing_number
 from asgrad._utils.tables.csv_file import CsvFile
@@ -27,11 +28,19 @@ from asgrad._utils.tables.worker_rows import Row, read_rows
 from asgrad.errors import AsgradError, UnknownNameError, pluralize, short_repr, warn
 from asgrad.times.job_parser import JobParser
 from asgrad.times.parquet_table import ParquetFile
-from asgrad.times.table_columns import Columns, Layout, find_layout, is_time, score_header
+from asgrad.times.table_columns import (
+    Columns,
+    Layout,
+    find_chart_layout,
+    find_layout,
+    is_time,
+    score_header,
+)
 
 MAX_WORKERS = 1_000_000
 """Maximum number of workers in a table."""
 _CHECKED_JOBS = 100  # rows of a wide table from which a column is proven to be a summary
+_MAX_DAYS = 0.01  # a typical job takes longer than this in seconds, and less in days
 
 
 class _Rows(NamedTuple):
@@ -45,7 +54,7 @@ class _Rows(NamedTuple):
 
 
 def read_durations(
-    path: str, columns: Columns, unit: str, decimal: str, stored: Decisions
+    path: str, columns: Columns, unit: str, decimal: str, stored: Decisions, doubtful_rows: str
 ) -> tuple[dict[str, np.ndarray], Decisions]:
     """Read a table of times; return each worker's durations in seconds, and the decisions made.
 
@@ -54,7 +63,7 @@ def read_durations(
     """
     # The caller's context may have a lower precision.
     with localcontext(Context(prec=50, traps=[InvalidOperation])):
-        reader = _Reader(path, columns, stored)
+        reader = _Reader(path, columns, stored, doubtful_rows)
         durations = reader.read(unit, decimal)
     return {name: durations[name] for name in _sort_names(path, durations)}, reader.decisions
 
@@ -62,8 +71,9 @@ def read_durations(
 class _Reader:
     """Reads one table of times, and records its decisions."""
 
-    def __init__(self, path: str, columns: Columns, stored: Decisions):
+    def __init__(self, path: str, columns: Columns, stored: Decisions, doubtful_rows: str):
         self._path = path
+        self._doubtful_rows = doubtful_rows
         self._legacy: Legacy = stored.get("legacy", False)
         self._stored = {} if self._legacy else stored
         with open(os.path.expanduser(path), "rb") as file:
@@ -81,6 +91,8 @@ class _Reader:
         if isinstance(self._file, CsvFile):
             self.decisions["layout"] = self._file.get_layout()
         self._titles = [self._file.header[index] for index in self._layout.values]
+        unread = set(self._file.header).difference(self._titles)
+        self._is_chart = f"{self._titles[0]}__MIN" in unread
 
     def read(self, unit: str, decimal: str) -> dict[str, np.ndarray]:
         """Return the durations by worker, and warn of what was skipped or assumed."""
@@ -94,6 +106,11 @@ class _Reader:
             self.decisions = self._stored or {"legacy": self._legacy}
         kept = np.delete(np.arange(rows.lines.size), skipped)
         seconds = np.delete(rows.seconds[kept], columns, axis=1)
+        if not seconds.size and not self._legacy:
+            raise AsgradError(
+                f"FromTable: {self._path} has only totals and statistics; to read them as jobs, "
+                "use doubtful_rows=keep."
+            )
         if self._layout.is_wide:
             names = [name for i, name in enumerate(self._name_columns()) if i not in columns]
             codes = np.broadcast_to(np.arange(len(names)), seconds.shape)
@@ -104,7 +121,7 @@ class _Reader:
         durations = self._group(names, codes.ravel(), seconds.ravel(), lines.ravel())
         # Names such as w0, w1, w2 leave no doubt about the layout.
         stems = {re.sub(r"\d+", "", name) for name in durations}
-        if self._layout.is_wide and (len(stems) > 1 or stems == {""}):
+        if self._layout.is_wide and not self._is_chart and (len(stems) > 1 or stems == {""}):
             self._warn(
                 f"read as one column per worker: {short_repr(list(durations))[1:-1]}. If it has "
                 "one row per job, name the columns with worker= and seconds="
@@ -114,6 +131,8 @@ class _Reader:
     def _find_layout(self, columns: Columns) -> Layout:
         """Return the columns to read, and position a CSV file at the header that names them."""
         file = self._file
+        if not self._legacy and (chart := find_chart_layout(self._path, columns, file.header)):
+            return chart
         if isinstance(file, ParquetFile):
             return find_layout(self._path, columns, file.header, [])
         try:
@@ -136,7 +155,14 @@ class _Reader:
         else:
             if not self._legacy:
                 skipped = self._stored.get("skipped")
-                body = Body(file, is_time, sorted(layout.values), skipped, needs_prose=True)
+                body = Body(
+                    file,
+                    is_time,
+                    sorted(layout.values),
+                    skipped,
+                    doubtful_rows=self._doubtful_rows,
+                    needs_prose=True,
+                )
             rows = read_rows(file, body or file.records(), layout.label, layout.values, decimal)
         parser = None
         codes_by_label: dict[str, int] = {}
@@ -158,7 +184,8 @@ class _Reader:
                     "workers. Check that the worker column does not hold job numbers."
                 )
         if parser and not (self._legacy or self._stored):
-            parser.reject_serial_dates()
+            if parser.serial_date and self._counts_days(parser.serial_date, np.array(seconds)):
+                return self._parse_rows("days", decimal)
             self.decisions["date_order"] = parser.date_order
         if body:
             self.decisions["skipped"] = body.skipped
@@ -167,6 +194,15 @@ class _Reader:
         labels = Labels(list(codes_by_label), np.array(codes), is_text=not layout.is_wide)
         width = len(layout.values) if layout.is_wide else 1
         return _Rows(np.array(lines), labels, np.array(seconds).reshape(-1, width))
+
+    def _counts_days(self, start: str, durations: np.ndarray) -> bool:
+        """Guess whether times such as 46000.25 are a spreadsheet's days, not seconds, and warn."""
+        are_days = bool(np.nanmedian(durations) < _MAX_DAYS)
+        self._warn(
+            f"read {' and '.join(self._titles)}, such as {start}, as "
+            f"{'days' if are_days else 'seconds'}; otherwise use unit={'s' if are_days else 'days'}"
+        )
+        return are_days
 
     def _get_units(self, given: str, rows: list[tuple[int, list[str]]]) -> list[Decimal | None]:
         """Return each column's unit in seconds: as `given`, else in `rows`, else in its name."""
@@ -197,28 +233,32 @@ class _Reader:
         if self._legacy:
             return [], [index for index, name in enumerate(names) if deprecated.is_summary(name)]
         proven, doubtful = find_summaries(list(rows.seconds.T), [rows.labels], are_names=True)
-        doubts = [(self._file.locate(rows.lines[i]), "row", word) for i, word in doubtful.items()]
+        doubts = Doubts("FromTable", self._doubtful_rows)
+        guessed = doubts.select_summaries(doubtful, lambda row: f"line {rows.lines[row]}")
+        skipped = sorted([*proven, *guessed])
         columns: dict[int, str] = {}
-        if names:
-            jobs = np.delete(rows.seconds, list(proven), axis=0)[:_CHECKED_JOBS]
+        skipped_columns = []
+        column_doubts = Doubts("FromTable", self._doubtful_rows)
+        if names and not self._is_chart:
+            jobs = np.delete(rows.seconds, skipped, axis=0)[:_CHECKED_JOBS]
             titles = Labels(names, np.arange(len(names)))
             columns, doubtful = find_summaries(list(jobs), [titles], are_names=True)
-            doubts += [(self._path, "column", word) for word in doubtful.values()]
-        for location, kind, word in doubts[:1]:
-            raise AsgradError(
-                f"FromTable: {location}: the {kind} {short_repr(word)} looks like a summary, "
-                "but its times do not follow from the others. Delete it if it is one; if it is a "
-                "worker, rename it."
-            )
+            guessed = column_doubts.select_summaries(doubtful, lambda _: "the columns")
+            skipped_columns = sorted([*columns, *guessed])
+        for guess in (*doubts.guesses, *column_doubts.guesses):
+            self._warn(guess)
         words = [*columns.values()]
         words += [word or f"line {rows.lines[i]}" for i, word in proven.items()]
         if words:
             self._warn(f"skipped {list_names([*dict.fromkeys(words)], 8)} as totals or statistics")
-        return list(proven), list(columns)
+        return skipped, skipped_columns
 
     def _name_columns(self) -> list[str]:
         """Return the worker of each column of a wide table."""
-        workers = [normalize_worker_name(_without_unit(title)) for title in self._titles]
+        workers = [
+            normalize_worker_name(t.rpartition(" - ")[0] if self._is_chart else _without_unit(t))
+            for t in self._titles
+        ]
         ((name, count),) = Counter(workers).most_common(1)
         if count > 1:
             raise AsgradError(
@@ -254,16 +294,17 @@ class _Reader:
         return {name: groups[code] for name, code in first_codes.items()}
 
     def _register(self, workers: dict[str, str], name: str, line: int) -> str:
-        """Validate a worker's name and return its first spelling, whose Unicode form may differ."""
+        """Validate a worker's name and return its first spelling, which may differ slightly."""
         if not name:
             raise AsgradError(f"FromTable: {self._file.locate(line)}: the worker is missing.")
         key = name if self._legacy is True else (name_key if self._legacy else category_key)(name)
+        if len(name) == 1 and name.isascii():  # "a" and "A" are different codes
+            key = name
         first = workers.setdefault(key, name)
         if unicodedata.normalize("NFC", first) != unicodedata.normalize("NFC", name):
-            raise AsgradError(
-                f"FromTable: {self._file.locate(line)}: the workers {short_repr(first)} and "
-                f"{short_repr(name)} differ only in letter case or spacing, or by a period. Use "
-                "one spelling, or rename one of them."
+            self._warn(
+                f"read {short_repr(first)} and {short_repr(name)} as one worker; if they are two, "
+                "rename one, or use legacy=true, which reads all times as seconds"
             )
         return first
 

@@ -114,6 +114,28 @@ def test_measurement_is_kept(name):
     np.testing.assert_allclose(data.features.toarray()[:, 0], expected, atol=1e-12)
 
 
+@pytest.mark.parametrize(
+    ("name", "values"),
+    [("dose_mg", ROWS), ("k", ROWS + 892), ("shift", np.resize(["08:00", "16:00"], N))],
+)
+def test_doubtful_column_is_kept_with_a_warning(name, values):
+    frame = with_column(name, values)
+    with pytest.warns(AsgradWarning, match=f"kept '{name}', which may be .* --drop"):
+        assert name in load(frame, label="y").preprocessing.columns
+    with warnings.catch_warnings(record=True, action="always") as caught:
+        load(frame, label="y", features=[name, "x"])
+    assert not caught
+
+
+def test_named_counter_is_dropped_anywhere():
+    assert load(with_column("row no", ROWS + 1, 1), label="y").columns == KEPT
+
+
+def test_numeric_date_stays_as_the_only_feature():
+    frame = with_column("date_added", 45_700 + ROWS % 50).drop(columns="x")
+    assert load(frame, label="y").columns == ("date_added", "(intercept)")
+
+
 def test_few_even_levels_are_kept():
     assert load(with_column("k", 25 * ROWS)[:20], label="y").columns == ("k", *KEPT)
 
@@ -153,12 +175,15 @@ def test_saved_indexes_are_dropped(tmp_path):
     ("name", "values"),
     [
         ("order date", 45_000 + ROWS % 50),
+        ("date_added", 45_700 + ROWS % 50),
+        ("created", 2025_00_01 + 100 * (ROWS % 12 + 1) + ROWS % 28),
+        ("time", [f"{i % 24}:30" for i in ROWS]),
         ("SaleDate", 45_700 + ROWS % 50),
         ("timestamp", 1.7e9 + RNG.uniform(0, 1e6, N)),
         ("date of birth", 1970_00_01 + 100 * (ROWS % 12 + 1) + ROWS % 28),
     ],
 )
-def test_numeric_date_is_dropped(name, values):
+def test_date_or_time_is_dropped(name, values):
     assert load(with_column(name, values), label="y").columns == KEPT
 
 

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import warnings
+
 import numpy as np
 import pandas as pd
 import pytest
@@ -81,18 +83,54 @@ def test_rows_that_are_not_data_are_skipped_with_a_warning(save, kind):
         check(read(save([HEADER, *rows])))
 
 
-@pytest.mark.parametrize(
-    ("rows", "message"),
-    [
-        ([*ROWS, ["Total", 171.5, 66.0, 118.2]], "line 14: the row 'Total' looks like a summ"),
-        ([*ROWS[:5], ["Subtotal", 1, 2, 3], *ROWS[5:]], "line 7: the row 'Subtotal'"),
-        ([*ROWS, [], ["drug", "dose", "price"], ["a", 1, 2]], "line 15: the row 'drug, dose, p"),
-        ([*ROWS, [], ["land", 2019, 2020, 2021], ["a", 1, 2, 3]], "header of a second table"),
-        ([["-", "cm", "kg", 1], *ROWS], "line 2: the row '-, cm, kg, 1' has both text and numbers"),
-    ],
-)
-def test_doubtful_row_is_an_error(save, error_line, rows, message):
-    assert message in error_line(lambda: read(save([HEADER, *rows])))
+ORDINARY = [171.5, 66.0, 118.2]
+DOUBTFUL = {
+    "closing total": (12, [["Total", *ORDINARY]], "skipped 'Total' from line 14"),
+    "total with rates": (12, [["Total EU", SUMS[0], 1, 2]], "skipped 'Total EU'"),
+    "subtotals": (5, [["Subtotal", 1, 2, 3]] * 30, "skipped 'Subtotal' from line 7"),
+    "company": (5, [["Total", *ORDINARY]], "kept 'Total' from line 7"),
+    "country": (12, [["SE", *ORDINARY]], "kept 'SE' from line 14"),
+    "units": (0, [["-", "cm", "kg", 1]], "kept line 2, '-, cm, kg, 1'"),
+    "second table": (12, [[], ["drug", "dose", "price"], ["a", 1, 2, 3]], "skipped everything"),
+    "table of years": (12, [[], ["land", 2019, 2020, 2021], ["a", 1, 2, 3]], "skipped everything"),
+    "unmeasured": (12, [["east", "absent", "refused"], ["a", *ORDINARY]], "kept everything"),
+}
+
+
+@pytest.mark.parametrize("kind", DOUBTFUL)
+def test_doubtful_row_gets_the_likelier_reading_and_an_option(save, kind):
+    position, extra, message = DOUBTFUL[kind]
+    rows = [*ROWS[:position], *extra, *ROWS[position:]]
+    path = save([HEADER, *rows])
+    labels = {"keep": [row[3] for row in rows if row[3:]], "skip": VALUES[:, 2].tolist()}
+    likelier, other = ("keep", "skip") if message.startswith("kept") else ("skip", "keep")
+    with warnings.catch_warnings(record=True, action="always") as caught:
+        assert read(path).labels.tolist() == labels[likelier]
+        for choice, expected in labels.items():
+            assert read(path, doubtful_rows=choice).labels.tolist() == expected
+    (text,) = [str(w.message) for w in caught if "doubtful_rows" in str(w.message)]
+    assert message in text
+    assert f"--doubtful-rows {other}" in text
+
+
+@pytest.mark.parametrize("seed", range(8))
+@pytest.mark.parametrize("label", ["{} Ergebnis", "{} 集計", "Yhteensä"])
+def test_subtotals_in_any_language(label, seed):
+    rng = np.random.default_rng(seed)
+    sizes = rng.permutation([1, 2, *rng.integers(6, 90, 4)])
+    blocks = [rng.lognormal(3, 1, (size, 3)).round(2) for size in sizes]
+    rows = []
+    for site, block in zip("ABCDEF", blocks, strict=True):
+        rows += [*([site, *row] for row in block), [label.format(site), *block.sum(axis=0)]]
+    rows += [["Kaikki", *np.vstack(blocks).sum(axis=0)]] * (seed % 2)
+    with pytest.warns(AsgradWarning, match=f"skipped {6 + seed % 2} rows of totals"):
+        table = read(pd.DataFrame(rows, columns=HEADER))
+    np.testing.assert_array_equal(table.labels, np.vstack(blocks)[:, 2])
+
+
+def test_levels_that_add_up_are_no_subtotals():
+    rows = [[level, n, 10 * n, 7] for n, level in enumerate(["low", "mid", "high"], 1)] * 5
+    assert read(pd.DataFrame(rows, columns=HEADER)).labels.size == 15
 
 
 @pytest.mark.parametrize(
@@ -181,9 +219,11 @@ def test_ranges_stay_categories(save):
 
 
 @pytest.mark.parametrize("forms", [("{}k", "{}"), ("{} g", "{} kg"), ("{}cm",), ("{} ± 2",)])
-def test_numbers_with_suffixes_are_not_dropped_as_text(save, error_line, forms):
+def test_numbers_with_suffixes_are_reported(save, forms):
     rows = [[r[0], forms[i % len(forms)].format(r[1]), *r[2:]] for i, r in enumerate(ROWS)]
-    assert "column 'height' holds numbers with" in error_line(lambda: read(save([HEADER, *rows])))
+    with pytest.warns(AsgradWarning, match="'height'") as caught:
+        assert read(save([HEADER, *rows])).labels.size == 12
+    assert "column 'height' may hold numbers with" in str(caught[0].message)
 
 
 def test_repeated_names_are_numbered(save):
@@ -192,12 +232,22 @@ def test_repeated_names_are_numbered(save):
     np.testing.assert_array_equal(table.columns["x.2"], VALUES[:, 1])
 
 
-@pytest.mark.parametrize("first", [[1990, 2000, 2005], [2020, 2010, 1995], [160, 170, 175]])
-def test_first_row_of_numbers_that_may_be_a_header(save, error_line, first):
+@pytest.mark.parametrize(
+    "first", [[1990, 2000, 2005], [2020, 2010, 1995], [160, 170, 175], [900, 70, 900]]
+)
+def test_first_row_of_numbers_that_may_be_a_header(save, first):
     path = save([first, *VALUES.tolist()])
-    assert "Add --header or --no-header" in error_line(lambda: load(path, label=-1))
+    is_data = first[1] == 70
+    with pytest.warns(AsgradWarning, match=f"otherwise use .*header={is_data}"):
+        assert load(path, label=-1).targets.size == 12 + is_data
     assert load(path, label=-1, header=True).targets.tolist() == VALUES[:, 2].tolist()
     assert load(path, label=-1, header=False).targets.size == 13
+
+
+def test_curve_that_starts_at_round_numbers_has_no_header(save):
+    rows = [[i / 4, 20 + 0.375 * i] for i in range(30)]
+    with pytest.warns(AsgradWarning, match="as data; otherwise use --header"):
+        assert read(save(rows), label=-1).labels.tolist() == [row[1] for row in rows]
 
 
 def make_sheet(rows):

@@ -8,9 +8,9 @@ from collections.abc import Callable, Collection, Iterator, Sequence
 from itertools import chain, takewhile
 from typing import NamedTuple
 
+from asgrad._utils.tables._doubts import Doubts
 from asgrad._utils.tables.cells import is_missing_number, is_number
 from asgrad._utils.tables.csv_file import CsvFile
-from asgrad._utils.tables.decisions import UnclearTableError
 from asgrad._utils.tables.summaries import names_statistic
 from asgrad.errors import pluralize, short_repr
 
@@ -45,6 +45,8 @@ class Body:
         The numeric columns. By default they are those whose first cells are mostly values.
     skipped : collection of int, optional
         The lines that a stored run skipped. If given, nothing is detected.
+    doubtful_rows : {"keep", "skip"}, optional
+        The user's decision on rows that may be units or a second table.
     needs_prose : bool
         Whether one or two words directly below data are data rather than a note or a heading.
 
@@ -65,11 +67,13 @@ class Body:
         numeric: Sequence[int] | None = None,
         skipped: Collection[int] | None = None,
         *,
+        doubtful_rows: str | None = None,
         needs_prose: bool = False,
     ):
         self._file = file
         self._is_value = is_value
         self._stored = skipped
+        self._doubts = Doubts(file.caller, doubtful_rows)
         self._needs_prose = needs_prose
         sample = [row[: file.n_named] for row in file.sample()]
         self._numeric = self._find_numeric(sample) if numeric is None else numeric
@@ -88,6 +92,7 @@ class Body:
         kept = ((line, row) for line, row, _ in file.rows() if line not in stored)
         for line, row in self._detect() if self._stored is None else kept:
             yield line, file.fit(line, self._cut(line, row))
+        self.guesses += self._doubts.guesses
         if self._beside:
             count = pluralize(len(self._beside), "cell")
             self.guesses.append(f"ignored {count} beside the table, the first {self._beside[0]}")
@@ -101,7 +106,8 @@ class Body:
         headings: list[_Row] = []
         n_repeats = 0
         had_gap = False
-        for line, cells, has_gap in self._file.rows():
+        rows = self._file.rows()
+        for line, cells, has_gap in rows:
             # Some files have a blank line after every row.
             is_set_off = (has_gap and not had_gap) or bool(held and held[-1].is_set_off)
             had_gap = has_gap
@@ -115,14 +121,16 @@ class Body:
                 self.skipped.append(line)
             elif not self._is_data(cells, is_set_off):
                 held.append(_Row(line, cells, is_set_off))
+            elif (held or is_set_off) and self._skips_rest([*held, _Row(line, cells, is_set_off)]):
+                self.skipped += [*(row.line for row in held), line, *(row[0] for row in rows)]
+                held = []
             else:
                 if held:
                     yield from self._release(held, headings)
                     held = []
-                if not self._recent:
-                    self._check_first(line, cells)
-                elif is_set_off and self._lists_years(cells) > self._lists_years(self._recent[-1]):
-                    raise self._make_header_error(line, cells)
+                if not self._recent and self._skips_first(line, cells):
+                    self.skipped.append(line)
+                    continue
                 self._recent.append(cells)
                 yield line, cells
         # The caller reports what is wrong with such rows.
@@ -162,22 +170,32 @@ class Body:
         for row in held:
             words = [] if self._has_values(row.cells) else self._get_words(row.cells)
             is_single = sum(map(bool, row.cells)) == 1 and not self._may_be_record(row)
+            is_heading = is_single and (row.is_set_off or self._file.n_named > 2)
             if not self._recent and (words or all(map(is_missing_number, row.cells))):
                 self.units.append((row.line, row.cells))
-            elif is_single and (row.is_set_off or self._file.n_named > 2):
+            elif is_heading or self._repeats_names(row.cells):
                 headings.append(row)
-            elif len(set(words)) > 1 or (words and row.is_set_off):
-                raise self._make_header_error(row.line, row.cells)
             else:
                 yield row.line, row.cells
 
-    def _make_header_error(self, line: int, cells: list[str]) -> UnclearTableError:
-        """Return the error for a row that seems to begin another table."""
-        return UnclearTableError(
-            f"{self._file.caller}: {self._file.locate(line)}: the row {_quote(cells)} looks like "
-            "the header of a second table. Keep one table per file or sheet, or mark missing "
-            "values with NA."
-        )
+    def _skips_rest(self, rows: list[_Row]) -> bool:
+        """Return True if one of `rows` is taken for the header of a second table."""
+        for line, cells, is_set_off in rows if self._recent else ():
+            if sum(map(bool, cells)) == 1 or self._repeats_names(cells):
+                continue
+            n_words = 0 if self._has_values(cells) else len(set(self._get_words(cells)))
+            has_years = self._lists_years(cells) > self._lists_years(self._recent[-1])
+            is_likely = is_set_off and (n_words > 1 or has_years)
+            is_possible = (n_words > 1 or (n_words and is_set_off)) and not self._recurs(cells)
+            subject = f"everything from line {line}, {_quote(cells)}"
+            if is_likely or is_possible:
+                return self._doubts.skips(subject, "a second table", is_likely=is_likely)
+        return False
+
+    def _repeats_names(self, cells: list[str]) -> bool:
+        """Return True if a row has the header's names in the numeric columns."""
+        words = [word.casefold() for word in self._get_words(cells)]
+        return bool(words) and words == [n.casefold() for n in self._get_numeric(self._file.header)]
 
     def _lists_years(self, cells: list[str]) -> bool:
         """Return True if a row's numeric columns hold several years and nothing else."""
@@ -191,16 +209,13 @@ class Body:
         is_note = row.is_set_off or is_prose or names_statistic(row.cells[0])
         return self._needs_prose and not is_note
 
-    def _check_first(self, line: int, cells: list[str]) -> None:
-        """Raise if the first row may hold either units or data."""
+    def _skips_first(self, line: int, cells: list[str]) -> bool:
+        """Return True if the first row with numbers is taken for units."""
         n_words = len(set(self._get_words(cells)))
         n_values = sum(map(self._is_value, self._get_numeric(cells)))
-        if n_words > max(1, n_values) and not self._recurs(cells):
-            raise UnclearTableError(
-                f"{self._file.caller}: {self._file.locate(line)}: the row {_quote(cells)} has both "
-                "text and numbers in numeric columns. Delete it if it holds units; otherwise mark "
-                "its missing values with NA."
-            )
+        if n_words <= max(1, n_values) or self._recurs(cells):
+            return False
+        return self._doubts.skips(f"line {line}, {_quote(cells)}", "units", is_likely=False)
 
     def _skip(self, rows: list[_Row], where: str) -> None:
         """Record that `rows` are text, not data."""

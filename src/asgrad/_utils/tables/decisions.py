@@ -16,7 +16,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any, Literal, TypeAlias
 
-from asgrad.errors import ArgumentTypeError, AsgradError, short_repr
+from asgrad.errors import ArgumentTypeError, short_repr
 
 Decisions: TypeAlias = dict[str, Any]
 """How one table was read, as a JSON object. {"legacy": RULES} stands for a release's rules."""
@@ -29,17 +29,6 @@ TIMES_READINGS = "times_readings"
 """Key of the readings of tables of times in a run's settings. They are applied, not compared."""
 _ANY_TABLE = "*"
 _STORED: ContextVar[Readings | None] = ContextVar("stored readings", default=None)
-
-
-class UnclearTableError(AsgradError):
-    """A table leaves open what is data. Earlier releases guessed, so they may have run on it."""
-
-    def __init__(self, message: str):
-        super().__init__(message)
-        self.add_note(
-            "To resume a run of an earlier release in Python, read the table with legacy='0.2' or, "
-            "for version 0.1, legacy=True."
-        )
 
 
 def parse_legacy(caller: str, legacy: object) -> Legacy:

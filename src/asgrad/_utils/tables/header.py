@@ -94,8 +94,13 @@ def _is_title(cells: list[str], width: int) -> bool:
     return is_short and not is_number(filled[0])
 
 
-def is_data(first: Sequence[str], rows: Sequence[Sequence[str]]) -> bool | None:
-    """Return True if the row `first` fits the `rows` below it, False if it names them, or None."""
+def is_data(
+    first: Sequence[str], rows: Sequence[Sequence[str]], *, guess: bool = False
+) -> bool | None:
+    """Return True if the row `first` fits the `rows` below it, and False if it names them.
+
+    In doubt, return None, or with `guess` the likelier of the two.
+    """
     numbers: list[float] = []
     columns: list[list[float]] = []
     n_words = 0
@@ -121,20 +126,30 @@ def is_data(first: Sequence[str], rows: Sequence[Sequence[str]]) -> bool | None:
         return n_recurring > n_new
     if len(numbers) > 2 and numbers == list(range(len(numbers))):  # as pandas names columns
         return False
-    if _fits(numbers, columns):
+    is_near = _is_near(numbers, columns)
+    may_be_names = _may_be_names(numbers, columns)
+    if is_near and not may_be_names:
         return True
     steps = {b - a for a, b in pairwise(numbers)}
     is_series = len(numbers) > 2 and len(steps) == 1 and min(steps) > 0
-    return False if is_series or n_new > n_recurring else None
+    if is_series or n_new > n_recurring:
+        return False
+    if not guess:
+        return None
+    return (is_near or not may_be_names) and list(first) != ["0", "1"]
 
 
-def _fits(numbers: list[float], columns: list[list[float]]) -> bool:
-    """Return True if nearly all `numbers` are of the size and the kind of those in their column."""
+def _may_be_names(numbers: list[float], columns: list[list[float]]) -> bool:
+    """Return True for ordered integers that are years, or stand above fractions."""
     is_monotonic = numbers in (sorted(set(numbers)), sorted(set(numbers), reverse=True))
-    if len(numbers) > 1 and is_monotonic and all(number % 1 == 0 for number in numbers):
-        are_years = all(1900 <= number <= 2100 for number in numbers)
-        if are_years or all(2 * sum(x % 1 != 0 for x in c) > len(c) for c in columns):
-            return False
+    if len(numbers) < 2 or not is_monotonic or any(number % 1 for number in numbers):
+        return False
+    are_years = all(1900 <= number <= 2100 for number in numbers)
+    return are_years or all(2 * sum(x % 1 != 0 for x in c) > len(c) for c in columns)
+
+
+def _is_near(numbers: list[float], columns: list[list[float]]) -> bool:
+    """Return True if nearly all `numbers` are of the size of those in their column."""
     n_near = 0
     for number, column in zip(numbers, columns, strict=True):
         margin = max(max(column) - min(column), abs(max(column)) / 2)

@@ -1,7 +1,7 @@
 """Detection of rows that hold totals, means or other statistics of a table's rows.
 
-A row is a summary only if its numbers prove it. A word such as "Total" selects the statistic to
-check; by itself it only raises a doubt.
+A row is certainly a summary only if its numbers prove it. A word such as "Total" selects the
+statistic to check; by itself it only raises a doubt.
 """
 
 from __future__ import annotations
@@ -14,6 +14,8 @@ from functools import cached_property
 from typing import NamedTuple
 
 import numpy as np
+
+from asgrad._utils.tables._doubts import Doubt
 
 _Statistic = Callable[[np.ndarray], Sequence[float]]
 
@@ -43,6 +45,8 @@ _NEVER_A_NAME = re.compile(r"(grand|sub)[ -]?total|zwischensumme", re.IGNORECASE
 _MAX_FAILURES = 20  # after so many unproven rows, a word is a category such as "Average"
 _CHANCE = 2e-5
 _LAST_ROWS = 10  # rows at the end that are checked whatever their text
+_NEAR_SUM = 0.02  # relative error of a total that was rounded for display
+_SUMMED_COLUMNS = 20  # columns that are searched for subtotals
 
 
 class Labels(NamedTuple):
@@ -83,10 +87,10 @@ def _get_pattern(cell: str) -> str:
 
 def find_summaries(
     numbers: Sequence[np.ndarray], labels: Sequence[Labels], *, are_names: bool = False
-) -> tuple[dict[int, str], dict[int, str]]:
+) -> tuple[dict[int, str], dict[int, Doubt]]:
     """Return the rows that are proven to be summaries, and those that only a word suggests.
 
-    Both map the index of a row to its word, which is "" for a row without one.
+    Both are keyed by the index of the row. A proven row has its word, or "" if it has none.
 
     Parameters
     ----------
@@ -103,16 +107,20 @@ def find_summaries(
     table = _Table(numbers, labels, are_names)
     with np.errstate(all="ignore"):
         proven, unproven = table.check_rows()
-    doubtful = {}
-    for word, rows in unproven.items():
-        confirmed = [row for row, other in proven.items() if other == word]
-        is_no_name = _NEVER_A_NAME.match(word) or (are_names and names_aggregate(word))
-        if len(rows) > max(1, len(confirmed)) and not is_no_name:  # a category
-            for row in confirmed:
-                del proven[row]
-        elif is_no_name or confirmed or table.stands_out(rows[0], word, proven):
-            doubtful[rows[0]] = word
-    return proven, dict(sorted((table.find_stray_row(proven) | doubtful).items()))
+        suspects: dict[int, Doubt] = {}
+        for word, rows in unproven.items():
+            confirmed = [row for row, other in proven.items() if other == word]
+            is_no_name = _NEVER_A_NAME.match(word) or (are_names and names_aggregate(word))
+            if len(rows) > max(1, len(confirmed)) and not is_no_name:  # a category
+                for row in confirmed:
+                    del proven[row]
+            elif is_no_name or confirmed or table.is_near_total(rows[0], word):
+                # A phrase that recurs, such as "mean machine", is rather a name.
+                is_likely = bool(confirmed or len(rows) == 1 or _WORD.fullmatch(word))
+                suspects |= dict.fromkeys(rows, Doubt(word, is_likely))
+            elif table.stands_out(rows[0], word, proven):
+                suspects[rows[0]] = Doubt(word, table.is_footer(rows[0], word, proven))
+    return proven, dict(sorted((suspects | table.find_stray_rows(proven)).items()))
 
 
 class _Table:
@@ -132,6 +140,7 @@ class _Table:
 
     def check_rows(self) -> tuple[dict[int, str], dict[str, list[int]]]:
         """Return the proven summaries with their words, and the other rows of each word."""
+        self._words = self._find_subtotals() | self._words
         has_text = np.full(self._n_rows, not any(column.is_text for column in self._labels))
         for column in self._labels:
             has_text |= np.array([bool(cell) for cell in column.cells])[column.codes]
@@ -144,6 +153,8 @@ class _Table:
         for row in sorted({*self._words, *np.flatnonzero(~has_text).tolist(), *last}):
             word = self._words.get(row, "")
             if failures[word] > _MAX_FAILURES and row not in last:
+                if word:
+                    unproven[word].append(row)
                 continue
             if all(np.isnan(column[row]) for column in self._numbers):
                 continue
@@ -164,17 +175,71 @@ class _Table:
         others = [cell for cell in self._get_texts(row) if cell != word]
         if (others and all(others)) or not _WORD.fullmatch(word):
             return False
-        is_at_end = all(r in self._words or r in proven for r in range(row, self._n_rows))
-        return names_aggregate(word) or is_at_end or row - 1 in proven or row + 1 in proven
+        is_beside = row - 1 in proven or row + 1 in proven
+        return names_aggregate(word) or is_beside or self._is_at_end(row, proven)
 
-    def find_stray_row(self, proven: dict[int, str]) -> dict[int, str]:
-        """Return a row such as "p95" that follows the closing summaries and has a new label."""
-        row = max(proven, default=0) + 1
-        is_closing = 1 < row < self._n_rows <= row + _LAST_ROWS and _WORD.fullmatch(proven[row - 1])
-        for column in self._labels if is_closing else ():
-            label = column.cells[column.codes[row]]
-            if label and np.count_nonzero(column.codes == column.codes[row]) == 1:
-                return {row: label}
+    def is_footer(self, row: int, word: str, proven: dict[int, str]) -> bool:
+        """Return True for a closing total or average, and for a statistic below another one."""
+        if row - 1 in proven or names_aggregate(self._words.get(row - 1, "")):
+            return True
+        is_in_numbers = word not in self._get_texts(row)
+        return is_in_numbers or (names_aggregate(word) and self._is_at_end(row, proven))
+
+    def is_near_total(self, row: int, word: str) -> bool:
+        """Return True if a row is named as a total, and about the sum of at least one column."""
+        is_other = self._is_data & (np.arange(self._n_rows) != row)
+        for column in self._evidence if names_aggregate(word) else ():
+            values = np.nan_to_num(column[is_other])
+            is_largest = abs(column[row]) > np.abs(values).max(initial=0)
+            if is_largest and np.isclose(column[row], values.sum(), _NEAR_SUM, 0):
+                return True
+        return False
+
+    def find_stray_rows(self, proven: dict[int, str]) -> dict[int, Doubt]:
+        """Return the rows such as "p95" that follow the closing summaries and have a new label."""
+        first = max(proven, default=0) + 1
+        if first < max(2, self._n_rows - _LAST_ROWS) or not _WORD.fullmatch(proven[first - 1]):
+            return {}
+        # "Max" alone may be a name whose number is the maximum by chance.
+        is_likely = len(proven) > 1 or names_aggregate(proven[first - 1])
+        strays = {}
+        for row in range(first, self._n_rows):
+            if not (labels := self._get_own_labels([row])):
+                break
+            strays[row] = Doubt(labels[row], is_likely)
+        return strays
+
+    def _is_at_end(self, row: int, proven: dict[int, str]) -> bool:
+        """Return True if only summaries, or rows that are named like them, follow a row."""
+        return all(r in self._words or r in proven for r in range(row, self._n_rows))
+
+    def _get_own_labels(self, rows: list[int]) -> dict[int, str]:
+        """Return the text of `rows` in the first column where no other row has it, if any."""
+        for column in self._labels:
+            labels = {row: column.cells[column.codes[row]] for row in rows}
+            n_rows = np.isin(column.codes, column.codes[rows]).sum()
+            if all(labels.values()) and n_rows == len(rows):
+                return labels
+        return {}
+
+    def _find_subtotals(self) -> dict[int, str]:
+        """Return the labels, in any language, of rows that divide the table into summed blocks."""
+        is_new = np.zeros(self._n_rows, bool)
+        for column in self._labels:
+            is_new[1:] |= column.codes[1:] != column.codes[:-1]
+        rows = _find_block_sums(self._evidence[:_SUMMED_COLUMNS], is_new) if is_new.any() else []
+        last = self._n_rows - 1  # it may hold the grand total
+        if len(rows) < 2 or rows[-1] < last - 1:
+            return {}
+        labels = self._get_own_labels(rows)
+        name_blocks = all(
+            any(text and text in label for text in self._get_texts(row - 1))
+            for row, label in labels.items()
+        )
+        # Otherwise short blocks prove little: the levels 1, 2, 3 of a design are one.
+        are_telling = len(self._evidence) > 1 and self._n_rows >= 4 * len(rows)
+        if labels and (name_blocks or are_telling):
+            return self._get_own_labels([last]) | labels
         return {}
 
     def _get_texts(self, row: int) -> list[str]:
@@ -242,6 +307,29 @@ class _Table:
     def _evidence(self) -> Sequence[np.ndarray]:
         """The columns in which a match is telling. Flags of 0 and 1 often match by chance."""
         return [column for column in self._numbers if not _is_flag(column)] or self._numbers
+
+
+def _find_block_sums(columns: Sequence[np.ndarray], is_candidate: np.ndarray) -> list[int]:
+    """Return each candidate row whose numbers are mostly the sums since the previous such row."""
+    rows = []
+    start = 0
+    size = 64  # it grows to the length of a block, so the search takes linear time
+    while True:
+        window = slice(start, start + size)
+        votes = np.zeros(is_candidate[window].size)
+        for column in columns:
+            values = np.nan_to_num(column[window])
+            is_sum = np.isclose(values, np.cumsum(values) - values, _NEAR_SUM, 0)
+            is_sum[1:2] = values[1:2] == values[:1]  # one row has no rounding error
+            votes += np.where(is_sum, 1, -1) * (values != 0)
+        if (matches := np.flatnonzero(is_candidate[window] & (votes > 0))).size:
+            rows.append(start + int(matches[0]))
+            start = rows[-1] + 1
+            size = 64
+        elif window.stop >= is_candidate.size:
+            return rows
+        else:
+            size *= 8
 
 
 def _is_flag(column: np.ndarray) -> bool:

@@ -22,7 +22,15 @@ _UNNAMED = re.compile(r"Unnamed: \d+")
 _SAVED_INDEX = re.compile(r"Unnamed: 0(\.\d+|_[xy])*|__index_level_\d+__")
 INDEX_NAME = re.compile(r"index|idx|level_\d+|row[\s_.]?(names?|no|num|number)", re.IGNORECASE)
 _SERIAL_NAME = re.compile(r"(.* )?(serial|no|nr|number)|obs|record|row|seq|sno")
-_DATE_NAME = re.compile(r"(?!.*\b(to|since|at) date$)(.* )?(date|datetime|timestamp)|date of .+")
+QUANTITY = re.compile(
+    r"\b(year|yr|age|month|week|day|hour|dose|dosage|concentration|temp|temperature|pressure"
+    r"|distance|depth|wavelength|frequency|speed|price|mg|kg|ml|mm|cm|km)s?\b"
+)
+"""Words for quantities that studies vary in even steps. Stored runs of 0.2.0 depend on them."""
+_DATE_NAME = re.compile(
+    r"(?!.*\b(to|since|at) date$)(.* )?(date|datetime|timestamp)|date (of .+|\w+ed)"
+)
+_CLOCK_TIME = re.compile(r"([01]?\d|2[0-4]):[0-5]\d")
 _NO_DATE = re.compile(r"\d+:\d+|\d\.\d\d?\.\d\d?")  # ratios and version numbers
 _SUFFIXED = re.compile(r"(?P<number>-?\d[\d.,]*+)(?P<suffix> ?±.+|\D{0,8})")
 _MIN_DATE_NUMBER = 10_000  # spreadsheets count days since 1900, and logs seconds since 1970
@@ -45,11 +53,27 @@ def find_defect(values: np.ndarray) -> str:
 
 
 def holds_dates(name: str, present: np.ndarray) -> bool:
-    """Return True for dates as text, and for large numbers in a column that is named as a date."""
+    """Return True for dates as text or as 20250131, and for large numbers named as dates."""
     if present.dtype == object:
         cells = present[:1000]
+        times = list(filter(_CLOCK_TIME.fullmatch, cells))
+        if len(times) > 0.9 * cells.size and len(set(times)) > FEW_CATEGORIES:
+            return True
         return 2 * sum(is_date(c) and not _NO_DATE.fullmatch(c) for c in cells) > cells.size
-    return bool(_DATE_NAME.fullmatch(to_words(name)) and present.min() > _MIN_DATE_NUMBER)
+    words = to_words(name)
+    if count_months(present) > 2 and not QUANTITY.search(words):
+        return True
+    return bool(_DATE_NAME.fullmatch(words) and present.min() > _MIN_DATE_NUMBER)
+
+
+def count_months(numbers: np.ndarray) -> int:
+    """Return how many months occur in dates such as 20250131; 0 if a number is no such date."""
+    if numbers.min() <= 1900_00_00 or numbers.max() >= 2100_00_00 or (numbers % 1).any():
+        return 0
+    month = numbers // 100 % 100
+    day = numbers % 100
+    are_valid = (month >= 1) & (month <= 12) & (day >= 1) & (day <= 31)
+    return np.unique(month).size if are_valid.all() else 0
 
 
 def choose_role(
@@ -105,13 +129,15 @@ def is_saved_index(name: str) -> bool:
 
 
 def counts_rows(name: str, values: np.ndarray, *, is_leading: bool) -> bool:
-    """Return True for a leading column of integers that is named as an index or counts up by 1."""
-    if not is_leading or values.size < 4 or (values != np.round(values)).any():
+    """Return True for a leading index, and for integers that count up by 1 and are no quantity."""
+    if values.size < 4 or (values != np.round(values)).any():
         return False
-    if INDEX_NAME.fullmatch(name):
+    if is_leading and INDEX_NAME.fullmatch(name):
         return True
     steps = np.diff(values)
-    is_serial = values[0] in (0, 1) or name == "#" or _SERIAL_NAME.fullmatch(to_words(name))
+    words = to_words(name)
+    is_named = name == "#" or _SERIAL_NAME.fullmatch(words) or INDEX_NAME.fullmatch(name)
+    is_serial = (is_named or (is_leading and values[0] in (0, 1))) and not QUANTITY.search(words)
     return bool(is_serial and steps.min() > 0 and np.mean(steps == 1) > 0.5)
 
 

@@ -1,4 +1,7 @@
-"""Rules by which releases 414abba2 and 0.2.0 dropped columns and rows. Their runs need them."""
+"""Rules by which releases 414abba2 and 0.2.0 dropped columns and rows.
+
+Their runs need them. The current reader warns if it keeps a column that they would drop.
+"""
 
 from __future__ import annotations
 
@@ -10,7 +13,7 @@ import numpy as np
 
 from asgrad._utils.tables.cells import is_date
 from asgrad.errors import short_repr
-from asgrad.problems.datasets.column_roles import INDEX_NAME, to_words
+from asgrad.problems.datasets.column_roles import INDEX_NAME, QUANTITY, count_months, to_words
 
 if TYPE_CHECKING:
     import pyarrow as pa
@@ -18,11 +21,6 @@ if TYPE_CHECKING:
 _TOTAL = re.compile(r"(grand )?(totals?|sum|summe|gesamt):?", re.IGNORECASE)
 _DATE_NAME = re.compile(r"(.*[\s_.-])?(date|datetime|timestamp)([\s_.-].*)?", re.IGNORECASE)
 _AMOUNT_TO_DATE = re.compile(r"(?!valid|effective)(.+ to date\b.*|to date .+)")
-_QUANTITY = re.compile(
-    r"\b(year|yr|age|month|week|day|hour|dose|dosage|concentration|temp|temperature|pressure"
-    r"|distance|depth|wavelength|frequency|speed|price|mg|kg|ml|mm|cm|km)s?\b"
-)
-"""Words for quantities that studies vary in even steps, which values alone cannot tell apart."""
 _MIN_STEPPED_ROWS = 50  # fewer values in steps of 5 or 10 are more likely levels than a counter
 _YEARS = 1800, 2050
 _CALENDAR_RANGES = {(0, 11), (0, 23), *((1, n) for n in (12, 24, 31, 52, 53, 365, 366))}
@@ -40,10 +38,8 @@ def holds_dates(name: str, present: np.ndarray, *, by_name_only: bool) -> bool:
     if by_name_only:
         return is_named
     is_integer = bool((present == np.round(present)).all())
-    if is_integer and low > 1900_00_00 and high < 2100_00_00:
-        month, day = present // 100 % 100, present % 100
-        if ((month >= 1) & (month <= 12) & (day >= 1) & (day <= 31)).all():
-            return is_named or np.unique(month).size > 2
+    if n_months := count_months(present):
+        return is_named or n_months > 2
     if not is_named or _AMOUNT_TO_DATE.fullmatch(to_words(name)):
         # Amounts of this size rarely vary as little as the days of three recent years do.
         is_recent = is_integer and _RECENT_DAYS[0] <= low and high <= _RECENT_DAYS[1]
@@ -76,7 +72,7 @@ def counts_rows(name: str, values: np.ndarray, *, is_leading: bool) -> bool:
     gaps = np.diff(distinct)
     is_years = _YEARS[0] <= distinct[0] and distinct[-1] <= _YEARS[1] and gaps.min() <= 10
     is_levels = np.gcd.reduce(gaps) > 1 and distinct.size < _MIN_STEPPED_ROWS
-    if is_years or is_levels or _QUANTITY.search(to_words(name)):
+    if is_years or is_levels or QUANTITY.search(to_words(name)):
         return False
     if is_leading and present[0] in (0, 1) and (np.diff(present) == 1).all():
         return True

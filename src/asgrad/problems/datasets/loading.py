@@ -60,6 +60,7 @@ def load(
     missing: Marks | None = None,
     decimal: str | None = None,
     header: bool | None = None,
+    doubtful_rows: str | None = None,
     legacy: Legacy | None = None,
 ) -> Dataset:
     """Load a dataset.
@@ -100,6 +101,9 @@ def load(
         The decimal mark. By default it is detected from the numbers.
     header : bool, optional
         Whether the first row of a CSV or Excel file names the columns. By default it is detected.
+    doubtful_rows : {"keep", "skip"}, optional
+        How to read rows that may not be data, such as a "Total" that is no sum. By default each
+        gets its likelier reading, with a warning.
     legacy : bool or "0.2", optional
         Read the table by the rules of version 0.1 (True), of version 0.2, or by the current ones
         (False). By default the current rules apply, until the problem resumes or replays a stored
@@ -115,9 +119,16 @@ def load(
         If the dataset or file does not exist, or its content is invalid.
     """
     options = TableOptions.parse(
-        label=label, owner=owner, drop=drop, features=features, missing=missing, decimal=decimal,
-        header=header, legacy=legacy,
-    )  # fmt: skip
+        label=label,
+        owner=owner,
+        drop=drop,
+        features=features,
+        missing=missing,
+        decimal=decimal,
+        header=header,
+        doubtful_rows=doubtful_rows,
+        legacy=legacy,
+    )
     if is_frame(source) or options.given:
         return _load_table(read_table(find_table(source, *options.given[:1]), options))
     if isinstance(source, Dataset):

@@ -8,47 +8,50 @@ import numpy as np
 import pyarrow as pa
 
 from asgrad._utils.tables import cells
-from asgrad._utils.tables.decisions import UnclearTableError
+from asgrad._utils.tables._doubts import Doubts
 from asgrad._utils.tables.names import list_names
 from asgrad._utils.tables.summaries import Labels, find_summaries
-from asgrad.errors import AsgradError, pluralize, short_repr
+from asgrad.errors import AsgradError, pluralize
 from asgrad.problems.datasets.table_io import RawTable
 
 
-def remove_summaries(where: str, raw: RawTable, stored: list[int] | None) -> RawTable:
-    """Return a table without the rows whose numbers prove that they summarize other rows.
+def remove_summaries(
+    raw: RawTable, stored: list[int] | None, doubtful_rows: str | None
+) -> RawTable:
+    """Return a table without the rows that summarize other rows.
 
     `stored` lists the rows that a stored run removed, if there is such a run.
-
-    Raises
-    ------
-    AsgradError
-        If only a word suggests that a row of a CSV file or a sheet is a summary. In a data frame or
-        a Parquet file, such a row is data.
     """
     n_rows = len(raw.columns[0]) if raw.columns else 0
     rows = stored or []
     if stored is None and n_rows > 1:
-        proven, doubtful = find_summaries(*_split_columns(raw))
-        if doubtful and raw.lines is not None:
-            row, word = next(iter(doubtful.items()))
-            raise UnclearTableError(
-                f"data: {where}, line {raw.lines[row]}: the row {short_repr(word)} looks like a "
-                "summary, but its numbers do not follow from the rows above. Delete it if it is "
-                "one; otherwise rename it, or pass the table as a data frame."
-            )
-        if rows := list(proven):
-            first = f"row {rows[0]}" if raw.lines is None else f"line {raw.lines[rows[0]]}"
-            words = list(dict.fromkeys(filter(None, proven.values())))
-            guess = f"skipped {pluralize(len(rows), 'row')} of totals or statistics, from {first}"
-            guess += f": {list_names(words, 8)}" if words else ""
-            raw = raw._replace(guesses=(*raw.guesses, guess))
+        rows, guesses = _choose_rows(raw, Doubts("data", doubtful_rows))
+        raw = raw._replace(guesses=(*raw.guesses, *guesses))
     raw = raw._replace(decisions=(raw.decisions or {}) | {"summaries": rows})
     if not rows:
         return raw
     kept = np.delete(np.arange(n_rows), rows)
     columns = [column.take(kept) for column in raw.columns]
     return raw._replace(columns=columns, lines=None if raw.lines is None else raw.lines[kept])
+
+
+def _choose_rows(raw: RawTable, doubts: Doubts) -> tuple[list[int], list[str]]:
+    """Return the rows to remove, and the warnings for the user."""
+
+    def locate(row: int) -> str:
+        return f"row {row}" if raw.lines is None else f"line {raw.lines[row]}"
+
+    proven, doubtful = find_summaries(*_split_columns(raw))
+    if raw.lines is None:  # data frames and Parquet files rarely hold summaries
+        doubtful = {row: doubt._replace(is_likely=False) for row, doubt in doubtful.items()}
+    rows = sorted([*proven, *doubts.select_summaries(doubtful, locate)])
+    if not proven:
+        return rows, doubts.guesses
+    count = pluralize(len(proven), "row")
+    guess = f"skipped {count} of totals or statistics, from {locate(min(proven))}"
+    if words := list(dict.fromkeys(filter(None, proven.values()))):
+        guess += f": {list_names(words, 8)}"
+    return rows, [guess, *doubts.guesses]
 
 
 def _split_columns(raw: RawTable) -> tuple[list[np.ndarray], list[Labels]]:

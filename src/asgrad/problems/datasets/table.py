@@ -18,7 +18,6 @@ from asgrad._utils.tables.decisions import (
     Legacy,
     Readings,
     Rebuild,
-    UnclearTableError,
     get_applied_readings,
     select_decisions,
 )
@@ -26,9 +25,11 @@ from asgrad._utils.tables.names import MAX_LISTED, column_index, list_names, nam
 from asgrad.errors import AsgradError, pluralize, sanitize_name, short_repr, warn
 from asgrad.problems.datasets import deprecated
 from asgrad.problems.datasets.column_roles import (
+    CATEGORICAL,
     DATES,
     IDENTIFIERS,
     INDEXES,
+    NUMERIC,
     choose_role,
     counts_rows,
     find_indexes,
@@ -214,7 +215,9 @@ class _Reader:
             guess = training is not None and training.header[0] == "0"  # it has no header either
             raw = table_io.read_columns(source, required, options, self._stored, guess=guess)
         if options.label is not None and not (self._legacy or keeps_rows):
-            raw = summary_rows.remove_summaries(self.where, raw, self._stored.get("summaries"))
+            raw = summary_rows.remove_summaries(
+                raw, self._stored.get("summaries"), options.doubtful_rows
+            )
         self.header = self._name_columns(raw, training)
         self._repeated = {name_key(name) for name, n in Counter(raw.header).items() if n > 1}
         self.raw: RawTable = raw._replace(header=self.header)
@@ -316,10 +319,17 @@ class _Reader:
             )
             for name, values in columns.items()
         }
+        if {NUMERIC, CATEGORICAL}.isdisjoint(roles.values()):  # as in a trend over time
+            numeric = [name for name in columns if columns[name].dtype != object]
+            roles |= {name: NUMERIC for name in numeric if roles[name] == DATES}
+        if not is_requested:
+            self._report_doubts(
+                {n: columns[n] for n in roles if roles[n] in (NUMERIC, CATEGORICAL)}
+            )
         for role in (INDEXES, IDENTIFIERS, DATES):
             names = [n for n in columns if roles[n] == role and n not in self.raw.stored_index]
             for name in names if role == IDENTIFIERS else ():
-                self._reject_measurements(name, columns[name])
+                self._report_measurements(name, columns[name])
             if names:
                 self._dropped.append(f"dropped {role}: {list_names(names, _LISTED)}")
         return roles
@@ -336,13 +346,32 @@ class _Reader:
             self.notes.append(f"{short_repr(named[0])} counts the rows, but is the only feature")
         return indexes
 
-    def _reject_measurements(self, name: str, values: np.ndarray) -> None:
-        """Raise if a column that would be dropped as text holds numbers with suffixes."""
+    def _report_doubts(self, features: dict[str, np.ndarray]) -> None:
+        """Record a warning on the `features` that resemble dates or row counters."""
+        names = []
+        for name, values in features.items():
+            present = values[~is_missing(values)]
+            is_leading = name == self.header[0]
+            may_count = values.dtype != object and (
+                deprecated.counts_rows(name, values, is_leading=is_leading)
+                or counts_rows("", values, is_leading=is_leading)
+            )
+            may_date = present.size and deprecated.holds_dates(name, present, by_name_only=False)
+            if may_date or (may_count and len(features) > 1):
+                names.append(name)
+        if names:
+            self._guesses.append(
+                f"kept {list_names(names, _LISTED)}, which may be dates, times or row counters; "
+                "exclude such columns with --drop, or confirm them with --features (drop= and "
+                "features= in Python)"
+            )
+
+    def _report_measurements(self, name: str, values: np.ndarray) -> None:
+        """Record a warning if a column that is dropped as text may hold numbers with suffixes."""
         if values.dtype == object and (cell := find_suffixed_number(values[:1000])):
-            raise UnclearTableError(
-                f"data: {self.where}: column {short_repr(name)} holds numbers with suffixes or "
-                f"mixed units, such as {short_repr(cell)}. Write plain numbers in one unit, or "
-                "exclude the column with --drop (drop= in Python)."
+            self._guesses.append(
+                f"column {short_repr(name)} may hold numbers with suffixes or mixed units, such "
+                f"as {short_repr(cell)}; to use it, write plain numbers in one unit"
             )
 
     def parse_features(self, training: Table) -> dict[str, np.ndarray]:
@@ -363,7 +392,7 @@ class _Reader:
         return self.parser.parse(index, is_label=is_label, is_requested=True, is_numeric=not kept)
 
     def warn_of_guesses(self) -> None:
-        """Warn of everything that was removed by a guess, unless a stored run has decided it."""
+        """Warn of every guess, unless a stored run has made it."""
         if self._legacy or self._stored:
             return
         for guess in (*self._guesses, *self.parser.guesses):

@@ -21,7 +21,6 @@ from asgrad._utils.tables.cells import is_number, remove_bound, remove_footnote_
 from asgrad._utils.tables.csv_file import CsvFile
 from asgrad._utils.tables.decisions import (
     Decisions,
-    UnclearTableError,
     compute_checksum,
     read_blocks,
 )
@@ -84,7 +83,7 @@ def read_columns(
     stored : dict
         The decisions of a stored run on this table; empty if there are none.
     guess : bool
-        Whether a first row that may be a header or data is data, instead of an error.
+        Whether a first row that may be a header or data is data, without a warning.
     """
     if not isinstance(source, Path):
         return _read_frame(source)
@@ -142,11 +141,20 @@ def _read_csv(
 ) -> RawTable:
     """Read the rows of data of a CSV file or a sheet as strings."""
     file, has_header = _open_csv(path, required, options, stored, guess=guess)
-    notes, guesses = _describe_csv(file, path.name, has_header=has_header)
+    first = list_names(file.header, 6)
     names = set(filter(None, file.header))
     is_guessed = options.header is None and names.isdisjoint(required)
-    if has_header and is_guessed and all(map(is_number, names)):
-        guesses.append(f"read the numbers {list_names(file.header, 6)} as the header")
+    is_doubtful = has_header is None or (has_header and is_guessed and all(map(is_number, names)))
+    if has_header is None:
+        has_header = not is_data(file.header, file.sample(), guess=True)
+        if not has_header:
+            file.number_columns()
+    notes, guesses = _describe_csv(file, path.name, has_header=has_header)
+    if is_doubtful:
+        guesses.append(
+            f"read the numbers {first} as {'the header' if has_header else 'data'}; otherwise use "
+            f"--{'no-' if has_header else ''}header (header={not has_header} in Python)"
+        )
     _check_size(path, file.count_lines(), len(file.header))
     skipped: list[int] = []
     if options.legacy:
@@ -156,7 +164,9 @@ def _read_csv(
         columns, lines = _collect(rows, len(file.header))
         columns = deprecated.remove_footer(columns, path.name, notes)
     else:
-        body = Body(file, holds_number, skipped=stored.get("skipped"))
+        body = Body(
+            file, holds_number, skipped=stored.get("skipped"), doubtful_rows=options.doubtful_rows
+        )
         columns, lines = _collect(iter(body), len(file.header))
         skipped = body.skipped
         notes += [f"{note} in {path.name}" for note in body.notes]
@@ -191,8 +201,8 @@ def _collect(
 
 def _open_csv(
     path: Path, required: Sequence[str], options: TableOptions, stored: Decisions, *, guess: bool
-) -> tuple[CsvFile, bool]:
-    """Return a CSV file, positioned at its first row of data, and whether it has a header."""
+) -> tuple[CsvFile, bool | None]:
+    """Return a CSV file, positioned below any header, and whether it has one; None in doubt."""
     is_oldest = options.legacy is True
     wanted = {name_key(name) for name in required if is_oldest or not is_position(name)}
     fits = old_rules.is_data if options.legacy else is_data
@@ -223,10 +233,7 @@ def _open_csv(
         return file, True
     is_first_data = options.header is False or fits(file.header, file.sample())
     if is_first_data is None and required and not guess:
-        raise UnclearTableError(
-            f"data: {path}: the first row, {list_names(file.header, 6)}, may be a header or data. "
-            "Add --header or --no-header (header=True or header=False in Python)."
-        )
+        return file, None
     if is_first_data is False:
         return file, True
     file.number_columns()

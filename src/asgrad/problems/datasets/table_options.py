@@ -7,6 +7,7 @@ from collections.abc import Iterable
 from dataclasses import dataclass, fields
 from typing import TypeAlias
 
+from asgrad._utils.tables._doubts import parse_choice
 from asgrad._utils.tables.cells import parse_decimal_mark
 from asgrad._utils.tables.decisions import Legacy, parse_legacy
 from asgrad.errors import ArgumentTypeError, AsgradError, short_repr
@@ -28,6 +29,7 @@ class TableOptions:
     missing: tuple[str, ...] | None = None
     decimal: str | None = None
     header: bool | None = None
+    doubtful_rows: str | None = None
     legacy: Legacy | None = None
 
     @classmethod
@@ -53,6 +55,8 @@ def _parse_option(key: str, value: object) -> object:
         return str(value)
     if key == "decimal":
         return parse_decimal_mark("decimal:", value)
+    if key == "doubtful_rows":
+        return parse_choice(value)
     if key == "legacy":
         return parse_legacy("legacy:", value)
     if key == "header":
