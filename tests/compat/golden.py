@@ -17,8 +17,19 @@ from pathlib import Path
 
 import numpy as np
 from command_line import command
+from dense_problems import RTOL, make_problem, sketch
 
-__all__ = ["LOOP", "command", "differs", "digest", "expect", "expect_among"]
+__all__ = [
+    "LOOP",
+    "RTOL",
+    "command",
+    "differs",
+    "digest",
+    "expect",
+    "expect_among",
+    "make_problem",
+    "sketch",
+]
 LOOP = Path(__file__).with_name("own_loop.py").read_text("utf-8")
 """The source of a training script for `asgrad launch`."""
 

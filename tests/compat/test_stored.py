@@ -16,6 +16,7 @@ from safetensors.numpy import load_file, save_file
 import asgrad as ag
 from asgrad.training.stored_run import StoredTraining
 from compat.command_line import command
+from compat.dense_problems import RTOL, make_problem
 from compat.flower_app import train_flower
 from compat.versions import RELEASES, release_dir
 from training.workers.loopback import run_isolated
@@ -73,10 +74,6 @@ def entry(release, name):
     return manifest(release)[name]
 
 
-def make_problem(entry):
-    return ag.problems.Logistic("breast-cancer", **entry["problem"])
-
-
 def assert_same(actual, expected, label, rtol=0.0):
     """Assert that two arrays are equal; floats may differ by `rtol`."""
     actual, expected = np.asarray(actual), np.asarray(expected)
@@ -122,12 +119,12 @@ def assert_comparison_complete(folder):
     assert sum(trace.n_steps > 0 for trace in comparison.traces.values()) == n_traces
 
 
-def result_rows(folder):
-    """Return the sorted (method, stepsize, seed, gradient norm) rows of a comparison."""
+def result_rows(folder, metric=None):
+    """Return the sorted (method, stepsize, seed, metric or gradient norm) rows of a comparison."""
     table = read_table(f"{folder}/results.parquet")
     if "panel" not in table:
         table["method"] = [V1_LABELS.get(label, label) for label in table["method"]]
-    columns = (table[key] for key in ("method", "stepsize", "seed", "gradient_norm"))
+    columns = (table[key] for key in ("method", "stepsize", "seed", metric or "gradient_norm"))
     return sorted(zip(*columns, strict=True))
 
 
@@ -138,7 +135,9 @@ def test_every_kind_is_tested(release):
     assert kinds <= TESTED_KINDS
 
 
-@for_each("trace", "profile", "comparison", "paper", "flower", "sweep", "served")
+@for_each(
+    "trace", "profile", "comparison", "paper", "flower", "sweep", "served", "python comparison"
+)
 def test_show(name):
     assert command(f"show {name}")
 
@@ -156,7 +155,7 @@ def test_trace_loads(name):
 
 @for_each("trace")
 def test_trace_replays_to_recorded_model(name, entry):
-    result = ag.replay(ag.Trace.load(name), make_problem(entry), entry["stepsize"])
+    result = ag.replay(ag.Trace.load(name), make_problem(**entry["problem"]), entry["stepsize"])
     assert_same(result.models[:, 0], entry["model"], "the model", rtol=1e-9)
 
 
@@ -171,23 +170,34 @@ def test_run_as_worker_times(name, entry):
     command(f"simulate pure --times from-run:{name} --workers {n_workers} --steps 9")
 
 
-@for_each("comparison", "paper")
+@for_each("comparison", "python comparison", "paper")
 def test_comparison_loads(name):
     assert_comparison_complete(name)
 
 
 @for_each("comparison", skip_read_only=True)
-def test_comparison_resumes_with_new_method(name):
-    before = result_rows(name)
-    command(f"compare --resume {name} --methods ace")
-    assert set(map(repr, before)) < set(map(repr, result_rows(name)))  # repr, because of NaN
+def test_comparison_resumes_with_new_method(name, entry):
+    before = result_rows(name, entry.get("metric"))
+    command(f"compare --resume {name} --methods {entry.get('add', 'ace')}")
+    after = result_rows(name, entry.get("metric"))
+    assert set(map(repr, before)) < set(map(repr, after))  # repr, because of NaN
+
+
+@for_each("python comparison")
+def test_comparison_resumes_from_python(name, entry):
+    before = result_rows(name, entry["metric"])
+    problem = make_problem(**entry["problem"])
+    methods = [*entry["methods"], "ace"]
+    ag.compare(problem, "linear", methods, out=name, resume=True, **entry["options"])
+    assert set(before) < set(result_rows(name, entry["metric"]))
 
 
 @for_each("comparison", skip_read_only=True)
-def test_comparison_config_reproduces_results(name):
+def test_comparison_config_reproduces_results(name, entry):
     command(f"compare {name}/config.toml --out again")
-    actual, expected = ([row[3] for row in result_rows(folder)] for folder in ("again", name))
-    assert_same(actual, expected, "gradient_norm", rtol=1e-9)
+    actual = [row[3] for row in result_rows("again", entry.get("metric"))]
+    expected = [row[3] for row in result_rows(name, entry.get("metric"))]
+    assert_same(actual, expected, "the metric", RTOL[entry.get("dtype", "float64")])
 
 
 @for_each("unfinished comparison")
@@ -287,7 +297,7 @@ def test_replay_ends_at_stored_model(name):
     run = StoredTraining.load(name)
     dtype = run.model.dtype.name
     result = ag.replay(run.trace, run.config.build_problem(), run.stepsize, dtype=dtype)
-    assert_same(result.models[:, 0], run.model, "the model", 1e-9 if dtype == "float64" else 1e-4)
+    assert_same(result.models[:, 0], run.model, "the model", RTOL[dtype])
 
 
 @for_each(
@@ -347,8 +357,29 @@ def test_training_config_runs(name):
 
 
 @for_each("training")
-def test_training_model_as_x0(name):
-    command(f"train --data breast-cancer --workers 3 --steps 9 --x0 {name}/model.safetensors")
+def test_training_model_as_x0(name, entry):
+    data = entry.get("data", "--data breast-cancer --workers 3")
+    command(f"train {data} --steps 9 --x0 {name}/model.safetensors")
+
+
+@for_each("python training")
+def test_dense_run_replays_and_resumes(name, entry):
+    problem = make_problem(**entry["problem"])
+    dtype = entry["dtype"]
+    replayed = ag.replay(ag.Trace.load(f"{name}/trace"), problem, entry["stepsize"], dtype=dtype)
+    resumed = ag.train(
+        problem,
+        entry["recipe"],
+        entry["stepsize"],
+        dtype=dtype,
+        workers=ag.Virtual(entry["times"]),
+        steps=entry["resume_to"],
+        checkpoints=ag.Checkpoints(f"{name}/checkpoints"),
+        resume=True,
+    )
+    for key, model in (("stored", replayed.models[:, 0]), ("resumed", resumed.model)):
+        expected = load_file(f"{name}/expected.safetensors")[key]
+        assert np.abs(model - expected).max() <= RTOL[dtype] * np.abs(expected).max(), key
 
 
 @for_each("checkpoints")
@@ -359,7 +390,7 @@ def test_checkpoint_model_loads(name):
 
 @for_each("checkpoints")
 def test_checkpoint_resumes(name, entry):
-    problem = make_problem(entry)
+    problem = make_problem(**entry["problem"])
     result = ag.train(
         problem,
         entry["recipe"],

@@ -2,7 +2,13 @@
 
 from pathlib import Path
 
-RELEASES = {"cab5d88": "grid", "5490280c": "grid", "414abba2": "grid", "e1b63387": "held-out"}
+RELEASES = {
+    "cab5d88": "grid",
+    "5490280c": "grid",
+    "414abba2": "grid",
+    "e1b63387": "held-out",
+    "5cd1b291": "staged-0.3",
+}
 """Each release, oldest first, with the protocol under which it compared methods by default."""
 
 
