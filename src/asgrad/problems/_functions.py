@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import inspect
+import re
 from collections.abc import Callable
 from typing import Any
 
@@ -17,6 +18,7 @@ from asgrad.errors import (
     check_positive,
     short_repr,
     unknown_name_error,
+    warn,
 )
 from asgrad.problems.base import Problem
 
@@ -24,6 +26,11 @@ _JOB = ("worker", "draw", "rng")
 _OPTIONS = ("gradient", "loss", "n_workers", "x0", "dim", "full_gradient", "smoothness")
 _METRICS = ("accuracy", "test_loss")
 _USAGE = "ag.Problem(gradient=..., loss=..., x0=..., n_workers=...)"
+_WORKER_NAME = re.compile(
+    r"_?([cijkmw]|[cw]?id|idx|index)|(?!n_|num_).*"
+    r"(worker|client|rank|node|shard|agent|user|site|silo|party|peer|machine|owner|partition).*",
+    re.IGNORECASE,
+)
 
 
 class FunctionProblem(Problem):
@@ -55,6 +62,9 @@ class FunctionProblem(Problem):
         self.evaluates_gradient = "full_gradient" in options
         if "smoothness" in options:
             self.smoothness = check_positive("Problem", "smoothness", options["smoothness"])
+        if doubt := _describe_doubt(options["gradient"], self._job_names, self.n_workers):
+            self._caveats = (doubt,)
+            warn(doubt, stacklevel=2)
 
     def gradient(
         self, x: np.ndarray, worker: int, draw: int = 0, rng: np.random.Generator | None = None
@@ -108,6 +118,33 @@ def _select_job_names(gradient: Callable[..., Any]) -> tuple[str, ...] | None:
         "Problem: gradient must take the model x, and then any of the parameters worker, draw and "
         f"rng under these names, got {inspect.signature(gradient)}."
     )
+
+
+def _describe_doubt(
+    gradient: Callable[..., Any], job_names: tuple[str, ...] | None, n_workers: int
+) -> str:
+    """Return a warning if `gradient` may not get the arguments that it expects, or else ""."""
+    try:
+        parameters = list(inspect.signature(gradient).parameters.values())[1:]
+    except ValueError:  # implemented in C
+        return ""
+    names = [item.name for item in parameters]
+    if job_names is None and not _WORKER_NAME.fullmatch(names[0]):
+        return (
+            f"Problem: gradient receives worker, draw and rng as {', '.join(names[:3])}; use these "
+            "three names, or bind other arguments with functools.partial."
+        )
+    if job_names is None or "worker" in names or n_workers == 1:
+        return ""
+    for item in parameters:
+        is_index = type(item.default) is int
+        has_name = _WORKER_NAME.fullmatch(item.name) and (is_index or item.default is None)
+        if item.name not in _JOB and (has_name or (is_index and item.default == 0)):
+            return (
+                f"Problem: all {n_workers} workers call gradient with {item.name}={item.default}; "
+                "if it stands for the worker, name it worker, and otherwise add a parameter worker."
+            )
+    return ""
 
 
 def _accepts(function: Callable[..., Any], *arguments: object, **keywords: object) -> bool:

@@ -126,12 +126,16 @@ class Problem(ABC):
         loss.
     is_evaluated : bool
         Whether the problem can be evaluated. If False, runs and replays skip evaluation.
+    is_thread_safe : bool
+        Whether replays may call the problem from several threads at once. If False, the default for
+        a Python problem, they use one thread unless `threads` is given.
     """
 
     name: ClassVar[str] = ""
     dtype: str = "float64"
     evaluates_gradient: bool = True
     is_evaluated: bool = True
+    is_thread_safe: bool = False
     lanes_at_once: ClassVar[int] = 1
     """Number of models that a batched replay computes in about the time of one."""
     copies_model: ClassVar[bool] = False
@@ -143,6 +147,8 @@ class Problem(ABC):
     owner_names: tuple[str, ...] = ()
     shapes: tuple[tuple[int, ...], ...] = ()
 
+    _caveats: tuple[str, ...] = ()
+    """The constructor's warnings that bear on results. Comparisons store and show them."""
     _from_functions: ClassVar[type[Problem]]
     """The subclass that a call of `Problem` itself creates."""
 
@@ -244,12 +250,12 @@ class Problem(ABC):
         """Return the problem with its random data partition and test split drawn again.
 
         `compare` calls it for each of its seeds. The default returns the problem itself. An
-        override must keep `n_workers`, `dim` and `x0`, and must not modify this problem.
+        override must keep `n_workers` and `dim`, and must not modify this problem.
 
         Built-in problems return what their constructor builds from its own seed plus `seed`, except
-        that the initial model stays the same. A draw that leaves a worker empty is repeated. A
-        partition or test set that the user supplied stays fixed. So does the data of a subclass
-        that defines a constructor, which may derive other attributes from the partition.
+        that the initial model stays the same without `redraw_x0`. A draw that leaves a worker empty
+        is repeated. A partition or test set that the user supplied stays fixed. So does the data of
+        a subclass that defines a constructor, which may derive other attributes from the partition.
 
         Parameters
         ----------
@@ -262,6 +268,16 @@ class Problem(ABC):
     def redraw_note(self) -> str:
         """One sentence that says what `redraw` changes; empty for a problem without data."""
         return "" if type(self).redraw is Problem.redraw else describe_user_redraw(self)
+
+    def _with_validation(self, fraction: float) -> Problem:
+        """Return a copy whose test set is a `fraction` of each shard, on which it does not train.
+
+        A redraw of the copy holds out the same fraction of the redrawn problem.
+        """
+        raise AsgradError(
+            "validation requires a linear model, a Perceptron or a TorchProblem with map-style "
+            f"data, got {short_repr(self)}; remove it."
+        )
 
     def with_less_noise(self, factor: int) -> Problem:
         """Return the problem with batches `factor` times as large, or with exact local gradients.
@@ -492,6 +508,7 @@ class _CorrectedProblem(Problem):
         for name in ("n_workers", "dim", "x0", "shapes", "dtype", "smoothness", "owner_names"):
             setattr(self, name, getattr(problem, name))
         self.evaluates_gradient = problem.evaluates_gradient
+        self.is_thread_safe = problem.is_thread_safe
 
     def gradient(
         self, x: np.ndarray, worker: int, draw: int = 0, rng: np.random.Generator | None = None
@@ -559,6 +576,7 @@ class CompiledProblem(Problem):
     `loss` and `gradient`, are derived from them.
     """
 
+    is_thread_safe = True
     _x0: np.ndarray | None = None
     """The initial model; None means zeros."""
 

@@ -147,6 +147,8 @@ def difference(saved: Mapping[str, str], current: Mapping[str, str]) -> str:
     The result completes the phrase "a run with ...". Only keys present in both are compared,
     because some entries cannot always be computed.
     """
+    if "x0" in saved and ("redraw_x0" in saved) != ("redraw_x0" in current):  # stored only if set
+        return f"redraw_x0 = {'redraw_x0' in saved}, this one has {'redraw_x0' in current}"
     for name, value in saved.items():
         is_as_released = name == "data" and value == current.get(_RELEASED_DATA)
         if is_as_released or name in (_RELEASED_DATA, _PREPROCESSING, TIMES_READINGS):

@@ -5,6 +5,7 @@ from __future__ import annotations
 import zlib
 from collections.abc import Callable
 from copy import copy
+from dataclasses import replace
 from functools import cache, cached_property, partial, wraps
 from itertools import pairwise
 from pathlib import Path
@@ -48,9 +49,13 @@ from asgrad.problems.gram_eigenvalue import largest_eigenvalue
 from asgrad.problems.initialization import make_x0
 from asgrad.problems.redrawing import (
     DataOrigin,
+    ModelOrigin,
     copy_for_redraw,
     describe_redraw,
+    draw_validation,
     has_user_constructor,
+    make_model_origin,
+    redraw_model,
 )
 from asgrad.problems.split import (
     DEFAULT_SPLIT,
@@ -127,6 +132,8 @@ class LinearModel(CompiledProblem):
     x0 : str, path or array, optional
         The initial model: "zeros" (default), "ones", "normal" (x_0 ~ N(0, I)), a .npy file, or an
         array of shape (dim,).
+    redraw_x0 : bool
+        Whether each seed of a comparison draws its own initial model. It requires x0="normal".
     seed : int >= 0
         Seeds the split, the test set and a random x0.
 
@@ -148,6 +155,10 @@ class LinearModel(CompiledProblem):
     _loss: ClassVar[int]
     _loss_curvature: ClassVar[float]
     _origin: DataOrigin | None = None
+    _model_origin: ModelOrigin | None = None
+    """None unless every seed draws its own initial model."""
+    _validated: tuple[Any, float] | None = None
+    """After `_with_validation`: the original problem, and the fraction."""
     _sampled: tuple[LinearModel, LinearModel] | None = None
     """After `with_sampled_evaluation`: the original problem, and the subsample as a problem."""
     _rebuild: Rebuild | None = None
@@ -182,6 +193,7 @@ class LinearModel(CompiledProblem):
         regularizer: str = "l2",
         regularization: float | None = None,
         x0: ArrayLike | Path | None = None,
+        redraw_x0: bool = False,
         seed: int = 0,
     ):
         caller = type(self).__name__
@@ -245,6 +257,7 @@ class LinearModel(CompiledProblem):
         self.data_name, self.class_names = all_data.name, all_data.class_names
         self.preprocessing = dataset.preprocessing
         self._x0 = make_x0(caller, x0, self.dim, seed)
+        self._model_origin = make_model_origin(caller, redraw_x0, x0, self.dim, seed)
         origin = DataOrigin.of(
             encoded, self.shards, self.n_workers, how, alpha=alpha, equal=equal, seed=seed
         )
@@ -330,6 +343,7 @@ class LinearModel(CompiledProblem):
             "regularizer": self.regularizer,
             "strength": self.regularization,
             "split": (self.shards.order, self.shards.bounds),
+            **({"redraw_x0": self._model_origin.seed} if self._model_origin else {}),
         }
 
     @property
@@ -344,6 +358,12 @@ class LinearModel(CompiledProblem):
         Data that was modified after construction stays fixed. See `Problem.redraw`.
         """
         check_integer(type(self).__name__, "seed", seed, minimum=0)
+        if self._validated:
+            original, fraction = self._validated
+            return cast(Self, original.redraw(seed)._with_validation(fraction))
+        return redraw_model(self._redraw_data(seed), self._model_origin, seed)
+
+    def _redraw_data(self, seed: int) -> Self:
         origin = self._get_origin() if seed else None
         if origin is None or not origin.is_random or has_user_constructor(self):
             return self
@@ -361,6 +381,20 @@ class LinearModel(CompiledProblem):
             clone.test_features, clone.test_targets = features[draw.test], targets[draw.test]
         clone.shards, clone._largest_shard = draw.shards, int(draw.shards.sizes.max())
         clone._origin, clone._checksum = draw.origin, clone._compute_checksum()
+        vars(clone).pop("smoothness", None)
+        return clone
+
+    def _with_validation(self, fraction: float) -> Self:
+        seed = self._origin.seed if self._origin else 0
+        kept, held = draw_validation(self, self.shards.bounds, fraction, seed)
+        clone = copy_for_redraw(self)
+        clone._validated = self, fraction
+        clone.shards = replace(self.shards, order=self.shards.order[kept.order], bounds=kept.bounds)
+        clone._largest_shard = int(kept.sizes.max())
+        clone.features = self.features[kept.order]
+        clone.targets = self.targets[kept.order]
+        clone.test_features = self.features[held]
+        clone.test_targets = self.targets[held]
         vars(clone).pop("smoothness", None)
         return clone
 

@@ -67,7 +67,7 @@ def mlp(
     **options
         For a table, label, owner, drop, features, missing, decimal and header; see
         `asgrad.problems.load`. Passed to `TorchProblem`: split,
-        alpha, equal, evaluation_rows, evaluation_batch, gradient_norm, device, x0.
+        alpha, equal, evaluation_rows, evaluation_batch, gradient_norm, device, x0, redraw_x0.
 
     Examples
     --------
@@ -132,7 +132,7 @@ def digits_mlp(
         Seeds the split, the test set and the initial parameters.
     **options
         Passed to `TorchProblem`: split, alpha, equal, evaluation_rows, evaluation_batch,
-        gradient_norm, device, x0.
+        gradient_norm, device, x0, redraw_x0.
 
     Examples
     --------
@@ -206,7 +206,7 @@ def cifar10_resnet20(
         Seeds the split and the initial parameters.
     **options
         Passed to `TorchProblem`: split, alpha, equal, evaluation_rows, evaluation_batch,
-        gradient_norm, device, x0.
+        gradient_norm, device, x0, redraw_x0.
 
     Raises
     ------
@@ -326,16 +326,18 @@ def _make_classifier(
         )
     shape: tuple[int, ...] = training.features.shape[1:]
     if hidden is not None:
-        module = build_seeded(caller, lambda: MLP(hidden, shape[0], classes.size), seed)
+        build: Callable[[], nn.Module] = partial(MLP, hidden, shape[0], classes.size)
     elif (size := data.image_shape) and min(size) >= 4:
-        module, shape = build_seeded(caller, lambda: CNN(size, classes.size), seed), (1, *size)
+        build = partial(CNN, size, classes.size)
+        shape = (1, *size)
     else:
         raise AsgradError(
             f"{caller}: data must be images of at least 4×4 pixels (digits, fashion-mnist or an "
             f"IDX folder), got {data.name}. Use an MLP or a linear model."
         )
+    options.setdefault("redraw_x0", False)
     problem = TorchProblem(
-        module,
+        build,
         nn.functional.cross_entropy,
         to_tensors(training, shape, classes),
         test=None if test_set is None else to_tensors(test_set, shape, classes),
@@ -360,8 +362,10 @@ def _make_cifar10_problem(
     """Return a cross-entropy problem on CIFAR-10."""
     check_flag(caller, "augment", augment)
     training, test = (tuple(map(torch.from_numpy, arrays)) for arrays in read_cifar10(folder))
+    check_integer(caller, "seed", seed, minimum=0)
+    options.setdefault("redraw_x0", False)
     return TorchProblem(
-        build_seeded(caller, make, seed),
+        make,
         nn.functional.cross_entropy,
         training,
         augment=_crop_and_flip if augment else None,

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Sequence
+from functools import partial
 from itertools import pairwise
 from pathlib import Path
 from typing import ClassVar
@@ -16,7 +17,7 @@ import numpy as np
 from numpy.typing import ArrayLike, DTypeLike
 
 from asgrad._utils.system import check_memory
-from asgrad.errors import ArgumentTypeError, check_integer, short_repr
+from asgrad.errors import ArgumentTypeError, check_flag, check_integer, short_repr
 from asgrad.kernels import inlined, noinline
 from asgrad.kernels.random import Purpose, generator, stream_key
 from asgrad.kernels.simd import SIMD_WIDTH, add_product, load, store, zero_vector
@@ -26,6 +27,7 @@ from asgrad.problems.datasets.dataset import Features
 from asgrad.problems.datasets.loading import DataSource
 from asgrad.problems.datasets.table_options import Column, Columns, Marks
 from asgrad.problems.linear_models import Softmax
+from asgrad.problems.redrawing import ModelOrigin, make_model_origin
 from asgrad.problems.sampling import FEATURES, HEAD, N_SHARDS, N_STORED, restore_picks, sample_batch
 from asgrad.problems.split import DEFAULT_SPLIT
 
@@ -230,6 +232,17 @@ def _evaluate(values, indices, layout, x, metrics, out, scratch, picks):
             metrics[2, lane], metrics[3, lane] = totals[1] * scale, totals[0]
 
 
+def _draw_layers(sizes: Sequence[int], seed: int) -> np.ndarray:
+    """Return the default initial model of a network with layers of these `sizes`."""
+    rng = generator(stream_key(seed, Purpose.START))
+    return np.concatenate(
+        [
+            rng.uniform(-1, 1, (n_in + 1) * n_out) / math.sqrt(n_in)
+            for n_in, n_out in pairwise(sizes)
+        ]
+    )
+
+
 class Perceptron(Softmax):
     """A multilayer perceptron with ReLU activations and cross-entropy loss.
 
@@ -248,6 +261,8 @@ class Perceptron(Softmax):
         See `Softmax`.
     x0 : str, path or array, optional
         The initial model. By default W_l and b_l are uniform in ±1/√n_{l−1}, as in PyTorch.
+    redraw_x0 : bool
+        Whether each seed of a comparison draws its own initial model.
     seed : int >= 0
         Seeds the split, the test set and the initial model.
 
@@ -287,6 +302,7 @@ class Perceptron(Softmax):
         batch: int | None = 32,
         reshuffle: bool | int = False,
         x0: ArrayLike | Path | None = None,
+        redraw_x0: bool = False,
         seed: int = 0,
     ):
         if not isinstance(hidden, list | tuple):
@@ -310,12 +326,13 @@ class Perceptron(Softmax):
             shape for n_in, n_out in pairwise(self.sizes) for shape in ((n_in, n_out), (n_out,))
         )
         if self._x0 is None:
-            rng = generator(stream_key(seed, Purpose.START))
-            self._x0 = np.concatenate(
-                [
-                    rng.uniform(-1, 1, (n_in + 1) * n_out) / math.sqrt(n_in)
-                    for n_in, n_out in pairwise(self.sizes)
-                ]
+            self._x0 = _draw_layers(self.sizes, seed)
+            if check_flag("Perceptron", "redraw_x0", redraw_x0):
+                self._model_origin = ModelOrigin(partial(_draw_layers, self.sizes), seed)
+        else:
+            hint = "omit x0"
+            self._model_origin = make_model_origin(
+                "Perceptron", redraw_x0, x0, self.dim, seed, hint
             )
 
     def _size(self, n_features: int) -> int:

@@ -1,4 +1,4 @@
-"""New draws of a problem's data partition and test split, for the seeds of a comparison.
+"""New draws of a problem's partition, test split and initial model, for a comparison's seeds.
 
 A problem keeps no second copy of its data. `DataOrigin` records the original position of each
 sample, so a new draw is a permutation of the samples that the problem already stores.
@@ -6,24 +6,27 @@ sample, so a new draw is a permutation of the samples that the problem already s
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from contextlib import suppress
 from copy import copy
 from dataclasses import dataclass, replace
-from functools import cached_property
+from functools import cached_property, partial
 from numbers import Real
-from typing import NamedTuple, TypeVar
+from typing import Any, NamedTuple, TypeVar
 
 import numpy as np
 from numpy.typing import ArrayLike
 from scipy import sparse
 
-from asgrad.errors import AsgradError
+from asgrad.errors import AsgradError, check_flag, short_repr
 from asgrad.kernels import is_builtin
+from asgrad.kernels.random import Purpose, generator, stream_key
 from asgrad.problems.base import Problem, describe_user_redraw
 from asgrad.problems.datasets.dataset import Dataset, encode_table
 from asgrad.problems.datasets.holdout import hold_out
 from asgrad.problems.datasets.preprocessing import Preprocessing
 from asgrad.problems.datasets.table import Table
+from asgrad.problems.initialization import make_x0
 from asgrad.problems.split import Shards, normalize_split, parse_owners, split
 
 P = TypeVar("P", bound=Problem)
@@ -182,6 +185,64 @@ class DataOrigin:
         return Draw(origin, shards, used, dropped, test if self.fraction else None, table)
 
 
+class ModelOrigin(NamedTuple):
+    """The function of a seed that drew a problem's initial model, and that seed."""
+
+    draw: Callable[[int], Any]
+    seed: int
+
+
+def make_model_origin(
+    caller: str, redraw_x0: bool, x0: object, dim: int, seed: int, hint: str = "pass x0='normal'"
+) -> ModelOrigin | None:
+    """Return the origin of the initial model `x0` if every seed is to draw it again."""
+    if not check_flag(caller, "redraw_x0", redraw_x0):
+        return None
+    if not (isinstance(x0, str) and x0 == "normal"):
+        raise AsgradError(
+            f"{caller}: redraw_x0 requires a random initial model, got x0={short_repr(x0)}; {hint}."
+        )
+    return ModelOrigin(partial(make_x0, caller, x0, dim), seed)
+
+
+def redraw_model(problem: P, origin: ModelOrigin | None, shift: int) -> P:
+    """Return `problem` with the initial model of its seed plus `shift`, if it has an `origin`."""
+    if origin is None or shift == 0:
+        return problem
+    origin = origin._replace(seed=origin.seed + shift)
+    clone = copy_for_redraw(problem)
+    vars(clone).update(_x0=origin.draw(origin.seed), _model_origin=origin)
+    return clone
+
+
+def draw_validation(
+    problem: Problem, bounds: np.ndarray, fraction: float, seed: int, min_size: int = 1
+) -> tuple[Shards, np.ndarray]:
+    """Return the shards `bounds` without a random `fraction` of each, and the held-out samples.
+
+    Every shard keeps `min_size` samples.
+    """
+    if not (isinstance(fraction, Real) and 0 < float(fraction) < 1):
+        raise AsgradError(f"validation must be a fraction in (0, 1), got {short_repr(fraction)}.")
+    if has_user_constructor(problem):
+        raise AsgradError(
+            f"validation cannot change the data of {type(problem).__name__}, which has its own "
+            "constructor; remove it, and tune on a problem whose test set is your validation set."
+        )
+    rng = generator(stream_key(seed, Purpose.SPLIT)).spawn(1)[0]
+    sizes = np.diff(bounds)
+    # Rounding the cumulative counts gives small shards their share too.
+    n_kept = sizes - np.diff(np.floor(fraction * bounds + rng.random())).astype(np.int64)
+    n_kept = np.maximum(n_kept, np.minimum(sizes, min_size))
+    is_kept = np.concatenate([rng.permutation(n) < k for n, k in zip(sizes, n_kept, strict=True)])
+    if is_kept.all():
+        raise AsgradError(
+            f"validation must hold out at least one sample, got {fraction:g} of shards with at "
+            f"most {sizes.max()}; use a larger fraction or fewer workers."
+        )
+    return Shards(np.flatnonzero(is_kept), np.cumsum([0, *n_kept])), np.flatnonzero(~is_kept)
+
+
 def has_user_constructor(problem: Problem) -> bool:
     """Return True if a subclass has a constructor, which may derive more from the partition."""
     return not is_builtin(next(cls for cls in type(problem).__mro__ if "__init__" in vars(cls)))
@@ -189,6 +250,12 @@ def has_user_constructor(problem: Problem) -> bool:
 
 def describe_redraw(problem: Problem, origin: DataOrigin | None, has_test_set: bool) -> str:
     """Return the `redraw_note` of a built-in problem with data, or of a subclass of one."""
+    note = _describe_data(problem, origin, has_test_set)
+    has_own_model = getattr(problem, "_model_origin", None) is not None
+    return f"{note} Each seed draws its own initial model." if has_own_model else note
+
+
+def _describe_data(problem: Problem, origin: DataOrigin | None, has_test_set: bool) -> str:
     name = type(problem).__name__
     if not is_builtin(next(cls for cls in type(problem).__mro__ if "redraw" in vars(cls))):
         return describe_user_redraw(problem)

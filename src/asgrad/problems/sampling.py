@@ -11,7 +11,8 @@ from __future__ import annotations
 
 import numpy as np
 
-from asgrad.kernels import inlined
+from asgrad.kernels import inlined, noinline
+from asgrad.kernels._epochs import EPOCH_DRAWS
 from asgrad.kernels.random import job_stream, mix
 from asgrad.kernels.vectors import prefetch, prefetch_once
 from asgrad.problems.base import WHOLE
@@ -135,6 +136,21 @@ def _row_if_in_range(pair, side, size, position):
     return row if row < size and position < size else -1
 
 
+@noinline
+def sample_epoch_batch(key, worker, size, batch, draw, picks):
+    """Write a worker's minibatch `draw` to the front of `picks`, and return its size.
+
+    The batches of an epoch partition the worker's `size` samples, so the last may be smaller.
+    """
+    n_batches = (size + batch - 1) // batch
+    epoch = draw // n_batches
+    first = (draw - epoch * n_batches) * batch
+    count = min(batch, size - first)
+    for i in range(count):
+        picks[i] = _reshuffled_row(key, worker, size, epoch * size + first + i, 1)
+    return count
+
+
 @inlined
 def sample_batch(layout, worker, draw, key, picks):
     """Move a minibatch's sample indices to the front of `picks`; return its shard and its size.
@@ -145,7 +161,9 @@ def sample_batch(layout, worker, draw, key, picks):
     shard = min(worker, layout[N_SHARDS] - 1)
     size = layout[HEAD + shard + 1] - layout[HEAD + shard]
     count = size if layout[BATCH] == 0 or draw == WHOLE else min(size, layout[BATCH])
-    if count < size and layout[SHUFFLE_BLOCK] > 0:
+    if count < size and draw >= EPOCH_DRAWS:
+        count = sample_epoch_batch(key, worker, size, count, draw - EPOCH_DRAWS, picks)
+    elif count < size and layout[SHUFFLE_BLOCK] > 0:
         for i in range(count):
             picks[i] = _reshuffled_row(key, worker, size, draw * count + i, layout[SHUFFLE_BLOCK])
     elif count < size:
@@ -157,7 +175,7 @@ def sample_batch(layout, worker, draw, key, picks):
 def restore_picks(layout, worker, draw, key, picks, shard, count):
     """Undo `sample_batch`, so that the index buffer `picks` holds 0, 1, 2, ... again."""
     size = layout[HEAD + shard + 1] - layout[HEAD + shard]
-    if count < size and layout[SHUFFLE_BLOCK] > 0:
+    if count < size and (layout[SHUFFLE_BLOCK] > 0 or draw >= EPOCH_DRAWS):
         for i in range(count):
             picks[i] = i
     elif count < size:

@@ -105,8 +105,8 @@ def split(
         - "contiguous": equal parts in the original order.
         - "label": equal parts after sorting by target, so that each worker has few classes.
         - "dirichlet": each class is divided in proportions drawn from Dirichlet(α). A smaller α
-          gives each worker fewer classes. Shard sizes are unequal. Real-valued targets are grouped
-          into ten classes by decile.
+          gives each worker fewer classes. Shard sizes are unequal, unless `equal` is set.
+          Real-valued targets are grouped into ten classes by decile.
         - "shared": every worker uses all samples, which are stored once.
         - "owner": each of `data.owners` is a worker.
         - An array with the owner of each sample, as numbers or strings, with `n_workers` distinct
@@ -115,7 +115,8 @@ def split(
         The concentration α of the "dirichlet" split. Default: 0.5.
     equal : bool
         Equal parts may differ by one sample. If True, the surplus (fewer than `n_workers` samples)
-        is dropped so that all shards have the same size.
+        is dropped so that all shards have the same size. With "dirichlet", each worker then draws
+        class weights from Dirichlet(α), and fills its shard from the remaining samples by them.
     seed : int >= 0
         Seeds the random splits.
 
@@ -142,12 +143,10 @@ def split(
             "split: alpha applies only to the 'dirichlet' split, got "
             f"alpha={short_repr(alpha)} with {how!r}. Remove it."
         )
-    if check_flag("split", "equal", equal) and how in ("dirichlet", "shared"):
-        raise AsgradError(
-            "split: equal applies only to the 'contiguous', 'shuffled' and 'label' splits, "
-            f"got {how!r}. Remove it."
-        )
-    shards = _split_by_rule(data.targets, n_workers, how, 0.5 if alpha is None else alpha, seed)
+    if check_flag("split", "equal", equal) and how == "shared":
+        raise AsgradError("split: equal does not apply to the 'shared' split. Remove it.")
+    alpha = 0.5 if alpha is None else alpha
+    shards = _split_by_rule(data.targets, n_workers, how, alpha, equal, seed)
     return shards.equal() if equal else shards
 
 
@@ -258,7 +257,7 @@ def _split_by_owner(owners: ArrayLike, n_workers: int, n_rows: int) -> Shards:
 
 
 def _split_by_rule(
-    targets: np.ndarray, n_workers: int, how: str, alpha: float, seed: int
+    targets: np.ndarray, n_workers: int, how: str, alpha: float, equal: bool, seed: int
 ) -> Shards:
     """Return the shards of a named split."""
     n_rows = targets.size
@@ -271,7 +270,8 @@ def _split_by_rule(
         )
     rng = generator(stream_key(seed, Purpose.SPLIT))
     if how == "dirichlet":
-        return _split_dirichlet(targets, n_workers, check_positive("split", "alpha", alpha), rng)
+        divide = _split_dirichlet_equally if equal else _split_dirichlet
+        return divide(targets, n_workers, check_positive("split", "alpha", alpha), rng)
     if how == "contiguous":
         order = np.arange(n_rows)
     elif how == "shuffled":
@@ -310,5 +310,27 @@ def _split_dirichlet(
     raise AsgradError(
         f"split: every worker needs at least one sample, but Dirichlet({alpha:g}) left one of "
         f"{n_workers} workers empty in each of 1000 attempts. Use a larger alpha or fewer "
-        "workers."
+        "workers, or shards of equal size (equal=True, --equal)."
     )
+
+
+def _split_dirichlet_equally(
+    targets: np.ndarray, n_workers: int, alpha: float, rng: np.random.Generator
+) -> Shards:
+    """Fill shards of equal size one by one, each with its own Dirichlet(α) weights of the classes.
+
+    A weight applies to each remaining sample of its class, so the classes run out together.
+    """
+    size = targets.size // n_workers
+    classes = [rng.permutation(rows) for rows in _group_by_class(targets)]
+    left = np.array([rows.size for rows in classes])
+    order = np.empty((n_workers, size), np.int64)
+    for worker in rng.permutation(n_workers):  # the last ones have less choice
+        weights = rng.dirichlet(np.full(left.size, alpha)) + 1e-300  # a small α underflows to 0
+        before = left.copy()
+        while n_missing := size - (before - left).sum():
+            odds = weights * left
+            left -= np.minimum(rng.multinomial(n_missing, odds / odds.sum()), left)
+        taken = [classes[k][left[k] : before[k]] for k in np.flatnonzero(before - left)]
+        order[worker] = np.sort(np.concatenate(taken))
+    return Shards(order.ravel(), size * np.arange(n_workers + 1))

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import threading
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from copy import copy
 from dataclasses import replace
 from typing import Any
@@ -36,14 +36,17 @@ from asgrad.errors import (
     check_type,
     warn,
 )
+from asgrad.kernels import is_builtin
 from asgrad.kernels.random import Purpose, stream_key
 from asgrad.problems.base import Problem
 from asgrad.problems.initialization import validate_model
 from asgrad.recipes import Part, Parts, parse_replay_parts
+from asgrad.recipes._epochs import check_epochs
 from asgrad.recipes.deprecated import accepts_recipe_parts
 from asgrad.trace import Trace
-from asgrad.work import Work
+from asgrad.work import Estimator, Work
 from asgrad.work._estimator import reject_estimator
+from asgrad.work._local_options import has_epochs
 
 _MAX_BATCH_LANES = 32
 _LARGE_DIM = 1 << 16  # from this dimension on, the versions of several lanes exceed the caches
@@ -105,7 +108,8 @@ def replay(
     dtype : {"float64", "float32"}, optional
         Defaults to the problem's dtype: float64, or that of a PyTorch module's parameters.
     threads : int, optional
-        Number of threads, >= 1. Defaults to the number of CPUs available to this process.
+        Number of threads, >= 1. Defaults to the number of CPUs available to this process, or to 1
+        for a problem or an estimator that you wrote in Python; see `Problem.is_thread_safe`.
     views : bool, default False
         Also measure the distance between the models that workers read and the models to which their
         gradients were applied; see `Result.views`.
@@ -167,7 +171,7 @@ def replay(
     parts = _fitted_parts(trace.recipe if recipe is None else recipe, trace, problem)
     if recipe is not None and parts.work is not None:
         _check_work(trace, parts.work)
-    threads = resolve_threads("replay", threads)
+    threads = resolve_threads("replay", threads, is_thread_safe([problem], [parts]))
     lanes = [check_positive("replay", "stepsize", s) for s in as_list(stepsizes)]
     parts.check_stepsize("replay", max(lanes, default=0.0))
 
@@ -234,6 +238,7 @@ def _make_result(
 def _fitted_parts(recipe: object, trace: Trace, problem: Problem) -> Parts:
     """Parse a recipe for replaying `trace`, and adapt its components to the problem's shapes."""
     parts = parse_replay_parts("replay", recipe, trace.header)
+    check_epochs(parts, trace, problem)
     return parts.fitted(problem.dim, problem.shapes, problem.n_workers)
 
 
@@ -253,6 +258,8 @@ def _check_work(trace: Trace, work: Work) -> None:
         trace_work = parse_replay_parts("replay", trace.recipe, trace.header).work
     except AsgradError:
         return  # the trace's recipe has user-defined parts
+    if has_epochs(work) or has_epochs(trace_work):
+        return  # see `check_epochs`
     n = trace.n_workers
     requested = work.gradients(n)
     recorded = trace_work.gradients(n) if trace_work else np.ones(n, np.int16)
@@ -340,10 +347,19 @@ def _server_parts(parts: Parts) -> Parts:
     return replace(parts, work=None, encoder=encoder)
 
 
-def resolve_threads(caller: str, threads: int | None) -> int:
-    """Return the validated number of threads, which defaults to the number of CPUs."""
+def is_thread_safe(problems: Iterable[Problem], recipes: Iterable[Parts]) -> bool:
+    """Return False if replays call the user's Python code, which may keep state between calls."""
+    has_user_hooks = any(
+        isinstance(recipe.work, Estimator) and not is_builtin(type(recipe.work))
+        for recipe in recipes
+    )
+    return not has_user_hooks and all(problem.is_thread_safe for problem in problems)
+
+
+def resolve_threads(caller: str, threads: int | None, is_safe: bool = True) -> int:
+    """Return the validated number of threads; by default one per CPU, or 1 unless it `is_safe`."""
     if threads is None:
-        return cpu_count()
+        return cpu_count() if is_safe else 1
     return check_thread_count(caller, threads)
 
 

@@ -123,7 +123,7 @@ def advise(
         check_worker_count("advise", n_workers)
     if until_time is not None:
         until_time = check_positive("advise", "until_time", until_time)
-    threads = resolve_threads("advise", threads)
+    resolve_threads("advise", threads)  # only validates; the default depends on the problem
     grid = None if stepsizes is None else np.ravel(stepsizes).tolist()
     if grid == []:
         raise AsgradError("advise: stepsizes must contain at least one stepsize, or be omitted.")

@@ -127,6 +127,7 @@ def make_scenario(
         targets=targets,
         target_source="as given",
         baseline=baseline,
+        warnings=list(problem._caveats),
         is_target_requested=not (protocol.is_strict and settings.ranks_final_value),
         accuracy_data=without_test_set if math.isnan(start["test_loss"]) else "test",
     )

@@ -150,11 +150,15 @@ class BackendOptions:
                 )
 
     @contextmanager
-    def open(self) -> Iterator[ReplayBackend]:
-        """Yield the backend. With Ray, the connection to the cluster is open during the block."""
+    def open(self, is_thread_safe: bool = True) -> Iterator[ReplayBackend]:
+        """Yield the backend. With Ray, the connection to the cluster is open during the block.
+
+        Unless the replays' code `is_thread_safe`, the default is one thread. Ray tasks do not share
+        a process.
+        """
         threads = self.threads
         if self.on == "threads":
-            cores = resolve_threads(self.caller, threads)
+            cores = resolve_threads(self.caller, threads, is_thread_safe)
             yield ReplayBackend(cores, cores)
             return
         from asgrad.training.workers.ray.connection import connect, import_ray

@@ -12,6 +12,7 @@ from pathlib import Path
 from asgrad._compat.parameters import renamed_keywords
 from asgrad._utils.progress import Progress, progress_context
 from asgrad.errors import check_path
+from asgrad.experiments.comparison._edited_code import check_code_is_unchanged
 from asgrad.experiments.comparison._goal import inherit_goal
 from asgrad.experiments.comparison.backends import (
     BackendOptions,
@@ -56,6 +57,7 @@ def compare(
     evaluations: int | None = None,
     spacing: str | None = None,
     baseline: AnyRecipe | None = None,
+    validation: float | None = None,
     out: str | Path | None = None,
     overwrite: bool = False,
     resume: bool = False,
@@ -144,6 +146,9 @@ def compare(
     baseline : method, optional
         The one of `methods` over which speed-ups and differences are given. The default is "sync",
         or without it another synchronous method, such as "fedavg".
+    validation : float in (0, 1), optional
+        Tuning runs hold out this fraction of each worker's data, and measure the accuracy and the
+        test loss on it instead of on the test set. Reported runs train on all data.
     out : path, optional
         Folder to save the run in. Each replay is saved as soon as it ends.
     overwrite : bool
@@ -159,7 +164,8 @@ def compare(
     address : str, optional
         Address of a running Ray cluster, as in `Ray`. By default, a local instance is started.
     threads : int in [1, 10000], optional
-        Number of concurrent replays; by default one per core of the machine or the cluster.
+        Number of concurrent replays; by default one per core of the machine or the cluster. For a
+        problem or an estimator that you wrote in Python, the default on this machine is 1.
     progress : callable or bool, optional
         Called with the fraction of the work done since the last call. True shows a progress bar in
         a terminal or notebook.
@@ -209,6 +215,8 @@ def run_comparison(
     # Validate and plan.
     if writer and settings.evaluations is None:  # a resumed comparison keeps its evaluations
         settings = replace(settings, evaluations=writer.stored_identity.get("evaluations"))
+    if writer and settings.validation is None:
+        settings = replace(settings, validation=writer.stored_identity.get("validation"))
     if writer and settings.spacing is None:
         settings = replace(settings, spacing=writer.stored_identity.get("spacing"))
     if writer:
@@ -216,7 +224,7 @@ def run_comparison(
         settings = match_saved_tables(settings, writer.stored_identity, writer.target)
     phases = _Phases(progress)
     plan = make_plan(settings, writer.stored_requests if writer else {}, phases.advance_planning)
-    with backend_options.open() as backend:
+    with backend_options.open(plan.is_thread_safe) as backend:
         if not force and not (writer and writer.resume):  # saved results cost nothing
             check_cost(plan, backend)
 
@@ -228,6 +236,7 @@ def run_comparison(
         identity = plan.identity()
         if writer:
             writer.begin(identity, plan.requested(), digest_traces(plan, traces), settings)
+            check_code_is_unchanged(plan, writer, traces)
 
         # Tune.
         pool = backend.make_pool(plan, writer, progress and phases.advance_replays, force)
@@ -273,7 +282,7 @@ def _tune_and_draw(
     """Run the search, and meanwhile draw and return the figures that need only traces."""
     figures, pool = {}, tuner.pool
     with ThreadPoolExecutor(1) as background, pool.running(slots):
-        if writer:  # saving needs them, so compute them concurrently
+        if writer and tuner.plan.is_thread_safe:  # saving needs them, so compute them meanwhile
             background.submit(lambda: list(theory_inputs.values()))
         pool.start(tuner.search())
         if writer and writer.writes_report:

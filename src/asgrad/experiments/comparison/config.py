@@ -81,6 +81,13 @@ class CompareConfig(ProblemConfig):
         description="the method over which speed-ups are given (default: sync, or another "
         "synchronous method such as fedavg)",
     )
+    validation: float | None = Field(
+        None,
+        gt=0,
+        lt=1,
+        description="fraction of the training data that tuning holds out and uses in place of the "
+        "test set, such as 0.1",
+    )
     seeds: int | list[int] | None = Field(
         None,
         description="number of reporting seeds, or a list of seeds such as 5,7; a verdict needs 6 "

@@ -29,7 +29,8 @@ from asgrad.work import Estimator
 _MAX_SECONDS = 7200.0  # longer comparisons need force=True
 _LARGE_RUNS, _LONG_SECONDS = 5000, 600.0  # a comparison of this size is announced
 _TYPICAL_STEPSIZES = 10  # default grids are only known after the simulations
-_HOOK_SECONDS = 5e-5  # per job and stepsize of an estimator; threads do not shorten it
+_HOOK_SECONDS = 5e-5  # per gradient and stepsize of an estimator; threads do not shorten it
+_PILOT_JOBS = 500  # of a simulation that counts the gradients per job
 _MEASURABLE = 0.02  # seconds above which the fixed overhead of a replay is negligible
 _TRIALS = ((1, 2), (4, 1), (32, 1), (256, 1), (2048, 1))
 """Steps and repetitions of each timing trial. The first is repeated because it may compile."""
@@ -93,8 +94,8 @@ def check_cost(plan: ComparisonPlan, backend: ReplayBackend) -> None:
 def estimate_cost(plan: ComparisonPlan, backend: ReplayBackend) -> ComparisonCost | None:
     """Estimate the cost of the comparison `plan` on `backend`; None if a method never ends.
 
-    The number of jobs is extrapolated from the start of each simulation, and the time per job from
-    a few replayed gradients and evaluations. Memory is that of this process.
+    The number of jobs is extrapolated from the start of each simulation, and the time from a few
+    replayed gradients and evaluations. Memory is that of this process.
 
     Raises
     ------
@@ -102,11 +103,9 @@ def estimate_cost(plan: ComparisonPlan, backend: ReplayBackend) -> ComparisonCos
         If the table of evaluations alone exceeds the available memory.
     """
     first = next(iter(plan.problems.values()))
-    n_seeds, n_lanes = len(plan.seeds), max(plan.initial_grid(name).size for name in plan.problems)
-    n_runs = n_seeds * n_lanes  # of each method, at one stepsize
-    if plan.tuning_seeds:
-        n_reported = n_seeds if plan.user_grid is None else n_runs
-        n_runs = plan.n_tuning_runs + n_reported + plan.n_follow_up_runs
+    n_seeds = len(plan.seeds)
+    n_lanes = np.mean([_count_reported_stepsizes(plan.for_method(r)) for r in plan.recipes])
+    n_runs = plan.n_tuning_runs + math.ceil(n_seeds * n_lanes) + plan.n_follow_up_runs  # per method
     n_rows = n_runs * len(plan.recipes) * len(plan.problems)
     n_rows *= plan.horizon.max_evaluations
     check_memory("compare", f"{n_rows:.2g} evaluations", n_rows * _ROW_BYTES, _TABLE_HINT)
@@ -119,8 +118,7 @@ def estimate_cost(plan: ComparisonPlan, backend: ReplayBackend) -> ComparisonCos
                 recipe,
                 plan.sized_times(scenarios[0], recipe),
                 n_workers=first.n_workers,
-                steps=plan.horizon.steps,
-                until_time=plan.horizon.until_time,
+                **plan.horizon.limits,
                 seed=plan.seeds[0],
             )
             for recipe in plan.recipes
@@ -130,16 +128,40 @@ def estimate_cost(plan: ComparisonPlan, backend: ReplayBackend) -> ComparisonCos
             return None
         all_jobs += jobs
         # An upper bound: some gradients of dropped and canceled jobs are never computed.
-        runs_per_seed = n_runs / n_seeds
-        gradients += jobs * runs_per_seed * len(scenarios)
+        counts = [
+            cost.jobs * _count_job_gradients(plan, scenarios[0], recipe)
+            for recipe, cost in zip(plan.recipes, costs, strict=True)
+        ]
+        gradients += sum(counts) * n_runs * len(scenarios)
         seconds += n_seeds * sum(cost.seconds for cost in costs)
         for name in scenarios:
-            seconds += _replay_seconds(plan, name, jobs / n_seeds, n_runs) / backend.cores
-        for recipe, cost in zip(plan.recipes, costs, strict=True):
+            seconds += _replay_seconds(plan, name, sum(counts), n_runs) / backend.cores
+        for recipe, count in zip(plan.recipes, counts, strict=True):
             if isinstance(recipe.work, Estimator):
-                seconds += _HOOK_SECONDS * cost.jobs * n_runs * len(scenarios)
+                seconds += _HOOK_SECONDS * count * n_runs * len(scenarios)
         n_bytes += n_seeds * sum(cost.n_bytes for cost in costs)
     return ComparisonCost(all_jobs, gradients, seconds, n_bytes)
+
+
+def _count_reported_stepsizes(plan: ComparisonPlan) -> int:
+    """Return the number of stepsizes at which a method runs on the reporting seeds."""
+    if plan.tuning_seeds and plan.user_grid is None:
+        return 1
+    return max(plan.initial_grid(name).size for name in plan.problems)
+
+
+def _count_job_gradients(plan: ComparisonPlan, scenario: str, recipe: Recipe) -> float:
+    """Return the mean number of gradients in the first jobs of a run, which the method may set."""
+    if isinstance(recipe.method, Gossip):
+        return float(recipe.work.gradients(plan.n_workers).mean()) if recipe.work else 1.0
+    trace = simulate(
+        recipe,
+        plan.sized_times(scenario, recipe),
+        n_workers=plan.n_workers,
+        **plan.horizon.limits | {"jobs": max(_PILOT_JOBS, 10 * plan.n_workers)},
+        seed=plan.seeds[0],
+    )
+    return float(trace.jobs.work.mean()) if trace.jobs.work.size else 1.0
 
 
 def _replay_bytes(plan: ComparisonPlan, scenario: str) -> int:
@@ -161,10 +183,10 @@ def _replay_bytes(plan: ComparisonPlan, scenario: str) -> int:
     return max(map(recipe_bytes, plan.recipes))
 
 
-def _replay_seconds(plan: ComparisonPlan, scenario: str, n_jobs: float, n_runs: int) -> float:
-    """Estimate the CPU seconds of `n_runs` runs per method; one of each has `n_jobs` in all."""
+def _replay_seconds(plan: ComparisonPlan, scenario: str, n_gradients: float, n_runs: int) -> float:
+    """Estimate the CPU seconds of `n_runs` runs per method; one of each totals `n_gradients`."""
     problem = plan.problems[scenario]
-    grid = plan.initial_grid(scenario)
+    grid = plan.for_method(plan.recipes[0]).initial_grid(scenario)
     if plan.tuning_seeds and plan.user_grid is None:
         grid = grid[:2]  # most replays have one to three stepsizes
     job = _time_step(problem, grid, evaluates=False)
@@ -175,7 +197,7 @@ def _replay_seconds(plan: ComparisonPlan, scenario: str, n_jobs: float, n_runs: 
     n_tuning = plan.n_tuning_runs if plan.tuning_seeds else 0
     n_evaluations = len(plan.recipes) * plan.horizon.max_evaluations
     evaluating = n_evaluations * (n_tuning * sampled + (n_runs - n_tuning) * evaluation)
-    return n_runs * n_jobs * job + evaluating
+    return n_runs * n_gradients * job + evaluating
 
 
 def _time_step(problem: Problem, stepsizes: np.ndarray, *, evaluates: bool) -> float:

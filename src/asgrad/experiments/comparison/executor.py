@@ -64,6 +64,8 @@ class ReplayChunk(NamedTuple):
     """Whether such curves are shifted to end at the values of a full evaluation."""
     is_start: bool = False
     """Whether only the start of the trace is replayed, with dense evaluations."""
+    validation: float | None = None
+    """The fraction of the training data that takes the place of the test set."""
 
     @property
     def cost(self) -> float:
@@ -76,6 +78,12 @@ class ReplayChunk(NamedTuple):
 Search: TypeAlias = Iterator[Sequence["ReplayChunk | Search"]]
 RemoteReplay = Callable[[ReplayChunk, threading.Event], Result]
 """A function that runs a replay in another process, until the event is set."""
+
+
+def draw_problem(problem: Problem, seed: int, validation: float | None) -> Problem:
+    """Return `problem` as `seed` draws it, with the fraction `validation` held out."""
+    drawn = problem.redraw(seed) if seed else problem
+    return drawn._with_validation(validation) if validation else drawn
 
 
 def replay_chunk(
@@ -377,13 +385,13 @@ class ReplayPool:
             return result
         return replay_chunk(
             chunk,
-            self._redraw(self.problems[chunk.key.scenario], chunk.problem_seed),
+            self._redraw(self.problems[chunk.key.scenario], chunk.problem_seed, chunk.validation),
             shared,
             lambda fraction: self._report_progress(fraction * chunk.cost),
             self._stop,
         )
 
-    def _redraw(self, problem: Problem, seed: int) -> Problem:
+    def _redraw(self, problem: Problem, seed: int, validation: float | None = None) -> Problem:
         """Return `problem` as `seed` draws it; keep it while memory is plentiful.
 
         Data on a GPU is kept only while a replay uses it, because training needs that memory.
@@ -391,7 +399,7 @@ class ReplayPool:
         with self._lock:
             drawn = self._redrawn.get((id(problem), seed))
             if drawn is None:
-                drawn = problem.redraw(seed) if seed else problem
+                drawn = draw_problem(problem, seed, validation)
                 self._redrawn[id(problem), seed] = drawn
                 is_on_host = str(getattr(drawn, "device", "cpu")).startswith("cpu")
                 if is_on_host and available_memory() >= self._memory_reserve:

@@ -13,9 +13,10 @@ from typing import Any
 import numpy as np
 
 from asgrad.engine.replay.preparation import resolve_dtype
+from asgrad.engine.replay.replay import is_thread_safe
 from asgrad.errors import AsgradError
 from asgrad.experiments._statistics import LEVEL
-from asgrad.experiments.comparison.executor import N_TUNING_SAMPLES
+from asgrad.experiments.comparison.executor import N_TUNING_SAMPLES, draw_problem
 from asgrad.experiments.comparison.follow_up import STAGES, Stage
 from asgrad.experiments.comparison.horizon import Horizon
 from asgrad.experiments.comparison.initial_grid import BY_THEORY, grid_around
@@ -84,6 +85,17 @@ class ComparisonPlan:
     """Whether `max_extensions` applies to `method_grids` too."""
     goal: Mapping[str, Any] = field(default_factory=dict)
     """The arguments on what is ranked, which a resumed comparison inherits."""
+    validation: float | None = None
+    """The fraction of the training data that takes the place of the test set in tuning runs."""
+
+    def get_validation(self, seed: int) -> float | None:
+        """Return the fraction of the training data that the runs of `seed` hold out, if any."""
+        return self.validation if seed in self.tuning_seeds else None
+
+    def draw_problem(self, scenario: str, seed: int) -> Problem:
+        """Return the problem on which the runs of `seed` in `scenario` are replayed."""
+        problem_seed = seed if self.protocol.redraws else 0
+        return draw_problem(self.problems[scenario], problem_seed, self.get_validation(seed))
 
     def for_method(self, recipe: Recipe) -> ComparisonPlan:
         """Return the plan by which `recipe` is tuned: with its own stepsizes, if it has any."""
@@ -200,6 +212,11 @@ class ComparisonPlan:
             len(self.problems) * len(self.recipes) * (1 if self.tuning_seeds else len(self.seeds))
         )
 
+    @property
+    def is_thread_safe(self) -> bool:
+        """Whether several threads may call the problems and estimators at once."""
+        return is_thread_safe(self.problems.values(), self.recipes)
+
     def identity(self) -> dict[str, Any]:
         """Return the settings that must not change when the comparison is resumed."""
         times = {scenario: item.label for scenario, item in self.times.items()}
@@ -209,6 +226,7 @@ class ComparisonPlan:
             "times": times if times_differ else next(iter(times.values())),
             **describe_tables(self.times.values()),
             **self.horizon.to_dict(),
+            **({"validation": self.validation} if self.validation else {}),
             **{
                 f"{name} in {recipe.label}": text
                 for recipe in self.recipes

@@ -15,7 +15,7 @@ import numpy as np
 
 from asgrad.engine.replay import Interrupted, Result
 from asgrad.errors import AsgradError, describe_error
-from asgrad.experiments.comparison.executor import ReplayChunk, replay_chunk
+from asgrad.experiments.comparison.executor import ReplayChunk, draw_problem, replay_chunk
 from asgrad.problems import Problem
 from asgrad.training.workers.ray.environment import ActorEnvironment, explain_code_mismatch
 
@@ -88,7 +88,7 @@ def _replay_task(
             del _problems[next(iter(_problems))]
         _problems[key] = pickle.loads(problem.data)
     chunk: ReplayChunk = pickle.loads(payload.data)
-    drawn = _problems[key].redraw(chunk.problem_seed) if chunk.problem_seed else _problems[key]
+    drawn = draw_problem(_problems[key], chunk.problem_seed, chunk.validation)
     trace = dataclasses.replace(chunk.trace, recipe=chunk.recipe)  # traces are pickled without it
     return pickle.dumps(replay_chunk(chunk._replace(trace=trace), drawn))
 

@@ -90,6 +90,7 @@ class ComparisonSettings:
     spacing: str | None = None
     jobs: int | None = None
     baseline: AnyRecipe | None = None
+    validation: float | None = None
 
     @property
     def ranks_final_value(self) -> bool:

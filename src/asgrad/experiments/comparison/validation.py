@@ -32,6 +32,7 @@ from asgrad.experiments.comparison._goal import (
     make_scenario,
 )
 from asgrad.experiments.comparison._subsample import evaluate_model
+from asgrad.experiments.comparison._validation_data import apply_validation
 from asgrad.experiments.comparison.cost import check_size
 from asgrad.experiments.comparison.horizon import EVEN, Horizon
 from asgrad.experiments.comparison.initial_grid import (
@@ -117,7 +118,7 @@ def make_plan(
         describe(name, item, settings, rule, protocol, measured.get(name))
         for name, item in problems.items()
     ]
-    return ComparisonPlan(
+    plan = ComparisonPlan(
         problems=problems,
         times=paired,
         recipes=recipes,
@@ -137,6 +138,7 @@ def make_plan(
         extends_method_grids=settings.max_grid_extensions is not None,
         goal=describe_goal(settings, scenarios[0]),
     )
+    return apply_validation(plan, settings.validation)
 
 
 def _prepare_recipes(recipes: Sequence[Recipe], problems: Sequence[Problem]) -> None:

@@ -64,6 +64,7 @@ class SweepPlan:
     """The initial value of the metric in every scenario of every point."""
     notes: dict[str, None] = field(default_factory=dict)
     """Sentences that tell the user about automatic choices. The dict serves as an ordered set."""
+    is_thread_safe: bool = True
     _sizes: list[tuple[int, int, int, int]] = field(default_factory=list)
     _identities: dict[Point, dict[str, Any]] = field(default_factory=dict)
     _saved_requests: dict[Point, dict[str, Any]] = field(default_factory=dict)
@@ -91,6 +92,7 @@ class SweepPlan:
                     digests = partial(_simulate_digests, plan, force)
                     writer.check_point(point.settings, self._identities[point], digests)
             self.notes |= dict.fromkeys(n for item in plan.problems.values() for n in item.notes)
+            self.is_thread_safe &= plan.is_thread_safe
             self.targets.add(tuple(plan.scenarios[0].targets))
             self.starts += [scenario.start[plan.rule.metric_name] for scenario in plan.scenarios]
             n_stepsizes = 1 if plan.tuning_seeds else plan.protocol.grid_size

@@ -64,6 +64,7 @@ def sweep(
     evaluations: int | None = None,
     spacing: str | None = None,
     baseline: AnyRecipe | None = None,
+    validation: float | None = None,
     out: str | Path | None = None,
     overwrite: bool = False,
     resume: bool = False,
@@ -92,7 +93,7 @@ def sweep(
         given as a mapping from names.
     stepsizes, extra_stepsizes, max_grid_extensions, steps, until_time, window, evaluations
         As in `compare`.
-    seeds, seed, protocol, spacing, jobs, baseline
+    seeds, seed, protocol, spacing, jobs, baseline, validation
         As in `compare`.
     metric : str, optional
         The metric that the target refers to; by default that of the problem. If it is given without
@@ -183,7 +184,7 @@ def run_sweep(
     stored = writer.stored if writer else {}
     default = stored.get("target") if stored.get("measure") == plan.rule.metric_name else None
     target = plan.get_target(default)
-    with backend_options.open() as backend, bar as progress:
+    with backend_options.open(plan.is_thread_safe) as backend, bar as progress:
         if new and not force:
             plan.check_cost(new, backend)
         if writer:

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 from contextlib import AbstractContextManager, nullcontext
-from dataclasses import dataclass, field
+from copy import copy
+from dataclasses import dataclass, field, replace
+from functools import cached_property
 from typing import Any
 
 import numpy as np
@@ -11,6 +13,7 @@ import torch
 from torch import nn
 
 from asgrad.errors import AsgradError
+from asgrad.problems.torch._merged_chunks import MergedChunk, merge_chunks
 from asgrad.problems.torch.batch import Batch
 from asgrad.problems.torch.flat_module import (
     PREDICT,
@@ -23,10 +26,14 @@ from asgrad.problems.torch.flat_module import (
 from asgrad.problems.torch.global_rng import seed_global_rngs
 from asgrad.problems.torch.model_checks import channels_last
 from asgrad.problems.torch.replica import is_large
+from asgrad.problems.torch.sample_sources import TensorSource
 from asgrad.problems.torch.shards import ShardedData
 from asgrad.problems.torch.targets import IGNORE_INDEX, DecisionRule, get_logits
 
 _ChunkWeights = tuple[list[int], list[float]]
+_MIN_MERGED_SHARDS = 64
+_N_TRIAL_SHARDS = 128
+_TRIAL_TOLERANCE = 1e-6  # float32 rounding; a loss that is no plain mean differs by more
 
 
 @dataclass
@@ -58,6 +65,8 @@ class ModuleEvaluator:
         Number of leading targets of each sample that the loss never uses.
     use_channels_last : bool
         Whether images are converted to the channels-last format, which is faster on a CPU.
+    merges_shards : bool
+        Whether a chunk of the training data may span several shards; see `can_merge_shards`.
     weights_cache : dict
         Results of `get_chunk_weights`.
     """
@@ -73,6 +82,7 @@ class ModuleEvaluator:
     ignored: int | None = None
     n_unscored: int = 0
     use_channels_last: bool = False
+    merges_shards: bool = False
     weights_cache: dict[tuple[bool, int], _ChunkWeights] = field(default_factory=dict, repr=False)
 
     def objective(
@@ -152,6 +162,57 @@ class ModuleEvaluator:
             self.weights_cache[key] = counts, weights or [float(count) for count in counts]
         return self.weights_cache[key]
 
+    def can_merge_shards(self, flat: torch.Tensor) -> bool:
+        """Return True if there are many small shards, and chunks across them give the same f.
+
+        They do not if the module or the loss couples the samples of a batch. A trial on some shards
+        at the model `flat` finds the cases that no flag shows.
+        """
+        data = self.training
+        if type(data) is not ShardedData or type(data.source) is not TensorSource:
+            return False
+        is_weighted = self.ignored is not None or _has_class_weights(self.module.loss)
+        small = [rows for rows in data.evaluated if 2 * len(rows) <= self.chunk_size]
+        if is_weighted or self.updates_buffers or self.is_random or len(small) < _MIN_MERGED_SHARDS:
+            return False
+        sample = copy(data)
+        sample.evaluated = small[:: max(1, len(small) // _N_TRIAL_SHARDS)]
+        separate = replace(self, training=sample, merges_shards=False, weights_cache={})
+        merged = replace(separate, merges_shards=True)
+        if len(merged._merged_chunks) == len(sample.evaluated):
+            return False
+        expected = separate.objective(flat)[0]
+        return bool(abs(merged.objective(flat)[0] - expected) < _TRIAL_TOLERANCE * abs(expected))
+
+    @cached_property
+    def _merged_chunks(self) -> list[MergedChunk]:
+        return merge_chunks(self.training, self.chunk_size)
+
+    def _merged_mean(self, flat: torch.Tensor, mode: str) -> tuple[Any, Any]:
+        """Return what `_mean` does for all training data, from chunks that span shards."""
+        value: Any = 0.0
+        classes = self.classes if self.test is None else None
+        n_correct: Any = 0.0 if classes is not None else np.nan
+        for chunk in self._merged_chunks:
+            batch = self.training.source.take(chunk.rows)
+            loss, outputs = self._weigh_chunk(flat, batch, mode, None, chunk.loss_weight)
+            value = value + loss
+            if classes is not None:
+                correct = classes.mark_correct(get_logits(outputs), batch.targets, flat.ndim == 2)
+                n_correct = n_correct + as_array(correct) @ chunk.accuracy_weights
+        return value, n_correct / self.training.bounds[-1]
+
+    def _weigh_chunk(
+        self, flat: torch.Tensor, batch: Batch, mode: str, buffers: Buffers | None, weight: float
+    ) -> tuple[Any, Any]:
+        """Return `weight` times the loss of a chunk, and its outputs; accumulate its gradient."""
+        if self.use_channels_last and flat.ndim == 1:
+            batch = batch._replace(inputs=channels_last(batch.inputs))
+        losses, outputs = self._losses(flat, batch, mode, buffers)
+        if losses.requires_grad:
+            (losses * weight).sum().backward()
+        return weight * losses.detach().cpu().double().numpy(), outputs
+
     def _mean(
         self,
         flat: torch.Tensor,
@@ -165,6 +226,8 @@ class ModuleEvaluator:
         The training accuracy is skipped if there is test data. Gradients are accumulated per chunk,
         so only one chunk's activations are in memory.
         """
+        if self.merges_shards and rows is self.training and shard is None:
+            return self._merged_mean(flat, mode)
         value: Any = 0.0
         classes = self.classes if rows is (self.test or self.training) else None
         accuracy: Any = 0.0 if classes is not None else np.nan
@@ -177,14 +240,10 @@ class ModuleEvaluator:
             for k, batch in enumerate(rows.iter_chunks(i, self.chunk_size)):
                 if weights[k] == 0:  # all targets are ignored, so the loss is NaN
                     continue
-                if self.use_channels_last and not is_batched:
-                    batch = batch._replace(inputs=channels_last(batch.inputs))
-                with self.seeded(i, k):
-                    losses, outputs = self._losses(flat, batch, mode, buffers)
-                    weight = weights[k] / len(shards)
-                    if losses.requires_grad:  # checkpointed layers may draw again
-                        (losses * weight).sum().backward()
-                value = value + weight * losses.detach().cpu().double().numpy()
+                weight = weights[k] / len(shards)
+                with self.seeded(i, k):  # checkpointed layers may draw again in the backward pass
+                    loss, outputs = self._weigh_chunk(flat, batch, mode, buffers, weight)
+                value = value + loss
                 if classes is not None:
                     n_correct = n_correct + classes.count_correct(
                         get_logits(outputs), batch.targets, is_batched

@@ -83,6 +83,10 @@ class ProbedProblem(VectorizedProblem):
         needs_replica = is_large or module.isolates_eval or bool(drift.changing)
         self._supports_vmap = not needs_replica and supports_vmap(module, flat, batch)
         self._drift = drift
+        if not (needs_replica or module.is_large):
+            with suppress(Exception):  # a bad sample is reported by the first evaluation
+                evaluation = self._evaluation
+                evaluation.merges_shards = evaluation.can_merge_shards(perturb_zeros(flat))
         if "max_norm" in module.embedding_options:
             note = "max_norm rescales embeddings when they are looked up, not the stored weights"
             self.notes = (*self.notes, note)

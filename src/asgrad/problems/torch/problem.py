@@ -7,6 +7,7 @@ import os
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import AbstractContextManager
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from typing import Any, ClassVar
 
@@ -24,13 +25,15 @@ from asgrad.errors import (
     describe_error,
     pluralize,
     short_repr,
+    warn,
 )
 from asgrad.problems.base import NeededRange, Packed, Problem
 from asgrad.problems.datasets.dataset import Dataset, check_columns, check_order, get_column_names
 from asgrad.problems.initialization import make_x0
-from asgrad.problems.redrawing import DataOrigin
+from asgrad.problems.redrawing import DataOrigin, ModelOrigin, make_model_origin
 from asgrad.problems.split import normalize_split, warn_of_small_shards
 from asgrad.problems.split import split as split_rows
+from asgrad.problems.torch._building import ModuleBuilder, build_module, draw_parameters, is_builder
 from asgrad.problems.torch.argument_checks import (
     check_not_list_pair,
     check_sample_counts,
@@ -70,10 +73,11 @@ class TorchProblem(RedrawableProblem):
 
     Parameters
     ----------
-    module : torch.nn.Module
+    module : torch.nn.Module or callable
         Model, which is copied. Its trainable parameters must be all float32 or all float64. A tuple
         of inputs is passed as positional arguments, a dict as keyword arguments. uint8 images are
-        passed unchanged, or scaled to [0, 1] if the module rejects uint8.
+        passed unchanged, or scaled to [0, 1] if the module rejects uint8. A function without
+        arguments that builds the module is also accepted, and is called under `seed`.
     loss : callable
         Function loss(outputs, targets) that returns the mean over the batch as a scalar. A weighted
         mean is applied batch by batch, except for PyTorch's own losses with class weights, which
@@ -129,8 +133,12 @@ class TorchProblem(RedrawableProblem):
         Initial model; by default the module's parameters. A state_dict or its file (.pt,
         .safetensors), whose buffers are loaded too; "zeros", "ones" or "normal" (x_0 ~ N(0, I),
         drawn with `seed`); a .npy file; or an array of shape (dim,).
+    redraw_x0 : bool, optional
+        Whether each seed of a comparison draws its own trainable parameters; buffers and frozen
+        parameters stay. It is the default if `module` is a function and `x0` is omitted, and
+        otherwise requires x0="normal".
     seed : int >= 0
-        Seed of the split, of the evaluated samples and of a random `x0`.
+        Seed of the split, of the evaluated samples and of a random initial model.
 
     Raises
     ------
@@ -145,6 +153,7 @@ class TorchProblem(RedrawableProblem):
     mean of the chunk losses, weighted by chunk size. If the module treats samples independently,
     this equals the loss on all of them. BatchNorm normalizes each chunk separately, as it does a
     mini-batch. Test data are sampled and chunked in the same way. A mini-batch is never chunked.
+    With 64 or more small workers, chunks span several of them if a trial gives the same f.
 
     Buffers are not part of x. Every gradient starts from the module's initial buffers and discards
     changes. An evaluation carries them from chunk to chunk, in worker order, so running statistics
@@ -167,10 +176,11 @@ class TorchProblem(RedrawableProblem):
 
     name: ClassVar[str] = "torch"
     copies_model: ClassVar[bool] = True
+    is_thread_safe = True  # each thread has its own copy of the module
 
     def __init__(
         self,
-        module: torch.nn.Module,
+        module: torch.nn.Module | ModuleBuilder,
         loss: Callable[[Any, Any], torch.Tensor],
         data: Any,
         *,
@@ -188,6 +198,7 @@ class TorchProblem(RedrawableProblem):
         gradient_norm: bool = False,
         device: str = "cpu",
         x0: ArrayLike | Path | Mapping[str, torch.Tensor] | None = None,
+        redraw_x0: bool | None = None,
         seed: int = 0,
     ):
         split = normalize_split(split) if isinstance(split, str) else split
@@ -197,6 +208,8 @@ class TorchProblem(RedrawableProblem):
         check_not_list_pair("data", data)
         check_not_list_pair("test", test)
         state = x0 if is_state(x0) else None
+        build = module if is_builder(module) else None
+        module = build_module(build, seed) if build else module
         self._module = FlatModule(module, loss, state, autocast)
         warn_of_evaluation_mode(module)
         self.n_workers = count_workers(n_workers, data, split)
@@ -214,6 +227,7 @@ class TorchProblem(RedrawableProblem):
         self._x0 = None
         if state is None and not isinstance(x0, Mapping):
             self._x0 = make_x0("TorchProblem", x0, self.dim, seed)
+        self._model_origin = self._find_model_origin(build, redraw_x0, x0, seed)
         make_shards = self._make_iterable_shards if is_iterable(data) else self._make_shards
         training = make_shards(data, split, (alpha, equal), evaluation_rows, seed)
         test_data = self._read_test_data(test, data, training, evaluation_rows, seed)
@@ -224,6 +238,27 @@ class TorchProblem(RedrawableProblem):
             self._probe(old, choose_chunk_size=evaluation_batch is None)
         self._module.clear_replicas()
         self._module.free_memory()
+
+    def _find_model_origin(
+        self, build: ModuleBuilder | None, redraw_x0: bool | None, x0: object, seed: int
+    ) -> ModelOrigin | None:
+        """Return how other seeds draw their initial model, or None if they share this one."""
+        if redraw_x0 is None:
+            redraw_x0 = build is not None and x0 is None
+        if build is None or x0 is not None:
+            hint = "pass a function that builds the module, and no x0"
+            return make_model_origin("TorchProblem", redraw_x0, x0, self.dim, seed, hint)
+        if not check_flag("TorchProblem", "redraw_x0", redraw_x0):
+            return None
+        draw = partial(draw_parameters, build, self.shapes)
+        if np.array_equal(draw(seed + 1), self.x0):
+            warn(
+                "TorchProblem: the function builds the same parameters for every seed; create the "
+                "layers in it without setting a seed, or pass redraw_x0=False.",
+                stacklevel=3,
+            )
+            return None
+        return ModelOrigin(draw, seed)
 
     def _read_test_data(
         self, test: Any, data: Any, training: ShardedData, n_evaluated: int | None, seed: int
@@ -330,6 +365,7 @@ class TorchProblem(RedrawableProblem):
             "split": np.asarray(self._training.bounds),
             "data": self._training.source.fingerprint_inputs(),
             "test": None if test is None else test.source.fingerprint_inputs(),
+            **({"redraw_x0": self._model_origin.seed} if self._model_origin else {}),
         }
 
     @property
@@ -400,7 +436,7 @@ class TorchProblem(RedrawableProblem):
         if self.n_workers > 1 and self._training.is_shared:
             return self
         part = copy.copy(self)
-        part._origin = part._dropped = None
+        part._origin = part._dropped = part._model_origin = None
         part._training = self._training.for_worker(worker)
         part.serves_all = part._training is self._training
         part._evaluation = replace(self._evaluation, training=part._training, test=None)

@@ -5,17 +5,21 @@ from __future__ import annotations
 import copy
 from dataclasses import replace
 from functools import cached_property
-from typing import Self
+from typing import Any, Self, cast
 
 import numpy as np
 import torch
 
 from asgrad.errors import AsgradError, check_integer
+from asgrad.problems.base import Problem
 from asgrad.problems.redrawing import (
     DataOrigin,
+    ModelOrigin,
     copy_for_redraw,
     describe_redraw,
+    draw_validation,
     has_user_constructor,
+    redraw_model,
 )
 from asgrad.problems.torch.batch import get_tensors, map_tensors
 from asgrad.problems.torch.iterable import IterableShards
@@ -33,19 +37,28 @@ class RedrawableProblem(ProbedProblem):
     """None for iterable datasets and for one worker's part of a problem."""
     _dropped: _Source | None = None
     """The samples that were dropped to get equal shards, if any."""
+    _model_origin: ModelOrigin | None = None
+    """None unless every seed draws its own initial model."""
+    _validated: tuple[Any, float] | None = None
+    """After `_with_validation`: the original problem, and the fraction."""
     _n_evaluated: int | None
 
     def redraw(self, seed: int) -> Self:
         """Return the problem with its data drawn with the constructor's seed plus `seed`.
 
-        The module and the initial model are shared with this problem. See `Problem.redraw`.
+        The module is shared with this problem. See `Problem.redraw`.
         """
-        caller, origin = type(self).__name__, self._origin
-        check_integer(caller, "seed", seed, minimum=0)
+        check_integer(type(self).__name__, "seed", seed, minimum=0)
+        if self._validated:
+            original, fraction = self._validated
+            return cast(Self, original.redraw(seed)._with_validation(fraction))
+        return redraw_model(self._redraw_data(seed), self._model_origin, seed)
+
+    def _redraw_data(self, seed: int) -> Self:
+        origin = self._origin
         if seed == 0 or origin is None or not origin.is_random or has_user_constructor(self):
             return self
-        # BatchNorm cannot train on a single sample.
-        draw = origin.draw(caller, seed, min_size=2 if self._evaluation.updates_buffers else 1)
+        draw = origin.draw(type(self).__name__, seed, self._min_shard_size)
         test = self._evaluation.test.source if self._evaluation.test else None
         parts = self._training.source, self._dropped, None if draw.test is None else test
         stored = _concatenate([part.to_device(self.device) for part in parts if part is not None])
@@ -65,6 +78,29 @@ class RedrawableProblem(ProbedProblem):
             self._evaluation,
             training=clone._training,
             test=ShardedData(test, np.array([0, test.n_rows]), *evaluated) if test else None,
+            weights_cache={},
+        )
+        return clone
+
+    @property
+    def _min_shard_size(self) -> int:
+        """BatchNorm cannot train on a single sample."""
+        return 2 if self._evaluation.updates_buffers else 1
+
+    def _with_validation(self, fraction: float) -> Problem:
+        data = self._training
+        if isinstance(data, IterableShards):
+            return super()._with_validation(fraction)
+        seed = self._origin.seed if self._origin else 0
+        kept, held = draw_validation(self, data.bounds, fraction, seed, self._min_shard_size)
+        evaluated = self._n_evaluated, seed
+        clone = copy_for_redraw(self)
+        clone._validated = self, fraction
+        clone._training = ShardedData(data.source.ordered(kept.order), kept.bounds, *evaluated)
+        clone._evaluation = replace(
+            self._evaluation,
+            training=clone._training,
+            test=ShardedData(data.source.ordered(held), np.array([0, held.size]), *evaluated),
             weights_cache={},
         )
         return clone

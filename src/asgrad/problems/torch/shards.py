@@ -12,6 +12,7 @@ import torch
 
 from asgrad.errors import AsgradError
 from asgrad.kernels.random import Purpose, generator, stream_key
+from asgrad.problems.sampling import sample_epoch_batch
 from asgrad.problems.torch.batch import Batch
 from asgrad.problems.torch.global_rng import seed_global_rngs
 from asgrad.problems.torch.sample_sources import (
@@ -22,6 +23,23 @@ from asgrad.problems.torch.sample_sources import (
 )
 
 _MIN_CHUNK_SIZE = 16  # BatchNorm normalizes each chunk, and needs enough samples for that
+
+
+class EpochDraw(int):
+    """The index of a gradient whose minibatch belongs to a shuffled pass over the shard."""
+
+    key: int
+    """The key of the run's random stream, which determines the order of each pass."""
+    needs_pair: bool
+    """Whether a batch must have two samples, as for BatchNorm."""
+
+    def select_rows(self, worker: int, size: int, batch: int) -> np.ndarray:
+        """Return the indices of the minibatch in a worker's shard of `size` samples."""
+        rows = np.empty(batch, np.int64)
+        rows = rows[: sample_epoch_batch(self.key, worker, size, batch, int(self), rows)]
+        if rows.size == 1 < batch and self.needs_pair:
+            return np.append(rows, (rows + 1) % size)
+        return rows
 
 
 class ShardedData:
@@ -121,6 +139,8 @@ class ShardedData:
         first, end = self._get_range(worker)
         if not 0 < batch < end - first:
             return self.shard(worker)
+        if isinstance(draw, EpochDraw):
+            return self.source.take(first + draw.select_rows(worker, end - first, batch))
         rows = rng.choice(end - first, batch, replace=False)
         return buffer.take(rows, first) if buffer else self.source.take(first + rows)
 

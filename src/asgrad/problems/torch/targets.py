@@ -25,13 +25,15 @@ class DecisionRule(NamedTuple):
 
     def count_correct(self, outputs: torch.Tensor, targets: torch.Tensor, is_batched: bool) -> Any:
         """Count the correct predictions; per model along the first axis if `is_batched`."""
+        return self.mark_correct(outputs, targets, is_batched).sum(dim=-1).cpu().double().numpy()
+
+    def mark_correct(self, outputs: torch.Tensor, targets: torch.Tensor, is_batched: bool) -> Any:
+        """Return a mask of the correct predictions, with the samples along the last axis."""
         if self.threshold is None:
             labels = targets.argmax(-1) if targets.ndim > 1 else targets
-            correct = outputs.argmax(dim=-1) == labels
-        else:
-            per_sample = outputs.reshape(*outputs.shape[:is_batched], len(targets))
-            correct = (per_sample > self.threshold) == (targets.reshape(-1) == 1)
-        return correct.sum(dim=-1).cpu().double().numpy()
+            return outputs.argmax(dim=-1) == labels
+        per_sample = outputs.reshape(*outputs.shape[:is_batched], len(targets))
+        return (per_sample > self.threshold) == (targets.reshape(-1) == 1)
 
 
 class _OnCpu(TorchFunctionMode):  # type: ignore[misc]

@@ -17,6 +17,8 @@ import torch
 from torch.utils.flop_counter import FlopCounterMode
 
 from asgrad.errors import ArgumentTypeError, AsgradError, GradientError, describe_error, short_repr
+from asgrad.kernels._epochs import EPOCH_DRAWS
+from asgrad.kernels.random import job_stream
 from asgrad.problems.base import WHOLE, NeededRange, Problem, is_diverged
 from asgrad.problems.torch.batch import Batch, get_tensors, map_tensors
 from asgrad.problems.torch.change_detection import FIRST_CHECK, DriftMonitor
@@ -28,7 +30,7 @@ from asgrad.problems.torch.replica import ModuleReplica, backward, is_large
 from asgrad.problems.torch.reproducibility import reproducible_settings
 from asgrad.problems.torch.sample_sources import BatchBuffer, TensorSource
 from asgrad.problems.torch.sampling import BatchSampler
-from asgrad.problems.torch.shards import ShardedData
+from asgrad.problems.torch.shards import EpochDraw, ShardedData
 
 MEMORY_BUDGET = 1 << 26
 """Bytes available to models that are computed together; a single batch may exceed it."""
@@ -135,6 +137,27 @@ class VectorizedProblem(Problem):
             replica.next_check = 2 * replica.n_gradients
             return
         drift.check(self._module, replica, self._uses_global_rng)
+
+    def _gradient_kernel(
+        self,
+        values: np.ndarray,
+        indices: np.ndarray,
+        layout: np.ndarray,
+        x: np.ndarray,
+        worker: int,
+        draw: int,
+        key: int,
+        out: np.ndarray,
+        scratch: np.ndarray,
+        picks: np.ndarray,
+    ) -> None:
+        """Call `_compute_gradients`, with the order of the epoch if the draw belongs to one."""
+        index = int(draw)
+        if draw >= EPOCH_DRAWS:
+            index = EpochDraw(draw - EPOCH_DRAWS)
+            index.key = key
+            index.needs_pair = self._evaluation.updates_buffers  # type: ignore[attr-defined]
+        self._compute_gradients(x, int(worker), index, job_stream(key, worker, draw), out)
 
     def _compute_gradients(
         self, x: np.ndarray, worker: int, draw: int, stream: int, out: np.ndarray

@@ -1,0 +1,168 @@
+"""Detecting that the user's code was edited after a resumed comparison stored its results.
+
+A hash of the source would miss helper functions and global variables, and would reject an edited
+comment. A few stored runs are therefore computed again.
+"""
+
+from __future__ import annotations
+
+import re
+from ast import literal_eval
+from collections.abc import Iterator, Mapping
+from contextlib import suppress
+from dataclasses import replace
+from itertools import product
+
+import numpy as np
+
+from asgrad.engine.replay import Result, replay
+from asgrad.engine.replay.metrics import METRICS
+from asgrad.errors import AsgradError, warn
+from asgrad.experiments.comparison.horizon import Horizon
+from asgrad.experiments.comparison.lanes import Key
+from asgrad.experiments.comparison.plan import ComparisonPlan
+from asgrad.experiments.comparison.simulation import Simulator
+from asgrad.experiments.comparison.storage.writer import ComparisonWriter
+from asgrad.kernels import is_builtin
+from asgrad.problems.base import CompiledProblem, Problem
+from asgrad.recipes import Recipe
+from asgrad.trace import Trace
+
+_RUN_LABEL = re.compile(r"(?P<recipe>.+)@(?P<length>[\d.e+-]+)/(?P<evaluations>\d+)")
+_NUMBER = re.compile(r"(?<=[=:])-?(?:0|[1-9]\d*)(?:\.\d*)?(?:e[+-]?\d+)?")
+_ROUNDING = 100  # machine epsilons; other processors and batches sum in another order
+_AMPLIFICATION = 30  # an edit changes a curve this many times as much as rounding does
+_FLIPPED_SHARE = 0.01  # of the predictions, by rounding
+
+
+def check_code_is_unchanged(
+    plan: ComparisonPlan, writer: ComparisonWriter, traces: Mapping[Key, Trace]
+) -> None:
+    """Raise if a user-defined problem or recipe no longer gives the results that `writer` holds.
+
+    `traces` are those of the methods as they were given, on the reporting seeds.
+    """
+    simulator = Simulator(plan, force=True)
+    for suspects, key, recipe, horizon in _select_runs(plan, writer.cached):
+        problem = plan.draw_problem(key.scenario, key.seed)
+        if key in traces:
+            trace = traces[key]
+        else:
+            trace = simulator.get(key.scenario, recipe, key.seed, horizon)
+        if _has_changed(writer.cached[key], trace, problem, recipe):
+            raise AsgradError(
+                f"compare: cannot resume {writer.target}: the code of {' or '.join(suspects)} has "
+                f"changed, since {recipe.label} gives a different curve than in the stored run; "
+                "start again with overwrite=True (--overwrite), or choose another folder."
+            )
+
+
+def _select_runs(
+    plan: ComparisonPlan, stored: Mapping[Key, Result]
+) -> Iterator[tuple[list[str], Key, Recipe, Horizon]]:
+    """Yield a stored run for each user-defined problem and recipe, after the names of its code."""
+    for scenario, problem in plan.problems.items():
+        keys = [key for key in stored if key.scenario == scenario]
+        keys.sort(key=lambda key: (key.seed in plan.tuning_seeds, -stored[key].steps[-1]))
+        is_checked = isinstance(problem, CompiledProblem) and is_builtin(type(problem))
+        # A built-in recipe comes first, so that an edited problem is told from an edited method.
+        for given in sorted(plan.recipes, key=_name_user_code):
+            suspects = _name_user_code(given) + ([] if is_checked else ["the problem"])
+            if suspects and keys and (run := _find_run(plan, given, keys)):
+                yield suspects, *run
+                is_checked = True
+
+
+def _name_user_code(recipe: Recipe) -> list[str]:
+    """Return the class names of the components that are user-defined or hold a user's function."""
+    return [
+        type(component).__name__
+        for component in (recipe.named, recipe.method, *recipe.stages)
+        if component is not None
+        and (not is_builtin(type(component)) or any(map(callable, vars(component).values())))
+    ]
+
+
+def _find_run(
+    plan: ComparisonPlan, given: Recipe, keys: list[Key]
+) -> tuple[Key, Recipe, Horizon] | None:
+    """Return the first of `keys` that is a fully evaluated run of `given`, and its settings."""
+    names = [span.parameter for span in plan.get_parameters(keys[0].scenario, given).ranges]
+    tried = set()
+    for key in keys:
+        label = key.method
+        horizon = plan.horizon
+        if key.seed in plan.tuning_seeds and (match := _RUN_LABEL.fullmatch(label)):
+            label = match["recipe"]
+            horizon = replace(horizon, evaluations=int(match["evaluations"]))
+            if horizon.until_time:
+                horizon = replace(horizon, until_time=float(match["length"]))
+            if horizon.run_label(label) != key.method:
+                continue
+        if label not in tried and (recipe := _find_tuned(given, names, label)):
+            return key, recipe, horizon
+        tried.add(label)
+    return None
+
+
+def _find_tuned(given: Recipe, names: list[str], label: str) -> Recipe | None:
+    """Return `given` with those values of its tuned parameters `names` that give it `label`.
+
+    The label cannot be parsed, because a class that is defined in Python need not be registered.
+    """
+    numbers = map(literal_eval, set(_NUMBER.findall(label)))
+    for values in product([None, *numbers], repeat=len(names)):
+        recipe = given
+        with suppress(Exception):  # a user's class may reject the value of another parameter
+            for name, value in zip(names, values, strict=True):
+                recipe = recipe if value is None else recipe.with_parameter(name, value)
+            if recipe.label == label:
+                return recipe
+    return None
+
+
+def _has_changed(stored: Result, trace: Trace, problem: Problem, recipe: Recipe) -> bool:
+    """Return True if the best curve of `stored` differs from its replay by more than rounding."""
+    steps, index = np.unique(stored.steps, return_inverse=True)
+    if steps[-1] > trace.n_steps:
+        return True
+    lane = np.argsort(stored.loss[-1])[0]
+    metrics = [name for name in METRICS if np.isfinite(getattr(stored, name)[0, lane])]
+    expected = np.array([getattr(stored, name)[:, lane] for name in metrics], ndmin=2)
+
+    def compute(factor: float) -> np.ndarray:
+        result = replay(
+            trace,
+            problem,
+            factor * stored.stepsizes[lane],
+            seeds=int(stored.seeds[lane]),
+            recipe=recipe,
+            evaluations=steps.tolist(),
+            force=True,
+        )
+        return np.array([getattr(result, name)[index, 0] for name in metrics], ndmin=2)
+
+    rounding = _ROUNDING * float(np.finfo(problem.dtype).eps)
+    progress = np.fmax.accumulate(np.abs(expected - expected[:, :1]), axis=1)
+    tolerance = rounding**0.5 * progress + rounding * np.abs(expected[:, :1])
+    if "accuracy" in metrics:
+        tolerance[metrics.index("accuracy")] += _FLIPPED_SHARE
+    fresh = compute(1)
+    error = _measure_gap(fresh, expected)
+    if (error <= tolerance).all():
+        return False
+    if (_measure_gap(fresh, compute(1)) > tolerance).any():
+        warn(
+            f"compare: two runs of {recipe.label} with one seed differ, so resuming cannot notice "
+            "edited code; take all randomness from rng."
+        )
+        return False
+    # Large stepsizes can amplify rounding errors without bound.
+    sensitivity = np.maximum.accumulate(_measure_gap(fresh, compute(1 - rounding)), axis=1)
+    return bool((error > tolerance + _AMPLIFICATION * sensitivity).any())
+
+
+def _measure_gap(curves: np.ndarray, others: np.ndarray) -> np.ndarray:
+    """Return the absolute differences: 0 where both have diverged, and infinity where one has."""
+    gap = np.abs(np.nan_to_num(curves, posinf=0) - np.nan_to_num(others, posinf=0))
+    return np.where(np.isfinite(curves) == np.isfinite(others), gap, np.inf)
