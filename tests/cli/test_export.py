@@ -39,6 +39,13 @@ def test_width_and_math(comparison, tmp_path):
     assert r"Ours $\tau$" in (tmp_path / "table.tex").read_text()
 
 
+def test_spread(comparison, tmp_path):
+    assert (
+        asgrad("export", comparison, "--spread", "std", "--out", tmp_path / "a.md").returncode == 0
+    )
+    assert "mean ± standard deviation" in (tmp_path / "a.md").read_text("utf-8")
+
+
 def test_other_file_is_replaced_only_on_request(comparison, tmp_path):
     (path := tmp_path / "a.tex").write_text("mine")
     assert "--overwrite" in get_error("export", comparison, "--out", path)
@@ -55,6 +62,8 @@ def test_other_file_is_replaced_only_on_request(comparison, tmp_path):
         (["--label", "Ours"], "METHOD=LABEL"),
         (["--format", "tex", "--x", "step"], "only to figures"),
         (["--format", "md", "--width", "3"], "--width applies only to figures"),
+        (["--spread", "std"], "only to tex and md"),
+        (["--format", "md", "--spread", "sem"], "unknown spread 'sem'"),
         (["--width", "397"], "from 2 to 20 inches"),
         (["--math", "--label", "ace=$x"], "pair of $"),
     ],

@@ -36,7 +36,7 @@ def common_curves(
         The stepsize whose curves are returned.
     measure : str
         Name of the metric, such as "loss".
-    abscissa : {"steps", "times", "gradients"}
+    abscissa : {"steps", "times", "gradients", "jobs"}
         The horizontal axis.
 
     Returns

@@ -44,12 +44,19 @@ def export(
             "sustained_time_to_target (default: the run's metric)."
         ),
     ] = None,
+    spread: Annotated[
+        str | None,
+        typer.Option(
+            help="How a table summarizes the seeds: range for the median and range (default), or "
+            "std for the mean and standard deviation."
+        ),
+    ] = None,
     x: Annotated[
         str | None,
         typer.Option(
             "--x",
-            help="The figure's x-axis: time, step or gradients, or a varied setting of a sweep "
-            "(default: time, or the first varied setting).",
+            help="The figure's x-axis: time, step, gradients or jobs (client trips), or a varied "
+            "setting of a sweep (default: time, or the first varied setting).",
         ),
     ] = None,
     width: Annotated[
@@ -75,8 +82,17 @@ def export(
 
     methods = [method for text in methods or () for method in parse_specs("methods", text)]
     path = export_run(
-        run, form, out, methods=methods, labels=labels, metric=metric, x=x, overwrite=overwrite,
-        width=width, math=math,
-    )  # fmt: skip
+        run,
+        form,
+        out,
+        methods=methods,
+        labels=labels,
+        metric=metric,
+        x=x,
+        overwrite=overwrite,
+        width=width,
+        math=math,
+        spread=spread,
+    )
     reporter.record(run=run, file=path)
     print(f"Exported: {path}")

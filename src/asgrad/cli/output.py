@@ -169,7 +169,7 @@ def print_comparison_tables(reporter: Reporter, comparison: Comparison) -> None:
             "name": scenario.name,
             "problem": scenario.problem,
             "targets": scenario.targets,
-            **_verdict_to_json(ranking),
+            **_verdict_to_json(ranking, [lines[scenario.name, m] for m in ranking.outcomes]),
             "redraw_note": scenario.redraw_note,
             "results": [
                 {
@@ -194,19 +194,30 @@ def print_comparison_tables(reporter: Reporter, comparison: Comparison) -> None:
     print_comparison(console, comparison, verbose=reporter.verbose)
 
 
-def _verdict_to_json(ranking: Ranking) -> dict[str, object]:
-    """Return the JSON entries of one scenario's verdict."""
+def _verdict_to_json(ranking: Ranking, summaries: Sequence[MethodSummary]) -> dict[str, object]:
+    """Return the JSON entries of one scenario's verdict, and the remarks on its methods."""
+    from asgrad.experiments.comparison.views._remarks import list_remarks
+    from asgrad.experiments.comparison.views.labels import get_accuracy_name, get_scenario
+
+    distinct = [s for s in summaries if ranking.outcomes[s.method].same_as not in ranking.outcomes]
     return {
         "ranked_by": ranking.criterion,
         "n_seeds": ranking.n_seeds,
         "winner": ranking.winner,
         "unbeaten": ranking.unbeaten,
         "conclusion": ranking.sentences(),
+        "remarks": list_remarks(ranking, distinct),
+        "baseline": ranking.baseline if ranking.baseline in ranking.outcomes else None,
+        "accuracy_name": get_accuracy_name(get_scenario(ranking)),
     }
 
 
 def _method_to_json(ranking: Ranking, summary: MethodSummary) -> dict[str, object]:
-    """Return the JSON entries of one method's settings and its speed-up over `sync`."""
+    """Return the JSON entries of one method's settings, and how it compares with the baseline."""
+    from asgrad.experiments.comparison.views._differences import get_reference
+
+    reference = get_reference(ranking)
+    difference = ranking.difference(summary.method, reference)
     outcome = ranking.outcomes[summary.method]
     speedup = ranking.speedup(summary.method)
     return {
@@ -224,6 +235,12 @@ def _method_to_json(ranking: Ranking, summary: MethodSummary) -> dict[str, objec
         "speedup_interval": speedup and speedup.interval,
         "verdict": speedup and speedup.verdict,
         "equal_within": speedup and speedup.equal_within,
+        "median_time": outcome.median_time,
+        "median_final": outcome.spread(outcome.measure.name)[0],
+        "difference": difference and difference.value,
+        "difference_interval": difference and difference.interval,
+        "difference_to": difference and reference,
+        "difference_verdict": difference and difference.verdict,
     }
 
 
@@ -242,7 +259,7 @@ def print_sweep_tables(reporter: Reporter, sweep: Sweep) -> None:
                     "settings": first.settings,
                     "name": first.scenario.name,
                     "target": first.target,
-                    **_verdict_to_json(ranking),
+                    **_verdict_to_json(ranking, selection.summaries(outcomes)),
                     "redraw_note": first.scenario.redraw_note,
                     "results": [_method_to_json(ranking, selection.summary(o)) for o in outcomes],
                 }

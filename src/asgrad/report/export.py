@@ -18,7 +18,7 @@ from asgrad._utils.shell import quoted
 from asgrad.errors import AsgradError, check_choice, describe_error, short_repr, warn
 from asgrad.experiments.comparison.result import Comparison
 from asgrad.experiments.comparison.storage.files import is_comparison
-from asgrad.experiments.comparison.views.method_selection import MethodSelection
+from asgrad.experiments.comparison.views.method_selection import RANGE, MethodSelection
 from asgrad.experiments.comparison.views.publishable import make_figure, make_table
 from asgrad.experiments.sweeps.result import Sweep
 
@@ -39,6 +39,7 @@ def export_run(
     overwrite: bool,
     width: float | None = None,
     math: bool = False,
+    spread: str | None = None,
 ) -> Path:
     """Write a figure or table of the run in `folder` and return its path.
 
@@ -51,10 +52,15 @@ def export_run(
             raise AsgradError(
                 f"export: {option} applies only to figures, got --format {form}; omit it."
             )
+    if spread is not None and form not in ("tex", "md"):
+        raise AsgradError(
+            f"export: --spread applies only to tex and md tables, got --format {form}; omit it."
+        )
     if (folder / VERDICTS).is_file() and not is_comparison(folder):
-        if methods or labels or metric:
+        if methods or labels or metric or spread:
             raise AsgradError(
-                f"export: {folder} holds no comparison; omit --methods, --label and --metric."
+                f"export: {folder} holds no comparison; omit --methods, --label, --metric and "
+                "--spread."
             )
         _write(path, _format_verdicts(folder, form).encode(), overwrite)
         return path
@@ -76,7 +82,7 @@ def export_run(
         )
         _write(path, image.getvalue(), overwrite)
     else:
-        table = make_table("export", run, selection, form, math=math)
+        table = make_table("export", run, selection, form, math=math, spread=spread or RANGE)
         _write(path, table.encode(errors="replace"), overwrite)
     return path
 

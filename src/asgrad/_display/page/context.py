@@ -14,7 +14,7 @@ from asgrad._display.page.components import Section
 from asgrad._display.page.paper_results import PaperResults
 from asgrad._display.styles import line_styles
 from asgrad.engine.replay import Result
-from asgrad.engine.replay.metrics import Metric
+from asgrad.engine.replay.metrics import METRICS, Metric
 from asgrad.theorems.formulas import AnyRun
 from asgrad.theory.bound_inputs import TheoryInputs
 from asgrad.trace import Trace
@@ -47,6 +47,8 @@ class ScenarioCurves:
     """The recipes whose parameter was tuned for this scenario, as objects or labels, by method."""
     bound_runs: Mapping[str, list[Result]] = field(default_factory=dict)
     """If each seed redraws the data, the runs on the data that `theory` describes, by method."""
+    metrics: Mapping[str, Metric] = field(default_factory=METRICS.copy)
+    """Each metric with the words and digits of this scenario, by name."""
 
 
 @dataclass(frozen=True)

@@ -40,8 +40,7 @@ def test_edge_warning_names_the_curve():
     problem = ag.problems.Tridiagonal(4, n_workers=3, noise=0.01)
     options = {"until_time": 30, "seeds": 1, "stepsizes": [0.01, 0.02], "progress": False}
     result = ag.sweep(problem, "linear", None, vary={"methods": LABELS}, **options)
-    (warning,) = MethodSelection.from_run("test", result).edge_warnings()
-    assert "the largest tried (Rennala SGD)" in warning
+    assert "the largest tried (Rennala SGD)" in result.to_markdown()
 
 
 def test_varied_list_of_methods_gets_a_numeric_axis():

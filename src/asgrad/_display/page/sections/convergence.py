@@ -37,14 +37,18 @@ _N_COLUMNS = 8  # columns of the data table
 def convergence_section(context: ReportContext) -> Section | None:
     """Return the convergence charts: medians over seeds, with bands."""
     scenarios = [curves for curves in context.curves if curves.runs]
-    first = [curves.measure for curves in scenarios[:1]]
+    first = [METRICS[curves.measure.name] for curves in scenarios[:1]]
     measures = [*first, *(m for m in METRICS.values() if m not in first)]
     measures = [m for m in measures if any(_has_metric(curves, m) for curves in scenarios)]
     if not measures:  # evaluations by Flower clients may report none of the metrics
         return None
+    symbols = {
+        m.name: " or ".join(dict.fromkeys(curves.metrics[m.name].symbol for curves in scenarios))
+        for m in measures
+    }
     switches = [
         Switch("axis", "x-axis", {"times": "time", "steps": "step", "gradients": "gradients"}),
-        Switch("measure", "metric", {m.name: m.symbol for m in measures}),
+        Switch("measure", "metric", symbols),
         Switch(SCALE, "scale", {"": "auto", "log": "log", "linear": "linear"}),
     ]
     max_points = max(_POINTS // sum(len(curves.runs) for curves in scenarios), 20)
@@ -54,7 +58,7 @@ def convergence_section(context: ReportContext) -> Section | None:
             {
                 f"{axis} {metric.name}": _make_view(context, curves, axis, metric, max_points)
                 for axis in AXIS_LABELS
-                for metric in measures
+                for metric in (curves.metrics[measure.name] for measure in measures)
             },
             zooms=True,
         )
@@ -93,7 +97,8 @@ def _share_scale(views: list[ChartView], axis: str, metric: Metric) -> None:
         if shown.size
     }
     for figure in figures:
-        figure["layout"]["yaxis"] = _make_layout(axis, metric, values)["yaxis"]
+        title = figure["layout"]["yaxis"]["title"]
+        figure["layout"]["yaxis"] = _make_layout(axis, metric, values)["yaxis"] | {"title": title}
         figure["extents"] = extents
 
 
@@ -143,7 +148,7 @@ def _make_view(
         data += _method_traces(method, context.styles[method], *drawn, banded=len(runs) > 1)
     medians = np.concatenate([median for _, median, _, _ in lines.values()])
     layout = _make_layout(axis, metric, medians)
-    if metric == curves.measure:
+    if metric.name == curves.measure.name:
         layout["shapes"] = [_make_target_line(target, metric) for target in curves.targets]
     by = AXIS_LABELS[axis].partition(" (")[0]
     alt = f"Line chart of {len(lines)} methods: {metric.words} by {by}. {curves.title}."

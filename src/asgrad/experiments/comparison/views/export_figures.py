@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
@@ -11,7 +12,7 @@ from asgrad._display.curves import AXIS_LABELS, common_curves, seed_band
 from asgrad._display.formulas import wrap
 from asgrad._display.labels import axis_label
 from asgrad._display.styles import line_styles
-from asgrad.engine.replay.metrics import METRICS
+from asgrad.engine.replay import Result
 from asgrad.errors import AsgradError, check_choice, short_repr
 from asgrad.experiments.comparison.outcomes import Outcome
 from asgrad.experiments.comparison.records import ComparisonLike
@@ -22,14 +23,15 @@ from asgrad.experiments.comparison.views.canvas import (
     format_y_axis,
 )
 from asgrad.experiments.comparison.views.export_tables import target_heading
-from asgrad.experiments.comparison.views.labels import is_bold, outcome_text
+from asgrad.experiments.comparison.views.labels import get_shown_targets, is_bold, outcome_text
 from asgrad.experiments.comparison.views.method_selection import MethodSelection
 
 if TYPE_CHECKING:
     from matplotlib.axes import Axes
     from matplotlib.figure import Figure
 
-_X_AXES = {"time": "times", "step": "steps", "gradients": "gradients"}
+_X_AXES = {"time": "times", "step": "steps", "gradients": "gradients", "jobs": "jobs"}
+_X_LABELS = AXIS_LABELS | {"jobs": "client trips"}
 _GRAY = "#555555"
 
 
@@ -37,7 +39,7 @@ def plot_curves(run: ComparisonLike, selection: MethodSelection, options: Figure
     """Plot the median curve of each method, with a band over seeds and a panel per scenario."""
     x = "time" if options.x is None else options.x
     abscissa = x if x in _X_AXES.values() else _X_AXES[check_choice("x", x, _X_AXES)]
-    metric = METRICS[selection.metric]
+    metric = selection.get_metric(selection.metric)
     canvas = Canvas([scenario.label for scenario in run.scenarios], options)
     drawn = []
     for i, scenario in enumerate(run.scenarios):
@@ -52,6 +54,8 @@ def plot_curves(run: ComparisonLike, selection: MethodSelection, options: Figure
             if n_diverged := sum(map(math.isnan, outcome.values(metric.name))):
                 diverged.append(f"{selection.labels[method]} ({n_diverged}/{len(outcome.seeds)})")
             runs = run.runs(scenario.name, method)
+            if abscissa == "jobs":
+                runs = [_with_jobs(run, outcome, result) for result in runs]
             grid, curves = common_curves(runs, outcome.stepsize, metric.name, abscissa)
             drawn.append(np.median(curves, axis=0))
             stride = max(grid.size // 6, 1)  # markers are staggered, so that none hides another
@@ -66,7 +70,7 @@ def plot_curves(run: ComparisonLike, selection: MethodSelection, options: Figure
                 0.98, 0.98, note, ha="right", va="top", color=_GRAY, transform=axes.transAxes,
                 **canvas.font,
             )  # fmt: skip
-        for target in scenario.targets if metric == run.rule.metric else ():
+        for target in get_shown_targets(scenario) if metric.name == run.rule.metric_name else ():
             style: dict[str, Any] = {"color": _GRAY, "linewidth": 0.6, "zorder": 1}
             canvas.handles.pop(("", "target"), None)  # one legend entry, after the methods
             label = "target" if canvas.is_new or (i, target) == (0, scenario.targets[0]) else None
@@ -78,7 +82,22 @@ def plot_curves(run: ComparisonLike, selection: MethodSelection, options: Figure
         axes.set_yscale("log" if is_log else "linear")
         axes.set_xlim(left=0)
         format_y_axis(axes, metric.name)
-    return canvas.finish(AXIS_LABELS[abscissa], axis_label(metric))
+    return canvas.finish(_X_LABELS[abscissa], axis_label(metric))
+
+
+def _with_jobs(run: ComparisonLike, outcome: Outcome, result: Result) -> Result:
+    """Return `result` with its numbers of jobs, which releases up to 0.3.0 did not store."""
+    from asgrad.engine.replay.plan import count_jobs
+
+    if result.jobs is not None:
+        return result
+    trace = run.trace(outcome.scenario.name, outcome.method, int(result.seeds[0]))
+    if trace is None:
+        raise AsgradError(
+            "plot: x='jobs' needs the jobs of every scenario, but an earlier release stored none "
+            f"for {outcome.scenario.label!r}; use x='gradients', or repeat the comparison."
+        )
+    return replace(result, jobs=count_jobs(trace, result.steps))
 
 
 def plot_times(selection: MethodSelection, options: FigureOptions) -> Figure:
@@ -99,7 +118,7 @@ def plot_times(selection: MethodSelection, options: FigureOptions) -> Figure:
     canvas = Canvas(titles, options, min_width=2.7, height=0.8 + 0.3 * len(selection.labels))
     if canvas.is_overlaid:
         raise AsgradError(f"plot: ax must hold {len(titles)} Axes, one per scenario, got 1.")
-    times = [time for group in groups for outcome in group for time in outcome.times]
+    times = [time for group in groups for outcome in group for time in outcome.all_times]
     limit = 1.05 * max(filter(math.isfinite, times), default=0.0) or 1.0
     styles = line_styles(selection.all_methods)
     n_chars = max(canvas.line_length // 2 + 1, 12)

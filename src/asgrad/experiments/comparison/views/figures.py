@@ -17,7 +17,7 @@ from asgrad._display.trace_figures import (
     plot_delays,
 )
 from asgrad.experiments.comparison.records import ComparisonLike, first_seeds
-from asgrad.experiments.comparison.views.labels import scenario_title
+from asgrad.experiments.comparison.views.labels import get_shown_targets, scenario_title
 from asgrad.experiments.comparison.views.summary_figure import summary_figure
 from asgrad.trace import Trace
 
@@ -119,7 +119,7 @@ def convergence(comparison: ComparisonLike) -> Figure:
             for axes in (by_step, by_time):
                 placement = {"ha": "center", "transform": axes.transAxes}
                 axes.text(0.5, 0.5, "Every method diverged at every stepsize.", **placement)
-        for i, target in enumerate(scenario.targets):
+        for i, target in enumerate(get_shown_targets(scenario)):
             by_time.axhline(target, color="#777777", linewidth=0.8)
             by_time.annotate(
                 "target" if len(scenario.targets) == 1 else f"target {i + 1}", (1.01, target),
@@ -130,7 +130,7 @@ def convergence(comparison: ComparisonLike) -> Figure:
         title = literal_text(scenario_title(comparison, scenario), 115)
         by_step.set_title(f"{title}\nby step", fontsize=10, loc="left")
         by_time.set_title("by time", fontsize=10, loc="left")
-        by_step.set(xlabel="server step", ylabel=axis_label(metric))
+        by_step.set(xlabel="server step", ylabel=axis_label(scenario.get_metric(metric.name)))
         set_count_axis(by_step, 1.0)
         by_time.set(xlabel="time (s)")
         drawn = [np.ravel(line.get_ydata()) for line in by_time.lines]

@@ -6,13 +6,17 @@ import math
 from collections.abc import Sequence
 from contextlib import suppress
 
-from asgrad._display.formatting import abbreviate
+from asgrad._display.formatting import abbreviate, format_significant
 from asgrad._display.labels import capitalize
 from asgrad.engine.replay.metrics import Metric
 from asgrad.errors import AsgradError, pluralize, sanitize_name
 from asgrad.experiments.comparison.horizon import Horizon
 from asgrad.experiments.comparison.records import ComparisonLike, Scenario
-from asgrad.experiments.comparison.views.labels import scenario_settings
+from asgrad.experiments.comparison.views.labels import (
+    get_shared_metric,
+    get_shown_targets,
+    scenario_settings,
+)
 from asgrad.times import Fixed, Stragglers, parse_times
 
 _MAX_LENGTH = 200  # characters of a sentence that contains a user's text
@@ -28,7 +32,7 @@ def describe_setting(comparison: ComparisonLike, *, by_scenario: bool = True) ->
 def split_settings(comparisons: Sequence[ComparisonLike]) -> tuple[str, list[str]]:
     """Return the problem with the settings that all scenarios share, and each scenario's others.
 
-    The others are omitted for the comparisons of a sweep, whose tables list them.
+    Settings that differ between the points of a sweep are omitted, because its tables list them.
     """
     pairs = [
         (scenario.label, scenario_settings(comparison, scenario).split(", "))
@@ -38,8 +42,15 @@ def split_settings(comparisons: Sequence[ComparisonLike]) -> tuple[str, list[str
     problems = dict.fromkeys(parts[0] for _, parts in pairs)
     shared = [part for part in pairs[0][1][1:] if all(part in parts for _, parts in pairs)]
     others = []
-    for label, parts in pairs if len(comparisons) == 1 else ():
-        own = [part for part in parts[len(problems) == 1 :] if part not in (*shared, label)]
+    for label, parts in dict(pairs).items():
+        named = label.replace(" ", "").replace("alpha", "α")
+        own = [
+            part
+            for part in parts[len(problems) == 1 :]
+            if part not in shared
+            and part.replace(" ", "") != named
+            and all(part in at_point for name, at_point in pairs if name == label)
+        ]
         if own:
             others.append(f"{label}: {', '.join(own)}")
     return ", ".join([" or ".join(problems), *shared]), others
@@ -80,10 +91,12 @@ def _describe_stragglers(times: Stragglers, n_workers: int) -> str:
 
 def describe_goal(comparison: ComparisonLike) -> list[str]:
     """Return sentences on the metric, the first target, the budget and what is ranked."""
-    metric = comparison.rule.metric
+    metric = get_shared_metric(comparison.scenarios, comparison.rule.metric_name)
     words = metric_words(metric)
-    budget = _describe_budget(comparison.horizon)
-    scenarios = [scenario for scenario in comparison.scenarios if scenario.targets]
+    budget = describe_budget(comparison.horizon)
+    scenarios = [scenario for scenario in comparison.scenarios if get_shown_targets(scenario)]
+    if not any(scenario.is_target_requested for scenario in comparison.scenarios):
+        return [f"Metric: final {words}, after {budget}."]
     if not scenarios:
         return [f"Metric: {words} after {budget}, without a target."]
     starts = [_format_value(metric, scenario.start[metric.name]) for scenario in scenarios]
@@ -114,13 +127,15 @@ def _list_by_scenario(
     return " or ".join(f"{text} ({scenario.label})" for text, scenario in pairs)
 
 
-def _describe_budget(horizon: Horizon) -> str:
+def describe_budget(horizon: Horizon, unit: str = "simulated seconds") -> str:
     """Return the length of a run, such as "600 simulated seconds"."""
     limits = []
     if horizon.until_time is not None:
-        limits.append(f"{horizon.until_time:g} simulated seconds")
+        limits.append(f"{horizon.until_time:g} {unit}")
     if horizon.steps is not None:
         limits.append(pluralize(horizon.steps, "step"))
+    if horizon.jobs is not None:
+        limits.append(pluralize(horizon.jobs, "client trip"))
     return " or ".join(limits)
 
 
@@ -128,7 +143,6 @@ def _format_value(metric: Metric, value: float) -> str:
     """Return a value of `metric` to three digits, as in a target: 2.30, 0.80 or 0.0591."""
     if metric.name == "accuracy" or not math.isfinite(value):
         return metric.text(value)
-    rounded = float(f"{value:.3g}")
-    return (
-        f"{rounded:.2f}" if abs(rounded) < 10 and round(rounded, 2) == rounded else f"{rounded:g}"
-    )
+    text = format_significant(value, 3 + metric.extra_digits)
+    rounded = float(text)
+    return f"{rounded:.2f}" if abs(rounded) < 10 and round(rounded, 2) == rounded else text

@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import math
+import statistics
 from collections.abc import Callable, Sequence
+from dataclasses import replace
 
-from asgrad._display.formatting import NOT_REACHED, format_seconds
-from asgrad._display.labels import capitalize, with_settings
-from asgrad.engine.replay.metrics import METRICS
-from asgrad.errors import sanitize_name
+from asgrad._display.formatting import NOT_REACHED, format_seconds, format_significant
+from asgrad._display.labels import capitalize, round_parameters, with_settings
+from asgrad.engine.replay.metrics import Metric
+from asgrad.errors import pluralize, sanitize_name
 from asgrad.experiments.comparison.outcomes import Outcome, find_outcomes
 from asgrad.experiments.comparison.records import (
     ComparisonLike,
@@ -16,7 +18,7 @@ from asgrad.experiments.comparison.records import (
     Scenario,
     scenario_label,
 )
-from asgrad.experiments.comparison.selection import BASELINE, TIME_METRICS
+from asgrad.experiments.comparison.selection import TIME_METRICS
 from asgrad.experiments.comparison.verdict import Ranking, rank_outcomes
 
 SUSTAINED_NOTE = (
@@ -47,8 +49,30 @@ def redraw_notes(scenarios: Sequence[Scenario]) -> list[str]:
 
 def scenario_settings(comparison: ComparisonLike, scenario: Scenario) -> str:
     """Return a scenario's problem with its partition, batch size and regularization, if known."""
-    problems = comparison.origin.get("identity", {}).get("problems", {})
-    return with_settings(scenario.problem, problems.get(scenario.name, {}))
+    stored = comparison.origin.get("identity", {}).get("problems", {}).get(scenario.name, {})
+    description = scenario.problem or "user-defined problem"
+    if not scenario.problem and stored.keys() >= {"dim", "n_workers"}:
+        workers = pluralize(int(stored["n_workers"]), "worker")
+        description += f", dimension {stored['dim']}, {workers}"
+    return with_settings(description, stored)
+
+
+def get_shared_metric(scenarios: Sequence[Scenario], name: str) -> Metric:
+    """Return the metric `name`, with words and digits that suit all `scenarios`."""
+    metrics = [scenario.get_metric(name) for scenario in scenarios]
+    words = " or ".join(dict.fromkeys(metric.words for metric in metrics))
+    symbol = " or ".join(dict.fromkeys(metric.symbol for metric in metrics))
+    return replace(max(metrics, key=lambda metric: metric.extra_digits), words=words, symbol=symbol)
+
+
+def get_accuracy_name(scenario: Scenario) -> str | None:
+    """Return the name of the accuracy, such as "test accuracy"; None if there is none."""
+    return None if math.isnan(scenario.start["accuracy"]) else scenario.get_metric("accuracy").words
+
+
+def get_shown_targets(scenario: Scenario) -> list[float]:
+    """Return the targets of `scenario`, or none if the user asked only for a final value."""
+    return scenario.targets if scenario.is_target_requested else []
 
 
 def scenario_title(comparison: ComparisonLike, scenario: Scenario) -> str:
@@ -98,32 +122,38 @@ def is_bold(ranking: Ranking, method: str) -> bool:
     return ranking.has_verdict and method in ranking.unbeaten and math.isfinite(median)
 
 
+def shows_times(ranking: Ranking) -> bool:
+    """Return True if the user asked for a target, or for the times to the default one."""
+    return ranking.criterion in TIME_METRICS or get_scenario(ranking).is_target_requested
+
+
 def has_speedups(ranking: Ranking) -> bool:
-    """Return True if there is a target, `sync` and another method to compare with it."""
-    return len(ranking.outcomes) > 1 and ranking.speedup(BASELINE) is not None
+    """Return True if times are shown, and the baseline has another method to compare with."""
+    is_compared = len(ranking.outcomes) > 1 and ranking.speedup(ranking.baseline) is not None
+    return is_compared and shows_times(ranking)
 
 
 def speedup_text(ranking: Ranking, method: str) -> str:
-    """Return a table cell: the speed-up of `method` over `sync`, or why the method has none."""
+    """Return a table cell: the speed-up of `method` over the baseline, or why it has none."""
     outcome = ranking.outcomes[method]
     if math.isnan(outcome.stepsize):
         return "diverged"
     if outcome.miss:
         return outcome.miss
-    if method == BASELINE:
+    if method == ranking.baseline:
         return "baseline"
     speedup = ranking.speedup(method)
     if speedup is None:
         return "—"
-    originals = {ranking.outcomes[name].same_as or name for name in (method, BASELINE)}
-    return "same as sync" if len(originals) == 1 else str(speedup)
+    originals = {ranking.outcomes[name].same_as or name for name in (method, ranking.baseline)}
+    return f"same as {ranking.baseline.partition(':')[0]}" if len(originals) == 1 else str(speedup)
 
 
 def speedup_note(ranking: Ranking, name: Callable[[str], str] = str) -> str:
     """Return the sentence that explains the cells of `speedup_text`."""
-    speedup = ranking.speedup(BASELINE)
+    speedup = ranking.speedup(ranking.baseline)
     interval = ", with a 95% interval" if speedup and speedup.interval else ""
-    return f"Speed-up over {name(BASELINE)}: median of the ratios per seed{interval}."
+    return f"Speed-up over {name(ranking.baseline)}: median of the ratios per seed{interval}."
 
 
 def reached_text(outcome: Outcome) -> str:
@@ -137,10 +167,10 @@ def median_text(outcome: Outcome, metric: str) -> str:
     if math.isnan(outcome.stepsize):
         return "diverged"
     if metric not in TIME_METRICS:
-        return "diverged" if math.isnan(median) else _format_value(metric, median)
+        return "diverged" if math.isnan(median) else _format_value(outcome, metric, median)
     if math.isnan(outcome.target):
         return "no target"
-    return _format_value(metric, median) if math.isfinite(median) else outcome.miss or NOT_REACHED
+    return format_seconds(median) if math.isfinite(median) else outcome.miss or NOT_REACHED
 
 
 def outcome_text(outcome: Outcome, metric: str, *, count: bool = True) -> str:
@@ -153,21 +183,46 @@ def outcome_text(outcome: Outcome, metric: str, *, count: bool = True) -> str:
     if text in ("diverged", "no target"):
         return text
     details = []
-    ends = [_format_value(metric, end) for end in (low, high)]
+    ends = [_format_value(outcome, metric, end) for end in (low, high)]
     if math.isfinite(low) and math.isfinite(high) and ends[0] != ends[1]:
         details.append((" to " if low < 0 else "–").join(ends))
     if metric in TIME_METRICS:
         details += [reached_text(outcome)] * count
-    elif n_diverged := sum(map(math.isnan, outcome.values(metric))):
+    elif n_diverged := sum(map(math.isnan, outcome.all_finals(metric))):
         details.append(f"{n_diverged} diverged")
     return f"{text} ({'; '.join(details)})" if details else text
 
 
-def _format_value(metric: str, value: float) -> str:
+def mean_text(outcome: Outcome, metric: str, *, count: bool = True) -> str:
+    """Return a table cell: the mean of `metric` and its sample standard deviation over the seeds.
+
+    If a seed missed the target or diverged, the mean of the others would flatter the method. The
+    cell is then that of `outcome_text`, marked as a median.
+    """
+    values = get_all_values(outcome, metric)
+    if not all(map(math.isfinite, values)):
+        text = outcome_text(outcome, metric, count=count)
+        return f"median {text}" if math.isfinite(outcome.spread(metric)[0]) else text
+    mean = _format_value(outcome, metric, statistics.fmean(values))
+    if len(values) == 1:
+        return mean
+    deviation = statistics.stdev(map(float, values))
+    if metric == "accuracy":
+        return f"{mean.removesuffix('%')} ± {deviation:.1%}"
+    return f"{mean} ± {format_significant(deviation, 2)}"
+
+
+def get_all_values(outcome: Outcome, metric: str) -> Sequence[float]:
+    """Return the time or final value of every seed, including those that close pairs add."""
+    return outcome.all_times if metric in TIME_METRICS else outcome.all_finals(metric)
+
+
+def _format_value(outcome: Outcome, metric: str, value: float) -> str:
     if metric in TIME_METRICS:
         return format_seconds(value)
-    # The gradient norm has no exponent where possible, to fit a column.
-    return f"{value:.3g}" if metric == "gradient_norm" else METRICS[metric].text(value)
+    if metric == "gradient_norm":  # without an exponent where possible, to fit a column
+        return f"{value:.3g}"
+    return outcome.scenario.get_metric(metric).text(value)
 
 
 def stepsize_text(summary: MethodSummary) -> str:
@@ -179,24 +234,6 @@ def stepsize_text(summary: MethodSummary) -> str:
 
 def parameter_text(summary: MethodSummary) -> str:
     """Return the tuned parameter, with an asterisk if it is at the edge of its range."""
-    return summary.parameter + "*" * bool(summary.parameter_edge and summary.helps)
-
-
-def edge_warnings(
-    summaries: Sequence[MethodSummary], name: Callable[[str], str] = str
-) -> list[str]:
-    """Return the footnotes to the asterisks of `stepsize_text` and `parameter_text`."""
-    warnings = []
-    for field, subject, hint in (
-        ("edge", "stepsize", "try a wider grid"),
-        ("parameter_edge", "parameter", "one beyond may be better"),
-    ):
-        parts = []
-        for edge in ("smallest", "largest"):
-            methods = {
-                name(s.method): 0 for s in summaries if s.helps and getattr(s, field) == edge
-            }
-            parts += [f"the {edge} tried ({', '.join(methods)})"] * bool(methods)
-        if parts:
-            warnings.append(f"* The best {subject} is {' or '.join(parts)}; {hint}.")
-    return warnings
+    return round_parameters(summary.parameter) + "*" * bool(
+        summary.parameter_edge and summary.helps
+    )

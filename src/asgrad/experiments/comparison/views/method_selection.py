@@ -10,25 +10,32 @@ from functools import cached_property
 from numbers import Real
 from typing import Any, Protocol
 
-from asgrad._display.formatting import abbreviate
-from asgrad._display.labels import capitalize, method_name, target_text
-from asgrad.engine.replay.metrics import METRICS
+from asgrad._display.labels import method_name, target_text
+from asgrad.engine.replay.metrics import METRICS, Metric
 from asgrad.errors import ArgumentTypeError, AsgradError, check_choice, pluralize, short_repr
+from asgrad.experiments.comparison._label_lookup import resolve_label
 from asgrad.experiments.comparison.outcomes import Outcome
 from asgrad.experiments.comparison.records import ComparisonLike, MethodSummary
 from asgrad.experiments.comparison.selection import CRITERIA, SUSTAINED, TIME_METRICS
 from asgrad.experiments.comparison.verdict import Ranking, rank_outcomes
 from asgrad.experiments.comparison.views._ablation import Curves, find_curves
-from asgrad.experiments.comparison.views.header import split_settings
+from asgrad.experiments.comparison.views._remarks import list_remarks
+from asgrad.experiments.comparison.views.header import metric_words
 from asgrad.experiments.comparison.views.labels import (
-    edge_warnings,
+    get_shared_metric,
+    mean_text,
+    outcome_text,
     redraw_notes,
+    shows_times,
     time_words,
 )
 from asgrad.recipes import AnyRecipe, parse_recipe
 
 Methods = AnyRecipe | Sequence[AnyRecipe] | None
 Labels = Mapping[str, str] | Sequence[str] | None
+RANGE = "range"
+STD = "std"
+SPREADS = {RANGE: "median and range", STD: "mean ± standard deviation"}
 
 
 class HasOutcomes(Protocol):
@@ -61,6 +68,8 @@ class MethodSelection:
     """Whether the user listed the methods; otherwise, the best comes first."""
     curves: Curves
     """In an ablation, the curves that stand for recipes as the `method` of the outcomes."""
+    spread: str = RANGE
+    """How tables summarize the seeds: a key of `SPREADS`."""
 
     @classmethod
     def from_run(
@@ -152,35 +161,33 @@ class MethodSelection:
             groups.setdefault(_contest_key(outcome), []).append(outcome)
         return [self.ordered(group) for group in groups.values()]
 
-    def edge_warnings(self) -> list[str]:
-        """Return the sentences on stepsizes and parameters at the edge of their ranges."""
-        summaries = [replace(self.summary(o), method=o.method) for o in self.outcomes]
-        warnings = edge_warnings(summaries, self.name)
-        if self.outcomes[0].settings:  # the results of a sweep have no asterisks
-            return [
-                warning.replace("* The", "At one or more points, the", 1) for warning in warnings
-            ]
-        return warnings
+    def summaries(self, outcomes: Iterable[Outcome]) -> list[MethodSummary]:
+        """Return the summaries of `outcomes`, in an ablation under the names of their curves."""
+        return [replace(self.summary(outcome), method=outcome.method) for outcome in outcomes]
+
+    def remarks(self, outcomes: Sequence[Outcome]) -> list[str]:
+        """Return the sentences on edges, missing progress and divergence in one of `contests`."""
+        return list_remarks(self.ranking(outcomes[0]), self.summaries(outcomes), self.name)
 
     def caveats(self) -> list[str]:
-        """Return the sentences on omitted methods, edges of ranges and the data of the seeds."""
+        """Return the sentences on omitted methods and the data of the seeds."""
         n_methods = len(self.all_methods)
         omitted = f"Only {len(self.labels)} of the {n_methods} compared methods are shown."
-        scenarios = [outcome.scenario for outcome in self.outcomes]
-        notes = [*self.edge_warnings(), *redraw_notes(scenarios)]
+        notes = redraw_notes([outcome.scenario for outcome in self.outcomes])
         return [omitted] * (len(self.labels) < n_methods) + notes
 
+    def cell(self, outcome: Outcome, metric: str, *, count: bool = True) -> str:
+        """Return a table cell with `metric` and its `spread`; see `outcome_text` for `count`."""
+        return (mean_text if self.spread == STD else outcome_text)(outcome, metric, count=count)
+
+    def get_metric(self, name: str) -> Metric:
+        """Return the metric `name` as the selected scenarios call it, such as "test accuracy"."""
+        return get_shared_metric([outcome.scenario for outcome in self.outcomes], name)
+
     @property
-    def description(self) -> str:
-        """Sentences that name the model, data, worker times and budget, for a caption."""
-        runs = [comparison for _, comparison in self.comparisons]
-        shared, own = split_settings(runs)
-        text = "; ".join([shared, *own])
-        times = [run.origin.get("identity", {}).get("times") for run in runs]
-        if isinstance(times[0], str) and times.count(times[0]) == len(times):
-            text += f"; worker times: {abbreviate(times[0])}"
-        budgets = dict.fromkeys(run.horizon.words.partition(", evaluated")[0] for run in runs)
-        return f"{capitalize(text)}. Simulated budget per run: {', '.join(budgets)}."
+    def shows_times(self) -> bool:
+        """Whether the user asked for a target, or for the times to the default one."""
+        return any(map(shows_times, self._rankings.values()))
 
     @property
     def is_time(self) -> bool:
@@ -191,7 +198,7 @@ class MethodSelection:
     def quantity(self) -> str:
         """The metric in words, for an axis label or caption, with the target if it is unique."""
         if not self.is_time:
-            return f"final {METRICS[self.metric].words}"
+            return f"final {metric_words(self.get_metric(self.metric))}"
         targets = {describe_target(outcome) for outcome in self.outcomes}
         target = targets.pop() if len(targets) == 1 and self.has_target else "target"
         if "target" in self.outcomes[0].settings and target == "target":
@@ -300,5 +307,5 @@ def _find_method(caller: str, known: list[str], method: object) -> str:
     """Return the label under which the run has `method`, which is a recipe in any form."""
     if method not in known:
         with suppress(AsgradError):
-            method = parse_recipe(caller, method).label
+            method = resolve_label(parse_recipe(caller, method).label, known)
     return check_choice("method of this run", method, known)

@@ -14,6 +14,7 @@ from asgrad._display.page.context import (
 )
 from asgrad._display.page.document import render_page, write_report_if_available
 from asgrad._display.page.sections.settings import config_command
+from asgrad.engine.replay.metrics import METRICS
 from asgrad.errors import AsgradError, pluralize
 from asgrad.experiments.comparison.lanes import Key
 from asgrad.experiments.comparison.records import (
@@ -21,13 +22,12 @@ from asgrad.experiments.comparison.records import (
     ComparisonLike,
     Scenario,
     first_seeds,
-    summarize_methods,
 )
-from asgrad.experiments.comparison.selection import BASELINE
 from asgrad.experiments.comparison.verdict import Ranking
 from asgrad.experiments.comparison.views.header import describe_goal, describe_setting
 from asgrad.experiments.comparison.views.labels import (
     get_scenario,
+    get_shown_targets,
     rank_scenarios,
     scenario_headline,
     scenario_title,
@@ -73,9 +73,9 @@ def comparison_context(run: ComparisonLike, folder: Path | None) -> ReportContex
 def summarize_scenario(run: ComparisonLike, ranking: Ranking) -> str:
     """Return a scenario's verdict, and whether the methods or the baseline made no progress."""
     scenario = get_scenario(ranking)
-    summaries = summarize_methods(scenario, run.cells, run.rule, run.tuning)
+    summaries = [line for line in run.lines if line.scenario == scenario.name]
     converged = [line for line in summaries if not math.isnan(line.stepsize)]
-    metric = run.rule.metric
+    metric = scenario.get_metric(run.rule.metric_name)
     sentences = [scenario_headline(ranking, method_name)]
     if converged and not any(line.helps for line in converged):
         start = scenario.start[metric.name]
@@ -84,9 +84,9 @@ def summarize_scenario(run: ComparisonLike, ranking: Ranking) -> str:
             f"No method {'clearly ' * moved}improved on the initial model, which has "
             f"{metric.symbol} {metric.text(start)}."
         )
-    if converged and all(line.method != BASELINE for line in converged):
-        was_compared = BASELINE in ranking.outcomes
-        sentences.append(f"Synchronous SGD {'diverged' if was_compared else 'was not compared'}.")
+    if converged and all(line.method != ranking.baseline for line in converged):
+        reason = "diverged" if ranking.baseline in ranking.outcomes else "was not compared"
+        sentences.append(f"{method_name(ranking.baseline)} {reason}.")
     return " ".join(sentences)
 
 
@@ -109,10 +109,14 @@ def _comparison_curves(run: ComparisonLike) -> list[ScenarioCurves]:
             for method in filter(_needs_trace, chosen):
                 if (trace := run.trace(scenario.name, method, seeds[method])) is not None:
                     delays[method] = trace
-        metric, targets = run.rule.metric, scenario.targets
+        metrics = {name: scenario.get_metric(name) for name in METRICS}
+        metric = metrics[run.rule.metric_name]
+        targets = get_shown_targets(scenario)
         title = scenario_title(run, scenario)
         curves.append(
-            ScenarioCurves(title, runs, chosen, metric, targets, delays, inputs, recipes, first)
+            ScenarioCurves(
+                title, runs, chosen, metric, targets, delays, inputs, recipes, first, metrics
+            )
         )
     return curves
 

@@ -4,17 +4,20 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections.abc import Sequence
+from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING
 
 from asgrad._display.formulas import check_drawable, find_formulas, restore_formulas
 from asgrad._display.table_formats import TextTable, format_latex, format_markdown
 from asgrad._utils.files import explain_write_errors, write_text
-from asgrad.errors import AsgradError, check_flag, check_path, check_positive
+from asgrad.errors import AsgradError, check_choice, check_flag, check_path, check_positive
 from asgrad.experiments.comparison.outcomes import Outcome
 from asgrad.experiments.comparison.views.canvas import FigureOptions
 from asgrad.experiments.comparison.views.export_tables import tidy_csv
 from asgrad.experiments.comparison.views.method_selection import (
+    RANGE,
+    SPREADS,
     Labels,
     Methods,
     MethodSelection,
@@ -79,8 +82,8 @@ class Publishable(ABC):
             "sustained_time_to_target". The default is the run's metric. Stepsizes are not selected
             again.
         x : str, optional
-            For a comparison, "time" (the default), "step" or "gradients". For a sweep, a varied
-            setting; the default is the first.
+            For a comparison, "time" (the default), "step", "gradients" or "jobs" (client trips).
+            For a sweep, a varied setting; the default is the first.
         ax : matplotlib.axes.Axes or sequence of them, optional
             The axes to draw in: one per panel, or one for all panels.
         width : float, optional
@@ -133,8 +136,9 @@ class Publishable(ABC):
         labels: Labels = None,
         metric: str | None = None,
         math: bool = False,
+        spread: str = RANGE,
     ) -> str:
-        """Return a LaTeX table of medians and ranges over seeds, with its caption and target.
+        """Return a LaTeX table of the results, with its caption and the verdict.
 
         Parameters
         ----------
@@ -142,8 +146,11 @@ class Publishable(ABC):
             A file to write the table to as well. An existing file is replaced.
         methods, labels, metric, math : optional
             As in `plot`.
+        spread : {"range", "std"}, default "range"
+            Show the median and range over seeds, or the mean ± the sample standard deviation. The
+            verdict does not depend on it.
         """
-        return self._export_table("to_latex", "tex", path, methods, labels, metric, math)
+        return self._export_table("to_latex", "tex", path, methods, labels, metric, math, spread)
 
     def to_markdown(
         self,
@@ -153,6 +160,7 @@ class Publishable(ABC):
         labels: Labels = None,
         metric: str | None = None,
         math: bool = False,
+        spread: str = RANGE,
     ) -> str:
         """Return the table of `to_latex` as Markdown.
 
@@ -162,8 +170,10 @@ class Publishable(ABC):
             A file to write the table to as well. An existing file is replaced.
         methods, labels, metric, math : optional
             As in `plot`.
+        spread : {"range", "std"}, default "range"
+            As in `to_latex`.
         """
-        return self._export_table("to_markdown", "md", path, methods, labels, metric, math)
+        return self._export_table("to_markdown", "md", path, methods, labels, metric, math, spread)
 
     def _export_table(
         self,
@@ -174,10 +184,11 @@ class Publishable(ABC):
         labels: Labels,
         metric: str | None,
         math: bool = False,
+        spread: str = RANGE,
     ) -> str:
         """Return the table in the format `form`, and write it to `path` if there is one."""
         selection = MethodSelection.from_run(caller, self, methods, labels, metric)
-        text = make_table(caller, self, selection, form, math=math)
+        text = make_table(caller, self, selection, form, math=math, spread=spread)
         if path is not None:
             check_path(caller, "path", path)
             target = Path(path).expanduser().absolute()
@@ -216,12 +227,18 @@ def make_figure(
 
 
 def make_table(
-    caller: str, run: Publishable, selection: MethodSelection, form: str, *, math: bool = False
+    caller: str,
+    run: Publishable,
+    selection: MethodSelection,
+    form: str,
+    *,
+    math: bool = False,
+    spread: str = RANGE,
 ) -> str:
     """Return the `selection` of `run` as a table in the format `form`: "csv", "tex" or "md"."""
     if form == "csv":
         return tidy_csv(selection)
-    table = run._make_table(selection)
+    table = run._make_table(replace(selection, spread=check_choice("spread", spread, SPREADS)))
     text = format_latex(table) if form == "tex" else format_markdown(table)
     return restore_formulas(text, _requested_formulas(caller, selection, math), form)
 

@@ -7,6 +7,7 @@ from typing import Any
 
 import numpy as np
 
+from asgrad._display.labels import round_parameters
 from asgrad._display.page.components import Chart, ChartView, Section, plotly_label
 from asgrad._display.table_formats import TextTable
 from asgrad.engine.replay import Status
@@ -15,7 +16,7 @@ from asgrad.errors import sanitize_name
 from asgrad.experiments.comparison.lanes import unite_stepsizes
 from asgrad.experiments.comparison.records import Cell, ComparisonLike, Scenario, scenario_label
 from asgrad.experiments.comparison.tuning_records import Tuning
-from asgrad.experiments.comparison.views.labels import scenario_title
+from asgrad.experiments.comparison.views.labels import get_shared_metric, scenario_title
 
 _MARKS = {
     "not tried": ("line-ew", "#888888", "#888888"),
@@ -32,7 +33,8 @@ _Entry = tuple[str, float, float, str]
 
 def grid_section(run: ComparisonLike) -> Section:
     """Return a heat map per scenario of the tuning trials, or of the results of a grid search."""
-    metric, tuning = run.rule.metric, run.tuning
+    metric = get_shared_metric(run.scenarios, run.rule.metric_name)
+    tuning = run.tuning
     if tuning and tuning.trials:
         metric = metric if any(math.isnan(trial.time) for trial in tuning.trials) else _TIME
         entries = [_list_trials(tuning, scenario, metric) for scenario in run.scenarios]
@@ -105,6 +107,8 @@ def _make_view(
     for method, stepsize, value, mark in entries:
         index = methods.index(method), int(np.argmin(np.abs(steps - stepsize)))
         values[index], marks[index] = value, mark
+    if len(set(map(round_parameters, methods))) == len(methods):
+        methods = [round_parameters(method) for method in methods]
     label, names = "stepsize", _distinct_labels(steps)
     rows = [
         [method, *(_format_cell(metric, values[i, j], marks[i, j]) for j in range(len(names)))]

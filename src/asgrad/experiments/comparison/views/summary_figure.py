@@ -19,18 +19,19 @@ from asgrad._display.labels import literal_text, method_name
 from asgrad._display.styles import line_styles
 from asgrad.experiments.comparison.outcomes import Outcome
 from asgrad.experiments.comparison.records import ComparisonLike
-from asgrad.experiments.comparison.selection import BASELINE
 from asgrad.experiments.comparison.verdict import Ranking
 from asgrad.experiments.comparison.views.header import describe_goal, describe_setting, metric_words
 from asgrad.experiments.comparison.views.labels import (
     distinct_outcomes,
     get_scenario,
+    get_shown_targets,
     has_speedups,
     is_bold,
     median_text,
     rank_scenarios,
     reached_text,
     scenario_headline,
+    shows_times,
     speedup_text,
 )
 
@@ -59,7 +60,8 @@ def summary_figure(comparison: ComparisonLike) -> Figure:
     """Plot the time to target and the convergence of each method, with a row per scenario.
 
     Each row is titled with its verdict. The left plot has a bar for the median time to the first
-    target, labeled with the speed-up over `sync`; a method that misses the target has no bar. The
+    target, labeled with the speed-up over the baseline; a method that misses the target has no bar.
+    If only a final value was requested, it has the median and range of that value instead. The
     right plot shows the median of the metric over time, and the quartiles of the seeds as a band.
 
     Parameters
@@ -75,7 +77,9 @@ def summary_figure(comparison: ComparisonLike) -> Figure:
     from asgrad._display.paper_figure import PaperFigure
 
     rankings = [first for first, *_ in rank_scenarios(comparison)]
-    rows = [sorted(distinct_outcomes(r), key=lambda outcome: outcome.median_time) for r in rankings]
+    rows = [distinct_outcomes(ranking) for ranking in rankings]
+    if shows_times(rankings[0]):
+        rows = [sorted(bars, key=lambda outcome: outcome.median_time) for bars in rows]
     left = 0.4 + _CHAR_WIDTH * max(len(_format_name(bar.method)) for bars in rows for bar in bars)
     time_limits = _find_bar_limits([bar for bars in rows for bar in bars])
     curves_left = left + _measure_labeled_bars(rankings, *time_limits) + _GAP
@@ -99,8 +103,12 @@ def summary_figure(comparison: ComparisonLike) -> Figure:
         )
         top -= _FOOTER
         styles = line_styles(list(ranking.outcomes))
-        set_log_axis(bar_axes, "x", *time_limits)
-        _draw_bars(bar_axes, bars, ranking, styles, n_slots=max(5, *map(len, rows)))
+        if shows_times(ranking):
+            set_log_axis(bar_axes, "x", *time_limits)
+            _draw_bars(bar_axes, bars, ranking, styles)
+        else:
+            _draw_finals(bar_axes, bars, ranking, styles)
+        _name_rows(bar_axes, bars, ranking, n_slots=max(5, *map(len, rows)))
         _draw_curves(curve_axes, comparison, bars, ranking, styles)
     return figure
 
@@ -148,7 +156,7 @@ def _find_bar_limits(bars: list[Outcome]) -> tuple[float, float]:
 def _measure_labeled_bars(rankings: list[Ranking], low: float, high: float) -> float:
     """Return the width in inches of the bars with their labels, on an axis from `low` to `high`."""
     widths = [_BARS_WIDTH + 1]  # for the axis label
-    for ranking in rankings:
+    for ranking in filter(shows_times, rankings):
         for bar in distinct_outcomes(ranking):
             end = bar.median_time if 0 < bar.median_time < math.inf else low
             length = _BARS_WIDTH * math.log(end / low) / math.log(high / low)
@@ -161,9 +169,8 @@ def _draw_bars(
     bars: list[Outcome],
     ranking: Ranking,
     styles: dict[str, dict[str, Any]],
-    n_slots: int,
 ) -> None:
-    """Draw each method's time to target as a horizontal bar, on an axis for `n_slots` bars."""
+    """Draw each method's time to target as a horizontal bar."""
     from matplotlib.colors import to_rgb
 
     start = axes.get_xlim()[0]
@@ -178,11 +185,34 @@ def _draw_bars(
             ink = "black" if is_light else "white"
             _annotate(axes, format_seconds(end, " s"), (end, y), ha="right", color=ink, size=9)
         _annotate(axes, _label_bar(bar, ranking), (end, y), ha="left", weight=weights[y], size=10)
-    axes.set_yticks(range(len(bars)), [_format_name(bar.method) for bar in bars])
-    for label, weight in zip(axes.get_yticklabels(), weights, strict=True):
-        label.set_fontweight(weight)
-    labels = " and speed-up over sync" if has_speedups(ranking) else ""
+    labels = f" and speed-up over {literal_text(ranking.baseline, 20)}" * has_speedups(ranking)
     axes.set_xlabel(f"median time to target (s){labels}", loc="left")
+
+
+def _draw_finals(
+    axes: Axes, outcomes: list[Outcome], ranking: Ranking, styles: dict[str, dict[str, Any]]
+) -> None:
+    """Draw each method's median final value as a point, with its range over the seeds."""
+    from matplotlib.ticker import PercentFormatter
+
+    metric = get_scenario(ranking).get_metric(ranking.criterion)
+    for y, outcome in enumerate(outcomes):
+        median, low, high = outcome.spread(metric.name)
+        color = styles[outcome.method]["color"]
+        axes.plot([low, median, high], [y] * 3, "o-", markevery=[1], color=color)
+        text = median_text(outcome, metric.name)
+        axes.text(1.02, y, text, va="center", size=10, transform=axes.get_yaxis_transform())
+    axes.locator_params(axis="x", nbins=4)
+    if metric.name == "accuracy":
+        axes.xaxis.set_major_formatter(PercentFormatter(1))
+    axes.set_xlabel(f"final {metric_words(metric)}: median and range", loc="left")
+
+
+def _name_rows(axes: Axes, bars: list[Outcome], ranking: Ranking, n_slots: int) -> None:
+    """Label the vertical axis with the methods, centered in the space of `n_slots` rows."""
+    axes.set_yticks(range(len(bars)), [_format_name(bar.method) for bar in bars])
+    for label, bar in zip(axes.get_yticklabels(), bars, strict=True):
+        label.set_fontweight("bold" if is_bold(ranking, bar.method) else "normal")
     margin = 0.5 + (n_slots - len(bars)) / 2
     axes.set_ylim(len(bars) - 1 + margin, -margin)
     axes.tick_params(axis="y", length=0)
@@ -215,13 +245,14 @@ def _draw_curves(
 ) -> None:
     """Draw the median curves with their bands and names, and the first target."""
     rule = comparison.rule
-    metric = rule.metric
     scenario = get_scenario(ranking)
+    metric = scenario.get_metric(rule.metric_name)
+    shows_best = shows_times(ranking) and not rule.sustained
     lines = {}
     for bar in (bar for bar in bars if not math.isnan(bar.stepsize)):
         runs = comparison.runs(scenario.name, bar.method)
         times, curves = common_curves(runs, bar.stepsize, metric.name, "times")
-        if not rule.sustained:  # the first crossing counts, so show the best value so far
+        if shows_best:  # the first crossing counts, so show the best value so far
             curves = metric.sign * np.fmin.accumulate(metric.sign * curves, axis=1)
         curves = curves[:, times > 0]  # a logarithmic axis has no 0
         times = times[times > 0]
@@ -236,7 +267,7 @@ def _draw_curves(
             np.median(curves, axis=0),
             linewidth=2.4 if is_bold(ranking, bar.method) else 1.5,
             marker="." if times.size == 1 else None,
-            zorder=2.1 if bar.method == BASELINE else 2,
+            zorder=2.1 if bar.method == ranking.baseline else 2,
             **style,
         )
     axes.set_visible(bool(lines))
@@ -250,13 +281,13 @@ def _draw_curves(
     medians = [np.asarray(line.get_ydata()) for line in lines.values()]
     _scale_metric_axis(axes, comparison, ranking, medians)
     named = [(_shorten_name(method), line) for method, line in lines.items()]
-    for target in scenario.targets[:1]:
+    for target in get_shown_targets(scenario)[:1]:
         line = axes.plot(axes.get_xlim(), [target] * 2, color=_GRAY, linewidth=1, dashes=(4, 3))[0]
         named.insert(0, ("target", line))
     label_curves(axes, named)
     words = metric_words(metric)
     axes.set_xlabel("simulated wall-clock time (s)")
-    axes.set_ylabel(words if rule.sustained else f"{words}, best so far")
+    axes.set_ylabel(f"{words}, best so far" if shows_best else words)
     axes.spines[["top", "right"]].set_visible(False)
 
 
@@ -276,7 +307,8 @@ def _scale_metric_axis(
 
     metric = comparison.rule.metric
     scenario = get_scenario(ranking)
-    ends = [scenario.start[metric.name], *scenario.targets[:1], *(curve[-1] for curve in medians)]
+    targets = get_shown_targets(scenario)[:1]
+    ends = [scenario.start[metric.name], *targets, *(curve[-1] for curve in medians)]
     costs = metric.sign * np.concatenate([ends, *medians])
     worst = metric.sign * max(filter(math.isfinite, costs[: len(ends)]), default=math.nan)
     best = metric.sign * min(filter(math.isfinite, costs), default=math.nan)

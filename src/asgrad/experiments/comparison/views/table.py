@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import math
-from collections import Counter
 from dataclasses import replace
 from functools import partial
 from html import escape
@@ -29,21 +28,25 @@ from asgrad._display.table_formats import (
     split_columns,
     terminal_widths,
 )
-from asgrad.engine.replay import Status
 from asgrad.engine.replay.metrics import METRICS
-from asgrad.errors import pluralize
 from asgrad.experiments.comparison.outcomes import Outcome
-from asgrad.experiments.comparison.records import ComparisonLike, MethodSummary, Scenario
+from asgrad.experiments.comparison.records import ComparisonLike, MethodSummary
 from asgrad.experiments.comparison.verdict import Ranking
 from asgrad.experiments.comparison.views import deprecated
+from asgrad.experiments.comparison.views._differences import (
+    difference_note,
+    difference_text,
+    has_differences,
+)
+from asgrad.experiments.comparison.views._remarks import describe_failures, make_footnotes
 from asgrad.experiments.comparison.views.header import describe_goal, describe_setting
 from asgrad.experiments.comparison.views.labels import (
     BOLD_NOTE,
     SUSTAINED_NOTE,
     display_notes,
     distinct_outcomes,
-    edge_warnings,
     get_scenario,
+    get_shown_targets,
     has_speedups,
     is_bold,
     median_text,
@@ -59,13 +62,13 @@ from asgrad.experiments.comparison.views.labels import (
 )
 from asgrad.problems.redrawing import NO_REDRAW_METHOD
 
-_SPEEDUP = "speed-up over sync"
-_SHORT_TITLES = {"learning rate": "lr", _SPEEDUP: "speed-up"}
+_DIFFERENCE = "difference"
 _INDENT = 2
 _MAX_NAME_WIDTH = 30  # characters; longer names are folded before columns move to another block
+_TIME_NOTE = "Times are medians over seeds, with their range."
 _COLUMN_NOTE = (
-    f"Times are medians over seeds, with their range. {BOLD_NOTE} Delays are in server steps and "
-    "include gradients still in flight at the end. Wasted jobs were dropped or cancelled."
+    f"{BOLD_NOTE} Delays are in server steps and include gradients still in flight at the end. "
+    "Wasted jobs were dropped or cancelled."
 )
 
 
@@ -92,7 +95,7 @@ def print_comparison(
         table = _make_table(comparison, rankings, lines, verbose=verbose)
         console.print()
         print_text(console, table.caption, "bold")
-        _print_in_blocks(console, table)
+        _print_in_blocks(console, table, rankings[0])
         for note in table.notes:
             print_text(console, note)
     warnings = _find_data_warnings(comparison)
@@ -105,15 +108,23 @@ def print_comparison(
         print_text(console, note, "dim")
 
 
-def _print_in_blocks(console: Console, table: TextTable) -> None:
+def _print_in_blocks(console: Console, table: TextTable, ranking: Ranking) -> None:
     """Print `table`. If it is too wide, shorten its titles, and then continue it below."""
     limit = console.width - _INDENT + TERMINAL_GAP
-    if sum(terminal_widths(table)) > limit:
-        table = replace(table, header=[_SHORT_TITLES.get(title, title) for title in table.header])
+    for short in (
+        {"learning rate": "lr", _speedup_title(ranking): "speed-up"},
+        {"training accuracy": "train acc.", "test accuracy": "test acc."},
+    ):
+        if sum(terminal_widths(table)) > limit:
+            table = replace(table, header=[short.get(title, title) for title in table.header])
     widths = terminal_widths(table)
     widths[0] = min(widths[0], _MAX_NAME_WIDTH)
     for block in split_columns(widths, 1, limit):
         print_table(table.select(block), console, indent=_INDENT)
+
+
+def _speedup_title(ranking: Ranking) -> str:
+    return f"speed-up over {abbreviate(ranking.baseline)}"
 
 
 @deprecated_signature(deprecated.table_text)
@@ -159,7 +170,9 @@ def tables_html(comparison: ComparisonLike, scenarios: list[list[Ranking]]) -> s
 
 
 def _make_legend(scenarios: list[list[Ranking]]) -> list[str]:
-    """Return the one line that explains the default columns, if there are intervals."""
+    """Return the sentences that explain the default columns, if they need it."""
+    if compared := [first for first, *_ in scenarios if has_differences(first)]:
+        return [f"Values are medians over seeds. {difference_note(compared)}"]
     if any(first.has_verdict and has_speedups(first) for first, *_ in scenarios):
         return ["Values are medians over seeds; speed-ups have a 95% interval."]
     return []
@@ -172,7 +185,10 @@ def _find_data_warnings(comparison: ComparisonLike) -> list[str]:
 
 def _make_routine_notes(comparison: ComparisonLike, scenarios: list[list[Ranking]]) -> list[str]:
     """Return the sentences on the columns, the data of the seeds, the tuning and the targets."""
-    notes = [_COLUMN_NOTE]
+    if any(scenario.is_target_requested for scenario in comparison.scenarios):
+        notes = [f"{_TIME_NOTE} {_COLUMN_NOTE}"]
+    else:
+        notes = [*_make_legend(scenarios), _COLUMN_NOTE]
     notes += [speedup_note(first) for first, *_ in scenarios if has_speedups(first)][:1]
     if comparison.rule.sustained and any(scenario.targets for scenario in comparison.scenarios):
         notes.append(SUSTAINED_NOTE)
@@ -203,13 +219,14 @@ def _make_table(
     tuned = [f"{s.method} with {parameter_text(s)}" for s in summaries if s.parameter]
     if tuned and not verbose:
         notes.append(f"Tuned: {', '.join(tuned)}.")
+    intervals = (_speedup_title(ranking), _DIFFERENCE)
     return TextTable(
         header,
         [[row[title] for title in header] for row in rows],
-        left_aligned={j for j, title in enumerate(header) if title == _SPEEDUP},
+        left_aligned={j for j, title in enumerate(header) if title in intervals},
         bold={(i, 0) for i, summary in enumerate(summaries) if is_bold(ranking, summary.method)},
         caption=scenario_headline(ranking),
-        notes=notes + _make_warnings(comparison, scenario, summaries),
+        notes=notes + make_footnotes(summaries) + describe_failures(ranking, summaries),
     )
 
 
@@ -224,10 +241,10 @@ def _make_row(
     row = {"method": abbreviate(method), "learning rate": stepsize_text(summary)}
     if verbose:
         row["parameter"] = parameter_text(summary)
-    if first.scenario.targets:
+    if get_shown_targets(first.scenario):
         row["time"] = _time_text(first, rule.time_metric, verbose=verbose)
         if has_speedups(ranking):
-            row[_SPEEDUP] = speedup_text(ranking, method)
+            row[_speedup_title(ranking)] = speedup_text(ranking, method)
         elif math.isinf(first.median_time):
             row["time"] = median_text(first, rule.time_metric)
         row["reached"] = reached_text(first)
@@ -241,8 +258,11 @@ def _make_row(
     # The ranked metric determines the order of the rows. Otherwise accuracy says the most.
     is_timed = rule.by_time and bool(first.scenario.targets)
     shown = {"accuracy"} if is_timed and "accuracy" in evaluated else {rule.metric_name}
-    for metric in (METRICS[name] for name in evaluated if verbose or name in shown):
-        row[metric.symbol] = metric.text(getattr(summary, metric.name))
+    for name in (name for name in evaluated if verbose or name in shown):
+        metric = first.scenario.get_metric(name)
+        row[metric.symbol] = metric.text(getattr(summary, name))
+        if name == ranking.criterion and has_differences(ranking):
+            row[_DIFFERENCE] = difference_text(ranking, method)
     if verbose:
         row["steps"] = f"{summary.n_steps:.0f}"
         row["gradients"] = f"{summary.n_computed:.0f}"
@@ -257,33 +277,3 @@ def _time_text(outcome: Outcome, time_metric: str, *, verbose: bool) -> str:
     if verbose and math.isfinite(outcome.median_time):
         return f"{outcome_text(outcome, time_metric, count=False)} s"
     return format_seconds(outcome.median_time, " s")
-
-
-def _make_warnings(
-    comparison: ComparisonLike, scenario: Scenario, summaries: list[MethodSummary]
-) -> list[str]:
-    """Return the sentences on choices at an edge, and on methods that stalled or diverged."""
-    metric, remarks = comparison.rule.metric, edge_warnings(summaries)
-    converged = [summary for summary in summaries if not math.isnan(summary.stepsize)]
-    stalled = [summary for summary in converged if not summary.helps and summary.n_steps]
-    if stalled:
-        start = metric.sign * scenario.start[metric.name]
-        moved = any(metric.sign * getattr(summary, metric.name) < start for summary in stalled)
-        amount, where = "Almost no" if moved else "No", "the chosen" if comparison.tuning else "any"
-        names = ", ".join(summary.method for summary in stalled)
-        remarks.append(f"{amount} improvement in {metric.words} at {where} stepsize: {names}.")
-    idle = [summary.method for summary in converged if not summary.n_steps]
-    if idle:
-        remarks.append(f"No step was taken before the run ended: {', '.join(idle)}.")
-    diverged = [summary.method for summary in summaries if math.isnan(summary.stepsize)]
-    if diverged:
-        remarks.append(f"Diverged at every stepsize: {', '.join(diverged)}.")
-    unstable = Counter(
-        cell.method
-        for cell in comparison.cells
-        if cell.chosen and cell.scenario == scenario.name and cell.status == Status.DIVERGED
-    )
-    if unstable:
-        counts = ", ".join(f"{method} ({pluralize(n, 'seed')})" for method, n in unstable.items())
-        remarks.append(f"Diverged at the chosen stepsize: {counts}.")
-    return remarks

@@ -17,6 +17,7 @@ import numpy as np
 from asgrad._display.formatting import NOT_REACHED
 from asgrad.errors import check_choice
 from asgrad.experiments.comparison.outcomes import Outcome
+from asgrad.experiments.comparison.views.labels import get_all_values
 from asgrad.experiments.comparison.views.method_selection import (
     MethodSelection,
     is_number,
@@ -171,7 +172,7 @@ def _make_y_axis(
 
     The band lies above all values, and is None if every seed has a result.
     """
-    values = np.concatenate([outcome.values(selection.metric) for outcome in selection.outcomes])
+    values = np.concatenate([get_all_values(o, selection.metric) for o in selection.outcomes])
     finite = values[np.isfinite(values)]
     low, high = (finite.min(), finite.max()) if finite.size else (0.0, 1.0)
     is_log = selection.metric != "accuracy" and 0 < _LOG_RATIO * low <= high

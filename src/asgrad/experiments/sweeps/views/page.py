@@ -25,6 +25,7 @@ from asgrad._display.page.sections.settings import config_command, config_text, 
 from asgrad._display.table_formats import TextTable, format_html
 from asgrad._runs.folder import CONFIG
 from asgrad.engine.replay.metrics import METRICS
+from asgrad.experiments.comparison.views._remarks import make_footnotes
 from asgrad.experiments.comparison.views.labels import outcome_text
 from asgrad.experiments.comparison.views.method_selection import MethodSelection, setting_text
 from asgrad.experiments.sweeps.records import SweepLike
@@ -43,7 +44,9 @@ def render_sweep_page(sweep: SweepLike, folder: Path | None) -> str:
         Section(
             "Stepsizes",
             html=_render("Stepsizes", settings_table(selection))
-            + html_paragraphs(selection.edge_warnings()),
+            + html_paragraphs(
+                make_footnotes(selection.summaries(selection.outcomes), selection.name)
+            ),
         ),
     ]
     if folder is not None and (folder / CONFIG).is_file():
@@ -53,8 +56,9 @@ def render_sweep_page(sweep: SweepLike, folder: Path | None) -> str:
 
 
 def results_html(selection: MethodSelection) -> str:
-    """Return the tables of a sweep's results and speed-ups as HTML."""
-    tables = zip(("Results", "Speed-ups"), result_tables(selection), strict=False)
+    """Return the tables of a sweep's results, and of its speed-ups or differences, as HTML."""
+    names = ("Results", "Speed-ups" if selection.shows_times else "Differences")
+    tables = zip(names, result_tables(selection), strict=False)
     return "".join(_render(name, table) for name, table in tables)
 
 
@@ -66,7 +70,8 @@ def _make_chart_section(selection: MethodSelection) -> Section:
     """Return the section with a sweep's charts and a switch that selects their metric."""
     start = selection.outcomes[0].scenario.start
     known = [name for name in METRICS if not math.isnan(start[name])]
-    metrics = list(dict.fromkeys([selection.metric, selection.time_metric, *known]))
+    times = [selection.time_metric] if selection.shows_times else []
+    metrics = list(dict.fromkeys([selection.metric, *times, *known]))
     selections = {metric: replace(selection, metric=metric) for metric in metrics}
     layouts = {metric: SweepLayout.from_selection(selections[metric]) for metric in metrics}
     styles, first = plotly_styles(selection.all_methods), layouts[selection.metric]
@@ -80,13 +85,17 @@ def _make_chart_section(selection: MethodSelection) -> Section:
         )
         for i, (title, _) in enumerate(first.panels[:MAX_PANELS])
     ]
+    miss = " or has not reached the target" if selection.shows_times else ""
     text = [
         f"Markers are medians over {selection.seeds}, and bars show the range. An open marker in "
-        "the gray band means that at least one seed diverged or has not reached the target."
+        f"the gray band means that at least one seed diverged{miss}."
     ]
     if len(first.panels) > MAX_PANELS:
         text.append(f"The first {MAX_PANELS} of {len(first.panels)} charts are shown.")
-    switch = Switch("measure", "metric", {metric: metric.replace("_", " ") for metric in metrics})
+    names = {
+        m: selection.get_metric(m).words if m in METRICS else m.replace("_", " ") for m in metrics
+    }
+    switch = Switch("measure", "metric", names)
     return Section(capitalize(f"results by {first.x}"), text, [switch], charts, styles)
 
 

@@ -9,9 +9,13 @@ from dataclasses import replace
 from asgrad._display.table_formats import TextTable
 from asgrad.errors import pluralize
 from asgrad.experiments.comparison.outcomes import Outcome
-from asgrad.experiments.comparison.selection import SUSTAINED
+from asgrad.experiments.comparison.views._caption import make_caption
+from asgrad.experiments.comparison.views._differences import (
+    difference_note,
+    difference_text,
+    has_differences,
+)
 from asgrad.experiments.comparison.views.export_tables import (
-    make_caption,
     make_label,
     merge_verdicts,
 )
@@ -19,7 +23,6 @@ from asgrad.experiments.comparison.views.labels import (
     BOLD_NOTE,
     has_speedups,
     is_bold,
-    outcome_text,
     parameter_text,
     speedup_note,
     speedup_text,
@@ -34,22 +37,23 @@ from asgrad.experiments.sweeps.records import SweepLike
 
 
 def sweep_table(selection: MethodSelection) -> TextTable:
-    """Return the table of a sweep for export: the results, then the speed-ups, and the verdicts."""
+    """Return the table of a sweep for export: results, speed-ups or differences, verdicts."""
     results, *others = result_tables(selection)
-    rows = [*results.rows, *(row for table in others for row in (["Speed-up"], *table.rows))]
+    heading = "Speed-up" if selection.shows_times else "Difference"
+    rows = [*results.rows, *(row for table in others for row in ([heading], *table.rows))]
     notes = [*(table.caption for table in others), *_verdicts(selection), *selection.caveats()]
     return replace(results, rows=rows, notes=notes, label=make_label(selection))
 
 
 def result_tables(selection: MethodSelection) -> list[TextTable]:
-    """Return the table of the selected metric and, if there are any, that of the speed-ups."""
-    caption = make_caption(selection, selection.quantity, selection.metric == SUSTAINED)
+    """Return the table of the selected metric and that of any speed-ups or differences."""
+    caption = make_caption(selection, [selection.metric])
     targets = {outcome.target for outcome in selection.outcomes}
     if selection.has_target and selection.is_time:
         caption += " Fractions count the seeds that reached the target."
-    elif selection.has_target and len(targets) == 1:
+    elif selection.has_target and selection.shows_times and len(targets) == 1:
         caption += f" The target of the sweep is {describe_target(selection.outcomes[0])}."
-    results = _tabulate(selection, caption, lambda o: outcome_text(o, selection.metric))
+    results = _tabulate(selection, caption, lambda o: selection.cell(o, selection.metric))
     columns = {method: j for j, method in enumerate(selection.labels, results.n_words)}
     bold = {
         (i, columns[outcome.method])
@@ -58,10 +62,16 @@ def result_tables(selection: MethodSelection) -> list[TextTable]:
         if is_bold(selection.ranking(outcome), outcome.method)
     }
     tables = [replace(results, caption=caption + f" {BOLD_NOTE}" * bool(bold), bold=bold)]
-    if compared := next(filter(has_speedups, map(selection.ranking, selection.outcomes)), None):
+    rankings = [selection.ranking(outcome) for outcome in selection.outcomes]
+    if compared := next(filter(has_speedups, rankings), None):
         note = speedup_note(compared, selection.name)
         tables.append(
             _tabulate(selection, note, lambda o: speedup_text(selection.ranking(o), o.method))
+        )
+    elif any(map(has_differences, rankings)):
+        note = difference_note(rankings, selection.name)
+        tables.append(
+            _tabulate(selection, note, lambda o: difference_text(selection.ranking(o), o.method))
         )
     return tables
 
@@ -97,14 +107,15 @@ def _verdicts(selection: MethodSelection) -> list[str]:
     """Return the verdict at each point and scenario, then each note after the points it is on."""
     headlines = {}
     headings_by_note: dict[str, list[str]] = {}
-    for outcome, *_ in selection.groups().values():
+    for outcomes in selection.groups().values():
+        outcome = outcomes[0]
         settings = [f"{name}={setting_text(value)}" for name, value in outcome.settings.items()]
         heading = ", ".join([*settings, outcome.scenario.label]).removesuffix(", ")
         ranking = selection.ranking(outcome)
         sentences = ranking.sentences(selection.name)
         notes = ranking.notes(selection.name)
         headlines[heading] = [sentence for sentence in sentences if sentence not in notes]
-        for note in notes:
+        for note in notes + selection.remarks(outcomes):
             headings_by_note.setdefault(note, []).append(heading)
     return merge_verdicts(headlines) + [
         note if len(headings) == len(headlines) else f"{'; '.join(headings)}: {note}"
@@ -115,16 +126,14 @@ def _verdicts(selection: MethodSelection) -> list[str]:
 def sweep_remarks(sweep: SweepLike, selection: MethodSelection) -> list[str]:
     """Return the verdicts of a sweep, followed by any caveats."""
     remarks = _verdicts(selection)
-    times = [time for outcome in selection.outcomes for time in outcome.times]
-    if not selection.has_target:
+    times = [time for outcome in selection.outcomes for time in outcome.all_times]
+    if selection.shows_times and not selection.has_target:
         remarks.append("The sweep has no target.")
     elif selection.is_time and (n_missed := sum(map(math.isinf, times))):
         remarks.append(
             f"The target was not reached in {n_missed} of {pluralize(len(times), 'run')}; try "
             "longer runs or an easier target."
         )
-    if n_diverged := sum(math.isnan(outcome.stepsize) for outcome in selection.outcomes):
-        remarks.append(f"Every stepsize diverged in {pluralize(n_diverged, 'cell')} of the table.")
     remarks += selection.caveats()
     if not sweep.complete:
         remarks.append("The sweep was interrupted; only its finished points are shown.")

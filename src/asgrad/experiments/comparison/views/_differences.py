@@ -1,0 +1,55 @@
+"""The cells and the note that show how the final values of two methods differ."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Sequence
+
+from asgrad._display.formatting import format_significant
+from asgrad.experiments.comparison.verdict import Ranking
+from asgrad.experiments.comparison.views.labels import distinct_outcomes, shows_times
+
+
+def get_reference(ranking: Ranking) -> str:
+    """Return the method that differences refer to: the baseline if it ran, or else the leader."""
+    return (
+        ranking.baseline if ranking.baseline in ranking.outcomes else next(iter(ranking.outcomes))
+    )
+
+
+def has_differences(ranking: Ranking) -> bool:
+    """Return True if a table of `ranking` shows differences, which take the place of times."""
+    return len(distinct_outcomes(ranking)) > 1 and not shows_times(ranking)
+
+
+def difference_text(ranking: Ranking, method: str) -> str:
+    """Return a cell such as "+1.2 (+0.4 to +2.0)". Accuracies differ by percentage points."""
+    reference = get_reference(ranking)
+    if method == reference:
+        return "baseline" if method == ranking.baseline else "leader"
+    difference = ranking.difference(method, reference)
+    if difference is None or not math.isfinite(difference.value):
+        return "—"
+    text = _format_difference(ranking.criterion, difference.value)
+    if difference.interval is None:
+        return text
+    low, high = (_format_difference(ranking.criterion, end) for end in difference.interval)
+    return f"{text} ({low} to {high})"
+
+
+def _format_difference(metric: str, value: float) -> str:
+    sign = "+" if value > 0 else "−" if value < 0 else ""
+    if math.isinf(value):
+        return f"{sign}∞"
+    return sign + (
+        f"{100 * abs(value):.1f}" if metric == "accuracy" else format_significant(abs(value), 2)
+    )
+
+
+def difference_note(rankings: Sequence[Ranking], name: Callable[[str], str] = str) -> str:
+    """Return the sentence that explains the cells of `difference_text` for all `rankings`."""
+    references = (name(r.baseline) if r.baseline in r.outcomes else "the leader" for r in rankings)
+    unit = ", in percentage points" if rankings[0].criterion == "accuracy" else ""
+    interval = ", with a 95% interval" if any(ranking.has_verdict for ranking in rankings) else ""
+    subject = f"Difference to {' or '.join(dict.fromkeys(references))}"
+    return f"{subject}: median of the differences per seed{unit}{interval}."

@@ -1,0 +1,73 @@
+"""The remarks on methods that were tuned to an edge, made no progress or diverged."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Sequence
+
+from asgrad.errors import pluralize
+from asgrad.experiments.comparison.records import MethodSummary
+from asgrad.experiments.comparison.verdict import Ranking
+
+
+def list_remarks(
+    ranking: Ranking, summaries: Sequence[MethodSummary], name: Callable[[str], str] = str
+) -> list[str]:
+    """Return all remarks on the methods of `summaries`, for an output without asterisks."""
+    return describe_edges(summaries, name) + describe_failures(ranking, summaries, name)
+
+
+def describe_edges(
+    summaries: Sequence[MethodSummary], name: Callable[[str], str] = str
+) -> list[str]:
+    """Return the sentences on stepsizes and parameters at the edge of their ranges."""
+    remarks = []
+    for field, subject, hint in (
+        ("edge", "stepsize", "try a wider grid"),
+        ("parameter_edge", "parameter", "one beyond may be better"),
+    ):
+        parts = []
+        for edge in ("smallest", "largest"):
+            methods = [name(s.method) for s in summaries if s.helps and getattr(s, field) == edge]
+            if methods:
+                parts.append(f"the {edge} tried ({', '.join(dict.fromkeys(methods))})")
+        if parts:
+            remarks.append(f"The best {subject} is {' or '.join(parts)}; {hint}.")
+    return remarks
+
+
+def make_footnotes(
+    summaries: Sequence[MethodSummary], name: Callable[[str], str] = str
+) -> list[str]:
+    """Return the footnotes to the asterisks of `stepsize_text` and `parameter_text`."""
+    return [f"* {remark}" for remark in describe_edges(summaries, name)]
+
+
+def describe_failures(
+    ranking: Ranking, summaries: Sequence[MethodSummary], name: Callable[[str], str] = str
+) -> list[str]:
+    """Return the sentences on the methods of `summaries` that made no progress or diverged."""
+    first = next(iter(ranking.outcomes.values()))
+    metric = first.measure
+    converged = [summary for summary in summaries if not math.isnan(summary.stepsize)]
+    stuck = [summary for summary in converged if not summary.helps and summary.n_steps]
+    start = metric.sign * first.scenario.start[metric.name]
+    has_moved = any(metric.sign * getattr(summary, metric.name) < start for summary in stuck)
+    amount = "Almost no" if has_moved else "No"
+    where = "the chosen" if first.held_out else "any"
+    unstable = []
+    for summary in converged:
+        finals = ranking.outcomes[summary.method].all_finals(metric.name)
+        if n_diverged := sum(map(math.isnan, finals)):
+            unstable.append(f"{name(summary.method)} ({pluralize(n_diverged, 'seed')})")
+    findings = {
+        f"{amount} improvement in {metric.words} at {where} stepsize": [
+            name(s.method) for s in stuck
+        ],
+        "No step was taken before the run ended": [
+            name(s.method) for s in converged if not s.n_steps
+        ],
+        "Diverged at every stepsize": [name(s.method) for s in summaries if math.isnan(s.stepsize)],
+        "Diverged at the chosen stepsize": unstable,
+    }
+    return [f"{finding}: {', '.join(names)}." for finding, names in findings.items() if names]

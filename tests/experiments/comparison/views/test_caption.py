@@ -1,0 +1,60 @@
+"""Tests that a caption states what decides the numbers of its table."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+import numpy as np
+import pytest
+
+import asgrad as ag
+from asgrad.problems._description import describe_with_split
+from support.fake_results import comparison, line
+
+QUICK = {"stepsizes": [0.1], "seeds": 1, "steps": 2}
+
+
+@pytest.mark.parametrize(
+    ("times", "words"),
+    [
+        ("fixed", ": 1 s."),
+        ("sqrt+links:latency=0.1", ": √i seconds for worker i; links:latency=0.1."),
+        ("fixed:scale=1.0/9.0", ": 1, 9 s by worker."),
+        ("fixed:scale=" + "2/" * 9 + "7", ": 2 to 7 s by worker."),
+        ("log-normal", ": log-normal (sigma=1.0) with a scale of i seconds for worker i."),
+        ("stragglers", ": 1 s, and 5× that for 10% of the workers"),
+        ("from-table:path=gone.csv", ": from-table:path=gone.csv."),
+        ({"a": "linear", "b": "fixed:scale=3.0"}, " (b): 3 s."),
+    ],
+)
+def test_worker_times_have_their_scale(times, words):
+    result = replace(comparison([line("sync")]), origin={"identity": {"times": times}})
+    assert f"Time per gradient{words}" in result.to_markdown()
+
+
+def test_alpha_accuracy_and_final_window():
+    problems = {
+        name: ag.problems.Softmax("digits", n_workers=2, split="dirichlet", alpha=alpha, test=0.2)
+        for name, alpha in (("skewed", 0.37), ("alpha=9", 9))
+    }
+    text = ag.compare(
+        problems, "fixed", "sync", metric="accuracy", window=0.5, **QUICK
+    ).to_markdown()
+    assert "Final test accuracy of each method, without tuning; 1 seed." in text
+    assert "; skewed: α = 0.37. " in text
+    assert "the median of its last 50% of evaluations" in text
+
+
+def test_stated_default_alpha_gives_the_same_partition():
+    default = ag.problems.Softmax("digits", n_workers=3, split="dirichlet")
+    alpha = float(describe_with_split(default).partition("α = ")[2])
+    stated = ag.problems.Softmax("digits", n_workers=3, split="dirichlet", alpha=alpha)
+    np.testing.assert_array_equal(default.shards.order, stated.shards.order)
+
+
+def test_problem_without_a_name():
+    problem = ag.Problem(
+        gradient=lambda x: x - 1, loss=lambda x: (x[0] - 1) ** 2, dim=1, n_workers=2
+    )
+    sweep = ag.sweep(problem, "fixed", "sync", vary={"evaluations": [1, 2]}, **QUICK)
+    assert "1 seed. User-defined problem, dimension 1, 2 workers. " in sweep.to_markdown()
