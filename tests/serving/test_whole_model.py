@@ -260,6 +260,41 @@ def test_state_dict_and_evaluate_fit_the_wrapped_model(serve):
     assert state["module.norm.module._orig_mod.num_batches_tracked"] == 2
 
 
+def make_partly_frozen(wrap):
+    frozen = nn.Linear(1, 1, bias=False).requires_grad_(False)
+    nn.init.ones_(frozen.weight)
+    return nn.Sequential(frozen, wrap(make_line()[0]))
+
+
+@pytest.mark.parametrize("wrap", [Compiled, nn.DataParallel])
+@pytest.mark.parametrize("is_complete", [False, True])
+def test_file_fits_a_wrapped_model_or_warns(serve, wrap, is_complete):
+    result = serve(EVERY_STEP, steps=2)
+    model = make_partly_frozen(wrap)
+    frozen, trained = model.parameters()
+    with ag.join(model) as worker:
+        while not worker.done:
+            frozen.data += is_complete  # a frozen parameter that changes is saved
+            trained.data += 1
+            worker.step()
+    run = result()
+    saved = load_file(run.folder / "model.safetensors")
+    line = f"ag.serving.load_weights(model, {str(run.folder)!r})"
+    assert any(line in text for text in run.warnings) == is_complete
+    for rewrap in [nn.Identity()] if is_complete else [nn.Identity(), wrap]:
+        fresh = make_partly_frozen(rewrap)
+        fresh.load_state_dict(saved, strict=is_complete)
+        assert [*fresh.parameters()][1].item() == 2
+    for rewrap in (nn.Identity(), Compiled, nn.DataParallel):
+        fresh = rewrap(make_partly_frozen(rewrap))
+        ag.serving.load_weights(fresh, run.folder)
+        assert [p.item() for p in fresh.parameters()] == [3 if is_complete else 1, 2]
+    assert not model.load_state_dict(run.state_dict(), strict=False).unexpected_keys
+    assert verify_served_run(run.folder)
+    with pytest.raises(ag.AsgradError, match="the model has no tensor"):
+        ag.serving.load_weights(nn.Linear(1, 1), run.folder)
+
+
 def test_run_with_the_names_of_wrappers_resumes(serve, monkeypatch):
     with monkeypatch.context() as patch:  # as release 0.2 named them
         patch.setattr(ModuleNames.__init__, "__defaults__", ("module.",))
@@ -269,6 +304,8 @@ def test_run_with_the_names_of_wrappers_resumes(serve, monkeypatch):
     result = serve(EVERY_STEP, steps=3, resume=True)
     count_batches(make_wrapped())
     assert result().state_dict()["module.norm.module._orig_mod.num_batches_tracked"] == 3
+    ag.serving.load_weights(model := make_wrapped(), result().folder)
+    assert [*model.buffers()][-1] == 3
 
 
 def test_no_copy_both_leaves_the_device_and_converts(monkeypatch):

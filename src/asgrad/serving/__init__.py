@@ -10,6 +10,7 @@ if TYPE_CHECKING:
     from asgrad.serving._server.launcher import launch
     from asgrad.serving._server.results import ServedRun
     from asgrad.serving._server.serve import serve
+    from asgrad.serving._weights import load_weights
     from asgrad.serving._worker.joining import join
     from asgrad.serving._worker.worker import Worker
 
@@ -20,9 +21,10 @@ _MODULES = {
     "Worker": "._worker.worker",
     "join": "._worker.joining",
     "launch": "._server.launcher",
+    "load_weights": "._weights",
     "serve": "._server.serve",
 }
 
-__all__ = ["ServedRun", "Worker", "join", "launch", "serve"]
+__all__ = ["ServedRun", "Worker", "join", "launch", "load_weights", "serve"]
 
 __getattr__ = lazy_exports(__name__, _MODULES)

@@ -97,6 +97,8 @@ class InitialModel(NamedTuple):
     """Text of the configuration files to store with the final model, by file name."""
     constants: Arrays | None = None
     """The frozen tensors of a PEFT adapter, by their key in its file."""
+    unshared_keys: tuple[str, ...] = ()
+    """The state dict's entries that are saved only if they change, such as frozen parameters."""
     wrapped_paths: dict[str, str] | None = None
     """The path in the worker's model of each submodule whose name omits a wrapper."""
 

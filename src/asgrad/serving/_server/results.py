@@ -47,6 +47,7 @@ from asgrad.serving._server.run_folder import (
     WorkerStatistics,
     add_wrappers,
     load_served_problem,
+    read_model,
     read_served_json,
     read_state,
 )
@@ -121,7 +122,7 @@ class ServedRun:
         """
         import torch
 
-        arrays = add_wrappers(read_arrays(self.folder / MODEL_FILE), read_served_json(self.folder))
+        arrays = add_wrappers(read_model(self.folder), read_served_json(self.folder))
         return {key: torch.from_numpy(array) for key, array in arrays.items()}
 
     def problem(self, evaluate: Evaluate | None = None) -> Problem:
@@ -208,6 +209,7 @@ class ServedFolderWriter:
         self._metadata["exports"] = {n: model.exports[n] for n in _MODEL_FILES & {*model.exports}}
         if model.wrapped_paths:
             self._metadata["wrapped_paths"] = model.wrapped_paths
+            self._metadata["unshared_keys"] = list(model.unshared_keys)
         self._metadata["architecture"] = architecture._asdict() | {
             "trainable": [[name, list(shape)] for name, shape in shapes.items()],
             "buffers": [[name, list(shape)] for name, shape in architecture.buffers.items()],
@@ -304,9 +306,27 @@ class ServedFolderWriter:
             if file != EXTRA_FILE:
                 exported = set(names.values())
                 tensors |= {name: arrays[name] for name in changed_frozen if name not in exported}
+            if file == MODEL_FILE:
+                tensors = self._support_wrappers(tensors)
             temporary = folder / f".{file}.writing"
             write_arrays(temporary, tensors, metadata={"format": "pt"})  # Transformers 4 needs it
             replace_path(temporary, folder / file)
+
+    def _support_wrappers(self, tensors: dict[str, np.ndarray]) -> dict[str, np.ndarray]:
+        """Return `tensors` also under the keys of a wrapped model, or warn that they are not.
+
+        Further keys would break a strict load, so they are added only if none can succeed.
+        """
+        wrapped = add_wrappers(tensors, self._metadata)
+        if any(key not in tensors for key in self._metadata.get("unshared_keys", ())):
+            return wrapped | tensors
+        text = (
+            f"the keys of {MODEL_FILE} omit the prefixes of DataParallel and torch.compile. Load "
+            f"a wrapped model with ag.serving.load_weights(model, {str(self.folder)!r})."
+        )
+        if wrapped.keys() != tensors.keys() and text not in self.warnings:
+            self.warnings.append(text)
+        return tensors
 
 
 def clear_aborted_start(folder: Path) -> None:

@@ -18,6 +18,7 @@ import numpy as np
 
 from asgrad._runs.folder import CHECKPOINTS, METADATA, MODEL_FILE, read_run_json
 from asgrad._runs.kind import RunKind
+from asgrad._utils.files import read_arrays
 from asgrad._utils.shell import quoted
 from asgrad.encoders.payload_encoder import decode_payload
 from asgrad.errors import AsgradError
@@ -108,6 +109,21 @@ def add_wrappers(
         owner, _, leaf = name.rpartition(".")
         wrapped[f"{paths[owner]}.{leaf}" if owner in paths else name] = array
     return wrapped
+
+
+def read_model(folder: Path) -> dict[str, np.ndarray]:
+    """Return the tensors of model.safetensors, without their copies under wrapped keys."""
+    metadata = read_served_json(folder)
+    arrays = read_arrays(folder / MODEL_FILE)
+    if "unshared_keys" not in metadata:
+        return arrays
+    plain = {*metadata["exports"][MODEL_FILE], *metadata["unshared_keys"]}
+    paths = set(metadata["wrapped_paths"].values())
+    return {
+        key: array
+        for key, array in arrays.items()
+        if key in plain or key.rpartition(".")[0] not in paths
+    }
 
 
 def open_served_problem(folder: Path, n_workers: int, evaluate: Evaluate | None) -> Served:

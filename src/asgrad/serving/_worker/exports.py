@@ -24,6 +24,7 @@ class Exports(NamedTuple):
     exports: dict[str, dict[str, str]]
     files: dict[str, str]
     constants: messages.Arrays
+    unshared_keys: tuple[str, ...]
 
 
 def describe_exports(model: ModuleNames, shared: Mapping[str, torch.Tensor]) -> Exports:
@@ -35,13 +36,16 @@ def describe_exports(model: ModuleNames, shared: Mapping[str, torch.Tensor]) -> 
     module = model.module
     state = model.get_state_dict()
     keys = {key: names[id(value)] for key, value in state.items() if id(value) in names}
-    result = Exports({"model.safetensors": keys}, {}, {})  # tied weights have several keys
+    unshared = tuple(key for key in state if key not in keys)
+    result = Exports(
+        {"model.safetensors": keys}, {}, {}, unshared
+    )  # tied weights have several keys
     if extra := {name: name for name in shared if name.startswith(EXTRA_PREFIX)}:
         result.exports[messages.EXTRA_FILE] = extra
     if hasattr(module, "active_peft_config"):
         _add_adapter(model, state, keys, result)
     # With frozen weights missing, from_pretrained would silently reinitialize them.
-    elif len(keys) == len(state) and hasattr(module, "save_pretrained"):
+    elif not unshared and hasattr(module, "save_pretrained"):
         _add_configs(module, result)
     return result
 
