@@ -358,6 +358,12 @@ def test_resume_requires_same_problem_and_x0(tmp_path):
     assert ag.train(problem(same), pure, 0.1, **options).trace.n_steps == 30
 
 
+def test_checkpoint_names_the_release(tmp_path):
+    ag.train(quadratic(), "pure", 0.05, steps=2, checkpoints=ag.Checkpoints(tmp_path))
+    metadata = json.loads((list_checkpoints(tmp_path)[-1] / "checkpoint.json").read_text())
+    assert metadata["asgrad_version"] == ag.__version__
+
+
 def test_unwritable_folder_warns_and_run_continues(tmp_path):
     (tmp_path / "taken").write_text("mine")
     with pytest.warns(CheckpointWarning, match="cannot write"):

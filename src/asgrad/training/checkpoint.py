@@ -44,6 +44,7 @@ from asgrad._utils.files import (
 from asgrad._utils.limits import read_limited
 from asgrad._utils.locks import locked
 from asgrad._utils.specs import without_folders
+from asgrad._utils.version import VERSION
 from asgrad.errors import (
     AsgradError,
     AsgradWarning,
@@ -273,6 +274,7 @@ class CheckpointWriter:
             head = {
                 "kind": _KIND,
                 "version": CHECKPOINT_FORMAT.version,
+                "asgrad_version": VERSION,
                 "step": step,
                 "state_checksum": state_checksum,
                 "journal": segments,
@@ -347,8 +349,9 @@ def load_newest(
             with suppress(OSError):
                 rename_path(path, path.with_name(f"damaged-{path.name}"))
             continue
-        if mismatch:
-            hint = "" if " = " in mismatch else " (seed its initialization)"
+        if settings and mismatch:
+            is_unseeded = _has_other_start(metadata["settings"], settings)
+            hint = " (seed its initialization)" if is_unseeded else ""
             raise AsgradError(
                 f"{path} was written by a run with {mismatch}; a resumed run must have the "
                 f"same{hint}. To start a new run from its model, pass x0=checkpoints.model."
@@ -361,6 +364,12 @@ def _describe_difference(saved: dict[str, Any], current: dict[str, Any]) -> str:
     """Describe the first difference between two runs' settings, or return "" if they match."""
     problems = saved["problem"], current["problem"]
     return difference(*problems) or difference(_comparable(saved), _comparable(current))
+
+
+def _has_other_start(saved: dict[str, Any], current: dict[str, Any]) -> bool:
+    """Return True if two runs' settings have different initial models of the same size."""
+    has_same_size = saved["problem"].get("dim") == current["problem"].get("dim")
+    return has_same_size and saved.get("x0") != current.get("x0")
 
 
 def _comparable(settings: dict[str, Any]) -> dict[str, Any]:
