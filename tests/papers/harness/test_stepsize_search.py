@@ -179,10 +179,10 @@ def test_speedup_is_ratio_of_times_to_target():
 def test_time_above_target_counts_late_spike_as_one_interval():
     """The loss 1.1 lies 90% of the way from 2 to 1, which takes four seconds."""
     outcome = make_outcome(1.0)
-    assert outcome.time_to(1.1) == pytest.approx(3.6)
+    assert outcome.times_to(np.full(len(outcome.runs), 1.1)) == pytest.approx(3.6)
     for run in outcome.runs:
         run["loss"][7] = 1.5
-    assert outcome.time_to(1.1) == pytest.approx(4.6)
+    assert outcome.times_to(np.full(len(outcome.runs), 1.1)) == pytest.approx(4.6)
 
 
 def test_check_on_threads_can_fail():

@@ -92,10 +92,6 @@ class SystemOutcome:
         ]
         return np.where((self.losses <= targets) & np.isfinite(targets), times, np.inf)
 
-    def time_to(self, target: float) -> float:
-        """Return the median over the seeds of the time above `target`; see `times_to`."""
-        return float(np.median(self.times_to(np.full(len(self.runs), target))))
-
 
 @dataclass(frozen=True)
 class SystemOutcomes:
