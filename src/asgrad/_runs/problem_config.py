@@ -31,7 +31,7 @@ _NETWORKS = ("cnn", "mlp", *_CIFAR_NETWORKS)
 PROBLEMS = ("auto", *_LINEAR_MODELS, "tridiagonal", *_NETWORKS)
 """Built-in values of the key `problem`."""
 
-_UNEQUAL_SPLITS = {"dirichlet", "owner", "shared"}
+_UNEQUAL_SPLITS = {"owner", "shared"}
 """Splits to which the key `equal` does not apply."""
 _NETWORK_KEYS = ("device", "evaluation_rows", "evaluation_batch")
 _LINEAR_KEYS = ("regularizer", "strength")
@@ -48,7 +48,7 @@ _TABLE_KEYS = (
 )
 _DATA_KEYS = ("data", *_TABLE_KEYS, "test", *_LINEAR_KEYS, "split", "equal", "alpha", "batch")
 _INAPPLICABLE_KEYS = {
-    "tridiagonal": (*_DATA_KEYS, *_NETWORK_KEYS),
+    "tridiagonal": (*_DATA_KEYS, *_NETWORK_KEYS, "redraw_x0"),
     **dict.fromkeys(_NETWORKS, (*_LINEAR_KEYS, "dim", "noise")),
     # CIFAR-10 has its own test set.
     **dict.fromkeys(_CIFAR_NETWORKS, ("test", *_TABLE_KEYS, *_LINEAR_KEYS, "dim", "noise")),
@@ -120,11 +120,19 @@ class ProblemConfig(Config):
         0.5, gt=0, description="concentration of --split dirichlet; smaller is more non-IID"
     )
     equal: bool = Field(False, description="drop samples so that all shards have the same size")
+    unequal_dirichlet: bool | None = Field(
+        None, description="set for runs up to version 0.3, whose Dirichlet split ignored equal"
+    )
     batch: int = Field(32, ge=0, description="samples per gradient; 0 uses the worker's full shard")
     x0: str | None = Field(
         None,
         description="initial model: zeros, ones, normal, a .npy file, a run's model.safetensors, "
         "or a network's state_dict file",
+    )
+    redraw_x0: bool | None = Field(
+        None,
+        description="let each seed of a comparison draw its own initial model: that of a network, "
+        "or --x0 normal",
     )
     regularizer: Literal["l2", "nonconvex"] = Field(
         "l2", description="penalty added to the loss of a linear model: l2, nonconvex"
@@ -270,12 +278,14 @@ class ProblemConfig(Config):
             )
         if self.split not in (*SPLITS, "owner", V1_DIRICHLET):
             raise unknown_name_error("split", self.split, {*SPLITS, "iid", "owner"})
+        stays_unequal = self.unequal_dirichlet and self.split == "dirichlet"
         data_options: dict[str, Any] = {
             "split": self._make_v1_owners() if self.split == V1_DIRICHLET else self.split,
             "alpha": self.alpha if self.split == "dirichlet" else None,
-            "equal": self.equal and self.split not in _UNEQUAL_SPLITS,
+            "equal": self.equal and self.split not in _UNEQUAL_SPLITS and not stays_unequal,
             "batch": self.batch or None,
             "x0": self.x0,
+            "redraw_x0": bool(self.redraw_x0),
         }
         if self.problem in _NETWORKS:
             return self._build_network(
@@ -343,7 +353,7 @@ class ProblemConfig(Config):
         splits = {self.split} if isinstance(self.split, str) else set(self.split)
         keys = _INAPPLICABLE_KEYS.get(self.problem, ())
         if _is_plugin(self.problem):
-            keys = (*_DATA_KEYS, *_NETWORK_KEYS, "dim", "noise", "x0")
+            keys = (*_DATA_KEYS, *_NETWORK_KEYS, "dim", "noise", "x0", "redraw_x0")
         causes = dict.fromkeys(keys, f"problem {short_repr(self.problem)}")
         if not splits & {"dirichlet", V1_DIRICHLET}:
             causes.setdefault("alpha", f"split {' and '.join(sorted(splits))!r}")
