@@ -293,6 +293,16 @@ def count_gradients(trace: Trace, steps: np.ndarray) -> np.ndarray:
     Gradients are counted in order of arrival, so a step excludes simultaneous arrivals that were
     processed after it. A job counts once per gradient.
     """
+    return _sum_arrivals(trace, steps, trace.jobs.work)
+
+
+def count_jobs(trace: Trace, steps: np.ndarray) -> np.ndarray:
+    """Return the number of jobs that had arrived when each model x_s in `steps` was created."""
+    return _sum_arrivals(trace, steps, np.ones(trace.n_jobs, np.int8))
+
+
+def _sum_arrivals(trace: Trace, steps: np.ndarray, sizes: np.ndarray) -> np.ndarray:
+    """Return the sum of the `sizes` of the jobs that arrived before each model in `steps`."""
     jobs, rows = trace.jobs, trace.contributions
     arrived = np.flatnonzero(jobs.delivered)
     # A gradient still in the batch at the end arrived after all steps; a held one may not have.
@@ -307,8 +317,8 @@ def count_gradients(trace: Trace, steps: np.ndarray) -> np.ndarray:
     # A step follows all of its own gradients and all arrivals at earlier times.
     counts = np.searchsorted(jobs.arrival_time[order], trace.step_times, side="left")
     np.maximum.at(counts, rows.first_step, rank[rows.job])
-    gradients = np.append(0, np.cumsum(jobs.work[order], dtype=np.int64))
-    return gradients[np.append(0, np.maximum.accumulate(counts))[steps]]
+    totals = np.append(0, np.cumsum(sizes[order], dtype=np.int64))
+    return totals[np.append(0, np.maximum.accumulate(counts))[steps]]
 
 
 def model_times(trace: Trace, steps: np.ndarray) -> np.ndarray:

@@ -51,6 +51,8 @@ class Result:
         was detected.
     views : Views or None
         Distances between the workers' views and the model, if requested with `views=True`.
+    jobs : numpy.ndarray or None
+        Like `gradients`, but counting jobs (client trips). Only comparisons record it.
     """
 
     stepsizes: np.ndarray
@@ -65,6 +67,7 @@ class Result:
     test_loss: np.ndarray
     models: np.ndarray
     views: Views | None = None
+    jobs: np.ndarray | None = None
 
     def __repr__(self) -> str:
         """Return a one-line summary."""
