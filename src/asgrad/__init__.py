@@ -49,6 +49,7 @@ if TYPE_CHECKING:
     from asgrad.methods import Method
     from asgrad.problems import Problem
     from asgrad.recipes import Recipe
+    from asgrad.recipes._clients import Clients
     from asgrad.serving import join, launch, serve
     from asgrad.times import Times
     from asgrad.trace import Summary, Trace
@@ -62,6 +63,7 @@ _MODULES = {
     "Advice": "asgrad.experiments",
     "AsgradError": "asgrad.errors",
     "Checkpoints": "asgrad.training",
+    "Clients": "asgrad.recipes._clients",
     "Comparison": "asgrad.experiments",
     "Estimator": "asgrad.work",
     "Flower": "asgrad.flower",
@@ -94,6 +96,7 @@ __all__ = [
     "Advice",
     "AsgradError",
     "Checkpoints",
+    "Clients",
     "Comparison",
     "Estimator",
     "Flower",

@@ -51,13 +51,17 @@ def build(kind: str, package: ModuleType, text: str, bases: Iterable[type] = ())
         If the name or a parameter is unknown, or a value is invalid.
     """
     classes = catalogue(package)
-    name, _, arguments = text.partition(":")
-    name = name.strip()
+    name = text.partition(":")[0].strip()
     cls = classes.get(name) or find_user_class(bases, name)
     if cls is None:
         raise add_plugin_hint(unknown_name_error(kind, name, classes))
-    values = _parse_arguments(kind, package, text, cls)
-    hint = f" {_LIST_HINT}" if "|" in arguments else ""
+    return build_instance(kind, cls, text, package)
+
+
+def build_instance(kind: str, cls: type, text: str, package: ModuleType | None = None) -> Any:
+    """Like `build`, for the class `cls` that the name in `text` stands for."""
+    values = _parse_arguments(kind, package or exporting_package(cls), text, cls)
+    hint = f" {_LIST_HINT}" if "|" in text else ""
     try:
         instance = cls(**values)
     except ArgumentTypeError as error:

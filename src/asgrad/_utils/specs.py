@@ -15,6 +15,8 @@ from asgrad._utils.subclasses import get_base_package, has_inherited_name
 
 LEGACY = "_is_legacy"
 """The attribute that marks a component as belonging to a run of release 0.2.0 or earlier."""
+UNCORRECTED = "_is_uncorrected"
+"""The attribute that marks a component as computing as in release 0.3.0; see `stored_labels`."""
 _NOT_RENAMED = ("asgrad.elastic", "asgrad.memory", "asgrad.training")  # replays never parse these
 _QUOTED = r'"(?:[^"\\]|\\.)*"'
 

@@ -72,6 +72,9 @@ class MethodInit(NamedTuple):
         jobs a duration and handles membership. Cannot be combined with the other two lists.
     averages : bool
         Whether the weights passed to `apply` are divided by their sum at each step.
+    sampling_key : int, optional
+        With `takes_turns`, each job instead goes to a uniformly random idle worker, drawn from the
+        random stream with this key.
     """
 
     state: np.ndarray
@@ -86,6 +89,7 @@ class MethodInit(NamedTuple):
     keeps_absent: bool = False
     keeps_workers: bool = False
     averages: bool = False
+    sampling_key: int | None = None
 
     def decision_table(self, n_workers: int) -> np.ndarray:
         """Allocate the array in which the rule writes the decisions that it makes at one arrival.

@@ -3,15 +3,16 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import ClassVar
 
 import numpy as np
 
 from asgrad._utils._defaults import DefaultInt
-from asgrad.errors import check_integer
+from asgrad.errors import check_choice, check_integer
 from asgrad.kernels import compiled
-from asgrad.methods.base import RULE, CompiledMethod, MethodInit, check_at_most
+from asgrad.methods._concurrency import SAMPLINGS, limit_concurrency
+from asgrad.methods.base import RULE, CompiledMethod, MethodInit
 from asgrad.methods.batching import add_to_batch
 from asgrad.methods.decisions import assign
 from asgrad.theorems import Theorem, smooth
@@ -44,18 +45,21 @@ class Buffered(CompiledMethod):
         Buffer size K. It may exceed the number of workers, because a worker can contribute several
         gradients to one step.
     concurrency : int >= 1, optional
-        Maximum number of jobs in flight; defaults to one per worker. With fewer jobs, idle workers
-        wait in a first-in, first-out queue. The job of a worker that goes offline passes to the
-        head of the queue, and that worker joins the end when it returns.
+        Maximum number of jobs in flight; defaults to one per worker. With fewer jobs, each goes to
+        an idle online worker. So does the job of a worker that goes offline.
+    sampling : "random" or "queue"
+        "random" draws that worker uniformly; it may be the one that just delivered. "queue" takes
+        the worker that has been idle longest, starting in the order 0, 1, 2, ...
 
     References
     ----------
-    Nguyen et al.: FedBuff, arXiv 2106.06639, Algorithm 1 with one local step. Deviations: clients
-    are not resampled; staleness weighting is a separate stepsize rule.
+    Nguyen et al.: FedBuff, arXiv 2106.06639, Algorithm 1 with one local step. Deviations:
+    staleness weighting is a separate stepsize rule.
     """
 
     size: int = DefaultInt(10)
     concurrency: int | None = None
+    sampling: str = field(default="random", kw_only=True)
 
     name: ClassVar[str] = "buffered"
     open_membership: ClassVar[bool] = True
@@ -65,6 +69,7 @@ class Buffered(CompiledMethod):
     )
 
     def __post_init__(self) -> None:
+        check_choice("sampling", self.sampling, SAMPLINGS)
         check_integer("Buffered", "size", self.size, minimum=1)
         if self.concurrency is not None:
             check_integer("Buffered", "concurrency", self.concurrency, minimum=1)
@@ -74,8 +79,6 @@ class Buffered(CompiledMethod):
         return {"K": self.size}
 
     def begin(self, n_workers: int, seed: int) -> MethodInit:
-        """Return the initial state: the first `concurrency` workers each get a job at x_0."""
-        n_active = self.concurrency or n_workers
-        check_at_most("Buffered", "concurrency", n_active, n_workers, "one job per worker")
+        """Return the initial state: `concurrency` workers each get a job at x_0."""
         state = np.array([self.size, 0], np.int64)
-        return MethodInit(state, np.arange(n_active), _rule, 0, takes_turns=n_active < n_workers)
+        return limit_concurrency(self, MethodInit(state, np.arange(n_workers), _rule, 0), seed)

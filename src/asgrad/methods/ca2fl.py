@@ -3,13 +3,14 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import ClassVar
 
 import numpy as np
 
-from asgrad.errors import check_integer
+from asgrad.errors import check_choice, check_integer
 from asgrad.kernels import compiled, inlined
+from asgrad.methods._concurrency import SAMPLINGS, limit_concurrency
 from asgrad.methods.base import RULE, CompiledMethod, MethodInit, check_at_most
 from asgrad.methods.decisions import assign, clear, hold, take_step, weigh
 
@@ -74,22 +75,25 @@ class CA2FL(CompiledMethod):
         Buffer size K. Defaults to 10, or to the number of workers if that is smaller.
     concurrency : int >= 1, optional
         Maximum number of jobs in flight, as in `Buffered`. Defaults to one per worker.
+    sampling : "random" or "queue"
+        The choice of the next worker under that limit; see `ag.methods.Buffered`.
 
     References
     ----------
-    CA²FL. Deviations: the rule follows a secondary source, and clients are not resampled. If a
-    worker appears twice in a buffer, both updates use its cache from before the step, and the
-    later one becomes its new cache.
+    CA²FL. Deviations: the rule follows a secondary source. If a worker appears twice in a buffer,
+    both updates use its cache from before the step, and the later one becomes its new cache.
     """
 
     size: int | None = None
     concurrency: int | None = None
+    sampling: str = field(default="random", kw_only=True)
 
     name: ClassVar[str] = "ca2fl"
     reference: ClassVar[str] = "CA²FL"
     favors_fast_workers: ClassVar[bool] = False
 
     def __post_init__(self) -> None:
+        check_choice("sampling", self.sampling, SAMPLINGS)
         for name in ("size", "concurrency"):
             if getattr(self, name) is not None:
                 check_integer("CA2FL", name, getattr(self, name), minimum=1)
@@ -102,8 +106,6 @@ class CA2FL(CompiledMethod):
         """Return the initial state: empty caches, and jobs at x_0 for `concurrency` workers."""
         n, size = n_workers, self.size or min(_DEFAULT_SIZE, n_workers)
         check_at_most("CA2FL", "size", size, _MAX_PER_WORKER * n, "twice the number of workers")
-        n_active = self.concurrency or n
-        check_at_most("CA2FL", "concurrency", n_active, n, "one job per worker")
         arrays = np.arange(n), np.zeros(n, np.int64), n + np.arange(size), np.zeros(size, np.int64)
         state = np.concatenate([[n, size, 0], *arrays])
-        return MethodInit(state, np.arange(n_active), _rule, n + size, takes_turns=n_active < n)
+        return limit_concurrency(self, MethodInit(state, np.arange(n), _rule, n + size), seed)

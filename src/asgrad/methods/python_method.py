@@ -13,6 +13,7 @@ from asgrad.kernels.random import Purpose, generator, stream_key
 from asgrad.methods import decisions
 from asgrad.methods.base import AnyMethod, MethodInit
 
+_N_GUESSES = 8  # most workers are usually idle, so `sample_idle` rarely has to list them
 # The hooks of a Python method and the arguments that each must accept.
 _HOOK_PARAMETERS = {
     "start": ("server",),
@@ -81,13 +82,14 @@ class Method(AnyMethod):
         workers, alarms = server.first_jobs()
         work = [size for code, _, size in server._decisions if code == decisions.ASSIGN]
         return MethodInit(
-            np.zeros(1, np.int64),
+            server._offline,
             np.array(workers, np.int64),
             server.rule,
             server.n_entries,
             sets_work=True,
             work=np.array(work, np.int64),
             alarms=alarms,
+            keeps_absent=True,
         )
 
 
@@ -145,6 +147,8 @@ class Server:
         self.now = self.job_time = 0.0
         self.rng = generator(stream_key(seed, Purpose.METHOD))
         self._decisions: list[tuple[int, int, float]] = []
+        self._offline = np.zeros(n_workers, np.int64)  # see `MethodInit.keeps_absent`
+        self._n_jobs = [0] * n_workers
 
     def apply(self, weight: float = 1.0) -> None:
         """Add the arrived gradient, times `weight`, to the direction of the next step."""
@@ -177,16 +181,42 @@ class Server:
         self._decisions.append(
             (decisions.ASSIGN, self._check_worker(worker), self._check_work(work))
         )
+        self._n_jobs[self._decisions[-1][1]] += 1
+
+    def sample_idle(self) -> int:
+        """Return a uniformly random worker that has no job, drawn with `rng`.
+
+        It may be the worker that just delivered. It is offline only if all idle workers are.
+        """
+        if self._method.any_worker:
+            raise AsgradError(
+                f"{self._name}: sample_idle() requires any_worker = False, because a job that "
+                "passes to another worker is not reported to the method."
+            )
+        for _ in range(_N_GUESSES):
+            worker = int(self.rng.integers(self.n_workers))
+            if self._n_jobs[worker] == 0 and not self._offline[worker]:
+                return worker
+        idle = np.flatnonzero(np.equal(self._n_jobs, 0))
+        if idle.size == 0:
+            raise AsgradError(
+                f"{self._name}: sample_idle() needs an idle worker, but all {self.n_workers} have "
+                "a job."
+            )
+        online = idle[self._offline[idle] == 0]
+        return int(self.rng.choice(online if online.size else idle))
 
     def restart(self, worker: int, work: int | None = None) -> None:
         """Cancel the unfinished jobs of `worker`, then `assign` it a job of `work` gradients."""
         self._decisions.append(
             (decisions.RESTART, self._check_worker(worker), self._check_work(work))
         )
+        self._n_jobs[self._decisions[-1][1]] = 1
 
     def cancel(self, worker: int) -> None:
         """Cancel the unfinished jobs of `worker`."""
         self._decisions.append((decisions.CANCEL, self._check_worker(worker), 0.0))
+        self._n_jobs[self._decisions[-1][1]] = 0
 
     def weigh(self, entry: int, weight: float) -> None:
         """Include the stored gradient sum `entry`, times `weight`, in every later step."""
@@ -257,6 +287,7 @@ class Server:
             if worker < 0:
                 self._method.alarm(self, -1 - int(worker))
             else:
+                self._n_jobs[worker] -= 1
                 self._method.arrive(self, int(worker), int(read_step))
         except FrozenInstanceError as error:
             raise self._frozen_error(error) from error

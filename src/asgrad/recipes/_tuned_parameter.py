@@ -11,7 +11,7 @@ from copy import copy
 from dataclasses import replace
 from typing import Any
 
-from asgrad._utils.specs import LEGACY, get_fields, label_name
+from asgrad._utils.specs import LEGACY, UNCORRECTED, get_fields, label_name
 from asgrad.errors import AsgradError, check_parameters, check_type, short_repr, warn
 from asgrad.kernels import is_builtin
 from asgrad.methods import AnyMethod, TuningRange
@@ -111,8 +111,9 @@ def replace_field(component: Any, name: str, value: object) -> Any:
     """Like `dataclasses.replace`, but also for a subclass whose constructor has other arguments."""
     if {*get_parameter_names(component)} <= inspect.signature(type(component)).parameters.keys():
         clone = replace(component, **{name: value})
-        if hasattr(component, LEGACY):
-            object.__setattr__(clone, LEGACY, True)
+        for mark in (LEGACY, UNCORRECTED):
+            if hasattr(component, mark):
+                object.__setattr__(clone, mark, True)
         return clone
     clone = copy(component)
     object.__setattr__(clone, name, value)

@@ -12,8 +12,6 @@ from collections.abc import Iterator
 from dataclasses import replace
 from typing import Any
 
-import numpy as np
-
 from asgrad import gossip, methods
 from asgrad._utils._defaults import is_default
 from asgrad._utils.specs import format_value, get_fields, is_given, label, label_name
@@ -23,10 +21,11 @@ from asgrad.encoders.chained import chain_stages
 from asgrad.kernels import is_builtin
 from asgrad.methods.decisions import MAX_WORK
 from asgrad.methods.tuning import TuningRange, scale_by_workers
+from asgrad.recipes._ignored_options import explain_no_effect
 from asgrad.recipes._page import PageBatches
 from asgrad.recipes._tuned_parameter import get_declared_ranges, get_parameter_names, qualify
 from asgrad.recipes.base import PART_KINDS, Recipe
-from asgrad.work import MVR, Accumulation, Dasha, LocalAdam, LocalSteps, Scaffold
+from asgrad.work import MVR, Dasha, LocalAdam, LocalSteps, Scaffold
 
 _LOCAL_STEPSIZES = (0.1, 0.4, 1.6)  # times 1/L; local steps on a quadratic diverge from 2/L
 _WEIGHTS = (0.025, 0.1, 0.3, 1.0)
@@ -89,8 +88,11 @@ def _get_builtin_range(component: object, n_workers: int, smoothness: float) -> 
     match component:
         case methods.Malenia():  # its hook already starts at the simplest case
             return None
-        case methods.Rennala() | methods.ATA() | PageBatches():
+        case methods.Rennala() | methods.ATA():
             return TuningRange("batch", _list_counts(n_workers, 4), minimum=1)
+        case PageBatches():  # a restart takes batch² jobs
+            scale = min(n_workers, round(3 * math.sqrt(n_workers)))
+            return TuningRange("batch", _list_counts(scale, 4), minimum=1)
         case methods.Ringmaster():
             return TuningRange("max_delay", _list_counts(n_workers, 4), minimum=1)
         case methods.MindFlayer():
@@ -145,19 +147,11 @@ def _is_tunable(recipe: Recipe, component: object, name: str) -> bool:
     return True
 
 
-def _has_effect(recipe: Recipe, component: Any, name: str) -> bool:
+def _has_effect(recipe: Recipe, component: object, name: str) -> bool:
     """Return False if the rest of `recipe` leaves no choice for a field of `component`."""
-    sets_steps = isinstance(recipe.method, methods.LocalSGD | methods.TimedRounds)
-    match component, name:
-        case LocalSteps() | Scaffold() | Accumulation(), "n":
-            return not sets_steps
-        case LocalSteps(), "stepsize":
-            return sets_steps or component.pseudo_gradient or bool(np.max(component.n) > 1)
-        case Mixing(), "local_stepsize":
-            return not (recipe.work and recipe.work.pseudo_gradient)
-        case methods.TimedRounds(), "steps":
-            return component.seconds is None
-    return True
+    if isinstance(component, Mixing) and recipe.work and recipe.work.pseudo_gradient:
+        return False  # its stepsize must be 1
+    return not explain_no_effect(recipe, component, name)
 
 
 def _find_defaults(component: Any, n_workers: int) -> Iterator[tuple[str, object]]:

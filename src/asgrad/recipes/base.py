@@ -25,7 +25,7 @@ from asgrad.errors import AsgradError, check_positive, check_type
 from asgrad.gossip import Gossip
 from asgrad.kernels import HasKernel
 from asgrad.kernels._refresh import refresh_kernels
-from asgrad.methods import AnyMethod, TuningRange
+from asgrad.methods import AnyMethod, LocalSGD, TimedRounds, TuningRange
 from asgrad.optimizers import SGD, Optimizer
 from asgrad.problems.fingerprint import fingerprint_attributes
 from asgrad.recipes._lane_validation import check_part_lanes
@@ -45,6 +45,7 @@ from asgrad.work._estimator import (
     count_sent_values,
     reject_estimator,
 )
+from asgrad.work._local_options import has_epochs
 
 Part = Stepsize | Schedule | Work | Encoder | Correction | Optimizer | Download
 
@@ -161,7 +162,7 @@ class Parts:
         work = self.work
         if isinstance(work, Estimator):
             variance = encoder.variance(dim) if encoder else 0.0
-            work = bind_workers(work.for_workers(n_workers).for_encoder(variance), n_workers)
+            work = bind_workers(work, n_workers, variance)
         if encoder is None and optimizer is self.optimizer and work is self.work:
             return self
         return replace(self, work=work, encoder=encoder, optimizer=optimizer)
@@ -191,6 +192,11 @@ class Parts:
         if isinstance(method, Gossip):
             lacks_server = "gossip has no server to run it; use a parameter-server method"
             reject_estimator(type(method).__name__, self.work, lacks_server)
+        if has_epochs(self.work) and isinstance(method, LocalSGD | TimedRounds):
+            raise AsgradError(
+                f"{type(method).__name__}: a recipe must not have epochs, since this method sets "
+                "the number of local steps itself."
+            )
         defaults = Parts()
         for kind in PART_KINDS:
             part = getattr(self, kind)

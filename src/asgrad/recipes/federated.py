@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from typing import ClassVar
 
 from asgrad._utils._defaults import DefaultFloat, DefaultInt, is_default
 from asgrad.corrections import Mixing, SampleWeights
 from asgrad.errors import AsgradError, check_choice, check_flag, check_integer, check_positive
-from asgrad.methods import Buffered, Pure, Sync
+from asgrad.methods import Buffered, Minibatch, Pure, Sync
 from asgrad.optimizers import AMSGrad
 from asgrad.recipes.base import BuiltinRecipe, Named, Recipe
 from asgrad.stepsizes import Hinge, Polynomial, Stepsize
@@ -23,7 +23,7 @@ DEFAULT_DECAY = AMSGrad.decay
 
 @dataclass(frozen=True)
 class FedAvg(BuiltinRecipe):
-    """FedAvg: all workers take local steps from the same model, and the server averages them.
+    """FedAvg: the workers take local steps from the same model, and the server averages them.
 
     x_{k+1} = x_k − γ Σ_i p_i (x_k − y_{i,Q}), where y_{i,0} = x_k and y_{q+1} = y_q − η g_i(y_q).
     The run's stepsize γ is the server learning rate; γ = 1 gives the mean of the workers' models.
@@ -37,16 +37,19 @@ class FedAvg(BuiltinRecipe):
     weighted : bool
         Make p_i proportional to the workers' sample counts instead of 1/n; see
         `ag.corrections.SampleWeights`.
+    concurrency : int >= 1, optional
+        The number of workers that are sampled for each round. Default: all.
 
     References
     ----------
-    Federated averaging, from a secondary source. Deviations: all workers take part in each round,
-    and local work is counted in steps, not epochs.
+    Federated averaging, from a secondary source. Deviations: local work is counted in steps; for
+    epochs, see `ag.Clients`.
     """
 
     local_steps: int | Sequence[int] = DefaultInt(10)
     local_stepsize: float = DefaultFloat(0.01)
     weighted: bool = False
+    concurrency: int | None = field(default=None, kw_only=True)
 
     name: ClassVar[str] = "fedavg"
     reference: ClassVar[str] = "federated averaging"
@@ -73,6 +76,8 @@ class FedProx(BuiltinRecipe):
         The workers' stepsize η.
     weighted : bool
         Weight the models by the workers' sample counts.
+    concurrency : int >= 1, optional
+        The number of workers that are sampled for each round. Default: all.
 
     References
     ----------
@@ -83,6 +88,7 @@ class FedProx(BuiltinRecipe):
     local_steps: int | Sequence[int] = DefaultInt(10)
     local_stepsize: float = DefaultFloat(0.01)
     weighted: bool = False
+    concurrency: int | None = field(default=None, kw_only=True)
 
     name: ClassVar[str] = "fedprox"
     reference: ClassVar[str] = "FedProx"
@@ -100,7 +106,10 @@ def _average_models(options: FedAvg | FedProx, proximal: float) -> Recipe:
     check_positive(caller, "local_stepsize", options.local_stepsize)
     check_flag(caller, "weighted", options.weighted)
     work = LocalSteps(n, options.local_stepsize, pseudo_gradient=True, proximal=proximal)
-    return Recipe(Sync(), work=work, correction=SampleWeights() if options.weighted else None)
+    if options.concurrency is not None:
+        check_integer(caller, "concurrency", options.concurrency, minimum=1)
+    method = Sync() if options.concurrency is None else Minibatch(options.concurrency)
+    return Recipe(method, work=work, correction=SampleWeights() if options.weighted else None)
 
 
 @dataclass(frozen=True)
@@ -123,6 +132,8 @@ class FedAsync(Named):
         The threshold b of the hinge rule. Default: 4.
     local_steps : int >= 1, or sequence with one per worker
         The number Q of local steps per job.
+    concurrency : int >= 1, optional
+        The maximum number of jobs in flight, each on a random idle worker. Default: one per worker.
 
     References
     ----------
@@ -134,6 +145,7 @@ class FedAsync(Named):
     slope: float | None = None
     max_delay: int | None = None
     local_steps: int | Sequence[int] = DefaultInt(1)
+    concurrency: int | None = field(default=None, kw_only=True)
 
     name: ClassVar[str] = "fedasync"
     reference: ClassVar[str] = "FedAsync, arXiv 1903.03934"
@@ -147,6 +159,8 @@ class FedAsync(Named):
                 raise AsgradError(
                     "FedAsync: max_delay requires rule='hinge', got rule='polynomial'."
                 )
+        if self.concurrency is not None:
+            check_integer("FedAsync", "concurrency", self.concurrency, minimum=1)
         if self.slope is not None:
             check_positive("FedAsync", "slope", self.slope)
         _make_local_steps("FedAsync", self.local_steps, self.local_stepsize)
@@ -160,7 +174,8 @@ class FedAsync(Named):
             rule = Polynomial(0.5 if self.slope is None else self.slope)
         work = _make_local_steps("FedAsync", self.local_steps, self.local_stepsize)
         mixing = Mixing(self.local_stepsize)
-        return Recipe(Pure(), stepsize=rule, work=work, correction=mixing)
+        method = Pure() if self.concurrency is None else Buffered(1, self.concurrency)
+        return Recipe(method, stepsize=rule, work=work, correction=mixing)
 
 
 @dataclass(frozen=True)
@@ -183,6 +198,8 @@ class FedBuff(BuiltinRecipe):
         The workers' stepsize η; it has no effect if Q = 1.
     concurrency : int >= 1, optional
         The maximum number of jobs in flight. Default: one per worker.
+    sampling : "random" or "queue"
+        The choice of the next worker under that limit; see `ag.methods.Buffered`.
 
     References
     ----------
@@ -195,6 +212,7 @@ class FedBuff(BuiltinRecipe):
     local_steps: int | Sequence[int] = DefaultInt(1)
     local_stepsize: float = DefaultFloat(0.01)
     concurrency: int | None = None
+    sampling: str = field(default="random", kw_only=True)
 
     name: ClassVar[str] = "fedbuff"
     reference: ClassVar[str] = "FedBuff, arXiv 2106.06639"
@@ -202,7 +220,7 @@ class FedBuff(BuiltinRecipe):
     def build(self) -> Recipe:
         """Return the buffered method with polynomial staleness weights and local steps."""
         work = _make_local_steps("FedBuff", self.local_steps, self.local_stepsize)
-        buffered = Buffered(self.size, self.concurrency)
+        buffered = Buffered(self.size, self.concurrency, sampling=self.sampling)
         return Recipe(buffered, stepsize=Polynomial(self.power), work=work)
 
 
@@ -225,6 +243,8 @@ class FADAS(BuiltinRecipe):
         The workers' stepsize η; it has no effect if Q = 1.
     concurrency : int >= 1, optional
         The maximum number of jobs in flight. Default: one per worker.
+    sampling : "random" or "queue"
+        The choice of the next worker under that limit; see `ag.methods.Buffered`.
     rule : "cap" or "authors"
         "authors" follows the authors' code: γ/τ, and Adam's bias correction. "cap" is min(γ, 1/τ)
         without bias correction, a reconstruction of the paper's rule. At the authors' γ = 0.001,
@@ -245,6 +265,7 @@ class FADAS(BuiltinRecipe):
     concurrency: int | None = None
     rule: str = "cap"
     decay: float | None = None
+    sampling: str = field(default="random", kw_only=True)
 
     name: ClassVar[str] = "fadas"
     reference: ClassVar[str] = "FADAS, arXiv 2407.18365"
@@ -262,7 +283,8 @@ class FADAS(BuiltinRecipe):
         optimizer = AMSGrad(decay=decay, max_delay=self.max_delay)
         if check_choice("rule", self.rule, ("cap", "authors")) == "authors":
             optimizer = replace(optimizer, delay_rule="divide", bias_correction=True)
-        return Recipe(Buffered(self.size, self.concurrency), work=work, optimizer=optimizer)
+        buffered = Buffered(self.size, self.concurrency, sampling=self.sampling)
+        return Recipe(buffered, work=work, optimizer=optimizer)
 
 
 def _make_local_steps(

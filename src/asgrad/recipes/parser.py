@@ -30,7 +30,7 @@ from asgrad.kernels import is_builtin
 from asgrad.methods import AnyMethod
 from asgrad.recipes.base import PART_KINDS, Named, Parts, Recipe, as_recipe, part_field
 from asgrad.recipes.name_hints import METHOD_ALIASES, unknown_component_error
-from asgrad.recipes.stored_labels import as_legacy, as_stored
+from asgrad.recipes.stored_labels import as_legacy, as_recorded, as_stored
 from asgrad.trace import Header
 from asgrad.work import Estimator
 
@@ -195,8 +195,8 @@ def parse_replay_parts(caller: str, spec: Any, header: Header) -> Parts:
             "parts."
         )
     if isinstance(parts, Recipe) and isinstance(text, str) and text == header.recipe:
-        return as_stored(parts, [text])
-    return parts
+        parts = as_stored(parts, [text])
+    return as_recorded(parts, header)
 
 
 def kinds_by_name() -> dict[str, str]:

@@ -5,6 +5,9 @@ states that. A stored label without `decay` therefore always means 0.999.
 
 Up to release 0.2.0, a user's subclass of a built-in class had the label of that class, and the
 `tuning_range` of a part was ignored. The legacy form of a recipe keeps both.
+
+Up to release 0.3.0, idle workers took turns, an outage cleared an estimator's worker state, and the
+server's mean of that state ignored sample weights. The uncorrected form of a recipe keeps these.
 """
 
 from __future__ import annotations
@@ -12,15 +15,23 @@ from __future__ import annotations
 from collections.abc import Collection
 from copy import copy
 from dataclasses import replace
-from typing import Any
+from typing import Any, TypeVar
 
-from asgrad._utils.specs import LEGACY
+from asgrad._utils.specs import LEGACY, UNCORRECTED, label
 from asgrad._utils.subclasses import has_inherited_name
+from asgrad.corrections import SampleWeights
 from asgrad.encoders.chained import replace_stage
 from asgrad.errors import warn
+from asgrad.methods import CA2FL, Buffered
 from asgrad.recipes._tuned_parameter import declares_range
-from asgrad.recipes.base import Recipe, part_field
+from asgrad.recipes.base import Parts, Recipe, part_field
 from asgrad.recipes.federated import AUTHORS_DECAY, DEFAULT_DECAY, FADAS
+from asgrad.trace import Header
+from asgrad.work._estimator import Estimator, SummedState
+
+WEIGHTED_STATE = "weighted_state"
+"""Key in the constants of a trace for whose recipe `weighs_state` held."""
+P = TypeVar("P", bound=Parts)
 
 
 def as_stored(recipe: Recipe, labels: Collection[str]) -> Recipe:
@@ -57,10 +68,11 @@ def as_legacy(recipe: Recipe) -> Recipe:
     changes: dict[str, Any] = {}
     for kind, component in (("method", recipe.method), ("named", recipe.named)):
         if has_inherited_name(type(component)):
-            changes[kind] = _mark_as_legacy(component)
+            changes[kind] = _mark(component, LEGACY)
     for part in recipe.stages:
         if has_inherited_name(type(part)) or declares_range(part):
-            kind, marked = str(part_field(part)), _mark_as_legacy(part)
+            kind = str(part_field(part))
+            marked = _mark(part, LEGACY)
             if kind == "encoder":
                 marked = replace_stage(changes.get(kind, recipe.encoder), part, marked)  # type: ignore[arg-type]
             changes[kind] = marked
@@ -92,7 +104,44 @@ def match_legacy(recipes: list[Recipe], labels: Collection[str]) -> list[Recipe]
     return matched
 
 
-def _mark_as_legacy(component: Any) -> Any:
+def as_uncorrected(parts: P) -> P:
+    """Return `parts` as release 0.3.0 computed them; the same object if no correction applies."""
+    changes = {}
+    method = getattr(parts, "method", None)
+    if isinstance(method, Buffered | CA2FL) and method.concurrency is not None:
+        changes["method"] = _mark(method, UNCORRECTED)
+    if isinstance(parts.work, Estimator) and parts.work.worker_state:
+        changes["work"] = _mark(parts.work, UNCORRECTED)
+    return replace(parts, **changes) if changes else parts
+
+
+def is_corrected(recipe: Recipe) -> bool:
+    """Return True if `recipe` may compute differently than in release 0.3.0."""
+    is_marked = hasattr(recipe.method, UNCORRECTED) or hasattr(recipe.work, UNCORRECTED)
+    return not is_marked and as_uncorrected(recipe) is not recipe
+
+
+def weighs_state(work: object, correction: object) -> bool:
+    """Return True if `correction` also weights the server's mean of the workers' state."""
+    has_both = isinstance(work, SummedState) and isinstance(correction, SampleWeights)
+    return has_both and not hasattr(work, UNCORRECTED)
+
+
+def as_recorded(parts: Parts, header: Header) -> Parts:
+    """Return `parts` with the arithmetic that they had when the trace of `header` was recorded."""
+    if not weighs_state(parts.work, parts.correction) or WEIGHTED_STATE in header.constants:
+        return parts
+    had_weights = SampleWeights.name in header.recipe or "weighted=true" in header.recipe
+    if not (had_weights and f"+{label(parts.work)}" in header.recipe):
+        return parts
+    warn(
+        f"the trace of {header.recipe} is from an earlier release, and is replayed as then: the "
+        "estimator's state ignores the sample weights. Start a new run to apply them."
+    )
+    return as_uncorrected(parts)
+
+
+def _mark(component: Any, mark: str) -> Any:
     marked = copy(component)
-    object.__setattr__(marked, LEGACY, True)
+    object.__setattr__(marked, mark, True)
     return marked

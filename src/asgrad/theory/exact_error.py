@@ -22,6 +22,7 @@ from asgrad.stepsizes.base import compute_factors, get_observer
 from asgrad.theory import moment_recursion as moments
 from asgrad.trace import Trace
 from asgrad.work._estimator import as_estimator
+from asgrad.work.base import has_local_optimizer
 
 _CACHED_VALUES = 1 << 17  # coordinates are processed in blocks whose moments fit in the L2 cache
 _MIN_BLOCK = 8
@@ -131,7 +132,7 @@ def find_obstacle(trace: Trace, problem: Problem) -> str:
         return "it covers runs with one model, and these workers each have their own"
     parts = parse_replay_parts("expected_error", trace.recipe, trace.header)
     others = [
-        parts.work if parts.work and parts.work.adam else as_estimator(parts.work),
+        parts.work if has_local_optimizer(parts.work) else as_estimator(parts.work),
         parts.encoder,
         parts.correction,
         None if type(parts.optimizer) in (SGD, HeavyBall, Nesterov) else parts.optimizer,

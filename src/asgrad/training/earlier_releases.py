@@ -16,7 +16,13 @@ from asgrad._compat.old_behaviors import (
 from asgrad.errors import AsgradError, warn
 from asgrad.memory import FSGDLA, LPP, SharedMemory
 from asgrad.recipes import FADAS, Recipe
-from asgrad.recipes.stored_labels import as_legacy, as_resumed, match_legacy
+from asgrad.recipes.stored_labels import (
+    as_legacy,
+    as_resumed,
+    as_uncorrected,
+    is_corrected,
+    match_legacy,
+)
 from asgrad.training.checkpoint import (
     Checkpoints,
     list_checkpoints,
@@ -28,18 +34,23 @@ from asgrad.training.settings import TrainArguments
 
 _CORRECTED = "corrected"
 """Key in the settings of a run that a correction affects, and that was computed with it."""
+_CORRECTED_RECIPE = "corrected_recipe"
+"""The same for the corrections that `as_uncorrected` undoes."""
 
 
 def match_saved_recipe(recipe: Recipe, checkpoints: Checkpoints) -> Recipe:
     """Return `recipe` with the meaning that it had when the checkpoints were written."""
-    if not isinstance(recipe.named, FADAS) and as_legacy(recipe).label == recipe.label:
+    has_old_label = isinstance(recipe.named, FADAS) or as_legacy(recipe).label != recipe.label
+    if not (has_old_label or is_corrected(recipe)):
         return recipe
     with lock_checkpoints(checkpoints.folder):  # listing repairs the folder, which may be in use
         paths = list_checkpoints(checkpoints.folder)
     for path in reversed(paths):
         with suppress(AsgradError):  # loading the checkpoint reports the damage
-            labels = [load_metadata(path)["settings"]["recipe"]]
-            return as_resumed(match_legacy([recipe], labels)[0], labels)
+            settings = load_metadata(path)["settings"]
+            labels = [settings["recipe"]]
+            recipe = as_resumed(match_legacy([recipe], labels)[0], labels)
+            return recipe if _CORRECTED_RECIPE in settings else as_uncorrected(recipe)
     return recipe
 
 
@@ -50,6 +61,8 @@ def handle_corrections(saved: SavedRun, arguments: TrainArguments) -> None:
     a server can be told apart by their arrays, but those of other runs cannot.
     """
     problem, workers = arguments.problem, arguments.workers
+    if is_corrected(arguments.recipe):
+        saved.settings[_CORRECTED_RECIPE] = True
     has_server = "model_steps" in saved.arrays
     is_old = bool(saved.arrays) and "stepsize_memory" not in saved.arrays
     changes = [MODULE_CHANGE] if has_changed_module(problem) else []

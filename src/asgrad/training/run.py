@@ -17,6 +17,7 @@ from asgrad.problems.base import Problem
 from asgrad.problems.initialization import validate_model
 from asgrad.problems.rereading import describe_readings
 from asgrad.recipes import Recipe
+from asgrad.recipes._epochs import bind_epochs
 from asgrad.recipes.kernel_validation import check_pack_roundtrip
 from asgrad.trace import Trace
 from asgrad.training.checkpoint import Checkpoints, CheckpointWriter
@@ -109,6 +110,7 @@ def open_run(
     if resume and checkpoints is not None:
         requested = match_saved_recipe(requested, checkpoints)
         match_saved_tables(problem, workers, checkpoints)
+    requested = bind_epochs(requested, problem)
     recipe = requested.fitted(problem.dim, problem.shapes, problem.n_workers)
     check_backend_size(type(workers).__name__, problem.n_workers)
     interval = criteria.evaluate_every

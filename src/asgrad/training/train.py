@@ -12,6 +12,8 @@ from asgrad.memory import SharedMemory
 from asgrad.problems.base import Problem
 from asgrad.problems.validation import check_problem
 from asgrad.recipes import AnyRecipe, parse_recipe
+from asgrad.recipes._clients import Clients, apply_clients, parse_clients
+from asgrad.recipes._ignored_options import warn_of_ignored_options
 from asgrad.recipes.deprecated import accepts_recipe_parts
 from asgrad.training.checkpoint import Checkpoints
 from asgrad.training.evaluation_callback import OnEvaluation
@@ -31,6 +33,7 @@ def train(
     stepsize: float,
     *,
     workers: Workers | SharedMemory | None = None,
+    clients: Clients | str | None = None,
     steps: int | None = None,
     jobs: int | None = None,
     until_time: float | None = None,
@@ -67,6 +70,8 @@ def train(
     workers : Workers or SharedMemory, default Threads()
         Where gradients are computed. `SharedMemory` has no server, so it does not support
         `on_open`, `on_step` or `on_arrival`.
+    clients : Clients or str, optional
+        Federated clients: their sampling and local work. `stepsize` is then the server's rate.
     steps, jobs : int >= 0, optional
         Stop after this many steps, or arrived gradients.
     until_time : float > 0, optional
@@ -131,6 +136,8 @@ def train(
     """
     check_problem("train", problem)
     recipe = parse_recipe("train", recipe)
+    recipe = apply_clients(recipe, parse_clients("train", clients), problem.n_workers)
+    warn_of_ignored_options(recipe)
     workers = Threads() if workers is None else workers
     check_flag("train", "resume", resume)
     _check_types(

@@ -11,11 +11,11 @@ import numpy as np
 
 from asgrad._utils._defaults import DefaultFloat
 from asgrad.errors import AsgradError, check_fraction
-from asgrad.work._estimator import Estimator
+from asgrad.work._estimator import SummedState
 
 
 @dataclass(frozen=True)
-class Dasha(Estimator):
+class Dasha(SummedState):
     """DASHA-MVR compresses changes of a variance-reduced gradient, so compression noise vanishes.
 
     Worker i sets h_i⁺ = ∇_i(x) + (1 − b)(h_i − ∇_i(its previous x)), on one minibatch. It sends
@@ -83,7 +83,7 @@ class Dasha(Estimator):
 
     def receive(self, server: Any, message: np.ndarray, job: Any) -> np.ndarray:
         """Add the `message` of one `job` to the `server`'s g, which is the mean of all g_i."""
-        server.g += message / server.n_workers
+        server.g += self._share(message, server, job)
         return message
 
     def direction(self, server: Any, total: np.ndarray) -> np.ndarray:

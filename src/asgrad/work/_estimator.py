@@ -11,7 +11,7 @@ from typing import Any, ClassVar, NamedTuple, Self
 
 import numpy as np
 
-from asgrad._utils.specs import label
+from asgrad._utils.specs import UNCORRECTED, label
 from asgrad.errors import (
     ArgumentTypeError,
     AsgradError,
@@ -169,16 +169,50 @@ class Estimator(Work):
         return self
 
 
+class SummedState(Estimator):
+    """Base class of built-in estimators whose server keeps the mean of the workers' state."""
+
+    _weights: Sequence[float] = ()  # those of `SampleWeights`, whose mean is 1
+
+    def _share(self, change: np.ndarray, server: Any, job: Any) -> np.ndarray:
+        """Return the change of the `server`'s mean, given the `change` on the worker of a `job`."""
+        if self._weights:
+            change = self._weights[job.worker] * change
+        return change / server.n_workers
+
+
+def keeps_state_offline(work: Work | None) -> bool:
+    """Return True if a worker that runs `work` keeps its state during a simulated outage."""
+    has_state = isinstance(work, Estimator) and bool(work.worker_state)
+    return has_state and not hasattr(work, UNCORRECTED)
+
+
+def reject_dropped_messages(work: Work | None, method: object) -> None:
+    """Raise if `work` converges to a wrong point now that `method` has dropped a message."""
+    if isinstance(work, SummedState) and not hasattr(work, UNCORRECTED):
+        raise AsgradError(
+            f"{label(work)}: the server must see every change of the workers' state, but "
+            f"{label(method)} drops messages; use a method that does not, such as buffered, or "
+            "one that cancels late jobs (stop_stale=true)."
+        )
+
+
 def as_estimator(work: Work | None) -> Estimator | None:
     """Return `work` if it is an estimator, and otherwise None."""
     return work if isinstance(work, Estimator) else None
 
 
-def bind_workers(estimator: Estimator, n_workers: int) -> Estimator:
-    """Return a copy of `estimator` that knows `n_workers`, on which message sizes may depend."""
-    estimator = copy(estimator)
-    object.__setattr__(estimator, "_n_workers", n_workers)
-    return estimator
+def bind_workers(estimator: Estimator, n_workers: int, variance: float | None = None) -> Estimator:
+    """Return a copy of `estimator` that knows `n_workers`, on which message sizes may depend.
+
+    It is configured for them, and for the `variance` of the encoder if that is given.
+    """
+    bound = estimator.for_workers(n_workers)
+    bound = copy(bound if variance is None else bound.for_encoder(variance))
+    object.__setattr__(bound, "_n_workers", n_workers)
+    if hasattr(estimator, UNCORRECTED):
+        object.__setattr__(bound, UNCORRECTED, True)
+    return bound
 
 
 def has_receive(work: Work | None) -> bool:

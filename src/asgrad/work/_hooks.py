@@ -15,7 +15,7 @@ from typing import Any
 
 import numpy as np
 
-from asgrad.errors import AsgradError, describe_error, pluralize, short_repr
+from asgrad.errors import AsgradError, describe_error, pluralize, short_repr, warn
 from asgrad.work._estimator import Estimator, Layout, get_layouts
 from asgrad.work._shared_state import StateWatcher, freeze
 
@@ -171,6 +171,7 @@ class HookRunner:
     def compute(self, job: Fields, memory: np.ndarray, functions: JobFunctions) -> None:
         """Write a job's message to `functions.out`, and update the worker's `memory`."""
         x = job["x"]
+        initial = x.copy() if job["step"] == 0 else None
         job["gradient"] = functions.gradient
         job["send"] = functions.send
         views = _read(self.layouts.worker, memory, job)
@@ -181,6 +182,11 @@ class HookRunner:
             if not functions.has_sent:
                 raise _Mistake("it must call job.send(vector) once, but returned without")
             _write(self.layouts.worker, memory, job, views)
+            if initial is not None and not functions.out.any() and (x != initial).any():
+                warn(
+                    f"{type(self._estimator).__name__}.compute changes job.x in place and sends "
+                    "zeros; start local steps from job.x.copy()."
+                )
         except Exception as error:
             if error is functions.failure:
                 raise

@@ -8,8 +8,12 @@ from typing import Any, ClassVar
 import numpy as np
 
 from asgrad._utils._defaults import DefaultFloat
+from asgrad._utils.specs import UNCORRECTED
 from asgrad.errors import check_flag, check_fraction, check_positive
 from asgrad.work._estimator import Estimator
+from asgrad.work._running_median import get_record_size, update_medians
+
+_MAX_SORTED = 64  # workers; the heaps triple the memory of the table
 
 
 @dataclass(frozen=True)
@@ -47,7 +51,7 @@ class RobustMu2(Estimator):
     default_method = "pure"
     n = 2
     worker_state = ("d", "previous", "has_started")
-    server_state = ("table", "counts", "m")
+    server_state: ClassVar[tuple[str, ...]] = ("table", "counts", "m")
 
     def __post_init__(self) -> None:
         check_fraction("RobustMu2", "beta", self.beta)
@@ -76,10 +80,37 @@ class RobustMu2(Estimator):
 
     def direction(self, server: Any, total: np.ndarray) -> np.ndarray:
         """Return the running mean m of the medians of the `server`'s table; `total` is unused."""
+        server.m = self.mix * self._get_median(server) + (1 - self.mix) * server.m
+        return server.m
+
+    def _get_median(self, server: Any) -> np.ndarray:
         weights = server.counts if self.weighted else np.sign(server.counts)
         order = server.table.argsort(axis=0)
         middle = (weights[order].cumsum(axis=0) > weights.sum() / 2).argmax(axis=0)
-        columns = np.arange(total.size)
-        median = server.table[order[middle, columns], columns]
-        server.m = self.mix * median + (1 - self.mix) * server.m
-        return server.m
+        columns = np.arange(middle.size)
+        return server.table[order[middle, columns], columns]
+
+    def for_workers(self, n_workers: int) -> Any:
+        """Return the estimator, with an incremental median if `n_workers` is large."""
+        # A subclass may change the table, and the checkpoints of release 0.3.0 have no heaps.
+        if n_workers <= _MAX_SORTED or type(self) is not RobustMu2 or hasattr(self, UNCORRECTED):
+            return self
+        return _IncrementalMu2(self.beta, self.mix, self.weighted)
+
+
+class _IncrementalMu2(RobustMu2):
+    """`RobustMu2` with the same results, but without sorting the table in every step."""
+
+    server_state = (*RobustMu2.server_state, "heaps", "median")
+
+    def shapes(self, dim: int, n_workers: int) -> dict[str, tuple[int, ...]]:
+        return super().shapes(dim, n_workers) | {"heaps": (dim, get_record_size(n_workers))}
+
+    def receive(self, server: Any, message: np.ndarray, job: Any) -> np.ndarray:
+        super().receive(server, message, job)
+        cap = np.inf if self.weighted else 1.0
+        update_medians(server.heaps, server.table, server.counts, cap, job.worker, server.median)
+        return message
+
+    def _get_median(self, server: Any) -> np.ndarray:
+        return server.median

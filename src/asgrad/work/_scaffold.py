@@ -3,19 +3,20 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any, ClassVar
 
 import numpy as np
 
 from asgrad._utils._defaults import DefaultFloat, DefaultInt
 from asgrad.errors import check_positive
-from asgrad.work._estimator import Estimator
+from asgrad.work._estimator import SummedState
+from asgrad.work._local_options import LocalOptions, has_epochs
 from asgrad.work.local_steps import check_steps
 
 
 @dataclass(frozen=True)
-class Scaffold(Estimator):
+class Scaffold(LocalOptions, SummedState):
     """SCAFFOLD corrects local steps with control variates, which removes the drift of non-IID data.
 
     Worker i starts from y = x and takes K steps y ← y − η (∇_i(y) − c_i + c). It then sets
@@ -29,17 +30,28 @@ class Scaffold(Estimator):
         Local steps per job, K.
     stepsize : float > 0
         Local stepsize η.
+    epochs : int >= 1, optional
+        Shuffled passes over the worker's shard per job, instead of `n` steps.
+    momentum, weight_decay : float >= 0
+        As in `torch.optim.SGD`. The momentum starts at zero in every job.
+    stepsize_decay : float in (0, 1]
+        A job that reads the model x_k uses the local stepsize η `stepsize_decay`^k.
 
     References
     ----------
     Karimireddy et al., arXiv 1910.06378, with the control update known as option II. That update
     follows the baseline `niid_bench` in github.com/adap/flower; of the paper, only the abstract and
     the introduction's start were available. Deviations: a worker uploads only x − y, from which the
-    server derives c_i⁺ − c_i. With an encoder, both sides use the encoded x − y.
+    server derives c_i⁺ − c_i. With an encoder, both sides use the encoded x − y. With momentum β,
+    Σ_{k=1..K} (1 − β^k)/(1 − β) replaces K, so that c_i⁺ remains a mean of the job's gradients.
     """
 
     n: int | Sequence[int] = DefaultInt(10)
     stepsize: float = DefaultFloat(0.01)
+    epochs: int | None = field(default=None, kw_only=True)
+    momentum: float = field(default=0.0, kw_only=True)
+    weight_decay: float = field(default=0.0, kw_only=True)
+    stepsize_decay: float = field(default=1.0, kw_only=True)
 
     name: ClassVar[str] = "scaffold"
     reference: ClassVar[str] = "SCAFFOLD, arXiv 1910.06378"
@@ -51,20 +63,39 @@ class Scaffold(Estimator):
     def __post_init__(self) -> None:
         check_positive("Scaffold", "stepsize", self.stepsize)
         object.__setattr__(self, "n", check_steps("Scaffold", "n", self.n))
+        self._check_options("Scaffold")
+
+    def gradients(self, n_workers: int) -> np.ndarray:
+        """Return each worker's local steps per job, int16 of shape (n_workers,)."""
+        if has_epochs(self):
+            return self._get_epoch_steps(n_workers)
+        return super().gradients(n_workers)
 
     def compute(self, job: Any) -> None:
         """Take the local steps of one `job`, and send x − y."""
         correction = job.c - job.c_i
         y = job.x
+        stepsize = self._get_stepsize(job)
+        velocity = 0.0
         for k in range(job.work):
-            y = y - float(self.stepsize) * (job.gradient(y, k) + correction)
+            g = job.gradient(y, k) + correction
+            if self.weight_decay:
+                g += self.weight_decay * y
+            velocity = self.momentum * velocity + g if self.momentum else g
+            y = y - stepsize * velocity
         job.c_i += self._get_change(job.send(job.x - y), job)
 
     def receive(self, server: Any, message: np.ndarray, job: Any) -> np.ndarray:
         """Update the `server`'s c with the `message` of one `job`, and return the message."""
-        server.c += self._get_change(message, job) / server.n_workers
+        server.c += self._share(self._get_change(message, job), server, job)
         return message
 
     def _get_change(self, message: np.ndarray, job: Any) -> np.ndarray:
         """Return c_i⁺ − c_i."""
-        return message / (job.work * self.stepsize) - job.c
+        beta = self.momentum
+        length = (job.work - beta * (1 - beta**job.work) / (1 - beta)) / (1 - beta)
+        return message / (length * self._get_stepsize(job)) - job.c
+
+    def _get_stepsize(self, job: Any) -> float:
+        """Return the job's η. It is a divisor, so its decay stops short of an underflow."""
+        return self.stepsize * max(self.stepsize_decay**job.step, 1e-20)

@@ -11,8 +11,10 @@ import numpy as np
 
 from asgrad.kernels import inlined, jitable, noinline
 from asgrad.kernels.vectors import copy_columns, flattened, set_zero
+from asgrad.work._local_options import get_local_options, has_local_options
 
-_SCALE, _PROXIMAL, _ADAM = 1, 2, 3  # indices into the result of `local_step_parameters`
+# Indices into the result of `local_step_parameters`.
+_SCALE, _PROXIMAL, _FIRST_DRAW, _STEPSIZE_DECAY, _MOMENTUM, _WEIGHT_DECAY, _ADAM = range(1, 8)
 
 
 class Work(ABC):
@@ -50,19 +52,25 @@ class Work(ABC):
     @property
     def sums_gradients(self) -> bool:
         """Whether a job delivers the plain sum of its gradients, as the theorems assume."""
-        return not (self.adam or self.pseudo_gradient or self.proximal)
+        return not (has_local_optimizer(self) or self.pseudo_gradient or self.proximal)
+
+
+def has_local_optimizer(work: Work | None) -> bool:
+    """Return True if the local steps are more than plain SGD on independent minibatches."""
+    return work is not None and (bool(work.adam) or has_local_options(work))
 
 
 def local_step_parameters(work: Work | None) -> np.ndarray:
     """Pack the settings of the local steps into the array that `add_up_gradients` takes as `rule`.
 
     It holds only the local stepsize η if a job delivers the plain sum of its gradients. Otherwise
-    the result's scale, the proximal coefficient μ and any AdamW parameters follow.
+    the result's scale, the proximal coefficient μ and any parameters of a local optimizer follow.
     """
     if work is None or work.sums_gradients:
         return np.array([work.local_stepsize if work else 0.0], np.float64)
     scale = work.local_stepsize if work.pseudo_gradient else 1.0
-    return np.array([work.local_stepsize, scale, work.proximal, *work.adam], np.float64)
+    optimizer = (*get_local_options(work), *work.adam) if has_local_optimizer(work) else ()
+    return np.array([work.local_stepsize, scale, work.proximal, *optimizer], np.float64)
 
 
 def n_local_blocks(work: Work | None, several: bool) -> int:
@@ -71,7 +79,7 @@ def n_local_blocks(work: Work | None, several: bool) -> int:
     `work` is the recipe's local-step or accumulation component, if any. `several` is True if a job
     may have several gradients.
     """
-    return 4 if work and work.adam else 2 * several
+    return 4 if has_local_optimizer(work) else 2 * several
 
 
 @inlined
@@ -92,33 +100,58 @@ def _next_local_step(total, y, eta, g):
 
 
 @noinline
-def _add_proximal(g, total, rule):
+def _add_proximal(g, total, rule, eta):
     """Add FedProx's term μ (y − y_0) to the gradient `g`, for local model y and initial model y_0.
 
     It is computed from y − y_0 = −η total, so y_0 is not needed and y may overwrite it.
     """
-    flat_g, flat_total, factor = flattened(g), flattened(total), rule[_PROXIMAL] * rule[0]
+    flat_g, flat_total, factor = flattened(g), flattened(total), rule[_PROXIMAL] * eta
     if factor != 0:
         for i in range(flat_g.size):
             flat_g[i] -= factor * flat_total[i]
 
 
 @noinline
-def _scale_result(total, rule):
-    """Turn a job's gradient sum into a pseudo-gradient by scaling it with η, if `rule` says so."""
-    flat, scale = flattened(total), rule[_SCALE]
+def _scale_result(total, scale):
+    """Multiply a job's gradient sum by `scale`, which is η for a pseudo-gradient."""
+    flat = flattened(total)
     if scale != 1:
         for i in range(flat.size):
             flat[i] *= scale
 
 
 @noinline
-def _local_adam_step(total, local, rule, n_steps):
+def _get_decay(rule, step):
+    """Return the factor of the local stepsize in a job that read the model x_step."""
+    return rule[_STEPSIZE_DECAY] ** float(max(step, 0))
+
+
+@noinline
+def _local_sgd_step(total, local, rule, eta):
+    """Take a local step of `torch.optim.SGD`, and add its direction to the job's `total`.
+
+    `local` holds the local model, its gradient and the momentum.
+    """
+    momentum = rule[_MOMENTUM]
+    weight_decay = rule[_WEIGHT_DECAY]
+    flat_total = flattened(total)
+    y = flattened(local[0])
+    g = flattened(local[1])
+    velocity = flattened(local[2])
+    for i in range(y.size):
+        velocity[i] = momentum * velocity[i] + (g[i] + weight_decay * y[i])
+        flat_total[i] += velocity[i]
+        y[i] -= eta * velocity[i]
+
+
+@noinline
+def _local_adam_step(total, local, rule, eta, n_steps):
     """Take a local AdamW step, and add its direction to the job's `total`.
 
     `local` holds the local model, its gradient and the two moments.
     """
-    eta, beta1, beta2 = rule[0], rule[_ADAM], rule[_ADAM + 1]
+    beta1 = rule[_ADAM]
+    beta2 = rule[_ADAM + 1]
     epsilon, decay = rule[_ADAM + 2], rule[_ADAM + 3]
     correction1, correction2 = 1.0 - beta1 ** float(n_steps), 1.0 - beta2 ** float(n_steps)
     flat_total, y, g = flattened(total), flattened(local[0]), flattened(local[1])
@@ -132,7 +165,7 @@ def _local_adam_step(total, local, rule, n_steps):
 
 
 @jitable
-def add_up_gradients(gradient, data, x, worker, draw, work, rule, key, out, buffers):
+def add_up_gradients(gradient, data, x, job, rule, key, out, buffers):
     """Compute a job's result: out = Σ_{q<work} g(y_q; draw + q), y_{q+1} = y_q − η g(y_q).
 
     Workers and replays both call this function, so their results are bitwise identical.
@@ -143,32 +176,40 @@ def add_up_gradients(gradient, data, x, worker, draw, work, rule, key, out, buff
         The problem's gradient kernel and its data.
     x : ndarray of shape (dim, n_lanes)
         The model y_0 that the job read.
-    worker, draw, key : int
-        Worker index, index of the job's first draw, and key of the random stream.
-    work : int
-        Number of gradients in the job.
+    job : tuple of int
+        (step, worker, draw, work): the index of that model, the worker, the job's first draw, and
+        its number of gradients.
     rule : ndarray of float64
         Result of `local_step_parameters`.
+    key : int
+        Key of the random stream.
     out : ndarray of shape (dim, n_lanes)
         Receives the sum, times η for a pseudo-gradient.
     buffers : tuple
         (local, scratch, samples). `local` has `n_local_blocks` blocks of shape (dim, n_lanes) for
-        y, its gradient and any AdamW moments. The other two are work arrays of `gradient`.
+        y, its gradient and any moments. The other two are work arrays of `gradient`.
     """
+    step, worker, draw, work = job
     local, scratch, samples = buffers
-    if rule.size > _ADAM:
+    if rule.size > _FIRST_DRAW:
+        decay = _get_decay(rule, step)
+        eta = rule[0] * decay
+        first = draw + int(rule[_FIRST_DRAW])
         copy_columns(local[0], 0, x)
         set_zero(local[2])
         set_zero(local[3])
         set_zero(out)
         for q in range(work):
             gradient(
-                data.values, data.indices, data.layout, local[0], worker, draw + q, key, local[1],
+                data.values, data.indices, data.layout, local[0], worker, first + q, key, local[1],
                 scratch, samples,
             )  # fmt: skip
-            _add_proximal(local[1], out, rule)
-            _local_adam_step(out, local, rule, q + 1)
-        _scale_result(out, rule)
+            _add_proximal(local[1], out, rule, eta)
+            if rule.size > _ADAM:
+                _local_adam_step(out, local, rule, eta, q + 1)
+            else:
+                _local_sgd_step(out, local, rule, eta)
+        _scale_result(out, rule[_SCALE] * decay)
         return
     gradient(
         data.values, data.indices, data.layout, x, worker, draw, key, out, scratch, samples
@@ -182,7 +223,7 @@ def add_up_gradients(gradient, data, x, worker, draw, work, rule, key, out, buff
                 samples,
             )  # fmt: skip
             if rule.size > 1:
-                _add_proximal(g, out, rule)
+                _add_proximal(g, out, rule, eta)
             _next_local_step(out, y, eta, g)
     if rule.size > 1:
-        _scale_result(out, rule)
+        _scale_result(out, rule[_SCALE])

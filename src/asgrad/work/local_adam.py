@@ -34,6 +34,8 @@ class LocalAdam(LocalSteps):
         Deliver Δ = y_0 − y_Q instead of Δ/η, so that γ is DiLoCo's outer learning rate.
     proximal : float >= 0
         Coefficient μ of the term μ (y_q − y_0), which is added to each local gradient.
+    epochs, stepsize_decay
+        As in `LocalSteps`.
 
     References
     ----------
@@ -53,10 +55,8 @@ class LocalAdam(LocalSteps):
 
     def __post_init__(self) -> None:
         super().__post_init__()
-        check_decay("LocalAdam", "momentum", self.momentum)
         check_decay("LocalAdam", "decay", self.decay)
         check_positive("LocalAdam", "epsilon", self.epsilon)
-        check_positive("LocalAdam", "weight_decay", self.weight_decay, zero=True)
 
     @property
     def adam(self) -> tuple[float, ...]:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass, field
-from typing import ClassVar, cast
+from typing import TYPE_CHECKING, ClassVar, cast
 
 import numpy as np
 
@@ -18,6 +18,7 @@ from asgrad.errors import (
     safe_ndim,
     short_repr,
 )
+from asgrad.work._local_options import LocalOptions, has_epochs
 from asgrad.work.base import Work
 
 MAX_WORK = 2**15 - 1
@@ -52,7 +53,7 @@ def broadcast_steps(caller: str, n: int | Sequence[int], n_workers: int) -> np.n
 
 
 @dataclass(frozen=True)
-class LocalSteps(Work):
+class LocalSteps(LocalOptions, Work):
     """Local SGD steps let a worker take Q steps per job and deliver the sum of their gradients.
 
     y_{q+1} = y_q − η g(y_q), starting from y_0 = x_read. The job delivers (y_0 − y_Q)/η, computed
@@ -70,6 +71,12 @@ class LocalSteps(Work):
         server (outer) learning rate of federated learning papers, and γ = 1 averages the models.
     proximal : float >= 0
         Coefficient μ of FedProx's term μ (y_q − y_0), which is added to each local gradient.
+    epochs : int >= 1, optional
+        Shuffled passes over the worker's shard per job, instead of `n` steps.
+    momentum, weight_decay : float >= 0
+        As in `torch.optim.SGD`. The momentum starts at zero in every job.
+    stepsize_decay : float in (0, 1]
+        A job that reads the model x_k uses the local stepsize η `stepsize_decay`^k.
 
     References
     ----------
@@ -80,6 +87,13 @@ class LocalSteps(Work):
     stepsize: float = DefaultFloat(0.01)
     pseudo_gradient: bool = field(default=False, kw_only=True)
     proximal: float = field(default=0.0, kw_only=True)
+    epochs: int | None = field(default=None, kw_only=True)
+    momentum: float = field(default=0.0, kw_only=True)
+    if not TYPE_CHECKING:  # these keep the order of the fields of `LocalAdam`
+        decay: ClassVar[float]
+        epsilon: ClassVar[float]
+    weight_decay: float = field(default=0.0, kw_only=True)
+    stepsize_decay: float = field(default=1.0, kw_only=True)
 
     name: ClassVar[str] = "local-steps"
     reference: ClassVar[str] = "arXiv 2106.06639"
@@ -90,9 +104,12 @@ class LocalSteps(Work):
         check_positive(caller, "stepsize", self.stepsize, zero=not self.pseudo_gradient)
         check_positive(caller, "proximal", self.proximal, zero=True)
         object.__setattr__(self, "n", check_steps(caller, "n", self.n))
+        self._check_options(caller)
 
     def gradients(self, n_workers: int) -> np.ndarray:
         """Return each worker's local steps per job, int16 of shape (n_workers,)."""
+        if has_epochs(self):
+            return self._get_epoch_steps(n_workers)
         return broadcast_steps(type(self).__name__, self.n, n_workers)
 
     @property

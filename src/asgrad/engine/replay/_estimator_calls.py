@@ -8,23 +8,28 @@ one lane at a time.
 from __future__ import annotations
 
 from collections.abc import Callable
+from copy import copy
 from functools import partial
 from typing import Any
 
 import numpy as np
 
 from asgrad._utils.specs import label
+from asgrad.corrections import Correction
 from asgrad.encoders.base import Encoder, feedback_mode
 from asgrad.encoders.error_feedback import encode_job
 from asgrad.engine.replay.buffers import ReplayBuffers
 from asgrad.engine.replay.plan import Plan
 from asgrad.errors import warn
+from asgrad.kernels._epochs import EPOCH_DRAWS
 from asgrad.kernels.vectors import is_finite
 from asgrad.problems.base import Packed, Problem, is_diverged
+from asgrad.recipes.stored_labels import weighs_state
 from asgrad.trace import JobStatus, Trace
 from asgrad.work import Estimator, Work
 from asgrad.work._estimator import has_receive
 from asgrad.work._hooks import Fields, HookRunner, JobFunctions
+from asgrad.work._local_options import has_epochs
 
 
 class EstimatorJobs:
@@ -49,6 +54,7 @@ class EstimatorJobs:
         self._gradient = partial(problem.kernels().gradient, *packed)
         n_floats, n_picks = problem.workspace(1)
         self._buffers = np.empty(n_floats, packed.values.dtype), np.arange(n_picks)
+        self._first_draw = EPOCH_DRAWS * has_epochs(estimator)
         self._encode = None
         if encoder is not None:
             parameters = encoder.numbers(encoder.parameters())
@@ -73,7 +79,7 @@ class EstimatorJobs:
 
         def gradient(x: np.ndarray, sample: int) -> np.ndarray:
             result = np.empty(x.shape, x.dtype)
-            self._gradient(x, worker, draw + sample, key, result, *self._buffers)
+            self._gradient(x, worker, self._first_draw + draw + sample, key, result, *self._buffers)
             return result
 
         def encode(message: np.ndarray) -> None:
@@ -108,8 +114,16 @@ class EstimatorJobs:
             g[column] = out
 
 
-def make_server_calls(estimator: Estimator, problem: Problem) -> dict[str, Callable[..., Any]]:
+def make_server_calls(
+    estimator: Estimator, problem: Problem, correction: Correction | None
+) -> dict[str, Callable[..., Any]]:
     """Return the fields `receive` and `direction` of the replay loop's `ReplayCalls`."""
+    if weighs_state(estimator, correction):
+        assert correction is not None
+        counts = getattr(problem, "sample_counts", ())
+        weights = correction.parameters_for(problem.n_workers, counts)
+        estimator = copy(estimator)
+        object.__setattr__(estimator, "_weights", tuple(weights.tolist()))
     hooks = HookRunner(estimator, problem.dim, problem.n_workers, is_diverged)
     n_sent = hooks.layouts.sent.size
 
@@ -153,14 +167,21 @@ def _make_job(hooks: HookRunner, plan: Plan, buffers: ReplayBuffers, row: int, l
 
 def warn_of_state_drift(work: Work | None, trace: Trace) -> None:
     """Warn if an estimator's worker state has changed in a way that the server did not see."""
+    if text := describe_state_drift(work, trace):
+        warn(text)
+
+
+def describe_state_drift(work: Work | None, trace: Trace) -> str:
+    """Return the text of `warn_of_state_drift`, or "" if there is nothing to warn of."""
     if not (isinstance(work, Estimator) and work.worker_state):
-        return
+        return ""
     causes = {
         "the method drops messages": (trace.jobs.fate == JobStatus.DROPPED).any(),
         "workers restart with their state at zero": trace.jobs.fresh.any(),
     }
     if cause := " and ".join(text for text, occurs in causes.items() if occurs):
-        warn(
+        return (
             f"{label(work)}: in this run of {trace.header.method}, {cause}. If the server sums "
             f"the changes of worker state ({', '.join(work.worker_state)}), the two drift apart."
         )
+    return ""

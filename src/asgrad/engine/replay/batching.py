@@ -140,7 +140,10 @@ class ReplayTask:
         calls = make_calls(self.problem.kernels().gradient, self.parts, views=self.views)
         if isinstance(work := self.parts.work, Estimator):
             jobs = EstimatorJobs(work, self.problem, self.packed, self.parts.encoder)
-            hooks = {"job": jobs.replay_job, **make_server_calls(work, self.problem)}
+            hooks = {
+                "job": jobs.replay_job,
+                **make_server_calls(work, self.problem, self.parts.correction),
+            }
             return replay_loop, make_python_calls(calls, self.dtype)._replace(**hooks)
         if isinstance(self.problem, CompiledProblem):
             return compile_replay_loop(self.dtype), bind_calls(calls, self.dtype)

@@ -351,8 +351,8 @@ def _compute_delivered(calls, data, key, plan, params, buffers, step, row, g):
         if is_measured:
             calls.local(plan, params, buffers, step, row, view)
     add_up_gradients(
-        calls.gradient, data, view, worker, draw, plan.work[row], params.work, key, g,
-        (buffers.local, buffers.scratch, buffers.picks),
+        calls.gradient, data, view, (plan.read_step[row], worker, draw, plan.work[row]),
+        params.work, key, g, (buffers.local, buffers.scratch, buffers.picks),
     )  # fmt: skip
     if is_measured and buffers.virtual.shape[0] >= VIRTUAL_TABLE:
         calls.follow(plan, params, buffers, step, row, g)

@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from asgrad.recipes import Recipe
+from asgrad.recipes.stored_labels import WEIGHTED_STATE, weighs_state
 from asgrad.trace import Header
 from asgrad.trace.environment import current_versions
 
@@ -22,6 +23,8 @@ def make_header(
 
     `fields` are further fields of `Header`.
     """
+    if weighs_state(recipe.work, recipe.correction):
+        fields["constants"] = {**fields.get("constants", {}), WEIGHTED_STATE: 1.0}
     return Header(
         method=recipe.method.label,
         times=times,

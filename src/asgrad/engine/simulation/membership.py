@@ -5,15 +5,16 @@ A job whose worker fails is lost and is replaced by a job at the current model. 
 offline worker is lost at once. A job that no worker can take is *owed*: it is assigned when a
 worker rejoins.
 
-With `MethodInit.takes_turns`, every job goes to the online worker that has been idle longest, which
-keeps the most jobs in flight. A method with a worker table (`MethodInit.keeps_workers`) is only
-notified, and assigns all jobs itself.
+With `MethodInit.takes_turns`, every job goes to an idle online worker, which keeps the most jobs in
+flight. A method with a worker table (`MethodInit.keeps_workers`) is only notified, and assigns all
+jobs itself.
 """
 
 from __future__ import annotations
 
 import numpy as np
 
+from asgrad.engine.simulation._idle_pool import draw_idle, set_idle
 from asgrad.engine.simulation.jobs import abandon_job, add_job, gather_jobs, unlink_job
 from asgrad.engine.simulation.state_arrays import VACANT
 from asgrad.kernels import inlined, noinline
@@ -58,22 +59,36 @@ def _mark_idle(state, worker):
     has_job = state.workers[worker]["head"] >= 0 or state.workers[worker]["running"] >= 0
     has_job = has_job or (state.links.size > 0 and state.links[worker]["head"] >= 0)
     is_free = state.presence[worker]["offline"] == 0 and not has_job
-    if is_free and next_younger(state.idle, worker) == worker:
+    if is_free and state.counts[0]["samples_idle"] != 0:
+        set_idle(state.idle, worker, True)
+    elif is_free and next_younger(state.idle, worker) == worker:
         append_job(state.idle, worker, 0, 0.0)
+
+
+@inlined
+def _remove_idle(state, worker):
+    """Remove a worker from the idle ones, if it is among them."""
+    if state.counts[0]["samples_idle"] != 0:
+        set_idle(state.idle, worker, False)
+    else:
+        remove_job(state.idle, worker)
 
 
 @noinline
 def _pop_idle(state, worker):
-    """Mark `worker` as idle, then remove and return the worker that has been idle longest.
+    """Mark `worker` as idle, then remove and return a random idle worker or the longest idle.
 
     If no worker is idle, returns −1 and counts the job as one to assign when a worker rejoins.
     """
     _mark_idle(state, worker)
-    first = next_younger(state.idle, state.workers.size)
+    if state.counts[0]["samples_idle"] != 0:
+        first = draw_idle(state.idle)
+    else:
+        first = next_younger(state.idle, state.workers.size)
     if first == state.workers.size:
         state.counts[0]["owed"] += 1
         return -1
-    remove_job(state.idle, first)
+    _remove_idle(state, first)
     return first
 
 
@@ -159,7 +174,7 @@ def mark_offline(state, record, worker, now):
             report_change(state.worker_table, state.alarms, worker, True, False, now)
         presence[worker]["encoder_reset"] = 1
         if state.idle.size > 0:
-            remove_job(state.idle, worker)
+            _remove_idle(state, worker)
         if record:
             row = counts[0]["n_absences"]
             state.absences[row]["worker"] = worker

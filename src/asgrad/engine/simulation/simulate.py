@@ -32,15 +32,23 @@ from asgrad.engine.simulation.state_storage import (
     StateStorage,
     describe_invalid_decision,
 )
-from asgrad.errors import AsgradError, check_flag, check_integer, check_positive
+from asgrad.errors import AsgradError, check_flag, check_integer, check_positive, check_type
 from asgrad.gossip import Gossip
 from asgrad.kernels import entry_point
 from asgrad.methods.validation import init_method
+from asgrad.problems.base import Problem
 from asgrad.recipes import AnyRecipe, Recipe, parse_recipe
+from asgrad.recipes._epochs import bind_epochs
+from asgrad.recipes._ignored_options import warn_of_ignored_options
 from asgrad.times import AnyTimes, parse_times
 from asgrad.times.base import endless_run_error, invalid_duration_error
 from asgrad.trace import Summary, Trace
-from asgrad.work._estimator import Estimator, bind_workers
+from asgrad.work._estimator import (
+    Estimator,
+    bind_workers,
+    keeps_state_offline,
+    reject_dropped_messages,
+)
 
 _EVENTS_PER_CALL = 500_000  # a few tenths of a second, so that Ctrl-C is handled promptly
 _PILOT = 50_000  # events from which the cost of a run is estimated
@@ -61,6 +69,7 @@ def simulate(
     record: Literal[True] = ...,
     progress: Progress = ...,
     force: bool = ...,
+    problem: Problem | None = ...,
 ) -> Trace: ...
 
 
@@ -77,6 +86,7 @@ def simulate(
     record: Literal[False],
     progress: Progress = ...,
     force: bool = ...,
+    problem: Problem | None = ...,
 ) -> Summary: ...
 
 
@@ -93,6 +103,7 @@ def simulate(
     record: bool = True,
     progress: Progress = None,
     force: bool = False,
+    problem: Problem | None = None,
 ) -> Trace | Summary:
     """Simulate a method in virtual time, without computing gradients.
 
@@ -129,6 +140,8 @@ def simulate(
         bar in a terminal or notebook.
     force : bool, default False
         Run even if the estimate from the first jobs exceeds the available memory or ten minutes.
+    problem : Problem, optional
+        Needed only for local epochs, whose numbers of steps follow from its shards.
 
     Returns
     -------
@@ -150,12 +163,22 @@ def simulate(
     """
     settings = _check_settings(recipe, times, n_workers, steps, jobs, until_time, record)
     check_flag("simulate", "force", force)
+    warn_of_ignored_options(settings.recipe)
+    if problem is not None:
+        check_type("simulate", "problem", problem, Problem, "ag.problems.Softmax('digits')")
+        if problem.n_workers != n_workers:
+            raise AsgradError(
+                f"simulate: n_workers must be the problem's, {problem.n_workers}, got {n_workers}."
+            )
+        settings = settings._replace(recipe=bind_epochs(settings.recipe, problem))
     with progress_context("simulate", "simulating", progress) as callback:
         if isinstance(settings.recipe.method, Gossip):
             trace = settings.run_gossip(seed, callback, force)
             return trace if record else trace.summary
         run = settings.make_simulation(seed, record)
         run.run_to_limit(callback, force)
+    if run.storage.count("dropped"):
+        reject_dropped_messages(run.recipe.work, run.method)
     warn_of_empty_steps(run.method, run.storage.count("steps"), run.storage.count("arrived"))
     return run.trace() if record else run.summary()
 
@@ -296,7 +319,7 @@ class _Simulation:
         if recipe.encoder:
             recipe.encoder.for_workers(n_workers)  # validates the encoder before simulating
         if isinstance(recipe.work, Estimator):
-            work = bind_workers(recipe.work.for_workers(n_workers), n_workers)
+            work = bind_workers(recipe.work, n_workers)
             recipe = replace(recipe, work=work)
         clock = times.sized(recipe.code_bytes).begin(n_workers, seed)
         self.names = list(clock.names)
@@ -308,7 +331,7 @@ class _Simulation:
             any_worker=self.method.any_worker,
             links=clock.links,
             server=clock.server,
-            has_outages=clock.changes.own.size > 0,
+            forgets=clock.changes.own.size > 0 and not keeps_state_offline(recipe.work),
         )
         self.storage.state.counts["pending"] = 1
         self.clock = np.zeros(3)

@@ -110,6 +110,7 @@ COUNTS = np.dtype(
             "trusted",  # whether the rule is built in, so that validation is skipped
             "averages",  # whether each step normalizes the weights of its batch
             "n_first",  # initial jobs
+            "samples_idle",  # whether `idle` is the set of `_idle_pool` instead of a queue
         )
     ]
 )
@@ -184,7 +185,7 @@ class ServerState(NamedTuple):
     worker_table: np.ndarray
     """float64: view of the worker table in the method's state; empty if unused."""
     idle: np.ndarray
-    """int64: list of idle workers, longest idle first; empty without `MethodInit.takes_turns`."""
+    """int64: the queue or pool of idle workers; empty without `MethodInit.takes_turns`."""
     links: np.ndarray
     """One LINK record per worker; empty in training and if messages take no time."""
     server: np.ndarray

@@ -7,6 +7,7 @@ import struct
 import numpy as np
 
 from asgrad._utils.system import check_memory
+from asgrad.engine.simulation._idle_pool import new_pool
 from asgrad.engine.simulation.capacity_checks import max_actions
 from asgrad.engine.simulation.decisions import find_invalid_decision
 from asgrad.engine.simulation.event_loop import close_entries
@@ -87,7 +88,7 @@ class StateStorage:
         links: np.ndarray | None = None,
         server: np.ndarray | None = None,
         sends: bool = False,
-        has_outages: bool = False,
+        forgets: bool = False,
     ):
         self.record = record
         self.layout_cache = LayoutCache()
@@ -100,12 +101,14 @@ class StateStorage:
             counts[name] = -1
         counts["any_worker"] = any_worker or init.takes_turns
         counts["averages"], counts["n_first"] = init.averages, init.workers.size
+        counts["samples_idle"] = init.sampling_key is not None
         rule = getattr(init.rule, "py_func", init.rule)
         counts["trusted"] = str(rule.__module__).startswith("asgrad.methods.")
         # A user-defined rule may set job sizes without declaring this in its MethodInit.
         self.varies_work = works is not None or init.sets_work or not counts["trusted"][0]
         self.has_links = links is not None and links.size > 0
-        self.sends, self.has_outages = sends or self.has_links, has_outages
+        self.sends = sends or self.has_links
+        self.forgets = forgets
         idle = np.zeros(1, WORKERS)
         for name in ("running", "head", "tail"):
             idle[name] = -1
@@ -135,7 +138,7 @@ class StateStorage:
             ages=init.state[-new_ages(n_workers).size if init.keeps_ages else init.state.size :],
             absent=init.state[init.state.size - n_workers * init.keeps_absent :],
             worker_table=get_worker_table(init.state, n_workers * init.keeps_workers),
-            idle=ordered_ages(n_workers) if init.takes_turns else np.empty(0, np.int64),
+            idle=_make_idle(n_workers, init),
             links=np.empty(0, LINK) if links is None else links,
             server=NO_SERVER_LINK if server is None else server,
             transit=np.empty(0, TRANSIT),
@@ -174,7 +177,7 @@ class StateStorage:
         jobs = empty_table(Jobs, size)
         if self.varies_work:
             jobs = jobs._replace(work=np.empty(size, np.int32))
-        if self.has_outages:
+        if self.forgets:
             jobs = jobs._replace(fresh=np.empty(size, np.int8))
         if self.sends:
             jobs = jobs._replace(finish_time=np.empty(size))
@@ -276,6 +279,15 @@ class StateStorage:
             slot = links[slot]
         used[free] = False
         return used
+
+
+def _make_idle(n_workers: int, init: MethodInit) -> np.ndarray:
+    """Return the initial value of `ServerState.idle`."""
+    if not init.takes_turns:
+        return np.empty(0, np.int64)
+    if init.sampling_key is None:
+        return ordered_ages(n_workers)
+    return new_pool(n_workers, init.sampling_key)
 
 
 def _limits(n_workers: int, init: MethodInit) -> np.ndarray:

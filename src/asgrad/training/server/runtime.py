@@ -52,6 +52,7 @@ from asgrad.training.workers.base import (
 )
 from asgrad.training.workers.ray import Ray
 from asgrad.training.workers.virtual import Virtual
+from asgrad.work._estimator import reject_dropped_messages
 from asgrad.work._hooks import EstimatorError
 
 _LOCK_TIMEOUT = 10.0  # seconds
@@ -331,6 +332,8 @@ class ServerRuntime:
         self.is_consistent = False  # if the method raises, the server must not be saved
         actions = self.server.arrive(job, arrival.gradient, now, more=more)
         self.is_consistent = True
+        if self.server.n_dropped:
+            reject_dropped_messages(self.arguments.recipe.work, self.server.method)
         if self._on_arrival:
             self._on_arrival(job)
         self._report_and_dispatch(actions, now)

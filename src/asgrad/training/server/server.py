@@ -116,6 +116,11 @@ class ParameterServer:
         return self._storage.count("in_flight")
 
     @property
+    def n_dropped(self) -> int:
+        """Number of gradients that the method has discarded."""
+        return self._storage.count("dropped")
+
+    @property
     def waiting(self) -> list[int]:
         """Workers whose next job is deferred until `assign_waiting`."""
         n_waiting = self._storage.count("n_waiting")

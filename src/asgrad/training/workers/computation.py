@@ -120,7 +120,7 @@ class Computation:
             )
             x = self._local[0]
         add_up_gradients(
-            self._gradient, self._packed, x, self._worker, draw, work, self._rule,
+            self._gradient, self._packed, x, (step, self._worker, draw, work), self._rule,
             self._key, out, (self._local, *self._buffers),
         )  # fmt: skip
         finite = bool(is_finite(out))

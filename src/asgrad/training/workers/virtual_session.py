@@ -42,6 +42,7 @@ from asgrad.training.workers.base import (
 )
 from asgrad.training.workers.computation import make_computation, warm_up
 from asgrad.training.workers.job_durations import check_past_durations, sample_duration
+from asgrad.work._estimator import keeps_state_offline
 
 
 @dataclass(slots=True)
@@ -287,8 +288,9 @@ class VirtualSession(Session):
         self._lost.extend(
             pending.job for pending in assigned if pending.job.status == JobStatus.IN_FLIGHT
         )
-        self._compute[worker].encoder_state.blocks[:] = 0
-        self._was_reset[worker] = True
+        if not keeps_state_offline(self._context.work):
+            self._compute[worker].encoder_state.blocks[:] = 0
+            self._was_reset[worker] = True
         self._running[worker] = None
         self._sent[worker].clear()
         self._queues[worker].clear()

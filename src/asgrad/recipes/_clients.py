@@ -1,0 +1,212 @@
+"""`Clients`, and how it rewrites a recipe into an ordinary recipe with those options."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, replace
+from typing import Any
+
+from asgrad._utils.spec_parser import build_instance
+from asgrad._utils.specs import format_value, get_fields, is_given, label, label_name
+from asgrad.corrections import Mixing
+from asgrad.errors import (
+    AsgradError,
+    check_decay,
+    check_fraction,
+    check_integer,
+    check_positive,
+    check_type,
+)
+from asgrad.gossip import Gossip
+from asgrad.kernels import is_builtin
+from asgrad.methods import Buffered, LocalSGD, Minibatch, Pure, Sync, TimedRounds
+from asgrad.methods.validation import init_method
+from asgrad.recipes._tuned_parameter import get_parameter_names, replace_field
+from asgrad.recipes.base import Recipe, replace_named
+from asgrad.recipes.federated import FADAS, FedAsync, FedAvg, FedBuff, FedProx
+from asgrad.work import LocalAdam, LocalSteps
+from asgrad.work._local_options import LocalOptions
+from asgrad.work.local_steps import MAX_WORK
+
+_PRESET_FIELDS = {"local_steps": "n", "local_stepsize": "stepsize"}
+"""The parameters of the federated recipes that set fields of `LocalSteps`."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class Clients:
+    """The clients of a federated experiment, stated once for all methods.
+
+    Pass it as `clients` to `compare`, `sweep` or `train`. Every job then runs a new
+    `torch.optim.SGD` from the model that it read and delivers its model difference. The run's
+    stepsize γ is the server's learning rate.
+
+    A method may set an option that is left out here. A method that cannot honor an option, or that
+    sets it to another value, is rejected.
+
+    Parameters
+    ----------
+    concurrency : int >= 1, optional
+        Clients that work at a time, drawn uniformly from the idle ones. Default: all.
+    epochs : int >= 1, optional
+        Shuffled passes over the client's shard per job. A job's time follows its number of steps.
+    steps : int >= 1, optional
+        Local steps per job, instead of `epochs`. Default without either: 10.
+    stepsize : float > 0, optional
+        The clients' learning rate η. By default, `compare` tunes it and `train` uses 0.01.
+    momentum, weight_decay : float >= 0, optional
+        As in `torch.optim.SGD`. Default: 0.
+    stepsize_decay : float in (0, 1], optional
+        The factor by which η shrinks per round, that is, per step of the server. Default: 1.
+
+    Examples
+    --------
+    >>> import asgrad as ag
+    >>> problem = ag.problems.Softmax("digits", n_workers=20, batch=16)
+    >>> clients = ag.Clients(concurrency=5, epochs=1, stepsize=0.1)
+    >>> workers = ag.Virtual("exponential")
+    >>> run = ag.train(problem, "fedbuff", 1.0, clients=clients, workers=workers, steps=3)
+    >>> run.trace.header.recipe
+    'fedbuff:concurrency=5+local-steps:stepsize=0.1,pseudo_gradient=true,epochs=1'
+    """
+
+    concurrency: int | None = None
+    epochs: int | None = None
+    steps: int | None = None
+    stepsize: float | None = None
+    momentum: float | None = None
+    weight_decay: float | None = None
+    stepsize_decay: float | None = None
+
+    def __post_init__(self) -> None:
+        if self.epochs is not None and self.steps is not None:
+            raise AsgradError("Clients: give either epochs or steps, got both.")
+        for name, value in _get_options(self).items():
+            if name == "concurrency":
+                check_integer("Clients", name, value, minimum=1)
+            elif name in ("epochs", "steps"):
+                check_integer("Clients", name, value, minimum=1, maximum=MAX_WORK)
+            elif name == "momentum":
+                check_decay("Clients", name, value)
+            else:
+                check_positive("Clients", name, value, zero=name == "weight_decay")
+            if name == "stepsize_decay":
+                check_fraction("Clients", name, value)
+
+    def __str__(self) -> str:
+        """Return the options as `--clients` takes them, such as "concurrency=10,epochs=2"."""
+        return label(self).partition(":")[2]
+
+
+def parse_clients(caller: str, spec: Clients | str | None) -> Clients | None:
+    """Return the argument `clients` of the function `caller` as an object."""
+    if isinstance(spec, str):
+        if spec.strip() and "=" not in spec:  # a bare number would read as the number of clients
+            raise AsgradError(
+                f"{caller}: clients must be options such as concurrency=10,epochs=2, got {spec!r}; "
+                "the number of clients is the number of workers."
+            )
+        return build_instance(caller, Clients, f"clients:{spec}")
+    if spec is not None:
+        check_type(caller, "clients", spec, Clients, "ag.Clients(concurrency=10, epochs=2)")
+    return spec
+
+
+def apply_clients(recipe: Recipe, clients: Clients | None, n_workers: int) -> Recipe:
+    """Return the ordinary recipe that runs `recipe` with `clients`, of which there are `n_workers`.
+
+    Raises
+    ------
+    AsgradError
+        If the recipe cannot honor an option.
+    """
+    if clients is None:
+        return recipe
+    options = _get_options(clients)
+    concurrency = options.pop("concurrency", None)
+    if concurrency is not None and concurrency > n_workers:
+        raise AsgradError(
+            f"Clients: concurrency must be at most the number of workers, {n_workers}, got "
+            f"{concurrency}."
+        )
+    try:
+        result = _set_local_work(recipe, options)
+        return result if concurrency is None else _set_concurrency(result, concurrency, n_workers)
+    except AsgradError as error:
+        raise AsgradError(f"{recipe.label} cannot run with Clients({clients}): {error}") from error
+
+
+def _get_options(clients: Clients) -> dict[str, Any]:
+    return {name: value for name, value in vars(clients).items() if value is not None}
+
+
+def _set_local_work(recipe: Recipe, options: dict[str, Any]) -> Recipe:
+    """Return `recipe` with local steps that have the `options` and deliver model differences."""
+    if isinstance(recipe.method, Gossip):
+        raise AsgradError("it has no server; use a parameter-server method.")
+    if isinstance(recipe.method, LocalSGD | TimedRounds) and options.keys() & {"epochs", "steps"}:
+        raise AsgradError("it sets the number of local steps itself; omit epochs and steps.")
+    recipe = _with_own_work(recipe)
+    work: Any = recipe.work
+    is_sgd = isinstance(work, LocalOptions) and not isinstance(work, LocalAdam)
+    if is_builtin(type(work)) and not is_sgd:
+        raise AsgradError(f"+{label_name(work)} takes no local SGD steps; run it without clients.")
+    if "epochs" in options and not isinstance(work, LocalOptions):
+        raise AsgradError(f"+{label_name(work)} cannot count epochs; give steps instead.")
+    for name, value in options.items():
+        work = _set_option(work, "n" if name == "steps" else name, value)
+    if isinstance(work, LocalSteps):
+        work = replace_field(work, "pseudo_gradient", True)
+    correction = recipe.correction
+    if isinstance(correction, Mixing):  # a model difference already contains the stepsize
+        correction = _set_option(correction, "local_stepsize", 1.0)
+    return replace(recipe, work=work, correction=correction)
+
+
+def _with_own_work(recipe: Recipe) -> Recipe:
+    """Return `recipe` with a part for its local work, which takes over a preset's parameters."""
+    named = recipe.named
+    work = recipe.work or LocalSteps()
+    is_federated = isinstance(named, FedAvg | FedProx | FedAsync | FedBuff | FADAS)
+    if not (is_federated and type(work) is LocalSteps):
+        return replace(recipe, work=work)
+    for field in get_fields(named):
+        if name := _PRESET_FIELDS.get(field.name):
+            if not is_given(work, name):  # the presets' defaults differ
+                work = replace_field(work, name, getattr(LocalSteps, name))
+            if is_given(named, field.name):
+                work = _set_option(work, name, getattr(named, field.name))
+                recipe = replace_named(recipe, field.name, field.default)
+    return replace(recipe, work=work)
+
+
+def _set_concurrency(recipe: Recipe, concurrency: int, n_workers: int) -> Recipe:
+    """Return `recipe` with a method that keeps `concurrency` jobs in flight."""
+    method = recipe.method
+    if "concurrency" in get_parameter_names(recipe.named):
+        _set_option(recipe.named, "concurrency", concurrency)  # rejects a conflict
+        recipe = replace(replace_named(recipe, "concurrency", concurrency), work=recipe.work)
+    elif "concurrency" in get_parameter_names(method):
+        recipe = replace(recipe, method=_set_option(method, "concurrency", concurrency), named=None)
+    elif isinstance(method, Minibatch):
+        recipe = replace(recipe, method=_set_option(method, "batch", concurrency), named=None)
+    elif method == Sync() and concurrency < n_workers:
+        recipe = replace(recipe, method=Minibatch(concurrency), named=None)
+    elif method == Pure() and concurrency < n_workers:
+        recipe = replace(recipe, method=Buffered(1, concurrency), named=None)
+    if (n_jobs := init_method(recipe.method, n_workers, 0).workers.size) != concurrency:
+        hint = "give it a dataclass field concurrency, and assign jobs to server.sample_idle()"
+        if is_builtin(type(method)):
+            hint = "omit concurrency, or use a method that has one, such as buffered"
+        raise AsgradError(f"its concurrency is {n_jobs}; {hint}.")
+    return recipe
+
+
+def _set_option(component: Any, name: str, value: object) -> Any:
+    """Return `component` with the field `name` set, unless the user gave it another value."""
+    if name not in get_parameter_names(component):
+        raise AsgradError(f"{label_name(component)} has no parameter {name}; add it as a field.")
+    if is_given(component, name) and (own := getattr(component, name)) != value:
+        raise AsgradError(
+            f"it sets {name}={format_value(own)} instead of {format_value(value)}; remove one of "
+            "the two."
+        )
+    return replace_field(component, name, value)

@@ -1,0 +1,162 @@
+"""Options that the user wrote, and that the rest of the recipe leaves without effect.
+
+These give warnings instead of errors, because the recipe still is a valid algorithm.
+"""
+
+from __future__ import annotations
+
+import dis
+from collections.abc import Iterator
+from dataclasses import replace
+from types import CodeType
+from typing import Any
+
+import numpy as np
+
+from asgrad._utils.specs import format_value, is_given, label, label_name
+from asgrad.errors import AsgradError, warn
+from asgrad.kernels import is_builtin
+from asgrad.methods import CA2FL, Buffered, LocalSGD, TimedRounds
+from asgrad.optimizers import AMSGrad, Optimizer
+from asgrad.recipes._tuned_parameter import get_parameter_names
+from asgrad.recipes.base import PART_KINDS, Recipe
+from asgrad.recipes.federated import FedProx
+from asgrad.recipes.stored_labels import weighs_state
+from asgrad.stepsizes import Constant
+from asgrad.work import Estimator, LocalSteps, Scaffold
+from asgrad.work._local_options import has_epochs
+
+_KINDS = ("method", *PART_KINDS)
+
+
+def warn_of_ignored_options(recipe: Recipe) -> None:
+    """Issue a warning for each result of `list_ignored_options`."""
+    for text in list_ignored_options(recipe):
+        warn(text)
+
+
+def list_ignored_options(recipe: Recipe) -> list[str]:
+    """Return one sentence for each option or part of `recipe` that has no effect."""
+    ignored = [*_find_replaced(recipe), *_find_bypassed(recipe)]
+    for component in (recipe.method, *recipe.stages):
+        names = get_parameter_names(component) if is_builtin(type(component)) else []
+        ignored += [
+            (_format_option(component, name), reason)
+            for name in names
+            if (reason := explain_no_effect(recipe, component, name)) and is_given(component, name)
+        ]
+    return [f"{recipe.label}: {option} is ignored, because {reason}." for option, reason in ignored]
+
+
+def explain_no_effect(recipe: Recipe, component: Any, name: str) -> str:
+    """Return why the field `name` of a `component` of `recipe` has no effect; "" if it has one."""
+    match component, name:
+        case LocalSteps() | Scaffold(), "n" if isinstance(recipe.method, LocalSGD | TimedRounds):
+            return "the method sets the number of local steps"
+        case LocalSteps() | Scaffold(), "n" if has_epochs(component):
+            return "the epochs set the number of local steps"
+        case LocalSteps(), "stepsize" if _takes_one_step(recipe) and not component.pseudo_gradient:
+            return "a job takes one local step"
+        case LocalSteps() | Scaffold(), "proximal" | "momentum" | "decay" if _takes_one_step(
+            recipe
+        ):
+            return "a job takes one local step"
+        case LocalSteps(stepsize=0), "proximal":
+            return "the local stepsize is 0"
+        case TimedRounds(), "steps" | "communication" | "stretch" if component.seconds is not None:
+            return "seconds sets the length of a round"
+        case TimedRounds(overlap=True), "communication" | "stretch":
+            return "rounds that overlap are not lengthened"
+        case Buffered(concurrency=None) | CA2FL(concurrency=None), "sampling":
+            return "concurrency is not set"
+        case Optimizer(weight_decay=0), "decoupled" | "weight_decay_on":
+            return "weight_decay is 0"
+        case AMSGrad(max_delay=None), "delay_rule":
+            return "max_delay is not set"
+    return ""
+
+
+def _takes_one_step(recipe: Recipe) -> bool:
+    method = recipe.method
+    may_set_steps = isinstance(method, LocalSGD | TimedRounds) or not is_builtin(type(method))
+    return not may_set_steps and bool(np.max(getattr(recipe.work, "n", 1)) == 1)
+
+
+def _format_option(component: object, name: str) -> str:
+    return f"{name}={format_value(getattr(component, name))} of {label_name(component)}"
+
+
+def _find_replaced(recipe: Recipe) -> Iterator[tuple[str, str]]:
+    """Yield the parameters of a predefined recipe that reach none of the parts, with the reason."""
+    named: Any = recipe.named
+    if named is None or not is_builtin(type(named)):
+        return
+    preset = named.build()
+    for name in get_parameter_names(named):
+        is_essential = isinstance(named, FedProx) and name == "mu"
+        if not (is_given(named, name) or is_essential):
+            continue
+        targets = _find_targets(named, name)
+        if targets is None or any(
+            _get_value(recipe, *target) == _get_value(preset, *target) for target in targets
+        ):
+            continue
+        if part := getattr(recipe, targets[0][0] if targets else "work"):
+            reason = f"+{label_name(part)} replaces the part that uses it; set the new part instead"
+        else:
+            reason = "no part uses it" if targets else "a job takes one local step"
+        yield _format_option(named, name), reason
+
+
+def _find_targets(named: Any, name: str) -> list[tuple[str, str]] | None:
+    """Return the (kind, field) pairs that a preset's parameter sets; None if that is unknown.
+
+    They are those that change with the parameter. The field "name" stands for the part's class.
+    """
+    value = getattr(named, name)
+    if isinstance(value, bool | str) or np.ndim(value):
+        other = getattr(type(named), name)
+    else:
+        other = value / 2 if 0 < value < 1 else value + 1
+    try:
+        changed = replace(named, **{name: other}).build()
+    except AsgradError:
+        return None
+    preset = named.build()
+    targets: list[tuple[str, str]] = []
+    for kind in _KINDS:
+        part = getattr(preset, kind)
+        fields = get_parameter_names(part) if type(part) is type(getattr(changed, kind)) else []
+        targets += [
+            (kind, field)
+            for field in ("name", *fields)
+            if _get_value(preset, kind, field) != _get_value(changed, kind, field)
+        ]
+    return targets
+
+
+def _get_value(recipe: Recipe, kind: str, field: str) -> object:
+    return getattr(getattr(recipe, kind), field, None)
+
+
+def _find_bypassed(recipe: Recipe) -> Iterator[tuple[str, str]]:
+    """Yield the parts that act on a `total` which the estimator does not use, with the reason."""
+    work = recipe.work
+    code = getattr(work.direction, "__code__", None) if isinstance(work, Estimator) else None
+    if code is None or _reads_total(code):
+        return
+    reason = f"the direction of {label_name(work)} does not use the weighted sum of the messages"
+    if not isinstance(recipe.stepsize, Constant):
+        yield f"+{label(recipe.stepsize)}", reason
+    if recipe.correction and not weighs_state(work, recipe.correction):
+        yield f"+{label(recipe.correction)}", reason
+
+
+def _reads_total(code: CodeType) -> bool:
+    """Return False if the `code` of direction(self, server, total) never mentions `total`."""
+    if code.co_argcount != 3:
+        return True
+    operands = (instruction.argval for instruction in dis.get_instructions(code))
+    # Since Python 3.13, one instruction may load two variables.
+    names = (name for item in operands for name in (item if isinstance(item, tuple) else [item]))
+    return code.co_varnames[2] in names

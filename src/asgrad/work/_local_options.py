@@ -1,0 +1,62 @@
+"""The options of local SGD that `LocalSteps` and `Scaffold` share."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+import numpy as np
+
+from asgrad._utils._defaults import is_default
+from asgrad.errors import AsgradError, check_decay, check_fraction, check_integer, check_positive
+from asgrad.kernels._epochs import EPOCH_DRAWS
+
+
+class LocalOptions:
+    """Mixin of the parts that have these fields. Each declares them, to keep its own order."""
+
+    n: int | Sequence[int]
+    epochs: int | None
+    momentum: float
+    weight_decay: float
+    stepsize_decay: float
+    _epoch_steps: tuple[int, ...] = ()  # per worker; see `recipes._epochs`
+
+    def _check_options(self, caller: str) -> None:
+        check_decay(caller, "momentum", self.momentum)
+        check_positive(caller, "weight_decay", self.weight_decay, zero=True)
+        decay = check_positive(caller, "stepsize_decay", self.stepsize_decay)
+        check_fraction(caller, "stepsize_decay", decay)
+        if has_epochs(self):
+            check_integer(caller, "epochs", self.epochs, minimum=1)
+            if not is_default(self.n):
+                raise AsgradError(f"{caller}: give either epochs or a number of steps, got both.")
+
+    def _get_epoch_steps(self, n_workers: int) -> np.ndarray:
+        if len(self._epoch_steps) != n_workers:
+            raise AsgradError(
+                f"{type(self).__name__}: epochs need the sizes of the workers' shards; use compare "
+                "or train, pass problem= to ag.simulate, or give the number of steps n."
+            )
+        return np.array(self._epoch_steps, np.int16)
+
+
+def has_epochs(work: object) -> bool:
+    """Return True if asgrad counts the local steps of `work` in epochs.
+
+    A subclass that overrides `gradients` counts them itself, possibly from its own field `epochs`.
+    """
+    if not isinstance(work, LocalOptions) or work.epochs is None:
+        return False
+    return bool(work.gradients.__module__.startswith("asgrad."))  # type: ignore[attr-defined]
+
+
+def get_local_options(work: object) -> tuple[float, float, float, float]:
+    """Return the offset of the draws, the stepsize decay, the momentum and the weight decay."""
+    if not isinstance(work, LocalOptions):
+        return 0, 1.0, 0.0, 0.0
+    return EPOCH_DRAWS * has_epochs(work), work.stepsize_decay, work.momentum, work.weight_decay
+
+
+def has_local_options(work: object) -> bool:
+    """Return True if `work` has epochs, momentum, weight decay or a decaying stepsize."""
+    return get_local_options(work) != get_local_options(None)
