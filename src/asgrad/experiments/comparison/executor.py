@@ -22,7 +22,7 @@ import numpy as np
 from asgrad._utils.system import available_memory, frequent_thread_switches
 from asgrad.engine.replay import Interrupted, Prepared, Result, prepare, replay
 from asgrad.engine.replay.metrics import METRICS
-from asgrad.engine.replay.plan import model_times
+from asgrad.engine.replay.plan import count_jobs, model_times
 from asgrad.engine.replay.preparation import resolve_dtype
 from asgrad.experiments.comparison._run_start import get_start_key, list_start_steps
 from asgrad.experiments.comparison._subsample import LevelCorrection
@@ -128,7 +128,9 @@ def replay_chunk(
     if correction:
         result = correction.apply(result)
     repeated = {name: getattr(result, name)[inverse] for name in ("gradients", *METRICS)}
-    return dataclasses.replace(result, steps=steps, times=times, **repeated)
+    # Tuning runs on a subsample are never plotted.
+    jobs = None if chunk.is_sampled else count_jobs(chunk.trace, steps)
+    return dataclasses.replace(result, steps=steps, times=times, jobs=jobs, **repeated)
 
 
 def _is_same_replay(chunk: ReplayChunk, other: ReplayChunk) -> bool:

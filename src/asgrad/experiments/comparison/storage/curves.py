@@ -61,6 +61,7 @@ def to_columns(key: Key, result: Result) -> dict[str, Any]:
         "step": np.tile(result.steps, n_lanes),
         "gradients": np.tile(result.gradients, n_lanes),
         **{name: getattr(result, name).T.ravel() for name in METRICS},
+        "jobs": np.full(size, -1) if result.jobs is None else np.tile(result.jobs, n_lanes),
     }
 
 
@@ -81,6 +82,7 @@ def from_columns(
         n_lanes = len(lane["loss"])
         key = Key(str(columns["panel"][0]), str(columns[label][0]), int(columns["seed"][0]))
         metrics: Any = {name: np.ascontiguousarray(lane[name].T) for name in METRICS}
+        has_jobs = "jobs" in lane and lane["jobs"][0, 0] >= 0  # releases up to 0.3.0 stored none
         yield (
             key,
             Result(
@@ -90,6 +92,7 @@ def from_columns(
                 steps=lane["step"][0].astype(np.int64),
                 times=lane["time"][0].copy(),
                 gradients=lane["gradients"][0].copy(),
+                jobs=lane["jobs"][0].copy() if has_jobs else None,
                 models=np.zeros((0, n_lanes)),
                 **metrics,
             ),

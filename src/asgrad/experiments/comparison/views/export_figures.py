@@ -13,6 +13,7 @@ from asgrad._display.formulas import wrap
 from asgrad._display.labels import axis_label
 from asgrad._display.styles import line_styles
 from asgrad.engine.replay import Result
+from asgrad.engine.replay.plan import count_jobs
 from asgrad.errors import AsgradError, check_choice, short_repr
 from asgrad.experiments.comparison.outcomes import Outcome
 from asgrad.experiments.comparison.records import ComparisonLike
@@ -87,8 +88,6 @@ def plot_curves(run: ComparisonLike, selection: MethodSelection, options: Figure
 
 def _with_jobs(run: ComparisonLike, outcome: Outcome, result: Result) -> Result:
     """Return `result` with its numbers of jobs, which releases up to 0.3.0 did not store."""
-    from asgrad.engine.replay.plan import count_jobs
-
     if result.jobs is not None:
         return result
     trace = run.trace(outcome.scenario.name, outcome.method, int(result.seeds[0]))
