@@ -55,4 +55,5 @@ def _clip_pending(gradients: np.ndarray, transform: str) -> np.ndarray:
     return (gradients * (threshold / np.maximum(norms, threshold))).astype(gradients.dtype)
 
 
-MIGRATIONS = {2: (6, _from_v2)}
+MIGRATIONS = {2: (6, _from_v2), 6: (7, lambda checkpoint: checkpoint)}
+"""Version 7 may have sampled workers, which a reader of version 6 would take from a queue."""

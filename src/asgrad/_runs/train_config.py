@@ -6,6 +6,7 @@ from typing import Any, Literal
 
 from pydantic import Field
 
+from asgrad._runs.config_keys import CLIENTS_HELP
 from asgrad._runs.problem_config import ProblemConfig, get_default_duration
 
 
@@ -17,6 +18,7 @@ class TrainConfig(ProblemConfig):
         description="method, optionally with parameters and parts, e.g. sync, pure (asynchronous "
         "SGD, also asgd), ringmaster:max_delay=8+adam; see `asgrad methods`",
     )
+    clients: str | None = Field(None, description=CLIENTS_HELP)
     stepsize: float | None = Field(
         None,
         gt=0,

@@ -76,12 +76,13 @@ def build_settings(
     Returns the final configuration, and the settings of the comparison.
     """
     from asgrad.experiments.sweeps.worker_times import resize_times
+    from asgrad.recipes._tuning_ranges import spell_out
     from asgrad.recipes.parser import parse_recipes
     from asgrad.times import parse_times
 
     if momentum is not None or weight_decay is not None:
         methods = [
-            set_optimizer_options(command, recipe, momentum, weight_decay).label
+            spell_out(set_optimizer_options(command, recipe, momentum, weight_decay))
             for spec in config.methods
             for recipe in parse_recipes(command, spec)
         ]

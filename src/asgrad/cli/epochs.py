@@ -58,7 +58,9 @@ def epochs_to_steps(problem: Problem, epochs: float, recipe: str, times: str | N
     worker_times = _size_messages(times or "fixed", recipe, problem)
 
     def count_received(n_steps: int) -> int:
-        trace = simulate(recipe, worker_times, n_workers=problem.n_workers, steps=n_steps)
+        trace = simulate(
+            recipe, worker_times, n_workers=problem.n_workers, steps=n_steps, problem=problem
+        )
         if trace.n_steps < n_steps:
             raise AsgradError(
                 f"--epochs: {recipe} stops after {trace.n_steps} steps with these worker times; "

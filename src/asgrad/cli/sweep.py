@@ -155,7 +155,7 @@ def parse_vary(arguments: list[str]) -> dict[str, list[object]]:
             )
         key = get_field(name)
         items = split(values, ";")
-        if len(items) == 1:
+        if len(items) == 1 and key != "clients":  # commas separate the options of clients
             items = split(values, _NEXT_SPEC if key in ("times", "methods", "problem") else ",")
         parsed = (_parse_value(key, name, item.strip()) for item in items if item.strip())
         vary.setdefault(key, []).extend(parsed)

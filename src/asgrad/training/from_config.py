@@ -13,6 +13,7 @@ from asgrad.memory import SharedMemory
 from asgrad.methods import LocalSGD, Pure
 from asgrad.problems import Problem
 from asgrad.recipes import Recipe, parse_recipe
+from asgrad.recipes._clients import apply_clients, parse_clients
 from asgrad.recipes.typical_stepsize import get_typical_stepsize
 from asgrad.stepsizes.base import require_smoothness
 from asgrad.times import parse_times
@@ -37,6 +38,15 @@ _SUPPORTED_ON = {
     "times": ("virtual",),
 }
 """For each backend-specific configuration key, the values of `on` that support it."""
+
+
+def expand_clients(config: TrainConfig, problem: Problem) -> TrainConfig:
+    """Return `config` with its `clients` written out as options of its `method`."""
+    if config.clients is None:
+        return config
+    clients = parse_clients("train", config.clients)
+    recipe = apply_clients(parse_recipe("train", config.method), clients, problem.n_workers)
+    return config.model_copy(update={"method": recipe.label, "clients": None})
 
 
 def run_training(
@@ -67,6 +77,7 @@ def run_training(
     TrainingResult
         Pass it to `save_training` to finalize the folder.
     """
+    config = expand_clients(config, problem)
     stepsize = config.stepsize
     if stepsize is None:
         stepsize = get_typical_stepsize(parse_recipe("train", config.method))
@@ -142,7 +153,7 @@ def profile(
     """
     if config.on in ("virtual", "memory"):
         raise AsgradError(f"profile: on must be 'threads' or 'ray', got {config.on!r}.")
-    recipe = parse_recipe("profile", config.method)
+    recipe = parse_recipe("profile", expand_clients(config, problem).method)
     # A method that chooses its job sizes is profiled with the largest size.
     requested = recipe.method
     method = LocalSGD(requested.n, least=requested.n) if isinstance(requested, LocalSGD) else Pure()

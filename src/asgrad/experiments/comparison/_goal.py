@@ -9,6 +9,9 @@ from dataclasses import replace
 from typing import Any
 
 from asgrad.errors import ArgumentTypeError, AsgradError, check_choice, short_repr
+from asgrad.experiments.comparison._client_recipes import (
+    as_given,
+)
 from asgrad.experiments.comparison._subsample import evaluate_model
 from asgrad.experiments.comparison.horizon import Horizon
 from asgrad.experiments.comparison.records import Scenario
@@ -19,7 +22,7 @@ from asgrad.methods import Sync
 from asgrad.problems import Problem
 from asgrad.problems._description import describe_with_split
 from asgrad.problems._functions import FunctionProblem
-from asgrad.recipes import Recipe, parse_recipe
+from asgrad.recipes import FedAvg, FedProx, Recipe, parse_recipe
 from asgrad.theorems import Constants
 
 
@@ -69,12 +72,17 @@ def choose_baseline(given: object, recipes: Sequence[Recipe], protocol: TuningPr
     """Return the label of the `given` baseline, or of the plainest synchronous method."""
     if given is not None:
         return find_label("baseline", given, recipes)
-    synchronous = [r.label for r in recipes if type(r.method) is Sync and protocol.is_strict]
+    synchronous = [r.label for r in recipes if _is_synchronous(r) and protocol.is_strict]
 
     def order(label: str) -> tuple[object, ...]:
         return label != BASELINE, not label.startswith("fedavg"), len(label), label
 
     return min(synchronous, key=order, default=BASELINE)
+
+
+def _is_synchronous(recipe: Recipe) -> bool:
+    """Return True if `recipe` has the rounds of `sync`, possibly over sampled clients."""
+    return type(as_given(recipe).method) is Sync or isinstance(recipe.named, FedAvg | FedProx)
 
 
 def make_scenario(

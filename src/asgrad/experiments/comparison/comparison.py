@@ -32,6 +32,7 @@ from asgrad.experiments.comparison.validation import check_run_flags, make_plan
 from asgrad.experiments.comparison.views.figures import draw_traces, write_figures
 from asgrad.problems import Problem
 from asgrad.recipes import AnyRecipe
+from asgrad.recipes._clients import Clients
 from asgrad.theory.bound_inputs import TheoryInputs
 from asgrad.times import AnyTimes
 
@@ -42,6 +43,7 @@ def compare(
     times: str | AnyTimes | Mapping[str, str | AnyTimes],
     methods: AnyRecipe | Sequence[AnyRecipe],
     *,
+    clients: Clients | str | None = None,
     stepsizes: Stepsizes = None,
     extra_stepsizes: Sequence[float] | None = None,
     max_grid_extensions: int | None = None,
@@ -88,6 +90,9 @@ def compare(
         Recipes: methods, tuples of a method and parts, `Recipe` objects, or strings such as "pure",
         "ringmaster:max_delay=8" or "pure+koloskova+clip:0.5". "shuffled:wait=1|2|5" expands to
         three recipes.
+    clients : Clients or str, optional
+        The sampling and the local work of federated clients, for all methods. Stepsizes are then
+        the server's learning rates. A resumed comparison keeps its clients.
     stepsizes : sequence of float, mapping or "theory", optional
         The stepsizes (learning rates) to choose from, all of which are reported. The default is
         seven values 4^k/L around the stepsize that the method's theorem prescribes for L and the
@@ -217,6 +222,8 @@ def run_comparison(
         settings = replace(settings, evaluations=writer.stored_identity.get("evaluations"))
     if writer and settings.validation is None:
         settings = replace(settings, validation=writer.stored_identity.get("validation"))
+    if writer and settings.clients is None:
+        settings = replace(settings, clients=writer.stored_identity.get("clients"))
     if writer and settings.spacing is None:
         settings = replace(settings, spacing=writer.stored_identity.get("spacing"))
     if writer:

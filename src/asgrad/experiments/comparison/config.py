@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, Any
 
 from pydantic import Field
 
-from asgrad._runs.config_keys import KEYWORDS
+from asgrad._runs.config_keys import CLIENTS_HELP, KEYWORDS
 from asgrad._runs.problem_config import SPLIT_HELP, ProblemConfig, get_default_duration, has_dataset
 from asgrad.errors import AsgradError
 from asgrad.experiments.comparison.settings import ComparisonSettings
@@ -51,6 +51,7 @@ class CompareConfig(ProblemConfig):
         "sync,asgd+adam,ringmaster:max_delay=8; a quoted 'max_delay=4|8' tries both values; see "
         "`asgrad methods`",
     )
+    clients: str | None = Field(None, description=CLIENTS_HELP)
     stepsizes: list[float] | str | None = Field(
         None,
         description="stepsizes (learning rates) to try, e.g. 0.01,0.1, or theory to center the "

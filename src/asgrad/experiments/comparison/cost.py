@@ -115,7 +115,7 @@ def estimate_cost(plan: ComparisonPlan, backend: ReplayBackend) -> ComparisonCos
     for scenarios in plan.trace_groups():
         costs = [
             expected_cost(
-                recipe,
+                plan.bind(scenarios[0], recipe, plan.seeds[0]),
                 plan.sized_times(scenarios[0], recipe),
                 n_workers=first.n_workers,
                 **plan.horizon.limits,
@@ -155,7 +155,7 @@ def _count_job_gradients(plan: ComparisonPlan, scenario: str, recipe: Recipe) ->
     if isinstance(recipe.method, Gossip):
         return float(recipe.work.gradients(plan.n_workers).mean()) if recipe.work else 1.0
     trace = simulate(
-        recipe,
+        plan.bind(scenario, recipe, plan.seeds[0]),
         plan.sized_times(scenario, recipe),
         n_workers=plan.n_workers,
         **plan.horizon.limits | {"jobs": max(_PILOT_JOBS, 10 * plan.n_workers)},

@@ -15,16 +15,28 @@ from asgrad._compat.old_behaviors import (
 )
 from asgrad._runs.folder import METADATA, unfinished_path
 from asgrad.errors import warn
+from asgrad.experiments.comparison._client_recipes import (
+    ClientRecipe,
+)
 from asgrad.experiments.comparison.lanes import Key
 from asgrad.experiments.comparison.settings import ComparisonSettings
 from asgrad.problems import Problem
 from asgrad.problems.rereading import match_fingerprint
+from asgrad.recipes import Recipe
+from asgrad.recipes.stored_labels import as_uncorrected
 from asgrad.times import parse_times
 from asgrad.times.measured import read_as_stored
 from asgrad.trace import Trace
 from asgrad.trace.format_versions import peek_json
 
 _AMBIGUOUS_VERSION = 3  # written both by 5490280c and, after the corrections, by 414abba2
+
+
+def match_corrections(recipe: Recipe, requested: Mapping[str, Any]) -> Recipe:
+    """Return `recipe` as release 0.3.0 computed it, if the resumed run `requested` it that way."""
+    old = set(requested.get("methods", ())) - set(requested.get("corrected", ()))
+    is_old = recipe.label in old and not isinstance(recipe, ClientRecipe)
+    return as_uncorrected(recipe) if is_old else recipe
 
 
 def match_saved_traces(

@@ -16,6 +16,10 @@ from asgrad.engine.replay.preparation import resolve_dtype
 from asgrad.engine.replay.replay import is_thread_safe
 from asgrad.errors import AsgradError
 from asgrad.experiments._statistics import LEVEL
+from asgrad.experiments.comparison._client_recipes import (
+    as_given,
+    as_ordinary,
+)
 from asgrad.experiments.comparison.executor import N_TUNING_SAMPLES, draw_problem
 from asgrad.experiments.comparison.follow_up import STAGES, Stage
 from asgrad.experiments.comparison.horizon import Horizon
@@ -32,14 +36,17 @@ from asgrad.optimizers import Adam, AMSGrad
 from asgrad.problems import Problem
 from asgrad.problems.fingerprint import fingerprint, fingerprint_attributes
 from asgrad.recipes import Recipe, parse_recipe
+from asgrad.recipes._clients import Clients
+from asgrad.recipes._epochs import bind_epochs
 from asgrad.recipes._tuning_ranges import list_tuning_ranges, list_untuned_parameters, spell_out
-from asgrad.recipes.stored_labels import is_legacy
+from asgrad.recipes.stored_labels import is_corrected, is_legacy
 from asgrad.recipes.typical_stepsize import get_typical_stepsize
 from asgrad.theorems import Constants
 from asgrad.theory.certify import theoretical_stepsize
 from asgrad.times import AnyTimes
 from asgrad.times.measured import describe_tables
 from asgrad.trace import Trace
+from asgrad.work._local_options import has_epochs
 
 _TUNING_RUNS = 25  # typical cost of one method's first three tuning rounds, in full runs
 _REFINING_RUNS = 12  # the cost of round 4
@@ -87,6 +94,8 @@ class ComparisonPlan:
     """The arguments on what is ranked, which a resumed comparison inherits."""
     validation: float | None = None
     """The fraction of the training data that takes the place of the test set in tuning runs."""
+    clients: Clients | None = None
+    """The options that `recipes` already contain."""
 
     def get_validation(self, seed: int) -> float | None:
         """Return the fraction of the training data that the runs of `seed` hold out, if any."""
@@ -96,6 +105,17 @@ class ComparisonPlan:
         """Return the problem on which the runs of `seed` in `scenario` are replayed."""
         problem_seed = seed if self.protocol.redraws else 0
         return draw_problem(self.problems[scenario], problem_seed, self.get_validation(seed))
+
+    def bind(self, scenario: str, recipe: Recipe, seed: int) -> Recipe:
+        """Return `recipe` for `simulate`: with its full label, and its epochs counted in steps."""
+        if has_epochs(recipe.work):
+            recipe = bind_epochs(recipe, self.draw_problem(scenario, seed))
+        return as_ordinary(recipe)
+
+    @property
+    def _has_epochs(self) -> bool:
+        """Whether the jobs' times depend on the data, so that scenarios share no traces."""
+        return any(has_epochs(recipe.work) for recipe in self.recipes)
 
     def for_method(self, recipe: Recipe) -> ComparisonPlan:
         """Return the plan by which `recipe` is tuned: with its own stepsizes, if it has any."""
@@ -221,11 +241,13 @@ class ComparisonPlan:
         """Return the settings that must not change when the comparison is resumed."""
         times = {scenario: item.label for scenario, item in self.times.items()}
         times_differ = len({self._times_labels(scenario) for scenario in times}) > 1
+        times_differ |= self._has_epochs and len(times) > 1
         return {
             "problems": {name: fingerprint(item) for name, item in self.problems.items()},
             "times": times if times_differ else next(iter(times.values())),
             **describe_tables(self.times.values()),
             **self.horizon.to_dict(),
+            **({"clients": str(self.clients)} if self.clients else {}),
             **({"validation": self.validation} if self.validation else {}),
             **{
                 f"{name} in {recipe.label}": text
@@ -242,8 +264,10 @@ class ComparisonPlan:
     def requested(self) -> dict[str, Any]:
         """Return the settings that a resumed comparison inherits, and may extend."""
         grid = BY_THEORY if self.all_constants else None
+        given = map(as_given, self.recipes)
         optional = {
-            "spelled": {r.label: text for r in self.recipes if (text := spell_out(r)) != r.label},
+            "corrected": [recipe.label for recipe in self.recipes if is_corrected(recipe)],
+            "spelled": {r.label: text for r in given if (text := spell_out(r)) != r.label},
             "method_stepsizes": dict(self.method_grids),
             "goal": dict(self.goal),
         }
@@ -261,6 +285,8 @@ class ComparisonPlan:
 
     def trace_groups(self) -> list[list[str]]:
         """Return the scenario names, grouped so that those with equal worker times share traces."""
+        if self._has_epochs:
+            return [[scenario] for scenario in self.times]
         groups: dict[tuple[int, tuple[str, ...]], list[str]] = {}
         for scenario, times in self.times.items():
             groups.setdefault((id(times), self._times_labels(scenario)), []).append(scenario)

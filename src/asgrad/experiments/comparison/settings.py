@@ -12,6 +12,7 @@ from asgrad.errors import check_choice
 if TYPE_CHECKING:
     from asgrad.problems import Problem
     from asgrad.recipes import AnyRecipe
+    from asgrad.recipes._clients import Clients
     from asgrad.times import AnyTimes
 
 STAGED, HELD_OUT, GRID = PROTOCOLS = "staged", "held-out", "grid"
@@ -91,6 +92,7 @@ class ComparisonSettings:
     jobs: int | None = None
     baseline: AnyRecipe | None = None
     validation: float | None = None
+    clients: Clients | str | None = None
 
     @property
     def ranks_final_value(self) -> bool:

@@ -34,7 +34,7 @@ class Simulator:
         key = self._first[scenario], recipe.label, seed, horizon
         if key not in self._traces:
             trace = simulate(
-                recipe,
+                self._plan.bind(scenario, recipe, seed),
                 self._plan.sized_times(key[0], recipe),
                 n_workers=self._plan.n_workers,
                 **horizon.limits,

@@ -12,6 +12,7 @@ import numpy as np
 from asgrad._utils.system import format_bytes
 from asgrad.engine.replay.preparation import resolve_dtype
 from asgrad.errors import pluralize
+from asgrad.experiments.comparison._recipe_warnings import add_drift_warnings
 from asgrad.experiments.comparison.executor import N_TUNING_SAMPLES
 from asgrad.experiments.comparison.lanes import Key
 from asgrad.experiments.comparison.plan import ComparisonPlan
@@ -37,7 +38,8 @@ def summarize(
     for given in plan.scenarios:
         finished = {r.label: runs for r in plan.recipes if (runs := tuner.get_runs(given, r.label))}
         if finished:
-            scenarios.append(tuner.with_target(given))
+            reported = (trace for runs in finished.values() for trace in runs.traces)
+            scenarios.append(add_drift_warnings(tuner.with_target(given), reported))
         for method, runs in finished.items():
             for seed, result, trace in zip(plan.seeds, runs.results, runs.traces, strict=True):
                 key = Key(given.name, method, seed)
@@ -80,6 +82,8 @@ def _make_notes(
         _describe_tuning(plan) if plan.tuning_seeds else plan.rule.sentence(len(plan.seeds)),
         _describe_grid(plan),
     ]
+    if plan.clients:
+        notes.append(f"Clients: {str(plan.clients).replace(',', ', ') or 'the defaults'}.")
     if plan.sampled_scenarios and any(map(plan.has_choice, plan.recipes)):
         notes.append(
             f"Tuning runs are evaluated on {N_TUNING_SAMPLES:,} samples that their seed draws."

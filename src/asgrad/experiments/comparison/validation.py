@@ -25,15 +25,20 @@ from asgrad.errors import (
     safe_ndim,
     short_repr,
 )
+from asgrad.experiments.comparison._client_recipes import (
+    with_clients,
+)
 from asgrad.experiments.comparison._goal import (
     choose_baseline,
     describe_goal,
     make_rule,
     make_scenario,
 )
+from asgrad.experiments.comparison._recipe_warnings import add_recipe_warnings
 from asgrad.experiments.comparison._subsample import evaluate_model
 from asgrad.experiments.comparison._validation_data import apply_validation
 from asgrad.experiments.comparison.cost import check_size
+from asgrad.experiments.comparison.earlier_releases import match_corrections
 from asgrad.experiments.comparison.horizon import EVEN, Horizon
 from asgrad.experiments.comparison.initial_grid import (
     find_grid_smoothness,
@@ -51,6 +56,8 @@ from asgrad.methods import AnyMethod, Pure
 from asgrad.problems import Problem
 from asgrad.problems.validation import check_problem
 from asgrad.recipes import AnyRecipe, Named, Parts, Recipe, is_part, parse_recipes
+from asgrad.recipes._clients import parse_clients
+from asgrad.recipes._epochs import bind_epochs
 from asgrad.recipes._tuning_ranges import list_tuning_ranges
 from asgrad.recipes.parser import parse_label
 from asgrad.recipes.stored_labels import as_resumed, as_stored, match_legacy
@@ -93,7 +100,12 @@ def make_plan(
         for name, item in _checked_times(times, problems).items()
     }
     limits = _checked_horizon(settings, problems, paired)
-    recipes = _merge_recipes(settings.methods, stored)
+    clients = parse_clients("compare", settings.clients)
+    n_workers = next(iter(problems.values())).n_workers
+    recipes = [
+        match_corrections(with_clients(recipe, clients, n_workers), stored)
+        for recipe in _merge_recipes(settings.methods, stored)
+    ]
     protocol, base_seed, seed_list = _resolve_seeds(settings, stored)
     has_default_seeds = settings.seeds is None and seed_list == list(range(protocol.n_seeds))
     user_grid, extra, all_constants = parse_grid(
@@ -136,16 +148,17 @@ def make_plan(
         scenarios=scenarios,
         method_grids=method_grids,
         extends_method_grids=settings.max_grid_extensions is not None,
+        clients=clients,
         goal=describe_goal(settings, scenarios[0]),
     )
-    return apply_validation(plan, settings.validation)
+    return add_recipe_warnings(apply_validation(plan, settings.validation))
 
 
 def _prepare_recipes(recipes: Sequence[Recipe], problems: Sequence[Problem]) -> None:
     """Reject a stepsize rule that needs an unknown L before any work, and compile the kernels."""
     for item in problems:
         for recipe in recipes:
-            fitted = recipe.fitted(item.dim, item.shapes, item.n_workers)
+            fitted = bind_epochs(recipe, item).fitted(item.dim, item.shapes, item.n_workers)
             make_kernel_parameters(fitted, make_run_constants(item, lambda: 1, {}), item)
     first = problems[0]
     with compile_in_background(first) as is_compiling:

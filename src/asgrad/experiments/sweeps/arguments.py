@@ -10,9 +10,12 @@ from asgrad.errors import AsgradError, unknown_name_error
 from asgrad.experiments.comparison.settings import ComparisonSettings
 from asgrad.experiments.sweeps.grid import Point
 from asgrad.problems import Problem
+from asgrad.recipes._clients import Clients
 from asgrad.times import AnyTimes
 
 _FUNCTIONS = ("problem", "times", "methods")
+_OWN = ("seed", "clients", "jobs", "baseline", "validation")
+"""If a function takes one of these varied names, it is its own parameter, and not the argument."""
 _SYNONYMS = {"workers": "n_workers", "n_workers": "workers", "batch_size": "batch"}
 
 
@@ -30,6 +33,8 @@ def bind_arguments(
         arguments = {name: values.get(name, value) for name, value in fixed.items()}
         unused = [name for name in varied if name not in fixed]
         free, known = [*unused, "seed"], set(fixed) - {"metric"}
+        if not isinstance(values.get("clients"), Clients | str | None):  # a number of clients
+            free.append("clients")
         for argument in _FUNCTIONS:
             function = arguments[argument]
             if callable(function) and not isinstance(function, Problem | AnyTimes):
@@ -37,8 +42,7 @@ def bind_arguments(
                 parameters = _match_parameters(argument, function, names, free)
                 arguments[argument] = function(**{p: values[n] for n, p in parameters.items()})
                 unused = [name for name in unused if name not in parameters]
-                if "seed" in parameters:  # it is the function's own seed, not that of the runs
-                    arguments["seed"] = fixed["seed"]
+                arguments |= {name: fixed[name] for name in _OWN if name in parameters}
                 known |= inspect.signature(function).parameters.keys()
         if unused and not callable(values.get("problem", fixed["problem"])):
             name = unused[0]

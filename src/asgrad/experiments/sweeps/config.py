@@ -24,6 +24,7 @@ from asgrad.experiments.comparison.settings import (
 )
 from asgrad.experiments.sweeps.folder import Label
 from asgrad.experiments.sweeps.grid import Grid, Point, make_label
+from asgrad.recipes._tuning_ranges import spell_out
 from asgrad.recipes.parser import parse_recipes
 
 SHORTHANDS = ("epochs", "momentum", "weight_decay")
@@ -104,7 +105,8 @@ class SweepConfig:
         new = old | {key: _resolve(key, value, None) for key, value in options.items()}
         if "methods" in options:
             specs = [*old["methods"], *new["methods"]]
-            new["methods"] = _unique([r.label for s in specs for r in parse_recipes("sweep", s)])
+            recipes = [recipe for spec in specs for recipe in parse_recipes("sweep", spec)]
+            new["methods"] = list({r.label: spell_out(r) for r in recipes}.values())
         if "seeds" in options:
             saved = old.get("seeds", get_protocol(STAGED).n_seeds)
             new["seeds"] = _unique([*_list_seeds(saved), *_list_seeds(new["seeds"])])

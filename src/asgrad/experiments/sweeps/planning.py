@@ -17,7 +17,7 @@ from asgrad.errors import AsgradError, pluralize
 from asgrad.experiments.comparison._goal import inherit_goal
 from asgrad.experiments.comparison.backends import ReplayBackend
 from asgrad.experiments.comparison.cost import ComparisonCost, estimate_cost
-from asgrad.experiments.comparison.earlier_releases import match_saved_tables
+from asgrad.experiments.comparison.earlier_releases import match_corrections, match_saved_tables
 from asgrad.experiments.comparison.plan import ComparisonPlan
 from asgrad.experiments.comparison.selection import SUSTAINED, SelectionRule
 from asgrad.experiments.comparison.settings import ComparisonSettings, get_protocol
@@ -194,6 +194,8 @@ class SweepPlan:
         first: dict[str, Any] = next(iter(self._saved_identities.values()), {})
         identity = self._saved_identities.get(point, first)
         given = match_saved_tables(inherit_goal(self.get_settings(point), self.stored), identity)
+        if given.clients is None and "clients" not in self.grid.axes:
+            given = dataclasses.replace(given, clients=identity.get("clients"))
         times = self._resized(given.times, given.problem)
         saved = self._saved_requests.get(point, {})
         stored = dict(self.stored)
@@ -203,7 +205,9 @@ class SweepPlan:
             stored["protocol"] = saved["protocol"]
         plan = make_plan(dataclasses.replace(given, times=times), stored)
         matched = match_legacy(plan.recipes, saved.get("legacy", ()))
-        recipes = (as_resumed(item, saved.get("methods", ())) for item in matched)
+        recipes = (
+            match_corrections(as_resumed(item, saved.get("methods", ())), saved) for item in matched
+        )
         plan = dataclasses.replace(plan, recipes=list({r.label: r for r in recipes}.values()))
         if given.ranks_final_value:
             return plan  # tuned for the final value
@@ -241,7 +245,8 @@ class SweepPlan:
         for scenarios in plan.trace_groups():
             for recipe in plan.recipes:
                 times = plan.sized_times(scenarios[0], recipe)
-                simulate(recipe, times, n_workers=plan.n_workers, steps=1, until_time=limit)
+                bound = plan.bind(scenarios[0], recipe, plan.seeds[0])
+                simulate(bound, times, n_workers=plan.n_workers, steps=1, until_time=limit)
 
 
 def _simulate_digests(plan: ComparisonPlan, force: bool) -> dict[str, str]:

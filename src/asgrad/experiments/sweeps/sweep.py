@@ -24,11 +24,13 @@ from asgrad.experiments.sweeps.result import Sweep
 from asgrad.experiments.sweeps.runner import SweepRunner
 from asgrad.problems import Problem
 from asgrad.recipes import AnyRecipe
+from asgrad.recipes._clients import Clients
 from asgrad.times import AnyTimes
 
 _MERGED_WITH = {
     "methods": {"methods"},
     "legacy": {"methods"},
+    "corrected": {"methods"},
     "spelled": {"methods"},
     "method_stepsizes": {"methods", "stepsizes"},
     "goal": {"target", "baseline"},
@@ -49,6 +51,7 @@ def sweep(
     methods: AnyRecipe | Sequence[AnyRecipe] | Callable[..., Any] | None = None,
     *,
     vary: Mapping[str, Iterable[Any] | Mapping[str, Any]],
+    clients: Clients | str | None = None,
     stepsizes: Stepsizes = None,
     extra_stepsizes: Sequence[float] | None = None,
     max_grid_extensions: int | None = None,
@@ -93,7 +96,7 @@ def sweep(
         given as a mapping from names.
     stepsizes, extra_stepsizes, max_grid_extensions, steps, until_time, window, evaluations
         As in `compare`.
-    seeds, seed, protocol, spacing, jobs, baseline, validation
+    seeds, seed, protocol, spacing, jobs, baseline, validation, clients
         As in `compare`.
     metric : str, optional
         The metric that the target refers to; by default that of the problem. If it is given without

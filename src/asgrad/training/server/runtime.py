@@ -135,6 +135,7 @@ class ServerRuntime:
             next_timer=lambda: server.next_timer, resumed=bool(saved.arrays),
             get_past_tables=server.tables if saved.arrays else None,
             jobs_in_flight=server.jobs_in_flight() if saved.arrays else (),
+            count_abandoned=server.count_abandoned,
             saved_state=saved.progress.workers,
             encoder_states=saved.arrays.get("memories"),
             has_checkpoints=arguments.has_checkpoints,

@@ -131,6 +131,10 @@ class ParameterServer:
         """Whether no worker is offline."""
         return not self._storage.state.presence["offline"].any()
 
+    def count_abandoned(self) -> int:
+        """Return the number of jobs that have been canceled or lost."""
+        return self._storage.count("cancelled") + self._storage.count("lost")
+
     def is_offline(self, worker: int) -> bool:
         """Return True if `worker` is offline."""
         return bool(self._storage.state.presence["offline"][worker])

@@ -196,6 +196,8 @@ class RunContext:
     """Ask the run to stop, as Ctrl-C does. Thread-safe."""
     next_timer: Callable[[], float] = lambda: math.inf
     """Return the time at which the method's next timer fires."""
+    count_abandoned: Callable[[], int] = lambda: 0
+    """Return the number of jobs that have been canceled or lost."""
     saved_state: Mapping[str, object] | None = None
     """The value of `Session.state` in the checkpoint that is being resumed."""
     encoder: Encoder | None = None

@@ -132,6 +132,7 @@ class VirtualSession(Session):
         self._outage_offset = self._link_offset + 2 * self._has_server_link
         self._tree = new_tree(self._outage_offset + n * self._has_outages)
         self._n_started = 0
+        self._n_abandoned = 0
         # `_now` is the time of the last arrival. Adding `_remainder` gives the exact sum of the
         # durations that led to it. `_remainders` holds the same correction for each running job's
         # end.
@@ -432,8 +433,10 @@ class VirtualSession(Session):
         """
         if is_later(self._clock.time, self._now):  # a timer has fired since the last event
             self._now = self._clock.time
-        for worker in range(len(self._running)):
-            self._drop_canceled(worker)
+        if self._n_abandoned != self._context.count_abandoned():  # spares a scan per event
+            self._n_abandoned = self._context.count_abandoned()
+            for worker in range(len(self._running)):
+                self._drop_canceled(worker)
         correction = due_correction(self._now, self._remainder)
         to_start = [*self._to_start, *self._start_last]
         # The worker of the last arrival continues with its queue before newly assigned jobs start,

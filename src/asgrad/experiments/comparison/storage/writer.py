@@ -218,7 +218,7 @@ def check_identity(target: Path, stored: dict[str, Any], current: dict[str, Any]
     rest = [
         {k: str(v) for k, v in identity.items() if k != "problems"}
         | {"times": without_folders(identity["times"])}
-        | {name: str(identity.get(name)) for name in ("jobs", "validation")}  # stored only if set
+        | {name: str(identity.get(name)) for name in ("jobs", "validation", "clients")}
         for identity in (stored, current)
     ]
     mismatch = mismatch or difference(*rest)

@@ -1,0 +1,41 @@
+"""Recipes that `Clients` has rewritten, which results list under the names that the user wrote."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field, fields
+
+from asgrad.recipes import Recipe
+from asgrad.recipes._clients import Clients, apply_clients
+
+
+@dataclass(frozen=True)
+class ClientRecipe(Recipe):
+    """The result of `apply_clients`, with the label of the `given` recipe."""
+
+    given: Recipe = field(kw_only=True)
+
+    @property
+    def label(self) -> str:
+        return self.given.label
+
+    def with_parameter(self, name: str, value: int | float) -> Recipe:
+        return as_ordinary(self).with_parameter(name, value)
+
+
+def with_clients(recipe: Recipe, clients: Clients | None, n_workers: int) -> Recipe:
+    """Return `recipe` with the options of `clients` and an unchanged label."""
+    if clients is None:
+        return recipe
+    return ClientRecipe(**vars(apply_clients(recipe, clients, n_workers)), given=recipe)
+
+
+def as_ordinary(recipe: Recipe) -> Recipe:
+    """Return `recipe` with a label that states all options, as that of a trace must."""
+    if not isinstance(recipe, ClientRecipe):
+        return recipe
+    return Recipe(**{item.name: getattr(recipe, item.name) for item in fields(Recipe)})
+
+
+def as_given(recipe: Recipe) -> Recipe:
+    """Return `recipe` as the user gave it."""
+    return recipe.given if isinstance(recipe, ClientRecipe) else recipe
