@@ -128,8 +128,8 @@ def replay_chunk(
     if correction:
         result = correction.apply(result)
     repeated = {name: getattr(result, name)[inverse] for name in ("gradients", *METRICS)}
-    # Tuning runs on a subsample are never plotted.
-    jobs = None if chunk.is_sampled else count_jobs(chunk.trace, steps)
+    is_one_each = (chunk.trace.jobs.work == 1).all()  # counting again would sort the trace
+    jobs = repeated["gradients"] if is_one_each else count_jobs(chunk.trace, steps)
     return dataclasses.replace(result, steps=steps, times=times, jobs=jobs, **repeated)
 
 
