@@ -7,9 +7,6 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 
 from asgrad.engine.replay import Result
-from asgrad.experiments.comparison._client_recipes import (
-    as_ordinary,
-)
 from asgrad.experiments.comparison._label_lookup import resolve_label
 from asgrad.experiments.comparison._run_start import find_start
 from asgrad.experiments.comparison.follow_up import FollowUp
@@ -121,9 +118,8 @@ def tuned_recipes(
 
     A method's label maps to its recipe in the first scenario, and a tuned label to its own.
     """
-    recipes = {label: as_ordinary(recipe) for label, recipe in given.items()}
+    recipes = dict(given)
     for tuned in reversed(settings):
         if tuned.method in given:
-            recipe = tuned.apply(as_ordinary(given[tuned.method]))
-            recipes[tuned.method] = recipes[tuned.recipe] = recipe
+            recipes[tuned.method] = recipes[tuned.recipe] = tuned.apply(given[tuned.method])
     return recipes

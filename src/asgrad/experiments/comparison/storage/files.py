@@ -47,6 +47,7 @@ from asgrad.experiments.comparison.storage.curves import (
 from asgrad.experiments.comparison.tuning_records import Trial, TunedSettings, Tuning, tuned_recipes
 from asgrad.problems.fingerprint import hash_arrays
 from asgrad.recipes import Recipe
+from asgrad.recipes._clients import apply_clients, parse_clients
 from asgrad.recipes.stored_labels import match_legacy
 from asgrad.theory.bound_inputs import TheoryInputs
 from asgrad.trace import Trace
@@ -333,6 +334,9 @@ def read_comparison(folder: Path, recipes: Mapping[str, Recipe]) -> dict[str, An
         settings = [
             TunedSettings(**each) for each in metadata.get("tuning", {}).get("settings", ())
         ]
+        if clients := parse_clients("Comparison", metadata["identity"].get("clients")):
+            n_workers = int(next(iter(metadata["identity"]["problems"].values()))["n_workers"])
+            recipes = {name: apply_clients(r, clients, n_workers) for name, r in recipes.items()}
         recipes = tuned_recipes(settings, recipes)
         rule = {"interpolates": False, "is_strict": False, **metadata["rule"]}  # from versions 5, 6
         return {

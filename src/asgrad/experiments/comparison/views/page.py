@@ -124,7 +124,7 @@ def _comparison_curves(run: ComparisonLike) -> list[ScenarioCurves]:
 def _tuned_recipes(
     run: ComparisonLike, scenario: Scenario, seeds: dict[str, int]
 ) -> dict[str, Any]:
-    """Return the recipe of each method of `seeds` whose parameter was tuned in `scenario`."""
+    """Return the recipe of each method of `seeds` that tuning or the clients have changed."""
     recipes: dict[str, Any] = {}
     for method, seed in seeds.items():
         if run.tuning and (settings := run.tuning.find(scenario.name, method)).parameter:
@@ -132,6 +132,9 @@ def _tuned_recipes(
             recipes[method] = (
                 settings.recipe if trace is None or trace.recipe is None else trace.recipe
             )
+        elif "clients" in run.origin["identity"]:
+            trace = run.traces[method, seed]
+            recipes[method] = trace.recipe or trace.header.recipe
     return recipes
 
 
