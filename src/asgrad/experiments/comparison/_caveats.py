@@ -29,7 +29,8 @@ def describe_caveats(
 
 def _describe_untuned(outcomes: Sequence[Outcome], name: Callable[[str], str]) -> str:
     """Name the main parameters that ran at their defaults."""
-    listed = [f"{' and '.join(o.untuned)} of {name(o.method)}" for o in outcomes if o.untuned]
+    untuned = sorted((o.method, o.untuned) for o in outcomes if o.untuned)
+    listed = [f"{' and '.join(values)} of {name(method)}" for method, values in untuned]
     return f"Not tuned: {'; '.join(listed)}." if listed else ""
 
 

@@ -134,6 +134,7 @@ def make_scenario(
         start=start,
         targets=targets,
         target_source="as given",
+        target_metric=rule.metric_name,
         baseline=baseline,
         warnings=list(problem._caveats),
         is_target_requested=not (protocol.is_strict and settings.ranks_final_value),

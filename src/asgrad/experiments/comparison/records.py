@@ -65,6 +65,8 @@ class Scenario:
     """Sentences that bear on the conclusions, and are shown with them."""
     accuracy_data: str | None = None
     """Either "training" or "test"; empty for a user's own function, and None in older runs."""
+    target_metric: str = ""
+    """The name of the metric that `targets` refer to; empty in older runs."""
 
     def get_metric(self, name: str) -> Metric:
         """Return the metric `name`, with the words and the digits that this scenario needs."""
@@ -77,7 +79,7 @@ class Scenario:
             return replace(metric, words=words, symbol=words)
         start = self.start.get(name, math.nan)
         descent = max((start - target for target in self.targets), default=0.0)
-        if name == "gradient_norm" or not 0 < 10 * descent < abs(start) < math.inf:
+        if name != self.target_metric or not 0 < 10 * descent < abs(start) < math.inf:
             return metric
         extra = min(math.ceil(math.log10(abs(start) / descent)), 11)
         return replace(metric, form=f".{4 + extra}g", extra_digits=extra)

@@ -15,6 +15,7 @@ from asgrad._display.formatting import format_seconds
 from asgrad._display.labels import round_parameters, target_text
 from asgrad.engine.replay.metrics import METRICS
 from asgrad.errors import pluralize
+from asgrad.experiments._statistics import bound_median
 from asgrad.experiments.comparison._caveats import describe_caveats
 from asgrad.experiments.comparison._difference import BETTER, Difference, is_tested_in_stages
 from asgrad.experiments.comparison._label_lookup import resolve_label
@@ -118,8 +119,12 @@ class Ranking:
         return Difference.between(self._resolve(method), self._resolve(other), self.criterion)
 
     def find_unsettled(self) -> dict[str, int]:
-        """Return how many seeds each method needs for the next stage of its open pairs."""
+        """Return how many seeds each method needs next, for an open pair or a vague median time."""
         needed: dict[str, int] = {}
+        for outcome in self._distinct if self.criterion in TIME_METRICS else ():
+            later = [stage.n_seeds for stage in outcome.stages if stage.n_seeds > outcome.n_seeds]
+            if later and outcome.is_strict and _is_vague(outcome):
+                needed[outcome.method] = later[0]
         for pair in self._list_pairs():
             gap = _judge(*pair, self.criterion)
             later = [stage.n_seeds for stage in pair[0].stages if stage.n_seeds > gap.n_seeds]
@@ -297,6 +302,13 @@ def _sort_key(outcome: Outcome, criterion: str) -> tuple[float, float, float]:
     median = float(np.median(costs))
     missed = float(np.isinf(costs).mean()) if median < math.inf else 0.0
     return median, missed, float(np.median(_costs(outcome, outcome.measure.name)))
+
+
+def _is_vague(outcome: Outcome) -> bool:
+    """Return True if the interval of a method's median time spans more than a factor of two."""
+    times = np.array(outcome.all_times)
+    low, high = bound_median(times, times).interval or (0.0, 0.0)
+    return high > 2 * low
 
 
 def _judge(method: Outcome, other: Outcome, criterion: str) -> Speedup | Difference:

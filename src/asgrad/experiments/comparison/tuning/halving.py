@@ -111,16 +111,31 @@ class MethodSearch:
         """Request the runs of round 4, after `run`."""
         if math.isnan(self.score.final):
             return
-        value, stepsize = self.best
-        near = np.minimum(stepsize * 2.0 ** np.array([-0.5, 0, 0.5]), self.recipe.largest_stepsize)
-        candidates = [Candidate(value, each) for each in np.unique(near).tolist()]
+        candidates = self._list_finer(self.best)
+        if self.plan.tests_finals:  # their runs exist, and round 4 scores them more precisely
+            candidates += [other for other in self._scores[3] if other not in candidates]
         # Round 1 extends the parameter's range only if its single seed favors the edge.
-        for beyond in self._find_values_beyond(value):
+        for beyond in self._find_values_beyond(self.best.value):
             yield [self._search_stepsize(beyond)]
             candidates.append(self._rank(1, beyond)[0])
-        yield [self._try(4, candidates, math.inf if self.rule.sustained else self._next_length(3))]
-        # A tie, also among runs that all diverge at the full length, keeps the choice.
-        self.best = min([self.best, *candidates], key=lambda candidate: self._key(4, candidate))
+        seconds = math.inf if self.rule.sustained else self._next_length(3)
+        for _ in range(1 + self.rule.is_strict * min(self.plan.max_extensions, _MAX_EXTENSIONS)):
+            yield [self._try(4, candidates, seconds)]
+            # A tie, also among runs that all diverge at the full length, keeps the choice.
+            self.best = min([self.best, *candidates], key=lambda other: self._key(4, other))
+            candidates = [c for c in self._list_finer(self.best) if not self._is_decided(c)]
+
+    def _list_finer(self, candidate: Candidate) -> list[Candidate]:
+        """Return `candidate`, and the same with its stepsize times and divided by √2."""
+        near = candidate.stepsize * 2.0 ** np.array([-0.5, 0, 0.5])
+        stepsizes = np.unique(np.minimum(near, self.recipe.largest_stepsize)).tolist()
+        return [Candidate(candidate.value, stepsize) for stepsize in stepsizes]
+
+    def _is_decided(self, candidate: Candidate) -> bool:
+        """Return True if `candidate` has already been scored as round 4 would."""
+        tried = [*self._scores[4], *(self._scores[3] if self._is_timed else ())]
+        value, stepsize = candidate
+        return any(c.value == value and math.isclose(c.stepsize, stepsize) for c in tried)
 
     def request_chosen(self) -> list[ReplayChunk]:
         """Return five runs of `best` that are evaluated as the reporting runs are.
@@ -186,7 +201,8 @@ class MethodSearch:
 
         One seed and half the budget can favor a stepsize that is four times too large.
         """
-        values = list(dict.fromkeys(candidate.value for candidate in self._rank(1)))[:_N_VALUES]
+        values = list(dict.fromkeys(candidate.value for candidate in self._rank(1)))
+        values = values[: _N_VALUES + (self.rule.is_strict and len(values) > 3)]
         width, seconds = 1 if len(values) > 1 else 2, self._next_length(1)
         near = [c for value in values for c in self._neighbors(self._rank(1, value)[0], width)]
         for _ in range(1 + min(self.plan.max_extensions, _MAX_EXTENSIONS)):
@@ -295,7 +311,12 @@ class MethodSearch:
         return _PATIENCE * leader.time if self._is_timed else math.inf
 
     def _key(self, number: int, candidate: Candidate) -> tuple[float, ...]:
-        return sort_key(self.rule, self.plan.horizon, combine(self._scores[number][candidate]))
+        scores = self._scores[number][candidate]
+        score = combine(scores)
+        if number == 4 and self.plan.tests_finals:
+            # If each seed has its own optimum, the median would be decided by a single seed.
+            score = score._replace(final=float(np.mean([each.final for each in scores])))
+        return sort_key(self.rule, self.plan.horizon, score)
 
     def _rank(self, number: int, value: Values | None = None) -> list[Candidate]:
         """Return the candidates of round `number`, or only those with `value`, best first.
