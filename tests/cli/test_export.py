@@ -8,6 +8,7 @@ import json
 import pytest
 
 from cli.helpers import SMALL, asgrad, get_error
+from support.sweeps import small_comparison
 
 
 @pytest.mark.parametrize(
@@ -39,10 +40,10 @@ def test_width_and_math(comparison, tmp_path):
     assert r"Ours $\tau$" in (tmp_path / "table.tex").read_text()
 
 
-def test_spread(comparison, tmp_path):
-    assert (
-        asgrad("export", comparison, "--spread", "std", "--out", tmp_path / "a.md").returncode == 0
-    )
+def test_spread(tmp_path):
+    comparison = small_comparison().save(tmp_path / "run")
+    result = asgrad("export", comparison, "--spread", "std", "--out", tmp_path / "a.md")
+    assert result.returncode == 0
     assert "mean ± standard deviation" in (tmp_path / "a.md").read_text("utf-8")
 
 
@@ -84,7 +85,8 @@ def test_sweep_folder(tmp_path, metric):
     for form in ("csv", "tex", "pdf"):
         assert asgrad("export", run, "--format", form).returncode == 0
     assert (run / "table.csv").read_bytes() == (run / "results.csv").read_bytes()
-    assert f"{shown['target']:.3g}" in (run / "table.tex").read_text()
+    table = (run / "table.tex").read_text()
+    assert "target" not in table if metric == "loss" else f"{shown['target']:.3g}" in table
     assert "varied setting 'step'" in get_error("export", run, "--x", "step")
 
 

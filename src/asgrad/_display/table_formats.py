@@ -179,7 +179,8 @@ def escape_latex(text: str) -> str:
     text = unicodedata.normalize("NFC", sanitize_name(text, sys.maxsize))
     text = re.sub("-(?=-)", "-\0", text)  # two hyphens would become a dash
     text = re.sub(r"(?<!\S)'(?=\S)", "‘", text)
-    return "".join(map(_latex_character, text)).replace("\0", "{}")
+    source = "".join(map(_latex_character, text)).replace("\0", "{}")
+    return source.replace(r"\alpha} = ", r"\alpha}~=~")  # no line break within "α = 0.1"
 
 
 def _latex_character(char: str) -> str:

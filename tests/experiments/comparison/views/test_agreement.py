@@ -62,7 +62,7 @@ def test_all_outputs_include_further_seeds(by_time, tmp_path):
         assert [*found, entry[key], float(rows[method][key])] == pytest.approx([median] * 4)
         assert entry["n_seeds"] == int(rows[method]["n_seeds"]) == len(values)
         for text in texts:
-            assert re.search(rf"{method} .*\b{median:{digits}}\b", text)
+            assert re.search(rf"{method} .*(?<![\d.]){median:{digits}}\b", text)
     key = "speedup" if by_time else "difference"
     numbers = [entries["shuffled"][key], *entries["shuffled"][f"{key}_interval"]]
     assert [float(rows["shuffled"][key + end]) for end in ("", "_low", "_high")] == numbers

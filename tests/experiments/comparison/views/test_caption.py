@@ -58,3 +58,9 @@ def test_problem_without_a_name():
     )
     sweep = ag.sweep(problem, "fixed", "sync", vary={"evaluations": [1, 2]}, **QUICK)
     assert "1 seed. User-defined problem, dimension 1, 2 workers. " in sweep.to_markdown()
+
+
+def test_clients():
+    result = replace(comparison([line("fedavg")]), origin={"clients": "concurrency=10,epochs=2"})
+    for text in (str(result), result.to_markdown()):
+        assert "clients: concurrency=10, epochs=2." in text.lower()

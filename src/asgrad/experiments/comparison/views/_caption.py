@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import replace
@@ -14,7 +15,11 @@ from asgrad.engine.replay.metrics import METRICS
 from asgrad.errors import AsgradError
 from asgrad.experiments.comparison.records import ComparisonLike, scenario_label
 from asgrad.experiments.comparison.selection import SUSTAINED
-from asgrad.experiments.comparison.views.header import describe_budget, split_settings
+from asgrad.experiments.comparison.views.header import (
+    describe_budget,
+    describe_clients,
+    split_settings,
+)
 from asgrad.experiments.comparison.views.labels import SUSTAINED_NOTE
 from asgrad.experiments.comparison.views.method_selection import SPREADS, MethodSelection
 from asgrad.times import Fixed, ScaledTimes, Stragglers, parse_times
@@ -36,10 +41,14 @@ def make_caption(selection: MethodSelection, metrics: Sequence[str]) -> str:
     if any(outcome.n_seeds > 1 for outcome in selection.outcomes):
         seeds = f"{SPREADS[selection.spread]} over {seeds}"
     shared, own = split_settings(runs)
-    budgets = dict.fromkeys(describe_budget(run.horizon, "s") for run in runs)
+    parts = [shared, *own, describe_clients(runs)]
+    setting = re.sub(
+        "split dirichlet|dirichlet split", "Dirichlet split", "; ".join(filter(None, parts))
+    )
+    budgets = dict.fromkeys(describe_budget(run.horizon, "seconds") for run in runs)
     sentences = [
         f"{capitalize(subject)} of each method, {_describe_tuning(runs)}; {seeds}.",
-        f"{capitalize('; '.join([shared, *own]))}.",
+        f"{capitalize(setting)}.",
         *_describe_worker_times(runs),
         f"Simulated budget per run: {', '.join(budgets)}.",
     ]

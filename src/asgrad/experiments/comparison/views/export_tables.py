@@ -131,7 +131,7 @@ def _tabulate_scenarios(selection: MethodSelection) -> TextTable:
             outcome = ranking.outcomes.get(method)  # an interrupted comparison may lack it
             rows[i].append(selection.cell(outcome, selection.metric) if outcome else "—")
             differences[method].append(difference_text(ranking, method) if outcome else "—")
-            if outcome and is_bold(ranking, method):
+            if outcome and is_bold(ranking, outcome.same_as or method):
                 bold.add((i, j))
     notes = [BOLD_NOTE] * bool(bold)
     differences.pop(rankings[0].baseline, None)
@@ -147,20 +147,20 @@ def _tabulate_scenarios(selection: MethodSelection) -> TextTable:
         rows,
         bold=bold,
         caption=make_caption(selection, [selection.metric]),
-        notes=notes + merge_verdicts(verdicts) + selection.caveats(),
+        notes=notes + selection.caveats() + merge_verdicts(verdicts),
         label=make_label(selection),
     )
 
 
 def merge_verdicts(verdicts: dict[str, list[str]]) -> list[str]:
-    """Return the sentences of several rankings after their headings, and shared ones only once."""
+    """Return the sentences that all rankings share, then the others after their headings."""
     first = next(iter(verdicts.values()))
     shared = [sentence for sentence in first if all(sentence in v for v in verdicts.values())]
     headings: dict[str, list[str]] = {}
     for heading, sentences in verdicts.items():
         if text := " ".join(sentence for sentence in sentences if sentence not in shared):
             headings.setdefault(text, []).append(heading)
-    return [f"{'; '.join(names)}: {text}" for text, names in headings.items()] + shared
+    return shared + [f"{'; '.join(names)}: {text}" for text, names in headings.items()]
 
 
 def target_heading(outcome: Outcome) -> str:

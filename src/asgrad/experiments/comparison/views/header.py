@@ -25,7 +25,12 @@ _MAX_LENGTH = 200  # characters of a sentence that contains a user's text
 def describe_setting(comparison: ComparisonLike, *, by_scenario: bool = True) -> list[str]:
     """Return sentences on the problem, on what differs `by_scenario`, and on the workers."""
     shared, own = split_settings([comparison])
-    sentences = [shared, "; ".join(own) if by_scenario else "", _describe_workers(comparison)]
+    sentences = [
+        shared,
+        "; ".join(own) if by_scenario else "",
+        _describe_workers(comparison),
+        describe_clients([comparison]),
+    ]
     return [f"{capitalize(sanitize_name(text, _MAX_LENGTH))}." for text in sentences if text]
 
 
@@ -54,6 +59,13 @@ def split_settings(comparisons: Sequence[ComparisonLike]) -> tuple[str, list[str
         if own:
             others.append(f"{label}: {', '.join(own)}")
     return ", ".join([" or ".join(problems), *shared]), others
+
+
+def describe_clients(comparisons: Sequence[ComparisonLike]) -> str:
+    """Return the settings of `Clients` that all `comparisons` share; empty if there are none."""
+    first, *others = ((run.origin.get("clients") or "").split(",") for run in comparisons)
+    shared = ", ".join(item for item in first if all(item in other for other in others))
+    return shared and f"clients: {shared}"
 
 
 def _describe_workers(comparison: ComparisonLike) -> str:

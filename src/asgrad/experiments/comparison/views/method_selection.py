@@ -22,6 +22,7 @@ from asgrad.experiments.comparison.views._ablation import Curves, find_curves
 from asgrad.experiments.comparison.views._remarks import list_remarks
 from asgrad.experiments.comparison.views.header import metric_words
 from asgrad.experiments.comparison.views.labels import (
+    get_all_values,
     get_shared_metric,
     mean_text,
     outcome_text,
@@ -213,7 +214,7 @@ class MethodSelection:
     @property
     def seeds(self) -> str:
         """The number of seeds in words, such as "3 seeds"."""
-        counts = {outcome.n_seeds for outcome in self.outcomes}
+        counts = {len(get_all_values(outcome, self.criterion)) for outcome in self.outcomes}
         return (f"{min(counts)} to " if len(counts) > 1 else "") + pluralize(max(counts), "seed")
 
     def groups(self, without: str | None = None) -> dict[tuple[str, ...], list[Outcome]]:
