@@ -61,6 +61,12 @@ def test_problem_without_a_name():
 
 
 def test_clients():
-    result = replace(comparison([line("fedavg")]), origin={"clients": "concurrency=10,epochs=2"})
+    problems = {
+        split: ag.problems.Softmax("digits", n_workers=2, split=split, batch=64)
+        for split in ("shuffled", "dirichlet")
+    }
+    clients = ag.Clients(epochs=2, stepsize=0.1)
+    result = ag.compare(problems, "linear", "fedavg", clients=clients, **QUICK)
+    assert "Worker i takes i seconds per gradient." in str(result)
     for text in (str(result), result.to_markdown()):
-        assert "clients: concurrency=10, epochs=2." in text.lower()
+        assert "clients: epochs=2, stepsize=0.1." in text.lower()

@@ -63,7 +63,8 @@ def split_settings(comparisons: Sequence[ComparisonLike]) -> tuple[str, list[str
 
 def describe_clients(comparisons: Sequence[ComparisonLike]) -> str:
     """Return the settings of `Clients` that all `comparisons` share; empty if there are none."""
-    first, *others = ((run.origin.get("clients") or "").split(",") for run in comparisons)
+    labels = (run.origin.get("identity", {}).get("clients") or "" for run in comparisons)
+    first, *others = (label.split(",") for label in labels)
     shared = ", ".join(item for item in first if all(item in other for other in others))
     return shared and f"clients: {shared}"
 
@@ -75,7 +76,9 @@ def _describe_workers(comparison: ComparisonLike) -> str:
     if not label:
         return ""
     if not isinstance(label, str):
-        return "worker times differ between the scenarios"
+        label, *others = set(label.values())  # with epochs, only the jobs' lengths may differ
+        if others:
+            return "worker times differ between the scenarios"
     if label == "linear":
         return "worker i takes i seconds per gradient"
     if label.partition(":")[0] == Stragglers.name:  # other labels may name files that are gone
