@@ -6,7 +6,6 @@ import re
 import zlib
 from collections import Counter
 from collections.abc import Sequence
-from itertools import cycle
 from typing import Any
 
 from asgrad._utils.catalog import PLUGIN_CLASSES
@@ -15,13 +14,13 @@ from asgrad.recipes.parser import kinds_by_name
 # The first six colors are Okabe and Ito's, which most color-blind readers can distinguish. Methods
 # that are usually compared with each other have different colors.
 _METHODS_BY_COLOR = {
-    "#000000": ("sync",),
+    "#000000": ("sync", "fedavg"),
     "#0072B2": ("pure", "d-psgd", "hogwild"),
     "#D55E00": ("pure+mishchenko", "ad-psgd", "leashed"),
     "#009E73": ("ringmaster", "dsgt", "locked", "fedasync"),
     "#E69F00": ("ringleader", "d2", "atomic", "fadas"),
     "#56B4E9": ("rennala", "choco", "dc-asgd"),
-    "#AA3377": ("ace", "detag", "mindflayer"),
+    "#AA3377": ("ace", "detag", "mindflayer", "ca2fl"),
     "#7B61D9": ("shuffled", "defacto", "ata"),
     "#A3AD1F": ("random", "local-gossip", "local-sgd"),
     "#96603A": ("m-sync", "reshuffling"),
@@ -58,14 +57,17 @@ def method_color(method: str) -> str:
 def line_styles(methods: Sequence[str]) -> dict[str, dict[str, Any]]:
     """Return the Matplotlib `color` and `linestyle` of each recipe label in `methods`.
 
-    The color is that of `method_color`, except that further user-defined recipes get other strong
-    colors. Methods that share a color get different dash patterns.
+    The color is that of `method_color` unless another method has it. Colors repeat only when all
+    are taken, and then with different dash patterns.
     """
     styles: dict[str, dict[str, Any]] = {}
     n_uses: Counter[str] = Counter()
-    user_colors = cycle(_USER_COLORS)
-    for method in sorted(methods, key=lambda method: (method not in _COLORS, method)):
-        color = next(user_colors) if is_user_defined(method) else method_color(method)
+    preferred = {method: method_color(method) for method in methods}
+    spare = sorted(_PALETTE, key=set(preferred.values()).__contains__)
+    ranks = {method: rank for rank, method in enumerate(_COLORS)}
+    for method in sorted(preferred, key=lambda method: (ranks.get(method, len(ranks)), method)):
+        first = _USER_COLORS if is_user_defined(method) else [preferred[method]]
+        color = min([*first, *spare], key=n_uses.__getitem__)
         n = n_uses[color]
         n_uses[color] += 1
         # Solid, dashed, dotted, then dashes separated by a growing number of dots.

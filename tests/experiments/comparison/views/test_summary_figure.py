@@ -40,13 +40,14 @@ def test_bars_are_sorted_times_to_target():
     figure = summary_figure(compare(["sync", "pure"], seeds=6))
     bars, curves = figure.axes
     assert texts(bars.get_yticklabels()) == ["Pure ASGD", "Synchronous SGD"]
-    assert [bar.get_x() + bar.get_width() for bar in bars.patches] == pytest.approx([2, 8])
+    assert [bar.get_width() for bar in bars.patches] == pytest.approx([2, 8])
     assert "gradient norm from 1.00 to 0.30" in figure.texts[1].get_text()
     assert texts(figure.texts)[2] == "Pure ASGD is fastest, 4.0× as fast as Synchronous SGD."
     assert texts(bars.texts) == ["2 s", "4.0× (4.0–4.0)", "8 s", "baseline"]
     assert curves.lines[1].get_ydata().tolist() == [1] * 3 + [0.5] * 4 + [0.25] * 4 + [0.125]
     assert curves.lines[1].get_color() == "#000000"
-    assert (bars.get_xscale(), curves.get_xscale()) == ("log", "log")
+    assert (bars.get_xscale(), curves.get_xscale()) == ("linear", "log")
+    assert bars.get_xlim()[0] == 0
     assert curves.get_ylim()[1] == 1
 
 
@@ -154,6 +155,34 @@ def test_color_is_the_same_everywhere(method):
         make_context(together, None).styles[method]["color"],
     ]
     assert {to_hex(color) for color in colors} == {method_color(method).lower()}
+
+
+def test_short_bar_has_its_time_beside_it():
+    result = compare(["sync", "pure"])
+    times = {"sync": 8, "pure": 0.1}
+    cells = [dataclasses.replace(c, times_to_target=[times[c.method]]) for c in result.cells]
+    bars, _ = summary_figure(dataclasses.replace(result, cells=cells)).axes
+    assert texts(bars.texts)[0].startswith("0.1 s, 80")
+
+
+@pytest.mark.parametrize("seed", range(20))
+def test_up_to_eleven_methods_differ_in_color_whatever_their_order(seed):
+    names = [
+        "sync",
+        "fedavg",
+        "fedbuff",
+        "buffered",
+        "minibatch",
+        "ca2fl",
+        "ace",
+        "fedasync",
+        "ringmaster",
+    ]
+    names += [f"{name}={i}" for name in ("rennala:batch", "Mine:k") for i in range(8)]
+    methods = np.random.default_rng(seed).permutation(names)[:11].tolist()
+    styles = line_styles(methods)
+    assert len({style["color"] for style in styles.values()}) == 11
+    assert styles == line_styles(methods[::-1])
 
 
 def test_default_methods_have_distinct_colors():

@@ -43,7 +43,7 @@ _MAX_NAME_LENGTH = 44
 _GRAY = "#555555"
 # Lengths in inches.
 _MARGIN = 0.15
-_BARS_WIDTH = 3.0
+_BARS_WIDTH = 3.6
 _CHAR_WIDTH = 0.085
 _GAP = 0.75
 _CURVES_WIDTH = 4.6
@@ -81,8 +81,8 @@ def summary_figure(comparison: ComparisonLike) -> Figure:
     if shows_times(rankings[0]):
         rows = [sorted(bars, key=lambda outcome: outcome.median_time) for bars in rows]
     left = 0.4 + _CHAR_WIDTH * max(len(_format_name(bar.method)) for bars in rows for bar in bars)
-    time_limits = _find_bar_limits([bar for bars in rows for bar in bars])
-    curves_left = left + _measure_labeled_bars(rankings, *time_limits) + _GAP
+    time_limit = _find_time_limit([bar for bars in rows for bar in bars])
+    curves_left = left + _measure_labeled_bars(rankings, time_limit) + _GAP
     width = curves_left + _CURVES_WIDTH + 0.25
     plot_height = max(0.3 * max(map(len, rows)), 2.5)
     headers = [_make_header(ranking, width) for ranking in rankings]
@@ -104,7 +104,8 @@ def summary_figure(comparison: ComparisonLike) -> Figure:
         top -= _FOOTER
         styles = line_styles(list(ranking.outcomes))
         if shows_times(ranking):
-            set_log_axis(bar_axes, "x", *time_limits)
+            bar_axes.set_xlim(0, time_limit)
+            bar_axes.locator_params(axis="x", nbins=4)
             _draw_bars(bar_axes, bars, ranking, styles)
         else:
             _draw_finals(bar_axes, bars, ranking, styles)
@@ -146,21 +147,21 @@ def _write_paragraphs(figure: Figure, paragraphs: list[_Paragraph], top: float) 
     return top
 
 
-def _find_bar_limits(bars: list[Outcome]) -> tuple[float, float]:
-    """Return the range of the time axis, in which the shortest bar has room for its time."""
+def _find_time_limit(bars: list[Outcome]) -> float:
+    """Return the end of the time axis, which is linear so that bars are proportional to times."""
     times = [bar.median_time for bar in bars if 0 < bar.median_time < math.inf]
     times = times or [max(max(bar.end_times) for bar in bars) or 1.0]
-    return min(times) / max(2.0, (max(times) / min(times)) ** 0.35), 1.05 * max(times)
+    return 1.05 * max(times)
 
 
-def _measure_labeled_bars(rankings: list[Ranking], low: float, high: float) -> float:
-    """Return the width in inches of the bars with their labels, on an axis from `low` to `high`."""
+def _measure_labeled_bars(rankings: list[Ranking], limit: float) -> float:
+    """Return the width in inches of the bars with their labels, on an axis from 0 to `limit`."""
     widths = [_BARS_WIDTH + 1]  # for the axis label
     for ranking in filter(shows_times, rankings):
         for bar in distinct_outcomes(ranking):
-            end = bar.median_time if 0 < bar.median_time < math.inf else low
-            length = _BARS_WIDTH * math.log(end / low) / math.log(high / low)
-            widths.append(length + _CHAR_WIDTH * len(_label_bar(bar, ranking)))
+            end = bar.median_time if 0 < bar.median_time < math.inf else 0
+            _, beside = _place_labels(bar, ranking, limit)
+            widths.append(_BARS_WIDTH * end / limit + _CHAR_WIDTH * len(beside))
     return max(widths)
 
 
@@ -173,18 +174,19 @@ def _draw_bars(
     """Draw each method's time to target as a horizontal bar."""
     from matplotlib.colors import to_rgb
 
-    start = axes.get_xlim()[0]
     weights = ["bold" if is_bold(ranking, bar.method) else "normal" for bar in bars]
     for y, bar in enumerate(bars):
-        end = start
+        inside, beside = _place_labels(bar, ranking, axes.get_xlim()[1])
+        end = 0.0
         if 0 < bar.median_time < math.inf:
             end = bar.median_time
             color = styles[bar.method]["color"]
-            axes.barh(y, end - start, 0.72, left=start, color=color)
+            axes.barh(y, end, 0.72, color=color)
+        if inside:
             is_light = np.dot(to_rgb(color), (0.3, 0.59, 0.11)) > 0.55
             ink = "black" if is_light else "white"
-            _annotate(axes, format_seconds(end, " s"), (end, y), ha="right", color=ink, size=9)
-        _annotate(axes, _label_bar(bar, ranking), (end, y), ha="left", weight=weights[y], size=10)
+            _annotate(axes, inside, (end, y), ha="right", color=ink, size=9)
+        _annotate(axes, beside, (end, y), ha="left", weight=weights[y], size=10)
     labels = f" and speed-up over {literal_text(ranking.baseline, 20)}" * has_speedups(ranking)
     axes.set_xlabel(f"median time to target (s){labels}", loc="left")
 
@@ -223,6 +225,17 @@ def _annotate(axes: Axes, text: str, xy: tuple[float, float], ha: str, **font: A
     """Write `text` a little to the left or right of the point `xy`."""
     offset = (4 if ha == "left" else -4, 0)
     axes.annotate(text, xy, offset, textcoords="offset points", ha=ha, va="center", **font)
+
+
+def _place_labels(bar: Outcome, ranking: Ranking, limit: float) -> tuple[str, str]:
+    """Return the texts inside and beside a bar. Its time goes inside if there is room."""
+    label = _label_bar(bar, ranking)
+    if not 0 < bar.median_time < math.inf:
+        return "", label
+    time = format_seconds(bar.median_time, " s")
+    if _CHAR_WIDTH * len(time) <= _BARS_WIDTH * bar.median_time / limit:
+        return time, label
+    return "", f"{time}, {label}" if label else time
 
 
 def _label_bar(bar: Outcome, ranking: Ranking) -> str:

@@ -59,7 +59,10 @@ def plot_sweep(
             if axes.yaxis.get_major_formatter().get_offset():  # fixed labels have no offset
                 labels = [f"{y:.6g}" for y in ticks]
             if center not in axes.get_yticks():  # shared axes have them already
-                axes.set_yticks([*ticks, center], [*labels, miss_label(selection)])
+                # The longest label sets the margin, so this one is as short as a number.
+                is_miss = selection.is_time and selection.has_target
+                word = "miss" if is_miss else miss_label(selection)
+                axes.set_yticks([*ticks, center], [*labels, word])
                 axes.set_yticks([], minor=True)
     return canvas.finish(layout.x, selection.quantity)
 
