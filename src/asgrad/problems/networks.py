@@ -24,6 +24,7 @@ from asgrad.problems.datasets.loading import DataSource, load
 from asgrad.problems.linear_models import LeastSquares, select_model
 from asgrad.problems.split import DEFAULT_SPLIT, parse_owners, resolve_split
 from asgrad.problems.torch import TorchProblem
+from asgrad.problems.torch._building import build_module
 from asgrad.problems.torch.architectures import CNN, MLP, LeNet, ResNet20
 
 __all__ = [
@@ -256,9 +257,7 @@ def cifar10_lenet(
 def build_seeded(caller: str, make: Callable[[], nn.Module], seed: int) -> nn.Module:
     """Build a module under `seed` without changing torch's global random state."""
     check_integer(caller, "seed", seed, minimum=0)
-    with torch.random.fork_rng(devices=[]):
-        torch.default_generator.manual_seed(seed)
-        return make()
+    return build_module(make, seed)
 
 
 def training_labels(data: str | Path = "digits") -> np.ndarray:

@@ -31,7 +31,7 @@ from asgrad.problems.torch.shards import ShardedData
 from asgrad.problems.torch.targets import IGNORE_INDEX, DecisionRule, get_logits
 
 _ChunkWeights = tuple[list[int], list[float]]
-_MIN_MERGED_SHARDS = 64
+MIN_MERGED_SHARDS = 64
 _N_TRIAL_SHARDS = 128
 _TRIAL_TOLERANCE = 1e-6  # float32 rounding; a loss that is no plain mean differs by more
 
@@ -173,7 +173,7 @@ class ModuleEvaluator:
             return False
         is_weighted = self.ignored is not None or _has_class_weights(self.module.loss)
         small = [rows for rows in data.evaluated if 2 * len(rows) <= self.chunk_size]
-        if is_weighted or self.updates_buffers or self.is_random or len(small) < _MIN_MERGED_SHARDS:
+        if is_weighted or self.updates_buffers or self.is_random or len(small) < MIN_MERGED_SHARDS:
             return False
         sample = copy(data)
         sample.evaluated = small[:: max(1, len(small) // _N_TRIAL_SHARDS)]

@@ -5,6 +5,7 @@ from __future__ import annotations
 import zlib
 from collections.abc import Mapping
 from contextlib import suppress
+from dataclasses import replace
 from typing import Any
 
 import numpy as np
@@ -14,6 +15,7 @@ from asgrad.errors import AsgradError, AsgradWarning, describe_error, short_repr
 from asgrad.problems.torch.batch import Batch, get_tensors, iter_arrays, map_tensors
 from asgrad.problems.torch.change_detection import DriftMonitor
 from asgrad.problems.torch.conformance import check_conformance, find_optional_tensors
+from asgrad.problems.torch.evaluation import MIN_MERGED_SHARDS
 from asgrad.problems.torch.flat_module import HALF_DTYPES, FlatModule, as_array
 from asgrad.problems.torch.global_rng import get_global_rng_state
 from asgrad.problems.torch.model_checks import (
@@ -83,10 +85,9 @@ class ProbedProblem(VectorizedProblem):
         needs_replica = is_large or module.isolates_eval or bool(drift.changing)
         self._supports_vmap = not needs_replica and supports_vmap(module, flat, batch)
         self._drift = drift
-        if not (needs_replica or module.is_large):
+        if self.n_workers >= MIN_MERGED_SHARDS and not (needs_replica or module.is_large):
             with suppress(Exception):  # a bad sample is reported by the first evaluation
-                evaluation = self._evaluation
-                evaluation.merges_shards = evaluation.can_merge_shards(perturb_zeros(flat))
+                self._probe_merging(flat, batch, n_rows, choose_chunk_size)
         if "max_norm" in module.embedding_options:
             note = "max_norm rescales embeddings when they are looked up, not the stored weights"
             self.notes = (*self.notes, note)
@@ -141,13 +142,29 @@ class ProbedProblem(VectorizedProblem):
         module.free_memory()
         self._bytes_per_sample = measure_bytes_per_sample(module, flat, batch, n_rows)
         if choose_chunk_size:
-            max_batch_size = max(map(self._get_batch_size, range(self.n_workers)))
-            budget = _CPU_CHUNK_BYTES if self.device.type == "cpu" else MEMORY_BUDGET
-            n_fitting = max(max_batch_size, budget // self._bytes_per_sample)
-            evaluation.chunk_size = min(MAX_CHUNK_SIZE, n_fitting)
+            evaluation.chunk_size = self._fit_chunk_size(self._bytes_per_sample)
         smallest = int(np.argmin([len(rows) for rows in self._training.evaluated]))
         with torch.no_grad():
             module.losses(flat, *next(self._training.iter_chunks(smallest, evaluation.chunk_size)))
+
+    def _fit_chunk_size(self, bytes_per_sample: int) -> int:
+        """Return the default number of samples per evaluation chunk."""
+        max_batch_size = max(map(self._get_batch_size, range(self.n_workers)))
+        budget = _CPU_CHUNK_BYTES if self.device.type == "cpu" else MEMORY_BUDGET
+        return min(MAX_CHUNK_SIZE, max(max_batch_size, budget // bytes_per_sample))
+
+    def _probe_merging(
+        self, flat: torch.Tensor, batch: Batch, n_rows: int, choose_chunk_size: bool
+    ) -> None:
+        """Let evaluation chunks span several workers, if that gives the same values."""
+        # A view of the targets would count the storage of the whole dataset.
+        copied = Batch(*map_tensors(torch.clone, batch))
+        n_bytes = measure_bytes_per_sample(self._module, flat, copied, n_rows)
+        size = self._fit_chunk_size(n_bytes) if choose_chunk_size else self._evaluation.chunk_size
+        merged = replace(self._evaluation, chunk_size=size, merges_shards=True, weights_cache={})
+        if merged.can_merge_shards(perturb_zeros(flat)):
+            self._evaluation = merged
+            self._bytes_per_sample = n_bytes
 
     def _probe_targets(self, flat: torch.Tensor, batch: Batch, outputs: Any) -> None:
         """Infer how outputs map to classes, and which targets the loss ignores."""
