@@ -147,7 +147,6 @@ def test_equal_truncates_to_smallest_shard(how, n_workers):
             {"how": "shared", "alpha": 1.0},
             "alpha applies only to the 'dirichlet' split, got alpha=1.0",
         ),
-        ({"how": "dirichlet", "equal": True}, "got 'dirichlet'. Remove it"),
         ({"how": "shared", "equal": True}, "got 'shared'. Remove it"),
         ({"equal": 1}, "equal must be true or false, got 1"),
     ],

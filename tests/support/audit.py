@@ -17,6 +17,7 @@ WINNER_FACTOR = 1.25
 """A winner is wrong if brute force puts it behind by more than this factor."""
 _PLATEAU = 0.005  # share of the descent; on a flat curve, more time changes nothing
 _N_SAMPLES = 160
+_MAX_GRADIENTS = 12_000  # per run of a linear model, so that a setting takes seconds
 _TIMES = ("linear", "exponential", "stragglers:share=0.25,slowdown=8", "gamma:scale=sqrt")
 _RANGES = {
     "rennala": ("batch", (1, 2, 4, 8, 16)),
@@ -114,8 +115,10 @@ def draw_setting(seed):
         if name != "buffered" or value <= problem.n_workers
     ]
     level, need = _find_need(problem, times, metric, _pick(rng, (0.1, 0.2)))
-    is_network = isinstance(problem, ag.problems.Perceptron)  # a gradient costs ten times as much
-    multiple = _pick(rng, (2, 6) if is_network or goal == "final" else (2, 6, 20, 100))
+    n_jobs = ag.simulate("pure", times, n_workers=problem.n_workers, until_time=need).n_steps
+    cost = n_jobs * (20 if isinstance(problem, ag.problems.Perceptron) else 1)
+    multiple = _pick(rng, (2, 6) if goal == "final" else (2, 6, 20, 100))
+    multiple = min(multiple, max(2, _MAX_GRADIENTS // cost))
     target = {"default": "auto", "final": None}.get(goal, level)
     search = BruteForce(problem, times, metric, multiple * need)
     return Setting(seed, search, methods, target, multiple)
@@ -146,9 +149,9 @@ def _draw_problem(rng, classifies):
 def _find_need(problem, times, metric, remaining):
     """Return a target and the time in which tuned `sync` reaches it.
 
-    The target leaves the share `remaining` of what `sync` gains in 100 steps.
+    The target leaves the share `remaining` of what `sync` gains in 40 steps.
     """
-    budget = ag.simulate("sync", times, n_workers=problem.n_workers, steps=100).step_times[-1]
+    budget = ag.simulate("sync", times, n_workers=problem.n_workers, steps=40).step_times[-1]
     pilot = BruteForce(problem, times, metric, float(budget))
     runs = [pilot.run("sync", STEPSIZES, seed, True)[1] for seed in range(3)]
     floor = np.mean([np.median(costs[-20:], axis=0).min() for costs in runs])
@@ -200,4 +203,5 @@ def _judge_finals(setting, outcomes, recipes):
         allowed = max(find(outcome, TIME_FACTOR).value - reference.value, _PLATEAU * descent)
         rival = min(find(other, WINNER_FACTOR).value for other in outcomes if other is not outcome)
         agrees = abs(final - reference.value) <= allowed
-        yield outcome.method, Row(reported, reference, agrees, rival < reference.value)
+        is_behind = rival < reference.value - _PLATEAU * descent
+        yield outcome.method, Row(reported, reference, agrees, is_behind)

@@ -144,7 +144,7 @@ def split(
             f"alpha={short_repr(alpha)} with {how!r}. Remove it."
         )
     if check_flag("split", "equal", equal) and how == "shared":
-        raise AsgradError("split: equal does not apply to the 'shared' split. Remove it.")
+        raise AsgradError("split: equal requires separate shards, got 'shared'. Remove it.")
     alpha = 0.5 if alpha is None else alpha
     shards = _split_by_rule(data.targets, n_workers, how, alpha, equal, seed)
     return shards.equal() if equal else shards

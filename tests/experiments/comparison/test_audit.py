@@ -17,9 +17,15 @@ HELD_OUT_SEEDS = range(1000, 1060)
 @pytest.mark.slow
 def test_brute_force_finds_the_optimal_stepsize_of_gradient_descent():
     """With curvatures 1/4 and 7/4, γ = 1 is optimal, and the loss after s steps is (9/16)^s."""
-    problem = ag.problems.Quadratic([0.25, 1.75], n_workers=2, x0=np.ones(2))
+    curvatures = np.array([0.25, 1.75])
+    problem = ag.Problem(
+        gradient=lambda x: curvatures * x,
+        loss=lambda x: curvatures @ x**2 / 2,
+        x0=[1, 1],
+        n_workers=2,
+    )
     search = BruteForce(problem, "fixed:1/3", "loss", 90)
-    assert search.find_fastest(["sync"], (9 / 16) ** 11.5) == ("sync", 1, 36)
+    assert search.find_fastest(["sync"], (9 / 16) ** 23.5) == ("sync", 1, 72)
     assert search.find_lowest(["sync"], [0]) == ("sync", 1, pytest.approx((9 / 16) ** 27))
 
 

@@ -71,3 +71,16 @@ def test_too_many_recipes_are_rejected(error_line):
     )
     text = error_line(lambda: parse_recipes("test", "pure" + "+clip" * 100))
     assert text.endswith("at most 100 names and parameters, got 101.")
+
+
+@pytest.mark.parametrize(
+    "method", ["sync", "fedavg:local_steps=50", "local-sgd:n=20", "sync+scaffold:n=25"]
+)
+def test_estimate_counts_the_gradients_of_each_job(monkeypatch, error_line, method):
+    """Two workers compute one gradient per second for 1,000 s, however they are grouped."""
+    monkeypatch.setattr(cost, "_time_step", lambda *_, evaluates: 36.0)
+    monkeypatch.setattr(cost, "_HOOK_SECONDS", 18.0)
+    problem = ag.problems.Tridiagonal(4, n_workers=2)
+    options = {"stepsizes": [0.1], "seeds": 1, "until_time": 1000, "threads": 1, "protocol": "grid"}
+    text = error_line(lambda: ag.compare(problem, "fixed", [method], **options))
+    assert f"2e+03 gradients, {30 if 'scaffold' in method else 20} hours" in text

@@ -11,7 +11,7 @@ from ast import literal_eval
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from dataclasses import replace
-from itertools import product
+from itertools import islice, product
 
 import numpy as np
 
@@ -30,6 +30,7 @@ from asgrad.trace import Trace
 
 _RUN_LABEL = re.compile(r"(?P<recipe>.+)@(?P<length>[\d.e+-]+)/(?P<evaluations>\d+)")
 _NUMBER = re.compile(r"(?<=[=:])-?(?:0|[1-9]\d*)(?:\.\d*)?(?:e[+-]?\d+)?")
+_N_RUNS = 3  # with different parameters, because one value may leave code or workers unused
 _ROUNDING = 100  # machine epsilons; other processors and batches sum in another order
 _AMPLIFICATION = 30  # an edit changes a curve this many times as much as rounding does
 _FLIPPED_SHARE = 0.01  # of the predictions, by rounding
@@ -60,17 +61,19 @@ def check_code_is_unchanged(
 def _select_runs(
     plan: ComparisonPlan, stored: Mapping[Key, Result]
 ) -> Iterator[tuple[list[str], Key, Recipe, Horizon]]:
-    """Yield a stored run for each user-defined problem and recipe, after the names of its code."""
+    """Yield stored runs of each user-defined problem and recipe, after the names of its code."""
     for scenario, problem in plan.problems.items():
         keys = [key for key in stored if key.scenario == scenario]
         keys.sort(key=lambda key: (key.seed in plan.tuning_seeds, -stored[key].steps[-1]))
-        is_checked = isinstance(problem, CompiledProblem) and is_builtin(type(problem))
-        # A built-in recipe comes first, so that an edited problem is told from an edited method.
+        is_own = not (isinstance(problem, CompiledProblem) and is_builtin(type(problem)))
+        n_left = _N_RUNS if is_own else 0
+        # Built-in recipes come first, so that an edited problem is told from an edited method.
         for given in sorted(plan.recipes, key=_name_user_code):
-            suspects = _name_user_code(given) + ([] if is_checked else ["the problem"])
-            if suspects and keys and (run := _find_run(plan, given, keys)):
-                yield suspects, *run
-                is_checked = True
+            names = _name_user_code(given)
+            runs = _find_runs(plan, scenario, given, keys)
+            for run in islice(runs, _N_RUNS if names else max(n_left, 0)):
+                yield [*names, "the problem"] if is_own else names, *run
+                n_left -= 1
 
 
 def _name_user_code(recipe: Recipe) -> list[str]:
@@ -83,11 +86,11 @@ def _name_user_code(recipe: Recipe) -> list[str]:
     ]
 
 
-def _find_run(
-    plan: ComparisonPlan, given: Recipe, keys: list[Key]
-) -> tuple[Key, Recipe, Horizon] | None:
-    """Return the first of `keys` that is a fully evaluated run of `given`, and its settings."""
-    names = [span.parameter for span in plan.get_parameters(keys[0].scenario, given).ranges]
+def _find_runs(
+    plan: ComparisonPlan, scenario: str, given: Recipe, keys: list[Key]
+) -> Iterator[tuple[Key, Recipe, Horizon]]:
+    """Yield the first fully evaluated run among `keys` for each tuned form of `given`."""
+    names = [span.parameter for span in plan.get_parameters(scenario, given).ranges]
     tried = set()
     for key in keys:
         label = key.method
@@ -100,9 +103,8 @@ def _find_run(
             if horizon.run_label(label) != key.method:
                 continue
         if label not in tried and (recipe := _find_tuned(given, names, label)):
-            return key, recipe, horizon
+            yield key, recipe, horizon
         tried.add(label)
-    return None
 
 
 def _find_tuned(given: Recipe, names: list[str], label: str) -> Recipe | None:

@@ -1,0 +1,89 @@
+"""Resuming notices edited code, and accepts code that computes what it did."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+import numpy as np
+import pytest
+
+import asgrad as ag
+from asgrad.errors import AsgradWarning
+from asgrad.experiments.comparison.storage.writer import ComparisonWriter
+from asgrad.methods import TuningRange
+
+pytestmark = pytest.mark.slow
+OPTIONS = {"until_time": 12, "evaluations": 6, "seeds": [1], "metric": "loss", "force": True}
+QUADRATIC = ag.problems.Quadratic([1.0, 0.3], n_workers=3, noise=0.05)
+
+
+@pytest.fixture(params=["compare", "grid", "sweep"])
+def run(request, tmp_path):
+    """Return a function that runs in one folder, and resumes from its second call on."""
+
+    def run(problem, method):
+        options = {"out": tmp_path / "run", "resume": any(tmp_path.glob("run*")), **OPTIONS}
+        if request.param == "sweep":
+            return ag.sweep(problem, "linear", [method], vary={"window": [0.2]}, **options)
+        protocol = "grid" if request.param == "grid" else None
+        return ag.compare(problem, "linear", [method], protocol=protocol, **options)
+
+    return run
+
+
+def make_recipe(factor):
+    @dataclass(frozen=True)
+    class Mine(ag.Estimator):
+        weight: float = 1.0
+
+        def compute(self, job):
+            job.send(factor * self.weight * job.gradient(job.x))
+
+        def tuning_range(self, n_workers):
+            return TuningRange("weight", [0.25, 0.5], 0.25, 0.5)
+
+    return "pure", Mine()
+
+
+def make_problem(shift):
+    """The fingerprint probes only the first and the last worker."""
+    return ag.Problem(
+        gradient=lambda x, worker: x - 1 - shift() * (worker == 1),
+        loss=lambda x: np.sum((x - 1) ** 2),
+        dim=2,
+        n_workers=3,
+    )
+
+
+def test_edited_estimator_is_rejected_but_rounding_is_not(run, error_line):
+    run(QUADRATIC, make_recipe(1))
+    assert "the code of Mine has changed" in error_line(lambda: run(QUADRATIC, make_recipe(1.01)))
+    assert run(QUADRATIC, make_recipe(1 + 1e-15)).complete
+
+
+def test_edit_is_noticed_after_an_interruption(run, error_line, monkeypatch):
+    save_piece = ComparisonWriter.save_piece
+
+    def save_and_interrupt(*arguments):
+        save_piece(*arguments)
+        raise KeyboardInterrupt
+
+    with monkeypatch.context() as patch:
+        patch.setattr(ComparisonWriter, "save_piece", save_and_interrupt)
+        with pytest.raises(KeyboardInterrupt):
+            run(QUADRATIC, make_recipe(-1))
+    assert "the code of Mine has changed" in error_line(lambda: run(QUADRATIC, make_recipe(1)))
+    assert run(QUADRATIC, make_recipe(-1)).complete
+
+
+def test_edited_problem_is_rejected(run, error_line):
+    run(make_problem(lambda: 0.5), "rennala")
+    edited = make_problem(lambda: 0.0)
+    assert "the code of the problem has changed" in error_line(lambda: run(edited, "rennala"))
+
+
+def test_unseeded_problem_resumes_with_a_warning(run):
+    problem = make_problem(np.random.default_rng(0).normal)
+    run(problem, "pure")
+    with pytest.warns(AsgradWarning, match="cannot notice edited code"):
+        assert run(problem, "pure").complete
