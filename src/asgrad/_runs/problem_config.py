@@ -5,18 +5,20 @@ from __future__ import annotations
 import os
 import re
 from collections.abc import Collection
+from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Literal
+from typing import TYPE_CHECKING, Any, Literal, Self
 
-from pydantic import Field, ValidationInfo, field_validator
+from pydantic import Field, PrivateAttr, ValidationInfo, field_validator
 
 from asgrad._compat.configs import V1_DIRICHLET, with_table_rules
 from asgrad._runs.config_paths import FILE_KEYS, MEASURED_TIMES, TIMES_KEYS, builtin_names
 from asgrad._runs.config_reader import Config
 from asgrad._utils.plugins import add_plugin_hint, plugin_problems
 from asgrad._utils.spec_parser import build
-from asgrad.errors import AsgradError, short_repr, unknown_name_error
+from asgrad._utils.tables.decisions import Readings, apply_readings
+from asgrad.errors import AsgradError, short_repr, unknown_name_error, warn
 
 if TYPE_CHECKING:
     from asgrad.problems import Dataset, Problem
@@ -159,6 +161,21 @@ class ProblemConfig(Config):
         "worker times list)",
     )
 
+    _readings: Readings = PrivateAttr(default_factory=dict)
+    """How the run that stored this configuration read its tables."""
+
+    @classmethod
+    def _merge(
+        cls, path: Path | None, file_values: dict[str, Any], options: dict[str, Any]
+    ) -> Self:
+        """Return the configuration, with the table readings of the run whose file is `path`."""
+        config = super()._merge(path, file_values, options)
+        if path and config.label is not None and options.get("legacy_table") is None:
+            from asgrad._runs._table_readings import find_readings
+
+            config._readings = find_readings(path.parent)
+        return config
+
     @field_validator(*FILE_KEYS)
     @classmethod
     def _make_absolute(cls, value: object, info: ValidationInfo) -> object:
@@ -263,6 +280,23 @@ class ProblemConfig(Config):
 
     def build_problem(self) -> Problem:
         """Return the problem that this configuration describes."""
+        if not self._readings:
+            return self._build_problem()
+        from asgrad.problems.rereading import follows_readings
+
+        # The current rules give fuller notes, but may find other owners or no feature at all.
+        with suppress(AsgradError):
+            if follows_readings(problem := self._build_problem(), self._readings):
+                return problem
+        with apply_readings(self._readings):
+            problem = self._build_problem()
+        warn(
+            "data: the stored run read its table differently, and that reading applies instead; "
+            "for a new run with the current rules, use --no-legacy-table."
+        )
+        return problem
+
+    def _build_problem(self) -> Problem:
         from asgrad import problems
         from asgrad.problems.linear_models import select_model
         from asgrad.problems.split import SPLITS

@@ -75,6 +75,8 @@ def sweep(
 
     Example: asgrad sweep --vary workers=2,4,8,16 --vary alpha=0.1,1 --methods sync,asgd,ringmaster
     """
+    from asgrad._runs._table_readings import find_readings
+    from asgrad._utils.tables.decisions import apply_readings
     from asgrad.experiments.sweeps.config import SweepConfig
     from asgrad.experiments.sweeps.folder import FIGURES, TABLE, find_sweep_config, open_sweep
 
@@ -86,7 +88,10 @@ def sweep(
         settings = SweepConfig.read(config, options, parse_vary(vary or []))
     else:
         reject_options_on_resume(context, (*ALLOWED_ON_RESUME, "vary"))
-        stored = SweepConfig.read(find_sweep_config(resume), {}, {})
+        config = find_sweep_config(resume)
+        if readings := find_readings(config.parent):
+            context.with_resource(apply_readings(readings))
+        stored = SweepConfig.read(config, {}, {})
         settings = stored.extended(options, parse_vary(vary or []))
     out = settings.fixed.get("out")
     with open_sweep(

@@ -42,7 +42,7 @@ def match_fingerprint(problem: Problem, saved: Mapping[str, str]) -> None:
     If that is impossible, the problem stays as it is, and the caller's comparison reports it.
     """
     with _LOCK:
-        if _follows(problem, readings := get_stored_readings(saved)):
+        if follows_readings(problem, readings := get_stored_readings(saved)):
             return
         rebuilt = _rebuild(problem, readings)
         if rebuilt and (_matches(saved, rebuilt) or not _matches(saved, problem)):
@@ -56,7 +56,7 @@ def match_trace(problem: Problem, header: Header) -> None:
     # Releases before 414abba2 recorded no environment, and read no data tables.
     if not readings and version in ("0.1.0", "0.2.0") and header.environment:
         readings = get_release_readings("0.2" if version == "0.2.0" else True)
-    if _follows(problem, readings):
+    if follows_readings(problem, readings):
         return
     with _LOCK:
         if rebuilt := _rebuild(problem, readings):
@@ -69,7 +69,7 @@ def match_trace(problem: Problem, header: Header) -> None:
             )
 
 
-def _follows(problem: Problem, readings: Readings) -> bool:
+def follows_readings(problem: Problem, readings: Readings) -> bool:
     """Return True if `readings` would change nothing about a problem."""
     preprocessing = getattr(problem, "preprocessing", None)
     return not isinstance(preprocessing, Preprocessing) or preprocessing._follows(readings)
