@@ -144,6 +144,12 @@ def test_statistics_with_unknown_names_are_skipped(read, text):
         assert read(text) == EXPECTED
 
 
+@pytest.mark.parametrize("name", ["Max", "mean machine"])
+def test_worker_that_is_named_like_a_statistic(read, name):
+    with pytest.warns(AsgradWarning, match=f"kept '{name}'"):
+        assert read(f"worker,seconds\nAnn,1\nBob,4\n{name},4\nZoe,2\n")[name] == [4]
+
+
 @pytest.mark.parametrize("axis", ["Step", "Relative Time (Process)"])
 def test_chart_export_has_one_worker_per_run(read, error_line, axis):
     def export(metric):

@@ -111,15 +111,23 @@ def find_summaries(
         for word, rows in unproven.items():
             confirmed = [row for row, other in proven.items() if other == word]
             is_no_name = _NEVER_A_NAME.match(word) or (are_names and names_aggregate(word))
-            if len(rows) > max(1, len(confirmed)) and not is_no_name:  # a category
+            n_excused = max(1, len(confirmed))
+            if confirmed and not names_aggregate(word):  # "SE" matches by chance more easily
+                n_excused -= 1
+            if len(rows) > n_excused and not is_no_name:  # a category
                 for row in confirmed:
                     del proven[row]
-            elif is_no_name or confirmed or table.is_near_total(rows[0], word):
-                # A phrase that recurs, such as "mean machine", is rather a name.
-                is_likely = bool(confirmed or len(rows) == 1 or _WORD.fullmatch(word))
+            elif confirmed or (len(rows) == 1 and table.is_total(rows[0], word)):
+                suspects |= dict.fromkeys(rows, Doubt(word, is_likely=True))
+            elif is_no_name:  # unless it is a phrase such as "mean machine"
+                is_likely = bool(_WORD.fullmatch(word) or re.search(_TOTAL, word, re.IGNORECASE))
                 suspects |= dict.fromkeys(rows, Doubt(word, is_likely))
             elif table.stands_out(rows[0], word, proven):
                 suspects[rows[0]] = Doubt(word, table.is_footer(rows[0], word, proven))
+    if len(proven) == 1 and len(numbers) < 3:  # a person named Max may have the largest number
+        ((row, word),) = proven.items()
+        if names_statistic(word) and not names_aggregate(word):
+            suspects[row] = Doubt(proven.pop(row), is_likely=row == numbers[0].size - 1)
     return proven, dict(sorted((suspects | table.find_stray_rows(proven)).items()))
 
 
@@ -180,15 +188,19 @@ class _Table:
 
     def is_footer(self, row: int, word: str, proven: dict[int, str]) -> bool:
         """Return True for a closing total or average, and for a statistic below another one."""
-        if row - 1 in proven or names_aggregate(self._words.get(row - 1, "")):
+        above = self._words.get(row - 1, "")
+        if _WORD.fullmatch(above) and (row - 1 in proven or names_aggregate(above)):
             return True
         is_in_numbers = word not in self._get_texts(row)
         return is_in_numbers or (names_aggregate(word) and self._is_at_end(row, proven))
 
-    def is_near_total(self, row: int, word: str) -> bool:
-        """Return True if a row is named as a total, and about the sum of at least one column."""
+    def is_total(self, row: int, word: str) -> bool:
+        """Return True if a row is named as a total, and is last or about the sum of a column."""
+        is_last = row == self._n_rows - 1 and self._get_texts(row)[:1] == [word]
+        if is_last and re.fullmatch(f"({_TOTAL}):?", word, re.IGNORECASE):
+            return True
         is_other = self._is_data & (np.arange(self._n_rows) != row)
-        for column in self._evidence if names_aggregate(word) else ():
+        for column in self._evidence if re.search(_TOTAL, word, re.IGNORECASE) else ():
             values = np.nan_to_num(column[is_other])
             is_largest = abs(column[row]) > np.abs(values).max(initial=0)
             if is_largest and np.isclose(column[row], values.sum(), _NEAR_SUM, 0):
@@ -200,13 +212,11 @@ class _Table:
         first = max(proven, default=0) + 1
         if first < max(2, self._n_rows - _LAST_ROWS) or not _WORD.fullmatch(proven[first - 1]):
             return {}
-        # "Max" alone may be a name whose number is the maximum by chance.
-        is_likely = len(proven) > 1 or names_aggregate(proven[first - 1])
         strays = {}
         for row in range(first, self._n_rows):
             if not (labels := self._get_own_labels([row])):
                 break
-            strays[row] = Doubt(labels[row], is_likely)
+            strays[row] = Doubt(labels[row], is_likely=True)
         return strays
 
     def _is_at_end(self, row: int, proven: dict[int, str]) -> bool:
