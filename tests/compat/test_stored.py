@@ -165,9 +165,8 @@ def test_trace_replay_command(name):
 
 
 @for_each("profile", "served")
-def test_run_as_worker_times(name, entry):
-    n_workers = 2 if entry["kind"] == "served" else 3
-    command(f"simulate pure --times from-run:{name} --workers {n_workers} --steps 9")
+def test_run_as_worker_times(name):
+    command(f"simulate pure --times from-run:{name} --steps 9")
 
 
 @for_each("comparison", "python comparison", "paper")
