@@ -29,7 +29,7 @@ from asgrad.experiments.comparison.records import Scenario
 from asgrad.experiments.comparison.selection import SelectionRule
 from asgrad.experiments.comparison.settings import TuningProtocol
 from asgrad.experiments.comparison.speedup import MIN_SEEDS
-from asgrad.experiments.comparison.tuning._parameters import ParameterSpace
+from asgrad.experiments.comparison._parameters import ParameterSpace
 from asgrad.gossip import Gossip
 from asgrad.methods import Pure
 from asgrad.optimizers import Adam, AMSGrad

@@ -36,7 +36,7 @@ from asgrad.experiments.comparison.plan import ComparisonPlan
 from asgrad.experiments.comparison.records import Scenario
 from asgrad.experiments.comparison.selection import SelectionRule
 from asgrad.experiments.comparison.simulation import Simulator
-from asgrad.experiments.comparison.tuning._parameters import ParameterSpace, Values, find_edge
+from asgrad.experiments.comparison._parameters import ParameterSpace, Values, find_edge
 from asgrad.experiments.comparison.tuning.base import extend_grid
 from asgrad.experiments.comparison.tuning.scores import (
     FAILED,
