@@ -10,7 +10,7 @@ job : str
 asgrad, plain : str
     Results of asgrad and of the baseline, with units.
 ratio : float or None
-    Speedup over the baseline. In `replays` and `estimators` it is the relative cost instead.
+    Speedup over the baseline. In `replays`, `estimators` and `clients` it is the relative cost.
 goal : float or None
     Target value of the ratio.
 """
@@ -26,6 +26,7 @@ from pathlib import Path
 
 from asgrad.errors import describe_error
 from bench import (
+    clients,
     cluster,
     estimators,
     flower,
@@ -52,6 +53,7 @@ SUITES = {
     "quadratic": quadratic,
     "replays": replays,
     "estimators": estimators,
+    "clients": clients,
     "simulation": simulation,
     "startup": startup,
     "sweep": sweep,

@@ -304,6 +304,7 @@ ROWS: dict[str, Row] = {
     ),
     "buffered, concurrency": Row(
         lambda n, k: methods.Buffered(size=2, concurrency=k),
+        random=True,
         concurrency=returns_k,
         batch=lambda n, k: 2,
         alone=lambda b: (methods.Buffered(b, concurrency=1), b),
@@ -390,6 +391,7 @@ ROWS: dict[str, Row] = {
     "ca2fl": Row(lambda n, k: methods.CA2FL(2 * k - 1), weights=check_ca2fl_weights),
     "ca2fl, concurrency": Row(
         lambda n, k: methods.CA2FL(n, concurrency=k),
+        random=True,
         concurrency=returns_k,
         weights=check_ca2fl_weights,
     ),

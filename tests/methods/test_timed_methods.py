@@ -237,7 +237,7 @@ def test_rejects_timer_misuse():
 
 def test_buffered_concurrency_by_hand():
     """Of three 1 s workers, two run at a time: (0, 1), then (2, 0), then (1, 2)."""
-    trace = simulate("fedbuff:size=2,concurrency=2", Fixed(), n_workers=3, steps=2)
+    trace = simulate("fedbuff:size=2,concurrency=2,sampling=queue", Fixed(), n_workers=3, steps=2)
     assert trace.jobs.worker.tolist() == [0, 1, 2, 0, 1, 2]
     assert trace.jobs.assign_time.tolist() == [0, 0, 1, 1, 2, 2]
     assert trace.jobs.read_step.tolist() == [0, 0, 0, 1, 1, 2]

@@ -204,14 +204,16 @@ def test_memory_estimate_counts_all_state(error_line):
     assert "state of Mine" in error_line(lambda: ag.train(PROBLEM, huge, 0.1, steps=1))
 
 
-@pytest.mark.parametrize(
-    ("method", "times", "cause"),
-    [
-        ("rennala", "exponential", "drops messages"),
-        ("pure", "exponential+outages:uptime=5,downtime=1", "workers restart"),
-    ],
-)
-def test_lost_worker_state_warns(method, times, cause):
+def test_restart_warns():
+    trace = simulate("pure+accumulation:2", "exponential+outages:uptime=5,downtime=1")
+    with pytest.warns(AsgradWarning, match="workers restart"):
+        ag.replay(trace, PROBLEM, 0.01, recipe="dasha")
+
+
+def test_dropped_message_warns():
+    method = "rennala"
+    times = "exponential"
+    cause = "drops messages"
     with pytest.warns(AsgradWarning, match=cause):
         run = ag.train(PROBLEM, (method, Probing()), 0.01, workers=ag.Virtual(times), steps=20)
     with pytest.warns(AsgradWarning, match=cause):

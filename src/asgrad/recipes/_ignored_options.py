@@ -22,8 +22,8 @@ from asgrad.recipes._tuned_parameter import get_parameter_names
 from asgrad.recipes.base import PART_KINDS, Recipe
 from asgrad.recipes.federated import FedProx
 from asgrad.recipes.stored_labels import weighs_state
-from asgrad.stepsizes import Constant
-from asgrad.work import Estimator, LocalSteps, Scaffold
+from asgrad.stepsizes import Constant, Koloskova, Mishchenko
+from asgrad.work import Dasha, Estimator, LocalSteps, Scaffold
 from asgrad.work._local_options import has_epochs
 
 _KINDS = ("method", *PART_KINDS)
@@ -71,6 +71,12 @@ def explain_no_effect(recipe: Recipe, component: Any, name: str) -> str:
             return "concurrency is not set"
         case Optimizer(weight_decay=0), "decoupled" | "weight_decay_on":
             return "weight_decay is 0"
+        case Mishchenko(setting="practical") | Koloskova(stale="drop"), "smoothness":
+            return "this form of the rule does not use L"
+        case Mishchenko(), "strong_convexity" if component.setting != "strongly-convex":
+            return "only setting=strongly-convex uses it"
+        case Dasha(), "a" if recipe.encoder is None:
+            return "the recipe has no encoder"
         case AMSGrad(max_delay=None), "delay_rule":
             return "max_delay is not set"
     return ""

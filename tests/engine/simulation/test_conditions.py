@@ -362,7 +362,9 @@ def test_longest_idle_worker_takes_over():
     0 rejoins at 1.25 and follows 2 at 1.5; worker 3 rejoins at 1.75 and queues behind 2.
     """
     times = (Fixed(), ScheduledOutages((0, 3), (0.5, 0.75), (1.25, 1.75)))
-    jobs = simulate("buffered:size=2,concurrency=2", times, n_workers=4, until_time=2.5).jobs
+    jobs = simulate(
+        "buffered:2,concurrency=2,sampling=queue", times, n_workers=4, until_time=2.5
+    ).jobs
     assert jobs.worker.tolist() == [0, 1, 2, 1, 0, 2, 3]
     assert jobs.assign_time.tolist() == [0, 0, 0.5, 1, 1.5, 2, 2.5]
     assert jobs.fate.tolist() == [LOST, *[APPLIED] * 4, IN_FLIGHT, IN_FLIGHT]

@@ -1,0 +1,129 @@
+"""An option that the user wrote takes effect, or asgrad says that it does not."""
+
+import inspect
+import re
+import warnings
+from dataclasses import fields
+from functools import cache
+
+import numpy as np
+import pytest
+
+import asgrad as ag
+from asgrad._utils.catalog import catalogue
+from asgrad.errors import AsgradWarning
+from asgrad.recipes.parser import component_packages
+
+CLASSES = {
+    kind: catalogue(package) for kind, package in component_packages().items() if kind != "gossip"
+}
+PARTS = {
+    name: cls
+    for kind, classes in CLASSES.items()
+    if kind not in ("method", "recipe")
+    for name, cls in classes.items()
+}
+ONE_OF_EACH_KIND = ["fleet", "cosine:20", "sign", "delay-compensation", "heavy-ball"]
+TIMES = "exponential:scale=sqrt+links:latency=4"
+# These make a threshold, or a difference between the workers, matter in a short run.
+CONTEXT = {
+    ("fadas", "max_delay"): ",size=2",
+    ("step-decay", "factor"): ",length=20",
+    ("step-decay", "by"): ",length=20",
+    ("muon", "iterations"): ",rule=authors",
+    ("ata", "width"): ",batch=2",
+}
+
+
+@cache
+def make_problem():
+    rng = np.random.default_rng(0)
+    data = rng.normal(size=(34, 6)), rng.integers(3, size=34)
+    owners = np.repeat(np.arange(4), [5, 7, 9, 13])
+    return ag.problems.Softmax(data, split=owners, batch=2)
+
+
+@cache
+def run(spec):
+    """Return the final model of a recipe and its warnings, or None if it is rejected."""
+    problem = make_problem()
+    with warnings.catch_warnings(record=True) as caught:
+        warnings.simplefilter("always")
+        try:
+            trace = ag.simulate(spec, TIMES, n_workers=4, jobs=200, problem=problem)
+            model = ag.replay(trace, problem, 0.6, evaluations=0).models
+        except ag.AsgradError:
+            return None
+    return model.tobytes(), [str(item.message).partition(": ")[2] for item in caught]
+
+
+def list_values(cls, field):
+    if isinstance(field.default, bool):
+        return ["true", "false"]
+    if isinstance(field.default, str):
+        return sorted({field.default, *re.findall(r'"([\w-]+)"', inspect.getdoc(cls))})
+    return [0, 0.02, 0.5, 1, 2, 3, 50]
+
+
+def find_silent_options(template, name, cls):
+    """Return the options of `name` whose valid values all give one model, without a warning."""
+    silent = []
+    for field in filter(lambda field: field.init, fields(cls)):
+        text = f"{name}:{field.name}={{}}{CONTEXT.get((name, field.name), '')}"
+        specs = [template.format(text.format(value)) for value in list_values(cls, field)]
+        reported = rf"({field.name}=|\+).* is ignored"  # the option, or a whole part
+        models = []
+        for model, messages in filter(None, map(run, specs)):
+            models.append(model)
+            if model != models[0] or any(re.match(reported, text) for text in messages):
+                break
+        else:
+            silent += [template.format(f"{name}:{field.name}")] * (len(models) > 1)
+    return silent
+
+
+@pytest.mark.slow
+def test_options_of_methods_and_parts():
+    silent = []
+    for name, cls in CLASSES["method"].items():
+        silent += find_silent_options("{}", name, cls)
+    for name, cls in PARTS.items():
+        silent += find_silent_options("pure+{}", name, cls)
+    for name, cls in CLASSES["work"].items():
+        for method in ("local-sgd:n=6", "rounds:grace=0"):
+            silent += find_silent_options(method + "+{}", name, cls)
+    assert silent == []
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", CLASSES["recipe"])
+def test_options_of_predefined_recipes_with_added_parts(name):
+    templates = ["{}", *("{}+" + part for part in [*CLASSES["work"], *ONE_OF_EACH_KIND])]
+    cls = CLASSES["recipe"][name]
+    assert [spec for t in templates for spec in find_silent_options(t, name, cls)] == []
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("work", CLASSES["work"])
+def test_parts_added_to_local_steps_and_estimators(work):
+    for part in [*ONE_OF_EACH_KIND, "sample-weights", "download"]:
+        if result := run(f"pure+{work}+{part}"):
+            model, messages = result
+            is_reported = any("is ignored" in text for text in messages)
+            assert (model == run(f"pure+{work}")[0]) == is_reported, part
+
+
+@pytest.mark.parametrize(
+    ("spec", "option"),
+    [
+        ("fedprox:mu=10+local-adam", "mu=10"),
+        ("fedprox+local-steps", "mu=0.1"),
+        ("fedavg:local_steps=5+scaffold", "local_steps=5"),
+        ("fedavg:local_steps=10+scaffold:n=3", "local_steps=10"),
+        ("fedbuff:local_stepsize=0.1", "local_stepsize=0.1"),
+        ("mu2+sample-weights", "sample-weights"),
+    ],
+)
+def test_warning_names_the_option(spec, option):
+    with pytest.warns(AsgradWarning, match=f": .?{option}.* is ignored"):
+        ag.simulate(spec, "fixed", n_workers=2, steps=1)

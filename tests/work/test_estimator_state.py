@@ -1,0 +1,66 @@
+"""Built-in estimators under outages, weights, dropped messages and many workers."""
+
+import numpy as np
+import pytest
+
+import asgrad as ag
+from asgrad.errors import AsgradWarning
+
+RNG = np.random.default_rng(0)
+CURVATURES = RNG.uniform(0.5, 2, (4, 3))
+CENTERS = RNG.normal(size=(4, 3))
+PROBLEM = ag.Problem(
+    gradient=lambda x, worker: CURVATURES[worker] * (x - CENTERS[worker]),
+    loss=lambda x: 0.0,
+    dim=3,
+    n_workers=4,
+)
+ESTIMATORS = ["scaffold:n=3,stepsize=0.1", "scaffold:n=3,stepsize=0.1,momentum=0.9", "dasha"]
+
+
+@pytest.mark.parametrize("counts", [(1, 1, 1, 1), (9, 1, 2, 1)])
+@pytest.mark.parametrize("estimator", ESTIMATORS)
+def test_reaches_the_weighted_optimum_despite_outages(estimator, counts):
+    recipe = "sync", estimator, ag.corrections.SampleWeights(counts)
+    trace = ag.simulate(recipe, "fixed+outages:uptime=50", n_workers=4, steps=120)
+    assert trace.summary.n_lost > 0
+    optimum = counts @ (CURVATURES * CENTERS) / (counts @ CURVATURES)
+    np.testing.assert_allclose(ag.replay(trace, PROBLEM, 0.6).models[:, 0], optimum, atol=1e-6)
+
+
+@pytest.mark.parametrize("estimator", ["scaffold", "dasha"])
+def test_dropped_message_is_rejected(estimator):
+    recipe = f"ringmaster:max_delay=2+{estimator}"
+    with pytest.raises(ag.AsgradError, match="drops messages"):
+        ag.simulate(recipe, "linear", n_workers=4, steps=20)
+    with pytest.raises(ag.AsgradError, match="drops messages"):
+        ag.train(PROBLEM, recipe, 0.1, workers=ag.Virtual("linear"), steps=20)
+
+
+def test_local_steps_in_place_get_a_warning():
+    class InPlace(ag.Estimator):
+        def compute(self, job):
+            y = job.x
+            y -= job.gradient(y)
+            job.send(job.x - y)
+
+    with pytest.warns(AsgradWarning, match="changes job.x in place"):
+        ag.replay(ag.simulate(("sync", InPlace()), "fixed", n_workers=4, steps=1), PROBLEM, 1.0)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", range(8))
+def test_incremental_median_equals_sorting(seed):
+    class Sorting(ag.work.RobustMu2):
+        """A subclass always sorts."""
+
+    rng = np.random.default_rng(seed)
+    n = int(rng.integers(65, 100))
+    problem = ag.problems.Tridiagonal(5, n_workers=n, noise=0.1)
+    method = str(rng.choice(["pure", "buffered:3", "pure+sign", "random+top-k:k=2"]))  # with ties
+    dtype = str(rng.choice(["float32", "float64"]))
+    models = []
+    for cls in (ag.work.RobustMu2, Sorting):
+        trace = ag.simulate((method, cls(weighted=seed % 2 == 0)), "sqrt", n_workers=n, jobs=600)
+        models.append(ag.replay(trace, problem, [0.1, 1e30], dtype=dtype).models)
+    np.testing.assert_array_equal(*models)
