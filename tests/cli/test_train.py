@@ -150,7 +150,7 @@ def test_ctrl_c_saves_run(tmp_path):
                "--checkpoint-steps", "1", "--out", str(folder)]  # fmt: skip
     process = subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True)
     checkpoints = tmp_path / "run-unfinished" / "checkpoints"
-    limit = time.monotonic() + 60
+    limit = time.monotonic() + 600  # the child may have to compile its kernels
     try:
         while not list(checkpoints.glob("step-*[1-9]*")) and time.monotonic() < limit:
             time.sleep(0.05)

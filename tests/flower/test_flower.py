@@ -34,6 +34,7 @@ from asgrad.trace import JobStatus
 from asgrad.training import StopReason
 from support.job_accounting import Account
 from support.shown_output import check_output, find_block
+from support.waiting import clock, wait_for
 
 pytest.importorskip("flwr")
 sys.path.insert(0, os.path.dirname(__file__))
@@ -87,9 +88,9 @@ def isolated_nodes(monkeypatch):
 
 
 def wait_until(condition, seconds: float = 60.0) -> None:
-    end = time.monotonic() + seconds
+    end = clock() + seconds
     while not condition():
-        assert time.monotonic() < end
+        assert clock() < end
         time.sleep(0.001)
 
 
@@ -279,7 +280,7 @@ def test_client_evaluation_is_weighted_mean(tmp_path):
 
 def test_evaluation_does_not_wait_for_unreachable_grid(monkeypatch):
     monkeypatch.setattr(transport, "_NODE_POLL_INTERVAL", 0.2)
-    grid, began = federation(2), time.monotonic()
+    grid, began = federation(2), clock()
 
     def breaks(job):
         if job.row == 5:
@@ -289,7 +290,7 @@ def test_evaluation_does_not_wait_for_unreachable_grid(monkeypatch):
         run_flower(
             grid, n=2, jobs=50, on_arrival=breaks, evaluate_config={}, nodes={"first_deadline": 600}
         )
-    assert time.monotonic() - began < 300
+    assert clock() - began < 300
 
 
 def test_resume_keeps_earlier_evaluations(tmp_path):
@@ -366,7 +367,7 @@ def test_node_with_same_id_rejoins(monkeypatch):
     monkeypatch.setattr(transport, "_NODE_POLL_INTERVAL", 0.1)
     grid, may_look = federation(3), threading.Event()
     may_look.set()
-    grid.get_node_ids = lambda: may_look.wait(60.0) and FakeGrid.get_node_ids(grid)
+    grid.get_node_ids = lambda: wait_for(may_look.wait, 60.0) and FakeGrid.get_node_ids(grid)
     name, before = list(grid.nodes.items())[1]
 
     def restarts(message):
@@ -535,9 +536,9 @@ def test_app_failing_on_all_nodes_ends_run_immediately(error_line):
     grid = FakeGrid()
     for worker in range(3):
         grid.add(broken, worker)
-    began = time.monotonic()
+    began = clock()
     text = error_line(lambda: run_flower(grid, wait_timeout=60.0, num_rounds=2))
-    assert time.monotonic() - began < 50
+    assert clock() - began < 50
     assert "no node returned an update: " in text
     assert "no such column" in text
 

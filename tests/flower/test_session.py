@@ -14,6 +14,7 @@ import asgrad as ag
 from asgrad.flower.options import SuperNodes
 from asgrad.training.workers.base import Job, RunContext
 from asgrad.training.workers.virtual_session import VirtualClock
+from support import waiting
 
 pytest.importorskip("flwr")
 sys.path.insert(0, os.path.dirname(__file__))
@@ -22,9 +23,9 @@ from fake_grid import FakeGrid
 
 def wait_for(get_result):
     """Return the first true result of `get_result`."""
-    end = time.monotonic() + 60.0
+    end = waiting.clock() + 60.0
     while not (result := get_result()):
-        assert time.monotonic() < end
+        assert waiting.clock() < end
         time.sleep(0.001)
     return result
 

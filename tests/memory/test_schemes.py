@@ -24,6 +24,7 @@ from asgrad.training.shared_memory.leashed import (
 )
 from asgrad.training.shared_memory.thread_pool import SharedMemoryPool, ThreadLimits
 from support.counting_problem import Counting, Hesitant, counted
+from support.waiting import wait_for
 
 SCHEMES = [
     "hogwild", "atomic", "assm", "locked", "leashed", "leashed:max_retries=0", "passm",
@@ -222,7 +223,7 @@ def test_leashed_releases_all_slots():
         problem, ag.SharedMemory(), parts, rules, np.zeros(2000), 1.0, 0, ThreadLimits(10_000)
     )
     pool.start()
-    pool.ended.wait(60)
+    wait_for(pool.ended.wait, 60)
     pool.stop()
     held = pool.shared.references[::LINE]
     assert held.size == 7

@@ -14,6 +14,7 @@ import pytest
 import asgrad as ag
 from asgrad.serving._server.launcher import open_local_ray
 from serving import in_process
+from support.waiting import wait_for
 
 
 @pytest.fixture(scope="module")
@@ -30,6 +31,17 @@ def real_ray(cluster, monkeypatch, tmp_path):
     return {**cluster, "ASGRAD_NAME": tmp_path.name}
 
 
+class PatientFuture(Future):
+    """A future whose timeouts exclude compilation."""
+
+    def exception(self, timeout=None):
+        return wait_for(super().exception, timeout) if timeout else super().exception(timeout)
+
+    def result(self, timeout=None):
+        self.exception(timeout)
+        return super().result()
+
+
 def submit(function, *arguments, **options):
     """Run in a thread that, unlike a pool's, does not keep the process alive after a failure."""
 
@@ -39,7 +51,7 @@ def submit(function, *arguments, **options):
         except BaseException as error:
             future.set_exception(error)
 
-    future = Future()
+    future = PatientFuture()
     threading.Thread(target=run, daemon=True).start()
     return future
 

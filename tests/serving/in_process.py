@@ -13,6 +13,7 @@ import numpy as np
 
 from asgrad.serving import messages
 from asgrad.serving._server import server
+from support.waiting import wait_for
 
 WAIT = 60
 
@@ -75,7 +76,7 @@ class WorkerSide:
     open = send
 
     def receive(self, timeout=None):
-        message = self._inbox.get(timeout=WAIT)
+        message = wait_for(self._inbox.get, WAIT)
         is_job = isinstance(message, messages.Assignment)
         return message._replace(received_at=time.monotonic()) if is_job else message
 

@@ -1,6 +1,5 @@
 """Compression of the workers' updates and of the model downloads."""
 
-from concurrent.futures import wait
 from types import SimpleNamespace
 
 import numpy as np
@@ -95,5 +94,6 @@ def test_updates_that_stay_compressed_replay(
         result = serve(recipe, steps > 4, workers=n_workers, steps=steps, checkpoint_seconds=0.02)
         workers = [threads.submit(train_pruned, start, is_pruned, i) for i in range(n_workers)]
         assert result().trace.n_steps == steps
-        wait(workers, 60)
+        for worker in workers:
+            worker.exception(60)
     assert 8 in verify_served_run(tmp_path / "run")

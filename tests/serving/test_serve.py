@@ -10,6 +10,7 @@ import torch
 import asgrad as ag
 from asgrad.serving._server.run_folder import verify_served_run
 from asgrad.trace import JobStatus
+from support.waiting import wait_for
 
 WAIT = 120
 AVERAGE = "sync+local-steps:n=3"
@@ -110,7 +111,7 @@ def test_invalid_workers_raise_without_harming_the_run(start_server, threads, er
             worker.done = True
 
     good = threads.submit(descend, 2, pause=0.002, on_step=good_step)
-    assert joined.wait(WAIT)
+    assert wait_for(joined.wait, WAIT)
     assert "'x' must have shape (5,), got (6,)" in error_line(lambda: descend(2, model=Point(6)))
     assert "NaN or infinity 3 times" in error_line(lambda: descend("nan", pause=0.002))
     stop.set()

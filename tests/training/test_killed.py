@@ -103,7 +103,7 @@ def test_killed_training_resumes_from_newest_checkpoint(text, tmp_path, error_li
     )
     process = subprocess.Popen([*RUN, str(config)])
     checkpoints = tmp_path / "run-unfinished" / "checkpoints"
-    limit = time.monotonic() + 60
+    limit = time.monotonic() + 600  # the child may have to compile its kernels
     while len(list(checkpoints.glob("step-*"))) < 2 and time.monotonic() < limit:
         time.sleep(0.005)
     process.kill()

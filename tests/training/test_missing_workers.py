@@ -13,6 +13,7 @@ import asgrad as ag
 from asgrad.errors import AsgradWarning
 from asgrad.training.missing_workers import find_missing_workers, format_workers
 from cli.helpers import asgrad
+from support.waiting import wait_for
 
 QUADRATIC = ag.problems.Quadratic([1.0, 2.0], n_workers=3, heterogeneity=1.0)
 
@@ -66,7 +67,9 @@ def test_hung_worker_is_missing_before_its_timeout(monkeypatch):
     monkeypatch.setattr("asgrad.training.missing_workers._OVERDUE_FACTOR", 1.0)
     release = threading.Event()
     try:
-        run = ag.train(FailsOnWorkerOne(lambda: release.wait(60)), "pure", 0.1, until_time=1.5)
+        run = ag.train(
+            FailsOnWorkerOne(lambda: wait_for(release.wait, 60)), "pure", 0.1, until_time=1.5
+        )
     finally:
         release.set()
     assert (run.failures, run.missing_workers) == ([], [1])

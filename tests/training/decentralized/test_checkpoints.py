@@ -17,6 +17,7 @@ from asgrad.training.checkpoint import digest, list_checkpoints, load_checkpoint
 from asgrad.training.from_config import run_training
 from asgrad.training.run_folder import resume_training
 from asgrad.training.stored_run import StoredTraining, save_training
+from support.waiting import wait_for
 
 pytest.importorskip("safetensors")
 
@@ -74,7 +75,7 @@ class Breaks(ag.Problem):
                 self._is_gone.set()
             raise ZeroDivisionError("a mistake")
         if draw == 50 and not self.mended:
-            assert self._is_gone.wait(60.0)
+            assert wait_for(self._is_gone.wait, 60.0)
             time.sleep(0.05)  # until the other nodes have noticed
         return x * (1 + worker)
 

@@ -17,6 +17,7 @@ from asgrad.kernels.random import Purpose, stream_key
 from asgrad.recipes import parse_recipe
 from asgrad.trace import JobStatus
 from asgrad.trace.validation import check_tables
+from support.waiting import wait_for
 
 N, DIM, GAMMA = 5, 4, 0.1
 NOISY = ag.problems.Quadratic(np.linspace(0.2, 1.0, DIM), n_workers=N, heterogeneity=1.0, noise=0.3)
@@ -148,7 +149,7 @@ class Once:
                 raise ZeroDivisionError("a mistake")
             return self.result
         if draw == 50:
-            assert self.over.wait(60.0)
+            assert wait_for(self.over.wait, 60.0)
             time.sleep(0.05)  # until the failure has been handled
         return None
 
@@ -205,7 +206,7 @@ def test_step_ends_after_node_failure_is_known():
             if len(ahead) == N - 1:
                 all_are.set()
         if (worker, draw) == (1, 7):
-            assert all_are.wait(60.0)
+            assert wait_for(all_are.wait, 60.0)
             raise ZeroDivisionError("a mistake")
 
     run = ag.train(Plain(fails), "d-psgd:ring", GAMMA, steps=12)
@@ -252,7 +253,7 @@ def test_hanging_node_is_dropped_after_timeout():
 
     def hangs(worker, draw):
         if (worker, draw) == (3, 8):
-            over.wait(30.0)
+            wait_for(over.wait, 30.0)
 
     over, workers = threading.Event(), ag.Threads(min_timeout=1.0)
     run = ag.train(Plain(hangs), "d-psgd", GAMMA, workers=workers, steps=30)

@@ -20,6 +20,7 @@ from asgrad.training.resume import RunProgress
 from asgrad.training.server import runtime
 from asgrad.training.supervisor import Supervisor, stop_on_ctrl_c
 from asgrad.training.workers.base import Arrival, Joined, Session, Stopwatch, Workers
+from support import waiting
 
 
 class Scripted(Workers, Session):
@@ -211,8 +212,8 @@ class Waiting(ag.Problem):
     def full_gradient(self, x):
         self.n_evaluations += 1
         if self.n_evaluations in (2, 3):
-            started, limit = self.n_steps, time.monotonic() + 60.0
-            while self.n_steps < started + 10 and time.monotonic() < limit:
+            started, limit = self.n_steps, waiting.clock() + 60.0
+            while self.n_steps < started + 10 and waiting.clock() < limit:
                 time.sleep(0.001)
             self.gained.append(self.n_steps - started)
         return np.full(2, float(self.n_evaluations < 4))
@@ -321,7 +322,7 @@ def test_zero_steps_ignores_early_arrival(monkeypatch):
     handle, incoming = runtime.ServerRuntime.handle, threading.Event()
 
     def late(run, events):
-        assert incoming.wait(20.0)
+        assert waiting.wait_for(incoming.wait, 20.0)
         return handle(run, events)
 
     def deliver(run, events, deliver=runtime.ServerRuntime.deliver):
@@ -349,7 +350,7 @@ def test_no_thread_overtakes_queued_arrivals(monkeypatch):
     def on_arrival(job):
         processed.append(job.worker)
         if len(processed) == 1:
-            assert all_asked.wait(60.0)
+            assert waiting.wait_for(all_asked.wait, 60.0)
 
     monkeypatch.setattr(runtime.ServerRuntime, "deliver", recording)
     problem = ag.problems.Quadratic(np.ones(2), n_workers=8)

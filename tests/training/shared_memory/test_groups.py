@@ -17,6 +17,7 @@ from asgrad.training.shared_memory.buffers import STEP, make_shared_buffers, mak
 from asgrad.training.shared_memory.groups import average, average_if_due, max_averaging_gap
 from asgrad.training.shared_memory.thread_pool import SharedMemoryPool, ThreadLimits
 from support.counting_problem import Counting
+from support.waiting import wait_for
 
 PAIRS = {(-1.0, -1.0, -10.0), (-5.0, -2.0, -5.0), (0.0, -6.0, -6.0)}
 
@@ -29,7 +30,7 @@ def run_counting(scheme: str, *, steps: int = 4000, dim: int = 300, n_threads: i
         np.zeros(dim), 1.0, 5, ThreadLimits(steps),
     )  # fmt: skip
     pool.start()
-    pool.ended.wait(60)
+    wait_for(pool.ended.wait, 60)
     pool.stop()
     n_groups = pool.shared.counts.size // 16
     return pool.shared.models[:n_groups, :dim, 0], pool, pool.tables().jobs

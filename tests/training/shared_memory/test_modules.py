@@ -12,6 +12,7 @@ import pytest
 import asgrad as ag
 from asgrad.engine.replay.kernel_parameters import make_kernel_parameters
 from asgrad.training.shared_memory.thread_pool import SharedMemoryPool, ThreadLimits
+from support.waiting import wait_for
 
 torch = pytest.importorskip("torch")
 
@@ -101,7 +102,7 @@ def run_pool(module: torch.nn.Module, scheme: str) -> SharedMemoryPool:
     )
     Spy.seen.clear()
     pool.start()
-    pool.ended.wait(60)
+    wait_for(pool.ended.wait, 60)
     pool.stop()
     assert pool.error is None
     return pool

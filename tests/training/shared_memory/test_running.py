@@ -16,6 +16,7 @@ from asgrad.trace import JobStatus
 from asgrad.training.from_config import run_training
 from asgrad.training.run_folder import resume_training
 from asgrad.training.stored_run import StoredTraining, save_training
+from support.waiting import wait_for
 
 QUADRATIC = ag.problems.Tridiagonal(8, n_workers=2, noise=0.01)
 SHARED = ag.SharedMemory()
@@ -137,7 +138,7 @@ def test_second_ctrl_c_aborts_hanging_gradient(tmp_path):
         for _ in range(2 * presses.acquire(blocking=False)):  # only one thread presses
             os.kill(os.getpid(), signal.SIGINT)
             released.wait(0.1)
-        released.wait(60.0)
+        wait_for(released.wait, 60.0)
         return x
 
     saving = ag.Checkpoints(tmp_path, steps=1)
@@ -157,7 +158,7 @@ def test_long_wait_for_gradient_warns(monkeypatch):
     def hang(x):
         if presses.acquire(blocking=False):
             os.kill(os.getpid(), signal.SIGINT)  # which ends the run
-        return x if warned.wait(60.0) else None
+        return x if wait_for(warned.wait, 60.0) else None
 
     monkeypatch.setattr("asgrad.training.shared_memory.thread_pool.warn", record_warning)
     ag.train(Plain(hang), "pure", 0.1, workers=SHARED, until_time=60.0)

@@ -18,6 +18,7 @@ from asgrad.training.workers import threads as workers
 from asgrad.training.workers.base import Job, RunContext, Stopwatch
 from asgrad.training.workers.slowdown import SleepSchedule
 from asgrad.training.workers.timeouts import FailurePolicy, WorkerHealth
+from support.waiting import clock, wait_for
 
 
 class BlockingProblem(ag.Problem):
@@ -32,7 +33,7 @@ class BlockingProblem(ag.Problem):
         """x."""
         if draw == 1:
             self.began.set()
-            self.release.wait(20.0)
+            wait_for(self.release.wait, 20.0)
         return x
 
     def loss(self, x):
@@ -54,15 +55,15 @@ def blocked_session():
     late = Job(0, 0, 0, 1, 0.0)
     session._workers[0].health.durations.extend([0.0] * 5)
     session.submit(late, np.ones((2, 1)))
-    assert problem.began.wait(20.0)
+    assert wait_for(problem.began.wait, 20.0)
     yield session, problem, late, delivered
     problem.release.set()
     session.close()
 
 
 def wait_until(condition):
-    end = time.monotonic() + 20.0
-    while not condition() and time.monotonic() < end:
+    end = clock() + 20.0
+    while not condition() and clock() < end:
         time.sleep(0.01)
     assert condition()
 

@@ -29,6 +29,7 @@ from asgrad.training.checkpoint import list_checkpoints
 from asgrad.training.workers.base import Job, RunContext, Stopwatch
 from asgrad.training.workers.ray import shared_memory
 from asgrad.training.workers.ray.connection import local_only
+from support import waiting
 
 sys.path.insert(0, os.path.dirname(__file__))
 from fake_ray import Death, FakeRay
@@ -665,12 +666,12 @@ def test_last_run_stops_shared_ray(fake):
 
     def on_step(step, now):
         if step == 0:
-            assert ended.wait(60.0)
+            assert waiting.wait_for(ended.wait, 60.0)
             assert fake.is_initialized()
 
     def start_first(session):
         running.start()
-        assert opened.wait(60.0)
+        assert waiting.wait_for(opened.wait, 60.0)
 
     run, _ = train(
         Faulty(), ag.methods.Pure(), ag.Ray(), steps=5, on_open=start_first, on_step=on_step
@@ -705,7 +706,7 @@ class HangsAtStart(Faulty):
     def gradient(self, x, worker, draw=0, rng=None):
         if worker == 1 and draw == 0 and HangsAtStart.n_hangs > 0:
             HangsAtStart.n_hangs -= 1
-            HangsAtStart.release.wait(20.0)
+            waiting.wait_for(HangsAtStart.release.wait, 20.0)
         return super().gradient(x, worker, draw, rng)
 
 
@@ -748,7 +749,7 @@ def test_slow_first_gradient_extends_wait(fake, monkeypatch):
 
     class Loads(Faulty):
         def gradient(self, x, worker, draw=0, rng=None):
-            assert warned.wait(60.0)
+            assert waiting.wait_for(warned.wait, 60.0)
             return super().gradient(x, worker, draw, rng)
 
     monkeypatch.setattr(
