@@ -20,10 +20,13 @@ from asgrad.work.local_steps import MAX_WORK
 
 def bind_epochs(recipe: Recipe, problem: Problem) -> Recipe:
     """Return `recipe` with the local steps that its epochs, if any, take on `problem`."""
-    if not has_epochs(recipe.work):
-        return recipe
+    return bind_batches(recipe, count_batches(problem)) if has_epochs(recipe.work) else recipe
+
+
+def bind_batches(recipe: Recipe, n_batches: np.ndarray) -> Recipe:
+    """Return a `recipe` that has epochs with their steps, given the result of `count_batches`."""
     work = copy(recipe.work)
-    object.__setattr__(work, "_epoch_steps", tuple(_count_steps(work, problem).tolist()))
+    object.__setattr__(work, "_epoch_steps", tuple(_count_steps(work, n_batches).tolist()))
     return replace(recipe, work=work)
 
 
@@ -31,15 +34,16 @@ def check_epochs(parts: Parts, trace: Trace, problem: Problem) -> None:
     """Raise if `parts` has epochs, and the jobs of `trace` have other sizes on `problem`."""
     if not has_epochs(parts.work):
         return
-    if (trace.jobs.work != _count_steps(parts.work, problem)[trace.jobs.worker]).any():
+    steps = _count_steps(parts.work, count_batches(problem))
+    if (trace.jobs.work != steps[trace.jobs.worker]).any():
         raise AsgradError(
             f"replay: the trace's jobs must have the steps of +{label(parts.work)} on this "
             "problem's shards; simulate with this problem and a method that sets no job sizes."
         )
 
 
-def _count_steps(work: Any, problem: Any) -> np.ndarray:
-    """Return each worker's local steps per job."""
+def count_batches(problem: Any) -> np.ndarray:
+    """Return each worker's minibatches per epoch."""
     caller = type(problem).__name__
     samplers = (cls for cls in type(problem).__mro__ if "sample_counts" in vars(cls))
     if not (any(map(is_builtin, samplers)) and len(problem.sample_counts)):
@@ -48,7 +52,12 @@ def _count_steps(work: Any, problem: Any) -> np.ndarray:
             "TorchProblem with an indexed data set; give a number of local steps instead."
         )
     sizes = np.asarray(problem.sample_counts)
-    n_batches = -(-sizes // (problem.batch or sizes))
+    return -(-sizes // (problem.batch or sizes))
+
+
+def _count_steps(work: Any, n_batches: np.ndarray) -> np.ndarray:
+    """Return each worker's local steps per job."""
+    caller = type(work).__name__
     if (most := work.epochs * int(n_batches.max())) > MAX_WORK:
         raise AsgradError(
             f"{caller}: a job may have at most {MAX_WORK} local steps, got {most} for "

@@ -72,8 +72,8 @@ def spell_out(recipe: Recipe) -> str:
     It parses to an equal recipe that also has the same tuning ranges.
     """
     listed: list[Any] = recipe.components
-    if listed[0] is recipe.named:
-        preset = listed[0].build()
+    if recipe.named is not None and listed[0] is recipe.named:
+        preset = recipe.named.build()
         for kind in PART_KINDS:
             part = getattr(recipe, kind)
             own = getattr(preset, kind)
