@@ -5,12 +5,11 @@ from __future__ import annotations
 from contextlib import suppress
 from pathlib import Path
 
-from asgrad._runs.folder import CHECKPOINTS, METADATA
 from asgrad._utils.tables.decisions import Readings
 from asgrad.problems.fingerprint import get_stored_readings
 from asgrad.trace.format_versions import peek_json
 
-_FILES = METADATA, f"{CHECKPOINTS}/step-*/checkpoint.json", f"points/*/*/{METADATA}"
+_FILES = "run.json", "checkpoints/step-*/checkpoint.json", "points/*/*/run.json"
 
 
 def find_readings(folder: Path) -> Readings:
