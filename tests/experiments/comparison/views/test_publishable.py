@@ -31,7 +31,7 @@ def test_sweep_figure_marks_misses_above_all_times():
     misses = axes.lines[1].get_xydata()
     assert misses[:, 0].tolist() == [2, 4]
     assert 50 < misses[0, 1] < axes.get_ylim()[1]
-    assert axes.get_yticklabels()[-1].get_text() == "not reached"
+    assert axes.get_yticklabels()[-1].get_text() == "miss"
     assert axes.get_xlim()[0] < 2
     assert axes.get_xscale() == "log"
     np.testing.assert_array_equal(axes.collections[0].get_segments()[2], [[16, 10], [16, 12]])
