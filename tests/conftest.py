@@ -107,14 +107,12 @@ def error_line() -> Callable[..., str]:
     return error_line
 
 
-@pytest.fixture(scope="module")
-def grid_protocol() -> Iterator[None]:
-    """Make "grid" the default protocol in a file whose tests count the replays of a full grid."""
+@pytest.fixture
+def grid_protocol(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Make "grid" the default protocol, for a test of its rules or one that counts its replays."""
     from asgrad.experiments.comparison.settings import GRID, ComparisonSettings
 
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(ComparisonSettings, "default_protocol", GRID)
-        yield
+    monkeypatch.setattr(ComparisonSettings, "default_protocol", GRID)
 
 
 @pytest.fixture

@@ -1,4 +1,4 @@
-"""Tests of `compare` under the grid protocol: stepsize selection, saving and interruption."""
+"""Tests of `compare`: stepsize selection, saving and interruption."""
 
 from __future__ import annotations
 
@@ -21,8 +21,6 @@ from asgrad.experiments.comparison.horizon import Horizon
 from asgrad.experiments.comparison.lanes import Key
 from asgrad.report.page import make_context
 
-pytestmark = pytest.mark.usefixtures("grid_protocol")
-
 
 @pytest.fixture(scope="module")
 def problem():
@@ -32,9 +30,8 @@ def problem():
     )
 
 
-@pytest.fixture(scope="module")
-def comparison(problem):
-    """A comparison of three methods, one of them with a stepsize rule."""
+def compare_three(problem, protocol):
+    """Return a comparison of three methods, one of them with a stepsize rule."""
     return ag.compare(
         problem,
         ag.times.Normal(),
@@ -43,7 +40,13 @@ def comparison(problem):
         seeds=3,
         until_time=200,
         evaluations=20,
+        protocol=protocol,
     )
+
+
+@pytest.fixture(scope="module")
+def comparison(problem):
+    return compare_three(problem, None)
 
 
 def test_cell_matches_separate_replay(problem, comparison):
@@ -137,8 +140,9 @@ def test_diverged_stepsize_is_marked_and_not_chosen(comparison):
     assert all(line.stepsize in (0.02, 0.2) for line in comparison.lines)
 
 
-def test_grid_is_complete_and_best_median_is_chosen(comparison):
+def test_grid_is_complete_and_best_median_is_chosen(problem):
     """3 methods × 3 stepsizes × 3 seeds."""
+    comparison = compare_three(problem, "grid")
     assert len(comparison.cells) == 27
     frame = pd.DataFrame([vars(cell) for cell in comparison.cells])
     for _, cells in frame.groupby("method"):
@@ -165,7 +169,8 @@ def test_network_is_compared_by_loss(error_line):
     assert "build it with gradient_norm=True" in text
 
 
-def test_default_target_follows_tuned_sync(comparison):
+def test_default_target_follows_tuned_sync(problem):
+    comparison = compare_three(problem, "grid")
     chosen = [c.gradient_norm for c in comparison.cells if c.method == "sync" and c.chosen]
     (panel,) = comparison.scenarios
     assert panel.targets == [1.25 * np.median(chosen)]
@@ -247,6 +252,7 @@ def test_damaged_run_is_rejected(comparison, tmp_path):
         ag.Comparison.load(folder)
 
 
+@pytest.mark.usefixtures("grid_protocol")
 def test_interrupt_keeps_finished_methods(problem, monkeypatch):
     """Ctrl-C arrives when sync has finished and pure has not."""
     real_replay, real_wait = executor.replay, executor.wait
@@ -279,6 +285,7 @@ def test_interrupt_keeps_finished_methods(problem, monkeypatch):
     assert set(comparison.traces) == {("sync", 0)}
 
 
+@pytest.mark.usefixtures("grid_protocol")
 def test_grid_is_extended_at_the_edge(problem):
     """With exact gradients of f = x²/2, each doubling up to γ = 1 helps, and γ = 2 oscillates.
 
@@ -306,6 +313,7 @@ def test_grid_is_extended_at_the_edge(problem):
     assert (line.stepsize, line.edge) == (1.0, "")
 
 
+@pytest.mark.usefixtures("grid_protocol")
 def test_no_improvement_gives_no_target():
     """Starting at the optimum of a noisy problem, every step makes things worse."""
 
@@ -365,6 +373,7 @@ def test_selection_by_time_to_target(problem):
     assert line.times_to_target[0] == (medians[best], column.min(), column.max())
 
 
+@pytest.mark.usefixtures("grid_protocol")
 def test_default_metric_follows_the_problem(problem):
 
     class Dead(type(problem)):
@@ -481,7 +490,7 @@ def test_smoothness_may_be_unknown_but_not_invalid():
             """0."""
             return np.zeros(1)
 
-    comparison = ag.compare(Flat(), ag.times.Linear(), ["pure"], until_time=5, protocol="staged")
+    comparison = ag.compare(Flat(), ag.times.Linear(), ["pure"], until_time=5)
     assert comparison.rankings[0].headline() == "No target was set, because no method improved."
     Flat.smoothness = 0.0
     with pytest.raises(ag.AsgradError, match="pass the stepsizes"):
@@ -492,6 +501,7 @@ def test_smoothness_may_be_unknown_but_not_invalid():
     ("noise", "stepsizes", "sync_stepsize"),
     [(0.0, None, 1.0), (0.5, None, 1.0), (0.5, "theory", None)],
 )
+@pytest.mark.usefixtures("grid_protocol")
 def test_default_grid_is_centered_on_theoretical_stepsize(noise, stepsizes, sync_stepsize):
     """With L = 1 and no noise, the descent lemma gives 1/L for `sync`.
 
@@ -525,6 +535,7 @@ def test_default_grid_is_centered_on_theoretical_stepsize(noise, stepsizes, sync
     assert comparison.results["", "fedasync", 0].stepsizes.max() <= 1.0  # α is a fraction
 
 
+@pytest.mark.usefixtures("grid_protocol")
 def test_grid_is_capped_at_largest_stepsize():
     problem = ag.problems.Quadratic([0.001, 0.002], n_workers=2)
     comparison = ag.compare(
@@ -541,6 +552,7 @@ def test_grid_is_capped_at_largest_stepsize():
     assert grid.max() == 1.0
 
 
+@pytest.mark.usefixtures("grid_protocol")
 def test_half_and_twice_the_best_are_tried():
     """One step of 1 minimizes ‖x‖²/2. With L declared as 2, the best of 4^k/L is 1/2."""
 
@@ -556,6 +568,7 @@ def test_half_and_twice_the_best_are_tried():
     assert tried.size == 10
 
 
+@pytest.mark.usefixtures("grid_protocol")
 def test_theory_grid_estimates_unknown_smoothness():
     """The true L is 1."""
 
@@ -628,6 +641,7 @@ def test_cost_estimate_excludes_scheduler_wait(problem, monkeypatch):
     assert comparison.complete
 
 
+@pytest.mark.usefixtures("grid_protocol")
 def test_slow_external_gradients_are_rejected_early(monkeypatch, error_line):
     """Each gradient blocks for a minute. Two workers deliver 10 in 5 s, and 1000 in 500 s."""
     settings, clock = [], time.perf_counter
@@ -683,6 +697,7 @@ def test_numpy_scalars_can_be_saved(problem, tmp_path):
     assert ag.Comparison.load(tmp_path / "run").horizon == Horizon(5, 9.0, 2)
 
 
+@pytest.mark.usefixtures("grid_protocol")
 def test_interrupt_during_extension_keeps_common_stepsizes(problem, monkeypatch):
     """One seed has the new stepsize cached, and the other does not."""
     settings = {"stepsizes": [0.01], "until_time": 50, "threads": 1}
@@ -703,6 +718,7 @@ def test_interrupt_during_extension_keeps_common_stepsizes(problem, monkeypatch)
     assert saved == [[0.005, 0.01]] * 2  # the grid was also extended downward
 
 
+@pytest.mark.usefixtures("grid_protocol")
 def test_interrupt_omits_scenario_without_results(problem, monkeypatch):
     settings = {"stepsizes": [0.01], "until_time": 50, "seeds": 1, "target": 1e-3}
     before = ag.compare({"first": problem}, "linear", ["sync"], **settings)

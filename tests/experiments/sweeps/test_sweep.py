@@ -17,7 +17,7 @@ from asgrad.experiments.sweeps import planning
 from asgrad.experiments.sweeps.config import SweepConfig
 from asgrad.report.export import export_run
 
-pytestmark = pytest.mark.usefixtures("grid_protocol", "no_figures")
+pytestmark = pytest.mark.usefixtures("no_figures")
 SUSTAINED = "sustained_time_to_target"
 OPTIONS = {"until_time": 60, "seeds": 1, "evaluations": 20}
 
@@ -37,14 +37,15 @@ def cells(result):
 
 @pytest.fixture
 def computed(monkeypatch):
-    """Record the workers, method, seed and stepsize of every replayed lane."""
-    real, lanes = executor.replay, []
+    """Record the workers, the key and the stepsize of every replayed lane."""
+    real = executor.replay_chunk
+    lanes = []
 
-    def replay(trace, problem, stepsizes, *, seeds, **options):
-        lanes.extend((trace.n_workers, trace.header.method, seeds, float(s)) for s in stepsizes)
-        return real(trace, problem, stepsizes, seeds=seeds, **options)
+    def replay_chunk(chunk, *arguments):
+        lanes.extend((chunk.trace.n_workers, chunk.key, float(s)) for s in chunk.stepsizes)
+        return real(chunk, *arguments)
 
-    monkeypatch.setattr(executor, "replay", replay)
+    monkeypatch.setattr(executor, "replay_chunk", replay_chunk)
     return lanes
 
 
@@ -61,6 +62,7 @@ def test_points_are_comparisons_for_the_easiest_default_target(computed):
     assert set(result.table()["target"]) == {result.target}
 
 
+@pytest.mark.usefixtures("grid_protocol")
 def test_time_to_target_matches_gradient_descent():
     """Noiseless synchronous SGD is gradient descent, with one step per n seconds."""
     exact = problem(1, 0.0)
@@ -80,6 +82,7 @@ def test_metric_is_tuned_for_its_final_value_unless_a_target_is_given(target, be
     assert {point.comparison.rule.metric_name for point in result.points} == {"loss"}
 
 
+@pytest.mark.usefixtures("grid_protocol")  # its default target lies within the noise
 def test_times_are_sustained_when_tuning_for_a_final_value():
     """With γ = 1/L, every model is pure noise, so the curves cross the target again and again."""
     build = partial(ag.problems.Quadratic, np.ones(2), noise=0.01)
@@ -133,8 +136,8 @@ def test_size_is_stated_before_the_first_replay(monkeypatch, capsys):
         sweep(progress=True, seeds=3, stepsizes=[0.1, 0.2])
     assert capsys.readouterr().err.splitlines() == [
         "sweep: 2 points (2 values of workers)",
-        "each point: 1 scenario × 2 methods × 3 seeds × 2 stepsizes; 24 runs in all, before grid "
-        "refinement",
+        "each point: 1 scenario × 2 methods × 3 seeds × 2 stepsizes; 24 runs in all, besides "
+        "tuning",
     ]
 
 
@@ -156,6 +159,7 @@ def test_extension_reuses_results_and_keeps_the_target(tmp_path, computed):
 
 
 @pytest.mark.parametrize("n_saved", [1, 5, 8])
+@pytest.mark.usefixtures("grid_protocol")
 def test_interrupted_sweep_resumes_without_recomputing(tmp_path, monkeypatch, computed, n_saved):
     options, saved = {"workers": (2, 3, 4), "stepsizes": [0.1, 0.5], "threads": 1}, []
     expected, real = sweep(**options), comparison_writer.write_piece
@@ -312,8 +316,7 @@ def test_invalid_argument_is_rejected_before_any_work(
 
 
 @pytest.mark.parametrize(("other", "seeds"), [("held-out", 12), ("staged", None)])
-def test_varied_protocols_share_their_seeds_unless_one_adds_some(monkeypatch, other, seeds):
-    monkeypatch.setattr(planning.ComparisonSettings, "default_protocol", "staged")
+def test_varied_protocols_share_their_seeds_unless_one_adds_some(other, seeds):
     assert SweepConfig.read(None, {}, {"protocol": ["grid", other]}).fixed.get("seeds") == seeds
 
 

@@ -1,7 +1,8 @@
 """The difference between the final values of two methods, with its interval and its verdict.
 
-A final value has no natural unit for a minimum gap. Instead, the better method must also beat the
-other at the stepsizes next to the other's tuned one, so that luck in tuning names no winner.
+A final value has no natural unit for a minimum gap. So that luck in tuning names no winner, the
+better method must instead beat the other at the stepsizes next to the other's tuned one too, and
+stay ahead with a slightly shorter budget.
 """
 
 from __future__ import annotations
@@ -48,6 +49,12 @@ class Difference:
     is_settled: bool = field(default=True, repr=False)
     unchecked: str | None = field(default=None, repr=False)
 
+    @property
+    def is_luck(self) -> bool:
+        """Whether the seeds separate the chosen settings, but other tuning could close the gap."""
+        low, high = self.interval or (0.0, 0.0)
+        return self.verdict == UNCLEAR and not low <= 0 <= high
+
     @classmethod
     def between(cls, method: Outcome, other: Outcome, metric: str) -> Difference:
         """Return the difference in `metric` at the stage that settles the pair, or the last."""
@@ -72,18 +79,24 @@ class Difference:
         if low <= 0 <= high:
             return replace(unclear, is_settled=low == high)
         ahead, behind = (method, other) if lead.low > 0 else (other, method)
-        neighbors = behind.neighbor_finals if is_tested_in_stages(behind, metric) else None
-        if any(len(finals) < stage.n_seeds for finals in neighbors or ()):
+        clear = replace(unclear, verdict=BETTER if ahead is method else WORSE, is_settled=True)
+        if not (is_tested_in_stages(behind, metric) and behind.neighbors and ahead.early_finals):
+            return clear
+        rivals = [behind.all_finals(metric), *(runs.finals for runs in behind.neighbors)]
+        if any(len(finals) < stage.n_seeds for finals in rivals):
             return replace(unclear, unchecked=behind.method)
-        leads = [_measure_lead(ahead.all_finals(metric), f, sign, stage) for f in neighbors or ()]
-        if all(each.interval and each.interval[0] > 0 for each in leads):
-            return replace(unclear, verdict=BETTER if ahead is method else WORSE, is_settled=True)
-        return replace(unclear, is_settled=any(each.low <= 0 for each in leads))
+        leads = [_measure_lead(ahead.all_finals(metric), finals, sign, stage) for finals in rivals]
+        early = [_measure_lead(ahead.early_finals, finals, sign, stage) for finals in rivals]
+        is_significant = all(each.interval and each.interval[0] > 0 for each in leads)
+        if is_significant and all(each.low > 0 for each in early):
+            return clear
+        is_refuted = any(each.interval and each.interval[1] <= 0 for each in (*leads, *early))
+        return replace(unclear, is_settled=is_refuted)
 
 
 def is_tested_in_stages(outcome: Outcome, metric: str) -> bool:
     """Return True if the method was tuned for the final `metric`, and the stages test that."""
-    return outcome.neighbor_finals is not None and metric == outcome.measure.name
+    return outcome.early_finals is not None and metric == outcome.measure.name
 
 
 def _measure_lead(

@@ -47,7 +47,7 @@ def measure_early_time(
 ) -> float:
     """Return the time at which `curve`, a lane of `start`, meets a `target` that holds after it."""
     if sustained:
-        curve = sustained_curve(np.append(curve, [target] * 3))[: curve.size]
+        curve = sustained_curve(np.append(curve, [-math.inf] * 3))[: curve.size]
     hit = first_crossing(curve, target)
     if hit is None:
         return float(start.times[-1])

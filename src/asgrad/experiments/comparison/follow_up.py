@@ -32,6 +32,8 @@ class Stage(NamedTuple):
 
 STAGES = (Stage(12, 0.01), Stage(24, 0.025), Stage(48, 0.03))
 """Taken in turn, these tests reject a true median with a probability of 4.8%."""
+MIN_GAP = 1.15
+"""The least speed-up that counts, because smaller ones are mostly the luck of tuning."""
 STALLS, TOO_SLOW = "stalls", "too slow"
 EXTENSION = 4
 """How many budgets the runs last that explain a miss."""
@@ -50,6 +52,13 @@ class ChosenRuns(NamedTuple):
     neighbors: Sequence[float] = ()
 
 
+class NeighborRuns(NamedTuple):
+    """A method's results at a stepsize next to the chosen one, on the seeds that ran at it."""
+
+    times: list[float]
+    finals: list[float]
+
+
 class Findings(NamedTuple):
     """The fields of a method's `Outcome` that a `FollowUp` supplies."""
 
@@ -59,7 +68,8 @@ class Findings(NamedTuple):
     miss: str | None
     extended_final: float
     further_finals: dict[str, list[float]]
-    neighbor_finals: list[list[float]] | None
+    early_finals: list[float] | None
+    neighbors: list[NeighborRuns]
 
 
 @dataclass(frozen=True, eq=False, repr=False)
@@ -102,16 +112,12 @@ class FollowUp:
             further = self._get_further(scenario, chosen)
             results = [*chosen.results, *further]
             keys = [Key(scenario, chosen.recipe, int(result.seeds[0])) for result in results]
-            times = [
-                rule.time_to_target(result, 0, target, start=find_start(self.results, key))
-                for result, key in zip(results, keys, strict=True)
-            ]
+            times = self._list_times(results, keys, rule, target)
             extended = self._get_extended(scenario, chosen, rule, horizon)
             extended_cost = _median_final_cost(extended, rule) if extended else math.nan
             is_explained = math.isinf(np.median(times)) and bool(extended)
             is_explained &= math.isfinite(_median_final_cost(chosen.results, rule))  # not diverged
             tested = further if self.tests_finals else []
-            neighbors = [self._get_finals(keys, stepsize, rule) for stepsize in chosen.neighbors]
             findings[method] = Findings(
                 same_as=None,
                 further_times=times[len(chosen.results) :],
@@ -121,14 +127,29 @@ class FollowUp:
                 else None,
                 extended_final=rule.metric.sign * extended_cost,
                 further_finals={name: _list_finals(tested, name, rule) for name in METRICS},
-                neighbor_finals=neighbors if self.tests_finals else None,
+                early_finals=_list_early_finals(results, rule, horizon)
+                if self.tests_finals
+                else None,
+                neighbors=[self._get_neighbor(keys, s, rule, target) for s in chosen.neighbors],
             )
         return findings
 
-    def _get_finals(self, keys: Sequence[Key], stepsize: float, rule: SelectionRule) -> list[float]:
-        """Return the final values at `stepsize`, up to the first of `keys` that has no such run."""
-        runs = takewhile(bool, (self._get_lane(key, stepsize) for key in keys))
-        return _list_finals([run for run in runs if run], rule.metric_name, rule)
+    def _list_times(
+        self, results: Sequence[Result], keys: Sequence[Key], rule: SelectionRule, target: float
+    ) -> list[float]:
+        return [
+            rule.time_to_target(result, 0, target, start=find_start(self.results, key))
+            for result, key in zip(results, keys, strict=False)
+        ]
+
+    def _get_neighbor(
+        self, keys: Sequence[Key], stepsize: float, rule: SelectionRule, target: float
+    ) -> NeighborRuns:
+        """Return the results at `stepsize`, up to the first of `keys` that has no such run."""
+        lanes = takewhile(bool, (self._get_lane(key, stepsize) for key in keys))
+        runs = [run for run in lanes if run]
+        times = self._list_times(runs, keys, rule, target)
+        return NeighborRuns(times, _list_finals(runs, rule.metric_name, rule))
 
     def _get_lane(self, key: Key, stepsize: float) -> Result | None:
         """Return the run of `key` at `stepsize`, if it was computed."""
@@ -216,6 +237,21 @@ def _measure_late_gain(results: Sequence[Result], rule: SelectionRule, horizon: 
 
 def _list_finals(results: Sequence[Result], metric: str, rule: SelectionRule) -> list[float]:
     return [float(window_median(getattr(result, metric), rule.window)[0]) for result in results]
+
+
+def _list_early_finals(
+    results: Sequence[Result], rule: SelectionRule, horizon: Horizon
+) -> list[float]:
+    """Return the final values that the runs would have if they were `MIN_GAP` times slower."""
+    share = 1 - horizon.evaluation_share(1 - 1 / MIN_GAP)
+    finals = []
+    for result in results:
+        curve = getattr(result, rule.metric_name)[:, 0]
+        positions = np.arange(curve.size)
+        slowed = np.interp(share * positions, positions, curve)
+        # Before the second evaluation, the interpolation would mostly reflect the initial model.
+        finals.append(float(window_median(slowed if curve.size > 2 else curve, rule.window)))
+    return finals
 
 
 def _median_final_cost(results: Sequence[Result], rule: SelectionRule) -> float:

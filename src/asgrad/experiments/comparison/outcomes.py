@@ -12,7 +12,7 @@ import numpy as np
 
 from asgrad.engine.replay import Result
 from asgrad.engine.replay.metrics import METRICS, Metric
-from asgrad.experiments.comparison.follow_up import ChosenRuns, Stage
+from asgrad.experiments.comparison.follow_up import ChosenRuns, NeighborRuns, Stage
 from asgrad.experiments.comparison.horizon import EVEN, Horizon
 from asgrad.experiments.comparison.lanes import Key, take_lanes
 from asgrad.experiments.comparison.records import Cell, ComparisonLike, Scenario, median_final
@@ -69,10 +69,10 @@ class Outcome:
     """The spacing of the evaluations."""
     further_finals: Mapping[str, list[float]] = field(default_factory=dict)
     """By metric, the final values on the seeds of later stages, if those test final values."""
-    neighbor_finals: list[list[float]] | None = None
-    """For each stepsize next to the chosen one, the final values of `measure` on the seeds that ran
-    at it. None unless the stages test final values.
-    """
+    early_finals: list[float] | None = None
+    """Each seed's final `measure` after 1/1.15 of the budget, if the stages test final values."""
+    neighbors: Sequence[NeighborRuns] = ()
+    """The results at the stepsizes next to the chosen one, which a method that is behind gets."""
     untuned: Sequence[str] = ()
     """The main parameters that kept their defaults, such as "local_steps=10"."""
     is_baseline: bool = False

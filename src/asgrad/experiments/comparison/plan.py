@@ -20,6 +20,7 @@ from asgrad.experiments.comparison._client_recipes import (
     as_given,
     as_ordinary,
 )
+from asgrad.experiments.comparison._parameters import ParameterSpace
 from asgrad.experiments.comparison.executor import N_TUNING_SAMPLES, draw_problem
 from asgrad.experiments.comparison.follow_up import STAGES, Stage
 from asgrad.experiments.comparison.horizon import Horizon
@@ -29,7 +30,6 @@ from asgrad.experiments.comparison.records import Scenario
 from asgrad.experiments.comparison.selection import SelectionRule
 from asgrad.experiments.comparison.settings import TuningProtocol
 from asgrad.experiments.comparison.speedup import MIN_SEEDS
-from asgrad.experiments.comparison._parameters import ParameterSpace
 from asgrad.gossip import Gossip
 from asgrad.methods import Pure
 from asgrad.optimizers import Adam, AMSGrad

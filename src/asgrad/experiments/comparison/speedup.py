@@ -15,14 +15,15 @@ import numpy as np
 from asgrad._display.formatting import format_speedup
 from asgrad._utils.encoding import printable
 from asgrad.experiments._statistics import LEVEL, MedianBounds, bound_median, bound_speedups
-from asgrad.experiments.comparison.follow_up import Stage
+from asgrad.experiments.comparison.follow_up import MIN_GAP, Stage
 from asgrad.experiments.comparison.outcomes import Outcome
 
 FASTER, SLOWER, UNCLEAR = "faster", "slower", "no clear difference"
 AT_LEAST, AT_MOST = "at least", "at most"
 MIN_SEEDS = 6
 """The fewest seeds that give an interval of 95%: their whole range covers 1 − 2/2⁶."""
-_MIN_GAP = 1.15  # smaller speed-ups are mostly the luck of tuning
+_GRID_STEP = 2**0.5  # of the finest tuning; its position can cause speed-ups up to this
+_NEIGHBOR_GAP = 2**0.125  # any stepsize is this close to the chosen one or to a neighbor
 _EQUAL = 1.25  # two methods are equal if the interval lies between this and its reciprocal
 
 
@@ -45,6 +46,10 @@ class Speedup:
         The number of seeds on which the pair was judged.
     min_gap : float
         The factor that `value` must exceed for the verdict "faster".
+    is_luck : bool
+        Whether the slower method catches up at a stepsize next to its chosen one.
+    unchecked : str or None
+        The slower method of a close pair, if it has not run at those stepsizes.
     """
 
     value: float
@@ -53,6 +58,8 @@ class Speedup:
     equal_within: float | None = None
     n_seeds: int = field(default=0, compare=False)
     min_gap: float = field(default=1.0, repr=False)
+    is_luck: bool = field(default=False, repr=False)
+    unchecked: str | None = field(default=None, repr=False, compare=False)
 
     @classmethod
     def between(cls, method: Outcome, other: Outcome) -> Speedup:
@@ -64,7 +71,7 @@ class Speedup:
         if not method.stages:
             return cls._from_median(bound_median(*_bound_with_ties(method, other)), method.n_seeds)
         n_common = min(method.n_seeds, other.n_seeds)
-        if method.neighbor_finals is not None:  # the stages served the final values
+        if method.early_finals is not None:  # the stages served the final values
             return cls._at_stage(method, other, Stage(n_common, LEVEL))
         for stage in (stage for stage in method.stages if stage.n_seeds <= n_common):
             speedup = cls._at_stage(method, other, stage)
@@ -86,7 +93,9 @@ class Speedup:
             median = bound_median(lows, highs, stage.level)
         if median.interval is None and n_seeds >= MIN_SEEDS:
             median = median._replace(interval=(0.0, math.inf))
-        speedup = replace(cls._from_median(median, n_seeds), min_gap=_MIN_GAP)
+        speedup = replace(cls._from_median(median, n_seeds), min_gap=MIN_GAP)
+        if speedup.verdict in (FASTER, SLOWER) and 1 / _GRID_STEP < speedup.value < _GRID_STEP:
+            speedup = speedup._check_neighbors(method, other)
         low, high = median.interval or (0.0, math.inf)
         # Before the first evaluation, interpolation gives any two methods nearly the same time.
         n_evaluations = max(method.evaluations_to_target, other.evaluations_to_target)
@@ -94,6 +103,16 @@ class Speedup:
         if speedup.verdict == UNCLEAR and low >= 1 / _EQUAL and high <= _EQUAL and is_resolved:
             return replace(speedup, equal_within=max(high, 1 / low) - 1)
         return speedup
+
+    def _check_neighbors(self, method: Outcome, other: Outcome) -> Speedup:
+        """Return this speed-up with what the slower method achieves at neighboring stepsizes."""
+        ahead, behind = (method, other) if self.value > 1 else (other, method)
+        if any(len(runs.times) < self.n_seeds for runs in behind.neighbors):
+            return replace(self, unchecked=behind.method)
+        needed = _NEIGHBOR_GAP * np.array(ahead.all_times[: self.n_seeds])
+        rivals = [np.array(runs.times[: self.n_seeds]) for runs in behind.neighbors]
+        is_luck = any((times < needed).sum() > (times > needed).sum() for times in rivals)
+        return replace(self, is_luck=is_luck)
 
     @classmethod
     def _from_median(cls, median: MedianBounds, n_seeds: int) -> Speedup:
@@ -112,6 +131,8 @@ class Speedup:
         """One of "faster", "slower" and "no clear difference"; None with fewer than six seeds."""
         if self.interval is None:
             return None
+        if self.is_luck:
+            return UNCLEAR
         if self.interval[0] > 1 and self.value > self.min_gap:
             return FASTER
         return SLOWER if self.interval[1] < 1 and self.value < 1 / self.min_gap else UNCLEAR
@@ -119,7 +140,8 @@ class Speedup:
     @property
     def is_settled(self) -> bool:
         """Whether more seeds are needless: one method is faster, they are equal, or both missed."""
-        return self.verdict != UNCLEAR or self.equal_within is not None or math.isnan(self.value)
+        is_equal = self.is_luck or self.equal_within is not None
+        return self.verdict != UNCLEAR or is_equal or math.isnan(self.value)
 
     @property
     def brief(self) -> str:

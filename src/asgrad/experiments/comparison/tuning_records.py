@@ -54,7 +54,7 @@ class TunedSettings:
     untuned: list[str] = field(default_factory=list)
     """The main parameters that kept their defaults, such as "local_steps=10"."""
     neighbors: list[float] = field(default_factory=list)
-    """The stepsizes at which the method must also lose, to lose by its final value."""
+    """The stepsizes next to the chosen one, at which a winner must also beat the method."""
 
     def apply(self, recipe: Recipe) -> Recipe:
         """Return `recipe`, the method as it was given, with the tuned parameters."""

@@ -22,10 +22,11 @@ from asgrad.experiments.comparison._label_lookup import resolve_label
 from asgrad.experiments.comparison.follow_up import STALLS
 from asgrad.experiments.comparison.outcomes import Outcome
 from asgrad.experiments.comparison.selection import BASELINE, TIME_METRICS
-from asgrad.experiments.comparison.speedup import FASTER, MIN_SEEDS, UNCLEAR, Speedup
+from asgrad.experiments.comparison.speedup import FASTER, MIN_SEEDS, Speedup
 
 Name = Callable[[str], str]
 """A function that returns the display name of a method."""
+_LUCK = "the gap is within the luck of tuning"
 _SAME_SEEDS = (
     "These seeds also chose the stepsizes and share one data partition, so other seeds may "
     "disagree."
@@ -135,8 +136,11 @@ class Ranking:
 
     def find_unchecked(self) -> dict[str, int]:
         """Return the number of seeds on which each method must run at its neighboring stepsizes."""
-        gaps = [_judge(*pair, self.criterion) for pair in self._list_pairs()]
-        return {g.unchecked: g.n_seeds for g in gaps if isinstance(g, Difference) and g.unchecked}
+        pairs = self._list_pairs()
+        if self.criterion in TIME_METRICS:  # the minimum gap suffices where no winner is named
+            pairs = [pair for pair in pairs if pair[1] is self._first]
+        gaps = [_judge(*pair, self.criterion) for pair in pairs]
+        return {gap.unchecked: gap.n_seeds for gap in gaps if gap.unchecked}
 
     def _list_pairs(self) -> list[tuple[Outcome, Outcome]]:
         """Return the pairs that are judged: each method with the leader and with the baseline."""
@@ -226,8 +230,8 @@ class Ranking:
         if self.winner:
             return f"{name(self.winner)} has the best {final} ({seeds})."
         names = _join([name(outcome.method) for outcome in (leader, *others)], "or")
-        if all(gap.verdict == UNCLEAR and np.prod(np.sign(gap.interval or 0)) > 0 for gap in gaps):
-            return f"Best {final}: {names}; the gap is within the luck of tuning."
+        if all(gap.is_luck for gap in gaps):
+            return f"Best {final}: {names}; {_LUCK}."
         return f"Best {final}: {names}; {seeds} do not separate them."
 
     def _describe_tie(self, name: Name) -> str:
@@ -244,6 +248,8 @@ class Ranking:
         if len(gaps) == len(speedups):
             percent = max(math.ceil(100 * max(gaps) - 1e-9), 1)
             return f"Fastest: {_join(names, 'and')}, equal within {percent}%."
+        if all(speedup.is_luck or speedup.equal_within is not None for speedup in speedups):
+            return f"Fastest: {_join(names, 'or')}; {_LUCK}."
         seeds = pluralize(max(speedup.n_seeds for speedup in speedups), "seed")
         return f"Fastest: {_join(names, 'or')}; {seeds} do not separate them."
 

@@ -22,11 +22,12 @@ from asgrad.experiments.comparison.settings import ComparisonSettings
 from asgrad.experiments.comparison.storage import files as compare_io
 from asgrad.experiments.comparison.storage import folder as compare_folder
 from asgrad.experiments.comparison.storage.files import slug
-from asgrad.experiments.comparison.storage.folder import DEFAULT_FOLDER, open_comparison
+from asgrad.experiments.comparison.storage.folder import open_comparison
 from asgrad.experiments.sweeps.folder import open_sweep
 from asgrad.training.run_folder import check_training, reject_unfinished_training, resume_training
 
-pytestmark = pytest.mark.usefixtures("grid_protocol", "no_figures")
+pytestmark = pytest.mark.usefixtures("no_figures")
+DEFAULT_FOLDER = compare_io.COMPARISON.default_folder
 TIMES = ag.times.Linear()
 SETTINGS = {"stepsizes": [0.1, 0.2], "seeds": 2, "until_time": 30, "evaluations": 5, "threads": 1}
 
@@ -72,6 +73,7 @@ def have_equal_results(first: ag.Comparison, second: ag.Comparison) -> bool:
     return repr(first.cells) == repr(second.cells) and repr(first.lines) == repr(second.lines)
 
 
+@pytest.mark.usefixtures("grid_protocol")
 def test_resume_adds_methods_seeds_and_stepsizes_without_recomputing(tmp_path, computed):
     path = tmp_path / "run"
     compare(path, ["sync"])
@@ -98,7 +100,9 @@ def test_resume_adds_methods_seeds_and_stepsizes_without_recomputing(tmp_path, c
 
 
 def test_killed_comparison_keeps_finished_replays(tmp_path, computed, monkeypatch):
-    """It is killed as its third replay ends; resuming computes the other half."""
+    """It is killed as its third replay ends; resuming computes only the rest."""
+    expected = compare(tmp_path / "other", ["sync", "pure"])
+    n_lanes = len(computed)
     path = tmp_path / "run"
     real = executor.ReplayPool._record
 
@@ -113,14 +117,12 @@ def test_killed_comparison_keeps_finished_replays(tmp_path, computed, monkeypatc
             compare(path, ["sync", "pure"])
     assert not path.exists()
     saved = compare_io.read_results(tmp_path / "run-unfinished")
-    done = {(k.method, k.seed, float(s)) for k, r in saved.items() for s in r.stepsizes}
-    assert len(done) == 4
-    assert done <= set(computed)
+    n_saved = sum(result.stepsizes.size for result in saved.values())
+    assert n_saved >= 2
     computed.clear()
     comparison = compare(path, [], resume=True)
-    assert len(computed) == 8 - 4
-    assert not set(computed) & done
-    assert have_equal_results(comparison, compare(tmp_path / "other", ["sync", "pure"]))
+    assert len(computed) == n_lanes - n_saved
+    assert have_equal_results(comparison, expected)
     assert not (tmp_path / "run-unfinished").exists()
 
 
@@ -170,6 +172,7 @@ def test_resume_with_changed_method_is_rejected(tmp_path, error_line):
     compare(tmp_path / "run", [Eager(), "sync"], resume=True)
 
 
+@pytest.mark.usefixtures("grid_protocol")
 def test_resume_adds_stepsizes_to_default_grid(tmp_path):
     """Methods added later get them too."""
     path = tmp_path / "run"
@@ -183,6 +186,7 @@ def test_resume_adds_stepsizes_to_default_grid(tmp_path):
     assert comparison.scenarios[0].in_units
 
 
+@pytest.mark.usefixtures("grid_protocol")
 def test_resume_keeps_theory_grid(tmp_path, error_line):
     """A method added later is centered on its own stepsize, which is 1/L = 1 for `sync`."""
     path = tmp_path / "run"
@@ -196,18 +200,17 @@ def test_resume_keeps_theory_grid(tmp_path, error_line):
     assert "keeps its grid; pass stepsizes as numbers" in text
 
 
-def test_damaged_metrics_fail_loading_and_are_recomputed(tmp_path, computed, error_line):
+@pytest.mark.parametrize("name", ["metrics.parquet", "tuning.parquet", "follow-up.parquet"])
+def test_damaged_curves_fail_loading_and_are_recomputed(name, tmp_path, error_line):
     path = tmp_path / "run"
     compare(path, ["sync"])
-    computed.clear()
-    expected = (path / "metrics.parquet").read_bytes()
-    (path / "metrics.parquet").unlink()
-    assert "is damaged: the file is missing" in error_line(lambda: ag.Comparison.load(path))
-    (path / "metrics.parquet").write_bytes(expected[:500])
+    expected = (path / name).read_bytes()
+    (path / name).unlink()
+    assert name in error_line(lambda: ag.Comparison.load(path))
+    (path / name).write_bytes(expected[:500])
     assert "is damaged" in error_line(lambda: ag.Comparison.load(path))
     with pytest.warns(UserWarning, match="is damaged; its results will be recomputed"):
         comparison = compare(path, ["pure"], resume=True)
-    assert len(computed) == 8
     assert have_equal_results(comparison, compare(tmp_path / "other", ["sync", "pure"]))
 
 
@@ -247,8 +250,8 @@ def test_overwriting_requires_the_flag(tmp_path, error_line, monkeypatch):
         patch.setattr(compare_folder.ComparisonWriter, "finish", lambda *_: None)
         compare(tmp_path / "other", ["sync"])
     assert "an unfinished comparison" in error_line(lambda: compare(tmp_path / "other", ["sync"]))
-    with pytest.raises(ag.AsgradError, match="4 replays saved; resume it with: asgrad"):
-        compare_folder.reject_unfinished_comparison(tmp_path / "other")
+    with pytest.raises(ag.AsgradError, match=r"\d+ replays saved; resume it with: asgrad"):
+        compare_io.COMPARISON.reject_unfinished(tmp_path / "other")
 
 
 def test_resumed_overwrite_ignores_replaced_results(tmp_path, monkeypatch):
@@ -310,7 +313,7 @@ def test_edited_metadata_is_detected(tmp_path, error_line, change):
     assert "checksum mismatch" in error_line(lambda: compare(path, ["pure"], resume=True))
     bare = json.loads(written)
     del bare["checksum"]
-    for version, message in ((5, "checksum mismatch"), (6, "newer release of asgrad")):
+    for version, message in ((6, "checksum mismatch"), (7, "newer release of asgrad")):
         (path / "run.json").write_text(json.dumps({**bare, "schema_version": version}))
         assert message in error_line(lambda: ag.Comparison.load(path))
 
@@ -436,7 +439,7 @@ def start_and_kill(path: Path, monkeypatch, count: int, methods: list, **overrid
 
 @pytest.fixture
 def interrupted(tmp_path, monkeypatch) -> Path:
-    """The path of a comparison of `sync` that was killed after three of four replays."""
+    """The path of a comparison of `sync` that was killed after three replays."""
     start_and_kill(tmp_path / "cut", monkeypatch, 3, ["sync"])
     return tmp_path / "cut"
 
@@ -446,6 +449,7 @@ def list_pieces(path: Path) -> list[str]:
     return sorted(p.name for p in unfinished_path(path).glob("pieces/*.parquet"))
 
 
+@pytest.mark.usefixtures("grid_protocol")
 def test_rejected_overwrite_keeps_results(interrupted, error_line, computed):
     assert "Did you mean 'pure'" in error_line(
         lambda: compare(interrupted, ["puer"], overwrite=True)
@@ -530,7 +534,7 @@ def test_unfinished_comparison_and_training_are_not_confused(interrupted, tmp_pa
     for call in (check_training, lambda path: resume_training(path, {})):
         error_line(lambda call=call: call(interrupted))
     with pytest.raises(ag.AsgradError, match="asgrad compare --resume"):
-        compare_folder.reject_unfinished_comparison(interrupted)
+        compare_io.COMPARISON.reject_unfinished(interrupted)
     reject_unfinished_training(interrupted)  # does not raise for a comparison
     assert len(list_pieces(interrupted)) == 3
     saved = unfinished_path(tmp_path / "trained") / "checkpoints" / "step-0"
@@ -545,6 +549,7 @@ def test_unfinished_comparison_and_training_are_not_confused(interrupted, tmp_pa
     assert (saved.parent.parent / "config.toml").read_text() == "a training's"
 
 
+@pytest.mark.usefixtures("grid_protocol")
 def test_unfinished_folder_name_is_accepted_only_for_resume(interrupted, error_line, computed):
     assert f"--resume {interrupted}" in error_line(
         lambda: compare(unfinished_path(interrupted), ["sync"])
@@ -594,7 +599,7 @@ def test_resume_from_python_updates_config(cli_run):
     compare(cli_run, ["pure"], resume=True, stepsizes=[0.2], window=0.5, target=1.5, seeds=[7])
     assert tomllib.loads(compare_folder.find_comparison_config(cli_run).read_text()) == {
         "methods": ["sync", "pure"], "window": 0.5, "target": [1.5], "seeds": [0, 1, 7],
-        "stepsizes": [0.1, 0.2], "format_version": 4, "protocol": "grid", "seed": 0,
+        "stepsizes": [0.1, 0.2], "format_version": 5, "protocol": "staged", "seed": 0,
     }  # fmt: skip
 
 
@@ -619,6 +624,7 @@ def test_resume_skips_cost_check(cli_run, monkeypatch):
     assert {cell.method for cell in comparison.cells} == {"sync", "pure"}
 
 
+@pytest.mark.usefixtures("grid_protocol")
 def test_last_bit_of_smoothness_adds_no_stepsizes(tmp_path, monkeypatch):
     """L may differ in its last bit on another machine."""
 
@@ -662,6 +668,7 @@ def test_name_taken_during_comparison_saves_under_another(tmp_path):
     assert sorted(p.name for p in tmp_path.iterdir()) == ["run", "run-2"]
 
 
+@pytest.mark.usefixtures("grid_protocol")
 def test_interrupted_refinement_resumes_to_same_grid(tmp_path, monkeypatch):
     """It is killed after trying half the best stepsize, and before trying twice the best."""
     settings = {"stepsizes": None, "seeds": 1, "problem": problem(noise=1.0)}

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import math
 from collections import Counter
 
 import numpy as np
@@ -106,20 +105,20 @@ def test_auto_target_ranks_the_time_for_any_metric(error_line):
     assert "a list of numbers or 'auto', got 'best'" in error_line(lambda: compare(target="best"))
 
 
-def test_fourth_round_keeps_the_best_of_three_stepsizes():
+def test_fourth_round_keeps_the_best_of_its_finer_stepsizes():
     comparison = compare(["pure"], target=0.2, seeds=1)
     earlier = compare(["pure"], target=0.2, seeds=1, stepsizes=[0.1, 0.2])
     assert max(trial.round for trial in earlier.tuning.trials) == 3
     trials = [trial for trial in comparison.tuning.trials if trial.round == 4]
-    low, middle, high = (trial.stepsize for trial in trials)
-    assert [middle / low, high / middle] == pytest.approx([math.sqrt(2)] * 2)
+    assert len(trials) >= 3
+    assert np.diff(np.log2([trial.stepsize for trial in trials])) == pytest.approx(0.5)
     assert comparison.lines[0].stepsize == min(trials, key=lambda trial: trial.time).stepsize
 
 
-def test_clone_names_the_method_that_is_listed_first(computed):
+def test_clone_names_the_plainest_method(computed):
     (ranking,) = compare(["m-sync:m=4", "sync", "pure"], stepsizes=[0.3], target=0.3).rankings
     assert {m: o.same_as for m, o in ranking.outcomes.items() if o.same_as} == {
-        "sync": "m-sync:m=4"
+        "m-sync:m=4": "sync"
     }
     assert ranking.speedup("m-sync:m=4").equal_within == 0
     assert max(seed for recipe, seed in computed if seed < 1000) == 11
@@ -199,8 +198,8 @@ def test_shortened_quadratic_horizon_keeps_the_evaluation_times():
     assert shortened == Horizon(None, 100.0, 10, "quadratic")
 
 
-def test_early_crossing_names_the_spacing():
-    options = {"target": 0.5, "until_time": 600, "seeds": 6}
+def test_early_crossing_names_the_spacing_under_the_rules_of_0_3():
+    options = {"protocol": "staged-0.3", "target": 0.5, "until_time": 600, "seeds": 6}
     assert "--spacing quadratic" in compare(**options).rankings[0].notes()[-1]
     assert not compare(**options, spacing="quadratic", evaluations=60).rankings[0].notes()
     coarse = compare(**options, spacing="quadratic", evaluations=6).rankings[0]
@@ -252,7 +251,7 @@ def test_only_tuning_runs_evaluate_a_subsample():
     comparison = compare(["sync"], problem, "fixed", until_time=8, evaluations=4, seeds=2)
     starts = {key: result.loss[0, 0] for key, result in comparison.tuning.results.items()}
     is_exact = {key: start == pytest.approx(problem.loss(x0)) for key, start in starts.items()}
-    assert all(exact != key.method.endswith("/sampled") for key, exact in is_exact.items())
+    assert all(exact != ("/sampled" in key.method) for key, exact in is_exact.items())
     assert sum(is_exact.values()) == 5  # the runs that set the target
     for result in comparison.results.values():
         assert result.loss[0, 0] == pytest.approx(problem.loss(x0))
@@ -262,7 +261,7 @@ def test_parameter_at_an_edge_competes_with_the_next_value():
     """Round 1 does not favor m = 2, the smallest that it tries, but the later rounds do."""
     options = {"problem": noisy(20, noise=0.2), "times": "exponential", "target": 0.2, "seeds": 1}
     (before,) = compare(["m-sync"], protocol="held-out", seed=1, **options).lines
-    after = compare(["m-sync"], seed=1, **options)
+    after = compare(["m-sync"], protocol="staged-0.3", seed=1, **options)
     assert (before.parameter, before.parameter_edge) == ("m=2", "smallest")
     assert {t.recipe for t in after.tuning.trials if t.round == 4} == {"m-sync:m=1", "m-sync:m=2"}
     assert after.lines[0].parameter_edge == ""
@@ -300,3 +299,18 @@ def test_equal_accuracies_do_not_lead_to_a_vanishing_stepsize():
     (line,) = compare(["sync"], problem, "exponential", **options).lines
     assert 0.1 < line.stepsize < 3
     assert line.accuracy > 0.4
+
+
+def test_method_that_still_descends_does_not_stall():
+    """After one step, only the flat direction is left. It shrinks by 1% per step."""
+    problem = ag.problems.LeastSquares(np.diag([10.0, 1.0]), [10.0, 1.0], n_workers=1, batch=None)
+    options = {"metric": "loss", "target": 0.01, "stepsizes": [0.02], "until_time": 10, "seeds": 3}
+    (outcome,) = compare(["sync"], problem, "fixed", **options).outcomes()
+    assert outcome.extended_final == pytest.approx(0.99 ** (2 * 36) / 4, rel=0.03)
+    assert outcome.miss == "too slow"
+
+
+def test_grid_of_adam_does_not_depend_on_the_scale_of_the_loss():
+    options = {"until_time": 8, "evaluations": 8, "seeds": 1, "metric": "loss"}
+    small, large = (compare(["sync+adam"], Scaled(s), "fixed", **options) for s in (1.0, 1e12))
+    assert small.lines[0].stepsize == large.lines[0].stepsize

@@ -11,7 +11,6 @@ from asgrad.experiments.comparison.views._ablation import find_curves
 from asgrad.experiments.comparison.views.method_selection import MethodSelection
 from asgrad.experiments.sweeps.views.layout import SweepLayout
 
-pytestmark = pytest.mark.usefixtures("grid_protocol")
 BATCHES = [1, 2, 4]
 LABELS = [f"rennala:batch={batch}" for batch in BATCHES]
 

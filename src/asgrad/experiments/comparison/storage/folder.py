@@ -34,9 +34,6 @@ from asgrad.experiments.comparison.storage.writer import (
     ComparisonWriter,
 )
 
-DEFAULT_FOLDER = COMPARISON.default_folder
-reject_unfinished_comparison = COMPARISON.reject_unfinished
-
 
 @contextmanager
 def open_comparison(

@@ -2,13 +2,14 @@
 
 1. One seed and half the budget: the initial stepsizes, for each combination of the parameters. All
    ranges are extended while the best is at their edge.
-2. Two new seeds: the two best parameter values, each at its best stepsize and the two next to it. A
-   method without a parameter tries the four next to its best. The range is extended again if the
-   best is at its edge. Three candidates remain.
+2. Two new seeds: the two or three best combinations, each at its best stepsize and the two next to
+   it. A method without a parameter tries the four next to its best. The range is extended again if
+   the best is at its edge. Three candidates remain.
 3. Three new seeds: the candidate with the lowest mean log time over rounds 2 and 3 is chosen.
 4. Under the protocol "staged", those five seeds again: the chosen stepsize, and it times and
    divided by √2. Otherwise the position of the grid could make one of two equal methods faster.
-   If the chosen parameter is at the edge of its range, the next value competes too.
+   If the chosen parameter is at the edge of its range, the next value competes too. While the
+   best stepsize is at an edge, the next one is tried as well.
 
 Runs of rounds 2 and 3 stop at twice the leading candidate's time. For the sustained time, round 3
 has the full length, because a noisy run may leave the target later. All runs have the full length
@@ -28,6 +29,7 @@ from typing import NamedTuple
 import numpy as np
 
 from asgrad.errors import AsgradError
+from asgrad.experiments.comparison._parameters import ParameterSpace, Values, find_edge
 from asgrad.experiments.comparison._run_start import find_start
 from asgrad.experiments.comparison.executor import ReplayChunk, ReplayPool, Search
 from asgrad.experiments.comparison.horizon import Horizon
@@ -36,7 +38,6 @@ from asgrad.experiments.comparison.plan import ComparisonPlan
 from asgrad.experiments.comparison.records import Scenario
 from asgrad.experiments.comparison.selection import SelectionRule
 from asgrad.experiments.comparison.simulation import Simulator
-from asgrad.experiments.comparison._parameters import ParameterSpace, Values, find_edge
 from asgrad.experiments.comparison.tuning.base import extend_grid
 from asgrad.experiments.comparison.tuning.scores import (
     FAILED,
@@ -165,7 +166,7 @@ class MethodSearch:
             self._space.describe(value),
             next(filter(None, edges), ""),
             self.plan.list_untuned(self.recipe),
-            self._list_neighbors(stepsizes) if self.plan.tests_finals else [],
+            self._list_neighbors(stepsizes) if self.rule.is_strict else [],
         )
 
     def _list_neighbors(self, tried: set[float]) -> list[float]:

@@ -2,7 +2,7 @@
 
 It adds three steps to `HeldOutTuner`. The default target is one that the baseline reaches on nearly
 every seed. Pairs of methods that the first seeds do not settle get more, and a method that is
-behind in its final value also runs at the neighboring stepsizes. Methods that miss the target run
+narrowly behind also runs at the neighboring stepsizes. Methods that miss the target run
 longer, to tell a stall from a slow descent.
 """
 
@@ -93,16 +93,16 @@ class StagedTuner(HeldOutTuner):
         cells, results = self._collect(scenario)
         ranking = self._rank(scenario, cells, results)
         while requests := self._request_next(scenario, ranking):
-            yield requests
+            yield [self._measure(scenario, request) for request in requests]
             ranking = self._rank(scenario, cells, results)
         if is_timed:
             missed = [o for o in ranking.outcomes.values() if math.isinf(o.median_time)]
             yield [request for outcome in missed for request in self._request_extension(outcome)]
 
-    def _request_next(self, scenario: Scenario, ranking: Ranking) -> list[ReplayChunk | Search]:
+    def _request_next(self, scenario: Scenario, ranking: Ranking) -> list[ReplayChunk]:
         """Return the runs that open pairs need: at neighboring stepsizes, or else on more seeds."""
         seeds = [*self.plan.seeds, *self.plan.further_seeds]
-        requests: list[ReplayChunk | Search] = []
+        requests = []
         for method, n_seeds in ranking.find_unchecked().items():
             neighbors = self._searches[scenario.name, method].get_settings().neighbors
             outcome = ranking.outcomes[method]
@@ -111,9 +111,8 @@ class StagedTuner(HeldOutTuner):
             return requests
         for method, n_seeds in ranking.find_unsettled().items():
             outcome = ranking.outcomes[method]
-            for seed in seeds[outcome.n_seeds : n_seeds]:
-                request = self._request_seed(outcome, seed, [outcome.stepsize])
-                requests.append(self._measure(scenario, request))
+            further = seeds[outcome.n_seeds : n_seeds]
+            requests += [self._request_seed(outcome, seed, [outcome.stepsize]) for seed in further]
         return requests
 
     def _collect(self, scenario: Scenario) -> tuple[list[Cell], dict[Key, Result]]:

@@ -1,0 +1,63 @@
+"""The verdict on final values, and the luck of tuning."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+import numpy as np
+import pytest
+
+import asgrad as ag
+
+pytestmark = pytest.mark.usefixtures("no_figures")
+OPTIONS = {"metric": "loss", "until_time": 24, "evaluations": 4, "force": True}
+
+
+@dataclass
+class Scaled(ag.Method):
+    """At the stepsize γ/factor, this is `pure` at γ."""
+
+    factor: float
+
+    def start(self, server):
+        server.assign(0)
+
+    def arrive(self, server, worker, read_step):
+        server.apply(weight=self.factor)
+        server.take_step()
+        server.assign(worker)
+
+
+@pytest.mark.parametrize("factor", [1.05, 1.1, 2**0.25, 1.25, 1.35])
+def test_shifted_grid_names_no_winner_even_without_noise(factor):
+    problem = ag.problems.Quadratic([1.0, 0.05], n_workers=1)
+    (ranking,) = ag.compare(problem, "fixed", ["pure", Scaled(factor)], seeds=6, **OPTIONS).rankings
+    assert ranking.winner is None
+    assert ranking.headline().endswith("the gap is within the luck of tuning.")
+
+
+def test_true_gap_has_the_interval_of_the_paired_differences(tmp_path):
+    problem = ag.problems.Quadratic([1.0, 0.05], n_workers=2, noise=0.05)
+    ag.compare(problem, "fixed:1/6", ["sync", "pure"], out=tmp_path / "run", **OPTIONS)
+    (ranking,) = ag.Comparison.load(tmp_path / "run").rankings
+
+    def replay(method):
+        trace = ag.simulate(method, "fixed:1/6", n_workers=2, until_time=24)
+        stepsize = ranking.outcomes[method].stepsize
+        return ag.replay(trace, problem, stepsize, seeds=range(12)).loss[-1]
+
+    gaps = np.sort(replay("pure") - replay("sync"))
+    difference = ranking.difference("pure")
+    assert (ranking.winner, difference.verdict) == ("pure", "better")
+    assert ranking.difference("sync", "pure").verdict == "worse"
+    assert difference.value == pytest.approx(np.median(gaps))
+    assert difference.interval == pytest.approx((gaps[1], gaps[-2]))
+
+
+def test_shifted_grid_names_no_fastest_method():
+    """Stepsizes from 2 on diverge, so `pure` gets √2, and its copy 1.22 times as much."""
+    problem = ag.problems.Quadratic([1.0, 0.05], n_workers=1)
+    options = {"target": 0.01, "until_time": 100, "seeds": 6, "force": True}
+    (ranking,) = ag.compare(problem, "fixed", ["pure", Scaled(1.22)], **options).rankings
+    assert ranking.speedup("Scaled:factor=1.22", "pure").value == pytest.approx(1.22, rel=0.03)
+    assert ranking.winner is None

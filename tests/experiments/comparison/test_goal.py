@@ -1,0 +1,53 @@
+"""The metric, the target and the baseline of a comparison."""
+
+from __future__ import annotations
+
+import numpy as np
+import pytest
+
+import asgrad as ag
+
+pytestmark = pytest.mark.usefixtures("no_figures")
+OPTIONS = {"stepsizes": [0.5], "until_time": 60, "seeds": 2, "force": True}
+FEDAVG = "fedavg:local_steps=2,local_stepsize=0.5"
+
+
+def compare(methods, **options):
+    problem = ag.problems.Logistic("breast-cancer", n_workers=2, batch=8)
+    return ag.compare(problem, "linear", methods, **OPTIONS | options)
+
+
+def test_resuming_keeps_the_metric_the_target_and_the_baseline(tmp_path):
+    compare(["sync", "pure"], metric="loss", target=0.2, baseline="asgd", out=tmp_path / "run")
+    resumed = compare(["ace"], out=tmp_path / "run", resume=True)
+    assert (resumed.metric, resumed.scenarios[0].targets) == ("loss", [0.2])
+    assert resumed.rankings[0].baseline == "pure"
+
+
+@pytest.mark.filterwarnings("ignore::asgrad.errors.AsgradWarning")
+def test_default_baseline_is_the_synchronous_method(error_line):
+    (ranking,) = compare(["pure", FEDAVG], metric="loss", target=0.2).rankings
+    ratios = np.divide(ranking.outcomes[FEDAVG].times, ranking.outcomes["pure"].times)
+    assert ranking.speedup("pure").value == np.median(ratios)
+    assert "baseline 'ace'" in error_line(lambda: compare(["pure"], baseline="ace"))
+
+
+def test_accuracy_target_in_percent_is_rejected(error_line):
+    text = error_line(lambda: compare(["sync"], metric="accuracy", target=90))
+    assert text.endswith("for 90%, pass 0.9.")
+
+
+def test_budget_in_jobs_gives_all_methods_as_many():
+    comparison = compare(["sync", "pure"], jobs=20, until_time=None)
+    assert {line.method: line.n_steps for line in comparison.lines} == {"sync": 10, "pure": 20}
+
+
+@pytest.mark.parametrize(("split", "is_noted"), [("dirichlet", True), ("shared", False)])
+def test_optimum_that_moves_with_the_seed_is_noted(split, is_noted):
+    rng = np.random.default_rng(0)
+    features = np.c_[rng.normal(size=(200, 2)), np.ones(200)]
+    labels = (features.sum(axis=1) + rng.logistic(size=200) > 0).astype(int)
+    problem = ag.problems.Logistic(features, labels, n_workers=6, split=split, batch=None)
+    options = OPTIONS | {"metric": "loss", "target": "auto", "seeds": 12}
+    (ranking,) = ag.compare(problem, "fixed", ["sync"], **options).rankings
+    assert any("varies between the seeds" in note for note in ranking.notes()) == is_noted
