@@ -92,7 +92,9 @@ class Scaffold(LocalOptions, SummedState):
 
     def _get_change(self, message: np.ndarray, job: Any) -> np.ndarray:
         """Return c_i⁺ − c_i."""
-        beta = self.momentum
+        # A subclass with its own steps and its own field `momentum` may mean something else by it.
+        is_own = not self.__dataclass_fields__["momentum"].kw_only
+        beta = 0.0 if is_own and type(self).compute is not Scaffold.compute else self.momentum
         length = (job.work - beta * (1 - beta**job.work) / (1 - beta)) / (1 - beta)
         return message / (length * self._get_stepsize(job)) - job.c
 

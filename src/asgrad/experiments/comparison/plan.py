@@ -37,7 +37,7 @@ from asgrad.problems import Problem
 from asgrad.problems.fingerprint import fingerprint, fingerprint_attributes
 from asgrad.recipes import Recipe, parse_recipe
 from asgrad.recipes._clients import Clients
-from asgrad.recipes._epochs import bind_epochs
+from asgrad.recipes._epochs import bind_batches, count_batches
 from asgrad.recipes._tuning_ranges import list_tuning_ranges, list_untuned_parameters, spell_out
 from asgrad.recipes.stored_labels import is_corrected, is_legacy
 from asgrad.recipes.typical_stepsize import get_typical_stepsize
@@ -96,6 +96,7 @@ class ComparisonPlan:
     """The fraction of the training data that takes the place of the test set in tuning runs."""
     clients: Clients | None = None
     """The options that `recipes` already contain."""
+    _n_batches: dict[tuple[str, int], np.ndarray] = field(default_factory=dict, init=False)
 
     def get_validation(self, seed: int) -> float | None:
         """Return the fraction of the training data that the runs of `seed` hold out, if any."""
@@ -109,7 +110,10 @@ class ComparisonPlan:
     def bind(self, scenario: str, recipe: Recipe, seed: int) -> Recipe:
         """Return `recipe` for `simulate`: with its full label, and its epochs counted in steps."""
         if has_epochs(recipe.work):
-            recipe = bind_epochs(recipe, self.draw_problem(scenario, seed))
+            key = scenario, seed
+            if key not in self._n_batches:  # drawing a problem copies its data
+                self._n_batches[key] = count_batches(self.draw_problem(scenario, seed))
+            recipe = bind_batches(recipe, self._n_batches[key])
         return as_ordinary(recipe)
 
     @property
