@@ -301,7 +301,6 @@ def test_problem_is_read_from_any_config(tmp_path, error_line):
         ({"alpha": 0.5}, "alpha: does not apply to split 'label', got 0.5; remove it"),
         ({"split": "shared", "alpha": 0.5}, "alpha: does not apply to split 'shared', got 0.5"),
         ({"split": "shared", "equal": True}, "equal: does not apply to split 'shared', got True"),
-        ({"split": "shared", "equal": True}, "equal: does not apply to split 'shared'"),
     ],
 )
 def test_inapplicable_keys_are_rejected(values, text, tmp_path, error_line):
