@@ -23,7 +23,7 @@ _RANGES = {
     "rennala": ("batch", (1, 2, 4, 8, 16)),
     "buffered": ("size", (1, 2, 4, 8)),
     "ringmaster": ("max_delay", (1, 2, 4, 8, 32)),
-    "ssp": ("staleness", (0, 1, 4, 16)),
+    "ssp": ("staleness", (0, 1, 4, 16, 256)),
 }
 
 
@@ -152,7 +152,7 @@ def _find_need(problem, times, metric, remaining):
     The target leaves the share `remaining` of what `sync` gains in 40 steps.
     """
     budget = ag.simulate("sync", times, n_workers=problem.n_workers, steps=40).step_times[-1]
-    pilot = BruteForce(problem, times, metric, float(budget))
+    pilot = BruteForce(problem, times, metric, float(budget), playoff_seeds=range(0))
     runs = [pilot.run("sync", STEPSIZES, seed, True)[1] for seed in range(3)]
     floor = np.mean([np.median(costs[-20:], axis=0).min() for costs in runs])
     start = -0.5 if metric == "accuracy" else runs[0][0, 0]  # guessing gets half of the labels

@@ -16,8 +16,10 @@ from scipy.ndimage import median_filter
 import asgrad as ag
 
 STEPSIZES = tuple(2.0 ** np.arange(-10, 5.6, 0.5))
-TUNING_SEEDS = range(5 * 10**8, 5 * 10**8 + 8)
-MEASURING_SEEDS = range(6 * 10**8, 6 * 10**8 + 24)
+TUNING_SEEDS = range(5 * 10**8, 5 * 10**8 + 16)
+PLAYOFF_SEEDS = range(TUNING_SEEDS.stop, TUNING_SEEDS.stop + 16)
+"""For each recipe's three best stepsizes, because the best of a hundred candidates had luck."""
+MEASURING_SEEDS = range(6 * 10**8, 6 * 10**8 + 96)
 _DIVERGED = 1e30
 
 
@@ -37,6 +39,7 @@ class BruteForce:
     times: str
     metric: str
     budget: float
+    playoff_seeds: range = PLAYOFF_SEEDS
 
     def __post_init__(self):
         self.sign = -1 if self.metric == "accuracy" else 1
@@ -75,7 +78,7 @@ class BruteForce:
         def score(times):
             return np.log(np.minimum(times, 2 * self.budget)).mean(axis=0)
 
-        return _search(recipes, measure, score, MEASURING_SEEDS)
+        return _search(recipes, measure, score, self.playoff_seeds, MEASURING_SEEDS)
 
     def find_lowest(self, recipes, seeds, share=1.0):
         """Return the settings with the lowest final cost after `share` >= 5/8 of the budget."""
@@ -85,14 +88,21 @@ class BruteForce:
             times, costs = self._run(recipe, stepsizes, seed, True)
             return np.median(costs[(times > 0.8 * end) & (times <= end)], axis=0)
 
-        return _search(recipes, measure, lambda costs: np.mean(costs, axis=0), seeds)
+        return _search(
+            recipes, measure, lambda costs: np.mean(costs, axis=0), self.playoff_seeds, seeds
+        )
 
 
-def _search(recipes, measure, score, seeds):
+def _search(recipes, measure, score, playoff_seeds, seeds):
     """Choose by the `score` of what `measure` gives on the tuning seeds; measure on `seeds`."""
-    scores = [score([measure(recipe, STEPSIZES, s) for s in TUNING_SEEDS]) for recipe in recipes]
-    row, column = np.unravel_index(np.argmin(scores), np.shape(scores))
-    recipe = recipes[row]
-    stepsize = STEPSIZES[column]
+    scores = {}
+    for recipe in recipes:
+        first = np.array([measure(recipe, STEPSIZES, seed) for seed in TUNING_SEEDS])
+        columns = np.sort(np.argsort(score(first), kind="stable")[:3])
+        stepsizes = tuple(STEPSIZES[column] for column in columns)
+        later = [measure(recipe, stepsizes, seed) for seed in playoff_seeds]
+        for stepsize, value in zip(stepsizes, score([*first[:, columns], *later]), strict=True):
+            scores[recipe, stepsize] = value
+    recipe, stepsize = min(scores, key=scores.get)
     values = [measure(recipe, (stepsize,), seed) for seed in seeds]
     return Best(recipe, float(stepsize), float(np.median(values)))
