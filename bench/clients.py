@@ -1,4 +1,4 @@
-"""How time and memory grow from 350 to 3,500 clients, for every server method of the catalog.
+"""How time and memory grow from 350 to 3,500 clients, for the server methods of the catalog.
 
 Each run has the same number of jobs per client, so linear growth is a factor of 10. The ratio is
 the larger of the two factors. Times are CPU times, and memory is the peak that `tracemalloc` sees.
@@ -14,7 +14,7 @@ import asgrad as ag
 from asgrad._utils.catalog import catalogue
 
 SIZES = (350, 3500)
-JOBS_PER_CLIENT = 12  # enough for the methods whose first step waits for every client
+JOBS_PER_CLIENT = 12
 DIM = 20
 TIMES = "exponential:scale=1"
 
@@ -50,6 +50,8 @@ def run(path: str | None) -> Iterator[dict[str, object]]:
     names = [*catalogue(ag.methods), *catalogue(ag.recipes), "scaffold:n=2", "mvr", "dasha", "mu2"]
     # With its defaults, the first step of PAGE is defined to take n² jobs.
     names[names.index("page")] = "page:large_batch=2000"
+    names[names.index("ace")] = "ace:wait=false"  # it might otherwise take no step
+    names.remove("aced")  # its trace is known to grow with n², to gigabytes at this size
     cases = [(replay, name) for name in (*names, "fedbuff:concurrency=10")]
     for call, recipe in [*cases, (train, "fedbuff:concurrency=10")]:
         call(recipe, ag.problems.Tridiagonal(DIM, n_workers=SIZES[0], noise=0.1))  # compiles
