@@ -32,7 +32,7 @@ def find_start(results: Mapping[Key, Result], key: Key) -> Result | None:
 
 def is_early(steps: np.ndarray, hit: int | None) -> bool:
     """Return True if evaluation `hit` is among the first few that follow the run's first step."""
-    return hit is not None and 0 < np.count_nonzero(steps[: hit + 1]) <= _N_EARLY
+    return hit is not None and 0 < int(np.count_nonzero(steps[: hit + 1])) <= _N_EARLY
 
 
 def list_start_steps(steps: np.ndarray) -> np.ndarray:

@@ -53,6 +53,7 @@ _REFINING_RUNS = 12  # the cost of round 4
 _FURTHER_RUNS = 12  # typical cost of a method's later stages; at most 36
 _EXTENDED_RUNS = 6  # typical cost of explaining misses; 24 for a method that has one
 _ADAM_STEPSIZE = 0.004  # the center of its grid, which is a distance and does not scale with 1/L
+N_USUAL_SEEDS = 6  # of the tuning seeds; only methods with noisy times use the others
 SEED_STRIDE = 1000  # between two base seeds, so that their comparisons share no seed
 FIRST_TUNING_SEED = 10**9  # beyond any count of reporting seeds, so that resuming can add more
 
@@ -216,7 +217,7 @@ class ComparisonPlan:
             return 0
         n_lanes = max(self.initial_grid(name).size for name in self.problems)
         n_combinations = self._count_combinations(recipe)
-        first_rounds = min(_TUNING_RUNS, len(self.tuning_seeds) * n_lanes * n_combinations)
+        first_rounds = min(_TUNING_RUNS, N_USUAL_SEEDS * n_lanes * n_combinations)
         other_values = (n_combinations - 1) * n_lanes * (0.5 if self.rule.by_time else 1)
         return first_rounds + other_values + _REFINING_RUNS * self.refines_stepsizes
 

@@ -53,7 +53,7 @@ _HELD_OUT = TuningProtocol(HELD_OUT, n_tuning_seeds=6, n_seeds=12, grid_size=7, 
 _STAGED_0_3 = replace(
     _HELD_OUT, name=STAGED_0_3, interpolates=True, refines=True, subsamples=True, follows_up=True
 )
-_STAGED = replace(_STAGED_0_3, name=STAGED, is_strict=True)
+_STAGED = replace(_STAGED_0_3, name=STAGED, n_tuning_seeds=16, is_strict=True)
 _BY_NAME = {protocol.name: protocol for protocol in (_GRID, _HELD_OUT, _STAGED_0_3, _STAGED)}
 
 

@@ -19,6 +19,7 @@ from asgrad.experiments.comparison.plan import ComparisonPlan
 from asgrad.experiments.comparison.records import Scenario, make_cells
 from asgrad.experiments.comparison.result import Comparison
 from asgrad.experiments.comparison.tuning.base import Tuner
+from asgrad.experiments.comparison.tuning_records import Tuning
 from asgrad.gossip import Gossip
 from asgrad.recipes import Recipe
 from asgrad.theory.bound_inputs import TheoryInputs
@@ -65,7 +66,7 @@ def summarize(
         traces=first,
         rule=plan.rule,
         horizon=plan.horizon,
-        notes=_make_notes(plan, scenarios, {**tuner.traces, **traces}),
+        notes=_make_notes(plan, scenarios, {**tuner.traces, **traces}, tuning),
         origin={"identity": identity, "asked": plan.requested()},
         complete=tuner.pool.interruption is None,
         theory_inputs=theory_inputs,
@@ -74,12 +75,15 @@ def summarize(
 
 
 def _make_notes(
-    plan: ComparisonPlan, scenarios: Sequence[Scenario], traces: Mapping[Key, Trace]
+    plan: ComparisonPlan,
+    scenarios: Sequence[Scenario],
+    traces: Mapping[Key, Trace],
+    tuning: Tuning | None,
 ) -> list[str]:
     """Return sentences that explain how the results were obtained."""
     notes = [
         f"Horizon: {plan.horizon.words}.",
-        _describe_tuning(plan) if plan.tuning_seeds else plan.rule.sentence(len(plan.seeds)),
+        _describe_tuning(plan, tuning) if tuning else plan.rule.sentence(len(plan.seeds)),
         _describe_grid(plan),
     ]
     if plan.clients:
@@ -115,7 +119,7 @@ def _make_notes(
     return list(dict.fromkeys(notes))
 
 
-def _describe_tuning(plan: ComparisonPlan) -> str:
+def _describe_tuning(plan: ComparisonPlan, tuning: Tuning) -> str:
     """Describe how the settings were chosen, and on which seeds they are reported."""
     more = f", or up to {plan.stages[-1].n_seeds} for close pairs" if plan.further_seeds else ""
     if not any(map(plan.has_choice, plan.recipes)):
@@ -124,7 +128,7 @@ def _describe_tuning(plan: ComparisonPlan) -> str:
     goal = plan.rule.criterion.replace("_", " ")
     goal = goal if plan.rule.by_time else f"final {goal}"
     return (
-        f"Tuning: {len(plan.tuning_seeds)} seeds chose each method's learning rate and parameters "
+        f"Tuning: {len(tuning.seeds)} seeds chose each method's learning rate and parameters "
         f"for the {goal}. The results are from {pluralize(len(plan.seeds), 'other seed')}"
         f"{more}; their intervals describe these settings and this dataset, not the luck of tuning."
     )

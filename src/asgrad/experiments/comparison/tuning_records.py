@@ -26,7 +26,7 @@ class Trial:
     """The method with the parameter value that was tried."""
     stepsize: float
     round: int
-    """1 to 4. Rounds 1 to 3 use one, two and three seeds; round 4 reuses the last five."""
+    """1 to 5. Rounds 1 to 3 use one, two and three seeds, 4 the last five, and 5 ten more."""
     time: float
     """Geometric mean of the time to target, in seconds. A miss counts as longer than its run, and a
     diverged run as infinite. NaN if the final value was tuned.

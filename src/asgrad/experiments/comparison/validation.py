@@ -349,7 +349,7 @@ def _resolve_seeds(
     seeds = list(dict.fromkeys([*stored.get("seeds", []), *_checked_seeds(given)]))
     if any(0 <= s - FIRST_TUNING_SEED < protocol.n_tuning_seeds for s in seeds):
         raise AsgradError(
-            f"compare: seeds must not include the six tuning seeds from {FIRST_TUNING_SEED} on; "
+            f"compare: seeds must not include the tuning seeds from {FIRST_TUNING_SEED} on; "
             "choose others."
         )
     return protocol, seed, seeds

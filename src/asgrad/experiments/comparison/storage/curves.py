@@ -65,6 +65,14 @@ def to_columns(key: Key, result: Result) -> dict[str, Any]:
     }
 
 
+def make_empty_columns() -> dict[str, Any]:
+    """Return the columns of `to_columns` without any row."""
+    floats = np.zeros(0)
+    counts = np.zeros(0, np.int64)
+    curves: Any = dict.fromkeys([*METRICS, "models"], np.zeros((0, 0)))
+    return to_columns(Key("", "", 0), Result(floats, counts, [], counts, floats, counts, **curves))
+
+
 def from_columns(
     rows: dict[str, np.ndarray], label: str = "method"
 ) -> Iterator[tuple[Key, Result]]:
@@ -72,6 +80,8 @@ def from_columns(
 
     The column `label` gives the method of a key.
     """
+    if not rows["seed"].size:
+        return
     codes = [np.unique(rows[name], return_inverse=True)[1] for name in ("panel", "method", "seed")]
     new_key = np.any([code[1:] != code[:-1] for code in codes], axis=0)
     edges = [0, *(np.flatnonzero(new_key) + 1).tolist(), rows["seed"].size]

@@ -41,6 +41,7 @@ from asgrad.experiments.comparison.selection import SelectionRule
 from asgrad.experiments.comparison.storage.curves import (
     concatenate,
     from_columns,
+    make_empty_columns,
     metrics_table,
     to_columns,
 )
@@ -138,7 +139,7 @@ def write_comparison(
 
 def _write_tables(folder: Path, comparison: ComparisonLike) -> dict[str, Any]:
     """Write the tables and traces of `comparison` into `folder`; return their run.json entries."""
-    cells = _to_table(comparison.cells)
+    cells = _to_table(Cell, comparison.cells)
     first = [float([*cell.times_to_target, math.inf][0]) for cell in comparison.cells]
     write_table(folder / _RESULTS, cells | {_FIRST_TARGET: first})
     write_table(folder / METRICS_FILE, metrics_table(comparison))
@@ -149,22 +150,20 @@ def _write_tables(folder: Path, comparison: ComparisonLike) -> dict[str, Any]:
     return {"played": trace_digests(comparison.traces)}
 
 
-def _to_table(rows: Sequence[Any]) -> dict[str, list[Any]]:
+def _to_table(kind: type, rows: Sequence[Any]) -> dict[str, list[Any]]:
     """Return the fields of a list of records as columns."""
-    return {field.name: [getattr(row, field.name) for row in rows] for field in fields(rows[0])}
+    return {field.name: [getattr(row, field.name) for row in rows] for field in fields(kind)}
 
 
 def _write_tuning(folder: Path, tuning: Tuning) -> dict[str, Any]:
     """Write the files of `tuning` into a comparison's `folder`; return its entries of run.json."""
-    if tuning.trials:
-        write_table(folder / _TRIALS, _to_table(tuning.trials))
-        _write_curves(folder / _TUNING, tuning.results)
+    write_table(folder / _TRIALS, _to_table(Trial, tuning.trials))
+    _write_curves(folder / _TUNING, tuning.results)
     for (recipe, seed), trace in tuning.traces.items():
         if not (path := _trace_path(folder / _TRACES, recipe, seed)).exists():  # also listed itself
             trace.save(path)
     settings, traces = [asdict(s) for s in tuning.settings], [list(key) for key in tuning.traces]
     stored: dict[str, Any] = {"seeds": tuning.seeds, "settings": settings, "traces": traces}
-    stored["has_trials"] = bool(tuning.trials)
     if follow_up := tuning.follow_up:
         stored["follow_up"] = {
             "stages": [list(stage) for stage in follow_up.stages],
@@ -179,7 +178,8 @@ def _write_tuning(folder: Path, tuning: Tuning) -> dict[str, Any]:
 
 def _write_curves(path: Path, results: Mapping[Key, Result]) -> None:
     """Write runs that are not among the reported ones as one table."""
-    write_table(path, concatenate([to_columns(*item) for item in results.items()]))
+    tables = [to_columns(*item) for item in results.items()]
+    write_table(path, concatenate(tables or [make_empty_columns()]))
 
 
 def _read_follow_up(folder: Path, stored: dict[str, Any]) -> FollowUp:
@@ -197,18 +197,13 @@ def _read_tuning(
 ) -> Tuning:
     """Read what `_write_tuning` wrote."""
     stored = metadata["tuning"]
-    trials = []
-    results = {}
-    if stored.get("has_trials", True):
-        table = read_table(folder / _TRIALS)
-        columns = (table[field.name].tolist() for field in fields(Trial))
-        trials = [Trial(*row) for row in zip(*columns, strict=True)]
-        results = dict(from_columns(read_table(folder / _TUNING)))
+    trials = read_table(folder / _TRIALS)
+    columns = (trials[field.name].tolist() for field in fields(Trial))
     return Tuning(
         stored["seeds"],
         settings,
-        trials,
-        results,
+        [Trial(*row) for row in zip(*columns, strict=True)],
+        dict(from_columns(read_table(folder / _TUNING))),
         StoredTraces(folder, [tuple(key) for key in stored["traces"]], recipes),
         metadata["played"],
         _read_follow_up(folder, stored["follow_up"]) if "follow_up" in stored else None,

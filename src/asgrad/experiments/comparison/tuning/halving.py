@@ -10,11 +10,13 @@
    divided by √2. Otherwise the position of the grid could make one of two equal methods faster.
    If the chosen parameter is at the edge of its range, the next value competes too. While the
    best stepsize is at an edge, the next one is tried as well.
+5. Only if times are so noisy that another candidate may be much faster: those seeds and ten more,
+   for the chosen candidate and up to three such rivals.
 
 Runs of rounds 2 and 3 stop at twice the leading candidate's time. For the sustained time, round 3
 has the full length, because a noisy run may leave the target later. All runs have the full length
 if a final value is tuned, and under a step limit. Evaluation costs more than training, so only
-rounds 3 and 4 of a time are evaluated as often as the reporting runs.
+rounds 3 to 5 of a time are evaluated as often as the reporting runs.
 """
 
 from __future__ import annotations
@@ -42,6 +44,7 @@ from asgrad.experiments.comparison.tuning.base import extend_grid
 from asgrad.experiments.comparison.tuning.scores import (
     FAILED,
     RunScore,
+    bound_log_ratios,
     combine,
     score_run,
     sort_key,
@@ -49,7 +52,8 @@ from asgrad.experiments.comparison.tuning.scores import (
 from asgrad.experiments.comparison.tuning_records import Trial, TunedSettings
 from asgrad.recipes import Recipe
 
-_ROUND_SEEDS = {1: slice(0, 1), 2: slice(1, 3), 3: slice(3, 6), 4: slice(1, 6)}
+_ROUND_SEEDS = {1: slice(0, 1), 2: slice(1, 3), 3: slice(3, 6), 4: slice(1, 6), 5: slice(1, 16)}
+_REGRET = 1.2  # round 5 is held if a rival may be this many times as fast as the chosen candidate
 _N_VALUES, _N_FINALISTS = 2, 3  # parameter values in round 2, and candidates in round 3
 _FEWEST_EVALUATIONS = 25  # per budget; above twice that, most rounds evaluate half as often
 _PATIENCE = 2.0  # later rounds last this many times as long as the leader needed
@@ -109,7 +113,7 @@ class MethodSearch:
             self.best = Candidate((), min(candidate.stepsize for candidate in scores))
 
     def refine(self) -> Search:
-        """Request the runs of round 4, after `run`."""
+        """Request the runs of rounds 4 and 5, after `run`."""
         if math.isnan(self.score.final):
             return
         candidates = self._list_finer(self.best)
@@ -125,18 +129,33 @@ class MethodSearch:
             # A tie, also among runs that all diverge at the full length, keeps the choice.
             self.best = min([self.best, *candidates], key=lambda other: self._key(4, other))
             candidates = [c for c in self._list_finer(self.best) if not self._is_decided(c)]
+        if self.rule.is_strict and self._is_timed and (rivals := self._find_rivals()):
+            yield [self._try(5, [self.best, *rivals], seconds)]
+            self.best = min([self.best, *rivals], key=lambda other: self._key(5, other))
+
+    def _find_rivals(self) -> list[Candidate]:
+        """Return the candidates that may be much faster than `best`, given the noise of times."""
+        earlier = {c: each + self._scores[3].get(c, []) for c, each in self._scores[2].items()}
+        scores = {c: each for c, each in (earlier | self._scores[4]).items() if FAILED not in each}
+        if self.best not in scores:
+            return []
+        best = scores.pop(self.best)
+        bounds = dict(zip(scores, bound_log_ratios(best, list(scores.values())), strict=True))
+        rivals = [candidate for candidate in scores if bounds[candidate] < -math.log(_REGRET)]
+        return sorted(rivals, key=bounds.__getitem__)[:_N_FINALISTS]
 
     def _list_finer(self, candidate: Candidate) -> list[Candidate]:
         """Return `candidate`, and the same with its stepsize times and divided by √2."""
         near = candidate.stepsize * 2.0 ** np.array([-0.5, 0, 0.5])
         stepsizes = np.unique(np.minimum(near, self.recipe.largest_stepsize)).tolist()
-        return [Candidate(candidate.value, stepsize) for stepsize in stepsizes]
+        # Two steps of √2 must give the octave that earlier rounds tried, not its rounding.
+        known = [other.stepsize for scores in self._scores.values() for other in scores]
+        exact = (next((k for k in known if math.isclose(k, s)), s) for s in stepsizes)
+        return [Candidate(candidate.value, stepsize) for stepsize in exact]
 
     def _is_decided(self, candidate: Candidate) -> bool:
         """Return True if `candidate` has already been scored as round 4 would."""
-        tried = [*self._scores[4], *(self._scores[3] if self._is_timed else ())]
-        value, stepsize = candidate
-        return any(c.value == value and math.isclose(c.stepsize, stepsize) for c in tried)
+        return candidate in self._scores[4] or (self._is_timed and candidate in self._scores[3])
 
     def request_chosen(self) -> list[ReplayChunk]:
         """Return five runs of `best` that are evaluated as the reporting runs are.

@@ -12,6 +12,7 @@ import numpy as np
 
 from asgrad.experiments.comparison.executor import ReplayChunk, Search
 from asgrad.experiments.comparison.lanes import Key, unite_stepsizes
+from asgrad.experiments.comparison.plan import N_USUAL_SEEDS
 from asgrad.experiments.comparison.records import Scenario
 from asgrad.experiments.comparison.selection import BASELINE, TIME_METRICS, SelectionRule
 from asgrad.experiments.comparison.simulation import Simulator, digest_traces
@@ -79,7 +80,9 @@ class HeldOutTuner(Tuner):
             for s in searches
             for t in sorted(s.trials, key=lambda t: (t.round, t.recipe, t.stepsize))
         ]
-        seeds, results = self.plan.tuning_seeds, self.pool.results
+        results = self.pool.results
+        used = {*self.plan.tuning_seeds[:N_USUAL_SEEDS], *(key.seed for key in results)}
+        seeds = [seed for seed in self.plan.tuning_seeds if seed in used]
         return Tuning(
             seeds,
             [search.get_settings() for search in searches],

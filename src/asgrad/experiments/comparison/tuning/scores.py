@@ -7,6 +7,8 @@ import statistics
 from collections.abc import Sequence
 from typing import NamedTuple
 
+import numpy as np
+
 from asgrad.engine.replay import Result, Status
 from asgrad.experiments._statistics import median_deviation, window_median
 from asgrad.experiments.comparison.horizon import Horizon
@@ -76,3 +78,16 @@ def sort_key(rule: SelectionRule, horizon: Horizon, score: RunScore) -> tuple[fl
     n_missed = score.n_missed if horizon.is_counted else 0
     time = 0.0 if n_missed or math.isnan(score.time) else round(math.log(score.time), 9)
     return n_missed, time, rule.metric.sign * score.final
+
+
+def bound_log_ratios(best: Sequence[RunScore], rivals: Sequence[Sequence[RunScore]]) -> np.ndarray:
+    """Return for each rival a lower bound on the log of its time over that of `best`.
+
+    A rival has the scores of the first two or more seeds of `best`. The bound is two standard
+    errors below the mean. So few seeds tell little about the noise, so all rivals share its median.
+    """
+    logs = np.log([score.time for score in best])
+    ratios = [np.log([score.time for score in scores]) - logs[: len(scores)] for scores in rivals]
+    deviations = [np.std(each, ddof=1) for each in ratios if each.size == logs.size]
+    noise = np.median(deviations or [0.0])
+    return np.array([each.mean() - 2 * noise / math.sqrt(each.size) for each in ratios])
