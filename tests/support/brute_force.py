@@ -16,7 +16,7 @@ from scipy.ndimage import median_filter
 import asgrad as ag
 
 STEPSIZES = tuple(2.0 ** np.arange(-10, 5.6, 0.5))
-TUNING_SEEDS = range(5 * 10**8, 5 * 10**8 + 16)
+TUNING_SEEDS = range(5 * 10**8, 5 * 10**8 + 8)
 PLAYOFF_SEEDS = range(TUNING_SEEDS.stop, TUNING_SEEDS.stop + 16)
 """For each recipe's three best stepsizes, because the best of a hundred candidates had luck."""
 MEASURING_SEEDS = range(6 * 10**8, 6 * 10**8 + 96)

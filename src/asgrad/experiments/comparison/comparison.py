@@ -71,9 +71,10 @@ def compare(
 ) -> Comparison:
     """Tune methods in simulated time, and name the fastest if other seeds would agree.
 
-    Six seeds choose each method's stepsize and main parameters. The chosen settings then run on
-    12 other seeds, which give paired speed-ups with intervals. Close pairs get up to 48, and
-    methods that miss the target run longer. Every seed redraws the data partition.
+    Six seeds, or 16 for noisy times, choose each method's stepsize and the parameters that have a
+    tuning range. The chosen settings then run on 12 other seeds, which give paired speed-ups with
+    intervals. Close pairs and noisy times get up to 48, and methods that miss the target run
+    longer. Every seed redraws the data partition.
 
     Pass `until_time` to compare at equal wall-clock time, or `steps` to compare at equal step
     counts. With `until_time`, all methods are evaluated at the same times, each on its latest

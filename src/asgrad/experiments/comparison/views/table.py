@@ -112,7 +112,8 @@ def _print_in_blocks(console: Console, table: TextTable, ranking: Ranking) -> No
     """Print `table`. If it is too wide, shorten its titles, and then continue it below."""
     limit = console.width - _INDENT + TERMINAL_GAP
     for short in (
-        {"learning rate": "lr", _speedup_title(ranking): "speed-up"},
+        {_speedup_title(ranking): "speed-up"},
+        {"learning rate": "lr"},
         {"training accuracy": "train acc.", "test accuracy": "test acc."},
     ):
         if sum(terminal_widths(table)) > limit:
