@@ -1,6 +1,6 @@
 """Tuned comparisons of several methods.
 
-`compare`, `sweep` and the command line each build one `ComparisonSettings`, and `run_comparison` in
+`compare` and its command each build one `ComparisonSettings`, and `run_comparison` in
 `comparison.py` runs these stages in order:
 
 1. Validate (`validation.py`). Check the settings and parse the recipes.
@@ -22,6 +22,8 @@
 report, `sweep`, `advise` and the tuner itself take their conclusions from them.
 `experiments/_statistics.py` defines the sign test, the times to target and the final value, also
 for the paper experiments.
+
+`sweep` runs the same stages for each of its points, from `sweeps/runner.py`.
 
 `advise` finds a run length with pilot runs under the grid protocol, on the user's problem or on a
 surrogate. It then calls `compare`, which tunes and ranks its candidates.
