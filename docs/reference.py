@@ -1,14 +1,16 @@
-"""Generate the API reference, with one page per method and per other named component."""
+"""Generate the API reference: an overview and one page per topic and per named component."""
 
 from __future__ import annotations
 
 import dataclasses
 import inspect
-from importlib import import_module
+from collections.abc import Iterable, Iterator
 from pathlib import Path
+from pkgutil import resolve_name
 from types import ModuleType
-from typing import Any
+from typing import Any, NamedTuple
 
+import commands
 from docstrings import ARXIV
 
 import asgrad as ag
@@ -34,16 +36,170 @@ TITLES = {
     "graphs": "Graphs",
     "schemes": "Shared-memory schemes",
 }
-_FUNCTIONS = (
-    *("simulate", "replay", "train", "compare", "advise"),
-    *("report.write_page", "report.summary_figure", "report.convergence", "report.gantt"),
-    *("report.progress_callbacks", "training.tensorboard.tensorboard_callback"),
-)
-_CLASSES = (
-    *("training.EarlyStop", "trace.Header", "trace.Jobs", "trace.JobStatus", "trace.Contributions"),
-    *("trace.tables.Absences", "trace.Mixings"),
-)
-"""Classes to document in addition to those that `asgrad` exports."""
+
+
+class Topic(NamedTuple):
+    """A page of functions and classes."""
+
+    title: str
+    description: str
+    names: list[str]
+    """Paths below `asgrad`. A final `*` stands for the exports that `asgrad` itself lacks."""
+
+
+_TOPICS = {
+    "comparing": Topic(
+        "Comparisons",
+        "Tune methods, rank them, and export tables and figures.",
+        [
+            "compare",
+            "Clients",
+            "Comparison",
+            "experiments.Ranking",
+            "experiments.Outcome",
+            "experiments.Speedup",
+            "experiments.Difference",
+            "experiments.MethodSummary",
+        ],
+    ),
+    "sweeps": Topic(
+        "Sweeps and advice",
+        "Repeat a comparison over a range of settings, or get a recommendation.",
+        ["sweep", "Sweep", "experiments.SweepPoint", "advise", "Advice", "experiments.Choice"],
+    ),
+    "simulation": Topic(
+        "Simulation and replay",
+        "Record a trace in virtual time, and compute its updates.",
+        [
+            "simulate",
+            "replay",
+            "Result",
+            "Trace",
+            "Summary",
+            "trace.Header",
+            "trace.Jobs",
+            "trace.JobStatus",
+            "trace.Contributions",
+            "trace.tables.Absences",
+            "trace.Mixings",
+        ],
+    ),
+    "problems": Topic(
+        "Problems and data",
+        "Models, losses and the data of each worker.",
+        ["Problem", "problems.*"],
+    ),
+    "pytorch": Topic(
+        "PyTorch problems",
+        "Your own module as a problem, and the built-in networks.",
+        ["problems.torch.*", "problems.networks.*"],
+    ),
+    "training": Topic(
+        "Training",
+        "Run a method on threads, Ray, Flower or virtual workers.",
+        [
+            "train",
+            "TrainingResult",
+            "Threads",
+            "Ray",
+            "Flower",
+            "SharedMemory",
+            "Virtual",
+            "Checkpoints",
+            "training.EarlyStop",
+            "report.progress_callbacks",
+            "training.tensorboard.tensorboard_callback",
+        ],
+    ),
+    "serving": Topic(
+        "Your own training loop",
+        "Make a PyTorch loop or a trainer a worker of a served run.",
+        [
+            "join",
+            "launch",
+            "serve",
+            "serving.*",
+            "serving.huggingface.JoinCallback",
+            "serving.lightning.JoinCallback",
+        ],
+    ),
+    "reports": Topic(
+        "Figures and reports",
+        "Print, draw and save results.",
+        [
+            "report.table_text",
+            "report.summary_figure",
+            "report.convergence",
+            "report.gantt",
+            "report.write_page",
+        ],
+    ),
+    "extending": Topic(
+        "Custom methods",
+        "Write a method, a gradient estimator or a model of worker times in Python.",
+        [
+            "Method",
+            "methods.Server",
+            "methods.TuningRange",
+            "Estimator",
+            "Recipe",
+            "Times",
+            "theorems.Theorem",
+        ],
+    ),
+    "kernels": Topic(
+        "Compiled extensions",
+        "Write a method, a recipe part or a problem as a Numba kernel.",
+        [
+            "kernels.compiled",
+            "kernels.inlined",
+            "methods.base.CompiledMethod",
+            "methods.MethodInit",
+            "methods.base.RULE",
+            "methods.decisions.*",
+            "stepsizes.StatefulStepsize",
+            "problems.base.Kernels",
+            "problems.base.Packed",
+            "problems.base.WHOLE",
+            "times.base.SECONDS",
+            "times.base.worker_key",
+            "streams.job_stream",
+            "streams.encoder_stream",
+            "streams.uniform",
+            "streams.normal",
+            "streams.below",
+        ],
+    ),
+    "theory": Topic(
+        "Theory",
+        "Guarantees, lower bounds and diagnoses of runs.",
+        ["theory.*"],
+    ),
+    "elastic": Topic(
+        "Elastic scheduling",
+        "Start the next step before all layers are synchronized.",
+        ["elastic.*"],
+    ),
+    "errors": Topic(
+        "Errors",
+        "The exceptions that asgrad raises.",
+        ["AsgradError", "TraceError"],
+    ),
+}
+_SELECTED_MEMBERS = {
+    "Ranking": "n_seeds, baseline, speedup, difference, headline, notes",
+    "Outcome": "scenario, method, stepsize, parameter, target, seeds, times, finals, miss, "
+    "all_times, all_finals, n_seeds, n_reached, median_time",
+    "MethodSummary": "panel, method, stepsize, parameter, edge, parameter_edge, times_to_target, "
+    "gradient_norm, loss, test_loss, accuracy, n_steps, wasted, tau_avg, tau_max",
+    "SweepPoint": "settings, comparison",
+    "Speedup": "verdict",
+    "Difference": "",
+}
+"""The members to list for result classes, whose other members are internal."""
+_INTERNAL_MEMBERS = {"Server": ["first_jobs", "rule"]}
+_WITH_INHERITED_MEMBERS = ("Comparison", "Sweep", "Method")
+"""Classes whose bases have no entry."""
 _BASES = {
     "gossip": "Gossip",
     "recipes": "Parts",
@@ -57,16 +213,6 @@ _BASES = {
     "graphs": "Network",
 }
 """The base class of each package's components."""
-_FULL_PACKAGES = {
-    "problems": "Problems",
-    "problems.torch": "PyTorch problems",
-    "problems.networks": "Built-in networks",
-    "theory": "Theory",
-    "elastic": "Elastic scheduling",
-}
-"""Packages whose exports are all documented on the index page."""
-
-
 _GANTT_SETUP = "linear", 4, 12.0
 """Worker times, number of workers and duration in seconds of the example Gantt charts."""
 _EXAMPLES = {"local-sgd": "local-sgd:n=2,least=1", "mindflayer": "mindflayer:allotted=3"}
@@ -75,7 +221,8 @@ _EXAMPLES = {"local-sgd": "local-sgd:n=2,least=1", "mindflayer": "mindflayer:all
 
 def write(folder: Path) -> None:
     """Write all pages to `folder`. Unchanged pages are not touched, so Sphinx skips them."""
-    pages = {"index.md": _index()}
+    pages = {"index.md": _index(), **commands.make_pages()}
+    pages |= {f"{key}.md": _topic_page(topic) for key, topic in _TOPICS.items()}
     for package in (*component_packages().values(), ag.times, ag.graphs, schemes):
         name = package.__name__.rpartition(".")[2]
         classes = catalogue(package)
@@ -98,44 +245,77 @@ def write(folder: Path) -> None:
 
 
 def _index() -> str:
-    """Return the index page: links to the components, then functions and classes."""
-    named = "\n".join(f"{name}/index" for name in TITLES)
-    functions = "\n".join(f".. autofunction:: asgrad.{name}" for name in _FUNCTIONS)
-    packages = {"memory", "report", *_FULL_PACKAGES}
-    others = sorted(set(ag.__all__) - set(_FUNCTIONS) - set(TITLES) - packages)
-    classes = "\n".join(_class_directive(f"asgrad.{name}") for name in (*others, *_CLASSES))
-    sections = "".join(
-        f"\n## {title}\n\n{_package_directives(package)}"
-        for package, title in _FULL_PACKAGES.items()
-    )
+    """Return the overview, with a summary line per function and class."""
+    sections = [
+        "# API reference",
+        "Names are relative to `asgrad`, which the manual imports as `ag`. The "
+        "[named components](#named-components), such as methods and optimizers, and the "
+        "[commands](commands/index.md) have one page each.",
+        _toctree(_TOPICS, ":hidden:"),
+    ]
+    for key, topic in _TOPICS.items():
+        sections += [f"## [{topic.title}]({key}.md)", topic.description, _summary_table(topic)]
+    sections += [
+        "## Named components",
+        "Each has a class, and a string form for recipes and the command line.",
+        _toctree((f"{name}/index" for name in TITLES), ":maxdepth: 1"),
+        _toctree(["commands/index"], ":hidden:"),
+    ]
+    return "\n\n".join(sections) + "\n"
+
+
+def _toctree(pages: Iterable[str], option: str) -> str:
+    return "\n".join(["```{toctree}", option, "", *pages, "```"])
+
+
+def _topic_page(topic: Topic) -> str:
+    """Return a topic's page: its summary table, then the entries."""
+    directives = "\n".join(_directive(f"asgrad.{name}") for name in _list_names(topic))
     return (
-        "# API reference\n\n```{toctree}\n:maxdepth: 1\n\n" + named + "\n```\n\n"
-        "## Functions\n\n```{eval-rst}\n" + functions + "\n```\n\n"
-        "## Classes\n\n```{eval-rst}\n" + classes + "\n```\n" + sections
+        f"# {topic.title}\n\n{topic.description}\n\n{_summary_table(topic)}\n\n"
+        f"```{{eval-rst}}\n{directives}```\n"
     )
 
 
-def _package_directives(package: str) -> str:
-    """Return the autodoc directives for all exports of a package."""
-    module = import_module(f"asgrad.{package}")
-    directives = "\n".join(
-        f".. autofunction:: asgrad.{package}.{name}\n"
-        if inspect.isfunction(getattr(module, name))
-        else _class_directive(f"asgrad.{package}.{name}")
-        for name in module.__all__
-        # top-level names are documented above
-        if getattr(module, name) is not getattr(ag, name, None)
+def _summary_table(topic: Topic) -> str:
+    names = "".join(f"   {name}\n" for name in _list_names(topic))
+    return (
+        "```{eval-rst}\n.. currentmodule:: asgrad\n\n"
+        f".. autosummary::\n   :nosignatures:\n\n{names}```"
     )
-    return "```{eval-rst}\n" + directives + "\n```\n"
 
 
-def _class_directive(name: str) -> str:
-    """Return the autodoc directive for a class and its members, without deprecated ones."""
-    module, _, attribute = name.rpartition(".")
-    cls = getattr(import_module(module), attribute)
-    deprecated = ", ".join(list_deprecated_members(cls)) if isinstance(cls, type) else ""
-    exclude = f"   :exclude-members: {deprecated}\n" if deprecated else ""
-    return f".. autoclass:: {name}\n   :members:\n{exclude}"
+def _list_names(topic: Topic) -> Iterator[str]:
+    """Yield the names of a topic, with each `*` expanded."""
+    for name in topic.names:
+        if not name.endswith(".*"):
+            yield name
+            continue
+        package = name.removesuffix(".*")
+        module = resolve_name(f"asgrad.{package}")
+        for export in module.__all__:
+            if getattr(module, export) is not getattr(ag, export, None):
+                yield f"{package}.{export}"
+
+
+def _directive(name: str) -> str:
+    """Return the autodoc directive for a function, a constant, or a class and its members."""
+    target = resolve_name(name)
+    if inspect.isfunction(inspect.unwrap(target)) and not inspect.isclass(target):
+        return f".. autofunction:: {name}\n"
+    if not inspect.isclass(target):
+        return f".. autodata:: {name}\n   :no-value:\n"
+    selected = _SELECTED_MEMBERS.get(target.__name__)
+    lines = [f".. autoclass:: {name}"]
+    if selected is None:
+        lines.append(":members:")
+    elif selected:
+        lines += [f":members: {selected}", ":undoc-members:"]
+    if target.__name__ in _WITH_INHERITED_MEMBERS:
+        lines.append(":inherited-members:")
+    if excluded := list_deprecated_members(target) + _INTERNAL_MEMBERS.get(target.__name__, []):
+        lines.append(f":exclude-members: {', '.join(excluded)}")
+    return "\n   ".join(lines) + "\n"
 
 
 def _package_page(name: str, classes: dict[str, type]) -> str:
@@ -147,7 +327,7 @@ def _package_page(name: str, classes: dict[str, type]) -> str:
         table.append([f"[`{key}`]({key}.md)", _summary_line(cls), getattr(cls, "reference", "")])
     rows = [f"| {' | '.join(row[: len(header)])} |" for row in table]
     base = _BASES.get(name)
-    base_docs = f"\n```{{eval-rst}}\n{_class_directive(f'asgrad.{name}.{base}')}```" if base else ""
+    base_docs = f"\n```{{eval-rst}}\n{_directive(f'asgrad.{name}.{base}')}```" if base else ""
     return "\n".join(
         [
             f"# {TITLES[name]}\n",

@@ -9,19 +9,33 @@ from asgrad._utils.lazy import lazy_exports
 if TYPE_CHECKING:
     from asgrad._runs.config import TrainConfig
     from asgrad.experiments.advice.advice import advise
+    from asgrad.experiments.advice.ranking import Choice
     from asgrad.experiments.advice.result import Advice
+    from asgrad.experiments.comparison._difference import Difference
     from asgrad.experiments.comparison.comparison import compare
     from asgrad.experiments.comparison.config import CompareConfig
+    from asgrad.experiments.comparison.outcomes import Outcome
+    from asgrad.experiments.comparison.records import MethodSummary
     from asgrad.experiments.comparison.result import Comparison
+    from asgrad.experiments.comparison.speedup import Speedup
+    from asgrad.experiments.comparison.verdict import Ranking
+    from asgrad.experiments.sweeps.records import SweepPoint
     from asgrad.experiments.sweeps.result import Sweep
     from asgrad.experiments.sweeps.sweep import sweep
 
 # Imported lazily: the command line needs only the configurations to build its options.
 _MODULES = {
     "Advice": "asgrad.experiments.advice.result",
+    "Choice": "asgrad.experiments.advice.ranking",
     "CompareConfig": "asgrad.experiments.comparison.config",
     "Comparison": "asgrad.experiments.comparison.result",
+    "Difference": "asgrad.experiments.comparison._difference",
+    "MethodSummary": "asgrad.experiments.comparison.records",
+    "Outcome": "asgrad.experiments.comparison.outcomes",
+    "Ranking": "asgrad.experiments.comparison.verdict",
+    "Speedup": "asgrad.experiments.comparison.speedup",
     "Sweep": "asgrad.experiments.sweeps.result",
+    "SweepPoint": "asgrad.experiments.sweeps.records",
     "TrainConfig": "asgrad._runs.config",
     "advise": "asgrad.experiments.advice.advice",
     "compare": "asgrad.experiments.comparison.comparison",
@@ -30,9 +44,16 @@ _MODULES = {
 
 __all__ = [
     "Advice",
+    "Choice",
     "CompareConfig",
     "Comparison",
+    "Difference",
+    "MethodSummary",
+    "Outcome",
+    "Ranking",
+    "Speedup",
     "Sweep",
+    "SweepPoint",
     "TrainConfig",
     "advise",
     "compare",
