@@ -55,7 +55,9 @@ def to_columns(key: Key, result: Result) -> dict[str, Any]:
         "method": np.full(size, key.method),
         "stepsize": np.repeat(result.stepsizes, n_evaluations),
         "seed": np.full(size, key.seed),
-        "status": np.repeat([str(status) for status in result.status], n_evaluations),
+        "status": np.repeat(
+            np.array([str(status) for status in result.status], str), n_evaluations
+        ),
         "evaluation": np.tile(np.arange(n_evaluations), n_lanes),
         "time": np.tile(result.times, n_lanes),
         "step": np.tile(result.steps, n_lanes),

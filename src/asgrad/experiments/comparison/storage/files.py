@@ -11,7 +11,9 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import asdict, astuple, fields, replace
 from pathlib import Path
-from typing import Any
+from typing import Any, get_type_hints
+
+import numpy as np
 
 from asgrad._compat.comparisons import v1_trace_name, with_protocol
 from asgrad._compat.old_behaviors import upgrade_label
@@ -150,8 +152,10 @@ def _write_tables(folder: Path, comparison: ComparisonLike) -> dict[str, Any]:
     return {"played": trace_digests(comparison.traces)}
 
 
-def _to_table(kind: type, rows: Sequence[Any]) -> dict[str, list[Any]]:
-    """Return the fields of a list of records as columns."""
+def _to_table(kind: type, rows: Sequence[Any]) -> dict[str, Any]:
+    """Return the fields of a list of records as columns, which have types even without rows."""
+    if not rows:
+        return {name: np.zeros(0, dtype) for name, dtype in get_type_hints(kind).items()}
     return {field.name: [getattr(row, field.name) for row in rows] for field in fields(kind)}
 
 
