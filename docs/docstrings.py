@@ -7,6 +7,7 @@ from typing import Any
 
 ARXIV = re.compile(r"arXiv[:\s]\s*(\d{4}\.\d{4,5})")
 _LITERAL = re.compile(r"(`+[^`]+`+)")
+_ATTACHED = re.compile(r"[^\s.,:;!?)\]'-]")
 _SHARED_ENTRY = re.compile(r"^(\w+(?:, \w+)+)( : .*\n(?: {4}.*\n)*)", re.MULTILINE)
 """Several attributes that share one type and description."""
 _MARKUP = (
@@ -39,8 +40,8 @@ def _to_rst(paragraph: str) -> str:
         return _table(rows)
     parts = _LITERAL.split(paragraph)
     for i, part in enumerate(parts):
-        if i % 2:  # a literal must be separated from a following letter, as in `Recipe`s
-            parts[i] = f"``{part.strip('`')}``" + ("\\ " if parts[i + 1][:1].isalnum() else "")
+        if i % 2:  # a literal must be separated from what follows in `Recipe`s or `decay`^k
+            parts[i] = f"``{part.strip('`')}``" + ("\\ " if _ATTACHED.match(parts[i + 1]) else "")
             continue
         for markup, escaped in _MARKUP:
             part = re.sub(markup, escaped, part, flags=re.MULTILINE)

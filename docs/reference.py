@@ -190,15 +190,15 @@ _SELECTED_MEMBERS = {
     "Ranking": "n_seeds, baseline, speedup, difference, headline, notes",
     "Outcome": "scenario, method, stepsize, parameter, target, seeds, times, finals, miss, "
     "all_times, all_finals, n_seeds, n_reached, median_time",
-    "MethodSummary": "panel, method, stepsize, parameter, edge, parameter_edge, times_to_target, "
-    "gradient_norm, loss, test_loss, accuracy, n_steps, wasted, tau_avg, tau_max",
+    "MethodSummary": "method, stepsize, parameter, edge, parameter_edge, times_to_target, "
+    "panel, scenario, gradient_norm, loss, test_loss, accuracy, n_steps, wasted, tau_avg, tau_max",
     "SweepPoint": "settings, comparison",
     "Speedup": "verdict",
     "Difference": "",
 }
 """The members to list for result classes, whose other members are internal."""
 _INTERNAL_MEMBERS = {"Server": ["first_jobs", "rule"]}
-_WITH_INHERITED_MEMBERS = ("Comparison", "Sweep", "Method")
+_WITH_INHERITED_MEMBERS = ("Comparison", "Sweep", "Method", "MethodSummary")
 """Classes whose bases have no entry."""
 _BASES = {
     "gossip": "Gossip",
