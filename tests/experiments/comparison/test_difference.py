@@ -61,3 +61,17 @@ def test_shifted_grid_names_no_fastest_method():
     (ranking,) = ag.compare(problem, "fixed", ["pure", Scaled(1.22)], **options).rankings
     assert ranking.speedup("Scaled:factor=1.22", "pure").value == pytest.approx(1.22, rel=0.03)
     assert ranking.winner is None
+
+
+@pytest.mark.slow
+def test_interrupted_check_is_not_called_luck(monkeypatch):
+    def interrupt(*arguments):
+        raise KeyboardInterrupt
+
+    tuner = "asgrad.experiments.comparison.tuning.staged.StagedTuner"
+    monkeypatch.setattr(f"{tuner}._request_next", interrupt)
+    problem = ag.problems.Tridiagonal(8, n_workers=3)
+    options = {"until_time": 30, "metric": "loss", "stepsizes": [0.01, 0.02], "seeds": 6}
+    (ranking,) = ag.compare(problem, "linear", ["sync", "pure"], **options).rankings
+    assert not ranking.difference("pure").is_luck
+    assert "needs runs at the neighboring stepsizes" in ranking.headline()

@@ -87,3 +87,13 @@ def test_unseeded_problem_resumes_with_a_warning(run):
     run(problem, "pure")
     with pytest.warns(AsgradWarning, match="cannot notice edited code"):
         assert run(problem, "pure").complete
+
+
+def test_rejected_resume_leaves_a_sweep_complete(tmp_path, error_line):
+    def sweep(factor, **options):
+        options |= {"vary": {"window": [0.2]}, "out": tmp_path / "run", **OPTIONS}
+        return ag.sweep(QUADRATIC, "linear", [make_recipe(factor)], **options)
+
+    before = str(sweep(1))
+    assert "has changed" in error_line(lambda: sweep(2, resume=True, target=-100))
+    assert str(ag.Sweep.load(tmp_path / "run")) == before

@@ -51,3 +51,16 @@ def test_optimum_that_moves_with_the_seed_is_noted(split, is_noted):
     options = OPTIONS | {"metric": "loss", "target": "auto", "seeds": 12}
     (ranking,) = ag.compare(problem, "fixed", ["sync"], **options).rankings
     assert any("varies between the seeds" in note for note in ranking.notes()) == is_noted
+
+
+@pytest.mark.slow
+def test_stepsizes_by_method_do_not_discard_a_resumed_default_grid(tmp_path, error_line):
+    def run(method, **options):
+        problem = ag.problems.Tridiagonal(4, n_workers=2)
+        return ag.compare(problem, "linear", method, steps=9, out=tmp_path / "run", **options)
+
+    run("sync", seeds=1)
+    assert "would discard" in error_line(lambda: run("sync", resume=True, stepsizes={"sync": 0.1}))
+    for stepsize in (0.1, 0.2):
+        resumed = run("pure", resume=True, stepsizes={"pure": stepsize})
+    assert resumed.runs("", "pure")[0].stepsizes.tolist() == [0.1, 0.2]

@@ -45,3 +45,7 @@ def test_tuning_resolves_early_times():
 def test_early_times_are_stored(tmp_path):
     descend(0.5, until_time=10_000, out=tmp_path / "run")
     assert ag.Comparison.load(tmp_path / "run").outcomes("time_to_target")[0].times == [12.0]
+
+
+def test_single_evaluation_can_reach_the_target():
+    assert descend(0.5, until_time=100, evaluations=1).outcomes()[0].times == [12.0]

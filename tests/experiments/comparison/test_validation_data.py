@@ -63,3 +63,11 @@ def test_unusable_validation(error_line):
     )
     with pytest.warns(AsgradWarning, match="measured on training data"):
         compare(validation=0.2, metric="loss")
+
+
+def test_resumed_sweep_keeps_the_validation(tmp_path):
+    arguments = make_problem(), "linear", ["sync"]
+    options = {"out": tmp_path / "run", **OPTIONS}
+    ag.sweep(*arguments, vary={"seed": [0]}, validation=0.2, **options)
+    resumed = ag.sweep(*arguments, vary={"seed": [0, 1]}, resume=True, **options)
+    assert [point.comparison.outcomes()[0].stepsize for point in resumed.points] == [0.3, 0.3]

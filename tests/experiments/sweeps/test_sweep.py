@@ -325,3 +325,15 @@ def test_varied_targets_may_include_the_default():
     given = [1.1 * default, 0.9 * default]
     result = sweep(methods=["sync"], build=problem(2), vary={"target": ["auto", *given]})
     assert [outcome.target for outcome in result.outcomes()] == [default, *given]
+
+
+def test_problem_with_keywords_keeps_the_names_of_newer_options():
+    received = {}
+
+    def build(**settings):
+        received.update(settings)
+        return ag.problems.Tridiagonal(4, n_workers=2)
+
+    vary = {"jobs": [2], "baseline": [0.5], "validation": [3]}
+    ag.sweep(build, "linear", ["sync"], vary=vary, steps=4, stepsizes=[0.1], seeds=1)
+    assert received == {"jobs": 2, "baseline": 0.5, "validation": 3}

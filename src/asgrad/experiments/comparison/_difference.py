@@ -53,7 +53,7 @@ class Difference:
     def is_luck(self) -> bool:
         """Whether the seeds separate the chosen settings, but other tuning could close the gap."""
         low, high = self.interval or (0.0, 0.0)
-        return self.verdict == UNCLEAR and not low <= 0 <= high
+        return self.verdict == UNCLEAR and not self.unchecked and not low <= 0 <= high
 
     @classmethod
     def between(cls, method: Outcome, other: Outcome, metric: str) -> Difference:

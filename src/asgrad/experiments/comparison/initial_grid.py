@@ -134,8 +134,14 @@ def parse_method_grids(
 ) -> dict[str, list[float]]:
     """Return the stepsizes of single methods by label, merged with those of a resumed run."""
     grids = dict(stored.get("method_stepsizes", {}))
+    had_default_grid = stored.get("stepsizes", []) in (None, BY_THEORY)
     for method, given in stepsizes.items() if isinstance(stepsizes, Mapping) else ():
         label = find_label("stepsizes", method, recipes)
+        if had_default_grid and label in stored.get("methods", ()) and label not in grids:
+            raise AsgradError(
+                f"compare: stepsizes for {label!r} would discard its results on the default grid "
+                "of the resumed run; pass extra_stepsizes, or choose another folder."
+            )
         grid = _checked_grid(as_list(given))
         grids[label] = unite_stepsizes([np.array(grids.get(label, [])), grid]).tolist()
     return grids

@@ -210,6 +210,8 @@ class SelectionRule:
     def _judged_curve(self, values: np.ndarray) -> np.ndarray:
         """Return the curve whose first crossing counts, such that lower is better."""
         costs = self.metric.sign * values
+        if self.is_strict and costs.size == 2:  # smoothing would return the initial value
+            return costs
         return sustained_curve(costs) if self.sustained else costs
 
 

@@ -32,7 +32,8 @@ def bind_arguments(
         values = point.values
         arguments = {name: values.get(name, value) for name, value in fixed.items()}
         unused = [name for name in varied if name not in fixed]
-        free, known = [*unused, "seed"], set(fixed) - {"metric"}
+        free = [*unused, *(name for name in _OWN if name != "clients")]
+        known = set(fixed) - {"metric"}
         if not isinstance(values.get("clients"), Clients | str | None):  # a number of clients
             free.append("clients")
         for argument in _FUNCTIONS:
@@ -62,7 +63,7 @@ def _match_parameters(
 ) -> dict[str, str]:
     """Map each varied setting in `names` to the parameter of the user's `function` that takes it.
 
-    A `**kwargs` parameter takes only the names in `free`, which are not options of `compare`.
+    A `**kwargs` parameter takes only the names in `free`.
     `argument` is the argument of `sweep` that the function was passed as.
     """
     signature = inspect.signature(function)

@@ -14,6 +14,7 @@ from asgrad._compat.comparisons import with_protocol
 from asgrad._utils.system import available_memory
 from asgrad.engine.simulation import simulate
 from asgrad.errors import AsgradError, pluralize
+from asgrad.experiments.comparison._edited_code import check_code_is_unchanged
 from asgrad.experiments.comparison._goal import inherit_goal
 from asgrad.experiments.comparison.backends import ReplayBackend
 from asgrad.experiments.comparison.cost import ComparisonCost, estimate_cost
@@ -91,6 +92,9 @@ class SweepPlan:
                 if writer:
                     digests = partial(_simulate_digests, plan, force)
                     writer.check_point(point.settings, self._identities[point], digests)
+                if writer and writer.stored_folder(point.settings):
+                    with writer.open_point(point.settings) as saved:
+                        check_code_is_unchanged(plan, saved, {})
             self.notes |= dict.fromkeys(n for item in plan.problems.values() for n in item.notes)
             self.is_thread_safe &= plan.is_thread_safe
             self.targets.add(tuple(plan.scenarios[0].targets))
@@ -194,8 +198,10 @@ class SweepPlan:
         first: dict[str, Any] = next(iter(self._saved_identities.values()), {})
         identity = self._saved_identities.get(point, first)
         given = match_saved_tables(inherit_goal(self.get_settings(point), self.stored), identity)
-        if given.clients is None and "clients" not in self.grid.axes:
-            given = dataclasses.replace(given, clients=identity.get("clients"))
+        for name in ("clients", "validation"):
+            if getattr(given, name) is None and name not in self.grid.axes:
+                inherited: dict[str, Any] = {name: identity.get(name)}
+                given = dataclasses.replace(given, **inherited)
         times = self._resized(given.times, given.problem)
         saved = self._saved_requests.get(point, {})
         stored = dict(self.stored)

@@ -9,7 +9,6 @@ from dataclasses import dataclass, field
 
 from asgrad.engine.replay import Result
 from asgrad.errors import AsgradError
-from asgrad.experiments.comparison._edited_code import check_code_is_unchanged
 from asgrad.experiments.comparison.backends import ReplayBackend
 from asgrad.experiments.comparison.lanes import Key
 from asgrad.experiments.comparison.plan import ComparisonPlan
@@ -158,8 +157,6 @@ class SweepRunner:
         if self.writer:
             writer = stack.enter_context(self.writer.open_point(point.settings))
             writer.begin(identity, plan.requested(), digest_traces(plan, traces))
-            if self.writer.stored:
-                check_code_is_unchanged(plan, writer, traces)
         reported = self._reported[point] = []
 
         def advance(fraction: float) -> None:
