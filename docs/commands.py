@@ -33,7 +33,8 @@ def _tables(command: Any) -> str:
     lines = []
     visible = (parameter for parameter in command.params if not parameter.hidden)
     for panel, parameters in groupby(visible, lambda parameter: parameter.rich_help_panel):
-        lines.append(f"\n## {panel or 'General'}\n\n| Option | Description |\n|---|---|")
+        title = _escape(panel or "General")
+        lines.append(f"\n## {title}\n\n| Option | Description |\n|---|---|")
         lines += map(_row, parameters)
     return "\n".join(lines) + "\n"
 
@@ -58,6 +59,7 @@ def _row(parameter: Any) -> str:
 
 def _escape(text: str) -> str:
     """Convert help text to Markdown. Flags become code, or Sphinx would print `--` as a dash."""
+    text = re.sub(r"(?<=Example: )asgrad .*", r"`\g<0>`", text)
     parts = re.split(r"(`[^`]+`|--\w[\w-]*)", text)
     return "".join(
         f"`{part.strip('`')}`" if i % 2 else re.sub(r"(?<!\\)([*_<\[])", r"\\\1", part)

@@ -20,7 +20,7 @@ _MARKUP = (
 def process(app: Any, what: str, name: str, obj: Any, options: Any, lines: list[str]) -> None:
     """Escape accidental markup, link arXiv numbers and convert Markdown tables, in place."""
     text = _SHARED_ENTRY.sub(_split_entry, "\n".join(lines))
-    if what in ("attribute", "property"):  # napoleon would read the text before ": " as a type
+    if what in ("attribute", "property", "data"):  # napoleon reads the text before ": " as a type
         text = text.replace(": ", ":\n", 1)
     paragraphs = re.split(r"\n(?=\s*\n|\Z)", text)
     lines[:] = "\n".join(_to_rst(paragraph) for paragraph in paragraphs).split("\n")

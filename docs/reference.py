@@ -190,14 +190,16 @@ _SELECTED_MEMBERS = {
     "Ranking": "n_seeds, baseline, speedup, difference, headline, notes",
     "Outcome": "scenario, method, stepsize, parameter, target, seeds, times, finals, miss, "
     "all_times, all_finals, n_seeds, n_reached, median_time",
-    "MethodSummary": "method, stepsize, parameter, edge, parameter_edge, times_to_target, "
-    "panel, scenario, gradient_norm, loss, test_loss, accuracy, n_steps, wasted, tau_avg, tau_max",
+    "MethodSummary": "method, stepsize, parameter, edge, parameter_edge, times_to_target, helps, "
+    "panel, scenario, gradient_norm, loss, test_loss, accuracy, "
+    "n_computed, n_steps, wasted, tau_avg, tau_max",
     "SweepPoint": "settings, comparison",
     "Speedup": "verdict",
     "Difference": "",
+    "JoinCallback": "",
 }
-"""The members to list for result classes, whose other members are internal."""
-_INTERNAL_MEMBERS = {"Server": ["first_jobs", "rule"]}
+"""The members to list for classes whose other members are internal."""
+_INTERNAL_MEMBERS = {"Choice": ["of"], "Server": ["first_jobs", "rule"]}
 _WITH_INHERITED_MEMBERS = ("Comparison", "Sweep", "Method", "MethodSummary")
 """Classes whose bases have no entry."""
 _BASES = {
@@ -248,7 +250,7 @@ def _index() -> str:
     """Return the overview, with a summary line per function and class."""
     sections = [
         "# API reference",
-        "Names are relative to `asgrad`, which the manual imports as `ag`. The "
+        "Names are relative to the package `asgrad`. The "
         "[named components](#named-components), such as methods and optimizers, and the "
         "[commands](commands/index.md) have one page each.",
         _toctree(_TOPICS, ":hidden:"),
