@@ -103,7 +103,8 @@ def _get_builtin_range(component: object, n_workers: int, smoothness: float) -> 
             return TuningRange("size", sizes, 1, limit)
         case methods.MSync() | methods.Minibatch():
             name = "m" if isinstance(component, methods.MSync) else "batch"
-            return TuningRange(name, scale_by_workers(n_workers, 0, 0.2, 0.5, 0.8, 1), 1, n_workers)
+            counts = scale_by_workers(n_workers, 0, 0.1, 0.3, 0.5, 0.8, 1)
+            return TuningRange(name, counts, 1, n_workers)
         case methods.SSP():
             return TuningRange("staleness", (0, 3, 12, 48), minimum=0)
         case methods.LocalSGD(least=least):

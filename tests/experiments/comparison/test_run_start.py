@@ -49,3 +49,17 @@ def test_early_times_are_stored(tmp_path):
 
 def test_single_evaluation_can_reach_the_target():
     assert descend(0.5, until_time=100, evaluations=1).outcomes()[0].times == [12.0]
+
+
+@pytest.mark.parametrize("budget", [10, 60, 1000])
+def test_spike_of_one_model_is_smoothed_at_any_budget(budget):
+    """The model counts the steps. The target holds from step 3 on, except at step 7."""
+    problem = ag.Problem(
+        gradient=lambda x: -np.ones(1),
+        loss=lambda x: float(x[0] in (0, 1, 2, 7)),
+        dim=1,
+        n_workers=1,
+    )
+    options = {"metric": "loss", "target": 0.5, "stepsizes": [1], "seeds": 1, "force": True}
+    (outcome,) = ag.compare(problem, "fixed", ["sync"], until_time=budget, **options).outcomes()
+    assert outcome.median_time == pytest.approx(3, abs=0.1)

@@ -218,20 +218,20 @@ def _explain_miss(
     gap = end - sign * target
     stays_away = gap > max((final - sign * target) / 3, 0.0)
     gains_little = final - end < abs(start - final) / 10
-    still_falls = rule.is_strict and _measure_late_gain(extended, rule, horizon) > gap / 10
+    still_falls = rule.is_strict and _measure_late_gain(extended, rule, horizon) > gap / 20
     return STALLS if stays_away and gains_little and not still_falls else TOO_SLOW
 
 
 def _measure_late_gain(results: Sequence[Result], rule: SelectionRule, horizon: Horizon) -> float:
-    """Return the least gain of any run from its second quarter to its last one.
+    """Return the least gain of any run from its third quarter to its last one.
 
     The least, because noise lowers some runs of a flat curve, but rarely all of them.
     """
     gains = []
     for result in results:
         curve = rule.metric.sign * getattr(result, rule.metric_name)[:, 0]
-        first, middle, last = (horizon.index_at(share, curve.size) for share in (0.25, 0.5, 0.75))
-        gains.append(np.median(curve[first : middle + 1]) - np.median(curve[last:]))
+        middle, last = (horizon.index_at(share, curve.size) for share in (0.5, 0.75))
+        gains.append(np.median(curve[middle : last + 1]) - np.median(curve[last:]))
     return float(np.min(gains))
 
 

@@ -79,7 +79,7 @@ class Scenario:
             return replace(metric, words=words, symbol=words)
         start = self.start.get(name, math.nan)
         descent = max((start - target for target in self.targets), default=0.0)
-        if name != self.target_metric or not 0 < 10 * descent < abs(start) < math.inf:
+        if name != self.target_metric or not 0 < 30 * descent < abs(start) < math.inf:
             return metric
         extra = min(math.ceil(math.log10(abs(start) / descent)), 11)
         return replace(metric, form=f".{4 + extra}g", extra_digits=extra)

@@ -170,8 +170,10 @@ class SelectionRule:
 
     def is_early(self, result: Result, lane: int, target: float) -> bool:
         """Return True if the run at stepsize index `lane` needs dense evaluations for `target`."""
-        values = getattr(result, self.metric_name)[:, lane]
-        return self.is_strict and is_early(result.steps, self.first(values, target))
+        if not self.is_strict:
+            return False
+        curve = self._judged_curve(getattr(result, self.metric_name)[:, lane], result.steps)
+        return is_early(result.steps, first_crossing(curve, self.metric.sign * target))
 
     def time_to_target(
         self,
@@ -187,32 +189,35 @@ class SelectionRule:
         the step that made its model if the `trace` is given. An early time is read from `start`,
         the densely evaluated start of the run, if that has the stepsize.
         """
-        values = getattr(result, self.metric_name)[:, lane]
-        if start is not None and self.is_early(result, lane, target):
-            sign = self.metric.sign
-            for index in np.flatnonzero(start.stepsizes == result.stepsizes[lane]):
-                curve = sign * getattr(start, self.metric_name)[:, index]
-                time = measure_early_time(start, curve, sign * target, sustained=self.sustained)
-                return (
-                    time
-                    if self.sustained
-                    else min(time, float(result.times[self.first(values, target)]))
-                )
-        if self.interpolates:
-            curve = self._judged_curve(values)
-            return interpolate_crossing(curve, result.times, self.metric.sign * target)
-        if (hit := self.first(values, target)) is None:
+        sign = self.metric.sign
+        curve = self._judged_curve(getattr(result, self.metric_name)[:, lane], result.steps)
+        if (hit := first_crossing(curve, sign * target)) is None:
             return math.inf
+        if start is not None and is_early(result.steps, hit):
+            for index in np.flatnonzero(start.stepsizes == result.stepsizes[lane]):
+                dense = sign * getattr(start, self.metric_name)[:, index]
+                time = measure_early_time(start, dense, sign * target, sustained=self.sustained)
+                return time if self.sustained else min(time, float(result.times[hit]))
+        if self.interpolates:
+            return interpolate_crossing(curve, result.times, sign * target)
         if trace is None:
             return float(result.times[hit])
         return float(model_times(trace, result.steps[hit : hit + 1])[0])
 
-    def _judged_curve(self, values: np.ndarray) -> np.ndarray:
+    def _judged_curve(self, values: np.ndarray, steps: np.ndarray | None = None) -> np.ndarray:
         """Return the curve whose first crossing counts, such that lower is better."""
         costs = self.metric.sign * values
         if self.is_strict and costs.size == 2:  # smoothing would return the initial value
             return costs
-        return sustained_curve(costs) if self.sustained else costs
+        if not self.sustained:
+            return costs
+        curve = sustained_curve(costs)
+        if self.is_strict and steps is not None and not np.diff(steps).all():
+            # Under a short budget, one bad model is evaluated many times. It is still one spike.
+            _, first, repeats = np.unique(steps, return_index=True, return_inverse=True)
+            if np.isfinite(costs[-1]):
+                curve = np.minimum(curve, sustained_curve(costs[first])[repeats])
+        return curve
 
 
 def best_index(diverged: np.ndarray, *scores: np.ndarray) -> int | None:

@@ -15,7 +15,7 @@ from asgrad.errors import pluralize
 from asgrad.experiments.comparison._recipe_warnings import add_drift_warnings
 from asgrad.experiments.comparison.executor import N_TUNING_SAMPLES
 from asgrad.experiments.comparison.lanes import Key
-from asgrad.experiments.comparison.plan import ComparisonPlan
+from asgrad.experiments.comparison.plan import N_USUAL_SEEDS, ComparisonPlan
 from asgrad.experiments.comparison.records import Scenario, make_cells
 from asgrad.experiments.comparison.result import Comparison
 from asgrad.experiments.comparison.tuning.base import Tuner
@@ -125,10 +125,11 @@ def _describe_tuning(plan: ComparisonPlan, tuning: Tuning) -> str:
     if not any(map(plan.has_choice, plan.recipes)):
         seeds = pluralize(len(plan.seeds), "seed")
         return f"Tuning: none, because all settings were given. The results are from {seeds}{more}."
+    count = " or ".join(map(str, sorted({N_USUAL_SEEDS, len(tuning.seeds)})))
     goal = plan.rule.criterion.replace("_", " ")
     goal = goal if plan.rule.by_time else f"final {goal}"
     return (
-        f"Tuning: {len(tuning.seeds)} seeds chose each method's learning rate and parameters "
+        f"Tuning: {count} seeds chose each method's learning rate and parameters "
         f"for the {goal}. The results are from {pluralize(len(plan.seeds), 'other seed')}"
         f"{more}; their intervals describe these settings and this dataset, not the luck of tuning."
     )

@@ -11,7 +11,7 @@
    If the chosen parameter is at the edge of its range, the next value competes too. While the
    best stepsize is at an edge, the next one is tried as well.
 5. Only if times are so noisy that another candidate may be much faster: those seeds and ten more,
-   for the chosen candidate and up to three such rivals.
+   for the chosen candidate, such rivals, and the neighbors of a rival that wins.
 
 Runs of rounds 2 and 3 stop at twice the leading candidate's time. For the sustained time, round 3
 has the full length, because a noisy run may leave the target later. All runs have the full length
@@ -129,9 +129,30 @@ class MethodSearch:
             # A tie, also among runs that all diverge at the full length, keeps the choice.
             self.best = min([self.best, *candidates], key=lambda other: self._key(4, other))
             candidates = [c for c in self._list_finer(self.best) if not self._is_decided(c)]
-        if self.rule.is_strict and self._is_timed and (rivals := self._find_rivals()):
-            yield [self._try(5, [self.best, *rivals], seconds)]
-            self.best = min([self.best, *rivals], key=lambda other: self._key(5, other))
+        if self.rule.is_strict and self._is_timed:
+            yield [self._fifth_round(seconds)]
+
+    def _fifth_round(self, seconds: float) -> Search:
+        """Run `best` and its rivals on more seeds, and then the neighbors of each new leader."""
+        rivals = [*self._find_rivals(), *self._find_overlooked()]
+        candidates = [self.best, *rivals] if rivals else []
+        for _ in range(_MAX_EXTENSIONS if rivals else 0):
+            yield [self._try(5, candidates, seconds)]
+            leader = min([self.best, *candidates], key=lambda other: self._key(5, other))
+            if leader == self.best:
+                return
+            self.best = leader
+            candidates = [c for c in self._list_finer(leader) if c not in self._scores[5]]
+
+    def _find_overlooked(self) -> list[Candidate]:
+        """Return the candidates that left after round 1, but were much faster than `best` is.
+
+        Short runs can favor a stepsize so large that most runs leave the target again later.
+        """
+        time = combine(self._scores[4][self.best]).time
+        left = [c for c in self._rank(1) if c not in self._scores[2] and c not in self._scores[4]]
+        reached = [c for c in left if not self._scores[1][c][0].n_missed]
+        return [c for c in reached if _PATIENCE * self._scores[1][c][0].time < time][:_N_FINALISTS]
 
     def _find_rivals(self) -> list[Candidate]:
         """Return the candidates that may be much faster than `best`, given the noise of times."""
