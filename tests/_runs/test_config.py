@@ -328,10 +328,11 @@ def test_complete_file_round_trips(problem, tmp_path):
 
 def test_split_options_apply_to_matching_splits(error_line):
     values = {"split": ["shared", "dirichlet", "label"], "alpha": 2.0, "equal": True, "workers": 4}
-    built = CompareConfig.read(None, values).build_problems()
+    with pytest.warns(UserWarning, match="--split dirichlet --equal"):
+        built = CompareConfig.read(None, values).build_problems()
     sizes = [problem.shards.sizes.tolist() for problem in built.values()]
     assert sizes[0] == [1797]
-    assert len(set(sizes[1])) == 1
+    assert len(set(sizes[1])) > 1
     assert sizes[2] == [449] * 4
     assert CompareConfig.read(None, {"problem": "tridiagonal"}).build_problems().name
     text = error_line(lambda: CompareConfig.read(None, {"alpha": 2.0}))

@@ -7,8 +7,8 @@ import pytest
 from scipy import sparse
 
 import asgrad as ag
-from asgrad._compat.configs import MIGRATIONS
 from asgrad.experiments.comparison.config import CompareConfig
+from asgrad.experiments.sweeps.config import SweepConfig
 from asgrad.problems.fingerprint import difference, fingerprint
 from asgrad.problems.split import split
 
@@ -29,13 +29,14 @@ def test_equal_dirichlet_shards_have_the_concentration_of_alpha(alpha):
     assert shared == pytest.approx((alpha + 1) / (10 * alpha + 1), rel=0.05)
 
 
-def test_stored_configuration_keeps_its_unequal_dirichlet_split():
-    values = {"split": ["shuffled", "dirichlet"], "equal": True, "batch": 1}
-    stored = MIGRATIONS[4][1](values | {"format_version": 4})
-    del stored["format_version"]
-    for config, is_equal in ((values, True), (stored, False)):
-        iid, dirichlet = CompareConfig(**config).build_problems().values()
-        assert np.ptp(iid.sample_counts) == 0
+@pytest.mark.filterwarnings("ignore:equal. applies to split label")
+@pytest.mark.parametrize(("other", "is_equal"), [("label", False), ("shared", True)])
+def test_equal_applies_to_dirichlet_only_if_to_no_other_split(other, is_equal):
+    splits = {"split": [other, "dirichlet"]}
+    compared = CompareConfig.read(None, splits | {"equal": True}).build_problems().values()
+    points = SweepConfig.read(None, {"equal": True}, splits).point_configs().values()
+    for first, dirichlet in (compared, [config.build_problems() for config, _ in points]):
+        assert np.ptp(first.sample_counts) == 0
         assert (np.ptp(dirichlet.sample_counts) == 0) == is_equal
 
 

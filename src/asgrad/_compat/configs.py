@@ -114,15 +114,7 @@ def _from_v3(values: dict[str, Any]) -> dict[str, Any]:
 
 
 def _from_v4(values: dict[str, Any]) -> dict[str, Any]:
-    """Convert a configuration from format version 4 to 5: a saved run keeps its tuning rules.
-
-    It also keeps its Dirichlet split, to which `equal` did not apply.
-    """
-    varied = values["vary"] if isinstance(values.get("vary"), dict) else {}  # of a sweep
-    settings = values | varied
-    is_stored = VERSION_KEY in values or values.keys() >= _V2_ALWAYS_STORED
-    if is_stored and settings.get("equal") and "dirichlet" in str(settings.get("split")):
-        values = values | {"unequal_dirichlet": True}
+    """Convert a configuration from format version 4 to 5: a saved run keeps its tuning rules."""
     return with_rules_of_0_3(values) if VERSION_KEY in values else values
 
 

@@ -122,9 +122,6 @@ class ProblemConfig(Config):
         0.5, gt=0, description="concentration of --split dirichlet; smaller is more non-IID"
     )
     equal: bool = Field(False, description="drop samples so that all shards have the same size")
-    unequal_dirichlet: bool | None = Field(
-        None, description="set for runs up to version 0.3, whose Dirichlet split ignored equal"
-    )
     batch: int = Field(32, ge=0, description="samples per gradient; 0 uses the worker's full shard")
     x0: str | None = Field(
         None,
@@ -312,11 +309,10 @@ class ProblemConfig(Config):
             )
         if self.split not in (*SPLITS, "owner", V1_DIRICHLET):
             raise unknown_name_error("split", self.split, {*SPLITS, "iid", "owner"})
-        stays_unequal = self.unequal_dirichlet and self.split == "dirichlet"
         data_options: dict[str, Any] = {
             "split": self._make_v1_owners() if self.split == V1_DIRICHLET else self.split,
             "alpha": self.alpha if self.split == "dirichlet" else None,
-            "equal": self.equal and self.split not in _UNEQUAL_SPLITS and not stays_unequal,
+            "equal": self.equal and self.split not in _UNEQUAL_SPLITS,
             "batch": self.batch or None,
             "x0": self.x0,
             "redraw_x0": bool(self.redraw_x0),
@@ -378,13 +374,32 @@ class ProblemConfig(Config):
         rng = generator(stream_key(0, Purpose.SPLIT))
         return v1_dirichlet_owners(labels, self.workers, self.alpha, rng)
 
+    def get_splits(self) -> list[str]:
+        """Return the split or splits as a list."""
+        return [self.split] if isinstance(self.split, str) else self.split
+
+    def beside_splits(self, splits: Collection[str]) -> Self:
+        """Return the configuration as one part of a run that has all of `splits`.
+
+        `equal` applies to a Dirichlet split only if it applies to no other, as earlier releases
+        accepted it there and left that split unequal.
+        """
+        others = set(splits) - _UNEQUAL_SPLITS - {"dirichlet"}
+        if not (self.equal and others and {*self.get_splits()} - _UNEQUAL_SPLITS == {"dirichlet"}):
+            return self
+        warn(
+            f"equal: applies to split {' and '.join(sorted(others))}, but not to dirichlet beside "
+            "it; for equal Dirichlet shards, run --split dirichlet --equal separately."
+        )
+        return self.model_copy(update={"equal": False})
+
     def _reject_inapplicable_keys(self, options: Collection[str]) -> None:
         """Raise if a key is set that does not apply to the chosen problem or split.
 
         A key is set if it is in `options` or differs from its default. A file may repeat a default,
         because the config.toml of a run contains every key.
         """
-        splits = {self.split} if isinstance(self.split, str) else set(self.split)
+        splits = set(self.get_splits())
         keys = _INAPPLICABLE_KEYS.get(self.problem, ())
         if _is_plugin(self.problem):
             keys = (*_DATA_KEYS, *_NETWORK_KEYS, "dim", "noise", "x0", "redraw_x0")

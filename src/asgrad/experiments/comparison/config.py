@@ -134,18 +134,17 @@ class CompareConfig(ProblemConfig):
 
     def build_problems(self) -> Problem | dict[str, Problem]:
         """Build the problem, or with several data splits, one problem per scenario name."""
-        splits = [self.split] if isinstance(self.split, str) else self.split
+        splits = self.get_splits()
         if len(set(splits)) < len(splits) or not splits:
             raise AsgradError(
                 f"split: must name each split once, got {', '.join(splits) or 'none'}."
             )
         if not has_dataset(self.problem) or len(splits) == 1:
             return self.model_copy(update={"split": splits[0]}).build_problem()
+        configs = (self.model_copy(update={"split": s}).beside_splits(splits) for s in splits)
         return {
-            _SCENARIO_NAMES.get(split, f"split {split}"): self.model_copy(
-                update={"split": split}
-            ).build_problem()
-            for split in splits
+            _SCENARIO_NAMES.get(split, f"split {split}"): config.build_problem()
+            for split, config in zip(splits, configs, strict=True)
         }
 
     def to_settings(self) -> ComparisonSettings:

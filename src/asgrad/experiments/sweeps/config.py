@@ -148,7 +148,11 @@ class SweepConfig:
             if all(key in errors for errors in rejected) and not is_default:
                 raise error
         self._warn_of_defaults([config for config, _ in configs.values()])
-        return configs
+        splits = {split for config, _ in configs.values() for split in config.get_splits()}
+        return {
+            labels: (config.beside_splits(splits), shorthands)
+            for labels, (config, shorthands) in configs.items()
+        }
 
     def _warn_of_defaults(self, configs: list[CompareConfig]) -> None:
         """Warn if defaults that depend on the worker times differ between the points."""
