@@ -10,6 +10,7 @@ from contextlib import suppress
 from numbers import Integral, Real
 from typing import Any
 
+from asgrad._utils._added_fields import get_redefined
 from asgrad._utils._defaults import is_default
 from asgrad._utils.subclasses import get_base_package, has_inherited_name
 
@@ -90,7 +91,10 @@ def without_folders(label: object) -> str:
 
 def get_fields(component: object) -> tuple[dataclasses.Field, ...]:
     """Return the fields of a dataclass or of its instance; other classes and objects have none."""
-    return dataclasses.fields(component) if dataclasses.is_dataclass(component) else ()
+    if not dataclasses.is_dataclass(component):
+        return ()
+    hidden = get_redefined(component).values()
+    return tuple(field for field in dataclasses.fields(component) if field not in hidden)
 
 
 def field_default(field: dataclasses.Field) -> Any:

@@ -3,11 +3,12 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from typing import ClassVar
 
 import numpy as np
 
+from asgrad._utils._added_fields import HasAddedFields, added_field, get_option
 from asgrad._utils._defaults import DefaultInt
 from asgrad.errors import check_choice, check_integer
 from asgrad.kernels import compiled
@@ -28,7 +29,7 @@ def _rule(state, worker, read_step, step, out):
 
 
 @dataclass(frozen=True)
-class Buffered(CompiledMethod):
+class Buffered(HasAddedFields, CompiledMethod):
     """Buffered asynchronous SGD (as in FedBuff) steps with the mean of every K arrivals.
 
     x_{k+1} = x_k − (γ/K) Σ g(x_{r_j}; ξ_j), summed over the K arrivals since step k, whichever
@@ -59,7 +60,7 @@ class Buffered(CompiledMethod):
 
     size: int = DefaultInt(10)
     concurrency: int | None = None
-    sampling: str = field(default="random", kw_only=True)
+    sampling: str = added_field("random")
 
     name: ClassVar[str] = "buffered"
     open_membership: ClassVar[bool] = True
@@ -69,7 +70,7 @@ class Buffered(CompiledMethod):
     )
 
     def __post_init__(self) -> None:
-        check_choice("sampling", self.sampling, SAMPLINGS)
+        check_choice("sampling", get_option(self, "sampling"), SAMPLINGS)
         check_integer("Buffered", "size", self.size, minimum=1)
         if self.concurrency is not None:
             check_integer("Buffered", "concurrency", self.concurrency, minimum=1)

@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, replace
 from typing import ClassVar
 
+from asgrad._utils._added_fields import HasAddedFields, added_field, get_option
 from asgrad._utils._defaults import DefaultFloat, DefaultInt, is_default
 from asgrad.corrections import Mixing, SampleWeights
 from asgrad.errors import AsgradError, check_choice, check_flag, check_integer, check_positive
@@ -22,7 +23,7 @@ DEFAULT_DECAY = AMSGrad.decay
 
 
 @dataclass(frozen=True)
-class FedAvg(BuiltinRecipe):
+class FedAvg(HasAddedFields, BuiltinRecipe):
     """FedAvg: the workers take local steps from the same model, and the server averages them.
 
     x_{k+1} = x_k − γ Σ_i p_i (x_k − y_{i,Q}), where y_{i,0} = x_k and y_{q+1} = y_q − η g_i(y_q).
@@ -49,7 +50,7 @@ class FedAvg(BuiltinRecipe):
     local_steps: int | Sequence[int] = DefaultInt(10)
     local_stepsize: float = DefaultFloat(0.01)
     weighted: bool = False
-    concurrency: int | None = field(default=None, kw_only=True)
+    concurrency: int | None = added_field(None)
 
     name: ClassVar[str] = "fedavg"
     reference: ClassVar[str] = "federated averaging"
@@ -60,7 +61,7 @@ class FedAvg(BuiltinRecipe):
 
 
 @dataclass(frozen=True)
-class FedProx(BuiltinRecipe):
+class FedProx(HasAddedFields, BuiltinRecipe):
     """FedProx: FedAvg with a proximal term that keeps local models near the server's.
 
     The local steps are y_{q+1} = y_q − η (g_i(y_q) + μ (y_q − x_k)). The server acts as in
@@ -88,7 +89,7 @@ class FedProx(BuiltinRecipe):
     local_steps: int | Sequence[int] = DefaultInt(10)
     local_stepsize: float = DefaultFloat(0.01)
     weighted: bool = False
-    concurrency: int | None = field(default=None, kw_only=True)
+    concurrency: int | None = added_field(None)
 
     name: ClassVar[str] = "fedprox"
     reference: ClassVar[str] = "FedProx"
@@ -106,14 +107,14 @@ def _average_models(options: FedAvg | FedProx, proximal: float) -> Recipe:
     check_positive(caller, "local_stepsize", options.local_stepsize)
     check_flag(caller, "weighted", options.weighted)
     work = LocalSteps(n, options.local_stepsize, pseudo_gradient=True, proximal=proximal)
-    if options.concurrency is not None:
-        check_integer(caller, "concurrency", options.concurrency, minimum=1)
-    method = Sync() if options.concurrency is None else Minibatch(options.concurrency)
+    if (concurrency := get_option(options, "concurrency")) is not None:
+        check_integer(caller, "concurrency", concurrency, minimum=1)
+    method = Sync() if concurrency is None else Minibatch(concurrency)
     return Recipe(method, work=work, correction=SampleWeights() if options.weighted else None)
 
 
 @dataclass(frozen=True)
-class FedAsync(Named):
+class FedAsync(HasAddedFields, Named):
     """FedAsync: the server averages in each arriving model, with less weight for stale ones.
 
     x_{t+1} = (1 − α_τ) x_t + α_τ y_Q, where y_0 = x_{t−τ} and y_{q+1} = y_q − η g(y_q). The mixing
@@ -145,7 +146,7 @@ class FedAsync(Named):
     slope: float | None = None
     max_delay: int | None = None
     local_steps: int | Sequence[int] = DefaultInt(1)
-    concurrency: int | None = field(default=None, kw_only=True)
+    concurrency: int | None = added_field(None)
 
     name: ClassVar[str] = "fedasync"
     reference: ClassVar[str] = "FedAsync, arXiv 1903.03934"
@@ -159,8 +160,8 @@ class FedAsync(Named):
                 raise AsgradError(
                     "FedAsync: max_delay requires rule='hinge', got rule='polynomial'."
                 )
-        if self.concurrency is not None:
-            check_integer("FedAsync", "concurrency", self.concurrency, minimum=1)
+        if (concurrency := get_option(self, "concurrency")) is not None:
+            check_integer("FedAsync", "concurrency", concurrency, minimum=1)
         if self.slope is not None:
             check_positive("FedAsync", "slope", self.slope)
         _make_local_steps("FedAsync", self.local_steps, self.local_stepsize)
@@ -174,12 +175,13 @@ class FedAsync(Named):
             rule = Polynomial(0.5 if self.slope is None else self.slope)
         work = _make_local_steps("FedAsync", self.local_steps, self.local_stepsize)
         mixing = Mixing(self.local_stepsize)
-        method = Pure() if self.concurrency is None else Buffered(1, self.concurrency)
+        concurrency = get_option(self, "concurrency")
+        method = Pure() if concurrency is None else Buffered(1, concurrency)
         return Recipe(method, stepsize=rule, work=work, correction=mixing)
 
 
 @dataclass(frozen=True)
-class FedBuff(BuiltinRecipe):
+class FedBuff(HasAddedFields, BuiltinRecipe):
     """FedBuff: each step averages K buffered updates weighted by (1 + τ)^−p; workers never wait.
 
     x_{k+1} = x_k − (γ/K) Σ (1 + τ_j)^−p Δ_j. Here Δ_j = (y_0 − y_Q)/η is the sum of a job's
@@ -212,7 +214,7 @@ class FedBuff(BuiltinRecipe):
     local_steps: int | Sequence[int] = DefaultInt(1)
     local_stepsize: float = DefaultFloat(0.01)
     concurrency: int | None = None
-    sampling: str = field(default="random", kw_only=True)
+    sampling: str = added_field("random")
 
     name: ClassVar[str] = "fedbuff"
     reference: ClassVar[str] = "FedBuff, arXiv 2106.06639"
@@ -220,12 +222,12 @@ class FedBuff(BuiltinRecipe):
     def build(self) -> Recipe:
         """Return the buffered method with polynomial staleness weights and local steps."""
         work = _make_local_steps("FedBuff", self.local_steps, self.local_stepsize)
-        buffered = Buffered(self.size, self.concurrency, sampling=self.sampling)
+        buffered = Buffered(self.size, self.concurrency, sampling=get_option(self, "sampling"))
         return Recipe(buffered, stepsize=Polynomial(self.power), work=work)
 
 
 @dataclass(frozen=True)
-class FADAS(BuiltinRecipe):
+class FADAS(HasAddedFields, BuiltinRecipe):
     """FADAS: buffered AMSGrad with a smaller step after long delays (prefer rule=authors).
 
     If the largest delay τ among a step's gradients exceeds τ_c, the step uses γ/τ or min(γ, 1/τ);
@@ -265,7 +267,7 @@ class FADAS(BuiltinRecipe):
     concurrency: int | None = None
     rule: str = "cap"
     decay: float | None = None
-    sampling: str = field(default="random", kw_only=True)
+    sampling: str = added_field("random")
 
     name: ClassVar[str] = "fadas"
     reference: ClassVar[str] = "FADAS, arXiv 2407.18365"
@@ -283,7 +285,7 @@ class FADAS(BuiltinRecipe):
         optimizer = AMSGrad(decay=decay, max_delay=self.max_delay)
         if check_choice("rule", self.rule, ("cap", "authors")) == "authors":
             optimizer = replace(optimizer, delay_rule="divide", bias_correction=True)
-        buffered = Buffered(self.size, self.concurrency, sampling=self.sampling)
+        buffered = Buffered(self.size, self.concurrency, sampling=get_option(self, "sampling"))
         return Recipe(buffered, work=work, optimizer=optimizer)
 
 

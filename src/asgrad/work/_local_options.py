@@ -6,12 +6,13 @@ from collections.abc import Sequence
 
 import numpy as np
 
+from asgrad._utils._added_fields import HasAddedFields, get_option
 from asgrad._utils._defaults import is_default
 from asgrad.errors import AsgradError, check_decay, check_fraction, check_integer, check_positive
 from asgrad.kernels._epochs import EPOCH_DRAWS
 
 
-class LocalOptions:
+class LocalOptions(HasAddedFields):
     """Mixin of the parts that have these fields. Each declares them, to keep its own order."""
 
     n: int | Sequence[int]
@@ -22,9 +23,9 @@ class LocalOptions:
     _epoch_steps: tuple[int, ...] = ()  # per worker; see `recipes._epochs`
 
     def _check_options(self, caller: str) -> None:
-        check_decay(caller, "momentum", self.momentum)
-        check_positive(caller, "weight_decay", self.weight_decay, zero=True)
-        decay = check_positive(caller, "stepsize_decay", self.stepsize_decay)
+        check_decay(caller, "momentum", get_option(self, "momentum"))
+        check_positive(caller, "weight_decay", get_option(self, "weight_decay"), zero=True)
+        decay = check_positive(caller, "stepsize_decay", get_option(self, "stepsize_decay"))
         check_fraction(caller, "stepsize_decay", decay)
         if has_epochs(self):
             check_integer(caller, "epochs", self.epochs, minimum=1)
@@ -43,9 +44,9 @@ class LocalOptions:
 def has_epochs(work: object) -> bool:
     """Return True if asgrad counts the local steps of `work` in epochs.
 
-    A subclass that overrides `gradients` counts them itself, possibly from its own field `epochs`.
+    A subclass that overrides `gradients` counts them itself.
     """
-    if not isinstance(work, LocalOptions) or work.epochs is None:
+    if not isinstance(work, LocalOptions) or get_option(work, "epochs") is None:
         return False
     return bool(work.gradients.__module__.startswith("asgrad."))  # type: ignore[attr-defined]
 
@@ -54,7 +55,12 @@ def get_local_options(work: object) -> tuple[float, float, float, float]:
     """Return the offset of the draws, the stepsize decay, the momentum and the weight decay."""
     if not isinstance(work, LocalOptions):
         return 0, 1.0, 0.0, 0.0
-    return EPOCH_DRAWS * has_epochs(work), work.stepsize_decay, work.momentum, work.weight_decay
+    return (
+        EPOCH_DRAWS * has_epochs(work),
+        get_option(work, "stepsize_decay"),
+        get_option(work, "momentum"),
+        get_option(work, "weight_decay"),
+    )
 
 
 def has_local_options(work: object) -> bool:

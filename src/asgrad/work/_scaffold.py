@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from typing import Any, ClassVar
 
 import numpy as np
 
+from asgrad._utils._added_fields import added_field, get_option
 from asgrad._utils._defaults import DefaultFloat, DefaultInt
 from asgrad.errors import check_positive
 from asgrad.work._estimator import SummedState
@@ -48,10 +49,10 @@ class Scaffold(LocalOptions, SummedState):
 
     n: int | Sequence[int] = DefaultInt(10)
     stepsize: float = DefaultFloat(0.01)
-    epochs: int | None = field(default=None, kw_only=True)
-    momentum: float = field(default=0.0, kw_only=True)
-    weight_decay: float = field(default=0.0, kw_only=True)
-    stepsize_decay: float = field(default=1.0, kw_only=True)
+    epochs: int | None = added_field(None)
+    momentum: float = added_field(0.0)
+    weight_decay: float = added_field(0.0)
+    stepsize_decay: float = added_field(1.0)
 
     name: ClassVar[str] = "scaffold"
     reference: ClassVar[str] = "SCAFFOLD, arXiv 1910.06378"
@@ -76,12 +77,14 @@ class Scaffold(LocalOptions, SummedState):
         correction = job.c - job.c_i
         y = job.x
         stepsize = self._get_stepsize(job)
+        momentum = get_option(self, "momentum")
+        weight_decay = get_option(self, "weight_decay")
         velocity = 0.0
         for k in range(job.work):
             g = job.gradient(y, k) + correction
-            if self.weight_decay:
-                g += self.weight_decay * y
-            velocity = self.momentum * velocity + g if self.momentum else g
+            if weight_decay:
+                g += weight_decay * y
+            velocity = momentum * velocity + g if momentum else g
             y = y - stepsize * velocity
         job.c_i += self._get_change(job.send(job.x - y), job)
 
@@ -92,12 +95,10 @@ class Scaffold(LocalOptions, SummedState):
 
     def _get_change(self, message: np.ndarray, job: Any) -> np.ndarray:
         """Return c_i⁺ − c_i."""
-        # A subclass with its own steps and its own field `momentum` may mean something else by it.
-        is_own = not self.__dataclass_fields__["momentum"].kw_only
-        beta = 0.0 if is_own and type(self).compute is not Scaffold.compute else self.momentum
+        beta = get_option(self, "momentum")
         length = (job.work - beta * (1 - beta**job.work) / (1 - beta)) / (1 - beta)
         return message / (length * self._get_stepsize(job)) - job.c
 
     def _get_stepsize(self, job: Any) -> float:
         """Return the job's η. It is a divisor, so its decay stops short of an underflow."""
-        return self.stepsize * max(self.stepsize_decay**job.step, 1e-20)
+        return self.stepsize * max(get_option(self, "stepsize_decay") ** job.step, 1e-20)

@@ -55,8 +55,10 @@ class LocalAdam(LocalSteps):
 
     def __post_init__(self) -> None:
         super().__post_init__()
+        check_decay("LocalAdam", "momentum", self.momentum)
         check_decay("LocalAdam", "decay", self.decay)
         check_positive("LocalAdam", "epsilon", self.epsilon)
+        check_positive("LocalAdam", "weight_decay", self.weight_decay, zero=True)
 
     @property
     def adam(self) -> tuple[float, ...]:

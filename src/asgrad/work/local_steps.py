@@ -4,10 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, ClassVar, cast
+from typing import ClassVar, cast
 
 import numpy as np
 
+from asgrad._utils._added_fields import added_field
 from asgrad._utils._defaults import DefaultFloat, DefaultInt
 from asgrad.errors import (
     ArgumentTypeError,
@@ -87,13 +88,10 @@ class LocalSteps(LocalOptions, Work):
     stepsize: float = DefaultFloat(0.01)
     pseudo_gradient: bool = field(default=False, kw_only=True)
     proximal: float = field(default=0.0, kw_only=True)
-    epochs: int | None = field(default=None, kw_only=True)
-    momentum: float = field(default=0.0, kw_only=True)
-    if not TYPE_CHECKING:  # these keep the order of the fields of `LocalAdam`
-        decay: ClassVar[float]
-        epsilon: ClassVar[float]
-    weight_decay: float = field(default=0.0, kw_only=True)
-    stepsize_decay: float = field(default=1.0, kw_only=True)
+    epochs: int | None = added_field(None)
+    momentum: float = added_field(0.0)
+    weight_decay: float = added_field(0.0)
+    stepsize_decay: float = added_field(1.0)
 
     name: ClassVar[str] = "local-steps"
     reference: ClassVar[str] = "arXiv 2106.06639"

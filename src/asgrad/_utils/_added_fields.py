@@ -1,0 +1,82 @@
+"""Fields that a released dataclass gained, and whose names a user's subclass may already use.
+
+Such a name remains the subclass's own: it keeps its position and its value, and sets no option.
+"""
+
+from __future__ import annotations
+
+import inspect
+import sys
+from dataclasses import Field, dataclass, field
+from typing import Any
+
+_ADDED = "added"
+_LAZILY: dict[str, Any] = {"format": 3} if sys.version_info >= (3, 14) else {}  # as forward refs
+
+
+def added_field(default: object) -> Any:
+    """Return a keyword-only field of a `HasAddedFields`. Read it with `get_option`."""
+    return field(default=default, kw_only=True, metadata={_ADDED: True})
+
+
+def get_redefined(component: object) -> dict[str, Field]:
+    """Return the added fields whose names a subclass has taken, by name."""
+    return getattr(component, "_redefined_fields", {})
+
+
+def get_option(component: object, name: str) -> Any:
+    """Return the value of the added field `name`; its default if a subclass has taken the name."""
+    redefined = get_redefined(component)
+    return redefined[name].default if name in redefined else getattr(component, name)
+
+
+class HasAddedFields:
+    """Mixin of the dataclasses that have an `added_field`."""
+
+    _redefined_fields: dict[str, Field]
+
+    def __init_subclass__(cls, **options: Any) -> None:
+        super().__init_subclass__(**options)
+        added: dict[str, Field] = {}
+        order = []
+        cls._redefined_fields = {}
+        for base in reversed(cls.__mro__):
+            names = inspect.get_annotations(base, **_LAZILY)
+            members = vars(base).keys() - vars(base).get("__slots__", ())
+            cls._redefined_fields |= {n: added[n] for n in added if n in names or n in members}
+            fields = vars(base).get("__dataclass_fields__", {})
+            new = {n: fields[n] for n in names if n in fields and _ADDED in fields[n].metadata}
+            added |= new
+            order += [n for n in names if n not in new and (n in fields or base is cls)]
+        if not cls._redefined_fields:
+            return
+        for name, replaced in cls._redefined_fields.items():
+            member = inspect.getattr_static(cls, name)
+            if not (isinstance(member, Field | _OwnMember) or inspect.ismemberdescriptor(member)):
+                setattr(cls, name, _OwnMember(member, replaced))
+        # `dataclass` orders fields by their first mention, starting from the last base class.
+        first: Any = dataclass(frozen=True)(type("_FieldOrder", (), {}))
+        for name in order:
+            first.__dataclass_fields__[name] = mention = field(init=False)
+            mention.name = name
+        cls.__bases__ += (first,)
+
+
+class _OwnMember:
+    """A class attribute that the constructor must not hide with the `replaced` field's default."""
+
+    def __init__(self, member: Any, replaced: Field):
+        self._member = member
+        self._replaced = replaced
+
+    def __get__(self, instance: object, cls: type) -> Any:
+        if instance is not None and self._replaced.name in vars(instance):
+            return vars(instance)[self._replaced.name]
+        member = self._member
+        return member.__get__(instance, cls) if hasattr(member, "__get__") else member
+
+    def __set__(self, instance: Any, value: object) -> None:
+        name = self._replaced.name
+        is_own_field = instance.__dataclass_fields__[name] is not self._replaced
+        if is_own_field or value is not self._replaced.default:
+            vars(instance)[name] = value

@@ -1,0 +1,52 @@
+"""A subclass keeps the names that its base class later gave to options."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, make_dataclass, replace
+
+import numpy as np
+import pytest
+
+import asgrad as ag
+from asgrad._utils.specs import label
+from asgrad.methods import CA2FL, Buffered
+from asgrad.recipes import FADAS, FedAsync, FedAvg, FedBuff, FedProx
+from asgrad.work import LocalAdam, LocalSteps, Scaffold
+
+LOCAL = ("epochs", "momentum", "weight_decay", "stepsize_decay")
+CASES = [
+    *((base, name) for base in (LocalSteps, Scaffold) for name in LOCAL),
+    *((base, "sampling") for base in (Buffered, CA2FL, FedBuff, FADAS)),
+    *((base, "concurrency") for base in (FedAvg, FedProx, FedAsync)),
+    (LocalAdam, "epochs"),
+]
+
+
+def run(component):
+    recipe = ("sync", component) if isinstance(component, ag.work.Work) else component
+    trace = ag.simulate(recipe, "linear", n_workers=4, steps=5)
+    return ag.replay(trace, ag.problems.Tridiagonal(3, n_workers=4), 0.1).models
+
+
+@pytest.mark.parametrize("slots", [False, True])
+@pytest.mark.parametrize(("base", "name"), CASES)
+def test_own_field_keeps_its_position_and_sets_no_option(base, name, slots):
+    fields = [("first", int, 0), (name, int, 3), ("last", int, 0)]
+    cls = make_dataclass("Mine", fields, bases=(base,), frozen=True, slots=slots)
+    mine = cls(*(getattr(base, key) for key in base.__match_args__), 1, 2, 3)
+    assert label(replace(mine, last=4)) == f"Mine:first=1,{name}=2,last=4"
+    with pytest.warns(UserWarning, match=f"{name} is redefined"):
+        np.testing.assert_array_equal(run(mine), run(base()))
+
+
+@pytest.mark.parametrize("decorate", [dataclass(frozen=True), lambda cls: cls])
+@pytest.mark.parametrize("member", [0.9, property(lambda self: 0.9)])
+def test_own_attribute_keeps_its_value(member, decorate):
+    mine = decorate(type("Mine", (Scaffold,), {"momentum": member}))()
+    assert mine.momentum == 0.9
+    assert label(mine) == "Mine"
+
+
+def test_subclass_of_local_adam_still_sets_its_momentum():
+    cls = make_dataclass("Mine", [("momentum", float, 0.5)], bases=(LocalAdam,), frozen=True)
+    np.testing.assert_array_equal(run(cls()), run(LocalAdam(10, 0.001, 0.5, 0.999, 1e-8)))
