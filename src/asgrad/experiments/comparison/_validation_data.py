@@ -9,7 +9,7 @@ from asgrad.errors import AsgradError, warn
 from asgrad.experiments.comparison.plan import ComparisonPlan
 
 _TEST_METRICS = ("accuracy", "test_loss")
-_REUSED_TEST_SET = "The reported test set also chose the settings; validation= avoids that."
+_REUSED_TEST_SET = "The reported test set also chose the settings, without a validation set."
 
 
 def apply_validation(plan: ComparisonPlan, fraction: float | None) -> ComparisonPlan:
