@@ -32,9 +32,27 @@ def test_reaches_the_weighted_optimum_despite_outages(estimator, counts):
 def test_dropped_message_is_rejected(estimator):
     recipe = f"ringmaster:max_delay=2+{estimator}"
     with pytest.raises(ag.AsgradError, match="drops messages"):
-        ag.simulate(recipe, "linear", n_workers=4, steps=20)
+        ag.compare(PROBLEM, "linear", recipe, steps=20)
     with pytest.raises(ag.AsgradError, match="drops messages"):
         ag.train(PROBLEM, recipe, 0.1, workers=ag.Virtual("linear"), steps=20)
+
+
+def test_dropped_message_is_accepted_where_the_result_may_be_right():
+    class Stateless(ag.work.Scaffold):
+        def compute(self, job):
+            job.send(job.gradient(job.x))
+
+    method = "ringmaster:max_delay=2"
+    assert ag.simulate((method, "scaffold"), "linear", n_workers=4, steps=20).n_steps == 20
+    with pytest.warns(UserWarning, match="drops messages"):
+        ag.train(PROBLEM, (method, Stateless()), 0.1, workers=ag.Virtual("linear"), steps=20)
+
+
+@pytest.mark.parametrize(("part", "version"), [("", 1), ("+sample-weights:counts=1/2/3/4", 2)])
+def test_only_weighted_state_needs_the_second_trace_format(part, version, tmp_path):
+    run = ag.train(PROBLEM, f"scaffold{part}", 0.1, workers=ag.Virtual("linear"), steps=2)
+    run.trace.save(tmp_path / "trace")
+    assert ag.Trace.load(tmp_path / "trace").header.schema_version == version
 
 
 def test_local_steps_in_place_get_a_warning():

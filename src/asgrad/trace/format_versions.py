@@ -82,7 +82,7 @@ class Format:
         return data
 
 
-TRACE_FORMAT = Format("schema version", 1)
+TRACE_FORMAT = Format("schema version", 2, {1: (2, dict)})  # 2 only adds "weighted_state"
 CONFIG_FORMAT = Format("configuration format version", 5, configs.MIGRATIONS)
 COMPARISON_FORMAT = Format("schema version", 6, comparisons.MIGRATIONS)
 TRAINING_FORMAT = Format("schema version", 2, training_runs.MIGRATIONS)

@@ -15,9 +15,8 @@ from typing import Any
 from asgrad._compat.class_members import renamed_members
 from asgrad.errors import sanitize_name
 from asgrad.trace.environment import current_environment
-from asgrad.trace.format_versions import TRACE_FORMAT
 
-SCHEMA_VERSION = TRACE_FORMAT.version
+SCHEMA_VERSION = 1  # a trace states the oldest version that can hold it
 _SKIPPABLE = {"may_skip": True}
 STORED_KEYS = {"constants": "bound"}
 """The key in header.json of each field whose name differs."""

@@ -21,6 +21,7 @@ from asgrad.errors import (
     safe_ndim,
     short_repr,
 )
+from asgrad.kernels import is_builtin
 from asgrad.work.base import Work
 from asgrad.work.local_steps import broadcast_steps, check_steps
 
@@ -189,7 +190,8 @@ def keeps_state_offline(work: Work | None) -> bool:
 
 def reject_dropped_messages(work: Work | None, method: object) -> None:
     """Raise if `work` converges to a wrong point now that `method` has dropped a message."""
-    if isinstance(work, SummedState) and not hasattr(work, UNCORRECTED):
+    # A subclass may keep its state differently.
+    if isinstance(work, SummedState) and is_builtin(type(work)) and not hasattr(work, UNCORRECTED):
         raise AsgradError(
             f"{label(work)}: the server must see every change of the workers' state, but "
             f"{label(method)} drops messages; use a method that does not, such as buffered, or "

@@ -25,6 +25,7 @@ def make_header(
     """
     if weighs_state(recipe.work, recipe.correction):
         fields["constants"] = {**fields.get("constants", {}), WEIGHTED_STATE: 1.0}
+        fields["schema_version"] = 2  # release 0.3.0 would replay it without the weights
     return Header(
         method=recipe.method.label,
         times=times,

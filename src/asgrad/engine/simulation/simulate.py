@@ -47,7 +47,6 @@ from asgrad.work._estimator import (
     Estimator,
     bind_workers,
     keeps_state_offline,
-    reject_dropped_messages,
 )
 
 _EVENTS_PER_CALL = 500_000  # a few tenths of a second, so that Ctrl-C is handled promptly
@@ -177,8 +176,6 @@ def simulate(
             return trace if record else trace.summary
         run = settings.make_simulation(seed, record)
         run.run_to_limit(callback, force)
-    if run.storage.count("dropped"):
-        reject_dropped_messages(run.recipe.work, run.method)
     warn_of_empty_steps(run.method, run.storage.count("steps"), run.storage.count("arrived"))
     return run.trace() if record else run.summary()
 

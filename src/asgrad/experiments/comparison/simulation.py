@@ -13,7 +13,8 @@ from asgrad.experiments.comparison.plan import FIRST_TUNING_SEED, ComparisonPlan
 from asgrad.experiments.comparison.storage.files import trace_digests
 from asgrad.problems.rereading import describe_readings
 from asgrad.recipes import Recipe
-from asgrad.trace import Trace
+from asgrad.trace import JobStatus, Trace
+from asgrad.work._estimator import reject_dropped_messages
 
 
 class Simulator:
@@ -41,6 +42,8 @@ class Simulator:
                 seed=seed,
                 force=self._force,
             )
+            if (trace.jobs.fate == JobStatus.DROPPED).any():
+                reject_dropped_messages(recipe.work, recipe.method)
             if self._readings:
                 trace = replace(trace, header=replace(trace.header, readings=self._readings))
             self._traces[key] = trace
