@@ -19,6 +19,7 @@ TOPICS = {
     "guide/data": 700,
     "guide/worker-times": 800,
     "guide/sweeps": 1200,
+    "guide/federated": 700,
     "guide/choosing": 700,
     "theory/diagnosis": 500,
     "guide/own-loop": 1400,
