@@ -48,6 +48,8 @@ _PAPER_NAMES = {
     "shuffled": "Shuffled ASGD",
     "ssp": "SSP",
     "sync": "Synchronous SGD",
+    "sync+dasha": "DASHA",
+    "sync+scaffold": "SCAFFOLD",
 }
 
 
@@ -56,6 +58,8 @@ def method_name(recipe: str) -> str:
 
     >>> method_name("ringmaster:max_delay=8+clip")
     'Ringmaster ASGD (max_delay=8) + clip'
+    >>> method_name("sync+scaffold")
+    'SCAFFOLD'
     """
     if recipe in _PAPER_NAMES:
         return _PAPER_NAMES[recipe]
