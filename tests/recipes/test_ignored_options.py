@@ -127,3 +127,16 @@ def test_parts_added_to_local_steps_and_estimators(work):
 def test_warning_names_the_option(spec, option):
     with pytest.warns(AsgradWarning, match=f": .?{option}.* is ignored"):
         ag.simulate(spec, "fixed", n_workers=2, steps=1)
+
+
+def test_epoch_of_one_batch_disables_momentum():
+    problem = ag.problems.Softmax("digits", n_workers=2)  # full gradients
+    options = {"clients": "epochs=1,momentum=0.9,stepsize=0.1", "steps": 2}
+    text = "momentum=0.9 of local-steps is ignored"
+    with pytest.warns(AsgradWarning, match=text):
+        run = ag.train(problem, "fedavg", 1.0, workers=ag.Virtual("fixed"), **options)
+    with pytest.warns(AsgradWarning, match=text):
+        ag.simulate(run.trace.header.recipe, "fixed", problem=problem, n_workers=2, steps=2)
+    with pytest.warns(AsgradWarning, match=text):
+        table = ag.compare(problem, "fixed", "fedavg", stepsizes=[1], seeds=1, **options)
+    assert f"fedavg: {text}" in table.to_markdown()

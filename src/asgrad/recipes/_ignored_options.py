@@ -85,7 +85,8 @@ def explain_no_effect(recipe: Recipe, component: Any, name: str) -> str:
 def _takes_one_step(recipe: Recipe) -> bool:
     method = recipe.method
     may_set_steps = isinstance(method, LocalSGD | TimedRounds) or not is_builtin(type(method))
-    return not may_set_steps and bool(np.max(getattr(recipe.work, "n", 1)) == 1)
+    steps = getattr(recipe.work, "_epoch_steps", ()) or getattr(recipe.work, "n", 1)
+    return not may_set_steps and bool(np.max(steps) == 1)
 
 
 def _format_option(component: object, name: str) -> str:

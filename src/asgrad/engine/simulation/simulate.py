@@ -162,7 +162,6 @@ def simulate(
     """
     settings = _check_settings(recipe, times, n_workers, steps, jobs, until_time, record)
     check_flag("simulate", "force", force)
-    warn_of_ignored_options(settings.recipe)
     if problem is not None:
         check_type("simulate", "problem", problem, Problem, "ag.problems.Softmax('digits')")
         if problem.n_workers != n_workers:
@@ -170,6 +169,7 @@ def simulate(
                 f"simulate: n_workers must be the problem's, {problem.n_workers}, got {n_workers}."
             )
         settings = settings._replace(recipe=bind_epochs(settings.recipe, problem))
+    warn_of_ignored_options(settings.recipe)
     with progress_context("simulate", "simulating", progress) as callback:
         if isinstance(settings.recipe.method, Gossip):
             trace = settings.run_gossip(seed, callback, force)

@@ -19,9 +19,12 @@ from asgrad.trace import Trace
 
 def add_recipe_warnings(plan: ComparisonPlan) -> ComparisonPlan:
     """Issue the warnings about the recipes of `plan`, and return it with them in its scenarios."""
-    ignored = [text for recipe in plan.recipes for text in list_ignored_options(recipe)]
     scenarios = []
     for scenario in plan.scenarios:
+        ignored = []
+        for recipe in plan.recipes:
+            work = plan.bind(scenario.name, recipe, plan.seeds[0]).work  # it knows an epoch's steps
+            ignored += list_ignored_options(replace(recipe, work=work))
         texts = [_describe_mixed_units(plan), _describe_stale_lists(plan, scenario.name)]
         for text in filter(None, texts):  # `simulate` warns of the ignored options
             warn(f"compare: {text}")
