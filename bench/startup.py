@@ -1,7 +1,7 @@
 """Startup times: import, ``--help``, and `compare` and `certify` with a cold and a warm cache.
 
 ``python -m bench.startup [CHECKOUT] [--repeats N] [--only CASE ...]`` times `compare` side by side
-with version 0.2.0 or another checkout, in alternating runs. The case "network" needs PyTorch and
+with version 0.3.0 or another checkout, in alternating runs. The case "network" needs PyTorch and
 Fashion-MNIST.
 """
 
@@ -28,31 +28,26 @@ _Pair = tuple[tuple[float, float], tuple[float, float]]
 
 
 class _Case(NamedTuple):
-    """The options of `compare` in this checkout and in the other.
+    """The options of `compare` in both checkouts.
 
     If `is_warm`, a short untimed run of each command first compiles what it needs.
     """
 
     title: str
-    this: str
-    other: str
+    options: str
     is_warm: bool = True
 
 
 _ROOT = Path(__file__).resolve().parents[1]
-_RELEASE = "e1b63387"  # version 0.2.0
+_RELEASE = "5cd1b291"  # version 0.3.0
 _PRESET = "--preset first-run"
 _SHORT = "--until-time 20 --seeds 1 --evaluations 1"
 _NETWORK = "--data fashion-mnist --problem mlp --methods sync,pure --split shared --until-time 300"
 _CASES = {  # the first needs the empty cache
-    "first": _Case("The preset against the default, with compilation", _PRESET, "", False),
-    "preset": _Case("The preset against the default", _PRESET, ""),
-    "default": _Case("The default with the protocol held-out", "--protocol held-out", ""),
-    "network": _Case(
-        "An MLP on Fashion-MNIST, tuned against four given stepsizes",
-        _NETWORK,
-        f"{_NETWORK} --stepsizes 0.01,0.03,0.1,0.3",
-    ),
+    "first": _Case("The preset, with compilation", _PRESET, False),
+    "preset": _Case("The preset", _PRESET),
+    "default": _Case("The default comparison", ""),
+    "network": _Case("An MLP on Fashion-MNIST", _NETWORK),
 }
 
 
@@ -147,10 +142,10 @@ def _time_cases(checkout: Path | None, cases: list[str]) -> Iterator[tuple[str, 
         for name in cases:
             case = _CASES[name]
             if case.is_warm:
-                _time_compare(folders[0], f"{case.this} {_SHORT}")
-                _time_compare(folders[1], f"{case.other} {_SHORT}")
-            this = _time_compare(folders[0], case.this)
-            yield name, (this, _time_compare(folders[1], case.other))
+                _time_compare(folders[0], f"{case.options} {_SHORT}")
+                _time_compare(folders[1], f"{case.options} {_SHORT}")
+            this = _time_compare(folders[0], case.options)
+            yield name, (this, _time_compare(folders[1], case.options))
 
 
 def _print_case(name: str, pairs: list[_Pair]) -> None:
@@ -174,7 +169,7 @@ def main() -> None:
         "checkout",
         type=Path,
         nargs="?",
-        help="root folder of the other checkout (default: version 0.2.0, from the git history)",
+        help="root folder of the other checkout (default: version 0.3.0, from the git history)",
     )
     parser.add_argument("--repeats", type=int, default=1, help="runs of each kind (default: 1)")
     parser.add_argument("--only", choices=_CASES, nargs="+", help="time only these cases")

@@ -1,7 +1,7 @@
 """The cost and the delay of one exchange of a large model, with real processes.
 
 ``python -m bench.own_loop.exchange [CHECKOUT]`` runs `launch` with the default recipe, here and in
-version 0.2.0 or another checkout. The workers' steps sleep, as if a GPU ran them, and every value
+version 0.3.0 or another checkout. The workers' steps sleep, as if a GPU ran them, and every value
 of the model changes in every round. All times are in nanoseconds per parameter:
 
 - upload, load: the CPU time that each adds to the training loop, on one core.
@@ -190,7 +190,7 @@ def main() -> None:
         "checkout",
         type=Path,
         nargs="?",
-        help="root folder of the other checkout (default: version 0.2.0, from the git history)",
+        help="root folder of the other checkout (default: version 0.3.0, from the git history)",
     )
     parser.add_argument("--millions", type=int, default=50, help="of parameters (default: 50)")
     parser.add_argument("--workers", type=int, default=2, help="(default: 2)")

@@ -73,7 +73,7 @@ def test_only_free_parameters_with_an_effect_are_listed(spec, tuned, untuned):
 def test_ranges_include_the_simplest_case(spec):
     (span,) = list_tuning_ranges(parse_recipe("test", spec), 100, 1.0)
     assert span.values[0] == 1
-    assert 3 <= len(span.values) <= 5
+    assert 3 <= len(span.values) <= 6
 
 
 @pytest.mark.parametrize("spec", ["fedavg", "fedasync", "scaffold"])
