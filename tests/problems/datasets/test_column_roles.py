@@ -127,6 +127,11 @@ def test_doubtful_column_is_kept_with_a_warning(name, values):
     assert not caught
 
 
+def test_many_categories_with_suffixes_are_reported():
+    with pytest.warns(AsgradWarning, match="'sales' may hold numbers with suffixes"):
+        load(with_column("sales", [f"{i % 40}k" for i in ROWS]), label="y")
+
+
 def test_named_counter_is_dropped_anywhere():
     assert load(with_column("row no", ROWS + 1, 1), label="y").columns == KEPT
 
@@ -177,7 +182,10 @@ def test_saved_indexes_are_dropped(tmp_path):
         ("order date", 45_000 + ROWS % 50),
         ("date_added", 45_700 + ROWS % 50),
         ("created", 2025_00_01 + 100 * (ROWS % 12 + 1) + ROWS % 28),
+        ("day", 2025_00_01 + 100 * (ROWS % 12 + 1) + ROWS % 28),
         ("time", [f"{i % 24}:30" for i in ROWS]),
+        ("heure", [f"{i % 24}h30" for i in ROWS]),
+        ("lap", [f"{20 + i % 30}:15" for i in ROWS]),
         ("SaleDate", 45_700 + ROWS % 50),
         ("timestamp", 1.7e9 + RNG.uniform(0, 1e6, N)),
         ("date of birth", 1970_00_01 + 100 * (ROWS % 12 + 1) + ROWS % 28),

@@ -128,6 +128,22 @@ def test_subtotals_in_any_language(label, seed):
     np.testing.assert_array_equal(table.labels, np.vstack(blocks)[:, 2])
 
 
+@pytest.mark.parametrize(("numbers", "verb"), [(ORDINARY, "kept"), ([900, 1, 2], "skipped")])
+def test_last_company_named_total(save, numbers, verb):
+    rows = [[name, *row] for name, row in zip("abcdefghijkl", ROWS, strict=True)]
+    path = save([["company", *HEADER], *rows, ["Total", "south", *numbers]])
+    with pytest.warns(AsgradWarning, match=f"{verb} 'Total'"):
+        assert read(path, drop="company").labels.size == 12 + (verb == "kept")
+
+
+@pytest.mark.parametrize("built", [1890, 1960, None])
+def test_blank_row_does_not_end_a_table_of_years(save, built):
+    rows = [[site, 1920 + i, 1970 + i] for i, site in enumerate(SITES)]
+    rows[3][1:] = built, 1960
+    table = read(save([["site", "built", "y"], *rows[:4], [], *rows[4:]]))
+    assert table.labels.tolist() == [row[2] for row in rows]
+
+
 def test_levels_that_add_up_are_no_subtotals():
     rows = [[level, n, 10 * n, 7] for n, level in enumerate(["low", "mid", "high"], 1)] * 5
     assert read(pd.DataFrame(rows, columns=HEADER)).labels.size == 15

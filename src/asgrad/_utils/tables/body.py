@@ -17,6 +17,7 @@ from asgrad.errors import pluralize, short_repr
 _RECENT_ROWS = 1000
 _PLAIN_NUMBER = re.compile(r"-?\d+([.,]\d+)?")
 _YEAR = re.compile(r"(19|20)\d\d")
+_ANY_YEAR = re.compile(r"(1[5-9]|20)\d\d")
 _NOTE = re.compile(r"^([*†‡`]|# )|:( |$)")
 
 
@@ -184,7 +185,9 @@ class Body:
             if sum(map(bool, cells)) == 1 or self._repeats_names(cells):
                 continue
             n_words = 0 if self._has_values(cells) else len(set(self._get_words(cells)))
+            above = (c for r in self._recent for c in self._get_numeric(r) if self._is_value(c))
             has_years = self._lists_years(cells) > self._lists_years(self._recent[-1])
+            has_years = has_years and not all(map(_ANY_YEAR.fullmatch, above))
             is_likely = is_set_off and (n_words > 1 or has_years)
             is_possible = (n_words > 1 or (n_words and is_set_off)) and not self._recurs(cells)
             subject = f"everything from line {line}, {_quote(cells)}"

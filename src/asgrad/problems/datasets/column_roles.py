@@ -30,7 +30,8 @@ QUANTITY = re.compile(
 _DATE_NAME = re.compile(
     r"(?!.*\b(to|since|at) date$)(.* )?(date|datetime|timestamp)|date (of .+|\w+ed)"
 )
-_CLOCK_TIME = re.compile(r"([01]?\d|2[0-4]):[0-5]\d")
+_CLOCK_TIME = re.compile(r"[0-5]?\d[:h][0-5]\d")  # also minutes and seconds
+_PERIOD = re.compile(r"\b(day|week|month)\b")
 _NO_DATE = re.compile(r"\d+:\d+|\d\.\d\d?\.\d\d?")  # ratios and version numbers
 _SUFFIXED = re.compile(r"(?P<number>-?\d[\d.,]*+)(?P<suffix> ?±.+|\D{0,8})")
 _MIN_DATE_NUMBER = 10_000  # spreadsheets count days since 1900, and logs seconds since 1970
@@ -61,7 +62,7 @@ def holds_dates(name: str, present: np.ndarray) -> bool:
             return True
         return 2 * sum(is_date(c) and not _NO_DATE.fullmatch(c) for c in cells) > cells.size
     words = to_words(name)
-    if count_months(present) > 2 and not QUANTITY.search(words):
+    if count_months(present) > 2 and (_PERIOD.search(words) or not QUANTITY.search(words)):
         return True
     return bool(_DATE_NAME.fullmatch(words) and present.min() > _MIN_DATE_NUMBER)
 

@@ -27,6 +27,7 @@ from asgrad.problems.datasets import deprecated
 from asgrad.problems.datasets.column_roles import (
     CATEGORICAL,
     DATES,
+    FEW_CATEGORIES,
     IDENTIFIERS,
     INDEXES,
     NUMERIC,
@@ -347,10 +348,12 @@ class _Reader:
         return indexes
 
     def _report_doubts(self, features: dict[str, np.ndarray]) -> None:
-        """Record a warning on the `features` that resemble dates or row counters."""
+        """Record a warning on the `features` that resemble dates, row counters or numbers."""
         names = []
         for name, values in features.items():
             present = values[~is_missing(values)]
+            if values.dtype == object and len(set(present[:1000])) > FEW_CATEGORIES:
+                self._report_measurements(name, values)
             is_leading = name == self.header[0]
             may_count = values.dtype != object and (
                 deprecated.counts_rows(name, values, is_leading=is_leading)
@@ -367,7 +370,7 @@ class _Reader:
             )
 
     def _report_measurements(self, name: str, values: np.ndarray) -> None:
-        """Record a warning if a column that is dropped as text may hold numbers with suffixes."""
+        """Record a warning if a column of text may hold numbers with suffixes."""
         if values.dtype == object and (cell := find_suffixed_number(values[:1000])):
             self._guesses.append(
                 f"column {short_repr(name)} may hold numbers with suffixes or mixed units, such "
