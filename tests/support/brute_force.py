@@ -71,7 +71,9 @@ class BruteForce:
 
         def measure(recipe, stepsizes, seed):
             times, costs = self._run(recipe, stepsizes, seed, False)
-            is_above = median_filter(costs, (9, 1), mode="mirror") > self.sign * target
+            # A mirror at the start would credit the first step with the values of later ones.
+            padded = np.pad(costs, [(4, 0), (0, 0)], "edge")
+            is_above = median_filter(padded, (9, 1), mode="mirror")[4:] > self.sign * target
             is_above[0] = True
             return np.r_[times, np.inf][len(times) - is_above[::-1].argmax(axis=0)]
 

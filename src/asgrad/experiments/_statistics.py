@@ -12,12 +12,13 @@ from functools import cache
 from typing import NamedTuple
 
 import numpy as np
-from numpy.lib.stride_tricks import sliding_window_view
 from numpy.typing import ArrayLike
 
 LEVEL = 0.05
 """The probability that an interval misses the median, unless a protocol sets another one."""
 _SMOOTHING = 0.04  # fraction of the evaluations on each side of a running median; at least two
+_RELATIVE_SMOOTHING = 0.25  # the same as a fraction of the steps so far
+_WINDOW = np.arange(-15, 16)  # the points of such a window; a wider one is thinned out
 
 
 @cache
@@ -122,11 +123,45 @@ def sustained_curve(curve: np.ndarray) -> np.ndarray:
     The median's window is centered, so it does not delay a monotone curve. The curve is mirrored at
     its end, so that a dip in the last evaluation does not count.
     """
+    return _worst_from_here(_running_median(curve))
+
+
+def forgiving_curve(curve: np.ndarray, steps: np.ndarray) -> np.ndarray:
+    """Return `sustained_curve` without the excursions that are short for the step where they occur.
+
+    The window of `sustained_curve` is a share of the budget, so the budget would decide which
+    excursions count. A second window spans five models, or a share of the `steps` so far if that
+    is more. The result is never better than the first running median has been.
+    """
+    narrow = _running_median(curve)
+    if not np.isfinite(curve).all():
+        return _worst_from_here(narrow)
+    distinct, first, repeats = np.unique(steps, return_index=True, return_inverse=True)
+    earliest = np.searchsorted(distinct, (1 - _RELATIVE_SMOOTHING) * distinct)
+    halves = np.maximum(np.arange(distinct.size) - earliest, 2)[:, None]
+    offsets = (_WINDOW * np.maximum(halves / _WINDOW[-1], 1)).round().astype(np.int64)
+    outside = np.copysign(np.inf, _WINDOW)  # as many above as below, so the median stays
+    windows = np.where(abs(offsets) <= halves, _take_windows(curve[first], offsets), outside)
+    wide = np.sort(windows)[:, _WINDOW.size // 2]
+    forgiven = np.minimum(_worst_from_here(narrow), _worst_from_here(wide)[repeats])
+    return np.maximum(forgiven, np.minimum.accumulate(narrow))
+
+
+def _running_median(curve: np.ndarray) -> np.ndarray:
     half = max(2, int(_SMOOTHING * curve.size))
     costs = np.where(np.isnan(curve), np.inf, curve)
-    padded = np.pad(np.pad(costs, (0, half), "reflect"), (half, 0), "edge")
-    smoothed = np.sort(sliding_window_view(padded, 2 * half + 1))[:, half]
-    return np.maximum.accumulate(smoothed[::-1])[::-1]
+    return np.sort(_take_windows(costs, np.arange(-half, half + 1)))[:, half]
+
+
+def _take_windows(costs: np.ndarray, offsets: np.ndarray) -> np.ndarray:
+    """Return the values at `offsets` from each one; the start is repeated, the end mirrored."""
+    last = costs.size - 1
+    indices = np.maximum(np.arange(costs.size)[:, None] + offsets, 0)
+    return costs[np.abs(last - np.abs(last - indices)) % costs.size]
+
+
+def _worst_from_here(curve: np.ndarray) -> np.ndarray:
+    return np.maximum.accumulate(curve[::-1])[::-1]
 
 
 def first_crossing(curve: np.ndarray, target: float) -> int | None:

@@ -10,7 +10,7 @@ from support.audit import audit, draw_setting
 from support.brute_force import BruteForce
 
 pytestmark = pytest.mark.filterwarnings("ignore::asgrad.errors.AsgradWarning")
-HELD_OUT_SEEDS = range(2000, 2060)
+HELD_OUT_SEEDS = range(3000, 3060)
 """Use smaller seeds while you change the tuner."""
 
 

@@ -63,3 +63,18 @@ def test_spike_of_one_model_is_smoothed_at_any_budget(budget):
     options = {"metric": "loss", "target": 0.5, "stepsizes": [1], "seeds": 1, "force": True}
     (outcome,) = ag.compare(problem, "fixed", ["sync"], until_time=budget, **options).outcomes()
     assert outcome.median_time == pytest.approx(3, abs=0.1)
+
+
+@pytest.mark.parametrize("budget", [120, 300])
+@pytest.mark.parametrize(("end", "time"), [(68, 10), (100, 100)])
+def test_only_a_long_excursion_counts_at_any_budget(budget, end, time):
+    """The target holds from step 10 on, except from step 60 to `end`."""
+    problem = ag.Problem(
+        gradient=lambda x: -np.ones(1),
+        loss=lambda x: float(x[0] < 10 or 60 <= x[0] < end),
+        dim=1,
+        n_workers=1,
+    )
+    options = {"metric": "loss", "target": 0.5, "stepsizes": [1], "seeds": 1, "force": True}
+    (outcome,) = ag.compare(problem, "fixed", ["sync"], until_time=budget, **options).outcomes()
+    assert outcome.median_time == pytest.approx(time, rel=0.1)

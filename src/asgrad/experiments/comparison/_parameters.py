@@ -54,6 +54,15 @@ class ParameterSpace:
         spans = enumerate(self.ranges)
         return self._keep_valid(_put(center, i, x) for i, span in spans for x in span.values)
 
+    def list_adjacent(self, values: Values, tried: Collection[Values]) -> list[Values]:
+        """Return those of `tried` that have the next lower or higher value of one parameter."""
+        adjacent = []
+        for index, value in enumerate(values):
+            line = sorted(other for other in tried if _put(other, index, value) == values)
+            position = line.index(values)
+            adjacent += [*line[:position][-1:], *line[position + 1 :][:1]]
+        return adjacent
+
     def list_beyond(self, values: Values, index: int, tried: Collection[Values]) -> list[Values]:
         """Return `values` with the next value of parameter `index`, if that is at an edge."""
         span = self.ranges[index]

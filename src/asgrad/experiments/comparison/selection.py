@@ -12,7 +12,12 @@ from asgrad._compat.class_members import renamed_members
 from asgrad.engine.replay.metrics import METRICS, Metric, has_changed
 from asgrad.engine.replay.plan import model_times
 from asgrad.errors import AsgradError, as_number, check_choice, check_positive, safe_ndim
-from asgrad.experiments._statistics import first_crossing, interpolate_crossing, sustained_curve
+from asgrad.experiments._statistics import (
+    first_crossing,
+    forgiving_curve,
+    interpolate_crossing,
+    sustained_curve,
+)
 from asgrad.experiments.comparison._run_start import is_early, measure_early_time
 
 if TYPE_CHECKING:
@@ -211,13 +216,9 @@ class SelectionRule:
             return costs
         if not self.sustained:
             return costs
-        curve = sustained_curve(costs)
-        if self.is_strict and steps is not None and not np.diff(steps).all():
-            # Under a short budget, one bad model is evaluated many times. It is still one spike.
-            _, first, repeats = np.unique(steps, return_index=True, return_inverse=True)
-            if np.isfinite(costs[-1]):
-                curve = np.minimum(curve, sustained_curve(costs[first])[repeats])
-        return curve
+        if self.is_strict and steps is not None:
+            return forgiving_curve(costs, steps)
+        return sustained_curve(costs)
 
 
 def best_index(diverged: np.ndarray, *scores: np.ndarray) -> int | None:

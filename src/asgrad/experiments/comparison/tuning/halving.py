@@ -134,6 +134,12 @@ class MethodSearch:
 
     def _fifth_round(self, seconds: float) -> Search:
         """Run `best` and its rivals on more seeds, and then the neighbors of each new leader."""
+        if self._find_rivals():  # with such noise, round 1 may have discarded the best parameters
+            tried = {candidate.value for candidate in self._scores[1]}
+            values = self._space.list_adjacent(self.best.value, tried)
+            near = (c for v in values for c in self._neighbors(self.best._replace(value=v), 1))
+            yield [self._try(4, [c for c in near if not self._is_decided(c)], seconds)]
+            self.best = min([self.best, *self._rank(4)], key=lambda other: self._key(4, other))
         rivals = [*self._find_rivals(), *self._find_overlooked()]
         candidates = [self.best, *rivals] if rivals else []
         for _ in range(_MAX_EXTENSIONS if rivals else 0):
