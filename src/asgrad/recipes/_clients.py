@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass, replace
 from typing import Any
 
+from asgrad._utils.encoding import printable
 from asgrad._utils.spec_parser import build_instance
 from asgrad._utils.specs import format_value, get_fields, is_given, label, label_name
 from asgrad.corrections import Mixing
@@ -91,6 +92,7 @@ class Clients:
             if name == "stepsize_decay":
                 check_fraction("Clients", name, value)
 
+    @printable
     def __str__(self) -> str:
         """Return the options as `--clients` takes them, such as "concurrency=10,epochs=2"."""
         return label(self).partition(":")[2]

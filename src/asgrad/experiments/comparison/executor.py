@@ -42,7 +42,7 @@ from asgrad.trace import Trace
 
 N_TUNING_SAMPLES = 2000
 """The number of training samples, and of test samples, in a sampled evaluation."""
-_BATCHED_LANES = 3  # stepsizes that are replayed together, unless the problem is compiled
+_BATCHED_LANES = 3  # stepsizes that a PyTorch problem replays together
 
 
 class ReplayChunk(NamedTuple):
@@ -348,7 +348,7 @@ class ReplayPool:
 
     def _split(self, problem: Problem, stepsizes: np.ndarray) -> list[np.ndarray]:
         """Return the groups of `stepsizes` that are each replayed by one thread."""
-        if not isinstance(problem, CompiledProblem):
+        if hasattr(problem, "device"):
             # PyTorch rounds by group, so groups must not depend on the number of threads.
             return np.split(stepsizes, range(_BATCHED_LANES, stepsizes.size, _BATCHED_LANES))
         # Do not split below the number of stepsizes that the problem computes together efficiently.
