@@ -125,7 +125,7 @@ def parse_launch(monkeypatch, tmp_path):
 def test_served_run_ends_with_a_launch_command(served, parse_launch):
     output = asgrad("advise", "--times", f"from-run:{served}", "--noise-ratio", "0").stdout
     assert "+links:latency=0.25, 3 workers" in output
-    assert "Recommended: rounds+local-steps" in output
+    assert "Recommended: rounds:steps=" in output
     assert "were not simulated" in output
     settings = parse_launch(output.splitlines()[-1])
     assert settings == choose_settings(None, None, {"workers": 3, "until_time": 60.0})[0]

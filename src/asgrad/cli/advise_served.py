@@ -101,8 +101,8 @@ class ServedSource:
         else:
             notes.append("The command uses the default method, rounds.")
         notes.append(
-            "Your model, your optimizer, and the default's overlap and compression were not "
-            "simulated, so the times and stepsizes above do not carry over."
+            "Your model, your optimizer, and the default's round length, overlap and compression "
+            "were not simulated, so the times and stepsizes above do not carry over."
         )
         for name, value in self.limits.items():
             words += [f"--{name.replace('_', '-')}", f"{value:.15g}"]
