@@ -201,7 +201,9 @@ def _judge_finals(setting, outcomes, recipes):
         reference = find(outcome, 1)
         descent = outcome.scenario.start["loss"] - reference.value
         allowed = max(find(outcome, TIME_FACTOR).value - reference.value, _PLATEAU * descent)
-        rival = min(find(other, WINNER_FACTOR).value for other in outcomes if other is not outcome)
+        # On a noisy plateau, even the winner's own clone can be lower earlier than at the end.
+        others = [other for other in outcomes if other is not outcome]
+        rival = min(max(find(other, f).value for f in (1, WINNER_FACTOR)) for other in others)
         agrees = abs(final - reference.value) <= allowed
         is_behind = rival < reference.value - _PLATEAU * descent
         yield outcome.method, Row(reported, reference, agrees, is_behind)
