@@ -36,6 +36,7 @@ class Dasha(SummedState):
     Tyurin, Richtárik, arXiv 2202.01268. The rule follows the baseline `dasha` in
     github.com/adap/flower, not the paper's text. Deviations: that code starts h_i and g_i from an
     uncompressed large batch. Here they start at zero, and the first message is compressed too.
+    g_i then needs on the order of 1/a steps to approach h_i, which slows short runs with a large ω.
     """
 
     a: float | None = None
