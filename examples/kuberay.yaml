@@ -31,11 +31,13 @@ spec:
   template:
     spec:
       restartPolicy: Never
+      volumes: [{name: shm, emptyDir: {medium: Memory}}]
       containers:
         - name: worker
           image: YOUR_IMAGE
           command: [sh, -c, "ASGRAD_RANK=$JOB_COMPLETION_INDEX exec python train.py"]
           resources: {limits: {nvidia.com/gpu: 1}}
+          volumeMounts: [{name: shm, mountPath: /dev/shm}]  # for DataLoader's workers
           env:
             - {name: ASGRAD_WORKERS, value: "4"}
             - {name: RAY_ADDRESS, value: "ray://asgrad-head-svc:10001"}

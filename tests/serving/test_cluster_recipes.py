@@ -26,6 +26,24 @@ def test_guide_shows_the_file(name):
     assert "RAY_memory_monitor_refresh_ms" in text
 
 
+def test_worker_pods_have_shared_memory():
+    yaml = pytest.importorskip("yaml")
+    _, job = yaml.safe_load_all((ROOT / "examples/kuberay.yaml").read_text("utf-8"))
+    pod = job["spec"]["template"]["spec"]
+    mounts = {mount["mountPath"]: mount["name"] for mount in pod["containers"][0]["volumeMounts"]}
+    assert {"name": mounts["/dev/shm"], "emptyDir": {"medium": "Memory"}} in pod["volumes"]
+
+
+@pytest.mark.skipif(sys.platform == "win32", reason="needs bash")
+def test_slurm_task_looks_like_a_single_process(tmp_path):
+    task = re.search(r"bash -c '([^']*)'", (ROOT / "examples/slurm_job.sh").read_text("utf-8"))[1]
+    slurm = {"SLURM_PROCID": "3", "SLURM_LOCALID": "1", "SLURM_NTASKS": "4", "PMI_SIZE": "4"}
+    command = ["bash", "-c", task.replace("python train.py", "env")]
+    lines = subprocess.check_output(command, env=slurm | {"PATH": os.defpath}, text=True).split()
+    assert "ASGRAD_RANK=3" in lines
+    assert not [line for line in lines if line.startswith(tuple(slurm))]
+
+
 @pytest.mark.soak
 @pytest.mark.skipif(sys.platform != "linux" or os.geteuid() != 0, reason="needs root on Linux")
 @pytest.mark.skipif(
