@@ -27,7 +27,7 @@ jobs:
       ASGRAD_REQUIRE_NAMESPACES: "1" # the tests that need a namespace must not be skipped
     timeout-minutes: 90
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v5
       - run: bash .ci/run ${{ matrix.dependencies }}
 
   main-commands:
@@ -41,8 +41,8 @@ jobs:
           - { os: ubuntu-latest, python: "3.15" }
     timeout-minutes: 30
     steps:
-      - uses: actions/checkout@v4
-      - uses: actions/setup-python@v5
+      - uses: actions/checkout@v5
+      - uses: actions/setup-python@v6
         with:
           python-version: ${{ matrix.python }}
       - run: python -m pip install ".[train,report]"
