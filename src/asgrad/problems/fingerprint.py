@@ -31,6 +31,8 @@ _RELEASED_DATA = "data as released"
 """Key of a second accepted hash of the data, as earlier releases rounded it."""
 _PREPROCESSING = "preprocessing"
 """Key of a JSON record of a table's preprocessing. Only the hash of the data is compared."""
+NEW_CHUNKS = "new evaluation batch"
+"""Key that is present if a module is evaluated in other chunks than up to version 0.3.0."""
 _TOLERANCE = 1e-4  # other processors sum in a different order, and some problems use float32
 
 

@@ -386,6 +386,36 @@ def _squares(targets, first, picks, begin, end, scale, z, metrics, mode):
                 metrics[LOSS_SUM, w] += 0.5 * scale * residual * residual
 
 
+@inlined
+def _divide_scratch(scratch, width, n_lanes):
+    """Return the space for the scores of a tile, and that for `_apply_loss`."""
+    z = scratch[: _TILE * width].reshape(_TILE, width)
+    aux = scratch[_TILE * width : _TILE * width + 2 * n_lanes]
+    powers = scratch[_TILE * width + 2 * n_lanes :].view(np.float64)  # only for logistic loss
+    return z, (aux, powers)
+
+
+@inlined
+def _apply_loss(kind, tile, scale, z, metrics, mode, work):
+    """Replace the scores z of a tile by the loss's derivatives; in evaluations, add its metrics."""
+    targets, first, picks, begin, end = tile
+    aux, powers = work
+    n_lanes = aux.size // 2
+    if mode:
+        for lane in range(n_lanes):
+            metrics[PRODUCT, lane] = 1.0
+    if kind == LOGISTIC:
+        _logistic(targets, first, picks, begin, end, scale, z, metrics, mode, powers)
+    elif kind == SOFTMAX:
+        softmax_slopes(targets, first, picks, begin, end, scale, z, metrics, mode, aux)
+    else:
+        _squares(targets, first, picks, begin, end, scale, z, metrics, mode)
+    if mode:
+        # Taking the log of a product costs one logarithm per tile instead of one per row.
+        for lane in range(n_lanes):
+            metrics[LOSS_SUM, lane] += scale * np.log(metrics[PRODUCT, lane])
+
+
 @noinline
 def accumulate_gradient(data, x, shard, picks, count, scale, out, metrics, mode, scratch):
     """Add `scale` times the summed loss gradient of a shard's samples picks[:count] to `out`.
@@ -398,10 +428,7 @@ def accumulate_gradient(data, x, shard, picks, count, scale, out, metrics, mode,
     starts = layout[HEAD + n_shards + 2 :]
     targets = values[FEATURES + layout[N_STORED] :]
     width = x.shape[1]
-    n_lanes = width // n_outputs
-    z = scratch[: _TILE * width].reshape(_TILE, width)
-    aux = scratch[_TILE * width : _TILE * width + 2 * n_lanes]
-    powers = scratch[_TILE * width + 2 * n_lanes :].view(np.float64)  # only for logistic loss
+    z, work = _divide_scratch(scratch, width, width // n_outputs)
     first = bounds[shard]
     for begin in range(0, count, _TILE):
         end = min(begin + _TILE, count)
@@ -409,19 +436,9 @@ def accumulate_gradient(data, x, shard, picks, count, scale, out, metrics, mode,
             _single_column_scores(values, indices, starts, x, first, picks, begin, end, z)
         else:
             compute_scores(values, indices, starts, x, first, picks, begin, end, z)
-        if mode:
-            for lane in range(n_lanes):
-                metrics[PRODUCT, lane] = 1.0
-        if layout[LOSS] == LOGISTIC:
-            _logistic(targets, first, picks, begin, end, scale, z, metrics, mode, powers)
-        elif layout[LOSS] == SOFTMAX:
-            softmax_slopes(targets, first, picks, begin, end, scale, z, metrics, mode, aux)
-        else:
-            _squares(targets, first, picks, begin, end, scale, z, metrics, mode)
-        if mode:
-            # Taking the log of a product costs one logarithm per tile instead of one per row.
-            for lane in range(n_lanes):
-                metrics[LOSS_SUM, lane] += scale * np.log(metrics[PRODUCT, lane])
+        _apply_loss(
+            layout[LOSS], (targets, first, picks, begin, end), scale, z, metrics, mode, work
+        )
         if mode != TEST:
             _add_transposed_product(values, indices, starts, z, first, picks, begin, end, out)
 
@@ -475,19 +492,33 @@ def evaluate(values, indices, layout, x, metrics, out, scratch, picks):
     set_zero(out)
     set_zero(metrics)
     n_test = layout[HEAD + n_shards + 1] - layout[HEAD + n_shards]
-    n_rows = layout[HEAD + n_shards]
     for shard in range(n_shards + (n_test > 0)):
-        size = layout[HEAD + shard + 1] - layout[HEAD + shard]
-        scale, mode = 1.0 / (n_shards * size), EVALUATION
-        # The accuracy is measured on the test rows. Meanwhile f is saved in the unused NORM row.
-        if shard == n_shards:
-            scale, mode, n_rows = 1.0 / size, TEST, size
-            for lane in range(metrics.shape[1]):
-                metrics[NORM, lane] = metrics[LOSS_SUM, lane]
-                metrics[LOSS_SUM, lane] = 0.0
-                metrics[CORRECT, lane] = 0.0
+        size, scale, mode = _begin_shard(layout, shard, metrics)
         data = values, indices, layout
         accumulate_gradient(data, table, shard, picks, size, scale, sums, metrics, mode, scratch)
+    _finish_evaluation(values, layout, x, metrics, out)
+
+
+@inlined
+def _begin_shard(layout, shard, metrics):
+    """Prepare the evaluation of a shard; return its size, the weight of a sample, and the mode."""
+    size = layout[HEAD + shard + 1] - layout[HEAD + shard]
+    if shard < layout[N_SHARDS]:
+        return size, 1.0 / (layout[N_SHARDS] * size), EVALUATION
+    # The accuracy is measured on the test rows. Meanwhile f is saved in the unused NORM row.
+    for lane in range(metrics.shape[1]):
+        metrics[NORM, lane] = metrics[LOSS_SUM, lane]
+        metrics[LOSS_SUM, lane] = 0.0
+        metrics[CORRECT, lane] = 0.0
+    return size, 1.0 / size, TEST
+
+
+@inlined
+def _finish_evaluation(values, layout, x, metrics, out):
+    """Turn the sums over all shards into the metrics and ∇f, with the regularizer."""
+    n_training = layout[HEAD + layout[N_SHARDS]]
+    n_test = layout[HEAD + layout[N_SHARDS] + 1] - n_training
+    n_rows = n_test if n_test > 0 else n_training
     for lane in range(metrics.shape[1]):
         metrics[TEST_LOSS, lane] = np.nan
         if n_test > 0:

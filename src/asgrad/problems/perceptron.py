@@ -7,177 +7,32 @@ The module and the names of `_gradient` and `_evaluate` are stored in fingerprin
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
+from copy import copy
 from functools import partial
 from itertools import pairwise
 from pathlib import Path
-from typing import ClassVar
+from typing import ClassVar, Self
 
 import numpy as np
 from numpy.typing import ArrayLike, DTypeLike
 
 from asgrad._utils.system import check_memory
-from asgrad.errors import ArgumentTypeError, check_flag, check_integer, short_repr
-from asgrad.kernels import inlined, noinline
+from asgrad.errors import ArgumentTypeError, AsgradError, check_flag, check_integer, short_repr
+from asgrad.kernels import inlined
 from asgrad.kernels.random import Purpose, generator, stream_key
-from asgrad.kernels.simd import SIMD_WIDTH, add_product, load, store, zero_vector
-from asgrad.kernels.vectors import exp_nonpositive
+from asgrad.problems._forward_evaluation import Limit, count_rows, make_evaluation
+from asgrad.problems._layers import TILE, process_samples
 from asgrad.problems.base import Kernels, Packed
 from asgrad.problems.datasets.dataset import Features
 from asgrad.problems.datasets.loading import DataSource
 from asgrad.problems.datasets.table_options import Column, Columns, Marks
 from asgrad.problems.linear_models import Softmax
 from asgrad.problems.redrawing import ModelOrigin, make_model_origin
-from asgrad.problems.sampling import FEATURES, HEAD, N_SHARDS, N_STORED, restore_picks, sample_batch
+from asgrad.problems.sampling import FEATURES, HEAD, N_SHARDS, restore_picks, sample_batch
 from asgrad.problems.split import DEFAULT_SPLIT
 
-_TILE = 2 * SIMD_WIDTH  # samples that pass through the layers together
-_UNROLL = 4  # products added to a sum before it is written back to memory
-
-
-@inlined
-def _add_four(sums, a, at, step, table, row):
-    """Add Σ a[at + i · step] · table[row + i] over i < 4 to `sums`, in one pass over it."""
-    a0, a1, a2, a3 = a[at], a[at + step], a[at + 2 * step], a[at + 3 * step]
-    t0, t1, t2, t3 = table[row], table[row + 1], table[row + 2], table[row + 3]
-    for j in range(sums.size):
-        sums[j] += (a0 * t0[j] + a1 * t1[j]) + (a2 * t2[j] + a3 * t3[j])
-
-
-@noinline
-def _forward(units, weights, n_in, n_out):
-    """Apply one linear layer. `units` holds inputs, then outputs; `weights` holds W, then b."""
-    inputs, outputs = units[: _TILE * n_in], units[_TILE * n_in : _TILE * (n_in + n_out)]
-    table, sums = weights.reshape(n_in + 1, n_out), outputs.reshape(_TILE, n_out)
-    for r in range(_TILE):
-        for j in range(n_out):
-            sums[r, j] = table[n_in, j]
-    unrolled = n_in - n_in % _UNROLL
-    for i in range(0, unrolled, _UNROLL):  # four rows of W stay in cache for all samples
-        for r in range(_TILE):
-            _add_four(sums[r], inputs, r * n_in + i, 1, table, i)
-    for i in range(unrolled, n_in):
-        for r in range(_TILE):
-            for j in range(n_out):
-                sums[r, j] += inputs[r * n_in + i] * table[i, j]
-
-
-@noinline
-def _add_layer_gradient(units, out, n_in, n_out):
-    """Add one layer's gradients of W and b to `out`.
-
-    `units` holds the layer's inputs, then the loss's derivatives with respect to its outputs.
-    """
-    inputs = units[: _TILE * n_in]
-    slopes = units[_TILE * n_in : _TILE * (n_in + n_out)].reshape(_TILE, n_out)
-    sums = out.reshape(n_in + 1, n_out)
-    for i in range(n_in):
-        for r in range(0, _TILE, _UNROLL):
-            _add_four(sums[i], inputs, r * n_in + i, n_in, slopes, r)
-    for r in range(_TILE):
-        for j in range(n_out):
-            sums[n_in, j] += slopes[r, j]
-
-
-@noinline
-def _backward(units, weights, n_in, n_out, spare):
-    """Backpropagate through a linear layer and the ReLU before it, in place.
-
-    `units` holds the layer's inputs, then the derivatives D of the loss with respect to its
-    outputs. The inputs are replaced by D Wᵀ where they are positive, and by 0 elsewhere.
-    """
-    inputs = units[: _TILE * n_in].reshape(_TILE, n_in)
-    slopes = units[_TILE * n_in : _TILE * (n_in + n_out)].reshape(_TILE, n_out)
-    table, transposed, sums = weights.reshape(n_in + 1, n_out), spare[_TILE:], spare[:_TILE]
-    for r in range(_TILE):  # transpose, so that SIMD runs over the samples
-        for j in range(n_out):
-            transposed[j * _TILE + r] = slopes[r, j]
-    for i in range(n_in):
-        low, high = zero_vector(sums), zero_vector(sums)  # two SIMD vectors, kept in registers
-        for j in range(n_out):
-            low = add_product(low, table[i, j], load(transposed, j * _TILE))
-            high = add_product(high, table[i, j], load(transposed, j * _TILE + SIMD_WIDTH))
-        store(sums, 0, low)
-        store(sums, SIMD_WIDTH, high)
-        for r in range(_TILE):
-            inputs[r, i] = sums[r] if inputs[r, i] > 0 else 0
-
-
-@inlined
-def _cross_entropy(scores, label, scale):
-    """Replace logits by scale · d(cross-entropy)/d(logits); return (loss, is_correct)."""
-    top, rank, total = scores[0], 0, 0.0
-    for k in range(scores.size):
-        top = max(top, scores[k])
-        rank += scores[k] >= scores[label]
-    margin = np.float64(top - scores[label])
-    for k in range(scores.size):
-        scores[k] = exp_nonpositive(scores[k] - top)
-        total += scores[k]
-    for k in range(scores.size):
-        scores[k] *= scale / total
-    scores[label] -= scale
-    return margin + np.log(total), rank == 1  # a tie counts as incorrect
-
-
-@noinline
-def _forward_pass(sizes, x, scratch):
-    """Run the forward pass on the samples at the front of `scratch`; return the logits' offset."""
-    at = offset = 0
-    for layer in range(sizes.size - 1):
-        n_in, n_out = sizes[layer], sizes[layer + 1]
-        size = (n_in + 1) * n_out
-        _forward(scratch[at:], x[offset : offset + size], n_in, n_out)
-        at, offset = at + _TILE * n_in, offset + size
-        if layer < sizes.size - 2:
-            outputs = scratch[at : at + _TILE * n_out]
-            for i in range(outputs.size):
-                outputs[i] = max(outputs[i], 0)
-    return at
-
-
-@noinline
-def _backward_pass(sizes, x, scratch, at, out):
-    """Backpropagate the loss derivatives stored at scratch[at:], and add the gradient to `out`."""
-    offset, spare = x.size, scratch[at + _TILE * sizes[sizes.size - 1] :]
-    for layer in range(sizes.size - 2, -1, -1):
-        n_in, n_out = sizes[layer], sizes[layer + 1]
-        size = (n_in + 1) * n_out
-        at, offset = at - _TILE * n_in, offset - size
-        _add_layer_gradient(scratch[at:], out[offset : offset + size], n_in, n_out)
-        if layer > 0:
-            _backward(scratch[at:], x[offset : offset + size], n_in, n_out, spare)
-
-
-@noinline
-def _process_samples(values, layout, x, shard, picks, count, scale, out, scratch, is_test):
-    """Return the summed loss times `scale`, and the number of correct predictions, on a batch.
-
-    The batch consists of the samples picks[:count] of a shard. Unless `is_test`, the gradient of
-    that loss is added to `out`.
-    """
-    sizes = layout[HEAD + layout[N_SHARDS] + 2 :]
-    targets = values[FEATURES + layout[N_STORED] :]
-    loss, n_correct, n_features, n_outputs = 0.0, 0, sizes[0], sizes[sizes.size - 1]
-    for begin in range(0, count, _TILE):
-        n_rows = min(_TILE, count - begin)
-        for r in range(_TILE):  # pad an incomplete tile with its last sample
-            row = layout[HEAD + shard] + picks[begin + min(r, n_rows - 1)]
-            features, copy = values[FEATURES + row * n_features :], scratch[r * n_features :]
-            for i in range(n_features):
-                copy[i] = features[i]
-        at = _forward_pass(sizes, x, scratch)
-        for r in range(n_rows):
-            label = int(targets[layout[HEAD + shard] + picks[begin + r]])
-            scores = scratch[at + r * n_outputs : at + (r + 1) * n_outputs]
-            sample_loss, is_correct = _cross_entropy(scores, label, scale)
-            loss += scale * sample_loss
-            n_correct += is_correct
-        for i in range(at + n_rows * n_outputs, at + _TILE * n_outputs):
-            scratch[i] = 0
-        if not is_test:
-            _backward_pass(sizes, x, scratch, at, out)
-    return loss, n_correct
+_PACKED_ROWS = 1000  # rows that are made dense at once
 
 
 @inlined
@@ -194,7 +49,7 @@ def _gradient(values, indices, layout, x, worker, draw, key, out, scratch, picks
                 model[i] = x[i, lane]
         for i in range(dim):
             g[i] = 0
-        _process_samples(values, layout, model, shard, picks, count, 1.0 / count, g, rest, False)
+        process_samples(values, layout, model, shard, picks, count, 1.0 / count, g, rest, False)
         if n_lanes > 1:
             for i in range(dim):
                 out[i, lane] = g[i]
@@ -215,7 +70,7 @@ def _evaluate(values, indices, layout, x, metrics, out, scratch, picks):
         for shard in range(n_shards):
             size = bounds[shard + 1] - bounds[shard]
             scale = 1.0 / (n_shards * size)
-            totals = _process_samples(
+            totals = process_samples(
                 values, layout, model, shard, picks, size, scale, g, rest, False
             )
             loss, n_correct = loss + totals[0], n_correct + totals[1]
@@ -226,7 +81,7 @@ def _evaluate(values, indices, layout, x, metrics, out, scratch, picks):
         metrics[2, lane], metrics[3, lane] = n_correct / bounds[n_shards], np.nan
         if n_test > 0:  # the accuracy is then measured on the test set
             scale = 1.0 / n_test
-            totals = _process_samples(
+            totals = process_samples(
                 values, layout, model, n_shards, picks, n_test, scale, g, rest, True
             )
             metrics[2, lane], metrics[3, lane] = totals[1] * scale, totals[0]
@@ -263,8 +118,14 @@ class Perceptron(Softmax):
         The initial model. By default W_l and b_l are uniform in ±1/√n_{l−1}, as in PyTorch.
     redraw_x0 : bool
         Whether each seed of a comparison draws its own initial model.
+    gradient_norm : bool
+        Whether evaluations also compute ∇f, at more than twice the cost. Without it ‖∇f‖ is NaN,
+        divergence is detected from the loss, and `train` accepts no `target`.
+    evaluation_rows : int >= 1, optional
+        Maximum number of training samples, and of test samples, per evaluation; by default all.
+        They are drawn once, with the same limit for every worker. Requires gradient_norm=False.
     seed : int >= 0
-        Seeds the split, the test set and the initial model.
+        Seeds the split, the test set, the evaluated samples and the initial model.
 
     Raises
     ------
@@ -280,6 +141,8 @@ class Perceptron(Softmax):
     name: ClassVar[str] = "perceptron"
     dtype = "float32"
     lanes_at_once: ClassVar[int] = 1
+    _limits: tuple[Limit, ...] | None = None
+    """Select the samples of evaluations without ∇f; None if evaluations compute ∇f."""
 
     def __init__(
         self,
@@ -303,6 +166,8 @@ class Perceptron(Softmax):
         reshuffle: bool | int = False,
         x0: ArrayLike | Path | None = None,
         redraw_x0: bool = False,
+        gradient_norm: bool = True,
+        evaluation_rows: int | None = None,
         seed: int = 0,
     ):
         if not isinstance(hidden, list | tuple):
@@ -313,6 +178,17 @@ class Perceptron(Softmax):
         self.hidden = tuple(
             check_integer("Perceptron", "a hidden layer's width", n, minimum=1) for n in hidden
         )
+        if not check_flag("Perceptron", "gradient_norm", gradient_norm):
+            self.evaluates_gradient = False
+            self._limits = ()
+        if evaluation_rows is not None:
+            limit = check_integer("Perceptron", "evaluation_rows", evaluation_rows, minimum=1)
+            if gradient_norm:
+                raise AsgradError(
+                    "Perceptron: evaluation_rows requires gradient_norm=False, because ∇f is "
+                    "computed on all samples."
+                )
+            self._limits = (Limit(limit, seed),)
         super().__init__(
             data, targets, label=label, owner=owner, drop=drop, features=features, missing=missing,
             decimal=decimal, header=header, n_workers=n_workers, split=split, alpha=alpha,
@@ -359,21 +235,74 @@ class Perceptron(Softmax):
         """The default tuning metric: "loss", since dead units give a small gradient too."""
         return "loss"
 
+    @property
+    def evaluation_cost(self) -> float:
+        """Cost of an evaluation without ∇f in stochastic gradients, as for a `TorchProblem`."""
+        if self._limits is None:
+            return super().evaluation_cost
+        n_drawn = np.minimum(self.shards.sizes, self.batch or self._largest_shard).mean()
+        return float(count_rows(self._bounds, self._limits) / (3 * n_drawn))
+
+    @property
+    def _bounds(self) -> tuple[int, ...]:
+        """The first packed row of each shard and of the test set, and the number of rows."""
+        return *self.shards.bounds.tolist(), self.targets.size + self.test_targets.size
+
+    def fingerprint_inputs(self) -> dict[str, object]:
+        """Return the settings that a resumed run must share with the original one."""
+        inputs = super().fingerprint_inputs()
+        if self._limits is not None:
+            inputs["evaluation_rows"] = self._limits[0].n_rows if self._limits else None
+        return inputs
+
+    def full_gradient(self, x: np.ndarray) -> np.ndarray:
+        """Return ∇f(x) on all samples, of shape (dim,)."""
+        if self._limits is None:
+            return super().full_gradient(x)
+        clone = copy(self)
+        clone._limits = None
+        return Perceptron.full_gradient(clone, x)
+
+    def with_sampled_evaluation(self, n_samples: int, seed: int) -> Self:
+        """Return the problem that evaluates about `n_samples` training and test samples."""
+        if self._limits is None:
+            return super().with_sampled_evaluation(n_samples, seed)
+        limits = *self._limits, Limit(n_samples, seed)
+        is_fewer = 2 * count_rows(self._bounds, limits) <= count_rows(self._bounds, self._limits)
+        if not (is_fewer and self._caches_evaluations):
+            return self
+        clone = copy(self)
+        clone._limits = limits
+        clone._sampled = self, self
+        return clone
+
     def pack(self, dtype: DTypeLike) -> Packed:
         """Return the data that the kernels read, with floats of type `dtype`."""
-        rows = [part.toarray().ravel() for part in (self.features, self.test_features)]
-        head = np.array(super().pack(dtype).layout[:HEAD])
-        head[N_STORED] = sum(part.size for part in rows)
-        ends = [*self.shards.bounds, self.targets.size + self.test_targets.size]
-        values = np.concatenate([[0.0], *rows, self.targets, self.test_targets])
-        layout = np.concatenate([head, ends, self.sizes]).astype(np.int64)
-        return Packed(values.astype(dtype), np.zeros(1, np.int32), layout)
+        targets = np.concatenate([self.targets, self.test_targets])
+        n_stored = targets.size * self.features.shape[1]
+        values = np.zeros(FEATURES + n_stored + targets.size, dtype)
+        at = FEATURES
+        for rows in (self.features, self.test_features):
+            for first in range(0, rows.shape[0], _PACKED_ROWS):
+                block = rows[first : first + _PACKED_ROWS].toarray()
+                values[at : at + block.size] = block.ravel()
+                at += block.size
+        values[at:] = targets
+        layout = np.concatenate([self._pack_head(n_stored), self._bounds, self.sizes])
+        return Packed(values, np.zeros(1, np.int32), layout.astype(np.int64))
 
     def workspace(self, n_columns: int) -> tuple[int, int]:
         """Return the sizes of the kernels' float and integer buffers for `n_columns` models."""
-        units = _TILE * (sum(self.sizes) + max(self.sizes[1:]) + 1)
+        units = TILE * (sum(self.sizes) + max(self.sizes[1:]) + 1)
         return 2 * self.dim + units, int(max(self.shards.sizes.max(), self.test_targets.size))
 
     def kernels(self) -> Kernels:
         """Return the gradient and evaluation kernels."""
-        return Kernels(_gradient, self._on_subsample(_evaluate))
+        return Kernels(_gradient, self._on_subsample(self._select_evaluation()))
+
+    def _select_evaluation(self) -> Callable:
+        return _evaluate if self._limits is None else make_evaluation(self._limits)
+
+    def _on_subsample(self, evaluate: Callable) -> Callable:
+        """Return `evaluate` on the subsample. Without ∇f, it selects its rows itself."""
+        return super()._on_subsample(evaluate) if self._limits is None else evaluate

@@ -1,4 +1,4 @@
-"""Making a problem read its table as a stored run did.
+"""Making a problem read its table, and chunk its evaluations, as a stored run did.
 
 A program builds its problem before it resumes or replays a run, so the table has been read by the
 current rules. The problem is built again and changed in place, because the program goes on to use
@@ -24,7 +24,7 @@ from asgrad.errors import AsgradError, warn
 from asgrad.problems import base
 from asgrad.problems.base import Problem
 from asgrad.problems.datasets.preprocessing import Preprocessing
-from asgrad.problems.fingerprint import difference, fingerprint, get_stored_readings
+from asgrad.problems.fingerprint import NEW_CHUNKS, difference, fingerprint, get_stored_readings
 from asgrad.trace import Header
 
 _LOCK = threading.RLock()
@@ -42,15 +42,33 @@ def match_fingerprint(problem: Problem, saved: Mapping[str, str]) -> None:
     If that is impossible, the problem stays as it is, and the caller's comparison reports it.
     """
     with _LOCK:
-        if follows_readings(problem, readings := get_stored_readings(saved)):
-            return
-        rebuilt = _rebuild(problem, readings)
-        if rebuilt and (_matches(saved, rebuilt) or not _matches(saved, problem)):
-            _adopt(problem, rebuilt, "the stored run")
+        if not follows_readings(problem, readings := get_stored_readings(saved)):
+            rebuilt = _rebuild(problem, readings)
+            if rebuilt and (_matches(saved, rebuilt) or not _matches(saved, problem)):
+                _adopt(problem, rebuilt, "the stored run")
+        if saved:
+            _match_chunks(problem, NEW_CHUNKS in saved)
+
+
+def depends_on_release(problem: Problem) -> bool:
+    """Return True if `match_fingerprint` could change `problem`."""
+    return bool(describe_readings(problem) or getattr(problem, "_chunkings", None))
+
+
+def _match_chunks(problem: Any, are_new: bool) -> None:
+    if getattr(problem, "_chunkings", None):
+        with _LOCK:
+            problem._match_chunks(are_new)
 
 
 def match_trace(problem: Problem, header: Header) -> None:
     """Read the table of `problem` as the run or the release that recorded a trace did."""
+    _match_trace_table(problem, header)
+    if header.versions.get("asgrad") in ("0.1.0", "0.2.0", "0.3.0"):
+        _match_chunks(problem, are_new=False)
+
+
+def _match_trace_table(problem: Problem, header: Header) -> None:
     version = header.versions.get("asgrad")
     readings = parse_readings(header.readings)
     # Releases before 414abba2 recorded no environment, and read no data tables.

@@ -22,7 +22,7 @@ from asgrad.methods.decisions import ASSIGN
 from asgrad.methods.python_method import Method
 from asgrad.methods.validation import init_method
 from asgrad.problems.base import Problem
-from asgrad.problems.rereading import describe_readings, match_fingerprint
+from asgrad.problems.rereading import depends_on_release, match_fingerprint
 from asgrad.recipes import parse_recipe
 from asgrad.times.measured import find_tables, read_as_stored
 from asgrad.trace.format_versions import Format
@@ -129,7 +129,7 @@ def match_saved_tables(
 ) -> None:
     """Read the tables of the problem and of the worker times as the checkpoints' run did."""
     times = get_times(workers)
-    if not (describe_readings(problem) or find_tables(times)):
+    if not (depends_on_release(problem) or find_tables(times)):
         return
     with lock_checkpoints(checkpoints.folder):  # listing repairs the folder, which may be in use
         paths = list_checkpoints(checkpoints.folder)

@@ -15,6 +15,7 @@ torch = pytest.importorskip("torch")
 from torch.utils._pytree import tree_leaves, tree_map  # noqa: E402
 
 STATE = SimpleNamespace(has_float64=True, n_bytes_uploaded=0, seed=0, library=None)
+_MISSING_ON_MPS = "take", "put", "put_"
 _MIXING_ALLOWED = "copy_", "index", "index_put", "index_put_", "_index_put_impl_"
 
 
@@ -52,6 +53,8 @@ class DeviceTensor(torch.Tensor):
     @classmethod
     def __torch_dispatch__(cls, func, types, args=(), kwargs=None):
         kwargs, name = dict(kwargs or {}), func.overloadpacket.__name__
+        if name in _MISSING_ON_MPS:
+            raise NotImplementedError(f"MPS has no kernel for {name}.")
         on_cpu = [part for part in tree_leaves((args, kwargs)) if type(part) is torch.Tensor]
         if name not in _MIXING_ALLOWED and any(part.ndim for part in on_cpu):
             raise RuntimeError(f"Expected all tensors to be on the same device in {name}.")

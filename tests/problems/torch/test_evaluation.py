@@ -415,7 +415,7 @@ def test_batched_evaluation_respects_memory_budget(monkeypatch):
         np.testing.assert_allclose(metrics[0], alone, rtol=1e-6)
     trace = trace_of(3)
     monkeypatch.setattr(vectorized, "MEMORY_BUDGET", 2 * 5 * problem._bytes_per_sample)
-    monkeypatch.setattr(problem, "_vmap_is_faster", True)  # skip the timing
+    monkeypatch.setattr(vectorized, "_MIN_VMAP_LANES", 2)
     SizeRecorder.seen.clear()
     ag.replay(trace, problem, [0.1] * 6, evaluations=0, threads=1)
     assert SizeRecorder.seen == [5] * 3 * 3  # gradients likewise: six lanes, two at a time

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from types import SimpleNamespace
+from unittest.mock import Mock
 
 import numpy as np
 import pytest
@@ -243,20 +243,18 @@ class Attention(nn.Module):
         return self.scores((alike @ words).mean(dim=1))
 
 
-@pytest.mark.parametrize("pays", [True, False])
-def test_vmap_is_timed_once(monkeypatch, pays):
-    from asgrad.problems.torch import vectorized
-
-    timed = []
-    monkeypatch.setattr(vectorized, "is_vmap_faster", lambda *_: timed.append(1) or pays)
+@pytest.mark.parametrize("n_lanes", [3, 4])
+def test_vmap_is_used_from_four_stepsizes(monkeypatch, n_lanes):
     words = torch.randn(16, 8, 32, generator=torch.Generator().manual_seed(0))
     problem = TorchProblem(Attention(), CROSS, (words, torch.arange(16) % 3), n_workers=2, batch=4)
     trace = ag.simulate("pure", "linear", n_workers=2, steps=8)
-    both = ag.replay(trace, problem, [0.05, 0.1], evaluations=0, threads=1)
-    assert timed == [1]
+    batched = Mock(wraps=problem._module.sum_of_losses)
+    monkeypatch.setattr(problem._module, "sum_of_losses", batched)
+    both = ag.replay(trace, problem, [0.05, 0.1, 0.2, 0.3][:n_lanes], evaluations=0, threads=1)
+    assert batched.called == (n_lanes == 4)
     alone = ag.replay(trace, problem, 0.1, evaluations=0)
     np.testing.assert_allclose(both.models[:, 1], alone.models[:, 0], rtol=1e-4, atol=1e-6)
-    if not pays:
+    if n_lanes == 3:
         np.testing.assert_array_equal(both.models[:, 1], alone.models[:, 0])
 
 
@@ -284,19 +282,3 @@ def test_large_models_skip_vmap(monkeypatch):
     both = ag.replay(trace, problem, [0.05, 0.1], evaluations=0, threads=1)
     alone = ag.replay(trace, problem, 0.1, evaluations=0)
     np.testing.assert_array_equal(both.models[:, 1], alone.models[:, 0])
-
-
-@pytest.mark.parametrize(("together", "pays"), [(3.0, True), (4.2, True), (10.0, False)])
-def test_vmap_used_unless_clearly_slower(together, pays, monkeypatch):
-    """On a fake clock, each of four models takes one second alone."""
-    from asgrad.problems.torch import model_checks
-
-    now = [0.0]
-
-    def sum_of_losses(flats):
-        now[0] += together if flats.ndim == 2 else 1.0
-        return flats.sum()
-
-    monkeypatch.setattr(model_checks, "time", SimpleNamespace(thread_time=lambda: now[0]))
-    module = SimpleNamespace(sum_of_losses=sum_of_losses)
-    assert model_checks.is_vmap_faster(module, torch.ones(4, 3), ()) == pays

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import math
-import time
 import warnings
 import zlib
 from collections.abc import Callable
@@ -30,8 +28,6 @@ from asgrad.problems.torch.global_rng import seed_global_rngs
 _MODE_DEPENDENT_LAYERS = torch.nn.modules.dropout._DropoutNd, torch.nn.modules.batchnorm._BatchNorm
 NO_GRAD_MESSAGE = "not require grad"  # part of the error raised when autograd is disabled
 _FAR_AHEAD = 1_000_000  # calls
-_SLOWDOWN_MARGIN = 1.1  # margin, so that timing noise does not decide a tie
-_MAX_TIMINGS, _MAX_TIMING_SECONDS = 6, 0.4  # limits on timing repetitions and seconds
 
 
 TARGETS_HINT = (
@@ -407,28 +403,6 @@ def supports_vmap(module: FlatModule, flat: torch.Tensor, batch: Batch) -> bool:
         except Exception:
             return False
     return not any("batching rule" in str(warning.message) for warning in caught)
-
-
-def is_vmap_faster(module: FlatModule, flats: torch.Tensor, batch: Batch) -> bool:
-    """Return True unless vmap is clearly slower than a loop over the models.
-
-    vmap saves overhead, but on a CPU it may decompose an attention or convolution that is one fast
-    kernel for a single model. Both are timed alternately, and the minimum of a few runs counts.
-    """
-
-    def seconds(blocks: list[torch.Tensor]) -> float:
-        start = time.thread_time()
-        for block in blocks:
-            module.sum_of_losses(block.detach().requires_grad_(), *batch).backward()
-        return time.thread_time() - start
-
-    vmap_seconds, loop_seconds, start = math.inf, math.inf, time.thread_time()
-    for n_timed in range(_MAX_TIMINGS):
-        vmap_seconds = min(vmap_seconds, seconds([flats]))
-        loop_seconds = min(loop_seconds, seconds(list(flats)))
-        if n_timed > 0 and time.thread_time() - start > _MAX_TIMING_SECONDS:
-            break
-    return vmap_seconds <= _SLOWDOWN_MARGIN * loop_seconds
 
 
 def channels_last(inputs: Any) -> Any:

@@ -1,0 +1,155 @@
+# mypy: allow-untyped-defs
+"""Evaluation of compiled perceptrons without a backward pass, on all or some samples.
+
+The first layers of all models form one wide matrix, so the samples are read only once.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import lru_cache
+from itertools import pairwise
+from typing import NamedTuple
+
+import numpy as np
+
+from asgrad.kernels import noinline
+from asgrad.kernels.random import Purpose, generator, stream_key
+from asgrad.kernels.vectors import aligned_zeros
+from asgrad.problems import linear
+from asgrad.problems._layers import TILE, forward_pass
+from asgrad.problems._panels import BAND, allocate_bands, multiply_panels, to_panels
+from asgrad.problems.sampling import FEATURES, HEAD, N_SHARDS, N_STORED
+
+_BLOCK = 4 * TILE  # samples that pass through the first layer together
+
+
+class Limit(NamedTuple):
+    """A random choice of at most `n_rows` training samples, and as many test samples."""
+
+    n_rows: int
+    seed: int
+
+
+@lru_cache(maxsize=8)
+def _select_rows(bounds: tuple[int, ...], limits: tuple[Limit, ...]) -> list[np.ndarray]:
+    """Return the evaluated rows of each shard and of the test set, applying `limits` in turn."""
+    parts = [np.arange(first, end) for first, end in pairwise(bounds)]
+    n_shards = len(parts) - 1
+    for n_rows, seed in limits:
+        rng = generator(stream_key(seed, Purpose.EVALUATION))
+        sizes = [max(1, n_rows // n_shards)] * n_shards + [n_rows]
+        parts = [np.sort(rng.permutation(part)[:n]) for part, n in zip(parts, sizes, strict=True)]
+    return parts
+
+
+def count_rows(bounds: tuple[int, ...], limits: tuple[Limit, ...]) -> int:
+    """Return the number of training and test samples in an evaluation."""
+    return sum(map(len, _select_rows(bounds, limits)))
+
+
+@noinline
+def _list_by_band(samples, picks, bands):
+    """Fill `bands` with the nonzero entries of the dense rows samples[picks]."""
+    factors, features, bounds = bands
+    at = 0
+    for band in range(len(bounds)):
+        bounds[band, 0] = at
+        for r in range(picks.size):
+            part = samples[picks[r]][band * BAND : (band + 1) * BAND]
+            for i in range(part.size):
+                value = part[i]
+                factors[at] = value
+                features[at] = i
+                at += value != 0  # a branch would be mispredicted
+            bounds[band, r + 1] = at
+
+
+@noinline
+def _compute_logits(sizes, tails, products, logits, scratch):
+    """Finish the forward passes from the first layers' `products`, with one model per `tails` row.
+
+    A tail is a model from its first bias on, and `sizes` has the outputs of each layer. `logits`
+    gets the layout of a linear model's scores.
+    """
+    n_units = sizes[0]
+    n_classes = sizes[sizes.size - 1]
+    floor = scratch.dtype.type(0 if sizes.size > 1 else -np.inf)
+    for lane in range(len(tails)):
+        tail = tails[lane]
+        for begin in range(0, len(products), TILE):
+            n_rows = min(TILE, len(products) - begin)
+            for r in range(TILE):  # pad an incomplete tile with its last sample
+                row = products[begin + min(r, n_rows - 1)][lane * n_units :]
+                units = scratch[r * n_units :]
+                for j in range(n_units):
+                    units[j] = max(row[j] + tail[j], floor)
+            at = forward_pass(sizes, tail[n_units:], scratch)
+            for r in range(n_rows):
+                for k in range(n_classes):
+                    logits[begin + r, k * len(tails) + lane] = scratch[at + r * n_classes + k]
+
+
+@noinline
+def _add_samples(samples, targets, picks, sizes, models, totals, scratch, buffers):
+    """Add each model's losses and correct predictions on samples[picks] to `totals`."""
+    first_layers, tails = models
+    panel, bands, products, logits, aux = buffers
+    for begin in range(0, picks.size, _BLOCK):
+        end = min(begin + _BLOCK, picks.size)
+        _list_by_band(samples, picks[begin:end], bands)
+        multiply_panels(bands, first_layers, products[: end - begin], panel)
+        _compute_logits(sizes, tails, products[: end - begin], logits, scratch)
+        for lane in range(len(tails)):
+            totals[linear.PRODUCT, lane] = 1.0
+        linear.softmax_slopes(targets, 0, picks, begin, end, 1.0, logits, totals, linear.TEST, aux)
+        for lane in range(len(tails)):
+            totals[linear.LOSS_SUM, lane] += np.log(totals[linear.PRODUCT, lane])
+
+
+def _make_averaging(
+    values: np.ndarray, layout: np.ndarray, x: np.ndarray, scratch: np.ndarray
+) -> Callable[[np.ndarray], np.ndarray]:
+    """Return a function of packed rows that gives the mean loss and accuracy of the models `x`."""
+    sizes = layout[HEAD + layout[N_SHARDS] + 2 :]
+    n_features, n_units = sizes[:2].tolist()
+    n_lanes = x.shape[1]
+    entries, targets = np.split(values[FEATURES:], [layout[N_STORED]])
+    samples = entries.reshape(-1, n_features)
+    weights, tails = np.split(x, [n_features * n_units])
+    weights = weights.reshape(n_features, n_units, n_lanes).swapaxes(1, 2)
+    models = to_panels(weights.reshape(n_features, -1)), tails.T.copy()
+    buffers = (
+        *allocate_bands(_BLOCK, n_features, x.dtype),
+        aligned_zeros((_BLOCK, n_lanes * n_units), x.dtype),
+        aligned_zeros((_BLOCK, n_lanes * sizes[-1]), x.dtype),
+        np.empty(2 * n_lanes, x.dtype),
+    )
+
+    def average(rows: np.ndarray) -> np.ndarray:
+        totals = np.zeros((4, n_lanes))
+        _add_samples(samples, targets, rows, sizes[1:], models, totals, scratch, buffers)
+        return totals[[linear.LOSS_SUM, linear.CORRECT]] / rows.size
+
+    return average
+
+
+def make_evaluation(limits: tuple[Limit, ...]) -> Callable:
+    """Return an evaluation kernel for the samples within `limits`; fingerprints hold its name."""
+
+    def without_gradient_norm(*arguments: np.ndarray) -> None:
+        values, _, layout, x, metrics, out, scratch, _ = arguments
+        average = _make_averaging(values, layout, x, scratch)
+        bounds = layout[HEAD : HEAD + layout[N_SHARDS] + 2].tolist()
+        *shards, test = _select_rows(tuple(bounds), limits)
+        out[:] = np.nan
+        metrics[:] = [[0.0], [np.nan], [0.0], [np.nan]]
+        for shard, picks in enumerate(shards):
+            loss, accuracy = average(picks)
+            metrics[0] += loss / len(shards)
+            metrics[2] += accuracy * (bounds[shard + 1] - bounds[shard])
+        metrics[2] /= bounds[-2]
+        if test.size:
+            metrics[3], metrics[2] = average(test)
+
+    return without_gradient_norm
