@@ -6,11 +6,11 @@ too easy on some tuning seeds and out of reach on others, which does not average
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 
 import numpy as np
 
-from asgrad.engine.replay import Result, replay
+from asgrad.engine.replay import Result, prepare, replay
 from asgrad.engine.replay.metrics import METRICS
 from asgrad.engine.simulation import simulate
 from asgrad.methods import Pure
@@ -18,10 +18,14 @@ from asgrad.problems import Problem
 from asgrad.times import Fixed
 
 
-def evaluate_model(problem: Problem, x: np.ndarray | None = None) -> dict[str, float]:
+def evaluate_model(
+    problem: Problem, x: np.ndarray | None = None, skips_test: bool = False
+) -> dict[str, float]:
     """Return every metric of the model `x`, by default the initial one, as a replay computes it."""
     trace = simulate(Pure(), Fixed(), n_workers=problem.n_workers, steps=1)
-    first = replay(trace, problem, 1.0, x0=x, evaluations=[0])
+    prepared = prepare(trace, problem, [0])
+    prepared = replace(prepared, _evaluation=problem._get_replay_evaluation(skips_test))
+    first = replay(trace, problem, 1.0, x0=x, prepared=prepared)
     return {metric: float(getattr(first, metric)[0, 0]) for metric in METRICS}
 
 
@@ -31,6 +35,7 @@ class LevelCorrection:
 
     problem: Problem
     last_step: int
+    skips_test: bool = False
     _models: dict[int, np.ndarray] = field(default_factory=dict)
 
     def keep_models(self, step: int, lanes: np.ndarray, models: np.ndarray, _: np.ndarray) -> None:
@@ -43,7 +48,7 @@ class LevelCorrection:
         for lane, model in self._models.items():
             # The error at a bad model says nothing about that near the target.
             if result.loss[-1, lane] < result.loss[0, lane]:
-                for name, value in evaluate_model(self.problem, model).items():
+                for name, value in evaluate_model(self.problem, model, self.skips_test).items():
                     curve = getattr(result, name)[:, lane]
                     curve[1:] += value - curve[-1]
         return result

@@ -34,6 +34,9 @@ _PILOT_JOBS = 500  # of a simulation that counts the gradients per job
 _MEASURABLE = 0.02  # seconds above which the fixed overhead of a replay is negligible
 _TRIALS = ((1, 2), (4, 1), (32, 1), (256, 1), (2048, 1))
 """Steps and repetitions of each timing trial. The first is repeated because it may compile."""
+_EVALUATION_TRIALS = ((1, 2), (6, 2), (32, 1), (256, 1))
+"""The same with evaluations. From a dozen models on, faster code may apply, and may compile too."""
+_SLOW_EVALUATION = 1.0  # seconds of the first trial above which the second would take too long
 _ROW_BYTES = 300  # per evaluation, in a result and in the table written to metrics.parquet
 _TABLE_HINT = "use fewer evaluations, methods, seeds or stepsizes, or pass force=True (--force)"
 _COST_HINT = "use fewer methods, seeds or stepsizes, lower the limit, or pass force=True (--force)"
@@ -205,16 +208,16 @@ def _time_step(problem: Problem, stepsizes: np.ndarray, *, evaluates: bool) -> f
 
     A user-defined gradient may be slow, so the measurement starts with a single step.
     """
-    for steps, repeats in _TRIALS:
+    for steps, repeats in _EVALUATION_TRIALS if evaluates else _TRIALS:
         trace = simulate(Pure(), Fixed(), n_workers=problem.n_workers, steps=steps)
         # Packing a large dataset takes as long as thousands of gradients, and happens only once.
         prepared = prepare(trace, problem, list(range(steps)) if evaluates else 0)
         fastest = math.inf
-        for _ in range(1 if evaluates else repeats):
+        for _ in range(repeats):
             start = thread_clock()
             replay(trace, problem, stepsizes, prepared=prepared, threads=1)
             fastest = min(fastest, thread_clock() - start)
-        if fastest > _MEASURABLE:
+        if fastest > (_SLOW_EVALUATION if evaluates and steps == 1 else _MEASURABLE):
             break
     return fastest / (steps * stepsizes.size)
 
