@@ -11,7 +11,7 @@ RESERVED_NAMES = frozenset(
         "least-squares", "linear", "linear-decay", "links", "local-adam", "local-gossip",
         "local-sgd", "local-steps", "locked", "log-normal", "logistic", "lpp", "m-sync", "malenia",
         "mindflayer", "minibatch", "mishchenko", "mixing", "mixture", "natural", "nesterov",
-        "norm-bounded", "normal", "outages", "pareto", "passm", "path", "perceptron", "phases",
+        "norm-bounded", "normal", "outages", "pareto", "passm", "path", "phases",
         "poisson", "polynomial", "power-sgd", "private-momentum", "pure", "qsgd", "quadratic",
         "quantize", "rand-k", "random", "random-regular", "rennala", "reshuffling", "ring",
         "ringleader", "ringmaster", "s-ggt", "s-mfac", "sgd", "shifted-exponential", "shuffled",

@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any, Literal, Self
 from pydantic import Field, PrivateAttr, ValidationInfo, field_validator
 
 from asgrad._compat.configs import V1_DIRICHLET, with_table_rules
+from asgrad._runs._builtin_problems import BUILTIN_PROBLEMS, PROBLEM_HELP, PROBLEM_KEYS, TABLE_KEYS
 from asgrad._runs.config_paths import FILE_KEYS, MEASURED_TIMES, TIMES_KEYS, builtin_names
 from asgrad._runs.config_reader import Config
 from asgrad._utils.plugins import add_plugin_hint, plugin_problems
@@ -23,40 +24,11 @@ from asgrad.errors import AsgradError, short_repr, unknown_name_error, warn
 if TYPE_CHECKING:
     from asgrad.problems import Dataset, Problem
 
-_LINEAR_MODELS = {
-    "least-squares": "LeastSquares",
-    "logistic": "Logistic",
-    "softmax": "Softmax",
-}
-_CIFAR_NETWORKS = ("lenet", "resnet20")
-_NETWORKS = ("cnn", "mlp", *_CIFAR_NETWORKS)
-PROBLEMS = ("auto", *_LINEAR_MODELS, "tridiagonal", *_NETWORKS)
+PROBLEMS = tuple(BUILTIN_PROBLEMS)
 """Built-in values of the key `problem`."""
 
 _UNEQUAL_SPLITS = {"owner", "shared"}
 """Splits to which the key `equal` does not apply."""
-_NETWORK_KEYS = ("device", "evaluation_rows", "evaluation_batch")
-_LINEAR_KEYS = ("regularizer", "strength")
-_TABLE_KEYS = (
-    "label",
-    "owner",
-    "drop",
-    "features",
-    "missing",
-    "decimal",
-    "header",
-    "doubtful_rows",
-    "legacy_table",
-)
-_DATA_KEYS = ("data", *_TABLE_KEYS, "test", *_LINEAR_KEYS, "split", "equal", "alpha", "batch")
-_INAPPLICABLE_KEYS = {
-    "tridiagonal": (*_DATA_KEYS, *_NETWORK_KEYS, "redraw_x0"),
-    **dict.fromkeys(_NETWORKS, (*_LINEAR_KEYS, "dim", "noise")),
-    # CIFAR-10 has its own test set.
-    **dict.fromkeys(_CIFAR_NETWORKS, ("test", *_TABLE_KEYS, *_LINEAR_KEYS, "dim", "noise")),
-    **dict.fromkeys(("auto", *_LINEAR_MODELS), ("dim", "noise", *_NETWORK_KEYS)),
-}
-"""Keys that do not apply to each problem."""
 SPLIT_HELP = (
     "shared (every worker has all samples), iid or shuffled (random shards), contiguous, label "
     "(non-IID: sorted by class), dirichlet, owner (one worker per owner; used if the data "
@@ -111,12 +83,7 @@ class ProblemConfig(Config):
     test: float | str | None = Field(
         None, description="test set: a fraction of the data to hold out, such as 0.2, or a file"
     )
-    problem: str = Field(
-        "auto",
-        description="model to train: logistic, softmax, least-squares, auto (one of these three, "
-        "by the targets), tridiagonal (a synthetic quadratic), mlp, cnn, lenet, resnet20 (with "
-        "PyTorch), or a problem loaded with --with",
-    )
+    problem: str = Field("auto", description=PROBLEM_HELP)
     split: str = Field("label", description=f"partition of the data among workers: {SPLIT_HELP}")
     alpha: float = Field(
         0.5, gt=0, description="concentration of --split dirichlet; smaller is more non-IID"
@@ -140,6 +107,9 @@ class ProblemConfig(Config):
     dim: int = Field(1000, ge=2, description="dimension of --problem tridiagonal")
     noise: float = Field(
         0.01, ge=0, description="standard deviation of the gradient noise of --problem tridiagonal"
+    )
+    hidden: int | list[int] | None = Field(
+        None, description="widths of the hidden layers of --problem perceptron (default: 32)"
     )
     device: str = Field("cpu", description="device: cpu, cuda, auto (a GPU if there is one)")
     evaluation_rows: int = Field(
@@ -262,12 +232,13 @@ class ProblemConfig(Config):
         These are the batch size, regularization and split of a dataset, or the dimension and noise
         of the synthetic quadratic. A user-defined problem has none.
         """
-        if self.problem == "tridiagonal":
-            return {"dim": self.dim, "noise": self.noise}
-        if self.problem not in PROBLEMS:
+        if self.problem not in PROBLEMS or _is_plugin(self.problem):
             return {}
+        keys = BUILTIN_PROBLEMS[self.problem].keys
+        if "data" not in keys:
+            return {"dim": self.dim, "noise": self.noise}
         settings: dict[str, object] = {"batch_size": self.batch, "regularization": 0.0}
-        if self.problem not in _NETWORKS:
+        if "strength" in keys:
             settings |= {"regularization": self.strength, "regularizer": self.regularizer}
         settings["split"] = self.split
         settings |= {key: getattr(self, key) for key in ("label", "owner") if getattr(self, key)}
@@ -294,22 +265,21 @@ class ProblemConfig(Config):
         return problem
 
     def _build_problem(self) -> Problem:
-        from asgrad import problems
-        from asgrad.problems.linear_models import select_model
-        from asgrad.problems.split import SPLITS
-
         if _is_plugin(self.problem):
             return self._build_plugin_problem()
         if self.problem not in PROBLEMS:
             valid = [*PROBLEMS, *plugin_problems()]
             raise add_plugin_hint(unknown_name_error("problem", self.problem, valid))
-        if self.problem == "tridiagonal":
-            return problems.Tridiagonal(
-                self.dim, n_workers=self.workers, noise=self.noise, x0=self.x0
-            )
+        return BUILTIN_PROBLEMS[self.problem].build(self)
+
+    def _get_data_options(self) -> dict[str, Any]:
+        """Return the keyword arguments that all problems with a dataset take."""
+        from asgrad.problems.split import SPLITS
+
         if self.split not in (*SPLITS, "owner", V1_DIRICHLET):
             raise unknown_name_error("split", self.split, {*SPLITS, "iid", "owner"})
-        data_options: dict[str, Any] = {
+        return {
+            "n_workers": self.workers,
             "split": self._make_v1_owners() if self.split == V1_DIRICHLET else self.split,
             "alpha": self.alpha if self.split == "dirichlet" else None,
             "equal": self.equal and self.split not in _UNEQUAL_SPLITS,
@@ -317,32 +287,6 @@ class ProblemConfig(Config):
             "x0": self.x0,
             "redraw_x0": bool(self.redraw_x0),
         }
-        if self.problem in _NETWORKS:
-            return self._build_network(
-                {
-                    **data_options,
-                    "evaluation_rows": self.evaluation_rows or None,
-                    "evaluation_batch": self.evaluation_batch or None,
-                    "gradient_norm": self.gradient_norm,
-                    "device": self.device,
-                }
-            )
-        data, reason = self._load_data(), ""
-        if self.problem == "auto":
-            model_class, reason = select_model(data)
-        else:
-            model_class = getattr(problems, _LINEAR_MODELS[self.problem])
-        problem = model_class(
-            data,
-            n_workers=self.workers,
-            test=self.test,
-            regularizer=self.regularizer,
-            regularization=self.strength,
-            **data_options,
-        )
-        if reason:
-            problem.notes = (f"the problem is {model_class.name}: {reason}", *problem.notes)
-        return problem
 
     def _load_data(self) -> Dataset:
         """Load the dataset. With a split by owner, check that `workers` gives each owner one."""
@@ -365,7 +309,7 @@ class ProblemConfig(Config):
         from asgrad._compat.old_behaviors import v1_dirichlet_owners
         from asgrad.kernels.random import Purpose, generator, stream_key
 
-        if self.problem in _NETWORKS:
+        if "device" in BUILTIN_PROBLEMS[self.problem].keys:
             from asgrad.problems.networks import training_labels
 
             labels = training_labels(self.data)
@@ -400,17 +344,22 @@ class ProblemConfig(Config):
         because the config.toml of a run contains every key.
         """
         splits = set(self.get_splits())
-        keys = _INAPPLICABLE_KEYS.get(self.problem, ())
-        if _is_plugin(self.problem):
-            keys = (*_DATA_KEYS, *_NETWORK_KEYS, "dim", "noise", "x0", "redraw_x0")
+        builtin = None if _is_plugin(self.problem) else BUILTIN_PROBLEMS.get(self.problem)
+        keys = [key for key in PROBLEM_KEYS if not (builtin and key in builtin.keys)]
+        if not (builtin or _is_plugin(self.problem)):  # building reports the unknown name
+            keys = []
         causes = dict.fromkeys(keys, f"problem {short_repr(self.problem)}")
+        if builtin and "hidden" in builtin.keys and self.gradient_norm and self.evaluation_rows:
+            causes["evaluation_rows"] = "a perceptron with gradient_norm, which uses all samples"
         if not splits & {"dirichlet", V1_DIRICHLET}:
             causes.setdefault("alpha", f"split {' and '.join(sorted(splits))!r}")
         if splits <= _UNEQUAL_SPLITS:
             causes.setdefault("equal", f"split {' and '.join(sorted(splits))!r}")
         for key, cause in causes.items():
             value = getattr(self, key)
-            if key in options or value != type(self).model_fields[key].default:
+            if (key in options and value is not None) or value != type(self).model_fields[
+                key
+            ].default:
                 raise AsgradError(
                     f"{key}: does not apply to {cause}, got {short_repr(value)}; remove it."
                 )
@@ -431,35 +380,20 @@ class ProblemConfig(Config):
             )
         return problem
 
-    def _build_network(self, options: dict[str, Any]) -> Problem:
-        """Return a neural network problem. Only this method imports PyTorch."""
-        try:
-            from asgrad.problems import networks
-        except ImportError as error:
-            raise AsgradError(
-                f'problem {short_repr(self.problem)} needs PyTorch: pip install ".[torch]" in a '
-                "clone of asgrad."
-            ) from error
-        if self.problem in _CIFAR_NETWORKS:
-            factories = {"lenet": networks.cifar10_lenet, "resnet20": networks.cifar10_resnet20}
-            return factories[self.problem](self.data, self.workers, **options)
-        make = networks.mlp if self.problem == "mlp" else networks.cnn
-        # Only by name do the digits have their fixed test set.
-        data = self.data if self.data == "digits" and not _get_table_options(vars(self)) else None
-        return make(data or self._load_data(), self.workers, test=self.test, **options)
-
 
 def _is_plugin(problem: str) -> bool:
     """Return True if a problem spec names a class from a plugin file."""
     name = problem.partition(":")[0]
-    if name in plugin_problems() and name in PROBLEMS:
+    # A user's problem takes precedence over a name that became a value of this key later.
+    if name in plugin_problems() and name in PROBLEMS and name != "perceptron":
         raise AsgradError(f"problem {name!r} is a built-in name; give yours another name.")
     return name in plugin_problems()
 
 
 def has_dataset(problem: str) -> bool:
     """Return True if a problem has a dataset that is partitioned among the workers."""
-    return problem != "tridiagonal" and not _is_plugin(problem)
+    builtin = BUILTIN_PROBLEMS.get(problem)
+    return (builtin is None or "data" in builtin.keys) and not _is_plugin(problem)
 
 
 def get_default_duration(times: str) -> float:
@@ -474,7 +408,7 @@ def get_default_duration(times: str) -> float:
 
 def _get_table_options(values: dict[str, Any]) -> dict[str, Any]:
     """Return the settings that say how to read a table, as keyword arguments of `load`."""
-    given = (key for key in _TABLE_KEYS if values.get(key) is not None)
+    given = (key for key in TABLE_KEYS if values.get(key) is not None)
     options = {key.removesuffix("_table"): values[key] for key in given}
     if options and values.get("table_rules"):
         options.setdefault("legacy", values["table_rules"])

@@ -28,7 +28,7 @@ _PANEL_FIELDS = {
     WORKERS: "workers on times sleep slowdown graph",
     PROBLEM: "",  # all remaining fields
     EVALUATION: "best baseline validation window evaluations spacing evaluate_every",
-    NETWORKS: "device evaluation_rows evaluation_batch gradient_norm",
+    NETWORKS: "hidden device evaluation_rows evaluation_batch gradient_norm",
     "Shared memory (--on memory)": "scheme measure_every evenly",
     RAY: "address cpus gpus strategy patience start_deadline",
     "Fault tolerance": "deadline least_deadline first_deadline restarts max_refused",
