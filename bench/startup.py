@@ -1,8 +1,8 @@
 """Startup times: import, ``--help``, and `compare` and `certify` with a cold and a warm cache.
 
 ``python -m bench.startup [CHECKOUT] [--repeats N] [--only CASE ...]`` times `compare` side by side
-with version 0.3.0 or another checkout, in alternating runs. The case "network" needs PyTorch and
-Fashion-MNIST.
+with version 0.3.0 or another checkout, in alternating runs. The cases "network", "perceptron" and
+"softmax" need Fashion-MNIST, and the first two PyTorch.
 """
 
 from __future__ import annotations
@@ -17,14 +17,24 @@ import tempfile
 import time
 import zipfile
 from collections.abc import Iterator
+from functools import cache
 from pathlib import Path
 from statistics import median
 from typing import NamedTuple
 
 from bench.processor import describe_processor
 
-_Pair = tuple[tuple[float, float], tuple[float, float]]
-"""The wall-clock and CPU seconds of a command in this checkout and in the other."""
+
+class _Usage(NamedTuple):
+    """The wall-clock seconds, CPU seconds and peak memory of a command."""
+
+    seconds: float
+    cpu_seconds: float
+    n_bytes: float
+
+
+_Pair = tuple[_Usage, _Usage]
+"""The usage of a command in this checkout and in the other."""
 
 
 class _Case(NamedTuple):
@@ -36,35 +46,50 @@ class _Case(NamedTuple):
     title: str
     options: str
     is_warm: bool = True
+    other_options: str | None = None
+    """The options in the other checkout, if they differ."""
 
 
 _ROOT = Path(__file__).resolve().parents[1]
 _RELEASE = "5cd1b291"  # version 0.3.0
 _PRESET = "--preset first-run"
-_SHORT = "--until-time 20 --seeds 1 --evaluations 1"
-_NETWORK = "--data fashion-mnist --problem mlp --methods sync,pure --split shared --until-time 300"
+_SHORT = "--until-time 20 --seeds 1 --evaluations 1 --stepsizes 0.01"
+_IMAGES = "--data fashion-mnist --methods sync,pure --split shared --until-time 300 --problem"
 _CASES = {  # the first needs the empty cache
     "first": _Case("The preset, with compilation", _PRESET, False),
     "preset": _Case("The preset", _PRESET),
     "default": _Case("The default comparison", ""),
-    "network": _Case("An MLP on Fashion-MNIST", _NETWORK),
+    "network": _Case("An MLP on Fashion-MNIST", f"{_IMAGES} mlp"),
+    "perceptron": _Case(
+        "The perceptron, beside the MLP", f"{_IMAGES} perceptron", other_options=f"{_IMAGES} mlp"
+    ),
+    "softmax": _Case("Softmax on Fashion-MNIST", f"{_IMAGES} softmax"),
 }
 
 
-def _time_command(command: list[str], **environment: str) -> tuple[float, float]:
-    """Run a command and return its wall-clock and CPU seconds. Raise an error if it fails."""
-    start, before = time.perf_counter(), os.times()
-    subprocess.run(command, check=True, capture_output=True, env={**os.environ, **environment})
-    seconds, after = time.perf_counter() - start, os.times()
-    used = after.children_user + after.children_system
-    return seconds, used - before.children_user - before.children_system
+def _time_command(command: list[str], **environment: str) -> _Usage:
+    """Run a command and return its usage, on Windows only the seconds. Raise if it fails."""
+    start = time.perf_counter()
+    cpu_seconds = n_bytes = float("nan")
+    with subprocess.Popen(
+        command, stdout=subprocess.DEVNULL, stderr=subprocess.PIPE, env=os.environ | environment
+    ) as process:
+        errors = process.stderr.read()
+        if hasattr(os, "wait4"):
+            _, status, usage = os.wait4(process.pid, 0)
+            process.returncode = os.waitstatus_to_exitcode(status)
+            cpu_seconds = usage.ru_utime + usage.ru_stime
+            n_bytes = usage.ru_maxrss * (1 if sys.platform == "darwin" else 1024)
+    if process.returncode:
+        raise subprocess.CalledProcessError(process.returncode, command, stderr=errors)
+    return _Usage(time.perf_counter() - start, cpu_seconds, n_bytes)
 
 
 def run(path: str | None) -> Iterator[dict[str, object]]:
     """Yield one row per command. An empty Numba cache stands for a fresh installation."""
     asgrad = [sys.executable, "-m", "asgrad"]
     with tempfile.TemporaryDirectory() as folder:
-        cache = {"NUMBA_CACHE_DIR": folder}
+        empty = {"NUMBA_CACHE_DIR": folder}
         for job, command, environment in (
             ("import asgrad (goal 1 s)", [sys.executable, "-c", "import asgrad"], {}),
             (
@@ -76,15 +101,15 @@ def run(path: str | None) -> Iterator[dict[str, object]]:
             (
                 "first compare, compilation included (goal 30 s)",
                 [*asgrad, "compare", "--out", f"{folder}/first"],
-                cache,
+                empty,
             ),
             (
                 "second compare (goal 15 s)",
                 [*asgrad, "compare", "--out", f"{folder}/second"],
-                cache,
+                empty,
             ),
         ):
-            seconds, cpu_seconds = _time_command(command, **environment)
+            seconds, cpu_seconds, _ = _time_command(command, **environment)
             result = f"{seconds:.2f} s ({cpu_seconds:.2f} s CPU)"
             yield {"job": job, "asgrad": result, "plain": "", "ratio": None, "goal": None}
         yield _measure_certify(folder)
@@ -122,8 +147,8 @@ def copy_sources(checkout: Path | None, folder: Path) -> None:
     zipfile.ZipFile(io.BytesIO(archive)).extractall(folder)
 
 
-def _time_compare(folder: Path, options: str) -> tuple[float, float]:
-    """Return the wall-clock and CPU seconds of `compare` from the sources in `folder`."""
+def _time_compare(folder: Path, options: str) -> _Usage:
+    """Return the usage of `compare` from the sources in `folder`."""
     out = Path(tempfile.mkdtemp(dir=folder), "run")
     return _time_command(
         [sys.executable, "-m", "asgrad", "compare", *options.split(), "--out", str(out)],
@@ -139,13 +164,18 @@ def _time_cases(checkout: Path | None, cases: list[str]) -> Iterator[tuple[str, 
         folders = [Path(temporary, side) for side in ("this", "other")]
         copy_sources(_ROOT, folders[0])
         copy_sources(checkout, folders[1])
+
+        @cache
+        def measure(folder: Path, options: str, is_warm: bool) -> _Usage:
+            if is_warm:
+                _time_compare(folder, f"{options} {_SHORT}")
+            return _time_compare(folder, options)
+
         for name in cases:
             case = _CASES[name]
-            if case.is_warm:
-                _time_compare(folders[0], f"{case.options} {_SHORT}")
-                _time_compare(folders[1], f"{case.options} {_SHORT}")
-            this = _time_compare(folders[0], case.options)
-            yield name, (this, _time_compare(folders[1], case.options))
+            this = measure(folders[0], case.options, case.is_warm)
+            other = measure(folders[1], case.other_options or case.options, case.is_warm)
+            yield name, (this, other)
 
 
 def _print_case(name: str, pairs: list[_Pair]) -> None:
@@ -153,11 +183,12 @@ def _print_case(name: str, pairs: list[_Pair]) -> None:
     print(f"{_CASES[name].title}:")
     medians = []
     for side, runs in zip(("this", "other"), zip(*pairs, strict=True), strict=True):
-        seconds, cpu_seconds = zip(*runs, strict=True)
+        seconds, cpu_seconds, n_bytes = zip(*runs, strict=True)
         medians.append(median(seconds))
         print(
             f"  {side} checkout: {medians[-1]:.1f} s "
-            f"({min(seconds):.1f}–{max(seconds):.1f}; {median(cpu_seconds):.1f} s CPU)"
+            f"({min(seconds):.1f}–{max(seconds):.1f}; {median(cpu_seconds):.1f} s CPU), "
+            f"{median(n_bytes) / 1e9:.2f} GB"
         )
     print(f"  this / other: {medians[0] / medians[1]:.2f}", flush=True)
 
