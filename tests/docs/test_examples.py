@@ -109,6 +109,14 @@ def test_custom_method(run_example):
 
 
 @pytest.mark.slow
+def test_custom_estimator(run_example):
+    # With exact gradients, SAGA's only fixed point is the optimum; that of pure is biased.
+    biased, corrected = map(float, run_example("custom_estimator").values())
+    assert biased > 1e-2
+    assert corrected < 1e-5
+
+
+@pytest.mark.slow
 def test_pytorch_module(run_example):
     pytest.importorskip("torch")
     reported, recomputed = map(float, run_example("pytorch_module").values())
