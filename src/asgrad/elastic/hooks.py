@@ -1,12 +1,14 @@
-"""Hooks through which the scheduler observes a module without being copied or saved with it."""
+"""Hooks through which asgrad observes a module without being copied or saved with it."""
 
 from __future__ import annotations
 
+from collections import OrderedDict
 from collections.abc import Callable
 from typing import Any
-from weakref import WeakSet
+from weakref import WeakSet, ref
 
 import torch
+from torch.utils.hooks import RemovableHandle
 
 
 class Hook:
@@ -23,6 +25,42 @@ class Hook:
     def __reduce__(self) -> tuple[Any, ...]:
         """Pickle as a hook without a function."""
         return Hook, ()
+
+
+class HiddenHook:
+    """Keeps the hook of `handle` out of deep copies and pickles of its module, until `remove`.
+
+    The module keeps its own hook dicts, because the user's handles refer to them.
+    """
+
+    def __init__(self, handle: RemovableHandle):
+        self._handle = handle
+        tables = [reference() for reference in (handle.hooks_dict_ref, *handle.extra_dict_ref)]
+        self._tables = [table for table in tables if isinstance(table, OrderedDict)]
+        for table in self._tables:
+            vars(table).setdefault("__reduce_ex__", _TableReducer(table)).hidden.add(handle.id)
+
+    def remove(self) -> None:
+        """Remove the hook."""
+        self._handle.remove()
+        while self._tables:
+            attributes = vars(self._tables.pop())
+            hidden = attributes["__reduce_ex__"].hidden
+            hidden.remove(self._handle.id)
+            if not hidden:
+                del attributes["__reduce_ex__"]
+
+
+class _TableReducer:
+    """The `__reduce_ex__` of one dict of hooks, which omits the `hidden` keys."""
+
+    def __init__(self, table: OrderedDict[int, Any]):
+        self._table = ref(table)
+        self.hidden: set[int] = set()
+
+    def __call__(self, protocol: int) -> tuple[Any, ...]:
+        items = [item for item in (self._table() or {}).items() if item[0] not in self.hidden]
+        return OrderedDict, (), None, None, iter(items)
 
 
 class ObservedParameters(dict[str, Any]):

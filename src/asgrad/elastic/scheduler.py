@@ -14,7 +14,7 @@ import numpy as np
 import torch
 import torch.distributed as dist
 
-from asgrad.elastic.hooks import GraphTracker, Hook, ObservedParameters
+from asgrad.elastic.hooks import GraphTracker, HiddenHook, Hook, ObservedParameters
 from asgrad.elastic.layer_groups import LayerGroup, compute_fingerprint, make_layer_groups
 from asgrad.elastic.layerwise_optimizer import LayerwiseOptimizer, set_gradients
 from asgrad.elastic.process_group import GlooGroup
@@ -153,7 +153,7 @@ class Scheduler:
         """Nesting depth of `optimizer.step` calls: a subclass may call `super().step`."""
         self._called_groups: set[LayerGroup] = set()
         self._hidden_gradients: list[torch.Tensor | None] = []
-        self._hooks = list(self._register_hooks(module, optimizer))
+        self._hooks = list(map(HiddenHook, self._register_hooks(module, optimizer)))
 
     def drain(self) -> None:
         """Wait for all gradients in flight and apply the pending updates."""

@@ -14,7 +14,7 @@ from contextlib import ExitStack, suppress
 
 import torch
 
-from asgrad.elastic.hooks import Hook
+from asgrad.elastic.hooks import HiddenHook, Hook
 from asgrad.errors import pluralize
 from asgrad.serving._worker.state import WorkerState
 from asgrad.serving._worker.tensors import is_capturing
@@ -82,8 +82,8 @@ class LoopAudit:
         for optimizer in replica.optimizers:
             cleanup.enter_context(optimizer.register_step_pre_hook(hook))
         with suppress(RuntimeError):  # TorchScript modules have no such hooks
-            on_load = Hook(self._observe_load)
-            cleanup.enter_context(replica.module.register_load_state_dict_pre_hook(on_load))
+            handle = replica.module.register_load_state_dict_pre_hook(Hook(self._observe_load))
+            cleanup.callback(HiddenHook(handle).remove)
 
     def begin_step(self) -> None:
         """Before a forward pass or an optimizer step: check for a change since the last step."""
