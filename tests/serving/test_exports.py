@@ -76,3 +76,30 @@ def test_model_reloads_with_its_generation_config(serve):
     torch.testing.assert_close(get_logits(loaded), get_logits(model), rtol=0, atol=0)
     with safe_open(folder / "model.safetensors", "pt") as file:
         assert file.metadata() == {"format": "pt"}
+
+
+@pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
+def test_model_reloads_in_the_trained_dtype(serve, tmp_path, dtype):
+    make_gpt().half().save_pretrained(tmp_path / "base")
+    load = type(make_gpt()).from_pretrained
+    model = load(tmp_path / "base").to(dtype).train()
+    loaded = load(train(serve, model), torch_dtype="auto")
+    torch.testing.assert_close(loaded.state_dict(), model.state_dict(), rtol=0, atol=0)
+
+
+@pytest.mark.parametrize(
+    ("kind", "is_frozen"),
+    [("llama", False), ("llama", True), ("gpt_neox", False), ("mixtral", False)],
+)
+def test_warning_if_and_only_if_keys_are_missing(serve, tmp_path, caplog, kind, is_frozen):
+    from transformers import AutoConfig, AutoModelForCausalLM
+
+    sizes = {"hidden_size": 16, "intermediate_size": 16, "vocab_size": 50}
+    heads = {"num_attention_heads": 2, "num_key_value_heads": 2}
+    config = AutoConfig.for_model(kind, num_hidden_layers=1, **sizes, **heads)
+    model = AutoModelForCausalLM.from_config(config)
+    model.get_input_embeddings().requires_grad_(not is_frozen)
+    keys = safe_open(train(serve, model) / "model.safetensors", "pt").keys()
+    model.save_pretrained(tmp_path / "own")
+    missing = set(safe_open(tmp_path / "own/model.safetensors", "pt").keys()) - set(keys)
+    assert ("call model.save_pretrained" in caplog.text) == bool(missing)

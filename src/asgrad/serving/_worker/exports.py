@@ -6,7 +6,8 @@ import copy
 import json
 import logging
 from collections.abc import Mapping
-from typing import NamedTuple
+from functools import reduce
+from typing import Any, NamedTuple
 
 import torch
 
@@ -44,20 +45,64 @@ def describe_exports(model: ModuleNames, shared: Mapping[str, torch.Tensor]) -> 
         result.exports[messages.EXTRA_FILE] = extra
     if hasattr(module, "active_peft_config"):
         _add_adapter(model, state, keys, result)
-    # With frozen weights missing, from_pretrained would silently reinitialize them.
-    elif not unshared and hasattr(module, "save_pretrained"):
-        _add_configs(module, result)
+    elif hasattr(module, "save_pretrained"):
+        if unshared:  # from_pretrained would silently reinitialize them
+            _warn_of_export(f"it omits frozen weights such as {unshared[0]!r}")
+        elif hasattr(getattr(module, "config", None), "to_json_string"):
+            _add_configs(module, result)
+            _check_saved_names(module, state)
+        else:
+            _warn_of_export("it lacks this model's configuration")
     return result
 
 
 def _add_configs(module: torch.nn.Module, result: Exports) -> None:
     """Add the configuration files of a Transformers model to `result`."""
-    if hasattr(getattr(module, "config", None), "to_json_string"):
-        config = copy.deepcopy(module.config)
-        config.architectures = [type(module).__name__]
-        result.files["config.json"] = config.to_json_string()
-        if getattr(module, "generation_config", None) is not None:
-            result.files["generation_config.json"] = module.generation_config.to_json_string()
+    config = copy.deepcopy(module.config)
+    config.architectures = [type(module).__name__]
+    # from_pretrained casts all weights to this dtype, so it must hold each of them.
+    _set_dtype(config, reduce(torch.promote_types, {p.dtype for p in module.parameters()}))
+    result.files["config.json"] = config.to_json_string()
+    if getattr(module, "generation_config", None) is not None:
+        result.files["generation_config.json"] = module.generation_config.to_json_string()
+
+
+def _set_dtype(config: Any, dtype: torch.dtype) -> None:
+    attribute = "dtype" if hasattr(config, "dtype") else "torch_dtype"  # in Transformers 4
+    setattr(config, attribute, str(dtype).removeprefix("torch."))
+    for name in getattr(config, "sub_configs", ()):
+        if hasattr(part := getattr(config, name, None), "to_json_string"):
+            _set_dtype(part, dtype)
+
+
+def _check_saved_names(module: torch.nn.Module, state: Mapping[str, torch.Tensor]) -> None:
+    """Warn if `save_pretrained` would rename or split weights.
+
+    The run folder cannot do the same, because `load_state_dict` needs the names in memory.
+    """
+    try:
+        from transformers.core_model_loading import revert_weight_conversion
+    except ImportError:  # Transformers 4 converts nothing
+        return
+    try:
+        shapes = {key: torch.empty(value.shape, device="meta") for key, value in state.items()}
+        saved = revert_weight_conversion(module, shapes)
+    except Exception:  # the function is private, and a conversion may need values
+        _warn_of_export("its keys may differ from those of this architecture's checkpoints")
+        return
+    if renamed := state.keys() - saved.keys():
+        _warn_of_export(
+            f"it has keys such as {min(renamed)!r}, which only Transformers 5 reads; other "
+            "programs may initialize these weights at random"
+        )
+
+
+def _warn_of_export(reason: str) -> None:
+    _LOG.warning(
+        "join: the run folder is not a standard Hugging Face checkpoint, because %s. To get one, "
+        "call model.save_pretrained after training.",
+        reason,
+    )
 
 
 def _add_adapter(
