@@ -28,7 +28,7 @@ from asgrad.serving.messages import (
     InitialModel,
     Welcome,
 )
-from asgrad.training.workers.ray.connection import Connection, connect, import_ray
+from asgrad.training.workers.ray.connection import Connection, connect, import_ray, preserve_sigterm
 
 if TYPE_CHECKING:
     from ray.actor import ActorHandle
@@ -39,6 +39,7 @@ _RETRY_SECONDS = 0.2
 _GOODBYE_SECONDS = 5.0
 _PORT_SECONDS = 30.0
 _MAX_RETRIES = 3
+_STANDALONE_HINT = "To train without a server, set ASGRAD_STANDALONE=1."
 
 
 class Disconnected(Exception):
@@ -55,7 +56,10 @@ class ClusterConnection:
     """A worker's connection to the Ray cluster, through which it finds the server."""
 
     def __init__(self, address: str | None):
-        self.ray = import_ray()
+        try:
+            self.ray = import_ray()
+        except AsgradError as error:
+            raise AsgradError(f"{error} {_STANDALONE_HINT}") from error.__cause__
         self._endpoints: list[WorkerEndpoint] = []
         self._run_id = ""
         """ID of the run whose server was found last."""
@@ -66,12 +70,15 @@ class ClusterConnection:
         try:
             self._connection = self._connect_to_starting_head()
         except AsgradError as error:
-            if self._address != "auto" or "token" in describe_error(error.__cause__ or error):
+            if "token" in describe_error(error.__cause__ or error):
                 raise
+            if self._address != "auto":
+                raise AsgradError(f"{error} {_STANDALONE_HINT}") from error.__cause__
             raise AsgradError(
                 "join: no Ray cluster is running on this machine. Start the script with asgrad "
-                "launch SCRIPT, or set RAY_ADDRESS to the cluster of asgrad serve."
-            ) from error
+                "launch SCRIPT, or set RAY_ADDRESS to the cluster of asgrad serve. "
+                f"{_STANDALONE_HINT}"
+            ) from None
 
     def find_server(self, name: str, timeout: float) -> WorkerEndpoint:
         """Return a new endpoint for the server `name`, waiting up to `timeout` seconds for it.
@@ -114,7 +121,7 @@ class ClusterConnection:
             time.sleep(_RETRY_SECONDS)
         raise AsgradError(
             f"join: no server named {name!r} appeared at {self._address} within {timeout:g} s. "
-            "Start it with asgrad serve, or increase timeout."
+            f"Start it with asgrad serve, or increase timeout. {_STANDALONE_HINT}"
         )
 
     def _find_mailbox(self, name: str) -> ActorHandle:
@@ -145,6 +152,7 @@ class ClusterConnection:
             time.sleep(_RETRY_SECONDS)
         return self._connect()
 
+    @preserve_sigterm()
     def _connect(self) -> Connection:
         """Connect to Ray, with retries: a busy head node sometimes aborts a ray:// connection."""
         for _ in range(_MAX_RETRIES):

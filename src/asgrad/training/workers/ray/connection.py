@@ -11,7 +11,7 @@ import sys
 import tempfile
 import threading
 from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import ExitStack, contextmanager, nullcontext, suppress
 from types import ModuleType
 from typing import Any, NamedTuple
 
@@ -48,7 +48,7 @@ class Connection(NamedTuple):
             if self in _users:
                 _users.remove(self)
                 if not _users:
-                    with _after_shutdown:
+                    with _after_shutdown, preserve_sigterm():
                         self.ray.shutdown()
 
 
@@ -94,15 +94,36 @@ def connect(ray: Any, address: str | None, n_cpus: float, *, ships_code: bool = 
 
 
 @contextmanager
-def _preserve_sigterm() -> Iterator[None]:
-    """Restore the SIGTERM handler afterwards. Ray installs one that exits immediately."""
+def preserve_sigterm() -> Iterator[None]:
+    """Restore the SIGTERM handler afterwards. Ray changes it when it starts and shuts down."""
     before = signal.getsignal(signal.SIGTERM)
-    yield
-    if callable(before) and threading.current_thread() is threading.main_thread():
-        signal.signal(signal.SIGTERM, before)
+    try:
+        yield
+    finally:
+        _set_sigterm(before)
 
 
-@_preserve_sigterm()
+@contextmanager
+def _preserve_user_sigterm() -> Iterator[None]:
+    """Let Ray's handler, which exits in order, replace only the default, and until the shutdown."""
+    is_default = signal.getsignal(signal.SIGTERM) is signal.SIG_DFL
+    with nullcontext() if is_default else preserve_sigterm():
+        yield
+    if is_default:
+        _after_shutdown.callback(_remove_sigterm, signal.getsignal(signal.SIGTERM))
+
+
+def _remove_sigterm(handler: object) -> None:
+    if signal.getsignal(signal.SIGTERM) is handler:
+        _set_sigterm(signal.SIG_DFL)
+
+
+def _set_sigterm(handler: Any) -> None:
+    if handler is not None and threading.current_thread() is threading.main_thread():
+        signal.signal(signal.SIGTERM, handler)
+
+
+@_preserve_user_sigterm()
 def _connect_to_cluster(ray: Any, address: str, ships_code: bool) -> None:
     """Connect to a running cluster, and upload the user's modules if `ships_code`."""
     _check_reachable(address)
@@ -124,7 +145,7 @@ def _connect_to_cluster(ray: Any, address: str, ships_code: bool) -> None:
         ) from error
 
 
-@_preserve_sigterm()
+@_preserve_user_sigterm()
 def _start_local(ray: Any, n_cpus: int) -> None:
     """Start a local Ray instance with `n_cpus` CPUs."""
     os.environ.setdefault("RAY_ACCEL_ENV_VAR_OVERRIDE_ON_ZERO", "0")
