@@ -22,6 +22,7 @@ import torch
 import asgrad as ag
 from asgrad.serving._server.run_folder import verify_served_run
 from asgrad.serving._server.session import ServedSession
+from asgrad.serving._worker.step_statistics import StepStatistics
 from serving import in_process
 from serving.conftest import submit
 from serving.idioms import IDIOMS
@@ -32,6 +33,7 @@ SETUPS = {  # the recipe, the loop's steps, and whether it runs until `worker.do
     "ends within a round": (BLOCKING, 8, False),
     "ends with the run": (BLOCKING, 9, True),
     "overlapped": (OVERLAPPED, 12, False),
+    "overlapped until the budget": (OVERLAPPED, 9, True),
 }
 _GLOBAL_GENERATOR = threading.Lock()
 
@@ -78,6 +80,11 @@ class Loop:
     def step(self):
         if self.worker:
             self.worker.step()
+
+    def follow(self, schedule, n_steps):
+        """Follow a schedule if the run has a budget; otherwise the loop's own lines apply it."""
+        if self.total_steps:
+            self.worker.follow(schedule, n_steps)
 
     def wait(self):
         if self.worker:
@@ -127,6 +134,15 @@ def check_one_worker(idiom, setup, serve, device="cpu"):
     assert_holds(state, run.state_dict(), plain.at_entry)
     assert lines == []
     verify_served_run(run.folder)
+
+
+def check_standalone(idiom):
+    """Without a server, the loop ends with the bits of the plain one."""
+    plain = Loop("cpu", 9, joins=False)
+    idiom.train(plain)
+    loop = Loop("cpu", 9, total_steps=9)
+    idiom.train(loop)
+    torch.testing.assert_close(loop.read_state(), plain.read_state(), rtol=0, atol=0)
 
 
 def check_message(idiom, serve, device="cpu"):
@@ -216,10 +232,21 @@ def find_constant_values(idiom, device):
     }
 
 
+def check_step_statistics(device):
+    """The sums of `own_data` need only operators that every device has."""
+    values = torch.arange(8.0).view(2, 4).to(device).T
+    statistics = StepStatistics([values])
+    statistics.sample(0, values, 2 * values, values.contiguous())
+    statistics.end_step([(0, 3 * values)])
+    squares = 512 / 8 * sum(k * k for k in range(8))
+    assert statistics.read().tolist() == [[9 * squares, 4 * squares, -2 * squares, squares]]
+
+
 def check_on_simulated_device(names):
     from problems.torch import fake_device
 
     fake_device.install()
+    check_step_statistics("gpu")
     for name in names or [name for name, idiom in IDIOMS.items() if not idiom.is_cpu_only]:
         idiom = IDIOMS[name]
         print(name, flush=True)

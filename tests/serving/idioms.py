@@ -5,6 +5,7 @@ A row is a function that builds a model with `loop.build`, trains it inside `loo
 """
 
 import copy
+import io
 from collections.abc import Callable
 from typing import NamedTuple
 
@@ -626,3 +627,62 @@ def pruning_made_permanent(loop):
             step(model, optimizer, inputs, targets)
         loop.wait()
         prune.remove(model[0], "weight")
+
+
+# Schedules and files of the script's own
+
+
+@idiom()
+def rate_from_the_loops_counter(loop):
+    model = loop.build(mlp)
+    optimizer = SGD(model.parameters(), 1.0)
+
+    def get_rate(index):
+        return 0.1 * min((index + 1) / 3, 3 / (index + 1))
+
+    with loop.join(model, optimizer):
+        loop.follow(get_rate, 9)
+        for index, (inputs, targets) in enumerate(loop.batches()):
+            optimizer.param_groups[0]["lr"] = get_rate(index)
+            step(model, optimizer, inputs, targets)
+
+
+@idiom()
+def scheduler_that_is_told_the_step(loop):
+    model = loop.build(mlp)
+    optimizer = SGD([{"params": layer.parameters()} for layer in model[::2]], 1.0)
+
+    def set_rates(index):
+        for depth, group in enumerate(optimizer.param_groups, 1):
+            group["lr"] = 0.05 * depth * 0.9**index
+
+    set_rates(0)
+    with loop.join(model, optimizer):
+        loop.follow(set_rates, 9)
+        for index, (inputs, targets) in enumerate(loop.batches()):
+            step(model, optimizer, inputs, targets)
+            set_rates(index + 1)
+
+
+@idiom(is_cpu_only=True)
+def whole_model_and_scheduler_saved(loop):
+    model = loop.build(mlp)
+    optimizer = SGD(model.parameters(), 0.05)
+    scheduler = torch.optim.lr_scheduler.StepLR(optimizer, 4, 0.5)
+    with loop.join(model, optimizer):
+        loop.follow(scheduler, 9)
+        for inputs, targets in loop.batches():
+            step(model, optimizer, inputs, targets)
+            scheduler.step()
+            file = io.BytesIO()
+            torch.save([model, scheduler], file)
+            assert b"asgrad" not in file.getvalue()
+
+
+@idiom()
+def best_model_copied(loop):
+    model = loop.build(mlp)
+    copies = []
+    fit(loop, model, after_step=lambda: copies.append(copy.deepcopy(model)))
+    for best in copies:
+        assert not any(value for name, value in vars(best).items() if "hooks" in name)

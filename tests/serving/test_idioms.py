@@ -32,6 +32,12 @@ def test_one_line_names_a_loop_that_cannot_work(serve, name):
     differential.check_message(IDIOMS[name], serve)
 
 
+@pytest.mark.parametrize("name", WORKING)
+def test_standalone_worker_is_the_plain_loop(monkeypatch, name):
+    monkeypatch.setenv("ASGRAD_STANDALONE", "1")
+    differential.check_standalone(IDIOMS[name])
+
+
 def test_table_on_the_simulated_device():
     environment = os.environ | {"PYTHONPATH": os.pathsep.join(sys.path)}
     subprocess.run([sys.executable, "-m", "serving.differential"], env=environment, check=True)

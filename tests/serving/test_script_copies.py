@@ -1,9 +1,11 @@
 """Restarting the copies of a script."""
 
 import os
+import socket
+import subprocess
 import sys
 import time
-from contextlib import closing
+from contextlib import closing, suppress
 
 import pytest
 
@@ -35,3 +37,23 @@ def test_output_larger_than_the_pipes_arrives_in_whole_lines(capfd):
     for fd, text in enumerate(capfd.readouterr(), 1):
         lines = sorted(text.splitlines(), key=lambda line: line[:10])  # keeps each copy's order
         assert lines == [f"[worker {r}] {fd} {i:050}" for r in (0, 1) for i in range(3000)]
+
+
+def test_copies_end_with_a_killed_launcher():
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        listener.settimeout(120)
+        copy = f"import socket; socket.create_connection({listener.getsockname()}).recv(1)"
+        code = (
+            "import os, sys\n"
+            "from asgrad.serving._server.script_copies import ScriptCopies\n"
+            f"ScriptCopies([sys.executable, '-c', {copy!r}], [dict(os.environ)], print)\n"
+            "input('started\\n')"
+        )
+        pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
+        with subprocess.Popen([sys.executable, "-c", code], **pipes) as launcher:
+            launcher.stdout.readline()
+            connection, _ = listener.accept()
+            launcher.kill()
+    with connection, suppress(ConnectionResetError):  # as Windows reports the end
+        connection.settimeout(60)
+        assert connection.recv(1) == b""

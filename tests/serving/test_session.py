@@ -6,6 +6,7 @@ from collections import deque
 from types import SimpleNamespace
 
 import numpy as np
+import pytest
 
 from asgrad._utils.files import read_json, write_json
 from asgrad.serving import messages
@@ -129,3 +130,14 @@ def test_run_ends_if_it_waits_for_a_copy_that_has_exited(monkeypatch, tmp_path):
     assert (run.status, run.result.model.tolist()) == ("workers finished", [-3, -3])
     assert (run.trace.jobs.fate == JobStatus.LOST).any()
     assert run.result.failures == []
+
+
+@pytest.mark.filterwarnings("ignore::asgrad.errors.AsgradWarning")
+def test_batch_size_and_deleted_updates_are_reported_once(monkeypatch, tmp_path, capsys):
+    monkeypatch.setattr(server, "ServerEndpoint", TwoWorkers)
+    settings = {"stepsize": 1.0, "workers": 2, "steps": 3, "keep_payloads": 20}
+    options = server.UnsavedOptions()
+    with server.open_server(tmp_path / "run", "sync", settings, False, options) as run_server:
+        (warning,) = run_server.run(None, "mock").warnings
+    assert "cannot be verified" in warning
+    assert capsys.readouterr().err.count("counts a batch size of 1;") == 1

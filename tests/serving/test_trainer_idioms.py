@@ -331,3 +331,56 @@ def test_new_leaders_checkpoints_have_the_highest_numbers(serve, threads, tmp_pa
     assert int(newest.name.removeprefix("checkpoint-")) > 12
     assert (newest / "trainer_state.json").exists()
     assert [entry["step"] for entry in trainer.state.log_history] == [*range(1, 11), 10]
+
+
+@pytest.mark.parametrize(
+    ("fit", "join"), [(fit_lightning, join_lightning), (fit_huggingface, join_huggingface)]
+)
+def test_standalone_trainer_is_the_plain_trainer(fit, join, monkeypatch, tmp_path):
+    monkeypatch.setenv("ASGRAD_STANDALONE", "1")
+    plain = fit(tmp_path / "a", [])
+    assert_equal_states(fit(tmp_path / "b", [join()]).model.state_dict(), plain.model.state_dict())
+
+
+@pytest.mark.parametrize("library", ["lightning", "huggingface"])
+def test_one_epoch_of_three_trainers_covers_the_data(library, serve, threads, tmp_path):
+    import lightning
+    from transformers import Trainer, TrainingArguments
+
+    rows = [{"row": index} for index in range(60)]
+    seen = []
+
+    class Model(lightning.LightningModule):
+        def __init__(self):
+            super().__init__()
+            self.net = make_net()
+
+        def forward(self, row):
+            seen.extend(row.tolist())
+            return {"loss": self.net(ROWS[row % 16]).square().mean()}
+
+        def training_step(self, batch):
+            return self(**batch)
+
+        def configure_optimizers(self):
+            return torch.optim.SGD(self.parameters(), 0.05)
+
+    def prepare(seed):
+        if library == "lightning":
+            options = {"logger": False, "enable_checkpointing": False, "enable_progress_bar": False}
+            trainer = lightning.Trainer(
+                accelerator="cpu", max_epochs=1, callbacks=[join_lightning()], **options
+            )
+            return lambda: trainer.fit(Model(), torch.utils.data.DataLoader(rows, 4, shuffle=True))
+        options = {"use_cpu": True, "report_to": [], "save_strategy": "no", "disable_tqdm": True}
+        arguments = TrainingArguments(
+            tmp_path / "a", num_train_epochs=1, per_device_train_batch_size=4, seed=seed, **options
+        )
+        return Trainer(Model(), arguments, train_dataset=rows, callbacks=[join_huggingface()]).train
+
+    fits = [prepare(seed) for seed in range(3)]
+    finish = serve(EVERY_STEP, workers=3)
+    for future in [threads.submit(fit) for fit in fits]:
+        future.result(WAIT)
+    finish()
+    assert sorted(seen) == list(range(60))

@@ -12,6 +12,7 @@ from torch import nn
 import asgrad as ag
 from asgrad.errors import AsgradWarning
 from asgrad.serving._server.run_folder import verify_served_run
+from asgrad.serving._server.session import ServedSession
 from asgrad.serving._worker.module_names import ModuleNames
 from asgrad.serving._worker.optimizer_tensors import OverwriteCheck, reset_state
 from asgrad.serving._worker.replica import Replica
@@ -354,3 +355,24 @@ def test_master_weights_are_suspected_only_without_another_cause(caplog, size, e
             parameters["x"].zero_()
             (check.end_iteration if event == "clamp" else check.record)(parameters)
     assert ("master weights" in caplog.text) == is_reported
+
+
+@pytest.mark.parametrize("is_old", [False, True])
+def test_buffers_are_checkpointed_as_arrays_and_old_lists_resume(serve, monkeypatch, is_old):
+    get_state = ServedSession.state
+    lists = {"buffers": {"bank": [2.0] * 50_000}}
+    for steps in (2, 5):
+        with monkeypatch.context() as patch:
+            if is_old and steps == 2:
+                patch.setattr(ServedSession, "state", lambda session: get_state(session) | lists)
+                patch.setattr(ServedSession, "state_arrays", lambda session: {})
+            result = serve(EVERY_STEP, steps=steps, resume=steps > 2)
+            model, optimizer, step = make_line()
+            model.register_buffer("bank", torch.zeros(50_000))
+            with ag.join(model, optimizer) as worker:
+                while not worker.done:
+                    model.bank += 1
+                    step()
+            run = result()
+    assert run.state_dict()["bank"].unique().tolist() == [5]
+    assert max(run.folder.glob("checkpoints/*/checkpoint.json")).stat().st_size < 50_000

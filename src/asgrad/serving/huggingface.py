@@ -31,7 +31,8 @@ class JoinCallback(JoinCallbackBase, TrainerCallback):
     progress. Every worker ends with the final model, and only the leader writes checkpoints. All
     processes of a trainer that uses DDP form one worker.
 
-    Each worker shuffles the data differently, and the loss that the trainer logs is recorded.
+    The workers start at different parts of one shuffled order of the data. The loss that the
+    trainer logs is recorded.
 
     Parameters
     ----------
@@ -58,7 +59,7 @@ class JoinCallback(JoinCallbackBase, TrainerCallback):
     def on_train_begin(
         self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **objects: Any
     ) -> None:
-        """Join the run, and give the data sampler a seed that differs between workers."""
+        """Join the run, and share the budget, the schedule and the order of the data."""
         if args.world_size > 1 and args.distributed_state.distributed_type == "DEEPSPEED":
             raise AsgradError(
                 "JoinCallback: the processes of a worker must use DDP, got DeepSpeed; turn it off."
@@ -80,15 +81,19 @@ class JoinCallback(JoinCallbackBase, TrainerCallback):
         # A checkpoint's global_step counts one worker's steps, and its scheduler those of all.
         scheduler = objects["lr_scheduler"]
         position = max(state.global_step, getattr(scheduler, "last_epoch", 0))
-        self._share_budget(state.max_steps, position if self._is_resuming else 0)
+        seed = args.seed if args.data_seed is None else args.data_seed
+        self._share_budget(state.max_steps, position if self._is_resuming else 0, seed)
         self._follow(scheduler)
         # The trainer's sampler has a seed of its own, which is the same in every copy of a script.
         sampler = objects["train_dataloader"]
-        while sampler is not None and self._options.get("reseed", True):
+        while sampler is not None and self._link.may_reseed:
             if hasattr(sampler, "initial_seed"):
                 sampler.initial_seed = derive_seed(sampler.initial_seed, self._link.run.seed_key)
             inner = getattr(sampler, "batch_sampler", None)
             sampler = getattr(sampler, "sampler", None) if inner is None else inner
+        has_place = self._is_resuming and not args.ignore_data_skip
+        epoch = int(state.epoch or 0)
+        self._share_order(objects["train_dataloader"], args.world_size, epoch, has_place)
 
     def on_step_begin(
         self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **objects: Any

@@ -13,6 +13,8 @@ from contextlib import ExitStack
 from functools import cached_property, partial
 from typing import TYPE_CHECKING, Any
 
+import torch
+
 from asgrad.errors import AsgradError, warn_on_error
 from asgrad.serving._trainers.missed_events import Counter, find_missed_events
 from asgrad.serving._trainers.trainer_callback import JoinCallbackBase
@@ -44,7 +46,8 @@ class JoinCallback(JoinCallbackBase, Callback):
     progress. Every worker ends with the final model, and only the leader writes checkpoints. All
     processes of a trainer that uses DDP form one worker.
 
-    The loss that `training_step` returns is recorded.
+    The workers start at different parts of one shuffled order of the data. The loss that
+    `training_step` returns is recorded.
 
     Parameters
     ----------
@@ -94,12 +97,14 @@ class JoinCallback(JoinCallbackBase, Callback):
         )
 
     def on_train_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
-        """Reseed, and share the budget and the schedule.
+        """Reseed, and share the budget, the schedule and the order of the data.
 
         The data hooks have run by now, so a seeded split is equal on all workers.
         """
         self._link.reseed()
         self._share_length(trainer)
+        for loader in getattr(trainer.fit_loop._combined_loader, "flattened", ()):
+            self._share_order(loader, trainer.world_size, trainer.current_epoch, has_place=False)
         hook = type(pl_module).lr_scheduler_step
         if pl_module.automatic_optimization and hook.__qualname__.startswith("LightningModule."):
             for config in trainer.lr_scheduler_configs:
@@ -120,7 +125,7 @@ class JoinCallback(JoinCallbackBase, Callback):
         loop.max_epochs = own_epochs
         n_steps = _count_steps(trainer)
         position = self._saved_position or trainer.global_step // len(trainer.optimizers or [0])
-        self._share_budget(n_steps, position)
+        self._share_budget(n_steps, position, torch.initial_seed())
         self._saved_position = 0
         self._n_epochs = 0
         self._swa = None

@@ -54,6 +54,7 @@ class Budget:
         self._n_new_steps = 0
         """The steps since the server was started or resumed."""
         self._total_steps: int | None = None
+        self._data_seed: int | None = None
         self.initial_steps: int | None = 0
         """Steps of the budget that a trainer took before the run. None in a run of an earlier
         release, where a trainer's length is its own and uncounted samples are not estimated."""
@@ -68,6 +69,10 @@ class Budget:
         """Whether the limit on samples or on local steps is reached."""
         return self._get_work_progress() >= 1
 
+    def is_last_step(self, step: int) -> bool:
+        """Return True if the run ends with the server step `step`, which has just been taken."""
+        return self.is_spent or step == self._settings.steps
+
     def restore(self, initial_steps: int | None) -> None:
         """Continue from the totals in the statistics of a resumed run."""
         self.initial_steps = initial_steps
@@ -81,6 +86,8 @@ class Budget:
 
     def consider(self, member: Member, offer: StepBudget) -> None:
         """Adopt a trainer's budget. A new run continues from that trainer's checkpoint."""
+        if self._data_seed is None:
+            self._data_seed = offer.data_seed
         if self.initial_steps is not None:
             if self._total_steps is None and not self._steps:
                 self.initial_steps = offer.steps_done
@@ -98,6 +105,11 @@ class Budget:
         """Count an update; return its samples, estimated from the other updates if it has none."""
         n_uncounted = 0 if samples else self._n_uncounted.get(member.slot, 0) + 1
         self._n_uncounted[member.slot] = n_uncounted
+        if samples and not self._counted_steps:
+            self._members.log(
+                f"worker {member.slot} counts a batch size of {samples / max(steps, 1):,.0f}; if "
+                "an optimizer step has another, pass samples_per_step to join"
+            )
         if samples:
             self._counted_steps += steps
             self._counted_samples += samples
@@ -131,6 +143,8 @@ class Budget:
             member is self._members.leader,
             self._has_budget,
             len(self._members.by_slot) == 1,
+            data_seed=self._data_seed or 0,
+            n_workers=max(self._settings.workers or 1, len(self._members.statistics)),
         )
 
     def check_outcome(self, step: int, now: float) -> None:

@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import os
+import re
 import secrets
 import sys
 from collections.abc import Iterator, Sequence
-from contextlib import ExitStack, closing, contextmanager
+from contextlib import ExitStack, closing, contextmanager, suppress
 from dataclasses import fields, replace
 from pathlib import Path
 from types import ModuleType
@@ -16,6 +17,7 @@ from asgrad._utils.system import cpu_count, defer_ctrl_c
 from asgrad.errors import AsgradError, check_choice, check_integer, check_path, short_repr, warn
 from asgrad.recipes import AnyRecipe
 from asgrad.serving import messages
+from asgrad.serving._server.orphan_guard import OrphanGuard
 from asgrad.serving._server.results import ServedRun
 from asgrad.serving._server.script_copies import ScriptCopies
 from asgrad.serving._server.server import Resume, UnsavedOptions, open_server, resolve_resume
@@ -23,6 +25,7 @@ from asgrad.serving._server.settings import MAX_SLOTS, ServeSettings
 from asgrad.training.workers.ray.connection import connect, import_ray, local_only
 from asgrad.training.workers.ray.environment import temporary_environment
 
+_AGENT = re.compile(r"ray::\w+Agent|agent(.main)?\.py")
 _DEFAULT_VARIABLES = {
     "PYTHONUNBUFFERED": "1",  # Python would hold back what it writes to a pipe
     "RAY_DISABLE_FAILURE_SIGNAL_HANDLER": "1",  # it prints a C++ stack trace on SIGTERM
@@ -101,6 +104,7 @@ def launch(
                 **_DEFAULT_VARIABLES,
                 **os.environ,
                 **variables,
+                messages.STANDALONE_VARIABLE: "0",
                 **_assign_resources(rank, n_copies, n_gpus),
             }
             for rank in range(n_copies)
@@ -133,10 +137,22 @@ def open_local_ray() -> Iterator[tuple[ModuleType, dict[str, str]]]:
                 os.environ.setdefault("RAY_AUTH_MODE", "token")
                 starting.enter_context(temporary_environment(_RAY_VARIABLES))
             stack.enter_context(closing(connect(ray, "local", 0)))
+            stack.enter_context(closing(OrphanGuard())).watch(_find_ray_agents(ray))
             variables = {key: value for key, value in os.environ.items() if key.startswith("RAY_")}
         address = ray.get_runtime_context().gcs_address
         name = f"launch-{secrets.token_hex(4)}"
         yield ray, {**variables, "RAY_ADDRESS": address, messages.NAME_VARIABLE: name}
+
+
+def _find_ray_agents(ray: ModuleType) -> list[int]:
+    """Return the process IDs of a local Ray's agents, which outlive a killed node by a minute."""
+    with suppress(Exception):  # the attributes are private, and the node may be another process's
+        import psutil  # Ray ships it
+
+        (raylet,) = ray._private.worker._global_node.all_processes["raylet"]
+        children = psutil.Process(raylet.process.pid).children()
+        return [child.pid for child in children if _AGENT.search(" ".join(child.cmdline()[:3]))]
+    return []
 
 
 def _assign_resources(rank: int, n_copies: int, n_gpus: int) -> dict[str, str]:

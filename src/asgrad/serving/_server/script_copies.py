@@ -15,6 +15,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from asgrad.serving._server.copy_output import OutputRelay
+from asgrad.serving._server.orphan_guard import OrphanGuard
 
 _MAX_RESTARTS = 3
 _TERMINATE_SECONDS = 5.0
@@ -69,6 +70,8 @@ class ScriptCopies:
             Path(tempfile.gettempdir(), f"asgrad-{secrets.token_hex(8)}") for _ in environments
         ]
         self._processes = [self._start(rank) for rank in range(len(environments))]
+        self._guard = OrphanGuard()
+        self._update_guard()
         for rank in range(len(environments)):
             threading.Thread(
                 target=self._supervise, args=(rank,), daemon=True, name="asgrad-copy"
@@ -93,9 +96,15 @@ class ScriptCopies:
         finally:  # also after a second Ctrl-C
             for process in self._processes:
                 process.kill()
+            self._guard.close()
         for rank in range(len(self._processes)):
             self._wait(rank)
             self._markers[rank].unlink(missing_ok=True)
+
+    def _update_guard(self) -> None:
+        """Have the running copies, and where possible their children, die with this process."""
+        sign = 1 if os.name == "nt" else -1
+        self._guard.watch(sign * p.pid for p in self._processes if p.returncode is None)
 
     def _wait(self, rank: int) -> int:
         """Wait for a copy to end and for its output, and return its exit code."""
@@ -112,7 +121,9 @@ class ScriptCopies:
                 if self._is_closed:
                     return
                 cause = self._describe_kill(rank, code)
-                if not cause or not restarts_left or not self._restart(rank, cause):
+                is_restarted = cause and restarts_left and self._restart(rank, cause)
+                self._update_guard()
+                if not is_restarted:
                     self.exit_codes[rank] = code
                     return
 

@@ -47,6 +47,11 @@ from asgrad.training.workers.base import (
 )
 
 _TICK_SECONDS = 1.0
+_NO_PAYLOADS = messages.Shortfall(
+    "payloads",
+    "the run cannot be verified, because its updates exceeded --keep-payloads or could not be "
+    "written. The model is not affected.",
+)
 
 
 class ServedClock(Stopwatch):
@@ -224,7 +229,6 @@ class ServedSession(Session):
             self._payloads.flush()
         with warn_on_error("serve: the frozen parameters that changed could not be saved"):
             self._problem.save_changed_frozen()
-        buffers = self._averaged_buffers - self._problem.changed_frozen.keys()
         return {
             "nodes": list(self._admissions),
             "payloads": bool(self._payloads and self._payloads.is_complete),
@@ -232,8 +236,12 @@ class ServedSession(Session):
             "initial_steps": self._budget.initial_steps,
             "stragglers": self._budget.stragglers.state(),
             "data_tested": sorted(self.data_difference.tested),
-            "buffers": {n: self._problem.buffer_values[n].tolist() for n in buffers},
         }
+
+    def state_arrays(self) -> messages.Arrays:
+        """Return the buffers that the workers have changed."""
+        names = self._averaged_buffers - self._problem.changed_frozen.keys()
+        return {name: self._problem.buffer_values[name] for name in names}
 
     def trace_fields(self) -> TraceFields:
         """Return the trace header fields of a served run."""
@@ -242,10 +250,18 @@ class ServedSession(Session):
 
     def close(self) -> None:
         """Stop storing updates. The workers stay connected until `send_final_model`."""
+        self._announce_end()
         if self._payloads:
             self._payloads.close()
+            if not self._payloads.is_complete:
+                self._budget.shortfalls.announce(_NO_PAYLOADS)
         self._updater.on_step = None
         del self._updater, self._context  # they hold the server's arrays
+
+    def _announce_end(self) -> None:
+        """Make the loops wait while the run is saved, because further steps would be discarded."""
+        for member in self.members.by_slot.values():
+            self._endpoint.post(member.connection_id, messages.RunStatus(is_ending=True))
 
     def send_final_model(
         self,
@@ -308,11 +324,12 @@ class ServedSession(Session):
         ]
         self._events += map(Left, range(len(self.members.statistics)))
         self._problem.load_changed_frozen()
-        self._averaged_buffers = {*state["buffers"], *self._problem.changed_frozen}
         buffers = self._problem.buffer_values
-        self._problem.buffer_values = buffers | {
-            name: np.array(values, buffers[name].dtype) for name, values in state["buffers"].items()
-        }
+        saved = dict(self._context.saved_arrays or {})
+        for name, values in state.get("buffers", {}).items():  # up to release 0.3
+            saved[name] = np.array(values, buffers[name].dtype)
+        self._averaged_buffers = {*saved, *self._problem.changed_frozen}
+        self._problem.buffer_values = buffers | saved
         self.members.resized_buffers = self._problem.find_resized()
 
     def _tick(self) -> None:
@@ -460,6 +477,8 @@ class ServedSession(Session):
         """After a server step, store its model difference and average the workers' buffers."""
         present = list(self.members.by_slot.values())
         self.is_budget_spent = self._budget.is_spent
+        if self._budget.is_last_step(self.n_steps):  # before the method assigns further jobs
+            self._announce_end()
         self._long_rounds.choose()
         if self._own_data:
             self._own_data.record_step()

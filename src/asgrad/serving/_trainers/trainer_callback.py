@@ -2,16 +2,20 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Callable, Iterable
+from contextlib import ExitStack
 from typing import TYPE_CHECKING, Any
 
 from torch.optim.lr_scheduler import LRScheduler, ReduceLROnPlateau
 
 from asgrad.errors import check_integer
+from asgrad.serving._trainers.shared_order import share_order
 from asgrad.serving._worker.joining import join
+from asgrad.serving._worker.reseeding import derive_seed
 from asgrad.serving._worker.schedule import FollowingScheduler, move_schedulers
 from asgrad.serving._worker.worker import TrainerLink, Worker
-from asgrad.serving.messages import Shortfall
+from asgrad.serving.messages import Shortfall, StepBudget
 
 if TYPE_CHECKING:
     from torch.nn import Module
@@ -43,6 +47,7 @@ class JoinCallbackBase:
         self._n_steps = 0
         """The length of the trainer's schedule in optimizer steps, or 0 if it is not shared."""
         self._schedules: list[tuple[FollowingScheduler, Callable[[int], int]]] = []
+        self._samplers = ExitStack()
 
     @property
     def _may_write(self) -> bool:
@@ -65,7 +70,7 @@ class JoinCallbackBase:
         self._is_late = self._link.run.done
         self._n_steps = 0
 
-    def _share_budget(self, n_steps: int, position: int) -> None:
+    def _share_budget(self, n_steps: int, position: int, data_seed: int) -> None:
         """Make the trainer's `n_steps` (0 if unknown) the budget of the run.
 
         `position` is the step of the schedule at which a checkpoint has resumed the trainer.
@@ -73,8 +78,30 @@ class JoinCallbackBase:
         total_steps = self._total_steps or n_steps
         n_steps = n_steps or total_steps
         if total_steps and not self._is_independent:
-            self._link.propose_budget(total_steps, position * total_steps // n_steps)
+            steps_done = position * total_steps // n_steps
+            self._link.propose_budget(StepBudget(total_steps, steps_done, abs(data_seed)))
             self._n_steps = n_steps if self._link.run.status.progress_per_step else 0
+
+    def _share_order(self, loader: object, n_processes: int, epoch: int, has_place: bool) -> None:
+        """Let the trainers that share a budget read different parts of one order of the data.
+
+        `has_place` says that the trainer skips the batches before its checkpoint.
+        """
+        link = self._link
+        if not (self._n_steps and link.may_reseed):
+            return
+        variable = os.environ.get("ASGRAD_WORKERS", "")
+        n_expected = int(variable) if variable.isdecimal() else 0
+
+        def get_part() -> tuple[int, int]:
+            index = link.run.index
+            return index, max(n_expected, link.run.status.n_workers, index + 1)
+
+        seed = link.run.status.data_seed
+        is_replacement = link.run.seed_key >= get_part()[1]
+        if is_replacement and not has_place:  # it would repeat the batches of its predecessor
+            seed = derive_seed(seed, link.run.seed_key)
+        self._samplers.enter_context(share_order(loader, n_processes, seed, epoch, get_part))
 
     def _follow(self, scheduler: object, count_steps: Callable[[int], int] = int) -> None:
         """Put a scheduler on the run's progress, unless it reacts to a metric.
@@ -124,6 +151,7 @@ class JoinCallbackBase:
 
     def _leave(self, error: BaseException | None = None) -> None:
         """Leave the run, if joined. The remaining progress is sent unless there is an `error`."""
+        self._samplers.close()
         while self._schedules:
             self._schedules.pop()[0].release()
         if self.worker is not None and self._is_joined:

@@ -151,8 +151,8 @@ class GroupWorker(Worker):
         else:
             self._act(_LEAVE, partial(super()._finish, is_leaving))
 
-    def _propose_budget(self, total_steps: int, steps_done: int) -> None:
-        self._act(_JOIN, partial(super()._propose_budget, total_steps, steps_done))
+    def _propose_budget(self, offer: messages.StepBudget) -> None:
+        self._act(_JOIN, partial(super()._propose_budget, offer))
 
     def _act(self, action: int, run: Callable[[], None]) -> None:
         """Call `run` on rank 0, and bring the other ranks to the state in which it leaves that."""

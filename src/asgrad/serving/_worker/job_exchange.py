@@ -67,6 +67,8 @@ class JobExchange:
         self._queued_jobs: deque[Assignment] = deque()
         """Jobs whose model has not been loaded yet."""
         self._is_waiting = False
+        self._is_ending = False
+        """Whether the server has stopped training, and is saving the run."""
         self.is_update_due = False
         """Whether the job is over, and its update waits for the end of the iteration."""
         self._n_rejections = 0
@@ -115,6 +117,24 @@ class JobExchange:
             if not self.is_update_due:
                 self._send_update(self._job)
                 self._start_job_if_due()
+        self._wait_if_spent()
+
+    def _wait_if_spent(self) -> None:
+        """At the end of the budget, send the last steps at once and wait for the final model.
+
+        The loop continues only if the server answers with a job, as after a discarded update.
+        """
+        state = self._state
+        counts = state.counts
+        while not state.run.done and (self._is_ending or state.is_budget_spent):
+            if self._job is not None and not self._is_ending:
+                if not counts.unsent_steps:
+                    return
+                if not counts.steps:  # a job has at least one
+                    counts.steps = 1
+                    counts.overlapped_steps -= 1
+                self._send_update(self._job, is_last=True)
+            self._start_next_job()
 
     def send_due_update(self) -> None:
         """At the end of an iteration, send the update that `exchange_if_due` has left."""
@@ -122,17 +142,18 @@ class JobExchange:
             with suppress(Disconnected):  # the next step reconnects
                 self._send_update(self._job)
 
-    def propose_budget(self, total_steps: int, steps_done: int) -> None:
+    def propose_budget(self, offer: messages.StepBudget) -> None:
         """Offer a trainer's length as the run's budget, and wait for the new status of the run."""
         state = self._state
         while not state.run.done:
             try:
-                self.endpoint.send(messages.StepBudget(total_steps, steps_done))
+                self.endpoint.send(offer)
                 while not state.run.done:
-                    if isinstance(message := self.endpoint.receive(), messages.RunStatus):
+                    message = self.endpoint.receive()
+                    if isinstance(message, messages.RunStatus) and not message.is_ending:
                         state.run.status = message
                         if message.progress_per_step:  # a resumed server needs it again
-                            state.options = replace(state.options, total_steps=total_steps)
+                            state.options = replace(state.options, total_steps=offer.total_steps)
                         return
                     self._handle(message)
             except Disconnected:
@@ -186,6 +207,7 @@ class JobExchange:
         self.endpoint = self._cluster.find_server(options.name, options.timeout)
         self._end_job()
         self._queued_jobs.clear()
+        self._is_ending = False
         self._state.data.reset()
         self._state.run.progress = 0.0  # the server may have been resumed with a larger budget
 
@@ -219,6 +241,8 @@ class JobExchange:
             self._accept_welcome(message)
         elif isinstance(message, messages.Shortfall):
             _LOG.warning("join: %s", message.text)
+        elif isinstance(message, messages.RunStatus):
+            self._is_ending |= message.is_ending
         elif isinstance(message, messages.SameData):
             self._state.data.divide(message.position, message.n_present)
         elif isinstance(message, Assignment):
@@ -314,7 +338,10 @@ class JobExchange:
         state = self._state
         trained = self.timing.measure() if state.counts.steps else 0.0
         while not state.run.done and (
-            self._is_waiting or not self._queued_jobs or self.endpoint.has_message
+            self._is_waiting
+            or self._is_ending
+            or not self._queued_jobs
+            or self.endpoint.has_message
         ):
             self._handle(self.endpoint.receive())
         if state.run.done:

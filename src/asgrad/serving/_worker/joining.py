@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING
 from asgrad.errors import ArgumentTypeError, check_flag, check_integer, check_positive, short_repr
 from asgrad.serving import messages
 from asgrad.serving._server.script_copies import mark_running
+from asgrad.serving._worker.standalone import StandaloneWorker, is_standalone
 from asgrad.serving._worker.state import JoinOptions
 from asgrad.serving._worker.worker import Worker
 
@@ -35,6 +36,9 @@ def join(
     supplies it if this is the first worker. From then on, `optimizer.step()` periodically sends the
     change in the trainable parameters to the server and loads the new shared model. The optimizer's
     state stays on the worker. If the server dies, the worker waits for it to be resumed.
+
+    With the environment variable ASGRAD_STANDALONE=1, the loop trains without a server, for
+    debugging. ASGRAD_STANDALONE=steps=N also limits it to N steps.
 
     Parameters
     ----------
@@ -103,7 +107,10 @@ def join(
     timeout = check_positive("join", "timeout", timeout)
     options = JoinOptions(address, name, timeout, samples_per_step, reseed, total_steps)
     mark_running()
-    if (group := choose_process_group(model, process_group)) is not None:
+    group = choose_process_group(model, process_group)
+    if is_standalone():
+        return StandaloneWorker(model, optimizers, options, 1 if group is None else group.size())
+    if group is not None:
         return GroupWorker(model, optimizers, options, group)
     return Worker(model, optimizers, options)
 

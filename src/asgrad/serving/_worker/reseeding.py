@@ -40,7 +40,7 @@ def reseed_loaders(key: int) -> None:
             if (old := getattr(owner, "generator", None)) is not None:
                 seed = derive_seed(old.initial_seed(), key)
                 owner.generator = torch.Generator(old.device).manual_seed(seed)
-        _restart_iterators(loader, iterators)
+        restart_iterators(loader, iterators)
 
 
 def reseed_distributed_samplers(key: int, n_ranks: int) -> None:
@@ -60,10 +60,11 @@ def reseed_distributed_samplers(key: int, n_ranks: int) -> None:
             if id(sampler) not in reseeded:  # only some ranks may have a second loader for it
                 sampler.seed = derive_seed(abs(sampler.seed), key)
                 reseeded.add(id(sampler))
-            _restart_iterators(loader, iterators)
+            restart_iterators(loader, iterators)
 
 
-def _restart_iterators(loader: data.DataLoader, iterators: list[_BaseDataLoaderIter]) -> None:
+def restart_iterators(loader: data.DataLoader, iterators: list[_BaseDataLoaderIter]) -> None:
+    """Make the `iterators` of `loader` draw their order again."""
     for iterator in iterators:
         if not getattr(iterator, "_shutdown", False):
             n_yielded = iterator._num_yielded

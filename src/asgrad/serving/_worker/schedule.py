@@ -1,4 +1,4 @@
-"""Learning rates on the run's clock: schedulers that follow it, and the decay of updates."""
+"""Learning rates on the run's clock: schedulers and functions that follow it."""
 
 from __future__ import annotations
 
@@ -6,13 +6,19 @@ from bisect import bisect_right
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from copy import deepcopy
+from numbers import Real
+from typing import Any
 from warnings import catch_warnings, filterwarnings
 
 from torch import Tensor
 from torch.optim import Optimizer
 from torch.optim.lr_scheduler import ChainedScheduler, LRScheduler, ReduceLROnPlateau, SequentialLR
 
-from asgrad.errors import ArgumentTypeError, check_integer, short_repr
+from asgrad.errors import ArgumentTypeError, AsgradError, check_integer, check_positive, short_repr
+from asgrad.serving._worker.state import WorkerState
+from asgrad.serving._worker.tensors import is_capturing
+
+_set_class = vars(object)["__class__"].__set__  # also for an object that overrides `__class__`
 
 
 class FollowingScheduler:
@@ -33,8 +39,9 @@ class FollowingScheduler:
             scheduler = scheduler.scheduler
         if not isinstance(scheduler, LRScheduler) or isinstance(scheduler, ReduceLROnPlateau):
             raise ArgumentTypeError(
-                "follow: scheduler must be a PyTorch scheduler that counts steps, got "
-                f"{short_repr(scheduler)}."
+                "follow: scheduler must be a PyTorch scheduler that counts steps, or a function of "
+                f"the step, got {short_repr(scheduler)}. For timm, pass scheduler.step or "
+                "scheduler.step_update; otherwise compute the rate from worker.progress."
             )
         self._n_steps = check_integer("follow", "n_steps", n_steps, minimum=1)
         self.scheduler = scheduler
@@ -43,12 +50,31 @@ class FollowingScheduler:
         self._has_been_checked = False
         self._before_step = before_step
         # An attribute of the instance would end up in its state dict.
-        members = {"step": lambda *_, **__: None, "__module__": self._class.__module__}
-        scheduler.__class__ = type(self._class.__name__, (self._class,), members)
+        members = {
+            "step": lambda *_, **__: None,
+            "__module__": self._class.__module__,
+            "__class__": scheduler.__class__,  # pickle compares it with the class that it stores
+            "__reduce_ex__": self._reduce,
+        }
+        _set_class(scheduler, type(self._class.__name__, (self._class,), members))
+
+    def _reduce(self, protocol: int) -> object:
+        """Make copies and pickles ordinary schedulers."""
+        with self._use_own_class():
+            return self.scheduler.__reduce_ex__(protocol)
+
+    @contextmanager
+    def _use_own_class(self) -> Iterator[None]:
+        following_class = type(self.scheduler)
+        self.release()
+        try:
+            yield
+        finally:
+            _set_class(self.scheduler, following_class)
 
     def advance(self, progress: float) -> None:
         """Step the scheduler up to the fraction `progress` of its length. It never goes back."""
-        target = self._get_target(progress)
+        target = _get_target(progress, self._n_steps)
         position = self._get_position()
         if position < target:
             with _ignore_order_warnings():
@@ -64,20 +90,13 @@ class FollowingScheduler:
         self._has_been_checked = True
         if is_restored and not any(group["lr"] for group in self.scheduler.optimizer.param_groups):
             return True  # the rate is that of the end of a shorter schedule
-        return position > self._get_target(progress)
+        return position > _get_target(progress, self._n_steps)
 
     def restart(self) -> None:
         """Put the scheduler at its start. The optimizer must have its initial rates."""
-        following_class = type(self.scheduler)
-        self.scheduler.__class__ = self._class
-        with _ignore_order_warnings():
+        with self._use_own_class(), _ignore_order_warnings():
             _restart(self.scheduler)
-        self.scheduler.__class__ = following_class
         self._n_taken = 0
-
-    def _get_target(self, progress: float) -> int:
-        # Schedulers such as OneCycleLR are undefined after their last step.
-        return min(int(progress * self._n_steps + 1e-6), self._n_steps - 1)
 
     def _get_position(self) -> int:
         scheduler = self.scheduler
@@ -87,7 +106,68 @@ class FollowingScheduler:
 
     def release(self) -> None:
         """Let the scheduler's own `step` work again."""
-        self.scheduler.__class__ = self._class
+        _set_class(self.scheduler, self._class)
+
+
+class FollowingFunction:
+    """Calls a schedule that is a function with the position of the run.
+
+    Parameters
+    ----------
+    function, n_steps
+        See `Worker.follow`.
+    state : WorkerState
+        The worker's optimizers and its view of the run.
+    """
+
+    def __init__(self, function: Callable[[int], object], n_steps: int, state: WorkerState):
+        self._function = function
+        self._n_steps = check_integer("follow", "n_steps", n_steps, minimum=1)
+        self._state = state
+        self._position = -1
+        self._rates: list[float] = []
+
+    def update(self) -> None:
+        """Call the function if the run has moved on, or if the loop has set other rates."""
+        if is_capturing():
+            return
+        target = _get_target(self._state.run.progress, self._n_steps)
+        if target == self._position and self._rates == self._read_rates():
+            return
+        # A late worker passes the earlier positions too, to find the peak rate.
+        for position in range(min(self._position + 1, target), target + 1):
+            self._apply(self._function(position))
+            self._state.observe_rate()
+        self._position = target
+        self._rates = self._read_rates()
+
+    def _apply(self, result: object) -> None:
+        if result is None:
+            return
+        rate = result.item() if isinstance(result, Tensor) and result.numel() == 1 else result
+        if not isinstance(rate, Real):
+            raise ArgumentTypeError(
+                "follow: the function must return a learning rate, or set the rates itself and "
+                f"return None, got {short_repr(result)}."
+            )
+        check_positive("follow", "the function's learning rate", float(rate), zero=True)
+        if not self._get_groups():
+            raise AsgradError(
+                "follow: the function returns a learning rate, but join has no optimizer; pass it."
+            )
+        for group in self._get_groups():
+            _set_rate(group, float(rate))
+
+    def _get_groups(self) -> list[dict[str, Any]]:
+        return [group for o in self._state.replica.optimizers for group in o.param_groups]
+
+    def _read_rates(self) -> list[float]:
+        return [float(group.get("lr") or 0) for group in self._get_groups()]
+
+
+def _get_target(progress: float, n_steps: int) -> int:
+    # Schedulers such as OneCycleLR are undefined after their last step.
+    return min(int(progress * n_steps + 1e-6), n_steps - 1)
 
 
 def move_schedulers(targets: Sequence[tuple[FollowingScheduler, float]]) -> None:
@@ -125,11 +205,14 @@ def _restart(scheduler: LRScheduler) -> None:
 
 def _reset_rates(optimizer: Optimizer) -> None:
     for group in optimizer.param_groups:
-        rate = group.get("initial_lr", group["lr"])
-        if isinstance(group["lr"], Tensor):  # a captured graph reads this tensor
-            group["lr"].fill_(rate)
-        else:
-            group["lr"] = rate
+        _set_rate(group, group.get("initial_lr", group["lr"]))
+
+
+def _set_rate(group: dict[str, Any], rate: float | Tensor) -> None:
+    if isinstance(group["lr"], Tensor):  # a captured graph reads this tensor
+        group["lr"].fill_(rate)
+    else:
+        group["lr"] = rate
 
 
 @contextmanager
@@ -138,24 +221,3 @@ def _ignore_order_warnings() -> Iterator[None]:
     with catch_warnings():
         filterwarnings("ignore", r".*`(lr_scheduler|optimizer)\.step\(\)`")
         yield
-
-
-class RateTracker:
-    """Follows a loop's learning rate, so that the decay of updates does not add to its own."""
-
-    def __init__(self) -> None:
-        self._peak = 0.0
-        self.latest = 0.0
-        """The rate that was last observed. Reading one that is a tensor waits for the device."""
-
-    def observe(self, optimizers: Sequence[Optimizer]) -> float:
-        """Return the current rate. A late worker finds the peak while its schedule catches up."""
-        rate = sum(float(group.get("lr") or 0) for o in optimizers for group in o.param_groups)
-        self._peak = max(self._peak, rate)
-        self.latest = rate
-        return rate
-
-    def top_up(self, decay: float, optimizers: Sequence[Optimizer]) -> float:
-        """Return the factor that brings the current rate down to `decay` times its peak, or 1."""
-        rate = self.observe(optimizers)
-        return min(1.0, decay * self._peak / rate) if rate > 0 else decay

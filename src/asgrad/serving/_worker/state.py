@@ -14,8 +14,8 @@ if TYPE_CHECKING:
 
     from asgrad.serving._worker.batches import DataMonitor
     from asgrad.serving._worker.gradient_correction import GradientCorrection
+    from asgrad.serving._worker.rate_tracker import RateTracker
     from asgrad.serving._worker.replica import Replica
-    from asgrad.serving._worker.schedule import RateTracker
 
 
 @dataclass(frozen=True)
@@ -92,12 +92,19 @@ class WorkerState:
         self.counts.total_steps += n_steps
         self.counts.samples += n_steps * (self.options.samples_per_step or 0)
 
+    @property
+    def is_budget_spent(self) -> bool:
+        """Whether the run reaches its budget once the server has counted this worker's steps."""
+        return self._estimate_progress() + self.run.status.progress_per_step / 2 >= 1
+
     def update_progress(self) -> None:
         """Add the steps that the server has not counted yet to its progress."""
+        self.run.progress = min(1.0, max(self.run.progress, self._estimate_progress()))
+
+    def _estimate_progress(self) -> float:
         status = self.run.status
         n_steps = self.counts.unconfirmed_steps + self.counts.unsent_steps
-        progress = status.progress + n_steps * status.progress_per_step
-        self.run.progress = min(1.0, max(self.run.progress, progress))
+        return status.progress + n_steps * status.progress_per_step
 
     def observe_rate(self) -> None:
         """Record the optimizers' current learning rate."""

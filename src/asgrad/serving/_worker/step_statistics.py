@@ -74,7 +74,8 @@ class StepStatistics:
     def _take(self, index: int, tensor: torch.Tensor) -> torch.Tensor:
         if not tensor.numel():
             return self._sums.new_zeros(_N_SAMPLES)
-        return tensor.take(self._coordinates[index].to(tensor.device)).to(self._sums)
+        # MPS has no kernel for `take`.
+        return tensor.reshape(-1)[self._coordinates[index].to(tensor.device)].to(self._sums)
 
 
 def _choose_coordinates(size: int) -> torch.Tensor:

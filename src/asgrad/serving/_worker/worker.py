@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import ExitStack
 from types import TracebackType
 from typing import TYPE_CHECKING, Self
@@ -13,7 +13,7 @@ from asgrad.serving._worker.job_exchange import JobExchange, open_exchange
 from asgrad.serving._worker.loop_end import LoopEnd
 from asgrad.serving._worker.state import JoinOptions, RunView, WorkerState
 from asgrad.serving._worker.worker_endpoint import Disconnected
-from asgrad.serving.messages import Shortfall
+from asgrad.serving.messages import Shortfall, StepBudget
 
 if TYPE_CHECKING:
     from torch import Tensor
@@ -22,7 +22,7 @@ if TYPE_CHECKING:
     from torch.optim.lr_scheduler import LRScheduler
 
     from asgrad.serving._worker.replica import Replica
-    from asgrad.serving._worker.schedule import FollowingScheduler
+    from asgrad.serving._worker.schedule import FollowingFunction, FollowingScheduler
 
 
 _LOG = logging.getLogger("asgrad")
@@ -55,7 +55,7 @@ class Worker:
         from asgrad.serving._worker.batches import CompiledSamples, DataMonitor
         from asgrad.serving._worker.gradient_correction import GradientCorrection
         from asgrad.serving._worker.loop_audit import LoopAudit
-        from asgrad.serving._worker.schedule import RateTracker
+        from asgrad.serving._worker.rate_tracker import RateTracker
         from asgrad.serving._worker.step_counter import StepCounter
 
         replica = self._make_replica(model, optimizer)
@@ -67,6 +67,7 @@ class Worker:
         self._compiled_samples = CompiledSamples(model, self.add_samples)
         self._model = model
         self._schedulers: list[FollowingScheduler] = []
+        self._functions: list[FollowingFunction] = []
         self._cleanup = ExitStack()
         self._has_entered = False
         self._has_stepped = False
@@ -131,15 +132,19 @@ class Worker:
         """
         return self._state.run.status.is_leader
 
-    def follow(self, scheduler: LRScheduler, n_steps: int) -> None:
-        """Put a learning-rate scheduler on the run's `progress`, so that all workers share it.
+    def follow(self, scheduler: LRScheduler | Callable[[int], object], n_steps: int) -> None:
+        """Put a learning-rate schedule on the run's `progress`, so that all workers share it.
 
-        Until the block ends, the loop's own calls of ``scheduler.step()`` have no effect.
+        Until the block ends, the loop's own calls of ``scheduler.step()`` have no effect. A
+        function likewise overrides the rates that the loop sets.
 
         Parameters
         ----------
-        scheduler : torch.optim.lr_scheduler.LRScheduler
-            Any scheduler that counts steps or epochs.
+        scheduler : torch.optim.lr_scheduler.LRScheduler or callable
+            Any scheduler that counts steps or epochs, or a function of the run's position, an
+            integer from 0 to ``n_steps - 1``. The function returns the learning rate of all
+            parameter groups, or sets the rates itself and returns None. It may get a position
+            more than once.
         n_steps : int >= 1
             The length of its schedule, which is stretched over the whole run.
 
@@ -148,7 +153,9 @@ class Worker:
         AsgradError
             If the run has no budget.
         """
-        from asgrad.serving._worker.schedule import FollowingScheduler
+        import torch
+
+        from asgrad.serving._worker.schedule import FollowingFunction, FollowingScheduler
 
         self._check_joined("follow")
         if not (self._state.run.status.has_budget or self._state.run.done):
@@ -156,9 +163,17 @@ class Worker:
                 "follow: the run must have a budget. Pass total_steps to join, or give the server "
                 "--until-time, --steps or --samples."
             )
-        follower = FollowingScheduler(scheduler, n_steps, self._state.observe_rate)
-        self._schedulers.append(follower)
-        self._cleanup.callback(follower.release)
+        if callable(scheduler) and not isinstance(scheduler, torch.optim.lr_scheduler.LRScheduler):
+            function = FollowingFunction(scheduler, n_steps, self._state)
+            function.update()
+            self._functions.append(function)
+            hook = torch.compiler.disable(lambda *_: function.update())
+            for optimizer in self._state.replica.optimizers:
+                self._cleanup.enter_context(optimizer.register_step_pre_hook(hook))
+        else:
+            follower = FollowingScheduler(scheduler, n_steps, self._state.observe_rate)
+            self._schedulers.append(follower)
+            self._cleanup.callback(follower.release)
         self._update_progress()
 
     def wait(self, *, early_stop: bool = False) -> None:
@@ -188,7 +203,7 @@ class Worker:
         return self
 
     def _enter(self, reseed: bool) -> None:
-        from asgrad.elastic.hooks import Hook  # keeps this worker out of copies of the model
+        from asgrad.elastic.hooks import HiddenHook, Hook
 
         if self._has_entered or self._has_left:
             raise AsgradError("join: a worker can be entered only once; call join again.")
@@ -203,7 +218,8 @@ class Worker:
             cleanup.callback(self._state.data.close)
             cleanup.callback(self._compiled_samples.close)
             observer = Hook(self._observe_forward)
-            cleanup.enter_context(self._model.register_forward_pre_hook(observer, with_kwargs=True))
+            handle = self._model.register_forward_pre_hook(observer, with_kwargs=True)
+            cleanup.callback(HiddenHook(handle).remove)
             self._cleanup = cleanup
             if reseed:
                 self._reseed()
@@ -217,8 +233,8 @@ class Worker:
     def _send_shortfall(self, shortfall: Shortfall) -> None:
         self._exchange.send_shortfall(shortfall)
 
-    def _propose_budget(self, total_steps: int, steps_done: int) -> None:
-        self._exchange.propose_budget(total_steps, steps_done)
+    def _propose_budget(self, offer: StepBudget) -> None:
+        self._exchange.propose_budget(offer)
         self._update_progress()
 
     def _update_progress(self) -> None:
@@ -227,6 +243,11 @@ class Worker:
 
         self._state.update_progress()
         move_schedulers([(scheduler, self.progress) for scheduler in self._schedulers])
+        self._update_functions()
+
+    def _update_functions(self) -> None:
+        for function in self._functions:
+            function.update()
 
     def __exit__(
         self,
@@ -256,6 +277,7 @@ class Worker:
         if self._has_ended_iteration or self._has_left or not self._counter.is_between_steps():
             return
         self._has_ended_iteration = True
+        self._update_functions()  # the fading of the update depends on the rate
         if hasattr(self, "_exchange"):
             self._state.replica.check_iteration()
             if self._exchange.is_update_due and self._state.replica.is_bound():
@@ -373,6 +395,7 @@ class Worker:
 
     def _finish(self, is_leaving: bool) -> None:
         """Send the steps taken since the last update, and load the model that contains them."""
+        self._update_functions()
         self._loop_end.finish(self._exchange, is_leaving)
         self._update_progress()
 
@@ -393,9 +416,14 @@ class TrainerLink:
         """What the worker knows about the run."""
         return self._worker._state.run
 
-    def propose_budget(self, total_steps: int, steps_done: int) -> None:
+    @property
+    def may_reseed(self) -> bool:
+        """Whether the order of the worker's data may be changed."""
+        return self._worker._state.options.reseed
+
+    def propose_budget(self, offer: StepBudget) -> None:
         """Offer a trainer's length as the run's budget, and wait for the new status of the run."""
-        self._worker._propose_budget(total_steps, steps_done)
+        self._worker._propose_budget(offer)
 
     def reseed(self, resumed_step: int | None = None) -> None:
         """Seed PyTorch and the loaders, or only PyTorch after a checkpoint at `resumed_step`."""

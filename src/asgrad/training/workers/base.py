@@ -200,6 +200,8 @@ class RunContext:
     """Return the number of jobs that have been canceled or lost."""
     saved_state: Mapping[str, object] | None = None
     """The value of `Session.state` in the checkpoint that is being resumed."""
+    saved_arrays: Mapping[str, np.ndarray] | None = None
+    """The value of `Session.state_arrays` in that checkpoint."""
     encoder: Encoder | None = None
     """The encoder that workers apply to their gradients, already fitted to the problem."""
     work: Work | None = None
@@ -318,6 +320,10 @@ class Session(ABC):
     def state(self) -> Mapping[str, object] | None:
         """Return the workers' state to store in a checkpoint, as JSON-serializable values."""
         return None
+
+    def state_arrays(self) -> Mapping[str, np.ndarray]:
+        """Return the part of the state that is too large for JSON. The arrays must not change."""
+        return {}
 
     def encoder_states(self) -> ArrayLike | None:
         """Return the encoder states for a checkpoint, of shape (n_workers, n_blocks, dim, 1).
