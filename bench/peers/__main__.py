@@ -3,8 +3,8 @@
 Usage: ``python -m bench.peers [--only MODEL ...] [--units-only]``; needs Linux and the extra bench.
 
 asgrad's replays are timed inside `compare`. A peer's are the gradients and evaluations that this
-comparison requested, times the peer's unit costs. The CNN's comparison would take over half an
-hour, so all its figures are such products, with the MLP's counts.
+comparison computed, times the peer's unit costs; for the MLP, the counts are the perceptron's. The
+CNN's comparison would take over half an hour, so all its figures are such products.
 """
 
 from __future__ import annotations
@@ -12,6 +12,7 @@ from __future__ import annotations
 import argparse
 import math
 import os
+import threading
 import time
 from collections.abc import Callable
 from functools import cache, partial
@@ -26,7 +27,7 @@ import asgrad as ag
 from asgrad.experiments.comparison import cost, executor
 from bench.peers.eager import make_numpy_loop, make_torch_loop
 from bench.peers.with_jax import make_jax_loop
-from bench.peers.workload import MODELS, N_ROWS, Loop, make_asgrad_loop, make_problem, make_workload
+from bench.peers.workload import MODELS, Loop, make_asgrad_loop, make_problem, make_workload
 from bench.processor import describe_processor
 
 _STEPSIZES = np.array([0.01, 0.005, 0.0025])
@@ -67,23 +68,32 @@ def _run_comparison(name: str) -> _Replays:
     """Compare `sync` and `pure` on all cores; print the estimated and the actual duration."""
     replay_chunk = executor.replay_chunk
     problem = _get_problem(name)
+    get_evaluation = type(problem)._get_replay_evaluation
     parts = []
+
+    def get_counting(evaluated: ag.Problem, skips_test: bool = False) -> Callable:
+        kernel = get_evaluation(evaluated, skips_test)
+        share = evaluated.evaluation_cost / problem.evaluation_cost if name != "softmax" else 1
+
+        def count(*arguments: np.ndarray) -> None:
+            if threading.current_thread() is not threading.main_thread():  # not the cost estimate
+                parts.append(_Replays(0, arguments[3].shape[1] * share / (1 + skips_test), 0))
+            kernel(*arguments)
+
+        return count
 
     def record(chunk: executor.ReplayChunk, *arguments: Any) -> Any:
         start = time.thread_time()
         result = replay_chunk(chunk, *arguments)
         seconds = time.thread_time() - start
-        share = executor.N_TUNING_SAMPLES / N_ROWS if chunk.is_sampled else 1
-        evaluations = share * np.unique(result.steps).size + chunk.corrects_level
-        evaluations /= 2 if chunk.skips_test else 1
-        n_lanes = chunk.stepsizes.size
-        parts.append(_Replays(n_lanes * result.gradients[-1], n_lanes * evaluations, seconds))
+        parts.append(_Replays(chunk.stepsizes.size * result.gradients[-1], 0, seconds))
         return result
 
     os.sched_setaffinity(0, _CORES)
     start = time.perf_counter()
     with (
         patch.object(executor, "replay_chunk", record),
+        patch.object(type(problem), "_get_replay_evaluation", get_counting),
         patch.object(cost.ComparisonCost, "check", autospec=True) as check,
     ):
         ag.compare(problem, "linear", ["sync", "pure"], until_time=300, progress=False)

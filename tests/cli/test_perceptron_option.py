@@ -10,6 +10,8 @@ from safetensors.numpy import load_file
 
 import asgrad as ag
 from asgrad._runs.problem_config import ProblemConfig
+from asgrad.cli.load_recording import check_same_problem
+from asgrad.problems.fingerprint import difference, fingerprint
 
 PLUGIN = """
 import asgrad as ag
@@ -42,7 +44,7 @@ def run_without_torch(folder, command):
 def test_compares_trains_and_verifies_without_pytorch(tmp_path):
     options = "--problem perceptron --hidden 8,4 --split iid --until-time 30"
     output = run_without_torch(tmp_path, f"compare {options} --methods pure --seeds 1")
-    assert "Perceptron on digits" in output
+    assert "64-8-4-10" in output
     run_without_torch(tmp_path, f"train {options} --on virtual --lr 0.1 --out run")
     run_without_torch(tmp_path, "verify run")
     assert count_parameters(tmp_path / "run") == 65 * 8 + 9 * 4 + 5 * 10
@@ -66,9 +68,17 @@ def test_plugin_of_that_name_wins(tmp_path):
         {"hidden": 8, "problem": "softmax"},
         {"device": "cuda", "problem": "perceptron"},
         {"strength": 1.0, "problem": "perceptron"},
-        {"evaluation_rows": 5, "problem": "perceptron", "gradient_norm": True},
     ],
 )
 def test_option_without_effect_is_refused(options):
     with pytest.raises(ag.AsgradError, match=f"{next(iter(options))}: does not apply"):
         ProblemConfig.read(None, options)
+
+
+def test_gradient_norm_changes_the_evaluation_but_not_the_data():
+    options = {"problem": "perceptron", "evaluation_rows": 5}
+    stored = fingerprint(ProblemConfig.read(None, options).build_problem())
+    with pytest.warns(ag.errors.AsgradWarning, match="evaluation_rows: has no effect"):
+        problem = ProblemConfig.read(None, options | {"gradient_norm": True}).build_problem()
+    assert difference(stored, fingerprint(problem)) == "gradient_norm = False, this one has True"
+    check_same_problem("certify", "run", stored, problem)

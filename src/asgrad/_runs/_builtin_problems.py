@@ -7,7 +7,7 @@ from functools import partial
 from itertools import groupby
 from typing import TYPE_CHECKING, NamedTuple
 
-from asgrad.errors import AsgradError, short_repr
+from asgrad.errors import AsgradError, short_repr, warn
 
 if TYPE_CHECKING:
     from asgrad._runs.problem_config import ProblemConfig
@@ -73,6 +73,10 @@ def _build_perceptron(config: ProblemConfig) -> Problem:
         options["hidden"] = [config.hidden] if isinstance(config.hidden, int) else config.hidden
     if not config.gradient_norm:
         options |= {"gradient_norm": False, "evaluation_rows": config.evaluation_rows or None}
+    elif config.evaluation_rows not in (0, type(config).model_fields["evaluation_rows"].default):
+        warn(
+            "evaluation_rows: has no effect, because a perceptron's gradient norm uses all samples."
+        )
     return Perceptron(config._load_data(), test=config.test, **options)
 
 

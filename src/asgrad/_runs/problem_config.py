@@ -349,8 +349,6 @@ class ProblemConfig(Config):
         if not (builtin or _is_plugin(self.problem)):  # building reports the unknown name
             keys = []
         causes = dict.fromkeys(keys, f"problem {short_repr(self.problem)}")
-        if builtin and "hidden" in builtin.keys and self.gradient_norm and self.evaluation_rows:
-            causes["evaluation_rows"] = "a perceptron with gradient_norm, which uses all samples"
         if not splits & {"dirichlet", V1_DIRICHLET}:
             causes.setdefault("alpha", f"split {' and '.join(sorted(splits))!r}")
         if splits <= _UNEQUAL_SPLITS:

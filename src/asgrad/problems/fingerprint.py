@@ -33,6 +33,8 @@ _PREPROCESSING = "preprocessing"
 """Key of a JSON record of a table's preprocessing. Only the hash of the data is compared."""
 NEW_CHUNKS = "new evaluation batch"
 """Key that is present if a module is evaluated in other chunks than up to version 0.3.0."""
+EVALUATION_ROWS = "evaluation rows"
+"""Key that is present if a `Perceptron` is evaluated without the gradient norm."""
 _TOLERANCE = 1e-4  # other processors sum in a different order, and some problems use float32
 
 
@@ -61,6 +63,8 @@ def fingerprint(problem: Problem) -> dict[str, str]:
         after = _serialize_parts(problem)
         parts = {name: text for name, text in parts.items() if after.get(name) == text}
         parts |= numbers
+    if getattr(problem, "_has_new_chunks", False):
+        parts[NEW_CHUNKS] = "True"
     if isinstance(preprocessing := getattr(problem, "preprocessing", None), Preprocessing):
         record = {"notes": problem.notes, "classes": getattr(problem, "class_names", None)}
         record["readings"] = preprocessing._readings
@@ -151,6 +155,10 @@ def difference(saved: Mapping[str, str], current: Mapping[str, str]) -> str:
     """
     if "x0" in saved and ("redraw_x0" in saved) != ("redraw_x0" in current):  # stored only if set
         return f"redraw_x0 = {'redraw_x0' in saved}, this one has {'redraw_x0' in current}"
+    had_norm = EVALUATION_ROWS not in saved
+    is_same_class = "kernels" in saved and saved.get("class") == current.get("class")
+    if is_same_class and had_norm == (EVALUATION_ROWS in current):
+        return f"gradient_norm = {had_norm}, this one has {not had_norm}"
     for name, value in saved.items():
         is_as_released = name == "data" and value == current.get(_RELEASED_DATA)
         if is_as_released or name in (_RELEASED_DATA, _PREPROCESSING, TIMES_READINGS):

@@ -27,6 +27,7 @@ from asgrad.problems.base import Kernels, Packed
 from asgrad.problems.datasets.dataset import Features
 from asgrad.problems.datasets.loading import DataSource
 from asgrad.problems.datasets.table_options import Column, Columns, Marks
+from asgrad.problems.fingerprint import EVALUATION_ROWS
 from asgrad.problems.linear_models import Softmax
 from asgrad.problems.redrawing import ModelOrigin, make_model_origin
 from asgrad.problems.sampling import FEATURES, HEAD, N_SHARDS, restore_picks, sample_batch
@@ -236,6 +237,13 @@ class Perceptron(Softmax):
         return "loss"
 
     @property
+    def label(self) -> str:
+        """A short description of the problem."""
+        if self._limits is None:  # stored runs have this label
+            return super().label
+        return f"{super().label}, layers {'-'.join(map(str, self.sizes))}"
+
+    @property
     def evaluation_cost(self) -> float:
         """Cost of an evaluation without ∇f in stochastic gradients, as for a `TorchProblem`."""
         if self._limits is None:
@@ -252,7 +260,7 @@ class Perceptron(Softmax):
         """Return the settings that a resumed run must share with the original one."""
         inputs = super().fingerprint_inputs()
         if self._limits is not None:
-            inputs["evaluation_rows"] = self._limits[0].n_rows if self._limits else None
+            inputs[EVALUATION_ROWS] = self._limits[0].n_rows if self._limits else None
         return inputs
 
     def full_gradient(self, x: np.ndarray) -> np.ndarray:

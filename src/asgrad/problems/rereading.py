@@ -10,7 +10,7 @@ from __future__ import annotations
 import json
 import threading
 import warnings
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from functools import cached_property
 from typing import Any
 
@@ -28,12 +28,23 @@ from asgrad.problems.fingerprint import NEW_CHUNKS, difference, fingerprint, get
 from asgrad.trace import Header
 
 _LOCK = threading.RLock()
+_CHUNKS = "evaluation"  # key among the readings of a trace, whose other keys denote tables
 
 
 def describe_readings(problem: Problem) -> str:
     """Return how a problem's tables were read, as JSON for a trace header; "" without a table."""
     preprocessing = getattr(problem, "preprocessing", None)
     return json.dumps(preprocessing._readings) if isinstance(preprocessing, Preprocessing) else ""
+
+
+def describe_for_trace(problems: Collection[Any]) -> str:
+    """Return the table readings and the chunks that `problems` share, for `match_trace`."""
+    texts = set(map(describe_readings, problems))
+    text = texts.pop() if len(texts) == 1 else ""
+    are_new = {each._has_new_chunks for each in problems if getattr(each, "_chunkings", None)}
+    if len(are_new) != 1:
+        return text
+    return json.dumps(parse_readings(text) | {_CHUNKS: {"new_chunks": are_new.pop()}})
 
 
 def match_fingerprint(problem: Problem, saved: Mapping[str, str]) -> None:
@@ -63,14 +74,15 @@ def _match_chunks(problem: Any, are_new: bool) -> None:
 
 def match_trace(problem: Problem, header: Header) -> None:
     """Read the table of `problem` as the run or the release that recorded a trace did."""
-    _match_trace_table(problem, header)
-    if header.versions.get("asgrad") in ("0.1.0", "0.2.0", "0.3.0"):
-        _match_chunks(problem, are_new=False)
-
-
-def _match_trace_table(problem: Problem, header: Header) -> None:
-    version = header.versions.get("asgrad")
     readings = parse_readings(header.readings)
+    chunks = readings.pop(_CHUNKS, {})
+    _match_trace_table(problem, header, readings)
+    if chunks or header.versions.get("asgrad") in ("0.1.0", "0.2.0", "0.3.0"):
+        _match_chunks(problem, bool(chunks.get("new_chunks")))
+
+
+def _match_trace_table(problem: Problem, header: Header, readings: Readings) -> None:
+    version = header.versions.get("asgrad")
     # Releases before 414abba2 recorded no environment, and read no data tables.
     if not readings and version in ("0.1.0", "0.2.0") and header.environment:
         readings = get_release_readings("0.2" if version == "0.2.0" else True)

@@ -15,7 +15,7 @@ from asgrad.gossip import Gossip
 from asgrad.memory import SharedMemory
 from asgrad.problems.base import Problem
 from asgrad.problems.initialization import validate_model
-from asgrad.problems.rereading import describe_readings
+from asgrad.problems.rereading import describe_for_trace
 from asgrad.recipes import Recipe
 from asgrad.recipes._epochs import bind_epochs
 from asgrad.recipes.kernel_validation import check_pack_roundtrip
@@ -148,7 +148,7 @@ def open_run(
             supervisor = Supervisor(runtime, criteria, evaluator, writer, saved.progress)
             runtime.open(supervisor)
             on_failure.pop_all()
-        yield TrainingRun(supervisor, stepsize, settings, describe_readings(problem))
+        yield TrainingRun(supervisor, stepsize, settings, describe_for_trace([problem]))
 
 
 def _resolve_x0(problem: Problem, x0: np.ndarray | None, dtype: str) -> np.ndarray:

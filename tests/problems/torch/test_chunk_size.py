@@ -11,6 +11,8 @@ from torch import nn
 
 import asgrad as ag
 from asgrad.errors import AsgradWarning
+from asgrad.problems.fingerprint import fingerprint
+from asgrad.problems.rereading import match_fingerprint
 from asgrad.problems.torch import TorchProblem
 
 pytestmark = pytest.mark.slow
@@ -61,6 +63,21 @@ def test_resumed_run_keeps_its_chunks(tmp_path):
         with pytest.warns(AsgradWarning, match="stored run"):
             run = train(problem, steps, resume=True)
         assert problem.loss(run.model) == old.loss(run.model)
+    with pytest.warns(AsgradWarning, match="stored run"):
+        assert ag.replay(run.trace, make_problem(), 0.1).loss[-1, 0] == old.loss(run.model)
+
+    new = make_problem()
+    run = ag.train(new, "pure", stepsize=0.1, workers=ag.Virtual("linear"), steps=4)
+    with pytest.warns(AsgradWarning, match="evaluation_batch=500"):
+        assert ag.replay(run.trace, problem, 0.1).loss[-1, 0] == new.loss(run.model)
+
+
+def test_own_fingerprint_does_not_make_a_run_old():
+    problem = make_problem()
+    problem.fingerprint_inputs = dict
+    before = problem.loss(problem.x0)
+    match_fingerprint(problem, fingerprint(problem))
+    assert problem.loss(problem.x0) == before
 
 
 def test_full_gradients_in_training_keep_their_bits():

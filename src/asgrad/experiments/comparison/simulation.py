@@ -11,7 +11,7 @@ from asgrad.experiments.comparison.horizon import Horizon
 from asgrad.experiments.comparison.lanes import Key
 from asgrad.experiments.comparison.plan import FIRST_TUNING_SEED, ComparisonPlan
 from asgrad.experiments.comparison.storage.files import trace_digests
-from asgrad.problems.rereading import describe_readings
+from asgrad.problems.rereading import describe_for_trace
 from asgrad.recipes import Recipe
 from asgrad.trace import JobStatus, Trace
 from asgrad.work._estimator import reject_dropped_messages
@@ -27,8 +27,7 @@ class Simulator:
         self._plan, self._force = plan, force
         self._first = {name: group[0] for group in plan.trace_groups() for name in group}
         self._traces: dict[tuple[str, str, int, Horizon], Trace] = {}
-        readings = {describe_readings(problem) for problem in plan.problems.values()}
-        self._readings = readings.pop() if len(readings) == 1 else ""
+        self._readings = describe_for_trace(plan.problems.values())
 
     def get(self, scenario: str, recipe: Recipe, seed: int, horizon: Horizon) -> Trace:
         """Return one run of `recipe` on the workers of `scenario`, of the length `horizon`."""

@@ -29,7 +29,6 @@ from asgrad.errors import (
 )
 from asgrad.problems.base import NeededRange, Packed, Problem
 from asgrad.problems.datasets.dataset import Dataset, check_columns, check_order, get_column_names
-from asgrad.problems.fingerprint import NEW_CHUNKS
 from asgrad.problems.initialization import make_x0
 from asgrad.problems.redrawing import DataOrigin, ModelOrigin, make_model_origin
 from asgrad.problems.split import normalize_split, warn_of_small_shards
@@ -367,7 +366,6 @@ class TorchProblem(RedrawableProblem):
             "data": self._training.source.fingerprint_inputs(),
             "test": None if test is None else test.source.fingerprint_inputs(),
             **({"redraw_x0": self._model_origin.seed} if self._model_origin else {}),
-            **({NEW_CHUNKS: True} if self._has_new_chunks else {}),
         }
 
     @property
