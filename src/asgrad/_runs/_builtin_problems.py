@@ -5,14 +5,14 @@ from __future__ import annotations
 from collections.abc import Callable
 from functools import partial
 from itertools import groupby
-from typing import TYPE_CHECKING, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple, TypeAlias
 
 from asgrad.errors import AsgradError, short_repr, warn
 
 if TYPE_CHECKING:
-    from asgrad._runs.problem_config import ProblemConfig
     from asgrad.problems import Problem
 
+_Config: TypeAlias = Any  # a `ProblemConfig`, whose module imports this one
 TABLE_KEYS = (
     "label",
     "owner",
@@ -36,10 +36,10 @@ class BuiltinProblem(NamedTuple):
 
     help: str
     keys: tuple[str, ...]
-    build: Callable[[ProblemConfig], Problem]
+    build: Callable[[_Config], Problem]
 
 
-def _build_linear(class_name: str | None, config: ProblemConfig) -> Problem:
+def _build_linear(class_name: str | None, config: _Config) -> Problem:
     """Return the linear model `class_name`, or the one that suits the targets."""
     from asgrad import problems
     from asgrad.problems.linear_models import select_model
@@ -59,13 +59,13 @@ def _build_linear(class_name: str | None, config: ProblemConfig) -> Problem:
     return problem
 
 
-def _build_tridiagonal(config: ProblemConfig) -> Problem:
+def _build_tridiagonal(config: _Config) -> Problem:
     from asgrad.problems import Tridiagonal
 
     return Tridiagonal(config.dim, n_workers=config.workers, noise=config.noise, x0=config.x0)
 
 
-def _build_perceptron(config: ProblemConfig) -> Problem:
+def _build_perceptron(config: _Config) -> Problem:
     from asgrad.problems import Perceptron
 
     options = config._get_data_options()
@@ -80,7 +80,7 @@ def _build_perceptron(config: ProblemConfig) -> Problem:
     return Perceptron(config._load_data(), test=config.test, **options)
 
 
-def _build_network(function_name: str, config: ProblemConfig) -> Problem:
+def _build_network(function_name: str, config: _Config) -> Problem:
     """Return a problem of `asgrad.problems.networks`. Only this builder imports PyTorch."""
     options = config._get_data_options() | {
         "evaluation_rows": config.evaluation_rows or None,
