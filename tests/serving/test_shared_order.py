@@ -50,6 +50,19 @@ def test_processes_divide_their_workers_order(drop_last, length):
         assert list(SharedOrderSampler(original, 7, 0, lambda: (1, 2))) == order[rank::3][:length]
 
 
+def test_processes_stay_disjoint_when_a_worker_joins():
+    seen = []
+
+    def get_part():
+        return 1, 2 if len(seen) < 16 else 3
+
+    originals = [data.DistributedSampler(range(80), 2, rank) for rank in range(2)]
+    samplers = [SharedOrderSampler(original, 7, 0, get_part) for original in originals]
+    for rows in zip(*samplers, strict=True):
+        seen.extend(rows)
+    assert sorted(seen) == list(range(80))
+
+
 def test_running_iterator_adopts_the_order_but_copies_do_not():
     loader = data.DataLoader(range(9), 9, shuffle=True)
     iterator = iter(loader)

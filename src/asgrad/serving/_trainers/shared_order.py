@@ -58,7 +58,9 @@ class SharedOrderSampler:
             indices = self._iter_indices(len(original.dataset))
             head = list(islice(indices, original.num_replicas))
             padded = chain(head, indices, cycle(head))
-            yield from islice(padded, original.rank, original.total_size, original.num_replicas)
+            # All ranks must have read equally far when the number of workers changes.
+            for _ in range(len(original)):
+                yield list(islice(padded, original.num_replicas))[original.rank]
         else:
             yield from self._iter_indices(len(original))
         self._epoch = epoch + 1
