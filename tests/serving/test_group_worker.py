@@ -18,7 +18,7 @@ from serving.test_processes import ASGRAD, read_status, run_command, wait_for
 
 pytestmark = pytest.mark.slow
 HERE = Path(__file__).parent
-WAIT = 240
+WAIT = 600  # on a busy machine, four processes need minutes to import Transformers
 
 
 @pytest.fixture

@@ -116,6 +116,8 @@ def main():
     task = Task(arguments := parser.parse_args())
     libraries[arguments.library](task)
     task.record(final=task.net.weight.item(), done=task.callback.worker.done)
+    if torch.distributed.is_initialized():
+        torch.distributed.destroy_process_group()
 
 
 if __name__ == "__main__":
