@@ -16,6 +16,7 @@ from bench.own_loop.trial import Result, Trial, get_cached
 from bench.own_loop.tuning import TUNED, Tuner
 from bench.own_loop.virtual import emulate
 
+_UNSTEADY = Trial("text", slowdowns=(1, 1, 1, 1), unsteady=True)
 SCENARIOS = {
     "transformer": (Trial("text"), 1.8),
     "mlp": (Trial("fashion"), 2.1),
@@ -27,11 +28,13 @@ SCENARIOS = {
     "fast-transformer-1": (Trial("text", gigabits=1), 1.2),
     "fast-mlp-10": (Trial("fashion", gigabits=10), 1.5),
     "fast-mlp-1": (Trial("fashion", gigabits=1), 1.2),
-    "fast-long-10": (Trial("text", gigabits=10, seconds=400.0), 1.5),
-    "fast-long-1": (Trial("text", gigabits=1, seconds=400.0), 1.2),
+    "unsteady-transformer": (_UNSTEADY, None),
+    "unsteady-mlp": (replace(_UNSTEADY, workload="fashion"), None),
+    "unsteady-fast-transformer": (replace(_UNSTEADY, gigabits=10), None),
+    "unsteady-fast-mlp": (replace(_UNSTEADY, workload="fashion", gigabits=10), None),
 }
 """The setting of each scenario, and the goal for asgrad's speed-up."""
-SYSTEMS = ("asgrad", "unadapted", "ddp", "torchft")
+SYSTEMS = ("asgrad", "ddp", "plain-ddp", "torchft")
 
 
 @dataclass(frozen=True)
@@ -41,7 +44,7 @@ class Options:
     cache: Path
     n_seeds: int
     seconds: float
-    """The length of a run. Long scenarios keep their multiple of it."""
+    """The length of a run."""
     is_virtual: bool
     systems: Sequence[str]
     retunes: bool
@@ -49,9 +52,11 @@ class Options:
 
 def list_systems(scenario: str, seconds: float) -> dict[str, Trial]:
     """Return the tuned settings of each system that takes part in a scenario."""
-    trial = SCENARIOS[scenario][0]
-    trial = replace(trial, seconds=seconds * trial.seconds / Trial.seconds)
-    return {name: replace(trial, system=name, **fields) for name, fields in TUNED[scenario].items()}
+    trial = replace(SCENARIOS[scenario][0], seconds=seconds)
+    return {
+        name: replace(trial, system=name.removeprefix("plain-"), **fields)
+        for name, fields in TUNED[scenario].items()
+    }
 
 
 def summarize(ratios: Sequence[float]) -> Speedup:
@@ -63,8 +68,8 @@ def summarize(ratios: Sequence[float]) -> Speedup:
 def _describe(trial: Trial) -> str:
     """Return the tuned settings."""
     text = f"lr {trial.lr:g}"
-    if trial.system == "ddp" and trial.compression:
-        text += f", {trial.compression}, accumulation {trial.local_steps}"
+    if trial.system == "ddp" and (trial.megabits or trial.gigabits):
+        text += f", {trial.compression or 'fp32'}, accumulation {trial.local_steps}"
     if trial.system == "torchft":
         text += f", {trial.local_steps} steps, outer {trial.outer_lr:g}/{trial.momentum:g}"
     return text
@@ -109,9 +114,8 @@ def run(scenario: str, options: Options) -> Iterator[dict[str, object]]:
         if name not in options.systems:
             continue
         best = tuner.tune(tuned) if options.retunes else tuned
-        n_seeds = options.n_seeds if best.seconds == options.seconds else 1
-        trials = [replace(best, seed=seed) for seed in range(n_seeds)]
-        if options.is_virtual or best.gigabits:
+        trials = [replace(best, seed=seed) for seed in range(options.n_seeds)]
+        if options.is_virtual or best.gigabits or best.unsteady:
             results = [get_cached(options.cache / "virtual", trial, emulate) for trial in trials]
         else:
             results = _measure(trials, options.cache / "real")

@@ -53,8 +53,9 @@ class Tuner:
     def tune(self, trial: Trial) -> Trial:
         """Return the settings at which no change of one setting by one grid point helps."""
         grids: dict[str, Sequence[object]] = {"lr": _RATES}
-        if trial.system == "ddp" and (trial.megabits or trial.gigabits):
+        if trial.system == "ddp" and trial.compression:
             grids["compression"] = [*(f"powersgd-{2**n}" for n in range(5)), "fp16"]
+        if trial.system == "ddp" and (trial.megabits or trial.gigabits):
             grids["local_steps"] = [1, 2, 3, 4, 6, 8]
         if trial.system == "torchft":
             grids["local_steps"] = [4, 8, 16, 32, 64, 128, 256]
