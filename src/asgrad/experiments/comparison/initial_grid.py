@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
+from functools import cache
 from typing import Any
 
 import numpy as np
@@ -14,8 +15,10 @@ from asgrad.errors import ArgumentTypeError, AsgradError, check_positive, safe_n
 from asgrad.experiments.comparison._goal import find_label
 from asgrad.experiments.comparison.lanes import unite_stepsizes
 from asgrad.experiments.comparison.settings import Stepsizes
+from asgrad.kernels import is_builtin
 from asgrad.kernels.random import generator
 from asgrad.problems import Problem
+from asgrad.problems.base import CompiledProblem
 from asgrad.recipes import Recipe
 from asgrad.stepsizes.base import require_smoothness
 from asgrad.theorems import Constants
@@ -43,9 +46,13 @@ def _probe_curvature(problem: Problem) -> float:
     """
     x0 = np.asarray(problem.x0, np.float64)
     length = _PROBE_LENGTH * max(float(np.linalg.norm(x0)), 1.0)
+    pack = cache(problem.pack)  # `gradient` would pack all data for each minibatch
 
     def compute_gradient(x: np.ndarray) -> np.ndarray:
-        return np.asarray(problem.gradient(x.astype(problem.dtype), 0, 0, generator(0)), np.float64)
+        x = x.astype(problem.dtype)
+        if isinstance(problem, CompiledProblem) and is_builtin(type(problem)):
+            return problem._gradient_at(pack(np.float64), x, 0, 0, 0)
+        return np.asarray(problem.gradient(x, 0, 0, generator(0)), np.float64)
 
     curvature = 0.0
     # The replays report the faults of a user's gradient, with more context.
