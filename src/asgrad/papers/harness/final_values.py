@@ -69,7 +69,8 @@ def final_values(
         Use only this initial fraction of the axis.
     """
     runs = comparison.runs(scenario, method)
-    ends = [getattr(run, axis)[-1] for run in (*runs, *comparison.runs(scenario, versus))]
+    others = comparison.runs(scenario, versus) if versus else []
+    ends = [getattr(run, axis)[-1] for run in (*runs, *others)]
     name = comparison.rule.metric_name
     return tuned_scores(
         runs, partial(tail_median, axis=axis, end=fraction * min(ends), measure=name)
