@@ -36,6 +36,7 @@ _TRIALS = ((1, 2), (4, 1), (32, 1), (256, 1), (2048, 1))
 """Steps and repetitions of each timing trial. The first is repeated because it may compile."""
 _EVALUATION_TRIALS = ((1, 2), (6, 2), (32, 1), (256, 1))
 """The same with evaluations. From a dozen models on, faster code may apply, and may compile too."""
+_LONGEST_WARM_UP = 30.0  # seconds; a longer trial with evaluations is not repeated
 _SLOW_EVALUATION = 1.0  # seconds of the first trial above which the second would take too long
 _ROW_BYTES = 300  # per evaluation, in a result and in the table written to metrics.parquet
 _TABLE_HINT = "use fewer evaluations, methods, seeds or stepsizes, or pass force=True (--force)"
@@ -217,6 +218,8 @@ def _time_step(problem: Problem, stepsizes: np.ndarray, *, evaluates: bool) -> f
             start = thread_clock()
             replay(trace, problem, stepsizes, prepared=prepared, threads=1)
             fastest = min(fastest, thread_clock() - start)
+            if evaluates and fastest > _LONGEST_WARM_UP:
+                break
         if fastest > (_SLOW_EVALUATION if evaluates and steps == 1 else _MEASURABLE):
             break
     return fastest / (steps * stepsizes.size)
