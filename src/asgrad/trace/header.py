@@ -75,7 +75,8 @@ class Header:
         Default: those of this process. Empty for a stored trace that does not record them.
     readings : str
         For a training run or a comparison on a data table, the reader's decisions as JSON. A replay
-        on the same table applies them.
+        on the same table applies them. For a PyTorch problem, the key "evaluation" records how
+        the data was divided into evaluation batches.
     """
 
     method: str

@@ -193,6 +193,7 @@ def _replay_seconds(plan: ComparisonPlan, scenario: str, n_gradients: float, n_r
     grid = plan.for_method(plan.recipes[0]).initial_grid(scenario)
     if plan.tuning_seeds and plan.user_grid is None:
         grid = grid[:2]  # most replays have one to three stepsizes
+    _packed = problem.packed(resolve_dtype(problem, None))  # keeps it cached between the trials
     job = _time_step(problem, grid, evaluates=False)
     evaluation = sampled = max(_time_step(problem, grid, evaluates=True) - job, 0.0)
     if scenario in plan.sampled_scenarios:
