@@ -60,6 +60,17 @@ def test_estimate_includes_the_fourth_round_and_the_later_stages(monkeypatch, er
     assert "1.3e+03 gradients, 1.3e+02 hours" in text
 
 
+@pytest.mark.parametrize("limit", [{"until_time": 7}, {"jobs": 28}])
+@pytest.mark.parametrize(("method", "hours"), [("sync", 8), ("pure", 21)])
+def test_estimate_evaluates_each_model_once(monkeypatch, error_line, limit, method, hours):
+    """Four workers finish 28 jobs in 7 s, which are 7 steps of `sync` and 28 of `pure`."""
+    monkeypatch.setattr(cost, "_time_step", lambda *_, evaluates: 3600.0 * evaluates)
+    problem = ag.problems.Tridiagonal(4, n_workers=4)
+    options = {"stepsizes": [0.1], "seeds": 1, "evaluations": 20, "threads": 1, "protocol": "grid"}
+    text = error_line(lambda: ag.compare(problem, "fixed", [method], **options, **limit))
+    assert f"28 gradients, {hours} hours" in text
+
+
 def test_too_many_recipes_are_rejected(error_line):
     assert "at most 10,000 recipes, got 10,001" in error_line(
         lambda: cost.check_size(10_001, 1, 1, None)

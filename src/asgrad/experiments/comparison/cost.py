@@ -30,7 +30,7 @@ _MAX_SECONDS = 7200.0  # longer comparisons need force=True
 _LARGE_RUNS, _LONG_SECONDS = 5000, 600.0  # a comparison of this size is announced
 _TYPICAL_STEPSIZES = 10  # default grids are only known after the simulations
 _HOOK_SECONDS = 5e-5  # per gradient and stepsize of an estimator; threads do not shorten it
-_PILOT_JOBS = 500  # of a simulation that counts the gradients per job
+_PILOT_JOBS = 500  # of a simulation that counts the gradients and steps per job
 _MEASURABLE = 0.02  # seconds above which the fixed overhead of a replay is negligible
 _TRIALS = ((1, 2), (4, 1), (32, 1), (256, 1), (2048, 1))
 """Steps and repetitions of each timing trial. The first is repeated because it may compile."""
@@ -131,18 +131,18 @@ def estimate_cost(plan: ComparisonPlan, backend: ReplayBackend) -> ComparisonCos
         if math.isinf(jobs):  # a method makes no progress toward the limit: no estimate
             return None
         all_jobs += jobs
-        # An upper bound: some gradients of dropped and canceled jobs are never computed.
-        counts = [
-            cost.jobs * _count_job_gradients(plan, scenarios[0], recipe)
+        works = [
+            _estimate_work(plan, scenarios[0], recipe, cost.jobs)
             for recipe, cost in zip(plan.recipes, costs, strict=True)
         ]
-        gradients += sum(counts) * n_runs * len(scenarios)
+        total = _Work(*np.sum(works, axis=0).tolist())
+        gradients += total.gradients * n_runs * len(scenarios)
         seconds += n_seeds * sum(cost.seconds for cost in costs)
         for name in scenarios:
-            seconds += _replay_seconds(plan, name, sum(counts), n_runs) / backend.cores
-        for recipe, count in zip(plan.recipes, counts, strict=True):
+            seconds += _replay_seconds(plan, name, total, n_runs) / backend.cores
+        for recipe, work in zip(plan.recipes, works, strict=True):
             if isinstance(recipe.work, Estimator):
-                seconds += _HOOK_SECONDS * count * n_runs * len(scenarios)
+                seconds += _HOOK_SECONDS * work.gradients * n_runs * len(scenarios)
         n_bytes += n_seeds * sum(cost.n_bytes for cost in costs)
     return ComparisonCost(all_jobs, gradients, seconds, n_bytes)
 
@@ -154,18 +154,32 @@ def _count_reported_stepsizes(plan: ComparisonPlan) -> int:
     return max(plan.initial_grid(name).size for name in plan.problems)
 
 
-def _count_job_gradients(plan: ComparisonPlan, scenario: str, recipe: Recipe) -> float:
-    """Return the mean number of gradients in the first jobs of a run, which the method may set."""
+class _Work(NamedTuple):
+    """What a replay computes per stepsize."""
+
+    gradients: float
+    """An upper bound: some gradients of dropped and canceled jobs are never computed."""
+    evaluations: float
+
+
+def _estimate_work(plan: ComparisonPlan, scenario: str, recipe: Recipe, n_jobs: float) -> _Work:
+    """Extrapolate the work of a run with `n_jobs` jobs from its first jobs."""
     if isinstance(recipe.method, Gossip):
-        return float(recipe.work.gradients(plan.n_workers).mean()) if recipe.work else 1.0
+        per_job = float(recipe.work.gradients(plan.n_workers).mean()) if recipe.work else 1.0
+        return _Work(n_jobs * per_job, plan.horizon.max_evaluations)
+    limit = max(_PILOT_JOBS, 10 * plan.n_workers)
     trace = simulate(
         plan.bind(scenario, recipe, plan.seeds[0]),
         plan.sized_times(scenario, recipe),
         n_workers=plan.n_workers,
-        **plan.horizon.limits | {"jobs": max(_PILOT_JOBS, 10 * plan.n_workers)},
+        **plan.horizon.limits | {"jobs": min(limit, plan.horizon.jobs or limit)},
         seed=plan.seeds[0],
     )
-    return float(trace.jobs.work.mean()) if trace.jobs.work.size else 1.0
+    n_pilot_jobs = trace.jobs.work.size
+    per_job = float(trace.jobs.work.mean()) if n_pilot_jobs else 1.0
+    # A model that lasts for several evaluation times is evaluated once.
+    n_models = (trace.n_steps + 1) * max(1.0, n_jobs / max(1, n_pilot_jobs))
+    return _Work(n_jobs * per_job, min(n_models, plan.horizon.max_evaluations))
 
 
 def _replay_bytes(plan: ComparisonPlan, scenario: str) -> int:
@@ -187,8 +201,8 @@ def _replay_bytes(plan: ComparisonPlan, scenario: str) -> int:
     return max(map(recipe_bytes, plan.recipes))
 
 
-def _replay_seconds(plan: ComparisonPlan, scenario: str, n_gradients: float, n_runs: int) -> float:
-    """Estimate the CPU seconds of `n_runs` runs per method; one of each totals `n_gradients`."""
+def _replay_seconds(plan: ComparisonPlan, scenario: str, work: _Work, n_runs: int) -> float:
+    """Estimate the CPU seconds of `n_runs` runs per method; one of each totals `work`."""
     problem = plan.problems[scenario]
     grid = plan.for_method(plan.recipes[0]).initial_grid(scenario)
     if plan.tuning_seeds and plan.user_grid is None:
@@ -200,9 +214,8 @@ def _replay_seconds(plan: ComparisonPlan, scenario: str, n_gradients: float, n_r
         subsampled = problem.with_sampled_evaluation(N_TUNING_SAMPLES, 0)
         sampled = max(_time_step(subsampled, grid, evaluates=True) - job, 0.0)
     n_tuning = plan.n_tuning_runs if plan.tuning_seeds else 0
-    n_evaluations = len(plan.recipes) * plan.horizon.max_evaluations
-    evaluating = n_evaluations * (n_tuning * sampled + (n_runs - n_tuning) * evaluation)
-    return n_runs * n_gradients * job + evaluating
+    evaluating = work.evaluations * (n_tuning * sampled + (n_runs - n_tuning) * evaluation)
+    return n_runs * work.gradients * job + evaluating
 
 
 def _time_step(problem: Problem, stepsizes: np.ndarray, *, evaluates: bool) -> float:
