@@ -15,7 +15,7 @@ import asgrad as ag
 from asgrad._runs import folder
 from asgrad._runs.folder import write_metadata
 from asgrad._utils import atomic_folders, locks
-from asgrad._utils.files import read_json, write_json
+from asgrad._utils.files import read_json, rename_path, write_json, write_text
 from asgrad.errors import AsgradWarning
 from asgrad.experiments import TrainConfig
 from asgrad.training import CheckpointWarning, from_config, stored_run, tensorboard
@@ -512,8 +512,8 @@ def test_deleted_working_folder_is_recreated(tmp_path, monkeypatch):
     working, held = tmp_path / "run-unfinished", []
 
     def remove(step, now):
-        if step == 20:
-            shutil.rmtree(working, ignore_errors=True)
+        if step == 20:  # all at once: rmtree would race with the checkpoint thread
+            rename_path(working, tmp_path / "trash")
         if step <= 20 or held or not (working / "config.toml").exists():
             return
         monkeypatch.setattr("asgrad._utils.locks._held_until_exit", {})  # as in another process
@@ -690,3 +690,19 @@ def test_resume_checks_attributes_of_user_defined_times(tmp_path, error_line, ot
         run(times, False)
         assert "Paced." in error_line(lambda run=run: run(other, True))
         run(times, True)
+
+
+def test_checkpoint_that_loses_its_state_is_not_kept(tmp_path, monkeypatch):
+    config, problem = small(tmp_path, steps=20)
+    deleted = []
+
+    def delete_first_state(path, text):
+        if not deleted:
+            deleted.append(path.with_name("state.safetensors"))
+            deleted[0].unlink()
+        write_text(path, text)
+
+    monkeypatch.setattr("asgrad.training.checkpoint.write_text", delete_first_state)
+    with pytest.warns(AsgradWarning, match="deleted while it was being written"):
+        save_training(run_training(config, problem), config)
+    assert StoredTraining.load(config.out).verify(problem)[-1] == 20

@@ -283,6 +283,8 @@ class CheckpointWriter:
             }
             head["head_checksum"] = checksum(head)
             write_text(folder / _METADATA, json.dumps(head))  # indenting takes twice as long
+            if not (folder / _STATE).exists():
+                raise AsgradError(f"{path} was deleted while it was being written.")
         existing = list_checkpoints(self.folder)
         for old in existing[: -self._options.keep]:
             shutil.rmtree(old, ignore_errors=True)
