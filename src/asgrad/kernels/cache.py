@@ -133,9 +133,12 @@ def fingerprint(function: Callable) -> str:
     pending, seen = [function], {function}
     while pending:
         caller = pending.pop()
+        digest.update(_describe_constant(caller.__defaults__).encode())
         for code in _code_objects(caller.__code__):
             constants = [value for value in code.co_consts if not isinstance(value, CodeType)]
-            digest.update(code.co_code + repr(constants).encode())
+            # Instructions refer to names by index, so `min` and `max` have the same bytecode.
+            names = code.co_names, code.co_varnames
+            digest.update(code.co_code + repr((constants, names)).encode())
         for name, value in referenced_values(caller):
             callee = _python_function(value)
             if callee is None:
