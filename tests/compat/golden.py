@@ -18,7 +18,9 @@ from pathlib import Path
 import numpy as np
 from command_line import command
 from dense_problems import RTOL, make_problem, sketch
+from stored_files import setup_rows
 from trace_digest import digest
+from versions import WITHOUT_JITTER
 
 __all__ = [
     "LOOP",
@@ -28,7 +30,9 @@ __all__ = [
     "digest",
     "expect",
     "expect_among",
+    "expect_at_most",
     "make_problem",
+    "setup_rows",
     "sketch",
 ]
 LOOP = Path(__file__).with_name("own_loop.py").read_text("utf-8")
@@ -44,7 +48,8 @@ if _MODE not in ("", "record", "unchecked"):
     from asgrad.experiments.comparison.settings import ComparisonSettings
 
     ComparisonSettings.default_protocol = _MODE
-    ComparisonSettings.default_jitter = False  # as with evaluation_jitter=False
+    if _PROGRAM.parents[1].name in WITHOUT_JITTER:
+        ComparisonSettings.default_jitter = False  # as with evaluation_jitter=False
 
 
 def differs(name, value, rtol=1e-9):
@@ -87,6 +92,11 @@ def expect(name, value, rtol=1e-9):
     """Assert that a value matches the recorded one."""
     difference = differs(name, value, rtol)
     assert not difference, difference
+
+
+def expect_at_most(name, value, rtol):
+    """Assert that a positive number exceeds the recorded one by at most `rtol`."""
+    expect(name, max(value, _VALUES.get(name, value)), rtol)
 
 
 def expect_among(name, strings):

@@ -74,3 +74,13 @@ def result_rows(folder, metric=None):
         table["method"] = [V1_LABELS.get(label, label) for label in table["method"]]
     columns = (table[key] for key in ("method", "stepsize", "seed", metric or "gradient_norm"))
     return sorted(zip(*columns, strict=True))
+
+
+def setup_rows(setup):
+    """Return a string for each setting in `setup().to_dict()`, with floats to six digits."""
+    setup = json.loads(json.dumps(setup), parse_float=lambda text: float(f"{float(text):.6g}"))
+    return {
+        f"{part['method']} {part['role']} {part['name']}.{name}={each['value']} {each['source']}"
+        for part in setup["components"]
+        for name, each in part["settings"].items()
+    }

@@ -110,9 +110,12 @@ def test_run_repeats_and_resumes(root, name, tmp_path, monkeypatch):
     is_network = config.get("problem") in ("mlp", "perceptron")
     rtol = RTOL["float32" if is_network or config.get("dtype") == "float32" else "float64"]
     entry = json.loads((root / "manifest.json").read_text("utf-8")).get(name.as_posix(), {})
-    expected = read_numbers(root / entry.get("ends_as", name))
+    if entry.get("kind") == "long training":  # it amplifies any difference in rounding
+        rtol = 0.0
+    finished = entry.get("ends_as") if name.name.endswith("-unfinished") else None
+    expected = read_numbers(root / (finished or name))
 
-    if "ends_as" not in entry:  # that run has the same configuration
+    if not finished:  # that run has the same configuration
         repeat(name, config)
         if name.name.endswith("-unfinished"):  # its stored curves must agree with the repetition
             expected = read_numbers(Path("again"))

@@ -23,6 +23,7 @@ from compat.stored_files import (
     read_json,
     read_table,
     result_rows,
+    setup_rows,
 )
 from compat.versions import RELEASES, release_dir
 from training.workers.loopback import run_isolated
@@ -121,6 +122,24 @@ def test_comparison_loads(name):
     assert_comparison_complete(name)
 
 
+def test_setup_record_loads():
+    root = release_dir("dbe0890c") / "stored"
+    expected = read_json(root / "setup.json")["setup"]
+    actual = ag.Comparison.load(root / "dense-perceptron-compared").setup().to_dict()
+    assert actual["asgrad_version"] == expected["asgrad_version"]
+    assert setup_rows(expected) <= setup_rows(actual)
+
+
+@for_each("measured paper")
+def test_experiment_continues(name, entry):
+    before = read_table(f"{name}/measured.parquet")
+    command(f"paper {entry['experiment']} --out {name}", codes=(0, 1))
+    after = read_table(f"{name}/measured.parquet")
+    assert len(after["loss"]) == entry["runs"]
+    for column, values in before.items():
+        assert_same(after[column][: len(values)], values, column)
+
+
 @for_each("python comparison")
 def test_comparison_resumes_from_python(name, entry):
     before = result_rows(name, entry["metric"])
@@ -167,7 +186,7 @@ def test_served_run_resumes(name, entry, tmp_path):
     assert "bit for bit" in command(f"verify {name}")
 
 
-@for_each("training", "flower", "served")
+@for_each("training", "flower", "served", "long training")
 def test_training_trace_loads(name):
     assert_trace_complete(f"{name}/trace")
 
@@ -185,7 +204,7 @@ def test_training_loads_completely(name):
         assert_same(run.metrics[column], values, f"metrics.{column}")
 
 
-@for_each("training", "flower", "served")
+@for_each("training", "flower", "served", "long training")
 def test_training_verifies(release, name):
     output = command(f"verify {name}")
     assert ("within the relative tolerance" if release == "cab5d88" else "bit for bit") in output
@@ -290,18 +309,55 @@ def test_dense_run_replays_and_resumes(name, entry):
         assert np.abs(model - expected).max() <= RTOL[dtype] * np.abs(expected).max(), key
 
 
+@for_each("long training")
+def test_long_run_replays_and_continues_bit_for_bit(release, name, entry):
+    def read_model(folder):
+        return load_file(f"{folder}/model.safetensors")["model"]
+
+    trace = ag.Trace.load(f"{name}/trace")
+    problem = make_problem(**entry["problem"])
+    replayed = ag.replay(trace, problem, entry["stepsize"], dtype=entry["dtype"])
+    assert_same(replayed.models[:, 0], read_model(name), "the replayed model")
+    command(f"train --resume {name} --steps {entry['resume_to']}")
+    expected = read_model(release_dir(release) / "stored" / entry["ends_as"])
+    assert_same(read_model(name), expected, "the resumed model")
+
+
 @for_each("checkpoints")
 def test_checkpoint_model_loads(name):
     stored = load_file(max(Path(name).glob("step-*")) / "state.safetensors")["models"][-1]
     assert_same(ag.Checkpoints(name).model, stored.reshape(-1), "the model")
 
 
+def make_recipe(name):
+    """Return the custom method of that name, which leaves `reassign` to its default, or `name`."""
+
+    class IgnoresWorker(ag.Method):
+        def start(self, server):
+            for _ in range(2):
+                server.assign(server.sample_idle())
+
+        def arrive(self, server, worker, read_step):
+            server.apply()
+            server.take_step()
+            server.assign(server.sample_idle())
+
+    class UsesWorker(IgnoresWorker):
+        def arrive(self, server, worker, read_step):
+            server.apply(1 / (1 + worker))
+            server.take_step()
+            server.assign(server.sample_idle())
+
+    return {"IgnoresWorker": IgnoresWorker(), "UsesWorker": UsesWorker()}.get(name, name)
+
+
 @for_each("checkpoints")
+@pytest.mark.filterwarnings("ignore:.*reassign=True")
 def test_checkpoint_resumes(name, entry):
     problem = make_problem(**entry["problem"])
     result = ag.train(
         problem,
-        entry["recipe"],
+        make_recipe(entry["recipe"]),
         entry["stepsize"],
         workers=ag.Virtual(entry["times"]) if "times" in entry else ag.Threads(),
         steps=entry["resume_to"],

@@ -9,8 +9,11 @@ RELEASES = {
     "e1b63387": "held-out",
     "5cd1b291": "staged-0.3",
     "9fcfaaba": "staged",
+    "dbe0890c": "staged",
 }
 """Each release, oldest first, with the protocol under which it compared methods by default."""
+WITHOUT_JITTER = tuple(RELEASES)[:6]
+"""The releases before 0.5.0, which evaluated at evenly spaced times."""
 
 
 def release_dir(release):
