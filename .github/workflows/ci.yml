@@ -30,7 +30,7 @@ jobs:
       - uses: actions/checkout@v5
       - run: bash .ci/run ${{ matrix.stage }}
       - if: matrix.stage == 'docs' && matrix.python == '3.14'
-        uses: actions/upload-artifact@v4
+        uses: actions/upload-artifact@v6
         with:
           name: manual
           path: build/docs
