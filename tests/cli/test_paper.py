@@ -16,6 +16,8 @@ def test_list_and_reproduce(tmp_path):
         "paper", "koloskova-odd-data:steps=100,early=50,seeds=1,slower=5/", cwd=tmp_path
     )
     assert result.returncode == 0, result.stderr
+    assert result.stdout.startswith("Sharper Convergence Guarantees for Asynchronous SGD")
+    assert "\nSetting: Ten workers" in result.stdout
     assert "over 50 steps, the error grows" in result.stdout
     assert "Run: runs/papers/koloskova-odd-data\n" in result.stdout
     assert max(map(len, (listed + result.stdout).splitlines())) <= 100

@@ -35,6 +35,16 @@ def test_range_over_scenarios(values, expected):
     assert entry.quantities[0].ours == expected
 
 
+@pytest.mark.parametrize(
+    ("values", "expected"),
+    [([0.5], "0.5×"), ([3, 2, math.inf], "2× to ∞"), ([2, math.nan], "2× (a), n/a (b)")],
+)
+def test_ratio_does_not_read_like_a_loss(values, expected):
+    estimates = dict(zip("abc", map(Estimate.exact, values), strict=False))
+    verdict = judge("it helps", check("loss, x / y", estimates, at_least=1), "", source=OURS)
+    assert format_verdict(verdict).endswith(f"loss, x / y: {expected}")
+
+
 def test_thresholds_and_scenarios_are_verbose():
     estimates = [Estimate(x, (x - 1, x + 1)) for x in (5, 3, 4)]
     verdict = make_verdict(estimates, at_most=9, paper="4")

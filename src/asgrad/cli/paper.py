@@ -33,6 +33,7 @@ def paper(
     to resume an interrupted experiment. --verbose adds the thresholds and the values by scenario.
     """
     from asgrad.papers import reproduce
+    from asgrad.papers._description import format_heading
     from asgrad.papers._summary import format_verdict, wrap
     from asgrad.papers.verdict import MEASUREMENT_COLUMNS, measurement_rows
 
@@ -42,6 +43,8 @@ def paper(
     with reporter.progress("running") as advance:
         result = reproduce(name, data=data, out=out, overwrite=overwrite, progress=advance)
     reporter.record(run=result.folder, notes=result.notes, complete=result.found.complete)
+    reporter.record(title=result.title, setting=result.setting)
+    reporter.hint(format_heading(result.title, result.setting) + "\n")
     for note in result.notes:
         reporter.hint(wrap(f"note: {note}"))
     if not result.found.complete:

@@ -70,6 +70,13 @@ class ElasticSoftmax(ThreadExperiment):
     stand_in: ClassVar[str] = "digits"
     note: ClassVar[str] = f"{ErrorFeedback.note}; results on real threads vary with the machine"
     _systems: ClassVar[tuple[str, ...]] = (_PLAIN, _FEEDBACK, _DENSE)
+    _setting: ClassVar[str] = (
+        "{threads} threads train a shared softmax regression on {data} with top-k gradients, with "
+        "and without error feedback."
+    )
+    _panels: ClassVar[str] = (
+        "Final loss at each stepsize, without momentum (left) and with it (right)."
+    )
 
     def __post_init__(self) -> None:
         super().__post_init__()
@@ -228,6 +235,10 @@ class ElasticMomentumCNN(ElasticSoftmax):
     data: ClassVar[str] = FASHION_MNIST
     stand_in: ClassVar[str] = FASHION_MNIST
     _systems: ClassVar[tuple[str, ...]] = (_PLAIN, _FEEDBACK)
+    _setting: ClassVar[str] = (
+        "{threads} threads train a shared CNN on {data} with top-k gradients, with and without "
+        "error feedback."
+    )
 
     def _make_problem(self, data: str, seed: int) -> Problem:
         make_cnn = self.networks.cnn  # fails without PyTorch, before any download

@@ -77,6 +77,14 @@ class KoloskovaClients(MultiRunExperiment[ClientCase]):
     name: ClassVar[str] = "koloskova-clients"
     reference: ClassVar[str] = koloskova.PAPER
     case_type: ClassVar[type] = ClientCase
+    _setting: ClassVar[str] = (
+        "A server keeps 100 jobs in flight on 1000 clients with quadratic objectives, 100 of "
+        "which are outliers with another minimum."
+    )
+    _panels: ClassVar[str] = (
+        "Both panels show the same runs: by the largest delay of the clients with outlying data "
+        "(left), and by their mean delay (right). The slowdown grows along each line."
+    )
 
     def __post_init__(self) -> None:
         super().__post_init__()

@@ -30,12 +30,19 @@ class Quantity:
 
     @property
     def ours(self) -> str:
-        """The range of the medians over the scenarios. Two scenarios are named."""
+        """The range of the medians over the scenarios. Two scenarios are named.
+
+        A ratio, whose name has the form "a / b", gets the sign ×.
+        """
         medians = {case: _INTERVAL.sub("", text) for case, text in self.values.items()}
+        numbers = {case: _parse_number(text) for case, text in medians.items()}
+        if " / " in self.name:
+            medians |= {
+                case: f"{medians[case]}×" for case, x in numbers.items() if math.isfinite(x)
+            }
         if len(distinct := set(medians.values())) == 1:
             return distinct.pop()
         labeled = {case: f"{text} ({case})" for case, text in medians.items()}
-        numbers = {case: _parse_number(text) for case, text in medians.items()}
         if any(map(math.isnan, numbers.values())):  # a range would hide the missing values
             return ", ".join(labeled.values())
         lowest, *others, highest = sorted(numbers, key=numbers.__getitem__)

@@ -78,8 +78,20 @@ class KoloskovaWorstCase(MultiRunExperiment[BoundCurve]):
     reference: ClassVar[str] = koloskova.PAPER
     case_type: ClassVar[type] = BoundCurve
     note: ClassVar[str] = (
-        "the exponents follow from the prescribed stepsizes; the computation checks that these are "
-        "safe for every smooth function, on traces with one straggler and without noise"
+        "the worst case is the number of steps to a mean ‖∇f‖² of ε. Its upper bound (trace_bound) "
+        "holds for all L-smooth functions, and its lower bound is the number on f(x) = Lx²/2. The "
+        "exponents follow from the prescribed stepsizes; the computation checks that these are safe"
+    )
+    _setting: ClassVar[str] = (
+        "τ_C concurrent workers, one of them a straggler, minimize any L-smooth function without "
+        "noise, from the initial gap F0 = f(x_0) − min f."
+    )
+    _panels: ClassVar[str] = (
+        "Steps until the mean of ‖∇f‖² is ε, at stepsize γ. Left: one of ten workers gets slower. "
+        "Right: more workers, at τ_max ≈ 1024. Lines are the upper bound for all L-smooth "
+        "functions. Bands reach down to the lower bound, the steps on f(x) = Lx²/2, so they "
+        "contain the true worst case. τ_C is the number of concurrent workers, and F0 = f(x_0) − "
+        "min f."
     )
 
     def __post_init__(self) -> None:

@@ -182,6 +182,13 @@ class AsgradFigure(ComparisonExperiment):
     data: ClassVar[str] = "w7a"
     _other_data: ClassVar[tuple[str, ...]] = ("phishing",)
     methods: ClassVar[list[str]] = ["pure", "random", "shuffled"]
+    _setting: ClassVar[str] = (
+        "Ten workers of different speeds train logistic regression on their own shards of {data}, "
+        "with full local gradients."
+    )
+    _panels: ClassVar[str] = (
+        f"{ComparisonExperiment._panels} Each column has one distribution of job times."
+    )
 
     def question(self, data: str) -> dict[str, Any]:
         """Return the arguments of `ag.compare` for logistic regression on the dataset `data`."""
@@ -291,6 +298,14 @@ class AsgradSynthetic(ComparisonExperiment):
 
     name: ClassVar[str] = "asgrad-synthetic"
     reference: ClassVar[str] = PAPER
+    _setting: ClassVar[str] = (
+        "Ten workers of different speeds train logistic regression on synthetic non-IID data, "
+        "with m = {rows} samples each."
+    )
+    _panels: ClassVar[str] = (
+        f"{ComparisonExperiment._panels} A column's title gives the heterogeneity α = β and the "
+        "batch size, for m samples per worker."
+    )
 
     def question(self, data: str) -> dict[str, Any]:
         """Return the arguments of `ag.compare`: one scenario per heterogeneity and batch size."""
@@ -339,6 +354,10 @@ class AsgradWaiting(ComparisonExperiment):
     name: ClassVar[str] = "asgrad-waiting"
     reference: ClassVar[str] = PAPER
     data: ClassVar[str] = "w7a"
+    _setting: ClassVar[str] = (
+        "Ten workers of different speeds train logistic regression on their own shards of {data}, "
+        "and the server waits for 1 to 10 gradients per step."
+    )
 
     def question(self, data: str) -> dict[str, Any]:
         """Return the arguments of `ag.compare` for logistic regression on the dataset `data`."""

@@ -49,6 +49,10 @@ class AsgradCode(ComparisonExperiment):
     reference: ClassVar[str] = PAPER
     data: ClassVar[str] = "w7a"
     note: ClassVar[str] = "the published loop is our reimplementation, asgrad.papers.published"
+    _setting: ClassVar[str] = (
+        "Ten workers that need 1 to 10 s per job train logistic regression on their own shards of "
+        "{data}, scheduled by the authors' loop or by the paper's algorithms."
+    )
 
     def question(self, data: str) -> dict[str, Any]:
         """Return the arguments of `ag.compare` that run the paper's algorithms on `data`."""

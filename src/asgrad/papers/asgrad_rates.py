@@ -47,6 +47,14 @@ class AsgradRates(ComparisonExperiment):
 
     name: ClassVar[str] = "asgrad-rates"
     reference: ClassVar[str] = f"{PAPER}, Table 1"
+    _setting: ClassVar[str] = (
+        "Reshuffling and minibatch SGD with b gradients per step train logistic regression on ten "
+        "synthetic non-IID shards, for up to T = {steps} steps."
+    )
+    _panels: ClassVar[str] = (
+        "Error by run length, with a tuned stepsize at each point. Dotted lines have the "
+        "theoretical slopes."
+    )
 
     def __post_init__(self) -> None:
         """Check that the smallest horizon, `steps` / 64, is at least one step."""

@@ -46,6 +46,10 @@ class CGXQuantization(TunedExperiment):
         "for ResNet-50, ViT and BERT; time is virtual, and quantizing takes none"
     )
     evaluations: ClassVar[int] = 25
+    _setting: ClassVar[str] = (
+        "Four synchronous workers train a perceptron on {data}, with gradients of 32, 4, 2 or 1 "
+        "bits."
+    )
 
     @property
     def systems(self) -> dict[str, str]:

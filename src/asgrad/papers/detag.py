@@ -134,6 +134,14 @@ class DetagFigure(ComparisonExperiment):
         "50 %": 0.5,
         "100 %": 1.0,
     }
+    _setting: ClassVar[str] = (
+        "Eight workers on a ring train softmax regression on digits, with shards that range from "
+        "sorted by label to shuffled."
+    )
+    _panels: ClassVar[str] = (
+        f"{ComparisonExperiment._panels} From left to right, more of the label-sorted data are "
+        "shuffled."
+    )
 
     def question(self, data: str) -> dict[str, Any]:
         """Return the arguments of `ag.compare`: one scenario per fraction of shuffled samples."""
@@ -199,6 +207,10 @@ class DetagCNN(DetagFigure):
     name: ClassVar[str] = "detag-cnn"
     data: ClassVar[str] = "CIFAR-10"
     stand_in: ClassVar[str] = "digits"
+    _setting: ClassVar[str] = (
+        "Eight workers on a ring train a CNN on {data}, with shards that range from sorted by "
+        "label to shuffled."
+    )
 
     def question(self, data: str) -> dict[str, Any]:
         """Return the arguments of `ag.compare`, with more bandwidth for the larger models."""
@@ -293,6 +305,13 @@ class DetagSlack(ComparisonExperiment):
     reference: ClassVar[str] = PAPER
     data: ClassVar[str] = "CIFAR-10"
     stand_in: ClassVar[str] = "digits"
+    _setting: ClassVar[str] = (
+        "16 workers on a ring train a classifier on {data}, sorted by label, and mix more slowly "
+        "as the slack κ falls."
+    )
+    _panels: ClassVar[str] = (
+        f"{ComparisonExperiment._panels} A smaller slack κ means slower mixing."
+    )
 
     def __post_init__(self) -> None:
         """Sort the mixing rates κ, largest first: the verdicts compare the last with the first."""

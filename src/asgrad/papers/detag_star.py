@@ -50,6 +50,10 @@ class DetagStarRounds(TunedExperiment):
         "the paper describes DeTAG* in words; the update and the claims are ours, and the times "
         "depend on the setting latency"
     )
+    _setting: ClassVar[str] = (
+        "16 workers on a ring train a perceptron on {data}, with {rounds} gossip rounds per step "
+        "or with one round and a larger batch."
+    )
 
     @property
     def scenarios(self) -> tuple[str, ...]:

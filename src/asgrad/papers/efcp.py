@@ -52,6 +52,10 @@ class SparsePreconditioners(TunedExperiment):
     note: ClassVar[str] = "only the abstract of the paper was read; the claims are ours"
     plotted: ClassVar[str] = "step"
     evaluations: ClassVar[int] = 25
+    _setting: ClassVar[str] = (
+        "One worker trains a perceptron on {data}, preconditioned with its last {window} dense or "
+        "sparse gradients."
+    )
 
     def __post_init__(self) -> None:
         super().__post_init__()

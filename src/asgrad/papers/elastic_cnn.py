@@ -76,6 +76,15 @@ class ElasticCNN(ThreadExperiment):
     note: ClassVar[str] = (
         "only the abstract of the paper was read; the claims and the setup are ours"
     )
+    _setting: ClassVar[str] = (
+        "Real threads train a shared CNN on {data} with top-k gradients, with and without error "
+        "feedback."
+    )
+    _panels: ClassVar[str] = (
+        "Top: final loss, with one panel per share of coordinates. Bottom: accuracy and "
+        "throughput at the smallest share, and all losses by the stepsize γ times the consistency "
+        "constant B."
+    )
 
     def __post_init__(self) -> None:
         super().__post_init__()

@@ -58,6 +58,10 @@ class ElasticResNet(ErrorFeedback):
         "at the given shares, with a parameter server, reduced images and a short run"
     )
     evaluations: ClassVar[int] = 5  # so the last fifth of a run holds only its last model
+    _setting: ClassVar[str] = (
+        "Simulated workers train ResNet-20 on {data} with top-k gradients, with and without error "
+        "feedback."
+    )
 
     def __post_init__(self) -> None:
         super().__post_init__()

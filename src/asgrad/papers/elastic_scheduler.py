@@ -38,6 +38,10 @@ class ElasticScheduler(TunedExperiment):
     based_on: ClassVar[str] = "code"
     note: ClassVar[str] = "the paper's results were not read; the claims and the setup are ours"
     evaluations: ClassVar[int] = 25
+    _setting: ClassVar[str] = (
+        "Four simulated workers train a perceptron on {data} with the scheduler of the paper's "
+        "AAAI 2021 version, on a fast and a slow network."
+    )
 
     @property
     def scenarios(self) -> tuple[str, ...]:

@@ -48,6 +48,10 @@ class ErrorFeedback(TunedExperiment):
         "only the abstract of the paper was read; the claims and the setup are ours"
     )
     plotted: ClassVar[str] = "step"
+    _setting: ClassVar[str] = (
+        "Simulated threads train a perceptron on {data} with top-k gradients, with and without "
+        "error feedback."
+    )
 
     def __post_init__(self) -> None:
         super().__post_init__()

@@ -98,6 +98,14 @@ class AsgradAssignment(_ExactExperiment):
     name: ClassVar[str] = "asgrad-assignment"
     reference: ClassVar[str] = f"{asgrad.PAPER}, Table 1"
     series: ClassVar[tuple[str, ...]] = (*_ASSIGNMENTS, _FLOOR)
+    _setting: ClassVar[str] = (
+        "Ten workers of different speeds minimize quadratics with noise or with heterogeneity ζ², "
+        "and the expected error over T steps is computed exactly."
+    )
+    _panels: ClassVar[str] = (
+        "Left: error by run length. Right: the error floor of pure assignment by heterogeneity "
+        "ζ². Each point has a tuned stepsize; dotted lines have the theoretical slopes."
+    )
 
     def __post_init__(self) -> None:
         super().__post_init__()
@@ -179,6 +187,14 @@ class KoloskovaExponent(_ExactExperiment):
     name: ClassVar[str] = "koloskova-exponent"
     reference: ClassVar[str] = koloskova.PAPER
     series: ClassVar[tuple[str, ...]] = ("pure",)
+    _setting: ClassVar[str] = (
+        "Ten workers minimize a quadratic without noise, and one straggler raises the largest "
+        "delay τ_max at a fixed mean delay τ_avg."
+    )
+    _panels: ClassVar[str] = (
+        "Steps by largest delay, with a tuned stepsize at each point. Dotted lines have the "
+        "slopes ½ and 1."
+    )
 
     def measure(self, case: Series, data: str) -> Iterator[dict[str, Any]]:
         """Yield the steps after which `case` stays at each target, by τ_max; `data` is unused."""

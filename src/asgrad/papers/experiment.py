@@ -79,6 +79,10 @@ class Experiment:
     """Dataset that is used when the user supplies none."""
     note: ClassVar[str] = ""
     """Caveat that is printed with the verdicts."""
+    _setting: ClassVar[str] = ""
+    """The sentence below the paper's title; a format string of `data` and the settings."""
+    _panels: ClassVar[str] = ""
+    """What the panels of the figure show. The bands of `plot_seeds` are explained after it."""
     _other_data: ClassVar[tuple[str, ...]] = ()
     """Datasets of the paper besides `data`."""
     _added_settings: ClassVar[dict[str, str]] = {}
@@ -139,6 +143,8 @@ class Experiment:
 @dataclass(frozen=True)
 class ComparisonExperiment(Experiment, ABC):
     """Experiment that consists of one `ag.compare` call in virtual time."""
+
+    _panels: ClassVar[str] = "Tuned methods by step or round (top) and by virtual time (bottom)."
 
     @abstractmethod
     def question(self, data: str) -> dict[str, Any]:

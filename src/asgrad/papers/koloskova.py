@@ -56,6 +56,14 @@ class KoloskovaSlowWorker(ComparisonExperiment):
 
     name: ClassVar[str] = "koloskova-slow-worker"
     reference: ClassVar[str] = PAPER
+    _setting: ClassVar[str] = (
+        "Ten workers minimize a quadratic with little noise, and one of them is slower by a "
+        "varying factor."
+    )
+    _panels: ClassVar[str] = (
+        "Steps to the target with one straggler among ten workers, with a tuned stepsize at each "
+        "point."
+    )
 
     def __post_init__(self) -> None:
         """Sort the slowdown factors, because the verdicts compare the last with the first."""
@@ -159,6 +167,13 @@ class KoloskovaMinibatch(ComparisonExperiment):
     name: ClassVar[str] = "koloskova-minibatch"
     reference: ClassVar[str] = PAPER
     data: ClassVar[str] = "w7a"
+    _setting: ClassVar[str] = (
+        "Ten workers train logistic regression on all of {data} with batch size {batch}, under "
+        "five models of job times."
+    )
+    _panels: ClassVar[str] = (
+        f"{ComparisonExperiment._panels} Each column has one model of job times."
+    )
 
     def question(self, data: str) -> dict[str, Any]:
         """Return the arguments of `ag.compare`, with one scenario per worker time model."""
@@ -242,6 +257,14 @@ class KoloskovaOddData(ComparisonExperiment):
         "favors a slow outlier"
     )
     _former_settings: ClassVar[dict[str, Any]] = {"start": "ones"}
+    _setting: ClassVar[str] = (
+        "Ten workers, one of them slow, minimize quadratics that agree except on one outlier, "
+        "which is either a fast worker or the slow one."
+    )
+    _panels: ClassVar[str] = (
+        f"{ComparisonExperiment._panels} A column's title says whether the worker with outlying "
+        "data is fast or slow, and how much slower the slow worker is."
+    )
 
     def __post_init__(self) -> None:
         super().__post_init__()

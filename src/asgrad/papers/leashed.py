@@ -86,6 +86,14 @@ class LeashedThreads(ThreadExperiment):
         "the paper was not read; the claims are ours, and the drop rate of 20% was measured with "
         "the authors' code"
     )
+    _setting: ClassVar[str] = (
+        "Real threads train a shared perceptron on enlarged digits for {seconds:g} s, with "
+        "Leashed-SGD, Hogwild! or a lock."
+    )
+    _panels: ClassVar[str] = (
+        "Top: throughput, delay and retries by number of threads. Bottom: loss by wall-clock "
+        "time, with one panel per number of threads."
+    )
 
     def cases(self, found: ThreadRuns) -> Iterator[ThreadCase]:
         """Yield the configurations, interleaved so that background load affects all schemes."""

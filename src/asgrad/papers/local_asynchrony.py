@@ -47,6 +47,10 @@ class LocalAsynchrony(TunedExperiment):
         "multiplications"
     )
     axis: ClassVar[str] = "time"
+    _setting: ClassVar[str] = (
+        "Four groups of four simulated threads train a perceptron on IID or label-sorted shards "
+        "of {data}."
+    )
 
     @property
     def scenarios(self) -> tuple[str, ...]:

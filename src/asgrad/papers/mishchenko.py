@@ -46,6 +46,13 @@ class MishchenkoLeastSquares(ComparisonExperiment):
 
     name: ClassVar[str] = "mishchenko"
     reference: ClassVar[str] = "arXiv 2206.07638"
+    _setting: ClassVar[str] = (
+        "{n_workers} workers solve a random least squares problem of dimension {dim}, with "
+        "exponential job times or one straggler."
+    )
+    _panels: ClassVar[str] = (
+        f"{ComparisonExperiment._panels} Each column has one model of job times."
+    )
 
     def question(self, data: str) -> dict[str, Any]:
         """Return the arguments of `ag.compare` for the authors' random least squares problem."""

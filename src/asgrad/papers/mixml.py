@@ -45,6 +45,13 @@ class MixML(ComparisonExperiment):
         "only the abstract of the paper was read; the claims, the setup and the bound "
         "2 M t_mix are ours"
     )
+    _setting: ClassVar[str] = (
+        "16 workers train softmax regression on sorted or shuffled digits, with nine "
+        "communication patterns of different mixing times t_mix."
+    )
+    _panels: ClassVar[str] = (
+        f"{ComparisonExperiment._panels} The data are sorted by label (left) or shuffled (right)."
+    )
 
     def question(self, data: str) -> dict[str, Any]:
         """Return the arguments of `ag.compare`: all communication patterns on two data splits."""

@@ -41,6 +41,10 @@ class PartitionedThreads(TunedExperiment):
         "virtual and counts multiplications"
     )
     axis: ClassVar[str] = "time"
+    _setting: ClassVar[str] = (
+        "Four simulated threads train a shared perceptron on {data}, each updating all of it or "
+        "its own block."
+    )
 
     @property
     def systems(self) -> dict[str, str]:

@@ -27,6 +27,7 @@ from asgrad.experiments.comparison.settings import GRID, ComparisonSettings
 from asgrad.experiments.comparison.storage.files import is_comparison, is_unfinished_comparison
 from asgrad.experiments.comparison.storage.folder import open_comparison
 from asgrad.experiments.comparison.views.page import write_comparison_page
+from asgrad.papers._description import add_caption, describe_setting, find_title, format_heading
 from asgrad.papers._summary import format_verdict, wrap
 from asgrad.papers.experiment import ComparisonExperiment, Experiment
 from asgrad.papers.harness.curve_figure import draw_comparison
@@ -62,6 +63,11 @@ class Reproduction:
     substitute : str
         The data, as in "breast-cancer instead of w7a", unless their name is that of the
         experiment's dataset.
+    title : str
+        Title of the paper. For an unknown paper, it is the experiment's `reference`.
+    setting : str
+        One sentence on the problem and the workers. For a user-defined experiment, it is the first
+        line of the docstring.
     """
 
     found: Comparison | MeasuredRuns[Any] = field(repr=False)
@@ -69,14 +75,17 @@ class Reproduction:
     folder: Path
     notes: tuple[str, ...] = ()
     substitute: str = field(default="", kw_only=True)
+    title: str = field(default="", kw_only=True)
+    setting: str = field(default="", kw_only=True)
 
     @printable
     def __str__(self) -> str:
-        """Return the notes and one short entry per claim, as `asgrad paper` prints them."""
+        """Return the heading, the notes and one entry per claim, as `asgrad paper` prints them."""
+        heading = format_heading(self.title, self.setting)
         notes = "\n".join(wrap(f"note: {note}") for note in self.notes)
         entries = [format_verdict(verdict, self.substitute) for verdict in self.verdicts]
         state = "" if self.found.complete else " (interrupted)"
-        return "\n\n".join([notes, *entries, f"Run: {self.folder}{state}"]).lstrip()
+        return "\n\n".join(filter(None, [heading, notes, *entries, f"Run: {self.folder}{state}"]))
 
     @property
     def figure(self) -> Path:
@@ -150,11 +159,14 @@ def reproduce(
             adopted.append(f"data={data}")
     notes = _make_notes(selected, data, adopted)
     if isinstance(selected, MultiRunExperiment):
-        return _reproduce_run_by_run(selected, data, folder, notes, overwrite, progress)
-    assert isinstance(selected, ComparisonExperiment)
-    return _reproduce_comparison(
-        selected, data, folder, notes, overwrite, progress, threads=threads, given=given
-    )
+        result = _reproduce_run_by_run(selected, data, folder, notes, overwrite, progress)
+    else:
+        assert isinstance(selected, ComparisonExperiment)
+        result = _reproduce_comparison(
+            selected, data, folder, notes, overwrite, progress, threads=threads, given=given
+        )
+    setting = describe_setting(selected, _get_data_name(selected, data))
+    return replace(result, title=find_title(selected), setting=setting)
 
 
 def _find_given(experiment: Experiment, spec: object) -> set[str]:
@@ -188,9 +200,14 @@ def _make_notes(experiment: Experiment, data: str | None, adopted: list[str]) ->
     return tuple(notes)
 
 
+def _get_data_name(experiment: Experiment, data: str | None) -> str:
+    """Return the name of the dataset of a run, without its folder or host."""
+    return Path(urlsplit(data).path).name if data else experiment.stand_in
+
+
 def _describe_substitute(experiment: Experiment, data: str | None) -> str:
     """Return `Reproduction.substitute` for a run of `experiment` on `data`."""
-    name = Path(urlsplit(data).path).name if data else experiment.stand_in
+    name = _get_data_name(experiment, data)
     names = (name, experiment.data, *experiment._other_data)
     used, *originals = (re.sub(r"[\W_]", "", text.lower()) for text in names)
     is_original = any(original in used for original in originals)
@@ -237,7 +254,7 @@ def _reproduce_comparison(
     substitute = _describe_substitute(selected, data)
     notes += conclusion.notes
     result = Reproduction(comparison, conclusion.verdicts, run.target, notes, substitute=substitute)
-    _write_outputs(result, conclusion.draw or curves, settings)
+    _write_outputs(selected, result, conclusion.draw or curves, settings)
     write_comparison_page(comparison, run.target)
     return result
 
@@ -328,11 +345,13 @@ def _reproduce_run_by_run(
         return Reproduction(runs, [], folder, notes)
     substitute = _describe_substitute(experiment, data)
     result = Reproduction(runs, experiment.judge(runs), folder, notes, substitute=substitute)
-    _write_outputs(result, partial(experiment.draw, runs), settings, experiment.table(runs))
+    draw = partial(experiment.draw, runs)
+    _write_outputs(experiment, result, draw, settings, experiment.table(runs))
     return result
 
 
 def _write_outputs(
+    experiment: Experiment,
     result: Reproduction,
     figure: Callable[[], Figure],
     settings: str,
@@ -344,7 +363,7 @@ def _write_outputs(
     with explain_write_errors(folder):
         path = folder / PAPER_FIGURE
         path.parent.mkdir(exist_ok=True)
-        for image in as_png(path.stem, figure, dpi=90).values():
+        for image in as_png(path.stem, lambda: add_caption(figure(), experiment), dpi=90).values():
             path.write_bytes(image)
         write_text(folder / SETTINGS, settings)
         columns = ("claim", "verdict", "measured", "rule", "source", "substitute")

@@ -50,6 +50,10 @@ class AdaptiveStepsizes(TunedExperiment):
         "momentum": "it used MindTheStep's rule for Poisson delays on geometric delays, which has "
         "been corrected"
     }
+    _setting: ClassVar[str] = (
+        "{n_workers} asynchronous workers train a perceptron on {data} under similar or geometric "
+        "delays, with TAIL-τ, MindTheStep and two baselines."
+    )
 
     @property
     def scenarios(self) -> tuple[str, ...]:

@@ -23,6 +23,7 @@ if TYPE_CHECKING:
 _MIN_RELATIVE_Y = 1e-6
 _LEGEND_CHARS_PER_INCH = 13
 _PANELS_INCHES, _LEGEND_ROW_INCHES = 5.0, 0.2  # heights
+_BAND = "_band: "  # legends skip labels with a leading underscore
 _MAX_POINTS = 400  # per curve; more than a panel has pixels
 
 
@@ -36,8 +37,16 @@ def plot_seeds(axes: Any, x: ArrayLike, values: ArrayLike, **style: Any) -> None
     (line,) = axes.plot(x, np.median(curves, axis=0), **style)
     if len(curves) > 1:
         with np.errstate(invalid="ignore"):
-            low, high, _ = seed_band(curves)
-        axes.fill_between(x, low, high, color=line.get_color(), alpha=0.18, linewidth=0)
+            low, high, name = seed_band(curves)
+        label = f"{_BAND}{name} of {len(curves)} seeds"
+        axes.fill_between(x, low, high, color=line.get_color(), alpha=0.18, lw=0, label=label)
+
+
+def describe_bands(figure: Figure) -> str:
+    """Return a sentence on the bands that `plot_seeds` drew in `figure`; empty without any."""
+    labels = (str(band.get_label()) for axes in figure.axes for band in axes.collections)
+    names = sorted({label.removeprefix(_BAND) for label in labels if label.startswith(_BAND)})
+    return f"Bands show the {' or the '.join(names)} around the median." if names else ""
 
 
 def seed_curves(comparison: Comparison) -> dict[str, dict[str, Curve]]:

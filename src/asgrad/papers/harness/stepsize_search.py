@@ -76,6 +76,10 @@ class TunedExperiment(MultiRunExperiment[TunedCase]):
     """"step" or "time": the horizontal axis of the curves."""
     evaluations: ClassVar[int] = 50
     """Number of evaluations per run, besides that of the initial model."""
+    _panels: ClassVar[str] = (
+        "Left: loss at the tuned stepsize. Right: the worst final loss of the tuning runs at each "
+        "stepsize; a large dot marks the tuned one."
+    )
 
     @property
     def scenarios(self) -> tuple[str, ...]:
