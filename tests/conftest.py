@@ -134,6 +134,16 @@ def compile_once(tmp_path_factory: pytest.TempPathFactory) -> Iterator[None]:
         yield
 
 
+@pytest.fixture(autouse=True, scope="module")
+def freeze_earlier_objects() -> None:
+    """Hide the libraries and kernels that earlier files loaded from the garbage collector.
+
+    `ag.join` and the trainers scan all objects, which otherwise takes a third of their tests' time.
+    """
+    gc.collect()
+    gc.freeze()
+
+
 @pytest.fixture(autouse=True, scope="session")
 def skip_fsync() -> Iterator[None]:
     """Disable fsync: no test can observe it, and it takes a third of the time of writing a run."""
