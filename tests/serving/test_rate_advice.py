@@ -9,6 +9,7 @@ import torch
 from torch.optim import SGD, Adam
 
 import asgrad as ag
+from asgrad._display.rounds import describe_rate_factor
 from asgrad.cli.status import print_workers
 from asgrad.serving._server.server import RunServer
 
@@ -81,3 +82,17 @@ def test_other_runs_get_no_advice(serve, kinds, options):
     run, lines = serve([partial(train, 1, kind) for kind in kinds], **options)
     assert not lines
     assert not any(worker.rate_factor for worker in run.workers)
+
+
+def test_long_rounds_keep_the_rate_of_the_script(serve, virtual):
+    costs = virtual.Costs(encode=0.04, load=0.04)
+    run, (line,) = serve([partial(train, 1)] * 2, 15.0, costs=costs)
+    assert 1 / (1 - run.workers[0].momentum) == pytest.approx(2**0.5, rel=0.05)
+    assert "can keep the script's own rate" in line
+    assert describe_rate_factor(run.workers)[0][1:] == line[1:]
+
+
+@pytest.mark.parametrize(("n_adapted", "factor"), [(0, 3), (10, 3), (95, 1.5)])
+def test_advice_omits_what_the_momentum_supplies(n_adapted, factor):
+    workers = [Mock(steps=3000, n_updates=100, n_adapted=n_adapted, rate_factor=3.0)] * 9
+    assert f"about {factor:.2f} times the script's own rate" in describe_rate_factor(workers)[0]

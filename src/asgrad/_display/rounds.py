@@ -8,6 +8,9 @@ from typing import Protocol
 LONG_ROUND = 10
 """Steps per round above which a plain average of the workers' models gains little."""
 _ENOUGH_ROUNDS = 100  # with outer momentum, a run of so many long rounds gains again
+MAX_MOMENTUM = 0.5
+"""The largest outer momentum of a run that adapts to long rounds."""
+_MEASURED_ROUNDS = 5  # may pass before a run adapts
 
 
 class RoundTotals(Protocol):
@@ -57,9 +60,24 @@ def describe_rate_factor(workers: Sequence[RoundTotals]) -> list[str]:
     factors = [worker.rate_factor for worker in workers if worker.rate_factor]
     if not factors:
         return []
-    line = (
-        f"Learning rate: with adaptive optimizers such as Adam, these {len(factors)} workers need "
-        f"about {factors[0]:.2f} times the rate of DDP with {factors[0] ** 2:.3g} times the "
-        "script's batch. The run does not apply this factor."
-    )
-    return [line]
+    factor = factors[0]
+    subject = f"Learning rate: with adaptive optimizers such as Adam, these {len(factors)} workers"
+    goal = f"match DDP with that rate and {factor**2:.3g} times the batch"
+    if not _is_adapted(workers):
+        return [
+            f"{subject} need about {factor:.2f} times the script's own rate to {goal}. The run "
+            "does not apply this factor; apply it once."
+        ]
+    rest = factor * (1 - MAX_MOMENTUM)
+    advice = f"need about {rest:.2f} times" if rest > 1.05 else "can keep"
+    return [
+        f"{subject} {advice} the script's own rate to {goal}, because long rounds get outer "
+        f"momentum. Only a run of few rounds needs up to {factor:.2f} times that rate."
+    ]
+
+
+def _is_adapted(workers: Sequence[RoundTotals]) -> bool:
+    """Return True if most rounds after the first few were adapted to fast steps."""
+    if (worker := find_busiest(workers)) is None:
+        return False
+    return 2 * worker.n_adapted > max(worker.n_updates - _MEASURED_ROUNDS, 0)

@@ -29,7 +29,7 @@ from collections import deque
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
-from asgrad._display.rounds import LONG_ROUND, describe_rounds
+from asgrad._display.rounds import LONG_ROUND, MAX_MOMENTUM, describe_rounds
 from asgrad.serving._server.membership import Member, Membership
 from asgrad.serving._server.settings import ServeSettings
 from asgrad.serving.messages import MAX_COST, MAX_COST_TO_KEEP_UP, RunStatus, Update
@@ -42,7 +42,6 @@ _HIGHEST_COST_MULTIPLE = 4
 _WANTED_ROUNDS = 25
 _ROUNDS_WITHOUT_MOMENTUM = 3
 _STAGGER = 1 / 12  # of a round; the method waits a quarter of a round for its latest jobs
-_MAX_MOMENTUM = 0.5
 
 
 class _Timing(NamedTuple):
@@ -217,4 +216,4 @@ def compute_momentum(speeds: list[float]) -> float:
     """Return μ for workers with these speeds, relative to the fastest."""
     capacity = sum(speeds)
     speed = sum(p**2 for p in speeds) / capacity
-    return min(1 - speed / math.sqrt(capacity), _MAX_MOMENTUM)
+    return min(1 - speed / math.sqrt(capacity), MAX_MOMENTUM)
