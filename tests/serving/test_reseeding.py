@@ -11,7 +11,7 @@ import torch
 from torch.utils.data import DataLoader, IterableDataset, random_split
 
 import asgrad as ag
-from asgrad.serving._worker.reseeding import find_loaders
+from asgrad.serving._worker.reseeding import find_loaders, reseed_own_seeds
 
 WAIT = 60
 
@@ -231,3 +231,18 @@ def test_search_for_loaders_does_not_break_other_threads():
         finally:
             finished.set()
         building.result()
+
+
+@pytest.mark.parametrize("first_seed", [7, np.int64(7)])
+def test_seed_of_a_class_is_overridden_on_its_instances(first_seed):
+    class Seeded:
+        seed = first_seed
+
+        def __iter__(self):
+            return iter(np.random.default_rng(self.seed).permutation(16))
+
+    samplers = [Seeded(), Seeded()]
+    for key, sampler in enumerate(samplers):
+        reseed_own_seeds(DataLoader(range(16), sampler=sampler), key, n_ranks=1)
+    assert list(samplers[0]) != list(samplers[1])
+    assert Seeded.seed == 7

@@ -3,11 +3,14 @@
 from __future__ import annotations
 
 import gc
+import inspect
 import logging
 import random
 import re
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
+from numbers import Integral
+from typing import Any
 
 import numpy as np
 import torch
@@ -36,10 +39,14 @@ def reseed_loaders(key: int) -> None:
 
     This reaches loaders with their own generator, and iterators that have drawn their order.
     """
-    for loader, iterators in find_loaders():
-        sampler = getattr(loader.batch_sampler, "sampler", loader.sampler)
-        if not isinstance(sampler, _RANDOM_SAMPLERS):
+    loaders = [(loader, iterators, *_find_sampler(loader)) for loader, iterators in find_loaders()]
+    # A loader that Accelerate has divided shares its sampler with the original one.
+    divided = {id(sampler) for *_, sampler, n_processes in loaders if n_processes > 1}
+    for loader, iterators, sampler, _ in loaders:
+        if not isinstance(sampler, _RANDOM_SAMPLERS) or id(sampler) in divided:
             continue
+        if _is_seedable(sampler):
+            _replace_seed(sampler, "initial_seed", key)
         for owner in (sampler, loader):
             # It is replaced, because the user may use it for a split too.
             if (old := getattr(owner, "generator", None)) is not None:
@@ -55,17 +62,61 @@ def reseed_distributed_samplers(key: int, n_ranks: int) -> None:
     """
     reseeded = set()
     for loader, iterators in find_loaders():
-        sampler = getattr(loader.batch_sampler, "sampler", loader.sampler)
-        is_distributed = isinstance(sampler, data.DistributedSampler)
-        if (
-            is_distributed
-            and getattr(sampler, "shuffle", False)
-            and sampler.num_replicas == n_ranks
-        ):
-            if id(sampler) not in reseeded:  # only some ranks may have a second loader for it
-                sampler.seed = derive_seed(abs(sampler.seed), key)
-                reseeded.add(id(sampler))
-            restart_iterators(loader, iterators)
+        if (source := _find_shared_source(loader, n_ranks)) is None:
+            continue
+        if id(source) not in reseeded:  # only some ranks may have a second loader for it
+            reseeded.add(id(source))
+            if isinstance(source, torch.Generator):
+                # It is not replaced, because Accelerate keeps this object equal on all ranks.
+                source.manual_seed(derive_seed(source.initial_seed(), key))
+            elif _is_seedable(source):
+                _replace_seed(source, "initial_seed", key)
+            else:
+                source.seed = derive_seed(abs(source.seed), key)
+        restart_iterators(loader, iterators)
+
+
+def _find_shared_source(loader: data.DataLoader, n_ranks: int) -> Any:
+    """Return the sampler or generator whose seed orders the data of `n_ranks` ranks, or None."""
+    sampler, n_processes = _find_sampler(loader)
+    if isinstance(sampler, data.DistributedSampler):
+        is_shared = getattr(sampler, "shuffle", False) and sampler.num_replicas == n_ranks
+        return sampler if is_shared else None
+    if not (1 < n_processes == n_ranks and isinstance(sampler, _RANDOM_SAMPLERS)):
+        return None
+    return sampler if _is_seedable(sampler) else getattr(sampler, "generator", None)
+
+
+def _find_sampler(loader: data.DataLoader) -> tuple[Any, int]:
+    """Return the sampler of `loader`, and the number of processes for which Accelerate cuts it."""
+    batches = loader.batch_sampler
+    if isinstance(loader.sampler, data.BatchSampler):
+        batches = loader.sampler
+    n_processes = 1
+    while type(batches).__name__ in ("BatchSamplerShard", "SkipBatchSampler"):
+        n_processes *= getattr(batches, "num_processes", 1)
+        batches = getattr(batches, "batch_sampler", None)
+    return getattr(batches, "sampler", loader.sampler), n_processes
+
+
+def _is_seedable(sampler: object) -> bool:
+    """Return True for Accelerate's sampler, which seeds its generator again in every epoch."""
+    return any(kind.__name__ == "SeedableRandomSampler" for kind in type(sampler).__mro__)
+
+
+def _replace_seed(sampler: object, name: str, key: int) -> bool:
+    """Mix `key` into the attribute `name` of `sampler`; return False if that is no integer.
+
+    A class attribute is overridden on the instance. A property may belong to another object.
+    """
+    seed = inspect.getattr_static(sampler, name, None)
+    if inspect.ismemberdescriptor(seed):  # a slot
+        seed = getattr(sampler, name, None)
+    if isinstance(seed, Integral):
+        with suppress(AttributeError):  # the instance takes no new attributes
+            object.__setattr__(sampler, name, derive_seed(abs(int(seed)), key))
+            return True
+    return False
 
 
 def reseed_own_seeds(loader: object, key: int, n_ranks: int) -> None:
@@ -79,10 +130,8 @@ def reseed_own_seeds(loader: object, key: int, n_ranks: int) -> None:
     for sampler in samplers.values():
         if n_ranks > 1 and isinstance(sampler, data.DistributedSampler):  # it has been reseeded
             continue
-        attributes = getattr(sampler, "__dict__", {})
         for name in ("initial_seed", "seed"):
-            if isinstance(attributes.get(name), int):
-                attributes[name] = derive_seed(abs(attributes[name]), key)
+            if _replace_seed(sampler, name, key):
                 has_changed = True
                 _report_new_seed(type(sampler), name)
     for candidate, iterators in find_loaders() if has_changed else ():

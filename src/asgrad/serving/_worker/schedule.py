@@ -37,6 +37,7 @@ class FollowingScheduler:
     def __init__(
         self, scheduler: LRScheduler, n_steps: int, before_step: Callable[[], object] = lambda: None
     ):
+        is_wrapped = hasattr(scheduler, "scheduler")
         while hasattr(scheduler, "scheduler"):  # Accelerate's wrapper
             scheduler = scheduler.scheduler
         if not isinstance(scheduler, LRScheduler) or isinstance(scheduler, ReduceLROnPlateau):
@@ -46,6 +47,8 @@ class FollowingScheduler:
                 "scheduler.step_update; otherwise compute the rate from worker.progress."
             )
         self._n_steps = check_integer("follow", "n_steps", n_steps, minimum=1)
+        if is_wrapped:
+            _warn_if_longer(scheduler, self._n_steps)
         self.scheduler = scheduler
         self._class = type(scheduler)
         self._n_taken = 0
@@ -198,6 +201,21 @@ class _RateWatch:
         """Whether the rate has been set since this watch was created."""
         rate = self.group.get("lr")
         return rate is not self._rate or getattr(rate, "_version", 0) != self._version
+
+
+def _warn_if_longer(scheduler: LRScheduler, n_steps: int) -> None:
+    """Warn if a scheduler that Accelerate has prepared states a length for several processes."""
+    lengths = [getattr(scheduler, name, 0) for name in ("total_iters", "total_steps", "T_max")]
+    for function in getattr(scheduler, "lr_lambdas", ()):  # Transformers passes partial functions
+        lengths.append(getattr(function, "keywords", {}).get("num_training_steps"))
+    length = max((value for value in lengths if isinstance(value, int)), default=0)
+    if length > 1.5 * n_steps:  # the processes' shares of an epoch are rounded
+        _LOG.warning(
+            "follow: n_steps is %d, but the scheduler has %d steps, so only its start will run. "
+            "Accelerate steps it once per process; pass steps * accelerator.num_processes.",
+            n_steps,
+            length,
+        )
 
 
 def _get_target(progress: float, n_steps: int) -> int:

@@ -149,7 +149,8 @@ class Worker:
             itself, or returns the rate of all those that it has not set. It may get a position
             more than once.
         n_steps : int >= 1
-            The length of its schedule, which is stretched over the whole run.
+            The length of its schedule, which is stretched over the whole run. Under Accelerate,
+            that is usually the loop's steps times ``accelerator.num_processes``.
 
         Raises
         ------
