@@ -9,6 +9,7 @@ from typing import Any, Self
 
 from pydantic import BaseModel, ConfigDict, ValidationError
 
+from asgrad._compat._ignored_hooks import describe_new_hooks
 from asgrad._compat.configs import VERSION_KEY, detect_version, with_optimizer
 from asgrad._runs.config_keys import STANDARD_NAMES, WITH, get_key_spellings, respell_error
 from asgrad._runs.config_paths import (
@@ -20,9 +21,10 @@ from asgrad._runs.config_paths import (
     resolve_times,
 )
 from asgrad._runs.toml import read_toml
-from asgrad._utils.plugins import check_plugin_files
-from asgrad.errors import AsgradError, short_repr, unknown_name_error
+from asgrad._utils.plugins import check_plugin_files, list_methods_with_hooks
+from asgrad.errors import AsgradError, short_repr, unknown_name_error, warn
 
+_FIRST_WITH_HOOKS = 7  # the format version of release 0.6.0
 _LIMIT_KEYS = {"steps", "until_time", "jobs"}
 """Limits on the length of a run. An option for either one replaces both in a file."""
 _GRAPH_KEYS = {"methods", "method", "graph"}
@@ -198,5 +200,15 @@ def upgrade_config(path: Path, values: dict[str, Any]) -> dict[str, Any]:
     from asgrad.trace.format_versions import CONFIG_FORMAT
 
     upgraded = CONFIG_FORMAT.upgrade(path, detect_version(values), values)
+    if WITH in values and values.get(VERSION_KEY, 1) < _FIRST_WITH_HOOKS:
+        _warn_of_new_hooks(values)
     settings = {key: value for key, value in upgraded.items() if key != VERSION_KEY}
     return make_absolute(settings, path.parent)
+
+
+def _warn_of_new_hooks(values: dict[str, Any]) -> None:
+    """Warn if the stored `values` name a method whose hooks were ignored in their run."""
+    recipes = str([values.get(key) for key in ("method", "methods", "vary")])
+    names = list_methods_with_hooks()
+    if used := [name for name in names if re.search(rf"\b{re.escape(name)}\b", recipes)]:
+        warn(describe_new_hooks(used))

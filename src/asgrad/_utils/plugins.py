@@ -96,7 +96,8 @@ def _register(path: str | Path, cls: type) -> None:
     # An inherited problem name denotes a whole family of problems, so it is ignored.
     name = (vars(cls).get("name") if package == _PROBLEMS else spec_name(cls)) or cls.__name__
     if has_inherited_name(cls) and package != _PROBLEMS:
-        if name not in RESERVED_NAMES:  # it replaces the built-in class, as in earlier releases
+        if name not in RESERVED_NAMES and not _has_hooks(cls):
+            # It replaces the built-in class, as in earlier releases.
             PLUGIN_CLASSES.setdefault(package, {}).setdefault(name, cls)
         name = cls.__name__
     if re.search(r'[:+|,"\x00-\x1f]', str(name)):
@@ -110,6 +111,17 @@ def _register(path: str | Path, cls: type) -> None:
             f"{path}: the name {name!r} is already in use; give {cls.__name__} a different `name`."
         )
     PLUGIN_CLASSES.setdefault(package, {})[name] = cls
+
+
+def _has_hooks(cls: type) -> bool:
+    return bool(getattr(cls, "_list_hooks", list)())
+
+
+def list_methods_with_hooks() -> list[str]:
+    """Return the names of the loaded subclasses of compiled methods that override a hook."""
+    return [
+        name for name, cls in PLUGIN_CLASSES.get("asgrad.methods", {}).items() if _has_hooks(cls)
+    ]
 
 
 def plugin_problems() -> dict[str, type]:

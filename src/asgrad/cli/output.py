@@ -265,7 +265,7 @@ def print_trace(reporter: Reporter, trace: Trace) -> None:
     parameters = [
         f"{name}={value:.3g}"
         for name, value in header.constants.items()
-        if name not in ("apart", "rounding")  # internal: `certify` derives its bound on B from them
+        if name not in ("apart", "rounding", "timed_rounds")  # internal, for `certify` and replays
     ]
     if parameters:
         print("derived parameters:", ", ".join(parameters))

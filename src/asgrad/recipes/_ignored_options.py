@@ -23,7 +23,7 @@ from asgrad.recipes.base import PART_KINDS, Parts, Recipe
 from asgrad.recipes.federated import FedProx
 from asgrad.recipes.stored_labels import weighs_state
 from asgrad.stepsizes import Constant, Koloskova, Mishchenko
-from asgrad.work import Dasha, Estimator, LocalSteps, Scaffold
+from asgrad.work import Aggregator, Dasha, Estimator, LocalSteps, Scaffold
 from asgrad.work._local_options import has_epochs
 
 _KINDS = ("method", *PART_KINDS)
@@ -40,7 +40,8 @@ def list_ignored_options(recipe: Recipe) -> list[str]:
     ignored = list(_find_replaced(recipe)) or list(_find_replaced_rule(recipe))
     ignored += _find_bypassed(recipe)
     for component in (recipe.method, *recipe.stages):
-        names = get_parameter_names(component) if is_builtin(type(component)) else []
+        is_known = is_builtin(type(component)) or isinstance(component, Aggregator)
+        names = get_parameter_names(component) if is_known else []
         ignored += [
             (_format_option(component, name), reason)
             for name in names

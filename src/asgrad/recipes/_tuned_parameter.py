@@ -15,6 +15,7 @@ from asgrad._utils.specs import LEGACY, UNCORRECTED, get_fields, label_name
 from asgrad.errors import AsgradError, check_parameters, check_type, short_repr, warn
 from asgrad.kernels import is_builtin
 from asgrad.methods import AnyMethod, TuningRange
+from asgrad.methods.base import has_hooks
 from asgrad.methods.tuning import scale_by_workers
 
 _EARLIER_FACTORS = {
@@ -28,8 +29,12 @@ _EXAMPLE = 'TuningRange("batch", [1, 4, 16])'
 def declares_range(component: object) -> bool:
     """Return True if the `tuning_range` of a method or part applies to it."""
     cls = type(component)
-    owner = next((base for base in cls.__mro__ if "tuning_range" in vars(base)), None)
-    return owner is not None and (is_builtin(cls) or not is_builtin(owner))
+    owner = _get_range_owner(cls)
+    return owner is not None and (is_builtin(cls) or has_hooks(component) or not is_builtin(owner))
+
+
+def _get_range_owner(cls: type) -> type | None:
+    return next((base for base in cls.__mro__ if "tuning_range" in vars(base)), None)
 
 
 def choose_tuning_range(
@@ -46,8 +51,12 @@ def choose_tuning_range(
             name = declared.parameter
             if chosen is None:
                 chosen = replace(declared, parameter=qualify(components, component, name))
-                factors = _EARLIER_FACTORS.get(type(component).__name__)
-                if factors and is_builtin(type(component)):
+                owner = _get_range_owner(type(component))
+                if (
+                    owner
+                    and is_builtin(owner)
+                    and (factors := _EARLIER_FACTORS.get(owner.__name__))
+                ):
                     chosen = replace(chosen, values=scale_by_workers(n_workers, *factors))
                 continue
             warn(

@@ -37,6 +37,7 @@ from asgrad.times.base import SECONDS, AnyTimes, Clock, worker_key
 from asgrad.times.table_columns import Columns
 from asgrad.times.table_reader import read_durations
 from asgrad.trace import JobStatus, Trace
+from asgrad.trace._timed_rounds import get_round_weighting
 from asgrad.trace.parquet import is_trace
 
 _MAX_CANCELLED_FRACTION = 0.01  # warn if a larger fraction of the started jobs was cancelled
@@ -391,7 +392,7 @@ def measured_times(trace: Trace) -> list[np.ndarray]:
 
 def _trains_locally(trace: Trace) -> bool:
     """Return True if a trace's jobs took local steps, as in method `rounds` and `asgrad serve`."""
-    is_timed = trace.header.method.partition(":")[0] == "rounds"
+    is_timed = get_round_weighting(trace.header) is not None
     return is_timed or trace.header.open_membership or bool(trace.jobs.samples.any())
 
 

@@ -12,6 +12,7 @@ from asgrad.engine.replay.buffers import sums_by_version, sums_on_arrival
 from asgrad.engine.replay.plan import USED, Plan
 from asgrad.recipes import Parts
 from asgrad.trace import Trace
+from asgrad.trace._timed_rounds import TIMED_ROUNDS, get_round_weighting
 
 _BY_ROW = Plan._fields[Plan._fields.index("entry") : Plan._fields.index("fresh") + 1]
 
@@ -24,21 +25,23 @@ def sums_before_scaling(parts: Parts) -> bool:
 def with_means(plan: Plan, trace: Trace, parts: Parts) -> Plan:
     """Return a plan that computes weighted means in the same order of operations as training.
 
-    This changes only traces of the method `rounds`. Their gradients get unnormalized weights, and
+    This changes only traces of timed rounds. Their gradients get unnormalized weights, and
     each step ends with an extra row, without a gradient or table entry, that scales the direction.
     """
-    name, _, parameters = trace.header.method.partition(":")
+    weighting = get_round_weighting(trace.header)
     rows, jobs, n_steps = trace.contributions, trace.jobs, trace.n_steps
-    if name != "rounds" or not sums_before_scaling(parts) or (rows.entry >= 0).any():
-        return plan
-    if "weights=share" in parameters or "weights=workers" in parameters:  # these are no means
+    is_mean = weighting in ("uniform", "samples")
+    if not (is_mean and sums_before_scaling(parts)) or (rows.entry >= 0).any():
         return plan
     weights = np.ones(rows.job.size)
-    if "weights=samples" in parameters:
+    if weighting == "samples":
         weights[:] = np.where(jobs.samples > 0, jobs.samples, jobs.work)[rows.job]
     scales = 1.0 / np.maximum(np.bincount(rows.first_step, weights, n_steps), 1.0)
-    if not np.array_equal(weights * scales[rows.first_step], rows.weight):
+    changed_steps = rows.first_step[weights * scales[rows.first_step] != rows.weight]
+    if changed_steps.size and TIMED_ROUNDS not in trace.header.constants:
         return plan  # the trace was edited
+    scales[changed_steps] = 1.0  # see `DeferredMean`
+    weights = np.where(np.isin(rows.first_step, changed_steps), rows.weight, weights)
     ends = plan.first_row[1:]
     columns = {column: np.insert(getattr(plan, column), ends, 0) for column in _BY_ROW}
     last_rows = ends + np.arange(n_steps)

@@ -4,10 +4,13 @@ from __future__ import annotations
 
 from typing import Any
 
+from asgrad.kernels import is_builtin
+from asgrad.methods import TimedRounds
 from asgrad.recipes import Recipe
 from asgrad.recipes._round_weights import ROUND_WEIGHTS, defaults_to_rounds
 from asgrad.recipes.stored_labels import WEIGHTED_STATE, weighs_state
 from asgrad.trace import Header
+from asgrad.trace._timed_rounds import TIMED_ROUNDS, WEIGHTINGS
 from asgrad.trace.environment import current_versions
 
 
@@ -30,6 +33,9 @@ def make_header(
     if defaults_to_rounds(recipe):
         fields["constants"] = {**fields.get("constants", {}), ROUND_WEIGHTS: 1.0}
         fields["schema_version"] = 3  # release 0.4.0 would replay it with other weights
+    if isinstance(method := recipe.method, TimedRounds) and not is_builtin(type(method)):
+        index = float(WEIGHTINGS.index(method.weights))
+        fields["constants"] = {**fields.get("constants", {}), TIMED_ROUNDS: index}
     return Header(
         method=recipe.method.label,
         times=times,

@@ -2,23 +2,26 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
 
 import numpy as np
 
 from asgrad._utils._instability import collect_instabilities
-from asgrad._utils.specs import label_name
+from asgrad._utils.specs import format_value, is_given, label_name
 from asgrad.corrections import Mixing, SampleWeights
 from asgrad.engine.replay._estimator_calls import describe_state_drift
 from asgrad.errors import warn
 from asgrad.experiments.comparison.plan import ComparisonPlan
 from asgrad.experiments.comparison.records import Scenario
 from asgrad.gossip.base import Gossip, get_network
+from asgrad.kernels import is_builtin
 from asgrad.recipes import Recipe
 from asgrad.recipes._ignored_options import list_ignored_options
+from asgrad.recipes._tuned_parameter import get_declared_ranges
 from asgrad.schedules import Cosine, LinearDecay, StepDecay, WarmUp
 from asgrad.trace import Trace
+from asgrad.work import Aggregator
 from asgrad.work._local_options import has_epochs
 
 _MIN_COVERED = 0.25  # of a schedule; by then, a cosine has lowered the learning rate by 15%
@@ -35,6 +38,8 @@ def add_recipe_warnings(plan: ComparisonPlan) -> ComparisonPlan:
             ignored += list_ignored_options(replace(recipe, work=work))
         texts = [_describe_mixed_units(plan), _describe_stale_lists(plan, scenario.name)]
         texts.append(_describe_corrected_search(plan))
+        texts += _describe_own_local_work(plan, scenario.name)
+        texts += _describe_added_steps(plan)
         for text in filter(None, texts):  # `simulate` warns of the ignored options
             warn(f"compare: {text}")
         scenarios.append(_with_warnings(scenario, [*ignored, *texts]))
@@ -156,13 +161,54 @@ def _describe_mixed_units(plan: ComparisonPlan) -> str:
     """Return a warning if one list of stepsizes has two meanings; otherwise ""."""
     rates = [recipe.label for recipe in plan.recipes if _has_server_rate(recipe)]
     others = [recipe.label for recipe in plan.recipes if not _has_server_rate(recipe)]
-    if plan.user_grid is None or not (rates and others):
+    if plan.user_grid is None or plan.clients or not (rates and others):
         return ""
     return (
         f"The stepsizes multiply model differences (pseudo_gradient) in {', '.join(rates)}, but "
         f"gradients in {', '.join(others)}; these units differ by the factor local_stepsize. Give "
         "stepsizes per method, or use clients."
     )
+
+
+def _describe_own_local_work(plan: ComparisonPlan, scenario: str) -> Iterator[str]:
+    """Yield a warning for each user's part that misses a default which `Clients` gives others."""
+    standard = [recipe for recipe in plan.recipes if _has_builtin_clients(recipe)]
+    if plan.clients is None or not standard:
+        return
+    is_tuned = any(plan.get_parameters(scenario, r).client_rate_index is not None for r in standard)
+    steps = {format_value(getattr(recipe.work, "n", 1)) for recipe in standard}
+    for recipe in plan.recipes:
+        if _has_builtin_clients(recipe):
+            continue
+        differences = []
+        if (own := format_value(getattr(recipe.work, "n", 1))) not in steps:
+            differences.append(f"has n={own} local steps instead of {' or '.join(sorted(steps))}")
+        if is_tuned and not get_declared_ranges(recipe.work, plan.n_workers):
+            differences.append("has no tuned client learning rate")
+        if differences:
+            yield (
+                f"Unlike the other methods, {recipe.label} {' and '.join(differences)}, because "
+                "Clients passes only its given options to your own local work. Give steps and "
+                "stepsize, or subclass ag.Aggregator, whose clients are those of the baselines."
+            )
+
+
+def _has_builtin_clients(recipe: Recipe) -> bool:
+    return is_builtin(type(recipe.work)) or isinstance(recipe.work, Aggregator)
+
+
+def _describe_added_steps(plan: ComparisonPlan) -> Iterator[str]:
+    """Yield a warning for each aggregator that takes local steps, unlike its own baseline."""
+    baselines = [recipe for recipe in plan.recipes if recipe.work is None]
+    for recipe in plan.recipes:
+        work = recipe.work
+        if not isinstance(work, Aggregator) or is_given(work, "n") or has_epochs(work):
+            continue
+        if same := [other.label for other in baselines if other.method == recipe.method]:
+            yield (
+                f"A job of {recipe.label} takes {work.n} local steps, but a job of {same[0]} "
+                "computes one gradient. For equal local work, pass clients=ag.Clients()."
+            )
 
 
 def _has_server_rate(recipe: Recipe) -> bool:

@@ -30,7 +30,7 @@ from asgrad.problems import Problem
 from asgrad.recipes import Recipe
 from asgrad.recipes.parser import MAX_RECIPES
 from asgrad.times import Fixed
-from asgrad.work import Estimator
+from asgrad.work import Aggregator, Estimator
 
 _MAX_SECONDS = 7200.0  # longer comparisons need force=True
 _MAX_FORCED_BYTES = 1e13  # far beyond any error of the estimate, and any swap space
@@ -229,6 +229,7 @@ class _Work(NamedTuple):
 
     gradients: float
     """An upper bound: some gradients of dropped and canceled jobs are never computed."""
+    jobs: float
     evaluations: float
 
 
@@ -251,7 +252,7 @@ def _estimate_work(plan: ComparisonPlan, scenario: str, recipe: Recipe, n_jobs: 
     """Extrapolate the work of a run with `n_jobs` jobs from its first jobs."""
     if isinstance(recipe.method, Gossip):
         per_job = float(recipe.work.gradients(plan.n_workers).mean()) if recipe.work else 1.0
-        return _Work(n_jobs * per_job, plan.horizon.max_evaluations)
+        return _Work(n_jobs * per_job, n_jobs, plan.horizon.max_evaluations)
     limit = max(_PILOT_JOBS, 10 * plan.n_workers)
     trace = simulate(
         plan.bind(scenario, recipe, plan.seeds[0]),
@@ -264,7 +265,7 @@ def _estimate_work(plan: ComparisonPlan, scenario: str, recipe: Recipe, n_jobs: 
     per_job = float(trace.jobs.work.mean()) if n_pilot_jobs else 1.0
     # A model that lasts for several evaluation times is evaluated once.
     n_models = (trace.n_steps + 1) * max(1.0, n_jobs / max(1, n_pilot_jobs))
-    return _Work(n_jobs * per_job, min(n_models, plan.horizon.max_evaluations))
+    return _Work(n_jobs * per_job, n_jobs, min(n_models, plan.horizon.max_evaluations))
 
 
 def _replay_bytes(plan: ComparisonPlan, scenario: str) -> int:
@@ -290,7 +291,8 @@ def _replay_seconds(rates: _Rates, recipe: Recipe, cores: float, work: _Work, ru
     """Estimate the wall-clock seconds of the `runs` of `recipe`, each of which computes `work`."""
     n_gradients = sum(runs) * work.gradients
     evaluating = runs.tuning * rates.tuning_evaluation + runs.later * rates.evaluation
-    hooks = _HOOK_SECONDS * n_gradients if isinstance(recipe.work, Estimator) else 0.0
+    n_calls = sum(runs) * work.jobs if isinstance(recipe.work, Aggregator) else n_gradients
+    hooks = _HOOK_SECONDS * n_calls if isinstance(recipe.work, Estimator) else 0.0
     return (n_gradients * rates.gradient + work.evaluations * evaluating) / cores + hooks
 
 

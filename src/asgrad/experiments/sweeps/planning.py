@@ -10,6 +10,7 @@ from typing import Any
 
 import numpy as np
 
+from asgrad._compat._ignored_hooks import explain_new_hooks, list_new_hooks
 from asgrad._compat.comparisons import PREDATES_0_4, PREDATES_0_5, with_protocol
 from asgrad._utils.system import available_memory
 from asgrad.engine.simulation import simulate
@@ -97,7 +98,9 @@ class SweepPlan:
                 self._identities[point] = plan.identity()
                 if writer:
                     digests = partial(_simulate_digests, plan, force)
-                    writer.check_point(point.settings, self._identities[point], digests)
+                    stored = self._saved_requests.get(point, {})
+                    with explain_new_hooks(list_new_hooks(stored, plan.requested())):
+                        writer.check_point(point.settings, self._identities[point], digests)
                 if writer and writer.stored_folder(point.settings):
                     with writer.open_point(point.settings) as saved:
                         check_code_is_unchanged(plan, saved, {})

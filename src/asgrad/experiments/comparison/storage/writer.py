@@ -11,6 +11,7 @@ from typing import Any
 
 import numpy as np
 
+from asgrad._compat._ignored_hooks import explain_new_hooks, list_new_hooks
 from asgrad._compat.comparisons import with_protocol
 from asgrad._compat.configs import with_stored_decay
 from asgrad._runs.folder import (
@@ -106,7 +107,8 @@ class ComparisonWriter:
         """
         if self.resume:
             check_identity(self.target, self.metadata["identity"], identity)
-            check_traces(self.target, self.metadata.get("played", {}), digests)
+            with explain_new_hooks(list_new_hooks(self.stored_requests, requested)):
+                check_traces(self.target, self.metadata.get("played", {}), digests)
             extends_grid = bool(settings and settings.max_grid_extensions)
             self._drop_unextendable_results(identity, requested, extends_grid)
         metadata = {
