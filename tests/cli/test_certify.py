@@ -156,3 +156,37 @@ def test_training_run_and_its_report_name_the_cause(tmp_path):
     assert "needs a folder written by asgrad train" in get_error(
         "report", str(folder / "trace"), "--diagnose"
     )
+
+
+def test_non_iid_bound_names_its_condition_and_the_cost_of_the_data(tmp_path):
+    path = ag.simulate("shuffled", "linear", n_workers=4, steps=400).save(tmp_path / "trace")
+    options = "--data=breast-cancer", "--problem=logistic", "--split=contiguous", "--quick"
+    output = get_json("certify", path, *options, "--lr=0.02")
+    best = output["results"][0]["best_bound"]
+    assert not best["is_vacuous"]
+    assert sum(best["terms"].values()) == pytest.approx(best["value"])
+    assert (
+        "if the estimated or given constants hold at every model. Of this bound, noise and "
+        f"heterogeneity cost {best['terms']['noise and heterogeneity']:.3g}, or "
+    ) in output["conclusion"]
+
+
+@pytest.mark.parametrize(
+    ("stepsize", "sentence"),
+    [(0.05, "This run exceeds the bound"), (0.3, "A replay with smaller steps exceeds")],
+)
+def test_exceeded_bound_gives_no_advice(tmp_path, stepsize, sentence):
+    """σ² is understated. At the larger stepsize, no bound applies."""
+    path = ag.simulate("pure", "fixed", n_workers=8, steps=400).save(tmp_path / "trace")
+    options = "--problem=tridiagonal", "--dim=9", "--noise=3", "--constants=variance=0", "--quick"
+    conclusion = get_json("certify", path, *options, "--lr", stepsize)["conclusion"]
+    _, advice = conclusion.splitlines()
+    assert advice.startswith(sentence)
+    assert "stepsize" not in advice
+
+
+def test_table_marks_exceeded_bounds(comparison):
+    wrong = "--constants=f_star=0,f_start=1e-9,variance=0"
+    output = asgrad("certify", comparison, "--quick", "--lr=1e-4", wrong).stdout
+    assert "runs exceeded a bound" in output
+    assert "(exceeded)" in output

@@ -121,20 +121,22 @@ def test_definiteness_changes_at_the_smallest_eigenvalue(size, density):
         assert direction @ indefinite @ direction < 0
 
 
-@pytest.mark.parametrize(("stepsize", "heterogeneity"), [(0.5, 0), (1e200, 0), (0.01, 1)])
-def test_no_bound_for_an_unstable_stepsize_or_non_iid_data(stepsize, heterogeneity):
+@pytest.mark.parametrize(
+    ("stepsize", "heterogeneity"), [(0.5, 0), (1e200, 0), (0.5, 1), (1e200, 1)]
+)
+def test_no_bound_for_an_unstable_stepsize(stepsize, heterogeneity):
     trace = ag.simulate("pure", "fixed", n_workers=10, steps=100)
     bound = trace_bound(trace, UNIT.replace(heterogeneity=heterogeneity), stepsize)
     assert bound.value == np.inf
     assert not bound.holds
-    assert ("FAILS: IID data (ζ = 1)" in str(bound)) == bool(heterogeneity)
+    assert not bound.needs_iid_data
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("recipe", "reason"),
     [
-        ("ace", "used once"),
+        ("ace+koloskova", "used once, or else a constant stepsize"),
         ("local-sgd", "one gradient per job"),
         ("d-psgd", "single model"),
         ("pure+heavy-ball", "plain SGD"),
@@ -143,9 +145,11 @@ def test_no_bound_for_an_unstable_stepsize_or_non_iid_data(stepsize, heterogenei
         ("pure+top-k:k=1", "plain SGD"),
     ],
 )
-def test_other_steps_are_rejected(recipe, reason):
+@pytest.mark.parametrize("heterogeneity", [0, 1])
+def test_other_steps_are_rejected(recipe, reason, heterogeneity):
+    constants = UNIT.replace(heterogeneity=heterogeneity)
     with pytest.raises(ag.AsgradError, match=f"trace_bound: .*{reason}"):
-        trace_bound(ag.simulate(recipe, "linear", n_workers=3, steps=20), UNIT, 0.01)
+        trace_bound(ag.simulate(recipe, "linear", n_workers=3, steps=20), constants, 0.01)
 
 
 @pytest.mark.slow

@@ -5,6 +5,8 @@ from __future__ import annotations
 import math
 from typing import TYPE_CHECKING
 
+from asgrad.errors import AsgradError
+
 if TYPE_CHECKING:
     from asgrad.problems import Problem
     from asgrad.theorems import Guarantee
@@ -12,29 +14,55 @@ if TYPE_CHECKING:
     from asgrad.trace import Trace
 
 _MAX_HALVINGS = 20
+EXCEEDED_CAUSES = "a constant is too small, or the noise of this seed was unusually large"
 
 
 def describe_best_bound(certificate: Certificate, best: Guarantee) -> str:
-    """Return the sentence that states the `best` bound of a certificate."""
+    """Return the sentences that state the `best` bound of a certificate."""
+    from asgrad.theorems.theorem import IF_CONSTANTS_HOLD
+
     remarks = ", up to constant factors" * best.theorem.up_to_constants
     remarks += ", which is vacuous" * certificate.is_vacuous(best)
-    return (
+    text = (
         f"Best bound at stepsize {certificate.stepsize:.3g}: {best.theorem.bounds} ≤ "
-        f"{best.value:.3g} in expectation{remarks} ({best.theorem.source})."
+        f"{best.value:.3g} in expectation{remarks} ({best.theorem.source}), {IF_CONSTANTS_HOLD}."
     )
+    cost = get_data_cost(certificate)
+    if cost is None:
+        return text
+    initial = certificate.initial
+    ratio = f", or {cost / initial:.2g} times the initial value" if initial > 0 else ""
+    return f"{text} Of this bound, noise and heterogeneity cost {cost:.3g}{ratio}."
+
+
+def get_data_cost(certificate: Certificate) -> float | None:
+    """Return the part of the best bound that noise and heterogeneity cost, if it has that term."""
+    from asgrad.theory._order_bound import DATA_TERM
+
+    terms = certificate.best.terms if certificate.best else ()
+    return next((term.value for term in terms if term.name == DATA_TERM), None)
 
 
 def suggest_change(certificate: Certificate, trace: Trace, problem: Problem) -> str:
     """Return a sentence on what would give a run a lower bound, or "" if nothing is known."""
+    from asgrad.theorems.theorem import IF_CONSTANTS_HOLD
+    from asgrad.theory._order_bound import DATA_TERM
+
     best = certificate.best
+    if violated := certificate.violated:
+        which = "the bound" if best in violated else f"another bound ({violated[0].theorem.source})"
+        return f"This run exceeds {which}: {EXCEEDED_CAUSES}."
     is_useful = best and not (best.theorem.up_to_constants or certificate.is_vacuous(best))
     if not is_useful and (smaller := _find_useful_trace_bound(certificate, trace, problem)):
+        if _is_exceeded(smaller, certificate, trace, problem):
+            return f"A replay with smaller steps exceeds its trace bound: {EXCEEDED_CAUSES}."
         return (
-            f"For a guarantee, use stepsize {smaller.stepsize:g}: the trace bound is then "
-            f"{smaller.value:.3g}, below the initial value of {certificate.initial:.3g}."
+            f"For a useful bound, use stepsize {smaller.stepsize:g}: the trace bound is then "
+            f"{smaller.value:.3g}, below the initial value of {certificate.initial:.3g}, "
+            f"{IF_CONSTANTS_HOLD}."
         )
     if best is None:
-        needs_iid = certificate.rates and all(rate.needs_iid_data for rate in certificate.rates)
+        needs_iid = certificate.rates and all(rate.needs_iid_data for rate in certificate.bounds)
         return "The theorems that were checked need IID data." if needs_iid else ""
     if best.theorem.up_to_constants:
         return f"This rate is for stepsizes around {best.own_stepsize:.2g}."
@@ -44,12 +72,33 @@ def suggest_change(certificate: Certificate, trace: Trace, problem: Problem) -> 
             "To lower the bound, run more steps, or raise the stepsize as far as its conditions "
             "allow: its speed term is the largest."
         )
+    if term.name == DATA_TERM:
+        return (
+            "To lower the bound, use a smaller stepsize and more steps. On non-IID data, the "
+            "workers also need equal shares of the steps, as with shuffled or ace."
+        )
     if "γ" in term.formula:
         return (
             f"To lower the bound, use a smaller stepsize and more steps: its {term.name} term is "
             "the largest."
         )
     return f"The {term.name} term of the bound is the largest, and does not depend on the stepsize."
+
+
+def _is_exceeded(
+    bound: Guarantee, certificate: Certificate, trace: Trace, problem: Problem
+) -> bool:
+    """Return True if a replay at the stepsize of `bound` exceeds it."""
+    from asgrad.theory import certify
+
+    constants = certificate.constants
+    try:
+        replayed = certify(
+            trace, problem, bound.stepsize, constants=constants, along=False, trace_bound=False
+        )
+    except AsgradError:  # it diverged
+        return True
+    return replayed.slack(bound) < 1 - 1e-9
 
 
 def _find_useful_trace_bound(

@@ -74,17 +74,22 @@ def describe_elastic_bound(
     run: ElasticResult, problem: Problem, constants: Constants | None = None
 ) -> str:
     """Return the mean squared gradient norm, consistency constant and bound of an elastic run."""
+    from asgrad.theory.certificate import BELOW_MEASURED_NOTE
+
     squared_norms, n_steps = run.gradient_norm[:-1] ** 2, run.steps[-1]
     # Each evaluation is weighted by the number of steps until the next one.
     mean = float(squared_norms @ (run.steps[1:] - run.steps[:-1]) / n_steps)
     measured = f"= {mean:.4g} over {squared_norms.size} of {n_steps} steps"
-    if squared_norms.size == 1 < n_steps:
+    is_measured = not squared_norms.size == 1 < n_steps
+    if not is_measured:
         measured = "is unknown: runs with --real are not evaluated during training"
     elif math.isnan(mean):
         measured = "is unknown: neural networks evaluate it only with --gradient-norm"
     try:
         bound = run.guarantee(problem, constants)
         text = f"bound: {bound}" if bound.holds else f"no guarantee, a condition fails: {bound}"
+        if bound.holds and is_measured and mean > bound.value * (1 + 1e-9):
+            text += f"\n{BELOW_MEASURED_NOTE}"
     except AsgradError as error:
         text = f"not applicable: {error}"
     return f"mean ‖∇f(x_t)‖² {measured}\n{run.consistency}\n{text}"

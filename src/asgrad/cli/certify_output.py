@@ -10,7 +10,12 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from asgrad._display.table_formats import TextTable, print_table
-from asgrad.cli._certify_advice import describe_best_bound, suggest_change
+from asgrad.cli._certify_advice import (
+    EXCEEDED_CAUSES,
+    describe_best_bound,
+    get_data_cost,
+    suggest_change,
+)
 from asgrad.cli.load_recording import Recording, check_same_problem
 from asgrad.cli.output import describe_problem
 from asgrad.cli.reporter import Reporter
@@ -278,18 +283,24 @@ def _describe_details(
 
 def _list_skipped(certificate: Certificate) -> list[str]:
     """Return the notice that the run is too large for the trace bound, if it is."""
-    from asgrad.theory.certificate_builder import SKIPPED_TRACE_BOUND
+    from asgrad.theory.certificate_builder import SKIPPED_ORDER_BOUND, SKIPPED_TRACE_BOUND
 
-    return [reason for reason in certificate.left_out if reason == SKIPPED_TRACE_BOUND]
+    notices = SKIPPED_TRACE_BOUND, SKIPPED_ORDER_BOUND
+    return [reason for reason in certificate.left_out if reason in notices]
 
 
 def _count_bounds(certificates: list[Certificate]) -> str:
     """Return a sentence on the number of runs that have a bound, or "" if none has."""
+    from asgrad.theorems.theorem import IF_CONSTANTS_HOLD
+
     vacuous = [item.is_vacuous(item.best) for item in certificates if item.best]
     if not vacuous:
         return ""
     remark = f" For {sum(vacuous)} of them, the best bound is vacuous." * any(vacuous)
-    return f"A bound applies to {len(vacuous)} of {pluralize(len(certificates), 'run')}.{remark}"
+    if n_exceeded := sum(bool(item.violated) for item in certificates):
+        remark += f" {pluralize(n_exceeded, 'run')} exceeded a bound: {EXCEEDED_CAUSES}."
+    runs = pluralize(len(certificates), "run")
+    return f"A bound applies to {len(vacuous)} of {runs}, {IF_CONSTANTS_HOLD}.{remark}"
 
 
 def _diagnosis_to_json(method: str, diagnosis: Diagnosis) -> dict[str, object]:
@@ -338,6 +349,12 @@ def _print_scenario(
             [method, *_format_row(certificate, is_exact)]
             for method, (certificate, _) in scenario.certified.items()
         ]
+        costs = [get_data_cost(certificate) for certificate, _ in scenario.certified.values()]
+        if any(cost is not None for cost in costs):
+            column = header.index("bound") + 1
+            header.insert(column, "of it, noise and heterogeneity")
+            for row, cost in zip(rows, costs, strict=True):
+                row.insert(column, "—" if cost is None else f"{cost:.3g}")
         print_table(TextTable(header, rows, ends_with_words=True))
         for method, (certificate, _) in scenario.certified.items():
             for reason in _list_skipped(certificate):
@@ -360,7 +377,9 @@ def _format_row(certificate: Certificate, is_exact: bool) -> list[str]:
     bound = f"{'~ ' * best.theorem.up_to_constants}{best.value:.3g}"
     bound += f" for {best.theorem.bounds}" * (best.theorem.bounds != GRADIENT)
     bound += " (vacuous)" * certificate.is_vacuous(best)
-    prescribed = f"{best.own_stepsize:.3g}" if best.holds or best.is_attainable else "—"
+    bound += " (exceeded)" * (best in certificate.violated)
+    is_advised = (best.holds or best.is_attainable) and not certificate.violated
+    prescribed = f"{best.own_stepsize:.3g}" if is_advised else "—"
     return [
         *measured,
         bound if best.holds else "—",

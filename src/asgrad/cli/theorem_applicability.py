@@ -139,7 +139,9 @@ def _bound_to_json(certificate: Certificate, bound: Guarantee | None) -> dict[st
         "theorem": bound.theorem.source,
         "bounded_quantity": bound.theorem.bounds,
         "value": bound.value,
+        "terms": {term.name: term.value for term in bound.terms},
         "conditions_hold": bound.holds,
+        "is_exceeded": bound in certificate.violated,
         "is_vacuous": certificate.is_vacuous(bound),
         "up_to_constants": bound.theorem.up_to_constants,
     }

@@ -62,6 +62,9 @@ class Constants:
         σ² and ζ² per worker, float64 of shape (n_workers,); empty if unknown.
     sources : dict of str to Source
         The provenance of each constant, by name.
+    smoothnesses : numpy.ndarray
+        L per worker, like `variances`. `trace_bound` uses each of these three arrays only if its
+        maximum equals the overall constant.
 
     Examples
     --------
@@ -80,6 +83,7 @@ class Constants:
     variances: np.ndarray = field(default_factory=lambda: np.zeros(0))
     heterogeneities: np.ndarray = field(default_factory=lambda: np.zeros(0))
     sources: Mapping[str, Source] = field(default_factory=dict)
+    smoothnesses: np.ndarray = field(default_factory=lambda: np.zeros(0), kw_only=True)
 
     def __post_init__(self) -> None:
         for name in SYMBOLS:
@@ -102,7 +106,7 @@ class Constants:
     def replace(self, **values: Any) -> Constants:
         """Return a copy with some constants overridden, for example ``replace(f_star=0.0)``.
 
-        Overriding `variance` or `heterogeneity` discards the corresponding per-worker values.
+        Overriding `smoothness`, `variance` or `heterogeneity` discards its per-worker values.
 
         Parameters
         ----------
@@ -193,4 +197,8 @@ SYMBOLS = {
 """The conventional symbol of each constant."""
 _ANY_SIGN = ("f_start", "f_star")
 _PARTS = {"gap": ("f_start", "f_star")}
-_PER_WORKER = {"variance": "variances", "heterogeneity": "heterogeneities"}
+_PER_WORKER = {
+    "smoothness": "smoothnesses",
+    "variance": "variances",
+    "heterogeneity": "heterogeneities",
+}

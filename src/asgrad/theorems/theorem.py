@@ -17,6 +17,8 @@ the mean suboptimality at the models where gradients were computed, and the fina
 
 UNBIASED = "unbiased gradients, with noise and job times that are mutually independent"
 """The assumption that most theorems list in `Theorem.assumes`."""
+IF_CONSTANTS_HOLD = "if the estimated or given constants hold at every model"
+"""The clause of every sentence that states a bound, since estimates come from a few models."""
 IID_CONDITION = "ζ ≤ 0"
 """The formula of the condition that is printed as "IID data"."""
 _TINY_STEPSIZE = 1e-150  # replaces a stepsize of 0, by which some conditions divide
@@ -138,7 +140,8 @@ class Guarantee:
         if self.theorem.up_to_constants:
             order = f", up to constant factors, for stepsizes around {self.own_stepsize:.2g}"
         about = "" if self.theorem.bounds == GRADIENT else f" for {self.theorem.bounds}"
-        lines = [f"{self.value:.4g}{about}{order}, by {self.theorem.source}"]
+        proviso = f", {IF_CONSTANTS_HOLD}" if self.holds else ""
+        lines = [f"{self.value:.4g}{about}{order}, by {self.theorem.source}{proviso}"]
         lines += [f"  {term.value:<10.4g} {term.name}: {term.formula}" for term in self.terms]
         for condition in self.conditions:
             statement, values = condition.describe()

@@ -15,9 +15,16 @@ from threadpoolctl import threadpool_limits
 from asgrad._utils.specs import label
 from asgrad.errors import AsgradError, check_positive, check_type
 from asgrad.recipes import Parts, parse_replay_parts
+from asgrad.stepsizes import Constant
 from asgrad.theorems import Constants, Guarantee, Symbols, Theorem
 from asgrad.theorems.theorem import UNBIASED
 from asgrad.theory._definiteness import find_nonpositive_direction
+from asgrad.theory._order_bound import (
+    ORDER_THEOREM,
+    compute_order_bound,
+    has_averaging_steps,
+    make_infinite,
+)
 from asgrad.theory._weights import compute_gradient_weights
 from asgrad.trace import Trace
 
@@ -29,7 +36,7 @@ _ROUNDING_MARGIN = 1e-10
 _TINY_STEP = 1e-100  # below this Lγ, the matrix could overflow
 
 TRACE_THEOREM = Theorem(
-    "trace bound, docs/reference/derivations.md",
+    ORDER_THEOREM.source,
     stepsize={"given": "γ"},
     rate={"speed": "F0 / (c * γ * S)", "noise": "(1/2 + m) * L * γ * ω * σ**2 / c"},
     conditions=(f"{_MIN_DESCENT} <= c", "0 <= m", "ζ <= 0"),
@@ -38,10 +45,11 @@ TRACE_THEOREM = Theorem(
 
 
 def trace_bound(trace: Trace, constants: Constants, stepsize: float) -> Guarantee:
-    """Bound the mean of E‖∇f(x_t)‖² along one trace, for every L-smooth f and IID data.
+    """Bound the mean of E‖∇f(x_t)‖² along one trace, for every problem with these constants.
 
     The bound uses the delay of every gradient, where the papers' theorems use summaries such as
-    τ_max. It is derived in docs/reference/derivations.md, and f need not be convex::
+    τ_max. It is derived in docs/reference/derivations.md, and f need not be convex. For IID data
+    and gradients that are used once, it is::
 
         F0 / (c γ S) + (1/2 + m) L γ ω σ² / c
 
@@ -49,11 +57,16 @@ def trace_bound(trace: Trace, constants: Constants, stepsize: float) -> Guarante
     The numbers c ≤ 1 and m ≥ 0 must make a sparse T × T matrix positive definite. They are chosen
     to minimize the bound, to about 1%.
 
+    For non-IID data or reused gradients, the bound also uses the order of the workers, and each
+    worker's own constants where they are known. Its `terms` are "speed" and "noise and
+    heterogeneity", the part that remains for F0 = 0. It needs a constant stepsize, steps that
+    average their gradients, and L γ times the mean delay below about 0.5.
+
     Parameters
     ----------
     trace : Trace
-        A run of plain SGD steps on one model, with one gradient per job, each used at most once.
-        Its recipe may have a delay-adaptive stepsize rule. The mean over t < T weights x_t by the
+        A run of plain SGD steps on one model, with one gradient per job. On IID data, its
+        recipe may have a delay-adaptive stepsize rule. The mean over t < T weights x_t by the
         total weight of step t, including the rule's factors, like `Certificate.measured`.
     constants : Constants
         It must have `smoothness`, `variance`, `heterogeneity`, `f_start` and `f_star`. A stepsize
@@ -64,8 +77,9 @@ def trace_bound(trace: Trace, constants: Constants, stepsize: float) -> Guarante
     Returns
     -------
     Guarantee
-        Its `value` is infinite and `holds` is False if the data are not IID, or if the stepsize is
-        too large for the proof. The bound prescribes no stepsize, so `own_stepsize` is `stepsize`.
+        Its `value` is infinite and `holds` is False if the stepsize is too large for the proof, or
+        if the run would be covered only on IID data. The bound prescribes no stepsize, so
+        `own_stepsize` is `stepsize`.
 
     Raises
     ------
@@ -75,9 +89,10 @@ def trace_bound(trace: Trace, constants: Constants, stepsize: float) -> Guarante
     Notes
     -----
     The proof assumes independent minibatches, so it does not cover a problem with `reshuffle`.
-    `certify` checks that; this function does not see the problem.
+    `certify` checks that; this function does not see the problem. The constants must hold at every
+    model, which those of `estimate_constants` may not.
 
-    Time and memory grow with the number of steps and with the concurrency; see
+    Time and memory grow with the number of steps and of workers; see
     docs/theory/guarantees.md. Unlike `certify`, this function has no size limit.
 
     Examples
@@ -112,8 +127,6 @@ def _find_uncovered_steps(trace: Trace, parts: Parts) -> str:
         return f"it assumes plain SGD steps, and the run used {' and '.join(map(label, others))}"
     if (trace.jobs.work > 1).any():
         return "it assumes one gradient per job"
-    if not trace.contributions.enter_once:
-        return "it assumes that each gradient is used once"
     return ""
 
 
@@ -125,6 +138,22 @@ def check_steps(trace: Trace) -> Parts:
     return parts
 
 
+def needs_order_bound(trace: Trace, constants: Constants) -> bool:
+    """Return True if the data are not IID or gradients are reused."""
+    return constants.heterogeneity > 0 or not trace.contributions.enter_once
+
+
+def find_unmet_assumption(trace: Trace, parts: Parts, constants: Constants) -> str:
+    """Return what a run lacks for the bound that uses the order of the workers, or ""."""
+    if not isinstance(parts.stepsize, Constant):
+        return "a constant stepsize"
+    if not has_averaging_steps(trace):
+        return "nonnegative weights that sum to 1 in each step"
+    if np.size(constants.heterogeneities) not in (0, trace.n_workers):
+        return "the same number of workers in the trace and the constants"
+    return ""
+
+
 def compute_trace_bound(
     trace: Trace, constants: Constants, stepsize: float, get_smoothness: Callable[[], float]
 ) -> Guarantee:
@@ -133,6 +162,26 @@ def compute_trace_bound(
     `get_smoothness` returns the L of the run's stepsize rule, which may differ from the bound's.
     """
     parts = check_steps(trace)
+    if not needs_order_bound(trace, constants):
+        return compute_iid_bound(trace, parts, constants, stepsize, get_smoothness)
+    unmet = find_unmet_assumption(trace, parts, constants)
+    if not unmet:
+        return compute_order_bound(trace, constants, stepsize)
+    if not trace.contributions.enter_once:
+        raise AsgradError(f"it assumes that each gradient is used once, or else {unmet}")
+    failed = compute_iid_bound(trace, parts, constants, stepsize, get_smoothness)
+    theorem = replace(TRACE_THEOREM, assumes=(UNBIASED, f"IID data, or else {unmet}"))
+    return replace(failed, theorem=theorem)
+
+
+def compute_iid_bound(
+    trace: Trace,
+    parts: Parts,
+    constants: Constants,
+    stepsize: float,
+    get_smoothness: Callable[[], float],
+) -> Guarantee:
+    """Return the bound for gradients that are used once; it is infinite for non-IID data."""
     weights = compute_gradient_weights(trace, parts.stepsize, stepsize, get_smoothness)
     if not weights.any() or weights.min() < 0:
         raise AsgradError("it requires a gradient with a positive weight, and no negative weights")
@@ -148,10 +197,7 @@ def compute_trace_bound(
             c, m = _minimize_bound(_DescentForm(trace, weights, h), speed, noise)
     known = {"γ": stepsize, "S": total, "ω": omega, "c": c, "m": m}
     bound = TRACE_THEOREM.bound(Symbols(constants, {}).with_values(known), stepsize)
-    if c > 0:
-        return bound
-    terms = tuple(replace(term, value=np.inf) for term in bound.terms)  # also where it is 0/0
-    return replace(bound, terms=terms, value=np.inf)
+    return bound if c > 0 else make_infinite(bound)
 
 
 class _DescentForm:

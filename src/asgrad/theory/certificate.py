@@ -13,7 +13,7 @@ from asgrad.theory.consistency import Consistency
 from asgrad.theory.suboptimality import Estimate
 from asgrad.theory.variation import Variation
 
-_BELOW_MEASURED_NOTE = (
+BELOW_MEASURED_NOTE = (
     "  The bound is below the measured value although all conditions hold. A constant may be "
     "larger along the run than where it was estimated, and the bound is on the expectation, "
     "which a single seed can exceed."
@@ -150,7 +150,7 @@ class Certificate:
             head, *rest = str(rate).splitlines()
             is_bound = rate.holds and not rate.theorem.up_to_constants
             if is_bound and self.slack(rate) < 1 - 1e-9:
-                rest.append(_BELOW_MEASURED_NOTE)
+                rest.append(BELOW_MEASURED_NOTE)
             if rate.holds and self.is_vacuous(rate):
                 rest.append("  The bound is vacuous: it exceeds the initial value.")
             label = "bound:" if rate.holds else "no guarantee, because a condition fails:"

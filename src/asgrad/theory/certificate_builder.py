@@ -30,7 +30,14 @@ from asgrad.theory._consistency_theorems import (
     get_consistency_theorem,
     variance_factor,
 )
-from asgrad.theory._trace_bound import TRACE_THEOREM, check_steps, compute_trace_bound
+from asgrad.theory._trace_bound import (
+    TRACE_THEOREM,
+    check_steps,
+    compute_iid_bound,
+    compute_trace_bound,
+    find_unmet_assumption,
+    needs_order_bound,
+)
 from asgrad.theory.certificate import Certificate
 from asgrad.theory.consistency import (
     Consistency,
@@ -78,6 +85,12 @@ _MAX_TRACE_SIZE = 5_000_000  # steps × model versions in flight
 SKIPPED_TRACE_BOUND = (
     f"{TRACE_THEOREM.source}: skipped beyond {_MAX_TRACE_STEPS:,} steps or {_MAX_TRACE_SIZE:,} "
     "steps × min(τ_C, τ_max); ag.theory.trace_bound has no limit"
+)
+_MAX_ORDER_STEPS = 200_000  # likewise for non-IID data or reused gradients
+_MAX_ORDER_SIZE = 5_000_000  # steps × workers
+SKIPPED_ORDER_BOUND = (
+    f"{TRACE_THEOREM.source}: skipped beyond {_MAX_ORDER_STEPS:,} steps or {_MAX_ORDER_SIZE:,} "
+    "steps × workers; ag.theory.trace_bound has no limit"
 )
 
 
@@ -153,18 +166,30 @@ class CertificateBuilder:
     def add_trace_bound(self) -> None:
         """Add the bound that is computed from the trace, unless the run is too large."""
         trace = self.trace
-        size = trace.n_steps * min(trace.summary.tau_c, trace.summary.tau_max)
-        is_large = trace.n_steps > _MAX_TRACE_STEPS or size > _MAX_TRACE_SIZE
+        inputs = self.constants, self.stepsize, lambda: self.problem.smoothness
         with self._record_inapplicable(TRACE_THEOREM):
             if getattr(self.problem, "reshuffle", False):
                 raise AsgradError("it assumes independent minibatches, and the problem reshuffles")
-            if is_large and self.constants.heterogeneity == 0:  # otherwise it needs no search
-                check_steps(trace)
-                self.left_out.append(SKIPPED_TRACE_BOUND)
-                return
-            self.trace_bound = compute_trace_bound(
-                trace, self.constants, self.stepsize, lambda: self.problem.smoothness
-            )
+            parts = check_steps(trace)
+            if notice := self._find_size_limit(parts):
+                self.left_out.append(notice)
+                if self.constants.heterogeneity > 0 and trace.contributions.enter_once:
+                    # Programs for 0.5.0 expect an infinite bound here, which needs no search.
+                    self.trace_bound = compute_iid_bound(trace, parts, *inputs)
+            else:
+                self.trace_bound = compute_trace_bound(trace, *inputs)
+
+    def _find_size_limit(self, parts: Parts) -> str:
+        """Return the notice that the run is too large for its trace bound, or "" if it is not."""
+        trace = self.trace
+        if needs_order_bound(trace, self.constants):
+            size = trace.n_steps * trace.n_workers
+            is_large = trace.n_steps > _MAX_ORDER_STEPS or size > _MAX_ORDER_SIZE
+            is_skipped = is_large and not find_unmet_assumption(trace, parts, self.constants)
+            return SKIPPED_ORDER_BOUND if is_skipped else ""
+        size = trace.n_steps * min(trace.summary.tau_c, trace.summary.tau_max)
+        is_large = trace.n_steps > _MAX_TRACE_STEPS or size > _MAX_TRACE_SIZE
+        return SKIPPED_TRACE_BOUND if is_large else ""
 
     def choose_models(self, recipe: Parts, steps: np.ndarray) -> ConvexIterates | None:
         """Return the models at which to evaluate f, or None if no theorem bounds f − f*."""

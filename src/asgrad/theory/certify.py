@@ -68,7 +68,8 @@ def certify(
         Number of periods on which they are computed; see `variation`.
     trace_bound : bool
         If True, also compute `ag.theory.trace_bound`, unless the run has more than 50,000 steps
-        or steps × min(τ_C, τ_max) exceeds 5,000,000.
+        or steps × min(τ_C, τ_max) exceeds 5,000,000. For non-IID data or reused gradients, the
+        limits are 200,000 steps and 5,000,000 steps × workers.
 
     Returns
     -------

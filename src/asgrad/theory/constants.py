@@ -18,7 +18,7 @@ from asgrad.errors import (
     safe_ndim,
     short_repr,
 )
-from asgrad.problems import Problem
+from asgrad.problems import LinearModel, Problem
 from asgrad.problems.initialization import validate_model
 from asgrad.problems.validation import check_problem
 from asgrad.theorems import Constants, Source
@@ -97,6 +97,11 @@ def estimate_constants(
     record(known, Source("provided by the problem"))
     if np.isfinite(problem.smoothness):
         record({"smoothness": problem.smoothness}, Source(problem.smoothness_source))
+    if isinstance(problem, LinearModel) and "_smoothnesses" in vars(problem):  # unless L was given
+        by_worker = np.resize(problem._smoothnesses, problem.n_workers)  # shared data is one shard
+        record({"smoothnesses": by_worker}, Source(problem.smoothness_source))
+    if "smoothnesses" in known:
+        record({"smoothness": np.max(known["smoothnesses"])}, sources["smoothnesses"])
     if minimizer is None and "f_star" not in estimates:
         minimizer, minimum, source = _minimize(gradients, x0, progress)
         record({"f_star": minimum}, source)

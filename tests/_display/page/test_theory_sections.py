@@ -40,6 +40,18 @@ def test_bound_matches_hand_computation(run):
     assert "L (smoothness)</th><td>1</td><td></td><td" in section.html  # in the table of constants
 
 
+def test_bound_names_its_condition_and_says_when_it_is_exceeded(run):
+    text = " ".join(guarantees_section(make_context(run, None)).text)
+    assert "if the estimated or given constants hold" in text
+    assert "exceeds the bound" not in text
+    problem = ag.problems.LeastSquares([[1.0]], [0.0], n_workers=1, x0="ones")
+    problem.smoothness = 0.5  # the true value is 1
+    result = ag.compare(problem, "fixed", ["sync"], stepsizes=[1.99], seeds=1, steps=STEPS)
+    section = guarantees_section(make_context(result, None))
+    assert "exceeds the bound for sync" in " ".join(section.text)
+    assert "times, exceeded" in section.html
+
+
 def test_initial_value_is_not_overweighted():
     """At γ = 1 the first of 100 steps converges, and every tenth step is evaluated."""
     problem = ag.problems.LeastSquares([[1.0]], [0.0], n_workers=1, x0="ones")

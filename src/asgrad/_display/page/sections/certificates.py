@@ -23,6 +23,7 @@ from asgrad._utils.shell import quoted
 from asgrad.engine.replay import Result, Status
 from asgrad.errors import AsgradError
 from asgrad.theorems import Guarantee
+from asgrad.theorems.theorem import IF_CONSTANTS_HOLD
 from asgrad.theory.certify import theoretical_bounds
 
 _TERMS = {
@@ -44,6 +45,12 @@ class _MeasuredBound(NamedTuple):
     measured: float
 
     @property
+    def is_exceeded(self) -> bool:
+        """Whether the run exceeds a bound with explicit constants whose conditions hold."""
+        applies = self.rate.holds and not self.rate.theorem.up_to_constants
+        return applies and self.measured > self.rate.value * (1 + 1e-9)
+
+    @property
     def rank(self) -> tuple[int, bool, bool, float, float]:
         """The key that sorts bounds best first.
 
@@ -62,6 +69,7 @@ def guarantees_section(context: ReportContext) -> Section | None:
     title = "Convergence guarantees"
     charts, tables, all_bounds, missing = [], [], list[_MeasuredBound](), dict[str, str]()
     covered = set[str]()
+    exceeded = set[str]()
     for curves in context.curves:
         bounds = _find_best_bounds(context, curves, missing)
         if bounds:
@@ -70,6 +78,7 @@ def guarantees_section(context: ReportContext) -> Section | None:
             tables.append(_render_conditions(curves, bounds))
             all_bounds += bounds.values()
             covered |= bounds.keys()
+            exceeded |= {method for method, bound in bounds.items() if bound.is_exceeded}
     hint = (
         "The AsGrad theorems need the gradients along the run. To check them, use "
         f"{certify_command(context)}"
@@ -78,11 +87,17 @@ def guarantees_section(context: ReportContext) -> Section | None:
         reasons = "; ".join(dict.fromkeys(missing.values())) or "every method diverged"
         return Section(title, [f"No bound was computed ({reasons}). {hint}"])
     text = [
-        "Each theorem bounds the mean of ‖∇f(x_t)‖² over the steps by a sum of terms; the "
+        "Each theorem bounds the mean of ‖∇f(x_t)‖² over the steps by a sum of terms, in "
+        f"expectation and {IF_CONSTANTS_HOLD}. Estimates come from three models only. The "
         "longest bar is the dominant term. The measured bar is the same mean for this run, "
         "interpolated geometrically between evaluations. Hatched bars mean that a condition "
         "fails, so the bound does not apply.",
     ]
+    if exceeded:
+        text.append(
+            f"The measured value exceeds the bound for {', '.join(sorted(exceeded))}. An estimated "
+            "constant may be too small, so do not choose a stepsize from that bound."
+        )
     if any(curves.bound_runs for curves in context.curves):
         text.append(
             "The bounds and measurements are those of the first seed, because the constants "
@@ -248,6 +263,7 @@ def _render_conditions(curves: ScenarioCurves, bounds: dict[str, _MeasuredBound]
         times = f"{rate.value / measured:.3g} times" if measured else "—"
         order = ", up to constants" if rate.theorem.up_to_constants else ""
         ratio = times + order if rate.holds else "no guarantee"
+        ratio += ", exceeded" * bounds[method].is_exceeded
         for i, condition in enumerate(rate.conditions):
             verdict = "holds" if condition.holds else "FAILS"
             statement, values = condition.describe(3)

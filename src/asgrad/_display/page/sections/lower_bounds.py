@@ -38,8 +38,9 @@ def lower_bound_section(context: ReportContext) -> Section | None:
         return None
     text = [
         "The thick dashed line is a worst-case lower bound on the time that these workers "
-        "need to reach each gradient norm. It omits constant factors, so real runs can beat "
-        "it. It assumes no staleness, no waiting for workers that are too slow to help, and "
+        "need to reach each gradient norm, if the estimated constants hold. It omits constant "
+        "factors, so real runs can beat it. "
+        "It assumes no staleness, no waiting for workers that are too slow to help, and "
         "as many rounds as synchronous SGD needs on this problem. A method that needs fewer "
         "rounds, for example because it steps more often, can be faster."
     ]
