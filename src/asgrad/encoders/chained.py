@@ -174,8 +174,9 @@ def chain_encoders(first: Encoder, second: Encoder) -> Chained:
             f"{label(first)}+{label(second)}: twice=true cannot be combined with other "
             "encoders; remove twice."
         )
+    kernels = type(first).kernel, type(second).kernel  # a notebook may have replaced them
     cls = _make_chained_class(
-        type(first), feedback_mode(first), type(second), feedback_mode(second)
+        type(first), feedback_mode(first), type(second), feedback_mode(second), kernels
     )
     return cls(first, second)
 
@@ -202,7 +203,11 @@ def _encode(parameters, g, worker, draw, key, memory, scratch):
 
 @cache
 def _make_chained_class(
-    first: type[Encoder], first_feedback: int, second: type[Encoder], second_feedback: int
+    first: type[Encoder],
+    first_feedback: int,
+    second: type[Encoder],
+    second_feedback: int,
+    kernels: tuple[object, object],
 ) -> type[Chained]:
     """Return a subclass of `Chained` whose kernel calls the kernels of two encoder classes.
 
@@ -211,9 +216,9 @@ def _make_chained_class(
     combination gets a unique name.
     """
     replacements = {
-        "_first_kernel": first.kernel,
+        "_first_kernel": kernels[0],
         "_first_feedback": first_feedback,
-        "_second_kernel": second.kernel,
+        "_second_kernel": kernels[1],
         "_second_feedback": second_feedback,
     }
     kernel = FunctionType(_encode.__code__, {**globals(), **replacements})

@@ -12,24 +12,28 @@ just as they describe a server's model. The mixings table records who mixed with
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
+from contextlib import suppress
 from dataclasses import dataclass
 from functools import lru_cache
+from hashlib import sha256
 from inspect import isfunction
 from typing import Any, ClassVar
 
 import numpy as np
 from numba import types
 
+from asgrad import graphs
 from asgrad._compat.class_members import renamed_members
 from asgrad._compat.parameters import renamed_keywords
+from asgrad._utils.catalog import catalogue
 from asgrad._utils.specs import label
 from asgrad.encoders import Encoder
 from asgrad.encoders.base import n_state_blocks
 from asgrad.encoders.chained import chain_stages
-from asgrad.errors import AsgradError
+from asgrad.errors import AsgradError, warn
 from asgrad.graphs import Network
 from asgrad.graphs.mixing_matrix import check_weights, parse_graph
-from asgrad.kernels import inlined
+from asgrad.kernels import inlined, is_builtin
 from asgrad.kernels.vectors import add_scaled
 from asgrad.methods.base import AnyMethod, MethodInit
 
@@ -155,7 +159,10 @@ class Gossip(AnyMethod):
         caller = type(self).__name__
         if self.own_models and not callable(getattr(self, "rule", None)):
             raise AsgradError(f"{caller}: rule must be a function, got none; see ag.gossip.Gossip.")
-        object.__setattr__(self, "graph", parse_graph(caller, self.graph).label)
+        graph = parse_graph(caller, self.graph)
+        if graph is self.graph and not is_builtin(type(graph)):
+            _check_rebuilt(caller, graph)
+        object.__setattr__(self, "graph", graph.label)
         check_weights(caller, self.weights, self.slack)
 
     def check_encoder(self, encoder: Encoder | None, dim: int | None = None) -> None:
@@ -236,10 +243,37 @@ class Gossip(AnyMethod):
         return np.zeros(1)
 
 
-@lru_cache(maxsize=4)  # the cache is small because a network can be large
 def get_network(method: Gossip, n_workers: int) -> Network:
     """Return the graph of `method` as a `Network` with `n_workers` nodes."""
     try:
-        return Network.of(method.graph, n_workers, weights=method.weights, slack=method.slack)
+        edges = _digest_user_graph(method.graph, n_workers)
+        return _build_network(method.graph, n_workers, method.weights, method.slack, edges)
     except AsgradError as error:
         raise AsgradError(f"{type(method).__name__}: {error}") from error
+
+
+@lru_cache(maxsize=4)  # the cache is small because a network can be large
+def _build_network(graph: str, n_nodes: int, weights: str, slack: float, edges: bytes) -> Network:
+    """Return a network. `edges` is only part of the cache key."""
+    return Network.of(graph, n_nodes, weights=weights, slack=slack)
+
+
+def _digest_user_graph(spec: str, n_nodes: int) -> bytes:
+    """Return a digest of a user's graph, whose code may change under one name; otherwise b""."""
+    cls = catalogue(graphs).get(str(spec).partition(":")[0])
+    if cls and is_builtin(cls):
+        return b""
+    graph = parse_graph("Network", spec)
+    arrays = graph.pairs(n_nodes), graph.explicit_weights(n_nodes), graph.shape(n_nodes)
+    return sha256(b"".join(np.asarray(array, np.float64).tobytes() for array in arrays)).digest()
+
+
+def _check_rebuilt(caller: str, graph: graphs.Graph) -> None:
+    """Warn if the label of a user's `graph`, which is all that a method keeps, means another."""
+    with suppress(AsgradError):  # the run reports a label that it cannot parse
+        rebuilt = parse_graph(caller, graph.label)
+        if type(rebuilt) is not type(graph) or repr(vars(rebuilt)) != repr(vars(graph)):
+            warn(
+                f"{caller}: the graph is built again from its label {graph.label!r}, which does "
+                f"not describe this {type(graph).__name__}; make it a dataclass with its own name."
+            )

@@ -10,13 +10,22 @@ from __future__ import annotations
 import inspect
 import threading
 import weakref
+from collections.abc import Callable
 from typing import Any
 
 from numba import types
+from numba.core.caching import FunctionCache
 from numba.core.compiler_lock import global_compiler_lock
 from numba.core.registry import CPUDispatcher
 
-from asgrad.kernels.cache import enable_cache, fingerprint, referenced_values
+from asgrad.errors import warn
+from asgrad.kernels.cache import (
+    OUTDATED,
+    enable_cache,
+    fingerprint,
+    python_function,
+    referenced_values,
+)
 from asgrad.kernels.compiler import is_builtin
 from asgrad.kernels.decorators import HelperKernel, Kernel
 
@@ -34,12 +43,28 @@ def refresh_kernels(*kernels: Any) -> None:
     """
     for kernel in kernels:
         for dispatcher in _find_user_code(kernel, {}):
+            _check_fixed_helpers(dispatcher.py_func)
             current = fingerprint(dispatcher.py_func)
             with _LOCK:
                 # Code from before the first run is discarded too, since its values are unknown.
                 if _FINGERPRINTS.get(dispatcher) != current:
                     _discard_code(dispatcher)
                     _FINGERPRINTS[dispatcher] = current
+
+
+def _check_fixed_helpers(function: Callable) -> None:
+    """Warn of changed helpers that Numba compiles only once, such as those of `vectorize`."""
+    for _, value in referenced_values(function):
+        helper = python_function(value)
+        if helper is None or is_builtin(helper) or isinstance(value, CPUDispatcher):
+            continue
+        current = fingerprint(helper)
+        if (first := _FINGERPRINTS.setdefault(helper, current)) != current:
+            setattr(helper, OUTDATED, first)  # so that no other process loads the callers' code
+            warn(
+                f"{helper.__name__}: a value that it uses has changed, but Numba keeps the old "
+                "one; define it again, or decorate it with @inlined from asgrad.kernels."
+            )
 
 
 def _find_user_code(kernel: Any, visited: dict[Any, bool]) -> list[Any]:
@@ -68,6 +93,8 @@ def _discard_code(kernel: Any) -> None:
         cached = kernel
         dispatchers = [kernel, kernel._bare]
     else:  # made by numba.njit, which may have fixed its signatures
+        if isinstance(kernel._cache, FunctionCache):  # Numba's own notices only its file
+            enable_cache(kernel)
         if kernel.overloads:
             _RETIRED.append(dict(kernel.overloads))
             kernel.recompile()

@@ -13,6 +13,7 @@ import stat
 import tempfile
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
+from enum import Enum, EnumType
 from functools import cache
 from hashlib import sha256
 from pathlib import Path
@@ -24,8 +25,13 @@ import numpy as np
 from numba import types
 from numba.core.caching import FunctionCache, IndexDataCacheFile
 from numba.core.sigutils import normalize_signature
+from numba.np.ufunc.dufunc import DUFunc
 
 from asgrad._utils.locks import locked_entries
+from asgrad.kernels.compiler import is_builtin
+
+OUTDATED = "_asgrad_outdated"
+"""The attribute of a helper whose machine code is outdated: the fingerprint of that code."""
 
 
 class _StampedCacheFile(IndexDataCacheFile):  # type: ignore[misc]
@@ -140,12 +146,14 @@ def fingerprint(function: Callable) -> str:
             names = code.co_names, code.co_varnames
             digest.update(code.co_code + repr((constants, names)).encode())
         for name, value in referenced_values(caller):
-            callee = _python_function(value)
+            callee = python_function(value)
             if callee is None:
                 digest.update(f"{name}={_describe_constant(value)}".encode())
             elif callee not in seen:
                 seen.add(callee)
                 pending.append(callee)
+            if not is_builtin(caller):
+                digest.update(f"{name}={_describe_further(value)}".encode())
     return digest.hexdigest()
 
 
@@ -165,7 +173,10 @@ def _code_objects(code: CodeType) -> Iterator[CodeType]:
 
 
 def referenced_values(function: Callable) -> Iterator[tuple[str, Any]]:
-    """Yield the name and value of each global, closure variable and module attribute used."""
+    """Yield the name and value of each global, closure variable and module attribute used.
+
+    A user's function also gives its defaults, and what nested modules and tuples hold.
+    """
     names = sorted({name for code in _code_objects(function.__code__) for name in code.co_names})
     namespace = {**function.__globals__, **inspect.getclosurevars(function).nonlocals}
     for name in [*names, *function.__code__.co_freevars]:
@@ -174,11 +185,33 @@ def referenced_values(function: Callable) -> Iterator[tuple[str, Any]]:
             yield name, value
             if inspect.ismodule(value):
                 yield from ((attr, getattr(value, attr)) for attr in names if hasattr(value, attr))
+            if not is_builtin(function):
+                yield from _walk_members(name, value, names, set())
+    if not is_builtin(function):
+        defaults = (*(function.__defaults__ or ()), *(function.__kwdefaults__ or {}).items())
+        yield from _walk_members("defaults", defaults, names, set())
 
 
-def _python_function(value: Any) -> Callable | None:
+def _walk_members(
+    path: str, value: Any, names: list[str], seen: set[int]
+) -> Iterator[tuple[str, Any]]:
+    """Yield the items of a tuple, or the attributes `names` of a module, recursively."""
+    members: Iterable[tuple[object, Any]] = ()
+    if isinstance(value, tuple):
+        members = enumerate(value)
+    elif inspect.ismodule(value) and id(value) not in seen:
+        seen.add(id(value))
+        members = [(name, vars(value)[name]) for name in names if name in vars(value)]
+    for key, member in members:
+        yield f"{path}.{key}", member
+        yield from _walk_members(f"{path}.{key}", member, names, seen)
+
+
+def python_function(value: Any) -> Callable | None:
     """Return the Python function behind a callee; None for constants and library functions."""
-    for name in ("py_func", "_defn"):  # of a dispatcher, and of an intrinsic
+    if isinstance(value, DUFunc):  # made by numba.vectorize
+        value = value._dispatcher
+    for name in ("py_func", "_defn", "_pyfunc"):  # of a dispatcher, an intrinsic and a cfunc
         value = getattr(value, name, value)
     if not inspect.isfunction(value) or str(value.__module__).split(".")[0] in ("numba", "numpy"):
         return None
@@ -198,6 +231,19 @@ def _describe_constant(value: Any) -> str:
     if isinstance(value, (int, float, complex, str, np.generic)):
         return repr(value)
     return str(getattr(value, "_fields", getattr(value, "__qualname__", type(value))))
+
+
+def _describe_further(value: Any) -> str:
+    """Return what else Numba compiles in of the values that only users' kernels have."""
+    if function := python_function(value):
+        options = getattr(value, "targetoptions", {})
+        settings = bool(options.get("fastmath")), options.get("error_model")
+        return f"{function.__qualname__}{settings}{getattr(function, OUTDATED, '')}"
+    if isinstance(value, EnumType):
+        return repr(list(value.__members__.items()))
+    if isinstance(value, Enum | bytes | slice | np.dtype | np.generic | np.ufunc | types.Type):
+        return repr(value)
+    return value.__name__ if inspect.ismodule(value) else str(getattr(type(value), "_fields", ""))
 
 
 def ensure_cache_folder() -> None:
