@@ -212,13 +212,29 @@ def unknown_name_error(kind: str, name: object, choices: Iterable[str]) -> Unkno
     return UnknownNameError(f"unknown {kind} {short_repr(name)}.{hint} Valid: {', '.join(valid)}.")
 
 
-def describe_error(error: BaseException) -> str:
-    """Return the type and the first message line of an exception, or of its innermost `cause`."""
+def describe_error(error: BaseException, *, locate: bool = True) -> str:
+    """Return the type and the first message line of an exception, or of its innermost `cause`.
+
+    With `locate`, the error of a misspelled name ends with its line in the user's code.
+    """
     cause = error
     while isinstance(inner := getattr(cause, "cause", None), BaseException):
         cause = inner  # Ray errors and GradientError wrap the original exception
     lines = str(cause).strip().splitlines()
-    return f"{type(cause).__name__}: {lines[0] if lines else ''}"
+    text = f"{type(cause).__name__}: {lines[0] if lines else ''}"
+    if locate and isinstance(cause, NameError | AttributeError):
+        # Kept on the exception, which loses its traceback on the way from another process.
+        text += vars(cause).setdefault("_user_line", _find_user_line(cause))
+    return text
+
+
+def _find_user_line(error: BaseException) -> str:
+    """Return " (FILE, line N)" for the innermost frame outside all libraries, or ""."""
+    libraries = tuple(os.path.dirname(path) + os.sep for path in (__file__, traceback.__file__))
+    for frame in reversed(traceback.extract_tb(error.__traceback__)):
+        if not (frame.filename.startswith(libraries) or f"-packages{os.sep}" in frame.filename):
+            return f" ({os.path.basename(frame.filename)}, line {frame.lineno})"
+    return ""
 
 
 def describe_error_line(error: Exception) -> str:

@@ -102,6 +102,8 @@ class RunKind:
         Whether the command has --overwrite.
     any_folder : bool
         Accept a folder of any name and content, and symbolic links. It is never replaced.
+    is_void : callable
+        Returns True if a finished run has no result, so that a new one may replace it.
     """
 
     name: str
@@ -113,6 +115,7 @@ class RunKind:
     description: str = "a run"
     can_overwrite: bool = False
     any_folder: bool = False
+    is_void: Callable[[Path], bool] = lambda folder: False
 
     @property
     def files(self) -> FolderKind:
@@ -211,7 +214,8 @@ class RunKind:
             if resume and not self.find(target):
                 raise AsgradError(f"no {self.noun} found at {target}; nothing to resume.")
             has_progress = self.staging and self.staging.describe_progress(working)
-            if not (resume or overwrite) and (has_progress or self.is_at(target)):
+            has_result = self.is_at(target) and not self.is_void(target)
+            if not (resume or overwrite) and (has_progress or has_result):
                 held = f"an unfinished {self.noun}" if has_progress else self.description
                 replace = "replace it with --overwrite (overwrite=True)"
                 raise AsgradError(

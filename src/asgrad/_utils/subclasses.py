@@ -134,7 +134,7 @@ def warn_of_ignored_hooks(component: object, known: Collection[str] = ()) -> Non
     declared = set(known).union(*({*vars(base), *inspect.get_annotations(base)} for base in bases))
     for name in sorted(members.keys() & _USERS.keys()):
         is_hook = name in _OPTIONS or _unwrap(members[name]) is not None
-        if is_hook and name not in declared and name not in _collect_names(user_classes):
+        if is_hook and name not in declared and name not in _collect_names(user_classes, name):
             warn(
                 f"{cls.__name__}: {name} is ignored, because asgrad uses it only for "
                 f"{_USERS[name]}; subclass one of those, or remove it. See docs/guide/extending.md."
@@ -151,13 +151,14 @@ def warn_of_ignored_hooks(component: object, known: Collection[str] = ()) -> Non
         if name.startswith("_") or _unwrap(members[name]) is None:
             continue
         similar = difflib.get_close_matches(name, unused_hooks, n=1, cutoff=_MIN_SIMILARITY)
-        if similar and name not in _collect_names(user_classes):
+        if similar and name not in _collect_names(user_classes, name):
             warn(f"{cls.__name__}: asgrad never calls {name}. Did you mean {similar[0]}?")
 
 
-def _collect_names(classes: list[type]) -> set[str]:
-    """Return the attribute and global names that the methods of `classes` refer to."""
-    functions = (_unwrap(value) for cls in classes for value in vars(cls).values())
+def _collect_names(classes: list[type], omit: str = "") -> set[str]:
+    """Return the names that the methods of `classes` refer to, apart from the method `omit`."""
+    members = (member for cls in classes for member in vars(cls).items())
+    functions = (_unwrap(value) for name, value in members if name != omit)
     pending = [function.__code__ for function in functions if inspect.isfunction(function)]
     names: set[str] = set()
     while pending:

@@ -281,11 +281,17 @@ def restore_time_model(
 
 
 def _takes_rng(seconds: Callable) -> bool:
-    """Return True if a user's function has a parameter named `rng`."""
+    """Return True if a user's function has a parameter `rng`, or wraps one that needs it."""
     try:
-        return "rng" in inspect.signature(seconds).parameters
+        parameters = inspect.signature(seconds).parameters
     except (TypeError, ValueError):  # not callable, or implemented in C
         return False
+    if "rng" not in parameters and any(p.kind is p.VAR_KEYWORD for p in parameters.values()):
+        try:
+            seconds(0, 0, 0.0)
+        except Exception as error:  # the run reports any other error
+            return isinstance(error, TypeError) and "'rng'" in str(error)
+    return "rng" in parameters
 
 
 @dataclass(frozen=True, repr=False)

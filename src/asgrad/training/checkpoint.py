@@ -306,6 +306,14 @@ def list_checkpoints(folder: str | Path) -> list[Path]:
     return sorted(Path(folder).glob(f"{_PREFIX}*"))
 
 
+def has_steps(folder: str | Path) -> bool:
+    """Return True if `folder` has a checkpoint, unless its run ended before the first step."""
+    if not list_checkpoints(folder):
+        return False
+    names = {path.name for path in Path(folder).glob(f"*{_PREFIX}*")}  # also damaged ones
+    return names != {f"{_PREFIX}{0:012d}"}
+
+
 def load_newest(
     folder: str | Path, settings: dict[str, Any] | None = None, events: np.dtype = EVENT_DTYPE
 ) -> tuple[dict[str, np.ndarray], list[LogChunk], dict[str, Any]]:

@@ -28,6 +28,7 @@ from asgrad.times.measured import find_tables, read_as_stored
 from asgrad.trace.format_versions import Format
 from asgrad.training.checkpoint import (
     Checkpoints,
+    has_steps,
     list_checkpoints,
     load_checkpoint,
     load_metadata,
@@ -91,7 +92,7 @@ def load_saved_run(
     event_dtype: np.dtype,
     method: AnyMethod | None = None,
 ) -> SavedRun:
-    """Load the newest checkpoint if `resume`; otherwise check that the folder contains none.
+    """Load the newest checkpoint if `resume`; otherwise check that no steps would be lost.
 
     `method` is needed only for a version 2 checkpoint of a method that its label does not identify.
     """
@@ -100,7 +101,7 @@ def load_saved_run(
         with lock_checkpoints(checkpoints.folder):  # a half-written checkpoint would look damaged
             pass
     if not resume:
-        if checkpoints is not None and list_checkpoints(checkpoints.folder):
+        if checkpoints is not None and has_steps(checkpoints.folder):
             raise AsgradError(
                 f"train: {checkpoints.folder} holds the checkpoints of another run. Pass "
                 "resume=True or choose another folder."

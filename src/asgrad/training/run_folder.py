@@ -42,12 +42,23 @@ from asgrad.errors import AsgradError, AsgradWarning, warn
 from asgrad.trace import Trace
 from asgrad.trace.format_versions import TRAINING_FORMAT, peek_json
 from asgrad.trace.parquet import is_trace
-from asgrad.training.checkpoint import list_checkpoints, load_metadata
+from asgrad.training.checkpoint import has_steps, list_checkpoints, load_metadata
 from asgrad.training.evaluation_callback import OnEvaluation, chain_callbacks
 
 TENSORBOARD = "tensorboard"
 METADATA_KIND = "asgrad training"  # the entry "kind" of run.json
 _ENTRIES = (MODEL_FILE, TENSORBOARD, TRACE_FOLDER, METRICS_FILE, CHECKPOINTS)
+
+
+def _has_failed_at_once(folder: Path) -> bool:
+    """Return True if the run in `folder` ended with failures, and took no step."""
+    if not peek_json(folder / METADATA).get("failures") or has_steps(folder / CHECKPOINTS):
+        return False
+    with suppress(AsgradError):  # a damaged run is kept
+        return Trace.load(folder / TRACE_FOLDER).n_steps == 0
+    return False
+
+
 TRAINING = RunKind(  # never overwritten, because a run may have taken days
     "training",
     "training run",
@@ -57,8 +68,9 @@ TRAINING = RunKind(  # never overwritten, because a run may have taken days
     Staging(
         (*_ENTRIES, CONFIG, METADATA, MANIFEST),
         lambda folder: read_unfinished_kind(folder) == "training run",
-        lambda folder: "a checkpoint" if list_checkpoints(folder / CHECKPOINTS) else "",
+        lambda folder: "a checkpoint" if has_steps(folder / CHECKPOINTS) else "",
     ),
+    is_void=_has_failed_at_once,
 )
 reject_unfinished_training = TRAINING.reject_unfinished
 

@@ -234,7 +234,7 @@ class HookRunner:
         job's local model or the server's input.
         """
         kinds = "worker_state" if hook == "compute" else "server_state or sent"
-        reason = describe_error(error).rstrip(". ")
+        reason = describe_error(error, locate=False).rstrip(". ")
         if isinstance(error, _Mistake):
             reason = str(error)
         elif isinstance(error, FrozenInstanceError) or reason.endswith("is read-only"):
