@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 import os
 import zlib
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, is_dataclass
 from enum import Enum
 from numbers import Integral, Real
@@ -13,7 +13,9 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
+from asgrad._utils._private_text import hide, hide_unless_word, is_private
 from asgrad._utils.specs import field_default, format_value, get_fields, label_name
+from asgrad._utils.subclasses import get_user_classes
 
 GIVEN = "given"
 TUNED = "tuned"
@@ -21,6 +23,9 @@ DEFAULT = "default"
 _MAX_LISTED = 100  # entries of an array, a list or a mapping
 _MAX_DEPTH = 2
 _MAX_NUMBER_LENGTH = 12  # characters; a longer number was computed, not typed
+
+TextFilter = Callable[[str], str]
+"""Returns what is recorded of a text; `str` keeps all of it."""
 
 
 class Setting(NamedTuple):
@@ -48,7 +53,7 @@ class Component:
         return {name: setting.value for name, setting in self.settings.items()}
 
 
-def to_plain(value: Any, depth: int = 0) -> Any:
+def to_plain(value: Any, depth: int = 0, show: TextFilter = str) -> Any:
     """Return `value` in a form that JSON keeps. Data and code are described, and never run."""
     if isinstance(value, np.generic):
         value = value.item()
@@ -61,17 +66,34 @@ def to_plain(value: Any, depth: int = 0) -> Any:
     if isinstance(value, Real):
         return float(value) if math.isfinite(value) else str(float(value))
     if isinstance(value, str | os.PathLike):
-        return str(value)
+        return show(str(value))
     if isinstance(value, np.ndarray):
         is_short = value.ndim <= 1 and value.size <= _MAX_LISTED
-        return to_plain(value.tolist(), depth) if is_short else describe_object(value)
+        return to_plain(value.tolist(), depth, show) if is_short else describe_object(value)
     if isinstance(value, tuple) and all(isinstance(item, Real) for item in value):
         return [to_plain(item) for item in value]  # one number per worker
     if isinstance(value, list | tuple | dict) and len(value) <= _MAX_LISTED and depth < _MAX_DEPTH:
         if isinstance(value, dict):
-            return [f"{key}={format_plain(to_plain(v, depth + 1))}" for key, v in value.items()]
-        return [to_plain(item, depth + 1) for item in value]
+            return [_format_entry(key, item, depth + 1, show) for key, item in value.items()]
+        return [to_plain(item, depth + 1, show) for item in value]
     return describe_object(value)
+
+
+def _format_entry(key: object, value: object, depth: int, show: TextFilter) -> str:
+    """Return an entry of a dictionary as "key=value"."""
+    show_value = hide if show is not str and is_private(str(key)) else show
+    name = key if isinstance(key, Real) else show(str(key))
+    return f"{name}={format_plain(to_plain(value, depth, show_value))}"
+
+
+def choose_filter(owner: object, name: str, outer: TextFilter = str) -> TextFilter:
+    """Return the filter for the attribute `name` of `owner`, which is itself under `outer`."""
+    own = get_user_classes(type(owner))
+    bases = (base for base in type(owner).__mro__ if base not in own)
+    is_inherited = any(name in getattr(base, "__dataclass_fields__", ()) for base in bases)
+    if outer is hide or (outer is str and (is_inherited or not own)):
+        return outer
+    return hide if is_private(name, owner) else hide_unless_word
 
 
 def describe_object(value: object) -> str:
@@ -98,13 +120,13 @@ def format_values(values: Mapping[str, Any], separator: str = ", ") -> str:
     return separator.join(f"{name}={format_plain(value)}" for name, value in values.items())
 
 
-def make_setting(value: object, default: object) -> Setting:
+def make_setting(value: object, default: object, show: TextFilter = str) -> Setting:
     """Return `value`, marked by whether it equals `default`."""
-    plain = to_plain(value)
-    return Setting(plain, DEFAULT if plain == to_plain(default) else GIVEN)
+    source = DEFAULT if to_plain(value) == to_plain(default) else GIVEN
+    return Setting(to_plain(value, show=show), source)
 
 
-def read_fields(component: object) -> dict[str, Setting]:
+def read_fields(component: object, outer: TextFilter = str) -> dict[str, Setting]:
     """Return the fields of a dataclass. Those of a nested one are named as in "times.scale"."""
     settings = {}
     for item in get_fields(component):
@@ -112,17 +134,18 @@ def read_fields(component: object) -> dict[str, Setting]:
             continue
         value = getattr(component, item.name)
         default = field_default(item)
+        show = choose_filter(component, item.name, outer)
         if is_dataclass(value) and not isinstance(value, type):
-            settings[item.name] = make_setting(label_name(value), label_name(default))
-            settings |= {f"{item.name}.{name}": s for name, s in read_fields(value).items()}
+            settings[item.name] = make_setting(label_name(value), label_name(default), show)
+            settings |= {f"{item.name}.{name}": s for name, s in read_fields(value, show).items()}
         else:
-            settings |= read_value(item.name, value, default)
+            settings |= read_value(item.name, value, default, show)
     return settings
 
 
-def read_value(name: str, value: object, default: object) -> dict[str, Setting]:
+def read_value(name: str, value: object, default: object, show: TextFilter) -> dict[str, Setting]:
     """Return the setting `name`, with a checksum if it has too many numbers to list."""
-    settings = {name: make_setting(value, default)}
+    settings = {name: make_setting(value, default, show)}
     if checksum := _compute_checksum(value):
         settings[f"{name} checksum"] = Setting(checksum)
     return settings

@@ -10,8 +10,11 @@ from contextlib import suppress
 from numbers import Integral, Real
 from typing import Any
 
+import numpy as np
+
 from asgrad._utils._added_fields import get_redefined
 from asgrad._utils._defaults import get_marked, is_default
+from asgrad._utils._run_state import as_unused
 from asgrad._utils.subclasses import get_base_package, has_inherited_name
 
 LEGACY = "_is_legacy"
@@ -37,13 +40,15 @@ def label(component: object, *, given: bool = False) -> str:
 
     With `given`, it also has the main parameters that the user set to their default values.
     """
+    component = as_unused(component)
     name = label_name(component)
     parameters = [
         f"{field.name}={format_value(getattr(component, field.name))}"
         for field in get_fields(component)
         if field.name != "name"
+        and hasattr(component, field.name)  # with init=False, `start` may set it
         and (
-            getattr(component, field.name) != field_default(field)
+            _differs(getattr(component, field.name), field_default(field))
             or (given and is_given(component, field.name))
         )
     ]
@@ -52,10 +57,17 @@ def label(component: object, *, given: bool = False) -> str:
 
 def is_given(component: object, name: str) -> bool:
     """Return True if `component` has a field `name` that the user is known to have set."""
+    component = as_unused(component)
     field = next((field for field in get_fields(component) if field.name == name), None)
     if field is None or is_default(value := get_marked(component, name)):
         return False
-    return is_default(field.default) or bool(value != field_default(field))
+    return is_default(field.default) or _differs(value, field_default(field))
+
+
+def _differs(value: Any, default: Any) -> bool:
+    if isinstance(value, np.ndarray) and value.size != 1:
+        return not np.array_equal(value, default)
+    return bool(value != default)
 
 
 def label_name(component: object) -> str:
@@ -107,6 +119,8 @@ def format_value(value: object) -> str:
     """Format a parameter value so that `parse_value` reads it back."""
     if isinstance(value, bool):
         return str(value).lower()
+    if isinstance(value, np.ndarray) and value.size > 1:  # `str` would omit some
+        value = tuple(value.ravel().tolist())
     if isinstance(value, tuple):
         return "/".join(repr(number) for number in value) + "/" * (len(value) == 1)
     if isinstance(value, str):

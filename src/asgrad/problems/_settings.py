@@ -8,10 +8,13 @@ from contextlib import suppress
 from dataclasses import is_dataclass
 from typing import Any
 
+from asgrad._utils._private_text import HIDDEN, is_tag
+from asgrad._utils._run_state import as_unused
 from asgrad._utils._settings import (
     DEFAULT,
     GIVEN,
     Setting,
+    choose_filter,
     is_active_number,
     make_setting,
     read_fields,
@@ -39,13 +42,14 @@ def read_object(component: object, *, is_stateful: bool = False) -> dict[str, Se
 
     A class that is no dataclass also gives its numeric attributes, unless it `is_stateful`.
     """
+    component = as_unused(component)
     settings = read_fields(component)
     if is_dataclass(component) and is_builtin(type(component)):
         return settings
     defaults = _get_defaults(type(component))
     for name, value in constructor_arguments(component).items():
         if name not in getattr(component, "__dataclass_fields__", ()):
-            settings |= read_value(name, value, defaults.get(name))
+            settings |= read_value(name, value, defaults.get(name), choose_filter(component, name))
     if is_stateful:
         return settings
     attributes = fingerprint_attributes([component]).items()
@@ -94,7 +98,7 @@ def with_fingerprint(
             numbers = text.removeprefix("numbers:").split()
             result[f"{name} probe"] = Setting([to_plain(float(number)) for number in numbers])
         elif name.removeprefix("_") not in result:
-            result[name] = Setting(text)
+            result[name] = Setting(HIDDEN if is_tag(text) else text)
     return result
 
 
@@ -119,6 +123,8 @@ def _read_resolved(problem: Problem) -> dict[str, Any]:
     )
     attributes = vars(problem)
     values = {n: attributes[n] for n in names if isinstance(attributes.get(n), int | float | str)}
+    if ARGUMENTS not in attributes:  # a user's constructor may have set them
+        values = {n: to_plain(value, show=choose_filter(problem, n)) for n, value in values.items()}
     values["n_workers"] = problem.n_workers
     values["dim"] = problem.dim
     origin = attributes.get("_origin")

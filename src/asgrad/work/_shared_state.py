@@ -6,20 +6,15 @@ generators cannot be locked, and may be harmless logs, so a change in them gives
 
 from __future__ import annotations
 
-import random
-from collections import deque
 from copy import copy
-from itertools import islice
 
 import numpy as np
 
+from asgrad._utils._contents import summarize
+from asgrad._utils._run_state import CHANGED
 from asgrad._utils.subclasses import get_user_classes
 from asgrad.errors import warn
 from asgrad.work._estimator import Estimator
-
-# These limits keep a summary cheap if the estimator holds a dataset.
-_MAX_ITEMS = 64  # per container or array
-_MAX_DEPTH = 3
 
 
 def freeze(estimator: Estimator) -> Estimator:
@@ -40,7 +35,7 @@ class StateWatcher:
     def __init__(self, estimator: Estimator):
         self._caller = type(estimator).__name__
         self._watched = {
-            name: (value, _summarize(value)) for name, value in _get_attributes(estimator).items()
+            name: (value, summarize(value)) for name, value in _get_attributes(estimator).items()
         }
         self._n_calls = 0
 
@@ -50,7 +45,7 @@ class StateWatcher:
         if self._n_calls.bit_count() > 1:
             return
         for name, (value, summary) in self._watched.copy().items():
-            if _summarize(value) != summary:
+            if summarize(value) != summary:
                 del self._watched[name]
                 warn(
                     f"{self._caller}: its hooks change self.{name}, which all workers and "
@@ -63,24 +58,6 @@ def _get_attributes(estimator: Estimator) -> dict[str, object]:
     """Return the attributes of `estimator` and of its user-defined classes."""
     owners = [*reversed(get_user_classes(type(estimator))), estimator]
     attributes = {name: value for owner in owners for name, value in vars(owner).items()}
-    return {name: value for name, value in attributes.items() if not name.startswith("__")}
-
-
-def _summarize(value: object, depth: int = 0) -> object:
-    """Return a sample of the contents of `value`, or None if its type is unknown."""
-    match value:
-        case int() | float() | str() | np.generic():
-            return repr(value)
-        case np.ndarray():
-            return value.flat[:: 1 + value.size // _MAX_ITEMS].tobytes()
-        case np.random.Generator():
-            return repr(value.bit_generator.state)
-        case np.random.RandomState():
-            return _summarize(value.get_state())
-        case random.Random():
-            return value.getstate()
-        case dict() | list() | tuple() | set() | deque() if depth < _MAX_DEPTH:
-            items = value.values() if isinstance(value, dict) else value
-            first = list(islice(items, _MAX_ITEMS))  # another thread may add items meanwhile
-            return len(value), [_summarize(item, depth + 1) for item in first]
-    return None
+    return {
+        name: value for name, value in attributes.items() if not name.startswith(("__", CHANGED))
+    }

@@ -5,11 +5,12 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import AbstractContextManager, nullcontext
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, is_dataclass, replace
 from functools import partial
 from pathlib import Path
 
 from asgrad._compat.parameters import renamed_keywords
+from asgrad._utils._run_state import watch, watched
 from asgrad._utils.progress import Progress, is_interactive, progress_context
 from asgrad.errors import check_path
 from asgrad.experiments.comparison._edited_code import check_code_is_unchanged
@@ -218,6 +219,7 @@ def compare(
         return run_comparison(settings, writer, backend, report_progress, force=force)
 
 
+@watched
 def run_comparison(
     settings: ComparisonSettings,
     writer: ComparisonWriter | None,
@@ -243,6 +245,7 @@ def run_comparison(
         settings = match_saved_tables(settings, writer.stored_identity, writer.target)
     phases = _Phases(progress)
     plan = make_plan(settings, writer.stored_requests if writer else {}, phases.advance_planning)
+    watch(*filter(is_dataclass, plan.problems.values()))
     with backend_options.open(plan.is_thread_safe) as backend:
         check_cost(plan, backend, writer, force)
 

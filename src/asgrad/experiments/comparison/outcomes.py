@@ -10,7 +10,7 @@ from functools import partial
 
 import numpy as np
 
-from asgrad._utils._settings import DEFAULT, TUNED
+from asgrad._utils._settings import DEFAULT, GIVEN, TUNED
 from asgrad.engine.replay import Result
 from asgrad.engine.replay.metrics import METRICS, Metric
 from asgrad.experiments.comparison._setup_record import SetupRecord, read_record
@@ -178,7 +178,7 @@ def _with_setup(outcome: Outcome, record: SetupRecord) -> Outcome:
     """Return `outcome` with the tuned and the untuned parameters as `record` names them."""
     components = record.get_recipe(outcome.scenario.name, outcome.method)
     tuned = ",".join(list_titled(components, TUNED))
-    untuned = list_titled(components, DEFAULT)
+    untuned = list_titled(components, DEFAULT) + list_titled(components, GIVEN)
     return replace(outcome, untuned=untuned, shown_parameter=tuned, has_setup=True)
 
 

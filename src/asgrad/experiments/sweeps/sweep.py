@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import Any
 
 from asgrad._compat.comparisons import PREDATES_0_4, PREDATES_0_5, with_protocol
+from asgrad._utils._run_state import watched
 from asgrad._utils.progress import Progress, progress_context
 from asgrad.errors import check_path
 from asgrad.experiments.comparison.backends import BackendOptions
@@ -168,6 +169,7 @@ def sweep(
         return run_sweep(plan, writer, backend, announce, bar, force)
 
 
+@watched
 def run_sweep(
     plan: SweepPlan,
     writer: SweepWriter | None,

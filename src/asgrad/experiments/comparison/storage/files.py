@@ -52,6 +52,7 @@ from asgrad.experiments.comparison.tuning_records import Trial, TunedSettings, T
 from asgrad.problems.fingerprint import hash_arrays
 from asgrad.recipes import Recipe
 from asgrad.recipes._clients import apply_clients, parse_clients
+from asgrad.recipes._used_labels import match_used
 from asgrad.recipes.stored_labels import match_legacy
 from asgrad.theory.bound_inputs import TheoryInputs
 from asgrad.trace import Trace
@@ -307,6 +308,11 @@ def _read_upgraded(folder: Path) -> dict[str, Any] | None:
         raise AsgradError(f"run {folder} is damaged: {describe_error(error)}.") from error
 
 
+def _read_n_workers(metadata: Mapping[str, Any]) -> int:
+    """Return the number of workers in run.json; 0 for version 1, which has no fingerprints."""
+    return int(next(iter(metadata["identity"]["problems"].values())).get("n_workers", 0))
+
+
 def read_comparison(folder: Path, recipes: Mapping[str, Recipe]) -> dict[str, Any]:
     """Read a finished comparison, and return the fields of `Comparison` by name.
 
@@ -329,6 +335,9 @@ def read_comparison(folder: Path, recipes: Mapping[str, Recipe]) -> dict[str, An
         keys = [(method, seed) for method, seed in metadata["traces"]]
         legacy = with_protocol(metadata["asked"])["legacy"]
         recipes = {item.label: item for item in match_legacy(list(recipes.values()), legacy)}
+        if recipes.keys() - dict(keys).keys():
+            matched = match_used(list(recipes.values()), dict(keys), _read_n_workers(metadata))
+            recipes = {item.label: item for item in matched}
         for name in recipes.keys() - dict(keys).keys():
             raise unknown_name_error(f"method of {folder}", name, dict(keys))
         inputs = metadata.get("grounds", {})
@@ -336,7 +345,7 @@ def read_comparison(folder: Path, recipes: Mapping[str, Recipe]) -> dict[str, An
             TunedSettings(**each) for each in metadata.get("tuning", {}).get("settings", ())
         ]
         if clients := parse_clients("Comparison", metadata["identity"].get("clients")):
-            n_workers = int(next(iter(metadata["identity"]["problems"].values()))["n_workers"])
+            n_workers = _read_n_workers(metadata)
             recipes = {name: apply_clients(r, clients, n_workers) for name, r in recipes.items()}
         recipes = tuned_recipes(settings, recipes)
         rule = {"interpolates": False, "is_strict": False, **metadata["rule"]}  # from versions 5, 6

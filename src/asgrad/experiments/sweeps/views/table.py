@@ -103,7 +103,7 @@ def _tabulate(
     )
 
 
-def _verdicts(selection: MethodSelection) -> list[str]:
+def _verdicts(selection: MethodSelection, *, with_tuned: bool = False) -> list[str]:
     """Return the verdict at each point and scenario, then each note after the points it is on."""
     headlines = {}
     headings_by_note: dict[str, list[str]] = {}
@@ -115,7 +115,8 @@ def _verdicts(selection: MethodSelection) -> list[str]:
         sentences = ranking.sentences(selection.name)
         notes = ranking.notes(selection.name)
         headlines[heading] = [sentence for sentence in sentences if sentence not in notes]
-        for note in notes + selection.remarks(outcomes):
+        tuned = _describe_tuned(selection, outcomes) if with_tuned else []
+        for note in notes + tuned + selection.remarks(outcomes):
             headings_by_note.setdefault(note, []).append(heading)
     return merge_verdicts(headlines) + [
         note if len(headings) == len(headlines) else f"{'; '.join(headings)}: {note}"
@@ -123,9 +124,16 @@ def _verdicts(selection: MethodSelection) -> list[str]:
     ]
 
 
+def _describe_tuned(selection: MethodSelection, outcomes: list[Outcome]) -> list[str]:
+    """Return the sentence on the parameters that were tuned at one point, if there are any."""
+    texts = {o.method: parameter_text(selection.summary(o)).removesuffix("*") for o in outcomes}
+    tuned = [f"{selection.name(method)} with {text}" for method, text in texts.items() if text]
+    return [f"Tuned: {', '.join(tuned)}."] if tuned else []
+
+
 def sweep_remarks(sweep: SweepLike, selection: MethodSelection) -> list[str]:
     """Return the verdicts of a sweep, followed by any caveats."""
-    remarks = _verdicts(selection)
+    remarks = _verdicts(selection, with_tuned=True)
     times = [time for outcome in selection.outcomes for time in outcome.all_times]
     if selection.shows_times and not selection.has_target:
         remarks.append("The sweep has no target.")

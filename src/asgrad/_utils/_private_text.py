@@ -1,0 +1,42 @@
+"""Which text of a user's object may be stored and shown.
+
+One short word is a choice, such as "hinge". Any other text may be data, a path or a credential.
+"""
+
+from __future__ import annotations
+
+import re
+import zlib
+
+HIDDEN = "<text>"
+_WORD = re.compile(r"[\w-]{0,20}")
+_SECRET = re.compile("key|token|secret|passw|passphrase|pwd|credential|auth(?!ors)", re.IGNORECASE)
+
+
+def is_private(name: str, owner: object = None) -> bool:
+    """Return True if no text under `name`, a key or an attribute of `owner`, may be shown."""
+    field = getattr(owner, "__dataclass_fields__", {}).get(name)
+    if field is not None and not field.repr:
+        return True
+    is_stored_privately = owner is not None and hasattr(owner, f"_{name}")
+    return is_stored_privately or name.startswith("_") or bool(_SECRET.search(name))
+
+
+def hide_unless_word(text: str) -> str:
+    """Return `text` if it is one short word, and otherwise a placeholder."""
+    return text if _WORD.fullmatch(text) and not _SECRET.search(text) else HIDDEN
+
+
+def hide(text: str) -> str:
+    """Return a placeholder for any `text` but the empty one."""
+    return text and HIDDEN
+
+
+def tag_text(text: str) -> str:
+    """Return a placeholder that changes with `text`, but has too few bits to reveal it."""
+    return f"<text {zlib.crc32(text.encode(errors='replace')) % 2**16:04x}>"
+
+
+def is_tag(text: object) -> bool:
+    """Return True for a result of `tag_text`."""
+    return str(text).startswith("<text ")
