@@ -84,7 +84,9 @@ def _execute(path: str | Path, source: bytes) -> ModuleType:
     except (Exception, SystemExit) as error:  # a script may call sys.exit()
         lines = [frame.lineno for frame in traceback.extract_tb(error.__traceback__)[1:]]
         where = f", line {lines[0]}" if lines else ""
-        raise AsgradError(f"{path}{where} cannot be run: {describe_error(error)}") from error
+        raise AsgradError(
+            f"{path}{where} cannot be run: {describe_error(error, locate=False)}"
+        ) from error
     finally:
         del sys.modules[name]  # so that Ray pickles the classes by value, not by import path
     return module

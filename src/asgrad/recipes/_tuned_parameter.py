@@ -11,6 +11,7 @@ from copy import copy
 from dataclasses import replace
 from typing import Any
 
+from asgrad._utils._run_state import as_restored
 from asgrad._utils.specs import LEGACY, UNCORRECTED, get_fields, label_name
 from asgrad.errors import AsgradError, check_parameters, check_type, short_repr, warn
 from asgrad.kernels import is_builtin
@@ -75,7 +76,7 @@ def get_declared_ranges(component: Any, n_workers: int) -> list[TuningRange]:
         return []
     caller = type(component).__name__
     check_parameters(caller, "tuning_range", component.tuning_range, "n_workers")
-    result = component.tuning_range(n_workers)
+    result = as_restored(component).tuning_range(n_workers)
     ranges: dict[str, TuningRange] = {}
     for declared in result if isinstance(result, list | tuple) else [result]:
         if declared is None:
@@ -128,6 +129,7 @@ def get_parameter_names(component: object) -> list[str]:
 
 def replace_field(component: Any, name: str, value: object) -> Any:
     """Like `dataclasses.replace`, but also for a subclass whose constructor has other arguments."""
+    component = as_restored(component)
     if {*get_parameter_names(component)} <= inspect.signature(type(component)).parameters.keys():
         clone = replace(component, **{name: value})
         for mark in (LEGACY, UNCORRECTED):

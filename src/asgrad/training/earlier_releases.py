@@ -17,6 +17,7 @@ from asgrad.errors import AsgradError, warn
 from asgrad.memory import FSGDLA, LPP, SharedMemory
 from asgrad.methods import Method, Minibatch
 from asgrad.recipes import FADAS, Recipe
+from asgrad.recipes._used_labels import match_used
 from asgrad.recipes.stored_labels import (
     as_before_0_5,
     as_legacy,
@@ -42,7 +43,7 @@ _CORRECTED_ROUNDS = "corrected_rounds"
 """The same for those that `as_before_0_5` undoes."""
 
 
-def match_saved_recipe(recipe: Recipe, checkpoints: Checkpoints) -> Recipe:
+def match_saved_recipe(recipe: Recipe, checkpoints: Checkpoints, n_workers: int) -> Recipe:
     """Return `recipe` with the meaning that it had when the checkpoints were written."""
     has_old_label = isinstance(recipe.named, FADAS) or as_legacy(recipe).label != recipe.label
     if not (has_old_label or is_corrected(recipe) or _may_sample(recipe)):
@@ -53,6 +54,7 @@ def match_saved_recipe(recipe: Recipe, checkpoints: Checkpoints) -> Recipe:
         with suppress(AsgradError):  # loading the checkpoint reports the damage
             settings = load_metadata(path)["settings"]
             labels = [settings["recipe"]]
+            (recipe,) = match_used([recipe], labels, n_workers)
             recipe = as_resumed(match_legacy([recipe], labels)[0], labels)
             if _may_sample(recipe) and _CORRECTED_ROUNDS not in settings:
                 recipe = as_before_0_5(recipe)

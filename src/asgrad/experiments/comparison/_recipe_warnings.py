@@ -12,6 +12,7 @@ from asgrad._utils.specs import format_value, is_given, label_name
 from asgrad.corrections import Mixing, SampleWeights
 from asgrad.engine.replay._estimator_calls import describe_state_drift
 from asgrad.errors import warn
+from asgrad.experiments.comparison._user_fields import warn_of_user_fields
 from asgrad.experiments.comparison.plan import ComparisonPlan
 from asgrad.experiments.comparison.records import Scenario
 from asgrad.gossip.base import Gossip, get_network
@@ -30,6 +31,7 @@ _MAX_DECAY_RATIO = 1.5  # between the local stepsizes of two methods after equal
 
 def add_recipe_warnings(plan: ComparisonPlan) -> ComparisonPlan:
     """Issue the warnings about the recipes of `plan`, and return it with them in its scenarios."""
+    warn_of_user_fields(plan)
     scenarios = []
     for scenario in plan.scenarios:
         ignored = []

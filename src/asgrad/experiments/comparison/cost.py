@@ -70,7 +70,7 @@ def check_size(n_recipes: int, n_scenarios: int, n_seeds: int, grid: np.ndarray 
             f"compare: this is a large comparison: {pluralize(n_recipes, 'recipe')} × "
             f"{pluralize(n_scenarios, 'scenario')} × {pluralize(n_seeds, 'seed')} = "
             f"{pluralize(n_runs, 'run')}, each with {stepsizes}.",
-            stacklevel=4,
+            stacklevel=5,
         )
 
 
@@ -106,7 +106,7 @@ class ComparisonCost(NamedTuple):
         if self.seconds > _LONG_SECONDS:
             saved = ", less the runs that are saved already" if is_partly_saved else ""
             text = f"{caller}: this will take {estimate} (estimated from a short trial){saved}."
-            warn(text, stacklevel=4)
+            warn(text, stacklevel=5)
 
 
 def check_cost(

@@ -33,6 +33,7 @@ from asgrad.problems import Problem
 from asgrad.problems.fingerprint import difference
 from asgrad.recipes import Recipe
 from asgrad.recipes._clients import Clients, parse_clients
+from asgrad.recipes._used_labels import match_used
 from asgrad.recipes.stored_labels import as_resumed, match_legacy
 from asgrad.times import AnyTimes, known_workers, parse_times
 
@@ -237,6 +238,7 @@ class SweepPlan:
             stored["protocol"] = saved["protocol"]
         plan = make_plan(dataclasses.replace(given, times=times), stored)
         matched = match_legacy(plan.recipes, saved.get("legacy", ()))
+        matched = match_used(matched, saved.get("methods", ()), plan.n_workers)
         recipes = (
             match_corrections(as_resumed(item, saved.get("methods", ())), saved) for item in matched
         )
