@@ -15,13 +15,14 @@ from numba import typeof, types
 
 from asgrad._utils.tables.names import name_key
 from asgrad._utils.tables.worker_rows import read_csv
-from asgrad.errors import ArgumentTypeError, AsgradError, as_number, safe_ndim, short_repr
+from asgrad.errors import ArgumentTypeError, AsgradError, as_number, safe_ndim, short_repr, warn
 from asgrad.kernels import compiled, inlined
 from asgrad.kernels.random import mix, uniform
 from asgrad.times.base import CHANGES, NO_CHANGES, Changes, Clock, Scale, check_scale, expand_scale
 from asgrad.times.conditions import Condition
 
 _OUTAGE_STREAM = 1 << 52  # selects a random stream separate from that of the durations
+_UNIX_TIME = 1e9  # seconds: a run of 32 years, or the year 2001
 
 
 @inlined
@@ -174,8 +175,9 @@ class Availability(Condition):
     Parameters
     ----------
     path : str
-        The CSV file, with one row per outage and times in seconds. An empty end makes the outage
-        permanent. Workers are numbered from 0, or named as in the table of worker times.
+        The CSV file, with one row per outage and times in seconds since the start of the run. An
+        empty end makes the outage permanent. Workers are numbered from 0, or named as in the table
+        of worker times.
     """
 
     path: str = ""
@@ -230,6 +232,7 @@ def _make_schedule(rows: Iterable[tuple[str, float, float, float]], n_workers: i
     overlap or touch are merged, and those of zero length are dropped.
     """
     outages: list[list[tuple[float, float]]] = [[] for _ in range(n_workers)]
+    has_warned = False
     for source, worker, begin, end in rows:
         if not (0 <= worker < n_workers and worker == int(worker)):
             raise AsgradError(
@@ -239,6 +242,12 @@ def _make_schedule(rows: Iterable[tuple[str, float, float, float]], n_workers: i
             raise AsgradError(
                 f"{source}: an outage must satisfy 0 <= begin <= end, got {begin:g} to {end:g} "
                 f"for worker {worker:g}."
+            )
+        if begin >= _UNIX_TIME and not has_warned:
+            has_warned = True
+            warn(
+                f"{source}: times are seconds since the start of the run, but {begin:.15g} looks "
+                "like a Unix time, so this outage would have no effect; subtract the start time."
             )
         if begin < end:
             outages[int(worker)].append((begin, end))
