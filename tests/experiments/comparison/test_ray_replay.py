@@ -6,11 +6,13 @@ import os
 import signal
 import threading
 from contextlib import closing
+from unittest.mock import Mock
 
 import numpy as np
 import pytest
 
 import asgrad as ag
+from asgrad.experiments.comparison.ray_replay import _count_gpus
 from asgrad.training.workers.ray.connection import connect
 
 OPTIONS = {"until_time": 30, "seeds": 2, "evaluations": 10, "force": True}
@@ -18,8 +20,11 @@ OPTIONS = {"until_time": 30, "seeds": 2, "evaluations": 10, "force": True}
 
 @pytest.fixture(scope="module")
 def real_ray():
-    with closing(connect(pytest.importorskip("ray"), "local", 2)):
-        yield
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setenv("RAY_OVERRIDE_RESOURCES", '{"GPU": 2}')  # logical ones need no hardware
+        patch.setenv("CUDA_VISIBLE_DEVICES", "0,1")
+        with closing(connect(pytest.importorskip("ray"), "local", 2)):
+            yield
 
 
 def make_problem(in_worker):
@@ -54,6 +59,47 @@ def test_sweep_equals_a_local_one(real_ray):
 
     for remote, local in zip(run("ray").points, run("threads").points, strict=True):
         assert repr(remote.comparison.cells) == repr(local.comparison.cells)
+
+
+def test_only_a_problem_for_a_gpu_reserves_one(real_ray, tmp_path):
+    def make_recording(name):
+        def record():
+            import ray
+
+            reserved = ",".join(map(str, ray.get_gpu_ids()))
+            (tmp_path / name).write_text(f"{reserved}|{os.getenv('CUDA_VISIBLE_DEVICES')}")
+
+        problem = make_problem(record)
+        type(problem)._takes_any_gpu = name == "gpu"  # PyTorch takes seconds to load in each task
+        return problem
+
+    problems = {name: make_recording(name) for name in ("cpu", "gpu")}
+    options = OPTIONS | {"seeds": 1, "stepsizes": [0.1], "metric": "loss", "protocol": "grid"}
+    ag.compare(problems, "linear", "pure", on="ray", **options)
+    assert (tmp_path / "gpu").read_text() in ("0|0", "1|1")
+    assert (tmp_path / "cpu").read_text().startswith("|")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("device", "resources", "expected"),
+    [
+        ("auto", {"CPU": 2, "GPU": 2}, 1),
+        ("cpu", {"CPU": 2, "GPU": 2}, 0),
+        ("auto", {"CPU": 2}, 0),
+        ("auto", {"GPU": 2}, 0),
+    ],
+)
+def test_module_reserves_a_gpu_if_a_node_can_run_its_task(device, resources, expected):
+    torch = pytest.importorskip("torch")
+    from asgrad.problems.torch import TorchProblem
+
+    data = torch.arange(8.0)[:, None], torch.ones(8, 1)
+    problem = TorchProblem(
+        torch.nn.Linear(1, 1), torch.nn.MSELoss(), data, n_workers=2, batch=2, device=device
+    )
+    ray = Mock(nodes=lambda: [{"Alive": True, "Resources": resources}])
+    assert _count_gpus(ray, problem) == expected
 
 
 def test_killed_worker_costs_only_its_task(real_ray, tmp_path):

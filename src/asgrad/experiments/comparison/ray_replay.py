@@ -34,7 +34,9 @@ class RayReplay:
 
     def __init__(self, ray: Any, problems: Mapping[str, Problem]):
         self._ray, self._environment = ray, ActorEnvironment.for_actor(0)
-        self._task = _make_task(ray)
+        self._tasks = {
+            name: _make_task(ray, _count_gpus(ray, problem)) for name, problem in problems.items()
+        }
         by_id = {id(problem): problem for problem in problems.values()}
         stored = {
             key: (secrets.token_hex(8), ray.put(self._pickle("problem", problem)))
@@ -55,7 +57,8 @@ class RayReplay:
     def __call__(self, chunk: ReplayChunk, stop: threading.Event) -> Result:
         """Replay `chunk` on Ray with its scenario's problem; abort once `stop` is set."""
         ray, payload = self._ray, self._pickle("recipe", chunk)
-        task = self._task.remote(self._environment, *self._problems[chunk.key.scenario], payload)
+        scenario = chunk.key.scenario
+        task = self._tasks[scenario].remote(self._environment, *self._problems[scenario], payload)
         while not stop.is_set():
             try:
                 result: Result = pickle.loads(ray.get(task, timeout=_POLL_SECONDS))
@@ -69,10 +72,19 @@ class RayReplay:
         raise Interrupted
 
 
+def _count_gpus(ray: Any, problem: Problem) -> int:
+    """Return the GPUs that a replay reserves. Without a reservation, all would share the first."""
+    if not getattr(problem, "_takes_any_gpu", False):
+        return 0
+    nodes = [node["Resources"] for node in ray.nodes() if node["Alive"]]
+    return int(any(node.get("GPU", 0) >= 1 and node.get("CPU", 0) >= 1 for node in nodes))
+
+
 @cache
-def _make_task(ray: Any) -> Any:
+def _make_task(ray: Any, n_gpus: int) -> Any:
     """Return `_replay_task` as a remote function. Exceptions are not retried; lost workers are."""
-    return ray.remote(num_cpus=1, max_retries=_RETRIES)(_replay_task)
+    # Ray gives each GPU task a new process. Keep that: CUDA reads its visible devices only once.
+    return ray.remote(num_cpus=1, num_gpus=n_gpus, max_retries=_RETRIES)(_replay_task)
 
 
 def _replay_task(

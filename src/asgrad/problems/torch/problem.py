@@ -397,6 +397,11 @@ class TorchProblem(RedrawableProblem):
         kind = type(self._module.module).__name__
         return f"{kind} with {self.dim} parameters, {pluralize(self.n_workers, 'worker')}"
 
+    @property
+    def _takes_any_gpu(self) -> bool:
+        """Whether a copy in another process computes on the first GPU that it sees."""
+        return self._requested_device == _AUTO or str(self.device) == "cuda:0"
+
     def __copy__(self) -> TorchProblem:
         """Return a shallow copy, without the transfers between devices that pickling needs."""
         clone = object.__new__(type(self))
