@@ -12,6 +12,7 @@ from collections.abc import Callable
 import numpy as np
 
 from asgrad._utils.system import check_memory
+from asgrad.engine.simulation._outage_cost import check_first_outages, check_outages
 from asgrad.engine.simulation.cost import RunLimits
 from asgrad.engine.simulation.event_loop import UNLIMITED
 from asgrad.engine.simulation.gossip_loop import (
@@ -62,6 +63,8 @@ def simulate_gossip(
     method.check_encoder(recipe.encoder if method.own_models else None)
     network = get_network(method, n_workers)
     clock = times.sized(recipe.code_bytes).begin(n_workers, seed)  # the server's link is ignored
+    if not force:
+        check_first_outages(clock, limits)
     constants = method.graph_constants(network)
     timing = GossipTiming.of(clock, network, method, method.turns(constants))
     simulator = _PairSimulation if method.in_pairs else _RoundSimulation
@@ -76,6 +79,7 @@ def simulate_gossip(
     )  # fmt: skip
     if not timing.skips_offline:  # a job in flight at the end may restart after a later outage
         latest = result.jobs.started.max(where=np.isfinite(result.jobs.started), initial=end)
+    progress.expect_outages(clock, end)
     outages = outages_until(clock.changes, clock.key, latest)
     if outages.size and not timing.skips_offline:
         result = result._replace(jobs=with_interrupted(result.jobs, outages))
@@ -107,6 +111,11 @@ class _GossipProgress:
                 _BYTES_PER_JOB * n_jobs,
                 "reduce steps, jobs or until_time, or pass force=True (--force)",
             )
+
+    def expect_outages(self, clock: Clock, end: float) -> None:
+        """Raise AsgradError if the outages until `end` exceed the memory, unless forced."""
+        if not self._force:
+            check_outages(clock, end)
 
     def end(self) -> None:
         """Report that the run is complete."""
@@ -249,6 +258,7 @@ class _PairSimulation(_GossipSimulation):
         if stopped_by == "time" and limits.time == np.inf:
             raise endless_run_error(self.times, float(columns[4].max(initial=0.0)))
         end = limits.time if stopped_by == "time" else float(columns[4].max(initial=0.0))
+        self.progress.expect_outages(self.clock, end)
         outages = outages_until(self.clock.changes, self.clock.key, end)
         in_flight, never = (pairs.started, pairs.ended), np.full(n, np.inf)
         return record_pairs(columns, in_flight, end, stopped_by, make_absences(outages, end), never)

@@ -1,0 +1,61 @@
+"""Rejecting a decentralized simulation whose random outages are too many to list in its trace."""
+
+from __future__ import annotations
+
+import math
+from contextlib import suppress
+
+import numpy as np
+
+from asgrad._utils.system import check_memory
+from asgrad.engine.simulation.cost import RunLimits
+from asgrad.engine.simulation.event_loop import UNLIMITED
+from asgrad.times import Clock
+
+_BYTES_PER_OUTAGE = 72  # three floats, in the list, its selection and its sorted copy
+_UNCHECKED_OUTAGES = 1e5  # reading the memory limits takes longer than a small simulation
+_HIGH_RATE = 1e4  # outages of one worker per second
+_N_DRAWS = 100
+
+
+def check_outages(clock: Clock, end: float) -> None:
+    """Raise AsgradError if the expected outages until the time `end` exceed the memory."""
+    n_outages = float(_get_rates(clock).sum()) * end
+    if n_outages > _UNCHECKED_OUTAGES:
+        check_memory(
+            "simulate",
+            f"about {n_outages:.2g} outages in the first {end:.3g} s",
+            _BYTES_PER_OUTAGE * n_outages,
+            "use a longer uptime or downtime or a shorter run, or pass force=True (--force)",
+        )
+
+
+def check_first_outages(clock: Clock, limits: RunLimits) -> None:
+    """Check the outages that a run cannot avoid, because one call of its loop may pass them all."""
+    count = min(limits.steps, limits.jobs)
+    if count >= UNLIMITED:
+        check_outages(clock, limits.time)
+    elif (_get_rates(clock) > _HIGH_RATE).any():
+        n_draws = min(math.ceil(count / clock.changes.own.size), _N_DRAWS)
+        check_outages(clock, min(limits.time, _time_fastest_jobs(clock, n_draws)))
+
+
+def _get_rates(clock: Clock) -> np.ndarray:
+    """Return each worker's random outages per second; empty if there are none."""
+    if clock.changes.moments.size:
+        return np.empty(0)
+    with np.errstate(over="ignore"):
+        rates: np.ndarray = 1 / (clock.changes.own["uptime"] + clock.changes.own["downtime"])
+    return rates
+
+
+def _time_fastest_jobs(clock: Clock, n_draws: int) -> float:
+    """Return the seconds of `n_draws` consecutive jobs, each on the worker that is fastest."""
+    now = 0.0
+    with suppress(Exception):  # the run reports the error of a user's model if it reaches this job
+        for draw in range(n_draws):
+            now += min(
+                clock.seconds(clock.scales, clock.shape, clock.key, worker, draw, now)
+                for worker in range(clock.changes.own.size)
+            )
+    return now
