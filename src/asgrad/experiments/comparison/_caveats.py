@@ -19,7 +19,11 @@ def describe_caveats(
     outcomes: Sequence[Outcome], criterion: str, name: Callable[[str], str]
 ) -> list[str]:
     """Return the caveats of a ranking of `outcomes`, best first; some may be empty."""
-    caveats = [_describe_untuned(outcomes, name), *outcomes[0].scenario.warnings]
+    caveats = [
+        _describe_untuned(outcomes, name),
+        _describe_scored_model(outcomes, name),
+        *outcomes[0].scenario.warnings,
+    ]
     if criterion not in TIME_METRICS:
         return caveats
     if outcomes[0].is_strict:
@@ -36,6 +40,17 @@ def _describe_untuned(outcomes: Sequence[Outcome], name: Callable[[str], str]) -
         values = f"{comma.join(others)} and {last}" if others else last
         listed.append(f"{values} of {name(method)}")
     return f"Not tuned: {'; '.join(listed)}." if listed else ""
+
+
+def _describe_scored_model(outcomes: Sequence[Outcome], name: Callable[[str], str]) -> str:
+    """Name the methods whose metrics belong to a model that no worker holds."""
+    methods = sorted(name(outcome.method) for outcome in outcomes if outcome.scores_mean_model)
+    if not methods:
+        return ""
+    return (
+        f"Scored on the mean of the workers' models: {', '.join(methods)}. The time to form that "
+        "mean is not counted, and each worker's own model can be much worse."
+    )
 
 
 def _describe_unequal_seeds(outcomes: Sequence[Outcome], name: Callable[[str], str]) -> str:

@@ -17,6 +17,7 @@ from asgrad.errors import AsgradError
 from asgrad.experiments.comparison._setup_record import (
     CLIENTS,
     DRAWS,
+    MEAN_MODEL,
     PER_GRADIENT,
     PER_JOB,
     PER_UNTIMED_JOB,
@@ -98,6 +99,8 @@ def record_recipe(
         *_read_message_sizes(plan.times[scenario], plan.sized_times(scenario, chosen)),
         _make_unmarked("median per run", medians),
     ]
+    if any(trace.header.own_models for trace in runs.traces):
+        components.append(MEAN_MODEL)
     return Subject(scenario, RECIPE, given.label, components)
 
 

@@ -13,7 +13,7 @@ import numpy as np
 from asgrad._utils._settings import DEFAULT, GIVEN, TUNED
 from asgrad.engine.replay import Result
 from asgrad.engine.replay.metrics import METRICS, Metric
-from asgrad.experiments.comparison._setup_record import SetupRecord, read_record
+from asgrad.experiments.comparison._setup_record import MEAN_MODEL, SetupRecord, read_record
 from asgrad.experiments.comparison.follow_up import ChosenRuns, NeighborRuns, Stage
 from asgrad.experiments.comparison.horizon import EVEN, Horizon
 from asgrad.experiments.comparison.lanes import Key, take_lanes
@@ -86,6 +86,8 @@ class Outcome:
     """`parameter` with unambiguous names, such as "choco.share=0.5"; empty in older runs."""
     has_setup: bool = False
     """Whether the comparison stored a record of its setup, as it does from version 0.5.0."""
+    scores_mean_model: bool = False
+    """Whether that record says that the metrics are those of the mean of the workers' models."""
 
     def all_finals(self, metric: str) -> list[float]:
         """Return each seed's final value of `metric`, including those of later stages."""
@@ -179,7 +181,13 @@ def _with_setup(outcome: Outcome, record: SetupRecord) -> Outcome:
     components = record.get_recipe(outcome.scenario.name, outcome.method)
     tuned = ",".join(list_titled(components, TUNED))
     untuned = list_titled(components, DEFAULT) + list_titled(components, GIVEN)
-    return replace(outcome, untuned=untuned, shown_parameter=tuned, has_setup=True)
+    return replace(
+        outcome,
+        untuned=untuned,
+        shown_parameter=tuned,
+        has_setup=True,
+        scores_mean_model=MEAN_MODEL in components,
+    )
 
 
 def make_outcomes(

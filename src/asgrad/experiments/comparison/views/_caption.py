@@ -45,6 +45,8 @@ def make_caption(selection: MethodSelection, metrics: Sequence[str]) -> str:
         *spell_out_times(records),
         f"Simulated budget per run: {', '.join(budgets)}.",
     ]
+    if any(outcome.scores_mean_model for outcome in selection.outcomes):
+        sentences.append("Decentralized methods are scored on the mean of the workers' models.")
     if SUSTAINED in metrics:
         sentences.append(SUSTAINED_NOTE)
     if any(metric in METRICS for metric in metrics):
