@@ -7,6 +7,7 @@ import io
 import math
 import shutil
 import subprocess
+from dataclasses import replace
 from html import unescape
 from io import StringIO
 
@@ -80,6 +81,32 @@ def test_wide_latex_tables_fit_a_neurips_page(tmp_path):
     assert b"Overfull" not in done.stdout
     assert b"too large" not in done.stdout
     assert [format_latex(table).count("at least") for table in tables] == [1, 120, 70, 0]
+
+
+def test_only_large_latex_tables_span_two_columns():
+    narrow = TextTable(["Method", "a", "b"], [["FedBuff (size=5)", "92.2 ± 1.4%", "94.5 ± 0.8%"]])
+    assert "table*" not in format_latex(narrow)
+    for large in (
+        replace(narrow, rows=[["FedBuff", *["at least 1.08× (0.88–12)"] * 2]]),
+        replace(narrow, rows=[["a long heading " * 6], *narrow.rows]),
+        replace(narrow, notes=["a long note " * 7] * 80),
+    ):
+        source = format_latex(large)
+        assert source.count("endtable*") == source.count(r"\begin{table}")
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(not shutil.which("pdflatex"), reason="LaTeX is not installed")
+def test_latex_tables_fit_two_columns_without_shrinking(tmp_path):
+    """Without graphicx nothing shrinks, so a table that is too wide overflows."""
+    tables = (TextTable(["a"] * n, [["170 (120–260)"] * n], caption="Times.") for n in range(2, 9))
+    start = r"\documentclass[twocolumn]{article}\begin{document}Text."
+    body = "".join(map(format_latex, tables))
+    (tmp_path / "a.tex").write_text(rf"{start}{body}\end{{document}}", "utf-8")
+    command = ["pdflatex", "-interaction=nonstopmode", "-halt-on-error", "a.tex"]
+    done = subprocess.run(command, cwd=tmp_path, capture_output=True, timeout=120)
+    assert done.returncode == 0, done.stdout[-1000:]
+    assert b"Overfull" not in done.stdout
 
 
 def test_markdown_renders_labels_literally():

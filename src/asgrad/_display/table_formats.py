@@ -55,12 +55,18 @@ _LATEX_START = r"""\begin{table}
 \providecommand{\toprule}{\hline}\providecommand{\midrule}{\hline}
 \providecommand{\bottomrule}{\hline}\providecommand{\resizebox}[3]{#3}
 \centering"""
+# This is how LaTeX derives table* from table. Programs look for the name "table", for example to
+# add a placement. A table with the placement [H] is no float, and has no penalty.
+_LATEX_SPAN = r"""% In a two-column document, span both columns as table* does.
+\ifdim\columnwidth<0.6\textwidth\ifnum\csname @floatpenalty\endcsname<0
+\hsize\textwidth\linewidth\textwidth\def\endtable{\csname endtable*\endcsname}\fi\fi"""
 _LATEX_SHRINK = r"\resizebox{\ifdim\width>\linewidth\linewidth\else\width\fi}{!}{%"
 # In points: the text width of NeurIPS (5.5 in), a digit in \small, and the space around a cell.
 _TEXT_WIDTH, _DIGIT_WIDTH, _PADDING = 397, 4.7, 6
 _TEXT_HEIGHT, _LINE_HEIGHT = 600, 11.5  # NeurIPS has 650 pt; heights are only estimated
 _MIN_WRAPPED_WIDTH = 88
-_FONT_SCALES = {r"\small": 1.0, r"\scriptsize": 0.88}
+_COLUMN_WIDTH = 240  # of a two-column article; common styles have 219 to 252 pt
+_FONT_SCALES = {r"\small": 1.0, r"\small\ifdim\linewidth<450pt\scriptsize\fi": 0.88}
 
 
 @dataclass(frozen=True)
@@ -216,7 +222,8 @@ def format_latex(table: TextTable) -> str:
     """Return `table` as a LaTeX float that fits a text width of 5.5 inches.
 
     Long text wraps, then the font shrinks. Columns that still do not fit continue below, and a
-    table that is longer than a page continues in another float.
+    table that is longer than a page continues in another float. In a two-column document, a table
+    that is too large for one column spans both.
     """
     widths = [0.0] * len(table.header)
     for i, row in enumerate([table.header, *table.rows], -1):
@@ -231,15 +238,24 @@ def format_latex(table: TextTable) -> str:
         parts.append((_paragraph_height(note), rf"{start}\raggedright {escape_latex(note)}"))
     style = rf"{font}\setlength{{\tabcolsep}}{{{_PADDING / 2:g}pt}}"
     caption = rf"\caption{{{escape_latex(table.caption)}}}"
-    lines = [_LATEX_START, caption, rf"\label{{tab:{table.label}}}", style]
     used = 1.2 * _paragraph_height(table.caption)
+    fits = _fits_one_column(table, widths, used + sum(height for height, _ in parts))
+    opening = _LATEX_START if fits else f"{_LATEX_START}\n{_LATEX_SPAN}"
+    lines = [opening, caption, rf"\label{{tab:{table.label}}}", style]
     for i, (height, source) in enumerate(parts):
         if i and used + height > _TEXT_HEIGHT:
             continued = r"\addtocounter{table}{-1}\caption[]{Continued.}"
-            lines, used = [*lines, r"\end{table}", _LATEX_START, continued, style], 0.0
+            lines, used = [*lines, r"\end{table}", opening, continued, style], 0.0
         lines.append(source)
         used += height
     return "\n".join([*lines, r"\end{table}", ""])
+
+
+def _fits_one_column(table: TextTable, widths: Sequence[float], height: float) -> bool:
+    """Return True if a table of this `height` at full text width fits one of two columns."""
+    headings = (_estimate_width(row[0]) for row in table.rows if len(row) < len(widths))
+    width = max([sum(widths) + _PADDING * len(widths), *headings])
+    return width <= _COLUMN_WIDTH and height * _TEXT_WIDTH / _COLUMN_WIDTH <= _TEXT_HEIGHT
 
 
 def _paragraph_height(text: str) -> float:
