@@ -14,7 +14,12 @@ if TYPE_CHECKING:
     from matplotlib.axes import Axes
     from matplotlib.lines import Line2D
 
-AXIS_LABELS = {"times": "time (s)", "steps": "server step", "gradients": "gradients computed"}
+AXIS_LABELS = {
+    "times": "time (s)",
+    "steps": "server step",
+    "gradients": "gradients computed",
+    "jobs": "client trips",
+}
 _NAME_SIZE = 9  # points
 _MARGIN = 5  # points between a name and the edges of the axes
 _N_SAMPLES = 75  # points along a curve

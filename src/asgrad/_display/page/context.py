@@ -81,6 +81,8 @@ class ReportContext:
     """Whether the curves hold several stepsizes, of which the best is shown."""
     worker_notes: Sequence[str] = ()
     """Notes for the charts of the workers."""
+    counts_jobs: bool = False
+    """Whether the budget is a number of client trips, which is then the first x-axis."""
 
     @property
     def n_workers(self) -> int:

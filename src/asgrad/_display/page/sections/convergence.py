@@ -1,4 +1,4 @@
-"""Report section with convergence curves by time, step and gradient count."""
+"""Report section with convergence curves by time, step, gradient count and client trip."""
 
 from __future__ import annotations
 
@@ -46,8 +46,11 @@ def convergence_section(context: ReportContext) -> Section | None:
         m.name: " or ".join(dict.fromkeys(curves.metrics[m.name].symbol for curves in scenarios))
         for m in measures
     }
+    axes = {"times": "time", "steps": "step", "gradients": "gradients"}
+    if context.counts_jobs:
+        axes = {"jobs": AXIS_LABELS["jobs"], **axes}
     switches = [
-        Switch("axis", "x-axis", {"times": "time", "steps": "step", "gradients": "gradients"}),
+        Switch("axis", "x-axis", axes),
         Switch("measure", "metric", symbols),
         Switch(SCALE, "scale", {"": "auto", "log": "log", "linear": "linear"}),
     ]
@@ -57,14 +60,14 @@ def convergence_section(context: ReportContext) -> Section | None:
             curves.title,
             {
                 f"{axis} {metric.name}": _make_view(context, curves, axis, metric, max_points)
-                for axis in AXIS_LABELS
+                for axis in axes
                 for metric in (curves.metrics[measure.name] for measure in measures)
             },
             zooms=True,
         )
         for curves in scenarios
     ]
-    for axis, metric in product(AXIS_LABELS, measures if len(charts) > 1 else ()):
+    for axis, metric in product(axes, measures if len(charts) > 1 else ()):
         _share_scale([chart.views[f"{axis} {metric.name}"] for chart in charts], axis, metric)
     counts = [len(runs) for curves in scenarios for runs in curves.runs.values()]
     n_seeds = max(counts)

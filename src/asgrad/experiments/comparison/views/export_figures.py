@@ -33,7 +33,6 @@ if TYPE_CHECKING:
     from matplotlib.figure import Figure
 
 _X_AXES = {"time": "times", "step": "steps", "gradients": "gradients", "jobs": "jobs"}
-_X_LABELS = AXIS_LABELS | {"jobs": "client trips"}
 _N_MARKERS = 6
 _GRAY = "#555555"
 
@@ -86,7 +85,7 @@ def plot_curves(run: ComparisonLike, selection: MethodSelection, options: Figure
         axes.set_yscale("log" if is_log else "linear")
         axes.set_xlim(left=0)
         format_y_axis(axes, metric.name)
-    return canvas.finish(_X_LABELS[abscissa], axis_label(metric))
+    return canvas.finish(AXIS_LABELS[abscissa], axis_label(metric))
 
 
 def _with_jobs(run: ComparisonLike, outcome: Outcome, result: Result) -> Result:

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
-from asgrad._display.curves import common_curves, seed_band
+from asgrad._display.curves import AXIS_LABELS, common_curves, seed_band
 from asgrad._display.figures import as_png, lay_out_with_legend, set_count_axis, set_log_axis
 from asgrad._display.labels import axis_label, literal_text, method_name
 from asgrad._display.styles import is_user_defined, line_styles
@@ -85,7 +85,7 @@ def convergence(comparison: ComparisonLike) -> Figure:
     Returns
     -------
     matplotlib.figure.Figure
-        Two axes per scenario: by step and by time.
+        Two axes per scenario: by step, or by client trip under a budget of `jobs`, and by time.
     """
     from asgrad._display.paper_figure import PaperFigure
 
@@ -93,6 +93,7 @@ def convergence(comparison: ComparisonLike) -> Figure:
     styles = line_styles(list(dict.fromkeys(cell.method for cell in comparison.cells)))
     figure = PaperFigure(figsize=(11, 0.4 + 4.4 * len(scenarios)))
     rows = figure.subplots(len(scenarios), 2, sharey="row", squeeze=False)
+    count, unit = ("jobs", "client trip") if comparison.horizon.jobs else ("steps", "step")
     heights = []
     outcomes = [o for o in list_first_outcomes(comparison) if not np.isnan(o.stepsize)]
     for scenario, (by_step, by_time) in zip(scenarios, rows, strict=True):
@@ -103,7 +104,7 @@ def convergence(comparison: ComparisonLike) -> Figure:
             emphasis: dict[str, Any] = {"linewidth": 1.6, "zorder": 2 + 0.5 / (i + 1)}
             if is_user_defined(method):
                 emphasis = {"linewidth": 2.6, "zorder": 3}
-            for axes, abscissa in ((by_step, "steps"), (by_time, "times")):
+            for axes, abscissa in ((by_step, count), (by_time, "times")):
                 grid, curves = common_curves(runs, outcome.stepsize, metric.name, abscissa)
                 axes.plot(
                     grid, np.median(curves, axis=0), label=literal_text(method_name(method)),
@@ -126,10 +127,11 @@ def convergence(comparison: ComparisonLike) -> Figure:
             )  # fmt: skip
         # Left-aligned, so that a long title extends over the second plot.
         title = literal_text(scenario_title(comparison, scenario), 115)
-        by_step.set_title(f"{title}\nby step", fontsize=10, loc="left")
+        by_step.set_title(f"{title}\nby {unit}", fontsize=10, loc="left")
         by_time.set_title("by time", fontsize=10, loc="left")
-        by_step.set(xlabel="server step", ylabel=axis_label(scenario.get_metric(metric.name)))
-        set_count_axis(by_step, 1.0)
+        by_step.set(xlabel=AXIS_LABELS[count], ylabel=axis_label(scenario.get_metric(metric.name)))
+        if count == "steps":  # their numbers differ widely between methods
+            set_count_axis(by_step, 1.0)
         by_time.set(xlabel="time (s)")
         drawn = [np.ravel(line.get_ydata()) for line in by_time.lines]
         values = np.concatenate([*drawn, np.ravel(scenario.start[metric.name])])

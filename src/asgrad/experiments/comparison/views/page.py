@@ -69,6 +69,7 @@ def comparison_context(run: ComparisonLike, folder: Path | None) -> ReportContex
         results=Section("Results", html=tables_html(run, scenarios)),
         sections=[grid_section(run), Section("Setup", html=Setup([({}, run)])._repr_html_())],
         is_tuned=True,
+        counts_jobs=run.horizon.jobs is not None,
         worker_notes=[note] if len(run.traced) < len(run.scenarios) else [],
     )
 

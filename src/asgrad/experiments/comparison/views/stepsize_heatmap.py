@@ -3,19 +3,20 @@
 from __future__ import annotations
 
 import math
+from dataclasses import replace
 from typing import Any
 
 import numpy as np
 
 from asgrad._display.labels import round_parameters
-from asgrad._display.page.components import Chart, ChartView, Section, plotly_label
+from asgrad._display.page.components import Chart, ChartView, Section
 from asgrad._display.table_formats import TextTable
 from asgrad.engine.replay import Status
 from asgrad.engine.replay.metrics import Metric
-from asgrad.errors import sanitize_name
 from asgrad.experiments.comparison.lanes import unite_stepsizes
 from asgrad.experiments.comparison.records import Cell, ComparisonLike, Scenario, scenario_label
 from asgrad.experiments.comparison.tuning_records import Trial, Tuning
+from asgrad.experiments.comparison.views._trial_labels import label_recipes, sort_key, wrap_label
 from asgrad.experiments.comparison.views.labels import get_shared_metric, scenario_title
 
 _MARKS = {
@@ -27,6 +28,7 @@ _MARKS = {
 """Symbol, fill color and outline color of each marker."""
 _MAX_DECADES = 7  # labeled on the color bar; more do not fit next to four methods
 _TIME = Metric("time", "time to target in seconds", "time (s)", ".4g")
+_VALIDATED = {"accuracy": "validation accuracy", "test_loss": "validation loss"}
 
 _Entry = tuple[str, float, float, str]
 """The row, stepsize, value and mark ("chosen", "diverged", "missed" or "") of one field."""
@@ -37,6 +39,8 @@ def grid_section(run: ComparisonLike) -> Section:
     metric = get_shared_metric(run.scenarios, run.rule.metric_name)
     tuning = run.tuning
     if tuning and tuning.trials:
+        if run.origin["identity"].get("validation") and metric.name in _VALIDATED:
+            metric = replace(metric, words=_VALIDATED[metric.name], symbol=_VALIDATED[metric.name])
         metric = metric if any(math.isnan(trial.time) for trial in tuning.trials) else _TIME
         entries = [
             _list_trials(tuning, scenario, metric, run.rule.metric.sign)
@@ -47,6 +51,8 @@ def grid_section(run: ComparisonLike) -> Section:
             f"{subject} of each candidate on the tuning seeds, in the last round that tried it. "
             "Rounds use different seeds and may stop early, so these scores are not results."
         ]
+        if "clients" in run.origin["identity"]:
+            text.append("Columns are the server's learning rate; local_stepsize is the clients'.")
         if metric is _TIME:
             text.append(
                 "A circle marks a candidate that missed the target in at least half of these runs. "
@@ -63,9 +69,11 @@ def grid_section(run: ComparisonLike) -> Section:
     charts = []
     for scenario, group in zip(run.scenarios, entries, strict=True):
         if group:
-            view, n_rows = _make_view(scenario, group, metric, shared[np.isfinite(shared)])
+            trials = [t for t in tuning.trials if t.scenario == scenario.name] if tuning else []
+            labels = {entry[0]: wrap_label(entry[0]) for entry in group} | label_recipes(trials)
+            view, height = _make_view(scenario, group, labels, metric, shared[np.isfinite(shared)])
             title = scenario_title(run, scenario)
-            charts.append(Chart(title, {"": view}, 150 + 30 * max(n_rows, 4)))
+            charts.append(Chart(title, {"": view}, height))
     return Section("Stepsizes", [" ".join(text)], (), charts)
 
 
@@ -74,7 +82,7 @@ def _list_trials(tuning: Tuning, scenario: Scenario, metric: Metric, sign: float
     settings = [s for s in tuning.settings if s.scenario == scenario.name]
     order, chosen = [s.method for s in settings], {(s.recipe, s.stepsize) for s in settings}
     trials = [t for t in tuning.trials if t.scenario == scenario.name and t.method in order]
-    trials.sort(key=lambda trial: (order.index(trial.method), trial.round))
+    trials.sort(key=lambda trial: (order.index(trial.method), sort_key(trial.recipe), trial.round))
     entries = []
     for key, trial in {(t.recipe, t.stepsize): t for t in trials}.items():
         value = trial.time if metric is _TIME else trial.final
@@ -110,9 +118,13 @@ def _list_cells(run: ComparisonLike, scenario: Scenario) -> list[_Entry]:
 
 
 def _make_view(
-    scenario: Scenario, entries: list[_Entry], metric: Metric, shared: np.ndarray
+    scenario: Scenario,
+    entries: list[_Entry],
+    labels: dict[str, str],
+    metric: Metric,
+    shared: np.ndarray,
 ) -> tuple[ChartView, int]:
-    """Return a scenario's heat map and its number of rows.
+    """Return a scenario's heat map and its height in pixels. `labels` names each recipe's row.
 
     The color scale covers `shared`, the values of all scenarios.
     """
@@ -123,6 +135,8 @@ def _make_view(
     for method, stepsize, value, mark in entries:
         index = methods.index(method), int(np.argmin(np.abs(steps - stepsize)))
         values[index], marks[index] = value, mark
+    ticks = [labels[method] for method in methods]
+    n_lines = max(2, *(1 + tick.count("<br>") for tick in ticks))
     if len(set(map(round_parameters, methods))) == len(methods):
         methods = [round_parameters(method) for method in methods]
     label, names = "stepsize", _distinct_labels(steps)
@@ -136,9 +150,10 @@ def _make_view(
     )
     figure = {
         "data": _make_heatmap(values, marks, metric, shared),
-        "layout": _make_layout(methods, names, label),
+        "layout": _make_layout(ticks, names, label),
     }
-    return ChartView(alt, figure, TextTable([label, *names], rows)), len(methods)
+    height = 150 + 17 * n_lines * max(len(methods), 4)
+    return ChartView(alt, figure, TextTable([label, *names], rows)), height
 
 
 def _distinct_labels(numbers: np.ndarray) -> list[str]:
@@ -167,9 +182,11 @@ def _make_heatmap(
     Colors span `finite`, the values of all scenarios, logarithmically if they cover a decade.
     """
     decades = bool(finite.size and finite.min() > 0 and finite.max() > 10 * finite.min())
+    decades &= metric.name != "accuracy"
     with np.errstate(invalid="ignore"):
         shades = np.log10(values) if decades else values
-    bar: dict[str, Any] = {"title": {"text": metric.symbol}, "thickness": 12, "outlinewidth": 0}
+    title = {"text": metric.symbol.replace("validation ", "validation<br>")}
+    bar: dict[str, Any] = {"title": title, "thickness": 12, "outlinewidth": 0}
     if decades:
         ends = math.floor(math.log10(finite.min())), math.ceil(math.log10(finite.max()))
         n_decades = ends[1] - ends[0]
@@ -213,13 +230,6 @@ def _make_heatmap(
     return traces
 
 
-def _wrap_label(method: str) -> str:
-    """Break a long recipe label into two lines, to leave space for the heat map on a phone."""
-    text = sanitize_name(method, 28)
-    end = len(text) if len(text) <= 16 else 1 + max(text.rfind(sign, 9, 16) for sign in "+:,") or 14
-    return "<br>".join(plotly_label(line) for line in (text[:end], text[end:]) if line)
-
-
 def _make_layout(methods: list[str], names: list[str], label: str) -> dict[str, Any]:
     """Return the Plotly layout. The axes are numeric, because shortened labels may be equal."""
     return {
@@ -234,7 +244,7 @@ def _make_layout(methods: list[str], names: list[str], label: str) -> dict[str, 
         },
         "yaxis": {
             "tickvals": list(range(len(methods))),
-            "ticktext": [_wrap_label(method) for method in methods],
+            "ticktext": methods,
             "tickfont": {"size": 11},
             "range": [len(methods) - 0.5, -0.5],
             "showgrid": False,

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
-from asgrad._display.curves import common_curves, label_curves, seed_band
+from asgrad._display.curves import AXIS_LABELS, common_curves, label_curves, seed_band
 from asgrad._display.figures import set_log_axis
 from asgrad._display.formatting import format_seconds
 from asgrad._display.labels import literal_text, method_name
@@ -65,7 +65,8 @@ def summary_figure(comparison: ComparisonLike) -> Figure:
     target, labeled with the speed-up over the baseline; a method that misses the target has no bar.
     If only a final value was requested, it has the median and range of that value instead. The
     right plot shows the median of the metric over time, and the quartiles of the seeds as a band.
-    Diamonds on its target line mark the times of the bars.
+    Diamonds on its target line mark the times of the bars. Final values under a budget of `jobs`
+    are plotted over client trips.
 
     Parameters
     ----------
@@ -264,10 +265,13 @@ def _draw_curves(
     scenario = get_scenario(ranking)
     metric = scenario.get_metric(rule.metric_name)
     shows_best = shows_times(ranking) and not rule.sustained
+    by_jobs = comparison.horizon.jobs is not None and not shows_times(ranking)
     lines = {}
     for bar in (bar for bar in bars if not math.isnan(bar.stepsize)):
         runs = list_drawn_runs(comparison, bar)
-        times, curves = common_curves(runs, bar.stepsize, metric.name, "times")
+        times, curves = common_curves(
+            runs, bar.stepsize, metric.name, "jobs" if by_jobs else "times"
+        )
         if shows_best:  # the first crossing counts, so show the best value so far
             curves = metric.sign * np.fmin.accumulate(metric.sign * curves, axis=1)
         curves = curves[:, times > 0]  # a logarithmic axis has no 0
@@ -291,13 +295,14 @@ def _draw_curves(
         return
     last = max(np.asarray(line.get_xdata()).max() for line in lines.values())
     first = min(np.asarray(line.get_xdata()).min() for line in lines.values())
-    fastest = min((bar.median_time for bar in bars if bar.median_time > 0), default=math.inf)
+    arrivals = [] if by_jobs else [bar.median_time for bar in bars if bar.median_time > 0]
+    fastest = min(arrivals, default=math.inf)
     first = max(first, min(last / 500, fastest / 20))  # little happens before that
     set_log_axis(axes, "x", float(min(first, last / 2, fastest / 1.5)), float(last))
     medians = [np.asarray(line.get_ydata()) for line in lines.values()]
     _scale_metric_axis(axes, comparison, ranking, medians)
     named = [(_shorten_name(method), line) for method, line in lines.items()]
-    time_label = "simulated wall-clock time (s)"
+    time_label = AXIS_LABELS["jobs"] if by_jobs else "simulated wall-clock time (s)"
     for target in get_shown_targets(scenario)[:1]:
         line = axes.plot(axes.get_xlim(), [target] * 2, color=_GRAY, linewidth=1, dashes=(4, 3))[0]
         named.insert(0, ("target", line))

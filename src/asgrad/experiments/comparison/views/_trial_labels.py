@@ -1,0 +1,60 @@
+"""Row labels of the tuning map: a method, and the parameters in which its candidates differ."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Sequence
+
+from asgrad._display.labels import round_parameters
+from asgrad._display.page.components import plotly_label
+from asgrad.errors import sanitize_name
+from asgrad.experiments.comparison.tuning_records import Trial
+
+_LINE_LENGTH = 20  # characters; longer lines leave no space for the map on a phone
+_MAX_LENGTH = 60
+_CLIENT_RATE = ("local-steps", "stepsize")
+
+
+def label_recipes(trials: Sequence[Trial]) -> dict[str, str]:
+    """Return the Plotly label of each recipe that was tried in one scenario."""
+    labels = {}
+    for method in dict.fromkeys(trial.method for trial in trials):
+        recipes = {t.recipe: _read_parameters(t.recipe) for t in trials if t.method == method}
+        keys = dict.fromkeys(key for values in recipes.values() for key in values)
+        varied = [key for key in keys if len({v.get(key) for v in recipes.values()}) > 1]
+        for recipe, values in recipes.items():
+            lines = [f"{_get_name(key, varied)}={values.get(key, 'default')}" for key in varied]
+            labels[recipe] = "<br>".join(map(wrap_label, [method, *map(round_parameters, lines)]))
+    return labels
+
+
+def wrap_label(label: str) -> str:
+    """Return a recipe as a Plotly label, broken into lines between its parts and parameters."""
+    lines = [""]
+    for word in re.split(r"(?<=[+:,])(?=\D)", sanitize_name(label, _MAX_LENGTH)):
+        if lines[-1] and len(lines[-1] + word) > _LINE_LENGTH:
+            lines.append("")
+        lines[-1] += word
+    return "<br>".join(plotly_label(line, 28) for line in lines)
+
+
+def sort_key(recipe: str) -> list[float]:
+    """Return the numbers in a recipe, which order the candidates of one method."""
+    return [float(number) for number in re.findall(r"=(\d+\.?\d*(?:e[-+]?\d+)?)", recipe)]
+
+
+def _read_parameters(recipe: str) -> dict[tuple[str, str], str]:
+    """Return the values in a label by part and name. A user's class could not be parsed."""
+    return {
+        (part.partition(":")[0], name): value
+        for part in re.split(r"\+(?=\D)", recipe)
+        for name, value in re.findall(r"(\w+)=([^,]*)", part)
+    }
+
+
+def _get_name(key: tuple[str, str], varied: Sequence[tuple[str, str]]) -> str:
+    """Return the name of a parameter, with its part if another varied one has the same name."""
+    if key == _CLIENT_RATE:
+        return "local_stepsize"
+    part, name = key
+    return name if sum(other == name for _, other in varied) == 1 else f"{part}.{name}"
