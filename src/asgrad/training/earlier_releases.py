@@ -43,7 +43,7 @@ _CORRECTED_ROUNDS = "corrected_rounds"
 """The same for those that `as_before_0_5` undoes."""
 
 
-def match_saved_recipe(recipe: Recipe, checkpoints: Checkpoints, n_workers: int) -> Recipe:
+def match_saved_recipe(recipe: Recipe, checkpoints: Checkpoints) -> Recipe:
     """Return `recipe` with the meaning that it had when the checkpoints were written."""
     has_old_label = isinstance(recipe.named, FADAS) or as_legacy(recipe).label != recipe.label
     if not (has_old_label or is_corrected(recipe) or _may_sample(recipe)):
@@ -54,7 +54,7 @@ def match_saved_recipe(recipe: Recipe, checkpoints: Checkpoints, n_workers: int)
         with suppress(AsgradError):  # loading the checkpoint reports the damage
             settings = load_metadata(path)["settings"]
             labels = [settings["recipe"]]
-            (recipe,) = match_used([recipe], labels, n_workers)
+            (recipe,) = match_used([recipe], labels, int(settings["problem"].get("n_workers", 0)))
             recipe = as_resumed(match_legacy([recipe], labels)[0], labels)
             if _may_sample(recipe) and _CORRECTED_ROUNDS not in settings:
                 recipe = as_before_0_5(recipe)
