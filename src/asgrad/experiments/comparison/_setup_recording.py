@@ -33,6 +33,7 @@ from asgrad.experiments.comparison.speedup import MIN_SEEDS
 from asgrad.experiments.comparison.tuning.base import ReportedRuns
 from asgrad.kernels import is_builtin
 from asgrad.methods import TimedRounds
+from asgrad.problems._derived_settings import read_features, read_initial_model
 from asgrad.problems._settings import make_checksum, read_object, read_problem
 from asgrad.problems.fingerprint import hash_arrays
 from asgrad.recipes import Recipe
@@ -60,6 +61,11 @@ def record_scenario(
     name = scenario.name
     problem = plan.problems[name]
     parts = [Component(PROBLEM, type(problem).__name__, read_problem(problem, fingerprint))]
+    parts += [
+        _read_smoothness(plan, scenario),
+        *read_features(problem),
+        read_initial_model(problem),
+    ]
     times = plan.times[name]
     timing = read_times(times, plan.n_workers)
     if rule := _find_draw_rule(times, plan.recipes, finished):
@@ -170,6 +176,17 @@ def _read_protocol(plan: ComparisonPlan, scenario: Scenario, grid: str) -> list[
     if scenario.redraw_note:
         components.append(Component("data", scenario.redraw_note))
     return components
+
+
+def _read_smoothness(plan: ComparisonPlan, scenario: Scenario) -> Component:
+    """Return the L that places the default stepsizes, and how it was obtained."""
+    value = float(plan.constants[scenario.name].smoothness)
+    if not np.isfinite(value):
+        return Component("smoothness", "not known")
+    source = scenario.smoothness_source
+    if np.isnan(scenario.smoothness):
+        source = "not known, so tuning uses the initial curvature, rounded to a power of 4"
+    return _make_unmarked("smoothness", {"L": value}, source)
 
 
 def _format_seeds(seeds: list[int]) -> str | None:

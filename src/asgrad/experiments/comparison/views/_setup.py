@@ -21,6 +21,7 @@ from asgrad.experiments.comparison.records import ComparisonLike, scenario_label
 from asgrad.experiments.comparison.views.method_selection import setting_text
 
 _MAX_LINE_LENGTH = 1000  # characters; in a longer line, lists of numbers are abbreviated
+_TABLE_OPTIONS = ("label", "owner", "drop", "features", "missing", "decimal", "header")
 _INCOMPLETE = "That version stored no full record, so defaults may be missing."
 
 
@@ -139,13 +140,23 @@ class Setup:
                 places[place] = None
                 heading = f"method {subject.label}" if subject.kind == RECIPE else subject.kind
                 summary = [Component("summary", subject.label)] if subject.kind == PROBLEM else []
-                sections.setdefault(heading, {})[place] = summary + subject.components
+                components = map(_without_table_options, subject.components)
+                sections.setdefault(heading, {})[place] = [*summary, *components]
         for heading, by_place in sections.items():
             lines = list(_describe_section(by_place))
             if len(by_place) < len(places):
                 lines.insert(0, f"only for {'; '.join(by_place)}")
             lines = [abbreviate(x) if len(x) > _MAX_LINE_LENGTH else x for x in lines]
             yield mask_controls(capitalize(abbreviate(heading))), list(map(mask_controls, lines))
+
+
+def _without_table_options(component: Component) -> Component:
+    """Drop the options for tables from a problem that read none, as a table needs a label."""
+    settings = component.settings
+    if not all(name in settings and settings[name].value is None for name in _TABLE_OPTIONS):
+        return component
+    kept = {name: setting for name, setting in settings.items() if name not in _TABLE_OPTIONS}
+    return replace(component, settings=kept)
 
 
 def _wrap(line: str) -> str:
