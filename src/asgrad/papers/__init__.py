@@ -1,6 +1,11 @@
 """Reproductions of papers and our own tests of their methods, with a verdict on each claim."""
 
-from asgrad.papers._feedback_stepsizes import ElasticMomentumCNN, ElasticSoftmax
+from asgrad.papers._feedback_stepsizes import (
+    ElasticDelays,
+    ElasticDelaysCNN,
+    ElasticMomentumCNN,
+    ElasticSoftmax,
+)
 from asgrad.papers._slow_clients import KoloskovaClients
 from asgrad.papers._worst_case import KoloskovaWorstCase
 from asgrad.papers.asgrad import (
@@ -48,6 +53,8 @@ __all__ = [
     "DetagSlack",
     "DetagStarRounds",
     "ElasticCNN",
+    "ElasticDelays",
+    "ElasticDelaysCNN",
     "ElasticMomentumCNN",
     "ElasticResNet",
     "ElasticScheduler",

@@ -3,13 +3,17 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
+from functools import lru_cache
 from itertools import product
 from typing import TYPE_CHECKING, Any, ClassVar
 
 import numpy as np
 
+from asgrad.engine.replay import replay
+from asgrad.engine.simulation import simulate
 from asgrad.errors import AsgradError, check_fraction
+from asgrad.trace._simulated_threads import OMISSIONS
 from asgrad.papers.error_feedback import ErrorFeedback
 from asgrad.papers.estimate import Estimate
 from asgrad.papers.harness.curve_figure import plot_seeds
@@ -27,8 +31,9 @@ _DENSE = "dense"
 _PLAIN = "top-k"
 _FEEDBACK = "top-k with feedback"
 _BATCH = 16
+_TIMES = "gamma:scale=1,k=16+memory:write=0.01"
+_PILOT_SEEDS = 100  # the settings of the simulated experiments were chosen on seeds below this
 _RATIO = "loss without / with feedback"
-_RULE = "final training loss, paired by seed, at the stepsizes that the other seeds choose"
 
 
 @dataclass(frozen=True)
@@ -77,6 +82,9 @@ class ElasticSoftmax(ThreadExperiment):
     _panels: ClassVar[str] = (
         "Final loss at each stepsize, without momentum (left) and with it (right)."
     )
+    _rule: ClassVar[str] = (
+        "final training loss, paired by seed, at the stepsizes that the other seeds choose"
+    )
 
     def __post_init__(self) -> None:
         super().__post_init__()
@@ -91,7 +99,7 @@ class ElasticSoftmax(ThreadExperiment):
 
         Runs that are compared follow each other, so that they meet a similar load of the machine.
         """
-        seeds = self.seed_range(self.seeds)
+        seeds = self._grid_seeds
         for seed, momentum, stepsize in product(seeds, self._momenta.values(), self.stepsizes):
             for system in self._systems:
                 yield self._make_case(system, momentum, stepsize, seed)
@@ -99,7 +107,7 @@ class ElasticSoftmax(ThreadExperiment):
     @property
     def n_cases(self) -> int:
         """Number of runs."""
-        return self.seeds * len(self._momenta) * len(self.stepsizes) * len(self._systems)
+        return len(self._grid_seeds) * len(self._momenta) * len(self.stepsizes) * len(self._systems)
 
     def measure(self, case: ThreadCase, data: str) -> Iterator[dict[str, Any]]:
         """Train with the settings `case` on `data`; yield the final loss and the delays."""
@@ -120,7 +128,7 @@ class ElasticSoftmax(ThreadExperiment):
         rows = []
         for (scenario, momentum), system in product(self._momenta.items(), self._systems):
             losses = np.median(self._get_values(found, system, momentum), axis=0)
-            best = int(losses.argmin())
+            best = self._find_best(found, system, momentum)
             row = {
                 "system": system,
                 "scenario": scenario,
@@ -141,7 +149,7 @@ class ElasticSoftmax(ThreadExperiment):
         for axes, (scenario, momentum) in zip(panels, self._momenta.items(), strict=True):
             stepsizes = np.multiply(self.stepsizes, 1 - momentum)
             for system, marker in zip(self._systems, "os^", strict=False):
-                losses = self._get_values(found, system, momentum)
+                losses = self._get_values(found, system, momentum, seeds=self._grid_seeds)
                 label = system.replace("top-k", f"top {100 * self.share:g}%")
                 plot_seeds(axes, stepsizes, losses, marker=marker, markersize=4, label=label)
             axes.set_xlim(stepsizes[0] / 1.25, stepsizes[-1] * 1.25)
@@ -163,6 +171,11 @@ class ElasticSoftmax(ThreadExperiment):
         """The momentum by scenario."""
         return {"without momentum": 0.0, f"with momentum {self.momentum:g}": self.momentum}
 
+    @property
+    def _grid_seeds(self) -> range:
+        """The seeds that run at every stepsize."""
+        return self.seed_range(self.seeds)
+
     def _make_problem(self, data: str, seed: int) -> Problem:
         """Return the problem on the dataset `data`. The convex model starts at 0 for any `seed`."""
         images, _ = load_images(data, self.rows)
@@ -179,21 +192,38 @@ class ElasticSoftmax(ThreadExperiment):
         return ThreadCase(self.threads, "atomic", recipe, stepsize * (1 - momentum), seed)
 
     def _get_values(
-        self, found: ThreadRuns, system: str, momentum: float, column: str = "loss"
+        self,
+        found: ThreadRuns,
+        system: str,
+        momentum: float,
+        column: str = "loss",
+        seeds: range | None = None,
     ) -> np.ndarray:
-        """Return a measurement by seed and stepsize, with infinity in place of NaN."""
-        values = [
-            found.measured[self._make_case(system, momentum, stepsize, seed)][column][0]
-            for seed, stepsize in product(self.seed_range(self.seeds), self.stepsizes)
+        """Return a measurement by seed and stepsize, with infinity for NaN and for missing runs."""
+        seeds = seeds or self.seed_range(self.seeds)
+        runs = [
+            found.measured.get(self._make_case(system, momentum, stepsize, seed))
+            for seed, stepsize in product(seeds, self.stepsizes)
         ]
-        return np.where(np.isnan(values), np.inf, values).reshape(self.seeds, -1)
+        values = [run[column][0] if run else np.nan for run in runs]
+        return np.where(np.isnan(values), np.inf, values).reshape(len(seeds), -1)
+
+    def _find_best(self, found: ThreadRuns, system: str, momentum: float) -> int:
+        """Return the index of the stepsize with the lowest median loss on the full grid."""
+        losses = self._get_values(found, system, momentum, seeds=self._grid_seeds)
+        return int(np.median(losses, axis=0).argmin())
+
+    def _choose(self, found: ThreadRuns, system: str, momentum: float) -> np.ndarray:
+        """Return the index of the stepsize at which each reported seed is scored."""
+        losses = self._get_values(found, system, momentum)
+        return choose_by_other_seeds(losses, np.isinf(losses))
 
     def _judge_scenario(self, found: ThreadRuns, scenario: str) -> list[Verdict]:
         """Compare top-k at its best stepsize with feedback at its own best, and at the same."""
         plain = self._get_values(found, _PLAIN, self._momenta[scenario])
         feedback = self._get_values(found, _FEEDBACK, self._momenta[scenario])
-        plain_best = choose_by_other_seeds(plain, np.isinf(plain))
-        feedback_best = choose_by_other_seeds(feedback, np.isinf(feedback))
+        plain_best = self._choose(found, _PLAIN, self._momenta[scenario])
+        feedback_best = self._choose(found, _FEEDBACK, self._momenta[scenario])
         seeds = np.arange(self.seeds)
         grid = np.array(self.stepsizes)
         verdicts = []
@@ -211,7 +241,7 @@ class ElasticSoftmax(ThreadExperiment):
             if not is_tuned:
                 context += make_measurements("best stepsize", "at the edge of the grid")
             claim = f"{scenario}, error feedback helps {condition}"
-            verdicts.append(judge(claim, checks, _RULE, source=OURS, context=context))
+            verdicts.append(judge(claim, checks, self._rule, source=OURS, context=context))
         return verdicts
 
 
@@ -245,3 +275,116 @@ class ElasticMomentumCNN(ElasticSoftmax):
         images, _ = load_images(data, self.rows)
         problem: Problem = make_cnn(images, self.threads, split="shared", batch=_BATCH, seed=seed)
         return problem
+
+
+@dataclass(frozen=True)
+class ElasticDelays(ElasticSoftmax):
+    """Error feedback by stepsize and momentum, for a convex model on simulated threads.
+
+    Each Hogwild! thread has its own processor, so the delays do not depend on the machine.
+
+    Parameters
+    ----------
+    steps, threads, share, momentum, stepsizes, seeds, rows
+        See `ElasticSoftmax`.
+    """
+
+    stepsizes: tuple[float, ...] = tuple(2.0**k for k in range(-6, 5))
+
+    name: ClassVar[str] = "elastic-delays"
+    note: ClassVar[str] = f"{ErrorFeedback.note}. {OMISSIONS}"
+
+    def seed_range(self, count: int, skip: int = 0) -> range:
+        """Return `count` seeds that no pilot run used, after the first `skip`."""
+        return super().seed_range(count, _PILOT_SEEDS + skip)
+
+    def measure(self, case: ThreadCase, data: str) -> Iterator[dict[str, Any]]:
+        """Simulate the settings `case` on `data`; yield the final loss and the delays."""
+        grid = self._get_replayed_stepsizes(case)
+        losses, statistics = _replay_grid(self, data, case.recipe, case.seed, grid)
+        yield {**statistics, "loss": losses[grid.index(case.stepsize)]}
+
+    @property
+    def _scored_steps(self) -> list[int]:
+        """The steps over which the median loss is taken."""
+        return [self.steps]
+
+    def _get_replayed_stepsizes(self, case: ThreadCase) -> tuple[float, ...]:
+        """Return the stepsizes that share a replay with `case`, which is faster than one each."""
+        momentum = self.momentum if "momentum" in case.recipe else 0.0
+        return tuple(stepsize * (1 - momentum) for stepsize in self.stepsizes)
+
+    def _make_case(self, system: str, momentum: float, stepsize: float, seed: int) -> ThreadCase:
+        case = super()._make_case(system, momentum, stepsize, seed)
+        return replace(case, scheme="hogwild", recipe=case.recipe.replace("pure", "hogwild"))
+
+
+@dataclass(frozen=True)
+class ElasticDelaysCNN(ElasticDelays, ElasticMomentumCNN):
+    """Error feedback by stepsize and momentum, for a small CNN on simulated threads.
+
+    The network is that of `ElasticMomentumCNN`. Requires PyTorch.
+
+    Parameters
+    ----------
+    steps, threads, share, momentum, stepsizes, rows
+        See `ElasticSoftmax`.
+    seeds : int
+        Number of reported seeds, which run only at the chosen stepsizes.
+    tuning_seeds : int
+        Number of other seeds, which run at every stepsize.
+    """
+
+    steps: int = 2000
+    stepsizes: tuple[float, ...] = tuple(2.0**k for k in range(-7, -1))
+    seeds: int = 12
+    tuning_seeds: int = 2
+
+    name: ClassVar[str] = "elastic-cnn-delays"
+    _rule: ClassVar[str] = (
+        "median training loss in the last fifth, paired by seed, at the stepsizes that the tuning "
+        "seeds choose"
+    )
+
+    def cases(self, found: ThreadRuns) -> Iterator[ThreadCase]:
+        """Yield the tuning runs, and then the reported runs at the best stepsizes in `found`."""
+        yield from super().cases(found)
+        for seed, momentum in product(self.seed_range(self.seeds), self._momenta.values()):
+            for system, tuned in ((_PLAIN, _PLAIN), (_FEEDBACK, _FEEDBACK), (_FEEDBACK, _PLAIN)):
+                stepsize = self.stepsizes[self._find_best(found, tuned, momentum)]
+                yield self._make_case(system, momentum, stepsize, seed)
+
+    @property
+    def n_cases(self) -> int:
+        """Number of runs, if feedback changes the best stepsize."""
+        return super().n_cases + 3 * self.seeds * len(self._momenta)
+
+    @property
+    def _grid_seeds(self) -> range:
+        return self.seed_range(self.tuning_seeds, skip=self.seeds)
+
+    @property
+    def _scored_steps(self) -> list[int]:
+        return sorted({round(share * self.steps) for share in np.linspace(0.8, 1, 5)})
+
+    def _get_replayed_stepsizes(self, case: ThreadCase) -> tuple[float, ...]:
+        return (case.stepsize,)
+
+    def _choose(self, found: ThreadRuns, system: str, momentum: float) -> np.ndarray:
+        return np.full(self.seeds, self._find_best(found, system, momentum))
+
+
+@lru_cache(maxsize=3)  # the systems, whose cases alternate
+def _replay_grid(
+    experiment: ElasticDelays, data: str, recipe: str, seed: int, stepsizes: tuple[float, ...]
+) -> tuple[np.ndarray, dict[str, Any]]:
+    """Simulate one run; return its loss at each of the `stepsizes`, and its time and delays."""
+    problem = experiment._make_problem(data, seed)
+    trace = simulate(recipe, _TIMES, n_workers=problem.n_workers, steps=experiment.steps, seed=seed)
+    steps = [0, *experiment._scored_steps]
+    result = replay(trace, problem, stepsizes, evaluations=steps, threads=1)
+    return np.median(result.loss[1:], axis=0), {
+        "time": trace.summary.end_time,
+        "delay": trace.delays.mean(),
+        "median_delay": np.median(trace.delays),
+    }
