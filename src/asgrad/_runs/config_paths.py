@@ -11,6 +11,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
+from asgrad._compat.spec_names import YIELDING_NAMES
 from asgrad._runs.toml import BACKSLASH_HINT
 from asgrad._utils.catalog import catalogue
 from asgrad._utils.spec_parser import build
@@ -75,7 +76,7 @@ def _resolve_part(spec: str, folder: Path) -> str:
     from asgrad import times
 
     name = spec.partition(":")[0].strip()
-    if name not in catalogue(times):
+    if name not in catalogue(times) or spec.strip() in YIELDING_NAMES[times.__name__]:
         measured = spec.strip() and times.measured_at(folder / os.path.expanduser(spec.strip()))
         spec, name = (measured.label, measured.name) if measured else (spec, "")
     parameter = _PATH_PARAMETERS.get(name)

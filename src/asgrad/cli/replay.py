@@ -60,6 +60,7 @@ def replay(
     from asgrad.experiments.comparison.initial_grid import POWERS
     from asgrad.recipes import Parts, parse_replay_parts
     from asgrad.stepsizes.base import require_smoothness
+    from asgrad.trace._simulated_threads import describe_omissions
 
     grid = [] if stepsizes is None else parse_floats("stepsizes", stepsizes)
     run = load_recording("replay", trace, config, options)
@@ -95,6 +96,8 @@ def replay(
     )
     reporter.settings(run.config)
     _print_results(reporter, result)
+    if omissions := describe_omissions(header):
+        print(omissions)
 
 
 def _print_results(reporter: Reporter, result: Result) -> None:

@@ -58,7 +58,7 @@ def train(
     from asgrad.recipes import parse_recipe
     from asgrad.recipes._tuning_ranges import spell_out
     from asgrad.report import write_page_if_available
-    from asgrad.training.from_config import expand_clients, run_training
+    from asgrad.training.from_config import expand_clients, expand_scheme, run_training
     from asgrad.training.run_folder import TRAINING, check_training, resume_training
     from asgrad.training.stored_run import StoredTraining, save_training
 
@@ -79,7 +79,7 @@ def train(
         recipe = set_optimizer_options("train", recipe, momentum, weight_decay)
         settings = settings.model_copy(update={"method": spell_out(recipe)})
     problem = settings.build_problem()
-    settings = expand_clients(settings, problem)
+    settings = expand_clients(expand_scheme(settings), problem)
     if epochs is not None:
         steps = epochs_to_steps(problem, epochs, settings.method, settings.times)
         settings = settings.model_copy(update={"steps": steps})

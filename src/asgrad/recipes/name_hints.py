@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from asgrad import graphs, memory, times
+from asgrad import graphs, memory, methods, times
 from asgrad._utils.catalog import catalogue
 from asgrad.errors import UnknownNameError, closest_name, short_repr
 from asgrad.times.conditions import Condition
@@ -43,7 +43,7 @@ def unknown_component_error(
     listing = "; ".join(f"{kind} {', '.join(sorted(names))}" for kind, names in valid.items())
     hint = (
         _list_hint(name, kinds)
-        or _other_kind_hint(name.lower().rstrip("!"))  # the paper spells it "Hogwild!"
+        or _other_kind_hint(name.lower())
         or _spelling_hint(name, kinds, is_method)
     )
     position = "method" if is_method else "part"
@@ -60,10 +60,11 @@ def _list_hint(name: str, kinds: Mapping[str, str]) -> str:
 
 def _other_kind_hint(name: str) -> str:
     """Return a hint if `name` is not for recipes but a graph, time model or the like; else ""."""
-    if name in catalogue(memory):
+    if name in catalogue(memory).keys() - catalogue(methods).keys():
+        simulated = " In a simulation, hogwild stands for it." if name == "atomic" else ""
         return (
             f" It is a shared-memory scheme: use asgrad train --on memory --scheme {name}, or "
-            f"workers=ag.SharedMemory(scheme={name!r})."
+            f"workers=ag.SharedMemory(scheme={name!r}).{simulated}"
         )
     if time_model := catalogue(times).get(name):
         if issubclass(time_model, Condition):

@@ -43,7 +43,7 @@ gradients.
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 import numpy as np
 
@@ -65,6 +65,7 @@ from asgrad.theory.iterates import check_start
 from asgrad.theory.mixing import MAX_WORKERS, mixing_time
 from asgrad.theory.residual_bounds import n_missed, residual_bound
 from asgrad.trace import Trace
+from asgrad.trace._simulated_threads import describe_omissions
 from asgrad.trace.tables import JobStatus
 
 _FLOAT32_TOLERANCE = 1e-5  # relative error of the threads' float32 sums
@@ -112,6 +113,8 @@ class Consistency:
         away.
     share : float
         Fraction of gradients whose views were measured; below 1 for shared-memory threads.
+    caveat : str
+        What a simulation of shared-memory threads omits; empty for other runs.
 
     References
     ----------
@@ -130,6 +133,7 @@ class Consistency:
     in_mean: bool = False
     own_models: bool = False
     share: float = 1.0
+    caveat: str = field(default="", repr=False)
 
     @property
     def ratio(self) -> float:
@@ -161,7 +165,8 @@ class Consistency:
         return (
             f"elastic consistency B = {self.measured:.4g} (the largest distance of {subject} from "
             f"{center}, divided by γ; root mean square {self.typical:.4g}); {bound}{missed}"
-        )
+            f"\n{self.caveat}"
+        ).rstrip()
 
 
 def consistency(trace: Trace, problem: Problem, stepsize: float) -> Consistency:
@@ -311,6 +316,7 @@ def server_consistency(result: Result, trace: Trace, problem: Problem) -> Consis
         n_missed=max(n_missed(trace, parts, seed) for seed in seeds),
         mixing_time=max(item.mixing_time for item in per_seed),
         in_mean=residual.in_mean,
+        caveat=describe_omissions(trace.header),
     )
 
 

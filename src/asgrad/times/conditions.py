@@ -10,6 +10,7 @@ from typing import Any, ClassVar
 
 from asgrad._compat.class_members import renamed_members
 from asgrad._compat.parameters import renamed_keywords
+from asgrad._compat.spec_names import YIELDING_NAMES
 from asgrad._utils.catalog import catalogue, exporting_package
 from asgrad._utils.spec_parser import build
 from asgrad._utils.specs import label, split
@@ -195,7 +196,7 @@ def _parse_part(caller: str, text: str) -> object:
     """Return the time model or condition that a single spec string or path describes."""
     package = exporting_package(AnyTimes)
     name = text.partition(":")[0].strip()
-    if name not in catalogue(package):
+    if name not in catalogue(package) or text in YIELDING_NAMES[package.__name__]:
         if (measured := measured_at(text)) is not None:
             return measured
         if re.fullmatch(r"[\d.]+([,;/ ]+[\d.]+)*", text):

@@ -11,6 +11,7 @@ from asgrad._runs.folder import CHECKPOINTS, format_resume_command
 from asgrad.errors import AsgradError
 from asgrad.memory import SharedMemory
 from asgrad.methods import LocalSGD, Pure
+from asgrad.methods._shared_memory import MemoryMethod
 from asgrad.problems import Problem
 from asgrad.problems.rereading import match_chunks
 from asgrad.recipes import Recipe, parse_recipe
@@ -24,6 +25,7 @@ from asgrad.training.checkpoint import Checkpoints, list_checkpoints
 from asgrad.training.evaluation_callback import OnEvaluation
 from asgrad.training.result import TrainingResult
 from asgrad.training.run_folder import TENSORBOARD, make_folder_guard, open_training
+from asgrad.training.shared_memory._simulated_schemes import split_scheme
 from asgrad.training.tensorboard import tensorboard_callback
 from asgrad.training.train import train
 from asgrad.training.workers import Ray, Threads, Virtual
@@ -49,6 +51,19 @@ def expand_clients(config: TrainConfig, problem: Problem) -> TrainConfig:
     clients = parse_clients("train", config.clients)
     recipe = apply_clients(parse_recipe("train", config.method), clients, problem.n_workers)
     return config.model_copy(update={"method": recipe.label, "clients": None})
+
+
+def expand_scheme(config: TrainConfig) -> TrainConfig:
+    """Return `config` with a method such as leashed written out as pure, `on` and `scheme`."""
+    recipe = parse_recipe("train", config.method)
+    if not isinstance(recipe.method, MemoryMethod):
+        return config
+    workers: object = SharedMemory(scheme=config.scheme) if config.scheme else None
+    if config.on not in ("threads", "memory"):
+        workers = config.on
+    recipe, threads = split_scheme(recipe, workers)
+    update = {"method": recipe.label, "on": "memory", "scheme": threads.scheme.label}
+    return config.model_copy(update=update)
 
 
 def run_training(
@@ -79,7 +94,7 @@ def run_training(
     TrainingResult
         Pass it to `save_training` to finalize the folder.
     """
-    config = expand_clients(config, problem)
+    config = expand_clients(expand_scheme(config), problem)
     stepsize = config.stepsize
     if stepsize is None:
         stepsize = get_typical_stepsize(parse_recipe("train", config.method))

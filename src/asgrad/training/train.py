@@ -9,6 +9,7 @@ import numpy as np
 from asgrad._compat.parameters import renamed_keywords
 from asgrad.errors import AsgradError, check_callable, check_flag, check_type, warn
 from asgrad.memory import SharedMemory
+from asgrad.methods._shared_memory import MemoryMethod
 from asgrad.problems.base import Problem
 from asgrad.problems.validation import check_problem
 from asgrad.recipes import AnyRecipe, parse_recipe
@@ -21,6 +22,7 @@ from asgrad.training.evaluation_callback import OnEvaluation
 from asgrad.training.missing_workers import format_workers
 from asgrad.training.result import TrainingResult
 from asgrad.training.run import open_run
+from asgrad.training.shared_memory._simulated_schemes import split_scheme, warn_of_turns
 from asgrad.training.stopping import StopCriteria, StopReason
 from asgrad.training.workers.base import Job, Session, Workers
 from asgrad.training.workers.threads import Threads
@@ -69,7 +71,8 @@ def train(
     stepsize : float > 0
         Stepsize (learning rate) γ.
     workers : Workers or SharedMemory, default Threads()
-        Where gradients are computed. `SharedMemory` has no server, so it does not support
+        Where gradients are computed. For a method such as "leashed", the default is `SharedMemory`
+        with that scheme. `SharedMemory` has no server, so it does not support
         `on_open`, `on_step` or `on_arrival`.
     clients : Clients or str, optional
         Federated clients: their sampling and local work. `stepsize` is then the server's rate.
@@ -139,6 +142,8 @@ def train(
     recipe = parse_recipe("train", recipe)
     recipe = apply_clients(recipe, parse_clients("train", clients), problem.n_workers)
     warn_of_ignored_options(bind_epochs(recipe, problem))
+    if isinstance(recipe.method, MemoryMethod):
+        recipe, workers = split_scheme(recipe, workers)
     workers = Threads() if workers is None else workers
     check_flag("train", "resume", resume)
     _check_types(
@@ -155,6 +160,8 @@ def train(
     ) as run:  # fmt: skip
         result = run.execute()
     _warn_of_missing_data(result, problem)
+    if isinstance(workers, SharedMemory):
+        warn_of_turns(result.trace, problem)
     return result
 
 

@@ -19,6 +19,7 @@ from asgrad.engine.replay.metrics import METRICS, has_improved
 from asgrad.engine.replay.plan import count_gradients
 from asgrad.theory.bound_inputs import TheoryInputs
 from asgrad.trace import Trace
+from asgrad.trace._simulated_threads import describe_omissions
 from asgrad.training import TrainingResult
 
 _STOP_REASONS = {
@@ -53,8 +54,9 @@ def training_context(
 def trace_context(trace: Trace, folder: Path | None) -> ReportContext:
     """Return what the report of a trace shows."""
     method = trace.header.recipe
+    summary = [summarize_trace(trace), *filter(None, [describe_omissions(trace.header)])]
     return ReportContext.from_traces(
-        f"Trace of {method}", [method], [trace], folder, summary=[summarize_trace(trace)],
+        f"Trace of {method}", [method], [trace], folder, summary=summary,
         settings=dataclasses.asdict(trace.header), command=simulate_command(trace),
     )  # fmt: skip
 

@@ -59,6 +59,7 @@ from asgrad.experiments.comparison.settings import (
     get_protocol,
 )
 from asgrad.methods import AnyMethod, Pure
+from asgrad.methods._shared_memory import MemoryMethod
 from asgrad.problems import Problem
 from asgrad.problems.rereading import match_chunks
 from asgrad.problems.validation import check_problem
@@ -179,6 +180,8 @@ def _prepare_recipes(recipes: Sequence[Recipe], problems: Sequence[Problem]) -> 
     first = problems[0]
     with compile_in_background(first) as is_compiling:
         for recipe in recipes if is_compiling else ():
+            if isinstance(recipe.method, MemoryMethod):  # it would warn of these worker times
+                continue
             with suppress(AsgradError):  # raised again by the real simulation
                 trace = simulate(recipe, Fixed(), n_workers=first.n_workers, steps=1)
                 _ = trace.summary, prepare(trace, first, 0)  # compiled while the other core is busy
@@ -320,10 +323,14 @@ def _merge_recipes(
             "dataclass, or have a distinct name per instance."
         )
     recipes = []
+    spelled = resumed.get("spelled", {})
     for label in stored:
         try:
-            text = resumed.get("spelled", {}).get(label, label)
-            recipe = new.pop(label) if label in new else parse_label("compare", text)
+            if label in new:
+                recipe = new.pop(label)
+            else:
+                text = spelled.get(label, label)
+                recipe = parse_label("compare", text, is_scheme=label in spelled)
             recipes.append(as_stored(recipe, [label]))
         except AsgradError as error:
             prefix = command_prefix()
