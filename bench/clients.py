@@ -52,6 +52,7 @@ def run(path: str | None) -> Iterator[dict[str, object]]:
     names[names.index("page")] = "page:large_batch=2000"
     names[names.index("ace")] = "ace:wait=false"  # it might otherwise take no step
     names.remove("aced")  # its trace is known to grow with n², to gigabytes at this size
+    names = [name for name in names if name not in catalogue(ag.memory)]  # threads are no clients
     cases = [(replay, name) for name in (*names, "fedbuff:concurrency=10")]
     for call, recipe in [*cases, (train, "fedbuff:concurrency=10")]:
         call(recipe, ag.problems.Tridiagonal(DIM, n_workers=SIZES[0], noise=0.1))  # compiles

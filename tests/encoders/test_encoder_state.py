@@ -9,7 +9,6 @@ import numpy as np
 import pytest
 
 import asgrad as ag
-from asgrad._utils.catalog import catalogue
 from asgrad.engine.replay.buffers import estimate_buffer_bytes
 from asgrad.engine.replay.plan import ENCODER_ONLY, plan_replay
 from asgrad.kernels.random import Purpose, stream_key
@@ -18,9 +17,10 @@ from asgrad.training.checkpoint import list_checkpoints
 from asgrad.training.workers.base import Job
 from asgrad.training.workers.computation import Computation
 from asgrad.training.workers.encoder_state import JobHistory
+from support.server_methods import SERVER_METHODS
 
 N, DIM, SEED = 3, 8, 2
-RECIPES = [*catalogue(ag.methods), "rennala:batch=5", "rennala:batch=2,stop_stale=true",
+RECIPES = [*SERVER_METHODS, "rennala:batch=5", "rennala:batch=2,stop_stale=true",
            "ringmaster:max_delay=1", "ringmaster:max_delay=1,stop_stale=true",
            "malenia:batch=4,stop_stale=true", "ace:wait=false",
            "rennala+polynomial", "pure+koloskova:stale=drop,concurrency=1",

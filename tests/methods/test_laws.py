@@ -25,6 +25,9 @@ from asgrad.engine.simulation import simulate
 from asgrad.trace import Trace
 from asgrad.trace.tables import JobStatus
 
+# test_simulated_threads.py covers the shared-memory schemes with write times.
+pytestmark = pytest.mark.filterwarnings("ignore:writes take no time")
+
 Law = Callable[["Row", "Case", Trace], None]
 
 
@@ -220,6 +223,10 @@ def is_enough(sizes: np.ndarray, batch: int) -> bool:
 
 ROWS: dict[str, Row] = {
     "pure": Row(lambda n, k: methods.Pure(), balanced=True),
+    "hogwild": Row(lambda n, k: methods.Hogwild(), balanced=True),
+    "assm": Row(lambda n, k: methods.ASSM(), balanced=True),
+    "locked": Row(lambda n, k: methods.Locked(), balanced=True),
+    "leashed": Row(lambda n, k: methods.Leashed(), balanced=True),
     "pure, wait": Row(lambda n, k: methods.Pure(wait=k), batch=returns_k),
     "random": Row(lambda n, k: methods.Random(), queues=True, random=True, balanced=True),
     "random, wait": Row(

@@ -26,6 +26,26 @@ def test_feedback_is_judged_at_both_stepsizes(feedback, expected):
     assert [(v.status, v.measurements[0].ours) for v in experiment.judge(found)] == 2 * expected
 
 
+def test_reported_seeds_run_only_at_the_stepsizes_of_the_tuning_seeds():
+    experiment = papers.ElasticDelaysCNN(stepsizes=(2, 4, 6, 8), momentum=0.5)
+    found = MeasuredRuns()
+    for case in experiment.cases(found):
+        grid = (1, 2, 3, 4) if "momentum" in case.recipe else (2, 4, 6, 8)
+        feedback = [9, 4, 1, 9] if case.seed in experiment.seed_range(12) else [9, 1, 4, 9]
+        losses = feedback if "feedback" in case.recipe else [5, 3, 2, 6]
+        found.measured[case] = {"loss": [losses[grid.index(case.stepsize)]]}
+    assert len(found.measured) == experiment.n_cases == 2 * (2 * 2 * 4 + 3 * 12)
+    assert [v.measurements[0].ours for v in experiment.judge(found)] == 2 * ["0.5", "2"]
+
+
+@pytest.mark.slow
+def test_simulated_threads_have_the_delays_of_as_many_cores(tmp_path):
+    spec = "elastic-delays:steps=300,threads=32,stepsizes=0.01/0.1,seeds=1,rows=100"
+    run = papers.reproduce(spec, out=tmp_path / "run")
+    assert all(26 <= metrics["median_delay"][0] <= 33 for metrics in run.found.of())
+    assert len({metrics["loss"][0] for metrics in run.found.of()}) == 2 * 3 * 2
+
+
 def test_invalid_settings(error_line):
     assert "momentum must be below 1" in error_line(lambda: papers.ElasticSoftmax(momentum=1))
     assert "share" in error_line(lambda: papers.ElasticSoftmax(share=2))

@@ -15,13 +15,13 @@ from hypothesis import strategies as st
 from numpy.testing import assert_array_equal
 
 import asgrad as ag
-from asgrad import methods
 from asgrad._utils.catalog import catalogue
 from asgrad.encoders.base import n_state_blocks
 from asgrad.recipes.parser import component_packages, parse_recipe
 from asgrad.trace import JobStatus
 from asgrad.trace.validation import check_tables
 from support.part_table import ROWS, N, spelt
+from support.server_methods import SERVER_METHODS
 
 FIELD = {
     "int": st.integers(1, 2 * N),
@@ -134,7 +134,7 @@ def make_method(kind: type, values: dict[str, Any]) -> ag.methods.AnyMethod:
 @st.composite
 def cases(draw: st.DrawFn) -> Case:
     """Draw a random case."""
-    kind = draw(st.sampled_from([*catalogue(methods).values(), Erratic]))
+    kind = draw(st.sampled_from([*SERVER_METHODS.values(), Erratic]))
     fields = dataclasses.fields(kind) if dataclasses.is_dataclass(kind) else ()
     values = {f.name: draw(FIELD[str(f.type)]) for f in fields if str(f.type) in FIELD}
     components: list[Any] = [make_method(kind, values)]

@@ -21,6 +21,7 @@ from asgrad.recipes import parse_replay_parts
 from asgrad.recipes.base import PART_KINDS
 from asgrad.recipes.parser import component_packages, kinds_by_name, parse_recipe
 from support.part_table import ESTIMATORS, GAMMA, NAMED, PARTS, RECIPES, ROWS, SEED, N
+from support.server_methods import SERVER_METHODS
 
 METHODS = [
     "pure",
@@ -148,7 +149,7 @@ COMBINED = [
 
 
 @pytest.mark.parametrize("parts", COMBINED)
-@pytest.mark.parametrize("method", catalogue(methods))
+@pytest.mark.parametrize("method", SERVER_METHODS)
 def test_virtual_training_matches_replay_for_combined_parts(method, parts):
     check_virtual(f"{method}+{parts}", TIES)
     check_virtual(f"{method}+{parts}", ag.times.Exponential(), dtype="float32")

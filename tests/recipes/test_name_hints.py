@@ -34,9 +34,10 @@ def test_plugin_takes_precedence_over_alias():
 @pytest.mark.parametrize(
     ("text", "hint"),
     [
-        ("hogwild", "shared-memory scheme: use asgrad train --on memory --scheme hogwild, or"),
-        ("Hogwild!", "workers=ag.SharedMemory(scheme='hogwild')."),
-        ("pure+leashed", "--scheme leashed"),
+        ("passm", "shared-memory scheme: use asgrad train --on memory --scheme passm, or"),
+        ("Hogwild!", "Did you mean 'hogwild'?"),
+        ("atomic", "(scheme='atomic'). In a simulation, hogwild stands for it."),
+        ("pure+lap", "--scheme lap"),
         ("linear", "worker time model: use --times linear, or times='linear'."),
         ("pure+outages", "as in 'linear+outages': use --times"),
         ("ring", "as in 'd-psgd:graph=ring'."),

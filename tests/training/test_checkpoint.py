@@ -11,15 +11,15 @@ import numpy as np
 import pytest
 
 import asgrad as ag
-from asgrad._utils.catalog import catalogue
 from asgrad.trace import JobStatus
 from asgrad.trace.format_versions import Format
 from asgrad.training import CheckpointWarning, StopReason
 from asgrad.training.checkpoint import list_checkpoints, load_newest
+from support.server_methods import SERVER_METHODS
 
 pytest.importorskip("safetensors")
 
-METHODS = [cls() for cls in catalogue(ag.methods).values()] + [
+METHODS = [cls() for cls in SERVER_METHODS.values()] + [
     ag.methods.Shuffled(wait=2),
     ag.methods.Ringmaster(max_delay=2, stop_stale=True),
     ag.methods.Rennala(batch=5, stop_stale=True),

@@ -11,10 +11,10 @@ from numpy.testing import assert_allclose, assert_array_equal
 
 import asgrad as ag
 from asgrad import streams
-from asgrad._utils.catalog import catalogue
 from asgrad._utils.parallel import LARGE
 from support import probing_estimator
 from support.probing_estimator import IGNORE_DRIFT, Probing, ProbingMessages
+from support.server_methods import SERVER_METHODS
 
 sys.path.insert(0, os.path.join(os.path.dirname(__file__), "workers"))
 from fake_ray import FakeRay
@@ -25,7 +25,7 @@ GAMMA = 0.02
 OUTAGES = "exponential+links:latency=0.1,bandwidth=900+outages:uptime=15,downtime=2"
 METHODS = [
     pytest.param(name, marks=() if name in ("pure", "ringleader") else pytest.mark.slow)
-    for name in catalogue(ag.methods)
+    for name in SERVER_METHODS
 ]
 both = pytest.mark.parametrize("estimator", [Probing(), ProbingMessages()], ids=lambda e: e.name)
 

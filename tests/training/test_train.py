@@ -15,8 +15,9 @@ from asgrad._utils.catalog import catalogue
 from asgrad.trace import JobStatus
 from asgrad.training import StopReason, evaluation
 from asgrad.training.snapshot import Snapshot
+from support.server_methods import SERVER_METHODS
 
-METHODS = [cls() for cls in catalogue(ag.methods).values() if cls is not ag.methods.LocalSGD] + [
+METHODS = [cls() for cls in SERVER_METHODS.values() if cls is not ag.methods.LocalSGD] + [
     ag.methods.LocalSGD(n=2, least=1),  # 50 local steps would diverge at this stepsize
     ag.methods.Pure(wait=2),
     ag.methods.Shuffled(once=True, wait=2),

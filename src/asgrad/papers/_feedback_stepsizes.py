@@ -13,7 +13,6 @@ import numpy as np
 from asgrad.engine.replay import replay
 from asgrad.engine.simulation import simulate
 from asgrad.errors import AsgradError, check_fraction
-from asgrad.trace._simulated_threads import OMISSIONS
 from asgrad.papers.error_feedback import ErrorFeedback
 from asgrad.papers.estimate import Estimate
 from asgrad.papers.harness.curve_figure import plot_seeds
@@ -23,6 +22,7 @@ from asgrad.papers.harness.real_threads import ThreadCase, ThreadExperiment, Thr
 from asgrad.papers.verdict import LOSS_FACTOR, OURS, Verdict, check, judge, make_measurements
 from asgrad.problems import Problem, Softmax
 from asgrad.problems.datasets.download import FASHION_MNIST
+from asgrad.trace._simulated_threads import OMISSIONS
 
 if TYPE_CHECKING:
     from matplotlib.figure import Figure
@@ -293,6 +293,7 @@ class ElasticDelays(ElasticSoftmax):
 
     name: ClassVar[str] = "elastic-delays"
     note: ClassVar[str] = f"{ErrorFeedback.note}. {OMISSIONS}"
+    _setting: ClassVar[str] = ElasticSoftmax._setting.replace(" threads", " simulated threads")
 
     def seed_range(self, count: int, skip: int = 0) -> range:
         """Return `count` seeds that no pilot run used, after the first `skip`."""
@@ -341,6 +342,10 @@ class ElasticDelaysCNN(ElasticDelays, ElasticMomentumCNN):
     tuning_seeds: int = 2
 
     name: ClassVar[str] = "elastic-cnn-delays"
+    _setting: ClassVar[str] = ElasticMomentumCNN._setting.replace(" threads", " simulated threads")
+    _panels: ClassVar[str] = (
+        "Loss of the tuning runs at each stepsize, without momentum (left) and with it (right)."
+    )
     _rule: ClassVar[str] = (
         "median training loss in the last fifth, paired by seed, at the stepsizes that the tuning "
         "seeds choose"

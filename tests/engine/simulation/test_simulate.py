@@ -11,12 +11,12 @@ from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
 import asgrad as ag
-from asgrad._utils.catalog import catalogue
 from asgrad.engine.simulation import cost
 from asgrad.engine.simulation.simulate import _check_settings, expected_cost
 from asgrad.times import Clock
+from support.server_methods import SERVER_METHODS
 
-METHODS = [cls() for cls in catalogue(ag.methods).values()] + [
+METHODS = [cls() for cls in SERVER_METHODS.values()] + [
     ag.methods.Pure(wait=3),
     ag.methods.Random(concurrency=7, wait=2),
     ag.methods.Shuffled(once=True, concurrency=2),

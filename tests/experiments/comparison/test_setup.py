@@ -95,7 +95,8 @@ def test_different_worker_times_of_the_catalog_have_different_values():
     for name, cls in catalogue(ag.times).items():
         if name in ("from-run", "from-table", "availability"):
             continue
-        for model in (cls(), *vary(cls())):
+        default = cls(write=0.1) if name == "memory" else cls()
+        for model in (default, *vary(default)):
             is_condition = isinstance(model, ag.times.Condition)
             times = ag.times.Conditions(ag.times.Fixed(), (model,)) if is_condition else model
             values = repr([(part.name, part.values) for part in read_times(times, 4)])

@@ -55,7 +55,7 @@ def use_step_limit(monkeypatch):
 
 def test_all_thread_experiments_are_covered():
     timed = [name for name, kind in catalogue(papers).items() if issubclass(kind, ThreadExperiment)]
-    assert timed == list(SMALL)
+    assert set(timed) == {*SMALL, "elastic-delays", "elastic-cnn-delays"}  # these are simulated
 
 
 def test_run_without_steps_is_rejected(monkeypatch, tmp_path, error_line):

@@ -11,7 +11,6 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 import asgrad as ag
-from asgrad._utils.catalog import catalogue
 from asgrad.errors import AsgradWarning
 from asgrad.kernels import compiled
 from asgrad.methods import decisions
@@ -19,8 +18,9 @@ from asgrad.methods.base import RULE, CompiledMethod, MethodInit
 from asgrad.training import StopReason
 from asgrad.training.checkpoint import list_checkpoints
 from asgrad.training.server.runtime import ServerRuntime
+from support.server_methods import SERVER_METHODS
 
-METHODS = [cls() for cls in catalogue(ag.methods).values()] + [
+METHODS = [cls() for cls in SERVER_METHODS.values()] + [
     ag.methods.Pure(wait=2),
     ag.methods.Shuffled(once=True, wait=2),
     ag.methods.Ringmaster(max_delay=2, stop_stale=True),
