@@ -155,7 +155,7 @@ def test_own_class_keeps_its_name_also_in_stored_runs(tmp_path, error_line):
     options = {"times": TIMES, "out": tmp_path / "run", **SMALL}
     try:
         trace = ag.simulate("hogwild", TIMES, n_workers=4, steps=8)
-        ag.compare(quadratic(4), ["hogwild"], **options)
+        ag.compare(quadratic(4), methods=["hogwild"], **options)
     finally:
         Mine.name = "no-longer-hogwild"
     assert not trace.delays.any()
@@ -163,7 +163,7 @@ def test_own_class_keeps_its_name_also_in_stored_runs(tmp_path, error_line):
     text = str(ag.theory.certify(loaded, quadratic(4), 0.01))
     assert "hogwild: no theorem is available" in text
     assert CAVEAT not in text + str(ag.Comparison.load(tmp_path / "run"))
-    error = error_line(lambda: ag.compare(quadratic(4), ["pure"], resume=True, **options))
+    error = error_line(lambda: ag.compare(quadratic(4), methods=["pure"], resume=True, **options))
     assert "'hogwild', which is not built in" in error
 
 
@@ -176,8 +176,8 @@ def test_folder_named_memory_still_gives_measured_times(tmp_path, monkeypatch):
 @pytest.mark.slow
 def test_results_say_what_is_omitted(tmp_path):
     options = {"times": TIMES, "out": tmp_path / "run", **SMALL}
-    ag.compare(quadratic(4), ["hogwild"], **options)
-    resumed = ag.compare(quadratic(4), ["pure"], resume=True, **options)
+    ag.compare(quadratic(4), methods=["hogwild"], **options)
+    resumed = ag.compare(quadratic(4), methods=["pure"], resume=True, **options)
     path = ag.simulate("hogwild", TIMES, n_workers=4, steps=20).save(tmp_path / "trace")
     certificate = ag.theory.certify(ag.Trace.load(path), quadratic(4), 0.01)
     assert "no theorem is available" not in str(certificate)
@@ -198,10 +198,10 @@ def test_skipped_default_systems_are_named(monkeypatch):
 @pytest.mark.parametrize(
     ("times", "cores", "split", "advises_split"),
     [
-        ("fixed:1/50/50/50", 2, "by-label", [True]),
+        ("fixed:1/50/50/50", 2, "label", [True]),
         ("fixed:1/50/50/50", 2, "iid", [False]),
-        ("fixed:1/50/50/50", 4, "by-label", []),
-        ("fixed:1", 2, "by-label", []),
+        ("fixed:1/50/50/50", 4, "label", []),
+        ("fixed:1", 2, "label", []),
     ],
 )
 def test_threads_that_take_turns_warn(times, cores, split, advises_split, monkeypatch):

@@ -46,8 +46,7 @@ def get_field(name: str) -> str:
     if key not in fields:
         if key == "threads":
             raise UnknownNameError(
-                "unknown setting in vary: 'threads' affects only the speed of the replays; for "
-                "the number of simulated threads, vary workers."
+                "unknown setting in vary 'threads'. For simulated threads, vary workers."
             )
         is_singular = f"{key}s" in fields  # "worker" is also a parameter of from-table
         if not is_singular and (hint := describe_varied_parameter(name)):

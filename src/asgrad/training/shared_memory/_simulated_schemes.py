@@ -57,6 +57,6 @@ def warn_of_turns(trace: Trace, problem: Problem) -> None:
         "are not those of parallel threads. Simulate those with asgrad compare --methods "
         "hogwild,locked,leashed --times gamma:scale=1,k=16+memory:write=0.05."
     )
-    if problem.is_split and getattr(problem, "split_name", "") not in ("iid", "shuffled"):
+    if problem.is_split and getattr(problem, "split_name", "") != "shuffled":
         text += " On non-IID data, each turn also biases the model; use --split iid."
     warn(text)
