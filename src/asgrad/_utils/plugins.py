@@ -12,7 +12,7 @@ import warnings
 from pathlib import Path
 from types import ModuleType
 
-from asgrad._compat.spec_names import RESERVED_NAMES
+from asgrad._compat.spec_names import RESERVED_NAMES, YIELDING_NAMES
 from asgrad._utils.catalog import PLUGIN_CLASSES, catalogue, spec_name
 from asgrad._utils.limits import MAX_CONFIG_BYTES, read_limited
 from asgrad._utils.shell import quoted
@@ -97,6 +97,7 @@ def _register(path: str | Path, cls: type) -> None:
     package = get_base_package(cls)
     # An inherited problem name denotes a whole family of problems, so it is ignored.
     name = (vars(cls).get("name") if package == _PROBLEMS else spec_name(cls)) or cls.__name__
+    yielding = YIELDING_NAMES.get(package, frozenset())
     if has_inherited_name(cls) and package != _PROBLEMS:
         if name not in RESERVED_NAMES and not _has_hooks(cls):
             # It replaces the built-in class, as in earlier releases.
@@ -107,7 +108,7 @@ def _register(path: str | Path, cls: type) -> None:
             f'{path}: a name must not contain : + | , " or line breaks, which are recipe syntax, '
             f"got {short_repr(name)}."
         )
-    is_free = name not in RESERVED_NAMES and name not in PLUGIN_CLASSES.get(package, {})
+    is_free = name not in RESERVED_NAMES - yielding and name not in PLUGIN_CLASSES.get(package, {})
     if name in catalogue(sys.modules[package]) and not is_free:
         raise AsgradError(
             f"{path}: the name {name!r} is already in use; give {cls.__name__} a different `name`."

@@ -27,6 +27,7 @@ from asgrad.cli.theorem_applicability import (
 )
 from asgrad.errors import AsgradError, pluralize, unknown_name_error
 from asgrad.experiments.comparison.config import CompareConfig
+from asgrad.trace._simulated_threads import OMISSIONS, describe_omissions
 
 if TYPE_CHECKING:
     from asgrad.experiments.comparison.records import Scenario
@@ -175,6 +176,9 @@ def certify_comparison(
         reporter.settings(config)
     for scenario in scenarios:
         _print_scenario(reporter, scenario, in_detail=options.method is not None)
+    traces = comparison.traces.values()
+    if options.method is None and any(describe_omissions(trace.header) for trace in traces):
+        print(OMISSIONS)  # a method's details include it
     if len(comparison.traced) < len(comparison.scenarios):
         print("The scenarios have different worker times; only the first one's traces are stored.")
     if options.method is None:

@@ -231,6 +231,8 @@ def print_trace(reporter: Reporter, trace: Trace) -> None:
     """Print the statistics of a trace: steps, job outcomes, delays, messages and idle time."""
     import numpy as np
 
+    from asgrad.trace._simulated_threads import SIMULATED_THREADS, describe_omissions
+
     summary, header = trace.summary, trace.header
     idle = max(summary.idle_times.sum() / max(summary.end_time * trace.n_workers, 1e-300), 0.0)
     jobs = {
@@ -265,7 +267,13 @@ def print_trace(reporter: Reporter, trace: Trace) -> None:
     parameters = [
         f"{name}={value:.3g}"
         for name, value in header.constants.items()
-        if name not in ("apart", "rounding", "timed_rounds")  # internal, for `certify` and replays
+        if name
+        not in (
+            "apart",
+            "rounding",
+            SIMULATED_THREADS,
+            "timed_rounds",
+        )  # internal, for `certify` and replays
     ]
     if parameters:
         print("derived parameters:", ", ".join(parameters))
@@ -283,6 +291,8 @@ def print_trace(reporter: Reporter, trace: Trace) -> None:
         f"idle {idle:.1%} of worker time; share of applied jobs per worker: "
         f"{summary.work_shares.min():.1%} to {summary.work_shares.max():.1%}"
     )
+    if omissions := describe_omissions(header):
+        print(omissions)
 
 
 def _describe_message_size(trace: Trace) -> str:

@@ -17,11 +17,13 @@ from asgrad.experiments.comparison.plan import ComparisonPlan
 from asgrad.experiments.comparison.records import Scenario
 from asgrad.gossip.base import Gossip, get_network
 from asgrad.kernels import is_builtin
+from asgrad.methods._shared_memory import MemoryMethod
 from asgrad.recipes import Recipe
 from asgrad.recipes._ignored_options import list_ignored_options
 from asgrad.recipes._tuned_parameter import get_declared_ranges
 from asgrad.schedules import Cosine, LinearDecay, StepDecay, WarmUp
 from asgrad.trace import Trace
+from asgrad.trace._simulated_threads import OMISSIONS
 from asgrad.work import Aggregator
 from asgrad.work._local_options import has_epochs
 
@@ -44,6 +46,8 @@ def add_recipe_warnings(plan: ComparisonPlan) -> ComparisonPlan:
         texts += _describe_added_steps(plan)
         for text in filter(None, texts):  # `simulate` warns of the ignored options
             warn(f"compare: {text}")
+        if any(isinstance(recipe.method, MemoryMethod) for recipe in plan.recipes):
+            texts.append(OMISSIONS)
         scenarios.append(_with_warnings(scenario, [*ignored, *texts]))
     return replace(plan, scenarios=scenarios)
 
