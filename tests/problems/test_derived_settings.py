@@ -61,7 +61,7 @@ def test_setup_of_a_module():
     data = torch.tensor([[2.0, -2.0]] * 4), torch.zeros(4, 1)
     module = torch.nn.Linear(2, 1, bias=False)
     module.weight.data = torch.tensor([[3.0, 4.0]])
-    problem = ag.problems.TorchProblem(module, torch.nn.MSELoss(), data, n_workers=1, batch=2)
+    problem = ag.TorchProblem(module, torch.nn.MSELoss(), data, n_workers=1, batch=2)
     text = describe(problem, protocol="grid")
     assert "L=16.0 features: values in [-2, 2]" in text
     assert "initial model: the module's parameters; norm=5.0" in text
