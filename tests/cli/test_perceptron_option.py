@@ -66,6 +66,7 @@ def test_plugin_of_that_name_wins(tmp_path):
     "options",
     [
         {"hidden": 8, "problem": "softmax"},
+        {"fused": False, "problem": "softmax"},
         {"device": "cuda", "problem": "perceptron"},
         {"strength": 1.0, "problem": "perceptron"},
     ],

@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import Any
 
 from asgrad._compat.configs import VERSION_KEY, is_stored_v1
+from asgrad._runs._rounding import with_rounding
 from asgrad._runs.config_paths import make_relative
 from asgrad._runs.folder import CHECKSUM_PREFIX, CONFIG, final_path
 from asgrad._runs.toml import read_toml
@@ -20,6 +21,7 @@ from asgrad.trace.format_versions import CONFIG_FORMAT
 
 def to_stored(settings: dict[str, Any], folder: str | Path) -> dict[str, Any]:
     """Return the contents of config.toml for a run with `settings` in `folder`."""
+    settings = with_rounding(settings)
     return {**make_relative(settings, os.path.abspath(folder)), VERSION_KEY: CONFIG_FORMAT.version}
 
 

@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import Any
 
 from asgrad._compat.configs import list_varied_corrections
+from asgrad._runs._rounding import replaces_perceptron
 from asgrad._runs.config import STANDARD_NAMES, upgrade_config
 from asgrad._runs.config_paths import FILE_KEYS, resolve_edges, resolve_path, resolve_times
 from asgrad._runs.toml import read_toml
@@ -80,6 +81,9 @@ class SweepConfig:
         _reject_fixed_and_varied(options, typed)
         given = {*options, *map(get_field, typed)}
         replaced = given | _LIMITS if given & _LIMITS else given
+        stored = fixed | {"vary": axes}
+        if replaces_perceptron(stored, options | {"vary": typed} if "problem" in given else stored):
+            fixed.pop("fused", None)
         fixed = {key: value for key, value in fixed.items() if key not in replaced}
         fixed |= {key: _resolve(key, value, None) for key, value in options.items()}
         axes = {name: v for name, v in axes.items() if get_field(name) not in replaced} | typed

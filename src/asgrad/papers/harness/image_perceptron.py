@@ -63,6 +63,7 @@ class ImagePerceptron(Perceptron):
     evaluates_gradient = False
 
     def __init__(self, training: Dataset, test: Dataset, **options: Any):
+        options.setdefault("fused", False)  # a stored experiment must continue with its rounding
         super().__init__(training, **options)
         self._class_labels = np.unique(training.targets)
         self._labels = (

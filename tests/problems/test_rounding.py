@@ -1,0 +1,128 @@
+"""The bits of a perceptron depend on `fused` alone, and a stored run keeps its own."""
+
+from __future__ import annotations
+
+import hashlib
+import os
+import platform
+import subprocess
+import sys
+from dataclasses import replace
+from functools import partial
+from pathlib import Path
+
+import numpy as np
+import pytest
+
+import asgrad as ag
+from asgrad.problems import Perceptron, perceptron
+
+pytestmark = pytest.mark.slow
+
+OTHER_PROCESSOR = """
+import runpy, sys
+from asgrad.kernels import _tiles
+from asgrad.problems import Perceptron
+
+_tiles.target_processor = lambda: ("", ["+avx512f"])
+print(Perceptron("digits")._fuses_products, runpy.run_path(sys.argv[1])["hash_kernel_results"]())
+"""
+make_problem = partial(Perceptron, "digits", hidden=[9], n_workers=2, gradient_norm=False)
+train = partial(ag.train, recipe="pure", stepsize=0.1, workers=ag.Virtual("linear"), steps=20)
+
+
+@pytest.fixture(autouse=True)
+def fused_by_default(monkeypatch):
+    monkeypatch.setattr(perceptron, "has_fused_multiply_add", lambda: True)
+
+
+def draw_network(seed, **options):
+    """Return a network whose sizes are odd, and so no multiple of a tile."""
+    rng = np.random.default_rng(seed)
+    batch, n_features, *hidden = (2 * rng.integers(70, size=2 + seed % 4) + 1).tolist()
+    features = rng.normal(size=(150, n_features))
+    features[rng.random(features.shape) < rng.choice([0, 0.5, 0.9])] = 0
+    labels = np.arange(150) % rng.integers(2, 20)
+    return Perceptron(
+        features, labels, hidden=hidden, n_workers=2, split="shared", batch=batch, **options
+    )
+
+
+def run_kernels(problem, x, filler=0.0):
+    """Return the gradients above the metrics; check that the kernels stay within their buffer."""
+    packed = problem.pack(x.dtype)
+    n_floats, n_picks = problem.workspace(x.shape[1])
+    scratch = np.full(n_floats + 1000, filler, x.dtype)
+    buffers = scratch[:n_floats], np.arange(n_picks)
+    gradients = np.full_like(x, filler)
+    metrics = np.zeros((4, x.shape[1]))
+    problem.kernels().gradient(*packed, x, 0, 0, np.uint64(0), gradients, *buffers)
+    problem.kernels().evaluation(*packed, x, metrics, np.empty_like(x), *buffers)
+    np.testing.assert_array_equal(scratch[n_floats:], filler)
+    return np.vstack([gradients, metrics])
+
+
+def draw_models(problem):
+    return np.outer(problem.x0, [1, -2, 3]).astype(np.float32)
+
+
+def hash_kernel_results():
+    digest = hashlib.sha256()
+    for seed in range(12):
+        for fused in (True, False):
+            problem = draw_network(seed, fused=fused, gradient_norm=False)
+            digest.update(run_kernels(problem, draw_models(problem)).tobytes())
+    return digest.hexdigest()
+
+
+@pytest.mark.parametrize("fused", [True, False])
+@pytest.mark.parametrize("seed", range(12))
+def test_lanes_threads_and_stale_buffers_change_no_bit(seed, fused):
+    problem = draw_network(seed, fused=fused, gradient_norm=seed % 3 == 0)
+    x = draw_models(problem)
+    singly = [run_kernels(problem, model[:, None].copy(), np.nan) for model in x.T]
+    np.testing.assert_array_equal(run_kernels(problem, x, 7.0), np.hstack(singly))
+
+    run = train(problem, workers=ag.Threads(), steps=6)
+    one = ag.replay(run.trace, problem, 0.1, evaluations=1, threads=1)
+    three = ag.replay(run.trace, problem, [0.05, 0.1, 0.2], threads=2)
+    np.testing.assert_array_equal(one.models[:, 0], run.model)
+    np.testing.assert_array_equal(three.models[:, 1], run.model)
+    assert one.loss[-1, 0] == three.loss[-1, 1]
+
+
+@pytest.mark.skipif(platform.machine() != "x86_64", reason="compiles for the first x86-64")
+def test_vector_width_changes_no_bit(tmp_path):
+    """Compile the tiles of AVX-512 for SSE2, which also lacks fused multiply-adds."""
+    target = {"NUMBA_CPU_NAME": "generic", "NUMBA_CPU_FEATURES": ""}
+    environment = os.environ | target | {"NUMBA_CACHE_DIR": str(tmp_path)}
+    command = [sys.executable, "-c", OTHER_PROCESSOR, Path(__file__)]
+    output = subprocess.check_output(command, env=environment, encoding="utf-8")
+    assert output.split() == ["False", hash_kernel_results()]
+
+
+def test_replay_follows_the_trace_unless_fused_is_given():
+    runs = {fused: train(make_problem(fused=fused)) for fused in (True, False)}
+    assert not np.array_equal(runs[True].model, runs[False].model)
+    header = replace(runs[True].trace.header, readings="", versions={"asgrad": "0.5.0"})
+    released = replace(runs[True].trace, header=header)
+    problem = make_problem()
+    for trace, fused in [(runs[True].trace, True), (runs[False].trace, False), (released, False)]:
+        for replayed, expected in [(problem, fused), (make_problem(fused=not fused), not fused)]:
+            model = ag.replay(trace, replayed, 0.1).models[:, 0]
+            np.testing.assert_array_equal(model, runs[expected].model)
+    np.testing.assert_array_equal(train(problem).model, runs[True].model)
+
+
+@pytest.mark.parametrize("fused", [True, False])
+def test_run_keeps_its_rounding_on_another_processor(fused, tmp_path, monkeypatch):
+    checkpoints = ag.Checkpoints(tmp_path / "run")
+    monkeypatch.setattr(perceptron, "has_fused_multiply_add", lambda: fused)
+    train(make_problem(), steps=10, checkpoints=checkpoints)
+    monkeypatch.setattr(perceptron, "has_fused_multiply_add", lambda: not fused)
+    with pytest.raises(ag.AsgradError, match=f"fused = {fused}, this one has {not fused}"):
+        train(make_problem(fused=not fused), checkpoints=checkpoints, resume=True)
+    with pytest.warns(ag.errors.AsgradWarning, match=f"the stored run has fused={fused}"):
+        run = train(make_problem(), checkpoints=checkpoints, resume=True)
+    np.testing.assert_array_equal(run.model, train(make_problem(fused=fused)).model)
+    np.testing.assert_array_equal(ag.replay(run.trace, make_problem(), 0.1).models[:, 0], run.model)
