@@ -185,9 +185,9 @@ def test_method_that_expects_its_sampled_clients_waits_for_them(tmp_path):
     np.testing.assert_array_equal(run.trace.step_times, expected)
 
 
-def test_tracking_clients_does_not_warn_without_outages(recwarn):
-    assert ag.simulate(TracksClients(), "exponential", n_workers=12, steps=5).n_steps == 5
-    assert not [item for item in recwarn if "reassign" in str(item.message)]
+def test_tracking_clients_warns_before_any_outage():
+    with pytest.warns(ag.errors.AsgradWarning, match="reassign=True"):
+        assert ag.simulate(TracksClients(), "exponential", n_workers=12, steps=5).n_steps == 5
 
 
 class Hooks:

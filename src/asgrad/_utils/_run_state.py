@@ -118,12 +118,14 @@ def _watching() -> Iterator[None]:
             warn(_describe_changed_field(item, name))
 
 
-def watch(*components: object) -> None:
-    """Remember the user-defined `components` as they are, during a call that is `watched`."""
+def watch(*components: object) -> list[object]:
+    """Remember the user-defined `components` during a `watched` call, and return the new ones."""
+    new = []
     objects = _WATCHED.get()
     for component in components:
         if objects is None or id(component) in objects or not get_user_classes(type(component)):
             continue
+        new.append(component)
         item = objects[id(component)] = _Watched(component, _summarize_fields(component))
         for value in _get_attributes(as_restored(component)).values():
             if isinstance(value, CONTAINERS | GENERATORS):
@@ -133,6 +135,7 @@ def watch(*components: object) -> None:
                     history.n_watchers += 1
                     _IN_USE[id(value)] = history
                 item.histories.append(history)
+    return new
 
 
 @contextmanager

@@ -34,6 +34,7 @@ from asgrad.errors import AsgradError, warn
 from asgrad.graphs import Network
 from asgrad.graphs.mixing_matrix import check_weights, parse_graph
 from asgrad.kernels import inlined, is_builtin
+from asgrad.kernels._refresh import refresh_helpers
 from asgrad.kernels.vectors import add_scaled
 from asgrad.methods.base import AnyMethod, MethodInit
 
@@ -264,6 +265,7 @@ def _digest_user_graph(spec: str, n_nodes: int) -> bytes:
     if cls and is_builtin(cls):
         return b""
     graph = parse_graph("Network", spec)
+    refresh_helpers(graph)
     arrays = graph.pairs(n_nodes), graph.explicit_weights(n_nodes), graph.shape(n_nodes)
     return sha256(b"".join(np.asarray(array, np.float64).tobytes() for array in arrays)).digest()
 

@@ -7,10 +7,13 @@ redefines a helper, and expects the next run to use it. Every run therefore pass
 
 from __future__ import annotations
 
+import builtins
+import dis
 import inspect
 import threading
 import weakref
 from collections.abc import Callable
+from pathlib import Path
 from typing import Any
 
 from numba import types
@@ -18,12 +21,15 @@ from numba.core.caching import FunctionCache
 from numba.core.compiler_lock import global_compiler_lock
 from numba.core.registry import CPUDispatcher
 
-from asgrad.errors import warn
+from asgrad._utils._run_state import watch
+from asgrad._utils.subclasses import get_user_classes
+from asgrad.errors import AsgradError, warn
 from asgrad.kernels.cache import (
     OUTDATED,
     enable_cache,
     fingerprint,
     python_function,
+    referenced_globals,
     referenced_values,
 )
 from asgrad.kernels.compiler import is_builtin
@@ -36,13 +42,15 @@ _RETIRED: list[Any] = []
 """Discarded machine code. It is kept alive, because a run on another thread may still call it."""
 
 
-def refresh_kernels(*kernels: Any) -> None:
+def refresh_kernels(*kernels: Any, are_called: bool = True) -> None:
     """Discard the outdated machine code of user-defined `kernels` and of their callees.
 
-    Plain Python functions and None are skipped.
+    Plain Python functions and None are skipped. `are_called` is False if a run may not need them.
     """
     for kernel in kernels:
         for dispatcher in _find_user_code(kernel, {}):
+            if not dispatcher.overloads:
+                _check_names(dispatcher.py_func, is_called=are_called and dispatcher is kernel)
             _check_fixed_helpers(dispatcher.py_func)
             current = fingerprint(dispatcher.py_func)
             with _LOCK:
@@ -50,6 +58,48 @@ def refresh_kernels(*kernels: Any) -> None:
                 if _FINGERPRINTS.get(dispatcher) != current:
                     _discard_code(dispatcher)
                     _FINGERPRINTS[dispatcher] = current
+
+
+def enter_run(*components: object) -> None:
+    """Prepare the user-defined `components` of a run, once in each call of an entry point."""
+    for component in watch(*components):
+        refresh_helpers(component)
+
+
+def refresh_helpers(component: object) -> None:
+    """Refresh the compiled helpers that the Python methods of a user's `component` call."""
+    classes = get_user_classes(type(component))
+    modules = {cls.__module__ for cls in classes}
+    pending = [member for cls in classes for member in vars(cls).values()]
+    seen = set()
+    while pending:
+        member = pending.pop()
+        if not inspect.isfunction(member) or member in seen or member.__module__ not in modules:
+            continue
+        seen.add(member)
+        values = list(referenced_globals(member))
+        helpers = (value for value in values if isinstance(value, HelperKernel | Kernel))
+        refresh_kernels(*(item for item in helpers if not is_builtin(item)), are_called=False)
+        pending += [*values, getattr(member, "__wrapped__", None)]
+
+
+def _check_names(function: Callable, *, is_called: bool) -> None:
+    """Report the line of an undefined name, which Numba's own error omits.
+
+    Numba removes dead branches, so a name that may be in one gives only a warning.
+    """
+    is_reached = is_called
+    for step in dis.get_instructions(function):
+        is_reached &= "_IF_" not in step.opname
+        name = step.argval
+        if step.opname != "LOAD_GLOBAL" or name in function.__globals__ or hasattr(builtins, name):
+            continue
+        file = Path(function.__code__.co_filename).name
+        line = step.positions and step.positions.lineno
+        text = f"{function.__qualname__}: name {name!r} is not defined ({file}, line {line})."
+        if is_reached:
+            raise AsgradError(text)
+        warn(text)
 
 
 def _check_fixed_helpers(function: Callable) -> None:

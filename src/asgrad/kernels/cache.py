@@ -30,6 +30,7 @@ from numba.np.ufunc.dufunc import DUFunc
 from asgrad._utils.locks import locked_entries
 from asgrad.kernels.compiler import is_builtin
 
+_MAX_TUPLE = 1000  # items; Numba rejects longer tuples
 OUTDATED = "_asgrad_outdated"
 """The attribute of a helper whose machine code is outdated: the fingerprint of that code."""
 
@@ -192,12 +193,19 @@ def referenced_values(function: Callable) -> Iterator[tuple[str, Any]]:
         yield from _walk_members("defaults", defaults, names, set())
 
 
+def referenced_globals(function: Callable) -> Iterator[Any]:
+    """Like `referenced_values`, for plain Python: it triggers no lazy import of a module."""
+    names = sorted({name for code in _code_objects(function.__code__) for name in code.co_names})
+    values = tuple(function.__globals__.get(name) for name in names)
+    return (value for _, value in _walk_members("", values, names, set()))
+
+
 def _walk_members(
     path: str, value: Any, names: list[str], seen: set[int]
 ) -> Iterator[tuple[str, Any]]:
     """Yield the items of a tuple, or the attributes `names` of a module, recursively."""
     members: Iterable[tuple[object, Any]] = ()
-    if isinstance(value, tuple):
+    if isinstance(value, tuple) and len(value) <= _MAX_TUPLE:
         members = enumerate(value)
     elif inspect.ismodule(value) and id(value) not in seen:
         seen.add(id(value))

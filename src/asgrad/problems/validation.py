@@ -19,7 +19,7 @@ from asgrad.errors import (
     warn,
 )
 from asgrad.kernels import KernelPointer, is_builtin
-from asgrad.kernels._refresh import refresh_kernels
+from asgrad.kernels._refresh import refresh_helpers, refresh_kernels
 from asgrad.problems.base import CompiledProblem, Kernels, Problem
 from asgrad.problems.kernel_signatures import evaluation_type, gradient_type, sparse_type
 
@@ -44,6 +44,7 @@ def check_problem(caller: str, problem: Problem) -> None:
         )
     if isinstance(problem, CompiledProblem) and not is_builtin(type(problem)):
         _check_kernels(name, problem)
+    refresh_helpers(problem)
     warn_of_ignored_hooks(problem)
     _warn_of_bypassed_methods(type(problem))
     try:

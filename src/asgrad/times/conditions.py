@@ -16,6 +16,7 @@ from asgrad._utils.spec_parser import build
 from asgrad._utils.specs import label, split
 from asgrad._utils.subclasses import warn_of_ignored_hooks
 from asgrad.errors import ArgumentTypeError, AsgradError, check_type, short_repr
+from asgrad.kernels._refresh import enter_run
 from asgrad.times.base import AnyTimes, Clock, PayloadSize, ScaledTimes
 from asgrad.times.measured import Measured, measured_at
 
@@ -148,6 +149,7 @@ def parse_times(caller: str, spec: object) -> AnyTimes:
     for part in parts:
         if isinstance(part, AnyTimes | Condition):
             warn_of_ignored_hooks(part)
+            enter_run(*(part.components if isinstance(part, Conditions) else [part]))
     if len(parts) == 1 and isinstance(parts[0], AnyTimes):
         return parts[0]
     if parts and isinstance(parts[0], Condition):

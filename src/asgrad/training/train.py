@@ -7,7 +7,9 @@ from collections.abc import Callable
 import numpy as np
 
 from asgrad._compat.parameters import renamed_keywords
+from asgrad._utils._run_state import watched
 from asgrad.errors import AsgradError, check_callable, check_flag, check_type, warn
+from asgrad.kernels._refresh import enter_run
 from asgrad.memory import SharedMemory
 from asgrad.methods._shared_memory import MemoryMethod
 from asgrad.problems.base import Problem
@@ -22,6 +24,7 @@ from asgrad.training.evaluation_callback import OnEvaluation
 from asgrad.training.missing_workers import format_workers
 from asgrad.training.result import TrainingResult
 from asgrad.training.run import open_run
+from asgrad.training.settings import get_times
 from asgrad.training.shared_memory._simulated_schemes import split_scheme, warn_of_turns
 from asgrad.training.stopping import StopCriteria, StopReason
 from asgrad.training.workers.base import Job, Session, Workers
@@ -30,6 +33,7 @@ from asgrad.training.workers.threads import Threads
 
 @accepts_recipe_parts
 @renamed_keywords(engine="workers", max_refused="max_nonfinite", method="recipe")
+@watched
 def train(
     problem: Problem,
     recipe: AnyRecipe,
@@ -150,6 +154,7 @@ def train(
         workers, checkpoints, on_open=on_open, on_step=on_step, on_arrival=on_arrival,
         on_evaluation=on_evaluation,
     )  # fmt: skip
+    enter_run(*(part for times in get_times(workers) for part in times.components))
     criteria = StopCriteria.checked(steps, jobs, until_time, target, evaluate_every, max_nonfinite)
     if not criteria.has_limit:
         raise AsgradError("train: give a limit: at least one of steps, jobs, until_time or target.")

@@ -1,0 +1,249 @@
+"""What labels, tuning and stored files make of the fields of a user's class."""
+
+from dataclasses import dataclass, field
+from pathlib import Path
+
+import numpy as np
+import pytest
+from numba.extending import register_jitable
+
+import asgrad as ag
+from asgrad._utils.specs import parse_value
+from asgrad.errors import AsgradWarning
+from asgrad.kernels import inlined
+from asgrad.kernels._refresh import refresh_kernels
+from asgrad.problems._settings import read_object
+from asgrad.problems.fingerprint import difference, fingerprint_attributes
+from asgrad.recipes._settings import list_titled, read_recipe
+from asgrad.recipes._tuning_ranges import list_tuning_ranges
+from support.user_classes import OwnMethod, OwnProblem
+from support.user_runs import compare, train
+
+QUICK = {"stepsizes": [0.1], "seeds": 1, "metric": "loss", "steps": 8, "threads": 1}
+PRIVATE = "zebra"
+SCALE = 1
+
+
+@dataclass
+class Login:
+    user: str = PRIVATE
+
+
+@dataclass
+class Hosted(OwnProblem):
+    kind: str = "hinge"
+    n_tokens: int = 7
+    hf_token: str = PRIVATE
+    _user: str = PRIVATE
+    owner: str = field(default=PRIVATE, repr=False)
+    login: Login = field(default_factory=Login, repr=False)
+    note: str = f"a {PRIVATE}"
+    path: Path = Path("home", PRIVATE)
+    options: dict = field(default_factory=lambda: {"api_key": PRIVATE, f"{PRIVATE}@x": 1, "a": "b"})
+    texts: tuple = (np.array([PRIVATE * 5]), [f"{PRIVATE}.csv"])
+
+    def fingerprint_inputs(self):
+        return {"note": self.note}
+
+
+class Reporting(ag.Estimator):
+    def __init__(self, user):
+        self._user = user
+        self.url = f"https://{user}"
+
+    def compute(self, job):
+        job.send(job.gradient(job.x))
+
+
+class Remote(ag.Times):
+    def __init__(self, password):
+        self.password = password
+
+    def seconds(self, worker, draw, start):
+        return 1.0
+
+
+@pytest.mark.usefixtures("no_figures")
+def test_private_text_is_in_no_table_and_no_file(tmp_path):
+    recipe = "pure", Reporting(PRIVATE)
+    result = ag.compare(Hosted(), Remote(PRIVATE), [recipe], out=tmp_path / "run", **QUICK)
+    options = {
+        "workers": ag.Virtual(Remote(PRIVATE)),
+        "checkpoints": ag.Checkpoints(tmp_path / "c"),
+    }
+    ag.train(Hosted(), recipe, 0.1, steps=2, **options)
+    assert PRIVATE not in f"{result}{result.to_latex()}{result.setup()}"
+    files = [path for path in tmp_path.rglob("*") if path.is_file()]
+    assert not [path for path in files if PRIVATE.encode() in path.read_bytes()]
+    settings = read_object(Hosted(hf_token="other"))
+    assert settings["hf_token"][:2] == ("<text>", "given")
+    assert (settings["kind"].value, settings["n_tokens"].value) == ("hinge", 7)
+    assert settings["options"].value == ["<text>=<text>", "<text>=1", "a=b"]
+
+
+def test_resuming_still_compares_private_text():
+    current = fingerprint_attributes([Reporting("a")])
+    assert difference({"Reporting._user": "a"}, current) == ""  # as release 0.5.0 stored it
+    for saved in ({"Reporting._user": "b"}, fingerprint_attributes([Reporting("b")])):
+        assert difference(saved, current) == "other Reporting._user"
+
+
+def test_private_text_in_a_label_warns():
+    @dataclass
+    class Reported(OwnMethod):
+        token: str = ""
+
+    with pytest.warns(AsgradWarning, match="show the field token"):
+        compare(Reported(2, PRIVATE))
+
+
+@dataclass
+class Logging(OwnMethod):
+    delays: list = field(default_factory=list)
+    counts: np.ndarray = field(default_factory=lambda: np.zeros(4))
+    last: int = field(init=False)
+
+    def arrive(self, server, worker, read_step):
+        self.delays.append(server.step - read_step)
+        self.counts[worker] += 1
+        self.last = worker
+        super().arrive(server, worker, read_step)
+
+
+def test_final_values_stay_and_later_edits_count():
+    method = Logging()
+    trace = ag.simulate(method, "fixed", n_workers=4, steps=3)
+    assert (method.limit, method.delays, method.counts.sum()) == (4, [0, 1, 2], 3)
+    assert method.label == trace.header.method == "Logging"
+    with pytest.warns(AsgradWarning, match="self.(delays|counts) still has the state"):
+        ag.simulate(method, "fixed", n_workers=4, steps=3)
+    method.limit = 3
+    method.delays[:] = [5]
+    assert method.label == "Logging:limit=3,delays=[5]"
+
+
+def test_list_that_start_empties_does_not_warn():
+    class Tidy(Logging):
+        def start(self, server):
+            self.delays.clear()
+            self.counts[:] = 1
+            super().start(server)
+
+    assert compare(Tidy())[::2] == compare(OwnMethod())[::2]
+
+
+def test_failed_run_leaves_no_state():
+    class Failing(OwnMethod):
+        def start(self, server):
+            super().start(server)
+            raise RuntimeError
+
+    method = Failing()
+    with pytest.raises(RuntimeError):
+        train(method)
+    assert method.label == "Failing"
+
+
+@pytest.mark.filterwarnings("ignore:.*still has the state")
+def test_sweep_names_tuned_values():
+    sweep = ag.sweep(OwnProblem, "sqrt", [Logging()], vary={"workers": [3, 4]}, **QUICK)
+    assert "Tuned: Logging with limit=1." in str(sweep)
+
+
+@pytest.mark.usefixtures("no_figures")
+def test_filled_in_label_of_an_earlier_release_resumes(tmp_path):
+    checkpoints = ag.Checkpoints(tmp_path / "train")
+    expected = (
+        train(OwnMethod(4), checkpoints=checkpoints),
+        compare(OwnMethod(4), out=tmp_path / "c"),
+    )
+    with pytest.warns(AsgradWarning, match="stored run has OwnMethod:limit=4"):
+        assert train(OwnMethod(), checkpoints=checkpoints, resume=True) == expected[0]
+    with pytest.warns(AsgradWarning, match="stored run has OwnMethod:limit=4"):
+        assert compare(OwnMethod(), out=tmp_path / "c", resume=True) == expected[1]
+    with pytest.warns(AsgradWarning, match="stored run has OwnMethod:limit=4"):
+        stored = ag.Comparison.load(tmp_path / "c", methods=[OwnMethod()])
+    ag.replay(stored.trace("", "OwnMethod:limit=4", 0), OwnProblem(), 0.1, recipe=OwnMethod())
+
+
+def test_tuning_a_given_value_warns():
+    class Always(OwnMethod):
+        def tuning_range(self, n_workers):
+            return ag.methods.TuningRange("limit", [1, 2], 1, 2)
+
+    compare(Always())
+    with pytest.warns(AsgradWarning, match="tuning replaces the given limit"):
+        compare(Always(7))
+
+
+@pytest.mark.filterwarnings("ignore::asgrad.errors.AsgradWarning")
+@pytest.mark.parametrize(
+    "text", ["buffered", "ssp", "fedbuff:local_steps=2", "fedasync", "fedavg", "sync+local-steps"]
+)
+def test_written_default_is_named(text):
+    default = ag.recipes.parse_recipe("test", text)
+    spans = list_tuning_ranges(default, 16, 1.0)
+    values = dict(
+        item.split("=") for item in list_titled(read_recipe(default, default, [], 16), "default")
+    )
+    assert spans
+    for span in spans:
+        value = parse_value(values[span.parameter])
+        for given, n_named in ((value, 1), (2 * value, 0)):  # the label has any other value
+            recipe = default.with_parameter(span.parameter, given)
+            named = list_titled(read_recipe(recipe, recipe, [], 16), "given")
+            assert [item.partition("=")[2] for item in named] == [str(value)] * n_named, named
+
+
+@pytest.mark.filterwarnings("ignore:.*uses its worker")
+@pytest.mark.parametrize(
+    ("reassign", "words"), [(True, "given: reassign=true"), (None, "default: reassign=false")]
+)
+def test_record_has_the_rule_for_offline_workers(reassign, words):
+    class Sampling(ag.Method):
+        def start(self, server):
+            server.assign(server.sample_idle(reassign=reassign))
+
+        def arrive(self, server, worker, read_step):
+            server.apply()
+            server.take_step()
+            server.assign(worker)
+
+    assert words in str(ag.compare(OwnProblem(), "fixed", [Sampling()], **QUICK).setup())
+
+
+def test_ignored_override_that_calls_super_warns():
+    class Slower(ag.times.Fixed):
+        def seconds(self, worker, draw, start):
+            return 2 * super().seconds(worker, draw, start)
+
+    with pytest.warns(AsgradWarning, match="seconds is ignored"):
+        train(Slower())
+
+
+def test_graph_whose_label_omits_an_argument_warns():
+    class Hub(ag.graphs.Graph):
+        def __init__(self, center=0):
+            self.center = center
+
+        def pairs(self, n_nodes):
+            return np.array([sorted((i, self.center)) for i in range(n_nodes) if i != self.center])
+
+    ag.gossip.DPSGD(Hub())
+    with pytest.warns(AsgradWarning, match="does not describe this Hub"):
+        ag.gossip.DPSGD(Hub(2))
+
+
+def test_helper_that_numba_compiles_once_warns(monkeypatch):
+    helper = register_jitable(lambda: SCALE)
+    kernel = inlined(lambda: 2 * helper())
+    refresh_kernels(kernel)
+    monkeypatch.setitem(globals(), "SCALE", 2)
+    with pytest.warns(AsgradWarning, match="Numba keeps the old one"):
+        refresh_kernels(kernel)
+
+
+def test_typo_in_a_branch_of_a_kernel_warns_with_its_line():
+    kernel = inlined(lambda x: stepsiez if x else 1)  # noqa: F821
+    with pytest.warns(AsgradWarning, match=f"line {kernel.py_func.__code__.co_firstlineno}"):
+        refresh_kernels(kernel)
