@@ -58,10 +58,12 @@ def test_setup_has_table_options_only_for_a_table(tmp_path):
 def test_setup_of_a_module():
     """The loss (w·a)² with ‖a‖² = 8 has the curvature 16."""
     torch = pytest.importorskip("torch")
+    from asgrad.problems.torch import TorchProblem
+
     data = torch.tensor([[2.0, -2.0]] * 4), torch.zeros(4, 1)
     module = torch.nn.Linear(2, 1, bias=False)
     module.weight.data = torch.tensor([[3.0, 4.0]])
-    problem = ag.TorchProblem(module, torch.nn.MSELoss(), data, n_workers=1, batch=2)
+    problem = TorchProblem(module, torch.nn.MSELoss(), data, n_workers=1, batch=2)
     text = describe(problem, protocol="grid")
     assert "L=16.0 features: values in [-2, 2]" in text
     assert "initial model: the module's parameters; norm=5.0" in text
