@@ -1,4 +1,4 @@
-"""Rejecting a decentralized simulation whose random outages are too many to list in its trace."""
+"""Rejecting a simulation whose random outages are too many to process, or to list in its trace."""
 
 from __future__ import annotations
 
@@ -10,12 +10,15 @@ import numpy as np
 from asgrad._utils.system import check_memory
 from asgrad.engine.simulation.cost import RunLimits
 from asgrad.engine.simulation.event_loop import UNLIMITED
+from asgrad.errors import AsgradError
 from asgrad.times import Clock
 
 _BYTES_PER_OUTAGE = 72  # three floats, in the list, its selection and its sorted copy
 _UNCHECKED_OUTAGES = 1e5  # reading the memory limits takes longer than a small simulation
 _HIGH_RATE = 1e4  # outages of one worker per second
 _N_DRAWS = 100
+_MAX_OUTAGES = 1e10  # over ten minutes of the event loop
+_HINT = "use a longer uptime or downtime or a shorter run, or pass force=True (--force)"
 
 
 def check_outages(clock: Clock, end: float) -> None:
@@ -26,7 +29,7 @@ def check_outages(clock: Clock, end: float) -> None:
             "simulate",
             f"about {n_outages:.2g} outages in the first {end:.3g} s",
             _BYTES_PER_OUTAGE * n_outages,
-            "use a longer uptime or downtime or a shorter run, or pass force=True (--force)",
+            _HINT,
         )
 
 
@@ -38,6 +41,16 @@ def check_first_outages(clock: Clock, limits: RunLimits) -> None:
     elif (_get_rates(clock) > _HIGH_RATE).any():
         n_draws = min(math.ceil(count / clock.changes.own.size), _N_DRAWS)
         check_outages(clock, min(limits.time, _time_fastest_jobs(clock, n_draws)))
+
+
+def check_idle_outages(clock: Clock, limits: RunLimits) -> None:
+    """Reject a run with a server whose outages end no jobs, from which its cost would follow."""
+    if min(limits.steps, limits.jobs) < UNLIMITED:  # it may end long before its time limit
+        return
+    if (n_outages := float(_get_rates(clock).sum()) * limits.time) > _MAX_OUTAGES:
+        raise AsgradError(
+            f"simulate: about {n_outages:.2g} outages would take over ten minutes; {_HINT}."
+        )
 
 
 def _get_rates(clock: Clock) -> np.ndarray:

@@ -9,6 +9,8 @@ can be a third too low.
 from __future__ import annotations
 
 import math
+from collections.abc import Sequence
+from itertools import pairwise
 from typing import NamedTuple
 
 from asgrad._utils.system import available_memory, check_memory
@@ -101,6 +103,28 @@ def extrapolate_cost(
         table_bytes = row_bytes + _STEP_BYTES * last.steps
         n_bytes += jobs * (_JOB_BYTES + table_bytes / max(last.ended, 1))
     return Cost(jobs, n_bytes, jobs * (last.seconds - first.seconds) / max(ended, 1))
+
+
+def is_far_too_long(
+    snapshots: Sequence[ProgressSnapshot], limits: RunLimits, min_jobs: int
+) -> bool:
+    """Return True if a few slow jobs show that a run has over `min_jobs` and takes far too long.
+
+    So short a sample may be atypical. The run must therefore approach each of its limits, and
+    take twice the allowed time both at its overall rate and at that of each of its last intervals.
+    """
+    if len(snapshots) < 3:
+        return False
+    for first, last in [(snapshots[0], snapshots[-1]), *pairwise(snapshots[-3:])]:
+        is_waiting = (
+            (limits.steps < _NO_LIMIT and last.steps == first.steps)
+            or (limits.jobs < _NO_LIMIT and last.arrived == first.arrived)
+            or (limits.time < math.inf and last.now == first.now)
+        )
+        cost = extrapolate_cost(first, last, limits, 0, record=False, table=False)
+        if is_waiting or not (min_jobs < cost.jobs < math.inf and cost.seconds > 2 * _MAX_SECONDS):
+            return False
+    return True
 
 
 def fits_in_memory(n_jobs: int) -> bool:
