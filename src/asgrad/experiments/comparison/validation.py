@@ -25,6 +25,7 @@ from asgrad.errors import (
     check_integer,
     safe_ndim,
     short_repr,
+    warn,
 )
 from asgrad.experiments.comparison._client_recipes import (
     with_clients,
@@ -122,6 +123,8 @@ def make_plan(
     if predates_0_5:
         recipes = [as_before_0_5(recipe) for recipe in recipes]
     limits = _checked_horizon(settings, problems, paired, protocol)
+    if (settings.recipe_rules or began_before_0_5(settings, stored)) and not limits.jitter:
+        _warn_of_even_evaluations(problems, paired)
     has_default_seeds = settings.seeds is None and seed_list == list(range(protocol.n_seeds))
     user_grid, extra, all_constants = parse_grid(
         settings.stepsizes, settings.extra_stepsizes, stored
@@ -241,8 +244,7 @@ def _checked_horizon(
         settings.steps, settings.until_time, evaluations, spacing, settings.jobs, jitter
     ).checked()
     for scenario, problem in problems.items():
-        itemsize = np.dtype(problem.dtype).itemsize
-        sized = times[scenario].sized(Parts().code_bytes, problem.dim, itemsize)
+        sized = _with_plain_messages(times[scenario], problem)
         if detects_periods and is_periodic(sized, problem.n_workers):
             horizon = replace(horizon, jitter=True)
         if settings.evaluations is None and problem.evaluation_cost > 0:
@@ -253,6 +255,25 @@ def _checked_horizon(
                 affordable = max(int(n_used / problem.evaluation_cost), _MIN_EVALUATIONS)
                 horizon = replace(horizon, evaluations=min(horizon.evaluations, affordable))
     return horizon
+
+
+def _with_plain_messages(times: AnyTimes, problem: Problem) -> AnyTimes:
+    return times.sized(Parts().code_bytes, problem.dim, np.dtype(problem.dtype).itemsize)
+
+
+def _warn_of_even_evaluations(
+    problems: Mapping[str, Problem], times: Mapping[str, AnyTimes]
+) -> None:
+    """Warn if the evaluations that an earlier release chose can keep time with the workers."""
+    if any(
+        is_periodic(_with_plain_messages(times[name], problem), problem.n_workers)
+        for name, problem in problems.items()
+    ):
+        warn(
+            "compare: this run keeps the regular evaluation times of releases before 0.5.0, which "
+            "can name a false winner with its periodic job times. Repeat it in a new folder with "
+            "evaluation_jitter=True (--evaluation-jitter)."
+        )
 
 
 def _checked_problems(problem: Problem | Mapping[str, Problem]) -> dict[str, Problem]:
