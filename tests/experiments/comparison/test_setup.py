@@ -166,7 +166,19 @@ def test_clients_replace_the_defaults_of_a_preset():
     assert work["n"] == (3, "given")
     assert work["proximal"] == (0.1, "default")
     assert work["pseudo_gradient"] == (True, "default")
-    assert "Not tuned: mu=0.1 of fedprox." in str(result)
+    assert "Not tuned: mu=0.1 and weighted=false of fedprox." in str(result)
+
+
+def test_outputs_name_the_scored_model_and_the_missing_feedback(tmp_path):
+    run(["sync+sign", "d-psgd", "defacto"], out=tmp_path / "run")
+    result = ag.Comparison.load(tmp_path / "run")
+    for text in map(flatten, (result, result.to_markdown(), result.to_latex())):
+        assert "models: d-psgd. The time" in text
+        assert "feedback=false of sync+sign" in text
+    assert "methods are scored on the mean" in flatten(result.to_latex())
+    assert str(result.setup()).count("scored model: the mean") == 1
+    assert not result.scenarios[0].warnings
+    assert "on the mean" not in flatten(run("sync").to_latex())
 
 
 def test_new_components_need_no_code():
