@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 import numpy as np
 
 from asgrad._utils.system import check_memory
-from asgrad.engine.replay import Result, replay
+from asgrad.engine.replay import Result, prepare, replay
 from asgrad.engine.replay.replay import resolve_x0
 from asgrad.engine.replay.result import Status
 from asgrad.errors import AsgradError
@@ -128,12 +128,13 @@ def collect_iterates(
         if lanes[0] == 0 and step in wanted:
             saved[:, np.searchsorted(steps, step)] = models[:, 0], gradients[:, 0]
 
+    evaluations = sorted({0, *wanted, *np.asarray(evaluated, np.int64).tolist()})
     result = replay(
         trace,
         problem,
         stepsize,
         seeds=seeds,
-        evaluations=sorted({0, *wanted, *np.asarray(evaluated, np.int64).tolist()}),
+        prepared=replace(prepare(trace, problem, evaluations), _stops_early=not views),
         probe=save if wanted else None,
         views=views,
     )

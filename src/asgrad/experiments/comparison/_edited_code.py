@@ -15,7 +15,7 @@ from itertools import islice, product
 
 import numpy as np
 
-from asgrad.engine.replay import Result, replay
+from asgrad.engine.replay import Result, prepare, replay
 from asgrad.engine.replay.metrics import METRICS
 from asgrad.errors import AsgradError, warn
 from asgrad.experiments.comparison.horizon import Horizon
@@ -156,7 +156,7 @@ def _has_changed(stored: Result, trace: Trace, problem: Problem, recipe: Recipe)
             factor * stored.stepsizes[lane],
             seeds=int(stored.seeds[lane]),
             recipe=recipe,
-            evaluations=steps.tolist(),
+            prepared=replace(prepare(trace, problem, steps.tolist()), _stops_early=True),
             force=True,
         )
         return np.array([getattr(result, name)[index, 0] for name in metrics], ndmin=2)

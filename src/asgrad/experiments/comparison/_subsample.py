@@ -23,7 +23,7 @@ def evaluate_model(
 ) -> dict[str, float]:
     """Return every metric of the model `x`, by default the initial one, as a replay computes it."""
     trace = simulate(Pure(), Fixed(), n_workers=problem.n_workers, steps=1)
-    prepared = prepare(trace, problem, [0])
+    prepared = replace(prepare(trace, problem, [0]), _stops_early=True)
     prepared = replace(prepared, _evaluation=problem._get_replay_evaluation(skips_test))
     first = replay(trace, problem, 1.0, x0=x, prepared=prepared)
     return {metric: float(getattr(first, metric)[0, 0]) for metric in METRICS}

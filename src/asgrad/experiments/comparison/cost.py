@@ -320,6 +320,7 @@ def _time_step(problem: Problem, stepsizes: np.ndarray, *, evaluates: bool) -> f
         trace = simulate(Pure(), Fixed(), n_workers=problem.n_workers, steps=steps)
         # Packing a large dataset takes as long as thousands of gradients, and happens only once.
         prepared = prepare(trace, problem, list(range(steps)) if evaluates else 0)
+        prepared = replace(prepared, _stops_early=True)
         fastest = math.inf
         for _ in range(repeats):
             start = thread_clock()
