@@ -68,6 +68,7 @@ from asgrad.recipes import AnyRecipe, Named, Parts, Recipe, is_part, parse_recip
 from asgrad.recipes._clients import parse_clients
 from asgrad.recipes._epochs import bind_epochs
 from asgrad.recipes._tuning_ranges import list_tuning_ranges
+from asgrad.recipes._used_labels import match_used
 from asgrad.recipes.parser import parse_label
 from asgrad.recipes.stored_labels import as_before_0_5, as_resumed, as_stored, match_legacy
 from asgrad.theorems import Constants
@@ -117,7 +118,7 @@ def make_plan(
     is_old = has_old_recipes(settings, protocol, stored)
     recipes = [
         match_corrections(with_clients(recipe, clients, n_workers), stored, is_old)
-        for recipe in _merge_recipes(settings.methods, stored)
+        for recipe in _merge_recipes(settings.methods, stored, n_workers)
     ]
     predates_0_5 = is_old or began_before_0_5(settings, stored)
     if predates_0_5:
@@ -328,12 +329,12 @@ def parse_methods(caller: str, methods: Any) -> list[Recipe]:
 
 
 def _merge_recipes(
-    methods: AnyRecipe | Sequence[AnyRecipe], resumed: Mapping[str, Any]
+    methods: AnyRecipe | Sequence[AnyRecipe], resumed: Mapping[str, Any], n_workers: int
 ) -> list[Recipe]:
     """Return the recipes to compare, with those that the `resumed` run requested first."""
     stored = resumed.get("methods", [])
     given = match_legacy(parse_methods("compare", methods), resumed.get("legacy", []))
-    requested = [as_resumed(recipe, stored) for recipe in given]
+    requested = [as_resumed(recipe, stored) for recipe in match_used(given, stored, n_workers)]
     new = {recipe.label: recipe for recipe in requested}
     if len(new) < len(requested):
         labels = [recipe.label for recipe in requested]
