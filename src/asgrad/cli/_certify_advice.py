@@ -67,6 +67,8 @@ def suggest_change(certificate: Certificate, trace: Trace, problem: Problem) -> 
     if best.theorem.up_to_constants:
         return f"This rate is for stepsizes around {best.own_stepsize:.2g}."
     term = max(best.terms, key=lambda term: term.value)
+    if term.name == "speed" and best is certificate.trace_bound:  # it explodes at its largest γ
+        return "To lower the bound, run more steps: its speed term is the largest."
     if term.name == "speed":
         return (
             "To lower the bound, run more steps, or raise the stepsize as far as its conditions "
