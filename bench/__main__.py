@@ -10,7 +10,8 @@ job : str
 asgrad, plain : str
     Results of asgrad and of the baseline, with units.
 ratio : float or None
-    Speedup over the baseline. In `replays`, `estimators` and `clients` it is the relative cost.
+    Speedup over the baseline. In `replays`, `estimators`, `own_rules` and `clients` it is the
+    relative cost.
 goal : float or None
     Target value of the ratio.
 """
@@ -35,6 +36,7 @@ from bench import (
     memory,
     networks,
     notebook,
+    own_rules,
     parts,
     pytorch,
     quadratic,
@@ -54,6 +56,7 @@ SUITES = {
     "quadratic": quadratic,
     "replays": replays,
     "estimators": estimators,
+    "own_rules": own_rules,
     "clients": clients,
     "simulation": simulation,
     "startup": startup,
