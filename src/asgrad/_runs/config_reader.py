@@ -9,7 +9,6 @@ from typing import Any, Self
 
 from pydantic import BaseModel, ConfigDict, ValidationError
 
-from asgrad._compat._ignored_hooks import describe_new_hooks
 from asgrad._compat.configs import VERSION_KEY, detect_version, with_optimizer
 from asgrad._runs.config_keys import STANDARD_NAMES, WITH, get_key_spellings, respell_error
 from asgrad._runs.config_paths import (
@@ -21,6 +20,7 @@ from asgrad._runs.config_paths import (
     resolve_times,
 )
 from asgrad._runs.toml import read_toml
+from asgrad._utils._ignored_hooks import describe_new_hooks
 from asgrad._utils.plugins import check_plugin_files, list_methods_with_hooks
 from asgrad.errors import AsgradError, short_repr, unknown_name_error, warn
 

@@ -10,8 +10,8 @@ from typing import Any
 
 import numpy as np
 
-from asgrad._compat._ignored_hooks import explain_new_hooks, list_new_hooks
 from asgrad._compat.comparisons import PREDATES_0_4, PREDATES_0_5, with_protocol
+from asgrad._utils._ignored_hooks import explain_new_hooks, list_new_hooks
 from asgrad._utils.system import available_memory
 from asgrad.engine.simulation import simulate
 from asgrad.errors import AsgradError, pluralize, warn

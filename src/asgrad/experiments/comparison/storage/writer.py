@@ -11,7 +11,6 @@ from typing import Any
 
 import numpy as np
 
-from asgrad._compat._ignored_hooks import explain_new_hooks, list_new_hooks
 from asgrad._compat.comparisons import with_protocol
 from asgrad._compat.configs import with_stored_decay
 from asgrad._runs.folder import (
@@ -21,6 +20,7 @@ from asgrad._runs.folder import (
     write_metadata,
 )
 from asgrad._runs.stored_config import to_stored
+from asgrad._utils._ignored_hooks import explain_new_hooks, list_new_hooks
 from asgrad._utils.files import explain_write_errors, write_error
 from asgrad._utils.specs import without_folders
 from asgrad._utils.version import VERSION
