@@ -15,6 +15,7 @@ import numpy as np
 import asgrad as ag
 
 N_CLIENTS = 50
+N_ROUNDS = 40  # over all stepsizes
 N_REPEATS = 7
 N_ARRIVALS = 20_000
 
@@ -63,7 +64,8 @@ def run(path: str | None) -> Iterator[dict[str, object]]:
     simulate = partial(ag.simulate, times="sqrt", n_workers=N_CLIENTS)
     for n_local, rates in ((10, [1.0]), (10, [0.25, 0.5, 1.0, 2.0]), (1, [1.0])):
         fedavg = f"fedavg:concurrency=10,local_steps={n_local}"
-        traces = (simulate(recipe, steps=10) for recipe in ((fedavg, Unchanged()), fedavg))
+        steps = N_ROUNDS // len(rates)
+        traces = (simulate(recipe, steps=steps) for recipe in ((fedavg, Unchanged()), fedavg))
         replay = partial(ag.replay, problem=problem, stepsizes=rates, evaluations=0, threads=1)
         yield {
             "job": f"aggregator, 784-64-10, local steps: {n_local}, stepsizes: {len(rates)}",

@@ -14,14 +14,17 @@ from asgrad._utils.catalog import catalogue
 from asgrad.errors import AsgradWarning
 from asgrad.experiments.comparison import comparison
 from asgrad.methods import decisions
+from asgrad.methods._shared_memory import MemoryMethod
 from asgrad.methods.base import CompiledMethod, MethodInit
 
 N = 6
 TIMES = "exponential:scale=sqrt"
 OUTAGES = f"{TIMES}+outages:uptime=15,downtime=4"
 PROBLEM = ag.problems.Quadratic([1.0, 0.5, 0.02], n_workers=N, noise=0.3)
+SCHEMES = [name for name, cls in catalogue(methods).items() if issubclass(cls, MemoryMethod)]
+MEMORY = f"{TIMES}+memory:write=0.2"
 CASES = [
-    *((name, {}) for name in catalogue(methods)),
+    *((name, {}) for name in catalogue(methods) if name not in SCHEMES),
     ("buffered", {"size": 2, "concurrency": 3}),
     ("buffered", {"size": 2, "concurrency": 3, "sampling": "queue"}),
     ("ca2fl", {"size": 2, "concurrency": 3}),
@@ -82,6 +85,16 @@ def test_super_gives_the_run_of_the_base_class(name, options, times, tmp_path):
     assert_array_equal(ag.replay(loaded, PROBLEM, 0.02).models[:, 0], run.model)
 
 
+@pytest.mark.parametrize("name", SCHEMES)
+def test_super_gives_the_simulation_of_a_shared_memory_scheme(name):
+    base = catalogue(methods)[name]
+    arrivals = []
+    pair = extend(base, arrivals)(), base()
+    traces = (ag.simulate(method, MEMORY, n_workers=N, jobs=90) for method in pair)
+    assert_array_equal(*(ag.replay(trace, PROBLEM, 0.02).models for trace in traces))
+    assert arrivals
+
+
 @pytest.mark.parametrize("protocol", ["staged", "held-out"])
 @pytest.mark.parametrize("name", catalogue(methods))
 def test_search_starts_like_that_of_the_base_class(name, protocol, monkeypatch):
@@ -90,9 +103,10 @@ def test_search_starts_like_that_of_the_base_class(name, protocol, monkeypatch):
 
     monkeypatch.setattr(comparison, "make_tuner", stop)
     base = catalogue(methods)[name]
+    times = MEMORY if name in SCHEMES else TIMES
     with pytest.raises(LookupError) as caught:
         ag.compare(
-            PROBLEM, TIMES, [base(), extend(base)()], until_time=60, seeds=1, protocol=protocol
+            PROBLEM, times, [base(), extend(base)()], until_time=60, seeds=1, protocol=protocol
         )
     (plan,) = caught.value.args
     builtin, own = plan.recipes
