@@ -429,12 +429,16 @@ def _draw_gantt(name: str, folder: Path) -> str:
     """Save a Gantt chart of a method with four workers, and return the Markdown that shows it."""
     times, n_workers, until_time = _GANTT_SETUP
     recipe = _EXAMPLES.get(name, name)
+    access = ""
+    if name in catalogue(schemes):
+        times += "+memory:write=0.4"
+        access = " A read or write takes 0.4 seconds."
     trace = ag.simulate(recipe, times, n_workers=n_workers, until_time=until_time)
     folder.mkdir(parents=True, exist_ok=True)
     gantt({recipe: trace}).savefig(folder / f"{name}.svg", metadata={"Date": None})
     return (
         f"\n![Gantt chart of {name}]({name}.svg)\n\n*{n_workers} workers that take 1, 2, 3 "
-        "and 4 seconds per gradient.*\n"
+        f"and 4 seconds per gradient.{access}*\n"
     )
 
 

@@ -63,6 +63,14 @@ def test_verify_replay_and_certify_a_run(tmp_path):
     assert "a trace without a model" in get_error("verify", str(tmp_path / "trace"))
 
 
+@pytest.mark.slow
+def test_scheme_as_method_runs_real_threads(tmp_path):
+    small = "--problem", "tridiagonal", "--dim", "8", "--workers", "2", "--steps", "3"
+    result = asgrad("train", "--method", "leashed:1+sign", *small, cwd=tmp_path)
+    assert "pure+sign, 2 workers, worker times: measured:leashed:max_retries=1" in result.stdout
+    assert 'on = "memory"' in (tmp_path / "runs/train/config.toml").read_text("utf-8")
+
+
 def test_default_folder_is_numbered(tmp_path):
     small = "--problem", "tridiagonal", "--dim", "8", "--workers", "2", "--steps", "3"
     for name in ("train", "train-2"):

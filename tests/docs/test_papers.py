@@ -18,6 +18,7 @@ PAGES = sorted({path.name for path in FOLDER.glob("*.md")} - {"index.md", "proto
 def test_only_a_full_text_is_reproduced(page):
     text = (FOLDER / page).read_text("utf-8")
     names = re.findall(r"<!-- verdicts: (\S+) -->", text)
+    names = names or re.findall(r"`asgrad paper ([\w-]+)`", text)
     (based_on,) = {catalogue(papers)[name].based_on for name in names}
     index = (FOLDER / "index.md").read_text("utf-8")
     sources = re.findall(rf"\]\({re.escape(page)}\)\|([^|]*)\|", index)

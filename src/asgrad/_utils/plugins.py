@@ -99,7 +99,7 @@ def _register(path: str | Path, cls: type) -> None:
     name = (vars(cls).get("name") if package == _PROBLEMS else spec_name(cls)) or cls.__name__
     yielding = YIELDING_NAMES.get(package, frozenset())
     if has_inherited_name(cls) and package != _PROBLEMS:
-        if name not in RESERVED_NAMES and not _has_hooks(cls):
+        if name not in RESERVED_NAMES | yielding and not _has_hooks(cls):
             # It replaces the built-in class, as in earlier releases.
             PLUGIN_CLASSES.setdefault(package, {}).setdefault(name, cls)
         name = cls.__name__

@@ -264,16 +264,9 @@ def print_trace(reporter: Reporter, trace: Trace) -> None:
         f"delay in steps, including jobs in flight: mean {summary.tau_avg:.2f}, "
         f"max {summary.tau_max}; concurrency {summary.tau_c}"
     )
+    internal = ("apart", "rounding", SIMULATED_THREADS, "timed_rounds")
     parameters = [
-        f"{name}={value:.3g}"
-        for name, value in header.constants.items()
-        if name
-        not in (
-            "apart",
-            "rounding",
-            SIMULATED_THREADS,
-            "timed_rounds",
-        )  # internal, for `certify` and replays
+        f"{name}={value:.3g}" for name, value in header.constants.items() if name not in internal
     ]
     if parameters:
         print("derived parameters:", ", ".join(parameters))
