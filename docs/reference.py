@@ -151,6 +151,7 @@ _TOPICS = {
             "methods.Server",
             "methods.TuningRange",
             "Estimator",
+            "Aggregator",
             "Recipe",
             "Times",
             "theorems.Theorem",
