@@ -58,7 +58,8 @@ def test_given_value_stays_on_resuming_and_default_is_named(tmp_path):
     (ranking,) = ag.compare(PROBLEM, "fixed", ["fedavg"], resume=True, **options).rankings
     assert ranking.outcomes["buffered"].parameter == ""
     assert ranking.outcomes["fedavg"].parameter.startswith("local_stepsize=")
-    assert "Not tuned: local_steps=10 and weighted=false of fedavg." in ranking.notes()
+    untuned = "size=10 of buffered; local_steps=10 and weighted=false of fedavg"
+    assert f"Not tuned: {untuned}." in ranking.notes()
 
 
 def test_given_stepsizes_cost_one_run_per_seed(tmp_path, monkeypatch):
