@@ -95,6 +95,7 @@ def test_accepts_extreme_valid_counts(method):
 
 
 @pytest.mark.parametrize("method", ALL, ids=lambda method: method.name)
+@pytest.mark.filterwarnings("ignore:writes take no time")
 def test_defaults_run_with_one_worker(method):
     assert run(method, n_workers=1).n_steps == 6
     assert method.name

@@ -9,6 +9,8 @@ import pytest
 from numpy.testing import assert_allclose, assert_array_equal
 
 import asgrad as ag
+from asgrad._utils.catalog import PLUGIN_CLASSES
+from asgrad._utils.plugins import _register
 from asgrad.errors import AsgradWarning
 from asgrad.experiments.consistency import systems
 from asgrad.recipes import parse_recipe
@@ -51,7 +53,9 @@ def test_run_equals_explicit_locks_and_swaps(spec, seed):
         return 0.01 * (sent if encodes else g), (momentum, total - sent)
 
     scheme, _, bound = spec.partition(":")
-    twin = SharedModel(scheme, problem.x0, read=read, write=write, max_retries=float(bound or "inf"))
+    twin = SharedModel(
+        scheme, problem.x0, read=read, write=write, max_retries=float(bound or "inf")
+    )
     expected = twin.run(n, 200, duration, update)
 
     arguments = spec + ENCODER * encodes, (COMPUTE, ag.times.Memory(write, read))
@@ -165,6 +169,16 @@ def test_own_class_keeps_its_name_also_in_stored_runs(tmp_path, error_line):
     assert CAVEAT not in text + str(ag.Comparison.load(tmp_path / "run"))
     error = error_line(lambda: ag.compare(quadratic(4), methods=["pure"], resume=True, **options))
     assert "'hogwild', which is not built in" in error
+
+
+def test_plugin_may_take_the_name_but_does_not_inherit_it(monkeypatch):
+    monkeypatch.setitem(PLUGIN_CLASSES, "asgrad.methods", {})
+    namespace = {"__module__": "_own_mine"}
+    own = type("Own", (ag.methods.Sync,), {**namespace, "name": "hogwild"})
+    _register("mine.py", own)
+    _register("mine.py", type("Derived", (ag.methods.Locked,), namespace))
+    assert type(parse_recipe("test", "hogwild").method) is own
+    assert type(parse_recipe("test", "locked").method) is ag.methods.Locked
 
 
 def test_folder_named_memory_still_gives_measured_times(tmp_path, monkeypatch):

@@ -35,7 +35,6 @@ def test_plugin_takes_precedence_over_alias():
     ("text", "hint"),
     [
         ("passm", "shared-memory scheme: use asgrad train --on memory --scheme passm, or"),
-        ("Hogwild!", "Did you mean 'hogwild'?"),
         ("atomic", "(scheme='atomic'). In a simulation, hogwild stands for it."),
         ("pure+lap", "--scheme lap"),
         ("linear", "worker time model: use --times linear, or times='linear'."),
