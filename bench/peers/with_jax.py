@@ -9,38 +9,40 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from bench.peers.workload import L2, MODELS, N_WORKERS, Loop, Workload
+from bench.peers.workload import L2, N_WORKERS, Loop, Workload
 
 
-def _forward(name: str, model: list, units: jax.Array) -> jax.Array:
-    if name == "softmax":
+def _forward(work: Workload, model: list, units: jax.Array) -> jax.Array:
+    if work.model.kind == "softmax":
         return units @ model[0]
-    if name == "mlp":
-        units = jax.nn.relu(units @ model[0].T + model[1])
-    else:
-        units = units.reshape(-1, 28, 28, 1)
-        for kernel, bias in (model[:2], model[2:4]):
-            units = jax.lax.conv_general_dilated(
-                units, kernel, (1, 1), "SAME", dimension_numbers=("NHWC", "OIHW", "NHWC")
-            )
-            units = jax.nn.relu(units + bias)
-            units = jnp.maximum(units[:, ::2], units[:, 1::2])
-            units = jnp.maximum(units[:, :, ::2], units[:, :, 1::2])
-        units = jnp.moveaxis(units, 3, 1).reshape(len(units), -1)
+    if work.model.kind == "perceptron":
+        *hidden, last = work.list_layers(model)
+        for weights, bias in hidden:
+            units = jax.nn.relu(units @ weights + bias)
+        return units @ last[0] + last[1]
+    units = units.reshape(-1, 28, 28, 1)
+    for kernel, bias in (model[:2], model[2:4]):
+        units = jax.lax.conv_general_dilated(
+            units, kernel, (1, 1), "SAME", dimension_numbers=("NHWC", "OIHW", "NHWC")
+        )
+        units = jax.nn.relu(units + bias)
+        units = jnp.maximum(units[:, ::2], units[:, 1::2])
+        units = jnp.maximum(units[:, :, ::2], units[:, :, 1::2])
+    units = jnp.moveaxis(units, 3, 1).reshape(len(units), -1)
     return units @ model[-2].T + model[-1]
 
 
-def _score(name: str, model: list, images: jax.Array, labels: jax.Array) -> tuple[Any, Any]:
+def _score(work: Workload, model: list, images: jax.Array, labels: jax.Array) -> tuple[Any, Any]:
     """Return the loss and the accuracy."""
-    logits = _forward(name, model, images)
+    logits = _forward(work, model, images)
     loss = -jnp.sum(jax.nn.one_hot(labels, 10) * jax.nn.log_softmax(logits)) / labels.size
-    if name == "softmax":
+    if work.model.kind == "softmax":
         loss += L2 / 2 * jnp.sum(model[0] ** 2)
     return loss, jnp.mean(logits.argmax(axis=1) == labels)
 
 
 def _train(work: Workload, stepsize: jax.Array, images: jax.Array, labels: jax.Array) -> list:
-    gradient = jax.grad(partial(_score, work.name), has_aux=True)
+    gradient = jax.grad(partial(_score, work), has_aux=True)
 
     def step(state: tuple, job: tuple) -> tuple[tuple, None]:
         model, stale, read = state
@@ -54,14 +56,16 @@ def _train(work: Workload, stepsize: jax.Array, images: jax.Array, labels: jax.A
     read = [jnp.repeat(part[None], N_WORKERS, axis=0) for part in work.start]
     jobs = work.workers, np.roll(work.workers, -1), work.batches
     # XLA's convolutions are many times slower inside a loop on a CPU.
-    state, _ = jax.lax.scan(step, (work.start, work.start, read), jobs, unroll=work.name == "cnn")
+    state, _ = jax.lax.scan(
+        step, (work.start, work.start, read), jobs, unroll=work.model.kind == "cnn"
+    )
     return state[0]
 
 
 def make_jax_loop(work: Workload) -> Loop:
     """Return any of the models, compiled."""
-    jax.config.update("jax_enable_x64", work.name == "softmax")
-    sizes = MODELS[work.name]
+    jax.config.update("jax_enable_x64", work.model.kind == "softmax")
+    sizes = work.model
     training = jax.device_put(work.training)
     evaluated, test = (
         [
@@ -70,8 +74,8 @@ def make_jax_loop(work: Workload) -> Loop:
         ]
         for part in (work.evaluated, work.test)
     )
-    score = partial(_score, work.name)
-    objective = jax.value_and_grad(score, has_aux=True) if work.name == "softmax" else score
+    score = partial(_score, work)
+    objective = jax.value_and_grad(score, has_aux=True) if work.model.kind == "softmax" else score
     train_all, score_all, objective_all = (
         jax.jit(jax.vmap(function, (0, None, None)))
         for function in (partial(_train, work), score, objective)
@@ -89,4 +93,4 @@ def make_jax_loop(work: Workload) -> Loop:
             totals = jax.tree.map(jnp.add, totals, objective_all(models, *chunk))
         return float(jax.tree.leaves(jax.block_until_ready(totals))[0][0]) / len(evaluated)
 
-    return Loop(train, evaluate, sizes.n_evaluated)
+    return Loop(train, evaluate, sizes.n_evaluated, shares_batches=True)

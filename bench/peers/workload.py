@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -14,7 +14,6 @@ from asgrad.kernels.vectors import aligned_zeros
 from asgrad.problems import Dataset, networks
 
 N_WORKERS = 10
-BATCH = 32
 L2 = 1e-3
 N_ROWS = 10_000  # test samples, and training samples in a network's evaluation
 
@@ -22,32 +21,28 @@ N_ROWS = 10_000  # test samples, and training samples in a network's evaluation
 class Model(NamedTuple):
     """The size of a model, and of its measurements."""
 
-    first_products: int
-    """Multiplications per sample in the first layer, whose inputs need no gradient."""
-    other_products: int
+    kind: str
+    """The value of ``--problem``."""
     n_steps: int
-    n_evaluated: int
+    hidden: tuple[int, ...] = ()
+    batch: int = 32
+    n_evaluated: int = 8
     """The models that are evaluated together, where an implementation can."""
-    n_passes: int
-    """Forward passes of one sample that an evaluation is worth."""
-    chunk: int
+    chunk: int = 1000
     """Samples per forward pass of an evaluation."""
-
-    @property
-    def step_flops(self) -> int:
-        """The floating-point operations of a gradient, zero pixels included."""
-        return 2 * BATCH * (2 * self.first_products + 3 * self.other_products)
-
-    @property
-    def evaluation_flops(self) -> int:
-        """The same for an evaluation."""
-        return 2 * self.n_passes * (self.first_products + self.other_products)
+    n_dense: int = 0
+    """The number of random features that replace the images, if any."""
+    goal: float | None = None
+    """For the time of a step, relative to the best peer's."""
 
 
 MODELS = {
-    "softmax": Model(784 * 10, 0, 800, 32, 2 * 60_000 + N_ROWS, 1000),
-    "mlp": Model(784 * 32, 32 * 10, 800, 21, 2 * N_ROWS, 1000),
-    "cnn": Model(784 * 16 * 9, 196 * 32 * 144 + 1568 * 10, 20, 1, 2 * N_ROWS, 100),
+    "softmax": Model("softmax", 800, n_evaluated=32),
+    "784-32-10": Model("perceptron", 500, (32,)),
+    "784-64-10": Model("perceptron", 500, (64,), goal=0.8),
+    "784-200-200-10": Model("perceptron", 150, (200, 200), batch=50, goal=0.8),
+    "3072-128-10": Model("perceptron", 120, (128,), n_dense=3072, goal=0.8),
+    "cnn": Model("cnn", 20, n_evaluated=1, chunk=100),
 }
 
 
@@ -59,13 +54,15 @@ class Loop(NamedTuple):
     evaluate: Callable[[Any], float]
     """Computes the metrics of `compare` for `n_evaluated` copies of a model; returns the loss."""
     n_evaluated: int = 1
+    shares_batches: bool = False
+    """Whether several stepsizes may be faster together than in turn."""
 
 
 @dataclass
 class Workload:
     """Plain asynchronous SGD on one model, as arrays for a hand-written loop."""
 
-    name: str
+    model: Model
     trace: ag.Trace
     workers: np.ndarray
     """The worker whose gradient each step applies."""
@@ -74,40 +71,59 @@ class Workload:
     training: tuple[np.ndarray, np.ndarray]
     evaluated: tuple[np.ndarray, np.ndarray]
     test: tuple[np.ndarray, np.ndarray]
+    is_transposed: bool = False
+    """Whether a perceptron's weights have the shape (outputs, inputs), as in PyTorch."""
+
+    def list_layers(self, model: list) -> list[tuple[Any, Any]]:
+        """Return a perceptron's weights, as views of shape (inputs, outputs), and its biases."""
+        weights = [part.T if self.is_transposed else part for part in model[::2]]
+        return list(zip(weights, model[1::2], strict=True))
 
 
-def make_problem(name: str, data: Dataset) -> ag.Problem:
-    """Return the problem of ``--problem NAME --split shared``."""
-    options = {"n_workers": N_WORKERS, "split": "shared", "batch": BATCH}
-    if name == "softmax":
+def make_dense_data(n_features: int) -> Dataset:
+    """Return 3,000 training and 3,000 test samples without zeros."""
+    features = np.random.default_rng(0).standard_normal((2, 3000, n_features), np.float32)
+    training, test = (ag.problems.load((part, part[:, :10].argmax(axis=1))) for part in features)
+    return replace(training, test=test)
+
+
+def make_problem(model: Model, data: Dataset) -> ag.Problem:
+    """Return the problem of ``--problem KIND --split shared``."""
+    options = {"n_workers": N_WORKERS, "split": "shared", "batch": model.batch}
+    if model.kind == "softmax":
         return ag.problems.Softmax(data, regularization=L2, **options)
-    if name == "perceptron":
-        return ag.problems.Perceptron(data, gradient_norm=False, evaluation_rows=N_ROWS, **options)
-    return getattr(networks, name)(data, **options)
+    if model.kind == "perceptron":
+        return ag.problems.Perceptron(
+            data, hidden=model.hidden, gradient_norm=False, evaluation_rows=N_ROWS, **options
+        )
+    return getattr(networks, model.kind)(data, **options)
 
 
-def make_workload(name: str, problem: ag.Problem, data: Dataset) -> Workload:
-    """Return the work of one `pure` run on `problem`. The minibatches differ from asgrad's."""
-    trace = ag.simulate("pure", "linear", n_workers=N_WORKERS, steps=MODELS[name].n_steps)
+def make_workloads(model: Model, problem: ag.Problem, data: Dataset) -> list[Workload]:
+    """Return one `pure` run in each layout of the weights. The minibatches differ from asgrad's."""
+    trace = ag.simulate("pure", "linear", n_workers=N_WORKERS, steps=model.n_steps)
     workers = trace.jobs.worker[trace.contributions.job].astype(np.int32)
-    batches = np.random.default_rng(0).integers(data.targets.size, size=(workers.size, BATCH))
+    batches = np.random.default_rng(0).integers(data.targets.size, size=(workers.size, model.batch))
     training, test = (
         (part.features.toarray().astype(problem.dtype, copy=False), part.targets.astype(np.int64))
         for part in (data, data.test)
     )
-    if name == "softmax":
-        start = [np.zeros((784, 10))]
-        evaluated = training
-    else:
-        start = [part.detach().numpy() for part in problem.module_at(problem.x0).parameters()]
-        evaluated = training[0][:N_ROWS], training[1][:N_ROWS]
-    return Workload(name, trace, workers, batches, start, training, evaluated, test)
+    shapes = [(784, 10)] if model.kind == "softmax" else problem.shapes
+    ends = np.cumsum([np.prod(shape) for shape in shapes])
+    parts = np.split(problem.x0.astype(problem.dtype), ends[:-1])
+    start = [part.reshape(shape) for part, shape in zip(parts, shapes, strict=True)]
+    n_rows = None if model.kind == "softmax" else N_ROWS
+    evaluated = training[0][:n_rows], training[1][:n_rows]
+    work = Workload(model, trace, workers, batches, start, training, evaluated, test)
+    if model.kind != "perceptron":
+        return [work]
+    return [work, replace(work, start=[part.T.copy() for part in start], is_transposed=True)]
 
 
 def make_asgrad_loop(work: Workload, problem: ag.Problem) -> Loop:
     """Return asgrad's replay, and the evaluation that a replay calls."""
     prepared = prepare(work.trace, problem, 0)
-    n_models = MODELS[work.name].n_evaluated
+    n_models = work.model.n_evaluated
     kernel = problem._get_replay_evaluation()
 
     def train(stepsizes: np.ndarray) -> np.ndarray:
@@ -121,4 +137,4 @@ def make_asgrad_loop(work: Workload, problem: ag.Problem) -> Loop:
         kernel(*prepared.packed, x, metrics, np.empty_like(x), scratch, np.arange(n_picks))
         return metrics[0, 0]
 
-    return Loop(train, evaluate, n_models)
+    return Loop(train, evaluate, n_models, shares_batches=True)

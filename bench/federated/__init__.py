@@ -1,1 +1,0 @@
-"""Local steps and a federated comparison, beside another checkout, NumPy and PyTorch."""
