@@ -21,7 +21,7 @@ from asgrad.training.workers.virtual import Virtual
 from asgrad.work._estimator import describe_state
 
 ARITHMETIC_VERSION = 4
-"""Increment this whenever a change makes the same trace and problem give different bits."""
+"""Lower versions verify only within a tolerance. Keep old rounding instead of raising it."""
 
 
 def get_times(workers: Workers | SharedMemory) -> list[AnyTimes]:
