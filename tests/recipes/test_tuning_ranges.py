@@ -109,3 +109,11 @@ def test_subclass_inherits_no_range_and_may_declare_several():
     assert list_untuned_parameters(ag.Recipe(Inheriting()), 4) == ["size=10", "width=2"]
     assert list_names((Declaring(), "mvr")) == ["size", "width", "p"]
     assert list_untuned_parameters(ag.Recipe(Declaring()), 4) == []
+
+
+def test_aggregator_is_not_called_unweighted():
+    class Weighing(ag.work.Aggregator):
+        pass
+
+    recipe = parse_recipe("test", ("fedavg", Weighing()))
+    assert "weighted=false" not in list_untuned_parameters(recipe, 4)
