@@ -206,8 +206,8 @@ class _RateWatch:
 def _warn_if_longer(scheduler: LRScheduler, n_steps: int) -> None:
     """Warn if a scheduler that Accelerate has prepared states a length for several processes."""
     lengths = [getattr(scheduler, name, 0) for name in ("total_iters", "total_steps", "T_max")]
-    for function in getattr(scheduler, "lr_lambdas", ()):  # Transformers passes partial functions
-        lengths.append(getattr(function, "keywords", {}).get("num_training_steps"))
+    functions = getattr(scheduler, "lr_lambdas", ())  # Transformers passes partial functions
+    lengths += [getattr(f, "keywords", {}).get("num_training_steps") for f in functions]
     length = max((value for value in lengths if isinstance(value, int)), default=0)
     if length > 1.5 * n_steps:  # the processes' shares of an epoch are rounded
         _LOG.warning(
