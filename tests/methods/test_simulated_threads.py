@@ -201,6 +201,15 @@ def test_results_say_what_is_omitted(tmp_path):
         assert CAVEAT in " ".join(str(result).split())
 
 
+@pytest.mark.parametrize("method", ["locked", "pure"])
+def test_printed_trace_and_replay_say_what_is_omitted(method):
+    trace = ag.simulate(method, TIMES, n_workers=4, steps=20)
+    for result in (trace, ag.replay(trace, quadratic(4), 0.01)):
+        summary, *rest = str(result).split("\n")
+        assert summary == repr(result)
+        assert [CAVEAT in line for line in rest] == ([True] if method == "locked" else [])
+
+
 def test_skipped_default_systems_are_named(monkeypatch):
     defaults = dict.fromkeys(["pure", "locked", "passm"])
     monkeypatch.setattr("asgrad.experiments.consistency.SYSTEMS", defaults)
@@ -225,3 +234,4 @@ def test_threads_that_take_turns_warn(times, cores, split, advises_split, monkey
     with warnings.catch_warnings(record=True, action="always") as caught:
         _simulated_schemes.warn_of_turns(trace, problem)
     assert ["--split iid" in str(item.message) for item in caught] == advises_split
+    assert all("--workers 4 --times" in str(item.message) for item in caught)

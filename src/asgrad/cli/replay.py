@@ -60,7 +60,6 @@ def replay(
     from asgrad.experiments.comparison.initial_grid import POWERS
     from asgrad.recipes import Parts, parse_replay_parts
     from asgrad.stepsizes.base import require_smoothness
-    from asgrad.trace._simulated_threads import describe_omissions
 
     grid = [] if stepsizes is None else parse_floats("stepsizes", stepsizes)
     run = load_recording("replay", trace, config, options)
@@ -96,8 +95,8 @@ def replay(
     )
     reporter.settings(run.config)
     _print_results(reporter, result)
-    if omissions := describe_omissions(header):
-        print(omissions)
+    if result.caveat:
+        print(result.caveat)
 
 
 def _print_results(reporter: Reporter, result: Result) -> None:

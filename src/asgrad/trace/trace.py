@@ -12,6 +12,7 @@ import numpy as np
 from asgrad._compat.parameters import renamed_keywords
 from asgrad.errors import TraceError, pluralize
 from asgrad.trace import parquet
+from asgrad.trace._simulated_threads import describe_omissions
 from asgrad.trace.header import Header
 from asgrad.trace.summary import Summary, summarize
 from asgrad.trace.tables import (
@@ -90,6 +91,10 @@ class Trace:
     def __getstate__(self) -> dict[str, Any]:
         """Return the state for pickling, without the recipe, whose classes may be local."""
         return {**vars(self), "recipe": None}
+
+    def __str__(self) -> str:
+        """Return the one-line description, followed by what a simulation of threads omits."""
+        return f"{self!r}\n{describe_omissions(self.header)}".rstrip()
 
     def __repr__(self) -> str:
         """Return a one-line description."""

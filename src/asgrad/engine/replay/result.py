@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from enum import StrEnum
 
 import numpy as np
@@ -53,6 +53,8 @@ class Result:
         Distances between the workers' views and the model, if requested with `views=True`.
     jobs : numpy.ndarray or None
         Like `gradients`, but counting jobs (client trips). Only comparisons record it.
+    caveat : str
+        What a simulation of shared-memory threads omits; empty for other runs.
     """
 
     stepsizes: np.ndarray
@@ -68,6 +70,11 @@ class Result:
     models: np.ndarray
     views: Views | None = None
     jobs: np.ndarray | None = None
+    caveat: str = field(default="", kw_only=True)
+
+    def __str__(self) -> str:
+        """Return the one-line summary, followed by the caveat if there is one."""
+        return f"{self!r}\n{self.caveat}".rstrip()
 
     def __repr__(self) -> str:
         """Return a one-line summary."""

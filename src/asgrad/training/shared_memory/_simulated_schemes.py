@@ -55,7 +55,8 @@ def warn_of_turns(trace: Trace, problem: Problem) -> None:
     text = (
         f"train: {n_threads} threads ran in turns on {pluralize(n_cores, 'core')}, so their delays "
         "are not those of parallel threads. Simulate those with asgrad compare --methods "
-        "hogwild,locked,leashed --times gamma:scale=1,k=16+memory:write=0.05."
+        f"hogwild,locked,leashed --workers {n_threads} "
+        "--times gamma:scale=1,k=16+memory:write=0.05."
     )
     if problem.is_split and getattr(problem, "split_name", "") != "shuffled":
         text += " On non-IID data, each turn also biases the model; use --split iid."
