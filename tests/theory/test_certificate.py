@@ -379,3 +379,29 @@ def test_run_with_zero_total_weight_is_rejected(error_line, work):
     assert "gave zero weight to the gradients" in error_line(
         lambda: ag.theory.certify(trace, problem, 0.05)
     )
+
+
+class Damped(ag.methods.Pure):
+    def arrive(self, server, worker, read_step):
+        super().arrive(server, worker, read_step, scale=0.001)
+
+
+class Shrinking(ag.stepsizes.Constant):
+    kernel = ag.stepsizes.Koloskova.kernel
+
+    def parameters(self, run):
+        return np.array([1000.0, 0.0, 0.0])
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("heterogeneity", [0, 0.3])
+@pytest.mark.parametrize(
+    "recipe", [(Damped(), "koloskova"), (Damped(), "mishchenko"), ("pure", Shrinking())]
+)
+def test_subclass_with_smaller_steps_gets_no_false_bound(recipe, heterogeneity):
+    problem = ag.problems.Quadratic([0.5, 1.0], n_workers=4, heterogeneity=heterogeneity)
+    trace = ag.simulate(recipe, "linear", n_workers=4, steps=600)
+    certificate = ag.theory.certify(trace, problem, 0.02, along=False)
+    assert not certificate.violated
+    assert certificate.expected == pytest.approx(certificate.measured)
+    assert certificate.best is (None if heterogeneity else certificate.trace_bound)

@@ -15,7 +15,6 @@ from threadpoolctl import threadpool_limits
 from asgrad._utils.specs import label
 from asgrad.errors import AsgradError, check_positive, check_type
 from asgrad.recipes import Parts, parse_replay_parts
-from asgrad.stepsizes import Constant
 from asgrad.theorems import Constants, Guarantee, Symbols, Theorem
 from asgrad.theorems.theorem import UNBIASED
 from asgrad.theory._definiteness import find_nonpositive_direction
@@ -25,7 +24,7 @@ from asgrad.theory._order_bound import (
     has_averaging_steps,
     make_infinite,
 )
-from asgrad.theory._weights import compute_gradient_weights
+from asgrad.theory._weights import compute_gradient_weights, is_constant
 from asgrad.trace import Trace
 
 _MIN_DESCENT = 0.001  # the smallest c that is searched for
@@ -145,7 +144,7 @@ def needs_order_bound(trace: Trace, constants: Constants) -> bool:
 
 def find_unmet_assumption(trace: Trace, parts: Parts, constants: Constants) -> str:
     """Return what a run lacks for the bound that uses the order of the workers, or ""."""
-    if not isinstance(parts.stepsize, Constant):
+    if not is_constant(parts.stepsize):
         return "a constant stepsize"
     if not has_averaging_steps(trace):
         return "nonnegative weights that sum to 1 in each step"

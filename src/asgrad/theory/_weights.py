@@ -12,6 +12,11 @@ from asgrad.stepsizes.base import compute_factors
 from asgrad.trace import Trace
 
 
+def is_constant(rule: Stepsize) -> bool:
+    """Return True for the constant rule, but not for a subclass that computes other factors."""
+    return isinstance(rule, Constant) and type(rule).kernel is Constant.kernel
+
+
 def compute_gradient_weights(
     trace: Trace, rule: Stepsize, stepsize: float, get_smoothness: Callable[[], float]
 ) -> np.ndarray:
@@ -20,7 +25,7 @@ def compute_gradient_weights(
     `get_smoothness` is called only if the rule needs L and neither it nor the trace stores one.
     """
     rows = trace.contributions
-    if isinstance(rule, Constant):
+    if is_constant(rule):
         return rows.weight
     run = RunConstants(
         trace.header.constants,

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
+from dataclasses import replace
 
 import numpy as np
 
@@ -12,7 +13,7 @@ from asgrad.errors import AsgradError
 from asgrad.gossip import Choco
 from asgrad.problems import Problem
 from asgrad.recipes import Parts, Recipe
-from asgrad.stepsizes import Constant, Stepsize
+from asgrad.stepsizes import Koloskova, Mishchenko, Stepsize
 from asgrad.theorems import (
     GRADIENT,
     LAST,
@@ -30,6 +31,7 @@ from asgrad.theory._consistency_theorems import (
     get_consistency_theorem,
     variance_factor,
 )
+from asgrad.theory._order_bound import has_averaging_steps
 from asgrad.theory._trace_bound import (
     TRACE_THEOREM,
     check_steps,
@@ -38,6 +40,7 @@ from asgrad.theory._trace_bound import (
     find_unmet_assumption,
     needs_order_bound,
 )
+from asgrad.theory._weights import is_constant
 from asgrad.theory.certificate import Certificate
 from asgrad.theory.consistency import (
     Consistency,
@@ -79,6 +82,8 @@ ASSIGNMENTS = Theorem(
 )
 LOCAL_STEPS_THEOREM = multiple_local_steps()
 """The theorem for jobs with several gradients, under any method."""
+AVERAGING_RULES = (Koloskova, Mishchenko)
+"""The stepsize rules whose theorems assume that the method averages the gradients of each step."""
 _MAX_EXACT_COST = 10**9  # gradients × workers × dimension; a few seconds
 _MAX_TRACE_STEPS = 50_000  # the trace bound takes up to about ten seconds within both limits
 _MAX_TRACE_SIZE = 5_000_000  # steps × model versions in flight
@@ -102,7 +107,7 @@ def get_theorem_provider(recipe: Parts, dim: int | None = None) -> HasTheorems |
     """
     if recipe.download is not None or isinstance(recipe.work, Estimator):
         return None
-    is_adaptive = not isinstance(recipe.stepsize, Constant)
+    is_adaptive = not is_constant(recipe.stepsize)
     provider: HasTheorems | None = (
         recipe.stepsize if is_adaptive else getattr(recipe, "method", None)
     )
@@ -119,6 +124,15 @@ def local_steps_symbols(trace: Trace, recipe: Parts, constants: Constants) -> Sy
         "η": recipe.work.local_stepsize if recipe.work else 0.0,
     }
     return make_symbols(constants, trace.n_steps, trace, lambda _: extra)
+
+
+def _require_averaging(theorem: Theorem) -> Theorem:
+    """Return `theorem` with the condition that the method does not reweight its steps."""
+    return replace(
+        theorem,
+        conditions=(*theorem.conditions, "reweighted <= 0"),
+        assumes=(*theorem.assumes, "nonnegative weights that sum to 1 in each step"),
+    )
 
 
 def _gradients_per_step(trace: Trace) -> np.ndarray:
@@ -158,7 +172,11 @@ class CertificateBuilder:
             return
         symbols = make_symbols(self.constants, self.trace.n_steps, self.trace, provider.symbols)
         symbols = symbols.with_values(provider.run_symbols(self.trace))
-        for theorem in provider.applicable_theorems():
+        theorems = provider.applicable_theorems()
+        if isinstance(provider, AVERAGING_RULES) and not has_averaging_steps(self.trace):
+            symbols = symbols.with_values({"reweighted": 1})
+            theorems = tuple(map(_require_averaging, theorems))
+        for theorem in theorems:
             if theorem.bounds == GRADIENT or self.measures_suboptimality:
                 with self._record_inapplicable(theorem):
                     self.rates.append(theorem.bound(symbols, self.stepsize))
@@ -283,7 +301,7 @@ class CertificateBuilder:
         """Return the certificate of a run whose jobs have several gradients."""
         weights = _gradients_per_step(self.trace)
         with self._record_inapplicable(LOCAL_STEPS_THEOREM):
-            if recipe.encoder or not isinstance(recipe.stepsize, Constant):
+            if recipe.encoder or not is_constant(recipe.stepsize):
                 raise AsgradError("it requires a constant stepsize and uncompressed gradients")
             variance_factor(self.trace)
             symbols = local_steps_symbols(self.trace, recipe, self.constants)
@@ -334,7 +352,7 @@ class CertificateBuilder:
             )
         theorem = get_consistency_theorem(recipe)
         with self._record_inapplicable(theorem):
-            if not isinstance(recipe.stepsize, Constant):
+            if not is_constant(recipe.stepsize):
                 raise AsgradError("it requires a constant stepsize")
             self._add_bound_for_distance(theorem, b, recipe.total_gain)
 
@@ -346,7 +364,7 @@ class CertificateBuilder:
         `last` is f(x_T) per seed. Returns the measured suboptimality, or an empty dict if f is not
         known to be strongly convex.
         """
-        if not (recipe.is_direct and isinstance(recipe.stepsize, Constant)):
+        if not (recipe.is_direct and is_constant(recipe.stepsize)):
             return {}
         with suppress(AsgradError):
             if self.constants.needed("strong_convexity") > 0:
@@ -382,7 +400,7 @@ class CertificateBuilder:
 
         A period has ⌊1/(20 L γ)⌋ steps for Theorem 1, and ⌊1/(30 L γ)⌋ steps for Theorem 2.
         """
-        if not isinstance(recipe.stepsize, Constant):
+        if not is_constant(recipe.stepsize):
             self.left_out.append(f"{ARRIVALS.source} and 2: they require a constant stepsize")
             return
         for theorem, factor in ((ARRIVALS, 20), (ASSIGNMENTS, 30)):

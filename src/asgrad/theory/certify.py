@@ -12,11 +12,11 @@ from asgrad.problems import Problem
 from asgrad.problems.validation import check_problem
 from asgrad.recipes import AnyRecipe, Parts, Recipe, parse_recipe, parse_replay_parts
 from asgrad.recipes.parser import parse_label
-from asgrad.stepsizes import Constant, Stepsize
+from asgrad.stepsizes import Stepsize
 from asgrad.theorems import GRADIENT, Constants, Guarantee
 from asgrad.theorems.formulas import AnyRun, Delays
 from asgrad.theory._consistency_theorems import check_sgd_steps
-from asgrad.theory._weights import compute_gradient_weights
+from asgrad.theory._weights import compute_gradient_weights, is_constant
 from asgrad.theory.certificate import Certificate
 from asgrad.theory.certificate_builder import (
     ARRIVALS,
@@ -235,7 +235,7 @@ def _get_sgd_recipe(trace: Trace) -> Parts:
 def _step_weights(trace: Trace, problem: Problem, recipe: Parts, stepsize: float) -> np.ndarray:
     """Return the total gradient weight of each step; the mean is 1 for most methods."""
     rows = trace.contributions
-    if isinstance(recipe.stepsize, Constant) and not rows.enter_once:
+    if is_constant(recipe.stepsize) and not rows.enter_once:
         return np.ones(trace.n_steps)  # gradient tables give all steps equal weight
     weights = compute_gradient_weights(trace, recipe.stepsize, stepsize, lambda: problem.smoothness)
     return np.bincount(rows.first_step, weights, trace.n_steps)

@@ -17,9 +17,9 @@ from asgrad.optimizers import SGD, HeavyBall, Nesterov
 from asgrad.problems import Problem, Quadratic, Tridiagonal
 from asgrad.problems.validation import check_problem
 from asgrad.recipes import Parts, parse_replay_parts
-from asgrad.stepsizes import Constant
 from asgrad.stepsizes.base import compute_factors, get_observer
 from asgrad.theory import moment_recursion as moments
+from asgrad.theory._weights import is_constant
 from asgrad.trace import Trace
 from asgrad.work._estimator import as_estimator
 from asgrad.work.base import has_local_optimizer
@@ -214,7 +214,7 @@ class _Recursion:
         """Return the stepsize rule's factor for each row, or 0 if it computes no gradient."""
         rule, used = self.parts.stepsize, self.plan.computes == USED
         factors, delays = used.astype(np.float64), (self.steps - self.plan.read_step)[used]
-        if isinstance(rule, Constant):
+        if is_constant(rule):
             return factors
         if self.parts.schedule is None:
             factors[used] = compute_factors(rule, self.constants, stepsize, delays)

@@ -39,7 +39,7 @@ from asgrad.encoders.chained import chain_stages
 from asgrad.engine.replay.buffers import has_virtual_iterate
 from asgrad.kernels.random import Purpose, stream_key
 from asgrad.recipes import Parts
-from asgrad.stepsizes import Constant
+from asgrad.theory._weights import is_constant
 from asgrad.trace import JobStatus, Trace
 from asgrad.trace.tables import NEVER
 
@@ -107,7 +107,7 @@ def residual_bound(trace: Trace, dim: int, parts: Parts, seed: int) -> ResidualB
         return ResidualBound.unbounded("restarted workers lost their residuals")
     max_weights = np.zeros(trace.n_workers)
     np.maximum.at(max_weights, worker, rows.weight)
-    is_uniform = rows.enter_once and isinstance(parts.stepsize, Constant)
+    is_uniform = rows.enter_once and is_constant(parts.stepsize)
     is_uniform = is_uniform and (rows.weight == max_weights[worker]).all()
     if _has_dropped_gradients(trace) or not is_uniform:
         return ResidualBound.unbounded("gradients are dropped or weighted unequally")

@@ -159,3 +159,12 @@ def test_unknown_constants_suggest_certify(tmp_path):
     assert lower_bound_section(context) is None
     trace = make_context(result.traces["sync", 0], None)
     assert guarantees_section(trace) is lower_bound_section(trace) is None
+
+
+@pytest.mark.slow
+def test_adaptive_rule_has_no_bound_under_a_method_that_may_reweight():
+    problem = ag.problems.LeastSquares([[1.0]], [0.0], n_workers=1, x0="ones")
+    methods = ["pure+koloskova", "rescaled+koloskova", "mindflayer+koloskova"]
+    result = ag.compare(problem, "fixed", methods, stepsizes=[0.1], seeds=1, steps=STEPS)
+    (chart,) = guarantees_section(make_context(result, None)).charts
+    assert [row[0] for row in chart.views[""].table.rows] == ["pure+koloskova"]

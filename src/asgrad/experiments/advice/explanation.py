@@ -88,7 +88,7 @@ def explain_decentralized(
             f"{best.recipe} takes about {rounds:.0f} rounds of one gradient per worker. The "
             f"worst-case lower bound for this graph (diameter {diameter}) is about "
             f"{complexity.rounds_lower_bound(diameter, n_workers):.0f} rounds, "
-            "without constant factors."
+            "without constant factors, if the estimated constants hold."
         )
     if non_iid:
         reasons.append(

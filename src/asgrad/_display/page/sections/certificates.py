@@ -22,8 +22,10 @@ from asgrad._utils.plugins import command_prefix
 from asgrad._utils.shell import quoted
 from asgrad.engine.replay import Result, Status
 from asgrad.errors import AsgradError
+from asgrad.recipes import AnyRecipe, parse_recipe
 from asgrad.theorems import Guarantee
 from asgrad.theorems.theorem import IF_CONSTANTS_HOLD
+from asgrad.theory.certificate_builder import AVERAGING_RULES
 from asgrad.theory.certify import theoretical_bounds
 
 _TERMS = {
@@ -160,6 +162,7 @@ def _find_best_bounds(
         inputs = curves.theory.difficulty.constants, n_steps, curves.delays[method]
         measured = np.mean([_mean_squares(run) for run in runs], axis=0)
         try:
+            _check_weights(recipe)
             tried = [
                 _MeasuredBound(theoretical_bounds(recipe, *inputs, stepsize)[0], float(mean))
                 for stepsize, mean in zip(runs[0].stepsizes.tolist(), measured, strict=True)
@@ -175,6 +178,14 @@ def _find_best_bounds(
             best = min(tried, key=lambda bound: abs(bound.rate.stepsize - chosen))
         bounds[method] = best
     return bounds
+
+
+def _check_weights(recipe: AnyRecipe) -> None:
+    """Raise if only the trace can show whether the stepsize rule's theorem covers the method."""
+    parts = parse_recipe("certify", recipe)
+    may_reweight = parts.method.asks_for_trace or not parts.method.applicable_theorems()
+    if isinstance(parts.stepsize, AVERAGING_RULES) and may_reweight:
+        raise AsgradError(f"{parts.label}: no theorem is available without the steps' weights.")
 
 
 def _mean_squares(run: Result) -> np.ndarray:
