@@ -56,7 +56,10 @@ def test_pauses_do_not_change_the_concurrency(slow_clock, method):
     assert summary.tau_c == ag.simulate(*run, n_workers=4, jobs=200).summary.tau_c
 
 
-def test_outages_of_an_idle_worker_are_counted(error_line):
+@pytest.mark.parametrize(
+    "limits", [{"until_time": 100}, {"steps": 400}, {"jobs": 400, "until_time": 1e6}]
+)
+def test_outages_of_an_idle_worker_are_counted(error_line, limits):
     times = "fixed+outages:uptime=50/50/50/1e-9,downtime=5/5/5/1e-9"
-    text = error_line(lambda: ag.simulate("minibatch:batch=1", times, n_workers=4, until_time=100))
+    text = error_line(lambda: ag.simulate("minibatch:batch=1", times, n_workers=4, **limits))
     assert "about 5e+10 outages would take" in text

@@ -35,22 +35,27 @@ def check_outages(clock: Clock, end: float) -> None:
 
 def check_first_outages(clock: Clock, limits: RunLimits) -> None:
     """Check the outages that a run cannot avoid, because one call of its loop may pass them all."""
-    count = min(limits.steps, limits.jobs)
-    if count >= UNLIMITED:
-        check_outages(clock, limits.time)
-    elif (_get_rates(clock) > _HIGH_RATE).any():
-        n_draws = min(math.ceil(count / clock.changes.own.size), _N_DRAWS)
-        check_outages(clock, min(limits.time, _time_fastest_jobs(clock, n_draws)))
+    check_outages(clock, _estimate_earliest_end(clock, limits))
 
 
 def check_idle_outages(clock: Clock, limits: RunLimits) -> None:
     """Reject a run with a server whose outages end no jobs, from which its cost would follow."""
-    if min(limits.steps, limits.jobs) < UNLIMITED:  # it may end long before its time limit
-        return
-    if (n_outages := float(_get_rates(clock).sum()) * limits.time) > _MAX_OUTAGES:
+    n_outages = float(_get_rates(clock).sum()) * _estimate_earliest_end(clock, limits)
+    if n_outages > _MAX_OUTAGES:
         raise AsgradError(
             f"simulate: about {n_outages:.2g} outages would take over ten minutes; {_HINT}."
         )
+
+
+def _estimate_earliest_end(clock: Clock, limits: RunLimits) -> float:
+    """Return a time that the run will reach; 0 if outages are too rare to draw job times for it."""
+    count = min(limits.steps, limits.jobs)
+    if count >= UNLIMITED:
+        return limits.time
+    if not (_get_rates(clock) > _HIGH_RATE).any():
+        return 0.0
+    n_draws = min(math.ceil(count / clock.changes.own.size), _N_DRAWS)
+    return min(limits.time, _time_fastest_jobs(clock, n_draws))
 
 
 def _get_rates(clock: Clock) -> np.ndarray:
