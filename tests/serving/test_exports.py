@@ -103,3 +103,31 @@ def test_warning_if_and_only_if_keys_are_missing(serve, tmp_path, caplog, kind, 
     model.save_pretrained(tmp_path / "own")
     missing = set(safe_open(tmp_path / "own/model.safetensors", "pt").keys()) - set(keys)
     assert ("call model.save_pretrained" in caplog.text) == bool(missing)
+
+
+@pytest.mark.parametrize("can_save", [True, False])
+def test_tokenizer_of_a_trainer_reloads(serve, tmp_path_factory, recwarn, can_save):
+    from transformers import AutoTokenizer, BertTokenizerFast, Trainer, TrainingArguments
+
+    from asgrad.serving.huggingface import JoinCallback
+
+    base = tmp_path_factory.mktemp("base")
+    (base / "vocab.txt").write_text("[PAD]\n[UNK]\n[CLS]\n[SEP]\n[MASK]\nred\n狐\n", "utf-8")
+    tokenizer = BertTokenizerFast.from_pretrained(base, chat_template="{{ messages }}")
+    tokenizer.add_tokens(["cub"])
+    if not can_save:
+        tokenizer.save_pretrained = None
+    result = serve(steps=2)
+    Trainer(
+        make_gpt(),
+        TrainingArguments(base, use_cpu=True, report_to=[], save_strategy="no", max_steps=4),
+        train_dataset=[{"input_ids": [5, 6], "labels": [5, 6]}],
+        processing_class=tokenizer,
+        callbacks=[JoinCallback()],
+    ).train()
+    folder = result().folder
+    assert any("no tokenizer" in str(w.message) for w in recwarn) != can_save
+    if can_save:
+        loaded = AutoTokenizer.from_pretrained(folder)
+        assert loaded.encode("red 狐 cub") == [2, 5, 6, 7, 3]
+        assert loaded.chat_template == "{{ messages }}"

@@ -20,6 +20,7 @@ from asgrad.serving._trainers.missed_events import (
     find_missed_events,
 )
 from asgrad.serving._trainers.trainer_callback import JoinCallbackBase
+from asgrad.serving._worker._tokenizer import offer_tokenizer
 from asgrad.serving.messages import Shortfall
 
 
@@ -31,7 +32,7 @@ class JoinCallback(JoinCallbackBase, TrainerCallback):
     processes of a trainer that uses DDP form one worker.
 
     The workers start at different parts of one shuffled order of the data. The loss that the
-    trainer logs is recorded.
+    trainer logs is recorded. If it has a fast tokenizer, that is saved in the run folder.
 
     Parameters
     ----------
@@ -70,7 +71,10 @@ class JoinCallback(JoinCallbackBase, TrainerCallback):
             )
         self._leave(RuntimeError("training was restarted"))  # if the last call of train raised
         group = torch.distributed.group.WORLD if args.world_size > 1 else None
-        self._join(objects["model"], [objects["optimizer"]], reseed_now=True, process_group=group)
+        with offer_tokenizer(objects.get("processing_class")):
+            self._join(
+                objects["model"], [objects["optimizer"]], reseed_now=True, process_group=group
+            )
         self._is_early_stop = False
         self._was_writer = self._may_write
         self._number_offset = 0

@@ -53,7 +53,13 @@ from asgrad.serving._server.run_folder import (
 )
 from asgrad.serving._server.settings import ServeSettings
 from asgrad.serving._server.worker_board import WorkerBoard
-from asgrad.serving.messages import ADAPTER_FILE, EXTRA_FILE, Architecture, InitialModel
+from asgrad.serving.messages import (
+    ADAPTER_FILE,
+    EXTRA_FILE,
+    TOKENIZER_FILES,
+    Architecture,
+    InitialModel,
+)
 from asgrad.trace import Trace
 from asgrad.training import TrainingResult
 from asgrad.training.stopping import StopReason
@@ -63,7 +69,7 @@ if TYPE_CHECKING:
 
     from asgrad.problems import Problem
 
-_CONFIG_FILES = {"config.json", "generation_config.json", "adapter_config.json"}
+_CONFIG_FILES = {"config.json", "generation_config.json", "adapter_config.json", *TOKENIZER_FILES}
 _MODEL_FILES = {MODEL_FILE, ADAPTER_FILE, EXTRA_FILE}
 """With `_CONFIG_FILES`, the only files that a worker can ask the server to write."""
 _CONSTANTS = "adapter_constants.safetensors"

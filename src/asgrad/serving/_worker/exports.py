@@ -14,6 +14,7 @@ import torch
 
 from asgrad.problems.served_model import EXTRA_PREFIX
 from asgrad.serving import messages
+from asgrad.serving._worker._tokenizer import export_tokenizer
 from asgrad.serving._worker.module_names import ModuleNames
 from asgrad.serving._worker.tensors import to_array
 
@@ -40,7 +41,7 @@ def describe_exports(model: ModuleNames, shared: Mapping[str, torch.Tensor]) -> 
     keys = {key: names[id(value)] for key, value in state.items() if id(value) in names}
     unshared = tuple(key for key in state if key not in keys)
     result = Exports(
-        {"model.safetensors": keys}, {}, {}, unshared
+        {"model.safetensors": keys}, export_tokenizer(), {}, unshared
     )  # tied weights have several keys
     if extra := {name: name for name in shared if name.startswith(EXTRA_PREFIX)}:
         result.exports[messages.EXTRA_FILE] = extra
