@@ -15,6 +15,7 @@ import numpy as np
 import pytest
 
 import asgrad as ag
+from asgrad._runs import problem_config
 from asgrad.problems import Perceptron, perceptron
 
 pytestmark = pytest.mark.slow
@@ -126,3 +127,49 @@ def test_run_keeps_its_rounding_on_another_processor(fused, tmp_path, monkeypatc
         run = train(make_problem(), checkpoints=checkpoints, resume=True)
     np.testing.assert_array_equal(run.model, train(make_problem(fused=fused)).model)
     np.testing.assert_array_equal(ag.replay(run.trace, make_problem(), 0.1).models[:, 0], run.model)
+
+
+class Decayed(ag.Problem):
+    """A user's problem that calls a perceptron."""
+
+    def __init__(self, **options):
+        self.network = make_problem(**options)
+        self.dim, self.n_workers = self.network.dim, 2
+
+    @property
+    def x0(self):
+        return self.network.x0
+
+    def gradient(self, x, worker, draw=0, rng=None):
+        return self.network.gradient(x, worker, draw) + 0.01 * x
+
+    def loss(self, x):
+        return self.network.loss(x) + 0.005 * x @ x
+
+    def full_gradient(self, x):
+        return self.network.full_gradient(x) + 0.01 * x
+
+
+def test_perceptron_within_a_problem_follows_the_stored_run(tmp_path):
+    old, new = train(Decayed(fused=False)), train(Decayed())
+    assert not np.array_equal(old.model, new.model)
+    header = replace(old.trace.header, readings="", versions={"asgrad": "0.5.0"})
+    problem = Decayed()
+    for trace, run in [(replace(old.trace, header=header), old), (new.trace, new)]:
+        with pytest.warns(ag.errors.AsgradWarning, match="the stored run has fused"):
+            np.testing.assert_array_equal(ag.replay(trace, problem, 0.1).models[:, 0], run.model)
+
+    checkpoints = ag.Checkpoints(tmp_path / "run")
+    train(Decayed(fused=False), steps=10, checkpoints=checkpoints)
+    with pytest.warns(ag.errors.AsgradWarning, match="the stored run has fused=False"):
+        resumed = train(problem, checkpoints=checkpoints, resume=True)
+    np.testing.assert_array_equal(resumed.model, old.model)
+
+
+@pytest.mark.parametrize("make", [make_problem, Decayed])
+@pytest.mark.parametrize("fused", [None, True])
+def test_plugin_is_unfused_unless_it_asks(make, fused, monkeypatch):
+    monkeypatch.setattr(problem_config, "plugin_problems", lambda: {"mine": make})
+    monkeypatch.setattr(problem_config, "build", lambda *_: make(fused=fused))
+    problem = problem_config.ProblemConfig(problem="mine").build_problem()
+    np.testing.assert_array_equal(train(problem).model, train(make(fused=bool(fused))).model)

@@ -8,11 +8,13 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
+from numpy.typing import DTypeLike
+
 from asgrad._utils.tables.decisions import parse_readings
 from asgrad.errors import warn
 from asgrad.problems import base
-from asgrad.problems.base import Packed
-from asgrad.problems.fingerprint import IS_FUSED
+from asgrad.problems.base import Packed, Problem
+from asgrad.problems.fingerprint import IS_FUSED, find_perceptrons
 from asgrad.trace import Header
 
 ARITHMETIC = "arithmetic"
@@ -20,35 +22,45 @@ ARITHMETIC = "arithmetic"
 _UNFUSED_RELEASES = ("0.1.0", "0.2.0", "0.3.0", "0.4.0", "0.5.0")
 
 
-def adopts_rounding(problem: Any) -> bool:
-    """Return True for a perceptron whose rounding a stored run decides."""
-    return getattr(problem, "_adopts_rounding", False)
+def list_adopting(problem: Any) -> list[Any]:
+    """Return the perceptrons of `problem` whose rounding a stored run decides."""
+    return [each for each in find_perceptrons(problem) if each._adopts_rounding]
+
+
+def set_rounding(problem: Any, is_fused: bool) -> bool:
+    """Set the rounding of `problem` unless it is explicit; return True if that changes it."""
+    changed = [each for each in list_adopting(problem) if each._fuses_products != is_fused]
+    for perceptron in changed:
+        perceptron._fuses_products = is_fused
+        for owner in (perceptron, problem):
+            if type(owner).__hash__ is not None:
+                base._PACKED.pop(owner, None)
+    return bool(changed)
 
 
 def match_rounding(problem: Any, saved: Mapping[str, str]) -> None:
     """Give `problem` the rounding of the run with the fingerprint `saved`; warn if it changes."""
-    if not adopts_rounding(problem) or saved.get("class") != type(problem).__name__:
-        return
-    is_fused = saved.get(IS_FUSED) == "True"
-    if is_fused == problem._fuses_products:
-        return
-    problem._fuses_products = is_fused
-    if type(problem).__hash__ is not None:
-        base._PACKED.pop(problem, None)
-    warn(
-        f"Perceptron: the stored run has fused={is_fused}, so the problem now rounds that way, "
-        f"also in new runs. Build it again for those, or pass fused={is_fused}."
-    )
+    if saved.get("class") == type(problem).__name__:
+        _adopt(problem, saved.get(IS_FUSED) == "True")
 
 
-def round_as_traced(problem: Any, packed: Packed, header: Header) -> Packed:
+def pack_as_traced(problem: Problem, dtype: DTypeLike, header: Header) -> Packed:
     """Return the data with which `problem` rounds as the run or the release of a trace did."""
-    if not adopts_rounding(problem):
-        return packed
-    default = problem._fuses_products and header.versions.get("asgrad") not in _UNFUSED_RELEASES
+    perceptrons = list_adopting(problem)
+    default = False if header.versions.get("asgrad") in _UNFUSED_RELEASES else None
     is_fused = parse_readings(header.readings).get(ARITHMETIC, {}).get("fused", default)
-    if (
-        is_fused != problem._fuses_products
-    ):  # only the original keeps the problem's weak cache alive
-        packed = problem._with_rounding(packed, is_fused)
-    return packed
+    if is_fused is None or all(each._fuses_products == is_fused for each in perceptrons):
+        return problem.packed(dtype)
+    if perceptrons[0] is problem:
+        packed: Packed = perceptrons[0]._with_rounding(problem.packed(dtype), is_fused)
+        return packed
+    _adopt(problem, bool(is_fused))  # the user's code calls the perceptron itself
+    return problem.packed(dtype)
+
+
+def _adopt(problem: Any, is_fused: bool) -> None:
+    if set_rounding(problem, is_fused):
+        warn(
+            f"Perceptron: the stored run has fused={is_fused}, so the problem now rounds that way, "
+            f"also in new runs. Build it again for those, or pass fused={is_fused}."
+        )
