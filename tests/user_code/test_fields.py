@@ -1,5 +1,7 @@
 """What labels, tuning and stored files make of the fields of a user's class."""
 
+import random
+from collections import deque
 from dataclasses import dataclass, field
 from pathlib import Path
 
@@ -8,8 +10,10 @@ import pytest
 from numba.extending import register_jitable
 
 import asgrad as ag
+from asgrad._utils._ignored_hooks import describe_new_hooks
 from asgrad._utils.specs import parse_value
 from asgrad.errors import AsgradWarning
+from asgrad.gossip.base import get_network
 from asgrad.kernels import inlined
 from asgrad.kernels._refresh import refresh_kernels
 from asgrad.problems._settings import read_object
@@ -22,6 +26,7 @@ from support.user_runs import compare, train
 QUICK = {"stepsizes": [0.1], "seeds": 1, "metric": "loss", "steps": 8, "threads": 1}
 PRIVATE = "zebra"
 SCALE = 1
+GENERATOR = random.Random()
 
 
 @dataclass
@@ -232,6 +237,45 @@ def test_graph_whose_label_omits_an_argument_warns():
     ag.gossip.DPSGD(Hub())
     with pytest.warns(AsgradWarning, match="does not describe this Hub"):
         ag.gossip.DPSGD(Hub(2))
+
+
+def draw_tree(generator, n_nodes):
+    return sorted([generator.randrange(i), i] for i in range(1, n_nodes))
+
+
+def test_random_graph_is_drawn_once():
+    @dataclass(frozen=True)
+    class DrawnTree(ag.graphs.Graph):
+        seeded: bool = True
+
+        def pairs(self, n_nodes):
+            return np.array(draw_tree(GENERATOR if self.seeded else random.Random(), n_nodes))
+
+    GENERATOR.seed(0)
+    reference = random.Random(0)
+    for seeded, n_nodes in (True, 9), (True, 12), (False, 12):
+        method = ag.gossip.DPSGD(DrawnTree(seeded))
+        with pytest.warns(AsgradWarning, match="unseeded random generator"):
+            network = get_network(method, n_nodes)
+        assert get_network(method, n_nodes) is network
+        assert not seeded or network.edges.tolist() == draw_tree(reference, n_nodes)
+
+
+def test_attributes_need_not_be_readable_or_copyable():
+    class Window(deque):
+        def __init__(self):
+            super().__init__(maxlen=3)
+
+    class ReadOnly(dict):
+        __setitem__ = None
+
+    method = OwnMethod()
+    vars(method).update(window=Window(), options=ReadOnly(a=1), entropy=random.SystemRandom())
+    assert train(method) == train(OwnMethod())
+
+
+def test_configuration_and_checkpoint_explain_new_hooks_in_the_same_words():
+    assert describe_new_hooks(["Mine:size=2+adam", "Mine+sign"]) == describe_new_hooks(["Mine"])
 
 
 def test_helper_that_numba_compiles_once_warns(monkeypatch):

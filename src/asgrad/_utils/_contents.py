@@ -20,6 +20,13 @@ _MAX_COPIED = 100_000  # elements of an array
 
 def summarize(value: object, depth: int = 0) -> object:
     """Return a sample of the contents of `value`, or None if its type is unknown."""
+    try:
+        return _summarize(value, depth)
+    except Exception:  # a subclass may refuse to be read, as `SystemRandom` does
+        return None
+
+
+def _summarize(value: object, depth: int) -> object:
     match value:
         case int() | float() | str() | np.generic():
             return repr(value)
@@ -52,4 +59,7 @@ def copy_contents(value: object, depth: int = 0) -> object:
         return [copy_contents(item, depth + 1) for item in value]
     if type(value) is dict:
         return {key: copy_contents(item, depth + 1) for key, item in value.items()}
-    return copy(value)
+    try:
+        return copy(value)
+    except Exception:  # a subclass may be read-only, or have another constructor
+        return value

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from typing import Any
@@ -14,8 +15,10 @@ RUNS_HOOKS = "runs_hooks"
 
 def describe_new_hooks(labels: Sequence[str]) -> str:
     """Say what has changed for the methods with `labels`, and how to keep the stored run."""
+    # Without parameters and parts, all callers give one text, which the command line shows once.
+    names = sorted({re.split("[:+]", label)[0] for label in labels})
     return (
-        f"{', '.join(labels)}: the stored run began without the overrides of start, arrive and "
+        f"{', '.join(names)}: the stored run began without the overrides of start, arrive and "
         "alarm, which releases before 0.6.0 ignored. They now run, and comparisons also tune the "
         "base class's parameter. To continue or repeat the old run, remove the overrides."
     )

@@ -162,7 +162,7 @@ def _get_attributes(component: object) -> dict[str, Any]:
 
 def _find_history(component: object, value: object) -> _History | None:
     """Return the history of `value`, unless the user has changed it since the last run."""
-    earlier = (item for item in getattr(component, CHANGED, ()) if item.value is value)
+    earlier = (item for item in vars(component).get(CHANGED, ()) if item.value is value)
     unedited = (item for item in earlier if item.final == summarize(value))
     return _IN_USE.get(id(value)) or next(unedited, None)
 

@@ -14,8 +14,6 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
-from functools import lru_cache
-from hashlib import sha256
 from inspect import isfunction
 from typing import Any, ClassVar
 
@@ -25,16 +23,15 @@ from numba import types
 from asgrad import graphs
 from asgrad._compat.class_members import renamed_members
 from asgrad._compat.parameters import renamed_keywords
-from asgrad._utils.catalog import catalogue
 from asgrad._utils.specs import label
 from asgrad.encoders import Encoder
 from asgrad.encoders.base import n_state_blocks
 from asgrad.encoders.chained import chain_stages
 from asgrad.errors import AsgradError, warn
+from asgrad.gossip._networks import load_network
 from asgrad.graphs import Network
 from asgrad.graphs.mixing_matrix import check_weights, parse_graph
 from asgrad.kernels import inlined, is_builtin
-from asgrad.kernels._refresh import refresh_helpers
 from asgrad.kernels.vectors import add_scaled
 from asgrad.methods.base import AnyMethod, MethodInit
 
@@ -247,27 +244,9 @@ class Gossip(AnyMethod):
 def get_network(method: Gossip, n_workers: int) -> Network:
     """Return the graph of `method` as a `Network` with `n_workers` nodes."""
     try:
-        edges = _digest_user_graph(method.graph, n_workers)
-        return _build_network(method.graph, n_workers, method.weights, method.slack, edges)
+        return load_network(method.label, method.graph, n_workers, method.weights, method.slack)
     except AsgradError as error:
         raise AsgradError(f"{type(method).__name__}: {error}") from error
-
-
-@lru_cache(maxsize=4)  # the cache is small because a network can be large
-def _build_network(graph: str, n_nodes: int, weights: str, slack: float, edges: bytes) -> Network:
-    """Return a network. `edges` is only part of the cache key."""
-    return Network.of(graph, n_nodes, weights=weights, slack=slack)
-
-
-def _digest_user_graph(spec: str, n_nodes: int) -> bytes:
-    """Return a digest of a user's graph, whose code may change under one name; otherwise b""."""
-    cls = catalogue(graphs).get(str(spec).partition(":")[0])
-    if cls and is_builtin(cls):
-        return b""
-    graph = parse_graph("Network", spec)
-    refresh_helpers(graph)
-    arrays = graph.pairs(n_nodes), graph.explicit_weights(n_nodes), graph.shape(n_nodes)
-    return sha256(b"".join(np.asarray(array, np.float64).tobytes() for array in arrays)).digest()
 
 
 def _check_rebuilt(caller: str, graph: graphs.Graph) -> None:
