@@ -51,7 +51,7 @@ def pack_as_traced(problem: Problem, dtype: DTypeLike, header: Header) -> Packed
     is_fused = parse_readings(header.readings).get(ARITHMETIC, {}).get("fused", default)
     if is_fused is None or all(each._fuses_products == is_fused for each in perceptrons):
         return problem.packed(dtype)
-    if perceptrons[0] is problem:
+    if any(each is problem for each in perceptrons):
         packed: Packed = perceptrons[0]._with_rounding(problem.packed(dtype), is_fused)
         return packed
     _adopt(problem, bool(is_fused))  # the user's code calls the perceptron itself
