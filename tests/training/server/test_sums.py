@@ -133,3 +133,14 @@ def test_table_refresh_matches_replay(method):
     replayed = ag.replay(run.trace, problem, 0.05)
     np.testing.assert_array_equal(replayed.models[:, 0], run.model)
     assert run.trace.n_steps == 330
+
+
+def test_subclass_of_constant_with_its_own_factors_warns():
+    class Shrinking(ag.stepsizes.Constant):
+        kernel = ag.stepsizes.Koloskova.kernel
+
+        def parameters(self, run):
+            return np.ones(3)
+
+    with pytest.warns(ag.errors.AsgradWarning, match="Shrinking: .* factor of the oldest"):
+        make_server(ag.Recipe(ag.methods.Buffered(2), stepsize=Shrinking()), 3)

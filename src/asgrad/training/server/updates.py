@@ -41,11 +41,13 @@ from asgrad.engine.replay.loop import (
     replay_loop,
 )
 from asgrad.engine.replay.plan import Plan
+from asgrad.errors import warn
 from asgrad.kernels.struct_ref import LayoutCache
 from asgrad.methods.base import MethodInit
 from asgrad.problems.base import Packed, Problem
 from asgrad.recipes import Parts
 from asgrad.recipes._round_weights import bind_weights
+from asgrad.stepsizes import Constant
 from asgrad.training.server.model_store import STATE_BUFFERS, STEPS_AHEAD, ModelStore
 from asgrad.training.server.parallel_step import ParallelStep, record_step
 from asgrad.training.snapshot import Snapshot
@@ -155,6 +157,13 @@ class ModelUpdater(ModelStore):
         sequence of consecutive gradients from the same model version, as in the replay loop.
         """
         self._by_version = sums_by_version(parts)
+        rule = type(parts.stepsize)
+        if self.sums and not self._by_version and rule.kernel is not Constant.kernel:
+            warn(
+                f"{rule.__name__}: in training, a subclass of Constant scales all gradients of a "
+                "step by the factor of the oldest, unlike in a replay. Subclass "
+                "ag.stepsizes.Stepsize instead."
+            )
         self._pending_sums: dict[int, list[_GradientSum]] = {}
         """Pending sums by table entry. Key −1 holds those used only by the next step."""
         self._decoded_sum: np.ndarray | None = None
