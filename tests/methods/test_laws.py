@@ -827,3 +827,9 @@ def test_table_covers_all_methods():
         f"no row for {missing}: add one to ROWS in tests/methods/test_laws.py that builds the "
         "method and states its expected properties."
     )
+
+
+def test_pause_between_simultaneous_events_does_not_raise_the_concurrency():
+    """All events are at time 0, when 14 rounds of six jobs are assigned and 80 jobs arrive."""
+    case = Case(6, 1, times.Fixed(0.0), 0, 14)
+    assert simulate_case(ROWS["rounds, seconds"], case, record=False).tau_c == 14 * 6 - MAX_JOBS

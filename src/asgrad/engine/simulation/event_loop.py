@@ -486,7 +486,6 @@ def run(calls, state, tree, method_state, timing, clock, record, limits):
                 state, tree, timing.scales, method_state, clock, worker, slot, duration
             ):
                 return BAD_TIME
-    counts[0]["max_in_flight"] = max(counts[0]["max_in_flight"], counts[0]["in_flight"])
     return status
 
 
