@@ -246,3 +246,11 @@ def test_seed_of_a_class_is_overridden_on_its_instances(first_seed):
         reseed_own_seeds(DataLoader(range(16), sampler=sampler), key, n_ranks=1)
     assert list(samplers[0]) != list(samplers[1])
     assert Seeded.seed == 7
+
+
+def test_half_built_iterator_is_not_found():
+    loader = DataLoader(range(4))
+    whole = iter(loader)
+    half_built = object.__new__(type(whole))
+    half_built._index_sampler = whole._index_sampler
+    assert dict(find_loaders())[loader] == [whole]

@@ -210,7 +210,12 @@ def find_loaders() -> list[tuple[data.DataLoader, list[_BaseDataLoaderIter]]]:
         kinds += kind.__subclasses__()
     # A list of all objects would hold the tuples that other threads are building, which fails them.
     objects = [item for item in gc.get_referrers(*kinds) if type(item) in kinds]
-    iterators = [item for item in objects if isinstance(item, _BaseDataLoaderIter)]
+    iterators = [
+        item
+        for item in objects
+        # Its constructor may have raised, or still be running in another thread.
+        if isinstance(item, _BaseDataLoaderIter) and hasattr(item, "_num_yielded")
+    ]
     loaders = []
     for loader in objects:
         # The wrappers of Accelerate have no attributes of their own; their loaders are found too.
