@@ -8,6 +8,7 @@ from pathlib import Path
 
 import pytest
 from hypothesis import settings
+from hypothesis.internal.conjecture import providers
 
 from asgrad._utils.system import cpu_count
 
@@ -51,6 +52,8 @@ def pytest_configure(config: pytest.Config) -> None:
     settings.register_profile("repeatable", derandomize=True)
     if config.getoption("markexpr") != "soak":
         settings.load_profile("repeatable")
+        # Hypothesis also draws the constants of imported modules, which depend on earlier tests.
+        providers.is_local_module_file = lambda path: False
     if os.environ.get("ASGRAD_REQUIRE_PACKAGES"):
         pytest.importorskip = lambda name, **_: import_module(name)
 
