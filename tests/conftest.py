@@ -144,6 +144,16 @@ def freeze_earlier_objects() -> None:
     gc.freeze()
 
 
+@pytest.fixture(autouse=True, scope="module")
+def skip_timing_trials(request: pytest.FixtureRequest) -> Iterator[None]:
+    """Do not time the problem before each small comparison, in folders that test other things."""
+    folders = {"advice", "papers", "storage", "sweeps", "tuning", "views"}
+    with pytest.MonkeyPatch.context() as patch:
+        if request.path.parent.name in folders:
+            patch.setattr("asgrad.experiments.comparison.cost._time_step", lambda *_, **__: 0.0)
+        yield
+
+
 @pytest.fixture(autouse=True, scope="session")
 def skip_fsync() -> Iterator[None]:
     """Disable fsync: no test can observe it, and it takes a third of the time of writing a run."""

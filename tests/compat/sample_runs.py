@@ -41,7 +41,7 @@ EXPRESSIONS = {
     "comparison.rule": "comparison.rule",
     "comparison.horizon": "comparison.horizon",
     "key of comparison.results": "next(iter(comparison.results))",
-    "advice.best": "ag.advise('linear', n_workers=3).best",
+    "advice.best": "ag.advise('linear', n_workers=3, noise_ratio=0, stepsizes=[0.5]).best",
 }
 """Objects that users receive without importing their class, by their name in surface.json.
 Names with a leading underscore are intermediate values."""

@@ -1,6 +1,7 @@
 """A user's script for Hugging Face or Lightning. It records the learning rate of every step."""
 
 import argparse
+import gc
 import json
 import os
 import signal
@@ -125,4 +126,5 @@ def main():
 
 
 if __name__ == "__main__":
+    gc.set_threshold(100_000)  # collections slow down the imports of the libraries
     main()
