@@ -10,6 +10,7 @@ from typing import Any
 import numpy as np
 
 from asgrad._compat.parameters import renamed_keywords
+from asgrad._utils.encoding import printable
 from asgrad.errors import TraceError, pluralize
 from asgrad.trace import parquet
 from asgrad.trace._simulated_threads import describe_omissions
@@ -92,6 +93,7 @@ class Trace:
         """Return the state for pickling, without the recipe, whose classes may be local."""
         return {**vars(self), "recipe": None}
 
+    @printable
     def __str__(self) -> str:
         """Return the one-line description, followed by what a simulation of threads omits."""
         return f"{self!r}\n{describe_omissions(self.header)}".rstrip()

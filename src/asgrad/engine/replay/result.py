@@ -7,6 +7,7 @@ from enum import StrEnum
 
 import numpy as np
 
+from asgrad._utils.encoding import printable
 from asgrad.engine.replay.diagnostics import Views
 from asgrad.errors import pluralize
 
@@ -72,6 +73,7 @@ class Result:
     jobs: np.ndarray | None = None
     caveat: str = field(default="", kw_only=True)
 
+    @printable
     def __str__(self) -> str:
         """Return the one-line summary, followed by the caveat if there is one."""
         return f"{self!r}\n{self.caveat}".rstrip()
