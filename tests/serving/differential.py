@@ -4,6 +4,7 @@ As a script, it checks the whole table on the simulated device.
 """
 
 import contextlib
+import gc
 import itertools
 import logging
 import re
@@ -250,6 +251,8 @@ def check_on_simulated_device(names):
     for name in names or [name for name, idiom in IDIOMS.items() if not idiom.is_cpu_only]:
         idiom = IDIOMS[name]
         print(name, flush=True)
+        gc.collect()
+        gc.freeze()  # `join` scans all other objects
         with pytest.MonkeyPatch.context() as patch, tempfile.TemporaryDirectory() as folder:
             start = partial(in_process.start, patch, SimpleNamespace(submit=submit))
             one, two = (partial(start, Path(folder, run)) for run in ("one", "two"))
