@@ -14,6 +14,7 @@ from asgrad._display.page.context import (
 )
 from asgrad._display.page.document import render_page, write_report_if_available
 from asgrad._display.page.sections.settings import config_command
+from asgrad._runs.folder import VERDICTS
 from asgrad.engine.replay.metrics import METRICS
 from asgrad.errors import AsgradError, pluralize
 from asgrad.experiments.comparison._measured_curves import list_drawn_runs, list_first_outcomes
@@ -27,6 +28,7 @@ from asgrad.experiments.comparison.records import (
 )
 from asgrad.experiments.comparison.verdict import Ranking
 from asgrad.experiments.comparison.views._setup import Setup
+from asgrad.experiments.comparison.views.fastest_stepsizes import choose_fastest_stepsizes
 from asgrad.experiments.comparison.views.header import describe_goal, describe_setting
 from asgrad.experiments.comparison.views.labels import (
     get_scenario,
@@ -49,6 +51,8 @@ def write_comparison_page(run: ComparisonLike, folder: Path) -> None:
 
 def comparison_context(run: ComparisonLike, folder: Path | None) -> ReportContext:
     """Return what the report of a comparison shows."""
+    if folder and (folder / VERDICTS).is_file():  # a paper's verdict on times is tuned for time
+        run = choose_fastest_stepsizes(run)
     methods, first = list(dict.fromkeys(cell.method for cell in run.cells)), first_seeds(run.traces)
     note = (
         f"Only the workers of {run.scenarios[0].label} are shown; the other scenarios have "
