@@ -9,7 +9,7 @@ import sys
 from pathlib import Path
 
 ROOT = Path(__file__).parents[1]
-TOTALS = {"core path": 20_000, "README": 900}
+TOTALS = {"manual": 86_000, "core path": 20_000, "README": 900}
 
 
 def count_words(path: Path) -> int:
@@ -35,6 +35,7 @@ def count_totals(root: Path) -> dict[str, int]:
     """Return the words of each part in TOTALS."""
     pages = count_pages(root)
     return {
+        "manual": sum(pages.values()),
         "core path": sum(pages.get(name, 0) for name in core_pages(root)),
         "README": count_words(root / "README.md"),
     }
