@@ -11,6 +11,7 @@ from types import SimpleNamespace
 from typing import Any
 
 import numpy as np
+from numba import cloudpickle
 
 
 class Death(BaseException):
@@ -164,6 +165,7 @@ class FakeRay(SimpleNamespace):
             node=SimpleNamespace(Node=SimpleNamespace(start_api_server=lambda **options: None)),
             ray_constants=SimpleNamespace(ENABLE_RAY_CLUSTER=True),
         )
+        self.cloudpickle = cloudpickle
         self.actors: list[Handle] = []
         self.n_puts = 0
         self.capacity = 10**9

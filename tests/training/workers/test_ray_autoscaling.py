@@ -1,7 +1,6 @@
 """Tests of comparisons and sweeps on a fake Ray cluster that grows while they run."""
 
 import os
-import pickle
 import sys
 import threading
 from types import SimpleNamespace
@@ -34,7 +33,7 @@ class GrowingRay(FakeRay):
 
     def __init__(self):
         super().__init__()
-        self.capacity, self.cloudpickle = 0, pickle
+        self.capacity = 0
         self.n_open, self.peaks = 0, {}
         self.is_full = threading.Event()
 

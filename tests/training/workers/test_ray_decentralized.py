@@ -97,7 +97,8 @@ def test_actor_memory_is_independent_of_network_size():
     nodes, growth = [], []
     for number in range(4):
         before = _allocated()
-        nodes.append(RoundsActor(number, config))
+        nodes.append(RoundsActor(number))
+        nodes[-1].configure(config)
         nodes[-1].prepare(problem, 0, {}, 0, problem.x0[None, :, None])
         growth.append(_allocated() - before)
     assert min(growth[1:]) < 10 * problem.x0.nbytes  # the first compiles

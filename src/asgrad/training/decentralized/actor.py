@@ -19,6 +19,7 @@ from asgrad.training.decentralized.thread_rounds import MESSAGE_READY, ThreadRou
 from asgrad.training.workers import Threads
 from asgrad.training.workers.base import Stopwatch
 from asgrad.training.workers.ray.actor import MAX_INLINE_BYTES
+from asgrad.training.workers.ray.code_loading import CodeSnapshot, load_code
 from asgrad.training.workers.ray.connection import import_ray
 from asgrad.training.workers.ray.environment import ActorEnvironment
 
@@ -69,21 +70,29 @@ class NodeReport(NamedTuple):
 class NodeActor:
     """Base class of the Ray actors that each run one graph node.
 
-    The driver calls `initialize`, and then a subclass's `prepare`.
+    The driver calls `initialize`, `load_code`, `configure`, and then a subclass's `prepare`.
     """
 
     def initialize(self, environment: ActorEnvironment) -> None:
         """Check the process's version of asgrad, and hide the GPUs that it did not reserve."""
         environment.check_version()
         environment.hide_unreserved_gpus()
+        self._environment = environment
+
+    def load_code(self, code: CodeSnapshot | None) -> list[str]:
+        """Load the user's modules. Ray needs them to unpickle the arguments of later calls."""
+        return load_code(self._environment, code)
+
+    def configure(self, config: NodeConfig) -> None:
+        """Set the recipe and the options of the run."""
+        self._config = config
 
 
 class RoundsActor(NodeActor):
     """Actor for one node of a round-based method. It receives messages while a thread computes."""
 
-    def __init__(self, node: int, config: NodeConfig):
+    def __init__(self, node: int):
         self._node = node
-        self._config = config
         self._generation = -1
         self._pool: _RemoteNodeRounds | None = None
 
@@ -217,9 +226,8 @@ class _RemoteNodeRounds(ThreadRounds):
 class PairsActor(NodeActor):
     """Actor for one node of a pairwise gossip method. A replacement can recompute its state."""
 
-    def __init__(self, node: int, config: NodeConfig):
+    def __init__(self, node: int):
         self._node = node
-        self._config = config
         self._draw = -1
         """Index of the node's gradient that is in the buffer, or −1 for none."""
 

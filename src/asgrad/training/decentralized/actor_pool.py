@@ -8,13 +8,14 @@ import time
 from collections.abc import Callable, Sequence
 from concurrent.futures import Future, wait
 from dataclasses import fields
-from typing import Any
+from typing import Any, NamedTuple
 
 from asgrad.engine.replay.gossip_task import NodeTask
 from asgrad.errors import AsgradError, warn
 from asgrad.graphs import Network
 from asgrad.training.decentralized.actor import NodeConfig
 from asgrad.training.workers import Ray, Threads
+from asgrad.training.workers.ray.code_snapshot import put_code, warn_of_unsent
 from asgrad.training.workers.ray.connection import Connection, connect, import_ray
 from asgrad.training.workers.ray.environment import (
     ActorEnvironment,
@@ -29,13 +30,21 @@ _MIN_GRACE = 10.0  # seconds
 _THREAD_OPTIONS = [option.name for option in fields(Threads) if option.name != "sleep"]
 
 
+class _SetupCalls(NamedTuple):
+    """The first calls of an actor. `initialize` completes as soon as its process runs."""
+
+    initialize: Future
+    load_code: Future
+    configure: Future
+
+
 class NodeActors:
     """One Ray actor per node. Any thread may replace an actor.
 
     Parameters
     ----------
     kind : type
-        Actor class, constructed from a node index and a `NodeConfig`.
+        A subclass of `NodeActor`, constructed from a node index.
     task : NodeTask
         The problem and the compiled update rules.
     network : Network
@@ -68,8 +77,10 @@ class NodeActors:
         self._environments = [
             ActorEnvironment.for_actor(requested["num_gpus"]) for requested in self._options
         ]
-        self._initialized: dict[int, Future] = {}
-        """The `initialize` call of each node's actor, which completes once its process runs."""
+        self._setup: dict[int, _SetupCalls] = {}
+        self._code: Any = None
+        """Object store reference to the user's modules, if the actors need any."""
+        self._reported: set[str] = set()
         self._replaced: set[int] = set()
         self._is_over = is_over
         self._over_at = math.inf
@@ -85,6 +96,7 @@ class NodeActors:
         cpus = sum(options["num_cpus"] for options in self._options)
         self._connection = connect(ray, self._ray.address, cpus)
         self.problems = put_problems(ray, self._problem)
+        self._code = put_code(ray, [self._problem, self._config])
         self.actors = [self._start_actor(node) for node in range(self.n_nodes)]
         return ray
 
@@ -92,8 +104,12 @@ class NodeActors:
         """Return a new actor for a node."""
         assert self._connection is not None
         actor_class = self._connection.ray.remote(self._kind).options(**self._options[node])
-        actor = actor_class.remote(node, self._config)
-        self._initialized[node] = actor.initialize.remote(self._environments[node]).future()
+        actor = actor_class.remote(node)
+        self._setup[node] = _SetupCalls(
+            actor.initialize.remote(self._environments[node]).future(),
+            actor.load_code.remote(self._code).future(),
+            actor.configure.remote(self._config).future(),
+        )
         return actor
 
     def replace(self, node: int) -> Any:
@@ -148,7 +164,7 @@ class NodeActors:
         assert self._connection is not None
         options, ray = self._ray, self._connection.ray
         for node in self._replaced.intersection(calls):
-            if not self.wait([self._initialized[node]], options.wait_timeout, grace):
+            if not self.wait([self._setup[node].initialize], options.wait_timeout, grace):
                 raise self._make_timeout_error(
                     f"the cluster provided no new actor for worker {node} within "
                     f"{options.wait_timeout:g} s. Add a node or increase wait_timeout."
@@ -161,8 +177,10 @@ class NodeActors:
             )
         dead = {}
         for node, call in calls.items():
-            error = self._initialized[node].exception() or call.exception()
+            errors = (each.exception() for each in (*self._setup[node], call))
+            error = next(filter(None, errors), None)
             if error is None:
+                warn_of_unsent(self._setup[node].load_code.result(), self._reported)
                 continue
             if mismatch := explain_code_mismatch(error):
                 raise AsgradError(f"Ray: worker {node} could not start: {mismatch}")
@@ -184,6 +202,7 @@ class NodeActors:
                 self.kill(node)
             self.actors = []
             self.problems = []
+            self._code = None
 
     def close(self) -> None:
         """Disconnect from Ray. No thread may still be waiting for a result."""

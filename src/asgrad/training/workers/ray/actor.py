@@ -16,6 +16,7 @@ from asgrad.problems.base import Problem
 from asgrad.training.workers.base import MAX_WAIT, NOT_FINITE
 from asgrad.training.workers.computation import TRIAL_STEP, Computation, try_first_draws
 from asgrad.training.workers.encoder_state import RollbackMark
+from asgrad.training.workers.ray.code_loading import CodeSnapshot, load_code
 from asgrad.training.workers.ray.environment import ActorEnvironment
 from asgrad.training.workers.ray.shared_memory import SlotFileAddress, attach
 from asgrad.work import Work
@@ -31,7 +32,7 @@ class WorkerActor:
 
     Parameters
     ----------
-    key, dtype, encoder, work, stepsize
+    key, dtype, stepsize
         As in `Computation`.
     index : int
         Index of the worker.
@@ -48,15 +49,11 @@ class WorkerActor:
         index: int,
         slowdown: float,
         inline: int,
-        encoder: Encoder | None,
-        work: Work | None,
         stepsize: float,
     ):
         self._stepsize = stepsize
         self._key = key
         self._dtype = np.dtype(dtype)
-        self._encoder = encoder
-        self._work = work
         self._index = index
         self._slowdown = slowdown
         self._inline = inline
@@ -65,7 +62,12 @@ class WorkerActor:
         """Set up the process and return its ID. Any later startup time is due to the problem."""
         environment.check_version()
         environment.hide_unreserved_gpus()
+        self._environment = environment
         return os.getpid()
+
+    def load_code(self, code: CodeSnapshot | None) -> None:
+        """Load the user's modules. Ray needs them to unpickle the arguments of `ready`."""
+        self._unsent = load_code(self._environment, code)
 
     @cached_property
     def _gradient(self) -> np.ndarray:
@@ -75,15 +77,20 @@ class WorkerActor:
     def ready(
         self,
         problem: Problem,
+        encoder: Encoder | None,
+        work: Work | None,
         address: SlotFileAddress | None,
         initial_state: np.ndarray | None,
         arrays: Sequence[np.ndarray] = (),
-    ) -> bool:
+    ) -> tuple[bool, list[str]]:
         """Load `problem` and compute one gradient, so that kernels are compiled or loaded.
 
         `initial_state` is the encoder state to restore, if any, and `arrays` are the problem's
-        detached arrays. Return True if the server's shared memory at `address` is accessible.
+        detached arrays. Return whether the server's shared memory at `address` is accessible, and
+        the result of `load_code`.
         """
+        self._encoder = encoder
+        self._work = work
         retain_freed_memory()
         if arrays:
             problem.attach_arrays(arrays)
@@ -108,7 +115,7 @@ class WorkerActor:
             self._compute.encoder_state.blocks[:] = initial_state
         if self._slots:
             del self._gradient  # rarely needed with shared memory
-        return self._slots is not None
+        return self._slots is not None, self._unsent
 
     def encoder_state(self, draw: int) -> np.ndarray:
         """Return the encoder state as the job with gradient index `draw` left it."""

@@ -28,6 +28,7 @@ from asgrad.training.workers.base import (
 )
 from asgrad.training.workers.computation import has_lost_encoder_state, make_job_history
 from asgrad.training.workers.ray.actor import JOB_HEADER, MAX_INLINE_BYTES, WorkerActor
+from asgrad.training.workers.ray.code_snapshot import put_code, warn_of_unsent
 from asgrad.training.workers.ray.connection import Connection
 from asgrad.training.workers.ray.environment import (
     ActorEnvironment,
@@ -94,6 +95,9 @@ class RaySession(Session):
         """Object store reference to each worker's part of the problem."""
         self._arrays: Any = ()
         """Object store reference to the arrays that all parts share, if there are any."""
+        self._code: Any = None
+        """Object store reference to the user's modules, if the workers need any."""
+        self._reported: set[str] = set()
         self._uses_slots_for_models = (
             context.problem.copies_model and self._dim >= LARGE and context.work is None
         )
@@ -118,9 +122,9 @@ class RaySession(Session):
         problem, arrays = context.problem.detach_arrays()
         self._problems = put_problems(self._ray, problem)
         self._arrays = self._ray.put(arrays) if arrays else ()
-        parts = context.encoder, context.work, context.stepsize
+        self._code = put_code(self._ray, [problem, context.encoder, context.work])
         for i, (requested, health) in enumerate(zip(options, healths, strict=True)):
-            arguments = context.key, context.dtype, i, slowdown[i], self._inline, *parts
+            arguments = context.key, context.dtype, i, slowdown[i], self._inline, context.stepsize
             environment = ActorEnvironment.for_actor(requested["num_gpus"])
             worker = RayWorker(actor_class.options(**requested), arguments, health, environment)
             self._workers.append(worker)
@@ -210,6 +214,7 @@ class RaySession(Session):
         self._latest = (-1, None)
         self._problems = []
         self._arrays = ()
+        self._code = None
         if self._context.updater:
             self._context.updater.before_step = None  # it refers back to this session
         self._connection.close()
@@ -251,7 +256,9 @@ class RaySession(Session):
         worker.started_at = time.monotonic()
         slots = self._make_slot_pool()
         address = slots.address if slots else None
-        ref = actor.ready.remote(self._problems[index], address, worker.initial_state, self._arrays)
+        actor.load_code.remote(self._code)
+        parts = self._problems[index], self._context.encoder, self._context.work
+        ref = actor.ready.remote(*parts, address, worker.initial_state, self._arrays)
         self._on_done(ref, self._on_ready, index, actor, slots)
 
     def _on_ready(self, index: int, actor: Any, slots: SlotPool | None, future: Future) -> None:
@@ -261,7 +268,9 @@ class RaySession(Session):
             return
         if (error := future.exception()) is None:
             worker.status = ActorStatus.READY
-            worker.slots = slots if future.result() else None
+            has_slots, unsent = future.result()
+            warn_of_unsent(unsent, self._reported)
+            worker.slots = slots if has_slots else None
             self._events.append(Joined(index))
         else:
             self._on_setup_error(index, error)
