@@ -324,8 +324,10 @@ def as_number(caller: str, name: str, value: Any) -> float:
     except OverflowError:
         return math.inf
     except (TypeError, ValueError):
+        is_schedule = name == "stepsize" and callable(value)
+        hint = "; to vary it, add a part from ag.schedules to the recipe" if is_schedule else ""
         raise ArgumentTypeError(
-            f"{caller}: {name} must be a number, got {short_repr(value)}."
+            f"{caller}: {name} must be a number, got {short_repr(value)}{hint}."
         ) from None
 
 

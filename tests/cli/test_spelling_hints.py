@@ -18,6 +18,13 @@ from cli.helpers import asgrad, get_error
         ("sweep --workers 2,4,8", "use --vary workers=2,4,8"),
         ("simulate pure --times linear+links:bandwidth=10Mbit", "bytes per second (1.25e6 for"),
         ("compare --overwrite true", "--overwrite takes no value"),
+        ("run", "Did you mean train? Valid: advise, "),
+        ("train --speeds 1,2", "the seconds per gradient, in --times"),
+        ("train --delay 3", "Trace.from_delays"),
+        ("train --seeds 3", "'--seeds'. Valid: --address, "),
+        ("train --target y", "use --label"),
+        ("train --alpha 0.1", "--split dirichlet"),
+        ("train --method delay-adaptive", "pure+koloskova"),
     ],
 )
 def test_error_names_the_working_spelling(line, hint, tmp_path):

@@ -7,7 +7,6 @@ Mere similarity gives none, because `n_jobs` resembles `jobs`, which runs with a
 from __future__ import annotations
 
 import inspect
-import os
 from collections.abc import Callable, Collection, Iterable
 from functools import wraps
 from typing import Any, TypeVar, cast
@@ -23,13 +22,14 @@ _SYNONYMS: dict[tuple[str, ...], tuple[str, ...]] = {
     ("iterations", "iters", "max_iter", "max_steps", "n_iter", "n_steps", "num_steps"): ("steps",),
     ("batch_size",): ("batch",),
     ("dataset",): ("data",),
+    ("delay",): ("delays",),
     ("epoch",): ("epochs",),
     ("max_time", "time_limit"): ("until_time",),
     ("model",): ("module", "problem"),
     ("n_jobs",): ("threads",),
     ("iid", "non_iid"): ("split",),
     ("output", "save"): ("out", "checkpoints", "export"),
-    ("plot",): ("report", "out"),
+    ("plot",): ("report",),
     ("random_state",): ("seed",),
     ("fit", "run"): ("train",),
     ("list",): ("methods",),
@@ -43,6 +43,7 @@ _EXPLANATIONS: dict[tuple[str, ...], str] = {
     ("speed", "speeds"): (
         "A worker's speed is given by its inverse, the seconds per gradient, in {times}."
     ),
+    ("plot",): "Figures come from asgrad report, asgrad export, or the plot method of a result.",
     ("optimizer", "momentum"): "An optimizer is a part of a recipe, as in pure+heavy-ball.",
     _STEPSIZE: "A learning rate belongs to replay, train and compare.",
 }
@@ -51,10 +52,11 @@ _EXPLANATIONS: dict[tuple[str, ...], str] = {
 _MIN_TYPO_LENGTH = 4  # shorter names, such as l2 and lr, are one edit apart by chance
 
 
-def suggest_name(typed: str, valid: Iterable[str]) -> str:
+def suggest_name(typed: str, valid: Iterable[str], *, typos: bool = True) -> str:
     """Return a sentence, with a leading space, that leads from `typed` to a valid name, or "".
 
-    Names are written as the user types them: "train", "--until-time" or "until_time=".
+    Names are written as the user types them: "train", "--until-time" or "until_time=". Without
+    `typos`, only the tables are consulted.
     """
     key = _normalize(typed)
     forms = {_normalize(form): form for form in valid}
@@ -65,9 +67,10 @@ def suggest_name(typed: str, valid: Iterable[str]) -> str:
     for guesses, text in _EXPLANATIONS.items():
         if key in guesses:
             return " " + text.format(times=forms.get("times", "the worker times"))
-    if not synonyms and (close := [forms[name] for name in forms if _is_typo(key, name)]):
-        return f" Did you mean {' or '.join(close)}?"
-    return ""
+    if synonyms or not typos:
+        return ""
+    close = [form for name, form in forms.items() if _is_typo(key, name)]
+    return f" Did you mean {' or '.join(close)}?" if close else ""
 
 
 def check_keywords(caller: str, keywords: Iterable[str], valid: Collection[str]) -> None:
@@ -87,9 +90,9 @@ def explains_arguments(function: T) -> T:
     Place it below `renamed_keywords`. It adds a frame, which a warning's `stacklevel` must count.
     """
     signature = inspect.signature(function)
-    parameters = signature.parameters
+    parameters = {key: p for key, p in signature.parameters.items() if key not in ("self", "cls")}
     positional = [name for name, p in parameters.items() if p.kind != p.KEYWORD_ONLY]
-    usage = f"{function.__name__}({', '.join(positional)}, ...)"
+    usage = f"{function.__name__}({', '.join([*positional, '...'])})"
 
     @wraps(function)
     def wrapper(*args: Any, **kwargs: Any) -> Any:
@@ -112,7 +115,7 @@ def _is_typo(typed: str, name: str) -> bool:
     # A plural is another word: seeds=3 is a count, and seed=3 is not.
     if len(name) < _MIN_TYPO_LENGTH or typed == f"{name}s" or name == f"{typed}s":
         return False
-    start = len(os.path.commonprefix([typed, name]))
+    start = max(i for i in range(len(name) + 1) if typed.startswith(name[:i]))
     rest = typed[start:]
     expected = name[start:]
     swapped = rest[1::-1] + rest[2:]

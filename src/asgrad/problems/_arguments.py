@@ -8,6 +8,7 @@ from dataclasses import is_dataclass
 from typing import Any
 
 from asgrad._utils._settings import describe_object, to_plain
+from asgrad._utils.name_hints import check_keywords
 from asgrad.kernels import is_builtin
 
 ARGUMENTS = "_plain_arguments"
@@ -15,11 +16,16 @@ _DATA = ("data", "targets", "test", "split", "x0")
 
 
 def remember_arguments(problem: object, arguments: Sequence, options: Mapping[str, Any]) -> None:
-    """Keep a description of the arguments of a built-in constructor, without the data."""
+    """Check the keywords of a built-in constructor, and keep its arguments without the data."""
     owner: Any = next(cls for cls in type(problem).__mro__ if "__init__" in vars(cls))
     if not (is_builtin(owner) and (arguments or options)):  # copies are created without any
         return
-    _, *names = inspect.signature(owner.__init__).parameters
+    parameters = inspect.signature(owner.__init__).parameters
+    _, *names = parameters
+    if all(parameter.kind != parameter.VAR_KEYWORD for parameter in parameters.values()):
+        renamed = getattr(owner, "__renamed_parameters__", ())
+        keywords = [name for name in options if name not in renamed]
+        check_keywords(type(problem).__name__, keywords, names)
     given = dict(zip(names, arguments, strict=False)) | dict(options)
     vars(problem)[ARGUMENTS] = {name: _describe(name, value) for name, value in given.items()}
 

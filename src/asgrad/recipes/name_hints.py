@@ -72,6 +72,8 @@ def _other_kind_hint(name: str) -> str:
         return f" It is a worker time model: use --times {name}, or times={name!r}."
     if name in catalogue(graphs):
         return f" It is a graph: pass it to a decentralized method, as in 'd-psgd:graph={name}'."
+    if name.replace("_", "-") == "delay-adaptive":
+        return " Add a stepsize rule to a method, as in 'pure+koloskova' or 'pure+mishchenko'."
     if name in ELASTIC_RULES:
         return " It is an elastic scheduling rule: use asgrad elastic, or ag.elastic."
     return ""

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
+from asgrad._utils.name_hints import explains_arguments
 from asgrad.errors import ArgumentTypeError, check_flag, check_integer, check_positive, short_repr
 from asgrad.serving import messages
 from asgrad.serving._server.script_copies import mark_running
@@ -18,6 +19,7 @@ if TYPE_CHECKING:
     from torch.optim import Optimizer
 
 
+@explains_arguments
 def join(
     model: Module,
     optimizer: Optimizer | Sequence[Optimizer] | None = None,
