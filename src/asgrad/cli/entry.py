@@ -37,6 +37,8 @@ def main() -> None:
         _reduce_garbage_collection()
         with warnings.catch_warnings(), log_to_stderr(), explain_exhaustion():
             warnings.showwarning = _show_warning
+            # Commands report an interruption themselves, with the way to resume.
+            warnings.filterwarnings("ignore", r"\w+: interrupted at step")
             sys.unraisablehook = _handle_unraisable
             # Matplotlib warns about its temporary cache if there is no home directory.
             logging.getLogger("matplotlib").setLevel(logging.ERROR)

@@ -13,8 +13,9 @@ from pathlib import Path
 from types import ModuleType
 from typing import Any
 
+from asgrad._utils.name_hints import suggest_name
 from asgrad._utils.system import cpu_count, defer_ctrl_c
-from asgrad.errors import AsgradError, check_choice, check_integer, check_path, short_repr, warn
+from asgrad.errors import AsgradError, UnknownNameError, check_integer, check_path, short_repr, warn
 from asgrad.recipes import AnyRecipe
 from asgrad.serving import messages
 from asgrad.serving._server.orphan_guard import OrphanGuard
@@ -22,6 +23,7 @@ from asgrad.serving._server.results import ServedRun
 from asgrad.serving._server.script_copies import ScriptCopies
 from asgrad.serving._server.server import Resume, UnsavedOptions, open_server, resolve_resume
 from asgrad.serving._server.settings import MAX_SLOTS, ServeSettings
+from asgrad.training.result import warn_of_interruption
 from asgrad.training.workers.ray.connection import connect, import_ray, local_only
 from asgrad.training.workers.ray.environment import temporary_environment
 
@@ -88,8 +90,13 @@ def launch(
     if workers is not None:
         check_integer("launch", "workers", workers, minimum=1, maximum=MAX_SLOTS)
     saved, unsaved = ([f.name for f in fields(kind)] for kind in (ServeSettings, UnsavedOptions))
+    valid = sorted({*unsaved, *saved, "own_data"})
     for name in options:
-        check_choice("option of launch", name, [*unsaved, *saved, "own_data"])
+        if name not in valid:
+            hint = suggest_name(name, [f"{option}=" for option in valid])
+            raise UnknownNameError(
+                f"unknown option of launch {short_repr(name)}.{hint} Valid: {', '.join(valid)}."
+            )
     extras = UnsavedOptions(**{name: options.pop(name) for name in unsaved if name in options})
     overrides = options | {"workers": None if resolve_resume(out, resume) else workers or 2}
     command = [sys.executable, str(script), *map(str, arguments)]
@@ -123,7 +130,8 @@ def launch(
         ]
         if problems := [*filter(None, [server.early_end]), *failures]:
             warn(f"launch: {'; '.join(problems)}.")
-        return replace(run, n_failed=len(failures))
+    warn_of_interruption("launch", run.status, run.trace)
+    return replace(run, n_failed=len(failures))
 
 
 @contextmanager
