@@ -11,6 +11,10 @@ from asgrad.errors import AsgradError, warn
 
 RUNS_HOOKS = "runs_hooks"
 """Key in the settings of a run whose hooks were called. A comparison lists the methods' labels."""
+REMOVAL_HINT = (
+    "Releases before 0.6.0 ignored the override; remove it to replay or resume their runs."
+)
+"""Ends the errors about a hook that are raised before any stored run is read."""
 
 
 def describe_new_hooks(labels: Sequence[str]) -> str:

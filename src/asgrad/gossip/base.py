@@ -23,6 +23,7 @@ from numba import types
 from asgrad import graphs
 from asgrad._compat.class_members import renamed_members
 from asgrad._compat.parameters import renamed_keywords
+from asgrad._utils.class_values import warn_of_class_values
 from asgrad._utils.specs import label
 from asgrad.encoders import Encoder
 from asgrad.encoders.base import n_state_blocks
@@ -160,6 +161,7 @@ class Gossip(AnyMethod):
         graph = parse_graph(caller, self.graph)
         if graph is self.graph and not is_builtin(type(graph)):
             _check_rebuilt(caller, graph)
+        warn_of_class_values(graph)
         object.__setattr__(self, "graph", graph.label)
         check_weights(caller, self.weights, self.slack)
 

@@ -3,11 +3,12 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from typing import ClassVar
 
 import numpy as np
 
+from asgrad._utils.assigned_values import replace_keeping
 from asgrad.errors import check_flag, check_integer
 from asgrad.kernels import compiled
 from asgrad.methods.base import RULE, CompiledMethod, MethodInit
@@ -74,7 +75,7 @@ class Rennala(CompiledMethod):
 
     def with_defaults_for(self, n_workers: int) -> Rennala:
         """Return a copy whose `batch` is fixed at `n_workers` unless the user set it."""
-        return replace(self, batch=self.batch or n_workers)
+        return replace_keeping(self, batch=self.batch or n_workers)
 
     def tuning_range(self, n_workers: int) -> TuningRange | None:
         """Return counts from 1 to 4n for `batch`, unless the user set it."""

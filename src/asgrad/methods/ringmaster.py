@@ -3,11 +3,12 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from typing import ClassVar
 
 import numpy as np
 
+from asgrad._utils.assigned_values import replace_keeping
 from asgrad.errors import check_flag, check_integer
 from asgrad.kernels import compiled
 from asgrad.methods.ages import get_read_step, new_ages, next_younger
@@ -86,7 +87,7 @@ class Ringmaster(CompiledMethod):
 
     def with_defaults_for(self, n_workers: int) -> Ringmaster:
         """Return a copy whose `max_delay` is fixed at `n_workers` unless the user set it."""
-        return replace(self, max_delay=self.max_delay or n_workers)
+        return replace_keeping(self, max_delay=self.max_delay or n_workers)
 
     def tuning_range(self, n_workers: int) -> TuningRange | None:
         """Return counts from 1 to 4n for `max_delay`, unless the user set it."""

@@ -6,6 +6,7 @@ A run continues with its old arithmetic where that still exists. Otherwise there
 from __future__ import annotations
 
 from contextlib import suppress
+from typing import Any
 
 from asgrad._compat.old_behaviors import (
     DECAY_CHANGE,
@@ -13,10 +14,20 @@ from asgrad._compat.old_behaviors import (
     MODULE_CHANGE,
     has_changed_module,
 )
+from asgrad._utils._settings import format_plain
+from asgrad._utils.assigned_values import is_user_dataclass
 from asgrad.errors import AsgradError, warn
 from asgrad.memory import FSGDLA, LPP, SharedMemory
 from asgrad.methods import Method, Minibatch
+from asgrad.problems._settings import read_assigned
 from asgrad.recipes import FADAS, Recipe
+from asgrad.recipes._assigned_values import (
+    EARLIER_RELEASES,
+    IGNORES_ASSIGNED,
+    is_ignoring,
+    list_objects,
+    without_copied_values,
+)
 from asgrad.recipes._used_labels import match_used
 from asgrad.recipes.stored_labels import (
     as_before_0_5,
@@ -41,18 +52,23 @@ _CORRECTED_RECIPE = "corrected_recipe"
 """The same for the corrections that `as_uncorrected` undoes."""
 _CORRECTED_ROUNDS = "corrected_rounds"
 """The same for those that `as_before_0_5` undoes."""
+_ASSIGNED = "assigned"
+"""Key of the values assigned to the parts of the recipe, which its label omits."""
 
 
 def match_saved_recipe(recipe: Recipe, checkpoints: Checkpoints) -> Recipe:
     """Return `recipe` with the meaning that it had when the checkpoints were written."""
     has_old_label = isinstance(recipe.named, FADAS) or as_legacy(recipe).label != recipe.label
-    if not (has_old_label or is_corrected(recipe) or _may_sample(recipe)):
+    has_own_class = any(map(is_user_dataclass, list_objects(recipe)))
+    if not (has_old_label or has_own_class or is_corrected(recipe) or _may_sample(recipe)):
         return recipe
     with lock_checkpoints(checkpoints.folder):  # listing repairs the folder, which may be in use
         paths = list_checkpoints(checkpoints.folder)
     for path in reversed(paths):
         with suppress(AsgradError):  # loading the checkpoint reports the damage
-            settings = load_metadata(path)["settings"]
+            metadata = load_metadata(path)
+            recipe = _match_assigned(recipe, metadata)
+            settings = metadata["settings"]
             labels = [settings["recipe"]]
             (recipe,) = match_used([recipe], labels, int(settings["problem"].get("n_workers", 0)))
             recipe = as_resumed(match_legacy([recipe], labels)[0], labels)
@@ -73,6 +89,11 @@ def handle_corrections(saved: SavedRun, arguments: TrainArguments) -> None:
         saved.settings[_CORRECTED_RECIPE] = True
     if _may_sample(arguments.recipe):
         saved.settings[_CORRECTED_ROUNDS] = True
+    if is_ignoring(arguments.requested_recipe):
+        saved.settings[IGNORES_ASSIGNED] = True
+    saved.settings.pop(_ASSIGNED, None)
+    if assigned := _describe_assigned(arguments.requested_recipe):
+        saved.settings[_ASSIGNED] = assigned
     has_server = "model_steps" in saved.arrays
     is_old = bool(saved.arrays) and "stepsize_memory" not in saved.arrays
     changes = [MODULE_CHANGE] if has_changed_module(problem) else []
@@ -93,6 +114,33 @@ def handle_corrections(saved: SavedRun, arguments: TrainArguments) -> None:
             "that does not mix the two."
         )
     saved.settings[_CORRECTED] = True
+
+
+def _match_assigned(recipe: Recipe, metadata: dict[str, Any]) -> Recipe:
+    """Remove the assigned values that the checkpoint's run ignored, and warn of changed ones."""
+    settings = metadata["settings"]
+    if metadata.get("asgrad_version") in EARLIER_RELEASES or IGNORES_ASSIGNED in settings:
+        return without_copied_values(recipe)
+    saved = settings.get(_ASSIGNED, {})
+    current = _describe_assigned(recipe)
+    for name in saved | current:
+        if saved.get(name) != current.get(name):
+            warn(
+                f"train: {name} was {format_plain(saved.get(name))} up to the checkpoint, and is "
+                f"now {format_plain(current.get(name))}. Start a new run for a result that does "
+                "not mix the two."
+            )
+    return recipe
+
+
+def _describe_assigned(recipe: Recipe) -> dict[str, Any]:
+    """Return the values assigned to the parts. The event log already reveals a changed method."""
+    return {
+        f"{type(part).__name__}.{name}": setting.value
+        for part in (recipe.named, *recipe.stages)
+        if is_user_dataclass(part)
+        for name, setting in read_assigned(part).items()
+    }
 
 
 def _may_sample(recipe: Recipe) -> bool:

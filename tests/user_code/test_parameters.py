@@ -1,0 +1,229 @@
+"""A value in a class body or on an object is used or named in a warning."""
+
+import warnings
+from contextlib import contextmanager
+from dataclasses import dataclass, field, replace
+from functools import cached_property
+from itertools import count
+
+import numpy as np
+import pytest
+
+import asgrad as ag
+from asgrad.errors import AsgradWarning
+from asgrad.problems._settings import read_object
+from asgrad.recipes import parse_recipe
+from asgrad.times import parse_times
+
+pytestmark = pytest.mark.usefixtures("no_figures")
+
+PROBLEM = ag.problems.Tridiagonal(6, n_workers=3, noise=0.01)
+CLIENTS = ag.Clients(steps=2, stepsize=0.1)
+QUICK = {"stepsizes": [0.3], "metric": "loss", "evaluations": 3, "progress": False}
+
+
+class Momentum(ag.Aggregator):
+    beta = 0.9
+    server_state = ("v",)
+
+    def direction(self, server, total):
+        server.v = self.beta * server.v + total
+        return server.v
+
+
+class Scaled(ag.methods.Buffered):
+    beta = 0.9
+
+    def arrive(self, server, worker, read_step):
+        super().arrive(server, worker, read_step, scale=self.beta)
+
+
+def assign(component, **values):
+    for name, value in values.items():
+        setattr(component, name, value)
+    return component
+
+
+def subclass(base, **members):
+    return type("Variant", (base,), members)
+
+
+def train(recipe, steps=6, clients=CLIENTS, **options):
+    workers = ag.Virtual("linear")
+    return ag.train(PROBLEM, recipe, 1.0, workers=workers, steps=steps, clients=clients, **options)
+
+
+def compare(*methods, seeds=1, **options):
+    return ag.compare(PROBLEM, "linear", list(methods), jobs=24, seeds=seeds, **QUICK, **options)
+
+
+@contextmanager
+def silent():
+    with warnings.catch_warnings(record=True, action="always") as caught:
+        yield
+    assert [str(item.message) for item in caught] == []
+
+
+@contextmanager
+def as_release_0_6():
+    """Store runs as release 0.6.0 did, whose copies had no assigned values."""
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr("asgrad._utils.assigned_values._get_plain_attributes", lambda _: {})
+        patch.setattr("asgrad.training.checkpoint.VERSION", "0.6.0")
+        patch.setattr("asgrad.experiments.comparison.storage.files.VERSION", "0.6.0")
+        yield
+
+
+@pytest.mark.parametrize(
+    ("base", "name", "value"),
+    [
+        (ag.methods.Buffered, "size", 2),
+        (ag.methods.Buffered, "size", field(default=2)),
+        (ag.recipes.FedBuff, "size", 2),
+        (ag.gossip.DPSGD, "graph", ag.graphs.Star()),
+        (ag.work.LocalSteps, "n", (1, 2, 3)),
+        (ag.times.Fixed, "scale", np.arange(1, 4)),
+    ],
+)
+def test_ignored_value_in_class_body_is_named(base, name, value):
+    component = subclass(base, **{name: value})()
+    parse = parse_times if base is ag.times.Fixed else parse_recipe
+    with pytest.warns(AsgradWarning, match=f"the value of {name} in the class body is ignored"):
+        parse("test", ("pure", component) if ag.recipes.is_part(component) else component)
+
+
+def test_table_names_ignored_value():
+    with pytest.warns(AsgradWarning, match="class body"):
+        table = str(compare(subclass(ag.methods.Buffered, size=2)()))
+    assert "the value of size in the class body" in " ".join(table.split())
+
+
+@pytest.mark.parametrize("slots", [False, True])
+def test_effective_values_are_not_reported(slots):
+    @dataclass(frozen=True, slots=slots)
+    class Small(ag.methods.Rennala):
+        batch: int = 2
+        weights: list = field(default_factory=list)
+
+    with silent():
+        for method in (Small(), Small(3), subclass(Small, batch=2)(), subclass(Small, batch=4)(4)):
+            assert parse_recipe("test", method).with_parameter("batch", 5).method.batch == 5
+
+
+@pytest.mark.parametrize("preset", ["fedavg", "fedprox"])
+def test_assigned_value_is_used_with_clients(preset):
+    with silent():
+        run = train((preset, assign(Momentum(), beta=0.0)))
+    np.testing.assert_allclose(run.model, train(preset).model)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("cls", "clients"), [(Scaled, None), (Momentum, "steps=2")])
+def test_tuned_ablation_equals_one_class_per_value(cls, clients):
+    variants = [{"name": "low", "beta": 0.2}, {"name": "high", "beta": 0.6}]
+    assigned = compare(*(assign(cls(), **values) for values in variants), clients=clients)
+    declared = compare(*(subclass(cls, **values)() for values in variants), clients=clients)
+    assert assigned.to_frame().equals(declared.to_frame())
+    assert assigned.to_frame().groupby("method").loss.last().nunique() == 2
+
+
+@pytest.mark.parametrize("base", [ag.methods.Rennala, ag.methods.Ringmaster])
+def test_served_method_keeps_assigned_value(base):
+    assert assign(subclass(base)(), beta=0.5).with_defaults_for(3).beta == 0.5
+
+
+def test_derived_values_follow_the_tuned_field():
+    numbers = count()
+
+    class Derived(ag.methods.Rennala):
+        is_small = False
+
+        def __post_init__(self):
+            assign(self, half=self.batch / 2, serial=next(numbers), rate=0.5)
+            if self.batch < 4:
+                self.is_small = True
+
+        @cached_property
+        def double(self):
+            return 2 * self.batch
+
+    method = Derived(2)
+    assert method.double == 4
+    with silent():
+        tuned = ag.Recipe(method).with_parameter("batch", 8).method
+    assert (tuned.half, tuned.double, tuned.is_small) == (4, 16, False)
+    with pytest.warns(AsgradWarning, match="the value of rate is ignored"):
+        ag.Recipe(assign(method, rate=0.1)).with_parameter("batch", 8)
+
+
+def test_value_assigned_to_resized_times_is_named():
+    links = assign(subclass(ag.times.Links, loss_rate=0)(bandwidth=1e3, size=80), loss_rate=0.1)
+    with pytest.warns(AsgradWarning, match="the value of loss_rate is ignored"):
+        ag.simulate("pure", ("linear", links), n_workers=2, steps=1)
+
+
+def test_setup_has_assigned_values_but_no_private_text():
+    settings = read_object(assign(Momentum(), beta=0.5, token="zebra"))
+    assert settings["beta"].value == 0.5
+    assert "zebra" not in str(settings)
+
+
+def test_resumed_training_names_a_changed_value(tmp_path):
+    def resume(beta, steps):
+        checkpoints = ag.Checkpoints(tmp_path)
+        rule = assign(Momentum(), beta=beta)
+        return train(rule, steps, checkpoints=checkpoints, resume=checkpoints.has_checkpoint)
+
+    resume(0.5, 3)
+    with silent():
+        run = resume(0.5, 6)
+    np.testing.assert_array_equal(run.model, train(subclass(Momentum, beta=0.5)()).model)
+    with pytest.warns(AsgradWarning, match=r"Momentum\.beta was 0\.5 .* is now 0\.1"):
+        resume(0.1, 9)
+
+
+def test_earlier_training_keeps_ignoring_the_value(tmp_path):
+    rule = assign(Momentum(), beta=0.0, name="plain")
+    checkpoints = ag.Checkpoints(tmp_path)
+    with as_release_0_6():
+        train(rule, 2, checkpoints=checkpoints)
+    for steps in (4, 6):
+        with pytest.warns(AsgradWarning, match="ignored the value assigned to beta"):
+            run = train(rule, steps, checkpoints=checkpoints, resume=True)
+    np.testing.assert_array_equal(run.model, train(Momentum()).model)
+
+
+def test_earlier_trace_keeps_ignoring_the_value():
+    run = train(("fedprox", Momentum()), clients=None)
+    trace = replace(run.trace, header=replace(run.trace.header, versions={"asgrad": "0.6.0"}))
+    with pytest.warns(AsgradWarning, match="ignored the value assigned to beta"):
+        found = ag.replay(trace, PROBLEM, 1.0, recipe=("fedprox", assign(Momentum(), beta=0)))
+    np.testing.assert_array_equal(found.models[:, 0], run.model)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("is_sweep", [False, True])
+def test_earlier_comparison_keeps_ignoring_the_value(is_sweep, tmp_path):
+    def run(rule, size, **options):
+        if not is_sweep:
+            return compare(rule, seeds=size, clients=CLIENTS, **options)
+        options |= {"vary": {"jobs": [12, 18, 24][:size]}, "seeds": 1, "clients": CLIENTS}
+        return ag.sweep(PROBLEM, "linear", [rule], **QUICK, **options)
+
+    rule = assign(Momentum(), beta=0.0)
+    with as_release_0_6():
+        run(rule, 1, out=tmp_path / "run")
+    for size in (2, 3):
+        with pytest.warns(AsgradWarning, match="ignored the value assigned to beta"):
+            resumed = run(rule, size, out=tmp_path / "run", resume=True)
+    assert resumed.to_frame().loss.equals(run(Momentum(), 3).to_frame().loss)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("cls", [Momentum, Scaled])
+def test_comparison_refuses_another_value_and_names_the_cache(cls, tmp_path, error_line):
+    options = {"clients": CLIENTS, "out": tmp_path / "run"}
+    compare(cls(), **options)
+    text = error_line(lambda: compare(assign(cls(), beta=0.1), resume=True, **options))
+    assert "cannot resume" in text
+    assert "cache=FOLDER" in text
