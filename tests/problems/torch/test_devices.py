@@ -21,7 +21,7 @@ torch = pytest.importorskip("torch")
 from torch import nn  # noqa: E402
 
 import asgrad as ag  # noqa: E402
-from asgrad.errors import AsgradError  # noqa: E402
+from asgrad.errors import AsgradError, AsgradWarning  # noqa: E402
 from asgrad.problems.torch import TorchProblem  # noqa: E402
 from asgrad.problems.torch import problem as problem_module  # noqa: E402
 from asgrad.problems.torch.global_rng import seed_global_rngs  # noqa: E402
@@ -64,6 +64,12 @@ def results_match_cpu(state):
     for _ in range(70):  # includes a drift check
         problem.gradient(problem.x0, 0)
     assert_matches_torch(problem)
+
+
+def fast_convolutions_warn(state):
+    options = {"n_workers": 1, "device": "gpu", "fast_convolutions": True}
+    with pytest.warns(AsgradWarning, match="no effect, because the device is gpu:0"):
+        assert_matches_torch(TorchProblem(linear(), CROSS, (INPUTS, LABELS), **options))
 
 
 def loss_buffers_follow_module(state):
@@ -158,6 +164,7 @@ def compare_frees_the_data_of_finished_seeds(state):
 
 SCENARIOS = [
     results_match_cpu,
+    fast_convolutions_warn,
     loss_buffers_follow_module,
     loss_holds_device_tensor,
     device_without_float64,

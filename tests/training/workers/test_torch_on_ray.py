@@ -20,7 +20,7 @@ from asgrad.problems.torch import TorchProblem  # noqa: E402
 pytestmark = pytest.mark.xdist_group("Ray")
 
 
-def test_dropout_and_unequal_shards_replay_exactly(monkeypatch):
+def test_dropout_fast_convolutions_and_unequal_shards_replay_exactly(monkeypatch):
     """Each worker receives only its own shard."""
     rows = torch.randn(5000, 20, generator=torch.Generator().manual_seed(0))
     data = [
@@ -28,8 +28,12 @@ def test_dropout_and_unequal_shards_replay_exactly(monkeypatch):
         for part in torch.split(rows, [500, 4500])
     ]
     torch.manual_seed(0)
-    module = nn.Sequential(nn.Linear(20, 16), nn.ReLU(), nn.Dropout(0.2), nn.Linear(16, 2))
-    problem = TorchProblem(module, nn.functional.cross_entropy, data, batch=16)
+    stage = nn.Unflatten(1, (1, 4, 5)), nn.Conv2d(1, 4, 3, padding=1), nn.ReLU(), nn.MaxPool2d(2)
+    module = nn.Sequential(*stage, nn.Flatten(), nn.Dropout(0.2), nn.Linear(16, 2))
+    problem = TorchProblem(
+        module, nn.functional.cross_entropy, data, batch=16, fast_convolutions=True
+    )
+    assert problem._has_fast_convolutions
     sizes, part_of = [], TorchProblem.for_worker
 
     def recording_part_of(self, worker):

@@ -23,7 +23,7 @@ from asgrad.experiments.comparison._client_recipes import (
 from asgrad.experiments.comparison.lanes import Key
 from asgrad.experiments.comparison.settings import ComparisonSettings, TuningProtocol
 from asgrad.problems import Problem
-from asgrad.problems.rereading import match_fingerprint
+from asgrad.problems.rereading import match_fingerprint, with_stored_accuracy
 from asgrad.recipes import Recipe
 from asgrad.recipes.stored_labels import as_repeated
 from asgrad.times import parse_times
@@ -117,8 +117,12 @@ def match_saved_tables(
         return settings
     saved = identity["problems"]
     problems = settings.problem if isinstance(settings.problem, Mapping) else {"": settings.problem}
+    matched = {}
     for name, problem in problems.items():
-        match_fingerprint(problem, saved.get(name) or next(iter(saved.values()), {}))
+        stored = saved.get(name) or next(iter(saved.values()), {})
+        match_fingerprint(problem, stored)
+        matched[name] = with_stored_accuracy(problem, stored)
+    settings = replace(settings, problem=matched if problems is settings.problem else matched[""])
     if "from-table" not in str(identity.get("times")):
         return settings
     given = settings.times if isinstance(settings.times, Mapping) else {"": settings.times}

@@ -1,0 +1,133 @@
+"""The accuracy of a module that predicts a label per token or pixel.
+
+Shapes do not tell which axis holds the classes, whether the labels are shifted, or which are
+padding. The derivative of the loss does: at equal scores, it raises that of each label most.
+"""
+
+from __future__ import annotations
+
+import copy
+import math
+from collections.abc import Sequence
+from contextlib import suppress
+from itertools import product
+from typing import Any, NamedTuple
+
+import torch
+from torch import Tensor
+
+from asgrad.problems.torch.batch import map_tensors
+from asgrad.problems.torch.targets import IGNORE_INDEX, get_logits
+
+_N_TRIAL_LABELS = 256
+_N_CANDIDATES = 8  # of the smallest, of the largest and of the most frequent labels
+_UNSCORED = -1
+
+
+class TokenRule(NamedTuple):
+    """Rule that pairs a module's scores with the labels of a sample."""
+
+    class_axis: int
+    """Axis of the classes, counted from the end."""
+    shift: int
+    """Position i predicts the label i + shift."""
+    padding: tuple[int, ...] = ()
+    """The labels that the loss ignores."""
+
+    def count_correct(self, outputs: Any, targets: Tensor, is_batched: bool) -> Tensor:
+        """Count each sample's correct labels; per model along the first axis if `is_batched`."""
+        predicted = _get_scores(outputs).argmax(self.class_axis)
+        predicted = predicted.reshape(*predicted.shape[:is_batched], len(targets), -1)
+        labels = self.get_labels(targets)
+        return (predicted[..., : labels.shape[1]] == labels).sum(-1)
+
+    def count_scored(self, targets: Tensor) -> Tensor:
+        """Count each sample's labels, without padding."""
+        return (self.get_labels(targets) != _UNSCORED).sum(-1)
+
+    def get_labels(self, targets: Tensor) -> Tensor:
+        """Return the label that each position predicts, with one row per sample; -1 for padding."""
+        labels = targets.reshape(len(targets), -1)[:, self.shift :].long()
+        for value in self.padding:
+            labels = labels.masked_fill(labels == value, _UNSCORED)
+        return labels
+
+
+def infer_token_rule(
+    outputs: Any, batch_targets: Any, targets: Sequence[Any], loss: Any
+) -> TokenRule | None:
+    """Return the rule that explains the loss on one batch and on random labels, or None.
+
+    `targets` holds the known targets of the training data and of the test data.
+    """
+    scores = _get_scores(outputs)
+    if scores is None or scores.ndim < 2 or not isinstance(batch_targets, Tensor):
+        return None
+    if batch_targets.is_floating_point() or scores.numel() <= batch_targets.numel():
+        return None
+    with suppress(Exception):  # the loss rejects such labels, or does not read the scores
+        trials = [batch_targets, *_draw_labels(batch_targets, targets)]
+        axes = sorted({-1, 1 - scores.ndim})
+        raised = [_find_raised(outputs, labels, loss, axes) for labels in trials]
+        for axis, shift in product(axes, (0, 1)):
+            classes = torch.cat([each[axis] for each in raised])
+            if rule := _fit_padding(TokenRule(axis, shift), classes, torch.cat(trials)):
+                ignored = getattr(loss, "ignore_index", IGNORE_INDEX)  # the trials may lack it
+                return rule._replace(padding=tuple({*rule.padding, ignored} - {None}))
+    return None
+
+
+def _get_scores(outputs: Any) -> Any:
+    """Return the logits, which are the first entry of a tuple; None if there are none."""
+    is_tuple = isinstance(outputs, tuple | list) and not hasattr(outputs, "logits")
+    return get_logits(outputs[0] if is_tuple and outputs else outputs)
+
+
+def _draw_labels(like: Tensor, targets: Sequence[Tensor]) -> Tensor:
+    """Return batches of random labels, among which are all likely values of padding."""
+    candidates = []
+    for known in targets:
+        values, counts = known.cpu().unique(return_counts=True)
+        frequent = values[counts.argsort(stable=True)[-_N_CANDIDATES:]]
+        candidates += [values[:_N_CANDIDATES], values[-_N_CANDIDATES:], frequent]
+    values = torch.cat(candidates).unique()
+    n_batches = math.ceil(_N_TRIAL_LABELS / like.numel())
+    generator = torch.Generator().manual_seed(0)
+    order = torch.randperm(n_batches * like.numel(), generator=generator, device="cpu")
+    return values[order % len(values)].view(n_batches, *like.shape).to(like)
+
+
+def _find_raised(outputs: Any, labels: Tensor, loss: Any, axes: list[int]) -> dict[int, Tensor]:
+    """Return, for each axis, the class that the loss raises most at each position, or -1."""
+    original = _get_scores(outputs)
+    leaf = torch.full_like(original, 0.5, requires_grad=True)  # also a valid probability
+    scores = leaf.clone()  # the loss may work in place
+    if isinstance(outputs, Tensor | tuple | list | dict):
+
+        def substitute(part: Tensor) -> Tensor:
+            is_same = part.shape == original.shape and part.data_ptr() == original.data_ptr()
+            return scores if is_same else part
+
+        outputs = map_tensors(substitute, outputs)
+    else:
+        outputs = copy.copy(outputs)
+        object.__setattr__(outputs, "logits", scores)  # a dataclass may be frozen
+    (slopes,) = torch.autograd.grad(loss(outputs, labels.clone()), leaf)
+    raised = {}
+    for axis in axes:
+        least, classes = slopes.min(axis)
+        raised[axis] = torch.where(least < 0, classes, _UNSCORED).flatten()
+    return raised
+
+
+def _fit_padding(rule: TokenRule, raised: Tensor, targets: Tensor) -> TokenRule | None:
+    """Return `rule` with the padding under which its labels are the `raised` classes, or None."""
+    labels = rule.get_labels(targets)
+    if raised.numel() not in (labels.numel(), targets.numel()):
+        return None
+    raised = raised.view(len(targets), -1)
+    paired, surplus = raised.tensor_split([labels.shape[1]], dim=1)
+    is_scored = paired != _UNSCORED
+    rule = rule._replace(padding=tuple(labels[~is_scored].unique().tolist()))
+    fits = torch.equal(paired, rule.get_labels(targets)) and (surplus == _UNSCORED).all()
+    return rule if fits and len(labels[is_scored].unique()) > 1 else None
