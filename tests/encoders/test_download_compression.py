@@ -58,7 +58,7 @@ def test_payloads_rebuild_the_model_bitwise(format, dtype):
     recipe = parse_recipe("test", f"sync+nesterov:weight_decay=0.1+download:{format}")
     trace = ag.simulate(recipe, TIMES, n_workers=3, steps=6)
     task = _make_task(prepare(trace, PROBLEM, 0, dtype), recipe, None)
-    (loop, calls), buffers = task.get_loop(), task.allocate(np.array([0.3, 0.1]))
+    (loop, calls), buffers = task.get_loop(0), task.allocate(np.array([0.3, 0.1]))
     x, cursor = PROBLEM.x0.astype(dtype), np.zeros(N_CURSORS, np.int64)
     cursor[PAUSE] = 1
     for step in range(1, 7):

@@ -121,6 +121,33 @@ def test_unchanged_rule_is_tuned_like_its_baseline(method, clients):
     assert_allclose(*(run.runs("", item.method)[0].loss for item in run.tuning.settings))
 
 
+class ClippedMomentum(ag.Aggregator):
+    server_state = ("v",)
+
+    def receive(self, server, message, job):
+        return message * min(1, 0.001 / np.linalg.norm(message))
+
+    def direction(self, server, total):
+        server.v = 0.5 * server.v + total
+        return server.v
+
+
+@pytest.mark.parametrize(
+    ("method", "rule", "warns"),
+    [
+        ("fedasync", NormalizedMean(), True),
+        ("fedbuff:size=2+delay-compensation", NormalizedMean(), True),
+        ("fedavg:weighted=true", NormalizedMean(), False),
+        ("fedasync", Rescaling(), False),
+        ("fedasync", ClippedMomentum(), False),
+    ],
+)
+def test_weights_that_miss_a_correction_give_a_warning(method, rule, warns, recwarn):
+    options = {"clients": "steps=2", "workers": ag.Virtual("sqrt"), "steps": 10}
+    ag.train(make_problem(), (method, rule), 0.5, **options)
+    assert ["strength of the correction" in str(w.message) for w in recwarn] == [True] * warns
+
+
 def test_value_without_a_name_sets_the_first_own_field():
     assert parse_recipe("test", "fedavg+Rescaling:2").work == Rescaling(2)
 
