@@ -66,13 +66,13 @@ def paper(
 def _list_experiments(reporter: Reporter) -> None:
     """Print the name, summary, paper, source and dataset of every experiment."""
     from asgrad import papers
-    from asgrad._utils.catalog import catalogue
+    from asgrad._utils.catalog import catalogue, first_sentence
     from asgrad.papers._listing import format_experiments
 
     rows = [
         {
             "name": name,
-            "description": str(cls.__doc__).partition("\n")[0],
+            "description": first_sentence(cls),
             "reference": cls.reference,  # type: ignore[attr-defined]
             "based_on": cls.based_on,  # type: ignore[attr-defined]
             "data": cls.data,  # type: ignore[attr-defined]
