@@ -7,6 +7,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from asgrad._utils._settings import Component, Setting
+from asgrad.experiments.comparison._client_names import with_client_titles
 
 SETUP = "setup"
 """The key of the record in run.json and in `Comparison.origin`."""
@@ -51,9 +52,9 @@ class SetupRecord:
         return [subject for subject in self.subjects if subject.kind == kind]
 
     def get_recipe(self, scenario: str, method: str) -> list[Component]:
-        """Return the components of `method` in `scenario`; none if it did not run."""
+        """Return the components of `method` in `scenario`, titled for a table, if it ran."""
         matches = (s for s in self.select(RECIPE) if (s.scenario, s.label) == (scenario, method))
-        return next((subject.components for subject in matches), [])
+        return next((with_client_titles(subject.components) for subject in matches), [])
 
     def to_dict(self) -> dict[str, Any]:
         """Return the entry of run.json."""

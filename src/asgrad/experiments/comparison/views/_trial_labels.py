@@ -3,27 +3,31 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 
 from asgrad._display.labels import round_parameters
 from asgrad._display.page.components import plotly_label
 from asgrad.errors import sanitize_name
+from asgrad.experiments.comparison._client_names import CLIENT_RATE
 from asgrad.experiments.comparison.tuning_records import Trial
 
 _LINE_LENGTH = 20  # characters; longer lines leave no space for the map on a phone
 _MAX_LENGTH = 60
-_CLIENT_RATE = ("local-steps", "stepsize")
 
 
-def label_recipes(trials: Sequence[Trial]) -> dict[str, str]:
-    """Return the Plotly label of each recipe that was tried in one scenario."""
+def label_recipes(trials: Sequence[Trial], local_parts: Collection[str] = ()) -> dict[str, str]:
+    """Return the Plotly label of each recipe that was tried in one scenario.
+
+    `local_parts` names the parts whose stepsize is that of the clients.
+    """
     labels = {}
     for method in dict.fromkeys(trial.method for trial in trials):
         recipes = {t.recipe: _read_parameters(t.recipe) for t in trials if t.method == method}
         keys = dict.fromkeys(key for values in recipes.values() for key in values)
         varied = [key for key in keys if len({v.get(key) for v in recipes.values()}) > 1]
+        names = {key: _get_name(key, varied, local_parts) for key in varied}
         for recipe, values in recipes.items():
-            lines = [f"{_get_name(key, varied)}={values.get(key, 'default')}" for key in varied]
+            lines = [f"{names[key]}={values.get(key, 'default')}" for key in varied]
             labels[recipe] = "<br>".join(map(wrap_label, [method, *map(round_parameters, lines)]))
     return labels
 
@@ -52,9 +56,11 @@ def _read_parameters(recipe: str) -> dict[tuple[str, str], str]:
     }
 
 
-def _get_name(key: tuple[str, str], varied: Sequence[tuple[str, str]]) -> str:
+def _get_name(
+    key: tuple[str, str], varied: Sequence[tuple[str, str]], local_parts: Collection[str]
+) -> str:
     """Return the name of a parameter, with its part if another varied one has the same name."""
-    if key == _CLIENT_RATE:
-        return "local_stepsize"
     part, name = key
+    if name == "stepsize" and part in ("local-steps", *local_parts):
+        return CLIENT_RATE
     return name if sum(other == name for _, other in varied) == 1 else f"{part}.{name}"

@@ -8,6 +8,7 @@ from dataclasses import replace
 
 from asgrad._display.labels import capitalize
 from asgrad._display.table_formats import TextTable, format_csv
+from asgrad.experiments.comparison._client_names import explain_rates
 from asgrad.experiments.comparison._measured_curves import tabulate_evaluations
 from asgrad.experiments.comparison.outcomes import Outcome, tidy_table
 from asgrad.experiments.comparison.selection import TIME_METRICS
@@ -84,6 +85,7 @@ def _tabulate_methods(selection: MethodSelection) -> TextTable:
         notes.append(difference_note(rankings, selection.name))
     notes += [BOLD_NOTE] * bool(bold) + merge_verdicts(verdicts)
     notes += make_footnotes(selection.summaries(selection.outcomes), selection.name)
+    notes += explain_rates(map(parameter_text, selection.summaries(selection.outcomes)))
     metrics = [selection.time_metric, final] if selection.shows_times else [final]
     return TextTable(
         list(columns),

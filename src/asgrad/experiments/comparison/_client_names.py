@@ -1,0 +1,51 @@
+"""The names under which tables show the options of the clients' local steps.
+
+A record stores them under the part that has the field, which may be the server's rule. They are
+renamed only for display, so that every row agrees and stored keys stay the same.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from dataclasses import replace
+
+from asgrad._utils._settings import Component
+
+CLIENT_RATE = "local_stepsize"
+_TITLES = {"stepsize": CLIENT_RATE, "n": "local_steps"}  # as in `fedavg`
+
+
+def takes_local_steps(component: Component) -> bool:
+    """Return True for a part that has the options of the built-in local steps."""
+    return component.role == "work" and "stepsize_decay" in component.settings
+
+
+def with_client_titles(components: list[Component]) -> list[Component]:
+    """Return a recipe's `components` with the clients' titles, unless other fields have them."""
+    taken = {setting.title for part in components for setting in part.settings.values()}
+
+    def retitle(part: Component) -> Component:
+        changed = {
+            name: setting._replace(title=_TITLES[name])
+            for name, setting in part.settings.items()
+            if setting.title and name in _TITLES and _TITLES[name] not in taken
+        }
+        return replace(part, settings=part.settings | changed)
+
+    return [retitle(part) if takes_local_steps(part) else part for part in components]
+
+
+def with_client_rate_key(component: Component) -> Component:
+    """Return `component` with the clients' rate under its title, for a list of all settings."""
+    if not takes_local_steps(component) or CLIENT_RATE in component.settings:
+        return component
+    items = component.settings.items()
+    settings = {CLIENT_RATE if name == "stepsize" else name: setting for name, setting in items}
+    return replace(component, settings=settings)
+
+
+def explain_rates(cells: Iterable[str]) -> list[str]:
+    """Return the note that tells the two rates apart, if one of the `cells` has the clients'."""
+    if not any(f"{CLIENT_RATE}=" in cell for cell in cells):
+        return []
+    return [f"{CLIENT_RATE} is the clients' learning rate; the other rate is the server's."]

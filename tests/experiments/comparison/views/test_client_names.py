@@ -1,0 +1,28 @@
+"""Every table has one name for the clients' learning rate."""
+
+import pytest
+
+import asgrad as ag
+from asgrad.experiments.comparison.views.stepsize_heatmap import grid_section
+
+
+class ServerClip(ag.Aggregator):
+    def direction(self, server, total):
+        return total.clip(-0.001, 0.001)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("clients", [None, "steps=2"])
+def test_rows_agree_on_the_name(clients):
+    problem = ag.problems.Quadratic([1.0, 0.1], n_workers=2, heterogeneity=1.0)
+    recipes = ["fedavg", ("fedavg", ServerClip()), "scaffold"]
+    run = ag.compare(problem, "sqrt", recipes, clients=clients, metric="loss", jobs=8, seeds=1)
+    tables = [str(run), run.to_markdown(), run.to_latex()]
+    for text in (*tables, str(run.setup)):
+        assert text.replace("\\", "").count("local_stepsize=") == 3
+        assert "ServerClip.stepsize" not in text
+        assert "ServerClip.n" not in text
+    assert all("is the clients' learning rate" in text for text in tables)
+    ticks = grid_section(run).charts[0].views[""].figure["layout"]["yaxis"]["ticktext"]
+    assert all("<br>local_stepsize=" in tick for tick in ticks)
+    assert run.tuning.find("", "fedavg+ServerClip").parameter.startswith("ServerClip.stepsize=")
