@@ -1,4 +1,4 @@
-"""Tests that notebooks show the figures of asgrad."""
+"""Tests that notebooks show the figures and the texts of asgrad."""
 
 from __future__ import annotations
 
@@ -69,3 +69,37 @@ def test_fresh_kernel_shows_each_figure_once(run_cell):
         assert [image[:4] for image in run_cell(code)] == [b"\x89PNG"], code
     run_cell("%matplotlib inline")
     assert len(run_cell(_FIGURES[1])) == 1
+
+
+_TEXTS = """
+import asgrad as ag
+from support.sweeps import small_comparison, worker_sweep
+problem = ag.problems.Tridiagonal(4, n_workers=1, noise=0.1)
+trace = ag.Trace.from_delays([2] * 100)
+certificate = ag.theory.certify(trace, problem, 0.1)
+advice = ag.advise("linear", n_workers=2)
+texts = [str(item) for item in (small_comparison(), worker_sweep(), advice, certificate)]
+"""
+_EARLY_ENDS = """
+import signal, warnings
+def press_stop(step, time):
+    if step == 3:
+        signal.raise_signal(signal.SIGINT)
+with warnings.catch_warnings(record=True) as caught:
+    for options in ({"on_step": press_stop}, {"target": 1e6}):
+        ag.train(problem, "pure", 0.1, workers=ag.Virtual("fixed"), steps=99, **options)
+assert "interrupted" in str(caught[0].message) and "target" in str(caught[1].message)
+"""
+
+
+@pytest.mark.slow
+def test_first_experiment_in_kernel(run_cell):
+    script = {}
+    exec(_TEXTS, script)
+    run_cell(_TEXTS)
+    run_cell(f"assert all(texts) and texts == {script['texts']!r}, texts")
+    run_cell("assert len(repr(certificate)) < 120")
+    run_cell("assert 'gantt' in dir(ag.report)")
+    run_cell(_EARLY_ENDS)
+    assert len(run_cell("ag.report.gantt(trace)")) == 1
+    assert len(run_cell("for rate in (0.1, 0.2): ag.replay(trace, problem, rate).plot()")) == 1

@@ -46,3 +46,8 @@ __all__ = [
 ]
 
 __getattr__ = lazy_exports(__name__, _MODULES)
+
+
+def __dir__() -> list[str]:
+    """Include the names that are imported on first use."""
+    return sorted({*globals(), *__all__})

@@ -28,3 +28,8 @@ _MODULES = {
 __all__ = ["ServedRun", "Worker", "join", "launch", "load_weights", "serve"]
 
 __getattr__ = lazy_exports(__name__, _MODULES)
+
+
+def __dir__() -> list[str]:
+    """Include the names that are imported on first use."""
+    return sorted({*globals(), *__all__})
