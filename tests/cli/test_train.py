@@ -24,6 +24,7 @@ def test_verify_replay_and_certify_a_run(tmp_path):
     assert result.returncode == 0, result.stderr
     assert result.stderr == ""
     assert "stopped (reason: steps)" in result.stdout
+    assert "split label (non-IID)" in result.stdout
     verified = asgrad("verify", str(folder))
     assert verified.returncode == 0, verified.stderr
     assert "bit for bit: 2 models compared, from step 0 to 60" in verified.stdout
