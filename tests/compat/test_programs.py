@@ -19,7 +19,7 @@ pytestmark = [pytest.mark.compat, pytest.mark.filterwarnings("ignore::Deprecatio
 
 GOLDEN_DIR = str(Path(__file__).resolve().parent)
 TIMEOUT = 1800  # seconds; with an empty Numba cache, a program first compiles its kernels
-CHANGES_GLOBAL_STATE = re.compile(r"^(class |import torch)", re.MULTILINE)
+CHANGES_GLOBAL_STATE = re.compile(r"^(class |import torch|import own_rules)", re.MULTILINE)
 """Matches programs that define components or use PyTorch. Each runs in a separate process."""
 COMPARES = re.compile(r'\bag\.(compare|sweep|advise)\(|"(compare|sweep|advise) ')
 STARTS_RAY = "_on_ray"

@@ -20,6 +20,7 @@ from compat.versions import RELEASES, release_dir
 pytestmark = [pytest.mark.compat, pytest.mark.filterwarnings("ignore")]
 
 TUNED_AGAIN = "9fcfaaba", "comparison-clients"  # with a warning; see test_corrected_search.py
+TARGET_MOVES = "tuned-threads"  # an added method would change its automatic target
 LANE = ["panel", "method", "stepsize", "seed"]
 MEASURES = ["loss", "gradient_norm", "test_loss", "accuracy", "n_steps", "end_time"]
 
@@ -42,6 +43,8 @@ def find_runs():
         root = release_dir(release) / "stored"
         for path in sorted(root.rglob("config.toml")):
             name = path.parent.relative_to(root)
+            if read_config(path.parent).get("problem") == "cnn":  # see test_convolutions.py
+                continue
             if get_command(read_config(path.parent)) and (release, str(name)) != TUNED_AGAIN:
                 yield pytest.param(root, name, id=f"{release}-{name.as_posix()}")
 
@@ -90,7 +93,7 @@ def resume(name, config):
         shutil.rmtree(last)
         (name / "model.safetensors").unlink()
         command(line)
-    elif target != name:
+    elif target != name or name.name == TARGET_MOVES:
         command(line)
         assert_comparison_complete(target)
     else:
@@ -112,6 +115,8 @@ def test_run_repeats_and_resumes(root, name, tmp_path, monkeypatch):
     entry = json.loads((root / "manifest.json").read_text("utf-8")).get(name.as_posix(), {})
     if entry.get("kind") == "long training":  # it amplifies any difference in rounding
         rtol = 0.0
+    if "stepsizes" in config:  # the last bits of tuned stepsizes depend on the processor
+        rtol = entry.get("rtol", rtol)
     finished = entry.get("ends_as") if name.name.endswith("-unfinished") else None
     expected = read_numbers(root / (finished or name))
 
@@ -120,4 +125,9 @@ def test_run_repeats_and_resumes(root, name, tmp_path, monkeypatch):
         if name.name.endswith("-unfinished"):  # its stored curves must agree with the repetition
             expected = read_numbers(Path("again"))
         assert_has_numbers(Path("again"), expected, rtol)
-    assert_has_numbers(resume(name, config), expected, rtol)
+    resumed = resume(name, config)
+    assert_has_numbers(resumed, expected, rtol)
+    for file in entry.get("same_tables", ()):
+        stored = pd.read_parquet(root / finished / file)
+        actual = pd.read_parquet(resumed / file, columns=list(stored))
+        pd.testing.assert_frame_equal(actual, stored, rtol=1e-12, atol=0)

@@ -36,6 +36,7 @@ pytestmark = [
 ]
 
 TESTED_KINDS = {"unfinished comparison"}  # by test_repeated.py
+TESTED_KINDS |= {"torch training", "torch comparison"}  # by test_convolutions.py
 
 
 def manifest(release):
@@ -122,8 +123,9 @@ def test_comparison_loads(name):
     assert_comparison_complete(name)
 
 
-def test_setup_record_loads():
-    root = release_dir("dbe0890c") / "stored"
+@pytest.mark.parametrize("release", ["dbe0890c", "d800c7e5"])
+def test_setup_record_loads(release):
+    root = release_dir(release) / "stored"
     expected = read_json(root / "setup.json")["setup"]
     actual = ag.Comparison.load(root / "dense-perceptron-compared").setup().to_dict()
     assert actual["asgrad_version"] == expected["asgrad_version"]
@@ -131,13 +133,16 @@ def test_setup_record_loads():
 
 
 @for_each("measured paper")
-def test_experiment_continues(name, entry):
+def test_experiment_continues(release, name, entry):
     before = read_table(f"{name}/measured.parquet")
     command(f"paper {entry['experiment']} --out {name}", codes=(0, 1))
     after = read_table(f"{name}/measured.parquet")
     assert len(after["loss"]) == entry["runs"]
     for column, values in before.items():
         assert_same(after[column][: len(values)], values, column)
+    if "ends_as" in entry:
+        finished = release_dir(release) / "stored" / entry["ends_as"]
+        assert_same(after["loss"], read_table(finished / "measured.parquet")["loss"], "the loss")
 
 
 @for_each("python comparison")
@@ -330,7 +335,11 @@ def test_checkpoint_model_loads(name):
 
 
 def make_recipe(name):
-    """Return the custom method of that name, which leaves `reassign` to its default, or `name`."""
+    """Return the custom method of that name, or `name`. `reassign` is left to its default."""
+    if name.startswith("own "):
+        from compat.own_rules import RECIPES
+
+        return RECIPES[name.removeprefix("own ")]
 
     class IgnoresWorker(ag.Method):
         def start(self, server):

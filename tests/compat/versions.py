@@ -10,6 +10,7 @@ RELEASES = {
     "5cd1b291": "staged-0.3",
     "9fcfaaba": "staged",
     "dbe0890c": "staged",
+    "d800c7e5": "staged",
 }
 """Each release, oldest first, with the protocol under which it compared methods by default."""
 WITHOUT_JITTER = tuple(RELEASES)[:6]
