@@ -187,3 +187,16 @@ def test_helpers_from_different_processes_do_not_collide(tmp_path, monkeypatch):
         code = f"import twins; print([twins.filled(dtype) for dtype in {dtypes}])"
         output = subprocess.check_output([sys.executable, "-c", code], cwd=tmp_path, text=True)
         assert output.strip() == str([[1.0, 2.0, 0.0, 0.0]] * len(dtypes))
+
+
+def test_code_of_another_processor_is_not_loaded(tmp_path):
+    """Without shared locks, one processor's index can point to the other's code."""
+    files = {}
+    for processor in ("old", "new"):
+        (tmp_path / processor).mkdir()
+        files[processor] = code_cache._StampedCacheFile(str(tmp_path / processor), "f", "sources")
+        files[processor].save(("signature", processor), f"{processor} code")
+    assert files["old"].load(("signature", "old")) == "old code"
+    [code] = (tmp_path / "new").glob("*.nbc")
+    code.replace(tmp_path / "old" / code.name)
+    assert files["old"].load(("signature", "old")) is None
