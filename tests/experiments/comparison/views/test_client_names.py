@@ -14,11 +14,11 @@ class ServerClip(ag.Aggregator):
 @pytest.mark.slow
 @pytest.mark.parametrize("clients", [None, "steps=2"])
 def test_rows_agree_on_the_name(clients):
-    problem = ag.problems.Quadratic([1.0, 0.1], n_workers=2, heterogeneity=1.0)
+    problem = ag.problems.Logistic("breast-cancer", n_workers=2, batch=4)
     recipes = ["fedavg", ("fedavg", ServerClip()), "scaffold"]
     run = ag.compare(problem, "sqrt", recipes, clients=clients, metric="loss", jobs=8, seeds=1)
     tables = [str(run), run.to_markdown(), run.to_latex()]
-    for text in (*tables, str(run.setup)):
+    for text in (*tables, str(run.setup())):
         assert text.replace("\\", "").count("local_stepsize=") == 3
         assert "ServerClip.stepsize" not in text
         assert "ServerClip.n" not in text
