@@ -66,7 +66,7 @@ def test_one_call_starts_and_continues(job, tmp_path, monkeypatch, error_line, n
 def test_invalid_resume_is_rejected(job, tmp_path, error_line):
     assert "resume='auto' requires out" in error_line(lambda: job(resume="auto"))
     job = partial(job, out=tmp_path / "run")
-    assert "or 'auto', got 'yes'" in error_line(lambda: job(resume="yes"))
+    assert "got 'yes'; the only other value is 'auto'" in error_line(lambda: job(resume="yes"))
     assert "cannot both be set" in error_line(lambda: job(resume="auto", overwrite=True))
 
 
