@@ -25,6 +25,7 @@ def get_message(function, keyword):
         ("compare", "n_jobs", "mean threads=?"),
         ("sweep", "optimizer", "pure+heavy-ball"),
         ("advise", "workers", "mean n_workers=?"),
+        ("Trace.from_delays", "worker", "mean workers=?"),
         ("simulate", "delay", "Trace.from_delays"),
         ("theory.certify", "lr", "mean stepsize=?"),
         ("problems.Perceptron", "batch_size", "mean batch=?"),
@@ -58,3 +59,9 @@ def test_misplaced_arguments():
         ag.simulate(problem, "pure", n_workers=1, steps=1)
     with pytest.raises(TypeError, match=r"ag\.schedules"):
         ag.train(problem, "pure", lambda step: 0.1, steps=1)
+
+
+def test_positional_argument_leads_to_the_keywords():
+    result = ag.replay(ag.Trace.from_delays([0]), ag.problems.Quadratic([1.0], n_workers=1), 0.1)
+    with pytest.raises(TypeError, match=r"plot\(metric=\.\.\., x="):
+        result.plot("loss")

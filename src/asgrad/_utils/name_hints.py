@@ -14,10 +14,11 @@ from typing import Any, TypeVar, cast
 T = TypeVar("T", bound=Callable[..., Any])
 
 _STEPSIZE = ("lr", "learning_rate", "step_size", "stepsize", "stepsizes")
-_WORKERS = ("worker", "workers", "n_workers", "num_workers")
+_WORKERS = ("workers", "n_workers", "num_workers")
 _SYNONYMS: dict[tuple[str, ...], tuple[str, ...]] = {
     _STEPSIZE: ("stepsize", "stepsizes"),
     _WORKERS: ("n_workers", "workers"),
+    ("worker",): ("workers", "n_workers"),
     ("algorithm", "algorithms", "method", "methods", "recipe"): ("method", "methods", "recipe"),
     ("iterations", "iters", "max_iter", "max_steps", "n_iter", "n_steps", "num_steps"): ("steps",),
     ("batch_size",): ("batch",),
@@ -92,7 +93,8 @@ def explains_arguments(function: T) -> T:
     signature = inspect.signature(function)
     parameters = {key: p for key, p in signature.parameters.items() if key not in ("self", "cls")}
     positional = [name for name, p in parameters.items() if p.kind != p.KEYWORD_ONLY]
-    usage = f"{function.__name__}({', '.join([*positional, '...'])})"
+    shown = [*positional, "..."] if positional else [f"{name}=..." for name in parameters]
+    usage = f"{function.__name__}({', '.join(shown)})"
 
     @wraps(function)
     def wrapper(*args: Any, **kwargs: Any) -> Any:
