@@ -7,6 +7,7 @@ import os
 import shutil
 import signal
 import sys
+from unittest.mock import Mock
 
 import pytest
 from safetensors.numpy import load_file
@@ -14,7 +15,7 @@ from safetensors.numpy import load_file
 import asgrad as ag
 from asgrad._utils.system import handle_as_ctrl_c
 from asgrad.serving import messages
-from asgrad.serving._server import results, server, server_endpoint
+from asgrad.serving._server import results, serve, server, server_endpoint
 from asgrad.serving._server.run_folder import read_state
 from cli.helpers import get_error
 from serving.test_session import TwoWorkers
@@ -129,6 +130,28 @@ def test_program_gets_its_sigterm_after_the_save(run_server, folder, set_handler
     with pytest.raises(SystemExit, match="interrupted"):
         run_server(at_step(2, lambda _: signal.raise_signal(signal.SIGTERM)))
     assert read_model(folder) == [-2, -2]
+
+
+def test_serve_warns_only_if_interrupted(folder, monkeypatch, set_handler, recwarn):
+    interrupt = at_step(2, lambda _: signal.raise_signal(signal.SIGINT))
+
+    class Interrupting(TwoWorkers):
+        def post(self, worker, message):
+            if not interrupt(self, message):
+                super().post(worker, message)
+
+    set_handler(signal.SIGINT, signal.default_int_handler)
+    monkeypatch.setattr(results, "write_served_page", lambda *_: None)
+    monkeypatch.setattr(serve, "import_ray", Mock())
+    monkeypatch.setattr(serve, "connect", Mock())
+    monkeypatch.setattr(server, "ServerEndpoint", Interrupting)
+    options = {"address": "mock", "workers": 2, "steps": 5, "keep_payloads": 0, "quiet": True}
+    assert ag.serve(folder, "sync", **options).status == "interrupted"
+    assert str(recwarn.pop().message).startswith("serve: interrupted at step 2 of sync")
+
+    monkeypatch.setattr(server, "ServerEndpoint", TwoWorkers)
+    assert ag.serve(folder, resume=True, **options).status == "steps"
+    assert not recwarn.list
 
 
 def test_loss_of_ray_saves_the_model(run_server, folder, error_line):
