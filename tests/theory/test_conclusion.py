@@ -1,6 +1,9 @@
 """Tests of the opening sentences of a printed certificate."""
 
+import gc
 import pickle
+import weakref
+from dataclasses import asdict
 
 import pytest
 
@@ -35,3 +38,27 @@ def test_changed_or_absent_problem_is_not_diagnosed():
     assert str(first).startswith(str(ag.theory.diagnose(TRACE, problem, 0.1)))
     slope = 2.0
     assert str(second).startswith("Best bound")
+
+
+def test_text_without_bound_names_a_stepsize_that_has_one():
+    problem = ag.problems.Quadratic([0.5, 1.0], n_workers=4, noise=0.1)
+    trace = ag.simulate("sync+local-steps:n=4", "linear", n_workers=4, steps=30)
+    line = str(ag.theory.certify(trace, problem, 0.3)).splitlines()[1]
+    assert line.startswith("No theorem applies at stepsize 0.3; the largest")
+    largest = float(line.partition("would is ")[2].split()[0])
+    assert ag.theory.certify(trace, problem, largest).best
+    assert not ag.theory.certify(trace, problem, 1.02 * largest).best
+
+
+def test_printed_certificate_is_a_plain_record():
+    problem = ag.problems.Quadratic([1.0], n_workers=1, noise=0.1)
+    reference = weakref.ref(problem)
+    certificate = ag.theory.certify(TRACE, problem, 0.1, along=False)
+    assert vars(certificate).keys() == asdict(certificate).keys()
+    text = str(certificate)
+    copy = pickle.loads(pickle.dumps(certificate))
+    assert str(copy) == text
+    assert vars(copy).keys() == vars(certificate).keys() == asdict(certificate).keys()
+    del problem
+    gc.collect()
+    assert reference() is None

@@ -13,18 +13,14 @@ from asgrad.cli.certify_output import CertifyOptions
 from asgrad.cli.load_recording import check_same_problem
 from asgrad.cli.output import describe_problem
 from asgrad.cli.reporter import Reporter
-from asgrad.cli.theorem_applicability import (
-    Applicability,
-    assess_bounds,
-    run_to_json,
-    summarize_runs,
-)
+from asgrad.cli.theorem_applicability import run_to_json, summarize_runs
 from asgrad.errors import AsgradError
 
 if TYPE_CHECKING:
     from asgrad.elastic import ElasticResult
     from asgrad.problems import Problem
     from asgrad.theorems import Constants, Guarantee
+    from asgrad.theory._applicability import Applicability
 
 
 def certify_elastic_runs(
@@ -99,6 +95,7 @@ def _assess_elastic_run(
     run: ElasticResult, problem: Problem, constants: Constants
 ) -> Applicability:
     """Return whether the convergence theorem applies to an elastic run."""
+    from asgrad.theory._applicability import assess_bounds
 
     def get_bounds(stepsize: float) -> Sequence[Guarantee]:
         with suppress(AsgradError):
