@@ -25,8 +25,18 @@ class Halved(ag.methods.SSP):
         super().arrive(server, worker, read_step, scale=0.5)
 
 class Doubled(ag.Aggregator):
+    factor = 2
+
     def receive(self, server, message, job):
-        return 2 * message
+        return self.factor * message
+
+class Tripled(ag.recipes.Named):
+    name = "tripled"
+
+    def build(self):
+        rule = Doubled()
+        rule.factor = 3
+        return ag.Recipe(ag.methods.Pure(), work=rule)
 """
 RECIPES = ["ssp:2", "Halved:2+Doubled"]  # the two changes cancel
 CLIENTS = "steps=2,stepsize=0.1"
@@ -81,6 +91,24 @@ def test_only_an_earlier_configuration_warns_of_the_override(plugin, tmp_path):
     config = tmp_path / "run" / "config.toml"
     config.write_text(re.sub(r"format_version = \d+", "format_version = 6", config.read_text()))
     assert "remove the overrides" in call(plugin, "train run/config.toml --out old").stderr
+
+
+@pytest.mark.usefixtures("no_figures")
+@pytest.mark.parametrize("method", ["tripled", "pure+Doubled"])
+def test_only_an_earlier_configuration_warns_of_an_assigned_value(method, plugin, tmp_path):
+    options = f"{OPTIONS} --methods {method} --stepsizes 0.1 --seeds 1 --metric loss"
+    call(plugin, f"compare {options} --out run")
+    assert "assigned" not in call(plugin, "compare run/config.toml --out again").stderr
+    config = tmp_path / "run" / "config.toml"
+    config.write_text(re.sub(r"format_version = \d+", "format_version = 7", config.read_text()))
+    text = call(plugin, "compare run/config.toml --out old").stderr
+    assert ("assigned" in text) == (method == "tripled")
+
+
+@pytest.mark.parametrize("method", ["tripled", "pure+Doubled"])
+def test_train_names_a_value_that_the_stored_recipe_lacks(method, plugin):
+    result = call(plugin, f"train {OPTIONS} --method {method} --on virtual --stepsize 0.1")
+    assert ("the value of factor is ignored" in result.stderr) == (method == "tripled")
 
 
 def test_ray(plugin, real_ray):

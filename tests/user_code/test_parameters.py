@@ -156,6 +156,50 @@ def test_derived_values_follow_the_tuned_field():
         ag.Recipe(assign(method, rate=0.1)).with_parameter("batch", 8)
 
 
+@pytest.mark.parametrize("name", ["rate", "_rate"])
+@pytest.mark.parametrize("is_constructed", [False, True])
+def test_value_computed_on_first_use_follows_the_tuned_field(name, is_constructed):
+    class Lazy(ag.methods.Rennala):
+        rate = _rate = None
+
+        def __post_init__(self):
+            if is_constructed:
+                setattr(self, name, None)
+
+        def begin(self, n_workers, seed):
+            if getattr(self, name) is None:
+                setattr(self, name, 1 / self.batch)
+            copies.append(ag.Recipe(self).with_parameter("batch", 8).method)
+            return super().begin(n_workers, seed)
+
+    copies = []
+    method = assign(Lazy(2), beta=0.3)
+    with silent():
+        for _ in range(2):
+            ag.simulate(method, "linear", n_workers=2, steps=1)
+        copies.append(ag.Recipe(method).with_parameter("batch", 8).method)
+    assert getattr(method, name) == 0.5
+    assert {(getattr(item, name), item.beta) for item in copies} == {(None, 0.3)}
+    if not is_constructed:
+        assert ag.Recipe(assign(method, rate=3)).with_parameter("batch", 8).method.rate == 3
+
+
+@pytest.mark.parametrize(
+    "members",
+    [
+        {"_beta": 0.9},
+        {"__post_init__": lambda self: setattr(self, "_beta", 0.9)},
+        {"beta": property(lambda self: getattr(self, "_beta", 0.9))},
+    ],
+)
+def test_private_value_is_named(members):
+    rule = subclass(Momentum, **members)()
+    with silent():
+        train(rule)
+    with pytest.warns(AsgradWarning, match="the value of _beta is ignored"):
+        train(assign(rule, _beta=0.0))
+
+
 def test_value_assigned_to_resized_times_is_named():
     links = assign(subclass(ag.times.Links, loss_rate=0)(bandwidth=1e3, size=80), loss_rate=0.1)
     with pytest.warns(AsgradWarning, match="the value of loss_rate is ignored"):

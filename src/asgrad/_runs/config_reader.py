@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Collection
+from contextlib import suppress
 from pathlib import Path
 from typing import Any, Self
 
@@ -25,6 +26,7 @@ from asgrad._utils.plugins import check_plugin_files, list_methods_with_hooks
 from asgrad.errors import AsgradError, short_repr, unknown_name_error, warn
 
 _FIRST_WITH_HOOKS = 7  # the format version of release 0.6.0
+_FIRST_WITH_ASSIGNED = 8  # of release 0.7.0
 _LIMIT_KEYS = {"steps", "until_time", "jobs"}
 """Limits on the length of a run. An option for either one replaces both in a file."""
 _GRAPH_KEYS = {"methods", "method", "graph"}
@@ -202,6 +204,8 @@ def upgrade_config(path: Path, values: dict[str, Any]) -> dict[str, Any]:
     upgraded = CONFIG_FORMAT.upgrade(path, detect_version(values), values)
     if WITH in values and values.get(VERSION_KEY, 1) < _FIRST_WITH_HOOKS:
         _warn_of_new_hooks(values)
+    if WITH in values and values.get(VERSION_KEY, 1) < _FIRST_WITH_ASSIGNED:
+        _warn_of_assigned_values(values)
     settings = {key: value for key, value in upgraded.items() if key != VERSION_KEY}
     return make_absolute(settings, path.parent)
 
@@ -212,3 +216,24 @@ def _warn_of_new_hooks(values: dict[str, Any]) -> None:
     names = list_methods_with_hooks()
     if used := [name for name in names if re.search(rf"\b{re.escape(name)}\b", recipes)]:
         warn(describe_new_hooks(used))
+
+
+def _warn_of_assigned_values(values: dict[str, Any]) -> None:
+    """Warn if the stored `values` name a recipe whose plugin assigns values to its parts."""
+    from asgrad.recipes._assigned_values import warn_of_repeating
+    from asgrad.recipes.parser import parse_recipes
+
+    varied = values["vary"] if isinstance(values.get("vary"), dict) else {}  # of a sweep
+    for text in _list_strings([values.get("method"), values.get("methods"), varied.get("methods")]):
+        with suppress(AsgradError):  # a command that needs the recipe reports it
+            for recipe in parse_recipes("config", text):
+                warn_of_repeating(recipe)
+
+
+def _list_strings(value: object) -> list[str]:
+    """Return the strings in nested lists and tables."""
+    if isinstance(value, dict):
+        value = list(value.values())
+    if isinstance(value, list):
+        return [text for item in value for text in _list_strings(item)]
+    return [value] if isinstance(value, str) else []

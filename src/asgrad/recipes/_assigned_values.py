@@ -14,8 +14,11 @@ from asgrad._utils.assigned_values import (
     find_assigned,
     has_copied_values,
     ignores_assigned,
+    list_effective,
+    warn_of_reset,
 )
 from asgrad.encoders.chained import replace_stage
+from asgrad.errors import warn
 from asgrad.recipes.base import PART_KINDS, Parts, Recipe, part_field
 
 IGNORES_ASSIGNED = "ignores_assigned"
@@ -39,6 +42,25 @@ def is_ignoring(recipe: Recipe) -> bool:
 def without_copied_values(parts: P) -> P:
     """Return `parts` as an earlier release ran them, and warn of each value that is removed."""
     return _mark(parts, has_copied_values, warns=True)
+
+
+def warn_of_repeating(recipe: Recipe) -> None:
+    """Name each assigned value of `recipe`, which is from the config.toml of an earlier release."""
+    for component in list_objects(recipe):
+        for name in list_effective(component):
+            warn(
+                f"{type(component).__name__}: this configuration is from a release before 0.7.0, "
+                f"which lost the value assigned to {name} in tuning and under clients. A new run "
+                "uses it; if the results differ, remove the assignment to get the stored ones."
+            )
+
+
+def warn_of_lost_values(recipe: Recipe, parsed: Recipe) -> None:
+    """Name each assigned value of `recipe` that is missing in `parsed`, built from its label."""
+    kept = {type(component): find_assigned(component) for component in list_objects(parsed)}
+    for component in list_objects(recipe):
+        names = kept.get(type(component), {})
+        warn_of_reset(component, [name for name in list_effective(component) if name not in names])
 
 
 def list_ignoring(metadata: Mapping[str, Any]) -> list[str]:
