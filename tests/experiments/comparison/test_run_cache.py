@@ -137,6 +137,17 @@ def test_state_that_a_pickle_omits_is_hashed(monkeypatch):
     assert len(hashes | {_run_hash.hash_problem(problem)}) == 4
 
 
+def test_outdated_packed_data_does_not_reach_later_comparisons():
+    edited, new = (ag.problems.LeastSquares((np.eye(6), np.ones(6)), n_workers=2) for _ in range(2))
+    held = edited.packed("float64")
+    for problem in (edited, new):
+        problem.features = 3 * problem.features
+    compare(["pure"], edited, cache="cache")
+    del held
+    fresh = describe(compare(["pure"], new))
+    np.testing.assert_equal(describe(compare(["pure"], new, cache="cache")), fresh)
+
+
 @pytest.mark.slow
 def test_reused_run_repeats_its_warning(replayed):
     class Unlucky(ag.times.Fixed):
