@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 import shlex
+import shutil
 import subprocess
 import sys
 from functools import partial
@@ -12,8 +13,10 @@ from pathlib import Path
 import pytest
 
 import asgrad as ag
+from asgrad._utils import files
 from asgrad.experiments.comparison import executor
 from asgrad.experiments.comparison.storage.writer import ComparisonWriter
+from asgrad.experiments.sweeps.folder import SWEEP, open_sweep
 from cli.helpers import asgrad, get_error
 
 GUIDE = Path(__file__).parents[3] / "docs/guide/sweeps.md"
@@ -61,6 +64,26 @@ def test_one_call_starts_and_continues(job, tmp_path, monkeypatch, error_line, n
     assert sorted(saved) == [0, 1, 2, 3]
     monkeypatch.delattr(executor, "replay_chunk")
     assert job().to_frame().equals(expected)
+
+
+def test_sweep_starts_after_a_kill_in_its_first_writes(tmp_path, monkeypatch, error_line):
+    def start(folder):
+        with open_sweep(folder, config={"seeds": 2}, resume=SWEEP.is_at(folder)) as writer:
+            writer.begin({})
+            return SWEEP.read_metadata(folder)
+
+    def keep_state(source, target):
+        states.append(shutil.copytree(target.parent, tmp_path / f"before-{target.stem}"))
+        source.replace(target)
+
+    states = []
+    with monkeypatch.context() as patch:
+        patch.setattr(files, "replace_path", keep_state)
+        expected = start(tmp_path / "run")
+    own = shutil.copytree(states[1], tmp_path / "own", ignore=shutil.ignore_patterns(".*"))
+    assert list(map(start, states)) == [expected] * 3
+    assert "left unchanged" in error_line(lambda: start(own))
+    assert (own / "config.toml").exists()
 
 
 def test_invalid_resume_is_rejected(job, tmp_path, error_line):

@@ -12,6 +12,7 @@ that is being overwritten stays in runs/NAME/overwritten-sweep/ until the new on
 from __future__ import annotations
 
 import math
+import os
 import shutil
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, suppress
@@ -20,7 +21,14 @@ from itertools import product
 from pathlib import Path
 from typing import Any
 
-from asgrad._runs.folder import CONFIG, METADATA, delete_entries, reject_symlinks, write_metadata
+from asgrad._runs.folder import (
+    CONFIG,
+    METADATA,
+    delete_entries,
+    lock_folder,
+    reject_symlinks,
+    write_metadata,
+)
 from asgrad._runs.kind import RunKind
 from asgrad._runs.stored_config import to_stored
 from asgrad._utils.atomic_folders import (
@@ -49,6 +57,8 @@ Label = bool | int | float | str
 """The number or string that identifies one value of a varied setting in tables and folder names."""
 KIND, POINTS, TABLE, FIGURES = "asgrad sweep", "points", "results.csv", "figures"
 _BACKUP = "overwritten-sweep"
+_STARTING = ".sweep.writing"
+"""Marks a new sweep's folder until it has run.json; config.toml alone could be the user's."""
 SWEEP = RunKind(
     "sweep",
     "sweep",
@@ -120,9 +130,12 @@ class SweepWriter:
         with explain_write_errors(self.target), uninterrupted():
             if not self.stored and SWEEP.is_at(self.target):
                 self._move_to_backup()
+            elif not self.stored:
+                (self.target / _STARTING).touch()
             self._metadata = {**version, "complete": False, **metadata}
             config = self.config and to_stored(self.config, self.target)
             SWEEP.create(self.target, config, self._metadata)
+            (self.target / _STARTING).unlink(missing_ok=True)
 
     def update(self, **changes: object) -> None:
         """Set the entries `changes` in the sweep's run.json."""
@@ -185,6 +198,8 @@ def open_sweep(
     `config` holds the command-line settings to store as config.toml. For the other arguments, see
     `RunKind.open`.
     """
+    if path is not None and not resume:
+        _clear_aborted_start(Path(path))
     with SWEEP.open(path, resume=resume, overwrite=overwrite) as (target, _):
         reject_symlinks(_OWNED_FILES, target / _BACKUP)
         if resume and config is None and (target / CONFIG).exists():
@@ -197,6 +212,14 @@ def open_sweep(
             yield writer
         finally:
             writer.remove_if_unused()
+
+
+def _clear_aborted_start(folder: Path) -> None:
+    """Delete the files of a new sweep that was killed before it wrote run.json."""
+    if os.path.exists(folder / _STARTING) and not folder.is_symlink():
+        with explain_write_errors(folder), lock_folder(folder):
+            if not (folder / METADATA).exists():
+                delete_entries(folder, [CONFIG])
 
 
 def find_sweep_config(folder: Path) -> Path:
