@@ -8,7 +8,16 @@ import ast
 from pathlib import Path
 
 SOURCE = Path(__file__).parents[1] / "src/asgrad"
-COMPILERS = {"compiled", "inlined", "noinline", "jitable", "njit", "_compile", "bind_loop"}
+COMPILERS = {
+    "intrinsic",
+    "compiled",
+    "inlined",
+    "noinline",
+    "jitable",
+    "njit",
+    "_compile",
+    "bind_loop",
+}
 # Compiled indirectly: gossip rules by their base class, and the template of chained encoders.
 INDIRECT_KERNELS = {"rule", "_encode"}
 
