@@ -95,6 +95,19 @@ def test_federated_fashion_mnist(monkeypatch, capsys):
 
 
 @pytest.mark.slow
+def test_next_character(monkeypatch, capsys):
+    """The script runs with fewer trips and seeds."""
+    pytest.importorskip("torch")
+    compare = ag.compare
+    small = {"jobs": 10, "seeds": 2, "evaluations": 1}
+    monkeypatch.setattr(ag, "compare", lambda *args, **given: compare(*args, **given | small))
+    runpy.run_path(str(EXAMPLES / "next_character.py"), run_name="__main__")
+    accuracies = re.findall(r"([\d.]+) ± [\d.]+%", capsys.readouterr().out)
+    assert len(accuracies) == 2
+    assert min(map(float, accuracies)) > 5  # guessing gives 0.8
+
+
+@pytest.mark.slow
 def test_custom_data(run_example):
     output = run_example("custom_data")
     assert output["workers"] == "3"
