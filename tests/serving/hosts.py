@@ -41,6 +41,7 @@ def main(folder, n_kills, options):
     os.environ.update(
         RAY_AUTH_MODE="token", RAY_AUTH_TOKEN=secrets.token_hex(32), RAY_TMPDIR="/run",
         RAY_USAGE_STATS_ENABLED="0", OMP_NUM_THREADS="1",
+        RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER="0",  # Ray's processes then look for no public route
     )  # fmt: skip
     for host in (1, 2, 3, 4):
         inside = f"ip -n h{host}"
@@ -79,6 +80,7 @@ def start_node(host):
 
     ray._private.node.Node.start_api_server = lambda *arguments, **options: None
     ray._private.services.node_ip_address_from_perspective = lambda *_, **__: f"10.99.0.{host}"
+    ray._private.ray_constants.ENABLE_RAY_CLUSTER = True  # or it refuses to join; not inherited
     role = ["--address", f"{HEAD}:6379"]
     if host == 1:
         role = ["--head", "--include-dashboard=false", "--ray-client-server-port=10001"]
