@@ -74,6 +74,35 @@ def test_begin_that_changes_nothing_keeps_the_theorems(constants):
     assert Checked().rate(constants, 100, simulate("sync")).holds
 
 
+def scale_parameters(base, factor):
+    return subclass(base, parameters=lambda self, *run: factor * base.parameters(self, *run))
+
+
+@pytest.mark.parametrize("base", [ag.stepsizes.Koloskova, ag.gossip.Choco, ag.gossip.DeTAGStar])
+def test_parameters_keep_the_theorems_if_their_values_stay(base, constants):
+    trace = simulate(base() if issubclass(base, ag.gossip.Gossip) else "sync")
+    for run in (trace, trace.summary):
+        assert scale_parameters(base, 1)().rate(constants, 100, run).holds
+    assert not scale_parameters(base, 0.5)().rate(constants, 100, trace).holds
+
+
+def test_restated_kernel_keeps_the_theorems(constants):
+    base = ag.stepsizes.Koloskova
+    rule = subclass(base, kernel=staticmethod(base.kernel))()
+    assert rule.rate(constants, 100, simulate("sync")).holds
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("factor", [1, 0.5])
+def test_consistency_bound_needs_constants_that_match_the_parameters(factor):
+    def is_bounded(part):
+        return ag.theory.consistency(simulate(("sync", part)), PROBLEM, 0.01).bound < np.inf
+
+    assert is_bounded(scale_parameters(ag.optimizers.HeavyBall, factor)()) == (factor == 1)
+    assert is_bounded(scale_parameters(ag.encoders.PrivateMomentum, factor)()) == (factor == 1)
+    assert is_bounded(scale_parameters(ag.encoders.TopK, factor)(k=2, feedback=True))
+
+
 def test_theorems_of_a_python_method_do_not_cover_other_hooks(constants):
     hooks = dict.fromkeys(["start", "arrive"], lambda *_: None)
     proved = subclass(ag.Method, theorems=ag.methods.Sync.theorems, **hooks)
@@ -88,6 +117,7 @@ def test_theorems_of_a_python_method_do_not_cover_other_hooks(constants):
     [
         ("pure", ag.stepsizes.Koloskova, {"kernel": steep}),
         ("pure", ag.optimizers.SGD, {"kernel": ascend}),
+        ("pure", ag.optimizers.SGD, {"kernel": ascend, "total_gain": 1.0}),
         (None, ag.gossip.DPSGD, {"rule": stand_still}),
     ],
 )

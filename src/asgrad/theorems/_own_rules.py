@@ -2,17 +2,21 @@
 
 from __future__ import annotations
 
+from collections import defaultdict
+from contextlib import suppress
 from dataclasses import replace
-from inspect import getattr_static, isabstract
+from inspect import isabstract
 from typing import Any
 
 import numpy as np
 
 from asgrad._utils.subclasses import get_user_classes
 from asgrad.errors import AsgradError
+from asgrad.theorems.formulas import AnyRun, Symbols
 from asgrad.theorems.theorem import PROOF_CONDITION, Guarantee, TheoremCondition
+from asgrad.trace import Trace
 
-_ARITHMETIC = ("rule", "kernel", "observe", "parameters")
+_ARITHMETIC = ("rule", "kernel", "observe")
 _HOOKS = ("start", "arrive", "alarm")
 
 
@@ -27,17 +31,30 @@ def replaces_rule(component: object, claim: str) -> bool:
     return any(_overrides(cls, owner, name) for name in names)
 
 
-def begins_differently(method: Any, n_workers: int) -> bool:
-    """Return True if `begin` returns another rule or state than in the class with the theorems."""
-    owner = _find_owner(type(method), "theorems")
-    if isabstract(owner) or not _overrides(type(method), owner, "begin"):
+def changes_result(component: object, claim: str, name: str, *arguments: object) -> bool:
+    """Return True if the method `name` returns other values than in the class with `claim`."""
+    owner = _find_owner(type(component), claim)
+    if isabstract(owner) or not _overrides(type(component), owner, name):
         return False
     try:
-        return not all(
-            map(np.array_equal, method.begin(n_workers, 0), owner.begin(method, n_workers, 0))
-        )
-    except AsgradError:  # the base class rejects these parameters
+        original = getattr(owner, name)(component, *arguments)
+        current = getattr(component, name)(*arguments)
+    except (AsgradError, ValueError):  # one of the classes rejects the settings
         return True
+    return len(original) != len(current) or not all(map(_is_same, original, current))
+
+
+def inherits_unproved_theorems(provider: object, symbols: Symbols, run: AnyRun) -> bool:
+    """Return True if `provider` has another rule, or other inputs to it, than its theorems."""
+    if replaces_rule(provider, "theorems"):
+        return True
+    if changes_result(provider, "theorems", "begin", int(symbols["n"]), 0):
+        return True
+    own = get_user_classes(type(provider))
+    # Only stepsize rules and gossip methods have `parameters`; elsewhere it is a user's helper.
+    if not any("parameters" in vars(base) for base in type(provider).__mro__ if base not in own):
+        return False
+    return changes_result(provider, "theorems", "parameters", _get_run_constants(symbols, run))
 
 
 def without_proof(guarantee: Guarantee) -> Guarantee:
@@ -48,6 +65,22 @@ def without_proof(guarantee: Guarantee) -> Guarantee:
     return replace(guarantee, conditions=(*guarantee.conditions, condition), is_attainable=False)
 
 
+def _get_run_constants(symbols: Symbols, run: AnyRun) -> dict[str, float]:
+    """Return the argument of `parameters`, with NaN for the constants that are unknown."""
+    known = {"n_workers": symbols["n"], "concurrency": symbols["τ_C"]}
+    with suppress(AsgradError):
+        known["smoothness"] = symbols["L"]
+    if isinstance(run, Trace):
+        known.update(run.header.constants)
+    return defaultdict(lambda: np.nan, known)
+
+
+def _is_same(first: Any, second: Any) -> bool:
+    """Return True for equal numbers, arrays or functions. NaN equals NaN."""
+    are_floats = all(np.asarray(item).dtype.kind == "f" for item in (first, second))
+    return np.array_equal(first, second, equal_nan=are_floats)
+
+
 def _find_owner(cls: type, claim: str) -> Any:
     """Return the user's class that declares `claim`, or else the nearest built-in class."""
     own = get_user_classes(cls)
@@ -56,5 +89,6 @@ def _find_owner(cls: type, claim: str) -> Any:
 
 def _overrides(cls: type, owner: type, name: str) -> bool:
     """Return True if `owner` has the function `name`, and `cls` has another."""
-    original, current = (getattr_static(item, name, None) for item in (owner, cls))
+    members = (getattr(item, name, None) for item in (owner, cls))
+    original, current = (getattr(member, "__func__", member) for member in members)
     return callable(original) and current is not original

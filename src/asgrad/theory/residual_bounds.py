@@ -39,7 +39,7 @@ from asgrad.encoders.chained import chain_stages
 from asgrad.engine.replay.buffers import has_virtual_iterate
 from asgrad.kernels.random import Purpose, stream_key
 from asgrad.recipes import Parts
-from asgrad.theorems._own_rules import replaces_rule
+from asgrad.theory._consistency_theorems import has_own_update, inherits_constant
 from asgrad.theory._weights import is_constant
 from asgrad.trace import JobStatus, Trace
 from asgrad.trace.tables import NEVER
@@ -85,7 +85,7 @@ def residual_bound(trace: Trace, dim: int, parts: Parts, seed: int) -> ResidualB
         return ResidualBound.unbounded("none is derived for a compressed download")
     if not (parts.is_direct or has_virtual_iterate(parts)):
         return ResidualBound.unbounded("the effect of a gradient depends on other gradients")
-    if _inherits_constants(parts):
+    if _has_unproved_part(parts):
         return ResidualBound.unbounded("none is derived for a user-defined kernel")
     momentum = parts.optimizer.total_gain - 1.0  # β/(1 − β), of the server's momentum
     if parts.encoder is None:
@@ -133,10 +133,10 @@ def residual_bound(trace: Trace, dim: int, parts: Parts, seed: int) -> ResidualB
     return ResidualBound(float(weight), formula, mixing_time, in_mean, float(sent))
 
 
-def _inherits_constants(parts: Parts) -> bool:
-    """Return True if a part reports the gain or the contraction of a kernel that it replaces."""
-    return replaces_rule(parts.optimizer, "total_gain") or any(
-        replaces_rule(stage, "contraction" if stage.total_gain == 1 else "total_gain")
+def _has_unproved_part(parts: Parts) -> bool:
+    """Return True if the gain or the contraction of a part does not describe its kernel."""
+    return has_own_update(parts.optimizer) or any(
+        inherits_constant(stage, "contraction" if stage.total_gain == 1 else "total_gain")
         for stage in chain_stages(parts.encoder)
     )
 
