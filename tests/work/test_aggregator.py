@@ -121,11 +121,8 @@ def test_unchanged_rule_is_tuned_like_its_baseline(method, clients):
     assert_allclose(*(run.runs("", item.method)[0].loss for item in run.tuning.settings))
 
 
-class ClippedMomentum(ag.Aggregator):
+class ServerMomentum(ag.Aggregator):
     server_state = ("v",)
-
-    def receive(self, server, message, job):
-        return message * min(1, 0.001 / np.linalg.norm(message))
 
     def direction(self, server, total):
         server.v = 0.5 * server.v + total
@@ -139,7 +136,7 @@ class ClippedMomentum(ag.Aggregator):
         ("fedbuff:size=2+delay-compensation", NormalizedMean(), True),
         ("fedavg:weighted=true", NormalizedMean(), False),
         ("fedasync", Rescaling(), False),
-        ("fedasync", ClippedMomentum(), False),
+        ("fedasync", ServerMomentum(), False),
     ],
 )
 def test_weights_that_miss_a_correction_give_a_warning(method, rule, warns, recwarn):
