@@ -119,7 +119,7 @@ def match_saved_tables(
     problems = settings.problem if isinstance(settings.problem, Mapping) else {"": settings.problem}
     matched = {}
     for name, problem in problems.items():
-        stored = saved.get(name) or next(iter(saved.values()), {})
+        stored: dict[str, str] = saved.get(name) or next(iter(saved.values()), {})
         match_fingerprint(problem, stored)
         matched[name] = with_stored_accuracy(problem, stored)
     settings = replace(settings, problem=matched if problems is settings.problem else matched[""])
