@@ -19,4 +19,5 @@ def test_added_point(release, name, tmp_path):
     stored = release_dir(release) / "stored" / name
     out = shutil.copytree(stored, tmp_path / name)
     losses = SWEEPS[name](True, out=out, resume=True).to_frame().loss.tolist()
-    assert losses == json.loads(stored.with_suffix(".json").read_text("utf-8"))
+    expected = json.loads(stored.with_suffix(".json").read_text("utf-8"))
+    assert losses == pytest.approx(expected, rel=1e-12, abs=0)  # for other processors
