@@ -87,6 +87,37 @@ def test_small_integers_give_exactly_the_derivatives_of_pytorch():
     assert n_recognized > N_TRIALS / 3
 
 
+@pytest.mark.parametrize("is_frozen", [False, True])
+@pytest.mark.parametrize(
+    "make_layer",
+    [
+        partial(nn.GroupNorm, 2, 6),
+        partial(nn.InstanceNorm2d, 6, affine=True),
+        partial(nn.BatchNorm2d, 6),
+        partial(nn.ConvTranspose2d, 6, 6, 1, stride=2, output_padding=1),
+        partial(nn.Conv2d, 6, 6, 1, stride=2),
+        partial(nn.Conv2d, 6, 6, 1, stride=(2, 3), padding=(1, 2)),
+    ],
+)
+def test_layers_that_pytorch_gets_wrong_on_one_channels_last_image(make_layer, is_frozen):
+    torch.manual_seed(0)
+    layer = make_layer()
+    first = nn.Conv2d(3, 6, 1).requires_grad_(not is_frozen)
+    module = nn.Sequential(first, layer, nn.Conv2d(6, 4, 3))
+    images = torch.randn(1, 3, 64, 64)
+    with FastConvolutions():
+        loss = module(images).square().mean()
+    expected = torch.autograd.grad(module(images).square().mean(), layer.weight)
+    torch.testing.assert_close(torch.autograd.grad(loss, layer.weight), expected)
+
+
+def test_an_image_of_nans_reaches_the_gradient():
+    layer = nn.Conv2d(3, 5, 3)
+    with FastConvolutions():
+        loss = pool(layer(torch.full((1, 3, 8, 8), torch.nan)).relu()).square().sum()
+    assert torch.autograd.grad(loss, layer.weight)[0].isnan().all()
+
+
 def hook_after_pooling(y):
     pooled = pool(y)
     if y.requires_grad:

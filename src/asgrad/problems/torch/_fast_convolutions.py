@@ -19,6 +19,12 @@ from asgrad.problems.torch._pooled_convolution import MAX_SAMPLE_SIZE, Convoluti
 
 _RELUS = {functional.relu, torch.relu, torch.relu_, Tensor.relu, Tensor.relu_}
 _DROPOUTS = {functional.dropout, functional.alpha_dropout}
+_SAMPLE_NORMS = {
+    functional.group_norm,
+    functional.instance_norm,
+    torch.group_norm,
+    torch.instance_norm,
+}
 _RESHAPES = {
     *(Tensor.view, Tensor.view_as, Tensor.reshape, Tensor.reshape_as, torch.reshape),
     *(Tensor.flatten, torch.flatten, Tensor.ravel, torch.ravel, Tensor.contiguous),
@@ -72,6 +78,8 @@ class FastConvolutions(TorchFunctionMode):  # type: ignore[misc]
             return output
         if last and func is functional.max_pool2d and (window := _get_window(*args, **kwargs)):
             return max_pool(last, window)
+        if _needs_default_format(func, first):
+            return _call_contiguous(func, *args, **kwargs)
         if self.has_convolved and func in _RESHAPES and first.ndim > 2:
             output = _reshape(func, *args, **kwargs)
             self._reshaped += [(part, part._version) for part in (first, output)]
@@ -93,6 +101,13 @@ class FastConvolutions(TorchFunctionMode):  # type: ignore[misc]
     ) -> Tensor:
         """Convolve channels-last, and remember the operands if the kernels support them."""
         self.has_convolved = True
+        if weight.shape[2:] == (1, 1) and set(steps := _pair(stride)) != {1}:
+            # Channels-last, PyTorch 2.13's backward pass corrupts memory if there are few channels.
+            if padding != "valid" and any(margins := _pair(padding)):
+                input = functional.pad(input, 2 * [margins[-1]] + 2 * [margins[0]])
+            input = input[..., :: steps[0], :: steps[-1]]
+            stride = 1
+            padding = 0
         images = input.to(memory_format=torch.channels_last)
         output = torch.conv2d(images, weight, bias, stride, padding, dilation, groups)
         is_plain = {*_pair(stride), *_pair(dilation), groups} == {1} and type(output) is Tensor
@@ -127,6 +142,30 @@ def _check_supported(func: Any, first: Any) -> None:
         raise UnsupportedModuleError("the module computes derivatives in its forward pass")
     if func in _STRIDED:
         raise UnsupportedModuleError("the module calls as_strided")
+
+
+def _needs_default_format(func: Any, images: Tensor) -> bool:
+    """Return True for the layers that are unreliable on channels-last images in PyTorch 2.13.
+
+    GroupNorm loses digits and crashes after frozen layers, a strided 1×1 transposed convolution
+    crashes, and InstanceNorm and BatchNorm can give wrong gradients if an axis has length 1.
+    """
+    if func is functional.batch_norm:
+        return 1 in images.shape
+    return func in _SAMPLE_NORMS or func is torch.conv_transpose2d
+
+
+def _call_contiguous(func: Any, input: Tensor, *args: Any, **kwargs: Any) -> Tensor:
+    """Call a layer with its input and its incoming gradient in the default memory format."""
+    output = func(_copy_contiguous(input), *args, **kwargs)
+    if output.requires_grad:
+        output.register_hook(lambda outer: None if outer is None else _copy_contiguous(outer))
+    return output
+
+
+def _copy_contiguous(images: Tensor) -> Tensor:
+    """Return a copy with the default strides; `contiguous` keeps those of axes of length 1."""
+    return images.clone(memory_format=torch.contiguous_format)
 
 
 def _reshape(func: Any, *args: Any, **kwargs: Any) -> Tensor:

@@ -74,7 +74,7 @@ def _pool_channels(images, shape, window, steps, floor, maxima, offsets, vector)
                     store(maxima, out + c, add(best, nans))
                     if offsets.size:
                         _check(offsets, out + c, n_lanes)
-                        store(offsets, out + c, offset)
+                        store(offsets, out + c, select_greater(nans, nowhere, offset, zero))
                 out += n_channels
 
 
@@ -85,7 +85,8 @@ def pool(images, shape, window, steps, floor, maxima, offsets):
     """Find the first maximum of each window, and its offset row · steps[0] + column · steps[1].
 
     `window` holds the size and the stride. The offset is -1 if no value exceeds `floor`, and
-    `offsets` may be empty. A window that holds a NaN or an infinity gives NaN.
+    `offsets` may be empty. A window that holds a NaN or an infinity gives NaN and the offset 0,
+    so that the NaN also reaches the gradient.
     """
     rest = steps, floor, maxima, offsets
     if shape[3] < 4:
