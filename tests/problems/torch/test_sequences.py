@@ -103,6 +103,32 @@ def test_other_pairings_give_nan_even_if_a_sample_has_one_label(loss):
     assert np.isnan(measure(Copier(), loss, (tokens, labels[:, :1].repeat(1, SIZE))))
 
 
+@pytest.mark.parametrize(
+    ("arrange", "loss"),
+    [
+        (lambda y: (y, y[..., 0] == 0), lambda y, t: token_loss(y[0][y[1]], t[y[1]])),
+        (lambda y: y[:, y.argmax(-1).any(0)], lambda y, t: token_loss(y, t[:, : y.shape[1]])),
+    ],
+)
+def test_masking_or_cropping_only_later_samples_gives_nan(arrange, loss):
+    tokens, labels = make_data()
+    tokens.clamp_(min=1)[-1, 4:] = 0
+    problem = make_problem(Copier(arrange), loss, (tokens, labels), evaluation_batch=1)
+    assert problem._has_token_accuracy
+    trace = ag.simulate("pure", "sqrt", n_workers=3, steps=1)
+    assert np.isnan(ag.replay(trace, problem, [0.1, 0.2], evaluations=1).accuracy[0]).all()
+
+
+class Decoder(Copier):
+    def forward(self, tokens):
+        scores = super().forward(tokens)
+        return scores if self.training else scores.argmax(-1)
+
+
+def test_a_module_that_decodes_in_evaluation_mode_gives_nan():
+    assert np.isnan(measure(Decoder(), token_loss, make_data()))
+
+
 def test_pixels_with_void_labels_only_in_the_test_data():
     tokens, labels = make_data(shape=(30, 4, 5))
     test = tokens, labels.masked_fill(tokens == 2, 255)

@@ -45,6 +45,19 @@ class TokenRule(NamedTuple):
         """Count each sample's labels, without padding."""
         return (self.get_labels(targets) != _UNSCORED).sum(-1)
 
+    def explains(self, outputs: Any, targets: Tensor, loss: Any) -> bool:
+        """Return True if the loss scores the same labels of a batch as this rule."""
+        with suppress(Exception), torch.enable_grad():  # the loss may reject such outputs
+            raised = _find_raised(outputs, targets, loss, [self.class_axis])[self.class_axis]
+            return self.matches(raised, targets)
+        return False
+
+    def matches(self, raised: Tensor, targets: Tensor) -> bool:
+        """Return True if the `raised` classes are the labels, and -1 at all other positions."""
+        labels = self.get_labels(targets)
+        paired, surplus = raised.view(len(targets), -1).tensor_split([labels.shape[1]], dim=1)
+        return torch.equal(paired, labels) and bool((surplus == _UNSCORED).all())
+
     def get_labels(self, targets: Tensor) -> Tensor:
         """Return the label that each position predicts, with one row per sample; -1 for padding."""
         labels = targets.reshape(len(targets), -1)[:, self.shift :].long()
@@ -125,9 +138,6 @@ def _fit_padding(rule: TokenRule, raised: Tensor, targets: Tensor) -> TokenRule 
     labels = rule.get_labels(targets)
     if raised.numel() not in (labels.numel(), targets.numel()):
         return None
-    raised = raised.view(len(targets), -1)
-    paired, surplus = raised.tensor_split([labels.shape[1]], dim=1)
-    is_scored = paired != _UNSCORED
+    is_scored = raised.view(len(targets), -1)[:, : labels.shape[1]] != _UNSCORED
     rule = rule._replace(padding=tuple(labels[~is_scored].unique().tolist()))
-    fits = torch.equal(paired, rule.get_labels(targets)) and (surplus == _UNSCORED).all()
-    return rule if fits and len(labels[is_scored].unique()) > 1 else None
+    return rule if rule.matches(raised, targets) and len(labels[is_scored].unique()) > 1 else None
