@@ -18,22 +18,26 @@ _TENSOR_TOLERANCE = 0.05  # rounding can switch a ReLU or the maximum of a windo
 _NOISE = 1e-4  # of the whole gradient; that of a bias before BatchNorm is only rounding error
 
 
-def find_obstacle(module: FlatModule, batch: Batch) -> str:
-    """Return why `module` cannot use fast convolutions, or "" if they give its results."""
+def find_obstacle(module: FlatModule, batch: Batch, *, backward: bool = True) -> str:
+    """Return why `module` cannot use fast convolutions, or "" if they give its results.
+
+    With `backward=False`, gradients are not compared. Some of PyTorch's channels-last backward
+    passes crash the process, which a run without the option must not risk.
+    """
     if module.device.type != "cpu":
         return f"the device is {module.device}, not a CPU"
     if module.dtype != torch.float32 or module.autocast:
         return "the module does not compute in float32"
     try:
         with seed_global_rngs(0):
-            return _run_trial(copy.copy(module), batch)  # the copy has its own replicas
+            return _run_trial(copy.copy(module), batch, backward)  # the copy has its own replicas
     except UnsupportedModuleError as error:
         return str(error.args[0])
     except Exception as error:
         return f"the module fails with it ({describe_error(error)})"
 
 
-def _run_trial(module: FlatModule, batch: Batch) -> str:
+def _run_trial(module: FlatModule, batch: Batch, backward: bool) -> str:
     """Compare results without and with the option, which is left set in `module`."""
     flat = perturb_zeros(module.start)
     with torch.no_grad(), FastConvolutions() as mode:
@@ -43,6 +47,8 @@ def _run_trial(module: FlatModule, batch: Batch) -> str:
         return "the module has no 2D convolution"
     if uses_checkpointing(module, flat, batch):
         return "the module uses activation checkpointing"
+    if not backward:
+        return ""
     expected = _compute_gradient(module, flat, batch)
     module.fast_convolutions = True
     errors = _compute_gradient(module, flat, batch) - expected
