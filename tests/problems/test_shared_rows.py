@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import time
+from concurrent.futures import ThreadPoolExecutor
+
 import numpy as np
 import pandas as pd
 import pytest
@@ -49,11 +52,12 @@ def assert_same_runs(actual, expected):
         {"equal": True, "test": (-X[:9], Y[:9])},
     ],
 )
-def test_draw_equals_the_problem_built_with_its_seed(kind, model, data):
-    drawn = kind(X, Y, n_workers=4, **model, **data)._with_shared_rows().redraw(3)
-    built = kind(X, Y, n_workers=4, seed=3, **model, **data)
-    assert_same_runs(drawn, built)
-    assert_same_runs(drawn._with_validation(0.2, True), built._with_validation(0.2, True))
+def test_shared_draw_equals_the_copied_draw(kind, model, data):
+    problem = kind(X, Y, n_workers=4, **model, **data)
+    shared = problem._with_shared_rows().redraw(3)
+    copied = problem.redraw(3)
+    assert_same_runs(shared, copied)
+    assert_same_runs(shared._with_validation(0.2, True), copied._with_validation(0.2, True))
 
 
 def test_table_is_shared_unless_its_preprocessing_is_redrawn():
@@ -81,3 +85,28 @@ def test_points_of_a_sweep_share_one_copy_for_all_draws():
     packed = [pool._redraw(problem, *key).packed("float32") for pool in pools for key in keys]
     assert all(each.values is packed[0].values for each in packed)
     assert pools[0]._redraw(problem, 0) is problem
+
+
+def test_threads_draw_and_pack_a_subclass_in_turn():
+    events = []
+
+    def work():
+        events.append("begin")
+        time.sleep(0.01)
+        events.append("end")
+
+    class Mine(ag.problems.Softmax):
+        def redraw(self, seed):
+            work()
+            return super().redraw(seed)
+
+        def pack(self, dtype):
+            work()
+            return super().pack(dtype)
+
+    problem = Mine(X, Y, n_workers=4, test=0.2)
+    pool = ReplayPool({"": problem}, 1, cached={})
+    with ThreadPoolExecutor(3) as threads:
+        draws = list(threads.map(lambda seed: pool._redraw(problem, seed), (1, 2, 3)))
+        list(threads.map(lambda drawn: drawn.packed("float32"), draws))
+    assert set(events[::2]) == {"begin"}
