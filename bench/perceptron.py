@@ -8,26 +8,21 @@ a later one. `bench.peers` compares with other libraries.
 
 from __future__ import annotations
 
-import argparse
 import json
-import os
 import resource
-import subprocess
-import sys
 import time
 import timeit
 from collections.abc import Callable
 from functools import partial
-from pathlib import Path
 from typing import Any
 
 import numpy as np
 
 import asgrad as ag
+from bench.checkouts import ROOT, make_parser, run_workload
 from bench.processor import describe_processor
 
-_ROOT = Path(__file__).parents[1]
-_ONE_THREAD = dict.fromkeys(("OMP_NUM_THREADS", "OPENBLAS_NUM_THREADS", "MKL_NUM_THREADS"), "1")
+_MODULE = "bench.perceptron"
 _NETWORKS = [  # layers, batch size, share of nonzero features, steps
     ((64, 16, 10), 5, 0.5, 9600),
     ((784, 32, 10), 32, 0.5, 600),
@@ -117,29 +112,14 @@ def print_workload(name: str) -> None:
     print(json.dumps(results))
 
 
-def _measure(checkout: Path, name: str) -> dict[str, float]:
-    """Return the results of the workload `name` with the sources of `checkout`."""
-    code = f"from bench.perceptron import print_workload; print_workload({name!r})"
-    environment = os.environ | _ONE_THREAD | {"PYTHONPATH": str(checkout.resolve() / "src")}
-    return json.loads(
-        subprocess.check_output([sys.executable, "-c", code], cwd=_ROOT, env=environment)
-    )
-
-
 def main() -> None:
     """Print the figures of both checkouts, and their ratios."""
-    parser = argparse.ArgumentParser(prog="bench.perceptron")
-    parser.add_argument("checkout", type=Path, help="root folder of the other checkout")
-    parser.add_argument("--only", choices=_WORKLOADS, nargs="+", help="run only these workloads")
-    args = parser.parse_args()
-    # Otherwise Python would import the installed asgrad, and compare it with itself.
-    if not (args.checkout / "src/asgrad/__init__.py").is_file():
-        parser.error(f"checkout must contain src/asgrad, got {args.checkout}")
+    args = make_parser(_MODULE, _WORKLOADS).parse_args()
     print(f"Processor: {describe_processor()}")
     print(f"{'':42}{'this':>10}{'other':>10}{'ratio':>7}")
     for name in args.only or _WORKLOADS:
-        others = _measure(args.checkout, name)
-        for key, this in _measure(_ROOT, name).items():
+        others = run_workload(args.checkout, _MODULE, name)
+        for key, this in run_workload(ROOT, _MODULE, name).items():
             goal = f" (goal against 0.5.0: {_GOALS[key]})" if key in _GOALS else ""
             other = others[key]
             print(f"{key:42}{this:10.1f}{other:10.1f}{this / other:7.2f}{goal}", flush=True)
