@@ -9,7 +9,7 @@ import sys
 from pathlib import Path
 
 ROOT = Path(__file__).parents[1]
-TOTALS = {"manual": 87_000, "core path": 20_000, "README": 900}
+TOTALS = {"manual": 84_600, "core path": 20_000, "README": 900}
 
 
 def count_words(path: Path) -> int:
