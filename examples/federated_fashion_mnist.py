@@ -1,9 +1,7 @@
 """Tune and compare four federated methods on all 60,000 training images of Fashion-MNIST.
 
-The run is saved in the folder runs/fashion-mnist. After an interruption, start it with --resume.
+The run is saved in the folder runs/fashion-mnist. After an interruption, start the script again.
 """
-
-import sys
 
 import asgrad as ag
 
@@ -29,6 +27,6 @@ table = ag.compare(
     jobs=1000,
     seeds=6,
     out="runs/fashion-mnist",
-    resume="--resume" in sys.argv,
+    resume="auto",
 )
 print(table.to_markdown(spread="std"))

@@ -78,11 +78,11 @@ def test_compare_methods(run_example, tmp_path):
 
 
 @pytest.mark.slow
-def test_federated_fashion_mnist(monkeypatch, capsys):
+def test_federated_fashion_mnist(monkeypatch, capsys, tmp_path):
     """The script runs on the digits, with fewer trips and seeds, and without tuning."""
     perceptron = ag.problems.Perceptron
     compare = ag.compare
-    small = {"jobs": 200, "seeds": 2, "stepsizes": [0.5], "out": None}
+    small = {"jobs": 200, "seeds": 2, "stepsizes": [0.5], "out": tmp_path / "run"}
     small["clients"] = ag.Clients(concurrency=10, epochs=2, stepsize=0.3)
     monkeypatch.setattr(
         ag.problems, "Perceptron", lambda _, **given: perceptron("digits", **given | {"batch": 8})
