@@ -15,13 +15,14 @@ from asgrad.problems.torch.global_rng import seed_global_rngs
 from asgrad.problems.torch.model_checks import perturb_zeros, uses_checkpointing
 
 _TENSOR_TOLERANCE = 0.05  # rounding can switch a ReLU or the maximum of a window
+_LOSS_TOLERANCE = 1e-3
 _NOISE = 1e-4  # of the whole gradient; that of a bias before BatchNorm is only rounding error
 
 
 def find_obstacle(module: FlatModule, batch: Batch, *, backward: bool = True) -> str:
     """Return why `module` cannot use fast convolutions, or "" if they give its results.
 
-    With `backward=False`, gradients are not compared. Some of PyTorch's channels-last backward
+    With `backward=False`, only losses are compared. Some of PyTorch's channels-last backward
     passes crash the process, which a run without the option must not risk.
     """
     if module.device.type != "cpu":
@@ -48,7 +49,10 @@ def _run_trial(module: FlatModule, batch: Batch, backward: bool) -> str:
     if uses_checkpointing(module, flat, batch):
         return "the module uses activation checkpointing"
     if not backward:
-        return ""
+        usual = _compute_loss(module, flat, batch)
+        module.fast_convolutions = True
+        is_same = torch.allclose(_compute_loss(module, flat, batch), usual, rtol=_LOSS_TOLERANCE)
+        return "" if is_same else "the loss depends on the memory format of images"
     expected = _compute_gradient(module, flat, batch)
     module.fast_convolutions = True
     errors = _compute_gradient(module, flat, batch) - expected
@@ -58,6 +62,13 @@ def _run_trial(module: FlatModule, batch: Batch, backward: bool) -> str:
         if not error.norm() <= _TENSOR_TOLERANCE * part.norm() + noise:
             return f"the gradient of {name} depends on the memory format of images"
     return ""
+
+
+def _compute_loss(module: FlatModule, flat: torch.Tensor, batch: Batch) -> torch.Tensor:
+    x = as_array(flat)
+    replica = module.get_replica(x.dtype)
+    with seed_global_rngs(0):
+        return module.call_with_loss(replica.prepare(x), *batch)[0].detach()
 
 
 def _compute_gradient(module: FlatModule, flat: torch.Tensor, batch: Batch) -> torch.Tensor:
