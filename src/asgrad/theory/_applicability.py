@@ -7,6 +7,7 @@ from collections.abc import Callable, Sequence
 from decimal import ROUND_FLOOR, Context
 from typing import NamedTuple
 
+from asgrad._utils.encoding import printable
 from asgrad.errors import AsgradError
 from asgrad.theorems import Guarantee
 
@@ -26,6 +27,7 @@ class Applicability(NamedTuple):
     is_vacuous: bool = False
     """Whether theorems apply, but each of their bounds exceeds the initial value."""
 
+    @printable
     def __str__(self) -> str:
         """Return the summary as one sentence."""
         if self.theorems:

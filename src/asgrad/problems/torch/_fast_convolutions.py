@@ -14,6 +14,7 @@ from torch.nn import functional
 from torch.nn.modules.utils import _pair
 from torch.overrides import TorchFunctionMode
 
+from asgrad._utils.encoding import printable
 from asgrad.errors import AsgradError
 from asgrad.problems.torch._pooled_convolution import MAX_SAMPLE_SIZE, Convolution, max_pool
 
@@ -38,6 +39,7 @@ _STRIDED = {torch.as_strided, Tensor.as_strided, Tensor.as_strided_}
 class UnsupportedModuleError(AsgradError):
     """The module does something that `FastConvolutions` could get wrong; `args` holds what."""
 
+    @printable
     def __str__(self) -> str:
         """Return the message for a case that the constructor's samples did not reach."""
         return f"TorchProblem: {self.args[0]} on some batches; omit fast_convolutions."
