@@ -338,7 +338,10 @@ def test_split_options_apply_to_matching_splits(error_line):
     assert sizes[2] == [449] * 4
     assert CompareConfig.read(None, {"problem": "tridiagonal"}).build_problems().name
     text = error_line(lambda: CompareConfig.read(None, {"alpha": 2.0}))
-    assert text == "alpha: does not apply to split 'label and shared', got 2.0; remove it."
+    assert text == (
+        "alpha: does not apply to split 'label and shared', got 2.0; remove it, or use "
+        "--split dirichlet."
+    )
 
 
 @pytest.mark.parametrize(
