@@ -73,7 +73,7 @@ def _other_kind_hint(name: str) -> str:
     if name in catalogue(graphs):
         return f" It is a graph: pass it to a decentralized method, as in 'd-psgd:graph={name}'."
     if name.replace("_", "-") == "delay-adaptive":
-        return " Add a stepsize rule to a method, as in 'pure+koloskova' or 'pure+mishchenko'."
+        return " Add a stepsize rule, as in 'pure+koloskova:scale' or 'pure+mishchenko'."
     if name in ELASTIC_RULES:
         return " It is an elastic scheduling rule: use asgrad elastic, or ag.elastic."
     return ""
