@@ -10,6 +10,7 @@ import pytest
 from sklearn.datasets import load_digits
 
 import asgrad as ag
+from asgrad._runs.problem_config import ProblemConfig
 
 torch = pytest.importorskip("torch")
 
@@ -235,6 +236,28 @@ def test_augmentation_matches_per_image_loop():
         np.testing.assert_array_equal(result[i], crop[:, :, ::-1] if mirrored[i] else crop)
     assert set(top) == set(left) == set(range(9))
     assert 0 < mirrored.sum() < 40
+
+
+def test_crop_shifts_by_an_eighth_of_the_height(error_line):
+    images, rng = torch.zeros(300, 1, 28, 20), np.random.default_rng(0)
+    images[:, 0, 10, 4] = 1
+    _, _, rows, columns = networks.crop_and_flip(images, rng).nonzero().T.tolist()
+    assert set(rows) == set(range(7, 14))
+    assert set(columns) == {*range(1, 8), *range(12, 19)}
+    assert "got (300, 28, 20)" in error_line(lambda: networks.crop_and_flip(images[:, 0], rng))
+
+
+def test_resnet20_takes_idx_files_unless_folder_has_cifar10(tmp_path):
+    images = np.array([0x803, 12, 8, 8], ">i4").tobytes() + np.random.default_rng(0).bytes(768)
+    labels = np.array([0x801, 12], ">i4").tobytes() + bytes([0, 1, 2] * 4)
+    (tmp_path / "train-images-idx3-ubyte").write_bytes(images)
+    (tmp_path / "train-labels-idx1-ubyte").write_bytes(labels)
+    values = {"problem": "resnet20", "data": str(tmp_path), "workers": 2, "batch": 0}
+    config = ProblemConfig.read(None, values)
+    # Two input channels and seven classes fewer than on CIFAR-10.
+    assert config.build_problem().dim == 269_722 - 2 * 16 * 9 - 7 * 65
+    write_cifar10(tmp_path)
+    assert config.build_problem().dim == 269_722
 
 
 def test_augmentation_is_seeded_and_optional(cifar10):

@@ -301,13 +301,14 @@ def power_sgd(part: Any) -> Callable[[np.ndarray, Take], np.ndarray]:
 
 
 def private_momentum(part: Any) -> Callable[[np.ndarray, Take], np.ndarray]:
-    """m = β m + g."""
+    """m = β m + g; Nesterov momentum delivers g + β m."""
     m: Any = 0.0
 
     def delivered(x: np.ndarray, take: Take) -> np.ndarray:
         nonlocal m
-        m = part.momentum * m + take(x)
-        return m
+        g = take(x)
+        m = part.momentum * m + g
+        return g + part.momentum * m if part.nesterov else m
 
     return delivered
 
@@ -426,7 +427,7 @@ ROWS: dict[str, Row] = {
     "drops": Row(("share=0.3", "share=0.3,feedback=true"), drops),
     "faults": Row(("", "substitute=true"), faults),
     "power-sgd": Row(("", "feedback=true"), power_sgd),
-    "private-momentum": Row(("", "momentum=0.3"), private_momentum),
+    "private-momentum": Row(("", "momentum=0.3", "nesterov=true"), private_momentum),
     "delay-compensation": Row(("strength=0.5", "strength=0.5,decay=0.9")),
     "mixing": Row(
         ("", "local_stepsize=0.7"), lambda part: lambda x, take: part.local_stepsize * take(x)
