@@ -62,7 +62,7 @@ def test_network_without_torch_is_one_line_error():
         ({"problem": "resnet20", "test": 0.2}, "test: does not apply to problem 'resnet20', got"),
         ({"problem": "cnn", "data": "breast-cancer"}, "cnn: data must be images of at least"),
         ({"problem": "mlp", "split": "lable"}, "Did you mean 'label'?"),
-        ({"evaluation_rows": 5}, "evaluation_rows: does not apply to problem 'auto', got 5"),
+        ({"problem": "tridiagonal", "evaluation_rows": 5}, "evaluation_rows: does not apply"),
         ({"problem": "tridiagonal", "evaluation_batch": 5}, "evaluation_batch: does not apply"),
         ({"problem": "resnet"}, "Did you mean 'resnet20'?"),
     ],

@@ -39,8 +39,10 @@ RENAMED = {
 )
 def test_every_field_has_an_option(command, config, others):
     options = {parameter.name: parameter for parameter in get_command(app).commands[command].params}
-    # Only the migration of a stored run sets these.
-    others = others | ({"recipe_rules", "table_rules"} & set(config.model_fields))
+    # Only asgrad sets these.
+    others = others | (
+        {"recipe_rules", "table_rules", "linear_subsample"} & set(config.model_fields)
+    )
     assert set(config.model_fields) - set(options) == others
     for name in set(config.model_fields) - others:
         assert options[name].opts[0] == f"--{RENAMED.get(name, name).replace('_', '-')}"
