@@ -670,7 +670,7 @@ def test_slow_external_gradients_are_rejected_early(monkeypatch, error_line):
     monkeypatch.setattr(system, "_run_queue_seconds", lambda: 0.0)
     options = {"stepsizes": [0.1], "seeds": 1, "threads": 1}
     text = error_line(lambda: ag.compare(Elsewhere(), "fixed", ["pure"], until_time=500, **options))
-    assert "1e+03 gradients, 17 hours" in text
+    assert "1,000 gradients, 17 hours" in text
     assert len(settings) < 5
     ag.compare(Elsewhere(), "fixed", ["pure"], until_time=5, **options)
 
