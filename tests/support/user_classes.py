@@ -114,6 +114,12 @@ class OwnAggregator(ag.Aggregator):
 
 
 @dataclass(frozen=True)
+class OwnLocalEstimator(ag.work.LocalEstimator):
+    def compute(self, job):
+        job.send(factor() * self.stepsize * job.gradient(job.x))
+
+
+@dataclass(frozen=True)
 class OwnWork(ag.work.Work):
     local_stepsize = 0.1
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field, fields
 
+from asgrad.problems import Problem
 from asgrad.recipes import Recipe
 from asgrad.recipes._clients import Clients, apply_clients
 
@@ -22,11 +23,12 @@ class ClientRecipe(Recipe):
         return as_ordinary(self).with_parameter(name, value)
 
 
-def with_clients(recipe: Recipe, clients: Clients | None, n_workers: int) -> Recipe:
+def with_clients(recipe: Recipe, clients: Clients | None, problem: Problem) -> Recipe:
     """Return `recipe` with the options of `clients` and an unchanged label."""
     if clients is None:
         return recipe
-    return ClientRecipe(**vars(apply_clients(recipe, clients, n_workers)), given=recipe)
+    applied = apply_clients(recipe, clients, problem.n_workers, problem)
+    return ClientRecipe(**vars(applied), given=recipe)
 
 
 def as_ordinary(recipe: Recipe) -> Recipe:
