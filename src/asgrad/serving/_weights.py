@@ -28,6 +28,28 @@ def load_weights(model: torch.nn.Module, run: str | Path) -> None:
     ------
     AsgradError
         If the folder has no final model, or `model` lacks a saved tensor.
+
+    Notes
+    -----
+    The following rules matter only if you read the run's files in another way.
+
+    The tensor names in the files omit all prefixes of `torch.compile`, `DataParallel` and DDP. The
+    names in `ServedRun.state_dict` and `evaluate` omit only those of an outermost `torch.compile`
+    and DDP. If model.safetensors omits frozen parameters, it has both sets of names, and
+    `load_state_dict` needs `strict=False`. Parameters outside the model are in
+    extra_parameters.safetensors, in the optimizer's order.
+
+    The config.json of a Hugging Face model has the dtype of its parameters at `join`, or the widest
+    if they differ. A PEFT adapter includes everything else that was trained, such as embeddings. In
+    these cases, the first worker warns, and you should call `model.save_pretrained` after the
+    block:
+
+    - The architecture is saved with other keys than those of `state_dict`, which model.safetensors
+      uses. Examples are GPT-NeoX, ViT and Mixtral. Only Transformers 5 reads both kinds of keys.
+    - Frozen weights are missing from the folder.
+    - The model is a wrapper such as a `SentenceTransformer`, so the folder has no config.json.
+    - PEFT computes the adapter from the parameters (P-tuning, projected prefixes), or several
+      adapters are active, so the folder has no adapter.
     """
     if not isinstance(model, torch.nn.Module):
         raise ArgumentTypeError(

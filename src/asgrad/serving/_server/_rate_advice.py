@@ -5,6 +5,12 @@ that noise is √c times smaller, so DDP's steps along the true gradient are √
 each worker divides by the noise of its own batch, and the mean of their steps lacks that factor.
 c is the workers' total speed over that of the fastest. In long rounds, the outer momentum supplies
 the factor, up to 2.
+
+The server prints the factor once the expected number of workers have joined, at least two are
+present, and each has sent five updates. It measures their speeds in samples per second, and
+measures again only if more workers are present than before. All optimizers must be adaptive, that
+is, have the option `betas`, `eps` or `epsilon`. The run must have `weights=share`, an outer
+learning rate of 1 and no server optimizer.
 """
 
 from __future__ import annotations

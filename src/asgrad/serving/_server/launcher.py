@@ -83,6 +83,10 @@ def launch(
     AsgradWarning
         If a copy fails. `ServedRun.n_failed` counts those. Also if the run ends early, because its
         method waits for a copy that has exited.
+
+    Notes
+    -----
+    On Windows, a killed copy is restarted only if it has called `join`.
     """
     check_path("launch", "script", script)
     if not Path(script).is_file():

@@ -2,6 +2,17 @@
 
 The server compares the work that was done with the budget. What only a worker can see, it reports
 in a `Shortfall` message; see `asgrad.serving._worker.loop_audit`.
+
+The warnings have these limits:
+
+- A budget is not reached if training stops below 95% of it. Ctrl-C, a trainer's early stopping and
+  `worker.wait(early_stop=True)` cause no warning. A worker that leaves before the budget is spent
+  warns only if it was training alone.
+- Loading a checkpoint inside the block causes a warning, but a recurring change of the weights,
+  such as a clamp, does not.
+- An event is missed if a callback or Lightning module waits for an epoch or step that its trainer
+  never reached. Computed thresholds go unnoticed. Only the leader's missed events are sure to reach
+  the summary.
 """
 
 from __future__ import annotations

@@ -85,6 +85,67 @@ def join(
         If there is no server, the model differs from the run's, or three updates in a row contain
         NaN or infinity.
 
+    Notes
+    -----
+    One step is counted per iteration of the loop:
+
+    - With one optimizer, compiled or not, the step is `optimizer.step()`. With several, it is the
+      step of the optimizer that runs last.
+    - If the optimizer is replaced, or wraps another as SAM does, any optimizer that holds the
+      model's parameters counts. An inner optimizer on the same parameters, as in Reptile, is
+      ignored from the second iteration on.
+    - With CUDA graphs or updates written by hand, the step is `Worker.step`, or else a change in
+      the parameters between two reads of `Worker.done`.
+
+    The server's model is loaded inside the optimizer's step, so a projection or mask after the step
+    also applies to every loaded model. The worker sends its update only at the next `Worker.done`,
+    `Worker.step` or forward pass, so the update includes the projection. Without overlap, the
+    following update includes it. Changes that no step has reported are sent when the block ends.
+
+    Samples are also counted in a compiled model. A worker that counts none is assumed to have the
+    other workers' batch size.
+
+    Tensors other than the model's trainable parameters follow these rules:
+
+    - To keep a parameter outside the model local, such as a learned loss scale, give it a separate
+      optimizer and do not pass that optimizer.
+    - A checksum verifies that frozen parameters are equal. It skips the originals of PEFT's
+      `modules_to_save`, because their trained copies replace them. Frozen parameters that change
+      later, such as an EMA, are averaged without compression, saved, and sent to late workers.
+    - Float buffers are averaged. The run keeps the leader's integer, boolean and resized buffers,
+      which other workers load when they join and at the end.
+    - To keep a buffer local, such as MoCo's queue, register it with `persistent=False`. Sparse and
+      complex buffers and a module's extra state stay local with a warning.
+    - Master weights receive the server's model if they are in the optimizer's parameter groups,
+      state or attributes. If weights kept elsewhere visibly undo a loaded model, `join` raises an
+      error, or warns if the model is float32.
+    - Other weights in an optimizer stay local, such as those of Lookahead and of schedule-free
+      optimizers. With the latter, the workers' models differ after `optimizer.eval()`, and unequal
+      speeds can cause a false warning that the data differ.
+
+    `reseed` has these effects:
+
+    - PyTorch's global generator is reseeded on entry, and NumPy's and Python's after the first
+      step. A seeded split inside the block is therefore equal on all workers with `random_split`,
+      and with NumPy or Python before the first step, but not with `torch.randperm`.
+    - Data loaders that shuffle draw a new order, even if they already have a generator or an
+      iterator. Other generators, such as `np.random.default_rng(0)`, are not reseeded.
+    - Under Accelerate with several processes, a loader's generator is reseeded in place, so do not
+      use it for a later split.
+    - If two workers have the same batch in their second step, both warn. If that batch came from a
+      `DataLoader` over an `IterableDataset`, each of n workers then takes every n-th batch.
+
+    `torch.save` and `copy.deepcopy` of the model, the optimizer and a followed scheduler contain
+    nothing of asgrad. The model itself has hooks inside the block, so apply `torch.jit.script` to a
+    deep copy there. The script keeps its signal handlers. Without a handler, SIGTERM kills the
+    worker, and `launch` restarts it.
+
+    With ASGRAD_STANDALONE, `join` and the trainers' callbacks do not need Ray. Nothing is reseeded,
+    faded or undone, logged values are discarded, and there is no run folder. The worker is the
+    leader and has the index 0. Its budget is `total_steps` or the trainer's length, limited to N
+    steps. If none of these is given, the length passed to `Worker.follow` counts as optimizer
+    steps. Without any budget, only `Worker.wait` sets `Worker.done`. `launch` ignores the variable.
+
     Examples
     --------
     >>> with ag.join(model, optimizer) as worker:  # doctest: +SKIP

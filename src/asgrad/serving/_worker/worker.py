@@ -44,6 +44,30 @@ class Worker:
         The list of the optimizers given to `join`.
     options
         The validated keyword arguments of `join`.
+
+    Notes
+    -----
+    Once the budget is spent, the loop's step waits until the server has saved the run and sent the
+    final model. After `done` is set, an optimizer step resets the model to the final one.
+
+    A loop may change the model in other ways after its last step, for example by averaging weights.
+    Where those changes are kept depends on when the loop ends:
+
+    - If the loop ends after `done`, the worker's model keeps the changes. The run folder gets only
+      the leader's changes, when the leader's block ends. They are left out with a warning if the
+      leader is too late, or has added, removed or resized parameters.
+    - If the loop ends earlier and the server is at most three steps ahead, the worker's model keeps
+      the changes, but lacks the other workers' last updates; prefer `wait`. The run folder gets the
+      changes only if no server step follows.
+    - If the server is further ahead, the changes are discarded with a warning.
+
+    `serve` waits for the leader's block for up to the `timeout` of `join`, or up to
+    `worker_timeout` if both run in one process. If the leader dies, the folder keeps the server's
+    model. `evaluate`, `ServedRun.result` and a resumed run always use the server's model, without
+    these changes.
+
+    A worker reconnects only to the run that admitted it, and raises an error if another run's
+    server has taken the name.
     """
 
     _exchange: JobExchange
@@ -88,7 +112,9 @@ class Worker:
     def index(self) -> int:
         """The worker's index, from 0. It is unique among the present workers.
 
-        Under `launch` it is the copy's rank; otherwise it may change after a reconnection.
+        All messages and results use this number. It equals ASGRAD_RANK, which `launch` sets, if
+        that index is free. Otherwise it is the lowest free index, and may change after a
+        reconnection.
         """
         return self._state.run.index
 
@@ -156,6 +182,13 @@ class Worker:
         ------
         AsgradError
             If the run has no budget.
+
+        Notes
+        -----
+        If the loop sets other rates, a function is called again before the step, so it should
+        depend only on the position. A late or restarted worker passes through all earlier positions
+        at once, and does not repeat the warm-up. If a run is resumed with a larger budget, the
+        schedule goes back to the run's new progress.
         """
         import torch
 
@@ -189,6 +222,10 @@ class Worker:
         ----------
         early_stop : bool, default False
             The loop has stopped on purpose, so do not warn that the budget was not reached.
+
+        Notes
+        -----
+        Before the run ends, a worker that has crashed gets `worker_timeout` seconds to return.
         """
         self._check_joined("wait")
         self._finish(is_leaving=False)
