@@ -9,8 +9,6 @@ from types import ModuleType
 from asgrad import gossip, graphs, methods, recipes, stepsizes, times
 from asgrad._utils.catalog import catalogue
 from asgrad.memory import schemes
-from asgrad.recipes._settings import list_untuned_parameters
-from asgrad.recipes._tuning_ranges import list_tuning_ranges
 from asgrad.recipes.parser import component_packages
 
 DOCS = Path(__file__).parents[1] / "docs"
@@ -42,24 +40,6 @@ def names() -> str:
             text = ",\n".join(entries)
         sections.append(f"## {TITLES[short_name(package)]}\n\n{text}")
     return "\n\n".join(sections)
-
-
-def tuned() -> str:
-    """Return one row per name that has main parameters, with those that `compare` tunes."""
-    rows = ["| Name | Tuned | Not tuned |", "|---|---|---|"]
-    for kind, package in component_packages().items():
-        is_part = kind not in ("method", "gossip", "recipe")
-        for name in catalogue(package):
-            recipe = recipes.parse_recipe("tables", "sync+" * is_part + name)
-            ranges = [
-                f"`{span.parameter}`: {', '.join(f'{value:g}' for value in span.values)}"
-                for span in list_tuning_ranges(recipe, 16, 1.0)
-            ]
-            untuned = [f"`{text}`" for text in list_untuned_parameters(recipe, 16)]
-            if ranges or untuned:
-                cells = f"{'; '.join(ranges)} | {', '.join(untuned)}".replace(f"{name}.", "")
-                rows.append(f"| `{'+' * is_part}{name}` | {cells} |")
-    return "\n".join(rows)
 
 
 def link_paper(cls: type) -> str:
@@ -99,7 +79,7 @@ def link_page(package: ModuleType, name: str, is_part: bool) -> str:
     return f"[`{'+' * is_part}{name}`](../../{find_source(catalogue(package)[name])})"
 
 
-TABLES = {"names": names, "tuned": tuned, "theorems": theorems}
+TABLES = {"names": names, "theorems": theorems}
 DOCUMENTS = DOCS / "methods/catalog.md", DOCS / "theory/guarantees.md"
 
 

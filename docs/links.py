@@ -28,18 +28,39 @@ def find_source(target: Any) -> str:
 
 
 def redirect(app: Any, page: str, source: list[str]) -> None:
-    """Rewrite the links in a page's text, `source[0]`. Other source files become downloads."""
-    folder = (_DOCS / page).parent
+    """Rewrite the links in a page's text, `source[0]`. Files outside `src` become downloads."""
 
     def rewrite(link: re.Match[str]) -> str:
-        text, path = link.groups()
-        file = Path(os.path.relpath(folder / path, _DOCS.parent)).as_posix()
-        pages = _list_pages().get(file, {})
-        # The link's text decides between the components of one file.
-        target = next(iter(pages.values())) if len(pages) == 1 else pages.get(text.strip("`+"))
-        return f"[{text}](/api/{target}.md)" if target else link[0]
+        target = _find_page((_DOCS / page).parent, *link.groups())
+        return f"[{link[1]}](/api/{target}.md)" if target else link[0]
 
     source[0] = _SOURCE_LINK.sub(rewrite, source[0])
+
+
+def make_source_pages() -> dict[str, str]:
+    """Return a page with the code of each linked module that has no other page, by file name."""
+    targets = {
+        _find_page(page.parent, text, path)
+        for page in _DOCS.rglob("*.md")
+        for text, path in _SOURCE_LINK.findall(page.read_text("utf-8"))
+    }
+    return {
+        f"{target}.md": f"---\norphan: true\n---\n\n# `{Path(target).name}.py`\n\n"
+        f"```{{literalinclude}} /../{target}.py\n:caption: '`{target}.py`'\n```\n"
+        for target in targets
+        if target and target.startswith("src/")
+    }
+
+
+def _find_page(folder: Path, text: str, path: str) -> str | None:
+    """Return the generated page for a link in `folder`, relative to the API reference."""
+    file = Path(os.path.relpath(folder / path, _DOCS.parent)).as_posix()
+    pages = _list_pages().get(file, {})
+    if len(pages) == 1:
+        return next(iter(pages.values()))
+    source_page = file.removesuffix(".py") if file.startswith("src/") else None
+    # The link's text decides between the components of one file.
+    return pages.get(text.strip("`+"), source_page)
 
 
 @cache

@@ -166,6 +166,26 @@ def test_build_redirects_each_name_to_its_page():
     assert "[`+adam`](/api/optimizers/adam.md)" in source[0]
 
 
+def test_build_renders_linked_modules():
+    script = runpy.run_path(str(ROOT / "docs/links.py"))
+    module = "src/asgrad/serving/_server/own_data"
+    example = "[example](../../examples/own_loop.py)"
+    source = [f"[rule](../../{module}.py) {example}"]
+    script["redirect"](None, "reference/join", source)
+    assert source == [f"[rule](/api/{module}.md) {example}"]
+    assert f"{{literalinclude}} /../{module}.py" in script["make_source_pages"]()[f"{module}.md"]
+
+
+def test_component_pages_list_tuned_parameters(monkeypatch):
+    monkeypatch.syspath_prepend(ROOT / "docs")
+    make_page = runpy.run_path(str(ROOT / "docs/reference.py"))["_component_page"]
+    page = make_page(ag.work, "local-steps", ag.work.LocalSteps)
+    assert "`stepsize` is tuned unless you set it, starting from 0.1, 0.4, 1.6." in page
+    assert "Not tuned: `n=10`" in page
+    assert "`max_delay` is tuned" in make_page(ag.methods, "ringmaster", ag.methods.Ringmaster)
+    assert "Tuning" not in make_page(ag.methods, "sync", ag.methods.Sync)
+
+
 def test_generated_tables_are_current(monkeypatch):
     """Run make tables if this fails."""
     monkeypatch.setattr(sys, "path", [*sys.path])  # the script extends it
