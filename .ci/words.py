@@ -1,15 +1,28 @@
-"""Print the length of each page of the manual, and the totals against their budgets.
+"""Print the length of each page of the manual, and of each part against its cap.
 
 A word is whatever stands between spaces, as for `wc -w`: code, output and table rules count.
 The optional argument is the root of another checkout.
 """
 
 import re
+import runpy
 import sys
 from pathlib import Path
 
 ROOT = Path(__file__).parents[1]
-TOTALS = {"manual": 84_600, "core path": 20_000, "README": 900}
+CAPS = {
+    "README": 900,
+    "Start": 2_900,
+    "Research": 8_700,
+    "Training": 6_000,
+    "Overviews": 2_000,
+    "Details": 26_000,
+    "Results and proofs": 17_500,
+    "Reference": 10_500,
+}
+"""The parts are the captions of the sidebar. The pages nested under guides count as "Details"."""
+DETAILS = runpy.run_path(str(ROOT / "docs/sidebar.py"))["DETAILS"]
+TOCTREE = re.compile(r"^```\{toctree\}\n(?::caption: (.*?)\n)?(.*?)^```", re.DOTALL | re.MULTILINE)
 
 
 def count_words(path: Path) -> int:
@@ -24,21 +37,34 @@ def count_pages(root: Path) -> dict[str, int]:
     return {name: count_words(paths[name]) for name in sorted(paths) if not name.startswith("api/")}
 
 
-def core_pages(root: Path) -> set[str]:
-    """Return the home page and the pages that its table of contents lists before the reference."""
-    home = (root / "docs/index.md").read_text("utf-8")
-    contents = home.partition("```{toctree}")[2].partition(":caption: Reference")[0]
-    return {"index", *re.findall(r"^[\w/-]+$", contents, re.MULTILINE)}
+def list_entries(docs: Path, folder: Path, toctree: str) -> list[str]:
+    """Return the written pages of a table of contents in `folder`, and the pages that they list."""
+    names = []
+    for entry in re.findall(r"^(?!api/)[\w/-]+$", toctree, re.MULTILINE):
+        path = folder / f"{entry}.md"
+        names.append(path.relative_to(docs).with_suffix("").as_posix())
+        for _, nested in TOCTREE.findall(path.read_text("utf-8")):
+            names += list_entries(docs, path.parent, nested)
+    return names
+
+
+def list_parts(root: Path) -> dict[str, list[str]]:
+    """Return the pages of each part of the manual."""
+    docs = root / "docs"
+    toctrees = TOCTREE.findall((docs / "index.md").read_text("utf-8"))
+    parts = {caption: list_entries(docs, docs, toctree) for caption, toctree in toctrees}
+    parts["Start"].append("index")
+    parts["Details"] = [name for names in DETAILS.values() for name in names]
+    return parts
 
 
 def count_totals(root: Path) -> dict[str, int]:
-    """Return the words of each part in TOTALS."""
+    """Return the words of each part in CAPS. Another checkout is divided like this one."""
     pages = count_pages(root)
-    return {
-        "manual": sum(pages.values()),
-        "core path": sum(pages.get(name, 0) for name in core_pages(root)),
-        "README": count_words(root / "README.md"),
-    }
+    totals = {"README": count_words(root / "README.md")}
+    for part, names in list_parts(ROOT).items():
+        totals[part] = sum(pages.get(name, 0) for name in names)
+    return totals
 
 
 def print_row(name: str, words: int, budget: int | None = None) -> None:
@@ -50,9 +76,9 @@ def print_row(name: str, words: int, budget: int | None = None) -> None:
 if __name__ == "__main__":
     root = Path(sys.argv[1]) if sys.argv[1:] else ROOT
     pages = count_pages(root)
-    core = core_pages(root)
     for name, words in pages.items():
-        print_row(f"{name} (core)" if name in core else name, words)
+        print_row(name, words)
     print()
     for part, words in count_totals(root).items():
-        print_row(part, words, TOTALS[part])
+        print_row(part, words, CAPS[part])
+    print_row("manual", sum(pages.values()))

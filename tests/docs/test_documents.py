@@ -200,9 +200,18 @@ def test_generated_tables_are_current(monkeypatch):
 def test_word_budgets():
     """Run make words to see the length of each page."""
     script = runpy.run_path(str(ROOT / ".ci/words.py"))
-    assert script["core_pages"](ROOT) <= script["count_pages"](ROOT).keys()
-    for part, words in script["count_totals"](ROOT).items():
-        assert 0 < words <= script["TOTALS"][part], part
+    totals = script["count_totals"](ROOT)
+    assert totals.keys() == script["CAPS"].keys()
+    for part, words in totals.items():
+        assert 0 < words <= script["CAPS"][part], part
+
+
+def test_each_page_is_in_one_part():
+    """List a new page in docs/index.md, or under its guide in docs/sidebar.py."""
+    script = runpy.run_path(str(ROOT / ".ci/words.py"))
+    listed = [name for names in script["list_parts"](ROOT).values() for name in names]
+    assert sorted(listed) == sorted(script["count_pages"](ROOT))
+    assert script["DETAILS"].keys() <= set(listed)
 
 
 def test_architecture_lists_every_package():
