@@ -103,7 +103,7 @@ def test_stored_sweep_exports_the_selected_curves(tmp_path):
     text = sweep.to_csv(methods=["pure"], labels=["Ours"], all_evaluations=True)
     frame = pd.read_csv(io.StringIO(text))
     assert set(frame.method_label) == {"Ours"}
-    assert list(sweep.to_frame(all_evaluations=True)) == list(frame)[:-1]
+    assert list(sweep.to_frame(all_evaluations=True)) == list(frame.drop(columns="method_label"))
     times = [read_time(run) for _, run in frame.groupby(["workers", "seed"])]
     assert times == pytest.approx([t for r in sweep.rankings for t in r.outcomes["pure"].times])
 
