@@ -46,7 +46,7 @@ def make_source_pages() -> dict[str, str]:
     }
     return {
         f"{target}.md": f"---\norphan: true\n---\n\n# `{Path(target).name}.py`\n\n"
-        f"```{{literalinclude}} /../{target}.py\n:caption: '`{target}.py`'\n```\n"
+        f"Source of `{target}.py`:\n\n```{{literalinclude}} /../{target}.py\n```\n"
         for target in targets
         if target and target.startswith("src/")
     }
