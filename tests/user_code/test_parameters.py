@@ -184,6 +184,72 @@ def test_value_computed_on_first_use_follows_the_tuned_field(name, is_constructe
         assert ag.Recipe(assign(method, rate=3)).with_parameter("batch", 8).method.rate == 3
 
 
+class Cached(ag.methods.Rennala):
+    """Computes 1 / batch on first use, in four spellings."""
+
+    plain = split = None
+
+    def get_plain(self):
+        if self.plain is None:
+            value = 1 / self.batch
+            self.plain = value
+        return self.plain
+
+    def get_split(self):
+        if self.split is None:
+            self._fill()
+        return self.split
+
+    def _fill(self):
+        self.split = 1 / self.batch
+
+    def get_frozen(self):
+        if not hasattr(self, "frozen"):
+            object.__setattr__(self, "frozen", 1 / self.batch)
+        return self.frozen
+
+    def get_entry(self):
+        return vars(self).setdefault("entry", 1 / self.batch)
+
+
+@pytest.mark.parametrize("name", ["plain", "split", "frozen", "entry"])
+def test_value_computed_before_tuning_is_dropped_with_a_warning(name):
+    method = Cached(2)
+    get = getattr(Cached, f"get_{name}")
+    assert get(method) == 1 / 2
+    with pytest.warns(AsgradWarning, match=f"make {name} a dataclass field"):
+        assert get(ag.Recipe(method).with_parameter("batch", 8).method) == 1 / 8
+
+
+def test_assigned_value_is_kept_although_the_class_sets_it_too():
+    class Decaying(Scaled):
+        def __post_init__(self):
+            if self.beta is None:
+                self.beta = 1.0
+
+        def set_beta(self, beta):
+            self.beta = beta
+
+        def decay(self):
+            self.beta *= 0.99
+
+        def arrive(self, server, worker, read_step):
+            self.decay()
+            self.beta = max(self.beta, 0.1)
+            super().arrive(server, worker, read_step)
+
+    method = Decaying(2)
+    method.set_beta(0.3)
+    with silent():
+        assert ag.Recipe(method).with_parameter("size", 3).method.beta == 0.3
+
+
+def test_overwritten_function_is_named():
+    cls = subclass(Scaled, __post_init__=lambda self: setattr(self, "shape", np.tanh))
+    with pytest.warns(AsgradWarning, match="the value of shape is ignored"):
+        ag.Recipe(assign(cls(2), shape=np.sign)).with_parameter("size", 3)
+
+
 @pytest.mark.parametrize(
     "members",
     [
@@ -235,6 +301,19 @@ def test_earlier_training_keeps_ignoring_the_value(tmp_path):
         with pytest.warns(AsgradWarning, match="ignored the value assigned to beta"):
             run = train(rule, steps, checkpoints=checkpoints, resume=True)
     np.testing.assert_array_equal(run.model, train(Momentum()).model)
+
+
+def test_trace_of_a_resumed_earlier_run_replays_to_its_model(tmp_path):
+    recipe = "fedprox", assign(Momentum(), beta=0.0)
+    options = {"clients": None, "checkpoints": ag.Checkpoints(tmp_path / "checkpoints")}
+    with as_release_0_6():
+        train(recipe, 2, **options)
+    with pytest.warns(AsgradWarning, match="ignored the value assigned to beta"):
+        run = train(recipe, resume=True, **options)
+    folder = run.trace.save(tmp_path / "trace")
+    with pytest.warns(AsgradWarning, match="ignored the value assigned to beta"):
+        found = ag.replay(ag.Trace.load(folder, recipe=recipe), PROBLEM, 1.0)
+    np.testing.assert_array_equal(found.models[:, 0], run.model)
 
 
 def test_earlier_trace_keeps_ignoring_the_value():
