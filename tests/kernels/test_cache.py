@@ -10,6 +10,7 @@ import sys
 import pytest
 from numba import types
 
+from asgrad._utils import locks
 from asgrad.kernels import cache as code_cache
 from asgrad.kernels import compiler, inlined
 from asgrad.kernels.cache import is_cached
@@ -200,3 +201,19 @@ def test_code_of_another_processor_is_not_loaded(tmp_path):
     [code] = (tmp_path / "new").glob("*.nbc")
     code.replace(tmp_path / "old" / code.name)
     assert files["old"].load(("signature", "old")) is None
+
+
+def test_busy_lock_is_awaited_once_and_nothing_is_stored(line, tmp_path, monkeypatch):
+    def record(folder, timeout):
+        timeouts.append(timeout)
+        return locks.locked_entries_within(folder, timeout)
+
+    timeouts = []
+    line()
+    monkeypatch.setattr(code_cache, "_LOCK_TIMEOUT", 0.02)
+    monkeypatch.setattr(code_cache, "locked_entries_within", record)
+    edited = _FACTORS.replace("3, 0", "3, 7")
+    with locks.locked_entries(next(tmp_path.rglob("lines.*.nbi")).parent):
+        assert [line(edited), line(edited)] == [(37, 0), (37, 0)]
+    assert sum(timeouts) == 0.02
+    assert [line(edited), line(edited)] == [(37, 0), (37, 1)]

@@ -11,6 +11,7 @@ from __future__ import annotations
 import atexit
 import errno
 import os
+import time
 from collections.abc import Iterator
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext, suppress
 from hashlib import sha256
@@ -77,6 +78,18 @@ def locked_entries(folder: Path) -> AbstractContextManager[bool | None]:
     It waits for the lock, which should be held only briefly and is not reentrant.
     """
     return _locked_file(folder.absolute() / _ENTRIES_LOCK, wait=True)
+
+
+@contextmanager
+def locked_entries_within(folder: Path, timeout: float) -> Iterator[bool | None]:
+    """Like `locked_entries`, but yield False if the lock is still busy after `timeout` seconds."""
+    deadline = time.monotonic() + timeout
+    while True:
+        with _locked_file(folder.absolute() / _ENTRIES_LOCK, wait=False) as held:
+            if held is not False or time.monotonic() >= deadline:
+                yield held
+                return
+        time.sleep(_POLL_INTERVAL)
 
 
 def lock_until_exit(folder: Path, is_new: bool) -> bool:
