@@ -1,10 +1,10 @@
 """Deprecated names, keywords, members and import paths."""
 
+import ast
 import copy
 import dataclasses
 import inspect
 import json
-import re
 import subprocess
 import sys
 from importlib import import_module
@@ -203,15 +203,33 @@ def test_overrides_of_the_fingerprint_the_metric_and_the_gain():
     assert Doubled(0.5).total_gain == 4.0
 
 
-def test_upgrade_page_lists_every_alias():
-    page = (Path(__file__).parents[2] / "docs/reference/upgrading.md").read_text("utf-8")
-    source = "".join(path.read_text("utf-8") for path in Path(ag.__file__).parent.rglob("*.py"))
-    declarations = re.findall(r"[@ ]renamed_(?:members|keywords)\(([^)]*)\)", source)
-    pairs = set(re.findall(r'(\w+)="(\w+)"', " ".join(declarations)))
-    pairs |= {(old, "") for old in re.findall(r"(\w+) = RemovedMember\(", source)}
-    assert {("n_told", "n_sent"), ("insist", "force"), ("at_edge", "")} <= pairs
-    pairs |= {pair for table in (*names.RENAMED.values(), modules.MOVED) for pair in table.items()}
-    pairs |= {(old, new) for old, (new, _) in modules.REMOVED.items()}
-    pairs |= {(old, "recipe") for old in ("method_stepsize", "transform", "optimizer")}
-    rows = page.splitlines()
-    assert not [(old, new) for old, new in pairs if not any(old in r and new in r for r in rows)]
+def find_declarations(decorator):
+    """Yield the module, the decorated definition, and the old and new name of each alias."""
+    root = Path(ag.__file__).parent
+    for path in root.rglob("*.py"):
+        if f"@{decorator}(" not in (source := path.read_text("utf-8")):
+            continue
+        module = ".".join(path.relative_to(root.parent).with_suffix("").parts)
+        for node in ast.walk(ast.parse(source)):
+            for call in getattr(node, "decorator_list", ()):
+                if ast.unparse(call).startswith(f"{decorator}("):
+                    yield from ((module, node, k.arg, k.value.value) for k in call.keywords)
+
+
+def test_every_renamed_member_names_its_replacement():
+    declarations = list(find_declarations("renamed_members"))
+    assert ("n_told", "n_sent") in [item[2:] for item in declarations]
+    for module, node, old, new in declarations:
+        cls = getattr(import_module(module), node.name)
+        with pytest.warns(DeprecationWarning, match=f"{old} is deprecated; use {new} "):
+            getattr(cls, old)
+        members = [*dir(cls), *inspect.signature(cls).parameters]
+        assert new in members or f"self.{new}" in ast.unparse(node), (cls, new)
+
+
+def test_every_renamed_keyword_has_its_replacement():
+    declarations = list(find_declarations("renamed_keywords"))
+    assert ("insist", "force") in [item[2:] for item in declarations]
+    for _, node, _, new in declarations:
+        defined = {getattr(item, "arg", getattr(item, "id", "")) for item in ast.walk(node)}
+        assert new in defined, (node.name, new)

@@ -13,6 +13,7 @@ import sys
 import tempfile
 from pathlib import Path
 
+from asgrad._compat.names import RENAMED
 from compat.declarations import read_commands, read_config, read_registry
 from compat.introspection import (
     defined_members,
@@ -39,17 +40,16 @@ PACKAGES = (
 IMPORT = re.compile(r"^ *from (asgrad[\w.]*) import (\([^)]*\)|[^#\n]+)", re.M)
 
 
-def find_replacements(text):
-    """Return the dotted names in the column "Current" of upgrading.md's table of renamed names.
+def find_replacements():
+    """Return the dotted names that the warnings of renamed classes and functions recommend.
 
-    The modules that the page names are often internal, so their other contents are not public.
+    Their modules are often internal, so the other contents of those are not public.
     """
-    table = re.search(r"^\| Module \| Deprecated \| Current \|\n(\|.*\n?)+", text, re.M)[0]
-    names = set()
-    for row in table.splitlines()[2:]:
-        modules, _, current = (re.findall(r"`(.+?)`", cell) for cell in row.split("|")[1:-1])
-        names |= {name if "." in name else f"{modules[-1]}.{name}" for name in current}
-    return names
+    return {
+        name if "." in name else f"{module}.{name}"
+        for module, renamed in RENAMED.items()
+        for name in renamed.values()
+    }
 
 
 def find_documented_names(docs):
@@ -57,8 +57,7 @@ def find_documented_names(docs):
     names = set()
     for path in [*docs.rglob("*.md"), docs / "reference.py", docs.parent / "README.md"]:
         text = path.read_text("utf-8") if path.exists() else ""
-        if path.name == "upgrading.md":
-            names |= find_replacements(text)
+        if path.name == "upgrading.md":  # it may mention deprecated and internal names
             continue
         for module, imported in IMPORT.findall(text):
             clauses = re.sub(r"#.*|[()]", "", imported).split(",")
@@ -74,7 +73,8 @@ def find_documented_names(docs):
 def find_public_objects(docs):
     """Return all public modules, classes, functions and constants by dotted name."""
     objects = {}
-    queue = ["asgrad", *(f"asgrad.{n}" for n in PACKAGES), *sorted(find_documented_names(docs))]
+    names = find_documented_names(docs) | find_replacements()
+    queue = ["asgrad", *(f"asgrad.{n}" for n in PACKAGES), *sorted(names)]
     while queue:
         path = queue.pop(0)
         if path in objects or "._" in path or path.endswith((".md", ".png")):

@@ -11,23 +11,6 @@ from compat.sample_runs import save_trace_with_all_columns
 
 pytestmark = [pytest.mark.compat, pytest.mark.filterwarnings("ignore::DeprecationWarning")]
 
-UPGRADING = """# Upgrading
-
-| Release | Change | To get the earlier result |
-|---|---|---|
-| 0.2.0 | `compare` tunes more | `protocol="grid"` |
-
-| Module | Deprecated | Current |
-|---|---|---|
-| `asgrad`, `asgrad.training` | `Training` | `TrainingResult` |
-| `asgrad.recipes.parser` | `rooms` | `component_packages` |
-| `asgrad.report` | `logged`, `live_line` | `asgrad.training.EarlyStop`, `progress_callbacks` |
-
-| Deprecated | Current |
-|---|---|
-| `asgrad.simulation` | `asgrad.engine.simulation` |
-"""
-
 
 @pytest.fixture
 def docs(tmp_path):
@@ -49,14 +32,17 @@ def test_imports_in_the_docs_are_found(docs, text, names):
     assert record.find_documented_names(docs) == {f"asgrad.{name}" for name in names}
 
 
-def test_upgrading_makes_only_its_replacements_public(docs):
-    (docs / "upgrading.md").write_text(UPGRADING)
-    assert record.find_documented_names(docs) == {
-        "asgrad.training.TrainingResult",
-        "asgrad.recipes.parser.component_packages",
-        "asgrad.training.EarlyStop",
-        "asgrad.report.progress_callbacks",
-    }
+def test_upgrade_page_makes_nothing_public(docs):
+    (docs / "upgrading.md").write_text("Use `asgrad.engine.simulation`.")
+    assert record.find_documented_names(docs) == set()
+
+
+def test_replacements_are_public_without_their_modules(docs, monkeypatch):
+    monkeypatch.setattr(record, "PACKAGES", ())
+    objects = record.find_public_objects(docs)
+    assert "asgrad.recipes.parser.component_packages" in objects
+    assert "asgrad.training.tensorboard.tensorboard_callback" in objects
+    assert "asgrad.recipes.parser.kinds_by_name" not in objects
 
 
 def test_both_trainer_callbacks_are_recorded(docs):
