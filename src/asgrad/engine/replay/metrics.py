@@ -23,6 +23,11 @@ class Metric:
     extra_digits: int = 0
     """The significant digits that `form` adds because all values share their leading ones."""
 
+    @property
+    def is_percent(self) -> bool:
+        """Whether values are shown in percent, and their differences in percentage points."""
+        return self.form.endswith("%")
+
     def text(self, value: float) -> str:
         """Format `value`; NaN becomes a dash."""
         return "—" if math.isnan(value) else format(value, self.form)

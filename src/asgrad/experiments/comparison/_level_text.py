@@ -10,7 +10,7 @@ from asgrad.engine.replay.metrics import Metric
 
 def format_level(metric: Metric, value: float) -> str:
     """Return a value of `metric` to three digits, as in a target: 2.30, 0.80 or 0.0591."""
-    if metric.name == "accuracy" or not math.isfinite(value):
+    if metric.is_percent or not math.isfinite(value):
         return metric.text(value)
     text = format_significant(value, 3 + metric.extra_digits)
     rounded = float(text)

@@ -108,12 +108,13 @@ class SelectionRule:
         """Return True if `value` is better than `start`, and `has_changed`."""
         return self.has_changed(start, value, noise) and self.metric.sign * (start - value) > 0
 
-    def sentence(self, n_seeds: int) -> str:
+    def sentence(self, n_seeds: int, score_name: str = "") -> str:
         """Describe the rule in one sentence, for a comparison with `n_seeds` seeds."""
         metric = self.metric
         lowest = "highest" if metric.sign < 0 else "lowest"
         seeds = f", median over {n_seeds} seeds" if n_seeds > 1 else ""
-        score = f"{lowest} {metric.words} (median of the last {self.window:.0%} of evaluations)"
+        words = score_name or metric.words
+        score = f"{lowest} {words} (median of the last {self.window:.0%} of evaluations)"
         if self.by_time:
             time = "sustained time" if self.sustained else "time"
             score = f"shortest {time} to the first target, then the {score}"
@@ -138,17 +139,19 @@ class SelectionRule:
         return start + _PROGRESS_FRACTION * (reached - start)
 
     def checked_targets(
-        self, targets: Any, start: float, *, is_fraction: bool = True
+        self, targets: Any, start: float, *, is_fraction: bool = True, score_name: str = ""
     ) -> list[float]:
         """Return the user's `targets` as floats, easiest first.
 
         Raise if one is invalid, or if the initial value of the metric, `start`, already meets it.
         `is_fraction` is False for a user's own accuracy function, which may return percent.
+        `score_name` names a `Score`, which may take any value.
         """
         metric = self.metric
+        is_fraction = is_fraction and not score_name
         values = []
         for target in [targets] if safe_ndim(targets) == 0 else targets:
-            if metric.name in _LOSSES:  # it may well be negative
+            if score_name or metric.name in _LOSSES:  # it may well be negative
                 values.append(as_number("compare", "target", target))
             else:
                 values.append(check_positive("compare", "target", target))
@@ -161,7 +164,7 @@ class SelectionRule:
             if not metric.sign * target < metric.sign * start:
                 raise AsgradError(
                     f"compare: target must be {'above' if metric.sign < 0 else 'below'} the "
-                    f"initial {metric.words}, {start:.6g}, got {target:g}."
+                    f"initial {score_name or metric.words}, {start:.6g}, got {target:g}."
                 )
         return sorted(set(values), key=lambda target: -metric.sign * target)
 

@@ -278,8 +278,9 @@ class Ranking:
             return "" if is_in_headline else f"{name(self.winner)} is {gap} as fast as {runner_up}."
         if math.isinf(gap.value):  # the runner-up diverged
             return ""
-        unit = " percentage points" if self.criterion == "accuracy" else ""
-        text = format_difference(gap, self.criterion)
+        metric = winner.scenario.get_metric(self.criterion)
+        unit = " percentage points" if metric.is_percent else ""
+        text = format_difference(gap, metric)
         return f"{name(self.winner)} differs from {runner_up}, by {text}{unit}."
 
     def _describe_baseline(self, name: Name) -> str:

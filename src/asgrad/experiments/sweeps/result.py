@@ -54,6 +54,11 @@ class Sweep(Publishable):
     target: float
     complete: bool
 
+    def __post_init__(self) -> None:
+        if self.points:
+            scenario = self.points[0].comparison.scenarios[0]
+            object.__setattr__(self, "metric", scenario.rename(self.metric))
+
     @property
     def time_metric(self) -> str:
         """The name of the reported time: "time_to_target" if that is `metric`, else the sustained
@@ -81,7 +86,9 @@ class Sweep(Publishable):
     @property
     def rankings(self) -> list[Ranking]:
         """The verdict at each point and scenario: the winner, and all speed-ups."""
-        return rank_outcomes(self.outcomes(), self.metric)
+        outcomes = self.outcomes()
+        criterion = outcomes[0].scenario.get_column(self.metric) if outcomes else self.metric
+        return rank_outcomes(outcomes, criterion)
 
     def table(self) -> dict[str, list[object]]:
         """Return the tidy table, with one row per point, scenario, method and seed.

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any
 
-from asgrad.experiments.comparison.records import MethodSummary
+from asgrad.experiments.comparison.records import MethodSummary, Scenario
 from asgrad.experiments.comparison.verdict import Ranking
 from asgrad.experiments.comparison.views._differences import get_reference
 from asgrad.experiments.comparison.views._remarks import list_remarks
@@ -16,16 +16,22 @@ def record_verdict(ranking: Ranking, summaries: Sequence[MethodSummary]) -> dict
     """Return one scenario's verdict, and the remarks on the methods of `summaries`."""
     methods = {summary.method for summary in summaries}
     distinct = [s for s in summaries if ranking.outcomes[s.method].same_as not in methods]
+    scenario = get_scenario(ranking)
     return {
-        "ranked_by": ranking.criterion,
+        "ranked_by": scenario.rename(ranking.criterion),
         "n_seeds": ranking.n_seeds,
         "winner": ranking.winner,
         "unbeaten": ranking.unbeaten,
         "conclusion": ranking.sentences(),
         "remarks": list_remarks(ranking, distinct),
         "baseline": ranking.baseline if ranking.baseline in ranking.outcomes else None,
-        "accuracy_name": get_accuracy_name(get_scenario(ranking)),
+        get_name_key(scenario): get_accuracy_name(scenario),
     }
+
+
+def get_name_key(scenario: Scenario) -> str:
+    """Return the key for the full name of the accuracy, or of the `Score` that replaces it."""
+    return "accuracy_name" if scenario.rename("accuracy") == "accuracy" else "score_name"
 
 
 def record_method(

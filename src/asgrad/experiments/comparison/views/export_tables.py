@@ -22,7 +22,11 @@ from asgrad.experiments.comparison.views._remarks import (
     describe_failures,
     make_footnotes,
 )
-from asgrad.experiments.comparison.views._verdict_record import record_method, record_verdict
+from asgrad.experiments.comparison.views._verdict_record import (
+    get_name_key,
+    record_method,
+    record_verdict,
+)
 from asgrad.experiments.comparison.views.labels import (
     BOLD_NOTE,
     has_speedups,
@@ -180,7 +184,8 @@ def target_heading(outcome: Outcome) -> str:
 def make_label(selection: MethodSelection) -> str:
     """Return a LaTeX label that stays the same if the run is repeated or extended."""
     first = selection.outcomes[0]
-    words = [first.scenario.problem.partition(",")[0], *first.settings, selection.metric]
+    metric = first.scenario.rename(selection.metric)
+    words = [first.scenario.problem.partition(",")[0], *first.settings, metric]
     return "-".join(re.findall("[a-z0-9]+", " ".join(words).lower()))
 
 
@@ -229,4 +234,6 @@ def _flatten_verdict(selection: MethodSelection, outcome: Outcome) -> dict[str, 
         row[f"{name}_low"], row[f"{name}_high"] = row[f"{name}_interval"] or (None, None)
     for name in ("conclusion", "remarks"):
         row[name] = " ".join(row[name])
-    return {name: "" if row[name] is None else row[name] for name in _VERDICT_COLUMNS}
+    key = get_name_key(outcome.scenario)
+    names = [key if name == "accuracy_name" else name for name in _VERDICT_COLUMNS]
+    return {name: "" if row[name] is None else row[name] for name in names}

@@ -126,7 +126,7 @@ def _make_view(
         xaxis |= {"tickvals": list(layout.ticks.values()), "ticktext": names}
     y_range = np.log10(layout.y_range).tolist() if layout.y_scale == "log" else list(layout.y_range)
     yaxis = {"title": {"text": selection.quantity}, "type": layout.y_scale, "range": y_range}
-    if selection.metric == "accuracy":
+    if selection.metric_name == "accuracy":
         yaxis["tickformat"] = ".1%"
     figure: dict[str, Any] = {"xaxis": xaxis, "yaxis": yaxis, "hovermode": "closest"}
     if layout.miss_band:
