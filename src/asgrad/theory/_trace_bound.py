@@ -87,6 +87,13 @@ def trace_bound(trace: Trace, constants: Constants, stepsize: float) -> Guarante
 
     Notes
     -----
+    Momentum, weight decay, schedules, compression and local steps are not covered. Delay-adaptive
+    stepsizes are covered on IID data, if each gradient is used once.
+
+    For non-IID data or reused gradients, the weights of each step must be nonnegative and sum to 1.
+    This excludes `rescaled` and `ca2fl`, among others. Linear models have one L_i per worker; your
+    own problem can return them as "smoothnesses" from `known_constants`.
+
     The proof assumes independent minibatches, so it does not cover a problem with `reshuffle`.
     `certify` checks that; this function does not see the problem. The constants must hold at every
     model, which those of `estimate_constants` may not.
