@@ -53,6 +53,12 @@ class Study(NamedTuple):
         return run
 
 
+def make_unequal_shards(n_workers):
+    features = np.random.default_rng(0).normal(size=(80, 3))
+    options = {"n_workers": n_workers, "split": "dirichlet", "alpha": 10, "batch": 8}
+    return ag.problems.Logistic(features, np.sign(features[:, 0]), regularization=0.1, **options)
+
+
 def make_study(cls, n_workers=4):
     package = get_base_package(cls).removeprefix("asgrad.")
     required = {"Weighted": [-1], "LogCosh": [np.ones((n_workers, 3))]}
@@ -63,6 +69,11 @@ def make_study(cls, n_workers=4):
     problem = ag.problems.Tridiagonal(6, n_workers=n_workers, noise=0.01)
     if package == "times":
         return Study(problem, times=part)
+    if isinstance(part, ag.work.LocalEstimator):
+        clients = ag.Clients(epochs=1, stepsize=0.1)
+        return Study(make_unequal_shards(n_workers), recipe=("fedavg", part), clients=clients)
+    if getattr(part, "needs_sample_counts", False):
+        return Study(make_unequal_shards(n_workers), recipe=part)
     if isinstance(part, ag.Aggregator):
         return Study(problem, recipe=("fedavg", part), clients=ag.Clients(steps=2, stepsize=0.1))
     return Study(problem, recipe=part if package in ("methods", "gossip") else ("sync", part))
