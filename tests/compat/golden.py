@@ -15,9 +15,10 @@ import re
 import sys
 from pathlib import Path
 
+import dense_problems
 import numpy as np
 from command_line import command
-from dense_problems import RTOL, make_problem, sketch
+from dense_problems import RTOL, sketch
 from stored_files import setup_rows
 from trace_digest import digest
 from versions import WITHOUT_JITTER
@@ -50,6 +51,15 @@ if _MODE not in ("", "record", "unchecked"):
     ComparisonSettings.default_protocol = _MODE
     if _PROGRAM.parents[1].name in WITHOUT_JITTER:
         ComparisonSettings.default_jitter = False  # as with evaluation_jitter=False
+
+
+def make_problem(kind="Logistic", *args, **options):
+    """Return a built-in problem, or one of the PyTorch problems in `convolutions`."""
+    if kind in ("pooled-cnn", "tokens"):
+        import convolutions
+
+        return convolutions.make_problem(kind, **options)
+    return dense_problems.make_problem(kind, *args, **options)
 
 
 def differs(name, value, rtol=1e-9):

@@ -19,8 +19,10 @@ pytestmark = [pytest.mark.compat, pytest.mark.filterwarnings("ignore::Deprecatio
 
 GOLDEN_DIR = str(Path(__file__).resolve().parent)
 TIMEOUT = 1800  # seconds; with an empty Numba cache, a program first compiles its kernels
-CHANGES_GLOBAL_STATE = re.compile(r"^(class |import torch|import own_rules)", re.MULTILINE)
-"""Matches programs that define components or use PyTorch. Each runs in a separate process."""
+CHANGES_GLOBAL_STATE = re.compile(
+    r"^(class |import torch|(import|from) own_|warnings\.filter)", re.MULTILINE
+)
+"""Matches programs that define components, use PyTorch or filter warnings. Each gets a process."""
 COMPARES = re.compile(r'\bag\.(compare|sweep|advise)\(|"(compare|sweep|advise) ')
 STARTS_RAY = "_on_ray"
 """The end of the name of a program that starts Ray. It runs in a network namespace."""
