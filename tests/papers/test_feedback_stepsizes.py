@@ -38,6 +38,34 @@ def test_reported_seeds_run_only_at_the_stepsizes_of_the_tuning_seeds():
     assert [v.measurements[0].ours for v in experiment.judge(found)] == 2 * ["0.5", "2"]
 
 
+@pytest.fixture
+def near_tie(monkeypatch):
+    """Return a spec whose third stepsize wins narrowly, just below one that fails."""
+
+    def measure(self, case, data):
+        stepsize = case.stepsize * (2 if "momentum" in case.recipe else 1)
+        loss = {1: 1.2, 2: 1.04, 4: 1.0, 8: 2.0}[stepsize]
+        yield {"time": 1.0, "delay": 7.0, "median_delay": 7.0, "loss": loss}
+
+    monkeypatch.setattr(papers.ElasticDelaysCNN, "measure", measure)
+    return "elastic-cnn-delays:stepsizes=1/2/4/8,momentum=0.5,seeds=1,tuning_seeds=1"
+
+
+def reported_stepsizes(run):
+    return {case.stepsize for case in run.found.measured if case.seed == 100}
+
+
+@pytest.mark.slow
+def test_cautious_rule_is_an_option_that_stored_runs_lack(near_tie, tmp_path, error_line):
+    cautious = f"{near_tie},tuning_rule=cautious"
+    assert reported_stepsizes(papers.reproduce(cautious, out=tmp_path / "new")) == {2, 1}
+    path = papers.reproduce(near_tie, out=tmp_path / "old").folder / "settings.toml"
+    path.write_text(path.read_text().replace('tuning_rule = "best"\n', ""))
+    assert "tuning_rule" not in path.read_text()
+    assert "tuning_rule=best" in error_line(lambda: papers.reproduce(cautious, out=path.parent))
+    assert reported_stepsizes(papers.reproduce(near_tie, out=path.parent)) == {4, 2}
+
+
 @pytest.mark.slow
 def test_simulated_threads_have_the_delays_of_as_many_cores(tmp_path):
     spec = "elastic-delays:steps=300,threads=32,stepsizes=0.01/0.1,seeds=1,rows=100"
