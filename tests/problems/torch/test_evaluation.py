@@ -677,3 +677,14 @@ def test_early_stop_on_custom_metric():
     options = {"workers": ag.Virtual("fixed"), "evaluate_every": 1, "on_evaluation": stop}
     run = ag.train(TorchProblem(net(), CROSS, ROWS, n_workers=1), "pure", 0.1, steps=50, **options)
     assert (run.status, stop.best, stop.step) == ("callback", 1.0, run.steps[2])
+
+
+def test_an_undefined_accuracy_says_what_to_return():
+    class WithFeatures(nn.Linear):
+        def forward(self, inputs):
+            return inputs, super().forward(inputs)
+
+    data = torch.randn(12, 5), torch.arange(12) % 3
+    problem = TorchProblem(WithFeatures(5, 3), lambda y, t: CROSS(y[1], t), data, n_workers=2)
+    with pytest.raises(ag.AsgradError, match="must return the logits"):
+        ag.compare(problem, "linear", ["pure"], metric="accuracy", steps=2, stepsizes=[0.1])
