@@ -1,7 +1,9 @@
 """The forward pass of `TorchProblem(fast_convolutions=True)`.
 
 Nothing is traced. The module runs as usual, but convolutions return channels-last images, and max
-pooling that directly follows a convolution or its ReLU uses `_pooled_convolution`.
+pooling that directly follows a convolution or its ReLU uses `_pooled_convolution`. Its backward
+pass skips the discarded pixels, and requires a convolution without stride, dilation or groups, and
+square windows without padding. `_memory_format` lists the layers that avoid channels-last images.
 """
 
 from __future__ import annotations
@@ -16,16 +18,11 @@ from torch.overrides import TorchFunctionMode
 
 from asgrad._utils.encoding import printable
 from asgrad.errors import AsgradError
+from asgrad.problems.torch._memory_format import is_strided_pointwise, needs_default_format
 from asgrad.problems.torch._pooled_convolution import MAX_SAMPLE_SIZE, Convolution, max_pool
 
 _RELUS = {functional.relu, torch.relu, torch.relu_, Tensor.relu, Tensor.relu_}
 _DROPOUTS = {functional.dropout, functional.alpha_dropout}
-_SAMPLE_NORMS = {
-    functional.group_norm,
-    functional.instance_norm,
-    torch.group_norm,
-    torch.instance_norm,
-}
 _RESHAPES = {
     *(Tensor.view, Tensor.view_as, Tensor.reshape, Tensor.reshape_as, torch.reshape),
     *(Tensor.flatten, torch.flatten, Tensor.ravel, torch.ravel, Tensor.contiguous),
@@ -80,7 +77,7 @@ class FastConvolutions(TorchFunctionMode):  # type: ignore[misc]
             return output
         if last and func is functional.max_pool2d and (window := _get_window(*args, **kwargs)):
             return max_pool(last, window)
-        if _needs_default_format(func, first):
+        if needs_default_format(func, first):
             return _call_contiguous(func, *args, **kwargs)
         if self.has_convolved and func in _RESHAPES and first.ndim > 2:
             output = _reshape(func, *args, **kwargs)
@@ -103,8 +100,8 @@ class FastConvolutions(TorchFunctionMode):  # type: ignore[misc]
     ) -> Tensor:
         """Convolve channels-last, and remember the operands if the kernels support them."""
         self.has_convolved = True
-        if weight.shape[2:] == (1, 1) and set(steps := _pair(stride)) != {1}:
-            # Channels-last, PyTorch 2.13's backward pass corrupts memory if there are few channels.
+        if is_strided_pointwise(input, weight, bias, stride):
+            steps = _pair(stride)
             if padding != "valid" and any(margins := _pair(padding)):
                 input = functional.pad(input, 2 * [margins[-1]] + 2 * [margins[0]])
             input = input[..., :: steps[0], :: steps[-1]]
@@ -144,17 +141,6 @@ def _check_supported(func: Any, first: Any) -> None:
         raise UnsupportedModuleError("the module computes derivatives in its forward pass")
     if func in _STRIDED:
         raise UnsupportedModuleError("the module calls as_strided")
-
-
-def _needs_default_format(func: Any, images: Tensor) -> bool:
-    """Return True for the layers that are unreliable on channels-last images in PyTorch 2.13.
-
-    GroupNorm loses digits and crashes after frozen layers, a strided 1×1 transposed convolution
-    crashes, and InstanceNorm and BatchNorm can give wrong gradients if an axis has length 1.
-    """
-    if func is functional.batch_norm:
-        return 1 in images.shape
-    return func in _SAMPLE_NORMS or func is torch.conv_transpose2d
 
 
 def _call_contiguous(func: Any, input: Tensor, *args: Any, **kwargs: Any) -> Tensor:

@@ -35,7 +35,8 @@ class IterableShards(ShardedData):
     """Shards backed by iterable datasets: draw k of a worker is the k-th batch of its stream.
 
     A worker's stream is its own dataset or, if n workers share one, every n-th item starting at the
-    worker's index. Streams restart when they are exhausted.
+    worker's index. Streams restart when they are exhausted. One stream per worker is cheaper, and
+    avoids overlap if the stream shuffles itself.
 
     For replay, a batch must depend only on the worker and the draw. So every `iter(data)` must
     start from the beginning, independently of other iterators, and yield the same items. Items may
@@ -69,6 +70,7 @@ class IterableShards(ShardedData):
     ):
         self._data, self._n_workers, self._seed = data, n_workers, seed
         self._collate = DefaultCollate(arg_names) if collate is None else collate
+        self._given_collate = collate
         self._arg_names = arg_names
         for dataset in data:
             _check_restartable(dataset)
@@ -92,6 +94,11 @@ class IterableShards(ShardedData):
         """Restore the state, with all streams at their beginning."""
         self.__dict__.update(state)
         self._local = threading.local()
+
+    def with_evaluated(self, n_evaluated: int | None) -> ShardedData:
+        """Return these streams with another number of evaluated items, which are read again."""
+        streams = self._data, self._n_workers, self._given_collate, self._arg_names
+        return IterableShards(*streams, n_evaluated, self._seed).to_device(self._device)
 
     def for_worker(self, worker: int) -> ShardedData:
         """Return a copy that holds only one worker's stream."""

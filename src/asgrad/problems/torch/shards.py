@@ -68,6 +68,7 @@ class ShardedData:
         seed: int,
     ):
         self.source, self.bounds = source, bounds
+        self._seed = seed
         self._checksums: dict[Any, tuple[int, int]] = {}
         self.evaluated = [np.arange(first, end) for first, end in pairwise(bounds)]
         if n_evaluated is not None and n_evaluated < source.n_rows:
@@ -78,6 +79,10 @@ class ShardedData:
         rng = generator(stream_key(seed, Purpose.EVALUATION))
         limit = max(min_size, n_evaluated // len(self.evaluated))
         return [rows[np.sort(rng.permutation(len(rows))[:limit])] for rows in self.evaluated]
+
+    def with_evaluated(self, n_evaluated: int | None) -> ShardedData:
+        """Return these shards with another limit on the evaluated samples."""
+        return ShardedData(self.source, self.bounds, n_evaluated, self._seed)
 
     def with_fewer_evaluated(self, n_evaluated: int, seed: int) -> ShardedData:
         """Return a copy that evaluates a subset; `self` unless that halves the work."""

@@ -1,0 +1,65 @@
+"""Channels-last images and modules, and the layers that PyTorch gets wrong on them."""
+
+from __future__ import annotations
+
+import os
+import subprocess
+import sys
+from dataclasses import replace
+from pathlib import Path
+
+import numpy as np
+import pytest
+import torch
+from torch import nn
+from torch.nn.functional import cross_entropy
+
+import asgrad as ag
+from asgrad.errors import AsgradWarning
+from asgrad.problems.torch import TorchProblem
+from asgrad.problems.torch.architectures import CNN, ResNet20
+
+pytestmark = pytest.mark.slow
+
+
+def test_random_networks_have_the_gradients_and_evaluations_of_pytorch():
+    script = Path(__file__).with_name("random_networks.py")
+    environment = os.environ | {"ONEDNN_MAX_CPU_ISA": "AVX2"}  # where the convolutions crash
+    done = subprocess.run(
+        [sys.executable, script, "32"], env=environment, capture_output=True, text=True
+    )
+    assert done.returncode == 0, f"seed {done.stdout.split()[-1:]}: {done.stderr}"
+
+
+@pytest.mark.parametrize("build", [lambda: CNN((28, 28)), lambda: ResNet20(grayscale=True)])
+def test_converted_modules_are_accepted_and_full_gradients_stay_channels_last(build):
+    torch.manual_seed(0)
+    module = build().to(memory_format=torch.channels_last)
+    before = [(part.stride(), part.tolist()) for part in module.parameters()]
+    data = torch.rand(16, 1, 28, 28), torch.randint(10, (16,))
+    problem = TorchProblem(module, cross_entropy, data, n_workers=2, batch=8)
+    strides = []
+    with nn.modules.module.register_module_forward_hook(
+        lambda layer, _, y: strides.append(y.stride(1)) if type(layer) is nn.Conv2d else None
+    ):
+        problem.full_gradient(problem.x0)
+    assert set(strides) == {1}
+    assert before == [(part.stride(), part.tolist()) for part in module.parameters()]
+
+
+def make_problem(is_permuted):
+    torch.manual_seed(0)
+    layers = nn.Conv2d(3, 4, 3), nn.GroupNorm(2, 4), nn.Dropout(), nn.Flatten()
+    images = torch.randn(16, 5, 5, 3).permute(0, 3, 1, 2)
+    data = images if is_permuted else images.contiguous(), torch.randint(36, (16,))
+    return TorchProblem(nn.Sequential(*layers), cross_entropy, data, n_workers=2)
+
+
+def test_an_old_trace_warns_only_if_the_format_changed(recwarn):
+    trace = ag.simulate("pure", "linear", n_workers=2, steps=2)
+    old = replace(trace, header=replace(trace.header, versions={"asgrad": "0.7.0"}))
+    expected = ag.replay(old, make_problem(False), 0.1)
+    np.testing.assert_array_equal(ag.replay(trace, make_problem(True), 0.1).loss, expected.loss)
+    assert not [each for each in recwarn if "0.8.0" in str(each.message)]
+    with pytest.warns(AsgradWarning, match="channels-last"):
+        ag.replay(old, make_problem(True), 0.1)
