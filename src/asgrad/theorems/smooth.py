@@ -174,7 +174,11 @@ def random_assignment(source: str) -> Theorem:
 
     Each step averages b gradients, and M = τ_C/b − 1. If L γ max(2, τ_C/b) + 4 L² γ² M τ_max ≤ 1,
     the mean over t < T of E‖∇f(x_t)‖² is at most 4 F0/(γ T) + (1 + τ_C/(b T)) (2 L γ (σ² + mean
-    ζ_i²)/b + 4 L² γ² M mean(ζ_i² τ_i)) + 2 L² γ² M σ²/b. The paper omits the constants.
+    ζ_i²)/b + 4 L² γ² M mean(ζ_i² τ_i)) + 2 L² γ² M σ²/b. τ_i is the mean delay of worker i, so
+    the cost of a straggler grows with the heterogeneity of its data.
+
+    Koloskova et al. (Algorithm 2) omit the constants, and state the complexity O((σ² + ζ²)/ε² +
+    √(τ_avg mean(ζ_i² τ_i))/ε^(3/2) + √(τ_avg τ_max)/ε).
 
     Parameters
     ----------
@@ -229,7 +233,9 @@ def multiple_local_steps() -> Theorem:
     A job has at most H gradients, a step has h on average, and η is the local stepsize of
     `LocalSteps`. Let M = min(τ_max, τ_C). If 2 L γ H + 4 (L γ H)² τ_max M + 2 (L η H)² ≤ 1, the
     mean of E‖∇f(x_t)‖² over t < T, weighted by the number of gradients in step t, is at most 2
-    F0/(γ h T) + 2 L γ σ² + (4 (L γ H)² M + 2 (L η H)²) σ²/h.
+    F0/(γ h T) + 2 L γ σ² + (4 (L γ H)² M + 2 (L η H)²) σ²/h. The data must be IID.
+
+    Slower workers may therefore take fewer local steps, as in Liu et al., arXiv 2401.09135.
 
     Notes
     -----
@@ -264,7 +270,13 @@ def varying_weights() -> Theorem:
 
     The total weight Σ_j w_j of a step has mean s and maximum s_max, and w = Σ w_j²/Σ w_j over the
     run. If s_max L γ ≤ 1, the mean of E‖∇f(x_t)‖², weighted by the total weight of step t, is at
-    most 2 F0/(s γ T) + L γ w σ².
+    most 2 F0/(s γ T) + L γ w σ². The data must be IID, and the weights may depend only on the
+    worker times.
+
+    For MindFlayer, the bound does not require the success probabilities p_i in the weights to be
+    correct. Even correct ones leave a step biased, because successful trials finish sooner and are
+    overrepresented among the first B. For n workers with equal p, s lies between 1 and
+    1 + (n − 1)/B. asgrad therefore reads the weights from the trace.
 
     Notes
     -----
