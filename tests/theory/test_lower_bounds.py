@@ -128,3 +128,26 @@ def test_mean_times_match_distribution():
 def test_mean_times_include_transfers():
     """The model takes a second to its worker, and the gradient a second back."""
     assert_allclose(theory.mean_times("linear+links:latency=1", 3, n_draws=2), [3, 4, 5])
+
+
+@pytest.mark.parametrize(
+    ("function", "arguments"),
+    [
+        (theory.asynchrony_gain, (20,)),
+        (theory.harmonic_means, ()),
+        (theory.m_sync_time, (20,)),
+        (theory.step_time, (20,)),
+        (theory.time_lower_bound, (CONSTANTS, 0.1)),
+        (theory.window_time, (20,)),
+    ],
+)
+def test_time_models_stand_for_their_means(function, arguments, error_line):
+    def call(times, **options):
+        return function(times, *arguments, **options)
+
+    expected = call([1, 2, 3])
+    np.testing.assert_equal(call("fixed:3/1/2"), expected)
+    for times in ("linear", ag.times.Linear(), ("linear",)):
+        np.testing.assert_equal(call(times, n_workers=3), expected)
+    assert "pass n_workers" in error_line(lambda: call("linear"))
+    assert "number of times, 3" in error_line(lambda: call([1, 2, 3], n_workers=4))

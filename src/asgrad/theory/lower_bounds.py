@@ -9,6 +9,8 @@ not with measured times.
 from __future__ import annotations
 
 from dataclasses import dataclass
+from pathlib import Path
+from typing import TypeAlias
 
 import numpy as np
 from numpy.typing import ArrayLike
@@ -26,7 +28,10 @@ from asgrad.methods import Sync
 from asgrad.theorems import Constants, Symbols, Term
 from asgrad.theorems.formulas import evaluate_formula, format_formula
 from asgrad.times import AnyTimes
+from asgrad.times.conditions import known_workers, parse_times
 from asgrad.trace import JobStatus
+
+_Times: TypeAlias = ArrayLike | AnyTimes | Path
 
 _SOURCE = "Tyurin, Richtárik, arXiv 2305.12387"
 _SPEED = {
@@ -70,12 +75,13 @@ class LeastTime:
 
 
 def time_lower_bound(
-    times: ArrayLike,
+    times: _Times,
     constants: Constants,
     accuracy: float,
     *,
     curvature: str = "nonconvex",
     same_data: bool = True,
+    n_workers: int | None = None,
 ) -> LeastTime:
     """Return the worst-case lower bound on the time to reach an accuracy, without constants.
 
@@ -90,7 +96,7 @@ def time_lower_bound(
 
     Parameters
     ----------
-    times : array of float > 0
+    times : array of float > 0, worker times or str
         Mean seconds per gradient of each worker; infinity for one that never responds.
     constants : Constants
         L and σ², and F0 for non-convex f, R_0 for convex f, or μ for strongly convex f.
@@ -100,6 +106,8 @@ def time_lower_bound(
         The problem class.
     same_data : bool
         True if all workers sample from the same distribution (IID data).
+    n_workers : int >= 1, optional
+        Number of workers, for a time model such as "linear"; see `mean_times`.
 
     Returns
     -------
@@ -120,7 +128,7 @@ def time_lower_bound(
     >>> float(time_lower_bound([1.0, 3.0], constants, 0.5))
     2.0
     """
-    sorted_times = _sort_times(times)
+    sorted_times = _sort_times(times, n_workers)
     check_choice("curvature", curvature, _SPEED)
     check_flag("theory", "same_data", same_data)
     epsilon = check_positive("theory", "accuracy", accuracy)
@@ -154,85 +162,96 @@ def time_lower_bound(
     return LeastTime(terms[0].value + terms[1].value, terms, used)
 
 
-def harmonic_means(times: ArrayLike) -> np.ndarray:
+def harmonic_means(times: _Times, *, n_workers: int | None = None) -> np.ndarray:
     """Return H_m for m = 1, …, n: the harmonic mean of the m shortest times.
 
     Parameters
     ----------
-    times : array of float > 0
+    times : array of float > 0, worker times or str
         Mean seconds per gradient of each worker.
+    n_workers : int >= 1, optional
+        Number of workers, for a time model such as "linear"; see `mean_times`.
     """
-    sorted_times = _sort_times(times)
+    sorted_times = _sort_times(times, n_workers)
     return np.arange(1, sorted_times.size + 1) / np.cumsum(1.0 / sorted_times)
 
 
-def step_time(times: ArrayLike, batch: int) -> float:
+def step_time(times: _Times, batch: int, *, n_workers: int | None = None) -> float:
     """Return min_m H_m (1 + S/m), the time in which the fastest workers compute S gradients.
 
     Up to a factor of 2, this is the duration of one `Rennala` step or of S `Ringmaster` steps.
 
     Parameters
     ----------
-    times : array of float > 0
+    times : array of float > 0, worker times or str
         Mean seconds per gradient of each worker.
     batch : int >= 1
         S, the number of gradients.
+    n_workers : int >= 1, optional
+        Number of workers, for a time model such as "linear"; see `mean_times`.
     """
     batch = check_integer("theory", "batch", batch, minimum=1)
-    means = harmonic_means(times)
+    means = harmonic_means(times, n_workers=n_workers)
     return float(np.min(means * (1.0 + batch / np.arange(1, means.size + 1))))
 
 
-def window_time(times: ArrayLike, max_delay: int) -> float:
+def window_time(times: _Times, max_delay: int, *, n_workers: int | None = None) -> float:
     """Return t(R) = 2 min_m H_m (1 + R/m), a bound on the time of any R `Ringmaster` steps.
 
     Parameters
     ----------
-    times : array of float > 0
+    times : array of float > 0, worker times or str
         Seconds per gradient of each worker; the bound holds for fixed times.
     max_delay : int >= 1
         R, the delay threshold.
+    n_workers : int >= 1, optional
+        Number of workers, for a time model such as "linear"; see `mean_times`.
 
     References
     ----------
     Ringmaster ASGD, arXiv 2501.16168, Lemma 4.1.
     """
-    return 2.0 * step_time(times, max_delay)
+    return 2.0 * step_time(times, max_delay, n_workers=n_workers)
 
 
-def m_sync_time(times: ArrayLike, batch: int) -> float:
+def m_sync_time(times: _Times, batch: int, *, n_workers: int | None = None) -> float:
     """Return min_m τ_m (1 + S/m), the counterpart of `step_time` for synchronous workers.
 
     `MSync` with the best m needs ⌈S/m⌉ rounds of τ_m seconds for S gradients.
 
     Parameters
     ----------
-    times, batch
+    times, batch, n_workers
         See `step_time`.
     """
     batch = check_integer("theory", "batch", batch, minimum=1)
-    sorted_times = _sort_times(times)
+    sorted_times = _sort_times(times, n_workers)
     return float(np.min(sorted_times * (1.0 + batch / np.arange(1, sorted_times.size + 1))))
 
 
-def asynchrony_gain(times: ArrayLike, batch: int) -> float:
+def asynchrony_gain(times: _Times, batch: int, *, n_workers: int | None = None) -> float:
     """Return the maximum speed-up of asynchronous over m-synchronous SGD on IID data.
 
     This is `m_sync_time` divided by `step_time`. A value near 1 means that asynchrony gains little.
 
     Parameters
     ----------
-    times : array of float > 0
+    times : array of float > 0, worker times or str
         Mean seconds per gradient of each worker.
     batch : int >= 1
         S, the number of gradients per step; accuracy ε requires S = max(1, ⌈σ²/ε⌉).
+    n_workers : int >= 1, optional
+        Number of workers, for a time model such as "linear"; see `mean_times`.
 
     Examples
     --------
     >>> asynchrony_gain([1.0] * 8, 4)
     1.0
+    >>> round(asynchrony_gain("linear", 20, n_workers=2), 2)
+    1.43
     """
-    return m_sync_time(times, batch) / step_time(times, batch)
+    means = _sort_times(times, n_workers)
+    return m_sync_time(means, batch) / step_time(means, batch)
 
 
 def mean_times(
@@ -241,6 +260,8 @@ def mean_times(
     """Estimate each worker's mean seconds per gradient by simulation.
 
     The estimate includes slow phases and the time to transfer both the model and the gradient.
+    `asynchrony_gain` and the other time bounds use it, with the default draws, if they are given a
+    time model. They need `n_workers` unless the model lists its workers, as "fixed:1/2/5" does.
 
     Parameters
     ----------
@@ -269,19 +290,36 @@ def mean_times(
     return np.bincount(trace.jobs.worker[used], durations[used], n_workers) / n_draws
 
 
-def _sort_times(times: ArrayLike) -> np.ndarray:
+def _sort_times(times: _Times, n_workers: int | None) -> np.ndarray:
     """Validate the workers' mean times and return them sorted."""
     try:
         values = np.sort(np.asarray(times, np.float64).ravel())
     except (TypeError, ValueError):
-        values = np.zeros(0)
+        first = times[0] if isinstance(times, tuple) else times  # conditions follow their model
+        is_model = isinstance(first, str | Path | AnyTimes)
+        values = np.sort(_estimate_means(times, n_workers)) if is_model else np.zeros(0)
     if not (values.size and values[0] > 0 and np.isfinite(values[0]) and values[-1] > 0):
         raise AsgradError(
             "theory: times must be the positive seconds per gradient of each worker, got "
-            f"{short_repr(times)}; for a time model use ag.theory.mean_times(times, "
-            "n_workers)."
+            f"{short_repr(times)}; pass those, or a time model as for ag.theory.mean_times."
+        )
+    if n_workers not in (None, values.size):
+        raise AsgradError(
+            f"theory: n_workers must be the number of times, {values.size}, got "
+            f"{short_repr(n_workers)}; omit it."
         )
     return values
+
+
+def _estimate_means(times: object, n_workers: int | None) -> np.ndarray:
+    """Return the `mean_times` of a time model, by default for the workers that it lists."""
+    model = parse_times("theory", times)
+    count = known_workers(model) if n_workers is None else n_workers
+    if count is None:
+        raise AsgradError(
+            f"theory: times {short_repr(times)} do not imply a number of workers; pass n_workers."
+        )
+    return mean_times(model, count)
 
 
 def _product(seconds: float, count: float) -> float:
