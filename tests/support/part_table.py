@@ -353,7 +353,7 @@ ROWS: dict[str, Row] = {
     "constant": Row(),
     "fleet": Row(("", "threshold=1.5")),
     "hinge": Row(("", "slope=0.5,max_delay=1")),
-    "koloskova": Row(("", "drop,concurrency=1", f"smoothness={SMOOTHNESS},concurrency=2")),
+    "koloskova": Row(("", "drop,concurrency=1", f"smoothness={SMOOTHNESS},concurrency=2", "scale")),
     "mishchenko": Row(
         ("", f"nonconvex,smoothness={SMOOTHNESS}", "heterogeneous,smoothness=9"),
         # γ n / max(n, 1) in practice; else min{γ, 1/(4 L)}, or 8 for 4.

@@ -584,6 +584,8 @@ def koloskova(stale: str, concurrency: int, smoothness: float) -> Callable[[floa
         """Return the stepsize of a gradient."""
         if delay <= concurrency:
             return stepsize
+        if stale == "scale":
+            return stepsize * concurrency / delay
         return 0.0 if stale == "drop" else min(stepsize, 1 / (4 * smoothness * delay))
 
     return rule

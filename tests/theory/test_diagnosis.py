@@ -31,7 +31,7 @@ def build(cause, seed, recipe="pure", steps=2000):
     [
         ("heterogeneity", {"`ace`": "ace", "`shuffled`": "shuffled"}),
         ("noise", {"decaying stepsize": "pure+linear-decay:{}"}),
-        ("staleness", {"`+koloskova`": "pure+koloskova"}),
+        ("staleness", {"`+koloskova:scale`": "pure+koloskova:scale"}),
     ],
 )
 def test_names_the_cause_and_its_suggestion_helps(cause, remedies, seed, steps):

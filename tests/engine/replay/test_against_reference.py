@@ -504,7 +504,7 @@ def test_koloskova_matches_reference(row: str, stale: str) -> None:
     )
 
 
-@pytest.mark.parametrize("stale", ["shrink", "drop"])
+@pytest.mark.parametrize("stale", ["shrink", "drop", "scale"])
 def test_koloskova_defaults_to_run_constants(stale: str) -> None:
     """τ_C of the trace and L of the problem, the largest eigenvalue."""
     rule = reference.koloskova(
