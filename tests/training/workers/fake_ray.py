@@ -41,6 +41,9 @@ class Ref:
         self.content: Future = Future()
         self.computes = False
 
+    def __deepcopy__(self, memo: dict) -> Ref:
+        return self  # inside a value, it still refers to the same object
+
     def future(self) -> Future:
         """Return a new future for the value on each call, as Ray does."""
         outer: Future = Future()
