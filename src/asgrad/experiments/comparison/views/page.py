@@ -16,7 +16,7 @@ from asgrad._display.page.document import render_page, write_report_if_available
 from asgrad._display.page.sections.settings import config_command
 from asgrad._runs.folder import VERDICTS
 from asgrad.engine.replay.metrics import METRICS
-from asgrad.errors import AsgradError, pluralize
+from asgrad.errors import pluralize
 from asgrad.experiments.comparison._measured_curves import list_drawn_runs, list_first_outcomes
 from asgrad.experiments.comparison._setup_record import SETUP
 from asgrad.experiments.comparison.lanes import Key
@@ -39,7 +39,8 @@ from asgrad.experiments.comparison.views.labels import (
 )
 from asgrad.experiments.comparison.views.stepsize_heatmap import grid_section
 from asgrad.experiments.comparison.views.table import tables_html
-from asgrad.recipes import parse_recipe
+from asgrad.methods import AnyMethod
+from asgrad.recipes.parser import find_class
 from asgrad.theorems import Delays
 from asgrad.theorems.formulas import AnyRun
 
@@ -163,7 +164,4 @@ def _worst_delays(cells: list[Cell], n_workers: int) -> dict[str, Delays]:
 
 def _needs_trace(method: str) -> bool:
     """Return True if the theorem of the recipe with the label `method` needs a trace."""
-    try:
-        return parse_recipe("report", method).method.asks_for_trace
-    except AsgradError:  # a user-defined method cannot be rebuilt from its label
-        return False
+    return bool(find_class(method, AnyMethod).asks_for_trace)
