@@ -123,6 +123,15 @@ def test_killed_worker_costs_only_its_task(real_ray, tmp_path):
         np.testing.assert_array_equal(remote.results[key].models, result.models)
 
 
+def test_own_metric_is_sent_to_the_workers(real_ray):
+    problem = ag.problems.Softmax("digits", n_workers=2, batch=8, test=0.2)
+    score = ag.Score(lambda labels, predictions: np.sum(labels == predictions), "hits")
+    options = OPTIONS | {"stepsizes": [0.1], "metric": score, "threads": 1}
+    remote = ag.compare(problem, "linear", "pure", on="ray", **options).to_frame()
+    assert remote.equals(ag.compare(problem, "linear", "pure", **options).to_frame())
+    assert remote.hits.max() > 1
+
+
 def test_failures_are_reported_in_one_line(real_ray, error_line):
     options = {**OPTIONS, "metric": "loss"}
 
