@@ -52,6 +52,18 @@ class DelayCompensation(Correction, HasDefaults):
     λ_0/√(MeanSquare(t) + 1e-7) (DC-ASGD-a), where MeanSquare(t) = m MeanSquare(t − 1) + (1 − m) g⊙g
     starts at 0 and is shared by all workers.
 
+    Examples
+    --------
+    The second gradient, g = 1, arrives after the model has moved by −1. It is corrected to 1 − λ.
+
+    >>> import asgrad as ag
+    >>> correction = ag.corrections.DelayCompensation(0.25)  # or "delay-compensation:strength=0.25"
+    >>> problem = ag.Problem(gradient=lambda x: [1.0], loss=sum, dim=1, n_workers=1)  # f(x) = x
+    >>> trace = ag.Trace.from_delays([0, 1])
+    >>> x = ag.replay(trace, problem, 1.0, recipe=correction).loss[:, 0]
+    >>> (x[:-1] - x[1:]).tolist()  # the length of each step
+    [1.0, 0.75]
+
     Parameters
     ----------
     strength : float >= 0

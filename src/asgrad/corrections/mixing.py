@@ -39,6 +39,18 @@ class Mixing(Correction, HasDefaults):
     A stale worker model pulls the server back toward an older model, so omit this correction for
     plain asynchronous SGD.
 
+    Examples
+    --------
+    Two workers start at x = 1 and both deliver the model 0. Each arrival moves the server's model
+    halfway there.
+
+    >>> import asgrad as ag
+    >>> correction = ag.corrections.Mixing(local_stepsize=1)  # or "mixing:local_stepsize=1"
+    >>> problem = ag.Problem(gradient=lambda x: x, loss=lambda x: x @ x / 2, x0=[1.0], n_workers=2)
+    >>> trace = ag.simulate(("pure", correction), "fixed", n_workers=2, steps=2)
+    >>> ag.replay(trace, problem, 0.5).models[:, 0].tolist()
+    [0.25]
+
     Parameters
     ----------
     local_stepsize : float > 0

@@ -45,6 +45,19 @@ class Clip(Encoder, HasDefaults):
 
     g ← min(1, c/‖g‖) g.
 
+    Examples
+    --------
+    A gradient of norm 5 is halved.
+
+    >>> import numpy as np
+    >>> import asgrad as ag
+    >>> encoder = ag.encoders.Clip(threshold=2.5)  # or "clip:threshold=2.5"
+    >>> g = np.array([3.0, 4.0])
+    >>> problem = ag.Problem(gradient=lambda x: g, loss=g.dot, dim=2, n_workers=1)
+    >>> trace = ag.simulate(("sync", encoder), "fixed", n_workers=1, steps=1)
+    >>> ag.replay(trace, problem, 1.0).models[:, 0].tolist()  # x = −C(g)
+    [-1.5, -2.0]
+
     Parameters
     ----------
     threshold : float > 0

@@ -39,6 +39,19 @@ class Faults(LossyChannel):
     With `substitute`, each worker replaces the f missing gradients by its own and continues from
     x − γ (f/p) g until they arrive.
 
+    Examples
+    --------
+    One of four gradients is missing from the first step. Each later step also misses one, but
+    receives the late one from the round before.
+
+    >>> import asgrad as ag
+    >>> encoder = ag.encoders.Faults(n=1)  # or "faults:n=1"
+    >>> problem = ag.Problem(gradient=lambda x: [1.0], loss=sum, dim=1, n_workers=4)  # f(x) = x
+    >>> trace = ag.simulate(("sync", encoder), "fixed", n_workers=4, steps=3)
+    >>> x = ag.replay(trace, problem, 1.0).loss[:, 0]
+    >>> (x[:-1] - x[1:]).tolist()  # the length of each step
+    [0.75, 1.0, 1.0]
+
     Parameters
     ----------
     n : int >= 1

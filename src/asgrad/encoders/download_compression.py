@@ -79,6 +79,19 @@ class Download:
     parameter server, and no theorem in `asgrad.theory` covers it. A simulated link counts one
     payload per job, although a worker that has missed several steps would need more.
 
+    Examples
+    --------
+    Near 1000, bfloat16 has only multiples of 4. Steps of length 1001 are rounded, but the residual
+    makes four of them add up to 4004.
+
+    >>> import asgrad as ag
+    >>> download = ag.encoders.Download("bf16")  # or "download:format=bf16"
+    >>> problem = ag.Problem(gradient=lambda x: [1.0], loss=sum, dim=1, n_workers=1)  # f(x) = x
+    >>> trace = ag.simulate(("sync", download), "fixed", n_workers=1, steps=4)
+    >>> x = ag.replay(trace, problem, 1001.0).loss[:, 0]
+    >>> (x[:-1] - x[1:]).tolist()  # the length of each step
+    [1000.0, 1000.0, 1004.0, 1000.0]
+
     Parameters
     ----------
     format : "int8", "int2", "int2z" or "bf16"

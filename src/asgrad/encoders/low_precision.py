@@ -96,6 +96,19 @@ class Int2(_WireEncoder):
     normally distributed values, ‖C(g) − g‖² is about 0.12 ‖g‖². Zeros do not stay zero, so new
     runs of `serve` and `launch` use `Int2Z` instead.
 
+    Examples
+    --------
+    The low magnitudes, 1 and 3, become 2. The high ones, 7 and 9, become 8.
+
+    >>> import numpy as np
+    >>> import asgrad as ag
+    >>> encoder = ag.encoders.Int2()  # or "int2"
+    >>> g = np.array([1.0, 3.0, -7.0, 9.0])
+    >>> problem = ag.Problem(gradient=lambda x: g, loss=g.dot, dim=4, n_workers=1)
+    >>> trace = ag.simulate(("sync", encoder), "fixed", n_workers=1, steps=1)
+    >>> ag.replay(trace, problem, 1.0).models[:, 0].tolist()  # x = −C(g)
+    [-2.0, -2.0, 8.0, -8.0]
+
     Parameters
     ----------
     feedback : bool
@@ -123,6 +136,20 @@ class Int2Z(_WireEncoder):
     boundaries. For normally distributed values, ‖C(g) − g‖² is about 0.12 ‖g‖², or 0.13 ‖g‖² in
     blocks with zeros.
 
+    Examples
+    --------
+    Eight different values are reduced to four levels, and the zero stays exact.
+
+    >>> import numpy as np
+    >>> import asgrad as ag
+    >>> encoder = ag.encoders.Int2Z()  # or "int2z"
+    >>> g = np.array([0.0, -5.0, -4.0, 3.0, 4.0, 7.0, 8.0, 9.0])
+    >>> problem = ag.Problem(gradient=lambda x: g, loss=g.dot, dim=8, n_workers=1)
+    >>> trace = ag.simulate(("sync", encoder), "fixed", n_workers=1, steps=1)
+    >>> x = ag.replay(trace, problem, 1.0).models[:, 0].tolist()  # x = −C(g)
+    >>> len(set(x)), x[0]
+    (4, 0.0)
+
     Parameters
     ----------
     feedback : bool
@@ -149,6 +176,19 @@ class Int8(_WireEncoder):
     C(g) = s round(g/s), with s = max |g|/127 in each block. Blocks ignore tensor boundaries. For
     blocks of n values, ‖C(g) − g‖² <= (n − 1)/254² ‖g‖², which is below 0.016 ‖g‖².
 
+    Examples
+    --------
+    The largest magnitude is 127, so the scale is 1 and the values are rounded to integers.
+
+    >>> import numpy as np
+    >>> import asgrad as ag
+    >>> encoder = ag.encoders.Int8()  # or "int8"
+    >>> g = np.array([127.0, 1.2, -3.7])
+    >>> problem = ag.Problem(gradient=lambda x: g, loss=g.dot, dim=3, n_workers=1)
+    >>> trace = ag.simulate(("sync", encoder), "fixed", n_workers=1, steps=1)
+    >>> ag.replay(trace, problem, 1.0).models[:, 0].tolist()  # x = −C(g)
+    [-127.0, -1.0, 4.0]
+
     Parameters
     ----------
     feedback : bool
@@ -172,6 +212,19 @@ class BFloat16(_WireEncoder):
     """Rounding to bfloat16 sends two bytes per value.
 
     Each value keeps the exponent of a float32 and 8 significant bits, so ‖C(g) − g‖² <= 2⁻¹⁶ ‖g‖².
+
+    Examples
+    --------
+    Between 512 and 1024, eight significant bits can represent only multiples of 4.
+
+    >>> import numpy as np
+    >>> import asgrad as ag
+    >>> encoder = ag.encoders.BFloat16()  # or "bf16"
+    >>> g = np.array([1.5, 1001.0, 1003.0])
+    >>> problem = ag.Problem(gradient=lambda x: g, loss=g.dot, dim=3, n_workers=1)
+    >>> trace = ag.simulate(("sync", encoder), "fixed", n_workers=1, steps=1)
+    >>> ag.replay(trace, problem, 1.0).models[:, 0].tolist()  # x = −C(g)
+    [-1.5, -1000.0, -1004.0]
 
     Parameters
     ----------

@@ -28,6 +28,18 @@ class Drops(LossyChannel):
     Independently for each job, C(g) is 0 or g, and E‖C(g) − g‖² = p ‖g‖². With error feedback, a
     lost gradient is added to the worker's next one, so it is delayed instead of lost.
 
+    Examples
+    --------
+    A lost message gives a step of length 0. The next message that arrives makes up for it.
+
+    >>> import asgrad as ag
+    >>> encoder = ag.encoders.Drops(share=0.5, feedback=True)  # or "drops:share=0.5,feedback=true"
+    >>> problem = ag.Problem(gradient=lambda x: [1.0], loss=sum, dim=1, n_workers=1)  # f(x) = x
+    >>> trace = ag.simulate(("sync", encoder), "fixed", n_workers=1, steps=8)
+    >>> x = ag.replay(trace, problem, 1.0).loss[:, 0]
+    >>> (x[:-1] - x[1:]).tolist()  # the length of each step
+    [1.0, 0.0, 0.0, 0.0, 4.0, 1.0, 0.0, 2.0]
+
     Parameters
     ----------
     share : float in [0, 1)

@@ -53,6 +53,19 @@ class Natural(Encoder):
     The result is unbiased, with E‖C(g) − g‖² <= ‖g‖²/8. Only the sign and the exponent are sent: 9
     bits per value in single precision and 12 in double precision.
 
+    Examples
+    --------
+    The value 3 becomes 2 or 4, and 100 becomes 64 or 128. A power of two is unchanged.
+
+    >>> import numpy as np
+    >>> import asgrad as ag
+    >>> encoder = ag.encoders.Natural()  # or "natural"
+    >>> g = np.array([3.0, 100.0, 8.0])
+    >>> problem = ag.Problem(gradient=lambda x: g, loss=g.dot, dim=3, n_workers=1)
+    >>> trace = ag.simulate(("sync", encoder), "fixed", n_workers=1, steps=1)
+    >>> ag.replay(trace, problem, 1.0).models[:, 0].tolist()  # x = −C(g)
+    [-4.0, -128.0, -8.0]
+
     Parameters
     ----------
     feedback : bool

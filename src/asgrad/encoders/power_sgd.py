@@ -163,6 +163,15 @@ class PowerSGD(ChunkedEncoder):
     A gradient that is a single vector is split into rows of ⌈√d⌉ values, which does not reflect any
     structure of the problem.
 
+    Examples
+    --------
+    A 100 × 50 matrix of float32 has 20,000 bytes. Its two factors have 2 · (100 + 50) values.
+
+    >>> import asgrad as ag
+    >>> encoder = ag.encoders.PowerSGD(rank=2)  # or "power-sgd:rank=2"
+    >>> encoder.fitted(5000, shapes=((100, 50),)).n_bytes(5000, itemsize=4)
+    1200
+
     Parameters
     ----------
     rank : int >= 1

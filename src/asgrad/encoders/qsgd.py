@@ -18,6 +18,19 @@ class QSGD(Bucketed):
     The norm is taken per bucket of n values, and E‖C(g) − g‖² <= ω ‖g‖² with ω = min(n/s², √n/s).
     With error feedback, C(g)/(1 + ω) is sent instead, which is contractive with factor ω/(1 + ω).
 
+    Examples
+    --------
+    The norm is 5, so each value is randomly rounded up or down to a multiple of 2.5.
+
+    >>> import numpy as np
+    >>> import asgrad as ag
+    >>> encoder = ag.encoders.QSGD(levels=2)  # or "qsgd:levels=2"
+    >>> g = np.array([3.0, 4.0])
+    >>> problem = ag.Problem(gradient=lambda x: g, loss=g.dot, dim=2, n_workers=1)
+    >>> trace = ag.simulate(("sync", encoder), "fixed", n_workers=1, steps=1)
+    >>> ag.replay(trace, problem, 1.0).models[:, 0].tolist()  # x = −C(g)
+    [-2.5, -5.0]
+
     Parameters
     ----------
     levels : int in [1, 2^15)

@@ -25,6 +25,19 @@ class Quantize(Bucketed):
     buckets this is not a contraction. The worst case is a bucket with one value of each sign whose
     zeros fall between two levels.
 
+    Examples
+    --------
+    Two bits give the four levels 0, 1, 2 and 3.
+
+    >>> import numpy as np
+    >>> import asgrad as ag
+    >>> encoder = ag.encoders.Quantize(bits=2)  # or "quantize:bits=2"
+    >>> g = np.array([0.0, 0.9, 2.2, 3.0])
+    >>> problem = ag.Problem(gradient=lambda x: g, loss=g.dot, dim=4, n_workers=1)
+    >>> trace = ag.simulate(("sync", encoder), "fixed", n_workers=1, steps=1)
+    >>> ag.replay(trace, problem, 1.0).models[:, 0].tolist()  # x = −C(g)
+    [0.0, -1.0, -2.0, -3.0]
+
     Parameters
     ----------
     bits : int in [1, 16]

@@ -45,6 +45,19 @@ class RandK(Sparse):
     The unbiased variant scales them by d/K, so E‖C(g) − g‖² = ω ‖g‖² with ω = d/K − 1. The unscaled
     variant has E‖C(g) − g‖² = (1 − K/d) ‖g‖², the contraction that error feedback requires.
 
+    Examples
+    --------
+    Two of four coordinates are drawn, and multiplied by d/K = 2.
+
+    >>> import numpy as np
+    >>> import asgrad as ag
+    >>> encoder = ag.encoders.RandK(k=2)  # or "rand-k:k=2"
+    >>> g = np.array([1.0, 2.0, 3.0, 4.0])
+    >>> problem = ag.Problem(gradient=lambda x: g, loss=g.dot, dim=4, n_workers=1)
+    >>> trace = ag.simulate(("sync", encoder), "fixed", n_workers=1, steps=1)
+    >>> ag.replay(trace, problem, 1.0).models[:, 0].tolist()  # x = −C(g)
+    [-2.0, 0.0, 0.0, -8.0]
+
     Parameters
     ----------
     share : float in (0, 1], optional

@@ -18,6 +18,19 @@ class Sign(Bucketed):
     ‖g‖² − ‖g‖₁²/d <= (1 − 1/d) ‖g‖². It is biased, so without error feedback a run may stall or
     move away from the optimum.
 
+    Examples
+    --------
+    Every coordinate gets the mean magnitude, 3.
+
+    >>> import numpy as np
+    >>> import asgrad as ag
+    >>> encoder = ag.encoders.Sign()  # or "sign"
+    >>> g = np.array([1.0, -2.0, 6.0])
+    >>> problem = ag.Problem(gradient=lambda x: g, loss=g.dot, dim=3, n_workers=1)
+    >>> trace = ag.simulate(("sync", encoder), "fixed", n_workers=1, steps=1)
+    >>> ag.replay(trace, problem, 1.0).models[:, 0].tolist()  # x = −C(g)
+    [-3.0, 3.0, -3.0]
+
     Parameters
     ----------
     feedback : bool

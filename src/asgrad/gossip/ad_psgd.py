@@ -128,6 +128,17 @@ class ADPSGD(Gossip):
     Use it for workers of unequal speed, since no worker waits. On non-IID data the result is biased
     toward fast workers and the models do not reach consensus; use `D2` or `DeTAG` instead.
 
+    Examples
+    --------
+    Two workers need 2 s and 5 s per gradient. Neither waits for the other, and each gradient is a
+    step.
+
+    >>> import asgrad as ag
+    >>> method = ag.gossip.ADPSGD("complete")  # or "ad-psgd:complete"
+    >>> trace = ag.simulate(method, ag.times.Fixed([2, 5]), n_workers=2, steps=5)
+    >>> trace.step_times.tolist()
+    [2.0, 4.0, 5.0, 6.0, 8.0]
+
     Parameters
     ----------
     graph : str, Graph, networkx.Graph, list of pairs or matrix

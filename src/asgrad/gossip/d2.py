@@ -38,6 +38,19 @@ class D2(Gossip):
     are as small as in D-PSGD but are sent after the gradient is computed. W must have no eigenvalue
     below −⅓, which is checked for up to 1000 workers.
 
+    Examples
+    --------
+    A gradient takes 1 s and a message 0.5 s. The message follows the gradient, so a step takes
+    1.5 s. Each of five workers sends only one vector to its two neighbors.
+
+    >>> import asgrad as ag
+    >>> method = ag.gossip.D2("ring")  # or "d2:ring"
+    >>> trace = ag.simulate(method, "fixed+links:latency=0.5", n_workers=5, steps=3)
+    >>> trace.step_times.tolist()
+    [1.5, 3.0, 4.5]
+    >>> trace.n_sent // trace.n_steps
+    10
+
     Parameters
     ----------
     graph, weights, slack

@@ -17,6 +17,19 @@ class DPSGD(Gossip):
     X⁺ = W X − γ G(X). Workers send their models while they compute gradients. On non-IID data the
     models stay apart by a distance that grows with γ; use `DSGT` or `DeTAG` in that case.
 
+    Examples
+    --------
+    In one step, each of five workers sends its model to two neighbors, and weights all three models
+    equally.
+
+    >>> import asgrad as ag
+    >>> method = ag.gossip.DPSGD("ring")  # or "d-psgd:ring"
+    >>> trace = ag.simulate(method, "fixed", n_workers=5, steps=1)
+    >>> trace.n_sent
+    10
+    >>> trace.mixings.weight.round(2).tolist()  # one per edge
+    [0.33, 0.33, 0.33, 0.33, 0.33]
+
     Parameters
     ----------
     graph, weights, slack

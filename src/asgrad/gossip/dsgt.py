@@ -64,6 +64,17 @@ class DSGT(Gossip):
     therefore converge to the same minimizer, even on non-IID data. Messages are twice as large as
     in D-PSGD.
 
+    Examples
+    --------
+    In one step, each of five workers sends two vectors, its model and its tracker, to two
+    neighbors.
+
+    >>> import asgrad as ag
+    >>> method = ag.gossip.DSGT("ring")  # or "dsgt:ring"
+    >>> trace = ag.simulate(method, "fixed", n_workers=5, steps=1)
+    >>> trace.n_sent
+    20
+
     Parameters
     ----------
     graph, weights, slack

@@ -75,6 +75,17 @@ class ACED(CompiledMethod):
     same gradient forever. On non-IID data, this biases the result toward the remaining workers.
     Each change of |A| reweights the whole table, so a step can cost n times as much as in `ACE`.
 
+    Examples
+    --------
+    The slow worker's gradient at x_0 leaves the average after step 2. `ACE` would use it in all
+    five steps.
+
+    >>> import asgrad as ag
+    >>> method = ag.methods.ACED(max_delay=2)  # or "aced:max_delay=2"
+    >>> trace = ag.simulate(method, ag.times.Fixed([2, 9]), n_workers=2, steps=5)
+    >>> int(trace.first_steps[1]), int(trace.last_steps[1])  # job 1 is the slow worker's first
+    (0, 2)
+
     Parameters
     ----------
     max_delay : int >= 1, optional

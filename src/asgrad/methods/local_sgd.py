@@ -84,6 +84,18 @@ class LocalSGD(CompiledMethod, HasDefaults):
     Use it when a message costs more than many gradients. On non-IID data each local model drifts
     toward its worker's optimum, and the drift grows with the number of local steps.
 
+    Examples
+    --------
+    Two workers need 2 s and 5 s per gradient. Once the speeds are known, the slower one takes
+    10 · 2/5 = 4 local steps per job.
+
+    >>> import asgrad as ag
+    >>> method = ag.methods.LocalSGD(n=10, least=1)  # or "local-sgd:n=10,least=1"
+    >>> recipe = method, "local-steps:stepsize=0.1"
+    >>> trace = ag.simulate(recipe, ag.times.Fixed([2, 5]), n_workers=2, steps=5)
+    >>> trace.jobs.work[trace.jobs.worker == 1].tolist()
+    [10, 4, 4]
+
     Parameters
     ----------
     n : int >= 1

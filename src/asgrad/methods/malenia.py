@@ -81,6 +81,17 @@ class Malenia(Rennala):
     wait for every worker. Fast workers reduce the noise without gaining weight. Stepsize: γ =
     min{1/L, εS/(2Lσ²)}, with S = max(n, ⌈σ²/ε⌉).
 
+    Examples
+    --------
+    The first step is at 5 s. The fast worker's two gradients together weigh as much as the slow
+    worker's one.
+
+    >>> import asgrad as ag
+    >>> method = ag.methods.Malenia()  # or "malenia"
+    >>> trace = ag.simulate(method, ag.times.Fixed([2, 5]), n_workers=2, steps=1)
+    >>> trace.contributions.weight.tolist()
+    [0.25, 0.25, 0.5]
+
     Parameters
     ----------
     batch : int >= 1, optional

@@ -110,6 +110,17 @@ class MindFlayer(CompiledMethod, HasDefaults):
     Use it for heavy-tailed job times and for workers that hang. With t_i = ∞ it equals
     `Rennala(stop_stale=True)`. It assumes IID data, because fast workers contribute more often.
 
+    Examples
+    --------
+    The fast worker's trials succeed at 2 s and 4 s, and the slow worker's is stopped at 3 s. These
+    three trials complete a step.
+
+    >>> import asgrad as ag
+    >>> method = ag.methods.MindFlayer(allotted=3, trials=3)  # or "mindflayer:allotted=3,trials=3"
+    >>> trace = ag.simulate(method, ag.times.Fixed([2, 50]), n_workers=2, steps=3)
+    >>> trace.step_times.tolist()
+    [4.0, 8.0, 12.0]
+
     Parameters
     ----------
     allotted : float > 0, or a sequence with one value per worker

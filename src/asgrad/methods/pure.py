@@ -38,6 +38,16 @@ class Pure(CompiledMethod):
     Stepsize: 20 L γ √(τ_max τ_C) ≤ 1. Rate: a√(τ_max τ_C) + (a σ²)^½ + ζ², with a = L F0 / T. On
     non-IID data it stalls at ζ², because fast workers contribute more often.
 
+    Examples
+    --------
+    Two workers need 2 s and 5 s per gradient. Every arrival is a step.
+
+    >>> import asgrad as ag
+    >>> method = ag.methods.Pure()  # or "pure"
+    >>> trace = ag.simulate(method, ag.times.Fixed([2, 5]), n_workers=2, steps=5)
+    >>> trace.step_times.tolist()
+    [2.0, 4.0, 5.0, 6.0, 8.0]
+
     Parameters
     ----------
     wait : int, 1 <= wait <= n_workers

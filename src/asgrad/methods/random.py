@@ -39,6 +39,16 @@ class Random(CompiledMethod):
     Stepsize (bounded gradients): 30 L τ_C γ ≤ 1. Rate: a τ_C + (a σ²)^½ + (a ζ²)^½ + (a τ_C G)^⅔,
     with a = L F0 / T. It converges on non-IID data, but jobs queue up at slow workers.
 
+    Examples
+    --------
+    Both workers receive about half of the jobs, although one is nine times as fast.
+
+    >>> import asgrad as ag
+    >>> method = ag.methods.Random()  # or "random"
+    >>> trace = ag.simulate(method, ag.times.Fixed([1, 9]), n_workers=2, steps=1000)
+    >>> trace.summary.work_shares.round(1).tolist()
+    [0.5, 0.5]
+
     Parameters
     ----------
     wait : int, 1 <= wait <= concurrency

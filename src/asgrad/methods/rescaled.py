@@ -47,6 +47,16 @@ class Rescaled(CompiledMethod):
 
     The slowest workers have both the largest weights and the largest delays, so they limit γ.
 
+    Examples
+    --------
+    The first three jobs take 2, 2 and 5 s. Their mean is 3 s, so the third has the weight 5/3.
+
+    >>> import asgrad as ag
+    >>> method = ag.methods.Rescaled()  # or "rescaled"
+    >>> trace = ag.simulate(method, ag.times.Fixed([2, 5]), n_workers=2, steps=3)
+    >>> trace.contributions.weight.round(2).tolist()
+    [1.0, 1.0, 1.67]
+
     References
     ----------
     arXiv 2605.13434. Deviations: the rule follows a secondary source. The means are measured during

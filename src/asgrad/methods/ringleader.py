@@ -86,6 +86,17 @@ class Ringleader(CompiledMethod):
     The delay is at most 2n − 2. The time complexity is optimal for non-convex problems with non-IID
     data. Stepsize: γ = min{1/(8nL), …}.
 
+    Examples
+    --------
+    Each round has two steps: one when the slow worker completes the table, at 7 s and 14 s, and one
+    at the fast worker's next arrival.
+
+    >>> import asgrad as ag
+    >>> method = ag.methods.Ringleader()  # or "ringleader"
+    >>> trace = ag.simulate(method, ag.times.Fixed([3, 7]), n_workers=2, steps=4)
+    >>> trace.step_times.tolist()
+    [7.0, 9.0, 14.0, 15.0]
+
     References
     ----------
     Maranjyan, Richtárik: Ringleader ASGD, arXiv 2509.22860. Deviations: none.

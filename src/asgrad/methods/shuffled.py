@@ -56,6 +56,16 @@ class Shuffled(CompiledMethod):
     a = L F0 / T. It improves on `Random` for strongly non-IID data (ζ ≥ √(n ε)) and has no
     advantage on IID data.
 
+    Examples
+    --------
+    Each group of three jobs goes to all three workers, regardless of their speeds.
+
+    >>> import asgrad as ag
+    >>> method = ag.methods.Shuffled()  # or "shuffled"
+    >>> trace = ag.simulate(method, ag.times.Fixed([1, 2, 9]), n_workers=3, steps=9)
+    >>> trace.jobs.worker.reshape(4, 3).tolist()
+    [[0, 1, 2], [2, 0, 1], [1, 2, 0], [0, 1, 2]]
+
     Parameters
     ----------
     once : bool
@@ -134,6 +144,18 @@ class Reshuffling(CompiledMethod):
     isolates the effect of the worker order.
 
     Stepsize: 20 n L γ ≤ 1. Rate: a n + (a √n ζ)^⅔, with a = L F0 / T.
+
+    Examples
+    --------
+    The workers compute one after another, so an epoch takes 1 + 2 + 4 = 7 s in any order.
+
+    >>> import asgrad as ag
+    >>> method = ag.methods.Reshuffling()  # or "reshuffling"
+    >>> trace = ag.simulate(method, ag.times.Fixed([1, 2, 4]), n_workers=3, steps=6)
+    >>> trace.jobs.worker[:6].tolist()
+    [2, 0, 1, 1, 2, 0]
+    >>> trace.step_times.tolist()
+    [4.0, 5.0, 7.0, 9.0, 13.0, 14.0]
 
     Parameters
     ----------

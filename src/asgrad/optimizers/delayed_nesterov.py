@@ -43,6 +43,18 @@ class DelayedNesterov(Optimizer):
     N arrivals thus move the model like one synchronous round of N workers, whereas ordinary
     momentum would be applied N times. With N = 1 it equals `Nesterov`.
 
+    Examples
+    --------
+    Each step has the term d/N = 0.5. Every second one adds 0.9 m, with m = 1 and then 1.9.
+
+    >>> import asgrad as ag
+    >>> optimizer = ag.optimizers.DelayedNesterov(every=2)  # or "delayed-nesterov:every=2"
+    >>> problem = ag.Problem(gradient=lambda x: [1.0], loss=sum, dim=1, n_workers=1)  # f(x) = x
+    >>> trace = ag.simulate(("sync", optimizer), "fixed", n_workers=1, steps=4)
+    >>> x = ag.replay(trace, problem, 1.0).loss[:, 0]
+    >>> (x[:-1] - x[1:]).round(3).tolist()  # the length of each step
+    [0.5, 1.4, 0.5, 2.21]
+
     Parameters
     ----------
     momentum : float in [0, 1)

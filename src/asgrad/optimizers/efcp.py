@@ -204,6 +204,19 @@ class SparseGGT(_SparsePreconditioner):
     Within the span of G, its norm is about 1 regardless of the gradient scale, so stepsizes tuned
     for SGD do not transfer.
 
+    Examples
+    --------
+    Top-K keeps c = (0, 4), and the first step divides it by ‖c‖ + ε = 5.
+
+    >>> import numpy as np
+    >>> import asgrad as ag
+    >>> optimizer = ag.optimizers.SparseGGT(epsilon=1)  # or "s-ggt:epsilon=1"
+    >>> g = np.array([3.0, 4.0])
+    >>> problem = ag.Problem(gradient=lambda x: g, loss=g.dot, dim=2, n_workers=1)
+    >>> trace = ag.simulate(("sync", optimizer), "fixed", n_workers=1, steps=1)
+    >>> ag.replay(trace, problem, 1.0).models[:, 0].round(3).tolist()
+    [0.0, -0.8]
+
     Parameters
     ----------
     window : int >= 1
@@ -244,6 +257,19 @@ class SparseMFAC(_SparsePreconditioner):
 
     c = TopK(e + d), e ← e + d − c and x ← x − γ F⁻¹ c, where F = λ I + (1/m) Σ c cᵀ over the last m
     vectors c. With these vectors as the columns of G, F⁻¹ c = (c − G (m λ I + GᵀG)⁻¹ Gᵀ c)/λ.
+
+    Examples
+    --------
+    Top-K keeps c = (0, 4), and the step divides it by λ + ‖c‖² = 20.
+
+    >>> import numpy as np
+    >>> import asgrad as ag
+    >>> optimizer = ag.optimizers.SparseMFAC(window=1, damping=4)  # or "s-mfac:window=1,damping=4"
+    >>> g = np.array([3.0, 4.0])
+    >>> problem = ag.Problem(gradient=lambda x: g, loss=g.dot, dim=2, n_workers=1)
+    >>> trace = ag.simulate(("sync", optimizer), "fixed", n_workers=1, steps=1)
+    >>> ag.replay(trace, problem, 1.0).models[:, 0].round(3).tolist()
+    [0.0, -0.2]
 
     Parameters
     ----------

@@ -21,6 +21,18 @@ from asgrad.recipes.base import BuiltinRecipe, Recipe
 class DCASGD(BuiltinRecipe, HasDefaults):
     """DC-ASGD: asynchronous SGD with each gradient replaced by g + λ g⊙g⊙(x_now − x_read).
 
+    Examples
+    --------
+    The second gradient, g = 1, arrives after the model has moved by −1. It is corrected to 1 − λ.
+
+    >>> import asgrad as ag
+    >>> recipe = ag.recipes.DCASGD(strength=0.25)  # or "dc-asgd:strength=0.25"
+    >>> problem = ag.Problem(gradient=lambda x: [1.0], loss=sum, dim=1, n_workers=2)  # f(x) = x
+    >>> trace = ag.simulate(recipe, "fixed", n_workers=2, steps=2)
+    >>> x = ag.replay(trace, problem, 1.0).loss[:, 0]
+    >>> (x[:-1] - x[1:]).tolist()  # the length of each step
+    [1.0, 0.75]
+
     Parameters
     ----------
     strength : float > 0

@@ -16,6 +16,16 @@ class RingmasterLMO(BuiltinRecipe):
 
     m ← β m + (1 − β) g and x ← x − γ LMO(β m + (1 − β) g); see `ag.optimizers.Muon`.
 
+    Examples
+    --------
+    The slow worker needs 5 s, but its job reaches the delay 2 and is restarted every 4 s.
+
+    >>> import asgrad as ag
+    >>> recipe = ag.recipes.RingmasterLMO(max_delay=2)  # or "ringmaster-lmo:max_delay=2"
+    >>> trace = ag.simulate(recipe, ag.times.Fixed([2, 5]), n_workers=2, steps=5)
+    >>> trace.jobs.assign_time[trace.jobs.worker == 1].tolist()
+    [0.0, 4.0, 8.0]
+
     Parameters
     ----------
     max_delay : int >= 1, optional

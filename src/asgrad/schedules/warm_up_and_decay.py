@@ -60,6 +60,18 @@ class WarmUp(_BuiltinSchedule):
 
     γ_s = γ min{1, (s + 1)/length}.
 
+    Examples
+    --------
+    The fourth step reaches the full learning rate.
+
+    >>> import asgrad as ag
+    >>> schedule = ag.schedules.WarmUp(length=4)  # or "warm-up:length=4"
+    >>> problem = ag.Problem(gradient=lambda x: [1.0], loss=sum, dim=1, n_workers=1)  # f(x) = x
+    >>> trace = ag.simulate(("sync", schedule), "fixed", n_workers=1, steps=5)
+    >>> x = ag.replay(trace, problem, 1.0).loss[:, 0]
+    >>> (x[:-1] - x[1:]).tolist()  # the length of each step
+    [0.25, 0.5, 0.75, 1.0, 1.0]
+
     Parameters
     ----------
     length : float > 0
@@ -120,6 +132,18 @@ class Cosine(_DecaySchedule):
     that the rate stays at its minimum after `length`. With a warm-up, the decay takes the remainder
     of `length`.
 
+    Examples
+    --------
+    The factors are (1 + cos θ)/2 for θ = 0°, 60°, 120° and 180°.
+
+    >>> import asgrad as ag
+    >>> schedule = ag.schedules.Cosine(length=3)  # or "cosine:length=3"
+    >>> problem = ag.Problem(gradient=lambda x: [1.0], loss=sum, dim=1, n_workers=1)  # f(x) = x
+    >>> trace = ag.simulate(("sync", schedule), "fixed", n_workers=1, steps=4)
+    >>> x = ag.replay(trace, problem, 1.0).loss[:, 0]
+    >>> (x[:-1] - x[1:]).round(3).tolist()  # the length of each step
+    [1.0, 0.75, 0.25, 0.0]
+
     Parameters
     ----------
     length : float > 0
@@ -148,6 +172,18 @@ class LinearDecay(_DecaySchedule):
     γ_s = γ (1 − (1 − ℓ) s/length), as in PyTorch's LinearLR from 1 to ℓ. With a warm-up, the decay
     takes the remainder of `length`.
 
+    Examples
+    --------
+    Each step lowers the learning rate by a quarter of its initial value.
+
+    >>> import asgrad as ag
+    >>> schedule = ag.schedules.LinearDecay(length=4)  # or "linear-decay:length=4"
+    >>> problem = ag.Problem(gradient=lambda x: [1.0], loss=sum, dim=1, n_workers=1)  # f(x) = x
+    >>> trace = ag.simulate(("sync", schedule), "fixed", n_workers=1, steps=4)
+    >>> x = ag.replay(trace, problem, 1.0).loss[:, 0]
+    >>> (x[:-1] - x[1:]).tolist()  # the length of each step
+    [1.0, 0.75, 0.5, 0.25]
+
     Parameters
     ----------
     length : float > 0
@@ -174,6 +210,18 @@ class StepDecay(_BuiltinSchedule):
     """Step decay multiplies the learning rate by a fixed factor at regular intervals.
 
     γ_s = γ factor^⌊s/length⌋, as in PyTorch's StepLR.
+
+    Examples
+    --------
+    The learning rate is halved after every two steps.
+
+    >>> import asgrad as ag
+    >>> schedule = ag.schedules.StepDecay(2, factor=0.5)  # or "step-decay:length=2,factor=0.5"
+    >>> problem = ag.Problem(gradient=lambda x: [1.0], loss=sum, dim=1, n_workers=1)  # f(x) = x
+    >>> trace = ag.simulate(("sync", schedule), "fixed", n_workers=1, steps=5)
+    >>> x = ag.replay(trace, problem, 1.0).loss[:, 0]
+    >>> (x[:-1] - x[1:]).tolist()  # the length of each step
+    [1.0, 1.0, 0.5, 0.5, 0.25]
 
     Parameters
     ----------

@@ -80,6 +80,19 @@ class MindTheStep(StatefulStepsize):
     With n workers, it is estimated after 15 n, 30 n, 60 n, … gradients, each time from all but the
     first 10 n. Before the first estimate, γ_t = γ for τ <= `max_delay`.
 
+    Examples
+    --------
+    For the delays 0 to 4, w(τ) = τ!/2^τ is 1, 0.5, 0.5, 0.75 and 1.5. The last five steps use these
+    values divided by their mean, 0.85.
+
+    >>> import asgrad as ag
+    >>> rule = ag.stepsizes.MindTheStep(mean_delay=2)  # or "mind-the-step:mean_delay=2"
+    >>> problem = ag.Problem(gradient=lambda x: [1.0], loss=sum, dim=1, n_workers=1)  # f(x) = x
+    >>> trace = ag.Trace.from_delays([0, 1, 2, 3, 4] * 4)
+    >>> x = ag.replay(trace, problem, 1.0, recipe=rule).loss[-6:, 0]
+    >>> (x[:-1] - x[1:]).round(2).tolist()  # the length of each step
+    [1.18, 0.59, 0.59, 0.88, 1.76]
+
     Parameters
     ----------
     mean_delay : float > 0, optional

@@ -46,6 +46,18 @@ class Mishchenko(Stepsize):
     The other terms in the paper's minima do not depend on the delay and are absorbed into γ. The
     rule is designed for `Pure`. On IID data, its rate depends on n but not on the delays.
 
+    Examples
+    --------
+    With two workers, the stepsize is multiplied by min{1, 2/(τ + 1)}.
+
+    >>> import asgrad as ag
+    >>> rule = ag.stepsizes.Mishchenko()  # or "mishchenko"
+    >>> problem = ag.Problem(gradient=lambda x: [1.0], loss=sum, dim=1, n_workers=2)  # f(x) = x
+    >>> trace = ag.Trace.from_delays([0, 1, 2, 3, 4], n_workers=2)
+    >>> x = ag.replay(trace, problem, 1.0, recipe=rule).loss[:, 0]
+    >>> (x[:-1] - x[1:]).round(3).tolist()  # the length of each step
+    [1.0, 1.0, 0.667, 0.5, 0.4]
+
     Parameters
     ----------
     setting : str

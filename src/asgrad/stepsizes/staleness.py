@@ -40,6 +40,18 @@ class Polynomial(Stepsize):
 
     γ_t = γ (τ + 1)^−a. FedBuff uses a = 1/2, and a = 1 is the INVERSE rule.
 
+    Examples
+    --------
+    The stepsize is divided by τ + 1.
+
+    >>> import asgrad as ag
+    >>> rule = ag.stepsizes.Polynomial(power=1)  # or "polynomial:power=1"
+    >>> problem = ag.Problem(gradient=lambda x: [1.0], loss=sum, dim=1, n_workers=1)  # f(x) = x
+    >>> trace = ag.Trace.from_delays([0, 1, 2, 3])
+    >>> x = ag.replay(trace, problem, 1.0, recipe=rule).loss[:, 0]
+    >>> (x[:-1] - x[1:]).round(3).tolist()  # the length of each step
+    [1.0, 0.5, 0.333, 0.25]
+
     Parameters
     ----------
     power : float >= 0
@@ -69,6 +81,18 @@ class Hinge(Stepsize):
     """FedAsync's hinge staleness rule reduces the stepsize only for delays above a threshold.
 
     γ_t = γ if τ <= b, and γ_t = γ/(a (τ − b) + 1) otherwise.
+
+    Examples
+    --------
+    Delays up to 2 keep the full stepsize. The delays 3 and 4 divide it by 2 and 3.
+
+    >>> import asgrad as ag
+    >>> rule = ag.stepsizes.Hinge(slope=1, max_delay=2)  # or "hinge:slope=1,max_delay=2"
+    >>> problem = ag.Problem(gradient=lambda x: [1.0], loss=sum, dim=1, n_workers=1)  # f(x) = x
+    >>> trace = ag.Trace.from_delays([0, 1, 2, 3, 4])
+    >>> x = ag.replay(trace, problem, 1.0, recipe=rule).loss[:, 0]
+    >>> (x[:-1] - x[1:]).round(3).tolist()  # the length of each step
+    [1.0, 1.0, 1.0, 0.5, 0.333]
 
     Parameters
     ----------
@@ -104,6 +128,18 @@ class Fleet(Stepsize):
 
     γ_t = γ exp(−β τ), with β = (2/τ_θ) ln(1 + τ_θ/2). The factor equals 1/(τ + 1) at τ = τ_θ/2.
     Compared with `Polynomial(power=1)`, it penalizes smaller delays less and larger delays more.
+
+    Examples
+    --------
+    Here β = ln 2, so each step of delay halves the stepsize.
+
+    >>> import asgrad as ag
+    >>> rule = ag.stepsizes.Fleet(threshold=2)  # or "fleet:threshold=2"
+    >>> problem = ag.Problem(gradient=lambda x: [1.0], loss=sum, dim=1, n_workers=1)  # f(x) = x
+    >>> trace = ag.Trace.from_delays([0, 1, 2, 3])
+    >>> x = ag.replay(trace, problem, 1.0, recipe=rule).loss[:, 0]
+    >>> (x[:-1] - x[1:]).round(3).tolist()  # the length of each step
+    [1.0, 0.5, 0.25, 0.125]
 
     Parameters
     ----------

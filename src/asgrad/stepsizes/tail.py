@@ -51,6 +51,18 @@ class Tail(StatefulStepsize):
     γ_t = γ until then. Equal delays are not below each other, so if all delays are equal, the rule
     multiplies the stepsize by 1 + A.
 
+    Examples
+    --------
+    The delays 0 to 4 are equally frequent, so F(τ) = τ/5. The last five steps use this estimate.
+
+    >>> import asgrad as ag
+    >>> rule = ag.stepsizes.Tail(amplitude=0.5)  # or "tail:amplitude=0.5"
+    >>> problem = ag.Problem(gradient=lambda x: [1.0], loss=sum, dim=1, n_workers=1)  # f(x) = x
+    >>> trace = ag.Trace.from_delays([0, 1, 2, 3, 4] * 4)
+    >>> x = ag.replay(trace, problem, 1.0, recipe=rule).loss[-6:, 0]
+    >>> (x[:-1] - x[1:]).round(3).tolist()  # the length of each step
+    [1.5, 1.3, 1.1, 0.9, 0.7]
+
     Parameters
     ----------
     amplitude : float in [0, 1]

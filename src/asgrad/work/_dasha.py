@@ -28,6 +28,20 @@ class Dasha(SummedState, HasDefaults):
     server adds m_i/N to g, for N workers, and sets x ← x − γ g. Alone, `dasha` means `sync+dasha`.
     Add an unbiased compressor, as in `dasha+rand-k`; stronger compression needs a smaller γ.
 
+    Examples
+    --------
+    The two workers' losses have their minima at (0, 0) and (1, 1). The model converges to the mean,
+    although each message has only one random coordinate.
+
+    >>> import asgrad as ag
+    >>> work = ag.work.Dasha(b=1)  # or "dasha:b=1"
+    >>> def gradient(x, worker):
+    ...     return x - worker
+    >>> problem = ag.Problem(gradient=gradient, loss=lambda x: x @ (x - 1) / 2, dim=2, n_workers=2)
+    >>> trace = ag.simulate(("sync", work, "rand-k:k=1"), "fixed", n_workers=2, steps=100)
+    >>> ag.replay(trace, problem, 0.2).models[:, 0].round(5).tolist()
+    [0.5, 0.5]
+
     Parameters
     ----------
     a : float in [0, 1], optional

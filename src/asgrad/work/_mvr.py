@@ -25,6 +25,20 @@ class MVR(Estimator, HasDefaults):
     ∇ is the mean over the step's jobs. A job computes both of its gradients on one minibatch, and
     downloads both models. Alone, `mvr` means `rennala+mvr`.
 
+    Examples
+    --------
+    The run starts at the minimum, 0, and the second minibatch has an error of 1. Only the fraction
+    p of that error reaches the model; SGD would move to −1.
+
+    >>> import asgrad as ag
+    >>> work = ag.work.MVR(p=0.25)  # or "mvr:p=0.25"
+    >>> problem = ag.Problem(
+    ...     gradient=lambda x, draw: x + (draw > 0), loss=lambda x: x @ x / 2, dim=1, n_workers=1
+    ... )
+    >>> trace = ag.simulate(("sync", work), "fixed", n_workers=1, steps=2)
+    >>> ag.replay(trace, problem, 1.0).models[:, 0].tolist()
+    [-0.25]
+
     Parameters
     ----------
     p : float in [0, 1]

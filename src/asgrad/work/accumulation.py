@@ -21,6 +21,19 @@ class Accumulation(Work, HasDefaults):
     This corresponds to calling `backward` n times before a step. The job delivers the sum, not the
     mean, so divide the stepsize for an n times larger batch by n.
 
+    Examples
+    --------
+    A job takes three times as long as one gradient, and moves the model three times as far.
+
+    >>> import asgrad as ag
+    >>> work = ag.work.Accumulation(n=3)  # or "accumulation:n=3"
+    >>> problem = ag.Problem(gradient=lambda x: [1.0], loss=sum, dim=1, n_workers=1)  # f(x) = x
+    >>> trace = ag.simulate(("sync", work), "fixed", n_workers=1, steps=1)
+    >>> trace.step_times.tolist()
+    [3.0]
+    >>> ag.replay(trace, problem, 1.0).models[:, 0].tolist()
+    [-3.0]
+
     Parameters
     ----------
     n : int >= 1, or a sequence with one value per worker

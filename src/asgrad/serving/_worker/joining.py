@@ -42,6 +42,24 @@ def join(
     With the environment variable ASGRAD_STANDALONE=1, the loop trains without a server, for
     debugging. ASGRAD_STANDALONE=steps=N also limits it to N steps.
 
+    Examples
+    --------
+    This loop fits the line y = 2x. As the script fit.py, it runs on two workers with ``asgrad
+    launch --workers 2 fit.py``.
+
+    >>> import torch
+    >>> import asgrad as ag
+    >>> model = torch.nn.Linear(1, 1)
+    >>> optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+    >>> with ag.join(model, optimizer, total_steps=1000) as worker:  # doctest: +SKIP
+    ...     while not worker.done:
+    ...         inputs = torch.randn(32, 1)
+    ...         optimizer.zero_grad()
+    ...         torch.nn.functional.mse_loss(model(inputs), 2 * inputs).backward()
+    ...         optimizer.step()
+    >>> print(f"{model.weight.item():.1f}")  # doctest: +SKIP
+    2.0
+
     Parameters
     ----------
     model : torch.nn.Module
@@ -145,16 +163,6 @@ def join(
     leader and has the index 0. Its budget is `total_steps` or the trainer's length, limited to N
     steps. If none of these is given, the length passed to `Worker.follow` counts as optimizer
     steps. Without any budget, only `Worker.wait` sets `Worker.done`. `launch` ignores the variable.
-
-    Examples
-    --------
-    >>> with ag.join(model, optimizer) as worker:  # doctest: +SKIP
-    ...     for inputs, targets in loader:
-    ...         optimizer.zero_grad()
-    ...         loss_fn(model(inputs), targets).backward()
-    ...         optimizer.step()
-    ...         if worker.done:
-    ...             break
     """
     from asgrad.serving._worker.group_worker import GroupWorker
     from asgrad.serving._worker.process_group import choose_process_group
