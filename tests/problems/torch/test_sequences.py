@@ -175,6 +175,38 @@ def test_a_comparison_that_began_without_an_accuracy_stays_without(tmp_path, mon
     assert new.accuracy(new.x0) > 0.5
 
 
+class Clipped(ag.Problem):
+    """Clips the gradients of another problem, and forwards what it does not define."""
+
+    evaluates_gradient = False
+
+    def __init__(self, inner):
+        self.inner, self.dim, self.n_workers, self.x0 = inner, inner.dim, inner.n_workers, inner.x0
+
+    def __getattr__(self, name):
+        return getattr(vars(self).get("inner"), name)
+
+    def gradient(self, x, worker, draw=0, rng=None):
+        return self.inner.gradient(x, worker, draw, rng).clip(-0.01, 0.01)
+
+    def loss(self, x):
+        return self.inner.loss(x)
+
+    def accuracy(self, x):
+        return self.inner.accuracy(x)
+
+
+def test_a_wrapper_that_began_without_an_accuracy_resumes(tmp_path, monkeypatch, no_figures):
+    with monkeypatch.context() as patch:
+        patch.setattr(probing, "infer_token_rule", lambda *_: None)  # as in version 0.6.0
+        old = Clipped(make_problem(Copier(), token_loss, make_data()))
+    new = Clipped(make_problem(Copier(), token_loss, make_data()))
+    compare = partial(ag.compare, stepsizes=[1], steps=4, evaluations=2, metric="loss")
+    compare(old, "sqrt", ["pure"], seeds=1, out=tmp_path / "run")
+    resumed = compare(new, "sqrt", ["pure"], seeds=2, out=tmp_path / "run", resume=True)
+    assert resumed.to_frame().loss.equals(compare(old, "sqrt", ["pure"], seeds=2).to_frame().loss)
+
+
 def attend(y):
     return functional.scaled_dot_product_attention(*[y[:, None]] * 3, is_causal=True)
 
