@@ -231,5 +231,5 @@ def test_every_renamed_keyword_has_its_replacement():
     declarations = list(find_declarations("renamed_keywords"))
     assert ("insist", "force") in [item[2:] for item in declarations]
     for _, node, _, new in declarations:
-        defined = {getattr(item, "arg", getattr(item, "id", "")) for item in ast.walk(node)}
-        assert new in defined, (node.name, new)
+        if isinstance(node, ast.FunctionDef) and not node.args.kwarg:  # others pass them on
+            assert new in [item.arg for item in (*node.args.args, *node.args.kwonlyargs)], node.name
