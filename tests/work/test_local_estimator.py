@@ -64,7 +64,8 @@ def test_rate_is_tuned_like_that_of_fedavg(problem):
     first, second = result.lines
     assert first.stepsize == second.stepsize
     assert first.loss == pytest.approx(second.loss, rel=1e-12)
-    assert "n=10" not in str(result)
+    assert "local_steps=" not in str(result)
+    assert str(result).count("local_stepsize=") == 2
 
 
 def test_both_hooks_see_the_size_of_the_shard(problem):

@@ -16,8 +16,10 @@ _TITLES = {"stepsize": CLIENT_RATE, "n": "local_steps"}  # as in `fedavg`
 
 
 def takes_local_steps(component: Component) -> bool:
-    """Return True for a part that has the options of the built-in local steps."""
-    return component.role == "work" and "stepsize_decay" in component.settings
+    """Return True for a part that has the options of `LocalSteps` or `LocalEstimator`."""
+    names = component.settings.keys()
+    has_options = "stepsize_decay" in names or names >= {"stepsize", "epochs"}
+    return component.role == "work" and has_options
 
 
 def with_client_titles(components: list[Component]) -> list[Component]:
