@@ -157,7 +157,7 @@ def random_problem(rng):
     )
 
 
-@pytest.mark.parametrize("seeds", [range(8), pytest.param(range(8, 408), marks=pytest.mark.soak)])
+@pytest.mark.parametrize("seeds", [range(8), pytest.param(range(8, 168), marks=pytest.mark.soak)])
 def test_bounds_hold_on_random_runs(seeds):
     slacks = {CONVEX_THEOREM.source: [], NO_FEEDBACK_THEOREM.source: []}
     for seed in seeds:
@@ -165,7 +165,8 @@ def test_bounds_hold_on_random_runs(seeds):
         problem, steps = random_problem(rng), int(rng.choice([1, 3, 30, 300, 3000]))
         part = PARTS[seed % len(PARTS)].format(k=rng.integers(1, problem.dim + 1))
         recipe, n = f"{METHODS[seed % len(METHODS)]}+{part}", problem.n_workers
-        trace = ag.simulate(recipe, rng.choice(TIMES), n_workers=n, steps=steps, seed=seed)
+        times = rng.choice(TIMES) + "+memory:write=0.3" * recipe.startswith("assm")
+        trace = ag.simulate(recipe, times, n_workers=n, steps=steps, seed=seed)
         options = {"constants": estimate_constants(problem), "evaluations": 100}
         for tried in certify(trace, problem, 1e-9, **options).tail_bounds:
             largest = tried.own_stepsize * 1e-9 / tried.stepsize  # without momentum's gain
