@@ -1,55 +1,49 @@
-"""Records the contents of asgrad's source files as they are imported, for the cache of runs.
+"""Tells whether asgrad's source files still hold the code that this process imported.
 
-Dates cannot reveal a later edit, because `rsync -a`, `cp -p` and NFS servers set them. Reading all
-files at once would slow down `import asgrad`, and miss an edit before a module's lazy import.
+`rsync -a` and `cp -p` set a file's modification time, but no program can set its change time
+(`st_ctime`). Windows has only the former. If the clock of a file server is behind by some seconds,
+an edit within that many seconds of the import is missed.
 """
 
 from __future__ import annotations
 
 import os
 import sys
-
-TYPE_CHECKING = False  # importing typing would take longer than importing asgrad
-if TYPE_CHECKING:
-    from collections.abc import Mapping
+import time
 
 
 class ImportedSources:
-    """An entry of `sys.meta_path` that finds nothing, and observes the imports of one package."""
+    """The source files of the package in `folder`, whose import begins now."""
 
-    def __init__(self, package: str, folder: str) -> None:
+    def __init__(self, folder: str) -> None:
         self.folder = folder
-        self._package = package
-        self._seen: set[tuple[str, int]] = set()
+        self._import_time = time.time()
+        # Renaming a folder or redirecting a link replaces all files with others that may be older.
+        self._marker = os.path.join(folder, "__init__.py")
+        self._marker_times = _read_times(self._marker)
 
-    def install(self) -> None:
-        """Record the modules that are imported already, and all later ones."""
-        for name in sys.modules.copy():
-            self.find_spec(name)
-        sys.meta_path.insert(0, self)
-
-    def find_spec(self, name: str, path: object = None, target: object = None) -> None:
-        """Record the source of the module `name`, which another finder is about to load."""
-        package, *parts = name.split(".")
-        if package != self._package:
-            return
-        stem = os.path.join(self.folder, *parts)
-        source = os.path.join(stem, "__init__.py") if os.path.isdir(stem) else f"{stem}.py"
-        try:
-            with open(source, "rb") as file:
-                self._seen.add((source, hash(file.read())))
-        except OSError:  # a deprecated import path has no file
-            pass
-
-    def list_changed(self, sources: Mapping[str, bytes]) -> list[str]:
-        """Return the imported files that are not known to have had the contents in `sources`."""
+    def list_changed(self) -> list[str]:
+        """Return the imported files that may differ from the code that runs."""
+        if _read_times(self._marker) != self._marker_times:
+            return [self._marker]
+        package = os.path.basename(self.folder)
         modules = sys.modules.copy()
-        names = (name for name in modules if name.partition(".")[0] == self._package)
+        names = (name for name in modules if name.partition(".")[0] == package)
         files = (getattr(modules[name], "__dict__", {}).get("__file__") for name in names)
-        seen = self._seen.copy()
-        unseen = {os.path.abspath(path) for path in files if path} - {path for path, _ in seen}
-        edited = {path for path, checksum in seen if hash(sources.get(path)) != checksum}
-        return sorted(unseen | edited)
+        return [path for path in files if path and self._is_changed(path)]
+
+    def _is_changed(self, path: str) -> bool:
+        changed, modified = _read_times(path)
+        return changed > self._import_time or self._import_time < modified <= time.time()
 
 
-SOURCES = ImportedSources("asgrad", os.path.dirname(os.path.dirname(os.path.abspath(__file__))))
+def _read_times(path: str) -> tuple[float, float]:
+    """Return the change time and the modification time of a file; infinity if it is missing."""
+    try:
+        status = os.stat(path)
+    except OSError:
+        return float("inf"), float("inf")
+    return status.st_ctime, status.st_mtime
+
+
+SOURCES = ImportedSources(os.path.dirname(os.path.dirname(os.path.abspath(__file__))))
