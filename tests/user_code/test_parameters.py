@@ -3,8 +3,10 @@
 import warnings
 from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
-from functools import cached_property
+from functools import cached_property, partial
 from itertools import count
+from pathlib import Path
+from types import SimpleNamespace
 
 import numpy as np
 import pytest
@@ -148,12 +150,27 @@ def test_derived_values_follow_the_tuned_field():
             return 2 * self.batch
 
     method = Derived(2)
-    assert method.double == 4
     with silent():
         tuned = ag.Recipe(method).with_parameter("batch", 8).method
     assert (tuned.half, tuned.double, tuned.is_small) == (4, 16, False)
     with pytest.warns(AsgradWarning, match="the value of rate is ignored"):
         ag.Recipe(assign(method, rate=0.1)).with_parameter("batch", 8)
+    used = Derived(2)
+    assert used.double == 4
+    for method in (used, assign(Derived(2), double=5)):
+        with pytest.warns(AsgradWarning, match="make double a dataclass field"):
+            tuned = ag.Recipe(method).with_parameter("batch", 8).method
+        assert "double" not in vars(tuned)
+        assert tuned.double == 16
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("cls", "clients"), [(Scaled, None), (Momentum, "steps=2")])
+def test_cached_property_that_only_runs_use_gives_no_warning(cls, clients):
+    component = subclass(cls, beta=cached_property(lambda _: 0.5))()
+    with silent():
+        train(component, clients=None)
+        compare(component, clients=clients)
 
 
 @pytest.mark.parametrize("name", ["rate", "_rate"])
@@ -185,9 +202,9 @@ def test_value_computed_on_first_use_follows_the_tuned_field(name, is_constructe
 
 
 class Cached(ag.methods.Rennala):
-    """Computes 1 / batch on first use, in four spellings."""
+    """Computes 1 / batch on first use, in five spellings."""
 
-    plain = split = None
+    plain = split = listed = None
 
     def get_plain(self):
         if self.plain is None:
@@ -203,6 +220,11 @@ class Cached(ag.methods.Rennala):
     def _fill(self):
         self.split = 1 / self.batch
 
+    def get_listed(self):
+        if None in [self.listed for _ in range(2)]:
+            self.listed = 1 / self.batch
+        return max(self.listed for _ in range(2))
+
     def get_frozen(self):
         if not hasattr(self, "frozen"):
             object.__setattr__(self, "frozen", 1 / self.batch)
@@ -212,7 +234,7 @@ class Cached(ag.methods.Rennala):
         return vars(self).setdefault("entry", 1 / self.batch)
 
 
-@pytest.mark.parametrize("name", ["plain", "split", "frozen", "entry"])
+@pytest.mark.parametrize("name", ["plain", "split", "listed", "frozen", "entry"])
 def test_value_computed_before_tuning_is_dropped_with_a_warning(name):
     method = Cached(2)
     get = getattr(Cached, f"get_{name}")
@@ -242,6 +264,23 @@ def test_assigned_value_is_kept_although_the_class_sets_it_too():
     method.set_beta(0.3)
     with silent():
         assert ag.Recipe(method).with_parameter("size", 3).method.beta == 0.3
+
+
+@pytest.mark.parametrize(
+    "build",
+    [
+        lambda rate: SimpleNamespace(rate=rate),
+        lambda rate: lambda delay: rate**delay,
+        lambda rate: partial(pow, rate),
+        lambda rate: Path(f"{rate}.csv"),
+    ],
+)
+def test_replaced_object_of_the_same_class_is_named(build):
+    cls = subclass(Scaled, __post_init__=lambda self: setattr(self, "decay", build(self.size)))
+    with silent():
+        ag.Recipe(cls(2)).with_parameter("size", 3)
+    with pytest.warns(AsgradWarning, match="the value of decay is ignored"):
+        ag.Recipe(assign(cls(2), decay=build(0.5))).with_parameter("size", 3)
 
 
 def test_overwritten_function_is_named():
