@@ -39,7 +39,8 @@ class Horizon:
         Limit in finished jobs, which are the client trips of federated learning.
     jitter : bool
         Whether each evaluation but the last is moved by up to half an interval, so that they do not
-        keep time with periodic workers. All methods and seeds share the shifts.
+        keep time with periodic workers. Evaluation j moves by (jφ mod 1) - 1/2 intervals, where φ
+        is the golden ratio. All methods and seeds share the shifts.
     """
 
     steps: int | None
