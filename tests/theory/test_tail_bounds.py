@@ -146,6 +146,28 @@ def test_threads_get_bounds_from_their_delays():
     assert not certify(plain.trace, PROBLEM, 1e-3).bounds
 
 
+def test_threads_with_other_steps_get_no_bounds():
+    def get_bounds(part):
+        recipe, workers = "pure+top-k:k=3,feedback=true" + part, ag.SharedMemory(scheme="assm")
+        trace = ag.train(PROBLEM, recipe, 1e-3, workers=workers, steps=500).trace
+        return certify(trace, PROBLEM, 1e-3).bounds
+
+    assert get_bounds("")
+    assert not get_bounds("+heavy-ball:0.5")
+    for part in ("+cosine:length=500", "+sgd:weight_decay=0.1"):
+        with pytest.raises(ag.AsgradError, match="plain SGD steps"):
+            get_bounds(part)
+
+
+@pytest.mark.parametrize(("reshuffle", "n_bounds"), [(False, 2), (True, 0)])
+def test_bounds_need_independent_minibatches(reshuffle, n_bounds):
+    options = {"split": "shared", "batch": 16, "regularization": 0.1, "reshuffle": reshuffle}
+    problem = ag.problems.Logistic("breast-cancer", n_workers=2, **options)
+    certificate = certify(simulate("pure+top-k:k=1"), problem, 1e-3, trace_bound=False)
+    assert len(certificate.tail_bounds) == n_bounds
+    assert ("reshuffles" in str(certificate)) == reshuffle
+
+
 def random_problem(rng):
     spectrum = np.geomspace(rng.choice([1.0, 0.3, 0.01]), 1, rng.integers(2, 9))
     return ag.problems.Quadratic(
