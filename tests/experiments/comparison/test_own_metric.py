@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import re
+from dataclasses import replace
 from functools import partial
 
 import numpy as np
@@ -14,9 +15,11 @@ from scipy.special import expit
 from sklearn import metrics
 
 import asgrad as ag
+from asgrad.experiments.comparison._edited_code import _has_changed
 from asgrad.experiments.comparison._subsample import evaluate_model
 from asgrad.experiments.comparison.own_metric import _attach
 from asgrad.experiments.comparison.storage.files import read_results
+from asgrad.experiments.comparison.tuning.scores import score_run
 from cli.helpers import get_json
 
 MACRO_F1 = partial(metrics.f1_score, average="macro")
@@ -120,6 +123,35 @@ def test_tuning_follows_the_score_on_validation_data():
     assert [trial.final for trial in own.tuning.trials] == pytest.approx(expected)
 
 
+def test_a_given_direction_may_oppose_the_accuracy():
+    def parity_gap(labels, predictions):
+        return abs(predictions[labels == 2].mean() - predictions[labels == 0].mean())
+
+    score = ag.Score(parity_gap, greater_is_better=False)
+    comparison = ag.compare(make_problem(), "linear", "pure", metric=score, **SMALL)
+    assert comparison.metric == "parity gap"
+
+
+def test_tuning_prefers_the_nearer_miss_of_a_score_that_crosses_zero():
+    problem = make_problem(ag.problems.LeastSquares)
+    found = ag.compare(problem, "linear", "pure", metric=metrics.r2_score, target=0.9, **SMALL)
+    run = found.runs("", "pure")[0]
+    flat = [replace(run, accuracy=np.full_like(run.loss, r2)) for r2 in (-0.5, 0, 0.1, 0.8)]
+    times = [score_run(found.rule, found.scenarios[0], each, 0).time for each in flat]
+    assert (np.diff(times) < 0).all()
+
+
+@pytest.mark.parametrize(("sign", "column"), [(1, "accuracy"), (-1, "test_loss")])
+def test_one_flipped_prediction_is_no_edit(sign, column):
+    score = ag.Score(lambda y, p: sign * hits(y, p), greater_is_better=sign > 0)
+    problem = _attach(score, make_problem(test=None))
+    trace = ag.simulate("pure", "linear", n_workers=2, steps=50)
+    stored = ag.replay(trace, problem, 0.1, evaluations=3)
+    for n_flipped in (1, 10):
+        getattr(stored, column)[-1] += n_flipped
+        assert _has_changed(stored, trace, problem, trace.recipe) == (n_flipped > 1)
+
+
 def test_loss_without_test_set_is_named_a_training_value():
     score = ag.Score(metrics.mean_absolute_error, "MAE", greater_is_better=False)
     problem = make_problem(ag.problems.LeastSquares, test=None)
@@ -203,6 +235,7 @@ def test_cache_separates_metrics(tmp_path):
         (lambda y, p: -np.inf, "finite at the initial model"),
         (partial(metrics.recall_score, average=None), "array of shape (3,)"),
         (metrics.log_loss, "greater_is_better=False"),
+        (lambda y, p: max(np.mean(y != p), 0.2), "greater_is_better=False"),
         (ag.Score(hits, "time"), "must differ from the columns"),
         (metrics.get_scorer("f1_macro"), "labels, predictions"),
     ],
