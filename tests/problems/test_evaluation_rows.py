@@ -77,7 +77,8 @@ def test_subclass_rejects_the_option(error_line):
     [
         ({}, {}, False),
         ({}, {"evaluation_rows": 10_000}, True),
-        ({"evaluation_rows": 10_000}, {}, True),
+        ({"evaluation_rows": 500}, {}, True),
+        ({"evaluation_rows": 10_000, "linear_subsample": True}, {}, True),
         ({"evaluation_rows": 10_000, "format_version": 8}, {}, False),
         ({"evaluation_rows": 500, "format_version": 8}, {}, True),
         ({"evaluation_rows": 500, "linear_subsample": True}, {"evaluation_rows": 0}, False),
@@ -91,6 +92,13 @@ def test_only_an_explicit_value_applies(tmp_path, file, options, applies):
     path.write_text(to_toml({"format_version": 8} | config.model_dump()))
     for each in (config, ProblemConfig.read(path, {}), points[2,][0]):
         assert bool(each.linear_subsample) == applies
+
+
+def test_default_copied_into_a_users_file_does_not_apply(tmp_path):
+    path = tmp_path / "config.toml"
+    path.write_text(to_toml({"problem": "softmax", "evaluation_rows": 10_000}))
+    with pytest.warns(ag.errors.AsgradWarning, match="add linear_subsample = true"):
+        assert not ProblemConfig.read(path, {}).linear_subsample
 
 
 def test_stored_sweep_limits_only_its_networks(tmp_path):
