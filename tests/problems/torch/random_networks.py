@@ -61,7 +61,7 @@ def check_network(seed):
     draw = random.Random(seed)
     torch.manual_seed(seed)
     n_colors = draw.choice([1, 3, 3])
-    width = draw.choice([2, 6, 8])
+    width = draw.choice([2, 6, 16])
     module = nn.Sequential(
         nn.Conv2d(n_colors, width, 3, padding=1).requires_grad_(draw.random() < 0.5),
         LAYERS[seed % len(LAYERS)](width),

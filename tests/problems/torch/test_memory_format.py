@@ -18,6 +18,7 @@ import asgrad as ag
 from asgrad.errors import AsgradWarning
 from asgrad.problems.torch import TorchProblem
 from asgrad.problems.torch.architectures import CNN, ResNet20
+from asgrad.problems.torch.reproducibility import reproducible_settings
 
 pytestmark = pytest.mark.slow
 
@@ -45,6 +46,29 @@ def test_converted_modules_are_accepted_and_full_gradients_stay_channels_last(bu
         problem.full_gradient(problem.x0)
     assert set(strides) == {1}
     assert before == [(part.stride(), part.tolist()) for part in module.parameters()]
+
+
+@pytest.mark.parametrize(
+    ("layer", "is_converted"),
+    [
+        (lambda: nn.Conv2d(16, 32, 1, stride=2), False),
+        (lambda: nn.ConvTranspose2d(16, 3, 2, stride=2), False),
+        (lambda: nn.Conv2d(16, 32, 1, stride=2, groups=2), True),
+        (lambda: nn.GroupNorm(2, 16), True),
+    ],
+)
+@pytest.mark.parametrize("is_permuted", [False, True])
+def test_gradients_have_the_bits_of_pytorch(layer, is_converted, is_permuted):
+    torch.manual_seed(0)
+    module = nn.Sequential(nn.Conv2d(3, 16, 3), layer(), nn.Flatten())
+    images, labels = torch.randn(8, 10, 10, 3).permute(0, 3, 1, 2), torch.randint(9, (8,))
+    images = images if is_permuted else images.contiguous()
+    problem = TorchProblem(module, cross_entropy, (images, labels), n_workers=1, split="contiguous")
+    with reproducible_settings(problem.device):
+        loss = cross_entropy(module(images.contiguous() if is_converted else images), labels)
+        parts = torch.autograd.grad(loss, list(module.parameters()))
+    expected = torch.cat([part.flatten() for part in parts]).numpy()
+    np.testing.assert_array_equal(problem.gradient(problem.x0.astype(np.float32), 0), expected)
 
 
 def make_problem(is_permuted):

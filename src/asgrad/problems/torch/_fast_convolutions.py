@@ -3,7 +3,8 @@
 Nothing is traced. The module runs as usual, but convolutions return channels-last images, and max
 pooling that directly follows a convolution or its ReLU uses `_pooled_convolution`. Its backward
 pass skips the discarded pixels, and requires a convolution without stride, dilation or groups, and
-square windows without padding. `_memory_format` lists the layers that avoid channels-last images.
+square windows without padding. Transposed convolutions and the normalizations that `_memory_format`
+lists avoid channels-last images.
 """
 
 from __future__ import annotations
@@ -77,7 +78,7 @@ class FastConvolutions(TorchFunctionMode):  # type: ignore[misc]
             return output
         if last and func is functional.max_pool2d and (window := _get_window(*args, **kwargs)):
             return max_pool(last, window)
-        if needs_default_format(func, first):
+        if needs_default_format(func, first) or func is torch.conv_transpose2d:
             return _call_contiguous(func, *args, **kwargs)
         if self.has_convolved and func in _RESHAPES and first.ndim > 2:
             output = _reshape(func, *args, **kwargs)

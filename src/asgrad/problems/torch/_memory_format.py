@@ -26,13 +26,15 @@ _SAMPLE_NORMS = {
     torch.group_norm,
     torch.instance_norm,
 }
+_CONVOLUTIONS = {torch.conv2d, torch.conv3d, torch.conv_transpose2d, torch.conv_transpose3d}
+_CHANNEL_BLOCK = 16  # float32 values in an AVX-512 register; with AVX2, fewer than 8 channels crash
 
 
 def needs_default_format(func: Any, images: Tensor) -> bool:
-    """Return True for the unreliable normalizations of `images` and for transposed convolutions."""
+    """Return True for the unreliable normalizations of `images`."""
     if func is functional.batch_norm:
         return 1 in images.shape
-    return func in _SAMPLE_NORMS or func is torch.conv_transpose2d
+    return func in _SAMPLE_NORMS
 
 
 def is_strided_pointwise(
@@ -40,6 +42,12 @@ def is_strided_pointwise(
 ) -> bool:
     """Return True for the arguments of a strided 1×1 convolution."""
     return set(weight.shape[2:]) == {1} and set(_pair(stride)) != {1}
+
+
+def _is_unreliable_convolution(input: Tensor, weight: Tensor, *args: Any, **kwargs: Any) -> bool:
+    """Return True for a strided 1×1 convolution, unless its channels fill entire blocks."""
+    has_partial_block = any(size % _CHANNEL_BLOCK for size in weight.shape[:2])
+    return has_partial_block and is_strided_pointwise(input, weight, *args, **kwargs)
 
 
 def is_dense_image(part: Tensor) -> bool:
@@ -64,7 +72,7 @@ class UnreliableLayers(TorchFunctionMode):  # type: ignore[misc]
         """Run a function, and record whether it is unreliable."""
         kwargs = kwargs or {}
         first = args[0] if args else kwargs.get("input")
-        if func in (torch.conv2d, torch.conv3d) and is_strided_pointwise(*args, **kwargs):
+        if func in _CONVOLUTIONS and _is_unreliable_convolution(*args, **kwargs):
             self.max_batch_size = math.inf
         elif isinstance(first, Tensor) and is_dense_image(first):
             if needs_default_format(func, first):
