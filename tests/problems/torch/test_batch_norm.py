@@ -52,6 +52,7 @@ def imitate_0_7(monkeypatch):
     [
         ({}, [8] * 4, True),
         ({"evaluation_rows": 1}, [8] * 4, True),
+        ({"batch": 48}, [48] * 4, True),
         ({"batch": None}, [32] * 4, True),
         ({"data": Stream()}, [8] * 4, True),
         ({"layer": nn.BatchNorm1d(5, track_running_stats=False).eval()}, [8] * 4, True),
