@@ -8,6 +8,7 @@ import pytest
 from numpy.testing import assert_allclose, assert_array_equal
 
 import asgrad as ag
+from asgrad.theory.certify import theoretical_bounds
 
 SIZES = np.array([5, 9, 14, 22])
 
@@ -137,6 +138,25 @@ def test_sample_counts_need_the_declaration_and_a_problem(problem, error_line):
     assert "needs_sample_counts = True" in error_line(lambda: train(problem, Undeclared()))
     text = error_line(lambda: ag.simulate(Proportional(), "linear", n_workers=4, steps=1))
     assert "problem=" in text
+
+
+def test_declaring_sample_counts_keeps_the_bounds_of_a_stepsize_rule(problem):
+    class LargestFirst(Proportional):
+        def start(self, server):
+            for worker in np.argsort(-server.sample_counts):
+                server.assign(worker)
+
+        def arrive(self, server, worker, read_step):
+            server.apply()
+            server.take_step()
+            server.assign(worker)
+
+    recipe = LargestFirst(), "koloskova"
+    trace = ag.simulate(recipe, "linear", n_workers=4, steps=20, problem=problem)
+    arguments = ag.theory.estimate_constants(problem), 20, trace, 0.01
+    expected = theoretical_bounds("pure+koloskova", *arguments)
+    assert expected
+    assert str(theoretical_bounds(recipe, *arguments)) == str(expected)
 
 
 def test_ignored_concurrency_is_rejected(problem, error_line):
