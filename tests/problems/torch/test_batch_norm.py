@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from dataclasses import replace
 from functools import partial
 
@@ -13,6 +14,7 @@ from torch.nn.functional import cross_entropy
 from torch.utils.data import IterableDataset
 
 import asgrad as ag
+from asgrad.cli import main
 from asgrad.errors import AsgradWarning
 from asgrad.problems.torch import TorchProblem
 from asgrad.problems.torch.flat_module import FlatModule
@@ -127,3 +129,27 @@ def test_added_points_and_seeds_follow_their_sweep(is_old, tmp_path, monkeypatch
         expected = sweep([8, first], seeds=2)
     assert sweep([8, first], seeds=2, out=tmp_path / "sweep", resume=True) == expected
     assert any("stored run began" in str(each.message) for each in recwarn) == is_old
+
+
+@pytest.mark.filterwarnings("always:.*BatchNorm needs a batch")
+def test_repeated_configuration_keeps_its_model_and_warns(tmp_path, monkeypatch, capsys):
+    def train(line):
+        monkeypatch.setattr(sys, "argv", ["asgrad", "train", *line.split()])
+        with pytest.raises(SystemExit, match=r"^0$"):
+            main()
+        return capsys.readouterr().err
+
+    monkeypatch.chdir(tmp_path)
+    images = np.array([0x803, 60, 8, 8], ">i4").tobytes() + np.random.default_rng(0).bytes(3840)
+    labels = np.array([0x801, 60], ">i4").tobytes() + bytes([0, 1, 2] * 20)
+    (tmp_path / "train-images-idx3-ubyte").write_bytes(images)
+    (tmp_path / "train-labels-idx1-ubyte").write_bytes(labels)
+    with monkeypatch.context() as patch:
+        imitate_0_7(patch)
+        train(
+            "--problem resnet20 --data . --workers 2 --batch 4 --evaluation-rows 4 "
+            "--on virtual --times linear --stepsize 0.01 --steps 2 --out old"
+        )
+    assert "0.8.0" in train("old/config.toml --out new")
+    old, new = (ag.Checkpoints(f"{name}/checkpoints").model for name in ("old", "new"))
+    np.testing.assert_array_equal(old, new)
