@@ -110,5 +110,13 @@ def test_stored_sweep_limits_only_its_networks(tmp_path):
     assert points["perceptron",][0].evaluation_rows == 90
 
 
+def test_flag_of_a_mixed_sweep_limits_only_its_networks():
+    vary = {"problem": ["softmax", "perceptron"]}
+    with pytest.warns(ag.errors.AsgradWarning, match="only to networks"):
+        points = SweepConfig.read(None, {"evaluation_rows": 90}, vary).point_configs()
+    assert not points["softmax",][0].linear_subsample
+    assert points["perceptron",][0].evaluation_rows == 90
+
+
 def test_flag_reaches_the_problem():
     assert ProblemConfig.read(None, {"evaluation_rows": 50}).build_problem()._row_limit == (50, 0)
