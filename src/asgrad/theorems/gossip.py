@@ -6,6 +6,41 @@ the gradients, N for their noise and Z for data heterogeneity.
 
 The proofs use the notation and the descent lemma of docs/reference/derivations.md.
 
+The coefficients of gradient tracking and D²
+--------------------------------------------
+Along an eigenvector of W with eigenvalue μ, the deviation from the mean is a linear filter of past
+gradients: x_t = −γ Σ_k h_k g_{t−1−k}, with transfer function x(z) = −γ h(z) g(z). Let
+H_k = h_0 + … + h_k be the step response, N = Σ h_k² and Z = Σ H_k². Choose A such that |h(z)| ≤ A
+and |z h(z)/(z − 1)| ≤ A² for |z| = 1::
+
+    dsgt           h = (z − 1)/(z − μ)²          A = 2/((1 + μ)(1 − |μ|))
+                   N = 2/((1 − μ)(1 + μ)³)       Z = (1 + μ²)/(1 − μ²)³
+    dsgt:atc=true  h = μ(z − 1)/(z − μ)²         A = max{1/(1 − |μ|), −2μ/(1 + μ)²}
+                   N = 2μ²/((1 − μ)(1 + μ)³)     Z = μ²(1 + μ²)/(1 − μ²)³
+    d2             h = μ(z − 1)/(z² − 2μz + μ)   A = max{1/(1 − |μ|), −2μ/(1 + 3μ)}
+                   N = 2μ²/((1 − μ)(1 + 3μ))     Z = μ²(1 + μ)/((1 − μ)²(1 + 3μ))
+
+Each coefficient first decreases and then increases in μ, so its maximum over the spectrum is at λ_n
+or λ_2. The bound uses these maxima.
+
+A phase of `detag` is one round of `dsgt:atc=true`, or of `dsgt` if `gossiped=false`. The variance
+is σ²/R, μ ranges over the eigenvalues of R gossip rounds (`Network.phase`), and the gradients are
+one step older. A phase of `detag-star` is one round of `dsgt:atc=true` with the same μ, and its
+gradients are not older. Its bound uses σ² instead of σ²/R, which is conservative.
+
+The coefficients of local gossip and CHOCO-SGD
+----------------------------------------------
+For `local-gossip`, with c = Hλ/(1 − λ)::
+
+    A = H − 1 + c,  N = (H − 1)/2 + Hλ²/(1 − λ²),  Z = c(c + H − 1) + (H − 1)(2H − 1)/6.
+
+For `choco`, with c, α, ρ and s as in the last part of the proof of `drifting`::
+
+    κ = max{1, αs/2} √c/(1 − √c(1 + αs)),
+    A = 1/ρ + sκ,  N = (1/√(ρ(2 − ρ)) + κ√s)²,  Z = A².
+
+The limit on δ thus comes from the compressor and not from the spectral gap: α < 2(1 − √c)/(1 + √c).
+
 The theorem of D-PSGD
 ---------------------
 Proof. x̄ moves by the mean gradient. For Lγ ≤ 1, the first step of the descent lemma gives

@@ -1,6 +1,12 @@
 """The trace bound for non-IID data and reused gradients, which uses the order of the workers.
 
 The proof and the notation are in docs/reference/derivations.md.
+
+The search takes ρ = exp(−2h), tries moving averages of doubling widths for r, and returns the
+smallest bound with θ + h/2 ≤ 0.999. For any positive vector z, the largest ratio of an entry of
+MᵀMz to that of z is a valid θ² (the Collatz–Wielandt bound); z comes from power iteration. These
+choices affect only tightness. The arithmetic is floating point, with a relative margin of 1e-6
+on θ.
 """
 
 from __future__ import annotations

@@ -1,6 +1,10 @@
 """A convergence bound for one trace that holds for every smooth function.
 
 The proof and the notation are in docs/reference/derivations.md.
+
+The search finds the m and c ≥ 0.001 with the smallest bound, to about 1%. It accepts a pair only
+after a Cholesky factorization has succeeded. That test is in floating point, with a relative margin
+of 1e-10 on the diagonal.
 """
 
 from __future__ import annotations
