@@ -52,7 +52,7 @@ class CodeSnapshot:
     """The index of the user's modules in Ray's object store. Workers fetch only what they need."""
 
     modules: dict[str, str] = field(default_factory=dict)
-    """The digest of each module's record."""
+    """By module, the digest of the stored dictionary that has its record."""
     used: list[str] = field(default_factory=list)
     """The modules to which the problem and the recipes refer."""
     folders: list[str] = field(default_factory=list)
@@ -64,7 +64,7 @@ class CodeSnapshot:
     def fetch(self, name: str) -> ModuleRecord:
         """Return the record of the module `name`."""
         if name not in self.fetched:
-            self.fetched[name] = self.unpickle(self.modules[name])
+            self.fetched |= self.unpickle(self.modules[name])
         return self.fetched[name]
 
     def unpickle(self, data: Pickled) -> Any:
