@@ -16,8 +16,8 @@ CAPS = {
     "Research": 8_700,
     "Training": 6_000,
     "Overviews": 2_000,
-    "Details": 26_000,
-    "Results and proofs": 17_500,
+    "Details": 26_500,
+    "Results and proofs": 18_500,
     "Reference": 10_500,
 }
 """The parts are the captions of the sidebar. The pages nested under guides count as "Details"."""
