@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import sys
+import warnings
 from dataclasses import replace
 from functools import partial
 
@@ -131,7 +132,6 @@ def test_added_points_and_seeds_follow_their_sweep(is_old, tmp_path, monkeypatch
     assert any("stored run began" in str(each.message) for each in recwarn) == is_old
 
 
-@pytest.mark.filterwarnings("always:.*BatchNorm needs a batch")
 def test_repeated_configuration_keeps_its_model_and_warns(tmp_path, monkeypatch, capsys):
     def train(line):
         monkeypatch.setattr(sys, "argv", ["asgrad", "train", *line.split()])
@@ -150,6 +150,7 @@ def test_repeated_configuration_keeps_its_model_and_warns(tmp_path, monkeypatch,
             "--problem resnet20 --data . --workers 2 --batch 4 --evaluation-rows 4 "
             "--on virtual --times linear --stepsize 0.01 --steps 2 --out old"
         )
+    warnings.filterwarnings("always", ".*BatchNorm needs a batch")  # the module's mark ignores it
     assert "0.8.0" in train("old/config.toml --out new")
     old, new = (ag.Checkpoints(f"{name}/checkpoints").model for name in ("old", "new"))
     np.testing.assert_array_equal(old, new)
