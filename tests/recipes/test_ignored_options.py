@@ -92,7 +92,10 @@ def test_options_of_methods_and_parts():
     for name, cls in CLASSES["work"].items():
         for method in ("local-sgd:n=6", "rounds:grace=0"):
             silent += find_silent_options(method + "+{}", name, cls)
-    assert silent == ["minibatch:distinct"]  # it needs outages; see test_idle_pool.py
+    assert silent == [
+        "minibatch:distinct",  # it needs outages; see test_idle_pool.py
+        "pure+top-k:per_tensor",  # it needs several tensors; see test_top_k_per_tensor.py
+    ]
 
 
 @pytest.mark.slow
