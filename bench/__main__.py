@@ -95,10 +95,7 @@ def main() -> int:
         for name in [args.only] if args.only else list(SUITES):
             package = REQUIRED_PACKAGES.get(name)
             if package and find_spec(package) is None:
-                extra = "flower" if package == "flwr" else package
-                print(
-                    f'{name}: skipped because {package} is missing; run pip install ".[{extra}]".'
-                )
+                print(f"{name}: skipped because {package} is missing; run pip install {package}.")
                 continue
             try:
                 for row in SUITES[name].run(args.data):

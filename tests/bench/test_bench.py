@@ -23,7 +23,7 @@ ROW = {"job": "a", "asgrad": "1 s", "plain": "2 s", "ratio": 2.0, "goal": None}
             1,
             "broken: failed: RuntimeError: no more",
         ),
-        (None, 0, 'without: skipped because nowhere is missing; run pip install ".[nowhere]".'),
+        (None, 0, "without: skipped because nowhere is missing; run pip install nowhere."),
     ],
 )
 def test_results_survive_failed_or_skipped_suite(

@@ -102,7 +102,7 @@ def test_excel_workbook(tmp_path, monkeypatch, error_line):
     check(data := load(path, label="y"))
     assert "t.xlsx: of 2 sheets, only 'May' is read" in data.notes
     monkeypatch.setitem(sys.modules, "openpyxl", None)
-    assert 'pip install ".[excel]"' in error_line(lambda: load(path, label="y"))
+    assert 'pip install "openpyxl>=3.1.5"' in error_line(lambda: load(path, label="y"))
 
 
 def test_folder_of_parquet_parts(tmp_path, error_line):

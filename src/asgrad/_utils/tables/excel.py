@@ -49,8 +49,8 @@ def read_sheets(caller: str, path: Path, *, fills_merged: bool) -> dict[str, str
         import openpyxl
     except ImportError as error:
         raise AsgradError(
-            f'{caller}: reading {path} needs openpyxl: pip install ".[excel]" in a clone of '
-            "asgrad, or save the sheet as CSV."
+            f'{caller}: reading {path} needs openpyxl: pip install "openpyxl>=3.1.5", '
+            "or save the sheet as CSV."
         ) from error
     with zipfile.ZipFile(path) as archive:
         size = sum(member.file_size for member in archive.infolist())

@@ -95,8 +95,7 @@ def _retrieve(
         import pooch
     except ImportError as error:
         raise AsgradError(
-            f'data: downloading {name} requires pooch. Run pip install ".[data]" in a clone '
-            f"of asgrad, or {hint}."
+            f'data: downloading {name} requires pooch. Run pip install "pooch>=1.8", or {hint}.'
         ) from error
     folder = pooch.os_cache("asgrad") / cached.parent
     try:
