@@ -56,8 +56,7 @@ def test_equal_or_nearly_equal_data_are_not_reported(distance, momentum, options
     detector, members = make_detector()
     train(detector, 1000, distance, momentum, **options)
     detector.warn_of_bias()
-    assert detector.has_tested(0)
-    assert detector.has_tested(1)
+    assert detector.tested == {0, 1}
     assert not members.lines
 
 
@@ -65,10 +64,9 @@ def test_worker_is_tested_only_in_company():
     detector, _ = make_detector()
     for _ in range(1000):
         detector.observe(0, np.ones(DIM), 1)
-    assert not detector.has_tested(0)
+    assert not detector.tested
     train(detector, 160, 0)
-    assert detector.has_tested(0)
-    assert not detector.has_tested(1)
+    assert detector.tested == {0}
 
 
 @pytest.mark.parametrize("value", [0.0, 1e308])
