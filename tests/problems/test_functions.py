@@ -29,6 +29,26 @@ def test_replay_and_train_match_the_formula():
     np.testing.assert_allclose(ag.train(copy.copy(problem), "sync", 0.1, steps=10).model, expected)
 
 
+def test_local_gradient_gives_the_full_gradient_and_the_constants():
+    problem = make_problem(local_gradient=lambda x, worker: x - CENTERS[worker])
+    assert problem.full_gradient(np.zeros(2)).tolist() == [-1, -3]
+    constants = ag.theory.estimate_constants(problem)
+    found = constants.smoothness, constants.heterogeneity, constants.gap
+    assert found == pytest.approx((1, 2, 5))
+    with pytest.raises(ag.AsgradError, match=r"local_gradient.*x, worker"):
+        make_problem(local_gradient=lambda x: x)
+
+
+@pytest.mark.slow
+def test_diagnosis_advises_nothing_until_it_can_test_heterogeneity():
+    trace = ag.simulate("pure", "fixed:1,8", n_workers=2, steps=400)
+    blind = ag.theory.diagnose(trace, make_problem(full_gradient=lambda x: x - [1, 3]), 0.02)
+    assert not blind.suggestion
+    assert "local_gradient" in str(blind)
+    problem = make_problem(local_gradient=lambda x, worker: x - CENTERS[worker])
+    assert ag.theory.diagnose(trace, problem, 0.02).cause == "heterogeneity"
+
+
 def test_compare_selects_by_loss_without_a_full_gradient():
     options = {"steps": 5, "stepsizes": [0.1, 1.0], "seeds": 1, "protocol": "grid"}
     (line,) = ag.compare(make_problem(), "linear", ["sync"], **options).lines
