@@ -28,6 +28,7 @@ def read_toml(path: Path) -> dict[str, Any]:
     try:
         return tomllib.loads(read_limited(path, MAX_CONFIG_BYTES).decode("utf-8-sig"))
     except OSError as error:
+        _reject_data(path)
         hint = "" if path.suffix else _METHODS_HINT
         # such as a Flower run
         if (path / "trace").is_dir() and not (path / "config.toml").is_file():
@@ -39,10 +40,24 @@ def read_toml(path: Path) -> dict[str, Any]:
     except RecursionError:
         raise AsgradError(f"{path} is not valid TOML: it is nested too deeply.") from None
     except UnicodeDecodeError as error:
+        _reject_data(path)
         raise AsgradError(f"{path} is not valid UTF-8; save it with that encoding.") from error
     except tomllib.TOMLDecodeError as error:
+        _reject_data(path)
         raise AsgradError(
             f"{path} is not valid TOML: {error}.{_syntax_hint(path, error)}"
+        ) from None
+
+
+def _reject_data(path: Path) -> None:
+    """Raise if `path`, which could not be read as a configuration, is named like a dataset."""
+    from asgrad.problems.datasets.table import is_table_file
+
+    is_table = is_table_file(path) and path.suffix != ".toml"
+    if is_table or path.suffix.lower() in (".svm", ".libsvm"):
+        raise AsgradError(
+            f"{path} is not a configuration file; to use it as data, pass --data {quoted(path)}"
+            f"{' --label COLUMN' * is_table}."
         ) from None
 
 

@@ -22,8 +22,10 @@ def parse_floats(name: str, text: str) -> list[float]:
     try:
         return [float(item) for item in text.split(",")]
     except ValueError:
+        is_column = name.lstrip("-") == "target" and text[:1].isalpha()
+        hint = " To name the column to predict, use --label." * is_column
         raise AsgradError(
-            f"{name}: must be numbers separated by commas, got {short_repr(text)}."
+            f"{name}: must be numbers separated by commas, got {short_repr(text)}.{hint}"
         ) from None
 
 

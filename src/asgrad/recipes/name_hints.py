@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Mapping
 
 from asgrad import graphs, memory, methods, times
@@ -15,10 +16,12 @@ ELASTIC_RULES = ("norm-bounded", "variance-bounded")
 """The rule names of `asgrad.elastic`, which this layer cannot import. A test keeps them in sync."""
 _SYNONYMS = {
     "adamw": "adam:decoupled=true",
+    "error-feedback": "top-k:feedback=true",
     "momentum": "heavy-ball",
+    "shuffle-once": "reshuffling:once=true",
     "weight-decay": "sgd:weight_decay=0.0001",
 }
-"""Suggestions for common names of parts that asgrad spells differently."""
+"""Suggestions for common names of methods and parts that asgrad spells differently."""
 _METHOD_KINDS = ("method", "gossip", "recipe")
 
 
@@ -74,6 +77,8 @@ def _other_kind_hint(name: str) -> str:
         return f" It is a graph: pass it to a decentralized method, as in 'd-psgd:graph={name}'."
     if name.replace("_", "-") == "delay-adaptive":
         return " Add a stepsize rule, as in 'pure+koloskova:scale' or 'pure+mishchenko'."
+    if name == "asgrad":
+        return " The asynchronous methods of the AsGrad paper are 'pure', 'random' and 'shuffled'."
     if name in ELASTIC_RULES:
         return " It is an elastic scheduling rule: use asgrad elastic, or ag.elastic."
     return ""
@@ -81,7 +86,7 @@ def _other_kind_hint(name: str) -> str:
 
 def _spelling_hint(name: str, kinds: Mapping[str, str], is_method: bool) -> str:
     """Return a suggestion if `name` resembles a valid name, else an empty string."""
-    suggestion = _SYNONYMS.get(name.lower().replace("_", "-")) or closest_name(name, kinds)
+    suggestion = _SYNONYMS.get(re.sub("[_ ]", "-", name.lower())) or closest_name(name, kinds)
     if suggestion is None:
         return ""
     kind = kinds[suggestion.partition(":")[0]]

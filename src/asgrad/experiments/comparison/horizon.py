@@ -100,6 +100,10 @@ class Horizon:
         """Return the fraction of the evaluations that lie in the final `window` of a run."""
         return window if self.spacing == EVEN else 1 - (1 - window) ** (1 / self._exponent)
 
+    def budget_share(self, share: float) -> float:
+        """Return the `window` whose `evaluation_share` is `share`, without rounding errors."""
+        return round(1 - (1 - share) ** self._exponent, 12)
+
     def run_label(self, recipe: str) -> str:
         """Return the name under which a run of `recipe` with this length is stored."""
         return f"{recipe}@{self.until_time or self.jobs or self.steps}/{self.evaluations}"
