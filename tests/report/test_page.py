@@ -35,7 +35,7 @@ HTML_LIKE_NAMES = [
     "λ‖∇f‖ 漢字🙂 \"'",
     "x" * 300,
 ]
-_VOID = {"meta", "input", "line", "br"}
+_VOID = {"meta", "input", "line", "br", "img"}
 
 
 @dataclasses.dataclass(frozen=True)
@@ -120,12 +120,37 @@ def test_report_is_valid_small_and_self_contained(text):
     names = [attributes["id"] for _, attributes in page.tags if "id" in attributes]
     assert len(names) == len(set(names))
     assert not page.all("link")
-    assert not page.all("img")
+    assert [image["src"][:22] for image in page.all("img")] == ["data:image/png;base64,"]
     links = {a["href"] for a in page.all("a")}
     assert links == {f"#{s['id']}" for s in page.all("section")}
     assert "default-src 'none'" in text
     assert not re.search(r"\de-\d", text.partition('id="answer"')[2].partition("</div>")[0])
     assert "://" not in text
+
+
+def test_report_opens_with_verdict_and_figure_and_folds_the_details(text):
+    assert '<div id="answer"><p>equal' in text
+    assert text.index('id="answer"') < text.index("<img") < text.index("<section")
+    folded = re.findall(r'<h2>([^<]*)</h2>(?:<p>[^<]*</p>)?<details class="fold">', text)
+    assert folded == ["Setup", "Convergence guarantees"]
+
+
+@pytest.mark.parametrize(("stepsize", "start"), [(0.01, "Bounds that apply"), (1.9, "No bound in")])
+def test_first_sentence_says_whether_a_bound_applies(stepsize, start):
+    """With L = 1, gradient descent converges at 1.9, but its theorems need at most 1/L."""
+    problem = ag.problems.Quadratic(np.ones(2), n_workers=2, x0=[3.0, 3.0])
+    run = ag.compare(problem, "fixed", "sync", stepsizes=[stepsize], seeds=1, steps=9)
+    sections = {section.title: section for section in make_sections(make_context(run, None))}
+    assert sections["Convergence guarantees"].text[0].startswith(start)
+
+
+def test_saved_comparison_embeds_the_figure_that_it_drew(result, tmp_path, monkeypatch):
+    def draw(_, folder):
+        folder.mkdir()
+        (folder / "summary.png").write_bytes(b"abc")
+
+    monkeypatch.setattr(ag.Comparison, "draw", draw)
+    assert 'base64,YWJj"' in (result.save(tmp_path / "run") / REPORT_FILE).read_text("utf-8")
 
 
 def test_html_in_names_is_escaped(text):

@@ -15,6 +15,8 @@ const lines = (figure) => all("path.js-line", figure).length;
 
 async function usePage() {
   const figures = all("figure"), [curves] = figures, result = {};
+  while (!("drawn" in curves.dataset)) await pause(20);
+  for (const control of all(".fold > summary")) await click(control);
   while (!figures.every((figure) => "drawn" in figure.dataset)) await pause(20);
   result.empty = figures.filter((item) => !all(".js-line, .js-fill, .bars path, .heatmaplayer image", item).length).length;
 

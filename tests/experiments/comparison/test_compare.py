@@ -6,6 +6,7 @@ import dataclasses
 import os
 import threading
 import time
+from dataclasses import replace
 
 import numpy as np
 import pandas as pd
@@ -99,7 +100,7 @@ def test_link_times_depend_on_each_scenarios_model_size():
     assert [panel.name for panel in comparison.traced] == ["40"]
     sent = [note for note in comparison.notes if note.startswith("Sent between workers (")]
     assert len(sent) == 2
-    text = render_page(make_context(comparison, None))
+    text = render_page(replace(make_context(comparison, None), draw_summary=bytes))
     assert "Only the workers of 40 are shown" in text
     assert "No bound for ad-psgd in some scenarios" in text  # its theorem needs a trace
 

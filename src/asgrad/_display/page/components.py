@@ -8,6 +8,7 @@ data. Figures are Plotly dictionaries without text or grid colors, which the pag
 from __future__ import annotations
 
 import math
+from base64 import b64encode
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from html import escape
@@ -15,6 +16,7 @@ from typing import Any
 
 import numpy as np
 
+from asgrad._display.file_names import hide_folders
 from asgrad._display.labels import method_name
 from asgrad._display.table_formats import TextTable, format_html
 from asgrad.errors import sanitize_name
@@ -70,16 +72,21 @@ class Section:
     """The color and dash pattern of each method. Legend entries toggle their lines."""
     html: str = ""
     """Raw HTML to append after the charts."""
+    fold: str = ""
+    """If set, only the first paragraph is visible, and a control with this label opens the rest."""
 
     def render(self, name: str) -> str:
         """Return the section as HTML. `name` is its anchor and the prefix of its element IDs."""
-        text = "".join(f"<p>{escape(paragraph)}</p>" for paragraph in self.text)
+        text = [f"<p>{escape(paragraph)}</p>" for paragraph in self.text]
+        if self.fold:
+            text.insert(1, f'<details class="fold"><summary>{escape(self.fold)}</summary>')
         switches = "".join(_render_switch(item, f"{name}-{item.name}") for item in self.switches)
         controls = f'<div class="controls">{switches}</div>' if switches else ""
         charts = "".join(_render_chart(chart, f"{name}-{i}") for i, chart in enumerate(self.charts))
         return (
-            f'<section id="{name}"><h2>{escape(self.title)}</h2>{text}{controls}'
-            f'{_render_legend(self.legend)}<div class="charts">{charts}</div>{self.html}</section>'
+            f'<section id="{name}"><h2>{escape(self.title)}</h2>{"".join(text)}{controls}'
+            f'{_render_legend(self.legend)}<div class="charts">{charts}</div>{self.html}'
+            f"{'</details>' if self.fold else ''}</section>"
         )
 
 
@@ -136,6 +143,11 @@ def _render_chart(chart: Chart, name: str) -> str:
     )
 
 
+def render_image(png: bytes, alt: str) -> str:
+    """Return an embedded PNG image with the alternative text `alt`."""
+    return f'<img src="data:image/png;base64,{b64encode(png).decode()}" alt="{escape(alt)}">'
+
+
 def render_titled_table(kind: str, title: str, table: TextTable) -> str:
     """Return `table` as HTML below the heading `title`. Screen readers also announce its `kind`."""
     return f"<h3>{escape(title)}</h3>{format_html(table, kind + title)}"
@@ -156,7 +168,7 @@ def round_values(values: np.ndarray) -> list[float | None]:
 
 def plotly_label(text: str, max_length: int = 40) -> str:
     """Shorten a label and escape it, because Plotly interprets some HTML."""
-    return escape(sanitize_name(text, max_length), quote=False)
+    return escape(sanitize_name(hide_folders(text), max_length), quote=False)
 
 
 def band_color(color: str) -> str:

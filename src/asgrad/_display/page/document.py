@@ -17,7 +17,7 @@ from html import escape
 from importlib.util import find_spec
 from pathlib import Path
 
-from asgrad._display.page.components import Section
+from asgrad._display.page.components import Section, render_image
 from asgrad._display.page.context import ReportContext
 from asgrad._display.page.sections import make_sections
 from asgrad._utils.atomic_folders import REPORT_FILE
@@ -64,18 +64,21 @@ def _is_report(path: Path) -> bool:
 
 def render_page(context: ReportContext) -> str:
     """Return the report as an HTML document."""
-    return render_document(context.title, context.folder, context.summary, make_sections(context))
+    png = b"" if context.paper else context.draw_summary()  # a paper has its own figure
+    sections = make_sections(context)
+    return render_document(context.title, context.folder, context.summary, sections, png)
 
 
 def render_document(
-    title: str, folder: Path | None, paragraphs: list[str], present: list[Section]
+    title: str, folder: Path | None, paragraphs: list[str], present: list[Section], png: bytes = b""
 ) -> str:
-    """Return an HTML document with the summary `paragraphs` and the sections `present`."""
+    """Return an HTML document with summary `paragraphs`, their `png` and the sections `present`."""
     sections = {f"s{i}": section for i, section in enumerate(present)}
     links = "".join(f'<a href="#{name}">{escape(s.title)}</a>' for name, s in sections.items())
     # Prevent line breaks inside numbers such as 1.2e-03.
     summary = "".join(f"<p>{escape(paragraph)}</p>" for paragraph in paragraphs)
     summary = re.sub(r"(?<=\de)-(?=\d)", "-&NoBreak;", summary)
+    image = render_image(png, "Summary figure; the results below give its numbers") if png else ""
     body = "".join(section.render(name) for name, section in sections.items())
     title = escape(title)
     location = str(folder) if folder else "created in Python"
@@ -94,7 +97,7 @@ def render_document(
 <header><div><h1>{title}</h1><p class="location">{escape(location)}</p></div>
 <button type="button" id="theme" hidden>Dark</button></header>
 <main>
-<div id="answer">{summary}</div>
+<div id="answer">{summary}</div>{image}
 <nav aria-label="sections">{links}</nav>
 <p id="error" role="status"><noscript>The charts require JavaScript.</noscript></p>
 {body}

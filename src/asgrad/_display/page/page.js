@@ -97,6 +97,9 @@ function bindControls() {
     paint();
   });
   dark.addEventListener("change", paint);
+  for (const fold of document.querySelectorAll(".fold")) {
+    fold.addEventListener("toggle", () => fold.open && fold.querySelectorAll("figure").forEach(refresh));
+  }
   document.addEventListener("change", ({ target }) => target.dataset.switch && redraw(target.closest("section")));
   for (const name of document.querySelectorAll("[data-method]")) {
     name.addEventListener("click", () => {
@@ -126,20 +129,27 @@ async function start() {
   bindPrinting();
 }
 
-// Prints all charts in the light theme.
+// Prints all charts in the light theme, including those of folded sections.
 function bindPrinting() {
-  let original;
-  const drawAll = () => [...charts].forEach(([figure, { isShown }]) => (isShown ? draw(figure) : show(figure)));
+  let original, closed = [];
+  const drawAll = () => [...charts.keys()].forEach(refresh);
   addEventListener("beforeprint", () => {
     original = root.dataset.theme;
     root.dataset.theme = "light";
+    closed = document.querySelectorAll(".fold:not([open])");
+    for (const fold of closed) fold.open = true;
     drawAll();
   });
   addEventListener("afterprint", () => {
     if (original) root.dataset.theme = original;
     else delete root.dataset.theme;
     drawAll();
+    for (const fold of closed) fold.open = false;
   });
+}
+
+function refresh(figure) {
+  return charts.get(figure).isShown ? draw(figure) : show(figure);
 }
 
 async function show(figure) {

@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import math
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
+from asgrad._display.figures import as_png
 from asgrad._display.labels import method_name
 from asgrad._display.page.components import Section
 from asgrad._display.page.context import (
@@ -38,6 +40,7 @@ from asgrad.experiments.comparison.views.labels import (
     scenario_title,
 )
 from asgrad.experiments.comparison.views.stepsize_heatmap import grid_section
+from asgrad.experiments.comparison.views.summary_figure import summary_figure
 from asgrad.experiments.comparison.views.table import tables_html
 from asgrad.methods import AnyMethod
 from asgrad.recipes.parser import find_class
@@ -47,7 +50,13 @@ from asgrad.theorems.formulas import AnyRun
 
 def write_comparison_page(run: ComparisonLike, folder: Path) -> None:
     """Write report.html into the `folder` of a comparison, if Plotly is installed."""
-    write_report_if_available(folder, lambda: render_page(comparison_context(run, folder)))
+
+    def render() -> str:
+        figure = folder / "figures" / "summary.png"  # saving the run has just drawn it
+        read = figure.read_bytes if figure.is_file() else bytes
+        return render_page(replace(comparison_context(run, folder), draw_summary=read))
+
+    write_report_if_available(folder, render)
 
 
 def comparison_context(run: ComparisonLike, folder: Path | None) -> ReportContext:
@@ -60,19 +69,23 @@ def comparison_context(run: ComparisonLike, folder: Path | None) -> ReportContex
         "different worker times."
     )
     scenarios = rank_scenarios(run)
-    opening = [" ".join(describe_setting(run)), " ".join(describe_goal(run))]
+    setting = [" ".join(describe_setting(run)), " ".join(describe_goal(run))]
     return ReportContext.from_traces(
         f"Comparison of {pluralize(len(methods), 'method')}",
         methods,
         # Load the traces one at a time, because together they may not fit into memory.
         (run.traces[method, first[method]] for method in methods),
         folder,
-        summary=[*opening, *(summarize_scenario(run, ranking) for ranking, *_ in scenarios)],
+        summary=[*(summarize_scenario(run, ranking) for ranking, *_ in scenarios), *setting],
+        draw_summary=lambda: as_png("summary", lambda: summary_figure(run)).get("summary", b""),
         settings={name: value for name, value in run.origin.items() if name != SETUP},
         command=config_command("compare", folder),
         curves=_comparison_curves(run),
         results=Section("Results", html=tables_html(run, scenarios)),
-        sections=[grid_section(run), Section("Setup", html=Setup([({}, run)])._repr_html_())],
+        sections=[
+            grid_section(run),
+            Section("Setup", html=Setup([({}, run)])._repr_html_(), fold="Full record"),
+        ],
         is_tuned=True,
         counts_jobs=run.horizon.jobs is not None,
         worker_notes=[note] if len(run.traced) < len(run.scenarios) else [],

@@ -64,7 +64,7 @@ def plot_sweep(
                 word = "miss" if is_miss else miss_label(selection)
                 axes.set_yticks([*ticks, center], [*labels, word])
                 axes.set_yticks([], minor=True)
-    return canvas.finish(layout.x, selection.quantity)
+    return canvas.finish(layout.x_label, selection.quantity)
 
 
 def _draw_series(

@@ -59,6 +59,8 @@ class SweepLayout:
 
     x: str
     """The setting on the x-axis."""
+    x_label: str
+    """That setting, or the only parameter in which its values differ."""
     x_scale: str
     """One of "linear", "log", "ordinal" (evenly spaced numbers) and "category"."""
     ticks: dict[str, float]
@@ -76,12 +78,12 @@ class SweepLayout:
     def from_selection(cls, selection: MethodSelection, x: str | None = None) -> SweepLayout:
         """Lay out the `selection` against the setting `x`, by default the first that varies."""
         values = {
-            name: {setting_text(o.settings[name]): o.settings[name] for o in selection.outcomes}
+            name: {selection.value_text(o, name): o.settings[name] for o in selection.outcomes}
             for name in selection.outcomes[0].settings
         }
         x = max(values, key=lambda name: len(values[name]) > 1) if x is None else x
         x = check_choice("varied setting", str(x).replace("-", "_"), values)
-        numbers = _find_varied_number(values[x]) if x == "methods" else {}
+        numbers = _find_varied_number(values[x])
         positions, x_scale = _make_x_axis(
             {text: float(item.partition("=")[2]) for text, item in numbers.items()} or values[x]
         )
@@ -96,7 +98,7 @@ class SweepLayout:
                 # Categories have no connecting lines, so methods are placed side by side.
                 shift = 0.6 * ((i + 0.5) / len(selection.labels) - 0.5) * (x_scale == "category")
                 points = {
-                    positions[setting_text(o.settings[x])] + shift: o
+                    positions[selection.value_text(o, x)] + shift: o
                     for o in outcomes
                     if o.method == method
                 }
@@ -106,8 +108,14 @@ class SweepLayout:
                     series[method] = Series(np.sort(list(points)), *spread, ordered)  # type: ignore[call-arg]
             panels.append((", ".join(title), series))
         ticks = positions if x_scale == "category" or len(positions) <= _MAX_TICKS else {}
+        x_label = x
+        if numbers and x != "methods":  # there, the parameter may belong to only one of the curves
+            x_label = next(iter(numbers.values())).partition("=")[0]
+            numbers = {
+                text: setting_text(float(n.partition("=")[2])) for text, n in numbers.items()
+            }
         ticks = {numbers.get(text, text): position for text, position in ticks.items()}
-        return cls(x, x_scale, ticks, panels, *_make_y_axis(selection))
+        return cls(x, x_label, x_scale, ticks, panels, *_make_y_axis(selection))
 
     @property
     def tick_gap(self) -> float:
@@ -135,11 +143,11 @@ def miss_label(selection: MethodSelection) -> str:
 
 
 def _find_varied_number(texts: Iterable[str]) -> dict[str, str]:
-    """Return the parameter, such as "batch=4", of each list of methods in `texts`.
+    """Return the parameter, such as "batch=4", of each spec string in `texts`.
 
-    The result is empty unless the lists differ in the value of just one numeric parameter.
+    The result is empty unless the strings differ in the value of just one numeric parameter.
     """
-    tokens = {text: re.split(r"(\w+=-?\d+\.?\d*(?:e[-+]?\d+)?)", text) for text in texts}
+    tokens = {text: re.split(r"(\w+=-?\d+\.?\d*(?:e[-+]?\d+)?)(?![\w./])", text) for text in texts}
     if len({len(items) for items in tokens.values()}) > 1:
         return {}
     columns = list(zip(*tokens.values(), strict=True))
@@ -148,7 +156,8 @@ def _find_varied_number(texts: Iterable[str]) -> dict[str, str]:
         return {}
     column = columns[varied[0]]
     is_one_parameter = len({item.partition("=")[0] for item in column}) == 1
-    return dict(zip(tokens, column, strict=True)) if is_one_parameter else {}
+    is_distinct = len({float(item.partition("=")[2]) for item in column}) == len(column)
+    return dict(zip(tokens, column, strict=True)) if is_one_parameter and is_distinct else {}
 
 
 def _make_x_axis(values: dict[str, Any]) -> tuple[dict[str, float], str]:

@@ -50,7 +50,7 @@ def print_sweep(console: Console, sweep: SweepLike) -> None:
         return
     selection = MethodSelection.from_run("sweep", sweep)
     labels = {method: abbreviate(method) for method in selection.labels}
-    selection = replace(selection, labels=labels)
+    selection = replace(selection, labels=labels, shows_folders=True)
     for table in result_tables(selection):
         # Only a terminal shows bold text.
         note = "" if console.is_terminal else f" {BOLD_NOTE}"

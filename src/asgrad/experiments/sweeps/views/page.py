@@ -28,7 +28,7 @@ from asgrad.engine.replay.metrics import METRICS
 from asgrad.experiments.comparison.views._remarks import make_footnotes
 from asgrad.experiments.comparison.views._setup import Setup
 from asgrad.experiments.comparison.views.labels import outcome_text
-from asgrad.experiments.comparison.views.method_selection import MethodSelection, setting_text
+from asgrad.experiments.comparison.views.method_selection import MethodSelection
 from asgrad.experiments.sweeps.records import SweepLike
 from asgrad.experiments.sweeps.views.layout import MAX_PANELS, Series, SweepLayout, miss_label
 from asgrad.experiments.sweeps.views.table import result_tables, settings_table, sweep_remarks
@@ -49,7 +49,7 @@ def render_sweep_page(sweep: SweepLike, folder: Path | None) -> str:
                 make_footnotes(selection.summaries(selection.outcomes), selection.name)
             ),
         ),
-        Section("Setup", html=Setup(selection.comparisons)._repr_html_()),
+        Section("Setup", html=Setup(selection.comparisons)._repr_html_(), fold="Full record"),
     ]
     if folder is not None and (folder / CONFIG).is_file():
         sections.append(make_rerun_section(config_command("sweep", folder), config_text(folder)))
@@ -79,7 +79,7 @@ def _make_chart_section(selection: MethodSelection) -> Section:
     styles, first = plotly_styles(selection.all_methods), layouts[selection.metric]
     charts = [
         Chart(
-            title or f"By {first.x}",
+            title or f"By {first.x_label}",
             {
                 metric: _make_view(selections[metric], layouts[metric], i, styles)
                 for metric in metrics
@@ -98,7 +98,7 @@ def _make_chart_section(selection: MethodSelection) -> Section:
         m: selection.get_metric(m).words if m in METRICS else m.replace("_", " ") for m in metrics
     }
     switch = Switch("measure", "metric", names)
-    return Section(capitalize(f"results by {first.x}"), text, [switch], charts, styles)
+    return Section(capitalize(f"results by {first.x_label}"), text, [switch], charts, styles)
 
 
 def _make_view(
@@ -112,7 +112,7 @@ def _make_view(
         for trace in _make_traces(selection, layout, method, series, styles[method])
     ]
     xaxis: dict[str, Any] = {
-        "title": {"text": plotly_label(layout.x)},
+        "title": {"text": plotly_label(layout.x_label)},
         "type": "log" if layout.x_scale == "log" else "linear",
         "automargin": True,
         "zeroline": False,
@@ -141,7 +141,7 @@ def _make_view(
     rows: dict[str, dict[str, str]] = {}
     for method, series in panel.items():
         for outcome in series.outcomes:
-            row = rows.setdefault(setting_text(outcome.settings[layout.x]), {})
+            row = rows.setdefault(selection.value_text(outcome, layout.x), {})
             row[method] = outcome_text(outcome, selection.metric)
     cells = [[value, *(row.get(method, "—") for method in panel)] for value, row in rows.items()]
     alt = f"Chart of {len(panel)} methods: {selection.quantity} by {layout.x}. {title}"
