@@ -72,6 +72,23 @@ def test_identical_delay_curves_share_a_line():
     assert labels == ["Synchronous SGD, other", "Pure ASGD"]
 
 
+@pytest.mark.slow
+def test_nearly_identical_delay_curves_stay_visible():
+    from matplotlib.backends.backend_agg import FigureCanvasAgg
+    from matplotlib.colors import to_rgb
+
+    lengths = {"pure": 2000, "ace": 2001, "random": 2002, "shuffled": 2003}
+    figure = plot_delays(
+        {name: ag.simulate("pure", "linear", n_workers=8, steps=n) for name, n in lengths.items()}
+    )
+    canvas = FigureCanvasAgg(figure)
+    canvas.draw()
+    pixels = np.asarray(canvas.buffer_rgba())[..., :3] / 255
+    assert len(figure.axes[0].lines) == 4
+    for line in figure.axes[0].lines:  # its sample in the legend has fewer than 400 pixels
+        assert (abs(pixels - to_rgb(line.get_color())).max(axis=2) < 0.2).sum() > 600
+
+
 def test_drawing_failure_warns_and_saves_the_run(tmp_path, monkeypatch):
 
     def without_font(*_, **__):
