@@ -95,7 +95,11 @@ def _assess_elastic_run(
     run: ElasticResult, problem: Problem, constants: Constants
 ) -> Applicability:
     """Return whether the convergence theorem applies to an elastic run."""
-    from asgrad.theory._applicability import assess_bounds
+    from asgrad.theorems.constants import describe_assumptions
+    from asgrad.theory._applicability import Applicability, assess_bounds
+
+    if constants.unmet:
+        return Applicability(run.stepsize, [], unmet=describe_assumptions(constants))
 
     def get_bounds(stepsize: float) -> Sequence[Guarantee]:
         with suppress(AsgradError):

@@ -39,6 +39,7 @@ def main() -> None:
             warnings.showwarning = _show_warning
             # Commands report an interruption themselves, with the way to resume.
             warnings.filterwarnings("ignore", r"\w+: interrupted at step")
+            warnings.filterwarnings("ignore", "certify: the bounds are heuristics")  # printed first
             sys.unraisablehook = _handle_unraisable
             # Matplotlib warns about its temporary cache if there is no home directory.
             logging.getLogger("matplotlib").setLevel(logging.ERROR)

@@ -26,10 +26,14 @@ class Applicability(NamedTuple):
     """Source of the theorem that applies at `largest_stepsize`."""
     is_vacuous: bool = False
     """Whether theorems apply, but each of their bounds exceeds the initial value."""
+    unmet: str = ""
+    """The sentence on the assumptions that the problem violates, if any."""
 
     @printable
     def __str__(self) -> str:
         """Return the summary as one sentence."""
+        if self.unmet:
+            return self.unmet
         if self.theorems:
             return (
                 f"Theorems that apply at stepsize {self.stepsize:.3g}: {'; '.join(self.theorems)}."

@@ -90,7 +90,7 @@ def compute_order_bound(trace: Trace, constants: Constants, stepsize: float) -> 
                 "U_0": _bound_norm(start / trace.n_steps, bias, virtual.gain, h),
             }
             bound = ORDER_THEOREM.bound(Symbols(constants, {}).with_values(known), stepsize)
-            if not (bound.holds and np.isfinite(bound.value)):
+            if not (bound._fits_run and np.isfinite(bound.value)):
                 bounds.append(make_infinite(bound))
                 break  # θ tends to grow with the window
             bounds.append(bound)

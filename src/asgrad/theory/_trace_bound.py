@@ -98,9 +98,9 @@ def trace_bound(trace: Trace, constants: Constants, stepsize: float) -> Guarante
     This excludes `rescaled` and `ca2fl`, among others. Linear models have one L_i per worker; your
     own problem can return them as "smoothnesses" from `known_constants`.
 
-    The proof assumes independent minibatches, so it does not cover a problem with `reshuffle`.
-    `certify` checks that; this function does not see the problem. The constants must hold at every
-    model, which those of `estimate_constants` may not.
+    The proof assumes a smooth loss, unbiased gradients and independent minibatches. If
+    `estimate_constants` found that the problem lacks one, `holds` is False and `value` is a
+    heuristic. The constants must hold at every model, which estimated ones may not.
 
     Time and memory grow with the number of steps and of workers; see
     docs/theory/guarantees.md. Unlike `certify`, this function has no size limit.
