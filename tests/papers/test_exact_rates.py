@@ -51,9 +51,9 @@ def test_largest_delay_grows_at_a_fixed_mean_delay(tmp_path):
 @pytest.mark.parametrize(
     ("speedups", "status"),
     [
-        ([0.81, 3.0], "reproduced"),
-        ([0.79, 3.0], "not reproduced in our setting"),
-        ([0.79, 0.0], "not reproduced in our setting"),
+        ([0.81, 3.0], "holds"),
+        ([0.79, 3.0], "does not hold"),
+        ([0.79, 0.0], "does not hold"),
         ([0.9, 0.0], "inconclusive"),  # asynchronous SGD missed the target
         ([0.9, math.inf], "inconclusive"),  # minibatch SGD missed it
     ],
