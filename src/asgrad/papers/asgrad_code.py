@@ -48,7 +48,10 @@ class AsgradCode(ComparisonExperiment):
     name: ClassVar[str] = "asgrad-code"
     reference: ClassVar[str] = PAPER
     data: ClassVar[str] = "w7a"
-    note: ClassVar[str] = "the published loop is our reimplementation, asgrad.papers.published"
+    note: ClassVar[str] = (
+        "the published loop is our reimplementation, asgrad.papers.published. Up to asgrad 0.8.0, "
+        "it stopped early, which the authors' code does not; stored verdicts are corrected"
+    )
     _setting: ClassVar[str] = (
         "Ten workers that need 1 to 10 s per job train logistic regression on their own shards of "
         "{data}, scheduled by the authors' loop or by the paper's algorithms."
@@ -69,7 +72,7 @@ class AsgradCode(ComparisonExperiment):
     def conclude(self, found: Comparison, question: dict[str, Any]) -> Conclusion:
         """Check whether the authors' loop finishes, and whether it converges like the algorithms.
 
-        For the second check, the loop is modified so that queued jobs start.
+        For the second check, the loop is modified so that queued jobs start at once.
         """
         verdicts, curves = [], {}
         for method in question["methods"]:
@@ -89,7 +92,7 @@ class AsgradCode(ComparisonExperiment):
                 judge(claim, checks, TAIL_RULE, source=OURS),
             ]
             best = runs[0].stepsizes[np.nanargmin(np.median(list(map(tail_median, runs)), axis=0))]
-            curves[f"{method}, published"] = Curve(
+            curves[f"{method}, published, with working queues"] = Curve(
                 *(common_curves(runs, best, "gradient_norm", axis) for axis in ("steps", "times"))
             )
         return Conclusion(verdicts, {_SCENARIO: curves})
@@ -111,7 +114,7 @@ class AsgradCode(ComparisonExperiment):
         )
 
     def _replay_published(self, method: str, question: dict[str, Any], seed: int) -> Result:
-        """Return a replay of the published loop, modified so that queued jobs start."""
+        """Return a replay of the published loop, modified so that queued jobs start at once."""
         trace = published(method, _TIMES, self.steps, seed, queues_move=True)
         return replay(
             trace,

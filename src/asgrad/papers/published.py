@@ -1,9 +1,11 @@
 """Reimplementation of the scheduling loop in the AsGrad authors' published code.
 
-For random and shuffled assignment, that code differs from the paper's algorithms in three ways:
+The code is nodes.py in github.com/Rustem-Islamov/AsGrad-public, at commit f5852a19. For random and
+shuffled assignment, it differs from the paper's algorithms in three ways:
 
 - A new job uses the data of the worker that just finished, not of the worker it is assigned to.
-- A job that waits in a queue never starts, nor does any later job of the same worker.
+- A worker that finishes stays idle until it is assigned another job, and only then starts its
+  oldest one. Each assignment to a busy worker therefore leaves one worker fewer running.
 - The recorded delay is one too large for all but the initial jobs. This is not reproduced here.
 """
 
@@ -30,12 +32,12 @@ def published(
     times : numpy.ndarray, shape (n_workers,)
         Duration of each worker's jobs, in seconds.
     n_steps : int
-        Maximum number of steps. The run ends earlier if all workers are idle.
+        Number of steps.
     seed : int
         Seed of the assignment.
     queues_move : bool
-        If True, start queued jobs, unlike the published code, so that the run is long enough to
-        compare. Gradients still use the data of the worker that just finished.
+        If True, start queued jobs at once, unlike the published code. Gradients still use the
+        data of the worker that just finished.
 
     Returns
     -------
@@ -58,7 +60,7 @@ def published(
         ends[worker] = now + times[worker] if queues[worker] and queues_move else np.inf
         chosen = int(rng.integers(n_workers) if assignment == "random" else order[step % n_workers])
         queues[chosen].append((worker, step + 1))
-        if len(queues[chosen]) == 1:
+        if np.isinf(ends[chosen]):
             ends[chosen] = now + times[chosen]
         if (step + 1) % n_workers == 0:
             order = rng.permutation(n_workers)
