@@ -21,6 +21,7 @@ from asgrad.papers.verdict import INCONCLUSIVE
 
 DOCS = Path(__file__).parents[1] / "docs" / "papers"
 MAX_COLUMNS = 6
+SETTINGS = ("scenario", "steps", "virtual seconds")
 
 
 def read_rows(path: Path) -> list[list[str]]:
@@ -102,9 +103,11 @@ def format_cell(column: str, text: str) -> str:
 
 
 def format_summary(run: Path) -> str:
-    """Return the summary table of a run."""
+    """Return the summary table of a run, without the `SETTINGS` that all rows share."""
     header, *rows = read_rows(run / "summary.csv")
-    return format_wide_table(header, *(list(map(format_cell, header, row)) for row in rows))
+    columns = zip(header, *(map(format_cell, header, row) for row in rows), strict=True)
+    kept = [column for column in columns if column[0] not in SETTINGS or len(set(column[1:])) > 1]
+    return format_wide_table(*map(list, zip(*kept, strict=True)))
 
 
 def replace_tables(page: str, kind: str, name: str, tables: str) -> str:
@@ -122,7 +125,7 @@ if __name__ == "__main__":
             page = path.read_text("utf-8")
             if f"({name}.png)" in page:
                 shutil.copyfile(run / "figures" / "paper.png", DOCS / f"{name}.png")
-            if f"<!-- verdicts: {name} -->" in page:
+            if f"<!-- verdicts: {name} -->" in page or f"(values/{name}.csv)" in page:
                 shutil.copyfile(run / "measurements.csv", DOCS / "values" / f"{name}.csv")
             if (run / "summary.csv").exists():
                 page = replace_tables(page, "summary", name, format_summary(run))

@@ -49,6 +49,14 @@ def test_tutorial():
     assert shown == [cell.strip() for cell in cells]
 
 
+@pytest.mark.long
+def test_bound_by_assignment(run_example):
+    page = (EXAMPLES.parent / "docs/papers/asgrad.md").read_text("utf-8")
+    shown = {f"{name} exponent": -float(x) for x, name in re.findall(r"−(\S+) for `(\w+)`", page)}
+    printed = {key: float(x) for key, x in run_example("bound_by_assignment").items()}
+    assert printed == pytest.approx(shown, abs=0.015)
+
+
 @pytest.mark.slow
 def test_simulate_delays(run_example):
     # The workers take 1, 1 and 3 s for 30 s. Synchronous SGD steps every 3 s, of which two workers

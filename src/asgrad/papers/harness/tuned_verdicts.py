@@ -258,7 +258,7 @@ def draw_outcomes(outcomes: SystemOutcomes, plotted: str) -> Figure:
             curves.yaxis.set_minor_formatter(NullFormatter())
         xlabel = "virtual time (s)" if plotted == "time" else "step"
         curves.set(xlabel=xlabel, ylabel="training loss", title=scenario, xlim=(0, None))
-        search.set(xlabel="stepsize (final loss of the tuning runs)", xscale="log", title=scenario)
+        search.set(xlabel="stepsize", xscale="log", title=scenario)
         is_narrow = search.dataLim.x1 < 200 * search.dataLim.x0
         search.xaxis.set_major_locator(LogLocator(subs=(1, 2, 5) if is_narrow else (1,)))
         search.xaxis.set_major_formatter("{x:g}")
