@@ -127,7 +127,7 @@ class Budget:
         self._n_new_steps += steps
         self._steps += steps
         self._samples += samples or steps
-        self.stragglers.count(steps)
+        self.stragglers.count(member, steps)
         return samples
 
     def get_status(self, member: Member, step: int, now: float, seconds: float) -> RunStatus:
