@@ -57,3 +57,17 @@ def test_short_task_prints_nothing(capsys):
     with progress.progress_bar("counting") as advance:
         advance(1.0)
     assert capsys.readouterr() == ("", "")
+
+
+def test_line_that_cannot_be_written_is_dropped(monkeypatch):
+    attempts = []
+
+    def write(text):
+        attempts.append(text)
+        raise OSError(28, "No space left on device")
+
+    monkeypatch.setattr(progress, "_FIRST_DELAY", 0.0)
+    monkeypatch.setattr(sys, "stderr", SimpleNamespace(write=write))
+    with progress.progress_bar("counting") as advance:
+        advance(0.5)
+    assert attempts[0].startswith("counting: 50%")

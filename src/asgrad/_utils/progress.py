@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
+import sys
 import time
 from collections.abc import Callable, Iterator
-from contextlib import AbstractContextManager, contextmanager, nullcontext
-from functools import partial
+from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from threading import Lock
 from typing import Any
 
@@ -54,14 +54,18 @@ def progress_bar(title: str) -> Iterator[Callable[[float], None]]:
             yield _LineReporter(title, show, _NOTEBOOK_INTERVAL, _NOTEBOOK_INTERVAL)
         return
     if not console.is_terminal:
-        write = partial(console.print, highlight=False, markup=False, soft_wrap=True)
-        yield _LineReporter(title, write, _FIRST_DELAY, _MAX_INTERVAL)
+        yield _LineReporter(title, _print_line, _FIRST_DELAY, _MAX_INTERVAL)
         return
     # Rich prints above the bar, on stderr, which would take the lines out of a redirected stdout.
     shares_terminal = Console().is_terminal
     with Progress(console=console, transient=True, redirect_stdout=shares_terminal) as bar:
         task = bar.add_task(title, total=1.0)
         yield lambda fraction: bar.advance(task, fraction)
+
+
+def _print_line(text: str) -> None:
+    with suppress(OSError, ValueError):  # a full disk or a closed stream must not end a run
+        print(text, file=sys.stderr, flush=True)
 
 
 @contextmanager

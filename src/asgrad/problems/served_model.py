@@ -12,7 +12,7 @@ from asgrad.problems.remote_model import Evaluate, Remote, read_initial_arrays
 
 EXTRA_PREFIX = "optimizer:"
 """Start of the name of a parameter that is in the workers' optimizer but not in their model."""
-_CHANGED_FROZEN = "changed_frozen.safetensors"
+CHANGED_FROZEN = "changed_frozen.safetensors"
 
 
 class Served(Remote):
@@ -86,13 +86,13 @@ class Served(Remote):
     def save_changed_frozen(self) -> None:
         """Store `changed_frozen`, which can be too large for the JSON of a checkpoint."""
         if arrays := self.changed_frozen:
-            temporary = self._folder / f".{_CHANGED_FROZEN}.writing"
+            temporary = self._folder / f".{CHANGED_FROZEN}.writing"
             write_arrays(temporary, arrays)
-            replace_path(temporary, self._folder / _CHANGED_FROZEN)
+            replace_path(temporary, self._folder / CHANGED_FROZEN)
 
     def load_changed_frozen(self) -> None:
         """Restore the arrays that `save_changed_frozen` stored, if any."""
-        if (path := self._folder / _CHANGED_FROZEN).exists():
+        if (path := self._folder / CHANGED_FROZEN).exists():
             self.buffer_values = self.buffer_values | read_arrays(path)
 
     def _keep_x0(self, initial: Mapping[str, np.ndarray]) -> None:
