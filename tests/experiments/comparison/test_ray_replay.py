@@ -132,6 +132,15 @@ def test_own_metric_is_sent_to_the_workers(real_ray):
     assert remote.hits.max() > 1
 
 
+def test_score_of_the_model_gets_the_draw_of_its_seed(real_ray):
+    problem = ag.problems.Softmax("digits", n_workers=2, batch=8, test=0.2)
+    score = ag.Score(lambda p, x: p.loss(2 * x), "f", response="model", greater_is_better=False)
+    options = OPTIONS | {"stepsizes": [0.1], "metric": score, "threads": 1, "seeds": 2}
+    remote = ag.compare(problem, "linear", "pure", on="ray", **options)
+    for seed, run in enumerate(remote.runs("", "pure")):
+        assert run.to_frame().f.iloc[-1] == problem.redraw(seed).loss(2 * run.models[:, 0])
+
+
 def test_failures_are_reported_in_one_line(real_ray, error_line):
     options = {**OPTIONS, "metric": "loss"}
 

@@ -6,7 +6,7 @@ import numpy as np
 from matplotlib.axes import Axes
 from matplotlib.ticker import LogFormatter, PercentFormatter
 
-from asgrad.engine.replay.metrics import METRICS
+from asgrad.engine.replay.metrics import METRICS, is_positive_gap
 
 _MAX_MARKED_POINTS = 20
 _BLOWN_UP = 1e3  # relative to the initial value, or to 1
@@ -48,10 +48,11 @@ def draw_curve(
         ax.update_datalim([(x[0], shown.min()), (x[-1], shown.max())])
 
 
-def format_axes(ax: Axes, metric: str, x_label: str) -> None:
+def format_axes(ax: Axes, metric: str, x_label: str, is_gap: bool = False) -> None:
     """Set the scale, the labels and the legend for all curves in `ax`."""
     is_error = metric in METRICS and metric != "accuracy"
-    if is_error and ax.dataLim.y0 >= 0 and ax.dataLim.y1 > 0:
+    is_log = is_error and ax.dataLim.y0 >= 0 and ax.dataLim.y1 > 0
+    if is_log or (is_gap and is_positive_gap(ax.dataLim.intervaly)):
         ax.set_yscale("log")
         ax.yaxis.set_major_formatter(_PlainLogFormatter())
         ax.yaxis.set_minor_formatter(_PlainLogFormatter(minor_thresholds=(2, 0.5)))

@@ -5,7 +5,10 @@ from __future__ import annotations
 import math
 from dataclasses import dataclass
 
+import numpy as np
+
 _MIN_CHANGE = 0.01  # relative changes below this may be noise
+_GAP_ERROR = 1e-6  # of its largest value; rounding or an inexact f* can make a gap this negative
 
 
 @dataclass(frozen=True)
@@ -22,6 +25,8 @@ class Metric:
     """1 if lower is better, −1 if higher is better."""
     extra_digits: int = 0
     """The significant digits that `form` adds because all values share their leading ones."""
+    is_gap: bool = False
+    """Whether it is a score of the model for which lower is better, such as f − f*."""
 
     @property
     def is_percent(self) -> bool:
@@ -42,6 +47,12 @@ METRICS = {
         Metric("accuracy", "accuracy", "accuracy", ".1%", -1.0),
     )
 }
+
+
+def is_positive_gap(values: np.ndarray) -> bool:
+    """Return True if the finite `values` are positive, apart from some that round to zero."""
+    values = values[np.isfinite(values)]
+    return bool(values.size and values.min() > -_GAP_ERROR * values.max())
 
 
 def has_changed(start: float, value: float) -> bool:

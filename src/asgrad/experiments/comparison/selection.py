@@ -11,7 +11,14 @@ import numpy as np
 from asgrad._compat.class_members import renamed_members
 from asgrad.engine.replay.metrics import METRICS, Metric, has_changed
 from asgrad.engine.replay.plan import model_times
-from asgrad.errors import AsgradError, as_number, check_choice, check_positive, safe_ndim
+from asgrad.errors import (
+    AsgradError,
+    UnknownNameError,
+    as_number,
+    check_choice,
+    check_positive,
+    safe_ndim,
+)
 from asgrad.experiments._statistics import (
     first_crossing,
     forgiving_curve,
@@ -67,7 +74,11 @@ class SelectionRule:
     def parse(cls, metric: str | None, window: float, default: str) -> SelectionRule:
         """Validate `metric` and `window` of `compare`, for a problem whose metric is `default`."""
         check_choice("measure of a problem", default, METRICS)
-        criterion = default if metric is None else check_choice("metric", metric, CRITERIA)
+        try:
+            criterion = default if metric is None else check_choice("metric", metric, CRITERIA)
+        except UnknownNameError as error:
+            hint = "In Python, compare and sweep also take a function, such as sklearn's f1_score."
+            raise UnknownNameError(f"{error} {hint}") from None
         window = check_positive("compare", "window", window)
         if not window <= 1:
             raise AsgradError(f"compare: window must lie in (0, 1], got {window:g}.")
