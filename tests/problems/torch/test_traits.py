@@ -91,6 +91,13 @@ def test_kinks_count_only_after_a_trained_layer():
     assert check(make_problem(module=module)) == ([], [])
 
 
+def test_rounding_errors_at_an_exact_fit_are_no_bias():
+    torch.manual_seed(0)
+    module = nn.Linear(4, 1)
+    data = INPUTS, module(INPUTS).detach()
+    assert check(make_problem(module=module, loss=nn.MSELoss(), data=data)) == ([], [])
+
+
 def test_unknown_operation_and_failed_probe_are_not_checked(monkeypatch):
     problem = make_problem(Apply(lambda x: torch.where(x > 0, x, 0)))
     assert check(problem) == ([], [SMOOTH])
