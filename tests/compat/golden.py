@@ -55,7 +55,7 @@ if _MODE not in ("", "record", "unchecked"):
 
 def make_problem(kind="Logistic", *args, **options):
     """Return a built-in problem, or one of the PyTorch problems in `convolutions`."""
-    if kind in ("pooled-cnn", "tokens"):
+    if kind in ("pooled-cnn", "tokens", "batch-norm"):
         import convolutions
 
         return convolutions.make_problem(kind, **options)

@@ -46,8 +46,11 @@ def assert_trace_complete(folder):
         assert getattr(trace.header, key) == header[key], f"header.{key} differs"
 
 
-def assert_comparison_complete(folder):
-    """Assert that the loaded comparison has every stored value and trace."""
+def assert_comparison_complete(folder, **scores):
+    """Assert that the loaded comparison has every stored value and trace.
+
+    `scores` maps a stored column to the name of the score that it holds.
+    """
     metrics = read_table(f"{folder}/metrics.parquet")
     results = read_table(f"{folder}/results.parquet")
     n_traces = len(list(Path(folder, "traces").iterdir()))
@@ -61,7 +64,7 @@ def assert_comparison_complete(folder):
         frame = frame.sort_values(keys)
         metrics = pa.table(metrics).sort_by([(key, "ascending") for key in keys]).to_pydict()
     for column, values in metrics.items():
-        assert_same(frame[column].tolist(), values, f"to_frame().{column}")
+        assert_same(frame[scores.get(column, column)].tolist(), values, f"to_frame().{column}")
     for column, values in results.items():
         assert_same([getattr(cell, column) for cell in comparison.cells], values, f"cells.{column}")
     assert sum(trace.n_steps > 0 for trace in comparison.traces.values()) == n_traces
