@@ -27,6 +27,10 @@ class Halved(ag.methods.SSP):
 class Doubled(ag.Aggregator):
     factor = 2
 
+    def set_factor(self, factor):
+        self.factor = factor
+        assert self.factor > 0
+
     def receive(self, server, message, job):
         return self.factor * message
 
@@ -35,7 +39,7 @@ class Tripled(ag.recipes.Named):
 
     def build(self):
         rule = Doubled()
-        rule.factor = 3
+        rule.set_factor(3)
         return ag.Recipe(ag.methods.Pure(), work=rule)
 """
 RECIPES = ["ssp:2", "Halved:2+Doubled"]  # the two changes cancel
@@ -103,6 +107,10 @@ def test_only_an_earlier_configuration_warns_of_an_assigned_value(method, plugin
     config.write_text(re.sub(r"format_version = \d+", "format_version = 7", config.read_text()))
     text = call(plugin, "compare run/config.toml --out old").stderr
     assert ("assigned" in text) == (method == "tripled")
+    metadata = tmp_path / "again" / "run.json"
+    metadata.write_text(metadata.read_text().replace(ag.__version__, "0.8.0"))
+    text = call(plugin, "compare again/config.toml --out recent").stderr
+    assert ("0.8.0, which lost the value assigned" in text) == (method == "tripled")
 
 
 @pytest.mark.parametrize("method", ["tripled", "pure+Doubled"])

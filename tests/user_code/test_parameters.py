@@ -33,6 +33,12 @@ class Momentum(ag.Aggregator):
         return server.v
 
 
+class Checked(Momentum):
+    def set_beta(self, beta):
+        self.beta = beta
+        assert self.beta < 1
+
+
 class Scaled(ag.methods.Buffered):
     beta = 0.9
 
@@ -67,13 +73,17 @@ def silent():
 
 
 @contextmanager
-def as_release_0_6():
-    """Store runs as release 0.6.0 did, whose copies had no assigned values."""
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setattr("asgrad._utils.assigned_values._get_plain_attributes", lambda _: {})
-        patch.setattr("asgrad.training.checkpoint.VERSION", "0.6.0")
-        patch.setattr("asgrad.experiments.comparison.storage.files.VERSION", "0.6.0")
+def as_release(version):
+    """Store runs whose copies lack all assigned values (0.6.0), or those of helpers (0.8.0)."""
+    name = "_get_plain_attributes" if version == "0.6.0" else "is_helper_setting"
+    with pytest.MonkeyPatch.context() as patch, warnings.catch_warnings(action="ignore"):
+        patch.setattr(f"asgrad._utils.assigned_values.{name}", lambda *_: {})
+        patch.setattr("asgrad.training.checkpoint.VERSION", version)
+        patch.setattr("asgrad.experiments.comparison.storage.files.VERSION", version)
         yield
+
+
+IGNORING = pytest.mark.parametrize(("version", "cls"), [("0.6.0", Momentum), ("0.8.0", Checked)])
 
 
 @pytest.mark.parametrize(
@@ -243,6 +253,31 @@ def test_value_computed_before_tuning_is_dropped_with_a_warning(name):
         assert get(ag.Recipe(method).with_parameter("batch", 8).method) == 1 / 8
 
 
+@pytest.mark.parametrize("default", [0.9, 0.0, None])
+def test_value_from_a_checking_setter_is_kept(default):
+    rule = subclass(Checked, beta=default)()
+    rule.set_beta(0.3)
+    with silent():
+        run = train(rule)
+    np.testing.assert_array_equal(run.model, train(subclass(Momentum, beta=0.3)()).model)
+
+
+@pytest.mark.parametrize("default", [0.9, 1, 0, -1, np.inf, None])
+def test_default_decides_if_runs_call_the_helper(default, recwarn):
+    class Limited(Scaled):
+        beta = default
+
+        def limit(self, delay):
+            self.beta = min(self.beta or 1, self.size / delay)
+
+        def arrive(self, server, worker, read_step):
+            self.limit(1 + server.step - read_step)
+            super().arrive(server, worker, read_step)
+
+    tuned = ag.Recipe(assign(Limited(2), beta=0.3)).with_parameter("size", 3).method
+    assert (tuned.beta, bool(recwarn)) == ((0.3, False) if default in (0.9, 1) else (default, True))
+
+
 def test_assigned_value_is_kept_although_the_class_sets_it_too():
     class Decaying(Scaled):
         def __post_init__(self):
@@ -334,7 +369,7 @@ def test_resumed_training_names_a_changed_value(tmp_path):
 def test_earlier_training_keeps_ignoring_the_value(tmp_path):
     rule = assign(Momentum(), beta=0.0, name="plain")
     checkpoints = ag.Checkpoints(tmp_path)
-    with as_release_0_6():
+    with as_release("0.6.0"):
         train(rule, 2, checkpoints=checkpoints)
     for steps in (4, 6):
         with pytest.warns(AsgradWarning, match="ignored the value assigned to beta"):
@@ -342,10 +377,11 @@ def test_earlier_training_keeps_ignoring_the_value(tmp_path):
     np.testing.assert_array_equal(run.model, train(Momentum()).model)
 
 
-def test_trace_of_a_resumed_earlier_run_replays_to_its_model(tmp_path):
-    recipe = "fedprox", assign(Momentum(), beta=0.0)
+@IGNORING
+def test_trace_of_a_resumed_earlier_run_replays_to_its_model(version, cls, tmp_path):
+    recipe = "fedprox", assign(cls(), beta=0.0)
     options = {"clients": None, "checkpoints": ag.Checkpoints(tmp_path / "checkpoints")}
-    with as_release_0_6():
+    with as_release(version):
         train(recipe, 2, **options)
     with pytest.warns(AsgradWarning, match="ignored the value assigned to beta"):
         run = train(recipe, resume=True, **options)
@@ -355,25 +391,27 @@ def test_trace_of_a_resumed_earlier_run_replays_to_its_model(tmp_path):
     np.testing.assert_array_equal(found.models[:, 0], run.model)
 
 
-def test_earlier_trace_keeps_ignoring_the_value():
-    run = train(("fedprox", Momentum()), clients=None)
-    trace = replace(run.trace, header=replace(run.trace.header, versions={"asgrad": "0.6.0"}))
+@IGNORING
+def test_earlier_trace_keeps_ignoring_the_value(version, cls):
+    run = train(("fedprox", cls()), clients=None)
+    trace = replace(run.trace, header=replace(run.trace.header, versions={"asgrad": version}))
     with pytest.warns(AsgradWarning, match="ignored the value assigned to beta"):
-        found = ag.replay(trace, PROBLEM, 1.0, recipe=("fedprox", assign(Momentum(), beta=0)))
+        found = ag.replay(trace, PROBLEM, 1.0, recipe=("fedprox", assign(cls(), beta=0)))
     np.testing.assert_array_equal(found.models[:, 0], run.model)
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("is_sweep", [False, True])
-def test_earlier_comparison_keeps_ignoring_the_value(is_sweep, tmp_path):
+@IGNORING
+def test_earlier_comparison_keeps_ignoring_the_value(version, cls, is_sweep, tmp_path):
     def run(rule, size, **options):
         if not is_sweep:
             return compare(rule, seeds=size, clients=CLIENTS, **options)
         options |= {"vary": {"jobs": [12, 18, 24][:size]}, "seeds": 1, "clients": CLIENTS}
         return ag.sweep(PROBLEM, "linear", [rule], **QUICK, **options)
 
-    rule = assign(Momentum(), beta=0.0)
-    with as_release_0_6():
+    rule = assign(cls(), beta=0.0)
+    with as_release(version):
         run(rule, 1, out=tmp_path / "run")
     for size in (2, 3):
         with pytest.warns(AsgradWarning, match="ignored the value assigned to beta"):

@@ -204,8 +204,8 @@ def upgrade_config(path: Path, values: dict[str, Any]) -> dict[str, Any]:
     upgraded = CONFIG_FORMAT.upgrade(path, detect_version(values), values)
     if WITH in values and values.get(VERSION_KEY, 1) < _FIRST_WITH_HOOKS:
         _warn_of_new_hooks(values)
-    if WITH in values and values.get(VERSION_KEY, 1) < _FIRST_WITH_ASSIGNED:
-        _warn_of_assigned_values(values)
+    if WITH in values:
+        _warn_of_assigned_values(values, path.parent)
     settings = {key: value for key, value in upgraded.items() if key != VERSION_KEY}
     return make_absolute(settings, path.parent)
 
@@ -218,16 +218,24 @@ def _warn_of_new_hooks(values: dict[str, Any]) -> None:
         warn(describe_new_hooks(used))
 
 
-def _warn_of_assigned_values(values: dict[str, Any]) -> None:
-    """Warn if the stored `values` name a recipe whose plugin assigns values to its parts."""
-    from asgrad.recipes._assigned_values import warn_of_repeating
+def _warn_of_assigned_values(values: dict[str, Any], folder: Path) -> None:
+    """Warn if the stored `values` name a recipe whose assigned values the run in `folder` lost."""
+    from asgrad._runs.folder import METADATA
+    from asgrad._utils.assigned_values import IGNORES_ASSIGNED
+    from asgrad.recipes._assigned_values import list_ignoring, warn_of_repeating
     from asgrad.recipes.parser import parse_recipes
+    from asgrad.trace.format_versions import peek_json
 
+    key = IGNORES_ASSIGNED
+    if values.get(VERSION_KEY, 1) >= _FIRST_WITH_ASSIGNED:  # 0.8.0 has no format of its own
+        runs = map(peek_json, [folder / METADATA, *folder.glob(f"points/*/*/{METADATA}")])
+        if not (key := min(list_ignoring(*runs).values(), default="")):
+            return
     varied = values["vary"] if isinstance(values.get("vary"), dict) else {}  # of a sweep
     for text in _list_strings([values.get("method"), values.get("methods"), varied.get("methods")]):
         with suppress(AsgradError):  # a command that needs the recipe reports it
             for recipe in parse_recipes("config", text):
-                warn_of_repeating(recipe)
+                warn_of_repeating(recipe, key)
 
 
 def _list_strings(value: object) -> list[str]:

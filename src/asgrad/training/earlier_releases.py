@@ -15,16 +15,15 @@ from asgrad._compat.old_behaviors import (
     has_changed_module,
 )
 from asgrad._utils._settings import format_plain
-from asgrad._utils.assigned_values import is_user_dataclass
+from asgrad._utils.assigned_values import IGNORES_ASSIGNED, is_user_dataclass
 from asgrad.errors import AsgradError, warn
 from asgrad.memory import FSGDLA, LPP, SharedMemory
 from asgrad.methods import Method, Minibatch
 from asgrad.problems._settings import read_assigned
 from asgrad.recipes import FADAS, Recipe
 from asgrad.recipes._assigned_values import (
-    EARLIER_RELEASES,
-    IGNORES_ASSIGNED,
-    is_ignoring,
+    find_ignoring_key,
+    get_ignoring_key,
     list_objects,
     without_copied_values,
 )
@@ -89,8 +88,8 @@ def handle_corrections(saved: SavedRun, arguments: TrainArguments) -> None:
         saved.settings[_CORRECTED_RECIPE] = True
     if _may_sample(arguments.recipe):
         saved.settings[_CORRECTED_ROUNDS] = True
-    if is_ignoring(arguments.requested_recipe):
-        saved.settings[IGNORES_ASSIGNED] = True
+    if key := get_ignoring_key(arguments.requested_recipe):
+        saved.settings[key] = True
     saved.settings.pop(_ASSIGNED, None)
     if assigned := _describe_assigned(arguments.requested_recipe):
         saved.settings[_ASSIGNED] = assigned
@@ -119,8 +118,10 @@ def handle_corrections(saved: SavedRun, arguments: TrainArguments) -> None:
 def _match_assigned(recipe: Recipe, metadata: dict[str, Any]) -> Recipe:
     """Remove the assigned values that the checkpoint's run ignored, and warn of changed ones."""
     settings = metadata["settings"]
-    if metadata.get("asgrad_version") in EARLIER_RELEASES or IGNORES_ASSIGNED in settings:
-        return without_copied_values(recipe)
+    if key := find_ignoring_key(metadata.get("asgrad_version"), settings):
+        recipe = without_copied_values(recipe, key)
+    if key == IGNORES_ASSIGNED:  # those releases did not store the values
+        return recipe
     saved = settings.get(_ASSIGNED, {})
     current = _describe_assigned(recipe)
     for name in saved | current:
