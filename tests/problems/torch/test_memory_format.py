@@ -87,3 +87,31 @@ def test_an_old_trace_warns_only_if_the_format_changed(recwarn):
     assert not [each for each in recwarn if "0.8.0" in str(each.message)]
     with pytest.warns(AsgradWarning, match="channels-last"):
         ag.replay(old, make_problem(True), 0.1)
+
+
+@pytest.mark.parametrize("version", ["0.7.0", "0.8.0"])
+@pytest.mark.parametrize("permuted", ["images", "frozen weights"])
+def test_an_old_run_keeps_the_format_of_its_last_release(version, permuted, tmp_path, monkeypatch):
+    def train(steps, **options):
+        torch.manual_seed(0)
+        layers = nn.Conv2d(3, 3, 2), nn.Conv2d(3, 4, 2), nn.GroupNorm(2, 4), nn.Dropout()
+        images = torch.randn(16, 5, 5, 3).permute(0, 3, 1, 2)
+        if permuted == "frozen weights":
+            layers[0].requires_grad_(False).to(memory_format=torch.channels_last)
+            images = images.contiguous()
+        module = nn.Sequential(*layers, nn.Flatten())
+        problem = TorchProblem(module, cross_entropy, (images, torch.arange(16)), n_workers=2)
+        return ag.train(problem, "pure", 0.1, workers=ag.Virtual("linear"), steps=steps, **options)
+
+    checkpoints = ag.Checkpoints(tmp_path)
+    with monkeypatch.context() as patch:
+        patch.setattr(TorchProblem, "_is_corrected", False)
+        patch.setattr("asgrad.training.checkpoint.VERSION", version)
+        if version == "0.7.0":
+            patch.setattr("asgrad.problems.torch._memory_format._SAMPLE_NORMS", set())
+        train(2, checkpoints=checkpoints)
+        expected = train(6).model
+    for steps in (4, 6):
+        with pytest.warns(AsgradWarning, match="channels-last"):
+            run = train(steps, checkpoints=checkpoints, resume=True)
+    np.testing.assert_array_equal(run.model, expected)
