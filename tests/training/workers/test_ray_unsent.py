@@ -16,6 +16,7 @@ from asgrad.errors import AsgradWarning
 from asgrad.experiments.comparison import ray_replay
 from asgrad.training.workers.ray import code_loading
 from asgrad.training.workers.ray.environment import ActorEnvironment
+from asgrad.training.workers.ray.module_values import _hash_code
 from asgrad.training.workers.ray.user_modules import is_private_flag
 
 sys.path.insert(0, os.path.dirname(__file__))
@@ -31,6 +32,15 @@ from fake_ray import FakeRay, RayTaskError
         ("def f(self):\n if not self.on: type(self).on = True", True),
         ("def f(kind):\n if not kind.on: kind.on = True", True),
         ("def f(key):\n if not on.get(key): on[key] = True", True),
+        ("def f():\n global on\n if not on: on = setup()", True),
+        ("def f():\n global on, n\n if not on: n, on = 1, True", True),
+        ("def f():\n global on\n if not on: done = on = True", True),
+        ("def f(key, value):\n if key not in on: raise KeyError\n on[key] = value", False),
+        ("def f(value):\n global on\n if on != value: print(value)\n on = bool(value)", False),
+        ("def f(cls, value):\n if cls.on is None: cls.on, cls.done = value, True", False),
+        ("def f():\n global on\n if on is None: on = read() == '1'", False),
+        ("def f():\n global on\n if on: print('off')\n on = not on", False),
+        ("def f(v):\n global on\n if on != v: on = v\nif DEBUG: on = True", False),
         ("def f(args):\n if args.on: Config.on = True", False),
         ("def f():\n global on\n args = parse()\n if args.on: on = True", False),
         ("def f(on=None):\n if on is not None: Config.on = on", False),
@@ -39,6 +49,13 @@ from fake_ray import FakeRay, RayTaskError
 )
 def test_setting_is_not_taken_for_a_setup_flag(source, is_guard):
     assert is_private_flag(source.encode(), "on") == is_guard
+
+
+def test_constant_slices_are_part_of_a_digest():
+    """Python 3.14 stores the slice of `x[:7, 0]` among the constants."""
+    code = (lambda: None).__code__
+    digests = [_hash_code(code.replace(co_consts=((slice(n), 0),))) for n in (7, 7, 2)]
+    assert digests[0] == digests[1] != digests[2]
 
 
 @pytest.fixture

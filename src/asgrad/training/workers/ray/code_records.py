@@ -11,6 +11,8 @@ Key = tuple[str, str, str]
 """The names of a module, of a class in it or "", and of a variable."""
 Pickled = bytes | str | Exception
 """A pickle, the digest of one that is stored separately, or the reason why there is none."""
+SETUP_FLAG = "a setup flag"
+"""The reason for not sending a variable that is only logged, because it is usually right."""
 
 
 class ValueRecord(NamedTuple):

@@ -18,7 +18,7 @@ from types import new_class
 from typing import Any
 
 from asgrad.errors import describe_error
-from asgrad.training.workers.ray.code_records import CodeSnapshot, Key, ValueRecord
+from asgrad.training.workers.ray.code_records import SETUP_FLAG, CodeSnapshot, Key, ValueRecord
 from asgrad.training.workers.ray.module_values import (
     CACHED_FUNCTION,
     Libraries,
@@ -140,7 +140,9 @@ class ValueUpdater:
                 self._report(key, obstacle)
             elif key[2] in dependents:
                 self._report(key, "it is set together with a variable that is not sent")
-            elif not self._guards_only_the_process(key, data):
+            elif self._guards_only_the_process(key, data):
+                self._report(key, SETUP_FLAG)
+            else:
                 keys.append(key)
         return keys
 
