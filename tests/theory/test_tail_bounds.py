@@ -159,6 +159,7 @@ def test_threads_with_other_steps_get_no_bounds():
             get_bounds(part)
 
 
+@pytest.mark.filterwarnings("ignore:certify. the bounds are heuristics")
 @pytest.mark.parametrize(("reshuffle", "n_bounds"), [(False, 2), (True, 0)])
 def test_bounds_need_independent_minibatches(reshuffle, n_bounds):
     options = {"split": "shared", "batch": 16, "regularization": 0.1, "reshuffle": reshuffle}

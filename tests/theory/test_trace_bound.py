@@ -168,6 +168,7 @@ def test_certificate_has_the_bound_unless_the_run_is_large():
 
 
 @pytest.mark.slow
+@pytest.mark.filterwarnings("ignore:certify. the bounds are heuristics")
 def test_certificate_omits_the_bound_for_reshuffled_samples():
     problem = ag.problems.LeastSquares(
         np.eye(4), np.arange(4.0), n_workers=2, split="shared", batch=1, reshuffle=True
