@@ -9,6 +9,7 @@ import subprocess
 import sys
 from pathlib import Path
 
+import numpy as np
 import pytest
 from matplotlib.image import imread
 
@@ -201,3 +202,23 @@ def test_own_loop(tmp_path):
     for page in ("README.md", "docs/guide/own-loop.md"):  # they show the loop of this script
         loop = re.search(r"```py\n(with ag.join.*?)```", (EXAMPLES.parent / page).read_text(), re.S)
         assert all(line.split("  #")[0] in script.read_text() for line in loop[1].splitlines())
+
+
+@pytest.mark.long
+def test_proximal_lasso(tmp_path, monkeypatch, no_warnings):
+    monkeypatch.chdir(tmp_path)
+    script = runpy.run_path(str(EXAMPLES / "proximal_lasso.py"))
+    a, b, comparison = script["a"], script["b"], script["comparison"]
+
+    def objective(x):
+        return np.mean((a @ x - b) ** 2) / 2 + 0.1 * abs(x).sum()
+
+    best = np.zeros(50)
+    for _ in range(300):  # proximal gradient descent
+        best -= 0.5 * a.T @ (a @ best - b) / len(b)
+        best -= best.clip(-0.05, 0.05)
+    for run in comparison.results.values():
+        gaps = run.to_frame().groupby("stepsize")["F − F*"].last()
+        assert list(gaps) == pytest.approx([objective(x) - objective(best) for x in run.models.T])
+        assert 0 < gaps.min() < 0.01
+    assert imread(tmp_path / "lasso.png").std() > 0

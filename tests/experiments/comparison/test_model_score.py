@@ -11,7 +11,6 @@ import pytest
 from matplotlib.figure import Figure
 
 import asgrad as ag
-from asgrad.experiments.comparison.views.figures import convergence
 
 pytestmark = pytest.mark.slow
 SMALL = {"until_time": 12, "stepsizes": [0.1], "seeds": 2, "evaluations": 3, "force": True}
@@ -162,7 +161,7 @@ def test_axes(f_star, scale):
     comparison = ag.compare(Centered(), "fixed", "sync", metric=score, **options)
     for axes in (
         comparison.plot().axes[0],
-        convergence(comparison).axes[0],
+        comparison.plot(x="time").axes[0],
         ag.report.summary_figure(comparison).axes[1],
         comparison.runs("", "sync")[0].plot(metric=name, ax=Figure().subplots()),
     ):
