@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import threading
-import warnings
 from dataclasses import replace
 from typing import Any, Protocol
 
@@ -11,7 +10,8 @@ import numpy as np
 
 from asgrad._utils.system import available_memory
 from asgrad.engine.simulation.header import make_header
-from asgrad.errors import AsgradError, AsgradWarning
+from asgrad.errors import AsgradError, warn
+from asgrad.memory import SharedMemory
 from asgrad.trace import Tables, Trace
 from asgrad.training.event_log import DECISION_DTYPE, LogChunk
 from asgrad.training.resume import SavedRun
@@ -22,6 +22,7 @@ from asgrad.training.supervisor import MakeResult, RuntimeState, Supervisor
 
 _POLL_SECONDS = 0.05
 _BYTES_PER_JOB = 200  # log plus trace, while one is converted to the other
+_BYTES_PER_NODE_JOB = 320  # the same with averagings; ad-psgd takes 270
 
 
 class Pool(Protocol):
@@ -187,9 +188,16 @@ class PoolRuntime:
             return reason
         if self._supervisor.evaluator.error is not None:
             return StopReason.INTERRUPTED
-        if (n_jobs := self.pool.n_logged) * _BYTES_PER_JOB >= available_memory():
+        is_shared = isinstance(self.arguments.workers, SharedMemory)
+        job_bytes = _BYTES_PER_JOB if is_shared else _BYTES_PER_NODE_JOB
+        if (n_jobs := self.pool.n_logged) * job_bytes > available_memory():
             text = f"train: stopping after {n_jobs} jobs, because the trace would exhaust memory."
-            warnings.warn(text, AsgradWarning, stacklevel=2)
+            if is_shared:
+                text += (
+                    " To train on, start a new run from its model (x0) with "
+                    "SharedMemory(record=False) (--no-record)."
+                )
+            warn(text, stacklevel=2)
             return StopReason.INTERRUPTED
         return reason
 
