@@ -141,7 +141,7 @@ class Decayed(ag.Problem):
         return self.network.x0
 
     def gradient(self, x, worker, draw=0, rng=None):
-        return self.network.gradient(x, worker, draw) + 0.01 * x
+        return self.network.gradient(x, worker, draw, key=int(rng.integers(2**63))) + 0.01 * x
 
     def loss(self, x):
         return self.network.loss(x) + 0.005 * x @ x

@@ -115,6 +115,7 @@ def test_own_problem_is_passed_itself():
     assert get_finals(comparison) == pytest.approx([0.9**12, 2 * 0.9**12])
     assert all(each is problem for each in seen if each == problem)
     assert problem._own_metric is None
+    assert "Gap" not in comparison.to_markdown()
 
 
 def test_module():

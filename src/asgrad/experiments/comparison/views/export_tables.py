@@ -67,7 +67,9 @@ def comparison_table(selection: MethodSelection) -> TextTable:
 def _tabulate_methods(selection: MethodSelection) -> TextTable:
     """Return a table with one row per scenario, target and method, best method first."""
     final = selection.outcomes[0].measure.name if selection.is_time else selection.metric
-    final_title = capitalize(selection.get_metric(final).symbol)
+    final_title = selection.get_metric(final).symbol
+    if final_title != selection.outcomes[0].scenario.score_name:  # f and F may differ
+        final_title = capitalize(final_title)
     groups = selection.contests()
     rankings = [selection.ranking(group[0]) for group in groups]
     columns = _make_columns(selection, final, final_title)
