@@ -50,7 +50,7 @@ class AsgradCode(ComparisonExperiment):
     data: ClassVar[str] = "w7a"
     note: ClassVar[str] = (
         "the published loop is our reimplementation, asgrad.papers.published. Up to asgrad 0.8.0, "
-        "it stopped early, which the authors' code does not; stored verdicts are corrected"
+        "it stopped early, which the authors' code does not; this run replaces those verdicts"
     )
     _setting: ClassVar[str] = (
         "Ten workers that need 1 to 10 s per job train logistic regression on their own shards of "
@@ -98,7 +98,11 @@ class AsgradCode(ComparisonExperiment):
         return Conclusion(verdicts, {_SCENARIO: curves})
 
     def _judge_completion(self, method: str) -> Verdict:
-        """Check that the published loop takes all steps before every worker is idle."""
+        """Check that the published loop takes all steps before every worker is idle.
+
+        An assignment always leaves its worker busy, so this holds. The verdict stays because
+        programs read it, and because it replaces the false one in the folders of earlier releases.
+        """
         lengths = [
             published(method, _TIMES, self.steps, seed, queues_move=False).n_steps
             for seed in self.seed_range(self.seeds)
