@@ -16,7 +16,15 @@ from pathlib import Path
 import torch
 
 from bench.__main__ import print_row
-from bench.own_loop import footprint, kills, learning_rate, projection, race, unequal_data
+from bench.own_loop import (
+    footprint,
+    kills,
+    learning_rate,
+    many_workers,
+    projection,
+    race,
+    unequal_data,
+)
 from bench.own_loop.workloads import Intents, get_workload
 from bench.processor import describe_processor
 
@@ -24,7 +32,7 @@ from bench.processor import describe_processor
 def main() -> None:
     """Run the selected scenarios and print their rows."""
     choices = [*race.SCENARIOS, "unequal-data", "data-warning", "kills", "memory", "projection"]
-    choices += ["fast-unequal-data", *learning_rate.SCENARIOS]
+    choices += ["fast-unequal-data", "many-workers", *learning_rate.SCENARIOS]
     parser = argparse.ArgumentParser(prog="bench.own_loop")
     parser.add_argument("scenarios", nargs="*", help=", ".join(choices))
     parser.add_argument("--seeds", type=int, default=5, help="reporting seeds per system")
@@ -80,6 +88,8 @@ def main() -> None:
             rows = unequal_data.run_warning(arguments.cache, arguments.seconds)
         elif name == "fast-unequal-data":
             rows = unequal_data.run_fast(arguments.cache, arguments.seeds)
+        elif name == "many-workers":
+            rows = many_workers.run(arguments.cache, arguments.seeds, arguments.retune)
         elif name in learning_rate.SCENARIOS:
             rows = learning_rate.run(name, arguments.cache, arguments.seeds)
         elif arguments.once:

@@ -65,7 +65,7 @@ def summarize(ratios: Sequence[float]) -> Speedup:
     return Speedup(statistics.median(ordered), "", (ordered[k - 1], ordered[-k]))
 
 
-def _describe(trial: Trial) -> str:
+def describe(trial: Trial) -> str:
     """Return the tuned settings."""
     text = f"lr {trial.lr:g}"
     if trial.system == "ddp" and (trial.megabits or trial.gigabits):
@@ -75,7 +75,7 @@ def _describe(trial: Trial) -> str:
     return text
 
 
-def _compare(tuner: Tuner, trial: Trial, results: Sequence[Result]) -> Speedup:
+def compare(tuner: Tuner, trial: Trial, results: Sequence[Result]) -> Speedup:
     """Return the speed-up over one worker of `results`, which are those of seeds 0, 1, ..."""
     return summarize([
         tuner.find_time_alone(trial.workload, seed, result["loss"], trial.seconds)
@@ -97,7 +97,7 @@ def _measure(trials: Sequence[Trial], folder: Path) -> list[Result]:
         return [get_cached(folder, trial, lambda t: get_harness().measure(t)) for trial in trials]
 
 
-def _describe_results(results: Sequence[Result]) -> str:
+def describe_results(results: Sequence[Result]) -> str:
     """Return the share of the possible steps in real runs, or the rounds in virtual ones."""
     if shares := [result["share"] for result in results if "share" in result]:
         return f"{min(shares):.1%} to {max(shares):.1%} of the steps"
@@ -119,11 +119,11 @@ def run(scenario: str, options: Options) -> Iterator[dict[str, object]]:
             results = [get_cached(options.cache / "virtual", trial, emulate) for trial in trials]
         else:
             results = _measure(trials, options.cache / "real")
-        speedup = _compare(tuner, best, results)
+        speedup = compare(tuner, best, results)
         yield {
-            "job": f"{scenario}: {name} ({_describe(best)})",
+            "job": f"{scenario}: {name} ({describe(best)})",
             "asgrad": str(speedup),
-            "plain": _describe_results(results),
+            "plain": describe_results(results),
             "ratio": speedup.value,
             "goal": SCENARIOS[scenario][1] if name == "asgrad" else None,
         }

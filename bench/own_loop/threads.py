@@ -50,8 +50,11 @@ class Costs:
 class _Scheduler:
     """Runs the thread whose wait ends first, and sets the clock to that time."""
 
-    def __init__(self) -> None:
+    def __init__(self, runs_ahead: bool = False) -> None:
         self.now = 1000.0
+        self.with_job: set[threading.Thread] = set()
+        self._runs_ahead = runs_ahead
+        self._turn_start = self.now
         self._epoch = time.time() - self.now
         self._waiting: list[tuple[Callable[[], float], threading.Event]] = []
         self._threads: set[threading.Thread] = set()
@@ -68,10 +71,17 @@ class _Scheduler:
 
     def wait(self, get_end: Callable[[], float]) -> None:
         """Let other threads run until the time `get_end()`, which they may bring forward."""
+        self.catch_up()
         turn = threading.Event()
         self._waiting.append((get_end, turn))
         self._switch()
         turn.wait()
+
+    def catch_up(self) -> None:
+        """If this thread has run ahead, let the others reach its time."""
+        if self.now > self._turn_start:
+            end, self.now = self.now, self._turn_start
+            self.wait(lambda: end)
 
     def sleep(self, seconds: float) -> None:
         """Replace `time.sleep`. It stays real where taking turns could stop the run.
@@ -83,7 +93,10 @@ class _Scheduler:
             threading.Event().wait(seconds)
             return
         end = self.now + seconds
-        self.wait(lambda: end)
+        if self._runs_ahead and threading.current_thread() in self.with_job:
+            self.now = end
+        else:
+            self.wait(lambda: end)
 
     def run(self, functions: Sequence[Callable[[], object]]) -> None:
         """Run each function in a thread, until all have returned or one raises."""
@@ -115,7 +128,7 @@ class _Scheduler:
         if first[0]() == math.inf:
             raise RuntimeError("All threads wait for a message that nobody will send.")
         self._waiting.remove(first)
-        self.now = max(self.now, first[0]())
+        self.now = self._turn_start = max(self._turn_start, first[0]())
         first[1].set()
 
 
@@ -145,6 +158,7 @@ class _Link:
         return self._queue[0][0] if self._queue else math.inf
 
     def put(self, message: object, n_bytes: int) -> None:
+        self._scheduler.catch_up()
         arrival = self._wire.transmit(self._scheduler.now, n_bytes)
         self._queue.append((arrival, copy.deepcopy(message)))
 
@@ -164,6 +178,7 @@ class _Cluster:
 
     def __init__(self, scheduler: _Scheduler, costs: Costs):
         self.costs = costs
+        self.with_job = scheduler.with_job
         self.last_seen: dict[str, float] = {}
         up = _Wire(costs)
         down = _Wire(costs) if costs.is_duplex else up
@@ -200,6 +215,7 @@ class _WorkerEndpoint:
     def __init__(self, cluster: _Cluster, connection_id: str):
         self.connection_id = connection_id
         self._costs = cluster.costs
+        self._with_job = cluster.with_job
         self._outbox = cluster.inbox
         self._inbox = cluster.outboxes[connection_id]
 
@@ -213,13 +229,17 @@ class _WorkerEndpoint:
             _spend(self._costs.encode)
             n_bytes = message.payload.nbytes
         self._outbox.put((self.connection_id, message), n_bytes)
+        if isinstance(message, messages.Update | messages.Goodbye):
+            self._with_job.discard(threading.current_thread())
 
     open = send
 
     def receive(self, timeout: float | None = None) -> object:
         arrival, message = self._inbox.get(timeout) or (0.0, None)
-        is_job = isinstance(message, messages.Assignment)
-        return message._replace(received_at=arrival) if is_job else message
+        if not isinstance(message, messages.Assignment):
+            return message
+        self._with_job.add(threading.current_thread())
+        return message._replace(received_at=arrival)
 
     def close(self, reason: str = "") -> None:
         self.send(messages.Goodbye(reason))
@@ -258,13 +278,16 @@ def serve_threads(
     recipe: str | None = None,
     resume: bool = False,
     costs: Costs | None = None,
+    runs_ahead: bool = False,
     **settings: Any,
 ) -> ServedRun:
     """Serve the training `loops`, whose steps take as long as they call `time.sleep`.
 
+    With `runs_ahead`, a worker finishes its job before the next thread runs, which saves CPU time.
+    It then sees messages late, so the method must not cancel jobs.
     The other arguments are those of `ag.serve`.
     """
-    scheduler = _Scheduler()
+    scheduler = _Scheduler(runs_ahead)
     runs = []
 
     def serve() -> None:

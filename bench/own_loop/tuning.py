@@ -50,8 +50,8 @@ class Tuner:
                 trial, index = other, index + direction
         return trial
 
-    def tune(self, trial: Trial) -> Trial:
-        """Return the settings at which no change of one setting by one grid point helps."""
+    def make_grids(self, trial: Trial) -> dict[str, Sequence[object]]:
+        """Return the values to try for each field that is tuned."""
         grids: dict[str, Sequence[object]] = {"lr": _RATES}
         if trial.system == "ddp" and trial.compression:
             grids["compression"] = [*(f"powersgd-{2**n}" for n in range(5)), "fp16"]
@@ -61,10 +61,14 @@ class Tuner:
             grids["local_steps"] = [4, 8, 16, 32, 64, 128, 256]
             grids["outer_lr"] = [0.35, 0.5, 0.7, 1.0, 1.4, 2.0, 2.8]
             grids["momentum"] = [0.0, 0.3, 0.5, 0.7, 0.9]
+        return grids
+
+    def tune(self, trial: Trial) -> Trial:
+        """Return the settings at which no change of one setting by one grid point helps."""
         previous = None
         while trial != previous:
             previous = trial
-            for field, grid in grids.items():
+            for field, grid in self.make_grids(trial).items():
                 trial = self._climb(trial, field, grid)
         if trial.lr in (_RATES[0], _RATES[-1]):
             raise RuntimeError(f"The best learning rate is at the edge of the grid: {trial}.")
@@ -76,19 +80,23 @@ class Tuner:
         trial = Trial(workload, "alone", seconds=seconds, lr=known or WORKLOADS[workload].first_lr)
         return trial if known and not self._retunes else self.tune(trial)
 
+    def list_budgets(self, workload: str, seconds: float) -> list[float]:
+        """Return the lengths of the single worker's runs, to compare with a run of `seconds`."""
+        return [round(seconds * multiple, 1) for multiple in _MULTIPLES]
+
     def find_time_alone(self, workload: str, seed: int, loss: float, seconds: float) -> float:
         """Return the budget with which one tuned worker ends at `loss`, interpolated in log time.
 
         The search starts at `seconds`. It raises rather than extrapolate.
         """
-        budgets = [round(seconds * multiple, 1) for multiple in _MULTIPLES]
+        budgets = self.list_budgets(workload, seconds)
 
         def get_loss(index: int) -> float:
             if not 0 <= index < len(budgets):
                 raise RuntimeError(f"{workload}: no budget of one worker ends at loss {loss:.4f}.")
             return self.get_loss(replace(self.tune_alone(workload, budgets[index]), seed=seed))
 
-        index = _MULTIPLES.index(1)
+        index = min(range(len(budgets)), key=lambda i: abs(budgets[i] - seconds))
         while get_loss(index) <= loss:
             index -= 1
         while get_loss(index + 1) > loss:

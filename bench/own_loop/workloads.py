@@ -1,4 +1,4 @@
-"""The training tasks: an MLP, a small transformer, and two pretrained models to fine-tune."""
+"""The training tasks: an MLP, two small language models, and two pretrained models to fine-tune."""
 
 from __future__ import annotations
 
@@ -34,6 +34,10 @@ class Fashion:
     def make_model(self) -> nn.Module:
         """Return a new model."""
         return nn.Sequential(nn.Linear(784, 256), nn.ReLU(), nn.Linear(256, 10))
+
+    def get_arrays(self) -> tuple[np.ndarray, np.ndarray]:
+        """Return the training images and their labels."""
+        return self._train[0].numpy(), self._train[1].long().numpy()
 
     def sample(self, size: int, generator: torch.Generator) -> tuple[torch.Tensor, ...]:
         """Return `size` random images and their labels."""
@@ -73,6 +77,41 @@ class Fashion:
         shard = copy.copy(self)
         shard._train = tuple(part[rows] for part in self._train)
         return shard
+
+
+class Bytes:
+    """An MLP with 15,000 parameters that predicts a character from the six before it.
+
+    The text is part of Python's standard library. No run sees all of it, so the test loss keeps
+    falling. Its trials must be `compiled`.
+    """
+
+    batch_size, step_seconds, first_lr = 16, 0.05, 0.007
+    _PACKAGES = ("", "asyncio", "email", "http", "logging", "multiprocessing", "unittest", "urllib")
+
+    def __init__(self) -> None:
+        library = Path(sysconfig.get_path("stdlib"))
+        files = sorted(file for name in self._PACKAGES for file in (library / name).glob("*.py"))
+        text = b" ".join(b" ".join(file.read_bytes().split()) for file in files)
+        tokens = np.frombuffer(text.upper(), np.uint8).clip(32, 95) - 32
+        blocks = torch.from_numpy(tokens).unfold(0, 256, 256)
+        is_test = torch.arange(len(blocks)) % 100 == 0
+        self._train = blocks[~is_test].flatten().unfold(0, 7, 1).numpy()
+        self._test = blocks[is_test].flatten().long().unfold(0, 7, 1)
+
+    def make_model(self) -> nn.Module:
+        """Return a new model."""
+        return nn.Sequential(
+            nn.Embedding(64, 8), nn.Flatten(), nn.Linear(6 * 8, 128), nn.ReLU(), nn.Linear(128, 64)
+        )
+
+    def get_arrays(self) -> tuple[np.ndarray, np.ndarray]:
+        """Return the training contexts and the characters that follow them."""
+        return self._train[:, :-1], self._train[:, -1]
+
+    def test_loss(self, model: nn.Module) -> float:
+        """Return the loss per character on held-out text."""
+        return nn.functional.cross_entropy(model(self._test[:, :-1]), self._test[:, -1]).item()
 
 
 class _Transformer(nn.Module):
@@ -247,11 +286,11 @@ class Intents:
         return (logits.argmax(1) == labels).float().mean().item()
 
 
-WORKLOADS = {"fashion": Fashion, "text": Text, "lora": Lora, "intents": Intents}
+WORKLOADS = {"fashion": Fashion, "bytes": Bytes, "text": Text, "lora": Lora, "intents": Intents}
 
 
 @cache
-def get_workload(name: str) -> Fashion | Text | Intents:
+def get_workload(name: str) -> Fashion | Bytes | Text | Intents:
     """Return a workload by its name in `WORKLOADS`, loading its data once per process."""
     return WORKLOADS[name]()
 

@@ -51,3 +51,29 @@ def test_fine_tuning_task_matches_transformers(tmp_path, monkeypatch):
     logits = model.classifier(encoder(**batch).pooler_output)
     expected = torch.nn.functional.cross_entropy(logits, torch.tensor([1, 0, 2]))
     assert task.test_loss(model) == pytest.approx(expected.item(), rel=1e-4)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("name", ["bytes", "fashion"])
+def test_compiled_steps_match_pytorch(name, monkeypatch):
+    monkeypatch.syspath_prepend(Path(__file__).parents[2])
+    compiled = importlib.import_module("bench.own_loop.compiled")
+    torch.manual_seed(0)
+    model = importlib.import_module("bench.own_loop.workloads").WORKLOADS[name].make_model(None)
+    optimizer = torch.optim.AdamW(model.parameters(), 0.01)
+    parameters = [parameter.detach().numpy() for parameter in model.parameters()]
+    x = parameters[0].flatten()
+    moments = np.zeros((2, x.size), np.float32)
+    for step in (1, 2, 3):
+        inputs = torch.rand(5, 784) if name == "fashion" else torch.randint(64, (5, 6))
+        labels = torch.randint(10, (5,))
+        optimizer.zero_grad()
+        torch.nn.functional.cross_entropy(model(inputs), labels).backward()
+        expected = [parameter.grad.numpy() for parameter in model.parameters()]
+        out = [np.full_like(parameter, np.nan) for parameter in parameters]
+        compiled.differentiate(name, parameters, [inputs.numpy(), labels.numpy()], out)
+        for pair in zip(out, expected, strict=True):
+            np.testing.assert_allclose(*pair, atol=1e-5)
+        compiled.step_adamw(x, expected[0].ravel(), *moments, step, 0.01)
+        optimizer.step()
+        np.testing.assert_allclose(x, parameters[0].ravel(), atol=1e-6)
