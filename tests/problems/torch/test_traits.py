@@ -60,6 +60,7 @@ def center(items):
     [
         ([nn.Tanh(), nn.LayerNorm(4), nn.GELU(), nn.ELU(), nn.SiLU(), nn.Dropout(0.0)], {}, []),
         ([Apply(lambda x: x.relu() ** 2)], {}, []),
+        ([Apply(lambda x: x + torch.ones_like(x) + x.new_ones(4) + torch.ones(4).to(x))], {}, []),
         ([nn.ReLU()], {}, [SMOOTH]),
         ([nn.SELU()], {}, [SMOOTH]),
         ([nn.PReLU()], {}, [SMOOTH]),
@@ -83,8 +84,9 @@ def test_assumptions(layers, options, unmet):
     assert check(make_problem(*layers, **options)) == (unmet, [])
 
 
-def test_kinks_count_only_after_a_trained_layer():
-    layers = nn.Unflatten(1, (2, 2)), nn.ReLU(inplace=True), nn.Flatten()
+@pytest.mark.parametrize("kink", [nn.ReLU(True), nn.Hardswish(True), Apply(torch.relu_)])
+def test_kinks_count_only_after_a_trained_layer(kink):
+    layers = nn.Unflatten(1, (2, 2)), kink, nn.Flatten()
     module = nn.Sequential(nn.Linear(4, 4), *layers, nn.Linear(4, 2))
     assert check(make_problem(module=module))[0] == [SMOOTH]
     module[0].requires_grad_(False)
@@ -103,6 +105,15 @@ def test_unknown_operation_and_failed_probe_are_not_checked(monkeypatch):
     assert check(problem) == ([], [SMOOTH])
     monkeypatch.setattr(problem._module, "loss", lambda *_: 1 / 0)
     assert check(problem) == ([], [f"{SMOOTH} and {UNBIASED}"])
+
+
+@pytest.mark.parametrize(
+    "function",
+    [lambda x: x * (x > 0), lambda x: x + (x.sign() - x).detach(), lambda x: x * x.data],
+    ids=["mask", "straight-through", "data"],
+)
+def test_operation_that_bypasses_autograd_is_not_checked(function):
+    assert check(make_problem(Apply(function))) == ([], [SMOOTH])
 
 
 def test_probe_changes_nothing_and_printing_does_not_probe(monkeypatch):
