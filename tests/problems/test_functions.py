@@ -37,6 +37,8 @@ def test_local_gradient_gives_the_full_gradient_and_the_constants():
     assert found == pytest.approx((1, 2, 5))
     with pytest.raises(ag.AsgradError, match=r"local_gradient.*x, worker"):
         make_problem(local_gradient=lambda x: x)
+    with pytest.raises(ag.AsgradError, match=r"local_gradient must return.*got None"):
+        make_problem(local_gradient=lambda x, worker: None).full_gradient(np.zeros(2))
 
 
 @pytest.mark.slow
