@@ -88,7 +88,7 @@ class StepComplexity:
     def predicted_time(
         self, recipe: str, trace: Trace, non_iid: bool, times: AnyTimes | None = None
     ) -> float:
-        """Return the seconds within which a theorem guarantees the target; NaN if none applies.
+        """Return the seconds to the target that a theorem's bound predicts; NaN if none applies.
 
         The theorem uses its own prescribed stepsize. Without delays it gives A + B/b steps.
 

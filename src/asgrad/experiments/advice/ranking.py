@@ -24,8 +24,9 @@ class Choice(TimeToTarget):
     Attributes
     ----------
     predicted : float
-        Seconds within which a theorem guarantees the target. NaN if no theorem applies; infinity if
-        the method would wait forever for a worker that has left.
+        Seconds to the target by a theorem's bound with fitted constants. It is a heuristic: the
+        problem is not checked against the assumptions. NaN if no theorem applies; infinity if the
+        method would wait forever for a worker that has left.
     idle : float
         Fraction of worker time spent idle.
     wasted : float

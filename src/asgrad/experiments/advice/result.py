@@ -189,8 +189,8 @@ def _make_notes(advice: Advice) -> list[str]:
     notes.append(
         "time, range: median and range over seeds of the sustained time to reach "
         f"{_format_target(advice)} at the best stepsize (—: not within the time limit). seeds: "
-        "higher for close methods. theory: time predicted by convergence bounds, if the estimated "
-        "constants hold. idle: fraction of worker time not spent computing. wasted: "
+        "higher for close methods. theory: heuristic time from convergence bounds, with fitted "
+        "constants. idle: fraction of worker time not spent computing. wasted: "
         "fraction of gradients never applied."
     )
     n_hidden = len(advice.ranking) - len(_make_table(advice).rows)
