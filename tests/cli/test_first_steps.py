@@ -48,6 +48,8 @@ def test_table_with_owners(tmp_path, monkeypatch):
     assert len({str(warning.message) for warning in caught}) == 1
     run = ag.compare({"split owner": problem}, "fixed", "sync", stepsizes=[0.1], seeds=1, steps=3)
     assert "Split by owner" in str(run)
+    assert run.scenarios[0].label == "split owner"
+    assert run.scenarios[0].title.startswith("split owner: ")
     assert '\n"split owner",' in run.to_csv()
 
 

@@ -34,7 +34,7 @@ def test_full_gradient_is_mean_of_local_gradients(name):
     local = [problem.local_gradient(x, worker) for worker in range(problem.n_workers)]
     whole = problem.full_gradient(x)
     np.testing.assert_allclose(np.mean(local, axis=0), whole, rtol=1e-5, atol=1e-6)
-    drawn = [problem.gradient(x, i, rng=np.random.default_rng(i)) for i in range(3)]
+    drawn = [problem.gradient(x, i) for i in range(3)]
     assert not np.allclose(np.mean(drawn, axis=0), whole, rtol=1e-3)
 
 

@@ -22,6 +22,7 @@ from asgrad._runs.config_paths import (
 )
 from asgrad._runs.toml import read_toml
 from asgrad._utils._ignored_hooks import describe_new_hooks
+from asgrad._utils.catalog import PLUGIN_CLASSES
 from asgrad._utils.plugins import check_plugin_files, list_methods_with_hooks
 from asgrad.errors import AsgradError, short_repr, unknown_name_error, warn
 
@@ -206,6 +207,7 @@ def upgrade_config(path: Path, values: dict[str, Any]) -> dict[str, Any]:
         _warn_of_new_hooks(values)
     if WITH in values:
         _warn_of_assigned_values(values, path.parent)
+        _warn_of_typical_stepsizes(values, path.parent)
     settings = {key: value for key, value in upgraded.items() if key != VERSION_KEY}
     return make_absolute(settings, path.parent)
 
@@ -236,6 +238,24 @@ def _warn_of_assigned_values(values: dict[str, Any], folder: Path) -> None:
         with suppress(AsgradError):  # a command that needs the recipe reports it
             for recipe in parse_recipes("config", text):
                 warn_of_repeating(recipe, key)
+
+
+def _warn_of_typical_stepsizes(values: dict[str, Any], folder: Path) -> None:
+    """Warn if the comparison in `folder` may have ignored an estimator's `typical_stepsize`."""
+    from asgrad._runs.folder import METADATA
+    from asgrad.trace.format_versions import peek_json
+
+    if isinstance(values.get("stepsizes"), list):
+        return
+    recipes = str([values.get(key) for key in ("methods", "vary")])
+    for name, cls in PLUGIN_CLASSES.get("asgrad.work", {}).items():
+        if getattr(cls, "typical_stepsize", None) and re.search(rf"\b{re.escape(name)}\b", recipes):
+            runs = map(peek_json, [folder / METADATA, *folder.glob(f"points/*/*/{METADATA}")])
+            if not any("typical_stepsizes" in run.get("asked", ()) for run in runs):
+                warn(
+                    f"{name}: tuning ignored its typical_stepsize up to version 0.8.0; remove it "
+                    "to repeat a comparison of those versions."
+                )
 
 
 def _list_strings(value: object) -> list[str]:

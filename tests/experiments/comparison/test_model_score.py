@@ -118,6 +118,24 @@ def test_own_problem_is_passed_itself():
     assert "Gap" not in comparison.to_markdown()
 
 
+def test_own_problem_need_not_be_copyable():
+    class Wrapper(ag.Problem):
+        __slots__ = ("base",)
+        n_workers = dim = 1
+        evaluates_gradient = False
+        gradient, loss = Centered.gradient, Centered.loss
+
+        def __init__(self):
+            self.base = Centered()
+
+        def __getattr__(self, name):
+            return getattr(self.base, name)
+
+    score = make_gap(lambda p, x: p.center - x[0])
+    comparison = ag.compare(Wrapper(), "fixed", "sync", metric=score, **SMALL)
+    assert get_finals(comparison) == pytest.approx([0.9**12] * 2)
+
+
 def test_module():
     torch = pytest.importorskip("torch")
     from asgrad.problems.torch import TorchProblem
@@ -170,6 +188,20 @@ def test_axes(f_star, scale):
         assert (axes.get_yscale(), axes.get_ylabel().replace(r"\$", "$")) == (scale, name)
 
 
+@pytest.mark.parametrize(("f_star", "scale"), [(0, "log"), (0.1, "linear")])
+def test_axis_of_a_sweep(f_star, scale):
+    score = make_gap(lambda p, x: p.loss(x) - f_star)
+    sweep = ag.sweep(Centered(), "fixed", "sync", vary={"window": [0.1, 1]}, metric=score, **SMALL)
+    assert sweep.plot().axes[0].get_yscale() == scale
+
+
+def test_forgotten_response_warns_if_the_function_accepts_predictions():
+    score = make_gap(lambda problem, x: np.linalg.norm(x), response=None)
+    with pytest.warns(UserWarning, match='response="model"'):
+        comparison = ag.compare(make_problem(), "linear", "pure", metric=score, **SMALL)
+    assert "gets labels and predictions" in comparison.scenarios[0].warnings[0]
+
+
 def test_overflow_counts_as_divergence():
     score = make_gap(lambda p, x: math.exp(p.loss(x)))
     run = partial(ag.compare, Centered(), "fixed", "sync", metric=score, **SMALL)
@@ -179,7 +211,13 @@ def test_overflow_counts_as_divergence():
 
 @pytest.mark.parametrize(
     ("make", "metric"),
-    [(make_problem, lambda x: 0), (make_problem, gap), (Centered, lambda y, p: 0)],
+    [
+        (make_problem, lambda x: 0),
+        (make_problem, gap),
+        (Centered, lambda y, p: 0),
+        (make_problem, lambda problem, x: np.linalg.norm(x - np.ones(4))),
+        (make_problem, make_gap(lambda x, problem: problem.loss(x))),
+    ],
 )
 def test_errors_name_the_response(error_line, make, metric):
     problem = make()

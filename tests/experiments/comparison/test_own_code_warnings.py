@@ -12,6 +12,9 @@ import pytest
 from sklearn import metrics
 
 import asgrad as ag
+from asgrad._runs.config_reader import upgrade_config
+from asgrad._utils.catalog import PLUGIN_CLASSES
+from asgrad.experiments.comparison.initial_grid import find_grid_smoothness
 from asgrad.problems._score_inputs import describe_misreading
 
 pytestmark = pytest.mark.slow
@@ -144,6 +147,14 @@ def test_wrapped_problem(is_linear, call, n_warnings, n_distinct):
         assert run(re.search("Call (.*), or", text)[1], 0)[0] == 3
 
 
+def test_own_calls_of_asgrad_get_no_warning(recwarn):
+    class Unknown(ag.problems.Logistic):
+        smoothness = np.nan
+
+    find_grid_smoothness(Unknown(A, SIGNAL > 0, n_workers=2, batch=8))
+    assert not recwarn
+
+
 class ServerAdam(ag.Aggregator):
     server_state = ("m", "v")
 
@@ -195,6 +206,19 @@ def test_typical_stepsize_of_an_estimator(monkeypatch):
     assert ignored.lines[0].stepsize == undeclared
     monkeypatch.setattr(Halved, "typical_stepsize", 4.0**-15)
     assert 4.0**-15 in {trial.stepsize for trial in run(0)[0].tuning.trials}
+
+
+def test_repeating_names_a_typical_stepsize_that_was_ignored(monkeypatch, tmp_path):
+    monkeypatch.setitem(PLUGIN_CLASSES, "asgrad.work", {"Halved": Halved})
+    values = {"format_version": 8, "methods": ["pure+Halved"], "with": {}}
+    read = partial(upgrade_config, tmp_path / "config.toml")
+    read(values)
+    monkeypatch.setattr(Halved, "typical_stepsize", 0.5)
+    with pytest.warns(UserWarning, match="ignored its typical_stepsize"):
+        read(values)
+    read(values | {"stepsizes": [0.1]})
+    (tmp_path / "run.json").write_text('{"asked": {"typical_stepsizes": {"pure+Halved": 0.5}}}')
+    read(values)
 
 
 @pytest.mark.long

@@ -50,7 +50,7 @@ def _probe_curvature(problem: Problem) -> float:
 
     def compute_gradient(x: np.ndarray) -> np.ndarray:
         x = x.astype(problem.dtype)
-        if isinstance(problem, CompiledProblem) and is_builtin(type(problem)):
+        if isinstance(problem, CompiledProblem) and is_builtin(type(problem).gradient):
             return problem._gradient_at(pack(np.float64), x, 0, 0, 0)
         return np.asarray(problem.gradient(x, 0, 0, generator(0)), np.float64)
 

@@ -185,6 +185,8 @@ def _make_y_axis(
     finite = values[np.isfinite(values)]
     low, high = (finite.min(), finite.max()) if finite.size else (0.0, 1.0)
     is_log = selection.metric != "accuracy" and 0 < _LOG_RATIO * low <= high
+    if not selection.is_time and selection.get_metric(selection.metric).is_gap:
+        is_log = low > 0  # otherwise the best results would have no marker
     if is_log:
         low, high = np.log10([low, high])
     elif selection.is_time:
