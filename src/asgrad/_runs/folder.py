@@ -10,7 +10,7 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
-from asgrad._runs.config import WITH
+from asgrad._runs.config_keys import WITH
 from asgrad._runs.toml import to_toml
 from asgrad._utils.atomic_folders import move_user_files, remove_empty
 from asgrad._utils.files import (
