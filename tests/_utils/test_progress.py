@@ -7,6 +7,7 @@ from types import SimpleNamespace
 
 import pytest
 
+import asgrad as ag
 from asgrad._utils import progress
 from asgrad.report import progress_callbacks
 
@@ -71,3 +72,16 @@ def test_line_that_cannot_be_written_is_dropped(monkeypatch):
     with progress.progress_bar("counting") as advance:
         advance(0.5)
     assert attempts[0].startswith("counting: 50%")
+
+
+@pytest.mark.slow
+def test_sweep_with_a_cache_returns_its_result_despite_a_full_log(monkeypatch, tmp_path):
+    def write(text):
+        raise OSError(28, "No space left on device")
+
+    monkeypatch.setattr(sys, "stderr", SimpleNamespace(write=write))
+    result = ag.sweep(
+        ag.problems.Quadratic([1.0], n_workers=2), "linear", ["pure"], vary={"steps": [5, 10]},
+        stepsizes=[0.1], seeds=1, cache=tmp_path, progress=True,
+    )  # fmt: skip
+    assert result.complete

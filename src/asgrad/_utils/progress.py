@@ -54,7 +54,7 @@ def progress_bar(title: str) -> Iterator[Callable[[float], None]]:
             yield _LineReporter(title, show, _NOTEBOOK_INTERVAL, _NOTEBOOK_INTERVAL)
         return
     if not console.is_terminal:
-        yield _LineReporter(title, _print_line, _FIRST_DELAY, _MAX_INTERVAL)
+        yield _LineReporter(title, print_progress, _FIRST_DELAY, _MAX_INTERVAL)
         return
     # Rich prints above the bar, on stderr, which would take the lines out of a redirected stdout.
     shares_terminal = Console().is_terminal
@@ -63,9 +63,10 @@ def progress_bar(title: str) -> Iterator[Callable[[float], None]]:
         yield lambda fraction: bar.advance(task, fraction)
 
 
-def _print_line(text: str) -> None:
+def print_progress(line: str) -> None:
+    """Print a line on stderr in one write, or drop it if that fails."""
     with suppress(OSError, ValueError):  # a full disk or a closed stream must not end a run
-        print(text, file=sys.stderr, flush=True)
+        print(f"{line}\n", end="", file=sys.stderr, flush=True)
 
 
 @contextmanager
