@@ -121,6 +121,15 @@ def test_catching_up_continues_after_a_resume(without):
     run.resume(without)
     run.join(0)
     assert run.train(0, 101) == pytest.approx([0.2] * 100 + [1])
+    assert not run.lines
+
+
+@pytest.mark.parametrize("without", ["", "progress"], ids=["current", "release 0.8"])
+def test_only_an_earlier_run_is_told_that_its_rate_is_restored(without):
+    run = Run().race(400)
+    run.train(1, 300)
+    run.resume(without)
+    assert ["before version 0.9.0" in line for line in run.lines] == [True] * bool(without)
 
 
 def simulate(seed, restart=None):

@@ -195,7 +195,7 @@ class PoolRuntime:
             if is_shared:
                 text += (
                     " To train on, start a new run from its model (x0) with "
-                    "SharedMemory(record=False) (--no-record)."
+                    "SharedMemory(scheme=..., record=False) (--no-record)."
                 )
             warn(text, stacklevel=2)
             return StopReason.INTERRUPTED
