@@ -83,12 +83,13 @@ class Served(Remote):
         """The frozen parameters that the workers have changed, by name."""
         return {n: a for n, a in self.buffer_values.items() if n not in self._initial_buffers}
 
-    def save_changed_frozen(self) -> None:
+    def save_changed_frozen(self, folder: Path | None = None) -> None:
         """Store `changed_frozen`, which can be too large for the JSON of a checkpoint."""
         if arrays := self.changed_frozen:
-            temporary = self._folder / f".{CHANGED_FROZEN}.writing"
+            folder = folder or self._folder
+            temporary = folder / f".{CHANGED_FROZEN}.writing"
             write_arrays(temporary, arrays)
-            replace_path(temporary, self._folder / CHANGED_FROZEN)
+            replace_path(temporary, folder / CHANGED_FROZEN)
 
     def load_changed_frozen(self) -> None:
         """Restore the arrays that `save_changed_frozen` stored, if any."""

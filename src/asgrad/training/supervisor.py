@@ -5,6 +5,8 @@ from __future__ import annotations
 import signal
 from collections.abc import Callable, Mapping
 from contextlib import AbstractContextManager
+from functools import partial
+from pathlib import Path
 from types import FrameType
 from typing import Any, Protocol
 
@@ -203,8 +205,17 @@ class Supervisor:
 
     def save(self, now: float) -> None:
         """Queue a checkpoint, if the run writes any. The runtime must be paused or stopped."""
-        if self.writer is None:
-            return
+        if self.writer is not None:
+            self.writer.save(*self._make_checkpoint(now))
+
+    def hold_failed_checkpoint(self) -> Callable[[Path], None] | None:
+        """If the final checkpoint has failed, return a function that writes it to one folder."""
+        writer, end_time = self.writer, self.runtime.end_time
+        if writer and writer.has_failed and self.runtime.is_consistent and end_time is not None:
+            return partial(writer.write_to, self._make_checkpoint(end_time))
+        return None
+
+    def _make_checkpoint(self, now: float) -> tuple[int, Snapshot, list[LogChunk], dict[str, Any]]:
         runtime = self.runtime
         snapshot, event_log, workers = runtime.checkpoint_state()
         progress = RunProgress(
@@ -212,7 +223,7 @@ class Supervisor:
             self.evaluation_due, self.evaluated_step, workers,
         )  # fmt: skip
         metadata = progress.to_stored() | self.evaluator.checkpoint_state()
-        self.writer.save(runtime.n_steps, snapshot, event_log, metadata)
+        return runtime.n_steps, snapshot, event_log, metadata
 
     def _submit_model(self, now: float) -> int:
         """Submit the current model for evaluation and return its step."""
