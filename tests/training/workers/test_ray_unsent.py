@@ -33,6 +33,7 @@ from fake_ray import FakeRay, RayTaskError
         ("def f(kind):\n if not kind.on: kind.on = True", True),
         ("def f(key):\n if not on.get(key): on[key] = True", True),
         ("def f():\n global on\n if not on: on = setup()", True),
+        ("def f():\n global on\n if not on: on = library.setup()", True),
         ("def f():\n global on, n\n if not on: n, on = 1, True", True),
         ("def f():\n global on\n if not on: done = on = True", True),
         ("def f(key, value):\n if key not in on: raise KeyError\n on[key] = value", False),
