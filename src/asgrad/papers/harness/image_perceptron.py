@@ -65,9 +65,9 @@ class ImagePerceptron(Perceptron):
     def __init__(self, training: Dataset, test: Dataset, **options: Any):
         options.setdefault("fused", False)  # a stored experiment must continue with its rounding
         super().__init__(training, **options)
-        self._class_labels = np.unique(training.targets)
+        self._label_values = np.unique(training.targets)
         self._labels = (
-            np.searchsorted(self._class_labels, training.targets),
+            np.searchsorted(self._label_values, training.targets),
             np.arange(training.targets.size),
         )
         self._images, self._test_images = (
@@ -84,7 +84,7 @@ class ImagePerceptron(Perceptron):
 
     def accuracy(self, x: np.ndarray) -> float:
         """Return the fraction of the test samples that the model `x` classifies correctly."""
-        predicted = self._class_labels[self._logits(x, self._test_images).argmax(axis=0)]
+        predicted = self._label_values[self._logits(x, self._test_images).argmax(axis=0)]
         return float(np.mean(predicted == self._test_labels))
 
     def _logits(self, x: np.ndarray, units: np.ndarray) -> np.ndarray:
