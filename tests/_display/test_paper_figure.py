@@ -61,7 +61,7 @@ def run_cell(tmp_path, monkeypatch):
         manager.shutdown_kernel(now=True)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_fresh_kernel_shows_each_figure_once(run_cell):
     run_cell(_SETUP)
     assert run_cell("from matplotlib.figure import Figure; Figure()") == []
@@ -92,7 +92,7 @@ assert "interrupted" in str(caught[0].message) and "target" in str(caught[1].mes
 """
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_first_experiment_in_kernel(run_cell):
     script = {}
     exec(_TEXTS, script)

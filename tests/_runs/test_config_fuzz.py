@@ -144,6 +144,7 @@ def check_config(seed: int, monkeypatch, capsys) -> None:
         assert (end.value.code, errors) == (0, []), content
 
 
+@pytest.mark.long
 def test_random_config_runs_or_is_rejected(workspace, monkeypatch, capsys):
     for seed in range(25):
         check_config(seed, monkeypatch, capsys)

@@ -64,6 +64,7 @@ def test_config_takes_problem_and_workers_of_run(tmp_path):
         AdviseConfig.read(compared, {})
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     "options",
     [
@@ -122,6 +123,7 @@ def parse_launch(monkeypatch, tmp_path):
     return parse
 
 
+@pytest.mark.long
 def test_served_run_ends_with_a_launch_command(served, parse_launch):
     output = asgrad("advise", "--times", f"from-run:{served}", "--noise-ratio", "0").stdout
     assert "+links:latency=0.25, 3 workers" in output
@@ -131,6 +133,7 @@ def test_served_run_ends_with_a_launch_command(served, parse_launch):
     assert settings == choose_settings(None, None, {"workers": 3, "until_time": 60.0})[0]
 
 
+@pytest.mark.long
 def test_served_run_with_unequal_data_is_simulated_as_non_iid(served, parse_launch):
     edit_json(served / "status.json", lambda data: data["workers"][0].update(data_differ=True))
     result = get_json("advise", str(served), "--noise-ratio", "0")

@@ -52,6 +52,7 @@ def test_comparison_table_and_single_method(comparison):
     assert "no trace at" in get_error("certify", str(comparison / "nope"), "--method=ace")
 
 
+@pytest.mark.long
 def test_comparison_uses_the_data_and_tuned_recipe_of_its_seed(tmp_path):
     out = tmp_path / "run"
     get_json("compare", "--workers", "4", "--data", "breast-cancer", "--split", "dirichlet",
@@ -133,6 +134,7 @@ def test_suggested_stepsize_gives_the_stated_bound(tmp_path):
     assert not result["best_bound"]["is_vacuous"]
 
 
+@pytest.mark.long
 def test_comparison_opens_with_one_sentence_per_run(comparison):
     arguments = "certify", comparison, "--quick", "--constants", "f_star=0"
     sentences, summary, *_ = asgrad(*arguments, "--lr", "1e-4").stdout.split("\n\n")
@@ -143,6 +145,7 @@ def test_comparison_opens_with_one_sentence_per_run(comparison):
     assert summary.startswith("No theorem applies to any of the 6 runs; the largest stepsize")
 
 
+@pytest.mark.long
 def test_training_run_and_its_report_name_the_cause(tmp_path):
     folder = tmp_path / "run"
     get_json("train", "--on", "virtual", "--data", "digits", "--problem", "softmax", "--split",

@@ -12,6 +12,7 @@ from asgrad.experiments.comparison.config import CompareConfig
 from cli.helpers import SMALL, asgrad, get_error, get_json
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("first", [[], ["--stepsizes", "0.05,0.2"]], ids=["default", "given"])
 def test_resumed_config_repeats_run(first, tmp_path):
     """Methods, seeds and stepsizes come from three commands."""
@@ -89,6 +90,7 @@ def test_json_has_the_verdict_and_null_for_an_unbounded_end(tmp_path):
     assert get_json("show", folder)["scenarios"] == output["scenarios"]
 
 
+@pytest.mark.long
 def test_overwrite_keeps_user_files(tmp_path):
     """Including files that cannot be copied."""
     folder = tmp_path / "run"

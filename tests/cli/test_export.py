@@ -73,7 +73,7 @@ def test_invalid_options(comparison, tmp_path, options, message):
     assert message in get_error("export", comparison, *options, cwd=tmp_path)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("metric", ["sustained_time_to_target", "loss"])
 def test_sweep_folder(tmp_path, metric):
     run = tmp_path / "run"

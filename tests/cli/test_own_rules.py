@@ -119,6 +119,7 @@ def test_train_names_a_value_that_the_stored_recipe_lacks(method, plugin):
     assert ("the value of factor is ignored" in result.stderr) == (method == "tripled")
 
 
+@pytest.mark.long
 def test_ray(plugin, real_ray):
     plugins.load_plugin(plugin)
     problem = ag.problems.Tridiagonal(5, n_workers=2, noise=0.01)

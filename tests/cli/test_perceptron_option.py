@@ -40,7 +40,7 @@ def run_without_torch(folder, command):
     return result.stdout
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_compares_trains_and_verifies_without_pytorch(tmp_path):
     options = "--problem perceptron --hidden 8,4 --split iid --until-time 30"
     output = run_without_torch(tmp_path, f"compare {options} --methods pure --seeds 1")

@@ -44,6 +44,7 @@ def test_measured_times_feed_compare(tmp_path):
     assert "was left unchanged" in get_error("profile", "--out", str(traces.parent / "trace"))
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("out", [None, "a, b=c:d 'e'"])
 def test_suggested_command_runs(out, capsys, monkeypatch, tmp_path):
     monkeypatch.chdir(tmp_path)

@@ -195,8 +195,8 @@ def test_launch_evaluates_stops_quietly_and_resumes(start, tmp_path):
     assert {value for _, value in read_scalars(run / "tensorboard" / "workers")["answer"]} == {42}
 
 
+@pytest.mark.long
 @pytest.mark.skipif(sys.platform != "linux", reason="reads /proc")
-@pytest.mark.slow
 @pytest.mark.xdist_group("Ray")
 @pytest.mark.parametrize("phase", ["Ray", "copies", "first model"])
 def test_ctrl_c_during_start_up_leaves_no_run_or_a_resumable_one(phase, start, tmp_path):

@@ -33,6 +33,7 @@ DOCUMENTS = [
 _CODE = re.compile(r"^```(sh|python)\n(.*?)^```", re.DOTALL | re.MULTILINE)
 _PROGRAMS = ("asgrad", "chmod", "export", "flwr", "pip", "ray", "torchrun")
 _ON_RAY = "docs/guide/ray.md"
+_LONG = [f"docs/guide/{name}.md" for name in ("choosing", "comparing", "federated", "sweeps")]
 _WITHOUT_WARNINGS = ("README.md", "docs/getting-started/tutorial.md")
 WITH_CODE = [name for name in DOCUMENTS if _CODE.search((ROOT / name).read_text("utf-8"))]
 
@@ -42,15 +43,13 @@ def _commands(block: str) -> list[str]:
     return [line for line in block.replace("\\\n", " ").splitlines() if line.strip()]
 
 
-def _process_group(name: str) -> str:
+def _page_case(name: str):
     """Give each page its own xdist group, except the one that starts Ray."""
-    return "Ray" if name == _ON_RAY else name
+    group = pytest.mark.xdist_group("Ray" if name == _ON_RAY else name)
+    return pytest.param(name, marks=[group, pytest.mark.long] if name in _LONG else group)
 
 
-@pytest.mark.parametrize(
-    "document",
-    [pytest.param(name, marks=pytest.mark.xdist_group(_process_group(name))) for name in WITH_CODE],
-)
+@pytest.mark.parametrize("document", [_page_case(name) for name in WITH_CODE])
 @pytest.mark.slow
 @rc_context()  # a page may change matplotlib's settings
 def test_page_code_runs(document, tmp_path, monkeypatch, capsys, request):

@@ -79,7 +79,7 @@ def test_sweep_stepsizes(run_example):
     assert initial > final[0] > final[1] > final[2] > 0
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_compare_methods(run_example, tmp_path):
     # On non-IID data, pure is biased toward the fast workers and sync takes only 30 steps.
     assert run_example("compare_methods")["unbeaten"].split(", ")[0] == "ace"
@@ -164,7 +164,7 @@ def test_pytorch_module(run_example):
     assert reported == pytest.approx(recomputed, abs=0.002)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_sweep_workers(run_example, tmp_path):
     assert run_example("sweep_workers")["figure"] == "workers.pdf"
     assert (tmp_path / "workers.pdf").read_bytes().startswith(b"%PDF")

@@ -60,7 +60,7 @@ def test_string_equals_python_form(cls):
     assert parse_recipe("test", (*method, spec)) == parse_recipe("test", (*method, component))
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_examples_run_as_a_users_code(tmp_path):
     """Here an example cannot use its module's imports, and asgrad validates its classes."""
     pytest.importorskip("torch")

@@ -16,7 +16,7 @@ EXPECTED = {
 """The start of the only message of a class in a step. All other cells have none."""
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.xdist_group(RAY)
 def test_classes_work_everywhere(tmp_path):
     pytest.importorskip("ray")

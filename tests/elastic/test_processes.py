@@ -51,6 +51,7 @@ def test_processes_finish_with_same_model(trained):
         assert 0 < consistency.measured <= consistency.bound * (1 + 1e-3)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("how", "text"),
     [
@@ -67,6 +68,7 @@ def test_lost_process_raises(error_line, how, text):
     assert text in error_line(lambda: ag.elastic.launch(jobs.lose_a_process, 2, how))
 
 
+@pytest.mark.long
 def test_child_blocks_sigint_and_exits_with_parent():
     """Ctrl-C during its imports would print a long traceback."""
     command = "import asgrad as ag, jobs; ag.elastic.launch(jobs.report_sigint, 1)"
@@ -90,12 +92,14 @@ def test_child_that_fails_to_start_raises(error_line, monkeypatch):
     assert 'under `if __name__ == "__main__":`' in text
 
 
+@pytest.mark.long
 def test_unknown_network_interface_raises(error_line, monkeypatch):
     monkeypatch.setenv("GLOO_SOCKET_IFNAME", "nowhere0")
     text = error_line(lambda: ag.elastic.launch(jobs.raise_value_error, 1))
     assert "gloo cannot connect the processes: Unable to find address for: nowhere0. " in text
 
 
+@pytest.mark.long
 def test_child_exception_is_reported(error_line):
     text = error_line(lambda: ag.elastic.launch(jobs.raise_value_error, 1))
     assert text == "launch: process 0 failed: ValueError: no more data"

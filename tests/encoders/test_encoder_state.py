@@ -41,6 +41,7 @@ def quadratic() -> ag.Problem:
     )
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("encoder", ENCODERS)
 @pytest.mark.parametrize("recipe", RECIPES)
 def test_virtual_run_matches_replay(recipe, encoder):

@@ -43,6 +43,7 @@ def test_bytes_of_a_block(values, levels, codes, errors):
     assert residual.tolist() == errors
 
 
+@pytest.mark.long
 @every_dtype
 @pytest.mark.parametrize("density", [0, 0.002, 0.2, 0.5, 0.9, 0.998])
 @pytest.mark.parametrize(("shift", "scale"), [(0, 1), (9, 1), (-9, 1), (0, 1e-38), (0, 1e-44)])

@@ -690,6 +690,7 @@ here.run_flower(here.federation(3), folder=sys.argv[3], jobs=100, on_arrival=end
 """
 
 
+@pytest.mark.long
 def test_resume_after_server_is_killed(tmp_path):
     here = Path(__file__).parent
     command = [sys.executable, "-c", KILLED, str(here), str(here.parent), str(tmp_path)]

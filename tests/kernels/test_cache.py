@@ -180,6 +180,7 @@ def filled(dtype):
 """
 
 
+@pytest.mark.long
 def test_helpers_from_different_processes_do_not_collide(tmp_path, monkeypatch):
     """With equal symbol names, float64 code would write past the end of the float32 array."""
     monkeypatch.setenv("NUMBA_CACHE_DIR", str(tmp_path / "cache"))

@@ -308,6 +308,7 @@ def _run(script: str, **options) -> subprocess.CompletedProcess:
     )
 
 
+@pytest.mark.long
 def test_closed_or_full_streams_are_handled(tmp_path):
     """A broken pipe is silent, and a full disk gives a one-line error."""
     script = """
@@ -327,6 +328,7 @@ def test_closed_or_full_streams_are_handled(tmp_path):
     ]
 
 
+@pytest.mark.long
 def test_working_directory_does_not_shadow_modules(tmp_path):
     for name in ("random", "csv", "email", "numpy", "typer", "trace"):
         (tmp_path / f"{name}.py").write_text("raise RuntimeError('not ours')\n")

@@ -21,6 +21,7 @@ def measure(scenario, system, stage="final", stepsize=0.05):
     return list(SMALL.measure(TunedCase(scenario, system, stepsize, 0, stage), "digits"))[-1]
 
 
+@pytest.mark.long
 def test_only_delays_and_sparsity_make_views_differ():
     assert measure("1 thread", "dense")["B"] == 0
     assert measure("8 threads", "dense")["B"] > 0

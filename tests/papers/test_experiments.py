@@ -48,6 +48,7 @@ COMPARED = [
 ]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("name", COMPARED)
 def test_experiment_produces_verdicts(name):
     experiment = SMALL[name]
@@ -123,6 +124,7 @@ def test_default_grid_is_from_notebook():
     assert max(papers.AsgradSmallStepsizes().stepsizes) == 0.005
 
 
+@pytest.mark.long
 def test_setting_seed_selects_other_seeds_and_resumes(tmp_path, error_line):
     def reproduce(settings):
         spec = f"koloskova-minibatch:until_time=20,{settings}"

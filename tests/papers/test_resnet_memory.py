@@ -10,6 +10,7 @@ from asgrad.papers.harness.stepsize_search import TunedCase
 pytestmark = pytest.mark.slow
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("momentum", ["private", "shared"])
 def test_all_stages_train_the_same_model_on_one_thread(momentum):
     experiment = papers.ElasticResNetMemory(steps=10, rows=32, threads=1, momentum=momentum)

@@ -107,6 +107,7 @@ def test_training_labels_match_training_set():
         assert np.flatnonzero(last < 0).tolist() == [worker]
 
 
+@pytest.mark.long
 def test_lenet_overfits_small_dataset(cifar10):
     folder, _ = cifar10
     problem = networks.cifar10_lenet(folder, 2, batch=None)
@@ -197,6 +198,7 @@ def plain_resnet20(flat: torch.Tensor, images: torch.Tensor, learned=None, fixed
     return values.mean(dim=(2, 3)) @ weights.T + bias
 
 
+@pytest.mark.long
 def test_resnet20_matches_reference(cifar10):
     problem = networks.cifar10_resnet20(cifar10[0], 2, split="contiguous", batch=None, seed=1)
     flat = torch.tensor(problem.x0, dtype=torch.float64).requires_grad_()
@@ -247,6 +249,7 @@ def test_crop_shifts_by_an_eighth_of_the_height(error_line):
     assert "got (300, 28, 20)" in error_line(lambda: networks.crop_and_flip(images[:, 0], rng))
 
 
+@pytest.mark.long
 def test_resnet20_takes_idx_files_unless_folder_has_cifar10(tmp_path):
     images = np.array([0x803, 12, 8, 8], ">i4").tobytes() + np.random.default_rng(0).bytes(768)
     labels = np.array([0x801, 12], ">i4").tobytes() + bytes([0, 1, 2] * 4)
@@ -260,6 +263,7 @@ def test_resnet20_takes_idx_files_unless_folder_has_cifar10(tmp_path):
     assert config.build_problem().dim == 269_722
 
 
+@pytest.mark.long
 def test_augmentation_is_seeded_and_optional(cifar10):
     folder, _ = cifar10
     problem = networks.cifar10_resnet20(folder, 2, batch=8)
@@ -275,6 +279,7 @@ def test_augmentation_is_seeded_and_optional(cifar10):
     np.testing.assert_allclose(plain.full_gradient(x), mean, rtol=1e-9, atol=1e-13)
 
 
+@pytest.mark.long
 def test_resnet20_multi_lane_replay_matches_single(cifar10):
     problem = networks.cifar10_resnet20(cifar10[0], 2, batch=4)
     trace = ag.simulate(ag.methods.Pure(), ag.times.Linear(), n_workers=2, steps=2)
@@ -285,6 +290,7 @@ def test_resnet20_multi_lane_replay_matches_single(cifar10):
     np.testing.assert_allclose(together.models[:, 1], alone.models[:, 0], rtol=1e-6, atol=1e-8)
 
 
+@pytest.mark.long
 def test_networks_can_be_pickled(cifar10):
     for problem in (networks.digits_cnn(2), networks.cifar10_resnet20(cifar10[0], 2, batch=4)):
         twin = pickle.loads(pickle.dumps(problem))

@@ -192,6 +192,7 @@ def check_problem(seed: int) -> None:
         assert difference(here, fingerprint(model(data, **options))).startswith("other data")
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("first", range(0, 400, 50))
 def test_random_problem_is_rejected_or_correct(first):
     for seed in range(first, first + 50):

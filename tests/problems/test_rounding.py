@@ -92,6 +92,7 @@ def test_lanes_threads_and_stale_buffers_change_no_bit(seed, fused):
     assert one.loss[-1, 0] == three.loss[-1, 1]
 
 
+@pytest.mark.long
 @pytest.mark.skipif(platform.machine() != "x86_64", reason="compiles for the first x86-64")
 def test_vector_width_changes_no_bit(tmp_path):
     """Compile the tiles of AVX-512 for SSE2, which also lacks fused multiply-adds."""

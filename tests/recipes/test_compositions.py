@@ -234,12 +234,14 @@ def check_in_temp_folder(check: Any, case: Case) -> None:
         shutil.rmtree(folder)
 
 
+@pytest.mark.long
 @settings(max_examples=150, deadline=None, derandomize=True)
 @given(cases())
 def test_trace_is_consistent_for_any_recipe(case):
     check_in_temp_folder(check_trace, case)
 
 
+@pytest.mark.long
 @settings(max_examples=60, deadline=None, derandomize=True)
 @given(cases())
 def test_virtual_training_matches_replay_for_any_recipe(case):

@@ -82,7 +82,7 @@ def find_silent_options(template, name, cls):
     return silent
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_options_of_methods_and_parts():
     silent = []
     for name, cls in CLASSES["method"].items():
@@ -98,7 +98,7 @@ def test_options_of_methods_and_parts():
     ]
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("name", CLASSES["recipe"])
 def test_options_of_predefined_recipes_with_added_parts(name):
     templates = ["{}", *("{}+" + part for part in [*CLASSES["work"], *ONE_OF_EACH_KIND])]

@@ -81,6 +81,7 @@ def test_runs_are_determined_by_seed(text):
     assert (first.models != third.models).any()
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("method", ["pure", "ringleader"])
 @every_part
 def test_lane_is_independent_of_other_lanes_and_threads(text, method):
@@ -148,6 +149,7 @@ COMBINED = [
 ]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("parts", COMBINED)
 @pytest.mark.parametrize("method", SERVER_METHODS)
 def test_virtual_training_matches_replay_for_combined_parts(method, parts):

@@ -207,6 +207,7 @@ def test_waiting_worker_gets_its_model_after_the_last_other_one_has_failed(serve
     assert model.weight.item() == run.result.model.item() > 0
 
 
+@pytest.mark.long
 def test_workers_whose_jobs_outlast_the_rounds_are_still_averaged(serve_loops, monkeypatch):
     monkeypatch.setattr(Pacer, "get_shortest_job", lambda *_: 0.2)  # as if encoding took 22 ms
 

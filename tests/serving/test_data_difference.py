@@ -131,7 +131,7 @@ def launch(folder, **options):
     return run, run.state_dict()["weight"].item()
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.xdist_group("Ray")
 def test_influence_is_the_share_of_samples_and_the_run_warns(tmp_path):
     with pytest.warns(AsgradWarning, match="--own-data") as caught:
@@ -141,7 +141,7 @@ def test_influence_is_the_share_of_samples_and_the_run_warns(tmp_path):
     assert influence == pytest.approx(slow / (fast + slow), abs=0.06)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.xdist_group("Ray")
 def test_own_data_gives_nearly_equal_influence_without_a_warning(tmp_path):
     run, influence = launch(tmp_path, own_data=True)

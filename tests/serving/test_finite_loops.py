@@ -44,6 +44,7 @@ def test_lone_straggler_does_not_erase_the_fast_workers_classes(tmp_path):
     assert min(get_accuracies(run)) > 0.5
 
 
+@pytest.mark.long
 def test_workers_share_one_budget_and_one_schedule(tmp_path):
     run, copies = launch(tmp_path, "shared", own_data=True)
     fast, slow = (np.array(copy["rates"]).T for copy in copies)

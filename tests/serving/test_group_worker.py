@@ -57,6 +57,7 @@ def test_cases_on_two_processes(tmp_path):
             process.kill()
 
 
+@pytest.mark.long
 def test_two_groups_survive_kills_and_replay_exactly(start, start_group, tmp_path):
     folder, logs = tmp_path / "run", [tmp_path / name for name in "abc"]
     options = "--until-time", 900, "--worker-timeout", HEARTBEAT_LIMIT, "--checkpoint-seconds", 0.5
@@ -94,6 +95,7 @@ def test_two_groups_survive_kills_and_replay_exactly(start, start_group, tmp_pat
     assert "bit for bit" in run_command("verify", folder).stdout
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("library", ["huggingface", "lightning"])
 def test_unequal_trainers_share_schedule_and_hand_over_checkpoints(
     library,

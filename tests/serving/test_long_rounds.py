@@ -86,6 +86,7 @@ def costs_of_a_gpu(receive):
     return {name: n * STEP for name, n in steps.items()}
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("slowdowns", [(1, 1, 2, 4), (4, 1, 3, 1), (1, 1.1, 1.2, 1.3), (1, 6)])
 @pytest.mark.parametrize("receive", [0.7, 3.5])
 def test_workers_soon_share_every_server_step(serve, slowdowns, receive):
@@ -109,6 +110,7 @@ def test_first_long_rounds_have_no_momentum(serve):
     assert describe_rounds(run.workers)[0].endswith("were adapted to fast steps.")
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("pause", [0.0, 1.0])
 def test_long_rounds_recover_from_a_failed_worker(serve, monkeypatch, pause):
     step = ag.serving.Worker.step

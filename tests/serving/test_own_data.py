@@ -180,7 +180,7 @@ class LargeBatch(Plain):
     batch_size = 3
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize(("fast", "stepsize"), [(Plain, 1.0), (Plain, 0.5), (LargeBatch, 1.0)])
 def test_influence_follows_the_batch_size_up_to_the_leak(serve, fast, stepsize):
     # At rest, the leak 0.005 h balances 0.05 s (g + h), so a worker counts with s / (s + 0.1).
@@ -191,7 +191,7 @@ def test_influence_follows_the_batch_size_up_to_the_leak(serve, fast, stepsize):
     assert get_rules(run) == {"cautious correction"}
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.filterwarnings("ignore:.*data differ")
 @pytest.mark.parametrize(("fast", "rule"), [(Loop, "correction"), (Plain, "cautious correction")])
 def test_most_of_the_bias_of_adam_is_removed(serve, fast, rule):
@@ -282,6 +282,7 @@ class ZeroesInHook(Loop):
         self.optimizer.step()
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     "kind", [Closure, PositionalClosure, Scaled, ScaledFused, Masters, Nested, ZeroesInHook]
 )

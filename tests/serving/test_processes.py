@@ -35,6 +35,7 @@ def assert_solved(folder):
     np.testing.assert_allclose(weights, [[1, -2, 3]], atol=0.02)
 
 
+@pytest.mark.long
 def test_kills_of_a_worker_and_of_the_server_and_a_late_join(start, tmp_path):
     folder, stop = tmp_path / "run", tmp_path / "stop"
     worker = [sys.executable, SCRIPT, "--stop-file", stop]
@@ -74,6 +75,7 @@ def test_kills_of_a_worker_and_of_the_server_and_a_late_join(start, tmp_path):
     assert_solved(folder)
 
 
+@pytest.mark.long
 @pytest.mark.xdist_group("Ray")
 def test_launch_restarts_a_killed_copy_that_returns_after_the_end(tmp_path):
     folder = tmp_path / "run"

@@ -48,6 +48,7 @@ def client_address(real_ray):
     process.wait()
 
 
+@pytest.mark.long
 @pytest.mark.skipif(sys.platform == "win32", reason="needs process groups")
 def test_client_sends_its_model_and_updates_in_pieces(
     start_server, start, client_address, monkeypatch

@@ -62,6 +62,7 @@ def test_sync_rounds_match_diloco_in_numpy(start_server, threads):
     assert "Goodput: " in (run.folder / "report.html").read_text()
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("recipe", "overlap"),
     [
@@ -85,6 +86,7 @@ def test_recipe_converges_and_replays(start_server, threads, recipe, overlap):
     assert any(worker.overlapped_seconds for worker in run.workers) == overlap
 
 
+@pytest.mark.long
 def test_compression_shrinks_both_directions(start_server):
     server = start_server(steps=10)
     descend(1, model=Point(10240), pause=0.001)
@@ -174,6 +176,7 @@ def test_buffers_are_averaged_and_frozen_weights_stay(start_server, threads):
     assert run.workers[0].bytes_up == 2 * (4 * 4 + 8)
 
 
+@pytest.mark.long
 def test_run_without_payloads_feeds_the_simulator(start_server, threads, error_line):
     server = start_server("rounds:seconds=0.2", steps=8, keep_payloads=0)
     for pause in (0.01, 0.06):
@@ -230,6 +233,7 @@ def test_compiled_model_counts_samples_and_keeps_its_keys(start_server):
     assert (run.workers[0].samples, list(run.state_dict())) == (24, ["x"])
 
 
+@pytest.mark.long
 def test_large_model_survives_unmapping_the_object_store(start_server, threads):
     server = start_server("sync+local-steps:n=1+int8+download", 1.0, workers=2, steps=2)
     models = [threads.submit(descend, center, model=Point(4_300_000)) for center in (1, 3)]

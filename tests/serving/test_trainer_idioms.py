@@ -120,6 +120,7 @@ ORDERS = [
 ]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("name", "order"), ORDERS)
 def test_one_lightning_worker_matches_the_plain_trainer(name, order, serve, tmp_path):
     make, options = LIGHTNING_IDIOMS[name]
@@ -134,6 +135,7 @@ def test_one_lightning_worker_matches_the_plain_trainer(name, order, serve, tmp_
     assert not run.warnings
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("name", "order"), ORDERS)
 def test_run_of_two_lightning_workers_holds_the_leaders_model(name, order, together, tmp_path):
     make, options = LIGHTNING_IDIOMS[name]

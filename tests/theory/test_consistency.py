@@ -312,6 +312,7 @@ def test_views_are_measured_from_model_without_virtual_iterate(parts):
     )
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("method", ["pure", "buffered:size=3", "ace", "ringleader", "malenia"])
 @pytest.mark.parametrize(
     ("parts", "reach"),

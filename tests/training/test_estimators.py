@@ -53,6 +53,7 @@ def train_in_two_parts(problem, recipe, workers, folder, **options):
     return train(problem, recipe, workers, jobs=60, checkpoints=checkpoints, resume=True, **options)
 
 
+@pytest.mark.long
 @both
 @pytest.mark.parametrize("method", METHODS)
 @pytest.mark.parametrize(
@@ -91,7 +92,7 @@ def test_resumed_run_on_real_workers_replays(estimator, recipe, workers, tmp_pat
     assert_replays(run, problem)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @both
 def test_large_model_replays(estimator, workers, tmp_path):
     problem = make_problem(LARGE, n_workers=2)
@@ -165,6 +166,7 @@ def test_torch_problem_replays_on_threads(tmp_path):
     assert_replays(run, problem)
 
 
+@pytest.mark.long
 @pytest.mark.xdist_group("Ray")
 def test_real_ray_replays_after_a_restart():
     ray = pytest.importorskip("ray")

@@ -117,6 +117,7 @@ def get_expected(name):
     return [run(getattr(user_classes, name)()) for run in (train, compare)]
 
 
+@pytest.mark.long
 @each_class
 @pytest.mark.parametrize("edit", HARMLESS_EDITS)
 def test_harmless_edit_and_second_use_keep_the_result(name, edit, monkeypatch):
@@ -250,6 +251,7 @@ def get_options(component):
     return f"--problem tridiagonal {option}"
 
 
+@pytest.mark.long
 @each_class
 @pytest.mark.skipif(sys.platform != "linux", reason="forks a process that has loaded NumPy")
 def test_typo_on_the_command_line(name, tmp_path, run_command):

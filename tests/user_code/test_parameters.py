@@ -129,7 +129,7 @@ def test_assigned_value_is_used_with_clients(preset):
     np.testing.assert_allclose(run.model, train(preset).model)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize(("cls", "clients"), [(Scaled, None), (Momentum, "steps=2")])
 def test_tuned_ablation_equals_one_class_per_value(cls, clients):
     variants = [{"name": "low", "beta": 0.2}, {"name": "high", "beta": 0.6}]

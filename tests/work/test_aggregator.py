@@ -103,6 +103,7 @@ def test_unchanged_rule_trains_like_its_baseline(method):
     assert_array_equal(replayed.models[:, 0], own.model)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("method", "clients"),
     [("fedavg", None), ("fedavg", "concurrency=3,epochs=1"), ("fedbuff", "concurrency=3,steps=2")],

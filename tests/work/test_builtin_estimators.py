@@ -178,7 +178,7 @@ def test_scaffold_ignores_heterogeneity_and_gains_from_local_steps():
     assert (rates[1] < 0.8 * rates[0]).all()
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_dasha_removes_the_error_floor_of_compression():
     problem = Wrapped(Logistic(batch=None))
     grid = [0.03, 0.1, 0.3, 1, 3]
@@ -187,7 +187,7 @@ def test_dasha_removes_the_error_floor_of_compression():
         assert tuned_error(problem, baseline, grid, steps=400) > 1e-2
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_mu2_needs_weights_to_survive_a_slow_faulty_majority():
     """The three slowest of five workers flip signs. They send 39% of the messages."""
     problem = Wrapped(Logistic(shift=0, batch=8, n_samples=200), n_faulty=3)
@@ -202,7 +202,7 @@ def test_mu2_needs_weights_to_survive_a_slow_faulty_majority():
     assert unweighted > initial
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("seed", [0, 1, 2])
 def test_variance_reduction_beats_tuned_rennala_at_equal_time(seed):
     """Rennala is tuned on the seed itself. The other settings were chosen on seeds 10 to 15."""

@@ -339,6 +339,7 @@ def exact_events(
 SOME_UNITS = ["seconds", "tenths", "some other"]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     "unit", [unit if unit in SOME_UNITS else pytest.param(unit, marks=SOAK) for unit in UNITS]
 )
@@ -354,6 +355,7 @@ def test_ties_match_exact_arithmetic_in_any_unit(row: str, unit: str) -> None:
     assert_array_equal(count_gradients(trace, np.arange(151)), [0, *run.delivered])
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("seed", [5, 13, *(pytest.param(seed, marks=SOAK) for seed in (22, 37))])
 @pytest.mark.parametrize("row", ROWS)
 def test_simultaneous_gradients_count_in_arrival_order(row: str, seed: int) -> None:
@@ -581,6 +583,7 @@ def assert_parts_agree(
 STALE = ["pure", "pure, wait 3", "random", "ringmaster 100", "ringleader", "ace"]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("dtype", ["float64", "float32"])
 @pytest.mark.parametrize("given", [(0.5,), (0.5, 0.9), (0.3, 0.0)])
 @pytest.mark.parametrize("row", STALE)
@@ -714,6 +717,7 @@ def test_random_draws_are_uniform_and_independent(wait: int, concurrency: int | 
     assert_equally_frequent(groups(workers[1:], 2), 9)
 
 
+@pytest.mark.long
 def test_random_initial_draws_are_uniform() -> None:
     method = methods.Random(concurrency=2)
     starts = [

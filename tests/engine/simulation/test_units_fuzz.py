@@ -133,6 +133,7 @@ def check_run(seed: int) -> None:
         assert n_arrived(earlier) == sum(timestamp < end for timestamp in run.arrival_times)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("first", range(0, 80, 20))
 def test_ties_and_limits_match_exact_arithmetic(first):
     for seed in range(first, first + 20):

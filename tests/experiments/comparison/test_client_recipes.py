@@ -20,6 +20,7 @@ def make_problem(alpha=1.0, clients=5):
     return ag.problems.Softmax(data, n_workers=clients, split="dirichlet", alpha=alpha, batch=4)
 
 
+@pytest.mark.long
 def test_results_are_those_of_training_on_each_seeds_shards(tmp_path):
     problems = {"low": make_problem(1.0), "high": make_problem(10.0)}
     clients = ag.Clients(concurrency=2, epochs=1, momentum=0.5)

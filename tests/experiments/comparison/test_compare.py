@@ -67,6 +67,7 @@ def test_cell_matches_separate_replay(problem, comparison):
     np.testing.assert_array_equal(saved.steps, steps_then)
 
 
+@pytest.mark.long
 def test_scenarios_with_different_times_match_separate_comparisons(problem, error_line):
     options = {"stepsizes": [0.02, 0.2], "seeds": 1, "until_time": 50, "evaluations": 5}
     times = {"even": "fixed", "uneven": "linear"}
@@ -151,6 +152,7 @@ def test_grid_is_complete_and_best_median_is_chosen(problem):
         assert set(cells[cells.chosen].stepsize) == {medians.idxmin()}
 
 
+@pytest.mark.long
 def test_network_is_compared_by_loss(error_line):
     networks = pytest.importorskip("asgrad.problems.networks")
     problem, times = networks.digits_mlp(2), ag.times.Linear()
@@ -339,6 +341,7 @@ def test_no_improvement_gives_no_target():
     assert "gradient norm after 20 simulated seconds, without a target." in text
 
 
+@pytest.mark.long
 def test_several_problems_match_separate_comparisons(problem):
     other = ag.problems.Quadratic(np.linspace(0.2, 2.0, 6), n_workers=3, noise=0.05)
     settings = {"seeds": 2, "until_time": 60, "evaluations": 10}

@@ -28,6 +28,7 @@ class Scaled(ag.Method):
         server.assign(worker)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("factor", [1.05, 1.1, 2**0.25, 1.25, 1.35])
 def test_shifted_grid_names_no_winner_even_without_noise(factor):
     problem = ag.problems.Quadratic([1.0, 0.05], n_workers=1)

@@ -55,12 +55,14 @@ def make_problem(shift):
     )
 
 
+@pytest.mark.long
 def test_edited_estimator_is_rejected_but_rounding_is_not(run, error_line):
     run(QUADRATIC, make_recipe(1))
     assert "the code of Mine has changed" in error_line(lambda: run(QUADRATIC, make_recipe(1.01)))
     assert run(QUADRATIC, make_recipe(1 + 1e-15)).complete
 
 
+@pytest.mark.long
 def test_edit_is_noticed_after_an_interruption(run, error_line, monkeypatch):
     save_piece = ComparisonWriter.save_piece
 
@@ -82,6 +84,7 @@ def test_edited_problem_is_rejected(run, error_line):
     assert "the code of the problem has changed" in error_line(lambda: run(edited, "rennala"))
 
 
+@pytest.mark.long
 def test_unseeded_problem_resumes_with_a_warning(run):
     problem = make_problem(np.random.default_rng(0).normal)
     run(problem, "pure")
@@ -89,6 +92,7 @@ def test_unseeded_problem_resumes_with_a_warning(run):
         assert run(problem, "pure").complete
 
 
+@pytest.mark.long
 def test_rejected_resume_leaves_a_sweep_complete(tmp_path, error_line):
     def sweep(factor, **options):
         options |= {"vary": {"window": [0.2]}, "out": tmp_path / "run", **OPTIONS}

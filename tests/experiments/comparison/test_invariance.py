@@ -69,28 +69,33 @@ def assert_same(ranking, expected, offset=0.0, scale=1.0):
         assert finals == pytest.approx(original.finals["loss"])
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("seed", SEEDS)
 @pytest.mark.parametrize("change", [{"offset": 200}, {"offset": -3}, {"scale": 1e-4}], ids=str)
 def test_unit_of_the_loss_changes_nothing(seed, change):
     assert_same(rank(seed, **change), rank(seed), **change)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("seed", SEEDS)
 def test_order_of_the_methods_changes_nothing(seed):
     assert_same(rank(seed, METHODS[::-1]), rank(seed))
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("seed", SEEDS)
 def test_number_of_threads_changes_nothing(seed):
     assert_same(rank(seed, threads=3), rank(seed))
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("seed", SEEDS)
 def test_resuming_changes_nothing(seed, tmp_path):
     rank(seed, METHODS[1:], out=tmp_path / "run")
     assert_same(rank(seed, out=tmp_path / "run", resume=True), rank(seed))
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("seed", SEEDS)
 def test_tuning_subsample_does_not_slow_the_tuned_method(seed, monkeypatch):
     """The noise is skewed, so a subsample's loss is off by more than the target's margin of 2%."""

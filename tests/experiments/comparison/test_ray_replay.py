@@ -45,6 +45,7 @@ def make_problem(in_worker):
     return Bowl()
 
 
+@pytest.mark.long
 def test_sweep_equals_a_local_one(real_ray):
     def run(on):
         return ag.sweep(
@@ -61,6 +62,7 @@ def test_sweep_equals_a_local_one(real_ray):
         assert repr(remote.comparison.cells) == repr(local.comparison.cells)
 
 
+@pytest.mark.long
 def test_only_a_problem_for_a_gpu_reserves_one(real_ray, tmp_path):
     def make_recording(name):
         def record():
@@ -102,6 +104,7 @@ def test_module_reserves_a_gpu_if_a_node_can_run_its_task(device, resources, exp
     assert _count_gpus(ray, problem) == expected
 
 
+@pytest.mark.long
 def test_killed_worker_costs_only_its_task(real_ray, tmp_path):
     calls, killed = tmp_path / "calls", tmp_path / "killed"
 
@@ -141,6 +144,7 @@ def test_score_of_the_model_gets_the_draw_of_its_seed(real_ray):
         assert run.to_frame().f.iloc[-1] == problem.redraw(seed).loss(2 * run.models[:, 0])
 
 
+@pytest.mark.long
 def test_failures_are_reported_in_one_line(real_ray, error_line):
     options = {**OPTIONS, "metric": "loss"}
 

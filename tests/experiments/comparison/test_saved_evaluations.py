@@ -28,7 +28,7 @@ def test_no_model_is_evaluated_twice():
     assert seen == [1, 2, 3]
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("split", ["shared", "iid"])
 @pytest.mark.parametrize("model", [Softmax, Perceptron, partial(Perceptron, gradient_norm=False)])
 def test_curves_equal_those_of_complete_evaluations(model, split, monkeypatch):

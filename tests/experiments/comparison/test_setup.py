@@ -65,6 +65,7 @@ def vary(component):
                     yield changed
 
 
+@pytest.mark.long
 @pytest.mark.filterwarnings("ignore::asgrad.errors.AsgradWarning")
 def test_different_recipes_of_the_catalog_have_different_records():
     unvaried = []

@@ -52,7 +52,7 @@ def test_note_is_stored_until_a_target_is_given(tmp_path, no_figures):
     assert not list_notes(ag.sweep(*arguments, resume=True, target=0.5, **options))
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_baseline_that_often_misses_its_target_is_noted():
     rng = np.random.default_rng(1)
     features = rng.normal(size=(500, 5))

@@ -74,6 +74,7 @@ def test_missing_torch_gives_install_hint(monkeypatch, tmp_path, error_line):
     assert text == 'elastic-cnn requires PyTorch; run pip install "torch>=2.5".'
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("name", SMALL)
 def test_resume_repeats_no_run(name, tmp_path, monkeypatch):
     """Ctrl-C arrives after three runs."""
@@ -118,6 +119,7 @@ def test_folder_with_other_contents_is_rejected(tmp_path, error_line):
     assert "not from this experiment" in text
 
 
+@pytest.mark.long
 def test_elastic_cnn_accepts_cifar10_files(tmp_path, error_line):
     small = papers.ElasticCNN(steps=1, threads=1, shares=0.001, stepsizes=0.01, seeds=1)
     text = error_line(lambda: papers.reproduce(small, data="nowhere", out=tmp_path / "run"))

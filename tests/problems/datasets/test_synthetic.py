@@ -60,6 +60,7 @@ def fitted(rows: np.ndarray, labels: np.ndarray) -> np.ndarray:
     return theta
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("alpha", [0.0, 1.5])
 def test_label_distribution(alpha):
     # With one feature: w − c ~ N(0, 2) whatever u_i is, and w + c ~ N(0, 2 + 4α²).

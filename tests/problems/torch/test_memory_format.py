@@ -23,6 +23,7 @@ from asgrad.problems.torch.reproducibility import reproducible_settings
 pytestmark = pytest.mark.slow
 
 
+@pytest.mark.long
 def test_random_networks_have_the_gradients_and_evaluations_of_pytorch():
     script = Path(__file__).with_name("random_networks.py")
     environment = os.environ | {"ONEDNN_MAX_CPU_ISA": "AVX2"}  # where the convolutions crash

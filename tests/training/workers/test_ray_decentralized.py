@@ -310,6 +310,7 @@ def test_pairwise_run_continues_without_failed_worker(fake):
     assert_replays(run, FailingProblem())
 
 
+@pytest.mark.long
 def test_killed_process_is_replaced_on_real_ray(tmp_path, monkeypatch):
     """In rounds, neighbors wait for the replacement. In pairs, they continue."""
     ray = pytest.importorskip("ray")

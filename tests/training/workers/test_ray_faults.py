@@ -182,6 +182,7 @@ def test_local_ray_listens_on_loopback_only():
     assert set(addresses[-1]) <= loopback
 
 
+@pytest.mark.long
 def test_killed_process_and_node_are_replaced(cluster):
     killer = Killer(cluster, [(1.0, "process"), (4.0, "node")])
     run = ag.train(

@@ -54,7 +54,7 @@ def assert_replays(run):
     np.testing.assert_array_equal(ag.replay(run.trace, Centers(), 0.1).models[:, 0], run.model)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("method", ["pure", "sync", "ad-psgd"])
 def test_worker_returns_after_slow_period(method, fake):
     """Worker 1 misses more timeouts than `restarts` allows failures."""

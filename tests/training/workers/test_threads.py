@@ -205,6 +205,7 @@ ag.train(Slow(), {method!r}, 0.1, steps=2, evaluate_every=None)
 """
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("method", ["pure", "ad-psgd"])
 def test_process_exit_waits_for_running_jobs(method):
     """Torch aborts if the process exits while another thread is returning to Python."""

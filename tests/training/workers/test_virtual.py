@@ -200,6 +200,7 @@ class RandomDecisions(ag.Method):
         server.assign(worker)
 
 
+@pytest.mark.long
 @settings(max_examples=60, deadline=None)
 @given(
     st.integers(0, 10**6),
@@ -249,6 +250,7 @@ def test_invalid_duration_error_matches_simulate(error_line):
     assert "got nan for worker 1, draw 1." in text
 
 
+@pytest.mark.long
 def test_stalled_clock_is_rejected_without_other_limit(error_line, monkeypatch):
     monkeypatch.setattr("asgrad.engine.simulation.stall_detection._MAX_EVENTS", 50)
     workers, method = ag.Virtual(ZeroTimes()), ag.methods.Pure()
@@ -346,6 +348,7 @@ class ThreeJobs(ag.Method):
         server.assign(worker)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     "times",
     [

@@ -349,6 +349,7 @@ CASES = [("fake", method, reached) for method in LARGE for reached in (True, Fal
 ]
 
 
+@pytest.mark.long
 @pytest.mark.skipif(sys.platform != "linux", reason="memory is shared on Linux only")
 @pytest.mark.parametrize(("ray_in_use", "method", "reached"), CASES)
 def test_large_gradients_stay_valid_while_in_use(ray_in_use, method, reached, request):

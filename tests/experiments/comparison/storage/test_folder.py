@@ -200,6 +200,7 @@ def test_resume_keeps_theory_grid(tmp_path, error_line):
     assert "keeps its grid; pass stepsizes as numbers" in text
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("name", ["metrics.parquet", "tuning.parquet", "follow-up.parquet"])
 def test_damaged_curves_fail_loading_and_are_recomputed(name, tmp_path, error_line):
     path = tmp_path / "run"
@@ -254,6 +255,7 @@ def test_overwriting_requires_the_flag(tmp_path, error_line, monkeypatch):
         compare_io.COMPARISON.reject_unfinished(tmp_path / "other")
 
 
+@pytest.mark.long
 def test_resumed_overwrite_ignores_replaced_results(tmp_path, monkeypatch):
     path, other = tmp_path / "run", problem(noise=0.5)
     compare(path, ["sync", "pure"])
@@ -387,6 +389,7 @@ def test_similar_labels_keep_separate_traces(tmp_path):
     assert all(stored.traces[key].equals(trace) for key, trace in comparison.traces.items())
 
 
+@pytest.mark.long
 def test_kill_at_any_rename_is_recoverable(tmp_path, monkeypatch):
     expected = compare(tmp_path / "whole", ["sync"])
     real, left = (os.rename, os.replace), [0]
@@ -560,6 +563,7 @@ def test_unfinished_folder_name_is_accepted_only_for_resume(interrupted, error_l
     assert interrupted.is_dir()
 
 
+@pytest.mark.long
 def test_bit_flips_in_metadata_are_detected(tmp_path, error_line):
     path = tmp_path / "run"
     compare(path, ["sync"])

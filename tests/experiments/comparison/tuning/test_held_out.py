@@ -141,6 +141,7 @@ def test_resuming_reuses_the_tuning_runs(tmp_path, computed):
     assert state(extended) == state(ag.Comparison.load(out)) == state(whole)
 
 
+@pytest.mark.long
 def test_new_target_on_resuming_does_not_reuse_runs_of_another_parameter(tmp_path):
     options = {"methods": ["m-sync"], "problem": noisy(10), "stepsizes": [0.5], "until_time": 600}
     easy = compare(out=tmp_path / "run", target=0.5, evaluations=200, **options)
@@ -149,6 +150,7 @@ def test_new_target_on_resuming_does_not_reuse_runs_of_another_parameter(tmp_pat
     assert state(hard) == state(compare(target=0.04, evaluations=200, **options))
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("n_saved", [3, 30, 42])
 def test_interrupted_comparison_ends_like_an_uninterrupted_one(tmp_path, monkeypatch, n_saved):
     real, out = executor.ReplayPool._record, tmp_path / "run"
@@ -203,6 +205,7 @@ def test_edited_worker_times_are_noticed_although_the_method_is_tuned(tmp_path, 
     assert "cannot resume" in text
 
 
+@pytest.mark.long
 def test_sweep_points_are_held_out_comparisons(computed):
     sweep = ag.sweep(
         noisy, "linear", ["sync", "pure"], vary={"n_workers": [3, 6]}, progress=False, **OPTIONS

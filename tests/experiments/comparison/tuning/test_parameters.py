@@ -88,7 +88,7 @@ def test_method_without_given_stepsize_is_tuned(error_line):
     assert "Did you mean 'sync'" in error_line(lambda: compare({"snyc": 0.1}))
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_two_tuned_parameters_are_as_fast_as_an_exhaustive_grid():
     problem = ag.problems.Logistic("breast-cancer", n_workers=6, batch=4, regularization=0.01)
     recipes = [

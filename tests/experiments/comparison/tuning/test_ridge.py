@@ -14,6 +14,7 @@ def compare(method, problem=PROBLEM, **options):
     return ag.compare(problem, "exponential", [method], evaluations=10, **OPTIONS | options)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("method", ["fedavg", "fedasync", "fedbuff"])
 @pytest.mark.parametrize("target", [None, 0.2])
 def test_server_rate_of_one_is_a_finalist(method, target):

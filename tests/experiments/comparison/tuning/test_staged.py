@@ -72,6 +72,7 @@ def test_times_are_interpolated_on_the_seeds_of_all_stages():
         assert outcome.all_times[seed] == pytest.approx(expected)
 
 
+@pytest.mark.long
 def test_arrays_and_tables_keep_one_length_for_all_methods():
     comparison = compare(**CLOSE)
     assert {len(outcome.times) for outcome in comparison.outcomes()} == {12}
@@ -80,6 +81,7 @@ def test_arrays_and_tables_keep_one_length_for_all_methods():
     assert comparison.rankings[0].find_unsettled() == {}
 
 
+@pytest.mark.long
 def test_given_seeds_are_not_extended():
     assert {outcome.n_seeds for outcome in compare(**CLOSE, seeds=12).outcomes()} == {12}
 
@@ -168,7 +170,7 @@ def test_step_limit_is_extended_as_well():
     assert (outcome.miss, outcome.extended_final) == ("too slow", pytest.approx(final, rel=1e-3))
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_resuming_computes_nothing_again_and_keeps_the_stages(tmp_path, computed):
     first = compare(**CLOSE, out=tmp_path / "run", spacing="quadratic")
     computed.clear()
@@ -180,7 +182,7 @@ def test_resuming_computes_nothing_again_and_keeps_the_stages(tmp_path, computed
     assert {outcome.n_seeds for outcome in [*fixed.outcomes(), *again.outcomes()]} == {13}
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_interruption_in_a_later_stage_keeps_the_first(tmp_path, monkeypatch):
     real = executor.ReplayPool._record
 
@@ -197,7 +199,7 @@ def test_interruption_in_a_later_stage_keeps_the_first(tmp_path, monkeypatch):
     assert state(compare(**CLOSE, out=tmp_path / "run", resume=True)) == state(compare(**CLOSE))
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_sweep_points_are_staged_comparisons(tmp_path):
     options = {**CLOSE, **OPTIONS, "progress": False, "out": tmp_path / "run"}
     ag.sweep(noisy, vary={"n_workers": [4]}, **options)
@@ -289,6 +291,7 @@ def test_parameter_at_an_edge_competes_with_the_next_value():
     assert after.lines[0].parameter_edge == ""
 
 
+@pytest.mark.long
 def test_resumed_sweep_over_protocols_keeps_the_seeds_of_each(tmp_path):
     def sweep(name, protocols, **options):
         options |= {"target": 0.3, "stepsizes": [0.3], "progress": False, "out": tmp_path / name}

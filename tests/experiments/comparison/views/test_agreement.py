@@ -25,7 +25,7 @@ def read_csv(result) -> dict[str, dict[str, str]]:
     return {row["method"]: row for row in csv.DictReader(io.StringIO(result.to_csv()))}
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("by_time", [True, False])
 def test_all_outputs_include_further_seeds(by_time, tmp_path):
     problem = ag.problems.Quadratic(np.ones(2), n_workers=3, noise=1.0, x0=[3.0, 3.0])
