@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 
 import asgrad as ag
+from asgrad._display.page.context import ReportContext
 from asgrad._display.page.sections.by_worker import by_worker_section
 from asgrad.report.page import make_context
 
@@ -22,3 +23,16 @@ def test_all_zero_charts_are_replaced_by_text():
     section = by_worker_section(make_context(trace, None))
     assert section.charts == []
     assert section.text[-1] == "Idle time, Mean delay, Maximum delay: 0 for every worker."
+
+
+def test_covered_curves_have_larger_markers():
+    methods = ["pure", "sync", "ace", "pure+mishchenko"]  # all but sync keep every worker busy
+    traces = [ag.simulate(method, "linear", n_workers=4, steps=2000) for method in methods]
+    context = ReportContext.from_traces(
+        "", methods, traces, None, summary=[], settings={}, command=""
+    )
+    charts = by_worker_section(context).charts
+    assert len(charts) == 3
+    for chart in charts:
+        pure, sync, ace, last = (line["marker"]["size"] for line in chart.views[""].figure["data"])
+        assert pure > ace > last == sync

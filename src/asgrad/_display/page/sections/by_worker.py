@@ -53,6 +53,16 @@ def _is_empty(view: ChartView) -> bool:
     return all(number == 0 for line in view.figure["data"] for number in line["y"])
 
 
+def _choose_marker_sizes(curves: np.ndarray) -> list[float]:
+    """Return sizes such that each row's markers are larger than the later ones that cover them."""
+    tolerance = 0.02 * curves.max(initial=0, where=np.isfinite(curves))
+    layers = np.zeros(len(curves))
+    for i in reversed(range(len(curves) - 1)):
+        is_close = np.isclose(curves[i + 1 :], curves[i], atol=tolerance, equal_nan=True)
+        layers[i] = 1 + layers[i + 1 :][is_close.mean(axis=1) > 0.5].max(initial=-1)
+    return [float(size) for size in 6 + 16 * layers / max(4, layers.max())]
+
+
 def _make_view(
     context: ReportContext, label: str, values: Callable[[Activity], np.ndarray], form: str
 ) -> ChartView:
@@ -63,11 +73,13 @@ def _make_view(
     series = {method: values(activity) for method, activity in context.activities.items()}
     workers = next(iter(context.activities.values())).workers
     data: list[dict[str, Any]] = []
-    for method, numbers in series.items():
+    sizes = _choose_marker_sizes(np.array(list(series.values()), float))
+    for (method, numbers), size in zip(series.items(), sizes, strict=True):
         style = context.styles[method]
         options: dict[str, Any] = {"type": "bar", "marker": {"color": style["color"]}}
         if len(series) > 1:
             options = {"type": "scatter", "mode": "lines+markers", "line": {**style, "width": 2}}
+            options["marker"] = {"size": size}
         positions = list(range(len(workers)))
         name = plotly_label(method_name(method))
         line = {"x": positions, "y": round_values(numbers), "name": name, "meta": method}
