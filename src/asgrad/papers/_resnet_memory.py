@@ -34,6 +34,9 @@ class ElasticResNetMemory(ElasticResNet):
     of plain top-k. Both systems with the smallest fraction are repeated on real threads. Requires
     PyTorch and about an hour and a half of one core.
 
+    After the default number of steps, the network is less accurate than a linear model. The manual
+    reports `steps=5000`.
+
     Parameters
     ----------
     steps, threads, shares, tuning_seeds, seeds, rows
