@@ -549,7 +549,8 @@ def test_slowdown_lengthens_jobs(real):
         return count(account.arrived, 2) >= 5 and count(account.arrived, 0) >= 50
 
     workers = real(slowdown=[1.0, 1.0, 20.0])
-    run, _ = train(Faulty(), ag.methods.Pure(), workers, until=has_timings)
+    problem = Faulty(always={0: 0.01, 2: 0.01})  # jobs must outlast the delays of a busy machine
+    run, _ = train(problem, ag.methods.Pure(), workers, until=has_timings)
     took = run.trace.jobs.arrival_time - run.trace.jobs.start_time
     done = run.trace.jobs.fate == JobStatus.APPLIED
     slow = done & (run.trace.jobs.worker == 2)
