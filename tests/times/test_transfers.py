@@ -1,5 +1,6 @@
 """Tests of `uplink`, `downlink` and `from-rates` in simulations and in virtual training."""
 
+import warnings
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -11,6 +12,7 @@ import asgrad as ag
 from asgrad._display.file_names import hide_folders
 from asgrad._runs.config import upgrade_config
 from asgrad._runs.config_paths import make_absolute, make_relative, resolve_times
+from asgrad._utils.catalog import PLUGIN_CLASSES
 from asgrad.times import Downlink, Uplink, known_workers, parse_times
 from support.link_reference import predict_times, send_through_log
 
@@ -375,3 +377,13 @@ def test_stored_runs_keep_their_upload_sizes(was_used, monkeypatch, recwarn):
     replayed = ag.replay(ag.Trace.load("trace", recipe=recipe), problem, 0.01)
     assert replayed.upload_bytes[-1] == 4 * size
     assert any("upload_size" in str(each.message) for each in recwarn) != was_used
+
+    # Resuming gives a configuration the current version. Repeating it must still warn.
+    run.trace.save("training/trace")
+    monkeypatch.setitem(PLUGIN_CLASSES, "asgrad.work", {"DenseUploads": DenseUploads})
+    values = {"method": "sync+DenseUploads", "with": {}, "format_version": 10}
+    for folder in ("comparison", "training"):
+        recwarn.clear()
+        warnings.simplefilter("always")
+        upgrade_config(Path(folder, "config.toml"), values)
+        assert any("ignored upload_size" in str(each.message) for each in recwarn) != was_used

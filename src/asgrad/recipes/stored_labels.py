@@ -184,10 +184,15 @@ def weighs_state(work: object, correction: object) -> bool:
     return has_both and not hasattr(work, UNCORRECTED)
 
 
+def names_work(text: str, parts: Parts) -> bool:
+    """Return True if the recipe label `text` contains the label of `parts.work`."""
+    return f"+{label(parts.work)}+" in f"+{text}+"
+
+
 def as_recorded(parts: Parts, header: Header) -> Parts:
     """Return `parts` with the arithmetic that they had when the trace of `header` was recorded."""
     is_unsized = isinstance(parts.work, Estimator) and SIZED_UPLOADS not in header.constants
-    if is_unsized and f"+{label(parts.work)}+" in f"+{header.recipe}+":
+    if is_unsized and names_work(header.recipe, parts):
         parts = without_upload_size(parts)
     if not weighs_state(parts.work, parts.correction) or WEIGHTED_STATE in header.constants:
         return parts
