@@ -32,7 +32,8 @@ def test_old_name_warns_and_resolves(module, old, new):
 @pytest.mark.parametrize("old", modules.MOVED)
 def test_old_import_path_warns_and_forwards(old, monkeypatch):
     monkeypatch.delitem(sys.modules, old, raising=False)
-    with pytest.warns(DeprecationWarning, match=f"use {modules.MOVED[old]} ") as caught:
+    advised = (modules.MOVED | modules.EXPORTED_BY)[old]
+    with pytest.warns(DeprecationWarning, match=f"use {advised} ") as caught:
         proxy = import_module(old)
     assert caught[0].filename == __file__
     current = import_module(modules.MOVED[old])

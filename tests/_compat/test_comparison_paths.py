@@ -45,7 +45,8 @@ def forget_old_paths():
 )
 def test_public_name_keeps_its_old_path(code, name):
     namespace = {}
-    with pytest.warns(DeprecationWarning, match=f"{PUBLIC[name]} is deprecated"):
+    message = f"{PUBLIC[name]} is deprecated; use asgrad.experiments instead"
+    with pytest.warns(DeprecationWarning, match=message):
         exec(code.format(package=PACKAGE, module=PUBLIC[name], name=name), namespace)
     assert namespace[name] is getattr(ag.experiments, name)
 

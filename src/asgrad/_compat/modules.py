@@ -37,6 +37,12 @@ MOVED: dict[str, str] = {
 }
 """The current path of each deprecated one."""
 
+EXPORTED_BY: dict[str, str] = {
+    f"{_COMPARISON}.{name}": "asgrad.experiments"
+    for name in ("_difference", "outcomes", "records", "speedup", "tuning_records", "verdict")
+}
+"""The public package that the warning names, if a moved module is internal."""
+
 REMOVED: dict[str, tuple[str, str]] = {
     "asgrad.transforms": ("asgrad.encoders", "asgrad.recipes.deprecated"),
 }
@@ -62,7 +68,7 @@ class MovedModuleImporter:
         """Warn, and make the deprecated `module` forward attribute access to its replacement."""
         old = module.__name__
         replacement, source = REMOVED[old] if old in REMOVED else (MOVED[old], MOVED[old])
-        warn_deprecated(old, replacement)
+        warn_deprecated(old, EXPORTED_BY.get(old, replacement))
         current = import_module(source)
 
         def forward(name: str) -> object:
