@@ -61,7 +61,8 @@ def test_experiment_produces_verdicts(name):
         assert verdict.measurements
         assert verdict.source == "ours" or experiment.based_on == "full text"
         assert "nan" not in verdict.measured
-        if not verdict.measured.startswith(("fewest", "largest")):  # the worst seed decides these
+        by_worst_seed = "fewest", "largest", "root mean square distance / bound, worst run"
+        if not verdict.measured.startswith(by_worst_seed):
             assert verdict.status == "inconclusive"  # too few seeds for an interval
 
 
