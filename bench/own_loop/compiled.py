@@ -1,4 +1,8 @@
-"""Compiled steps for the runs with many workers, in which PyTorch's overhead would dominate."""
+"""Compiled steps for the runs with many workers, in which PyTorch's overhead would dominate.
+
+These kernels use `fastmath`, and can round differently in the process that compiles them than in
+one that loads them from the cache. Final losses then differ in the third decimal.
+"""
 
 from __future__ import annotations
 
