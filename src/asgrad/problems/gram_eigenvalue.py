@@ -40,7 +40,9 @@ def screen_shards(rows: sparse.csr_matrix, bounds: np.ndarray) -> set[int]:
         size, nnz = min(stop - start, rows.shape[1]), int(rows.indptr[stop] - rows.indptr[start])
         if _MIN_SCREENED_SIZE <= size <= _MAX_DENSE_SIZE and 0 < _LANCZOS_WORK * nnz < size**3:
             shard = rows[start:stop]
-            tops[i] = _lanczos(shard[:, np.unique(shard.indices)]) / (stop - start)
+            columns = np.unique(shard.indices, return_inverse=True)[1]  # without the empty ones
+            narrow = sparse.csr_matrix((shard.data, columns, shard.indptr))
+            tops[i] = _lanczos(narrow) / (stop - start)
     cutoff = (1 - _MARGIN) * max(tops.values(), default=0.0)
     return {i for i, top in tops.items() if top < cutoff}
 
