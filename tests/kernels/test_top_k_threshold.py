@@ -13,3 +13,9 @@ def test_threshold_selects_like_a_stable_sort():
         sizes = np.abs(values).view(np.int64)
         kept = [*np.flatnonzero(sizes > cutoff), *np.flatnonzero(sizes == cutoff)[:ties]]
         assert sorted(kept) == sorted(np.argsort(-np.abs(values), kind="stable")[:k])
+
+
+def test_too_few_nonzero_values_need_no_histogram():
+    values, bins = np.array([0.0, -2.0, 0.0, 1.0, 0.0]), np.full(N_BINS, -1)
+    assert threshold(values.view(np.int64), 5, 3, bins) == (0, 1)
+    assert (bins == -1).all()
