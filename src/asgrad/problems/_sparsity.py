@@ -2,7 +2,7 @@
 
 Replays take sparse steps from 4,096 columns on, since narrower data does not repay the compilation.
 They also need 16 columns for each nonzero entry of a batch, where dense steps are as fast. Data
-is very sparse if it has at least 10,000 columns, and 100 for each entry.
+is very sparse if it has at least 10,000 columns, and by default 100 for each entry.
 """
 
 from __future__ import annotations

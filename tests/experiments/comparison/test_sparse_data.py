@@ -1,6 +1,7 @@
 """Comparisons on wide data, and "lazy-l2" in the tools that build on replays."""
 
 import warnings
+from dataclasses import dataclass
 from dataclasses import replace
 from unittest.mock import Mock
 
@@ -108,6 +109,21 @@ def list_first_warnings(call):
     return [str(item.message) for item in caught]
 
 
+@dataclass
+class OwnMomentum(ag.Method):
+    """Takes sparse steps, and gets no tuned momentum because of its parameter's name."""
+
+    momentum: float = 0.5
+
+    def start(self, server):
+        server.assign(0)
+
+    def arrive(self, server, worker, read_step):
+        server.apply(weight=self.momentum)
+        server.take_step()
+        server.assign(worker)
+
+
 @pytest.mark.parametrize(
     ("options", "methods", "ending"),
     [
@@ -119,6 +135,7 @@ def list_first_warnings(call):
         ),
         ({"regularization": 0.1}, ["pure"], "(--regularizer lazy-l2)."),
         ({}, ["ace"], ""),
+        ({}, ["ace", OwnMomentum()], ""),
         ({"n_columns": 4096}, ["pure"], ""),
         ({"regularizer": "nonconvex", "regularization": 0.1}, ["pure"], ""),
     ],

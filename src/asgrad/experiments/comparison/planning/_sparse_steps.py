@@ -21,14 +21,19 @@ def takes_sparse_steps(problem: Problem, recipe: Recipe) -> bool:
 
 
 def check_sparse_steps(
-    problems: Collection[Problem], recipes: Sequence[Recipe], tunes_momentum: bool
+    problems: Collection[Problem], recipes: Sequence[Recipe], with_momentum: Collection[str] | None
 ) -> None:
-    """Reject the recipes that "lazy-l2" does not support, or warn of avoidable dense steps."""
+    """Reject the recipes that "lazy-l2" does not support, or warn of avoidable dense steps.
+
+    `with_momentum` holds the labels of those that get momentum; None without `tune_momentum`.
+    """
     for problem in filter(has_lazy_l2, problems):
-        reject_lazy_l2("compare", problem, "tune_momentum" if tunes_momentum else "")
+        reject_lazy_l2("compare", problem, "" if with_momentum is None else "tune_momentum")
         obstacles = _find_obstacles(problem, recipes).items()
         reject_lazy_l2("compare", problem, ", ".join(f"{name} ({why})" for name, why in obstacles))
-    describe = describe_momentum_cost if tunes_momentum else describe_l2_cost
+    tuned = [recipe for recipe in recipes if recipe.label in (with_momentum or ())]
+    is_costly = any(len(_find_obstacles(problem, tuned)) < len(tuned) for problem in problems)
+    describe = describe_momentum_cost if is_costly else describe_l2_cost
     if advised := [problem for problem in problems if describe(problem)]:
         unsupported = list(_find_obstacles(advised[0], recipes))
         if len(unsupported) < len(recipes):
