@@ -1,8 +1,7 @@
 """Comparisons on wide data, and "lazy-l2" in the tools that build on replays."""
 
 import warnings
-from dataclasses import dataclass
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from unittest.mock import Mock
 
 import numpy as np
