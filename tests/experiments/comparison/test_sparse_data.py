@@ -109,18 +109,10 @@ def list_first_warnings(call):
 
 
 @dataclass
-class OwnMomentum(ag.Method):
+class OwnMomentum(OwnMethod):
     """Takes sparse steps, and gets no tuned momentum because of its parameter's name."""
 
     momentum: float = 0.5
-
-    def start(self, server):
-        server.assign(0)
-
-    def arrive(self, server, worker, read_step):
-        server.apply(weight=self.momentum)
-        server.take_step()
-        server.assign(worker)
 
 
 @pytest.mark.parametrize(
