@@ -52,9 +52,10 @@ def main() -> None:
     arguments = parser.parse_args()
     if unknown := set(arguments.scenarios) - set(choices):
         parser.error(f"scenario must be one of {', '.join(choices)}, got {min(unknown)}")
+    need_data = {"fine-tuning", "tuned-fine-tuning"}
     if not arguments.scenarios:
-        arguments.scenarios = [name for name in choices if arguments.data or name != "fine-tuning"]
-    if "fine-tuning" in arguments.scenarios:
+        arguments.scenarios = [name for name in choices if arguments.data or name not in need_data]
+    if need_data & set(arguments.scenarios):
         files = "train.csv", "test.csv"
         if not (arguments.data and all((arguments.data / name).is_file() for name in files)):
             parser.error("fine-tuning requires --data, a folder with train.csv and test.csv")
