@@ -34,8 +34,9 @@ def read_rows(path: Path) -> list[list[str]]:
 
 
 def format_table(header: list[str], *rows: list[str]) -> str:
-    """Return a Markdown table."""
-    return "".join(f"|{'|'.join(row)}|\n" for row in (header, ["---"] * len(header), *rows))
+    """Return a Markdown table, with the minus sign that the text around it has."""
+    table = "".join(f"|{'|'.join(row)}|\n" for row in (header, ["---"] * len(header), *rows))
+    return re.sub(r"(?<=[|( ])-(?=\d)", "−", table)
 
 
 def format_status(status: str, repeated: str) -> str:
