@@ -57,7 +57,8 @@ def certify(
 
     The run is replayed without noise, without staleness and without heterogeneity, and one sentence
     names the cause that dominates. The best bound that applies follows, with what would lower it.
-    --verbose lists every bound, with the conditions that fail.
+    --verbose lists every bound, with the conditions that fail. So does --json, but its keys
+    theorems, bounds and largest_stepsize omit the trace bound, and tail_bounds is a separate key.
 
     A run stores its problem. For a trace from `asgrad simulate`, give the problem with --config or
     the problem options.
