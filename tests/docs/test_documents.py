@@ -5,13 +5,9 @@ from __future__ import annotations
 import re
 import runpy
 import shlex
-import subprocess
 import sys
-from importlib.util import find_spec
 from pathlib import Path
-from typing import Any
 
-import numpy as np
 import pytest
 from matplotlib import rc_context
 
@@ -59,8 +55,7 @@ def test_page_code_runs(document, tmp_path, monkeypatch, capsys, request):
     """Run a page's blocks in order in an empty folder, and check the outputs that it shows.
 
     A Python block that imports asgrad starts a new program, which must print something; any other
-    continues the last one. A block that starts with "# needs MODULE" runs only if that module is
-    installed.
+    continues the last one.
     """
     if document in _WITHOUT_WARNINGS:
         request.getfixturevalue("no_warnings")
@@ -73,9 +68,6 @@ def test_page_code_runs(document, tmp_path, monkeypatch, capsys, request):
             if printed:
                 check_output(block, printed)
         elif block.language == "python":
-            needs = re.match(r"# needs (\w+)\n", block.code)
-            if needs and find_spec(needs[1]) is None:
-                continue
             if not outputs or re.search(r"^import asgrad\b", block.code, re.MULTILINE):
                 namespace = {"__name__": "example"}
                 outputs.append("")
@@ -223,61 +215,3 @@ def test_architecture_lists_every_package():
             assert f"`{path.name}/`" in text, path.name
         elif path.suffix == ".py" and not path.stem.startswith("__"):
             assert f"`{path.stem}`" in text, path.name
-
-
-def _run_pretrained_example(
-    name: str, folder: Path, monkeypatch: pytest.MonkeyPatch
-) -> dict[str, Any]:
-    """Run the documented example for a pretrained model; skip if it cannot be downloaded."""
-    pytest.importorskip("transformers", reason="pretrained models need transformers")
-    text = (ROOT / "docs/reference/pytorch-modules.md").read_text("utf-8")
-    code = next(block for block in re.findall(r"```py\n(.*?)```", text, re.DOTALL) if name in block)
-    monkeypatch.chdir(folder)
-    namespace: dict[str, Any] = {"__name__": "example"}
-    try:
-        exec(
-            compile(code, "docs/reference/pytorch-modules.md", "exec", dont_inherit=True), namespace
-        )
-    except OSError as error:  # raised by transformers when the hub is unreachable
-        pytest.skip(f"{name} cannot be downloaded: {str(error).splitlines()[0]}")
-    run = namespace["run"]
-    again = ag.replay(run.trace, namespace["problem"], run.stepsize, evaluations=0)
-    assert (again.models[:, 0] == run.model).all()
-    return namespace
-
-
-def _assert_has_trained_parameters(module, run):
-    """Assert that a reloaded module holds exactly the trained parameters."""
-    trained = [part.detach().numpy().ravel() for part in module.parameters() if part.requires_grad]
-    assert (np.concatenate(trained) == run.model).all()
-
-
-@pytest.mark.soak
-def test_peft_adapter_example(tmp_path, monkeypatch):
-    peft = pytest.importorskip("peft")
-    namespace = _run_pretrained_example("distilgpt2", tmp_path, monkeypatch)
-    run = namespace["run"]
-    assert run.loss[-1] < run.loss[0] / 2
-    base = type(namespace["model"].get_base_model()).from_pretrained(
-        namespace["name"], dtype="float32"
-    )
-    read = peft.PeftModel.from_pretrained(base, "adapters", is_trainable=True)
-    _assert_has_trained_parameters(read, run)
-
-
-@pytest.mark.soak
-@pytest.mark.parametrize("package", ["wandb"])
-def test_examples_with_large_packages(package, tmp_path, monkeypatch, capsys):
-    pytest.importorskip(package)
-    monkeypatch.chdir(tmp_path)
-    blocks = (
-        block
-        for _, block in _CODE.findall(
-            (ROOT / "docs/reference/pytorch-modules.md").read_text("utf-8")
-        )
-    )
-    for block in (block for block in blocks if block.startswith(f"# needs {package}\n")):
-        done = subprocess.run([sys.executable, "-c", block], capture_output=True, text=True)
-        assert done.returncode == 0, done.stderr
-        print(done.stdout, end="")
-    assert capsys.readouterr().out

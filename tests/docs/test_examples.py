@@ -240,3 +240,29 @@ def test_layer_rates():
     # Adam moves a weight by about its learning rate in each of the 200 steps, or less.
     assert 0 < (after[0][0].weight - before[0][0].weight).abs().max() < 0.005
     assert (after[1].weight - before[1].weight).abs().max() > 0.05
+
+
+@pytest.mark.soak
+def test_lora(tmp_path, monkeypatch):
+    peft = pytest.importorskip("peft")
+    monkeypatch.chdir(tmp_path)
+    try:
+        script = runpy.run_path(str(EXAMPLES / "lora.py"), run_name="__main__")
+    except OSError as error:  # raised by transformers when the hub is unreachable
+        pytest.skip(f"The model cannot be downloaded: {str(error).splitlines()[0]}")
+    run = script["run"]
+    assert run.loss[-1] < run.loss[0] / 2
+    again = ag.replay(run.trace, script["problem"], run.stepsize, evaluations=0)
+    assert (again.models[:, 0] == run.model).all()
+    base = script["AutoModelForCausalLM"].from_pretrained(script["name"], dtype="float32")
+    saved = peft.PeftModel.from_pretrained(base, "adapters", is_trainable=True)
+    trained = [part.detach().numpy().ravel() for part in saved.parameters() if part.requires_grad]
+    assert (np.concatenate(trained) == run.model).all()
+
+
+@pytest.mark.soak
+def test_log_to_wandb(tmp_path):
+    pytest.importorskip("wandb")
+    subprocess.run([sys.executable, EXAMPLES / "log_to_wandb.py"], cwd=tmp_path, check=True)
+    (log,) = tmp_path.glob("wandb/offline-run-*/*.wandb")
+    assert b"test loss" in log.read_bytes()
