@@ -43,14 +43,7 @@ def main() -> None:
         options = {"metric": "loss", "target": target, "until_time": 100, "evaluations": 30}
         print(
             ag.compare(
-                problem,
-                times,
-                RECIPES,
-                baseline="pure+adam",
-                seeds=12,
-                protocol="staged",
-                threads=1,
-                **options,
+                problem, times, RECIPES, baseline="pure+adam", seeds=12, threads=1, **options
             )
         )
 

@@ -28,7 +28,6 @@ def measure(problem: ag.Problem) -> tuple[float, dict[str, float]]:
         stepsizes=STEPSIZES,
         metric="gradient_norm",
         target=1.0,
-        protocol="staged",
         until_time=300,
         seeds=2,
         threads=1,
