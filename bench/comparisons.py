@@ -1,7 +1,8 @@
 """Time entire comparisons here and in another checkout, and check that their numbers are equal.
 
 Usage: ``python -m bench.comparisons CHECKOUT [--only NAME ...] [--repeats N]``; needs Linux and
-Fashion-MNIST. The checkout must have version 0.6.0 or a later one.
+Fashion-MNIST. The checkout must have version 0.6.0 or a later one. Both sides use the protocol
+"staged", because their defaults may differ.
 
 A time is the CPU time of a new process on all cores, with imports and data loading but without
 compilation. For `edit`, it is that of the second comparison. The exit code is 1 if results differ.
@@ -55,7 +56,7 @@ def _make_damped(power: float) -> ag.Method:
 
 
 def _time_compare(*arguments: Any, **options: Any) -> Timed:
-    table = ag.compare(*arguments, progress=False, **options)
+    table = ag.compare(*arguments, progress=False, protocol="staged", **options)
     return time.process_time(), table
 
 
@@ -82,7 +83,16 @@ def _time_edit() -> Timed:
 def _time_first_run() -> Timed:
     from asgrad.cli.entry import main
 
-    sys.argv = ["asgrad", "compare", "--preset", "first-run", "--out", "run"]
+    sys.argv = [
+        "asgrad",
+        "compare",
+        "--preset",
+        "first-run",
+        "--protocol",
+        "staged",
+        "--out",
+        "run",
+    ]
     try:
         main()
     except SystemExit as end:

@@ -88,7 +88,8 @@ def _make_problem(**options: Any) -> ag.Problem:
 
 def _time_sync_and_pure() -> dict[str, float]:
     problem = _make_problem(n_workers=10, split="shared")
-    compare = partial(ag.compare, problem, "linear", ["sync", "pure"], threads=1, progress=False)
+    options = {"threads": 1, "progress": False, "protocol": "staged"}  # as in older checkouts
+    compare = partial(ag.compare, problem, "linear", ["sync", "pure"], **options)
     compare(until_time=10, seeds=2, evaluations=2)  # compiles
     return {"sync and pure, s": _time(partial(compare, until_time=150, seeds=2), 1)}
 

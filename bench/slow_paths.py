@@ -100,7 +100,8 @@ def _time_muon() -> float:
 def _time_tuning() -> float:
     """A comparison that tunes the server's momentum for 5,000 jobs, over one without momentum."""
     problem = ag.problems.Logistic(*_load_text(), n_workers=10, batch=1, split="shared")
-    run = partial(ag.compare, problem, "exponential", "pure", metric="loss", threads=1)
+    options = {"metric": "loss", "protocol": "staged", "threads": 1}
+    run = partial(ag.compare, problem, "exponential", "pure", **options)
     forms = dict.fromkeys({"momentum_forms"} & {*signature(ag.compare).parameters}, "server")
     run(jobs=20, seeds=1, stepsizes=[0.1], evaluations=2, tune_momentum=True, **forms)  # compiles
     plain = partial(run, jobs=5000)

@@ -52,9 +52,12 @@ class _Case(NamedTuple):
 
 _ROOT = Path(__file__).resolve().parents[1]
 _RELEASE = "5cd1b291"  # version 0.3.0
-_PRESET = "--preset first-run"
+_PRESET = "--preset first-run --protocol staged"
 _SHORT = "--until-time 20 --seeds 1 --evaluations 1 --stepsizes 0.01"
-_IMAGES = "--data fashion-mnist --methods sync,pure --split shared --until-time 300 --problem"
+_IMAGES = (
+    "--data fashion-mnist --methods sync,pure --split shared --until-time 300 --protocol staged "
+    "--problem"
+)
 _CASES = {  # the first needs the empty cache
     "first": _Case("The preset, with compilation", _PRESET, False),
     "preset": _Case("The preset", _PRESET),
