@@ -57,7 +57,7 @@ class ElasticResNetMemory(ElasticResNet):
 
     name: ClassVar[str] = "elastic-resnet-memory"
     note: ClassVar[str] = (
-        "only the abstract of the paper was read; the claims are ours, and are tested only at the "
+        "based only on the abstract of the paper; the claims are ours, and are tested only at the "
         f"given shares, with reduced images and a short run. {OMISSIONS}"
     )
     _setting: ClassVar[str] = ElasticResNet._setting.replace("workers", "Hogwild! threads")

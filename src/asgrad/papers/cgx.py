@@ -42,7 +42,7 @@ class CGXQuantization(TunedExperiment):
     reference: ClassVar[str] = "arXiv 2111.08617"
     based_on: ClassVar[str] = "code"
     note: ClassVar[str] = (
-        "the paper was not read, and the claims are ours; its accuracies are quoted second-hand, "
+        "based on code, not the paper; the claims are ours; its accuracies are quoted second-hand, "
         "for ResNet-50, ViT and BERT; time is virtual, and quantizing takes none"
     )
     evaluations: ClassVar[int] = 25

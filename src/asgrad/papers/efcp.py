@@ -49,7 +49,7 @@ class SparsePreconditioners(TunedExperiment):
     name: ClassVar[str] = "efcp"
     reference: ClassVar[str] = "arXiv 2306.06098"
     based_on: ClassVar[str] = "abstract"
-    note: ClassVar[str] = "only the abstract of the paper was read; the claims are ours"
+    note: ClassVar[str] = "based only on the abstract of the paper; the claims are ours"
     plotted: ClassVar[str] = "step"
     evaluations: ClassVar[int] = 25
     _setting: ClassVar[str] = (

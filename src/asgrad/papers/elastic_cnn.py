@@ -74,7 +74,7 @@ class ElasticCNN(ThreadExperiment):
     data: ClassVar[str] = "CIFAR-10"
     stand_in: ClassVar[str] = "digits"
     note: ClassVar[str] = (
-        "only the abstract of the paper was read; the claims and the setup are ours"
+        "based only on the abstract of the paper; the claims and the setup are ours"
     )
     _setting: ClassVar[str] = (
         "Real threads train a shared CNN on {data} with top-k gradients, with and without error "

@@ -36,7 +36,7 @@ class ElasticScheduler(TunedExperiment):
     name: ClassVar[str] = "elastic-scheduler"
     reference: ClassVar[str] = "arXiv 2001.05918"
     based_on: ClassVar[str] = "code"
-    note: ClassVar[str] = "the paper's results were not read; the claims and the setup are ours"
+    note: ClassVar[str] = "based on code, not the paper; the claims and the setup are ours"
     evaluations: ClassVar[int] = 25
     _setting: ClassVar[str] = (
         "Four simulated workers train a perceptron on {data} with the scheduler of the paper's "

@@ -45,7 +45,7 @@ class ErrorFeedback(TunedExperiment):
     reference: ClassVar[str] = "arXiv 2001.05918"
     based_on: ClassVar[str] = "abstract"
     note: ClassVar[str] = (
-        "only the abstract of the paper was read; the claims and the setup are ours"
+        "based only on the abstract of the paper; the claims and the setup are ours"
     )
     plotted: ClassVar[str] = "step"
     _setting: ClassVar[str] = (

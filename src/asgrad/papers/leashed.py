@@ -83,8 +83,8 @@ class LeashedThreads(ThreadExperiment):
     reference: ClassVar[str] = "Leashed-SGD, IPDPS 2021"
     based_on: ClassVar[str] = "code"
     note: ClassVar[str] = (
-        "the paper was not read; the claims are ours, and the drop rate of 20% was measured with "
-        "the authors' code"
+        "based on code, not the paper; the claims are ours, and the drop rate of 20% was measured "
+        "with the authors' code"
     )
     _setting: ClassVar[str] = (
         "Real threads train a shared perceptron on enlarged digits for {seconds:g} s, with "

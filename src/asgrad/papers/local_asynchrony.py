@@ -43,8 +43,8 @@ class LocalAsynchrony(TunedExperiment):
     reference: ClassVar[str] = "arXiv 2203.06638; FSGDLA, ICDCS 2024"
     based_on: ClassVar[str] = "code"
     note: ClassVar[str] = (
-        "the papers were not read; the claims and FSGDLA's client sampling are ours, and time is "
-        "virtual and counts multiplications"
+        "not based on the full texts; the claims and FSGDLA's client sampling are ours, and time "
+        "is virtual and counts multiplications"
     )
     axis: ClassVar[str] = "time"
     _setting: ClassVar[str] = (

@@ -42,7 +42,7 @@ class MixML(ComparisonExperiment):
     reference: ClassVar[str] = "arXiv 2005.06706"
     based_on: ClassVar[str] = "abstract"
     note: ClassVar[str] = (
-        "only the abstract of the paper was read; the claims, the setup and the bound "
+        "based only on the abstract of the paper; the claims, the setup and the bound "
         "2 M t_mix are ours"
     )
     _setting: ClassVar[str] = (

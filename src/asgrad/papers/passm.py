@@ -37,7 +37,7 @@ class PartitionedThreads(TunedExperiment):
     reference: ClassVar[str] = "arXiv 1905.11845"
     based_on: ClassVar[str] = "abstract"
     note: ClassVar[str] = (
-        "only the abstract of the paper was read; the claims and the setup are ours, and time is "
+        "based only on the abstract of the paper; the claims and the setup are ours, and time is "
         "virtual and counts multiplications"
     )
     axis: ClassVar[str] = "time"

@@ -43,7 +43,7 @@ class AdaptiveStepsizes(TunedExperiment):
     reference: ClassVar[str] = "MindTheStep; ASAP.SGD, ICML 2022"
     based_on: ClassVar[str] = "abstract"
     note: ClassVar[str] = (
-        "only the abstract of ASAP.SGD was read; the claims and the setup are ours"
+        "based on the abstract of ASAP.SGD, and on code; the claims and the setup are ours"
     )
     plotted: ClassVar[str] = "step"
     _added_settings: ClassVar[dict[str, str]] = {
