@@ -4,7 +4,8 @@ Usage: ``python -m bench.paper_checks [NAME ...]``
 
 Each keeps the problem and the tuning of `asgrad paper NAME`. The runs are saved in
 bench/results/paper_checks, and resume from there. All but mishchenko need Fashion-MNIST.
-That one has a single seed, so it gives ratios but no conclusive verdict.
+That one has a single seed, so it gives ratios but no conclusive verdict. A finer grid of stepsizes
+can change its losses by a factor of two or more.
 """
 
 from __future__ import annotations
@@ -17,6 +18,7 @@ from typing import Any
 import numpy as np
 
 import asgrad as ag
+from asgrad import papers
 from asgrad.papers.experiment import Conclusion
 from asgrad.papers.harness.final_values import judge_ends_lower
 from asgrad.papers.harness.image_perceptron import make_perceptron
@@ -28,7 +30,7 @@ from asgrad.papers.verdict import OURS, Verdict
 _WITH_MOMENTUM = "sync+heavy-ball"
 
 
-class EqualTimesAndMomentum(ag.papers.MishchenkoLeastSquares):
+class EqualTimesAndMomentum(papers.MishchenkoLeastSquares):
     """Least squares, also with equal job times, and with momentum for minibatch SGD."""
 
     name = "mishchenko-check"
@@ -52,7 +54,7 @@ class EqualTimesAndMomentum(ag.papers.MishchenkoLeastSquares):
         return Conclusion(verdicts)
 
 
-class MinibatchWithMomentum(ag.papers.LocalAsynchrony):
+class MinibatchWithMomentum(papers.LocalAsynchrony):
     """LAP-SGD without momentum against minibatch SGD with momentum, on IID data."""
 
     name = "local-asynchrony-check"
@@ -72,7 +74,7 @@ class MinibatchWithMomentum(ag.papers.LocalAsynchrony):
         return [outcomes.check_faster("LAP-SGD is faster", "LAP-SGD", "minibatch SGD")]
 
 
-class OneWorker(ag.papers.ElasticScheduler):
+class OneWorker(papers.ElasticScheduler):
     """Synchronous SGD on the slow network against one worker, which sends nothing."""
 
     name = "elastic-scheduler-check"
@@ -111,7 +113,7 @@ def main() -> None:
     if unknown := set(names) - set(CHECKS):
         parser.error(f"name must be one of {', '.join(CHECKS)}, got {min(unknown)}")
     for name in names:
-        print(ag.papers.reproduce(CHECKS[name], out=Path("bench/results/paper_checks", name)))
+        print(papers.reproduce(CHECKS[name], out=Path("bench/results/paper_checks", name)))
 
 
 if __name__ == "__main__":

@@ -35,6 +35,7 @@ _N_MODELS = 16
 _RATE = 0.01
 _LOCAL_STEPS = f"sync+local-steps:n=12,stepsize={_RATE},pseudo_gradient=true"
 _GOALS = {"sync and pure, s": 0.75, "FedBuff, s": 0.65}  # relative to version 0.5.0
+_OPTIONS = {"threads": 1, "progress": False, "protocol": "staged"}  # as in older checkouts
 
 
 def _time(call: Callable[[], Any], repeats: int) -> float:
@@ -88,15 +89,14 @@ def _make_problem(**options: Any) -> ag.Problem:
 
 def _time_sync_and_pure() -> dict[str, float]:
     problem = _make_problem(n_workers=10, split="shared")
-    options = {"threads": 1, "progress": False, "protocol": "staged"}  # as in older checkouts
-    compare = partial(ag.compare, problem, "linear", ["sync", "pure"], **options)
+    compare = partial(ag.compare, problem, "linear", ["sync", "pure"], **_OPTIONS)
     compare(until_time=10, seeds=2, evaluations=2)  # compiles
     return {"sync and pure, s": _time(partial(compare, until_time=150, seeds=2), 1)}
 
 
 def _time_fedbuff() -> dict[str, float]:
     problem = _make_problem(n_workers=100, split="dirichlet", alpha=0.3, equal=True, redraw_x0=True)
-    options = {"metric": "accuracy", "validation": 0.2, "threads": 1, "progress": False}
+    options = {"metric": "accuracy", "validation": 0.2, **_OPTIONS}
     compare = partial(ag.compare, problem, "exponential:scale=sqrt", ["fedbuff:size=5"], **options)
     clients = "concurrency=10,epochs=1"
     compare(clients=clients, jobs=10, seeds=2, evaluations=2)  # compiles

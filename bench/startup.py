@@ -61,7 +61,7 @@ _IMAGES = (
 _CASES = {  # the first needs the empty cache
     "first": _Case("The preset, with compilation", _PRESET, False),
     "preset": _Case("The preset", _PRESET),
-    "default": _Case("The default comparison", ""),
+    "default": _Case("Each side's default comparison", ""),
     "network": _Case("An MLP on Fashion-MNIST", f"{_IMAGES} mlp"),
     "perceptron": _Case(
         "The perceptron, beside the MLP", f"{_IMAGES} perceptron", other_options=f"{_IMAGES} mlp"
