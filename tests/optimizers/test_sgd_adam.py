@@ -162,3 +162,25 @@ def test_rejects_non_numeric_momentum(error_line, momentum):
     text = error_line(lambda: HeavyBall(momentum))
     assert text.startswith("HeavyBall: momentum must ")
     assert repr(momentum) in text
+
+
+@both_precisions
+@every_number_of_lanes
+@in_place
+@pytest.mark.parametrize("optimizer", [Adam(), AMSGrad(max_delay=2)], ids=["adam", "amsgrad"])
+def test_adam_and_amsgrad_round_as_in_stored_runs(dtype, n_lanes, in_place, optimizer):
+    stepsizes, x, directions = random_inputs(dtype, n_lanes)
+    models = run_steps(optimizer, stepsizes, x, directions, in_place)
+    wide, (m, v, largest) = np.float64, np.zeros((3, *x.shape), dtype)
+    for step, (model, d) in enumerate(zip(models, directions, strict=True)):
+        m = (0.9 * wide(m) + (1 - 0.9) * wide(d)).astype(dtype)
+        v = (0.999 * wide(v) + (1 - 0.999) * wide(d * d)).astype(dtype)
+        largest, rates = np.maximum(largest, v), wide(stepsizes)
+        if isinstance(optimizer, Adam):
+            root = np.sqrt(wide(v) / (1 - 0.999 ** (step + 1.0)))
+            ratio = wide(m) / (1 - 0.9 ** (step + 1.0)) / (root + 1e-8)
+        else:
+            ratio = wide(m) / (wide(np.sqrt(largest)) + 1e-8)
+            rates = np.minimum(rates, 1 / step) if step > 2 else rates
+        x = (wide(x) - rates * ratio).astype(dtype)
+        np.testing.assert_array_equal(model, x)
