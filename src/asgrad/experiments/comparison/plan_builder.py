@@ -184,7 +184,7 @@ def _select_for_momentum(
         return None
     if not protocol.is_strict:
         raise AsgradError(
-            f"compare: tune_momentum needs the protocol 'raced', got {protocol.name!r}; use "
+            f"compare: tune_momentum needs the default protocol, got {protocol.name!r}; use "
             "that, or list recipes such as 'sync+nesterov:momentum=0.7|0.9'."
         )
     return frozenset(recipe.label for recipe in recipes if takes_momentum(recipe, n_workers))

@@ -128,7 +128,7 @@ def test_sweep_says_which_protocol_has_the_allowance():
     vary = {"protocol": ["staged", "raced"]}
     result = ag.sweep(noisy(), "linear", ["sync", "pure"], vary=vary, seeds=6, **OPTIONS)
     for output in result, result.to_latex():
-        assert flatten(output).count(f"{NOTE} where the protocol is raced.") == 1
+        assert flatten(output).count(f"{NOTE} except under the earlier protocols.") == 1
 
 
 @pytest.mark.slow
@@ -142,7 +142,7 @@ def test_stored_run_keeps_its_protocol_beside_a_shared_cache(tmp_path):
 
 def test_program_that_names_the_earlier_default_can_resume(tmp_path):
     first = compare(seeds=6, out=tmp_path / "run")
-    with pytest.warns(ag.errors.AsgradWarning, match="keeps its protocol 'raced'"):
+    with pytest.warns(ag.errors.AsgradWarning, match="keeps its protocol 'raced-2'"):
         assert str(compare(out=tmp_path / "run", resume=True, protocol="staged")) == str(first)
 
 

@@ -103,7 +103,7 @@ class Outcome:
 
     @property
     def allowance(self) -> float:
-        """The factor for imperfect tuning in the intervals of this method's speed-ups, or 1."""
+        """The factor for imperfect tuning in the intervals of the ranked quantity, or 1."""
         return self.stages[0].allowance if self.stages and self.is_tuned else 1.0
 
     def all_finals(self, metric: str) -> list[float]:

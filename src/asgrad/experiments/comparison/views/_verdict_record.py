@@ -65,6 +65,7 @@ def record_method(
         "median_final": outcome.spread(final or outcome.measure.name)[0],
         "difference": difference and difference.value,
         "difference_interval": difference and difference.interval,
+        "difference_seed_interval": difference and difference.seed_interval,
         "difference_to": difference and reference,
         "difference_verdict": difference and difference.verdict,
     }

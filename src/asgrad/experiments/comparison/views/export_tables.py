@@ -55,6 +55,7 @@ _VERDICT_COLUMNS = (
     *("baseline", "median_time", "median_final", "accuracy_name"),
     *("difference", "difference_low", "difference_high", "difference_to", "difference_verdict"),
     *("conclusion", "remarks", "ranked_by", "speedup_seed_low", "speedup_seed_high"),
+    *("difference_seed_low", "difference_seed_high"),
 )
 """Programs read the CSV by position, so a new column goes to the end."""
 
@@ -236,7 +237,7 @@ def _flatten_verdict(selection: MethodSelection, outcome: Outcome) -> dict[str, 
     row["method_label"] = selection.name(outcome.method)
     row["winner"] = outcome.method == row["winner"]
     row["unbeaten"] = outcome.method in row["unbeaten"] if ranking.has_verdict else None
-    for name in ("speedup", "speedup_seed", "difference"):
+    for name in ("speedup", "speedup_seed", "difference", "difference_seed"):
         row[f"{name}_low"], row[f"{name}_high"] = row[f"{name}_interval"] or (None, None)
     for name in ("conclusion", "remarks"):
         row[name] = " ".join(row[name])
