@@ -1,5 +1,6 @@
-"""Tests of the protocol "raced": its search, its outputs and its stored runs."""
+"""Tests of the default protocol: its search, its outputs and its stored runs."""
 
+import csv
 import json
 import math
 from dataclasses import dataclass
@@ -97,7 +98,6 @@ def test_finalists_that_diverge_on_a_later_seed_leave_a_choice(tune, edge, chose
         ({"stepsizes": [0.1, 0.3]}, True),
         ({"stepsizes": [0.3]}, False),
         ({"protocol": "staged"}, False),
-        ({"metric": "loss", "target": None}, False),
     ],
     ids=str,
 )
@@ -110,6 +110,26 @@ def test_all_outputs_agree_on_the_allowance(options, is_widened, tmp_path):
     for output in result, result._repr_html_(), result.to_markdown(), result.to_latex(), figure:
         assert (f"{NOTE}." in flatten(output)) == is_widened
     assert ("imperfect tuning" in flatten(result.setup())) == is_widened
+    assert str(ag.Comparison.load(tmp_path / "run")) == str(result)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("options", "is_widened"),
+    [({}, True), ({"stepsizes": [0.3]}, False), ({"protocol": "raced"}, False)],
+    ids=str,
+)
+def test_all_outputs_agree_on_the_allowance_of_a_final_value(options, is_widened, tmp_path):
+    result = compare(seeds=6, out=tmp_path / "run", metric="loss", target=None, **options)
+    difference = result.rankings[0].difference("pure")
+    assert (difference.interval != difference.seed_interval) == is_widened
+    for output in result, result._repr_html_(), result.to_markdown(), result.to_latex():
+        assert (f"{NOTE}.".replace("speed-ups", "differences") in flatten(output)) == is_widened
+        assert NOTE not in flatten(output)
+    assert ("imperfect tuning" in flatten(result.setup())) == is_widened
+    row = next(r for r in csv.DictReader(result.to_csv().splitlines()) if r["method"] == "pure")
+    ends = float(row["difference_seed_low"]), float(row["difference_seed_high"])
+    assert ends == pytest.approx(difference.seed_interval)
     assert str(ag.Comparison.load(tmp_path / "run")) == str(result)
 
 
@@ -132,18 +152,22 @@ def test_sweep_says_which_protocol_has_the_allowance():
 
 
 @pytest.mark.slow
-def test_stored_run_keeps_its_protocol_beside_a_shared_cache(tmp_path):
+@pytest.mark.parametrize(
+    ("protocol", "goal"), [("staged", {}), ("raced", {"metric": "loss", "target": None})]
+)
+def test_stored_run_keeps_its_protocol_beside_a_shared_cache(protocol, goal, tmp_path):
     cache, out = tmp_path / "cache", tmp_path / "run"
-    raced = compare(cache=cache, seeds=6)
-    compare(["sync"], protocol="staged", cache=cache, out=out, seeds=6)
-    extended = compare(cache=cache, out=out, resume=True)
-    assert str(extended) == str(compare(protocol="staged", seeds=6)) != str(raced)
+    newest = compare(cache=cache, seeds=6, **goal)
+    compare(["sync"], protocol=protocol, cache=cache, out=out, seeds=6, **goal)
+    extended = compare(cache=cache, out=out, resume=True, **goal)
+    assert str(extended) == str(compare(protocol=protocol, seeds=6, **goal)) != str(newest)
 
 
-def test_program_that_names_the_earlier_default_can_resume(tmp_path):
+@pytest.mark.parametrize("protocol", ["raced", "staged"])
+def test_program_that_names_an_earlier_default_can_resume(protocol, tmp_path):
     first = compare(seeds=6, out=tmp_path / "run")
     with pytest.warns(ag.errors.AsgradWarning, match="keeps its protocol 'raced-2'"):
-        assert str(compare(out=tmp_path / "run", resume=True, protocol="staged")) == str(first)
+        assert str(compare(out=tmp_path / "run", resume=True, protocol=protocol)) == str(first)
 
 
 @pytest.mark.long

@@ -4,6 +4,9 @@ import numpy as np
 import pytest
 
 import asgrad as ag
+from asgrad.experiments.comparison.tuning._ridge import RidgeSearch
+from asgrad.experiments.comparison.tuning.scores import RunScore
+from asgrad.recipes import parse_recipe
 
 pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("ignore::asgrad.errors.AsgradWarning")]
 PROBLEM = ag.problems.Logistic("breast-cancer", n_workers=8, split="dirichlet", alpha=1, batch=8)
@@ -26,9 +29,30 @@ def test_notes_describe_the_search():
     result = compare("fedavg", extra_stepsizes=[0.37])
     assert 0.37 in {trial.stepsize for trial in result.tuning.trials}
     notes = " ".join(result.notes)
-    assert "Tuning: 3 seeds" in notes
+    assert "Tuning: 6 seeds" in notes
     assert "local search" in notes
     assert "4^k/L" not in notes
+
+
+@pytest.mark.parametrize(("protocol", "chosen"), [("raced-2", (0.5, -0.5)), ("raced", (0, 0))])
+def test_both_rates_climb_in_half_octaves_and_six_seeds_decide(protocol, chosen, monkeypatch):
+    """In octaves from the first rates, three seeds favor (0.4, −0.2), and six (0.4, −0.45)."""
+    first = []
+    try_candidates = RidgeSearch._try
+
+    def replace_scores(search, number, candidates, seconds):
+        yield [try_candidates(search, number, candidates, seconds)]
+        first.extend(candidates[:1])
+        best = 0.4, -0.7 if number == 3 else -0.2
+        for c in candidates:
+            octaves = np.log2([c.value[0] / first[0].value[0], c.stepsize])
+            scores = search._scores[number][c]
+            scores[:] = [RunScore(np.nan, 0.01 * np.sum((octaves - best) ** 2), 0)] * len(scores)
+
+    monkeypatch.setattr(RidgeSearch, "_try", replace_scores)
+    (tuned,) = compare("fedavg", protocol=protocol).tuning.settings
+    client_rate = parse_recipe("test", tuned.recipe).work.stepsize
+    assert np.log2([client_rate / first[0].value[0], tuned.stepsize]) == pytest.approx(chosen)
 
 
 def test_search_recovers_if_all_initial_rates_diverge():

@@ -52,7 +52,7 @@ def test_true_gap_has_the_interval_of_the_paired_differences(tmp_path):
     assert (ranking.winner, difference.verdict) == ("pure", "better")
     assert ranking.difference("sync", "pure").verdict == "worse"
     assert difference.value == pytest.approx(np.median(gaps))
-    assert difference.interval == pytest.approx((gaps[1], gaps[-2]))
+    assert difference.seed_interval == pytest.approx((gaps[1], gaps[-2]))
 
 
 @pytest.mark.parametrize(("protocol", "lead"), [("staged", 1.22), ("raced", 1.22 / 2**0.25)])
@@ -73,7 +73,8 @@ def test_interrupted_check_is_not_called_luck(monkeypatch):
     tuner = "asgrad.experiments.comparison.tuning.staged.StagedTuner"
     monkeypatch.setattr(f"{tuner}._request_next", interrupt)
     problem = ag.problems.Tridiagonal(8, n_workers=3)
-    options = {"until_time": 30, "metric": "loss", "stepsizes": [0.01, 0.02], "seeds": 6}
-    (ranking,) = ag.compare(problem, "linear", ["sync", "pure"], **options).rankings
+    stepsizes = {"sync": [0.03, 0.06], "pure": [0.01, 0.02]}  # pure is 1.4 times as fast
+    options = {"until_time": 30, "metric": "loss", "stepsizes": stepsizes, "seeds": 6}
+    (ranking,) = ag.compare(problem, "fixed:1,1,1.6", ["sync", "pure"], **options).rankings
     assert not ranking.difference("pure").is_luck
     assert "needs runs at the neighboring stepsizes" in ranking.headline()
