@@ -9,6 +9,7 @@ from contextlib import AbstractContextManager, contextmanager, nullcontext, supp
 from threading import Lock
 from typing import Any
 
+from asgrad._utils.system import thread_clock
 from asgrad.errors import check_callable
 
 Progress = Callable[[float], None] | bool | None
@@ -16,6 +17,7 @@ Progress = Callable[[float], None] | bool | None
 
 # Seconds until the first line, and the longest interval between lines.
 _FIRST_DELAY, _MAX_INTERVAL = 10.0, 600.0
+_SLOW_SECONDS = 5.0  # after which `report_if_slow` prints
 _NOTEBOOK_INTERVAL = 0.5  # seconds between updates in a notebook
 
 
@@ -63,6 +65,14 @@ def progress_bar(title: str) -> Iterator[Callable[[float], None]]:
         yield lambda fraction: bar.advance(task, fraction)
 
 
+def report_if_slow(title: str) -> Callable[[float], None]:
+    """Return a progress callback for this thread, which prints lines only after five seconds.
+
+    Waiting for a CPU does not count, so a quick task stays silent on a busy machine.
+    """
+    return _LineReporter(title, print_progress, _SLOW_SECONDS, _FIRST_DELAY, thread_clock)
+
+
 def print_progress(line: str) -> None:
     """Print a line on stderr in one write, or drop it if that fails."""
     with suppress(OSError, ValueError):  # a full disk or a closed stream must not end a run
@@ -92,10 +102,16 @@ class _LineReporter:
     """A thread-safe progress callback that writes lines at growing intervals."""
 
     def __init__(
-        self, title: str, write: Callable[[str], None], first_delay: float, max_interval: float
+        self,
+        title: str,
+        write: Callable[[str], None],
+        first_delay: float,
+        max_interval: float,
+        clock: Callable[[], float] | None = None,
     ):
         self._title, self._write, self._max_interval = title, write, max_interval
-        self._start, self._due = time.monotonic(), first_delay
+        self._clock = clock or time.monotonic
+        self._start, self._due = self._clock(), first_delay
         self._done = 0.0
         self._lock = Lock()
 
@@ -103,7 +119,7 @@ class _LineReporter:
         """Add a fraction of the work, and write a line if one is due."""
         with self._lock:
             self._done += fraction
-            elapsed = time.monotonic() - self._start
+            elapsed = self._clock() - self._start
             if elapsed < self._due:
                 return
             self._due = elapsed + min(elapsed, self._max_interval)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 import threading
 import tracemalloc
 
@@ -409,3 +410,14 @@ def test_inconsistent_trace_is_rejected(error_line, column, values, message):
     problem = ag.problems.Quadratic([1.0, 0.5], n_workers=2)
     trace = manual_trace(**{column: values})
     assert message in error_line(lambda: ag.replay(trace, problem, 0.1), TraceError)
+
+
+def test_default_threads_are_lowered_until_the_replay_fits(monkeypatch, error_line):
+    problem = ag.problems.Tridiagonal(1 << 16, n_workers=2)
+    trace = ag.simulate("pure", "fixed", n_workers=2, steps=4)
+    expected = ag.replay(trace, problem, [0.1, 0.2], threads=1).models
+    one = estimate_buffer_bytes(problem, ag.recipes.Parts(), 1, "float64", 2, 0)
+    monkeypatch.setattr(sys.modules["asgrad.engine.replay.replay"], "cpu_count", lambda: 2)
+    monkeypatch.setattr("asgrad._utils.system.available_memory", lambda: 1.5 * one)
+    assert "fewer threads" in error_line(lambda: ag.replay(trace, problem, [0.1, 0.2], threads=2))
+    np.testing.assert_array_equal(ag.replay(trace, problem, [0.1, 0.2]).models, expected)

@@ -49,7 +49,7 @@ class DriftMonitor:
 
     def start(self, module: FlatModule, batch: Batch) -> None:
         """Record the gradient on `batch` for later checks; find attributes that calls change."""
-        self.batch, replica = batch, module.get_replica(as_array(module.start).dtype)
+        self.batch, replica = batch, module.get_replica(module.numpy_dtype)
         self._expected[replica.dtype] = self._measure(module, replica, True)
         before = _get_numbers(replica.module, module.loss)
         self._measure(module, replica, True)

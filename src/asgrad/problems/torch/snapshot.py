@@ -70,7 +70,7 @@ def has_same_values(tensor: torch.Tensor, values: torch.Tensor) -> bool:
         return False
     try:
         return torch.equal(tensor, values) or bool(
-            ((tensor == values) | (tensor.isnan() & values.isnan())).all()
+            tensor.isnan().any() and ((tensor == values) | (tensor.isnan() & values.isnan())).all()
         )
     except NotImplementedError:  # packed formats of frozen, quantized weights
         return True

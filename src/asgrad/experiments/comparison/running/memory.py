@@ -1,0 +1,95 @@
+"""The memory of a comparison: what its replays need, and what they leave for final models."""
+
+from __future__ import annotations
+
+import numpy as np
+
+from asgrad._utils.system import available_memory
+from asgrad.engine.replay.averaging import count_average_bytes
+from asgrad.engine.replay.buffers import estimate_buffer_bytes
+from asgrad.engine.replay.gossip_task import estimate_node_bytes
+from asgrad.engine.replay.plan import plan_replay
+from asgrad.engine.replay.preparation import resolve_dtype
+from asgrad.engine.replay.replay import limit_large_batch
+from asgrad.engine.simulation import simulate
+from asgrad.experiments.comparison.planning._sparse_steps import takes_sparse_steps
+from asgrad.experiments.comparison.planning.plan import ComparisonPlan
+from asgrad.experiments.comparison.replays.executor import count_module_lanes
+from asgrad.experiments.comparison.variants._momentum import MOMENTA, WORKER, set_tuned_parameter
+from asgrad.gossip import Gossip
+from asgrad.problems._sparsity import is_wide
+from asgrad.recipes import Recipe
+from asgrad.trace import Trace
+
+_PILOT_JOBS = 500
+_PILOT_DIM = 1 << 20  # from which the stored versions of a module are counted in a pilot
+_MARGIN = 1.25  # for errors of the estimate, and for the traces and curves
+_RESERVE = 0.5  # replays; for results that wait to be recorded, and for the summary
+_ALWAYS_KEPT_BYTES = 1 << 26  # of final models; dropping so little would not save a comparison
+
+
+def limit_threads(threads: int, replay_bytes: int) -> int:
+    """Return how many of `threads` replays of `replay_bytes` each fit in memory; at least 1."""
+    return max(1, int(min(threads, available_memory() / max(_MARGIN * replay_bytes, 1))))
+
+
+def count_spare_bytes(threads: int, replay_bytes: int) -> float:
+    """Return the memory that `threads` replays of `replay_bytes` each leave for final models."""
+    reserved = (_MARGIN * threads + _RESERVE) * replay_bytes
+    return max(available_memory() - reserved, _ALWAYS_KEPT_BYTES)
+
+
+def count_replay_bytes(plan: ComparisonPlan) -> int:
+    """Return the peak memory of the largest replay of a comparison, with its final models."""
+    return max(
+        _count_bytes(plan, name, recipe) for name in plan.problems for recipe in plan.recipes
+    )
+
+
+def has_sparse_runs(plan: ComparisonPlan, scenario: str, recipe: Recipe) -> bool:
+    """Return True if all runs of `recipe` take sparse steps. Momentum and averaging are dense."""
+    is_dense = plan.horizon.average or recipe.label in (plan.momentum_methods or ())
+    return not is_dense and takes_sparse_steps(plan.problems[scenario], recipe)
+
+
+def simulate_pilot(plan: ComparisonPlan, scenario: str, recipe: Recipe) -> Trace:
+    """Return the first jobs of a run of `recipe`."""
+    limit = max(_PILOT_JOBS, 10 * plan.n_workers)
+    return simulate(
+        plan.bind(scenario, recipe, plan.seeds[0]),
+        plan.sized_times(scenario, recipe),
+        n_workers=plan.n_workers,
+        **plan.horizon.limits | {"jobs": min(limit, plan.horizon.jobs or limit)},
+        seed=plan.seeds[0],
+    )
+
+
+def _count_bytes(plan: ComparisonPlan, scenario: str, recipe: Recipe) -> int:
+    """Return the peak memory of one thread that replays `recipe` in `scenario`."""
+    problem, seed = plan.problems[scenario], plan.seeds[0]
+    n_lanes, dtype = plan.initial_grid(scenario).size, resolve_dtype(problem, None)
+    if is_module := hasattr(problem, "device"):
+        n_lanes = min(n_lanes, count_module_lanes(problem))
+    other = problem._activation_bytes
+    if is_module or is_wide(problem):  # the final models, which the result copies
+        other += 2 * n_lanes * problem.dim * np.dtype(dtype).itemsize
+    per_average = count_average_bytes(problem.dim, 1) if plan.horizon.average else 0
+    if isinstance(recipe.method, Gossip):
+        nodes = estimate_node_bytes(problem, recipe.method, n_lanes, dtype)
+        return other + n_lanes * per_average + nodes
+    is_sparse = has_sparse_runs(plan, scenario, recipe)
+    if is_module and problem.dim >= _PILOT_DIM:
+        pilot = simulate_pilot(plan, scenario, recipe)
+        _, n_slots, n_entries = plan_replay(pilot, np.zeros(0, np.int64))
+    else:
+        n_slots = 1 if is_sparse else problem.n_workers + 1
+        method = plan.bind(scenario, recipe, seed).method
+        n_entries = method.begin(problem.n_workers, seed).n_entries
+    if plan.momentum_methods and plan.get_parameters(scenario, recipe).has_forms:
+        recipe = set_tuned_parameter(recipe, WORKER, MOMENTA[-1])  # one buffer per worker
+    limit = limit_large_batch(problem, is_sparse) if is_wide(problem) else None
+    n_batched = min(n_lanes, limit or n_lanes)
+    buffers = estimate_buffer_bytes(
+        problem, recipe, n_batched, dtype, n_slots, n_entries, local=recipe.work is not None
+    )
+    return other + n_batched * per_average + buffers
