@@ -1,5 +1,6 @@
 """Tune and compare four federated methods on all 60,000 training images of Fashion-MNIST.
 
+No method has server momentum; `tune_momentum=True` adds it, and can change the ranking.
 The run is saved in the folder runs/fashion-mnist. After an interruption, start the script again.
 """
 

@@ -68,7 +68,7 @@ class Outcome:
     evaluations_to_target: float = math.inf
     """The median number of regular evaluations up to the one that met the target."""
     stages: tuple[Stage, ...] = ()
-    """The tests of the protocols "raced" and "staged"; empty under the others."""
+    """The tests that a pair takes in turn; empty if the protocol has no stages."""
     same_as: str | None = None
     """Another method that has the same curves, and stands for this one in the verdict."""
     further_times: Sequence[float] = ()
