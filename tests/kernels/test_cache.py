@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import importlib
 import logging
+import math
 import subprocess
 import sys
 
+import numpy as np
 import pytest
 from numba import types
 
@@ -220,3 +222,19 @@ def test_busy_lock_is_awaited_once_and_nothing_is_stored(line, tmp_path, monkeyp
         assert [line(edited), line(edited)] == [(37, 0), (37, 0)]
     assert sum(timeouts) == 0.02
     assert [line(edited), line(edited)] == [(37, 0), (37, 1)]
+
+
+def test_fingerprint_asks_numpy_for_no_deprecated_name(monkeypatch):
+    """NumPy 1.26 warns when it is asked for `math`."""
+
+    def kernel(x):
+        return math.exp(np.sum(x))
+
+    def record(name):
+        asked.append(name)
+        raise AttributeError(name)
+
+    asked = []
+    monkeypatch.setattr(np, "__getattr__", record)
+    code_cache.fingerprint(kernel)
+    assert "math" not in asked
