@@ -200,3 +200,16 @@ def test_worker_names_reach_trace_and_report(written, tmp_path):
     panel = gantt({"pure": trace}).axes[0]
     assert [label.get_text() for label in panel.get_yticklabels()] == names
     assert summarize_activity(trace, np.arange(2), 4, 10).workers == names
+
+
+def test_scattered_ids_are_names_that_match_owners(written):
+    seconds = {9200000000000000456: 1, 17300000000000000789: 2, 17300000000000000790: 4}
+    times = FromTable(
+        written("client_id,seconds\n" + "".join(f"{i},{s}\n" for i, s in seconds.items()))
+    )
+    assert times.names == tuple(map(str, seconds))
+    owners = [str(i) for i in seconds] * 2
+    problem = ag.problems.LeastSquares(np.eye(6), np.arange(6.0), split=owners)
+    run = ag.train(problem, "pure", 0.1, workers=ag.Virtual(times), until_time=8.5)
+    counts = np.bincount(run.trace.jobs.worker) - 1  # one job each is in flight
+    assert counts.tolist() == [8 // seconds[int(name)] for name in problem.owner_names]
