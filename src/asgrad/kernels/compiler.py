@@ -100,10 +100,9 @@ class _UnsignedIndices(FunctionPass):  # type: ignore[misc]
 
     Numba's check for negative indices adds three cycles to every access and prevents LLVM from
     vectorizing many loops. Built-in kernels must therefore never use a computed negative index.
-    Slices
-    and constants, as in x[i, -1], keep their meaning, and user-defined kernels are not affected.
-    With
-    NUMBA_BOUNDSCHECK=1 (``make test-bounds``) a negative computed index raises IndexError.
+    Slices and constants, as in x[i, -1], keep their meaning, and user-defined kernels are not
+    affected. With NUMBA_BOUNDSCHECK=1 (``make test-bounds``) a negative computed index raises
+    IndexError.
     """
 
     _name = "asgrad_unsigned_indices"

@@ -55,13 +55,14 @@ def test_true_gap_has_the_interval_of_the_paired_differences(tmp_path):
     assert difference.seed_interval == pytest.approx((gaps[1], gaps[-2]))
 
 
-@pytest.mark.parametrize(("protocol", "lead"), [("staged", 1.22), ("raced", 1.22 / 2**0.25)])
-def test_shifted_grid_names_no_fastest_method(protocol, lead):
-    """Stepsizes from 2 on diverge. The copy gets 1.22 √2, and `pure` √2, or 2^¾ in a race."""
-    problem = ag.problems.Quadratic([1.0, 0.05], n_workers=1)
-    options = {"target": 0.01, "until_time": 100, "seeds": 6, "force": True, "protocol": protocol}
-    (ranking,) = ag.compare(problem, "fixed", ["pure", Scaled(1.22)], **options).rankings
-    assert ranking.speedup("Scaled:factor=1.22", "pure").value == pytest.approx(lead, rel=0.03)
+@pytest.mark.parametrize(("protocol", "factor"), [("staged", 1.22), ("raced-2", 1.16)])
+def test_shifted_grid_names_no_fastest_method(protocol, factor):
+    """Stepsizes from 2 on diverge. `pure` gets √2, or 2^¾ in a race, and the copy `factor` more."""
+    problem = ag.problems.Quadratic([1.0, 0.01], n_workers=1)
+    options = {"target": 0.01, "until_time": 400, "seeds": 6, "force": True, "protocol": protocol}
+    (ranking,) = ag.compare(problem, "fixed", ["pure", Scaled(factor)], **options).rankings
+    lead = ranking.speedup(f"Scaled:factor={factor}", "pure").value
+    assert lead == pytest.approx(factor, abs=0.005)  # above the least gap that counts, 1.15
     assert ranking.winner is None
 
 
