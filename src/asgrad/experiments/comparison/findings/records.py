@@ -79,6 +79,8 @@ class Scenario:
     _is_averaged: bool = field(default=False, repr=False, compare=False)
     _findings: dict[str, str] = field(default_factory=dict, repr=False, compare=False)
     """The findings of the `warnings` that have advice. Releases up to 0.11.0 did not store them."""
+    _averaged_over: Horizon | None = field(default=None, repr=False, compare=False)
+    """The budget of the runs, if `_is_averaged`."""
 
     def __post_init__(self) -> None:
         object.__setattr__(self, "_findings", self._findings | map_findings(self.warnings))

@@ -6,6 +6,7 @@ by repeating some of its others, so that a tuning job has the steps and duration
 
 from __future__ import annotations
 
+import math
 from dataclasses import replace
 
 from asgrad.errors import AsgradError, warn
@@ -31,9 +32,14 @@ def apply_validation(plan: ComparisonPlan, fraction: float | None) -> Comparison
         except AsgradError as error:
             raise AsgradError(f"compare: {error}") from error
     if plan.rule.metric_name not in _TEST_METRICS:
+        usable = [
+            m for m in _TEST_METRICS if not any(math.isnan(s.start[m]) for s in plan.scenarios)
+        ]
+        advice = "" if usable else "give the problem a test set, and "
         warn(
             f"compare: the {plan.rule.metric.words} is measured on training data, so validation "
-            "only takes samples from the tuning runs; use the metric accuracy or test_loss."
+            f"only takes samples from the tuning runs; {advice}use the metric "
+            f"{' or '.join(usable) or 'test_loss'}."
         )
     note = f"Tuning held out {100 * fraction:g}% of the training data for validation."
     scenarios = [replace(s, redraw_note=f"{s.redraw_note} {note}") for s in plan.scenarios]
