@@ -29,6 +29,7 @@ from asgrad.experiments.comparison.planning._goal import (
     describe_goal,
     make_rule,
     make_scenario,
+    warn_of_reset_metric,
 )
 from asgrad.experiments.comparison.planning._periodic_times import is_periodic
 from asgrad.experiments.comparison.planning._recipe_warnings import add_recipe_warnings
@@ -132,6 +133,7 @@ def make_plan(
         max_grid_extensions = 0 if user_grid is not None else _DEFAULT_EXTENSIONS
     max_extensions = check_integer("compare", "max_grid_extensions", max_grid_extensions, minimum=0)
     rule = make_rule(settings, next(iter(problems.values())), protocol, limits)
+    warn_of_reset_metric(settings, rule, stored)
     baseline = choose_baseline(settings.baseline, recipes, protocol)
     measured = _estimate_all(problems, progress) if all_constants else {}
     _prepare_recipes(recipes, list(problems.values()))
