@@ -2,12 +2,16 @@
 
 The loop keeps images channels-last, updates all parameters in one call, and stores no stale
 models. All figures are CPU times on one thread. It needs Linux and Fashion-MNIST.
+
+``python -m bench.modules adamw`` measures only the rows with clipping and AdamW, which download two
+models with `transformers`.
 """
 
 from __future__ import annotations
 
 import copy
 import re
+import sys
 import time
 from collections.abc import Callable
 from concurrent.futures import ProcessPoolExecutor
@@ -23,15 +27,18 @@ from torch import Tensor, nn
 from torch.nn.functional import cross_entropy
 
 import asgrad as ag
+from asgrad._utils.allocator import trim_heap
 from asgrad.problems.networks import cnn
 from asgrad.problems.torch import TorchProblem
 from asgrad.problems.torch.architectures import CNN, LeNet, ResNet20
+from bench.peak_memory import read_peak
 from bench.processor import describe_processor
 
 STEPSIZE = 0.01
 BATCH = 32
 N_SAMPLES = 512
 N_ROUNDS = 7
+ADAMW = "pure+clip:threshold=1+adam:weight_decay=0.01,decoupled=true"
 
 
 class Case(NamedTuple):
@@ -140,6 +147,72 @@ def measure_steps(case: Case) -> tuple[float, dict[str, float]]:
     return float(np.median(seconds[:, 0])) / case.n_steps, dict(zip(problems, ratios, strict=True))
 
 
+def make_adamw_case(name: str) -> tuple[Case, Callable[..., Tensor], int]:
+    """Return a case with random inputs, its loss and its batch size."""
+    if name.startswith("MLP"):
+        data = torch.randn(N_SAMPLES, 784), torch.randint(10, (N_SAMPLES,))
+        return Case(make_stack(784, 200, 200, 10), data, 600), cross_entropy, BATCH
+    from transformers import AutoModelForCausalLM, AutoModelForSequenceClassification
+
+    def loss(outputs: Any, targets: Tensor) -> Tensor:
+        return cross_entropy(outputs.logits.flatten(0, -2), targets.flatten())
+
+    tokens = torch.randint(1000, 30_000, (N_SAMPLES, 25))
+    if name == "distilgpt2":
+        module = AutoModelForCausalLM.from_pretrained("distilbert/distilgpt2", dtype="float32")
+        return Case(module.train(), (tokens[:, :-1].clone(), tokens[:, 1:].clone()), 16), loss, 2
+    hub = "sentence-transformers/all-MiniLM-L6-v2"
+    module = AutoModelForSequenceClassification.from_pretrained(hub, num_labels=77)
+    return Case(module.train(), (tokens, torch.randint(77, (N_SAMPLES,))), 24), loss, 16
+
+
+def train_with_adamw(case: Case, loss: Callable[..., Tensor], batch: int) -> None:
+    """Run a plain loop with clipping and fused AdamW."""
+    module, (inputs, targets) = case.module, case.data
+    optimizer = torch.optim.AdamW(module.parameters(), 1e-5, weight_decay=0.01, fused=True)
+    for rows in torch.randint(N_SAMPLES, (case.n_steps, batch)):
+        loss(module(inputs[rows]), targets[rows]).backward()
+        nn.utils.clip_grad_norm_(module.parameters(), 1.0)
+        optimizer.step()
+        optimizer.zero_grad()
+
+
+def print_adamw(name: str) -> None:
+    """Print the time of `pure` with four workers over the loop's, and the memory that each adds."""
+    torch.set_num_threads(1)
+    torch.manual_seed(0)
+    np.empty(30 << 20, np.uint8)  # see `print_steps`
+    case, loss, batch = make_adamw_case(name)
+    trace = ag.simulate(ADAMW, "fixed", n_workers=4, steps=case.n_steps)
+    functions: dict[str, Callable[[], object]] = {
+        "loop": partial(train_with_adamw, case, loss, batch)
+    }
+    for key, flag in {"default": False, "torch_steps": True}.items():
+        problem = TorchProblem(
+            case.module, loss, case.data, n_workers=4, batch=batch, torch_steps=flag
+        )
+        functions[key] = partial(ag.replay, trace, problem, 1e-5, evaluations=0, threads=1)
+    seconds, peaks = np.empty((2, N_ROUNDS if name.startswith("MLP") else 3, len(functions)))
+    for row, peak in zip(seconds, peaks, strict=True):
+        for i, function in enumerate(functions.values()):
+            trim_heap()
+            Path("/proc/self/clear_refs").write_text("5")  # the peak is now the resident size
+            before, start = read_peak(), time.process_time()
+            function()
+            row[i], peak[i] = time.process_time() - start, read_peak() - before
+    ratios, copies = (
+        np.median(seconds / seconds[:, :1], axis=0),
+        peaks.max(axis=0) / (4 * problem.dim),
+    )
+    cells = ", ".join(
+        f"{k} {r:.2f} ({c:.1f} copies)" for k, r, c in zip(functions, ratios, copies, strict=True)
+    )
+    print(
+        f"{name:20}AdamW {1e3 * np.median(seconds[:, 0]) / case.n_steps:.2f} ms; {cells}",
+        flush=True,
+    )
+
+
 def measure_comparison(is_fast: bool) -> tuple[float, float]:
     """Return the seconds of a short federated comparison, and the peak MB after it began."""
     split: dict[str, Any] = {"split": "dirichlet", "alpha": 0.5, "equal": True}
@@ -185,5 +258,9 @@ def print_comparisons() -> None:
 
 if __name__ == "__main__":
     print(describe_processor())
-    print_steps()
-    print_comparisons()
+    if sys.argv[1:] != ["adamw"]:
+        print_steps()
+        print_comparisons()
+    for model in ("MLP 784-200-200-10", "MiniLM", "distilgpt2"):
+        with ProcessPoolExecutor(1, get_context("spawn")) as pool:
+            pool.submit(print_adamw, model).result()

@@ -124,7 +124,7 @@ def _render_with_diagnosis(run: StoredTraining) -> str:
     """Return the report of a training run, with what limits it in the summary."""
     problem = run.config.build_problem()
     match_fingerprint(problem, run.metadata["problem"])
-    if text := difference(run.metadata["problem"], fingerprint(problem)):
+    if text := difference(run.metadata["problem"], fingerprint(problem), is_training=True):
         raise AsgradError(f"report: {run.folder} was run with {text}; restore its data files.")
     diagnosis, context = (
         theory.diagnose(run.trace, problem, run.stepsize),

@@ -11,6 +11,7 @@ import subprocess
 import sys
 import traceback
 import weakref
+from threading import get_ident
 from unittest import mock
 
 import numpy as np
@@ -183,7 +184,60 @@ def compare_frees_the_data_of_finished_seeds(state):
     assert max(counts) <= 3
 
 
+def torch_steps_match_default_steps(state):
+    import random_recipes
+
+    pair = random_recipes.make_pair("gpu")
+    for seed in (0, 1, 7, 39):
+        random_recipes.assert_same_run(seed, *pair)
+
+
+def torch_steps_transfer_no_models(state):
+    data = torch.randn(16, 1100), torch.arange(16)
+    options = {"n_workers": 2, "batch": 2, "device": "gpu", "evaluation_rows": 2}
+    default, stepped = (
+        TorchProblem(nn.Linear(1100, 1000), CROSS, data, torch_steps=flag, **options)
+        for flag in (False, True)
+    )
+
+    def count(problem, steps, evaluations):
+        """Return the values that a replay has uploaded and read."""
+        state.n_bytes_uploaded = state.n_values_read = 0
+        trace = ag.simulate("pure+clip+adam:weight_decay=0.1", "fixed", n_workers=2, steps=steps)
+        ag.replay(trace, problem, 1e-3, evaluations=evaluations)
+        return np.array([state.n_bytes_uploaded // 4, state.n_values_read])
+
+    with pytest.warns(AsgradWarning, match="torch_steps=True") as caught:
+        count(default, 2, 0)
+    assert len(caught) == 1
+    assert ((count(default, 3, 0) - count(default, 2, 0)) // default.dim).tolist() == [1, 1]
+    uploaded, read = count(stepped, 3, 0) - count(stepped, 2, 0)
+    assert uploaded <= 4  # the indices of the batch
+    assert read == 0
+    assert (count(stepped, 2, 2) - count(stepped, 2, 1)).max() < 100
+
+
+def torch_steps_take_turns_without_float64(state):
+    from asgrad.engine.replay.torch_loop import TorchLoop
+
+    threads, step = set(), TorchLoop.step
+    trace = ag.simulate("pure", "fixed", n_workers=1, steps=3)
+    expected = ag.replay(trace, build(device="cpu"), [0.1, 0.2], average=True).models
+    with (
+        mock.patch.object(state, "has_float64", False),
+        mock.patch.object(TorchLoop, "step", lambda *a: (threads.add(get_ident()), step(*a))),
+    ):
+        options = {"n_workers": 1, "device": "gpu", "torch_steps": True}
+        problem = TorchProblem(linear(), CROSS, (INPUTS, LABELS), **options)
+        actual = ag.replay(trace, problem, [0.1, 0.2], average=True).models
+    np.testing.assert_allclose(actual, expected, atol=1e-6)
+    assert threads == {get_ident()}
+
+
 SCENARIOS = [
+    torch_steps_match_default_steps,
+    torch_steps_transfer_no_models,
+    torch_steps_take_turns_without_float64,
     results_match_cpu,
     fast_convolutions_warn,
     loss_buffers_follow_module,

@@ -11,6 +11,7 @@ from asgrad.engine.replay.gossip_task import estimate_node_bytes
 from asgrad.engine.replay.plan import plan_replay
 from asgrad.engine.replay.preparation import resolve_dtype
 from asgrad.engine.replay.replay import limit_large_batch
+from asgrad.engine.replay.torch_support import estimate_torch_bytes, find_torch_obstacle
 from asgrad.engine.simulation import simulate
 from asgrad.experiments.comparison.planning._sparse_steps import takes_sparse_steps
 from asgrad.experiments.comparison.planning.plan import ComparisonPlan
@@ -78,15 +79,19 @@ def _count_bytes(plan: ComparisonPlan, scenario: str, recipe: Recipe) -> int:
         nodes = estimate_node_bytes(problem, recipe.method, n_lanes, dtype)
         return other + n_lanes * per_average + nodes
     is_sparse = has_sparse_runs(plan, scenario, recipe)
-    if is_module and problem.dim >= _PILOT_DIM:
-        pilot = simulate_pilot(plan, scenario, recipe)
-        _, n_slots, n_entries = plan_replay(pilot, np.zeros(0, np.int64))
+    takes_torch_steps = problem._has_torch_steps and not find_torch_obstacle(problem, recipe)
+    if takes_torch_steps or (is_module and problem.dim >= _PILOT_DIM):
+        trace = simulate_pilot(plan, scenario, recipe)
+        pilot, n_slots, n_entries = plan_replay(trace, np.zeros(0, np.int64))
     else:
         n_slots = 1 if is_sparse else problem.n_workers + 1
         method = plan.bind(scenario, recipe, seed).method
         n_entries = method.begin(problem.n_workers, seed).n_entries
     if plan.momentum_methods and plan.get_parameters(scenario, recipe).has_forms:
         recipe = set_tuned_parameter(recipe, WORKER, MOMENTA[-1])  # one buffer per worker
+    if takes_torch_steps:
+        final = problem.dim * np.dtype(dtype).itemsize
+        return final + estimate_torch_bytes(problem, recipe, pilot, dtype, plan.horizon.average)
     limit = limit_large_batch(problem, is_sparse) if is_wide(problem) else None
     n_batched = min(n_lanes, limit or n_lanes)
     buffers = estimate_buffer_bytes(

@@ -1,0 +1,263 @@
+"""`TorchProblem(..., torch_steps=True)` on the CPU. test_devices.py has other devices."""
+
+from __future__ import annotations
+
+import copy
+import threading
+import warnings
+
+import numpy as np
+import pytest
+
+torch = pytest.importorskip("torch")
+
+from torch import nn  # noqa: E402
+
+import asgrad as ag  # noqa: E402
+from asgrad.engine.replay import Interrupted, prepare  # noqa: E402
+from asgrad.engine.replay.torch_loop import TorchLoop  # noqa: E402
+from asgrad.engine.replay.torch_support import estimate_torch_bytes  # noqa: E402
+from asgrad.errors import AsgradError, AsgradWarning  # noqa: E402
+from asgrad.problems.torch import TorchProblem  # noqa: E402
+from problems.torch import random_recipes  # noqa: E402
+
+pytestmark = pytest.mark.slow
+CROSS = nn.functional.cross_entropy
+ADAMW = "+clip:0.5+adam:weight_decay=0.1,decoupled=true"
+COMPARED = {"stepsizes": [0.01, 0.1], "steps": 6, "seeds": 2, "evaluations": 2, "metric": "loss"}
+
+
+def make_parts():
+    torch.manual_seed(0)
+    module = nn.Sequential(nn.Linear(4, 8), nn.Tanh(), nn.Linear(8, 3))
+    return module, (torch.randn(32, 4), torch.arange(32) % 3)
+
+
+def build(torch_steps=True, loss=CROSS, **options):
+    module, data = make_parts()
+    options = {"n_workers": 4, "batch": 4} | options
+    return TorchProblem(module, loss, data, torch_steps=torch_steps, **options)
+
+
+def simulate(recipe="pure" + ADAMW, steps=12):
+    return ag.simulate(recipe, "sqrt", n_workers=4, steps=steps)
+
+
+@pytest.fixture(scope="module")
+def awkward():
+    return random_recipes.make_pair(gradient_norm=True)
+
+
+@pytest.fixture
+def taken(monkeypatch):
+    """The steps that `torch.optim` has taken."""
+    steps, step = [], TorchLoop.step
+    monkeypatch.setattr(TorchLoop, "step", lambda loop, s: (steps.append(s), step(loop, s)))
+    return steps
+
+
+@pytest.mark.parametrize("seed", range(2 * len(random_recipes.METHODS)))
+def test_random_recipe_matches_default_steps(seed, awkward, taken, no_warnings):
+    random_recipes.assert_same_run(seed, *awkward)
+    assert taken == list(range(12))
+
+
+@pytest.mark.parametrize(
+    "recipe", ["fedavg:local_steps=2,weighted=true", "fedbuff:2,local_steps=2"]
+)
+def test_federated_recipe_matches_default_steps(recipe, awkward, taken):
+    expected, actual = (ag.replay(simulate(recipe, 4), each, 0.5).models for each in awkward)
+    np.testing.assert_allclose(actual, expected, atol=1e-12)
+    assert len(taken) == 4
+
+
+def test_one_worker_matches_a_plain_loop():
+    module, data = make_parts()
+    problem = TorchProblem(module, CROSS, data, n_workers=1, torch_steps=True)
+    trace = ag.simulate("pure" + ADAMW, "fixed", n_workers=1, steps=10)
+    optimizer = torch.optim.AdamW(module.parameters(), 0.05, weight_decay=0.1)
+    for _ in range(10):
+        optimizer.zero_grad()
+        CROSS(module(data[0]), data[1]).backward()
+        nn.utils.clip_grad_norm_(module.parameters(), 0.5)
+        optimizer.step()
+    expected = nn.utils.parameters_to_vector(module.parameters()).detach()
+    np.testing.assert_allclose(ag.replay(trace, problem, 0.05).models[:, 0], expected, atol=1e-5)
+
+
+def test_sum_of_the_table_does_not_drift():
+    """One huge gradient leaves an error in the running sum, until that is recomputed."""
+    data = torch.ones(4, 1), torch.zeros(4, 1)
+    options = {"n_workers": 4, "x0": [1e5], "torch_steps": True}
+    problem = TorchProblem(nn.Linear(1, 1, bias=False), nn.MSELoss(), data, **options)
+    assert abs(ag.replay(simulate("ace", 400), problem, 0.05, evaluations=0).models.item()) < 1e-6
+
+
+def test_result_depends_only_on_its_own_stepsize_and_seed():
+    problem, trace, seen = build(), simulate(), {}
+    alone = ag.replay(trace, problem, 0.1, evaluations=0, threads=1).models[:, 0]
+    score = ag.Score(lambda p, x: p.loss(x), response="model", greater_is_better=False)
+    result = ag.replay(
+        trace, problem, [0.01, 0.1, 0.3, 1.0], seeds=[0, 1], threads=3, metric=score,
+        probe=lambda step, lanes, x, _: seen.update({(step, *lanes): x[:, 0]}),
+    )  # fmt: skip
+    np.testing.assert_array_equal(result.models[:, 1], alone)
+    np.testing.assert_array_equal(seen[12, 1], alone)
+    np.testing.assert_allclose(result.test_loss, result.loss, rtol=1e-6)
+    np.testing.assert_array_equal(ag.replay(trace, problem, 0.1).loss[:, 0], result.loss[:, 1])
+    assert not np.array_equal(result.models[:, 5], alone)
+
+
+@pytest.mark.parametrize("evaluations", [0, 6, [0, 1]])
+def test_divergence_and_progress_match_default_steps(evaluations):
+    def square(outputs, _):
+        return outputs.square().mean()
+
+    results, fractions = [], []
+    for flag in (False, True):
+        fractions.clear()
+        options = {"evaluations": evaluations, "progress": fractions.append}
+        results += [ag.replay(simulate("pure", 60), build(flag, square), [0.1, 1e4], **options)]
+    assert results[1].status == results[0].status == ["finished", "diverged"]
+    np.testing.assert_allclose(results[1].loss, results[0].loss, rtol=1e-3)
+    assert sum(fractions) == pytest.approx(1)
+
+
+def test_stop_ends_the_run_before_the_next_step(taken):
+    stop = threading.Event()
+    with pytest.raises(Interrupted):
+        ag.replay(simulate(), build(), 0.1, stop=stop, progress=lambda _: stop.set())
+    assert taken == [0]
+
+
+class OwnAdam(ag.optimizers.Adam):
+    kernel = ag.optimizers.SGD.kernel
+
+
+@pytest.mark.parametrize(
+    ("recipe", "name"),
+    [
+        ("pure+clip+top-k:0.5", r"\+top-k"),
+        ("fedasync", r"\+mixing"),
+        ("pure+local-adam:n=2", r"\+local-adam"),
+        (("pure", OwnAdam()), r"\+(?i:own-?adam)"),
+        ("d-psgd", "decentralized methods"),
+    ],
+)
+def test_other_recipes_take_default_steps_with_one_warning(recipe, name):
+    trace = simulate(recipe, 4)
+    with pytest.warns(AsgradWarning, match=f"torch_steps does not support {name}") as caught:
+        result = ag.replay(trace, build(), [0.1, 0.2])
+    assert len(caught) == 1
+    np.testing.assert_array_equal(result.models, ag.replay(trace, build(False), [0.1, 0.2]).models)
+
+
+def test_comparison_and_sweep_warn_once(taken):
+    arguments = build(), "sqrt", ["sync", "pure+amsgrad"]
+    for run, options in ((ag.compare, {}), (ag.sweep, {"vary": {"seed": [0, 1]}})):
+        taken.clear()
+        with warnings.catch_warnings(record=True, action="always") as caught:
+            run(*arguments, **COMPARED, **options)
+        (text,) = [str(each.message) for each in caught if "torch_steps" in str(each.message)]
+        assert "+amsgrad" in text
+        assert taken.count(5) >= 4
+
+
+@pytest.mark.parametrize("is_real", [False, True])
+def test_training_runs_ignore_the_option(is_real, tmp_path, taken, no_warnings):
+    problem, workers = build(), ag.Threads() if is_real else ag.Virtual("sqrt")
+    folder = ag.Checkpoints(tmp_path / "run")
+    trained = build(False) if is_real else problem
+    run = ag.train(trained, "pure" + ADAMW, 0.1, steps=8, workers=workers, checkpoints=folder)
+    np.testing.assert_array_equal(ag.replay(run.trace, problem, 0.1).models[:, 0], run.model)
+    for each in (problem, build(False)):
+        ag.train(
+            each, "pure" + ADAMW, 0.1, steps=9, workers=workers, checkpoints=folder, resume=True
+        )
+    assert not taken
+
+
+def test_certify_ignores_the_option(taken):
+    with warnings.catch_warnings(record=True, action="always") as caught:
+        ag.theory.certify(simulate("pure", 4), build(gradient_norm=True), 0.01)
+    assert not taken
+    assert not [each for each in caught if "torch_steps" in str(each.message)]
+
+
+def test_stored_comparison_keeps_the_option(tmp_path, error_line):
+    problem, options = build(), COMPARED | {"out": tmp_path / "run"}
+    first = ag.compare(problem, "sqrt", ["pure" + ADAMW], **options)
+    text = error_line(lambda: ag.compare(build(False), "sqrt", ["sync"], resume=True, **options))
+    assert "torch_steps = True, this one has False" in text
+    score = ag.Score(lambda _, x: x.sum(), response="model", greater_is_better=False)
+    resumed = ag.compare(problem, "sqrt", ["pure" + ADAMW], resume=True, **options)
+    assert resumed.evaluate(problem, score) == first.evaluate(problem, score)
+    with pytest.warns(AsgradWarning, match="recorded with torch_steps=True"):
+        ag.replay(resumed.trace(*next(iter(resumed.results))), build(False), 0.1)
+
+
+def test_full_device_gives_one_error_and_the_comparison_resumes(tmp_path, monkeypatch, error_line):
+    problem, options = build(), COMPARED | {"threads": 1, "protocol": "grid"}
+    n_runs, step = [0], TorchLoop.step
+
+    def fill(loop, number):
+        n_runs[0] += number == 5
+        if n_runs[0] == 3 and number == 5:
+            raise torch.OutOfMemoryError("CUDA out of memory.\nTried to allocate 2 GiB")
+        step(loop, number)
+
+    def run(**more):
+        return ag.compare(problem, "sqrt", ["pure"], force=True, **options, **more)
+
+    expected = run()
+    monkeypatch.setattr("asgrad.experiments.comparison.comparison.check_cost", lambda *_: None)
+    monkeypatch.setattr(TorchLoop, "step", fill)
+    assert "ran out of memory" in error_line(lambda: run(out=tmp_path / "run"))
+    before = n_runs[0]
+    resumed = run(out=tmp_path / "run", resume=True)
+    assert n_runs[0] - before == 3  # two of four are saved, and one replay checks the code
+    for key, result in expected.results.items():
+        np.testing.assert_array_equal(resumed.results[key].loss, result.loss)
+
+
+def test_module_that_changes_is_rejected():
+    class Late(nn.Linear):
+        n_calls = 0
+
+        def forward(self, inputs):
+            self.n_calls += 1
+            return super().forward(inputs) * (1 + (self.n_calls > 40))
+
+    problem = TorchProblem(Late(4, 3), CROSS, make_parts()[1], n_workers=4, torch_steps=True)
+    with pytest.raises(AsgradError, match="must not change during a run"):
+        ag.replay(simulate("pure", 50), copy.copy(problem), 0.1, evaluations=0)
+
+
+@pytest.mark.parametrize("option", [{"fast_convolutions": True}, {"autocast": "bfloat16"}])
+def test_other_options_still_apply(option):
+    torch.manual_seed(0)
+    layers = nn.Conv2d(1, 4, 3), nn.ReLU(), nn.MaxPool2d(2), nn.Flatten(), nn.Linear(36, 3)
+    data, trace = (torch.randn(16, 1, 8, 8), torch.arange(16) % 3), simulate("pure", 1)
+
+    def step(**options):
+        problem = TorchProblem(nn.Sequential(*layers), CROSS, data, n_workers=4, **options)
+        return ag.replay(trace, problem, 1.0, evaluations=0).models
+
+    # A step of length 1 rounds alike in both loops, so only the gradient could differ.
+    expected = step(**option)
+    np.testing.assert_array_equal(step(torch_steps=True, **option), expected)
+    assert not np.array_equal(step(torch_steps=True), expected)
+
+
+@pytest.mark.parametrize(("recipe", "n_waiting"), [("sync", 1), ("pure", 4), ("random", None)])
+def test_memory_estimate_counts_the_waiting_gradients(recipe, n_waiting, monkeypatch):
+    problem, trace, held, deliver = build(), simulate(recipe, 40), [], TorchLoop._deliver
+    monkeypatch.setattr(
+        TorchLoop, "_deliver", lambda *a: (deliver(*a), held.append(len(a[0]._sums)))
+    )
+    ag.replay(trace, problem, 0.1, evaluations=0)
+    assert n_waiting in (None, max(held))
+    n_bytes = estimate_torch_bytes(
+        problem, trace.recipe, prepare(trace, problem).plan, "float32", False
+    )
+    assert n_bytes - problem._activation_bytes == (3 + max(held)) * 4 * problem.dim
