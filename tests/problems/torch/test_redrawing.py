@@ -59,6 +59,15 @@ def test_network_redraws_its_test_split(tmp_path, is_table):
     check_redraw(lambda seed: networks.mlp(data, 4, seed=seed, **options))
 
 
+def test_network_scales_a_table_with_rare_categories_by_each_seed(tmp_path):
+    rows = [f"{np.exp(np.sin(i))},c{max(i, 28)},{i % 2}" for i in range(40)]
+    (path := tmp_path / "table.csv").write_text("\n".join(["a,kind,y", *rows]))
+    drawn = networks.mlp(path, 2, label="y", hidden=3, batch=2, test=0.3).redraw(1)
+    assert drawn._origin.keeps_features
+    column = drawn._training.source.take(slice(None)).inputs[:, 0].numpy()
+    np.testing.assert_allclose([column.mean(), column.std()], [0, 1], atol=1e-6)
+
+
 def test_supplied_shards_stay_fixed():
     shards = [torch.utils.data.TensorDataset(torch.from_numpy(X), torch.from_numpy(Y))] * 2
     problem = TorchProblem(torch.nn.Linear(3, 2), LOSS, shards)

@@ -1,0 +1,110 @@
+"""Seeds scale a table by their own training rows, but stored runs of 0.12.0 keep their rules."""
+
+import warnings
+from dataclasses import replace
+
+import numpy as np
+import pandas as pd
+import pytest
+from numpy.testing import assert_allclose, assert_array_equal
+
+import asgrad as ag
+from asgrad._runs.problem_config import ProblemConfig
+from asgrad.problems.rereading import match_sampling
+
+RNG = np.random.default_rng(0)
+FRAME = pd.DataFrame({"dose": RNG.lognormal(size=60), "y": RNG.normal(size=60)})
+FRAME["kind"] = [f"rare{i}" if i < 12 else "ab"[i % 2] for i in range(60)]
+FRAME.loc[::7, "dose"] = np.nan
+OLD = "began before version 0.13.0"
+SMALL = {"steps": 6, "stepsizes": [0.05], "evaluations": 2, "threads": 1, "metric": "loss"}
+
+pytestmark = pytest.mark.usefixtures("no_figures")
+
+
+def make_table(frame=FRAME):
+    return ag.problems.LeastSquares(frame, label="y", test=0.3, n_workers=2)
+
+
+def as_released(problem):
+    match_sampling(problem, False)
+    return problem
+
+
+def from_release(trace):
+    return replace(trace, header=replace(trace.header, versions={"asgrad": "0.12.0"}))
+
+
+@pytest.mark.usefixtures("no_warnings")
+@pytest.mark.parametrize("seed", [1, 2])
+def test_seed_keeps_the_features_and_scales_by_its_own_rows(seed):
+    problem = make_table()
+    drawn = problem.redraw(seed)
+    assert drawn.preprocessing.feature_names == problem.preprocessing.feature_names
+    training, test = (FRAME.set_index("y").loc[y] for y in (drawn.targets, drawn.test_targets))
+    doses = training.dose.fillna(median := training.dose.median())
+    for rows, features in (training, drawn.features), (test, drawn.test_features):
+        expected = (rows.dose.fillna(median) - doses.mean()) / doses.std(ddof=0)
+        assert_allclose(features[:, 0].toarray().ravel(), expected)
+        assert_allclose(drawn.preprocessing.transform(rows).toarray(), features.toarray())
+
+
+@pytest.mark.parametrize("other", [0.0, np.nan])
+def test_column_that_varies_only_in_the_test_rows_is_zero(other):
+    first = make_table()
+    is_held = FRAME.y.isin(first.redraw(1).test_targets) & FRAME.y.isin(first.targets)
+    problem = make_table(FRAME.assign(dose=np.where(is_held, 1e6 * FRAME.y**2, other)))
+    drawn = problem.redraw(1)
+    assert drawn.preprocessing.feature_names[0] == "dose"
+    assert drawn.features[:, 0].count_nonzero() == drawn.test_features[:, 0].count_nonzero() == 0
+
+
+def test_resumed_comparison_keeps_its_scaling_and_its_own_cache(tmp_path):
+    def run(problem, seeds, name, **options):
+        options = {"seeds": seeds, "out": tmp_path / name, "cache": tmp_path / "cache"} | options
+        result = ag.compare(problem, "fixed", ["sync"], **SMALL, **options)
+        return sorted((cell.seed, cell.loss) for cell in result.cells)
+
+    with warnings.catch_warnings(record=True, action="always") as caught:
+        new = run(make_table(), 3, "new")
+    assert not any(OLD in str(each.message) for each in caught)
+    with warnings.catch_warnings(action="ignore"):
+        old = run(as_released(make_table()), 3, "old")
+        run(as_released(make_table()), 2, "short")
+    with pytest.warns(ag.errors.AsgradWarning, match=OLD):
+        resumed = run(make_table(), 3, "short", resume=True, cache=None)
+    assert resumed == old != new
+
+
+def test_old_trace_restores_the_scaling_of_a_redrawn_problem():
+    problem, trace = make_table(), ag.simulate("sync", "fixed", n_workers=2, steps=2)
+    drawn = problem.redraw(1)
+    with pytest.warns(ag.errors.AsgradWarning, match=OLD):
+        ag.replay(from_release(trace), drawn, 0.1)
+    rows = FRAME.set_index("y").loc[drawn.targets]
+    assert_array_equal(drawn.features.toarray(), problem.preprocessing.transform(rows).toarray())
+
+
+@pytest.mark.usefixtures("no_warnings")
+def test_old_trace_leaves_an_unaffected_problem_alone():
+    problem, trace = make_table(), ag.simulate("sync", "fixed", n_workers=2, steps=2)
+    ag.replay(from_release(trace), problem, 0.1)
+    assert_allclose(problem.redraw(1).features[:, 0].sum(), 0, atol=1e-12)
+
+
+@pytest.mark.parametrize(
+    ("line", "options", "is_old"),
+    [
+        ("format_version = 12", {}, True),
+        ("format_version = 12", {"legacy_table": False}, False),
+        ("format_version = 13", {}, False),
+        ("", {}, False),
+    ],
+)
+def test_stored_configuration_keeps_the_scaling(tmp_path, line, options, is_old):
+    FRAME.to_csv(tmp_path / "t.csv", index=False)
+    (path := tmp_path / "my.toml").write_text(f'{line}\ndata = "t.csv"\nlabel = "y"\ntest = 0.3')
+    with warnings.catch_warnings(record=True, action="always") as caught:
+        drawn = ProblemConfig.read(path, options | {"workers": 2}).build_problem().redraw(1)
+    assert any(OLD in str(each.message) for each in caught) == is_old
+    assert (abs(drawn.features[:, 0].sum()) > 1e-9) == is_old
