@@ -1,0 +1,121 @@
+"""Every field of `ComparisonSettings` survives resuming and sweeping, or has a reason not to."""
+
+from dataclasses import fields
+
+import pytest
+
+import asgrad as ag
+from asgrad._runs.folder import write_metadata
+from asgrad.errors import AsgradWarning
+from asgrad.experiments.comparison.settings import ComparisonSettings
+from asgrad.experiments.comparison.storage.files import COMPARISON
+
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("no_figures")]
+
+PROBLEM = ag.problems.Logistic("breast-cancer", n_workers=2, batch=4, test=0.2)
+USUAL = {"stepsizes": [0.02, 0.05], "seeds": 1, "metric": "test_loss", "evaluations": 6}
+FIXED = {"until_time": 20, "threads": 1, "progress": False, "force": True}
+VALUES = {
+    "stepsizes": [0.1],
+    "extra_stepsizes": [0.3],
+    "max_grid_extensions": 2,
+    "seeds": [5],
+    "seed": 1,
+    "protocol": "raced",
+    "metric": "accuracy",
+    "window": 0.7,
+    "target": 0.5,
+    "evaluations": 7,
+    "spacing": "quadratic",
+    "baseline": "pure",
+    "validation": 0.3,
+    "clients": "steps=2,stepsize=0.1",
+    "evaluation_jitter": False,
+    "tune_momentum": True,
+    "momentum_forms": "server",
+    "average": True,
+}
+"""For each field, a value that changes the result."""
+REASONS = {
+    **dict.fromkeys(["problem", "times", "methods"], "It is required, and checked on resuming."),
+    **dict.fromkeys(["steps", "until_time", "jobs"], "A limit is required, and checked too."),
+    "recipe_rules": "Only the configuration of a stored run sets it.",
+    "budget_warning": "Only the command line sets it.",
+}
+
+
+def compare(**options):
+    return ag.compare(PROBLEM, "fixed:1,3", ["sync", "pure"], **FIXED, **options)
+
+
+def sweep(vary=None, **options):
+    vary = vary or {"copy": [0]}
+    return ag.sweep(
+        lambda copy=0: PROBLEM, "fixed:1,3", ["sync", "pure"], vary=vary, **FIXED, **options
+    )
+
+
+def describe(comparison):
+    """Return what the settings decide: the curves, the tuning trials and what is ranked."""
+    curves = {key: run.loss.tolist() for key, run in comparison.results.items()}
+    scenario = comparison.scenarios[0]
+    target = scenario.targets if scenario.is_target_requested else None
+    ranked = (
+        comparison.rule,
+        scenario.baseline,
+        target,
+        comparison.rankings[0].outcomes["sync"].stages,
+    )
+    return curves, repr(comparison.tuning.trials), ranked
+
+
+@pytest.mark.parametrize("name", [field.name for field in fields(ComparisonSettings)])
+def test_field_survives_resuming_and_sweeping(name, tmp_path):
+    assert (name in VALUES) != (name in REASONS)
+    if name in REASONS:
+        return
+    usual = USUAL | {"tune_momentum": True} if name == "momentum_forms" else USUAL
+    given = usual | {name: VALUES[name]}
+    expected = describe(compare(out=tmp_path / "comparison", **given))
+    assert expected != describe(compare(**usual))
+    assert describe(compare(out=tmp_path / "comparison", resume=True)) == expected
+    first = sweep(out=tmp_path / "sweep", **given)
+    resumed = sweep({"copy": [0, 1]}, out=tmp_path / "sweep", resume=True)
+    assert [describe(p.comparison) for p in (*first.points, *resumed.points)] == [expected] * 3
+
+
+def test_comparison_of_an_earlier_release_keeps_its_window(tmp_path):
+    out = tmp_path / "run"
+    expected = describe(compare(out=out, window=0.7, spacing="quadratic", **USUAL))
+    metadata = COMPARISON.read_metadata(out)
+    del metadata["asked"]["window"]  # stored since release 0.13.0
+    write_metadata(out, metadata)
+    assert describe(compare(out=out, resume=True)) == expected
+
+
+def test_given_default_window_replaces_the_stored_one(tmp_path):
+    compare(out=tmp_path / "run", window=0.7, **USUAL)
+    assert compare(out=tmp_path / "run", resume=True, window=0.2).rule.window == 0.2
+
+
+@pytest.mark.parametrize("run", [compare, sweep])
+def test_new_target_alone_warns_that_it_resets_the_metric(run, tmp_path, no_warnings):
+    options = {"out": tmp_path / "run", "resume": "auto"}
+    run(target=0.5, **USUAL | {"metric": "loss"}, **options)
+    run(target=0.4, metric="loss", **options)
+    with pytest.warns(AsgradWarning, match="To keep the metric, pass metric='loss' again"):
+        result = run(target=0.4, **options)
+    assert (result if run is compare else result.points[0].comparison).metric == "gradient_norm"
+    run(target=0.3, **options)
+
+
+def test_sweep_over_baselines_keeps_its_metric(tmp_path):
+    options = {"vary": {"baseline": ["sync", "pure"]}, "out": tmp_path / "run"}
+    first = sweep(**USUAL | {"metric": "loss"}, **options)
+    assert str(sweep(resume=True, **options)) == str(first)
+
+
+def test_sweep_warns_that_it_ranks_the_sustained_time():
+    with pytest.warns(AsgradWarning, match="the sustained time is tuned and ranked"):
+        result = sweep(target=0.5, **USUAL | {"metric": "time_to_target"})
+    assert result.points[0].comparison.rule.sustained
