@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 import shlex
 import shutil
 from pathlib import Path
@@ -14,7 +15,7 @@ import pytest
 import asgrad as ag
 from asgrad._utils.files import read_json, write_json
 from asgrad.cli.advise_served import ServedSource
-from asgrad.experiments.advice.candidates import candidates
+from asgrad.experiments.advice.candidates import candidates, pilot_recipes
 from asgrad.experiments.advice.config import AdviseConfig
 from asgrad.serving._server.settings import choose_settings, count_slots
 from asgrad.training.run_folder import METADATA_KIND
@@ -70,8 +71,10 @@ def test_config_takes_problem_and_workers_of_run(tmp_path):
     [
         "--times fixed:1,1,9 --noise-ratio 0",
         "--workers 3 --graph ring --noise-ratio 0",
-        "--workers 2 --data breast-cancer --split iid --equal --batch-size 64 --lr 0.05,0.2",
-        "--workers 2 --data breast-cancer --split iid --batch-size 64 --lr 0.2 --tune-momentum",
+        "--workers 2 --data breast-cancer --split iid --equal --batch-size 64 --lr 0.05,0.2 "
+        "--metric gradient_norm",
+        "--workers 2 --data breast-cancer --split iid --batch-size 64 --lr 0.2 --tune-momentum "
+        "--protocol raced",
     ],
 )
 def test_last_line_is_a_working_train_command(options, tmp_path):
@@ -86,6 +89,31 @@ def test_last_line_is_a_working_train_command(options, tmp_path):
     if "--data" in options:
         assert (trained["settings"]["batch_size"], trained["status"]) == (64, "target")
         assert f"with stepsize {trained['stepsize']:.3g}" in output
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(
+    "options",
+    [
+        "--data table.csv --label kind --drop y,c --no-tune-momentum",
+        "--data table.csv --label y --drop kind",
+        "--data breast-cancer --problem perceptron --hidden 4,4 --no-fused",
+    ],
+)
+def test_default_on_a_dataset_prints_a_command_that_gives_the_stated_model(options, tmp_path):
+    values = np.random.default_rng(0).normal(size=(200, 4))
+    rows = [f"{a},{b},{c},{a - b + e / 3},{'ab'[int(a + e / 3 > 0)]}" for a, b, c, e in values]
+    (tmp_path / "table.csv").write_text("\n".join(["a,b,c,y,kind", *rows]))
+    common = "--workers 2 --split iid --test 0.2 --lr 0.1,0.3"
+    result = get_json("advise", *options.split(), *common.split(), cwd=tmp_path)
+    assert result["metric"] == result["measure"] == "loss"
+    assert ("nesterov" in str(result["ranking"])) != ("--no-tune-momentum" in options)
+    output = asgrad(*shlex.split(result["train_command"])[1:], cwd=tmp_path).stdout
+    loss = float(re.search(r"loss \S+ → (\S+),", output)[1])
+    stated = re.search(r"a loss of (\S+) and a test (accuracy|R²) of (\S+)\.", result["reasons"][0])
+    assert loss <= result["target"]
+    assert loss == pytest.approx(float(stated[1]), rel=1e-3)
+    assert stated[2] == "R²" or f"accuracy {stated[3]}" in output
 
 
 @pytest.fixture
@@ -157,7 +185,7 @@ def test_served_source_reads_own_data_and_keeps_given_links(served):
         assert ServedSource.find(times).data_differ
 
 
-@pytest.mark.parametrize("recipe", candidates(3))
+@pytest.mark.parametrize("recipe", [*candidates(3), *pilot_recipes(3, momentum=False)])
 def test_launch_gets_another_method_only_if_it_beats_rounds_on_iid_data(recipe, parse_launch):
     def suggest(rounds_time, data_differ=False):
         best = SimpleNamespace(recipe=recipe, time=1.0)

@@ -65,6 +65,14 @@ def test_text_shows_recommendation_ranking_and_limit():
     assert any("or waiting: 50 s" in line and "takes 2.0 times as long" in line for line in lines)
 
 
+def test_long_times_have_no_exponent_and_empty_theory_is_omitted():
+    slow = advice(choice("sync", 1280.0), measure="loss", target=1406.2)
+    assert "loss ≤ 1406 after about 1,280 s." in str(slow)
+    assert "1,280–2,560" in str(slow)
+    assert "about 1,280 s to loss ≤ 1406" in repr(slow)
+    assert "theory" not in str(slow).replace("theory limits", "")
+
+
 def test_slow_baseline_is_always_shown():
     others = [choice(f"rennala:batch={i}", 100.0 + i) for i in range(1, 12)]
     text = advice_text(advice(*others, SYNC))

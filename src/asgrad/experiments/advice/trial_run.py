@@ -1,0 +1,69 @@
+"""One run of the recommended recipe, as the printed `asgrad train` command computes it."""
+
+from __future__ import annotations
+
+import math
+
+import numpy as np
+
+from asgrad.engine.replay import Result, replay
+from asgrad.engine.simulation import simulate
+from asgrad.experiments.advice.tuning import TimeToTarget
+from asgrad.experiments.comparison.planning._job_times import size_times
+from asgrad.problems import LeastSquares, Problem
+from asgrad.recipes import parse_recipe
+from asgrad.times import AnyTimes, Conditions, ServerTime
+
+TIME_MARGIN = 2.0  # the suggested run lasts this many times the time to target
+_N_LENGTHS = 12  # each a tenth longer than the last, while the final loss is above the target
+_CANCELING_TIME = 20.0  # simulated to measure cancellations, in times to the target
+_MIN_COST = 1.1  # the slowdown by unfinished cancellations that is worth a sentence
+
+
+def describe_model(
+    best: TimeToTarget, times: AnyTimes, problem: Problem, target: float
+) -> tuple[int, str]:
+    """Return the steps after which seed 0 is at the `target` loss, and a sentence on its model."""
+    stepsize, runs = float(f"{best.stepsize:.6g}"), []
+    sized = size_times(times, problem, parse_recipe("advise", best.recipe))
+    for seconds in TIME_MARGIN * best.time * 1.1 ** np.arange(_N_LENGTHS):
+        trace = simulate(best.recipe, sized, n_workers=problem.n_workers, until_time=seconds)
+        result = replay(trace, problem, stepsize, evaluations=1, threads=1)
+        runs.append((np.nan_to_num(result.loss[-1, 0], nan=math.inf), trace.n_steps, result))
+        if runs[-1][0] <= target:
+            break
+    loss, n_steps, result = min(runs, key=lambda run: run[0])
+    miss = "" if loss <= target else " This seed misses the target; try a smaller stepsize."
+    score = _describe_score(problem, result)
+    return max(n_steps, 1), f"After {n_steps:,} steps, expect a loss of {loss:.4g}{score}.{miss}"
+
+
+def _describe_score(problem: Problem, result: Result) -> str:
+    """Return a clause on the accuracy or R² of the final model; empty if it has neither."""
+    data = "training" if math.isnan(result.test_loss[-1, 0]) else "test"
+    if isinstance(problem, LeastSquares):
+        features, targets = problem._get_scored_samples()
+        error = np.mean((features @ result.models[:, 0] - targets) ** 2)
+        return f" and a {data} R² of {1 - error / targets.var():.3f}" if targets.var() else ""
+    accuracy = result.accuracy[-1, 0]
+    return "" if math.isnan(accuracy) else f" and a {data} accuracy of {accuracy:.1%}"
+
+
+def describe_cancellations(best: TimeToTarget, times: AnyTimes, problem: Problem) -> list[str]:
+    """Return a sentence if the recipe is slower on workers that finish their canceled jobs."""
+    if any(isinstance(part, ServerTime) for part in times.components):
+        return []
+    sized = size_times(times, problem, parse_recipe("advise", best.recipe))
+    base, conditions = (sized.times, sized.conditions) if type(sized) is Conditions else (sized, ())
+    seconds = _CANCELING_TIME * best.time
+    free, real = (
+        simulate(best.recipe, each, n_workers=problem.n_workers, until_time=seconds, record=False)
+        for each in (sized, Conditions(base, (*conditions, ServerTime())))
+    )
+    if not free.n_cancelled or (ratio := free.n_steps / max(real.n_steps, 1)) < _MIN_COST:
+        return []
+    return [
+        "The recommended method cancels jobs, which is free here. A real worker finishes its "
+        f"gradient first, and steps then take {ratio:.1f} times as long. For advice on such "
+        "workers, add +server to the worker times."
+    ]

@@ -1,0 +1,206 @@
+"""Tests of `advise` with metric="loss"."""
+
+from __future__ import annotations
+
+import math
+import re
+
+import numpy as np
+import pytest
+from scipy import sparse, special
+from sklearn.linear_model import Ridge
+from sklearn.metrics import r2_score
+
+import asgrad as ag
+from asgrad.experiments.advice import loss_target, tuning
+from asgrad.experiments.advice.trial_run import describe_cancellations, describe_model
+from asgrad.experiments.comparison.measuring._subsample import evaluate_model
+from asgrad.problems import LeastSquares, Logistic, Perceptron, Softmax
+from asgrad.times import parse_times
+
+TIMES = "fixed:1,3"
+QUICK = {"metric": "loss", "threads": 1, "tune_momentum": False, "stepsizes": [0.1, 0.3]}
+
+
+def make_regression(n_rows=200, kind=LeastSquares, **options):
+    """Return a regression with an intercept, whose mean label is not 0."""
+    rng = np.random.default_rng(0)
+    features = np.c_[rng.normal(size=(n_rows, 3)), np.ones(n_rows)]
+    labels = features @ [1.0, -2.0, 0.5, 4.0] + rng.normal(size=n_rows)
+    options = {"n_workers": 2, "batch": 50, "regularization": 1e-4} | options
+    return kind(features, labels, **options)
+
+
+def train(advice, problem, times=TIMES):
+    """Return the model of seed 0 after the advised steps."""
+    trace = ag.simulate(advice.best.recipe, times, n_workers=problem.n_workers, steps=advice.steps)
+    return ag.replay(trace, problem, advice.best.stepsize, evaluations=1).models[:, 0]
+
+
+@pytest.mark.parametrize("n_rows", [200, pytest.param(5000, marks=pytest.mark.long)])
+def test_target_is_near_the_minimum_and_the_stated_model_reaches_it(n_rows, no_warnings):
+    """Progress counts from the constant prediction. 5,000 rows are evaluated on a subsample."""
+    problem = make_regression(n_rows, test=0.1)
+    advice = ag.advise(TIMES, problem, **QUICK)
+    features, labels = problem.features.toarray(), problem.targets
+    best = Ridge(1e-4 * labels.size, fit_intercept=False).fit(features, labels).coef_
+    lowest = problem.loss(best)
+    assert 0.009 < (advice.target - lowest) / (labels.var() / 2 - lowest) < 0.013
+    model = train(advice, problem)
+    assert problem.loss(model) <= advice.target
+    score = r2_score(problem.test_targets, problem.test_features @ model)
+    assert f"loss of {problem.loss(model):.4g} and a test R² of {score:.3f}" in advice.reasons[0]
+    assert advice.measure == "loss"
+    assert "nesterov" not in str(advice)
+    assert "theory" not in str(advice)
+    assert "--target" in advice.assumptions[0]
+    assert ("on about 2,000 samples" in " ".join(advice.assumptions)) == (n_rows > 200)
+    assert problem.default_metric == "gradient_norm"
+
+
+def test_given_target_refers_to_all_samples():
+    problem = make_regression(5000)
+    tuner = tuning.Tuner(problem, 0.6, [0.1], None, 1, None, metric="loss")
+    search = loss_target.LossSearch.begin(tuner)
+    best = np.linalg.lstsq(problem.features.toarray(), problem.targets, rcond=None)[0]
+    error = evaluate_model(search.tuner.problem, best)["loss"] - problem.loss(best)
+    assert (search.tuner.target, search.note) == (0.6, "")
+    assert abs(error) > 0.005
+    assert search.tuner.shift == pytest.approx(error, abs=0.003)
+
+
+@pytest.mark.parametrize("dtype", ["float64", "float32"])
+@pytest.mark.parametrize("density", [1.0, 0.1])
+@pytest.mark.parametrize("sizes", [[60], [21, 20, 19], [5, 7, 9, 11, 13, 15]])
+def test_evaluation_without_gradient_weights_workers_equally(sizes, density, dtype):
+    features = sparse.random(70, 30, density, "csr", random_state=0)
+    labels, owners = np.arange(70) % 3, np.repeat(np.arange(len(sizes)), sizes)
+    problem = Softmax(
+        features[:60], labels[:60], split=owners, test=(features[60:], labels[60:]),
+        regularization=0.1, batch=4,
+    )._for_target_loss(1000)  # fmt: skip
+    trace = ag.simulate("sync", "fixed", n_workers=len(sizes), steps=5)
+    result = ag.replay(trace, problem, [0.1, 0.5, 1.0], evaluations=5, dtype=dtype)
+    for model, loss in zip(result.models.T, result.loss[-1], strict=True):
+        logs = special.log_softmax(features[:60] @ model.reshape(30, 3), axis=1)
+        means = np.bincount(owners, -logs[np.arange(60), labels[:60]]) / sizes
+        assert loss == pytest.approx(means.mean() + 0.05 * model @ model, rel=1e-5)
+    assert np.isnan(result.gradient_norm).all()
+
+
+def test_seeds_keep_the_test_split():
+    problem = make_regression(test=0.2)
+    assert not np.array_equal(problem.redraw(1).targets, problem.targets)
+    np.testing.assert_array_equal(problem._for_target_loss(1000).redraw(1).targets, problem.targets)
+
+
+@pytest.mark.long
+def test_short_time_limit_eases_only_the_default_target():
+    problem = make_regression()
+    advice = ag.advise(TIMES, problem, until_time=4, **QUICK)
+    assert "only what these workers reach within 4 s" in advice.assumptions[0]
+    assert advice.best.time <= 4
+    assert problem.loss(train(advice, problem)) <= advice.target
+    with pytest.raises(ag.AsgradError, match=r"reaches loss ≤ 0\.01 within 10 simulated seconds"):
+        ag.advise(TIMES, problem, 0.01, until_time=10, **QUICK)
+    with pytest.raises(ag.AsgradError, match=r"lowers the initial loss with any method in 0\.5 s"):
+        ag.advise(TIMES, problem, until_time=0.5, **QUICK)
+
+
+class OwnRegression(LeastSquares):
+    pass
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(
+    ("times", "options", "expected"),
+    [
+        (TIMES, {"regularizer": "lazy-l2"}, "left out, because they need regularizer='l2': ace"),
+        (TIMES + "+links:latency=5", {}, "local-steps"),
+        ("fixed", {"n_workers": 1}, "With one worker"),
+        (TIMES, {"kind": OwnRegression}, "training R² of 0.8"),
+    ],
+)
+def test_special_problems_and_workers_get_a_trained_model(times, options, expected):
+    problem = make_regression(**options)
+    advice = ag.advise(times, problem, metric="loss", threads=1, stepsizes=[0.1, 0.3])
+    assert expected in " ".join(str(advice).split())
+    assert ("nesterov" in str(advice)) == ("regularizer" not in options)
+    assert problem.loss(train(advice, problem, times)) <= advice.target < 0.7
+
+
+@pytest.mark.long
+def test_perceptron_without_a_target_gets_one():
+    problem = Perceptron("breast-cancer", hidden=[4], n_workers=2)
+    advice = ag.advise(TIMES, problem, stepsizes=[0.1], threads=1)
+    accuracy = problem.accuracy(train(advice, problem))
+    assert accuracy > 0.98
+    assert f"a training accuracy of {accuracy:.1%}" in advice.reasons[0]
+
+
+@pytest.mark.long
+def test_large_problem_gets_less_tuning_and_announces_the_wait(monkeypatch):
+    monkeypatch.setattr(loss_target, "_LARGE", 1.0)
+    monkeypatch.setattr(loss_target, "_SPEED", 1e3)
+    with pytest.warns(ag.errors.AsgradWarning, match=r"will take about \d+ minutes") as caught:
+        advice = ag.advise(TIMES, make_regression(), **QUICK)
+    assert len(caught) == 1
+    assert len(advice.verdict.outcomes) <= 3
+    assert {choice.n_seeds for choice in advice.ranking} == {1, 8}
+    assert "at most 3 methods were tuned instead of 5" in " ".join(advice.assumptions)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("protocol", [None, "raced"])
+def test_default_gradient_norm_on_a_dataset_names_the_loss(protocol):
+    problem = Logistic("breast-cancer", n_workers=2, batch=32)
+    advice = ag.advise(TIMES, problem, stepsizes=[0.3], protocol=protocol)
+    assert advice.measure == "gradient_norm"
+    assert advice.target == pytest.approx(0.1 * np.linalg.norm(problem.full_gradient(problem.x0)))
+    assert ('metric="loss"' in " ".join(advice.assumptions)) == (protocol is None)
+
+
+@pytest.mark.parametrize(
+    ("problem", "options", "message"),
+    [
+        (None, {"metric": "loss"}, "metric 'loss' requires a problem"),
+        (make_regression(), {"metric": "accuracy"}, "Valid: gradient_norm, loss"),
+        (make_regression(), QUICK | {"stepsizes": [1e9]}, "no stepsize lowers the initial loss"),
+        (make_regression(), QUICK | {"target": 1e9}, "target must be below the initial loss"),
+        (
+            Perceptron("breast-cancer", n_workers=2, gradient_norm=False),
+            {"metric": "gradient_norm"},
+            "metric must be one that the problem evaluates",
+        ),
+    ],
+)
+def test_invalid_requests_are_rejected(problem, options, message):
+    with pytest.raises(ag.AsgradError, match=message):
+        ag.advise(TIMES, problem, **options)
+
+
+def test_run_is_lengthened_until_it_is_at_the_target():
+    """f = x²/2 falls to a quarter with each step, from 1/2. Twice the time would give 4 steps."""
+    problem = LeastSquares([[1.0]], [0.0], n_workers=1, x0="ones")
+    best, times = tuning.TimeToTarget("sync", 0.5, 2, 2, 2, 1), parse_times("test", "fixed")
+    assert describe_model(best, times, problem, 0.6 / 4**6) == (
+        6,
+        f"After 6 steps, expect a loss of {0.5 / 4**6:.4g}.",
+    )
+    assert "misses the target" in describe_model(best, times, problem, -math.inf)[1]
+
+
+def test_cancellations_are_named_if_finishing_the_jobs_is_slower():
+    """A canceled job delays the next one, so the first of two exponential times comes later."""
+    problem = ag.problems.Quadratic([1.0], n_workers=2)
+
+    def describe(recipe, times):
+        best = tuning.TimeToTarget(recipe, 1.0, 100, 100, 100, 1)
+        return describe_cancellations(best, parse_times("test", times), problem)
+
+    # After a step, a job ends in 1/2 s. Half of the time it is the canceled one, which adds 1/2 s.
+    (sentence,) = describe("m-sync:m=1", "exponential:scale=1.0")
+    assert float(re.search(r"take (\S+) times", sentence)[1]) == pytest.approx(1.5, abs=0.11)
+    assert not describe("m-sync:m=1", "fixed:1,3")  # the faster worker is never canceled
+    assert not describe("m-sync:m=1", "exponential:scale=1.0+server")
+    assert not describe("pure", "exponential:scale=1.0")
