@@ -113,3 +113,13 @@ def test_training_run_packs_once(monkeypatch):
     for n_runs in (1, 2):
         ag.train(problem, "pure", 0.1, steps=20, workers=threads)
         assert packings == ["float64"] * n_runs
+
+
+def test_subclass_may_have_an_attribute_named_share():
+    class Noisy(ag.problems.Logistic):
+        _share = 0.1
+
+    data = np.eye(4), [0, 1, 0, 1]
+    trace = ag.simulate("pure", "fixed", n_workers=2, steps=3)
+    own, plain = (kind(*data, n_workers=2) for kind in (Noisy, ag.problems.Logistic))
+    np.testing.assert_allclose(*(ag.replay(trace, each, 0.1).models for each in (own, plain)))
