@@ -26,6 +26,14 @@ def make_table(frame=FRAME):
     return ag.problems.LeastSquares(frame, label="y", test=0.3, n_workers=2)
 
 
+def make_subsampled():
+    """Return a problem with an accuracy of 90%, and of 50% on the pooled subsample."""
+    owners = np.arange(100) >= 90
+    return ag.problems.Logistic(
+        np.ones((100, 1)), owners, split=owners, evaluation_rows=10, x0=[-9]
+    )
+
+
 def as_released(problem):
     match_sampling(problem, False)
     return problem
@@ -90,6 +98,17 @@ def test_old_trace_leaves_an_unaffected_problem_alone():
     problem, trace = make_table(), ag.simulate("sync", "fixed", n_workers=2, steps=2)
     ag.replay(from_release(trace), problem, 0.1)
     assert_allclose(problem.redraw(1).features[:, 0].sum(), 0, atol=1e-12)
+
+
+def test_resumed_training_and_its_trace_keep_the_pooled_accuracy(tmp_path):
+    options = {"workers": ag.Virtual("fixed"), "checkpoints": ag.Checkpoints(tmp_path / "run")}
+    with warnings.catch_warnings(action="ignore"):
+        ag.train(as_released(make_subsampled()), "sync", 0.1, steps=2, **options)
+    with pytest.warns(ag.errors.AsgradWarning, match=OLD):
+        run = ag.train(make_subsampled(), "sync", 0.1, steps=4, resume=True, **options)
+    assert_array_equal(run.accuracy, 0.5)
+    with pytest.warns(ag.errors.AsgradWarning, match=OLD):
+        assert_array_equal(ag.replay(run.trace, make_subsampled(), 0.1).accuracy, 0.5)
 
 
 @pytest.mark.parametrize(

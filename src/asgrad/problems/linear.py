@@ -57,6 +57,8 @@ LOGISTIC, SOFTMAX, SQUARES = 0, 1, 2
 L2, NONCONVEX = 0, 1
 # Rows of `metrics`. The last row holds a tile's running product until the test loss is written.
 LOSS_SUM, NORM, CORRECT, PRODUCT, TEST_LOSS = 0, 1, 2, 3, 3
+# If `metrics` has further rows, they get the number of correct predictions before each shard.
+N_METRICS = 4
 # Modes of a pass: gradient only; gradient, loss and accuracy; loss and accuracy only (test rows).
 GRADIENT, EVALUATION, TEST = 0, 1, 2
 # A running product is folded into the log before it can overflow; each factor is below 2^32.
@@ -538,6 +540,9 @@ def _begin_shard(layout, shard, metrics):
     """Prepare the evaluation of a shard; return its size, the weight of a sample, and the mode."""
     size = layout[HEAD + shard + 1] - layout[HEAD + shard]
     if shard < layout[N_SHARDS]:
+        if metrics.shape[0] > N_METRICS:
+            for lane in range(metrics.shape[1]):
+                metrics[N_METRICS + shard, lane] = metrics[CORRECT, lane]
         return size, 1.0 / (layout[N_SHARDS] * size), EVALUATION
     # The accuracy is measured on the test rows. Meanwhile f is saved in the unused NORM row.
     for lane in range(metrics.shape[1]):
