@@ -3,8 +3,11 @@
 from __future__ import annotations
 
 import copy
+import gc
 import threading
 import warnings
+import weakref
+from contextlib import suppress
 
 import numpy as np
 import pytest
@@ -261,3 +264,71 @@ def test_memory_estimate_counts_the_waiting_gradients(recipe, n_waiting, monkeyp
         problem, trace.recipe, prepare(trace, problem).plan, "float32", False
     )
     assert n_bytes - problem._activation_bytes == (3 + max(held)) * 4 * problem.dim
+
+
+@pytest.mark.parametrize("evaluations", [0, 4])
+def test_write_through_data_is_rejected(evaluations):
+    class Clamped(nn.Linear):
+        def forward(self, inputs):
+            self.weight.data.clamp_(-1, 1)
+            return super().forward(inputs)
+
+    inputs = make_parts()[1][0]
+    data = inputs, (inputs[:, 0] > 0).long()
+    problem = TorchProblem(Clamped(4, 2), CROSS, data, n_workers=4, torch_steps=True)
+    ag.replay(simulate("pure", 30), problem, 1e-3, evaluations=evaluations)  # it never clamps
+    with pytest.raises(AsgradError, match="must not modify its parameters"):
+        ag.replay(simulate("pure", 30), problem, 1.0, evaluations=evaluations)
+
+
+@pytest.mark.parametrize("is_stopped", [False, True])
+def test_ended_run_frees_a_module_with_a_reference_cycle(is_stopped, monkeypatch):
+    class Hooked(nn.Linear):
+        def hook(self, *_):
+            return None
+
+    module, storages, step = Hooked(4, 3), [], TorchLoop.step
+    module.register_forward_hook(module.hook)
+    problem = TorchProblem(module, CROSS, make_parts()[1], n_workers=4, torch_steps=True)
+
+    def watch(loop, number):
+        storages.append(weakref.ref(loop._model.vector.untyped_storage()))
+        step(loop, number)
+        assert storages[-1]() is not None
+        if is_stopped:
+            raise Interrupted
+
+    monkeypatch.setattr(TorchLoop, "step", watch)
+    torch.optim.AdamW(module.parameters())  # its first imports leave frames in cycles
+    gc.disable()
+    try:
+        with suppress(Interrupted):
+            ag.replay(simulate(steps=2), problem, 0.1, threads=1)
+        assert {storage() for storage in storages} == {None}
+    finally:
+        gc.enable()
+
+
+def test_trace_recorded_without_the_option_keeps_its_steps(taken):
+    default, options = build(False), COMPARED | {"stepsizes": [0.1]}
+    run = ag.train(default, "pure" + ADAMW, 0.1, steps=8, workers=ag.Virtual("sqrt"))
+    comparison = ag.compare(default, "sqrt", ["pure" + ADAMW], **options)
+    key, result = next(iter(comparison.results.items()))
+    for trace, model in ((run.trace, run.model), (comparison.trace(*key), result.models[:, 0])):
+        assert "torch_steps" not in trace.header.readings
+        with pytest.warns(AsgradWarning, match="recorded without it"):
+            np.testing.assert_array_equal(ag.replay(trace, build(), 0.1).models[:, 0], model)
+    assert not taken
+
+
+def test_scenarios_may_differ_in_the_option(taken, no_warnings):
+    ag.compare({"a": build(False), "b": build()}, "sqrt", ["pure"], **COMPARED)
+    assert taken.count(5) >= 4
+
+
+def test_trace_of_an_unsupported_recipe_replays_without_a_warning():
+    with pytest.warns(AsgradWarning, match="does not support"):
+        comparison = ag.compare(build(), "sqrt", ["pure+top-k:0.5"], **COMPARED)
+    with warnings.catch_warnings(record=True, action="always") as caught:
+        ag.replay(comparison.trace(*next(iter(comparison.results))), build(False), 0.1)
+    assert not caught

@@ -18,6 +18,7 @@ from asgrad.errors import warn
 from asgrad.gossip import Gossip
 from asgrad.optimizers import SGD, Adam, DelayedNesterov, HeavyBall, Nesterov
 from asgrad.problems.base import Problem
+from asgrad.problems.rereading import had_torch_steps
 from asgrad.recipes import Parts, Recipe
 from asgrad.schedules import Schedule
 from asgrad.stepsizes import Stepsize
@@ -36,6 +37,14 @@ def takes_torch_steps(prepared: Prepared, parts: Parts, views: bool) -> bool:
     if prepared._ignores_torch_steps or not hasattr(problem, "device"):
         return False
     obstacle = _GOSSIP if prepared.trace.header.own_models else find_torch_obstacle(problem, parts)
+    recorded = had_torch_steps(prepared.trace.header)
+    if recorded and not (obstacle or problem._has_torch_steps):
+        warn(
+            "replay: the trace was recorded with torch_steps=True, but the problem has False, so "
+            "it rounds differently; use the same value to get the run's model."
+        )
+    if recorded is False:  # it may be that of a virtual training run, which is replayed exactly
+        obstacle = obstacle or "a trace that was recorded without it"
     obstacle = obstacle or ("views=True" if views else "")
     # A comparison, whose replays stop early, warns once for all of them.
     if not prepared._stops_early and (text := _describe(problem, obstacle)):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from contextlib import closing
 from dataclasses import dataclass, field, fields
 from typing import Any
 
@@ -37,9 +38,14 @@ class TorchTask(ReplayTask):
 
     def run_batch(self, seed: int, first: int, stepsizes: np.ndarray) -> LaneResults:
         """Replay the only one of `stepsizes`; `first` is its column in the result."""
+        key = stream_key(seed, Purpose.GRADIENT)
         try:
-            with reproducible_settings(self.problem.device), np.errstate(all="ignore"):
-                return self._run(stream_key(seed, Purpose.GRADIENT), first, float(stepsizes[0]))
+            with (
+                reproducible_settings(self.problem.device),
+                np.errstate(all="ignore"),
+                closing(ResidentModel(self.problem, self.x0, self.dtype)) as model,
+            ):
+                return self._run(model, key, first, float(stepsizes[0]))
         except Exception as error:
             if not is_out_of_memory(error):
                 raise
@@ -49,16 +55,17 @@ class TorchTask(ReplayTask):
             "use fewer threads or workers, a smaller batch or evaluation_batch, or no torch_steps."
         )
 
-    def _run(self, key: int, lane: int, stepsize: float) -> LaneResults:
+    def _run(self, model: ResidentModel, key: int, lane: int, stepsize: float) -> LaneResults:
         rows = {step: row for row, step in enumerate(self.plan.evaluated.tolist())}
         n_steps = self.n_steps if self.ends_unevaluated else max(rows)
-        model = ResidentModel(self.problem, self.x0, self.dtype)
         loop = TorchLoop(self, model, key, stepsize, n_steps)
         x = _start_average(model.vector) if self.average else model.vector
         metrics, limit, is_bounded = np.full((len(rows), 4, 1), np.nan), np.inf, True
         for step in range(n_steps + 1):
             if self.stop.is_set():
                 raise Interrupted
+            if step in rows or step == n_steps:
+                model.check_writes()
             if step in rows or (rows and step == n_steps):
                 values, arrays = self._evaluate(x.to(model.vector.dtype))
                 loss, square = values[0, :2, 0]

@@ -101,3 +101,26 @@ def test_guard_counts_the_versions_and_activations_of_one_run():
     model = 4 * small.dim
     assert count_bytes(small, "pure") - count_bytes(small, "sync") == 15 * model
     assert count_bytes(small, "pure", np.geomspace(0.01, 1, 7)) == count_bytes(small, "pure", [1])
+
+
+@pytest.mark.parametrize(("n_seeds", "threads"), [(1, 32), (24, None)])
+def test_threads_leave_room_for_final_models(n_seeds, threads, monkeypatch, no_warnings):
+    problem, options = make_problem(), OPTIONS | {"seeds": n_seeds, "protocol": "grid"}
+    monkeypatch.setattr(sys.modules["asgrad.engine.replay.replay"], "cpu_count", lambda: 64)
+    monkeypatch.setattr(memory, "_ALWAYS_KEPT_BYTES", 0)
+    set_memory(monkeypatch, 38 * count_bytes(problem, "pure"))
+    result = ag.compare(problem, "fixed", ["pure"], threads=threads, **options)
+    assert all(run.models.shape == (DIM, 2) for run in result.results.values())
+
+
+def test_models_without_stored_traces_are_kept(monkeypatch):
+    problem, times = make_problem(), {"a": "sqrt", "b": "fixed"}
+    score = ag.Score(lambda _, x: x.sum(), response="model", greater_is_better=False)
+    complete = ag.compare(problem, times, ["pure"], **OPTIONS)
+    monkeypatch.setattr(memory, "count_spare_bytes", lambda *_: 0)
+    with pytest.warns(AsgradWarning, match="all final models"):
+        short = ag.compare(problem, times, ["pure"], **OPTIONS)
+    assert {key.scenario for key, run in short.results.items() if run.models.size} == {"b"}
+    for name in times:
+        expected = complete.evaluate(problem, score, scenario=name)
+        assert short.evaluate(problem, score, scenario=name) == expected

@@ -29,15 +29,40 @@ _RESERVE = 0.5  # replays; for results that wait to be recorded, and for the sum
 _ALWAYS_KEPT_BYTES = 1 << 26  # of final models; dropping so little would not save a comparison
 
 
-def limit_threads(threads: int, replay_bytes: int) -> int:
-    """Return how many of `threads` replays of `replay_bytes` each fit in memory; at least 1."""
-    return max(1, int(min(threads, available_memory() / max(_MARGIN * replay_bytes, 1))))
+def limit_threads(threads: int, replay_bytes: int, final_bytes: int) -> int:
+    """Return how many of `threads` replays fit in memory beside the final models; at least 1."""
+    free = available_memory()
+    if final_bytes > _ALWAYS_KEPT_BYTES:
+        free -= _MARGIN * final_bytes + _RESERVE * replay_bytes
+    return max(1, int(min(threads, free / max(_MARGIN * replay_bytes, 1))))
 
 
-def count_spare_bytes(threads: int, replay_bytes: int) -> float:
-    """Return the memory that `threads` replays of `replay_bytes` each leave for final models."""
-    reserved = (_MARGIN * threads + _RESERVE) * replay_bytes
+def count_spare_bytes(plan: ComparisonPlan, threads: int, replay_bytes: int) -> float:
+    """Return the memory that the replays of `plan` on `threads` threads leave for final models."""
+    n_runs = _count_reported_runs(plan) + len(plan.recipes) * plan.n_tuning_runs
+    reserved = (_MARGIN * min(threads, len(plan.problems) * n_runs) + _RESERVE) * replay_bytes
     return max(available_memory() - reserved, _ALWAYS_KEPT_BYTES)
+
+
+def count_final_bytes(plan: ComparisonPlan) -> int:
+    """Return the memory of all final models, if the comparison takes all its further seeds."""
+    problems = plan.problems.values()
+    sizes = (each.dim * np.dtype(resolve_dtype(each, None)).itemsize for each in problems)
+    return _count_reported_runs(plan) * sum(sizes)
+
+
+def count_reported_stepsizes(plan: ComparisonPlan) -> int:
+    """Return the number of stepsizes at which a method runs on the reporting seeds."""
+    if plan.tuning_seeds and plan.user_grid is None:
+        return 1
+    return max(plan.initial_grid(name).size for name in plan.problems)
+
+
+def _count_reported_runs(plan: ComparisonPlan) -> int:
+    """Return the runs of one scenario that keep their final models."""
+    n_lanes = sum(count_reported_stepsizes(plan.for_method(recipe)) for recipe in plan.recipes)
+    n_later = len(plan.further_seeds) + plan.n_follow_up_runs
+    return len(plan.seeds) * n_lanes + len(plan.recipes) * n_later
 
 
 def count_replay_bytes(plan: ComparisonPlan) -> int:
