@@ -9,6 +9,7 @@ from asgrad._runs.folder import write_metadata
 from asgrad.errors import AsgradWarning
 from asgrad.experiments.comparison.settings import ComparisonSettings
 from asgrad.experiments.comparison.storage.files import COMPARISON
+from asgrad.experiments.sweeps.folder import SWEEP
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("no_figures")]
 
@@ -91,6 +92,16 @@ def test_comparison_of_an_earlier_release_keeps_its_window(tmp_path):
     del metadata["asked"]["window"]  # stored since release 0.13.0
     write_metadata(out, metadata)
     assert describe(compare(out=out, resume=True)) == expected
+
+
+def test_sweep_of_an_earlier_release_passes_its_window_on(tmp_path):
+    out = tmp_path / "run"
+    expected = describe(sweep(out=out, window=0.7, **USUAL).points[0].comparison)
+    metadata = SWEEP.read_metadata(out)
+    del metadata["asked"]["window"]
+    write_metadata(out, metadata)
+    resumed = sweep({"copy": [0, 1]}, out=out, resume=True)
+    assert [describe(point.comparison) for point in resumed.points] == [expected] * 2
 
 
 def test_given_default_window_replaces_the_stored_one(tmp_path):
