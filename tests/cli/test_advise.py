@@ -72,7 +72,7 @@ def test_config_takes_problem_and_workers_of_run(tmp_path):
         "--times fixed:1,1,9 --noise-ratio 0",
         "--workers 3 --graph ring --noise-ratio 0",
         "--workers 2 --data breast-cancer --split iid --equal --batch-size 64 --lr 0.05,0.2 "
-        "--metric gradient_norm",
+        "--metric gradient_norm --evaluation-rows 400",
         "--workers 2 --data breast-cancer --split iid --batch-size 64 --lr 0.2 --tune-momentum "
         "--protocol raced",
     ],

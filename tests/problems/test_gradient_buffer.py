@@ -22,7 +22,7 @@ def test_reused_buffer():
         )
         assert_allclose(problem.full_gradient(np.zeros(2)), [-1, -2])
         assert_allclose(problem.with_pooled_data().gradient(np.zeros(2), 1), [-1, -2])
-        assert _is_non_iid(problem, 0.1)
+        assert _is_non_iid(problem, "gradient_norm", 0.1)
 
 
 def test_reused_buffer_of_a_gradient_that_runs_skip():

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import copy
+import inspect
 import math
 import re
 
@@ -13,6 +15,7 @@ from sklearn.metrics import r2_score
 
 import asgrad as ag
 from asgrad.experiments.advice import loss_target, tuning
+from asgrad.experiments.advice.candidates import pilot_recipes
 from asgrad.experiments.advice.trial_run import describe_cancellations, describe_model
 from asgrad.experiments.comparison.measuring._subsample import evaluate_model
 from asgrad.problems import LeastSquares, Logistic, Perceptron, Softmax
@@ -204,3 +207,16 @@ def test_cancellations_are_named_if_finishing_the_jobs_is_slower():
     assert not describe("m-sync:m=1", "fixed:1,3")  # the faster worker is never canceled
     assert not describe("m-sync:m=1", "exponential:scale=1.0+server")
     assert not describe("pure", "exponential:scale=1.0")
+
+
+def test_copied_default_of_tune_momentum_is_accepted():
+    default = copy.deepcopy(inspect.signature(ag.advise).parameters["tune_momentum"].default)
+    for value in default, None:
+        with pytest.raises(ag.errors.AsgradError, match="until_time"):  # which is checked later
+            ag.advise(TIMES, make_regression(), tune_momentum=value, until_time=-1)
+
+
+def test_pilots_keep_to_the_given_form_of_momentum():
+    recipes = " ".join(pilot_recipes(4, momentum=True, forms="server"))
+    assert "ace+nesterov" in recipes
+    assert "private-momentum" not in recipes
