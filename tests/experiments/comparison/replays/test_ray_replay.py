@@ -164,3 +164,18 @@ def test_failures_are_reported_in_one_line(real_ray, error_line):
     assert "ZeroDivisionError" in error_line(lambda: compare(make_problem(lambda: 1 / 0)))
     text = error_line(lambda: compare(make_problem(threading.Lock().locked)))
     assert text.startswith("Ray: the problem cannot be sent to workers in other processes")
+
+
+@pytest.mark.long
+def test_torch_steps_give_the_same_models_on_ray(real_ray):
+    torch = pytest.importorskip("torch")
+    from asgrad.problems.torch import TorchProblem
+
+    data = torch.linspace(-1, 1, 16)[:, None], torch.ones(16, 1)
+    problem = TorchProblem(
+        torch.nn.Linear(1, 1), torch.nn.MSELoss(), data, n_workers=2, batch=2, torch_steps=True
+    )
+    options = OPTIONS | {"stepsizes": [0.1], "metric": "loss", "threads": 1}
+    remote = ag.compare(problem, "linear", "pure+adam", on="ray", **options)
+    for key, result in ag.compare(problem, "linear", "pure+adam", **options).results.items():
+        np.testing.assert_array_equal(remote.results[key].models, result.models)
