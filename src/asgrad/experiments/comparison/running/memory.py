@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 import numpy as np
 
 from asgrad._utils.system import available_memory
@@ -67,6 +69,8 @@ def _count_reported_runs(plan: ComparisonPlan) -> int:
 
 def count_replay_bytes(plan: ComparisonPlan) -> int:
     """Return the peak memory of the largest replay of a comparison, with its final models."""
+    if plan.momentum_methods:  # the exact delays need a full simulation, which may be too long
+        plan = replace(plan, is_rough=True)
     return max(
         _count_bytes(plan, name, recipe) for name in plan.problems for recipe in plan.recipes
     )
