@@ -33,6 +33,13 @@ def test_overlapping_test_set(data, options):
     assert "50% of the test rows" in text
 
 
+def test_copies_of_rows_that_could_rarely_coincide():
+    few = FRAME[["x0", "x1", "x2", "x3"]].mul(4).round().assign(y=Y)
+    words = sparse.random(1000, 2000, density=0.003, random_state=0) > 0
+    assert "100% of the test rows" in build(few, label="y", test=few[:50])[1][0]
+    assert build((sparse.vstack([words] * 3), np.tile(Y, 15)), test=0.2)[1]
+
+
 @pytest.mark.usefixtures("no_figures")
 def test_repeated_rows_warn_once_and_the_comparison_stores_it(tmp_path):
     problem, [text] = build(pd.concat([FRAME] * 3, ignore_index=True), label="y", test=0.2)
