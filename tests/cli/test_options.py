@@ -41,7 +41,8 @@ def test_every_field_has_an_option(command, config, others):
     options = {parameter.name: parameter for parameter in get_command(app).commands[command].params}
     # Only asgrad sets these.
     others = others | (
-        {"recipe_rules", "table_rules", "linear_subsample"} & set(config.model_fields)
+        {"recipe_rules", "table_rules", "linear_subsample", "old_sampling"}
+        & set(config.model_fields)
     )
     assert set(config.model_fields) - set(options) == others
     for name in set(config.model_fields) - others:

@@ -7,9 +7,12 @@ import numpy as np
 import pandas as pd
 import pytest
 from numpy.testing import assert_allclose, assert_array_equal
+from typer.testing import CliRunner
 
 import asgrad as ag
 from asgrad._runs.problem_config import ProblemConfig
+from asgrad._runs.toml import read_toml
+from asgrad.cli.app import app
 from asgrad.problems.rereading import match_sampling
 
 RNG = np.random.default_rng(0)
@@ -82,6 +85,11 @@ def test_resumed_comparison_keeps_its_scaling_and_its_own_cache(tmp_path):
     with pytest.warns(ag.errors.AsgradWarning, match=OLD):
         resumed = run(make_table(), 3, "short", resume=True, cache=None)
     assert resumed == old != new
+    with warnings.catch_warnings(action="ignore"):
+        run(make_table(), 3, "short", resume=True)  # all runs are saved
+    for name in "new", "old", "short":
+        stored = ag.Comparison.load(tmp_path / name).scenarios[0].warnings
+        assert any(OLD in text for text in stored) == (name != "new")
 
 
 def test_old_trace_restores_the_scaling_of_a_redrawn_problem():
@@ -98,6 +106,13 @@ def test_old_trace_leaves_an_unaffected_problem_alone():
     problem, trace = make_table(), ag.simulate("sync", "fixed", n_workers=2, steps=2)
     ag.replay(from_release(trace), problem, 0.1)
     assert_allclose(problem.redraw(1).features[:, 0].sum(), 0, atol=1e-12)
+
+
+def test_old_trace_does_not_change_later_runs():
+    problem, trace = make_subsampled(), ag.simulate("sync", "fixed", n_workers=2, steps=2)
+    with pytest.warns(ag.errors.AsgradWarning, match=OLD):
+        assert_array_equal(ag.replay(from_release(trace), problem, 0.1).accuracy, 0.5)
+    assert_allclose(ag.replay(trace, problem, 0.1).accuracy, 0.9)
 
 
 def test_resumed_training_and_its_trace_keep_the_pooled_accuracy(tmp_path):
@@ -127,3 +142,28 @@ def test_stored_configuration_keeps_the_scaling(tmp_path, line, options, is_old)
         drawn = ProblemConfig.read(path, options | {"workers": 2}).build_problem().redraw(1)
     assert any(OLD in str(each.message) for each in caught) == is_old
     assert (abs(drawn.features[:, 0].sum()) > 1e-9) == is_old
+
+
+@pytest.mark.filterwarnings("ignore")
+@pytest.mark.parametrize(
+    ("command", "line"),
+    [
+        ("compare", 'methods = ["sync"]\nstepsizes = [0.5]\nseeds = 1'),
+        ("sweep", 'methods = ["sync"]\nstepsizes = [0.5]\nseeds = 1\nvary.batch = [2]'),
+        ("train", 'method = "sync"\nstepsize = 0.5\non = "virtual"'),
+    ],
+)
+def test_repeated_configuration_keeps_the_rules_unless_told(tmp_path, command, line):
+    def repeat(name, *options):
+        arguments = [command, str(tmp_path / "old.toml"), "--out", str(tmp_path / name), *options]
+        result = CliRunner().invoke(app, arguments, catch_exceptions=False)
+        assert result.exit_code == 0, result.output
+        stored = "".join(path.read_text() for path in (tmp_path / name).rglob("run.json"))
+        return read_toml(tmp_path / name / "config.toml").get("old_sampling"), OLD in stored
+
+    (tmp_path / "old.toml").write_text(
+        f'{line}\nworkers = 3\nsplit = "dirichlet"\nevaluation_rows = 60\nsteps = 2\n'
+        "linear_subsample = true\nformat_version = 12"
+    )
+    assert repeat("kept") == (True, command != "train")
+    assert repeat("corrected", "--no-legacy-table") == (None, False)
