@@ -7,7 +7,7 @@ from sklearn.datasets import load_digits
 import asgrad as ag
 
 torch = pytest.importorskip("torch")
-pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("ignore::asgrad.errors.AsgradWarning")]
+pytestmark = pytest.mark.filterwarnings("ignore::asgrad.errors.AsgradWarning")
 FIRST_RATE = 2.0**-12  # the smallest one of Adam's initial grid
 OPTIONS = {"jobs": 48, "seeds": 1, "evaluations": 4, "threads": 1, "force": True}
 
