@@ -41,7 +41,9 @@ def limit_threads(threads: int, replay_bytes: int, final_bytes: int) -> int:
 
 def count_spare_bytes(plan: ComparisonPlan, threads: int, replay_bytes: int) -> float:
     """Return the memory that the replays of `plan` on `threads` threads leave for final models."""
-    n_runs = _count_reported_runs(plan) + len(plan.recipes) * plan.n_tuning_runs
+    n_runs = _count_reported_runs(plan)
+    if n_runs < threads:  # counting the tuning runs constructs users' methods
+        n_runs += len(plan.recipes) * plan.n_tuning_runs
     reserved = (_MARGIN * min(threads, len(plan.problems) * n_runs) + _RESERVE) * replay_bytes
     return max(available_memory() - reserved, _ALWAYS_KEPT_BYTES)
 
