@@ -159,7 +159,7 @@ def test_unfinished_comparison_of_unknown_release_warns(name, change, tmp_path, 
 @pytest.mark.filterwarnings("ignore:.*keeps the regular evaluation times")
 def test_corrected_curve_is_not_blamed_on_the_user(name, monkeypatch):
     monkeypatch.setattr(
-        "asgrad.experiments.comparison.running._edited_code._has_changed", lambda *_: True
+        "asgrad.experiments.comparison.running._edited_code._has_changed", lambda *_, **__: True
     )
     for _ in range(2):
         with pytest.warns(AsgradWarning, match="different curve.*correction.*weight decay"):

@@ -220,10 +220,10 @@ def test_outputs_say_how_a_job_is_timed(method, times, shared, own):
 @pytest.mark.parametrize(
     ("schedule", "words"),
     [
-        ("cosine", "10,000 steps, but the median run ends after 40,"),
+        ("cosine", "10,000 steps, but the run ends after 40,"),
         ("cosine:length=160", ""),
-        ("linear-decay:length=100,by=seconds", "100 seconds, but the median run ends after 20,"),
-        ("warm-up:by=gradients", "1,000 gradients, but the median run ends after 160,"),
+        ("linear-decay:length=100,by=seconds", "100 seconds, but the run ends after 20,"),
+        ("warm-up:by=gradients", "1,000 gradients, but the run ends after 160,"),
         ("step-decay:length=50", "50 steps"),
         ("step-decay:length=10", ""),
     ],
