@@ -141,3 +141,12 @@ def test_shorthands_are_converted_at_each_point(tmp_path):
 def test_bad_input_gets_one_line_and_leaves_no_folder(tmp_path, arguments, text):
     assert text in get_error("sweep", *SMALL, *arguments, cwd=tmp_path)
     assert not list(tmp_path.iterdir())
+
+
+def test_untuned_switches_need_verbose(tmp_path):
+    options = ["--methods", "ace", "--lr", "0.1", "--until-time", "9", "--vary", "workers=2,3"]
+    default = asgrad("sweep", *SMALL, *options, "--out", tmp_path / "run")
+    assert default.returncode == 0, default.stderr
+    assert "wait=true" not in default.stdout
+    assert "Not tuned: wait=true of ace." in asgrad("show", tmp_path / "run", "--verbose").stdout
+    assert "wait=true" in ag.Sweep.load(tmp_path / "run").to_markdown()

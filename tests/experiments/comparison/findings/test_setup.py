@@ -150,7 +150,9 @@ def test_marks_and_counts_survive_saving(tmp_path):
     assert (counts["steps"][0], counts["jobs"][0]) == (20, 80)
     size = result.trace("", "buffered", 0).recipe.method.size
     assert find(result, "method", "buffered")["size"] == (size, "tuned")
-    assert f"Not tuned: momentum=0.9 and decoupled=false of {method}." in flatten(result)
+    assert f"Not tuned: momentum=0.9 of {method}." in flatten(result)
+    verbose = flatten(ag.report.table_text(result, verbose=True))
+    assert f"Not tuned: momentum=0.9 and decoupled=false of {method}." in verbose
     assert "4 workers, noise=0.125." in str(result)
     setup = result.setup()
     assert ag.Comparison.load(tmp_path / "run").setup() == setup
@@ -167,13 +169,14 @@ def test_clients_replace_the_defaults_of_a_preset():
     assert work["n"] == (3, "given")
     assert work["proximal"] == (0.1, "default")
     assert work["pseudo_gradient"] == (True, "default")
-    assert "Not tuned: mu=0.1 and weighted=false of fedprox." in str(result)
+    assert "Not tuned: mu=0.1 of fedprox." in str(result)
 
 
 def test_outputs_name_the_scored_model_and_the_missing_feedback(tmp_path):
     run(["sync+sign", "d-psgd", "defacto"], out=tmp_path / "run")
     result = ag.Comparison.load(tmp_path / "run")
-    for text in map(flatten, (result, result.to_markdown(), result.to_latex())):
+    verbose = ag.report.table_text(result, verbose=True)
+    for text in map(flatten, (verbose, result.to_markdown(), result.to_latex())):
         assert "models: d-psgd. the time" in text.lower()
         assert "feedback=false of" in text
     assert "methods are scored on the mean" in flatten(result.to_latex())

@@ -235,7 +235,7 @@ def test_method_name(recipe, name):
 def test_figure_names_missing_momentum_but_no_switch(part):
     result = compare(["sync", f"ace{part}"], protocol="staged")
     text = " ".join(" ".join(texts(summary_figure(result).texts)).split())
-    assert "wait=true" in str(result)
+    assert "wait=true" in str(result.setup())
     assert "wait=true" not in text
     assert ("Momentum was not tried." in text) == (not part)
     assert ("Not tuned: momentum=0.9 of" in text) == bool(part)

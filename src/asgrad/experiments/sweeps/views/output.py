@@ -35,7 +35,7 @@ if TYPE_CHECKING:
 _EMPTY = "No point of the sweep has finished."
 
 
-def print_sweep(console: Console, sweep: SweepLike) -> None:
+def print_sweep(console: Console, sweep: SweepLike, *, verbose: bool = False) -> None:
     """Print tables with one row per point and one column per method, followed by the verdicts.
 
     Parameters
@@ -44,6 +44,8 @@ def print_sweep(console: Console, sweep: SweepLike) -> None:
         The console to print to. Methods that do not fit its width continue in another table.
     sweep : Sweep
         The result of `asgrad.sweep`.
+    verbose : bool
+        Also name the switches that were not tuned.
     """
     if not sweep.points:
         print_text(console, _EMPTY)
@@ -58,7 +60,7 @@ def print_sweep(console: Console, sweep: SweepLike) -> None:
         widths = terminal_widths(table)
         for block in split_columns(widths, table.n_words, console.width + TERMINAL_GAP):
             print_table(table.select(block), console)
-    for remark in sweep_remarks(sweep, selection):
+    for remark in sweep_remarks(sweep, selection, verbose=verbose):
         print_text(console, remark)
 
 
