@@ -89,6 +89,79 @@ def test_finalists_that_diverge_on_a_later_seed_leave_a_choice(tune, edge, chose
     assert tune(get_time).settings[0].stepsize == pytest.approx(chosen)
 
 
+def test_fifth_round_separates_two_stepsizes_that_tie_on_ten_seeds(tune):
+    def get_time(stepsize, seed, _):
+        step = round(2 * math.log2(stepsize))
+        noise = 0.03 * (-1) ** (seed + step)
+        time = 20 * math.exp(0.2 * step * (step + 1) - 0.002 * step + noise)
+        return time * (2 if seed > 10 and step >= 0 else 1)
+
+    tuning = tune(get_time)
+    on_ten = min((trial for trial in tuning.trials if trial.round == 4), key=lambda t: t.time)
+    assert on_ten.stepsize == pytest.approx(1)
+    assert tuning.settings[0].stepsize == pytest.approx(0.5**0.5)
+
+
+@pytest.fixture
+def tune_size(tune):
+    """Return a function that tunes the buffer for `get_time(size, step, seed)`.
+
+    The initial sizes are 4, 8 and 16, and the stepsize is √2 to the power `step`. Round 1 has the
+    seed 0, round 2 the seeds 1 and 2, and round 3 the seeds 1 to 5. It returns the size and step.
+    """
+
+    @dataclass(frozen=True)
+    class Listed(ag.methods.Buffered):
+        def tuning_range(self, n_workers):
+            return ag.methods.TuningRange("size", [4, 8, 16], 1, 16)
+
+    def run(get_time):
+        def from_rate(stepsize, seed, rate):
+            size = 2 ** round(math.log2(25 / 12 / rate))
+            return get_time(size, round(2 * math.log2(stepsize)), seed)
+
+        (chosen,) = tune(from_rate, Listed()).settings
+        return int(chosen.parameter.removeprefix("size=")), round(2 * math.log2(chosen.stepsize))
+
+    return run
+
+
+def test_value_that_left_after_round_two_returns_if_the_leader_was_lucky(tune_size):
+    def get_time(size, step, seed):
+        return {8: 30 if seed <= 2 else 300, 16: 60}.get(size, 1000) + step**2
+
+    assert tune_size(get_time) == (16, 0)
+
+
+def test_value_beyond_the_leader_of_round_two_is_tried(tune_size):
+    def get_time(size, step, seed):
+        return {1: 20, 4: 40, 8: 30 if seed == 0 else 50}.get(size, 1000) + step**2
+
+    assert tune_size(get_time) == (1, 0)
+
+
+def test_second_value_starts_with_a_smaller_stepsize_too(tune_size):
+    """Its stepsize of round 2 diverges on a later seed, so it could not return with that one."""
+
+    def get_time(size, step, seed):
+        if size == 16 and seed > 2:
+            return math.inf if step >= 0 else 20 + (step + 1) ** 2
+        return {8: 30, 16: 33}.get(size, 1000) + step**2
+
+    assert tune_size(get_time) == (16, -1)
+
+
+def test_second_value_moves_its_stepsize_while_it_is_behind(tune_size):
+    """On the later seeds it improves with each smaller stepsize, and leads only at the third."""
+
+    def get_time(size, step, seed):
+        if size == 16 and seed > 2:
+            return {-1: 40, -2: 34, -3: 15}.get(step, 45)
+        return {8: 30, 16: 33}.get(size, 1000) + step**2
+
+    assert tune_size(get_time) == (16, -3)
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("options", "is_widened"),
