@@ -267,7 +267,7 @@ def test_class_instead_of_instance_is_pointed_out(error_line):
 
 
 @pytest.mark.parametrize("stacklevel", [1, 2])
-def test_error_filter_shows_warnings_as_the_default_filter_does(stacklevel):
+def test_error_filter_shows_warnings_as_the_default_filter_does(stacklevel, shown_warnings):
     def list_shown(action):
         with warnings.catch_warnings(record=True, action=action) as shown:
             for text in ("first", "first", "second"):
@@ -278,3 +278,4 @@ def test_error_filter_shows_warnings_as_the_default_filter_does(stacklevel):
     assert [text for text, *_ in strict] == ["first", "second"]
     assert strict == default
     assert ignored == []
+    shown_warnings.clear()

@@ -37,6 +37,7 @@ def folder(tmp_path):
     return tmp_path
 
 
+@pytest.mark.filterwarnings("ignore:data.*dropped row counters")
 def test_stored_run_keeps_its_features(folder):
     (path := folder / "config.toml").write_text('data = "t.csv"\nlabel = "y"\nbatch = 0\n')
     current = TrainConfig.read(path, {}).build_problem().preprocessing.feature_names
@@ -58,6 +59,7 @@ def test_stored_sweep_keeps_its_features(folder):
     assert config.build_problems().preprocessing.feature_names == OLD_FEATURES
 
 
+@pytest.mark.filterwarnings("ignore:data.*dropped row counters")
 def test_old_fingerprint_names_the_way_to_resume(folder):
     old = fingerprint(Logistic(load(folder / "t.csv", label="y", legacy=True)))
     new = fingerprint(Logistic(folder / "t.csv", label="y"))
@@ -86,6 +88,7 @@ def test_stored_run_keeps_its_worker_times(tmp_path, version, expected):
 
 
 @pytest.mark.filterwarnings("ignore:.*as totals")
+@pytest.mark.filterwarnings("ignore:data.*kept 'height'")
 def test_run_of_version_0_2_keeps_its_rules(tmp_path):
     columns = {"x": np.sin(ROWS), "height": 150 + ROWS, "y": ROWS % 5 % 2}
     pd.DataFrame(columns).to_csv(tmp_path / "t.csv", index=False)

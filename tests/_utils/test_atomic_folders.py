@@ -42,6 +42,7 @@ def names(folder):
     return sorted(os.listdir(folder))
 
 
+@pytest.mark.filterwarnings("ignore:.*is no longer available")
 def test_concurrent_writers_get_distinct_names(tmp_path):
     """The first to finish gets the requested name."""
     a = tmp_path / "a"
@@ -53,6 +54,7 @@ def test_concurrent_writers_get_distinct_names(tmp_path):
     assert names(tmp_path) == ["a", "a-2", "a-3"]
 
 
+@pytest.mark.filterwarnings("ignore:.*is no longer available")
 def test_overwrite_spares_folder_written_meanwhile(tmp_path):
     write(tmp_path / "a", "old")
     with new_folder(tmp_path / "a", BOX, overwrite=True) as new:
@@ -98,6 +100,7 @@ def test_existing_folder_requires_overwrite(tmp_path, error_line):
 
 
 @pytest.mark.parametrize("kind", ["file", "folder", "link", "box"])
+@pytest.mark.filterwarnings("ignore:.*is no longer available")
 def test_elsewhere_picks_numbered_name(tmp_path, kind):
     target = tmp_path / "a"
     {

@@ -36,6 +36,7 @@ def test_mindflayer_by_hand():
     assert_allclose(used.weight, 1 / 3)
 
 
+@pytest.mark.filterwarnings("ignore:.*no gradient arrived")
 def test_mindflayer_steps_on_timeout():
     """Gradients take 2 s with a limit of 1.5 s, so the steps at 3 and 6 s are empty."""
     trace = simulate(MindFlayer(allotted=1.5, trials=2), Fixed(2.0), n_workers=1, until_time=7.0)

@@ -297,7 +297,7 @@ def test_batch_larger_than_shard_warns(options, message):
     assert message in str(caught[0].message)
 
 
-def test_batch_equal_to_shard_does_not_warn():
+def test_batch_equal_to_shard_does_not_warn(no_warnings):
     Logistic(features(), labels("logistic"), n_workers=137, batch=1)
     Logistic(features(), labels("logistic"), n_workers=1, batch=137)
 

@@ -1,7 +1,6 @@
 """A redrawn problem equals the one that its constructor builds from the shifted seed."""
 
 import pickle
-import warnings
 from functools import cached_property
 
 import numpy as np
@@ -148,11 +147,10 @@ def test_modified_data_stays_fixed():
     assert "same for all seeds" in problem.redraw_note
 
 
-def test_redraw_is_silent_and_stores_no_second_copy():
+def test_redraw_is_silent_and_stores_no_second_copy(no_warnings):
     with pytest.warns(AsgradWarning, match="fewer than the batch size"):
         problem = Softmax(X, Y, batch=50, test=0.2, equal=True)
-    with warnings.catch_warnings(action="error"):
-        redrawn = problem.redraw(1)
+    redrawn = problem.redraw(1)
     assert len(pickle.dumps(redrawn)) < 1.25 * 12 * np.count_nonzero(X)
     with pytest.raises(ag.AsgradError, match="seed"):
         problem.redraw(-1)

@@ -131,6 +131,7 @@ def test_flush_waits_for_slow_disk(tmp_path, monkeypatch):
     writer.flush()  # a run checkpoints once more after closing its workers
 
 
+@pytest.mark.filterwarnings("ignore:.*the deltas were deleted")
 def test_deltas_over_size_limit_are_deleted(tmp_path, error_line):
     writer = DeltaWriter(tmp_path / "d", 50.0)
     for draw in range(3):

@@ -254,6 +254,7 @@ def test_method_without_theorem_raises(summary, error_line):
     assert "no theorem is available" in error_line(lambda: Mine().rate(IID, 600, summary))
 
 
+@pytest.mark.filterwarnings("ignore:.*no gradient arrived")
 def test_mindflayer_rate_uses_step_weights(error_line):
     """Workers of 1 and 2 s, both allotted 1.5 s, B = 4, p_i = ½: gradients at 1, 2 and 3 s.
 

@@ -201,6 +201,7 @@ def random_setting(rng):
 
 @pytest.mark.parametrize("seed", range(6))
 @pytest.mark.parametrize("method", ["ringmaster", "m-sync", "rennala", "mindflayer"])
+@pytest.mark.filterwarnings("ignore:.*no gradient arrived")
 def test_cancellation_matches_reference_loop(method, seed):
     rng = np.random.default_rng([seed, len(method)])
     workers, times = random_setting(rng)

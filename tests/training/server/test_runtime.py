@@ -137,6 +137,7 @@ def test_evaluation_exception_is_raised():
 
 
 @pytest.mark.usefixtures("all_checkpoints")
+@pytest.mark.filterwarnings("ignore:checkpoint at step .*no space left")
 def test_failed_checkpoint_is_reported_and_later_ones_are_written(tmp_path, monkeypatch):
     pytest.importorskip("safetensors")
     written, write_arrays = [], checkpoint.write_arrays

@@ -31,6 +31,7 @@ def without_jobs(result):
     )
 
 
+@pytest.mark.filterwarnings("ignore:.*these units differ")
 def test_earlier_runs_take_the_trips_from_their_traces():
     result = compare("linear")
     assert plotted(result) == plotted(without_jobs(result)) == [TRIPS, TRIPS]
