@@ -133,8 +133,25 @@ def test_report_opens_with_verdict_and_figure_and_folds_the_details(text):
     assert text.index("<nav") < text.index('id="answer"')
     assert text.count(re.search('id="answer"><p>([^<]*)', text)[1]) == 1
     assert text.index('id="answer"') < text.index("<img") < text.index("<section")
-    folded = re.findall(r'<h2>([^<]*)</h2>(?:<p>[^<]*</p>)?<details class="fold">', text)
-    assert folded == ["Setup", "Convergence guarantees"]
+    folded = re.findall(
+        r'<h2>([^<]*)</h2>(?:(?!<figure|</section)[\s\S])*<details class="fold">', text
+    )
+    assert folded == ["Stepsizes", "Setup", "Convergence guarantees"]
+
+
+def test_figures_use_the_names_from_papers_and_leave_untried_cells_empty():
+    problem = ag.problems.Quadratic(np.ones(2), n_workers=2)
+    stepsizes = {"sync": [0.5], "ringmaster:max_delay=8": [0.1]}
+    run = ag.compare(problem, "linear", list(stepsizes), stepsizes=stepsizes, seeds=1, steps=9)
+    sections = {section.title: section for section in make_sections(make_context(run, None))}
+    heat_map, bounds = (
+        sections[title].charts[0].views[""].figure
+        for title in ("Stepsizes", "Convergence guarantees")
+    )
+    names = ["Synchronous SGD", "Ringmaster ASGD<br>(max_delay=8)"]
+    assert heat_map["layout"]["yaxis"]["ticktext"] == bounds["data"][0]["y"] == names
+    assert sections["Worker activity"].switches[0].options["0"] == names[0]
+    assert [marks["name"] for marks in heat_map["data"][1:]] == ["chosen"]
 
 
 @pytest.mark.parametrize(("stepsize", "start"), [(0.01, "Bounds that apply"), (1.9, "No bound in")])

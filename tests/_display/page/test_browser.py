@@ -98,9 +98,16 @@ def test_dark_theme_prints_in_light_colors(observed):
     assert printed != dark == after
 
 
-def test_log_ticks_fit_on_a_phone(observed):
+def test_log_ticks_are_full_numbers_and_fit_on_a_phone(observed):
     """At 30 pixels per decade every second one is labeled; within a decade, 2 and 5 are."""
-    assert observed["names"] == [2, "D2"]
+    wide, long, short = observed["names"]
+    assert wide == ["3", "10", "30", "100", "300", "1000"]
+    assert long == [f"10<sup>{power}</sup>" for power in ("−4", "−2", "0", "2")]
+    assert short == ["100", "200", "500"]
+
+
+def test_navigation_fits_on_one_line(observed):
+    assert observed["navigationLines"] == 1
 
 
 def test_wheel_and_pinch_zoom(observed):

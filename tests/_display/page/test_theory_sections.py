@@ -2,18 +2,38 @@
 
 from __future__ import annotations
 
+import re
+from dataclasses import replace
+from html import unescape
+
 import numpy as np
 import pytest
+import scipy.sparse
 
 import asgrad as ag
 from asgrad._display.page.sections.certificates import guarantees_section
 from asgrad._display.page.sections.lower_bounds import lower_bound_section
 from asgrad._runs.config import TrainConfig
 from asgrad.report.page import make_context
+from asgrad.theorems import GRADIENT, Theorem
 from asgrad.training.from_config import run_training
 from asgrad.training.stored_run import StoredTraining, save_training
 
 STEPS = 3
+
+
+def read_rows(section):
+    """Return the cells of the tables that precede the fold."""
+    rows = re.findall('<tr><th scope="row">(.*?)</td></tr>', section.lead)
+    return [[unescape(cell) for cell in re.split("(?:<[^>]*>)+", row)] for row in rows]
+
+
+def compare_at(problem, methods, stepsizes):
+    return ag.compare(problem, "linear", methods, stepsizes=stepsizes, seeds=1, steps=30)
+
+
+def get_section(run):
+    return guarantees_section(make_context(run, None))
 
 
 @pytest.fixture(scope="module")
@@ -36,7 +56,11 @@ def test_bound_matches_hand_computation(run):
     numbers = ["0.438", "0.667", "0.667"]
     assert chart.views[""].table.rows == [["sync", *numbers], ["mindflayer", *numbers]]
     assert "holds</td><td>0.5 ≤ 1</td><td>L γ ≤ 1</td><td>1.52 times" in section.html
-    assert "sync+adam" in " ".join(section.text)
+    assert read_rows(section) == [
+        ["sync", "0.5", "1", "yes", "none"],
+        ["sync+adam", "0.5", "—", "no", "no theorem is available"],
+        ["mindflayer", "0.5", "1", "yes", "none"],
+    ]
     assert "L (smoothness)</th><td>1</td><td></td><td" in section.html  # in the table of constants
 
 
@@ -79,6 +103,102 @@ def test_failed_condition_is_reported():
     assert "FAILS</td><td>9 ≤ 1</td><td>L γ ≤ 1</td><td>no guarantee" in section.html
     bars = section.charts[0].views[""].figure["data"]
     assert [bar["marker"]["pattern"]["shape"] for bar in bars] == [["/"], ""]
+
+
+@pytest.mark.parametrize("seed", range(3))
+def test_allowed_rates_match_the_papers(seed, no_warnings):
+    """On non-IID data, `pure` and `shuffled` have the conditions of AsGrad's Table 1."""
+    rng = np.random.default_rng(seed)
+    n, smoothness = int(rng.integers(2, 8)), 10 ** rng.uniform(-3, 3)
+    problems = {
+        name: ag.problems.Quadratic([smoothness / 2, smoothness], n_workers=n, heterogeneity=h)
+        for name, h in (("iid", 0.0), ("skewed", 1.0))
+    }
+    run = compare_at(problems, ["sync", "pure", "shuffled"], [0.05 / smoothness])
+
+    def get_delays(method):
+        summary = run.traces[method, 0].summary
+        return summary.tau_max, summary.tau_c
+
+    def solve_descent_lemma(tau_max, tau_c):
+        return np.roots([2 * tau_max * min(tau_max, tau_c), 1, -1]).max()
+
+    tau_max, tau_c = get_delays("pure")
+    iid = [1, *(solve_descent_lemma(*get_delays(method)) for method in ("pure", "shuffled"))]
+    skewed = [1, max(1 / (20 * np.sqrt(tau_max * tau_c)), 1 / (30 * tau_c)), 1 / (30 * n)]
+    rows = read_rows(get_section(run))
+    for row, exact in zip(rows, np.array(iid + skewed) / smoothness, strict=True):
+        assert exact / 1.01 < float(row[2]) <= exact
+        assert (row[3] != "no", row[4]) == (0.05 / smoothness <= exact, "none")
+
+
+@pytest.mark.parametrize("method", ["ace", "random", "pure+mishchenko", "d-psgd"])
+def test_certify_accepts_the_allowed_rate_and_no_larger_one(method):
+    problem = ag.problems.Quadratic([0.3, 1.7], n_workers=3, noise=0.1)
+    run = compare_at(problem, method, [0.01])
+    ((_, _, allowed, *_),) = read_rows(get_section(run))
+    trace = run.traces[method, 0]
+    own = {theorem.source for theorem in trace.recipe.method.applicable_theorems()}
+    own = {t.source for t in trace.recipe.stepsize.applicable_theorems()} if "+" in method else own
+    for factor, applies in ((1, True), (1.011, False)):
+        rates = ag.theory.certify(trace, problem, factor * float(allowed), along=False).rates
+        rates = [r for r in rates if r.theorem.source in own and r.theorem.bounds == GRADIENT]
+        assert any(rate.holds for rate in rates) == applies
+
+
+@pytest.mark.parametrize(
+    ("condition", "cells"),
+    [("(L * γ)**3 <= 0.3", ["0.334", "yes"]), ("τ_max <= 1", ["no limit", "yes"])],
+)
+def test_allowed_rate_of_a_users_theorem(condition, cells):
+    """With L = 2, the first condition allows ∛0.3 / 2 = 0.3347."""
+
+    class Proved(ag.methods.Sync):
+        theorems = (Theorem("mine", {"speed": "1 / L"}, {"speed": "F0 / (γ * T)"}, (condition,)),)
+
+    run = compare_at(ag.problems.Quadratic([2.0], n_workers=2), [Proved(), "pure"], [0.1])
+    assert read_rows(get_section(run))[0] == ["Proved", "0.1", *cells, "none"]
+    # In another process, a stored run has only the label of the class.
+    context = replace(make_context(run, None), recipes={"Proved": "Unknown", "pure": "pure"})
+    stored = read_rows(guarantees_section(context))
+    assert stored[0][2:4] == ["—", "no"]
+    assert stored[0][4].startswith("a user-defined class")
+
+
+def test_rate_at_the_limit_is_not_rounded_above_it():
+    """Sparse float32 data with AᵀA/m = 3/2, so that 1/L = 0.6667 would be shown as 0.667."""
+    rows = scipy.sparse.csr_array(np.array([[1, 0], [1, 0], [2, 0], [0, 1]], np.float32))
+    problem = ag.problems.LeastSquares((rows, np.ones(4)), n_workers=1, regularization=0.0)
+    run = compare_at(problem, "sync", [1 / problem.smoothness])
+    assert read_rows(get_section(run)) == [["sync", "0.666667", "0.666667", "yes", "none"]]
+
+
+@pytest.mark.parametrize(
+    ("stepsizes", "reason"),
+    [
+        ({"sync": 1.5, "rennala": 1.5}, "because each learning rate is larger than its theorem"),
+        ({"sync": 1.5, "rennala": 0.5}, "because in 1 of 2 cases the learning rate is larger"),
+        ({"sync": 0.5, "rennala": 1.5}, "1 of 2. In 1 of 2 cases the learning rate is larger"),
+        ({"rennala": 0.5}, "because each has an assumption that is not met."),
+    ],
+)
+def test_first_paragraph_says_why_bounds_do_not_apply(stepsizes, reason):
+    """Both theorems allow 1/L = 1, and that of Rennala SGD needs IID data."""
+    problem = ag.problems.Quadratic([1.0], n_workers=2, heterogeneity=1.0)
+    section = get_section(compare_at(problem, list(stepsizes), stepsizes))
+    assert reason in section.text[0]
+    assert ("does not contradict" in section.text[0]) == (1.5 in stepsizes.values())
+    assert read_rows(section)[-1][2:] == ["1", "no", "IID data"]
+    visible, folded = section.render("s").split('<details class="fold">')
+    assert "largest allowed" in visible
+    assert "FAILS" in folded
+    assert "FAILS" not in visible
+
+
+def test_diverged_method_keeps_its_row():
+    problem = ag.problems.Quadratic([1.0], n_workers=2)
+    section = get_section(compare_at(problem, ["sync", "pure"], {"sync": 0.5, "pure": 1e100}))
+    assert read_rows(section)[1] == ["pure", "—", "—", "no", "no stepsize gave a result"]
 
 
 def test_bound_stays_visible_next_to_large_measurement():
@@ -155,7 +275,7 @@ def test_unknown_constants_suggest_certify(tmp_path):
 
     result = ag.compare(CustomProblem(), "fixed", ["sync"], stepsizes=[0.5], seeds=1, steps=STEPS)
     context = make_context(result, None)
-    assert "certify" in guarantees_section(context).text[0]
+    assert "ag.theory.certify(trace" in guarantees_section(context).lead
     assert lower_bound_section(context) is None
     trace = make_context(result.traces["sync", 0], None)
     assert guarantees_section(trace) is lower_bound_section(trace) is None

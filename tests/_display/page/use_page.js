@@ -82,9 +82,12 @@ async function usePage() {
     await pause(100);
     result.inks.push(ink());
   }
-  // Logarithmic axes of 180 pixels, as on a phone: six decades, and less than one decade.
-  const onPhone = (...values) => spaceLogTicks({ type: "log" }, [{ x: values }], "x", 180).dtick;
-  result.names = [onPhone(1e-4, 100), onPhone(100, 600)];
+  const labelAxis = (pixels, low, high) => {
+    const { tickvals, ticktext } = spaceLogTicks({ type: "log" }, [{ x: [low, high] }], "x", pixels);
+    return ticktext.filter((_, i) => low <= tickvals[i] && tickvals[i] <= high);
+  };
+  result.names = [labelAxis(400, 2, 1500), labelAxis(180, 1e-4, 100), labelAxis(180, 100, 600)];
+  result.navigationLines = new Set(all("nav a").map((link) => link.offsetTop)).size;
   // Record the file instead of saving it.
   Plotly.downloadImage = async (figure, options) => (result.download = [options.filename, await Plotly.toImage(figure, options)]);
   await click(curves.querySelector(".download button"));

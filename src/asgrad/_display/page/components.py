@@ -8,6 +8,7 @@ data. Figures are Plotly dictionaries without text or grid colors, which the pag
 from __future__ import annotations
 
 import math
+import re
 from base64 import b64encode
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
@@ -23,6 +24,8 @@ from asgrad.errors import sanitize_name
 
 SCALE = "scale"
 """Name of the switch between linear and logarithmic axes. It needs no separate views."""
+_LINE_LENGTH = 20  # characters; longer labels leave no space for the chart on a phone
+_MAX_LENGTH = 80
 
 
 @dataclass(frozen=True)
@@ -74,12 +77,15 @@ class Section:
     """Raw HTML to append after the charts."""
     fold: str = ""
     """If set, only the first paragraph is visible, and a control with this label opens the rest."""
+    lead: str = ""
+    """Raw HTML to insert after the first paragraph, outside the fold."""
 
     def render(self, name: str) -> str:
         """Return the section as HTML. `name` is its anchor and the prefix of its element IDs."""
         text = [f"<p>{escape(paragraph)}</p>" for paragraph in self.text]
         if self.fold:
             text.insert(1, f'<details class="fold"><summary>{escape(self.fold)}</summary>')
+        text.insert(1, self.lead)
         switches = "".join(_render_switch(item, f"{name}-{item.name}") for item in self.switches)
         controls = f'<div class="controls">{switches}</div>' if switches else ""
         charts = "".join(_render_chart(chart, f"{name}-{i}") for i, chart in enumerate(self.charts))
@@ -169,6 +175,16 @@ def round_values(values: np.ndarray) -> list[float | None]:
 def plotly_label(text: str, max_length: int = 40) -> str:
     """Shorten a label and escape it, because Plotly interprets some HTML."""
     return escape(sanitize_name(hide_folders(text), max_length), quote=False)
+
+
+def wrap_label(label: str) -> str:
+    """Return a method's name as a Plotly label, broken between its parts and parameters."""
+    lines = [""]
+    for word in re.split(r"(?<=[+:,])(?=\D)|(?= \()", sanitize_name(label, _MAX_LENGTH)):
+        if lines[-1] and len(lines[-1] + word) > _LINE_LENGTH:
+            lines.append("")
+        lines[-1] += word
+    return "<br>".join(plotly_label(line.strip(), 28) for line in lines)
 
 
 def band_color(color: str) -> str:

@@ -18,14 +18,23 @@ function applyTextColor(trace, ink) {
   return themed;
 }
 
-// Spaces the ticks of a logarithmic axis so that their labels do not overlap.
+// Labels a logarithmic axis with full numbers, such as 3, 10, 30, that do not overlap.
 function spaceLogTicks(original, data, axis, size) {
-  if (original?.type !== "log" || original.dtick || original.tickvals) return original;
+  if (original?.type !== "log" || original.tickvals) return original;
   const values = data.flatMap((item) => item[axis] ?? []).filter((value) => value > 0).map(Math.log10);
   const [low, high] = original.range ?? [values.reduce((a, b) => Math.min(a, b), Infinity), values.reduce((a, b) => Math.max(a, b), -Infinity)];
-  const decade = size / Math.max(high - low, 0.1);
-  const title = { ...original.title, standoff: 12 }; // labels with exponents are taller
-  return { ...original, title, automargin: true, ...(decade < 110 ? { dtick: Math.ceil(40 / decade) } : decade < 500 && { dtick: "D2" }) };
+  const titled = { ...original, title: { ...original.title, standoff: 12 }, automargin: true }; // labels with exponents are taller
+  if (!(high - low > 0.7)) return titled; // Plotly spaces the ticks of a short range evenly
+  const decade = size / (high - low), stride = Math.ceil(50 / decade), isPlain = low > -4 && high < 5;
+  const steps = high - low < 1.6 ? [1, 2, 5] : decade < 100 ? [1] : [1, 3];
+  const tickvals = [], ticktext = [];
+  for (let power = stride * Math.floor(low / stride - 5); power < high + 5; power += stride) { // a target can extend the axis
+    for (const step of steps) {
+      tickvals.push(Number(`${step}e${power}`));
+      ticktext.push(isPlain ? `${tickvals.at(-1)}` : `${step > 1 ? `${step}×` : ""}10<sup>${power}</sup>`.replace("-", "−"));
+    }
+  }
+  return { ...titled, tickvals, ticktext };
 }
 
 // Returns the y-range that neighboring charts share, for a linear or logarithmic axis.
@@ -61,15 +70,17 @@ async function draw(figure) {
   const hidden = new Set([...section.querySelectorAll('[aria-pressed="false"]')].map((item) => item.dataset.method));
   const axis = { exponentformat: "power", gridcolor: line, linecolor: line, zerolinecolor: line };
   const thinTicks = (original) => { // keep as many labels as fit
-    const width = plot.clientWidth - (data.some((item) => item.type === "heatmap") ? 190 : 0);
-    const stride = Math.ceil((28 * (original.tickvals?.length ?? 0)) / Math.max(width, 60));
+    const isMap = data.some((item) => item.type === "heatmap"), width = plot.clientWidth - (isMap ? 220 : 0);
+    const stride = Math.ceil(((isMap ? 13 : 28) * (original.tickvals?.length ?? 0)) / Math.max(width, 60));
     return stride > 1 ? { ...original, tickvals: original.tickvals.filter((_, i) => i % stride === 0), ticktext: original.ticktext.filter((_, i) => i % stride === 0) } : original;
   };
   // Method names on the left shorten the x-axis.
-  const names = data.filter((item) => item.orientation === "h").flatMap((item) => item.y);
-  const length = plot.clientWidth - names.reduce((longest, name) => Math.max(longest, 8 * `${name}`.length), 150);
+  const names = data.filter((item) => item.orientation === "h").flatMap((item) => item.y).flatMap((name) => `${name}`.split("<br>"));
+  const length = plot.clientWidth - names.reduce((longest, name) => Math.max(longest, 8 * name.length), 150);
   const canDrag = figure.hasAttribute("data-zooms") && !matchMedia("(pointer: coarse)").matches;
-  const yaxis = { ...layout.yaxis, ...sharedRange(view.extents, scale || layout.yaxis?.type) };
+  const yaxis = { ...layout.yaxis, ...sharedRange(view.extents, scale || layout.yaxis?.type), ...(scale && { type: scale }) };
+  const xaxis = { ...thinTicks(layout.xaxis), ...(chart.range && { range: [...chart.range] }) };
+  const shown = data.filter((item) => !hidden.has(item.meta));
   if (note) figure.querySelector(".note").textContent = note;
   await Plotly.react(plot, data.map((item) => ({ ...applyTextColor(item, ink), visible: !hidden.has(item.meta) })), {
     showlegend: false, paper_bgcolor: "rgba(0,0,0,0)", plot_bgcolor: "rgba(0,0,0,0)",
@@ -77,8 +88,8 @@ async function draw(figure) {
     hoverlabel: { namelength: -1, bgcolor: paper, font: { color: ink } },
     margin: { l: 64, r: 14, t: 10, b: 50 }, dragmode: canDrag ? "zoom" : false,
     ...layout,
-    xaxis: { ...axis, ...thinTicks(spaceLogTicks(layout.xaxis, data, "x", length)), ...(chart.range && { range: [...chart.range] }) },
-    yaxis: { ...axis, ...spaceLogTicks(yaxis, data, "y", 1.6 * plot.clientHeight), fixedrange: true, ...(scale && { type: scale, dtick: null }) },
+    xaxis: { ...axis, ...spaceLogTicks(xaxis, shown, "x", length) },
+    yaxis: { ...axis, ...spaceLogTicks(yaxis, shown, "y", 1.6 * plot.clientHeight), fixedrange: true },
   }, { displayModeBar: false, responsive: true, doubleClick: false, showTips: false });
   chart.fullRange ??= [...plot.layout.xaxis.range];
 }

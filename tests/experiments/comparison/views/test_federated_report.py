@@ -26,7 +26,7 @@ def test_map_names_client_rates_and_validation(result):
     assert "test accuracy" not in repr(section)
     rates = {ag.recipes.parse_recipe("", t.recipe).work.stepsize for t in result.tuning.trials}
     ticks = section.charts[0].views[""].figure["layout"]["yaxis"]["ticktext"]
-    shown = [float(tick.removeprefix("fedavg<br>local_stepsize=")) for tick in ticks]
+    shown = [float(tick.removeprefix("FedAvg<br>local_stepsize=")) for tick in ticks]
     assert shown == pytest.approx(sorted(rates), rel=0.01)
 
 

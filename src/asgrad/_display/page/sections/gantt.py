@@ -7,6 +7,7 @@ from typing import Any
 
 import numpy as np
 
+from asgrad._display.labels import method_name
 from asgrad._display.page.activity import OFFLINE, SENDING, Activity, JobWindow
 from asgrad._display.page.components import (
     Chart,
@@ -71,7 +72,9 @@ def gantt_section(context: ReportContext) -> Section:
         )
     switches = []
     if len(views) > 1:
-        switches = [Switch("method", "method", dict(zip(views, activities, strict=True)))]
+        switches = [
+            Switch("method", "method", dict(zip(views, map(method_name, activities), strict=True)))
+        ]
     else:
         views = {"": views["0"]}
     chart = Chart("Workers over time", views, 150 + 22 * n_rows, zooms=True)

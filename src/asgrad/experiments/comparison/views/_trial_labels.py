@@ -5,14 +5,10 @@ from __future__ import annotations
 import re
 from collections.abc import Collection, Sequence
 
-from asgrad._display.labels import round_parameters
-from asgrad._display.page.components import plotly_label
-from asgrad.errors import sanitize_name
+from asgrad._display.labels import method_name, round_parameters
+from asgrad._display.page.components import wrap_label
 from asgrad.experiments.comparison.findings._client_names import CLIENT_RATE
 from asgrad.experiments.comparison.findings.tuning_records import Trial
-
-_LINE_LENGTH = 20  # characters; longer lines leave no space for the map on a phone
-_MAX_LENGTH = 60
 
 
 def label_recipes(trials: Sequence[Trial], local_parts: Collection[str] = ()) -> dict[str, str]:
@@ -28,18 +24,9 @@ def label_recipes(trials: Sequence[Trial], local_parts: Collection[str] = ()) ->
         names = {key: _get_name(key, varied, local_parts) for key in varied}
         for recipe, values in recipes.items():
             lines = [f"{names[key]}={values.get(key, 'default')}" for key in varied]
-            labels[recipe] = "<br>".join(map(wrap_label, [method, *map(round_parameters, lines)]))
+            lines = [method_name(method), *map(round_parameters, lines)]
+            labels[recipe] = "<br>".join(map(wrap_label, lines))
     return labels
-
-
-def wrap_label(label: str) -> str:
-    """Return a recipe as a Plotly label, broken into lines between its parts and parameters."""
-    lines = [""]
-    for word in re.split(r"(?<=[+:,])(?=\D)", sanitize_name(label, _MAX_LENGTH)):
-        if lines[-1] and len(lines[-1] + word) > _LINE_LENGTH:
-            lines.append("")
-        lines[-1] += word
-    return "<br>".join(plotly_label(line, 28) for line in lines)
 
 
 def sort_key(recipe: str) -> list[float]:
