@@ -3,11 +3,8 @@
 import contextlib
 import dataclasses
 import inspect
-from unittest import mock
 
-import typer.main
-
-from compat.command_line import command
+from asgrad.cli.app import build_commands
 from compat.introspection import get_parameters, resolve
 
 COMPONENT_PACKAGES = """corrections elastic encoders gossip graphs memory methods optimizers papers
@@ -29,22 +26,9 @@ def read_registry():
     return entries
 
 
-def get_command_group():
-    """Return the Click group that the entry point builds."""
-    groups, get_command = [], typer.main.get_command
-
-    def capture(app):
-        groups.append(get_command(app))
-        return groups[-1]
-
-    with mock.patch("typer.main.get_command", capture):
-        command("--version")
-    return groups[0]
-
-
 def read_commands():
     """Return all commands, arguments and options, including hidden (deprecated) ones."""
-    group, entries = get_command_group(), {}
+    group, entries = build_commands(), {}
     for name, subcommand in {"": group, **group.commands}.items():
         prefix, params = f"asgrad {name}".strip(), subcommand.params
         entries[prefix] = {
