@@ -28,13 +28,14 @@ ROUNDS = "rounds+local-steps:stepsize=0.5"
 def test_uses_workers_of_trace(tmp_path):
     trace = ag.simulate("pure", "fixed:scale=1/1/5", n_workers=3, jobs=30)
     path = str(trace.save(tmp_path / "trace"))
-    output = asgrad("advise", path, "--noise-ratio", "0")  # a trace has no problem
+    options = ["--noise-ratio", "0", "--lr", "0.5"]
+    output = asgrad("advise", path, *options)  # a trace has no problem
     assert output.returncode == 0, output.stderr
     assert f"worker times: from-run:run={path}, 3 workers" in output.stdout
     assert "Worker 2 takes 5 times as long as worker 0" in output.stdout
     assert "No problem was given, so this assumes a quadratic" in output.stdout
     assert "; IID data;" in output.stdout
-    problem = ["--problem", "tridiagonal", "--dim", "8"]
+    problem = ["--problem", "tridiagonal", "--dim", "8", "--lr", "0.5"]
     output = asgrad("advise", "--times", path, *problem, "--target", "0.3").stdout
     assert "‖∇f‖ ≤ 0.3 after about" in output
     assert "No problem was given" not in output

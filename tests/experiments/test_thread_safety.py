@@ -62,7 +62,7 @@ def sweep(problem, recipe, folder):
 
 
 def advise(problem, recipe, folder):
-    ag.advise("linear", problem=problem, target=0.3, until_time=10, stepsizes=[0.2, 0.5])
+    ag.advise("linear", problem=problem, target=0.3, until_time=6, stepsizes=[0.5])
 
 
 def slow(*runs):

@@ -100,7 +100,7 @@ def make_pair(device="cpu", **options):
         ]
 
 
-def draw_trace(seed, problem):
+def draw_trace(seed, problem, steps=12):
     """Return a run of the method number `seed`, with random parts that it accepts."""
     draw, method = random.Random(seed), METHODS[seed % len(METHODS)]
     for _ in range(100):
@@ -113,16 +113,16 @@ def draw_trace(seed, problem):
             with warnings.catch_warnings(action="ignore"):  # of unusual combinations
                 recipe = (method, optimizer, *parts)
                 return ag.simulate(
-                    recipe, times, n_workers=N_WORKERS, problem=problem, steps=12, seed=seed
+                    recipe, times, n_workers=N_WORKERS, problem=problem, steps=steps, seed=seed
                 )
         except ag.errors.AsgradError:
             continue
     raise AssertionError(f"{method} accepts no parts")
 
 
-def assert_same_run(seed, default, stepped):
+def assert_same_run(seed, default, stepped, steps=12):
     """Compare the metrics and the model of a random recipe with those of the default steps."""
-    trace = draw_trace(seed, default)
+    trace = draw_trace(seed, default, steps)
     options = {"evaluations": 2, "average": seed % 3 == 0}
     expected, actual = (ag.replay(trace, each, 0.05, **options) for each in (default, stepped))
     assert np.abs(expected.models[:, 0] - default.x0).max() > 1e-4, trace.header.recipe

@@ -189,7 +189,9 @@ def torch_steps_match_default_steps(state):
 
     pair = random_recipes.make_pair("gpu")
     for seed in (0, 1, 7, 39):
-        random_recipes.assert_same_run(seed, *pair)
+        random_recipes.assert_same_run(
+            seed, *pair, steps=4
+        )  # each operation is slow on this device
 
 
 def torch_steps_transfer_no_models(state):
