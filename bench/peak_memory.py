@@ -1,4 +1,6 @@
-"""Peak memory of large models, in copies M of the model. The suite `memory` reports these rows.
+"""Peak memory of large models, in copies M of the model. The suite `memory` reports most rows.
+
+``python -m bench.peak_memory`` prints those of `train` on threads.
 
 Every scenario runs in a new process, and reads the peak resident set sizes from /proc. They include
 pages that processes share. The peak of the same scenario with a tiny model is subtracted.
@@ -20,6 +22,7 @@ import numpy as np
 import asgrad as ag
 from asgrad.training.workers.base import Arrival, Job, RunContext, Session, Workers
 
+_MODULE = "bench.peak_memory"
 WIDTH, TINY_WIDTH = 768, 8
 RECIPE = "rounds+int8+nesterov+download"
 
@@ -118,6 +121,19 @@ def run_plain(width: int) -> dict[str, int]:
     return {"plain": read_peak()}
 
 
+def run_threads(width: int, n_workers: int, has_adam: int) -> dict[str, int]:
+    """Build a `TorchProblem` and train it on threads, keeping the user's module alive."""
+    import torch
+
+    from asgrad.problems.torch import TorchProblem
+
+    module, data = make_module(width)
+    loss = torch.nn.functional.cross_entropy
+    problem = TorchProblem(module, loss, data, n_workers=n_workers, batch=8)
+    ag.train(problem, "pure+adam" if has_adam else "pure", 1e-4, steps=12)
+    return {"train": read_peak()}
+
+
 def run_ray(width: int) -> dict[str, int]:
     """Build a `TorchProblem` and train it on two Ray workers, keeping the user's module alive."""
     import torch
@@ -143,7 +159,7 @@ def measure(scenario: str, *arguments: int, width: int = WIDTH) -> dict[str, flo
     """Return the peaks of the function named `scenario`, in copies of the model."""
 
     def run_process(width: int) -> dict[str, int]:
-        command = [sys.executable, "-m", __name__, scenario, *map(str, (width, *arguments))]
+        command = [sys.executable, "-m", _MODULE, scenario, *map(str, (width, *arguments))]
         output = subprocess.run(command, stdout=subprocess.PIPE, check=True).stdout
         return json.loads(output.splitlines()[-1])
 
@@ -178,5 +194,15 @@ def measure_peaks(width: int = WIDTH) -> Iterator[dict[str, object]]:
         yield make_row("TorchProblem, Ray driver", peaks["driver"], 7)
 
 
+def print_threads() -> None:
+    """Print the peaks of `train` on threads."""
+    for n_workers, has_adam in ((1, 0), (2, 0), (2, 1)):
+        peak = measure("run_threads", n_workers, has_adam)["train"]
+        print(f"pure{'+adam' * has_adam} on {n_workers} thread(s): {peak:.1f} M", flush=True)
+
+
 if __name__ == "__main__":
-    print(json.dumps(globals()[sys.argv[1]](*map(int, sys.argv[2:]))))
+    if sys.argv[1:]:
+        print(json.dumps(globals()[sys.argv[1]](*map(int, sys.argv[2:]))))
+    else:
+        print_threads()

@@ -3,8 +3,10 @@
 Usage: ``python -m bench.peers.event_loops [TEXT ...]`` runs the rows whose names contain a text.
 
 Times are the least of three interleaved CPU times on one thread, without evaluations. `compare`
-mostly replays one or two stepsizes at a time; the loop computes two as the columns of a matrix. It
+mostly replays one or two stepsizes at a time; the loop computes them as columns of a matrix. It
 does the same kind and amount of work, but draws its own job times and batches in advance.
+
+Dense tables also run with 16 stepsizes. Those with a quarter of zeros do not get the dense kernels.
 """
 
 from __future__ import annotations
@@ -15,7 +17,7 @@ from functools import partial
 from itertools import cycle
 
 import numpy as np
-from scipy.special import expit
+from scipy.special import expit, softmax
 from threadpoolctl import threadpool_limits
 
 import asgrad as ag
@@ -153,14 +155,30 @@ def _make_in_python():
     return problem, lambda x: gradient(x.T).T
 
 
-def _make_dense(n_rows, dim, batch):
+def _make_dense(n_rows, dim, batch, zeros=0.0):
     a, y = RNG.normal(size=(n_rows, dim)), RNG.choice([-1.0, 1.0], n_rows)
+    a[RNG.random(a.shape) < zeros] = 0
     problem = ag.problems.Logistic(a, y, batch=batch, **SHARED)
     signed, batches = -y[:, None] * a, cycle(RNG.integers(n_rows, size=(5000, batch or 1)))
 
     def gradient(x):
         rows = signed[next(batches)] if batch else signed
         return rows.T @ expit(rows @ x) / len(rows)
+
+    return problem, gradient
+
+
+def _make_classes(n_classes, n_rows=2000, dim=100, batch=128):
+    a, y = RNG.normal(size=(n_rows, dim)), np.arange(n_rows) % n_classes
+    problem = ag.problems.Softmax(a, y, batch=batch, **SHARED)
+    batches, positions = cycle(RNG.integers(n_rows, size=(5000, batch))), np.arange(batch)
+
+    def gradient(x):
+        samples = next(batches)
+        rows = a[samples]
+        errors = softmax((rows @ x.reshape(dim, -1)).reshape(batch, -1, n_classes), axis=2)
+        errors[positions, :, y[samples]] -= 1
+        return (rows.T @ errors.reshape(batch, -1) / batch).reshape(x.shape)
 
     return problem, gradient
 
@@ -194,6 +212,9 @@ ROWS = {  # the problem, the recipe, the loop's rule, and the number of jobs
         800,
     ),
     "Dense, 100 features, full": (partial(_make_dense, 1000, 100, None), "pure", _make_sgd, 800),
+    "Dense, 1000 features, full": (partial(_make_dense, 1000, 1000, None), "pure", _make_sgd, 100),
+    "Dense, 100 classes, batch 128": (partial(_make_classes, 100), "pure", _make_sgd, 100),
+    "Dense, 25% zeros, full": (partial(_make_dense, 1000, 100, None, 0.25), "pure", _make_sgd, 400),
     "Sparse, top-k": (_TEXT, "pure+top-k:feedback=true", _make_top_k, 3000),
     "Sparse, momentum": (_TEXT, "pure+nesterov:0.7", _make_nesterov, 10_000),
     "Method in Python": (_TABLE, Damped(), _make_damped, 5000),
@@ -212,7 +233,8 @@ def _print_row(name: str) -> None:
     make, recipe, rule, n_jobs = ROWS[name]
     problem, gradient = make()
     _packed = problem._packed_for_runs("float64")  # keeps it cached between the replays
-    for n_lanes, shape in ((1, (problem.dim,)), (2, (problem.dim, 2))):
+    for n_lanes in (1, 2, 16) if name.startswith("Dense") else (1, 2):
+        shape = (problem.dim, n_lanes) if n_lanes > 1 else (problem.dim,)
         is_serial = make is _TEXT  # these loops take one stepsize at a time
         loop = partial(run_event_loop, gradient, rule, shape[:1] if is_serial else shape, n_jobs)
         own, peer = time_best(partial(_replay, recipe, problem, n_lanes, n_jobs), loop) / n_jobs
