@@ -130,7 +130,7 @@ def make_problems(case: Case) -> dict[str, ag.Problem]:
 
 
 def measure_steps(case: Case) -> tuple[float, dict[str, float]]:
-    """Return the loop's seconds per step and each problem's ratio to it, as medians of turns."""
+    """Return the loop's seconds per step and each problem's speed over it, as medians of turns."""
     problems = make_problems(case)
     trace = ag.simulate("pure", "sqrt", n_workers=2, steps=case.n_steps)
     replay = partial(ag.replay, evaluations=0, threads=1)
@@ -143,7 +143,7 @@ def measure_steps(case: Case) -> tuple[float, dict[str, float]]:
             function()
             row[i] = time.process_time() - start
     seconds = seconds[1:]  # the first round compiles
-    ratios = np.median(seconds[:, 1:] / seconds[:, :1], axis=0)
+    ratios = np.median(seconds[:, :1] / seconds[:, 1:], axis=0)
     return float(np.median(seconds[:, 0])) / case.n_steps, dict(zip(problems, ratios, strict=True))
 
 
@@ -178,7 +178,7 @@ def train_with_adamw(case: Case, loss: Callable[..., Tensor], batch: int) -> Non
 
 
 def print_adamw(name: str) -> None:
-    """Print the time of `pure` with four workers over the loop's, and the memory that each adds."""
+    """Print the speed of `pure` on four workers over the loop's, and the memory that each adds."""
     torch.set_num_threads(1)
     torch.manual_seed(0)
     np.empty(30 << 20, np.uint8)  # see `print_steps`
@@ -201,11 +201,11 @@ def print_adamw(name: str) -> None:
             function()
             row[i], peak[i] = time.process_time() - start, read_peak() - before
     ratios, copies = (
-        np.median(seconds / seconds[:, :1], axis=0),
+        np.median(seconds[:, :1] / seconds, axis=0),
         peaks.max(axis=0) / (4 * problem.dim),
     )
     cells = ", ".join(
-        f"{k} {r:.2f} ({c:.1f} copies)" for k, r, c in zip(functions, ratios, copies, strict=True)
+        f"{k} {r:.2f}× ({c:.1f} copies)" for k, r, c in zip(functions, ratios, copies, strict=True)
     )
     print(
         f"{name:20}AdamW {1e3 * np.median(seconds[:, 0]) / case.n_steps:.2f} ms; {cells}",
@@ -244,8 +244,8 @@ def print_steps() -> None:
     np.empty(30 << 20, np.uint8)  # glibc now keeps freed memory, so no loop pays for page faults
     for name, case in make_cases().items():
         seconds, ratios = measure_steps(case)
-        cells = ", ".join(f"{key} {ratio:.2f}" for key, ratio in ratios.items())
-        print(f"{name:20}loop {1e3 * seconds:6.2f} ms; relative to it: {cells}", flush=True)
+        cells = ", ".join(f"{key} {ratio:.2f}×" for key, ratio in ratios.items())
+        print(f"{name:20}loop {1e3 * seconds:6.2f} ms; speed over it: {cells}", flush=True)
 
 
 def print_comparisons() -> None:

@@ -5,7 +5,9 @@ Usage: python -m bench.prediction [SETTING ...] [--out FOLDER]
 Each setting is profiled as by `asgrad profile --check`, and each method then runs once on the real
 workers. `compare` predicts the winner, with the suggested times and with the plain profile. Errors
 are simulated / measured - 1. The real time to the target comes from replays of the real trace at
-the stepsize that `compare` chose. Measurements in FOLDER are reused. Use an idle machine.
+the stepsize that `compare` chose: it is the steps needed, divided by the mean steps per second.
+This omits the slow first jobs of `cold-start`. Traces of sleeping workers are replayed on softmax
+regression. Measurements in FOLDER are reused. Use an idle machine.
 
 Except in the setting `cnn`, a gradient sleeps until its time is over. Like a computation, this
 cannot be interrupted. A model is made large with coordinates whose gradient is zero.

@@ -3,7 +3,14 @@
 Usage: ``python -m bench.peers [--only MODEL ...]``; needs Linux, Fashion-MNIST and the extra bench.
 
 The implementations take turns, and each counts with its fastest call. That is with one stepsize or
-three, and for the peers' perceptrons with either orientation of the weights.
+three, and for the peers' perceptrons with either orientation of the weights. The JAX loop uses
+`jit`, `scan` over steps, and `vmap` over stepsizes and evaluated models.
+
+- A step has 32 samples, or 50 for 784-200-200-10. Its time is per stepsize.
+- An evaluation covers 10,000 test samples. Softmax, in float64, adds the loss and gradient on
+  60,000 training samples. The networks, in float32, add the loss on 10,000. asgrad and JAX evaluate
+  32 softmax models or eight perceptrons at once.
+- The network 3072-128-10 has 3,000 random training samples and 3,000 test samples.
 """
 
 from __future__ import annotations
@@ -80,9 +87,16 @@ def _print_model(name: str, images: Dataset) -> None:
             f"{name:16}{key:12}step {min(steps[key]) * 1e6:6.0f} µs, "
             f"evaluation {min(evaluations[key]) * 1e3:6.1f} ms, loss {loss:.3f}"
         )
-    ratio = min(steps["asgrad"]) / min(seconds for peer in _PEERS for seconds in steps[peer])
-    goal = f" (goal: {MODELS[name].goal})" if MODELS[name].goal else ""
-    print(f"{name:16}step of asgrad / best peer: {ratio:.2f}{goal}", flush=True)
+    for key in (key for key in losses if key not in _PEERS):
+        step, evaluation = (
+            min(seconds for peer in _PEERS for seconds in times[peer]) / min(times[key])
+            for times in (steps, evaluations)
+        )
+        print(
+            f"{name:16}speed of {key} over the best peer: "
+            f"step {step:.2f}, evaluation {evaluation:.2f}",
+            flush=True,
+        )
 
 
 def main() -> None:

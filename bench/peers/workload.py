@@ -32,16 +32,14 @@ class Model(NamedTuple):
     """Samples per forward pass of an evaluation."""
     n_dense: int = 0
     """The number of random features that replace the images, if any."""
-    goal: float | None = None
-    """For the time of a step, relative to the best peer's."""
 
 
 MODELS = {
     "softmax": Model("softmax", 800, n_evaluated=32),
     "784-32-10": Model("perceptron", 500, (32,)),
-    "784-64-10": Model("perceptron", 500, (64,), goal=0.8),
-    "784-200-200-10": Model("perceptron", 150, (200, 200), batch=50, goal=0.8),
-    "3072-128-10": Model("perceptron", 120, (128,), n_dense=3072, goal=0.8),
+    "784-64-10": Model("perceptron", 500, (64,)),
+    "784-200-200-10": Model("perceptron", 150, (200, 200), batch=50),
+    "3072-128-10": Model("perceptron", 120, (128,), n_dense=3072),
     "cnn": Model("cnn", 20, n_evaluated=1, chunk=100),
 }
 
