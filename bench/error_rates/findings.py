@@ -1,0 +1,94 @@
+"""What the repetitions of one setting show, measured against the best settings of its methods.
+
+The true speed-up of a pair is the median ratio of the times of its best settings, on all seeds of
+the bank. Pairs are skipped if a method misses the target in its median run even then.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import defaultdict
+from collections.abc import Iterator
+
+import numpy as np
+
+from asgrad.experiments.comparison.measuring.selection import BASELINE
+from asgrad.experiments.comparison.verdicts.speedup import FASTER, SLOWER, Speedup
+from asgrad.experiments.comparison.verdicts.verdict import Ranking
+from bench.error_rates.bank import Bank, Choice
+from bench.error_rates.brute_force import find_best
+from bench.error_rates.settings import Setting
+from bench.error_rates.simulator import Simulator
+from bench.error_rates.tuner import BankTuner
+
+FALSE_WINNER = "Equally fast pairs that got a winner"
+LEADS = {1.3: "Leads of 1.3 that were found", 1.5: "Leads of 1.5 that were found"}
+MISSED = "Intervals that missed the true speed-up"
+UNBOUNDED = "Intervals with an unbounded end"
+LOST_TIME = "Time lost by tuning (geometric mean)"
+POOR_CHOICE = "Choices over 1.5 times as slow as the best"
+NAMES = [FALSE_WINNER, *LEADS.values(), MISSED, UNBOUNDED, LOST_TIME, POOR_CHOICE]
+_TOLERANCE = 1.005  # for the ends of an interval
+_Findings = Iterator[tuple[str, float]]
+
+
+def measure(setting: Setting, n_repetitions: int) -> dict[str, list[float]]:
+    """Return the observations for each of `NAMES`: 0 or 1, or the log ratio for `LOST_TIME`."""
+    bank = Bank(Simulator(setting))
+    best = {given.label: find_best(bank, given) for given in bank.plan.recipes}
+    observations = defaultdict(list)
+    for repetition in range(n_repetitions):
+        tuner = BankTuner(bank, repetition)
+        ranking = tuner.compare()
+        for name, value in (
+            *_judge_choices(bank, best, tuner.chosen),
+            *_judge_intervals(bank, best, ranking),
+            *_judge_known_leads(bank, best, tuner),
+        ):
+            observations[name].append(float(value))
+    return observations
+
+
+def _compute_speedup(bank: Bank, choice: Choice, other: Choice) -> float:
+    """Return the median paired speed-up; NaN if either median run misses the target."""
+    times, others = bank.get_times(choice), bank.get_times(other)
+    if np.median(times) + np.median(others) == math.inf:
+        return math.nan
+    with np.errstate(invalid="ignore"):  # both can miss on a seed
+        return float(np.nanmedian(others / times))
+
+
+def _judge_choices(bank: Bank, best: dict[str, Choice], chosen: dict[str, Choice]) -> _Findings:
+    """Compare median times. A choice that misses the target counts with the whole budget."""
+    for method, choice in chosen.items():
+        if (least := np.median(bank.get_times(best[method]))) < math.inf:
+            ratio = min(np.median(bank.get_times(choice)), bank.plan.horizon.until_time) / least
+            yield LOST_TIME, math.log(ratio)
+            yield POOR_CHOICE, ratio > 1.5
+
+
+def _judge_intervals(bank: Bank, best: dict[str, Choice], ranking: Ranking) -> _Findings:
+    """Check the printed intervals: those over the baseline, and the winner's over the runner-up."""
+    methods = [method for method, outcome in ranking.outcomes.items() if not outcome.same_as]
+    pairs = [(method, BASELINE) for method in methods if method != BASELINE]
+    if ranking.winner and BASELINE not in methods[:2]:
+        pairs.append((methods[0], methods[1]))
+    for method, other in pairs:
+        truth = _compute_speedup(bank, best[method], best[other])
+        if not math.isnan(truth):
+            low, high = ranking.speedup(method, other).interval
+            yield MISSED, not low / _TOLERANCE <= truth <= high * _TOLERANCE
+            yield UNBOUNDED, low == 0 or high == math.inf
+
+
+def _judge_known_leads(bank: Bank, best: dict[str, Choice], tuner: BankTuner) -> _Findings:
+    """Rescale each method's clock, so that its true speed-up over the baseline is 1 or a lead."""
+    baseline = tuner.make_outcome(BASELINE, is_full=True)
+    for method, choice in best.items():
+        truth = _compute_speedup(bank, choice, best[BASELINE])
+        if choice == best[BASELINE] or math.isnan(truth):
+            continue
+        for lead, name in {1.0: FALSE_WINNER, **LEADS}.items():
+            outcome = tuner.make_outcome(method, truth / lead, is_full=True)
+            verdict = Speedup.between(outcome, baseline).verdict
+            yield name, verdict == FASTER or (lead == 1 and verdict == SLOWER)

@@ -1,0 +1,166 @@
+"""asgrad's own search, further seeds and verdict, with the simulator's runs in place of replays."""
+
+from __future__ import annotations
+
+import math
+from collections import defaultdict
+from collections.abc import Sequence
+from dataclasses import replace
+from functools import partial
+from types import SimpleNamespace
+from typing import Any
+
+import numpy as np
+
+from asgrad.experiments.comparison.findings.outcomes import Outcome
+from asgrad.experiments.comparison.findings.records import Scenario
+from asgrad.experiments.comparison.measuring.follow_up import NeighborRuns
+from asgrad.experiments.comparison.measuring.horizon import Horizon
+from asgrad.experiments.comparison.measuring.selection import BASELINE
+from asgrad.experiments.comparison.replays.executor import Search
+from asgrad.experiments.comparison.tuning.halving import Candidate, MethodSearch
+from asgrad.experiments.comparison.tuning.scores import FAILED, RunScore
+from asgrad.experiments.comparison.tuning.staged import StagedTuner
+from asgrad.experiments.comparison.verdicts.verdict import Ranking
+from bench.error_rates.bank import N_SEEDS, Bank, Choice
+from bench.error_rates.simulator import parse_recipe
+
+_SEEDS_PER_REPETITION = 32  # reserved for its tuning
+MAX_REPETITIONS = N_SEEDS // _SEEDS_PER_REPETITION
+_Request = tuple[str, int, list[float]]  # a method, a seed and learning rates
+
+
+class BankTuner(StagedTuner):
+    """One repetition of a comparison. It overrides only the methods that request or read runs.
+
+    Repetitions tune on disjoint seeds of the bank, and report on a sample of the remaining ones.
+    """
+
+    def __init__(self, bank: Bank, repetition: int) -> None:
+        super().__init__(bank.plan, SimpleNamespace(force=True), {})
+        (self.scenario,) = bank.plan.scenarios
+        self.bank = bank
+        self.chosen: dict[str, Choice] = {}
+        seeds = np.roll(np.arange(N_SEEDS), -_SEEDS_PER_REPETITION * repetition)
+        tuning, others = np.split(seeds, [_SEEDS_PER_REPETITION])
+        self._tuning_seeds = tuning[: len(self.plan.tuning_seeds)].tolist()
+        sample = np.random.default_rng(repetition).permutation(others)
+        self._reporting_seeds = sample[: self.plan.stages[-1].n_seeds]
+        self._requested: dict[tuple[str, float], set[int]] = defaultdict(set)
+
+    def compare(self) -> Ranking:
+        """Tune all methods, follow up on open pairs, and return the verdict."""
+        for given in self.plan.recipes:
+            search = self._new_search(self.scenario, given, self.plan.rule)
+            search._try = partial(self._try, search)  # whichever class the protocol uses
+            _exhaust(search.run())
+            _exhaust(search.refine())
+            self._searches[self.scenario.name, given.label] = search
+            self.chosen[given.label] = self._locate(search, search.best)
+            self._requested[given.label, search.best.stepsize] = set(self.plan.seeds)
+        _exhaust(self._follow_up(self.scenario))
+        return self._rank()
+
+    def make_outcome(self, method: str, slowdown: float = 1.0, *, is_full: bool = False) -> Outcome:
+        """Return a tuned method's outcome on machines that are `slowdown` times slower.
+
+        It has the runs that were requested so far, or with `is_full`, all that a verdict can need.
+        """
+        search, plan = self._searches[self.scenario.name, method], self.plan
+
+        def get_runs(rate: float) -> list[list[float]]:
+            count = None if is_full else len(self._requested[method, rate])
+            choice = self._locate(search, search.best._replace(stepsize=rate))
+            runs = self.bank.get_runs(choice, self._reporting_seeds[:count])
+            return (runs * [slowdown, 1]).T.tolist()
+
+        times, finals = get_runs(search.best.stepsize)
+        ends, n_first = [slowdown * plan.horizon.until_time] * len(times), len(plan.seeds)
+        return Outcome(
+            settings={},
+            scenario=self.scenario,
+            method=method,
+            stepsize=search.best.stepsize,
+            measure=plan.rule.metric,
+            target=self.scenario.targets[0],
+            seeds=list(plan.seeds),
+            times=times[:n_first],
+            finals={plan.rule.metric_name: finals[:n_first]},
+            end_times=ends[:n_first],
+            held_out=True,
+            stages=plan.stages,
+            further_times=times[n_first:],
+            further_end_times=ends[n_first:],
+            neighbors=[NeighborRuns(*get_runs(rate)) for rate in search.get_settings().neighbors],
+            is_baseline=method == BASELINE,
+            is_strict=plan.rule.is_strict,
+        )
+
+    def _locate(self, search: MethodSearch, candidate: Candidate) -> Choice:
+        label = search.get_recipe(candidate.value).label
+        variant = parse_recipe(label, self.bank.simulator.setting.problem.n_workers)
+        return Choice(variant, self.bank.to_level(candidate.stepsize))
+
+    def _try(
+        self, search: MethodSearch, number: int, candidates: Sequence[Candidate], seconds: float
+    ) -> Search:
+        """Score `candidates` in round `number`, in place of `MethodSearch._try`."""
+        horizon, seeds = self.plan.horizon, self._tuning_seeds[search._seeds[number]]
+        if number < 3:
+            horizon = replace(horizon, evaluations=horizon.evaluations // 2)
+        horizon = horizon.shortened(seconds)
+        scores = search._scores.setdefault(number, {})
+        for value in dict.fromkeys(candidate.value for candidate in candidates):
+            group = [candidate for candidate in candidates if candidate.value == value]
+            choices = [self._locate(search, candidate) for candidate in group]
+            if horizon == self.plan.horizon:
+                runs = np.array([self.bank.get_runs(choice, seeds) for choice in choices])
+            else:
+                run = partial(self.bank.simulator.run, choices[0].variant)
+                rates = [candidate.stepsize for candidate in group]
+                runs = np.stack([run(rates, seed, horizon) for seed in seeds], axis=1)
+            for candidate, own in zip(group, runs.tolist(), strict=True):
+                scores.setdefault(candidate, []).extend(self._score(*each, horizon) for each in own)
+        return iter(())
+
+    def _score(self, time: float, final: float, horizon: Horizon) -> RunScore:
+        """Return what `score_run` would, which needs the whole curve."""
+        if not math.isfinite(final):
+            return FAILED
+        if math.isfinite(time):
+            return RunScore(time, final, 0)
+        rule, target = self.plan.rule, self.scenario.targets[0]
+        start = self.scenario.start[rule.metric_name]
+        shortfall = final / target if rule.uses_ratios else 1 + (final - target) / (start - target)
+        return RunScore(horizon.until_time * max(shortfall, 1), final, 1)
+
+    def _collect(self, scenario: Scenario) -> tuple[list, dict]:
+        return [], {}
+
+    def _rank(self, *collected: Any) -> Ranking:
+        """Return the verdict from the runs so far. Equal results stand for equal curves."""
+        outcomes, originals = [], {}
+        for outcome in map(self.make_outcome, self.chosen):
+            results = *outcome.times, *outcome.finals[self.plan.rule.metric_name]
+            outcomes.append(replace(outcome, same_as=originals.get(results)))
+            originals.setdefault(results, outcome.method)
+        return Ranking.from_outcomes(outcomes, self.plan.rule.criterion)
+
+    def _request_seed(self, outcome: Outcome, seed: int, stepsizes: list[float]) -> _Request:
+        return outcome.method, seed, stepsizes
+
+    def _measure(self, scenario: Scenario, request: _Request) -> Search:
+        method, seed, rates = request
+        for rate in rates:
+            self._requested[method, rate].add(seed)
+        return iter(())
+
+    def _request_extension(self, outcome: Outcome) -> list:
+        return []  # longer runs only label a miss
+
+
+def _exhaust(search: Search) -> None:
+    """Run a search and those that it starts to their ends."""
+    for searches in search:
+        for each in searches:
+            _exhaust(each)
