@@ -72,7 +72,7 @@ def test_runs_without_noise_equal_replays(bench, number, target):
 
 
 def test_noisy_runs_have_the_distribution_of_replays(bench):
-    setting = replace(bench.settings.draw_setting(25, batch=8), methods=["sync"])
+    setting = replace(bench.settings.draw_setting(25, batch=8, split="shared"), methods=["sync"])
     cells, real = replay_cells(setting, [0.5], seeds=100)
     for expected, actual in zip(real, simulate_cells(bench, setting, cells), strict=True):
         assert np.isfinite(expected).mean() > 0.5
