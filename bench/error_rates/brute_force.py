@@ -15,16 +15,18 @@ _ROUNDS = {8: 12, 32: 5, 128: 2}  # the seeds of a round, and the most variants 
 _OFFSETS = range(-8, 8)  # the levels around a variant's center
 
 
-def find_best(bank: Bank, given: Recipe) -> Choice:
+def find_best(bank: Bank, given: Recipe, tuned: list[Choice]) -> Choice:
     """Return the choice with the lowest median time on all seeds of the bank.
 
-    Learning rates are 2^(1/4) apart, or 2^(1/8) if the times vary little between seeds.
+    Learning rates are 2^(1/4) apart, or 2^(1/8) if the times vary little between seeds. The `tuned`
+    choices and their variants compete too, because the tuner can leave the listed values.
     """
 
     def get_median(choice: Choice) -> float:
         return np.median(bank.get_times(choice))
 
-    best = min(_race(bank, _list_variants(bank, given)), key=get_median)
+    variants = sorted({*_list_variants(bank, given), *(choice.variant for choice in tuned)})
+    best = min([*_race(bank, variants), *tuned], key=get_median)
     low, high = np.quantile(bank.get_times(best), [0.25, 0.75], method="lower")
     offsets = [0, -0.5, 0.5] if high < 1.2 * low else [0]
     return min((Choice(best.variant, best.level + offset) for offset in offsets), key=get_median)

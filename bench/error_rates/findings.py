@@ -35,11 +35,14 @@ _Findings = Iterator[tuple[str, float]]
 def measure(setting: Setting, n_repetitions: int) -> dict[str, list[float]]:
     """Return the observations for each of `NAMES`: 0 or 1, or the log ratio for `LOST_TIME`."""
     bank = Bank(Simulator(setting))
-    best = {given.label: find_best(bank, given) for given in bank.plan.recipes}
+    tuners = [BankTuner(bank, repetition) for repetition in range(n_repetitions)]
+    rankings = [tuner.compare() for tuner in tuners]
+    best = {
+        given.label: find_best(bank, given, [tuner.chosen[given.label] for tuner in tuners])
+        for given in bank.plan.recipes
+    }
     observations = defaultdict(list)
-    for repetition in range(n_repetitions):
-        tuner = BankTuner(bank, repetition)
-        ranking = tuner.compare()
+    for tuner, ranking in zip(tuners, rankings, strict=True):
         for name, value in (
             *_judge_choices(bank, best, tuner.chosen),
             *_judge_intervals(bank, best, ranking),
