@@ -43,8 +43,9 @@ static void time_dense_start(
     for (int lane = 0; lane < N_LANES; lane++) {
         if (!is_early[lane]) continue;
         int hit = find_crossing(curve, dense.count, lane, problem->target);
+        int has_gap = hit > 0 && dense.steps[hit] - dense.steps[hit - 1] > 1;
         if (hit < 0) out_times[lane] = times[dense.count - 1];
-        else if (hit == 0 || dense.steps[hit] - dense.steps[hit - 1] == 1) out_times[lane] = times[hit];
+        else if (!has_gap) out_times[lane] = times[hit];
         else out_times[lane] = interpolate(curve, times, hit, lane, problem->target);
     }
 }
@@ -78,7 +79,8 @@ int run(
         int is_stable = peak[lane] < limit;
         int hit = is_stable ? find_crossing(smoothed, n_times, lane, problem->target) : -1;
         out_finals[lane] = is_stable ? finals[lane] : NAN;
-        out_times[lane] = hit < 0 ? INFINITY : interpolate(smoothed, times, hit, lane, problem->target);
+        out_times[lane] =
+            hit < 0 ? INFINITY : interpolate(smoothed, times, hit, lane, problem->target);
         is_early[lane] = n_idle < hit && hit <= n_idle + EARLY;
         is_any_early |= is_early[lane];
     }

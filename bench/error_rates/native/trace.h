@@ -53,7 +53,8 @@ static int simulate(
             read_steps[worker] = trace->n_steps;
             start_order[worker] = trace->n_jobs + 1;
         } else if (ends_step) {
-            for (int i = 0; i < n; i++) ends[i] = now + draw_duration(problem, seed, i, ++numbers[i]);
+            for (int i = 0; i < n; i++)
+                ends[i] = now + draw_duration(problem, seed, i, ++numbers[i]);
         } else {
             ends[worker] = INFINITY;
         }
