@@ -8,7 +8,7 @@ from collections.abc import Callable, Sequence
 from typing import NamedTuple
 
 from asgrad.theorems import Guarantee
-from asgrad.theorems.theorem import TheoremCondition
+from asgrad.theorems.theorem import IID_CONDITION, TheoremCondition
 
 _DECIMALS = range(-30 * 900, 30 * 900)  # indices of the numbers with three digits, 900 per decade
 
@@ -34,8 +34,9 @@ def find_stepsize_limit(
 ) -> StepsizeLimit:
     """Return the limit for a run at `stepsize`; `get_bounds` evaluates its theorems at any other.
 
-    Of the theorems with the fewest unmet conditions, it takes the one that allows the most. The
-    search is a bisection, because a user's conditions can be any increasing functions.
+    Of the theorems with the fewest unmet conditions, it takes the one that allows the most. If the
+    data is not IID, it prefers a theorem for such data. The search is a bisection, because a user's
+    conditions can be any increasing functions.
     """
     smallest = get_bounds(_to_decimal(_DECIMALS[0]))
 
@@ -44,13 +45,18 @@ def find_stepsize_limit(
         pairs = zip(bound.conditions, small.conditions, strict=True)
         return [condition for condition, other in pairs if not (condition.holds or other.holds)]
 
-    fewest = min(len(list_unmet(bound)) for bound in smallest)
+    def rank(bound: Guarantee) -> tuple[int, bool]:
+        unmet = list_unmet(bound)
+        return len(unmet), any(condition.formula == IID_CONDITION for condition in unmet)
+
+    best = min(map(rank, smallest))
 
     def list_allowing(bounds: Sequence[Guarantee]) -> list[Guarantee]:
         return [
             bound
             for bound in bounds
-            if sum(not c.holds for c in bound.conditions) == len(list_unmet(bound)) <= fewest
+            if sum(not c.holds for c in bound.conditions) == len(list_unmet(bound))
+            and rank(bound) <= best
         ]
 
     n_allowed = bisect_left(

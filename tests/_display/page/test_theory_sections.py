@@ -22,10 +22,10 @@ from asgrad.training.stored_run import StoredTraining, save_training
 STEPS = 3
 
 
-def read_rows(section):
-    """Return the cells of the tables that precede the fold."""
+def read_rows(section, columns=slice(-1)):
+    """Return the cells of the tables that precede the fold, by default without the theorem."""
     rows = re.findall('<tr><th scope="row">(.*?)</td></tr>', section.lead)
-    return [[unescape(cell) for cell in re.split("(?:<[^>]*>)+", row)] for row in rows]
+    return [[unescape(cell) for cell in re.split("(?:<[^>]*>)+", row)[columns]] for row in rows]
 
 
 def compare_at(problem, methods, stepsizes):
@@ -58,9 +58,10 @@ def test_bound_matches_hand_computation(run):
     assert "holds</td><td>0.5 ≤ 1</td><td>L γ ≤ 1</td><td>1.52 times" in section.html
     assert read_rows(section) == [
         ["sync", "0.5", "1", "yes", "none"],
-        ["sync+adam", "0.5", "—", "no", "no theorem is available"],
+        ["sync+adam", "0.5", "—", "—", "no theorem is available"],
         ["mindflayer", "0.5", "1", "yes", "none"],
     ]
+    assert section.text[0].endswith("2 of 2. No bound was computed in 1 further case.")
     assert "L (smoothness)</th><td>1</td><td></td><td" in section.html  # in the table of constants
 
 
@@ -130,6 +131,19 @@ def test_allowed_rates_match_the_papers(seed, no_warnings):
     for row, exact in zip(rows, np.array(iid + skewed) / smoothness, strict=True):
         assert exact / 1.01 < float(row[2]) <= exact
         assert (row[3] != "no", row[4]) == (0.05 / smoothness <= exact, "none")
+    sources = [source for (source,) in read_rows(get_section(run), slice(-1, None))]
+    assert (sources[1], sources[5]) == ("descent lemma", "AsGrad, Table 1")
+
+
+def test_wasted_jobs_on_skewed_data_are_judged_by_the_theorem_for_such_data():
+    """The descent lemma allows a larger rate, but needs IID data. AsGrad allows 1/(30 L n)."""
+    problem = ag.problems.Quadratic([1.0], n_workers=3, heterogeneity=1.0)
+    times = "linear+outages:uptime=4,downtime=1"
+    run = ag.compare(problem, times, "shuffled", stepsizes=[0.01], seeds=1, steps=30)
+    assert run.cells[0].wasted > 0
+    assert read_rows(get_section(run), slice(2, None)) == [
+        ["0.0111", "no", "IID data, or no wasted jobs", "AsGrad, Table 1"]
+    ]
 
 
 @pytest.mark.parametrize("method", ["ace", "random", "pure+mishchenko", "d-psgd"])
@@ -161,7 +175,7 @@ def test_allowed_rate_of_a_users_theorem(condition, cells):
     # In another process, a stored run has only the label of the class.
     context = replace(make_context(run, None), recipes={"Proved": "Unknown", "pure": "pure"})
     stored = read_rows(guarantees_section(context))
-    assert stored[0][2:4] == ["—", "no"]
+    assert stored[0][2:4] == ["—", "—"]
     assert stored[0][4].startswith("a user-defined class")
 
 
@@ -198,7 +212,7 @@ def test_first_paragraph_says_why_bounds_do_not_apply(stepsizes, reason):
 def test_diverged_method_keeps_its_row():
     problem = ag.problems.Quadratic([1.0], n_workers=2)
     section = get_section(compare_at(problem, ["sync", "pure"], {"sync": 0.5, "pure": 1e100}))
-    assert read_rows(section)[1] == ["pure", "—", "—", "no", "no stepsize gave a result"]
+    assert read_rows(section)[1] == ["pure", "—", "—", "—", "no stepsize gave a result"]
 
 
 def test_bound_stays_visible_next_to_large_measurement():

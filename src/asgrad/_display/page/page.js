@@ -25,7 +25,7 @@ function spaceLogTicks(original, data, axis, size) {
   const [low, high] = original.range ?? [values.reduce((a, b) => Math.min(a, b), Infinity), values.reduce((a, b) => Math.max(a, b), -Infinity)];
   const titled = { ...original, title: { ...original.title, standoff: 12 }, automargin: true }; // labels with exponents are taller
   if (!(high - low > 0.7)) return titled; // Plotly spaces the ticks of a short range evenly
-  const decade = size / (high - low), stride = Math.ceil(50 / decade), isPlain = low > -4 && high < 5;
+  const decade = Math.max(size, 60) / (high - low), stride = Math.ceil(50 / decade), isPlain = low > -4 && high < 5;
   const steps = high - low < 1.6 ? [1, 2, 5] : decade < 100 ? [1] : [1, 3];
   const tickvals = [], ticktext = [];
   for (let power = stride * Math.floor(low / stride - 5); power < high + 5; power += stride) { // a target can extend the axis
