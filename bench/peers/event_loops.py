@@ -215,6 +215,12 @@ ROWS = {  # the problem, the recipe, the loop's rule, and the number of jobs
     "Dense, 1000 features, full": (partial(_make_dense, 1000, 1000, None), "pure", _make_sgd, 100),
     "Dense, 100 classes, batch 128": (partial(_make_classes, 100), "pure", _make_sgd, 100),
     "Dense, 25% zeros, full": (partial(_make_dense, 1000, 100, None, 0.25), "pure", _make_sgd, 400),
+    "Dense, 1000 features, 25% zeros": (
+        partial(_make_dense, 1000, 1000, None, 0.25),
+        "pure",
+        _make_sgd,
+        100,
+    ),
     "Sparse, top-k": (_TEXT, "pure+top-k:feedback=true", _make_top_k, 3000),
     "Sparse, momentum": (_TEXT, "pure+nesterov:0.7", _make_nesterov, 10_000),
     "Method in Python": (_TABLE, Damped(), _make_damped, 5000),
