@@ -9,7 +9,8 @@ a simulator in C (`simulator.py`), which needs GCC or Clang. tests/bench/test_er
 it against `compare`.
 
 Use numbers below 20000 while you change the tuner. The findings of each setting are saved in
-bench/results/error-rates, and --resume reads those that exist.
+bench/results/error-rates, and --resume reads those that exist. Omit it after changing the tuner or
+this script.
 """
 
 from __future__ import annotations

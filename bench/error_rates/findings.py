@@ -89,7 +89,7 @@ def _judge_known_leads(bank: Bank, best: dict[str, Choice], tuner: BankTuner) ->
     baseline = tuner.make_outcome(BASELINE, is_full=True)
     for method, choice in best.items():
         truth = _compute_speedup(bank, choice, best[BASELINE])
-        if choice == best[BASELINE] or math.isnan(truth):
+        if method == BASELINE or math.isnan(truth):
             continue
         for lead, name in {1.0: FALSE_WINNER, **LEADS}.items():
             outcome = tuner.make_outcome(method, truth / lead, is_full=True)

@@ -28,7 +28,7 @@ RECIPES = [
 @pytest.fixture
 def bench(monkeypatch):
     monkeypatch.syspath_prepend(Path(__file__).parents[2])
-    names = "bank", "compiler", "settings", "simulator", "tuner"
+    names = "bank", "compiler", "findings", "settings", "simulator", "tuner"
     modules = {name: importlib.import_module(f"bench.error_rates.{name}") for name in names}
     if not modules["compiler"].find_compiler():
         pytest.skip("needs a C compiler")
@@ -99,3 +99,9 @@ def test_comparison_without_noise_equals_compare(bench):
         )
         interval = expected.speedup(method, "sync").interval
         assert ranking.speedup(method, "sync").interval == pytest.approx(interval, 2e-3)
+        truth = bench.findings._compute_speedup(
+            tuner.bank, tuner.chosen[method], tuner.chosen["sync"]
+        )
+        assert truth == pytest.approx(expected.speedup(method, "sync").value, 2e-3)
+        slowed = tuner.make_outcome(method, 2).times
+        assert slowed == pytest.approx(2 * np.array(expected.outcomes[method].times), 2e-3)
