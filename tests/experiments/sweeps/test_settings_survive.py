@@ -41,6 +41,7 @@ REASONS = {
     **dict.fromkeys(["problem", "times", "methods"], "It is required, and checked on resuming."),
     **dict.fromkeys(["steps", "until_time", "jobs"], "A limit is required, and checked too."),
     "recipe_rules": "Only the configuration of a stored run sets it.",
+    "precise": "It needs the default grid and a target, so test_precise.py covers it.",
     "budget_warning": "Only the command line sets it.",
 }
 

@@ -8,8 +8,12 @@ import numpy as np
 import pytest
 
 import asgrad as ag
+from asgrad._runs.folder import write_metadata
+from asgrad.experiments.comparison.config import CompareConfig
 from asgrad.experiments.comparison.measuring.horizon import Horizon
+from asgrad.experiments.comparison.plan_builder import make_plan
 from asgrad.experiments.comparison.replays import executor
+from asgrad.experiments.comparison.storage.files import COMPARISON
 from asgrad.experiments.comparison.views.stepsize_heatmap import grid_section
 
 pytestmark = pytest.mark.usefixtures("no_figures")
@@ -333,6 +337,33 @@ def test_method_that_still_descends_does_not_stall():
     (outcome,) = compare(["sync"], problem, "fixed", **options).outcomes()
     assert outcome.extended_final == pytest.approx(0.99 ** (2 * 36) / 4, rel=0.03)
     assert outcome.miss == "too slow"
+
+
+@pytest.mark.slow
+def test_noise_is_no_stall_except_in_runs_of_earlier_releases(tmp_path):
+    """`sync` is unbiased, and reaches this target in 6,500 s at the rate 0.002."""
+    problem = ag.problems.Quadratic([0.3, 1.0] * 10, n_workers=4, noise=1.0)
+    options = {"target": 0.08, "until_time": 100, "seeds": 6, "threads": 1, "force": True}
+
+    def get_miss(**others):
+        return ag.compare(problem, "fixed:1", "sync", **options, **others).outcomes()[0].miss
+
+    assert get_miss(out=tmp_path / "new") == "too slow"
+    assert get_miss(out=tmp_path / "new", resume=True) == "too slow"
+    assert get_miss(out=tmp_path / "old", protocol="raced") == "stalls"
+    metadata = COMPARISON.read_metadata(tmp_path / "old")  # 0.13.0 computed the same runs
+    metadata["asked"]["protocol"] = "raced-2"
+    write_metadata(tmp_path / "old", metadata | {"schema_version": 12})
+    assert ag.Comparison.load(tmp_path / "old").outcomes()[0].miss == "stalls"
+    for _ in range(2):  # the first one stores the run in the current format
+        assert get_miss(out=tmp_path / "old", resume=True) == "stalls"
+
+
+@pytest.mark.parametrize(("version", "is_old"), [(13, True), (14, False)])
+def test_stored_configuration_keeps_its_labels_of_misses(tmp_path, version, is_old):
+    path = tmp_path / "config.toml"
+    path.write_text(f'format_version = {version}\nprotocol = "raced-2"\nproblem = "tridiagonal"')
+    assert make_plan(CompareConfig.read(path, {}).to_settings(), {}).predates_0_14 == is_old
 
 
 def test_grid_of_adam_does_not_depend_on_the_scale_of_the_loss():

@@ -1,0 +1,23 @@
+"""The built-in methods that become another one at some value of their tuned parameter."""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+UNLIMITED = 10**9
+"""A count that no run reaches. It is no edge of a range, and no count is interpolated toward it."""
+
+
+class SpecialCase(NamedTuple):
+    """The `method` that results if `parameter` has its maximum, or else is `UNLIMITED`."""
+
+    method: str
+    parameter: str
+    description: str
+
+
+SPECIAL_CASES = {
+    "m-sync": SpecialCase("sync", "m", "m equal to the number of workers"),
+    "ringmaster": SpecialCase("pure", "max_delay", "a max_delay above all delays"),
+}
+"""By the name of the more general method."""
