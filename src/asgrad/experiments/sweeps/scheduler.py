@@ -11,7 +11,6 @@ from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import FIRST_COMPLETED, ThreadPoolExecutor, wait
 from contextlib import ExitStack
 from dataclasses import dataclass
-from typing import Any
 
 from asgrad.experiments.comparison.replays.executor import Search
 from asgrad.experiments.comparison.running.backends import CAPACITY_POLL_SECONDS, ReplayBackend
@@ -26,15 +25,11 @@ _MAX_OPEN = 64  # points in progress; each holds its problems, its traces and a 
 
 @dataclass(eq=False)
 class PointSearch:
-    """The stepsize search in progress at one point of a sweep.
-
-    `identity` holds the settings that must not change on resuming.
-    """
+    """The stepsize search in progress at one point of a sweep."""
 
     point: Point
     tuner: Tuner
     search: Search
-    identity: dict[str, Any]
     writer: ComparisonWriter | None
 
     @property

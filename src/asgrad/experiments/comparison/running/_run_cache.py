@@ -79,6 +79,15 @@ class CacheFolder:
         self._warned: set[str] = set()
         self._lock = threading.Lock()
 
+    def __reduce__(self) -> tuple[Any, ...]:
+        """Give another process the same folder, with its own counts."""
+        return CacheFolder, (self._caller, self._path.parent)
+
+    @property
+    def counts(self) -> tuple[int, int]:
+        """The arguments of `count`, summed over its calls."""
+        return self._n_reused, self._n_runs
+
     def matches_code(self) -> bool:
         """Return True if the entries belong to all code that is imported so far; warn otherwise."""
         if changed := SOURCES.list_changed():
