@@ -340,6 +340,14 @@ def test_method_that_still_descends_does_not_stall():
 
 
 @pytest.mark.slow
+def test_steady_descent_is_no_stall():
+    """The flat direction shrinks by 0.03% per step, without noise or bias."""
+    problem = ag.problems.LeastSquares([[1, 0], [0, 0.01]], [10, 100], n_workers=4, split="shared")
+    options = {"target": 0.25, "until_time": 100, "seeds": 3, "threads": 1, "force": True}
+    assert ag.compare(problem, "fixed:1", "sync", **options).outcomes()[0].miss == "too slow"
+
+
+@pytest.mark.slow
 def test_noise_is_no_stall_except_in_runs_of_earlier_releases(tmp_path):
     """`sync` is unbiased, and reaches this target in 6,500 s at the rate 0.002."""
     problem = ag.problems.Quadratic([0.3, 1.0] * 10, n_workers=4, noise=1.0)
@@ -362,7 +370,7 @@ def test_noise_is_no_stall_except_in_runs_of_earlier_releases(tmp_path):
 @pytest.mark.parametrize(("version", "is_old"), [(13, True), (14, False)])
 def test_stored_configuration_keeps_its_labels_of_misses(tmp_path, version, is_old):
     path = tmp_path / "config.toml"
-    path.write_text(f'format_version = {version}\nprotocol = "raced-2"\nproblem = "tridiagonal"')
+    path.write_text(f'format_version = {version}\nprotocol = "raced-2"\nmethods = ["sync"]')
     assert make_plan(CompareConfig.read(path, {}).to_settings(), {}).predates_0_14 == is_old
 
 

@@ -23,7 +23,7 @@ import threading
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
-from functools import reduce
+from functools import partial, reduce
 from itertools import product
 from pathlib import Path
 from typing import Any
@@ -71,17 +71,15 @@ def open_cache(caller: str, path: str | Path | None, out: str | Path | None) -> 
 class CacheFolder:
     """The cache at `path` during one call of `caller`. All threads and points share it."""
 
-    def __init__(self, caller: str, path: Path):
+    def __init__(self, caller: str, path: Path, hashes: dict[str, str | None] | None = None):
         self._caller = caller
+        self.hashes = hashes or {}
+        """By scenario, the hashes of problems that came from another process."""
         self._path = path / f"{VERSION}-{hash_sources(SOURCES.folder)[:16]}"
         self._n_reused = 0
         self._n_runs = 0
         self._warned: set[str] = set()
         self._lock = threading.Lock()
-
-    def __reduce__(self) -> tuple[Any, ...]:
-        """Give another process the same folder, with its own counts."""
-        return CacheFolder, (self._caller, self._path.parent)
 
     @property
     def counts(self) -> tuple[int, int]:
@@ -141,11 +139,19 @@ class RunCache:
         distinct = {id(problem): problem for problem in plan.problems.values()}
         hashes = {key: self._try_hash(hash_problem, item) for key, item in distinct.items()}
         self._problems = {name: hashes[id(item)] for name, item in plan.problems.items()}
+        self._problems |= folder.hashes
         self._recipes = {item.label: self._try_hash(hash_recipe, item) for item in plan.recipes}
+
+    def get_opener(self) -> Callable[[], CacheFolder]:
+        """Return a function that opens the folder in another process, with the same hashes.
+
+        The pickle of a table would get another one.
+        """
+        return partial(CacheFolder, self._folder._caller, self._folder._path.parent, self._problems)
 
     def get(self, chunk: ReplayChunk, compute: Callable[[ReplayChunk], Result]) -> Result:
         """Return the result of `chunk`; `compute` replays the stepsizes that are not cached."""
-        keeps_models = chunk.key.seed not in self._plan.tuning_seeds
+        keeps_models = chunk.key.seed not in self._plan.seeds_without_models
         problem = self._problems[chunk.key.scenario]
         request = problem and self._try_hash(hash_request, chunk, problem, keeps_models)
         if not request:
@@ -196,7 +202,9 @@ class RunCache:
         if not (self._problems[scenario] and self._recipes[recipe.label]):
             return []
         plan = self._plan.for_method(recipe)
+        setting: tuple[object, ...]
         setting = self._problems[scenario], plan.times[scenario].label, recipe.label, plan.horizon
+        setting += ("precise",) * plan.is_precise
         stepsizes = [None] if plan.user_grid is None else plan.user_grid.tolist()
         return [self._folder.locate("started", setting, run) for run in product(seeds, stepsizes)]
 

@@ -65,7 +65,8 @@ def count_reported_stepsizes(plan: ComparisonPlan) -> int:
 def _count_reported_runs(plan: ComparisonPlan) -> int:
     """Return the runs of one scenario that keep their final models."""
     n_lanes = sum(count_reported_stepsizes(plan.for_method(recipe)) for recipe in plan.recipes)
-    n_later = 0 if plan.is_precise else len(plan.further_seeds) + plan.n_follow_up_runs
+    n_later = len({*plan.further_seeds} - plan.seeds_without_models)
+    n_later += replace(plan, is_precise=False).n_follow_up_runs
     return len(plan.seeds) * n_lanes + len(plan.recipes) * n_later
 
 
