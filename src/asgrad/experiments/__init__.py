@@ -1,4 +1,4 @@
-"""Tuned comparisons of methods (`compare`, `sweep`) and method recommendations (`advise`)."""
+"""Tuned comparisons of methods (`compare`, `sweep`, `suite`), and recommendations (`advise`)."""
 
 from __future__ import annotations
 
@@ -21,6 +21,8 @@ if TYPE_CHECKING:
     from asgrad.experiments.comparison.verdicts.speedup import Speedup
     from asgrad.experiments.comparison.verdicts.verdict import Ranking
     from asgrad.experiments.comparison.views._setup import Setup
+    from asgrad.experiments.standard_suite.result import SuiteResult
+    from asgrad.experiments.standard_suite.suite import suite
     from asgrad.experiments.sweeps.records import SweepPoint
     from asgrad.experiments.sweeps.result import Sweep
     from asgrad.experiments.sweeps.sweep import sweep
@@ -39,12 +41,14 @@ _MODULES = {
     "Scenario": "asgrad.experiments.comparison.findings.records",
     "Setup": "asgrad.experiments.comparison.views._setup",
     "Speedup": "asgrad.experiments.comparison.verdicts.speedup",
+    "SuiteResult": "asgrad.experiments.standard_suite.result",
     "Sweep": "asgrad.experiments.sweeps.result",
     "SweepPoint": "asgrad.experiments.sweeps.records",
     "TrainConfig": "asgrad._runs.config",
     "Tuning": "asgrad.experiments.comparison.findings.tuning_records",
     "advise": "asgrad.experiments.advice.advice",
     "compare": "asgrad.experiments.comparison.comparison",
+    "suite": "asgrad.experiments.standard_suite.suite",
     "sweep": "asgrad.experiments.sweeps.sweep",
 }
 
@@ -61,12 +65,14 @@ __all__ = [
     "Scenario",
     "Setup",
     "Speedup",
+    "SuiteResult",
     "Sweep",
     "SweepPoint",
     "TrainConfig",
     "Tuning",
     "advise",
     "compare",
+    "suite",
     "sweep",
 ]
 
