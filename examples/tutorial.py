@@ -1,6 +1,6 @@
 """From an idea to a paper figure: the code of docs/getting-started/tutorial.md.
 
-It writes gantt.png, non-iid.png, workers.png, workers.pdf and workers.tex to the current folder.
+It writes gantt.png, non-iid.png, suite.png, suite.pdf and suite.tex to the current folder.
 """
 
 # %% 1. Simulate a straggler
@@ -64,16 +64,15 @@ comparison = ag.compare(non_iid, times, ["sync", "pure", ours], **goal)
 print(comparison)
 ag.report.summary_figure(comparison).savefig("non-iid.png")
 
-# %% 5. Sweep and export
-vary = {"workers": [4, 8, 16]}
-sweep = ag.sweep(digits, times, ["sync", "ace", ours], vary=vary, seeds=12, **goal)
-print(sweep)
+# %% 5. Compare with the field
+result = ag.suite([ours], on="processes")
+print(result)
 
-labels = ["Synchronous SGD", "ACE", "Ours"]
-figure = sweep.plot(labels=labels)
-figure.savefig("workers.pdf")
-figure.savefig("workers.png", dpi=200)
-sweep.to_latex("workers.tex", labels=labels)
+labels = {"weighted:power=1": "Ours"}
+figure = result.plot(labels=labels)
+figure.savefig("suite.pdf")
+figure.savefig("suite.png", dpi=200)
+result.to_latex("suite.tex", labels=labels)
 
 # %% 6. Train on threads
 threads = ag.Threads(sleep=ag.times.Fixed([0.002, 0.002, 0.002, 0.01]))
