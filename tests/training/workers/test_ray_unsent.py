@@ -72,7 +72,7 @@ def test_failed_replay_names_a_skipped_import(skipped_import):
     ray.exceptions.RayError = RayTaskError
     ray.exceptions.GetTimeoutError = ray.exceptions.WorkerCrashedError = TimeoutError
     ray.get.side_effect = RayTaskError(pickle.loads(pickle.dumps(caught.value)))
-    replay = Mock(_ray=ray, _reported=set(), _tasks={"": Mock()}, _problems={"": ()})
+    replay = Mock(_ray=ray, code=(), _reported=set(), _tasks={"": Mock()}, _problems={"": ()})
     with pytest.warns(AsgradWarning, match="einops"), pytest.raises(ag.AsgradError, match="EOF"):
         ray_replay.RayReplay.__call__(replay, Mock(key=Mock(scenario="")), threading.Event())
 

@@ -12,7 +12,7 @@ import asgrad as ag
 from asgrad.errors import AsgradWarning
 from asgrad.experiments.comparison.plan_builder import make_plan
 from asgrad.experiments.comparison.replays.executor import ReplayPool
-from asgrad.experiments.comparison.running import backends, memory
+from asgrad.experiments.comparison.running import backends, memory, run_size
 from asgrad.experiments.comparison.settings import ComparisonSettings
 
 DIM = 5000
@@ -41,6 +41,7 @@ def sweep(problem, times, methods, **options):
 def test_default_threads_are_lowered_before_refusing(run, monkeypatch, error_line):
     problem, cores, make_pool = make_problem(), set(), backends.ReplayBackend.make_pool
     monkeypatch.setattr(sys.modules["asgrad.engine.replay.replay"], "cpu_count", lambda: 8)
+    monkeypatch.setattr(run_size, "_SIZE_PER_THREAD", 1)  # cheap runs would take one thread anyway
     monkeypatch.setattr(
         backends.ReplayBackend, "make_pool", lambda *a: cores.add(a[0].cores) or make_pool(*a)
     )
