@@ -4,7 +4,7 @@ import numpy as np
 from numpy.testing import assert_allclose
 
 import asgrad as ag
-from asgrad.experiments.advice.advice import _is_non_iid
+from asgrad.experiments.advice.candidates import _is_non_iid
 from asgrad.theory.gradients import Gradients
 
 CENTERS = np.array([[0.0, 0.0], [3.0, 0.0], [0.0, 6.0]])

@@ -142,7 +142,7 @@ def test_dense_momentum_is_named_at_the_start(options, methods, ending, monkeypa
 
 @pytest.mark.parametrize("tunes", [True, False])
 def test_advice_names_dense_momentum(tunes, monkeypatch):
-    monkeypatch.setattr("asgrad.experiments.advice.advice.Tuner", Mock(side_effect=Started))
+    monkeypatch.setattr("asgrad.experiments.advice.request.Tuner", Mock(side_effect=Started))
     problem = make_wide(n_columns=10_000, split="shared")
     texts = list_first_warnings(lambda: ag.advise("linear", problem, tune_momentum=tunes))
     assert ["momentum makes the steps dense" in text for text in texts] == [True] * tunes
