@@ -6,6 +6,7 @@ The scenarios use `fake_device` and run in one subprocess, which executes this f
 from __future__ import annotations
 
 import json
+import os
 import pickle
 import subprocess
 import sys
@@ -160,10 +161,10 @@ def _get_host_pointer(tensor):
 
 def device_generator_is_seeded_and_restored(state):
     build()
-    state.seed = 5
+    state.generator.manual_seed(5)
     with seed_global_rngs(1):
-        assert state.seed == torch.initial_seed() != 5
-    assert state.seed == 5
+        assert state.generator.initial_seed() == torch.initial_seed() != 5
+    assert state.generator.initial_seed() == 5
 
 
 def compare_frees_the_data_of_finished_seeds(state):
@@ -236,7 +237,87 @@ def torch_steps_take_turns_without_float64(state):
     assert threads == {get_ident()}
 
 
+def first_use_of_the_device_is_seeded(state):
+    """This scenario comes first, because later ones find the device registered."""
+    models = []
+    for seed in 1, 2:
+        state.generator.manual_seed(seed)
+        models.append(build(lambda: nn.Linear(4, 3, device="gpu")).x0)
+    np.testing.assert_array_equal(*models)
+
+
+def module_on_the_device_is_not_silently_trained_on_the_cpu(state):
+    with pytest.warns(AsgradWarning, match="pass device='gpu:0'"):
+        assert build(linear().to("gpu"), device="cpu").device.type == "cpu"
+
+
+def gradients_may_differ_by_the_rounding_of_bfloat16(state):
+    rng = np.random.default_rng(0)
+
+    def make(share):
+        def loss(outputs, targets):
+            noise = torch.tensor(rng.normal(size=outputs.shape), dtype=torch.float32).to("gpu")
+            change = (outputs - outputs.detach()) * noise / len(outputs)
+            return CROSS(outputs, targets) + share * change.sum()
+
+        options = {"n_workers": 1, "batch": 8, "device": "gpu", "autocast": "bfloat16"}
+        return TorchProblem(nn.Linear(100, 3), loss, (torch.randn(16, 100), LABELS[:16]), **options)
+
+    make(0.003)
+    with pytest.raises(AsgradError, match="must be reproducible"):
+        make(0.3)
+
+
+def large_data_stay_on_the_host(state):
+    with mock.patch("asgrad.problems.torch.sample_sources._MAX_DEVICE_BYTES", 1000):
+        problem = build()
+        assert_matches_torch(problem)
+        options = {"n_workers": 2, "split": "iid", "batch": 4}
+        there, here = (
+            TorchProblem(linear(), CROSS, (INPUTS, LABELS), device=device, **options).redraw(1)
+            for device in ("gpu", "cpu")
+        )
+    assert problem._training.source.inputs.is_cpu
+    assert there._training.source.inputs.is_cpu
+    gradients = (p.gradient(p.x0, 1, 0, np.random.default_rng(0)) for p in (there, here))
+    np.testing.assert_allclose(*gradients, atol=1e-6)
+
+
+def transfers_of_a_run_are_not_charged_to_each_gradient(state):
+    from asgrad.experiments.comparison.running import cost
+
+    data = torch.randn(4, 5000), LABELS[:4]
+    options = {"n_workers": 1, "batch": 1, "device": "gpu", "torch_steps": True}
+    problem = TorchProblem(nn.Linear(5000, 3), CROSS, data, **options)
+    with mock.patch.object(cost, "thread_clock", side_effect=lambda: float(state.n_bytes_uploaded)):
+        assert cost._time_step(problem, np.ones(1), False) < problem.dim / 10
+
+
+def default_steps_take_turns(state):
+    from asgrad.engine.replay.replay import is_thread_safe
+
+    assert [is_thread_safe([build(device=name)], []) for name in ("cpu", "gpu")] == [True, False]
+
+
+def full_device_is_named_by_the_constructor(state):
+    options = {"n_workers": 1, "device": "gpu", "autocast": "bfloat16"}
+    module = nn.Sequential(nn.Linear(4, 3), nn.Flatten(0), nn.Unflatten(0, (-1, 3)))
+    module[1].register_forward_hook(lambda _, __, rows: rows + rows.new_zeros(10**6).sum())
+    with (
+        mock.patch.object(state, "capacity", 10**6),
+        pytest.raises(AsgradError, match="the device is full: free some memory"),
+    ):
+        TorchProblem(module, CROSS, (INPUTS, LABELS), **options)
+
+
 SCENARIOS = [
+    first_use_of_the_device_is_seeded,
+    module_on_the_device_is_not_silently_trained_on_the_cpu,
+    gradients_may_differ_by_the_rounding_of_bfloat16,
+    large_data_stay_on_the_host,
+    transfers_of_a_run_are_not_charged_to_each_gradient,
+    default_steps_take_turns,
+    full_device_is_named_by_the_constructor,
     torch_steps_match_default_steps,
     torch_steps_transfer_no_models,
     torch_steps_take_turns_without_float64,
@@ -254,12 +335,16 @@ SCENARIOS = [
 
 
 @pytest.fixture(scope="module")
-def tracebacks():
-    """The traceback of each scenario by name, or "" if it passed."""
+def python_backends():
     from torch.utils import backend_registration
 
     if not hasattr(backend_registration, "_setup_privateuseone_for_python_backend"):
         pytest.skip("this PyTorch has no Python backends")
+
+
+@pytest.fixture(scope="module")
+def tracebacks(python_backends):
+    """The traceback of each scenario by name, or "" if it passed."""
     done = subprocess.run([sys.executable, __file__], capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stderr
     return json.loads(done.stdout.splitlines()[-1])
@@ -270,6 +355,20 @@ def tracebacks():
 @pytest.mark.parametrize("name", [scenario.__name__ for scenario in SCENARIOS])
 def test_on_fake_device(name, tracebacks):
     assert not tracebacks[name], tracebacks[name]
+
+
+def test_gpu_suite_passes_on_fake_device(python_backends, request, tmp_path):
+    command = [sys.executable, "-m", "pytest", "tests/gpu", "-p", "no:cacheprovider"]
+    done = subprocess.run(
+        [*command, f"--basetemp={tmp_path}/gpu"],
+        cwd=request.config.rootpath,
+        env=os.environ | {"ASGRAD_TEST_DEVICE": "emulated"},
+        capture_output=True,
+        text=True,
+        check=False,
+    )
+    assert done.returncode == 0, done.stdout + done.stderr
+    assert "plain loop" in done.stdout.partition("Please report")[2]
 
 
 def test_cpu_problem_does_not_initialize_cuda(monkeypatch):
