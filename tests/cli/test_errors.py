@@ -47,7 +47,7 @@ from cli.helpers import get_error
         (["frobnicate"], "frobnicate"),
         (["replay"], "Missing argument"),
         (["replay", "nowhere"], "no trace at nowhere"),
-        (["replay", "my", "run"], "argument (run); put values that contain spaces in quotes."),
+        (["replay", "my", "run"], "argument (run); put patterns and values that contain spaces in"),
         (["verify", "nowhere"], "no training run found at nowhere"),
         (["certify", "nowhere", "--stepsize", "0"], "stepsize must be finite and > 0, got 0"),
         (["show", "nowhere"], "no asgrad run found at nowhere"),

@@ -167,3 +167,22 @@ def test_repeated_configuration_keeps_the_rules_unless_told(tmp_path, command, l
     )
     assert repeat("kept") == (True, command != "train")
     assert repeat("corrected", "--no-legacy-table") == (None, False)
+
+
+@pytest.mark.filterwarnings(f"ignore:.*{OLD}")
+@pytest.mark.parametrize("action", ["evaluate", "compare", "train"])
+def test_old_run_does_not_change_the_callers_problem(action, tmp_path):
+    problem, old = make_subsampled(), as_released(make_subsampled())
+    options = SMALL | {"seeds": 1, "stepsizes": [1e-9]}
+    if action == "train":
+        folder = {"checkpoints": ag.Checkpoints(tmp_path), "workers": ag.Virtual("fixed")}
+        ag.train(old, "sync", 1e-9, steps=2, **folder)
+        assert ag.train(problem, "sync", 1e-9, steps=4, resume=True, **folder).accuracy[-1] == 0.5
+    else:
+        stored = ag.compare(old, "fixed", "sync", out=tmp_path / "run", **options)
+        if action == "evaluate":
+            stored.evaluate(problem, lambda labels, predicted: np.mean(labels == predicted))
+        else:
+            more = options | {"seeds": 2, "out": tmp_path / "run", "resume": True}
+            assert ag.compare(problem, "fixed", "sync", **more).cells[1].accuracy == 0.5
+    assert ag.compare(problem, "fixed", "sync", **options).cells[0].accuracy == pytest.approx(0.9)

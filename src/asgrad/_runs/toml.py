@@ -51,13 +51,14 @@ def read_toml(path: Path) -> dict[str, Any]:
 
 def _reject_data(path: Path) -> None:
     """Raise if `path`, which could not be read as a configuration, is named like a dataset."""
+    from asgrad.problems.datasets.several_files import JOINING_HINT
     from asgrad.problems.datasets.table import is_table_file
 
     is_table = is_table_file(path) and path.suffix != ".toml"
     if is_table or path.suffix.lower() in (".svm", ".libsvm"):
         raise AsgradError(
             f"{path} is not a configuration file; to use it as data, pass --data {quoted(path)}"
-            f"{' --label COLUMN' * is_table}."
+            f"{' --label COLUMN' * is_table}.{f' {JOINING_HINT}' * is_table}"
         ) from None
 
 

@@ -1,0 +1,56 @@
+"""Messages on data that is spread over several files."""
+
+from __future__ import annotations
+
+import glob
+import os
+import re
+from collections.abc import Sequence
+from dataclasses import replace
+from pathlib import Path
+
+from asgrad._utils.notes import with_advice
+from asgrad._utils.tables.names import list_names
+from asgrad.errors import ArgumentTypeError, short_repr, warn
+from asgrad.problems.datasets.dataset import Dataset
+
+JOINING_HINT = (
+    "With one table per client, join the training tables into one, add a column that names the "
+    "client, and give that column with --owner (owner= in Python)."
+)
+_HELD_OUT = {"test", "val", "valid", "validation"}
+
+
+def reject_several_files(source: object) -> None:
+    """Raise if `source` is a list of paths, or a pattern that matches some."""
+    if isinstance(source, str | Path):
+        pattern = os.path.expanduser(source)
+        is_several = "*" in pattern and not os.path.exists(pattern) and bool(glob.glob(pattern))
+    else:
+        items = source if isinstance(source, list | tuple) else ()
+        is_several = bool(items) and all(isinstance(item, str | Path) for item in items)
+    if is_several:
+        raise ArgumentTypeError(
+            f"data: must be one file or folder, got {short_repr(source)}. {JOINING_HINT}"
+        )
+
+
+def warn_of_test_files(data: Dataset, folder: Path, files: Sequence[Path]) -> Dataset:
+    """Warn if only some of the `files` of `data` are named as held out; return it with that."""
+    names = {file.name.lower(): file.name for file in files}
+    held_out = [
+        name
+        for key, name in names.items()
+        if _HELD_OUT.intersection(re.findall("[a-z]+", key))
+        or ("test" in key and key.replace("test", "train") in names)
+    ]
+    if not 0 < len(held_out) < len(names):
+        return data
+    text = with_advice(
+        f"All files in {folder.resolve().name} are read as one dataset, including "
+        f"{list_names(held_out, 3)}",
+        "To test on such files instead of training on them, move them to another folder, and give "
+        "that with --test (test= in Python)",
+    )
+    warn(f"data: {text}")
+    return replace(data, _caveat=text)

@@ -1,0 +1,99 @@
+"""Doubtful files get a warning that a comparison stores, and correct ones get none."""
+
+import json
+from pathlib import Path
+
+import numpy as np
+import pandas as pd
+import pytest
+
+import asgrad as ag
+from asgrad.errors import AsgradError, AsgradWarning
+from asgrad.problems import Logistic
+
+RNG = np.random.default_rng(0)
+TABLE = pd.DataFrame({"a": RNG.normal(size=80), "y": RNG.integers(2, size=80)})
+SMALL = {"stepsizes": [0.1], "seeds": 1, "steps": 6, "metric": "loss", "threads": 1}
+
+pytestmark = pytest.mark.usefixtures("no_figures")
+
+
+@pytest.fixture(autouse=True)
+def in_folder(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    Path("parts").mkdir()
+
+
+def get_stored_warnings(problem, times="fixed"):
+    ag.compare(problem, times, "sync", out="run", **SMALL)
+    return " ".join(ag.Comparison.load("run").scenarios[0].warnings)
+
+
+def load_parts(*names):
+    for name, rows in zip(names, (TABLE[:40], TABLE[40:]), strict=True):
+        if name.endswith("json"):
+            data = {"u": {"x": rows[["a"]].to_numpy().tolist(), "y": rows.y.tolist()}}
+            Path("parts", name).write_text(json.dumps({"users": ["u"], "user_data": data}))
+        else:
+            rows.to_parquet(f"parts/{name}")
+    return Logistic("parts", n_workers=1, **{} if name.endswith("json") else {"label": "y"})
+
+
+@pytest.mark.parametrize(
+    "names", [("train.json", "test.json"), ("north.parquet", "north_test.parquet")]
+)
+def test_test_file_among_the_training_files_is_named(names):
+    with pytest.warns(AsgradWarning, match=f"including '{names[1]}'"):
+        problem = load_parts(*names)
+    assert names[1] in get_stored_warnings(problem)
+
+
+@pytest.mark.parametrize(
+    "names", [("contest.json", "latest.json"), ("test-0.parquet", "test-1.parquet")]
+)
+def test_other_names_are_silent(names):
+    assert load_parts(*names).targets.size == 80
+
+
+@pytest.mark.parametrize("options", [{}, {"label": "y"}])
+@pytest.mark.parametrize("source", ["parts", "parts/*.csv", ["parts/1.csv", Path("parts/2.csv")]])
+def test_tables_of_clients_get_advice_that_works(source, options):
+    for client in 1, 2:
+        TABLE.to_csv(f"parts/{client}.csv")
+    with pytest.raises(AsgradError, match="join the training tables into one"):
+        Logistic(source, **options)
+
+
+def test_setting_that_is_named_like_a_duration_is_doubted():
+    problem = Logistic(TABLE, label="y", n_workers=2)
+    rows = "a,81,10\nb,161,10\n"
+    Path("tune.csv").write_text(f"hostname,time_this_iter_s,config/evaluation_duration\n{rows}")
+    with pytest.warns(AsgradWarning, match="evaluation_duration' is read as the durations"):
+        assert "time_this_iter_s" in get_stored_warnings(problem, "from-table:tune.csv")
+    named = ag.times.FromTable("tune.csv", seconds="time_this_iter_s")
+    assert np.concatenate(named.measured()).tolist() == [81, 161]
+    Path("plain.csv").write_text(f"hostname,step_duration,size\n{rows}")
+    assert np.concatenate(ag.times.FromTable("plain.csv").measured()).tolist() == [81, 161]
+
+
+def find_absent_owners(rows):
+    Path("away.csv").write_text(f"worker,begin,end\n{rows}")
+    problem = Logistic(TABLE.assign(site=np.repeat([1, 2, 3, 4], 20)), label="y", owner="site")
+    workers = ag.Virtual("fixed+availability:path=away.csv")
+    jobs = ag.train(problem, "pure", 0.1, steps=30, workers=workers).trace.jobs
+    return problem, sorted({0, 1, 2, 3}.difference(jobs.worker[jobs.delivered]))
+
+
+@pytest.mark.parametrize(
+    ("rows", "absent"), [("0,0,", [0]), ("4,0,", [3]), ("1,0,0\n2,0,\n3,0,0\n4,0,0", [1])]
+)
+def test_outages_name_positions_or_else_owners(rows, absent):
+    assert find_absent_owners(rows)[1] == absent
+
+
+def test_ambiguous_outages_keep_their_positions_with_a_warning():
+    with pytest.warns(AsgradWarning, match="2 is the data's owner 3"):
+        problem, absent = find_absent_owners("2,0,100")
+    assert absent == [2]
+    with pytest.warns(AsgradWarning, match="2 is the data's owner 3"):
+        assert "owner 3" in get_stored_warnings(problem, "fixed+availability:path=away.csv")
