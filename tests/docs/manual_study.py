@@ -164,6 +164,9 @@ def run_step(step, cls):
     errors = []
     with warnings.catch_warnings(record=True, action="always") as caught:
         warnings.simplefilter("ignore", ResourceWarning)  # Ray leaves files open
+        warnings.filterwarnings(
+            "ignore", category=DeprecationWarning, module="matplotlib|pyparsing"
+        )
         try:
             step(cls)
         except ag.AsgradError as error:
