@@ -11,6 +11,8 @@ from collections.abc import Callable, Collection, Iterable
 from functools import wraps
 from typing import Any, TypeVar, cast
 
+from asgrad._utils.progress import public_call
+
 T = TypeVar("T", bound=Callable[..., Any])
 
 _STEPSIZE = ("lr", "learning_rate", "step_size", "stepsize", "stepsizes")
@@ -89,6 +91,7 @@ def explains_arguments(function: T) -> T:
     """Make a call that does not fit the signature of `function` say what would fit.
 
     Place it below `renamed_keywords`. It adds a frame, which a warning's `stacklevel` must count.
+    That frame also applies `progress=False` to the notice of compilation.
     """
     signature = inspect.signature(function)
     parameters = {key: p for key, p in signature.parameters.items() if key not in ("self", "cls")}
@@ -103,7 +106,8 @@ def explains_arguments(function: T) -> T:
             signature.bind(*args, **kwargs)
         except TypeError as error:
             raise TypeError(f"{usage}: {error}.") from None
-        return function(*args, **kwargs)
+        with public_call(kwargs.get("progress")):
+            return function(*args, **kwargs)
 
     return cast("T", wrapper)
 

@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+import multiprocessing
+import os
 import sys
 import time
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
+from contextvars import ContextVar
 from threading import Lock
 from typing import Any
 
@@ -19,6 +22,8 @@ Progress = Callable[[float], None] | bool | None
 _FIRST_DELAY, _MAX_INTERVAL = 10.0, 600.0
 _SLOW_SECONDS = 5.0  # after which `report_if_slow` prints
 _NOTEBOOK_INTERVAL = 0.5  # seconds between updates in a notebook
+_IS_IN_CALL = ContextVar("is_in_call", default=False)
+_silent_calls: list[None] = []  # not a context variable, because a call's threads compile too
 
 
 def progress_context(
@@ -30,6 +35,25 @@ def progress_context(
     if progress is not False:
         check_callable(caller, "progress", progress)
     return nullcontext(progress or None)
+
+
+@contextmanager
+def public_call(progress: object) -> Iterator[None]:
+    """Hide notices in the block if `progress` is False, unless asgrad itself makes the call."""
+    is_silent, token = progress is False and not _IS_IN_CALL.get(), _IS_IN_CALL.set(True)
+    _silent_calls.extend([None] * is_silent)
+    try:
+        yield
+    finally:
+        _IS_IN_CALL.reset(token)
+        if is_silent:
+            _silent_calls.pop()
+
+
+def may_print_notices() -> bool:
+    """Return False during a call with progress=False, and in a worker process, also of Ray."""
+    is_worker = "RAY_RAYLET_PID" in os.environ or multiprocessing.parent_process() is not None
+    return not (_silent_calls or is_worker)
 
 
 def is_interactive() -> bool:

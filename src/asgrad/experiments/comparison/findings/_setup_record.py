@@ -8,6 +8,7 @@ from typing import Any
 
 from asgrad._utils._settings import Component, Setting
 from asgrad.experiments.comparison.findings._client_names import with_client_titles
+from asgrad.problems.fingerprint import INTERNAL_KEYS
 
 SETUP = "setup"
 """The key of the record in run.json and in `Comparison.origin`."""
@@ -84,5 +85,9 @@ def _component_to_dict(component: Component) -> dict[str, Any]:
 
 
 def _parse_component(stored: Mapping[str, Any]) -> Component:
-    settings = {name: Setting(**setting) for name, setting in stored["settings"].items()}
+    settings = {
+        name: Setting(**setting)
+        for name, setting in stored["settings"].items()
+        if name.isidentifier() or name not in INTERNAL_KEYS  # earlier releases stored some
+    }
     return Component(stored["role"], stored["name"], settings)
