@@ -18,9 +18,9 @@ find_source = runpy.run_path(str(DOCS / "links.py"))["find_source"]
 ARXIV_NUMBER = re.compile(r"\b\d{4}\.\d{4,5}\b")
 CITATION = re.compile(r"\d{4}|et al\.")
 SECONDARY = {
-    "aced", "amsgrad", "assm", "ca2fl", "dasha", "fadas", "fedavg", "fedprox", "fsgdla",
-    "mind-the-step", "muon", "mvr", "page", "passm", "rescaled", "ringmaster-lmo", "s-ggt",
-    "s-mfac", "sample-weights", "scaffold", "ssp",
+    "aced", "amsgrad", "assm", "ca2fl", "dasha", "drops", "fadas", "faults", "fedavg", "fedprox",
+    "fsgdla", "mind-the-step", "muon", "mvr", "page", "passm", "private-momentum", "rescaled",
+    "ringmaster-lmo", "s-ggt", "s-mfac", "sample-weights", "scaffold", "ssp",
 }  # fmt: skip
 """Components with a rule that follows neither its paper's full text nor its authors' code."""
 
@@ -91,7 +91,7 @@ def link_page(package: ModuleType, name: str, is_part: bool) -> str:
 
 
 TABLES = {"names": names, "theorems": theorems}
-DOCUMENTS = DOCS / "methods/catalog.md", DOCS / "theory/guarantees.md"
+DOCUMENTS = DOCS / "methods/catalog.md", DOCS / "theory/theorems.md"
 
 
 def update_tables(text: str) -> str:

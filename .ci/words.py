@@ -39,12 +39,13 @@ def list_entries(docs: Path, folder: Path, toctree: str) -> list[str]:
 
 
 def list_parts(root: Path) -> dict[str, list[str]]:
-    """Return the pages under each caption of the sidebar. Those under guides are "Details"."""
+    """Return the pages under each caption of the sidebar. Details count with their guide."""
     docs = root / "docs"
     toctrees = TOCTREE.findall((docs / "index.md").read_text("utf-8"))
     parts = {caption: list_entries(docs, docs, toctree) for caption, toctree in toctrees}
-    parts["Start"].append("index")
-    parts["Details"] = [name for names in DETAILS.values() for name in names]
+    for names in parts.values():
+        names += [detail for name in names for detail in DETAILS.get(name, ())]
+    parts["Learn"].append("index")
     return parts
 
 

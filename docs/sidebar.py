@@ -9,30 +9,16 @@ from typing import Any
 
 DETAILS = {
     "guide/extending": ["reference/estimators", "reference/extensions"],
-    "guide/comparing": ["reference/tuning", "reference/results", "reference/protocols"],
-    "guide/data": ["reference/tables", "reference/custom-problems"],
+    "guide/comparing": ["reference/tuning"],
+    "guide/data": ["reference/custom-problems"],
     "guide/sweeps": ["reference/long-runs"],
     "guide/federated": ["reference/clients"],
-    "guide/choosing": ["reference/advise"],
-    "guide/own-loop": ["reference/join"],
-    "guide/ray": ["reference/ray"],
-    "guide/training": ["reference/training", "reference/memory"],
+    "theory/guarantees": ["theory/exact-error", "theory/elastic-consistency"],
+    "guide/training": ["guide/checkpointing", "reference/training"],
     "guide/pytorch": ["reference/pytorch-modules"],
+    "guide/ray": ["reference/ray"],
+    "guide/own-loop": ["guide/trainers", "guide/clusters", "reference/join"],
     "guide/flower": ["reference/flower"],
-    "methods/index": [
-        "methods/catalog",
-        "methods/recipes",
-        "methods/shared-memory",
-        "methods/decentralized",
-        "methods/elastic-scheduling",
-    ],
-    "theory/index": [
-        "theory/guarantees",
-        "theory/exact-error",
-        "theory/lower-bounds",
-        "theory/elastic-consistency",
-    ],
-    "limits": ["reference/limits"],
 }
 
 

@@ -50,6 +50,18 @@ def test_tutorial():
     assert shown == [cell.strip() for cell in cells]
 
 
+@pytest.mark.slow
+def test_algorithm_1(run_example):
+    output = run_example("algorithm_1")
+    methods = "pure", "random", "shuffled"
+    assert [output[f"{method} equals asgrad's"] for method in methods] == ["True"] * 3
+    assert len({output[f"{method} gradient norm"] for method in methods}) == 3
+    page = (EXAMPLES.parent / "docs/getting-started/algorithm-1.md").read_text("utf-8")
+    assert re.search(r"```py\n(.*?)```", page, re.S)[1] in (EXAMPLES / "algorithm_1.py").read_text(
+        "utf-8"
+    )
+
+
 @pytest.mark.long
 def test_bound_by_assignment(run_example):
     page = (EXAMPLES.parent / "docs/papers/asgrad.md").read_text("utf-8")

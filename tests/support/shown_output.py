@@ -1,6 +1,13 @@
 """Check, or regenerate, the output that a page of the docs shows below a code block.
 
-CONTRIBUTING.md describes the notation and the rule of comparison.
+The words must be equal. Numbers may differ by 2% or by one unit in the last decimal, to allow for
+other processors. Two wildcards, which `make outputs` keeps unless the words change, cover the rest:
+
+- `~1.5` matches any number. Use it for clock times, and for results that depend on them.
+- `...` matches any text in a line or, on a line of its own, any lines.
+
+A figure docs/images/PAGE/NAME is the file NAME that the page's code writes; `make outputs` copies
+it there.
 """
 
 from __future__ import annotations

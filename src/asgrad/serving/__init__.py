@@ -1,4 +1,19 @@
-"""Training with the user's own PyTorch loops, which `join` a server that averages their updates."""
+"""Training with the user's own PyTorch loops, which `join` a server that averages their updates.
+
+`_server/` runs in `serve` and `launch`, without PyTorch, and `_worker/` in the user's process. They
+share the protocol in `messages.py`. The callbacks of trainers build on `_trainers/`.
+
+1. `serve` starts the Ray actor in `mailbox.py`, and opens the run with the first worker's model.
+2. `Worker` counts the user's steps. When `job_timing.py` ends a job, the worker encodes its
+   pseudo-gradient and sends it. Under DDP, the other ranks mirror rank 0 (`group_worker.py`).
+3. `session.py` turns messages into arrivals, joins and departures, and stores the payloads for
+   `verify`. `budget.py` and `stragglers.py` add a factor that workers apply before encoding.
+4. The server updates its model in place. `downloads.py` sends each worker the compressed
+   differences that it lacks, or the whole model.
+
+Unequal data is handled by `gradient_correction.py` and `own_data.py`, the length of a round by
+`pacing.py` and `long_rounds.py`, and warnings by `loop_audit.py` and `shortfalls.py`.
+"""
 
 from __future__ import annotations
 

@@ -11,8 +11,8 @@ The modules, in reading order:
 
 - `simulate`: the public functions and the Python driver of the event loop.
 - `event_loop`, `event_queue`: the compiled loop and its priority queue.
-- `state_arrays`, `state_storage`, `capacity`: layout, allocation and size checks of the server
-  state.
+- `state_arrays`, `state_storage`, `capacity_checks`: layout, allocation and size checks of the
+  server state.
 - `decisions`: applies a method's decisions, using `jobs` (job lifecycle), `aggregation` (batch
   and gradient table), `membership` (offline workers) and `link_queue` (the server's link).
 - `cost`, `stall_detection`: reject runs that are too large or would never end.
