@@ -40,7 +40,12 @@ def load_parts(*names):
 
 
 @pytest.mark.parametrize(
-    "names", [("train.json", "test.json"), ("north.parquet", "north_test.parquet")]
+    "names",
+    [
+        ("train.json", "test.json"),
+        ("north.parquet", "north_test.parquet"),
+        ("a.parquet", "aTest.parquet"),
+    ],
 )
 def test_test_file_among_the_training_files_is_named(names):
     with pytest.warns(AsgradWarning, match=f"including '{names[1]}'"):
@@ -72,7 +77,7 @@ def test_setting_that_is_named_like_a_duration_is_doubted():
         assert "time_this_iter_s" in get_stored_warnings(problem, "from-table:tune.csv")
     named = ag.times.FromTable("tune.csv", seconds="time_this_iter_s")
     assert np.concatenate(named.measured()).tolist() == [81, 161]
-    Path("plain.csv").write_text(f"hostname,step_duration,size\n{rows}")
+    Path("plain.csv").write_text(f"hostname,step_duration,queue_time\n{rows}")
     assert np.concatenate(ag.times.FromTable("plain.csv").measured()).tolist() == [81, 161]
 
 

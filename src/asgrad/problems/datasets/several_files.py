@@ -37,7 +37,8 @@ def reject_several_files(source: object) -> None:
 
 def warn_of_test_files(data: Dataset, folder: Path, files: Sequence[Path]) -> Dataset:
     """Warn if only some of the `files` of `data` are named as held out; return it with that."""
-    names = {file.name.lower(): file.name for file in files}
+    paths = (Path(os.path.relpath(file, folder)).as_posix() for file in files)
+    names = {re.sub("(?<=[a-z])(?=[A-Z])", "_", path).lower(): path for path in paths}
     held_out = [
         name
         for key, name in names.items()
