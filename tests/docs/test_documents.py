@@ -8,6 +8,7 @@ import shlex
 import sys
 from pathlib import Path
 
+import numpy as np
 import pytest
 from matplotlib import rc_context
 
@@ -215,3 +216,24 @@ def test_architecture_lists_every_package():
             assert f"`{path.name}/`" in text, path.name
         elif path.suffix == ".py" and not path.stem.startswith("__"):
             assert f"`{path.stem}`" in text, path.name
+
+
+@pytest.mark.slow
+def test_median_of_the_federated_guide_matches_numpy():
+    blocks = read_blocks(ROOT / "docs/guide/federated.md")
+    code = next(block.code for block in blocks if "class Median" in block.code)
+    exec(compile(code, "federated", "exec", dont_inherit=True), classes := {"__name__": "example"})
+    rng = np.random.default_rng(0)
+    a, b, owners = rng.normal(size=(30, 4)), rng.normal(size=30), np.repeat(range(3), [5, 10, 15])
+    problem = ag.problems.LeastSquares((a, b), split=owners, batch=None, regularization=0.0)
+    options = {"clients": ag.Clients(steps=2, stepsize=0.1), "workers": ag.Virtual("sqrt")}
+    run = ag.train(problem, ("fedavg", classes["Median"]()), 1.0, steps=10, **options)
+    x = problem.x0
+    for _ in range(10):
+        models = np.array([x, x, x])
+        for worker, y in enumerate(models):
+            rows = owners == worker
+            for _ in range(2):
+                y -= 0.1 * a[rows].T @ (a[rows] @ y - b[rows]) / rows.sum()
+        x = np.median(models, axis=0)
+    np.testing.assert_allclose(run.model, x, rtol=0, atol=1e-12)

@@ -31,6 +31,7 @@ def test_notice_is_printed_once_for_built_in_kernels(module, variable, count, mo
     compiler._print_notice.cache_clear()  # as in a new process
     compile_twice(module)
     assert capsys.readouterr().err.count("asgrad: Compiling kernels") == count
+    compiler._print_notice()  # as in conftest.py
 
 
 @pytest.mark.parametrize("progress", [None, False])

@@ -75,7 +75,7 @@ def test_part_has_an_effect_or_a_message(kind, name):
 
 @pytest.mark.parametrize(
     ("recipe", "reason"),
-    [("choco+clip:threshold=0.01", "clips no gradient"), ("defacto+hinge", "no gradient of")],
+    [("choco+clip:threshold=0.01", "clips only the messages"), ("defacto+hinge", "no gradient of")],
 )
 def test_idle_part_warns(recipe, reason):
     with pytest.warns(ag.errors.AsgradWarning, match=f"is ignored, because .*{reason}"):

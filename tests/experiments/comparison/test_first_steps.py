@@ -1,5 +1,7 @@
 """What a first comparison shows, and what resuming it keeps."""
 
+from functools import partial
+
 import pytest
 
 import asgrad as ag
@@ -20,11 +22,21 @@ def test_setup_omits_internal_flags_also_of_stored_runs():
 
 
 @pytest.mark.usefixtures("no_figures")
-def test_metric_alone_warns_that_it_drops_the_stored_target(tmp_path):
+@pytest.mark.parametrize("metric", ["gradient_norm", "loss"])
+@pytest.mark.parametrize("run", [ag.compare, partial(ag.sweep, vary={"seed": [0, 1]})])
+def test_metric_alone_warns_once_that_it_drops_the_stored_target(run, metric, tmp_path):
     arguments = ag.problems.Tridiagonal(4, n_workers=2), "linear", "pure"
     options = SMALL | {"out": tmp_path / "run", "resume": "auto"}
-    ag.compare(*arguments, metric="gradient_norm", target=0.4, **options)
-    for goal in {}, {"metric": "gradient_norm", "target": 0.4}:
-        assert ag.compare(*arguments, **goal, **options).scenarios[0].targets == [0.4]
-    with pytest.warns(ag.errors.AsgradWarning, match=r"pass target=\[0\.4\] again"):
-        ag.compare(*arguments, metric="gradient_norm", **options)
+    for goal in {"target": 0.4}, {}, {"metric": "sustained_time_to_target", "target": 0.4}:
+        run(*arguments, **goal, **options)
+    with pytest.warns(ag.errors.AsgradWarning, match=r"pass target=\[0\.4\] again") as caught:
+        run(*arguments, metric=metric, **options)
+    assert len(caught) == 1
+
+
+@pytest.mark.usefixtures("no_figures")
+def test_sweep_keeps_its_target_for_a_time_without_a_warning(tmp_path):
+    arguments = ag.problems.Tridiagonal(4, n_workers=2), "linear", "pure"
+    options = SMALL | {"out": tmp_path / "run", "resume": "auto", "vary": {"seed": [0]}}
+    ag.sweep(*arguments, target=0.4, **options)
+    assert ag.sweep(*arguments, metric="sustained_time_to_target", **options).target == 0.4
