@@ -9,6 +9,7 @@ import pytest
 import asgrad as ag
 from asgrad._utils.catalog import catalogue
 from asgrad.memory import schemes
+from asgrad.memory.lap_sgd import LAP
 from support.part_table import ESTIMATORS, PARTS
 
 IDENTITIES = {
@@ -38,6 +39,7 @@ def simulate(method, problem, part):
 
 def train(scheme, problem, part):
     """One real thread is repeatable."""
+    scheme += ":groups=1" * issubclass(catalogue(schemes)[scheme], LAP)
     options = {"workers": ag.SharedMemory(scheme=scheme)}
     options["steps"] = 3000 if part.startswith("+tail") else 40
     return [ag.train(problem, recipe, 0.2, **options).model for recipe in ("pure", f"pure{part}")]
