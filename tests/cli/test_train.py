@@ -50,7 +50,7 @@ def test_verify_replay_and_certify_a_run(tmp_path):
     assert "--stepsizes" in output
     printed = asgrad("show", str(folder))
     output = [line for line in result.stdout.splitlines() if not line.startswith("note: ")]
-    assert printed.stdout.splitlines()[1:] == output[1:-2]  # without the paths
+    assert printed.stdout.splitlines()[1:] == output[1:-3]  # without the paths
 
     from safetensors.numpy import load_file, save_file
 

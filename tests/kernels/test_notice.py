@@ -22,7 +22,12 @@ def compile_twice(module):
 
 @pytest.mark.parametrize(
     ("module", "variable", "count"),
-    [("asgrad.demo", "OTHER", 1), ("script", "OTHER", 0), ("asgrad.demo", "RAY_RAYLET_PID", 0)],
+    [
+        ("asgrad.demo", "OTHER", 1),
+        ("script", "OTHER", 0),
+        ("asgrad.demo", "RAY_RAYLET_PID", 0),
+        ("asgrad.demo", "ASGRAD_RANK", 0),
+    ],
 )
 def test_notice_is_printed_once_for_built_in_kernels(module, variable, count, monkeypatch, capsys):
     monkeypatch.setattr(logging.getLogger("asgrad.kernels"), "propagate", False)

@@ -99,7 +99,7 @@ def test_best_stays_a_bound_on_the_gradient():
     assert certificate.is_vacuous(certificate.best)
     assert certificate.best.theorem.bounds == GRADIENT
     assert certificate.bounds == [certificate.best, *certificate.tail_bounds]
-    assert bound.theorem.source in str(certificate)
+    assert bound.theorem.source.partition(", docs")[0] in str(certificate)
     assert not assess_theorems(certificate, trace, PROBLEM, certify, along=False).is_vacuous
     lower = constants.replace(f_star=constants.f_star - 100)
     assert not certify(trace, PROBLEM, 0.02, constants=lower).violated

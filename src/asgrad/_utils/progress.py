@@ -51,9 +51,9 @@ def public_call(progress: object) -> Iterator[None]:
 
 
 def may_print_notices() -> bool:
-    """Return False during a call with progress=False, and in a worker process, also of Ray."""
-    is_worker = "RAY_RAYLET_PID" in os.environ or multiprocessing.parent_process() is not None
-    return not (_silent_calls or is_worker)
+    """Return False during a call with progress=False, and in workers of Ray, `launch` or pools."""
+    is_worker = "RAY_RAYLET_PID" in os.environ or "ASGRAD_RANK" in os.environ
+    return not (_silent_calls or is_worker or multiprocessing.parent_process())
 
 
 def is_interactive() -> bool:

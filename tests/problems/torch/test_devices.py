@@ -286,11 +286,21 @@ def large_data_stay_on_the_host(state):
 def transfers_of_a_run_are_not_charged_to_each_gradient(state):
     from asgrad.experiments.comparison.running import cost
 
+    losses = []
+
+    def loss(outputs, targets):
+        losses.append(None)
+        return CROSS(outputs, targets)
+
+    def clock():
+        """A gradient takes a second, and so does a transfer of the model."""
+        return len(losses) + state.n_bytes_uploaded / (4 * problem.dim)
+
     data = torch.randn(4, 5000), LABELS[:4]
     options = {"n_workers": 1, "batch": 1, "device": "gpu", "torch_steps": True}
-    problem = TorchProblem(nn.Linear(5000, 3), CROSS, data, **options)
-    with mock.patch.object(cost, "thread_clock", side_effect=lambda: float(state.n_bytes_uploaded)):
-        assert cost._time_step(problem, np.ones(1), False) < problem.dim / 10
+    problem = TorchProblem(nn.Linear(5000, 3), loss, data, **options)
+    with mock.patch.object(cost, "thread_clock", clock):
+        assert 0.8 < cost._time_step(problem, np.ones(1), False, evaluates=False) < 1.5
 
 
 def default_steps_take_turns(state):
