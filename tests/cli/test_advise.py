@@ -25,6 +25,7 @@ RELEASED_RUN = Path(__file__).parents[1] / "compat/releases/414abba2/stored/serv
 ROUNDS = "rounds+local-steps:stepsize=0.5"
 
 
+@pytest.mark.long
 def test_uses_workers_of_trace(tmp_path):
     trace = ag.simulate("pure", "fixed:scale=1/1/5", n_workers=3, jobs=30)
     path = str(trace.save(tmp_path / "trace"))
