@@ -22,6 +22,7 @@ from asgrad.kernels._tiles import (
     scale,
     scale_add,
     store_first,
+    zero_narrow_row,
     zero_panel_row,
     zero_tile_row,
 )
@@ -48,23 +49,25 @@ def _prefetch_rows(ahead, begin, end):
 
 
 @inlined
-def _add_tile(c, c_step, a, b, b_step, shape, adds, has_six):
-    """Compute up to six or four rows of a tile in registers. Missing rows repeat the last one."""
+def _add_tile(c, c_step, a, b, b_step, shape, adds, zero, height):
+    """Compute up to 4, 6 or 8 rows as wide as `zero` in registers. Missing rows repeat the last."""
     factors, row_step, step = a
     n_rows, count, n_terms = shape
-    r1 = min(1, n_rows - 1)
-    r2 = min(2, n_rows - 1)
-    r3 = min(3, n_rows - 1)
-    r5 = min(5, n_rows - 1)
-    s0 = s1 = s2 = s3 = s4 = s5 = zero = zero_tile_row(c)[0]
+    last = n_rows - 1
+    r1, r2, r3 = min(1, last), min(2, last), min(3, last)
+    r4, r5, r6, r7 = min(4, last), min(5, last), min(6, last), min(7, last)
+    s0 = s1 = s2 = s3 = s4 = s5 = s6 = s7 = zero
     if adds:
         s0 = load_first(c, 0, zero, count)
         s1 = load_first(c, r1 * c_step, zero, count)
         s2 = load_first(c, r2 * c_step, zero, count)
         s3 = load_first(c, r3 * c_step, zero, count)
-        if has_six:
-            s4 = load_first(c, 4 * c_step, zero, count)
+        if height > 4:
+            s4 = load_first(c, r4 * c_step, zero, count)
             s5 = load_first(c, r5 * c_step, zero, count)
+        if height > 6:
+            s6 = load_first(c, r6 * c_step, zero, count)
+            s7 = load_first(c, r7 * c_step, zero, count)
     for k in range(n_terms):
         row = load(b, k * b_step, zero)
         at = k * step
@@ -72,36 +75,48 @@ def _add_tile(c, c_step, a, b, b_step, shape, adds, has_six):
         s1 = scale_add(factors, at + r1 * row_step, row, s1)
         s2 = scale_add(factors, at + r2 * row_step, row, s2)
         s3 = scale_add(factors, at + r3 * row_step, row, s3)
-        if has_six:
-            s4 = scale_add(factors, at + 4 * row_step, row, s4)
+        if height > 4:
+            s4 = scale_add(factors, at + r4 * row_step, row, s4)
             s5 = scale_add(factors, at + r5 * row_step, row, s5)
+        if height > 6:
+            s6 = scale_add(factors, at + r6 * row_step, row, s6)
+            s7 = scale_add(factors, at + r7 * row_step, row, s7)
     store_first(c, 0, s0, count)
     store_first(c, r1 * c_step, s1, count)
     store_first(c, r2 * c_step, s2, count)
     store_first(c, r3 * c_step, s3, count)
-    if has_six:
-        store_first(c, 4 * c_step, s4, count)
+    if height > 4:
+        store_first(c, r4 * c_step, s4, count)
         store_first(c, r5 * c_step, s5, count)
+    if height > 6:
+        store_first(c, r6 * c_step, s6, count)
+        store_first(c, r7 * c_step, s7, count)
 
 
 @noinline
 def _add_dense(c, c_step, a, b, b_step, shape, adds, ahead):
-    """Multiply a block by a panel, tile by tile."""
+    """Multiply a block by a panel, tile by tile. Few last columns take narrow, higher tiles."""
     n_rows, n_columns, n_terms = shape
+    (zero, width), (narrow, half) = zero_tile_row(c), zero_narrow_row(c)
+    n_wide = min(n_columns, (n_columns + half - 1) // width * width)
     i = 0
-    while i < n_rows:
+    while n_wide and i < n_rows:
         has_six = n_rows - i > 8 or 4 < n_rows - i <= 6
         end = i + (6 if has_six else 4)
         rows = shifted(a[0], i * a[1]), a[1], a[2]
         _prefetch_rows(ahead, i, end)
-        for j in range(0, n_columns, zero_tile_row(c)[1]):
+        for j in range(0, n_wide, width):
             tile = shifted(c, i * c_step + j)
             rest = n_rows - i, n_columns - j, n_terms
             if has_six:  # a constant argument removes the branches from the inlined loop
-                _add_tile(tile, c_step, rows, shifted(b, j), b_step, rest, adds, True)
+                _add_tile(tile, c_step, rows, shifted(b, j), b_step, rest, adds, zero, 6)
             else:
-                _add_tile(tile, c_step, rows, shifted(b, j), b_step, rest, adds, False)
+                _add_tile(tile, c_step, rows, shifted(b, j), b_step, rest, adds, zero, 4)
         i = end
+    for i in range(0, n_rows if n_wide < n_columns else 0, 8):
+        rows = shifted(a[0], i * a[1]), a[1], a[2]
+        tile, rest = shifted(c, i * c_step + n_wide), (n_rows - i, n_columns - n_wide, n_terms)
+        _add_tile(tile, c_step, rows, shifted(b, n_wide), b_step, rest, adds, narrow, 8)
 
 
 @noinline
@@ -237,6 +252,7 @@ def multiply_matrices(c, c_step, a, b, shape, adds, rounding):
     may_skip = must_skip or (rounding == FUSED and n_columns >= width and n_terms >= 16)
     is_streamed = n_terms > BLOCK and n_columns >= width and n_rows >= 16 and not is_transposed
     rate = (BLOCK + n_rows - 1) // n_rows if is_streamed else 0
+    unit = zero_narrow_row(c)[1] if rounding == FUSED else zero_tile_row(c)[1]  # of a tile's loads
     for k in range(0, n_terms, BLOCK):
         depth = min(BLOCK, n_terms - k)
         for i in range(0, n_rows, BLOCK):
@@ -249,7 +265,7 @@ def multiply_matrices(c, c_step, a, b, shape, adds, rounding):
                 panel = shifted(b[0], k * step + j * column_step)
                 following = (j + width) * column_step if j + width < n_columns else BLOCK * step
                 ahead = shifted(b[0], k * step + following), step, rate
-                if copies or count % zero_tile_row(c)[1]:
+                if copies or count % unit:
                     _copy_panel(copy, (panel, step, b[2]), depth, count)
                     panel = copy
                     step = width

@@ -78,6 +78,12 @@ def zero_tile_row(typing, array):
 
 
 @intrinsic
+def zero_narrow_row(typing, array):
+    """Return a zero vector that is half as wide as a tile, and its width."""
+    return _zero_row(array, 64 if "+avx512f" in target_processor()[1] else 32)
+
+
+@intrinsic
 def zero_panel_row(typing, array):
     """Return a zero vector as wide as a panel, and its width."""
     return _zero_row(array, PANEL_BYTES)
