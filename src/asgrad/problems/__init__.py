@@ -2,6 +2,7 @@
 
 from asgrad.problems import _functions  # noqa: F401  # enables Problem(gradient=..., loss=...)
 from asgrad.problems.base import CompiledProblem, Problem
+from asgrad.problems.convnet import ConvNet
 from asgrad.problems.datasets.dataset import Dataset
 from asgrad.problems.datasets.loading import load
 from asgrad.problems.datasets.synthetic import synthetic
@@ -13,6 +14,7 @@ from asgrad.problems.split import split
 
 __all__ = [
     "CompiledProblem",
+    "ConvNet",
     "Dataset",
     "LeastSquares",
     "LinearModel",

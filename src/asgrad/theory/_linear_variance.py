@@ -21,7 +21,7 @@ _CANCELLATION = 64 * np.finfo(np.float64).eps
 
 def has_exact_variance(problem: Problem) -> bool:
     """Return True for a linear model with the built-in gradient on independent batches."""
-    hidden = getattr(problem, "hidden", ())
+    hidden = getattr(problem, "hidden", ()) or getattr(problem, "_convolutions", ())
     if not isinstance(problem, LinearModel) or problem.reshuffle or hidden:
         return False
     return all(map(is_builtin, (problem.kernels().gradient, problem.pack, problem.packed)))
