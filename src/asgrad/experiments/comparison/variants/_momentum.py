@@ -1,7 +1,7 @@
 """Nesterov momentum as a tuned parameter of the recipes that take plain SGD steps.
 
 Momentum at every server step amplifies staleness, so a method with stale gradients also tries it on
-the workers, and on the server once per round.
+the workers, and on the server once per round. On request, Adam's momentum moves to the workers too.
 """
 
 from __future__ import annotations
@@ -11,12 +11,13 @@ from dataclasses import replace
 from typing import NamedTuple
 
 from asgrad._utils._settings import TUNED, Component
+from asgrad._utils.notes import with_advice
 from asgrad.encoders import PrivateMomentum
 from asgrad.errors import AsgradError, check_choice
 from asgrad.experiments.comparison.variants._client_recipes import as_given, as_ordinary
 from asgrad.gossip import Gossip
 from asgrad.methods._shared_memory import MemoryMethod
-from asgrad.optimizers import SGD, DelayedNesterov, Nesterov
+from asgrad.optimizers import SGD, Adam, DelayedNesterov, Nesterov
 from asgrad.recipes import Recipe
 from asgrad.recipes._settings import read_recipe
 from asgrad.recipes._tuned_parameter import get_parameter_names
@@ -28,12 +29,17 @@ SERVER, WORKER, DELAYED = "server_momentum", "worker_momentum", "delayed_momentu
 EVERY = "momentum_every"
 MOMENTUM_NAMES = ("momentum", SERVER, WORKER, DELAYED)
 """The stored names. The server's has the second with local steps, or if the first is taken."""
-ALL_FORMS, SERVER_ONLY = "all", "server"
+ALL_FORMS, SERVER_ONLY, WITH_ADAM = "all", "server", "with-adam"
 """The values of the option `momentum_forms`."""
 SERVER_ONLY_NOTE = "Only the server's momentum was tried, which can favor synchronous methods."
 MOMENTUM_HINT = (
     "Momentum was not tried, and can change the winner; tune_momentum=True (--tune-momentum) "
     "tries it."
+)
+ADAM_NOTE = with_advice(
+    "Adam's momentum was tried only on the server, which can handicap stale gradients",
+    'To try it on the workers too, pass tune_momentum=True and momentum_forms="with-adam" '
+    "(--tune-momentum --momentum-forms with-adam)",
 )
 _ESTIMATORS = (MVR.name, RobustMu2.name)  # their momentum has another name
 
@@ -49,7 +55,7 @@ def check_forms(caller: str, forms: str | None, tune_momentum: bool | None) -> N
     """Validate `momentum_forms`. A sweep may combine it with an explicit `tune_momentum=False`."""
     if forms is None:
         return
-    check_choice("momentum_forms", forms, (ALL_FORMS, SERVER_ONLY))
+    check_choice("momentum_forms", forms, (ALL_FORMS, SERVER_ONLY, WITH_ADAM))
     if tune_momentum is None:
         raise AsgradError(
             f"{caller}: momentum_forms={forms!r} needs tune_momentum=True (--tune-momentum)."
@@ -84,13 +90,27 @@ def takes_all_forms(recipe: Recipe) -> bool:
     """Return True if a recipe that `takes_momentum` sends plain gradients to plain SGD steps.
 
     Momentum on the workers scales the gradient but not the weight decay, which moves the optimum.
+    Adam removes that scale before it applies a decoupled decay.
     """
     is_plain = recipe.encoder is None and (recipe.work is None or type(recipe.work) is Accumulation)
-    return is_plain and not (recipe.optimizer.weight_decay or isinstance(recipe.method, Gossip))
+    optimizer = recipe.optimizer
+    decays = optimizer.weight_decay and not (type(optimizer) is Adam and optimizer.decoupled)
+    return is_plain and not (decays or isinstance(recipe.method, Gossip))
+
+
+def has_movable_momentum(recipe: Recipe) -> bool:
+    """Return True if `recipe` has Adam with a momentum that the workers could hold instead."""
+    optimizer = recipe.optimizer
+    return type(optimizer) is Adam and optimizer.momentum > 0 and takes_all_forms(recipe)
 
 
 def list_momenta(recipe: Recipe, *, all_forms: bool = False) -> list[Momentum]:
-    """Return the candidates of a recipe that `takes_momentum`, the server's `MOMENTA` first."""
+    """Return the candidates of a recipe that `takes_momentum`, the server's `MOMENTA` first.
+
+    Adam keeps its coefficient. Every method tries both places, because synchronous ones gain too.
+    """
+    if type(recipe.optimizer) is Adam:
+        return [Momentum(form, float(recipe.optimizer.momentum)) for form in (SERVER, WORKER)]
     is_ambiguous = _has_field(recipe, "momentum") or isinstance(recipe.work, LocalEstimator)
     momenta = [Momentum(SERVER if is_ambiguous else "momentum", float(beta)) for beta in MOMENTA]
     if all_forms:  # threads in shared memory could not train with the delayed form
@@ -133,6 +153,8 @@ def get_schedule_label(recipe: Recipe) -> str:
         recipe = replace(recipe, encoder=None)
     if type(recipe.optimizer) in (SGD, Nesterov, DelayedNesterov):
         recipe = replace(recipe, optimizer=SGD())
+    elif type(recipe.optimizer) is Adam:
+        recipe = replace(recipe, optimizer=replace(recipe.optimizer, momentum=0.0))
     return recipe.label
 
 
@@ -143,6 +165,10 @@ def _has_field(recipe: Recipe, name: str) -> bool:
 def _with_momentum(recipe: Recipe, name: str, momentum: float) -> Recipe:
     """Return `recipe` with `momentum` in the form `name`. Its weight decay stays."""
     recipe = as_ordinary(recipe)
+    if type(adam := recipe.optimizer) is Adam:
+        recipe = replace(recipe, optimizer=replace(adam, momentum=momentum * (name != WORKER)))
+        if name != WORKER:
+            return recipe
     if name == WORKER:
         return replace(recipe, encoder=PrivateMomentum(momentum, nesterov=True))
     if name == DELAYED:
