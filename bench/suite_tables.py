@@ -1,10 +1,11 @@
-"""Compute the stored tables of the standard suite, or repeat them with another base seed.
+"""Compute the stored tables of a suite, or repeat them with another base seed.
 
 Usage: python -m bench.suite_tables [--tables default,precise] [--processes N] [--resume]
-                                    [--seed 1 --scenarios NAME,...]
+                                    [--problems networks] [--seed 1 --scenarios NAME,...]
 
 Each row is one comparison of one method, and is saved in bench/results/suite when it ends. --resume
-computes only the missing rows. A complete table replaces the one in the package.
+computes only the missing rows. A complete table replaces the one in the package. The network suite
+has only the default table, and needs Fashion-MNIST.
 
 With --seed, the package stays unchanged. Each method's overall score is then tested against that of
 its stored times, so any difference is a false alarm.
@@ -26,8 +27,16 @@ from joblib import Parallel, delayed
 
 import asgrad as ag
 from asgrad._utils.files import replace_path
-from asgrad.experiments.standard_suite.definition import LATEST, Definition, read_times, round_times
+from asgrad.experiments.standard_suite.definition import (
+    LATEST,
+    NETWORKS,
+    SMALL,
+    Definition,
+    read_times,
+    round_times,
+)
 from asgrad.experiments.standard_suite.score import Scorer
+from asgrad.recipes import parse_recipe
 
 FOLDER = Path(__file__).parent / "results" / "suite"
 COLUMNS = ("scenario", "method", "recipe", "stepsize", "times")
@@ -38,9 +47,10 @@ def compute_row(
 ) -> dict[str, str]:
     """Tune `method` alone in `scenario`, and return its row of the table."""
     arguments = suite.make_arguments(scenario, precise)
+    recipe = suite.make_recipe(scenario, parse_recipe("suite", method))
     with warnings.catch_warnings():
         warnings.simplefilter("ignore", ag.errors.AsgradWarning)
-        run = ag.compare(methods=[method], **arguments, seed=seed, threads=1, progress=False)
+        run = ag.compare(methods=[recipe], **arguments, seed=seed, threads=1, progress=False)
     if not run.complete:
         raise KeyboardInterrupt
     (outcome,), (settings,) = run.outcomes(), run.tuning.settings
@@ -67,7 +77,7 @@ def _save_row(path: Path, suite: Definition, *arguments: object) -> None:
 
 
 def _get_folder(suite: Definition, table: str, seed: int) -> Path:
-    return FOLDER / f"v{suite.version}-{table}-seed{seed}"
+    return FOLDER / f"{suite.folder}-{table}-seed{seed}"
 
 
 def compute_table(
@@ -106,16 +116,18 @@ def print_false_alarms(suite: Definition, table: Path, scenarios: list[str], pre
 def main() -> None:
     """Run the command."""
     parser = argparse.ArgumentParser(description=__doc__.partition("\n")[0])
-    parser.add_argument("--tables", default="default,precise")
+    parser.add_argument("--problems", choices=[SMALL, NETWORKS], default=SMALL)
+    parser.add_argument("--tables")
     parser.add_argument("--scenarios")
     parser.add_argument("--seed", type=int, default=0)
     parser.add_argument("--processes", type=int, default=-1)
     parser.add_argument("--resume", action="store_true")
     options = parser.parse_args()
-    suite = Definition.load(LATEST)
+    suite = Definition.load(LATEST, options.problems)
     scenarios = options.scenarios.split(",") if options.scenarios else list(suite.scenarios)
-    tables = options.tables.split(",")
-    if unknown := {*scenarios} - suite.scenarios.keys() | {*tables} - {"default", "precise"}:
+    known = ["default", "precise"] if suite.problems == SMALL else ["default"]
+    tables = options.tables.split(",") if options.tables else known
+    if unknown := {*scenarios} - suite.scenarios.keys() | {*tables} - {*known}:
         parser.error(f"unknown scenario or table: {', '.join(sorted(unknown))}")
     for name in () if options.resume else tables:  # so that resuming mixes in no older row
         shutil.rmtree(_get_folder(suite, name, options.seed), ignore_errors=True)

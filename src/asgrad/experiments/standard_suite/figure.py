@@ -1,4 +1,4 @@
-"""The heat map of the standard suite."""
+"""The heat map of a suite."""
 
 from __future__ import annotations
 
@@ -11,13 +11,14 @@ from matplotlib.colors import LogNorm
 from matplotlib.patches import Rectangle
 
 from asgrad._display.formulas import check_drawable, find_formulas, wrap
+from asgrad._display.labels import literal_text
 from asgrad._display.paper_figure import PaperFigure, check_width, paper_style
 from asgrad.errors import check_type, sanitize_name
 from asgrad.experiments.standard_suite.score import CAP
 from asgrad.experiments.standard_suite.views import ScoreGrid
 
 _WIDTH, _FULL_WIDTH = 5.5, 5.0  # inches; the cells of a narrower figure could not hold all numbers
-_ROW_HEIGHT, _FONT_SIZE = 0.165, 7
+_ROW_HEIGHT, _LINE_HEIGHT, _FONT_SIZE = 0.165, 0.12, 7
 _MARK = "#d95f02"
 _LIGHT_TEXT = 1.65  # the slowdown up to which a cell is dark
 
@@ -34,8 +35,12 @@ def draw_suite(grid: ScoreGrid, ax: Axes | None, width: float | None, math: bool
             wrap(name if math else sanitize_name(name, 36), 20, formulas) for name in grid.names
         ]
         n_lines = len(names) * max(1, 0.75 * max(name.count("\n") + 1 for name in names))
+        note = f"Score: the geometric mean. A miss or a value above {CAP:g} counts as {CAP:g}."
+        remarks = [wrap(literal_text(text, 400), round(15 * width)) for text in grid.remarks]
         if ax is None:
-            size = width, n_lines * _ROW_HEIGHT + (1.75 if width >= _FULL_WIDTH else 1.6)
+            margin = 1.75 if width >= _FULL_WIDTH else 1.6
+            margin += _LINE_HEIGHT * sum(text.count("\n") + 1 for text in remarks)
+            size = width, n_lines * _ROW_HEIGHT + margin
             ax = PaperFigure(figsize=size, dpi=200, layout="constrained").subplots()
         check_type("plot", "ax", ax, Axes, "plt.gca()")
         colors, norm = colormaps["Blues_r"].with_extremes(bad="0.9"), LogNorm(0.85, 1.1 * CAP)
@@ -62,7 +67,7 @@ def draw_suite(grid: ScoreGrid, ax: Axes | None, width: float | None, math: bool
         ax.set_ylim(len(names), 0)
         ax.spines[:].set_visible(False)
         lines = (
-            "Time to target, relative to the fastest stored method (lower is better)",
+            "Time to target, relative to the fastest baseline (lower is better)",
             grid.title,
         )
         title = "\n".join(
@@ -70,6 +75,6 @@ def draw_suite(grid: ScoreGrid, ax: Axes | None, width: float | None, math: bool
             for line in lines
         )
         ax.set_title(title, size=_FONT_SIZE, pad=14, loc="right")
-        note = f"Score: the geometric mean. A miss or a value above {CAP:g} counts as {CAP:g}."
-        ax.set_xlabel(wrap(note, round(15 * width)), size=_FONT_SIZE, loc="right")
+        notes = "\n".join([wrap(note, round(15 * width)), *remarks])
+        ax.set_xlabel(notes, size=_FONT_SIZE, loc="right")
         return ax.figure.figure
