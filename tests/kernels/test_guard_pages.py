@@ -14,7 +14,7 @@ import numpy as np
 import pytest
 
 from asgrad.kernels.target import target_processor
-from asgrad.problems import LeastSquares, Logistic, Softmax
+from asgrad.problems import ConvNet, LeastSquares, Logistic, Softmax
 
 PAGE = mmap.PAGESIZE
 N_PROBLEMS = 200
@@ -66,6 +66,21 @@ def compare_kernels(seed):
             np.testing.assert_array_equal(*(call_kernels(problem, p, x, at_end) for p in formats))
 
 
+def check_convolutions(seed):
+    """Run a random `ConvNet` with the unreadable page before its arrays, and after them."""
+    rng = np.random.default_rng(seed)
+    shape = (*rng.integers(3, 18, 2).tolist(), int(rng.integers(1, 4)))
+    problem = ConvNet(
+        rng.normal(size=(140, np.prod(shape))), np.arange(140) % rng.integers(2, 20), n_workers=2,
+        image_shape=shape, channels=rng.choice([1, 3, 8, 16, 17, 40], rng.integers(1, 3)).tolist(),
+        hidden=[5] * rng.integers(2), batch=rng.choice([None, 1, 7, 64, 65]), fused=seed % 4 > 0,
+    )  # fmt: skip
+    for dtype in ("float64", "float32"):
+        packed, x = problem.pack(dtype), problem.x0.astype(dtype)[:, None]
+        before, after = (call_kernels(problem, packed, x, at_end) for at_end in (False, True))
+        np.testing.assert_array_equal(before, after)
+
+
 @pytest.mark.long
 @pytest.mark.skipif(sys.platform != "linux", reason="protects pages with Linux's mprotect")
 @pytest.mark.parametrize("hides_avx512", [False, True])
@@ -84,4 +99,5 @@ def test_dense_kernels_stay_within_their_arrays(hides_avx512):
 if __name__ == "__main__":
     for seed in range(N_PROBLEMS):
         compare_kernels(seed)
+        check_convolutions(seed)
         print(seed)
