@@ -233,11 +233,11 @@ def test_convex_theorems_need_convexity_and_one_job_per_step():
     problem = ag.problems.Tridiagonal(5, n_workers=3)
     trace = ag.simulate("m-sync:m=2+mishchenko:setting=convex", "linear", n_workers=3, steps=20)
     text = "; ".join(theory.certify(trace, problem, 0.01).left_out)
-    assert "derivations.md: trace: every step must be one gradient" in text
+    assert "asgrad's manual, Derivations: trace: every step must be one gradient" in text
     trace = ag.simulate("pure+mishchenko:setting=convex", "linear", n_workers=3, steps=20)
     unknown = theory.estimate_constants(problem).replace(strong_convexity=float("nan"))
     text = "; ".join(theory.certify(trace, problem, 0.01, constants=unknown).left_out)
-    assert "derivations.md: constants: μ (strong_convexity) is required" in text
+    assert "asgrad's manual, Derivations: constants: μ (strong_convexity) is required" in text
 
 
 def test_user_method_supplies_its_theorems():
