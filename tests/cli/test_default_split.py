@@ -74,3 +74,27 @@ def test_advised_command_names_the_split_of_the_advice(option, split):
     trained = get_json(*shlex.split(advice["train_command"])[1:])
     assert trained["settings"] == advice["settings"]
     assert not find_notes(trained)
+
+
+SWEEP = "sweep --methods sync --stepsizes 0.1 --seeds 1 --steps 4 --metric loss --out run"
+
+
+def test_only_a_new_sweep_gets_the_note():
+    (note,) = run(f"{SWEEP} {TABLE} --vary workers=2,3")
+    assert note.startswith("without --split, there are two scenarios. In the second, the rows")
+    assert not run("sweep --resume run --vary workers=4")
+    assert not run("sweep run/config.toml --out again")
+
+
+@pytest.mark.parametrize(
+    "options",
+    [
+        "--data breast-cancer --vary batch-size=4",
+        f"{TABLE} --owner site --vary batch-size=4",
+        f"{TABLE} --split label --vary batch-size=4",
+        f"{TABLE} --vary split=iid,label",
+        f"{TABLE} --vary alpha=10",
+    ],
+)
+def test_sweep_is_silent(options):
+    assert not run(f"{SWEEP} --workers 2 {options}")
