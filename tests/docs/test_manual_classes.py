@@ -11,7 +11,7 @@ from support.suites import RAY
 
 EXPECTED = {
     (name, "certificate"): "refused: certify: the theorems cover plain SGD steps"
-    for name in ("Anchored", "Averaged", "FedAvgM", "LocalSaga", "Median", "Noisy", "Storm")
+    for name in ("Anchored", "Averaged", "FedAvgM", "LocalSaga", "Median", "Storm")
 }
 """The start of the only message of a class in a step. All other cells have none."""
 
@@ -23,7 +23,7 @@ def test_classes_work_everywhere(tmp_path):
     script = Path(__file__).with_name("manual_study.py")
     output = subprocess.check_output([sys.executable, script], cwd=tmp_path, text=True)
     cells = [json.loads(line) for line in output.splitlines() if line.startswith('["')]
-    required = {"Anchored", "BySize", "Damped", "Discounted", "Noisy", "QuasiGlobal"}
+    required = {"Anchored", "BySize", "Damped", "Discounted", "Median", "QuasiGlobal"}
     assert required <= {name for name, *_ in cells}
     wrong = [
         f"{name}, {step}: {' '.join(messages)}"
