@@ -19,6 +19,7 @@ DETAILS = {
     "guide/ray": ["reference/ray"],
     "guide/own-loop": ["guide/trainers", "guide/clusters", "reference/join"],
     "guide/flower": ["reference/flower"],
+    "reference/upgrading": ["reference/upgrading-earlier"],
 }
 
 

@@ -57,7 +57,7 @@ def find_documented_names(docs):
     names = set()
     for path in [*docs.rglob("*.md"), docs / "reference.py", docs.parent / "README.md"]:
         text = path.read_text("utf-8") if path.exists() else ""
-        if path.name == "upgrading.md":  # it may mention deprecated and internal names
+        if path.name.startswith("upgrading"):  # it may mention deprecated and internal names
             continue
         for module, imported in IMPORT.findall(text):
             clauses = re.sub(r"#.*|[()]", "", imported).split(",")

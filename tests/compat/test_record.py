@@ -32,8 +32,9 @@ def test_imports_in_the_docs_are_found(docs, text, names):
     assert record.find_documented_names(docs) == {f"asgrad.{name}" for name in names}
 
 
-def test_upgrade_page_makes_nothing_public(docs):
-    (docs / "upgrading.md").write_text("Use `asgrad.engine.simulation`.")
+@pytest.mark.parametrize("page", ["upgrading.md", "upgrading-earlier.md"])
+def test_upgrade_page_makes_nothing_public(docs, page):
+    (docs / page).write_text("Use `asgrad.engine.simulation`.")
     assert record.find_documented_names(docs) == set()
 
 
