@@ -1,6 +1,6 @@
 """From an idea to a paper figure: the code of docs/getting-started/tutorial.md.
 
-It writes gantt.png, non-iid.png, suite.png, suite.pdf and suite.tex to the current folder.
+It writes gantt.png, loss.pdf, loss.png and table.tex to the current folder.
 """
 
 # %% 1. Simulate a straggler
@@ -34,7 +34,7 @@ print(ag.compare(iid, times, ["sync", "pure"], **goal))
 # %% 3. Write a method
 @dataclass
 class Weighted(ag.Method):
-    power: float
+    power: float | None = None
     name = "weighted"
 
     def start(self, server):
@@ -43,9 +43,14 @@ class Weighted(ag.Method):
 
     def arrive(self, server, worker, read_step):
         delay = server.step - read_step
-        server.apply(weight=(1 + delay) ** self.power)
+        server.apply(weight=(1 + delay) ** (self.power or 0))
         server.take_step()
         server.assign(worker)
+
+    def tuning_range(self, n_workers):  # optional: the values to try if no power is given
+        if self.power is None:
+            return ag.methods.TuningRange("power", [-1, 0, 1], minimum=-1, maximum=1)
+        return None
 
 
 print(ag.compare(iid, times, ["sync", "pure", Weighted(power=-1)], **goal))
@@ -59,20 +64,12 @@ trace = ag.simulate("pure", times, n_workers=4, until_time=600)
 print(ag.theory.diagnose(trace, non_iid, stepsize=0.0879))
 
 # %% Revise the method
-ours = Weighted(power=1)
-comparison = ag.compare(non_iid, times, ["sync", "pure", ours], **goal)
+comparison = ag.compare(non_iid, times, ["sync", "pure", Weighted()], **goal)
 print(comparison)
-ag.report.summary_figure(comparison).savefig("non-iid.png")
 
-# %% 5. Compare with the field
-result = ag.suite([ours], on="processes")
-print(result)
-
-labels = {"weighted:power=1": "Ours"}
-figure = result.plot(labels=labels)
-figure.savefig("suite.pdf")
-figure.savefig("suite.png", dpi=200)
-result.to_latex("suite.tex", labels=labels)
+# %% 5. Rank it among the baselines
+ours = Weighted(power=1)
+print(ag.suite([ours], on="processes"))
 
 # %% 6. Train on threads
 threads = ag.Threads(sleep=ag.times.Fixed([0.002, 0.002, 0.002, 0.01]))
@@ -80,4 +77,12 @@ run = ag.train(non_iid, ours, stepsize=0.015, workers=threads, steps=2000)
 print(f"loss {run.loss[-1]:.2f}, accuracy {run.accuracy[-1]:.1%}")
 
 replayed = ag.replay(run.trace, non_iid, 0.015)
-print("replay is identical:", np.array_equal(replayed.models[:, 0], run.model))
+model = replayed.models[:, 0]  # a row per parameter, and a column per stepsize and seed
+print("replay is identical:", np.array_equal(model, run.model))
+
+# %% 7. Make the figure and the table
+labels = {"weighted": "Ours", "sync": "Synchronous SGD", "pure": "Asynchronous SGD"}
+figure = comparison.plot(metric="loss", labels=labels)
+figure.savefig("loss.pdf")
+figure.savefig("loss.png", dpi=200)
+comparison.to_latex("table.tex", labels=labels)
