@@ -55,6 +55,11 @@ def _get_previous(times: np.ndarray) -> np.ndarray:
     return np.fmax.accumulate(np.append(-np.inf, times))[:-1]
 
 
+def is_message_column(stem: str) -> bool:
+    """Return True if a column's name, without its unit, denotes times of uploads or downloads."""
+    return any(_COLUMNS[part].fullmatch(stem) for part in LINK_NAMES)
+
+
 def warn_of_message_columns(
     path: str,
     parts: Sequence[str],
