@@ -125,6 +125,12 @@ def test_csv_disarms_formulas_but_keeps_numbers():
     assert read == ["'=1+1", "' @a", "'+b", "'-c", "'\td", 'e,"f"', "-0.1", "inf", ""]
 
 
+def test_csv_keeps_signs_and_signed_numbers_that_are_text():
+    plain, formulas = ["+", "-", "--", "+/-", "-1", "+0,5", "-2e-3"], ["-1+1", "+A1", "-1\n=2", "="]
+    read = list(csv.reader(io.StringIO(format_csv(plain, [formulas]))))
+    assert read == [plain, [f"'{cell}" for cell in formulas]]
+
+
 @pytest.mark.parametrize("width", [1, 30, 200])
 def test_numbers_and_names_are_never_truncated(width):
     """Narrow terminals fold names after 12 characters."""
