@@ -89,10 +89,12 @@ def remove_bound(cell: str) -> str:
     return plain if plain != cell and is_number(plain) else cell
 
 
-def estimate_number(cell: str) -> float:
-    """Return the value of a number without its column's context; "1,250" counts as 1250."""
-    match = _match_number(cell)
-    return _to_float(match, get_possible_marks(match["digits"])[0]) if match else np.nan
+def estimate_number(cell: str, mark: str = ".") -> float:
+    """Return the value of a number on its own. `mark` is the decimal mark if it could be either."""
+    if not (match := _match_number(cell)):
+        return np.nan
+    possible = get_possible_marks(match["digits"])
+    return _to_float(match, mark if mark in possible else possible[0])
 
 
 def get_possible_marks(digits: str) -> list[str]:

@@ -8,6 +8,9 @@ import numpy as np
 
 from asgrad._utils.tables.names import category_key, name_key, normalize_worker_name
 
+MISSING_CATEGORY = "(missing)"
+_BOOLEANS = ("false", "true"), ("f", "t"), ("no", "yes"), ("0", "1")
+
 
 def parse_categories(cells: Sequence[str], counts: np.ndarray, *, fold_case: bool) -> list[str]:
     """Return the most frequent spelling of each distinct cell.
@@ -42,3 +45,14 @@ def respell(values: np.ndarray, known: Sequence[str]) -> np.ndarray:
     by_key, exact = {category_key(name): name for name in known}, set(known)
     spellings = {value: by_key.get(category_key(value), value) for value in set(values) - exact}
     return np.array([spellings.get(value, value) for value in values], object)
+
+
+def match_categories(values: Iterable[str], known: Sequence[str]) -> np.ndarray:
+    """Like `respell`, but if `known` has a pair such as True and False, 1 and 0 match it too."""
+    spelled = respell(np.array(values, object), known)
+    pair = sorted(set(known) - {MISSING_CATEGORY}, key=category_key)
+    if tuple(map(category_key, pair)) not in _BOOLEANS:
+        return spelled
+    aliases = {other[i]: pair[i] for other in _BOOLEANS for i in (0, 1)}
+    matches = {value: aliases.get(category_key(value), value) for value in set(spelled)}
+    return np.array([matches[value] for value in spelled], object)

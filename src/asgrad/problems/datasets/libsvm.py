@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import lzma
+import re
 import zlib
 from ast import literal_eval
 from collections.abc import Iterator
@@ -18,8 +19,10 @@ from asgrad._utils.text_io import open_decompressed
 from asgrad.errors import AsgradError, short_repr
 
 _BOM = b"\xef\xbb\xbf"
+_UNLABELED = re.compile(rb"\s*(qid|\d+):[-+.\deE]+(\s|$)")
 MAX_COLUMNS = 2**31 - 1  # the kernels store column indices as int32
-_FORMAT_HINT = (
+_LABEL_HINT = " Begin each line with its label; in rows to predict, write 0 if it is unknown."
+FORMAT_HINT = (
     " For a table, name the column to predict with --label. For other formats, load the data "
     "with pandas or numpy.load and pass (features, targets) in Python."
 )
@@ -58,9 +61,10 @@ def read_libsvm(path: Path) -> tuple[sparse.csr_matrix, np.ndarray, bool]:
     except (OSError, EOFError, ValueError, OverflowError, zlib.error, lzma.LZMAError) as error:
         if isinstance(error, AsgradError):
             raise
+        hint = _LABEL_HINT if _UNLABELED.match(lines.last) else FORMAT_HINT
         raise AsgradError(
             f"data: {path} is not a readable LIBSVM file: line {max(lines.number, 1)}: "
-            f"{_explain_error(error)}.{_FORMAT_HINT if isinstance(error, ValueError) else ''}"
+            f"{_explain_error(error)}.{hint if isinstance(error, ValueError) else ''}"
         ) from error
     if targets.size == 0:
         raise AsgradError(f"data: {path} is empty: its {lines.number} lines contain no samples.")
@@ -91,7 +95,7 @@ class _LineReader:
     """
 
     def __init__(self, path: Path):
-        self.path, self.number = path, 0
+        self.path, self.number, self.last = path, 0, b""
         self._size = self._next_check = self._n_values = 0
 
     def __iter__(self) -> Iterator[bytes]:
@@ -106,7 +110,8 @@ class _LineReader:
                     raise self._limit_error(
                         self.number, f"{MAX_EMPTY_LINES:,} empty lines in a row"
                     )
-                yield line.removeprefix(_BOM) if self.number == 1 else line
+                self.last = line.removeprefix(_BOM) if self.number == 1 else line
+                yield self.last
 
     def _read_line(self, file: IO[bytes]) -> bytes:
         """Return the next line, or b"" at the end of the file."""

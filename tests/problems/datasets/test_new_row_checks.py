@@ -1,0 +1,120 @@
+"""Imperfect rows to predict are read as in training, or cause a warning."""
+
+from pathlib import Path
+
+import numpy as np
+import pandas as pd
+import pytest
+
+import asgrad as ag
+from asgrad.errors import AsgradWarning
+from asgrad.problems.datasets.encoding import Encoding
+
+RNG = np.random.default_rng(0)
+TABLE = pd.DataFrame({"a": np.r_[200, 4000, RNG.integers(200, 4000, 38)], "b": RNG.random(40)})
+
+
+@pytest.fixture(autouse=True)
+def in_folder(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+
+
+def fit(table=TABLE, *, header=True):
+    table.assign(y=RNG.normal(size=40)).to_csv("old.csv", index=False, header=header)
+    return Encoding.of(ag.problems.load("old.csv", label=-1).preprocessing)
+
+
+def write(text):
+    (path := Path("new.csv")).write_text(text)
+    return path
+
+
+@pytest.mark.parametrize("value", [42_001, -37_801, -99, -9999, 9999])
+def test_far_values_and_codes_warn(value):
+    with pytest.warns(AsgradWarning, match=f"'a' was 200 to 4000 .* 1 row, such as {value};"):
+        fit().encode(pd.DataFrame({"a": [300, value], "b": 0.5}))
+
+
+def test_values_near_the_range_are_silent(no_warnings):
+    values = np.array([0, -100, 999, 12_000, 41_999])
+    features = fit().encode(pd.DataFrame({"a": values, "b": 0.5})).features.toarray()
+    assert features[:, 0] == pytest.approx((values - TABLE.a.mean()) / TABLE.a.std(ddof=0))
+
+
+def test_extra_cell_warns_until_it_is_quoted():
+    with pytest.warns(AsgradWarning, match="one cell more than the header"):
+        fit().encode(write("a,b\n1,250,0.5\n"))
+    features = fit().encode(write('a,b\n"1,250",0.5\n')).features
+    assert features[0, 0] == pytest.approx((1250 - TABLE.a.mean()) / TABLE.a.std(ddof=0))
+
+
+def test_other_sheets_warn_if_they_have_the_columns():
+    notes = pd.DataFrame({"remark": ["checked", "in May"]})
+
+    def count_rows(**sheets):
+        with pd.ExcelWriter("new.xlsx") as book:
+            for title, table in sheets.items():
+                table.to_excel(book, sheet_name=title, index=False)
+        return fit().encode(Path("new.xlsx")).lines.size
+
+    assert count_rows(notes=notes, offers=TABLE[:3]) == 3
+    with pytest.warns(AsgradWarning, match="only the sheet 'past' is predicted, not 'offers';"):
+        assert count_rows(past=TABLE, notes=notes, offers=TABLE[:3]) == 40
+
+
+@pytest.mark.parametrize("index", [False, True])
+def test_header_of_numbers_warns_after_training_without_one(index):
+    encoding = fit(header=False)
+    rows = TABLE[:5].set_axis([0, 1], axis=1)
+    assert encoding.encode(write(rows.to_csv(index=False, header=False))).lines.size == 5
+    with pytest.warns(AsgradWarning) as caught:
+        encoding.encode(write(rows.to_csv(index=index)))
+    assert "'0', '1', is predicted" in str(caught[0].message)
+
+
+@pytest.mark.parametrize(
+    ("columns", "text", "empty", "predicted"),
+    [
+        ("ab", "a,b\n300,0.5\n,\n\n400,0.5\n,\n", "2 rows .* line 3, 6", [2, 5]),
+        ("a", 'a\n300\n""\n400\n""\n', "2 rows .* line 3, 5", [2, 4]),
+        ("a", "a\n\n300\n400\n\n", "1 row .* line 2", [3, 4]),
+    ],
+)
+def test_rows_of_empty_cells_are_named(columns, text, empty, predicted):
+    with pytest.warns(AsgradWarning, match=f"no prediction for {empty}\\.$"):
+        assert fit(TABLE[[*columns]]).encode(write(text)).lines.tolist() == predicted
+
+
+def test_empty_row_of_a_sheet_is_named():
+    TABLE[:3].reindex([0, 9, 1]).to_excel("new.xlsx", index=False)
+    with pytest.warns(AsgradWarning, match="1 row of empty cells, in line 3"):
+        assert fit().encode(Path("new.xlsx")).lines.tolist() == [2, 4]
+
+
+def test_blank_lines_are_silent(no_warnings):
+    assert fit().encode(write("a,b\n\n300,0.5\n \n400,0.5\n\n")).lines.tolist() == [3, 5]
+
+
+def encode_categories(known, new):
+    """Return the names of the features that the cells `new` set."""
+    encoding = fit(pd.DataFrame({"c": np.resize(known, 40)}))
+    features = encoding.encode(pd.DataFrame({"c": new})).features.toarray()[:, :-1]
+    names = {index: name for name, index in encoding.categorical[0][1].items()}
+    return [names[row.argmax()] if row.any() else None for row in features]
+
+
+def test_marks_in_a_data_frame_are_missing_as_in_training():
+    assert encode_categories(["u", "?", "v"], ["?", "n/a", None, "u"]) == [*["(missing)"] * 3, "u"]
+    assert encode_categories(["EU", "NA", "AS", "?"], ["NA", "?"]) == ["NA", "(missing)"]
+
+
+@pytest.mark.parametrize("known", [["True", "False"], ["yes", "no", "?"], ["T", "F"]])
+@pytest.mark.parametrize("new", [[1, 0], [1.0, 0.0], [True, False], ["t", "f"], ["YES", "NO"]])
+def test_booleans_match_in_any_spelling(known, new):
+    assert encode_categories(known, new) == known[:2]
+
+
+@pytest.mark.parametrize("known", [["F", "M"], ["yes", "no", "maybe"]])
+def test_digits_stay_unknown_among_other_categories(known):
+    with pytest.warns(AsgradWarning, match="did not see"):
+        assert encode_categories(known, [0, 1]) == [None, None]
