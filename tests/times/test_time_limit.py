@@ -51,6 +51,7 @@ def test_constant_guess_warns_beside_starts_and_ends(read):
         {"duration": [2, 3, 2], "train_time": TIMES},
         {"duration": 2, "loss": TIMES, "tokens/s": TIMES, "samples_per_second": TIMES},
         {"duration": 2, "submit_time": DATES, "time": [1.8e9, 1.8e9 + 5, 1.8e9 + 9]},
+        {"duration": 2, "submit_time": [46082.41, 46082.43, 46083.5]},
         {"duration": 2, "start": [0.1, 0.7, 2.3], "end": [2.1, 2.7, 4.3]},
         {"duration": 2, "time_zone": ["UTC", "CET", "EST"]},
     ],

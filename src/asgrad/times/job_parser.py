@@ -14,7 +14,7 @@ from asgrad.times.parquet_table import ParquetFile
 from asgrad.times.table_columns import Layout
 
 _MAX_UNIX_SECONDS = 10**11  # the year 5138; larger timestamps count milliseconds or less
-_SPREADSHEET_DAYS = 40_179, 54_789  # the years 2010 to 2049, in days since 1900
+SPREADSHEET_DAYS = 40_179, 54_789  # the years 2010 to 2049, in days since 1900
 _SECOND = UNITS["s"]
 
 
@@ -108,7 +108,7 @@ class JobParser:
                 f"{location}: {self._titles[0]} is too large for a time in seconds, got "
                 f"{short_repr(cells[0])}. Give the unit, as in unit=ms."
             )
-        self._may_be_days &= _SPREADSHEET_DAYS[0] <= start < _SPREADSHEET_DAYS[1]
+        self._may_be_days &= SPREADSHEET_DAYS[0] <= start < SPREADSHEET_DAYS[1]
         self._may_be_days &= end - start < 1 and ":" not in cells[0]
         self._first_start = self._first_start or cells[0]
         return float(end - start)
