@@ -104,6 +104,20 @@ def test_other_columns_show_the_mark_of_the_new_file(read, cell, other, expected
     assert read(old, save("new", [cell], z=[other])) == pytest.approx([expected])
 
 
+@pytest.mark.parametrize("read", [read_predicted, read_tested])
+def test_text_in_a_sheet_does_not_change_its_numbers(read):
+    old = save("old", COMMAS * 5, z=np.resize(COMMAS[:3] * 2 + ["1"], 20))
+    assert read(old, save("new", [2.375], "sheet", z=["3,5"])) == pytest.approx([2.375])
+
+
+@pytest.mark.parametrize("read", [read_predicted, read_tested])
+@pytest.mark.parametrize("separator", [",", "sheet"])
+@pytest.mark.parametrize(("old", "expected"), [([900, 4000], 2375), ([0.5, 4], 2.375)])
+def test_range_decides_beside_decimal_commas_that_are_new(read, separator, old, expected):
+    training = save("old", old * 10, z=np.resize([0.5, 1.5, 4.5, 2, 3], 20))
+    assert read(training, save("new", ["2.375"], separator, z=["3,5"])) == pytest.approx([expected])
+
+
 def test_column_of_integers_takes_the_mark_of_its_table():
     old = save("old", [1, 3000, 7, 40] * 5, z=np.resize(COMMAS[:3] * 2 + ["1"], 20))
     assert read_predicted(old, save("new", ["2,375"], z=[1])) == pytest.approx([2.375])
