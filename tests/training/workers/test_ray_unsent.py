@@ -67,12 +67,13 @@ def skipped_import(monkeypatch):
 def test_failed_replay_names_a_skipped_import(skipped_import):
     empty = np.zeros(0, np.uint8)
     with pytest.raises(EOFError) as caught:
-        ray_replay._replay_task(ActorEnvironment.for_actor(0), None, empty, "key", empty, empty)
+        ray_replay._replay_task(ActorEnvironment.for_actor(0), None, "key", *[empty] * 4)
     ray = Mock()
     ray.exceptions.RayError = RayTaskError
     ray.exceptions.GetTimeoutError = ray.exceptions.WorkerCrashedError = TimeoutError
     ray.get.side_effect = RayTaskError(pickle.loads(pickle.dumps(caught.value)))
-    replay = Mock(_ray=ray, code=(), _reported=set(), _tasks={"": Mock()}, _problems={"": ()})
+    replay = Mock(_ray=ray, code=(), _reported=set(), _tasks={"": Mock()}, _differences={})
+    replay._inputs = {"": ((), ())}
     with pytest.warns(AsgradWarning, match="einops"), pytest.raises(ag.AsgradError, match="EOF"):
         ray_replay.RayReplay.__call__(replay, Mock(key=Mock(scenario="")), threading.Event())
 

@@ -13,7 +13,9 @@ import pytest
 
 import asgrad as ag
 from asgrad.experiments.comparison.replays.ray_replay import _count_gpus
+from asgrad.experiments.comparison.running import samples
 from asgrad.training.workers.ray.connection import connect
+from support import copied_code
 
 OPTIONS = {"until_time": 30, "seeds": 2, "evaluations": 10, "force": True}
 
@@ -115,7 +117,8 @@ def test_module_reserves_a_gpu_if_a_node_can_run_its_task(device, resources, exp
 
 
 @pytest.mark.long
-def test_killed_worker_costs_only_its_task(real_ray, tmp_path):
+def test_killed_worker_costs_only_its_task(real_ray, tmp_path, monkeypatch):
+    monkeypatch.setattr(samples, "sample_replays", lambda plan: {})  # it has further gradients
     calls, killed = tmp_path / "calls", tmp_path / "killed"
 
     def count_and_die_once():
@@ -152,6 +155,62 @@ def test_score_of_the_model_gets_the_draw_of_its_seed(real_ray):
     remote = ag.compare(problem, "linear", "pure", on="ray", **options)
     for seed, run in enumerate(remote.runs("", "pure")):
         assert run.to_frame().f.iloc[-1] == problem.redraw(seed).loss(2 * run.models[:, 0])
+
+
+@pytest.fixture
+def script(real_ray, tmp_path, monkeypatch):
+    with copied_code.run_script(tmp_path, monkeypatch) as variables:
+        yield variables
+
+
+def compare_on_ray(problems, method, **options):
+    """Return the final loss of each scenario and seed."""
+    options = copied_code.OPTIONS | {"on": "ray"} | options
+    return [cell.loss for cell in ag.compare(problems, "fixed", [method], **options).cells]
+
+
+def test_views_and_shared_objects_stay_shared(script):
+    problems = [script.Layers("float32"), script.RowOfGlobal(), script.HoldsGlobal()]
+    problems += [script.HoldsGlobal(), script.Cached()]
+    with copied_code.expect_differences():  # several seeds alternate between cached problems
+        losses = compare_on_ray(dict(zip("abcde", problems, strict=True)), "sync", seeds=3)
+        losses += compare_on_ray(dict(zip("ab", problems[2:], strict=False)), "sync", seeds=3)
+        scaled = script.Scaled()
+        losses += compare_on_ray(scaled, ("sync", script.Switching(scaled.scale)))
+        losses += compare_on_ray(script.Bowl(), script.Weighted(lambda delay: 1, [object()]))
+    assert losses == pytest.approx([copied_code.LOSS] * 23, rel=1e-5)
+
+
+@pytest.mark.parametrize(
+    ("problem", "method", "subject"),
+    [
+        ("GradientInModule", "'sync'", "the problem's gradient"),
+        ("LossInModule", "'sync'", "the problem's loss"),
+        ("Setting", "'sync'", "the problem's gradient"),
+        ("Bowl", "'sync', ReadsSetting()", "a replay of sync+ReadsSetting"),
+        ("Bowl", "Weighted(lambda delay: 1, Shuffled())", "the label {}"),
+    ],
+)
+def test_driver_computes_the_replays_whose_copies_differ(problem, method, subject, script):
+    method = eval(method, vars(script))
+    with copied_code.expect_differences(subject.format(getattr(method, "label", ""))):
+        losses = compare_on_ray(getattr(script, problem)(), method, seeds=2, threads=2)
+    assert losses == pytest.approx([copied_code.LOSS] * 2)
+
+
+def test_sweep_warns_once_and_keeps_the_method_on_the_driver(script):
+    steps = []
+    method = script.Weighted(lambda delay: steps.append(delay) or 1)
+
+    def run(problem, on):
+        steps.clear()
+        options = copied_code.OPTIONS | {"on": on, "vary": {"seed": [0, 1]}}
+        return ag.sweep(problem, "fixed", [method], **options).to_frame().loss.tolist(), len(steps)
+
+    with copied_code.expect_differences("the problem's gradient"):
+        assert run(script.Setting(), "ray")[0] == pytest.approx([copied_code.LOSS] * 2)
+    built_in = ag.problems.Tridiagonal(4, n_workers=2)
+    assert run(built_in, "ray") == run(built_in, "threads")
 
 
 @pytest.mark.long

@@ -7,6 +7,8 @@ from typing import Any
 
 import numpy as np
 
+_MAX_COMPARED = 100  # views of one array; more are taken to overlap
+
 
 class SharedBuffers:
     """The reductions of views. All values must be pickled once before the pickle that counts.
@@ -29,6 +31,14 @@ class SharedBuffers:
             first = self._storages.setdefault((item._untyped_storage._cdata, item.dtype), item)
             return None if first is item else (getitem, ([first], 0))
         return None
+
+    def overlaps(self, array: np.ndarray) -> bool:
+        """Return True if `array` was seen, and may share memory with another array that was."""
+        seen = self._arrays.get(id(array.base), {})
+        others = (other for other in seen.values() if other is not array)
+        return id(array) in seen and (
+            len(seen) > _MAX_COMPARED or any(np.may_share_memory(array, other) for other in others)
+        )
 
     def _reduce_array(self, array: np.ndarray) -> Any:
         base = array.base if type(array.base) is np.ndarray else array

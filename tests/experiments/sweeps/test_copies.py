@@ -1,0 +1,140 @@
+"""A point in another process gives the result of a thread, or the caller computes it."""
+
+import csv
+import functools
+
+import numpy as np
+import pytest
+
+import asgrad as ag
+from asgrad.experiments.comparison.running import backends
+from support.copied_code import LOSS, OPTIONS, expect_differences, run_script
+
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("no_figures")]
+
+
+@pytest.fixture
+def script(tmp_path, monkeypatch):
+    with run_script(tmp_path, monkeypatch) as variables:
+        yield variables
+
+
+@pytest.fixture
+def local_points(monkeypatch):
+    """Has an entry for each point that the caller tunes."""
+    calls, make_pool = [], backends.ReplayBackend.make_pool
+    monkeypatch.setattr(
+        backends.ReplayBackend, "make_pool", lambda *given: calls.append(1) or make_pool(*given)
+    )
+    return calls
+
+
+def sweep(cases, **options):
+    """Return the final loss of each pair of a problem and a method, in one process."""
+    result = ag.sweep(
+        lambda case: cases[case][0],
+        "fixed",
+        lambda case: [cases[case][1]],
+        vary={"case": range(len(cases))},
+        **OPTIONS | {"on": "processes", "target": 1.0} | options,
+    )
+    return [point.comparison.cells[0].loss for point in result.points]
+
+
+def test_views_shared_objects_and_functions_stay_in_processes(script, local_points, tmp_path):
+    scaled = script.Scaled()
+    cases = [
+        (script.Layers("float64"), "sync"),
+        (script.Layers("float32"), "sync"),
+        (script.RowOfGlobal(), "sync"),
+        (script.HoldsGlobal(), "sync"),
+        (script.Cached(), "sync"),
+        (scaled, ("sync", script.Switching(scaled.scale))),
+        (script.Bowl(), script.Weighted(lambda delay: 1, [object(), (len, script.count)])),
+        (script.Bowl(), script.Weighted(functools.partial(lambda a, delay: a, 1))),
+    ]
+    with expect_differences():
+        assert sweep(cases, out=tmp_path / "run") == pytest.approx([LOSS] * 8, rel=1e-5)
+    assert not local_points
+    saved = ag.Sweep.load(tmp_path / "run").points[-1].comparison
+    assert repr(cases[-1][1].weight) in saved.cells[0].method
+
+
+def test_caller_computes_the_points_whose_copies_differ(script, local_points):
+    helper = script.helper
+    cases = [
+        (script.GradientInModule(), "sync"),
+        (script.LossInModule(), "sync"),
+        (script.Setting(), "sync"),
+        (script.Bowl(), ("sync", script.ReadsSetting())),
+        (script.Bowl(), script.Weighted(lambda _, mode=helper.FAST: 1 * helper.is_fast(mode))),
+        (script.Bowl(), script.Weighted(lambda _: 1, script.Shuffled())),
+        (script.Bowl(), "sync"),
+    ]
+    with expect_differences("the problem's gradient"):
+        assert sweep(cases) == pytest.approx([LOSS] * 7)
+    assert len(local_points) == 6
+
+
+def test_score_that_reads_a_setting_is_computed_by_the_caller(script):
+    def read(problem, x):
+        return csv.field_size_limit() + 1e-9 * problem.loss(x)
+
+    score = ag.Score(read, "digits", response="model", greater_is_better=False)
+    problem, options = ag.problems.Tridiagonal(4, n_workers=2), OPTIONS | {"metric": score}
+    with expect_differences("the problem's score"):
+        result = ag.sweep(problem, "fixed", "sync", vary={"seed": [0]}, on="processes", **options)
+    assert result.to_frame()["digits"].tolist() == pytest.approx([3000])
+
+
+def test_default_dtype_applies_and_seeded_modules_stay_in_processes(local_points):
+    torch = pytest.importorskip("torch")
+    from asgrad.problems.torch import TorchProblem
+
+    def gradient(x):
+        return (torch.Tensor(x) + 1e6 - 1e6).numpy()
+
+    torch.manual_seed(0)
+    layers = (
+        torch.nn.Linear(2, 4),
+        torch.nn.BatchNorm1d(4),
+        torch.nn.Dropout(),
+        torch.nn.Linear(4, 1),
+    )
+    data = torch.randn(32, 2), torch.full((32, 1), 3.0)
+    network = TorchProblem(
+        torch.nn.Sequential(*layers), torch.nn.MSELoss(), data, n_workers=2, batch=8
+    )
+    (expected,) = sweep([(network, "sync")], on="threads")
+    local_points.clear()
+    torch.set_default_dtype(torch.float64)
+    try:
+        options = {"x0": np.ones(3), "n_workers": 2, "smoothness": 1}
+        bowl = ag.Problem(gradient=gradient, loss=lambda x: x @ x / 2, **options)
+        with expect_differences("the problem's gradient"):
+            losses = sweep([(bowl, "sync"), (network, "sync")])
+    finally:
+        torch.set_default_dtype(torch.float32)
+    assert losses == pytest.approx([LOSS, expected], rel=1e-6)
+    assert len(local_points) == 1
+
+
+def test_own_random_numbers_are_drawn_by_the_caller(local_points, monkeypatch):
+    # The cost estimate computes a number of gradients that depends on the clock.
+    monkeypatch.setattr("asgrad.experiments.sweeps.planning.estimate_cost", lambda *_: None)
+
+    def make_case(draw):
+        options = {"x0": np.ones(3), "n_workers": 2, "smoothness": 1}
+        return ag.Problem(
+            gradient=lambda x: x + draw() / 9, loss=lambda x: x @ x, **options
+        ), "sync"
+
+    def run(on):
+        np.random.seed(0)  # noqa: NPY002
+        seeded = make_case(lambda: np.random.random())  # noqa: NPY002
+        return sweep([seeded, seeded, make_case(np.random.default_rng(0).random)], on=on)
+
+    with expect_differences("the problem's gradient"):
+        found = run("processes")
+    assert len(local_points) == 3
+    assert found[:2] == run("threads")[:2]
