@@ -9,7 +9,8 @@ extras = project["optional-dependencies"]
 del extras["flower"]  # Flower requires newer versions of shared dependencies
 del extras["soak"]  # needed only by examples
 for line in [*project["dependencies"], *(line for extra in extras.values() for line in extra)]:
-    if "sys_platform == 'win32'" in line:  # the lowest versions are tested on Linux
+    # The lowest versions are tested on Linux, with Python 3.11 or 3.12.
+    if line.endswith(("; sys_platform == 'win32'", "; python_version >= '3.14'")):
         continue
     if match := re.fullmatch(r"([\w-]+)>=([\w.]+)(?:,<[\w.]+)?", line):
         print("==".join(match.groups()))

@@ -27,6 +27,7 @@ COMMANDS = [
     ("export comparison --out table.tex", "table.tex"),
     ("certify comparison --quick", "ringmaster"),
     (f"sweep --data breast-cancer {SMALL} {VARIED} --lr 0.1 --out runs/sweep", "ringmaster"),
+    (f"sweep {DATA} {SMALL} --vary batch-size=4,8 --lr 0.1 --on processes", "ringmaster"),
     (f"profile {DATA} --seconds 0.5 --out profile", "profile"),
     (f"train {DATA} --steps 100 --checkpoint-steps 40 --out training", "training"),
     ("train --resume training --steps 150", "150"),
