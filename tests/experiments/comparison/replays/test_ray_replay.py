@@ -171,14 +171,15 @@ def compare_on_ray(problems, method, **options):
 
 def test_views_and_shared_objects_stay_shared(script):
     problems = [script.Layers("float32"), script.RowOfGlobal(), script.HoldsGlobal()]
-    problems += [script.HoldsGlobal(), script.Cached()]
-    with copied_code.expect_differences():  # several seeds alternate between cached problems
-        losses = compare_on_ray(dict(zip("abcde", problems, strict=True)), "sync", seeds=3)
-        losses += compare_on_ray(dict(zip("ab", problems[2:], strict=False)), "sync", seeds=3)
+    problems = dict(zip("abcd", [*problems, script.Cached()], strict=True))
+    with copied_code.expect_differences():
+        # The rounds of tuning make a worker return to a problem after it has loaded the others.
+        losses = compare_on_ray(problems, "sync", stepsizes=[0.05, 0.1])
         scaled = script.Scaled()
         losses += compare_on_ray(scaled, ("sync", script.Switching(scaled.scale)))
         losses += compare_on_ray(script.Bowl(), script.Weighted(lambda delay: 1, [object()]))
-    assert losses == pytest.approx([copied_code.LOSS] * 23, rel=1e-5)
+    slow = 1.5 * 0.95**20
+    assert losses == pytest.approx([slow, copied_code.LOSS] * 4 + [copied_code.LOSS] * 2, rel=1e-5)
 
 
 @pytest.mark.parametrize(
