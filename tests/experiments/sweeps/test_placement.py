@@ -4,6 +4,7 @@ import sys
 from dataclasses import dataclass
 
 import numpy as np
+import pandas as pd
 import pytest
 from scipy import sparse
 
@@ -161,3 +162,10 @@ def test_own_times_are_asked_only_for_the_jobs_of_the_methods(call, limit):
     options |= {"vary": {"seed": [0]}} if call is ag.sweep else {}
     call(ag.problems.Tridiagonal(4, n_workers=2), Logged(), ["sync"], **options)
     assert max(draws) in (9, 10)  # ten rounds of 4 s, and the jobs that the last one starts
+
+
+def test_built_in_problem_on_a_table_is_no_user_code(tmp_path):
+    rows = (f"{i / 7},{'xyz'[i % 3]},{i % 2}" for i in range(40))
+    (path := tmp_path / "t.csv").write_text("\n".join(["size,town,y", *rows]))
+    sources = path, pd.read_csv(path)
+    assert not has_user_code([ag.problems.Logistic(each, label="y", test=0.2) for each in sources])
