@@ -164,6 +164,18 @@ def test_own_times_are_asked_only_for_the_jobs_of_the_methods(call, limit):
     assert max(draws) in (9, 10)  # ten rounds of 4 s, and the jobs that the last one starts
 
 
+@pytest.mark.slow
+def test_log_of_a_synchronous_run_suffices_for_costly_evaluations():
+    class Logged(ag.Times):
+        def seconds(self, worker, draw, start):
+            return [[1.0] * 11, [4.0] * 11][worker][draw]
+
+    problem = ag.problems.Perceptron("digits", n_workers=2, gradient_norm=False)
+    options = {"stepsizes": [0.1], "seeds": 1, "metric": "loss", "progress": False}
+    result = ag.compare(problem, Logged(), ["sync"], until_time=40, **options)
+    assert [trace.n_steps for trace in result.traces.values()] == [10]
+
+
 def test_built_in_problem_on_a_table_is_no_user_code(tmp_path):
     rows = (f"{i / 7},{'xyz'[i % 3]},{i % 2}" for i in range(40))
     (path := tmp_path / "t.csv").write_text("\n".join(["size,town,y", *rows]))
