@@ -57,7 +57,10 @@ def test_other_sheets_warn_if_they_have_the_columns():
                 table.to_excel(book, sheet_name=title, index=False)
         return fit().encode(Path("new.xlsx")).lines.size
 
-    assert count_rows(notes=notes, offers=TABLE[:3]) == 3
+    codebook = pd.DataFrame({"column": ["a", "b"], "meaning": ["area", "share"]})
+    assert count_rows(notes=notes, offers=TABLE[:3], codebook=codebook) == 3
+    with pytest.warns(AsgradWarning, match="only the sheet 'past' is predicted, not 'offers';"):
+        count_rows(past=TABLE.assign(id=1), offers=TABLE[["a"]].assign(id=2))
     with pytest.warns(AsgradWarning, match="only the sheet 'past' is predicted, not 'offers';"):
         assert count_rows(past=TABLE, notes=notes, offers=TABLE[:3]) == 40
 
