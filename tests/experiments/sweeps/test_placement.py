@@ -143,6 +143,7 @@ def test_user_code_is_found_inside_built_in_objects():
         parse_times("", (Steady(), ag.times.ServerTime(0.1))),
         Preset().recipe,
         [].append,
+        type("Generated", (ag.methods.Pure,), {})(),
     ]
     assert [value for value in values if not has_user_code(value)] == []
 
