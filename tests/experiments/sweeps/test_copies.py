@@ -3,6 +3,7 @@
 import csv
 import functools
 
+import numba
 import numpy as np
 import pytest
 
@@ -138,3 +139,16 @@ def test_own_random_numbers_are_drawn_by_the_caller(local_points, monkeypatch):
         found = run("processes")
     assert len(local_points) == 3
     assert found[:2] == run("threads")[:2]
+
+
+@pytest.mark.skipif(numba.config.NUMBA_NUM_THREADS < 2, reason="needs two cores")
+def test_caller_computes_a_point_that_needs_more_threads_than_its_process_has(local_points):
+    def gradient(x):
+        numba.set_num_threads(2)
+        return x
+
+    options = {"x0": np.ones(3), "n_workers": 2, "smoothness": 1}
+    bowl = ag.Problem(gradient=gradient, loss=lambda x: x @ x / 2, **options)
+    with expect_differences("the problem's gradient"):
+        assert sweep([(bowl, "sync")], threads=1) == pytest.approx([LOSS])
+    assert len(local_points) == 1
