@@ -1,5 +1,6 @@
 """Imperfect rows to predict are read as in training, or cause a warning."""
 
+from contextlib import nullcontext
 from pathlib import Path
 
 import numpy as np
@@ -121,3 +122,26 @@ def test_booleans_match_in_any_spelling(known, new):
 def test_digits_stay_unknown_among_other_categories(known):
     with pytest.warns(AsgradWarning, match="did not see"):
         assert encode_categories(known, [0, 1]) == [None, None]
+
+
+@pytest.mark.parametrize(
+    ("trained", "cell", "doubt"),
+    [
+        (
+            "{} kg",
+            "1200 lb",
+            "with the unit 'kg', but is read as 1200 to 1200 from cells with 'lb'",
+        ),
+        ("{}", "450%", "with the unit omitted, but is read as 4.5 to 4.5 from cells with '%'"),
+        ("{} kg", "1200 KG", None),
+        ("{} kg", "1200", None),
+        ("{}", "1200 kg", None),
+        ("{}e-4", "15%", None),
+        ("{}e-4", "1%", None),
+        ("{}%", "100%", None),
+    ],
+)
+def test_changed_unit_warns(trained, cell, doubt, no_warnings):
+    encoding = fit(TABLE.assign(a=TABLE.a.map(trained.format)))
+    with pytest.warns(AsgradWarning, match=doubt) if doubt else nullcontext():
+        encoding.encode(write(f"a,b\n{cell},0.5\n"))

@@ -97,6 +97,12 @@ def estimate_number(cell: str, mark: str = ".") -> float:
     return _to_float(match, mark if mark in possible else possible[0])
 
 
+def find_unit(cells: Iterable[str]) -> str:
+    """Return the unit of the first number in `cells`, such as "kg" or "%"; empty if it has none."""
+    first = next(filter(None, map(_match_number, cells)), None)
+    return (first["unit"] or "").strip() if first else ""
+
+
 def get_possible_marks(digits: str) -> list[str]:
     """Return the decimal marks under which `digits` is a number: both for "1,250" and for "7"."""
     return [mark for mark, form in _DIGITS.items() if form.fullmatch(digits)]
