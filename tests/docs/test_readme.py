@@ -1,0 +1,57 @@
+"""The paths of the README that test_documents.py does not run."""
+
+import os
+import re
+import shutil
+from pathlib import Path
+
+import pandas as pd
+import pytest
+
+import asgrad as ag
+from compat.bitwise import describe_platform
+from compat.command_line import command
+from experiments.standard_suite.test_networks import needs_images
+from experiments.standard_suite.test_suite import PLATFORM
+from support.shown_output import UPDATE, matches, read_blocks
+
+ROOT = Path(__file__).parents[2]
+README = ROOT / "README.md"
+
+
+def find_code(text):
+    (code,) = (block.code for block in read_blocks(README) if text in block.code)
+    return code
+
+
+@pytest.mark.slow
+def test_table_leads_to_predictions(tmp_path, monkeypatch, no_warnings):
+    monkeypatch.chdir(tmp_path)
+    copy, *lines = find_code("asgrad advise").replace("\\\n", " ").splitlines()
+    shutil.copy(ROOT / copy.split()[1], tmp_path)
+    advise, train, predict = (line.partition("#")[0].removeprefix("asgrad ") for line in lines)
+    printed = command(advise).splitlines()[-1].replace(f"{tmp_path}{os.sep}", "")
+    assert matches(f"asgrad {train}", printed) or describe_platform() != PLATFORM
+    command(train)
+    command(predict)
+    truth, predictions = pd.read_csv("machines.csv").status, pd.read_csv("predictions.csv")
+    assert (predictions.prediction == truth).mean() > truth.value_counts(normalize=True).max()
+
+
+@needs_images
+@pytest.mark.long
+def test_method_gets_the_stated_ranks(tmp_path, monkeypatch, capsys, no_warnings):
+    """With the variable of `make outputs`, this also redraws the README's figure."""
+    monkeypatch.chdir(tmp_path)
+    namespace = {"__name__": "example", "ag": ag}
+    exec(find_code("class Damped").partition("problem = ")[0] + find_code("ag.suite"), namespace)
+    stated = re.search(
+        r"`Damped` ranks (\d+)\w+ of 13 .* (\d+)\w+ of 10", README.read_text("utf-8")
+    )
+    ranks = re.findall(r"Damped ranks (\d+)\w+ of \d+ overall", capsys.readouterr().out)
+    expected = pytest.approx(
+        [*map(int, stated.groups())], abs=2 * (describe_platform() != PLATFORM)
+    )
+    assert [*map(int, ranks)] == expected
+    if os.environ.get(UPDATE):
+        shutil.copyfile("ranks.png", ROOT / "docs/images/ranks.png")
