@@ -8,7 +8,6 @@ from pathlib import Path
 import pandas as pd
 import pytest
 
-import asgrad as ag
 from compat.bitwise import describe_platform
 from compat.command_line import command
 from experiments.standard_suite.test_networks import needs_images
@@ -38,20 +37,21 @@ def test_table_leads_to_predictions(tmp_path, monkeypatch, no_warnings):
     assert (predictions.prediction == truth).mean() > truth.value_counts(normalize=True).max()
 
 
-@needs_images
-@pytest.mark.long
-def test_method_gets_the_stated_ranks(tmp_path, monkeypatch, capsys, no_warnings):
-    """With the variable of `make outputs`, this also redraws the README's figure."""
+@pytest.mark.parametrize(
+    "problems",
+    [
+        pytest.param(["small"], marks=pytest.mark.long),
+        pytest.param(["small", "networks"], marks=[pytest.mark.soak, needs_images]),
+    ],
+)
+def test_method_gets_the_stated_ranks(problems, tmp_path, monkeypatch, capsys, no_warnings):
+    """With both suites and the variable of `make outputs`, this redraws the README's figure."""
     monkeypatch.chdir(tmp_path)
-    namespace = {"__name__": "example", "ag": ag}
-    exec(find_code("class Damped").partition("problem = ")[0] + find_code("ag.suite"), namespace)
-    stated = re.search(
-        r"`Damped` ranks (\d+)\w+ of 13 .* (\d+)\w+ of 10", README.read_text("utf-8")
-    )
+    code = find_code("ag.suite").replace('["small", "networks"]', repr(problems))
+    exec(find_code("class Damped").partition("problem = ")[0] + code, {"__name__": "example"})
+    stated = re.search(r"ranks (\d+)\w+ of 13 .* (\d+)\w+ of 10", README.read_text("utf-8"))
     ranks = re.findall(r"Damped ranks (\d+)\w+ of \d+ overall", capsys.readouterr().out)
-    expected = pytest.approx(
-        [*map(int, stated.groups())], abs=2 * (describe_platform() != PLATFORM)
-    )
-    assert [*map(int, ranks)] == expected
-    if os.environ.get(UPDATE):
+    expected = list(map(int, stated.groups()))[: len(problems)]
+    assert list(map(int, ranks)) == pytest.approx(expected, abs=describe_platform() != PLATFORM)
+    if os.environ.get(UPDATE) and "networks" in problems:
         shutil.copyfile("ranks.png", ROOT / "docs/images/ranks.png")
