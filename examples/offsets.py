@@ -41,8 +41,8 @@ from asgrad.methods import TuningRange
 class Offsets(ag.Estimator):
     """Step with fresh gradients minus their workers' offsets; late ones only update the offsets."""
 
-    max_delay: int | None = None  # R; tuned if unset, and otherwise n
-    momentum: float | None = None  # β, per round of N updates; tuned if unset, and otherwise 0
+    max_delay: int | None = None  # R; if unset, `compare` tunes it and `train` uses n
+    momentum: float | None = None  # β, per N updates; if unset, likewise tuned or 0
     least_weight: float = 0.15  # with 0, the offsets never forget
 
     name = "offsets"

@@ -30,7 +30,7 @@ def test_table_leads_to_predictions(tmp_path, monkeypatch, no_warnings):
     shutil.copy(ROOT / copy.split()[1], tmp_path)
     advise, train, predict = (line.partition("#")[0].removeprefix("asgrad ") for line in lines)
     printed = command(advise).splitlines()[-1].replace(f"{tmp_path}{os.sep}", "")
-    assert matches(f"asgrad {train}", printed) or describe_platform() != PLATFORM
+    assert matches(f"asgrad {train}", printed)
     command(train)
     command(predict)
     truth, predictions = pd.read_csv("machines.csv").status, pd.read_csv("predictions.csv")

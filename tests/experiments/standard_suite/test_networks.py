@@ -19,6 +19,7 @@ from compat.command_line import command
 from experiments.standard_suite.test_suite import Fussy, assert_stored, flatten
 
 SUITE = definition.Definition.load(1, "networks")
+PLATFORM = "znver5, numpy 2.4.6, scipy 1.17.1, numba 0.68.1"  # of the stored table
 needs_images = pytest.mark.skipif(
     not download.FASHION_MNIST_FOLDER.is_dir(), reason="needs Debian's dataset-fashion-mnist"
 )
@@ -66,7 +67,7 @@ def test_missing_data_is_one_error_before_any_run(no_images, monkeypatch, tmp_pa
 
 
 @pytest.mark.parametrize("scenario", ["outages", "outages-adam"])
-def test_precise_shows_a_call_that_compare_accepts(scenario, monkeypatch, error_line):
+def test_precise_shows_the_call_for_one_scenario(scenario, monkeypatch, error_line):
     message = error_line(lambda: ag.suite(problems="networks", scenarios=scenario, precise=True))
     monkeypatch.setattr(definition, "load_images", lambda: ag.problems.load("digits"))
     monkeypatch.setattr(ag, "compare", dict)
@@ -89,6 +90,8 @@ def test_recipe_gets_adam_unless_it_has_an_optimizer(monkeypatch, tmp_path, no_w
     assert (
         result.remarks["sync (yours)"][0] == "In outages-adam, it gets Adam, as the baselines do."
     )
+    assert len(result.remarks["sync (yours)"]) == 1  # nothing else differs from the baselines
+    assert r"\label{tab:suite-networks}" in result.to_latex()
     for text in (flatten(result), result.to_latex()):
         assert "the baselines get Adam, and it keeps its own optimizer: nesterov." in text
     assert len(list(tmp_path.glob("networks-v1-default/outages-adam/*/run.json"))) == 2
@@ -104,7 +107,7 @@ def test_recipe_gets_adam_unless_it_has_an_optimizer(monkeypatch, tmp_path, no_w
 )
 def test_rewritten_pure_gets_the_stored_times(scenario, no_warnings):
     result = ag.suite([Fussy()], problems="networks", scenarios=scenario, progress=False)
-    assert_stored(result.new["Fussy"][scenario], result.stored["pure"][scenario].tolist())
+    assert_stored(result.new["Fussy"][scenario], result.stored["pure"][scenario].tolist(), PLATFORM)
 
 
 @needs_images
