@@ -472,7 +472,7 @@ def test_unusual_files_load_or_fail_briefly(text, expected, tmp_path, error_line
         return
     line = error_line(lambda: ProblemConfig.read(path, {}).build_problem())
     assert expected in line
-    assert len(line) - len(str(path)) < 1000
+    assert len(line) - len(str(path)) < 1100  # it lists all valid keys
 
 
 def test_data_path_becomes_absolute(tmp_path, monkeypatch):

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import sys
 from fractions import Fraction
-from unittest.mock import patch
 
 import numpy as np
 import pytest
@@ -171,16 +170,6 @@ class Tea(ag.Times):
     def seconds(self, worker, draw, start):
         return 2.0
 """
-
-
-@pytest.fixture
-def no_plugins(monkeypatch):
-    """Start without plugins, and forget those that the test loads."""
-    monkeypatch.setattr(plugins, "_LOADED", {})
-    monkeypatch.setattr(plugins, "_MISSING", [])
-    monkeypatch.setattr(sys, "path", [*sys.path])
-    with patch.dict(catalog.PLUGIN_CLASSES, clear=True):
-        yield
 
 
 @pytest.fixture

@@ -168,6 +168,18 @@ def test_custom_estimator(run_example):
     assert corrected < 1e-5
 
 
+def test_offsets(tmp_path, monkeypatch, capsys):
+    """Importing it runs nothing, and running it ranks both variants; see also test_offsets.py."""
+    calls = []
+    monkeypatch.setattr(ag, "suite", lambda methods, **o: calls.append((*methods, o["problems"])))
+    monkeypatch.setattr(sys, "argv", ["offsets.py", str(tmp_path)])
+    runpy.run_path(str(EXAMPLES / "offsets.py"))
+    assert (calls, capsys.readouterr().out) == ([], "")
+    runpy.run_path(str(EXAMPLES / "offsets.py"), run_name="__main__")
+    ranked = [(method.least_weight, problems) for method, problems in calls]
+    assert ranked == [(0.15, "small"), (0, "small"), (0.15, "networks"), (0, "networks")]
+
+
 @pytest.mark.slow
 def test_pytorch_module(run_example):
     pytest.importorskip("torch")

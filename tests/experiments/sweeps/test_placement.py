@@ -9,7 +9,6 @@ import pytest
 from scipy import sparse
 
 import asgrad as ag
-from asgrad._utils.catalog import PLUGIN_CLASSES
 from asgrad.experiments.comparison.replays.user_code import has_user_code
 from asgrad.experiments.comparison.running import cost
 from asgrad.experiments.sweeps import planning, point_workers, remote_point
@@ -39,17 +38,14 @@ LINE += "--vary workers=2,3 --threads 2"
 
 
 @pytest.fixture
-def counts(monkeypatch, tmp_path):
+def counts(monkeypatch, tmp_path, no_plugins):
     """The numbers of processes that sweeps would start. They then run on threads."""
     requested = []
     monkeypatch.setattr(point_workers, "LocalProcesses", lambda *given: requested.append(given[3]))
     monkeypatch.setattr(sys.modules["asgrad.engine.replay.replay"], "cpu_count", lambda: 2)
     monkeypatch.chdir(tmp_path)
     (tmp_path / "own.py").write_text(PLUGIN)
-    registered = {package: dict(classes) for package, classes in PLUGIN_CLASSES.items()}
-    yield requested
-    PLUGIN_CLASSES.clear()
-    PLUGIN_CLASSES.update(registered)
+    return requested
 
 
 @pytest.mark.slow
