@@ -1,6 +1,8 @@
 # mypy: allow-untyped-defs
 """Encoding and decoding one block of the int2z wire format, in which zeros stay zero.
 
+An update consists of blocks of 1024 values, of which the last may be shorter.
+
 A block holds four ascending float32 levels, then two bytes for each group of eight values. Value i
 decodes to level number 2 u + v, where u is bit i of the first byte and v that of the second.
 

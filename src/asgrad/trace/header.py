@@ -20,6 +20,14 @@ SCHEMA_VERSION = 1  # a trace states the oldest version that can hold it
 _SKIPPABLE = {"may_skip": True}
 STORED_KEYS = {"constants": "bound"}
 """The key in header.json of each field whose name differs."""
+# Besides the constants of a run, "bound" has these keys if they apply:
+# - weighted_state (version 2): sample weights applied to an estimator's state.
+# - round_weights (version 3): sample weights were normalized within rounds by default.
+# - unrecorded_steps (version 4), n_jobs, mean_delay, max_delay: `record=False` kept no tables.
+# - sized_uploads: the estimator declared `upload_size`.
+# - simulated_threads: a shared-memory scheme was simulated.
+# - timed_rounds: the method subclasses `TimedRounds`; see _timed_rounds.py.
+# - ignores_assigned, ignores_helper_settings: see _utils/assigned_values.py.
 
 
 @renamed_members(bound="constants", called="worker_name")

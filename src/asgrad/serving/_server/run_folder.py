@@ -4,6 +4,9 @@
 
     run.json  start.safetensors  checkpoints/  deltas/  workers.jsonl  status.json
     trace/  metrics.parquet  model.safetensors  report.html   (written whenever the server stops)
+
+A checkpoint's arrays include each changed buffer as "session:NAME". Up to version 6, buffers were
+lists in its JSON.
 """
 
 from __future__ import annotations

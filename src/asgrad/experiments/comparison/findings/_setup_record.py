@@ -1,4 +1,7 @@
-"""The stored record of everything that decides a comparison. Its texts are derived from it."""
+"""The stored record of everything that decides a comparison. Its texts are derived from it.
+
+The keys in run.json are the fields of `SetupRecord` and its parts. Infinity is the string "inf".
+"""
 
 from __future__ import annotations
 
