@@ -8,8 +8,7 @@ computes only the missing rows. A complete table replaces the one in the package
 has only the default table, and needs Fashion-MNIST.
 
 With --seed, the package stays unchanged. Each method's overall score is then tested against that of
-its stored times, so any difference is a false alarm. In six scenarios of the standard suite, this
-finds no difference, with either tuning.
+its stored times, so any difference is a false alarm.
 """
 
 from __future__ import annotations

@@ -9,16 +9,6 @@ more cores cannot shorten. All places must give the same results. Use an idle ma
 
 With --against, each sweep also runs with the asgrad of another checkout, and the command fails if
 this one is over 10% slower.
-
-Single runs on two idle cores of a 2 GHz Xeon gave the following times. The serial share is the
-caller's part of the total CPU time with processes.
-
-    work         default threads    processes    serial share
-    quadratic               49 s         32 s            4.2%
-    digits                  81 s         67 s            2.6%
-    python                  58 s         30 s            4.4%
-
-The quadratic takes 50 s on one thread. Saved, it takes 42 s in processes, with a share of 6.2%.
 """
 
 from __future__ import annotations

@@ -23,7 +23,8 @@ STORED_KEYS = {"constants": "bound"}
 # Besides the constants of a run, "bound" has these keys if they apply:
 # - weighted_state (version 2): sample weights applied to an estimator's state.
 # - round_weights (version 3): sample weights were normalized within rounds by default.
-# - unrecorded_steps (version 4), n_jobs, mean_delay, max_delay: `record=False` kept no tables.
+# - unrecorded_steps (version 4), n_jobs, mean_delay, max_delay: `record=False` left the tables
+#   empty.
 # - sized_uploads: the estimator declared `upload_size`.
 # - simulated_threads: a shared-memory scheme was simulated.
 # - timed_rounds: the method subclasses `TimedRounds`; see _timed_rounds.py.

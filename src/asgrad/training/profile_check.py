@@ -28,7 +28,7 @@ _MIN_STEPS = 4
 _MIN_CORRELATION = 0.5
 _SIMULATED_RUNS = 20  # the simulation takes as many steps as this number of real runs
 _STEP, _INTERRUPTS, _ORDERED = SERVER_STEP, "server_interrupts", "ordered_times"
-"""The constants in the header of a checked profile."""
+"""The constants in the header of a checked profile, which give the suggested times."""
 
 
 def check_profile(

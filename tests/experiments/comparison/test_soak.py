@@ -141,14 +141,12 @@ def find_winner(seed, target, speed):
 
 @pytest.mark.parametrize("target", [None, "auto"], ids=["final loss", "time"])
 def test_copy_with_shifted_grid_is_not_separated(target):
-    """By the final loss, none of the 100 comparisons has a winner."""
     n_separated = sum(find_winner(seed, target, 1) is not None for seed in COPY_SEEDS)
     print(f"separated by {'time' if target else 'final loss'}: {n_separated} of {len(COPY_SEEDS)}")
     assert n_separated <= 0.06 * len(COPY_SEEDS)
 
 
 def test_copy_on_faster_machines_has_the_best_final_loss():
-    """On machines 1.5 times as fast, the copy wins 95 of the 100 comparisons."""
     n_found = sum(find_winner(seed, None, 1.5) == "copy" for seed in COPY_SEEDS)
     print(f"found by final loss: {n_found} of {len(COPY_SEEDS)}")
     assert n_found >= 0.9 * len(COPY_SEEDS)
