@@ -18,7 +18,7 @@ from asgrad.kernels._tiles import load_first, store_first, zero_narrow_row
 from asgrad.kernels.simd import add, load, maximum, select_greater, store
 from asgrad.kernels.vectors import shifted
 
-_PATCHES = 128  # about so many are multiplied together
+_PATCHES = 128  # the approximate number of patches per matrix product
 
 
 @jitable
@@ -142,7 +142,7 @@ def convolve(layer, weights, inputs, outputs, n_images, buffers, rounding):
 def backpropagate(layer, weights, inputs, slopes, n_images, buffers, rounding, out, flags):
     """Write or add a layer's gradient to `out`, given the derivatives `slopes` of its outputs.
 
-    `flags` says whether to add, and whether to replace the `inputs` by their derivatives.
+    `flags` selects whether to add, and whether to replace the `inputs` by their derivatives.
     """
     adds, replaces = flags
     n_patches, n_out, together = count_patches(layer), layer[3], _count_together(layer)
