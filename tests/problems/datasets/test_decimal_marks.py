@@ -185,3 +185,20 @@ def test_single_rows_of_random_tables_keep_their_values(seed):
     old = save("old", cells, separator)
     for cell, value in zip(cells[1:6], values[1:6], strict=True):
         assert read_predicted(old, save("new", [cell], separator)) == pytest.approx([value]), cell
+
+
+@pytest.mark.parametrize(
+    ("amounts", "without"),
+    [([1, 900, 37, 450], ()), ([1, 5, 9, 20, 3] * 20 + [900], ("mark", "signs", "range"))],
+    ids=["measured range", "estimated range of a skewed column"],
+)
+def test_option_holds_for_a_number_above_the_training_range(amounts, without, no_warnings):
+    files = save("old", amounts * 5), save("new", ["1.350"])
+    assert read_predicted(*files, without=without, decimal="comma") == pytest.approx([1350])
+
+
+@pytest.mark.parametrize("without", [(), ("mark", "signs", "range")])
+def test_clearly_wrong_option_is_overruled_with_a_warning(without):
+    files = save("old", COMMAS * 5), save("new", [2.375])
+    with pytest.warns(AsgradWarning, match="the decimal mark is taken to be a point"):
+        assert read_predicted(*files, without=without, decimal="comma") == pytest.approx([2.375])
