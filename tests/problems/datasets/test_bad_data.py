@@ -458,3 +458,22 @@ def test_libsvm_line_limits(error_line, tmp_path, monkeypatch):
     assert "line 5 exceeds the limit of 3 empty lines" in error_line(lambda: load(path))
     path.write_text("1 1:1\n1" + " " * 200)
     assert "line 2 exceeds the limit of 100 bytes" in error_line(lambda: load(path))
+
+
+@pytest.mark.parametrize(
+    ("features", "free", "needed"),
+    [
+        (np.broadcast_to(np.uint8(7), (10**6, 10**6)), 1e9, "9 TB"),  # 9 bytes per value
+        (np.ones((2000, 1000), np.uint8), 4e7, "48 MB"),  # two copies with 12 bytes per entry
+        (sparse.eye(2 * 10**6, dtype=np.uint8, format="csr"), 2e7, "24 MB"),
+    ],
+)
+def test_features_beyond_the_memory_are_rejected_unconverted(monkeypatch, features, free, needed):
+    monkeypatch.setattr(system, "available_memory", lambda: free)
+    with pytest.raises(AsgradError, match=f"^data: .* would take {needed} of memory, .* available"):
+        Softmax(features, np.arange(features.shape[0]) % 2)
+
+
+def test_zeros_need_less_memory(monkeypatch):
+    monkeypatch.setattr(system, "available_memory", lambda: 2e7)
+    assert load((np.eye(2000, 1000, dtype=np.uint8), np.ones(2000))).features.nnz == 1000
