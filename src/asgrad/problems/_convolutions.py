@@ -24,13 +24,22 @@ _PATCHES = 128  # the approximate number of patches per matrix product
 @jitable
 def count_patches(layer):
     """Return the number of output pixels of one image."""
-    return ((layer[0] + 1) >> 1) * ((layer[1] + 1) >> 1)
+    height, width, _, _ = layer
+    return ((height + 1) >> 1) * ((width + 1) >> 1)
 
 
 @jitable
 def count_terms(layer):
     """Return the number of weights of one output channel, with its bias."""
-    return 9 * layer[2] + 1
+    _, _, depth, _ = layer
+    return 9 * depth + 1
+
+
+@jitable
+def count_weights(layer):
+    """Return the number of weights and biases."""
+    _, _, _, n_out = layer
+    return count_terms(layer) * n_out
 
 
 @jitable
@@ -57,18 +66,20 @@ def locate_buffers(layer):
 
     The first buffer holds one padded image.
     """
+    height, width, depth, n_out = layer
     n_rows = _count_together(layer) * count_patches(layer)
-    patches = _round_up((layer[0] + 2) * (layer[1] + 2) * layer[2])
+    patches = _round_up((height + 2) * (width + 2) * depth)
     products = patches + _round_up(n_rows * _patch_step(layer))
-    transposed = products + _round_up(n_rows * layer[3])
-    return patches, products, transposed, transposed + _round_up(layer[3] * _patch_step(layer))
+    transposed = products + _round_up(n_rows * n_out)
+    return patches, products, transposed, transposed + _round_up(n_out * _patch_step(layer))
 
 
 @inlined
 def _clear_padded(layer, padded):
     """Set the buffer of a padded image to zero."""
+    height, width, depth, _ = layer
     zero, vector = zero_narrow_row(padded)
-    for i in range(0, (layer[0] + 2) * (layer[1] + 2) * layer[2], vector):
+    for i in range(0, (height + 2) * (width + 2) * depth, vector):
         store(padded, i, zero)
 
 
@@ -121,7 +132,8 @@ def _scatter_patches(layer, images, count, padded, patches):
 @noinline
 def convolve(layer, weights, inputs, outputs, n_images, buffers, rounding):
     """Write the units of a layer to `outputs`."""
-    n_patches, n_out, together = count_patches(layer), layer[3], _count_together(layer)
+    _, _, _, n_out = layer
+    n_patches, together = count_patches(layer), _count_together(layer)
     offsets, size = locate_buffers(layer), n_patches * n_out
     patches, products = shifted(buffers, offsets[0]), shifted(buffers, offsets[1])
     zero, vector = zero_narrow_row(buffers)
@@ -145,7 +157,8 @@ def backpropagate(layer, weights, inputs, slopes, n_images, buffers, rounding, o
     `flags` selects whether to add, and whether to replace the `inputs` by their derivatives.
     """
     adds, replaces = flags
-    n_patches, n_out, together = count_patches(layer), layer[3], _count_together(layer)
+    _, _, _, n_out = layer
+    n_patches, together = count_patches(layer), _count_together(layer)
     n_terms, step = count_terms(layer), _patch_step(layer)
     offsets, size = locate_buffers(layer), n_patches * n_out
     patches, products = shifted(buffers, offsets[0]), shifted(buffers, offsets[1])
