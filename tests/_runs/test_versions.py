@@ -118,7 +118,7 @@ def run(tmp_path) -> StoredTraining:
 
 
 def test_new_run_records_its_versions(run, error_line):
-    assert tomllib.loads((run.folder / "config.toml").read_text())["format_version"] == 14
+    assert tomllib.loads((run.folder / "config.toml").read_text())["format_version"] == 15
     metadata = read_json(run.folder / "run.json")
     assert metadata["schema_version"] == 2
     problem = run.config.build_problem()

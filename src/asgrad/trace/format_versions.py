@@ -85,8 +85,8 @@ class Format:
 # Versions 2 and 3 only add the constants "weighted_state" and "round_weights".
 # Version 4 is an `UnrecordedTrace`, whose empty tables must not be read as a run without steps.
 TRACE_FORMAT = Format("schema version", 4, {1: (2, dict), 2: (3, dict), 3: (4, dict)})
-CONFIG_FORMAT = Format("configuration format version", 14, configs.MIGRATIONS)
-COMPARISON_FORMAT = Format("schema version", 13, comparisons.MIGRATIONS)
+CONFIG_FORMAT = Format("configuration format version", 15, configs.MIGRATIONS)
+COMPARISON_FORMAT = Format("schema version", 14, comparisons.MIGRATIONS)
 TRAINING_FORMAT = Format("schema version", 2, training_runs.MIGRATIONS)
 CHECKPOINT_FORMAT = Format("checkpoint version", 7, checkpoints.MIGRATIONS)
 ELASTIC_FORMAT = Format("schema version", 1)

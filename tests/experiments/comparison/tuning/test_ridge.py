@@ -55,6 +55,20 @@ def test_both_rates_climb_in_half_octaves_and_six_seeds_decide(protocol, chosen,
     assert np.log2([client_rate / first[0].value[0], tuned.stepsize]) == pytest.approx(chosen)
 
 
+@pytest.mark.parametrize(("protocol", "is_finer"), [("raced-3", True), ("raced-2", False)])
+def test_time_gets_finer_client_rates_and_several_rates_per_size(protocol, is_finer):
+    options = {"jobs": None, "until_time": 60, "target": 0.2, "clients": "concurrency=8,steps=3"}
+    trials = compare("fedbuff", protocol=protocol, **options).tuning.trials
+    recipes = [parse_recipe("test", trial.recipe) for trial in trials]
+    octaves = np.log2([recipe.work.stepsize / recipes[0].work.stepsize for recipe in recipes])
+    assert np.isclose(octaves % 1, 0.5).any() == is_finer
+    rates = {}
+    for trial, recipe in zip(trials, recipes, strict=True):
+        if trial.round == 1 and recipe.method.size != recipes[0].method.size:
+            rates.setdefault(recipe.method.size, set()).add(trial.stepsize)
+    assert min(map(len, rates.values())) >= 2 + is_finer
+
+
 def test_search_recovers_if_all_initial_rates_diverge():
     """The stated L is 1,000 times too small, so local steps diverge from η = 0.002."""
     problem = ag.Problem(

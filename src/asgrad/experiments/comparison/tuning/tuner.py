@@ -83,7 +83,8 @@ class DefaultTuner(Tuner):
     def search(self) -> Search:
         """Tune and report all scenarios."""
         for scenario in self.plan.scenarios:
-            self.pool.expect(sum(self._later_cost(scenario, r) for r in self.plan.recipes))
+            for cost in (self._second_search_cost, self._later_cost):
+                self.pool.expect(sum(cost(scenario, recipe) for recipe in self.plan.recipes))
         yield [self._search_scenario(scenario) for scenario in self.plan.scenarios]
 
     def search_targets(self) -> Search:
@@ -169,6 +170,9 @@ class DefaultTuner(Tuner):
         yield [search.run()]
         if plan.refines_stepsizes:
             yield [search.refine()]
+        self.pool.expect(-self._second_search_cost(scenario, given))
+        if isinstance(search, RaceSearch) and (space := plan.get_second_space(pair[0], given)):
+            yield [search.challenge(space)]
         recipe = search.get_recipe(search.best.value)
         listed = plan.extra_stepsizes if plan.user_grid is None else plan.user_grid
         stepsizes = unite_stepsizes([np.array([search.best.stepsize]), listed])
@@ -203,8 +207,14 @@ class DefaultTuner(Tuner):
         # A setting that dropped no message in tuning may still drop one on a few other seeds.
         return self._simulator.get_unchecked(key.scenario, recipe, key.seed, self.plan.horizon)
 
+    def _second_search_cost(self, scenario: Scenario, recipe: Recipe) -> float:
+        """Estimate the cost of a method's search without its limit."""
+        plan = self.plan.for_method(recipe)
+        space = plan.get_second_space(scenario.name, recipe)
+        return plan.count_search_runs(space) * self._run_cost(scenario, recipe) if space else 0.0
+
     def _later_cost(self, scenario: Scenario, recipe: Recipe) -> float:
-        """Estimate the cost of a method's runs that are not requested at the start."""
+        """Estimate the cost of a method's reporting runs, which are not requested at the start."""
         return len(self.plan.seeds) * self._run_cost(scenario, recipe)
 
     def _run_cost(self, scenario: Scenario, recipe: Recipe) -> float:

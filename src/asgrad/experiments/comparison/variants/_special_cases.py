@@ -19,5 +19,6 @@ class SpecialCase(NamedTuple):
 SPECIAL_CASES = {
     "m-sync": SpecialCase("sync", "m", "m equal to the number of workers"),
     "ringmaster": SpecialCase("pure", "max_delay", "a max_delay above all delays"),
+    "ssp": SpecialCase("pure", "staleness", "a staleness above the lead of all workers"),
 }
 """By the name of the more general method."""
