@@ -10,7 +10,7 @@ import pytest
 
 import asgrad as ag
 from asgrad._utils.specs import label
-from asgrad.methods import CA2FL, Buffered
+from asgrad.methods import CA2FL, Buffered, MSync
 from asgrad.recipes import FADAS, FedAsync, FedAvg, FedBuff, FedProx
 from asgrad.work import LocalAdam, LocalSteps, Scaffold
 
@@ -18,7 +18,8 @@ LOCAL = ("epochs", "momentum", "weight_decay", "stepsize_decay")
 CASES = [
     *((base, name) for base in (LocalSteps, Scaffold) for name in LOCAL),
     *((base, "sampling") for base in (Buffered, CA2FL, FedBuff, FADAS)),
-    *((base, "concurrency") for base in (FedAvg, FedProx, FedAsync)),
+    *((base, "concurrency") for base in (FedAvg, FedProx, FedAsync, MSync)),
+    *((base, name) for base in (LocalSteps, LocalAdam) for name in ("optimizer", "adam_decay")),
     (LocalAdam, "epochs"),
 ]
 

@@ -8,7 +8,8 @@ from dataclasses import replace
 from asgrad._utils._added_fields import get_option
 from asgrad.corrections import SampleWeights
 from asgrad.errors import warn
-from asgrad.methods import Minibatch
+from asgrad.methods import Minibatch, MSync
+from asgrad.methods.sync import samples_rounds
 from asgrad.recipes.base import Parts, Recipe
 from asgrad.trace import Header
 
@@ -22,7 +23,8 @@ def defaults_to_rounds(parts: Parts) -> bool:
     """Return True if `parts` is a recipe that normalizes within rounds without stating it."""
     if not isinstance(parts, Recipe) or parts._predates_0_5:
         return False
-    return isinstance(parts.method, Minibatch) and _depends_on_method(parts)
+    is_sampled = isinstance(parts.method, Minibatch) or samples_rounds(parts.method)
+    return is_sampled and _depends_on_method(parts)
 
 
 def bind_weights(parts: Parts, header: Header | None = None) -> Parts:
@@ -58,8 +60,9 @@ def _read_default(parts: Parts, header: Header) -> bool:
         return False
     if ROUND_WEIGHTS in header.constants:
         return True
-    if header.method.partition(":")[0] != Minibatch.name:
-        return False
+    name, _, parameters = header.method.partition(":")
+    if name != Minibatch.name:
+        return name == MSync.name and "concurrency=" in parameters
     if not has_sample_weights(header) or "normalize=" in header.recipe:
         return True
     warn(

@@ -74,6 +74,27 @@ def test_federated_recipe_matches_default_steps(recipe, awkward, taken):
     assert len(taken) == 4
 
 
+@pytest.mark.parametrize(
+    "recipe",
+    [
+        "sync+local-steps:n=3,pseudo_gradient=true,weight_decay=0.1,adam_decay=0.9,ADAM+nesterov",
+        "m-sync:m=2,concurrency=3+local-steps:n=2,proximal=3,stepsize_decay=0.9,ADAM",
+        "ringmaster:max_delay=1+local-steps:epochs=1,ADAM",
+        "random+local-steps:n=2,ADAM+private-momentum",
+        "ca2fl:size=2+local-steps:n=1,ADAM+clip",
+    ],
+)
+def test_kept_moments_match_default_steps(recipe, taken, no_warnings):
+    problems = build(False), build()
+    recipe = recipe.replace("ADAM", "optimizer=adam")
+    times = "exponential:scale=sqrt+outages:uptime=20,downtime=1"
+    trace = ag.simulate(recipe, times, n_workers=4, steps=20, problem=problems[0])
+    expected, actual = (ag.replay(trace, each, 0.01, dtype="float64").models for each in problems)
+    assert trace.jobs.fresh.any()
+    np.testing.assert_allclose(actual, expected, rtol=0, atol=1e-10)
+    assert len(taken) == 20
+
+
 def test_one_worker_matches_a_plain_loop():
     module, data = make_parts()
     problem = TorchProblem(module, CROSS, data, n_workers=1, torch_steps=True)

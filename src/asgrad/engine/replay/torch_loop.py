@@ -3,7 +3,8 @@
 The plan says which jobs read each model. Their gradients are therefore computed while that model is
 current, and wait for their step, so no older model is stored. Gradients for one step, or for one
 entry of the gradient table, wait as a sum. An encoder with state must see a worker's gradients in
-the order of the plan, so it runs in their step, and they wait separately.
+the order of the plan, so it runs in their step, and they wait separately. A worker's jobs
+read the models in the order in which it runs them, which its kept moments require.
 """
 
 from __future__ import annotations
@@ -23,8 +24,9 @@ from asgrad.engine.replay.loop import make_calls, make_python_calls
 from asgrad.engine.replay.plan import USED
 from asgrad.engine.replay.torch_optimizer import TorchOptimizer
 from asgrad.engine.replay.torch_support import get_row_steps
+from asgrad.optimizers import Adam
 from asgrad.problems.torch._resident import ResidentModel, Tensors, zeros_like
-from asgrad.work._local_options import get_local_options
+from asgrad.work._local_options import get_local_options, keeps_moments
 
 
 class TorchLoop:
@@ -38,10 +40,12 @@ class TorchLoop:
         self._stages, self._has_state = chain_stages(encoder), n_state_blocks(encoder) > 0
         self._stepsizes, self._scales = _compute_factors(task, stepsize, n_steps)
         self._optimizer = TorchOptimizer(task.parts.optimizer, model.tensors, task.params.decayed)
+        self._keeps_moments = keeps_moments(task.parts.work)
+        self._local_optimizers: dict[int, TorchOptimizer] = {}
         self._row_steps = get_row_steps(plan).tolist()
         self._readers: dict[int, list[int]] = defaultdict(list)
         for row, scale in enumerate(self._scales):
-            if plan.computes[row] and (scale or self._has_state):
+            if plan.computes[row] and (scale or self._has_state or self._keeps_moments):
                 self._readers[int(plan.read_step[row])].append(row)
         self._unencoded: dict[int, Tensors] = {}
         self._sums: dict[tuple[int, int], Tensors] = {}
@@ -57,7 +61,7 @@ class TorchLoop:
         for row in self._readers.pop(step, ()):
             if not self._has_state:
                 self._deliver(row, self._compute_job(row))
-            elif row not in rows:
+            elif row not in rows or self._keeps_moments:
                 self._unencoded[row] = self._compute_job(row)
         for row in rows if self._has_state else ():
             if plan.computes[row]:
@@ -76,6 +80,8 @@ class TorchLoop:
         offset, decay, momentum, weight_decay = get_local_options(work)
         eta = work.local_stepsize if work else 0.0
         decay **= int(plan.read_step[row])
+        if self._keeps_moments:
+            return self._compute_adam_job(row, int(plan.draw[row]) + int(offset), decay)
         start = model.vector.clone() if eta and n_gradients > 1 else None
         total: Tensors = []
         velocity: Tensors = []
@@ -99,6 +105,31 @@ class TorchLoop:
         if (scale := (eta if work and work.pseudo_gradient else 1.0) * decay) != 1:
             torch._foreach_mul_(total, scale)
         return total
+
+    def _compute_adam_job(self, row: int, draw: int, decay: float) -> Tensors:
+        """Return the result of a job that continues its worker's AdamW, with η times `decay`."""
+        plan, work, model = self._task.plan, self._task.parts.work, self._model
+        assert work is not None
+        worker, eta = int(plan.worker[row]), work.local_stepsize
+        if worker not in self._local_optimizers or plan.fresh[row]:
+            beta1, beta2, epsilon, weight_decay = work.adam
+            rule = Adam(beta1, beta2, epsilon, weight_decay=weight_decay, decoupled=True)
+            everything = np.array([[0, model.vector.numel(), 0]])
+            self._local_optimizers[worker] = TorchOptimizer(rule, model.tensors, everything)
+        start = [part.clone() for part in model.tensors]
+        for q in range(plan.work[row]):
+            if self._task.stop.is_set():
+                raise Interrupted
+            g = model.compute_gradient(worker, draw + q, self._key)
+            if work.proximal:
+                _add(g, list(torch._foreach_sub(model.tensors, start)), work.proximal)
+            self._local_optimizers[worker].step(q, eta * decay, g)
+            del g
+        difference = list(torch._foreach_sub(start, model.tensors))
+        torch._foreach_copy_(model.tensors, start)
+        if not work.pseudo_gradient:
+            torch._foreach_div_(difference, eta)
+        return difference
 
     def _deliver(self, row: int, g: Tensors) -> None:
         """Encode and weight a job's result `g`, and add it to the sum that waits for its step."""

@@ -23,6 +23,7 @@ from asgrad.recipes import Parts, Recipe
 from asgrad.schedules import Schedule
 from asgrad.stepsizes import Stepsize
 from asgrad.work import Accumulation, LocalSteps
+from asgrad.work._local_options import keeps_moments
 
 # Exact types, because a subclass may have another kernel.
 _OPTIMIZERS = SGD, HeavyBall, Nesterov, DelayedNesterov, Adam
@@ -104,6 +105,7 @@ def estimate_torch_bytes(
     n_entries, n_states = int(plan.entry.max(initial=-1)) + 1, n_state_blocks(parts.encoder)
     n_blocks = 3 + _count_waiting(plan, n_states > 0)  # x_0, the model, and a new gradient
     n_blocks += parts.optimizer.n_blocks() + problem.n_workers * n_states
+    n_blocks += 2 * problem.n_workers * keeps_moments(parts.work)
     n_blocks += n_entries + 2 * (n_entries > 0) + 2 * problem.evaluates_gradient
     n_blocks += 3 if isinstance(parts.work, LocalSteps) else int((plan.work > 1).any())
     return n_blocks * size + average * 16 * problem.dim + problem._activation_bytes

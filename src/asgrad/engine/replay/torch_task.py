@@ -9,9 +9,9 @@ from typing import Any
 import numpy as np
 import torch
 
-from asgrad.encoders.base import n_state_blocks
 from asgrad.engine.replay.averaging import POWER
 from asgrad.engine.replay.batching import DIVERGENCE_FACTOR, Interrupted, LaneResults, ReplayTask
+from asgrad.engine.replay.buffers import count_worker_blocks
 from asgrad.engine.replay.preparation import Prepared
 from asgrad.engine.replay.result import Status
 from asgrad.engine.replay.torch_loop import TorchLoop
@@ -108,7 +108,7 @@ class TorchTask(ReplayTask):
 def make_torch_task(task: ReplayTask, prepared: Prepared, has_score: bool) -> TorchTask:
     """Return the form of `task` whose steps are those of `torch.optim`."""
     arguments = {item.name: getattr(task, item.name) for item in fields(task) if item.init}
-    has_state = n_state_blocks(task.parts.encoder) > 0
+    has_state = count_worker_blocks(task.problem, task.parts.encoder, task.parts.work) > 0
     arguments["plan"] = prepared.get_plan(has_state, False, False)[0]  # without `with_means`
     return TorchTask(**arguments, has_score=has_score)
 

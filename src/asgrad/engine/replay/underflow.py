@@ -18,8 +18,8 @@ optimizer, or tiny weights. Adam's second moment is never flushed, nor its first
 from __future__ import annotations
 
 from asgrad.encoders import PrivateMomentum
-from asgrad.kernels import noinline
-from asgrad.kernels.vectors import flattened
+from asgrad.kernels import jitable, noinline
+from asgrad.kernels.vectors import copy_columns, flattened
 from asgrad.optimizers import SGD, Adam, AMSGrad, DelayedNesterov, HeavyBall, Nesterov
 from asgrad.recipes import Parts
 from asgrad.work import Estimator
@@ -55,3 +55,11 @@ def flush_momentum(memory, x):
         # Zeros are not written again, because Hogwild! threads share the momentum.
         if (abs(m[i]) < tiny) & (m[i] != 0) & (abs(weights[i]) > large):
             m[i] = 0
+
+
+@jitable
+def store_moments(kept, local):
+    """Copy the state of local AdamW from the `local` blocks of a finished job to those `kept`."""
+    flush_momentum(local[2:], local[0])
+    for block in range(kept.shape[0]):
+        copy_columns(kept[block], 0, local[2 + block])

@@ -1,0 +1,123 @@
+"""`m-sync` under a concurrency, and the output that keeps federated comparisons fair."""
+
+from dataclasses import dataclass
+
+import numpy as np
+import pytest
+
+import asgrad as ag
+from asgrad.errors import AsgradWarning
+from asgrad.trace import JobStatus
+
+TIMES = "exponential:scale=sqrt"
+CONDITIONS = ["", "+outages:uptime=5,downtime=5", "+outages:uptime=2,downtime=20"]
+PROBLEM = ag.problems.Softmax("digits", n_workers=12, split="dirichlet", batch=8)
+SETTING = {
+    "clients": "concurrency=4,steps=2,stepsize=0.1",
+    "stepsizes": [1.0],
+    "metric": "loss",
+    "until_time": 200,
+    "seeds": 6,
+}
+
+
+@dataclass
+class Grows(ag.Method):
+    """Assigns `extra` further jobs in its first steps."""
+
+    concurrency: int = 1
+    extra: int = 0
+
+    def start(self, server):
+        for _ in range(self.concurrency):
+            server.assign(server.sample_idle(reassign=True))
+
+    def arrive(self, server, worker, read_step):
+        server.apply(0.25)
+        server.take_step()
+        for _ in range(1 + (server.step <= self.extra)):
+            server.assign(server.sample_idle(reassign=True))
+
+
+def test_round_ends_with_the_mth_fastest_of_its_sample():
+    seconds = np.arange(1.0, 9.0)
+    trace = ag.simulate("m-sync:m=3,concurrency=5", ag.times.Fixed(seconds), n_workers=8, steps=400)
+    sampled = trace.jobs.worker[:2000].reshape(400, 5)
+    ranks = sampled.argsort().argsort()
+    expected = np.where(ranks < 3, JobStatus.APPLIED, JobStatus.CANCELLED)
+    assert (np.diff(np.sort(sampled)) > 0).all()
+    assert np.bincount(sampled.ravel()) == pytest.approx(250, abs=40)
+    assert (trace.jobs.fate[:2000].reshape(400, 5) == expected).all()
+    assert (trace.step_times == seconds[sampled[ranks == 2]].cumsum()).all()
+    assert (trace.contributions.weight == 1 / 3).all()
+
+
+@pytest.mark.parametrize("conditions", CONDITIONS)
+@pytest.mark.parametrize("parts", ["", "+sample-weights"])
+def test_waiting_for_all_is_fedavg(conditions, parts):
+    options = {"clients": SETTING["clients"], "workers": ag.Virtual(TIMES + conditions), "steps": 9}
+    runs = [ag.train(PROBLEM, name + parts, 1.0, **options) for name in ("m-sync:m=4", "fedavg")]
+    np.testing.assert_array_equal(runs[0].model, runs[1].model)
+
+
+@pytest.mark.parametrize("conditions", CONDITIONS)
+@pytest.mark.parametrize("seed", range(5))
+def test_rounds_keep_their_size_in_outages(conditions, seed):
+    n, m = 5 + seed, 1 + seed % 3
+    method = ag.methods.MSync(m, concurrency=4)
+    trace = ag.simulate(method, TIMES + conditions, n_workers=n, steps=200, seed=seed)
+    rows = trace.contributions
+    assert trace.summary.tau_c == 4
+    assert not trace.delays.any()
+    assert (np.diff(np.sort(trace.jobs.worker[rows.job].reshape(200, m))) > 0).all()
+
+
+def test_threads_replay_exactly():
+    clients = "concurrency=4,steps=2,optimizer=adam"
+    run = ag.train(PROBLEM, "m-sync:m=2", 1.0, clients=clients, steps=30)
+    assert (run.trace.jobs.fate == JobStatus.CANCELLED).sum() >= 60
+    np.testing.assert_array_equal(ag.replay(run.trace, PROBLEM, 1.0).models[:, 0], run.model)
+
+
+@pytest.mark.parametrize("spec", ["m-sync:m=5,concurrency=4", "m-sync:concurrency=9"])
+def test_round_that_is_too_large_is_rejected(spec):
+    with pytest.raises(ag.AsgradError, match="must be at most"):
+        ag.simulate(spec, "fixed", n_workers=8, steps=1)
+
+
+@pytest.mark.parametrize("protocol", [None, "held-out"])
+@pytest.mark.parametrize("conditions", CONDITIONS[::2])
+def test_m_is_tuned_up_to_the_concurrency(protocol, conditions):
+    setting = SETTING | {"seeds": 1, "protocol": protocol}
+    run = ag.compare(PROBLEM, TIMES + conditions, ["m-sync"], **setting)
+    assert run.lines[0].parameter in ("m=1", "m=2", "m=3", "m=4")
+
+
+def test_output_names_the_missing_baseline_once():
+    def count_hints(*methods, **changes):
+        problems = {"a": PROBLEM, "b": PROBLEM}
+        run = ag.compare(problems, TIMES, list(methods), **SETTING | changes)
+        return " ".join(str(run).split()).count("Add m-sync")
+
+    assert count_hints("fedavg", "pure") == 1
+    assert count_hints("fedavg", "pure", "m-sync:m=4") == 0
+    assert count_hints("fedavg", "pure", stepsizes={"fedavg": 1, "pure": 1e-3}) == 0
+
+
+def test_exports_name_it_only_under_clients():
+    for clients, name in (SETTING["clients"], "FedAvg, over-selection"), (None, "m-Sync SGD"):
+        run = ag.compare(PROBLEM, TIMES, ["m-sync:m=3"], **SETTING | {"clients": clients})
+        assert f"| {name} (m=3) |" in run.to_markdown()
+
+
+def test_exceeded_concurrency_is_reported():
+    finding = "runs up to 7 jobs at a time, but the clients' concurrency is 4."
+    with pytest.warns(AsgradWarning, match=finding):
+        run = ag.compare(PROBLEM, TIMES, [Grows(extra=3)], **SETTING)
+    assert finding in run.to_markdown()
+    assert finding in run.to_latex()
+    options = {"clients": SETTING["clients"], "steps": 50}
+    with pytest.warns(AsgradWarning, match=finding):
+        ag.train(PROBLEM, Grows(extra=3), 1.0, workers=ag.Virtual(TIMES), **options)
+    for workers in ag.Virtual(TIMES + CONDITIONS[1]), ag.Threads():  # any warning fails the test
+        ag.train(PROBLEM, Grows(), 1.0, workers=workers, **options)
