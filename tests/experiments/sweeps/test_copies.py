@@ -2,13 +2,20 @@
 
 import csv
 import functools
+import importlib
+import random
+import sys
+from contextlib import nullcontext
 
 import numba
 import numpy as np
 import pytest
 
 import asgrad as ag
-from asgrad.experiments.comparison.running import backends
+from asgrad.experiments.comparison.plan_builder import make_plan
+from asgrad.experiments.comparison.replays.executor import CopyDiffersError
+from asgrad.experiments.comparison.running import backends, samples
+from asgrad.experiments.comparison.settings import ComparisonSettings
 from support.copied_code import LOSS, OPTIONS, expect_differences, run_script
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("no_figures")]
@@ -138,7 +145,71 @@ def test_own_random_numbers_are_drawn_by_the_caller(local_points, monkeypatch):
     with expect_differences("the problem's gradient"):
         found = run("processes")
     assert len(local_points) == 3
-    assert found[:2] == run("threads")[:2]
+    assert found == run("threads")
+
+
+@pytest.mark.parametrize("has_torch", [False, True])
+def test_check_leaves_own_generators_as_they_were(has_torch, tmp_path, monkeypatch):
+    monkeypatch.setattr("asgrad.experiments.sweeps.planning.estimate_cost", lambda *_: None)
+    source = "import numpy\nrng = numpy.random.default_rng(0)\ndef draw(): return rng.random()"
+    (tmp_path / "own_noise.py").write_text(source)
+    monkeypatch.syspath_prepend(tmp_path)
+
+    def make_case(draw):
+        options = {"x0": np.ones(3), "n_workers": 2, "smoothness": 1}
+        return ag.Problem(gradient=lambda x: x + draw(), loss=lambda x: x @ x, **options), "sync"
+
+    def run(on):
+        try:
+            draws = [importlib.import_module("own_noise").draw, np.random.RandomState(0).randn]
+            draws.append(lambda rng=random.Random(0): rng.random())  # noqa: B008
+            if has_torch:
+                torch = pytest.importorskip("torch")
+                generator = torch.Generator().manual_seed(0)
+                draws = [lambda: torch.rand(1, generator=generator).item()]
+            return sweep(list(map(make_case, draws)), on=on)
+        finally:
+            del sys.modules["own_noise"]
+
+    with expect_differences("the problem's gradient"):
+        assert run("processes") == run("threads")
+
+
+def plan(problem):
+    return make_plan(ComparisonSettings(problem, "fixed", ["sync"], stepsizes=[0.1], steps=3), {})
+
+
+@pytest.mark.parametrize(
+    ("dtype", "error", "differs"),
+    [("float32", 5e-8, False), ("float32", 1e-3, True), ("float64", 5e-8, True)],
+)
+def test_float32_rounding_is_no_difference_in_a_float64_loss(dtype, error, differs, script):
+    original, copy = script.Layers(dtype), script.Layers(dtype)
+    original.loss, copy.loss = (lambda x: 0.1), (lambda x: 0.1 * (1 + error))
+    with pytest.raises(CopyDiffersError, match="loss") if differs else nullcontext():
+        samples.check_point(samples.sample_point(plan(original)), plan(copy))
+    with pytest.raises(CopyDiffersError, match="loss") if differs else nullcontext():
+        samples.sample_replays(plan(original))[""](copy)
+
+
+@pytest.mark.skipif(numba.config.NUMBA_NUM_THREADS < 2, reason="needs two cores")
+@pytest.mark.parametrize("name", ["torch", "numba"])
+def test_sample_has_one_thread_and_restores_the_number(name, script):
+    library, problem = pytest.importorskip(name), script.Bowl()
+
+    def count_threads(x):  # MKL's number can differ from `torch.get_num_threads()`
+        lines = library.__config__.parallel_info().splitlines() if name == "torch" else []
+        counts = [int(line.split()[-1]) for line in lines if "get_max_threads" in line]
+        return max([library.get_num_threads(), *counts])
+
+    problem.loss, before = count_threads, library.get_num_threads()
+    library.set_num_threads(2)
+    try:
+        sample = samples.sample_point(plan(problem))
+        assert count_threads(None) == 2
+    finally:
+        library.set_num_threads(before)
+    assert [values[0] for key, values in sample.items() if "'s loss" in key[0]] == [1, 1]
 
 
 @pytest.mark.skipif(numba.config.NUMBA_NUM_THREADS < 2, reason="needs two cores")

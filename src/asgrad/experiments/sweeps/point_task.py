@@ -20,6 +20,7 @@ from asgrad.experiments.comparison.running.simulation import (
     digest_traces,
     simulate_traces,
 )
+from asgrad.experiments.comparison.running.smoothness import keep_smoothness
 from asgrad.experiments.comparison.storage.files import StoredTraces
 from asgrad.experiments.comparison.storage.writer import ComparisonWriter
 from asgrad.experiments.comparison.summary import summarize
@@ -70,6 +71,7 @@ class PointTask:
         writer = None
         if self.writer:
             writer = stack.enter_context(self.writer.open_point(self.point.settings))
+            plan = keep_smoothness(plan, writer)
             writer.begin(self.identity, plan.requested(), digest_traces(plan, traces))
         pool = backend.make_pool(plan, writer, progress, self.force)
         pool.spare_bytes = None  # a large sweep has no memory for final models
