@@ -2,7 +2,7 @@ apiVersion: ray.io/v1
 kind: RayCluster
 metadata: {name: asgrad}
 spec:
-  rayVersion: "2.60.0"  # as in the image
+  rayVersion: "2.61.0"  # as in the image
   authOptions: {mode: token}
   headGroupSpec:
     rayStartParams: {}

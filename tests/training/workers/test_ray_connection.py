@@ -6,6 +6,7 @@ import importlib
 import os
 import sys
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
@@ -113,6 +114,19 @@ def test_long_temporary_directory_gets_short_link(variable, tmp_path, monkeypatc
     assert (link.parent.exists(), target.exists()) == (False, True)
     monkeypatch.setattr("asgrad.training.workers.ray.connection._SHORT_DIRECTORIES", ())
     assert "Set RAY_TMPDIR" in error_line(lambda: connect(fake, "local", 1))
+
+
+def test_token_of_address_auto_is_checked_before_ray_init(error_line):
+    """Ray 2.61 has this function, but no longer the one that turns tokens on."""
+
+    def ensure(create_token_if_missing):
+        raise RuntimeError("InvalidAuthToken")
+
+    fake, setup = FakeRay(), SimpleNamespace(ensure_token_if_auth_enabled=ensure)
+    fake._private.authentication = SimpleNamespace(authentication_token_setup=setup)
+    fake._private.services = SimpleNamespace(canonicalize_bootstrap_address=str)
+    assert "RAY_AUTH_MODE=disabled" in error_line(lambda: connect(fake, "auto", 1))
+    assert not fake.is_initialized()
 
 
 @pytest.mark.parametrize("token", [None, "chosen by the user"])

@@ -991,6 +991,7 @@ def test_authentication_error_mentions_token(fake, monkeypatch, error_line):
     text = error_line(lambda: ag.train(Faulty(), ag.methods.Pure(), 0.1, workers=workers, steps=5))
     assert "Ray: the token for the cluster at auto is wrong or missing." in text
     assert "RAY_AUTH_MODE=token" in text
+    assert "If the cluster has none, set RAY_AUTH_MODE=disabled." in text
 
 
 def test_startup_error_is_one_line(fake, monkeypatch, error_line):
