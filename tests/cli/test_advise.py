@@ -14,6 +14,7 @@ import pytest
 
 import asgrad as ag
 from asgrad._utils.files import read_json, write_json
+from asgrad.cli.advise import _choose_metric
 from asgrad.cli.advise_served import ServedSource
 from asgrad.experiments.advice.candidates import candidates, pilot_recipes
 from asgrad.experiments.advice.config import AdviseConfig
@@ -38,7 +39,7 @@ def test_uses_workers_of_trace(tmp_path):
     assert "; IID data;" in output.stdout
     problem = ["--problem", "tridiagonal", "--dim", "8", "--lr", "0.5"]
     output = asgrad("advise", "--times", path, *problem, "--target", "0.3").stdout
-    assert "‖∇f‖ ≤ 0.3 after about" in output
+    assert "a gradient norm of 0.3 after about" in output
     assert "No problem was given" not in output
 
 
@@ -85,12 +86,12 @@ def test_last_line_is_a_working_train_command(options, tmp_path):
     assert (program, arguments[0]) == ("asgrad", "train")
     assert ("--steps" in arguments) != ("--graph" in options)  # real workers may be slower
     trained = get_json(*arguments, cwd=tmp_path)
-    assert f"{trained['method']} with stepsize" in output
+    assert f"Recommended: {trained['method']}, with learning rate" in output
     assert trained["steps"] > 0
     assert ("nesterov" in trained["method"]) == ("--tune-momentum" in options)
     if "--data" in options:
         assert (trained["settings"]["batch_size"], trained["status"]) == (64, "target")
-        assert f"with stepsize {trained['stepsize']:.3g}" in output
+        assert f"with learning rate {trained['stepsize']:.3g}" in output
 
 
 @pytest.mark.long
@@ -116,6 +117,31 @@ def test_default_on_a_dataset_prints_a_command_that_gives_the_stated_model(optio
     assert loss <= result["target"]
     assert loss == pytest.approx(float(stated[1]), rel=1e-3)
     assert stated[2] == "R²" or f"accuracy {stated[3]}" in output
+
+
+@pytest.mark.parametrize(
+    ("protocol", "metric"), [(None, "loss"), ("raced-3", "loss"), ("raced-2", None)]
+)
+def test_only_an_earlier_protocol_keeps_the_gradient_norm_on_a_dataset(protocol, metric):
+    problem = ag.problems.Logistic("breast-cancer", n_workers=2)
+    assert _choose_metric(AdviseConfig(protocol=protocol), problem) == metric
+
+
+def test_output_names_the_split_as_it_was_given_and_the_origin_of_each_row():
+    options = "--data breast-cancer --split iid --times fixed:1,3 --lr 0.3 --no-tune-momentum"
+    output = asgrad("advise", *options.split()).stdout
+    assert output.count("split iid (random shards)") == 2
+    assert "split shuffled" not in output
+    result = get_json("advise", *options.split())
+    assert result["settings"]["split"] == "shuffled"
+    assert (result["origin"], result["reached"], result["seeds"]) == ("tuned", 32, 32)
+    assert result["time_to_target"] < result["run_length"]
+
+
+def test_help_ends_with_the_options_for_earlier_releases():
+    current, _, earlier = asgrad("advise", "--help").stdout.partition("Earlier releases")
+    assert "--json" in current
+    assert all(flag in earlier for flag in ("--protocol", "--legacy-table", "--fused"))
 
 
 @pytest.fixture
@@ -187,7 +213,7 @@ def test_served_source_reads_own_data_and_keeps_given_links(served):
         assert ServedSource.find(times).data_differ
 
 
-@pytest.mark.parametrize("recipe", [*candidates(3), *pilot_recipes(3, momentum=False)])
+@pytest.mark.parametrize("recipe", [*candidates(3), *pilot_recipes(3, momentum=False, caches=True)])
 def test_launch_gets_another_method_only_if_it_beats_rounds_on_iid_data(recipe, parse_launch):
     def suggest(rounds_time, data_differ=False):
         best = SimpleNamespace(recipe=recipe, time=1.0)

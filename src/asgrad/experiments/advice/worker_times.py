@@ -9,7 +9,10 @@ import numpy as np
 from asgrad.engine.replay.preparation import resolve_dtype
 from asgrad.errors import AsgradError
 from asgrad.experiments.advice.prediction import time_of_step
+from asgrad.experiments.advice.tuning import PILOT
+from asgrad.experiments.comparison.measuring.horizon import Horizon
 from asgrad.experiments.comparison.measuring.selection import BASELINE
+from asgrad.experiments.comparison.planning._delays import count_pilot_jobs, find_busiest_count
 from asgrad.problems import Problem
 from asgrad.recipes import parse_recipe
 from asgrad.theory.bound_inputs import estimate_seconds_per_gradient
@@ -28,6 +31,16 @@ def measure_speeds(times: AnyTimes, problem: Problem, method: str) -> np.ndarray
             f"{int(np.argmax(speeds))} rarely or never does; remove it."
         )
     return speeds
+
+
+def count_fast_workers(times: AnyTimes, n_workers: int, until_time: float | None) -> int:
+    """Return the `m` that gives `m-sync` the most gradients per second. `times` has its sizes."""
+    recipe = parse_recipe("advise", f"m-sync:m={n_workers}")
+    horizon, n_jobs = Horizon(None, until_time, 1), count_pilot_jobs(n_workers, is_rough=True)
+    try:
+        return find_busiest_count(recipe, times, n_workers, horizon, n_jobs, PILOT["seeds"][0])
+    except AsgradError:  # the pilot runs report it
+        return n_workers
 
 
 def with_message_sizes(times: AnyTimes, problem: Problem, recipe: str) -> AnyTimes:
