@@ -111,7 +111,9 @@ def test_log_records_by_verbosity(flags, expected, monkeypatch):
 
 def test_results_print_problem_settings(comparison, tmp_path):
     options = "--workers=2", "--batch-size=8", "--regularization=0.25", "--split=iid"
-    expected = "settings: batch size 8, regularization 0.25, regularizer l2, split shuffled"
+    expected = (
+        "settings: batch size 8, regularization 0.25, regularizer l2, split iid (random shards)"
+    )
     run = tmp_path / "run"
     for arguments in (
         ("train", *options, "--steps=3", "--out", run),
