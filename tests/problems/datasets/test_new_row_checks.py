@@ -42,6 +42,12 @@ def test_values_near_the_range_are_silent(no_warnings):
     assert features[:, 0] == pytest.approx((values - TABLE.a.mean()) / TABLE.a.std(ddof=0))
 
 
+def test_short_row_warns_unlike_an_empty_cell(no_warnings):
+    with pytest.warns(AsgradWarning, match="cells are missing in line 4, so the last columns"):
+        fit().encode(write("a,b\n300,0.5\n,0.5\n400\n500,\n"))
+    fit().encode(write("a,b\n300,0.5\n,0.5\n400,\n"))
+
+
 def test_extra_cell_warns_until_it_is_quoted():
     with pytest.warns(AsgradWarning, match="one cell more than the header"):
         fit().encode(write("a,b\n1,250,0.5\n"))
