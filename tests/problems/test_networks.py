@@ -379,3 +379,19 @@ def test_names_in_fingerprints_match_the_release(cifar10):
     names = {type(layer).__name__ for layer in layers if "asgrad" in type(layer).__module__}
     assert names == {"MLP", "CNN", "LeNet", "ResNet20", "_Block", "_Normalize"}
     assert problems[-1].fingerprint_inputs()["augment"] == "asgrad.problems.networks._crop_and_flip"
+
+
+def test_networks_take_npz_files_and_note_the_scale(tmp_path, no_warnings):
+    images = np.random.default_rng(0).integers(0, 256, (80, 1, 8, 8), np.uint8)
+    labels = np.repeat([0, 1], [60, 20])
+    np.savez(path := tmp_path / "images.npz", x_train=images, y_train=labels)
+    entropy = np.log(4) - 0.75 * np.log(3)
+    # Sorted by label, the second worker has half of its samples in each class.
+    for split in ("shared", "label"):
+        problem = networks.cnn(path, 2, split=split, batch=8)
+        assert problem._guessing_losses == {"loss": pytest.approx(entropy)}
+    with pytest.warns(ag.errors.AsgradWarning, match="typical scale"):
+        networks.mlp((images.reshape(80, -1), labels), 2, batch=8)
+    np.savez(path, x_train=images.repeat(3, axis=1), y_train=labels)
+    with pytest.raises(ag.AsgradError, match=r"in grayscale .* for color images ConvNet"):
+        networks.cnn(path, 2)

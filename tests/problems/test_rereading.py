@@ -5,20 +5,26 @@ from __future__ import annotations
 import json
 import pickle
 from dataclasses import replace
+from pathlib import Path
 
 import numpy as np
 import pandas as pd
 import pytest
+from safetensors.numpy import load_file
 
 import asgrad as ag
+from asgrad._runs.folder import METRICS_FILE
+from asgrad._utils.files import read_table
 from asgrad._utils.tables import body, summaries
 from asgrad.engine.replay import prepare
 from asgrad.errors import AsgradWarning
 from asgrad.problems import LeastSquares, load
+from asgrad.problems.datasets import holdout
 from asgrad.problems.datasets import table as table_module
 from asgrad.problems.fingerprint import difference, fingerprint
 from asgrad.problems.rereading import match_fingerprint
 from asgrad.times import FromTable
+from compat.command_line import command
 
 pytestmark = pytest.mark.filterwarnings("ignore::asgrad.errors.AsgradWarning")
 
@@ -157,3 +163,42 @@ def test_comparison_keeps_its_decisions(files, tmp_path, monkeypatch, run, optio
     problem = make_problem(files[0])
     assert run(problem, files[1], ["sync", "pure"], resume=True, **options).complete
     assert problem.preprocessing.feature_names == FEATURES[False]
+
+
+FLAGS = FRAME[["x", "y"]].assign(lift=ROWS % 3 == 0)
+NUMBERED = FLAGS[20:].astype({"lift": int})
+
+
+def get_lift(problem, features=None):
+    features = problem.test_features if features is None else features
+    return features.toarray()[:, problem.preprocessing.feature_names.index("lift=true")].tolist()
+
+
+@pytest.mark.parametrize("test", [NUMBERED, load(NUMBERED, label="y")], ids=["frame", "dataset"])
+def test_test_table_may_write_numbers_for_booleans(test):
+    problem = LeastSquares(FLAGS[:20], label="y", test=test, n_workers=2)
+    assert get_lift(problem) == NUMBERED.lift.tolist()
+    assert get_lift(problem, problem.preprocessing.transform(NUMBERED)) == NUMBERED.lift.tolist()
+
+
+@pytest.mark.parametrize("is_old", [True, False])
+def test_stored_run_keeps_its_reading_of_booleans(tmp_path, monkeypatch, is_old):
+    monkeypatch.chdir(tmp_path)
+    FLAGS[:20].to_csv("old.csv", index=False)
+    NUMBERED.to_csv("new.csv", index=False)
+    options = "--label y --test new.csv --on virtual --workers 2 --split iid --batch-size 2"
+    with monkeypatch.context() as patch:
+        if is_old:  # as up to version 0.15.0
+            patch.setattr(holdout, "_match_booleans", lambda table, fitted: table)
+        command(f"train --data old.csv {options} --steps 10 --out a")
+    command("train a/config.toml --steps 20 --out b")
+    command("train --resume a --steps 20")
+    problem = LeastSquares("old.csv", label="y", test="new.csv", n_workers=2)
+    current = problem.test_features.toarray()
+    for run in map(Path, "ab"):
+        match_fingerprint(problem, json.loads((run / "run.json").read_text())["problem"])
+        features = current * ([1, 0, 0, 1] if is_old else 1)
+        assert np.array_equal(problem.test_features.toarray(), features)
+        errors = features @ load_file(run / "model.safetensors")["model"] - NUMBERED.y
+        found = read_table(run / METRICS_FILE)["test_loss"][-1]
+        assert found == pytest.approx(np.mean(errors**2) / 2)

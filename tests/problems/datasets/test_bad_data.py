@@ -182,7 +182,7 @@ def test_csv_file_is_rejected_with_hint(error_line, tmp_path):
     assert "Its columns are 'age', 'label'." in text
     (tmp_path / "own.csv").rename(tmp_path / "own.txt")
     assert "line 1" in (text := error_line(lambda: load(tmp_path / "own.txt")))
-    assert "load the data with pandas" in text
+    assert "with np.savez, or pass (features, targets)" in text
 
 
 @pytest.mark.parametrize("ending", ["", ".gz", ".bz2", ".xz"])

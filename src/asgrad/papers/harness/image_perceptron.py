@@ -27,10 +27,10 @@ def load_images(data: str, rows: int) -> tuple[Dataset, Dataset]:
         Maximum number of images in each set. They are evenly spaced, because files may be sorted.
     """
     training = load(data)
-    if (shape := training.image_shape) is None:
+    if (shape := training.image_shape) is None or len(shape) > 2:
         raise AsgradError(
-            "reproduce: data must be images (fashion-mnist, digits or a folder of IDX files), got "
-            f"{data}."
+            "reproduce: data must be images in grayscale (fashion-mnist, digits, a folder of IDX "
+            f"files or an .npz file), got {data}."
         )
     if (test := training.test) is None:
         is_test = np.arange(training.targets.size) % 5 == 0

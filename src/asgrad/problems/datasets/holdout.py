@@ -10,11 +10,16 @@ from typing import cast
 import numpy as np
 from scipy import sparse
 
+from asgrad._utils.tables.decisions import get_applied_readings, select_decisions
 from asgrad.errors import ArgumentTypeError, AsgradError, short_repr
 from asgrad.kernels.random import Purpose, generator, stream_key
 from asgrad.problems.datasets.dataset import Dataset, check_columns, encode_table
-from asgrad.problems.datasets.loading import DataSource, find_table, load
-from asgrad.problems.datasets.table import is_frame, read_test_table
+from asgrad.problems.datasets.loading import DataSource, find_table, load, load_test
+from asgrad.problems.datasets.preprocessing import Preprocessing
+from asgrad.problems.datasets.table import Table, is_frame, read_test_table
+
+_BOOLEANS = "matched booleans"
+"""Key among the decisions on a test table that spells a pair such as True and False otherwise."""
 
 
 def hold_out(
@@ -70,25 +75,40 @@ def hold_out(
     try:
         if data.table:
             data = encode_table(data.table, data.class_names)  # it may be a subset of the rows
-        rows = _load_test_set(data, cast(DataSource, test))
+        rows = load_test_set(data, cast(DataSource, test))
     except AsgradError as error:  # make clear that the error is in the test set
         raise type(error)(f"{caller}: test: {error}") from error
     if data.preprocessing and rows.table:
         data.preprocessing._readings |= rows.table.readings
-    rows, note = _align_features(caller, data, rows.test or rows)
+    rows, note = _align_features(caller, data, rows)
     return data, rows, indices, list(dict.fromkeys([*_describe(data, rows), *rows.notes, note]))
 
 
-def _load_test_set(data: Dataset, test: DataSource) -> Dataset:
+def load_test_set(data: Dataset, test: DataSource) -> Dataset:
     """Load a test set. For a table, it is converted with the preprocessing of `data`."""
     if data.table is None or isinstance(test, tuple):
-        return load(test)
+        return load_test(test)
     table = (
         load(test).table
         if isinstance(test, Dataset)
         else read_test_table(find_table(test, "label"), data.table)
     )
-    return encode_table(table, data.class_names, data.preprocessing) if table else load(test)
+    if not (table and data.preprocessing):
+        return load_test(test)
+    table = _match_booleans(table, data.preprocessing)
+    return encode_table(table, data.class_names, data.preprocessing)
+
+
+def _match_booleans(table: Table, fitted: Preprocessing) -> Table:
+    """Return a test table with the booleans of training, unless a stored run left it as it is."""
+    ((checksum, decisions),) = table.readings.items()
+    is_stored = decisions == select_decisions(get_applied_readings() or {}, checksum)
+    if table.legacy or (is_stored and _BOOLEANS not in decisions):
+        return table
+    if not (matched := fitted._match_booleans(table.columns)):
+        return table
+    readings = {checksum: decisions | {_BOOLEANS: True}}
+    return replace(table, columns=table.columns | matched, readings=readings)
 
 
 def _describe(training: Dataset, test: Dataset | None = None) -> list[str]:

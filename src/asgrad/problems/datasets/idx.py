@@ -48,6 +48,15 @@ def find_idx_files(folder: Path) -> dict[str, Path]:
     return files
 
 
+def reject_idx_file(path: Path) -> None:
+    """Raise if `path` is named like one file of an IDX folder."""
+    if _FILE_NAME.fullmatch(path.name):
+        raise AsgradError(
+            f"data: {path} is a single IDX file; pass the folder that holds the images and their "
+            f"labels, {path.absolute().parent}."
+        )
+
+
 def read_images(files: dict[str, Path], subset: str) -> Images:
     """Read the subset "train" or "test" of the files that `find_idx_files` returned."""
     for kind, n_axes in (("images", 3), ("labels", 1)):
@@ -79,6 +88,8 @@ def _read_array(path: Path, n_axes: int) -> np.ndarray:
         with open_decompressed(path) as file:
             header = file.read(4 + 4 * n_axes)
             if len(header) < 4 + 4 * n_axes or header[:4] != _UNSIGNED_BYTES + bytes([n_axes]):
+                if header[:4] == _UNSIGNED_BYTES + b"\x04":
+                    hint = "Save color images as an .npz file instead."
                 raise AsgradError(
                     f"data: {path} must be an IDX file of unsigned bytes that starts with "
                     f"0x0000080{n_axes}, got 0x{header[:4].hex()}. {hint}"

@@ -23,8 +23,8 @@ _UNLABELED = re.compile(rb"\s*(qid|\d+):[-+.\deE]+(\s|$)")
 MAX_COLUMNS = 2**31 - 1  # the kernels store column indices as int32
 _LABEL_HINT = " Begin each line with its label; in rows to predict, write 0 if it is unknown."
 FORMAT_HINT = (
-    " For a table, name the column to predict with --label. For other formats, load the data "
-    "with pandas or numpy.load and pass (features, targets) in Python."
+    " For a table, name the column to predict with --label. For other formats, save the arrays "
+    "x_train and y_train with np.savez, or pass (features, targets) in Python."
 )
 MAX_LINE_BYTES = 250_000_000
 MAX_EMPTY_LINES = 1_000_000
