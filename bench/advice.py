@@ -88,6 +88,7 @@ REPORT = """{} {setting}
 def list_recipes(n):
     """Yield the recipes that brute force tries on `n` workers."""
     methods = ["sync", "pure", "shuffled", "ringleader", "ace", "rescaled", "pure+mishchenko"]
+    methods += ["ca2fl:size=1"]
     methods += [f"malenia:batch={n - 1}{stop}" for stop in ("", ",stop_stale=true")]
     methods += [m.format(max(1, round(s * n))) for m, shares in SHARES.items() for s in shares]
     for method in dict.fromkeys(methods):
