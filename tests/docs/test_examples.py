@@ -248,12 +248,11 @@ def test_proximal_lasso(tmp_path, monkeypatch, no_warnings):
     assert imread(tmp_path / "lasso.png").std() > 0
 
 
-@pytest.mark.slow
-def test_diloco(run_example):
-    alone, _, *diloco = map(float, run_example("diloco").values())
-    page = (EXAMPLES.parent / "docs/methods/recipes.md").read_text("utf-8")
-    shown = re.search(r"(0\.\d+) at best, against (0\.\d+)", page).groups()
-    assert [min(diloco), alone] == pytest.approx(list(map(float, shown)), rel=0.02)
+@pytest.mark.long
+def test_diloco(capsys, no_warnings):
+    block = find_block(EXAMPLES.parent / "docs/guide/federated.md", "examples/diloco.py")
+    runpy.run_path(str(EXAMPLES / "diloco.py"), run_name="__main__")
+    check_output(block, capsys.readouterr().out)
 
 
 @pytest.mark.slow

@@ -115,8 +115,8 @@ def test_steps_are_those_of_the_fastest_worker(spec, name):
         ("fedavg", "adam_decay=0.95", "adam_decay needs"),
         ("sync+local-steps:optimizer=adam", "optimizer=sgd", "optimizer=adam instead of sgd"),
         ("sync+local-steps:optimizer=adam,stepsize=0", None, "stepsize must"),
-        ("sync+local-adam:optimizer=adam", None, "belong to local-steps"),
-        ("sync+local-adam:adam_decay=0.95", None, "belong to local-steps"),
+        ("sync+local-adam:optimizer=adam", None, "must be omitted"),
+        ("sync+local-adam:adam_decay=0.95", None, "must be omitted"),
         ("sync+local-adam", "optimizer=adam", "remove it"),
         ("scaffold", "optimizer=adam", "no parameter optimizer; omit it"),
         (Steps(), "optimizer=adam", "no parameter optimizer; add it"),
@@ -166,6 +166,12 @@ def test_memory_estimate_counts_the_moments_of_all_clients():
         for clients in ("concurrency=2", "concurrency=2,optimizer=adam")
     )
     assert adam - sgd == pytest.approx(1000 * 3 * 100 * 8, rel=0.01)
+
+
+def test_caption_tells_the_two_optimizers_apart():
+    options = {"stepsizes": [1.0], "metric": "loss", "steps": 2, "seeds": 1}
+    table = ag.compare(PROBLEM, "sqrt", ["fedavg"], clients=ADAM, **options).to_markdown()
+    assert "The server's optimizer is SGD" in table
 
 
 @pytest.mark.slow

@@ -211,6 +211,7 @@ def test_run_replays_exactly(method, kind):
 FEEDBACK = "top-k:k=1,feedback=true"
 STATEFUL_RECIPES = [
     f"pure+{FEEDBACK}",
+    f"m-sync:m=1,concurrency=2+local-steps:n=2,optimizer=adam+{FEEDBACK}",
     f"random+{FEEDBACK}",
     f"ringmaster:max_delay=1,stop_stale=true+{FEEDBACK}",
     f"rennala:batch=4,stop_stale=true+{FEEDBACK}",
@@ -248,7 +249,7 @@ class DiesOnce(Faulty):
         return super().gradient(x, worker, draw, rng)
 
 
-@pytest.mark.parametrize("recipe", STATEFUL_RECIPES[:3])
+@pytest.mark.parametrize("recipe", STATEFUL_RECIPES[:4])
 def test_dead_actor_resets_encoder_state(recipe, fake):
     """Its next accepted job is marked as fresh."""
     problem = DiesOnce()
@@ -276,7 +277,7 @@ def test_abandoned_thread_resets_encoder_state():
     assert run.trace.jobs.worker[run.trace.jobs.fresh == 1].tolist() == [2]
 
 
-@pytest.mark.parametrize("recipe", STATEFUL_RECIPES[:4])
+@pytest.mark.parametrize("recipe", STATEFUL_RECIPES[:5])
 def test_resume_restores_encoder_state(recipe, real, tmp_path):
     """Also from a mid-run checkpoint, when workers had started later jobs."""
     checkpoints = ag.Checkpoints(tmp_path / "kept", steps=5)

@@ -25,6 +25,7 @@ RELEASES = Path(__file__).parents[3] / "compat" / "releases"
 CANDIDATES = (
     *(True, False, 1, 2, 3, 7, 0.25, 0.5, 2.5, 0.001, (1, 2, 3, 4)),
     *(
+        "adam",
         "star",
         "lazy",
         "queue",
@@ -87,6 +88,9 @@ def test_different_recipes_of_the_catalog_have_different_records():
         "ad-psgd.slack",
         "ad-psgd.weights",
         "fedasync.max_delay",
+        "local-adam.adam_decay",
+        "local-adam.optimizer",
+        "local-steps.adam_decay",
         "amsgrad.delay_rule",
     ]
 

@@ -17,7 +17,7 @@ class SpecialCase(NamedTuple):
 
 
 SPECIAL_CASES = {
-    "m-sync": SpecialCase("sync", "m", "m equal to the number of workers"),
+    "m-sync": SpecialCase("sync", "m", "m equal to the number of workers in a round"),
     "ringmaster": SpecialCase("pure", "max_delay", "a max_delay above all delays"),
     "ssp": SpecialCase("pure", "staleness", "a staleness above the lead of all workers"),
 }
