@@ -154,3 +154,23 @@ def test_comparisons_and_sweeps_note_a_target_that_guessing_reaches(tmp_path, ta
     swept = ag.sweep(problem, "linear", ["pure"], vary={"times": ["fixed", "linear"]}, **options)
     for result in (compared, ag.Comparison.load(tmp_path / "run"), swept):
         assert " ".join(str(result).split()).count("Guessing from the class") == is_noted
+
+
+@pytest.mark.parametrize("top", [1, 16])
+def test_bytes_with_a_small_range_warn(tmp_path, top):
+    pixels = np.uint8((top * PIXELS).round())
+    np.savez(path := tmp_path / "small.npz", x_train=pixels, y_train=CLASSES)
+    with pytest.warns(AsgradWarning, match=f"scale of at most {top / 255:.3g},"):
+        ag.problems.Perceptron(path)
+
+
+def test_no_easier_target_is_suggested_near_guessing(tmp_path):
+    faint = 1 - PIXELS / 4
+    problem = ag.problems.Perceptron(faint, CLASSES, hidden=(8,), n_workers=2, gradient_norm=False)
+    options = {"until_time": 10, "seeds": 6, "stepsizes": [0.1], "threads": 1}
+    compared = ag.compare(problem, "linear", ["pure"], **options)
+    compared.save(tmp_path / "run")
+    swept = ag.sweep(problem, "linear", ["pure"], vary={"times": ["fixed"]}, target=2.2, **options)
+    for result in (compared, ag.Comparison.load(tmp_path / "run"), swept):
+        assert "Guessing" in str(result)
+        assert "easier" not in str(result)

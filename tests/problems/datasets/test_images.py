@@ -77,6 +77,8 @@ def test_advice_on_planar_rows_restores_the_images():
     with pytest.warns(AsgradWarning, match=r"pass images.reshape\(-1, 3, 10, 10\) and omit"):
         ConvNet(rows, LABELS, image_shape=(3, 10, 10), **OPTIONS)
     assert_holds(ConvNet(rows.reshape(-1, 3, 10, 10), LABELS, **OPTIONS), images)
+    with pytest.raises(AsgradError, match=r"test: flattened images .* like the training images"):
+        ConvNet(rows.reshape(-1, 3, 10, 10), LABELS, test=(rows, LABELS), **OPTIONS)
 
 
 def test_doubtful_channels_warn_until_they_are_confirmed():

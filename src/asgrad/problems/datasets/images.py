@@ -125,8 +125,8 @@ def from_table(data: Dataset, training: Table) -> Dataset:
             raise AsgradError(
                 f"data must be images, so the columns of {data.name} must hold integers from 0 to "
                 f"255, got {short_repr(wrong.item(0))} in {short_repr(name)}. Exclude other "
-                "columns with --drop (drop= in Python). For other data, use Perceptron (--problem "
-                "perceptron)."
+                "columns with --drop (drop= in Python), or save other pixel values as an .npz "
+                "file. For other data, use Perceptron (--problem perceptron)."
             )
         pixels[:, index] = values
     features = Dataset.of(pixels, data.targets, data.name).features
