@@ -16,6 +16,7 @@ from scipy import sparse
 from asgrad._utils import system
 from asgrad.errors import ArgumentTypeError, AsgradError, UnknownNameError
 from asgrad.problems import (
+    ConvNet,
     LeastSquares,
     Logistic,
     Quadratic,
@@ -477,3 +478,21 @@ def test_features_beyond_the_memory_are_rejected_unconverted(monkeypatch, featur
 def test_zeros_need_less_memory(monkeypatch):
     monkeypatch.setattr(system, "available_memory", lambda: 2e7)
     assert load((np.eye(2000, 1000, dtype=np.uint8), np.ones(2000))).features.nnz == 1000
+
+
+def test_large_array_of_objects_names_its_missing_value():
+    features = np.ones((2000, 1000), object)
+    features[0, 2] = pd.NA
+    with pytest.raises(AsgradError, match=r"fill missing values.* got <NA>"):
+        Softmax(features, np.arange(2000) % 2)
+
+
+def test_building_a_network_takes_about_the_memory_that_was_checked():
+    images, labels = np.ones((500, 64, 64), np.uint8), np.arange(500) % 2
+    ConvNet(images[:100], labels[:100], n_workers=2)  # imports what it needs
+    tracemalloc.start()
+    try:
+        ConvNet(images, labels, n_workers=2)
+        assert tracemalloc.get_traced_memory()[1] < 28 * images.size
+    finally:
+        tracemalloc.stop()
