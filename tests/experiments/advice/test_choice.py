@@ -16,6 +16,7 @@ from asgrad.experiments.advice.explanation import describe_verdict
 from asgrad.experiments.advice.other_splits import check_other_splits
 from asgrad.experiments.advice.ranking import Choice, choose_best
 from asgrad.experiments.advice.request import make_request
+from asgrad.experiments.advice.tuning import Tuner
 
 CLUSTERS = "fixed:" + "/".join(["1"] * 3 + ["8"] * 7)
 
@@ -143,9 +144,30 @@ def test_recipe_that_ignores_workers_must_pass_on_other_splits(split, options, e
             ("sync", 30, 0),
         )
     ]
-    best, n_missed = check_other_splits(asked, asked.make_tuner(None), ranking[0], ranking)
+    tuner = asked.make_tuner(lambda _: pytest.fail("the progress display has ended"))
+    best, n_missed = check_other_splits(asked, tuner, ranking[0], ranking)
     assert best.recipe == expected
     assert n_missed >= 3 if expected == "sync" else n_missed == 0
+
+
+@pytest.mark.parametrize(
+    ("misses", "expected"),
+    [((4, 4, 2), "m-sync:m=1"), ((9, 9, 9), "m-sync:m=1"), ((9, 8, 6), "ace"), ((3, 0, 0), "pure")],
+)
+def test_splits_on_which_all_recipes_miss_do_not_count(misses, expected, monkeypatch):
+    labels = np.arange(200) % 2
+    data = np.eye(2)[labels], labels
+    problem = ag.problems.Logistic(*data, n_workers=4, split="dirichlet", alpha=2)
+    asked = request("fixed:1,2,2,2", problem, metric="loss")
+    ranking = [replace(row("m-sync:m=1", 10), n_unused=3), row("pure", 11), row("ace", 20)]
+    reached = {choice.recipe: 12 - count for choice, count in zip(ranking, misses, strict=True)}
+
+    def compare(self, times, recipes, *_, **__):
+        return SimpleNamespace(outcomes=[SimpleNamespace(n_reached=reached[recipes[0]])])
+
+    monkeypatch.setattr(Tuner, "compare", compare)
+    best, _ = check_other_splits(asked, asked.make_tuner(None), ranking[0], ranking)
+    assert best.recipe == expected
 
 
 def test_verdict_names_the_baseline_of_the_table():

@@ -113,6 +113,16 @@ def test_limit_is_lifted_if_that_is_faster(tune, method, lead, protocol, is_lift
         assert ("and is then pure." in " ".join(text.split())) == is_lifted
 
 
+@pytest.mark.parametrize(
+    ("method", "simpler"),
+    [("ssp+top-k:k=1", "pure+top-k:k=1"), ("ringmaster:stop_stale=true+adam", "pure+adam")],
+)
+def test_method_without_a_limit_keeps_its_parts(tune, method, simpler):
+    result = tune(lambda rate, _, limit: get_time(rate, limit, 2), [method])
+    note = f"{method} is best without a limit, and is then {simpler}."
+    assert note in result.rankings[0].notes()
+
+
 @pytest.mark.parametrize("fails", ["with a limit", "without", "on a late seed"])
 def test_failed_search_leaves_the_other_winner(tune, fails):
     def get(stepsize, seed, is_limited):

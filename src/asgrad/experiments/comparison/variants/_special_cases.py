@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from typing import NamedTuple
 
 UNLIMITED = 10**9
@@ -22,3 +23,11 @@ SPECIAL_CASES = {
     "ssp": SpecialCase("pure", "staleness", "a staleness above the lead of all workers"),
 }
 """By the name of the more general method."""
+
+
+def name_without_limit(label: str, settings: str) -> str:
+    """Return the recipe that `label` equals if `settings` lift its limit; else an empty text."""
+    method, plus, parts = label.partition("+")
+    case = SPECIAL_CASES.get(method.partition(":")[0])
+    is_lifted = case and re.search(rf"\b{case.parameter}={UNLIMITED}\b", settings)
+    return case.method + plus + parts if case and is_lifted else ""
