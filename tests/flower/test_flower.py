@@ -53,6 +53,7 @@ METHODS = [
     ag.methods.Random(),
     ag.methods.Shuffled(wait=2),
     ag.methods.Minibatch(),
+    ag.methods.MSync(1, concurrency=2),
     ag.methods.Ringmaster(max_delay=2, stop_stale=True),
     ag.methods.Rennala(batch=4, stop_stale=True),
     ag.methods.Ringleader(),

@@ -1,13 +1,15 @@
 """`m-sync` under a concurrency, and the output that keeps federated comparisons fair."""
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 import numpy as np
 import pytest
 
 import asgrad as ag
 from asgrad.errors import AsgradWarning
+from asgrad.experiments.comparison.verdicts.verdict import Ranking
 from asgrad.trace import JobStatus
+from cli.helpers import asgrad
 
 TIMES = "exponential:scale=sqrt"
 CONDITIONS = ["", "+outages:uptime=5,downtime=5", "+outages:uptime=2,downtime=20"]
@@ -128,3 +130,37 @@ def test_exceeded_concurrency_is_reported():
         ag.train(PROBLEM, Grows(extra=3), 1.0, workers=ag.Virtual(TIMES), **options)
     for workers in ag.Virtual(TIMES + CONDITIONS[1]), ag.Threads():  # any warning fails the test
         ag.train(PROBLEM, Grows(), 1.0, workers=workers, **options)
+
+
+@pytest.mark.filterwarnings("default:.*runs up to 7 jobs")
+def test_command_line_reports_exceeded_concurrency(tmp_path):
+    for extra in (0, 3):
+        options = f"--method Grows:extra={extra} --clients concurrency=4 --on virtual --steps 20"
+        result = asgrad("train", *options.split(), "--out", tmp_path / str(extra))
+        assert result.returncode == 0, result.stderr
+        assert ("runs up to 7 jobs at a time" in result.stderr) == bool(extra)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("clients", [SETTING["clients"], None])
+def test_report_and_figures_name_it_only_under_clients(clients, tmp_path, monkeypatch):
+    from matplotlib.text import Text
+
+    drawn, set_text = set(), Text.set_text
+    monkeypatch.setattr(Text, "set_text", lambda *args: (drawn.add(args[1]), set_text(*args)))
+    setting = SETTING | {"clients": clients, "seeds": 1}
+    ag.compare(PROBLEM, TIMES, ["m-sync:m=3", "sync"], **setting, out=tmp_path / "run")
+    for text in str(drawn), (tmp_path / "run" / "report.html").read_text("utf-8"):
+        assert ("over-selection (m=3)" in text) == bool(clients)
+        assert ("m-Sync SGD (m=3)" in text) != bool(clients)
+
+
+@pytest.mark.parametrize("clients", [SETTING["clients"], None])
+def test_loss_to_fedavg_is_blamed_on_tuning_only_under_clients(clients):
+    setting = SETTING | {"clients": clients, "target": 2.0}
+    ranking = ag.compare(PROBLEM, TIMES, ["fedavg"], **setting).rankings[0]
+    fast = ranking.outcomes["fedavg"]
+    fast = replace(fast, times=[20.0] * 6, earliest=None, stages=())
+    slow = replace(fast, method="m-sync", parameter="m=1", times=[80.0] * 6, is_baseline=False)
+    notes = " ".join(Ranking.from_outcomes([fast, slow], ranking.criterion).notes())
+    assert ("slower than fedavg only because its best setting" in notes) == bool(clients)

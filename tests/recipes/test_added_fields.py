@@ -12,6 +12,7 @@ import asgrad as ag
 from asgrad._utils.specs import label
 from asgrad.methods import CA2FL, Buffered, MSync
 from asgrad.recipes import FADAS, FedAsync, FedAvg, FedBuff, FedProx
+from asgrad.recipes._tuned_parameter import replace_field
 from asgrad.work import LocalAdam, LocalSteps, Scaffold
 
 LOCAL = ("epochs", "momentum", "weight_decay", "stepsize_decay")
@@ -81,3 +82,61 @@ def test_name_that_a_constructor_assigns_sets_no_option(name, is_first, tmp_path
     assert f"{name}=" not in own.label
     with pytest.raises(FrozenInstanceError):
         setattr(builtin, name, 2)
+
+
+@pytest.mark.parametrize("is_first", [False, True])
+@pytest.mark.parametrize("is_dataclass", [False, True])
+@pytest.mark.parametrize(
+    ("base", "name", "value", "field"),
+    [
+        (LocalSteps, "optimizer", "adam", "n"),
+        (LocalAdam, "adam_decay", 0.5, "n"),
+        (ag.Aggregator, "optimizer", {"rate": 1}, "n"),
+        (MSync, "concurrency", 3, "m"),
+    ],
+)
+@pytest.mark.filterwarnings("ignore:.*is redefined")
+def test_name_that_post_init_assigns_sets_no_option(
+    base, name, value, field, is_dataclass, is_first
+):
+    class Plain(base):
+        if base is ag.Aggregator:
+
+            def receive(self, server, message, job):
+                return message
+
+    class Own(Plain):
+        def __post_init__(self):
+            if not is_first:
+                super().__post_init__()
+            (object.__setattr__ if is_dataclass else setattr)(self, name, value)
+            if is_first:
+                super().__post_init__()
+
+    own = (dataclass(frozen=True)(Own) if is_dataclass else Own)()
+    Own._redefined_fields.clear()  # as in another process
+    own = replace(deepcopy(own), **{field: 2})
+    assert getattr(own, name) == value
+    assert label(own) == f"Own:{field}=2"
+    np.testing.assert_array_equal(run(own), run(Plain(**{field: 2})))
+    with pytest.raises(FrozenInstanceError):
+        setattr(MSync() if base is MSync else LocalSteps(), name, value)
+
+
+def test_option_is_set_on_a_subclass_with_its_own_constructor():
+    class Own(LocalSteps):
+        def __init__(self, rounds):
+            super().__init__(2 * rounds)
+
+    own = replace_field(Own(1), "optimizer", "adam")
+    np.testing.assert_array_equal(run(own), run(LocalSteps(2, optimizer="adam")))
+
+
+def test_assignment_to_a_released_option_is_still_an_error():
+    class Own(LocalSteps):
+        def __init__(self):
+            super().__init__()
+            self.momentum = 0.9
+
+    with pytest.raises(FrozenInstanceError):
+        Own()

@@ -71,6 +71,7 @@ def test_sync_rounds_match_diloco_in_numpy(start_server, threads):
         ("pure+local-steps:n=4+top-k:share=0.5+download", False),
         ("ringmaster:max_delay=1,stop_stale=true+local-steps:n=4+clip", False),
         ("random+local-steps:n=4+delay-compensation+download", False),
+        ("m-sync:m=1,concurrency=2+local-steps:n=4", False),
     ],
 )
 def test_recipe_converges_and_replays(start_server, threads, recipe, overlap):

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import inspect
 import sys
+from collections.abc import Callable
 from dataclasses import Field, dataclass, field
 from typing import Any, TypeVar
 
@@ -50,6 +51,40 @@ def yields_assigned_names(cls: _Class) -> _Class:
     return cls
 
 
+def set_only_by_constructor(*names: str) -> Callable[[_Class], _Class]:
+    """Decorate a frozen dataclass, so that a subclass takes these added `names` by any assignment.
+
+    Unlike `yields_assigned_names`, this includes `object.__setattr__` and `__post_init__`.
+    It does not suit a released field, whose option users may set that way.
+    """
+
+    def decorate(cls: _Class) -> _Class:
+        owner: Any = cls
+        frozen = owner.__setattr__
+        members = {name: _SetOnce(owner.__dataclass_fields__[name]) for name in names}
+
+        def assign(self: Any, name: str, value: object) -> None:
+            if name in members and type(self) is not cls:
+                super(owner, self).__setattr__(name, value)  # as `frozen` does for other names
+                members[name].give_up(self)
+            else:
+                frozen(self, name, value)
+
+        type.__setattr__(cls, "__setattr__", assign)
+        for name in members.keys() & vars(cls):
+            setattr(cls, name, members[name])
+        return cls
+
+    return decorate
+
+
+def set_field(component: object, name: str, value: object) -> None:
+    """Set a field of the frozen `component` as its constructor would."""
+    if isinstance(inspect.getattr_static(type(component), name, None), _SetOnce):
+        vars(component).pop(name, None)
+    object.__setattr__(component, name, value)
+
+
 def get_option(component: object, name: str) -> Any:
     """Return the value of the added field `name`; its default if a subclass has taken the name."""
     redefined = get_redefined(component)
@@ -89,6 +124,36 @@ class HasAddedFields:
             first.__dataclass_fields__[name] = mention = field(init=False)
             mention.name = name
         cls.__bases__ += (first,)
+
+
+class _SetOnce:
+    """An added field whose second value shows that the name is the subclass's own.
+
+    The class remembers this, because `dataclasses.replace` passes that value to the constructor.
+    """
+
+    def __init__(self, added: Field):
+        self._added = added
+
+    def __get__(self, instance: object, cls: Any) -> Any:
+        name = self._added.name
+        if name in getattr(instance, "_assigned_names", ()):  # it may come from another process
+            cls._redefined_fields[name] = self._added
+        return getattr(instance, "__dict__", {}).get(name, self._added.default)
+
+    def __set__(self, instance: Any, value: object) -> None:
+        name, values = self._added.name, vars(instance)
+        if values.get(name, value) is not value or name in instance._redefined_fields:
+            self.give_up(instance)
+        if name not in values or value is not self._added.default:  # the constructor may run last
+            values[name] = value
+
+    def give_up(self, instance: Any) -> None:
+        """Leave the name to `instance` and its class."""
+        name = self._added.name
+        instance._redefined_fields[name] = self._added
+        names = {*getattr(instance, "_assigned_names", ()), name}
+        vars(instance)["_assigned_names"] = tuple(sorted(names))
 
 
 class _OwnMember:

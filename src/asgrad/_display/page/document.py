@@ -17,6 +17,7 @@ from html import escape
 from importlib.util import find_spec
 from pathlib import Path
 
+from asgrad._display.labels import client_names
 from asgrad._display.page.components import Section, render_image
 from asgrad._display.page.context import ReportContext
 from asgrad._display.page.sections import make_sections
@@ -65,8 +66,9 @@ def _is_report(path: Path) -> bool:
 def render_page(context: ReportContext) -> str:
     """Return the report as an HTML document."""
     png = b"" if context.paper else context.draw_summary()  # a paper has its own figure
-    sections = make_sections(context)
-    return render_document(context.title, context.folder, context.summary, sections, png)
+    with client_names(context.has_clients):
+        sections = make_sections(context)
+        return render_document(context.title, context.folder, context.summary, sections, png)
 
 
 def render_document(

@@ -30,6 +30,7 @@ from asgrad.experiments.comparison.findings.records import (
 )
 from asgrad.experiments.comparison.measuring.lanes import Key
 from asgrad.experiments.comparison.verdicts.verdict import Ranking
+from asgrad.experiments.comparison.views._remarks import has_clients, with_client_names
 from asgrad.experiments.comparison.views._setup import Setup
 from asgrad.experiments.comparison.views.fastest_stepsizes import choose_fastest_stepsizes
 from asgrad.experiments.comparison.views.header import describe_goal, describe_setting
@@ -60,6 +61,7 @@ def write_comparison_page(run: ComparisonLike, folder: Path) -> None:
     write_report_if_available(folder, render)
 
 
+@with_client_names
 def comparison_context(run: ComparisonLike, folder: Path | None) -> ReportContext:
     """Return what the report of a comparison shows."""
     is_paper = folder is not None and (folder / VERDICTS).is_file()
@@ -91,6 +93,7 @@ def comparison_context(run: ComparisonLike, folder: Path | None) -> ReportContex
             Section("Setup", setting, html=Setup([({}, run)])._repr_html_(), fold="Full record"),
         ],
         is_tuned=True,
+        has_clients=has_clients(run),
         counts_jobs=run.horizon.jobs is not None,
         worker_notes=[note] if len(run.traced) < len(run.scenarios) else [],
     )
