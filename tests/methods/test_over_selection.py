@@ -164,3 +164,13 @@ def test_loss_to_fedavg_is_blamed_on_tuning_only_under_clients(clients):
     slow = replace(fast, method="m-sync", parameter="m=1", times=[80.0] * 6, is_baseline=False)
     notes = " ".join(Ranking.from_outcomes([fast, slow], ranking.criterion).notes())
     assert ("slower than fedavg only because its best setting" in notes) == bool(clients)
+
+
+def test_tuning_calls_a_constructor_that_predates_the_concurrency():
+    class Halved(ag.methods.MSync):
+        def __init__(self, m=None):
+            super().__init__(m)
+            self.half = m and m / 2
+
+    recipe = ag.recipes.parse_recipe("test", Halved()).with_parameter("m", 6)
+    assert (recipe.method.m, recipe.method.half) == (6, 3)

@@ -85,6 +85,18 @@ def set_field(component: object, name: str, value: object) -> None:
     object.__setattr__(component, name, value)
 
 
+def list_omitted(component: object) -> set[str]:
+    """Return the unset fields of `set_only_by_constructor` that a subclass's constructor lacks."""
+    cls = type(component)
+    names = {
+        name
+        for name, each in getattr(cls, "__dataclass_fields__", {}).items()
+        if isinstance(inspect.getattr_static(cls, name, None), _SetOnce)
+        and getattr(component, name) == each.default
+    }
+    return names and names - inspect.signature(cls).parameters.keys()
+
+
 def get_option(component: object, name: str) -> Any:
     """Return the value of the added field `name`; its default if a subclass has taken the name."""
     redefined = get_redefined(component)
