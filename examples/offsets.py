@@ -1,31 +1,36 @@
 """A complete research method: asynchronous SGD that corrects each worker's offset from the mean.
 
 Workers are scheduled as in `pure`. A gradient that missed fewer than R updates takes a step, as in
-`ringmaster`, after its worker's offset is subtracted. A later gradient only updates that offset.
+`ringmaster`, after its worker's offset is subtracted. A late gradient only updates that offset.
 The offsets count only as far as they exceed their own noise, so they cost little on IID data.
 
-Let N = min(R, n) and b = β^(1/N). The offsets h_i, their mean h̄, the level l, the buffer m, the
-counts k_i and the scalars s_i start at zero. For a gradient g of worker i, let r = g − l.
+Let R be `max_delay` and β the `momentum`. Let window = min(R, n) and decay = β^(1/window). The
+offsets h_i, their mean h̄, the level, the buffer m, the counts k_i and the scalars s_i start at
+zero. For a gradient g of worker i, let r = g − level.
 
 1. If the gradient is fresh, update the model:
 
-       c = clip(3 Σ_j s_j / Σ_j ‖h_j‖² − 1/2, 0, 1)
-       u = g − c (h_i − h̄)
-       l ← l + (g − c h_i − l) / N
-       m ← b m + (1 − b) / (1 − β) · u
-       x ← x − γ (u + β m) / N
+       trust = clip(3 Σ_j s_j / Σ_j ‖h_j‖² − 1/2, 0, 1)
+       u = g − trust (h_i − h̄)
+       level ← level + (g − trust h_i − level) / window
+       m ← decay m + (1 − decay) / (1 − β) · u
+       x ← x − γ (u + β m) / window
 
 2. In any case, update the offset with the weight a = max(6 / (k_i + 6), least_weight):
 
        s_i ← (1 − a)² s_i + 2 a (1 − a) ⟨r, h_i⟩
        h_i ← h_i + a (r − h_i),   k_i ← k_i + 1
 
-s_i is ‖h_i‖² without the squares of single residuals, so noise does not raise its mean. The rule
-has no proof of convergence. A worker that leaves keeps its last offset, and schedules, weight decay
-and Adam see a late gradient as a step of length zero.
+s_i is ‖h_i‖² without the squares of single residuals, so noise does not raise its mean. The ratio
+in `trust` is thus the share of the offsets that is not noise. The constants 3 and 1/2 ignore the
+offsets up to a share of 1/6, because the share is noisy itself, and apply them in full once half of
+them is signal. The constant 6 lets early residuals, which belong to distant models, fade like k⁻⁶.
 
-Run ``python examples/offsets.py [FOLDER]`` to rank it in both suites. That needs Fashion-MNIST, and
-resumes the runs in the folder. docs/guide/suite.md has the results.
+The rule has no proof of convergence. A worker that leaves keeps its last offset, and schedules,
+weight decay and Adam see a late gradient as a step of length zero.
+
+Run ``python examples/offsets.py [FOLDER]`` to rank it in version 1 of both suites. That needs
+Fashion-MNIST, and resumes the runs in the folder. docs/guide/suite.md has the results.
 """
 
 import sys
@@ -59,7 +64,9 @@ class Offsets(ag.Estimator):
     def tuning_range(self, n_workers):
         """Return the values to try for the parameters that the user left unset."""
         third = max(1, int(0.3 * n_workers + 0.5))
-        delays = [1, third, n_workers, 4 * n_workers] + [round(third**0.5)] * (third > 4)
+        delays = [1, third, n_workers, 4 * n_workers]
+        if third > 4:  # fill the wide gap above 1, as the range of `ringmaster` does
+            delays.append(round(third**0.5))
         ranges = [
             TuningRange("max_delay", delays, minimum=1),
             TuningRange("momentum", [0.0, 0.7, 0.9], minimum=0.0, maximum=0.9),
@@ -76,13 +83,13 @@ class Offsets(ag.Estimator):
 
     def receive(self, server, g, job):  # on the server; the result is the direction of the step
         i, limit = job.worker, self.max_delay or server.n_workers
-        residual = g - server.level
+        r = g - server.level
         # Late gradients count in `server.step`, but change no model. The job's own delay is the
         # tighter bound after an outage, when the worker's last report is old.
         missed = min(server.updates[0] - server.last_report[i], server.step - job.step)
         direction = self._step(server, g, i, limit) if missed < limit else np.zeros_like(g)
         server.last_report[i] = server.updates[0]
-        self._update_offset(server, residual, i)
+        self._update_offset(server, r, i)
         return direction
 
     def _step(self, server, g, i, limit):
@@ -97,10 +104,10 @@ class Offsets(ag.Estimator):
         server.updates += 1
         return (u + beta * server.m) / window
 
-    def _update_offset(self, server, residual, i):
+    def _update_offset(self, server, r, i):
         h, a = server.h[i], max(6 / (float(server.k[i]) + 6), self.least_weight)
-        server.s[i] = (1 - a) ** 2 * server.s[i] + 2 * a * (1 - a) * (residual @ h)
-        change = a * (residual - h)
+        server.s[i] = (1 - a) ** 2 * server.s[i] + 2 * a * (1 - a) * (r @ h)
+        change = a * (r - h)
         h += change
         server.h_mean += change / server.n_workers
         server.squares[i] = h @ h
@@ -109,6 +116,7 @@ class Offsets(ag.Estimator):
 
 if __name__ == "__main__":
     out = sys.argv[1] if len(sys.argv) > 1 else "runs/offsets"
+    options = {"version": 1, "on": "processes", "out": out, "resume": True}
     for problems in ("small", "networks"):
         for method in (Offsets(), Offsets(least_weight=0)):
-            print(ag.suite([method], problems=problems, on="processes", out=out, resume=True))
+            print(ag.suite([method], problems=problems, **options))

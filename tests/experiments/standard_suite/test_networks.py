@@ -18,7 +18,7 @@ from asgrad.problems.datasets import download, loading
 from compat.command_line import command
 from experiments.standard_suite.test_suite import Fussy, assert_stored, flatten
 
-SUITE = definition.Definition.load(1, "networks")
+SUITE = definition.Definition.load(2, "networks")
 PLATFORM = "znver5, numpy 2.4.6, scipy 1.17.1, numba 0.68.1"  # of the stored table
 needs_images = pytest.mark.skipif(
     not download.FASHION_MNIST_FOLDER.is_dir(), reason="needs Debian's dataset-fashion-mnist"
@@ -39,9 +39,10 @@ def read_rows():
     return {(row["method"], row["scenario"]): row for row in rows}
 
 
-def test_version_1_never_changes():
-    text = json.dumps(astuple(SUITE))
-    assert hashlib.sha256(text.encode()).hexdigest()[:16] == "67a8ee34fb97bbd8"
+@pytest.mark.parametrize(("version", "digest"), [(1, "67a8ee34fb97bbd8"), (2, "28ece0fd10f227c2")])
+def test_version_never_changes(version, digest):
+    text = json.dumps(astuple(definition.Definition.load(version, "networks")))
+    assert hashlib.sha256(text.encode()).hexdigest()[:16] == digest
 
 
 def test_stored_ranking_needs_no_data(no_images):
@@ -53,9 +54,9 @@ def test_stored_ranking_needs_no_data(no_images):
     )
     scores = map(statistics.geometric_mean, np.minimum(medians / medians.min(axis=0), 4))
     assert result.scores() == pytest.approx(dict(zip(SUITE.methods, scores, strict=True)))
-    assert "Network suite, version 1: 10 scenarios, default tuning, averaged" in str(result)
+    assert "Network suite, version 2: 11 scenarios, default tuning, averaged" in str(result)
     for (method, scenario), row in rows.items():
-        assert ("+adam" in row["recipe"]) == scenario.endswith("-adam")
+        assert ("+adam" in row["recipe"]) == SUITE.scenarios[scenario].get("adam", False)
         assert result.settings[method, scenario][:2] == (row["recipe"], float(row["stepsize"]))
 
 
@@ -66,13 +67,13 @@ def test_missing_data_is_one_error_before_any_run(no_images, monkeypatch, tmp_pa
     assert not (tmp_path / "runs").exists()
 
 
-@pytest.mark.parametrize("scenario", ["outages", "outages-adam"])
+@pytest.mark.parametrize("scenario", ["outages", "stragglers-large-batch"])
 def test_precise_shows_the_call_for_one_scenario(scenario, monkeypatch, error_line):
     message = error_line(lambda: ag.suite(problems="networks", scenarios=scenario, precise=True))
     monkeypatch.setattr(definition, "load_images", lambda: ag.problems.load("digits"))
     monkeypatch.setattr(ag, "compare", dict)
     arguments = eval(re.search(r"ag\.compare\(.*\)", message)[0])
-    assert all(("+adam" in m) == scenario.endswith("-adam") for m in arguments["methods"])
+    assert all(("+adam" in m) == (scenario != "outages") for m in arguments["methods"])
     assert arguments["precise"] is arguments["average"] is True
     assert arguments["target"] == SUITE.scenarios[scenario]["target"]
 
@@ -88,14 +89,15 @@ def test_recipe_gets_adam_unless_it_has_an_optimizer(monkeypatch, tmp_path, no_w
     plain, own = (result.settings[m, "outages-adam"].recipe for m in result.new)
     assert ("+adam" in plain, own) == (True, "sync+nesterov")
     assert (
-        result.remarks["sync (yours)"][0] == "In outages-adam, it gets Adam, as the baselines do."
+        result.remarks["sync (yours)"][0]
+        == "In the scenarios with Adam, it gets Adam, as the baselines do."
     )
     assert len(result.remarks["sync (yours)"]) == 1  # nothing else differs from the baselines
     assert r"\label{tab:suite-networks}" in result.to_latex()
     for text in (flatten(result), result.to_latex()):
-        assert "the baselines get Adam, and it keeps its own optimizer: nesterov." in text
-    assert len(list(tmp_path.glob("networks-v1-default/outages-adam/*/run.json"))) == 2
-    with pytest.raises(ag.AsgradError, match=r"contains 2; choose one, such as .*networks-v1"):
+        assert "because it keeps its own optimizer: nesterov." in text
+    assert len(list(tmp_path.glob("networks-v2-default/outages-adam/*/run.json"))) == 2
+    with pytest.raises(ag.AsgradError, match=r"contains 2; choose one, such as .*networks-v2"):
         load_run(tmp_path)
 
 
@@ -112,7 +114,9 @@ def test_rewritten_pure_gets_the_stored_times(scenario, no_warnings):
 
 @needs_images
 @pytest.mark.long
-@pytest.mark.parametrize("name", ["equal", "outages", "loose-labels-adam", "steady-labels"])
+@pytest.mark.parametrize(
+    "name", ["equal", "outages", "loose-labels-adam", "steady-labels", "stragglers-large-batch"]
+)
 def test_target_and_budget_follow_their_rules(name, monkeypatch):
     monkeypatch.syspath_prepend(Path(__file__).parents[3])
     from bench.suite_targets import compute_budget, compute_target
@@ -126,5 +130,5 @@ def test_target_and_budget_follow_their_rules(name, monkeypatch):
 def test_command_keeps_the_files_of_the_other_suite(tmp_path, monkeypatch, no_images):
     monkeypatch.chdir(tmp_path)
     summary = json.loads(command("suite --problems networks --json"))
-    assert (summary["problems"], len(summary["settings"])) == ("networks", 90)
+    assert (summary["problems"], len(summary["settings"])) == ("networks", 121)
     assert {path.stem for path in Path("runs/suite").iterdir()} == {"suite-networks"}
