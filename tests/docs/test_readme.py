@@ -29,8 +29,10 @@ def test_table_leads_to_predictions(tmp_path, monkeypatch, no_warnings):
     copy, *lines = find_code("asgrad advise").replace("\\\n", " ").splitlines()
     shutil.copy(ROOT / copy.split()[1], tmp_path)
     advise, train, predict = (line.partition("#")[0].removeprefix("asgrad ") for line in lines)
-    printed = command(advise).splitlines()[-1].replace(f"{tmp_path}{os.sep}", "")
-    assert matches(f"asgrad {train}", printed)
+    printed = command(advise).replace(f"{tmp_path}{os.sep}", "")
+    assert matches(f"asgrad {train}", printed.splitlines()[-1])
+    (shown,) = (block.shown for block in read_blocks(README) if "asgrad advise" in block.code)
+    assert matches(" ".join(["...", *shown.split()]), " ".join(printed.split()))
     command(train)
     command(predict)
     truth, predictions = pd.read_csv("machines.csv").status, pd.read_csv("predictions.csv")
@@ -45,13 +47,13 @@ def test_table_leads_to_predictions(tmp_path, monkeypatch, no_warnings):
     ],
 )
 def test_method_gets_the_stated_ranks(problems, tmp_path, monkeypatch, capsys, no_warnings):
-    """With both suites and the variable of `make outputs`, this redraws the README's figure."""
+    """With the variable of `make outputs`, this redraws the README's figures."""
     monkeypatch.chdir(tmp_path)
     code = find_code("ag.suite").replace('["small", "networks"]', repr(problems))
     exec(find_code("class Damped").partition("problem = ")[0] + code, {"__name__": "example"})
-    stated = re.search(r"ranks (\d+)\w+ of 13 .* (\d+)\w+ of 10", README.read_text("utf-8"))
+    stated = re.search(r"ranks (\d+)\w+ of 16 .* (\d+)\w+ of 12", README.read_text("utf-8"))
     ranks = re.findall(r"Damped ranks (\d+)\w+ of \d+ overall", capsys.readouterr().out)
     expected = list(map(int, stated.groups()))[: len(problems)]
     assert list(map(int, ranks)) == pytest.approx(expected, abs=describe_platform() != PLATFORM)
-    if os.environ.get(UPDATE) and "networks" in problems:
-        shutil.copyfile("ranks.png", ROOT / "docs/images/ranks.png")
+    for name in problems if os.environ.get(UPDATE) else ():
+        shutil.copy(f"ranks-{name}.png", ROOT / "docs/images")
