@@ -26,6 +26,10 @@ in `trust` is thus the share of the offsets that is not noise. The constants 3 a
 offsets up to a share of 1/6, because the share is noisy itself, and apply them in full once half of
 them is signal. The constant 6 lets early residuals, which belong to distant models, fade like k⁻⁶.
 
+The correction is that of SAGA and `ca2fl`. Its closest relative is FedStale (arXiv 2405.04171),
+whose abstract describes a tunable weight between fresh and stored updates. `Offsets` measures that
+weight during the run.
+
 The rule has no proof of convergence. A worker that leaves keeps its last offset, and schedules,
 weight decay and Adam see a late gradient as a step of length zero.
 
