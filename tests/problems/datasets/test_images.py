@@ -179,7 +179,8 @@ def test_row_counter_and_owner_are_not_pixels():
 
 
 def test_separator_at_the_end_of_each_line_adds_no_pixel():
-    Path("train.csv").write_text(to_table(draw(6, 6)).to_csv(index=False, lineterminator=",\n"))
+    lines = to_table(draw(6, 6)).to_csv(index=False).splitlines()
+    Path("train.csv").write_text("".join(f"{line},\n" for line in lines))
     assert_holds(ConvNet("train.csv", label="label", **OPTIONS), draw(6, 6))
 
 

@@ -77,12 +77,12 @@ class Scenario:
     _dtype: str = field(default="float64", repr=False, compare=False)
     """The precision of the runs. Releases up to 0.9.0 did not store it."""
     _is_averaged: bool = field(default=False, repr=False, compare=False)
-    _is_near_guessing: bool = field(default=False, repr=False, compare=False)
-    """Whether guessing nearly reaches the target, so that no note may suggest an easier one."""
     _findings: dict[str, str] = field(default_factory=dict, repr=False, compare=False)
     """The findings of the `warnings` that have advice. Releases up to 0.11.0 did not store them."""
     _averaged_over: Horizon | None = field(default=None, repr=False, compare=False)
     """The budget of the runs, if `_is_averaged`."""
+    _is_near_guessing: bool = field(default=False, repr=False, compare=False)
+    """Whether guessing nearly reaches the target, so that no note may suggest an easier one."""
 
     def __post_init__(self) -> None:
         object.__setattr__(self, "_findings", self._findings | map_findings(self.warnings))
