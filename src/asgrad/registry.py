@@ -1,5 +1,0 @@
-"""Lookup of methods and other components by name."""
-
-from asgrad._utils.catalog import catalogue
-
-__all__ = ["catalogue"]
