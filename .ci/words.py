@@ -11,7 +11,7 @@ from pathlib import Path
 
 ROOT = Path(__file__).parents[1]
 DETAILS = runpy.run_path(str(ROOT / "docs/sidebar.py"))["DETAILS"]
-OTHER_FILES = ("CONTRIBUTING.md", "bench/README.md")
+OTHER_FILES = ("CHANGELOG.md", "CONTRIBUTING.md", "bench/README.md")
 TOCTREE = re.compile(r"^```\{toctree\}\n(?::caption: (.*?)\n)?(.*?)^```", re.DOTALL | re.MULTILINE)
 
 

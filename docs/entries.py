@@ -33,8 +33,7 @@ def check(app: Any, env: Any) -> None:
     """Emit a Sphinx warning for each missing or wrong entry."""
     entries = {name: entry.objtype for name, entry in env.get_domain("py").objects.items()}
     pages = [Path(app.srcdir).parent / "README.md"]
-    skipped = ("api/", "reference/upgrading")  # the upgrade notes list deprecated names
-    pages += [Path(env.doc2path(page)) for page in env.found_docs if not page.startswith(skipped)]
+    pages += [Path(env.doc2path(page)) for page in env.found_docs if not page.startswith("api/")]
     names = find_names("\n".join(page.read_text("utf-8") for page in pages))
     for fault in find_faults(sorted(names), entries):
         getLogger(__name__).warning("API reference: %s; see docs/reference.py.", fault)

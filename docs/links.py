@@ -19,6 +19,7 @@ from asgrad.recipes.parser import component_packages
 
 _DOCS = Path(__file__).resolve().parent
 _SOURCE_LINK = re.compile(r"\[([^\[\]]+)\]\(([^):]+\.py)\)")
+_CHANGELOG_LINK = re.compile(r"\]\((?:\.\./)+CHANGELOG\.md")
 
 
 def find_source(target: Any) -> str:
@@ -35,6 +36,7 @@ def redirect(app: Any, page: str, source: list[str]) -> None:
         return f"[{link[1]}](/api/{target}.md)" if target else link[0]
 
     source[0] = _SOURCE_LINK.sub(rewrite, source[0])
+    source[0] = _CHANGELOG_LINK.sub("](/changelog.md", source[0])
 
 
 def make_source_pages() -> dict[str, str]:

@@ -19,7 +19,6 @@ DETAILS = {
     "guide/ray": ["reference/ray"],
     "guide/own-loop": ["guide/trainers", "guide/clusters", "reference/join"],
     "guide/flower": ["reference/flower"],
-    "reference/upgrading": ["reference/upgrading-earlier"],
 }
 
 

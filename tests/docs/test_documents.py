@@ -24,6 +24,7 @@ _ADVISE_COMMANDS = set[str]()
 _PAGES = sorted(path.relative_to(ROOT).as_posix() for path in (ROOT / "docs").rglob("*.md"))
 DOCUMENTS = [
     "README.md",
+    "CHANGELOG.md",
     "CONTRIBUTING.md",
     *(page for page in _PAGES if not page.startswith("docs/api/")),
 ]
@@ -169,6 +170,12 @@ def test_build_renders_linked_modules():
     script["redirect"](None, "reference/join", source)
     assert source == [f"[rule](/api/{module}.md) {example}"]
     assert f"{{literalinclude}} /../{module}.py" in script["make_source_pages"]()[f"{module}.md"]
+
+
+def test_build_links_to_its_own_changelog():
+    source = ["[steps](../../CHANGELOG.md#0170)"]
+    runpy.run_path(str(ROOT / "docs/links.py"))["redirect"](None, "reference/tuning", source)
+    assert source == ["[steps](/changelog.md#0170)"]
 
 
 def test_component_pages_list_tuned_parameters(monkeypatch):
