@@ -1,8 +1,7 @@
 """Time entire comparisons here and in another checkout, and check that their numbers are equal.
 
 Usage: ``python -m bench.comparisons CHECKOUT [--only NAME ...] [--repeats N]``; needs Linux and
-Fashion-MNIST. The checkout must have version 0.6.0 or a later one. Both sides use the protocol
-"staged", because their defaults may differ.
+Fashion-MNIST. The checkout must tune as this one does, or the numbers differ.
 
 A time is the CPU time of a new process on all cores, with imports and data loading but without
 compilation. For `edit`, it is that of the second comparison. The exit code is 1 if results differ.
@@ -11,7 +10,6 @@ compilation. For `edit`, it is that of the second comparison. The exit code is 1
 from __future__ import annotations
 
 import hashlib
-import inspect
 import json
 import resource
 import sys
@@ -32,7 +30,6 @@ from bench.checkouts import ROOT, make_parser, run_workload
 from bench.processor import describe_processor
 
 _MODULE = "bench.comparisons"
-_GOALS = {"readme": 0.75, "federated-all": 0.6, "edit": 0.5}  # relative to version 0.6.0
 _BASELINES = ("sync", "m-sync", "pure", "shuffled", "ace")
 
 Timed = tuple[float, ag.Comparison]
@@ -56,7 +53,7 @@ def _make_damped(power: float) -> ag.Method:
 
 
 def _time_compare(*arguments: Any, **options: Any) -> Timed:
-    table = ag.compare(*arguments, progress=False, protocol="staged", **options)
+    table = ag.compare(*arguments, progress=False, **options)
     return time.process_time(), table
 
 
@@ -74,25 +71,15 @@ def _time_readme(
 
 
 def _time_edit() -> Timed:
-    options = {"cache": "cache"} if "cache" in inspect.signature(ag.compare).parameters else {}
-    start, _ = _time_readme(_BASELINES, 1, **options)
-    end, table = _time_readme(_BASELINES, 0.5, **options)
+    start, _ = _time_readme(_BASELINES, 1, cache="cache")
+    end, table = _time_readme(_BASELINES, 0.5, cache="cache")
     return end - start, table
 
 
 def _time_first_run() -> Timed:
     from asgrad.cli.entry import main
 
-    sys.argv = [
-        "asgrad",
-        "compare",
-        "--preset",
-        "first-run",
-        "--protocol",
-        "staged",
-        "--out",
-        "run",
-    ]
+    sys.argv = ["asgrad", "compare", "--preset", "first-run", "--out", "run"]
     try:
         main()
     except SystemExit as end:
@@ -206,8 +193,6 @@ def _report(checkout: Path, name: str, repeats: int) -> bool:
     peaks = "".join(f"{max(run['gigabytes'] for run in side):10.2f}" for side in sides)
     is_same = len({run["hash"] for run in runs}) == 1
     note = "identical" if is_same else "DIFFERENT"
-    if name in _GOALS:
-        note += f" (goal against 0.6.0: {_GOALS[name]})"
     print(f"{name:14}{this:10.1f}{other:10.1f}{this / other:10.2f}{peaks}  {note}", flush=True)
     return is_same
 

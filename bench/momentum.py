@@ -68,15 +68,7 @@ def draw_setting(number: int) -> tuple[str, dict[str, Any]]:
 def compare(methods: list[str], **options: Any) -> dict[str, Any]:
     """Return the CPU seconds, the verdict and the median times of one comparison."""
     start = time.process_time()
-    result = ag.compare(
-        methods=methods,
-        metric="loss",
-        seeds=12,
-        threads=1,
-        force=True,
-        protocol="staged",
-        **options,
-    )
+    result = ag.compare(methods=methods, metric="loss", seeds=12, threads=1, force=True, **options)
     (ranking,) = result.rankings
     return {
         "seconds": time.process_time() - start,

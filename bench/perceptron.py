@@ -2,8 +2,8 @@
 
 Usage: ``python -m bench.perceptron CHECKOUT [--only NAME ...]``; needs Linux and Fashion-MNIST.
 
-All times are CPU times on one thread, without compilation. The checkout must have version 0.5.0 or
-a later one. `bench.peers` compares with other libraries.
+All times are CPU times on one thread, without compilation. The checkout must tune as this one does.
+`bench.peers` compares with other libraries.
 """
 
 from __future__ import annotations
@@ -34,8 +34,7 @@ _N_ROWS = 3000
 _N_MODELS = 16
 _RATE = 0.01
 _LOCAL_STEPS = f"sync+local-steps:n=12,stepsize={_RATE},pseudo_gradient=true"
-_GOALS = {"sync and pure, s": 0.75, "FedBuff, s": 0.65}  # relative to version 0.5.0
-_OPTIONS = {"threads": 1, "progress": False, "protocol": "staged"}  # as in older checkouts
+_OPTIONS = {"threads": 1, "progress": False}
 
 
 def _time(call: Callable[[], Any], repeats: int) -> float:
@@ -121,9 +120,8 @@ def main() -> None:
     for name in args.only or _WORKLOADS:
         others = run_workload(args.checkout, _MODULE, name)
         for key, this in run_workload(ROOT, _MODULE, name).items():
-            goal = f" (goal against 0.5.0: {_GOALS[key]})" if key in _GOALS else ""
             other = others[key]
-            print(f"{key:42}{this:10.1f}{other:10.1f}{this / other:7.2f}{goal}", flush=True)
+            print(f"{key:42}{this:10.1f}{other:10.1f}{this / other:7.2f}", flush=True)
 
 
 if __name__ == "__main__":

@@ -183,9 +183,7 @@ def score(setting: Setting, times: Any, folder: Path) -> list[dict[str, Any]]:
     if setting.sleepers is None:  # replays of the CNN are costly
         options = {"steps": 40, "evaluations": 8, "stepsizes": [0.003, 0.01], "seeds": 3}
     recipes = [parse_recipe("prediction", method + optimizer) for method in setting.methods]
-    comparison = ag.compare(
-        problem, times, recipes, metric="loss", target=target, protocol="staged", **options
-    )
+    comparison = ag.compare(problem, times, recipes, metric="loss", target=target, **options)
     rows = []
     for method, recipe in zip(setting.methods, recipes, strict=True):
         outcome = comparison.rankings[0].outcomes[recipe.label]

@@ -16,7 +16,6 @@ import time
 import warnings
 from collections.abc import Callable
 from functools import partial
-from inspect import signature
 from pathlib import Path
 
 import numpy as np
@@ -100,12 +99,11 @@ def _time_muon() -> float:
 def _time_tuning() -> float:
     """A comparison that tunes the server's momentum for 5,000 jobs, over one without momentum."""
     problem = ag.problems.Logistic(*_load_text(), n_workers=10, batch=1, split="shared")
-    options = {"metric": "loss", "protocol": "staged", "threads": 1}
-    run = partial(ag.compare, problem, "exponential", "pure", **options)
-    forms = dict.fromkeys({"momentum_forms"} & {*signature(ag.compare).parameters}, "server")
-    run(jobs=20, seeds=1, stepsizes=[0.1], evaluations=2, tune_momentum=True, **forms)  # compiles
+    run = partial(ag.compare, problem, "exponential", "pure", metric="loss", threads=1)
+    momentum = {"tune_momentum": True, "momentum_forms": "server"}
+    run(jobs=20, seeds=1, stepsizes=[0.1], evaluations=2, **momentum)  # compiles
     plain = partial(run, jobs=5000)
-    return np.divide(*time_best(partial(plain, tune_momentum=True, **forms), plain, rounds=1))
+    return np.divide(*time_best(partial(plain, **momentum), plain, rounds=1))
 
 
 def _time_smoothness(n_workers: int) -> float:
@@ -143,7 +141,7 @@ def _time_python(has_estimator: bool) -> float:
             gradient=lambda x, rng: curvature * x + 0.001 * rng.normal(size=20),
             loss=lambda x: curvature @ x**2 / 2, x0=np.ones(20), n_workers=10, smoothness=1,
         )  # fmt: skip
-    run = partial(ag.compare, problem, "sqrt", methods, protocol="staged", threads=1)
+    run = partial(ag.compare, problem, "sqrt", methods, threads=1)
     run(until_time=10, seeds=2)
     return time_best(partial(run, until_time=until_time), rounds=1)[0]
 

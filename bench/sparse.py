@@ -212,7 +212,7 @@ def _time_comparison(scale: float) -> dict[str, Any]:
     compare(until_time=20, stepsizes=[STEPSIZE], seeds=1, evaluations=2)  # loads the kernels
     epoch = problem.targets.size / sum(1 / i for i in range(1, 11))  # of pure
     start = time.process_time()
-    result = compare(until_time=epoch, protocol="staged")
+    result = compare(until_time=epoch)
     seconds = time.process_time() - start
     return {"Tuned comparison": seconds, "values": result.to_frame().to_csv()}
 

@@ -1,8 +1,8 @@
 """Startup times: import, ``--help``, and `compare` and `certify` with a cold and a warm cache.
 
 ``python -m bench.startup [CHECKOUT] [--repeats N] [--only CASE ...]`` times `compare` side by side
-with version 0.3.0 or another checkout, in alternating runs. The cases "network", "perceptron" and
-"softmax" need Fashion-MNIST, and the first two PyTorch.
+with version 0.16.0 or another checkout, in alternating runs. The cases "network", "perceptron" and
+"softmax" need Fashion-MNIST, and the first also PyTorch.
 """
 
 from __future__ import annotations
@@ -46,26 +46,19 @@ class _Case(NamedTuple):
     title: str
     options: str
     is_warm: bool = True
-    other_options: str | None = None
-    """The options in the other checkout, if they differ."""
 
 
 _ROOT = Path(__file__).resolve().parents[1]
-_RELEASE = "5cd1b291"  # version 0.3.0
-_PRESET = "--preset first-run --protocol staged"
+_RELEASE = "a0d78a18"  # version 0.16.0
+_PRESET = "--preset first-run"
 _SHORT = "--until-time 20 --seeds 1 --evaluations 1 --stepsizes 0.01"
-_IMAGES = (
-    "--data fashion-mnist --methods sync,pure --split shared --until-time 300 --protocol staged "
-    "--problem"
-)
+_IMAGES = "--data fashion-mnist --methods sync,pure --split shared --until-time 300 --problem"
 _CASES = {  # the first needs the empty cache
     "first": _Case("The preset, with compilation", _PRESET, False),
     "preset": _Case("The preset", _PRESET),
     "default": _Case("Each side's default comparison", ""),
     "network": _Case("An MLP on Fashion-MNIST", f"{_IMAGES} mlp"),
-    "perceptron": _Case(
-        "The perceptron, beside the MLP", f"{_IMAGES} perceptron", other_options=f"{_IMAGES} mlp"
-    ),
+    "perceptron": _Case("The perceptron on Fashion-MNIST", f"{_IMAGES} perceptron"),
     "softmax": _Case("Softmax on Fashion-MNIST", f"{_IMAGES} softmax"),
 }
 
@@ -176,8 +169,7 @@ def _time_cases(checkout: Path | None, cases: list[str]) -> Iterator[tuple[str, 
 
         for name in cases:
             case = _CASES[name]
-            this = measure(folders[0], case.options, case.is_warm)
-            other = measure(folders[1], case.other_options or case.options, case.is_warm)
+            this, other = (measure(folder, case.options, case.is_warm) for folder in folders)
             yield name, (this, other)
 
 
@@ -203,7 +195,7 @@ def main() -> None:
         "checkout",
         type=Path,
         nargs="?",
-        help="root folder of the other checkout (default: version 0.3.0, from the git history)",
+        help="root folder of the other checkout (default: version 0.16.0, from the git history)",
     )
     parser.add_argument("--repeats", type=int, default=1, help="runs of each kind (default: 1)")
     parser.add_argument("--only", choices=_CASES, nargs="+", help="time only these cases")

@@ -8,7 +8,7 @@ the time of tuned `pure` with base seed 2.
 
 With base seed 1, every `m` is tuned as a method of its own. So are the limits 1, 2, 4, ... up to
 four times the workers, no limit, and for `ssp` also 0. The fastest one is the reference. It keeps
-its learning rate, and runs on the 24 reporting seeds of base seed 0, with which each protocol tunes
+its learning rate, and runs on the 24 reporting seeds of base seed 0, with which `compare` tunes
 the method. A tuning's loss is its median time over that of the reference. A miss counts as the
 budget. Each setting is saved in bench/results/parameters when it ends.
 """
@@ -18,7 +18,6 @@ from __future__ import annotations
 import argparse
 import json
 import shutil
-import time
 import warnings
 from pathlib import Path
 from statistics import geometric_mean
@@ -32,7 +31,6 @@ from asgrad._utils.files import replace_path
 from asgrad.experiments.comparison.variants._special_cases import SPECIAL_CASES, UNLIMITED
 
 FOLDER = Path(__file__).parent / "results" / "parameters"
-PROTOCOLS = "raced-2", "raced-3"
 _LOSS = 1.15
 _PILOT_GRADIENTS = 8000
 
@@ -60,16 +58,14 @@ def draw_setting(number: int) -> dict[str, Any]:
 
 
 def measure(setting: dict[str, Any], method: str, **options: Any) -> dict[str, Any]:
-    """Tune `method`, and return its settings, its median time and the CPU seconds."""
+    """Tune `method`, and return its settings and its median time."""
     options = {"tune_momentum": True, "seeds": 24, "threads": 1, "progress": False} | options
-    start = time.process_time()
     run = ag.compare(methods=[method], **setting, **options)
     if not run.complete:
         raise KeyboardInterrupt
     (outcome,), (tuned,) = run.outcomes(), run.tuning.settings
     median = min(outcome.median_time, setting["until_time"])
-    cpu = time.process_time() - start
-    return {"recipe": tuned.recipe, "stepsize": tuned.stepsize, "time": median, "cpu": cpu}
+    return {"recipe": tuned.recipe, "stepsize": tuned.stepsize, "time": median}
 
 
 def list_values(method: str, n_workers: int) -> list[int]:
@@ -81,7 +77,7 @@ def list_values(method: str, n_workers: int) -> list[int]:
 
 
 def run_setting(number: int, path: Path) -> None:
-    """Save the reference and the result of each protocol, for each method in one setting."""
+    """Save the reference and the tuned result, for each method in one setting."""
     warnings.simplefilter("ignore", ag.errors.AsgradWarning)
     setting = draw_setting(number)
     setting["until_time"] = 4 * measure(setting, "pure", seed=2, seeds=12)["time"]
@@ -91,28 +87,21 @@ def run_setting(number: int, path: Path) -> None:
         tried = [measure(setting, f"{method}:{case.parameter}={v}", seed=1) for v in values]
         best = min(tried, key=lambda each: each["time"])
         given = {"stepsizes": [best["stepsize"]], "tune_momentum": False}
-        results[method] = {"best": measure(setting, best["recipe"], **given)}
-        for protocol in PROTOCOLS[:: 1 if number % 2 else -1]:
-            results[method][protocol] = measure(setting, method, protocol=protocol)
+        reference = measure(setting, best["recipe"], **given)
+        results[method] = {"best": reference, "tuned": measure(setting, method)}
     path.with_suffix(".partial").write_text(json.dumps(results), "utf-8")
     replace_path(path.with_suffix(".partial"), path)
 
 
 def print_table(settings: list[dict[str, Any]]) -> None:
-    """Print the losses and the CPU time of each method and protocol."""
-    print(f"| Method | Protocol | Mean loss | Losses above {_LOSS} | Worst | CPU time |")
+    """Print the losses of each method."""
+    print(f"| Method | Mean loss | Losses above {_LOSS} | Worst |")
     for method in SPECIAL_CASES:
-        results = [setting[method] for setting in settings]
-        for name in PROTOCOLS:
-            losses = [each[name]["time"] / each["best"]["time"] for each in results]
-            cpu, base = (sum(each[p]["cpu"] for each in results) for p in (name, PROTOCOLS[0]))
-            print(
-                f"| {method} | {name} | {geometric_mean(losses):.2f} "
-                f"| {sum(loss > _LOSS for loss in losses)} of {len(losses)} | {max(losses):.2f} "
-                f"| {cpu / base:.2f} |"
-            )
-        gains = [each[PROTOCOLS[0]]["time"] / each[PROTOCOLS[1]]["time"] for each in results]
-        print(f"{method}: {PROTOCOLS[1]} is {min(gains):.2f} to {max(gains):.2f} times as fast")
+        losses = [each[method]["tuned"]["time"] / each[method]["best"]["time"] for each in settings]
+        print(
+            f"| {method} | {geometric_mean(losses):.2f} "
+            f"| {sum(loss > _LOSS for loss in losses)} of {len(losses)} | {max(losses):.2f} |"
+        )
 
 
 def main() -> None:

@@ -1,7 +1,7 @@
 """The cost and the delay of one exchange of a large model, with real processes.
 
 ``python -m bench.own_loop.exchange [CHECKOUT]`` runs `launch` with the default recipe, here and in
-version 0.3.0 or another checkout. The workers' steps sleep, as if a GPU ran them, and every value
+version 0.16.0 or another checkout. The workers' steps sleep, as if a GPU ran them, and every value
 of the model changes in every round. All times are in nanoseconds per parameter:
 
 - upload, load: the CPU time that each adds to the training loop, on one core.
@@ -36,14 +36,7 @@ _ROOT = Path(__file__).resolve().parents[2]
 _TENSOR_SIZE = 1_000_003  # the blocks of the wire formats straddle such tensors
 _STEP_SECONDS = 0.5e-9  # per parameter
 _N_SKIPPED = 3  # exchanges
-_GOALS = {
-    "worker": 0.33,
-    "upload": None,
-    "load": None,
-    "server": 0.25,
-    "server thread": 0.25,
-    "delay": None,
-}
+_COSTS = "worker", "upload", "load", "server", "server thread", "delay"
 
 
 def _train(folder: Path, n_tensors: int) -> None:
@@ -118,7 +111,7 @@ def _sample_server(samples: list[tuple[float, float, float]]) -> None:
 
 
 def _serve(folder: Path, n_tensors: int, n_workers: int, n_exchanges: int) -> None:
-    """Launch the workers, and save the seconds per exchange of each entry of `_GOALS`."""
+    """Launch the workers, and save the seconds per exchange of each entry of `_COSTS`."""
     import asgrad as ag
 
     samples: list[tuple[float, float, float]] = []
@@ -147,12 +140,12 @@ def _serve(folder: Path, n_tensors: int, n_workers: int, n_exchanges: int) -> No
     for index in range(n_workers):
         rows = np.flatnonzero(jobs.worker == index)[_N_SKIPPED:]
         delays += list(jobs.start_time[rows[1:]] - jobs.finish_time[rows[:-1]])
-    seconds = dict(zip(_GOALS, (*worker, *server, np.nanmedian(delays)), strict=True))
+    seconds = dict(zip(_COSTS, (*worker, *server, np.nanmedian(delays)), strict=True))
     (folder / "seconds.json").write_text(json.dumps(seconds))
 
 
 def _measure(checkout: Path, args: argparse.Namespace) -> dict[str, float]:
-    """Return the nanoseconds per parameter of each entry of `_GOALS`, for the `checkout`."""
+    """Return the nanoseconds per parameter of each entry of `_COSTS`, for the `checkout`."""
     options = [f"--{name}={getattr(args, name)}" for name in ("millions", "workers", "exchanges")]
     # This file's folder must not be searched for modules.
     variables = {**os.environ, "PYTHONPATH": str(checkout / "src"), "PYTHONSAFEPATH": "1"}
@@ -177,10 +170,10 @@ def _compare(args: argparse.Namespace) -> None:
         if not args.checkout:
             copy_sources(None, Path(folder))
         other = _measure((args.checkout or Path(folder)).resolve(), args)
-    print(f"{'':16}{'this':>8}{'other':>8}{'ratio':>8}{'goal':>8}")
-    for name, goal in _GOALS.items():
+    print(f"{'':16}{'this':>8}{'other':>8}{'ratio':>8}")
+    for name in _COSTS:
         ratio = this[name] / other[name]
-        print(f"{name:16}{this[name]:8.2f}{other[name]:8.2f}{ratio:8.2f}{goal or '':>8}")
+        print(f"{name:16}{this[name]:8.2f}{other[name]:8.2f}{ratio:8.2f}")
 
 
 def main() -> None:
@@ -190,7 +183,7 @@ def main() -> None:
         "checkout",
         type=Path,
         nargs="?",
-        help="root folder of the other checkout (default: version 0.3.0, from the git history)",
+        help="root folder of the other checkout (default: version 0.16.0, from the git history)",
     )
     parser.add_argument("--millions", type=int, default=50, help="of parameters (default: 50)")
     parser.add_argument("--workers", type=int, default=2, help="(default: 2)")
