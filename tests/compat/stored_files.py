@@ -1,20 +1,49 @@
 """Compare what asgrad loads with what PyArrow finds in the stored files."""
 
 import json
+import tomllib
+from contextlib import contextmanager
 from pathlib import Path
 
 import numpy as np
+import pandas as pd
 import pyarrow as pa
 import pyarrow.parquet as pq
+from safetensors.numpy import load_file
 
 import asgrad as ag
 
 V1_LABELS = {"ace": "ace:wait=false"}
-"""Methods of cab5d88 whose defaults have changed."""
+"""Methods of 0.1a whose defaults have changed."""
+RTOL = {"float64": 1e-9, "float32": 1e-4}
+"""The relative error that another processor, or another order of summation, may cause."""
 
 
 def read_json(path):
     return json.loads(Path(path).read_text("utf-8"))
+
+
+def read_toml(path):
+    return tomllib.loads(Path(path).read_text("utf-8"))
+
+
+def read_model(folder):
+    """Read the final model of a training run without asgrad."""
+    return load_file(Path(folder, "model.safetensors"))["model"]
+
+
+@contextmanager
+def unchanged(folder):
+    """Assert that the block adds, removes and changes nothing in `folder`."""
+
+    def read_contents():
+        return {path: path.is_file() and path.read_bytes() for path in Path(folder).rglob("*")}
+
+    before = read_contents()
+    assert before
+    yield
+    after = read_contents()
+    assert not [path for path in before | after if before.get(path) != after.get(path)]
 
 
 def read_table(path):
@@ -31,6 +60,12 @@ def assert_same(actual, expected, label, rtol=0.0):
         assert np.allclose(actual, expected, rtol, atol, equal_nan=True), f"{label} differs"
     else:
         assert (actual == expected).all(), f"{label} differs"
+
+
+def assert_same_model(actual, expected, dtype="float64"):
+    """Assert that two models agree within `RTOL`, relative to their largest value."""
+    assert np.shape(actual) == np.shape(expected)
+    assert np.abs(actual - np.asarray(expected)).max() <= RTOL[dtype] * np.abs(expected).max()
 
 
 def assert_trace_complete(folder):
@@ -71,13 +106,15 @@ def assert_comparison_complete(folder, **scores):
     assert sum(trace.n_steps > 0 for trace in (*comparison.traces.values(), *tuned)) == n_traces
 
 
-def result_rows(folder, metric=None):
-    """Return the sorted (method, stepsize, seed, metric or gradient norm) rows of a comparison."""
-    table = read_table(f"{folder}/results.parquet")
-    if "panel" not in table:
-        table["method"] = [V1_LABELS.get(label, label) for label in table["method"]]
-    columns = (table[key] for key in ("method", "stepsize", "seed", metric or "gradient_norm"))
-    return sorted(zip(*columns, strict=True))
+def assert_same_results(folder, expected):
+    """Assert that two comparisons or sweeps have equal results and curves."""
+    for file in ("results.parquet", "metrics.parquet"):
+        paths = [path.relative_to(expected) for path in Path(expected).rglob(file)]
+        assert paths
+        assert {path.relative_to(folder) for path in Path(folder).rglob(file)} == set(paths)
+        for path in paths:
+            tables = (pd.read_parquet(root / path) for root in (Path(folder), Path(expected)))
+            pd.testing.assert_frame_equal(*tables, rtol=RTOL["float64"], atol=0)
 
 
 def setup_rows(setup):

@@ -1,198 +1,235 @@
-"""A correction never changes a stored run silently: the run keeps its arithmetic, or warns.
+"""Runs that used a rule that a later release corrected, in `corrected/` and `regressions/`.
 
-The expected values are those that the releases computed; see corrected_runs.py.
+An old rule that is an option today is written into the label, and the run keeps its numbers. An old
+rule that was a fault is gone: the run continues under today's rules and says so, or it raises and
+changes no file. The expected models are those that each release computed without an interruption.
 """
 
-import json
+import re
 import shutil
-import warnings
-from contextlib import suppress
-from dataclasses import dataclass
 
 import numpy as np
 import pytest
 from numpy.testing import assert_allclose
 
 import asgrad as ag
-from asgrad._utils.files import read_json, write_json
 from asgrad.errors import AsgradWarning
 from asgrad.training.stored_run import StoredTraining
-from compat.command_line import command
-from compat.corrected_runs import FADAS, RECIPES, STEPS, STEPSIZE, compare, make_problem, train
-from compat.trace_digest import digest
-from compat.versions import release_dir
+from compat.command_line import command, get_error, get_messages
+from compat.samples import RELEASES, get_folder
+from compat.stored_files import assert_same, read_json, read_table, unchanged
 
-pytestmark = [
-    pytest.mark.compat,
-    pytest.mark.filterwarnings("ignore:the resumed run has fadas"),  # tested separately
-]
+pytestmark = pytest.mark.compat
 
-KEPT = pytest.mark.parametrize(
-    ("release", "name"),
-    [("5490280c", "unused"), ("414abba2", "unused"), ("414abba2", "lambda"), ("414abba2", "fadas")],
-)
+COMMITS = {name: commit for commit, name in RELEASES.items()}
+OUTAGES = "exponential:scale=1+outages:uptime=20,downtime=1"
+FADAS = "fadas:size=2,rule=authors"
+QUEUE = "fedbuff:size=2,concurrency=2"
+SCAFFOLD = "sync+scaffold:n=2,stepsize=0.1+sample-weights:counts=5/1/1/1"
+CORRECTIONS = {"unused": "PyTorch modules", "lambda": "PyTorch modules", "views": "PyTorch modules"}
+CORRECTIONS |= {"dropout": "memory format", "setter": "your own classes"}
+CORRECTIONS |= {"state": "estimator's state", "median": "estimator's state"}
+"""Words by which a message names the correction that concerns each run."""
+
+
+class Damped(ag.Aggregator):
+    factor = gain = 1.0
+
+    def set_factor(self, factor):
+        self.factor = factor
+        assert 0 < self.factor <= 1
+
+    def direction(self, server, total):
+        return self.gain * self.factor * total
+
+
+def make_arguments(run):
+    """Return the arguments of `ag.train` with which a run was stored, and its full length."""
+    arguments = {"recipe": "pure", "stepsize": 0.05, "workers": ag.Virtual("linear"), "steps": 40}
+    if run in ("unused", "lambda", "views", "dropout"):
+        pytest.importorskip("torch")
+        from compat.own_modules import make_dropout_problem, make_two_layer_problem
+
+        if run == "dropout":
+            return arguments | {"problem": make_dropout_problem(), "steps": 9}
+        recipe = "pure+sgd:weight_decay=0.5" if run == "unused" else "pure"
+        return arguments | {"problem": make_two_layer_problem(run), "recipe": recipe}
+    if run in ("fadas", "lpp"):
+        problem = ag.problems.Logistic("breast-cancer", n_workers=4, split="label", batch=8)
+        own = {"recipe": FADAS} if run == "fadas" else {"workers": ag.SharedMemory(scheme="lpp")}
+        return arguments | {"problem": problem} | own
+    if run == "setter":
+        rule = Damped()
+        rule.set_factor(0.2)  # 0.8.0 ignored this value
+        rule.gain = 0.5
+        functions = {"gradient": lambda x: x, "loss": lambda x: x @ x / 2}
+        problem = ag.Problem(**functions, x0=np.ones(1), n_workers=2)
+        own = {"recipe": ("fedavg", rule), "stepsize": 1.0, "clients": "steps=2,stepsize=0.1"}
+        return arguments | {"problem": problem, "steps": 9} | own
+    n_workers = 70 if run == "median" else 4
+    problem = ag.problems.Quadratic([1.0, 0.5], n_workers=n_workers, heterogeneity=1.0, noise=0.1)
+    recipe = {"queue": QUEUE, "state": SCAFFOLD, "median": "pure+mu2"}[run]
+    own = {"recipe": recipe, "stepsize": 0.1, "workers": ag.Virtual(OUTAGES)}
+    return arguments | {"problem": problem} | own
+
+
+def train(run, **changes):
+    arguments = make_arguments(run) | changes
+    return ag.train(*map(arguments.pop, ("problem", "recipe", "stepsize")), **arguments)
+
+
+def get_checkpoints(run):
+    return ag.Checkpoints(run if run in ("setter", "dropout") else f"{run}/checkpoints")
+
+
+def resume(run, **changes):
+    return train(run, checkpoints=get_checkpoints(run), resume=True, **changes)
+
+
+def replay(run, trace):
+    arguments = make_arguments(run)
+    return ag.replay(trace, arguments["problem"], arguments["stepsize"]).models[:, 0]
+
+
+def for_runs(*cases):
+    """Run a test in a copy of each run, which is given as "RELEASE NAME"."""
+    parametrize = pytest.mark.parametrize(("release", "run"), [case.split() for case in cases])
+    return lambda test: parametrize(pytest.mark.usefixtures("old_model")(test))
 
 
 @pytest.fixture
-def expected(release, name, tmp_path, monkeypatch):
-    """Enter a copy of the stored run, and return the results that its release computed."""
-    folder = release_dir(release) / "stored" / "corrected"
-    monkeypatch.chdir(shutil.copytree(folder / name, tmp_path / name))
-    return json.loads((folder / "expected.json").read_text("utf-8"))[name]
+def old_model(release, run, tmp_path, monkeypatch):
+    """Work in a new folder with a copy of the run; return the final model under its release."""
+    group = "regressions" if run in ("setter", "dropout") else "corrected"
+    folder = get_folder(COMMITS[release]) / group
+    shutil.copytree(folder / run, tmp_path / run)
+    monkeypatch.chdir(tmp_path)
+    models = {
+        name: model for path in folder.glob("*.json") for name, model in read_json(path).items()
+    }
+    return models[run].get("model") if isinstance(models.get(run), dict) else models.get(run)
 
 
-def replay(trace, name):
-    return ag.replay(trace, make_problem(name), STEPSIZE).models[:, 0]
+class TestRuleThatIsAnOption:
+    @for_runs("0.1c fadas", "0.3.0 queue")
+    @pytest.mark.usefixtures("no_warnings")
+    def test_replay_keeps_the_numbers(self, run, old_model):
+        assert_allclose(replay(run, ag.Trace.load(f"{run}/trace")), old_model, rtol=1e-9)
+        assert np.abs(train(run).model - old_model).max() > 1e-3
 
+    @for_runs("0.1c fadas", "0.3.0 queue")
+    def test_error_names_the_label_that_resumes_exactly(self, run, old_model, error_line):
+        with unchanged("."):
+            error = error_line(lambda: resume(run))
+        option = "decay=0.999" if run == "fadas" else "sampling=queue"
+        label = re.search(rf"[\w:=,]+{option}", error)[0]
+        resume(run, recipe=label, steps=30)
+        result = resume(run, recipe=label)
+        assert_allclose(result.model, old_model, rtol=1e-9)
+        saved = ag.Trace.load(result.trace.save("resumed"))
+        assert_allclose(replay(run, saved), old_model, rtol=1e-9)
 
-def resume(name, steps):
-    return train(name, steps, checkpoints=ag.Checkpoints("checkpoints"), resume=True)
-
-
-@pytest.mark.parametrize(("release", "name"), [("5490280c", "unused"), ("414abba2", "fadas")])
-def test_new_run_is_corrected(name, expected):
-    assert np.abs(train(name, STEPS).model - expected["model"]).max() > 1e-3
-
-
-@KEPT
-def test_replay_keeps_the_arithmetic(name, expected):
-    assert_allclose(replay(ag.Trace.load("trace"), name), expected["model"], rtol=1e-9)
-
-
-@KEPT
-def test_resuming_twice_keeps_the_arithmetic(name, expected):
-    resume(name, STEPS - 10)
-    run = resume(name, STEPS)
-    assert_allclose(run.model, expected["model"], rtol=1e-9)
-    run.trace.save("resumed")
-    assert_allclose(replay(ag.Trace.load("resumed"), name), expected["model"], rtol=1e-9)
-
-
-@pytest.mark.parametrize(("release", "name"), [("5490280c", "lambda"), ("5490280c", "views")])
-@pytest.mark.usefixtures("expected")
-def test_replay_of_a_changed_module_warns(name):
-    with pytest.warns(AsgradWarning, match="release 0.1b.*lambda.*views"):
-        replay(ag.Trace.load("trace"), name)
-
-
-@pytest.mark.parametrize(("release", "name"), [("5490280c", "lambda"), ("5490280c", "lpp")])
-@pytest.mark.usefixtures("expected")
-def test_resuming_warns_once_if_the_arithmetic_is_gone(name):
-    with pytest.warns(AsgradWarning, match="release 0.1b.*continues differently"):
-        resume(name, STEPS)
-    with warnings.catch_warnings(record=True, action="always") as caught:
-        resume(name, STEPS + 10)
-    assert not [warning for warning in caught if "release 0.1b" in str(warning.message)]
-
-
-@pytest.mark.parametrize(("release", "name"), [("5490280c", "views")])
-@pytest.mark.usefixtures("expected")
-def test_resuming_with_merged_views_is_rejected(name, error_line):
-    assert "dim = 12, this one has 8" in error_line(lambda: resume(name, STEPS))
-
-
-@pytest.mark.parametrize(("release", "name"), [("414abba2", "fadas")])
-@pytest.mark.usefixtures("expected")
-def test_fadas_keeps_its_label_on_the_command_line(name):
-    with pytest.warns(AsgradWarning, match="continues with its decay=0.999"):
-        resume(name, STEPS)
-    command(f"train --resume training --steps {STEPS}")
-    run = StoredTraining.load("training")
-    assert run.trace.header.recipe == FADAS
-    old = ag.replay(run.trace, run.config.build_problem(), STEPSIZE, recipe=f"{FADAS},decay=0.999")
-    assert_allclose(run.model, old.models[:, 0], rtol=1e-9)
-    assert "bit for bit" in command("verify training")
-
-
-@pytest.mark.parametrize(
-    ("release", "name"), [("5490280c", "unused"), ("414abba2", "unused"), ("414abba2", "fadas")]
-)
-def test_extended_comparison_keeps_the_arithmetic(name, expected):
-    compare(name, [3 * STEPSIZE], out="comparison", resume=True)
-    comparison = compare(name, [2 * STEPSIZE], out="comparison", resume=True)
-    (result,) = comparison.results.values()
-    assert_allclose(result.loss[-1, :2], expected["losses"], rtol=1e-9)
-    (trace,) = ag.Comparison.load("comparison").traces.values()
-    assert_allclose(replay(trace, name), expected["model"], rtol=1e-9)
-
-
-@pytest.mark.parametrize(("release", "name"), [("414abba2", "fadas")])
-@pytest.mark.usefixtures("expected")
-def test_extended_sweep_keeps_its_results_and_labels():
-    def rows():
-        frame = ag.Sweep.load("sweep").to_frame()
-        return set(frame[["workers", "method", "gradient_norm"]].itertuples(index=False))
-
-    before = rows()
-    command("sweep --resume sweep --vary workers=4 --methods sync")
-    command("sweep --resume sweep --vary workers=5")
-    after = rows()
-    assert before < after
-    assert {row.method for row in after} == {FADAS, "sync"}
-
-
-@pytest.mark.parametrize(
-    ("name", "change"), [("unused", "weight decay"), ("lambda", "through a lambda"), ("lpp", "")]
-)
-def test_unfinished_comparison_of_unknown_release_warns(name, change, tmp_path, interrupted):
-    def run(**options):
-        options |= {"stepsizes": [STEPSIZE], "steps": STEPS, "seeds": 9, "protocol": "grid"}
-        recipe = RECIPES.get(name, RECIPES["unused"])
-        recording = warnings.catch_warnings(record=True, action="always")
-        with recording as caught, suppress(KeyboardInterrupt):
-            ag.compare(make_problem(name), "linear", [recipe], out=tmp_path / "c", **options)
-        return [
-            str(warning.message) for warning in caught if "release 0.1b" in str(warning.message)
-        ]
-
-    with interrupted():
-        run(threads=1)
-    with interrupted():
-        assert not run(threads=1, resume=True)
-    path = tmp_path / "c-unfinished/run.json"
-    write_json(path, read_json(path) | {"schema_version": 3})  # as 5490280c and 414abba2 wrote
-    assert [change in text for text in run(resume=True)] == ([True] if change else [])
-
-
-@pytest.mark.parametrize(("release", "name"), [("5490280c", "unused")])
-@pytest.mark.usefixtures("expected")
-@pytest.mark.filterwarnings("ignore:.*keeps the regular evaluation times")
-def test_corrected_curve_is_not_blamed_on_the_user(name, monkeypatch):
-    monkeypatch.setattr(
-        "asgrad.experiments.comparison.running._edited_code._has_changed", lambda *_, **__: True
+    @pytest.mark.parametrize(
+        ("release", "run", "folder", "label"),
+        [
+            ("0.1c", "fadas", "fadas/training", f"{FADAS},decay=0.999"),
+            ("0.3.0", "command-queue", "command-queue", f"{QUEUE},sampling=queue"),
+        ],
     )
-    for _ in range(2):
-        with pytest.warns(AsgradWarning, match="different curve.*correction.*weight decay"):
-            assert compare(name, [STEPSIZE], out="comparison", resume=True).complete
+    @pytest.mark.usefixtures("old_model")
+    def test_command_resumes_with_the_option(self, folder, label):
+        command(f"train --resume {folder} --steps 40")
+        assert "bit for bit" in command(f"verify {folder}")
+        command(f"train {folder}/config.toml --method {label} --steps 40 --out fresh")
+        assert_same(StoredTraining.load(folder).model, StoredTraining.load("fresh").model, "model")
 
 
-@dataclass
-class WaitsForItsClients(ag.Method):
-    concurrency: int = 1
+class TestRuleThatWasAFault:
+    @for_runs("0.1b unused", "0.1c unused", "0.1b lambda", "0.1b views", "0.3.0 state")
+    def test_replay_follows_todays_rules_and_says_so(self, run, old_model):
+        with pytest.warns(AsgradWarning, match=f"corrected.*{CORRECTIONS[run]}"):
+            model = replay(run, ag.Trace.load(f"{run}/trace"))
+        assert_allclose(model, train(run).model, rtol=1e-9)
+        assert model.size != len(old_model) or np.abs(model - old_model).max() > 1e-6
 
-    def start(self, server):
-        for _ in range(self.concurrency):
-            server.assign(server.sample_idle(reassign=False))
+    @for_runs("0.1b unused", "0.1c unused", "0.1b lambda", "0.3.0 state", "0.8.0 setter")
+    def test_resuming_follows_todays_rules_and_says_so(self, run, old_model):
+        with pytest.warns(AsgradWarning, match=f"corrected.*{CORRECTIONS[run]}"):
+            result = resume(run)
+        assert result.trace.n_steps == make_arguments(run)["steps"]
+        assert np.abs(result.model - old_model).max() > 1e-6
 
-    def arrive(self, server, worker, read_step):
-        server.apply(1 / (1 + server.step - read_step))
-        server.take_step()
-        server.assign(server.sample_idle(reassign=False))
+    @for_runs("0.1c lambda", "0.7.0 setter", "0.8.0 dropout")
+    @pytest.mark.filterwarnings("ignore:.*later releases corrected")
+    def test_unaffected_run_resumes_to_the_model_of_its_release(self, run, old_model):
+        resume(run, steps=make_arguments(run)["steps"] - 3)
+        assert_allclose(resume(run).model, old_model, rtol=1e-9)
+        assert_allclose(train(run).model, old_model, rtol=1e-9)
+
+    @for_runs("0.1b lpp")
+    @pytest.mark.filterwarnings("ignore::asgrad.errors.AsgradWarning")
+    def test_run_in_shared_memory_resumes(self, run):
+        before = ag.Checkpoints(f"{run}/checkpoints").model
+        result = resume(run)
+        assert result.trace.n_steps == 40
+        problem = make_arguments(run)["problem"]
+        assert problem.loss(result.model) < problem.loss(before)
+
+    @for_runs("0.3.0 median", "0.7.0 dropout", "0.1b views")
+    @pytest.mark.filterwarnings("ignore:.*later releases corrected")
+    def test_state_that_does_not_fit_raises_and_names_the_correction(self, run, error_line):
+        with unchanged("."):
+            error = error_line(lambda: resume(run))
+        assert CORRECTIONS[run] in error
+
+    @for_runs("0.3.0 median", "0.7.0 dropout")
+    def test_model_continues_in_a_new_run(self, run):
+        model = get_checkpoints(run).model
+        result = train(run, x0=model, steps=1, stepsize=1e-14)
+        assert_allclose(result.model, model, rtol=1e-9)
+
+    @for_runs("0.4.0 command-rounds")
+    def test_rounds_with_outages_verify_but_cannot_resume(self, run):
+        with unchanged("."):
+            assert "bit for bit" in command(f"verify {run}")
+            assert "x0" in get_error(f"train --resume {run} --steps 40")
+
+    @for_runs("0.3.0 command-state")
+    def test_verify_names_the_release_that_can_verify(self, run):
+        with unchanged("."):
+            assert "0.3.0" in get_error(f"verify {run}")
+        assert CORRECTIONS["state"] in get_messages(f"train --resume {run} --steps 40")
+        assert "0.3.0" in get_error(f"verify {run}")
 
 
-@pytest.mark.filterwarnings("ignore:.*fewer than the batch size")
-@pytest.mark.parametrize(
-    ("method", "work", "recorded"),
-    [
-        ("minibatch:distinct=false", {"epochs": 2}, "4828ced9bfa7023d"),
-        (WaitsForItsClients(), {"steps": 4}, "4471a4405f92755f"),
-    ],
-)
-def test_options_restore_the_earlier_outages(method, work, recorded):
-    """The digests are those that release 0.4.0 computed in its program 01_clients.py."""
-    options = {"n_workers": 8, "split": "dirichlet", "alpha": 1, "batch": 16}
-    problem = ag.problems.Logistic("breast-cancer", **options)
-    clients = ag.Clients(concurrency=3, **work)
-    workers = ag.Virtual("exponential+outages:uptime=200,downtime=2")
-    run = ag.train(problem, method, 0.1, clients=clients, workers=workers, steps=15)
-    assert digest(run.trace) == recorded
+class TestOutdatedRunFromPython:
+    """Repeating the call returns the numbers of the old rule, and nothing can be added to them."""
+
+    @for_runs("0.1b unused", "0.1c unused", "0.1c fadas")
+    def test_comparison(self, run, error_line):
+        def compare(stepsizes):
+            options = {"steps": 40, "seeds": 1, "evaluations": 2, "out": folder, "resume": True}
+            problem, recipes = arguments["problem"], [arguments["recipe"]]
+            return ag.compare(problem, "linear", recipes, stepsizes=stepsizes, **options)
+
+        arguments, folder = make_arguments(run), f"{run}/comparison"
+        with unchanged("."):
+            with pytest.warns(AsgradWarning, match="stored result"):
+                losses = compare([0.05]).to_frame()["loss"].tolist()
+            assert "cannot extend" in error_line(lambda: compare([0.05, 0.1]))
+        assert_same(losses, read_table(f"{folder}/metrics.parquet")["loss"], "the loss")
+
+    @for_runs("0.3.0 sweep")
+    def test_sweep(self, run, old_model, error_line):
+        def sweep(steps, **options):
+            options |= {"stepsizes": [0.1], "seeds": 1, "evaluations": 2, "metric": "loss"}
+            arguments = make_arguments("queue")["problem"], OUTAGES, [QUEUE, SCAFFOLD]
+            return ag.sweep(*arguments, vary={"steps": steps}, out=run, resume=True, **options)
+
+        stored = read_table(f"{run}/points/steps=20/comparison/metrics.parquet")["loss"]
+        for options in ({}, {"protocol": "staged"}):
+            with unchanged("."), pytest.warns(AsgradWarning, match="stored result"):
+                (point,) = sweep([20], **options).points
+            assert_same(point.comparison.to_frame()["loss"].tolist(), stored, "the loss")
+        with unchanged("."):
+            assert "cannot extend" in error_line(lambda: sweep([20, 30]))

@@ -1,0 +1,183 @@
+"""Repeating and extending finished comparisons, sweeps, papers and suites.
+
+An outdated run, which today's code would compute differently, returns its stored result and cannot
+be extended. The field `outdated` of the manifest says which runs these are.
+"""
+
+import json
+from pathlib import Path
+
+import pandas as pd
+import pytest
+
+import asgrad as ag
+from asgrad.errors import AsgradWarning
+from compat.command_line import command, get_error, get_messages, run
+from compat.own_classes import SCORES
+from compat.problems import make_problem
+from compat.samples import for_each
+from compat.stored_files import (
+    assert_same,
+    assert_same_results,
+    read_json,
+    read_table,
+    read_toml,
+    unchanged,
+)
+
+pytestmark = [pytest.mark.compat, pytest.mark.usefixtures("no_figures")]
+
+COMMANDS = {"comparison": "compare", "sweep": "sweep"}
+LANE = ["panel", "method", "stepsize", "seed"]
+
+
+def is_outdated(sample):
+    return sample.entry["outdated"]
+
+
+def has_config(sample):
+    return (sample.original / "config.toml").exists()
+
+
+def is_outdated_command(sample):
+    return is_outdated(sample) and has_config(sample)
+
+
+def is_current_command(sample):
+    return not is_outdated(sample) and has_config(sample)
+
+
+def compare(entry, **changes):
+    """Repeat the Python call that `entry` describes."""
+    options = {"methods": entry["methods"], **entry["options"], **changes}
+    if "score" in entry:
+        options.setdefault("metric", SCORES[entry["score"]])
+    problem = options.pop("problem", None) or make_problem(**entry["problem"])
+    return ag.compare(problem, "linear", options.pop("methods"), **options)
+
+
+def list_changes(name):
+    """Return the options that add something to the run in `name`, or change it."""
+    config = read_toml(f"{name}/config.toml")
+    changes = ["--methods rennala", "--seeds 40", "--stepsizes 0.0123", "--metric accuracy"]
+    if config.get("problem") == "tridiagonal":
+        return [*changes[:-1], "--metric loss", "--dim 5"]
+    axis = next(iter(config.get("vary", ())), None)
+    return [*changes, "--regularization 0.5", *([f"--vary {axis}=5"] if axis else [])]
+
+
+@for_each(*COMMANDS, where=is_outdated_command)
+def test_repeated_command_gives_the_stored_result(name, entry):
+    with unchanged("."):
+        output, messages = run(f"{COMMANDS[entry['kind']]} --resume {name} --json")
+    assert "stored result" in " ".join(messages.split())
+    shown, repeated = json.loads(command(f"show {name} --json")), json.loads(output)
+    shared = shown.keys() & repeated.keys()
+    assert len(shared) > 2
+    assert {key: repeated[key] for key in shared} == {key: shown[key] for key in shared}
+
+
+@for_each(*COMMANDS, where=is_outdated_command)
+def test_outdated_run_cannot_be_extended(name, entry):
+    verb = COMMANDS[entry["kind"]]
+    for change in list_changes(name):
+        with unchanged("."):
+            error = get_error(f"{verb} --resume {name} {change}")
+        assert "cannot extend" in error, change
+        assert f"asgrad {verb} {name}/config.toml --out " in error, change
+
+
+@for_each("comparison", having="options", where=is_outdated)
+def test_repeated_call_gives_the_stored_result(name, entry):
+    stored = read_table(f"{name}/metrics.parquet")["loss"]
+    for changes in ({}, {"protocol": read_json(f"{name}/run.json")["asked"]["protocol"]}):
+        with unchanged("."), pytest.warns(AsgradWarning, match="stored result"):
+            comparison = compare(entry, out=name, resume=True, **changes)
+        assert_same(comparison.to_frame()["loss"].tolist(), stored, "the loss")
+
+
+@for_each("comparison", having="options", where=is_outdated)
+@pytest.mark.parametrize("change", ["methods", "seeds", "stepsizes", "metric", "problem"])
+def test_outdated_run_cannot_be_extended_from_python(name, entry, change, error_line):
+    values = {
+        "methods": [*entry["methods"], "ace"],
+        "seeds": 3,
+        "stepsizes": [0.0123],
+        "metric": "accuracy" if "score" not in entry else "loss",
+        "problem": make_problem(**entry["problem"] | {"batch": 5}),
+    }
+    with unchanged("."):
+        error = error_line(
+            lambda: compare(entry, out=name, resume=True, **{change: values[change]})
+        )
+    assert "cannot extend" in error
+    assert "config.toml" not in error
+
+
+@for_each("comparison", where=lambda sample: sample[:2] == ("cab5d88", "comparison-python"))
+def test_run_without_a_fingerprint_is_not_returned_for_another_problem(name, error_line):
+    other = ag.problems.Tridiagonal(4, n_workers=3)
+    with unchanged("."):
+        error_line(
+            lambda: ag.compare(other, "linear", "sync", until_time=30, out=name, resume=True)
+        )
+
+
+@for_each("paper", where=is_outdated)
+def test_repeated_paper_gives_the_stored_result(name):
+    line = read_toml(f"{name}/settings.toml")["command"].removeprefix("asgrad ")
+    with unchanged("."):  # a run this small may not reproduce its paper
+        assert "stored result" in get_messages(f"{line} --out {name}", codes=(0, 1))
+
+
+@for_each(*COMMANDS, where=is_current_command)
+def test_current_run_keeps_its_results_when_repeated(sample, name, entry):
+    assert "stored result" not in get_messages(f"{COMMANDS[entry['kind']]} --resume {name}")
+    assert_same_results(name, sample.original)
+
+
+def read_curves(folder):
+    """Return the losses in all comparisons below `folder`, by point, lane and evaluation."""
+    paths = Path(folder).rglob("metrics.parquet")
+    tables = {str(path.parent.relative_to(folder)): pd.read_parquet(path) for path in paths}
+    curves = {key: table.set_index([*LANE, "evaluation"])["loss"] for key, table in tables.items()}
+    return pd.concat(curves, names=["point"])
+
+
+def assert_extends(folder, original, method):
+    """Assert that `folder` has the curves of `original`, and those of the added `method`."""
+    before, after = read_curves(original), read_curves(folder)
+    assert method in after.index.unique("method").difference(before.index.unique("method"))
+    assert_same(after[before.index], before, "the stored curves")
+
+
+@for_each(*COMMANDS, where=is_current_command)
+def test_current_run_extends(sample, name, entry):
+    is_sweep = entry["kind"] == "sweep"
+    point = "--vary workers=4" if is_sweep else ""
+    command(f"{COMMANDS[entry['kind']]} --resume {name} --methods ace {point}")
+    assert_extends(name, sample.original, "ace")
+    assert Path(name, "points/workers=4/comparison/results.parquet").exists() == is_sweep
+
+
+@for_each("comparison", having="options", where=lambda sample: not is_outdated(sample))
+def test_current_run_extends_from_python(sample, name, entry):
+    compare(entry, methods=[*entry["methods"], "ace"], out=name, resume=True)
+    assert_extends(name, sample.original, "ace")
+
+
+@for_each("suite", where=lambda sample: not is_outdated(sample))
+def test_suite_reuses_its_stored_run(name, entry):
+    (path,) = Path(name).rglob("trials.parquet")
+    before = pd.read_parquet(path)
+    (own,) = ag.suite(**entry["asked"], out=name, resume=True, progress=False).new.values()
+    (times,) = own.values()
+    assert_same(times, list(map(float, entry["times"])), "the times", rtol=1e-5)  # six digits
+    assert list(Path(name).rglob("trials.parquet")) == [path]
+    pd.testing.assert_frame_equal(pd.read_parquet(path), before, check_exact=True)
+
+
+@for_each("suite", where=is_outdated)
+def test_removed_version_of_a_suite_raises(name, entry, error_line):
+    with unchanged("."):
+        assert "version" in error_line(lambda: ag.suite(**entry["asked"], out=name, resume=True))
