@@ -74,11 +74,10 @@ def test_count_is_rejected(error_line):
 
 def test_only_users_own_switches_are_listed_as_untuned():
     @dataclass(frozen=True)
-    class Layered(TopK):
+    class Layered(ag.encoders.Clip):
         per_tensor: bool = False
 
     listed = list_untuned_parameters(parse_recipe("test", "pure+private-momentum+top-k"), 4)
     assert listed == ["momentum=0.9", "share=0.01", "feedback=false"]
-    with pytest.warns(ag.errors.AsgradWarning, match="per_tensor is redefined"):
-        own = ag.Recipe(ag.methods.Pure(), encoder=Layered())
+    own = ag.Recipe(ag.methods.Pure(), encoder=Layered())
     assert "per_tensor=false" in list_untuned_parameters(own, 4)

@@ -87,7 +87,7 @@ def test_round_that_is_too_large_is_rejected(spec):
         ag.simulate(spec, "fixed", n_workers=8, steps=1)
 
 
-@pytest.mark.parametrize("protocol", [None, "held-out"])
+@pytest.mark.parametrize("protocol", [None, "grid"])
 @pytest.mark.parametrize("conditions", CONDITIONS[::2])
 def test_m_is_tuned_up_to_the_concurrency(protocol, conditions):
     setting = SETTING | {"seeds": 1, "protocol": protocol}
@@ -166,10 +166,10 @@ def test_loss_to_fedavg_is_blamed_on_tuning_only_under_clients(clients):
     assert ("slower than fedavg only because its best setting" in notes) == bool(clients)
 
 
-def test_tuning_calls_a_constructor_that_predates_the_concurrency():
+def test_tuning_calls_the_constructor_of_a_subclass():
     class Halved(ag.methods.MSync):
-        def __init__(self, m=None):
-            super().__init__(m)
+        def __init__(self, m=None, concurrency=None):
+            super().__init__(m, concurrency=concurrency)
             self.half = m and m / 2
 
     recipe = ag.recipes.parse_recipe("test", Halved()).with_parameter("m", 6)

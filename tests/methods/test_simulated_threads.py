@@ -151,40 +151,20 @@ def test_training_refuses_other_workers(error_line):
     assert "the scheme atomic differ" in train(ag.SharedMemory(scheme="atomic"))
 
 
-@pytest.mark.slow
-def test_own_class_keeps_its_name_also_in_stored_runs(tmp_path, error_line):
-    class Mine(ag.methods.Sync):
-        name = "hogwild"
-
-    options = {"times": TIMES, "out": tmp_path / "run", **SMALL}
-    try:
-        trace = ag.simulate("hogwild", TIMES, n_workers=4, steps=8)
-        ag.compare(quadratic(4), methods=["hogwild"], **options)
-    finally:
-        Mine.name = "no-longer-hogwild"
-    assert not trace.delays.any()
-    loaded = ag.Trace.load(trace.save(tmp_path / "trace"))
-    text = str(ag.theory.certify(loaded, quadratic(4), 0.01))
-    assert "hogwild: no theorem is available" in text
-    assert CAVEAT not in text + str(ag.Comparison.load(tmp_path / "run"))
-    error = error_line(lambda: ag.compare(quadratic(4), methods=["pure"], resume=True, **options))
-    assert "'hogwild', which is not built in" in error
-
-
-def test_plugin_may_take_the_name_but_does_not_inherit_it(monkeypatch):
+def test_plugin_neither_takes_nor_inherits_the_name(monkeypatch, error_line):
     monkeypatch.setitem(PLUGIN_CLASSES, "asgrad.methods", {})
     namespace = {"__module__": "_own_mine"}
     own = type("Own", (ag.methods.Sync,), {**namespace, "name": "hogwild"})
-    _register("mine.py", own)
+    assert "'hogwild' is already in use" in error_line(lambda: _register("mine.py", own))
     _register("mine.py", type("Derived", (ag.methods.Locked,), namespace))
-    assert type(parse_recipe("test", "hogwild").method) is own
+    assert type(parse_recipe("test", "hogwild").method) is ag.methods.Hogwild
     assert type(parse_recipe("test", "locked").method) is ag.methods.Locked
 
 
-def test_folder_named_memory_still_gives_measured_times(tmp_path, monkeypatch):
+def test_path_of_a_folder_named_memory_gives_measured_times(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     ag.simulate("pure", "fixed:3", n_workers=1, steps=9).save("memory")
-    assert ag.simulate("pure", "memory", n_workers=1, steps=2).step_times.tolist() == [3, 6]
+    assert ag.simulate("pure", "./memory", n_workers=1, steps=2).step_times.tolist() == [3, 6]
 
 
 @pytest.mark.slow

@@ -27,14 +27,14 @@ class Capped(ag.methods.Method):
 @pytest.mark.parametrize(
     ("spec", "expected"),
     [
-        ("ringmaster", TuningRange("max_delay", (3, 10, 40), 1)),
-        ("ringmaster-lmo", TuningRange("max_delay", (3, 10, 40), 1)),
-        ("rennala", TuningRange("batch", (3, 10, 40), 1)),
-        ("ata", TuningRange("batch", (3, 10, 40), 1)),
+        ("ringmaster", TuningRange("max_delay", (1, 3, 10, 40), 1)),
+        ("ringmaster-lmo", TuningRange("max_delay", (1, 3, 10, 40), 1)),
+        ("rennala", TuningRange("batch", (1, 3, 10, 40), 1)),
+        ("ata", TuningRange("batch", (1, 3, 10, 40), 1)),
         ("malenia", TuningRange("batch", (9, 10, 40), 9)),
         ("aced", TuningRange("max_delay", (10, 20, 80), 1)),
-        ("m-sync", TuningRange("m", (3, 5, 8), 1, 10)),
-        ("minibatch", TuningRange("batch", (3, 5, 8), 1, 10)),
+        ("m-sync", TuningRange("m", (1, 3, 5, 8, 10), 1, 10)),
+        ("minibatch", TuningRange("batch", (1, 3, 5, 8, 10), 1, 10)),
     ],
 )
 def test_built_in_ranges(spec, expected):

@@ -7,8 +7,6 @@ import numpy as np
 import pytest
 
 import asgrad as ag
-from asgrad.recipes import parse_recipe
-from asgrad.recipes.stored_labels import as_before_0_5
 
 SIZES = np.array([2, 3, 4, 7, 11, 40])
 OPTIMA = np.arange(1.0, 7.0)
@@ -55,12 +53,12 @@ def test_weights_of_a_round(method, within_round, tmp_path):
     assert replay(ag.Trace.load(run.trace.save(tmp_path / "trace")), problem) == run.model
 
 
-def test_earlier_trace_keeps_its_weights():
+def test_earlier_trace_keeps_its_weights(tmp_path):
     problem = make_problem()
     trace = train(problem, "fedavg:weighted=true", "concurrency=3,steps=1,stepsize=0.25").trace
-    old = ag.Trace.of(trace.tables, replace(trace.header, constants={}))
-    with pytest.warns(ag.errors.AsgradWarning, match="normalized over all clients"):
-        assert replay(old, problem) == pytest.approx(average_rounds(old, False))
+    header = replace(trace.header, constants={}, versions={"asgrad": "0.4.0"})
+    old = ag.Trace.load(ag.Trace.of(trace.tables, header).save(tmp_path / "trace"))
+    assert replay(old, problem) == pytest.approx(average_rounds(old, False))
 
 
 @pytest.mark.parametrize(("method", "size"), [("fedavg", 4), ("buffered:size=3", 3), ("pure", 1)])
@@ -96,15 +94,20 @@ def test_decay_per_trips_follows_the_concurrency_of_the_method():
 
 
 @pytest.mark.filterwarnings("ignore::asgrad.errors.AsgradWarning")
-def test_setup_states_the_rules_that_ran():
-    recipe = parse_recipe("test", "fedavg:weighted=true,concurrency=3")
+@pytest.mark.parametrize(
+    ("method", "rules"),
+    [
+        ("fedavg:weighted=true,concurrency=3", ["normalize=round", "distinct=true"]),
+        (
+            "minibatch:batch=3,distinct=false+local-steps+sample-weights",
+            ["normalize=all", "distinct=false"],
+        ),
+    ],
+)
+def test_setup_states_the_rules_that_ran(method, rules):
     options = {"stepsizes": [1], "metric": "loss", "steps": 2, "seeds": 1}
-    new, old = (
-        str(ag.compare(make_problem(), "fixed:1", [each], **options).setup())
-        for each in (recipe, as_before_0_5(recipe))
-    )
-    assert all(text in new for text in ("normalize=round", "distinct=true"))
-    assert all(text in old for text in ("normalize=all", "distinct=false"))
+    setup = str(ag.compare(make_problem(), "fixed:1", [method], **options).setup())
+    assert all(rule in setup for rule in rules)
 
 
 def test_decay_per_trips_needs_equal_steps():

@@ -1,9 +1,11 @@
 """A stored label of FADAS keeps its meaning, although the same string now selects another β₂."""
 
+from dataclasses import replace
+
 import pytest
 
+import asgrad as ag
 from asgrad.recipes import parse_recipe
-from asgrad.recipes.stored_labels import as_stored
 
 
 @pytest.mark.parametrize(
@@ -21,12 +23,9 @@ from asgrad.recipes.stored_labels import as_stored
         ("fadas", 0.999),
     ],
 )
-def test_stored_label_keeps_its_text_and_meaning(label, decay):
-    recipe = as_stored(parse_recipe("test", label), [label])
-    assert (recipe.label, recipe.optimizer.decay) == (label, decay)
-
-
-@pytest.mark.parametrize("spec", ["fadas:size=3,rule=authors", "fadas:rule=authors,decay=0.5"])
-def test_other_recipes_are_not_mistaken_for_the_stored_one(spec):
-    recipe = parse_recipe("test", spec)
-    assert as_stored(recipe, ["fadas:rule=authors"]) is recipe
+@pytest.mark.filterwarnings("ignore:.*adam replaces")
+def test_stored_label_keeps_its_meaning(label, decay, tmp_path):
+    trace = ag.simulate(label, "fixed", n_workers=2, steps=1)
+    header = replace(trace.header, recipe=label, versions={"asgrad": "0.1.0"})
+    stored = ag.Trace.load(ag.Trace.of(trace.tables, header).save(tmp_path / "trace"))
+    assert parse_recipe("test", stored.header.recipe).optimizer.decay == decay

@@ -1,14 +1,11 @@
 """The tuning ranges of recipe parts."""
 
-import shutil
 from dataclasses import dataclass
 
 import numpy as np
 import pytest
 
 import asgrad as ag
-from asgrad._utils.files import read_json, write_json
-from asgrad.errors import AsgradWarning
 from asgrad.methods import TuningRange
 from asgrad.recipes import parse_recipe
 
@@ -48,10 +45,9 @@ def test_stage_of_a_chain_is_tuned_and_the_preset_keeps_its_name():
     assert tuned.label == "dc-asgd+Tunable:width=4+top-k"
 
 
-def test_method_comes_first_and_the_other_range_is_reported():
+def test_method_comes_first():
     part = make_tunable(ag.optimizers.HeavyBall)
-    with pytest.warns(AsgradWarning, match="tuning_range of Tunable is ignored.*set batch"):
-        assert parse_recipe("test", ("rennala", part)).tuning_range(4).parameter == "batch"
+    assert parse_recipe("test", ("rennala", part)).tuning_range(4).parameter == "batch"
     assert parse_recipe("test", ("rennala:batch=2", part)).tuning_range(4).parameter == "width"
 
 
@@ -64,7 +60,7 @@ def test_field_that_the_method_has_too_is_qualified():
 
 def compare(methods, **options):
     problem = ag.problems.Quadratic(np.ones(2), n_workers=2)
-    settings = {"until_time": 6, "stepsizes": [0.1], "evaluations": 3, "protocol": "held-out"}
+    settings = {"until_time": 6, "stepsizes": [0.1], "evaluations": 3}
     return ag.compare(problem, "linear", methods, threads=1, **settings, **options)
 
 
@@ -73,26 +69,13 @@ def list_tried(comparison):
 
 
 @pytest.mark.slow
-def test_resuming_tunes_a_part_only_if_the_stored_comparison_did(tmp_path):
-    """Release 0.2.0 stored the subclass like its base class, and did not write "legacy"."""
+def test_resuming_tunes_an_added_subclass(tmp_path):
     recipe = "pure", make_tunable(ag.optimizers.HeavyBall)
     path = tmp_path / "run"
     compare(["pure+heavy-ball"], seeds=1, out=path)
-    old = shutil.copytree(path, tmp_path / "old")
     for seeds in (1, 2):
         extended = compare([recipe], seeds=seeds, out=path, resume=True)
         assert list_tried(extended) >= {"pure+heavy-ball", "pure+Tunable:width=2"}
-
-    metadata = read_json(old / "run.json")
-    del metadata["asked"]["legacy"]
-    write_json(old / "run.json", metadata)
-    for seeds in (2, 3):
-        with pytest.warns(AsgradWarning, match="how earlier releases labeled pure.Tunable"):
-            resumed = compare([recipe], seeds=seeds, out=old, resume=True)
-        assert list_tried(resumed) == {"pure+heavy-ball"}
-    with pytest.warns(AsgradWarning, match="how earlier releases labeled"):
-        loaded = ag.Comparison.load(old, methods=[recipe])
-    assert loaded.traces["pure+heavy-ball", 0].recipe.optimizer == recipe[1]
 
 
 @dataclass(frozen=True)

@@ -271,4 +271,4 @@ def test_certificate_has_the_bound_unless_the_run_is_large(method, heterogeneity
     monkeypatch.setattr(certificate_builder, "_MAX_ORDER_SIZE", 4 * 400 - 1)
     certificate = certify(trace, problem, 0.03, along=False)
     assert "steps × workers" in str(certificate)
-    assert certificate.trace_bound is None or not certificate.trace_bound.holds
+    assert certificate.trace_bound is None

@@ -76,9 +76,6 @@ def test_detag_stepsize_and_rounds():
     # ½ ln(25 · 100/6)/√⅔ = 3.69: R = 2 is too few for a hundred rounds.
     assert actual.conditions[0].left == pytest.approx(0.5 * math.log(2500 / 6) / math.sqrt(2 / 3))
     assert not actual.holds
-    assert method.theory_rounds(CONSTANTS, 100, 4) == 4
-    same = CONSTANTS.replace(heterogeneity=0)  # ½ ln 4/√⅔ = 0.85
-    assert method.theory_rounds(same, 100, 4) == 1
     rate = method.theorems[0].bound(symbols)
     assert [term.value for term in rate.terms] == pytest.approx(
         [6 / 50, math.sqrt(6 / 50 * 4 / (4 * 2))]

@@ -2,7 +2,7 @@
 
 import warnings
 from contextlib import contextmanager
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 from functools import cached_property, partial
 from itertools import count
 from pathlib import Path
@@ -70,20 +70,6 @@ def silent():
     with warnings.catch_warnings(record=True, action="always") as caught:
         yield
     assert [str(item.message) for item in caught] == []
-
-
-@contextmanager
-def as_release(version):
-    """Store runs whose copies lack all assigned values (0.6.0), or those of helpers (0.8.0)."""
-    name = "_get_plain_attributes" if version == "0.6.0" else "is_helper_setting"
-    with pytest.MonkeyPatch.context() as patch, warnings.catch_warnings(action="ignore"):
-        patch.setattr(f"asgrad._utils.assigned_values.{name}", lambda *_: {})
-        patch.setattr("asgrad.training.checkpoint.VERSION", version)
-        patch.setattr("asgrad.experiments.comparison.storage.files.VERSION", version)
-        yield
-
-
-IGNORING = pytest.mark.parametrize(("version", "cls"), [("0.6.0", Momentum), ("0.8.0", Checked)])
 
 
 @pytest.mark.parametrize(
@@ -364,59 +350,6 @@ def test_resumed_training_names_a_changed_value(tmp_path):
     np.testing.assert_array_equal(run.model, train(subclass(Momentum, beta=0.5)()).model)
     with pytest.warns(AsgradWarning, match=r"Momentum\.beta was 0\.5 .* is now 0\.1"):
         resume(0.1, 9)
-
-
-def test_earlier_training_keeps_ignoring_the_value(tmp_path):
-    rule = assign(Momentum(), beta=0.0, name="plain")
-    checkpoints = ag.Checkpoints(tmp_path)
-    with as_release("0.6.0"):
-        train(rule, 2, checkpoints=checkpoints)
-    for steps in (4, 6):
-        with pytest.warns(AsgradWarning, match="ignored the value assigned to beta"):
-            run = train(rule, steps, checkpoints=checkpoints, resume=True)
-    np.testing.assert_array_equal(run.model, train(Momentum()).model)
-
-
-@IGNORING
-def test_trace_of_a_resumed_earlier_run_replays_to_its_model(version, cls, tmp_path):
-    recipe = "fedprox", assign(cls(), beta=0.0)
-    options = {"clients": None, "checkpoints": ag.Checkpoints(tmp_path / "checkpoints")}
-    with as_release(version):
-        train(recipe, 2, **options)
-    with pytest.warns(AsgradWarning, match="ignored the value assigned to beta"):
-        run = train(recipe, resume=True, **options)
-    folder = run.trace.save(tmp_path / "trace")
-    with pytest.warns(AsgradWarning, match="ignored the value assigned to beta"):
-        found = ag.replay(ag.Trace.load(folder, recipe=recipe), PROBLEM, 1.0)
-    np.testing.assert_array_equal(found.models[:, 0], run.model)
-
-
-@IGNORING
-def test_earlier_trace_keeps_ignoring_the_value(version, cls):
-    run = train(("fedprox", cls()), clients=None)
-    trace = replace(run.trace, header=replace(run.trace.header, versions={"asgrad": version}))
-    with pytest.warns(AsgradWarning, match="ignored the value assigned to beta"):
-        found = ag.replay(trace, PROBLEM, 1.0, recipe=("fedprox", assign(cls(), beta=0)))
-    np.testing.assert_array_equal(found.models[:, 0], run.model)
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("is_sweep", [False, True])
-@IGNORING
-def test_earlier_comparison_keeps_ignoring_the_value(version, cls, is_sweep, tmp_path):
-    def run(rule, size, **options):
-        if not is_sweep:
-            return compare(rule, seeds=size, clients=CLIENTS, **options)
-        options |= {"vary": {"jobs": [12, 18, 24][:size]}, "seeds": 1, "clients": CLIENTS}
-        return ag.sweep(PROBLEM, "linear", [rule], **QUICK, **options)
-
-    rule = assign(cls(), beta=0.0)
-    with as_release(version):
-        run(rule, 1, out=tmp_path / "run")
-    for size in (2, 3):
-        with pytest.warns(AsgradWarning, match="ignored the value assigned to beta"):
-            resumed = run(rule, size, out=tmp_path / "run", resume=True)
-    assert resumed.to_frame().loss.equals(run(Momentum(), 3).to_frame().loss)
 
 
 @pytest.mark.slow

@@ -44,7 +44,7 @@ LIMITS = {
     "replay": {"compute": 8, "gradient": 8, "loss": 9},
     "certify": {"gradient": 190, "local_gradient": 65, "loss": 17},
 }
-"""The counts of `run_program` under release 0.6.0."""
+"""The expected counts of `run_program`."""
 
 
 def record(event):
@@ -122,7 +122,7 @@ class Bowl(ag.Problem):
 
 
 def run_program():
-    """Yield the name, the result and the counts of each call. Every release since 0.6.0 runs it."""
+    """Yield the name, the result and the counts of each call."""
     method, tuned, problem = Untuned(), Tuned(), Bowl()
     tuned.note = 1  # an assigned value needs no further construction either
     recipe = method, Plain()

@@ -83,13 +83,6 @@ def test_dropped_message_is_accepted_where_the_result_may_be_right():
         ag.train(PROBLEM, (method, Stateless()), 0.1, workers=ag.Virtual("linear"), steps=20)
 
 
-@pytest.mark.parametrize(("part", "version"), [("", 1), ("+sample-weights:counts=1/2/3/4", 2)])
-def test_only_weighted_state_needs_the_second_trace_format(part, version, tmp_path):
-    run = ag.train(PROBLEM, f"scaffold{part}", 0.1, workers=ag.Virtual("linear"), steps=2)
-    run.trace.save(tmp_path / "trace")
-    assert ag.Trace.load(tmp_path / "trace").header.schema_version == version
-
-
 def test_local_steps_in_place_get_a_warning():
     class InPlace(ag.Estimator):
         def compute(self, job):

@@ -1,7 +1,5 @@
 """`Clients(optimizer="adam")`: local AdamW whose moments stay on the workers, as in DiLoCo."""
 
-from dataclasses import dataclass
-
 import numpy as np
 import pytest
 
@@ -141,22 +139,6 @@ def test_workers_without_these_local_steps_reject_them():
 @pytest.mark.parametrize("spec", ["fedavg", "scaffold", Steps()], ids=str)
 def test_sgd_is_the_default(spec):
     assert rewrite(spec, "optimizer=sgd") == rewrite(spec, ag.Clients())
-
-
-def test_aggregator_keeps_its_own_fields_of_the_same_names(no_warnings):
-    @dataclass(frozen=True)
-    class Own(ag.Aggregator):
-        optimizer: str = "adam"
-        adam_decay: float = 0.5
-
-        def direction(self, server, total):
-            return total * self.adam_decay if self.optimizer == "adam" else total
-
-    options = {"clients": "steps=2,optimizer=sgd", "workers": ag.Virtual("fixed"), "steps": 3}
-    own = ag.train(PROBLEM, ("fedavg", Own("adam", 0.25)), 1.0, **options)
-    np.testing.assert_array_equal(own.model, ag.train(PROBLEM, "fedavg", 0.25, **options).model)
-    with pytest.raises(ag.AsgradError, match="has its own optimizer"):
-        rewrite(Own(), "optimizer=adam")
 
 
 def test_memory_estimate_counts_the_moments_of_all_clients():

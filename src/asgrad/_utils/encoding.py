@@ -1,6 +1,6 @@
 """Substitutes for the symbols that an output encoding lacks.
 
-Windows gives a redirected stdout a legacy encoding such as cp1252, in which `print` raises an error
+Windows gives a redirected stdout a code page such as cp1252, in which `print` raises an error
 for "‖∇f‖" or a Greek letter.
 """
 

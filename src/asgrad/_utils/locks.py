@@ -61,7 +61,7 @@ def locked_unguarded(folder: Path, *, wait: bool) -> Iterator[bool | None]:
 def _locked_locally(folder: Path, *, wait: bool) -> Iterator[bool | None]:
     """Lock the folder's own descriptor, which excludes only processes on this machine.
 
-    Unlike a lock file, this needs no write access, and it also excludes older releases of asgrad.
+    Unlike a lock file, this needs no write access.
     """
     with ExitStack() as stack:
         held = None

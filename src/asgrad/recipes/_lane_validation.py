@@ -55,8 +55,8 @@ def check_part_lanes(part: object, model: ModelLayout) -> bool:
         return False
     function = getattr(type(part).kernel, "py_func", type(part).kernel)
     has_lanes = not isinstance(part, Stepsize | Schedule)
-    if is_builtin(function):  # inherited, or a closure that adapts a deprecated signature
-        return function.__closure__ is not None
+    if is_builtin(function):  # inherited
+        return False
     shrunk = None if isinstance(part, StatefulStepsize) else shrink_part(part, model)
     if shrunk is None:
         return has_lanes
@@ -104,8 +104,7 @@ def _warn_of_findings(component: object, what: str, trial: _Trial, hint: str) ->
     elif trial.mixes_lanes:
         warn(
             f"{type(component).__name__}: its kernel mixes lanes, so stepsizes are replayed one at "
-            "a time, which is slower; compute each column of its arrays separately. Grids that "
-            "version 0.2.0 or earlier stored for it are wrong."
+            "a time, which is slower; compute each column of its arrays separately."
         )
 
 

@@ -173,18 +173,18 @@ def compute_trace_bound(
     """
     parts = check_steps(trace)
     if not needs_order_bound(trace, constants):
-        return compute_iid_bound(trace, parts, constants, stepsize, get_smoothness)
+        return _compute_iid_bound(trace, parts, constants, stepsize, get_smoothness)
     unmet = find_unmet_assumption(trace, parts, constants)
     if not unmet:
         return compute_order_bound(trace, constants, stepsize)
     if not trace.contributions.enter_once:
         raise AsgradError(f"it assumes that each gradient is used once, or else {unmet}")
-    failed = compute_iid_bound(trace, parts, constants, stepsize, get_smoothness)
+    failed = _compute_iid_bound(trace, parts, constants, stepsize, get_smoothness)
     theorem = replace(TRACE_THEOREM, assumes=(UNBIASED, f"IID data, or else {unmet}"))
     return replace(failed, theorem=theorem)
 
 
-def compute_iid_bound(
+def _compute_iid_bound(
     trace: Trace,
     parts: Parts,
     constants: Constants,

@@ -16,7 +16,6 @@ from asgrad.errors import AsgradError
 from asgrad.recipes.parser import parse_label
 from asgrad.times import parse_times
 from asgrad.trace import Trace
-from asgrad.trace._simulated_threads import SIMULATED_THREADS
 
 
 def settings_section(context: ReportContext) -> Section:
@@ -69,7 +68,7 @@ def simulate_command(run: Trace) -> str:
     if header.stopped_by not in limits:  # for example, interrupted
         return ""
     try:  # user-defined methods and real workers have no command-line form
-        parse_label("report", header.recipe, is_scheme=SIMULATED_THREADS in header.constants)
+        parse_label("report", header.recipe)
         parse_times("report", header.times)
     except AsgradError:
         return ""
