@@ -1,14 +1,20 @@
-"""Deprecated names and readers of old file formats, kept apart from the current code.
+"""Conversions of stored files to the current formats. No other package knows of releases.
+
+A migration converts plain data in memory. It keeps no old algorithm, never warns, and never writes
+a file. A change that affects stored runs has one of three places:
+
+- A changed file format gets a step in the `MIGRATIONS` of that format; see
+  `asgrad.trace.format_versions`.
+- An old rule that is an option today is written into the stored run as that option. `used_settings`
+  does this for config.toml, and the steps of checkpoints and traces do it for their labels. A new
+  run from an old config.toml does not get these options.
+- An old rule that was a fault is gone. A row in `corrections` names it when a run that it may
+  affect is replayed, resumed or verified.
 
 Runs of release 0.1a have these limits:
 
-- Rounding differs, so `verify` allows a relative error, max|x − replay| / max|x|, of 10⁻⁹ in
-  float64 and 10⁻⁴ in float32. A deleted checkpoint counts only if its digest matches.
-- A comparison's metric is the last evaluation, also for added methods. Evaluations are evenly
-  spaced in steps, so under a time limit, adding stepsizes or seeds recomputes all results. Only the
-  command line resumes these comparisons.
-- `ace` loads as `ace:wait=false`, `dirichlet` as `dirichlet-v1`, `engine` as `on`, and `optimizer`
-  as a part of the recipe.
+- Rounding differs, so they verify only within a tolerance. A deleted checkpoint counts only if its
+  digest matches.
 - Without a fingerprint, a checkpoint's problem is checked by its initial loss and gradient norm. A
   resumed trace may contain absences of zero length, which reproduce the reassignment of lost jobs.
 - A checkpoint of `ringmaster:stop_stale=true` with lost jobs or simultaneous arrivals may be

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
 
@@ -74,11 +75,12 @@ def load_recording(
         )
     is_bare_trace = is_trace(path)
     norms = {"gradient_norm": True} if with_norms else {}
+    read: Callable[..., ProblemConfig] = ProblemConfig.read
     if config is None:  # take the problem from the run that contains the trace
         comparison_config = parent.parent / "config.toml"
         if path.name == "trace" and TRAINING.is_at(parent):
             if options.keys() - FILE_KEYS:  # a variation of the run's problem
-                config = parent / "config.toml"
+                config, read = parent / "config.toml", ProblemConfig.read_as_used
             else:
                 path = parent
         elif parent.name == "traces" and is_trace(path):
@@ -102,7 +104,7 @@ def load_recording(
     if not is_trace(path):
         reject_unfinished_training(path)
     trace = Trace.load(path)
-    settings = ProblemConfig.read(config, {**options, **norms, "workers": trace.n_workers})
+    settings = read(config, {**options, **norms, "workers": trace.n_workers})
     return Recording(trace, settings.build_problem(), settings, None, None)
 
 

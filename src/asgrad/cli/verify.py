@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
+from asgrad._migrations.corrections import ROUNDING_NOTE
 from asgrad._runs.config import ProblemConfig
 from asgrad._runs.config_paths import FILE_KEYS
 from asgrad.cli.options import with_options
@@ -25,7 +26,7 @@ def verify(
 ) -> None:
     """Check that replaying a training run reproduces its models bit for bit.
 
-    This holds on the same kind of processor. A run of a release with other arithmetic is checked
+    This holds on the same kind of processor. A run that another release began may agree only
     within a tolerance. Give --data, --test or --x0 only if the run's files have moved.
     """
     from asgrad._run_kinds import find_reader
@@ -54,7 +55,7 @@ def verify(
         reporter.settings(config)
     agreement = "bit for bit"
     if tolerance:
-        print(f"{run} began under an earlier release, whose arithmetic rounds differently.")
+        print(f"{run} {ROUNDING_NOTE}.")
         agreement = f"within the relative tolerance {tolerance:g} (largest error {error:.1e})"
     compared = f"{len(steps)} models compared, from step {steps[0]} to {steps[-1]}"
     if len(steps) == 1:

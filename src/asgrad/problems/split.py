@@ -314,6 +314,21 @@ def _split_dirichlet(
     )
 
 
+def draw_rounded_dirichlet(labels: np.ndarray, n_workers: int, alpha: float) -> np.ndarray:
+    """Return each sample's worker under "dirichlet-v1", which rounds each share to nearest."""
+    rng = generator(stream_key(0, Purpose.SPLIT))
+    owners = np.empty(labels.size, np.int64)
+    for _ in range(1000):
+        for label in np.unique(labels):
+            samples = rng.permutation(np.flatnonzero(labels == label))
+            fractions = np.cumsum(rng.dirichlet(np.full(n_workers, alpha)))
+            cuts = np.round(fractions[:-1] * samples.size).astype(np.int64)
+            owners[samples] = np.searchsorted(cuts, np.arange(samples.size), side="right")
+        if np.unique(owners).size == n_workers:
+            break
+    return owners
+
+
 def _split_dirichlet_equally(
     targets: np.ndarray, n_workers: int, alpha: float, rng: np.random.Generator
 ) -> Shards:

@@ -39,11 +39,11 @@ def is_workbook(path: Path) -> bool:
     return False
 
 
-def read_sheets(caller: str, path: Path, *, fills_merged: bool) -> dict[str, str]:
+def read_sheets(caller: str, path: Path) -> dict[str, str]:
     """Return each visible sheet that has content as comma-separated text, by its title.
 
-    Formulas yield the values that the spreadsheet program saved with them. With `fills_merged`, a
-    merged cell has its value in all the cells that it covers.
+    Formulas yield the values that the spreadsheet program saved with them. A merged cell has its
+    value in all the cells that it covers.
     """
     try:
         import openpyxl
@@ -66,7 +66,7 @@ def read_sheets(caller: str, path: Path, *, fills_merged: bool) -> dict[str, str
             open(path, "rb") as file,
             closing(openpyxl.load_workbook(file, read_only=True, data_only=True)) as book,
         ):
-            merged = _find_merged(path) if fills_merged else {}
+            merged = _find_merged(path)
             texts = {
                 sheet.title: _to_csv(sheet, merged.get(sheet.title, []))
                 for sheet in book.worksheets

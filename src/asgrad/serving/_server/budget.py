@@ -26,8 +26,7 @@ def warn_of_short_rounds(settings: ServeSettings, method: AnyMethod) -> None:
         warn(
             f"serve: steps={settings.steps} counts rounds, and is a budget of about "
             f"{settings.steps * method.steps} optimizer steps of the fastest worker, or more if "
-            f"they are shorter than an exchange. In version 0.1 it was "
-            f"{settings.steps * TimedRounds.steps}. To set the amount of training, pass --samples "
+            "they are shorter than an exchange. To set the amount of training, pass --samples "
             "(samples=) or --until-time (until_time=)."
         )
 
@@ -55,9 +54,8 @@ class Budget:
         """The steps since the server was started or resumed."""
         self._total_steps: int | None = None
         self._data_seed: int | None = None
-        self.initial_steps: int | None = 0
-        """Steps of the budget that a trainer took before the run. None in a run of an earlier
-        release, where a trainer's length is its own and uncounted samples are not estimated."""
+        self.initial_steps = 0
+        """Steps of the budget that a trainer took before the run."""
         self._n_uncounted: dict[int, int] = {}
         """The number of consecutive updates without samples, by worker index."""
         self._steps = self._samples = 0
@@ -73,7 +71,7 @@ class Budget:
         """Return True if the run ends with the server step `step`, which has just been taken."""
         return self.is_spent or step == self._settings.steps
 
-    def restore(self, initial_steps: int | None) -> None:
+    def restore(self, initial_steps: int) -> None:
         """Continue from the totals in the statistics of a resumed run."""
         self.initial_steps = initial_steps
         self._steps = sum(worker.steps for worker in self._members.statistics)
@@ -88,10 +86,9 @@ class Budget:
         """Adopt a trainer's budget. A new run continues from that trainer's checkpoint."""
         if self._data_seed is None:
             self._data_seed = offer.data_seed
-        if self.initial_steps is not None:
-            if self._total_steps is None and not self._steps:
-                self.initial_steps = offer.steps_done
-            self._adopt(member, offer.total_steps)
+        if self._total_steps is None and not self._steps:
+            self.initial_steps = offer.steps_done
+        self._adopt(member, offer.total_steps)
 
     def _adopt(self, member: Member, total_steps: int | None) -> None:
         self._total_steps = self._total_steps or total_steps
@@ -125,7 +122,7 @@ class Budget:
         if samples:
             self._counted_steps += steps
             self._counted_samples += samples
-        elif self._counted_steps and self.initial_steps is not None:
+        elif self._counted_steps:
             samples = max(1, round(steps * self._counted_samples / self._counted_steps))
         if n_uncounted == _MAX_UNCOUNTED and (samples or self._needs_samples):
             assumed = "the other workers' batch size" if samples else "one sample per step"
@@ -171,7 +168,7 @@ class Budget:
         return self._settings.has_limit or self._total_steps is not None
 
     def _get_work_progress(self) -> float:
-        steps = self._steps + (self.initial_steps or 0)
+        steps = self._steps + self.initial_steps
         pairs = (self._samples, self._settings.samples), (steps, self._total_steps)
         return max(spent / limit if limit else 0.0 for spent, limit in pairs)
 

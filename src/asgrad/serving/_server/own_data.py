@@ -93,14 +93,11 @@ class OwnData:
         The workers, and their statistics, which a resumed run has restored already.
     stepsize : float
         The outer learning rate.
-    is_limited : bool
-        Whether long rounds are shortened and lower the gain. Runs begun before 0.5.0 do neither.
     """
 
-    def __init__(self, members: Membership, stepsize: float, is_limited: bool):
+    def __init__(self, members: Membership, stepsize: float):
         self._members = members
         self._stepsize = stepsize
-        self._is_limited = is_limited
         self._records: dict[int, _Record] = {}
         self._pending: list[tuple[_Record, Job, int]] = []
         """The updates that have not entered the model yet, with their steps."""
@@ -162,7 +159,7 @@ class OwnData:
         if self._uses_weights():
             share = status.share * self._get_factor(record)
             return assignment._replace(status=status._replace(share=share))
-        if self._is_limited and len(times := self._get_step_times()) > 1:
+        if len(times := self._get_step_times()) > 1:
             status = status._replace(max_stretch=LONG_ROUND * min(times))
         correction = self._make_correction(record, status.decay)
         return assignment._replace(status=status, correction=correction)
@@ -213,6 +210,6 @@ class OwnData:
             sums = np.array([report.sums for report in reports], np.float64)
             self._gains = compute_gains(sums, _TRUST[self._choose_rule()])
             n_steps = max(record.last_steps for record in self._records.values())
-            if self._is_limited and n_steps > LONG_ROUND:
+            if n_steps > LONG_ROUND:
                 self._gains *= LONG_ROUND / n_steps
         return self._gains

@@ -5,13 +5,13 @@
     run.json  start.safetensors  checkpoints/  deltas/  workers.jsonl  status.json
     trace/  metrics.parquet  model.safetensors  report.html   (written whenever the server stops)
 
-A checkpoint's arrays include each changed buffer as "session:NAME". Up to version 6, buffers were
-lists in its JSON.
+A checkpoint's arrays include each changed buffer as "session:NAME".
 """
 
 from __future__ import annotations
 
 from collections.abc import Mapping
+from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
@@ -19,6 +19,7 @@ from typing import Any
 
 import numpy as np
 
+from asgrad._migrations.served_runs import upgrade_settings
 from asgrad._runs.folder import CHECKPOINTS, METADATA, MODEL_FILE, read_run_json
 from asgrad._runs.kind import RunKind
 from asgrad._utils.files import read_arrays
@@ -89,6 +90,15 @@ def read_served_json(folder: Path, name: str = METADATA) -> dict[str, Any]:
             f"{folder} is not a run of asgrad serve or asgrad launch, or no worker has joined yet."
         )
     return read_run_json(folder, name)
+
+
+def read_settings(folder: Path) -> dict[str, Any]:
+    """Return the settings with which to resume the served run in `folder`."""
+    stored, label = read_served_json(folder)["settings"], ""
+    for path in (folder / CHECKPOINTS).glob("step-*"):  # listing would repair a folder in use
+        with suppress(AsgradError):  # loading the checkpoint reports the damage
+            label = load_metadata(path)["settings"]["recipe"]
+    return upgrade_settings(stored, label)
 
 
 def read_state(folder: Path) -> str:

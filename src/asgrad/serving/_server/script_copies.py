@@ -145,7 +145,7 @@ class ScriptCopies:
 
     def _start(self, rank: int) -> subprocess.Popen[bytes]:
         """Start one copy of the script, in its own group so Ctrl-C reaches only the server."""
-        # Otherwise Python on Windows writes to a pipe in a legacy encoding that lacks most symbols.
+        # Otherwise Python on Windows writes to a pipe in a code page that lacks most symbols.
         environment = self._environments[rank] | {"PYTHONIOENCODING": "utf-8:backslashreplace"}
         if not _HAS_SIGNALS:
             self._markers[rank].unlink(missing_ok=True)

@@ -40,8 +40,9 @@ class ModuleNames:
         self._parallel = {path for path, child in model.named_modules() if _is_parallel(child)}
         self._names: dict[str, str] = {}
 
-    def iter_legacy_names(self) -> Iterator[ModuleNames]:
-        """Yield the namings that a run of an earlier release may have."""
+    def iter_namings(self) -> Iterator[ModuleNames]:
+        """Yield this naming, and then those that a run of an earlier release may have."""
+        yield self
         for start in range(len(self._outer_path) + 1):
             prefix = "".join(f"{child}." for child in self._outer_path[start:])
             yield ModuleNames(self._model, prefix)

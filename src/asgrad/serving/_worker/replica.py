@@ -130,7 +130,7 @@ class Replica:
     def _adopt_names(self, run: Architecture) -> bool:
         """Keep the prefixes of wrappers in the names if `run` does; return True if that is new."""
         wanted = {n for n in run.trainable | run.buffers if not n.startswith(EXTRA_PREFIX)}
-        for names in (self.names, *self.names.iter_legacy_names()):
+        for names in self.names.iter_namings():
             if wanted <= {*names.get_parameters(), *names.get_buffers()}:
                 is_new = names is not self.names
                 if is_new:
