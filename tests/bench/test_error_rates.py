@@ -86,7 +86,7 @@ def test_comparison_without_noise_equals_compare(bench):
     ranking, (expected,) = tuner.compare(), real.rankings
     assert ranking.winner == expected.winner
     for method in setting.methods:
-        search = tuner._searches["", method]
+        search = tuner.searches[method]
         assert search.get_settings() == real.tuning.find("", method)
         times = {
             (number, search.get_recipe(candidate.value).label, candidate.stepsize): own[0].time
