@@ -22,8 +22,8 @@ from asgrad._utils.atomic_folders import REPORT_FILE
 from asgrad.cli import main
 from asgrad.cli.output import print_page
 from asgrad.experiments.comparison.views.stepsize_heatmap import grid_section
-from asgrad.report import write_page, write_page_if_available
-from asgrad.report.page import make_context
+from asgrad.report import write_page
+from asgrad.report.page import make_context, write_page_if_available
 from asgrad.training.from_config import run_training
 from asgrad.training.stored_run import save_training
 

@@ -15,7 +15,7 @@ from dataclasses import dataclass
 from asgrad.experiments.comparison.replays.executor import Search
 from asgrad.experiments.comparison.running.backends import CAPACITY_POLL_SECONDS, ReplayBackend
 from asgrad.experiments.comparison.storage.writer import ComparisonWriter
-from asgrad.experiments.comparison.tuning.base import Tuner
+from asgrad.experiments.comparison.tuning.session import Session
 from asgrad.experiments.sweeps.grid import Point
 from asgrad.problems.base import CompiledProblem
 
@@ -28,7 +28,7 @@ class PointSearch:
     """The stepsize search in progress at one point of a sweep."""
 
     point: Point
-    tuner: Tuner
+    session: Session
     search: Search
     writer: ComparisonWriter | None
 
@@ -40,9 +40,9 @@ class PointSearch:
         as PyTorch's seed.
         """
         compiled = all(
-            isinstance(item, CompiledProblem) for item in self.tuner.plan.problems.values()
+            isinstance(item, CompiledProblem) for item in self.session.plan.problems.values()
         )
-        return not (compiled or self.tuner.pool.remote)
+        return not (compiled or self.session.pool.remote)
 
 
 def tune_points(
@@ -69,12 +69,12 @@ def tune_points(
     stop, executor = threading.Event(), ThreadPoolExecutor(backend.slots)
 
     def has_capacity() -> bool:
-        n_pending = sum(len(search.tuner.pool.pending) for search in active)
+        n_pending = sum(len(search.session.pool.pending) for search in active)
         is_short = n_pending < _QUEUED_PER_SLOT * backend.capacity()
         return is_short and len(active) < _MAX_OPEN and not any(s.is_exclusive for s in active)
 
     def finish_if_done(search: PointSearch) -> None:
-        if not search.tuner.pool.pending:
+        if not search.session.pool.pending:
             with active.pop(search), search.point.named_in_errors():
                 finish(search)
 
@@ -84,16 +84,16 @@ def tune_points(
                 with ExitStack() as stack, point.named_in_errors():
                     search = start(point, stack)
                     active[search] = stack.pop_all()
-                    search.tuner.pool.attach(executor, stop)
-                    search.tuner.pool.start(search.search)
+                    search.session.pool.attach(executor, stop)
+                    search.session.pool.start(search.search)
                 finish_if_done(search)
             if not active:
                 return
-            pending = [future for search in active for future in search.tuner.pool.pending]
+            pending = [future for search in active for future in search.session.pool.pending]
             done = wait(pending, CAPACITY_POLL_SECONDS, FIRST_COMPLETED).done
             for search in list(active):
                 with search.point.named_in_errors():
-                    search.tuner.pool.collect(done)
+                    search.session.pool.collect(done)
                 finish_if_done(search)
     finally:
         stop.set()

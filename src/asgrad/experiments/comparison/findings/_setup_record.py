@@ -50,7 +50,7 @@ class SetupRecord:
     """Sentences on the tuning, the measurement and the verdict."""
     subjects: list[Subject]
     is_complete: bool = True
-    """False if it was assembled from what a release before 0.5.0 stored."""
+    """False if it was assembled from the labels of a run that stored no record."""
 
     def select(self, kind: str) -> list[Subject]:
         """Return the subjects of one `kind`, in the order of their scenarios."""
@@ -91,6 +91,6 @@ def _parse_component(stored: Mapping[str, Any]) -> Component:
     settings = {
         name: Setting(**setting)
         for name, setting in stored["settings"].items()
-        if name.isidentifier() or name not in INTERNAL_KEYS  # earlier releases stored some
+        if name.isidentifier() or name not in INTERNAL_KEYS  # a stored record may have some
     }
     return Component(stored["role"], stored["name"], settings)

@@ -55,7 +55,7 @@ def merge_start(regular: Result, start: Result) -> Result:
     unknown: dict[str, Any] = {}
     for name in ("steps", "gradients", "jobs", "upload_bytes", *METRICS):
         dense = getattr(start, name)
-        if getattr(regular, name) is None or dense is None:  # earlier releases stored fewer counts
+        if getattr(regular, name) is None or dense is None:  # a stored run may lack a count
             unknown[name] = None
             continue
         columns[name] = np.concatenate([getattr(regular, name), dense, dense[held]])

@@ -17,6 +17,10 @@ from asgrad.engine.replay.torch_support import estimate_torch_bytes, find_torch_
 from asgrad.engine.simulation import simulate
 from asgrad.experiments.comparison.planning._sparse_steps import takes_sparse_steps
 from asgrad.experiments.comparison.planning.plan import ComparisonPlan
+from asgrad.experiments.comparison.planning.run_counts import (
+    count_follow_up_runs,
+    count_tuning_runs,
+)
 from asgrad.experiments.comparison.replays.executor import count_module_lanes
 from asgrad.experiments.comparison.variants._momentum import MOMENTA, WORKER, set_tuned_parameter
 from asgrad.gossip import Gossip
@@ -43,7 +47,7 @@ def count_spare_bytes(plan: ComparisonPlan, threads: int, replay_bytes: int) -> 
     """Return the memory that the replays of `plan` on `threads` threads leave for final models."""
     n_runs = _count_reported_runs(plan)
     if n_runs < threads:  # counting the tuning runs constructs users' methods
-        n_runs += len(plan.recipes) * plan.n_tuning_runs
+        n_runs += len(plan.recipes) * count_tuning_runs(plan)
     reserved = (_MARGIN * min(threads, len(plan.problems) * n_runs) + _RESERVE) * replay_bytes
     return max(available_memory() - reserved, _ALWAYS_KEPT_BYTES)
 
@@ -66,7 +70,7 @@ def _count_reported_runs(plan: ComparisonPlan) -> int:
     """Return the runs of one scenario that keep their final models."""
     n_lanes = sum(count_reported_stepsizes(plan.for_method(recipe)) for recipe in plan.recipes)
     n_later = len({*plan.further_seeds} - plan.seeds_without_models)
-    n_later += replace(plan, is_precise=False).n_follow_up_runs
+    n_later += count_follow_up_runs(replace(plan, is_precise=False))
     return len(plan.seeds) * n_lanes + len(plan.recipes) * n_later
 
 

@@ -1,0 +1,201 @@
+"""Resuming a stored comparison whose rules have been corrected since it was computed.
+
+`_migrations` lists the corrections that apply to a run. The rules behind them are gone, so:
+
+- a finished run is *final*. Repeating its call returns the stored result, and any other call
+  raises, because tuning again would replace that result;
+- an unfinished run continues under the current rules. `ComparisonWriter.check` drops the replays
+  that no longer apply.
+"""
+
+from __future__ import annotations
+
+import math
+import warnings
+from collections.abc import Iterable, Mapping, Sequence
+from copy import copy
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+
+from asgrad._migrations.configs import RETIRED_PROTOCOLS
+from asgrad._runs.folder import METADATA, final_path, unfinished_path
+from asgrad._utils._defaults import is_default
+from asgrad.errors import warn
+from asgrad.experiments.comparison import validation
+from asgrad.experiments.comparison.kept_options import read_kept_options
+from asgrad.experiments.comparison.planning.initial_grid import parse_grid, parse_method_grids
+from asgrad.experiments.comparison.planning.own_metric import apply_score
+from asgrad.experiments.comparison.result import Comparison
+from asgrad.experiments.comparison.settings import ComparisonSettings
+from asgrad.experiments.comparison.storage import files
+from asgrad.experiments.comparison.storage.writer import (
+    ComparisonWriter,
+    describe_mismatch,
+    make_mismatch_error,
+)
+from asgrad.problems import Problem
+from asgrad.problems.fingerprint import fingerprint
+from asgrad.problems.rereading import match_fingerprint
+from asgrad.recipes import Recipe, parse_recipe
+from asgrad.recipes._clients import parse_clients
+from asgrad.times.owner_matching import pair_with_owners
+
+
+def is_final(path: Path) -> bool:
+    """Return True if `path` holds a finished comparison with corrections that is not replaced."""
+    folder = final_path(path)
+    if not files.is_comparison(folder):
+        return False
+    working = unfinished_path(folder)
+    if (working / METADATA).is_file() and files.read_comparison_metadata(working).get("replaces"):
+        return False
+    return bool(files.list_corrections(files.read_comparison_metadata(folder)))
+
+
+def repeat(command: str, path: Path, settings: ComparisonSettings) -> Comparison:
+    """Return the final comparison at `path`; raise if `settings` ask for anything else.
+
+    Without a problem, `settings` hold only the options that were added to the stored ones.
+    """
+    folder = final_path(path)
+    stored = Comparison.load(folder)
+    corrections = files.list_corrections(stored.origin)
+    if files.is_unfinished_comparison(working := unfinished_path(folder)):
+        change = "an extension of it was interrupted"
+        raise files.make_final_error(command, folder, corrections, change, working)
+    if change := describe_change(stored, settings):
+        raise files.make_final_error(command, folder, corrections, change)
+    announce_stored(command, folder, corrections)
+    recipes = validation.parse_methods(command, settings.methods)
+    return Comparison.load(folder, methods=recipes)  # their traces need users' classes
+
+
+def announce_stored(command: str, folder: Path, corrections: Iterable[str]) -> None:
+    """Say that the result in `folder` is returned although the `corrections` apply to it."""
+    warn(
+        f"{command}: this is the stored result of {folder}. Its rules have since been corrected "
+        f"({'; '.join(corrections)}), so a new run may give another result."
+    )
+
+
+def announce(command: str, folder: Path, writers: Sequence[ComparisonWriter]) -> None:
+    """Say how the run in `folder` continues, if any of its checked `writers` has corrections."""
+    if corrections := dict.fromkeys(text for writer in writers for text in writer.corrections):
+        has_dropped = any(writer.has_dropped_replays for writer in writers)
+        replays = "Its saved replays no longer apply, and are computed again"
+        warn(
+            f"{command}: {folder} began under rules that have since been corrected "
+            f"({'; '.join(corrections)}), and continues under the current ones. "
+            f"{replays if has_dropped else 'Its saved replays are reused'}."
+        )
+
+
+def check_unfinished(writer: ComparisonWriter, settings: ComparisonSettings) -> None:
+    """Raise if a run with corrections is resumed with other problems, worker times or limits.
+
+    Its identity may differ because of the corrections alone, so this checks what the user gave.
+    """
+    if writer.corrections and (mismatch := _describe_mismatch(writer.metadata, settings)):
+        raise make_mismatch_error(writer.target, mismatch)
+
+
+def describe_change(stored: Comparison, settings: ComparisonSettings) -> str:
+    """Say what `settings` add to the comparison `stored`, or change about it; "" if nothing.
+
+    This builds no plan, because the current rules may reject or complete the settings differently.
+    """
+    asked = stored.origin["asked"]
+    if mismatch := _describe_mismatch(stored.origin, settings):
+        return f"it was run with {mismatch}"
+    recipes = validation.parse_methods("compare", settings.methods)
+    if labels := [recipe.label for recipe in recipes if recipe.label not in asked["methods"]]:
+        return f"it lacks the method {labels[0]}"
+    seeds = [] if settings.seeds is None else validation.checked_seeds(settings.seeds)
+    is_retired = settings.protocol in RETIRED_PROTOCOLS and asked["protocol"] in RETIRED_PROTOCOLS
+    n_extensions = asked.get("max_grid_extensions", settings.max_grid_extensions)
+    are_same = {
+        "seeds": set(seeds) <= set(asked["seeds"]) and settings.seed in (None, asked["seed"]),
+        "stepsizes": _has_stepsizes(asked, settings, recipes),
+        "max_grid_extensions": settings.max_grid_extensions in (None, n_extensions),
+        "protocol": settings.protocol in (None, asked["protocol"]) or is_retired,
+        "metric": _has_metric(stored, settings),
+        "target": _has_targets(stored, settings),
+        "window": is_default(settings.window)
+        or math.isclose(stored.horizon.evaluation_share(settings.window), stored.rule.window),
+        "baseline": settings.baseline is None
+        or parse_recipe("compare", settings.baseline).label == stored.scenarios[0].baseline,
+    }
+    changed = [name for name, is_same in are_same.items() if not is_same]
+    return f"this call asks for other values of {' and '.join(changed)}" if changed else ""
+
+
+def _has_stepsizes(
+    asked: Mapping[str, Any], settings: ComparisonSettings, recipes: Sequence[Recipe]
+) -> bool:
+    merged: Sequence[Any] = parse_grid(settings.stepsizes, settings.extra_stepsizes, asked)
+    own = parse_method_grids(settings.stepsizes, recipes, asked)
+    saved: Sequence[Any] = parse_grid(None, None, asked)
+    is_same = all(map(np.array_equal, merged, saved))
+    return is_same and own == asked.get("method_stepsizes", {})
+
+
+def _has_metric(stored: Comparison, settings: ComparisonSettings) -> bool:
+    """Return True if `settings` rank what `stored` did. The fingerprints identify a `Score`."""
+    rule, given = stored.rule, stored.origin["asked"].get("goal", {}).get("metric")
+    if settings.ranks_final_value and rule.by_time:
+        return False
+    if settings.metric is None:  # a target alone selects the default metric
+        return settings.target is None or given is None
+    is_name = isinstance(settings.metric, str)
+    return not is_name or settings.metric in (given, rule.criterion, rule.metric_name)
+
+
+def _has_targets(stored: Comparison, settings: ComparisonSettings) -> bool:
+    if settings.target is None:
+        return True
+    if isinstance(settings.target, str):
+        given = stored.origin["asked"].get("goal", {}).get("target", settings.target)
+        return bool(given == settings.target and stored.scenarios[0].is_target_requested)
+    targets = set(np.ravel(settings.target).tolist())
+    return all(set(scenario.targets) == targets for scenario in stored.scenarios)
+
+
+def _describe_mismatch(metadata: Mapping[str, Any], settings: ComparisonSettings) -> str:
+    """Return `describe_mismatch` for the stored identity and what `settings` give of one."""
+    saved = metadata["identity"]
+    identity = dict(saved)
+    for name, value in read_kept_options(saved).items():
+        given = getattr(settings, name)
+        given = str(parse_clients("compare", given)) if name == "clients" and given else given
+        if given is not None and given != value:
+            return f"{name} = {value}, this one has {given}"
+    if settings.problem is None:
+        return ""
+    problem = settings.problem
+    if isinstance(settings.times, Mapping) and not isinstance(problem, Mapping):
+        problem = dict.fromkeys(settings.times, problem)
+    _, problems = apply_score(settings, validation.checked_problems(problem), metadata["asked"])
+    if not all("x0" in each for each in saved["problems"].values()):
+        return "a problem of which it stores no fingerprint"
+    identity["problems"] = {
+        name: _fingerprint_as_stored(each, saved["problems"].get(name, {}))
+        for name, each in problems.items()
+    }
+    labels = {
+        name: pair_with_owners("compare", times, problems[name].owner_names).label
+        for name, times in validation.checked_times(settings.times, problems).items()
+    }
+    is_shared = not isinstance(saved["times"], dict) and len(set(labels.values())) == 1
+    identity["times"] = next(iter(labels.values())) if is_shared else labels
+    identity |= {"steps": settings.steps, "until_time": settings.until_time, "jobs": settings.jobs}
+    return describe_mismatch(saved, identity)
+
+
+def _fingerprint_as_stored(problem: Problem, saved: Mapping[str, str]) -> dict[str, str]:
+    """Return the fingerprint of a copy of `problem` that reads its data as the stored run did."""
+    problem = copy(problem)
+    with warnings.catch_warnings(action="ignore"):
+        match_fingerprint(problem, saved)
+    return fingerprint(problem)

@@ -1,0 +1,37 @@
+"""Starting a planned comparison, which may be a point of a sweep."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from typing import Any
+
+from asgrad.experiments.comparison.measuring.lanes import Key
+from asgrad.experiments.comparison.planning.plan import ComparisonPlan
+from asgrad.experiments.comparison.running.backends import ReplayBackend
+from asgrad.experiments.comparison.running.simulation import center_grids, digest_traces
+from asgrad.experiments.comparison.running.smoothness import keep_smoothness
+from asgrad.experiments.comparison.settings import ComparisonSettings
+from asgrad.experiments.comparison.storage.writer import ComparisonWriter
+from asgrad.experiments.comparison.tuning.session import Session
+from asgrad.trace import Trace
+
+
+def start(
+    plan: ComparisonPlan,
+    identity: dict[str, Any],
+    traces: Mapping[Key, Trace],
+    writer: ComparisonWriter | None,
+    backend: ReplayBackend,
+    progress: Callable[[float], None] | None,
+    force: bool,
+    settings: ComparisonSettings | None = None,
+) -> Session:
+    """Place the first stepsizes of `plan`, begin its folder, and return its session.
+
+    `identity` and `settings` are those of `ComparisonWriter.begin`.
+    """
+    plan = center_grids(plan, traces, force)
+    if writer:
+        plan = keep_smoothness(plan, writer)
+        writer.begin(identity, plan.requested(), digest_traces(plan, traces), settings)
+    return Session(plan, backend.make_pool(plan, writer, progress, force), traces)

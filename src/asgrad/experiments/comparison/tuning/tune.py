@@ -1,0 +1,81 @@
+"""The default protocol, which takes four steps in each scenario.
+
+1. Find the target (`target.py`): one that the tuned baseline reaches on nearly every seed.
+2. Tune each method (`searches.py`).
+3. Run the chosen settings on other seeds (`reporting.py`). Those that chose them would make the
+   times look shorter than they are. Every seed redraws the data partition and the test split.
+4. Follow up (`reporting.py`). Pairs that the first seeds do not settle get more, and a method that
+   is narrowly behind also runs at the neighboring stepsizes. Methods that miss the target run
+   longer, to tell a stall from a slow descent.
+"""
+
+from __future__ import annotations
+
+import math
+
+import numpy as np
+
+from asgrad.experiments.comparison.findings.records import Scenario
+from asgrad.experiments.comparison.measuring.lanes import Key
+from asgrad.experiments.comparison.planning import run_counts
+from asgrad.experiments.comparison.replays.executor import ReplayChunk, Search
+from asgrad.experiments.comparison.tuning import reporting
+from asgrad.experiments.comparison.tuning.searches import lift_limit, make_search, run_search
+from asgrad.experiments.comparison.tuning.session import Findings, Session
+from asgrad.experiments.comparison.tuning.target import add_note, find_target
+from asgrad.experiments.comparison.verdicts._target_note import describe_misses
+from asgrad.recipes import Recipe
+
+
+def tune(session: Session, scenario: Scenario) -> Search:
+    """Tune and measure all methods in `scenario`, and record them in the session's findings."""
+    plan, findings = session.plan, session.findings[scenario.name]
+    # This share of the progress stays to the end, because each stage may call for another.
+    reserve = sum(_estimate_run(session, scenario, recipe) for recipe in plan.recipes)
+    reserve *= run_counts.count_follow_up_runs(plan)
+    later = sum(sum(_estimate_later(session, scenario, recipe)) for recipe in plan.recipes)
+    session.pool.expect(reserve + later)
+
+    reference = yield from find_target(session, scenario)
+    yield [_search_and_report(session, findings, recipe) for recipe in plan.recipes]
+
+    is_timed = plan.rule.by_time and findings.scenario.targets
+    if is_timed or plan.tests_finals:
+        cells = reporting.list_cells(session, findings)
+        ranking = reporting.rank(session, findings, cells)
+        neighbors = {label: each.settings.neighbors for label, each in findings.tuned.items()}
+        while needed := reporting.list_needed(plan, ranking, neighbors):
+            yield reporting.run_needed(session, findings, needed)
+            ranking = reporting.rank(session, findings, cells)
+        if reference:
+            add_note(findings, describe_misses(ranking.outcomes[reference]))
+        if is_timed:
+            missed = [each for each in ranking.outcomes.values() if math.isinf(each.median_time)]
+            yield reporting.extend_misses(session, findings, missed)
+    session.pool.expect(-reserve)
+
+
+def _search_and_report(session: Session, findings: Findings, given: Recipe) -> Search:
+    """Tune one method, and run the chosen settings on the reporting seeds."""
+    second_cost, reporting_cost = _estimate_later(session, findings.scenario, given)
+    search = make_search(session, findings.scenario, given, session.plan.rule)
+    yield from run_search(search)
+    session.pool.expect(-second_cost)
+    yield from lift_limit(search, given)
+    session.pool.expect(-reporting_cost)
+    yield from reporting.report(session, findings, given, search)
+
+
+def _estimate_later(session: Session, scenario: Scenario, recipe: Recipe) -> tuple[float, float]:
+    """Estimate the costs of a method's second search and reporting runs, which start later."""
+    plan, cost = session.plan.for_method(recipe), _estimate_run(session, scenario, recipe)
+    space = plan.get_second_space(scenario.name, recipe)
+    n_second = run_counts.count_search_runs(plan, space) if space else 0.0
+    return n_second * cost, len(plan.seeds) * cost
+
+
+def _estimate_run(session: Session, scenario: Scenario, recipe: Recipe) -> float:
+    """Estimate the cost of one full run of a method."""
+    plan = session.plan
+    key = Key(scenario.name, recipe.label, plan.seeds[0])
+    return ReplayChunk(key, session.traces[key], recipe, 0, np.ones(1), plan.horizon).cost
