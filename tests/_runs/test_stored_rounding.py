@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import pytest
 
-from asgrad._runs import _rounding
 from asgrad._runs.problem_config import ProblemConfig
 from asgrad._runs.stored_config import to_stored
 from asgrad.experiments.sweeps.config import SweepConfig
@@ -23,26 +22,22 @@ def test_new_run_stores_its_rounding(default, monkeypatch):
         assert to_stored(settings, "run").get("fused") is expected
 
 
-def test_released_run_is_unfused_while_it_has_the_builtin_perceptron(tmp_path, monkeypatch):
+def test_option_that_replaces_the_network_voids_its_rounding(tmp_path):
     path = tmp_path / "config.toml"
-    path.write_text('problem = "perceptron"\n')
-    assert ProblemConfig.read(path, {}).fused is None  # a user wrote it
-    path.write_text('problem = "perceptron"\nformat_version = 6\n')
+    path.write_text('problem = "perceptron"\nfused = false\n')
     assert ProblemConfig.read(path, {}).fused is False
     assert ProblemConfig.read(path, {"fused": True}).fused is True
     assert ProblemConfig.read(path, {"problem": "softmax"}).fused is None
-    monkeypatch.setattr(_rounding, "plugin_problems", lambda: {"perceptron": object})
-    assert ProblemConfig.read(path, {}).fused is None
 
 
 @pytest.mark.parametrize("axis", ['["softmax", "perceptron"]', '{a = "softmax", b = "perceptron"}'])
-def test_released_sweep_over_problems_is_unfused(axis, tmp_path):
+def test_rounding_of_a_sweep_applies_to_its_networks(axis, tmp_path):
     def list_roundings(options, vary):
         points = SweepConfig.read(path, options, vary).point_configs()
         return [config.fused for config, _ in points.values()]
 
     path = tmp_path / "config.toml"
-    path.write_text(f"format_version = 6\nvary.problem = {axis}\n")
+    path.write_text(f"fused = false\nvary.problem = {axis}\n")
     assert list_roundings({}, {}) == [None, False]
     assert list_roundings({}, {"problem": ["softmax", "auto"]}) == [None, None]
     assert list_roundings({"problem": "softmax"}, {"workers": [2]}) == [None]

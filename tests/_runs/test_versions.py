@@ -1,4 +1,4 @@
-"""Format versions: migration chains, old configuration files and files from newer releases."""
+"""Format versions: migration chains, and files from newer releases."""
 
 from __future__ import annotations
 
@@ -12,11 +12,9 @@ import numpy as np
 import pytest
 
 import asgrad as ag
-from asgrad._compat import checkpoints
 from asgrad._run_kinds import load_run
 from asgrad._runs.config import TrainConfig
 from asgrad._utils.files import read_json, write_json
-from asgrad.experiments.comparison.config import CompareConfig
 from asgrad.trace.format_versions import Format
 from asgrad.training.checkpoint import digest
 from asgrad.training.from_config import run_training
@@ -68,30 +66,6 @@ def test_newer_file_is_not_reported_as_damaged(tmp_path, error_line, name, file,
         assert "newer release of asgrad" in error_line(lambda: resume_training(run, {}))
 
 
-def test_version_1_config_keys(tmp_path):
-    path = tmp_path / "config.toml"
-    path.write_text('engine = "ray"\noptimizer = "heavy-ball"\nmethod = "pure+koloskova"\n')
-    config = TrainConfig.read(path, {})
-    assert (config.on, config.method) == ("ray", "pure+koloskova+heavy-ball")
-    assert TrainConfig.read(path, {"method": "sync"}).method == "sync+heavy-ball"
-
-
-def test_stored_version_1_config_keeps_its_meaning(tmp_path):
-    text = (STORED / "cab5d88" / "stored" / "comparison" / "config.toml").read_text()
-    path = tmp_path / "config.toml"
-    # Version 1 ignored keys that did not apply.
-    path.write_text(text.replace("dim = 1000", "dim = 7").replace('"sync"', '"ace+koloskova"'))
-    config = CompareConfig.read(path, {})
-    assert (config.split, config.window, config.dim) == ("label", 1 / 8, 1000)
-    assert config.methods[0] == "ace:wait=false+koloskova"
-
-
-def test_pending_gradients_are_clipped():
-    gradients = np.array([[[3.0], [4.0]], [[0.3], [0.4]]])
-    clipped = checkpoints._clip_pending(gradients, "clip:threshold=2.5")
-    assert clipped[:, :, 0].tolist() == [[1.5, 2.0], [0.3, 0.4]]
-
-
 def test_tolerance_applies_to_stored_models_only(error_line):
     stored, replayed = np.array([2.0, -4.0]), np.array([2.0, -4.0 + 2.0**-30])
 
@@ -118,9 +92,9 @@ def run(tmp_path) -> StoredTraining:
 
 
 def test_new_run_records_its_versions(run, error_line):
-    assert tomllib.loads((run.folder / "config.toml").read_text())["format_version"] == 15
+    assert tomllib.loads((run.folder / "config.toml").read_text())["format_version"] == 16
     metadata = read_json(run.folder / "run.json")
-    assert metadata["schema_version"] == 2
+    assert (metadata["schema_version"], metadata["first_release"]) == (3, ag.__version__)
     problem = run.config.build_problem()
     assert run.compare_with_replay(problem).tolerance == 0
     write_json(run.folder / "run.json", {**metadata, "arithmetic": metadata["arithmetic"] + 1})

@@ -41,7 +41,7 @@ def test_help_has_descriptions_and_defaults():
         ("asgrad c", ["compare", "certify", "consistency"]),
         ("asgrad s", ["sweep", "suite", "simulate", "serve", "show", "status"]),
         ("asgrad train --str", ["--strategy"]),
-        ("asgrad train --strength 1 --on ", ["threads", "ray", "memory", "virtual"]),
+        ("asgrad train --regularization 1 --on ", ["threads", "ray", "memory", "virtual"]),
         ("asgrad compare --split sh", ["shared", "shuffled"]),
     ],
 )

@@ -40,10 +40,7 @@ RENAMED = {
 def test_every_field_has_an_option(command, config, others):
     options = {parameter.name: parameter for parameter in get_command(app).commands[command].params}
     # Only asgrad sets these.
-    others = others | (
-        {"recipe_rules", "table_rules", "linear_subsample", "old_sampling"}
-        & set(config.model_fields)
-    )
+    others = others | {"linear_subsample"}
     assert set(config.model_fields) - set(options) == others
     for name in set(config.model_fields) - others:
         assert options[name].opts[0] == f"--{RENAMED.get(name, name).replace('_', '-')}"
@@ -101,7 +98,7 @@ def test_problem_options_reach_every_command(tmp_path):
     assert (config["alpha"], config["strength"], config["regularizer"]) == (7, 2, "nonconvex")
     trace = str(tmp_path / "trace")
     assert asgrad("simulate", "pure", "--workers", "2", "--steps", "1", "--out", trace).stdout
-    printed = asgrad("replay", trace, *options, "--stepsize", "1e-12").stdout
+    printed = asgrad("replay", trace, *options, "--stepsizes", "1e-12").stdout
     assert "split dirichlet" in printed
     # λ Σ x²/(1 + x²) = 640 for 640 ones; at equal scores every class has log(10).
     assert f"{640 + np.log(10):.5g}" in printed

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 from contextlib import closing
 from unittest.mock import patch
 
@@ -88,29 +87,12 @@ def test_compare_and_sweep(plugin, tmp_path):
         assert_tie(point.comparison)
 
 
-def test_only_an_earlier_configuration_warns_of_the_override(plugin, tmp_path):
+def test_train_verifies_and_repeats(plugin, tmp_path):
     call(plugin, f"train {OPTIONS} --method {RECIPES[1]} --on virtual --stepsize 0.5 --out run")
     call(plugin, "verify run")
-    assert "overrides" not in call(plugin, "train run/config.toml --out again").stderr
-    config = tmp_path / "run" / "config.toml"
-    config.write_text(re.sub(r"format_version = \d+", "format_version = 6", config.read_text()))
-    assert "remove the overrides" in call(plugin, "train run/config.toml --out old").stderr
-
-
-@pytest.mark.usefixtures("no_figures")
-@pytest.mark.parametrize("method", ["tripled", "pure+Doubled"])
-def test_only_an_earlier_configuration_warns_of_an_assigned_value(method, plugin, tmp_path):
-    options = f"{OPTIONS} --methods {method} --stepsizes 0.1 --seeds 1 --metric loss"
-    call(plugin, f"compare {options} --out run")
-    assert "assigned" not in call(plugin, "compare run/config.toml --out again").stderr
-    config = tmp_path / "run" / "config.toml"
-    config.write_text(re.sub(r"format_version = \d+", "format_version = 7", config.read_text()))
-    text = call(plugin, "compare run/config.toml --out old").stderr
-    assert ("assigned" in text) == (method == "tripled")
-    metadata = tmp_path / "again" / "run.json"
-    metadata.write_text(metadata.read_text().replace(ag.__version__, "0.8.0"))
-    text = call(plugin, "compare again/config.toml --out recent").stderr
-    assert ("0.8.0, which lost the value assigned" in text) == (method == "tripled")
+    call(plugin, "train run/config.toml --out again")
+    first, again = (ag.Checkpoints(tmp_path / name / "checkpoints") for name in ("run", "again"))
+    assert_array_equal(again.model, first.model)
 
 
 @pytest.mark.parametrize("method", ["tripled", "pure+Doubled"])

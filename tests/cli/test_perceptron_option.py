@@ -12,9 +12,7 @@ import asgrad as ag
 from asgrad._runs.problem_config import ProblemConfig
 from asgrad.cli.load_recording import check_same_problem
 from asgrad.problems.fingerprint import difference, fingerprint
-from compat.command_line import command
 
-TINY = "--methods pure --stepsizes 0.1 --seeds 1 --metric loss"
 PLUGIN = """
 import asgrad as ag
 
@@ -57,37 +55,11 @@ def count_parameters(folder):
 
 
 @pytest.mark.slow
-def test_plugin_of_that_name_wins(tmp_path):
+def test_plugin_of_that_name_is_rejected(tmp_path):
     (tmp_path / "mine.py").write_text(PLUGIN)
     line = "train --problem perceptron --workers 2 --steps 3 --lr 0.1 --out run"
-    run_without_torch(tmp_path, f"--with mine.py {line}")
-    assert count_parameters(tmp_path / "run") == 7
-
-
-@pytest.mark.slow
-@pytest.mark.usefixtures("no_figures")
-@pytest.mark.parametrize(
-    ("name", "line", "readers"),
-    [
-        ("convnet", "train --on virtual --lr 0.1", ["train", "profile"]),
-        ("perceptron", f"compare {TINY}", ["compare", "sweep --vary seed=1,2"]),
-        ("convnet", f"sweep --vary seed=0 {TINY}", ["sweep"]),
-    ],
-)
-def test_builtin_network_never_replaces_a_stored_plugin(name, line, readers, tmp_path, monkeypatch):
-    monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr("asgrad._utils.plugins._MISSING", [])
-    (tmp_path / "mine.py").write_text(PLUGIN.replace("perceptron", name))
-    options = f"--problem {name} --workers 2 --steps 3 --out run"
-    run_without_torch(tmp_path, f"--with mine.py {line} {options}")
-    stored = (tmp_path / "run/config.toml").read_bytes()
-    lines = [f"{reader} run/config.toml --out again" for reader in readers]
-    for each in [*lines, f"{readers[0]} --resume run"]:
-        with pytest.raises(AssertionError, match=r"2: .*not the built-in .*--with \S*mine.py"):
-            command(each)
-    assert (tmp_path / "run/config.toml").read_bytes() == stored
-    assert command("show run")
-    assert ProblemConfig.read(None, {"problem": name}).build_problem().dim > 7
+    with pytest.raises(AssertionError, match="'perceptron' is a built-in name"):
+        run_without_torch(tmp_path, f"--with mine.py {line}")
 
 
 def test_builtin_network_needs_no_unused_plugin(tmp_path, monkeypatch):

@@ -6,6 +6,7 @@ import json
 import pickle
 from dataclasses import replace
 from pathlib import Path
+from unittest.mock import patch
 
 import numpy as np
 import pandas as pd
@@ -19,10 +20,9 @@ from asgrad._utils.tables import body, summaries
 from asgrad.engine.replay import prepare
 from asgrad.errors import AsgradWarning
 from asgrad.problems import LeastSquares, load
-from asgrad.problems.datasets import holdout
-from asgrad.problems.datasets import table as table_module
+from asgrad.problems.datasets import column_roles, holdout
 from asgrad.problems.fingerprint import difference, fingerprint
-from asgrad.problems.rereading import match_fingerprint
+from asgrad.problems.rereading import describe_for_trace, match_fingerprint
 from asgrad.times import FromTable
 from compat.command_line import command
 
@@ -31,29 +31,23 @@ pytestmark = pytest.mark.filterwarnings("ignore::asgrad.errors.AsgradWarning")
 ROWS = np.arange(30)
 FRAME = pd.DataFrame({"obs": ROWS + 1, "x": np.sin(ROWS).round(3), "height": ROWS + 150})
 FRAME["y"] = np.cos(ROWS).round(3)
-FEATURES = {
-    True: ("obs", "x", "height", "(intercept)"),
-    "0.2": ("x", "(intercept)"),
-    False: ("x", "height", "(intercept)"),
-}
+FEATURES = ("x", "height", "(intercept)")
+STORED_FEATURES = ("obs", *FEATURES)
 
 
-def make_problem(source=FRAME, legacy=None):
-    return LeastSquares(load(source, label="y", legacy=legacy), n_workers=2, test=0.2)
+def make_problem(source=FRAME):
+    return LeastSquares(load(source, label="y"), n_workers=2, test=0.2)
 
 
-def as_released(legacy):
-    """Return the fingerprint that 414abba2 (True) or 0.2.0 stored."""
-    saved = fingerprint(make_problem(legacy=legacy))
-    record = json.loads(saved["preprocessing"])
-    del record["readings"]
-    record |= {} if legacy is True else {"legacy": False}
-    return saved | {"preprocessing": json.dumps(record)}
+def make_stored(make=make_problem):
+    """Return the problem that `make` gave in a release that kept row counters."""
+    with patch.object(column_roles, "counts_rows", return_value=False):
+        return make()
 
 
-def trace_of(version):
+def trace_of(problem):
     trace = ag.simulate("pure", "linear", n_workers=2, steps=10)
-    return replace(trace, header=replace(trace.header, versions={"asgrad": version}))
+    return replace(trace, header=replace(trace.header, readings=describe_for_trace([problem])))
 
 
 class Doubled(LeastSquares):
@@ -62,34 +56,30 @@ class Doubled(LeastSquares):
         self.factor = factor
 
 
-@pytest.mark.parametrize("legacy", [True, "0.2"])
 @pytest.mark.parametrize("make", [make_problem, lambda: Doubled(2)])
-def test_fingerprint_selects_the_rules_of_its_release(legacy, make):
-    problem = make()
-    assert problem.preprocessing.feature_names == FEATURES[False]
+def test_fingerprint_selects_the_reading_of_its_run(make):
+    problem, saved = make(), fingerprint(make_stored(make))
+    assert problem.preprocessing.feature_names == FEATURES
     with pytest.warns(AsgradWarning, match="the stored run read tables differently"):
-        match_fingerprint(problem, as_released(legacy))
-    assert problem.preprocessing.feature_names == FEATURES[legacy]
-    assert fingerprint(problem)["data"] == as_released(legacy)["data"]
+        match_fingerprint(problem, saved)
+    assert problem.preprocessing.feature_names == STORED_FEATURES
+    assert fingerprint(problem)["data"] == saved["data"]
 
 
-@pytest.mark.parametrize(("version", "legacy"), [("0.1.0", True), ("0.2.0", "0.2")])
 @pytest.mark.parametrize("seed", [0, 3])
-def test_trace_selects_the_rules_of_its_release(version, legacy, seed):
-    expected = ag.replay(trace_of("0.3.0"), make_problem(legacy=legacy).redraw(seed), 0.1).models
+def test_trace_selects_the_reading_of_its_run(seed):
+    trace = trace_of(stored := make_stored())
+    expected = ag.replay(trace, stored.redraw(seed), 0.1).models
     problem = make_problem().redraw(seed)
-    with pytest.warns(AsgradWarning, match=f"trace of version {version} read tables differently"):
-        np.testing.assert_array_equal(ag.replay(trace_of(version), problem, 0.1).models, expected)
-    pinned = make_problem(legacy=False)
-    ag.replay(trace_of(version), pinned, 0.1)
-    assert pinned.preprocessing.feature_names == FEATURES[False]
+    with pytest.warns(AsgradWarning, match="read tables differently"):
+        np.testing.assert_array_equal(ag.replay(trace, problem, 0.1).models, expected)
 
 
 @pytest.mark.slow
 def test_network_is_built_again():
     networks = pytest.importorskip("asgrad.problems.networks")
     frame = FRAME.assign(y=ROWS % 3)
-    saved = fingerprint(networks.mlp(load(frame, label="y", legacy=True), 2, batch=4))
+    saved = fingerprint(make_stored(lambda: networks.mlp(frame, 2, label="y", batch=4)))
     problem = networks.mlp(frame, 2, label="y", batch=4)
     assert difference(saved, fingerprint(problem))
     match_fingerprint(problem, saved)
@@ -101,14 +91,14 @@ def test_problem_that_cannot_be_read_again_is_left_alone():
     modified.targets = 2 * modified.targets
     for problem in (modified, pickle.loads(pickle.dumps(make_problem()))):
         with pytest.warns(AsgradWarning, match="cannot be applied to this problem"):
-            ag.replay(trace_of("0.2.0"), problem, 0.1)
-        assert "legacy='0.2'" in difference(as_released("0.2"), fingerprint(problem))
+            ag.replay(trace_of(make_stored()), problem, 0.1)
+        assert problem.preprocessing.feature_names == FEATURES
 
 
 def test_earlier_preparation_is_rejected(error_line):
     problem = make_problem()
-    prepared = prepare(trace := trace_of("0.3.0"), problem)
-    ag.replay(trace_of("0.1.0"), problem, 0.1)
+    prepared = prepare(trace := trace_of(problem), problem)
+    ag.replay(trace_of(make_stored()), problem, 0.1)
     assert "call it again" in error_line(lambda: ag.replay(trace, problem, 0.1, prepared=prepared))
 
 
@@ -123,7 +113,7 @@ def files(tmp_path):
 
 def change_rules(monkeypatch):
     """Imitate a later release that keeps counters and summaries, and takes units for jobs."""
-    monkeypatch.setattr(table_module, "counts_rows", lambda *_, **__: False)
+    monkeypatch.setattr(column_roles, "counts_rows", lambda *_, **__: False)
     monkeypatch.setattr(summaries._Table, "check_rows", lambda _: ({}, {}))
     monkeypatch.setattr(body.Body, "_is_data", lambda *_: True)
 
@@ -162,7 +152,7 @@ def test_comparison_keeps_its_decisions(files, tmp_path, monkeypatch, run, optio
     change_rules(monkeypatch)
     problem = make_problem(files[0])
     assert run(problem, files[1], ["sync", "pure"], resume=True, **options).complete
-    assert problem.preprocessing.feature_names == FEATURES[False]
+    assert problem.preprocessing.feature_names == FEATURES
 
 
 FLAGS = FRAME[["x", "y"]].assign(lift=ROWS % 3 == 0)
@@ -187,17 +177,17 @@ def test_stored_run_keeps_its_reading_of_booleans(tmp_path, monkeypatch, is_old)
     FLAGS[:20].to_csv("old.csv", index=False)
     NUMBERED.to_csv("new.csv", index=False)
     options = "--label y --test new.csv --on virtual --workers 2 --split iid --batch-size 2"
-    with monkeypatch.context() as patch:
+    with monkeypatch.context() as context:
         if is_old:  # as up to version 0.15.0
-            patch.setattr(holdout, "_match_booleans", lambda table, fitted: table)
+            context.setattr(holdout, "_match_booleans", lambda table, fitted: table)
         command(f"train --data old.csv {options} --steps 10 --out a")
     command("train a/config.toml --steps 20 --out b")
     command("train --resume a --steps 20")
-    problem = LeastSquares("old.csv", label="y", test="new.csv", n_workers=2)
-    current = problem.test_features.toarray()
-    for run in map(Path, "ab"):
+    for run in map(Path, "ab"):  # the new run b reads the table by the current rules
+        problem = LeastSquares("old.csv", label="y", test="new.csv", n_workers=2)
+        current = problem.test_features.toarray()
         match_fingerprint(problem, json.loads((run / "run.json").read_text())["problem"])
-        features = current * ([1, 0, 0, 1] if is_old else 1)
+        features = current * ([1, 0, 0, 1] if is_old and run.name == "a" else 1)
         assert np.array_equal(problem.test_features.toarray(), features)
         errors = features @ load_file(run / "model.safetensors")["model"] - NUMBERED.y
         found = read_table(run / METRICS_FILE)["test_loss"][-1]

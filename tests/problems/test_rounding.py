@@ -103,11 +103,16 @@ def test_vector_width_changes_no_bit(tmp_path):
     assert output.split() == ["False", hash_kernel_results()]
 
 
-def test_replay_follows_the_trace_unless_fused_is_given():
+def load_as_released(trace, folder):
+    """Return `trace` as it loads if release 0.5.0, which did not record the rounding, saved it."""
+    header = replace(trace.header, readings="", versions={"asgrad": "0.5.0"})
+    return ag.Trace.load(replace(trace, header=header).save(folder / "released"))
+
+
+def test_replay_follows_the_trace_unless_fused_is_given(tmp_path):
     runs = {fused: train(make_problem(fused=fused)) for fused in (True, False)}
     assert not np.array_equal(runs[True].model, runs[False].model)
-    header = replace(runs[True].trace.header, readings="", versions={"asgrad": "0.5.0"})
-    released = replace(runs[True].trace, header=header)
+    released = load_as_released(runs[True].trace, tmp_path)
     problem = make_problem()
     for trace, fused in [(runs[True].trace, True), (runs[False].trace, False), (released, False)]:
         for replayed, expected in [(problem, fused), (make_problem(fused=not fused), not fused)]:
@@ -154,9 +159,8 @@ class Decayed(ag.Problem):
 def test_perceptron_within_a_problem_follows_the_stored_run(tmp_path):
     old, new = train(Decayed(fused=False)), train(Decayed())
     assert not np.array_equal(old.model, new.model)
-    header = replace(old.trace.header, readings="", versions={"asgrad": "0.5.0"})
     problem = Decayed()
-    for trace, run in [(replace(old.trace, header=header), old), (new.trace, new)]:
+    for trace, run in [(load_as_released(old.trace, tmp_path), old), (new.trace, new)]:
         with pytest.warns(ag.errors.AsgradWarning, match="the stored run has fused"):
             np.testing.assert_array_equal(ag.replay(trace, problem, 0.1).models[:, 0], run.model)
 

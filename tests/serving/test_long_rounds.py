@@ -228,7 +228,7 @@ def test_unequal_data_are_found_within_few_long_rounds(virtual, tmp_path, distan
 @pytest.mark.filterwarnings("ignore:.*counts rounds")
 @pytest.mark.parametrize(
     ("cost", "is_stored", "n_steps", "factor"),
-    [(0.5, False, 4.5, 1), (4, False, 10, 1), (20, False, 20, 0.5), (4, True, 36, 1)],
+    [(0.5, False, 4.5, 1), (4, False, 10, 1), (20, False, 20, 0.5), (4, True, 10, 1)],
 )
 def test_own_data_shortens_long_rounds_and_lowers_its_gain(
     virtual, tmp_path, monkeypatch, cost, is_stored, n_steps, factor
@@ -250,10 +250,3 @@ def test_own_data_shortens_long_rounds_and_lowers_its_gain(
     jobs = run.trace.jobs
     assert np.median(jobs.work[jobs.worker == 0][-5:]) == pytest.approx(n_steps, abs=1)
     assert gains[-1] == pytest.approx(factor, rel=0.1)
-
-
-def test_stored_run_gets_no_new_rule_for_long_rounds():
-    stored = {"recipe": DEFAULT_RECIPE, "gradient_correction": True}
-    assert not choose_settings(None, stored, {"own_data": True})[0].limits_correction
-    stored = {"recipe": DEFAULT_RECIPE, "adapts": True}
-    assert not choose_settings(None, stored, {})[0].tests_long_rounds

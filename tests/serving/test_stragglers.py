@@ -10,6 +10,7 @@ from types import SimpleNamespace
 import pytest
 
 import asgrad as ag
+from asgrad._migrations.checkpoints import _complete_served_state
 from asgrad.methods import TimedRounds
 from asgrad.serving._server.run_folder import WorkerStatistics
 from asgrad.serving._server.stragglers import Stragglers
@@ -39,7 +40,10 @@ class Run:
         state.pop(without, None)
         self.members.by_slot.clear()
         self.stragglers = Stragglers(self.method, self.members)
-        self.stragglers.restore(state, list(map(asdict, self.members.statistics)))
+        if without:
+            stored = {"stragglers": state, "statistics": list(map(asdict, self.members.statistics))}
+            state = _complete_served_state(stored)["stragglers"]
+        self.stragglers.restore(state)
 
     def train(self, slot, n_steps):
         """Return the factor of each step."""
@@ -122,14 +126,6 @@ def test_catching_up_continues_after_a_resume(without):
     run.join(0)
     assert run.train(0, 101) == pytest.approx([0.2] * 100 + [1])
     assert not run.lines
-
-
-@pytest.mark.parametrize("without", ["", "progress"], ids=["current", "release 0.8"])
-def test_only_an_earlier_run_is_told_that_its_rate_is_restored(without):
-    run = Run().race(400)
-    run.train(1, 300)
-    run.resume(without)
-    assert ["before version 0.9.0" in line for line in run.lines] == [True] * bool(without)
 
 
 def simulate(seed, restart=None):

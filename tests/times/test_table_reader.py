@@ -107,7 +107,7 @@ def test_wide_table_with_totals_and_plain_names(read):
 def test_spreadsheet_dates_are_told_from_seconds(read):
     text = "worker,start,end\na,46000.25,46000.5\n"
     assert read(text, unit="days") == {"a": [6 * 3600]}
-    assert read(text, unit="s") == read(text, legacy="0.2") == {"a": [0.25]}
+    assert read(text, unit="s") == {"a": [0.25]}
     with pytest.warns(AsgradWarning, match="as seconds; otherwise use unit=days"):
         assert read(text) == {"a": [0.25]}
     with pytest.warns(AsgradWarning, match="as days; otherwise use unit=s"):
@@ -117,9 +117,8 @@ def test_spreadsheet_dates_are_told_from_seconds(read):
 @pytest.mark.parametrize("names", [("köln", "KÖLN"), ("pc 1", "pc\u00a01"), ("alpha", "alpha.")])
 def test_similar_names_are_one_worker(read, names):
     text = "worker,seconds\n{},1\n{},2\n".format(*names)
-    with pytest.warns(AsgradWarning, match="as one worker.*legacy=true"):
+    with pytest.warns(AsgradWarning, match="as one worker.*rename one"):
         assert read(text) == {names[0]: [1, 2]}
-    assert len(read(text, legacy=True)) == 2
 
 
 @pytest.mark.parametrize(("name", "is_worker"), [("Total", False), ("Max", True)])

@@ -1,6 +1,5 @@
 """Tests of `uplink`, `downlink` and `from-rates` in simulations and in virtual training."""
 
-import warnings
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -10,13 +9,10 @@ from numpy.testing import assert_allclose, assert_array_equal
 
 import asgrad as ag
 from asgrad._display.file_names import hide_folders
-from asgrad._runs.config import upgrade_config
 from asgrad._runs.config_paths import make_absolute, make_relative, resolve_times
-from asgrad._utils.catalog import PLUGIN_CLASSES
 from asgrad.times import Downlink, Uplink, known_workers, parse_times
 from support.link_settings import (
     DIM,
-    SIZE,
     UnequalUploads,
     draw_setting,
     train,
@@ -264,44 +260,19 @@ def test_other_method_upload_size_is_ignored(helper):
         assert_allclose(list_uploads("fixed+uplink:2", ("sync", WithHelper())), 2)
 
 
-def test_earlier_configuration_warns_of_upload_size(recwarn):
-    values = {"method": "sync+UnequalUploads", "with": {}}
-    upgrade_config(Path("config.toml"), values | {"format_version": 10})
-    assert not recwarn
-    with pytest.warns(UserWarning, match="ignored upload_size"):
-        upgrade_config(Path("config.toml"), values | {"format_version": 9})
-
-
-@pytest.mark.parametrize("was_used", [False, True])
-def test_stored_runs_keep_their_upload_sizes(was_used, monkeypatch, recwarn):
+def test_stored_runs_keep_their_upload_sizes(monkeypatch):
     problem = ag.problems.Tridiagonal(DIM, n_workers=2)
     recipe, times = ("sync", DenseUploads()), "fixed+links:bandwidth=80,download=0"
     options = {"steps": 4, "stepsizes": [0.01], "metric": "loss", "out": "comparison"}
     saving = {"checkpoints": ag.Checkpoints("run")}
 
-    def declare():
-        monkeypatch.setattr(DenseUploads, "upload_size", lambda _, dim, itemsize, worker: 80, False)
-
-    if was_used:
-        declare()
+    size = 80
+    monkeypatch.setattr(DenseUploads, "upload_size", lambda _, dim, itemsize, worker: size, False)
     train(recipe, times, 2, steps=2, **saving).trace.save("trace")
     ag.compare(problem, times, [recipe], seeds=1, **options)
-    declare()
-    size = 80 if was_used else SIZE
     run = train(recipe, times, 2, steps=4, resume=True, **saving)
     frame = ag.compare(problem, times, [recipe], seeds=2, resume=True, **options).to_frame()
     assert {run.trace.step_times[-1], *frame.groupby("seed").time.max()} == {4 + size / 20}
     assert {run.upload_bytes[-1], *frame.groupby("seed").upload_bytes.max()} == {8 * size}
     replayed = ag.replay(ag.Trace.load("trace", recipe=recipe), problem, 0.01)
     assert replayed.upload_bytes[-1] == 4 * size
-    assert any("upload_size" in str(each.message) for each in recwarn) != was_used
-
-    # Resuming gives a configuration the current version. Repeating it must still warn.
-    run.trace.save("training/trace")
-    monkeypatch.setitem(PLUGIN_CLASSES, "asgrad.work", {"DenseUploads": DenseUploads})
-    values = {"method": "sync+DenseUploads", "with": {}, "format_version": 10}
-    for folder in ("comparison", "training"):
-        recwarn.clear()
-        warnings.simplefilter("always")
-        upgrade_config(Path(folder, "config.toml"), values)
-        assert any("ignored upload_size" in str(each.message) for each in recwarn) != was_used

@@ -91,12 +91,9 @@ def test_leading_counter_is_dropped_with_a_warning(name, values):
 
 
 @pytest.mark.parametrize("kind", COUNTERS)
-def test_only_version_0_2_drops_a_counter_that_is_not_leading(kind):
+def test_counter_that_is_not_leading_is_kept(kind):
     frame = with_column("k", COUNTERS[kind], 1)
     assert load(frame, label="y").columns == ("x", "k", "(intercept)")
-    problem = Logistic(load(frame, label="y", legacy="0.2"), test=0.5)
-    assert problem.preprocessing.feature_names == KEPT
-    assert "dropped row counters and indexes: 'k'" in problem.notes
 
 
 @pytest.mark.parametrize("cells", [["1:10", "1:20", "1:100"], ["1.0.2", "1.1.0", "2.0.1"]])

@@ -280,7 +280,6 @@ def test_merged_cells_are_filled(tmp_path):
     sheet.parent.save(path := tmp_path / "t.xlsx")
     with pytest.warns(AsgradWarning, match="1 line above the table|1 row of text below the table"):
         check(read(path))
-    assert (read(path, legacy="0.2").columns["site"] != "").sum() == 3
 
 
 def test_column_that_is_merged_with_its_neighbor_is_one_column(tmp_path):

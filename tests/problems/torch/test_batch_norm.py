@@ -1,10 +1,7 @@
-"""Evaluations of modules with BatchNorm, in new runs and in those from before version 0.8.0."""
+"""Evaluations of modules with BatchNorm."""
 
 from __future__ import annotations
 
-import sys
-import warnings
-from dataclasses import replace
 from functools import partial
 
 import numpy as np
@@ -15,10 +12,7 @@ from torch.nn.functional import cross_entropy
 from torch.utils.data import IterableDataset
 
 import asgrad as ag
-from asgrad.cli import main
-from asgrad.errors import AsgradWarning
 from asgrad.problems.torch import TorchProblem
-from asgrad.problems.torch.flat_module import FlatModule
 
 pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("ignore:.*BatchNorm needs a batch")]
 INPUTS = torch.randn(200, 5, generator=torch.Generator().manual_seed(0)) + 2
@@ -42,12 +36,6 @@ def list_chunk_sizes(problem):
     with nn.modules.module.register_module_forward_pre_hook(lambda _, x: sizes.append(len(x[0]))):
         problem.loss(problem.x0)
     return sizes[::3]  # the container and its two layers
-
-
-def imitate_0_7(monkeypatch):
-    monkeypatch.setattr(TorchProblem, "_with_entire_batches", lambda _, training: training)
-    monkeypatch.setattr(TorchProblem, "_is_corrected", False)
-    monkeypatch.setattr(FlatModule, "keeps_frozen_statistics", False)
 
 
 @pytest.mark.parametrize(
@@ -91,27 +79,18 @@ def test_statistics_with_momentum_zero_stay_frozen():
     "options",
     [{}, {"data": Stream()}, {"layer": nn.BatchNorm1d(5, momentum=0.0), "evaluation_rows": None}],
 )
-def test_resumed_training_keeps_its_evaluation(options, tmp_path, monkeypatch):
+def test_resumed_training_keeps_its_evaluation(options, tmp_path):
     make = partial(make_problem, test=DATA, **options)
     checkpoints = ag.Checkpoints(tmp_path / "run")
     train = partial(ag.train, stepsize=0.1, workers=ag.Virtual("linear"), checkpoints=checkpoints)
-    with monkeypatch.context() as patch:
-        imitate_0_7(patch)
-        train(make(), "pure", steps=4)
-        expected = train(make(), "pure", steps=12, checkpoints=None)
-    for steps in (8, 12):
-        with pytest.warns(AsgradWarning, match="stored run began before"):
-            run = train(make(), "pure", steps=steps, resume=True)
+    train(make(), "pure", steps=4)
+    expected = train(make(), "pure", steps=12, checkpoints=None)
+    run = train(make(), "pure", steps=12, resume=True)
     assert (run.loss[-1], run.test_loss[-1]) == (expected.loss[-1], expected.test_loss[-1])
-    header = replace(run.trace.header, readings="", versions={"asgrad": "0.7.0"})
-    for trace in (run.trace, replace(run.trace, header=header)):
-        with pytest.warns(AsgradWarning, match="the trace belongs to a run from before"):
-            result = ag.replay(trace, make(), 0.1, evaluations=1)
-        assert result.test_loss[-1, 0] == make().test_loss(run.model) != run.test_loss[-1]
+    assert ag.replay(run.trace, make(), 0.1, evaluations=1).test_loss[-1, 0] == run.test_loss[-1]
 
 
-@pytest.mark.parametrize("is_old", [False, True])
-def test_added_points_and_seeds_follow_their_sweep(is_old, tmp_path, monkeypatch, recwarn):
+def test_added_points_and_seeds_follow_their_sweep(tmp_path):
     def sweep(rows, **options):
         options |= {"vary": {"rows": rows}, "stepsizes": [0.1], "steps": 2}
         result = ag.sweep(
@@ -122,35 +101,5 @@ def test_added_points_and_seeds_follow_their_sweep(is_old, tmp_path, monkeypatch
             for each in result.points
         ]
 
-    first = 12 if is_old else 40  # with 40, no saved point shows the raised limit
-    with monkeypatch.context() as patch:
-        if is_old:
-            imitate_0_7(patch)
-        sweep([first], seeds=1, out=tmp_path / "sweep")
-        expected = sweep([8, first], seeds=2)
-    assert sweep([8, first], seeds=2, out=tmp_path / "sweep", resume=True) == expected
-    assert any("stored run began" in str(each.message) for each in recwarn) == is_old
-
-
-def test_repeated_configuration_keeps_its_model_and_warns(tmp_path, monkeypatch, capsys):
-    def train(line):
-        monkeypatch.setattr(sys, "argv", ["asgrad", "train", *line.split()])
-        with pytest.raises(SystemExit, match=r"^0$"):
-            main()
-        return capsys.readouterr().err
-
-    monkeypatch.chdir(tmp_path)
-    images = np.array([0x803, 60, 8, 8], ">i4").tobytes() + np.random.default_rng(0).bytes(3840)
-    labels = np.array([0x801, 60], ">i4").tobytes() + bytes([0, 1, 2] * 20)
-    (tmp_path / "train-images-idx3-ubyte").write_bytes(images)
-    (tmp_path / "train-labels-idx1-ubyte").write_bytes(labels)
-    with monkeypatch.context() as patch:
-        imitate_0_7(patch)
-        train(
-            "--problem resnet20 --data . --workers 2 --batch 4 --evaluation-rows 4 "
-            "--on virtual --times linear --stepsize 0.01 --steps 2 --out old"
-        )
-    warnings.filterwarnings("always", ".*BatchNorm needs a batch")  # the module's mark ignores it
-    assert "0.8.0" in train("old/config.toml --out new")
-    old, new = (ag.Checkpoints(f"{name}/checkpoints").model for name in ("old", "new"))
-    np.testing.assert_array_equal(old, new)
+    sweep([40], seeds=1, out=tmp_path / "sweep")  # no saved point shows the raised limit
+    assert sweep([8, 40], seeds=2, out=tmp_path / "sweep", resume=True) == sweep([8, 40], seeds=2)

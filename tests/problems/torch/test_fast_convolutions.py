@@ -5,7 +5,6 @@ from __future__ import annotations
 import pickle
 import random
 from concurrent.futures import ThreadPoolExecutor
-from dataclasses import replace
 from functools import partial
 
 import numpy as np
@@ -278,13 +277,10 @@ def test_the_other_value_cannot_resume_and_warns_in_a_replay(tmp_path, is_fast):
         assert not np.array_equal(ag.replay(run.trace, other, 0.1).models[:, 0], run.model)
 
 
-def test_only_a_trace_of_an_earlier_release_implies_a_value():
-    problem = make_problem(fast_convolutions=True)
+@pytest.mark.usefixtures("no_warnings")
+def test_a_simulated_trace_implies_no_value():
     trace = ag.simulate("pure", "sqrt", n_workers=2, steps=2)
-    ag.replay(trace, problem, 0.1)
-    old = replace(trace, header=replace(trace.header, versions={"asgrad": "0.6.0"}))
-    with pytest.warns(AsgradWarning, match="recorded with fast_convolutions=False"):
-        ag.replay(old, problem, 0.1)
+    assert np.isfinite(ag.replay(trace, make_problem(fast_convolutions=True), 0.1).models).all()
 
 
 @pytest.mark.parametrize("is_fast", [False, True])

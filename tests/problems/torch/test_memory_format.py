@@ -5,7 +5,6 @@ from __future__ import annotations
 import os
 import subprocess
 import sys
-from dataclasses import replace
 from pathlib import Path
 
 import numpy as np
@@ -15,7 +14,6 @@ from torch import nn
 from torch.nn.functional import cross_entropy
 
 import asgrad as ag
-from asgrad.errors import AsgradWarning
 from asgrad.problems.torch import TorchProblem
 from asgrad.problems.torch.architectures import CNN, ResNet20
 from asgrad.problems.torch.reproducibility import reproducible_settings
@@ -80,39 +78,7 @@ def make_problem(is_permuted):
     return TorchProblem(nn.Sequential(*layers), cross_entropy, data, n_workers=2)
 
 
-def test_an_old_trace_warns_only_if_the_format_changed(recwarn):
+def test_format_of_the_images_changes_no_result():
     trace = ag.simulate("pure", "linear", n_workers=2, steps=2)
-    old = replace(trace, header=replace(trace.header, versions={"asgrad": "0.7.0"}))
-    expected = ag.replay(old, make_problem(False), 0.1)
-    np.testing.assert_array_equal(ag.replay(trace, make_problem(True), 0.1).loss, expected.loss)
-    assert not [each for each in recwarn if "0.8.0" in str(each.message)]
-    with pytest.warns(AsgradWarning, match="channels-last"):
-        ag.replay(old, make_problem(True), 0.1)
-
-
-@pytest.mark.parametrize("version", ["0.7.0", "0.8.0"])
-@pytest.mark.parametrize("permuted", ["images", "frozen weights"])
-def test_an_old_run_keeps_the_format_of_its_last_release(version, permuted, tmp_path, monkeypatch):
-    def train(steps, **options):
-        torch.manual_seed(0)
-        layers = nn.Conv2d(3, 3, 2), nn.Conv2d(3, 4, 2), nn.GroupNorm(2, 4), nn.Dropout()
-        images = torch.randn(16, 5, 5, 3).permute(0, 3, 1, 2)
-        if permuted == "frozen weights":
-            layers[0].requires_grad_(False).to(memory_format=torch.channels_last)
-            images = images.contiguous()
-        module = nn.Sequential(*layers, nn.Flatten())
-        problem = TorchProblem(module, cross_entropy, (images, torch.arange(16)), n_workers=2)
-        return ag.train(problem, "pure", 0.1, workers=ag.Virtual("linear"), steps=steps, **options)
-
-    checkpoints = ag.Checkpoints(tmp_path)
-    with monkeypatch.context() as patch:
-        patch.setattr(TorchProblem, "_is_corrected", False)
-        patch.setattr("asgrad.training.checkpoint.VERSION", version)
-        if version == "0.7.0":
-            patch.setattr("asgrad.problems.torch._memory_format._SAMPLE_NORMS", set())
-        train(2, checkpoints=checkpoints)
-        expected = train(6).model
-    for steps in (4, 6):
-        with pytest.warns(AsgradWarning, match="channels-last"):
-            run = train(steps, checkpoints=checkpoints, resume=True)
-    np.testing.assert_array_equal(run.model, expected)
+    plain, permuted = (ag.replay(trace, make_problem(each), 0.1) for each in (False, True))
+    np.testing.assert_array_equal(permuted.loss, plain.loss)

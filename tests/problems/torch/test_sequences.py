@@ -14,7 +14,6 @@ from torch.nn.functional import cross_entropy
 from torch.nn.utils.rnn import pad_sequence
 
 import asgrad as ag
-from asgrad.errors import AsgradError, AsgradWarning
 from asgrad.problems.torch import TorchProblem, probing
 
 pytestmark = pytest.mark.slow
@@ -114,7 +113,7 @@ def test_masking_or_cropping_only_later_samples_gives_nan(arrange, loss):
     tokens, labels = make_data()
     tokens.clamp_(min=1)[-1, 4:] = 0
     problem = make_problem(Copier(arrange), loss, (tokens, labels), evaluation_batch=1)
-    assert problem._has_token_accuracy
+    assert isinstance(problem._evaluation.classes, probing.TokenRule)
     trace = ag.simulate("pure", "sqrt", n_workers=3, steps=1)
     assert np.isnan(ag.replay(trace, problem, [0.1, 0.2], evaluations=1).accuracy[0]).all()
 
@@ -159,52 +158,6 @@ def test_many_clients_and_several_stepsizes():
     result = ag.replay(trace, problem, [0.1, 30, 100], evaluations=1)
     for x, accuracy in zip(result.models.T, result.accuracy[-1], strict=True):
         assert accuracy == share(problem.module_at(x)(tokens).argmax(-1) == labels)
-
-
-def test_a_comparison_that_began_without_an_accuracy_stays_without(tmp_path, monkeypatch):
-    with monkeypatch.context() as patch:
-        patch.setattr(probing, "infer_token_rule", lambda *_: None)  # as in version 0.6.0
-        old = make_problem(Copier(), token_loss, make_data())
-    new = make_problem(Copier(), token_loss, make_data())
-    compare = partial(ag.compare, stepsizes=[1], seeds=2, steps=4, out=tmp_path / "run")
-    compare(old, "sqrt", ["pure"])
-    with pytest.warns(AsgradWarning, match="no accuracy per token"):
-        assert "acc" not in str(compare(new, "sqrt", ["pure", "sync"], resume=True))
-    with pytest.warns(AsgradWarning), pytest.raises(AsgradError, match="accuracy"):
-        compare(new, "sqrt", ["pure", "sync"], resume=True, metric="accuracy")
-    assert new.accuracy(new.x0) > 0.5
-
-
-class Clipped(ag.Problem):
-    """Clips the gradients of another problem, and forwards what it does not define."""
-
-    evaluates_gradient = False
-
-    def __init__(self, inner):
-        self.inner, self.dim, self.n_workers, self.x0 = inner, inner.dim, inner.n_workers, inner.x0
-
-    def __getattr__(self, name):
-        return getattr(vars(self).get("inner"), name)
-
-    def gradient(self, x, worker, draw=0, rng=None):
-        return self.inner.gradient(x, worker, draw, rng).clip(-0.01, 0.01)
-
-    def loss(self, x):
-        return self.inner.loss(x)
-
-    def accuracy(self, x):
-        return self.inner.accuracy(x)
-
-
-def test_a_wrapper_that_began_without_an_accuracy_resumes(tmp_path, monkeypatch, no_figures):
-    with monkeypatch.context() as patch:
-        patch.setattr(probing, "infer_token_rule", lambda *_: None)  # as in version 0.6.0
-        old = Clipped(make_problem(Copier(), token_loss, make_data()))
-    new = Clipped(make_problem(Copier(), token_loss, make_data()))
-    compare = partial(ag.compare, stepsizes=[1], steps=4, evaluations=2, metric="loss")
-    compare(old, "sqrt", ["pure"], seeds=1, out=tmp_path / "run")
-    resumed = compare(new, "sqrt", ["pure"], seeds=2, out=tmp_path / "run", resume=True)
-    assert resumed.to_frame().loss.equals(compare(old, "sqrt", ["pure"], seeds=2).to_frame().loss)
 
 
 def attend(y):
