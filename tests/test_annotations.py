@@ -18,8 +18,8 @@ COMPILERS = {
     "_compile",
     "bind_loop",
 }
-# Compiled indirectly: gossip rules by their base class, and the template of chained encoders.
-INDIRECT_KERNELS = {"rule", "_encode"}
+# Compiled indirectly: kernels and rules by their base class, and the template of chained encoders.
+INDIRECT_KERNELS = {"kernel", "rule", "_encode"}
 
 
 def is_annotated(function):

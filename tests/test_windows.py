@@ -26,6 +26,7 @@ from asgrad._utils.encoding import fit_encoding
 from asgrad._utils.shell import join_command, quoted
 from asgrad.cli import entry
 from asgrad.experiments.comparison.storage.files import slug
+from asgrad.experiments.comparison.views.table import print_comparison
 from asgrad.serving._server import script_copies
 from asgrad.training.workers.ray.shared_memory import SlotPool
 from cli.helpers import asgrad
@@ -57,7 +58,7 @@ def test_results_print_to_a_redirected_stdout(encoding):
     comparison = ag.compare(problem, "linear", "pure", stepsizes=[0.1], until_time=9, seeds=1)
     with redirect_stdout(open_stream(encoding)) as stream:
         print(run, comparison, [comparison], ag.report.table_text(comparison))
-        ag.report.print_comparison(make_console(), comparison)
+        print_comparison(make_console(), comparison)
     assert "Df" in stream.buffer.getvalue().decode(encoding)
     assert "‖∇f‖" in str(run)
 

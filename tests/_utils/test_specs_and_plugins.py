@@ -297,8 +297,8 @@ def test_plugin_problem_works_in_config(error_line):
 
 
 @pytest.mark.usefixtures("no_plugins")
-@pytest.mark.parametrize("name", ["ssp", "fedavg", "tail"])  # a method, a recipe and a part
-def test_plugin_keeps_a_name_that_was_built_in_after_the_releases(name, tmp_path):
+@pytest.mark.parametrize("name", ["fedavg", "tail"])  # a recipe and a part
+def test_plugin_may_have_the_name_of_another_kind_of_class(name, tmp_path):
     file = tmp_path / "mine.py"
     file.write_text(f"import asgrad\nclass Mine(asgrad.methods.Pure): name = {name!r}")
     load_plugin(file)

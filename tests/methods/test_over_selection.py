@@ -87,10 +87,9 @@ def test_round_that_is_too_large_is_rejected(spec):
         ag.simulate(spec, "fixed", n_workers=8, steps=1)
 
 
-@pytest.mark.parametrize("protocol", [None, "grid"])
 @pytest.mark.parametrize("conditions", CONDITIONS[::2])
-def test_m_is_tuned_up_to_the_concurrency(protocol, conditions):
-    setting = SETTING | {"seeds": 1, "protocol": protocol}
+def test_m_is_tuned_up_to_the_concurrency(conditions):
+    setting = SETTING | {"seeds": 1}
     run = ag.compare(PROBLEM, TIMES + conditions, ["m-sync"], **setting)
     assert run.lines[0].parameter in ("m=1", "m=2", "m=3", "m=4")
 

@@ -75,7 +75,8 @@ def test_resuming_tunes_an_added_subclass(tmp_path):
     compare(["pure+heavy-ball"], seeds=1, out=path)
     for seeds in (1, 2):
         extended = compare([recipe], seeds=seeds, out=path, resume=True)
-        assert list_tried(extended) >= {"pure+heavy-ball", "pure+Tunable:width=2"}
+        assert {line.method for line in extended.lines} == {"pure+heavy-ball", "pure+Tunable"}
+        assert list_tried(extended) == {"pure+Tunable:width=1", "pure+Tunable:width=2"}
 
 
 @dataclass(frozen=True)

@@ -19,9 +19,8 @@ FIRST = (
     RAY,
     str(ROOT / "tests/elastic/test_processes.py"),
     str(ROOT / "tests/training/workers/test_workers.py"),
-    str(ROOT / "tests/compat/test_stored.py"),
 )
-"""Groups that start first: the longest ones, and one that needs no compiled kernels."""
+"""Groups that start first, because they are the longest."""
 _LINES = (ROOT / "tests/slow_tests.txt").read_text("utf-8").replace("\n ", " ").splitlines()
 SLOW = {
     ROOT / path: quick_tests
