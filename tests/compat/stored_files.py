@@ -15,6 +15,13 @@ import asgrad as ag
 
 V1_LABELS = {"ace": "ace:wait=false"}
 """Methods of 0.1a whose defaults have changed."""
+OLD_OPTIONS = {
+    "fadas:size=2,rule=authors": ",decay=0.999",
+    "fedavg:weighted=true,concurrency=3+local-steps:n=2,stepsize=0.1,pseudo_gradient=true": (
+        "+sample-weights:normalize=all"
+    ),
+}
+"""The recipes of stored traces that used an old rule, and the option that loading appends."""
 RTOL = {"float64": 1e-9, "float32": 1e-4}
 """The relative error that another processor, or another order of summation, may cause."""
 
@@ -77,6 +84,12 @@ def assert_trace_complete(folder):
     for table, columns in tables.items():
         for column, values in columns.items():
             assert_same(getattr(getattr(trace, table), column), values, f"{table}.{column}")
+    if "bound" in header:
+        header["constants"] = header.pop("bound")
+    if header.get("recipe") in OLD_OPTIONS:
+        header["recipe"] += OLD_OPTIONS[header["recipe"]]
+    readings = json.loads(header.pop("readings", None) or "{}")  # a migration may add some
+    assert readings.items() <= json.loads(trace.header.readings or "{}").items()
     for key in header.keys() - {"may_skip", "checksum", "schema_version"}:
         assert getattr(trace.header, key) == header[key], f"header.{key} differs"
 
@@ -98,6 +111,7 @@ def assert_comparison_complete(folder, **scores):
         keys = ["method", "seed", "stepsize", "step"]
         frame = frame.sort_values(keys)
         metrics = pa.table(metrics).sort_by([(key, "ascending") for key in keys]).to_pydict()
+    results.pop("time_to_target", None)  # it repeats the first of "times_to_target"
     for column, values in metrics.items():
         assert_same(frame[scores.get(column, column)].tolist(), values, f"to_frame().{column}")
     for column, values in results.items():

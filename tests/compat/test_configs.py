@@ -8,10 +8,14 @@ from compat.command_line import command, run
 from compat.samples import for_each
 from compat.stored_files import assert_same, assert_same_results, read_model, read_toml
 
-pytestmark = [pytest.mark.compat, pytest.mark.usefixtures("no_figures")]
+pytestmark = [
+    pytest.mark.compat,
+    pytest.mark.usefixtures("no_figures"),
+    pytest.mark.filterwarnings("always::asgrad.errors.AsgradWarning"),
+]
 
-RULE_KEYS = "protocol", "fused", "evaluation_jitter", "momentum_forms", "window", "best"
-"""The keys by which a migration could keep the rules of an earlier release."""
+VERBS = {"comparison": "compare", "sweep": "sweep", "training": "train"}
+VERBS |= {f"unfinished {kind}": verb for kind, verb in VERBS.items()}
 
 
 def start(line, folder):
@@ -37,6 +41,24 @@ def test_stored_config_equals_the_typed_command(name, entry):
         assert_same(read_model("from-file"), read_model("from-options"), "the model")
     else:
         assert_same_results("from-file", "from-options")
+
+
+@for_each(*VERBS, where=lambda sample: (sample.original / "config.toml").exists())
+@pytest.mark.usefixtures("changes_no_file")
+def test_stored_config_selects_no_old_rule(name, entry):
+    verb, stored = VERBS[entry["kind"]], read_toml(f"{name}/config.toml")
+    shorter = "--steps 2" if verb == "train" else "" if "precise" in stored else "--seeds 1"
+    warnings = start(f"{verb} {name}/config.toml {shorter}", "new")
+    assert not [text for text in warnings if re.search("release|corrected|protocol", text)]
+    new = read_settings("new")
+    if verb != "train":
+        assert new["protocol"] == ("grid" if stored.get("protocol") == "grid" else "raced-3")
+    assert new.get("fused", True) == stored.get("fused", True)
+    assert new.get("split") != "dirichlet-v1"
+    assert new.get("evaluation_jitter") == stored.get("evaluation_jitter")
+    assert new.get("momentum_forms") != "server"
+    labels = str(new.get("methods") or new["method"])
+    assert not re.search("wait=false|sampling=queue|distinct=false|normalize=all|0.999", labels)
 
 
 @for_each("config")

@@ -25,7 +25,12 @@ from compat.stored_files import (
     unchanged,
 )
 
-pytestmark = [pytest.mark.compat, pytest.mark.usefixtures("no_figures")]
+pytestmark = [
+    pytest.mark.compat,
+    pytest.mark.usefixtures("no_figures"),
+    pytest.mark.filterwarnings("always::asgrad.errors.AsgradWarning"),
+    pytest.mark.filterwarnings("ignore:.*fewer than the batch size"),
+]
 
 COMMANDS = {"comparison": "compare", "sweep": "sweep"}
 LANE = ["panel", "method", "stepsize", "seed"]
@@ -59,11 +64,9 @@ def compare(entry, **changes):
 def list_changes(name):
     """Return the options that add something to the run in `name`, or change it."""
     config = read_toml(f"{name}/config.toml")
-    changes = ["--methods rennala", "--seeds 40", "--stepsizes 0.0123", "--metric accuracy"]
-    if config.get("problem") == "tridiagonal":
-        return [*changes[:-1], "--metric loss", "--dim 5"]
-    axis = next(iter(config.get("vary", ())), None)
-    return [*changes, "--regularization 0.5", *([f"--vary {axis}=5"] if axis else [])]
+    metric = "loss" if config.get("problem") == "tridiagonal" else "accuracy"
+    changes = ["--methods rennala", "--seeds 40", "--stepsizes 0.0123", f"--metric {metric}"]
+    return changes + [f"--vary {axis}=5" for axis in config.get("vary", ())]
 
 
 @for_each(*COMMANDS, where=is_outdated_command)
@@ -85,6 +88,8 @@ def test_outdated_run_cannot_be_extended(name, entry):
             error = get_error(f"{verb} --resume {name} {change}")
         assert "cannot extend" in error, change
         assert f"asgrad {verb} {name}/config.toml --out " in error, change
+    with unchanged("."):  # no run can change its problem from the command line
+        assert "remove --workers" in get_error(f"{verb} --resume {name} --workers 7")
 
 
 @for_each("comparison", having="options", where=is_outdated)

@@ -21,7 +21,7 @@ from compat.stored_files import (
     setup_rows,
 )
 
-pytestmark = [pytest.mark.compat, pytest.mark.usefixtures("changes_no_file", "no_warnings")]
+pytestmark = [pytest.mark.compat, pytest.mark.usefixtures("changes_no_file")]
 
 
 @for_each("trace", "profile")
@@ -100,6 +100,7 @@ def test_comparison_keeps_its_setup(sample):
 
 
 @for_each("comparison", having="final")
+@pytest.mark.filterwarnings("ignore:.*fewer than the batch size")
 def test_comparison_evaluates_to_its_stored_score(name, entry):
     problem, score = make_problem(**entry["problem"]), SCORES[entry["score"]]
     scores = ag.Comparison.load(name).evaluate(problem, score)

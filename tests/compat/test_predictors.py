@@ -35,7 +35,7 @@ def test_model_predicts(name, entry):
         Path(entry["data"]).unlink()
     model, rows, chosen = ag.TrainedModel.load(name), entry["rows"], select_rows(name, entry)
     assert chosen.size
-    predictions, rtol = model.predict(rows), entry.get("rtol", 1e-9)
+    predictions, rtol = model.predict(rows), 1e-9
     assert_same(predictions[chosen], np.array(entry["predictions"])[chosen], "predictions", rtol)
     output = json.loads(command(f"predict {name} {rows} --json"))
     assert output["predictions"] == predictions.tolist()

@@ -18,11 +18,6 @@ TEXT_COLUMNS = ["scenario", "method", "parameter", "verdict", "winner"]
 NUMBER_COLUMNS = ["stepsize", "median_time", "median_final", "speedup", "speedup_low", "difference"]
 
 
-def is_typical(sample):
-    """Select the samples that get figures, which are slow. The others repeat their formats."""
-    return not sample.name.startswith(("corrected/", "trace-", "training-"))
-
-
 @for_each("trace", "profile", "flower", "served", *COMPARED)
 def test_show(name, entry):
     output = command(f"show {name}")
@@ -50,19 +45,25 @@ def test_showing_an_unfinished_run_changes_nothing(name):
     command(f"show {name}", codes=(0, 2))
 
 
-@for_each("trace", "profile", "training", "flower", "served", *COMPARED, where=is_typical)
+@for_each("trace", "profile", "training", "flower", "served", *COMPARED)
 def test_report(name):
     command(f"report {name} --out page.html")
-    assert "<img" in Path("page.html").read_text("utf-8") or "<svg" in Path("page.html").read_text(
-        "utf-8"
-    )
+    assert "<table" in Path("page.html").read_text("utf-8")
+
+
+@for_each(*COMPARED)
+def test_figure(name):
+    command(f"export {name} --out figure.svg")
+    assert 'id="axes_1"' in Path("figure.svg").read_text("utf-8")
 
 
 def export_table(name):
     """Return the words and the numbers of each method in the exported table of a run."""
     command(f"export {name} --out table.csv")
     table = pd.read_csv("table.csv")[TEXT_COLUMNS + NUMBER_COLUMNS].drop_duplicates()
-    return table[TEXT_COLUMNS].fillna("").to_numpy().tolist(), table[NUMBER_COLUMNS].to_numpy(float)
+    return table[TEXT_COLUMNS].astype(object).fillna("").to_numpy().tolist(), table[
+        NUMBER_COLUMNS
+    ].to_numpy(float)
 
 
 @for_each(*COMPARED)

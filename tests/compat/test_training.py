@@ -17,7 +17,7 @@ from compat.stored_files import (
     unchanged,
 )
 
-pytestmark = pytest.mark.compat
+pytestmark = [pytest.mark.compat, pytest.mark.filterwarnings("always::asgrad.errors.AsgradWarning")]
 
 
 def is_uncorrected(sample):

@@ -11,7 +11,11 @@ from compat.command_line import command, get_messages
 from compat.samples import for_each
 from compat.stored_files import assert_same, assert_same_results, read_table
 
-pytestmark = [pytest.mark.compat, pytest.mark.usefixtures("no_figures")]
+pytestmark = [
+    pytest.mark.compat,
+    pytest.mark.usefixtures("no_figures"),
+    pytest.mark.filterwarnings("always::asgrad.errors.AsgradWarning"),
+]
 
 
 @pytest.fixture
@@ -38,7 +42,8 @@ def test_run_finishes_like_a_fresh_one(name, entry, count_replays):
     _, n_fresh = count_replays(f"{entry['command']} --out fresh")
     assert_same_results(folder, "fresh")
     assert ("computed again" in messages) == entry["outdated"]
-    assert n_resumed == n_fresh if entry["outdated"] else 0 < n_resumed < n_fresh
+    assert 0 < n_resumed <= n_fresh
+    assert (n_resumed == n_fresh) == entry["outdated"]
     assert "stored result" not in get_messages(f"{verb} --resume {folder}")
 
 
