@@ -27,6 +27,14 @@ def test_fadas_of_the_authors_keeps_its_decay(reload):
     assert reload(label).header.recipe == f"{label},decay=0.99"
 
 
+@pytest.mark.parametrize("release", ["0.4.0", "0.16.0"])
+def test_unmarked_rounds_keep_their_sample_weights(reload, release):
+    label = "fedavg:weighted=true,concurrency=2"
+    old = reload(label, release, constants={})
+    assert old.header.recipe == f"{label}+sample-weights:normalize=all"
+    assert reload(label, "0.16.0").header.recipe == reload(label).header.recipe == label
+
+
 def test_only_an_old_trace_is_unfused(reload):
     assert json.loads(reload("pure", "0.5.0").header.readings) == {"arithmetic": {"fused": False}}
     assert reload("pure", "0.6.0").header.readings == reload("pure").header.readings == ""

@@ -58,7 +58,7 @@ def count_parameters(folder):
 def test_plugin_of_that_name_is_rejected(tmp_path):
     (tmp_path / "mine.py").write_text(PLUGIN)
     line = "train --problem perceptron --workers 2 --steps 3 --lr 0.1 --out run"
-    with pytest.raises(AssertionError, match="'perceptron' is a built-in name"):
+    with pytest.raises(AssertionError, match="'perceptron' is already in use"):
         run_without_torch(tmp_path, f"--with mine.py {line}")
 
 

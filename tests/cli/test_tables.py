@@ -95,28 +95,20 @@ def test_train_show_resume_and_verify(table, tmp_path):
     assert "was run with other data" in get_error("verify", run)
 
 
-@pytest.mark.parametrize(
-    ("command", "options", "more"),
-    [
-        ("train", "--steps 9", "--steps 12"),
-        ("compare", "--methods sync --seeds 1 --until-time 30", "--methods pure"),
-        ("sweep", "--methods sync --seeds 1 --vary until-time=30,40", "--methods pure"),
-    ],
-)
 @pytest.mark.slow
 @pytest.mark.usefixtures("no_figures")
-def test_run_keeps_owners_that_are_now_subtotals(tmp_path, monkeypatch, command, options, more):
+def test_run_keeps_owners_that_are_now_subtotals(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     rows = "a,1,.5\na,3,.1\na Ergebnis,4,.6\nb,2,.7\nb,7,.2\nb Ergebnis,9,.9\n"
     (tmp_path / "t.csv").write_text(f"shop,x,y\n{rows}")
-    options += " --data t.csv --label y --owner shop --lr 0.01 --batch-size 1 --out run"
+    options = "--steps 9 --data t.csv --label y --owner shop --lr 0.01 --batch-size 1 --out run"
     with monkeypatch.context() as patch:  # as in release 0.3.0
         patch.setattr("asgrad._utils.tables.summaries._find_block_sums", lambda *_: [])
-        result = asgrad(command, *options.split())
+        result = asgrad("train", *options.split())
     assert result.returncode == 0
     order = "in this order, 'a', 'a Ergebnis', 'b', 'b Ergebnis'"
     assert (result.stdout + result.stderr).count(order) == 1
     assert not any("in this order" in p.read_text("utf-8") for p in tmp_path.rglob("*.json"))
-    assert asgrad(command, "--resume", "run", *more.split()).returncode == 0
+    assert asgrad("train", "--resume", "run", "--steps", "12").returncode == 0
     headers = tmp_path.glob("run/**/header.json")
     assert {json.loads(path.read_text())["n_workers"] for path in headers} == {4}

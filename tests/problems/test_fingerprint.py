@@ -9,6 +9,7 @@ import numpy as np
 import pytest
 
 import asgrad as ag
+from asgrad._migrations.fingerprints import from_0_16
 from asgrad.kernels.random import Purpose, generator, stream_key
 from asgrad.problems.fingerprint import difference, fingerprint
 
@@ -172,14 +173,15 @@ def test_torch_problem_changes_are_detected():
 
 
 def test_quadratic_built_with_several_blas_threads_is_accepted():
-    """The releases built the matrix with all BLAS threads, which rounds differently."""
+    """Release 0.1b built the matrix with all BLAS threads, which rounds differently."""
     spectrum = np.linspace(0.1, 1.0, 300)
     current, released = (ag.problems.Quadratic(spectrum, n_workers=2) for _ in range(2))
     rng = generator(stream_key(0, Purpose.DATA))
     rotation = np.linalg.qr(rng.normal(size=(300, 300)))[0]
     matrix = (rotation * spectrum) @ rotation.T
     released.matrix = 0.5 * matrix + 0.5 * matrix.T
-    saved = {"data": fingerprint(released)["data"]}
+    saved = from_0_16(fingerprint(released))
     assert difference(saved, fingerprint(current)) == ""
+    later = from_0_16(fingerprint(current) | {"data as released": "sha256:0"})
     other = ag.problems.Quadratic(spectrum, n_workers=2, seed=1)
-    assert difference(saved, fingerprint(other)) == "other data"
+    assert difference(later, fingerprint(other)) == "other data"

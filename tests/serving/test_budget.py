@@ -267,7 +267,7 @@ def test_a_budget_of_default_rounds_is_stated_in_optimizer_steps(tmp_path):
         with open_server(tmp_path / name, recipe, overrides, False, UnsavedOptions()) as server:
             assert server.settings.steps == 12
 
-    with pytest.warns(AsgradWarning, match="about 24 optimizer steps.*it was 120"):
+    with pytest.warns(AsgradWarning, match="about 24 optimizer steps of the fastest worker"):
         open_run("a", steps=12)
     with pytest.warns(AsgradWarning, match="about 24 optimizer steps"):
         open_run("b", steps=12, own_data=True)

@@ -2,6 +2,7 @@
 
 import copy
 import time
+from dataclasses import replace
 
 import numpy as np
 import pytest
@@ -16,6 +17,8 @@ from asgrad.serving._server.session import ServedSession
 from asgrad.serving._worker.module_names import ModuleNames
 from asgrad.serving._worker.optimizer_tensors import OverwriteCheck, reset_state
 from asgrad.serving._worker.replica import Replica
+from asgrad.trace.format_versions import CHECKPOINT_FORMAT
+from asgrad.training import checkpoint
 
 EVERY_STEP = "pure+local-steps:n=1"
 
@@ -366,6 +369,9 @@ def test_buffers_are_checkpointed_as_arrays_and_old_lists_resume(serve, monkeypa
             if is_old and steps == 2:
                 patch.setattr(ServedSession, "state", lambda session: get_state(session) | lists)
                 patch.setattr(ServedSession, "state_arrays", lambda session: {})
+                patch.setattr(
+                    checkpoint, "CHECKPOINT_FORMAT", replace(CHECKPOINT_FORMAT, version=7)
+                )
             result = serve(EVERY_STEP, steps=steps, resume=steps > 2)
             model, optimizer, step = make_line()
             model.register_buffer("bank", torch.zeros(50_000))

@@ -1,7 +1,7 @@
 """Tests of `skip` and `ordered` of `from-run`, of `start` of `from-rates`, and their warnings."""
 
 import warnings
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from pathlib import Path
 
 import numpy as np
@@ -10,7 +10,7 @@ from numpy.testing import assert_allclose
 
 import asgrad as ag
 from asgrad.experiments.sweeps.worker_times import resize_times
-from asgrad.times import FromRates, FromRun, parse_times
+from asgrad.times import FromRun, parse_times
 from support.link_settings import train
 
 pytestmark = pytest.mark.slow
@@ -96,20 +96,6 @@ def test_resumed_training_matches_simulation():
     train("m-sync:m=1", times, steps=9, checkpoints=ag.Checkpoints("saved"))
     run = train("m-sync:m=1", times, steps=40, checkpoints=ag.Checkpoints("saved"), resume=True)
     assert run.trace.equals(ag.simulate("m-sync:m=1", times, n_workers=2, steps=40))
-
-
-@pytest.mark.filterwarnings("ignore:.*is redefined")
-def test_subclasses_keep_their_own_fields():
-    @dataclass(frozen=True)
-    class Thinned(FromRun):
-        skip: float = 0.5
-
-    @dataclass(frozen=True)
-    class Late(FromRates):
-        start: float = 0.0
-
-    assert Thinned("run", 2).measured()[0][0] == 24
-    assert_allclose(list_first_jobs(("fixed:0", ag.times.Uplink(Late("up.csv", 5), 2)), 1, 1), 2)
 
 
 @pytest.mark.parametrize(

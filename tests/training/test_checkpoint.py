@@ -298,7 +298,7 @@ def test_invalid_resume_and_options_are_rejected(tmp_path):
     changed = Alternating()
     changed.arrive = lambda server, worker, read_step: (server.drop(), server.assign(worker))
     with pytest.raises(
-        ag.AsgradError, match=r"decisions differ from those logged.*upgrade of Python"
+        ag.AsgradError, match=r"decisions differ from those logged.*upgrade of asgrad"
     ):
         ag.train(quadratic(), changed, 0.05, steps=60, checkpoints=saving, resume=True)
     for options, message in (

@@ -16,7 +16,8 @@ OBSOLETE_KEYS = (
 def from_0_16(saved: Mapping[str, str]) -> dict[str, str]:
     """Return a fingerprint up to 0.16.0 without the entries that can no longer be compared."""
     removed = set(OBSOLETE_KEYS)
-    # The matrix of 0.1b depended on the number of BLAS threads. Its seed and spectrum are compared.
+    # The matrix of 0.1b depended on the number of BLAS threads. Resuming still compares the
+    # initial loss and gradient norm, and verifying compares the models.
     if saved.get("class") == "Quadratic" and "data as released" not in saved:
         removed.add("data")
     return {key: value for key, value in saved.items() if key not in removed}
