@@ -40,6 +40,12 @@ def test_only_an_old_trace_is_unfused(reload):
     assert reload("pure", "0.6.0").header.readings == reload("pure").header.readings == ""
 
 
+def test_reading_that_names_an_old_reader_is_dropped(reload):
+    readings = json.dumps({"0badc0de": {"legacy": True}, "600dc0de": {"summaries": []}})
+    header = reload("pure", "0.16.0", readings=readings).header
+    assert json.loads(header.readings) == {"600dc0de": {"summaries": []}}
+
+
 def test_replay_names_the_correction_that_may_apply(reload, recwarn):
     problem = ag.problems.Tridiagonal(3, n_workers=2)
     ag.replay(reload("sync+scaffold", "0.4.0"), problem, 0.1)
