@@ -107,6 +107,8 @@ def describe_change(stored: Comparison, settings: ComparisonSettings) -> str:
     This builds no plan, because the current rules may reject or complete the settings differently.
     """
     asked = stored.origin["asked"]
+    if isinstance(settings.metric, str) and (score := stored.scenarios[0].score_name):
+        return f"it ranks your own metric {score!r}"
     if mismatch := _describe_mismatch(stored.origin, settings):
         return f"it was run with {mismatch}"
     recipes = validation.parse_methods("compare", settings.methods)
@@ -114,11 +116,12 @@ def describe_change(stored: Comparison, settings: ComparisonSettings) -> str:
         return f"it lacks the method {labels[0]}"
     seeds = [] if settings.seeds is None else validation.checked_seeds(settings.seeds)
     is_retired = settings.protocol in RETIRED_PROTOCOLS and asked["protocol"] in RETIRED_PROTOCOLS
-    n_extensions = asked.get("max_grid_extensions", settings.max_grid_extensions)
+    n_extensions = asked.get("max_grid_extensions")
     are_same = {
         "seeds": set(seeds) <= set(asked["seeds"]) and settings.seed in (None, asked["seed"]),
         "stepsizes": _has_stepsizes(asked, settings, recipes),
-        "max_grid_extensions": settings.max_grid_extensions in (None, n_extensions),
+        "max_grid_extensions": settings.max_grid_extensions in (None, n_extensions)
+        or (n_extensions is None and "max_grid_extensions" in asked),  # null: it was not recorded
         "protocol": settings.protocol in (None, asked["protocol"]) or is_retired,
         "metric": _has_metric(stored, settings),
         "target": _has_targets(stored, settings),
