@@ -77,7 +77,7 @@ def test_config_takes_problem_and_workers_of_run(tmp_path):
         "--workers 2 --data breast-cancer --split iid --equal --batch-size 64 --lr 0.05,0.2 "
         "--metric gradient_norm --evaluation-rows 400",
         "--workers 2 --data breast-cancer --split iid --batch-size 64 --lr 0.2 --tune-momentum "
-        "--protocol raced",
+        "--metric gradient_norm",
     ],
 )
 def test_last_line_is_a_working_train_command(options, tmp_path):
@@ -119,12 +119,10 @@ def test_default_on_a_dataset_prints_a_command_that_gives_the_stated_model(optio
     assert stated[2] == "R²" or f"accuracy {stated[3]}" in output
 
 
-@pytest.mark.parametrize(
-    ("protocol", "metric"), [(None, "loss"), ("raced-3", "loss"), ("raced-2", None)]
-)
-def test_only_an_earlier_protocol_keeps_the_gradient_norm_on_a_dataset(protocol, metric):
+@pytest.mark.parametrize(("options", "metric"), [({}, "loss"), ({"target": 0.1}, None)])
+def test_dataset_gets_the_loss_unless_a_target_is_given(options, metric):
     problem = ag.problems.Logistic("breast-cancer", n_workers=2)
-    assert _choose_metric(AdviseConfig(protocol=protocol), problem) == metric
+    assert _choose_metric(AdviseConfig(**options), problem) == metric
 
 
 def test_output_names_the_split_as_it_was_given_and_the_origin_of_each_row():
@@ -136,12 +134,6 @@ def test_output_names_the_split_as_it_was_given_and_the_origin_of_each_row():
     assert result["settings"]["split"] == "shuffled"
     assert (result["origin"], result["reached"], result["seeds"]) == ("tuned", 32, 32)
     assert result["time_to_target"] < result["run_length"]
-
-
-def test_help_ends_with_the_options_for_earlier_releases():
-    current, _, earlier = asgrad("advise", "--help").stdout.partition("Earlier releases")
-    assert "--json" in current
-    assert all(flag in earlier for flag in ("--protocol", "--legacy-table", "--fused"))
 
 
 @pytest.fixture

@@ -39,8 +39,8 @@ def test_stored_comparison(problem, tmp_path):
     assert ends == [8 * size for size in SIZES.values()]
     assert axes.get_xscale() == "log"
     metadata = json.loads((tmp_path / "run" / "run.json").read_text())
-    assert metadata["schema_version"] == 14
-    assert "score_name" not in metadata["panels"][0]  # release 0.7.0 would reject it
+    assert metadata["schema_version"] == 15
+    assert "score_name" not in metadata["panels"][0]
 
 
 @pytest.mark.parametrize("recipe", ["pure+top-k:k=50", "sync"])

@@ -75,8 +75,8 @@ def test_long_command_with_user_code_names_the_option(counts, monkeypatch):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("hours", "is_accepted"), [(3, True), (5, False)])
-def test_guard_accepts_what_processes_would_finish(hours, is_accepted, counts, monkeypatch):
+@pytest.mark.parametrize(("hours", "is_accepted"), [(1.5, True), (3, False)])
+def test_guard_counts_user_code_as_running_in_one_process(hours, is_accepted, counts, monkeypatch):
     seconds = 1800.0 * hours  # of each of the two points, all of it serial
     estimate = cost.ComparisonCost(1, 1, seconds, 1, serial_seconds=seconds)
     monkeypatch.setattr(planning, "estimate_cost", lambda *_: estimate)

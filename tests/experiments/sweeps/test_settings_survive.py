@@ -5,11 +5,8 @@ from dataclasses import fields
 import pytest
 
 import asgrad as ag
-from asgrad._runs.folder import write_metadata
 from asgrad.errors import AsgradWarning
 from asgrad.experiments.comparison.settings import ComparisonSettings
-from asgrad.experiments.comparison.storage.files import COMPARISON
-from asgrad.experiments.sweeps.folder import SWEEP
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("no_figures")]
 
@@ -22,7 +19,7 @@ VALUES = {
     "max_grid_extensions": 2,
     "seeds": [5],
     "seed": 1,
-    "protocol": "raced",
+    "protocol": "grid",
     "metric": "accuracy",
     "window": 0.7,
     "target": 0.5,
@@ -40,7 +37,6 @@ VALUES = {
 REASONS = {
     **dict.fromkeys(["problem", "times", "methods"], "It is required, and checked on resuming."),
     **dict.fromkeys(["steps", "until_time", "jobs"], "A limit is required, and checked too."),
-    "recipe_rules": "Only the configuration of a stored run sets it.",
     "precise": "It needs the default grid and a target, so test_precise.py covers it.",
     "budget_warning": "Only the command line sets it.",
 }
@@ -68,7 +64,7 @@ def describe(comparison):
         target,
         comparison.rankings[0].outcomes["sync"].stages,
     )
-    return curves, repr(comparison.tuning.trials), ranked
+    return curves, repr(comparison.tuning and comparison.tuning.trials), ranked
 
 
 @pytest.mark.parametrize("name", [field.name for field in fields(ComparisonSettings)])
@@ -84,25 +80,6 @@ def test_field_survives_resuming_and_sweeping(name, tmp_path):
     first = sweep(out=tmp_path / "sweep", **given)
     resumed = sweep({"copy": [0, 1]}, out=tmp_path / "sweep", resume=True)
     assert [describe(p.comparison) for p in (*first.points, *resumed.points)] == [expected] * 3
-
-
-def test_comparison_of_an_earlier_release_keeps_its_window(tmp_path):
-    out = tmp_path / "run"
-    expected = describe(compare(out=out, window=0.7, spacing="quadratic", **USUAL))
-    metadata = COMPARISON.read_metadata(out)
-    del metadata["asked"]["window"]  # stored since release 0.13.0
-    write_metadata(out, metadata)
-    assert describe(compare(out=out, resume=True)) == expected
-
-
-def test_sweep_of_an_earlier_release_passes_its_window_on(tmp_path):
-    out = tmp_path / "run"
-    expected = describe(sweep(out=out, window=0.7, **USUAL).points[0].comparison)
-    metadata = SWEEP.read_metadata(out)
-    del metadata["asked"]["window"]
-    write_metadata(out, metadata)
-    resumed = sweep({"copy": [0, 1]}, out=out, resume=True)
-    assert [describe(point.comparison) for point in resumed.points] == [expected] * 2
 
 
 def test_given_default_window_replaces_the_stored_one(tmp_path):

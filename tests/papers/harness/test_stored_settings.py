@@ -85,7 +85,7 @@ def test_a_run_from_before_a_correction_says_why_it_cannot_continue(folder, erro
     settings = format_settings(papers.AdaptiveStepsizes(), None)
     (folder / "settings.toml").write_text(settings.replace("momentum = 0.9\n", ""), "utf-8")
     text = error_line(lambda: papers.reproduce("staleness", out=folder))
-    assert "another release began: it used MindTheStep's rule for Poisson delays" in text
+    assert "only one of the two versions of staleness has the setting momentum" in text
 
 
 def test_an_interrupted_comparison_keeps_its_settings(tmp_path, error_line, interrupted):

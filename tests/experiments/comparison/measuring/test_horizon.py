@@ -6,11 +6,8 @@ import numpy as np
 import pytest
 
 import asgrad as ag
-from asgrad._runs.config import upgrade_config
 from asgrad.experiments.comparison.measuring.horizon import Horizon
-from asgrad.experiments.comparison.plan_builder import make_plan
 from asgrad.experiments.comparison.planning._periodic_times import is_periodic
-from asgrad.experiments.comparison.settings import ComparisonSettings
 from asgrad.times import parse_times
 
 OPTIONS = {"until_time": 60, "stepsizes": [0.1], "seeds": 1, "threads": 1}
@@ -85,7 +82,7 @@ def test_target_that_holds_only_after_the_straggler_is_missed(limit, budget):
     [
         ("linear", {}, False),
         ("linear", {"evaluation_jitter": False}, True),
-        ("linear", {"protocol": "held-out"}, True),
+        ("linear", {"protocol": "grid"}, True),
         ("exponential", {}, True),
         ("exponential", {"evaluation_jitter": True}, False),
     ],
@@ -112,32 +109,3 @@ def test_added_point_is_evaluated_like_the_sweep(tmp_path, jitter):
     ag.sweep(*arguments, vary={"workers": [2]}, evaluation_jitter=jitter, **options)
     sweep = ag.sweep(*arguments, vary={"workers": [3]}, resume=True, **options)
     assert [is_even(point.comparison) for point in sweep.points] == [jitter is False] * 2
-
-
-def test_only_a_stored_configuration_keeps_the_old_times(tmp_path):
-    written = {"methods": ["pure"], "protocol": "staged"}
-    assert "evaluation_jitter" not in upgrade_config(tmp_path, written)
-    assert upgrade_config(tmp_path, written | {"format_version": 5})["evaluation_jitter"] is False
-
-
-@pytest.mark.parametrize(
-    ("times", "rules", "jitter", "n_warnings"),
-    [
-        ("linear", "0.4", False, 1),
-        ("linear", "0.3", False, 1),
-        ("linear", "0.4", True, 0),
-        ("linear", None, False, 0),
-        ("exponential", "0.4", False, 0),
-    ],
-)
-def test_repeated_run_warns_of_its_even_times(recwarn, times, rules, jitter, n_warnings):
-    settings = ComparisonSettings(
-        problem={"a": make_problem(), "b": make_problem()},
-        times=times,
-        methods=["pure"],
-        until_time=60,
-        recipe_rules=rules,
-        evaluation_jitter=jitter,
-    )
-    assert make_plan(settings, {}).horizon.jitter == jitter
-    assert sum("--evaluation-jitter" in str(w.message) for w in recwarn) == n_warnings

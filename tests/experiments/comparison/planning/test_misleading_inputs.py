@@ -91,11 +91,10 @@ def test_schedule_warning_agrees_with_the_replayed_rates():
 
 
 @pytest.mark.parametrize("clients", [None, "steps=1,stepsize=0.1"])
-@pytest.mark.parametrize("protocol", ["raced", "staged"])
-def test_method_does_not_stall_because_its_schedule_has_ended(clients, protocol, tmp_path):
+def test_method_does_not_stall_because_its_schedule_has_ended(clients, tmp_path):
     problem = ag.problems.Tridiagonal(5, n_workers=2, noise=0)
     methods = ["sync+cosine:30", "pure+cosine:30", "pure"]
-    options = {"target": 1e-9, "clients": clients, "protocol": protocol, "out": tmp_path / "run"}
+    options = {"target": 1e-9, "clients": clients, "out": tmp_path / "run"}
     with collect() as texts:
         run = ag.compare(problem, "fixed", methods, **options, **QUICK)
     with collect():

@@ -12,8 +12,6 @@ import pytest
 from sklearn import metrics
 
 import asgrad as ag
-from asgrad._runs.config_reader import upgrade_config
-from asgrad._utils.catalog import PLUGIN_CLASSES
 from asgrad.experiments.comparison.planning.initial_grid import find_grid_smoothness
 from asgrad.problems._score_inputs import describe_misreading
 
@@ -195,30 +193,15 @@ class Halved(ag.Estimator):
         return total / 2
 
 
-def test_typical_stepsize_of_an_estimator(monkeypatch):
+def test_typical_stepsize_of_an_estimator(monkeypatch, error_line):
     run = partial(
         compare, make_data([0, 1])[0], method=("pure", Halved()), metric="accuracy", stepsizes=None
     )
-    undeclared = run(0)[0].lines[0].stepsize
+    assert 4.0**-15 not in {trial.stepsize for trial in run(0)[0].tuning.trials}
     monkeypatch.setattr(Halved, "typical_stepsize", "small")
-    ignored, text = run(1)
-    assert "must be a number > 0" in text
-    assert ignored.lines[0].stepsize == undeclared
+    assert "Halved: typical_stepsize must be a number" in error_line(lambda: run(0))
     monkeypatch.setattr(Halved, "typical_stepsize", 4.0**-15)
     assert 4.0**-15 in {trial.stepsize for trial in run(0)[0].tuning.trials}
-
-
-def test_repeating_names_a_typical_stepsize_that_was_ignored(monkeypatch, tmp_path):
-    monkeypatch.setitem(PLUGIN_CLASSES, "asgrad.work", {"Halved": Halved})
-    values = {"format_version": 8, "methods": ["pure+Halved"], "with": {}}
-    read = partial(upgrade_config, tmp_path / "config.toml")
-    read(values)
-    monkeypatch.setattr(Halved, "typical_stepsize", 0.5)
-    with pytest.warns(UserWarning, match="ignored its typical_stepsize"):
-        read(values)
-    read(values | {"stepsizes": [0.1]})
-    (tmp_path / "run.json").write_text('{"asked": {"typical_stepsizes": {"pure+Halved": 0.5}}}')
-    read(values)
 
 
 @pytest.mark.long

@@ -8,7 +8,7 @@ import pandas as pd
 import pytest
 
 import asgrad as ag
-from asgrad._runs.folder import read_run_json, write_metadata
+from asgrad._runs.folder import read_run_json
 from asgrad.experiments.comparison import plan_builder
 from asgrad.experiments.comparison.replays import executor
 from asgrad.experiments.comparison.storage.writer import ComparisonWriter
@@ -77,21 +77,6 @@ def test_finished_and_unfinished_runs_compute_nothing_twice(run, tmp_path, monke
         assert_same_tables(tmp_path / "cut", tmp_path / "whole")
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize(("factor", "stepsizes"), [(1 - 2e-16, None), (1 + 1e-12, [0.1, 0.5])])
-def test_unfinished_run_of_an_earlier_release_shows_its_smoothness(
-    factor, stepsizes, tmp_path, monkeypatch
-):
-    whole = compare(1, tmp_path / "whole", stepsizes=stepsizes)
-    stop_after(3, lambda: compare(1, tmp_path / "cut", stepsizes=stepsizes), monkeypatch)
-    metadata = read_run_json(tmp_path / "cut-unfinished")
-    del metadata["smoothness"]
-    write_metadata(tmp_path / "cut-unfinished", metadata)
-    resumed = compare(factor, tmp_path / "cut", resume=True)
-    assert resumed.tuning.results.keys() == whole.tuning.results.keys()
-    assert_same_tables(tmp_path / "cut", tmp_path / "whole")
-
-
 @pytest.mark.long
 def test_point_that_runs_whole_on_ray_keeps_its_runs(tmp_path):
     pytest.importorskip("ray")
@@ -112,7 +97,7 @@ def test_another_smoothness_is_used(tmp_path):
 def test_suite_keeps_its_stepsizes(tmp_path, monkeypatch, replays):
     def run(**options):
         options |= {"scenarios": ["stragglers"], "out": tmp_path, "threads": 1, "progress": False}
-        ag.suite("sync", version=1, **options)
+        ag.suite("sync", **options)
         (path,) = tmp_path.rglob("trials.parquet")
         return pd.read_parquet(path)
 

@@ -5,6 +5,7 @@ import pytest
 from sklearn.datasets import load_digits
 
 import asgrad as ag
+from asgrad.experiments.comparison.tuning.halving import MethodSearch
 
 torch = pytest.importorskip("torch")
 pytestmark = pytest.mark.filterwarnings("ignore::asgrad.errors.AsgradWarning")
@@ -62,16 +63,13 @@ def test_search_reaches_the_rates_at_which_the_model_learns(problem, method, goa
     assert result.loss[-1, 0] < 1  # guessing one of the four classes gives 1.39
 
 
-def test_earlier_protocol_stays_with_the_first_rates(problem):
-    options = OPTIONS | {"metric": "accuracy", "protocol": "raced"}
-    trials = ag.compare(problem, "fixed", ["pure+adam"], **options).tuning.trials
-    assert min(trial.stepsize for trial in trials) == FIRST_RATE
-
-
-def test_ordinary_model_gets_no_further_runs():
+def test_ordinary_model_gets_no_further_runs(monkeypatch):
     problem = ag.problems.Softmax("digits", n_workers=4, split="iid", batch=8)
-    old, new = (
-        ag.compare(problem, "fixed", ["pure+adam"], metric="accuracy", protocol=name, **OPTIONS)
-        for name in ("raced", "raced-2")
-    )
-    assert repr(old.tuning.trials) == repr(new.tuning.trials)
+
+    def list_trials():
+        comparison = ag.compare(problem, "fixed", ["pure+adam"], metric="accuracy", **OPTIONS)
+        return repr(comparison.tuning.trials)
+
+    watched = list_trials()
+    monkeypatch.setattr(MethodSearch, "_may_all_overshoot", lambda *_: False)
+    assert watched == list_trials()

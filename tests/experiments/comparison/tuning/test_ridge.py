@@ -34,8 +34,7 @@ def test_notes_describe_the_search():
     assert "4^k/L" not in notes
 
 
-@pytest.mark.parametrize(("protocol", "chosen"), [("raced-2", (0.5, -0.5)), ("raced", (0, 0))])
-def test_both_rates_climb_in_half_octaves_and_six_seeds_decide(protocol, chosen, monkeypatch):
+def test_both_rates_climb_in_half_octaves_and_six_seeds_decide(monkeypatch):
     """In octaves from the first rates, three seeds favor (0.4, −0.2), and six (0.4, −0.45)."""
     first = []
     try_candidates = RidgeSearch._try
@@ -50,23 +49,22 @@ def test_both_rates_climb_in_half_octaves_and_six_seeds_decide(protocol, chosen,
             scores[:] = [RunScore(np.nan, 0.01 * np.sum((octaves - best) ** 2), 0)] * len(scores)
 
     monkeypatch.setattr(RidgeSearch, "_try", replace_scores)
-    (tuned,) = compare("fedavg", protocol=protocol).tuning.settings
+    (tuned,) = compare("fedavg").tuning.settings
     client_rate = parse_recipe("test", tuned.recipe).work.stepsize
-    assert np.log2([client_rate / first[0].value[0], tuned.stepsize]) == pytest.approx(chosen)
+    assert np.log2([client_rate / first[0].value[0], tuned.stepsize]) == pytest.approx((0.5, -0.5))
 
 
-@pytest.mark.parametrize(("protocol", "is_finer"), [("raced-3", True), ("raced-2", False)])
-def test_time_gets_finer_client_rates_and_several_rates_per_size(protocol, is_finer):
+def test_time_gets_finer_client_rates_and_several_rates_per_size():
     options = {"jobs": None, "until_time": 60, "target": 0.2, "clients": "concurrency=8,steps=3"}
-    trials = compare("fedbuff", protocol=protocol, **options).tuning.trials
+    trials = compare("fedbuff", **options).tuning.trials
     recipes = [parse_recipe("test", trial.recipe) for trial in trials]
     octaves = np.log2([recipe.work.stepsize / recipes[0].work.stepsize for recipe in recipes])
-    assert np.isclose(octaves % 1, 0.5).any() == is_finer
+    assert np.isclose(octaves % 1, 0.5).any()
     rates = {}
     for trial, recipe in zip(trials, recipes, strict=True):
         if trial.round == 1 and recipe.method.size != recipes[0].method.size:
             rates.setdefault(recipe.method.size, set()).add(trial.stepsize)
-    assert min(map(len, rates.values())) >= 2 + is_finer
+    assert min(map(len, rates.values())) >= 3
 
 
 def test_search_recovers_if_all_initial_rates_diverge():

@@ -9,6 +9,8 @@ import asgrad as ag
 from asgrad.experiments.comparison.measuring.horizon import Horizon
 from asgrad.experiments.comparison.plan_builder import make_plan
 from asgrad.experiments.comparison.planning._delays import find_busiest_count
+from asgrad.experiments.comparison.planning.plan import ComparisonPlan
+from asgrad.experiments.comparison.planning.run_counts import count_tuning_runs
 from asgrad.experiments.comparison.settings import ComparisonSettings
 from asgrad.experiments.comparison.tuning import halving
 from asgrad.experiments.comparison.tuning.scores import FAILED, RunScore
@@ -64,10 +66,9 @@ def test_busiest_count_of_many_workers():
 
 
 @pytest.mark.parametrize("target", [TARGET, None])
-@pytest.mark.parametrize(("protocol", "is_tried"), [(None, True), ("raced-2", False)])
-def test_m_sync_tries_the_size_of_the_fast_cluster(protocol, is_tried, target):
-    trials = compare(["m-sync"], protocol=protocol, target=target).tuning.trials
-    assert ("m-sync:m=7" in {trial.recipe for trial in trials}) == is_tried
+def test_m_sync_tries_the_size_of_the_fast_cluster(target):
+    trials = compare(["m-sync"], target=target).tuning.trials
+    assert "m-sync:m=7" in {trial.recipe for trial in trials}
 
 
 @pytest.fixture
@@ -98,12 +99,9 @@ def get_time(stepsize, is_limited, lead):
 
 
 @pytest.mark.parametrize("method", ["ssp", "ringmaster"])
-@pytest.mark.parametrize(
-    ("lead", "protocol", "is_lifted"),
-    [(1.3, None, True), (0.8, None, False), (2, "raced-2", False)],
-)
-def test_limit_is_lifted_if_that_is_faster(tune, method, lead, protocol, is_lifted):
-    result = tune(lambda rate, _, limit: get_time(rate, limit, lead), [method], protocol=protocol)
+@pytest.mark.parametrize(("lead", "is_lifted"), [(1.3, True), (0.8, False)])
+def test_limit_is_lifted_if_that_is_faster(tune, method, lead, is_lifted):
+    result = tune(lambda rate, _, limit: get_time(rate, limit, lead), [method])
     (settings,), trials = result.tuning.settings, result.tuning.trials
     assert (NO_LIMIT in settings.recipe) == is_lifted
     assert abs(math.log2(settings.stepsize / (0.01 if is_lifted else 0.5))) < 0.5
@@ -135,12 +133,10 @@ def test_failed_search_leaves_the_other_winner(tune, fails):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("protocol", "is_tried"), [(None, True), ("raced-2", False)])
-def test_precise_tries_no_limit_without_a_second_search(tune, protocol, is_tried):
-    options = {"precise": True, "protocol": protocol}
-    result = tune(lambda rate, _, limit: get_time(rate, limit, 2), ["ssp"], **options)
+def test_precise_tries_no_limit_without_a_second_search(tune):
+    result = tune(lambda rate, _, limit: get_time(rate, limit, 2), ["ssp"], precise=True)
     rounds = {trial.round for trial in result.tuning.trials if NO_LIMIT in trial.recipe}
-    assert (8 in rounds, 2 in rounds) == (is_tried, False)
+    assert (8 in rounds, 2 in rounds) == (True, False)
 
 
 @pytest.mark.slow
@@ -156,11 +152,11 @@ def test_result_depends_on_no_other_method_and_resumes(tmp_path):
 @pytest.mark.parametrize(
     ("method", "searches"), [("ringmaster", 2), ("ssp", 2), ("ssp:staleness=3", 1), ("aced", 1)]
 )
-def test_estimate_counts_the_second_search(method, searches):
-    def count_runs(method, protocol):
-        options = OPTIONS | {"target": TARGET, "protocol": protocol}
-        settings = ComparisonSettings(PROBLEM, CLUSTERS, [method], **options)
-        return make_plan(settings, {}).n_tuning_runs
+def test_estimate_counts_the_second_search(method, searches, monkeypatch):
+    def count_runs(method):
+        settings = ComparisonSettings(PROBLEM, CLUSTERS, [method], **OPTIONS, target=TARGET)
+        return count_tuning_runs(make_plan(settings, {}))
 
-    added = count_runs(method, "raced-3") - count_runs(method, "raced-2")
-    assert added == (searches - 1) * count_runs("pure", "raced-3")
+    both, plain = count_runs(method), count_runs("pure")
+    monkeypatch.setattr(ComparisonPlan, "get_second_space", lambda *_: None)
+    assert both - count_runs(method) == (searches - 1) * plain

@@ -233,7 +233,7 @@ def test_method_name(recipe, name):
 @pytest.mark.slow
 @pytest.mark.parametrize("part", ["", "+heavy-ball"])
 def test_figure_names_missing_momentum_but_no_switch(part):
-    result = compare(["sync", f"ace{part}"], protocol="staged")
+    result = compare(["sync", f"ace{part}"], protocol=None)
     text = " ".join(" ".join(texts(summary_figure(result).texts)).split())
     assert "wait=true" in str(result.setup())
     assert "wait=true" not in text

@@ -8,8 +8,8 @@ from dataclasses import replace
 
 import pytest
 
-from asgrad import report
 from asgrad.experiments.sweeps.records import SweepPoint
+from asgrad.experiments.sweeps.views.output import sweep_html, sweep_text, write_sweep_report
 from support.fake_results import TIME, comparison, line, race, tie
 from support.sweeps import MISS, make_sweep, point, worker_sweep
 
@@ -31,7 +31,7 @@ def test_table_shows_target_ranges_and_misses():
     assert lines[-1].startswith("Sustained time to ‖∇f‖ ≤ 0.5 (s)")
     assert lines[-1].count("too few seeds") == 1
     assert "≤ 0.5" in worker_sweep().to_markdown(metric="loss")
-    assert "not reached in 6 of 18 runs" in report.sweep_text(worker_sweep())
+    assert "not reached in 6 of 18 runs" in sweep_text(worker_sweep())
 
 
 def test_each_point_has_its_verdict_and_speedups():
@@ -40,11 +40,12 @@ def test_each_point_has_its_verdict_and_speedups():
     assert "workers=1: Fastest: pure or ace;" in text
     assert "workers=2: ace is fastest, 6.0× as fast as sync." in text
     assert "workers=1: pure is 2.5× as fast as sync." in text
-    assert re.findall(r"^workers=(\d):", text, re.M) == ["1", "1", "2"]
+    assert "workers=2: ace is 2.0× (2.0–2.0) as fast as" in text
+    assert re.findall(r"^workers=(\d):", text, re.M) == ["1", "1", "2", "2"]
     assert "| 2 | baseline | 6.0× (6.0–6.0) | 3.0× (3.0–3.0) |" in sweep.to_markdown()
     bold = ["25 (20–30; 6/6)", "24 (6/6)", "10 (6/6)"]
     assert re.findall(r"\*\*(.+?)\*\*", sweep.to_markdown()) == bold
-    assert re.findall("<strong>(.+?)</strong>", report.sweep_html(sweep)) == bold
+    assert re.findall("<strong>(.+?)</strong>", sweep_html(sweep)) == bold
 
 
 def test_plain_text_fits_80_columns_and_does_not_explain_bold():
@@ -56,7 +57,7 @@ def test_plain_text_fits_80_columns_and_does_not_explain_bold():
 
 def test_every_format_keeps_the_warning_about_the_edge():
     sweep = sweep_of(comparison([line("sync"), line("ace", edge="largest")], TIME))
-    for text in (str(sweep), report.sweep_html(sweep), sweep.to_markdown(), sweep.to_latex()):
+    for text in (str(sweep), sweep_html(sweep), sweep.to_markdown(), sweep.to_latex()):
         assert "best stepsize is the largest tried" in text
 
 
@@ -64,7 +65,7 @@ def test_every_format_keeps_the_warning_about_the_edge():
 def test_sweep_report_files(tmp_path, target):
     pytest.importorskip("plotly")
     sweep = make_sweep(point({"data": "<b>"}, sync=[MISS] * 3, pure=[MISS] * 3))
-    report.write_sweep_report(replace(sweep, target=target, complete=False), tmp_path)
+    write_sweep_report(replace(sweep, target=target, complete=False), tmp_path)
     assert (tmp_path / "figures" / "sweep.png").read_bytes().startswith(b"\x89PNG")
     assert len((tmp_path / "results.csv").read_text("utf-8").splitlines()) == 7
     page = (tmp_path / "report.html").read_text("utf-8")

@@ -1,10 +1,11 @@
-"""Tests of the held-out protocol: its seeds, its rounds, and saving and resuming."""
+"""Tests of the seeds and rounds of tuning, and of saving and resuming its runs."""
 
 from __future__ import annotations
 
 import dataclasses
 import math
 from collections import Counter
+from itertools import product
 
 import numpy as np
 import pytest
@@ -69,12 +70,17 @@ def test_stepsize_is_tuned_for_the_time_to_target():
 
 
 def test_rounds_use_one_two_and_three_seeds_that_are_not_reported(computed):
-    comparison = compare(["ringmaster"], noisy(10), target=0.1, max_grid_extensions=0)
+    """Listed stepsizes get no further rounds, and all of them are reported."""
+    stepsizes = 2.0 ** np.arange(-6, 1)
+    comparison = compare(["ringmaster"], noisy(10), target=0.1, stepsizes=stepsizes)
     seeds, trials = comparison.tuning.seeds, comparison.tuning.trials
     runs = Counter(seed for _, seed, _, _ in computed)
     n_first = runs[seeds[0]]
-    assert [runs[seed] for seed in seeds[1:]] == [6, 6, 3, 3, 3]
-    assert {seed: runs[seed] for seed in runs.keys() - seeds} == dict.fromkeys(range(6), 1)
+    second = Counter(trial.recipe for trial in trials if trial.round == 2)
+    assert (len(second), max(second.values())) == (3, 3)
+    assert [runs[seed] for seed in seeds[1:]] == [second.total(), second.total(), 3, 3, 3]
+    reported = {(seed, stepsize) for _, seed, stepsize, _ in computed if seed not in seeds}
+    assert reported == set(product(range(6), stepsizes))
     first = Counter(trial.recipe for trial in trials if trial.round == 1)
     assert first.keys() >= {f"ringmaster:max_delay={value}" for value in (3, 10, 40)}
     assert (set(first.values()), first.total()) == ({7}, n_first)
@@ -136,8 +142,10 @@ def test_resuming_reuses_the_tuning_runs(tmp_path, computed):
     compare(out=out)
     computed.clear()
     extended = compare(["pure"], out=out, resume=True, seeds=7)
-    assert sorted(seed for recipe, seed, *_ in computed if recipe != "pure") == [6, 6]
+    added = sorted(lane for lane in computed if lane[0] != "pure")
+    computed.clear()
     whole = compare(["sync", "ringmaster", "pure"], seeds=7)
+    assert added == sorted(lane for lane in computed if lane[0] != "pure" and lane[1] == 6) != []
     assert state(extended) == state(ag.Comparison.load(out)) == state(whole)
 
 
@@ -206,7 +214,7 @@ def test_edited_worker_times_are_noticed_although_the_method_is_tuned(tmp_path, 
 
 
 @pytest.mark.long
-def test_sweep_points_are_held_out_comparisons(computed):
+def test_sweep_points_are_comparisons_with_a_shared_target(computed):
     sweep = ag.sweep(
         noisy, "linear", ["sync", "pure"], vary={"n_workers": [3, 6]}, progress=False, **OPTIONS
     )
@@ -236,12 +244,15 @@ def test_shortened_horizon_keeps_the_evaluation_times():
 def test_method_that_steps_rarely_does_not_win_between_two_evaluations():
     """Both reach the target before the first evaluation at 51 s, where sync's model is of 48 s."""
     problem = ag.problems.Tridiagonal(8, n_workers=4)
-    options = {"target": 0.1, "until_time": 3060}
-    (coarse,) = compare(["sync", "pure"], problem, evaluations=60, **options).rankings
+    options = {"target": 0.1, "protocol": "grid", "metric": "sustained_time_to_target"}
+    (coarse,) = compare(
+        ["sync", "pure"], problem, until_time=3060, evaluations=60, **options
+    ).rankings
     assert (coarse.winner, coarse.speedup("pure").value) == (None, 1)
-    assert "times are coarse" in coarse.sentences()[-1]
-    (fine,) = compare(["sync", "pure"], problem, target=0.1, evaluations=120).rankings
-    assert (fine.winner, len(fine.sentences())) == ("pure", 1)
+    assert "times are coarse" in " ".join(coarse.sentences())
+    (fine,) = compare(["sync", "pure"], problem, evaluations=120, **options).rankings
+    assert fine.winner == "pure"
+    assert "coarse" not in " ".join(fine.sentences())
 
 
 def test_short_runs_that_miss_are_not_preferred_under_a_step_limit():

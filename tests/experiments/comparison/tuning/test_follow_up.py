@@ -1,19 +1,18 @@
-"""Tests of the protocol "staged": its target, fourth round, later stages, clones and misses."""
+"""Tests of the default target, the refinement of stepsizes, later stages, clones and misses."""
 
 from __future__ import annotations
 
 from collections import Counter
+from dataclasses import dataclass
 
 import numpy as np
 import pytest
 
 import asgrad as ag
-from asgrad._runs.folder import write_metadata
-from asgrad.experiments.comparison.config import CompareConfig
 from asgrad.experiments.comparison.measuring.horizon import Horizon
-from asgrad.experiments.comparison.plan_builder import make_plan
 from asgrad.experiments.comparison.replays import executor
-from asgrad.experiments.comparison.storage.files import COMPARISON
+from asgrad.experiments.comparison.tuning import halving
+from asgrad.experiments.comparison.tuning.scores import RunScore
 from asgrad.experiments.comparison.views.stepsize_heatmap import grid_section
 
 pytestmark = pytest.mark.usefixtures("no_figures")
@@ -91,10 +90,12 @@ def test_given_seeds_are_not_extended():
 
 
 def test_default_target_is_the_worst_value_of_the_second_half_on_five_seeds():
-    stepsize = compare(["sync"], metric="gradient_norm", protocol="held-out").lines[0].stepsize
-    comparison = compare(["sync"], evaluation_jitter=False)
-    times = np.linspace(0, 120, 25)
-    curves = [replay_norms("sync", stepsize, s, times) for s in comparison.tuning.seeds[1:]]
+    """The stepsize is the one with the best median final value on the same seeds."""
+    stepsizes, times = [0.1, 0.5, 1.9], np.linspace(0, 120, 25)
+    comparison = compare(["sync"], stepsizes=stepsizes, evaluation_jitter=False)
+    seeds = comparison.tuning.seeds[1:6]
+    runs = [np.array([replay_norms("sync", rate, s, times) for s in seeds]) for rate in stepsizes]
+    curves = min(runs, key=lambda curves: np.median(np.median(curves[:, -5:], axis=1)))
     assert comparison.scenarios[0].targets == [max(worst_from_here(c)[12] for c in curves)]
 
 
@@ -113,9 +114,14 @@ def test_auto_target_ranks_the_time_for_any_metric(error_line):
 
 
 def test_fourth_round_keeps_the_best_of_its_finer_stepsizes():
-    comparison = compare(["pure"], target=0.2, seeds=1, protocol="staged")
-    earlier = compare(["pure"], target=0.2, seeds=1, stepsizes=[0.1, 0.2])
-    assert max(trial.round for trial in earlier.tuning.trials) == 3
+    options = {
+        "metric": "time_to_target",
+        "target": 0.2,
+        "seeds": 1,
+    }  # a first crossing has no race
+    comparison = compare(["pure"], **options)
+    listed = compare(["pure"], stepsizes=[0.1, 0.2], **options)
+    assert max(trial.round for trial in listed.tuning.trials) == 3
     trials = [trial for trial in comparison.tuning.trials if trial.round == 4]
     assert len(trials) >= 3
     assert np.diff(np.log2([trial.stepsize for trial in trials])) == pytest.approx(0.5)
@@ -204,7 +210,7 @@ def test_interruption_in_a_later_stage_keeps_the_first(tmp_path, monkeypatch):
 
 
 @pytest.mark.long
-def test_sweep_points_are_staged_comparisons(tmp_path):
+def test_sweep_points_have_later_stages(tmp_path):
     options = {**CLOSE, **OPTIONS, "progress": False, "out": tmp_path / "run"}
     ag.sweep(noisy, vary={"n_workers": [4]}, **options)
     (point,) = ag.Sweep.load(tmp_path / "run").points
@@ -226,12 +232,17 @@ def test_shortened_quadratic_horizon_keeps_the_evaluation_times():
     assert shortened == Horizon(None, 100.0, 10, "quadratic")
 
 
-def test_early_crossing_names_the_spacing_under_the_rules_of_0_3():
-    options = {"protocol": "staged-0.3", "target": 0.5, "until_time": 600, "seeds": 6}
-    assert "--spacing quadratic" in compare(**options).rankings[0].notes()[-1]
-    assert not compare(**options, spacing="quadratic", evaluations=60).rankings[0].notes()
-    coarse = compare(**options, spacing="quadratic", evaluations=6).rankings[0]
-    assert coarse.notes()[-1].endswith("coarse; use a shorter run or more evaluations.")
+def test_early_crossing_names_the_spacing_under_the_grid_protocol():
+    options = {"protocol": "grid", "target": 0.5, "until_time": 600, "seeds": 6}
+
+    def get_notes(**others):
+        comparison = compare(metric="sustained_time_to_target", **options, **others)
+        return " ".join(comparison.rankings[0].notes())
+
+    assert "--spacing quadratic" in get_notes()
+    assert "coarse" not in get_notes(spacing="quadratic", evaluations=60)
+    coarse = get_notes(spacing="quadratic", evaluations=6)
+    assert "coarse; use a shorter run or more evaluations." in coarse
 
 
 class Scaled(ag.Problem):
@@ -285,14 +296,24 @@ def test_only_tuning_runs_evaluate_a_subsample():
         assert result.loss[0, 0] == pytest.approx(problem.loss(x0))
 
 
-def test_parameter_at_an_edge_competes_with_the_next_value():
-    """Round 1 does not favor m = 2, the smallest that it tries, but the later rounds do."""
-    options = {"problem": noisy(20, noise=0.2), "times": "exponential", "target": 0.2, "seeds": 1}
-    (before,) = compare(["m-sync"], protocol="held-out", seed=1, **options).lines
-    after = compare(["m-sync"], protocol="staged-0.3", seed=1, **options)
-    assert (before.parameter, before.parameter_edge) == ("m=2", "smallest")
-    assert {t.recipe for t in after.tuning.trials if t.round == 4} == {"m-sync:m=1", "m-sync:m=2"}
-    assert after.lines[0].parameter_edge == ""
+def test_parameter_at_an_edge_competes_with_the_next_value(monkeypatch):
+    """Round 1 does not favor the size 4, the smallest that it tries, but the later rounds do."""
+
+    @dataclass(frozen=True)
+    class Listed(ag.methods.Buffered):
+        def tuning_range(self, n_workers):
+            return ag.methods.TuningRange("size", [4, 8, 16], 2, 16)
+
+    def score_run(rule, scenario, result, lane, start):
+        size = 2 ** round(np.log2(25 / 12 * result.times[-1] / result.steps[-1]))
+        times = {2: 20, 4: 40, 8: 30 if result.seeds[0] % 1000 == 0 else 50, 16: 90}
+        return RunScore(times[size] + np.log(result.stepsizes[lane]) ** 2, 0.1, 0)
+
+    monkeypatch.setattr(halving, "score_run", score_run)
+    comparison = compare([Listed()], metric="time_to_target", target=0.2, seeds=1)
+    rounds = {t.round for t in comparison.tuning.trials if t.recipe.endswith("size=2")}
+    assert rounds & {2, 3, 4} == {4}
+    assert (comparison.lines[0].parameter, comparison.lines[0].parameter_edge) == ("size=2", "")
 
 
 @pytest.mark.long
@@ -303,10 +324,10 @@ def test_resumed_sweep_over_protocols_keeps_the_seeds_of_each(tmp_path):
         result = ag.sweep(noisy(), "linear", ["sync", "pure"], vary=vary, **OPTIONS | options)
         return [point.comparison.rankings[0].n_seeds for point in result.points]
 
-    assert sweep("both", ["grid", "staged"]) == [3, 12]
-    assert sweep("both", ["grid", "staged"], resume=True) == [3, 12]
-    sweep("added", ["held-out"], seeds=2)
-    assert sweep("added", ["staged"], resume=True) == [2, 2]
+    assert sweep("both", ["grid", "raced-3"]) == [3, 12]
+    assert sweep("both", ["grid", "raced-3"], resume=True) == [3, 12]
+    sweep("added", ["grid"], seeds=2)
+    assert sweep("added", ["raced-3"], resume=True) == [2, 2]
 
 
 def test_method_that_settles_above_its_start_stalls():
@@ -348,30 +369,13 @@ def test_steady_descent_is_no_stall():
 
 
 @pytest.mark.slow
-def test_noise_is_no_stall_except_in_runs_of_earlier_releases(tmp_path):
+def test_noise_is_no_stall(tmp_path):
     """`sync` is unbiased, and reaches this target in 6,500 s at the rate 0.002."""
     problem = ag.problems.Quadratic([0.3, 1.0] * 10, n_workers=4, noise=1.0)
     options = {"target": 0.08, "until_time": 100, "seeds": 6, "threads": 1, "force": True}
-
-    def get_miss(**others):
-        return ag.compare(problem, "fixed:1", "sync", **options, **others).outcomes()[0].miss
-
-    assert get_miss(out=tmp_path / "new") == "too slow"
-    assert get_miss(out=tmp_path / "new", resume=True) == "too slow"
-    assert get_miss(out=tmp_path / "old", protocol="raced") == "stalls"
-    metadata = COMPARISON.read_metadata(tmp_path / "old")  # 0.13.0 computed the same runs
-    metadata["asked"]["protocol"] = "raced-2"
-    write_metadata(tmp_path / "old", metadata | {"schema_version": 12})
-    assert ag.Comparison.load(tmp_path / "old").outcomes()[0].miss == "stalls"
-    for _ in range(2):  # the first one stores the run in the current format
-        assert get_miss(out=tmp_path / "old", resume=True) == "stalls"
-
-
-@pytest.mark.parametrize(("version", "is_old"), [(13, True), (14, False)])
-def test_stored_configuration_keeps_its_labels_of_misses(tmp_path, version, is_old):
-    path = tmp_path / "config.toml"
-    path.write_text(f'format_version = {version}\nprotocol = "raced-2"\nmethods = ["sync"]')
-    assert make_plan(CompareConfig.read(path, {}).to_settings(), {}).predates_0_14 == is_old
+    for resume in (False, True):
+        run = ag.compare(problem, "fixed:1", "sync", out=tmp_path / "run", resume=resume, **options)
+        assert run.outcomes()[0].miss == "too slow"
 
 
 def test_grid_of_adam_does_not_depend_on_the_scale_of_the_loss():
