@@ -13,6 +13,7 @@ from __future__ import annotations
 import math
 import warnings
 from collections.abc import Iterable, Mapping, Sequence
+from contextlib import suppress
 from copy import copy
 from pathlib import Path
 from typing import Any
@@ -69,7 +70,8 @@ def repeat(command: str, path: Path, settings: ComparisonSettings) -> Comparison
         raise files.make_final_error(command, folder, corrections, change)
     announce_stored(command, folder, corrections)
     recipes = validation.parse_methods(command, settings.methods)
-    return Comparison.load(folder, methods=recipes)  # their traces need users' classes
+    labels = stored.origin["asked"]["methods"]  # the traces of a user's method need its class
+    return Comparison.load(folder, methods=[each for each in recipes if each.label in labels])
 
 
 def announce_stored(command: str, folder: Path, corrections: Iterable[str]) -> None:
@@ -112,7 +114,8 @@ def describe_change(stored: Comparison, settings: ComparisonSettings) -> str:
     if mismatch := _describe_mismatch(stored.origin, settings):
         return f"it was run with {mismatch}"
     recipes = validation.parse_methods("compare", settings.methods)
-    if labels := [recipe.label for recipe in recipes if recipe.label not in asked["methods"]]:
+    known = _list_labels(asked)
+    if labels := [recipe.label for recipe in recipes if recipe.label not in known]:
         return f"it lacks the method {labels[0]}"
     seeds = [] if settings.seeds is None else validation.checked_seeds(settings.seeds)
     is_retired = settings.protocol in RETIRED_PROTOCOLS and asked["protocol"] in RETIRED_PROTOCOLS
@@ -132,6 +135,15 @@ def describe_change(stored: Comparison, settings: ComparisonSettings) -> str:
     }
     changed = [name for name, is_same in are_same.items() if not is_same]
     return f"this call asks for other values of {' and '.join(changed)}" if changed else ""
+
+
+def _list_labels(asked: Mapping[str, Any]) -> set[str]:
+    """Return the stored labels, and those that the same strings give with the current defaults."""
+    labels = set(asked["methods"])
+    for label in asked["methods"]:
+        with suppress(AsgradError):  # a user's class has no string
+            labels.add(parse_recipe("compare", label).label)
+    return labels
 
 
 def _has_stepsizes(
