@@ -23,7 +23,7 @@ import numpy as np
 from asgrad._migrations.configs import RETIRED_PROTOCOLS
 from asgrad._runs.folder import METADATA, final_path, unfinished_path
 from asgrad._utils._defaults import is_default
-from asgrad.errors import warn
+from asgrad.errors import AsgradError, warn
 from asgrad.experiments.comparison import validation
 from asgrad.experiments.comparison.kept_options import read_kept_options
 from asgrad.experiments.comparison.planning.initial_grid import parse_grid, parse_method_grids
