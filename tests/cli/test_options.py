@@ -39,8 +39,6 @@ RENAMED = {
 )
 def test_every_field_has_an_option(command, config, others):
     options = {parameter.name: parameter for parameter in get_command(app).commands[command].params}
-    # Only asgrad sets these.
-    others = others | {"linear_subsample"}
     assert set(config.model_fields) - set(options) == others
     for name in set(config.model_fields) - others:
         assert options[name].opts[0] == f"--{RENAMED.get(name, name).replace('_', '-')}"

@@ -73,49 +73,31 @@ def test_subclass_rejects_the_option(error_line):
 
 
 @pytest.mark.parametrize(
-    ("file", "options", "applies"),
+    ("file", "options", "n_rows"),
     [
-        ({}, {}, False),
-        ({}, {"evaluation_rows": 10_000}, True),
-        ({"evaluation_rows": 500}, {}, True),
-        ({"evaluation_rows": 10_000, "linear_subsample": True}, {}, True),
-        ({"evaluation_rows": 10_000, "format_version": 8}, {}, False),
-        ({"evaluation_rows": 500, "format_version": 8}, {}, True),
-        ({"evaluation_rows": 500, "linear_subsample": True}, {"evaluation_rows": 0}, False),
+        ({}, {}, None),
+        ({}, {"evaluation_rows": 10_000}, 10_000),
+        ({"evaluation_rows": 10_000}, {}, 10_000),
+        ({"evaluation_rows": 500}, {"evaluation_rows": 0}, 0),
+        ({"evaluation_rows": 10_000, "format_version": 8}, {}, None),
+        ({"evaluation_rows": 10_000, "format_version": 15, "linear_subsample": True}, {}, 10_000),
+        ({"evaluation_rows": 500, "format_version": 8}, {}, 500),
     ],
 )
-def test_only_an_explicit_value_applies(tmp_path, file, options, applies):
+def test_only_an_explicit_value_applies(tmp_path, file, options, n_rows):
     path = tmp_path / "config.toml"
     path.write_text(to_toml(file))
     config = ProblemConfig.read(path, options)
     points = SweepConfig.read(path, options, {"workers": [2, 3]}).point_configs()
-    path.write_text(to_toml({"format_version": 8} | config.model_dump()))
+    path.write_text(to_toml({"format_version": 16} | config.model_dump()))
     for each in (config, ProblemConfig.read(path, {}), points[2,][0]):
-        assert bool(each.linear_subsample) == applies
+        assert each.evaluation_rows == n_rows
 
 
-def test_default_copied_into_a_users_file_does_not_apply(tmp_path):
-    path = tmp_path / "config.toml"
-    path.write_text(to_toml({"problem": "softmax", "evaluation_rows": 10_000}))
-    with pytest.warns(ag.errors.AsgradWarning, match="add linear_subsample = true"):
-        assert not ProblemConfig.read(path, {}).linear_subsample
-
-
-def test_stored_sweep_limits_only_its_networks(tmp_path):
-    path = tmp_path / "config.toml"
+def test_flag_of_a_mixed_sweep_limits_every_model():
     vary = {"problem": ["softmax", "perceptron"]}
-    path.write_text(to_toml({"format_version": 8, "evaluation_rows": 90, "vary": vary}))
-    points = SweepConfig.read(path, {}, {}).point_configs()
-    assert not points["softmax",][0].linear_subsample
-    assert points["perceptron",][0].evaluation_rows == 90
-
-
-def test_flag_of_a_mixed_sweep_limits_only_its_networks():
-    vary = {"problem": ["softmax", "perceptron"]}
-    with pytest.warns(ag.errors.AsgradWarning, match="only to networks"):
-        points = SweepConfig.read(None, {"evaluation_rows": 90}, vary).point_configs()
-    assert not points["softmax",][0].linear_subsample
-    assert points["perceptron",][0].evaluation_rows == 90
+    points = SweepConfig.read(None, {"evaluation_rows": 90}, vary).point_configs()
+    assert [config.evaluation_rows for config, _ in points.values()] == [90, 90]
 
 
 def test_flag_reaches_the_problem():
