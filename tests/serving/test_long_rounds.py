@@ -225,7 +225,6 @@ def test_unequal_data_are_found_within_few_long_rounds(virtual, tmp_path, distan
     assert run.workers[0].n_adapted >= 7  # of nine rounds of 44 steps
 
 
-@pytest.mark.filterwarnings("ignore:.*counts rounds")
 @pytest.mark.parametrize(
     ("cost", "is_stored", "n_steps", "factor"),
     [(0.5, False, 4.5, 1), (4, False, 10, 1), (20, False, 20, 0.5), (4, True, 10, 1)],

@@ -6,8 +6,7 @@ replay exactly, also if the run was resumed with another limit.
 
 from __future__ import annotations
 
-from asgrad.errors import AsgradError, warn
-from asgrad.methods import TimedRounds
+from asgrad.errors import AsgradError
 from asgrad.methods.base import AnyMethod
 from asgrad.serving._server.membership import Member, Membership
 from asgrad.serving._server.settings import ServeSettings
@@ -16,19 +15,6 @@ from asgrad.serving._server.stragglers import Stragglers
 from asgrad.serving.messages import RunStatus, Shortfall, StepBudget
 
 _MAX_UNCOUNTED = 3  # updates without samples after which that is reported
-
-
-def warn_of_short_rounds(settings: ServeSettings, method: AnyMethod) -> None:
-    """Say how much training `steps` is, if it alone limits a run of the default `method`."""
-    if not settings.steps or settings.samples or settings.until_time:
-        return
-    if isinstance(method, TimedRounds) and method.steps < TimedRounds.steps:
-        warn(
-            f"serve: steps={settings.steps} counts rounds, and is a budget of about "
-            f"{settings.steps * method.steps} optimizer steps of the fastest worker, or more if "
-            "they are shorter than an exchange. To set the amount of training, pass --samples "
-            "(samples=) or --until-time (until_time=)."
-        )
 
 
 class Budget:
