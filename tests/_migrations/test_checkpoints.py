@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import warnings
 from functools import partial
 
 import numpy as np
@@ -12,6 +13,7 @@ import asgrad as ag
 from asgrad._migrations import checkpoints, served_runs
 from asgrad._utils.files import checksum
 from asgrad.errors import AsgradWarning
+from asgrad.serving._server import run_folder
 from asgrad.training.checkpoint import list_checkpoints, load_metadata
 
 pytest.importorskip("safetensors")
@@ -103,3 +105,14 @@ def test_served_run_gets_the_options_of_its_checkpoint():
     assert served_runs.upgrade_settings(stored, stored["recipe"]) == stored
     label = "fedbuff:size=2,concurrency=2,sampling=queue"
     assert served_runs.upgrade_settings(stored, label) == {"recipe": label}
+
+
+@pytest.mark.parametrize(("release", "n_warnings"), [("0.4.0", 1), ("0.5.0", 0)])
+def test_served_run_names_its_corrections(train, tmp_path, monkeypatch, release, n_warnings):
+    stored, folder = {"recipe": "pure"}, tmp_path / "checkpoints"
+    train("pure", steps=2, checkpoints=ag.Checkpoints(folder))
+    downgrade(folder, release)
+    monkeypatch.setattr(run_folder, "read_served_json", lambda _: {"settings": stored})
+    with warnings.catch_warnings(record=True, action="always") as caught:
+        assert run_folder.read_settings(tmp_path) == stored
+    assert ["corrected long rounds" in str(each.message) for each in caught] == [True] * n_warnings

@@ -21,12 +21,13 @@ class Correction(NamedTuple):
     release: tuple[int, int]
     """The first release without it."""
     feature: str
-    """What a run must have to be affected; see `asgrad.engine.replay.corrections`."""
+    """What a run must have to be affected: "served", or see `engine.replay.corrections`."""
     subject: str
 
 
 CORRECTIONS = (
     Correction((0, 4), "estimator", "an estimator's state under outages and sample weights"),
+    Correction((0, 5), "served", "long rounds, and the budget that trainers share"),
     Correction(
         (0, 8), "module", "weight decay, BatchNorm and the memory format of PyTorch modules"
     ),

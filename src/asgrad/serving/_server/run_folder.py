@@ -19,13 +19,14 @@ from typing import Any
 
 import numpy as np
 
+from asgrad._migrations.corrections import FIRST_RELEASE, describe_corrections
 from asgrad._migrations.served_runs import upgrade_settings
 from asgrad._runs.folder import CHECKPOINTS, METADATA, MODEL_FILE, read_run_json
 from asgrad._runs.kind import RunKind
 from asgrad._utils.files import read_arrays
 from asgrad._utils.shell import quoted
 from asgrad.encoders.payload_encoder import decode_payload
-from asgrad.errors import AsgradError
+from asgrad.errors import AsgradError, warn
 from asgrad.problems.recorded_updates import DeltaReader, explain_missing_deltas
 from asgrad.problems.remote_model import DELTAS, Evaluate
 from asgrad.problems.served_model import Served
@@ -93,12 +94,14 @@ def read_served_json(folder: Path, name: str = METADATA) -> dict[str, Any]:
 
 
 def read_settings(folder: Path) -> dict[str, Any]:
-    """Return the settings with which to resume the served run in `folder`."""
-    stored, label = read_served_json(folder)["settings"], ""
+    """Return the settings with which to resume the served run in `folder`; warn of corrections."""
+    stored, checkpointed = read_served_json(folder)["settings"], {}
     for path in (folder / CHECKPOINTS).glob("step-*"):  # listing would repair a folder in use
         with suppress(AsgradError):  # loading the checkpoint reports the damage
-            label = load_metadata(path)["settings"]["recipe"]
-    return upgrade_settings(stored, label)
+            checkpointed = load_metadata(path)["settings"]
+    if corrections := describe_corrections(checkpointed.get(FIRST_RELEASE), ["served"]):
+        warn(f"serve: the run continues by the current rules; {corrections}.")
+    return upgrade_settings(stored, checkpointed.get("recipe", ""))
 
 
 def read_state(folder: Path) -> str:
