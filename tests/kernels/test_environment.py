@@ -201,7 +201,7 @@ def test_only_needed_kernels_are_compiled():
     script = """
     import asgrad as ag
     ag.compare, ag.train, ag.problems, ag.encoders
-    from asgrad.kernels import Kernel
+    from asgrad.kernels.decorators import Kernel
     import gc
     def made():
         found = [f for f in gc.get_objects() if isinstance(f, Kernel) and f.overloads]
