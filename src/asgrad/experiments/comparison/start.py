@@ -7,6 +7,7 @@ from typing import Any
 
 from asgrad.experiments.comparison.measuring.lanes import Key
 from asgrad.experiments.comparison.planning.plan import ComparisonPlan
+from asgrad.experiments.comparison.running._edited_code import check_code_is_unchanged
 from asgrad.experiments.comparison.running.backends import ReplayBackend
 from asgrad.experiments.comparison.running.simulation import center_grids, digest_traces
 from asgrad.experiments.comparison.running.smoothness import keep_smoothness
@@ -14,6 +15,20 @@ from asgrad.experiments.comparison.settings import ComparisonSettings
 from asgrad.experiments.comparison.storage.writer import ComparisonWriter
 from asgrad.experiments.comparison.tuning.session import Session
 from asgrad.trace import Trace
+
+
+def check_resumed(
+    plan: ComparisonPlan,
+    identity: dict[str, Any],
+    traces: Mapping[Key, Trace],
+    writer: ComparisonWriter,
+) -> None:
+    """Raise if the run that `writer` resumes had other settings, traces or user code than `plan`.
+
+    This changes no file.
+    """
+    writer.check(identity, digest_traces(plan, traces))
+    check_code_is_unchanged(plan, writer, traces)
 
 
 def start(
