@@ -11,6 +11,7 @@ import pandas as pd
 import pytest
 
 import asgrad as ag
+from asgrad._migrations import comparisons
 from asgrad.errors import AsgradWarning
 from compat.command_line import command, get_error, get_messages, run
 from compat.own_classes import SCORES
@@ -90,6 +91,21 @@ def test_outdated_run_cannot_be_extended(name, entry):
         assert f"asgrad {verb} {name}/config.toml --out " in error, change
     with unchanged("."):  # no run can change its problem from the command line
         assert "remove --workers" in get_error(f"{verb} --resume {name} --workers 7")
+        assert "cannot both be set" in get_error(f"{verb} --resume {name} --overwrite")
+
+
+def has_given_target(sample):
+    return has_config(sample) and "target" in read_toml(sample.original / "config.toml")
+
+
+@for_each("comparison", where=has_given_target)
+def test_further_correction_returns_a_run_only_for_its_own_target(name, monkeypatch):
+    row = comparisons._Correction("the search", lambda run: True, changes_replays=False)
+    monkeypatch.setattr(comparisons, "_CORRECTIONS", (*comparisons._CORRECTIONS, row))
+    (target,) = ag.Comparison.load(name).scenarios[0].targets
+    with unchanged("."):
+        assert "the search" in get_messages(f"compare --resume {name} --target {target}")
+        assert "values of target" in get_error(f"compare --resume {name} --target auto")
 
 
 @for_each("comparison", having="options", where=is_outdated)

@@ -121,7 +121,7 @@ def _v1_metadata(run: dict[str, Any], metrics: dict[str, np.ndarray]) -> dict[st
         "in_units": "stepsizes" not in settings and old["smoothness"] is not None,
         "start": {name: float(metrics[name][0]) for name in _V1_METRICS} | {"test_loss": math.nan},
         "targets": [] if old["target"] is None else [old["target"]],
-        "target_source": "as stored",
+        "target_source": "as stored" if settings.get("target") is None else "as given",
     }
     return {
         "kind": old["kind"],

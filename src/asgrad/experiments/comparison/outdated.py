@@ -26,10 +26,11 @@ from asgrad._utils._defaults import is_default
 from asgrad.errors import AsgradError, warn
 from asgrad.experiments.comparison import validation
 from asgrad.experiments.comparison.kept_options import read_kept_options
+from asgrad.experiments.comparison.planning._goal import AS_GIVEN
 from asgrad.experiments.comparison.planning.initial_grid import parse_grid, parse_method_grids
 from asgrad.experiments.comparison.planning.own_metric import apply_score
 from asgrad.experiments.comparison.result import Comparison
-from asgrad.experiments.comparison.settings import ComparisonSettings
+from asgrad.experiments.comparison.settings import AUTO, ComparisonSettings
 from asgrad.experiments.comparison.storage import files
 from asgrad.experiments.comparison.storage.writer import (
     ComparisonWriter,
@@ -163,16 +164,17 @@ def _has_metric(stored: Comparison, settings: ComparisonSettings) -> bool:
         return False
     if settings.metric is None:  # a target alone selects the default metric
         return settings.target is None or given is None
-    is_name = isinstance(settings.metric, str)
-    return not is_name or settings.metric in (given, rule.criterion, rule.metric_name)
+    names = [given] if given else [rule.criterion, rule.metric_name]
+    return not isinstance(settings.metric, str) or settings.metric in names
 
 
 def _has_targets(stored: Comparison, settings: ComparisonSettings) -> bool:
     if settings.target is None:
         return True
     if isinstance(settings.target, str):
-        given = stored.origin["asked"].get("goal", {}).get("target", settings.target)
-        return bool(given == settings.target and stored.scenarios[0].is_target_requested)
+        first = stored.scenarios[0]
+        is_default_target = first.is_target_requested and first.target_source != AS_GIVEN
+        return settings.target == AUTO and is_default_target
     targets = set(np.ravel(settings.target).tolist())
     return all(set(scenario.targets) == targets for scenario in stored.scenarios)
 
