@@ -1,8 +1,9 @@
-"""Tests that each warning of a wrong communication time states a line that gives the right one."""
+"""Tests that communication times are right, or that a message states a line that makes them so."""
 
 import warnings
 from pathlib import Path
 
+import numpy as np
 import pytest
 
 import asgrad as ag
@@ -29,19 +30,64 @@ def time_step(times, recipe="sync", itemsize=8):
     return [round(seconds, 6), *{str(item.message).rpartition(" use ")[2] for item in caught}]
 
 
+def find_rejected_line(times):
+    """Return the worker times that the error for `times` recommends."""
+    with pytest.raises(ag.AsgradError) as caught:
+        time_step(times)
+    return str(caught.value).rpartition(" ")[2]
+
+
 @pytest.mark.parametrize(
-    ("links", "encoder", "itemsize", "kept", "right"),
+    ("links", "encoder", "itemsize", "right"),
     [
-        ("bandwidth=1e5,download=0", "top-k:k=64", 8, 0.00768, 7.68),
-        ("bandwidth=1e5/2e5,download=1e5,latency=1", "top-k:k=64", 8, 3.00768, 10.68),
-        ("server_bandwidth=1e5,download=0", "top-k:share=0.1", 4, 15.36, 20.48),
-        ("bandwidth=linear,download=0", "top-k:k=64", 8, 768, 768_000),
+        # 64 values and their 4-byte indices are 15% of 640 float64 values, or 20% in float32.
+        ("bandwidth=1e5,download=0", "top-k:k=64", 8, 0.15 * 51.2),
+        ("bandwidth=1e5/2e5,download=1e5,latency=1", "top-k:k=64", 8, 3 + 0.15 * 51.2),
+        ("server_bandwidth=1e5,download=0", "top-k:share=0.1", 4, 2 * 0.2 * 51.2),
+        ("bandwidth=linear,download=0", "top-k:k=64", 8, 0.15 * 5.12e6),
     ],
 )
-def test_size_that_changes_the_compression(links, encoder, itemsize, kept, right):
-    seconds, line = time_step(f"fixed:0+links:size=5.12e6,{links}", f"sync+{encoder}", itemsize)
-    assert seconds == kept
-    assert time_step(f"fixed:0+{line}", f"sync+{encoder}", itemsize) == [right]
+def test_size_keeps_the_share_on_the_real_model(links, encoder, itemsize, right):
+    times = f"fixed:0+links:size=5.12e6,{links}"
+    assert time_step(times, f"sync+{encoder}", itemsize) == [pytest.approx(right)]
+
+
+def test_training_and_comparisons_use_the_real_model():
+    problem = ag.problems.LeastSquares(np.eye(2, 640), np.ones(2), n_workers=2, batch=None)
+    times, recipe = "fixed+links:size=1e7,bandwidth=1e6,download=0", "sync+top-k:k=64"
+    run = ag.train(problem, recipe, 0.1, workers=ag.Virtual(times), steps=1)
+    compared = ag.compare(problem, times, [recipe], stepsizes=[0.1], steps=1, seeds=1)
+    for trace in (run.trace, *compared.traces.values()):
+        assert trace.step_times.tolist() == [1 + 0.15 * 10]
+
+
+@pytest.fixture
+def resume_stored_run(monkeypatch):
+    """A function that begins a run as release 0.16.0, without checks, and resumes it."""
+    problem = ag.problems.LeastSquares(np.eye(2, 640), np.ones(2), n_workers=2, batch=None)
+
+    def resume_stored_run(times, recipe="sync"):
+        options = {"workers": ag.Virtual(times), "checkpoints": ag.Checkpoints("run")}
+        with monkeypatch.context() as patch:
+            patch.setattr("asgrad.training.resume.VERSION", "0.16.0")
+            patch.setattr("asgrad.training.run.check_times", lambda *_: None)
+            ag.train(problem, recipe, 0.1, steps=1, **options)
+        return ag.train(problem, recipe, 0.1, steps=3, resume=True, **options).trace.step_times
+
+    return resume_stored_run
+
+
+@pytest.mark.parametrize(
+    ("condition", "seconds"),
+    [("links:size=1e7", 1), ("away:begins=1.7e9", 1), ("links:size=1e7,bandwidth=1e7", 3)],
+)
+def test_stored_run_resumes_with_its_times(resume_stored_run, no_warnings, condition, seconds):
+    assert resume_stored_run(f"fixed+{condition}").tolist() == [seconds, 2 * seconds, 3 * seconds]
+
+
+def test_stored_run_with_a_compressor_names_the_correction(resume_stored_run):
+    with pytest.warns(ag.errors.AsgradWarning, match=r"0\.16\.0, .* on links with a size"):
+        resume_stored_run("fixed+links:size=1e7,bandwidth=1e6", "sync+top-k:k=64")
 
 
 def test_size_that_keeps_the_compression_is_silent():
@@ -51,12 +97,11 @@ def test_size_that_keeps_the_compression_is_silent():
 
 
 @pytest.mark.parametrize(
-    ("links", "kept", "right"),
-    [("upload=8,download=2", 1, 11), ("latency=1,upload=8", 3, 11), ("size=2.5e6", 1, 5)],
+    ("links", "right"),
+    [("upload=8,download=2", 11), ("latency=1,upload=8", 11), ("size=2.5e6", 5)],
 )
-def test_sizes_without_a_bandwidth(links, kept, right):
-    seconds, line = time_step(f"fixed+links:{links}")
-    assert seconds == kept
+def test_sizes_without_a_bandwidth(links, right):
+    line = find_rejected_line(f"fixed+links:{links}")
     assert time_step(f"fixed+{line}") == [right]
 
 
@@ -89,7 +134,6 @@ def test_run_is_silent_where_its_times_are_right(error_line):
     ("header", "kept", "right"),
     [
         ("client_id,compute_time,upload_time,download_time", 1, 7),
-        ("client,train_time,upload_duration,download_time", 2, 7),
         ("worker,seconds,Upload (ms),download_bytes", 1, 1.002),
     ],
 )
@@ -98,6 +142,14 @@ def test_table_with_columns_of_transfers(header, kept, right):
     seconds, line = time_step("log.csv")
     assert seconds == kept
     assert time_step(line) == [right]
+
+
+def test_transfer_column_is_not_guessed_to_be_the_computing_time():
+    Path("log.csv").write_text(
+        "client,train_time,upload_duration,download_time\n0,1,2,4\n1,1,2,4\n"
+    )
+    assert time_step(find_rejected_line("log.csv")) == [1 + 2 + 4]
+    assert time_step("from-table:log.csv,seconds=upload_duration") == [2]
 
 
 def test_link_that_reads_the_computing_times():

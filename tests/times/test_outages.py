@@ -36,15 +36,14 @@ def test_outage_of_zero_length_loses_no_job():
 
 
 @pytest.mark.parametrize("start", [1_700_000_000, 1_700_000_000_000])
-def test_unix_times_give_one_warning(tmp_path, start):
+def test_unix_times_are_rejected(tmp_path, start):
     path = tmp_path / "away.csv"
     path.write_text(f"worker,begin,end\n0,0,1\n0,{start},{start + 60}\n1,{start + 20},\n")
     for condition in (ag.times.Availability(str(path)), ag.times.ScheduledOutages(0, start)):
-        with pytest.warns(ag.errors.AsgradWarning, match=f"{start} looks like a Unix") as caught:
-            ag.times.parse_times("test", ("fixed", condition)).begin(2, 0)
-        assert len(caught) == 1
+        with pytest.raises(ag.AsgradError, match=f"got {start}, which looks like a Unix"):
+            ag.simulate("pure", ("fixed", condition), n_workers=2, steps=1)
 
 
-def test_distant_end_gives_no_warning(recwarn):
-    ag.times.parse_times("test", "fixed+away:begins=5,ends=1e12").begin(2, 0)
-    assert not recwarn
+def test_distant_end_is_accepted():
+    trace = ag.simulate("pure", "fixed+away:begins=1.5,ends=1e12", n_workers=2, steps=4)
+    assert trace.step_times.tolist() == [1, 1, 2, 3]

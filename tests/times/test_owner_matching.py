@@ -90,6 +90,35 @@ def test_replay_rejects_another_order(table, error_line):
 def test_numbered_workers_are_paired_by_position(table):
     times = ag.times.FromTable(table())
     assert pair_with_owners("test", times, ["0", "1", "2"]) is times
-    times = ag.times.FromTable(table("worker,seconds\n0,1\n1,2\n2,4\n"))
+    workers = ag.Virtual(table("worker,seconds\n0,1\n1,2\n2,4\n"))
     with pytest.warns(AsgradWarning, match="are paired in this order"):
-        assert pair_with_owners("test", times, OWNERS) is times
+        jobs = ag.train(make_problem(OWNERS), "pure", 0.01, workers=workers, steps=7).trace.jobs
+    assert np.bincount(jobs.worker[jobs.delivered]).tolist() == [4, 2, 1]
+
+
+@pytest.mark.parametrize(
+    ("owners", "names"), [(OWNERS, "123"), ([1, 2, 3], "abc"), ([2, 3, 4], "123")]
+)
+@pytest.mark.parametrize(
+    "call",
+    [
+        lambda problem, times: ag.train(problem, "pure", 0.1, workers=ag.Virtual(times), steps=3),
+        lambda problem, times: ag.compare(problem, times, ["pure"], steps=3),
+        lambda problem, times: ag.advise(times, problem=problem),
+    ],
+)
+def test_numbers_from_one_are_names(table, error_line, call, owners, names):
+    times = table("worker,seconds\n" + "".join(f"{name},1\n" for name in names))
+    assert "or number one side from 0" in error_line(lambda: call(make_problem(owners), times))
+
+
+def test_equal_numbers_from_one_are_accepted(table):
+    workers = ag.Virtual(table("worker,seconds\n3,4\n2,2\n1,1\n"))
+    jobs = ag.train(make_problem([1, 2, 3]), "pure", 0.01, workers=workers, steps=7).trace.jobs
+    assert np.bincount(jobs.worker[jobs.delivered]).tolist() == [4, 2, 1]
+
+
+def test_link_with_other_names_is_rejected(table, tmp_path, error_line):
+    (tmp_path / "up.csv").write_text("worker,seconds\n1,1\n2,1\n3,1\n")
+    times = f"{table()}+uplink:{tmp_path}/up.csv"
+    assert "do not match" in error_line(lambda: ag.simulate("pure", times, n_workers=3, steps=1))

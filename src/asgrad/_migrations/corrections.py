@@ -32,6 +32,7 @@ CORRECTIONS = (
         (0, 8), "module", "weight decay, BatchNorm and the memory format of PyTorch modules"
     ),
     Correction((0, 10), "own class", "the assigned values and hooks of your own classes"),
+    Correction((0, 17), "link size", "the times of compressed messages on links with a size"),
 )
 
 

@@ -9,7 +9,6 @@ import numpy as np
 
 from asgrad._utils.tables.durations import split_unit
 from asgrad._utils.tables.names import list_names
-from asgrad.errors import warn
 from asgrad.trace import Trace
 
 COMPUTING = "computing"
@@ -60,14 +59,13 @@ def is_message_column(stem: str) -> bool:
     return any(_COLUMNS[part].fullmatch(stem) for part in LINK_NAMES)
 
 
-def warn_of_message_columns(
-    path: str,
+def describe_message_columns(
     parts: Sequence[str],
     make_spec: Callable[[str], str],
     header: Sequence[str],
     read: Sequence[str],
-) -> None:
-    """Warn if a table has columns of transfer times that are ignored, or taken for computing.
+) -> tuple[str, str]:
+    """Describe the columns of transfer times that are taken for computing, and the ignored ones.
 
     The table stands for the `parts` of a job, and its columns `read` are used. `make_spec` returns
     the spec string that reads a column; for "", the present one.
@@ -82,13 +80,15 @@ def warn_of_message_columns(
     unused = [part for part in parts if part in LINK_NAMES and part in columns]
     links = "".join(f"+{LINK_NAMES[part]}:{make_spec(columns[part])}" for part in unused)
     messages = [title for title in read if kinds.get(title) in LINK_NAMES]
+    misread = ignored = ""
     if messages and COMPUTING in parts:
-        warn(
-            f"FromTable: {path}: read {list_names(messages)} as computing time. For separate "
-            f"transfer times, use {make_spec(columns.get(COMPUTING, 'COLUMN'))}{links}"
+        misread = (
+            f"{list_names(messages)} would be read as computing time. Name the columns, as in "
+            f"{make_spec(columns.get(COMPUTING, 'COLUMN'))}{links}"
         )
     elif unused and not messages:
-        warn(
-            f"FromTable: {path}: ignored {list_names([columns[part] for part in unused])}. For "
-            f"these transfer times, use {make_spec('') if COMPUTING in parts else ''}{links}"
+        ignored = (
+            f"ignored {list_names([columns[part] for part in unused])}. For these transfer times, "
+            f"use {make_spec('') if COMPUTING in parts else ''}{links}"
         )
+    return misread, ignored

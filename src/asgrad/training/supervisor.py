@@ -221,6 +221,7 @@ class Supervisor:
         progress = RunProgress(
             now, runtime.n_arrived, runtime.n_nonfinite, list(runtime.failures),
             self.evaluation_due, self.evaluated_step, workers,
+            runtime.status in (StopReason.STEPS, StopReason.JOBS, StopReason.TIME),
         )  # fmt: skip
         metadata = progress.to_stored() | self.evaluator.checkpoint_state()
         return runtime.n_steps, snapshot, event_log, metadata

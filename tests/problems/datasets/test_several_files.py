@@ -96,9 +96,8 @@ def test_outages_name_positions_or_else_owners(rows, absent):
     assert find_absent_owners(rows)[1] == absent
 
 
-def test_ambiguous_outages_keep_their_positions_with_a_warning():
-    with pytest.warns(AsgradWarning, match="2 is the data's owner 3"):
-        problem, absent = find_absent_owners("2,0,100")
-    assert absent == [2]
-    with pytest.warns(AsgradWarning, match="2 is the data's owner 3"):
-        assert "owner 3" in get_stored_warnings(problem, "fixed+availability:path=away.csv")
+def test_ambiguous_outages_are_rejected_with_rows_that_settle_them():
+    with pytest.raises(ag.AsgradError, match=r"owner 3 at .* worker 4 if .* owners, or 0 if"):
+        find_absent_owners("2,0,100")
+    assert find_absent_owners("2,0,100\n4,0,0")[1] == [1]
+    assert find_absent_owners("2,0,100\n0,0,0")[1] == [2]

@@ -14,7 +14,7 @@ from torch.utils.data import IterableDataset
 import asgrad as ag
 from asgrad.problems.torch import TorchProblem
 
-pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("ignore:.*BatchNorm needs a batch")]
+pytestmark = pytest.mark.slow
 INPUTS = torch.randn(200, 5, generator=torch.Generator().manual_seed(0)) + 2
 DATA = INPUTS, INPUTS.argmax(1)
 
@@ -39,25 +39,24 @@ def list_chunk_sizes(problem):
 
 
 @pytest.mark.parametrize(
-    ("options", "sizes", "warns"),
+    ("options", "sizes"),
     [
-        ({}, [8] * 4, True),
-        ({"evaluation_rows": 1}, [8] * 4, True),
-        ({"batch": 48}, [48] * 4, True),
-        ({"batch": None}, [32] * 4, True),
-        ({"data": Stream()}, [8] * 4, True),
-        ({"layer": nn.BatchNorm1d(5, track_running_stats=False).eval()}, [8] * 4, True),
-        ({"layer": nn.BatchNorm1d(5).eval()}, [2] * 4, False),
-        ({"layer": nn.LayerNorm(5)}, [2] * 4, False),
-        ({"split": "shared"}, [8], False),
-        ({"evaluation_rows": 40}, [10] * 4, False),
-        ({"evaluation_rows": 200, "n_workers": 10, "batch": None}, [20] * 10, False),
+        ({}, [8] * 4),
+        ({"evaluation_rows": 1}, [8] * 4),
+        ({"batch": 48}, [48] * 4),
+        ({"batch": None}, [32] * 4),
+        ({"data": Stream()}, [8] * 4),
+        ({"layer": nn.BatchNorm1d(5, track_running_stats=False).eval()}, [8] * 4),
+        ({"layer": nn.BatchNorm1d(5).eval()}, [2] * 4),
+        ({"layer": nn.LayerNorm(5)}, [2] * 4),
+        ({"split": "shared"}, [8]),
+        ({"evaluation_rows": 40}, [10] * 4),
+        ({"evaluation_rows": 200, "n_workers": 10, "batch": None}, [20] * 10),
     ],
 )
-def test_batch_statistics_come_from_a_batch(options, sizes, warns, recwarn):
+def test_batch_statistics_come_from_a_batch(options, sizes):
     problem = make_problem(**options)
     assert list_chunk_sizes(problem) == list_chunk_sizes(problem.redraw(1)) == sizes
-    assert any("evaluation_rows" in str(each.message) for each in recwarn) == warns
 
 
 def test_held_out_data_keep_their_limit():

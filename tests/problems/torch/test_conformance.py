@@ -19,7 +19,6 @@ from torch import nn  # noqa: E402
 from torch.nn import functional  # noqa: E402
 from torch.utils.checkpoint import checkpoint  # noqa: E402
 
-from asgrad.errors import AsgradWarning  # noqa: E402
 from asgrad.problems.torch import TorchProblem  # noqa: E402
 
 CROSS = functional.cross_entropy
@@ -280,11 +279,11 @@ def test_harmless_counter_replays():
     np.testing.assert_array_equal(ag.replay(run.trace, problem, 0.5).models[:, 0], run.model)
 
 
-def test_counter_in_buffer_warns():
+def test_counter_in_buffer_is_rejected():
     module = Thawing(500)
     del module.calls
     module.register_buffer("calls", torch.tensor(0))
-    with pytest.warns(AsgradWarning, match="depend on calls"):
+    with pytest.raises(ag.AsgradError, match="depend on calls"):
         TorchProblem(module, CROSS, DATA, n_workers=1)
 
 

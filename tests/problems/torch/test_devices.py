@@ -68,10 +68,9 @@ def results_match_cpu(state):
     assert_matches_torch(problem)
 
 
-def fast_convolutions_warn(state):
+def fast_convolutions_are_unused(state):
     options = {"n_workers": 1, "device": "gpu", "fast_convolutions": True}
-    with pytest.warns(AsgradWarning, match="no effect, because the device is gpu:0"):
-        assert_matches_torch(TorchProblem(linear(), CROSS, (INPUTS, LABELS), **options))
+    assert_matches_torch(TorchProblem(linear(), CROSS, (INPUTS, LABELS), **options))
 
 
 def loss_buffers_follow_module(state):
@@ -332,7 +331,7 @@ SCENARIOS = [
     torch_steps_transfer_no_models,
     torch_steps_take_turns_without_float64,
     results_match_cpu,
-    fast_convolutions_warn,
+    fast_convolutions_are_unused,
     loss_buffers_follow_module,
     loss_holds_device_tensor,
     device_without_float64,

@@ -218,27 +218,27 @@ def test_only_the_rounding_changes(layer):
 
 
 @pytest.mark.parametrize(
-    ("options", "reason"),
+    "options",
     [
-        ({"middle": hook_after_pooling}, "backward hook"),
-        ({"middle": write_through_view}, "in place"),
-        ({"middle": Checkpointed(nn.Conv2d(5, 5, 1), nn.MaxPool2d(2))}, "checkpointing"),
-        ({"middle": lambda y: pool(y).view(size=(-1, 45))}, "fails"),
-        ({"middle": lambda y: pool(y) * y.stride(1)}, "memory format"),
-        ({"autocast": "bfloat16"}, "float32"),
+        {"middle": hook_after_pooling},
+        {"middle": write_through_view},
+        {"middle": Checkpointed(nn.Conv2d(5, 5, 1), nn.MaxPool2d(2))},
+        {"middle": lambda y: pool(y).view(size=(-1, 45))},
+        {"middle": lambda y: pool(y) * y.stride(1)},
+        {"autocast": "bfloat16"},
     ],
 )
-def test_other_modules_run_unchanged_with_a_warning(options, reason):
-    plain = make_problem(**options)
-    with pytest.warns(AsgradWarning, match=f"fast_convolutions has no effect.*{reason}"):
-        fast = make_problem(**options, fast_convolutions=True)
+def test_other_modules_run_unchanged(options):
+    plain, fast = make_problem(**options), make_problem(**options, fast_convolutions=True)
+    assert not fast._has_fast_convolutions
     np.testing.assert_array_equal(fast.gradient(plain.x0, 0), plain.gradient(plain.x0, 0))
     assert not plain._suggest_speedup()
 
 
-def test_a_run_in_float64_warns():
-    with pytest.warns(AsgradWarning, match="no effect on a run in float64"):
-        ag.train(make_problem(fast_convolutions=True), "pure", 0.1, steps=2, dtype="float64")
+def test_a_run_in_float64_is_unchanged():
+    problems = make_problem(), make_problem(fast_convolutions=True)
+    options = {"workers": ag.Virtual("fixed"), "steps": 2, "dtype": "float64"}
+    np.testing.assert_array_equal(*(ag.train(p, "pure", 0.1, **options).model for p in problems))
 
 
 def test_counting_operations_does_not_disturb_other_threads():

@@ -7,8 +7,7 @@ import copy
 import numpy as np
 import torch
 
-from asgrad.errors import describe_error
-from asgrad.problems.torch._fast_convolutions import FastConvolutions, UnsupportedModuleError
+from asgrad.problems.torch._fast_convolutions import FastConvolutions
 from asgrad.problems.torch.batch import Batch
 from asgrad.problems.torch.flat_module import PREDICT, FlatModule, as_array
 from asgrad.problems.torch.global_rng import seed_global_rngs
@@ -19,49 +18,39 @@ _LOSS_TOLERANCE = 1e-3
 _NOISE = 1e-4  # of the whole gradient; that of a bias before BatchNorm is only rounding error
 
 
-def find_obstacle(module: FlatModule, batch: Batch, *, backward: bool = True) -> str:
-    """Return why `module` cannot use fast convolutions, or "" if they give its results.
+def supports_fast_convolutions(module: FlatModule, batch: Batch, *, backward: bool = True) -> bool:
+    """Return True if fast convolutions apply to `module`, and give its results.
 
     With `backward=False`, only losses are compared. Some of PyTorch's channels-last backward
     passes crash the process, which a run without the option must not risk.
     """
-    if module.device.type != "cpu":
-        return f"the device is {module.device}, not a CPU"
-    if module.dtype != torch.float32 or module.autocast:
-        return "the module does not compute in float32"
+    if module.device.type != "cpu" or module.dtype != torch.float32 or module.autocast:
+        return False
     try:
         with seed_global_rngs(0):
             return _run_trial(copy.copy(module), batch, backward)  # the copy has its own replicas
-    except UnsupportedModuleError as error:
-        return str(error.args[0])
-    except Exception as error:
-        return f"the module fails with it ({describe_error(error)})"
+    except Exception:  # the module may rely on the memory format in any way
+        return False
 
 
-def _run_trial(module: FlatModule, batch: Batch, backward: bool) -> str:
+def _run_trial(module: FlatModule, batch: Batch, backward: bool) -> bool:
     """Compare results without and with the option, which is left set in `module`."""
     flat = perturb_zeros(module.start)
     with torch.no_grad(), FastConvolutions() as mode:
         module.outputs(flat, batch.inputs)
         module.outputs(flat, batch.inputs, PREDICT)
-    if not mode.has_convolved:
-        return "the module has no 2D convolution"
-    if uses_checkpointing(module, flat, batch):
-        return "the module uses activation checkpointing"
+    if not mode.has_convolved or uses_checkpointing(module, flat, batch):
+        return False
     if not backward:
         usual = _compute_loss(module, flat, batch)
         module.fast_convolutions = True
-        is_same = torch.allclose(_compute_loss(module, flat, batch), usual, rtol=_LOSS_TOLERANCE)
-        return "" if is_same else "the loss depends on the memory format of images"
+        return torch.allclose(_compute_loss(module, flat, batch), usual, rtol=_LOSS_TOLERANCE)
     expected = _compute_gradient(module, flat, batch)
     module.fast_convolutions = True
     errors = _compute_gradient(module, flat, batch) - expected
     noise = _NOISE * expected.norm()
-    parts = zip(module.names, module.split(errors), module.split(expected), strict=True)
-    for name, error, part in parts:
-        if not error.norm() <= _TENSOR_TOLERANCE * part.norm() + noise:
-            return f"the gradient of {name} depends on the memory format of images"
-    return ""
+    parts = zip(module.split(errors), module.split(expected), strict=True)
+    return all(error.norm() <= _TENSOR_TOLERANCE * part.norm() + noise for error, part in parts)
 
 
 def _compute_loss(module: FlatModule, flat: torch.Tensor, batch: Batch) -> torch.Tensor:
