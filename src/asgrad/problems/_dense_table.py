@@ -25,7 +25,7 @@ from asgrad.kernels.target import target_processor
 from asgrad.kernels.vectors import aligned_zeros
 from asgrad.problems._shared_rows import SharedRows
 from asgrad.problems.base import Packed
-from asgrad.problems.sampling import FEATURES, N_FEATURES, N_STORED, REGULARIZATION
+from asgrad.problems.sampling import FEATURES, N_FEATURES, N_STORED, REGULARIZATION, REGULARIZER
 
 TABLE = 16  # a cache line of float32
 TAIL = -3
@@ -98,5 +98,6 @@ def to_sparse(packed: Packed) -> Packed:
     is_stored = (features != 0) | np.signbit(features)
     layout = np.concatenate([layout[:TAIL], [0], np.cumsum(is_stored.sum(axis=1))])
     layout[N_STORED] = layout[-1]
-    values = np.concatenate([values[:FEATURES], features[is_stored] + 0, targets])
+    center = values[1 : 1 + (layout[REGULARIZER] > 1)]
+    values = np.concatenate([values[:FEATURES], features[is_stored] + 0, targets, center])
     return Packed(values, is_stored.nonzero()[1].astype(np.int32), layout)

@@ -479,17 +479,36 @@ def accumulate_gradient(data, x, shard, picks, count, scale, out, metrics, mode,
             _add_transposed_product(values, indices, starts, z, first, picks, begin, end, out)
 
 
-@noinline
-def _regularize(kind, strength, x, out, metrics, add_loss):
+@inlined
+def get_center(values, layout):
+    """Return the weight whose penalty has a center, or -1 if there is none, and that center.
+
+    It is the last of the `values`, or follows the strength in a dense table.
+    """
+    return layout[REGULARIZER] // 2 - 1, values[1 if layout[N_STORED] < 0 else values.size - 1]
+
+
+@inlined
+def _regularize(values, layout, x, out, metrics, add_loss):
     """Add the regularizer's gradient to `out`, and its value to the losses if `add_loss`."""
+    kind, strength = layout[REGULARIZER] % 2, values[REGULARIZATION]
+    _add_penalty(kind, strength, get_center(values, layout), x, out, metrics, add_loss)
+
+
+@noinline
+def _add_penalty(kind, strength, center, x, out, metrics, add_loss):
+    """Do the work of `_regularize`, with the result `center` of `get_center`."""
+    centered, value = center
     if kind == L2 and not add_loss:  # one contiguous loop, which is vectorized even for one lane
         flat, sums = flattened(x), flattened(out)
         for i in range(flat.size):
             sums[i] += strength * flat[i]
+        for lane in range(x.shape[1] if centered >= 0 else 0):
+            out[centered, lane] -= strength * value
         return
     for i in range(x.shape[0]):
         for lane in range(x.shape[1]):
-            v = x[i, lane]
+            v = x[i, lane] - value if i == centered else x[i, lane]
             if kind == L2:  # (λ/2) ‖x‖²
                 out[i, lane] += strength * v
                 metrics[LOSS_SUM, lane] += 0.5 * strength * v * v
@@ -516,7 +535,7 @@ def gradient(values, indices, layout, x, worker, draw, key, out, scratch, picks)
     accumulate_gradient(data, table, shard, picks, count, scale, sums, out, GRADIENT, scratch)
     restore_picks(layout, worker, draw, key, picks, shard, count)
     if values[REGULARIZATION] > 0:
-        _regularize(layout[REGULARIZER], values[REGULARIZATION], x, out, out, False)
+        _regularize(values, layout, x, out, out, False)
 
 
 @inlined
@@ -565,7 +584,7 @@ def _finish_evaluation(values, layout, x, metrics, out):
             metrics[LOSS_SUM, lane] = metrics[NORM, lane]
             metrics[NORM, lane] = 0.0
     if values[REGULARIZATION] > 0:
-        _regularize(layout[REGULARIZER], values[REGULARIZATION], x, out, metrics, True)
+        _regularize(values, layout, x, out, metrics, True)
     for i in range(out.shape[0]):
         for lane in range(out.shape[1]):
             metrics[NORM, lane] += np.float64(out[i, lane]) ** 2

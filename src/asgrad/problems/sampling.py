@@ -23,6 +23,7 @@ from asgrad.problems.base import WHOLE
 # if every batch is sampled independently.
 N_SHARDS, N_FEATURES, N_OUTPUTS, BATCH, LOSS, REGULARIZER, N_STORED, SHUFFLE_BLOCK, HEAD = range(9)
 # `values` holds the regularization strength, then the stored features, then the targets.
+# REGULARIZER is its kind, plus 2 (j + 1) if weight j has a center; see `linear.get_center`.
 REGULARIZATION, FEATURES = 0, 1
 _PREFETCH_DISTANCE = 2  # number of draws between prefetching a row and using it
 _CACHE_SIZE = 8  # number of draws whose rows are cached: 2 · _PREFETCH_DISTANCE + 4

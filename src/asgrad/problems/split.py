@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import warnings
 from dataclasses import dataclass, replace
 from numbers import Real
 
@@ -12,12 +11,10 @@ from numpy.typing import ArrayLike
 from asgrad.errors import (
     ArgumentTypeError,
     AsgradError,
-    AsgradWarning,
     check_choice,
     check_flag,
     check_integer,
     check_positive,
-    pluralize,
     short_repr,
 )
 from asgrad.kernels.random import Purpose, generator, stream_key
@@ -216,24 +213,6 @@ def _check_owner_types(owners: list[object]) -> list[object]:
                 f"{short_repr(owner)}."
             )
     return owners
-
-
-def warn_of_small_shards(caller: str, sizes: np.ndarray, batch: int) -> None:
-    """Warn if the batch size exceeds the size of a shard. Call it from a problem's constructor."""
-    worker = int(np.argmin(sizes))
-    if sizes[worker] < batch:
-        n_others = int((sizes < batch).sum()) - 1
-        verb = "does" if n_others == 1 else "do"
-        others = f", as {verb} {pluralize(n_others, 'other')}" if n_others else ""
-        subject = f"worker {worker} has" if sizes.size > 1 else "the shared dataset has"
-        samples = pluralize(int(sizes[worker]), "sample")
-        warnings.warn(
-            f"{caller}: {subject} {samples}, fewer than the batch size of {batch}{others}; such "
-            f"shards are used in full. Use a batch size of at most {sizes[worker]}, full batches "
-            "(batch=None, --batch-size 0) or a split with larger shards.",
-            AsgradWarning,
-            stacklevel=3,
-        )
 
 
 def _split_by_owner(owners: ArrayLike, n_workers: int, n_rows: int) -> Shards:

@@ -25,7 +25,7 @@ _MEMORY_PER_VALUE = 26  # the byte, its mask, and an entry of a CSR matrix and o
 
 
 class Images(NamedTuple):
-    """Grayscale images as CSR rows with pixels in [0, 1], their labels, and (height, width)."""
+    """Grayscale images as CSR rows of their bytes, their labels, and (height, width)."""
 
     features: sparse.csr_matrix
     targets: np.ndarray
@@ -57,15 +57,20 @@ def reject_idx_file(path: Path) -> None:
         )
 
 
-def read_images(files: dict[str, Path], subset: str) -> Images:
-    """Read the subset "train" or "test" of the files that `find_idx_files` returned."""
-    for kind, n_axes in (("images", 3), ("labels", 1)):
+def read_images(files: dict[str, Path], subset: str, *, needs_labels: bool = True) -> Images:
+    """Read the subset "train" or "test" of the files that `find_idx_files` returned.
+
+    Unless it `needs_labels`, absent ones are NaN.
+    """
+    for kind, n_axes in (("images", 3), ("labels", 1))[: 1 + needs_labels]:
         if f"{subset} {kind}" not in files:
             name = f"{subset.replace('test', 't10k')}-{kind}-idx{n_axes}-ubyte"
             folder = next(iter(files.values())).parent
             raise AsgradError(f"data: {name} is missing from {folder}; add it, plain or as .gz.")
     path = files[f"{subset} images"]
-    labels, images = _read_array(files[f"{subset} labels"], 1), _read_array(path, 3)
+    labels = _read_array(file, 1) if (file := files.get(f"{subset} labels")) else None
+    images = _read_array(path, 3)
+    labels = np.full(len(images), np.nan) if labels is None else labels
     n_images, height, width = images.shape
     if n_images != labels.size:
         raise AsgradError(
@@ -77,7 +82,7 @@ def read_images(files: dict[str, Path], subset: str) -> Images:
     is_stored = pixels != 0
     columns = np.broadcast_to(np.arange(height * width, dtype=np.int32), pixels.shape)[is_stored]
     bounds = np.append(0, np.cumsum(np.count_nonzero(is_stored, axis=1)))
-    features = sparse.csr_matrix((pixels[is_stored] / 255.0, columns, bounds), shape=pixels.shape)
+    features = sparse.csr_matrix((pixels[is_stored] * 1.0, columns, bounds), shape=pixels.shape)
     return Images(features, labels.astype(np.float64), (height, width))
 
 

@@ -19,6 +19,7 @@ from asgrad.problems.linear import (
     GRADIENT,
     LOGISTIC,
     compute_scores,
+    get_center,
     logistic_slope,
     softmax_slopes,
 )
@@ -202,12 +203,23 @@ def run_row_jobs(factor, observe, schedule, data, key, shared, private):
             if step >= 0:
                 scale = private.scale[0]
                 if shrinks:
-                    shrinkage = shrink(shared, private, data.values[REGULARIZATION])
+                    shrinkage = _shrink(data, x, shared, private)
                     scale = x.dtype.type(scale / shrinkage)
                 _descend(data, row, row1, x, slopes, private.stepsizes[0], scale)
             private.log[cursor[LOGGED], 1] = step
         reads_clock = cursor[LOGGED] % CLOCK_INTERVAL == 0 if records else cursor[LOGGED] == 0
         end_job(private, (end - begin) * slopes.size, reads_clock)
+
+
+@inlined
+def _shrink(data, x, shared, private):
+    """Call `shrink`, and move a weight with a center toward that instead of toward zero."""
+    strength = data.values[REGULARIZATION]
+    shrinkage = shrink(shared, private, strength)
+    centered, center = get_center(data.values, data.layout)
+    if centered >= 0:
+        x[centered] += strength * private.stepsizes[0] * private.scale[0] * center / shrinkage
+    return shrinkage
 
 
 def run_lazy_batch_jobs(factor, observe, schedule, data, key, shared, private):
@@ -231,7 +243,7 @@ def run_lazy_batch_jobs(factor, observe, schedule, data, key, shared, private):
         if record_arrival(shared, private, is_finite):
             step = claim_step(factor, observe, schedule, shared, private)
             if step >= 0:
-                shrinkage = shrink(shared, private, data.values[REGULARIZATION])
+                shrinkage = _shrink(data, x, shared, private)
                 scale = x.dtype.type(private.scale[0] / (count * shrinkage))
                 for i in range(count):
                     row = first + picks[i]

@@ -1,0 +1,62 @@
+"""The steps from a loaded dataset to a problem's training and test sets, and their record."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from numbers import Real
+from typing import Any
+
+from asgrad._utils.tables.decisions import Rebuild
+from asgrad.problems.datasets.copies import group_copies
+from asgrad.problems.datasets.dataset import Dataset
+from asgrad.problems.datasets.scaling import Scale, name_divisor, scale_features
+from asgrad.problems.datasets.stored_preparation import get_stored_preparation
+
+_USUAL_FRACTION = 0.2  # stands for a later validation split
+
+
+def prepare(data: Dataset, test: object, *, is_network: bool) -> Dataset:
+    """Return `data` with its divisor and its groups of copies, for `hold_out` and every redraw."""
+    is_image = is_network and bool(data.image_shape)
+    data = scale_features(data, is_image=is_image, is_network=is_network)
+    is_respelled = data.test is not None and data.test._is_respelled
+    if is_respelled and not get_stored_preparation().get("respelled test", True):
+        data = replace(data, test=None)
+    is_fraction = isinstance(test, Real) and 0 < float(test) < 1
+    fraction = float(test) if is_fraction else _USUAL_FRACTION  # type: ignore[arg-type]
+    return replace(data, _groups=group_copies(data, fraction))
+
+
+def record_preparation(
+    problem: Any, training: Dataset, test: Dataset | None, center: float = 0.0
+) -> None:
+    """Give `problem` the decisions that changed its data; see `stored_preparation`."""
+    parts = [training] if test is None else [training, test]
+    fitted = training.preprocessing
+    found = {
+        "center": center,
+        "far values": fitted and any(fitted._list_far(p.table) for p in parts if p.table),
+        "copies": training._lacks_copies,
+        "respelled test": test is not None and test._is_respelled,
+    }
+    for part in parts:
+        if part.divisor != (255 if part._stored_as == "bytes" else 1):
+            found[name_divisor(part)] = part.divisor
+    stored = get_stored_preparation()
+    vars(problem).update(
+        _preparation={key: value for key, value in found.items() if value} | stored,
+        _has_stored_preparation=bool(stored),
+        divisor=training.divisor or 1.0,
+        _scale=Scale.of(training) if training.divisor and not stored else None,
+    )
+
+
+def get_preparation(problem: object) -> dict[str, Any]:
+    """Return the decisions that changed the data of `problem`."""
+    return dict(getattr(problem, "__dict__", {}).get("_preparation", {}))
+
+
+def allow_rebuilding(problem: Any, rebuild: Rebuild) -> None:
+    """Keep the call that built `problem`, with its source, if a stored run may need it."""
+    if getattr(problem, "preprocessing", None) is not None or get_preparation(problem):
+        vars(problem)["_rebuild"] = rebuild

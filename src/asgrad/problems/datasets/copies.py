@@ -1,0 +1,60 @@
+"""Copied rows, on which a test set would reward memorizing.
+
+Equal rows count as copies if over a tenth of the test rows equal training rows, although
+independent columns would not make them. Rows that coincide by chance are separate samples.
+"""
+
+from __future__ import annotations
+
+import numpy as np
+
+from asgrad.problems.datasets.dataset import Dataset
+from asgrad.problems.datasets.stored_preparation import get_stored_preparation
+
+_MAX_SHARE = 0.1
+_MIN_EXCESS = 50  # of that share over the chance of a match, if the columns were independent
+_N_CHECKED = 2000  # rows from which that chance is estimated
+
+
+def group_copies(data: Dataset, fraction: float) -> np.ndarray | None:
+    """Return a number for each row that its copies share, or None if the rows are no copies.
+
+    The share is the expected one in a test set of this `fraction`, so all seeds agree.
+    """
+    _, groups, counts = np.unique(_hash_rows(data), return_inverse=True, return_counts=True,
+                                  equal_nan=False)  # fmt: skip
+    share = 1 - np.mean(fraction ** (counts[groups] - 1.0))
+    return groups if _are_copies(data, share, counts.size) else None
+
+
+def find_copies(training: Dataset, test: Dataset) -> np.ndarray:
+    """Return a mask of the `training` rows that are copies of `test` rows."""
+    known, keys = _hash_rows(training), _hash_rows(test)
+    share = np.isin(keys, known).mean()
+    return np.isin(known, keys) & _are_copies(training, share, np.unique(known).size)
+
+
+def _hash_rows(data: Dataset) -> np.ndarray:
+    """Return a key of each row with its target. Empty rows get NaN, which equals nothing."""
+    sums = data.features @ np.random.default_rng(0).random(data.features.shape[1])
+    return np.asarray(np.where(sums == 0, np.nan, sums) + 1j * data.targets)
+
+
+def _are_copies(data: Dataset, share: float, n_distinct: int) -> bool:
+    """Return True if chance does not explain that a `share` of other rows occur in `data`."""
+    if not (share > _MAX_SHARE and get_stored_preparation().get("copies", True)):
+        return False
+    # For independent columns, share² <= the number of distinct rows × the chance (Cauchy-Schwarz).
+    return bool(share / _MIN_EXCESS > n_distinct * _estimate_match(data))
+
+
+def _estimate_match(data: Dataset) -> float:
+    """Return the probability that two rows are equal, if the columns were independent."""
+    if data.table and data.preprocessing:  # one-hot features are not independent
+        columns = [data.table.columns[name] for name in data.preprocessing.columns]
+        shares = [np.unique(values, return_counts=True)[1] / values.size for values in columns]
+        return float(np.prod([each @ each for each in shares]))
+    rows = data.features[:: 1 + data.targets.size // _N_CHECKED].tocoo()
+    cells, counts = np.unique(rows.col + 1j * rows.data, return_counts=True)
+    column, shares = cells.real.astype(np.int64), counts / rows.shape[0]
+    return float(np.prod(np.bincount(column, shares**2) + (1 - np.bincount(column, shares)) ** 2))

@@ -1,0 +1,22 @@
+"""The decisions on its data that a stored run imposes on a problem that is built for it.
+
+A problem records those that changed its data, and a stored run replaces them:
+
+- "byte divisor" divides images that a file holds as bytes, and "divisor" all other features.
+- "center" is the intercept at which least squares starts, and where its penalty is zero.
+- "far values" states whether those count as missing.
+- "copies" states whether equal rows stay on one side of a test split.
+- "respelled test" states whether an .npz file's test set counts under a name such as X_test.
+"""
+
+from __future__ import annotations
+
+from typing import Any
+
+from asgrad._migrations.data_rules import PREPARATION
+from asgrad._utils.tables.decisions import get_applied_readings
+
+
+def get_stored_preparation() -> dict[str, Any]:
+    """Return the decisions of the stored run for which a problem is being built, if any."""
+    return (get_applied_readings() or {}).get(PREPARATION, {})
