@@ -1,15 +1,20 @@
-"""Tests of the warning that a default time limit holds too few jobs."""
+"""Tests of the default time limit, and of the other defaults of `compare` and `sweep`."""
 
-import re
-from types import SimpleNamespace
+import shutil
+import tomllib
 
+import numpy as np
 import pytest
 
 import asgrad as ag
-from asgrad.cli.default_budget import describe_short_budget
+from asgrad.cli.default_budget import choose_budget
+from asgrad.experiments.comparison.config import CompareConfig
 from cli.helpers import asgrad
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("no_figures")]
+
+ROUNDS = "rounds+local-steps:pseudo_gradient=true"
+SMALL = "--problem tridiagonal --dim 4 --lr 0.1"
 
 
 @pytest.mark.parametrize(
@@ -25,66 +30,63 @@ pytestmark = pytest.mark.slow
         ("fixed:5", "sync+accumulation:n=10", 50),
         ("fixed:1+server:step=25", "pure", 50),
         ("fixed:10", "local-sgd:n=50", 500),
-        ("fixed:40", "sync", None),
-        ("fixed:1/inf", "pure", None),
-        ("fixed:1+uplink:100", "pure+top-k:k=1", None),
-        ("exponential:20", "d-psgd", None),
+        ("fixed:40", "sync", 40),
+        ("fixed:1/inf", "pure", 1),
+        ("fixed:1/10", ROUNDS, 10),
+        ("exponential:10", "d-psgd", 10),
+        ("fixed:1+uplink:100", "pure+top-k:k=1", 3),
     ],
 )
-def test_warning_names_a_limit_of_sixty_jobs(times, method, seconds):
+def test_budget_holds_sixty_jobs(times, method, seconds):
     problem = ag.problems.Tridiagonal(100, n_workers=2)
-    text = describe_short_budget(
-        SimpleNamespace(times=times, until_time=600, steps=None), problem, [method]
-    )
-    limits = [float(limit) for limit in re.findall(r"--until-time (\S+)", text)]
-    assert limits == ([60 * seconds] if seconds else [])
+    assert choose_budget("compare", problem, times, [method]) == max(600, 60 * seconds)
+
+
+def test_budget_counts_the_local_steps_of_clients():
+    problem = ag.problems.Tridiagonal(4, n_workers=2)
+    assert choose_budget("compare", problem, "fixed:5", ["pure"], "steps=4") == 60 * 4 * 5
+
+
+def test_short_measured_jobs_get_a_short_budget(tmp_path):
+    ag.simulate("pure", "fixed:0.125/0.25", n_workers=2, steps=30).save(tmp_path / "run")
+    problem = ag.problems.Tridiagonal(4, n_workers=2)
+    assert choose_budget("compare", problem, f"from-run:{tmp_path / 'run'}", ["pure"]) == 15
+
+
+def run(words, folder):
+    result = asgrad(*words.split(), cwd=folder)
+    assert (result.returncode, result.stderr) == (0, "")
+
+
+@pytest.mark.parametrize("command", ["train --on virtual", "compare --methods sync --seeds 1"])
+@pytest.mark.parametrize(("limit", "seconds"), [("", 9000), ("--until-time 600", 600)])
+def test_run_stores_its_budget(command, limit, seconds, tmp_path):
+    run(f"{command} {SMALL} --times fixed:30,150 {limit} --out run", tmp_path)
+    assert tomllib.loads((tmp_path / "run/config.toml").read_text())["until_time"] == seconds
+
+
+def test_sweep_takes_the_largest_budget_and_keeps_it(tmp_path):
+    def list_budgets():
+        return [p.comparison.horizon.until_time for p in ag.Sweep.load(tmp_path / "run").points]
+
+    options = f"{SMALL} --workers 2 --methods sync --seeds 1 --vary times=fixed:1,fixed:20"
+    run(f"sweep {options} --out run", tmp_path)
+    assert list_budgets() == [1200, 1200]
+    shutil.rmtree(next((tmp_path / "run/points").iterdir()))
+    run("sweep --resume run --vary times=fixed:30", tmp_path)
+    assert list_budgets() == [1200, 1200, 1200]
 
 
 @pytest.mark.parametrize(
-    "command",
-    [
-        "train --on virtual",
-        pytest.param("compare --methods sync --seeds 1", marks=pytest.mark.long),
-        pytest.param("sweep --methods sync --seeds 1 --vary workers=2,3", marks=pytest.mark.long),
-    ],
+    ("options", "has_rounds"),
+    [({}, True), ({"stepsizes": [0.1]}, False), ({"clients": "epochs=1"}, False)],
 )
-def test_only_a_default_limit_warns(command, tmp_path):
-    (tmp_path / "own.toml").write_text("until_time = 600.0")
-    for limit in ("", "--until-time 600", "own.toml"):
-        words = f"{command} --problem tridiagonal --times fixed:30,150 --lr 0.1 {limit}".split()
-        result = asgrad(*words, cwd=tmp_path)
-        assert result.returncode == 0, result.stderr
-        assert result.stderr.count("--until-time 9000") == (not limit)
+def test_default_methods_have_a_cache_and_local_steps(options, has_rounds):
+    methods = CompareConfig.read(None, options).methods
+    assert ("ca2fl" in methods, ROUNDS in methods) == (True, has_rounds)
 
 
-@pytest.mark.parametrize("times", ["{}", "{}+links:latency=1", "fixed+uplink:{}"])
-def test_users_times_are_neither_built_nor_called(times):
-    calls = []
-
-    class Remembering(ag.Times):
-        def __init__(self):
-            calls.append("built")
-
-        def seconds(self, worker, draw, start):
-            calls.append(draw)
-            return 100.0
-
-    config = SimpleNamespace(times=times.format("Remembering"), until_time=600, steps=None)
-    assert not describe_short_budget(config, ag.problems.Tridiagonal(9, n_workers=2), ["sync"])
-    assert not calls
-
-
-@pytest.mark.long
-@pytest.mark.parametrize("command", ["compare", "sweep --vary batch=2,4"])
-def test_stored_run_shows_the_warning_once(command, tmp_path):
-    name = command.split()[0]
-    options = "--methods sync --seeds 1 --workers 2 --times fixed:30,150 --lr 0.1"
-    for words in (
-        f"{command} {options} --split iid,label --out run",
-        f"{name} --resume run --seeds 2",
-        "show run",
-        f"{name} run/config.toml --out again",
-    ):
-        result = asgrad(*words.split(), cwd=tmp_path)
-        assert " ".join(result.stdout.split()).count("fewer than 15 jobs") == 1, result.stderr
-    assert (tmp_path / "run/report.html").read_text("utf-8").count("fewer than 15 jobs") == 1
+def test_equal_applies_to_every_split(no_warnings):
+    options = {"split": ["label", "dirichlet"], "equal": True, "workers": 4}
+    for problem in CompareConfig.read(None, options).build_problems().values():
+        assert np.ptp(problem.sample_counts) == 0

@@ -1,6 +1,5 @@
 """The weights of a round, the clock of the decay and `drop_last`, against direct computations."""
 
-import warnings
 from dataclasses import replace
 
 import numpy as np
@@ -115,24 +114,14 @@ def test_decay_per_trips_needs_equal_steps():
         train(make_problem(), "ringleader", "stepsize_decay=0.9,decay_per=trips")
 
 
-@pytest.mark.parametrize("per", ["step", "trips"])
-def test_comparison_warns_of_unequal_decay(per):
-    clients = ag.Clients(concurrency=4, stepsize=0.01, stepsize_decay=0.9, decay_per=per)
-    options = {"clients": clients, "stepsizes": [1], "metric": "loss", "jobs": 40, "seeds": 1}
-    with warnings.catch_warnings(record=True) as caught:
-        warnings.simplefilter("always")
-        table = ag.compare(make_problem(), "fixed:1", ["fedavg", "fedasync"], **options)
-    expected = f"{0.9**10:.2g} of its start in fedavg, but {0.9**40:.2g} in fedasync"
-    assert any(expected in str(item.message) for item in caught) == (per == "step")
-    assert ("of its start" in " ".join(str(table).split())) == (per == "step")
-
-
-def test_comparison_warns_of_unequal_decay_in_recipes():
-    work = "local-steps:n=2,stepsize=0.01,stepsize_decay=0.9"
-    methods = [f"minibatch:batch=4+{work}", f"pure+{work}"]
-    options = {"stepsizes": [0.1], "metric": "loss", "jobs": 40, "seeds": 1}
-    with pytest.warns(ag.errors.AsgradWarning, match=f"{0.9**10:.2g} of its start in minibatch"):
-        ag.compare(make_problem(), "fixed:1", methods, **options)
+@pytest.mark.parametrize(("per", "steps_per_round"), [(None, 4), ("trips", 4), ("step", 1)])
+def test_comparison_decays_per_trips_by_default(per, steps_per_round, no_warnings):
+    clients = ag.Clients(steps=1, stepsize=1.0, stepsize_decay=0.5, decay_per=per)
+    line = ag.Problem(gradient=lambda x: [1.0], loss=sum, dim=1, n_workers=4)
+    options = {"clients": clients, "stepsizes": [1], "metric": "loss", "steps": 12, "seeds": 1}
+    (run,) = ag.compare(line, "fixed:1", ["pure"], **options).runs("", "pure")
+    read = np.maximum(np.arange(12) - 3, 0)  # the steps in the model that each job has read
+    assert run.loss[-1, 0] == pytest.approx(-(0.5 ** (read / steps_per_round)).sum())
 
 
 @pytest.mark.parametrize("method", ["fedavg", "scaffold"])

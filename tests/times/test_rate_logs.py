@@ -1,6 +1,7 @@
 """Tests of `skip` and `ordered` of `from-run`, of `start` of `from-rates`, and their warnings."""
 
 import warnings
+from contextlib import nullcontext
 from dataclasses import replace
 from pathlib import Path
 
@@ -124,19 +125,33 @@ def test_errors(times, text):
         ("fixed+uplink:size=1,times=from-rates:up.csv,start=first", "sync", 2, 50, ""),
         ("fixed+uplink:size=1,times=from-rates:up.csv,start=random", "sync", 2, 50, ""),
         ("fixed+uplink:from-rates:flat.csv", "sync", 2, 50, ""),
-        ("run", "m-sync:m=1", 3, 50, "favor m-sync"),
-        ("run", "rennala:batch=2,stop_stale=true", 2, 50, "favor rennala"),
-        ("run", "m-sync:m=2", 2, 50, ""),
-        ("checked", "pure", 2, 50, "leave out the server"),
-        ("run", "pure", 2, 50, ""),
-        ("run+server", "m-sync:m=1", 2, 50, ""),
-        ("simulated", "m-sync:m=1", 2, 50, ""),
     ],
 )
-def test_comparison_warns_only_of_biased_times(times, method, n, seconds, text):
+def test_comparison_rejects_only_biased_logs(times, method, n, seconds, text, no_warnings):
     problem = ag.problems.Tridiagonal(4, n_workers=n)
     times = resize_times(parse_times("test", times), n)
-    with warnings.catch_warnings(record=True, action="always") as caught:
-        result = ag.compare(problem, times, [method], until_time=seconds, stepsizes=[0.1], seeds=1)
-    assert [text in str(item.message) for item in caught] == [True] * bool(text)
+    with pytest.raises(ag.AsgradError, match=f"{text}.*start=") if text else nullcontext():
+        ag.compare(problem, times, [method], until_time=seconds, stepsizes=[0.1], seeds=1)
+
+
+@pytest.mark.parametrize(
+    ("times", "method", "explicit"),
+    [
+        ("run", "m-sync:m=1", "run+server"),
+        ("run", "rennala:batch=2,stop_stale=true", "run+server"),
+        ("checked", "pure", "checked+server:step=1"),
+        ("checked+server:step=3", "pure", "checked+server:step=3"),
+        ("checked", "d-psgd", "checked"),
+        ("run", "pure", "run"),
+        ("simulated", "m-sync:m=1", "simulated"),
+    ],
+)
+def test_times_of_real_workers_imply_a_server(times, method, explicit, no_warnings):
+    problem = ag.problems.Tridiagonal(4, n_workers=2)
+    result = ag.compare(problem, times, [method], until_time=90, stepsizes=[0.1], seeds=1)
+    (line,) = result.lines
+    trace = result.trace("", line.method, 0)
+    expected = ag.simulate(trace.header.recipe, explicit, n_workers=2, until_time=90)
+    assert trace.step_times.tolist() == expected.step_times.tolist()
+    assert ("implies" in str(result)) == (times != explicit)
     assert "skip" not in str(result)

@@ -1,65 +1,46 @@
-"""The warning that a default time limit holds too few jobs of the slowest worker."""
+"""The default time limit of simulated runs, which follows the job times."""
 
 from __future__ import annotations
 
-import re
 from collections.abc import Iterable, Mapping
-from pathlib import Path
-from typing import Any
 
-from asgrad._runs.problem_config import get_default_duration
-from asgrad._runs.toml import read_toml
-from asgrad._utils.catalog import catalogue, exporting_package
-from asgrad._utils.notes import with_advice
-from asgrad._utils.subclasses import find_user_class
-from asgrad.errors import AsgradError
+from asgrad._runs.config_paths import MEASURED_TIMES
 from asgrad.experiments.comparison.planning._job_times import estimate_job_seconds
 from asgrad.experiments.sweeps.worker_times import resize_times
-from asgrad.kernels import is_builtin
+from asgrad.problems import Problem
+from asgrad.recipes._clients import apply_clients, parse_clients
 from asgrad.recipes.parser import parse_recipes
-from asgrad.times import AnyTimes, parse_times
-from asgrad.times.conditions import Condition
+from asgrad.times import parse_times
+from asgrad.times.measured import Measured
+from asgrad.times.owner_matching import pair_with_owners
 
-_LIMITS = {"steps", "until_time", "jobs", "epochs"}
-_MIN_JOBS, _ADVISED_JOBS = 15, 60
-
-
-def has_default_budget(config: Path | None, options: Iterable[str]) -> bool:
-    """Return True if neither the file `config` nor the names of the `options` set a limit."""
-    return not _LIMITS & {*options, *(read_toml(config) if config else ())}
+_N_JOBS, _MIN_SECONDS = 60, 600.0
+_STANDARD_ERRORS = 3  # by which sampled jobs must exceed the shortest limit, to lengthen it
 
 
-def describe_short_budget(config: Any, problem: Any, methods: Iterable[str]) -> str:
-    """Return a warning if the limit of `config` is the default one, and holds few jobs, or "".
+def choose_budget(
+    command: str,
+    problem: Problem | Mapping[str, Problem],
+    times: str,
+    methods: Iterable[str],
+    clients: str | None = None,
+) -> float:
+    """Return the seconds of 60 jobs of the slowest worker, rounded to two digits.
 
-    It goes by the limit's value, so that a resumed or repeated run keeps the warning. `problem` may
-    also be a dict of scenarios.
+    The limit is at least 600 s. Measured times, whose jobs often take milliseconds, instead get at
+    least 60 gradients of the slowest worker.
     """
-    times, budget = config.times or "linear", config.until_time
-    if config.steps or getattr(config, "jobs", None):
-        return ""
-    problem = next(iter(problem.values())) if isinstance(problem, Mapping) else problem
-    try:
-        if _names_user_class(times) or budget != get_default_duration(times):
-            return ""
-        model = resize_times(parse_times("times", times), problem.n_workers)
-        recipes = (recipe for spec in methods for recipe in parse_recipes("methods", spec))
-        seconds = estimate_job_seconds(model, problem, recipes)
-    except AsgradError:  # the run reports it
-        return ""
-    if not budget < _MIN_JOBS * seconds:
-        return ""
-    finding = (
-        f"The default time limit of {budget:.4g} s holds fewer than {_MIN_JOBS} jobs of the "
-        f"slowest worker, which take about {seconds:.3g} s each"
-    )
-    advised = float(f"{_ADVISED_JOBS * seconds:.2g}")
-    return with_advice(finding, f"Use --until-time {advised:.12g} for {_ADVISED_JOBS} jobs")
-
-
-def _names_user_class(times: str) -> bool:
-    """Return True if `times` may build a user's model, whose state any further call can change."""
-    known = catalogue(exporting_package(AnyTimes))
-    words = re.findall(r"[^\s:,=+]+", times)
-    classes = (known.get(word) or find_user_class([AnyTimes, Condition], word) for word in words)
-    return not all(map(is_builtin, filter(None, classes)))
+    first = next(iter(problem.values())) if isinstance(problem, Mapping) else problem
+    given, least = parse_times(command, times), _MIN_SECONDS
+    if isinstance(measured := given.components[0], Measured) and measured.name in MEASURED_TIMES:
+        least = _N_JOBS * float(measured.slowest())
+    model = resize_times(given, first.n_workers) if command == "sweep" else given
+    model = pair_with_owners(command, model, first.owner_names)
+    recipes = [
+        apply_clients(recipe, parse_clients(command, clients), first.n_workers, first)
+        for spec in methods
+        for recipe in parse_recipes(command, spec)
+    ]
+    if _N_JOBS * estimate_job_seconds(model, first, recipes, _STANDARD_ERRORS) <= least:
+        return least
+    return max(least, float(f"{_N_JOBS * estimate_job_seconds(model, first, recipes):.2g}"))

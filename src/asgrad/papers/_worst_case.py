@@ -18,7 +18,7 @@ from asgrad.papers.harness.multi_run import MeasuredRuns, MultiRunExperiment
 from asgrad.papers.harness.power_laws import PowerLaw
 from asgrad.papers.verdict import MIN_FACTOR, OURS, PAPER, Verdict, check, judge, make_measurements
 from asgrad.problems import Quadratic
-from asgrad.recipes import parse_replay_parts
+from asgrad.recipes import parse_trace_parts
 from asgrad.theorems import Constants
 from asgrad.theory import expected_error, trace_bound
 from asgrad.theory._weights import compute_gradient_weights
@@ -169,7 +169,7 @@ def _compute_quadratic_error(trace: Trace, stepsize: float) -> float:
     """Return the weighted mean of ‖∇f‖² that `trace_bound` bounds, for f = x²/2 and F0 = 1."""
     problem = Quadratic(np.ones(1), n_workers=trace.n_workers)
     squares = expected_error(trace, problem, stepsize).squared_gradient_norm[:, 0]
-    rule = parse_replay_parts("reproduce", trace.recipe, trace.header).stepsize
+    rule = parse_trace_parts("reproduce", trace).stepsize
     weights = compute_gradient_weights(trace, rule, stepsize, lambda: 1.0)
     mean = np.average(squares[trace.contributions.first_step], weights=weights)
     return float(2 * mean / squares[0])

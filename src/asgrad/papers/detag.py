@@ -27,15 +27,21 @@ from asgrad.problems import Problem, Softmax, load
 from asgrad.recipes import parse_recipe
 
 PAPER = "arXiv 2006.08085"
-LINKS = "fixed+links:latency=0.05,bandwidth=2e4,server_bandwidth=2e4"
-"""Worker times: 1 s per gradient and 0.3 s to send a digits model. The server's link sends one
-model at a time.
-"""
 ROUND_AXES = {"steps": "by round", "times": "by time"}
 _BASELINES = ("d-psgd", "dsgt", "d2")
 _GOSSIP_METHODS = (*_BASELINES, "detag")
 _NETWORK_OPTIONS = {"stepsizes": [0.1, 0.2, 0.4, 0.8], "evaluations": 50}
 """Fixed grid and fewer evaluations for networks: theory gives no stepsize; evaluation is slow."""
+
+
+def make_times(bandwidth: float = 2e4, n_neighbors: int = 2) -> str:
+    """Return worker times with 1 s per gradient, and `bandwidth` bytes per second and connection.
+
+    By default, a digits model takes 0.3 s. A worker serves `n_neighbors` connections at once,
+    whereas the server's link sends one model at a time.
+    """
+    rates = f"bandwidth={n_neighbors * bandwidth:.0f},server_bandwidth={bandwidth:.0f}"
+    return f"fixed+links:latency=0.05,{rates}"
 
 
 def by_round(
@@ -149,7 +155,7 @@ class DetagFigure(ComparisonExperiment):
             "problem": {
                 name: self._make_problem(share, data) for name, share in self.shares.items()
             },
-            "times": LINKS,
+            "times": make_times(),
             "methods": [
                 "sync",
                 "d-psgd:weights=half",
@@ -214,7 +220,7 @@ class DetagCNN(DetagFigure):
 
     def question(self, data: str) -> dict[str, Any]:
         """Return the arguments of `ag.compare`, with more bandwidth for the larger models."""
-        links = LINKS.replace("2e4", "1e5" if data == self.stand_in else "1e6")
+        links = make_times(1e5 if data == self.stand_in else 1e6)
         return {**super().question(data), "times": links, **_NETWORK_OPTIONS}
 
     def _make_problem(self, share: float, data: str) -> Problem:
@@ -326,10 +332,10 @@ class DetagSlack(ComparisonExperiment):
             overrides: dict[str, Any] = {"problem": Softmax(data, n_workers=16, **options)}
         else:
             problem = _make_network(self.networks, "cifar10_resnet20", data, 16, **options)
-            overrides = {"problem": problem, "times": LINKS.replace("2e4", "4e6")}
+            overrides = {"problem": problem, "times": make_times(4e6)}
             overrides |= _NETWORK_OPTIONS
         return {
-            "times": LINKS,
+            "times": make_times(),
             "methods": [
                 "sync",
                 f"d-psgd:weights=half,slack={slacks}",

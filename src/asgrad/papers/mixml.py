@@ -9,7 +9,7 @@ import numpy as np
 
 from asgrad.experiments import Comparison
 from asgrad.experiments.comparison.findings.records import first_seeds
-from asgrad.papers.detag import LINKS, ROUND_AXES
+from asgrad.papers.detag import ROUND_AXES, make_times
 from asgrad.papers.estimate import Estimate
 from asgrad.papers.experiment import ComparisonExperiment, Conclusion
 from asgrad.papers.harness.final_values import TAIL_RULE, final_values, made_progress
@@ -60,7 +60,7 @@ class MixML(ComparisonExperiment):
                 name: Softmax("digits", n_workers=16, split=split, batch=self.batch)
                 for name, split in (("sorted", "label"), ("shuffled", "shuffled"))
             },
-            "times": LINKS,
+            "times": make_times(n_neighbors=15),  # enough for the complete graph
             "methods": [
                 "d-psgd:complete", "d-psgd:exponential", "d-psgd:torus", "d-psgd",
                 "d-psgd:slack=0.25|0.0625", "local-gossip:every=16|64",

@@ -9,6 +9,7 @@ from typing import ClassVar
 
 import numpy as np
 
+from asgrad._utils._defaults import DefaultInt, HasDefaults, track_defaults
 from asgrad.errors import AsgradError, check_choice, check_fraction, check_positive
 from asgrad.kernels import inlined
 from asgrad.schedules.base import Schedule
@@ -35,21 +36,21 @@ def _factor(parameters, step, seconds, gradients):
     return max(_MIN_FACTOR, 1.0 if rule == _WARM_UP else 1.0 - (1.0 - least) * progress)
 
 
-class _BuiltinSchedule(Schedule):
+class _BuiltinSchedule(Schedule, HasDefaults):
     """Base class of the built-in schedules, which count progress in steps, seconds or gradients."""
 
     kernel: ClassVar = _factor
-    by: str
+    by: str | None
 
     def _pack_parameters(self, rule: int, warm_up: float, end: float, least: float) -> np.ndarray:
         """Return the kernel's parameters: kind of decay, time unit, warm-up, length and factor."""
         length = end if rule == _STEPS else max(end - warm_up, 1e-300)
-        return np.array([rule, _CLOCKS.index(self.by), warm_up, length, least])
+        return np.array([rule, _CLOCKS.index(self.by or "steps"), warm_up, length, least])
 
     def _check(self, length: float, warm_up: float = 0.0) -> None:
         """Validate the time unit `by` and the durations `length` and `warm_up`."""
         caller = type(self).__name__
-        check_choice("by", self.by, _CLOCKS)
+        check_choice("by", "steps" if self.by is None else self.by, _CLOCKS)
         check_positive(caller, "length", length)
         check_positive(caller, "warm_up", warm_up, zero=True)
 
@@ -98,14 +99,15 @@ class WarmUp(_BuiltinSchedule):
         return self._pack_parameters(_WARM_UP, self.length, self.length, 1.0)
 
 
+@track_defaults("length")
 @dataclass(frozen=True)
 class _DecaySchedule(_BuiltinSchedule):
     """A schedule with an optional warm-up that decays to `least` times γ at `length`."""
 
-    length: float = 10_000
+    length: float = DefaultInt(10_000)
     least: float = 0.0
     warm_up: float = 0.0
-    by: str = "steps"
+    by: str | None = None
 
     rule: ClassVar[int]
 
@@ -147,13 +149,15 @@ class Cosine(_DecaySchedule):
     Parameters
     ----------
     length : float > 0
-        Duration of the schedule including the warm-up, in the unit given by `by`.
+        Duration of the schedule including the warm-up, in the unit given by `by`. The default is
+        the limit of the run in `train`, `compare` and `sweep`, and 10,000 in `simulate`.
     least : float in [0, 1]
         Final learning rate ℓ, as a fraction of γ.
     warm_up : float >= 0
         Duration of a linear warm-up (see `WarmUp`); must be less than `length`.
-    by : "steps", "seconds" or "gradients"
-        Unit of `length` and `warm_up`.
+    by : "steps", "seconds" or "gradients", optional
+        Unit of `length` and `warm_up`. The default is steps, or seconds for the default `length`
+        under a time limit. A comparison of several methods without a step limit needs the unit.
 
     References
     ----------
@@ -187,13 +191,15 @@ class LinearDecay(_DecaySchedule):
     Parameters
     ----------
     length : float > 0
-        Duration of the schedule including the warm-up, in the unit given by `by`.
+        Duration of the schedule including the warm-up, in the unit given by `by`. The default is
+        the limit of the run in `train`, `compare` and `sweep`, and 10,000 in `simulate`.
     least : float in [0, 1]
         Final learning rate ℓ, as a fraction of γ.
     warm_up : float >= 0
         Duration of a linear warm-up (see `WarmUp`); must be less than `length`.
-    by : "steps", "seconds" or "gradients"
-        Unit of `length` and `warm_up`.
+    by : "steps", "seconds" or "gradients", optional
+        Unit of `length` and `warm_up`. The default is steps, or seconds for the default `length`
+        under a time limit. A comparison of several methods without a step limit needs the unit.
 
     References
     ----------
@@ -205,6 +211,7 @@ class LinearDecay(_DecaySchedule):
     rule: ClassVar[int] = _LINEAR
 
 
+@track_defaults("length")
 @dataclass(frozen=True)
 class StepDecay(_BuiltinSchedule):
     """Step decay multiplies the learning rate by a fixed factor at regular intervals.
@@ -226,23 +233,25 @@ class StepDecay(_BuiltinSchedule):
     Parameters
     ----------
     length : float > 0
-        Interval between decays, in the unit given by `by`.
+        Interval between decays, in the unit given by `by`. The default is a third of the limit
+        of the run in `train`, `compare` and `sweep`, and 10,000 in `simulate`.
     factor : float in [0, 1]
         Multiplier applied after each interval.
     warm_up : float >= 0
         Duration of a linear warm-up (see `WarmUp`). The first interval starts after it.
-    by : "steps", "seconds" or "gradients"
-        Unit of `length` and `warm_up`.
+    by : "steps", "seconds" or "gradients", optional
+        Unit of `length` and `warm_up`. The default is steps, or seconds for the default `length`
+        under a time limit. A comparison of several methods without a step limit needs the unit.
 
     References
     ----------
     Textbook rule. Deviations: none.
     """
 
-    length: float = 10_000
+    length: float = DefaultInt(10_000)
     factor: float = 0.1
     warm_up: float = 0.0
-    by: str = "steps"
+    by: str | None = None
 
     name: ClassVar[str] = "step-decay"
     reference: ClassVar[str] = "textbook rule"

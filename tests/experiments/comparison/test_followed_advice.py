@@ -1,13 +1,11 @@
 """Advice in notes and warnings has its promised effect when it is followed literally."""
 
 import re
-import warnings
 
 import numpy as np
 import pytest
 
 import asgrad as ag
-from asgrad.errors import AsgradWarning
 
 pytestmark = pytest.mark.usefixtures("no_figures")
 QUICK = {"metric": "loss", "stepsizes": [0.1], "seeds": 1, "evaluations": 4, "threads": 1}
@@ -33,18 +31,6 @@ def test_advised_decay_ends_with_the_run(limit):
     trace = ag.simulate(f"sync{part}", "linear", n_workers=3, **limit)
     rates = -np.diff(ag.replay(trace, LINE, 1.0, evaluations=20).loss[:, 0])
     assert rates == pytest.approx(np.linspace(1, 0, 20), abs=0.051)
-
-
-@pytest.mark.parametrize("schedule", ["cosine", "linear-decay", "step-decay", "warm-up"])
-@pytest.mark.parametrize("limit", ["steps", "jobs", "until_time"])
-def test_train_warns_only_of_a_default_length_far_beyond_its_run(schedule, limit, no_warnings):
-    def train(recipe):
-        return ag.train(LINE, recipe, 0.1, workers=ag.Virtual("fixed"), **{limit: 12})
-
-    with pytest.warns(AsgradWarning, match=f"train: {schedule} has a length of 10?,000 steps"):
-        n_steps = train(f"sync+{schedule}").trace.n_steps
-    train(f"sync+{schedule}:{n_steps}")
-    train(f"sync+{schedule}:5000")  # the run may be resumed later
 
 
 def test_train_that_meets_its_target_says_nothing_of_the_length(no_warnings):
@@ -74,14 +60,13 @@ def test_tuned_federated_recipe_repeats_the_reported_run(tunes_momentum):
 @pytest.mark.parametrize(
     ("kind", "test", "advice"),
     [
-        ("Logistic", 0.2, "; use the metric accuracy or test_loss."),
-        ("Logistic", None, "; use the metric accuracy."),
-        ("LeastSquares", 0.2, "; use the metric test_loss."),
-        ("LeastSquares", None, "; give the problem a test set, and use the metric test_loss."),
+        ("Logistic", 0.2, ", or use the metric accuracy or test_loss."),
+        ("Logistic", None, ", or use the metric accuracy."),
+        ("LeastSquares", 0.2, ", or use the metric test_loss."),
+        ("LeastSquares", None, ", or give the problem a test set, and use the metric test_loss."),
     ],
 )
-def test_advice_on_validation_names_only_metrics_that_exist(kind, test, advice):
-    with warnings.catch_warnings(record=True, action="always") as caught:
-        problem = make_problem(kind, test=test)
-        ag.compare(problem, "linear", "sync", validation=0.2, steps=4, **QUICK)
-    assert any(str(each.message).endswith(advice) for each in caught)
+def test_advice_on_validation_names_only_metrics_that_exist(kind, test, advice, error_line):
+    problem = make_problem(kind, test=test)
+    text = error_line(lambda: ag.compare(problem, "linear", "sync", validation=0.2, steps=4))
+    assert text.endswith(advice)

@@ -188,7 +188,7 @@ def test_no_bound_holds(error_line):
 @pytest.mark.long
 def test_advice_leaves_unsupported_methods_out(error_line):
     problem = make_wide(n_columns=20, batch=None, split="shared", **LAZY)
-    advice = ag.advise("linear", problem, stepsizes=[0.5])
+    advice = ag.advise("linear", problem, metric="gradient_norm", stepsizes=[0.5])
     assert "need regularizer='l2': ringleader, ace, malenia." in advice.assumptions[0]
     assert "'l2'" in error_line(lambda: ag.advise("linear", problem, graph="ring"))
 

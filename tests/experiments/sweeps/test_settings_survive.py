@@ -38,7 +38,6 @@ REASONS = {
     **dict.fromkeys(["problem", "times", "methods"], "It is required, and checked on resuming."),
     **dict.fromkeys(["steps", "until_time", "jobs"], "A limit is required, and checked too."),
     "precise": "It needs the default grid and a target, so test_precise.py covers it.",
-    "budget_warning": "Only the command line sets it.",
 }
 
 
@@ -104,7 +103,8 @@ def test_sweep_over_baselines_keeps_its_metric(tmp_path):
     assert str(sweep(resume=True, **options)) == str(first)
 
 
-def test_sweep_warns_that_it_ranks_the_sustained_time():
-    with pytest.warns(AsgradWarning, match="the sustained time is tuned and ranked"):
-        result = sweep(target=0.5, **USUAL | {"metric": "time_to_target"})
+def test_sweep_ranks_only_the_sustained_time(error_line):
+    text = error_line(lambda: sweep(target=0.5, **USUAL | {"metric": "time_to_target"}))
+    assert "use compare" in text
+    result = sweep(target=0.5, **USUAL | {"metric": "sustained_time_to_target"})
     assert result.points[0].comparison.rule.sustained

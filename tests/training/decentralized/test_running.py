@@ -236,7 +236,15 @@ def test_pairs_continue_without_failed_node():
 
 @pytest.mark.parametrize(
     "text",
-    ["d2", "dsgt", "detag", "detag-star", "defacto", "d-psgd:path", "d-psgd+cosine:by=gradients"],
+    [
+        "d2",
+        "dsgt",
+        "detag",
+        "detag-star",
+        "defacto",
+        "d-psgd:path",
+        "d-psgd+cosine:10000,by=gradients",
+    ],
 )
 def test_run_stops_if_node_is_indispensable(text):
     """Gradient trackers would miss a term, or the graph would be disconnected."""
@@ -328,7 +336,7 @@ REFUSED = {
         "d-psgd", {"workers": ag.Virtual("fixed")}
     ),
     "DSGT: a schedule must count steps or gradients": (
-        "dsgt+cosine:by=seconds", {}
+        "dsgt+cosine:9,by=seconds", {}
     ),
     "train: on_open needs a server, which decentralized training does not have": (
         "d-psgd", {"on_open": print}

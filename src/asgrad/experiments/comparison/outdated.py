@@ -21,6 +21,7 @@ from typing import Any
 import numpy as np
 
 from asgrad._migrations.configs import RETIRED_PROTOCOLS
+from asgrad._migrations.recipes import with_stored_feedback
 from asgrad._runs.folder import METADATA, final_path, unfinished_path
 from asgrad._utils._defaults import is_default
 from asgrad.errors import AsgradError, warn
@@ -116,6 +117,7 @@ def describe_change(stored: Comparison, settings: ComparisonSettings) -> str:
         return f"it was run with {mismatch}"
     recipes = validation.parse_methods("compare", settings.methods)
     known = _list_labels(asked)
+    recipes = [validation.as_stored(recipe, asked["methods"]) for recipe in recipes]
     if labels := [recipe.label for recipe in recipes if recipe.label not in known]:
         return f"it lacks the method {labels[0]}"
     seeds = [] if settings.seeds is None else validation.checked_seeds(settings.seeds)
@@ -143,7 +145,8 @@ def _list_labels(asked: Mapping[str, Any]) -> set[str]:
     labels = set(asked["methods"])
     for label in asked["methods"]:
         with suppress(AsgradError):  # a user's class has no string
-            labels.add(parse_recipe("compare", label).label)
+            for text in (label, with_stored_feedback(label)):
+                labels.add(parse_recipe("compare", text).label)
     return labels
 
 
@@ -160,10 +163,9 @@ def _has_stepsizes(
 def _has_metric(stored: Comparison, settings: ComparisonSettings) -> bool:
     """Return True if `settings` rank what `stored` did. The fingerprints identify a `Score`."""
     rule, given = stored.rule, stored.origin["asked"].get("goal", {}).get("metric")
-    if settings.ranks_final_value and rule.by_time:
+    has_target = "target" in stored.origin["asked"].get("goal", {})  # which resuming keeps
+    if settings.ranks_final_value and rule.by_time and not has_target:
         return False
-    if settings.metric is None:  # a target alone selects the default metric
-        return settings.target is None or given is None
     names = [given] if given else [rule.criterion, rule.metric_name]
     return not isinstance(settings.metric, str) or settings.metric in names
 

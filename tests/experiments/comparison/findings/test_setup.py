@@ -224,25 +224,6 @@ def test_outputs_say_how_a_job_is_timed(method, times, shared, own):
         assert ("share one draw" in text, "its own draw" in text) == (shared, own)
 
 
-@pytest.mark.parametrize(
-    ("schedule", "words"),
-    [
-        ("cosine", "10,000 steps, but the run ends after 40,"),
-        ("cosine:length=160", ""),
-        ("linear-decay:length=100,by=seconds", "100 seconds, but the run ends after 20,"),
-        ("warm-up:by=gradients", "1,000 gradients, but the run ends after 160,"),
-        ("step-decay:length=50", "50 steps"),
-        ("step-decay:length=10", ""),
-    ],
-)
-def test_schedule_longer_than_the_run(schedule, words):
-    with warnings.catch_warnings(record=True) as caught:
-        warnings.simplefilter("always")
-        result = run(f"sync+{schedule}", "fixed:scale=0.5")
-    assert len(caught) == len(result.scenarios[0].warnings) == bool(words)
-    assert words in flatten(result)
-
-
 @pytest.mark.slow
 def test_only_the_reported_gossip_settings_warn():
     problem = ag.problems.Logistic("breast-cancer", n_workers=4, split="label", batch=4)

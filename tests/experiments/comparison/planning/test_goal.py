@@ -24,9 +24,24 @@ def test_resuming_keeps_the_metric_the_target_and_the_baseline(tmp_path):
     assert resumed.rankings[0].baseline == "pure"
 
 
-@pytest.mark.filterwarnings("ignore::asgrad.errors.AsgradWarning")
+@pytest.mark.parametrize(
+    ("given", "expected"),
+    [
+        ({"target": 0.3}, ("loss", True, [0.3])),
+        ({"metric": "loss"}, ("loss", True, [0.2])),
+        ({"metric": "accuracy"}, ("accuracy", False, None)),
+    ],
+)
+def test_resuming_keeps_an_omitted_metric_or_its_target(given, expected, tmp_path):
+    compare(["sync"], metric="loss", target=0.2, out=tmp_path / "run")
+    resumed = compare(["sync"], out=tmp_path / "run", resume=True, **given)
+    targets = resumed.scenarios[0].targets if resumed.rule.by_time else None
+    assert (resumed.metric, resumed.rule.by_time, targets) == expected
+
+
 def test_default_baseline_is_the_synchronous_method(error_line):
-    (ranking,) = compare(["pure", FEDAVG], metric="loss", target=0.2).rankings
+    rates = {"pure": 0.5, FEDAVG: 0.5}
+    (ranking,) = compare(list(rates), stepsizes=rates, metric="loss", target=0.2).rankings
     ratios = np.divide(ranking.outcomes[FEDAVG].times, ranking.outcomes["pure"].times)
     assert ranking.speedup("pure").value == np.median(ratios)
     assert "baseline 'ace'" in error_line(lambda: compare(["pure"], baseline="ace"))

@@ -11,7 +11,6 @@ from scipy import sparse
 import asgrad as ag
 from asgrad.problems._data_caveats import describe_majority, describe_offset
 from asgrad.problems.linear_models import select_model
-from asgrad.recipes._ended_schedules import describe_ended_schedule
 from asgrad.times.measured import describe_order_bias
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("no_figures")]
@@ -47,7 +46,6 @@ def test_each_note_is_stored_and_shown_once(is_sweep, tmp_path):
         "mean, 300, is": "Subtract",
         "9999 is far from": "otherwise",
         "often waited": "asgrad profile",
-        "ends after 5 of 30 seconds": "To decay",
     }
     table, out = TABLE.assign(y=SIGNAL + 300, b=with_codes(X[:, 1], -9999, -9999)), tmp_path / "run"
     times = record("sync", tmp_path / "times")
@@ -60,40 +58,16 @@ def test_each_note_is_stored_and_shown_once(is_sweep, tmp_path):
     stored = type(result).load(out)
     page = ag.report.write_page(stored, tmp_path / "page.html").read_text("utf-8")
     for text in (str(stored), page, stored.to_markdown(), stored.to_latex()):
-        assert [" ".join(text.split()).count(finding) for finding in notes] == [1] * 4
+        assert [" ".join(text.split()).count(finding) for finding in notes] == [1] * len(notes)
     for advice in notes.values():
         assert advice in stored.to_markdown()
         assert advice not in stored.to_latex()
 
 
-def test_schedule_warning_agrees_with_the_replayed_rates():
-    rng, verdicts = np.random.default_rng(0), set()
-    problem = ag.Problem(gradient=lambda x: [1.0], loss=sum, dim=1, n_workers=1)
-
-    def measure(recipe):
-        trace = ag.simulate(recipe, "fixed:2", n_workers=1, until_time=200)
-        losses = ag.replay(trace, problem, 1.0, evaluations=list(range(101))).loss[:, 0]
-        return (-np.diff(losses) < 0.99e-3).mean(), describe_ended_schedule(
-            trace.recipe, [trace], 200
-        )
-
-    for _ in range(60):
-        kind = rng.choice(["cosine:least", "linear-decay:least", "step-decay:factor"])
-        by = rng.choice(["steps", "seconds", "gradients"])
-        options = f"length={rng.integers(3, 90)},warm_up={rng.integers(3)},by={by}"
-        share, text = measure(f"sync+{kind}={rng.choice([0, 0.1])},{options}")
-        assert bool(text) == (share > 1 / 3) or abs(share - 1 / 3) < 0.03
-        verdicts.add(bool(text))
-        if text:
-            assert "by=seconds" in text
-            assert measure(text.split()[-1].removesuffix("."))[0] <= 0.03
-    assert verdicts == {False, True}
-
-
 @pytest.mark.parametrize("clients", [None, "steps=1,stepsize=0.1"])
 def test_method_does_not_stall_because_its_schedule_has_ended(clients, tmp_path):
     problem = ag.problems.Tridiagonal(5, n_workers=2, noise=0)
-    methods = ["sync+cosine:30", "pure+cosine:30", "pure"]
+    methods = ["sync+cosine:30,by=steps", "pure+cosine:30,by=steps", "pure"]
     options = {"target": 1e-9, "clients": clients, "out": tmp_path / "run"}
     with collect() as texts:
         run = ag.compare(problem, "fixed", methods, **options, **QUICK)
@@ -103,52 +77,7 @@ def test_method_does_not_stall_because_its_schedule_has_ended(clients, tmp_path)
         assert [outcome.miss for outcome in result.outcomes()] == [None, None, "too slow"]
         assert np.isfinite([outcome.extended_final for outcome in result.outcomes()]).all()
         assert "stall" not in result.to_markdown()
-    assert [text.split()[-1] for text in texts] == ["pure+cosine:length=30,by=seconds."]
-
-
-def test_train_warns_as_early_as_its_limits_allow(tmp_path):
-    problem = ag.problems.Tridiagonal(5, n_workers=2)
-    saved = ag.Checkpoints(tmp_path / "checkpoints", seconds=1000)
-
-    def train(schedule="cosine:20", **options):
-        """Return the number of warnings at the first step, and at the end."""
-        counts = []
-        with collect() as texts:
-            ag.train(
-                problem, f"pure+{schedule}", 0.1, workers=ag.Virtual("fixed"),
-                on_step=lambda *_: counts.append(len(texts)), **options,
-            )  # fmt: skip
-        assert all("the schedule ends after 20" in text for text in texts)
-        return counts[0], len(texts)
-
-    assert train(steps=25) == train(steps=20, checkpoints=saved) == (0, 0)
-    assert train(steps=25, checkpoints=saved, resume=True) == (1, 1)
-    assert train(until_time=20, checkpoints=saved, resume=True) == (1, 1)
-    assert train(steps=40) == train("cosine:20,by=seconds", until_time=40) == (1, 1)
-    assert train(until_time=40) == train("cosine:20,by=gradients", steps=40) == (0, 1)
-
-
-@pytest.mark.parametrize("by", ["steps", "seconds"])
-@pytest.mark.parametrize("limit", ["steps", "until_time"])
-def test_resumed_run_warns_if_it_continues_beyond_its_schedule(by, limit, tmp_path):
-    problem, counts = ag.problems.Tridiagonal(5, n_workers=1), []
-    for length in (20, 20, 25):
-        with collect() as texts:
-            ag.train(
-                problem, f"pure+cosine:20,by={by}", 0.1, workers=ag.Virtual("fixed"),
-                checkpoints=ag.Checkpoints(tmp_path / "saved", seconds=1000), resume=bool(counts),
-                **{limit: length},
-            )  # fmt: skip
-        counts.append(sum("the schedule ends" in text for text in texts))
-    assert counts == [0, 0, 1]
-    assert "cosine:length=25" in texts[0]
-
-
-def test_prediction_allows_for_another_limit_that_comes_first():
-    problem, workers = ag.problems.Tridiagonal(5, n_workers=1), ag.Virtual("fixed")
-    with collect() as texts:
-        ag.train(problem, "pure+cosine:20", 0.1, workers=workers, steps=1000, until_time=20)
-    assert ["any later step" in text for text in texts] == [True]
+    assert not texts
 
 
 def test_offset_is_not_claimed_for_an_unknown_start():

@@ -6,7 +6,6 @@ import numpy as np
 import pytest
 
 import asgrad as ag
-from asgrad.errors import AsgradWarning
 
 pytestmark = pytest.mark.slow
 FEATURES = np.random.default_rng(0).normal(size=(80, 2))
@@ -61,8 +60,7 @@ def test_unusable_validation(error_line):
     assert "requires a linear" in error_line(
         lambda: compare(quadratic, metric="loss", validation=0.2)
     )
-    with pytest.warns(AsgradWarning, match="measured on training data"):
-        compare(validation=0.2, metric="loss")
+    assert "on training data" in error_line(lambda: compare(validation=0.2, metric="loss"))
 
 
 def test_resumed_sweep_keeps_the_validation(tmp_path):

@@ -63,10 +63,27 @@ def test_varied_number_of_clients_still_goes_to_the_problem():
     assert sweep.points[0].comparison.traces["pure", 0].n_workers == 3
 
 
+def test_one_list_of_stepsizes_in_two_units_is_rejected(error_line, no_warnings):
+    def compare(stepsizes):
+        return ag.compare(make_problem(), "fixed", list(rates), stepsizes=stepsizes, **OPTIONS)
+
+    rates = {"fedavg:local_stepsize=0.1": 1.0, "pure": 0.1}
+    assert "units differ" in error_line(lambda: compare([1]))
+    assert {line.method: line.stepsize for line in compare(rates).lines} == rates
+
+
+def test_sample_counts_of_one_partition_are_rejected(error_line, no_warnings):
+    def compare(weights):
+        method = f"fedavg:local_stepsize=0.1+{weights}"
+        return ag.compare(make_problem(), "fixed", method, stepsizes=[1], **OPTIONS)
+
+    assert "without counts" in error_line(lambda: compare("sample-weights:counts=1/2/3/4/5"))
+    assert compare("sample-weights").complete
+
+
 @pytest.mark.parametrize(
     ("methods", "words"),
     [
-        (["fedavg:local_stepsize=0.1", "pure"], "units differ"),
         (["fedavg:local_steps=1/2/3/4/5,local_stepsize=0.1"], "redraws the partition"),
         (["fedbuff:size=1,local_stepsize=0.1"], "is ignored"),
     ],

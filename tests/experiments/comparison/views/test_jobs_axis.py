@@ -17,7 +17,8 @@ TRIPS = [[0, 3, 6, 9, 12], [0, 1, 2, 3, 4]]  # a round of FedAvg takes one from 
 def compare(times, **options):
     problem = ag.problems.Quadratic(np.ones(1), n_workers=3, x0=[3.0])
     problems = {"a": problem, "b": problem}
-    return ag.compare(problems, times, METHODS, stepsizes=[0.1], seeds=2, steps=4, **options)
+    rates = dict.fromkeys(METHODS, 0.1)
+    return ag.compare(problems, times, METHODS, stepsizes=rates, seeds=2, steps=4, **options)
 
 
 def plotted(result):
@@ -31,7 +32,6 @@ def without_jobs(result):
     )
 
 
-@pytest.mark.filterwarnings("ignore:.*these units differ")
 def test_earlier_runs_take_the_trips_from_their_traces():
     result = compare("linear")
     assert plotted(result) == plotted(without_jobs(result)) == [TRIPS, TRIPS]

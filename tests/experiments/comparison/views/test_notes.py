@@ -77,15 +77,16 @@ def test_no_name_changes_the_sentences(criterion):
 @pytest.mark.usefixtures("no_figures")
 def test_findings_are_stored_and_older_notes_stay_whole(tmp_path):
     problem, out = ag.problems.Tridiagonal(5, n_workers=2), tmp_path / "run"
-    with pytest.warns(AsgradWarning, match="hardly decays"):
-        run = ag.compare(
-            problem, "fixed", "sync+cosine", steps=9, stepsizes=[0.1], seeds=1, out=out
-        )
+    times = ag.times.FromRun(str(tmp_path / "times"), ordered=True)
+    ag.simulate("sync", "log-normal:scale=1,sigma=1", n_workers=2, until_time=900).save(times.run)
+    with pytest.warns(AsgradWarning, match="often waited"):
+        run = ag.compare(problem, times, "sync", steps=9, stepsizes=[0.1], seeds=1, out=out)
     for each in (run, ag.Comparison.load(out)):
-        assert "hardly decays." in each.to_latex()
+        assert "often waited" in each.to_latex()
+        assert "asgrad profile" not in each.to_latex()
         texts = [*each.scenarios[0].warnings, *each.rankings[0].sentences()]
         assert set(map(type, texts)) == {str}  # YAML, for one, rejects subclasses
     metadata = json.loads((out / "run.json").read_text("utf-8"))
     del metadata["findings"]
     older = replace(run, scenarios=[_parse_scenario(metadata["panels"][0], metadata)])
-    assert "hardly decays; set a shorter length." in older.to_latex()
+    assert "asgrad profile" in older.to_latex()

@@ -30,7 +30,7 @@ from asgrad.experiments.comparison.tuning.session import (
 )
 from asgrad.experiments.comparison.verdicts.verdict import Ranking
 from asgrad.recipes import Recipe
-from asgrad.recipes._ended_schedules import describe_ended_schedule
+from asgrad.schedules._run_limits import is_decay
 
 
 class NeededRun(NamedTuple):
@@ -143,7 +143,7 @@ def extend_misses(
             for seed in session.plan.seeds[: follow_up.N_EXTENDED_SEEDS]:
                 key = Key(findings.scenario.name, horizon.run_label(tuned.recipe.label), seed)
                 trace = session.simulator.get(key.scenario, tuned.recipe, seed, horizon)
-                tuned.has_ended_schedule |= bool(describe_ended_schedule(tuned.recipe, [trace]))
+                tuned.has_ended_schedule = is_decay(tuned.recipe.schedule)
                 tuned.follow_up_keys.add(key)
                 requests.append(ReplayChunk(key, trace, tuned.recipe, seed, stepsizes, horizon))
     return requests

@@ -38,7 +38,7 @@ class TunedMethod:
     """The runs on the reporting seeds."""
     follow_up_keys: set[Key] = field(default_factory=set)
     has_ended_schedule: bool = False
-    """Whether its schedule ends within the longer runs, which then cannot show a stall."""
+    """Whether its learning rate decays in the longer runs, which then cannot show a stall."""
 
 
 @dataclass

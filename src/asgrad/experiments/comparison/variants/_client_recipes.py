@@ -1,17 +1,18 @@
-"""Recipes that `Clients` has rewritten, which results list under the names that the user wrote."""
+"""Recipes that a comparison has completed, which results list under the names that were given."""
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field, fields
+from dataclasses import dataclass, field, fields, replace
 
 from asgrad.problems import Problem
 from asgrad.recipes import Recipe
 from asgrad.recipes._clients import Clients, apply_clients
+from asgrad.schedules._run_limits import fit_to_limits
 
 
 @dataclass(frozen=True)
 class ClientRecipe(Recipe):
-    """The result of `apply_clients`, with the label of the `given` recipe."""
+    """The result of `with_clients` or `with_limits`, with the label of the `given` recipe."""
 
     given: Recipe = field(kw_only=True)
 
@@ -27,8 +28,19 @@ def with_clients(recipe: Recipe, clients: Clients | None, problem: Problem) -> R
     """Return `recipe` with the options of `clients` and an unchanged label."""
     if clients is None:
         return recipe
+    if clients.stepsize_decay not in (None, 1):  # only then does η decay alike for all methods
+        clients = replace(clients, decay_per=clients.decay_per or "trips")
     applied = apply_clients(recipe, clients, problem.n_workers, problem)
     return ClientRecipe(**vars(applied), given=recipe)
+
+
+def with_limits(recipe: Recipe, steps: int | None, until_time: float | None) -> Recipe:
+    """Return `recipe` with the default length of its schedule, and an unchanged label."""
+    schedule = fit_to_limits("compare", recipe.schedule, steps, until_time)
+    if schedule is recipe.schedule:
+        return recipe
+    fitted = replace(as_ordinary(recipe), schedule=schedule)
+    return ClientRecipe(**vars(fitted), given=as_given(recipe))
 
 
 def as_ordinary(recipe: Recipe) -> Recipe:

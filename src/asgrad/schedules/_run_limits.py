@@ -1,0 +1,52 @@
+"""Completing a built-in decay whose length or unit was omitted."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import Any, TypeGuard
+
+from asgrad._utils.spec_parser import build_instance
+from asgrad._utils.specs import is_given, label, split
+from asgrad.errors import AsgradError
+from asgrad.schedules.warm_up_and_decay import Cosine, LinearDecay, StepDecay
+
+_N_INTERVALS = 3  # of a `StepDecay`, as in the usual drops after 30 and 60 of 90 epochs
+
+
+def is_decay(schedule: object) -> TypeGuard[Cosine | LinearDecay | StepDecay]:
+    """Return True for a built-in decay, but not for a warm-up or a user's subclass."""
+    return type(schedule) in (Cosine, LinearDecay, StepDecay)
+
+
+def lacks_unit(schedule: object) -> bool:
+    """Return True for a decay that was given a length, but no unit."""
+    return is_decay(schedule) and schedule.by is None and is_given(schedule, "length")
+
+
+def fit_to_limits(caller: str, schedule: Any, steps: int | None, seconds: float | None) -> Any:
+    """Return `schedule` with the length of a run that has these limits, unless it has its own."""
+    if not is_decay(schedule) or is_given(schedule, "length") or steps == 0:
+        return schedule
+    unit = schedule.by or ("steps" if steps or schedule.warm_up else "seconds")
+    limit = {"steps": steps, "seconds": seconds}.get(unit)
+    if not limit:
+        raise AsgradError(
+            f"{caller}: +{label(schedule)} takes its length from the limit of the run, but there "
+            f"is no limit in {unit}; give length= and by=."
+        )
+    if isinstance(schedule, StepDecay):
+        limit = (limit - schedule.warm_up) / _N_INTERVALS
+    by = schedule.by if unit == "steps" else unit
+    return replace(schedule, length=int(limit) if limit % 1 == 0 else limit, by=by)
+
+
+def fit_to_stored(schedule: Any, recipe: str) -> Any:
+    """Return `schedule` with what it omits from the stored run, whose label is `recipe`."""
+    for text in split(recipe, r"\+(?![\d.])") if is_decay(schedule) else ():
+        if text.partition(":")[0] == schedule.name:
+            stored = build_instance("train", type(schedule), text)
+            if not is_given(schedule, "length"):
+                schedule = replace(schedule, length=stored.length, by=schedule.by or stored.by)
+            if (schedule.by or "steps") == (stored.by or "steps"):
+                schedule = replace(schedule, by=stored.by)
+    return schedule
