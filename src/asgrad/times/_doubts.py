@@ -60,11 +60,11 @@ def _reject_sizes(links: Links) -> None:
 
 
 def _check_begin(source: str, begin: float | str) -> None:
-    """Raise if an outage begins at a Unix time."""
+    """Raise if an outage begins at a Unix time. A power of ten stands for "never"."""
     seconds = 0.0
     with suppress(ValueError):  # building the schedule reports other text
         seconds = float(begin)
-    if _UNIX_TIME <= seconds < math.inf:
+    if _UNIX_TIME <= seconds < math.inf and not math.log10(seconds).is_integer():
         raise AsgradError(
             f"{source}: times must be seconds since the start of the run, got {seconds:.15g}, "
             "which looks like a Unix time. Subtract the start time."
