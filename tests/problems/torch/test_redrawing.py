@@ -62,8 +62,10 @@ def test_network_redraws_its_test_split(tmp_path, is_table):
 def test_network_scales_a_table_with_rare_categories_by_each_seed(tmp_path):
     rows = [f"{np.exp(np.sin(i))},c{max(i, 28)},{i % 2}" for i in range(40)]
     (path := tmp_path / "table.csv").write_text("\n".join(["a,kind,y", *rows]))
-    drawn = networks.mlp(path, 2, label="y", hidden=3, batch=2, test=0.3).redraw(1)
-    assert drawn._origin.keeps_features
+    options = {"label": "y", "hidden": 3, "batch": 2, "test": 0.3}
+    drawn = networks.mlp(path, 2, **options).redraw(1)
+    refitted = networks.mlp(path, 2, seed=1, **options)
+    assert drawn.preprocessing.feature_names != refitted.preprocessing.feature_names
     column = drawn._training.source.take(slice(None)).inputs[:, 0].numpy()
     np.testing.assert_allclose([column.mean(), column.std()], [0, 1], atol=1e-6)
 
