@@ -39,14 +39,15 @@ def test_round_waits_only_for_neighbors():
 def test_communication_overlaps_computation():
     """A D-PSGD round takes the longer of gradient and message; a D² round takes their sum.
 
-    A message takes 0.5 s + 16 B / (8 B/s). DSGT sends two vectors, which takes 0.5 + 2 · 2 s.
+    Sending to a ring's two neighbors takes 0.5 s + 2 · 16 B / (8 B/s). DSGT sends two vectors to
+    each. The complete graph of `local-gossip` has three neighbors.
     """
     links = "fixed:2+links:latency=0.5,bandwidth=8,size=16"
     for text, seconds in {
-        "d-psgd": 2.5,
-        "dsgt": 4.5,
-        "d2": 4.5,
-        "local-gossip:every=1": 4.5,
+        "d-psgd": 4.5,
+        "dsgt": 8.5,
+        "d2": 6.5,
+        "local-gossip:every=1": 8.5,
     }.items():
         trace = ag.simulate(text, links, n_workers=4, steps=3)
         assert_allclose(trace.step_times, seconds * np.arange(1, 4))
@@ -58,22 +59,37 @@ def test_communication_overlaps_computation():
     assert_array_equal(trace.step_times, [3.0])
 
 
+@pytest.mark.parametrize(("graph", "degree"), [("ring", 2), ("complete", 7), ("star", 7)])
+def test_a_node_pays_for_each_neighbor(graph, degree):
+    """A model takes 2 s, and the latency of 0.5 s counts once."""
+    times = "fixed+links:latency=0.5,bandwidth=8,size=16"
+    trace = ag.simulate(f"d-psgd:{graph}", times, n_workers=8, steps=3)
+    assert_allclose(trace.step_times, (0.5 + 2 * degree) * np.arange(1, 4))
+
+
+def test_pairs_send_one_message():
+    times = "fixed+links:bandwidth=8,size=16"
+    trace = ag.simulate("ad-psgd:complete", times, n_workers=8, steps=1)
+    pair = ag.simulate("ad-psgd:complete", times, n_workers=2, steps=1)
+    assert_array_equal(trace.step_times, pair.step_times)
+
+
 @pytest.mark.slow
 def test_compare_sets_message_size():
-    """A model with 3 parameters has 24 bytes, which take 3 s at 8 B/s."""
+    """A model with 3 parameters has 24 bytes, which take 3 s per neighbor at 8 B/s."""
     problem = ag.problems.Quadratic([1.0, 2.0, 3.0], n_workers=4)
     result = ag.compare(
         problem, "fixed+links:bandwidth=8", ["d-psgd", "pure"], steps=5, seeds=1, stepsizes=[0.1]
     )
-    assert_allclose(result.traces["d-psgd", 0].step_times, 3.0 * np.arange(1, 6))
+    assert_allclose(result.traces["d-psgd", 0].step_times, 6.0 * np.arange(1, 6))
 
 
 def test_choco_sends_compressed_payloads():
-    """Top-10 of 100 sends 8 bytes per value and 4 per index, at 8 B/s."""
+    """Top-10 of 100 sends 8 bytes per value and 4 per index to two neighbors, at 8 B/s."""
     links = "fixed+links:bandwidth=8,size=800"
     for text, n_bytes in {"choco+top-k:k=10": 120, "choco": 800}.items():
         trace = ag.simulate(text, links, n_workers=4, steps=2)
-        assert_allclose(trace.step_times, np.array([1, 2]) * n_bytes / 8)
+        assert_allclose(trace.step_times, np.array([1, 2]) * 2 * n_bytes / 8)
 
 
 def test_defacto_reduces_over_tree():

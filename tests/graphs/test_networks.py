@@ -15,7 +15,7 @@ from scipy.sparse import csr_array
 from asgrad import gossip, graphs
 from asgrad._utils.catalog import catalogue
 from asgrad._utils.spec_parser import build
-from asgrad.errors import AsgradWarning
+from asgrad.errors import AsgradError, AsgradWarning
 from asgrad.gossip.base import get_network
 from asgrad.graphs import Network
 
@@ -156,11 +156,12 @@ def test_named_nodes_are_sorted_alphabetically():
         assert_array_equal(Network.of(graph, 3).edges, [[0, 1], [0, 2]])
 
 
-def test_networkx_weights_are_ignored_with_warning():
+def test_networkx_weights_are_refused():
     roads = nx.Graph()
     roads.add_weighted_edges_from([("a", "b", 30), ("b", "c", 12)])
-    with pytest.warns(AsgradWarning, match="pass the mixing matrix"):
-        result = Network.of(roads, 3)
+    with pytest.raises(AsgradError, match=r"edge weights.*Pass the mixing matrix"):
+        Network.of(roads, 3)
+    result = Network.of(nx.Graph(roads.edges()), 3)
     assert_array_equal(result.weights, Network.of("path", 3).weights)
 
 

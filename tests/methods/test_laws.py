@@ -20,13 +20,10 @@ from hypothesis import strategies as st
 from numpy.testing import assert_allclose, assert_array_equal
 
 from asgrad import methods, times
-from asgrad._utils.catalog import catalogue
 from asgrad.engine.simulation import simulate
 from asgrad.trace import Trace
 from asgrad.trace.tables import JobStatus
-
-# test_simulated_threads.py covers the shared-memory schemes with write times.
-pytestmark = pytest.mark.filterwarnings("ignore:writes take no time")
+from support.server_methods import SERVER_METHODS
 
 Law = Callable[["Row", "Case", Trace], None]
 
@@ -223,10 +220,6 @@ def is_enough(sizes: np.ndarray, batch: int) -> bool:
 
 ROWS: dict[str, Row] = {
     "pure": Row(lambda n, k: methods.Pure(), balanced=True),
-    "hogwild": Row(lambda n, k: methods.Hogwild(), balanced=True),
-    "assm": Row(lambda n, k: methods.ASSM(), balanced=True),
-    "locked": Row(lambda n, k: methods.Locked(), balanced=True),
-    "leashed": Row(lambda n, k: methods.Leashed(), balanced=True),
     "pure, wait": Row(lambda n, k: methods.Pure(wait=k), batch=returns_k),
     "random": Row(lambda n, k: methods.Random(), queues=True, random=True, balanced=True),
     "random, wait": Row(
@@ -822,7 +815,7 @@ def test_lemma_time_by_hand():
 
 def test_table_covers_all_methods():
     covered = {type(row.build(2, 1)).name for row in ROWS.values()}
-    missing = sorted(set(catalogue(methods)) - covered)
+    missing = sorted(set(SERVER_METHODS) - covered)  # test_simulated_threads.py has the others
     assert not missing, (
         f"no row for {missing}: add one to ROWS in tests/methods/test_laws.py that builds the "
         "method and states its expected properties."

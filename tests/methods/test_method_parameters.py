@@ -11,6 +11,7 @@ from asgrad import methods
 from asgrad._utils.catalog import catalogue
 from asgrad.engine.simulation import simulate
 from asgrad.methods import Minibatch, MSync, Pure, Random, Rennala, Ringmaster, Shuffled
+from asgrad.methods._shared_memory import MemoryMethod
 from asgrad.times import Fixed
 
 ALL = [kind() for kind in catalogue(methods).values()]
@@ -27,7 +28,8 @@ every_count = pytest.mark.parametrize(
 
 def run(method, n_workers: int = 4, **options):
     """Simulate a short run."""
-    return simulate(method, Fixed(), n_workers=n_workers, **({"steps": 6} | options))
+    times = "fixed+memory:write=0.1" if isinstance(method, MemoryMethod) else Fixed()
+    return simulate(method, times, n_workers=n_workers, **({"steps": 6} | options))
 
 
 @every_count
@@ -95,7 +97,6 @@ def test_accepts_extreme_valid_counts(method):
 
 
 @pytest.mark.parametrize("method", ALL, ids=lambda method: method.name)
-@pytest.mark.filterwarnings("ignore:writes take no time")
 def test_defaults_run_with_one_worker(method):
     assert run(method, n_workers=1).n_steps == 6
     assert method.name

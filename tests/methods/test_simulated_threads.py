@@ -99,9 +99,8 @@ def test_unsuitable_times(error_line):
     def run(times):
         return ag.simulate("leashed:max_retries=0", times, n_workers=4, steps=20)
 
-    with pytest.warns(AsgradWarning, match="equals pure"):
-        delays = run(COMPUTE).delays
-    assert_array_equal(delays, ag.simulate("pure", COMPUTE, n_workers=4, steps=20).delays)
+    assert "needs a write time" in error_line(lambda: run(COMPUTE))
+    assert run(TIMES).n_steps == 20
     with pytest.warns(AsgradWarning, match="collide in every round"):
         run("fixed+memory:0.1")
     assert "write is required" in error_line(lambda: run("fixed+memory"))

@@ -4,7 +4,7 @@ import inspect
 import re
 import warnings
 from dataclasses import fields
-from functools import cache
+from functools import cache, partial
 
 import numpy as np
 import pytest
@@ -117,19 +117,40 @@ def test_parts_added_to_local_steps_and_estimators(work):
 
 
 @pytest.mark.parametrize(
-    ("spec", "option"),
+    ("spec", "option", "correct"),
     [
-        ("fedprox:mu=10+local-adam", "mu=10"),
-        ("fedprox+local-steps", "mu=0.1"),
-        ("fedavg:local_steps=5+scaffold", "local_steps=5"),
-        ("fedavg:local_steps=10+scaffold:n=3", "local_steps=10"),
-        ("fedbuff:local_stepsize=0.1", "local_stepsize=0.1"),
-        ("mu2+sample-weights", "sample-weights"),
+        ("fedprox:mu=10+local-adam", "mu=10", "fedprox:mu=10+local-adam:proximal=10"),
+        ("fedprox+local-steps", "mu=0.1", "fedprox+local-steps:proximal=0.1"),
+        ("fedavg:local_steps=5+scaffold", "local_steps=5", "fedavg+scaffold:n=5"),
+        ("fedavg:local_steps=10+scaffold:n=3", "local_steps=10", "fedavg+scaffold:n=3"),
+        ("local-sgd+local-steps:n=3", "n=3", "local-sgd:n=8+local-steps"),
+        ("mu2+sample-weights", "sample-weights", "mu2"),
     ],
 )
-def test_warning_names_the_option(spec, option):
-    with pytest.warns(AsgradWarning, match=f": .?{option}.* is ignored"):
+def test_error_names_the_option(spec, option, correct):
+    with pytest.raises(ag.AsgradError, match=f": .?{option}.* would be ignored"):
         ag.simulate(spec, "fixed", n_workers=2, steps=1)
+    assert ag.simulate(correct, "fixed", n_workers=2, steps=1).n_steps == 1
+
+
+def test_option_that_matters_for_more_local_steps_only_warns():
+    with pytest.warns(AsgradWarning, match="local_stepsize=0.1 of fedbuff is ignored"):
+        ag.simulate("fedbuff:local_stepsize=0.1", "fixed", n_workers=2, steps=1)
+
+
+def test_run_with_an_ignored_option_can_be_resumed(tmp_path, monkeypatch):
+    problem = ag.problems.Tridiagonal(4, n_workers=2)
+    run = partial(ag.train, problem, "fedprox+local-steps", 0.1, workers=ag.Virtual("fixed"))
+    checkpoints = ag.Checkpoints(tmp_path)
+    with pytest.raises(ag.AsgradError, match="would be ignored"):
+        run(steps=2)
+    with monkeypatch.context() as patch:  # earlier releases accepted the recipe
+        patch.setattr("asgrad.recipes._warnings.list_ignored_options", lambda recipe: [])
+        expected = run(steps=4).model
+        run(steps=2, checkpoints=checkpoints)
+    with pytest.warns(AsgradWarning, match="would be ignored"):
+        resumed = run(steps=4, checkpoints=checkpoints, resume=True)
+    np.testing.assert_array_equal(resumed.model, expected)
 
 
 def test_epoch_of_one_batch_disables_momentum():

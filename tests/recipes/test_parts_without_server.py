@@ -75,10 +75,12 @@ def test_part_has_an_effect_or_a_message(kind, name):
     assert "changed" in outcomes.values()
 
 
-@pytest.mark.parametrize(
-    ("recipe", "reason"),
-    [("choco+clip:threshold=0.01", "clips only the messages"), ("defacto+hinge", "no gradient of")],
-)
-def test_idle_part_warns(recipe, reason):
-    with pytest.warns(ag.errors.AsgradWarning, match=f"is ignored, because .*{reason}"):
-        ag.simulate(recipe, "fixed", n_workers=2, steps=2)
+def test_clipping_of_messages_warns():
+    with pytest.warns(ag.errors.AsgradWarning, match="is ignored, because .*clips only the"):
+        ag.simulate("choco+clip:threshold=0.01", "fixed", n_workers=2, steps=2)
+
+
+def test_rule_for_stale_gradients_is_refused():
+    with pytest.raises(ag.AsgradError, match=r"\+hinge would be ignored, because no gradient of"):
+        ag.simulate("defacto+hinge", "fixed", n_workers=2, steps=2)
+    assert ag.simulate("defacto+heavy-ball", "fixed", n_workers=2, steps=2).n_steps == 2

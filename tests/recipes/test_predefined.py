@@ -277,16 +277,13 @@ def test_label_drops_name_when_part_is_removed():
     assert parse_recipe("test", recipe.label) == recipe
 
 
-def test_mismatched_local_stepsizes_warn():
-
+def test_mismatched_local_stepsizes_are_refused():
     def simulated(recipe):
         return ag.simulate(recipe, "fixed", n_workers=1, steps=1)
 
-    with pytest.warns(
-        ag.errors.AsgradWarning, match="of fedasync should equal that of .local-steps, 0.1"
-    ):
+    with pytest.raises(ag.AsgradError, match=r"fedasync must equal that of .local-steps, 0\.1"):
         simulated("fedasync+local-steps:n=3,stepsize=0.1")
-    with pytest.warns(ag.errors.AsgradWarning, match="local_stepsize of mixing should equal"):
+    with pytest.raises(ag.AsgradError, match="local_stepsize of mixing must equal"):
         simulated("pure+mixing+local-steps")
     with warnings.catch_warnings(record=True) as caught:
         warnings.simplefilter("always")

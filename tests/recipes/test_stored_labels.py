@@ -1,10 +1,11 @@
-"""A stored label of FADAS keeps its meaning, although the same string now selects another β₂."""
+"""A stored label keeps its meaning, although the same string now selects other defaults."""
 
 from dataclasses import replace
 
 import pytest
 
 import asgrad as ag
+from asgrad._migrations.recipes import with_stored_feedback
 from asgrad.recipes import parse_recipe
 
 
@@ -23,9 +24,26 @@ from asgrad.recipes import parse_recipe
         ("fadas", 0.999),
     ],
 )
-@pytest.mark.filterwarnings("ignore:.*adam replaces")
 def test_stored_label_keeps_its_meaning(label, decay, tmp_path):
-    trace = ag.simulate(label, "fixed", n_workers=2, steps=1)
+    trace = ag.simulate("fadas", "fixed", n_workers=2, steps=1)
     header = replace(trace.header, recipe=label, versions={"asgrad": "0.1.0"})
     stored = ag.Trace.load(ag.Trace.of(trace.tables, header).save(tmp_path / "trace"))
     assert parse_recipe("test", stored.header.recipe).optimizer.decay == decay
+
+
+@pytest.mark.parametrize(
+    ("old", "new"),
+    [
+        ("pure+sign", "pure+sign:feedback=false"),
+        ("pure+clip+sign+drops+download", "pure+clip+sign:feedback=false+drops+download"),
+        ("fedavg+power-sgd", "fedavg+power-sgd:feedback=false"),
+        ("sync+power-sgd:rank=2,reuse=false", "sync+power-sgd:rank=2,feedback=false,reuse=false"),
+        ("sync+sign+drops:feedback=true", "sync+sign:feedback=false+drops:feedback=true"),
+        ("sync+sign:feedback=true", "sync+sign:feedback=true"),
+        ("sync+top-k", "sync+top-k"),
+    ],
+)
+def test_stored_label_states_its_feedback(old, new):
+    assert with_stored_feedback(old) == new == parse_recipe("test", new).label
+    current = parse_recipe("test", old).label
+    assert with_stored_feedback(current) == current

@@ -408,7 +408,7 @@ ROWS: dict[str, Row] = {
     "clip": Row(("threshold=0.5", "threshold=1e9"), clipped),
     "top-k": Row(("k=2", "k=1,feedback=true", "k=3,feedback=true"), top_k),
     "rand-k": Row(("k=6", "share=1,feedback=true")),  # all six: nothing is lost
-    "sign": Row(("", "feedback=true"), quantized),
+    "sign": Row(("", "feedback=false"), quantized),
     "qsgd": Row(("levels=3", "levels=3,feedback=true"), quantized),
     "quantize": Row(
         ("bits=3,feedback=true,twice=true", "bits=3,rounding=stochastic"),
@@ -426,7 +426,7 @@ ROWS: dict[str, Row] = {
     "natural": Row(("", "feedback=true"), quantized),
     "drops": Row(("share=0.3", "share=0.3,feedback=true"), drops),
     "faults": Row(("", "substitute=true"), faults),
-    "power-sgd": Row(("", "feedback=true"), power_sgd),
+    "power-sgd": Row(("", "feedback=false"), power_sgd),
     "private-momentum": Row(("", "momentum=0.3", "nesterov=true"), private_momentum),
     "delay-compensation": Row(("strength=0.5", "strength=0.5,decay=0.9")),
     "mixing": Row(

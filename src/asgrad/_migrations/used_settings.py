@@ -15,6 +15,7 @@ from asgrad._migrations.recipes import (
     upgrade_label,
     with_queue_sampling,
     with_stored_decay,
+    with_stored_feedback,
     with_stored_rounds,
 )
 
@@ -60,6 +61,7 @@ ROWS = (
     Row(5, lambda values, _: {"method": with_stored_rounds(values["method"], values.get("times"))}),
     Row(6, _describe_rounding),
     Row(15, _describe_columns),
+    Row(15, lambda values, _: {"method": with_stored_feedback(values["method"])}),
 )
 
 

@@ -9,6 +9,8 @@ from typing import ClassVar
 
 import numpy as np
 
+from asgrad._utils._defaults import HasDefaults, track_defaults
+from asgrad.encoders._default_feedback import resolve_feedback
 from asgrad.encoders.chunked import ChunkedEncoder, gather_lane, scatter_lane
 from asgrad.errors import check_flag, check_integer
 from asgrad.kernels import inlined, noinline
@@ -151,8 +153,9 @@ def _round_trip(parameters, g, worker, draw, key, memory, scratch):
         scatter_lane(g, lane, values)
 
 
+@track_defaults("feedback")
 @dataclass(frozen=True)
-class PowerSGD(ChunkedEncoder):
+class PowerSGD(ChunkedEncoder, HasDefaults):
     """PowerSGD sends each gradient matrix as a rank-r product found by one power iteration.
 
     For a matrix M, P = orthonormalize(M Q) and Q ← Mᵀ P, and P Qᵀ is sent. Q starts random and is
@@ -176,8 +179,9 @@ class PowerSGD(ChunkedEncoder):
     ----------
     rank : int >= 1
         Rank r of the approximation.
-    feedback : bool
-        Use error feedback, as the paper does. Stores one model-sized residual per worker.
+    feedback : bool, optional
+        Use error feedback, as the paper does. Stores one model-sized residual per worker. It is on
+        by default, except with gossip, with Flower, and with an estimator that keeps worker state.
     reuse : bool
         Warm-start from the previous Q. Stores one more model-sized block per worker. A gradient
         orthogonal to Q is lost entirely, so there is no contraction bound. With a new random Q each
@@ -190,7 +194,7 @@ class PowerSGD(ChunkedEncoder):
     """
 
     rank: int = 1
-    feedback: bool = False
+    feedback: bool = None  # type: ignore[assignment]
     reuse: bool = True
 
     name: ClassVar[str] = "power-sgd"
@@ -201,7 +205,7 @@ class PowerSGD(ChunkedEncoder):
 
     def __post_init__(self) -> None:
         check_integer("PowerSGD", "rank", self.rank, minimum=1)
-        check_flag("PowerSGD", "feedback", self.feedback)
+        resolve_feedback("PowerSGD", self)
         check_flag("PowerSGD", "reuse", self.reuse)
 
     def chunks(self, first: int, size: int, shape: tuple[int, ...]) -> list[tuple[int, ...]]:

@@ -5,13 +5,15 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import ClassVar
 
+from asgrad._utils._defaults import HasDefaults, track_defaults
+from asgrad.encoders._default_feedback import resolve_feedback
 from asgrad.encoders.bucket_scales import MEAN_ABS
 from asgrad.encoders.bucketed import Bucketed
-from asgrad.errors import check_flag
 
 
+@track_defaults("feedback")
 @dataclass(frozen=True)
-class Sign(Bucketed):
+class Sign(Bucketed, HasDefaults):
     """Scaled sign compression sends one bit per value and the gradient's mean magnitude.
 
     C(g) = (‖g‖₁/d) sign(g), applied per tensor for a PyTorch module. The error is ‖C(g) − g‖² =
@@ -33,8 +35,9 @@ class Sign(Bucketed):
 
     Parameters
     ----------
-    feedback : bool
-        Use error feedback. Stores one model-sized residual per worker.
+    feedback : bool, optional
+        Use error feedback, as the paper does. Stores one model-sized residual per worker. It is on
+        by default, except with gossip, with Flower, and with an estimator that keeps worker state.
 
     References
     ----------
@@ -42,7 +45,7 @@ class Sign(Bucketed):
     encoded instead of γ g, which is equivalent for a constant stepsize.
     """
 
-    feedback: bool = False
+    feedback: bool = None  # type: ignore[assignment]
 
     name: ClassVar[str] = "sign"
     reference: ClassVar[str] = "arXiv 1901.09847"
@@ -51,7 +54,7 @@ class Sign(Bucketed):
     center: ClassVar[float] = 0.5
 
     def __post_init__(self) -> None:
-        check_flag("Sign", "feedback", self.feedback)
+        resolve_feedback("Sign", self)
 
     @property
     def is_deterministic(self) -> bool:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 import re
-import warnings
 from collections.abc import Iterable
 from dataclasses import dataclass
 from pathlib import Path
@@ -12,7 +11,7 @@ from typing import Any, ClassVar
 
 import numpy as np
 
-from asgrad.errors import ArgumentTypeError, AsgradError, AsgradWarning, short_repr
+from asgrad.errors import ArgumentTypeError, AsgradError, short_repr
 from asgrad.graphs.base import Graph, normalize_edges
 from asgrad.graphs.edge_file import EdgeFile, read_edge_file
 
@@ -165,11 +164,9 @@ def _from_networkx(given: Any) -> Any:
                 "add an edge."
             )
     if any(weight != 1 for *_, weight in given.edges.data("weight", default=1)):
-        warnings.warn(
-            "the edge weights of a networkx graph are ignored. To set weights, pass the "
-            "mixing matrix W.",
-            AsgradWarning,
-            stacklevel=2,
+        raise AsgradError(
+            "Edges: the graph has edge weights, which gossip cannot use. Pass the mixing matrix W "
+            "to set weights, or networkx.Graph(graph.edges()) for the graph without them."
         )
     index = {node: position for position, node in enumerate(sort_node_names(nodes))}
     return [(index[u], index[v]) for u, v, *_ in given.edges]

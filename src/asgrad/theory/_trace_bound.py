@@ -18,7 +18,7 @@ from threadpoolctl import threadpool_limits
 
 from asgrad._utils.specs import label
 from asgrad.errors import AsgradError, check_positive, check_type
-from asgrad.recipes import Parts, parse_replay_parts
+from asgrad.recipes import Parts, parse_trace_parts
 from asgrad.theorems import Constants, Guarantee, Symbols, Theorem
 from asgrad.theorems.theorem import UNBIASED
 from asgrad.theory._definiteness import find_nonpositive_direction
@@ -142,7 +142,7 @@ def _find_uncovered_steps(trace: Trace, parts: Parts) -> str:
 
 def check_steps(trace: Trace) -> Parts:
     """Return the parts of a run, or raise the reason why the proof does not cover its steps."""
-    parts = parse_replay_parts("trace_bound", trace.recipe, trace.header)
+    parts = parse_trace_parts("trace_bound", trace)
     if reason := _find_uncovered_steps(trace, parts):
         raise AsgradError(reason)
     return parts

@@ -16,7 +16,7 @@ from asgrad.errors import AsgradError, check_positive, check_type
 from asgrad.optimizers import SGD, HeavyBall, Nesterov
 from asgrad.problems import Problem, Quadratic, Tridiagonal
 from asgrad.problems.validation import check_problem
-from asgrad.recipes import Parts, parse_replay_parts
+from asgrad.recipes import Parts, parse_trace_parts
 from asgrad.stepsizes.base import compute_factors, get_observer
 from asgrad.theory import moment_recursion as moments
 from asgrad.theory._weights import is_constant
@@ -130,7 +130,7 @@ def find_obstacle(trace: Trace, problem: Problem) -> str:
         return "the run's threads read partially updated models"
     if trace.header.own_models:
         return "it covers runs with one model, and these workers each have their own"
-    parts = parse_replay_parts("expected_error", trace.recipe, trace.header)
+    parts = parse_trace_parts("expected_error", trace)
     others = [
         parts.work if has_local_optimizer(parts.work) else as_estimator(parts.work),
         parts.encoder,
@@ -149,7 +149,7 @@ class _Recursion:
     def __init__(self, trace: Trace, problem: Quadratic | Tridiagonal):
         prepared = prepare(trace, problem, 0)
         self.plan = plan = prepared.plan
-        self.parts = parse_replay_parts("expected_error", trace.recipe, trace.header)
+        self.parts = parse_trace_parts("expected_error", trace)
         self.parts.optimizer.ranges_decayed(problem.dim, problem.shapes)  # validates the option
         self.constants = make_run_constants(
             problem, lambda: trace.summary.tau_c, trace.header.constants

@@ -25,7 +25,7 @@ import numpy as np
 from asgrad.engine.replay.gossip_plan import mixing_matrices
 from asgrad.engine.replay.gossip_task import get_gossip_method
 from asgrad.errors import AsgradError, check_type
-from asgrad.recipes import parse_replay_parts
+from asgrad.recipes import parse_trace_parts
 from asgrad.trace import Trace
 
 if TYPE_CHECKING:
@@ -72,7 +72,7 @@ def mixing_time(trace: Trace) -> float:
             f"mixing_time: a run must have at most {MAX_WORKERS} workers, got {n_workers}; "
             "ag.graphs.Network.of(...).mixing_time bounds that of its graph."
         )
-    parts = parse_replay_parts("mixing_time", trace.recipe, trace.header)
+    parts = parse_trace_parts("mixing_time", trace)
     if parts.encoder is not None:
         raise AsgradError(
             "mixing_time: workers must exchange uncompressed models, got "

@@ -99,7 +99,21 @@ def test_rounding_errors_at_an_exact_fit_are_no_bias():
     torch.manual_seed(0)
     module = nn.Linear(4, 1)
     data = INPUTS, module(INPUTS).detach()
-    assert check(make_problem(module=module, loss=nn.MSELoss(), data=data)) == ([], [])
+    problem = make_problem(module=module, loss=nn.MSELoss(), data=data, split="shared")
+    assert check(problem) == (["a finite σ²"], [])
+
+
+@pytest.mark.parametrize(
+    ("batch", "split", "unmet"),
+    [
+        (8, "iid", ["a finite σ²", "a finite ζ²"]),
+        (200, "iid", ["a finite ζ²"]),
+        (200, "shared", []),
+    ],
+)
+def test_least_squares_has_unbounded_constants(batch, split, unmet):
+    options = {"module": nn.Linear(4, 1), "loss": nn.MSELoss(), "data": (INPUTS, INPUTS[:, :1])}
+    assert check(make_problem(**options, batch=batch, split=split)) == (unmet, [])
 
 
 def test_unknown_operation_and_failed_probe_are_not_checked(monkeypatch):

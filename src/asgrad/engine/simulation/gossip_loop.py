@@ -68,7 +68,7 @@ class GossipTiming(NamedTuple):
     latency: np.ndarray
     """float64 of shape (n_nodes,): latency in seconds; empty if messages take no time."""
     sending: np.ndarray
-    """float64, like `latency`: seconds for which a message occupies each node's link."""
+    """float64, like `latency`: seconds for which one exchange occupies each node's link."""
     first: np.ndarray
     """int64 of shape (n_nodes + 1,): the neighbors of i are neighbor[first[i] : first[i + 1]]."""
     neighbor: np.ndarray
@@ -95,6 +95,9 @@ class GossipTiming(NamedTuple):
         skips_offline = method.fault_tolerant and not method.in_pairs and turns == 1
         ends = np.concatenate([network.edges, network.edges[:, ::-1]])
         ends = ends[np.lexsort((ends[:, 1], ends[:, 0]))]
+        first = np.searchsorted(ends[:, 0], np.arange(network.n_nodes + 1))
+        if size.size and method.own_models and not method.in_pairs:
+            size = size * np.diff(first)  # the messages to all neighbors share the node's link
         empty = np.zeros(0, np.int64)
         return cls(
             scales=clock.scales,
@@ -103,7 +106,7 @@ class GossipTiming(NamedTuple):
             slowing=clock.slowing,
             latency=np.ascontiguousarray(clock.links["latency"]),
             sending=method.n_sent * size,
-            first=np.searchsorted(ends[:, 0], np.arange(network.n_nodes + 1)),
+            first=first,
             neighbor=np.ascontiguousarray(ends[:, 1]),
             order=network.tree.order if in_tree else empty,
             parent=network.tree.parent if in_tree else empty,

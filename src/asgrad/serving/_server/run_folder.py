@@ -30,7 +30,7 @@ from asgrad.errors import AsgradError, warn
 from asgrad.problems.recorded_updates import DeltaReader, explain_missing_deltas
 from asgrad.problems.remote_model import DELTAS, Evaluate
 from asgrad.problems.served_model import Served
-from asgrad.recipes import parse_replay_parts
+from asgrad.recipes import parse_trace_parts
 from asgrad.serving._server.final_model import verify_changes
 from asgrad.trace import Trace
 from asgrad.training.checkpoint import list_checkpoints, load_metadata
@@ -173,7 +173,7 @@ def load_served_problem(folder: Path, trace: Trace, evaluate: Evaluate | None = 
             f"Its worker times can still be used: asgrad advise --times from-run:{quoted(folder)}."
         )
     problem = open_served_problem(folder, trace.n_workers, evaluate)
-    parts = parse_replay_parts("replay", trace.recipe, trace.header)
+    parts = parse_trace_parts("replay", trace)
     encoder = parts.fitted(problem.dim, problem.shapes, trace.n_workers).encoder
     decode = partial(decode_payload, encoder, dim=problem.dim, dtype=problem.dtype)
     problem.deltas = DeltaReader(folder / DELTAS, decode)

@@ -1,0 +1,59 @@
+"""`sign` and `power-sgd` have error feedback by default, wherever a worker can use it."""
+
+import copy
+from dataclasses import replace
+
+import numpy as np
+import pytest
+from numpy.testing import assert_allclose, assert_array_equal
+
+import asgrad as ag
+from asgrad.recipes import parse_recipe
+
+
+def test_sign_is_ef_signsgd():
+    """Algorithm 1 of Karimireddy et al., on f(x) = Σ a_i x_i²/2."""
+    a, stepsize = np.array([1.0, 0.3, 2.1]), 0.1
+    x, residual = np.ones(3), np.zeros(3)
+    for _ in range(20):
+        corrected = stepsize * a * x + residual
+        step = np.abs(corrected).mean() * np.sign(corrected)
+        x, residual = x - step, corrected - step
+    problem = ag.Problem(
+        gradient=lambda x: a * x, loss=lambda x: a @ x**2 / 2, x0=np.ones(3), n_workers=1
+    )
+    trace = ag.simulate("sync+sign", "fixed", n_workers=1, steps=20)
+    assert_allclose(ag.replay(trace, problem, stepsize).models[:, 0], x)
+
+
+@pytest.mark.parametrize(
+    ("spec", "feedback"),
+    [
+        ("sync+power-sgd:rank=2", "true"),
+        ("fedavg+clip+sign+download", "true"),
+        ("sync+sign:feedback=false", "false"),
+        ("choco+sign", "false"),
+        ("choco+power-sgd:reuse=false+drops", "false"),
+        ("dasha:a=0.1+sign", "false"),
+        ("dasha:a=0.1+sign:feedback=true", "true"),
+    ],
+)
+def test_label_states_the_feedback(spec, feedback):
+    label = ag.simulate(spec, "fixed", n_workers=2, steps=1).header.recipe
+    assert f"feedback={feedback}" in label
+    assert parse_recipe("test", label).label == label
+
+
+def test_gossip_refuses_only_feedback_that_was_asked_for():
+    encoder = copy.deepcopy(replace(ag.encoders.PowerSGD(), reuse=False))
+    assert encoder.feedback is True
+    assert ag.Recipe(ag.gossip.Choco(), encoder=encoder).encoder.feedback is False
+    with pytest.raises(ag.AsgradError, match="must be stateless"):
+        ag.simulate("choco+sign:feedback=true", "fixed", n_workers=2, steps=1)
+
+
+def test_gossip_trace_replays_with_an_added_encoder():
+    problem = ag.problems.Tridiagonal(4, n_workers=3)
+    plain, signs = (ag.simulate(r, "fixed", n_workers=3, steps=9) for r in ("choco", "choco+sign"))
+    added = ag.replay(plain, problem, 0.1, recipe="sign")
+    assert_array_equal(added.models, ag.replay(signs, problem, 0.1).models)
