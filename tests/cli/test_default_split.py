@@ -22,7 +22,7 @@ pytestmark = pytest.mark.slow
 @pytest.fixture(autouse=True)
 def table(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
-    rows = (f"{'ab'[i % 2]},{i * 7 % 11 / 3},{int(i * 7 % 11 + i % 5 > 6)}\n" for i in range(160))
+    rows = (f"{'ab'[i % 2]},{i * 7 % 11 / 3},{int(i * 7 % 11 + i % 5 > 7)}\n" for i in range(160))
     Path("table.csv").write_text("site,x,y\n" + "".join(rows))
 
 

@@ -30,7 +30,6 @@ pytestmark = [
     pytest.mark.compat,
     pytest.mark.usefixtures("no_figures"),
     pytest.mark.filterwarnings("always::asgrad.errors.AsgradWarning"),
-    pytest.mark.filterwarnings("ignore:.*fewer than the batch size"),
 ]
 
 COMMANDS = {"comparison": "compare", "sweep": "sweep"}
@@ -142,6 +141,22 @@ def test_run_without_a_fingerprint_is_not_returned_for_another_problem(name, err
         error_line(
             lambda: ag.compare(other, "linear", "sync", until_time=30, out=name, resume=True)
         )
+
+
+@for_each("comparison", where=lambda sample: sample[:2] == ("a0d78a18", "comparison-python"))
+@pytest.mark.parametrize("given", [[], ["pure+sign:feedback=false"]])
+def test_compressor_without_feedback_keeps_its_label_and_its_models(name, entry, given):
+    comparison, problem = ag.Comparison.load(name, methods=given), make_problem(**entry["problem"])
+    assert "which ran with feedback=false" in " ".join(str(comparison).split())
+    trace = comparison.trace("", "pure+sign", 0)
+    assert trace.header.recipe == "pure+sign:feedback=false"
+    run = comparison.runs("", "pure+sign")[0]
+    assert_same(
+        ag.replay(trace, problem, run.stepsizes).loss[-1], run.loss[-1], "the loss", rtol=1e-9
+    )
+    # It replays each run, and raises if the loss is not the stored one.
+    values = comparison.evaluate(problem, lambda labels, predictions: len(labels))
+    assert values["pure+sign"] == [569, 569]
 
 
 @for_each("paper", where=is_outdated)

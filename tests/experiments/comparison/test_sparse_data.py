@@ -167,9 +167,9 @@ def test_a_minute_is_announced_only_with_dense_momentum(n_columns, tunes, monkey
 def test_default_methods_are_the_supported_ones():
     usual = CompareConfig.read(None, {"regularizer": "lazy-l2", "strength": 0}).methods
     unsupported = list_unsupported(make_wide(**LAZY), usual)
-    with pytest.warns(AsgradWarning, match="ringleader and ace are left out"):
+    with pytest.warns(AsgradWarning, match="ace, ca2fl and rounds are left out"):
         single = CompareConfig.read(None, {"regularizer": "lazy-l2"})
-    with pytest.warns(AsgradWarning, match="ringleader and ace are left out"):
+    with pytest.warns(AsgradWarning, match="ace, ca2fl and rounds are left out"):
         swept = SweepConfig.read(None, {}, {"regularizer": ["l2", "lazy-l2"]})
     assert single.methods == swept.fixed["methods"] == [m for m in usual if m not in unsupported]
 

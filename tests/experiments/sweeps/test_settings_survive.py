@@ -5,7 +5,6 @@ from dataclasses import fields
 import pytest
 
 import asgrad as ag
-from asgrad.errors import AsgradWarning
 from asgrad.experiments.comparison.settings import ComparisonSettings
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("no_figures")]
@@ -87,14 +86,12 @@ def test_given_default_window_replaces_the_stored_one(tmp_path):
 
 
 @pytest.mark.parametrize("run", [compare, sweep])
-def test_new_target_alone_warns_that_it_resets_the_metric(run, tmp_path, no_warnings):
+def test_new_target_alone_keeps_the_metric(run, tmp_path, no_warnings):
     options = {"out": tmp_path / "run", "resume": "auto"}
     run(target=0.5, **USUAL | {"metric": "loss"}, **options)
-    run(target=0.4, metric="loss", **options)
-    with pytest.warns(AsgradWarning, match="To keep the metric, pass metric='loss' again"):
-        result = run(target=0.4, **options)
-    assert (result if run is compare else result.points[0].comparison).metric == "gradient_norm"
-    run(target=0.3, **options)
+    result = run(target=0.4, **options)
+    comparison = result if run is compare else result.points[0].comparison
+    assert (comparison.metric, comparison.scenarios[0].targets) == ("loss", [0.4])
 
 
 def test_sweep_over_baselines_keeps_its_metric(tmp_path):

@@ -177,7 +177,7 @@ def test_clients_replace_the_defaults_of_a_preset():
 
 
 def test_outputs_name_the_scored_model_and_the_missing_feedback(tmp_path):
-    run(["sync+sign", "d-psgd", "defacto"], out=tmp_path / "run")
+    run(["sync+top-k:k=5", "d-psgd", "defacto"], out=tmp_path / "run")
     result = ag.Comparison.load(tmp_path / "run")
     verbose = ag.report.table_text(result, verbose=True)
     for text in map(flatten, (verbose, result.to_markdown(), result.to_latex())):
