@@ -43,7 +43,8 @@ def test_only_an_old_trace_is_unfused(reload):
 def test_reading_that_names_an_old_reader_is_dropped(reload):
     readings = json.dumps({"0badc0de": {"legacy": True}, "600dc0de": {"summaries": []}})
     header = reload("pure", "0.16.0", readings=readings).header
-    assert json.loads(header.readings) == {"600dc0de": {"summaries": []}}
+    assert json.loads(header.readings).keys() == {"600dc0de", "preparation"}
+    assert json.loads(header.readings)["600dc0de"] == {"summaries": []}
 
 
 def test_replay_names_the_correction_that_may_apply(reload, recwarn):

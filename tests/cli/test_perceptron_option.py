@@ -86,7 +86,6 @@ def test_option_without_effect_is_refused(options):
 def test_gradient_norm_changes_the_evaluation_but_not_the_data():
     options = {"problem": "perceptron", "evaluation_rows": 5}
     stored = fingerprint(ProblemConfig.read(None, options).build_problem())
-    with pytest.warns(ag.errors.AsgradWarning, match="evaluation_rows: has no effect"):
-        problem = ProblemConfig.read(None, options | {"gradient_norm": True}).build_problem()
+    problem = ProblemConfig.read(None, options | {"gradient_norm": True}).build_problem()
     assert difference(stored, fingerprint(problem)) == "gradient_norm = False, this one has True"
     check_same_problem("certify", "run", stored, problem)

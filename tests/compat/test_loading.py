@@ -100,7 +100,6 @@ def test_comparison_keeps_its_setup(sample):
 
 
 @for_each("comparison", having="final")
-@pytest.mark.filterwarnings("ignore:.*fewer than the batch size")
 def test_comparison_evaluates_to_its_stored_score(name, entry):
     problem, score = make_problem(**entry["problem"]), SCORES[entry["score"]]
     scores = ag.Comparison.load(name).evaluate(problem, score)

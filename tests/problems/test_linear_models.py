@@ -3,13 +3,11 @@
 from __future__ import annotations
 
 import pickle
-import warnings
 
 import numpy as np
 import pytest
 from scipy import sparse, special
 
-from asgrad import errors
 from asgrad._utils import system
 from asgrad.problems import (
     LeastSquares,
@@ -272,32 +270,8 @@ def test_equal_shards_report_dropped_samples():
     assert Logistic(rows[:135], targets[:135], n_workers=5, equal=True).notes == ()
 
 
-@pytest.mark.parametrize(
-    ("options", "message"),
-    [
-        (
-            {"n_workers": 3, "split": "contiguous", "batch": 46},
-            "Logistic: worker 2 has 45 samples, fewer than the batch size of 46; such shards "
-            "are used in full. Use a batch size of at most 45, full batches (batch=None, "
-            "--batch-size 0) or a split with larger shards.",
-        ),
-        ({"n_workers": 5, "split": "contiguous", "batch": 99}, "size of 99, as do 4 others; such"),
-        (
-            {"n_workers": 2, "split": "contiguous", "batch": 999},
-            "size of 999, as does 1 other; such",
-        ),
-        ({"split": "shared", "batch": 138}, "Logistic: the shared dataset has 137 samples, fewer"),
-    ],
-)
-def test_batch_larger_than_shard_warns(options, message):
-    rows, targets = features(), labels("logistic")
-    with pytest.warns(errors.AsgradWarning, match="fewer than the batch") as caught:
-        Logistic(rows, targets, **options)
-    assert len(caught) == 1
-    assert message in str(caught[0].message)
-
-
-def test_batch_equal_to_shard_does_not_warn(no_warnings):
+def test_batch_may_exceed_a_shard(no_warnings):
+    Logistic(features(), labels("logistic"), n_workers=3, batch=999)
     Logistic(features(), labels("logistic"), n_workers=137, batch=1)
     Logistic(features(), labels("logistic"), n_workers=1, batch=137)
 
@@ -489,20 +463,16 @@ def test_smoothness_does_not_depend_on_the_batch(kind):
 
 def batched(kind, rows, batch=9, **options):
     """A problem on the unequal shards of `pair` whose gradients take a batch."""
-    with warnings.catch_warnings():
-        warnings.filterwarnings("ignore", ".* samples?, fewer than the batch size of")
-        return MODELS[kind](
-            (rows, labels(kind)), n_workers=5, split="dirichlet", seed=3, batch=batch, **options
-        )
+    return MODELS[kind](
+        (rows, labels(kind)), n_workers=5, split="dirichlet", seed=3, batch=batch, **options
+    )
 
 
 def picked_rows(kind: str, worker: int, draw: int, key: int) -> np.ndarray:
     """The rows of a batch: with the unit vectors as features, a gradient names its rows."""
-    with warnings.catch_warnings():
-        warnings.filterwarnings("ignore", ".* samples?, fewer than the batch size of")
-        marked = LeastSquares(
-            (np.eye(N_ROWS), labels(kind)), n_workers=5, split="dirichlet", seed=3, batch=9
-        )
+    marked = LeastSquares(
+        (np.eye(N_ROWS), labels(kind)), n_workers=5, split="dirichlet", seed=3, batch=9
+    )
     return np.flatnonzero(marked.gradient(np.full(N_ROWS, 1e3), worker, draw, key=key))
 
 
@@ -540,11 +510,9 @@ def test_part_of_holds_one_shard_with_same_gradients(model, batch):
     rows = features()
     rows[np.random.default_rng(5).random(rows.shape) < 0.4] = 0.0  # rows of different length
     kind = next((kind for kind, known in MODELS.items() if known is model), "softmax")
-    with warnings.catch_warnings():
-        warnings.filterwarnings("ignore", ".* samples?, fewer than the batch size of")
-        problem = model(
-            (rows, labels(kind)), n_workers=5, split="dirichlet", seed=3, batch=batch, test=0.2
-        )
+    problem = model(
+        (rows, labels(kind)), n_workers=5, split="dirichlet", seed=3, batch=batch, test=0.2
+    )
     x, sizes = np.random.default_rng(1).normal(size=problem.dim), []
     for worker in range(5):
         part = pickle.loads(pickle.dumps(problem.for_worker(worker)))

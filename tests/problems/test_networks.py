@@ -79,7 +79,7 @@ def test_digits_accept_custom_test_set(make, error_line):
     assert shared.notes == ("449 of 1797 samples are held out at random for testing",)
     given = make(3, test=(images[:9] / 16, labels[:9].astype(float)), equal=True)
     np.testing.assert_array_equal(given._evaluation.test.source.targets.numpy(), labels[:9])
-    assert given._training.bounds.tolist() == [0, 599, 1198, 1797]
+    assert given._training.bounds.tolist() == [0, 596, 1192, 1788]  # without the test images
     text = error_line(lambda: make(3, test=(images[:2] / 16, np.array([3.0, 10.0]))))
     assert text == f"{make.__name__}: test labels must be 0 to 9, got 10."
 
@@ -390,8 +390,8 @@ def test_networks_take_npz_files_and_note_the_scale(tmp_path, no_warnings):
     for split in ("shared", "label"):
         problem = networks.cnn(path, 2, split=split, batch=8)
         assert problem._guessing_losses == {"loss": pytest.approx(entropy)}
-    with pytest.warns(ag.errors.AsgradWarning, match="typical scale"):
-        networks.mlp((images.reshape(80, -1), labels), 2, batch=8)
+    flat = networks.mlp((images.reshape(80, -1), labels), 2, batch=8)
+    assert flat._training.source.inputs.max() == pytest.approx(images.max() / 255)
     np.savez(path, x_train=images.repeat(3, axis=1), y_train=labels)
     with pytest.raises(ag.AsgradError, match=r"in grayscale .* for color images ConvNet"):
         networks.cnn(path, 2)

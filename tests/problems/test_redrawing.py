@@ -7,7 +7,6 @@ import numpy as np
 import pytest
 
 import asgrad as ag
-from asgrad.errors import AsgradWarning
 from asgrad.problems import LeastSquares, Logistic, Perceptron, Softmax
 from asgrad.problems.fingerprint import fingerprint
 
@@ -148,8 +147,7 @@ def test_modified_data_stays_fixed():
 
 
 def test_redraw_is_silent_and_stores_no_second_copy(no_warnings):
-    with pytest.warns(AsgradWarning, match="fewer than the batch size"):
-        problem = Softmax(X, Y, batch=50, test=0.2, equal=True)
+    problem = Softmax(X, Y, batch=50, test=0.2, equal=True)
     redrawn = problem.redraw(1)
     assert len(pickle.dumps(redrawn)) < 1.25 * 12 * np.count_nonzero(X)
     with pytest.raises(ag.AsgradError, match="seed"):

@@ -60,7 +60,7 @@ class Doubled(LeastSquares):
 def test_fingerprint_selects_the_reading_of_its_run(make):
     problem, saved = make(), fingerprint(make_stored(make))
     assert problem.preprocessing.feature_names == FEATURES
-    with pytest.warns(AsgradWarning, match="the stored run read tables differently"):
+    with pytest.warns(AsgradWarning, match="the stored run read its data differently"):
         match_fingerprint(problem, saved)
     assert problem.preprocessing.feature_names == STORED_FEATURES
     assert fingerprint(problem)["data"] == saved["data"]
@@ -71,7 +71,7 @@ def test_trace_selects_the_reading_of_its_run(seed):
     trace = trace_of(stored := make_stored())
     expected = ag.replay(trace, stored.redraw(seed), 0.1).models
     problem = make_problem().redraw(seed)
-    with pytest.warns(AsgradWarning, match="read tables differently"):
+    with pytest.warns(AsgradWarning, match="read its data differently"):
         np.testing.assert_array_equal(ag.replay(trace, problem, 0.1).models, expected)
 
 

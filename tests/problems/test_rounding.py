@@ -129,8 +129,7 @@ def test_run_keeps_its_rounding_on_another_processor(fused, tmp_path, monkeypatc
     monkeypatch.setattr(perceptron, "has_fused_multiply_add", lambda: not fused)
     with pytest.raises(ag.AsgradError, match=f"fused = {fused}, this one has {not fused}"):
         train(make_problem(fused=not fused), checkpoints=checkpoints, resume=True)
-    with pytest.warns(ag.errors.AsgradWarning, match=f"the stored run has fused={fused}"):
-        run = train(make_problem(), checkpoints=checkpoints, resume=True)
+    run = train(make_problem(), checkpoints=checkpoints, resume=True)
     np.testing.assert_array_equal(run.model, train(make_problem(fused=fused)).model)
     np.testing.assert_array_equal(ag.replay(run.trace, make_problem(), 0.1).models[:, 0], run.model)
 
@@ -161,13 +160,11 @@ def test_perceptron_within_a_problem_follows_the_stored_run(tmp_path):
     assert not np.array_equal(old.model, new.model)
     problem = Decayed()
     for trace, run in [(load_as_released(old.trace, tmp_path), old), (new.trace, new)]:
-        with pytest.warns(ag.errors.AsgradWarning, match="the stored run has fused"):
-            np.testing.assert_array_equal(ag.replay(trace, problem, 0.1).models[:, 0], run.model)
+        np.testing.assert_array_equal(ag.replay(trace, problem, 0.1).models[:, 0], run.model)
 
     checkpoints = ag.Checkpoints(tmp_path / "run")
     train(Decayed(fused=False), steps=10, checkpoints=checkpoints)
-    with pytest.warns(ag.errors.AsgradWarning, match="the stored run has fused=False"):
-        resumed = train(problem, checkpoints=checkpoints, resume=True)
+    resumed = train(problem, checkpoints=checkpoints, resume=True)
     np.testing.assert_array_equal(resumed.model, old.model)
 
 

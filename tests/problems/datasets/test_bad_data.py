@@ -42,7 +42,7 @@ NAN, INF = float("nan"), float("inf")
         (sparse.csr_matrix((0, 3)), [], ["empty"]),
         ([[1, 2], [3]], [1, -1], ["features", "equal length"]),
         ([1.0, 2.0], [1, -1], ["two axes", "(2,)"]),
-        (np.zeros((2, 2, 2)), [1, -1], ["two axes", "(2, 2, 2)"]),
+        (np.zeros((2,) * 5), [1, -1], ["2 to 4 axes", "(2, 2, 2, 2, 2)"]),
         ([["a", "b"]], [1], ["features", "numbers"]),
         ([[1, None]], [1], ["features"]),
         ([[1, 2], [NAN, 3]], [1, -1], ["finite", "nan", "row 1", "column 0"]),

@@ -74,7 +74,7 @@ def test_arrays_keep_their_axes(shape, convert):
 def test_advice_on_planar_rows_restores_the_images():
     images = draw(10, 10, 3)
     rows = images.transpose(0, 3, 1, 2).reshape(40, -1) / 255
-    with pytest.warns(AsgradWarning, match=r"pass images.reshape\(-1, 3, 10, 10\) and omit"):
+    with pytest.raises(AsgradError, match=r"pass images.reshape\(-1, 3, 10, 10\) and omit"):
         ConvNet(rows, LABELS, image_shape=(3, 10, 10), **OPTIONS)
     assert_holds(ConvNet(rows.reshape(-1, 3, 10, 10), LABELS, **OPTIONS), images)
     with pytest.raises(AsgradError, match=r"test: flattened images .* like the training images"):
@@ -95,7 +95,7 @@ def test_doubtful_channels_warn_until_they_are_confirmed():
         (draw(2, 2, 2, 2), LABELS, {}, "must have 2 to 4 axes"),
         (draw(8, 8)[:0], LABELS[:0], {}, "the dataset is empty"),
         ([np.ones((8, 8)), np.ones((8, 9))], [0, 1], {}, "must be arrays of equal shape"),
-        (draw(8, 8), np.eye(4)[LABELS], {}, r"one-hot labels, pass np.argmax\(targets, axis=1\)"),
+        (draw(8, 8), np.ones((40, 4)), {}, "one target per row"),
         (draw(8, 8), LABELS, {"label": "y"}, "label: applies only if the data is a table"),
         (np.broadcast_to(np.uint8(1), (10**7, 3, 999, 999)), LABELS, {}, "would take .* of memory"),
     ],
@@ -105,7 +105,7 @@ def test_bad_arrays_get_one_error(images, labels, options, message):
         ConvNet(images, labels, **options)
 
 
-@pytest.mark.parametrize("keys", [("x_{}", "y_{}"), ("{}_images", "{}_labels")])
+@pytest.mark.parametrize("keys", [("x_{}", "y_{}"), ("X_{}", "Y_{}"), ("{}_images", "{}_labels")])
 @pytest.mark.parametrize("shape", [(8, 9), (8, 9, 3)])
 def test_npz_file_has_scaled_images_and_a_test_set(keys, shape):
     training, test = draw(*shape), draw(*shape, seed=1)
@@ -116,7 +116,25 @@ def test_npz_file_has_scaled_images_and_a_test_set(keys, shape):
     assert_holds(ConvNet("images.npz", **OPTIONS), training, test)
 
 
-def test_npz_file_of_floats_is_not_scaled():
+@pytest.mark.parametrize("names", [np.array([*"abcd"]), np.array([*"abcd"], "S"), np.eye(4)])
+def test_labels_may_be_text_or_one_hot(names):
+    training, test = draw(8, 8), draw(8, 8, seed=1)
+    np.savez("a.npz", X=training, y=names[LABELS], x_test=test[2:4], y_test=names[2:])
+    problem = ConvNet("a.npz", **OPTIONS)
+    assert_holds(problem, training)
+    assert list(problem.test_targets) == [2, 3]
+
+
+def test_unlabeled_test_images_are_not_used():
+    np.savez("a.npz", x_train=draw(8, 8), y_train=LABELS, x_test=draw(8, 8, seed=1))
+    problem = ConvNet("a.npz", **OPTIONS)
+    assert not problem.test_targets.size
+    assert "the test images have no labels, so they are not used" in problem.notes
+    with pytest.raises(AsgradError, match="arrays x_test and y_test"):
+        ConvNet("a.npz", test="a.npz")
+
+
+def test_npz_file_of_a_few_columns_is_not_scaled():
     np.savez("rows.npz", x_train=(rows := np.float32(draw(6))), y_train=LABELS)
     data = load("rows.npz")
     assert (data.image_shape, data.test) == (None, None)
@@ -127,7 +145,6 @@ def test_npz_file_of_floats_is_not_scaled():
     ("arrays", "message"),
     [
         ({"x": draw(8, 8)}, "x_train and y_train, or train_images and train_labels, got 'x'"),
-        ({"x_train": draw(8), "y_train": LABELS, "x_test": draw(8)}, "arrays x_test and y_test"),
         ({"x_train": draw(8), "y_train": LABELS.astype(object)}, "cannot be read: .*allow_pickle"),
         ({"x_train": LABELS, "y_train": LABELS}, "must have 2 to 4 axes"),
         ({"x_train": draw(8), "y_train": LABELS[1:]}, "one target per row"),
@@ -184,8 +201,8 @@ def test_separator_at_the_end_of_each_line_adds_no_pixel():
     assert_holds(ConvNet("train.csv", label="label", **OPTIONS), draw(6, 6))
 
 
-def test_columns_in_alphabetical_order_warn():
-    with pytest.warns(AsgradWarning, match="not in order: 'pixel0', 'pixel1', 'pixel10'"):
+def test_columns_in_alphabetical_order_are_an_error():
+    with pytest.raises(AsgradError, match="their numbers, got 'pixel0', 'pixel1', 'pixel10'"):
         ConvNet(to_table(draw(6, 6)).sort_index(axis=1), label="label", **OPTIONS)
 
 
@@ -203,7 +220,7 @@ def test_table_with_color_has_text_labels_and_test_columns_in_any_order():
 @pytest.mark.parametrize(
     ("table", "message"),
     [
-        (to_table(draw(6, 6) / 255), "integers from 0 to 255, got 0.* in 'pixel6'"),
+        (to_table(draw(6, 6) / 255), "scale of the training data, 0 to 255, got 0 to 1"),
         (to_table(draw(6, 6)).assign(pixel7=[np.nan, *range(39)]), "got nan in 'pixel7'"),
         (to_table(draw(6, 6)).drop(columns="pixel0"), "must have the 36 pixel columns"),
         (to_table(draw(7, 7)), "must have the 36 pixel columns of the training table, got 49"),
@@ -225,16 +242,15 @@ def test_test_images_need_no_training_images(data, label, test):
     assert_holds(ConvNet(data, label=label, test=test, **OPTIONS), old, new)
 
 
-def test_swapped_sides_warn():
+def test_swapped_sides_are_an_error():
     write_idx("wide", "train", images := draw(8, 12))
     write_idx("wide", "t10k", tall := draw(12, 8, seed=1))
-    message = "test images have 12 × 8 pixels, but the training images 8 × 12"
-    with pytest.warns(AsgradWarning, match=message):
-        assert_holds(ConvNet("wide", **OPTIONS), images, tall)
-    with pytest.warns(AsgradWarning, match=message):
-        ag.problems.Softmax("wide", n_workers=1)
+    message = "must have the 8 × 12 pixels of the training images, got 12 × 8"
+    for kind in (ConvNet, ag.problems.Softmax):
+        with pytest.raises(AsgradError, match=message):
+            kind("wide")
     rows, test = images.reshape(40, -1) / 255, (tall / 255, LABELS)
-    with pytest.warns(AsgradWarning, match=message):
+    with pytest.raises(AsgradError, match=message):
         ConvNet(rows, LABELS, image_shape=(8, 12), test=test, **OPTIONS)
 
 

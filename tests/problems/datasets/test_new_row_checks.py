@@ -30,14 +30,21 @@ def write(text):
     return path
 
 
-@pytest.mark.parametrize("value", [42_001, -37_801, -99, -9999, 9999])
-def test_far_values_and_codes_warn(value):
+@pytest.mark.parametrize("value", [-99, -9999, 9999])
+def test_codes_warn(value):
     with pytest.warns(AsgradWarning, match=f"'a' was 200 to 4000 .* 1 row, such as {value};"):
         fit().encode(pd.DataFrame({"a": [300, value], "b": 0.5}))
 
 
+@pytest.mark.parametrize("value", [42_001, -37_801])
+def test_far_values_count_as_missing(value):
+    with pytest.warns(AsgradWarning, match=rf"1 far value of 'a' \({value}\) counted as missing"):
+        rows = fit().encode(pd.DataFrame({"a": [TABLE.a.median(), value], "b": 0.5}))
+    assert rows.features[1, 0] == rows.features[0, 0]
+
+
 def test_values_near_the_range_are_silent(no_warnings):
-    values = np.array([0, -100, 999, 12_000, 41_999])
+    values = np.array([0, -100, 999, 12_000, 30_000])
     features = fit().encode(pd.DataFrame({"a": values, "b": 0.5})).features.toarray()
     assert features[:, 0] == pytest.approx((values - TABLE.a.mean()) / TABLE.a.std(ddof=0))
 

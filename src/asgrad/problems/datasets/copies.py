@@ -13,7 +13,7 @@ from asgrad.problems.datasets.stored_preparation import get_stored_preparation
 
 _MAX_SHARE = 0.1
 _MIN_EXCESS = 50  # of that share over the chance of a match, if the columns were independent
-_N_CHECKED = 2000  # rows from which that chance is estimated
+_N_ROWS, _N_VALUES = 2000, 200_000  # from which that chance is estimated
 
 
 def group_copies(data: Dataset, fraction: float) -> np.ndarray | None:
@@ -54,7 +54,8 @@ def _estimate_match(data: Dataset) -> float:
         columns = [data.table.columns[name] for name in data.preprocessing.columns]
         shares = [np.unique(values, return_counts=True)[1] / values.size for values in columns]
         return float(np.prod([each @ each for each in shares]))
-    rows = data.features[:: 1 + data.targets.size // _N_CHECKED].tocoo()
+    stride = 1 + max(data.targets.size // _N_ROWS, data.features.nnz // _N_VALUES)
+    rows = data.features[::stride].tocoo()
     cells, counts = np.unique(rows.col + 1j * rows.data, return_counts=True)
     column, shares = cells.real.astype(np.int64), counts / rows.shape[0]
     return float(np.prod(np.bincount(column, shares**2) + (1 - np.bincount(column, shares)) ** 2))

@@ -1,11 +1,17 @@
 """Typos and codes in a numeric column, which would set its scale and hide its other values.
 
 The bulk of a column is the range of at least 20 distinct values without the two smallest and the
-two largest. A value is far if it lies over ten such widths outside. So is a repeated -99, 999,
--9999 or the like whose distance from the other values is over twice their range.
+two largest. A value is far if it lies over ten such widths outside, or more on the side of a heavy
+tail, where real values such as the largest country's GDP are that far out. A repeated -99, 999,
+-9999 or the like is far if its distance from the other values is over twice their range.
+
+A typo affects one cell, whereas a real extreme, such as a year of the plague, shows in others too.
+So a value other than such a code stays if another feature of its row is extreme without being far.
 """
 
 from __future__ import annotations
+
+from typing import TypeAlias
 
 import numpy as np
 
@@ -14,38 +20,53 @@ from asgrad.problems.datasets.table import Table
 
 CODES = [-99, *(sign * (10**n - 1) for n in range(3, 13) for sign in (-1, 1))]
 _MIN_DISTINCT, _N_TRIMMED, _FAR_WIDTHS = 20, 2, 10
+_TAIL_WIDTHS = 3  # per interquartile range between the median and an end of the bulk
 
 
-def fit_limits(table: Table, names: list[str]) -> dict[str, tuple[float, float]]:
-    """Return the lowest and highest value that is not far, for those columns that have limits."""
-    limits = {}
+Limits: TypeAlias = dict[str, list[float]]
+"""For some columns, the range of the values that are not far, and of those that are not extreme."""
+
+
+def fit_limits(table: Table, names: list[str]) -> Limits:
+    """Return the limits of those columns `names` that have any."""
+    limits, largest = {}, np.finfo(np.float64).max  # JSON has no infinity
     for name in names if table.limits_values else ():
         values = table.columns[name]
-        low, high = _widen_bulk(values, _FAR_WIDTHS)
-        is_far = (values < low) | (values > high)
-        # A label that is extreme in the same row shows that the value is real.
-        if is_far.any() and table.labels.dtype != object:
-            least, most = _widen_bulk(table.labels, 1)
-            if ((table.labels[is_far] < least) | (table.labels[is_far] > most)).any():
-                continue
-        if table.options.missing is None and (codes := find_codes(values)):
+        low, high = _widen_bulk(values, _FAR_WIDTHS, _TAIL_WIDTHS)
+        is_far = _is_outside(values, low, high)
+        has_numbers = is_far.any() and table.labels.dtype != object
+        if has_numbers and _is_outside(table.labels[is_far], *_widen_bulk(table.labels, 1)).any():
+            low, high = -np.inf, np.inf  # an extreme label shows that such values are real
+        elif table.options.missing is None and (codes := find_codes(values)):
             others = values[~np.isin(values, CODES) & ~np.isnan(values)]
             low = max([low, *(code + 0.5 for code in codes if code < others.min())])
             high = min([high, *(code - 0.5 for code in codes if code > others.max())])
-        if np.isfinite([low, high]).any():
-            largest = np.finfo(np.float64).max  # JSON has no infinity
-            limits[name] = float(max(low, -largest)), float(min(high, largest))
+        if np.isfinite(ends := [low, high, *_widen_bulk(values, 1)]).any():
+            limits[name] = np.clip(ends, -largest, largest).tolist()
     return limits
 
 
-def blank_far_values(values: np.ndarray, limits: tuple[float, float] | None) -> np.ndarray:
-    """Return `values` with NaN for those outside the `limits`."""
-    if limits is None:
-        return values
-    return np.where((values < limits[0]) | (values > limits[1]), np.nan, values)
+def blank_far_values(
+    columns: dict[str, np.ndarray], limits: Limits
+) -> tuple[dict[str, np.ndarray], list[str]]:
+    """Return numeric `columns` with NaN for their far values, and a note on each such column."""
+    far = {name: _is_outside(columns[name], *ends[:2]) for name, ends in limits.items()}
+    if not any(mask.any() for mask in far.values()):
+        return columns, []
+    is_real = np.any([_is_outside(columns[n], *limits[n][2:]) & ~far[n] for n in far], axis=0)
+    blanked, notes = dict(columns), []
+    for name, is_far in far.items():
+        if (mask := is_far & (~is_real | np.isin(columns[name], CODES))).any():
+            blanked[name] = np.where(mask, np.nan, columns[name])
+            notes.append(_describe(name, columns[name][mask]))
+    return blanked, notes
 
 
-def describe_far_values(name: str, far: np.ndarray) -> str:
+def _is_outside(values: np.ndarray, low: float, high: float) -> np.ndarray:
+    return (values < low) | (values > high)
+
+
+def _describe(name: str, far: np.ndarray) -> str:
     """Return the note on the `far` values of the column `name`."""
     distinct = np.unique(far)
     listed = ", ".join(f"{value:g}" for value in distinct[:3]) + (", ..." * (distinct.size > 3))
@@ -63,10 +84,13 @@ def find_codes(values: np.ndarray) -> list[int]:
     return [int(code) for code in repeated if abs(others - code).min() > 2 * np.ptp(others) > 0]
 
 
-def _widen_bulk(values: np.ndarray, n_widths: float) -> tuple[float, float]:
-    """Return the bulk of `values` with `n_widths` on each side; all numbers if it has none."""
+def _widen_bulk(values: np.ndarray, n_widths: float, per_tail: float = 0) -> tuple[float, float]:
+    """Return the bulk of `values` with at least `n_widths` on each side, or no limits."""
     distinct = np.unique(values[~np.isnan(values)])
     if distinct.size < _MIN_DISTINCT:
         return -np.inf, np.inf
     low, high = distinct[_N_TRIMMED], distinct[-1 - _N_TRIMMED]
-    return low - n_widths * (high - low), high + n_widths * (high - low)
+    first, median, third = np.quantile(distinct, [0.25, 0.5, 0.75])
+    tails = np.array([median - low, high - median]) / (third - first)
+    below, above = np.maximum(n_widths, per_tail * tails) * (high - low)
+    return low - below, high + above

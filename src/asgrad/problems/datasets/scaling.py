@@ -16,7 +16,7 @@ from asgrad.errors import AsgradError
 from asgrad.problems.datasets.dataset import Dataset
 from asgrad.problems.datasets.stored_preparation import get_stored_preparation
 
-_N_MEASURED = 2000  # rows
+_MEASURED_VALUES, _MIN_MEASURED_ROWS = 200_000, 50
 _MAX_UNIT = 3  # root mean square of the nonzero values; standardized images have about 1
 _MIN_PEAK = 0.1
 _MAX_MAGNITUDE = 10  # root mean square of a typical row; the bytes of MNIST have about 80
@@ -44,7 +44,9 @@ class Scale(NamedTuple):
         rows = _sample_rows(data)
         ends = low, values.max(initial=low), np.median(_list_peaks(rows))
         are_integers = np.array_equal(np.round(rows.data * divisor) / divisor, rows.data)
-        return cls(*(float(f"{end * divisor:.15g}") for end in ends), are_integers)
+        # Rounding removes the error of dividing and multiplying again.
+        least, most, typical = (float(f"{end * divisor:.15g}") for end in ends)
+        return cls(least, most, typical, are_integers)
 
 
 def scale_features(data: Dataset, *, is_image: bool = False, is_network: bool = False) -> Dataset:
@@ -137,7 +139,9 @@ def _choose_divisor(data: Dataset) -> float:
 
 
 def _sample_rows(data: Dataset) -> sparse.csr_matrix:
-    return data.features[:: 1 + data.targets.size // _N_MEASURED]
+    """Return evenly spaced rows, few enough that measuring them takes little memory."""
+    n_rows = max(_MIN_MEASURED_ROWS, _MEASURED_VALUES // data.features.shape[1])
+    return data.features[:: max(1, data.targets.size // n_rows)]
 
 
 def _list_peaks(rows: sparse.csr_matrix) -> np.ndarray:

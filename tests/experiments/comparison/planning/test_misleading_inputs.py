@@ -6,10 +6,9 @@ from contextlib import contextmanager
 import numpy as np
 import pandas as pd
 import pytest
-from scipy import sparse
 
 import asgrad as ag
-from asgrad.problems._data_caveats import describe_majority, describe_offset
+from asgrad.problems._data_caveats import describe_majority
 from asgrad.problems.linear_models import select_model
 from asgrad.times.measured import describe_order_bias
 
@@ -30,10 +29,6 @@ def collect():
         yield texts
 
 
-def with_codes(values, *codes):
-    return np.concatenate([codes, values[len(codes) :]])
-
-
 def record(method, folder, times="log-normal:scale=1,sigma=1"):
     ag.simulate(method, times, n_workers=2, until_time=900).save(folder)
     return ag.times.FromRun(str(folder), ordered=True)
@@ -43,11 +38,9 @@ def record(method, folder, times="log-normal:scale=1,sigma=1"):
 @pytest.mark.parametrize("is_sweep", [False, True])
 def test_each_note_is_stored_and_shown_once(is_sweep, tmp_path):
     notes = {
-        "mean, 300, is": "Subtract",
-        "9999 is far from": "otherwise",
         "often waited": "asgrad profile",
     }
-    table, out = TABLE.assign(y=SIGNAL + 300, b=with_codes(X[:, 1], -9999, -9999)), tmp_path / "run"
+    table, out = TABLE.assign(y=SIGNAL + 300), tmp_path / "run"
     times = record("sync", tmp_path / "times")
     run, options = (ag.sweep, {"vary": {"evaluations": [9, 10]}}) if is_sweep else (ag.compare, {})
     with collect():
@@ -80,77 +73,12 @@ def test_method_does_not_stall_because_its_schedule_has_ended(clients, tmp_path)
     assert not texts
 
 
-def test_offset_is_not_claimed_for_an_unknown_start():
-    class Warm(ag.problems.LeastSquares):
-        x0 = property(lambda self: np.array([0.0, 0.0, 300.0]))
-
-    assert not describe_offset(Warm(TABLE.assign(y=SIGNAL + 300), **DATA))
-
-
-@pytest.mark.parametrize(("missing", "count"), [(None, 1), (["-9999"], 0)])
-def test_codes_in_a_separate_test_table(missing, count):
-    table = TABLE.assign(y=SIGNAL)
-    test = table.assign(b=with_codes(X[:, 1], -9999, -9999), unused=with_codes(X[:, 0], 999, 999))
-    with collect() as texts:
-        problem = ag.problems.LeastSquares(table, test=test, missing=missing, **DATA)
-        run = ag.compare(problem, "fixed", "sync", **QUICK)
-    for notes in (texts, run.scenarios[0].warnings):
-        assert sum("-9999 is far from" in text for text in notes) == count
-
-
 def test_check_of_ordered_times_does_not_call_other_models():
     class Own(ag.times.FromRun):
         def measured(self):
             pytest.fail("A further call would change random measurements.")
 
     assert not describe_order_bias(Own("unused"))
-
-
-@pytest.mark.parametrize(
-    ("constant", "offset", "x0", "warns"),
-    [
-        (1, -300, None, True),
-        (1, 300, "normal", True),
-        (1, 300, [0, 0, 300], False),
-        (1, 3, None, False),
-        (0, 300, None, False),
-    ],
-)
-def test_offset_needs_an_intercept_that_starts_far_away(constant, offset, x0, warns):
-    features = sparse.csr_matrix(np.c_[X, np.full(100, constant)], dtype=np.float32)
-    problem = ag.problems.LeastSquares(features, SIGNAL + offset, n_workers=2, x0=x0)
-    with collect() as texts:
-        ag.train(problem, "sync", 0.1, workers=ag.Virtual("fixed"), steps=2)
-    assert [f"mean, {offset}, is" in text for text in texts] == [True] * warns
-
-
-@pytest.mark.long
-def test_advice_names_the_mean():
-    problem = ag.problems.LeastSquares(TABLE.assign(y=SIGNAL + 300), **DATA)
-    with collect():
-        advice = ag.advise("fixed:1/2", problem, stepsizes=[0.1])
-    assert " ".join(str(advice).split()).count("mean, 300, is") == 1
-
-
-@pytest.mark.parametrize(
-    ("column", "values", "codes"),
-    [
-        ("b", with_codes(X[:, 1], -9999, -9999, np.nan), "-9999"),
-        ("b", with_codes(X[:, 1], -99, -99, 999, 999), "-99,999"),
-        ("y", with_codes(SIGNAL, 999, 999), "999"),
-        ("b", with_codes(X[:, 1], 999), ""),
-        ("b", with_codes(500 + 100 * X[:, 1], 999, 999), ""),
-    ],
-)
-def test_codes_for_missing_values(column, values, codes):
-    table = TABLE.assign(**{"y": SIGNAL, column: values})
-    with collect() as texts:
-        ag.problems.load(table, label="y")
-        ag.problems.load(table, label="y", missing=["NA"])
-        fixed = ag.problems.load(table, label="y", missing=["NA", *codes.split(",")]).table
-    texts = [text for text in texts if "is far from" in text]
-    assert [f"--missing NA,{codes};" in text for text in texts] == [True] * bool(codes)
-    assert (np.nanmax(np.abs([fixed.labels, fixed.columns["b"]])) < 9) == bool(codes)
 
 
 @pytest.mark.parametrize(("n_rare", "count"), [(7, 1), (30, 0)])
@@ -163,7 +91,7 @@ def test_share_of_the_largest_class(n_rare, count):
 @pytest.mark.parametrize("name", ["digits", "breast-cancer"])
 def test_bundled_data_has_no_note(name):
     problem = select_model(ag.problems.load(name))[0](name, n_workers=2)
-    assert not any([describe_offset(problem), describe_majority(problem), *problem._caveats])
+    assert not any([describe_majority(problem), *problem._caveats])
 
 
 def test_ordered_times_warn_by_their_true_bias(tmp_path):

@@ -1,0 +1,72 @@
+"""Copies of a row never lie on both sides of a split, but rows that coincide by chance may."""
+
+import numpy as np
+import pandas as pd
+import pytest
+from scipy import sparse
+
+from asgrad.errors import AsgradWarning
+from asgrad.problems import Softmax
+
+RNG = np.random.default_rng(0)
+X, Y = RNG.normal(size=(200, 12)).round(1), RNG.integers(2, size=200)
+FRAME = pd.DataFrame(X).add_prefix("x").assign(y=Y)
+WORDS = sparse.random(200, 2000, density=0.01, random_state=0) > 0
+
+
+def count_shared(problem):
+    """Return the number of test rows that are training rows too."""
+    known = set(map(bytes, problem.features.toarray()))
+    return sum(bytes(row) in known for row in problem.test_features.toarray())
+
+
+@pytest.mark.parametrize(
+    ("data", "options"),
+    [
+        (pd.concat([FRAME] * 3, ignore_index=True), {"label": "y"}),
+        (pd.concat([FRAME.assign(site=k) for k in "abc"]), {"label": "y", "owner": "site"}),
+        ((np.tile(X, (3, 1)), np.tile(Y, 3)), {"equal": True, "n_workers": 7}),
+        ((sparse.vstack([WORDS] * 3), np.tile(Y, 3)), {}),
+    ],
+)
+def test_copies_stay_on_one_side_for_every_seed_and_in_validation(data, options):
+    if isinstance(data, pd.DataFrame):
+        data = data.reset_index(drop=True)
+    problem = Softmax(data, test=0.2, **options)
+    for drawn in map(problem.redraw, range(3)):
+        assert (drawn.test_targets.size, count_shared(drawn)) == (120, 0)
+        validated = drawn._with_validation(0.25)
+        assert count_shared(validated) == 0
+        assert validated.test_targets.size == pytest.approx(120, abs=40)
+    built = Softmax(data, test=0.2, seed=2, **options)
+    assert built.test_features.toarray() == pytest.approx(drawn.test_features.toarray())
+
+
+def test_copies_of_a_given_test_set_leave_training():
+    options = {"n_workers": 1, "split": "contiguous"}
+    problem = Softmax(X[:150], Y[:150], test=(X[100:], Y[100:]), **options)
+    assert np.array_equal(problem.features.toarray(), X[:100])
+    problem = Softmax(FRAME[:150], label="y", test=FRAME[100:], **options)
+    expected = (X - X[:100].mean(axis=0)) / X[:100].std(axis=0)
+    assert problem.features.toarray()[:, :-1] == pytest.approx(expected[:100])
+    assert problem.test_features.toarray()[:, :-1] == pytest.approx(expected[100:])
+    assert "removed 50 training rows that the test set repeats" in problem.notes
+
+
+def test_testing_on_all_training_rows_warns():
+    with pytest.warns(AsgradWarning, match="duplicates of training rows"):
+        assert Softmax(X, Y, test=(X, Y)).targets.size == 200
+
+
+@pytest.mark.parametrize(
+    ("data", "options"),
+    [
+        (FRAME[["x0", "x1", "y"]].round(), {"label": "y"}),
+        ((X[:, :4] > 0, Y), {}),
+        ((X * (np.arange(200) % 3 > 0)[:, None], Y), {}),  # empty rows
+    ],
+)
+def test_rows_that_coincide_by_chance_are_split_like_others(data, options):
+    problem = Softmax(data, test=0.2, **options)
+    assert np.array_equal(problem.test_targets, Softmax(X, Y, test=0.2).test_targets)
+    assert count_shared(problem) > 5

@@ -1,0 +1,91 @@
+"""Typos and codes count as missing, in training, in test sets and in predictions."""
+
+import json
+from dataclasses import asdict
+
+import numpy as np
+import pandas as pd
+import pytest
+
+import asgrad as ag
+from asgrad.errors import AsgradWarning
+from asgrad.problems.datasets.encoding import Encoding
+
+RNG = np.random.default_rng(0)
+DOSES = RNG.normal(100, 20, 200)
+TABLE = pd.DataFrame({"dose": DOSES, "y": RNG.integers(2, size=200)})
+OPTIONS = {"label": "y", "n_workers": 1, "split": "contiguous"}
+
+
+def with_cells(values, *cells):
+    return np.concatenate([cells, values[len(cells) :]])
+
+
+def standardize(values, training):
+    median = np.nanmedian(training)
+    filled = np.nan_to_num(training, nan=median)
+    return (np.nan_to_num(values, nan=median) - filled.mean()) / filled.std()
+
+
+@pytest.mark.parametrize(
+    ("values", "cells"),
+    [(DOSES, [110110]), (DOSES, [-9999] * 12 + [1e6]), (DOSES // 20, [-99, -99, 999, 999])],
+)
+def test_far_values_are_imputed_and_noted(values, cells):
+    problem = ag.problems.Logistic(TABLE.assign(dose=with_cells(values, *cells)), **OPTIONS)
+    blank = with_cells(values, *[np.nan] * len(cells))
+    assert problem.features.toarray()[:, 0] == pytest.approx(standardize(blank, blank))
+    (note,) = (note for note in problem.notes if "far value" in note)
+    assert note.startswith(f"{len(cells)} far value")
+    assert f"'dose' ({min(cells):g}" in note
+
+
+def test_test_rows_and_new_rows_have_the_limits_of_training():
+    new = pd.DataFrame({"dose": [90, 1e5, 250], "y": [0, 1, 0]})
+    expected = standardize(np.array([90, np.nan, 250]), DOSES)
+    problem = ag.problems.Logistic(TABLE, test=new, **OPTIONS)
+    assert problem.test_features.toarray()[:, 0] == pytest.approx(expected)
+    assert "1 far value of 'dose' (100000) counted as missing in the test rows" in problem.notes
+    stored = json.loads(json.dumps(asdict(Encoding.of(problem.preprocessing)), allow_nan=False))
+    with pytest.warns(AsgradWarning, match="1 far value of 'dose'"):
+        assert Encoding(**stored).encode(new).features.toarray()[:, 0] == pytest.approx(expected)
+
+
+def test_every_seed_blanks_the_typo():
+    table = TABLE.assign(dose=with_cells(DOSES, 110110))
+    problem = ag.problems.Logistic(table, test=0.5, **OPTIONS)
+    for drawn in map(problem.redraw, range(6)):
+        assert abs(drawn.test_features).max() < 6
+        assert 15 < drawn.preprocessing.to_dict()["scale"][0] < 25
+
+
+@pytest.mark.parametrize(
+    "values", [with_cells(DOSES, 1e5), np.exp(DOSES / 20), with_cells(DOSES * 5, 999, 999)]
+)
+def test_real_extremes_stay(values):
+    table = pd.DataFrame({"dose": values, "y": values + RNG.normal(size=200) * values.std() / 3})
+    features = ag.problems.LeastSquares(table, **OPTIONS).features.toarray()
+    assert features[:, 0] == pytest.approx(standardize(values, values))
+
+
+def test_code_in_the_label_warns_unless_the_marks_are_given():
+    table = TABLE.assign(y=with_cells(RNG.normal(size=200), 999, 999))
+    with pytest.warns(AsgradWarning, match="the label 999 is far from the others"):
+        ag.problems.load(table, label="y")
+    assert ag.problems.load(table, label="y", missing=["NA"]).targets.max() == 999
+
+
+def test_heavy_tail_keeps_a_large_new_value():
+    sizes = np.exp(DOSES / 10)
+    new = pd.DataFrame({"dose": [15 * sizes.max(), -15 * sizes.max()], "y": [0, 1]})
+    problem = ag.problems.Logistic(TABLE.assign(dose=sizes), test=new, **OPTIONS)
+    expected = standardize(np.array([15 * sizes.max(), np.nan]), sizes)
+    assert problem.test_features.toarray()[:, 0] == pytest.approx(expected)
+
+
+@pytest.mark.parametrize(("other", "stays"), [(400, True), (100, False), (1e7, False)])
+def test_value_stays_if_its_row_is_extreme_in_another_column(other, stays):
+    table = TABLE.assign(dose=with_cells(DOSES, 1e4), weight=with_cells(DOSES[::-1], other))
+    values = with_cells(DOSES, 1e4 if stays else np.nan)
+    features = ag.problems.Logistic(table, **OPTIONS).features.toarray()
+    assert features[:, 0] == pytest.approx(standardize(values, values))
