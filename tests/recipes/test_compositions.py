@@ -17,6 +17,8 @@ from numpy.testing import assert_array_equal
 import asgrad as ag
 from asgrad._utils.catalog import catalogue
 from asgrad.encoders.base import n_state_blocks
+from asgrad.recipes._ignored_options import list_ignored_options
+from asgrad.recipes._warnings import describe_mixing_conflict
 from asgrad.recipes.parser import component_packages, parse_recipe
 from asgrad.trace import JobStatus
 from asgrad.trace.validation import check_tables
@@ -150,6 +152,7 @@ def cases(draw: st.DrawFn) -> Case:
         if not any(phrase in str(error) for phrase in ("must not have", "cannot be combined with")):
             raise
         reject()
+    assume(not (list_ignored_options(recipe) or describe_mixing_conflict(recipe)))
     scale = draw(st.lists(SECONDS, min_size=N, max_size=N))
     times = draw(st.sampled_from(DISTRIBUTIONS))(scale)
     conditions = [draw(st.sampled_from(row)) for row in CONDITIONS if draw(st.integers(0, 3)) == 0]

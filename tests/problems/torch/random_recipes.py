@@ -39,7 +39,7 @@ METHODS = [
     *["pure", "sync", "random", "shuffled:wait=2", "m-sync:m=2", "rennala:batch=3", "ssp"],
     *["malenia:batch=5", "ringmaster:max_delay=2", "rescaled", "ace", "aced:max_delay=3"],
     *["ringleader", "ca2fl:size=2", "buffered:size=3", "minibatch:batch=2", "leashed"],
-    *["rounds:seconds=3,steps=2", "local-sgd:n=3,least=1", Alternating()],
+    *["rounds:seconds=3", "local-sgd:n=3,least=1", Alternating()],
 ]
 _DECAYS = [
     *["weight_decay=0", "weight_decay=0.2", "weight_decay=0.2,decoupled=true"],
@@ -51,7 +51,7 @@ _PARTS = [
     ["clip:0.5"],
     ["private-momentum:momentum=0.5", "private-momentum:momentum=0.7,nesterov=true"],
     ["warm-up:4", "cosine:length=30,by=time", "step-decay:length=8,by=gradients"],
-    ["polynomial", "koloskova:stale=drop,smoothness=1,concurrency=2", "tail", "hinge:max_delay=1"],
+    ["polynomial", "koloskova:stale=drop,concurrency=2", "tail", "hinge:max_delay=1"],
     ["sample-weights", "sample-weights:normalize=round"],
     [
         *["accumulation:n=2", "local-steps:n=1/2/3/2,stepsize=0.05"],
@@ -109,6 +109,7 @@ def draw_trace(seed, problem, steps=12):
             optimizer = f"delayed-nesterov:every=3,share={draw.choice([0, 0.2])}"
         parts = [draw.choice(choices) for choices in _PARTS if draw.random() < 0.4]
         times = TIMES + draw.choice(["", "+outages:uptime=6,downtime=1"]) * (method == "pure")
+        times += "+memory:write=0.1" * (method == "leashed")
         try:
             with warnings.catch_warnings(action="ignore"):  # of unusual combinations
                 recipe = (method, optimizer, *parts)
