@@ -89,3 +89,11 @@ def test_value_stays_if_its_row_is_extreme_in_another_column(other, stays):
     values = with_cells(DOSES, 1e4 if stays else np.nan)
     features = ag.problems.Logistic(table, **OPTIONS).features.toarray()
     assert features[:, 0] == pytest.approx(standardize(values, values))
+
+
+@pytest.mark.parametrize(("cells", "stays"), [([1e4, 2e4, 3e4], True), ([1e4] * 3, False)])
+def test_row_that_is_large_throughout_stays_unlike_a_repeated_mark(cells, stays):
+    columns = {f"x{i}": with_cells(np.roll(DOSES, i), cell) for i, cell in enumerate(cells)}
+    problem = ag.problems.Logistic(pd.DataFrame(columns).assign(y=TABLE.y), **OPTIONS)
+    values = with_cells(DOSES, 1e4 if stays else np.nan)
+    assert problem.features.toarray()[:, 0] == pytest.approx(standardize(values, values))

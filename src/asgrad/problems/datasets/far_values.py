@@ -6,7 +6,8 @@ tail, where real values such as the largest country's GDP are that far out. A re
 -9999 or the like is far if its distance from the other values is over twice their range.
 
 A typo affects one cell, whereas a real extreme, such as a year of the plague, shows in others too.
-So a value other than such a code stays if another feature of its row is extreme without being far.
+So a value other than such a code stays if another feature of its row is extreme without being far,
+or if the row has three different far values.
 """
 
 from __future__ import annotations
@@ -20,6 +21,7 @@ from asgrad.problems.datasets.table import Table
 
 CODES = [-99, *(sign * (10**n - 1) for n in range(3, 13) for sign in (-1, 1))]
 _MIN_DISTINCT, _N_TRIMMED, _FAR_WIDTHS = 20, 2, 10
+_MIN_ALIKE = 3
 _TAIL_WIDTHS = 3  # per interquartile range between the median and an end of the bulk
 
 
@@ -54,6 +56,8 @@ def blank_far_values(
     if not any(mask.any() for mask in far.values()):
         return columns, []
     is_real = np.any([_is_outside(columns[n], *limits[n][2:]) & ~far[n] for n in far], axis=0)
+    for row in np.flatnonzero(np.sum(list(far.values()), axis=0) >= _MIN_ALIKE):
+        is_real[row] |= len({columns[n][row] for n in far if far[n][row]}) >= _MIN_ALIKE
     blanked, notes = dict(columns), []
     for name, is_far in far.items():
         if (mask := is_far & (~is_real | np.isin(columns[name], CODES))).any():
