@@ -13,6 +13,7 @@ import pytest
 import asgrad as ag
 from asgrad._runs.config import KEYWORDS, ProblemConfig, TrainConfig
 from asgrad._runs.toml import to_toml
+from asgrad.cli.default_budget import choose_budget
 from asgrad.experiments.comparison.config import CompareConfig
 from asgrad.experiments.comparison.running import cost, simulation
 from asgrad.recipes.parser import parse_recipe
@@ -204,9 +205,9 @@ def test_options_of_other_backends_are_rejected(values, error_line):
     assert text.startswith(f"{KEYWORDS.get(key, key)}: applies only to workers on {known}, got ")
 
 
-def test_virtual_workers_have_default_times_and_limit(error_line):
+def test_virtual_workers_have_default_times(error_line):
     config = TrainConfig.read(None, {"on": "virtual"})
-    assert (config.times, config.until_time) == ("linear", 600.0)
+    assert (config.times, config.until_time) == ("linear", None)  # the command chooses the limit
     assert make_workers(config) == ag.Virtual(ag.times.Linear())
     config = TrainConfig.read(None, {"on": "virtual", "times": "sqrt", "steps": 5, "restarts": 1})
     assert config.until_time is None
@@ -298,7 +299,7 @@ def test_problem_is_read_from_any_config(tmp_path, error_line):
         ({"problem": "tridiagonal", "test": 0.2}, "test: does not apply to problem"),
         ({"problem": "softmax", "dim": 1000}, "dim: does not apply to problem 'softmax', got 1000"),
         ({"noise": 0.01}, "noise: does not apply to problem 'auto', got 0.01"),
-        ({"alpha": 0.5}, "alpha: does not apply to split 'label', got 0.5; remove it"),
+        ({"alpha": 0.5}, "alpha: does not apply to split 'shuffled', got 0.5; remove it"),
         ({"split": "shared", "alpha": 0.5}, "alpha: does not apply to split 'shared', got 0.5"),
         ({"split": "shared", "equal": True}, "equal: does not apply to split 'shared', got True"),
     ],
@@ -328,11 +329,10 @@ def test_complete_file_round_trips(problem, tmp_path):
 
 def test_split_options_apply_to_matching_splits(error_line):
     values = {"split": ["shared", "dirichlet", "label"], "alpha": 2.0, "equal": True, "workers": 4}
-    with pytest.warns(UserWarning, match="--split dirichlet --equal"):
-        built = CompareConfig.read(None, values).build_problems()
+    built = CompareConfig.read(None, values).build_problems()
     sizes = [problem.shards.sizes.tolist() for problem in built.values()]
     assert sizes[0] == [1797]
-    assert len(set(sizes[1])) > 1
+    assert len(set(sizes[1])) == 1
     assert sizes[2] == [449] * 4
     assert CompareConfig.read(None, {"problem": "tridiagonal"}).build_problems().name
     text = error_line(lambda: CompareConfig.read(None, {"alpha": 2.0}))
@@ -491,7 +491,7 @@ def test_times_paths_become_absolute(tmp_path, monkeypatch):
     (folder / "times.csv").write_text("worker,seconds\n0,1\n1,2\n")
     (folder / "config.toml").write_text('times = "from-table:times.csv"\nworkers = 2\n')
     config = CompareConfig.read(folder / "config.toml", {})
-    assert config.until_time == 60 * 2.0
+    assert choose_budget("compare", config.build_problems(), config.times, ["sync"]) == 60 * 2.0
     monkeypatch.chdir(folder)
     values = CompareConfig.read(None, {"times": "from-table:times.csv", "workers": 2})
     assert values.times == config.times

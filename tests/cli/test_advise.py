@@ -14,7 +14,6 @@ import pytest
 
 import asgrad as ag
 from asgrad._utils.files import read_json, write_json
-from asgrad.cli.advise import _choose_metric
 from asgrad.cli.advise_served import ServedSource
 from asgrad.experiments.advice.candidates import candidates, pilot_recipes
 from asgrad.experiments.advice.config import AdviseConfig
@@ -117,12 +116,6 @@ def test_default_on_a_dataset_prints_a_command_that_gives_the_stated_model(optio
     assert loss <= result["target"]
     assert loss == pytest.approx(float(stated[1]), rel=1e-3)
     assert stated[2] == "R²" or f"accuracy {stated[3]}" in output
-
-
-@pytest.mark.parametrize(("options", "metric"), [({}, "loss"), ({"target": 0.1}, None)])
-def test_dataset_gets_the_loss_unless_a_target_is_given(options, metric):
-    problem = ag.problems.Logistic("breast-cancer", n_workers=2)
-    assert _choose_metric(AdviseConfig(**options), problem) == metric
 
 
 def test_output_names_the_split_as_it_was_given_and_the_origin_of_each_row():

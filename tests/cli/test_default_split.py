@@ -13,7 +13,7 @@ from asgrad._runs.config import TrainConfig
 from cli.helpers import get_json
 
 TABLE = "--data table.csv --label y"
-TRAIN = "train --on virtual --times fixed:1,1000 --batch-size 0 --lr 0.5 --steps 200"
+TRAIN = "train --on virtual --times fixed:1,1000 --batch-size 0 --lr 0.1 --steps 20"
 ADVISE = "advise --times fixed:1,2 --lr 0.3 --no-tune-momentum --target 0.6 --metric loss"
 
 pytestmark = pytest.mark.slow

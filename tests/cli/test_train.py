@@ -24,7 +24,7 @@ def test_verify_replay_and_certify_a_run(tmp_path):
     assert result.returncode == 0, result.stderr
     assert result.stderr == ""
     assert "stopped (reason: steps)" in result.stdout
-    assert "split label (non-IID)" in result.stdout
+    assert "split iid (random shards)" in result.stdout
     verified = asgrad("verify", str(folder))
     assert verified.returncode == 0, verified.stderr
     assert "bit for bit: 2 models compared, from step 0 to 60" in verified.stdout
@@ -68,7 +68,8 @@ def test_verify_replay_and_certify_a_run(tmp_path):
 def test_scheme_as_method_runs_real_threads(tmp_path):
     small = "--problem", "tridiagonal", "--dim", "8", "--workers", "2", "--steps", "3"
     result = asgrad("train", "--method", "leashed:1+sign", *small, cwd=tmp_path)
-    assert "pure+sign, 2 workers, worker times: measured:leashed:max_retries=1" in result.stdout
+    header = "pure+sign:feedback=true, 2 workers, worker times: measured:leashed:max_retries=1"
+    assert header in result.stdout
     assert 'on = "memory"' in (tmp_path / "runs/train/config.toml").read_text("utf-8")
 
 
