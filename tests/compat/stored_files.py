@@ -120,15 +120,20 @@ def assert_comparison_complete(folder, **scores):
     assert sum(trace.n_steps > 0 for trace in (*comparison.traces.values(), *tuned)) == n_traces
 
 
-def assert_same_results(folder, expected):
-    """Assert that two comparisons or sweeps have equal results and curves."""
+def assert_same_results(folder, expected, labels=None):
+    """Assert that two comparisons or sweeps have equal results and curves.
+
+    `labels` maps methods of `expected` to those of `folder`.
+    """
     for file in ("results.parquet", "metrics.parquet"):
         paths = [path.relative_to(expected) for path in Path(expected).rglob(file)]
         assert paths
         assert {path.relative_to(folder) for path in Path(folder).rglob(file)} == set(paths)
         for path in paths:
-            tables = (pd.read_parquet(root / path) for root in (Path(folder), Path(expected)))
-            pd.testing.assert_frame_equal(*tables, rtol=RTOL["float64"], atol=0)
+            actual, wanted = (pd.read_parquet(Path(root, path)) for root in (folder, expected))
+            if labels:
+                wanted["method"] = wanted["method"].map(lambda name: labels.get(name, name))
+            pd.testing.assert_frame_equal(actual, wanted, rtol=RTOL["float64"], atol=0)
 
 
 def setup_rows(setup):

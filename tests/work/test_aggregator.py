@@ -162,8 +162,11 @@ def test_unequal_local_work_gives_a_warning():
 
     def get_warnings(part, **options):
         recipes = ["fedbuff:2", ("fedbuff:2", part)]
+        rates = {ag.recipes.parse_recipe("test", recipe).label: 1 for recipe in recipes}
         with pytest.warns(AsgradWarning) as caught:
-            ag.compare(make_problem(), "sqrt", recipes, stepsizes=[1], jobs=10, seeds=1, **options)
+            ag.compare(
+                make_problem(), "sqrt", recipes, stepsizes=rates, jobs=10, seeds=1, **options
+            )
         return " ".join(str(item.message) for item in caught)
 
     text = get_warnings(OneStep(), clients=ag.Clients(concurrency=3))

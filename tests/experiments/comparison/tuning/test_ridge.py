@@ -79,6 +79,7 @@ def test_search_recovers_if_all_initial_rates_diverge():
 def test_validation_keeps_the_local_work():
     """On unequal shards, the same tuning seeds must give the same jobs as without validation."""
     options = {"clients": "concurrency=4,epochs=2,stepsize=0.1", "stepsizes": [0.5, 1]}
+    options["metric"] = "accuracy"
     runs = [compare("fedavg", validation=v, **options).tuning.results.values() for v in (None, 0.3)]
     for whole, validated in zip(*runs, strict=True):
         assert np.array_equal(whole.gradients, validated.gradients)
