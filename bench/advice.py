@@ -202,7 +202,7 @@ def main():
     parser.add_argument("--count", type=int, default=16, help="number of settings (default: 16)")
     parser.add_argument("--out", type=Path, default="bench/results/advice", help="results folder")
     args = parser.parse_args()
-    warnings.simplefilter("ignore")  # of small shards, and of scikit-learn's iteration limit
+    warnings.simplefilter("ignore")  # of scikit-learn's iteration limit
     args.out.mkdir(parents=True, exist_ok=True)
     rows = []
     for number in range(args.first, args.first + args.count):

@@ -6,7 +6,6 @@ and tuned momentum or none. Of each forty, the last sixteen have a batch size of
 
 from __future__ import annotations
 
-import warnings
 from dataclasses import dataclass
 from typing import Any, TypeVar
 
@@ -69,9 +68,7 @@ def draw_setting(number: int, **changes: Any) -> Setting:
     }
     if is_quiet:
         arguments["batch"] = 32
-    with warnings.catch_warnings():
-        warnings.filterwarnings("ignore", ".*fewer than the batch size")  # a full batch is fine
-        problem = getattr(ag.problems, model)(features, labels, **arguments | changes)
+    problem = getattr(ag.problems, model)(features, labels, **arguments | changes)
     times = pick(*(STEADY_TIMES if is_steady else RANDOM_TIMES))
     metric = pick("loss", "loss", "gradient_norm")
     third = pick("m-sync", "rennala", "buffered", "ringmaster" if is_iid else "pure")
