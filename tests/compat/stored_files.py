@@ -131,8 +131,8 @@ def assert_same_results(folder, expected, labels=None):
         assert {path.relative_to(folder) for path in Path(folder).rglob(file)} == set(paths)
         for path in paths:
             actual, wanted = (pd.read_parquet(Path(root, path)) for root in (folder, expected))
-            if labels:
-                wanted["method"] = wanted["method"].map(lambda name: labels.get(name, name))
+            for column in {"method", "recipe"}.intersection(wanted) if labels else ():
+                wanted[column] = wanted[column].map(lambda name: labels.get(name, name))
             pd.testing.assert_frame_equal(actual, wanted, rtol=RTOL["float64"], atol=0)
 
 
