@@ -29,7 +29,14 @@ def standardize(values, training):
 
 @pytest.mark.parametrize(
     ("values", "cells"),
-    [(DOSES, [110110]), (DOSES, [-9999] * 12 + [1e6]), (DOSES // 20, [-99, -99, 999, 999])],
+    [
+        (DOSES, [110110]),
+        (DOSES, [-9999] * 12 + [1e6]),
+        (DOSES // 20, [-99, -99, 999, 999]),
+        (DOSES, [9530, 10120, 8870, 12240]),
+        (DOSES, [-9999, -8888, -7777]),
+        (DOSES // 20, [444]),
+    ],
 )
 def test_far_values_are_imputed_and_noted(values, cells):
     problem = ag.problems.Logistic(TABLE.assign(dose=with_cells(values, *cells)), **OPTIONS)
@@ -65,6 +72,13 @@ def test_every_seed_blanks_the_typo():
 def test_real_extremes_stay(values):
     table = pd.DataFrame({"dose": values, "y": values + RNG.normal(size=200) * values.std() / 3})
     features = ag.problems.LeastSquares(table, **OPTIONS).features.toarray()
+    assert features[:, 0] == pytest.approx(standardize(values, values))
+
+
+@pytest.mark.parametrize("levels", [[0, 1, 2, 1000], [0] * 199 + [500]])
+def test_common_level_and_only_nonzero_value_stay(levels):
+    values = np.resize(np.array(levels, float), 200)
+    features = ag.problems.Logistic(TABLE.assign(dose=values), **OPTIONS).features.toarray()
     assert features[:, 0] == pytest.approx(standardize(values, values))
 
 

@@ -3,7 +3,8 @@
 The bulk of a column is the range of at least 20 distinct values without the two smallest and the
 two largest. A value is far if it lies over ten such widths outside, or more on the side of a heavy
 tail, where real values such as the largest country's GDP are that far out. A repeated -99, 999,
--9999 or the like is far if its distance from the other values is over twice their range.
+-9999 or the like is far if its distance from the other values is over twice their range. In any
+column, up to 2% of the values on each side are far if a gap of ten such ranges sets them apart.
 
 A typo affects one cell, whereas a real extreme, such as a year of the plague, shows in others too.
 So a value other than such a code stays if another feature of its row is extreme without being far,
@@ -22,6 +23,7 @@ from asgrad.problems.datasets.table import Table
 CODES = [-99, *(sign * (10**n - 1) for n in range(3, 13) for sign in (-1, 1))]
 _MIN_DISTINCT, _N_TRIMMED, _FAR_WIDTHS = 20, 2, 10
 _MIN_ALIKE = 3
+_MAX_APART, _MIN_CENTRAL = 0.02, 3  # the share on each side, and the distinct values between them
 _TAIL_WIDTHS = 3  # per interquartile range between the median and an end of the bulk
 
 
@@ -34,7 +36,8 @@ def fit_limits(table: Table, names: list[str]) -> Limits:
     limits, largest = {}, np.finfo(np.float64).max  # JSON has no infinity
     for name in names if table.limits_values else ():
         values = table.columns[name]
-        low, high = _widen_bulk(values, _FAR_WIDTHS, _TAIL_WIDTHS)
+        (low, high), gaps = _widen_bulk(values, _FAR_WIDTHS, _TAIL_WIDTHS), _find_gaps(values)
+        low, high = max(low, gaps[0]), min(high, gaps[1])
         is_far = _is_outside(values, low, high)
         has_numbers = is_far.any() and table.labels.dtype != object
         if has_numbers and _is_outside(table.labels[is_far], *_widen_bulk(table.labels, 1)).any():
@@ -86,6 +89,23 @@ def find_codes(values: np.ndarray) -> list[int]:
     codes, counts = np.unique(values[is_code], return_counts=True)
     repeated = codes[counts > 1] if others.size else ()
     return [int(code) for code in repeated if abs(others - code).min() > 2 * np.ptp(others) > 0]
+
+
+def _find_gaps(values: np.ndarray) -> tuple[float, float]:
+    """Return limits within the gaps that set a few `values` apart, or no limits."""
+    known = np.sort(values[~np.isnan(values)])
+    distinct, n_apart = np.unique(known), int(_MAX_APART * known.size)
+    if not n_apart:
+        return -np.inf, np.inf
+    first, last = known[n_apart], known[-1 - n_apart]
+    if np.count_nonzero(~_is_outside(distinct, first, last)) < _MIN_CENTRAL:
+        return -np.inf, np.inf
+    lower, upper = distinct[:-1], distinct[1:]
+    below, above = upper - _FAR_WIDTHS * (last - upper), lower + _FAR_WIDTHS * (lower - first)
+    return (
+        below[(upper <= first) & (lower < below)].max(initial=-np.inf),
+        above[(lower >= last) & (upper > above)].min(initial=np.inf),
+    )
 
 
 def _widen_bulk(values: np.ndarray, n_widths: float, per_tail: float = 0) -> tuple[float, float]:
