@@ -2,6 +2,7 @@
 
 import json
 import shutil
+from dataclasses import replace
 from pathlib import Path
 
 import numpy as np
@@ -10,8 +11,9 @@ import pytest
 
 import asgrad as ag
 from asgrad._migrations.data_rules import may_differ
-from asgrad.errors import AsgradWarning
-from asgrad.problems.fingerprint import difference, fingerprint
+from asgrad._runs.config import TrainConfig
+from asgrad.errors import AsgradError, AsgradWarning
+from asgrad.problems.fingerprint import difference, fingerprint, get_stored_readings
 from asgrad.problems.rereading import match_fingerprint
 from asgrad.training.stored_run import StoredTraining
 
@@ -80,3 +82,42 @@ def test_table_keeps_its_far_values_and_copies(monkeypatch):
         match_fingerprint(problem, fingerprint(old))
     assert problem.preprocessing.to_dict()["scale"][0] > 1e5
     assert np.array_equal(problem.redraw(1).test_features.toarray(), expected)
+
+
+def test_table_without_far_values_gains_no_limits():
+    table = pd.DataFrame({"a": X[:, 0], "y": Y})
+    problem, new = ag.problems.Logistic(table, label="y"), pd.DataFrame({"a": [1e4]})
+    saved = fingerprint(problem)
+    match_fingerprint(problem, saved)
+    assert abs(problem.preprocessing.transform(new)[0, 0]) < 1
+    record = json.loads(saved["preprocessing"])
+    del record["limits"]
+    match_fingerprint(problem, saved | {"preprocessing": json.dumps(record)})
+    expected = (1e4 - X[:, 0].mean()) / X[:, 0].std()
+    assert problem.preprocessing.transform(new)[0, 0] == pytest.approx(expected)
+
+
+@pytest.mark.parametrize(
+    ("times", "message", "start"),
+    [("measured:threads", "read its data differently", 0), ("fixed", "prepared this data", 1000)],
+)
+def test_trace_of_a_run_on_arrays(times, message, start, tmp_path):
+    trace = ag.simulate("sync", "fixed", n_workers=1, steps=1)
+    header = replace(trace.header, versions={"asgrad": "0.16.0"}, times=times)
+    old = ag.Trace.load(replace(trace, header=header).save(tmp_path / "trace"))
+    problem = ag.problems.LeastSquares(np.ones((60, 1)), Y - Y.mean() + 1000, **OPTIONS)
+    with pytest.warns(AsgradWarning, match=message):
+        model = ag.replay(old, problem, 0.5).models[0, 0]
+    assert model == pytest.approx((start + 1000) / 2)
+
+
+def test_run_with_test_images_that_are_now_an_error_is_built_again(tmp_path):
+    images = RNG.random((60, 4, 5))
+    test = 255 * images.transpose(0, 2, 1)
+    np.savez(tmp_path / "a.npz", x_train=images, y_train=Y, x_test=test, y_test=Y)
+    config = TrainConfig(data=str(tmp_path / "a.npz"), problem="perceptron", workers=1)
+    with pytest.raises(AsgradError, match="4 × 5 pixels"):
+        config.build_problem()
+    config._readings = get_stored_readings({"class": "Perceptron"})
+    with pytest.warns(AsgradWarning, match="read its data differently"):
+        assert np.array_equal(config.build_problem().test_features.toarray(), test.reshape(60, 20))

@@ -6,6 +6,8 @@ import json
 from collections.abc import Mapping
 from typing import Any
 
+from asgrad._migrations.corrections import predates
+
 PREPARATION = "preparation"
 """Key of these decisions in a fingerprint, and among the readings of a run."""
 UNPREPARED: dict[str, Any] = {
@@ -18,6 +20,11 @@ UNPREPARED: dict[str, Any] = {
 def read_preparation(saved: Mapping[str, str]) -> dict[str, Any]:
     """Return the decisions of the run with the fingerprint `saved`."""
     return dict(json.loads(saved[PREPARATION]) if PREPARATION in saved else UNPREPARED)
+
+
+def hides_preparation(release: object, readings: Mapping[str, Any]) -> bool:
+    """Return True for a trace that may come from a virtual run on arrays, or from no data."""
+    return not readings and predates(release, (0, 17))
 
 
 def may_differ(saved: Mapping[str, str]) -> bool:
