@@ -17,8 +17,7 @@ _USUAL_FRACTION = 0.2  # stands for a later validation split
 
 def prepare(data: Dataset, test: object, *, is_network: bool) -> Dataset:
     """Return `data` with its divisor and its groups of copies, for `hold_out` and every redraw."""
-    is_image = is_network and bool(data.image_shape)
-    data = scale_features(data, is_image=is_image, is_network=is_network)
+    data = scale_features(data, is_network=is_network)
     is_respelled = data.test is not None and data.test._is_respelled
     if is_respelled and not get_stored_preparation().get("respelled test", True):
         data = replace(data, test=None)

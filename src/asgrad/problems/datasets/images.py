@@ -136,8 +136,7 @@ def _find_key(names: list[str], patterns: tuple[str, ...], subset: str) -> str |
     if subset == "train":
         wanted += [pattern.format("").strip("_") for pattern in patterns]
     by_key = {name.casefold().replace("_", ""): name for name in names}
-    exact = [key for key in wanted[:2] if key in names]
-    return next(filter(None, [*exact, *(by_key.get(k.replace("_", "")) for k in wanted)]), None)
+    return next(filter(None, (by_key.get(key.replace("_", "")) for key in wanted)), None)
 
 
 def _read_member(file: ZipFile, path: Path, key: str) -> np.ndarray:
