@@ -11,7 +11,7 @@ from contextlib import suppress
 
 import numpy as np
 
-from asgrad._utils.specs import format_value
+from asgrad._utils.specs import format_value, is_given
 from asgrad._utils.tables.names import name_key
 from asgrad.errors import AsgradError, short_repr, warn
 from asgrad.times.base import AnyTimes
@@ -31,8 +31,8 @@ def check_times(caller: str, times: AnyTimes, owners: Sequence[str] = ()) -> Non
             raise AsgradError(f"FromTable: {table.source}: {text}")
     sides = [("the data's owners", owners)]
     for part in times.components:
-        if isinstance(part, Links) and part.bandwidth == part.server_bandwidth == math.inf:
-            _reject_sizes(part)
+        if isinstance(part, Links):
+            _check_sizes(part)
         elif isinstance(part, ScheduledOutages):
             _check_begin("ScheduledOutages", float(np.max(part.begins)))
         elif isinstance(part, Availability):
@@ -46,9 +46,10 @@ def check_times(caller: str, times: AnyTimes, owners: Sequence[str] = ()) -> Non
         _check_outage_numbers(file, [name_key(owner) for owner in owners])
 
 
-def _reject_sizes(links: Links) -> None:
-    """Raise if `links`, which have no bandwidth, have sizes."""
-    if not (names := [name for name in ("size", "upload", "download") if getattr(links, name)]):
+def _check_sizes(links: Links) -> None:
+    """Raise if `links` have sizes, but no bandwidth was given, not even an infinite one."""
+    names = [name for name in ("size", "upload", "download") if getattr(links, name)]
+    if not names or is_given(links, "bandwidth") or is_given(links, "server_bandwidth"):
         return
     fix = f"For 10 Mbit/s, use {links.label},bandwidth=1.25e6"
     if not links.size:
@@ -56,7 +57,7 @@ def _reject_sizes(links: Links) -> None:
         seconds = {"uplink": links.upload, "downlink": links.download}
         parts += [f"{name}:{format_value(value)}" for name, value in seconds.items() if value]
         fix = f"Add bandwidth or, if they are seconds, use {'+'.join(parts)}"
-    raise AsgradError(f"Links: the bytes in {' and '.join(names)} need a finite bandwidth. {fix}")
+    raise AsgradError(f"Links: the bytes in {' and '.join(names)} need a bandwidth. {fix}")
 
 
 def _check_begin(source: str, begin: float | str) -> None:
