@@ -8,6 +8,7 @@ import pytest
 from numpy.testing import assert_allclose, assert_array_equal
 
 import asgrad as ag
+from asgrad.experiments.comparison.storage import files
 from asgrad.recipes import parse_recipe
 
 
@@ -57,3 +58,32 @@ def test_gossip_trace_replays_with_an_added_encoder():
     plain, signs = (ag.simulate(r, "fixed", n_workers=3, steps=9) for r in ("choco", "choco+sign"))
     added = ag.replay(plain, problem, 0.1, recipe="sign")
     assert_array_equal(added.models, ag.replay(signs, problem, 0.1).models)
+
+
+class MySign(ag.encoders.Sign):
+    """A user's subclass, whose name no migration knows."""
+
+
+def test_stored_subclass_without_stated_feedback_replays_without_it():
+    problem = ag.problems.Tridiagonal(4, n_workers=1)
+    trace = ag.simulate("sync+sign:feedback=false", "fixed", n_workers=1, steps=9)
+    header = replace(trace.header, recipe="sync+MySign")
+    stored = replace(trace, header=header, recipe=parse_recipe("test", ("sync", MySign())))
+    assert_array_equal(*(ag.replay(each, problem, 0.1).models for each in (trace, stored)))
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("no_figures")
+def test_stored_comparison_answers_only_for_the_feedback_that_it_had(tmp_path, monkeypatch):
+    def compare(method):
+        options = {"stepsizes": [0.1], "steps": 3, "seeds": 1, "out": tmp_path / "run"}
+        problem = ag.problems.Tridiagonal(4, n_workers=2)
+        return ag.compare(problem, "fixed", [method], resume="auto", **options)
+
+    compare("pure+sign:feedback=false")
+    monkeypatch.setattr(files, "list_corrections", lambda _: ["the default feedback"])
+    for method in ("pure+sign", "pure+sign:feedback=false"):
+        with pytest.warns(ag.errors.AsgradWarning, match="stored result"):
+            compare(method)
+    with pytest.raises(ag.AsgradError, match=r"lacks the method pure\+sign:feedback=true"):
+        compare("pure+sign:feedback=true")

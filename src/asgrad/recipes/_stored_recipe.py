@@ -6,6 +6,7 @@ The two differ if the run had `Clients` or tuned values, or if a default has cha
 from __future__ import annotations
 
 from collections.abc import Iterable
+from dataclasses import replace
 from typing import Any
 
 from asgrad._utils.assigned_values import replace_keeping
@@ -20,6 +21,7 @@ from asgrad._utils.specs import (
     split,
 )
 from asgrad.encoders import Encoder
+from asgrad.encoders._default_feedback import without_default_feedback
 from asgrad.encoders.chained import chain_stages
 from asgrad.errors import AsgradError, short_repr
 from asgrad.kernels import is_builtin
@@ -40,6 +42,13 @@ def parse_trace_parts(caller: str, trace: Trace) -> Parts:
     AsgradError
         If `trace.recipe` contradicts the trace's label, or lacks a user-defined part.
     """
+    parts = _parse(caller, trace)
+    if parts.encoder and "feedback=" not in trace.header.recipe:  # labels state default feedback
+        return replace(parts, encoder=without_default_feedback(parts.encoder))
+    return parts
+
+
+def _parse(caller: str, trace: Trace) -> Parts:
     header = trace.header
     if trace.recipe is None:
         return parse_replay_parts(caller, None, header)

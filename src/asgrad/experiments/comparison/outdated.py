@@ -15,6 +15,7 @@ import warnings
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from copy import copy
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -24,6 +25,7 @@ from asgrad._migrations.configs import RETIRED_PROTOCOLS
 from asgrad._migrations.recipes import with_stored_feedback
 from asgrad._runs.folder import METADATA, final_path, unfinished_path
 from asgrad._utils._defaults import is_default
+from asgrad.encoders._default_feedback import without_default_feedback
 from asgrad.errors import AsgradError, warn
 from asgrad.experiments.comparison import validation
 from asgrad.experiments.comparison.kept_options import read_kept_options
@@ -71,8 +73,10 @@ def repeat(command: str, path: Path, settings: ComparisonSettings) -> Comparison
     if change := describe_change(stored, settings):
         raise files.make_final_error(command, folder, corrections, change)
     announce_stored(command, folder, corrections)
-    recipes = validation.parse_methods(command, settings.methods)
-    labels = stored.origin["asked"]["methods"]  # the traces of a user's method need its class
+    asked = stored.origin["asked"]
+    recipes = [_as_run(each, asked) for each in validation.parse_methods(command, settings.methods)]
+    labels = set(map(with_stored_feedback, asked["methods"]))
+    # The traces of a user's method need its class.
     return Comparison.load(folder, methods=[each for each in recipes if each.label in labels])
 
 
@@ -116,8 +120,7 @@ def describe_change(stored: Comparison, settings: ComparisonSettings) -> str:
     if mismatch := _describe_mismatch(stored.origin, settings):
         return f"it was run with {mismatch}"
     recipes = validation.parse_methods("compare", settings.methods)
-    known = _list_labels(asked)
-    recipes = [validation.as_stored(recipe, asked["methods"]) for recipe in recipes]
+    recipes, known = [_as_run(recipe, asked) for recipe in recipes], _list_labels(asked)
     if labels := [recipe.label for recipe in recipes if recipe.label not in known]:
         return f"it lacks the method {labels[0]}"
     seeds = [] if settings.seeds is None else validation.checked_seeds(settings.seeds)
@@ -134,19 +137,26 @@ def describe_change(stored: Comparison, settings: ComparisonSettings) -> str:
         "window": is_default(settings.window)
         or math.isclose(stored.horizon.evaluation_share(settings.window), stored.rule.window),
         "baseline": settings.baseline is None
-        or parse_recipe("compare", settings.baseline).label == stored.scenarios[0].baseline,
+        or _as_run(parse_recipe("compare", settings.baseline), asked).label
+        == with_stored_feedback(stored.scenarios[0].baseline or ""),
     }
     changed = [name for name, is_same in are_same.items() if not is_same]
     return f"this call asks for other values of {' and '.join(changed)}" if changed else ""
 
 
+def _as_run(recipe: Recipe, asked: Mapping[str, Any]) -> Recipe:
+    """Return `recipe` with the omitted options as the stored run had them."""
+    if recipe.label not in asked["methods"]:
+        recipe = replace(recipe, encoder=without_default_feedback(recipe.encoder))
+    return validation.as_stored(recipe, list(map(with_stored_feedback, asked["methods"])))
+
+
 def _list_labels(asked: Mapping[str, Any]) -> set[str]:
     """Return the stored labels, and those that the same strings give with the current defaults."""
-    labels = set(asked["methods"])
-    for label in asked["methods"]:
+    labels = set(map(with_stored_feedback, asked["methods"]))
+    for label in list(labels):
         with suppress(AsgradError):  # a user's class has no string
-            for text in (label, with_stored_feedback(label)):
-                labels.add(parse_recipe("compare", text).label)
+            labels.add(parse_recipe("compare", label).label)
     return labels
 
 
