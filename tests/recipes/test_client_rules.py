@@ -79,7 +79,7 @@ def test_decay_per_trips(method, size, tmp_path):
 def test_two_steps_per_round_decay_by_the_square_root(method):
     first, second = (
         train(make_problem(), method, f"concurrency=4,stepsize_decay={decay}").model
-        for decay in ("0.25,decay_per=trips", "0.5")
+        for decay in ("0.25,decay_per=trips", "0.5,decay_per=step")
     )
     assert first == second
 
@@ -110,18 +110,28 @@ def test_setup_states_the_rules_that_ran(method, rules):
 
 
 def test_decay_per_trips_needs_equal_steps():
-    with pytest.raises(ag.AsgradError, match="equally many new jobs"):
-        train(make_problem(), "ringleader", "stepsize_decay=0.9,decay_per=trips")
+    with pytest.raises(ag.AsgradError, match=r"equally many new jobs.*decay_per=step"):
+        train(make_problem(), "ringleader", "stepsize_decay=0.9")
+    train(make_problem(), "ringleader", "stepsize_decay=0.9,decay_per=step")
+
+
+def test_comparison_rejects_unequal_steps_before_any_work(tmp_path):
+    options = {"clients": "stepsize_decay=0.9", "steps": 9, "out": tmp_path / "run"}
+    with pytest.raises(ag.AsgradError, match="decay_per=step"):
+        ag.compare(make_problem(), "linear", ["sync", "ace"], **options)
+    assert not list(tmp_path.iterdir())
 
 
 @pytest.mark.parametrize(("per", "steps_per_round"), [(None, 4), ("trips", 4), ("step", 1)])
-def test_comparison_decays_per_trips_by_default(per, steps_per_round, no_warnings):
+def test_decay_counts_trips_by_default(per, steps_per_round, no_warnings):
     clients = ag.Clients(steps=1, stepsize=1.0, stepsize_decay=0.5, decay_per=per)
     line = ag.Problem(gradient=lambda x: [1.0], loss=sum, dim=1, n_workers=4)
     options = {"clients": clients, "stepsizes": [1], "metric": "loss", "steps": 12, "seeds": 1}
     (run,) = ag.compare(line, "fixed:1", ["pure"], **options).runs("", "pure")
     read = np.maximum(np.arange(12) - 3, 0)  # the steps in the model that each job has read
     assert run.loss[-1, 0] == pytest.approx(-(0.5 ** (read / steps_per_round)).sum())
+    trained = ag.train(line, "pure", 1, clients=clients, workers=ag.Virtual("fixed:1"), steps=12)
+    assert trained.model[0] == pytest.approx(run.loss[-1, 0])
 
 
 @pytest.mark.parametrize("method", ["fedavg", "scaffold"])

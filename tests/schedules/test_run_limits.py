@@ -4,6 +4,8 @@ import numpy as np
 import pytest
 
 import asgrad as ag
+from asgrad._runs.train_config import TrainConfig
+from asgrad.training.from_config import expand_clients, expand_scheme
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("no_figures", "no_warnings")]
 
@@ -34,6 +36,16 @@ def compare(methods, **options):
 )
 def test_omitted_length_is_the_limit(schedule, limit, rates):
     assert train(schedule, **limit) == pytest.approx(rates.sum())
+    trace = ag.simulate(f"sync+{schedule}", "fixed:2", n_workers=1, **limit)
+    for recipe in (None, schedule):
+        assert -ag.replay(trace, LINE, 1.0, recipe=recipe).models == pytest.approx(rates.sum())
+
+
+@pytest.mark.parametrize("key", ["clients", "scheme"])
+def test_command_keeps_a_given_length_of_10000(key):
+    method = "hogwild+cosine:length=10000" if key == "scheme" else "pure+cosine:length=10000"
+    config = TrainConfig(method=method, clients="steps=2" if key == "clients" else None)
+    assert "cosine:length=10000" in expand_clients(expand_scheme(config), LINE).method
 
 
 @pytest.mark.parametrize(

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import math
 from bisect import bisect_left
+from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
 import typer
@@ -53,13 +54,15 @@ def epochs_to_steps(problem: Problem, epochs: float, recipe: str, times: str | N
     these are not known. The count is an estimate if the gradients per step depend on timing.
     """
     from asgrad.engine.simulation import simulate
+    from asgrad.recipes import parse_recipe
 
+    unscheduled = replace(parse_recipe("train", recipe), schedule=None)  # its length is still open
     n_gradients = count_gradients(problem, epochs)
     worker_times = _size_messages(times or "fixed", recipe, problem)
 
     def count_received(n_steps: int) -> int:
         trace = simulate(
-            recipe, worker_times, n_workers=problem.n_workers, steps=n_steps, problem=problem
+            unscheduled, worker_times, n_workers=problem.n_workers, steps=n_steps, problem=problem
         )
         if trace.n_steps < n_steps:
             raise AsgradError(

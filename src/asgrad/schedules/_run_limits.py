@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 from dataclasses import replace
-from typing import Any, TypeGuard
+from typing import Any, TypeGuard, TypeVar
 
 from asgrad._utils.spec_parser import build_instance
 from asgrad._utils.specs import is_given, label, split
 from asgrad.errors import AsgradError
 from asgrad.schedules.warm_up_and_decay import Cosine, LinearDecay, StepDecay
 
+P = TypeVar("P")
 _N_INTERVALS = 3  # of a `StepDecay`, as in the usual drops after 30 and 60 of 90 epochs
 
 
@@ -23,9 +24,23 @@ def lacks_unit(schedule: object) -> bool:
     return is_decay(schedule) and schedule.by is None and is_given(schedule, "length")
 
 
-def fit_to_limits(caller: str, schedule: Any, steps: int | None, seconds: float | None) -> Any:
+def with_default_length(
+    caller: str, parts: P, steps: int | None, seconds: float | None, stored: str = ""
+) -> P:
+    """Return `parts`, whose decay takes an omitted length from the limits of the run.
+
+    If the run continues or replays another one, the decay in its `stored` label comes first.
+    """
+    recipe: Any = parts
+    if not is_decay(recipe.schedule):
+        return parts
+    schedule = _fit_to_limits(caller, _fit_to_stored(recipe.schedule, stored), steps, seconds)
+    return parts if schedule is recipe.schedule else replace(recipe, schedule=schedule)
+
+
+def _fit_to_limits(caller: str, schedule: Any, steps: int | None, seconds: float | None) -> Any:
     """Return `schedule` with the length of a run that has these limits, unless it has its own."""
-    if not is_decay(schedule) or is_given(schedule, "length") or steps == 0:
+    if is_given(schedule, "length") or 0 in (steps, seconds):
         return schedule
     unit = schedule.by or ("steps" if steps or schedule.warm_up else "seconds")
     limit = {"steps": steps, "seconds": seconds}.get(unit)
@@ -40,9 +55,9 @@ def fit_to_limits(caller: str, schedule: Any, steps: int | None, seconds: float 
     return replace(schedule, length=int(limit) if limit % 1 == 0 else limit, by=by)
 
 
-def fit_to_stored(schedule: Any, recipe: str) -> Any:
+def _fit_to_stored(schedule: Any, recipe: str) -> Any:
     """Return `schedule` with what it omits from the stored run, whose label is `recipe`."""
-    for text in split(recipe, r"\+(?![\d.])") if is_decay(schedule) else ():
+    for text in split(recipe, r"\+(?![\d.])"):
         if text.partition(":")[0] == schedule.name:
             stored = build_instance("train", type(schedule), text)
             if not is_given(schedule, "length"):

@@ -150,7 +150,7 @@ class Cosine(_DecaySchedule):
     ----------
     length : float > 0
         Duration of the schedule including the warm-up, in the unit given by `by`. The default is
-        the limit of the run in `train`, `compare` and `sweep`, and 10,000 in `simulate`.
+        the limit of the run, or 10,000 in a served run.
     least : float in [0, 1]
         Final learning rate ℓ, as a fraction of γ.
     warm_up : float >= 0
@@ -192,7 +192,7 @@ class LinearDecay(_DecaySchedule):
     ----------
     length : float > 0
         Duration of the schedule including the warm-up, in the unit given by `by`. The default is
-        the limit of the run in `train`, `compare` and `sweep`, and 10,000 in `simulate`.
+        the limit of the run, or 10,000 in a served run.
     least : float in [0, 1]
         Final learning rate ℓ, as a fraction of γ.
     warm_up : float >= 0
@@ -234,7 +234,7 @@ class StepDecay(_BuiltinSchedule):
     ----------
     length : float > 0
         Interval between decays, in the unit given by `by`. The default is a third of the limit
-        of the run in `train`, `compare` and `sweep`, and 10,000 in `simulate`.
+        of the run, or 10,000 in a served run.
     factor : float in [0, 1]
         Multiplier applied after each interval.
     warm_up : float >= 0

@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field, fields, replace
+from dataclasses import dataclass, field, fields
 
 from asgrad.problems import Problem
 from asgrad.recipes import Recipe
 from asgrad.recipes._clients import Clients, apply_clients
-from asgrad.schedules._run_limits import fit_to_limits
+from asgrad.schedules._run_limits import with_default_length
 
 
 @dataclass(frozen=True)
@@ -28,19 +28,15 @@ def with_clients(recipe: Recipe, clients: Clients | None, problem: Problem) -> R
     """Return `recipe` with the options of `clients` and an unchanged label."""
     if clients is None:
         return recipe
-    if clients.stepsize_decay not in (None, 1):  # only then does η decay alike for all methods
-        clients = replace(clients, decay_per=clients.decay_per or "trips")
     applied = apply_clients(recipe, clients, problem.n_workers, problem)
     return ClientRecipe(**vars(applied), given=recipe)
 
 
 def with_limits(recipe: Recipe, steps: int | None, until_time: float | None) -> Recipe:
     """Return `recipe` with the default length of its schedule, and an unchanged label."""
-    schedule = fit_to_limits("compare", recipe.schedule, steps, until_time)
-    if schedule is recipe.schedule:
-        return recipe
-    fitted = replace(as_ordinary(recipe), schedule=schedule)
-    return ClientRecipe(**vars(fitted), given=as_given(recipe))
+    ordinary = as_ordinary(recipe)
+    fitted = with_default_length("compare", ordinary, steps, until_time)
+    return recipe if fitted is ordinary else ClientRecipe(**vars(fitted), given=as_given(recipe))
 
 
 def as_ordinary(recipe: Recipe) -> Recipe:
