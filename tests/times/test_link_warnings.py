@@ -105,6 +105,27 @@ def test_sizes_without_a_bandwidth(links, right):
     assert time_step(f"fixed+{line}") == [right]
 
 
+@pytest.mark.parametrize("name", ["bandwidth", "server_bandwidth"])
+def test_given_infinite_bandwidth_takes_no_time(name):
+    assert time_step(f"fixed+links:size=1e7,{name}=inf") == [1]
+
+
+@pytest.mark.parametrize(
+    ("times", "method"), [("fixed+links:size=8", "sync"), ("fixed", "fedprox+local-steps")]
+)
+def test_stored_comparison_with_a_rejected_setting_names_the_remedy(times, method, monkeypatch):
+    problem = ag.problems.Tridiagonal(4, n_workers=2)
+    options = {"stepsizes": [0.1], "steps": 3, "seeds": 1, "out": "run"}
+    with monkeypatch.context() as patch:  # an earlier release accepted it
+        patch.setattr("asgrad.times._doubts._check_sizes", lambda _: None)
+        patch.setattr("asgrad.recipes._warnings.list_ignored_options", lambda _: [])
+        ag.compare(problem, times, [method], **options)
+    files = {path: path.read_bytes() for path in Path().rglob("*") if path.is_file()}
+    with pytest.raises(ag.AsgradError, match=r"files are unchanged\. Correct it in a new run"):
+        ag.compare(problem, times, [method], resume=True, **options | {"seeds": 2})
+    assert files == {path: path.read_bytes() for path in Path().rglob("*") if path.is_file()}
+
+
 @pytest.mark.parametrize(
     ("recorded", "recipe", "conditions", "kept", "right"),
     [
