@@ -2,7 +2,7 @@
 
 import pytest
 
-from asgrad._migrations.comparisons import CORRECTIONS, MIGRATIONS
+from asgrad._migrations.comparisons import CORRECTIONS, MIGRATIONS, with_config
 from asgrad.papers.detag import DetagFigure, DetagSlack
 from asgrad.papers.mixml import MixML
 from asgrad.recipes.parser import parse_recipes
@@ -12,7 +12,7 @@ LINKS = "fixed+links:bandwidth=100.0"
 CANCELS = "The times favor m-sync, because a canceled job stops at once."
 
 
-def list_corrections(method="pure", times="linear", warning="", **more):
+def list_corrections(method="pure", times="linear", warning="", config=None, folder=None, **more):
     run = {
         "schema_version": 14,
         "complete": True,
@@ -20,6 +20,8 @@ def list_corrections(method="pure", times="linear", warning="", **more):
         "identity": {"problems": {"": {"corrected sampling": "True"}}, "times": times, **more},
         "panels": [{"warnings": [warning]}],
     }
+    if config:
+        run = with_config(folder, run, {folder.parents[2] / "config.toml": config}.__getitem__)
     return MIGRATIONS[14][1](run)["asked"].get(CORRECTIONS, [])
 
 
@@ -44,6 +46,21 @@ def test_correction_marks_only_affected_runs(words, affected, change):
     (subject,) = list_corrections(**affected)
     assert words in subject
     assert not list_corrections(**affected | change)
+
+
+@pytest.mark.parametrize(
+    ("key", "value", "vary", "unaffected"),
+    [
+        ("equal", True, {"split": ["label", "dirichlet"]}, {"split": ["shared", "dirichlet"]}),
+        ("evaluation_rows", 50, {"problem": ["softmax", "mlp"]}, {"problem": ["cnn", "mlp"]}),
+    ],
+)
+def test_correction_reads_the_settings_of_a_sweep(key, value, vary, unaffected, tmp_path):
+    folder = tmp_path / "points/a=1/comparison"
+    (subject,) = list_corrections(config={key: value, "vary": vary}, folder=folder)
+    assert subject.startswith(key)
+    assert not list_corrections(config={key: value, "vary": unaffected}, folder=folder)
+    assert not list_corrections(config={"vary": vary}, folder=folder)
 
 
 @pytest.mark.parametrize("experiment", [DetagFigure, DetagSlack, MixML])
