@@ -15,13 +15,14 @@ import asgrad as ag
 
 V1_LABELS = {"ace": "ace:wait=false"}
 """Methods of 0.1a whose defaults have changed."""
+_FEDAVG = "fedavg:weighted=true,concurrency=3+local-steps:n=2,stepsize=0.1,pseudo_gradient=true"
 OLD_OPTIONS = {
-    "fadas:size=2,rule=authors": ",decay=0.999",
-    "fedavg:weighted=true,concurrency=3+local-steps:n=2,stepsize=0.1,pseudo_gradient=true": (
-        "+sample-weights:normalize=all"
-    ),
+    "fadas:size=2,rule=authors": "fadas:size=2,rule=authors,decay=0.999",
+    _FEDAVG: f"{_FEDAVG}+sample-weights:normalize=all",
+    "pure+sign": "pure+sign:feedback=false",
+    "pure+cosine:length=100+sign": "pure+cosine:length=100+sign:feedback=false",
 }
-"""The recipes of stored traces that used an old rule, and the option that loading appends."""
+"""The recipes of stored traces that used an old rule, and the labels with which they load."""
 RTOL = {"float64": 1e-9, "float32": 1e-4}
 """The relative error that another processor, or another order of summation, may cause."""
 
@@ -87,7 +88,7 @@ def assert_trace_complete(folder):
     if "bound" in header:
         header["constants"] = header.pop("bound")
     if header.get("recipe") in OLD_OPTIONS:
-        header["recipe"] += OLD_OPTIONS[header["recipe"]]
+        header["recipe"] = OLD_OPTIONS[header["recipe"]]
     readings = json.loads(header.pop("readings", None) or "{}")  # a migration may add some
     assert readings.items() <= json.loads(trace.header.readings or "{}").items()
     for key in header.keys() - {"may_skip", "checksum", "schema_version"}:

@@ -7,6 +7,7 @@ weights, and the optimizer.
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable
 from typing import Any, NamedTuple
 
@@ -107,7 +108,8 @@ TIMES = "exponential:scale=1+links:latency=0.1,bandwidth=90,size=48+outages:upti
 @pytest.mark.parametrize("parts", COMPOSED)
 def test_composed_parts_match_numpy(parts: str, method: str) -> None:
     problem = NoisyQuadratic()
-    trace = ag.simulate(f"{method}+{parts}", TIMES, n_workers=N, steps=30, seed=3)
+    given = re.sub(r"\bn=[\d/]+,", "", parts) if "local-sgd" in method else parts  # it sets n
+    trace = ag.simulate(f"{method}+{given}", TIMES, n_workers=N, steps=30, seed=3)
     assert trace.summary.n_lost
     actual = ag.replay(trace, problem, GAMMA, evaluations=0).models[:, 0]
     assert_allclose(actual, final_model(trace, problem, COMPOSED[parts]()), rtol=1e-10, atol=1e-12)

@@ -24,14 +24,17 @@ def test_setup_omits_internal_flags_also_of_stored_runs():
 @pytest.mark.usefixtures("no_figures")
 @pytest.mark.parametrize("metric", ["gradient_norm", "loss"])
 @pytest.mark.parametrize("run", [ag.compare, partial(ag.sweep, vary={"seed": [0, 1]})])
-def test_metric_alone_warns_once_that_it_drops_the_stored_target(run, metric, tmp_path):
+def test_metric_alone_keeps_only_its_own_stored_target(run, metric, tmp_path):
     arguments = ag.problems.Tridiagonal(4, n_workers=2), "linear", "pure"
     options = SMALL | {"out": tmp_path / "run", "resume": "auto"}
     for goal in {"target": 0.4}, {}, {"metric": "sustained_time_to_target", "target": 0.4}:
         run(*arguments, **goal, **options)
-    with pytest.warns(ag.errors.AsgradWarning, match=r"pass target=\[0\.4\] again") as caught:
-        run(*arguments, metric=metric, **options)
-    assert len(caught) == 1
+    result = run(*arguments, metric=metric, **options)
+    comparison = result if isinstance(result, ag.Comparison) else result.points[0].comparison
+    is_kept = metric == "gradient_norm"  # the default metric, to which 0.4 referred
+    assert comparison.rule.metric_name == metric
+    assert comparison.rule.by_time == is_kept
+    assert (comparison.scenarios[0].targets == [0.4]) == is_kept
 
 
 @pytest.mark.usefixtures("no_figures")

@@ -58,9 +58,8 @@ def test_jitter_reaches_every_phase(limit, spacing):
 @pytest.mark.parametrize(("limit", "budget"), [("until_time", 600), ("steps", 720), ("jobs", 720)])
 def test_target_that_holds_only_after_the_straggler_is_missed(limit, budget):
     """Each worker pulls the model to its own side, so the loss is lowest after the slow one."""
-    problem = ag.problems.LeastSquares(
-        np.ones((2, 1)), np.array([9.0, 11.0]), n_workers=2, split="label", regularization=0
-    )
+    options = {"n_workers": 2, "split": "label", "regularization": 0, "x0": np.zeros(1)}
+    problem = ag.problems.LeastSquares(np.ones((2, 1)), np.array([9.0, 11.0]), **options)
     trace = ag.simulate("pure", "fixed:1/5", n_workers=2, steps=720)
     losses = ag.replay(trace, problem, 0.3, evaluations=range(721)).loss[-6:, 0]
     target = 1.001 * losses[-1]
