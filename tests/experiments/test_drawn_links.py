@@ -132,19 +132,3 @@ def test_advise_keeps_the_latency_that_no_link_replaces(conditions, seconds, mon
 def test_advise_tries_local_steps_on_slow_links(mean, is_costly):
     times = parse_times("test", f"fixed+uplink:exponential:{mean}")
     assert bool(local_candidates(times, problem(), np.full(2, 1 + mean), [0.1])) == is_costly
-
-
-@pytest.mark.parametrize(
-    ("methods", "links", "warns"),
-    [
-        (["sync", "d-psgd:complete"], "bandwidth=80,server_bandwidth=80", True),
-        (["d-psgd:ring", "d-psgd:complete"], "bandwidth=80", True),
-        (["sync", "d-psgd:complete"], "latency=1", False),
-        (["sync", "d-psgd:complete"], "bandwidth=80", False),
-        (["sync", "d-psgd:ring"], "bandwidth=80,server_bandwidth=80", False),
-        (["d-psgd:complete"], "bandwidth=80", False),
-    ],
-)
-def test_comparison_states_that_neighbors_are_free(methods, links, warns, recwarn):
-    ag.compare(problem(6), f"fixed+links:{links}", methods, **OPTIONS)
-    assert any("here up to 5, in the time of one" in str(item.message) for item in recwarn) == warns

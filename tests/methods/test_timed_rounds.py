@@ -136,10 +136,12 @@ def test_matches_reference(data):
     latency = draw(st.sampled_from([0.0, 0.125, 2.0]))
     if latency:  # links order simultaneous arrivals differently
         times = [time + worker**2 / 4096 for worker, time in enumerate(times)]
+    seconds = draw(st.sampled_from([None, 0.5, 4.0]))
     method = TimedRounds(
-        draw(st.sampled_from([None, 0.5, 4.0])), draw(st.integers(1, len(times))),
+        seconds, draw(st.integers(1, len(times))),
         draw(st.sampled_from([None, 0.0, 1.5])), draw(st.integers(0, 3)),
-        draw(st.sampled_from(["uniform", "samples"])), draw(st.sampled_from([1, 6])),
+        draw(st.sampled_from(["uniform", "samples"])),
+        **({} if seconds else {"steps": draw(st.sampled_from([1, 6]))}),
     )  # fmt: skip
     worker, begin = draw(st.integers(0, len(times) - 1)), draw(st.integers(0, 20)) + 2**-14
     end = begin + draw(st.integers(1, 20)) + 2**-15

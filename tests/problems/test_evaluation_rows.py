@@ -40,6 +40,7 @@ def test_subsample_follows_an_edit():
     assert_allclose(ag.replay(trace, problem, 0.1).loss[0, 0], 4 * before)
 
 
+@pytest.mark.filterwarnings("ignore:certify. the bounds are heuristics")  # for least squares
 def test_certificate_uses_all_samples():
     trace = ag.simulate("pure", "linear", n_workers=2, steps=8)
     sampled, full = (str(ag.theory.certify(trace, make_problem(n), 0.001)) for n in (4, None))

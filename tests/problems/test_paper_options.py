@@ -29,15 +29,14 @@ def test_equal_dirichlet_shards_have_the_concentration_of_alpha(alpha):
     assert shared == pytest.approx((alpha + 1) / (10 * alpha + 1), rel=0.05)
 
 
-@pytest.mark.filterwarnings("ignore:equal. applies to split label")
-@pytest.mark.parametrize(("other", "is_equal"), [("label", False), ("shared", True)])
-def test_equal_applies_to_dirichlet_only_if_to_no_other_split(other, is_equal):
+@pytest.mark.parametrize("other", ["label", "shared"])
+def test_equal_applies_to_every_split(other):
     splits = {"split": [other, "dirichlet"]}
     compared = CompareConfig.read(None, splits | {"equal": True}).build_problems().values()
     points = SweepConfig.read(None, {"equal": True}, splits).point_configs().values()
     for first, dirichlet in (compared, [config.build_problems() for config, _ in points]):
         assert np.ptp(first.sample_counts) == 0
-        assert (np.ptp(dirichlet.sample_counts) == 0) == is_equal
+        assert np.ptp(dirichlet.sample_counts) == 0
 
 
 @pytest.mark.parametrize("partition", [{"split": "label"}, {"split": "dirichlet", "equal": True}])

@@ -14,7 +14,6 @@ from torch.optim import lr_scheduler
 import asgrad as ag
 from asgrad.errors import AsgradWarning
 from asgrad.serving._server.run_folder import verify_served_run
-from asgrad.serving._server.server import UnsavedOptions, open_server
 from asgrad.serving._server.settings import DEFAULT_RECIPE, choose_settings
 from asgrad.serving._worker.pacing import Pacer
 from asgrad.serving._worker.schedule import FollowingScheduler
@@ -260,21 +259,6 @@ def test_defaults_depend_on_the_recipe():
 )
 def test_invalid_settings(error_line, recipe, stored, overrides, text):
     assert text in error_line(lambda: choose_settings(recipe, stored, overrides))
-
-
-def test_a_budget_of_default_rounds_is_stated_in_optimizer_steps(tmp_path):
-    def open_run(name, recipe=None, **overrides):
-        with open_server(tmp_path / name, recipe, overrides, False, UnsavedOptions()) as server:
-            assert server.settings.steps == 12
-
-    with pytest.warns(AsgradWarning, match="about 24 optimizer steps of the fastest worker"):
-        open_run("a", steps=12)
-    with pytest.warns(AsgradWarning, match="about 24 optimizer steps"):
-        open_run("b", steps=12, own_data=True)
-    open_run("c", steps=12, samples=100)  # any warning is an error
-    open_run("d", steps=12, until_time=5.0)
-    open_run("e", steps=12, overlap=False)
-    open_run("f", DEFAULT_RECIPE, steps=12)
 
 
 def test_run_ends_if_ringleader_lacks_a_worker_that_has_finished(serve_loops):

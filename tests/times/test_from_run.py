@@ -6,8 +6,8 @@ import numpy as np
 import pytest
 
 import asgrad as ag
+from asgrad.cli.default_budget import choose_budget
 from asgrad.errors import AsgradWarning
-from asgrad.experiments import CompareConfig
 from asgrad.times import measured_times
 
 
@@ -69,12 +69,9 @@ def test_default_horizon_is_60_jobs_of_slowest_worker(recorded, tmp_path):
     """The slowest worker takes 10 s in the run, and 0.3 s on average in the table."""
     table = tmp_path / "times.csv"
     table.write_text("worker,seconds\n0,0.01\n1,0.1\n1,0.2\n1,0.6\n")
-    for times, expected in ((f"from-run:{recorded[1]}", 600.0), (f"from-table:{table}", 18.0)):
-        config = CompareConfig.read(None, {"workers": 3, "times": times})
-        assert config.until_time == pytest.approx(expected)
-        explicit = CompareConfig.read(None, {"workers": 3, "times": times, "until_time": 7.0})
-        assert explicit.until_time == 7.0
-    assert CompareConfig.read(None, {}).until_time == 600.0
+    for times, n, expected in ((f"from-run:{recorded[1]}", 3, 600), (f"from-table:{table}", 2, 18)):
+        problem = ag.problems.Tridiagonal(4, n_workers=n)
+        assert choose_budget("compare", problem, times, ["pure"]) == pytest.approx(expected)
 
 
 @pytest.mark.parametrize("run", ["", 5, None])

@@ -78,7 +78,7 @@ class LocalSGD(CompiledMethod, HasDefaults):
     receives the new model as soon as it delivers.
 
     The recipe defines the local update, as in `local-sgd:n=50+local-steps:stepsize=0.1`; the `n` of
-    `local-steps` is ignored. Without that part, all gradients of a job are computed at the same
+    `local-steps` is omitted. Without that part, all gradients of a job are computed at the same
     model.
 
     Use it when a message costs more than many gradients. On non-IID data each local model drifts
