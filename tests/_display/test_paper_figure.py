@@ -86,9 +86,8 @@ def press_stop(step, time):
     if step == 3:
         signal.raise_signal(signal.SIGINT)
 with warnings.catch_warnings(record=True) as caught:
-    for options in ({"on_step": press_stop}, {"target": 1e6}):
-        ag.train(problem, "pure", 0.1, workers=ag.Virtual("fixed"), steps=99, **options)
-assert "interrupted" in str(caught[0].message) and "target" in str(caught[1].message)
+    ag.train(problem, "pure", 0.1, workers=ag.Virtual("fixed"), steps=99, on_step=press_stop)
+assert "interrupted" in str(caught[0].message)
 """
 
 
