@@ -77,8 +77,9 @@ class LocalSGD(CompiledMethod, HasDefaults):
     per gradient and t_min is the smallest t_i. All workers start with H. As in `Pure`, a worker
     receives the new model as soon as it delivers.
 
-    The recipe defines the local update, as in `local-sgd:n=50+local-steps:stepsize=0.1`, without the
-    `n` of `local-steps`. Without that part, all gradients of a job are computed at the same model.
+    The recipe defines the local update, as in `local-sgd:n=50+local-steps:stepsize=0.1`, which
+    omits the `n` of `local-steps`. Without that part, all gradients of a job are computed at the
+    same model.
 
     Use it when a message costs more than many gradients. On non-IID data each local model drifts
     toward its worker's optimum, and the drift grows with the number of local steps.
