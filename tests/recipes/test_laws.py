@@ -153,6 +153,8 @@ COMBINED = [
 @pytest.mark.parametrize("parts", COMBINED)
 @pytest.mark.parametrize("method", SERVER_METHODS)
 def test_virtual_training_matches_replay_for_combined_parts(method, parts):
+    if method in ("local-sgd", "rounds"):  # they set the number of local steps
+        parts = parts.replace("local-steps:n=2,", "local-steps:")
     check_virtual(f"{method}+{parts}", TIES)
     check_virtual(f"{method}+{parts}", ag.times.Exponential(), dtype="float32")
 
