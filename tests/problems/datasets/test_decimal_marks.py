@@ -189,7 +189,7 @@ def test_single_rows_of_random_tables_keep_their_values(seed):
 
 @pytest.mark.parametrize(
     ("amounts", "without"),
-    [([1, 900, 37, 450], ()), ([1, 5, 9, 20, 3] * 20 + [900], ("mark", "signs", "range"))],
+    [([1, 900, 37, 450], ()), ([1, 5, 9, 20, 3] * 20 + [120, 900], ("mark", "signs", "range"))],
     ids=["measured range", "estimated range of a skewed column"],
 )
 def test_option_holds_for_a_number_above_the_training_range(amounts, without, no_warnings):
