@@ -138,9 +138,10 @@ def test_outdated_run_cannot_be_extended_from_python(name, entry, change, error_
 def test_run_without_a_fingerprint_is_not_returned_for_another_problem(name, error_line):
     other = ag.problems.Tridiagonal(4, n_workers=3)
     with unchanged("."):
-        error_line(
+        text = error_line(
             lambda: ag.compare(other, "linear", "sync", until_time=30, out=name, resume=True)
         )
+    assert "stores no fingerprint" in text
 
 
 @for_each("comparison", where=lambda sample: sample[:2] == ("a0d78a18", "comparison-python"))
