@@ -33,9 +33,10 @@ LABELS = [
     ("text", "source"),
     [
         ("[a] b_c", r"{[}a{]} b\_c"),
-        (r"\x{$}", r"\textbackslash{}x\{\$\}"),
+        (r"\x{$}", r"{\textbackslash}x\{\$\}"),
         ("τ≤Λ", r"\ensuremath{\tau}\ensuremath{\leq}\ensuremath{\Lambda}"),
-        ("D² é", r"D\textsuperscript{2} \'{e}"),
+        ("D² é", r"D{\texttwosuperior} \'e"),
+        ("Ж", r"{\ifdefined\Umathchar Ж\else U+0416\fi}"),
         ("a--b\n\nc", "a-{}-b c"),
     ],
 )
@@ -51,6 +52,17 @@ def test_latex_table_compiles(tmp_path, preamble):
         TextTable(["[a]", "b"], [[x] * n for x in LABELS for n in (1, 2)], caption=" ".join(LABELS))
     )
     document = rf"\documentclass{{article}}{preamble}\begin{{document}}{table * 2}\end{{document}}"
+    (tmp_path / "a.tex").write_text(document, "utf-8")
+    command = ["pdflatex", "-interaction=nonstopmode", "-halt-on-error", "a.tex"]
+    done = subprocess.run(command, cwd=tmp_path, capture_output=True, timeout=120)
+    assert done.returncode == 0, done.stdout[-1000:]
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(not shutil.which("pdflatex"), reason="LaTeX is not installed")
+def test_every_character_compiles_without_packages(tmp_path):
+    body = "\n\n".join(f"x{escape_latex(chr(code))}" for code in range(0x20, 0x2C00))
+    document = rf"\documentclass{{article}}\begin{{document}}{body}\end{{document}}"
     (tmp_path / "a.tex").write_text(document, "utf-8")
     command = ["pdflatex", "-interaction=nonstopmode", "-halt-on-error", "a.tex"]
     done = subprocess.run(command, cwd=tmp_path, capture_output=True, timeout=120)

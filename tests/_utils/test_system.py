@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import math
 import time
+from types import SimpleNamespace
 
+import psutil
 import pytest
 
 from asgrad._utils import system
@@ -42,14 +44,15 @@ def test_thread_clock_counts_sleep():
     assert system.thread_clock() - start > 0.015  # excludes waiting for a CPU after the sleep
 
 
-@pytest.mark.parametrize(("name", "used"), [("RLIMIT_AS", "VmSize"), ("RLIMIT_DATA", "VmData")])
+@pytest.mark.parametrize(("name", "used"), [("RLIMIT_AS", "vms"), ("RLIMIT_DATA", "data")])
 def test_available_memory_respects_ulimit(monkeypatch, name, used):
     resource = pytest.importorskip("resource")
     limits = {getattr(resource, name): 5000}
     monkeypatch.setattr(
         resource, "getrlimit", lambda kind: (limits.get(kind, resource.RLIM_INFINITY), -1)
     )
-    monkeypatch.setattr(system, "_read_size", lambda path, key: {used: 3000}.get(key))
+    usage = SimpleNamespace(rss=0, **{used: 3000})
+    monkeypatch.setattr(psutil.Process, "memory_info", lambda _: usage)
     assert available_memory() == 2000
 
 

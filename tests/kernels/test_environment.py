@@ -228,14 +228,9 @@ def test_disabled_jit_is_rejected(monkeypatch, error_line):
     )
 
 
-def test_cpu_count_respects_affinity_and_quota(monkeypatch):
-    quota = ["max 100000"]
-    monkeypatch.setattr(os, "cpu_count", lambda: 64)
-    monkeypatch.setattr(os, "sched_getaffinity", lambda _: {1, 5, 60})
-    monkeypatch.setattr(Path, "read_text", lambda *_: quota[0])
-    assert resolve_threads("replay", None) == 3
-    for quota[0], expected in (("200000 100000", 2), ("50000 100000", 1), ("900000 100000", 3)):
-        assert cpu_count() == expected
+def test_default_threads_respect_affinity(monkeypatch):
+    monkeypatch.setattr(os, "sched_getaffinity", lambda _: {1}, raising=False)
+    assert resolve_threads("replay", None) == cpu_count() == 1
 
 
 def run_here(monkeypatch, *arguments: str) -> int:

@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
-import json
 import re
 import tomllib
 from pathlib import Path
 from typing import Any
+
+import tomli_w
 
 from asgrad._utils.limits import MAX_CONFIG_BYTES, read_limited
 from asgrad._utils.shell import quoted
@@ -76,21 +77,10 @@ def _syntax_hint(path: Path, error: Exception) -> str:
 
 def to_toml(config: dict[str, Any]) -> str:
     """Serialize `config` as TOML, omitting None values."""
-    values = {key: value for key, value in config.items() if value is not None}
-    return "".join(f"{key} = {_format_value(value)}\n" for key, value in values.items())
-
-
-def _format_value(value: object) -> str:
-    """Serialize a value on one line; JSON scalars are valid TOML."""
-    if isinstance(value, dict):
-        pairs = (f"{_format_value(key)} = {_format_value(item)}" for key, item in value.items())
-        return f"{{{', '.join(pairs)}}}"
-    if isinstance(value, list | tuple):
-        return f"[{', '.join(map(_format_value, value))}]"
-    text = json.dumps(value, ensure_ascii=False)  # TOML forbids JSON's surrogate escapes
-    if not text.isascii() and text.encode(errors="replace").decode() != text:
+    text = tomli_w.dumps({key: value for key, value in config.items() if value is not None})
+    if line := re.search(".*[\ud800-\udfff].*", text):
         raise AsgradError(
-            f"{short_repr(value)} is not valid Unicode and cannot be written to a "
+            f"{short_repr(line[0].strip())} is not valid Unicode and cannot be written to a "
             "configuration file; rename the file."
         )
-    return text.replace("\x7f", "\\u007f")
+    return text

@@ -4,6 +4,9 @@ NFS forwards locks on regular files to its server, but not locks on folders, and
 a folder at all. A folder is therefore locked through a hidden file next to it, where the file does
 not prevent the folder from being renamed or deleted. The operating system releases the lock when
 its process dies. The file is deleted on release, or after a crash by `remove_stale_locks`.
+
+``filelock.FileLock`` is not used, because its file stays. Every save would leave one, an unused
+folder would no longer be empty, and in a folder such as /tmp it would deny other users the lock.
 """
 
 from __future__ import annotations

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import math
-import os
 import signal
 import sys
 import threading
@@ -21,17 +20,10 @@ _SWITCH_SECONDS = 1e-4
 
 
 def cpu_count() -> int:
-    """Return the number of CPUs available to this process, by affinity and cgroup v2 quota.
+    """Return the number of CPUs available to this process, by affinity and cgroup quota."""
+    import joblib
 
-    ``joblib.cpu_count`` is not used: it rounds a fractional quota up, and is slow to import.
-    """
-    count = os.cpu_count() or 1
-    if hasattr(os, "sched_getaffinity"):  # not on macOS and Windows
-        count = len(os.sched_getaffinity(0))
-    with suppress(OSError, ValueError):  # no cgroup, or "max" (no limit)
-        quota, period = Path("/sys/fs/cgroup/cpu.max").read_text("ascii").split()
-        count = min(count, max(1, round(int(quota) / int(period))))
-    return count
+    return int(joblib.cpu_count())
 
 
 def handle_as_ctrl_c(number: int, frame: FrameType | None) -> None:
@@ -127,16 +119,15 @@ def check_memory(caller: str, subject: str, n_bytes: float, hint: str = "") -> N
 
 
 def available_memory() -> float:
-    """Return the bytes that this process can still allocate, or infinity if that is unknown.
+    """Return the bytes that this process can still allocate.
 
     This is the minimum of the machine's free memory and what cgroups and ulimit leave.
     """
-    resident = _read_size("/proc/self/status", "VmRSS") or 0
-    limits = [free_address_space(), cgroup_free_memory(resident)]
-    with suppress(OSError, ValueError, AttributeError):  # not on Windows
-        if (physical := os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")) > 0:
-            limits.append(physical)
-    return min(*limits, _read_size("/proc/meminfo", "MemAvailable") or math.inf)
+    import psutil
+
+    resident = psutil.Process().memory_info().rss
+    free: float = psutil.virtual_memory().available
+    return min(free, free_address_space(), cgroup_free_memory(resident))
 
 
 def free_address_space() -> float:
@@ -145,17 +136,12 @@ def free_address_space() -> float:
     with suppress(ImportError):  # not on Windows
         import resource
 
-        for kind, used in ((resource.RLIMIT_AS, "VmSize"), (resource.RLIMIT_DATA, "VmData")):
+        for kind, used in ((resource.RLIMIT_AS, "vms"), (resource.RLIMIT_DATA, "data")):
             if (limit := resource.getrlimit(kind)[0]) != resource.RLIM_INFINITY:
-                free = min(free, limit - (_read_size("/proc/self/status", used) or 0))
+                import psutil
+
+                free = min(free, limit - getattr(psutil.Process().memory_info(), used, 0))
     return max(free, 0)
-
-
-def _read_size(path: str, key: str) -> int | None:
-    """Return the bytes in the line "key: 12 kB" of a file in /proc, or None if there is none."""
-    with suppress(OSError, ValueError, IndexError):
-        return 1024 * int(Path(path).read_bytes().partition(f"{key}:".encode())[2].split()[0])
-    return None
 
 
 def format_bytes(n_bytes: float) -> str:
