@@ -8,6 +8,7 @@ from typing import ClassVar
 
 import numpy as np
 
+from asgrad._utils._defaults import DefaultFloat, DefaultInt, HasDefaults, track_defaults
 from asgrad.errors import AsgradError, check_decay, check_fraction, check_integer
 from asgrad.kernels import inlined
 from asgrad.kernels.vectors import flattened
@@ -33,8 +34,9 @@ def _delayed_nesterov(parameters, stepsizes, step, delay, direction, memory, x, 
             new[i] = old[i] - stepsizes[i - start] * (share * momentum * m[i] + d[i] / every)
 
 
+@track_defaults("momentum", "every")
 @dataclass(frozen=True)
-class DelayedNesterov(Optimizer):
+class DelayedNesterov(Optimizer, HasDefaults):
     """Delayed Nesterov updates the momentum only every N steps, using their mean direction.
 
     Each step sets Δ ← Δ + d. Every N-th step sets m ← β m + Δ/N, x ← x − γ ((1 − cN + c) β m + d/N)
@@ -60,7 +62,7 @@ class DelayedNesterov(Optimizer):
     momentum : float in [0, 1)
         Momentum coefficient β.
     every : int in [1, 2^53]
-        Steps between momentum updates, N. The number of workers is a good choice.
+        Steps between momentum updates, N. If it is omitted, `compare` uses the number of workers.
     share : float in [0, 1/N]
         Fraction c of the momentum applied in each intermediate step.
 
@@ -70,8 +72,8 @@ class DelayedNesterov(Optimizer):
     none.
     """
 
-    momentum: float = 0.9
-    every: int = 4
+    momentum: float = DefaultFloat(0.9)
+    every: int = DefaultInt(4)
     share: float = 0.0
 
     name: ClassVar[str] = "delayed-nesterov"

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field, fields
+from dataclasses import dataclass, field, fields, replace
 
+from asgrad._utils._defaults import DefaultInt, get_marked, is_default
+from asgrad.optimizers import DelayedNesterov
 from asgrad.problems import Problem
 from asgrad.recipes import Recipe
 from asgrad.recipes._clients import Clients, apply_clients
@@ -12,7 +14,7 @@ from asgrad.schedules._run_limits import with_default_length
 
 @dataclass(frozen=True)
 class ClientRecipe(Recipe):
-    """The result of `with_clients` or `with_limits`, with the label of the `given` recipe."""
+    """The result of a `with_` function below, with the label of the `given` recipe."""
 
     given: Recipe = field(kw_only=True)
 
@@ -37,6 +39,18 @@ def with_limits(recipe: Recipe, steps: int | None, until_time: float | None) -> 
     ordinary = as_ordinary(recipe)
     fitted = with_default_length("compare", ordinary, steps, until_time)
     return recipe if fitted is ordinary else ClientRecipe(**vars(fitted), given=as_given(recipe))
+
+
+def with_default_period(recipe: Recipe, n_workers: int) -> Recipe:
+    """Return `recipe` with one delayed momentum update per round, and an unchanged label."""
+    optimizer = recipe.optimizer
+    if not (type(optimizer) is DelayedNesterov and is_default(get_marked(optimizer, "every"))):
+        return recipe
+    every = min(getattr(recipe.method, "concurrency", None) or n_workers, n_workers)
+    if optimizer.share * every > 1:
+        every = int(1 / optimizer.share)
+    fitted = replace(as_ordinary(recipe), optimizer=replace(optimizer, every=DefaultInt(every)))
+    return ClientRecipe(**vars(fitted), given=as_given(recipe))
 
 
 def as_ordinary(recipe: Recipe) -> Recipe:

@@ -1,7 +1,8 @@
-"""Nesterov momentum as a tuned parameter of the recipes that take plain SGD steps.
+"""Momentum as a tuned parameter of a recipe.
 
-Momentum at every server step amplifies staleness, so a method with stale gradients also tries it on
-the workers, and on the server once per round. On request, Adam's momentum moves to the workers too.
+A recipe with plain SGD steps gets Nesterov momentum. Momentum at every server step amplifies
+staleness, so a method with stale gradients also tries it on the workers, and on the server once per
+round. Adam's momentum is tried in both places. A part's own momentum is tuned unless it was given.
 """
 
 from __future__ import annotations
@@ -10,18 +11,23 @@ from collections.abc import Iterable
 from dataclasses import replace
 from typing import NamedTuple
 
+from asgrad._utils._defaults import get_marked, is_default
 from asgrad._utils._settings import TUNED, Component
-from asgrad._utils.notes import with_advice
+from asgrad._utils.specs import is_given, label_name
 from asgrad.encoders import PrivateMomentum
+from asgrad.engine.replay.sparse_support import describe_momentum_cost
 from asgrad.errors import AsgradError, check_choice
 from asgrad.experiments.comparison.variants._client_recipes import as_given, as_ordinary
 from asgrad.gossip import Gossip
+from asgrad.kernels import is_builtin
 from asgrad.methods._shared_memory import MemoryMethod
 from asgrad.optimizers import SGD, Adam, DelayedNesterov, Nesterov
+from asgrad.problems import Problem
+from asgrad.problems._sparsity import has_lazy_l2
 from asgrad.recipes import Recipe
 from asgrad.recipes._settings import read_recipe
 from asgrad.recipes._tuned_parameter import get_parameter_names
-from asgrad.recipes._tuning_ranges import list_tuning_ranges
+from asgrad.recipes._tuning_ranges import get_parameter_name, list_tuning_ranges
 from asgrad.work import MVR, Accumulation, LocalEstimator, RobustMu2
 
 MOMENTA = (0, 0.7, 0.9)
@@ -36,11 +42,6 @@ MOMENTUM_HINT = (
     "Momentum was not tried, and can change the winner; tune_momentum=True (--tune-momentum) "
     "tries it."
 )
-ADAM_NOTE = with_advice(
-    "Adam's momentum was tried only on the server, which can handicap stale gradients",
-    'To try it on the workers too, pass tune_momentum=True and momentum_forms="with-adam" '
-    "(--tune-momentum --momentum-forms with-adam)",
-)
 _ESTIMATORS = (MVR.name, RobustMu2.name)  # their momentum has another name
 
 
@@ -51,15 +52,20 @@ class Momentum(NamedTuple):
     beta: float
 
 
-def check_forms(caller: str, forms: str | None, tune_momentum: bool | None) -> None:
-    """Validate `momentum_forms`. A sweep may combine it with an explicit `tune_momentum=False`."""
+def check_forms(caller: str, forms: str | None, has_momentum: bool) -> None:
+    """Validate `momentum_forms`, which has no effect unless the caller `has_momentum` to tune."""
     if forms is None:
         return
     check_choice("momentum_forms", forms, (ALL_FORMS, SERVER_ONLY, WITH_ADAM))
-    if tune_momentum is None:
+    if not has_momentum:
         raise AsgradError(
             f"{caller}: momentum_forms={forms!r} needs tune_momentum=True (--tune-momentum)."
         )
+
+
+def suits_momentum(problem: Problem) -> bool:
+    """Return False for wide, sparse data, on which momentum would make all steps dense."""
+    return not (has_lazy_l2(problem) or describe_momentum_cost(problem))
 
 
 def is_plain_sgd(components: Iterable[Component]) -> bool:
@@ -73,17 +79,12 @@ def is_plain_sgd(components: Iterable[Component]) -> bool:
     return True
 
 
-def takes_momentum(recipe: Recipe, n_workers: int) -> bool:
-    """Return True if momentum can be tuned for `recipe`. That of `Clients` does not prevent it."""
-    if type(recipe.optimizer) is not SGD:
-        return False
-    try:
-        _with_momentum(recipe, SERVER, MOMENTA[-1])
-    except AsgradError:  # the method supports no optimizer
-        return False
+def takes_plain_steps(recipe: Recipe, n_workers: int) -> bool:
+    """Return True if `recipe` has SGD and no momentum, except for that of `Clients`."""
     given = as_given(recipe)
     tuned = [span.parameter for span in list_tuning_ranges(given, n_workers, 1.0)]
-    return is_plain_sgd(read_recipe(given, given, tuned, n_workers))
+    is_sgd = type(recipe.optimizer) is SGD
+    return is_sgd and is_plain_sgd(read_recipe(given, given, tuned, n_workers))
 
 
 def takes_all_forms(recipe: Recipe) -> bool:
@@ -98,25 +99,52 @@ def takes_all_forms(recipe: Recipe) -> bool:
     return is_plain and not (decays or isinstance(recipe.method, Gossip))
 
 
-def has_movable_momentum(recipe: Recipe) -> bool:
-    """Return True if `recipe` has Adam with a momentum that the workers could hold instead."""
-    optimizer = recipe.optimizer
-    return type(optimizer) is Adam and optimizer.momentum > 0 and takes_all_forms(recipe)
+def list_momenta(recipe: Recipe, n_workers: int, forms: str | None) -> list[Momentum]:
+    """Return the candidates that `recipe` accepts; empty if it has no momentum to tune.
 
-
-def list_momenta(recipe: Recipe, *, all_forms: bool = False) -> list[Momentum]:
-    """Return the candidates of a recipe that `takes_momentum`, the server's `MOMENTA` first.
-
-    Adam keeps its coefficient. Every method tries both places, because synchronous ones gain too.
+    Those with SGD start with the server's `MOMENTA`. Adam keeps its coefficient.
     """
-    if type(recipe.optimizer) is Adam:
-        return [Momentum(form, float(recipe.optimizer.momentum)) for form in (SERVER, WORKER)]
-    is_ambiguous = _has_field(recipe, "momentum") or isinstance(recipe.work, LocalEstimator)
-    momenta = [Momentum(SERVER if is_ambiguous else "momentum", float(beta)) for beta in MOMENTA]
-    if all_forms:  # threads in shared memory could not train with the delayed form
-        forms = [WORKER] if isinstance(recipe.method, MemoryMethod) else [WORKER, DELAYED]
-        momenta += [Momentum(form, beta) for form in forms for beta in MOMENTA[1:]]
-    return momenta
+    optimizer = recipe.optimizer
+    if takes_plain_steps(recipe, n_workers):
+        is_ambiguous = _has_field(recipe, "momentum") or isinstance(recipe.work, LocalEstimator)
+        name = SERVER if is_ambiguous else "momentum"
+        momenta = [Momentum(name, float(beta)) for beta in MOMENTA]
+        if forms != SERVER_ONLY and takes_all_forms(recipe):
+            # Threads in shared memory could not train with the delayed form.
+            others = [WORKER] if isinstance(recipe.method, MemoryMethod) else [WORKER, DELAYED]
+            momenta += [Momentum(form, beta) for form in others for beta in MOMENTA[1:]]
+    elif type(optimizer) is Adam and optimizer.momentum and takes_all_forms(recipe):
+        places = (SERVER, WORKER) if forms == WITH_ADAM else ()
+        momenta = [Momentum(form, float(optimizer.momentum)) for form in places]
+    else:
+        momenta = _list_own_momenta(recipe, n_workers)
+    accepted = [momentum for momentum in momenta if _accepts(recipe, momentum)]
+    return accepted if len(accepted) > 1 else []
+
+
+def _list_own_momenta(recipe: Recipe, n_workers: int) -> list[Momentum]:
+    """Return the candidates for the first momentum of a part that is neither given nor tuned."""
+    tuned = [span.parameter for span in list_tuning_ranges(recipe, n_workers, 1.0)]
+    for part in recipe.stages:
+        base = next(cls for cls in type(part).__mro__ if is_builtin(cls))
+        for field in get_parameter_names(part):
+            if field.rpartition("_")[2] != "momentum" or is_given(part, field):
+                continue
+            # Adam and the clients have unmarked defaults, which stay.
+            is_open = is_default(get_marked(part, field)) or field not in get_parameter_names(base)
+            name, default = get_parameter_name(recipe, part, field), getattr(part, field)
+            if is_open and name not in tuned and isinstance(default, float) and 0 <= default < 1:
+                name = f"{label_name(part)}.{name}" if name in (WORKER, DELAYED) else name
+                return [Momentum(name, float(beta)) for beta in sorted({*MOMENTA, default})]
+    return []
+
+
+def _accepts(recipe: Recipe, momentum: Momentum) -> bool:
+    try:
+        set_tuned_parameter(recipe, *momentum)
+    except (AsgradError, ValueError, AssertionError, ZeroDivisionError):  # also from a user's part
+        return False
+    return True
 
 
 def set_tuned_parameter(recipe: Recipe, name: str, value: int | float) -> Recipe:
@@ -126,15 +154,6 @@ def set_tuned_parameter(recipe: Recipe, name: str, value: int | float) -> Recipe
     if name == EVERY and type(recipe.optimizer) is DelayedNesterov:
         return replace(recipe, optimizer=replace(recipe.optimizer, every=int(value)))
     return recipe.with_parameter(name, value)
-
-
-def describe_unchanged(labels: Iterable[str]) -> str:
-    """Return the sentence on the recipes that get no tuned momentum; empty if there are none."""
-    names = ", ".join(sorted(labels))
-    return names and (
-        f"No momentum was added to {names}: a recipe stays as given if it has its own optimizer "
-        "or momentum, or cannot take one."
-    )
 
 
 def describe_restricted(labels: Iterable[str]) -> str:
