@@ -218,7 +218,8 @@ def _describe_mismatch(metadata: Mapping[str, Any], settings: ComparisonSettings
     }
     is_shared = not isinstance(saved["times"], dict) and len(set(labels.values())) == 1
     identity["times"] = next(iter(labels.values())) if is_shared else labels
-    identity |= {"steps": settings.steps, "until_time": settings.until_time, "jobs": settings.jobs}
+    limits = "steps", "until_time", "jobs", "gradients"
+    identity |= {name: getattr(settings, name) for name in limits}
     return describe_mismatch(saved, identity)
 
 

@@ -6,7 +6,6 @@ renamed only for display, so that every row agrees and stored keys stay the same
 
 from __future__ import annotations
 
-from collections.abc import Iterable
 from dataclasses import replace
 
 from asgrad._utils._settings import Component
@@ -44,10 +43,3 @@ def with_client_rate_key(component: Component) -> Component:
     items = component.settings.items()
     settings = {CLIENT_RATE if name == "stepsize" else name: setting for name, setting in items}
     return replace(component, settings=settings)
-
-
-def explain_rates(cells: Iterable[str]) -> list[str]:
-    """Return the note that tells the two rates apart, if one of the `cells` has the clients'."""
-    if not any(f"{CLIENT_RATE}=" in cell for cell in cells):
-        return []
-    return [f"{CLIENT_RATE} is the clients' learning rate; the other rate is the server's."]

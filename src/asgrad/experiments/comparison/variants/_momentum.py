@@ -38,10 +38,6 @@ MOMENTUM_NAMES = ("momentum", SERVER, WORKER, DELAYED)
 ALL_FORMS, SERVER_ONLY, WITH_ADAM = "all", "server", "with-adam"
 """The values of the option `momentum_forms`."""
 SERVER_ONLY_NOTE = "Only the server's momentum was tried, which can favor synchronous methods."
-MOMENTUM_HINT = (
-    "Momentum was not tried, and can change the winner; tune_momentum=True (--tune-momentum) "
-    "tries it."
-)
 _ESTIMATORS = (MVR.name, RobustMu2.name)  # their momentum has another name
 
 
