@@ -1,5 +1,6 @@
 """`m-sync` under a concurrency, and the output that keeps federated comparisons fair."""
 
+import time
 from dataclasses import dataclass, replace
 
 import numpy as np
@@ -8,6 +9,9 @@ import pytest
 import asgrad as ag
 from asgrad.errors import AsgradWarning
 from asgrad.experiments.comparison.verdicts.verdict import Ranking
+from asgrad.kernels.random import shuffle
+from asgrad.methods import decisions, sync
+from asgrad.methods.batching import add_to_batch
 from asgrad.trace import JobStatus
 from cli.helpers import asgrad
 
@@ -72,6 +76,62 @@ def test_rounds_keep_their_size_in_outages(conditions, seed):
     assert trace.summary.tau_c == 4
     assert not trace.delays.any()
     assert (np.diff(np.sort(trace.jobs.worker[rows.job].reshape(200, m))) > 0).all()
+
+
+def _cancel_every_worker(state, worker, read_step, step, out):
+    """The rule of release 0.16.0, which canceled each worker by name."""
+    if add_to_batch.py_func(state, sync._WAIT, sync._N_ARRIVED, out):
+        order, n_sampled = state[sync._ORDER :], state[sync._N_SAMPLED]
+        for i in range(order.size):
+            decisions.cancel(out, i)
+        shuffle(state, order, n_sampled)
+        for i in order[:n_sampled]:
+            decisions.assign(out, i)
+
+
+class Hooked(ag.methods.MSync):
+    def arrive(self, server, worker, read_step):
+        super().arrive(server, worker, read_step)
+
+
+@pytest.mark.parametrize("conditions", CONDITIONS)
+@pytest.mark.parametrize("links", ["", "+links:latency=0.5"])
+@pytest.mark.parametrize("n_workers", [12, 80])
+def test_idle_workers_need_no_cancellation(conditions, links, n_workers, monkeypatch):
+    def simulate(kind):
+        times = "exponential" + conditions + links
+        trace = ag.simulate(kind(4, concurrency=9), times, n_workers=n_workers, steps=40)
+        return *trace.jobs, *trace.contributions
+
+    actual = simulate(ag.methods.MSync), simulate(Hooked)
+    monkeypatch.setattr(sync, "_sampling_rule", _cancel_every_worker)
+    np.testing.assert_equal(actual, (simulate(ag.methods.MSync),) * 2)
+
+
+def test_round_costs_no_time_for_idle_workers():
+    def measure(method):
+        start = time.process_time()
+        ag.simulate(method, "exponential", n_workers=50_000, steps=1000)
+        return time.process_time() - start
+
+    costs = [min(map(measure, [f"{name}concurrency=10"] * 2)) for name in ("m-sync:", "fedavg:")]
+    assert costs[0] < 5 * costs[1] + 0.2  # canceling all workers takes 2 s
+
+
+def test_checkpoint_that_names_every_worker_resumes(tmp_path, monkeypatch):
+    def train(steps, **options):
+        workers, clients = ag.Virtual(TIMES + CONDITIONS[1]), SETTING["clients"]
+        return ag.train(
+            PROBLEM, "m-sync:m=2", 1.0, workers=workers, clients=clients, steps=steps, **options
+        )
+
+    checkpoints = ag.Checkpoints(tmp_path)
+    with monkeypatch.context() as patch:
+        patch.setattr(sync, "_sampling_rule", _cancel_every_worker)
+        train(5, checkpoints=checkpoints)
+    for steps in 10, 15:  # the second log has both forms
+        resumed = train(steps, checkpoints=checkpoints, resume=True)
+    np.testing.assert_array_equal(resumed.model, train(15).model)
 
 
 def test_threads_replay_exactly():

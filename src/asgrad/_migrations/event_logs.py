@@ -15,7 +15,7 @@ import numpy as np
 
 _V2_ARRIVED, _V2_LOST, _V2_JOINED, _V2_ARRIVED_IN_BATCH, _V2_BATCH_ENDED = range(5)
 _RUN_STARTED, _ARRIVED, _ARRIVED_IN_BATCH, _BATCH_ENDED, _LOST, _LEFT, _JOINED, _STARTED = range(8)
-_STEP, _ASSIGN, _CANCEL, _RESTART = 4, 5, 6, 9
+_STEP, _ASSIGN, _CANCEL, _RESTART, _CANCEL_ALL = 4, 5, 6, 9, 11
 
 Decision = tuple[int, int, float]
 """A decision of the method: its action code, the action's target, and a weight."""
@@ -41,6 +41,20 @@ class Decider(Protocol):
 def has_v2_log(arrays: Mapping[str, np.ndarray]) -> bool:
     """Return True if the state arrays of a checkpoint contain a version 2 event log."""
     return "event_kind" in arrays
+
+
+def merge_cancellations(events: np.ndarray, decisions: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
+    """Return a log of m-sync with one decision for the cancellations of each sampled round.
+
+    Releases up to 0.16.0 logged one per worker. Later checkpoints of the run share those files.
+    """
+    is_cancel = decisions["code"] == _CANCEL
+    is_removed = is_cancel & (decisions["target"] > 0)
+    owners = np.repeat(np.arange(events.size), events["n_said"])
+    events, decisions = events.copy(), decisions[~is_removed]
+    events["n_said"] -= np.bincount(owners[is_removed], minlength=events.size)
+    decisions["code"][is_cancel[~is_removed]] = _CANCEL_ALL
+    return events, decisions
 
 
 def convert_v2_log(

@@ -21,6 +21,7 @@ def simulate(
         str,
         typer.Argument(help="Method, e.g. asgd or ringmaster:max_delay=8; see `asgrad methods`."),
     ],
+    *,
     steps: Annotated[
         int | None,
         typer.Option(
@@ -31,6 +32,10 @@ def simulate(
     jobs: Annotated[
         int | None,
         typer.Option(help="Stop after this many completed jobs.", rich_help_panel=DURATION),
+    ] = None,
+    gradients: Annotated[
+        int | None,
+        typer.Option(help="Stop after this many delivered gradients.", rich_help_panel=DURATION),
     ] = None,
     until_time: Annotated[
         float | None,
@@ -56,7 +61,7 @@ def simulate(
     from asgrad.times import known_workers, parse_times
     from asgrad.trace.parquet import TRACE
 
-    if steps is jobs is until_time is None:
+    if steps is jobs is gradients is until_time is None:
         steps = 1000
     if out is not None:  # fail before simulating, not after it
         out = os.path.expanduser(out)
@@ -69,6 +74,7 @@ def simulate(
             n_workers=options.get("workers", known_workers(times) or 10),
             steps=steps,
             jobs=jobs,
+            gradients=gradients,
             until_time=until_time,
             seed=seed,
             progress=advance,

@@ -41,6 +41,7 @@ WEIGH = 7
 CLEAR = 8
 RESTART = 9
 ALARM = 10
+CANCEL_ALL = 11
 MAX_WORK = 2**15 - 1
 """The most gradients per job, limited by the integer type in which the server state stores it."""
 
@@ -115,6 +116,12 @@ def cancel(out, worker):
     `out` is the decision array passed to the rule.
     """
     _write(out, CANCEL, worker, 0.0)
+
+
+@inlined
+def _cancel_all(out):
+    """Cancel every unfinished job. The engine looks for it only as the third decision in `out`."""
+    _write(out, CANCEL_ALL, 0, 0.0)
 
 
 @inlined

@@ -87,6 +87,8 @@ class PoolRuntime:
         """Number of arrived gradients."""
         return self.pool.n_arrived
 
+    n_gradients = n_arrived  # without a server, a job has one gradient
+
     @property
     def n_nonfinite(self) -> int:
         """Number of non-finite gradients."""
@@ -182,7 +184,8 @@ class PoolRuntime:
         if self.n_nonfinite > self._max_nonfinite:
             return StopReason.DIVERGED
         reason = self._supervisor.stop_reason(now, idle=True)
-        if has_ended and reason not in (StopReason.STEPS, StopReason.DIVERGED):
+        others = StopReason.STEPS, StopReason.GRADIENTS, StopReason.DIVERGED
+        if has_ended and reason not in others:
             return StopReason.JOBS  # or a thread has failed, and the supervisor raises its error
         if reason not in (None, StopReason.TIME):
             return reason

@@ -26,7 +26,7 @@ def check_initial_gradient(arguments: TrainArguments) -> None:
 
 
 def check_remaining_schedule(
-    arguments: TrainArguments, n_steps: int, progress: RunProgress
+    arguments: TrainArguments, n_steps: int, progress: RunProgress, n_gradients: int = 0
 ) -> None:
     """Raise if a finished run is extended after its learning rate has decayed to 0.
 
@@ -38,6 +38,7 @@ def check_remaining_schedule(
     criteria = arguments.criteria
     is_over = (
         n_steps >= criteria.steps
+        or n_gradients >= criteria.gradients
         or progress.n_arrived >= criteria.jobs
         or progress.elapsed >= criteria.until_time
     )

@@ -16,6 +16,7 @@ class StopReason(StrEnum):
 
     STEPS = "steps"
     JOBS = "jobs"
+    GRADIENTS = "gradients"
     TIME = "time"
     BUDGET = "budget"
     TARGET = "target"
@@ -23,6 +24,9 @@ class StopReason(StrEnum):
     DIVERGED = "diverged"
     TOO_FEW_WORKERS = "too few workers"
     INTERRUPTED = "interrupted"
+
+
+LIMITS = StopReason.STEPS, StopReason.JOBS, StopReason.GRADIENTS, StopReason.TIME
 
 
 @dataclass(frozen=True)
@@ -35,11 +39,14 @@ class StopCriteria:
     target: float | None
     evaluate_every: float
     max_nonfinite: float
+    gradients: float = math.inf
+    """Every job has a gradient, so `jobs` is at most this limit."""
 
     @property
     def limits(self) -> dict[str, Any]:
-        """The finite limits on steps, jobs and time, as keyword arguments for `simulate`."""
+        """The finite limits, as keyword arguments for `simulate`."""
         limits = {"steps": self.steps, "jobs": self.jobs, "until_time": self.until_time}
+        limits["gradients"] = self.gradients
         return {name: limit for name, limit in limits.items() if limit < math.inf}
 
     @property
@@ -56,15 +63,18 @@ class StopCriteria:
         target: float | None,
         evaluate_every: float | None,
         max_nonfinite: int | None,
+        gradients: int | None = None,
     ) -> StopCriteria:
         """Validate the options of `train` with these names. None sets no limit."""
         positive = partial(check_positive, "train")
         count = partial(check_integer, "train", minimum=0)
+        n_gradients = math.inf if gradients is None else count("gradients", gradients)
         return cls(
             math.inf if steps is None else count("steps", steps),
-            math.inf if jobs is None else count("jobs", jobs),
+            min(math.inf if jobs is None else count("jobs", jobs), n_gradients),
             math.inf if until_time is None else positive("until_time", until_time),
             None if target is None else positive("target", target),
             math.inf if evaluate_every is None else positive("evaluate_every", evaluate_every),
             math.inf if max_nonfinite is None else count("max_nonfinite", max_nonfinite),
+            n_gradients,
         )

@@ -20,7 +20,7 @@ from asgrad.training.event_log import LogChunk
 from asgrad.training.result import TrainingResult
 from asgrad.training.resume import RunProgress, SavedRun
 from asgrad.training.snapshot import Snapshot
-from asgrad.training.stopping import StopCriteria, StopReason
+from asgrad.training.stopping import LIMITS, StopCriteria, StopReason
 
 MakeResult = Callable[[Trace, np.ndarray, StopReason], TrainingResult]
 RuntimeState = tuple[Snapshot, list[LogChunk], Mapping[str, object] | None]
@@ -49,8 +49,8 @@ class Runtime(Protocol):
         Set by `stop`, unless the user aborts it.
     is_consistent : bool
         False if an update may be half applied, in which case the state must not be saved.
-    n_steps, n_arrived, n_nonfinite : int
-        Numbers of steps, arrived gradients and non-finite gradients.
+    n_steps, n_arrived, n_gradients, n_nonfinite : int
+        Numbers of steps, arrived jobs, the gradients in them, and non-finite results.
     error : BaseException or None
         Exception from another thread that ended the run.
     """
@@ -67,6 +67,8 @@ class Runtime(Protocol):
     def n_steps(self) -> int: ...
     @property
     def n_arrived(self) -> int: ...
+    @property
+    def n_gradients(self) -> int: ...
     @property
     def n_nonfinite(self) -> int: ...
     @property
@@ -172,6 +174,8 @@ class Supervisor:
         runtime, criteria, evaluator = self.runtime, self.criteria, self.evaluator
         if runtime.n_steps >= criteria.steps:
             return StopReason.STEPS
+        if runtime.n_gradients >= criteria.gradients:
+            return StopReason.GRADIENTS
         if runtime.n_arrived >= criteria.jobs:
             return StopReason.JOBS
         if runtime.n_nonfinite > criteria.max_nonfinite or evaluator.has_diverged():
@@ -221,7 +225,7 @@ class Supervisor:
         progress = RunProgress(
             now, runtime.n_arrived, runtime.n_nonfinite, list(runtime.failures),
             self.evaluation_due, self.evaluated_step, workers,
-            runtime.status in (StopReason.STEPS, StopReason.JOBS, StopReason.TIME),
+            runtime.status in LIMITS,
         )  # fmt: skip
         metadata = progress.to_stored() | self.evaluator.checkpoint_state()
         return runtime.n_steps, snapshot, event_log, metadata

@@ -349,7 +349,7 @@ def test_memory_estimate_matches_trace_size(method, n_workers):
 @pytest.mark.parametrize("method", ["ringleader", "ace"])
 def test_rows_are_sorted_in_place(method):
     """Sorting needs an index of 8 bytes per row and one 8-byte column at a time."""
-    arguments = _check_settings(method, "linear", 10, None, 100_000, None, True)
+    arguments = _check_settings(method, "linear", 10, None, 100_000, None, None, True)
     run = arguments.make_simulation(0, True)
     run.run_to_limit(None, True)
     run.storage.close()

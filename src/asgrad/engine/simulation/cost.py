@@ -29,17 +29,22 @@ _HINT = (
 
 
 class RunLimits(NamedTuple):
-    """Limits on steps, arrivals and simulated seconds. A run ends at the first one it reaches."""
+    """Limits on steps, arrivals, simulated seconds and gradients. A run ends at the first one.
+
+    Every job has a gradient, so `jobs` is at most `gradients`.
+    """
 
     steps: int
     jobs: int
     time: float
+    gradients: int
 
-    def share(self, steps: float, arrived: int, now: float) -> float:
-        """Return the completed fraction of a run, given its steps, arrivals and current time."""
+    def share(self, steps: float, arrived: int, now: float, gradients: int = 0) -> float:
+        """Return the completed fraction of a run, given its counts and its current time."""
         shares = (
             steps / self.steps if self.steps else 1.0,
             arrived / self.jobs if self.jobs else 1.0,
+            gradients / self.gradients if self.gradients else 1.0,
             now / self.time if self.time else 1.0,
         )
         return min(max(shares), 1.0)
@@ -57,6 +62,7 @@ class ProgressSnapshot(NamedTuple):
     """Number of contributions, plus held gradients whose contributions are not written yet."""
     seconds: float
     """CPU time of the simulating thread, which unlike wall-clock time ignores other processes."""
+    gradients: int = 0
 
 
 class Cost(NamedTuple):
@@ -89,6 +95,8 @@ def extrapolate_cost(
     multiples = [math.inf]  # remaining length per limit, in multiples of the measured interval
     if limits.jobs < _NO_LIMIT and arrived > 0:
         multiples.append((limits.jobs - last.arrived) / arrived)
+    if limits.gradients < _NO_LIMIT and last.gradients > first.gradients:
+        multiples.append((limits.gradients - last.gradients) / (last.gradients - first.gradients))
     if limits.steps < _NO_LIMIT and last.steps > first.steps:
         multiples.append((limits.steps - last.steps) / (last.steps - first.steps))
     if math.isfinite(limits.time) and last.now > first.now:

@@ -14,6 +14,8 @@ from __future__ import annotations
 
 import math
 
+import numpy as np
+
 from asgrad.engine.simulation.aggregation import (
     apply_job,
     clear_entry,
@@ -23,12 +25,13 @@ from asgrad.engine.simulation.aggregation import (
 )
 from asgrad.engine.simulation.jobs import cancel_jobs, drop_job
 from asgrad.engine.simulation.membership import assign, takes_turns, update_pool
-from asgrad.kernels import inlined
+from asgrad.kernels import inlined, noinline
 from asgrad.methods.decisions import (
     ALARM,
     APPLY,
     ASSIGN,
     CANCEL,
+    CANCEL_ALL,
     CLEAR,
     DROP,
     HOLD,
@@ -74,6 +77,35 @@ def find_invalid_decision(state):
     return 0
 
 
+@noinline
+def _list_cancellations(state):
+    """Replace the third decision, CANCEL_ALL, with a CANCEL for each worker that has a job.
+
+    They are sorted, because their order decides which idle workers take over lost jobs later.
+    """
+    counts, out, workers = state.counts, state.out, state.workers
+    n_later = int(out[0, 0]) - 3
+    for i in range(3 * n_later):  # park the later decisions at the end of the table
+        out[out.shape[0] - n_later + i // 3, i % 3] = out[4 + i // 3, i % 3]
+    # Jobs that are owed or deferred have no slot, and sorting many jobs costs more than it saves.
+    is_cheap = state.slots.size + counts[0]["in_flight"] ** 2 // 4 < 32 * workers.size
+    lists_all = counts[0]["may_owe"] != 0 or counts[0]["n_waiting"] > 0 or not is_cheap
+    end = 3
+    for i in range(workers.size if lists_all else state.slots.size):
+        worker = i if lists_all else np.int64(state.slots[i]["worker"])
+        is_sent = state.links.size > 0 and state.links[worker]["head"] == i
+        if lists_all or is_sent or i in (workers[worker]["running"], workers[worker]["head"]):
+            row = end
+            while row > 3 and out[row - 1, 1] > worker:
+                out[row, 1] = out[row - 1, 1]
+                row -= 1
+            out[row, 1], out[end, 0], out[end, 2] = worker, CANCEL, 0.0
+            end += 1
+    for i in range(3 * n_later):
+        out[end + i // 3, i % 3] = out[out.shape[0] - n_later + i // 3, i % 3]
+    out[0, 0] = end - 1 + n_later
+
+
 @inlined
 def apply_decisions(state, record, training, deferred, now):
     """Apply the method's pending decisions, and list the workers that may have to start a job.
@@ -88,6 +120,8 @@ def apply_decisions(state, record, training, deferred, now):
     counts[0]["n_starting"] = 0
     counts[0]["n_alarmed"] = 0
     n_cancels = 0
+    if out[0, 0] > 3 and out[3, 0] == CANCEL_ALL:
+        _list_cancellations(state)
     if state.handovers.size > 0:
         update_pool(state, arrived)
     if arrived >= 0 and workers[arrived]["head"] >= 0:

@@ -121,6 +121,7 @@ COUNTS = np.dtype(
             "may_repeat",  # with `handovers`: the method's `any_worker`; see `allow_repeats`
             "may_owe",  # with `handovers`: 0 if no offline worker has a job to pass on
             "varying",  # `Clock._varying_directions`
+            "gradients",  # in the jobs that have arrived
         )
     ]
 )

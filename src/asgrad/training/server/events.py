@@ -102,6 +102,7 @@ def _apply_event(server_state, record, live, entry):
             server_state.log[counts[0]["arrived"]]["time"] = now
         counts[0]["in_flight"] -= 1
         counts[0]["arrived"] += 1
+        counts[0]["gradients"] += slots[slot]["work"]
         apply_decisions(server_state, record, live, entry.kind == _ARRIVED_IN_BATCH, now)
     elif entry.kind == _BATCH_ENDED:
         dispatch_deferred(server_state, record, live, now)

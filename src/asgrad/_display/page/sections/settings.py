@@ -64,6 +64,7 @@ def simulate_command(run: Trace) -> str:
         "steps": f"--steps {run.n_steps}",
         "time": f"--until-time {header.end_time!r}",
         "jobs": f"--jobs {run.summary.n_computed}",
+        "gradients": f"--jobs {run.summary.n_computed}",
     }
     if header.stopped_by not in limits:  # for example, interrupted
         return ""
