@@ -77,6 +77,6 @@ def test_exported_table_keeps_its_verdicts_and_numbers(name, entry):
 @for_each("comparison", having="finding")
 def test_paper_table_has_the_finding_without_the_advice(name, entry):
     comparison = ag.Comparison.load(name)
-    assert entry["advice"] in comparison.to_markdown()
+    assert entry["advice"] in comparison.to_markdown(verbose=True)
     assert entry["finding"] in comparison.to_latex()
     assert entry["advice"] not in comparison.to_latex()

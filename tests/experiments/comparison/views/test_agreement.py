@@ -98,10 +98,11 @@ def test_remarks_reach_every_output(is_sweep):
     (print_sweep_tables if is_sweep else print_comparison_tables)(reporter, result)
     assert reporter.record.call_args.kwargs["scenarios"][0]["remarks"] == list(remarks.values())
     assert {method: row["remarks"] for method, row in read_csv(result).items()} == remarks
-    for text in (str(result), result.to_markdown(), result._repr_html_()):
+    for text in (str(result), result.to_markdown(verbose=True), result._repr_html_()):
         assert [remark for remark in remarks.values() if remark not in text] == []
     remarks["edgy"] = "The best stepsize is the largest tried (edgy)."  # a paper gets no advice
-    assert [remark for remark in remarks.values() if remark not in result.to_latex()] == []
+    for text in (result.to_latex(), result.to_markdown()):
+        assert [remark for remark in remarks.values() if remark not in text] == []
 
 
 def test_varied_setting_keeps_its_column():

@@ -10,6 +10,7 @@ from dataclasses import replace
 import numpy as np
 
 import asgrad as ag
+from asgrad._utils.notes import with_advice
 from support.fake_results import TIME, comparison, line, race, tie
 from support.sweeps import MISS, small_comparison, worker_sweep
 
@@ -88,7 +89,7 @@ def test_omitting_a_method_creates_no_winner():
 def test_exports_keep_the_warnings_about_edges():
     edges = {"edge": "largest", "parameter": "batch=3", "parameter_edge": "smallest"}
     result = comparison([line("rennala", **edges), line("sync")], TIME)
-    assert r"| Rennala SGD (batch=3\*) | 0.5\* |" in result.to_markdown()
+    assert r"| Rennala SGD | 0.5\* | batch=3\* |" in result.to_markdown()
     for text in (result.to_markdown(), result.to_latex()):
         assert "best stepsize is the largest tried (Rennala SGD)" in text
         assert "best parameter is the smallest tried (Rennala SGD)" in text
@@ -102,3 +103,22 @@ def test_caption_names_the_data_model_budget_and_seeds():
     caption, label = re.search(r"\\caption\{(.*)\}\n\\label\{(.*)\}", result.to_latex()).groups()
     assert all(part in caption for part in ("Softmax on digits, 3 workers", "200 s", "2 seeds"))
     assert label == "tab:softmax-on-digits-gradient-norm"
+
+
+def test_export_has_the_verdict_and_its_caveats_under_the_labels():
+    methods = {"sync": 60, "pure": 30, "pure+clip": 10}
+    warning = with_advice("pure+clip: it differs from pure, but not from pure+adam", "Fix it")
+    result = comparison(
+        [line(method, [time] * 6) for method, time in methods.items()],
+        TIME, warnings=[warning], redraw_note="Redrawn.",
+    )  # fmt: skip
+    labels = ["DiLoCo", "Async", "Ours"]
+    assert re.findall(r"raggedright (.*)", result.to_latex(labels=labels)) == [
+        r"Ours is fastest, 6.0\ensuremath{\times} as fast as DiLoCo.",
+        r"Ours is 3.0\ensuremath{\times} (3.0--3.0) as fast as the runner-up, Async.",
+        "Ours: it differs from Async, but not from pure+adam.",
+    ]
+    for export in (result.to_latex, result.to_markdown):
+        for note in ("Redrawn.", "Fix it."):
+            assert note in export(verbose=True)
+            assert note not in export()

@@ -26,8 +26,9 @@ def test_map_names_client_rates_and_validation(result):
     assert "test accuracy" not in repr(section)
     rates = {ag.recipes.parse_recipe("", t.recipe).work.stepsize for t in result.tuning.trials}
     ticks = section.charts[0].views[""].figure["layout"]["yaxis"]["ticktext"]
-    shown = [float(tick.removeprefix("FedAvg<br>local_stepsize=")) for tick in ticks]
-    assert shown == pytest.approx(sorted(rates), rel=0.01)
+    shown = {float(tick.split("<br>")[1].removeprefix("local_stepsize=")) for tick in ticks}
+    assert len(set(ticks)) == len(ticks)
+    assert sorted(shown) == pytest.approx(sorted(rates), rel=0.01)
 
 
 @pytest.mark.slow
@@ -48,4 +49,14 @@ def test_labels_tell_parameters_of_one_name_apart():
     assert list(labels.values()) == [
         "&lt;a&gt;+b<br>a.share=0.123<br>b.share=1e+20",
         "&lt;a&gt;+b<br>a.share=0.5<br>b.share=default",
+    ]
+
+
+def test_labels_name_the_parts_that_tuning_added():
+    recipes = ["pure", "pure+nesterov:momentum=0.7", "pure+nesterov"]
+    labels = label_recipes([Trial("", "pure", recipe, 1.0, 1, 1.0, 1.0) for recipe in recipes])
+    assert list(labels.values()) == [
+        "Pure ASGD",
+        "Pure ASGD<br>+nesterov<br>momentum=0.7",
+        "Pure ASGD<br>+nesterov<br>momentum=default",
     ]

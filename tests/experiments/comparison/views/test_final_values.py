@@ -29,7 +29,7 @@ def accuracies(scenario="", **values) -> ag.Comparison:
 def test_difference_replaces_the_columns_of_the_target():
     result = accuracies(sync=LOW, ace=HIGH)
     header, _, first, second, _, notes = result.to_markdown().splitlines()
-    assert header == "| Method | Stepsize | Training accuracy | Difference |"
+    assert header == "| Method | Learning rate | Training accuracy | Difference |"
     assert first == "| ACE | 0.5 | **85.5% (81.0%–90.0%)** | +3.5 (+1.0 to +6.0) |"
     assert second.endswith("| baseline |")
     assert "in percentage points, with a 95% interval" in notes
@@ -62,6 +62,9 @@ def test_scenarios_stand_side_by_side():
         "| ACE | **85.5 ± 3.1%** | 82.0 ± 1.8% |",
         "| *Difference* |  |  |",
         "| ACE | +3.5 (+1.0 to +6.0) | −3.5 (−6.0 to −1.0) |",
+        "| *Learning rate* |  |  |",
+        "| Synchronous SGD | 0.5 | 0.5 |",
+        "| ACE | 0.5 | 0.5 |",
     ]
     assert "mean ± standard deviation over 6 seeds" in caption
 
@@ -89,8 +92,8 @@ def test_sweep_has_means():
 def test_tuned_values_have_three_digits_except_in_csv():
     parameter = "size=1024,local_stepsize=0.012345678"
     result = comparison([line("fedbuff", parameter=parameter)])
-    assert "size=1024,local_stepsize=0.0123." in str(result)
-    assert r"(size=1024, local\_stepsize=0.0123)" in result.to_latex()
+    assert " 0.5 0.0123 size=1024 " in " ".join(str(result).split())
+    assert "& 0.5 & 0.0123 & size=1024 &" in result.to_latex()
     assert parameter in result.to_csv()
 
 

@@ -4,6 +4,7 @@ import json
 import random
 import re
 from dataclasses import replace
+from functools import partial
 
 import pytest
 
@@ -49,7 +50,7 @@ def render(criterion, names):
     points = [SweepPoint({"case": value}, run) for value, run in zip(values, runs, strict=True)]
     texts = []
     for run in [runs[0], *[make_sweep(*points)] * (criterion == TIME)]:
-        exports = (run.to_latex, run.to_markdown, run.to_csv)
+        exports = (run.to_latex, partial(run.to_markdown, verbose=True), run.to_csv)
         latex, *others = (export(labels={"sync": label}) for export in exports)
         assert "ADVICE" not in latex
         assert all("ADVICE" in text for text in others)

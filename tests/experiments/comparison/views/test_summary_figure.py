@@ -12,7 +12,9 @@ from matplotlib.colors import to_hex
 
 import asgrad as ag
 from asgrad._display.labels import method_name
+from asgrad._display.page.sections.convergence import convergence_section
 from asgrad._display.styles import is_emphasized, line_styles, method_color
+from asgrad.experiments.comparison.views.page import comparison_context
 from asgrad.report import convergence, summary_figure
 from asgrad.report.page import make_context
 from support.fake_results import stall_and_clone
@@ -49,6 +51,24 @@ def test_bars_are_sorted_times_to_target():
     assert (bars.get_xscale(), curves.get_xscale()) == ("linear", "log")
     assert bars.get_xlim()[0] == 0
     assert curves.get_ylim()[1] == 1
+
+
+def test_ranking_by_final_value_has_a_linear_time_axis():
+    result = compare(["sync", "pure"], metric="loss", target=None)
+    curves = summary_figure(result).axes[1]
+    assert (curves.get_xscale(), curves.get_xlim()) == ("linear", (0, 12))
+    (chart,) = convergence_section(comparison_context(result, None)).charts
+    assert chart.views["times loss"].figure["layout"]["xaxis"]["type"] == "linear"
+
+
+def test_final_values_are_drawn_over_the_gradients_of_a_budget():
+    options = {"metric": "loss", "target": None, "until_time": None, "gradients": 8}
+    figure = summary_figure(compare(["sync", "pure"], **options))
+    assert "after 8 gradients" in figure.texts[1].get_text()
+    assert (figure.axes[1].get_xlabel(), figure.axes[1].get_xlim()) == (
+        "gradients computed",
+        (0, 8),
+    )
 
 
 def test_printed_times_are_marked_on_the_target_line():

@@ -104,4 +104,5 @@ def _make_view(
     ]
     kind = "Lines" if len(series) > 1 else "Bars"
     alt = f"{kind} over {len(workers)} workers: {label}."
-    return ChartView(alt, {"data": data, "layout": layout}, TextTable(["worker", *series], rows))
+    table = TextTable(["worker", *map(method_name, series)], rows)
+    return ChartView(alt, {"data": data, "layout": layout}, table)

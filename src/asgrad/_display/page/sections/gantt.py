@@ -46,7 +46,7 @@ def gantt_section(context: ReportContext) -> Section:
     n_rows = next(iter(activities.values())).n_jobs.size
     views = {
         str(i): ChartView(
-            f"Gantt chart of {n_rows} workers under {method}.",
+            f"Gantt chart of {n_rows} workers under {method_name(method)}.",
             {"gantt": _encode_activity(activity)},
             _make_table(activity),
         )

@@ -118,7 +118,7 @@ def _make_table(lines: Mapping[str, Any], targets: np.ndarray, bound: np.ndarray
     """Return the bound for a few gradient norms, and each method's time and ratio to it."""
     rows = [[_BOUND_LABEL, *(f"{format_number(seconds)} s" for seconds in bound)]]
     for method, (times, norms) in lines.items():
-        row = [method]
+        row = [method_name(method)]
         for target, seconds in zip(targets, bound, strict=True):
             hits = np.flatnonzero(norms <= target * (1 + 1e-9))
             time = float(times[hits[0]]) if hits.size else math.inf

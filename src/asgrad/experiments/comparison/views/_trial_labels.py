@@ -22,8 +22,12 @@ def label_recipes(trials: Sequence[Trial], local_parts: Collection[str] = ()) ->
         keys = dict.fromkeys(key for values in recipes.values() for key in values)
         varied = [key for key in keys if len({v.get(key) for v in recipes.values()}) > 1]
         names = {key: _get_name(key, varied, local_parts) for key in varied}
+        parts = {recipe: re.findall(r"(?:^|\+)([^\d:+][^:+]*)", recipe) for recipe in recipes}
         for recipe, values in recipes.items():
-            lines = [f"{names[key]}={values.get(key, 'default')}" for key in varied]
+            lines = []
+            for part in dict.fromkeys(parts[recipe]):  # tuning may add one, for its momentum
+                lines += [f"+{part}"] * any(part not in others for others in parts.values())
+                lines += [f"{names[k]}={values.get(k, 'default')}" for k in varied if k[0] == part]
             lines = [method_name(method), *map(round_parameters, lines)]
             labels[recipe] = "<br>".join(map(wrap_label, lines))
     return labels

@@ -10,7 +10,6 @@ from asgrad._display.labels import capitalize
 from asgrad._display.table_formats import TextTable, format_csv
 from asgrad._utils.notes import join_notes
 from asgrad.experiments.comparison._measured_curves import tabulate_evaluations
-from asgrad.experiments.comparison.findings._client_names import explain_rates
 from asgrad.experiments.comparison.findings.outcomes import Outcome, tidy_table
 from asgrad.experiments.comparison.measuring.selection import TIME_METRICS
 from asgrad.experiments.comparison.views._caption import make_caption
@@ -19,10 +18,8 @@ from asgrad.experiments.comparison.views._differences import (
     difference_text,
     has_differences,
 )
-from asgrad.experiments.comparison.views._remarks import (
-    describe_failures,
-    make_footnotes,
-)
+from asgrad.experiments.comparison.views._remarks import describe_failures, make_footnotes
+from asgrad.experiments.comparison.views._tuned_values import tabulate_tuned
 from asgrad.experiments.comparison.views._verdict_record import (
     get_name_key,
     record_method,
@@ -34,11 +31,9 @@ from asgrad.experiments.comparison.views.labels import (
     has_speedups,
     is_bold,
     median_text,
-    parameter_text,
     reached_text,
     speedup_note,
     speedup_text,
-    stepsize_text,
 )
 from asgrad.experiments.comparison.views.method_selection import (
     STD,
@@ -84,24 +79,22 @@ def _tabulate_methods(selection: MethodSelection) -> TextTable:
         heading = target_heading(outcomes[0])
         rows += [[heading]] * (len(groups) > 1)
         failures = describe_failures(ranking, selection.summaries(outcomes), selection.name)
-        verdicts[heading] = ranking._list_sentences(selection.name) + failures
+        verdicts[heading] = selection.verdict(outcomes[0]) + failures
         for outcome in outcomes:
             if is_bold(ranking, outcome.method):
                 bold.add((len(rows), ranked))
             rows.append([get_cell(outcome) for get_cell in columns.values()])
-    notes = [speedup_note(r, selection.name) for r in rankings if has_speedups(r)][:1]
-    notes += allowance_notes(rankings)
+    legend = [speedup_note(r, selection.name) for r in rankings if has_speedups(r)][:1]
     if any(map(has_differences, rankings)):
-        notes.append(difference_note(rankings, selection.name))
-    notes += [BOLD_NOTE] * bool(bold) + merge_verdicts(verdicts)
+        legend.append(difference_note(rankings, selection.name))
+    notes = allowance_notes(rankings) * selection.verbose + merge_verdicts(verdicts)
     notes += make_footnotes(selection.summaries(selection.outcomes), selection.name)
-    notes += explain_rates(map(parameter_text, selection.summaries(selection.outcomes)))
     metrics = [selection.time_metric, final] if selection.shows_times else [final]
     return TextTable(
         list(columns),
         rows,
         bold=bold,
-        caption=make_caption(selection, metrics),
+        caption=" ".join([make_caption(selection, metrics), *legend, *[BOLD_NOTE] * bool(bold)]),
         notes=notes + selection.caveats(),
         label=make_label(selection),
     )
@@ -111,16 +104,9 @@ def _make_columns(
     selection: MethodSelection, final: str, final_title: str
 ) -> dict[str, Callable[[Outcome], str]]:
     """Return by column title the function that gives a method's cell."""
-
-    def get_name(outcome: Outcome) -> str:
-        parameter = parameter_text(selection.summary(outcome)).replace(",", ", ")
-        return selection.name(outcome.method) + (f" ({parameter})" if parameter else "")
-
     rankings = [selection.ranking(outcome) for outcome in selection.outcomes]
-    columns: dict[str, Callable[[Outcome], str]] = {
-        "Method": get_name,
-        "Stepsize": lambda o: stepsize_text(selection.summary(o)),
-    }
+    columns: dict[str, Callable[[Outcome], str]] = {"Method": lambda o: selection.name(o.method)}
+    columns |= make_tuned_columns(selection)
     if selection.shows_times:
         columns[_TIME] = lambda o: selection.cell(o, selection.time_metric, count=False)
         columns["Reached"] = reached_text
@@ -135,39 +121,60 @@ def _make_columns(
     return columns
 
 
+def make_tuned_columns(selection: MethodSelection) -> dict[str, Callable[[Outcome], str]]:
+    """Return by column title the function that gives a method's tuned value."""
+
+    def look_up(cells: list[str]) -> Callable[[Outcome], str]:
+        by_outcome = dict(zip(map(id, selection.outcomes), cells, strict=True))
+        return lambda outcome: by_outcome[id(outcome)]
+
+    columns = tabulate_tuned(selection.summaries(selection.outcomes))
+    return {capitalize(title): look_up(cells) for title, cells in columns.items()}
+
+
 def _tabulate_scenarios(selection: MethodSelection) -> TextTable:
     """Return a table of final values with one row per method and one column per scenario.
 
-    If there are enough seeds for intervals, the differences follow in a second block of rows.
+    Further blocks of rows have the differences, given enough seeds, and the tuned values.
     """
     groups = {group[0].scenario.label: group for group in selection.contests()}
     rankings = [selection.ranking(group[0]) for group in groups.values()]
-    rows = [[name] for name in selection.labels.values()]
-    differences = {method: [name] for method, name in selection.labels.items()}
-    bold = set()
-    for j, ranking in enumerate(rankings, 1):
-        for i, method in enumerate(selection.labels):
-            outcome = ranking.outcomes.get(method)  # an interrupted comparison may lack it
-            rows[i].append(selection.cell(outcome, selection.metric) if outcome else "—")
-            differences[method].append(difference_text(ranking, method) if outcome else "—")
-            if outcome and is_bold(ranking, outcome.same_as or method):
-                bold.add((i, j))
-    notes = [BOLD_NOTE] * bool(bold)
-    differences.pop(rankings[0].baseline, None)
-    if differences and any(ranking.has_verdict for ranking in rankings):
-        rows += [["Difference"], *differences.values()]
-        notes.append(difference_note(rankings, selection.name))
+
+    def make_rows(get_cell: Callable[[Outcome], str], omitted: str = "") -> list[list[str]]:
+        cells = [{o.method: get_cell(o) for o in group} for group in groups.values()]
+        return [
+            [name, *(column.get(method, "—") for column in cells)]  # if it was interrupted
+            for method, name in selection.labels.items()
+            if method != omitted
+        ]
+
+    rows = make_rows(lambda o: selection.cell(o, selection.metric))
+    bold = {
+        (i, j)
+        for j, ranking in enumerate(rankings, 1)
+        for i, method in enumerate(selection.labels)
+        if method in ranking.outcomes and is_bold(ranking, ranking._resolve(method).method)
+    }
+    caption = [make_caption(selection, [selection.metric]), *[BOLD_NOTE] * bool(bold)]
+    gaps = make_rows(
+        lambda o: difference_text(selection.ranking(o), o.method), rankings[0].baseline
+    )
+    if gaps and any(ranking.has_verdict for ranking in rankings):
+        rows += [["Difference"], *gaps]
+        caption.append(difference_note(rankings, selection.name))
+    for title, get_cell in make_tuned_columns(selection).items():
+        rows += [[title], *make_rows(get_cell)]
     verdicts = {
-        label: selection.ranking(group[0])._list_sentences(selection.name)
-        + selection.remarks(group)
+        label: selection.verdict(group[0]) + selection.remarks(group)
         for label, group in groups.items()
     }
+    allowance = allowance_notes(rankings) * selection.verbose
     return TextTable(
         ["Method", *groups],
         rows,
         bold=bold,
-        caption=make_caption(selection, [selection.metric]),
-        notes=notes + selection.caveats() + merge_verdicts(verdicts),
+        caption=" ".join(caption),
+        notes=allowance + merge_verdicts(verdicts) + selection.caveats(),
         label=make_label(selection),
     )
 

@@ -33,7 +33,11 @@ from asgrad.experiments.comparison.verdicts.verdict import Ranking
 from asgrad.experiments.comparison.views._remarks import has_clients, with_client_names
 from asgrad.experiments.comparison.views._setup import Setup
 from asgrad.experiments.comparison.views.fastest_stepsizes import choose_fastest_stepsizes
-from asgrad.experiments.comparison.views.header import describe_goal, describe_setting
+from asgrad.experiments.comparison.views.header import (
+    describe_goal,
+    describe_setting,
+    get_budget_axis,
+)
 from asgrad.experiments.comparison.views.labels import (
     get_scenario,
     get_shown_targets,
@@ -85,28 +89,22 @@ def comparison_context(run: ComparisonLike, folder: Path | None) -> ReportContex
         settings={name: value for name, value in run.origin.items() if name != SETUP},
         command=config_command("compare", folder),
         curves=_comparison_curves(run),
-        results=Section(
-            "Results", _explain_names(methods), html=tables_html(run, scenarios, verdicts=is_paper)
-        ),
+        results=Section("Results", html=tables_html(run, scenarios, _name, verdicts=is_paper)),
         sections=[
             grid_section(run),
             Section("Setup", setting, html=Setup([({}, run)])._repr_html_(), fold="Full record"),
         ],
         is_tuned=True,
+        ranks_times=run.rule.by_time,
         has_clients=has_clients(run),
-        counts_jobs=run.horizon.jobs is not None,
+        budget_axis=get_budget_axis(run.horizon),
         worker_notes=[note] if len(run.traced) < len(run.scenarios) else [],
     )
 
 
-def _explain_names(methods: list[str]) -> list[str]:
-    """Return the sentence that links the names in figures to the recipes in text and tables."""
-    pairs = [
-        f"{abbreviate(method_name(m))} is {abbreviate(m)}"
-        for m in methods
-        if method_name(m).lower() != m.lower()
-    ]
-    return [f"Figures use the names from papers: {'; '.join(pairs)}."] if pairs else []
+def _name(method: str) -> str:
+    """Return the name that a method has in all tables and figures of the report."""
+    return abbreviate(method_name(method))
 
 
 def summarize_scenario(run: ComparisonLike, ranking: Ranking) -> str:
@@ -115,7 +113,7 @@ def summarize_scenario(run: ComparisonLike, ranking: Ranking) -> str:
     summaries = [line for line in run.lines if line.scenario == scenario.name]
     converged = [line for line in summaries if not math.isnan(line.stepsize)]
     metric = scenario.get_metric(run.rule.metric_name)
-    sentences = [scenario_headline(ranking, abbreviate)]
+    sentences = [scenario_headline(ranking, _name)]
     if converged and not any(line.helps for line in converged):
         start = scenario.start[metric.name]
         moved = any(metric.sign * getattr(s, metric.name) < metric.sign * start for s in converged)
@@ -125,7 +123,7 @@ def summarize_scenario(run: ComparisonLike, ranking: Ranking) -> str:
         )
     if converged and all(line.method != ranking.baseline for line in converged):
         reason = "diverged" if ranking.baseline in ranking.outcomes else "was not compared"
-        sentences.append(f"{abbreviate(ranking.baseline)} {reason}.")
+        sentences.append(f"{_name(ranking.baseline)} {reason}.")
     return " ".join(sentences)
 
 

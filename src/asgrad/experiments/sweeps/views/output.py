@@ -26,8 +26,8 @@ from asgrad.experiments.comparison.views.method_selection import MethodSelection
 from asgrad.experiments.sweeps.records import SweepLike
 from asgrad.experiments.sweeps.views.figure import plot_sweep
 from asgrad.experiments.sweeps.views.layout import MAX_PANELS, SweepLayout
-from asgrad.experiments.sweeps.views.page import render_sweep_page, results_html
-from asgrad.experiments.sweeps.views.table import result_tables, sweep_remarks
+from asgrad.experiments.sweeps.views.page import render_sweep_page, results_html, tuned_html
+from asgrad.experiments.sweeps.views.table import result_tables, sweep_remarks, tuned_tables
 
 if TYPE_CHECKING:
     from matplotlib.figure import Figure
@@ -45,22 +45,22 @@ def print_sweep(console: Console, sweep: SweepLike, *, verbose: bool = False) ->
     sweep : Sweep
         The result of `asgrad.sweep`.
     verbose : bool
-        Also name the switches that were not tuned.
+        Also print the other notes, and the learning rates.
     """
     if not sweep.points:
         print_text(console, _EMPTY)
         return
     selection = MethodSelection.from_run("sweep", sweep)
     labels = {method: abbreviate(method) for method in selection.labels}
-    selection = replace(selection, labels=labels, shows_folders=True)
-    for table in result_tables(selection):
+    selection = replace(selection, labels=labels, shows_folders=True, verbose=verbose)
+    for table in result_tables(selection) + tuned_tables(selection)[0 if verbose else 1 :]:
         # Only a terminal shows bold text.
         note = "" if console.is_terminal else f" {BOLD_NOTE}"
         print_text(console, table.caption.removesuffix(note))
         widths = terminal_widths(table)
         for block in split_columns(widths, table.n_words, console.width + TERMINAL_GAP):
             print_table(table.select(block), console)
-    for remark in sweep_remarks(sweep, selection, verbose=verbose):
+    for remark in sweep_remarks(sweep, selection):
         print_text(console, remark)
 
 
@@ -74,7 +74,8 @@ def sweep_html(sweep: SweepLike) -> str:
     if not sweep.points:
         return html_paragraphs([_EMPTY])
     selection = MethodSelection.from_run("sweep", sweep)
-    return results_html(selection) + html_paragraphs(sweep_remarks(sweep, selection))
+    tables = results_html(selection) + tuned_html(selection)
+    return tables + html_paragraphs(sweep_remarks(sweep, selection))
 
 
 def write_sweep_report(sweep: SweepLike, folder: Path) -> None:

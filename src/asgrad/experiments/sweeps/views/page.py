@@ -31,7 +31,7 @@ from asgrad.experiments.comparison.views.labels import outcome_text
 from asgrad.experiments.comparison.views.method_selection import MethodSelection
 from asgrad.experiments.sweeps.records import SweepLike
 from asgrad.experiments.sweeps.views.layout import MAX_PANELS, Series, SweepLayout, miss_label
-from asgrad.experiments.sweeps.views.table import result_tables, settings_table, sweep_remarks
+from asgrad.experiments.sweeps.views.table import result_tables, sweep_remarks, tuned_tables
 
 _SYMBOLS = ("circle", "square", "triangle-up", "diamond", "triangle-down", "cross", "x", "star")
 
@@ -39,16 +39,11 @@ _SYMBOLS = ("circle", "square", "triangle-up", "diamond", "triangle-down", "cros
 def render_sweep_page(sweep: SweepLike, folder: Path | None) -> str:
     """Return the HTML report of `sweep`, which is saved in `folder`."""
     selection = MethodSelection.from_run("report", sweep)
+    footnotes = make_footnotes(selection.summaries(selection.outcomes), selection.name)
     sections = [
         _make_chart_section(selection),
-        Section("Results", html=results_html(selection)),
-        Section(
-            "Stepsizes",
-            html=_render("Stepsizes", settings_table(selection))
-            + html_paragraphs(
-                make_footnotes(selection.summaries(selection.outcomes), selection.name)
-            ),
-        ),
+        Section("Results", html=results_html(replace(selection, verbose=True))),
+        Section("Tuned values", html=tuned_html(selection) + html_paragraphs(footnotes)),
         Section("Setup", html=Setup(selection.comparisons)._repr_html_(), fold="Full record"),
     ]
     if folder is not None and (folder / CONFIG).is_file():
@@ -62,6 +57,11 @@ def results_html(selection: MethodSelection) -> str:
     names = ("Results", "Speed-ups" if selection.shows_times else "Differences")
     tables = zip(names, result_tables(selection), strict=False)
     return "".join(_render(name, table) for name, table in tables)
+
+
+def tuned_html(selection: MethodSelection) -> str:
+    """Return the tables of a sweep's tuned values as HTML."""
+    return "".join(_render(table.caption, table) for table in tuned_tables(selection))
 
 
 def _render(name: str, table: TextTable) -> str:
@@ -149,7 +149,8 @@ def _make_view(
             row[method] = outcome_text(outcome, selection.metric)
     cells = [[value, *(row.get(method, "—") for method in panel)] for value, row in rows.items()]
     alt = f"Chart of {len(panel)} methods: {selection.quantity} by {layout.x}. {title}"
-    return ChartView(alt, {"data": data, "layout": figure}, TextTable([layout.x, *panel], cells))
+    table = TextTable([layout.x, *map(selection.name, panel)], cells)
+    return ChartView(alt, {"data": data, "layout": figure}, table)
 
 
 def _make_traces(
