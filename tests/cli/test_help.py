@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import re
+
 import pytest
 
 from asgrad.cli.app import build_commands
@@ -20,6 +22,11 @@ def test_no_word_is_cut_at_80_columns(command):
     text = asgrad(*command.split(), "--help", env={"COLUMNS": "80"}).stdout
     assert max(map(len, text.splitlines())) == 80
     assert [word for word in text.split() if word.endswith("…") and word != "…"] == []
+
+
+def test_help_of_compare_names_no_release():
+    helps = [parameter.help or "" for parameter in build_commands().commands["compare"].params]
+    assert [text for text in helps if re.search(r"(version|release) \d", text)] == []
 
 
 def test_help_has_descriptions_and_defaults():

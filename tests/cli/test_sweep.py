@@ -149,4 +149,6 @@ def test_untuned_switches_need_verbose(tmp_path):
     assert default.returncode == 0, default.stderr
     assert "wait=true" not in default.stdout
     assert "Not tuned: wait=true of ace." in asgrad("show", tmp_path / "run", "--verbose").stdout
-    assert "wait=true" in ag.Sweep.load(tmp_path / "run").to_markdown()
+    for flags in ([], ["--verbose"]):
+        asgrad("export", tmp_path / "run", "--out", tmp_path / "a.md", "--overwrite", *flags)
+        assert ("wait=true" in (tmp_path / "a.md").read_text("utf-8")) == bool(flags)

@@ -14,6 +14,7 @@ import numpy as np
 import pytest
 
 import asgrad as ag
+from asgrad._display.labels import method_name
 from asgrad._display.page import document
 from asgrad._display.page.sections import make_sections
 from asgrad._display.page.sections.convergence import convergence_section
@@ -205,14 +206,14 @@ def test_tables_match_results(result, text):
         runs = [result.results["equal", cell.method, seed] for seed in (0, 1)]
         lane = runs[0].stepsizes.tolist().index(cell.stepsize)
         ends = [np.median(run.gradient_norm[-2:, lane]) for run in runs]  # the last 20% of ten
-        shown = grid[cell.method][[0.1, 0.5, 900.0].index(cell.stepsize)]
+        shown = grid[method_name(cell.method)][[0.1, 0.5, 900.0].index(cell.stepsize)]
         assert shown.removeprefix("★ ") == (
             "diverged" if cell.stepsize == 900 else f"{np.median(ends):.2e}"
         )
         assert shown.startswith("★") == cell.chosen
         if cell.chosen:
             last = np.median([run.gradient_norm[-1, lane] for run in runs])
-            assert curves[cell.method][-1] == f"{last:.2e}"
+            assert curves[method_name(cell.method)][-1] == f"{last:.2e}"
 
 
 def test_figures_pass_plotly_validation(result):
@@ -358,9 +359,9 @@ def test_methods_are_described_by_their_docstrings():
     run = ag.compare(problem, "fixed", methods, stepsizes=[0.5], seeds=1, steps=2)
     html = convergence_section(make_context(run, None)).html
     for label, classes in {
-        "sync": [ag.methods.Sync],
-        "fedbuff": [ag.recipes.FedBuff],
-        "pure+clip": [ag.methods.Pure, ag.encoders.Clip],
+        "Synchronous SGD": [ag.methods.Sync],
+        "FedBuff": [ag.recipes.FedBuff],
+        "Pure ASGD + clip": [ag.methods.Pure, ag.encoders.Clip],
     }.items():
         description = " ".join(cls.__doc__.splitlines()[0] for cls in classes)
         assert f"<strong>{label}</strong> – {escape(description)}" in html
@@ -408,11 +409,12 @@ def test_heat_map_shows_the_tuning_trials(tuned):
         }
         trials = [t for t in tuned.tuning.trials if t.scenario == scenario.name]
         last = {
-            (t.recipe, f"{t.stepsize:.3g}"): t.time for t in sorted(trials, key=lambda t: t.round)
+            (method_name(t.recipe), f"{t.stepsize:.3g}"): t.time
+            for t in sorted(trials, key=lambda t: t.round)
         }
         assert shown.keys() == last.keys()
         chosen = [tuned.tuning.find(scenario.name, method) for method in ("sync", "m-sync")]
-        keys = [(settings.recipe, f"{settings.stepsize:.3g}") for settings in chosen]
+        keys = [(method_name(s.recipe), f"{s.stepsize:.3g}") for s in chosen]
         stars = {key: cell for key, cell in shown.items() if "★" in cell}
         assert stars == {key: f"★ {last[key]:.4g}" for key in keys}
 

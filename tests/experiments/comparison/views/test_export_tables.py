@@ -114,8 +114,8 @@ def test_export_has_the_verdict_and_its_caveats_under_the_labels():
     )  # fmt: skip
     labels = ["DiLoCo", "Async", "Ours"]
     assert re.findall(r"raggedright (.*)", result.to_latex(labels=labels)) == [
-        r"Ours is fastest, 6.0\ensuremath{\times} as fast as DiLoCo.",
-        r"Ours is 3.0\ensuremath{\times} (3.0--3.0) as fast as the runner-up, Async.",
+        r"Ours is fastest, 6.0{\texttimes} as fast as DiLoCo.",
+        r"Ours is 3.0{\texttimes} (3.0{\textendash}3.0) as fast as the runner-up, Async.",
         "Ours: it differs from Async, but not from pure+adam.",
     ]
     for export in (result.to_latex, result.to_markdown):

@@ -63,6 +63,7 @@ def test_ranking_by_final_value_has_a_linear_time_axis():
 
 def test_final_values_are_drawn_over_the_gradients_of_a_budget():
     options = {"metric": "loss", "target": None, "until_time": None, "gradients": 8}
+    options["protocol"] = None
     figure = summary_figure(compare(["sync", "pure"], **options))
     assert "after 8 gradients" in figure.texts[1].get_text()
     assert (figure.axes[1].get_xlabel(), figure.axes[1].get_xlim()) == (
