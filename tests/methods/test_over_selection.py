@@ -158,7 +158,7 @@ def test_output_names_the_missing_baseline_once():
     def count_hints(*methods, **changes):
         problems = {"a": PROBLEM, "b": PROBLEM}
         run = ag.compare(problems, TIMES, list(methods), **SETTING | changes)
-        return " ".join(str(run).split()).count("Add m-sync")
+        return " ".join(ag.report.table_text(run, verbose=True).split()).count("Add m-sync")
 
     assert count_hints("fedavg", "pure") == 1
     assert count_hints("fedavg", "pure", "m-sync:m=4") == 0

@@ -92,7 +92,9 @@ class TorchLoop:
             if total and work and work.proximal:
                 _add(g, total, -work.proximal * eta * decay)
             if weight_decay:
-                _add(g, model.tensors, weight_decay)
+                optional = getattr(self._task.problem, "optional_tensors", ())
+                used = [y * g[i].any() if i in optional else y for i, y in enumerate(model.tensors)]
+                _add(g, used, weight_decay)
             if momentum:
                 velocity = _add(g, velocity, momentum) if velocity else g
                 total = total or zeros_like(g)  # it must not be the velocity
@@ -114,8 +116,8 @@ class TorchLoop:
         if worker not in self._local_optimizers or plan.fresh[row]:
             beta1, beta2, epsilon, weight_decay = work.adam
             rule = Adam(beta1, beta2, epsilon, weight_decay=weight_decay, decoupled=True)
-            everything = np.array([[0, model.vector.numel(), 0]])
-            self._local_optimizers[worker] = TorchOptimizer(rule, model.tensors, everything)
+            tensors = self._task.params.tensors
+            self._local_optimizers[worker] = TorchOptimizer(rule, model.tensors, tensors)
         start = [part.clone() for part in model.tensors]
         for q in range(plan.work[row]):
             if self._task.stop.is_set():

@@ -45,6 +45,8 @@ class ModelStore:
         Number of steps taken.
     """
 
+    _starts = False  # see `KernelParameters.starts`
+
     def __init__(
         self, buffers: ReplayBuffers, x0: np.ndarray | None, in_place: bool, is_large: bool
     ):
@@ -72,10 +74,11 @@ class ModelStore:
         return block
 
     def download(self, step: int) -> np.ndarray:
-        """Return what a job reads, as one column: x_step, then an estimator's `sent` state."""
+        """Return what a job reads, as one column: its model, then an estimator's `sent` state."""
         if self._buffers.sent.size == 0:
             return self.model(step)
-        return np.concatenate([self.model(step), self._buffers.sent[self._plan.slot[step]]])
+        sent: np.ndarray = self._buffers.sent[self._plan.slot[step]]
+        return sent if self._starts else np.concatenate([self.model(step), sent])
 
     def holds(self, step: int) -> bool:
         """Return True if x_step is available. With in-place steps, only the newest version is."""
