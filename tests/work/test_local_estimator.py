@@ -66,7 +66,9 @@ def test_rate_is_tuned_like_that_of_fedavg(problem):
     assert first.stepsize == second.stepsize
     assert first.loss == pytest.approx(second.loss, rel=1e-12)
     assert "local_steps=" not in str(result)
-    assert str(result).count("local_stepsize=") == 2
+    header, cells = (row.split() for row in str(result).splitlines() if row.startswith("  "))
+    assert header[:5] == ["method", "server", "rate", "client", "rate"]
+    assert f"local_stepsize={cells[2].rstrip('*')}" in str(result)  # the note on the second one
 
 
 def test_both_hooks_see_the_size_of_the_shard(problem):

@@ -85,7 +85,7 @@ def test_every_printed_time_follows_from_the_export(comparison, export):
         if not outcome.same_as:
             lines = str(comparison).splitlines()
             (row,) = (line for line in lines if line.startswith(f"  {method} "))
-            assert float(row.split()[2]) == float(f"{median(times):.3g}")
+            assert float(row.partition(" s ")[0].split()[-1]) == float(f"{median(times):.3g}")
 
 
 def test_option_only_adds_rows_and_columns(comparison):

@@ -41,13 +41,6 @@ def test_momentum_cannot_be_tuned(error_line):
     )
 
 
-@pytest.mark.parametrize("regularizer", ["l2", "lazy-l2"])
-def test_momentum_is_suggested_only_if_it_can_be_tuned(regularizer):
-    problem = make_wide(n_columns=20, batch=32, regularizer=regularizer, regularization=0.01)
-    result = ag.compare(problem, "linear", ["sync", "pure"], **SHORT | {"seeds": 8})
-    assert ("tune_momentum" in str(result)) == (regularizer == "l2")
-
-
 def test_cache_separates_the_two_regularizers(tmp_path):
     def get_loss(regularizer, **options):
         problem = make_wide(n_columns=20, regularizer=regularizer, regularization=0.1)

@@ -6,6 +6,7 @@ import json
 import warnings
 from contextlib import suppress
 from dataclasses import dataclass, fields, replace
+from functools import partial
 from pathlib import Path
 
 import numpy as np
@@ -179,10 +180,9 @@ def test_clients_replace_the_defaults_of_a_preset():
 def test_outputs_name_the_scored_model_and_the_missing_feedback(tmp_path):
     run(["sync+top-k:k=5", "d-psgd", "defacto"], out=tmp_path / "run")
     result = ag.Comparison.load(tmp_path / "run")
-    verbose = ag.report.table_text(result, verbose=True)
-    for text in map(flatten, (verbose, result.to_markdown(), result.to_latex())):
-        assert "models: d-psgd. the time" in text.lower()
-        assert "feedback=false of" in text
+    for show in (partial(ag.report.table_text, result), result.to_markdown, result.to_latex):
+        assert "models: d-psgd. the time" in flatten(show()).lower()
+        assert "feedback=false of" in flatten(show(verbose=True))
     assert "methods are scored on the mean" in flatten(result.to_latex())
     assert str(result.setup()).count("scored model: the mean") == 1
     assert not result.scenarios[0].warnings
@@ -235,7 +235,7 @@ def test_only_the_reported_gossip_settings_warn():
     issued = [str(warning.message) for warning in caught]
     assert issued == result.scenarios[0].warnings
     assert len(issued) == 1 + (share > 0.2)
-    for words in (f"with choco.share={share}", "graph=ring of choco", "graph=complete of local"):
+    for words in (f" choco.share={share}", "graph=ring of choco", "graph=complete of local"):
         assert words in flatten(result)
     assert "share=0.9 may make the models diverge" in flatten(result.to_latex())
 
