@@ -41,6 +41,7 @@ def main() -> None:
             problem = ag.problems.Perceptron("digits", n_workers=12, **DATA)
             times, target = "exponential:1", 0.15
         options = {"metric": "loss", "target": target, "until_time": 100, "evaluations": 30}
+        options["tune_momentum"] = False  # each recipe has its own place for the momentum
         print(
             ag.compare(
                 problem, times, RECIPES, baseline="pure+adam", seeds=12, threads=1, **options

@@ -93,10 +93,10 @@ def measure(number: int) -> dict[str, Any]:
         compare(methods, **options | warm_up, tune_momentum=True)
         results = {  # the kernels are compiled now
             "name": name,
-            "plain": compare(methods, **options),
+            "plain": compare(methods, **options, tune_momentum=False),
             "server": compare(methods, **options, tune_momentum=True, momentum_forms="server"),
             "all": compare(methods, **options, tune_momentum=True),
-            "rows": compare(rows, **options),
+            "rows": compare(rows, **options, tune_momentum=False),
         }
         FOLDER.mkdir(parents=True, exist_ok=True)
         path.write_text(json.dumps(results), "utf-8")

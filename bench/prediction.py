@@ -182,6 +182,7 @@ def score(setting: Setting, times: Any, folder: Path) -> list[dict[str, Any]]:
     options: dict[str, Any] = {"until_time": setting.seconds, "evaluations": 30}
     if setting.sleepers is None:  # replays of the CNN are costly
         options = {"steps": 40, "evaluations": 8, "stepsizes": [0.003, 0.01], "seeds": 3}
+    options["tune_momentum"] = False  # the real runs train these recipes
     recipes = [parse_recipe("prediction", method + optimizer) for method in setting.methods]
     comparison = ag.compare(problem, times, recipes, metric="loss", target=target, **options)
     rows = []

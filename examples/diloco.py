@@ -19,6 +19,6 @@ def rank(title, methods, seconds, **options):
 
 delayed = "local-sgd+delayed-nesterov:momentum=0.5|0.9"
 methods = ["sync", "pure", delayed, "rounds", ("pure", Discounted())]  # sync is DiLoCo
-rank("local Adam", methods, [1, 1, 2, 4], clients="optimizer=adam,steps=20", tune_momentum=True)
+rank("local Adam", methods, [1, 1, 2, 4], clients="optimizer=adam,steps=20")
 for title, seconds in {"4 workers": [1, 1, 2, 4], "1 worker": [1]}.items():
-    rank(title, ["pure+adam"], seconds, tune_momentum=True, momentum_forms="with-adam")
+    rank(title, ["pure+adam"], seconds)

@@ -1,6 +1,6 @@
 """Tune and compare four federated methods on all 60,000 training images of Fashion-MNIST.
 
-No method has server momentum; `tune_momentum=True` adds it, and can change the ranking.
+For speed, no method has server momentum. Omit `tune_momentum` to add it; it can change the ranking.
 The run is saved in the folder runs/fashion-mnist. After an interruption, start the script again.
 """
 
@@ -26,6 +26,7 @@ table = ag.compare(
     metric="accuracy",
     validation=0.2,
     jobs=1000,
+    tune_momentum=False,
     seeds=6,
     out="runs/fashion-mnist",
     resume="auto",

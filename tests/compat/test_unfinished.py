@@ -39,7 +39,9 @@ def count_replays(monkeypatch):
 def test_run_finishes_like_a_fresh_one(name, entry, count_replays):
     folder, verb = name.removesuffix("-unfinished"), entry["command"].split()[0]
     messages, n_resumed = count_replays(f"{verb} --resume {folder}")
-    _, n_fresh = count_replays(f"{entry['command']} --out fresh")
+    # A resumed run keeps its plain steps, which are no longer the default.
+    plain = "" if "--tune-momentum" in entry["command"] else "--no-tune-momentum"
+    _, n_fresh = count_replays(f"{entry['command']} {plain} --out fresh")
     assert_same_results(folder, "fresh", entry.get("labels"))
     assert ("computed again" in messages) == entry["outdated"]
     assert 0 < n_resumed <= n_fresh

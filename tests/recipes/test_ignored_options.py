@@ -163,4 +163,4 @@ def test_epoch_of_one_batch_disables_momentum():
         ag.simulate(run.trace.header.recipe, "fixed", problem=problem, n_workers=2, steps=2)
     with pytest.warns(AsgradWarning, match=text):
         table = ag.compare(problem, "fixed", "fedavg", stepsizes=[1], seeds=1, **options)
-    assert f"fedavg: {text}" in table.to_markdown()
+    assert f"FedAvg: {text}" in table.to_markdown()

@@ -58,6 +58,7 @@ class Setting:
             "target": self.target,
             "until_time": self.search.budget,
             "seed": self.seed,
+            "tune_momentum": False,  # as in the brute force
             "threads": 1,
             "force": True,
         }

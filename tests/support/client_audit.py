@@ -80,6 +80,7 @@ class Pair:
             metric="accuracy",
             target=target,
             validation=self.validation,
+            tune_momentum=False,  # as in the grid
             seeds=1,
             threads=1,
             force=True,

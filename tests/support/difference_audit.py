@@ -60,6 +60,7 @@ def audit_differences(seed, n_repeats=2):
     methods = ["fedavg", *random.Random(seed).sample(others, 2)]
     finals = {method: _measure_best(replace(pair, method=method)) for method in methods}
     options = {"clients": pair.clients, "validation": pair.validation, **pair.limit}
+    options["tune_momentum"] = False  # as in the grid
     for repeat in range(1, n_repeats + 1):
         (ranking,) = ag.compare(
             pair.problem, pair.times, methods, metric="accuracy", seed=repeat, threads=1, **options

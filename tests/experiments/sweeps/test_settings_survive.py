@@ -35,7 +35,7 @@ VALUES = {
 """For each field, a value that changes the result."""
 REASONS = {
     **dict.fromkeys(["problem", "times", "methods"], "It is required, and checked on resuming."),
-    **dict.fromkeys(["steps", "until_time", "jobs"], "A limit is required, and checked too."),
+    **dict.fromkeys(["steps", "until_time", "jobs", "gradients"], "Resuming checks the limits."),
     "precise": "It needs the default grid and a target, so test_precise.py covers it.",
 }
 

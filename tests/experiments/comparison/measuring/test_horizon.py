@@ -21,6 +21,22 @@ def is_even(comparison):
     return all(np.array_equal(run.times, np.arange(61)) for run in comparison.results.values())
 
 
+def test_limit_in_gradients_gives_equal_work(tmp_path, error_line):
+    """A job has one or five gradients, so that 40 gradients are 40 or 8 steps of `pure`."""
+    methods = {"pure": 40, "pure+accumulation:n=5": 8}
+    options = {"stepsizes": [0.1], "seeds": 1, "metric": "loss", "out": tmp_path}
+
+    def compare(**more):
+        return ag.compare(make_problem(), "linear", list(methods), **options, **more)
+
+    compare(gradients=40)
+    for run in (ag.Comparison.load(tmp_path), compare(gradients=40, resume=True)):
+        assert {method: run.trace("", method, 0).n_steps for method in methods} == methods
+        assert "40 gradients" in " ".join(str(run).split())
+    assert "gradients" in error_line(lambda: compare(gradients=50, resume=True))
+    assert "gradients must be" in error_line(lambda: compare(gradients=0, resume=True))
+
+
 class OneRegular(ag.Times):
     def seconds(self, worker, draw, start, rng):
         return 4 + draw % 2 if worker == 3 else rng.exponential()

@@ -138,7 +138,7 @@ def _list_own_momenta(recipe: Recipe, n_workers: int) -> list[Momentum]:
 def _accepts(recipe: Recipe, momentum: Momentum) -> bool:
     try:
         set_tuned_parameter(recipe, *momentum)
-    except (AsgradError, ValueError, AssertionError, ZeroDivisionError):  # also from a user's part
+    except Exception:  # the constructor of a user's part may raise anything
         return False
     return True
 
