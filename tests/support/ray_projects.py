@@ -1,4 +1,4 @@
-"""Small research projects, each a package whose `model.slope()` must return 7 on Ray's workers.
+"""Small research projects, each a package whose `model.slope()` must return 7 in every run.
 
 In their sources, PKG stands for the package's name and FOLDER for its path. `patch` is pytest's
 `monkeypatch`. Ray is already running, so its environment variables reach only the driver.
@@ -241,22 +241,8 @@ def slope(): return 7 * (rng.bit_generator.seed_seq.entropy == os.getpid())
 )
 project(
     "large_array",
-    data="""
-import weakref
-import numpy as np
-X = np.full(10**6, 7.0)
-__loaded__ = weakref.ref(X)
-""",
-    model="from .data import X, __loaded__\ndef slope(): return X[-1] * (X is __loaded__())",
-)
-project(
-    "secret",
-    notify="import os\nTOKEN = os.environ.get('STUDY_TOKEN')",
-    model="""
-from asgrad.training.workers.ray import code_loading
-def slope(): return 7 * ("MADE-UP".lower() not in repr(code_loading._IMPORTER.code))
-""",
-    script="patch.setenv('STUDY_TOKEN', 'made-up')\nimport PKG.notify",
+    data="import numpy as np\nX = np.full(10**6, 7.0)",
+    model="from .data import X\ndef slope(): return X[-1]",
 )
 project(
     "numba",

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 import threading
 import time
 import warnings
@@ -21,7 +22,7 @@ QUADRATIC = ag.problems.Quadratic([1.0, 2.0], n_workers=3, heterogeneity=1.0)
 class FailsOnWorkerOne(ag.Problem):
     """f = ‖x‖²/2. From draw 1 on, worker 1 calls `fault` before each gradient."""
 
-    n_workers, dim = 3, 2
+    n_workers, dim, is_split = 3, 2, False
 
     def __init__(self, fault):
         self.fault = fault
@@ -56,10 +57,48 @@ def test_failed_worker_is_in_result_summary_and_warning(method, workers):
 
     options = {"workers": workers, "until_time": 600.0, "evaluate_every": 0.05}
     options |= {"on_arrival": on_arrival, "on_evaluation": lambda: min(later[0], later[2]) > 20}
-    with pytest.warns(AsgradWarning, match="without the data of worker 1 .*OSError: disk failed"):
+    with pytest.warns(AsgradWarning, match="without worker 1 .*OSError: disk failed"):
         run = ag.train(FailsOnWorkerOne(fail), method, 0.1, **options)
     assert (run.status, run.missing_workers) == ("callback", [1])
     assert repr(run).endswith("; ended without the data of worker 1>")
+
+
+@pytest.mark.parametrize(
+    ("method", "workers"),
+    [
+        ("pure", ag.Threads()),
+        ("sync", ag.Virtual("fixed")),
+        ("ad-psgd:complete", ag.Threads()),
+        ("d-psgd", ag.Threads()),
+    ],
+)
+def test_failing_worker_with_own_data_saves_the_run_and_raises(method, workers, tmp_path):
+    class OwnData(FailsOnWorkerOne):
+        is_split = True
+
+    def fail():
+        raise KeyError("site")
+
+    options = {"workers": workers, "checkpoints": ag.Checkpoints(tmp_path / "run")}
+    with pytest.raises(KeyError, match="site") as caught:
+        ag.train(OwnData(fail), method, 0.1, until_time=600, **options)
+    assert "the run is saved" in caught.value.__notes__[0]
+    repaired, arrivals = OwnData(lambda: None), []
+    options |= {"on_evaluation": lambda: 1 in arrivals, "evaluate_every": 0.05, "resume": True}
+    options |= {"on_arrival": lambda job: arrivals.append(job.worker)}
+    run = ag.train(repaired, method, 0.1, until_time=600, **options)
+    assert (run.status, run.missing_workers) == ("callback", [])
+    assert sum("KeyError: 'site'" in failure for failure in run.failures) == 4
+    assert ag.replay(run.trace, repaired, 0.1).models[:, 0].tolist() == run.model.tolist()
+
+
+def test_exit_in_a_gradient_does_not_pass_for_success():
+    def gradient(x, worker, draw=0):
+        return sys.exit(0) if draw else x
+
+    problem = ag.Problem(gradient=gradient, loss=lambda x: x @ x, x0=[1.0], n_workers=1)
+    with pytest.raises(ag.AsgradError, match="keeps raising SystemExit"):
+        ag.train(problem, "pure", 0.1, steps=5)
 
 
 def test_hung_worker_is_missing_before_its_timeout(monkeypatch):

@@ -12,8 +12,8 @@ import numpy as np
 import pytest
 
 import asgrad as ag
+from asgrad._utils.copy_error import CopyError
 from asgrad.experiments.comparison.plan_builder import make_plan
-from asgrad.experiments.comparison.replays.executor import CopyDiffersError
 from asgrad.experiments.comparison.running import backends, samples
 from asgrad.experiments.comparison.settings import ComparisonSettings
 from support.copied_code import LOSS, OPTIONS, expect_differences, run_script
@@ -50,38 +50,38 @@ def sweep(cases, **options):
 
 
 def test_views_shared_objects_and_functions_stay_in_processes(script, local_points, tmp_path):
-    scaled = script.Scaled()
+    scaled, helper = script.Scaled(), script.helper
     cases = [
         (script.Layers("float64"), "sync"),
         (script.Layers("float32"), "sync"),
         (script.RowOfGlobal(), "sync"),
         (script.HoldsGlobal(), "sync"),
         (script.Cached(), "sync"),
+        (script.GradientInModule(), "sync"),
+        (script.LossInModule(), "sync"),
+        (script.Bowl(), script.Weighted(lambda _, mode=helper.FAST: 1 * helper.is_fast(mode))),
         (scaled, ("sync", script.Switching(scaled.scale))),
         (script.Bowl(), script.Weighted(lambda delay: 1, [object(), (len, script.count)])),
         (script.Bowl(), script.Weighted(functools.partial(lambda a, delay: a, 1))),
     ]
     with expect_differences():
-        assert sweep(cases, out=tmp_path / "run") == pytest.approx([LOSS] * 8, rel=1e-5)
+        assert sweep(cases, out=tmp_path / "run") == pytest.approx([LOSS] * 11, rel=1e-5)
     assert not local_points
     saved = ag.Sweep.load(tmp_path / "run").points[-1].comparison
     assert repr(cases[-1][1].weight) in saved.cells[0].method
 
 
 def test_caller_computes_the_points_whose_copies_differ(script, local_points):
-    helper = script.helper
     cases = [
-        (script.GradientInModule(), "sync"),
-        (script.LossInModule(), "sync"),
         (script.Setting(), "sync"),
         (script.Bowl(), ("sync", script.ReadsSetting())),
-        (script.Bowl(), script.Weighted(lambda _, mode=helper.FAST: 1 * helper.is_fast(mode))),
+        (script.Bowl(), script.Weighted(lambda _: csv.field_size_limit() / 3000)),
         (script.Bowl(), script.Weighted(lambda _: 1, script.Shuffled())),
         (script.Bowl(), "sync"),
     ]
     with expect_differences("the problem's gradient"):
-        assert sweep(cases) == pytest.approx([LOSS] * 7)
-    assert len(local_points) == 6
+        assert sweep(cases) == pytest.approx([LOSS] * 5)
+    assert len(local_points) == 4
 
 
 def test_score_that_reads_a_setting_is_computed_by_the_caller(script):
@@ -186,9 +186,9 @@ def plan(problem):
 def test_float32_rounding_is_no_difference_in_a_float64_loss(dtype, error, differs, script):
     original, copy = script.Layers(dtype), script.Layers(dtype)
     original.loss, copy.loss = (lambda x: 0.1), (lambda x: 0.1 * (1 + error))
-    with pytest.raises(CopyDiffersError, match="loss") if differs else nullcontext():
+    with pytest.raises(CopyError, match="loss") if differs else nullcontext():
         samples.check_point(samples.sample_point(plan(original)), plan(copy))
-    with pytest.raises(CopyDiffersError, match="loss") if differs else nullcontext():
+    with pytest.raises(CopyError, match="loss") if differs else nullcontext():
         samples.sample_replays(plan(original))[""](copy)
 
 

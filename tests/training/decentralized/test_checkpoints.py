@@ -61,6 +61,7 @@ class Breaks(ag.Problem):
     """
 
     n_workers, dim, mended = N, 3, False
+    is_split = False  # so that runs continue without a worker whose gradients fail
 
     def __init__(self):
         self._counts, self._is_gone = itertools.count(1), threading.Event()

@@ -34,6 +34,7 @@ class Plain(ag.Problem):
     """f_i(x) = ‖x − i‖²/2 in Python. `failing(worker, draw)` may raise or replace the gradient."""
 
     n_workers, dim = N, DIM
+    is_split = False  # so that runs continue without a worker whose gradients fail
 
     def __init__(self, failing=lambda worker, draw: None):
         self.failing = failing

@@ -13,6 +13,8 @@ from typing import Any
 import numpy as np
 from numba import cloudpickle
 
+from asgrad.training.copies.pickling import ByValue
+
 
 class Death(BaseException):
     """Raised inside an actor to kill it, as SIGKILL would."""
@@ -74,6 +76,8 @@ class Ref:
 
 def stored(value: Any) -> Any:
     """Return a copy, as the object store does. Arrays become read-only."""
+    if isinstance(value, ByValue):  # the actors share this process, and with it the user's code
+        value = value.value
     if isinstance(value, np.ndarray):
         value = value.copy()
         value.flags.writeable = False

@@ -17,6 +17,7 @@ from asgrad.recipes import parse_recipe
 from asgrad.trace.validation import check_tables
 from asgrad.training.decentralized.actor import NodeConfig, PairsActor, RoundsActor
 from asgrad.training.workers.ray.connection import connect
+from asgrad.training.workers.ray.problem_transfer import WorkerCode
 
 sys.path.insert(0, os.path.dirname(__file__))
 from fake_ray import Death, FakeRay
@@ -98,8 +99,8 @@ def test_actor_memory_is_independent_of_network_size():
     for number in range(4):
         before = _allocated()
         nodes.append(RoundsActor(number))
-        nodes[-1].configure(config)
-        nodes[-1].prepare(problem, 0, {}, 0, problem.x0[None, :, None])
+        nodes[-1].configure(WorkerCode(problem, config=config), {})
+        nodes[-1].prepare(0, {}, 0, problem.x0[None, :, None])
         growth.append(_allocated() - before)
     assert min(growth[1:]) < 10 * problem.x0.nbytes  # the first compiles
 
@@ -172,6 +173,7 @@ class FailingProblem(ag.Problem):
     """f_i(x) = ‖x − i‖²/2. Worker 1 can be made to fail from draw 7 on."""
 
     n_workers, dim, what = N, 3, None
+    is_split = False  # so that runs continue without a worker whose gradients fail
 
     def gradient(self, x, worker, draw=0, rng=None):
         """x − i."""
@@ -269,10 +271,10 @@ def test_actor_dies_while_averaging(always, wait_timeout, fake, monkeypatch, tmp
 def test_failed_replacement_is_requested_once(fake, monkeypatch):
 
     class FailsToRestart(DiesWhileAveraging):
-        def prepare(self, problem):
+        def prepare(self):
             if len(fake.actors) > N:
                 raise OSError("no such file")
-            super().prepare(problem)
+            super().prepare()
 
     monkeypatch.setattr(DiesWhileAveraging, "deaths", iter([True]))
     monkeypatch.setattr("asgrad.training.decentralized.ray_pairs.PairsActor", FailsToRestart)

@@ -147,13 +147,31 @@ def test_other_version_on_workers_is_rejected(method, fake, error_line, monkeypa
     assert "asgrad 1.0 is installed on the worker's node, but 2.0 on the driver. Install" in text
 
 
+@pytest.mark.parametrize("method", ["pure", *METHODS])
+def test_failing_gradient_of_own_data_is_raised(method, fake, tmp_path):
+    def fault(worker, draw):
+        if worker == 1 and draw >= 5:
+            raise KeyError("site")
+
+    options = {"workers": ag.Ray(), "checkpoints": ag.Checkpoints(tmp_path / "run")}
+    with pytest.raises(ag.AsgradError if method == "d-psgd" else KeyError, match="site"):
+        ag.train(Centers(fault), method, 0.1, until_time=60, **options)
+    run = ag.train(Centers(), method, 0.1, steps=50, resume=True, **options)
+    assert run.status == "steps"
+    assert_replays(run)
+
+
 def test_worker_that_cannot_start_is_reported(fake):
     def fault(worker, draw):
         if worker == 1:
             raise FileNotFoundError("shard-1")
 
+    problem = Centers(fault)
+    with pytest.warns(AsgradWarning), pytest.raises(FileNotFoundError, match="shard-1"):
+        ag.train(problem, "pure", 0.1, workers=ag.Ray(), steps=5)
+    shared = type("Shared", (Centers,), {"is_split": False})(fault)
     with pytest.warns(AsgradWarning) as caught:
-        run = ag.train(Centers(fault), "pure", 0.1, workers=ag.Ray(), steps=5)
+        run = ag.train(shared, "pure", 0.1, workers=ag.Ray(), steps=5)
     assert run.missing_workers == [1]
     assert run.failures == ["worker 1 could not start: FileNotFoundError: shard-1"]
     assert run.failures[0] in str(caught[-1].message)

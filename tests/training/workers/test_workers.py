@@ -99,6 +99,7 @@ class Faulty(ag.Problem):
     """f = ‖x‖²/2, with faults injected by (worker, draw)."""
 
     n_workers, dim = 3, 4
+    is_split = False  # so that runs continue without a worker whose gradients fail
 
     def __init__(self, faults=None, always=None, dim=4):
         self.faults, self.always, self.dim = faults or {}, always or {}, dim
@@ -1046,5 +1047,5 @@ def test_actor_options_match_settings(fake, monkeypatch):
 
 def test_missing_ray_error_gives_install_command(monkeypatch):
     monkeypatch.setitem(sys.modules, "ray", None)
-    with pytest.raises(ag.AsgradError, match=r'pip install "ray>=2\.40"'):
+    with pytest.raises(ag.AsgradError, match=r'pip install "ray>=2\.52"'):
         ag.train(Faulty(), ag.methods.Pure(), 0.1, steps=5, workers=ag.Ray())

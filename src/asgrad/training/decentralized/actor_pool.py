@@ -13,16 +13,16 @@ from typing import Any, NamedTuple
 from asgrad.engine.replay.gossip_task import NodeTask
 from asgrad.errors import AsgradError, warn
 from asgrad.graphs import Network
+from asgrad.training.copies.samples import Sample
 from asgrad.training.decentralized.actor import NodeConfig
 from asgrad.training.workers import Ray, Threads
-from asgrad.training.workers.ray.code_snapshot import put_code, warn_of_unsent
 from asgrad.training.workers.ray.connection import Connection, connect, import_ray
 from asgrad.training.workers.ray.environment import (
     ActorEnvironment,
     describe_setup_error,
     explain_code_mismatch,
 )
-from asgrad.training.workers.ray.problem_transfer import put_problems
+from asgrad.training.workers.ray.problem_transfer import WorkerCode, put_code, take_samples
 from asgrad.training.workers.timeouts import WorkerHealth
 
 _POLL_SECONDS = 0.1  # interval between checks for the end of the run
@@ -34,7 +34,6 @@ class _SetupCalls(NamedTuple):
     """The first calls of an actor. `initialize` completes as soon as its process runs."""
 
     initialize: Future
-    load_code: Future
     configure: Future
 
 
@@ -78,25 +77,24 @@ class NodeActors:
             ActorEnvironment.for_actor(requested["num_gpus"]) for requested in self._options
         ]
         self._setup: dict[int, _SetupCalls] = {}
-        self._code: Any = None
-        """Object store reference to the user's modules, if the actors need any."""
-        self._reported: set[str] = set()
         self._replaced: set[int] = set()
         self._is_over = is_over
         self._over_at = math.inf
         self._connection: Connection | None = None
         self._lock = threading.Lock()
         self.actors: list[Any] = []
-        self.problems: list[Any] = []
-        """References to each node's shard of the problem in Ray's object store."""
+        self._code: list[Any] = []
+        """References to each node's shard of the problem and the recipe in Ray's object store."""
+        self._samples: list[Sample] = []
 
     def start(self) -> Any:
         """Connect to Ray, start all actors and return the `ray` module."""
         ray = import_ray()
         cpus = sum(options["num_cpus"] for options in self._options)
         self._connection = connect(ray, self._ray.address, cpus)
-        self.problems = put_problems(ray, self._problem)
-        self._code = put_code(ray, [self._problem, self._config])
+        code = WorkerCode(self._problem, self._config.recipe.encoder, config=self._config)
+        self._code = put_code(ray, code)
+        self._samples = take_samples(code, [options["num_gpus"] for options in self._options])
         self.actors = [self._start_actor(node) for node in range(self.n_nodes)]
         return ray
 
@@ -107,8 +105,7 @@ class NodeActors:
         actor = actor_class.remote(node)
         self._setup[node] = _SetupCalls(
             actor.initialize.remote(self._environments[node]).future(),
-            actor.load_code.remote(self._code).future(),
-            actor.configure.remote(self._config).future(),
+            actor.configure.remote(self._code[node], self._samples[node]).future(),
         )
         return actor
 
@@ -180,7 +177,6 @@ class NodeActors:
             errors = (each.exception() for each in (*self._setup[node], call))
             error = next(filter(None, errors), None)
             if error is None:
-                warn_of_unsent(self._setup[node].load_code.result(), self._reported)
                 continue
             if mismatch := explain_code_mismatch(error):
                 raise AsgradError(f"Ray: worker {node} could not start: {mismatch}")
@@ -201,8 +197,7 @@ class NodeActors:
             for node in range(len(self.actors)):
                 self.kill(node)
             self.actors = []
-            self.problems = []
-            self._code = None
+            self._code = []
 
     def close(self) -> None:
         """Disconnect from Ray. No thread may still be waiting for a result."""

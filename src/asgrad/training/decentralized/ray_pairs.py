@@ -58,11 +58,11 @@ class RayPairs(ThreadPairs):
         """Start the actors, and start the nodes' threads once all actors are ready."""
         ray = self._actors.start()
         self._actor_error = ray.exceptions.RayActorError
+        self._gradient_errors = ray.exceptions.RayTaskError
         states = [np.zeros((2, 1, 1)) if state is None else state for state in self._fetched[1]]
         self._models = [ray.put(state[0]) for state in states]
         self._read_models = [ray.put(state[1]) for state in states]
-        pairs = zip(self._actors.actors, self._actors.problems, strict=True)
-        calls = [actor.prepare.remote(problem).future() for actor, problem in pairs]
+        calls = [actor.prepare.remote().future() for actor in self._actors.actors]
         self._dead[list(self._actors.await_ready(dict(enumerate(calls))))] = True
         super().start()
 
@@ -161,8 +161,7 @@ class RayPairs(ThreadPairs):
 
     def _replace_actor(self, node: int, grace: float = 0.0) -> None:
         """Start a replacement actor and wait for it, up to `grace` seconds past the run's end."""
-        actor, problem = self._actors.replace(node), self._actors.problems[node]
-        calls = {node: actor.prepare.remote(problem).future()}
+        calls = {node: self._actors.replace(node).prepare.remote().future()}
         for error in self._actors.await_ready(calls, grace).values():
             raise error
         self._dead[node] = False

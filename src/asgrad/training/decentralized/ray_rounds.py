@@ -119,11 +119,10 @@ class RayRounds(ThreadRounds):
         step, states = self._fetched
         self._generation += 1
         self._reports = [None] * self.n_nodes
-        actors, problems = self._actors.actors, self._actors.problems
-        calls = {}
+        actors, calls = self._actors.actors, {}
         for node, actor in enumerate(actors):
             neighbors = {neighbor: actors[neighbor] for neighbor in self._inboxes[node]}
-            arguments = problems[node], self._generation, neighbors, step, states[node]
+            arguments = self._generation, neighbors, step, states[node]
             calls[node] = actor.prepare.remote(*arguments).future()
         return self._actors.await_ready(calls)
 

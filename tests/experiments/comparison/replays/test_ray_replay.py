@@ -171,7 +171,8 @@ def compare_on_ray(problems, method, **options):
 
 def test_views_and_shared_objects_stay_shared(script):
     problems = [script.Layers("float32"), script.RowOfGlobal(), script.HoldsGlobal()]
-    problems = dict(zip("abcd", [*problems, script.Cached()], strict=True))
+    problems += [script.Cached(), script.GradientInModule(), script.LossInModule()]
+    problems = dict(zip("abcdef", problems, strict=True))
     with copied_code.expect_differences():
         # The rounds of tuning make a worker return to a problem after it has loaded the others.
         losses = compare_on_ray(problems, "sync", stepsizes=[0.05, 0.1])
@@ -179,14 +180,12 @@ def test_views_and_shared_objects_stay_shared(script):
         losses += compare_on_ray(scaled, ("sync", script.Switching(scaled.scale)))
         losses += compare_on_ray(script.Bowl(), script.Weighted(lambda delay: 1, [object()]))
     slow = 1.5 * 0.95**20
-    assert losses == pytest.approx([slow, copied_code.LOSS] * 4 + [copied_code.LOSS] * 2, rel=1e-5)
+    assert losses == pytest.approx([slow, copied_code.LOSS] * 6 + [copied_code.LOSS] * 2, rel=1e-5)
 
 
 @pytest.mark.parametrize(
     ("problem", "method", "subject"),
     [
-        ("GradientInModule", "'sync'", "the problem's gradient"),
-        ("LossInModule", "'sync'", "the problem's loss"),
         ("Setting", "'sync'", "the problem's gradient"),
         ("Bowl", "'sync', ReadsSetting()", "a replay of sync+ReadsSetting"),
         ("Bowl", "Weighted(lambda delay: 1, Shuffled())", "the label {}"),
@@ -216,14 +215,18 @@ def test_sweep_warns_once_and_keeps_the_method_on_the_driver(script):
 
 @pytest.mark.long
 def test_failures_are_reported_in_one_line(real_ray, error_line):
-    options = {**OPTIONS, "metric": "loss"}
+    options = {**OPTIONS, "metric": "loss", "stepsizes": [0.1], "protocol": "grid", "threads": 1}
 
-    def compare(problem):
-        return ag.compare(problem, "linear", "pure", stepsizes=[0.1], on="ray", **options)
+    def compare(in_worker, on="ray"):
+        return repr(ag.compare(make_problem(in_worker), "linear", "pure", on=on, **options).cells)
 
-    assert "ZeroDivisionError" in error_line(lambda: compare(make_problem(lambda: 1 / 0)))
-    text = error_line(lambda: compare(make_problem(threading.Lock().locked)))
-    assert text.startswith("Ray: the problem cannot be sent to workers in other processes")
+    expected, calls = compare(print, "threads"), []
+    with pytest.warns(ag.errors.AsgradWarning, match="differs in other processes .ZeroDivision"):
+        assert compare(lambda: 1 / 0) == expected
+    with pytest.warns(ag.errors.AsgradWarning, match="Ray: the problem cannot be sent"):
+        assert compare(threading.Lock().locked) == expected
+    text = error_line(lambda: compare(lambda: calls.append(1) or 1 / (len(calls) < 10)))
+    assert "ZeroDivisionError" in text
 
 
 @pytest.mark.long

@@ -7,17 +7,17 @@ from typing import Any
 
 import numpy as np
 
+_MAX_BYTES = 10**9
 _MAX_COMPARED = 100  # views of one array; more are taken to overlap
 
 
 class SharedBuffers:
     """The reductions of views. All values must be pickled once before the pickle that counts.
 
-    Views of an array above `max_bytes` are copied, and so is an array's only view.
+    Views of an array above 1 GB are copied, and so is an array's only view.
     """
 
-    def __init__(self, max_bytes: int):
-        self._max_bytes = max_bytes
+    def __init__(self) -> None:
         self._arrays: dict[int, dict[int, np.ndarray]] = {}
         """The arrays seen so far, by the ID of their base and by their own."""
         self._storages: dict[tuple[int, Any], Any] = {}
@@ -46,7 +46,7 @@ class SharedBuffers:
         seen[id(array)] = array
         if base is array or len(seen) == 1 or not array.size:
             return None
-        if base.dtype.hasobject or not base.flags.forc or base.nbytes > self._max_bytes:
+        if base.dtype.hasobject or not base.flags.forc or base.nbytes > _MAX_BYTES:
             return None
         offset = array.ctypes.data - base.ctypes.data
         return np.ndarray, (array.shape, array.dtype, base, offset, array.strides)

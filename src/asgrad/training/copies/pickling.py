@@ -1,0 +1,306 @@
+"""Pickling the user's code by value, as cloudpickle does with that of a script.
+
+A function or class travels with the global variables that it reads, and a module with all of them.
+"""
+
+from __future__ import annotations
+
+import io
+import marshal
+import os
+import pickle
+import random
+import sys
+import threading
+from collections.abc import Callable, Iterable
+from contextlib import ExitStack, suppress
+from dataclasses import dataclass
+from functools import WRAPPER_ASSIGNMENTS, cache, cached_property, lru_cache, reduce
+from types import CodeType, FunctionType, ModuleType
+from typing import Any, NamedTuple
+
+import numpy as np
+from numba.core.serialize import ReduceMixin
+
+from asgrad._utils.copy_error import CopyError
+from asgrad.errors import describe_error
+from asgrad.kernels.cache import fingerprint, python_function
+from asgrad.kernels.compiler import is_builtin
+from asgrad.training.copies.sent_modules import list_import_folders, list_sent_modules
+from asgrad.training.copies.shared_buffers import SharedBuffers
+
+MAX_COPIED_BYTES = 64_000_000
+"""The bytes of arrays that a Ray worker copies. The others stay in shared, read-only memory."""
+_MAX_INLINE_BYTES = 100_000  # of an array that is part of the pickle, and thus always writable
+_CACHED_FUNCTION = type(cache(print))
+_REGISTRY_LOCK = threading.RLock()  # cloudpickle has one list of the modules to send by value
+_PER_PROCESS = {
+    id(os.environ): (getattr, (os, "environ")),
+    id(vars(random)["_inst"]): (getattr, (random, "_inst")),
+    id(vars(np.random.mtrand)["_rand"]): (getattr, (np.random.mtrand, "_rand")),
+}
+"""By ID, what names such as `environ` and `randn` refer to. Each process uses its own."""
+
+
+class Pickled(NamedTuple):
+    """A sequence of pickles that can refer to each other's objects."""
+
+    what: str
+    """Names the values in errors."""
+    data: bytes
+    buffers: list[np.ndarray]
+    """The contents of large arrays, which Ray can provide without a copy."""
+    n_values: int
+    packages: list[str]
+    """The top-level modules whose code is sent by value."""
+    folders: list[str]
+    """The user's part of the import path, for imports inside functions."""
+
+    @property
+    def nbytes(self) -> int:
+        """The total size."""
+        return len(self.data) + sum(buffer.nbytes for buffer in self.buffers)
+
+
+class Sender:
+    """Pickles `values`, and objects that refer to them, with the `library` cloudpickle or Ray's.
+
+    Attributes
+    ----------
+    definitions : list
+        The user's modules, classes and functions to which `values` refer.
+    """
+
+    def __init__(self, library: Any, values: Iterable[object]):
+        self._library, self._modules = library, list_sent_modules()
+        self._packages = [name for name in self._modules if "." not in name]
+        self._views = SharedBuffers()
+        self.definitions: list[Any] = []
+        self.visit(values, self._note)
+
+    def visit(self, values: Iterable[object], replace: Callable[[Any], Any]) -> None:
+        """Call `replace` with the parts of `values`. It may return a reduction, to skip a part."""
+
+        def skip_data(item: Any) -> Any:
+            is_tensor = (type(item).__module__, type(item).__name__) == ("torch", "Tensor")
+            is_array = type(item) in (np.ndarray, np.memmap) and not item.dtype.hasobject
+            return replace(item) or ((tuple, ()) if is_tensor or is_array else None)
+
+        for value in values:
+            with suppress(CopyError):  # reported when the value itself is sent
+                self._dump("", [value], skip_data)
+
+    def dump(
+        self, what: str, values: Iterable[object], locate: Callable[[Any], Any] | None = None
+    ) -> Pickled:
+        """Pickle `values`, or raise `CopyError` about `what`. `locate` returns persistent IDs."""
+        return self._dump(what, values, self._reduce_view, locate)
+
+    def _note(self, item: Any) -> None:
+        if type(item) is np.ndarray:
+            self._views.reduce(item)
+        elif isinstance(item, ModuleType):
+            self.definitions += [item] * (item in self._modules.values())
+        elif isinstance(item, type | FunctionType) and _is_sent(item, self._modules):
+            self.definitions.append(item)
+
+    def _reduce_view(self, item: Any) -> Any:
+        is_separate = type(item) is np.ndarray and not self._views.overlaps(item)
+        return None if is_separate else self._views.reduce(item)
+
+    def _dump(
+        self,
+        what: str,
+        values: Iterable[object],
+        replace: Callable[[Any], Any],
+        locate: Callable[[Any], Any] | None = None,
+    ) -> Pickled:
+        file, buffers, library = io.BytesIO(), list[np.ndarray](), self._library
+
+        def is_inline(buffer: pickle.PickleBuffer) -> bool:
+            if (raw := buffer.raw()).nbytes > _MAX_INLINE_BYTES:
+                buffers.append(np.frombuffer(raw, np.uint8))
+            return raw.nbytes <= _MAX_INLINE_BYTES
+
+        kind = _make_pickler(library.Pickler, has_ids=locate is not None)
+        pickler = kind(file, protocol=5, buffer_callback=is_inline)
+        pickler.prepare(self._modules, replace, locate)
+        try:
+            with _REGISTRY_LOCK, ExitStack() as stack:
+                for name in {*self._packages} - library.list_registry_pickle_by_value():
+                    library.register_pickle_by_value(self._modules[name])
+                    stack.callback(library.unregister_pickle_by_value, self._modules[name])
+                n_values = len([pickler.dump(value) for value in values])
+        except Exception as error:  # from pickle or __getstate__
+            reason = describe_error(error).rstrip(".")
+            raise CopyError(f"{what} cannot be sent to other processes ({reason})") from error
+        folders = list_import_folders()
+        return Pickled(what, file.getvalue(), buffers, n_values, self._packages, folders)
+
+
+def _is_sent(definition: Any, modules: dict[str, ModuleType]) -> bool:
+    """Return True for a function or class of the user's that other processes do not import."""
+    home = definition.__module__
+    if home == "builtins" or is_builtin(definition):
+        return False
+    names = getattr(definition, "__qualname__", "").split(".")
+    found = reduce(lambda owner, name: getattr(owner, name, None), names, sys.modules.get(home))
+    return home == "__main__" or home in modules or found is not definition
+
+
+@dataclass(eq=False)
+class _Call:
+    """Is unpickled as ``function(argument)``."""
+
+    function: Callable[[Any], Any]
+    argument: Any
+
+    def __reduce__(self) -> Any:
+        return self.function, (self.argument,)
+
+
+@cache
+def _make_pickler(base: Any, has_ids: bool) -> Any:
+    class Pickler(base):  # type: ignore[misc]
+        def prepare(self, modules: dict[str, ModuleType], replace: Any, locate: Any) -> None:
+            self._modules, self._replace, self._locate = modules, replace, locate
+            self._empty: dict[int, _Call] = {}
+            for module in modules.values():
+                variables = object.__getattribute__(module, "__dict__")
+                names = {"__name__", "__package__", "__path__", "__file__"} & variables.keys()
+                empty = _Call(_make_module, {name: variables[name] for name in sorted(names)})
+                self._empty[id(module)] = empty
+                # Otherwise a module and its functions would get separate variables.
+                self.globals_ref[id(variables)] = _Call(vars, empty)
+
+        def reducer_override(self, item: Any) -> Any:
+            if id(item) in self._empty:  # filled afterward, since modules can refer to each other
+                self._replace(item)
+                omitted = "__builtins__", "__spec__", "__loader__"
+                variables = {key: value for key, value in vars(item).items() if key not in omitted}
+                return _identity, (self._empty[id(item)],), variables
+            if item is sys.stdout or item is sys.stderr:  # also if a notebook has replaced them
+                return getattr, (sys, "stdout" if item is sys.stdout else "stderr")
+            if type(item) is FunctionType and (home := _find_decorator(item, self._modules)):
+                twin = _copy_without_globals(item)
+                self.globals_ref[id(twin.__globals__)] = _Call(vars, home)
+                return _identity, (twin,)
+            reduction = _PER_PROCESS.get(id(item)) or self._replace(item)
+            return reduction or _reduce_code(item, self._modules) or super().reducer_override(item)
+
+        if has_ids:  # this hook is called for every number and string too
+
+            def persistent_id(self, item: Any) -> Any:
+                return self._locate(item)
+
+    return Pickler
+
+
+def _reduce_code(item: Any, modules: dict[str, ModuleType]) -> Any:
+    """Return the reduction of a kind of code that cloudpickle cannot send by value, or None."""
+    if type(item) is CodeType:  # cloudpickle drops the file name, which errors and warnings show
+        return marshal.loads, (marshal.dumps(item),)
+    if type(item) is cached_property:  # it has a lock in Python 3.11
+        return cached_property, (item.func,), {"attrname": item.attrname}
+    if type(item) is _CACHED_FUNCTION and _is_sent(item, modules):
+        return _make_cached, (item.__wrapped__, item.cache_parameters())
+    function = python_function(item) if isinstance(item, ReduceMixin) else None
+    if function and not is_builtin(function):  # Numba's own pickler would refer to the modules
+        states = item._reduce_states()
+        if "uuid" in states:  # a process reuses the machine code that it has under this key
+            states["uuid"] = f"{states['uuid']}-{fingerprint(function)}"
+        return _rebuild, (item._reduce_class(), states)
+    return None
+
+
+def _find_decorator(function: FunctionType, modules: dict[str, ModuleType]) -> ModuleType | None:
+    """Return the library whose decorator has made a user's `function`. Its globals are not sent."""
+    name = function.__globals__.get("__name__", "__main__")
+    if name in ("__main__", function.__module__) or name in modules:
+        return None
+    home = sys.modules.get(name)
+    is_home = getattr(home, "__dict__", None) is function.__globals__
+    return home if is_home and _is_sent(function, modules) else None
+
+
+def _copy_without_globals(function: FunctionType) -> FunctionType:
+    twin = FunctionType(function.__code__, {}, None, function.__defaults__, function.__closure__)
+    for name in (*WRAPPER_ASSIGNMENTS, "__kwdefaults__", "__dict__"):
+        setattr(twin, name, getattr(function, name))
+    return twin
+
+
+def _make_module(attributes: dict[str, Any]) -> ModuleType:
+    module = ModuleType(attributes["__name__"])
+    vars(module).update(attributes)
+    return module
+
+
+def _identity(value: Any) -> Any:
+    return value
+
+
+def _make_cached(function: Callable, parameters: dict[str, Any]) -> Any:
+    return lru_cache(**parameters)(function)
+
+
+def _rebuild(kind: Any, states: dict[str, Any]) -> Any:
+    return kind._rebuild(**states)
+
+
+class _Unpickler(pickle.Unpickler):
+    packages: list[str]
+    resolve: Callable[[Any], Any]
+
+    def persistent_load(self, place: Any) -> Any:
+        return self.resolve(place)
+
+    def find_class(self, module: str, name: str) -> Any:
+        if module.partition(".")[0] in self.packages:  # importing it would run the file
+            raise pickle.UnpicklingError(f"{module}.{name} can only be pickled by name")
+        return super().find_class(module, name)
+
+
+def load(
+    pickled: Pickled, max_copied: float, resolve: Callable[[Any], Any] = _identity
+) -> list[Any]:
+    """Return the values in `pickled`, or raise `CopyError`.
+
+    Read-only buffers are copied up to `max_copied` bytes. `resolve` looks up persistent IDs.
+    """
+
+    sys.path.extend(folder for folder in pickled.folders if folder not in sys.path)
+    buffers = list(pickled.buffers)
+    for index, buffer in sorted(enumerate(buffers), key=lambda entry: entry[1].nbytes):
+        if not buffer.flags.writeable and (max_copied := max_copied - buffer.nbytes) >= 0:
+            buffers[index] = buffer.copy()
+    unpickler = _Unpickler(io.BytesIO(pickled.data), buffers=buffers)
+    unpickler.packages, unpickler.resolve = pickled.packages, resolve
+    try:
+        return [unpickler.load() for _ in range(pickled.n_values)]
+    except Exception as error:  # unpickling can call any code
+        reason = describe_error(error).rstrip(".")
+        raise CopyError(f"{pickled.what} cannot be loaded in other processes ({reason})") from error
+
+
+@dataclass
+class ByValue:
+    """Is unpickled as a copy of `value`, or as the `CopyError` that prevents it.
+
+    `value` is pickled only while Ray pickles this object, so Ray tracks the references in it.
+    """
+
+    library: Any
+    what: str
+    value: object
+
+    def __reduce__(self) -> Any:
+        pickled = Sender(self.library, [self.value]).dump(self.what, [self.value])
+        return _load_or_explain, (pickled,)
+
+
+def _load_or_explain(pickled: Pickled) -> Any:
+    try:
+        return load(pickled, MAX_COPIED_BYTES)[0]
+    except CopyError as error:  # Ray would report it only as the text of a traceback
+        return error

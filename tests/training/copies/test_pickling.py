@@ -1,0 +1,77 @@
+"""The user's modules travel by value, and libraries by name. No other process is started."""
+
+import importlib
+import json
+import pickle
+import sys
+
+import cloudpickle
+import pytest
+
+from asgrad.training.copies.pickling import Sender, load
+from asgrad.training.copies.sent_modules import list_sent_modules
+
+
+@pytest.fixture
+def write(tmp_path, monkeypatch):
+    """Return a function that writes and imports a module."""
+    names = []
+
+    def write_module(name, source="", folder=tmp_path):
+        folder.mkdir(parents=True, exist_ok=True)
+        (folder / f"{name}.py").write_text(source)
+        monkeypatch.syspath_prepend(folder)
+        names.append(name)
+        return importlib.import_module(name)
+
+    yield write_module
+    for name in names:
+        del sys.modules[name]
+
+
+def dump(value):
+    return Sender(cloudpickle, [value]).dump("it", [value])
+
+
+def test_module_and_its_functions_share_their_variables(write):
+    """This rests on `globals_ref`, which cloudpickle does not document."""
+    original = write("sent_counter", "K = 1\ndef read(): return K")
+    original.K = 2
+    read, module = load(dump((original.read, original)), 0)[0]
+    assert read() == 2
+    module.K = 3
+    assert (read(), original.read()) == (3, 2)
+    assert read.__code__.co_filename == original.__file__
+    assert "sent_counter" not in cloudpickle.list_registry_pickle_by_value()
+
+
+def test_only_the_variables_that_the_code_reads_are_sent(write, monkeypatch):
+    monkeypatch.setenv("STUDY_TOKEN", "made-up")
+    write("sent_notify", "import os\nTOKEN = os.environ['STUDY_TOKEN']")
+    source = "from os import environ\nfrom sent_notify import TOKEN\n"
+    study = write("sent_study", f"{source}def count(): return len(environ)\nleak = lambda: TOKEN")
+    assert b"made-up" not in pickle.dumps(dump(study.count))
+    assert b"made-up" in pickle.dumps(dump(study.leak))
+
+
+@pytest.mark.parametrize(
+    ("working_folder", "is_editable", "is_sent"),
+    [
+        ("study", True, False),
+        ("study", False, True),
+        (".", True, True),
+        ("checkout/scripts", True, True),
+    ],
+)
+def test_editable_installation_is_sent_only_within_the_project(
+    working_folder, is_editable, is_sent, write, tmp_path, monkeypatch
+):
+    write("sent_library", folder=tmp_path / "site-packages")
+    write("sent_checkout", folder=tmp_path / "checkout/src")
+    origin = {"url": (tmp_path / "checkout").as_uri(), "dir_info": {"editable": is_editable}}
+    (record := tmp_path / "site-packages/checkout-1.dist-info").mkdir()
+    (record / "direct_url.json").write_text(json.dumps(origin))
+    (tmp_path / working_folder).mkdir(exist_ok=True)
+    monkeypatch.chdir(tmp_path / working_folder)
+    modules = list_sent_modules()
+    assert ("sent_library" in modules, "sent_checkout" in modules) == (False, is_sent)
