@@ -8,21 +8,25 @@ import asgrad as ag
 
 
 class IgnoresWorker(ag.Method):
+    reassign = True
+
     def start(self, server):
         for _ in range(2):
-            server.assign(server.sample_idle())
+            server.assign(server.sample_idle(reassign=self.reassign))
 
     def arrive(self, server, worker, read_step):
         server.apply()
         server.take_step()
-        server.assign(server.sample_idle())
+        server.assign(server.sample_idle(reassign=self.reassign))
 
 
 class UsesWorker(IgnoresWorker):
+    reassign = False
+
     def arrive(self, server, worker, read_step):
         server.apply(1 / (1 + worker))
         server.take_step()
-        server.assign(server.sample_idle())
+        server.assign(server.sample_idle(reassign=self.reassign))
 
 
 @dataclass(frozen=True)

@@ -6,7 +6,6 @@ import numpy as np
 import pytest
 
 import asgrad as ag
-from asgrad.methods._handovers import may_read_worker
 from asgrad.trace import JobStatus
 
 pytestmark = pytest.mark.filterwarnings("ignore:.*without the data")
@@ -41,7 +40,7 @@ class OwnFedBuff(OwnFedAvg):
         server.apply(1 / 2)
         if self.count % 2 == 0:
             server.take_step()
-        server.assign(server.sample_idle())
+        server.assign(server.sample_idle(reassign=True))
 
 
 class SamplesLate(OwnFedBuff):
@@ -161,7 +160,7 @@ class TracksClients(ag.Method):
     def start(self, server):
         self.pending = set()
         for _ in range(4):
-            self.pending.add(worker := server.sample_idle())
+            self.pending.add(worker := server.sample_idle(reassign=False))
             server.assign(worker)
 
     def arrive(self, server, worker, read_step):
@@ -175,41 +174,17 @@ class TracksClients(ag.Method):
 def test_method_that_expects_its_sampled_clients_waits_for_them(tmp_path):
     options = {"times": "exponential" + OUTAGES, "n_workers": 12, "until_time": 300}
     expected = ag.simulate(OwnFedAvg(reassign=False), **options).step_times
-    with pytest.warns(ag.errors.AsgradWarning, match="reassign=True") as caught:
-        np.testing.assert_array_equal(ag.simulate(TracksClients(), **options).step_times, expected)
-    assert len(caught) == 1
+    np.testing.assert_array_equal(ag.simulate(TracksClients(), **options).step_times, expected)
     problem = ag.problems.Softmax("digits", n_workers=12, batch=4)
     options = {"workers": ag.Virtual(options["times"]), "checkpoints": ag.Checkpoints(tmp_path)}
-    with pytest.warns(ag.errors.AsgradWarning, match="reassign=True|without the data"):
-        run = ag.train(problem, TracksClients(), 0.1, until_time=300, **options)
+    run = ag.train(problem, TracksClients(), 0.1, until_time=300, **options)
     np.testing.assert_array_equal(run.trace.step_times, expected)
 
 
-def test_tracking_clients_warns_before_any_outage():
-    with pytest.warns(ag.errors.AsgradWarning, match="reassign=True"):
-        assert ag.simulate(TracksClients(), "exponential", n_workers=12, steps=5).n_steps == 5
+def test_sampling_requires_the_rule_for_offline_workers():
+    class Undecided(TracksClients):
+        def start(self, server):
+            server.assign(server.sample_idle())
 
-
-class Hooks:
-    def ignores(self, server, worker, read_step):
-        server.apply(server.worker + read_step, "worker")
-
-    def renames(self, server, client, read_step):
-        server.apply(self.weights[client])
-
-    def passes_on(self, server, worker, read_step):
-        self.renames(server, worker, read_step)
-
-    def encloses(self, server, worker, read_step):
-        server.apply(sum(other == worker for other in self.sampled))
-
-    def unpacks(self, *arguments):
-        self.renames(*arguments)
-
-    def formats(self, server, worker, read_step):
-        self.log("{worker}".format(**locals()))
-
-
-def test_only_a_hook_that_ignores_its_worker_gets_replacements():
-    names = "ignores", "renames", "passes_on", "encloses", "unpacks", "formats"
-    assert [name for name in names if not may_read_worker(getattr(Hooks(), name))] == ["ignores"]
+    with pytest.raises((TypeError, ag.AsgradError), match="reassign"):
+        ag.simulate(Undecided(), "exponential", n_workers=12, steps=5)

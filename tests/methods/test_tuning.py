@@ -61,8 +61,8 @@ def test_parts_are_kept():
 
 def test_user_defined_methods_and_recipes():
     class Stopping(ag.methods.Rennala):
-        def __init__(self):
-            super().__init__(stop_stale=True)
+        def __init__(self, batch=None):
+            super().__init__(batch, stop_stale=True)
 
     @dataclass(frozen=True)
     class Preset(ag.recipes.Named):

@@ -22,12 +22,12 @@ class DrawsIdle(ag.Method):
 
     def start(self, server):
         for _ in range(self.concurrency):
-            server.assign(server.sample_idle())
+            server.assign(server.sample_idle(reassign=True))
 
     def arrive(self, server, worker, read_step):
         server.apply()
         server.take_step()
-        server.assign(server.sample_idle())
+        server.assign(server.sample_idle(reassign=True))
 
 
 @pytest.fixture(scope="module")

@@ -56,8 +56,8 @@ def test_parameters_of_local_adam_come_first():
 
 def test_option_is_set_on_a_subclass_with_its_own_constructor():
     class Own(LocalSteps):
-        def __init__(self, rounds):
-            super().__init__(2 * rounds)
+        def __init__(self, rounds, **options):
+            super().__init__(2 * rounds, **options)
 
     own = replace_field(Own(1), "optimizer", "adam")
     np.testing.assert_array_equal(run(own), run(LocalSteps(2, optimizer="adam")))

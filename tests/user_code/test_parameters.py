@@ -1,8 +1,10 @@
-"""A value in a class body or on an object is used or named in a warning."""
+"""A value in a class body or on an object is used, also by tuning, or causes an error."""
 
+import inspect
+import pickle
 import warnings
 from contextlib import contextmanager
-from dataclasses import dataclass, field
+from dataclasses import InitVar, dataclass, field
 from functools import cached_property, partial
 from itertools import count
 from pathlib import Path
@@ -12,10 +14,10 @@ import numpy as np
 import pytest
 
 import asgrad as ag
-from asgrad.errors import AsgradWarning
 from asgrad.problems._settings import read_object
 from asgrad.recipes import parse_recipe
-from asgrad.times import parse_times
+from asgrad.recipes._tuning_ranges import list_tuning_ranges
+from support.user_classes import OwnProblem
 
 pytestmark = pytest.mark.usefixtures("no_figures")
 
@@ -83,17 +85,76 @@ def silent():
         (ag.times.Fixed, "scale", np.arange(1, 4)),
     ],
 )
-def test_ignored_value_in_class_body_is_named(base, name, value):
-    component = subclass(base, **{name: value})()
-    parse = parse_times if base is ag.times.Fixed else parse_recipe
-    with pytest.warns(AsgradWarning, match=f"the value of {name} in the class body is ignored"):
-        parse("test", ("pure", component) if ag.recipes.is_part(component) else component)
+def test_value_in_class_body_is_the_default(base, name, value):
+    expected = base(**{name: getattr(value, "default", value)})
+    for cls in (subclass(base, **{name: value}), subclass(subclass(base, **{name: value}))):
+        assert getattr(cls(), name) == getattr(expected, name) != getattr(base(), name)
 
 
-def test_table_names_ignored_value():
-    with pytest.warns(AsgradWarning, match="class body"):
-        table = str(compare(subclass(ag.methods.Buffered, size=2)()))
-    assert "the value of size in the class body" in " ".join(table.split())
+def test_class_value_acts_like_an_annotated_default():
+    @dataclass(frozen=True)
+    class Variant(ag.methods.Buffered):
+        size: int = 2
+
+    plain = subclass(ag.methods.Buffered, size=2)
+    decorated = dataclass(frozen=True)(subclass(ag.methods.Buffered, size=2))
+    for cls in (Variant, plain, decorated):
+        assert [each.size for each in (cls(), cls(10), cls(size=3))] == [2, 10, 3]
+        assert [each.label for each in (cls(), cls(10))] == ["Variant", "Variant:size=10"]
+        assert list(inspect.signature(cls).parameters) == ["size", "concurrency", "sampling"]
+        assert ag.simulate(cls(), "fixed", n_workers=1, steps=3).step_times.tolist() == [2, 4, 6]
+
+
+def test_class_value_of_a_problem_is_the_default():
+    assert subclass(OwnProblem, n_workers=7)().n_workers == 7
+
+
+def test_constructor_that_ignores_a_class_value_is_an_error():
+    class Ignoring(ag.methods.Buffered):
+        size = 2
+
+        def __init__(self, **options):
+            super().__init__(**options)
+
+    with pytest.raises(ag.AsgradError, match="ignores the value of size"):
+        Ignoring()
+    assert Ignoring(size=Ignoring.size).size == 2
+
+
+class Limited(Scaled):
+    def __init__(self, limit, size=4):
+        super().__init__(size)
+        self.total = limit * size
+
+
+def test_tuning_repeats_the_call_of_an_own_constructor():
+    @dataclass(frozen=True)
+    class Seeded(Scaled):
+        limit: InitVar[int] = 0
+
+        def __post_init__(self, limit):
+            object.__setattr__(self, "total", limit * self.size)
+
+    for method in (
+        Limited(5),
+        Limited(5, 2),
+        pickle.loads(pickle.dumps(Limited(5))),
+        subclass(Seeded)(limit=5),
+    ):
+        tuned = ag.Recipe(assign(method, beta=0.1)).with_parameter("size", 2)
+        tuned = tuned.with_parameter("size", 3).method
+        assert (tuned.size, tuned.total, tuned.beta) == (3, 15, 0.1)
+
+
+def test_field_that_the_constructor_lacks_is_not_tuned():
+    class Fixed(Scaled):
+        def __init__(self):
+            super().__init__()
+
+    assert [span.parameter for span in list_tuning_ranges(ag.Recipe(Scaled()), 4, 1.0)] == ["size"]
+    assert list_tuning_ranges(ag.Recipe(Fixed()), 4, 1.0) == []
+    with pytest.raises(ag.AsgradError, match="to set size, its constructor is called again"):
+        ag.Recipe(Fixed()).with_parameter("size", 3)
 
 
 @pytest.mark.parametrize("slots", [False, True])
@@ -127,7 +188,7 @@ def test_tuned_ablation_equals_one_class_per_value(cls, clients):
 
 @pytest.mark.parametrize("base", [ag.methods.Rennala, ag.methods.Ringmaster])
 def test_served_method_keeps_assigned_value(base):
-    assert assign(subclass(base)(), beta=0.5).with_defaults_for(3).beta == 0.5
+    assert assign(subclass(base, beta=0.9)(), beta=0.5).with_defaults_for(3).beta == 0.5
 
 
 def test_derived_values_follow_the_tuned_field():
@@ -149,15 +210,11 @@ def test_derived_values_follow_the_tuned_field():
     with silent():
         tuned = ag.Recipe(method).with_parameter("batch", 8).method
     assert (tuned.half, tuned.double, tuned.is_small) == (4, 16, False)
-    with pytest.warns(AsgradWarning, match="the value of rate is ignored"):
-        ag.Recipe(assign(method, rate=0.1)).with_parameter("batch", 8)
+    assert ag.Recipe(assign(method, rate=0.1)).with_parameter("batch", 8).method.rate == 0.1
     used = Derived(2)
     assert used.double == 4
-    for method in (used, assign(Derived(2), double=5)):
-        with pytest.warns(AsgradWarning, match="make double a dataclass field"):
-            tuned = ag.Recipe(method).with_parameter("batch", 8).method
-        assert "double" not in vars(tuned)
-        assert tuned.double == 16
+    assert ag.Recipe(used).with_parameter("batch", 8).method.double == 16
+    assert ag.Recipe(assign(used, double=5)).with_parameter("batch", 8).method.double == 5
 
 
 @pytest.mark.slow
@@ -182,19 +239,15 @@ def test_value_computed_on_first_use_follows_the_tuned_field(name, is_constructe
         def begin(self, n_workers, seed):
             if getattr(self, name) is None:
                 setattr(self, name, 1 / self.batch)
-            copies.append(ag.Recipe(self).with_parameter("batch", 8).method)
             return super().begin(n_workers, seed)
 
-    copies = []
-    method = assign(Lazy(2), beta=0.3)
+    method = assign(subclass(Lazy, beta=0.9)(2), beta=0.3)
     with silent():
-        for _ in range(2):
-            ag.simulate(method, "linear", n_workers=2, steps=1)
-        copies.append(ag.Recipe(method).with_parameter("batch", 8).method)
-    assert getattr(method, name) == 0.5
-    assert {(getattr(item, name), item.beta) for item in copies} == {(None, 0.3)}
-    if not is_constructed:
-        assert ag.Recipe(assign(method, rate=3)).with_parameter("batch", 8).method.rate == 3
+        ag.simulate(method, "linear", n_workers=2, steps=1)
+        assert getattr(method.last_run, name) == 1 / 2
+        tuned = ag.Recipe(method).with_parameter("batch", 8)
+        ag.simulate(tuned, "linear", n_workers=2, steps=1)
+    assert (getattr(method.last_run, name), method.last_run.beta) == (1 / 8, 0.3)
 
 
 class Cached(ag.methods.Rennala):
@@ -230,16 +283,28 @@ class Cached(ag.methods.Rennala):
         return vars(self).setdefault("entry", 1 / self.batch)
 
 
-@pytest.mark.parametrize("name", ["plain", "split", "listed", "frozen", "entry"])
-def test_value_computed_before_tuning_is_dropped_with_a_warning(name):
+@pytest.mark.parametrize("name", ["plain", "split", "listed"])
+def test_value_that_may_be_an_outdated_cache_is_an_error(name):
     method = Cached(2)
-    get = getattr(Cached, f"get_{name}")
+    assert getattr(Cached, f"get_{name}")(method) == 1 / 2
+    with pytest.raises(ag.AsgradError, match=f"{name} was assigned but has no default"):
+        ag.Recipe(method).with_parameter("batch", 8)
+
+
+@pytest.mark.parametrize("get", [Cached.get_frozen, Cached.get_entry])
+def test_cache_that_bypasses_assignment_is_computed_again(get):
+    method = Cached(2)
     assert get(method) == 1 / 2
-    with pytest.warns(AsgradWarning, match=f"make {name} a dataclass field"):
-        assert get(ag.Recipe(method).with_parameter("batch", 8).method) == 1 / 8
+    assert get(ag.Recipe(method).with_parameter("batch", 8).method) == 1 / 8
 
 
-@pytest.mark.parametrize("default", [0.9, 0.0, None])
+def test_value_set_on_a_frozen_object_is_kept():
+    method = dataclass(frozen=True)(subclass(Scaled))()
+    object.__setattr__(method, "beta", 0.3)
+    assert ag.Recipe(method).with_parameter("size", 3).method.beta == 0.3
+
+
+@pytest.mark.parametrize("default", [0.9, 0.0])
 def test_value_from_a_checking_setter_is_kept(default):
     rule = subclass(Checked, beta=default)()
     rule.set_beta(0.3)
@@ -248,8 +313,8 @@ def test_value_from_a_checking_setter_is_kept(default):
     np.testing.assert_array_equal(run.model, train(subclass(Momentum, beta=0.3)()).model)
 
 
-@pytest.mark.parametrize("default", [0.9, 1, 0, -1, np.inf, None])
-def test_default_decides_if_runs_call_the_helper(default, recwarn):
+@pytest.mark.parametrize("default", [0.9, 1, 0, -1, np.inf])
+def test_assigned_value_is_kept_although_runs_change_it(default):
     class Limited(Scaled):
         beta = default
 
@@ -261,7 +326,7 @@ def test_default_decides_if_runs_call_the_helper(default, recwarn):
             super().arrive(server, worker, read_step)
 
     tuned = ag.Recipe(assign(Limited(2), beta=0.3)).with_parameter("size", 3).method
-    assert (tuned.beta, bool(recwarn)) == ((0.3, False) if default in (0.9, 1) else (default, True))
+    assert tuned.beta == 0.3
 
 
 def test_assigned_value_is_kept_although_the_class_sets_it_too():
@@ -296,40 +361,24 @@ def test_assigned_value_is_kept_although_the_class_sets_it_too():
         lambda rate: Path(f"{rate}.csv"),
     ],
 )
-def test_replaced_object_of_the_same_class_is_named(build):
+def test_replaced_object_of_the_same_class_is_kept(build):
     cls = subclass(Scaled, __post_init__=lambda self: setattr(self, "decay", build(self.size)))
-    with silent():
-        ag.Recipe(cls(2)).with_parameter("size", 3)
-    with pytest.warns(AsgradWarning, match="the value of decay is ignored"):
-        ag.Recipe(assign(cls(2), decay=build(0.5))).with_parameter("size", 3)
-
-
-def test_overwritten_function_is_named():
-    cls = subclass(Scaled, __post_init__=lambda self: setattr(self, "shape", np.tanh))
-    with pytest.warns(AsgradWarning, match="the value of shape is ignored"):
-        ag.Recipe(assign(cls(2), shape=np.sign)).with_parameter("size", 3)
+    decay = build(0.5)
+    assert ag.Recipe(assign(cls(2), decay=decay)).with_parameter("size", 3).method.decay is decay
 
 
 @pytest.mark.parametrize(
-    "members",
-    [
-        {"_beta": 0.9},
-        {"__post_init__": lambda self: setattr(self, "_beta", 0.9)},
-        {"beta": property(lambda self: getattr(self, "_beta", 0.9))},
-    ],
+    "members", [{"_beta": 0.9}, {"__post_init__": lambda self: setattr(self, "_beta", 0.9)}]
 )
-def test_private_value_is_named(members):
-    rule = subclass(Momentum, **members)()
-    with silent():
-        train(rule)
-    with pytest.warns(AsgradWarning, match="the value of _beta is ignored"):
-        train(assign(rule, _beta=0.0))
+def test_private_value_is_used(members):
+    rule = subclass(Momentum, beta=property(lambda self: self._beta), **members)()
+    np.testing.assert_allclose(train(assign(rule, _beta=0.0)).model, train("fedavg").model)
 
 
-def test_value_assigned_to_resized_times_is_named():
-    links = assign(subclass(ag.times.Links, loss_rate=0)(bandwidth=1e3, size=80), loss_rate=0.1)
-    with pytest.warns(AsgradWarning, match="the value of loss_rate is ignored"):
-        ag.simulate("pure", ("linear", links), n_workers=2, steps=1)
+def test_value_assigned_to_resized_times_is_kept():
+    links = assign(subclass(ag.times.Links, loss_rate=0)(bandwidth=1e3), loss_rate=0.1)
+    sized = links.sized(ag.recipes.Parts().code_bytes, 10, 8)
+    assert (sized.size, sized.loss_rate) == (80, 0.1)
 
 
 def test_setup_has_assigned_values_but_no_private_text():
@@ -338,7 +387,7 @@ def test_setup_has_assigned_values_but_no_private_text():
     assert "zebra" not in str(settings)
 
 
-def test_resumed_training_names_a_changed_value(tmp_path):
+def test_resumed_training_refuses_a_changed_value(tmp_path):
     def resume(beta, steps):
         checkpoints = ag.Checkpoints(tmp_path)
         rule = assign(Momentum(), beta=beta)
@@ -348,7 +397,7 @@ def test_resumed_training_names_a_changed_value(tmp_path):
     with silent():
         run = resume(0.5, 6)
     np.testing.assert_array_equal(run.model, train(subclass(Momentum, beta=0.5)()).model)
-    with pytest.warns(AsgradWarning, match=r"Momentum\.beta was 0\.5 .* is now 0\.1"):
+    with pytest.raises(ag.AsgradError, match=r"Momentum\.beta was 0\.5 .* is now 0\.1"):
         resume(0.1, 9)
 
 

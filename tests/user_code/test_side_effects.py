@@ -79,6 +79,8 @@ class Untuned(ag.Method):
 
 
 class Tuned(Untuned):
+    note = 0
+
     def tuning_range(self, n_workers):
         return ag.methods.TuningRange("scale", [0.5, 1.0])
 

@@ -32,6 +32,8 @@ CORRECTIONS = (
         (0, 8), "module", "weight decay, BatchNorm and the memory format of PyTorch modules"
     ),
     Correction((0, 10), "own class", "the assigned values and hooks of your own classes"),
+    Correction((0, 17), "own value", "values in the bodies of your classes, and assigned ones"),
+    Correction((0, 17), "local decay", "the local weight decay of unused parameters"),
     Correction((0, 17), "link size", "the times of compressed messages on links with a size"),
 )
 

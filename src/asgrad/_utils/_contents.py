@@ -1,21 +1,20 @@
-"""Summaries and copies of the containers on a user's object, to notice that a run changed them."""
+"""Summaries of the containers on a user's object, to notice that a run changed them."""
 
 from __future__ import annotations
 
 import random
 from collections import deque
-from copy import copy
+from collections.abc import Callable, Mapping
 from dataclasses import fields, is_dataclass
 from itertools import islice
 
 import numpy as np
 
-CONTAINERS = list | dict | set | deque | np.ndarray
 GENERATORS = np.random.Generator | np.random.RandomState | random.Random
-# These limits keep both cheap if an object holds a dataset.
+# These limits keep a summary cheap if an object holds a dataset.
 _MAX_ITEMS = 64  # per container or array
 _MAX_DEPTH = 3
-_MAX_COPIED = 100_000  # elements of an array
+_MAX_COMPARED = 100_000  # elements of an array
 
 
 def summarize(value: object, depth: int = 0) -> object:
@@ -31,7 +30,7 @@ def _summarize(value: object, depth: int) -> object:
         case int() | float() | str() | np.generic():
             return repr(value)
         case np.ndarray():
-            if value.size <= _MAX_COPIED and depth == 0:
+            if value.size <= _MAX_COMPARED and depth == 0:
                 return value.tobytes()
             return value.flat[:: 1 + value.size // _MAX_ITEMS].tobytes()
         case np.random.Generator():
@@ -49,17 +48,23 @@ def _summarize(value: object, depth: int) -> object:
     return None
 
 
-def copy_contents(value: object, depth: int = 0) -> object:
-    """Return a copy of a container and of those within it; any other object is shared."""
-    if isinstance(value, np.ndarray):
-        return value.copy() if value.size <= _MAX_COPIED and depth == 0 else value
-    if not isinstance(value, CONTAINERS) or depth == _MAX_DEPTH:
-        return value
-    if type(value) is list:
-        return [copy_contents(item, depth + 1) for item in value]
-    if type(value) is dict:
-        return {key: copy_contents(item, depth + 1) for key, item in value.items()}
-    try:
-        return copy(value)
-    except Exception:  # a subclass may be read-only, or have another constructor
-        return value
+class ChangeDetector:
+    """Notices a change of the attributes that `read` returns, or of their contents."""
+
+    def __init__(self, read: Callable[[], Mapping[str, object]]):
+        self._read = read
+        self._summaries = self._summarize()
+        self._n_calls = 0
+
+    def find_change(self) -> str:
+        """Return the name of a changed attribute, or ""."""
+        old, new = self._summaries, self._summarize()
+        return next((name for name in old | new if old.get(name) != new.get(name)), "")
+
+    def poll(self) -> str:
+        """Like `find_change`, but look only in calls 1, 2, 4, 8 and so on."""
+        self._n_calls += 1
+        return self.find_change() if self._n_calls.bit_count() == 1 else ""
+
+    def _summarize(self) -> dict[str, object]:
+        return {name: summarize(value) for name, value in self._read().items()}

@@ -5,8 +5,10 @@ One short word is a choice, such as "hinge". Any other text may be data, a path 
 
 from __future__ import annotations
 
+import os
 import re
 import zlib
+from dataclasses import fields, is_dataclass
 
 HIDDEN = "<text>"
 _WORD = re.compile(r"[\w-]{0,20}")
@@ -20,6 +22,18 @@ def is_private(name: str, owner: object = None) -> bool:
         return True
     is_stored_privately = owner is not None and hasattr(owner, f"_{name}")
     return is_stored_privately or name.startswith("_") or bool(_SECRET.search(name))
+
+
+def has_secret(value: object, is_hidden: bool) -> bool:
+    """Return True if `value` has text that `is_hidden`, or that is under a private name in it."""
+    if isinstance(value, str | bytes | os.PathLike):
+        return is_hidden and bool(value)
+    if isinstance(value, dict):
+        return any(has_secret(value[key], is_hidden or is_private(str(key))) for key in value)
+    if is_dataclass(value) and not isinstance(value, type):
+        items = ((field.name, getattr(value, field.name, None)) for field in fields(value))
+        return any(has_secret(item, is_hidden or is_private(name, value)) for name, item in items)
+    return isinstance(value, list | tuple | set) and any(has_secret(x, is_hidden) for x in value)
 
 
 def hide_unless_word(text: str) -> str:

@@ -14,8 +14,7 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from asgrad._utils._private_text import hide, hide_unless_word, is_private
-from asgrad._utils.specs import field_default, format_value, get_fields, label_name
-from asgrad._utils.subclasses import get_user_classes
+from asgrad._utils.specs import field_default, format_value, get_fields, is_own_field, label_name
 
 GIVEN = "given"
 TUNED = "tuned"
@@ -88,10 +87,7 @@ def _format_entry(key: object, value: object, depth: int, show: TextFilter) -> s
 
 def choose_filter(owner: object, name: str, outer: TextFilter = str) -> TextFilter:
     """Return the filter for the attribute `name` of `owner`, which is itself under `outer`."""
-    own = get_user_classes(type(owner))
-    bases = (base for base in type(owner).__mro__ if base not in own)
-    is_inherited = any(name in getattr(base, "__dataclass_fields__", ()) for base in bases)
-    if outer is hide or (outer is str and (is_inherited or not own)):
+    if outer is hide or (outer is str and not is_own_field(type(owner), name)):
         return outer
     return hide if is_private(name, owner) else hide_unless_word
 

@@ -90,8 +90,8 @@ def check_keywords(caller: str, keywords: Iterable[str], valid: Collection[str])
 def explains_arguments(function: T) -> T:
     """Make a call that does not fit the signature of `function` say what would fit.
 
-    Place it below `renamed_keywords`. It adds a frame, which a warning's `stacklevel` must count.
-    That frame also applies `progress=False` to the notice of compilation.
+    It adds a frame, which a warning's `stacklevel` must count. That frame also applies
+    `progress=False` to the notice of compilation.
     """
     signature = inspect.signature(function)
     parameters = {key: p for key, p in signature.parameters.items() if key not in ("self", "cls")}

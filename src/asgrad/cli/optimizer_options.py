@@ -24,7 +24,7 @@ def set_optimizer_options(
     `parts` is a `Recipe`, or its `Parts` without the method. A value of None changes nothing. Plain
     SGD becomes heavy-ball if the momentum is positive. `command` names the caller in errors.
     """
-    from asgrad._utils.assigned_values import replace_or_warn
+    from asgrad._utils.component import replace_keeping
     from asgrad.optimizers import SGD, HeavyBall
 
     optimizer: Any = parts.optimizer
@@ -45,4 +45,4 @@ def set_optimizer_options(
                 f"{command}: --{name.replace('_', '-')} does not apply to the optimizer "
                 f"{parts.optimizer.name!r}, got {value:g}; remove it or choose another optimizer."
             )
-    return replace(parts, optimizer=replace_or_warn(optimizer, **changes) if changes else optimizer)
+    return replace(parts, optimizer=replace_keeping(optimizer, **changes) if changes else optimizer)

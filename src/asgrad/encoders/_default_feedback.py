@@ -6,7 +6,7 @@ Their field `feedback` defaults to None, so a label always states the value that
 from __future__ import annotations
 
 from asgrad._utils._defaults import DefaultInt, get_marked, is_default
-from asgrad._utils.assigned_values import replace_keeping
+from asgrad._utils.component import replace_keeping
 from asgrad.encoders.base import Encoder
 from asgrad.encoders.chained import chain_stages, replace_stage
 from asgrad.errors import check_flag

@@ -21,7 +21,6 @@ from numba.core.caching import FunctionCache
 from numba.core.compiler_lock import global_compiler_lock
 from numba.core.registry import CPUDispatcher
 
-from asgrad._utils._run_state import watch
 from asgrad._utils.subclasses import get_user_classes
 from asgrad.errors import AsgradError, warn
 from asgrad.kernels.cache import (
@@ -61,8 +60,8 @@ def refresh_kernels(*kernels: Any, are_called: bool = True) -> None:
 
 
 def enter_run(*components: object) -> None:
-    """Prepare the user-defined `components` of a run, once in each call of an entry point."""
-    for component in watch(*components):
+    """Prepare the user-defined `components` of a run."""
+    for component in components:
         refresh_helpers(component)
 
 

@@ -23,9 +23,7 @@ def remember_arguments(problem: object, arguments: Sequence, options: Mapping[st
     parameters = inspect.signature(owner.__init__).parameters
     _, *names = parameters
     if all(parameter.kind != parameter.VAR_KEYWORD for parameter in parameters.values()):
-        renamed = getattr(owner, "__renamed_parameters__", ())
-        keywords = [name for name in options if name not in renamed]
-        check_keywords(type(problem).__name__, keywords, names)
+        check_keywords(type(problem).__name__, list(options), names)
     given = dict(zip(names, arguments, strict=False)) | dict(options)
     vars(problem)[ARGUMENTS] = {name: _describe(name, value) for name, value in given.items()}
 

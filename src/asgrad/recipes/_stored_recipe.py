@@ -9,10 +9,12 @@ from collections.abc import Iterable
 from dataclasses import replace
 from typing import Any
 
-from asgrad._utils.assigned_values import replace_keeping
+from asgrad._utils._private_text import is_tag
+from asgrad._utils.component import replace_keeping
+from asgrad._utils.secret_fields import hide_like, is_same_label
 from asgrad._utils.specs import (
     ADDRESS,
-    format_value,
+    format_field,
     get_fields,
     is_given,
     label,
@@ -53,7 +55,7 @@ def _parse(caller: str, trace: Trace) -> Parts:
     if trace.recipe is None:
         return parse_replay_parts(caller, None, header)
     given = parse_given_parts(caller, trace.recipe, header)
-    if isinstance(given, Recipe) and given.label == header.recipe:
+    if isinstance(given, Recipe) and is_same_label(header.recipe, given.label):
         return given
     try:
         return _restore(caller, given, header)
@@ -93,6 +95,7 @@ def _restore(caller: str, given: Parts, header: Header) -> Parts:
 
 def _restore_component(given: Any, text: str) -> object:
     """Return the user's object with the options in `text`, or that text if it needs no object."""
+    text = text if given is None else hide_like(text, label(given))
     name, _, arguments = text.partition(":")
     if given is not None and _is_same(label(given), text):
         return given
@@ -108,10 +111,10 @@ def _restore_component(given: Any, text: str) -> object:
         for field in fields
         if field.init
         and field.name in stored
-        and not _is_same(_format(given, field.name), stored[field.name])
+        and not _is_same(format_field(given, field.name), stored[field.name])
     }
-    if functions := [key for key in changes if ADDRESS.search(stored[key])]:
-        raise AsgradError(f"the given {name} has another {functions[0]}.")
+    if unknown := [key for key in changes if ADDRESS.search(stored[key]) or is_tag(changes[key])]:
+        raise AsgradError(f"the given {name} has another {unknown[0]}.")
     return replace_keeping(given, **changes)
 
 
@@ -126,15 +129,11 @@ def _check_agreement(given: Any, restored: Iterable[Any], parts: Parts, is_head:
     for key in (field.name for field in get_fields(given) if field.init):
         if not is_given(given, key):
             continue
-        values = [_format(used, key)]
+        values = [format_field(used, key)]
         if is_head and key in PRESET_FIELDS:  # `Clients` moves it to the local steps
-            values.append(_format(parts.work, PRESET_FIELDS[key]))
-        if not any(_is_same(_format(given, key), value) for value in values):
-            raise AsgradError(f"the given {name} has {key}={_format(given, key)}.")
-
-
-def _format(component: object, name: str) -> str:
-    return format_value(getattr(component, name, None))
+            values.append(format_field(parts.work, PRESET_FIELDS[key]))
+        if not any(_is_same(format_field(given, key), value) for value in values):
+            raise AsgradError(f"the given {name} has {key}={format_field(given, key)}.")
 
 
 def _is_same(text: str, other: str) -> bool:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import Any, TypeGuard, TypeVar
 
+from asgrad._utils.component import replace_keeping
 from asgrad._utils.spec_parser import build_instance
 from asgrad._utils.specs import is_given, label, split
 from asgrad.errors import AsgradError
@@ -52,7 +53,7 @@ def _fit_to_limits(caller: str, schedule: Any, steps: int | None, seconds: float
     if isinstance(schedule, StepDecay):
         limit = (limit - schedule.warm_up) / _N_INTERVALS
     by = schedule.by if unit == "steps" else unit
-    return replace(schedule, length=int(limit) if limit % 1 == 0 else limit, by=by)
+    return replace_keeping(schedule, length=int(limit) if limit % 1 == 0 else limit, by=by)
 
 
 def _fit_to_stored(schedule: Any, recipe: str) -> Any:
@@ -61,7 +62,9 @@ def _fit_to_stored(schedule: Any, recipe: str) -> Any:
         if text.partition(":")[0] == schedule.name:
             stored = build_instance("train", type(schedule), text)
             if not is_given(schedule, "length"):
-                schedule = replace(schedule, length=stored.length, by=schedule.by or stored.by)
+                schedule = replace_keeping(
+                    schedule, length=stored.length, by=schedule.by or stored.by
+                )
             if (schedule.by or "steps") == (stored.by or "steps"):
-                schedule = replace(schedule, by=stored.by)
+                schedule = replace_keeping(schedule, by=stored.by)
     return schedule

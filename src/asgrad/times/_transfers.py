@@ -9,8 +9,8 @@ from typing import Any, ClassVar, Self
 
 import numpy as np
 
-from asgrad._utils.assigned_values import replace_or_warn
 from asgrad._utils.catalog import catalogue, exporting_package
+from asgrad._utils.component import replace_keeping
 from asgrad._utils.specs import format_value, get_fields, parse_value, split
 from asgrad._utils.subclasses import find_user_class
 from asgrad.errors import AsgradError, check_positive, short_repr, unknown_name_error
@@ -76,7 +76,7 @@ class Direction(Condition):
 
     def _map_times(self, function: Callable[[AnyTimes], AnyTimes]) -> Self:
         times = function(self.times)
-        return self if times is self.times else replace_or_warn(self, times=times)
+        return self if times is self.times else replace_keeping(self, times=times)
 
     def sized(self, code: PayloadSize, dim: int | None, itemsize: int) -> Self:
         """Return a copy with `size` and `share` filled in.
@@ -85,14 +85,14 @@ class Direction(Condition):
         """
         size = self.size or (dim and float(dim * itemsize))
         if self.share is not None:
-            return replace_or_warn(self, size=size)
+            return replace_keeping(self, size=size)
         dims = (dim,) if dim else (max(1, round(size / itemsize)),) if size else _PROBED_DIMS
         shares = [
             np.divide(count_bytes(code, self._direction, n, itemsize), n * itemsize) for n in dims
         ]
         if not np.array_equal(shares[0], shares[-1]):
             raise self._make_size_error("this recipe's compression")
-        return replace_or_warn(self, size=size, share=shares[0].tolist())
+        return replace_keeping(self, size=size, share=shares[0].tolist())
 
     def add_to(self, clock: Clock, n_workers: int) -> Clock:
         """Return `clock` with drawn transfer times for each of the `n_workers` workers."""

@@ -1,0 +1,197 @@
+"""Each run works on a copy of the user's method or time model."""
+
+import pickle
+import threading
+from collections import Counter
+from dataclasses import dataclass, field
+from types import SimpleNamespace
+
+import numpy as np
+import pytest
+
+import asgrad as ag
+from support.user_classes import OwnMethod, OwnProblem
+from support.user_runs import compare, train
+
+QUICK = {"stepsizes": [0.1], "seeds": 1, "metric": "loss", "steps": 8, "threads": 1}
+
+
+@dataclass
+class Logging(OwnMethod):
+    delays: list = field(default_factory=list)
+    counts: np.ndarray = field(default_factory=lambda: np.zeros(4))
+    last: int = field(init=False)
+
+    def arrive(self, server, worker, read_step):
+        self.delays.append(server.step - read_step)
+        self.counts[worker] += 1
+        self.last = worker
+        super().arrive(server, worker, read_step)
+
+
+class Decaying(ag.Method):
+    """The k-th gradient has the weight 1 / k."""
+
+    def __init__(self, **attributes):
+        self.state = {"arrivals": Counter()}
+        self.weight = lambda: 1 / self.state["arrivals"].total()
+        vars(self).update(attributes)
+
+    def start(self, server):
+        self.n_steps = 0
+        server.assign(0)
+
+    def arrive(self, server, worker, read_step):
+        self.state["arrivals"][worker] += 1
+        self.n_steps += 1
+        server.apply(self.weight())
+        server.take_step()
+        server.assign(worker)
+
+
+def simulate(method, times="fixed"):
+    return ag.simulate(method, times, n_workers=4, steps=3)
+
+
+def test_runs_share_no_state(no_warnings):
+    method = Decaying()
+    method.state["lock"] = threading.Lock()  # it cannot be copied, but its neighbors can
+    assert method.last_run is None
+    for _ in range(2):
+        assert simulate(method).contributions.weight.tolist() == [1, 1 / 2, 1 / 3]
+    assert not method.state["arrivals"]
+    assert method.last_run.state == {"arrivals": {0: 3}, "lock": method.state["lock"]}
+    assert method.n_steps == 3  # only the run has created it
+
+
+def test_final_values_are_in_the_last_run_and_later_edits_count():
+    method = Logging()
+    assert simulate(method).header.method == method.label == "Logging"
+    run = method.last_run
+    assert (run.limit, run.delays, run.counts.sum()) == (4, [0, 1, 2], 3)
+    assert (method.limit, method.delays, method.counts.sum()) == (None, [], 0)
+    assert pickle.loads(pickle.dumps(method)).last_run is None
+    method.limit = 3
+    method.delays[:] = [5]
+    assert method.label == "Logging:limit=3,delays=[5]"
+
+
+def test_last_run_is_the_training_run():
+    method = Decaying()
+    problem = ag.problems.Tridiagonal(3, n_workers=2)
+    run = ag.train(problem, (method, "koloskova"), 0.1, workers=ag.Virtual("fixed"), steps=5)
+    ag.replay(run.trace, problem, 0.1)
+    ag.theory.certify(run.trace, problem, 0.1)
+    assert method.last_run.n_steps == 5
+
+
+def test_generators_files_and_problems_are_shared(tmp_path):
+    with (tmp_path / "log").open("w") as file:
+        helper = SimpleNamespace(rng=np.random.default_rng(0), file=file, problem=OwnProblem())
+        simulate(method := Decaying(helper=helper))
+    assert method.last_run.helper is not helper
+    assert all(value is vars(helper)[name] for name, value in vars(method.last_run.helper).items())
+
+
+@pytest.mark.parametrize("frozen", [False, True])
+def test_slots_are_copied(frozen):
+    @dataclass(slots=True, frozen=frozen)
+    class Slotted(ag.Method):
+        seen: list = field(default_factory=list)
+
+        def start(self, server):
+            server.assign(0)
+
+        def arrive(self, server, worker, read_step):
+            self.seen.append(read_step)
+            server.apply()
+            server.take_step()
+            server.assign(worker)
+
+    simulate(method := Slotted())
+    assert (method.seen, method.last_run.seen) == ([], [0, 1, 2])
+
+
+def test_subclass_of_a_compiled_method_is_copied():
+    @dataclass(frozen=True)
+    class Recording(ag.methods.Pure):
+        seen: list = field(default_factory=list)
+
+        def arrive(self, server, worker, read_step):
+            self.seen.append(worker)
+            super().arrive(server, worker, read_step)
+
+    simulate(method := Recording())
+    assert (method.seen, method.last_run.seen) == ([], [0, 1, 2])
+
+
+def test_class_may_use_the_name_last_run():
+    class Own(Decaying):
+        def start(self, server):
+            self.last_run = 2
+            self.weight = lambda: self.last_run
+            super().start(server)
+
+    assert simulate(Own()).contributions.weight.tolist() == [2, 2, 2]
+
+
+def test_logging_changes_no_comparison(no_warnings):
+    assert compare(Logging())[::2] == compare(OwnMethod())[::2]
+
+
+def test_failed_run_leaves_no_state():
+    class Failing(OwnMethod):
+        def start(self, server):
+            super().start(server)
+            raise RuntimeError
+
+    method = Failing()
+    with pytest.raises(RuntimeError):
+        train(method)
+    assert method.label == "Failing"
+
+
+def test_sweep_names_tuned_values():
+    sweep = ag.sweep(OwnProblem, "sqrt", [Logging()], vary={"workers": [3, 4]}, **QUICK)
+    assert "Parameters workers Logging 3 limit=1 4 limit=1" in " ".join(str(sweep).split())
+
+
+@dataclass
+class Remembering(ag.Times):
+    drawn: dict = field(default_factory=dict)
+    n_calls: int = 0
+
+    def seconds(self, worker, draw, start, rng):
+        self.n_calls += 1
+        return self.drawn.setdefault((worker, draw), 1 + rng.random())
+
+
+def test_time_model_keeps_its_label_and_follows_the_seed():
+    times = Remembering()
+    result = ag.compare(OwnProblem(), times, ["pure"], **QUICK | {"seeds": 2})
+    assert result.to_frame().groupby("seed").time.max().nunique() == 2
+    assert times == Remembering()
+
+
+@pytest.mark.parametrize("step", [1, 7])
+@pytest.mark.parametrize(
+    ("name", "change"),
+    [
+        ("losses", lambda method: method.losses.append(1.0)),
+        ("rate", lambda method: setattr(method, "rate", 0.5)),
+    ],
+)
+def test_callback_that_changes_the_original_is_an_error(name, change, step):
+    method = Decaying(losses=[], rate=1.0)
+    with pytest.raises(ag.AsgradError, match=rf"change method\.last_run\.{name} instead"):
+        train(method, on_step=lambda current, now: current == step and change(method))
+
+
+def test_callback_reaches_the_run_through_the_copy():
+    method = Decaying()
+    run = ag.train(
+        OwnProblem(), method, 0.1, workers=ag.Virtual("fixed"), steps=3,
+        on_step=lambda step, now: method.last_run.state["arrivals"].clear(),
+        on_evaluation=lambda step, loss: None,
+    )  # fmt: skip
+    assert run.trace.contributions.weight.tolist() == [1, 1, 1]
