@@ -31,7 +31,7 @@ from bench.processor import describe_processor
 
 def main() -> None:
     """Run the selected scenarios and print their rows."""
-    choices = [*race.SCENARIOS, "unequal-data", "data-warning", "kills", "memory", "projection"]
+    choices = [*race.SCENARIOS, "unequal-data", "kills", "memory", "projection"]
     choices += ["fast-unequal-data", "many-workers", *learning_rate.SCENARIOS]
     parser = argparse.ArgumentParser(prog="bench.own_loop")
     parser.add_argument("scenarios", nargs="*", help=", ".join(choices))
@@ -85,8 +85,6 @@ def main() -> None:
             rows = footprint.run(arguments.seconds)
         elif name == "unequal-data":
             rows = unequal_data.run(arguments.cache, *options, arguments.rows)
-        elif name == "data-warning":
-            rows = unequal_data.run_warning(arguments.cache, arguments.seconds)
         elif name == "fast-unequal-data":
             rows = unequal_data.run_fast(arguments.cache, arguments.seeds)
         elif name == "many-workers":

@@ -168,5 +168,5 @@ class Harness:
             result["rounds"] = served[0].trace.n_steps
             result["received"] = sum(worker.steps for worker in served[0].workers) / possible
             result["adapted"] = served[0].workers[0].n_adapted
-            result["warned"] = any(worker.data_differ for worker in served[0].workers)
+            result["corrected"] = any(worker.own_data_rule for worker in served[0].workers)
         return result

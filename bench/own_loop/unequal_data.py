@@ -1,4 +1,4 @@
-"""Test accuracy with IID and non-IID data, with and without `own_data`, and the server's warning.
+"""Test accuracy with IID and non-IID data, for each value of `own_data`.
 
 With `--virtual`, the real server and workers run as threads in virtual time.
 """
@@ -21,7 +21,6 @@ import torch
 
 import asgrad as ag
 from asgrad.errors import AsgradWarning
-from asgrad.serving._server.run_folder import STATUS_FILE, read_served_json
 from bench.own_loop import slow_tail
 from bench.own_loop.harness import Harness
 from bench.own_loop.systems import Loop
@@ -36,18 +35,15 @@ _IID = Trial("fashion", lr=0.0045)
 _DIRICHLET = replace(_IID, dirichlet=0.3)
 _DISJOINT = replace(_IID, disjoint=True)
 _TAIL = Trial("tail", slowdowns=(1, 4), lr=0.1)
+_DATA = {"iid": _IID, "dirichlet": _DIRICHLET, "disjoint": _DISJOINT, "tail": _TAIL}
+_OWN_DATA = {"": None, "-own": True, "-same": False}
 ROWS = {
-    "iid": _IID,
-    "dirichlet-own": replace(_DIRICHLET, own_data=True),
-    "disjoint-own": replace(_DISJOINT, own_data=True),
-    "iid-own": replace(_IID, own_data=True),
-    "dirichlet": _DIRICHLET,
-    "disjoint": _DISJOINT,
-    "tail-own": replace(_TAIL, own_data=True),
-    "tail": _TAIL,
+    name + suffix: replace(trial, own_data=own_data)
+    for name, trial in _DATA.items()
+    for suffix, own_data in _OWN_DATA.items()
 }
 """The rows of the tail come last, because `launch` needs a Ray of its own."""
-_WARNING_SEEDS = range(200, 210)
+_FIRST_FAST_SEED = 200
 _FAST = Trial("fashion", gigabits=10)
 _FAST_DATA = {"iid": {}, "dirichlet": {"dirichlet": 0.3}, "disjoint": {"disjoint": True}}
 
@@ -77,57 +73,39 @@ def run(
                 iid_mean = mean
             elif iid_mean is not None and ROWS[name].workload == "fashion":
                 text += f", {mean - iid_mean:+.2f}"
-            yield _make_row(f"unequal-data: {name}", text, _count_warnings(results))
-
-
-def run_warning(folder: Path, seconds: float) -> Iterator[dict[str, object]]:
-    """Yield how often the server warns that the data differ, on seeds that did not tune it."""
-    folder = folder / "unequal-data" / "warning"
-    measure = partial(measure_in_threads, stops_at_warning=True)
-    for name in ("iid", "dirichlet", "disjoint"):
-        trials = [replace(ROWS[name], seconds=seconds, seed=seed) for seed in _WARNING_SEEDS]
-        results = [get_cached(folder, trial, measure) for trial in trials]
-        yield _make_row(f"data-warning: {name}", _count_warnings(results), "")
+            yield _make_row(f"unequal-data: {name}", text, _count_corrected(results))
 
 
 def run_fast(folder: Path, n_seeds: int) -> Iterator[dict[str, object]]:
-    """Yield the accuracy, the steps and the warnings with fast steps, in virtual time."""
-    for (name, fields), own_data in itertools.product(_FAST_DATA.items(), (False, True)):
-        trial = replace(_FAST, own_data=own_data, **fields)
-        trials = [replace(trial, seed=_WARNING_SEEDS.start + index) for index in range(n_seeds)]
+    """Yield the accuracy and the steps with fast steps, in virtual time."""
+    for (name, fields), suffix in itertools.product(_FAST_DATA.items(), _OWN_DATA):
+        trial = replace(_FAST, own_data=_OWN_DATA[suffix], **fields)
+        trials = [replace(trial, seed=_FIRST_FAST_SEED + index) for index in range(n_seeds)]
         results = [get_cached(folder / "virtual", each, emulate) for each in trials]
         accuracy = summarize([100 * result["accuracy"] for result in results], ".1f")
         text = f"{accuracy}, {results[0]['steps']:,} steps"
-        job = f"fast-unequal-data: {name}{'-own' if own_data else ''}"
-        yield _make_row(job, text, _count_warnings(results))
+        yield _make_row(f"fast-unequal-data: {name}{suffix}", text, _count_corrected(results))
 
 
-def measure_in_threads(trial: Trial, stops_at_warning: bool = False) -> Result:
+def measure_in_threads(trial: Trial) -> Result:
     """Run a trial on Fashion-MNIST in virtual time."""
     loops = [Loop(trial, rank) for rank in range(len(trial.slowdowns))]
 
-    def is_over(folder: Path) -> bool:
-        workers = read_served_json(folder, STATUS_FILE)["workers"] if stops_at_warning else []
-        return any(worker["data_differ"] for worker in workers)
-
-    def train(loop: Loop, folder: Path) -> None:
+    def train(loop: Loop) -> None:
         torch.set_flush_denormal(True)  # the moments of dead units would slow every step down
         jitter = random.Random(1000 * trial.seed + loop.rank)
         seconds = trial.step_seconds * trial.slowdowns[loop.rank]
         with ag.join(loop.model, loop.optimizer, reseed=False) as worker:
-            for step in itertools.count(1):
-                if worker.done or (step % 20 == 0 and is_over(folder)):
-                    worker.wait(early_stop=True)
-                    break
+            while not worker.done:
                 loop.backward(loop.model, 1)
                 time.sleep(seconds * jitter.uniform(0.9, 1.1))
                 loop.optimizer.step()
 
     options = {"until_time": trial.seconds, "own_data": trial.own_data, "keep_payloads": 0}
     with tempfile.TemporaryDirectory() as folder, _ignore_warnings():
-        functions = [partial(train, loop, Path(folder)) for loop in loops]
+        functions = [partial(train, loop) for loop in loops]
         served = serve_threads(Path(folder), functions, **options)
-    return evaluate(trial.workload, loops[0].model) | {"warned": _has_warned(served)}
+    return evaluate(trial.workload, loops[0].model) | {"corrected": _has_corrected(served)}
 
 
 def measure_tail(trial: Trial, is_virtual: bool) -> Result:
@@ -140,19 +118,19 @@ def measure_tail(trial: Trial, is_virtual: bool) -> Result:
         else:
             options = {"out": out, "own_data": trial.own_data, "quiet": True}
             served = ag.launch(slow_tail.__file__, 2, [trial.seed, folder], **options)
-        return {"accuracy": slow_tail.score(served), "warned": _has_warned(served)}
+        return {"accuracy": slow_tail.score(served), "corrected": _has_corrected(served)}
 
 
 def _ignore_warnings() -> warnings.catch_warnings:
     return warnings.catch_warnings(action="ignore", category=AsgradWarning)
 
 
-def _has_warned(served: ag.serving.ServedRun) -> bool:
-    return any(worker.data_differ for worker in served.workers)
+def _has_corrected(served: ag.serving.ServedRun) -> bool:
+    return any(worker.own_data_rule for worker in served.workers)
 
 
-def _count_warnings(results: Sequence[Result]) -> str:
-    return f"warned in {sum(result['warned'] for result in results)} of {len(results)} runs"
+def _count_corrected(results: Sequence[Result]) -> str:
+    return f"corrected in {sum(result['corrected'] for result in results)} of {len(results)} runs"
 
 
 def _make_row(job: str, text: str, note: str) -> dict[str, object]:

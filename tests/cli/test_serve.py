@@ -4,13 +4,11 @@ from __future__ import annotations
 
 import json
 import os
-import re
 import shlex
 import signal
 import subprocess
 import sys
 from contextlib import suppress
-from importlib.metadata import version
 from pathlib import Path
 
 import numpy as np
@@ -84,7 +82,8 @@ def test_invalid_evaluation_is_rejected_before_the_run(source, options, expected
 @pytest.mark.parametrize(
     ("options", "expected"),
     [
-        ("", {"samples": None, "decay": None, "own_data": False, "overlap": None}),
+        ("", {"samples": None, "decay": None, "own_data": None, "overlap": None}),
+        ("--same-data", {"own_data": False}),
         ("--steps 5", {"many_workers": None}),
         ("--many-workers", {"many_workers": True}),
         (
@@ -164,8 +163,6 @@ def interrupt(process, folder):
     os.killpg(process.pid, signal.SIGINT)
     assert process.wait(300) == 130
     lines = (folder / "err").read_text().splitlines()
-    if version("ray").startswith("2.40."):  # it prints a stack trace on SIGTERM
-        lines = [line for line in lines if not re.match(r"\[worker \d] .*(SIGTERM|@)", line)]
     assert all(line.startswith("asgrad: ") for line in lines), lines
     wait_until(lambda: not find_processes(folder))
     return lines[-1]

@@ -1,14 +1,12 @@
 """Detecting non-IID data from the workers' updates, and the workers' influence on such data."""
 
-from types import SimpleNamespace
-
 import numpy as np
 import pytest
 
 import asgrad as ag
-from asgrad.errors import AsgradWarning
 from asgrad.methods import Pure, Sync, TimedRounds
 from asgrad.serving._server.data_difference import DataDifference
+from asgrad.serving._server.membership import Membership
 from asgrad.serving._server.run_folder import WorkerStatistics, verify_served_run
 from serving import unequal_script
 
@@ -17,8 +15,8 @@ DEFAULT = TimedRounds(weights="share")
 
 
 def make_detector(method=DEFAULT, dim=DIM):
-    lines, statistics = [], [WorkerStatistics(), WorkerStatistics()]
-    members = SimpleNamespace(statistics=statistics, log=lines.append, lines=lines)
+    members = Membership(None, 1.0, print)
+    members.statistics = [WorkerStatistics(), WorkerStatistics()]
     return DataDifference(dim, method, members), members
 
 
@@ -37,16 +35,12 @@ def train(detector, n_steps, distance, momentum=0.0, rates=(1, 1), noises=(1, 1)
             x -= delta
 
 
-@pytest.mark.parametrize("dim", [DIM, 10_000])
+@pytest.mark.parametrize(("dim", "n_steps"), [(DIM, 220), (10_000, 132)])
 @pytest.mark.parametrize("momentum", [0, 0.9])
-def test_different_data_are_reported_once_within_160_steps(momentum, dim):
+def test_different_data_are_found_early(momentum, dim, n_steps):
     detector, members = make_detector(dim=dim)
-    train(detector, 160, 3, momentum, dim=dim)
+    train(detector, n_steps, 3, momentum, dim=dim)
     assert [worker.data_differ for worker in members.statistics] == [True, False]
-    train(detector, 600, 3, momentum, dim=dim)
-    assert len(members.lines) == 1
-    with pytest.warns(AsgradWarning, match=r"data differ.* with --own-data \(own_data=True\)"):
-        detector.warn_of_bias()
 
 
 @pytest.mark.parametrize("momentum", [0, 0.9])
@@ -55,41 +49,51 @@ def test_different_data_are_reported_once_within_160_steps(momentum, dim):
 def test_equal_or_nearly_equal_data_are_not_reported(distance, momentum, options):
     detector, members = make_detector()
     train(detector, 1000, distance, momentum, **options)
-    detector.warn_of_bias()
-    assert detector.tested == {0, 1}
-    assert not members.lines
+    assert not members.data_differ
 
 
-def test_worker_is_tested_only_in_company():
-    detector, _ = make_detector()
-    for _ in range(1000):
+def test_a_single_parameter_does_not_pass_by_chance_in_a_long_run():
+    """Each worker undoes the other's noise, so every score is 1 or −1 with equal chances."""
+    detector, members = make_detector(dim=1)
+    for delta in np.random.default_rng(0).normal(size=(6000, 1)):
+        detector.observe(0, delta, 10)
+        detector.observe(1, -delta, 10)
+    assert not members.data_differ
+
+
+def test_a_difference_that_appears_later_is_found():
+    detector, members = make_detector()
+    train(detector, 1000, 0)
+    train(detector, 300, 3)
+    assert members.data_differ
+
+
+def test_time_alone_does_not_delay_the_test():
+    detector, members = make_detector()
+    for _ in range(5000):
         detector.observe(0, np.ones(DIM), 1)
-    assert not detector.tested
-    train(detector, 160, 0)
-    assert detector.tested == {0}
+    train(detector, 220, 3)
+    assert members.data_differ
+
+
+@pytest.mark.parametrize(("n_earlier_updates", "n_rounds"), [(0, 3), (50, 12)])
+def test_first_score_decides_in_long_rounds_except_after_a_resume(n_earlier_updates, n_rounds):
+    detector, members = make_detector()
+    for worker in members.statistics:
+        worker.n_updates = n_earlier_updates
+    detector.observe(0, np.ones(DIM), 1)
+    found = []
+    for _ in range(n_rounds):
+        detector.observe(1, -np.ones(DIM), 20)
+        found.append(detector.observe(0, np.ones(DIM), 40))
+    assert found == [False] * (n_rounds - 1) + [True]
 
 
 @pytest.mark.parametrize("value", [0.0, 1e308])
 def test_extreme_updates_are_not_reported(value):
-    detector, members = make_detector()
+    detector, _ = make_detector()
     for step in range(100):
-        detector.observe(step % 2, np.full(DIM, value), 10)
-    assert not members.lines
-
-
-@pytest.mark.parametrize("method", [TimedRounds(weights="workers"), Sync()])
-def test_methods_with_equal_weights_do_not_warn(method):
-    detector, members = make_detector(method)
-    train(detector, 160, 3)
-    detector.warn_of_bias()
-    assert not members.lines
-
-
-def test_other_biased_methods_are_pointed_to_the_default():
-    detector, _ = make_detector(Pure())
-    train(detector, 160, 3)
-    with pytest.warns(AsgradWarning, match="the default method and --own-data"):
-        detector.warn_of_bias()
+        assert not detector.observe(step % 2, np.full(DIM, value), 10)
 
 
 class UsersMethod(ag.Method):
@@ -100,27 +104,24 @@ class UsersMethod(ag.Method):
         pass
 
 
-def test_users_method_warns_unless_it_declares_equal_influence():
-    detector, _ = make_detector(UsersMethod())
-    train(detector, 160, 3)
-    with pytest.warns(AsgradWarning, match="data differ"):
-        detector.warn_of_bias()
-    fair = type("Fair", (UsersMethod,), {"favors_fast_workers": False})
-    detector, members = make_detector(fair())
-    train(detector, 160, 3)
-    assert not members.lines
+class Fair(UsersMethod):
+    favors_fast_workers = False
 
 
-@pytest.mark.parametrize("distance", [0, 3])
-def test_resumed_run_keeps_its_verdict(distance):
-    detector, members = make_detector()
-    train(detector, 600, distance)
-    resumed = DataDifference(DIM, DEFAULT, members, detector.tested)
-    train(resumed, 600, 3)
-    assert len(members.lines) == bool(distance)
-    if distance:
-        with pytest.warns(AsgradWarning, match="data differ"):
-            resumed.warn_of_bias()
+@pytest.mark.parametrize(
+    ("method", "is_tested"),
+    [
+        (TimedRounds(weights="workers"), False),
+        (Sync(), False),
+        (Fair(), False),
+        (Pure(), True),
+        (UsersMethod(), True),
+    ],
+)
+def test_only_methods_that_favor_fast_workers_are_tested(method, is_tested):
+    detector, members = make_detector(method)
+    train(detector, 220, 3)
+    assert members.data_differ == is_tested
 
 
 def launch(folder, **options):
@@ -133,11 +134,9 @@ def launch(folder, **options):
 
 @pytest.mark.long
 @pytest.mark.xdist_group("Ray")
-def test_influence_is_the_share_of_samples_and_the_run_warns(tmp_path):
-    with pytest.warns(AsgradWarning, match="--own-data") as caught:
-        run, influence = launch(tmp_path)
+def test_without_the_correction_influence_is_the_share_of_samples(tmp_path, no_warnings):
+    run, influence = launch(tmp_path, own_data=False)
     fast, slow = (worker.samples for worker in run.workers)
-    assert [each.category for each in caught].count(AsgradWarning) == 1
     assert influence == pytest.approx(slow / (fast + slow), abs=0.06)
 
 

@@ -14,7 +14,6 @@ from serving import finite_script
 pytestmark = [
     pytest.mark.slow,
     pytest.mark.xdist_group("Ray"),
-    pytest.mark.filterwarnings("ignore:.*data differ"),
 ]
 
 

@@ -215,14 +215,19 @@ def descend(rank, distance, dim=4096):
             optimizer.step()
 
 
-@pytest.mark.filterwarnings("ignore:.*data differ")
 @pytest.mark.parametrize("distance", [0, 1])
-def test_unequal_data_are_found_within_few_long_rounds(virtual, tmp_path, distance):
+def test_unequal_data_end_the_adaptation_within_few_long_rounds(virtual, tmp_path, distance):
     loops = [partial(descend, rank, distance) for rank in range(2)]
     costs = virtual.Costs(**costs_of_a_gpu(0.7))
     run = virtual.serve_threads(tmp_path, loops, costs=costs, until_time=4.0)
     assert any(worker.data_differ for worker in run.workers) == bool(distance)
-    assert run.workers[0].n_adapted >= 7  # of nine rounds of 44 steps
+    assert run.workers[0].own_data_rule == ("cautious correction" if distance else "")
+    jobs = run.trace.jobs
+    if distance:
+        assert run.workers[0].n_adapted <= 4
+        assert np.median(jobs.work[jobs.worker == 0][-5:]) <= 10
+    else:
+        assert run.workers[0].n_adapted >= 7  # of nine rounds of 44 steps
 
 
 @pytest.mark.parametrize(

@@ -192,7 +192,6 @@ def test_influence_follows_the_batch_size_up_to_the_leak(serve, fast, stepsize):
 
 
 @pytest.mark.long
-@pytest.mark.filterwarnings("ignore:.*data differ")
 @pytest.mark.parametrize(("fast", "rule"), [(Loop, "correction"), (Plain, "cautious correction")])
 def test_most_of_the_bias_of_adam_is_removed(serve, fast, rule):
     default = serve([fast(0), Loop(1)], 12.0, own_data=False)
@@ -201,14 +200,53 @@ def test_most_of_the_bias_of_adam_is_removed(serve, fast, rule):
     assert get_rules(run) == {rule}
 
 
-def test_without_the_option_nothing_is_corrected(serve):
-    class Checked(Loop):
-        def step(self):
-            super().step()
-            assert not self.worker._state.correction._hooks._handles
-            assert not self.worker._state.correction.tensors
+def test_default_run_settles_near_the_optimum_of_all_data(serve):
+    speeds = min(SECONDS) / np.array(SECONDS)
+    expected = np.average(TARGETS, weights=speeds / (speeds + 0.1) * CURVATURES)  # 0.70
+    run = serve(pair(Plain), 22.0, own_data=None, decay=0.0)
+    np.testing.assert_allclose(get_weight(run), expected, atol=0.03)  # uncorrected: 3 / 7
+    assert verify_served_run(run.folder)[-1] == run.trace.n_steps
 
-    assert get_rules(serve(pair(Checked), own_data=False)) == {""}
+
+class Uncorrected(Plain):
+    def step(self):
+        super().step()
+        assert not self.worker._state.correction._hooks._handles
+        assert not self.worker._state.correction.tensors
+
+
+@pytest.mark.parametrize(
+    "options", [{"own_data": False}, {"many_workers": True}, {"recipe": DEFAULT_RECIPE}]
+)
+def test_explicit_options_prevent_the_correction(serve, options):
+    run = serve(
+        pair(Uncorrected),
+        28.0 if "many_workers" in options else 12.0,
+        **{"own_data": None} | options,
+    )
+    assert any(worker.data_differ for worker in run.workers)
+    assert get_rules(run) == {""}
+
+
+def test_default_run_on_equal_data_is_not_changed(serve):
+    class Noisy(Uncorrected):
+        def make_optimizer(self):
+            self.generator = torch.Generator().manual_seed(self.rank)
+            return super().make_optimizer()
+
+        def compute_loss(self):
+            return (self.weight - torch.randn(4, generator=self.generator)).square().sum()
+
+    default, plain = (serve(pair(Noisy), 9.0, own_data=value) for value in (None, False))
+    np.testing.assert_array_equal(get_weight(default), get_weight(plain))
+
+
+def test_resumed_default_run_goes_on_correcting(serve):
+    first = serve(pair(Plain), 12.0, own_data=None)
+    assert get_rules(first) == {"cautious correction"}
+    run = serve(pair(Loop), 13.0, first.folder, own_data=None, resume=True)
+    assert get_rules(run) == {"correction"}
+    assert verify_served_run(run.folder)[-1] == run.trace.n_steps
 
 
 class Closure(Loop):
@@ -454,10 +492,11 @@ def test_resumed_run_keeps_its_rule(serve, own_data):
     assert get_rules(resume(pair(Plain), 2.0, first.folder)) == {"weights"}
 
 
-@pytest.mark.parametrize("own_data", [False, True])
+@pytest.mark.parametrize("own_data", [None, False, True])
 def test_run_of_an_earlier_release_keeps_its_weights(own_data):
     recipe = "rounds:max_delay=1000,weights=workers,steps=2,overlap=true+int2+download:format=int2"
     stored = {"recipe": recipe, "stepsize": 1.0, "workers": None}
     settings, _ = choose_settings(None, stored, {"own_data": own_data})
     assert settings.recipe == recipe
     assert not settings.gradient_correction
+    assert not settings.corrects_if_data_differ

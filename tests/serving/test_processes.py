@@ -3,12 +3,10 @@
 import json
 import subprocess
 import sys
-from importlib.metadata import version
 from pathlib import Path
 
 import numpy as np
 import pytest
-from packaging.version import Version
 from safetensors.numpy import load_file
 
 import asgrad as ag
@@ -44,9 +42,7 @@ def test_kills_of_a_worker_and_of_the_server_and_a_late_join(start, tmp_path):
     options = ["--method", RECIPE, "--worker-timeout", HEARTBEAT_LIMIT, "--checkpoint-seconds", 0.5]
     server = start(*ASGRAD, "serve", "--out", folder, *options)
     survivor, victim = start(*worker), start(*worker)
-    intruder = None
-    if Version(version("ray")) >= Version("2.52"):  # earlier versions have no tokens, and admit it
-        intruder = start(*worker, variables={"RAY_AUTH_TOKEN": "0" * 64}, stderr=subprocess.PIPE)
+    intruder = start(*worker, variables={"RAY_AUTH_TOKEN": "0" * 64}, stderr=subprocess.PIPE)
 
     def updates():
         return [row["n_updates"] for row in read_status(folder)["workers"]]
@@ -68,10 +64,9 @@ def test_kills_of_a_worker_and_of_the_server_and_a_late_join(start, tmp_path):
     stop.touch()
     assert [process.wait(LIMIT) for process in (survivor, late, server)] == [0, 0, 0]
 
-    if intruder:
-        output = intruder.communicate(timeout=LIMIT)[1].decode()
-        assert "is wrong or missing" in output.splitlines()[-1]
-        assert (output.count("Traceback"), output.count("InvalidAuthToken")) == (1, 0)
+    output = intruder.communicate(timeout=LIMIT)[1].decode()
+    assert "is wrong or missing" in output.splitlines()[-1]
+    assert (output.count("Traceback"), output.count("InvalidAuthToken")) == (1, 0)
     trace = ag.Trace.load(folder / "trace")
     assert trace.n_workers == 2
     assert (trace.jobs.fate == JobStatus.LOST).any()

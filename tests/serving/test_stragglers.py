@@ -12,6 +12,7 @@ import pytest
 import asgrad as ag
 from asgrad._migrations.checkpoints import _complete_served_state
 from asgrad.methods import TimedRounds
+from asgrad.serving._server.membership import Membership
 from asgrad.serving._server.run_folder import WorkerStatistics
 from asgrad.serving._server.stragglers import Stragglers
 
@@ -21,8 +22,8 @@ class Run:
 
     def __init__(self, n_workers=2, weights="share"):
         self.lines, self.method = [], TimedRounds(weights=weights)
-        statistics = [WorkerStatistics() for _ in range(6)]
-        self.members = SimpleNamespace(statistics=statistics, by_slot={}, log=self.lines.append)
+        self.members = Membership(None, 1.0, self.lines.append)
+        self.members.statistics = [WorkerStatistics() for _ in range(6)]
         self.stragglers = Stragglers(self.method, self.members)
         for slot in range(n_workers):
             self.join(slot)

@@ -11,8 +11,9 @@ share the protocol in `messages.py`. The callbacks of trainers build on `_traine
 4. The server updates its model in place. `downloads.py` sends each worker the compressed
    differences that it lacks, or the whole model.
 
-Unequal data is handled by `gradient_correction.py` and `own_data.py`, the length of a round by
-`pacing.py` and `long_rounds.py`, and warnings by `loop_audit.py` and `shortfalls.py`.
+Unequal data is handled by `data_difference.py`, `own_data.py` and `gradient_correction.py`, the
+length of a round by `pacing.py` and `long_rounds.py`, and warnings by `loop_audit.py` and
+`shortfalls.py`.
 """
 
 from __future__ import annotations

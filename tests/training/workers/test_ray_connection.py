@@ -27,6 +27,40 @@ run = ag.train(problem, "pure", 0.01, workers=ag.Ray(wait_timeout=200), steps=5)
 assert run.status == "steps", run
 assert not [name for name in os.environ if name.startswith("RAY_AUTH")]
 """
+FAILED_START = """
+import ray
+import psutil
+from asgrad import AsgradError
+from asgrad.training.workers.ray.connection import connect
+
+def fail(*arguments, **options):
+    started.extend(psutil.Process().children())
+    raise TimeoutError("too slow")
+
+started = []
+{} = fail
+try:
+    connect(ray, "local", 1)
+except AsgradError as error:
+    assert "too slow" in str(error), error
+assert started
+assert not psutil.wait_procs(started, timeout=20)[1]
+assert not ray.is_initialized()
+"""
+OPEN_CLUSTER = """
+import os
+import pytest
+import asgrad as ag
+from asgrad.serving._server.launcher import open_local_ray
+
+os.environ["RAY_AUTH_MODE"] = "disabled"
+with open_local_ray():
+    with pytest.raises(ag.AsgradError, match="no worker joined"):
+        ag.serve({out!r}, idle_timeout=0.1)
+    del os.environ["RAY_AUTH_MODE"]
+    with pytest.raises(ag.AsgradError, match="requires no token.*RAY_AUTH_MODE=disabled"):
+        ag.serve({out!r}, idle_timeout=0.1)
+"""
 START_SCRIPT = """
 import contextlib, subprocess, sys
 
@@ -47,6 +81,19 @@ def test_local_ray_starts_no_dashboard_and_leaves_no_token(tmp_path, monkeypatch
     assert not run_isolated(TRAIN, tmp_path)
     assert not (home / ".ray" / "auth_token").exists()
     assert list(scratch.glob("ray/session_2*/logs/raylet.out"))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("step", ["node.Node.start_ray_processes", "worker.connect"])
+def test_failed_start_leaves_no_process(step, tmp_path):
+    pytest.importorskip("ray")
+    assert not run_isolated(FAILED_START.format(f"ray._private.{step}"), tmp_path)
+
+
+@pytest.mark.slow
+def test_serve_refuses_a_cluster_without_a_token_unless_allowed(tmp_path):
+    pytest.importorskip("ray")
+    assert not run_isolated(OPEN_CLUSTER.format(out=str(tmp_path / "run")), tmp_path)
 
 
 def test_isolation_detects_dashboard_start(tmp_path):
@@ -136,13 +183,14 @@ def test_local_token_is_not_left_in_environment(token, monkeypatch):
     if token:
         monkeypatch.setenv("RAY_AUTH_TOKEN", token)
     with local_only(FakeRay()):
-        os.environ["RAY_AUTH_MODE"] = "token"  # as ray.init does
+        assert os.environ["RAY_AUTH_MODE"] == "token"
         inside = os.environ["RAY_AUTH_TOKEN"]
     assert inside == token if token else len(inside) == 64
     assert (os.environ.get("RAY_AUTH_TOKEN"), os.environ.get("RAY_AUTH_MODE")) == (token, None)
 
 
 def test_imported_user_modules_are_uploaded(tmp_path, monkeypatch):
+    monkeypatch.setenv("ASGRAD_SEND_MODULES", "0")
     folder = tmp_path.resolve()
     names = ["my_data_package", "my_model", "my_package"]
     for name in ("my_data_package/__init__", "my_model", "my_package/__init__", "not_imported"):

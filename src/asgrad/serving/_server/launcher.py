@@ -146,7 +146,6 @@ def open_local_ray() -> Iterator[tuple[ModuleType, dict[str, str]]]:
             ray = import_ray()
             if not ray.is_initialized():  # the copies need the token that is set in this block
                 starting.enter_context(local_only(ray))
-                os.environ.setdefault("RAY_AUTH_MODE", "token")
                 starting.enter_context(temporary_environment(_RAY_VARIABLES))
             stack.enter_context(closing(connect(ray, "local", 0)))
             stack.enter_context(closing(OrphanGuard())).watch(_find_ray_agents(ray))

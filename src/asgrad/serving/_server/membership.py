@@ -96,6 +96,11 @@ class Membership:
         return latest.state if latest else ""
 
     @property
+    def data_differ(self) -> bool:
+        """Whether the updates have shown that the workers' data differ, also before a resume."""
+        return any(worker.data_differ for worker in self.statistics)
+
+    @property
     def leader(self) -> Member | None:
         """The worker that has trained longest or, if none trains, waited longest."""
         return next(chain(self.by_slot.values(), self.by_connection.values()), None)

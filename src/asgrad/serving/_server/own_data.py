@@ -1,4 +1,4 @@
-"""The server's side of `own_data`: the gains of the gradient correction, or else equal weights.
+"""The server's side of the gradient correction: its gains, or else equal weights.
 
 Every worker adds a tensor h to each gradient, and changes it whenever it loads a model:
 
@@ -40,6 +40,7 @@ import numpy as np
 from asgrad._display.rounds import LONG_ROUND
 from asgrad.errors import sanitize_name, warn
 from asgrad.serving._server.membership import Member, Membership
+from asgrad.serving._server.settings import ServeSettings
 from asgrad.serving.messages import Assignment, Correction, GradientSums, Update
 from asgrad.training.workers.base import Job
 
@@ -91,13 +92,13 @@ class OwnData:
     ----------
     members : Membership
         The workers, and their statistics, which a resumed run has restored already.
-    stepsize : float
-        The outer learning rate.
+    settings : ServeSettings
+        The outer learning rate, and when to correct.
     """
 
-    def __init__(self, members: Membership, stepsize: float):
+    def __init__(self, members: Membership, settings: ServeSettings):
         self._members = members
-        self._stepsize = stepsize
+        self._settings = settings
         self._records: dict[int, _Record] = {}
         self._pending: list[tuple[_Record, Job, int]] = []
         """The updates that have not entered the model yet, with their steps."""
@@ -105,6 +106,14 @@ class OwnData:
         """The weighted steps in the server's model."""
         self._gains: np.ndarray | None = None
         self._warning = ""
+
+    @property
+    def is_active(self) -> bool:
+        """Whether the run has begun to correct. Until then, this object changes nothing."""
+        settings = self._settings
+        return settings.gradient_correction or (
+            settings.corrects_if_data_differ and self._members.data_differ
+        )
 
     def record_admission(self, member: Member) -> None:
         """Record a new worker, which starts with h = 0."""
@@ -123,6 +132,8 @@ class OwnData:
 
     def observe(self, member: Member, job: Job, update: Update) -> None:
         """Record a valid update."""
+        if not self.is_active:
+            return
         record = self._records[member.slot]
         n_steps = update.steps + update.overlapped_steps
         seconds = update.seconds + update.overlapped_seconds
@@ -135,7 +146,7 @@ class OwnData:
         self._gains = None
         if record.report and record.report.obstacle and not self._uses_weights():
             self._warning = (
-                f"own_data cannot correct the gradients of worker {member.slot}, because "
+                f"cannot correct the gradients of worker {member.slot}, because "
                 f"{sanitize_name(record.report.obstacle, 200)}. The run weights each update by its "
                 "worker's step time instead, which helps less if the data differ much"
             )
@@ -154,6 +165,8 @@ class OwnData:
 
     def extend(self, member: Member, assignment: Assignment) -> Assignment:
         """Return a worker's `assignment` with the terms of the correction, or with its weight."""
+        if not self.is_active:
+            return assignment
         record = self._records[member.slot]
         status = assignment.status
         if self._uses_weights():
@@ -172,7 +185,8 @@ class OwnData:
     def _make_correction(self, record: _Record, decay: float) -> Correction:
         n_weighted = self._total - record.total_at_load
         record.model_steps += n_weighted
-        pace = record.own_steps / (self._stepsize * record.model_steps) if n_weighted else 0.0
+        stepsize = self._settings.stepsize
+        pace = record.own_steps / (stepsize * record.model_steps) if n_weighted else 0.0
         gains = None if record.must_reset else self._get_gains()
         record.must_reset = False
         record.total_at_load = self._total

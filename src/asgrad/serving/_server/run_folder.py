@@ -72,7 +72,7 @@ class WorkerStatistics:
     data_differ: bool = False
     """Whether this worker's updates were the first to show that the workers' data differ."""
     own_data_rule: str = ""
-    """With `own_data` and the default recipe: "correction", "cautious correction" or "weights"."""
+    """Once the default recipe corrects: "correction", "cautious correction" or "weights"."""
     delay_steps: float | None = None
     """Mean local steps from an upload until the next model arrived; None if it was not recorded."""
     n_adapted: int = 0

@@ -139,7 +139,7 @@ def join(
       error, or warns if the model is float32.
     - Other weights in an optimizer stay local, such as those of Lookahead and of schedule-free
       optimizers. With the latter, the workers' models differ after `optimizer.eval()`, and unequal
-      speeds can cause a false warning that the data differ.
+      speeds can look like different data. Pass ``own_data=False`` to the server in that case.
 
     `reseed` has these effects:
 
