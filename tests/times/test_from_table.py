@@ -115,7 +115,7 @@ def test_spec_string_roundtrip(written, monkeypatch, tmp_path):
         ),
         ("worker,seconds\nx,1\ny,1\nw,2\nz,3", "The workers are 'w', 'x', 'y', 'z'."),
         (b"PK\x03\x04\0\0", "FromTable: PATH is not a text file; save it as CSV."),
-        (b"PAR1 and so on", "PATH is not a valid Parquet file"),
+        (b"PAR1 and so on", "PATH is not a readable Parquet file"),
     ],
 )
 def test_invalid_table_is_rejected(error_line, written, text, message):
@@ -129,7 +129,7 @@ def test_invalid_table_is_rejected(error_line, written, text, message):
 @pytest.mark.parametrize(
     ("column", "message"),
     [
-        (pa.array([0.5, 1.5]), "must hold integers or strings, got double"),
+        (pa.array([b"a", b"b"]), "unknown column"),
         (pa.array([0, None]), "row 1: the worker is missing"),
     ],
 )

@@ -1,6 +1,6 @@
 """A column of elapsed times is not silently read as durations."""
 
-import warnings
+from contextlib import nullcontext
 
 import numpy as np
 import pytest
@@ -24,11 +24,11 @@ CLOCKS = DURATIONS.cumsum(axis=0)
         (CLOCKS[:3], False),
     ],
 )
-def test_only_a_clock_warns(values, is_clock, is_wide, tmp_path):
+def test_only_a_clock_is_an_error(values, is_clock, is_wide, tmp_path):
     header, row = ("gpu0,gpu1", "{},{}") if is_wide else ("host,elapsed", "a,{}\nb,{}")
     path = tmp_path / "times.csv"
     path.write_text("\n".join([header, *(row.format(*pair) for pair in values)]))
-    with warnings.catch_warnings(record=True) as caught:
-        warnings.simplefilter("always")
+    with pytest.raises(ag.AsgradError, match="running clock") if is_clock else nullcontext():
         ag.times.FromTable(str(path)).begin(2, 0)
-    assert any("running clock" in str(warning.message) for warning in caught) == is_clock
+    confirmed = ag.times.FromTable(str(path), doubtful_rows="keep")
+    np.testing.assert_array_equal(confirmed.measured(), values.T)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import decimal
-import warnings
+import re
 from datetime import datetime
 
 import pyarrow as pa
@@ -12,8 +12,11 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from pyarrow import parquet
 
-from asgrad.errors import AsgradError, AsgradWarning
-from asgrad.times import FromTable, parquet_table, table_reader
+from asgrad.errors import AsgradError
+from asgrad.times import FromTable, table_reader
+from asgrad.times.measured import list_table_notes
+
+pytestmark = pytest.mark.usefixtures("no_warnings")
 
 EXPECTED = {"n1": [0.25, 90.0], "n2": [1.5]}
 
@@ -23,13 +26,14 @@ def read(tmp_path_factory):
     """A function that writes a text or Arrow table and returns the durations by worker."""
     path = tmp_path_factory.mktemp("tables") / "times"
 
-    def read(content, **options):
+    def read(content, note="", **options):
         if isinstance(content, str):
             path.write_bytes(content.encode())
         else:
             parquet.write_table(pa.table(content), path)
         times = FromTable(str(path), **options)
         durations = times._cached_durations()
+        assert re.search(note, "\n".join(list_table_notes([times])), re.DOTALL)
         return {name: row.tolist() for name, row in zip(times.names, durations, strict=True)}
 
     return read
@@ -38,6 +42,8 @@ def read(tmp_path_factory):
 @pytest.mark.parametrize(
     ("text", "options"),
     [
+        ("worker,ms_per_step\nn1,250\nn1,9e4\nn2,1500\n", {"seconds": "ms_per_step"}),
+        ("  Node   Elapsed\n------ ---------\n n1 00:00.250\n n1 01:30.000\n n2 00:01.500\n", {}),
         ("worker,seconds\nn1,250 ms\nn1,1.5min\nn2,0:00:01.500\n", {}),
         ("worker;seconds\nn1;0,25s\nn1;00:01:30\nn2;1500000 µs\n", {}),
         ("Log of May\ndate,Node,Step time (ms)\nx,n1,250\nx,n1,9e4\nx,n2,1.5 s\n", {}),
@@ -82,9 +88,9 @@ def test_one_column_per_worker(read, text):
     [
         (
             "worker,seconds\nn1,.25\nn1,90\nn2,1.5\nTOTAL:,=SUM(B)\n",
-            "1 row of text below the table",
+            "1 row of text",
         ),
-        ("worker,seconds\nn1,.25\nn1,90\nn1 Total,90.25\nn2,1.5\n", "skipped 'n1 Total'"),
+        ("worker,seconds\nn1,.25\nn1,90\nn1 Total,90.25\nn2,1.5\n", "from line 4: 'n1 Total'"),
         ("worker,seconds\nn1,.25\nn2,NaN\nn1,90\nn2,1.5\nn1\n", "2 rows .* first at line 3"),
         ("worker,start,end\nn1,0,.25\nn1,0,90\nn2,0,1.5\nn2,2,\n", "skipped 1 row without"),
         ("n1,n2\n.25,1.5\n90,\n", "skipped 1 cell without"),
@@ -93,40 +99,34 @@ def test_one_column_per_worker(read, text):
     ],
 )
 def test_skipped_rows_are_reported(read, text, message):
-    with pytest.warns(AsgradWarning, match=message):
-        assert read(text) == EXPECTED
+    assert read(text, message) == EXPECTED
 
 
 def test_wide_table_with_totals_and_plain_names(read):
-    with pytest.warns(AsgradWarning) as caught:
-        assert read("round,oslo,rome,Sum\n1,1,2,3\nMean,1,2,3\n") == {"oslo": [1], "rome": [2]}
-    assert "skipped 'Sum', 'Mean'" in str(caught[0].message)
-    assert "one column per worker: 'oslo', 'rome'" in str(caught[1].message)
+    note = "'Mean'.*'Sum'.*one column per worker: 'oslo', 'rome'"
+    assert read("round,oslo,rome,Sum\n1,1,2,3\nMean,1,2,3\n", note) == {"oslo": [1], "rome": [2]}
 
 
-def test_spreadsheet_dates_are_told_from_seconds(read):
+def test_spreadsheet_dates_need_a_unit(read, error_line):
     text = "worker,start,end\na,46000.25,46000.5\n"
     assert read(text, unit="days") == {"a": [6 * 3600]}
     assert read(text, unit="s") == {"a": [0.25]}
-    with pytest.warns(AsgradWarning, match="as seconds; otherwise use unit=days"):
-        assert read(text) == {"a": [0.25]}
-    with pytest.warns(AsgradWarning, match="as days; otherwise use unit=s"):
-        assert read("worker,start,end\na,46000.25,46000.2501\n") == {"a": [8.64]}
+    assert "46000.25, may count days or seconds" in error_line(lambda: read(text))
 
 
 @pytest.mark.parametrize("names", [("köln", "KÖLN"), ("pc 1", "pc\u00a01"), ("alpha", "alpha.")])
 def test_similar_names_are_one_worker(read, names):
     text = "worker,seconds\n{},1\n{},2\n".format(*names)
-    with pytest.warns(AsgradWarning, match="as one worker.*rename one"):
-        assert read(text) == {names[0]: [1, 2]}
+    assert read(text, "as one worker") == {names[0]: [1, 2]}
 
 
 @pytest.mark.parametrize(("name", "is_worker"), [("Total", False), ("Max", True)])
-def test_doubtful_row_gets_the_likelier_reading_and_an_option(read, name, is_worker):
+def test_doubtful_row_is_settled_by_an_option(read, error_line, name, is_worker):
     text = f"{LONG}{name},7\n"
-    other = "skip" if is_worker else "keep"
-    with pytest.warns(AsgradWarning, match=f"'{name}' from line 5.*doubtful_rows={other}"):
-        assert (name in read(text)) == is_worker
+    if is_worker:
+        assert read(text) == EXPECTED | {name: [7]}
+    else:
+        assert f"'{name}' in line 5 may be a summary" in error_line(lambda: read(text))
     assert read(text, doubtful_rows="skip") == EXPECTED
     assert read(text, doubtful_rows="keep") == EXPECTED | {name: [7]}
 
@@ -139,14 +139,13 @@ def test_doubtful_row_gets_the_likelier_reading_and_an_option(read, name, is_wor
     ],
 )
 def test_statistics_with_unknown_names_are_skipped(read, text):
-    with pytest.warns(AsgradWarning, match="skipped"):
-        assert read(text) == EXPECTED
+    assert read(text, "skipped", doubtful_rows="skip" * ("p95" in text)) == EXPECTED
 
 
 @pytest.mark.parametrize("name", ["Max", "mean machine"])
 def test_worker_that_is_named_like_a_statistic(read, name):
-    with pytest.warns(AsgradWarning, match=f"kept '{name}'"):
-        assert read(f"worker,seconds\nAnn,1\nBob,4\n{name},4\nZoe,2\n")[name] == [4]
+    text = f"worker,seconds\nAnn,1\nBob,4\n{name},4\nZoe,2\n"
+    assert read(text)[name] == [4]
 
 
 @pytest.mark.parametrize("axis", ["Step", "Relative Time (Process)"])
@@ -191,37 +190,39 @@ LONG = "worker,seconds\nn1,.25\nn1,90\nn2,1.5\n"
 @pytest.mark.parametrize(
     ("text", "message"),
     [
-        (LONG + "Mean,30.58\nMin,.25\nMax,90\nSD,51.46\n", "'Mean', 'Min', 'Max', 'SD' as totals"),
-        (LONG + "Mean (n1),45.1\nn2 average,1.5\n", "as totals"),
-        (LONG + "\nMeasured on 3 May, 2026, at night\n", "1 row of text below the table"),
-        (LONG + "\nSource: cluster log,2026\n", "1 row of text below the table"),
-        (f"```\n{LONG}```\n", "1 row of text below the table"),
-        (LONG.replace("\n", "\n,-\n", 1), "1 row of text below the header"),
+        (LONG + "Mean,30.58\nMin,.25\nMax,90\nSD,51.46\n", "'Mean', 'Min', 'Max', 'SD'"),
+        (LONG + "Mean (n1),45.1\nn2 average,1.5\n", "2 totals"),
+        (LONG + "\nMeasured on 3 May, 2026, at night\n", "1 row of text"),
+        (LONG + "\nSource: cluster log,2026\n", "1 row of text"),
+        (f"```\n{LONG}```\n", "1 row of text"),
+        (LONG.replace("\n", "\n,-\n", 1), "1 row of text"),
         (LONG.replace("90", "90,,rebooted"), "1 cell beside the table"),
-        ("worker,seconds\n,[ms]\nn1,250\nn1,9e4\nn2,1500\n", "1 row of text below the header"),
-        ("n1,n2\nmin,ms\n.25 s,1500\n1.5,1 s\n", "below the header"),
+        ("worker,seconds\n,[ms]\nn1,250\nn1,9e4\nn2,1500\n", "1 row of text"),
+        ("n1,n2\nmin,ms\n.25 s,1500\n1.5,1 s\n", "1 row of text"),
     ],
 )
 def test_only_jobs_are_read(read, text, message):
-    with pytest.warns(AsgradWarning, match=message):
-        durations = read(text)
+    durations = read(text, message)
     assert durations == (EXPECTED if "worker" in text else {"n1": [0.25, 90], "n2": [1.5, 1]})
 
 
 def test_wide_table_with_remarks_and_statistics(read):
     text = "step,n1,n2,Max,remarks\n1,1,2,2,\n2,5,4,5,hot\n3,3,9,9,\nMedian,3,4,5,\n"
-    with pytest.warns(AsgradWarning, match="skipped 'Max', 'Median' as totals"):
-        assert read(text) == {"n1": [1, 5, 3], "n2": [2, 4, 9]}
+    assert read(text, "'Median'.*'Max'") == {"n1": [1, 5, 3], "n2": [2, 4, 9]}
 
 
 def test_job_that_equals_a_sum_leaves_the_totals_intact(read):
     text = "worker,seconds\na,1\na,2\na total,3\nb,2\nb,5\nb total,7\nGrand Total,10\n"
-    with pytest.warns(AsgradWarning, match="skipped 'a total', 'b total', 'Grand Total'"):
-        assert read(text) == {"a": [1, 2], "b": [2, 5]}
+    assert read(text, "'a total', 'b total', 'Grand Total'") == {"a": [1, 2], "b": [2, 5]}
 
 
 def test_worker_may_be_called_max(read):
     assert read("worker,seconds\nann,1\nann,3\nmax,3\nmax,2\nmax,4\n")["max"] == [3, 2, 4]
+
+
+def test_numbers_of_savetxt_sort_as_numbers(read):
+    rows = "".join(f"{i:.18e},{i % 2 + 1:.18e}\n" for i in range(12))
+    assert [*read(f"# worker,seconds\n{rows}").items()] == [(str(i), [i % 2 + 1]) for i in range(12)]
 
 
 def test_color_codes_are_removed_from_names(read):
@@ -239,7 +240,7 @@ def test_unicode_forms_are_one_worker(read):
         (LONG + "node 3,timed out\n", "line 5: seconds must be a number >= 0, got 'timed out'"),
         ("worker,seconds,gpu\na,1,x\nb,,\nc,3,x\n", "all times of 'b' are missing"),
         ("gpu0,gpu1,gpu2\n1,2,OOM\n3,4,OOM\n", "gpu2 must be a number >= 0, got 'OOM'"),
-        (LONG + "\nhost,memory\nn1,16\n", "line 6: seconds must be a number >= 0, got 'memory'"),
+        (LONG + "\nhost,memory\nn1,16\n", "line 6, 'host, memory', may begin a second table"),
         ("worker,seconds\n,ticks\na,1\n", "or a unit such as ms, got 'ticks'"),
         ("worker,start,end\na,3/4/26 23:59,3/5/26 0:01\n", "may begin with the day or the month"),
         ("worker,seconds\na,3 kg\n", "seconds must be a number >= 0, got '3 kg'"),
@@ -248,6 +249,11 @@ def test_unicode_forms_are_one_worker(read):
         ("worker,start,end\na,2,1\n", "with start <= end, got '2' and '1'"),
         ("worker,start,end\na,1700000000000,1700000000250\n", "as in unit=ms"),
         ("host,rank,seconds\na,0,1\n", "'worker'. Valid: host, rank, seconds"),
+        ("step,gpu0 (it/s),gpu1 (it/s)\n1,4,1\n2,4.1,0.9\n", "'gpu0 (it/s)' is a rate"),
+        ("host,queue_duration,train_time\na,31,12\nb,2,40\n", "or 'train_time' may hold"),
+        ("gpu,latency\n0,0.41\n1,0.95\n", "name the columns with worker= and seconds="),
+        ("pc,dauer\n1,0.41\n2,0.95\n1,0.4\n", "name the columns with worker= and seconds="),
+        ("node|elapsed\nn1|00:01:30\nNone assigned|00:00:00\n", "'None assigned' have not run"),
         ("gpu,time\n0,1\n1,2\n", "unknown column"),
         ("0,1\n1,2\n", "unknown column"),
         ("n1,n1\n1,2\n", "column 'n1' appears 2 times"),
@@ -272,15 +278,14 @@ def test_parquet_temporal_columns(read):
     start = pa.array([datetime(1970, 1, 1)] * 3, pa.timestamp("ns"))
     end = pa.array([250, 90_000, 1500], pa.timestamp("ms"))
     assert read({"worker": workers, "start": start, "end": end}) == EXPECTED
-    with pytest.warns(AsgradWarning, match="skipped 1 cell"):
-        assert read({"n1": [0.25, 90], "n2": [1.5, None]}) == EXPECTED
+    assert read({"n1": [0.25, 90], "n2": [1.5, None]}, "skipped 1 cell") == EXPECTED
 
 
 def test_limits_on_rows_and_workers(read, error_line, monkeypatch):
     columns = {"worker": [0, 1, 2], "seconds": [1, 1, 1]}
     monkeypatch.setattr(table_reader, "MAX_WORKERS", 2)
-    assert "row 2: a table may have at most 2 workers" in error_line(lambda: read(columns))
-    monkeypatch.setattr(parquet_table, "MAX_LINES", 2)
+    assert "a table may have at most 2 workers" in error_line(lambda: read(columns))
+    monkeypatch.setattr("asgrad._utils.tables.grid.MAX_LINES", 2)
     assert "may have at most 2 rows" in error_line(lambda: read(columns))
 
 
@@ -314,13 +319,12 @@ def test_written_table_is_read_back(read, jobs, separator, newline, form):
     ),
 )
 def test_any_text_gives_durations_or_one_line_error(read, header, pieces):
-    with warnings.catch_warnings(action="ignore", category=AsgradWarning):
-        try:
-            durations = read(header + "".join(pieces))
-        except AsgradError as error:
-            message = str(error)
-        else:
-            assert durations
-            assert all(row and all(time >= 0 for time in row) for row in durations.values())
-            return
+    try:
+        durations = read(header + "".join(pieces))
+    except AsgradError as error:
+        message = str(error)
+    else:
+        assert durations
+        assert all(row and all(time >= 0 for time in row) for row in durations.values())
+        return
     assert len(message.splitlines()) == 1

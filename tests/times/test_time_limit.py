@@ -1,11 +1,13 @@
 """A constant column, such as a time limit, is not silently taken for the jobs' durations."""
 
+import re
+
 import numpy as np
 import pandas as pd
 import pytest
 
 import asgrad as ag
-from asgrad.errors import AsgradWarning
+from asgrad.errors import AsgradError
 
 TIMES = [4.0, 11.5, 4.25]
 DATES = pd.to_datetime(["2026-03-01 10:00", "2026-03-01 10:20", "2026-03-01 10:50"])
@@ -27,19 +29,18 @@ def read(request, tmp_path):
 
 @pytest.mark.parametrize("limit", ["timeout_duration", "max_runtime", "duration"])
 @pytest.mark.parametrize("other", ["train_time", "wallTime", "fit (s)", "time"])
-def test_constant_guess_warns_until_a_column_is_named(read, limit, other):
+def test_constant_guess_is_an_error_until_a_column_is_named(read, limit, other):
     columns = {limit: 900, other: TIMES}
-    with pytest.warns(AsgradWarning, match=f"'{limit}' is read as the durations") as caught:
-        assert read(columns) == [900] * 3
-    assert f"unlike '{other}'." in str(caught[0].message)
+    with pytest.raises(AsgradError, match=re.escape(f"'{limit}' or '{other}' may hold")):
+        read(columns)
     assert read(columns, seconds=other) == [4, 4.25, 11.5]
     assert read(columns, seconds=limit) == [900] * 3
 
 
-def test_constant_guess_warns_beside_starts_and_ends(read):
+def test_constant_guess_is_an_error_beside_starts_and_ends(read):
     columns = {"start": DATES, "end": DATES + pd.to_timedelta([4, 11, 5], "s")}
-    with pytest.warns(AsgradWarning, match="unlike 'start', 'end'"):
-        assert read(columns | {"max_runtime": 900}) == [900] * 3
+    with pytest.raises(AsgradError, match="or 'start', 'end' may hold"):
+        read(columns | {"max_runtime": 900})
     assert read(columns) == [4, 5, 11]
 
 

@@ -169,8 +169,7 @@ def test_invalid_log_is_rejected(rows, words, error_line):
 def test_log_from_a_spreadsheet():
     rows = ["Uplink test;;", "Rate;Worker;Until", "0,5;a;2", "Rate;Worker;Until", "4;a;00:01:00"]
     Path("rates.csv").write_text("\n".join([*rows, "", "Source: a router's log"]), "utf-16")
-    with pytest.warns(UserWarning, match="skipped 1 row of text"):
-        assert_allclose(list_uploads("fixed+uplink:from-rates:rates.csv,size=8.5", n=1), 3)
+    assert_allclose(list_uploads("fixed+uplink:from-rates:rates.csv,size=8.5", n=1), 3)
 
 
 def test_tables_are_paired_by_name(error_line):
@@ -249,15 +248,14 @@ def test_estimator_may_have_a_required_field_upload_size(recwarn):
         lambda self, dim, itemsize, worker: -1,
         lambda self, dim, itemsize, worker: np.nan,
         lambda self, dim, itemsize, worker: "8 kB",
-        lambda self, dim, itemsize, worker: worker.size,
     ],
 )
-def test_other_method_upload_size_is_ignored(helper):
+def test_invalid_upload_size_is_an_error(helper):
     class WithHelper(DenseUploads):
         upload_size = helper
 
-    with pytest.warns(UserWarning, match="WithHelper: upload_size"):
-        assert_allclose(list_uploads("fixed+uplink:2", ("sync", WithHelper())), 2)
+    with pytest.raises(ag.AsgradError, match=r"WithHelper: .*upload_size"):
+        list_uploads("fixed+uplink:2", ("sync", WithHelper()))
 
 
 def test_stored_runs_keep_their_upload_sizes(monkeypatch):

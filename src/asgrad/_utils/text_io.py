@@ -1,16 +1,14 @@
-"""Tolerant reading of users' text files: compression, encodings and size limits."""
+"""Reading of users' text files: compression, encodings and size limits."""
 
 from __future__ import annotations
 
-import bz2
 import codecs
-import gzip
-import lzma
 import os
 import re
 import zipfile
-import zlib
-from collections.abc import Callable
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import ExitStack, contextmanager
+from io import BytesIO
 from pathlib import Path
 from typing import Any
 
@@ -21,37 +19,35 @@ MAX_TEXT_BYTES = 250_000_000
 """Maximum size of a table or edge list after decompression."""
 MAX_LINES = 10_000_000
 MAX_LINE_BYTES = 1_000_000
-
-_DECOMPRESSORS: dict[bytes, Callable[..., Any]] = {
-    b"\x1f\x8b": gzip.open,
-    b"BZh": bz2.open,
-    b"\xfd7zXZ\0": lzma.open,
-}
 ZIP_MAGIC = b"PK\x03\x04"
-READ_ERRORS = (
-    *(OSError, EOFError, ValueError, zlib.error, lzma.LZMAError, zipfile.BadZipFile),
-    RuntimeError,  # a ZIP file that is encrypted, or compressed by an unknown method
-)
+
+_UNICODE = "utf-8", "utf-8-sig", "utf-16", "utf-32"
+_CODE_PAGES = *(f"cp{n}" for n in (*range(1250, 1258), 874, 932, 949, 950)), "gb18030", "latin-1"
+_WORD_BREAKS = bytes.maketrans(bytes(range(1, 64)), b" " * 63)  # digits and most punctuation
 _CHUNK_BYTES = 1 << 16  # less than MAX_LINE_BYTES, so a line that is too long spans chunks
-_MEMORY_PER_BYTE = 8  # the bytes, the string, a StringIO of 4 bytes per character and the numbers
+_MEMORY_PER_BYTE = 8  # the bytes, the string, the cells and the numbers
 _JSON = re.compile(r'\s*(\{\s*["}]|\[\s*[\[{"\]]|\[\s*[\d.]+\s*,)')
 
 
-def open_decompressed(path: str | Path) -> Any:
-    """Open a file in binary mode, decompressing gzip, bzip2 or xz and recoding UTF-16 to UTF-8."""
-    with open(path, "rb") as file:
-        start = file.read(6)
-    if start.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)):  # Excel, PowerShell
-        return codecs.EncodedFile(open(path, "rb"), "utf-8", "utf-16")
-    openers = (opener for magic, opener in _DECOMPRESSORS.items() if start.startswith(magic))
-    return next(openers, open)(path, "rb")
+@contextmanager
+def open_decompressed(path: str | Path) -> Iterator[Any]:
+    """Open a binary file that may be compressed. Damaged content raises OSError or ValueError."""
+    from xopen import xopen
+
+    with open(path, "rb") as named, open(named.fileno(), "rb", closefd=False) as raw:
+        try:
+            with xopen(raw, "rb", threads=0) as file:  # without a name, the content decides
+                yield file
+        except (OSError, ValueError, MemoryError):
+            raise
+        except Exception as error:  # each decompressor has its own errors
+            raise OSError(str(error)) from error
 
 
-def read_text(caller: str, path: str | Path) -> str:
-    """Return the text of a file in UTF-8 or UTF-16, falling back to Latin-1.
+def read_text(caller: str, path: str | Path, encodings: Sequence[str] = ()) -> tuple[str, str]:
+    """Return the text of a file and its encoding, which is "utf-8" for any form of Unicode.
 
-    The fallback covers Windows code pages. A wrong guess affects only names, and keeps them
-    distinct.
+    If `encodings` are given, a file that is not in Unicode has one of them.
 
     Raises
     ------
@@ -59,38 +55,90 @@ def read_text(caller: str, path: str | Path) -> str:
         If the file is unreadable, binary or JSON, or exceeds a limit.
     """
     try:
-        with _open_text(caller, os.path.expanduser(path)) as file:
+        with _open_content(caller, os.path.expanduser(path)) as file:
             content = _read_within_limits(caller, path, file)
-    except AsgradError:
+    except (AsgradError, MemoryError):
         raise
-    except READ_ERRORS as error:
+    except Exception as error:  # each decompressor has its own errors
         reason = getattr(error, "strerror", None) or short_repr(str(error))[1:-1]
         raise AsgradError(f"{caller}: {path} cannot be read: {reason}.") from error
+    encoding = _detect_encoding(content, encodings)
     try:
-        is_utf16 = content.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE))  # in an archive
-        text = content.decode("utf-16" if is_utf16 else "utf-8-sig")
-    except UnicodeDecodeError:
-        text = content.decode("latin-1")
+        text = content.decode(encoding) if encoding else "\0"
+    except UnicodeDecodeError as error:
+        line = content.count(b"\n", 0, error.start) + 1
+        raise AsgradError(
+            f"{caller}: {path}, line {line}: the text is not valid {encoding}; save the file in "
+            "UTF-8, or give its encoding."
+        ) from error
     if "\0" in text:
         raise AsgradError(f"{caller}: {path} is not a text file; save it as CSV.")
     if _JSON.match(text):
         raise AsgradError(f"{caller}: {path} is JSON, which is not supported; save it as CSV.")
-    return text
+    return text, "utf-8" if encoding in _UNICODE else encoding
 
 
-def _open_text(caller: str, path: str) -> Any:
+def list_encodings(names: Iterable[str], known: str = "utf-8") -> list[str]:
+    """Return the encodings for a file that repeats some `names`. A few rows are detected badly.
+
+    That is the `known` one of the file with the names, or else any code page that can hold them.
+    """
+    if known != "utf-8":
+        return [known]
+    text = "".join(names)
+    return [page for page in _CODE_PAGES if text.encode(page, "ignore").decode(page) == text]
+
+
+def parse_encoding(caller: str, encoding: object) -> str:
+    """Return the validated option `encoding`."""
+    try:
+        _detect_encoding("é".encode(), [name := codecs.lookup(str(encoding)).name])
+    except (LookupError, ValueError):
+        raise AsgradError(
+            f"{caller} must name an encoding such as cp1252, got {short_repr(encoding)}."
+        ) from None
+    return name
+
+
+def _detect_encoding(content: bytes | bytearray, encodings: Sequence[str]) -> str:
+    """Return Python's name for the encoding of `content`, or "" if it is binary."""
+    import chardet
+
+    # Numbers and repetitions would mislead the detector, so it gets the distinct words.
+    words: dict[bytes, None] = {}
+    file = BytesIO(content)
+    while block := file.read(_CHUNK_BYTES) + file.readline():
+        if not block.isascii():
+            words |= dict.fromkeys(block.translate(_WORD_BREAKS).split())
+    sample = b" ".join(words)
+    found = chardet.detect(
+        sample,
+        encoding_era=chardet.EncodingEra.ALL if encodings else chardet.EncodingEra.MODERN_WEB,
+        max_bytes=len(sample) + 1,
+        prefer_superset=True,
+        compat_names=False,
+        include_encodings=[*_UNICODE, *encodings] if encodings else None,
+        no_match_encoding=encodings[-1] if encodings else "cp1252",
+    )["encoding"]
+    return codecs.lookup(found).name if found else ""
+
+
+@contextmanager
+def _open_content(caller: str, path: str) -> Iterator[Any]:
     """Open a file like `open_decompressed`, or the only file in a ZIP archive."""
-    with open(path, "rb") as file:
+    with ExitStack() as stack:
+        file = stack.enter_context(open(path, "rb"))
         if file.read(4) != ZIP_MAGIC or not zipfile.is_zipfile(file):
-            return open_decompressed(path)
-    with zipfile.ZipFile(path) as archive:
+            yield stack.enter_context(open_decompressed(path))
+            return
+        archive = zipfile.ZipFile(file)
         # macOS adds hidden files with metadata.
         names = [name for name in archive.namelist() if not re.search(r"/$|(^|/)\.[^/]+$", name)]
         if len(names) != 1:
             raise AsgradError(
                 f"{caller}: {path} must hold one file, got {short_repr(names)}. Unpack it."
             )
-        return archive.open(names[0])
+        yield stack.enter_context(archive.open(names[0]))
 
 
 def _read_within_limits(caller: str, path: str | Path, file: Any) -> bytearray:

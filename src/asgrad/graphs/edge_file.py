@@ -112,7 +112,7 @@ def read_edge_file(path: str | Path) -> EdgeFile:
 
     The edges may follow a header and a line with the number of nodes, or of nodes and edges.
     """
-    text = read_text("Edges", path)
+    text = read_text("Edges", path)[0]
     check_memory("Edges", f"reading {path}", 4 * len(text) + 100 * text.count("\n"))
     nodes, weights = array("q"), array("d")
     header: list[str] = []

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import warnings
-
 import numpy as np
 import pandas as pd
 import pyarrow as pa
@@ -81,13 +79,20 @@ def with_column(name, values, position=0):
         ("index", RNG.permutation(N) // 10),
     ],
 )
-def test_leading_counter_is_dropped_with_a_warning(name, values):
+def test_leading_counter_is_dropped_with_a_note(name, values, no_warnings):
     frame = with_column(name, values)
-    with pytest.warns(AsgradWarning, match=f"dropped .*'{name}'. Confirm this with --drop"):
-        assert Logistic(frame, label="y", test=0.5).preprocessing.feature_names == KEPT
-    with warnings.catch_warnings(record=True, action="always") as caught:
-        assert load(frame, label="y", drop=name).columns == KEPT
-    assert not caught
+    problem = Logistic(frame, label="y", test=0.5)
+    assert problem.preprocessing.feature_names == KEPT
+    assert any(note.startswith("dropped") and f"'{name}'" in note for note in problem.notes)
+    assert load(frame, label="y", drop=name).columns == KEPT
+
+
+def test_leading_counter_that_matters_is_an_error_unless_it_is_named(error_line):
+    frame = pd.DataFrame({"threads": ROWS + 1, "x": NOISE.x, "y": 3 * ROWS + NOISE.x})
+    assert "'threads' may count the rows" in error_line(lambda: load(frame, label="y"))
+    assert load(frame, label="y", features=["threads", "x"]).columns == ("threads", *KEPT)
+    assert load(frame, label="y", drop="threads").columns == KEPT
+    assert load(frame.rename(columns={"threads": "patient"}), label="y").columns == KEPT
 
 
 @pytest.mark.parametrize("kind", COUNTERS)
@@ -115,18 +120,14 @@ def test_measurement_is_kept(name):
     ("name", "values"),
     [("dose_mg", ROWS), ("k", ROWS + 892), ("shift", np.resize(["08:00", "16:00"], N))],
 )
-def test_doubtful_column_is_kept_with_a_warning(name, values):
-    frame = with_column(name, values)
-    with pytest.warns(AsgradWarning, match=f"kept '{name}', which may be .* --drop"):
-        assert name in load(frame, label="y").preprocessing.columns
-    with warnings.catch_warnings(record=True, action="always") as caught:
-        load(frame, label="y", features=[name, "x"])
-    assert not caught
+def test_column_that_only_resembles_a_counter_or_time_is_kept(name, values, no_warnings):
+    assert name in load(with_column(name, values), label="y").preprocessing.columns
 
 
-def test_many_categories_with_suffixes_are_reported():
-    with pytest.warns(AsgradWarning, match="'sales' may hold numbers with suffixes"):
-        load(with_column("sales", [f"{i % 40}k" for i in ROWS]), label="y")
+def test_many_categories_with_suffixes_are_an_error(error_line):
+    frame = with_column("sales", [f"{i % 40}k" for i in ROWS])
+    assert "'sales' holds numbers with suffixes" in error_line(lambda: load(frame, label="y"))
+    assert "sales=7k" in load(frame, label="y", features="sales").columns
 
 
 def test_named_counter_is_dropped_anywhere():

@@ -10,7 +10,7 @@ import pytest
 
 import asgrad as ag
 from asgrad._utils.tables.decisions import apply_readings
-from asgrad.errors import AsgradError, AsgradWarning
+from asgrad.errors import AsgradError
 from asgrad.problems.datasets.encoding import Encoding
 
 COMMAS = ["0,5", "3,25", "2,125", "1,75"]
@@ -133,10 +133,10 @@ def test_text_in_a_data_frame_keeps_the_mark(dtype):
     ("separator", "cell", "point", "comma"),
     [(",", "2.375", 2.375, 2375), (";", "2,375", 2375, 2.375)],
 )
-def test_two_plausible_readings_warn_until_the_mark_is_given(separator, cell, point, comma):
+def test_two_plausible_readings_are_an_error_until_the_mark_is_given(separator, cell, point, comma):
     old, new = save("old", WIDE_BOTH * 5, separator), save("new", [cell])
-    with pytest.warns(AsgradWarning, match="'x', the decimal mark is taken to be a point"):
-        assert read_predicted(old, new) == pytest.approx([point])
+    with pytest.raises(AsgradError, match=f"'x': '{cell}' is ambiguous.*--decimal comma"):
+        read_predicted(old, new)
     assert read_predicted(old, new, given="point") == pytest.approx([point])
     assert read_predicted(old, new, given="comma") == pytest.approx([comma])
 
@@ -198,7 +198,9 @@ def test_option_holds_for_a_number_above_the_training_range(amounts, without, no
 
 
 @pytest.mark.parametrize("without", [(), ("mark", "signs", "range")])
-def test_clearly_wrong_option_is_overruled_with_a_warning(without):
+def test_clearly_wrong_option_is_an_error(without):
     files = save("old", COMMAS * 5), save("new", [2.375])
-    with pytest.warns(AsgradWarning, match="the decimal mark is taken to be a point"):
-        assert read_predicted(*files, without=without, decimal="comma") == pytest.approx([2.375])
+    with pytest.raises(AsgradError, match=r"'2\.375' is ambiguous"):
+        read_predicted(*files, without=without, decimal="comma")
+    found = read_predicted(*files, without=without, decimal="comma", given="point")
+    assert found == pytest.approx([2.375])

@@ -12,9 +12,9 @@ from sklearn.impute import SimpleImputer
 from sklearn.preprocessing import StandardScaler
 
 import asgrad as ag
+from asgrad._utils.tables.column import Column
 from asgrad.experiments.comparison.config import CompareConfig
 from asgrad.problems.datasets import loading
-from asgrad.problems.datasets.column_parser import _cast_finite
 from asgrad.problems.fingerprint import fingerprint
 
 
@@ -30,7 +30,7 @@ def test_arrow_reads_numbers_as_python_does():
     cells = ["", "-0", "1e-400", "4.9e-324", "9007199254740993", "nan(1)", "inf", "1e999"]
     cells += ["".join(rng.choice(list("0019.,+-eEx_ d"), rng.integers(1, 6))) for _ in range(2000)]
     cells += [f"{value:.25e}" for value in rng.normal(size=100)]
-    results = {cell: _cast_finite(pa.array([cell])) for cell in cells}
+    results = {cell: Column(pa.array([cell])).plain for cell in cells}
     read = {cell: numbers[0] for cell, numbers in results.items() if numbers is not None}
     assert len(read) > 150
     for cell, number in read.items():

@@ -1,4 +1,4 @@
-"""Imperfect rows to predict are read as in training, or cause a warning."""
+"""Imperfect rows to predict are read as in training, or cause an error. Odd values cause a warning."""
 
 from contextlib import nullcontext
 from pathlib import Path
@@ -8,7 +8,7 @@ import pandas as pd
 import pytest
 
 import asgrad as ag
-from asgrad.errors import AsgradWarning
+from asgrad.errors import AsgradError, AsgradWarning
 from asgrad.problems.datasets.encoding import Encoding
 
 RNG = np.random.default_rng(0)
@@ -49,20 +49,20 @@ def test_values_near_the_range_are_silent(no_warnings):
     assert features[:, 0] == pytest.approx((values - TABLE.a.mean()) / TABLE.a.std(ddof=0))
 
 
-def test_short_row_warns_unlike_an_empty_cell(no_warnings):
-    with pytest.warns(AsgradWarning, match="cells are missing in line 4, so the last columns"):
+def test_short_row_is_an_error_unlike_an_empty_cell(no_warnings):
+    with pytest.raises(AsgradError, match="line 4 has 1 of 2 cells"):
         fit().encode(write("a,b\n300,0.5\n,0.5\n400\n500,\n"))
     fit().encode(write("a,b\n300,0.5\n,0.5\n400,\n"))
 
 
-def test_extra_cell_warns_until_it_is_quoted():
-    with pytest.warns(AsgradWarning, match="one cell more than the header"):
+def test_extra_cell_is_an_error_until_it_is_quoted():
+    with pytest.raises(AsgradError, match="line 2: .* beyond the 2 named columns"):
         fit().encode(write("a,b\n1,250,0.5\n"))
     features = fit().encode(write('a,b\n"1,250",0.5\n')).features
     assert features[0, 0] == pytest.approx((1250 - TABLE.a.mean()) / TABLE.a.std(ddof=0))
 
 
-def test_other_sheets_warn_if_they_have_the_columns():
+def test_other_sheets_are_an_error_if_they_have_the_columns():
     notes = pd.DataFrame({"remark": ["checked", "in May"]})
 
     def count_rows(**sheets):
@@ -73,39 +73,49 @@ def test_other_sheets_warn_if_they_have_the_columns():
 
     codebook = pd.DataFrame({"column": ["a", "b"], "meaning": ["area", "share"]})
     assert count_rows(notes=notes, offers=TABLE[:3], codebook=codebook) == 3
-    with pytest.warns(AsgradWarning, match="only the sheet 'past' is predicted, not 'offers';"):
-        count_rows(past=TABLE.assign(id=1), offers=TABLE[["a"]].assign(id=2))
-    with pytest.warns(AsgradWarning, match="only the sheet 'past' is predicted, not 'offers';"):
-        assert count_rows(past=TABLE, notes=notes, offers=TABLE[:3]) == 40
+    with pytest.raises(AsgradError, match="'past' and 'offers' have the same columns"):
+        count_rows(past=TABLE.assign(y=1), notes=notes, offers=TABLE[:3])
 
 
 @pytest.mark.parametrize("index", [False, True])
-def test_header_of_numbers_warns_after_training_without_one(index):
+def test_header_of_numbers_is_an_error_after_training_without_one(index):
     encoding = fit(header=False)
     rows = TABLE[:5].set_axis([0, 1], axis=1)
     assert encoding.encode(write(rows.to_csv(index=False, header=False))).lines.size == 5
-    with pytest.warns(AsgradWarning) as caught:
+    with pytest.raises(AsgradError, match="line 1, '0, 1', may be a header"):
         encoding.encode(write(rows.to_csv(index=index)))
-    assert "'0', '1', is predicted" in str(caught[0].message)
 
 
 @pytest.mark.parametrize(
     ("columns", "text", "empty", "predicted"),
     [
-        ("ab", "a,b\n300,0.5\n,\n\n400,0.5\n,\n", "2 rows .* line 3, 6", [2, 5]),
-        ("a", 'a\n300\n""\n400\n""\n', "2 rows .* line 3, 5", [2, 4]),
-        ("a", "a\n\n300\n400\n\n", "1 row .* line 2", [3, 4]),
+        ("ab", "a,b\n300,0.5\n,\n\n400,0.5\n,\n", "2 empty rows, from line 3", [2, 5]),
+        ("a", 'a\n300\n""\n400\n""\n', "1 empty row, from line 3", [2, 4]),
+        ("a", "a\n\n300\n400\n\n", "1 empty row, from line 2", [3, 4]),
     ],
 )
 def test_rows_of_empty_cells_are_named(columns, text, empty, predicted):
-    with pytest.warns(AsgradWarning, match=f"no prediction for {empty}\\.$"):
-        assert fit(TABLE[[*columns]]).encode(write(text)).lines.tolist() == predicted
+    rows = fit(TABLE[[*columns]]).encode(write(text))
+    assert (rows.lines.tolist(), rows.notes) == (predicted, [f"no prediction for {empty}"])
 
 
 def test_empty_row_of_a_sheet_is_named():
     TABLE[:3].reindex([0, 9, 1]).to_excel("new.xlsx", index=False)
-    with pytest.warns(AsgradWarning, match="1 row of empty cells, in line 3"):
-        assert fit().encode(Path("new.xlsx")).lines.tolist() == [2, 4]
+    rows = fit().encode(Path("new.xlsx"))
+    assert rows.lines.tolist() == [2, 4]
+    assert rows.notes == ["no prediction for 1 empty row, from line 3"]
+
+
+@pytest.mark.parametrize(
+    ("text", "predicted"),
+    [
+        ("a,b\nkg,m\n300,0.5\n400,\n", [3, 4]),
+        ("id,a,b\n,[kg],-\n1,300,0.5\nid,a,b\n2,,\n\nSource: our survey\n", [3, 5]),
+        ("id,a,b\nx,,\ny,NA,NA\nz,unknown,0.5\nw,,\n", [2, 3, 4, 5]),
+    ],
+)
+def test_units_and_notes_get_no_prediction_unlike_incomplete_rows(text, predicted, no_warnings):
+    assert fit().encode(write(text)).lines.tolist() == predicted
 
 
 def test_blank_lines_are_silent(no_warnings):
@@ -154,7 +164,7 @@ def test_digits_stay_unknown_among_other_categories(known):
         ("{}%", "100%", None),
     ],
 )
-def test_changed_unit_warns(trained, cell, doubt, no_warnings):
+def test_changed_unit_is_an_error(trained, cell, doubt, no_warnings):
     encoding = fit(TABLE.assign(a=TABLE.a.map(trained.format)))
-    with pytest.warns(AsgradWarning, match=doubt) if doubt else nullcontext():
+    with pytest.raises(AsgradError, match=doubt) if doubt else nullcontext():
         encoding.encode(write(f"a,b\n{cell},0.5\n"))

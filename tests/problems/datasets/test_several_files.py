@@ -1,4 +1,4 @@
-"""Doubtful files get a warning that a comparison stores, and correct ones get none."""
+"""Doubtful files are an error, and correct ones are read."""
 
 import json
 from pathlib import Path
@@ -8,25 +8,17 @@ import pandas as pd
 import pytest
 
 import asgrad as ag
-from asgrad.errors import AsgradError, AsgradWarning
+from asgrad.errors import AsgradError
 from asgrad.problems import Logistic
 
 RNG = np.random.default_rng(0)
 TABLE = pd.DataFrame({"a": RNG.normal(size=80), "y": RNG.integers(2, size=80)})
-SMALL = {"stepsizes": [0.1], "seeds": 1, "steps": 6, "metric": "loss", "threads": 1}
-
-pytestmark = pytest.mark.usefixtures("no_figures")
 
 
 @pytest.fixture(autouse=True)
 def in_folder(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     Path("parts").mkdir()
-
-
-def get_stored_warnings(problem, times="fixed"):
-    ag.compare(problem, times, "sync", out="run", **SMALL)
-    return " ".join(ag.Comparison.load("run").scenarios[0].warnings)
 
 
 def load_parts(*names):
@@ -48,9 +40,8 @@ def load_parts(*names):
     ],
 )
 def test_test_file_among_the_training_files_is_named(names):
-    with pytest.warns(AsgradWarning, match=f"including '{names[1]}'"):
-        problem = load_parts(*names)
-    assert names[1] in get_stored_warnings(problem)
+    with pytest.raises(AsgradError, match=f"including '{names[1]}'"):
+        load_parts(*names)
 
 
 @pytest.mark.parametrize(
@@ -70,11 +61,10 @@ def test_tables_of_clients_get_advice_that_works(source, options):
 
 
 def test_setting_that_is_named_like_a_duration_is_doubted():
-    problem = Logistic(TABLE, label="y", n_workers=2)
     rows = "a,81,10\nb,161,10\n"
     Path("tune.csv").write_text(f"hostname,time_this_iter_s,config/evaluation_duration\n{rows}")
-    with pytest.warns(AsgradWarning, match="evaluation_duration' is read as the durations"):
-        assert "time_this_iter_s" in get_stored_warnings(problem, "from-table:tune.csv")
+    with pytest.raises(AsgradError, match="evaluation_duration' or 'time_this_iter_s' may hold"):
+        ag.times.FromTable("tune.csv").measured()
     named = ag.times.FromTable("tune.csv", seconds="time_this_iter_s")
     assert np.concatenate(named.measured()).tolist() == [81, 161]
     Path("plain.csv").write_text(f"hostname,step_duration,queue_time\n{rows}")

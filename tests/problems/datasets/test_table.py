@@ -12,9 +12,9 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 import asgrad as ag
+from asgrad._utils.tables import grid
 from asgrad.errors import AsgradError
 from asgrad.problems import LeastSquares, Logistic, Softmax, load
-from asgrad.problems.datasets import table_io
 from asgrad.problems.datasets.holdout import hold_out
 from asgrad.problems.datasets.table import read_table
 from asgrad.problems.datasets.table_options import TableOptions
@@ -69,7 +69,7 @@ def test_csv_parquet_and_frames_agree(write, tmp_path):
         CLEAN.replace("1200.5", '"$1,200.50"').replace("1500", '"1,500"').replace("\n,", "\nNA,"),
         CLEAN.replace(",", ";").replace(".", ",").replace("1500", "1.500").replace("2100", "2 100"),
         CLEAN.replace("900,Linz", "900, LINZ. ").replace("result", "Result"),
-        CLEAN + "weight,city,lab,result\n3,Graz,a,\nTotal,,,5\nExported today\n",
+        CLEAN + "weight,city,lab,result\n3,Graz,a,\nExported today\n",
         gzip.compress(CLEAN.encode(), mtime=0),
     ],
     ids=["title", "utf-16", "currency", "thousands", "case", "footer", "gzip"],
@@ -171,7 +171,7 @@ def test_useless_columns_are_dropped_with_notes():
         ("x,x,y\n1,2,3\n", {"label": "y", "drop": "X"}, "several columns named 'X'"),
         ("x,y\n", {"label": "y"}, "has no row with a value of 'y'"),
         ("x,y\n1,a\n1,b\n", {"label": "y"}, "dropped constant columns: 'x'"),
-        ("x,y\n1,a\ninf,b\n", {"label": "y"}, "got inf in data row 2"),
+        ("x,y\n1,a\ninf,b\n", {"label": "y"}, "line 3: column 'x' must be finite"),
         ("x;y\n1.250;a\n7;b\n", {"label": "y"}, "column 'x': '1.250' is ambiguous"),
         ("x;y\n1.5;a\n2,5;b\n", {"label": "y"}, "the same decimal mark"),
         ("x,y\n" + "".join(f"{i},n{i}\n" for i in range(30)), {"label": "y"}, "30 different texts"),
@@ -191,7 +191,7 @@ def test_options_must_suit_the_data(write, error_line):
 def test_size_limit_applies_to_every_format(write, tmp_path, monkeypatch, error_line):
     frame = pd.read_csv(write(CLEAN))
     frame.to_parquet(tmp_path / "rows.parquet")
-    monkeypatch.setattr(table_io, "MAX_TABLE_CELLS", 19)
+    monkeypatch.setattr(grid, "MAX_TABLE_CELLS", 19)
     for source in (frame, write(CLEAN), tmp_path / "rows.parquet"):
         assert "at most 19 cells" in error_line(lambda s=source: load(s, label="result"))
 

@@ -56,7 +56,7 @@ def test_aligned_columns(tmp_path, error_line):
     (path := tmp_path / "t.txt").write_text(text)
     check(load(path, label="y"))
     path.write_text(text.replace("NaN", "   "))
-    assert "line 4: there must be 3 columns, got 2" in error_line(lambda: load(path, label="y"))
+    assert "line 4 has 2 of 3 cells" in error_line(lambda: load(path, label="y"))
 
 
 def test_file_without_header_loses_no_rows(tmp_path, error_line):
@@ -64,7 +64,7 @@ def test_file_without_header_loses_no_rows(tmp_path, error_line):
     assert load(path, label="2").targets.tolist() == [2, 2, 3, 3]
     assert load(path, label=-1, header=True).targets.tolist() == [2, 3, 3]
     path.write_text("7,5,ca. 3,2\n0,1,1,2\n4,4,5,3\n")
-    assert load(path, label=-1).targets.tolist() == [2, 2, 3]
+    assert load(path, label=-1, missing="ca. 3").targets.tolist() == [2, 2, 3]
     path.write_text("0,1,2\n7,5,2\n0,1,2\n4,4,3\n")  # pandas numbers unnamed columns
     assert load(path, label=2).targets.tolist() == [2, 2, 3]
     assert load(path, label=2, header=False).targets.tolist() == [2, 2, 2, 3]
@@ -100,9 +100,9 @@ def test_excel_workbook(tmp_path, monkeypatch, error_line):
         pd.DataFrame({"About": ["Measurements of May"]}).to_excel(writer, sheet_name="Notes")
         FRAME.to_excel(writer, sheet_name="May", startrow=2)
     check(data := load(path, label="y"))
-    assert "t.xlsx: of 2 sheets, only 'May' is read" in data.notes
-    monkeypatch.setitem(sys.modules, "openpyxl", None)
-    assert 'pip install "openpyxl>=3.1.5"' in error_line(lambda: load(path, label="y"))
+    assert "t.xlsx: of 2 sheets, read 'May'" in data.notes
+    monkeypatch.setitem(sys.modules, "python_calamine", None)
+    assert 'pip install "python-calamine>=0.12"' in error_line(lambda: load(path, label="y"))
 
 
 def test_folder_of_parquet_parts(tmp_path, error_line):
@@ -114,7 +114,7 @@ def test_folder_of_parquet_parts(tmp_path, error_line):
     FRAME[["x"]].to_parquet(tmp_path / "train.parquet")
     assert "must have the same columns" in error_line(lambda: load(tmp_path, label="y"))
     FRAME.to_parquet(tmp_path / "test.parquet")
-    assert "got training and test files" in error_line(lambda: load(tmp_path, label="y"))
+    assert "including 'test.parquet'" in error_line(lambda: load(tmp_path, label="y"))
     FRAME.to_parquet(tmp_path / "by-town", partition_cols=["town"])
     data = load(tmp_path / "by-town", label="y", owner="town")
     assert (data.owners.tolist(), data.targets.tolist()) == (

@@ -2,17 +2,15 @@
 
 from __future__ import annotations
 
-import warnings
-
 import numpy as np
 import pandas as pd
 import pytest
 
-from asgrad._utils.tables import excel
-from asgrad.errors import AsgradWarning
 from asgrad.problems import LeastSquares, load
 from asgrad.problems.datasets.table import read_table
 from asgrad.problems.datasets.table_options import TableOptions
+
+pytestmark = pytest.mark.usefixtures("no_warnings")
 
 VALUES = np.random.default_rng(0).normal([170, 70, 120], 9, (12, 3)).round(1)
 SITES = np.repeat(["north", "south", "west"], 4).tolist()
@@ -42,6 +40,12 @@ def read(source, **options):
     return read_table(source, TableOptions.parse(**{"label": "y", **options}))
 
 
+def noted(table, text):
+    """Return `table` after asserting that one of its notes has `text`."""
+    assert text in "\n".join(table.notes)
+    return table
+
+
 def check(table):
     """Assert that `table` holds exactly ROWS."""
     numbers = [table.columns["height"], table.columns["weight"], table.labels]
@@ -60,57 +64,56 @@ def with_subtotals(label, statistic):
 DESCRIBED = pd.DataFrame(VALUES).describe().round(2).reset_index().to_numpy().tolist()
 SUMS = VALUES.sum(axis=0).round(1).tolist()
 EXTRAS = {
-    "statistics": ([*ROWS, [], *DESCRIBED], "8 rows of totals or statistics, from line 15"),
+    "statistics": ([*ROWS, [], *DESCRIBED], "8 totals or statistics, from line 15"),
     "rounded mean": ([*ROWS, ["Average:", *VALUES.mean(axis=0).round()]], "'Average:'"),
-    "unlabeled sum": ([*ROWS, [None, *SUMS]], "1 row of totals"),
-    "sum in another language": ([*ROWS, ["Yhteensä", *SUMS]], "1 row of totals"),
+    "unlabeled sum": ([*ROWS, [None, *SUMS]], "1 total"),
+    "sum in another language": ([*ROWS, ["Yhteensä", *SUMS]], "1 total"),
     "total first": ([["Total", *SUMS], *ROWS], "from line 2: 'Total'"),
-    "subtotals": ([*with_subtotals("{} Total", np.sum), ["Grand Total", *SUMS]], "4 rows of"),
-    "unlabeled subtotals": (with_subtotals("", np.sum), "3 rows of totals"),
-    "group means": (with_subtotals("Mean", np.mean), "3 rows of totals"),
-    "notes": ([*ROWS, ["Note:", "two left"], ["* estimated"]], "2 rows of text below the table"),
-    "note with a year": ([*ROWS, [], ["Source: survey", 2024]], "1 row of text below the table"),
-    "units": ([[None, "[cm]", "kg", "-"], *ROWS], "1 row of text below the header"),
-    "heading": ([*ROWS[:4], [], ["Second visit"], *ROWS[4:]], "1 row of text within the table"),
+    "subtotals": ([*with_subtotals("{} Total", np.sum), ["Grand Total", *SUMS]], "4 totals"),
+    "unlabeled subtotals": (with_subtotals("", np.sum), "3 totals"),
+    "group means": (with_subtotals("Mean", np.mean), "3 totals"),
+    "notes": ([*ROWS, ["Note:", "two left"], ["* estimated"]], "2 rows of text"),
+    "note with a year": ([*ROWS, [], ["Source: survey", 2024]], "1 row of text"),
+    "units": ([[None, "[cm]", "kg", "-"], *ROWS], "1 row of text"),
+    "heading": ([*ROWS[:4], [], ["Second visit"], *ROWS[4:]], "1 row of text"),
     "remark": ([[*ROWS[0], None, "check"], *ROWS[1:]], "1 cell beside the table"),
 }
 
 
 @pytest.mark.parametrize("kind", EXTRAS)
-def test_rows_that_are_not_data_are_skipped_with_a_warning(save, kind):
+def test_rows_that_are_not_data_are_skipped_with_a_note(save, kind):
     rows, message = EXTRAS[kind]
-    with pytest.warns(AsgradWarning, match=message):
-        check(read(save([HEADER, *rows])))
+    check(noted(read(save([HEADER, *rows])), message))
 
 
 ORDINARY = [171.5, 66.0, 118.2]
 DOUBTFUL = {
-    "closing total": (12, [["Total", *ORDINARY]], "skipped 'Total' from line 14"),
-    "total with rates": (12, [["Total EU", SUMS[0], 1, 2]], "skipped 'Total EU'"),
-    "subtotals": (5, [["Subtotal", 1, 2, 3]] * 30, "skipped 'Subtotal' from line 7"),
-    "company": (5, [["Total", *ORDINARY]], "kept 'Total' from line 7"),
-    "country": (12, [["SE", *ORDINARY]], "kept 'SE' from line 14"),
-    "units": (0, [["-", "cm", "kg", 1]], "kept line 2, '-, cm, kg, 1'"),
-    "second table": (12, [[], ["drug", "dose", "price"], ["a", 1, 2, 3]], "skipped everything"),
-    "table of years": (12, [[], ["land", 2019, 2020, 2021], ["a", 1, 2, 3]], "skipped everything"),
-    "unmeasured": (12, [["east", "absent", "refused"], ["a", *ORDINARY]], "kept everything"),
+    "closing total": (12, [["Total", *ORDINARY]], "'Total' in line 14"),
+    "total with rates": (12, [["Total EU", SUMS[0], 1, 2]], "'Total EU'"),
+    "subtotals": (5, [["Subtotal", 1, 2, 3]] * 30, "'Subtotal' in line 7"),
+    "company": (5, [["Total", *ORDINARY]], "'Total' in line 7"),
+    "units": (0, [["-", "cm", "kg", 1]], "line 2, '-, cm, kg, 1'"),
+    "second table": (12, [[], ["drug", "dose", "price"], ["a", 1, 2, 3]], "line 15"),
+    "table of years": (12, [[], ["land", 2019, 2020, 2021], ["a", 1, 2, 3]], "line 15"),
+    "unmeasured": (12, [["east", "absent", "refused"], ["a", *ORDINARY]], "line 14"),
 }
 
 
 @pytest.mark.parametrize("kind", DOUBTFUL)
-def test_doubtful_row_gets_the_likelier_reading_and_an_option(save, kind):
+def test_doubtful_row_is_an_error_that_an_option_settles(save, kind, error_line):
     position, extra, message = DOUBTFUL[kind]
     rows = [*ROWS[:position], *extra, *ROWS[position:]]
     path = save([HEADER, *rows])
-    labels = {"keep": [row[3] for row in rows if row[3:]], "skip": VALUES[:, 2].tolist()}
-    likelier, other = ("keep", "skip") if message.startswith("kept") else ("skip", "keep")
-    with warnings.catch_warnings(record=True, action="always") as caught:
-        assert read(path).labels.tolist() == labels[likelier]
-        for choice, expected in labels.items():
-            assert read(path, doubtful_rows=choice).labels.tolist() == expected
-    (text,) = [str(w.message) for w in caught if "doubtful_rows" in str(w.message)]
-    assert message in text
-    assert f"--doubtful-rows {other}" in text
+    assert message in (error := error_line(lambda: read(path)))
+    assert "--doubtful-rows skip" in error
+    assert read(path, doubtful_rows="keep").labels.tolist() == [row[3] for row in rows if row[3:]]
+    assert read(path, doubtful_rows="skip").labels.tolist() == VALUES[:, 2].tolist()
+
+
+def test_last_row_that_is_named_like_a_rare_statistic_is_data(save):
+    path = save([HEADER, *ROWS, ["SE", *ORDINARY]])
+    assert read(path).labels.size == 13
+    check(read(path, doubtful_rows="skip"))
 
 
 @pytest.mark.parametrize("seed", range(8))
@@ -123,17 +126,16 @@ def test_subtotals_in_any_language(label, seed):
     for site, block in zip("ABCDEF", blocks, strict=True):
         rows += [*([site, *row] for row in block), [label.format(site), *block.sum(axis=0)]]
     rows += [["Kaikki", *np.vstack(blocks).sum(axis=0)]] * (seed % 2)
-    with pytest.warns(AsgradWarning, match=f"skipped {6 + seed % 2} rows of totals"):
-        table = read(pd.DataFrame(rows, columns=HEADER))
+    table = noted(read(pd.DataFrame(rows, columns=HEADER)), f"skipped {6 + seed % 2} totals")
     np.testing.assert_array_equal(table.labels, np.vstack(blocks)[:, 2])
 
 
-@pytest.mark.parametrize(("numbers", "verb"), [(ORDINARY, "kept"), ([900, 1, 2], "skipped")])
-def test_last_company_named_total(save, numbers, verb):
+@pytest.mark.parametrize("numbers", [ORDINARY, [900, 1, 2]])
+def test_last_company_named_total(save, numbers, error_line):
     rows = [[name, *row] for name, row in zip("abcdefghijkl", ROWS, strict=True)]
     path = save([["company", *HEADER], *rows, ["Total", "south", *numbers]])
-    with pytest.warns(AsgradWarning, match=f"{verb} 'Total'"):
-        assert read(path, drop="company").labels.size == 12 + (verb == "kept")
+    assert "'Total' in line 14 may be a summary" in error_line(lambda: read(path, drop="company"))
+    assert read(path, drop="company", doubtful_rows="keep").labels.size == 13
 
 
 @pytest.mark.parametrize("built", [1890, 1960, None])
@@ -173,8 +175,7 @@ def test_incomplete_last_row_with_a_colon_is_data(save):
 def test_unmeasured_sample_below_a_blank_row_is_data(save, position):
     rows = [row[:2] for row in ROWS]
     rows[position:position] = [[], ["south", "n.d."]]
-    with pytest.warns(AsgradWarning, match="counts as missing: 'n.d.'"):
-        table = read(save([HEADER[:2], *rows]), label="site")
+    table = noted(read(save([HEADER[:2], *rows]), label="site"), "'n.d.' counts as missing")
     assert table.labels.tolist() == [*SITES[:position], "south", *SITES[position:]]
 
 
@@ -200,31 +201,28 @@ def test_labeled_sample_is_no_summary(save, settings, classes):
 
 def test_statistics_without_labels_below_numbers(save):
     statistics = [f(VALUES, axis=0).round(1).tolist() for f in (np.mean, np.std, np.max)]
-    with pytest.warns(AsgradWarning, match="3 rows of totals or statistics, from line 14"):
-        table = read(save([HEADER[1:], *VALUES.tolist(), *statistics]))
+    table = read(save([HEADER[1:], *VALUES.tolist(), *statistics]))
+    noted(table, "3 totals or statistics, from line 14")
     assert table.labels.tolist() == VALUES[:, 2].tolist()
 
 
-def test_data_frame_loses_only_proven_summaries():
+def test_data_frame_loses_only_proven_summaries(error_line):
     frame = pd.DataFrame([*ROWS, ["Total", *SUMS]], columns=HEADER)
-    with pytest.warns(AsgradWarning, match="1 row of totals or statistics, from row 12"):
-        check(read(frame))
+    check(noted(read(frame), "1 total or statistics, from row 12"))
     frame.iloc[-1, 1:] = 171.5, 66.0, 118.2
-    assert read(frame).labels.size == 13
+    assert "'Total' in row 12 may be a summary" in error_line(lambda: read(frame))
+    assert read(frame, doubtful_rows="keep").labels.size == 13
 
 
 def test_rows_without_a_label_are_reported(save):
-    with pytest.warns(AsgradWarning, match="dropped 1 row of t without 'y'"):
-        check(read(save([HEADER, *ROWS, ["west", 1, 2]])))
+    check(noted(read(save([HEADER, *ROWS, ["west", 1, 2]])), "dropped 1 row of t without 'y'"))
 
 
 @pytest.mark.parametrize("form", ["{}*", "*{}", "{} †", "{}²", "{} (est.)", "<{}", "≥ {}"])
 def test_marked_numbers_keep_their_values(save, form):
     rows = [[r[0], form.format(r[1]) if i % 3 == 0 else r[1], *r[2:]] for i, r in enumerate(ROWS)]
-    with pytest.warns(AsgradWarning, match="ignored the marks on numbers in 'height'"):
-        check(read(path := save([HEADER, *rows])))
-    with pytest.warns(AsgradWarning, match="ignored the marks"):
-        problem = LeastSquares(pd.DataFrame(ROWS, columns=HEADER), label="y", test=path)
+    check(noted(read(path := save([HEADER, *rows])), f"is read as {ROWS[0][1]}: 'height'"))
+    problem = LeastSquares(pd.DataFrame(ROWS, columns=HEADER), label="y", test=path)
     scaled = (VALUES[:, 0] - VALUES[:, 0].mean()) / VALUES[:, 0].std()
     np.testing.assert_allclose(problem.test_features.toarray()[:, 0], scaled)
 
@@ -235,11 +233,11 @@ def test_ranges_stay_categories(save):
 
 
 @pytest.mark.parametrize("forms", [("{}k", "{}"), ("{} g", "{} kg"), ("{}cm",), ("{} ± 2",)])
-def test_numbers_with_suffixes_are_reported(save, forms):
+def test_numbers_with_suffixes_are_an_error(save, forms, error_line):
     rows = [[r[0], forms[i % len(forms)].format(r[1]), *r[2:]] for i, r in enumerate(ROWS)]
-    with pytest.warns(AsgradWarning, match="'height'") as caught:
-        assert read(save([HEADER, *rows])).labels.size == 12
-    assert "column 'height' may hold numbers with" in str(caught[0].message)
+    path = save([HEADER, *rows])
+    assert "column 'height'" in error_line(lambda: read(path))
+    assert read(path, drop="height").labels.size == 12
 
 
 def test_repeated_names_are_numbered(save):
@@ -251,19 +249,17 @@ def test_repeated_names_are_numbered(save):
 @pytest.mark.parametrize(
     "first", [[1990, 2000, 2005], [2020, 2010, 1995], [160, 170, 175], [900, 70, 900]]
 )
-def test_first_row_of_numbers_that_may_be_a_header(save, first):
+def test_first_row_of_numbers_that_may_be_a_header(save, first, error_line):
     path = save([first, *VALUES.tolist()])
-    is_data = first[1] == 70
-    with pytest.warns(AsgradWarning, match=f"otherwise use .*header={is_data}"):
-        assert load(path, label=-1).targets.size == 12 + is_data
+    assert "may be names or data; decide with --header" in error_line(lambda: load(path, label=-1))
     assert load(path, label=-1, header=True).targets.tolist() == VALUES[:, 2].tolist()
     assert load(path, label=-1, header=False).targets.size == 13
 
 
-def test_curve_that_starts_at_round_numbers_has_no_header(save):
-    rows = [[i / 4, 20 + 0.375 * i] for i in range(30)]
-    with pytest.warns(AsgradWarning, match="as data; otherwise use --header"):
-        assert read(save(rows), label=-1).labels.tolist() == [row[1] for row in rows]
+def test_curve_that_starts_at_round_numbers_needs_the_option(save, error_line):
+    path = save(rows := [[i / 4, 20 + 0.375 * i] for i in range(30)])
+    assert "may be names or data" in error_line(lambda: read(path, label=-1))
+    assert read(path, label=-1, header=False).labels.tolist() == [row[1] for row in rows]
 
 
 def make_sheet(rows):
@@ -278,8 +274,7 @@ def test_merged_cells_are_filled(tmp_path):
     for cells in ("A1:D1", "A3:A6", "A7:A10", "A11:A14", "A15:D16"):
         sheet.merge_cells(cells)
     sheet.parent.save(path := tmp_path / "t.xlsx")
-    with pytest.warns(AsgradWarning, match="1 line above the table|1 row of text below the table"):
-        check(read(path))
+    check(noted(noted(read(path), "1 line above the table"), "1 row of text"))
 
 
 def test_column_that_is_merged_with_its_neighbor_is_one_column(tmp_path):
@@ -301,16 +296,13 @@ def test_value_that_spans_two_columns_is_in_both(tmp_path):
 
 def test_unnamed_column_of_a_sheet_is_named_in_the_error(tmp_path, error_line):
     make_sheet([HEADER, *ROWS[:3], [*ROWS[3], 7]]).parent.save(path := tmp_path / "t.xlsx")
-    assert "cell E5 holds '7', but its column has no name" in error_line(lambda: read(path))
+    assert "line 5: '7' is beyond the 4 named columns" in error_line(lambda: read(path))
 
 
-def test_formatted_empty_cells_are_not_visited(tmp_path, monkeypatch):
+def test_formatted_empty_cells_do_not_count(tmp_path, monkeypatch):
     sheet = make_sheet([HEADER, *ROWS])
     for row in range(1, 14):
         sheet.cell(row, 16_384).number_format = "0.0"
     sheet.parent.save(path := tmp_path / "t.xlsx")
-    visited = []
-    to_text = excel._to_text
-    monkeypatch.setattr(excel, "_to_text", lambda value: visited.append(value) or to_text(value))
+    monkeypatch.setattr("asgrad._utils.tables.grid.MAX_TABLE_CELLS", 100)
     check(read(path))
-    assert len(visited) < 1000

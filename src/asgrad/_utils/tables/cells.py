@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 import unicodedata
-from collections.abc import Callable, Collection, Iterable, Sequence
+from collections.abc import Collection, Iterable
 
 import numpy as np
 
@@ -38,7 +38,9 @@ _DATE = re.compile(
     rf"|\d\d?\.?[- ]{_MONTH}[- ,]+\d{{2,4}}|{_MONTH} \d\d?,? \d{{4}}|\d\d?:\d\d)([T ,:.].*)?",
     re.IGNORECASE,
 )
-_FOOTNOTE_MARK = re.compile(r"^[*†‡]+|(?<=[\d%]) ?([*†‡§¹²³⁴⁵ᵃᵇᶜ]+|\([^\d()]{1,12}\)|\[\w{1,3}\])$")
+_FOOTNOTE_MARK = re.compile(
+    r"^[*†‡]+|(?<=[\d%]) ?([*†‡§¹²³⁴⁵ᵃᵇᶜ\x1a]+|\([^\d()]{1,12}\)|\[\w{1,3}\])$"
+)
 _BOUND = re.compile(r"^([<>]=?|[≤≥~≈]) ?(?=[-+.,]?\d)")
 
 
@@ -77,30 +79,42 @@ def is_number(cell: str) -> bool:
     return _match_number(cell) is not None
 
 
-def remove_footnote_mark(cell: str) -> str:
-    """Return a number such as "12.5*" or "12 (est.)" without its mark, and other cells as is."""
-    plain = _FOOTNOTE_MARK.sub("", cell)
+def is_plain_number(cell: str) -> bool:
+    """Return True for a cell such as -999 or 1.5e3."""
+    return re.fullmatch(r"[-+]?(\d+\.?\d*|\.\d+)([eE][-+]?\d+)?|[-+]?inf", cell) is not None
+
+
+def remove_marks(cell: str) -> str:
+    """Return the number in a cell such as "12.5*", "12 (est.)" or "<0.5", and others as is."""
+    plain = _BOUND.sub("", _FOOTNOTE_MARK.sub("", cell))
     return plain if plain != cell and is_number(plain) else cell
 
 
-def remove_bound(cell: str) -> str:
-    """Return the number in a cell such as "<0.5" or "~3", and other cells as they are."""
-    plain = _BOUND.sub("", cell)
-    return plain if plain != cell and is_number(plain) else cell
+def is_bound(cell: str) -> bool:
+    """Return True for a cell such as "<18" or "~3"."""
+    return _BOUND.match(cell) is not None
 
 
 def estimate_number(cell: str, mark: str = ".") -> float:
-    """Return the value of a number on its own. `mark` is the decimal mark if it could be either."""
-    if not (match := _match_number(cell)):
+    """Return the value of a cell, or NaN. `mark` is the decimal mark if it could be either."""
+    if match := _match_number(cell):
+        possible = get_possible_marks(match["digits"])
+        return _to_float(match, mark if mark in possible else possible[0])
+    try:
+        return np.nan if "_" in cell else float(cell)  # Python reads 1_2 as 12
+    except ValueError:
         return np.nan
-    possible = get_possible_marks(match["digits"])
-    return _to_float(match, mark if mark in possible else possible[0])
 
 
-def find_unit(cells: Iterable[str]) -> str:
-    """Return the unit of the first number in `cells`, such as "kg" or "%"; empty if it has none."""
-    first = next(filter(None, map(_match_number, cells)), None)
-    return (first["unit"] or "").strip() if first else ""
+def find_unit(cell: str) -> str:
+    """Return the unit of a number, such as "kg" or "%"; empty if it has none."""
+    match = _match_number(cell)
+    return (match["unit"] or "").strip() if match else ""
+
+
+def unit_key(unit: str) -> str:
+    """Return a key that is equal for units such as "Days" and "day"."""
+    return re.sub(r"(?<=\w\w)s$", "", unit.casefold())
 
 
 def get_possible_marks(digits: str) -> list[str]:
@@ -127,73 +141,11 @@ def find_decimal_marks(cells: Iterable[str]) -> dict[str, str]:
     for cell in cells:
         if ("." in cell or "," in cell) and (match := _match_number(cell)):
             marks = get_possible_marks(match["digits"])
+            if match["exponent"] and len(marks) > 1:  # a mantissa has no thousands
+                marks = [mark for mark in marks if mark in match["digits"]]
             if len(marks) == 1:
-                examples[marks[0]] = cell
+                examples.setdefault(marks[0], cell)
     return examples
-
-
-def parse_plain_numbers(cells: Sequence[str], *, has_point: bool) -> np.ndarray | None:
-    """Parse cells with Python's `float`, as a fast path; return None if that may misread one.
-
-    `has_point` states that the decimal mark is known to be a point, so that 1.250 is unambiguous.
-    """
-    joined = "".join(cells)
-    if "_" in joined or ("," in joined and "." in joined):  # Python reads 1_2 as 12
-        return None
-    marked = [cell for cell in cells if "." in cell or "," in cell]
-    if marked and all(map(AMBIGUOUS_NUMBER.fullmatch, marked)) and ("," in joined or not has_point):
-        return None
-    try:
-        return np.array([float(cell.replace(",", ".") or "nan") for cell in cells])
-    except ValueError:
-        return None
-
-
-def parse_numbers(
-    cells: Sequence[str], get_mark: Callable[[str], str], *, min_ratio: float, decimal: str = ""
-) -> tuple[np.ndarray, list[str]] | None:
-    """Return the distinct cells of a column as numbers, or None if the column is text.
-
-    Parameters
-    ----------
-    cells : sequence of str
-        Numbers may have thousands separators, a currency sign, a percent sign or a common unit.
-    get_mark : callable
-        Receives an ambiguous cell such as "1,250" and returns the decimal mark, if the column does
-        not reveal it.
-    min_ratio : float
-        The column is numeric if it has at least this many numbers per cell of other text.
-    decimal : str
-        The decimal mark, if the user has given it.
-
-    Returns
-    -------
-    numbers : numpy.ndarray
-        float64 of shape (len(cells),), with NaN for missing values and text.
-    text : list of str
-        The cells that are neither numbers nor known marks of a missing value.
-    """
-    matches = [_match_number(cell) for cell in cells]
-    numbers = [match for match in matches if match]
-    text = [
-        cell
-        for cell, match in zip(cells, matches, strict=True)
-        if not match and not is_missing_number(cell)
-    ]
-    units = {match["unit"].strip() for match in numbers if match["unit"]}
-    if not numbers or len(units) > 1 or (text and len(numbers) < min_ratio * len(text)):
-        return None
-    marks = find_decimal_marks(cells)
-    if decimal and (other := marks.get("." if decimal == "," else ",")):
-        raise AsgradError(f"the decimal mark must be {decimal!r}, got {short_repr(other)}.")
-    if len(marks) > 1:
-        raise AsgradError(
-            f"all numbers must use the same decimal mark, got {short_repr(marks['.'])} and "
-            f"{short_repr(marks[','])}."
-        )
-    unclear = (match[0] for match in numbers if {".", ","} & set(match["digits"]))
-    mark = decimal or next(iter(marks), None) or next(map(get_mark, unclear), ".")
-    return np.array([_to_float(match, mark) if match else np.nan for match in matches]), text
 
 
 def _match_number(cell: str) -> re.Match[str] | None:

@@ -22,6 +22,7 @@ UNITS = {name: Decimal(size) for size, names in _SPELLINGS.items() for name in n
 
 _WITH_UNIT = re.compile(r"(\d+\.?\d*(?:e[+-]?\d{1,3})?|\.\d+)\s*([^\W\d_]+)")
 _CLOCK = re.compile(r"(?:(\d+)(?: days?,? |-))?(\d+):([0-5]\d):([0-5]\d(?:[.,]\d+)?)")
+_MINUTES = re.compile(r"()()(\d\d):([0-5]\d[.,]\d+)")  # as Slurm writes times below an hour
 _COMPOUND = re.compile(
     r"(?=\d)(?:(\d+) ?d ?)?(?:(\d+) ?h ?)?(?:(\d+) ?m(?:in)? ?)?(?:(\d+(?:[.,]\d+)?) ?s(?:ec)?)?"
 )
@@ -61,8 +62,8 @@ def parse_seconds(cell: str, unit: Decimal) -> Decimal | None:
         return None if seconds.is_nan() else seconds
     if (match := _WITH_UNIT.fullmatch(cell.casefold())) and match[2] in UNITS:
         return Decimal(match[1]) * UNITS[match[2]]
-    if match := _CLOCK.fullmatch(cell) or _COMPOUND.fullmatch(cell):
-        days, hours, minutes, rest = (Decimal(part.replace(",", ".")) for part in match.groups("0"))
+    if match := _CLOCK.fullmatch(cell) or _MINUTES.fullmatch(cell) or _COMPOUND.fullmatch(cell):
+        days, hours, minutes, rest = (Decimal((n or "0").replace(",", ".")) for n in match.groups())
         return ((24 * days + hours) * 60 + minutes) * 60 + rest
     return None
 

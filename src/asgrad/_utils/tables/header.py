@@ -1,106 +1,54 @@
-"""Detection of the separator and the header row of a CSV file."""
+"""Finding the header among the first rows of a table."""
 
 from __future__ import annotations
 
-import csv
 import re
-from collections import Counter
 from collections.abc import Callable, Sequence
-from contextlib import suppress
-from io import StringIO
-from itertools import islice, pairwise
-from typing import Any, NamedTuple
+from itertools import pairwise
+from operator import eq
+from statistics import median
 
 from asgrad._utils.tables.cells import estimate_number, is_missing_number, is_number
-from asgrad._utils.text_io import MAX_LINE_BYTES
 
-SEPARATORS = {",": "commas", ";": "semicolons", "\t": "tabs", "|": "pipes", " ": "spaces"}
-_COMMON = ",;\t"
-_SEARCH_ROWS = 50
-"""Number of rows searched for the header; exported files may have titles above it."""
-
-Score = Callable[[list[str]], int]
-"""Rates a row as the header: 2 if it has all required columns, 1 if it has some, otherwise 0."""
+Fits = Callable[[list[str]], bool]
+"""Returns True for a row that has the required column names."""
 
 
-class Start(NamedTuple):
-    """The first row of a table: its separator, its number in the file from 1, and its cells."""
-
-    separator: str
-    number: int
-    cells: list[str]
-
-
-def read_csv_rows(text: str, separator: str, *, strict: bool = False, trim: bool = True) -> Any:
-    """Return a CSV reader for a string. `trim` skips the spaces that open a cell."""
-    file = StringIO(text, newline="")
-    return csv.reader(file, delimiter=separator, skipinitialspace=trim, strict=strict)
-
-
-def find_header(text: str, score: Score) -> Start:
-    """Return the row that most resembles a header with the required columns."""
-    best, best_rank = Start(",", 0, [""]), (0, 0, 0)
-    for separator in SEPARATORS:
-        rows = _read_top(text, separator)
-        for index, row in enumerate(rows):
-            names = row.cells
-            clean = [name for name in names if set(_COMMON).isdisjoint(name)]
-            if separator not in _COMMON:  # pipes and spaces also occur in titles and in text
-                below = next((r.cells for r in rows[index + 1 :]), [])
-                if len(clean) < len(names) or len(below) < 2:
-                    continue
-                if separator == " " and (abs(len(below) - len(names)) > 1 or score(names) < 2):
-                    continue
-            n_words = sum(name[:1].isalpha() for name in clean) if len(names) > 1 else 0
-            rank = score(names), n_words, len(clean)
-            if rank[0] == 2:
-                return row
-            if rank > best_rank:
-                best, best_rank = row, rank
-    return best
+def find_header(rows: Sequence[list[str]], fits: Fits) -> int:
+    """Return the index of the fullest row with the names, or else of the first that is no title."""
+    sizes = [sum(map(bool, row)) for row in rows]
+    usual = median([size for size in sizes if size][-20:])
+    ranks = []
+    for index, (row, size) in enumerate(zip(rows, sizes, strict=True)):
+        if (2 * size >= usual or (size > 1 and len(row) >= usual)) and fits(row):
+            ranks.append((2, not any(map(is_number, row)), size))
+            if ranks[-1][1] and size >= usual:
+                return index
+        else:
+            ranks.append((2 * size > usual or (size > 0 and is_number(row[0])), False, 0))
+    return ranks.index(max(ranks))
 
 
-def find_first_row(text: str) -> Start:
-    """Return the first row of a table whose column names are unknown, below any title."""
-    best, best_rank = Start(",", 0, [""]), (False, False, 0.0, False, 0)
-    for separator in SEPARATORS:
-        if not (rows := _read_top(text, separator)):
-            continue
-        ((width, n_rows),) = Counter(len(row.cells) for row in reversed(rows)).most_common(1)
-        cells = [cell for row in rows for cell in row.cells]
-        is_clean = [set(_COMMON + "|").isdisjoint(cell) or is_number(cell) for cell in cells]
-        share = round(sum(is_clean) / len(cells), 1)
-        rank = width > 1, 2 * n_rows > len(rows), share, separator != " ", width
-        if rank > best_rank:
-            best = next((row for row in rows if not _is_title(row.cells, width)), rows[0])
-            best_rank = rank
-    return best
+def is_header(first: list[str], below: Sequence[list[str]], fits: Fits) -> bool | None:
+    """Return True if the row `first` names the rows `below` it, and None in doubt."""
+    rows = [row for row in below if row != first]
+    # The required names may have been found among the values of a table without a header.
+    is_named = fits(first)
+    if is_named and not any(any(map(eq, row, first)) and fits(row) for row in rows):
+        return True
+    width = max(map(len, rows), default=0)
+    is_data = _is_data(first, [row + [""] * (width - len(row)) for row in rows])
+    return None if is_data is None and not is_named else not is_data
 
 
-def _read_top(text: str, separator: str) -> list[Start]:
-    """Return the rows at the top of a file that are not blank."""
-    rows, reader = [], read_csv_rows(text[: 2 * MAX_LINE_BYTES], separator)
-    with suppress(csv.Error):  # a cell is too long, as it may be with the wrong separator
-        for number, row in enumerate(islice(reader, _SEARCH_ROWS), 1):
-            if any(cells := [cell.strip() for cell in row]):
-                rows.append(Start(separator, number, cells))
-    return rows
+def count_data_above(above: Sequence[list[str]], below: list[str]) -> int:
+    """Return how many rows `above` the header have numbers in the same cells as the row `below`."""
+    pattern = list(map(is_number, below))
+    return any(pattern) * sum(all(row) and list(map(is_number, row)) == pattern for row in above)
 
 
-def _is_title(cells: list[str], width: int) -> bool:
-    """Return True if a row is text that fills little of a table with `width` columns."""
-    filled = [cell for cell in cells if cell]
-    is_short = len(filled) == 1 or 2 * len(cells) <= width
-    return is_short and not is_number(filled[0])
-
-
-def is_data(
-    first: Sequence[str], rows: Sequence[Sequence[str]], *, guess: bool = False
-) -> bool | None:
-    """Return True if the row `first` fits the `rows` below it, and False if it names them.
-
-    In doubt, return None, or with `guess` the likelier of the two.
-    """
+def _is_data(first: Sequence[str], rows: Sequence[Sequence[str]]) -> bool | None:
+    """Return True if the row `first` fits the `rows` below it, and None in doubt."""
     numbers: list[float] = []
     columns: list[list[float]] = []
     n_words = 0
@@ -126,17 +74,11 @@ def is_data(
         return n_recurring > n_new
     if len(numbers) > 2 and numbers == list(range(len(numbers))):  # as pandas names columns
         return False
-    is_near = _is_near(numbers, columns)
-    may_be_names = _may_be_names(numbers, columns)
-    if is_near and not may_be_names:
+    if _is_near(numbers, columns) and not _may_be_names(numbers, columns):
         return True
     steps = {b - a for a, b in pairwise(numbers)}
     is_series = len(numbers) > 2 and len(steps) == 1 and min(steps) > 0
-    if is_series or n_new > n_recurring:
-        return False
-    if not guess:
-        return None
-    return (is_near or not may_be_names) and list(first) != ["0", "1"]
+    return False if is_series or n_new > n_recurring else None
 
 
 def _may_be_names(numbers: list[float], columns: list[list[float]]) -> bool:

@@ -23,6 +23,8 @@ def normalize_worker_name(worker: str) -> str:
 
 def name_key(name: str) -> str:
     """Return a key that is equal for names that differ in letter case, spacing or Unicode form."""
+    if name.isascii():
+        return normalize_worker_name(" ".join(name.lower().split()))
     folded = unicodedata.normalize("NFKC", unicodedata.normalize("NFKC", name).casefold())
     visible = "".join(char for char in folded if unicodedata.category(char) != "Cf")
     return normalize_worker_name(" ".join(visible.split()))
@@ -31,6 +33,11 @@ def name_key(name: str) -> str:
 def category_key(name: str) -> str:
     """Return a key like `name_key` that also ignores a final period."""
     return name_key(name).rstrip(".") or name
+
+
+def is_position(column: str) -> bool:
+    """Return True if `column` can be the position of a column, such as "0" or "-1"."""
+    return re.fullmatch(r"-?[0-9]{1,9}", column) is not None
 
 
 def column_index(path: str | Path, name: str, header: Sequence[str]) -> int:

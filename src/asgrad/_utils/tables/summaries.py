@@ -15,8 +15,6 @@ from typing import NamedTuple
 
 import numpy as np
 
-from asgrad._utils.tables._doubts import Doubt
-
 _Statistic = Callable[[np.ndarray], Sequence[float]]
 
 
@@ -47,6 +45,13 @@ _CHANCE = 2e-5
 _LAST_ROWS = 10  # rows at the end that are checked whatever their text
 _NEAR_SUM = 0.02  # relative error of a total that was rounded for display
 _SUMMED_COLUMNS = 20  # columns that are searched for subtotals
+
+
+class Doubt(NamedTuple):
+    """A row that resembles a summary, but whose numbers do not prove it."""
+
+    word: str
+    is_likely: bool
 
 
 class Labels(NamedTuple):

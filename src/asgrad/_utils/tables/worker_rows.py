@@ -1,150 +1,103 @@
-"""Reading of CSV files in which each row holds a worker's name and numbers, such as times."""
+"""Reading of tables in which each row holds a worker's name and numbers, such as times."""
 
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Sequence
 from pathlib import Path
 
+import numpy as np
+
 from asgrad._utils.tables import cells
-from asgrad._utils.tables.body import Body
-from asgrad._utils.tables.csv_file import CsvFile
+from asgrad._utils.tables.durations import UNITS
+from asgrad._utils.tables.grid import Grid
 from asgrad._utils.tables.names import column_index, normalize_worker_name
-from asgrad.errors import AsgradError, warn
+from asgrad._utils.tables.reader import has_names, read_grid
+from asgrad._utils.tables.rows import check_widths, find_rows
+from asgrad.errors import short_repr
 
-Row = tuple[int, str, list[str]]
-"""A row: its line number, its worker name, and its numeric cells."""
-
-_NUMBER_AND_UNIT = re.compile(r"([\d.,'’\s]*\d)(\s?[^\W\d_]+)")
-_PLAIN = re.compile(r"[0-9]*\.?[0-9]*")
+_NUMBER_AND_UNIT = re.compile(r"(.*\d)(\s?[^\W\d_]*)")
+_EXPONENTIAL = re.compile(r"\d\.\d+e\+\d\d")
 
 
-def read_csv(
-    caller: str, path: str | Path, worker: str, numbers: Sequence[str], *, skips_notes: bool = False
-) -> Iterator[tuple[str, str, list[str]]]:
-    """Return the location, the `worker` and the `numbers` of each row of a `CsvFile`.
+def read_worker_rows(
+    caller: str, path: str | Path, units: dict[str, str], encodings: Sequence[str]
+) -> tuple[Grid, list[tuple[str, str, list[str]]]]:
+    """Return a table, and the location, the worker and the numbers of each of its rows.
 
-    With `skips_notes`, repeated headers and notes are left out.
+    `units` maps each column of numbers to a pattern for its unit, which a row of units must match.
     """
-    wanted = {name.casefold() for name in (worker, *numbers)}
-
-    def score(header: list[str]) -> int:
-        present = wanted.intersection(name.casefold() for name in header)
-        return bool(present) + (present == wanted)
-
-    file = CsvFile(caller, path, score)
-    label, *values = (column_index(path, name, file.header) for name in (worker, *numbers))
-    records = _skip_notes(file, values) if skips_notes else file.records()
-    rows = read_rows(file, records, label, values)
-    return ((file.locate(line), name, row) for line, name, row in rows)
-
-
-def _skip_notes(file: CsvFile, values: Sequence[int]) -> Iterator[tuple[int, list[str]]]:
-    """Yield the rows of data, and then any row of units, which must not be ignored silently."""
-
-    def is_value(cell: str) -> bool:
-        return cells.is_number(cell) or cell[:1].isdecimal()
-
-    body = Body(file, is_value, sorted(values), doubtful_rows="keep", needs_prose=True)
-    yield from body
-    for line, row in body.units:
-        if any(cell for index, cell in enumerate(row) if index in values):
-            yield line, file.fit(line, row)
-    for guess in body.guesses:
-        warn(f"{file.caller}: {file.path}: {guess}.")
+    fits = has_names(["worker", *units])
+    grid = read_grid(Grid(caller, str(path)), path, fits, {}, header=True, encodings=encodings)
+    label, *values = (column_index(path, name, grid.header) for name in ("worker", *units))
+    rows = find_rows(grid, values, [label], is_value=lambda c: c[0].isdigit(), keeps_names=True)
+    rows = check_widths(grid, rows, pads=True)
+    for index, pattern in zip(values, units.values(), strict=True):
+        for row, cell in list_units(grid, index, rows):
+            if not re.fullmatch(pattern, cell.strip("()[] "), re.IGNORECASE):
+                grid.fail(f"{grid.header[index]} has the wrong unit {short_repr(cell)}", row)
+    columns = [read_names(grid, label, rows)]
+    columns += [read_numbers(grid, index, rows, choose_mark(grid, index)) for index in values]
+    texts = (np.array(distinct, object)[codes] for distinct, codes in columns)
+    return grid, [
+        (f"{path}, {grid.locate(row)}", name, numbers)
+        for row, name, *numbers in zip(np.flatnonzero(rows), *texts, strict=True)
+    ]
 
 
-def read_rows(
-    file: CsvFile,
-    records: Iterable[tuple[int, list[str]]],
-    label: int | None,
-    values: Sequence[int],
-    decimal: str = "",
-) -> Iterator[Row]:
-    """Yield the line number, the worker name and the numeric cells of the `records` of `file`.
+def list_units(grid: Grid, index: int, rows: np.ndarray) -> list[tuple[int, str]]:
+    """Return the row and the text of a column's filled cells above the `rows` of data."""
+    above = grid.columns[index].array[: rows.argmax() if rows.any() else rows.size].to_pylist()
+    return [
+        (row, cell)
+        for row, cell in enumerate(above)
+        if not (cells.is_missing_number(cell) or cell == grid.header[index])
+    ]
 
-    `label` is the index of the worker column, and `values` are the indices of the numeric ones.
-    Numeric cells are returned as strings with decimal points. `decimal` is the file's decimal mark,
-    if the user has given it.
 
-    Raises
-    ------
-    AsgradError
-        If a row has too many cells or a number is ambiguous.
+def read_names(
+    grid: Grid, index: int, rows: np.ndarray, *, has_exponents: bool = True
+) -> tuple[list[str], np.ndarray]:
+    """Return the distinct workers in some `rows` of a column, and each row's index into them.
+
+    With `has_exponents`, a name such as 1.000e+01, as NumPy writes it, is the number 10.
     """
-    for note in file.notes:
-        warn(f"{file.caller}: {file.path}: {note}.")
-    decimals = _DecimalFormat(file, decimal)
-    for line, row in records:
-        location = file.locate(line)
-        yield (
-            line,
-            "" if label is None else normalize_worker_name(row[label]),
-            [decimals.with_point(location, row[index]) for index in values],
-        )
-    decimals.check()
+    grid.check_cells(index, rows)
+    texts, codes = grid.columns[index].get_texts(rows)
+    if has_exponents:
+        texts = [str(float(text)) if _EXPONENTIAL.fullmatch(text) else text for text in texts]
+    indices: dict[str, int] = {}
+    merged = [indices.setdefault(normalize_worker_name(text), len(indices)) for text in texts]
+    return list(indices), np.array(merged, int)[codes]
 
 
-class _DecimalFormat:
-    """Detects whether a CSV file writes decimals with a point or a comma.
+def choose_mark(grid: Grid, index: int) -> str:
+    """Return a column's decimal mark. Times are not standardized, so 1,250 is never guessed."""
+    column, mark = grid.columns[index], grid.find_mark(index)
+    is_guess = mark == "." and column.plain is None and not (grid.decimal or column.marks)
+    if not mark or (is_guess and any("," in cell for cell in column.signed)):
+        grid.fail_on_mark(index)
+    grid.check_marks(index, mark, grid.columns[index].parse(mark).odd)
+    return mark
 
-    A number such as 1,250 is ambiguous, but a later number may resolve it. Times are not
-    standardized as features are, so its mark is never guessed to be a thousands separator.
+
+def read_numbers(
+    grid: Grid, index: int, rows: np.ndarray, mark: str
+) -> tuple[list[str], np.ndarray]:
+    """Return the distinct cells in some `rows` of a column, and each row's index into them.
+
+    Numbers, whose decimal mark is `mark`, get a point and lose their thousands separators.
     """
-
-    def __init__(self, file: CsvFile, decimal: str):
-        self._caller, self._separator, self._given = file.caller, file.separator, decimal
-        self._first: dict[str, tuple[str, str]] = {}  # first location and cell of each mark
-        self._confirmed = {"."} if file.separator == "," else set[str]()
-        self._has_integer = False
-
-    def with_point(self, location: str, cell: str) -> str:
-        """Return a cell with a decimal point and without thousands separators."""
-        if not cell[-1:].isdecimal():  # a number with a unit, or text such as "n.a."
-            match = _NUMBER_AND_UNIT.fullmatch(cell)
-            return self.with_point(location, match[1]) + match[2] if match else cell
-        if cell.isdecimal():
-            self._has_integer = True
-            return cell
-        if "." in self._first and "." in self._confirmed and _PLAIN.fullmatch(cell):
-            return cell  # the usual case, which needs no further checks
-        if not (parts := cells.split_digits(cell)):
-            return cell
-        sign, digits, exponent = parts
-        marks = cells.get_possible_marks(digits)
-        if self._given and self._given not in marks:
-            raise AsgradError(
-                f"{self._caller}: {location}: the decimal mark must be {self._given!r}, got "
-                f"{cell!r}."
-            )
-        mark = self._given or (marks[0] if len(marks) == 1 else "," if "," in digits else ".")
-        if mark in digits:
-            self._record(location, cell, mark)
-            if self._given or len(marks) == 1 or exponent:
-                self._confirmed.add(mark)
-        return sign + cells.with_decimal_point(digits, mark) + exponent
-
-    def _record(self, location: str, cell: str, mark: str) -> None:
-        """Remember the first cell with the decimal mark `mark`; raise if there are two marks."""
-        self._first.setdefault(mark, (location, cell))
-        if len(self._first) > 1:
-            (_, before), (_, now) = self._first.values()
-            raise AsgradError(
-                f"{self._caller}: {location}: all numbers must use the same decimal mark, got "
-                f"{now!r} after {before!r}."
-            )
-
-    def check(self) -> None:
-        """Raise if the file leaves it open whether 1,250 means 1250 or 1.25."""
-        for mark in self._first.keys() - self._confirmed:
-            location, cell = self._first[mark]
-            if mark == "." and self._separator != ";" and not self._has_integer:
-                warn(
-                    f"{self._caller}: {location}: the point in {cell!r} is read as a decimal mark."
-                )
-                continue
-            raise AsgradError(
-                f"{self._caller}: {location}: {cell!r} is ambiguous; write "
-                f"{cell.replace(mark, '')} or {cell}0. A table of times also takes decimal=point "
-                "or decimal=comma."
-            )
+    column = grid.columns[index]
+    unit = getattr(column.array.type, "unit", "")
+    if unit in UNITS or column.is_typed:  # a temporal type keeps its unit
+        encoded = (column.array.cast("int64") if unit else column.array).dictionary_encode()
+        texts = [f"{value}{unit}" for value in encoded.dictionary.to_pylist()]
+        return [*texts, ""], encoded.indices.fill_null(len(texts)).to_numpy()[rows]
+    grid.check_cells(index, rows)
+    texts, codes = column.get_texts(rows)
+    for code, text in enumerate(texts if column.plain is None or mark == "," else ()):
+        if (match := _NUMBER_AND_UNIT.fullmatch(text)) and (parts := cells.split_digits(match[1])):
+            own = mark if mark in (possible := cells.get_possible_marks(parts[1])) else possible[0]
+            texts[code] = parts[0] + cells.with_decimal_point(parts[1], own) + parts[2] + match[2]
+    return texts, codes

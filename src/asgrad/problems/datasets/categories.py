@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import re
+from collections import defaultdict
 from collections.abc import Iterable, Sequence
 
 import numpy as np
@@ -25,6 +27,19 @@ def parse_categories(cells: Sequence[str], counts: np.ndarray, *, fold_case: boo
     for index in np.argsort(-counts, kind="stable"):
         spellings.setdefault(keys[index], names[index])
     return [spellings[key] for key in keys]
+
+
+def depends_on_case(cells: Iterable[str]) -> bool:
+    """Return True if letter case tells some cells apart, as in the genotypes AaBb and aabb."""
+    spellings = defaultdict[str, set[str]](set)
+    for cell in cells:
+        spellings[cell.lower()].add(cell)
+    return any(
+        re.fullmatch(r"(([a-z])\2){2,}", key)
+        or len(group - {key, key.upper(), key.title(), key.capitalize()}) > 1
+        for key, group in spellings.items()
+        if len(group) > 1 and key.isalnum()
+    )
 
 
 def to_text(values: np.ndarray) -> np.ndarray:

@@ -2,10 +2,8 @@
 
 from __future__ import annotations
 
-import lzma
 import math
 import re
-import zlib
 from pathlib import Path
 from typing import NamedTuple
 
@@ -108,7 +106,7 @@ def _read_array(path: Path, n_axes: int) -> np.ndarray:
                 )
             check_memory("data", f"reading {path}", _MEMORY_PER_VALUE * size)
             content = file.read(size + 1)
-    except (OSError, EOFError, UnicodeError, zlib.error, lzma.LZMAError) as error:
+    except OSError as error:
         reason = getattr(error, "strerror", None) or error
         raise AsgradError(f"data: {path} cannot be read: {reason}. {hint}") from error
     if len(content) != size:

@@ -2,9 +2,8 @@
 
 from __future__ import annotations
 
-import lzma
+import codecs
 import re
-import zlib
 from ast import literal_eval
 from collections.abc import Iterator
 from itertools import islice
@@ -58,7 +57,7 @@ def read_libsvm(path: Path) -> tuple[sparse.csr_matrix, np.ndarray, bool]:
     lines = _LineReader(path)
     try:
         features, targets = load_svmlight_file(lines, zero_based=True)
-    except (OSError, EOFError, ValueError, OverflowError, zlib.error, lzma.LZMAError) as error:
+    except (OSError, ValueError, OverflowError) as error:
         if isinstance(error, AsgradError):
             raise
         hint = _LABEL_HINT if _UNLABELED.match(lines.last) else FORMAT_HINT
@@ -103,6 +102,8 @@ class _LineReader:
         check_memory("data", f"the rows of {self.path}", self.path.stat().st_size)
         self._size, self._next_check, self._n_values, n_empty = 0, _CHUNK_BYTES, 0, 0
         with open_decompressed(self.path) as file:
+            if file.peek(2)[:2] in (codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE):  # from PowerShell
+                file = codecs.EncodedFile(file, "utf-8", "utf-16")
             while line := self._read_line(file):
                 self.number += 1
                 n_empty = n_empty + 1 if line.lstrip()[:1] in b"#" else 0

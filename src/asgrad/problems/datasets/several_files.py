@@ -1,4 +1,4 @@
-"""Messages on data that is spread over several files."""
+"""Errors on data that is spread over several files."""
 
 from __future__ import annotations
 
@@ -6,13 +6,11 @@ import glob
 import os
 import re
 from collections.abc import Sequence
-from dataclasses import replace
 from pathlib import Path
 
-from asgrad._utils.notes import with_advice
 from asgrad._utils.tables.names import list_names
-from asgrad.errors import ArgumentTypeError, short_repr, warn
-from asgrad.problems.datasets.dataset import Dataset
+from asgrad.errors import ArgumentTypeError, AsgradError, short_repr
+from asgrad.problems.datasets.stored_preparation import get_stored_preparation
 
 JOINING_HINT = (
     "With one table per client, join the training tables into one, add a column that names the "
@@ -35,8 +33,8 @@ def reject_several_files(source: object) -> None:
         )
 
 
-def warn_of_test_files(data: Dataset, folder: Path, files: Sequence[Path]) -> Dataset:
-    """Warn if only some of the `files` of `data` are named as held out; return it with that."""
+def reject_test_files(folder: Path, files: Sequence[Path]) -> None:
+    """Raise if only some of the training `files` are named as held out, except in a stored run."""
     paths = (Path(os.path.relpath(file, folder)).as_posix() for file in files)
     names = {re.sub("(?<=[a-z])(?=[A-Z])", "_", path).lower(): path for path in paths}
     held_out = [
@@ -45,13 +43,9 @@ def warn_of_test_files(data: Dataset, folder: Path, files: Sequence[Path]) -> Da
         if _HELD_OUT.intersection(re.findall("[a-z]+", key))
         or ("test" in key and key.replace("test", "train") in names)
     ]
-    if not 0 < len(held_out) < len(names):
-        return data
-    text = with_advice(
-        f"All files in {folder.resolve().name} are read as one dataset, including "
-        f"{list_names(held_out, 3)}",
-        "To test on such files instead of training on them, move them to another folder, and give "
-        "that with --test (test= in Python)",
-    )
-    warn(f"data: {text}")
-    return replace(data, _caveat=text)
+    if 0 < len(held_out) < len(names) and not get_stored_preparation():
+        raise AsgradError(
+            f"data: all files in {folder} would be trained on, including "
+            f"{list_names(held_out, 3)}. Move such files to another folder, and give that with "
+            "--test (test= in Python), or rename them."
+        )
