@@ -175,7 +175,7 @@ def test_budget_of_trips_names_the_canceled_ones():
     setting = SETTING | {"until_time": None, "jobs": 30}
     table = ag.compare(PROBLEM, TIMES, ["m-sync:m=3", "m-sync:m=4"], **setting).to_markdown()
     assert table.count("also starts and cancels") == 1
-    assert "m-sync:m=3 also starts and cancels 10 per run." in table
+    assert "over-selection (m=3) also starts and cancels 10 per run." in table
 
 
 def test_exceeded_concurrency_is_reported():

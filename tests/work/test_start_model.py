@@ -11,6 +11,7 @@ from numpy.testing import assert_allclose, assert_array_equal
 import asgrad as ag
 from asgrad import streams
 from asgrad.engine.replay import python_code
+from asgrad.training.server.server import ParameterServer
 from training.workers.fake_ray import FakeRay
 
 SIZES = 64 * 3, 3, 3 * 10, 10
@@ -103,6 +104,24 @@ class Shifted(ag.Aggregator):
     def start_model(self, server):
         assert server.shapes == ((1,),)
         return server.x + 2
+
+
+def test_large_messages_from_ray_may_be_read_only(monkeypatch):
+    """With g = 1 and η = γ = 0.5, each step subtracts 0.25, wherever the job starts."""
+    arrive = ParameterServer.arrive
+
+    def arrive_read_only(server, job, gradient, *arguments, **options):
+        return arrive(server, job, np.broadcast_to(gradient, gradient.shape), *arguments, **options)
+
+    monkeypatch.setattr(ParameterServer, "arrive", arrive_read_only)
+
+    class Doubled(ag.Aggregator):
+        def start_model(self, server):
+            return 2 * server.x
+
+    problem = ag.Problem(gradient=np.ones_like, loss=np.sum, dim=20_000, n_workers=2)
+    run = ag.train(problem, ("pure", Doubled(n=1, stepsize=0.5)), 0.5, steps=4)
+    assert_array_equal(run.model, -1)
 
 
 def replay_step(*recipe):
