@@ -1,13 +1,15 @@
-"""The runs of one setting, each computed on first use and then kept in memory."""
+"""The runs of one setting, each computed on first use and then kept."""
 
 from __future__ import annotations
 
 import math
 from collections.abc import Sequence
+from pathlib import Path
 from typing import NamedTuple
 
 import numpy as np
 
+from asgrad._utils.files import replace_path
 from bench.error_rates.simulator import N_LANES, Simulator, Variant
 
 N_SEEDS = 384
@@ -28,6 +30,21 @@ class Bank:
         self._smoothness = self.plan.constants[""].smoothness
         self._centers: dict[Variant, int] = {}
         self._blocks: dict[Choice, np.ndarray] = {}  # by first level; shape (seeds, lanes, 2)
+
+    def save(self, path: Path) -> None:
+        """Write all runs so far to the `.npz` file `path`."""
+        arrays = {"runs": np.array(list(self._blocks.values()), np.float32)}
+        arrays["firsts"] = np.array([(*variant, level) for variant, level in self._blocks])
+        arrays["centers"] = np.array([(*each, level) for each, level in self._centers.items()])
+        np.savez_compressed(partial := path.with_suffix(".partial.npz"), **arrays)
+        replace_path(partial, path)
+
+    def load(self, path: Path) -> None:
+        """Read the runs that `save` wrote for the same setting."""
+        with np.load(path) as arrays:
+            self._centers = {v: int(level) for v, level in _to_choices(arrays["centers"])}
+            runs = arrays["runs"].astype(float)
+            self._blocks = dict(zip(_to_choices(arrays["firsts"]), runs, strict=True))
 
     def to_level(self, rate: float) -> float:
         """Return the level of a learning rate, without rounding errors."""
@@ -64,3 +81,7 @@ class Bank:
     def get_times(self, choice: Choice, n_seeds: int = N_SEEDS) -> np.ndarray:
         """Return the times to target on the first `n_seeds`."""
         return self.get_runs(choice, range(n_seeds))[:, 0]
+
+
+def _to_choices(rows: np.ndarray) -> list[Choice]:
+    return [Choice(Variant(*map(int, row[:4]), row[4]), row[5]) for row in rows.tolist()]

@@ -14,11 +14,10 @@ from asgrad.recipes import Recipe
 _TUNING_RUNS = 25  # typical cost of one method's first three tuning rounds, in full runs
 _REFINING_RUNS = 12  # the cost of round 4
 _RACING_RUNS = 24  # takes its place in a race
-_RIVAL_RUNS = 40  # of a race's further candidates if parameters are tuned too
+_FITTING_RUNS = 10  # of the later rounds, per further combination of the parameters
 _PRECISE_RUNS, _PRECISE_VALUE_RUNS = 300, 35  # the same with `precise`, and per further combination
-_RIDGE_RUNS = 47  # typical cost of tuning two learning rates
-_RIDGE_PARAMETER_RUNS = 12  # of each further parameter, such as a buffer size
-_SIZE_RATE_RUNS = 8  # of the further server rates for each buffer size
+_RIDGE_RUNS = 62  # typical cost of tuning two learning rates
+_RIDGE_PARAMETER_RUNS = 14  # of each further parameter, such as a buffer size
 _FURTHER_RUNS = 12  # typical cost of a method's later stages; at most 36
 _PRECISE_FURTHER_RUNS = 120  # with `precise`, which is meant for close pairs; at most 372
 _EXTENDED_RUNS = 6  # typical cost of explaining misses; 24 for a method that has one
@@ -36,7 +35,7 @@ def count_search_runs(plan: ComparisonPlan, space: ParameterSpace) -> float:
     first_rounds = min(_TUNING_RUNS, N_USUAL_SEEDS * n_lanes * n_combinations)
     other_values = (n_combinations - 1) * n_lanes * (0.5 if plan.rule.by_time else 1)
     other_values += (n_combinations - 1) * _PRECISE_VALUE_RUNS * plan.is_precise
-    other_values += _RIVAL_RUNS * (plan.races and n_combinations > 1)
+    other_values += (n_combinations - 1) * _FITTING_RUNS * plan.refines_stepsizes
     refining = _RACING_RUNS if plan.races else _REFINING_RUNS * plan.refines_stepsizes
     return first_rounds + other_values + (_PRECISE_RUNS if plan.is_precise else refining)
 
@@ -59,8 +58,6 @@ def _count_method_runs(plan: ComparisonPlan, recipe: Recipe) -> float:
     scenario = next(iter(plan.problems))
     space = plan.get_parameters(scenario, recipe)
     if plan.has_two_rates(recipe):
-        has_size = plan.rule.by_time and any(span.parameter == "size" for span in space.ranges)
-        parameter_runs = _RIDGE_PARAMETER_RUNS * (len(space.ranges) - 1)
-        return _RIDGE_RUNS + _SIZE_RATE_RUNS * has_size + parameter_runs
+        return _RIDGE_RUNS + _RIDGE_PARAMETER_RUNS * (len(space.ranges) - 1)
     second = plan.get_second_space(scenario, recipe)
     return count_search_runs(plan, space) + (count_search_runs(plan, second) if second else 0)

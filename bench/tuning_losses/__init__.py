@@ -1,0 +1,1 @@
+"""The time that tuning loses against the best settings, on small networks."""
