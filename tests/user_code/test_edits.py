@@ -136,7 +136,9 @@ def test_harmless_edit_and_second_use_keep_the_result(name, edit, monkeypatch):
         except ag.AsgradError as error:
             actual = error
     messages = [str(item.message) for item in caught]
-    if edit == "counter" and name not in ("OwnMethod", "OwnBaseline"):
+    if edit == "list" and issubclass(namespace[name], ag.Estimator):
+        assert "its hooks change self.calls" in str(actual)
+    elif edit == "counter" and name not in ("OwnMethod", "OwnBaseline"):
         is_named = any("changed the field calls" in text for text in [*messages, str(actual)])
         assert is_named or actual == [*expected, expected[0]]
     else:

@@ -14,6 +14,7 @@ import numpy as np
 import pytest
 
 import asgrad as ag
+from asgrad.engine.replay.corrections import find_corrections
 from asgrad.problems._settings import read_object
 from asgrad.recipes import parse_recipe
 from asgrad.recipes._tuning_ranges import list_tuning_ranges
@@ -103,6 +104,15 @@ def test_class_value_acts_like_an_annotated_default():
         assert [each.label for each in (cls(), cls(10))] == ["Variant", "Variant:size=10"]
         assert list(inspect.signature(cls).parameters) == ["size", "concurrency", "sampling"]
         assert ag.simulate(cls(), "fixed", n_workers=1, steps=3).step_times.tolist() == [2, 4, 6]
+
+
+def test_earlier_run_is_told_of_the_values_that_now_apply():
+    def find(component, version="0.16.0"):
+        return find_corrections(version, PROBLEM, parse_recipe("test", component))
+
+    assert "bodies of your classes" in find(subclass(Scaled, size=2)())
+    assert "assigned ones" in find(assign(Scaled(), beta=0.5))
+    assert find(Scaled()) == find(subclass(Scaled, size=2)(), "0.17.0") == ""
 
 
 def test_class_value_of_a_problem_is_the_default():

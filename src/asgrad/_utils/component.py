@@ -8,10 +8,11 @@ from __future__ import annotations
 
 import inspect
 from abc import ABCMeta
+from collections import deque
 from dataclasses import fields, is_dataclass, replace
 from typing import Any, NamedTuple, TypeVar
 
-from asgrad._utils.specs import SHOWN, differs, field_default, find_class_defaults
+from asgrad._utils.specs import LOGS, SHOWN, differs, field_default, find_class_defaults
 from asgrad._utils.subclasses import get_user_classes
 from asgrad.errors import AsgradError
 
@@ -58,6 +59,7 @@ class ComponentType(ABCMeta):
                 call = None if takes_fields else (arguments, options)
                 attributes[CONSTRUCTION] = _Construction(frozenset(attributes), call)
                 attributes[ASSIGNED] = ()
+                attributes[LOGS] = () if component._runs_on_copy else _list_empty_fields(component)
         return component
 
     @property
@@ -73,11 +75,19 @@ class Component(metaclass=ComponentType):
     """Base of methods, recipe parts and time models, which records assignments to them."""
 
     _asgrad_assigned = None  # see `ASSIGNED`
+    _runs_on_copy = False
 
     def __setattr__(self, name: str, value: object) -> None:
         super().__setattr__(name, value)
         if self._asgrad_assigned is not None and name not in self._asgrad_assigned:
             vars(self)[ASSIGNED] += (name,)
+            vars(self)[LOGS] = tuple(other for other in vars(self)[LOGS] if other != name)
+
+
+def _list_empty_fields(component: Any) -> tuple[str, ...]:
+    """Return the empty containers, which would change the label if the hooks logged into them."""
+    values = ((field.name, getattr(component, field.name, None)) for field in fields(component))
+    return tuple(name for name, x in values if isinstance(x, list | dict | set | deque) and not x)
 
 
 def _check_class_values(component: Any, defaults: dict[str, Any]) -> None:
@@ -130,6 +140,8 @@ def replace_keeping(component: T, /, **changes: object) -> T:
             )
         object.__setattr__(clone, name, value)
         vars(clone)[ASSIGNED] += (name,)
+    if logs := attributes.get(LOGS):  # the clone has received them filled
+        vars(clone)[LOGS] = tuple(name for name in logs if name not in changes)
     vars(clone).update({name: attributes[name] for name in (RUNS, SHOWN) if name in attributes})
     return clone
 

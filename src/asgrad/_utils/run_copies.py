@@ -6,16 +6,18 @@ import io
 from collections import deque
 from contextlib import suppress
 from copy import copy, deepcopy
-from types import CellType, FunctionType, ModuleType
+from types import CellType, FunctionType, MethodType, ModuleType
 from typing import Any, TypeVar
 
 import numpy as np
+from numba.core.dispatcher import Dispatcher
 
 from asgrad._utils._contents import GENERATORS
 from asgrad._utils.component import ASSIGNED, CONSTRUCTION, RUNS, Component, Runs
 
 T = TypeVar("T")
 _PLAIN = {bool, int, float, str, type(None), np.float64, np.int64}
+_MAX_DEPTH = 6  # of the search for shared values; a library's object may refer to very many
 
 
 class RunsOnCopy(Component):
@@ -58,7 +60,7 @@ def copy_deeply(component: T, *, shares_generators: bool = True) -> T:
         attributes.pop(name, None)
     memo: dict[int, Any] = {id(component): clone}
     shared = GENERATORS if shares_generators else ()
-    _prepare([attributes, slots], memo, shared, {id(component)})
+    _prepare(attributes | slots, memo, shared, {id(component)})
     vars(clone).update({name: _copy(value, memo) for name, value in attributes.items()})
     for name, value in slots.items():
         object.__setattr__(clone, name, _copy(value, memo))
@@ -66,13 +68,13 @@ def copy_deeply(component: T, *, shares_generators: bool = True) -> T:
 
 
 def is_shared(value: object) -> bool:
-    """Return True for a file, a module, a problem or a read-only array, which no run copies."""
+    """Return True for a file, module, kernel, problem or read-only array, which no run copies."""
     is_read_only = isinstance(value, np.ndarray) and not value.flags.writeable
     is_problem = hasattr(type(value), "fingerprint_inputs")
-    return is_read_only or is_problem or isinstance(value, io.IOBase | ModuleType)
+    return is_read_only or is_problem or isinstance(value, io.IOBase | ModuleType | Dispatcher)
 
 
-def _prepare(value: Any, memo: dict[int, Any], shared: Any, seen: set[int]) -> None:
+def _prepare(value: Any, memo: dict[int, Any], shared: Any, seen: set[int], depth: int = 0) -> None:
     """Enter into `memo` the objects within `value` that `deepcopy` would copy wrongly or slowly."""
     if type(value) in _PLAIN or id(value) in seen or isinstance(value, type):
         return
@@ -83,11 +85,11 @@ def _prepare(value: Any, memo: dict[int, Any], shared: Any, seen: set[int]) -> N
         memo[id(value)] = _rebind(value, memo)
     elif type(value) is list and _PLAIN.issuperset(map(type, value)):
         memo[id(value)] = copy(value)  # about 20 times as fast, for a table of measurements
-    else:
-        items = value.values() if isinstance(value, dict) else ()
-        items = value if isinstance(value, list | tuple | set | deque) else items
-        for item in [*items, *getattr(value, "__dict__", {}).values()]:
-            _prepare(item, memo, shared, seen)
+    elif depth < _MAX_DEPTH:
+        items = value if isinstance(value, list | tuple | set | deque) else ()
+        named = value if isinstance(value, dict) else getattr(value, "__dict__", None)
+        for item in [*items, *(named.values() if isinstance(named, dict) else ())]:
+            _prepare(item, memo, shared, seen, depth + 1)
 
 
 def _rebind(function: FunctionType, memo: dict[int, Any]) -> FunctionType:
@@ -96,8 +98,10 @@ def _rebind(function: FunctionType, memo: dict[int, Any]) -> FunctionType:
     cells = list(function.__closure__ or ())
     for index, cell in enumerate(cells):
         with suppress(ValueError):  # the variable is not bound yet
-            if id(cell.cell_contents) == original:
+            if id(value := cell.cell_contents) == original:
                 cells[index] = CellType(clone)
+            elif isinstance(value, MethodType) and id(value.__self__) == original:
+                cells[index] = CellType(MethodType(value.__func__, clone))
     if all(new is old for new, old in zip(cells, function.__closure__ or (), strict=True)):
         return function
     rebound = FunctionType(
