@@ -103,7 +103,7 @@ def test_link_times_depend_on_each_scenarios_model_size():
     assert len(sent) == 2
     text = render_page(replace(make_context(comparison, None), draw_summary=bytes))
     assert "Only the workers of 40 are shown" in text
-    assert text.count("ad-psgd</th><td>0.1</td><td>—</td><td>—") == 1  # its theorem needs a trace
+    assert text.count("AD-PSGD</th><td>0.1</td><td>—</td><td>—") == 1  # its theorem needs a trace
 
 
 def test_notes_report_encoded_bytes():

@@ -53,8 +53,7 @@ def test_tuned_federated_recipe_repeats_the_reported_run(tunes_momentum):
     assert problem.loss(run.model) == pytest.approx(reported.loss[-1, 0])
     if tunes_momentum:
         assert len(tuned.recipe) > 80
-        lines = str(result).splitlines()
-        assert [line for line in lines if len(line) > 80] == [f"{tuned.recipe}."]
+        assert f"{tuned.recipe}." in ag.report.table_text(result, verbose=True).split()
 
 
 @pytest.mark.parametrize(

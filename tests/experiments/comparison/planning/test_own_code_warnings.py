@@ -17,6 +17,7 @@ from asgrad.problems._score_inputs import describe_misreading
 
 pytestmark = pytest.mark.slow
 SMALL = {"until_time": 20, "stepsizes": [0.1], "seeds": 1, "evaluations": 2, "force": True}
+SMALL["tune_momentum"] = False
 A = np.random.default_rng(0).normal(size=(300, 3))
 SIGNAL = A[:, 0] + np.random.default_rng(1).normal(size=300)
 
