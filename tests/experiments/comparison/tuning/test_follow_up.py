@@ -16,7 +16,7 @@ from asgrad.experiments.comparison.tuning.scores import RunScore
 from asgrad.experiments.comparison.views.stepsize_heatmap import grid_section
 
 pytestmark = pytest.mark.usefixtures("no_figures")
-OPTIONS = {"until_time": 120, "evaluations": 24, "force": True}
+OPTIONS = {"until_time": 120, "evaluations": 24, "force": True, "tune_momentum": False}
 CLOSE = {"methods": ["sync", "random", "shuffled"], "times": "exponential", "target": 0.15}
 """Settings under which 12 seeds do not settle every pair."""
 
@@ -312,7 +312,7 @@ def test_parameter_at_an_edge_competes_with_the_next_value(monkeypatch):
     monkeypatch.setattr(halving, "score_run", score_run)
     comparison = compare([Listed()], metric="time_to_target", target=0.2, seeds=1)
     rounds = {t.round for t in comparison.tuning.trials if t.recipe.endswith("size=2")}
-    assert rounds & {2, 3, 4} == {4}
+    assert rounds >= {2, 3, 4}
     assert (comparison.lines[0].parameter, comparison.lines[0].parameter_edge) == ("size=2", "")
 
 

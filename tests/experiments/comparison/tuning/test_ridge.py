@@ -1,5 +1,7 @@
 """The search for the learning rates of server and clients."""
 
+from dataclasses import dataclass
+
 import numpy as np
 import pytest
 
@@ -7,10 +9,12 @@ import asgrad as ag
 from asgrad.experiments.comparison.tuning._ridge import RidgeSearch
 from asgrad.experiments.comparison.tuning.scores import RunScore
 from asgrad.recipes import parse_recipe
+from experiments.comparison.tuning.test_race import replace_times
 
 pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("ignore::asgrad.errors.AsgradWarning")]
 PROBLEM = ag.problems.Logistic("breast-cancer", n_workers=8, split="dirichlet", alpha=1, batch=8)
 OPTIONS = {"clients": "concurrency=4,epochs=1", "metric": "loss", "jobs": 40, "seeds": 1}
+OPTIONS["tune_momentum"] = False
 
 
 def compare(method, problem=PROBLEM, **options):
@@ -52,6 +56,40 @@ def test_both_rates_climb_in_half_octaves_and_six_seeds_decide(monkeypatch):
     (tuned,) = compare("fedavg").tuning.settings
     client_rate = parse_recipe("test", tuned.recipe).work.stepsize
     assert np.log2([client_rate / first[0].value[0], tuned.stepsize]) == pytest.approx((0.5, -0.5))
+
+
+def test_large_client_rate_with_a_small_server_rate_is_found():
+    """Asynchronous DiLoCo diverges from γ = 1/4, unless η is so small that it barely learns."""
+    problem = ag.problems.Perceptron(
+        "digits", hidden=[16], n_workers=8, batch=16, split="iid", gradient_norm=False
+    )
+    options = {"metric": "loss", "until_time": 400, "seeds": 3, "evaluations": 10, "threads": 1}
+    arguments = problem, ag.times.Fixed([1, 1, 2, 4] * 2), ["pure+nesterov:momentum=0.9"]
+    tuned = ag.compare(*arguments, clients="optimizer=adam,steps=10", **options)
+    clients = "optimizer=adam,steps=10,stepsize=0.05"
+    given = ag.compare(*arguments, clients=clients, stepsizes=[0.008], **options)
+    assert tuned.lines[0].loss < 1.5 * given.lines[0].loss
+
+
+def test_users_parameter_gets_its_own_server_rate(monkeypatch):
+    """The weight 4 is best at γ = 1/8, and worse than the first weight, 2, at γ = 1."""
+
+    @dataclass(frozen=True)
+    class Own(ag.methods.Pure):
+        weight: int = 2
+
+        def tuning_range(self, n_workers):
+            return ag.methods.TuningRange("weight", [1, 2, 4], 1, 4)
+
+    def get_time(search, candidate):
+        (weight, rate), octaves = candidate.value, np.log2(candidate.stepsize)
+        penalty = np.log2(rate / search._space.middle[1]) ** 2
+        return penalty + (10 + 5 * (octaves + 3) ** 2 if weight == 4 else 20 + octaves**2)
+
+    replace_times(monkeypatch, get_time)
+    (tuned,) = compare(Own(), clients="steps=2").tuning.settings
+    assert tuned.parameter.startswith("weight=4,")
+    assert tuned.stepsize == pytest.approx(1 / 8)
 
 
 def test_time_gets_finer_client_rates_and_several_rates_per_size():

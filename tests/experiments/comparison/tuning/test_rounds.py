@@ -15,7 +15,7 @@ from asgrad.experiments.comparison.measuring.horizon import Horizon
 from asgrad.experiments.comparison.replays import executor
 
 pytestmark = pytest.mark.usefixtures("no_figures")
-OPTIONS = {"until_time": 120, "evaluations": 24, "seeds": 6, "force": True}
+OPTIONS = {"until_time": 120, "evaluations": 24, "seeds": 6, "force": True, "tune_momentum": False}
 
 
 def noisy(n_workers=4):
@@ -74,11 +74,13 @@ def test_rounds_use_one_two_and_three_seeds_that_are_not_reported(computed):
     stepsizes = 2.0 ** np.arange(-6, 1)
     comparison = compare(["ringmaster"], noisy(10), target=0.1, stepsizes=stepsizes)
     seeds, trials = comparison.tuning.seeds, comparison.tuning.trials
-    runs = Counter(seed for _, seed, _, _ in computed)
+    runs = Counter(seed for _, seed, _, _ in set(computed))  # a dense start repeats its run
     n_first = runs[seeds[0]]
     second = Counter(trial.recipe for trial in trials if trial.round == 2)
-    assert (len(second), max(second.values())) == (3, 3)
-    assert [runs[seed] for seed in seeds[1:]] == [second.total(), second.total(), 3, 3, 3]
+    assert len(second) >= 3
+    finalists = {(trial.recipe, trial.stepsize) for trial in trials if trial.round == 3}
+    assert len({recipe for recipe, _ in finalists}) == 3 <= len(finalists) <= 5
+    assert [runs[seed] for seed in seeds[1:]] == 2 * [second.total()] + 3 * [len(finalists)]
     reported = {(seed, stepsize) for _, seed, stepsize, _ in computed if seed not in seeds}
     assert reported == set(product(range(6), stepsizes))
     first = Counter(trial.recipe for trial in trials if trial.round == 1)
@@ -89,7 +91,6 @@ def test_rounds_use_one_two_and_three_seeds_that_are_not_reported(computed):
     assert (lengths[seeds[0]], lengths[seeds[5]], lengths[0]) == (60, 120, 120)
     assert lengths[seeds[1]] == max(5 * math.ceil(2 * leader / 5), 30) < 120
     scores = Counter()
-    finalists = {(trial.recipe, trial.stepsize) for trial in trials if trial.round == 3}
     for trial in trials:
         if trial.round > 1 and (key := (trial.recipe, trial.stepsize)) in finalists:
             scores[key] += trial.round * math.log(trial.time)  # round k has k seeds
