@@ -222,7 +222,9 @@ def test_worker_may_be_called_max(read):
 
 def test_numbers_of_savetxt_sort_as_numbers(read):
     rows = "".join(f"{i:.18e},{i % 2 + 1:.18e}\n" for i in range(12))
-    assert [*read(f"# worker,seconds\n{rows}").items()] == [(str(i), [i % 2 + 1]) for i in range(12)]
+    assert [*read(f"# worker,seconds\n{rows}").items()] == [
+        (str(i), [i % 2 + 1]) for i in range(12)
+    ]
 
 
 def test_color_codes_are_removed_from_names(read):

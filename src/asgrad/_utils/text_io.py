@@ -104,17 +104,17 @@ def _detect_encoding(content: bytes | bytearray, encodings: Sequence[str]) -> st
     """Return Python's name for the encoding of `content`, or "" if it is binary."""
     import chardet
 
-    # Numbers and repetitions would mislead the detector, so it gets the distinct words.
-    words: dict[bytes, None] = {}
-    file = BytesIO(content)
-    while block := file.read(_CHUNK_BYTES) + file.readline():
+    # Numbers and repetitions would mislead the detector, so it gets the distinct words. With
+    # several bytes per character, as in UTF-16, they cannot be split before decoding.
+    file, words, is_wide = BytesIO(content), dict[bytes, None](), b"\0" in content
+    while not is_wide and (block := file.read(_CHUNK_BYTES) + file.readline()):
         if not block.isascii():
             words |= dict.fromkeys(block.translate(_WORD_BREAKS).split())
-    sample = b" ".join(words)
+    sample = content if is_wide else b" ".join(words)
     found = chardet.detect(
         sample,
         encoding_era=chardet.EncodingEra.ALL if encodings else chardet.EncodingEra.MODERN_WEB,
-        max_bytes=len(sample) + 1,
+        max_bytes=_CHUNK_BYTES if is_wide else len(sample) + 1,
         prefer_superset=True,
         compat_names=False,
         include_encodings=[*_UNICODE, *encodings] if encodings else None,

@@ -34,7 +34,7 @@ def record_preparation(
     fitted = training.preprocessing
     found = {
         "center": center,
-        "far values": fitted and any(fitted._list_far(p.table) for p in parts if p.table),
+        "far values": fitted and any(fitted._has_far_values(p.table) for p in parts if p.table),
         "copies": training._lacks_copies,
         "respelled test": test is not None and test._is_respelled,
     }

@@ -37,7 +37,7 @@ def save(name, cells, separator=",", **others):
 def read_predicted(old, new, *, without=(), given=None, **options):
     """Return the numbers of the first column, as `predict` reads them."""
     stored = json.loads(
-        json.dumps(asdict(Encoding.of(ag.problems.load(old, label="y", **options).preprocessing)))
+        json.dumps(asdict(ag.problems.load(old, label="y", **options).preprocessing._encoding))
     )
     for column in stored["decisions"].values():
         for key in without:

@@ -53,7 +53,7 @@ def test_test_rows_and_new_rows_have_the_limits_of_training():
     problem = ag.problems.Logistic(TABLE, test=new, **OPTIONS)
     assert problem.test_features.toarray()[:, 0] == pytest.approx(expected)
     assert "1 far value of 'dose' (100000) counted as missing in the test rows" in problem.notes
-    stored = json.loads(json.dumps(asdict(Encoding.of(problem.preprocessing)), allow_nan=False))
+    stored = json.loads(json.dumps(asdict(problem.preprocessing._encoding), allow_nan=False))
     with pytest.warns(AsgradWarning, match="1 far value of 'dose'"):
         assert Encoding(**stored).encode(new).features.toarray()[:, 0] == pytest.approx(expected)
 
@@ -82,10 +82,11 @@ def test_common_level_and_only_nonzero_value_stay(levels):
     assert features[:, 0] == pytest.approx(standardize(values, values))
 
 
-def test_code_in_the_label_warns_unless_the_marks_are_given():
+def test_code_in_the_label_is_missing_unless_the_marks_are_given():
     table = TABLE.assign(y=with_cells(RNG.normal(size=200), 999, 999))
-    with pytest.warns(AsgradWarning, match="the label 999 is far from the others"):
-        ag.problems.load(table, label="y")
+    data = ag.problems.load(table, label="y")
+    assert data.targets.tolist() == table.y[table.y != 999].tolist()
+    assert "999 counts as missing: 'y'" in data.notes
     assert ag.problems.load(table, label="y", missing=["NA"]).targets.max() == 999
 
 

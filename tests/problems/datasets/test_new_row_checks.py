@@ -1,4 +1,4 @@
-"""Imperfect rows to predict are read as in training, or cause an error. Odd values cause a warning."""
+"""Imperfect rows to predict are read as in training, or cause an error or a warning."""
 
 from contextlib import nullcontext
 from pathlib import Path
@@ -9,7 +9,6 @@ import pytest
 
 import asgrad as ag
 from asgrad.errors import AsgradError, AsgradWarning
-from asgrad.problems.datasets.encoding import Encoding
 
 RNG = np.random.default_rng(0)
 TABLE = pd.DataFrame({"a": np.r_[200, 4000, RNG.integers(200, 4000, 38)], "b": RNG.random(40)})
@@ -22,7 +21,7 @@ def in_folder(tmp_path, monkeypatch):
 
 def fit(table=TABLE, *, header=True):
     table.assign(y=RNG.normal(size=40)).to_csv("old.csv", index=False, header=header)
-    return Encoding.of(ag.problems.load("old.csv", label=-1).preprocessing)
+    return ag.problems.load("old.csv", label=-1).preprocessing._encoding
 
 
 def write(text):
@@ -56,7 +55,7 @@ def test_short_row_is_an_error_unlike_an_empty_cell(no_warnings):
 
 
 def test_extra_cell_is_an_error_until_it_is_quoted():
-    with pytest.raises(AsgradError, match="line 2: .* beyond the 2 named columns"):
+    with pytest.raises(AsgradError, match=r"line 2: .* beyond the 2 named columns"):
         fit().encode(write("a,b\n1,250,0.5\n"))
     features = fit().encode(write('a,b\n"1,250",0.5\n')).features
     assert features[0, 0] == pytest.approx((1250 - TABLE.a.mean()) / TABLE.a.std(ddof=0))
@@ -111,7 +110,7 @@ def test_empty_row_of_a_sheet_is_named():
     [
         ("a,b\nkg,m\n300,0.5\n400,\n", [3, 4]),
         ("id,a,b\n,[kg],-\n1,300,0.5\nid,a,b\n2,,\n\nSource: our survey\n", [3, 5]),
-        ("id,a,b\nx,,\ny,NA,NA\nz,unknown,0.5\nw,,\n", [2, 3, 4, 5]),
+        ("id,a,b\nx,,\ny,NA,NA\nz,unknown,0.5\nw,300,\n", [2, 3, 4, 5]),
     ],
 )
 def test_units_and_notes_get_no_prediction_unlike_incomplete_rows(text, predicted, no_warnings):

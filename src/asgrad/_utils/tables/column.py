@@ -6,6 +6,7 @@ import re
 from collections.abc import Callable, Collection
 from contextlib import suppress
 from functools import cached_property
+from itertools import compress
 from typing import NamedTuple
 
 import numpy as np
@@ -27,6 +28,8 @@ class Numbers(NamedTuple):
     odd: list[str]
     codes: np.ndarray
     """Each row's index into `odd`, whose first entry, "", stands for plain and empty cells."""
+    words: frozenset[str] = frozenset()
+    """Those of the `odd` cells that are no numbers."""
 
     def where(self, test: Callable[[str], object]) -> np.ndarray:
         """Return the mask of the rows whose cell is odd and passes `test`."""
@@ -37,19 +40,10 @@ class Numbers(NamedTuple):
 class Column:
     """The cells of a column, as text or in the type of a data frame.
 
-    Parameters
-    ----------
-    array : pyarrow.Array
-        The cells.
-    is_categorical : bool
-        Whether the source declares them as categories.
-    exact : collection of str
-        Cells such as 1.250 that a workbook stores as numbers, so that their point is decimal.
+    `exact` are cells such as 1.250 that a workbook stores as numbers, so their point is decimal.
     """
 
-    def __init__(
-        self, array: pa.Array, *, is_categorical: bool = False, exact: Collection[str] = ()
-    ):
+    def __init__(self, array: pa.Array, is_categorical: bool = False, exact: Collection[str] = ()):
         self.array, self.is_categorical, self._exact = array, is_categorical, exact
         self.is_typed: bool = pa.types.is_integer(array.type) or pa.types.is_floating(array.type)
         self._parsed: dict[str, Numbers] = {}
@@ -114,8 +108,10 @@ class Column:
     @cached_property
     def marks(self) -> dict[str, str]:
         """The decimal marks that the first telling numbers require, each with such a number."""
-        exact = {".": cell for cell in self.signed if cell in self._exact} if self._exact else {}
-        return cells.find_decimal_marks(self._sample(_DECISIVE)) | exact
+        exact = [cell for cell in self.signed if cell in self._exact] if self._exact else []
+        return cells.find_decimal_marks(self._sample(_DECISIVE)) | (
+            {".": exact[0]} if exact else {}
+        )
 
     def _sample(self, pattern: str) -> list[str]:
         """Return the first numbers that are written as text and match `pattern`, without units."""
@@ -142,5 +138,6 @@ class Column:
             values[places] = [cells.estimate_number(cells.remove_marks(c), mark) for c in odd]
             indices = np.zeros(len(texts), np.int32)
             indices[places] = np.arange(1, places.size + 1)
-            self._parsed[mark] = Numbers(values[codes], ["", *odd], indices[codes])
+            words = frozenset(compress(odd, np.isnan(values[places])))
+            self._parsed[mark] = Numbers(values[codes], ["", *odd], indices[codes], words)
         return self._parsed[mark]

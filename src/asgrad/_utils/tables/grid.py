@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
 from functools import cached_property
 from typing import Any, NoReturn
@@ -10,13 +10,12 @@ from typing import Any, NoReturn
 import numpy as np
 
 from asgrad._utils.system import check_memory
-from asgrad._utils.tables import cells, summaries
+from asgrad._utils.tables import cells
 from asgrad._utils.tables.column import Column, Numbers
 from asgrad._utils.tables.decisions import Decisions
-from asgrad._utils.tables.names import list_names
 from asgrad._utils.tables.sheets import FORMULA
 from asgrad._utils.text_io import MAX_LINES
-from asgrad.errors import AsgradError, pluralize, short_repr
+from asgrad.errors import AsgradError, short_repr
 
 MAX_TABLE_COLUMNS = 20_000
 MAX_TABLE_CELLS = 100_000_000
@@ -27,42 +26,27 @@ _SPELLINGS = {"data": _FLAGS, "predict": _FLAGS, "FromTable": "{3}={1} or {3}={2
 
 @dataclass(eq=False)
 class Grid:
-    """A table as named columns. It never warns: a choice becomes a note, and a doubt an error.
-
-    Attributes
-    ----------
-    caller, where : str
-        The reader and the source, for messages.
-    decimal, doubtful_rows : str or None
-        The user's options.
-    header : list of str
-        The name of each of the `columns`, which may be empty.
-    layout : dict
-        For a CSV file or a sheet, where the table is and how it is written, as a run stores it.
-    lines, n_cells, n_filled, n_beside : numpy.ndarray
-        For such a file, each row's line, its number of cells, and how many of them are filled
-        within the table and to its right.
-    extra : dict of int to str
-        By row, the cell that directly follows the last named column, if it is filled.
-    stored_index : frozenset of str
-        The columns that the source declares as its index.
-    """
+    """A table as named columns. A choice becomes a note, a doubt an error, and nothing warns."""
 
     caller: str
     where: str
     decimal: str | None = None
     doubtful_rows: str | None = None
+    has_header: bool | None = None  # None until it is detected
+    encodings: Sequence[str] = ()  # those that a file may have, besides Unicode; by default any
+    expects_header: bool = True  # False makes a doubtful first row data
+    expects_row_names: bool = True  # False accepts only quoted ones
     header: list[str] = field(default_factory=list)
     columns: list[Column] = field(default_factory=list)
-    has_header: bool = True
     notes: list[str] = field(default_factory=list)
+    stored_index: frozenset[str] = frozenset()  # the columns that the source declares as its index
+    # The rest describes the rows of a CSV file or a sheet. Other sources have no layout.
     layout: Decisions = field(default_factory=dict)
     lines: np.ndarray = field(init=False)
     n_cells: np.ndarray = field(init=False)
     n_filled: np.ndarray = field(init=False)
-    n_beside: np.ndarray = field(init=False)
-    extra: dict[int, str] = field(default_factory=dict)
-    stored_index: frozenset[str] = frozenset()
+    n_beside: np.ndarray = field(init=False)  # the filled cells to the right of the table
+    extra: dict[int, str] = field(default_factory=dict)  # such a cell if it adjoins the table
 
     @property
     def n_rows(self) -> int:
@@ -109,10 +93,7 @@ class Grid:
             (n_rows * n_columns, MAX_TABLE_CELLS, "cells"),
         ):
             if count > limit:
-                raise AsgradError(
-                    f"{self.caller}: {self.where} may have at most {limit:,} {what}, got "
-                    f"{count:,}. Use a part of it."
-                )
+                self.fail(f"it may have at most {limit:,} {what}, got {count:,}. Use a part of it")
         check_memory(self.caller, f"reading {self.where}", _MEMORY_PER_CELL * n_rows * n_columns)
 
     def check_cells(self, index: int, rows: np.ndarray) -> None:
@@ -122,12 +103,10 @@ class Grid:
             kind = short_repr(str(column.array.type))
             self.fail(f"column {name} must hold numbers or text, got {kind}. Drop or convert it")
         is_mixed = self.is_sheet and column.plain is None
-        if is_mixed and (found := column.where(FORMULA.__eq__) & rows).any():
-            self.fail(
-                f"the formula in column {name} has no saved value. Open the workbook in a "
-                "spreadsheet program, and save it",
-                int(found.argmax()),
-            )
+        if is_mixed and (found := column.where(FORMULA.__eq__)[rows]).any():
+            remedy = "Open the workbook in a spreadsheet program, and save it"
+            row = np.arange(self.n_rows)[rows][found][0]
+            self.fail(f"the formula in {name} has no saved value. {remedy}", row)
 
     def skips(self, doubt: str) -> bool:
         """Return the user's decision on something that may not be data; raise without one."""
@@ -148,7 +127,7 @@ class Grid:
         then the other columns, and last the format. The numbers of a sheet overrule the option.
         """
         column = self.columns[index]
-        is_usual = self.separator == "," and {self.decimal, trained, *self._marks}.isdisjoint(",?")
+        is_usual = self.separator == "," and not {self.decimal, trained, *self._marks} & {",", "?"}
         if column.is_typed or (is_usual and column.plain is not None):
             return "."
         own = min(column.marks, default="")
@@ -168,48 +147,23 @@ class Grid:
         """The decimal marks of the numeric columns that have more than plain numbers."""
         return {mark for c in self.columns if c.plain is None and c.is_numeric for mark in c.marks}
 
-    def fail_on_mark(self, index: int) -> NoReturn:
-        """Raise the error for a column whose decimal mark is ambiguous."""
-        cell, remedy = self.columns[index].signed[0], "write it with another number of decimals"
-        if self.caller in _SPELLINGS:
-            remedy = f"give the decimal mark with {self._spell('decimal', 'point', 'comma')}"
-        self.fail(f"column {short_repr(self.header[index])}: {cell!r} is ambiguous; {remedy}")
-
-    def check_marks(self, index: int, mark: str, odd: Iterable[str]) -> None:
-        """Raise if a column's first numbers, or its `odd` ones, contradict `mark`."""
-        shown = cells.find_decimal_marks(map(cells.remove_marks, odd)) | self.columns[index].marks
+    def check_mark(self, index: int, mark: str, odd: Iterable[str]) -> None:
+        """Raise if a column has no decimal `mark`, or its first or `odd` numbers contradict it."""
+        column, prefix = self.columns[index], f"column {short_repr(self.header[index])}"
+        if not mark:
+            remedy = "write it with another number of decimals"
+            if self.caller in _SPELLINGS:
+                remedy = f"give the decimal mark with {self._spell('decimal', 'point', 'comma')}"
+            self.fail(f"{prefix}: {column.signed[0]!r} is ambiguous; {remedy}")
+        if column.plain is not None and mark == ".":
+            return
+        shown = cells.find_decimal_marks(map(cells.remove_marks, odd)) | column.marks
+        if len(shown) > 1:
+            pair = " and ".join(map(repr, shown.values()))
+            self.fail(f"{prefix}: all numbers must use the same decimal mark, got {pair}")
         if other := shown.get("," if mark == "." else "."):
-            rule = f"the decimal mark must be {mark!r}, got {other!r}"
-            if mark in shown and not self.decimal:
-                rule = (
-                    f"all numbers must use the same decimal mark, got {shown[mark]!r} and {other!r}"
-                )
-            self.fail(f"column {short_repr(self.header[index])}: {rule}")
+            self.fail(f"{prefix}: the decimal mark must be {mark!r}, got {other!r}")
 
     def estimate(self, index: int) -> Numbers:
         """Return a column as numbers, even if its decimal mark is ambiguous."""
         return self.columns[index].parse(self.find_mark(index) or ".")
-
-    def find_summaries(
-        self,
-        numbers: Sequence[np.ndarray],
-        labels: Sequence[summaries.Labels],
-        locate: Callable[[int], str],
-        *,
-        are_names: bool = False,
-    ) -> list[int]:
-        """Return the indices of the totals and statistics; see `summaries.find_summaries`."""
-        proven, doubts = summaries.find_summaries(numbers, labels, are_names=are_names)
-        found = dict(proven)
-        for index, (word, is_likely) in doubts.items():
-            # An unlikely "Max" or "SD" is a name.
-            is_doubt = is_likely or self.doubtful_rows or summaries.names_aggregate(word)
-            if is_doubt and self.skips(f"{short_repr(word)} in {locate(index)} may be a summary"):
-                found[index] = word
-        if found:
-            words = list_names(list(dict.fromkeys(filter(None, found.values()))), 8)
-            count = pluralize(len(found), "total")
-            self.notes.append(
-                f"skipped {count} or statistics, from {locate(min(found))}{words and ': '}{words}"
-            )
-        return sorted(found)

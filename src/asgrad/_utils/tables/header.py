@@ -41,10 +41,11 @@ def is_header(first: list[str], below: Sequence[list[str]], fits: Fits) -> bool 
     return None if is_data is None and not is_named else not is_data
 
 
-def count_data_above(above: Sequence[list[str]], below: list[str]) -> int:
-    """Return how many rows `above` the header have numbers in the same cells as the row `below`."""
+def has_data_above(above: Sequence[list[str]], below: list[str]) -> bool:
+    """Return True if rows `above` the header have numbers in the same cells as the row `below`."""
     pattern = list(map(is_number, below))
-    return any(pattern) * sum(all(row) and list(map(is_number, row)) == pattern for row in above)
+    count = sum(all(row) and list(map(is_number, row)) == pattern for row in above)
+    return any(pattern) and count > (5 if len(below) < 3 else 0)  # a few pairs may be settings
 
 
 def _is_data(first: Sequence[str], rows: Sequence[Sequence[str]]) -> bool | None:

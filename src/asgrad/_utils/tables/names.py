@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import re
 import unicodedata
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from functools import lru_cache
 from pathlib import Path
 
 from asgrad.errors import AsgradError, short_repr, unknown_name_error
 
 MAX_LISTED = 30
+_MIN_ID_SPAN = 10  # per worker; such scattered integers are IDs of nodes, not a numbering with gaps
 
 
 @lru_cache(10_000)
@@ -52,6 +53,23 @@ def column_index(path: str | Path, name: str, header: Sequence[str]) -> int:
             f"{path}: column {name!r} appears {len(matches)} times; column names must be unique."
         )
     return matches[0]
+
+
+def sort_names(caller: str, path: str, unsorted: Iterable[str]) -> list[str]:
+    """Return the worker names sorted, numerically if all are integers."""
+    try:
+        names = sorted(unsorted, key=int)
+    except ValueError:
+        return sorted(unsorted)
+    if int(names[-1]) - int(names[0]) >= _MIN_ID_SPAN * len(names):
+        return names
+    for number, name in enumerate(names, int(names[0])):
+        if int(name) != number:
+            raise AsgradError(
+                f"{caller}: {path}: workers range from {names[0]} to {names[-1]}, but worker "
+                f"{number} has no rows. Number them consecutively or use string names."
+            )
+    return names
 
 
 def list_names(names: list[str] | tuple[str, ...], limit: int = MAX_LISTED) -> str:

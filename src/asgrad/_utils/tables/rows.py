@@ -7,9 +7,10 @@ from collections.abc import Callable, Sequence
 
 import numpy as np
 
-from asgrad._utils.tables import cells
+from asgrad._utils.tables import cells, summaries
+from asgrad._utils.tables.decisions import Decisions
 from asgrad._utils.tables.grid import Grid
-from asgrad._utils.tables.names import name_key
+from asgrad._utils.tables.names import list_names, name_key
 from asgrad._utils.tables.summaries import names_statistic
 from asgrad.errors import pluralize, short_repr
 
@@ -27,27 +28,13 @@ def find_rows(
     grid: Grid,
     numeric: Sequence[int],
     keys: Sequence[int],
-    *,
-    is_value: Callable[[str], bool] = lambda cell: False,
-    keeps_names: bool = False,
+    is_value: Callable[[str], bool] = str.isdigit,
 ) -> np.ndarray:
     """Return the mask of the rows of data, and note the others.
 
-    A row is data if it has a number, or a key or word that also occurs beside numbers. Otherwise
-    its position decides.
-
-    Parameters
-    ----------
-    grid : Grid
-        The table. All rows of a data frame or a Parquet file are data.
-    numeric : sequence of int
-        The columns of numbers.
-    keys : sequence of int
-        The columns of text in which a known value identifies data, such as the label.
-    is_value : callable
-        Returns True for other cells that belong among the numbers, such as durations.
-    keeps_names : bool
-        Whether a row such as a worker without a time is data, unless it reads like a note.
+    A row is data if one of its `numeric` columns has a number or a cell that passes `is_value`, or
+    if a word there or in the columns `keys` also occurs beside numbers. Otherwise its position
+    decides. Except in training, a name without numbers is data unless it reads like a note.
     """
     if not (grid.layout and grid.n_rows):
         return np.ones(grid.n_rows, bool)
@@ -81,7 +68,7 @@ def find_rows(
     is_heading = (n_filled == 1) & (is_apart | (grid.width > 2))
     is_footer = is_below & (is_apart | (n_words > 0) | ((n_filled < 3) & (n_marks == 0)))
     is_text = (is_heading | is_footer) & ~is_numbered & ~is_known & (n_filled > 0)
-    for row in np.flatnonzero(is_text & ~is_apart & ~is_units) if keeps_names else ():
+    for row in np.flatnonzero(is_text & ~is_apart & ~is_units) if grid.caller != "data" else ():
         text = next(filter(None, grid.get_row(row)))
         is_text[row] = _NOTE.search(text) or text.count(" ") > 1 or names_statistic(text)
     is_units &= ~is_known
@@ -93,9 +80,7 @@ def find_rows(
         if row == first and n_words[row] > max(1, n_values[row]):
             rows[row] = not grid.skips(f"{grid.quote(row)}, may be units")
         is_names = n_words[row] > 0 and not (is_numbered[row] or is_known[row])
-        is_start = row > first and (
-            is_names or (is_set_off[row] and _lists_years(grid, numeric, row))
-        )
+        is_start = row > first and (is_names or _lists_years(grid, numeric, row))
         if is_start and grid.skips(f"{grid.quote(row)}, may begin a second table"):
             grid.notes.append(f"skipped everything from {grid.quote(row)}")
             rows[row:] = False
@@ -123,12 +108,10 @@ def _find_repeated_headers(grid: Grid, has_words: np.ndarray) -> np.ndarray:
         found = [name_key(clean(cell)) for cell in grid.get_row(row)]
         shared = set(found).intersection(filter(None, names))
         is_repeated[row] = [*filter(None, found)] == [*filter(None, names)]
-        is_moved = any(
-            name in shared and name != own for name, own in zip(found, names, strict=True)
-        )
-        if len(shared) > max(1, grid.width * 3 // 4) and is_moved and not is_repeated[row]:
-            if grid.doubtful_rows != "skip":
-                grid.fail("the header is repeated with the columns in another order", row)
+        is_moved = any(a in shared and a != b for a, b in zip(found, names, strict=True))
+        is_other = is_moved and len(shared) > max(1, grid.width * 3 // 4) and not is_repeated[row]
+        if is_other and grid.doubtful_rows != "skip":
+            grid.fail("the header is repeated with the columns in another order", row)
     return is_repeated
 
 
@@ -182,24 +165,43 @@ def check_widths(grid: Grid, rows: np.ndarray, *, pads: bool = False) -> np.ndar
         if not is_exact and all(column.is_numeric != last.is_numeric for column in absent):
             is_typical = last.where(lambda cell: cells.is_number(cell) == last.is_numeric)  # noqa: B023
             is_short &= ~((grid.n_cells == size) & is_typical)
-    if is_short.any():
-        row = int(is_short.argmax())
-        doubt = (
-            f"{grid.locate(row)} has {grid.n_cells[row]} of {width} cells, so some may be shifted"
-        )
-        if grid.skips(doubt):
-            grid.notes.append(f"skipped {pluralize(int(is_short.sum()), 'short row')}")
-            return np.asarray(rows & ~is_short)
-    return rows
+    if not is_short.any():
+        return rows
+    count = f"{grid.n_cells[is_short][0]} of {width} cells"
+    if not grid.skips(f"{grid.locate(is_short.argmax())} has {count}, so some may be shifted"):
+        return rows
+    grid.notes.append(f"skipped {pluralize(int(is_short.sum()), 'short row')}")
+    return np.asarray(rows & ~is_short)
 
 
-def apply_skipped(grid: Grid, skipped: Sequence[int]) -> np.ndarray:
-    """Return the mask of the rows of a stored run, which has `skipped` some lines."""
+def find_summaries(
+    grid: Grid, numbers: list[np.ndarray], labels: list[summaries.Labels], rows: np.ndarray | None
+) -> list[int]:
+    """Return the indices of the totals and statistics among `rows`, or among columns if None."""
+
+    def locate(index: int) -> str:
+        return "the columns" if rows is None else grid.locate(rows[index])
+
+    found, doubts = summaries.find_summaries(numbers, labels, are_names=grid.caller != "data")
+    for index, (word, is_likely) in doubts.items():
+        is_doubt = is_likely or grid.doubtful_rows  # a lone "Max" or "SD" is rather a name
+        if is_doubt and grid.skips(f"{short_repr(word)} in {locate(index)} may be a summary"):
+            found[index] = word
+    if found:
+        words = list_names(list(dict.fromkeys(filter(None, found.values()))), 8)
+        count = f"{pluralize(len(found), 'total')} or statistics"
+        grid.notes.append(f"skipped {count}, from {locate(min(found))}{words and ': '}{words}")
+    return sorted(found)
+
+
+def apply_skipped(grid: Grid, stored: Decisions) -> np.ndarray:
+    """Return the mask of the rows that a `stored` run did not skip."""
     if not grid.layout:
         return np.ones(grid.n_rows, bool)
-    return np.asarray((grid.n_filled > 0) & ~np.isin(grid.lines, skipped))
+    return np.asarray((grid.n_filled > 0) & ~np.isin(grid.lines, stored["skipped"]))
 
 
 def list_skipped(grid: Grid, rows: np.ndarray) -> list[int]:
     """Return the lines that are neither blank nor among `rows`, for a run to store."""
-    return list(grid.lines[~rows & (grid.n_filled + grid.n_beside > 0)].tolist())
+    lines = grid.lines[~rows & (grid.n_filled + grid.n_beside > 0)] if grid.layout else ()
+    return list(map(int, lines))

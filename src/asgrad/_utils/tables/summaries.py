@@ -123,8 +123,7 @@ def find_summaries(
                 for row in confirmed:
                     del proven[row]
             elif confirmed or (len(rows) == 1 and table.is_total(rows[0], word)):
-                is_likely = bool(confirmed or is_no_name) or not table.blends_in(rows[0], word)
-                suspects |= dict.fromkeys(rows, Doubt(word, is_likely))
+                suspects |= dict.fromkeys(rows, Doubt(word, is_likely=True))
             elif is_no_name:  # unless it is a phrase such as "mean machine"
                 is_likely = bool(_WORD.fullmatch(word) or re.search(_TOTAL, word, re.IGNORECASE))
                 suspects |= dict.fromkeys(rows, Doubt(word, is_likely))
@@ -192,20 +191,13 @@ class _Table:
         is_beside = row - 1 in proven or row + 1 in proven
         return names_aggregate(word) or is_beside or self._is_at_end(row, proven)
 
-    def blends_in(self, row: int, word: str) -> bool:
-        """Return True if, apart from `word`, a row has usual categories and usual numbers."""
-        others = [c.codes for c in self._labels if c.is_text and c.cells[c.codes[row]] != word]
-        are_usual = [0 < np.sum(codes[:row] == codes[row]) < row for codes in others]
-        is_within = all((np.abs(c[:row]) >= abs(c[row])).any() for c in self._numbers)
-        return any(are_usual) and all(self._get_texts(row)) and is_within
-
     def is_footer(self, row: int, word: str, proven: dict[int, str]) -> bool:
-        """Return True for a closing total or average, and for a statistic below another one."""
+        """Return True for a total or an average, and for a statistic below another one."""
         above = self._words.get(row - 1, "")
         if _WORD.fullmatch(above) and (row - 1 in proven or names_aggregate(above)):
             return True
         is_in_numbers = word not in self._get_texts(row)
-        return is_in_numbers or (names_aggregate(word) and self._is_at_end(row, proven))
+        return is_in_numbers or names_aggregate(word)
 
     def is_total(self, row: int, word: str) -> bool:
         """Return True if a row is named as a total, and is last or about the sum of a column."""

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import os
+import re
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
@@ -12,11 +14,26 @@ from asgrad._utils.limits import check_parquet_fits, explain_exhaustion
 from asgrad._utils.system import check_memory
 from asgrad._utils.tables.column import Column
 from asgrad._utils.tables.grid import Grid
-from asgrad._utils.tables.parquet_parts import find_parquet_parts
 from asgrad.errors import AsgradError, describe_error, pluralize, short_repr
 
 
-def read_typed_table(grid: Grid, source: Any) -> None:
+def is_parquet(path: Path) -> bool:
+    """Return True for a Parquet file, and for a folder, which may hold its parts."""
+    with suppress(OSError, ValueError), open(path, "rb") as file:
+        return file.read(4) == b"PAR1"
+    return os.path.isdir(path)
+
+
+def find_parquet_parts(folder: Path) -> list[Path]:
+    """Return the Parquet files in a folder and its partitions, with part 2 before part 10."""
+    paths = (p for p in (*folder.glob("*"), *folder.glob("*=*/**/*")) if p.name[0] not in "._")
+    parts = [
+        path for path in paths if path.suffix.lower() in (".parquet", ".pq") and path.is_file()
+    ]
+    return sorted(parts, key=lambda path: re.sub(r"\d+", lambda n: n[0].zfill(20), str(path)))
+
+
+def read_typed_table(grid: Grid, source: Any) -> Grid:
     """Fill an empty `grid` with a Parquet file, a folder of them, or a data frame."""
     if not isinstance(source, Path):
         table = _convert_frame(grid, source)
@@ -35,9 +52,10 @@ def read_typed_table(grid: Grid, source: Any) -> None:
     grid.stored_index = frozenset().union(*map(_find_index, schemas))
     for field, cells in zip(table.schema, table.columns, strict=True):
         if _is_flat(field):
-            array = cells.combine_chunks()
             grid.header.append(field.name)
-            grid.columns.append(Column(array, is_categorical=field.name in categorical))
+            grid.columns.append(Column(cells.combine_chunks(), field.name in categorical))
+    grid.has_header = True
+    return grid
 
 
 def _read_parquet(grid: Grid, path: Path) -> tuple[pa.Table, list[pa.Schema]]:
@@ -71,10 +89,7 @@ def _read_parts(grid: Grid, folder: Path) -> tuple[pa.Table, list[pa.Schema]]:
     grid.check_size(sum(part.num_rows for part in metadata), len(schemas[0]))
     groups = (part.row_group(i) for part in metadata for i in range(part.num_row_groups))
     check_memory(grid.caller, f"reading {folder}", sum(group.total_byte_size for group in groups))
-    paths, layout = (
-        list(map(str, parts)),
-        {"partitioning": "hive", "partition_base_dir": str(folder)},
-    )
+    paths, layout = [*map(str, parts)], {"partitioning": "hive", "partition_base_dir": str(folder)}
     keys = [f for f in dataset.dataset(paths, **layout).schema if f.name not in schemas[0].names]
     # A column may be null in one part, or integer in one and floating-point in another.
     schema = pa.unify_schemas([*schemas, pa.schema(keys)], promote_options="permissive")

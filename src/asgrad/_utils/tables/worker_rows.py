@@ -28,9 +28,9 @@ def read_worker_rows(
     `units` maps each column of numbers to a pattern for its unit, which a row of units must match.
     """
     fits = has_names(["worker", *units])
-    grid = read_grid(Grid(caller, str(path)), path, fits, {}, header=True, encodings=encodings)
+    grid = read_grid(Grid(caller, str(path), has_header=True, encodings=encodings), path, fits, {})
     label, *values = (column_index(path, name, grid.header) for name in ("worker", *units))
-    rows = find_rows(grid, values, [label], is_value=lambda c: c[0].isdigit(), keeps_names=True)
+    rows = find_rows(grid, values, [label], lambda cell: cell[0].isdigit())
     rows = check_widths(grid, rows, pads=True)
     for index, pattern in zip(values, units.values(), strict=True):
         for row, cell in list_units(grid, index, rows):
@@ -48,11 +48,7 @@ def read_worker_rows(
 def list_units(grid: Grid, index: int, rows: np.ndarray) -> list[tuple[int, str]]:
     """Return the row and the text of a column's filled cells above the `rows` of data."""
     above = grid.columns[index].array[: rows.argmax() if rows.any() else rows.size].to_pylist()
-    return [
-        (row, cell)
-        for row, cell in enumerate(above)
-        if not (cells.is_missing_number(cell) or cell == grid.header[index])
-    ]
+    return [(row, cell) for row, cell in enumerate(above) if not cells.is_missing_number(cell)]
 
 
 def read_names(
@@ -75,9 +71,8 @@ def choose_mark(grid: Grid, index: int) -> str:
     """Return a column's decimal mark. Times are not standardized, so 1,250 is never guessed."""
     column, mark = grid.columns[index], grid.find_mark(index)
     is_guess = mark == "." and column.plain is None and not (grid.decimal or column.marks)
-    if not mark or (is_guess and any("," in cell for cell in column.signed)):
-        grid.fail_on_mark(index)
-    grid.check_marks(index, mark, grid.columns[index].parse(mark).odd)
+    is_ambiguous = not mark or (is_guess and any("," in cell for cell in column.signed))
+    grid.check_mark(index, "" if is_ambiguous else mark, grid.estimate(index).odd)
     return mark
 
 

@@ -36,7 +36,7 @@ def depends_on_case(cells: Iterable[str]) -> bool:
         spellings[cell.lower()].add(cell)
     return any(
         re.fullmatch(r"(([a-z])\2){2,}", key)
-        or len(group - {key, key.upper(), key.title(), key.capitalize()}) > 1
+        or len(group - {key, key.upper(), key.capitalize()}) > 1
         for key, group in spellings.items()
         if len(group) > 1 and key.isalnum()
     )
@@ -50,12 +50,18 @@ def to_text(values: np.ndarray) -> np.ndarray:
     return np.array(["" if np.isnan(x) else f"{x:.16g}" for x in distinct], object)[codes]
 
 
+def to_categories(values: np.ndarray) -> np.ndarray:
+    """Return a column as text, with a category for missing values."""
+    text = to_text(values)
+    return np.where(text == "", MISSING_CATEGORY, text)
+
+
 def sort_categories(values: Iterable[str]) -> list[str]:
     """Return the distinct values in an order that does not depend on their letter case."""
     return sorted(set(values), key=lambda value: (name_key(value), value))
 
 
-def respell(values: np.ndarray, known: Sequence[str]) -> np.ndarray:
+def respell(values: Iterable[str], known: Sequence[str]) -> np.ndarray:
     """Return text values in the spelling of the `known` categories, where one matches."""
     by_key, exact = {category_key(name): name for name in known}, set(known)
     spellings = {value: by_key.get(category_key(value), value) for value in set(values) - exact}
@@ -64,7 +70,7 @@ def respell(values: np.ndarray, known: Sequence[str]) -> np.ndarray:
 
 def match_categories(values: Iterable[str], known: Sequence[str]) -> np.ndarray:
     """Like `respell`, but if `known` has a pair such as True and False, 1 and 0 match it too."""
-    spelled = respell(np.array(values, object), known)
+    spelled = respell(values, known)
     pair = sorted(set(known) - {MISSING_CATEGORY}, key=category_key)
     if tuple(map(category_key, pair)) not in _BOOLEANS:
         return spelled

@@ -69,6 +69,17 @@ def blank_far_values(
     return blanked, notes
 
 
+def find_far_values(numbers: np.ndarray, low: float, high: float) -> np.ndarray:
+    """Return the new `numbers` that are over ten widths outside the training range.
+
+    For a code such as 9999, one width is enough, and so is a minus sign if training had none.
+    """
+    outside = numbers[(numbers < low) | (numbers > high)]
+    gaps, width = np.maximum(low - outside, outside - high), high - low
+    is_code = np.isin(outside, CODES) & ((gaps > width) | ((outside < 0) & (low >= 0)))
+    return np.asarray(outside[is_code | (gaps > _FAR_WIDTHS * width)])
+
+
 def _is_outside(values: np.ndarray, low: float, high: float) -> np.ndarray:
     return (values < low) | (values > high)
 

@@ -9,6 +9,8 @@ from typing import TYPE_CHECKING
 import numpy as np
 
 from asgrad._utils.tables import rows
+from asgrad._utils.tables.cells import unit_key
+from asgrad._utils.tables.decisions import Decisions
 from asgrad._utils.tables.grid import Grid
 from asgrad._utils.tables.names import column_index, list_names, name_key
 from asgrad._utils.tables.reader import has_names, read_grid
@@ -16,25 +18,16 @@ from asgrad._utils.text_io import list_encodings
 from asgrad.errors import AsgradError, pluralize, short_repr
 from asgrad.problems.datasets.column_parser import ColumnParser
 from asgrad.problems.datasets.decimal_marks import recall_marks
-from asgrad.problems.datasets.new_row_checks import describe_unit
 from asgrad.problems.datasets.table import DataFrame
 from asgrad.problems.datasets.table_options import TableOptions
-from asgrad.problems.datasets.table_reader import borrow_names, name_columns, name_source
+from asgrad.problems.datasets.table_reader import name_columns, name_source
 
 if TYPE_CHECKING:
     from asgrad.problems.datasets.encoding import Encoding
 
 
 class NewRows:
-    """The rows of data of a table that has the columns of `fitted`, but needs no label.
-
-    Attributes
-    ----------
-    indices : dict of str to int
-        The position of each column of training that the model uses, and of any label.
-    lines : numpy.ndarray or None
-        The line of each row in a CSV file or a sheet.
-    """
+    """The rows of data of a table that has the columns of `fitted`, but needs no label."""
 
     def __init__(
         self, fitted: Encoding, source: Path | DataFrame, decimal: str | None, encoding: str | None
@@ -44,27 +37,27 @@ class NewRows:
         self._numeric = [name for name, *_ in fitted.numeric]
         names = [*self._numeric, *(name for name, *_ in fitted.categorical)]
         known = [*names, *(text for _, texts, _ in fitted.categorical for text in texts)]
-        self._grid = grid = read_grid(
-            Grid("predict", self.where, given.decimal), source, has_names(names), {},
-            header=trained["header"], expected={"row_names": trained["row_names"]},
-            encodings=[given.encoding] if given.encoding else list_encodings(known, trained["encoding"]),
-        )  # fmt: skip
-        header = name_columns(grid.header)
+        self._grid = grid = Grid("predict", self.where, given.decimal, None, trained["header"])
+        grid.encodings = list_encodings(known, given.encoding or trained["encoding"])
+        grid.expects_row_names = trained["row_names"]
+        header = name_columns(
+            read_grid(grid, source, has_names(names), {}), fitted.header, fitted.label
+        )
         if not grid.has_header:
-            header = borrow_names(grid, fitted.header, fitted.label)
             self._check_first_row([name for name in fitted.header if name != fitted.label])
         self.indices = self._find_columns(header, names)
-        self._rows = self._find_rows()
-        self.n_rows = int(self._rows.sum())
+        numeric, texts = np.split([self.indices[name] for name in names], [len(self._numeric)])
+        self._rows = rows.check_widths(grid, rows.find_rows(grid, [*numeric], [*texts]))
+        if not self._rows.any():
+            raise AsgradError(f"predict: {self.where} has no rows.")
         self.lines = grid.lines[self._rows] if grid.layout else None
-        grid.header = header
-        self._parser = ColumnParser(grid, self._rows, given.missing, {})
+        if grid.layout and (is_empty := grid.n_filled[: np.flatnonzero(self._rows)[-1]] == 0).any():
+            count = pluralize(int(is_empty.sum()), "empty row")
+            grid.notes.append(f"no prediction for {count}, from {grid.locate(is_empty.argmax())}")
+        grid.header, self._parser = header, ColumnParser(grid, self._rows, given.missing, {})
         if not given.decimal:
             option = trained["decimal"] if grid.separator == fitted.separator else None
-            profiles = {
-                header[self.indices[n]]: p for n, p in fitted.get_profiles() if n in self.indices
-            }
-            self._parser.marks = recall_marks(grid, profiles, fitted.separator, option)
+            self._parser.marks = recall_marks(grid, self._get_profiles(), fitted.separator, option)
 
     @property
     def notes(self) -> list[str]:
@@ -78,10 +71,18 @@ class NewRows:
             return self._parser.parse_text(index, kept=fitted.placeholders[name])
         trained = fitted.decisions.get(name, {})
         if name not in (*self._numeric, fitted.label):  # integer codes
-            return self._parser.parse(index, is_label=True)
+            return self._parser.parse(index, "label")
         values = self._parser.parse(index, trained=trained)
-        if text := describe_unit(name, trained, self._parser.profiles[self._grid.header[index]]):
-            self._grid.fail(text)
+        profile, old = self._parser.profiles[self._grid.header[index]], trained.get("unit", "")
+        if (unit := profile.get("unit")) and "range" in trained and unit_key(unit) != unit_key(old):
+            (low, high), (least, most) = trained["range"], profile["range"]
+            # Plain numbers may be in any unit, but percentages can fall short of them.
+            if old or (unit == "%" and most < low <= 100 * most and high > 1):
+                self._grid.fail(
+                    f"{short_repr(name)} was {low:g} to {high:g} in training, with the unit "
+                    f"{short_repr(old) if old else 'omitted'}, but is read as {least:g} to {most:g}"
+                    f" from cells with {short_repr(unit)}; convert them"
+                )
         return values
 
     def copy(self, names: Sequence[str]) -> list[tuple[str, list[str]]]:
@@ -117,15 +118,18 @@ class NewRows:
         wanted = (name for name in (*names, self._fitted.label) if name_key(name) in by_key)
         return {name: exact.get(name, by_key[name_key(name)]) for name in wanted}
 
-    def _find_rows(self) -> np.ndarray:
-        """Return the mask of the rows of data. A total is data too."""
-        grid = self._grid
-        numeric = [self.indices[name] for name in self._numeric]
-        texts = [self.indices[name] for name, *_ in self._fitted.categorical]
-        is_data = rows.check_widths(grid, rows.find_rows(grid, numeric, texts, keeps_names=True))
-        if not is_data.any():
-            raise AsgradError(f"predict: {self.where} has no rows.")
-        if grid.layout and (is_empty := grid.n_filled[: np.flatnonzero(is_data)[-1]] == 0).any():
-            count = pluralize(int(is_empty.sum()), "empty row")
-            grid.notes.append(f"no prediction for {count}, from {grid.locate(is_empty.argmax())}")
-        return is_data
+    def _get_profiles(self) -> dict[str, Decisions]:
+        """Return the profile of each numeric column, which is estimated if none was stored."""
+        fitted, profiles = self._fitted, {}
+        typical = {name: [mean - scale, mean + scale] for name, _, mean, scale in fitted.numeric}
+        for name in fitted.decisions.keys() & self.indices.keys():
+            own, limits = fitted.decisions[name], typical.get(name, [-np.inf, np.inf])
+            mark = own.get("decimal") or fitted.options["decimal"] or ""
+            estimate = {
+                "mark": mark,
+                "signs": "",
+                "range": limits,
+                "is_estimated": "range" not in own,
+            }
+            profiles[self._grid.header[self.indices[name]]] = estimate | own
+        return profiles

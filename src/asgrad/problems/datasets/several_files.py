@@ -33,6 +33,13 @@ def reject_several_files(source: object) -> None:
         )
 
 
+def find_parquet_parts(folder: Path) -> list[Path]:
+    """Return the Parquet files of a table that is stored as a folder."""
+    from asgrad._utils.tables import typed_table  # imports pyarrow
+
+    return typed_table.find_parquet_parts(folder)
+
+
 def reject_test_files(folder: Path, files: Sequence[Path]) -> None:
     """Raise if only some of the training `files` are named as held out, except in a stored run."""
     paths = (Path(os.path.relpath(file, folder)).as_posix() for file in files)

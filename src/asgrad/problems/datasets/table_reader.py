@@ -2,20 +2,17 @@
 
 from __future__ import annotations
 
-import os
 from collections import Counter
+from collections.abc import Sequence
+from contextlib import suppress
 from itertools import count
 from pathlib import Path
+from typing import TypeAlias
 
 import numpy as np
 
 from asgrad._utils.tables import cells, rows
-from asgrad._utils.tables.decisions import (
-    Decisions,
-    compute_checksum,
-    get_applied_readings,
-    read_blocks,
-)
+from asgrad._utils.tables.decisions import compute_checksum, get_applied_readings, read_blocks
 from asgrad._utils.tables.grid import Grid
 from asgrad._utils.tables.names import MAX_LISTED, column_index, is_position, list_names, name_key
 from asgrad._utils.tables.reader import has_names, read_grid
@@ -31,6 +28,7 @@ from asgrad.problems.datasets.stored_preparation import get_stored_preparation
 from asgrad.problems.datasets.table import DataFrame, Table
 from asgrad.problems.datasets.table_options import TableOptions
 
+_Columns: TypeAlias = dict[str, np.ndarray]
 _LISTED = 8
 _CHOOSE = "exclude it with --drop, or confirm it with --features (drop= and features= in Python)"
 
@@ -40,10 +38,18 @@ def name_source(source: Path | DataFrame) -> str:
     return sanitize_name(str(source), 200) if isinstance(source, Path) else "the data frame"
 
 
-def name_columns(titles: list[str]) -> list[str]:
-    """Return unique names for columns, as pandas gives them."""
-    header, taken, seen = list(titles), set(titles), set()
-    for index, title in enumerate(titles):
+def name_columns(grid: Grid, trained: Sequence[str] = (), label: str = "") -> list[str]:
+    """Return unique column names. A file without a header takes those of a `trained` table."""
+    header, taken, seen = list(grid.header), set(grid.header), set()
+    if trained and not grid.has_header:
+        names = [name for name in trained if name != label or len(trained) == len(header)]
+        if len(names) != len(header):
+            grid.fail(
+                f"without a header, it must have the {len(trained)} columns of the training table, "
+                f"or all but the label, got {len(header)}"
+            )
+        return names
+    for index, title in enumerate(grid.header):
         if not title or title in seen:
             stem = title or f"Unnamed: {index}"
             candidates = (f"{stem}.{n}" if n else stem for n in count())
@@ -53,61 +59,35 @@ def name_columns(titles: list[str]) -> list[str]:
     return header
 
 
-def borrow_names(grid: Grid, header: list[str], label: str) -> list[str]:
-    """Return the names of the columns of a file without a header: those of the training table."""
-    for names in (header, [name for name in header if name != label]):
-        if len(names) == len(grid.header):
-            return names
-    return grid.fail(
-        f"without a header, it must have the {len(header)} columns of the training table, or all "
-        f"but the label, got {len(grid.header)}"
-    )
-
-
 class TableReader:
     """Finds and parses the rows and columns of one table. A test table has its `training` table."""
 
-    def __init__(
-        self, source: Path | DataFrame, options: TableOptions, training: Table | None = None
-    ):
-        self._options = options
+    def __init__(self, source: Path | DataFrame, options: TableOptions, training: Table | None):
+        self._options, self._notes = options, list[str]()
         self._file = source.name if isinstance(source, Path) else "table"
-        self._grid = grid = Grid(
-            "data", name_source(source), options.decimal, options.doubtful_rows
-        )
-        encodings, expected = [options.encoding] if options.encoding else [], None
+        given = options.decimal, options.doubtful_rows, options.header
+        self._grid = grid = Grid("data", name_source(source), *given)
+        grid.encodings = [options.encoding] if options.encoding else []
         required = [name for name in (options.label, options.owner) if name is not None]
         if training:
-            required, texts = (
-                [training.label],
-                (training.columns[n] for n in training.placeholders if n in training.columns),
-            )
-            known = {*training.header, *map(str, set(training.labels[:10_000]))}.union(*texts)
-            encodings = list_encodings(known, training.encoding)
-            expected = {"has_header": training.header[0] != "0", "row_names": True}
+            texts = [x for x in (training.labels, *training.columns.values()) if x.dtype == object]
+            known = set(training.header).union(*(values[:10_000] for values in texts))
+            grid.encodings = grid.encodings or list_encodings(known, training.encoding)
+            required, grid.expects_header = [training.label], training.header[0] != "0"
         key = [{name: getattr(options, name) for name in options.given}, training is None]
-        readings, self._checksum = get_applied_readings() or {}, ""
-        if isinstance(source, Path) and os.path.isfile(source):
-            try:
-                self._checksum = compute_checksum(read_blocks(source), key)
-            except OSError as error:
-                raise AsgradError(f"data: {source} cannot be read: {error.strerror}.") from error
-        read_grid(
-            grid, source, has_names(required), readings.get(self._checksum, {}),
-            header=options.header, encodings=encodings, expected=expected,
-        )  # fmt: skip
-        if not self._checksum:  # the bytes of other types depend on the version of pyarrow
-            blocks = (
-                c.parse(".").values.astype("<f8").tobytes() for c in grid.columns if c.is_typed
+        readings, checksum = get_applied_readings() or {}, ""
+        with suppress(OSError):  # reading the table reports it
+            checksum = (
+                compute_checksum(read_blocks(source), key) if isinstance(source, Path) else ""
             )
-            sizes = [grid.n_rows][: len(grid.columns)]
-            self._checksum = compute_checksum(blocks, [*key, grid.header, sizes])
+        read_grid(grid, source, has_names(required), readings.get(checksum, {}))
+        # The bytes of other types depend on the versions of pandas and pyarrow.
+        blocks = (c.parse(".").values.astype("<f8").tobytes() for c in grid.columns if c.is_typed)
+        sizes = [grid.n_rows][: len(grid.columns)]
+        self._checksum = checksum or compute_checksum(blocks, [*key, grid.header, sizes])
         self._stored = readings.get(self._checksum, {})
         self._repeated = {name_key(name) for name, n in Counter(grid.header).items() if n > 1}
-        self._header = name_columns(grid.header)
-        if training and not grid.has_header:
-            self._header = borrow_names(grid, list(training.header), training.label)
-        self._notes: list[str] = []
+        self._header = name_columns(grid, training.header if training else (), *required[:1])
 
     def read(self) -> Table:
         """Return the training table."""
@@ -124,45 +104,37 @@ class TableReader:
             raise AsgradError(
                 f"owner: must differ from the label, got {short_repr(options.owner)} for both."
             )
-        selected = self._select([index for index in (label, owner) if index is not None])
-        parser = self._make_parser(label)
-        labels = parser.parse(label, is_label=True)
-        if options.missing is None and not self._stored and (codes := find_codes(labels)):
+        reserved = [index for index in (label, owner) if index is not None]
+        selected, parser = self._select(reserved), self._make_parser(label)
+        required = {header[label]: (labels := parser.parse(label, "label"))}
+        is_open = labels.size and options.missing is None and not self._stored
+        if is_open and (codes := find_codes(labels)):
             labels[np.isin(labels, codes)] = np.nan
-            decisions = parser.decisions[header[label]]
-            decisions["missing"] = sorted([*decisions.get("missing", ()), *map(str, codes)])
+            parser.decisions[header[label]].setdefault("missing", []).extend(map(str, codes))
             parser.note(f"{codes[0]} counts as missing", header[label])
-        owners = None if owner is None else parser.parse_text(owner, fold_case=True)
-        is_requested = options.features is not None
-        columns = {header[i]: parser.parse(i, is_requested=is_requested) for i in selected}
-        roles = self._choose_roles(
-            columns, labels, [header[label], *[header[i] for i in [owner] if i is not None]]
-        )
-        required = {header[label]: labels} | ({} if owner is None else {header[owner]: owners})
-        return self._make_table(parser, columns, required, roles)
+        if owner is not None:
+            required[header[owner]] = parser.parse_text(owner, fold_case=True)
+        use = "" if options.features is None else "requested"
+        columns = {header[index]: parser.parse(index, use) for index in selected}
+        return self._make_table(parser, columns, required, self._choose_roles(columns, required))
 
     def read_like(self, training: Table) -> Table:
         """Return a test table, with the column types of `training`."""
         header, grid = self._header, self._grid
         label = self._find(training.label, is_option=False)
-        parser = self._make_parser(label)
-        names = {name_key(name): name for name in training.header}
-        trained = {name: names.get(name_key(name), "") for name in header} | {
-            n: n for n in training.header
-        }
-        profiles = {n: p for n in header if (p := (training.profiles or {}).get(trained[n]))}
+        parser, names = self._make_parser(label), {name_key(n): n for n in training.header}
+        trained = {n: names.get(name_key(n), "") for n in header} | {n: n for n in training.header}
+        profiles = {n: profile for n in header if (profile := training.profiles.get(trained[n]))}
         # The option `decimal` holds for every text file, but the numbers of a sheet have points.
         if not self._stored and (grid.is_sheet or not grid.decimal):
             separator = training.reading.get("layout", {}).get("separator", ",")
             parser.marks = recall_marks(grid, profiles, separator, None)
 
         def parse(index: int) -> np.ndarray:
-            name = trained[header[index]]
-            role, profile = training.roles.get(name, NUMERIC), profiles.get(header[index])
-            if header[index] in self._stored.get("columns", {}) or (
-                profile and role == CATEGORICAL
-            ):
-                return parser.parse(index, is_requested=True)
+            name, profile = trained[header[index]], profiles.get(header[index])
+            role = training.roles.get(name, NUMERIC)
+            if self._stored or (profile and role == CATEGORICAL):
+                return parser.parse(index, "requested")
             if profile and role == NUMERIC and not np.isnan(profile["range"][0]):
                 return parser.parse(index, trained=training.reading["columns"][name] | profile)
             return parser.parse_text(index, kept=training.placeholders.get(name))
@@ -175,50 +147,38 @@ class TableReader:
         """Return the parser of the rows of data, and record the others."""
         grid, stored = self._grid, self._stored
         if stored:
-            is_data, summaries = (
-                rows.apply_skipped(grid, stored.get("skipped", ())),
-                stored["summaries"],
-            )
+            kept = rows.apply_skipped(grid, stored)
+            kept[np.flatnonzero(kept)[stored["summaries"]]] = False
         else:
             numeric = [i for i, column in enumerate(grid.columns) if column.is_numeric]
             is_data = rows.find_rows(grid, numeric, [] if label in numeric else [label])
-            summaries = self._find_summaries(is_data, numeric)
-        kept = is_data.copy()
-        kept[np.flatnonzero(is_data)[summaries]] = False
-        self._decisions: Decisions = {"summaries": summaries}
-        if grid.layout and not stored:
-            is_short = kept & ~(kept := rows.check_widths(grid, kept))
-            is_data &= ~is_short
-            self._decisions = {
-                "layout": grid.layout, "has_header": grid.has_header,
-                "skipped": rows.list_skipped(grid, is_data),
-                "summaries": np.flatnonzero(~kept[is_data]).tolist(),
-            }  # fmt: skip
+            is_summary = self._find_summaries(is_data)
+            kept = rows.check_widths(grid, is_data & ~is_summary)
+            self._decisions = {"summaries": np.flatnonzero(is_summary[kept | is_summary]).tolist()}
+            if grid.layout:
+                self._decisions |= {"layout": grid.layout, "has_header": grid.has_header}
+                self._decisions["skipped"] = rows.list_skipped(grid, kept | is_summary)
         grid.header = self._header
         return ColumnParser(grid, kept, self._options.missing, stored.get("columns", {}))
 
-    def _find_summaries(self, is_data: np.ndarray, numeric: list[int]) -> list[int]:
-        """Return the indices, among the rows of data, of totals and other statistics."""
-        grid, places = self._grid, np.flatnonzero(is_data)
-        selection = slice(None) if places.size == is_data.size else places
-        numbers, labels = [], []
+    def _find_summaries(self, is_data: np.ndarray) -> np.ndarray:
+        """Return the mask of the rows of data that hold totals or other statistics."""
+        grid, places, numbers, labels = self._grid, np.flatnonzero(is_data), [], []
+        selection = slice(None) if is_data.all() else places
         for index, column in enumerate(grid.columns if places.size > 1 else ()):
-            if index in numeric:  # it may hold a word such as "Total" too
-                values, odd, codes = grid.estimate(index)
+            if column.is_numeric:  # it may hold a word such as "Total" too
+                values, texts, codes, words = grid.estimate(index)
                 numbers.append(values[selection])
-                if odd[1:]:
-                    is_word = np.bincount(codes, np.isnan(values), len(odd)) > 0
-                    texts = [
-                        c * (w and not cells.is_missing_number(c))
-                        for c, w in zip(odd, is_word.tolist(), strict=True)
-                    ]
-                    labels.append(Labels(texts, codes[selection], is_text=False))
+                texts, codes = [text * (text in words) for text in texts], codes[selection]
             elif column.plain is None and column.is_readable:
                 texts, codes = column.get_texts(selection)
-                labels.append(
-                    Labels(["" if cells.is_missing_number(c) else c for c in texts], codes)
-                )
-        return grid.find_summaries(numbers, labels, lambda row: grid.locate(places[row]))
+            else:
+                continue
+            if any(texts := ["" if cells.is_missing_number(text) else text for text in texts]):
+                labels.append(Labels(texts, codes, is_text=not column.is_numeric))
+        is_summary = np.zeros_like(is_data)
+        is_summary[places[rows.find_summaries(grid, numbers, labels, places)]] = True
+        return is_summary
 
     def _find(self, column: str, role: str = "", *, is_option: bool = True) -> int:
         """Return the index of a column, given by its name in any spelling or else by position."""
@@ -267,38 +227,32 @@ class TableReader:
             self._notes.append(f"dropped as requested: {list_names(excluded, _LISTED)}")
         return sorted(selected)
 
-    def _choose_roles(
-        self, columns: dict[str, np.ndarray], labels: np.ndarray, reserved: list[str]
-    ) -> dict[str, str]:
+    def _choose_roles(self, columns: _Columns, required: _Columns) -> dict[str, str]:
         """Return the role of each column. Rows that will be held out count too."""
         if self._stored:
             return {name: self._stored["columns"][name]["role"] for name in columns}
-        is_requested, has_label = self._options.features is not None, ~is_missing(labels)
-        selection = slice(None) if has_label.all() else has_label
-        indexes = set() if is_requested else self._find_indexes(columns, reserved)
-        for name in sorted(indexes - self._grid.stored_index):
-            if column_roles.may_be_measured(name, columns[name][selection], labels[selection]):
-                self._grid.fail(f"{short_repr(name)} may count the rows or be a feature; {_CHOOSE}")
-        roles = {
-            name: column_roles.choose_role(
-                name, values[selection], is_index=name in indexes, is_requested=is_requested
-            )
-            for name, values in columns.items()
-        }
-        if {NUMERIC, CATEGORICAL}.isdisjoint(roles.values()):  # as in a trend over time
-            roles |= {
-                n: NUMERIC for n in columns if roles[n] == DATES and columns[n].dtype != object
-            }
+        labels, is_requested = next(iter(required.values())), self._options.features is not None
+        kept = ~is_missing(labels) if is_missing(labels).any() else slice(None)
+        indexes, roles = set() if is_requested else self._find_indexes(columns, required), {}
         for name, values in columns.items():
-            if values.dtype == object and roles[name] != DATES and not is_requested:
-                if cell := column_roles.find_quantities(values[:1000], roles[name]):
-                    self._grid.fail(
-                        f"column {short_repr(name)} holds numbers with suffixes, such as "
-                        f"{short_repr(cell)}; write plain numbers in one unit, or {_CHOOSE}"
-                    )
+            is_index = name in indexes
+            role = column_roles.choose_role(name, values[kept], is_index, is_requested)
+            is_guess = is_index and name not in self._grid.stored_index
+            if is_guess and column_roles.may_be_measured(name, values[kept], labels[kept]):
+                self._grid.fail(f"{short_repr(name)} may count the rows or be a feature; {_CHOOSE}")
+            is_text = values.dtype == object and role != DATES and not is_requested
+            if is_text and (cell := column_roles.find_quantities(values[:1000], role)):
+                self._grid.fail(
+                    f"column {short_repr(name)} holds numbers with suffixes, such as "
+                    f"{short_repr(cell)}; write plain numbers in one unit, or {_CHOOSE}"
+                )
+            roles[name] = role
+        if {NUMERIC, CATEGORICAL}.isdisjoint(roles.values()):  # as in a trend over time
+            numeric = [name for name in columns if columns[name].dtype != object]
+            roles |= {name: NUMERIC for name in numeric if roles[name] == DATES}
         return roles
 
-    def _find_indexes(self, columns: dict[str, np.ndarray], reserved: list[str]) -> set[str]:
+    def _find_indexes(self, columns: _Columns, reserved: _Columns) -> set[str]:
         """Return the names of the columns that number the rows."""
         kept = [name for name in self._header if name in columns or name in reserved]
         declared = self._grid.stored_index & columns.keys()
@@ -310,11 +264,7 @@ class TableReader:
         return indexes
 
     def _make_table(
-        self,
-        parser: ColumnParser,
-        columns: dict[str, np.ndarray],
-        required: dict[str, np.ndarray],
-        roles: dict[str, str],
+        self, parser: ColumnParser, columns: _Columns, required: _Columns, roles: dict[str, str]
     ) -> Table:
         """Return the rows that have the `required` columns: the label, and any owner."""
         grid, name = self._grid, self._file.split(".")[0] or self._file
@@ -333,17 +283,13 @@ class TableReader:
         if not is_complete.any():
             needed = " and ".join(map(short_repr, required))
             raise AsgradError(f"data: {grid.where} has no row with a value of {needed}.")
-        decided = {
-            title: decisions | ({"role": roles[title]} if title in roles else {})
-            for title, decisions in parser.decisions.items()
-        }
+        for title, role in roles.items():
+            parser.decisions[title]["role"] = role
         table = Table(
             name, columns, label, labels, owners[0][1].astype(str) if owners else None,
             (*(f"{self._file}: {note}" for note in grid.notes), *self._notes, *parser.notes),
-            self._options, tuple(self._header), roles, parser.placeholders,
-            {self._checksum: self._stored or self._decisions | {"columns": decided}},
-            profiles=parser.profiles,
-            limits_values=get_stored_preparation().get("far values", True),
-            encoding=grid.layout.get("encoding", "utf-8"),
+            self._options, tuple(self._header), roles, parser.placeholders, parser.profiles,
+            {self._checksum: self._stored or self._decisions | {"columns": parser.decisions}},
+            grid.layout.get("encoding", "utf-8"), get_stored_preparation().get("far values", True),
         )  # fmt: skip
         return table if is_complete.all() else table.take(np.flatnonzero(is_complete))
