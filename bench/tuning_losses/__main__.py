@@ -1,7 +1,7 @@
 """How much the default search loses with two learning rates, and with users' own parameters.
 
-Usage: python -m bench.tuning_losses [--rows two-rates own] [--first 1000] [--count 21]
-                                     [--repetitions 3] [--resume]
+Usage: python -m bench.tuning_losses [--rows two-rates own] [--first 1000] [--count 20]
+                                     [--repetitions 2] [--resume]
 
 Each number draws a setting (`settings.py`), whose best candidate comes from `brute_force.py`.
 `compare` then tunes the method with several base seeds. All choices are judged on 24 other seeds,
@@ -99,8 +99,8 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
     parser.add_argument("--rows", nargs="+", default=ROWS, choices=ROWS)
     parser.add_argument("--first", type=int, default=1000)
-    parser.add_argument("--count", type=int, default=21)
-    parser.add_argument("--repetitions", type=int, default=3)
+    parser.add_argument("--count", type=int, default=20)
+    parser.add_argument("--repetitions", type=int, default=2)
     parser.add_argument("--resume", action="store_true")
     arguments = parser.parse_args()
     warnings.simplefilter("ignore", ag.errors.AsgradWarning)

@@ -87,7 +87,8 @@ def test_rounds_use_one_two_and_three_seeds_that_are_not_reported(computed):
     assert first.keys() >= {f"ringmaster:max_delay={value}" for value in (3, 10, 40)}
     assert (set(first.values()), first.total()) == ({7}, n_first)
     lengths = {seed: length for _, seed, _, length in computed}
-    leader = min(trial.time for trial in trials if trial.round == 1)
+    before = {f"ringmaster:max_delay={value}" for value in (1, 3, 10, 40)}  # round 2 adds others
+    leader = min(trial.time for trial in trials if trial.round == 1 and trial.recipe in before)
     assert (lengths[seeds[0]], lengths[seeds[5]], lengths[0]) == (60, 120, 120)
     assert lengths[seeds[1]] == max(5 * math.ceil(2 * leader / 5), 30) < 120
     scores = Counter()
