@@ -697,7 +697,7 @@ def test_no_capacity_error_lists_resources(fake):
 def test_partial_capacity_warns(fake):
     fake.capacity = 2
     with (
-        pytest.warns(ag.errors.AsgradWarning, match="ended without the data of worker"),
+        pytest.warns(ag.errors.AsgradWarning, match="ended without worker"),
         pytest.warns(ag.errors.AsgradWarning, match=r"[12] of 3 workers were ready .* others"),
     ):
         train(Faulty(), ag.methods.Pure(), ag.Ray(wait_timeout=0.5), steps=10)
@@ -709,7 +709,8 @@ class HangsAtStart(Faulty):
     n_hangs, release = 0, threading.Event()
 
     def gradient(self, x, worker, draw=0, rng=None):
-        if worker == 1 and draw == 0 and HangsAtStart.n_hangs > 0:
+        is_actor = threading.current_thread().name == "fake-actor"
+        if is_actor and worker == 1 and draw == 0 and HangsAtStart.n_hangs > 0:
             HangsAtStart.n_hangs -= 1
             waiting.wait_for(HangsAtStart.release.wait, 20.0)
         return super().gradient(x, worker, draw, rng)
@@ -1018,9 +1019,7 @@ def test_unpicklable_problem_error_names_attribute(fake, monkeypatch):
     monkeypatch.setattr(fake, "put", put)
     problem = Faulty()
     problem.rows = SimpleNamespace(names=["a"], _file=SimpleNamespace(lock=threading.Lock()))
-    expected = (
-        r"cannot be sent .*: TypeError: cannot pickle .*, in attribute rows\.file\.lock\. Make"
-    )
+    expected = r"cannot be sent .*TypeError: cannot pickle .*, in attribute rows\.file\.lock\. Make"
     with pytest.raises(ag.AsgradError, match=expected):
         train(problem, ag.methods.Pure(), ag.Ray(), steps=5)
     assert not fake.is_initialized()

@@ -15,7 +15,7 @@ import threading
 from collections.abc import Callable, Iterable
 from contextlib import ExitStack, suppress
 from dataclasses import dataclass
-from functools import WRAPPER_ASSIGNMENTS, cache, cached_property, lru_cache, reduce
+from functools import cache, cached_property, lru_cache, reduce
 from types import CodeType, FunctionType, ModuleType
 from typing import Any, NamedTuple
 
@@ -181,10 +181,6 @@ def _make_pickler(base: Any, has_ids: bool) -> Any:
                 return _identity, (self._empty[id(item)],), variables
             if item is sys.stdout or item is sys.stderr:  # also if a notebook has replaced them
                 return getattr, (sys, "stdout" if item is sys.stdout else "stderr")
-            if type(item) is FunctionType and (home := _find_decorator(item, self._modules)):
-                twin = _copy_without_globals(item)
-                self.globals_ref[id(twin.__globals__)] = _Call(vars, home)
-                return _identity, (twin,)
             reduction = _PER_PROCESS.get(id(item)) or self._replace(item)
             return reduction or _reduce_code(item, self._modules) or super().reducer_override(item)
 
@@ -211,23 +207,6 @@ def _reduce_code(item: Any, modules: dict[str, ModuleType]) -> Any:
             states["uuid"] = f"{states['uuid']}-{fingerprint(function)}"
         return _rebuild, (item._reduce_class(), states)
     return None
-
-
-def _find_decorator(function: FunctionType, modules: dict[str, ModuleType]) -> ModuleType | None:
-    """Return the library whose decorator has made a user's `function`. Its globals are not sent."""
-    name = function.__globals__.get("__name__", "__main__")
-    if name in ("__main__", function.__module__) or name in modules:
-        return None
-    home = sys.modules.get(name)
-    is_home = getattr(home, "__dict__", None) is function.__globals__
-    return home if is_home and _is_sent(function, modules) else None
-
-
-def _copy_without_globals(function: FunctionType) -> FunctionType:
-    twin = FunctionType(function.__code__, {}, None, function.__defaults__, function.__closure__)
-    for name in (*WRAPPER_ASSIGNMENTS, "__kwdefaults__", "__dict__"):
-        setattr(twin, name, getattr(function, name))
-    return twin
 
 
 def _make_module(attributes: dict[str, Any]) -> ModuleType:

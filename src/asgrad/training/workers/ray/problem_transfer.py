@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import random
 import sys
+import time
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from typing import Any, NamedTuple
@@ -31,6 +32,7 @@ from asgrad.work._estimator import get_layouts
 
 _MAX_DEPTH = 9  # of nested attributes, which may form a cycle
 _MAX_CHECKED = 16  # workers; the driver computes their samples one after another
+_MAX_SECONDS = 10.0  # after which it samples no more workers than the first two
 
 
 class WorkerCode(NamedTuple):
@@ -95,11 +97,15 @@ def take_samples(code: WorkerCode, n_gpus: Sequence[float], has_x0: bool = True)
     attributes = dict(vars(code.problem))
 
     def take() -> None:
+        found: dict[int, Sample] = {}
+        end = time.monotonic() + _MAX_SECONDS
         with keeping_generators([code]):
-            found = [take_sample(code.probe(worker, has_x0)) for worker in checked]
+            for worker in checked:
+                if len(found) < 2 or time.monotonic() < end:
+                    found[worker] = take_sample(code.probe(worker, has_x0))
         with suppress(CopyError), keeping_generators([code]):
-            check_sample(found[0], code.probe(checked[0], has_x0))
-            samples.update(zip(checked, found, strict=True))
+            check_sample(found[checked[0]], code.probe(checked[0], has_x0))
+            samples.update(found)
 
     if checked and list(code.probe(0, has_x0)):
         run_in_temporary_thread(take)
