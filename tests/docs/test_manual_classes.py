@@ -11,7 +11,7 @@ from support.suites import RAY
 
 EXPECTED = {
     (name, "certificate"): "refused: certify: the theorems cover plain SGD steps"
-    for name in ("Anchored", "Averaged", "FedAvgM", "LocalSaga", "Median", "Storm")
+    for name in ("Anchored", "Averaged", "FedAvgM", "LocalSaga", "LookAhead", "Median", "Storm")
 }
 """The start of the only message of a class in a step. All other cells have none."""
 

@@ -26,7 +26,7 @@ def check_initial_gradient(arguments: TrainArguments) -> None:
 
 
 def check_remaining_schedule(
-    arguments: TrainArguments, n_steps: int, progress: RunProgress, n_gradients: int = 0
+    arguments: TrainArguments, n_steps: int, progress: RunProgress, n_gradients: int
 ) -> None:
     """Raise if a finished run is extended after its learning rate has decayed to 0.
 
