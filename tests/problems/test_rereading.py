@@ -107,7 +107,7 @@ def files(tmp_path):
     """The paths of a data table and a table of times, each with a summary and a note."""
     sums = ",".join(f"{value:.3f}" for value in FRAME.sum()[1:])
     (tmp_path / "t.csv").write_text(f"{FRAME.to_csv(index=False)}Total,{sums}\n\nBy hand,,,n/a\n")
-    (tmp_path / "w.csv").write_text("worker,seconds\n,ms\na,100\nb,350\nb,250\nMax,350\n")
+    (tmp_path / "w.csv").write_text("worker,seconds\n,ms\na,100\nb,350\nb,250\nTotal,700\n")
     return tmp_path / "t.csv", str(tmp_path / "w.csv")
 
 

@@ -110,6 +110,8 @@ def test_empty_row_of_a_sheet_is_named():
     [
         ("a,b\nkg,m\n300,0.5\n400,\n", [3, 4]),
         ("id,a,b\n,[kg],-\n1,300,0.5\nid,a,b\n2,,\n\nSource: our survey\n", [3, 5]),
+        ("id,a,b\nx,300,0.5\ny,400,0.2\nTotal,700,0.7\n", [2, 3]),
+        ("a,b\nNA,NA\n300,0.5\n", [2, 3]),
         ("id,a,b\nx,,\ny,NA,NA\nz,unknown,0.5\nw,300,\n", [2, 3, 4, 5]),
     ],
 )

@@ -16,6 +16,7 @@ import pyarrow.compute as pc
 from asgrad._utils.tables import cells
 
 _SAMPLE_CELLS = 30
+_EMPTY, _NULL = pa.scalar(""), pa.scalar(None, pa.string())
 # These numbers may show their decimal mark, unlike 1.250.
 _DECISIVE = r"[.,](\d\d?|\d{4,})(\D|$)|(^|\D)(0|\d{4,})?[.,]\d|[.,]\d+[.,eE]|\d\D\d{3}[.,]"
 _UNIT = re.compile(r" ?[^\W\d]+$")
@@ -56,8 +57,9 @@ class Column:
             return np.asarray(array.to_numpy(zero_copy_only=False), float)
         if array.type == pa.string():
             with suppress(pa.ArrowInvalid):
-                for part in (array[:_SAMPLE_CELLS], array):  # Arrow is slow to fail on many cells
-                    cast = pc.if_else(pc.equal(part, ""), None, part).cast(pa.float64())
+                # Arrow is slow to fail on many cells.
+                for part in (array[:1000], array) if len(array) > 1000 else [array]:
+                    cast = pc.if_else(pc.equal(part, _EMPTY), _NULL, part).cast(pa.float64())
                 values: np.ndarray = cast.to_numpy(zero_copy_only=False)
                 return values if np.isfinite(values).sum() + cast.null_count == len(cast) else None
         return None
@@ -127,7 +129,7 @@ class Column:
     def parse(self, mark: str) -> Numbers:
         """Return the column as numbers. `mark` is the decimal mark where it could be either."""
         if self.plain is not None and (mark == "." or not self.signed):
-            return Numbers(self.plain, [""], np.broadcast_to(np.int32(0), self.plain.shape))
+            return Numbers(self.plain, [""], np.zeros(self.plain.size, np.int8))
         if mark not in self._parsed:
             texts, codes = self._encoded
             is_plain = pc.match_substring_regex(texts, rf"^-?\d*[{mark}]?\d+([eE][-+]?\d+)?$")

@@ -151,7 +151,7 @@ class Grid:
         """Raise if a column has no decimal `mark`, or its first or `odd` numbers contradict it."""
         column, prefix = self.columns[index], f"column {short_repr(self.header[index])}"
         if not mark:
-            remedy = "write it with another number of decimals"
+            remedy = "write it without a separator, or with a fourth decimal"
             if self.caller in _SPELLINGS:
                 remedy = f"give the decimal mark with {self._spell('decimal', 'point', 'comma')}"
             self.fail(f"{prefix}: {column.signed[0]!r} is ambiguous; {remedy}")

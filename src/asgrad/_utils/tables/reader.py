@@ -95,12 +95,12 @@ def _find_separator(text: str, fits: headers.Fits) -> str:
         with suppress(csv.Error):  # a cell is too long, as it may be with the wrong separator
             rows = csv.reader(lines, delimiter=separator, skipinitialspace=True)
             top = _take_top(enumerate(filter(any, rows)))
-        if not (last := _clean(top[-_SAMPLE_ROWS:], separator)):  # they are free of titles
+        if not (last := [row for _, row in top[-_SAMPLE_ROWS:]]):  # they are free of titles
             return ()
         ((width, count),) = Counter(map(len, reversed(last))).most_common(1)
-        named = next(filter(fits, _clean(top[:_SAMPLE_ROWS], separator)), [])
+        named = next(filter(fits, (_clean([row], separator)[0] for row in top[:_SAMPLE_ROWS])), [])
         is_named = named and (separator in ",;\t" or abs(len(named) - width) < 2)
-        cells = [cell for row in last for cell in row[:20]]
+        cells = [cell.strip() for row in last for cell in row[:20]]
         n_clean = sum(not re.search(r"[,;\t|]", cell) or is_number(cell) for cell in cells)
         is_whole = len(named) > 1 or len(named) == width  # a single column may have commas
         return (
@@ -150,7 +150,7 @@ def _take_top(rows: _Rows) -> _Top:
 
 def _clean(rows: _Top, separator: str = ",") -> list[list[str]]:
     """Return rows as they would be as a header. NumPy's savetxt writes "# " before that."""
-    cleaned = [[cell.strip() for cell in row] for _, row in rows]
+    cleaned = [list(map(str.strip, row)) for _, row in rows]
     for row in filter(None, cleaned):
         row[:1] = [] if row[0] == "#" and separator == " " else [row[0].removeprefix("# ")]
     return cleaned

@@ -64,7 +64,9 @@ def find_rows(
     first, last = index[is_numbered][[0, -1]] if is_numbered.any() else (0, -1)
     is_above, is_below = index < first, index > last
     is_apart = is_set_off | (np.cumsum(is_set_off & is_below) > 0)
-    is_units = is_above & ((n_words > 0) | (n_filled == n_marks)) & (n_filled > 0)
+    is_units = is_above & (n_words > 0)
+    for row in np.flatnonzero(is_above & (n_marks > 0))[:5]:  # dashes stand for no unit
+        is_units[row] |= not "".join(grid.get_row(row)).strip("-–—")
     is_heading = (n_filled == 1) & (is_apart | (grid.width > 2))
     is_footer = is_below & (is_apart | (n_words > 0) | ((n_filled < 3) & (n_marks == 0)))
     is_text = (is_heading | is_footer) & ~is_numbered & ~is_known & (n_filled > 0)
@@ -182,7 +184,9 @@ def find_summaries(
     def locate(index: int) -> str:
         return "the columns" if rows is None else grid.locate(rows[index])
 
-    found, doubts = summaries.find_summaries(numbers, labels, are_names=grid.caller != "data")
+    found, doubts = summaries.find_summaries(numbers, labels, are_names=grid.caller == "FromTable")
+    if grid.caller == "predict":  # a needless prediction does less harm than a missing one
+        found, doubts = {index: word for index, word in found.items() if word}, {}
     for index, (word, is_likely) in doubts.items():
         is_doubt = is_likely or grid.doubtful_rows  # a lone "Max" or "SD" is rather a name
         if is_doubt and grid.skips(f"{short_repr(word)} in {locate(index)} may be a summary"):
@@ -192,6 +196,26 @@ def find_summaries(
         count = f"{pluralize(len(found), 'total')} or statistics"
         grid.notes.append(f"skipped {count}, from {locate(min(found))}{words and ': '}{words}")
     return sorted(found)
+
+
+def mark_summaries(grid: Grid, is_data: np.ndarray) -> np.ndarray:
+    """Return the mask of the rows of data that hold totals or other statistics."""
+    places, numbers, labels = np.flatnonzero(is_data), [], []
+    selection = slice(None) if is_data.all() else places
+    for index, column in enumerate(grid.columns if places.size > 1 else ()):
+        if column.is_numeric:  # it may hold a word such as "Total" too
+            values, texts, codes, words = grid.estimate(index)
+            numbers.append(values[selection])
+            texts, codes = [text * (text in words) for text in texts], codes[selection]
+        elif column.plain is None and column.is_readable:
+            texts, codes = column.get_texts(selection)
+        else:
+            continue
+        if any(texts := ["" if cells.is_missing_number(text) else text for text in texts]):
+            labels.append(summaries.Labels(texts, codes, is_text=not column.is_numeric))
+    is_summary = np.zeros_like(is_data)
+    is_summary[places[find_summaries(grid, numbers, labels, places)]] = True
+    return is_summary
 
 
 def apply_skipped(grid: Grid, stored: Decisions) -> np.ndarray:

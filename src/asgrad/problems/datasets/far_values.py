@@ -13,6 +13,7 @@ or if the row has three different far values.
 
 from __future__ import annotations
 
+import math
 from typing import TypeAlias
 
 import numpy as np
@@ -22,7 +23,7 @@ from asgrad.problems.datasets.table import Table
 
 CODES = [-99, *(sign * (10**n - 1) for n in range(3, 13) for sign in (-1, 1))]
 _MIN_DISTINCT, _N_TRIMMED, _FAR_WIDTHS = 20, 2, 10
-_MIN_ALIKE = 3
+_MIN_ALIKE, _QUARTILES = 3, np.array([0.25, 0.5, 0.75])
 _MAX_APART, _MIN_CENTRAL = 0.02, 3  # the share on each side, and the distinct values between them
 _TAIL_WIDTHS = 3  # per interquartile range between the median and an end of the bulk
 
@@ -36,18 +37,21 @@ def fit_limits(table: Table, names: list[str]) -> Limits:
     limits, largest = {}, np.finfo(np.float64).max  # JSON has no infinity
     for name in names if table.limits_values else ():
         values = table.columns[name]
-        (low, high), gaps = _widen_bulk(values, _FAR_WIDTHS, _TAIL_WIDTHS), _find_gaps(values)
+        known, distinct = _sort(values)
+        low, high = _widen_bulk(distinct, _FAR_WIDTHS, _TAIL_WIDTHS)
+        gaps = _find_gaps(known, distinct)
         low, high = max(low, gaps[0]), min(high, gaps[1])
         is_far = _is_outside(values, low, high)
         has_numbers = is_far.any() and table.labels.dtype != object
-        if has_numbers and _is_outside(table.labels[is_far], *_widen_bulk(table.labels, 1)).any():
+        labels = _widen_bulk(_sort(table.labels)[1], 1) if has_numbers else None
+        if labels and _is_outside(table.labels[is_far], *labels).any():
             low, high = -np.inf, np.inf  # an extreme label shows that such values are real
         elif table.options.missing is None and (codes := find_codes(values)):
             others = values[~np.isin(values, CODES) & ~np.isnan(values)]
             low = max([low, *(code + 0.5 for code in codes if code < others.min())])
             high = min([high, *(code - 0.5 for code in codes if code > others.max())])
-        if np.isfinite(ends := [low, high, *_widen_bulk(values, 1)]).any():
-            limits[name] = np.clip(ends, -largest, largest).tolist()
+        if any(map(math.isfinite, ends := [low, high, *_widen_bulk(distinct, 1)])):
+            limits[name] = [float(max(-largest, min(end, largest))) for end in ends]
     return limits
 
 
@@ -74,7 +78,8 @@ def find_far_values(numbers: np.ndarray, low: float, high: float) -> np.ndarray:
 
     For a code such as 9999, one width is enough, and so is a minus sign if training had none.
     """
-    outside = numbers[(numbers < low) | (numbers > high)]
+    if not (outside := numbers[_is_outside(numbers, low, high)]).size:
+        return np.asarray(outside)
     gaps, width = np.maximum(low - outside, outside - high), high - low
     is_code = np.isin(outside, CODES) & ((gaps > width) | ((outside < 0) & (low >= 0)))
     return np.asarray(outside[is_code | (gaps > _FAR_WIDTHS * width)])
@@ -102,10 +107,15 @@ def find_codes(values: np.ndarray) -> list[int]:
     return [int(code) for code in repeated if abs(others - code).min() > 2 * np.ptp(others) > 0]
 
 
-def _find_gaps(values: np.ndarray) -> tuple[float, float]:
-    """Return limits within the gaps that set a few `values` apart, or no limits."""
+def _sort(values: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
+    """Return the sorted `values` that are not missing, and the distinct ones."""
     known = np.sort(values[~np.isnan(values)])
-    distinct, n_apart = np.unique(known), int(_MAX_APART * known.size)
+    return known, np.concatenate([known[:1], known[1:][known[1:] > known[:-1]]])
+
+
+def _find_gaps(known: np.ndarray, distinct: np.ndarray) -> tuple[float, float]:
+    """Return limits within the gaps that set a few of the sorted values apart, or no limits."""
+    n_apart = int(_MAX_APART * known.size)
     if not n_apart:
         return -np.inf, np.inf
     first, last = known[n_apart], known[-1 - n_apart]
@@ -119,13 +129,13 @@ def _find_gaps(values: np.ndarray) -> tuple[float, float]:
     )
 
 
-def _widen_bulk(values: np.ndarray, n_widths: float, per_tail: float = 0) -> tuple[float, float]:
-    """Return the bulk of `values` with at least `n_widths` on each side, or no limits."""
-    distinct = np.unique(values[~np.isnan(values)])
+def _widen_bulk(distinct: np.ndarray, n_widths: float, per_tail: float = 0) -> tuple[float, float]:
+    """Return the bulk of sorted values with at least `n_widths` on each side, or no limits."""
     if distinct.size < _MIN_DISTINCT:
         return -np.inf, np.inf
     low, high = distinct[_N_TRIMMED], distinct[-1 - _N_TRIMMED]
-    first, median, third = np.quantile(distinct, [0.25, 0.5, 0.75])
-    tails = np.array([median - low, high - median]) / (third - first)
-    below, above = np.maximum(n_widths, per_tail * tails) * (high - low)
+    places = np.arange(distinct.size)  # np.quantile takes ten times as long on a short column
+    first, median, third = np.interp(places[-1] * _QUARTILES, places, distinct)
+    tails = (per_tail * tail / (third - first) for tail in (median - low, high - median))
+    below, above = (max(n_widths, tail) * (high - low) for tail in tails)
     return low - below, high + above

@@ -47,7 +47,9 @@ class NewRows:
             self._check_first_row([name for name in fitted.header if name != fitted.label])
         self.indices = self._find_columns(header, names)
         numeric, texts = np.split([self.indices[name] for name in names], [len(self._numeric)])
-        self._rows = rows.check_widths(grid, rows.find_rows(grid, [*numeric], [*texts]))
+        is_data = rows.find_rows(grid, [*numeric], [*texts])
+        is_data &= ~rows.mark_summaries(grid, is_data) if grid.layout else True
+        self._rows = rows.check_widths(grid, is_data)
         if not self._rows.any():
             raise AsgradError(f"predict: {self.where} has no rows.")
         self.lines = grid.lines[self._rows] if grid.layout else None

@@ -11,12 +11,11 @@ from typing import TypeAlias
 
 import numpy as np
 
-from asgrad._utils.tables import cells, rows
+from asgrad._utils.tables import rows
 from asgrad._utils.tables.decisions import compute_checksum, get_applied_readings, read_blocks
 from asgrad._utils.tables.grid import Grid
 from asgrad._utils.tables.names import MAX_LISTED, column_index, is_position, list_names, name_key
 from asgrad._utils.tables.reader import has_names, read_grid
-from asgrad._utils.tables.summaries import Labels
 from asgrad._utils.text_io import list_encodings
 from asgrad.errors import AsgradError, pluralize, sanitize_name, short_repr
 from asgrad.problems.datasets import column_roles
@@ -152,7 +151,7 @@ class TableReader:
         else:
             numeric = [i for i, column in enumerate(grid.columns) if column.is_numeric]
             is_data = rows.find_rows(grid, numeric, [] if label in numeric else [label])
-            is_summary = self._find_summaries(is_data)
+            is_summary = rows.mark_summaries(grid, is_data)
             kept = rows.check_widths(grid, is_data & ~is_summary)
             self._decisions = {"summaries": np.flatnonzero(is_summary[kept | is_summary]).tolist()}
             if grid.layout:
@@ -160,25 +159,6 @@ class TableReader:
                 self._decisions["skipped"] = rows.list_skipped(grid, kept | is_summary)
         grid.header = self._header
         return ColumnParser(grid, kept, self._options.missing, stored.get("columns", {}))
-
-    def _find_summaries(self, is_data: np.ndarray) -> np.ndarray:
-        """Return the mask of the rows of data that hold totals or other statistics."""
-        grid, places, numbers, labels = self._grid, np.flatnonzero(is_data), [], []
-        selection = slice(None) if is_data.all() else places
-        for index, column in enumerate(grid.columns if places.size > 1 else ()):
-            if column.is_numeric:  # it may hold a word such as "Total" too
-                values, texts, codes, words = grid.estimate(index)
-                numbers.append(values[selection])
-                texts, codes = [text * (text in words) for text in texts], codes[selection]
-            elif column.plain is None and column.is_readable:
-                texts, codes = column.get_texts(selection)
-            else:
-                continue
-            if any(texts := ["" if cells.is_missing_number(text) else text for text in texts]):
-                labels.append(Labels(texts, codes, is_text=not column.is_numeric))
-        is_summary = np.zeros_like(is_data)
-        is_summary[places[rows.find_summaries(grid, numbers, labels, places)]] = True
-        return is_summary
 
     def _find(self, column: str, role: str = "", *, is_option: bool = True) -> int:
         """Return the index of a column, given by its name in any spelling or else by position."""
