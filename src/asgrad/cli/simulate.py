@@ -67,6 +67,7 @@ def simulate(
         out = os.path.expanduser(out)
         check_target(out, TRACE, overwrite=overwrite)
     times = parse_times("simulate", options.get("times", "linear"))
+    reporter.times_notes(options.get("times"))
     with reporter.progress("simulating") as advance:
         trace = simulate_trace(
             recipe,
