@@ -17,6 +17,7 @@ import asgrad as ag
 from asgrad._runs.folder import METRICS_FILE
 from asgrad._utils.files import read_table
 from asgrad._utils.tables import rows, summaries
+from asgrad._utils.tables.rows import apply_skipped
 from asgrad.engine.replay import prepare
 from asgrad.errors import AsgradWarning
 from asgrad.problems import LeastSquares, load
@@ -115,7 +116,7 @@ def change_rules(monkeypatch):
     """Imitate a later release that keeps counters and summaries, and takes units for jobs."""
     monkeypatch.setattr(column_roles, "counts_rows", lambda *_, **__: False)
     monkeypatch.setattr(summaries._Table, "check_rows", lambda _: ({}, {}))
-    monkeypatch.setattr(rows, "find_rows", lambda grid, *_, **__: grid.n_filled > 0)
+    monkeypatch.setattr(rows, "find_rows", lambda grid, *_: apply_skipped(grid, {"skipped": []}))
 
 
 def test_training_run_keeps_its_decisions(files, tmp_path, monkeypatch):
