@@ -9,10 +9,20 @@ from __future__ import annotations
 import inspect
 from abc import ABCMeta
 from collections import deque
+from collections.abc import Iterable
 from dataclasses import fields, is_dataclass, replace
 from typing import Any, NamedTuple, TypeVar
 
-from asgrad._utils.specs import LOGS, SHOWN, differs, field_default, find_class_defaults
+from asgrad._utils.specs import (
+    LOGS,
+    PASSED,
+    SHOWN,
+    differs,
+    field_default,
+    find_class_defaults,
+    is_momentum,
+    is_own_field,
+)
 from asgrad._utils.subclasses import get_user_classes
 from asgrad.errors import AsgradError
 
@@ -57,6 +67,7 @@ class ComponentType(ABCMeta):
             if is_dataclass(cls):
                 takes_fields = {*names} == {field.name for field in fields(cls) if field.init}
                 call = None if takes_fields else (arguments, options)
+                _record_passed(component, [*names[: len(arguments)], *options])
                 attributes[CONSTRUCTION] = _Construction(frozenset(attributes), call)
                 attributes[ASSIGNED] = ()
                 attributes[LOGS] = () if component._runs_on_copy else _list_empty_fields(component)
@@ -82,6 +93,12 @@ class Component(metaclass=ComponentType):
         if self._asgrad_assigned is not None and name not in self._asgrad_assigned:
             vars(self)[ASSIGNED] += (name,)
             vars(self)[LOGS] = tuple(other for other in vars(self)[LOGS] if other != name)
+
+
+def _record_passed(component: Any, names: Iterable[str]) -> None:
+    vars(component)[PASSED] = tuple(
+        name for name in names if is_momentum(name) and is_own_field(type(component), name)
+    )
 
 
 def _list_empty_fields(component: Any) -> tuple[str, ...]:
@@ -140,6 +157,8 @@ def replace_keeping(component: T, /, **changes: object) -> T:
             )
         object.__setattr__(clone, name, value)
         vars(clone)[ASSIGNED] += (name,)
+    if PASSED in attributes:  # `replace` has passed all fields
+        _record_passed(clone, dict.fromkeys([*attributes[PASSED], *changes]))
     if logs := attributes.get(LOGS):  # the clone has received them filled
         vars(clone)[LOGS] = tuple(name for name in logs if name not in changes)
     vars(clone).update({name: attributes[name] for name in (RUNS, SHOWN) if name in attributes})

@@ -13,7 +13,7 @@ from typing import NamedTuple
 
 from asgrad._utils._defaults import get_marked, is_default
 from asgrad._utils._settings import TUNED, Component
-from asgrad._utils.specs import is_given, label_name
+from asgrad._utils.specs import is_given, is_momentum, label_name
 from asgrad.encoders import PrivateMomentum
 from asgrad.engine.replay.sparse_support import describe_momentum_cost
 from asgrad.errors import AsgradError, check_choice
@@ -84,7 +84,7 @@ def takes_plain_steps(recipe: Recipe, n_workers: int) -> bool:
 
 
 def takes_all_forms(recipe: Recipe) -> bool:
-    """Return True if a recipe that `takes_momentum` sends plain gradients to plain SGD steps.
+    """Return True if a recipe that `takes_plain_steps` sends plain gradients to plain SGD steps.
 
     Momentum on the workers scales the gradient but not the weight decay, which moves the optimum.
     Adam removes that scale before it applies a decoupled decay.
@@ -124,7 +124,7 @@ def _list_own_momenta(recipe: Recipe, n_workers: int) -> list[Momentum]:
     for part in recipe.stages:
         base = next(cls for cls in type(part).__mro__ if is_builtin(cls))
         for field in get_parameter_names(part):
-            if field.rpartition("_")[2] != "momentum" or is_given(part, field):
+            if not is_momentum(field) or is_given(part, field):
                 continue
             # Adam and the clients have unmarked defaults, which stay.
             is_open = is_default(get_marked(part, field)) or field not in get_parameter_names(base)
