@@ -145,3 +145,10 @@ def test_mistakes_are_named():
         replay_step("pure", Counts())
     with pytest.raises(ag.AsgradError, match="start_model needs uncompressed downloads"):
         replay_step("pure", Shifted(), "download")
+
+
+def test_distances_of_other_models_are_not_reported_as_views():
+    problem = ag.problems.Tridiagonal(2, n_workers=1)
+    trace = ag.simulate(("pure", Shifted()), "fixed", n_workers=1, steps=2)
+    with pytest.raises(ag.AsgradError, match=r"Shifted: with start_model.*views=True"):
+        ag.replay(trace, problem, 0.1, views=True)
