@@ -171,8 +171,9 @@ def test_exports_name_it_only_under_clients():
         assert f"| {name} (m=3) |" in run.to_markdown()
 
 
-def test_budget_of_trips_names_the_canceled_ones():
-    setting = SETTING | {"until_time": None, "jobs": 30}
+@pytest.mark.parametrize("limit", [{"jobs": 30}, {"gradients": 60}])
+def test_budget_of_trips_names_the_canceled_ones(limit):
+    setting = SETTING | {"until_time": None} | limit
     table = ag.compare(PROBLEM, TIMES, ["m-sync:m=3", "m-sync:m=4"], **setting).to_markdown()
     assert table.count("also starts and cancels") == 1
     assert "over-selection (m=3) also starts and cancels 10 per run." in table

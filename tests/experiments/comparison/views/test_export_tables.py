@@ -8,9 +8,11 @@ import re
 from dataclasses import replace
 
 import numpy as np
+import pytest
 
 import asgrad as ag
 from asgrad._utils.notes import with_advice
+from asgrad.experiments.comparison.findings._client_names import CLIENT_RATE
 from support.fake_results import TIME, comparison, line, race, tie
 from support.sweeps import MISS, small_comparison, worker_sweep
 
@@ -122,3 +124,26 @@ def test_export_has_the_verdict_and_its_caveats_under_the_labels():
         for note in ("Redrawn.", "Fix it."):
             assert note in export(verbose=True)
             assert note not in export()
+
+
+def test_labels_do_not_replace_ordinary_words():
+    warning = "random: the column 'random' has rows that were drawn at random."
+    result = comparison([line("random"), line("sync")], TIME, warnings=[warning])
+    text = result.to_markdown(labels={"random": "Ours"})
+    assert "Ours: the column 'random' has rows that were drawn at random." in text
+
+
+@pytest.mark.parametrize(
+    ("value", "cells"),
+    [
+        (0.123456, r"| 0.123\* | 0.7 | size=8, depth=2 |"),
+        (0.7, r"| 0.123 | 0.7\* | size=8, depth=2 |"),
+        (8, r"| 0.123 | 0.7 | size=8\*, depth=2 |"),
+        (None, r"| 0.123\* | 0.7 | size=8\*, depth=2\* |"),
+    ],
+)
+def test_asterisk_marks_the_parameter_that_is_at_an_edge(value, cells):
+    parameter = f"size=8,depth=2,{CLIENT_RATE}=0.123456,momentum=0.7"
+    runs, settings = line("buffered", parameter=parameter, parameter_edge="largest")
+    result = comparison([(runs, replace(settings, edge_value=value))], TIME)
+    assert cells in result.to_markdown()
