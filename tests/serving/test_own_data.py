@@ -2,6 +2,8 @@
 
 import math
 import time
+from contextlib import nullcontext
+from dataclasses import asdict
 from functools import partial
 
 import numpy as np
@@ -219,11 +221,9 @@ class Uncorrected(Plain):
     "options", [{"own_data": False}, {"many_workers": True}, {"recipe": DEFAULT_RECIPE}]
 )
 def test_explicit_options_prevent_the_correction(serve, options):
-    run = serve(
-        pair(Uncorrected),
-        28.0 if "many_workers" in options else 12.0,
-        **{"own_data": None} | options,
-    )
+    is_many = "many_workers" in options
+    with pytest.warns(AsgradWarning, match="without --many-workers") if is_many else nullcontext():
+        run = serve(pair(Uncorrected), 28.0 if is_many else 12.0, **{"own_data": None} | options)
     assert any(worker.data_differ for worker in run.workers)
     assert get_rules(run) == {""}
 
@@ -247,6 +247,16 @@ def test_resumed_default_run_goes_on_correcting(serve):
     run = serve(pair(Loop), 13.0, first.folder, own_data=None, resume=True)
     assert get_rules(run) == {"correction"}
     assert verify_served_run(run.folder)[-1] == run.trace.n_steps
+
+
+@pytest.mark.parametrize("own_data", [None, True])
+def test_resumed_run_cannot_give_up_its_correction(own_data):
+    stored = asdict(choose_settings(None, None, {"own_data": own_data})[0])
+    assert asdict(choose_settings(None, stored, {})[0]) == stored
+    with pytest.raises(ag.AsgradError, match="must keep its correction"):
+        choose_settings(None, stored, {"own_data": False})
+    plain = asdict(choose_settings(None, None, {"own_data": False})[0])
+    assert asdict(choose_settings(None, plain, {"own_data": False})[0]) == plain
 
 
 class Closure(Loop):

@@ -177,8 +177,13 @@ class OwnData:
         correction = self._make_correction(record, status.decay)
         return assignment._replace(status=status, correction=correction)
 
-    def warn_of_weights(self) -> None:
-        """Warn if the run had to give up the correction."""
+    def warn_of_bias(self) -> None:
+        """Warn if the run had to give up the correction, or `many_workers` has prevented it."""
+        if self._settings.many_workers and self._members.data_differ:
+            warn(
+                "serve: the workers' data differ, so the model is biased toward faster workers. "
+                "To correct that, start a run without --many-workers (many_workers=)."
+            )
         if self._warning:
             warn(f"serve: {self._warning}.")
 
