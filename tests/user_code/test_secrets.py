@@ -1,6 +1,8 @@
 """A secret field of a user's class reaches no label and no stored file."""
 
 import sys
+from argparse import Namespace
+from collections import namedtuple
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -53,6 +55,14 @@ class Queried(OwnTimes):
     api_key: str = ""
 
 
+class Client:
+    def __init__(self, token):
+        self.token = token
+
+    def __repr__(self):
+        return f"Client({self.token})"
+
+
 RECIPE = Notifying(api_token=SECRET), Uploading(password=SECRET)
 TIMES = Queried(SECRET)
 
@@ -87,6 +97,9 @@ def plain_labels():
         lambda text: Notifying(owner=[text]),
         lambda text: Notifying(options={"auth": text}),
         lambda text: Notifying(options=[Queried(text)]),
+        lambda text: Notifying(options=Namespace(rate=0.1, api_token=text)),
+        lambda text: Notifying(options=namedtuple("Login", "user password")("me", text)),
+        lambda text: Notifying(options=Client(text)),
     ],
 )
 def test_label_hides_the_text_but_tells_texts_apart(make):
@@ -96,6 +109,11 @@ def test_label_hides_the_text_but_tells_texts_apart(make):
 
 def test_label_shows_numbers_and_public_text():
     assert Notifying(2, 3, 4, "a").label == "Notifying:limit=2,api_token=3,owner=4,options=a"
+
+
+def test_message_about_a_misplaced_object_hides_the_text():
+    with pytest.raises(ag.AsgradError, match=r"got Notifying\(.*api_token=<text>, options='a'"):
+        ag.simulate("pure", Notifying(api_token=SECRET, options="a"), n_workers=2, steps=1)
 
 
 def test_hidden_text_is_not_parsed_as_a_value():

@@ -8,11 +8,15 @@ from __future__ import annotations
 import os
 import re
 import zlib
+from argparse import Namespace
+from collections.abc import Mapping
 from dataclasses import fields, is_dataclass
+from types import SimpleNamespace
 
 HIDDEN = "<text>"
 _WORD = re.compile(r"[\w-]{0,20}")
 _SECRET = re.compile("key|token|secret|passw|passphrase|pwd|credential|auth(?!ors)", re.IGNORECASE)
+_NAMED_TEXT = re.compile(r"""\b(\w+)(=|': )b?('(?:[^'\\]|\\.)+'|"(?:[^"\\]|\\.)+")""")
 
 
 def is_private(name: str, owner: object = None) -> bool:
@@ -28,12 +32,25 @@ def has_secret(value: object, is_hidden: bool) -> bool:
     """Return True if `value` has text that `is_hidden`, or that is under a private name in it."""
     if isinstance(value, str | bytes | os.PathLike):
         return is_hidden and bool(value)
-    if isinstance(value, dict):
+    if isinstance(value, Namespace | SimpleNamespace):
+        value = vars(value)
+    elif isinstance(value, tuple) and hasattr(value, "_asdict"):
+        value = value._asdict()
+    if isinstance(value, Mapping):
         return any(has_secret(value[key], is_hidden or is_private(str(key))) for key in value)
     if is_dataclass(value) and not isinstance(value, type):
         items = ((field.name, getattr(value, field.name, None)) for field in fields(value))
         return any(has_secret(item, is_hidden or is_private(name, value)) for name, item in items)
-    return isinstance(value, list | tuple | set) and any(has_secret(x, is_hidden) for x in value)
+    if isinstance(value, list | tuple | set | frozenset):
+        return any(has_secret(item, is_hidden) for item in value)
+    attributes = getattr(value, "__dict__", {}).items()  # a class's own `repr` may show them
+    texts = (text for name, text in attributes if isinstance(text, str) and _SECRET.search(name))
+    return any(text and text in str(value) for text in texts)
+
+
+def mask_secrets(text: str) -> str:
+    """Return the `repr` of an object without the strings that have a private name."""
+    return _NAMED_TEXT.sub(lambda m: m[1] + m[2] + HIDDEN if is_private(m[1]) else m[0], text)
 
 
 def hide_unless_word(text: str) -> str:
