@@ -138,7 +138,7 @@ def test_harmless_edit_and_second_use_keep_the_result(name, edit, monkeypatch):
     messages = [str(item.message) for item in caught]
     if edit == "list" and issubclass(namespace[name], ag.Estimator):
         assert "its hooks change self.calls" in str(actual)
-    elif edit == "counter" and name not in ("OwnMethod", "OwnBaseline"):
+    elif edit in ("counter", "list") and name not in ("OwnMethod", "OwnBaseline"):
         is_named = any("changed the field calls" in text for text in [*messages, str(actual)])
         assert is_named or actual == [*expected, expected[0]]
     else:

@@ -1,15 +1,19 @@
 """Each run works on a copy of the user's method or time model."""
 
 import pickle
+import queue
 import threading
-from collections import Counter
+from collections import Counter, defaultdict
 from dataclasses import dataclass, field
+from functools import partial
 from types import SimpleNamespace
+from typing import Generic, Protocol, TypeVar
 
 import numpy as np
 import pytest
 
 import asgrad as ag
+from asgrad._utils.component import replace_keeping
 from support.user_classes import OwnMethod, OwnProblem
 from support.user_runs import compare, train
 
@@ -62,6 +66,103 @@ def test_runs_share_no_state(no_warnings):
     assert not method.state["arrivals"]
     assert method.last_run.state == {"arrivals": {0: 3}, "lock": method.state["lock"]}
     assert method.n_steps == 3  # only the run has created it
+
+
+class Tally:
+    def __init__(self):
+        self.count, self.lock, self.events = 0, threading.Lock(), queue.Queue()
+        self.children = [SimpleNamespace(parent=self)]
+
+    def weigh(self, numerator=1):
+        with self.lock:
+            self.count += 1
+        self.events.put(self.count)
+        return numerator / self.count
+
+
+@pytest.mark.parametrize("wrap", [lambda weigh: weigh, lambda weigh: partial(weigh, 1)])
+def test_helper_with_a_lock_shares_only_the_libraries_objects(wrap):
+    tally = Tally()
+    method = Decaying(weight=wrap(tally.weigh), others=defaultdict(list, a=tally))
+    for _ in range(2):
+        assert simulate(method).contributions.weight.tolist() == [1, 1 / 2, 1 / 3]
+    assert (tally.count, method.last_run.others["a"].count) == (0, 3)
+    assert list(tally.events.queue) == [1, 2, 3, 1, 2, 3]
+
+
+def test_aliases_and_sentinels_keep_their_meaning():
+    seen, unset = [], object()
+    method = Decaying(seen=seen, push=seen.append, limit=unset)
+    method.weight = lambda: method.push(0) or len(seen)
+    for _ in range(2):
+        assert simulate(method).contributions.weight.tolist() == [1, 2, 3]
+    assert not seen
+    assert method.last_run.limit is unset
+
+
+def test_copy_does_not_close_a_helpers_file(tmp_path):
+    class Log:
+        def __init__(self):
+            self.file = (tmp_path / "log").open("w")
+
+        def __del__(self):
+            self.file.close()
+
+    method = Decaying(log=Log())
+    simulate(method)
+    assert method.last_run.log is method.log
+    method.log.file.close()
+
+
+def test_generator_object_is_an_error():
+    with pytest.raises(ag.AsgradError, match=r"Decaying: .* the generator .* cannot be copied"):
+        simulate(Decaying(weights=(1 / k for k in range(1, 9))))
+
+
+def test_sweep_names_a_field_that_a_hook_changes():
+    @dataclass(frozen=True)
+    class Counting(ag.stepsizes.Constant):
+        calls: list = field(default_factory=lambda: [0])
+
+        def parameters(self, *arguments):
+            self.calls[0] += 1
+            return super().parameters(*arguments)
+
+    with pytest.raises(ag.AsgradError, match="Counting: the run changed the field calls"):
+        ag.sweep(OwnProblem, "sqrt", [("pure", Counting())], vary={"workers": [3, 4]}, **QUICK)
+
+
+def test_protocol_and_generic_bases():
+    class Weighing(Protocol):
+        def weight(self): ...
+
+    class Typed(Decaying, Weighing):
+        pass
+
+    class Plain(ag.Method, Weighing):
+        start, arrive, n_alarms = OwnMethod.start, OwnMethod.arrive, OwnMethod.n_alarms
+        limit = 9
+
+    item = TypeVar("item")
+
+    @dataclass
+    class Boxed(OwnMethod, Generic[item]):
+        pass
+
+    assert simulate(Typed()).contributions.weight.tolist() == [1, 1 / 2, 1 / 3]
+    assert simulate(Plain()).header.method == "Plain"
+    assert not isinstance(Typed(), Plain)
+    assert replace_keeping(Boxed[int](), limit=2).label == "Boxed:limit=2"
+
+
+def test_label_has_a_field_that_is_filled_after_construction():
+    @dataclass(frozen=True)
+    class Tabulated(ag.stepsizes.Constant):
+        factors: list = field(default_factory=list)
+
+    rule = Tabulated()
+    rule.factors.append(0.5)
+    assert rule.label == "Tabulated:factors=[0.5]"
 
 
 def test_final_values_are_in_the_last_run_and_later_edits_count():

@@ -8,13 +8,11 @@ from __future__ import annotations
 
 import inspect
 from abc import ABCMeta
-from collections import deque
 from collections.abc import Iterable
 from dataclasses import fields, is_dataclass, replace
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple, Protocol, TypeVar
 
 from asgrad._utils.specs import (
-    LOGS,
     PASSED,
     SHOWN,
     differs,
@@ -49,8 +47,14 @@ class Runs:
         return Runs, ()  # a run's state is neither sent to a worker nor copied into the next run
 
 
-class ComponentType(ABCMeta):
-    """Passes the values in the body of a user's class to the constructor, and records the call."""
+class ComponentType(type(Protocol)):  # type: ignore[misc]
+    """Passes the values in the body of a user's class to the constructor, and records the call.
+
+    Its base, a subclass of `ABCMeta`, lets a user's class also derive from a `Protocol`.
+    """
+
+    __instancecheck__ = ABCMeta.__instancecheck__
+    __subclasscheck__ = ABCMeta.__subclasscheck__
 
     def __call__(cls, /, *arguments: Any, **options: Any) -> Any:
         if not get_user_classes(cls):
@@ -63,14 +67,14 @@ class ComponentType(ABCMeta):
         _check_class_values(component, {k: v for k, v in defaults.items() if k not in names})
         if isinstance(component, Component):
             attributes = vars(component)
-            attributes[RUNS] = Runs()
+            if hasattr(cls, "last_run"):
+                attributes[RUNS] = Runs()
             if is_dataclass(cls):
                 takes_fields = {*names} == {field.name for field in fields(cls) if field.init}
                 call = None if takes_fields else (arguments, options)
                 _record_passed(component, [*names[: len(arguments)], *options])
                 attributes[CONSTRUCTION] = _Construction(frozenset(attributes), call)
                 attributes[ASSIGNED] = ()
-                attributes[LOGS] = () if component._runs_on_copy else _list_empty_fields(component)
         return component
 
     @property
@@ -86,25 +90,17 @@ class Component(metaclass=ComponentType):
     """Base of methods, recipe parts and time models, which records assignments to them."""
 
     _asgrad_assigned = None  # see `ASSIGNED`
-    _runs_on_copy = False
 
     def __setattr__(self, name: str, value: object) -> None:
         super().__setattr__(name, value)
         if self._asgrad_assigned is not None and name not in self._asgrad_assigned:
             vars(self)[ASSIGNED] += (name,)
-            vars(self)[LOGS] = tuple(other for other in vars(self)[LOGS] if other != name)
 
 
 def _record_passed(component: Any, names: Iterable[str]) -> None:
     vars(component)[PASSED] = tuple(
         name for name in names if is_momentum(name) and is_own_field(type(component), name)
     )
-
-
-def _list_empty_fields(component: Any) -> tuple[str, ...]:
-    """Return the empty containers, which would change the label if the hooks logged into them."""
-    values = ((field.name, getattr(component, field.name, None)) for field in fields(component))
-    return tuple(name for name, x in values if isinstance(x, list | dict | set | deque) and not x)
 
 
 def _check_class_values(component: Any, defaults: dict[str, Any]) -> None:
@@ -131,6 +127,7 @@ def find_assigned(component: Any) -> dict[str, Any]:
         if name[0] != "_" and isinstance(getattr(type(component), name, None), int | float | str)
     ]
     names = {*attributes[ASSIGNED], *unrecorded} - {f.name for f in fields(component) if f.init}
+    names.discard("__orig_class__")  # which `Generic` assigns
     return {name: value for name, value in attributes.items() if name in names}
 
 
@@ -159,8 +156,6 @@ def replace_keeping(component: T, /, **changes: object) -> T:
         vars(clone)[ASSIGNED] += (name,)
     if PASSED in attributes:  # `replace` has passed all fields
         _record_passed(clone, dict.fromkeys([*attributes[PASSED], *changes]))
-    if logs := attributes.get(LOGS):  # the clone has received them filled
-        vars(clone)[LOGS] = tuple(name for name in logs if name not in changes)
     vars(clone).update({name: attributes[name] for name in (RUNS, SHOWN) if name in attributes})
     return clone
 

@@ -6,6 +6,7 @@ from dataclasses import replace
 
 import numpy as np
 
+from asgrad._utils.run_copies import copy_deeply
 from asgrad._utils.system import available_memory
 from asgrad.engine.replay.averaging import count_average_bytes
 from asgrad.engine.replay.buffers import estimate_buffer_bytes
@@ -121,7 +122,7 @@ def _count_bytes(plan: ComparisonPlan, scenario: str, recipe: Recipe) -> int:
         pilot, n_slots, n_entries = plan_replay(trace, np.zeros(0, np.int64))
     else:
         n_slots = 1 if is_sparse else problem.n_workers + 1
-        method = plan.bind(scenario, recipe, seed).method
+        method = copy_deeply(plan.bind(scenario, recipe, seed).method)
         n_entries = method.begin(problem.n_workers, seed).n_entries
     if plan.momentum_methods and plan.get_parameters(scenario, recipe).has_forms:
         recipe = set_tuned_parameter(recipe, WORKER, MOMENTA[-1])  # one buffer per worker
