@@ -95,10 +95,12 @@ def test_train_verifies_and_repeats(plugin, tmp_path):
     assert_array_equal(again.model, first.model)
 
 
-@pytest.mark.parametrize("method", ["tripled", "pure+Doubled"])
-def test_train_names_a_value_that_the_stored_recipe_lacks(method, plugin):
-    result = call(plugin, f"train {OPTIONS} --method {method} --on virtual --stepsize 0.1")
-    assert ("the value of factor is ignored" in result.stderr) == (method == "tripled")
+def test_train_refuses_a_value_that_the_stored_recipe_lacks(plugin):
+    command = f"train {OPTIONS} --on virtual --stepsize 0.1 --method"
+    result = asgrad("--with", plugin, *command.split(), "tripled", cwd=plugin.parent)
+    assert result.returncode == 2
+    assert "make factor a dataclass field" in " ".join(result.stderr.split())
+    call(plugin, f"{command} pure+Doubled")
 
 
 @pytest.mark.long
