@@ -13,10 +13,10 @@ from collections.abc import Mapping
 from dataclasses import fields, is_dataclass
 from types import SimpleNamespace
 
+from asgrad.errors import SECRET
+
 HIDDEN = "<text>"
 _WORD = re.compile(r"[\w-]{0,20}")
-_SECRET = re.compile("key|token|secret|passw|passphrase|pwd|credential|auth(?!ors)", re.IGNORECASE)
-_NAMED_TEXT = re.compile(r"""\b(\w+)(=|': )b?('(?:[^'\\]|\\.)+'|"(?:[^"\\]|\\.)+")""")
 
 
 def is_private(name: str, owner: object = None) -> bool:
@@ -25,7 +25,7 @@ def is_private(name: str, owner: object = None) -> bool:
     if field is not None and not field.repr:
         return True
     is_stored_privately = owner is not None and hasattr(owner, f"_{name}")
-    return is_stored_privately or name.startswith("_") or bool(_SECRET.search(name))
+    return is_stored_privately or name.startswith("_") or bool(SECRET.search(name))
 
 
 def has_secret(value: object, is_hidden: bool) -> bool:
@@ -44,18 +44,13 @@ def has_secret(value: object, is_hidden: bool) -> bool:
     if isinstance(value, list | tuple | set | frozenset):
         return any(has_secret(item, is_hidden) for item in value)
     attributes = getattr(value, "__dict__", {}).items()  # a class's own `repr` may show them
-    texts = (text for name, text in attributes if isinstance(text, str) and _SECRET.search(name))
+    texts = (text for name, text in attributes if isinstance(text, str) and SECRET.search(name))
     return any(text and text in str(value) for text in texts)
-
-
-def mask_secrets(text: str) -> str:
-    """Return the `repr` of an object without the strings that have a private name."""
-    return _NAMED_TEXT.sub(lambda m: m[1] + m[2] + HIDDEN if is_private(m[1]) else m[0], text)
 
 
 def hide_unless_word(text: str) -> str:
     """Return `text` if it is one short word, and otherwise a placeholder."""
-    return text if _WORD.fullmatch(text) and not _SECRET.search(text) else HIDDEN
+    return text if _WORD.fullmatch(text) and not SECRET.search(text) else HIDDEN
 
 
 def hide(text: str) -> str:
