@@ -92,6 +92,29 @@ def test_failing_worker_with_own_data_saves_the_run_and_raises(method, workers, 
     assert ag.replay(run.trace, repaired, 0.1).models[:, 0].tolist() == run.model.tolist()
 
 
+def test_gradient_without_a_worker_argument_has_shared_data():
+    def gradient(x, draw):
+        return [x][draw]
+
+    problem = ag.Problem(gradient=gradient, loss=lambda x: x @ x, x0=[1.0], n_workers=2)
+    with pytest.warns(AsgradWarning, match="without workers 0, 1 .*IndexError"):
+        run = ag.train(problem, "sync", 0.5, workers=ag.Virtual("fixed"), steps=5)
+    assert (run.status, run.model.tolist()) == ("too few workers", [0.5])
+
+
+def test_error_of_a_time_model_is_no_missing_data():
+    class OwnData(FailsOnWorkerOne):
+        is_split = True
+
+    class Broken(ag.times.Fixed):
+        def begin(self, n_workers, seed):
+            return super().begin(n_workers, seed)._replace(seconds=lambda *_: 1 / 0)
+
+    with pytest.warns(AsgradWarning, match="ZeroDivisionError"):
+        run = ag.train(OwnData(int), "d-psgd", 0.1, workers=ag.Threads(sleep=Broken()), steps=5)
+    assert run.status == "too few workers"
+
+
 def test_exit_in_a_gradient_does_not_pass_for_success():
     def gradient(x, worker, draw=0):
         return sys.exit(0) if draw else x

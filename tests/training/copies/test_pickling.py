@@ -1,8 +1,9 @@
-"""The user's modules travel by value, and libraries by name. No other process is started."""
+"""The user's modules travel by value, and libraries by name."""
 
 import importlib
 import json
 import pickle
+import subprocess
 import sys
 
 import cloudpickle
@@ -43,6 +44,28 @@ def test_module_and_its_functions_share_their_variables(write):
     assert (read(), original.read()) == (3, 2)
     assert read.__code__.co_filename == original.__file__
     assert "sent_counter" not in cloudpickle.list_registry_pickle_by_value()
+
+
+@pytest.mark.slow
+def test_copies_of_compiled_functions_are_cached_and_do_not_run_the_file(write, tmp_path):
+    source = """
+import numba
+import asgrad as ag
+print("the file runs")
+helper = numba.njit(lambda: 3)
+@numba.njit(cache=True)
+def plain(): return helper()
+@ag.kernels.inlined
+def kernel(): return 4
+def report(): return plain() + kernel(), len(plain.stats.cache_hits), len(kernel.stats.cache_hits)
+"""
+    study = write("sent_kernels", source)
+    assert study.report() == (7, 0, 0)  # caches code that names the module
+    script = "import pickle, sys\nfrom asgrad.training.copies.pickling import load\n"
+    script += "print(*load(pickle.load(sys.stdin.buffer), 0)[0]())"
+    command, sent = [sys.executable, "-c", script], pickle.dumps(dump(study.report))
+    for expected in (b"7 0 0", b"7 1 1"):
+        assert subprocess.check_output(command, input=sent).strip() == expected
 
 
 def test_only_the_variables_that_the_code_reads_are_sent(write, monkeypatch):

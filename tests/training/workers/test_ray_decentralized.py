@@ -201,6 +201,27 @@ def test_failing_gradient_ends_run(what, status, fake):
     assert_replays(run, FailingProblem())
 
 
+@pytest.mark.parametrize("text", ["d-psgd", "ad-psgd"])
+def test_failing_gradient_with_own_data_raises_its_exception(text, fake):
+    problem = FailingProblem()
+    problem.what, problem.is_split = "raises", True
+    with pytest.raises(ZeroDivisionError, match="a mistake"):
+        ag.train(problem, text, GAMMA, workers=ag.Ray(), until_time=LIMIT)
+
+
+def test_exception_that_cannot_be_sent_is_described(fake):
+    class Locked(FailingProblem):
+        is_split = True
+
+        def gradient(self, x, worker, draw=0, rng=None):
+            if draw:
+                raise KeyError(threading.Lock())
+            return x
+
+    with pytest.raises(ag.AsgradError, match=r"worker \d failed: KeyError"):
+        ag.train(Locked(), "d-psgd", GAMMA, workers=ag.Ray(), steps=50)
+
+
 @pytest.mark.parametrize("text", ["dsgt", "ad-psgd"])
 def test_resume_from_threads_on_actors(text, fake, tmp_path):
     pytest.importorskip("safetensors")

@@ -5,6 +5,7 @@ A function or class travels with the global variables that it reads, and a modul
 
 from __future__ import annotations
 
+import inspect
 import io
 import marshal
 import os
@@ -17,24 +18,32 @@ from contextlib import ExitStack, suppress
 from dataclasses import dataclass
 from functools import cache, cached_property, lru_cache, reduce
 from types import CodeType, FunctionType, ModuleType
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, NewType, ParamSpec
+from weakref import WeakKeyDictionary
 
 import numpy as np
+from numba.core.caching import FunctionCache
 from numba.core.serialize import ReduceMixin
 
 from asgrad._utils.copy_error import CopyError
 from asgrad.errors import describe_error
-from asgrad.kernels.cache import fingerprint, python_function
+from asgrad.kernels.cache import COPY_PREFIX, enable_cache, fingerprint, python_function
 from asgrad.kernels.compiler import is_builtin
 from asgrad.training.copies.sent_modules import list_import_folders, list_sent_modules
 from asgrad.training.copies.shared_buffers import SharedBuffers
+
+
+def _get_errstate_default() -> object:
+    return inspect.signature(np.errstate).parameters["call"].default  # compared by identity
+
 
 MAX_COPIED_BYTES = 64_000_000
 """The bytes of arrays that a Ray worker copies. The others stay in shared, read-only memory."""
 _MAX_INLINE_BYTES = 100_000  # of an array that is part of the pickle, and thus always writable
 _CACHED_FUNCTION = type(cache(print))
 _REGISTRY_LOCK = threading.RLock()  # cloudpickle has one list of the modules to send by value
-_PER_PROCESS = {
+_PER_PROCESS: dict[int, Any] = {
+    id(_get_errstate_default()): (_get_errstate_default, ()),
     id(os.environ): (getattr, (os, "environ")),
     id(vars(random)["_inst"]): (getattr, (random, "_inst")),
     id(vars(np.random.mtrand)["_rand"]): (getattr, (np.random.mtrand, "_rand")),
@@ -182,7 +191,15 @@ def _make_pickler(base: Any, has_ids: bool) -> Any:
             if item is sys.stdout or item is sys.stderr:  # also if a notebook has replaced them
                 return getattr, (sys, "stdout" if item is sys.stdout else "stderr")
             reduction = _PER_PROCESS.get(id(item)) or self._replace(item)
-            return reduction or _reduce_code(item, self._modules) or super().reducer_override(item)
+            if reduction := reduction or _reduce_code(item, self._modules):
+                return reduction
+            reduction = super().reducer_override(item)
+            if reduction is NotImplemented or not (library := _find_decorator(item, self._modules)):
+                return reduction
+            # The wrapper uses the library's variables, not copies of them.
+            make, (code, _, *arguments), (attributes, slots), *rest = reduction
+            state = attributes, slots | {"__globals__": {}}
+            return make, (code, _Call(vars, library), *arguments), state, *rest
 
         if has_ids:  # this hook is called for every number and string too
 
@@ -190,6 +207,14 @@ def _make_pickler(base: Any, has_ids: bool) -> Any:
                 return self._locate(item)
 
     return Pickler
+
+
+def _find_decorator(item: Any, modules: dict[str, ModuleType]) -> ModuleType | None:
+    """Return the library that has defined `item`, if that wraps a function of another module."""
+    if type(item) is not FunctionType or "__wrapped__" not in vars(item):
+        return None
+    name = item.__globals__.get("__name__", "__main__")
+    return None if name in ("__main__", item.__module__, *modules) else sys.modules.get(name)
 
 
 def _reduce_code(item: Any, modules: dict[str, ModuleType]) -> Any:
@@ -200,12 +225,19 @@ def _reduce_code(item: Any, modules: dict[str, ModuleType]) -> Any:
         return cached_property, (item.func,), {"attrname": item.attrname}
     if type(item) is _CACHED_FUNCTION and _is_sent(item, modules):
         return _make_cached, (item.__wrapped__, item.cache_parameters())
+    if type(item) is WeakKeyDictionary:  # as in a function with `singledispatch`
+        return WeakKeyDictionary, (dict(item),)
+    if type(item) is NewType and _is_sent(item, modules):
+        return NewType, (item.__name__, item.__supertype__)
+    if type(item) is ParamSpec:
+        return ParamSpec, (item.__name__,)
     function = python_function(item) if isinstance(item, ReduceMixin) else None
-    if function and not is_builtin(function):  # Numba's own pickler would refer to the modules
+    if function and _is_sent(function, modules):  # Numba's pickler would refer to the modules
         states = item._reduce_states()
         if "uuid" in states:  # a process reuses the machine code that it has under this key
             states["uuid"] = f"{states['uuid']}-{fingerprint(function)}"
-        return _rebuild, (item._reduce_class(), states)
+        is_cached = isinstance(getattr(item, "_cache", None), FunctionCache)
+        return _rebuild, (item._reduce_class(), states, function, is_cached)
     return None
 
 
@@ -223,8 +255,14 @@ def _make_cached(function: Callable, parameters: dict[str, Any]) -> Any:
     return lru_cache(**parameters)(function)
 
 
-def _rebuild(kind: Any, states: dict[str, Any]) -> Any:
-    return kind._rebuild(**states)
+def _rebuild(kind: Any, states: dict[str, Any], function: Any, is_cached: bool) -> Any:
+    """Return a compiled function. It gets a stand-in for its module, which Numba will import."""
+    name = function.__module__ = COPY_PREFIX + str(function.__module__).removeprefix(COPY_PREFIX)
+    vars(sys.modules.setdefault(name, ModuleType(name))).update(function.__globals__, __name__=name)
+    compiled = kind._rebuild(**states)
+    if is_cached:
+        enable_cache(compiled)
+    return compiled
 
 
 class _Unpickler(pickle.Unpickler):

@@ -109,8 +109,7 @@ class RayRounds(ThreadRounds):
         self.failures += report.failures
         self.n_nonfinite += report.nonfinite
         self.too_few_workers |= report.too_few_workers
-        if report.error:
-            self.error = AsgradError(f"Ray: worker {node} failed: {report.error}.")
+        self.error = self.error or report.error
         if report.error or report.too_few_workers or report.nonfinite:
             self._close()
 

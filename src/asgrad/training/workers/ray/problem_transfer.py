@@ -13,11 +13,12 @@ import numpy as np
 
 from asgrad._utils.copy_error import CopyError
 from asgrad.encoders import Encoder
+from asgrad.engine.replay.torch_support import is_on_accelerator
 from asgrad.errors import AsgradError
 from asgrad.kernels import is_builtin
 from asgrad.problems.base import Problem
 from asgrad.training.copies.generators import keeping_generators
-from asgrad.training.copies.pickling import ByValue
+from asgrad.training.copies.pickling import ByValue, Sender
 from asgrad.training.copies.samples import (
     Probes,
     Sample,
@@ -32,7 +33,7 @@ from asgrad.work._estimator import get_layouts
 
 _MAX_DEPTH = 9  # of nested attributes, which may form a cycle
 _MAX_CHECKED = 16  # workers; the driver computes their samples one after another
-_MAX_SECONDS = 10.0  # after which it samples no more workers than the first two
+_MAX_SECONDS = 5.0  # after which it samples no more workers than the first two
 
 
 class WorkerCode(NamedTuple):
@@ -45,7 +46,7 @@ class WorkerCode(NamedTuple):
     """The settings of a decentralized run."""
 
     def probe(self, worker: int, has_x0: bool) -> Probes:
-        """Yield the probes of a gradient of `worker`, and of a job if that has user code."""
+        """Yield the probes of a gradient of `worker`, and of the recipe's user code."""
         problem, work = self.problem, self.work
         encoder = self.encoder if self.encoder and self.encoder.is_user_defined else None
 
@@ -72,6 +73,10 @@ class WorkerCode(NamedTuple):
             yield ("the problem's gradient", True), compute_gradient
         if part := work if work and not is_builtin(type(work)) else encoder:
             yield (f"a job of {type(part).__name__}", True), compute_job
+        parts = (self.config.recipe.method, self.config.recipe.schedule) if self.config else ()
+        if own := [each.label for each in parts if each and not is_builtin(type(each))]:
+            key = f"a parameter of {' or '.join(own)}", False
+            yield key, lambda: self.config.make_task(problem).params
 
 
 def receive_code(
@@ -90,8 +95,10 @@ def take_samples(code: WorkerCode, n_gpus: Sequence[float], has_x0: bool = True)
     """Return the sample of each worker. Call this after `put_code`, since it may run a setup.
 
     The samples are taken in sequence, as on threads, so workers fail if they would share a random
-    generator. There are none for workers with a GPU, or if the original does not repeat itself.
+    generator. There are none on a GPU, or for workers whose original does not repeat itself.
     """
+    import cloudpickle
+
     samples: dict[int, Sample] = {}
     checked = [worker for worker, count in enumerate(n_gpus) if not count][:_MAX_CHECKED]
     attributes = dict(vars(code.problem))
@@ -103,15 +110,21 @@ def take_samples(code: WorkerCode, n_gpus: Sequence[float], has_x0: bool = True)
             for worker in checked:
                 if len(found) < 2 or time.monotonic() < end:
                     found[worker] = take_sample(code.probe(worker, has_x0))
-        with suppress(CopyError), keeping_generators([code]):
-            check_sample(found[checked[0]], code.probe(checked[0], has_x0))
-            samples.update(found)
+        with keeping_generators([code]):
+            for worker, sample in found.items():
+                with suppress(CopyError):
+                    check_sample(sample, code.probe(worker, has_x0))
+                    samples[worker] = sample
 
-    if checked and list(code.probe(0, has_x0)):
+    if checked and not is_on_accelerator(code.problem) and list(code.probe(0, has_x0)):
         run_in_temporary_thread(take)
-        # A gradient may have opened a file, which would keep a later run from sending the problem.
-        vars(code.problem).clear()
-        vars(code.problem).update(attributes)
+        current = vars(code.problem)
+        assigned = [value for name, value in current.items() if attributes.get(name) is not value]
+        try:
+            Sender(cloudpickle, []).dump("", assigned)
+        except CopyError:  # an opened file would keep a later run from sending the problem
+            current.clear()
+            current.update(attributes)
     return [samples.get(worker, {}) for worker in range(len(n_gpus))]
 
 
