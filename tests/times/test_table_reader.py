@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import decimal
 import re
+import subprocess
+import sys
 from datetime import datetime
 
 import pyarrow as pa
@@ -14,7 +16,6 @@ from pyarrow import parquet
 
 from asgrad.errors import AsgradError
 from asgrad.times import FromTable, table_reader
-from asgrad.times.measured import list_table_notes
 
 pytestmark = pytest.mark.usefixtures("no_warnings")
 
@@ -33,7 +34,7 @@ def read(tmp_path_factory):
             parquet.write_table(pa.table(content), path)
         times = FromTable(str(path), **options)
         durations = times._cached_durations()
-        assert re.search(note, "\n".join(list_table_notes([times])), re.DOTALL)
+        assert re.search(note, "\n".join(times.notes), re.DOTALL)
         return {name: row.tolist() for name, row in zip(times.names, durations, strict=True)}
 
     return read
@@ -42,6 +43,13 @@ def read(tmp_path_factory):
 @pytest.mark.parametrize(
     ("text", "options"),
     [
+        ("worker,time/ms\nn1,250\nn1,9e4\nn2,1500\n", {}),
+        ("worker,duration / s\nn1,.25\nn1,90\nn2,1.5\n", {}),
+        ("worker,fwd/ms\nn1,250\nn1,9e4\nn2,1500\n", {"seconds": "fwd/ms"}),
+        ("worker,wrapper_s\nn1,.25\nn1,90\nn2,1.5\n", {"seconds": "wrapper_s"}),
+        ("worker,grad_duration,wait_time\nn1,.25,1\nn1,90,3\nn2,1.5,2\n", {}),
+        ("worker,seconds,loss\nn1,.25\nn1,90,0.3\nn2,1.5\n", {}),
+        ("worker,seconds\nn1,.25\n# restarted\nn1,90\nn2,1.5\n", {}),
         ("worker,ms_per_step\nn1,250\nn1,9e4\nn2,1500\n", {"seconds": "ms_per_step"}),
         ("  Node   Elapsed\n------ ---------\n n1 00:00.250\n n1 01:30.000\n n2 00:01.500\n", {}),
         ("worker,seconds\nn1,250 ms\nn1,1.5min\nn2,0:00:01.500\n", {}),
@@ -330,3 +338,27 @@ def test_any_text_gives_durations_or_one_line_error(read, header, pieces):
         assert all(row and all(time >= 0 for time in row) for row in durations.values())
         return
     assert len(message.splitlines()) == 1
+
+
+@pytest.mark.parametrize("title", ["it/s", "steps_per_sec", "stepsPerSecond", "jobs per hour"])
+def test_rate_is_an_error(read, title):
+    with pytest.raises(AsgradError, match="is a rate"):
+        read(f"worker,{title}\nn1,2\nn2,3\n", seconds=title)
+
+
+def test_equal_tables_are_read_once_until_the_file_changes(tmp_path, monkeypatch):
+    calls, read_grid = [], table_reader.read_grid
+    monkeypatch.setattr(table_reader, "read_grid", lambda *a: calls.append(a) or read_grid(*a))
+    (path := tmp_path / "t.csv").write_text("worker;seconds\nn1;2\n")
+    FromTable(str(path)).measured()[0][0] = 7
+    assert FromTable(str(path)).notes == ("t.csv: the columns are separated by semicolons",)
+    assert (FromTable(str(path)).measured()[0].tolist(), len(calls)) == ([2], 1)
+    path.write_text("worker;seconds\nn1;3\n")
+    assert FromTable(str(path)).measured()[0].tolist() == [3]
+
+
+@pytest.mark.slow
+def test_reading_does_not_import_pandas(tmp_path):
+    (path := tmp_path / "t.csv").write_text("worker;seconds\n;ms\nn1;2,5\nn1;\n\nn2;3 s\n")
+    code = f"import sys, asgrad; asgrad.times.FromTable({str(path)!r}).measured()"
+    subprocess.run([sys.executable, "-c", f"{code}; sys.exit('pandas' in sys.modules)"], check=True)

@@ -25,7 +25,7 @@ from asgrad.problems.datasets.encoding import Encoding
 from asgrad.problems.datasets.table import read_table
 from asgrad.problems.datasets.table_options import TableOptions
 from asgrad.times import FromRates, FromTable
-from asgrad.times.measured import list_table_notes, read_as_stored
+from asgrad.times.measured import read_as_stored
 
 pytestmark = pytest.mark.usefixtures("no_warnings")
 
@@ -121,7 +121,7 @@ def test_option_overrides_the_detected_encoding(error_line):
     assert "line 2: the text is not valid" in error_line(lambda: read(path, encoding="utf-8"))
     write("worker,seconds\nŁódź,1\n", "cp852")
     assert (times := FromTable("t.csv", encoding="cp852")).names == ("Łódź",)
-    assert list_table_notes([times]) == ["t.csv: the encoding is cp852"]
+    assert times.notes == ("t.csv: the encoding is cp852",)
 
 
 @pytest.mark.parametrize("trained", ["utf-8", "cp1252"])
@@ -268,3 +268,42 @@ def test_oversized_workbook_is_refused_before_it_is_expanded(kind, error_line, m
             large.writestr(name, content)
     message = "at most 100,000,000 cells" if kind == "far cell" else "exceeds the limit"
     assert message in error_line(lambda: read("t.xlsx"))
+
+
+@pytest.mark.parametrize(
+    ("place", "line"), [(20, "# batch 2, 2024"), (20, "# 51.5,49.5,50.5"), (41, "(40 rows)")]
+)
+def test_comments_and_row_counts_are_skipped(place, line):
+    lines = FRAME.to_csv(index=False).splitlines()
+    table = read(write("\n".join([*lines[:place], line, *lines[place:]])))
+    np.testing.assert_array_equal(np.c_[(*table.columns.values(), table.labels)], VALUES)
+    assert f"skipped 1 row of text, from line {place + 1}" in table.notes[0]
+
+
+def test_names_that_begin_like_comments_are_data():
+    table = read(write(FRAME.set_axis(np.resize(["# 1", "top"], 40)).to_csv(index_label="rank")))
+    np.testing.assert_array_equal(table.labels, FRAME.y)
+
+
+def test_integers_with_an_attached_unit_are_not_dropped_as_identifiers(error_line):
+    path = write(FRAME.assign(wait=[f"{n * 7 % 60}ms" for n in range(40)]).to_csv(index=False))
+    assert "numbers with suffixes, such as '0ms'" in error_line(lambda: read(path))
+
+
+@pytest.mark.parametrize(
+    ("text", "lines"),
+    [
+        (",,New York City\n", [2]),
+        ("50,51,Ulm\n,,New York City\n", [2, 3]),
+        ("unknown,,Ulm\n50,51,New York City\n", [2, 3]),
+        ("50,51,New York City\n\n,,Ulm\n\n,,A closing remark\n", [2, 4]),
+    ],
+)
+def test_new_row_with_only_a_known_category_is_predicted(text, lines):
+    fitted = load(write_towns(["Ulm", "New York City"], "utf-8"), label="y").preprocessing._encoding
+    assert fitted.encode(write(f"a,b,town\n{text}"), warns=False).lines.tolist() == lines
+
+
+def test_rows_far_longer_than_the_header_are_refused_before_they_are_split(error_line):
+    Path("t.csv.gz").write_bytes(gzip.compress(b"a,y\n1,2\n" + (b"," * 100_000 + b"\n") * 9))
+    assert "at most 20,000 columns" in error_line(lambda: read("t.csv.gz"))

@@ -14,9 +14,10 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from asgrad._utils.tables import cells
+from asgrad._utils.tables.arrays import from_numpy, from_texts, is_filled, to_numpy
 
 _SAMPLE_CELLS = 30
-_EMPTY, _NULL = pa.scalar(""), pa.scalar(None, pa.string())
+_EMPTY, _NULL = from_texts([""]).cast(pa.large_string()), pa.nulls(1, pa.string())[0]
 # These numbers may show their decimal mark, unlike 1.250.
 _DECISIVE = r"[.,](\d\d?|\d{4,})(\D|$)|(^|\D)(0|\d{4,})?[.,]\d|[.,]\d+[.,eE]|\d\D\d{3}[.,]"
 _UNIT = re.compile(r" ?[^\W\d]+$")
@@ -54,13 +55,13 @@ class Column:
         """The values, if all cells are typed as numbers, empty, or finite numbers with points."""
         array = self.array
         if self.is_typed:
-            return np.asarray(array.to_numpy(zero_copy_only=False), float)
+            return to_numpy(array, float, np.nan)
         if array.type == pa.string():
             with suppress(pa.ArrowInvalid):
                 # Arrow is slow to fail on many cells.
                 for part in (array[:1000], array) if len(array) > 1000 else [array]:
-                    cast = pc.if_else(pc.equal(part, _EMPTY), _NULL, part).cast(pa.float64())
-                values: np.ndarray = cast.to_numpy(zero_copy_only=False)
+                    cast = pc.if_else(is_filled(part), part, _NULL).cast(pa.float64())
+                values = to_numpy(cast, float, np.nan)
                 return values if np.isfinite(values).sum() + cast.null_count == len(cast) else None
         return None
 
@@ -68,9 +69,8 @@ class Column:
     def _encoded(self) -> tuple[pa.Array, np.ndarray]:
         """The distinct cells as strings, and each row's index into them."""
         encoded = self.array.dictionary_encode()
-        texts = pc.utf8_trim_whitespace(encoded.dictionary.cast(pa.large_string()).fill_null(""))
-        codes = encoded.indices.cast(pa.int32()).fill_null(len(texts)).to_numpy()
-        return pa.concat_arrays([texts, pa.array([""], texts.type)]), codes
+        texts = pc.utf8_trim_whitespace(encoded.dictionary.cast(_EMPTY.type).fill_null(_EMPTY[0]))
+        return pa.concat_arrays([texts, _EMPTY]), to_numpy(encoded.indices, np.int32, len(texts))
 
     @cached_property
     def is_readable(self) -> bool:
@@ -84,7 +84,7 @@ class Column:
         """Return the distinct cells of some rows, and each row's index into them."""
         texts, codes = self._encoded
         is_used = np.bincount(codes[rows], minlength=len(texts)) > 0
-        return texts.filter(is_used).to_pylist(), (np.cumsum(is_used) - 1)[codes[rows]]
+        return texts.filter(from_numpy(is_used)).to_pylist(), (np.cumsum(is_used) - 1)[codes[rows]]
 
     def where(self, test: Callable[[str], object]) -> np.ndarray:
         """Return the mask of the rows whose cell passes `test`."""
@@ -133,10 +133,10 @@ class Column:
         if mark not in self._parsed:
             texts, codes = self._encoded
             is_plain = pc.match_substring_regex(texts, rf"^-?\d*[{mark}]?\d+([eE][-+]?\d+)?$")
-            plain = pc.replace_substring(pc.if_else(is_plain, texts, None), ",", ".")
-            values = plain.cast(pa.float64()).to_numpy(zero_copy_only=False, writable=True)
-            places = np.flatnonzero(np.isnan(values) & np.asarray(pc.not_equal(texts, "")))
-            odd = texts.take(places).to_pylist()
+            plain = pc.replace_substring(pc.if_else(is_plain, texts, _NULL), ",", ".")
+            values = to_numpy(plain, float, np.nan).copy()
+            places = np.flatnonzero(np.isnan(values) & to_numpy(is_filled(texts), bool))
+            odd = texts.take(from_numpy(places)).to_pylist()
             values[places] = [cells.estimate_number(cells.remove_marks(c), mark) for c in odd]
             indices = np.zeros(len(texts), np.int32)
             indices[places] = np.arange(1, places.size + 1)

@@ -19,6 +19,7 @@ import pyarrow.compute as pc
 
 from asgrad._migrations.data_rules import UNSTATED_ENCODING
 from asgrad._utils.tables import header as headers
+from asgrad._utils.tables.arrays import from_numpy, from_texts, is_filled, to_numpy
 from asgrad._utils.tables.cells import is_number
 from asgrad._utils.tables.column import Column
 from asgrad._utils.tables.decisions import Decisions
@@ -52,7 +53,7 @@ def read_grid(grid: Grid, source: Any, fits: headers.Fits, stored: Decisions) ->
         layout = layout or _choose_sheets(grid, sheets, fits)
         parts = [sheets[title] for title in (layout["sheet"], *layout.get("further_sheets", ()))]
         rows: _Rows = enumerate(chain(*parts), 1)
-        n_lines = sum(map(len, parts))
+        n_lines, width = sum(map(len, parts)), 0
     else:
         encodings = [layout.get("encoding", UNSTATED_ENCODING)] if layout else grid.encodings
         text, encoding = read_text(grid.caller, source, encodings)
@@ -63,6 +64,8 @@ def read_grid(grid: Grid, source: Any, fits: headers.Fits, stored: Decisions) ->
         if layout["separator"] != ",":
             grid.notes.append(f"the columns are separated by {_SEPARATORS[layout['separator']]}")
         n_lines, is_quoted = max(text.count("\n"), text.count("\r")), '\n"' in text[:10_000]
+        # Rows may be far longer than the header. Runs of spaces do not make cells.
+        width = text.count(layout["separator"]) // (n_lines + 1) * (layout["separator"] != " ")
         rows = _split(grid, text.encode(), layout["separator"], len(layout.get("names", ())))
         del text
     grid.layout, grid.has_header = layout, stored.get("has_header", grid.has_header)
@@ -70,7 +73,7 @@ def read_grid(grid: Grid, source: Any, fits: headers.Fits, stored: Decisions) ->
         rows = chain(top := _take_top(rows), rows)
         grid.layout = layout | _find_start(grid, top, fits, is_quoted)
     grid.header = grid.layout["names"]
-    grid.check_size(n_lines, len(grid.header))
+    grid.check_size(n_lines, max(width, len(grid.header)))
     _collect(grid, islice(rows, grid.layout["rows_above_data"], None), exact)
     return grid
 
@@ -203,24 +206,24 @@ def _find_start(grid: Grid, top: _Top, fits: headers.Fits, is_quoted: bool) -> D
 
 def _collect(grid: Grid, rows: _Rows, exact: set[str]) -> None:
     """Give `grid` the columns of `rows`, and the counts of their cells."""
-    parts, lines, sizes = [pa.array([], pa.string())], [np.zeros(0, int)], [np.zeros(0, int)]
+    parts, lines, sizes = [], [np.zeros(0, int)], [np.zeros(0, int)]
     while batch := list(islice(rows, 200)):
         numbers, cells = zip(*batch, strict=True)
-        parts.append(pc.utf8_trim_whitespace(pa.array(chain.from_iterable(cells), pa.string())))
+        if any(cells):
+            parts.append(pc.utf8_trim_whitespace(from_texts(chain.from_iterable(cells))))
         lines.append(np.array(numbers))
         sizes.append(np.fromiter(map(len, cells), int))
-    flat = pa.concat_arrays([*parts, pa.array([""])])  # the last cell pads short rows
+    flat = pa.concat_arrays([*parts, from_texts([""])])  # the last cell pads short rows
     del parts
     grid.lines, grid.n_cells, width = np.concatenate(lines), np.concatenate(sizes), grid.width
     ends = np.cumsum(grid.n_cells)
     starts, padding = ends - grid.n_cells, len(flat) - 1
     counts = np.zeros(len(flat) + 1, np.int32)
-    np.cumsum(np.asarray(pc.not_equal(flat, "")), out=counts[1:])
+    np.cumsum(to_numpy(is_filled(flat), bool), out=counts[1:])
     limits = np.minimum(starts + width, ends)
     grid.n_filled, grid.n_beside = counts[limits] - counts[starts], counts[ends] - counts[limits]
     followed = np.flatnonzero((grid.n_beside > 0) & (counts[limits + 1] > counts[limits]))
-    grid.extra = dict(zip(followed.tolist(), flat.take(limits[followed]).to_pylist(), strict=True))
-    grid.columns = [
-        Column(flat.take(np.where(starts + j < limits, starts + j, padding)), exact=exact)
-        for j in range(len(grid.header))
-    ]
+    extra = flat.take(from_numpy(limits[followed])).to_pylist()
+    grid.extra = dict(zip(followed.tolist(), extra, strict=True))
+    places = (np.where(starts + j < limits, starts + j, padding) for j in range(len(grid.header)))
+    grid.columns = [Column(flat.take(from_numpy(each)), exact=exact) for each in places]

@@ -15,6 +15,7 @@ from asgrad._utils.tables.summaries import names_statistic
 from asgrad.errors import pluralize, short_repr
 
 _NOTE = re.compile(r"^([*†‡`]|# )|:( |$)")
+_COMMENT = re.compile(r"# |\(\d+ rows?\)$")  # the second ends a query's result in psql
 _HINTS = {
     " ": "quote text that contains spaces, and mark missing values with NA",
     ",": "a decimal comma needs quotes around its number, or semicolons between columns, and a "
@@ -29,12 +30,14 @@ def find_rows(
     numeric: Sequence[int],
     keys: Sequence[int],
     is_value: Callable[[str], bool] = str.isdigit,
+    known: np.ndarray | bool = False,
 ) -> np.ndarray:
     """Return the mask of the rows of data, and note the others.
 
     A row is data if one of its `numeric` columns has a number or a cell that passes `is_value`, or
-    if a word there or in the columns `keys` also occurs beside numbers. Otherwise its position
-    decides. Except in training, a name without numbers is data unless it reads like a note.
+    if a word there or in the columns `keys` also occurs beside numbers, or if it is `known` to be.
+    Otherwise its position decides. Except in training, a name without numbers is data unless it
+    reads like a note.
     """
     if not (grid.layout and grid.n_rows):
         return np.ones(grid.n_rows, bool)
@@ -52,13 +55,14 @@ def find_rows(
     for column in (grid.columns[key] for key in keys):
         texts, codes = column.get_texts()
         words.append((codes, ~np.array([*map(cells.is_missing_number, texts)])[codes]))
-    is_known = np.zeros(index.size, bool)
+    is_known = np.zeros(index.size, bool) | known
     for codes, is_text in words:
         is_known |= is_text & (np.bincount(codes, is_numbered)[codes] > is_numbered)
     is_set_off = np.append(False, n_filled[:-1] == 0) & (n_filled > 0)
     is_set_off &= 2 * is_set_off.sum() <= np.count_nonzero(n_filled) + 2  # else double spacing
     is_repeated = _find_repeated_headers(grid, (n_words > 0) & ~is_known)
-    is_numbered &= ~is_repeated
+    is_comment = _find_comments(grid) & ~is_repeated
+    is_numbered &= ~(is_repeated | is_comment)
     _unmark_notes(grid, is_numbered, is_set_off, n_values < len(numeric))
 
     first, last = index[is_numbered][[0, -1]] if is_numbered.any() else (0, -1)
@@ -73,7 +77,8 @@ def find_rows(
     for row in np.flatnonzero(is_text & ~is_apart & ~is_units) if grid.caller != "data" else ():
         text = next(filter(None, grid.get_row(row)))
         is_text[row] = _NOTE.search(text) or text.count(" ") > 1 or names_statistic(text)
-    is_units &= ~is_known
+    is_text |= is_comment
+    is_units &= ~(is_known | is_comment)
     for row in np.flatnonzero(is_repeated[:-1]) + 1 if is_units.any() else ():
         is_repeated[row] |= grid.get_row(row) == grid.get_row(is_units.argmax())
     rows = (n_filled > 0) & ~(is_text | is_units | is_repeated)
@@ -92,6 +97,13 @@ def find_rows(
             count = pluralize(int(mask.sum()), what) + " of text" * (what == "row")
             grid.notes.append(f"skipped {count}, from {grid.quote(mask.argmax())}")
     return np.asarray(rows)
+
+
+def _find_comments(grid: Grid) -> np.ndarray:
+    """Return the mask of the comments. In a full row, a name or a rank may also begin with #."""
+    column = grid.columns[0]
+    is_comment = (column.is_numeric | (grid.n_cells < grid.width)) & (column.plain is None)
+    return np.asarray(is_comment & column.where(_COMMENT.match) if is_comment.any() else is_comment)
 
 
 def _find_repeated_headers(grid: Grid, has_words: np.ndarray) -> np.ndarray:

@@ -62,7 +62,8 @@ def read_sheets(
             return f"{value.total_seconds()} s"
         if type(value) is date:
             return str(datetime.fromordinal(value.toordinal()))
-        return str(getattr(value, "value", value))  # an error such as #N/A has that attribute
+        # An error such as #N/A has that attribute.
+        return str(getattr(value, "value", value)).replace("\0", "")
 
     try:
         with open(path, "rb") as file, zipfile.ZipFile(file) as archive:

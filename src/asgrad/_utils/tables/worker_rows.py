@@ -9,6 +9,7 @@ from pathlib import Path
 import numpy as np
 
 from asgrad._utils.tables import cells
+from asgrad._utils.tables.arrays import to_numpy
 from asgrad._utils.tables.durations import UNITS
 from asgrad._utils.tables.grid import Grid
 from asgrad._utils.tables.names import column_index, normalize_worker_name
@@ -88,7 +89,7 @@ def read_numbers(
     if unit in UNITS or column.is_typed:  # a temporal type keeps its unit
         encoded = (column.array.cast("int64") if unit else column.array).dictionary_encode()
         texts = [f"{value}{unit}" for value in encoded.dictionary.to_pylist()]
-        return [*texts, ""], encoded.indices.fill_null(len(texts)).to_numpy()[rows]
+        return [*texts, ""], to_numpy(encoded.indices, np.int32, len(texts))[rows]
     grid.check_cells(index, rows)
     texts, codes = column.get_texts(rows)
     for code, text in enumerate(texts if column.plain is None or mark == "," else ()):

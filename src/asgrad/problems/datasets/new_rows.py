@@ -47,7 +47,12 @@ class NewRows:
             self._check_first_row([name for name in fitted.header if name != fitted.label])
         self.indices = self._find_columns(header, names)
         numeric, texts = np.split([self.indices[name] for name in names], [len(self._numeric)])
-        is_data = rows.find_rows(grid, [*numeric], [*texts])
+        is_known = np.zeros(grid.n_rows, bool)  # a row without numbers may have a category
+        for index, (_, own, _) in zip(
+            texts, fitted.categorical if grid.layout else (), strict=False
+        ):
+            is_known |= grid.columns[index].where(own.__contains__)
+        is_data = rows.find_rows(grid, [*numeric], [*texts], known=is_known)
         is_data &= ~rows.mark_summaries(grid, is_data) if grid.layout else True
         self._rows = rows.check_widths(grid, is_data)
         if not self._rows.any():
