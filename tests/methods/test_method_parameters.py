@@ -132,7 +132,10 @@ def test_rejects_count_beyond_64_bits(error_line, method, name):
             {"steps": None, "until_time": -0.5},
             "simulate: until_time must be finite and >= 0, got -0.5.",
         ),
-        ({"steps": None}, "simulate: a limit is required; set steps, jobs, gradients or until_time."),
+        (
+            {"steps": None},
+            "simulate: a limit is required; set steps, jobs, gradients or until_time.",
+        ),
     ],
 )
 def test_rejects_invalid_run_options(error_line, options, text):
