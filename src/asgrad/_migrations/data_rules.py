@@ -15,8 +15,6 @@ UNPREPARED: dict[str, Any] = {
     "respelled test": False,
 }  # fmt: skip
 """What those runs used; see `asgrad.problems.datasets.stored_preparation`."""
-UNSTATED_ENCODING = "latin-1"
-"""That of a file that is not in Unicode, if its run states none. Stored names are spelled so."""
 
 
 def read_preparation(saved: Mapping[str, str]) -> dict[str, Any]:

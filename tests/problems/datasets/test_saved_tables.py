@@ -22,7 +22,7 @@ from asgrad._utils.tables.decisions import apply_readings
 from asgrad._utils.text_io import read_text
 from asgrad.problems import LeastSquares, load
 from asgrad.problems.datasets.encoding import Encoding
-from asgrad.problems.datasets.table import read_table
+from asgrad.problems.datasets.table_files import read_table
 from asgrad.problems.datasets.table_options import TableOptions
 from asgrad.times import FromRates, FromTable
 from asgrad.times.measured import read_as_stored

@@ -16,7 +16,7 @@ from asgrad._utils.tables import grid
 from asgrad.errors import AsgradError
 from asgrad.problems import LeastSquares, Logistic, Softmax, load
 from asgrad.problems.datasets.holdout import hold_out
-from asgrad.problems.datasets.table import read_table
+from asgrad.problems.datasets.table_files import read_table
 from asgrad.problems.datasets.table_options import TableOptions
 from asgrad.problems.linear_models import select_model
 

@@ -11,7 +11,7 @@ import pandas as pd
 import pytest
 
 from asgrad.problems import Logistic, load
-from asgrad.problems.datasets.table import read_table
+from asgrad.problems.datasets.table_files import read_table
 from asgrad.problems.datasets.table_options import TableOptions
 
 X = np.array([1.5, 7.25, np.nan, 3.5, 2.125, 9.0])

@@ -7,7 +7,7 @@ import pandas as pd
 import pytest
 
 from asgrad.problems import LeastSquares, load
-from asgrad.problems.datasets.table import read_table
+from asgrad.problems.datasets.table_files import read_table
 from asgrad.problems.datasets.table_options import TableOptions
 
 pytestmark = pytest.mark.usefixtures("no_warnings")

@@ -29,7 +29,7 @@ def to_numpy(array: pa.Array, dtype: type, null: float = 0) -> np.ndarray:
     array = array.cast(pa.from_numpy_dtype(stored), safe=False)
     if array.null_count:
         array = pc.coalesce(array, from_numpy(np.array([null], stored))[0])
-    values = np.frombuffer(
+    values: np.ndarray = np.frombuffer(
         array.buffers()[1] or b"", dtype, len(array), array.offset * stored.itemsize
     )
     values.flags.writeable = False

@@ -137,7 +137,7 @@ def parse_decimal_mark(caller: str, decimal: object) -> str:
 
 def find_decimal_marks(cells: Iterable[str]) -> dict[str, str]:
     """Map each decimal mark ("." or ",") that some number in `cells` requires to such a cell."""
-    examples = {}
+    examples: dict[str, str] = {}
     for cell in cells:
         if ("." in cell or "," in cell) and (match := _match_number(cell)):
             marks = get_possible_marks(match["digits"])

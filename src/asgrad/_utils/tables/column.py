@@ -100,7 +100,7 @@ class Column:
             return False
         first = [c for c in self._encoded[0][:100].to_pylist() if not cells.is_missing_number(c)]
         numbers = [cells.estimate_number(cells.remove_marks(c)) for c in first[:_SAMPLE_CELLS]]
-        return 0 < len(numbers) <= 2 * np.count_nonzero(~np.isnan(numbers))
+        return 0 < len(numbers) <= 2 * int(np.count_nonzero(~np.isnan(numbers)))
 
     @cached_property
     def signed(self) -> list[str]:

@@ -17,12 +17,11 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from asgrad._migrations.data_rules import UNSTATED_ENCODING
 from asgrad._utils.tables import header as headers
 from asgrad._utils.tables.arrays import from_numpy, from_texts, is_filled, to_numpy
 from asgrad._utils.tables.cells import is_number
 from asgrad._utils.tables.column import Column
-from asgrad._utils.tables.decisions import Decisions
+from asgrad._utils.tables.decisions import UNSTATED_ENCODING, Decisions
 from asgrad._utils.tables.grid import Grid
 from asgrad._utils.tables.names import is_position, list_names, name_key
 from asgrad._utils.tables.sheets import FORMULA, is_workbook, read_sheets

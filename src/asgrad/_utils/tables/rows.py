@@ -69,21 +69,25 @@ def find_rows(
     is_above, is_below = index < first, index > last
     is_apart = is_set_off | (np.cumsum(is_set_off & is_below) > 0)
     is_units = is_above & (n_words > 0)
-    for row in np.flatnonzero(is_above & (n_marks > 0))[:5]:  # dashes stand for no unit
+    for row in np.flatnonzero(is_above & (n_marks > 0))[:5].tolist():  # dashes stand for no unit
         is_units[row] |= not "".join(grid.get_row(row)).strip("-–—")
     is_heading = (n_filled == 1) & (is_apart | (grid.width > 2))
     is_footer = is_below & (is_apart | (n_words > 0) | ((n_filled < 3) & (n_marks == 0)))
     is_text = (is_heading | is_footer) & ~is_numbered & ~is_known & (n_filled > 0)
-    for row in np.flatnonzero(is_text & ~is_apart & ~is_units) if grid.caller != "data" else ():
+    for row in (
+        np.flatnonzero(is_text & ~is_apart & ~is_units) if grid.caller != "data" else ().tolist()
+    ):
         text = next(filter(None, grid.get_row(row)))
         is_text[row] = _NOTE.search(text) or text.count(" ") > 1 or names_statistic(text)
     is_text |= is_comment
     is_units &= ~(is_known | is_comment)
-    for row in np.flatnonzero(is_repeated[:-1]) + 1 if is_units.any() else ():
-        is_repeated[row] |= grid.get_row(row) == grid.get_row(is_units.argmax())
+    for row in (np.flatnonzero(is_repeated[:-1]) + 1).tolist() if is_units.any() else ():
+        is_repeated[row] |= grid.get_row(row) == grid.get_row(int(is_units.argmax()))
     rows = (n_filled > 0) & ~(is_text | is_units | is_repeated)
 
-    for row in np.flatnonzero(rows & (index <= last) & (is_set_off | (n_words > 1) & ~is_known)):
+    for row in np.flatnonzero(
+        rows & (index <= last) & (is_set_off | (n_words > 1) & ~is_known)
+    ).tolist():
         if row == first and n_words[row] > max(1, n_values[row]):
             rows[row] = not grid.skips(f"{grid.quote(row)}, may be units")
         is_names = n_words[row] > 0 and not (is_numbered[row] or is_known[row])
@@ -95,7 +99,7 @@ def find_rows(
     for mask, what in ((is_units | is_text, "row"), (is_repeated, "repeated header")):
         if mask.any():
             count = pluralize(int(mask.sum()), what) + " of text" * (what == "row")
-            grid.notes.append(f"skipped {count}, from {grid.quote(mask.argmax())}")
+            grid.notes.append(f"skipped {count}, from {grid.quote(int(mask.argmax()))}")
     return np.asarray(rows)
 
 
@@ -118,7 +122,7 @@ def _find_repeated_headers(grid: Grid, has_words: np.ndarray) -> np.ndarray:
     if grid.columns[0].plain is None:
         titles = set(filter(None, grid.header))
         has_words = has_words | grid.columns[0].where(lambda cell: clean(cell) in titles)
-    for row in np.flatnonzero(has_words):
+    for row in np.flatnonzero(has_words).tolist():
         found = [name_key(clean(cell)) for cell in grid.get_row(row)]
         shared = set(found).intersection(filter(None, names))
         is_repeated[row] = [*filter(None, found)] == [*filter(None, names)]
@@ -181,8 +185,8 @@ def check_widths(grid: Grid, rows: np.ndarray, *, pads: bool = False) -> np.ndar
             is_short &= ~((grid.n_cells == size) & is_typical)
     if not is_short.any():
         return rows
-    count = f"{grid.n_cells[is_short][0]} of {width} cells"
-    if not grid.skips(f"{grid.locate(is_short.argmax())} has {count}, so some may be shifted"):
+    found = f"{grid.n_cells[is_short][0]} of {width} cells"
+    if not grid.skips(f"{grid.locate(int(is_short.argmax()))} has {found}, so some may be shifted"):
         return rows
     grid.notes.append(f"skipped {pluralize(int(is_short.sum()), 'short row')}")
     return np.asarray(rows & ~is_short)

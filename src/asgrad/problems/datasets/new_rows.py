@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import Any
 
 import numpy as np
 
@@ -22,15 +22,12 @@ from asgrad.problems.datasets.table import DataFrame
 from asgrad.problems.datasets.table_options import TableOptions
 from asgrad.problems.datasets.table_reader import name_columns, name_source
 
-if TYPE_CHECKING:
-    from asgrad.problems.datasets.encoding import Encoding
-
 
 class NewRows:
-    """The rows of data of a table that has the columns of `fitted`, but needs no label."""
+    """The rows of data of a table that has the columns of the `Encoding` `fitted`."""
 
     def __init__(
-        self, fitted: Encoding, source: Path | DataFrame, decimal: str | None, encoding: str | None
+        self, fitted: Any, source: Path | DataFrame, decimal: str | None, encoding: str | None
     ):
         self._fitted, self.where, trained = fitted, name_source(source), fitted.options
         given = TableOptions.parse(decimal=decimal, encoding=encoding, missing=trained["missing"])

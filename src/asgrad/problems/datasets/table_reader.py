@@ -153,7 +153,8 @@ class TableReader:
             is_data = rows.find_rows(grid, numeric, [] if label in numeric else [label])
             is_summary = rows.mark_summaries(grid, is_data)
             kept = rows.check_widths(grid, is_data & ~is_summary)
-            self._decisions = {"summaries": np.flatnonzero(is_summary[kept | is_summary]).tolist()}
+            summaries = np.flatnonzero(is_summary[kept | is_summary]).tolist()
+            self._decisions: Decisions = {"summaries": summaries}
             if grid.layout:
                 self._decisions |= {"layout": grid.layout, "has_header": grid.has_header}
                 self._decisions["skipped"] = rows.list_skipped(grid, kept | is_summary)
