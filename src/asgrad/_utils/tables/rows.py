@@ -74,9 +74,7 @@ def find_rows(
     is_heading = (n_filled == 1) & (is_apart | (grid.width > 2))
     is_footer = is_below & (is_apart | (n_words > 0) | ((n_filled < 3) & (n_marks == 0)))
     is_text = (is_heading | is_footer) & ~is_numbered & ~is_known & (n_filled > 0)
-    for row in (
-        np.flatnonzero(is_text & ~is_apart & ~is_units) if grid.caller != "data" else ().tolist()
-    ):
+    for row in np.flatnonzero(is_text & ~is_apart & ~is_units & (grid.caller != "data")).tolist():
         text = next(filter(None, grid.get_row(row)))
         is_text[row] = _NOTE.search(text) or text.count(" ") > 1 or names_statistic(text)
     is_text |= is_comment
@@ -85,9 +83,8 @@ def find_rows(
         is_repeated[row] |= grid.get_row(row) == grid.get_row(int(is_units.argmax()))
     rows = (n_filled > 0) & ~(is_text | is_units | is_repeated)
 
-    for row in np.flatnonzero(
-        rows & (index <= last) & (is_set_off | (n_words > 1) & ~is_known)
-    ).tolist():
+    is_doubtful = rows & (index <= last) & (is_set_off | (n_words > 1) & ~is_known)
+    for row in np.flatnonzero(is_doubtful).tolist():
         if row == first and n_words[row] > max(1, n_values[row]):
             rows[row] = not grid.skips(f"{grid.quote(row)}, may be units")
         is_names = n_words[row] > 0 and not (is_numbered[row] or is_known[row])

@@ -12,7 +12,12 @@ from typing import TypeAlias
 import numpy as np
 
 from asgrad._utils.tables import rows
-from asgrad._utils.tables.decisions import compute_checksum, get_applied_readings, read_blocks
+from asgrad._utils.tables.decisions import (
+    Decisions,
+    compute_checksum,
+    get_applied_readings,
+    read_blocks,
+)
 from asgrad._utils.tables.grid import Grid
 from asgrad._utils.tables.names import MAX_LISTED, column_index, is_position, list_names, name_key
 from asgrad._utils.tables.reader import has_names, read_grid
