@@ -41,11 +41,9 @@ def test_table_with_owners(tmp_path, monkeypatch):
     rows = (f"{i},{'ab'[i % 2]},{i * 7 % 11 / 3},{int(i % 3 == 0)}\n" for i in range(80))
     Path("x.csv").write_text("id,site,x,y\n" + "".join(rows))
     options = {"data": "x.csv", "owner": "site", "label": "y"}
-    with pytest.warns(UserWarning, match="'id'") as caught:
-        problem = (
-            CompareConfig.read(None, options).model_copy(update={"split": "owner"}).build_problem()
-        )
-    assert len({str(warning.message) for warning in caught}) == 1
+    config = CompareConfig.read(None, options).model_copy(update={"split": "owner"})
+    problem = config.build_problem()
+    assert sum("'id'" in note for note in problem.notes) == 1
     run = ag.compare({"split owner": problem}, "fixed", "sync", stepsizes=[0.1], seeds=1, steps=3)
     assert "Split by owner" in str(run)
     assert run.scenarios[0].label == "split owner"

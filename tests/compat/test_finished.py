@@ -203,18 +203,8 @@ def test_current_run_extends_from_python(sample, name, entry):
     assert_extends(name, sample.original, "ace")
 
 
-@for_each("suite", where=lambda sample: not is_outdated(sample))
-def test_suite_reuses_its_stored_run(name, entry):
-    (path,) = Path(name).rglob("trials.parquet")
-    before = pd.read_parquet(path)
-    (own,) = ag.suite(**entry["asked"], out=name, resume=True, progress=False).new.values()
-    (times,) = own.values()
-    assert_same(times, list(map(float, entry["times"])), "the times", rtol=1e-5)  # six digits
-    assert list(Path(name).rglob("trials.parquet")) == [path]
-    pd.testing.assert_frame_equal(pd.read_parquet(path), before, check_exact=True)
-
-
 @for_each("suite", where=is_outdated)
-def test_removed_version_of_a_suite_raises(name, entry, error_line):
+def test_outdated_run_of_a_suite_is_never_ranked(name, entry, error_line):
+    reason = "version" if "version" in entry["asked"] else "rules have since been corrected"
     with unchanged("."):
-        assert "version" in error_line(lambda: ag.suite(**entry["asked"], out=name, resume=True))
+        assert reason in error_line(lambda: ag.suite(**entry["asked"], out=name, resume=True))

@@ -31,6 +31,8 @@ def select_rows(name, entry):
 
 @for_each("training", having="predictions")
 def test_model_predicts(name, entry):
+    if entry.get("predicted_units"):  # its release also gave the row of units a prediction
+        entry = entry | {key: entry[key][1:] for key in ("predictions", "probabilities")}
     if entry.get("data", entry["rows"]) != entry["rows"]:
         Path(entry["data"]).unlink()
     model, rows, chosen = ag.TrainedModel.load(name), entry["rows"], select_rows(name, entry)

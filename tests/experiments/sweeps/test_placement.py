@@ -94,8 +94,8 @@ def test_plugin_is_sent_only_if_a_point_uses_it(method, is_sent, counts, monkeyp
     packed, pack = [], remote_point.pack_task
     monkeypatch.setattr(remote_point, "pack_task", lambda *a: packed.append(pack(*a)) or packed[-1])
     command(f"{LINE} --methods {method} --on processes")
-    _, code, payload = packed[0]
-    assert (code is not None or b"Steady" in payload.tobytes()) == is_sent
+    _, payload = packed[0]
+    assert (b"Steady" in payload.data) == is_sent
 
 
 @pytest.mark.parametrize(("threads", "expected"), [(None, [1]), (2, [2])])
