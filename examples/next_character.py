@@ -1,6 +1,7 @@
 """Compare FedAvg and FedBuff by the next-character accuracy of an LSTM on Python's help texts.
 
-Neither method has server momentum; `tune_momentum=True` adds it, and can change the ranking.
+The stepsizes are given, so neither method gets server momentum. `tune_momentum=True` adds it, and
+can change the ranking.
 """
 
 from pydoc_data.topics import topics
