@@ -43,7 +43,9 @@ gap = ag.Score(
     greater_is_better=False,
 )
 methods = [("sync", Prox()), ("pure", Prox()), ("rennala:8", Prox())]
-comparison = ag.compare(problem, "linear", methods, metric=gap, until_time=200, seeds=6)
+# Momentum would act after the thresholding, so the steps would no longer be proximal.
+setting = {"until_time": 200, "seeds": 6, "tune_momentum": False}
+comparison = ag.compare(problem, "linear", methods, metric=gap, **setting)
 print(comparison)
 labels = {"sync+Prox": "Synchronous", "pure+Prox": "Pure", "rennala:batch=8+Prox": "Rennala"}
 comparison.plot(x="time", labels=labels).savefig("lasso.png", dpi=200)
