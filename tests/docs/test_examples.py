@@ -93,8 +93,8 @@ def test_sweep_stepsizes(run_example):
 
 @pytest.mark.long
 def test_compare_methods(run_example, tmp_path):
-    # On non-IID data, pure is biased toward the fast workers and sync takes only 30 steps.
-    assert run_example("compare_methods")["unbeaten"].split(", ")[0] == "ace"
+    # On non-IID data, pure is biased toward the fast workers. With tuned momentum, sync beats ace.
+    assert run_example("compare_methods")["unbeaten"] == "sync"
     assert imread(tmp_path / "comparison.png").std() > 0
 
 
