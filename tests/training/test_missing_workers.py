@@ -82,7 +82,7 @@ def test_failing_worker_with_own_data_saves_the_run_and_raises(method, workers, 
     options = {"workers": workers, "checkpoints": ag.Checkpoints(tmp_path / "run")}
     with pytest.raises(KeyError, match="site") as caught:
         ag.train(OwnData(fail), method, 0.1, until_time=600, **options)
-    assert "the run is saved" in caught.value.__notes__[0]
+    assert "the run is saved" in caught.value.__notes__[-1]
     repaired, arrivals = OwnData(lambda: None), []
     options |= {"on_evaluation": lambda: 1 in arrivals, "evaluate_every": 0.05, "resume": True}
     options |= {"on_arrival": lambda job: arrivals.append(job.worker)}

@@ -11,7 +11,7 @@ from types import BuiltinMethodType, CellType, FunctionType, GeneratorType, Meth
 from typing import Any, TypeVar
 
 import numpy as np
-from numba.core.dispatcher import Dispatcher
+from numba.extending import is_jitted
 
 from asgrad._utils._contents import GENERATORS
 from asgrad._utils.component import ASSIGNED, CONSTRUCTION, RUNS, Component, Runs
@@ -79,7 +79,7 @@ def is_shared(value: object) -> bool:
     if isinstance(value, np.ndarray):
         return not value.flags.writeable
     is_owner = hasattr(cls, "__del__") or hasattr(cls, "fingerprint_inputs")
-    return is_owner or cls is object or isinstance(value, ModuleType | Dispatcher)
+    return is_owner or cls is object or isinstance(value, ModuleType) or is_jitted(value)
 
 
 class _Copier:

@@ -64,7 +64,7 @@ def read_text(caller: str, path: str | Path, encodings: Sequence[str] = ()) -> t
         raise AsgradError(f"{caller}: {path} cannot be read: {reason}.") from error
     encoding = _detect_encoding(content, encodings)
     try:
-        text = content.decode(encoding) if encoding else "\0"
+        text = content.decode(encoding).removeprefix("\ufeff") if encoding else "\0"
     except UnicodeDecodeError as error:
         line = content.count(b"\n", 0, error.start) + 1
         raise AsgradError(

@@ -189,8 +189,8 @@ def test_table_of_pixels_keeps_constant_columns(header):
 def test_row_counter_and_owner_are_not_pixels():
     images = draw(6, 6)
     to_table(images).assign(site=np.repeat(["a", "b"], 20)).to_csv("train.csv")
-    with pytest.warns(AsgradWarning, match="dropped .*Unnamed: 0"):
-        problem = ConvNet("train.csv", label="label", owner="site", batch=8)
+    problem = ConvNet("train.csv", label="label", owner="site", batch=8)
+    assert any(note.startswith("dropped") and "Unnamed: 0" in note for note in problem.notes)
     assert_holds(problem, images)
     assert list(problem.owner_names) == ["a", "b"]
 

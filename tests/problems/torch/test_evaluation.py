@@ -542,7 +542,7 @@ def picky_loss(outputs, targets):
     ],
 )
 def test_gradient_error_names_worker_and_draw(module, loss, options, message, error_line):
-    """A replay raises; a training run loses the job."""
+    """A training run raises once it retires the worker, which has its own data."""
     inputs = INPUTS[:60].copy()
     inputs[LABELS[:60] == 3, 0] = 7
     # Sort so that worker 0's first eight samples, which construction probes, are valid.
@@ -558,10 +558,10 @@ def test_gradient_error_names_worker_and_draw(module, loss, options, message, er
         )
         assert f"the gradient of {where}" in text
         assert text.endswith(f"failed: {message}")
-    run = ag.train(problem, ag.methods.Sync(), 0.1, steps=30)  # worker 0 cannot take all steps
-    assert run.failures
-    assert all(failure.startswith(where) for failure in run.failures)
-    assert all(failure.endswith(f": {message}") for failure in run.failures)
+    with pytest.raises((ValueError, RuntimeError, ZeroDivisionError, KeyError)) as caught:
+        ag.train(problem, ag.methods.Sync(), 0.1, steps=30)  # worker 0 cannot take all steps
+    assert f"{caught.type.__name__}: {caught.value}" == message
+    assert "This gradient failed on worker 1." in caught.value.__notes__
 
 
 class GaussianHead(nn.Linear):

@@ -188,9 +188,11 @@ def from_table(data: Dataset, training: Table) -> Dataset:
             )
         pixels[:, index] = values
     features = Dataset.of(pixels, data.targets, data.name).features
-    note = f"{len(names)} columns are read as pixels, row by row"
+    notes = [f"{len(names)} columns are read as pixels, row by row"]
+    if dropped := sorted(training.roles.keys() - set(names)):
+        notes.append(f"dropped columns that are no pixels: {list_names(dropped, 4)}")
     return replace(
         data, features=features, image_shape=(side, side) if side**2 == len(names) else None,
-        columns=None, table=None, preprocessing=None, notes=(*data.notes, note),
+        columns=None, table=None, preprocessing=None, notes=(*data.notes, *notes),
         _stored_as="bytes" if np.isin(features.data, np.arange(256)).all() else "numbers",
     )  # fmt: skip

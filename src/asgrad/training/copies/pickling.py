@@ -22,13 +22,11 @@ from typing import Any, NamedTuple, NewType, ParamSpec
 from weakref import WeakKeyDictionary
 
 import numpy as np
-from numba.core.caching import FunctionCache
-from numba.core.serialize import ReduceMixin
 
 from asgrad._utils.copy_error import CopyError
 from asgrad.errors import describe_error
-from asgrad.kernels.cache import COPY_PREFIX, enable_cache, fingerprint, python_function
 from asgrad.kernels.compiler import is_builtin
+from asgrad.kernels.copies import reduce_compiled
 from asgrad.training.copies.sent_modules import list_import_folders, list_sent_modules
 from asgrad.training.copies.shared_buffers import SharedBuffers
 
@@ -231,14 +229,7 @@ def _reduce_code(item: Any, modules: dict[str, ModuleType]) -> Any:
         return NewType, (item.__name__, item.__supertype__)
     if type(item) is ParamSpec:
         return ParamSpec, (item.__name__,)
-    function = python_function(item) if isinstance(item, ReduceMixin) else None
-    if function and _is_sent(function, modules):  # Numba's pickler would refer to the modules
-        states = item._reduce_states()
-        if "uuid" in states:  # a process reuses the machine code that it has under this key
-            states["uuid"] = f"{states['uuid']}-{fingerprint(function)}"
-        is_cached = isinstance(getattr(item, "_cache", None), FunctionCache)
-        return _rebuild, (item._reduce_class(), states, function, is_cached)
-    return None
+    return reduce_compiled(item, lambda function: _is_sent(function, modules))
 
 
 def _make_module(attributes: dict[str, Any]) -> ModuleType:
@@ -253,16 +244,6 @@ def _identity(value: Any) -> Any:
 
 def _make_cached(function: Callable, parameters: dict[str, Any]) -> Any:
     return lru_cache(**parameters)(function)
-
-
-def _rebuild(kind: Any, states: dict[str, Any], function: Any, is_cached: bool) -> Any:
-    """Return a compiled function. It gets a stand-in for its module, which Numba will import."""
-    name = function.__module__ = COPY_PREFIX + str(function.__module__).removeprefix(COPY_PREFIX)
-    vars(sys.modules.setdefault(name, ModuleType(name))).update(function.__globals__, __name__=name)
-    compiled = kind._rebuild(**states)
-    if is_cached:
-        enable_cache(compiled)
-    return compiled
 
 
 class _Unpickler(pickle.Unpickler):
