@@ -78,6 +78,7 @@ def main(*names: str) -> None:
         }
         for title, options in variants.items():
             start = time.process_time()
+            options = options | {"tune_momentum": False}
             comparison = ag.compare(
                 **setting | options, metric="loss", window=0.01, evaluations=20, seeds=12, threads=1
             )

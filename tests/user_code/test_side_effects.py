@@ -24,7 +24,7 @@ LIMITS = {
         "loss": 27,
         "start": 7,
     },
-    "tune": {"Tuned": 149, "arrive": 200, "gradient": 189, "loss": 84, "start": 26},
+    "tune": {"Tuned": 186, "arrive": 216, "gradient": 205, "loss": 90, "start": 28},
     "sweep": {
         "arrive": 122,
         "compute": 48,

@@ -1046,5 +1046,5 @@ def test_actor_options_match_settings(fake, monkeypatch):
 
 def test_missing_ray_error_gives_install_command(monkeypatch):
     monkeypatch.setitem(sys.modules, "ray", None)
-    with pytest.raises(ag.AsgradError, match=r'pip install "ray>=2\.52"'):
+    with pytest.raises(ag.AsgradError, match=r'pip install "ray>=2\.61"'):
         ag.train(Faulty(), ag.methods.Pure(), 0.1, steps=5, workers=ag.Ray())

@@ -7,7 +7,7 @@ round. Adam's momentum is tried in both places. A part's own momentum is tuned u
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from dataclasses import replace
 from typing import NamedTuple
 
@@ -158,6 +158,19 @@ def describe_restricted(labels: Iterable[str]) -> str:
     return names and (
         f"Only the server's momentum was tried for {names}: the forms for stale gradients are not "
         "combined with weight decay, an encoder, an estimator, local steps or gossip."
+    )
+
+
+def describe_without_momentum(recipes: Sequence[Recipe], n_workers: int) -> str:
+    """Return the sentence on the gossip methods that can take no momentum, if a rival can."""
+    lacking = [recipe for recipe in recipes if not list_momenta(recipe, n_workers, None)]
+    gossip = (recipe for recipe in lacking if isinstance(recipe.method, Gossip))
+    names = ", ".join(recipe.label for recipe in gossip if takes_plain_steps(recipe, n_workers))
+    if not names or len(lacking) == len(recipes):
+        return ""
+    return (
+        f"No momentum can be added to {names}, which favors the other methods; "
+        "tune_momentum=False (--no-tune-momentum) compares plain steps."
     )
 
 
