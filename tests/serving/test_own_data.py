@@ -488,7 +488,7 @@ def test_corrections_are_reset_unless_a_loop_ends(serve, event):
     assert (min(sizes[75:]) == 0) == (event != "end")
 
 
-@pytest.mark.parametrize("own_data", [False, True])
+@pytest.mark.parametrize("own_data", [None, True])
 def test_resumed_run_keeps_its_rule(serve, own_data):
     first = serve(pair(Loop), 1.0)
     assert read_served_json(first.folder)["settings"]["gradient_correction"]

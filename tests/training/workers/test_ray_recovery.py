@@ -154,7 +154,7 @@ def test_failing_gradient_of_own_data_is_raised(method, fake, tmp_path):
             raise KeyError("site")
 
     options = {"workers": ag.Ray(), "checkpoints": ag.Checkpoints(tmp_path / "run")}
-    with pytest.raises(ag.AsgradError if method == "d-psgd" else KeyError, match="site"):
+    with pytest.raises(KeyError, match="site"):
         ag.train(Centers(fault), method, 0.1, until_time=60, **options)
     run = ag.train(Centers(), method, 0.1, steps=50, resume=True, **options)
     assert run.status == "steps"
