@@ -7,6 +7,10 @@ checks that those modules use the exemption for nothing but kernels.
 import ast
 from pathlib import Path
 
+import pytest
+
+pytestmark = pytest.mark.slow
+
 SOURCE = Path(__file__).parents[1] / "src/asgrad"
 COMPILERS = {
     "intrinsic",

@@ -22,6 +22,8 @@ from asgrad.training.from_config import run_training
 from asgrad.training.run_folder import check_training
 from asgrad.training.stored_run import StoredTraining, save_training
 
+pytestmark = pytest.mark.slow
+
 pytest.importorskip("safetensors")
 
 TYPES = {

@@ -1,12 +1,18 @@
-"""The list of slow tests is current, and leaves quick tests wherever no large package is needed."""
+"""`make test` imports only files with quick tests, and covers every folder of the source."""
 
-from support.suites import ROOT, SLOW
+from support.suites import ROOT, has_quick_tests
 
 
-def test_listed_paths_and_tests_exist():
-    assert [path for path in SLOW if not path.exists()] == []
-    for path, names in SLOW.items():
-        assert [name for name in names if f"def {name}(" not in path.read_text("utf-8")] == []
+def test_slow_files_are_recognized_without_importing_them(tmp_path):
+    path = tmp_path / "test_example.py"
+    for text, expected in [
+        ("@pytest.mark.slow\ndef test_a(): ...\ndef test_b(): ...", True),
+        ("import torch\npytestmark = pytest.mark.slow", False),
+        ("pytestmark = [\n    pytest.mark.slow,\n    pytest.mark.compat,\n]", False),
+        ("pytestmark = pytest.mark.slow\n@pytest.mark.quick\ndef test_a(): ...", True),
+    ]:
+        path.write_text(text, "utf-8")
+        assert has_quick_tests(path) == expected
 
 
 def test_packages_have_a_quick_test_file():
@@ -14,6 +20,6 @@ def test_packages_have_a_quick_test_file():
     with_quick_file = {
         path.relative_to(ROOT).parts[1]
         for path in ROOT.glob("tests/**/test_*.py")
-        if SLOW.keys().isdisjoint([path, *path.parents])
+        if has_quick_tests(path)
     }
     assert packages - with_quick_file == {"elastic", "flower", "serving"}

@@ -31,6 +31,8 @@ from asgrad.serving._server import script_copies
 from asgrad.training.workers.ray.shared_memory import SlotPool
 from cli.helpers import asgrad
 
+pytestmark = pytest.mark.slow
+
 ROOT = Path(__file__).parents[1]
 LONG_RECIPE = "ringmaster:max_delay=8,stop_stale=true+top-k:share=0.25,feedback=true+heavy-ball"
 

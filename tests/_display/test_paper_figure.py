@@ -10,6 +10,8 @@ import pytest
 
 import asgrad as ag
 
+pytestmark = pytest.mark.slow
+
 _SETUP = """
 from asgrad import report
 from support.sweeps import small_comparison, worker_sweep

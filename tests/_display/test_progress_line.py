@@ -4,9 +4,13 @@ from __future__ import annotations
 
 from types import SimpleNamespace
 
+import pytest
+
 import asgrad as ag
 from asgrad._display.progress_line import _ProgressLine
 from asgrad.report import progress_callbacks
+
+pytestmark = pytest.mark.slow
 
 
 def test_line_shows_speed_delays_and_metrics():

@@ -16,6 +16,8 @@ from asgrad.errors import AsgradWarning
 from asgrad.serving._server import run_folder
 from asgrad.training.checkpoint import list_checkpoints, load_metadata
 
+pytestmark = pytest.mark.slow
+
 pytest.importorskip("safetensors")
 
 

@@ -10,6 +10,8 @@ import pytest
 import asgrad as ag
 from asgrad.errors import AsgradWarning
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 def reload(tmp_path):

@@ -16,7 +16,7 @@ from asgrad.training.stored_run import StoredTraining
 from compat.command_line import command, get_error
 
 pytest.importorskip("safetensors")
-pytestmark = pytest.mark.usefixtures("no_figures")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("no_figures")]
 
 ROWS = np.arange(60)
 TABLE = pd.DataFrame({"x": np.sin(ROWS), "site": np.resize(["a", "b", "c=d", "a"], 60)})

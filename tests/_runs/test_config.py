@@ -21,6 +21,8 @@ from asgrad.trace.format_versions import CONFIG_FORMAT
 from asgrad.training.from_config import make_workers, profile, run_training
 from asgrad.training.stored_run import StoredTraining, save_training
 
+pytestmark = pytest.mark.slow
+
 _NO_TORCH = """
 import sys
 import tomllib

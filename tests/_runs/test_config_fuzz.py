@@ -14,6 +14,8 @@ import pytest
 
 from asgrad.cli import entry
 
+pytestmark = pytest.mark.slow
+
 COMPARE = {
     "data": '"rows.svm"', "split": '"shared"', "problem": '"logistic"', "workers": "2",
     "batch": "2", "times": '"linear"', "methods": '["pure", "sync"]', "stepsizes": "[0.1]",

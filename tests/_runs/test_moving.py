@@ -14,6 +14,8 @@ from asgrad._runs.toml import to_toml
 from asgrad._utils.specs import without_folders
 from compat.command_line import command
 
+pytestmark = pytest.mark.slow
+
 pytest.importorskip("safetensors")
 
 INPUTS = "--data data/d.svm --batch-size 4 --times from-table:data/times.csv --steps 6"

@@ -22,6 +22,8 @@ from asgrad.training.run_folder import resume_training
 from asgrad.training.stored_run import StoredTraining, save_training
 from asgrad.training.verification import compare_models
 
+pytestmark = pytest.mark.slow
+
 pytest.importorskip("safetensors")
 
 STORED = Path(__file__).parents[1] / "compat" / "releases"

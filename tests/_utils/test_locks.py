@@ -24,6 +24,8 @@ from asgrad._utils.atomic_folders import (
 from asgrad._utils.files import write_text
 from asgrad._utils.locks import LOCK_FILES, locked, locked_entries
 
+pytestmark = pytest.mark.slow
+
 fcntl = pytest.importorskip("fcntl")
 
 BOX = FolderKind("box", lambda folder: (folder / "box").is_file(), ("box",))

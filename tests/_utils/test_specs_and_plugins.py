@@ -23,6 +23,8 @@ from asgrad.recipes.parser import parse_recipe
 from asgrad.times import Fixed, FromRun, Links
 from asgrad.work import LocalSteps
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.mark.parametrize(
     "path",

@@ -7,6 +7,8 @@ import numpy as np
 import pytest
 import torch
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.mark.parametrize("name", ["mlp", "transformer"])
 def test_gradient_matches_autograd(name, monkeypatch):

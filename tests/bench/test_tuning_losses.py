@@ -10,6 +10,8 @@ import pytest
 import asgrad as ag
 from asgrad.experiments.comparison.tuning.halving import Candidate
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.mark.parametrize("goal", [{"target": 1e-3}, {}], ids=["time", "final"])
 def test_half_the_progress_per_step_is_a_loss_of_two(monkeypatch, goal):

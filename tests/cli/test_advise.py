@@ -21,6 +21,8 @@ from asgrad.serving._server.settings import choose_settings, count_slots
 from asgrad.training.run_folder import METADATA_KIND
 from cli.helpers import asgrad, get_error, get_json
 
+pytestmark = pytest.mark.slow
+
 RELEASED_RUN = Path(__file__).parents[1] / "compat/releases/414abba2/stored/served"
 ROUNDS = "rounds+local-steps:stepsize=0.5"
 

@@ -10,6 +10,8 @@ import asgrad as ag
 from asgrad.experiments.comparison.config import CompareConfig
 from cli.helpers import asgrad, get_error, get_json
 
+pytestmark = pytest.mark.slow
+
 
 def test_trace_uses_theoretical_stepsize(tmp_path):
     path = str(tmp_path / "trace")

@@ -11,6 +11,8 @@ import pytest
 from asgrad.experiments.comparison.config import CompareConfig
 from cli.helpers import SMALL, asgrad, get_error, get_json
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.mark.long
 @pytest.mark.parametrize("first", [[], ["--stepsizes", "0.05,0.2"]], ids=["default", "given"])

@@ -2,7 +2,11 @@
 
 from __future__ import annotations
 
+import pytest
+
 from cli.helpers import asgrad
+
+pytestmark = pytest.mark.slow
 
 
 def test_one_row_per_system():

@@ -10,6 +10,8 @@ from asgrad._runs.config import ProblemConfig
 from asgrad.errors import DivergedError
 from cli.helpers import asgrad
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.mark.parametrize("error", [DivergedError("it diverged."), KeyboardInterrupt()])
 def test_failed_rule_keeps_other_results(error, monkeypatch):

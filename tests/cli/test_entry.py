@@ -11,6 +11,8 @@ from asgrad._utils.files import read_json, write_json
 from asgrad.cli.entry import _Terminal
 from cli.helpers import asgrad
 
+pytestmark = pytest.mark.slow
+
 
 def test_early_ctrl_c_is_one_line(monkeypatch):
 

@@ -7,6 +7,8 @@ import pytest
 
 from cli.helpers import asgrad, get_error, get_json
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.mark.parametrize(
     ("options", "samples_per_step"),

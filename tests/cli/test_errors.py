@@ -6,6 +6,8 @@ import pytest
 
 from cli.helpers import get_error
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.mark.parametrize(
     ("arguments", "expected"),

@@ -10,6 +10,8 @@ import pytest
 from cli.helpers import SMALL, asgrad, get_error
 from support.sweeps import small_comparison
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.mark.parametrize(
     ("form", "start"),

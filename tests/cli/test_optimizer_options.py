@@ -4,6 +4,8 @@ import pytest
 
 from cli.helpers import get_error, get_json
 
+pytestmark = pytest.mark.slow
+
 QUADRATIC = ["--problem", "tridiagonal", "--dim", "8", "--workers", "2", "--steps", "9"]
 
 

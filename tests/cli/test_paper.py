@@ -2,8 +2,12 @@
 
 from __future__ import annotations
 
+import pytest
+
 import asgrad as ag
 from cli.helpers import asgrad, get_error
+
+pytestmark = pytest.mark.slow
 
 
 def test_list_and_reproduce(tmp_path):

@@ -18,6 +18,8 @@ from asgrad.cli import main
 from asgrad.training import from_config, profile_check
 from cli.helpers import asgrad, get_error
 
+pytestmark = pytest.mark.slow
+
 
 def test_measured_times_feed_compare(tmp_path):
     folder = tmp_path / "profile"

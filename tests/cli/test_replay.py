@@ -3,8 +3,11 @@
 from __future__ import annotations
 
 import pandas as pd
+import pytest
 
 from cli.helpers import asgrad, get_error
+
+pytestmark = pytest.mark.slow
 
 
 def test_comparison_trace_uses_stored_problem(comparison):

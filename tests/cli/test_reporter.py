@@ -10,6 +10,8 @@ import asgrad as ag
 from asgrad.cli.app import build_commands
 from cli.helpers import asgrad, get_error, get_json
 
+pytestmark = pytest.mark.slow
+
 QUADRATIC = ["--problem", "tridiagonal", "--dim", "8", "--workers", "2"]
 
 

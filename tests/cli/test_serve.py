@@ -21,6 +21,8 @@ from asgrad.serving._server.worker_board import WorkerBoard
 from cli.helpers import get_error
 from support.waiting import wait_until
 
+pytestmark = pytest.mark.slow
+
 SCRIPT = """
 import sys, time
 import numpy as np

@@ -5,7 +5,11 @@ from __future__ import annotations
 import json
 import shutil
 
+import pytest
+
 from cli.helpers import asgrad
+
+pytestmark = pytest.mark.slow
 
 
 def test_lists_compared_methods(comparison):

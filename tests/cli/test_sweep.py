@@ -12,6 +12,8 @@ from asgrad.cli.sweep import parse_vary
 from asgrad.experiments.sweeps.config import SweepConfig
 from cli.helpers import asgrad, get_error
 
+pytestmark = pytest.mark.slow
+
 SMALL = ["--problem", "tridiagonal", "--dim", "4", "--seeds", "1", "--force"]
 CONFIG = """
 problem = "tridiagonal"

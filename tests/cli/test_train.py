@@ -15,6 +15,8 @@ import pytest
 import asgrad as ag
 from cli.helpers import asgrad, get_error
 
+pytestmark = pytest.mark.slow
+
 
 def test_verify_replay_and_certify_a_run(tmp_path):
     folder = tmp_path / "run"

@@ -12,7 +12,11 @@ from compat.problems import make_problem
 from compat.samples import for_each
 from compat.stored_files import assert_same, assert_same_model
 
-pytestmark = [pytest.mark.compat, pytest.mark.filterwarnings("ignore::asgrad.errors.AsgradWarning")]
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.compat,
+    pytest.mark.filterwarnings("ignore::asgrad.errors.AsgradWarning"),
+]
 
 
 def resume(folder, entry):

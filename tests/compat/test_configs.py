@@ -9,6 +9,7 @@ from compat.samples import for_each
 from compat.stored_files import assert_same, assert_same_results, read_model, read_toml
 
 pytestmark = [
+    pytest.mark.slow,
     pytest.mark.compat,
     pytest.mark.usefixtures("no_figures"),
     pytest.mark.filterwarnings("always::asgrad.errors.AsgradWarning"),

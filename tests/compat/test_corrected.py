@@ -20,6 +20,7 @@ from compat.samples import RELEASES, get_folder
 from compat.stored_files import assert_same, read_json, read_table, unchanged
 
 pytestmark = [
+    pytest.mark.slow,
     pytest.mark.compat,
     pytest.mark.filterwarnings("ignore:.*workers restart with their state at zero"),
 ]

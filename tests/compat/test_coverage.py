@@ -9,7 +9,7 @@ from asgrad.trace import format_versions
 from compat.samples import RELEASES, SAMPLES
 from compat.stored_files import read_json, read_toml
 
-pytestmark = pytest.mark.compat
+pytestmark = [pytest.mark.slow, pytest.mark.compat]
 
 FORMATS = {
     name: value

@@ -27,6 +27,7 @@ from compat.stored_files import (
 )
 
 pytestmark = [
+    pytest.mark.slow,
     pytest.mark.compat,
     pytest.mark.usefixtures("no_figures"),
     pytest.mark.filterwarnings("always::asgrad.errors.AsgradWarning"),

@@ -21,7 +21,7 @@ from compat.stored_files import (
     setup_rows,
 )
 
-pytestmark = [pytest.mark.compat, pytest.mark.usefixtures("changes_no_file")]
+pytestmark = [pytest.mark.slow, pytest.mark.compat, pytest.mark.usefixtures("changes_no_file")]
 
 
 @for_each("trace", "profile")

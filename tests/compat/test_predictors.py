@@ -13,6 +13,7 @@ from compat.samples import for_each
 from compat.stored_files import assert_same, read_json
 
 pytestmark = [
+    pytest.mark.slow,
     pytest.mark.compat,
     pytest.mark.usefixtures("changes_no_file"),
     pytest.mark.filterwarnings("ignore::asgrad.errors.AsgradWarning"),  # the rows have outliers

@@ -12,7 +12,7 @@ from compat.samples import for_each
 from compat.stored_files import assert_same
 from training.workers.loopback import run_isolated
 
-pytestmark = pytest.mark.compat
+pytestmark = [pytest.mark.slow, pytest.mark.compat]
 
 
 def assert_continues(name, before, steps):

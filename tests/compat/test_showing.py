@@ -11,7 +11,7 @@ from compat.command_line import command
 from compat.samples import for_each
 from compat.stored_files import assert_same
 
-pytestmark = [pytest.mark.compat, pytest.mark.usefixtures("changes_no_file")]
+pytestmark = [pytest.mark.slow, pytest.mark.compat, pytest.mark.usefixtures("changes_no_file")]
 
 COMPARED = "comparison", "paper", "sweep"
 TEXT_COLUMNS = ["scenario", "method", "parameter", "verdict", "winner"]

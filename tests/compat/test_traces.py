@@ -10,7 +10,7 @@ from compat.problems import make_problem
 from compat.samples import for_each
 from compat.stored_files import assert_same
 
-pytestmark = [pytest.mark.compat, pytest.mark.usefixtures("changes_no_file")]
+pytestmark = [pytest.mark.slow, pytest.mark.compat, pytest.mark.usefixtures("changes_no_file")]
 
 
 @for_each("trace")

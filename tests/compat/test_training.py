@@ -17,7 +17,11 @@ from compat.stored_files import (
     unchanged,
 )
 
-pytestmark = [pytest.mark.compat, pytest.mark.filterwarnings("always::asgrad.errors.AsgradWarning")]
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.compat,
+    pytest.mark.filterwarnings("always::asgrad.errors.AsgradWarning"),
+]
 
 
 def is_uncorrected(sample):

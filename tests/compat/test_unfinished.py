@@ -12,6 +12,7 @@ from compat.samples import for_each
 from compat.stored_files import assert_same, assert_same_results, read_table
 
 pytestmark = [
+    pytest.mark.slow,
     pytest.mark.compat,
     pytest.mark.usefixtures("no_figures"),
     pytest.mark.filterwarnings("always::asgrad.errors.AsgradWarning"),

@@ -9,6 +9,8 @@ from typer.testing import CliRunner
 
 from asgrad.cli.app import app
 
+pytestmark = pytest.mark.slow
+
 DOCS = Path(__file__).parents[2] / "docs"
 TEXT = """
 from asgrad.methods.decisions import apply

@@ -18,6 +18,8 @@ from asgrad.cli import main
 from asgrad.cli.app import build_commands
 from support.shown_output import Block, check_figures, check_output, read_blocks
 
+pytestmark = pytest.mark.slow
+
 ROOT = Path(__file__).parents[2]
 _ADVISE_COMMANDS = set[str]()
 """`asgrad advise` commands that an earlier page has run. They write no files, so once is enough."""
@@ -139,6 +141,7 @@ def _anchors(page: Path) -> set[str]:
     return {re.sub(r"[^\w -]", "", heading.lower()).replace(" ", "-") for heading in headings}
 
 
+@pytest.mark.quick
 def test_relative_links_exist():
     """A generated page counts as missing, because a fresh clone lacks it."""
     broken = []

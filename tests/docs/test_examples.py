@@ -17,6 +17,8 @@ import asgrad as ag
 from cli.helpers import asgrad
 from support.shown_output import check_output, find_block, read_blocks
 
+pytestmark = pytest.mark.slow
+
 EXAMPLES = Path(__file__).parents[2] / "examples"
 SCRIPTS = sorted(path.stem for path in EXAMPLES.glob("*.py"))
 

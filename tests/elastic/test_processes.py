@@ -19,6 +19,8 @@ import asgrad as ag
 sys.path.insert(0, str(Path(__file__).parent))  # the processes that are launched find it there too
 import jobs
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture(scope="module")
 def trained():

@@ -13,6 +13,8 @@ import asgrad as ag
 from asgrad.elastic import Layers, NormBounded, VarianceBounded, schedule
 from asgrad.kernels.random import Purpose, stream_key
 
+pytestmark = pytest.mark.slow
+
 
 class Distances(ag.Problem):
     """f_i(x) = ‖x − b_i‖²/2, without noise."""

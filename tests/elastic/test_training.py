@@ -10,6 +10,8 @@ import asgrad as ag
 from asgrad.errors import ArgumentTypeError
 from asgrad.problems.networks import digits_mlp
 
+pytestmark = pytest.mark.slow
+
 
 def test_synchronous_training_matches_simulation():
     """The same batches, averaged in float32 and in float64."""

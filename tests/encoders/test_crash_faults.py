@@ -12,6 +12,8 @@ from asgrad.kernels.random import Purpose, stream_key
 from asgrad.recipes import parse_recipe
 from asgrad.training.workers.computation import Computation
 
+pytestmark = pytest.mark.slow
+
 GAMMA = 0.1
 
 

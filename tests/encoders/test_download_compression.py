@@ -16,6 +16,8 @@ from asgrad.recipes import parse_recipe
 from support import reference
 from support.wire_reference import Published
 
+pytestmark = pytest.mark.slow
+
 PROBLEM = ag.problems.Tridiagonal(2100, n_workers=3, noise=0.1, x0="normal")
 SMALL = ag.problems.Quadratic(np.linspace(0.1, 1, 6), n_workers=3)
 SECONDS = [1.0, 1.5, 4.0]

@@ -19,6 +19,8 @@ from asgrad.training.workers.computation import Computation
 from asgrad.training.workers.encoder_state import JobHistory
 from support.server_methods import SERVER_METHODS
 
+pytestmark = pytest.mark.slow
+
 N, DIM, SEED = 3, 8, 2
 RECIPES = [*SERVER_METHODS, "rennala:batch=5", "rennala:batch=2,stop_stale=true",
            "ringmaster:max_delay=1", "ringmaster:max_delay=1,stop_stale=true",

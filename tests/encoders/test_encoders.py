@@ -14,6 +14,8 @@ from asgrad.encoders.base import Encoder
 from asgrad.kernels import inlined
 from asgrad.training.workers.computation import Computation
 
+pytestmark = pytest.mark.slow
+
 
 @inlined
 def _mark(parameters, g, worker, draw, key, memory, scratch):

@@ -13,6 +13,8 @@ from hypothesis.extra.numpy import arrays
 from asgrad.encoders import QSGD, Natural, PowerSGD, Quantize, RandK, Sign, TopK
 from support.encoder_calls import encoded
 
+pytestmark = pytest.mark.slow
+
 DRAWS = 40
 SHARES = st.sampled_from([0.01, 0.1, 0.5, 1.0])
 BUCKETS = st.sampled_from([2, 3, 4, 8, 40, 1024])

@@ -9,6 +9,8 @@ from numpy.testing import assert_array_equal
 from asgrad.encoders.wire_formats import add_decoded, encode_with_feedback, payload_bytes
 from support.wire_reference import rounded
 
+pytestmark = pytest.mark.slow
+
 every_dtype = pytest.mark.parametrize("dtype", [np.float32, np.float64])
 DIM = 4096
 

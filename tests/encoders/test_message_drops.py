@@ -11,6 +11,8 @@ from asgrad.recipes import parse_replay_parts
 from asgrad.theory.residual_bounds import n_missed
 from asgrad.trace import JobStatus
 
+pytestmark = pytest.mark.slow
+
 # f = x²/2 on one worker, so the gradient is x.
 PROBLEM = ag.problems.LeastSquares([[1.0]], [0.0], n_workers=1, x0="ones")
 

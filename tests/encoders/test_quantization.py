@@ -13,6 +13,8 @@ from asgrad.encoders.bit_packing import PACK_SIZE
 from asgrad.kernels.random import Purpose, stream_key
 from support.encoder_calls import encode_and_pack, encoded, rounding_noise
 
+pytestmark = pytest.mark.slow
+
 both_precisions = pytest.mark.parametrize("dtype", [np.float64, np.float32])
 QUANTIZERS = [
     Sign(),

@@ -13,6 +13,8 @@ import asgrad as ag
 from asgrad.encoders import Clip, RandK, TopK
 from support.encoder_calls import encode_and_pack, encoded
 
+pytestmark = pytest.mark.slow
+
 both_precisions = pytest.mark.parametrize("dtype", [np.float64, np.float32])
 
 

@@ -13,6 +13,8 @@ from asgrad.encoders.payload_encoder import PayloadEncoder, decode_payload
 from asgrad.encoders.wire_formats import FORMATS, add_decoded, encode_with_feedback, payload_bytes
 from support.wire_reference import rounded
 
+pytestmark = pytest.mark.slow
+
 every_format = pytest.mark.parametrize("format", FORMATS)
 every_dtype = pytest.mark.parametrize("dtype", [np.float32, np.float64])
 ENCODERS = {

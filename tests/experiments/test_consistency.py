@@ -10,6 +10,8 @@ import pytest
 import asgrad as ag
 from asgrad.experiments.consistency import SYSTEMS, systems, train
 
+pytestmark = pytest.mark.slow
+
 
 def test_default_systems_respect_their_bounds():
     problem = ag.problems.Softmax("digits", n_workers=3, split="shared", batch=8)

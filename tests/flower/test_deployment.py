@@ -21,6 +21,8 @@ pytest.importorskip("flwr")
 sys.path.insert(0, os.path.dirname(__file__))
 from deployment import Deployment, extract_app
 
+pytestmark = pytest.mark.slow
+
 DOCUMENT = Path(__file__).parents[2] / "docs/guide/flower.md"
 
 

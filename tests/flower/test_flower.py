@@ -44,7 +44,10 @@ from flwr.app import Error, Message, MetricRecord, RecordDict
 from flwr.supercore.run import RunNotRunningException
 
 # In these short runs, it depends on thread timing whether every node delivers.
-pytestmark = pytest.mark.filterwarnings("ignore:train. the run ended without the data")
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.filterwarnings("ignore:train. the run ended without the data"),
+]
 
 START = {"w": np.array([[1.0, -2.0], [0.5, 4.0]]), "b": np.zeros(3)}
 METHODS = [

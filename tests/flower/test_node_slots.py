@@ -18,6 +18,8 @@ from asgrad.flower.node_slots import NodeSlots
 from asgrad.flower.replies import _NodeTiming, read_failure
 from asgrad.flower.transport import Heartbeats
 
+pytestmark = pytest.mark.slow
+
 
 def make_slots(*partitions) -> NodeSlots:
     """Return two slots, requested by nodes 10, 11, ... with the given partitions."""

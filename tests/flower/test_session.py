@@ -19,6 +19,8 @@ pytest.importorskip("flwr")
 sys.path.insert(0, os.path.dirname(__file__))
 from fake_grid import FakeGrid
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.mark.parametrize("reason", ["no reply in time", "no response from Flower"])
 def test_timeout_doubles_after_each_miss(reason):

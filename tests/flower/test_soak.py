@@ -21,6 +21,8 @@ pytest.importorskip("flwr")
 sys.path.insert(0, os.path.dirname(__file__))
 from deployment import Deployment
 
+pytestmark = pytest.mark.slow
+
 SERVER = """
 import json, sys
 import numpy as np

@@ -15,6 +15,8 @@ from asgrad.graphs import Network
 from asgrad.kernels.random import Purpose, stream_key
 from support import gossip_reference
 
+pytestmark = pytest.mark.slow
+
 N, DIM, SEED, GAMMA = 6, 5, 3, 0.1
 EXACT = ag.problems.Quadratic(np.linspace(0.2, 1.0, DIM), n_workers=N, heterogeneity=1.0)
 NOISY = ag.problems.Quadratic(np.linspace(0.2, 1.0, DIM), n_workers=N, heterogeneity=1.0, noise=0.3)

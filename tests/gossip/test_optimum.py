@@ -10,6 +10,8 @@ import asgrad as ag
 from asgrad import gossip
 from asgrad._utils.catalog import catalogue
 
+pytestmark = pytest.mark.slow
+
 DIM, GAMMA, STEPS = 3, 0.1, 600
 EXACT = [
     "dsgt",

@@ -10,6 +10,8 @@ import asgrad as ag
 from asgrad.kernels.random import Purpose, stream_key
 from asgrad.trace.tables import JobStatus
 
+pytestmark = pytest.mark.slow
+
 N, DIM, SEED, GAMMA = 4, 5, 3, 0.1
 PROBLEM = ag.problems.Quadratic(
     np.linspace(0.2, 1.0, DIM), n_workers=N, heterogeneity=1.0, noise=0.3

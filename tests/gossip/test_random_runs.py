@@ -15,6 +15,8 @@ from asgrad.kernels.random import Purpose, stream_key
 from asgrad.trace.validation import check_tables
 from support import gossip_reference
 
+pytestmark = pytest.mark.slow
+
 DIM, GAMMA = 3, 0.1
 WEIGHTS = {
     "half": lambda degree: 0.5 / degree,

@@ -19,6 +19,8 @@ from asgrad.errors import AsgradError, AsgradWarning
 from asgrad.gossip.base import get_network
 from asgrad.graphs import Network
 
+pytestmark = pytest.mark.slow
+
 NETWORKX = {
     "complete": nx.complete_graph,
     "hypercube": lambda n: nx.hypercube_graph(n.bit_length() - 1),

@@ -17,6 +17,8 @@ from asgrad.kernels import cache as code_cache
 from asgrad.kernels import compiler, inlined
 from asgrad.kernels.cache import is_cached
 
+pytestmark = pytest.mark.slow
+
 _KERNEL = """
 from numba import types
 from asgrad.kernels import compiled

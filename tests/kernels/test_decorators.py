@@ -38,6 +38,8 @@ from asgrad.kernels.vectors import (
     squared_norms,
 )
 
+pytestmark = pytest.mark.slow
+
 
 def test_exp_meets_documented_accuracy():
     rng = np.random.default_rng(1)

@@ -28,6 +28,8 @@ from asgrad.engine.replay.replay import resolve_threads
 from asgrad.kernels import cache as code_cache
 from asgrad.training.supervisor import stop_on_ctrl_c
 
+pytestmark = pytest.mark.slow
+
 FOLDER = Path(kernels.__file__).parents[1]
 
 

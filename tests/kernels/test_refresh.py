@@ -13,6 +13,8 @@ from asgrad.methods.decisions import apply, assign, take_step
 from asgrad.problems.base import Kernels
 from asgrad.times.base import SECONDS, ScaledTimes
 
+pytestmark = pytest.mark.slow
+
 SCALE = 0.5
 STEPSIZE = 0.1
 

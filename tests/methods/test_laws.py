@@ -25,6 +25,8 @@ from asgrad.trace import Trace
 from asgrad.trace.tables import JobStatus
 from support.server_methods import SERVER_METHODS
 
+pytestmark = pytest.mark.slow
+
 Law = Callable[["Row", "Case", Trace], None]
 
 
@@ -813,6 +815,7 @@ def test_lemma_time_by_hand():
     assert lemma_time([3.0, 1.0], 4) == pytest.approx(9.0)
 
 
+@pytest.mark.quick
 def test_table_covers_all_methods():
     covered = {type(row.build(2, 1)).name for row in ROWS.values()}
     missing = sorted(set(SERVER_METHODS) - covered)  # test_simulated_threads.py has the others

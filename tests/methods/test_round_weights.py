@@ -10,6 +10,8 @@ import asgrad as ag
 from asgrad.engine.replay.replay import replayed_models
 from asgrad.methods import TimedRounds
 
+pytestmark = pytest.mark.slow
+
 TIMES = [1.0, 1.0, 2.0, 4.0]
 
 

@@ -17,6 +17,8 @@ from asgrad.engine.replay.replay import replayed_models
 from asgrad.methods import TimedRounds
 from asgrad.trace import JobStatus
 
+pytestmark = pytest.mark.slow
+
 
 @dataclass
 class Task:

@@ -9,6 +9,8 @@ import asgrad as ag
 from asgrad.optimizers import Optimizer, SparseGGT, SparseMFAC
 from support.part_table import Preconditioned
 
+pytestmark = pytest.mark.slow
+
 
 def steps(optimizer: Optimizer, stepsizes: np.ndarray, directions: np.ndarray) -> np.ndarray:
     """Return the models after every step, starting from 0, shape (n_steps, dim, n_lanes)."""

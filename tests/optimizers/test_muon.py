@@ -11,6 +11,8 @@ from numpy.testing import assert_allclose, assert_array_equal
 import asgrad as ag
 from support import reference
 
+pytestmark = pytest.mark.slow
+
 STEPS = 8
 
 

@@ -10,6 +10,8 @@ from asgrad.papers import detag_star
 from asgrad.papers.detag import _judge_steadiness, by_round, partly_sorted_split
 from asgrad.papers.harness.stepsize_search import TunedCase
 
+pytestmark = pytest.mark.slow
+
 
 def test_partly_sorted_split():
     """Samples 0 and 1 go round-robin; the rest is ordered 2, 3, 7, 4, 6, 5 by label."""

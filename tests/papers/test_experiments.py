@@ -16,6 +16,8 @@ from asgrad.experiments.comparison.replays import executor as work
 from asgrad.experiments.comparison.storage import writer as run
 from asgrad.papers.experiment import ComparisonExperiment
 
+pytestmark = pytest.mark.slow
+
 SMALL = {
     "asgrad": papers.AsgradFigure(steps=20, evaluations=10, seeds=1),
     "asgrad-code": papers.AsgradCode(steps=60, evaluations=10, seeds=3),

@@ -7,6 +7,8 @@ import pytest
 from asgrad import papers
 from asgrad.papers.harness.multi_run import MeasuredRuns
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.mark.parametrize(
     ("feedback", "expected"),

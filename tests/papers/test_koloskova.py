@@ -10,6 +10,8 @@ from asgrad.papers._worst_case import BoundCurve
 from asgrad.papers.harness.multi_run import MeasuredRuns
 from asgrad.papers.reproduce import load_problems
 
+pytestmark = pytest.mark.slow
+
 
 def list_steps(trace):
     """Return the worker and the read step of each step's gradient."""

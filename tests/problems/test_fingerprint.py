@@ -13,6 +13,8 @@ from asgrad._migrations.fingerprints import from_0_16
 from asgrad.kernels.random import Purpose, generator, stream_key
 from asgrad.problems.fingerprint import difference, fingerprint
 
+pytestmark = pytest.mark.slow
+
 ROWS, LABELS = np.random.default_rng(0).normal(size=(60, 4)), np.arange(60) % 2 * 2 - 1.0
 
 

@@ -7,6 +7,8 @@ import pytest
 
 from asgrad.problems import LeastSquares, Logistic, Perceptron, Quadratic, Softmax, Tridiagonal
 
+pytestmark = pytest.mark.slow
+
 N_ROWS, N_FEATURES = 150, 9
 
 

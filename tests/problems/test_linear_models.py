@@ -21,6 +21,8 @@ from asgrad.problems import (
 from asgrad.problems.linear_models import select_model
 from asgrad.problems.split import Shards
 
+pytestmark = pytest.mark.slow
+
 N_ROWS, N_FEATURES, N_CLASSES = 137, 11, 4
 MODELS = {"logistic": Logistic, "softmax": Softmax, "least-squares": LeastSquares}
 

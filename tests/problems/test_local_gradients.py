@@ -10,6 +10,8 @@ import asgrad as ag
 from asgrad.problems.base import WHOLE
 from asgrad.problems.torch import TorchProblem
 
+pytestmark = pytest.mark.slow
+
 MLP = torch.nn.Sequential(torch.nn.Linear(3, 4), torch.nn.Tanh(), torch.nn.Linear(4, 2))
 RNG = np.random.default_rng(0)
 ROWS, LABELS = RNG.normal(size=(23, 3)), RNG.integers(0, 2, 23)

@@ -18,6 +18,8 @@ from torch import nn  # noqa: E402
 
 from asgrad.problems import networks  # noqa: E402
 
+pytestmark = pytest.mark.slow
+
 FILES = [*(f"data_batch_{i}.bin" for i in range(1, 6)), "test_batch.bin"]
 
 

@@ -9,8 +9,11 @@ import threading
 from dataclasses import dataclass
 
 import numpy as np
+import pytest
 
 import asgrad as ag
+
+pytestmark = pytest.mark.slow
 
 
 def logistic() -> ag.problems.Logistic:

@@ -11,6 +11,8 @@ import torch
 import asgrad as ag
 from asgrad.problems import Perceptron
 
+pytestmark = pytest.mark.slow
+
 RNG = np.random.default_rng(3)
 ROWS, LABELS = RNG.normal(size=(90, 7)), RNG.integers(4, size=90)
 

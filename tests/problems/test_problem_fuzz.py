@@ -16,6 +16,8 @@ from asgrad.errors import AsgradError
 from asgrad.problems import LeastSquares, Logistic, Softmax, load
 from asgrad.problems.fingerprint import difference, fingerprint
 
+pytestmark = pytest.mark.slow
+
 LONG = np.longdouble
 FORMS = (
     np.asarray, np.asfortranarray, sparse.csr_matrix, sparse.csc_array, sparse.coo_matrix,

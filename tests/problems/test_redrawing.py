@@ -10,6 +10,8 @@ import asgrad as ag
 from asgrad.problems import LeastSquares, Logistic, Perceptron, Softmax
 from asgrad.problems.fingerprint import fingerprint
 
+pytestmark = pytest.mark.slow
+
 RNG = np.random.default_rng(0)
 X, Y = RNG.normal(size=(103, 40)) * (RNG.random((103, 40)) < 0.8), RNG.integers(0, 3, 103)
 OWNERS = np.array(["a", "b", "c", "d"])[np.arange(103) % 4]

@@ -27,7 +27,7 @@ from asgrad.problems.rereading import describe_for_trace, match_fingerprint
 from asgrad.times import FromTable
 from compat.command_line import command
 
-pytestmark = pytest.mark.filterwarnings("ignore::asgrad.errors.AsgradWarning")
+pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("ignore::asgrad.errors.AsgradWarning")]
 
 ROWS = np.arange(30)
 FRAME = pd.DataFrame({"obs": ROWS + 1, "x": np.sin(ROWS).round(3), "height": ROWS + 150})

@@ -12,6 +12,8 @@ from scipy import stats
 from asgrad.kernels.random import Purpose, stream_key
 from asgrad.problems import LeastSquares
 
+pytestmark = pytest.mark.slow
+
 KEY = stream_key(1, Purpose.GRADIENT)
 
 

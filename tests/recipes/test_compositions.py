@@ -25,6 +25,8 @@ from asgrad.trace.validation import check_tables
 from support.part_table import ROWS, N, spelt
 from support.server_methods import SERVER_METHODS
 
+pytestmark = pytest.mark.slow
+
 FIELD = {
     "int": st.integers(1, 2 * N),
     "int | None": st.none() | st.integers(1, 2 * N),

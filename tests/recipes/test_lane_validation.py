@@ -10,6 +10,8 @@ from asgrad.problems.base import Kernels
 from asgrad.recipes._lane_validation import check_part_lanes
 from asgrad.recipes.kernel_validation import ModelLayout
 
+pytestmark = pytest.mark.slow
+
 GRID = [0.05, 0.2, 0.8]
 
 

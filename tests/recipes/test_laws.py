@@ -23,6 +23,8 @@ from asgrad.recipes.parser import component_packages, kinds_by_name, parse_recip
 from support.part_table import ESTIMATORS, GAMMA, NAMED, PARTS, RECIPES, ROWS, SEED, N
 from support.server_methods import SERVER_METHODS
 
+pytestmark = pytest.mark.slow
+
 METHODS = [
     "pure",
     "pure:wait=2",  # waits

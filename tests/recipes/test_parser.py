@@ -30,6 +30,8 @@ from asgrad.recipes.base import PART_KINDS
 from asgrad.recipes.parser import kinds_by_name
 from asgrad.trace import Header
 
+pytestmark = pytest.mark.slow
+
 COUNT = st.one_of(st.none(), st.integers(1, 2**40))
 POSITIVE = st.one_of(st.floats(1e-300, 1e300), st.integers(1, 10**30).map(float))
 METHODS = st.one_of(

@@ -5,11 +5,14 @@ from __future__ import annotations
 import itertools
 import warnings
 
+import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from asgrad.errors import AsgradError, AsgradWarning
 from asgrad.recipes import parse_recipe, parse_recipes
+
+pytestmark = pytest.mark.slow
 
 STARTS = ["", "pure", "pure:wait=", "ringmaster:", "pure+clip:", "sync+heavy-ball:", "d-psgd:"]
 TOKENS = [

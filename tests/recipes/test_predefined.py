@@ -12,6 +12,8 @@ import asgrad as ag
 from asgrad.kernels.random import Purpose, stream_key
 from asgrad.recipes.parser import parse_recipe
 
+pytestmark = pytest.mark.slow
+
 N, STEPS, SEED = 4, 60, 5
 
 

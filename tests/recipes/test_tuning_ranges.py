@@ -13,6 +13,8 @@ from asgrad.recipes._settings import list_untuned_parameters
 from asgrad.recipes._tuning_ranges import list_tuning_ranges, spell_out
 from asgrad.recipes.parser import kinds_by_name
 
+pytestmark = pytest.mark.slow
+
 CATALOG = [
     name if kind in ("method", "gossip", "recipe") else f"sync+{name}"
     for name, kind in kinds_by_name().items()

@@ -14,6 +14,8 @@ import pytest
 
 import asgrad as ag
 
+pytestmark = pytest.mark.slow
+
 RETURNS = "return 0.5 * g: " if numba.version_info.short > (0, 61) else ""
 """Older Numba versions do not report the line."""
 

@@ -28,6 +28,8 @@ from asgrad.report.page import make_context, write_page_if_available
 from asgrad.training.from_config import run_training
 from asgrad.training.stored_run import save_training
 
+pytestmark = pytest.mark.slow
+
 pytest.importorskip("plotly")
 
 HTML_LIKE_NAMES = [

@@ -7,6 +7,8 @@ from torch.utils.data import BatchSampler, DataLoader, RandomSampler
 from asgrad.serving._worker.reseeding import reseed_distributed_samplers, reseed_loaders
 from asgrad.serving._worker.schedule import FollowingScheduler
 
+pytestmark = pytest.mark.slow
+
 accelerate = pytest.importorskip("accelerate")
 DATA = torch.arange(24)
 

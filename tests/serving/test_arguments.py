@@ -5,6 +5,8 @@ import torch
 
 import asgrad as ag
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.mark.parametrize(
     ("call", "message"),

@@ -18,6 +18,8 @@ from asgrad.serving._server.settings import DEFAULT_RECIPE, choose_settings
 from asgrad.serving._worker.pacing import Pacer
 from asgrad.serving._worker.schedule import FollowingScheduler
 
+pytestmark = pytest.mark.slow
+
 EVERY_STEP = "sync+local-steps:n=1"
 EXACT_DEFAULT = "rounds:max_delay=1000,weights=share,steps=2,overlap=true"
 

@@ -5,7 +5,10 @@ import torch
 
 import asgrad as ag
 
-pytestmark = pytest.mark.filterwarnings("ignore")  # the trainers warn about missing GPUs and more
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.filterwarnings("ignore"),
+]  # the trainers warn about missing GPUs and more
 WAIT = 120
 
 

@@ -8,6 +8,8 @@ import torch
 import asgrad as ag
 from asgrad._utils import catalog, plugins
 
+pytestmark = pytest.mark.slow
+
 SOURCE = """
 import asgrad as ag
 

@@ -15,6 +15,8 @@ from safetensors.numpy import load_file
 import asgrad as ag
 from asgrad.serving._server.run_folder import verify_served_run
 
+pytestmark = pytest.mark.slow
+
 ROOT = Path(__file__).parents[2]
 PROGRAMS = ("slurmctld", "slurmd", "sbatch", "munged", "unshare", "ip")
 

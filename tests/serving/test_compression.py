@@ -12,6 +12,8 @@ from asgrad.serving._server.downloads import Downloads
 from asgrad.serving._server.run_folder import verify_served_run
 from asgrad.serving._server.settings import choose_settings
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.mark.parametrize("spec", ["int8", "bf16", "top-k:share=0.5,feedback=true"])
 def test_error_feedback_loses_nothing_over_time(spec):

@@ -10,6 +10,8 @@ import pytest
 
 from asgrad.serving._server.copy_output import OutputRelay
 
+pytestmark = pytest.mark.slow
+
 
 def open_relay(stream):
     reading, writing = os.pipe()

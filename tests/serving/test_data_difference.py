@@ -10,6 +10,8 @@ from asgrad.serving._server.membership import Membership
 from asgrad.serving._server.run_folder import WorkerStatistics, verify_served_run
 from serving import unequal_script
 
+pytestmark = pytest.mark.slow
+
 DIM = 200
 DEFAULT = TimedRounds(weights="share")
 

@@ -4,9 +4,12 @@ import time
 from functools import partial
 from pathlib import Path
 
+import pytest
 import torch
 
 import asgrad as ag
+
+pytestmark = pytest.mark.slow
 
 RECIPE = "sync+local-steps:n=32+nesterov:momentum=0.8"
 N_WORKERS, N_STEPS, N_ROUNDS = 3, 32, 4

@@ -3,9 +3,12 @@
 from types import SimpleNamespace
 
 import numpy as np
+import pytest
 
 from asgrad.serving._server.goodput import split_time
 from asgrad.trace import JobStatus
+
+pytestmark = pytest.mark.slow
 
 
 def test_time_split_of_a_trace_worked_out_by_hand():

@@ -14,6 +14,8 @@ import asgrad as ag
 from asgrad.serving._server.run_folder import verify_served_run
 from asgrad.trace import JobStatus
 
+pytestmark = pytest.mark.slow
+
 N_KILLS = 100
 
 

@@ -4,6 +4,8 @@ import pytest
 
 from asgrad.serving._server.launcher import _assign_resources, _describe_resources
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.mark.parametrize(
     ("visible", "expected"),

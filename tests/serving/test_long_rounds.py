@@ -18,6 +18,8 @@ from asgrad.serving._server.run_folder import WorkerStatistics, read_served_json
 from asgrad.serving._server.settings import DEFAULT_RECIPE, choose_settings
 from asgrad.serving._worker.replica import Replica
 
+pytestmark = pytest.mark.slow
+
 STEP = 0.01
 SLOW_EXCHANGE = {"encode": STEP, "load": STEP / 2, "latency": 2 * STEP}
 

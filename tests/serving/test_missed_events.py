@@ -4,6 +4,8 @@ import pytest
 
 from asgrad.serving._trainers.missed_events import Counter, find_missed_events
 
+pytestmark = pytest.mark.slow
+
 CASES = {
     "if trainer.current_epoch == 7: pass": 7,
     "if trainer.current_epoch == 4: pass": None,

@@ -11,6 +11,8 @@ from torch.optim import SGD
 import asgrad as ag
 from asgrad.serving._server.run_folder import verify_served_run
 
+pytestmark = pytest.mark.slow
+
 WAIT = 60
 
 

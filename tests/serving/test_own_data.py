@@ -18,6 +18,8 @@ from asgrad.serving._server.run_folder import read_served_json, verify_served_ru
 from asgrad.serving._server.settings import DEFAULT_RECIPE, choose_settings
 from asgrad.serving._worker.gradient_correction import GradientCorrection
 
+pytestmark = pytest.mark.slow
+
 SECONDS = (0.05, 0.2)
 TARGETS = (0.0, 1.0)
 CURVATURES = (1.0, 3.0)

@@ -6,6 +6,8 @@ import pytest
 
 from asgrad.serving._worker.pacing import Pacer
 
+pytestmark = pytest.mark.slow
+
 
 def test_offset_follows_the_fastest_message_and_a_drifting_clock():
     pacer = Pacer()

@@ -10,6 +10,8 @@ from asgrad.serving import _pieces, messages
 from asgrad.serving._server import server_endpoint
 from asgrad.serving._worker.worker_endpoint import WorkerEndpoint
 
+pytestmark = pytest.mark.slow
+
 SIZE = 4096
 
 

@@ -14,6 +14,8 @@ from asgrad.serving._server.run_folder import verify_served_run
 from asgrad.trace import JobStatus
 from support.waiting import HEARTBEAT_LIMIT, LIMIT, wait_until
 
+pytestmark = pytest.mark.slow
+
 SCRIPT = str(Path(__file__).with_name("train_script.py"))
 ASGRAD = [sys.executable, "-m", "asgrad"]
 RECIPE = "rounds:seconds=0.1+int8+nesterov:momentum=0.3+download"

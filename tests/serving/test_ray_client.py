@@ -16,6 +16,8 @@ from serving.ray_head import CONFINED, make_client_server_command
 from serving.test_serve import AVERAGE, WAIT, Point, descend
 from support.waiting import wait_until
 
+pytestmark = pytest.mark.slow
+
 PIECE_BYTES = 30_000
 SIZE = 50_000
 SCRIPT = f"""

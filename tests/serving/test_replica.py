@@ -10,6 +10,8 @@ from asgrad.kernels.checksum import compute_checksum
 from asgrad.serving._worker.replica import Replica
 from asgrad.serving.messages import Assignment, describe_mismatch
 
+pytestmark = pytest.mark.slow
+
 
 def test_overlap_adds_the_progress_made_in_transit():
     model = torch.nn.Conv2d(2, 2, 2, bias=False).to(memory_format=torch.channels_last)

@@ -13,6 +13,8 @@ from torch.utils.data import DataLoader, IterableDataset, random_split
 import asgrad as ag
 from asgrad.serving._worker.reseeding import find_loaders, reseed_own_seeds
 
+pytestmark = pytest.mark.slow
+
 WAIT = 60
 
 

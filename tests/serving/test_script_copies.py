@@ -11,6 +11,8 @@ import pytest
 
 from asgrad.serving._server.script_copies import ScriptCopies
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.mark.skipif(sys.platform == "win32", reason="needs signals")
 def test_only_killed_copies_are_restarted_and_three_times():

@@ -12,6 +12,8 @@ from asgrad.serving._server.run_folder import verify_served_run
 from asgrad.trace import JobStatus
 from support.waiting import HEARTBEAT_LIMIT, wait_for, wait_until
 
+pytestmark = pytest.mark.slow
+
 WAIT = 120
 AVERAGE = "sync+local-steps:n=3"
 

@@ -2,7 +2,11 @@
 
 from unittest.mock import Mock
 
+import pytest
+
 from asgrad.serving._server import server_endpoint
+
+pytestmark = pytest.mark.slow
 
 
 def test_no_call_after_ray_is_shut_down(monkeypatch, error_line):

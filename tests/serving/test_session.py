@@ -13,6 +13,8 @@ from asgrad.serving import messages
 from asgrad.serving._server import server
 from asgrad.trace import JobStatus
 
+pytestmark = pytest.mark.slow
+
 ARCHITECTURE = messages.Architecture({"x": (2,)}, {}, frozen=0, dtype="float32")
 
 

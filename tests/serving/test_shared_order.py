@@ -10,6 +10,8 @@ from torch.utils import data
 
 from asgrad.serving._trainers.shared_order import SharedOrderSampler, share_order
 
+pytestmark = pytest.mark.slow
+
 
 def make_sampler(size, index, n_workers):
     return SharedOrderSampler(data.RandomSampler(range(size)), 7, 0, lambda: (index, n_workers))

@@ -13,6 +13,8 @@ from asgrad.errors import AsgradWarning
 from asgrad.serving._worker.schedule import FollowingScheduler, move_schedulers
 from serving.test_budget import EVERY_STEP, SCHEDULERS, make_loop
 
+pytestmark = pytest.mark.slow
+
 N_STEPS = 40
 CHECKPOINT = {"weight": torch.full((1, 4), 3.0), "bias": torch.ones(1)}
 

@@ -9,6 +9,8 @@ import asgrad as ag
 from asgrad.serving._worker import worker_endpoint
 from serving.test_budget import make_loop
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.mark.parametrize(
     ("value", "total_steps", "expected"),

@@ -12,6 +12,8 @@ from torch.optim import SGD
 
 import asgrad as ag
 
+pytestmark = pytest.mark.slow
+
 
 def make_model(*names):
     return torch.nn.ParameterDict({name: torch.zeros(4) for name in names or ["x"]})

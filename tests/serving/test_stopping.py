@@ -20,6 +20,8 @@ from asgrad.serving._server.run_folder import read_state
 from cli.helpers import get_error
 from serving.test_session import TwoWorkers
 
+pytestmark = pytest.mark.slow
+
 needs_signals = pytest.mark.skipif(sys.platform == "win32", reason="needs SIGTERM")
 
 

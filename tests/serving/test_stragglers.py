@@ -16,6 +16,8 @@ from asgrad.serving._server.membership import Membership
 from asgrad.serving._server.run_folder import WorkerStatistics
 from asgrad.serving._server.stragglers import Stragglers
 
+pytestmark = pytest.mark.slow
+
 
 class Run:
     """Workers that join, train and leave, as the server reports them."""

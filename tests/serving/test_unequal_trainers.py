@@ -13,6 +13,7 @@ from serving.test_trainer_idioms import (
 )
 
 pytestmark = [
+    pytest.mark.slow,
     pytest.mark.filterwarnings("ignore"),  # the trainers warn about missing GPUs and more
     pytest.mark.xdist_group("Ray"),  # the process that imports these libraries anyway
 ]

@@ -2,6 +2,10 @@
 
 import threading
 
+import pytest
+
+pytestmark = pytest.mark.slow
+
 
 def test_other_threads_do_not_take_turns(virtual):
     """Such a thread, left by an earlier test for example, would end without passing its turn on."""

@@ -20,6 +20,8 @@ from asgrad.serving._worker.replica import Replica
 from asgrad.trace.format_versions import CHECKPOINT_FORMAT
 from asgrad.training import checkpoint
 
+pytestmark = pytest.mark.slow
+
 EVERY_STEP = "pure+local-steps:n=1"
 
 

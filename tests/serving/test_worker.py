@@ -11,6 +11,8 @@ import torch
 import asgrad as ag
 from asgrad.serving.messages import Assignment, Update, Welcome
 
+pytestmark = pytest.mark.slow
+
 
 def train_one_step(monkeypatch, round_seconds, answer):
     """Step from weight 1 to 0.5 and leave; return the final weight and the mock endpoint.

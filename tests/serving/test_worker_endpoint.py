@@ -14,6 +14,8 @@ from asgrad.serving._worker.worker_endpoint import ClusterConnection, Disconnect
 from asgrad.serving.messages import Goodbye, Welcome
 from asgrad.training.workers.ray import connection
 
+pytestmark = pytest.mark.slow
+
 ADDRESS = "ray://mock"
 ABORTED = ConnectionAbortedError("Starting Ray client server failed")
 

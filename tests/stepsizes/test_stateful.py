@@ -19,6 +19,8 @@ from asgrad.stepsizes.base import compute_factors
 from support import reference
 from support.counting_problem import Counting
 
+pytestmark = pytest.mark.slow
+
 N, GAMMA = 3, 0.05
 SECONDS = [1.0, 1.37, 4.21]
 TIMES = ag.times.Fixed(SECONDS)

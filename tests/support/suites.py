@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 from importlib import import_module
 from pathlib import Path
 
@@ -21,18 +22,13 @@ FIRST = (
     str(ROOT / "tests/training/workers/test_workers.py"),
 )
 """Groups that start first, because they are the longest."""
-_LINES = (ROOT / "tests/slow_tests.txt").read_text("utf-8").replace("\n ", " ").splitlines()
-SLOW = {
-    ROOT / path: quick_tests
-    for path, *quick_tests in map(str.split, _LINES)
-    if not path.startswith("#")
-}
-"""The slow files and folders, each with the names of its tests that are quick nevertheless."""
+_SLOW_FILE = re.compile(r"^pytestmark = \[?\s*pytest\.mark\.slow", re.MULTILINE)
+_LARGE_PACKAGE = re.compile(r"torch|flwr|flower", re.IGNORECASE)
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
     """Add the option that `make test` uses."""
-    parser.addoption("--quick", action="store_true", help="skip the files in slow_tests.txt")
+    parser.addoption("--quick", action="store_true", help="do not import files of slow tests")
 
 
 def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
@@ -44,7 +40,17 @@ def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool 
     is_module = path.is_relative_to(ROOT / "tests") and path.suffix == ".py"
     if is_module and not path.name.startswith("test_"):
         return True
-    return True if config.getoption("quick") and SLOW.get(path) == [] else None
+    if config.getoption("quick") and path.suffix == ".py" and not has_quick_tests(path):
+        return True
+    return None
+
+
+def has_quick_tests(path: Path) -> bool:
+    """Return False if the text of a test file or a source file shows that it has no quick test."""
+    text = path.read_text("utf-8")
+    if path.is_relative_to(ROOT / "src"):
+        return ">>>" in text and not _LARGE_PACKAGE.search(text)
+    return "@pytest.mark.quick" in text or not _SLOW_FILE.search(text)
 
 
 def pytest_configure(config: pytest.Config) -> None:
@@ -83,16 +89,10 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
             named = {value for value in params.values() if isinstance(value, str)}
             starts_ray = {"ray", "real_ray"} & {*item.fixturenames, *named}
             item.add_marker(pytest.mark.xdist_group(RAY if starts_ray else str(item.path)))
-        if _group(item) == RAY or _is_listed_as_slow(item):
+        is_doctest = isinstance(item, pytest.DoctestItem)
+        if _group(item) == RAY or (is_doctest and not has_quick_tests(item.path)):
             item.add_marker(pytest.mark.slow)
     items.sort(key=lambda item: FIRST.index(group) if (group := _group(item)) in FIRST else 9)
-
-
-def _is_listed_as_slow(item: pytest.Item) -> bool:
-    """Return True if slow_tests.txt lists a test's file or folder, and does not except the test."""
-    name = item.name.partition("[")[0]
-    paths = SLOW.keys() & {item.path, *item.path.parents}
-    return any(name not in SLOW[path] for path in paths)
 
 
 def _group(item: pytest.Item) -> str:

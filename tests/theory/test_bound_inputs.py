@@ -11,6 +11,8 @@ from asgrad._utils.files import read_json
 from asgrad.theory import bound_inputs as theory_inputs
 from asgrad.theory.bound_inputs import ProblemDifficulty, TheoryInputs
 
+pytestmark = pytest.mark.slow
+
 ROUNDS, NORMS = np.array([0.0, 10.0, 30.0]), np.array([1.0, 0.1, 0.01])
 
 

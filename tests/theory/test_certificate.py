@@ -16,6 +16,8 @@ from asgrad.theory.certificate_builder import ARRIVALS, ASSIGNMENTS
 from asgrad.theory.certify import theoretical_bounds
 from asgrad.theory.iterates import StepIntervals
 
+pytestmark = pytest.mark.slow
+
 METHODS = [
     "pure", "pure:wait=2", "random", "random:wait=2", "random:concurrency=12,wait=3",
     "shuffled", "shuffled:once=true", "minibatch",
@@ -93,6 +95,7 @@ def test_bounds_hold_in_long_search(first):
         print(f"{slack:8.3f} {source}")
 
 
+@pytest.mark.quick
 def test_certificate_matches_hand_calculation():
     """f = x²/2, one worker, γ = 1/2, x_0 = 1: x_t = 2⁻ᵗ, ‖∇f‖² = 4⁻ᵗ, of three steps 21/16/3."""
     problem = ag.problems.LeastSquares([[1.0]], [0.0], n_workers=1, x0="ones")
@@ -268,6 +271,7 @@ def test_user_method_supplies_its_theorems():
     assert "Own: no theorem is available; for a user-defined method" in "; ".join(text)
 
 
+@pytest.mark.quick
 def test_violated_bound_is_detected():
     """L is understated; without delays 2F0/(γT) holds for any γ <= 1/L."""
     problem = ag.problems.LeastSquares([[1.0]], [0.0], n_workers=1, x0="ones")

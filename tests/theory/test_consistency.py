@@ -10,6 +10,8 @@ from asgrad import theory
 from asgrad.kernels.random import Purpose, stream_key
 from support.counting_problem import counted
 
+pytestmark = pytest.mark.slow
+
 PROBLEM = ag.problems.Quadratic(np.linspace(0.2, 1.0, 6), n_workers=3, x0="normal", seed=4)
 
 

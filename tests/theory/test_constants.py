@@ -12,6 +12,8 @@ from asgrad.problems.torch import TorchProblem
 from asgrad.theorems import Constants
 from asgrad.theory import estimate_constants
 
+pytestmark = pytest.mark.slow
+
 
 def compute_hessian(problem) -> np.ndarray:
     """Return A of a quadratic, column by column, from its gradients."""

@@ -9,6 +9,8 @@ import asgrad as ag
 from asgrad.theory import diagnose
 from asgrad.theory.counterfactuals import Variant, remove_cause
 
+pytestmark = pytest.mark.slow
+
 SPECTRUM = np.linspace(0.2, 1.0, 20)
 
 

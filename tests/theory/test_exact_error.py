@@ -6,6 +6,8 @@ import pytest
 import asgrad as ag
 from asgrad.theory import expected_error
 
+pytestmark = pytest.mark.slow
+
 N_WORKERS = 4
 
 

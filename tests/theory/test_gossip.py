@@ -20,6 +20,8 @@ from asgrad.theory import Constants
 from asgrad.theory.certify import theoretical_stepsize
 from support import gossip_reference
 
+pytestmark = pytest.mark.slow
+
 # L, σ², ζ², F0 = 2, 4, 25, 3.
 CONSTANTS = Constants(smoothness=2, variance=4, heterogeneity=25, f_start=5, f_star=2)
 

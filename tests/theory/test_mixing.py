@@ -8,6 +8,8 @@ import pytest
 import asgrad as ag
 from asgrad.theory import mixing_time
 
+pytestmark = pytest.mark.slow
+
 
 def far(product):
     """Return the largest distance of any column from the uniform distribution."""

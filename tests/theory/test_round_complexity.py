@@ -11,6 +11,8 @@ import asgrad as ag
 from asgrad import theory
 from asgrad.theory import Constants
 
+pytestmark = pytest.mark.slow
+
 # L F0 = 6, σ² = 4, ζ = 5; ε = ½, B = 2 and n = 4 give the noise 6 · 4/(4 · 2/16) = 48.
 CONSTANTS = Constants(smoothness=2, variance=4, heterogeneity=25, f_start=5, f_star=2)
 HALF = np.diag([0.5, 0, 0, 0.5]) + 0.5 * (np.eye(4, k=1) + np.eye(4, k=-1))

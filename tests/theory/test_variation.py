@@ -11,6 +11,8 @@ from asgrad.engine.replay.replay import replayed_models
 from asgrad.theory import certify, variation
 from asgrad.trace.sequences import arrivals, assignments
 
+pytestmark = pytest.mark.slow
+
 STEPSIZE, N_STEPS = 0.05, 23
 
 

@@ -22,6 +22,8 @@ from asgrad.times import (
     Uniform,
 )
 
+pytestmark = pytest.mark.slow
+
 SCALED = [Fixed, Linear, Sqrt, Poisson, Normal, Uniform, Exponential, LogNormal, HalfNormal]
 
 

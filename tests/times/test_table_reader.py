@@ -17,7 +17,7 @@ from pyarrow import parquet
 from asgrad.errors import AsgradError
 from asgrad.times import FromTable, table_reader
 
-pytestmark = pytest.mark.usefixtures("no_warnings")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("no_warnings")]
 
 EXPECTED = {"n1": [0.25, 90.0], "n2": [1.5]}
 

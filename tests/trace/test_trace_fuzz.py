@@ -14,6 +14,8 @@ from asgrad.methods import Ringleader, Ringmaster
 from asgrad.times import Exponential, Linear
 from asgrad.trace import JobStatus, Trace
 
+pytestmark = pytest.mark.slow
+
 N_CHANGES = 120
 FILES = ("header.json", "jobs.parquet", "contributions.parquet", "steps.parquet")
 

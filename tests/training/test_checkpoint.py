@@ -17,6 +17,8 @@ from asgrad.training import CheckpointWarning, StopReason
 from asgrad.training.checkpoint import list_checkpoints, load_newest
 from support.server_methods import SERVER_METHODS
 
+pytestmark = pytest.mark.slow
+
 pytest.importorskip("safetensors")
 
 METHODS = [cls() for cls in SERVER_METHODS.values()] + [

@@ -11,6 +11,8 @@ import asgrad as ag
 from asgrad.experiments import TrainConfig
 from asgrad.training.checkpoint import list_checkpoints, load_checkpoint
 
+pytestmark = pytest.mark.slow
+
 pytest.importorskip("safetensors")
 
 FILES = ("state.safetensors", "checkpoint.json")

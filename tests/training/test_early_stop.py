@@ -8,6 +8,8 @@ import pytest
 import asgrad as ag
 from asgrad.training import EarlyStop, StopReason
 
+pytestmark = pytest.mark.slow
+
 OPTIONS = {"workers": ag.Virtual("fixed"), "evaluate_every": 1}
 
 

@@ -19,7 +19,7 @@ from support.server_methods import SERVER_METHODS
 sys.path.insert(0, os.path.join(os.path.dirname(__file__), "workers"))
 from fake_ray import FakeRay
 
-pytestmark = pytest.mark.filterwarnings(IGNORE_DRIFT)
+pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings(IGNORE_DRIFT)]
 
 GAMMA = 0.02
 OUTAGES = "exponential+links:latency=0.1,bandwidth=900+outages:uptime=15,downtime=2"

@@ -17,6 +17,8 @@ from asgrad.training.server.server import ParameterServer
 from asgrad.training.server.updates import ModelUpdater
 from asgrad.training.shared_memory.buffers import JOB_DTYPE
 
+pytestmark = pytest.mark.slow
+
 N_WORKERS = 4
 
 

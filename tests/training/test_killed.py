@@ -19,6 +19,8 @@ from asgrad.training.from_config import run_training
 from asgrad.training.run_folder import check_training, resume_training
 from asgrad.training.stored_run import StoredTraining, save_training
 
+pytestmark = pytest.mark.slow
+
 pytest.importorskip("safetensors")
 
 RUN = [sys.executable, "-m", "asgrad", "train"]

@@ -10,6 +10,8 @@ from asgrad.training.evaluation import Evaluator
 from asgrad.training.snapshot import Snapshot
 from asgrad.training.tensorboard import tensorboard_callback
 
+pytestmark = pytest.mark.slow
+
 
 class Square(ag.Problem):
     """f(x) = x²/2 with x_0 = 1."""

@@ -10,6 +10,8 @@ import pytest
 from asgrad.errors import AsgradWarning
 from asgrad.training.tensorboard import tensorboard_callback
 
+pytestmark = pytest.mark.slow
+
 
 def test_evaluations_are_logged_and_forwarded(tmp_path):
     pytest.importorskip("tensorboard")

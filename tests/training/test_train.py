@@ -17,6 +17,8 @@ from asgrad.training import StopReason, evaluation
 from asgrad.training.snapshot import Snapshot
 from support.server_methods import SERVER_METHODS
 
+pytestmark = pytest.mark.slow
+
 METHODS = [cls() for cls in SERVER_METHODS.values() if cls is not ag.methods.LocalSGD] + [
     ag.methods.LocalSGD(n=2, least=1),  # 50 local steps would diverge at this stepsize
     ag.methods.Pure(wait=2),
@@ -44,6 +46,7 @@ def check_job_accounting(trace: ag.Trace) -> None:
     )
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize("dtype", ["float64", "float32"])
 @pytest.mark.parametrize("method", METHODS, ids=lambda method: method.label)
 def test_thread_run_replays_bit_for_bit(method, dtype, tmp_path):
@@ -63,6 +66,7 @@ def test_thread_run_replays_bit_for_bit(method, dtype, tmp_path):
     assert run.model.dtype == dtype
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize(
     "rule", [ag.stepsizes.Mishchenko(), ag.stepsizes.Koloskova(stale="drop", concurrency=2)]
 )

@@ -24,6 +24,8 @@ from asgrad.recipes.base import PART_KINDS
 from support import user_classes, user_formulas
 from support.user_runs import compare, train, train_all
 
+pytestmark = pytest.mark.slow
+
 SOURCE = inspect.getsource(user_classes)
 HEADER = SOURCE[: SOURCE.index("@dataclass")]
 CLASSES = {n.name: ast.unparse(n) for n in ast.parse(SOURCE).body if isinstance(n, ast.ClassDef)}

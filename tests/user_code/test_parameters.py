@@ -20,7 +20,7 @@ from asgrad.recipes import parse_recipe
 from asgrad.recipes._tuning_ranges import list_tuning_ranges
 from support.user_classes import OwnProblem
 
-pytestmark = pytest.mark.usefixtures("no_figures")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("no_figures")]
 
 PROBLEM = ag.problems.Tridiagonal(6, n_workers=3, noise=0.01)
 CLIENTS = ag.Clients(steps=2, stepsize=0.1)

@@ -17,6 +17,8 @@ from asgrad._utils.component import replace_keeping
 from support.user_classes import OwnMethod, OwnProblem
 from support.user_runs import compare, train
 
+pytestmark = pytest.mark.slow
+
 QUICK = {"stepsizes": [0.1], "seeds": 1, "metric": "loss", "steps": 8, "threads": 1}
 
 

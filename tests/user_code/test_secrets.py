@@ -18,7 +18,7 @@ from asgrad.cli.secret_fields import reject_secrets
 from asgrad.recipes import parse_recipe
 from support.user_classes import OwnMethod, OwnProblem, OwnTimes
 
-pytestmark = pytest.mark.usefixtures("no_figures")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("no_figures")]
 
 SECRET = "zebra, 4+f"
 QUICK = {"stepsizes": [0.1], "metric": "loss", "steps": 8, "threads": 1, "evaluations": 2}

@@ -13,6 +13,8 @@ import pytest
 import asgrad as ag
 from asgrad.experiments.comparison.running import cost
 
+pytestmark = pytest.mark.slow
+
 CALLS = Counter()
 FILES = ExitStack()
 LIMITS = {

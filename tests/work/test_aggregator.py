@@ -12,6 +12,8 @@ import asgrad as ag
 from asgrad.errors import AsgradWarning
 from asgrad.recipes import parse_recipe
 
+pytestmark = pytest.mark.slow
+
 SIZES = np.array([4, 9, 15, 6, 22])
 OWNERS = np.repeat(np.arange(5), SIZES)
 A = np.random.default_rng(0).normal(size=(OWNERS.size, 4))

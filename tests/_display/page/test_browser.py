@@ -21,6 +21,8 @@ import pytest
 import asgrad as ag
 from asgrad.report import write_page
 
+pytestmark = pytest.mark.slow
+
 CHROMIUM = shutil.which("chromium") or shutil.which("google-chrome")
 
 

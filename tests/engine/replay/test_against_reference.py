@@ -27,6 +27,8 @@ from asgrad.trace import Trace
 from asgrad.trace.tables import JobStatus
 from support import reference
 
+pytestmark = pytest.mark.slow
+
 SOAK = pytest.mark.soak
 N = 5
 STEPS = 30
@@ -297,6 +299,7 @@ def assert_traces_agree(trace: Trace, run: reference.Run, exact: bool) -> None:
     assert trace.summary.tau_c == run.max_concurrency
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize("kind", TIMES)
 @pytest.mark.parametrize("row", ROWS)
 def test_trace_matches_reference(row: str, kind: str) -> None:
@@ -414,6 +417,7 @@ def test_ties_survive_long_runs() -> None:
     assert trace.jobs.worker.size == 40_002
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize("problem", ["logistic", "quadratic"])
 @pytest.mark.parametrize("kind", ["linear", "normal"])
 @pytest.mark.parametrize("row", ROWS)

@@ -18,6 +18,8 @@ from numpy.testing import assert_allclose
 import asgrad as ag
 from support import reference
 
+pytestmark = pytest.mark.slow
+
 N, DIM, GAMMA = 4, 6, 0.4
 SLOPES = np.linspace(0.1, 1.0, DIM)
 CENTERS = np.random.default_rng(1).normal(size=(N, DIM))

@@ -5,10 +5,14 @@ from __future__ import annotations
 import subprocess
 import sys
 
+import pytest
+
 import asgrad as ag
 from asgrad.engine.replay import precompile
 from asgrad.kernels.cache import is_cached
 from asgrad.problems.linear import gradient
+
+pytestmark = pytest.mark.slow
 
 
 def test_subprocess_fills_the_kernel_cache(monkeypatch):

@@ -16,6 +16,8 @@ from asgrad.engine.replay.plan import plan_replay
 from asgrad.engine.replay.replay import replayed_models
 from asgrad.errors import AsgradError, TraceError
 
+pytestmark = pytest.mark.slow
+
 PROBLEMS = {
     "quadratic": ag.problems.Quadratic(
         np.linspace(0.1, 1.0, 7), n_workers=4, heterogeneity=1.0, noise=0.1

@@ -9,6 +9,8 @@ from scipy import sparse
 import asgrad as ag
 from asgrad.engine.replay.replay import replayed_models
 
+pytestmark = pytest.mark.slow
+
 PROBLEM = ag.problems.Quadratic(np.linspace(0.1, 1.0, 7), n_workers=4, heterogeneity=1.0, noise=0.1)
 
 

@@ -26,6 +26,8 @@ from asgrad.times import (
 from asgrad.trace import JobStatus, Trace
 from asgrad.trace.validation import check_tables
 
+pytestmark = pytest.mark.slow
+
 IN_FLIGHT, APPLIED, CANCELLED, LOST = (
     JobStatus.IN_FLIGHT,
     JobStatus.APPLIED,

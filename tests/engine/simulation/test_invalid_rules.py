@@ -11,6 +11,8 @@ from asgrad.kernels import compiled
 from asgrad.methods.base import RULE, CompiledMethod, MethodInit
 from asgrad.methods.decisions import apply, assign, drop, hold, set_alarm, take_step
 
+pytestmark = pytest.mark.slow
+
 
 @compiled(RULE)
 def rule(state, worker, read_step, step, out):

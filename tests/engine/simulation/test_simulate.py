@@ -16,6 +16,8 @@ from asgrad.engine.simulation.simulate import _check_settings, expected_cost
 from asgrad.times import Clock
 from support.server_methods import SERVER_METHODS
 
+pytestmark = pytest.mark.slow
+
 METHODS = [cls() for cls in SERVER_METHODS.values()] + [
     ag.methods.Pure(wait=3),
     ag.methods.Random(concurrency=7, wait=2),

@@ -15,6 +15,8 @@ from asgrad.errors import AsgradError
 from asgrad.times import Fixed, ScheduledOutages, Times
 from asgrad.trace import JobStatus
 
+pytestmark = pytest.mark.slow
+
 PROBLEM = ag.problems.Tridiagonal(4, n_workers=2)
 
 

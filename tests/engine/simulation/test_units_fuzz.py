@@ -21,6 +21,8 @@ from asgrad.trace import Trace
 from asgrad.trace.tables import JobStatus
 from support import reference
 
+pytestmark = pytest.mark.slow
+
 STATUSES = {
     reference.IN_FLIGHT: JobStatus.IN_FLIGHT,
     reference.APPLIED: JobStatus.APPLIED,

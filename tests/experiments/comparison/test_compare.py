@@ -22,6 +22,8 @@ from asgrad.experiments.comparison.measuring.lanes import Key
 from asgrad.experiments.comparison.replays import executor
 from asgrad.report.page import make_context
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture(scope="module")
 def problem():
@@ -50,6 +52,7 @@ def comparison(problem):
     return compare_three(problem, None)
 
 
+@pytest.mark.quick
 def test_cell_matches_separate_replay(problem, comparison):
     """Evaluations are ten seconds apart, and the last four of twenty are scored."""
     cell = next(c for c in comparison.cells if (c.method, c.seed, c.stepsize) == ("pure", 1, 0.2))
@@ -172,6 +175,7 @@ def test_network_is_compared_by_loss(error_line):
     assert "build it with gradient_norm=True" in text
 
 
+@pytest.mark.quick
 def test_default_target_follows_tuned_sync(problem):
     comparison = compare_three(problem, "grid")
     chosen = [c.gradient_norm for c in comparison.cells if c.method == "sync" and c.chosen]
@@ -187,6 +191,7 @@ def test_default_target_follows_tuned_sync(problem):
             assert cell.times_to_target[0] == trace.step_times[result.steps[first] - 1]
 
 
+@pytest.mark.quick
 def test_save_and_load_round_trip(comparison, tmp_path):
     folder = comparison.save(tmp_path / "deep" / "run")
     results = pd.read_parquet(folder / "results.parquet")
@@ -359,6 +364,7 @@ def test_several_problems_match_separate_comparisons(problem):
         ag.compare({"one": problem, "two": uneven}, "linear", ["sync"], **settings)
 
 
+@pytest.mark.quick
 def test_selection_by_time_to_target(problem):
     """The best stepsize has the lowest median time to the first target."""
     comparison = ag.compare(

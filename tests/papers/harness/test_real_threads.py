@@ -19,6 +19,8 @@ from asgrad.papers.harness.real_threads import ThreadExperiment, ThreadRuns
 from asgrad.papers.leashed import mnist_like
 from asgrad.problems import Perceptron, load
 
+pytestmark = pytest.mark.slow
+
 FEEDBACK = {"steps": 3, "threads": 2, "stepsizes": (0.1,), "seeds": 1, "rows": 100}
 SMALL = {
     "elastic-cnn": papers.ElasticCNN(

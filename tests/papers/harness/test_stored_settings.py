@@ -12,6 +12,8 @@ from asgrad.papers.harness.multi_run import MultiRunExperiment
 from asgrad.papers.harness.stored_settings import format_settings
 from asgrad.papers.reproduce import load_problems
 
+pytestmark = pytest.mark.slow
+
 
 @dataclass(frozen=True)
 class Case:

@@ -11,6 +11,8 @@ import asgrad as ag
 from asgrad.papers.harness import virtual_threads
 from asgrad.papers.harness.virtual_threads import expected_steps, gradient_cost, simulate_threads
 
+pytestmark = pytest.mark.slow
+
 
 def make_problem(n_workers):
     return ag.problems.Perceptron("digits", hidden=(4,), n_workers=n_workers, split="shared")

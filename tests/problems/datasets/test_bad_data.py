@@ -28,6 +28,8 @@ from asgrad.problems import (
 )
 from asgrad.problems.datasets import libsvm
 
+pytestmark = pytest.mark.slow
+
 ROWS = np.arange(12.0).reshape(4, 3)
 SIGNS = np.array([1.0, -1.0, 1.0, -1.0])
 NAN, INF = float("nan"), float("inf")

@@ -10,6 +10,8 @@ import pytest
 from asgrad.errors import AsgradWarning
 from asgrad.problems import Logistic, Perceptron, load
 
+pytestmark = pytest.mark.slow
+
 N = 120
 ROWS = np.arange(N)
 RNG = np.random.default_rng(0)

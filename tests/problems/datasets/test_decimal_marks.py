@@ -13,6 +13,8 @@ from asgrad._utils.tables.decisions import apply_readings
 from asgrad.errors import AsgradError
 from asgrad.problems.datasets.encoding import Encoding
 
+pytestmark = pytest.mark.slow
+
 COMMAS = ["0,5", "3,25", "2,125", "1,75"]
 WIDE_COMMAS = ["0,5", "3125,25", "2,125", "41,75"]
 THOUSANDS = ["1.250.000", "500", "75.000", "2.000.000"]

@@ -13,6 +13,8 @@ import pytest
 import asgrad as ag
 from asgrad.problems.datasets.download import FETCHED
 
+pytestmark = pytest.mark.slow
+
 TEXT = b"+1 1:1 3:0.5\n-1 2:1\n"
 
 

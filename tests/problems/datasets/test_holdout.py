@@ -11,6 +11,8 @@ import asgrad as ag
 from asgrad.errors import ArgumentTypeError
 from asgrad.problems import LeastSquares, Logistic, Softmax, Tridiagonal, load
 
+pytestmark = pytest.mark.slow
+
 RNG = np.random.default_rng(0)
 ROWS, LABELS = RNG.normal(size=(90, 4)), RNG.choice([2.0, 5.0, 9.0], 90)
 TEST_ROWS, TEST_LABELS = RNG.normal(size=(31, 4)), RNG.choice([2.0, 5.0, 9.0], 31)

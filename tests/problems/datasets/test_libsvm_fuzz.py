@@ -14,6 +14,8 @@ import pytest
 from asgrad.errors import AsgradError
 from asgrad.problems import load
 
+pytestmark = pytest.mark.slow
+
 COMPRESSORS = {"": bytes, ".gz": gzip.compress, ".bz2": bz2.compress, ".xz": lzma.compress}
 FRAGMENTS = [
     *(b"qid:", b"#", b":", b"::", b"2147483647:1", b"2147483648:1", b"-1:1", b"9" * 20 + b":1"),

@@ -10,6 +10,8 @@ import pytest
 import asgrad as ag
 from asgrad.errors import AsgradError, AsgradWarning
 
+pytestmark = pytest.mark.slow
+
 RNG = np.random.default_rng(0)
 TABLE = pd.DataFrame({"a": np.r_[200, 4000, RNG.integers(200, 4000, 38)], "b": RNG.random(40)})
 

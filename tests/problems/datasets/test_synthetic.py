@@ -12,6 +12,8 @@ from scipy import special, stats
 
 from asgrad.problems import Logistic, synthetic
 
+pytestmark = pytest.mark.slow
+
 
 def workers(alpha: float, beta: float, **sizes) -> tuple[np.ndarray, np.ndarray]:
     """Features of shape (n_workers, n_rows, n_features) and labels of shape (n_workers, n_rows)."""

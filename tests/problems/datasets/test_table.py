@@ -20,6 +20,8 @@ from asgrad.problems.datasets.table_files import read_table
 from asgrad.problems.datasets.table_options import TableOptions
 from asgrad.problems.linear_models import select_model
 
+pytestmark = pytest.mark.slow
+
 CLEAN = """weight,city,lab,result
 1200.5,Graz,b,pass
 ,Linz,a,fail

@@ -14,6 +14,8 @@ from asgrad.problems import Logistic, load
 from asgrad.problems.datasets.table_files import read_table
 from asgrad.problems.datasets.table_options import TableOptions
 
+pytestmark = pytest.mark.slow
+
 X = np.array([1.5, 7.25, np.nan, 3.5, 2.125, 9.0])
 FRAME = pd.DataFrame({"x": X, "town": ["San Jose", "Graz"] * 3, "y": [*"abbaba"]})
 

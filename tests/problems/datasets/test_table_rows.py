@@ -10,7 +10,7 @@ from asgrad.problems import LeastSquares, load
 from asgrad.problems.datasets.table_files import read_table
 from asgrad.problems.datasets.table_options import TableOptions
 
-pytestmark = pytest.mark.usefixtures("no_warnings")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("no_warnings")]
 
 VALUES = np.random.default_rng(0).normal([170, 70, 120], 9, (12, 3)).round(1)
 SITES = np.repeat(["north", "south", "west"], 4).tolist()

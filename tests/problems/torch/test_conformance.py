@@ -21,6 +21,8 @@ from torch.utils.checkpoint import checkpoint  # noqa: E402
 
 from asgrad.problems.torch import TorchProblem  # noqa: E402
 
+pytestmark = pytest.mark.slow
+
 CROSS = functional.cross_entropy
 INPUTS = torch.randn(32, 4, generator=torch.Generator().manual_seed(0))
 LABELS = (INPUTS[:, 0] * INPUTS[:, 1] > 0).long()

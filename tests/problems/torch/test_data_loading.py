@@ -32,6 +32,8 @@ from torch.utils.data import (  # noqa: E402
 from asgrad.problems.torch import TorchProblem, data_loading  # noqa: E402
 from asgrad.problems.torch.sample_sources import BatchBuffer, TensorSource  # noqa: E402
 
+pytestmark = pytest.mark.slow
+
 CROSS = nn.functional.cross_entropy
 N_ROWS = 30
 INPUTS = torch.randn(N_ROWS, 4, generator=torch.Generator().manual_seed(0))

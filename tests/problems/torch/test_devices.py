@@ -28,6 +28,8 @@ from asgrad.problems.torch import TorchProblem  # noqa: E402
 from asgrad.problems.torch import problem as problem_module  # noqa: E402
 from asgrad.problems.torch.global_rng import seed_global_rngs  # noqa: E402
 
+pytestmark = pytest.mark.slow
+
 CROSS = nn.functional.cross_entropy
 INPUTS = torch.randn(400, 4, generator=torch.Generator().manual_seed(0))
 LABELS = torch.arange(400) % 3

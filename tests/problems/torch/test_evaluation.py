@@ -19,6 +19,8 @@ from asgrad.problems.networks import digits_mlp  # noqa: E402
 from asgrad.problems.torch import TorchProblem, probing, vectorized  # noqa: E402
 from asgrad.problems.torch import replica as replica_module  # noqa: E402
 
+pytestmark = pytest.mark.slow
+
 CROSS = nn.functional.cross_entropy
 F = nn.functional
 RNG = np.random.default_rng(0)

@@ -12,6 +12,8 @@ torch = pytest.importorskip("torch")
 from asgrad.problems.torch import TorchProblem  # noqa: E402
 from problems.torch.test_conformance import CROSS, DATA, Net, train_in_torch  # noqa: E402
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.mark.parametrize(
     ("work", "optimizer", "torch_steps"),

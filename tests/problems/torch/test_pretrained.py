@@ -22,6 +22,8 @@ from torch.utils.data import TensorDataset, default_collate  # noqa: E402
 from asgrad.problems.torch import TorchProblem  # noqa: E402
 from asgrad.problems.torch.state_dict import load_state  # noqa: E402
 
+pytestmark = pytest.mark.slow
+
 CROSS = nn.functional.cross_entropy
 ROWS = torch.randn(40, 4, generator=torch.Generator().manual_seed(0)), torch.arange(40) % 3
 

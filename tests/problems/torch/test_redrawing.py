@@ -11,6 +11,8 @@ from asgrad.problems import Logistic, networks  # noqa: E402
 from asgrad.problems.fingerprint import fingerprint  # noqa: E402
 from asgrad.problems.torch import TorchProblem  # noqa: E402
 
+pytestmark = pytest.mark.slow
+
 RNG = np.random.default_rng(0)
 X, Y = RNG.normal(size=(43, 3)).astype(np.float32), RNG.integers(0, 2, 43)
 ITEMS = [(torch.from_numpy(x), torch.tensor(y)) for x, y in zip(X, Y, strict=True)]

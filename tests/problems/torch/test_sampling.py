@@ -7,6 +7,8 @@ import pytest
 
 from asgrad.problems.torch.sampling import BatchSampler
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.mark.parametrize("size", [1, 2, 3, 64, 1437, 10_000, 10_001, 5_000_000])
 def test_choice_matches_numpy(size):

@@ -21,6 +21,8 @@ from asgrad.problems.torch import TorchProblem  # noqa: E402
 from asgrad.problems.torch.state_dict import load_state  # noqa: E402
 from asgrad.training.stored_run import StoredTraining  # noqa: E402
 
+pytestmark = pytest.mark.slow
+
 CROSS = nn.functional.cross_entropy
 INPUTS = torch.randn(60, 4, generator=torch.Generator().manual_seed(0))
 DATA = INPUTS[:40], torch.arange(40) % 3

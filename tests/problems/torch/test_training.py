@@ -21,6 +21,8 @@ from asgrad.problems.torch import TorchProblem, flat_module  # noqa: E402
 from asgrad.problems.torch import replica as replica_module  # noqa: E402
 from asgrad.problems.torch.replica import ModuleReplica  # noqa: E402
 
+pytestmark = pytest.mark.slow
+
 CROSS = nn.functional.cross_entropy
 INPUTS = torch.randn(40, 6, generator=torch.Generator().manual_seed(0))
 LABELS = torch.arange(40) % 3

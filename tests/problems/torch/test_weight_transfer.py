@@ -16,6 +16,8 @@ from torch import nn  # noqa: E402
 from asgrad._utils import system  # noqa: E402
 from asgrad.problems.torch import TorchProblem, replica  # noqa: E402
 
+pytestmark = pytest.mark.slow
+
 LOSS = nn.functional.cross_entropy
 DATA = torch.arange(16), torch.arange(16) % 3
 

@@ -19,6 +19,8 @@ from asgrad.training.run_folder import resume_training
 from asgrad.training.stored_run import StoredTraining, save_training
 from support.waiting import wait_for
 
+pytestmark = pytest.mark.slow
+
 pytest.importorskip("safetensors")
 
 N, GAMMA = 4, 0.1

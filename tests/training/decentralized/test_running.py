@@ -19,6 +19,8 @@ from asgrad.trace import JobStatus
 from asgrad.trace.validation import check_tables
 from support.waiting import wait_for
 
+pytestmark = pytest.mark.slow
+
 N, DIM, GAMMA = 5, 4, 0.1
 NOISY = ag.problems.Quadratic(np.linspace(0.2, 1.0, DIM), n_workers=N, heterogeneity=1.0, noise=0.3)
 

@@ -15,6 +15,8 @@ from asgrad.training.server import updates
 from asgrad.training.workers.base import Arrival, Session, Workers
 from asgrad.training.workers.computation import make_computation
 
+pytestmark = pytest.mark.slow
+
 DIM = 3 * 4096 + 1029  # several slices, and a partial block
 
 

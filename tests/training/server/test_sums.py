@@ -12,6 +12,8 @@ from asgrad.engine.replay.gradient_table import table_refresh_period
 from asgrad.training.server.server import ParameterServer
 from asgrad.training.server.updates import ModelUpdater
 
+pytestmark = pytest.mark.slow
+
 DIM = 20_000
 RUN = {"concurrency": 3.0, "smoothness": 4.0}
 

@@ -10,6 +10,8 @@ import pytest
 import asgrad as ag
 from asgrad.trace import JobStatus
 
+pytestmark = pytest.mark.slow
+
 SCHEMES = ["leashed", "locked", "hogwild", "downpour", "lap:groups=3"]
 
 

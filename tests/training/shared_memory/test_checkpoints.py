@@ -18,6 +18,8 @@ from asgrad.training.checkpoint import list_checkpoints, load_checkpoint
 from asgrad.training.evaluation import Evaluator
 from support.counting_problem import Counting
 
+pytestmark = pytest.mark.slow
+
 pytest.importorskip("safetensors")
 
 SCHEMES = [

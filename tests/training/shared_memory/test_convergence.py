@@ -10,6 +10,8 @@ import pytest
 import asgrad as ag
 from asgrad._utils.catalog import catalogue
 
+pytestmark = pytest.mark.slow
+
 DIM, N_ROUNDS, STEPSIZE = 12, 800, 0.005
 
 

@@ -19,6 +19,8 @@ from asgrad.training.shared_memory.thread_pool import SharedMemoryPool, ThreadLi
 from support.counting_problem import Counting
 from support.waiting import wait_for
 
+pytestmark = pytest.mark.slow
+
 PAIRS = {(-1.0, -1.0, -10.0), (-5.0, -2.0, -5.0), (0.0, -6.0, -6.0)}
 
 

@@ -16,6 +16,8 @@ import pytest
 from asgrad.training.shared_memory import leashed
 from asgrad.training.shared_memory.buffers import LINE, PUBLISHED
 
+pytestmark = pytest.mark.slow
+
 N_THREADS, N_JOBS = 3, 3
 
 

@@ -10,6 +10,8 @@ from asgrad.kernels.random import Purpose, stream_key
 from cli.helpers import asgrad, get_error
 from support.sparse_rows import draw_linear_model
 
+pytestmark = pytest.mark.slow
+
 SCHEMES = ["hogwild", "downpour"]
 
 

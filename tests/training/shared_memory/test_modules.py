@@ -20,6 +20,8 @@ from torch.utils.checkpoint import checkpoint  # noqa: E402
 
 from asgrad.problems.torch import TorchProblem  # noqa: E402
 
+pytestmark = pytest.mark.slow
+
 
 def module_on_digits(seed: int) -> ag.Problem:
     torch.manual_seed(seed)

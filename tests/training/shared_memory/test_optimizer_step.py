@@ -15,6 +15,8 @@ from asgrad.training.shared_memory.buffers import JOB_DTYPE
 from asgrad.training.shared_memory.to_trace import logs_to_tables
 from support.counting_problem import Counting, Hesitant
 
+pytestmark = pytest.mark.slow
+
 SIMULATED = ["hogwild", "assm", "locked", "leashed"]
 OTHERS = ["atomic", "passm", "lap:groups=1", "lpp:groups=1", "fsgdla:groups=1"]
 COSINE = "cosine:length=30,warm_up=5"

@@ -9,6 +9,8 @@ import asgrad as ag
 from asgrad.training.shared_memory import thread_pool
 from support.sparse_rows import draw_linear_model
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.mark.parametrize("dtype", ["float64", pytest.param("float32", marks=pytest.mark.long)])
 @pytest.mark.parametrize("scheme", ["hogwild", "downpour"])

@@ -9,6 +9,8 @@ from scipy import sparse
 import asgrad as ag
 from asgrad.kernels.random import Purpose, stream_key
 
+pytestmark = pytest.mark.slow
+
 _NUMBERS = np.random.default_rng(0).random((2, 300, 200))
 ROWS = sparse.csr_array(_NUMBERS[0] * (_NUMBERS[1] < 0.05))
 CLASSES = np.arange(300) % 3

@@ -8,6 +8,8 @@ from scipy import sparse
 
 import asgrad as ag
 
+pytestmark = pytest.mark.slow
+
 UNRECORDED = ag.SharedMemory(scheme="hogwild", record=False)
 L2 = {"regularization": 0.1}
 LAZY = L2 | {"regularizer": "lazy-l2"}

@@ -3,9 +3,12 @@
 from __future__ import annotations
 
 import numpy as np
+import pytest
 
 from asgrad.training.shared_memory.buffers import JOB_DTYPE
 from asgrad.training.shared_memory.to_trace import logs_to_tables
+
+pytestmark = pytest.mark.slow
 
 
 def test_times_between_clock_reads_are_interpolated():

@@ -8,6 +8,8 @@ import pytest
 import asgrad as ag
 from support.counting_problem import Counting
 
+pytestmark = pytest.mark.slow
+
 PARTS = ["top-k:share=0.1,feedback=true", "top-k:share=0.1", "private-momentum:0.75",
          "drops:0.3,feedback=true", "sign:feedback=true+polynomial"]  # fmt: skip
 

@@ -17,6 +17,8 @@ torch = pytest.importorskip("torch")
 
 from asgrad.problems.torch import TorchProblem  # noqa: E402
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture(scope="module")
 def problem():

@@ -13,6 +13,8 @@ from asgrad.experiments.comparison.running import backends
 sys.path.insert(0, os.path.dirname(__file__))
 from fake_ray import FakeRay
 
+pytestmark = pytest.mark.slow
+
 OPTIONS = {"until_time": 5, "seeds": 1, "max_grid_extensions": 0, "metric": "loss", "force": True}
 
 

@@ -16,7 +16,7 @@ sys.path.insert(0, os.path.dirname(__file__))
 from fake_ray import FakeRay
 from loopback import run_isolated
 
-pytestmark = pytest.mark.xdist_group("Ray")
+pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("Ray")]
 
 TRAIN = """
 import os

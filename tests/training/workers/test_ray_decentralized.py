@@ -24,7 +24,7 @@ from fake_ray import Death, FakeRay
 
 from support.waiting import LIMIT
 
-pytestmark = pytest.mark.xdist_group("Ray")
+pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("Ray")]
 
 N, GAMMA = 4, 0.1
 STATUS = Path("/proc/self/status")

@@ -19,7 +19,7 @@ from asgrad.training.workers.ray.connection import local_only
 from support.job_accounting import Account
 
 pytest.importorskip("ray")
-pytestmark = pytest.mark.xdist_group("Ray")
+pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("Ray")]
 
 
 @pytest.fixture

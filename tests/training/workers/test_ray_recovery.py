@@ -18,6 +18,8 @@ from asgrad.training.workers.ray.environment import ActorEnvironment
 sys.path.insert(0, os.path.dirname(__file__))
 from fake_ray import ActorUnavailableError, FakeRay, Handle
 
+pytestmark = pytest.mark.slow
+
 METHODS = ["sync", "d-psgd", "ad-psgd"]
 
 

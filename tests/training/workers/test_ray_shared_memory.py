@@ -14,7 +14,10 @@ import pytest
 
 from asgrad.training.workers.ray.shared_memory import SlotPool, attach
 
-pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="memfd requires Linux")
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.skipif(sys.platform != "linux", reason="memfd requires Linux"),
+]
 
 WRITER = """
 import sys

@@ -20,6 +20,8 @@ from asgrad.training.workers.slowdown import SleepSchedule
 from asgrad.training.workers.timeouts import FailurePolicy, WorkerHealth
 from support.waiting import wait_for, wait_until
 
+pytestmark = pytest.mark.slow
+
 
 class BlockingProblem(ag.Problem):
     """The gradient of draw 1 blocks until an event is set."""

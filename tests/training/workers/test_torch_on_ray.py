@@ -17,7 +17,7 @@ from torch import nn  # noqa: E402
 
 from asgrad.problems.torch import TorchProblem  # noqa: E402
 
-pytestmark = pytest.mark.xdist_group("Ray")
+pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("Ray")]
 
 
 def test_dropout_fast_convolutions_and_unequal_shards_replay_exactly(monkeypatch):

@@ -20,6 +20,8 @@ from asgrad.training.checkpoint import list_checkpoints
 from asgrad.training.server.runtime import ServerRuntime
 from support.server_methods import SERVER_METHODS
 
+pytestmark = pytest.mark.slow
+
 METHODS = [cls() for cls in SERVER_METHODS.values()] + [
     ag.methods.Pure(wait=2),
     ag.methods.Shuffled(once=True, wait=2),

@@ -35,6 +35,8 @@ from fake_ray import Death, FakeRay
 
 from support.job_accounting import Account
 
+pytestmark = pytest.mark.slow
+
 REAL = ["threads", "fake-ray", "ray"]
 METHODS = [
     ag.methods.Pure(),
@@ -709,8 +711,11 @@ class HangsAtStart(Faulty):
     n_hangs, release = 0, threading.Event()
 
     def gradient(self, x, worker, draw=0, rng=None):
-        is_actor = threading.current_thread().name == "fake-actor"
-        if is_actor and worker == 1 and draw == 0 and HangsAtStart.n_hangs > 0:
+        # A released actor computes further warm-up gradients, possibly during the next test.
+        thread = threading.current_thread()
+        is_new_actor = thread.name == "fake-actor" and not hasattr(thread, "has_hung")
+        if is_new_actor and worker == 1 and draw == 0 and HangsAtStart.n_hangs > 0:
+            thread.has_hung = True
             HangsAtStart.n_hangs -= 1
             waiting.wait_for(HangsAtStart.release.wait, 20.0)
         return super().gradient(x, worker, draw, rng)

@@ -21,6 +21,8 @@ from asgrad.recipes._settings import read_recipe
 from asgrad.recipes.base import is_part
 from asgrad.recipes.parser import component_packages
 
+pytestmark = pytest.mark.slow
+
 QUICK = {"stepsizes": [0.1], "seeds": 1, "metric": "loss", "threads": 1}
 RELEASES = Path(__file__).parents[3] / "compat" / "releases"
 CANDIDATES = (

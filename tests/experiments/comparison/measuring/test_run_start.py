@@ -9,7 +9,7 @@ import pytest
 
 import asgrad as ag
 
-pytestmark = pytest.mark.usefixtures("no_figures")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("no_figures")]
 
 
 def descend(stepsize, **options):

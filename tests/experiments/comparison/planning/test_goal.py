@@ -7,7 +7,7 @@ import pytest
 
 import asgrad as ag
 
-pytestmark = pytest.mark.usefixtures("no_figures")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("no_figures")]
 OPTIONS = {"stepsizes": [0.5], "until_time": 60, "seeds": 2, "force": True}
 FEDAVG = "fedavg:local_steps=2,local_stepsize=0.5"
 

@@ -18,6 +18,8 @@ from asgrad.experiments.comparison.measuring.lanes import Key
 from asgrad.experiments.comparison.replays import _draw_cache
 from asgrad.experiments.comparison.replays.executor import ReplayChunk, ReplayPool
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.mark.parametrize("threads", [1, 2, 4])
 def test_trace_is_planned_once_per_submission(threads, monkeypatch):

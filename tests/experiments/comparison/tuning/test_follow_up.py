@@ -15,7 +15,7 @@ from asgrad.experiments.comparison.tuning import halving
 from asgrad.experiments.comparison.tuning.scores import RunScore
 from asgrad.experiments.comparison.views.stepsize_heatmap import grid_section
 
-pytestmark = pytest.mark.usefixtures("no_figures")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("no_figures")]
 OPTIONS = {"until_time": 120, "evaluations": 24, "force": True, "tune_momentum": False}
 CLOSE = {"methods": ["sync", "random", "shuffled"], "times": "exponential", "target": 0.15}
 """Settings under which 12 seeds do not settle every pair."""
@@ -62,6 +62,7 @@ def computed(monkeypatch):
     return runs
 
 
+@pytest.mark.quick
 def test_times_are_interpolated_on_the_seeds_of_all_stages():
     comparison = compare(**CLOSE)
     outcome = max(comparison.outcomes(), key=lambda outcome: outcome.n_seeds)
@@ -89,6 +90,7 @@ def test_given_seeds_are_not_extended():
     assert {outcome.n_seeds for outcome in compare(**CLOSE, seeds=12).outcomes()} == {12}
 
 
+@pytest.mark.quick
 def test_default_target_is_the_worst_value_of_the_second_half_on_five_seeds():
     """The stepsize is the one with the best median final value on the same seeds."""
     stepsizes, times = [0.1, 0.5, 1.9], np.linspace(0, 120, 25)

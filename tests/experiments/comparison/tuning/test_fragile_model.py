@@ -8,7 +8,7 @@ import asgrad as ag
 from asgrad.experiments.comparison.tuning.halving import MethodSearch
 
 torch = pytest.importorskip("torch")
-pytestmark = pytest.mark.filterwarnings("ignore::asgrad.errors.AsgradWarning")
+pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("ignore::asgrad.errors.AsgradWarning")]
 FIRST_RATE = 2.0**-12  # the smallest one of Adam's initial grid
 OPTIONS = {"jobs": 48, "seeds": 1, "evaluations": 4, "threads": 1, "force": True}
 

@@ -13,7 +13,7 @@ import asgrad as ag
 from asgrad.methods import TuningRange
 from support.brute_force import BruteForce
 
-pytestmark = pytest.mark.usefixtures("no_figures")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("no_figures")]
 PROBLEM = ag.problems.LeastSquares([[1.0]], [1.0], n_workers=1)
 OPTIONS = {"metric": "loss", "steps": 3, "seeds": 1, "force": True}
 

@@ -14,7 +14,7 @@ import asgrad as ag
 from asgrad.experiments.comparison.measuring.horizon import Horizon
 from asgrad.experiments.comparison.replays import executor
 
-pytestmark = pytest.mark.usefixtures("no_figures")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("no_figures")]
 OPTIONS = {"until_time": 120, "evaluations": 24, "seeds": 6, "force": True, "tune_momentum": False}
 
 
@@ -45,6 +45,7 @@ def computed(monkeypatch):
     return lanes
 
 
+@pytest.mark.quick
 def test_reported_run_is_the_tuned_recipe_on_the_redrawn_problem():
     def build(seed):
         return ag.problems.Logistic(

@@ -16,6 +16,8 @@ from asgrad.experiments.comparison.findings._client_names import CLIENT_RATE
 from support.fake_results import TIME, comparison, line, race, tie
 from support.sweeps import MISS, small_comparison, worker_sweep
 
+pytestmark = pytest.mark.slow
+
 
 def test_tidy_table_keeps_every_seed(tmp_path):
     text = worker_sweep().to_csv(tmp_path / "new" / "a.csv", methods="pure", labels=["=A1"])

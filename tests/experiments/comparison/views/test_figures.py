@@ -16,6 +16,8 @@ from asgrad._display.styles import line_styles
 from asgrad._display.trace_figures import plot_delays
 from asgrad.experiments.comparison.views.figures import draw_traces, write_figures
 
+pytestmark = pytest.mark.slow
+
 
 def test_line_styles_are_unique():
     styles = line_styles([f"method {i}" for i in range(50)])

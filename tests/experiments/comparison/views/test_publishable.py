@@ -15,6 +15,8 @@ from matplotlib.figure import Figure
 import asgrad as ag
 from support.sweeps import MISS, make_sweep, point, small_comparison, worker_sweep
 
+pytestmark = pytest.mark.slow
+
 
 def legend(figure):
     return [text.get_text() for text in figure.legends[0].get_texts()]

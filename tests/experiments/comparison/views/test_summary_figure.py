@@ -19,6 +19,8 @@ from asgrad.report import convergence, summary_figure
 from asgrad.report.page import make_context
 from support.fake_results import stall_and_clone
 
+pytestmark = pytest.mark.slow
+
 
 def compare(methods, **options):
     """Compare on f = x²/2 from x = 1, with workers that take 1 and 4 seconds."""

@@ -11,6 +11,8 @@ from asgrad.experiments.comparison.views._ablation import find_curves
 from asgrad.experiments.comparison.views.method_selection import MethodSelection
 from asgrad.experiments.sweeps.views.layout import SweepLayout
 
+pytestmark = pytest.mark.slow
+
 BATCHES = [1, 2, 4]
 LABELS = [f"rennala:batch={batch}" for batch in BATCHES]
 

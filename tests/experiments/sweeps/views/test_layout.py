@@ -8,6 +8,8 @@ from asgrad.experiments.comparison.views.method_selection import MethodSelection
 from asgrad.experiments.sweeps.views.layout import SweepLayout
 from support.sweeps import make_sweep, point
 
+pytestmark = pytest.mark.slow
+
 
 def lay_out(*specs):
     sweep = make_sweep(*(point({"times": spec}, sync=[2] * 3, pure=[1] * 3) for spec in specs))

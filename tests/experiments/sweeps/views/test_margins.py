@@ -2,7 +2,11 @@
 
 from __future__ import annotations
 
+import pytest
+
 from support.sweeps import worker_sweep
+
+pytestmark = pytest.mark.slow
 
 
 def test_labels_take_under_a_quarter_of_the_width():

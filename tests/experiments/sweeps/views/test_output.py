@@ -13,6 +13,8 @@ from asgrad.experiments.sweeps.views.output import sweep_html, sweep_text, write
 from support.fake_results import TIME, comparison, line, race, tie
 from support.sweeps import MISS, make_sweep, point, worker_sweep
 
+pytestmark = pytest.mark.slow
+
 
 def sweep_of(*results):
     """Return a sweep with these comparisons at 1, 2, ... workers."""
