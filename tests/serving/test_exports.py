@@ -6,7 +6,7 @@ from safetensors import safe_open
 
 import asgrad as ag
 
-pytestmark = [pytest.mark.filterwarnings("ignore"), pytest.mark.slow]
+pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("ignore")]
 TOKENS = torch.tensor([[1, 2, 3, 4]])
 
 
