@@ -1,16 +1,15 @@
 """Print the length of each page of the manual, and of each part.
 
 A word is whatever stands between spaces, as for `wc -w`: code, output and table rules count.
+The generated pages in docs/api do not count.
 The optional argument is the root of another checkout.
 """
 
 import re
-import runpy
 import sys
 from pathlib import Path
 
 ROOT = Path(__file__).parents[1]
-DETAILS = runpy.run_path(str(ROOT / "docs/sidebar.py"))["DETAILS"]
 OTHER_FILES = ("CHANGELOG.md", "CONTRIBUTING.md", "bench/README.md")
 TOCTREE = re.compile(r"^```\{toctree\}\n(?::caption: (.*?)\n)?(.*?)^```", re.DOTALL | re.MULTILINE)
 
@@ -39,13 +38,11 @@ def list_entries(docs: Path, folder: Path, toctree: str) -> list[str]:
 
 
 def list_parts(root: Path) -> dict[str, list[str]]:
-    """Return the pages under each caption of the sidebar. Details count with their guide."""
+    """Return the pages under each caption of the sidebar. The start page is a guide."""
     docs = root / "docs"
     toctrees = TOCTREE.findall((docs / "index.md").read_text("utf-8"))
     parts = {caption: list_entries(docs, docs, toctree) for caption, toctree in toctrees}
-    for names in parts.values():
-        names += [detail for name in names for detail in DETAILS.get(name, ())]
-    parts["Learn"].append("index")
+    parts["Guides"].append("index")
     return parts
 
 

@@ -13,7 +13,6 @@ import entries
 import gallery
 import links
 import reference
-import sidebar
 
 import asgrad
 
@@ -52,6 +51,5 @@ def setup(app: Any) -> None:
     app.connect("builder-inited", lambda app: reference.write(api))
     app.connect("builder-inited", lambda app: gallery.write(api / "gallery"))
     app.connect("source-read", links.redirect)
-    app.connect("source-read", sidebar.append_details)
     app.connect("autodoc-process-docstring", docstrings.process, priority=100)
     app.connect("env-check-consistency", entries.check)

@@ -69,6 +69,7 @@ def _find_page(folder: Path, text: str, path: str) -> str | None:
 def _list_pages() -> dict[str, dict[str, str]]:
     """Return the generated pages, by source file and component name."""
     pages = {
+        "docs/catalog.py": {"": "catalog"},
         "docs/gallery.py": {"": "gallery/index"},
         "docs/reference.py": {"": "index"},
         "src/asgrad/cli/app.py": {"": "commands/index"},

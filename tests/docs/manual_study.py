@@ -148,7 +148,8 @@ STEPS = (
 
 def define_classes():
     """Execute the definitions of each page here, and yield the subclasses of asgrad's classes."""
-    for page in [ROOT / "README.md", *sorted(ROOT.glob("docs/**/*.md"))]:
+    pages = [*ROOT.glob("docs/**/*.md"), *ROOT.glob("tests/docs/programs/*.md")]
+    for page in [ROOT / "README.md", *sorted(pages)]:
         blocks = re.findall(r"```python\n(.*?)```", page.read_text("utf-8"), re.S)
         code = "".join(block for block in blocks if "import torch" not in block)
         if not re.search("^class ", code, re.M):

@@ -24,20 +24,23 @@ ROOT = Path(__file__).parents[2]
 _ADVISE_COMMANDS = set[str]()
 """`asgrad advise` commands that an earlier page has run. They write no files, so once is enough."""
 _PAGES = sorted(path.relative_to(ROOT).as_posix() for path in (ROOT / "docs").rglob("*.md"))
+_PROGRAM_FILES = sorted(ROOT.glob("tests/docs/programs/*.md"))
+"""Programs with their outputs, in the format of a page, that the manual does not show."""
 DOCUMENTS = [
     "README.md",
     "CHANGELOG.md",
     "CONTRIBUTING.md",
     *(page for page in _PAGES if not page.startswith("docs/api/")),
+    *(f"tests/docs/programs/{path.name}" for path in _PROGRAM_FILES),
 ]
 _CODE = re.compile(r"^```(sh|python)\n(.*?)^```", re.DOTALL | re.MULTILINE)
 _PROGRAMS = ("asgrad", "chmod", "export", "flwr", "pip", "ray", "torchrun")
-_ON_RAY = "docs/guide/ray.md"
+_ON_RAY = "docs/guide/training.md"
 _LONG = [
     f"docs/guide/{name}.md"
     for name in ("choosing", "comparing", "federated", "sweeps", "worker-times")
 ]
-_WITHOUT_WARNINGS = ("README.md", "docs/getting-started/tutorial.md")
+_WITHOUT_WARNINGS = ("README.md", "docs/guide/tutorial.md")
 WITH_CODE = [name for name in DOCUMENTS if _CODE.search((ROOT / name).read_text("utf-8"))]
 
 
@@ -157,8 +160,10 @@ def test_relative_links_exist():
 
 def test_build_redirects_each_name_to_its_page():
     redirect = runpy.run_path(str(ROOT / "docs/links.py"))["redirect"]
-    source = [(ROOT / "docs/methods/catalog.md").read_text("utf-8")]
-    redirect(None, "methods/catalog", source)
+    sync, adam = "../../src/asgrad/methods/sync.py", "../../src/asgrad/optimizers/adam.py"
+    source = [f"[`sync`]({sync}) [`m-sync`]({sync}) [`+adam`]({adam}) [all](../catalog.py)"]
+    redirect(None, "guide/choosing", source)
+    assert "[all](/api/catalog.md)" in source[0]
     assert ".py)" not in source[0]
     assert "[`sync`](/api/methods/sync.md)" in source[0]
     assert "[`m-sync`](/api/methods/m-sync.md)" in source[0]  # defined in the same file
@@ -167,10 +172,10 @@ def test_build_redirects_each_name_to_its_page():
 
 def test_build_renders_linked_modules():
     script = runpy.run_path(str(ROOT / "docs/links.py"))
-    module = "src/asgrad/serving/_server/own_data"
+    module = "src/asgrad/trace/header"
     example = "[example](../../examples/own_loop.py)"
     source = [f"[rule](../../{module}.py) {example}"]
-    script["redirect"](None, "reference/join", source)
+    script["redirect"](None, "reference/limits", source)
     assert source == [f"[rule](/api/{module}.md) {example}"]
     assert f"{{literalinclude}} /../{module}.py" in script["make_source_pages"]()[f"{module}.md"]
 
@@ -191,32 +196,33 @@ def test_component_pages_list_tuned_parameters(monkeypatch):
     assert "Tuning" not in make_page(ag.methods, "sync", ag.methods.Sync)
 
 
-def test_generated_tables_are_current(monkeypatch):
-    """Run make tables if this fails."""
-    monkeypatch.setattr(sys, "path", [*sys.path])  # the script extends it
-    script = runpy.run_path(str(ROOT / ".ci/tables.py"))
-    for document in script["DOCUMENTS"]:
-        text = document.read_text("utf-8")
-        assert script["update_tables"](text) == text
-        for name, cls in catalogue(ag.methods).items():
-            assert f"[`{name}`]" in text or not (cls.theorems or document.stem == "catalog")
+@pytest.fixture
+def catalog_page(monkeypatch):
+    monkeypatch.syspath_prepend(ROOT / "docs")
+    script = runpy.run_path(str(ROOT / "docs/reference.py"))
+    return script["catalog"].make_page(script["TITLES"])
 
 
-def test_catalog_names_papers_and_marks_secondary_sources():
-    text = (ROOT / "docs/methods/catalog.md").read_text("utf-8")
+def test_theorem_table_lists_the_methods_with_theorems(catalog_page):
+    table = catalog_page.partition("## Theorems")[2]
+    assert "[`+koloskova`](stepsizes/koloskova.md)" in table
+    for name, cls in catalogue(ag.methods).items():
+        assert (f"[`{name}`](methods/{name}.md)" in table) == bool(cls.theorems), name
+
+
+def test_catalog_names_papers_and_marks_secondary_sources(catalog_page):
     for package in (ag.methods, ag.gossip, ag.recipes):
         for name, cls in catalogue(package).items():
-            entry = re.search(rf"\[`{name}`\]\(\S+\)(.*)", text)[1]
+            entry = re.search(rf"\[`{name}`\]\(\S+\)(.*)", catalog_page)[1]
             assert re.search(r"\d{4}", entry) or name == "sync", name
             assert "†" in entry or "secondary" not in cls.__doc__, name
 
 
 def test_each_page_is_in_one_part():
-    """List a new page in docs/index.md, or under its guide in docs/sidebar.py."""
+    """List a new page in docs/index.md."""
     script = runpy.run_path(str(ROOT / ".ci/words.py"))
     listed = [name for names in script["list_parts"](ROOT).values() for name in names]
     assert sorted(listed) == sorted(script["count_pages"](ROOT))
-    assert script["DETAILS"].keys() <= set(listed)
 
 
 def test_architecture_lists_every_package():
