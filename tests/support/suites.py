@@ -40,9 +40,11 @@ def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool 
     is_module = path.is_relative_to(ROOT / "tests") and path.suffix == ".py"
     if is_module and not path.name.startswith("test_"):
         return True
-    if config.getoption("quick") and path.suffix == ".py" and not has_quick_tests(path):
-        return True
-    return None
+    if not config.getoption("quick"):
+        return None
+    if path.is_dir() and path.is_relative_to(ROOT / "tests"):  # its conftest.py would be imported
+        return not any(map(has_quick_tests, path.rglob("test_*.py"))) or None
+    return (path.suffix == ".py" and not has_quick_tests(path)) or None
 
 
 def has_quick_tests(path: Path) -> bool:
