@@ -287,9 +287,8 @@ def test_resnet20_multi_lane_replay_matches_single(cifar10):
     trace = ag.simulate(ag.methods.Pure(), ag.times.Linear(), n_workers=2, steps=2)
     options = {"evaluations": 0, "dtype": "float64"}
     together = ag.replay(trace, problem, [0.01, 0.02], threads=1, **options)
-    assert problem._supports_vmap
     alone = ag.replay(trace, problem, 0.02, **options)
-    np.testing.assert_allclose(together.models[:, 1], alone.models[:, 0], rtol=1e-6, atol=1e-8)
+    np.testing.assert_array_equal(together.models[:, 1], alone.models[:, 0])
 
 
 @pytest.mark.long

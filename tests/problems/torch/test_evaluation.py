@@ -16,7 +16,7 @@ torch = pytest.importorskip("torch")
 from torch import nn  # noqa: E402
 
 from asgrad.problems.networks import digits_mlp  # noqa: E402
-from asgrad.problems.torch import TorchProblem, probing, vectorized  # noqa: E402
+from asgrad.problems.torch import TorchProblem, probing  # noqa: E402
 from asgrad.problems.torch import replica as replica_module  # noqa: E402
 
 pytestmark = pytest.mark.slow
@@ -398,29 +398,6 @@ def test_divergence_detected_without_evaluation():
     result = ag.replay(trace_of(1000), linear(), [1e3, 0.05], evaluations=0)
     assert result.status == ["diverged", "finished"]
     assert not np.isfinite(result.models[:, 0]).all()
-
-
-def test_batched_evaluation_respects_memory_budget(monkeypatch):
-    problem = TorchProblem(SizeRecorder(), CROSS, ROWS, n_workers=2, batch=5, evaluation_batch=10)
-    assert not problem.benefits_from_threads
-    x = problem.x0[:, None] + np.arange(7, dtype=np.float32) / 100
-    for models, calls in ((7, 1), (3, 3), (1, 7), (0.01, 7)):
-        monkeypatch.setattr(
-            vectorized, "MEMORY_BUDGET", int(models * 10 * problem._bytes_per_sample)
-        )
-        metrics, out = np.full((4, 7), np.nan), np.empty_like(x)
-        SizeRecorder.seen.clear()
-        evaluate = problem.kernels().evaluation
-        evaluate(*problem.pack("float32"), x, metrics, out, np.zeros(1), np.zeros(1))
-        assert SizeRecorder.seen == [10] * 6 * calls
-        alone = [problem.loss(column) for column in np.ascontiguousarray(x.T)]
-        np.testing.assert_allclose(metrics[0], alone, rtol=1e-6)
-    trace = trace_of(3)
-    monkeypatch.setattr(vectorized, "MEMORY_BUDGET", 2 * 5 * problem._bytes_per_sample)
-    monkeypatch.setattr(vectorized, "_MIN_VMAP_LANES", 2)
-    SizeRecorder.seen.clear()
-    ag.replay(trace, problem, [0.1] * 6, evaluations=0, threads=1)
-    assert SizeRecorder.seen == [5] * 3 * 3  # gradients likewise: six lanes, two at a time
 
 
 @pytest.mark.parametrize("more", [(), (nn.BatchNorm1d(8),)])

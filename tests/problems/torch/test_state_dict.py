@@ -1,8 +1,6 @@
-"""Saving and loading the models of a TorchProblem, and the choice of vmap."""
+"""Saving and loading the models of a TorchProblem."""
 
 from __future__ import annotations
-
-from unittest.mock import Mock
 
 import numpy as np
 import pytest
@@ -232,34 +230,6 @@ def test_peft_adapter_names():
     assert [part.sum().item() for part in trained] == [0.0, 6.0]
 
 
-class Attention(nn.Module):
-    """Self-attention over a few words."""
-
-    def __init__(self):
-        super().__init__()
-        torch.manual_seed(0)
-        self.ask, self.scores = nn.Linear(32, 32), nn.Linear(32, 3)
-
-    def forward(self, words):
-        alike = torch.softmax(self.ask(words) @ words.transpose(1, 2), dim=2)
-        return self.scores((alike @ words).mean(dim=1))
-
-
-@pytest.mark.parametrize("n_lanes", [3, 4])
-def test_vmap_is_used_from_four_stepsizes(monkeypatch, n_lanes):
-    words = torch.randn(16, 8, 32, generator=torch.Generator().manual_seed(0))
-    problem = TorchProblem(Attention(), CROSS, (words, torch.arange(16) % 3), n_workers=2, batch=4)
-    trace = ag.simulate("pure", "linear", n_workers=2, steps=8)
-    batched = Mock(wraps=problem._module.sum_of_losses)
-    monkeypatch.setattr(problem._module, "sum_of_losses", batched)
-    both = ag.replay(trace, problem, [0.05, 0.1, 0.2, 0.3][:n_lanes], evaluations=0, threads=1)
-    assert batched.called == (n_lanes == 4)
-    alone = ag.replay(trace, problem, 0.1, evaluations=0)
-    np.testing.assert_allclose(both.models[:, 1], alone.models[:, 0], rtol=1e-4, atol=1e-6)
-    if n_lanes == 3:
-        np.testing.assert_array_equal(both.models[:, 1], alone.models[:, 0])
-
-
 def test_parametrizations_can_be_removed_from_copies():
     """PyTorch does this by modifying a class that copies share."""
     given = weight_norm(nn.Linear(4, 3))
@@ -272,15 +242,3 @@ def test_parametrizations_can_be_removed_from_copies():
         assert torch.equal(module(INPUTS), expected)
     np.testing.assert_array_equal(problem.gradient(problem.x0, 0), before)
     assert np.isfinite(problem.loss(problem.x0))
-
-
-def test_large_models_skip_vmap(monkeypatch):
-    from asgrad.problems.torch import probing
-
-    monkeypatch.setattr(probing, "MEMORY_BUDGET", 4 * 8)
-    monkeypatch.setattr(probing, "supports_vmap", lambda *_: pytest.fail("tried"))
-    problem = TorchProblem(nn.Linear(4, 3), CROSS, DATA, n_workers=2, batch=4)
-    trace = ag.simulate("pure", "linear", n_workers=2, steps=8)
-    both = ag.replay(trace, problem, [0.05, 0.1], evaluations=0, threads=1)
-    alone = ag.replay(trace, problem, 0.1, evaluations=0)
-    np.testing.assert_array_equal(both.models[:, 1], alone.models[:, 0])

@@ -98,7 +98,6 @@ def test_guard_counts_the_versions_and_activations_of_one_run():
     # Autograd saves the outputs of Tanh and log_softmax, and the frozen weight only once.
     added = count_bytes(large, "sync") - count_bytes(small, "sync")
     assert added == pytest.approx(200 * 2 * 1024 * 4, rel=0.01)
-    small._supports_vmap = False
     model = 4 * small.dim
     assert count_bytes(small, "pure") - count_bytes(small, "sync") == 15 * model
     assert count_bytes(small, "pure", np.geomspace(0.01, 1, 7)) == count_bytes(small, "pure", [1])
