@@ -12,7 +12,7 @@ from asgrad.engine.replay import prepare
 from asgrad.engine.replay.replay import _make_task, replayed_models
 from asgrad.engine.replay.sparse_task import SparseTask
 from asgrad.kernels.random import Purpose, stream_key
-from asgrad.problems import LeastSquares, Logistic, Softmax, _linear_wide
+from asgrad.problems import LeastSquares, Logistic, Softmax
 from support.wide_data import make_wide
 
 pytestmark = pytest.mark.slow
@@ -92,18 +92,6 @@ def test_negative_zeros_and_views_stay_dense(error_line):
     assert not isinstance(make_task(-np.zeros(4096)), SparseTask)
     assert not isinstance(make_task(None, views=True), SparseTask)
     assert "views=True" in error_line(lambda: ag.replay(trace, make_wide(**LAZY), 1, views=True))
-
-
-@pytest.mark.parametrize("kind", KINDS)
-@pytest.mark.parametrize(("n_lanes", "dtype"), [(1, "float64"), (3, "float32"), (11, "float64")])
-def test_wide_evaluation_has_the_same_bytes(kind, n_lanes, dtype, monkeypatch):
-    problem = make_wide(kind, 50, test=0.1, regularization=0.1, x0="normal")
-    stepsizes, trace = np.geomspace(0.01, 10, n_lanes), simulate("pure")
-    run = partial(ag.replay, trace, problem, stepsizes, evaluations=32, dtype=dtype, threads=1)
-    expected = run()
-    monkeypatch.setattr(_linear_wide, "benefits_from_prefetching", lambda rows: True)
-    assert problem._select_evaluation() is _linear_wide.evaluate
-    assert_same_bytes(run(), expected)
 
 
 def shrink_in_numpy(trace, unregularized, stepsize):

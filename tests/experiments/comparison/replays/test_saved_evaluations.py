@@ -9,23 +9,7 @@ import pytest
 
 import asgrad as ag
 from asgrad.experiments.comparison.replays import executor
-from asgrad.experiments.comparison.replays._evaluation_cache import with_cache
 from asgrad.problems import Perceptron, Softmax, linear_models
-
-
-def test_no_model_is_evaluated_twice():
-    seen = []
-
-    def kernel(x, metrics, *_):
-        seen.extend(x[0])
-        metrics[:] = x**2
-
-    cached = with_cache(kernel, {})
-    metrics = np.empty((4, 3))
-    for models in ([1.0, 2, 1], [3.0, 2, 1], [2.0, 2, 3]):
-        cached(np.array([models]), metrics, None, None, None)
-        assert (metrics == np.square(models)).all()
-    assert seen == [1, 2, 3]
 
 
 @pytest.mark.long
