@@ -1,4 +1,4 @@
-"""From an idea to a paper figure: the code of docs/getting-started/tutorial.md.
+"""From an idea to a paper figure: the code of docs/guide/tutorial.md.
 
 It writes gantt.png, loss.pdf, loss.png and table.tex to the current folder.
 """

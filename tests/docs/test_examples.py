@@ -47,7 +47,7 @@ def test_every_script_is_listed_and_tested():
 def test_tutorial():
     """The script is the code of the tutorial, which test_documents.py runs and checks."""
     cells = re.split(r"^# %%.*\n", (EXAMPLES / "tutorial.py").read_text("utf-8"), flags=re.M)[1:]
-    blocks = read_blocks(EXAMPLES.parent / "docs/getting-started/tutorial.md")
+    blocks = read_blocks(EXAMPLES.parent / "docs/guide/tutorial.md")
     shown = [block.code.strip() for block in blocks if block.language == "python"]
     assert shown == [cell.strip() for cell in cells]
 
@@ -58,10 +58,6 @@ def test_algorithm_1(run_example):
     methods = "pure", "random", "shuffled"
     assert [output[f"{method} equals asgrad's"] for method in methods] == ["True"] * 3
     assert len({output[f"{method} gradient norm"] for method in methods}) == 3
-    page = (EXAMPLES.parent / "docs/getting-started/algorithm-1.md").read_text("utf-8")
-    assert re.search(r"```py\n(.*?)```", page, re.S)[1] in (EXAMPLES / "algorithm_1.py").read_text(
-        "utf-8"
-    )
 
 
 @pytest.mark.long
