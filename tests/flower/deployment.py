@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import os
-import re
 import signal
 import socket
 import subprocess
@@ -15,18 +14,9 @@ from pathlib import Path
 
 import asgrad
 
-__all__ = ["Deployment", "extract_app"]
+__all__ = ["APP", "Deployment"]
 
-_BLOCK = re.compile(r"^```(?:py|toml)\n# (\S+)\n(.*?)^```", re.DOTALL | re.MULTILINE)
-
-
-def extract_app(document: Path, folder: Path) -> Path:
-    """Write the code blocks of a document that start with a file name to `folder`."""
-    folder.mkdir()
-    for name, text in _BLOCK.findall(document.read_text("utf-8")):
-        with open(folder / name, "a", encoding="utf-8") as file:
-            file.write(text)
-    return folder
+APP = Path(__file__).parents[2] / "examples/flower_app"
 
 
 class Deployment:

@@ -1,8 +1,9 @@
-"""The example app of docs/guide/flower.md on a real SuperLink with three SuperNodes."""
+"""The app in examples/flower_app on a real SuperLink with three SuperNodes."""
 
 from __future__ import annotations
 
 import os
+import shutil
 import sys
 import time
 from pathlib import Path
@@ -19,17 +20,15 @@ from training.workers.loopback import run_isolated
 
 pytest.importorskip("flwr")
 sys.path.insert(0, os.path.dirname(__file__))
-from deployment import Deployment, extract_app
+from deployment import APP, Deployment
 
 pytestmark = pytest.mark.slow
-
-DOCUMENT = Path(__file__).parents[2] / "docs/guide/flower.md"
 
 
 @pytest.fixture
 def federation(tmp_path):
     """A deployment with three nodes, the app folder and the run folder."""
-    app = extract_app(DOCUMENT, tmp_path / "digits")
+    app = shutil.copytree(APP, tmp_path / "digits")
     with Deployment(tmp_path / "deployment") as deployment:
         for node in range(3):
             deployment.add_node(f"node{node}", node, 3)
@@ -66,7 +65,7 @@ def test_guide_app_trains_on_federation(federation):
 
 def simulate(folder: Path) -> None:
     """Run the app in Flower's simulation, which starts Ray. Call this only in isolation."""
-    app = extract_app(DOCUMENT, folder / "digits")
+    app = shutil.copytree(APP, folder / "digits")
     with Deployment(folder / "deployment", simulated=True) as deployment:
         deployment.run(app, seconds=20, folder=str(folder / "run"))
         is_done = (folder / "run" / "report.html").exists

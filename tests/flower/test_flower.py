@@ -38,7 +38,7 @@ from support.waiting import LIMIT, wait_for, wait_until
 
 pytest.importorskip("flwr")
 sys.path.insert(0, os.path.dirname(__file__))
-from deployment import extract_app
+from deployment import APP
 from fake_grid import FakeGrid, Node, make_record, make_reply
 from flwr.app import Error, Message, MetricRecord, RecordDict
 from flwr.supercore.run import RunNotRunningException
@@ -954,7 +954,7 @@ def test_server_side_parts_run_and_replay(recipe, tmp_path):
 
 
 def test_guide_recipes_are_accepted():
-    page = (Path(__file__).parents[2] / "docs/guide/flower.md").read_text("utf-8")
+    page = (Path(__file__).parents[2] / "docs/guide/federated.md").read_text("utf-8")
     recipes = re.findall(r'ag\.Flower\("([^"]+)"', page)
     assert len(recipes) > 4
     for recipe in recipes:
@@ -962,9 +962,8 @@ def test_guide_recipes_are_accepted():
 
 
 def test_guide_app_prints_what_the_guide_shows(tmp_path, capsys):
-    page = Path(__file__).parents[2] / "docs/guide/flower.md"
-    app = extract_app(page, tmp_path / "app")
-    server, client = (runpy.run_path(str(app / f"{n}_app.py")) for n in ("server", "client"))
+    page = Path(__file__).parents[2] / "docs/guide/federated.md"
+    server, client = (runpy.run_path(str(APP / f"{n}_app.py")) for n in ("server", "client"))
 
     def train(index, message):
         context = SimpleNamespace(node_config={"partition-id": index, "num-partitions": 3})
@@ -1089,9 +1088,7 @@ def test_ringleader_error_names_client_with_wrong_shapes(error_line):
 
 
 def test_guide_mod_reports_train_time():
-    page = (Path(__file__).parents[2] / "docs/reference/flower.md").read_text("utf-8")
-    namespace, inner = {}, []
-    exec(re.search(r"```py\n(import time\n.*?)```", page, re.DOTALL)[1], namespace)
+    namespace, inner = runpy.run_path(str(APP / "client_app.py")), []
 
     def app(message, context):
         began = time.perf_counter()
