@@ -24,7 +24,7 @@ PROGRAMS = ("slurmctld", "slurmd", "sbatch", "munged", "unshare", "ip")
 @pytest.mark.parametrize("name", ["slurm_job.sh", "kuberay.yaml"])
 def test_guide_links_the_file(name):
     text = (ROOT / "examples" / name).read_text("utf-8")
-    assert f"/examples/{name})" in (ROOT / "docs/guide/clusters.md").read_text("utf-8")
+    assert f"/examples/{name})" in (ROOT / "docs/reference/running.md").read_text("utf-8")
     assert "RAY_memory_monitor_refresh_ms" in text
 
 

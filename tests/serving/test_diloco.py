@@ -51,7 +51,7 @@ def train(seed):
 
 
 def test_recipe_gives_the_iterates_of_diloco(serve_loops):
-    assert RECIPE in (Path(__file__).parents[2] / "docs/reference/join.md").read_text("utf-8")
+    assert RECIPE in (Path(__file__).parents[2] / "docs/reference/running.md").read_text("utf-8")
     loops = [partial(train, seed) for seed in range(N_WORKERS)]
     run = serve_loops(loops, RECIPE, workers=N_WORKERS, steps=N_ROUNDS)
     torch.testing.assert_close(torch.tensor(run.result.model), run_diloco(), rtol=0, atol=2e-6)
