@@ -1,4 +1,4 @@
-"""Rendering Matplotlib figures, and laying out their axes and legends."""
+"""Rendering Matplotlib figures, and laying out their legends."""
 
 from __future__ import annotations
 
@@ -6,18 +6,14 @@ import math
 import warnings
 from collections.abc import Callable
 from io import BytesIO
-from typing import TYPE_CHECKING, Literal
+from typing import TYPE_CHECKING
 
 from asgrad.errors import warn_on_error
 
 if TYPE_CHECKING:
     from matplotlib.artist import Artist
-    from matplotlib.axes import Axes
     from matplotlib.figure import Figure
 
-_TICK_STEPS = {(1,): 4, (1, 3): 4, (1, 2, 5): 3, (1, 1.5, 2, 3, 5, 7): 0}
-"""Ticks per decade, sparsest first, with the number of them that suffices for an axis."""
-_MAX_TICKS = 7
 _CHARS_PER_INCH = 14  # in a legend
 _LABEL_HEIGHT = 0.55  # inches below a subplot, for its tick labels and its axis label
 
@@ -41,32 +37,6 @@ def as_png(name: str, draw: Callable[[], Figure], dpi: int = 150) -> dict[str, b
             FigureCanvasAgg(figure).print_png(image, pil_kwargs={"compress_level": 3})
         return {name: image.getvalue()}
     return {}
-
-
-def set_log_axis(axes: Axes, name: Literal["x", "y"], low: float, high: float) -> None:
-    """Make an axis logarithmic from `low` to `high`, with a few ticks in plain notation.
-
-    Matplotlib's minor ticks and its labels in math mode take longer than the rest of a figure.
-    """
-    exponents = range(math.floor(math.log10(low)), math.ceil(math.log10(high)) + 1)
-    for steps, n_needed in _TICK_STEPS.items():
-        ticks = [float(f"{step}e{exponent}") for exponent in exponents for step in steps]
-        ticks = [tick for tick in ticks if low <= tick <= high]
-        if len(ticks) >= n_needed:
-            break
-    axes.set(**{f"{name}scale": "log", f"{name}lim": (low, high)})
-    axis = axes.xaxis if name == "x" else axes.yaxis
-    axis.set_ticks(ticks[:: math.ceil(len(ticks) / _MAX_TICKS) or 1])
-    axis.set_major_formatter("{x:g}")
-    axis.set_ticks([], minor=True)
-
-
-def set_count_axis(axes: Axes, linear_until: float) -> None:
-    """Make the x-axis logarithmic beyond `linear_until`, so that it can start at 0."""
-    axes.set_xscale("symlog", linthresh=linear_until)
-    axes.set_xlim(left=0)
-    axes.xaxis.set_major_formatter("{x:g}")
-    axes.set_xticks([], minor=True)
 
 
 def legend_handles(figure: Figure) -> dict[str, Artist]:

@@ -185,9 +185,3 @@ def wrap_label(label: str) -> str:
             lines.append("")
         lines[-1] += word
     return "<br>".join(plotly_label(line.strip(), 28) for line in lines)
-
-
-def band_color(color: str) -> str:
-    """Return a translucent version of a "#RRGGBB" color."""
-    red, green, blue = (int(color[i : i + 2], 16) for i in (1, 3, 5))
-    return f"rgba({red},{green},{blue},0.14)"

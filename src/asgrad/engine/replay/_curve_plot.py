@@ -1,79 +1,92 @@
-"""Drawing of one run's curves into axes that may already hold those of other runs."""
+"""The Matplotlib renderer of a `CurveChart`. Importing this loads Matplotlib."""
 
 from __future__ import annotations
 
-import numpy as np
+import math
+from collections.abc import Mapping
+from typing import Any
+
+from matplotlib import ticker
 from matplotlib.axes import Axes
-from matplotlib.ticker import LogFormatter, PercentFormatter
+from matplotlib.axis import Axis
+from matplotlib.lines import Line2D
 
-from asgrad.engine.replay.metrics import METRICS, is_positive_gap
+from asgrad.engine.replay.curve_chart import CurveChart, Series, name_band
 
-_MAX_MARKED_POINTS = 20
-_BLOWN_UP = 1e3  # relative to the initial value, or to 1
-_SHOWN_GROWTH = 10  # the axis follows a diverging curve up to this multiple of its initial value
-
-
-class _PlainLogFormatter(LogFormatter):
-    """Labels the ticks of a logarithmic axis as 0.2 instead of 2 × 10⁻¹."""
-
-    def __call__(self, x: float, pos: int | None = None) -> str:
-        return f"{x:g}" if super().__call__(x, pos) else ""
+BAND_PREFIX = "_band: "  # legends skip labels with a leading underscore
+_TARGET: dict[str, Any] = {"color": "#555555", "linewidth": 0.8, "dashes": (5, 3), "zorder": 1.5}
+_TICK_STEPS = {(1,): 4, (1, 3): 4, (1, 2, 5): 3, (1, 1.5, 2, 3, 5, 7): 3}
+"""Ticks per decade, sparsest first, with the number of them that suffices for an axis."""
+_MAX_TICKS = 6
 
 
-def draw_curve(
-    ax: Axes, x: np.ndarray, values: np.ndarray, diverged: np.ndarray, metric: str, label: str
-) -> None:
-    """Draw the median and the range of `values`, of shape (n_evaluations, n_seeds).
+def draw_chart(
+    axes: Axes, chart: CurveChart, styles: Mapping[str, Any], max_points: int | None = None
+) -> list[Line2D]:
+    """Draw `chart` with the `styles` of its series. Return their lines, then the targets' lines."""
+    earlier = axes.dataLim.frozen()
+    if chart.x.scale == "log":  # x = 0 stays in the lines, for a user who changes the scale
+        axes.set_xscale("log", nonpositive="mask")
+        format_ticks(axes.xaxis)
+    lines = [
+        draw_series(axes, series.select(max_points=max_points), **styles[name])
+        for name, series in chart.series.items()
+    ]
+    for target in chart.targets:
+        is_named = "target" in axes.get_legend_handles_labels()[1]
+        lines.append(axes.axhline(target, label=None if is_named else "target", **_TARGET))
+    # Unlike set_ylim, the data limits leave autoscaling on for later curves and shared axes.
+    axes.dataLim.set(earlier)
+    axes.update_datalim([(x, 1) for x in chart.x.span], updatey=False)
+    axes.update_datalim([(1, y) for y in chart.y.span], updatex=False)
+    if lines:
+        lines[0].sticky_edges.x.append(0)  # no margin before the start
+    axes.set_yscale(chart.y.scale)
+    format_ticks(axes.yaxis, chart.y.is_percent)
+    axes.autoscale_view()
+    axes.set_xlabel(chart.x.label)
+    axes.set_ylabel(chart.y.label, parse_math=False)
+    return lines
 
-    `diverged` has one flag per seed.
+
+def draw_series(axes: Axes, series: Series, **style: Any) -> Line2D:
+    """Draw the median of `series` in `style`, and its band if it has several seeds."""
+    shown = series.select(axes.get_xscale())
+    (line,) = axes.plot(series.x, series.median, **{"marker": "." * (shown.x.size == 1), **style})
+    if series.n_seeds > 1:
+        label = f"{BAND_PREFIX}{name_band(series.n_seeds)} of {series.n_seeds} seeds"
+        color = line.get_color()
+        axes.fill_between(shown.x, shown.low, shown.high, facecolor=color, alpha=0.15, label=label)
+    return line
+
+
+def format_ticks(axis: Axis, is_percent: bool = False) -> None:
+    """Give a logarithmic axis a few ticks in plain notation, or an accuracy its percent signs.
+
+    Matplotlib's minor ticks and its labels in math mode take longer than the rest of a figure.
     """
-    is_evaluated = np.isfinite(values).any(axis=1)
-    # A diverged seed counts as the worst. Without it, the median would improve.
-    worst = -np.inf if metric == "accuracy" else np.inf
-    ranked = np.where(np.isfinite(values), values, worst)[is_evaluated]
-    median = np.median(ranked, axis=1)
-    marker = "o" if np.isfinite(median).sum() <= _MAX_MARKED_POINTS else ""
-    # Matplotlib parses "$" as math, and omits legend entries that start with "_".
-    label = " " * label.startswith("_") + label.replace("$", r"\$")
-
-    limits = ax.dataLim.frozen()
-    (line,) = ax.plot(x[is_evaluated], median, marker=marker, markersize=4, label=label)
-    if values.shape[1] > 1:
-        band = ranked.min(axis=1), ranked.max(axis=1)
-        ax.fill_between(x[is_evaluated], *band, facecolor=line.get_color(), alpha=0.2)
-    # Unlike set_ylim, the data limits leave autoscaling on for later curves.
-    ax.dataLim.set(limits)
-    shown = _select_shown(values[is_evaluated], diverged, metric)
-    if shown.size:
-        ax.update_datalim([(x[0], shown.min()), (x[-1], shown.max())])
+    if axis.get_scale() == "log":
+        axis.set_major_locator(_SparseLogLocator())
+        axis.set_major_formatter(_PlainLogFormatter(minor_thresholds=(math.inf, math.inf)))
+        axis.set_minor_locator(ticker.NullLocator())
+    if is_percent:
+        axis.set_major_formatter(ticker.PercentFormatter(1))
 
 
-def format_axes(ax: Axes, metric: str, x_label: str, is_gap: bool = False) -> None:
-    """Set the scale, the labels and the legend for all curves in `ax`."""
-    is_error = metric in METRICS and metric != "accuracy"
-    is_log = is_error and ax.dataLim.y0 >= 0 and ax.dataLim.y1 > 0
-    if is_log or (is_gap and is_positive_gap(ax.dataLim.intervaly)):
-        ax.set_yscale("log")
-        ax.yaxis.set_major_formatter(_PlainLogFormatter())
-        ax.yaxis.set_minor_formatter(_PlainLogFormatter(minor_thresholds=(2, 0.5)))
-    else:
-        ax.set_yscale("linear")
-    if metric == "accuracy":
-        ax.yaxis.set_major_formatter(PercentFormatter(1))
-    ax.autoscale_view()
-    ax.set_xlabel(x_label)
-    ax.set_ylabel(METRICS[metric].words if metric in METRICS else metric, parse_math=False)
-    ax.legend()
+class _SparseLogLocator(ticker.LogLocator):
+    def tick_values(self, vmin: float, vmax: float) -> Any:
+        low, high = sorted((vmin, vmax))
+        exponents = range(math.floor(math.log10(low)), math.ceil(math.log10(high)) + 1)
+        for steps, n_needed in _TICK_STEPS.items():
+            ticks = [float(f"{step}e{exponent}") for exponent in exponents for step in steps]
+            if len(ticks := [tick for tick in ticks if low <= tick <= high]) >= n_needed:
+                return ticks[:: math.ceil(len(ticks) / _MAX_TICKS)]
+        return ticker.MaxNLocator(4).tick_values(low, high)
 
 
-def _select_shown(values: np.ndarray, diverged: np.ndarray, metric: str) -> np.ndarray:
-    """Return the finite values that the y-axis must cover; those of diverging seeds are capped."""
-    is_finite = np.isfinite(values)
-    if values.size and metric != "accuracy":
-        sizes = np.abs(values)
-        initial = np.where(sizes[0] > 0, sizes[0], 1)
-        if metric in METRICS:  # a run may end before it counts as diverged
-            diverged = diverged | (sizes[-1] > _BLOWN_UP * np.maximum(initial, 1))
-        cap = np.where(diverged, _SHOWN_GROWTH * initial, np.inf)
-        values = np.clip(values, -cap, cap)
-    return np.asarray(values[is_finite])
+class _PlainLogFormatter(ticker.LogFormatterSciNotation):
+    """Writes 0.2 instead of 2 × 10⁻¹, unless a tick of the axis needs an exponent."""
+
+    def format_ticks(self, values: list[float]) -> list[str]:
+        plain = [f"{value:g}" for value in values]
+        return super().format_ticks(values) if "e" in "".join(plain) else plain

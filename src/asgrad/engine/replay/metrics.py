@@ -5,10 +5,7 @@ from __future__ import annotations
 import math
 from dataclasses import dataclass
 
-import numpy as np
-
 _MIN_CHANGE = 0.01  # relative changes below this may be noise
-_GAP_ERROR = 1e-6  # of its largest value; rounding or an inexact f* can make a gap this negative
 
 
 @dataclass(frozen=True)
@@ -35,6 +32,11 @@ class Metric:
         """Whether values are shown in percent, and their differences in percentage points."""
         return self.form.endswith("%")
 
+    @property
+    def axis_label(self) -> str:
+        """The label of an axis that shows this metric."""
+        return self.words + " ‖∇f(x)‖" * (self.name == "gradient_norm") + self.suffix
+
     def text(self, value: float) -> str:
         """Format `value`; NaN becomes a dash."""
         return "—" if math.isnan(value) else format(value, self.form)
@@ -49,12 +51,6 @@ METRICS = {
         Metric("accuracy", "accuracy", "accuracy", ".1%", -1.0),
     )
 }
-
-
-def is_positive_gap(values: np.ndarray) -> bool:
-    """Return True if the finite `values` are positive, apart from some that round to zero."""
-    values = values[np.isfinite(values)]
-    return bool(values.size and values.min() > -_GAP_ERROR * values.max())
 
 
 def has_changed(start: float, value: float) -> bool:

@@ -7,10 +7,11 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
-from asgrad._display.curves import common_curves, seed_band
+from asgrad._display.curves import common_curves
 from asgrad._display.figures import legend_handles
-from asgrad._display.labels import axis_label, method_name
+from asgrad._display.labels import method_name
 from asgrad._display.styles import line_styles
+from asgrad.engine.replay.curve_chart import Panel, make_charts, summarize_seeds
 from asgrad.experiments import Comparison
 from asgrad.papers.experiment import Curve
 
@@ -23,7 +24,6 @@ if TYPE_CHECKING:
 _MIN_RELATIVE_Y = 1e-6
 _LEGEND_CHARS_PER_INCH = 13
 _PANELS_INCHES, _LEGEND_ROW_INCHES = 2.7, 0.2  # heights
-_BAND = "_band: "  # legends skip labels with a leading underscore
 _MAX_POINTS = 400  # per curve; more than a panel has pixels
 
 
@@ -32,36 +32,18 @@ def plot_seeds(axes: Any, x: ArrayLike, values: ArrayLike, **style: Any) -> None
 
     The band is that of a comparison's figures. `style` is passed to `axes.plot`.
     """
-    curves = np.atleast_2d(np.asarray(values, float))
-    curves = np.where(np.isnan(curves), np.inf, curves)  # a diverged seed counts as the worst
-    (line,) = axes.plot(x, np.median(curves, axis=0), **style)
-    if len(curves) > 1:
-        with np.errstate(invalid="ignore"):
-            low, high, name = seed_band(curves)
-        label = f"{_BAND}{name} of {len(curves)} seeds"
-        axes.fill_between(x, low, high, color=line.get_color(), alpha=0.18, lw=0, label=label)
+    from asgrad.engine.replay._curve_plot import draw_series
+
+    draw_series(axes, summarize_seeds(x, values), **style)
 
 
 def describe_bands(figure: Figure) -> str:
-    """Return a sentence on the bands that `plot_seeds` drew in `figure`; empty without any."""
+    """Return a sentence on the bands in `figure`; empty without any."""
+    from asgrad.engine.replay._curve_plot import BAND_PREFIX
+
     labels = (str(band.get_label()) for axes in figure.axes for band in axes.collections)
-    names = sorted({label.removeprefix(_BAND) for label in labels if label.startswith(_BAND)})
+    names = sorted({x.removeprefix(BAND_PREFIX) for x in labels if x.startswith(BAND_PREFIX)})
     return f"Bands show the {' or the '.join(names)} around the median." if names else ""
-
-
-def seed_curves(comparison: Comparison) -> dict[str, dict[str, Curve]]:
-    """Return the curves of all seeds at the best stepsizes, by scenario and method."""
-    curves: dict[str, dict[str, Curve]] = {scenario.name: {} for scenario in comparison.scenarios}
-    for summary in comparison.lines:
-        if np.isnan(summary.stepsize):
-            continue
-        runs = comparison.runs(summary.scenario, summary.method)
-        both = [
-            common_curves(runs, summary.stepsize, comparison.rule.metric_name, axis)
-            for axis in ("steps", "times")
-        ]
-        curves[summary.scenario][summary.method] = Curve(*both)
-    return curves
 
 
 def draw_comparison(
@@ -84,35 +66,38 @@ def draw_comparison(
         Label of the step axis.
     """
     from asgrad._display.paper_figure import PaperFigure
+    from asgrad.engine.replay._curve_plot import draw_chart
 
-    curves = {
-        scenario: {**lines, **extra_curves.get(scenario, {})}
-        for scenario, lines in seed_curves(comparison).items()
-    }
+    is_timed, metric = comparison.horizon.until_time is not None, comparison.rule.metric
+    axis = "times" if is_timed else "steps"
+    curves: dict[str, dict[str, Any]] = {scenario.name: {} for scenario in comparison.scenarios}
+    for line in (line for line in comparison.lines if not np.isnan(line.stepsize)):
+        runs = comparison.runs(line.scenario, line.method)
+        curves[line.scenario][line.method] = common_curves(runs, line.stepsize, metric.name, axis)
+    for scenario, lines in curves.items():
+        for name, (by_step, by_time) in extra_curves.get(scenario, {}).items():
+            lines[name] = by_time if is_timed else by_step
     extra_names = (name for extra in extra_curves.values() for name in extra)
     methods = list(dict.fromkeys([*(cell.method for cell in comparison.cells), *extra_names]))
     styles = line_styles(methods)
+    for method, style in styles.items():
+        style.update(label=method_name(method), linewidth=1.4)
+    inputs = [Panel({m: c[m] for m in methods if m in c}, metric) for c in curves.values()]
+    charts = make_charts(inputs, axis, scales=("linear", "log"))  # as in the papers
     figure = PaperFigure(layout="constrained")
     figure.set_figwidth(2.0 + 2.5 * max(len(curves), 2))
     (panels,) = figure.subplots(1, len(curves), sharey=True, squeeze=False)
-    is_timed = comparison.horizon.until_time is not None
-    for axes, (scenario, lines) in zip(panels, curves.items(), strict=True):
-        for method in (candidate for candidate in methods if candidate in lines):
-            by_step, by_time = lines[method]
-            grid, values = by_time if is_timed else by_step
-            indices = np.unique(np.linspace(0, grid.size - 1, _MAX_POINTS).round().astype(int))
-            style = {"label": method_name(method), "linewidth": 1.4, **styles[method]}
-            plot_seeds(axes, grid[indices], values[..., indices], **style)
-        axes.set(xlabel="time (s)" if is_timed else step_label, yscale="log")
-        axes.set_xlim(left=0)
+    for axes, scenario, chart in zip(panels, curves, charts, strict=True):
+        draw_chart(axes, chart, styles, _MAX_POINTS)
+        axes.set_xlabel(chart.x.label if is_timed else step_label)
+        axes.label_outer()
         axes.locator_params(axis="x", nbins=4)
         axes.grid(alpha=0.25)
         axes.set_title(scenario, fontsize=10)
     lowest, _ = panels[0].get_ylim()  # the y axis is shared
-    starts = (line.get_ydata()[0] for axes in panels for line in axes.lines)
+    starts = (series.median[0] for chart in charts for series in chart.series.values())
     initial = min(filter(np.isfinite, starts), default=0.0)
     panels[0].set_ylim(bottom=max(lowest, _MIN_RELATIVE_Y * initial))
-    panels[0].set_ylabel(axis_label(comparison.rule.metric))
     handles = legend_handles(figure)
     n_columns = int(_LEGEND_CHARS_PER_INCH * figure.get_figwidth()) // (max(map(len, handles)) + 6)
     n_columns = min(max(1, n_columns), 4)

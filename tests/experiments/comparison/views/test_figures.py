@@ -11,10 +11,13 @@ import pytest
 from matplotlib import cbook
 
 import asgrad as ag
-from asgrad._display.curves import common_curves, seed_band
+from asgrad._display.curves import common_curves
+from asgrad._display.page.sections.convergence import convergence_section
 from asgrad._display.styles import line_styles
 from asgrad._display.trace_figures import plot_delays
+from asgrad.experiments.comparison.views.curve_charts import chart_outcomes
 from asgrad.experiments.comparison.views.figures import draw_traces, write_figures
+from asgrad.experiments.comparison.views.page import comparison_context
 
 pytestmark = pytest.mark.slow
 
@@ -37,7 +40,7 @@ def test_common_curves_interpolate_and_hold_last_value():
     assert curves.tolist() == [[5, 4.5, 4, 4], [5, 3, 2.5, 2]]
 
 
-def test_diverged_seeds_count_as_the_worst():
+def test_common_curves_count_diverged_seeds_as_the_worst():
     runs = [
         SimpleNamespace(stepsizes=np.ones(1), steps=np.arange(3), loss=np.array(loss)[:, None])
         for loss in ([9.0, 1, 1], [9.0, 2, np.nan], [9.0, np.nan, np.nan])
@@ -55,15 +58,12 @@ def test_curves_span_the_run_and_titles_name_the_scenario():
         problems, "linear", ["sync", "pure"], stepsizes=[0.1], seeds=2, until_time=20,
         evaluations=7,
     )  # fmt: skip
-    figure = result.plot()
-    assert len(figure.axes) == 4
-    names = ("IID data", "non-IID data")
-    for (by_step, by_time), name in zip(np.reshape(figure.axes, (2, 2)), names, strict=True):
-        assert by_step.get_title("left").startswith(f"{name}: quadratic")
-        for line in by_time.lines[:2]:  # the third is the target
-            assert (line.get_xdata()[0], line.get_xdata()[-1]) == (0.0, 20.0)
-        for line, steps in zip(by_step.lines, (6, 36), strict=True):  # 20/3; 20 + 10 + 6
-            assert (line.get_xdata()[0], line.get_xdata()[-1]) == (0, steps)
+    for axis, ends in (("times", [20, 20]), ("steps", [6, 36])):  # 20/3; 20 + 10 + 6
+        charts = chart_outcomes(result, result.outcomes(), "loss", axis)
+        spans = [[(s.x[0], s.x[-1]) for s in chart.series.values()] for chart in charts.values()]
+        assert spans == [[(0, end) for end in ends]] * 2
+    titles = [axes.get_title("left").partition(",")[0] for axes in result.plot().axes[::2]]
+    assert titles == ["IID data: quadratic", "non-IID data: quadratic"]
 
 
 def test_identical_delay_curves_share_a_line():
@@ -164,17 +164,22 @@ def test_figure_reports_total_divergence():
     assert not figure.legends
 
 
-def test_band_is_interquartile_from_ten_seeds():
-    low, high, name = seed_band(np.arange(9.0)[:, None])
-    assert (low, high, name) == (0, 8, "range")
-    low, high, name = seed_band(np.arange(10.0)[:, None])
-    assert (low, high, name) == (2.25, 6.75, "interquartile range")
-
-
-def test_scenarios_share_scale_type():
+@pytest.mark.parametrize(
+    ("metric", "target", "x_scale"),
+    [("gradient_norm", None, "linear"), ("time_to_target", 1, "log")],
+)
+def test_all_outputs_and_scenarios_have_the_same_scales(metric, target, x_scale):
     """Only the noiseless scenario spans more than a decade."""
     problems = {
         str(noise): ag.problems.Quadratic(np.ones(3), n_workers=2, noise=noise) for noise in (0, 1)
     }
-    figure = ag.compare(problems, "fixed", "sync", stepsizes=[0.1], seeds=1, steps=40).plot()
-    assert {axes.get_yscale() for axes in figure.axes} == {"log"}
+    result = ag.compare(
+        problems, "fixed", "sync", stepsizes=[0.1], seeds=1, steps=40, metric=metric, target=target
+    )
+    figures = result.plot(), ag.report.summary_figure(result)
+    panels = [*figures[0].axes[1::2], *figures[1].axes[1::2], *result.plot(x="time").axes]
+    scales = [(axes.get_xscale(), axes.get_yscale()) for axes in panels]
+    for chart in convergence_section(comparison_context(result, None)).charts:
+        layout = chart.views["times gradient_norm"].figure["layout"]
+        scales.append((layout["xaxis"]["type"], layout["yaxis"]["type"]))
+    assert scales == [(x_scale, "log")] * 8

@@ -10,16 +10,11 @@ import numpy as np
 
 from asgrad._display.curves import common_curves
 from asgrad._display.labels import method_name
-from asgrad._display.page.components import (
-    Chart,
-    ChartView,
-    Section,
-    format_number,
-    plotly_label,
-    round_values,
-)
+from asgrad._display.page.components import Chart, ChartView, Section, format_number
 from asgrad._display.page.context import ReportContext, ScenarioCurves
+from asgrad._display.page.curve_plotly import render_charts
 from asgrad._display.table_formats import TextTable
+from asgrad.engine.replay.curve_chart import Panel, make_charts
 
 _POINTS = 200  # per line
 _N_COLUMNS = 4  # of the data table
@@ -63,23 +58,19 @@ def _make_view(context: ReportContext, curves: ScenarioCurves) -> ChartView | No
     bound = np.fmax.accumulate([inputs.lower_bound(n) for n in targets])
     if not np.isfinite(bound).any():
         return None
-    data = []
-    for method, line in lines.items():
-        name, style = plotly_label(method_name(method)), {**context.styles[method], "width": 2}
-        data.append(_make_trace(_thin(line), name, style, method))
-    bound_style = {"color": "#000000", "dash": "dash", "width": 2.5}
-    data.append(_make_trace((bound, targets), _BOUND_LABEL, bound_style))
-    layout = {
-        "xaxis": {"title": {"text": "time (s)"}, "type": "log"},
-        "yaxis": {"title": {"text": f"‖∇f(x)‖{curves.measure.suffix}, best so far"}, "type": "log"},
-        "hovermode": "closest",
-    }
+    known = np.isfinite(bound)
+    drawn = lines | {_BOUND_LABEL: (bound[known], targets[known])}
+    panel = Panel(drawn, curves.metrics["gradient_norm"])
+    charts = make_charts([panel], "times", best_so_far=True, scales=("log", "log"))
+    styles = {**context.styles, _BOUND_LABEL: {"color": "#000000", "dash": "dash", "width": 2.5}}
+    stepped = {name: {**styles[name], "shape": "hv"} for name in drawn}  # the best value so far
+    (figure,) = render_charts(charts, stepped, _POINTS)
     alt = (
         f"Gradient norm over time for {len(lines)} methods and the worst-case bound. "
         f"{curves.title}."
     )
     table = _make_table(lines, targets[_STEP::_STEP], bound[_STEP::_STEP])
-    return ChartView(alt, {"data": data, "layout": layout}, table)
+    return ChartView(alt, figure, table)
 
 
 def _running_minimum(curves: ScenarioCurves, method: str) -> tuple[np.ndarray, np.ndarray]:
@@ -89,29 +80,6 @@ def _running_minimum(curves: ScenarioCurves, method: str) -> tuple[np.ndarray, n
     norms = np.minimum.accumulate(np.median(seeds, axis=0))
     lower = np.append(True, np.diff(norms) < 0) & np.isfinite(norms)
     return times[lower], norms[lower]
-
-
-def _thin(line: tuple[np.ndarray, np.ndarray]) -> tuple[np.ndarray, np.ndarray]:
-    """Thin a line to at most `_POINTS` points, without time 0, which a logarithmic axis lacks."""
-    indices = np.unique(np.linspace(1, line[0].size - 1, _POINTS).round().astype(int))
-    return line[0][indices], line[1][indices]
-
-
-def _make_trace(
-    line: tuple[np.ndarray, np.ndarray], name: str, style: Mapping[str, Any], method: str = ""
-) -> dict[str, Any]:
-    """Return a curve of (times, gradient norms) as a Plotly trace."""
-    times, norms = line
-    visible = np.isfinite(times) & (times > 0)
-    return {
-        "type": "scatter",
-        "mode": "lines" if visible.sum() > 1 else "markers",
-        "x": round_values(times[visible]),
-        "y": round_values(norms[visible]),
-        "name": name,
-        "line": {**style, "shape": "hv"},  # the best value so far is a step function
-        **({"meta": method} if method else {}),
-    }
 
 
 def _make_table(lines: Mapping[str, Any], targets: np.ndarray, bound: np.ndarray) -> TextTable:

@@ -60,7 +60,7 @@ class Canvas:
 
         ax, n = options.ax, len(titles)
         self.titles, self.is_new, self.formulas = titles, ax is None, options.formulas
-        self.handles: dict[tuple[str, str], Any] = {}
+        self.handles: dict[tuple[str, int], Any] = {}
         self.width = options.width or (COLUMN_WIDTH if n == 1 else PAGE_WIDTH)
         n_rows = -(-n // min(max(int(self.width / min_width), 1), 4))
         self.n_columns = -(-n // n_rows)
@@ -118,16 +118,14 @@ class Canvas:
         """Return the Matplotlib axes in which subplot `i` is drawn."""
         return self.axes[0 if self.is_overlaid else i]
 
-    def line(
-        self, i: int, selection: MethodSelection, method: str, *xy: np.ndarray, **options: Any
-    ) -> Any:
-        """Draw the curve `xy` of `method` in subplot `i`, add it to the legend and return it."""
+    def style(self, i: int, selection: MethodSelection, method: str) -> dict[str, Any]:
+        """Return the options of `Axes.plot` for the curve of `method` in subplot `i`."""
         index, label = selection.all_methods.index(method), selection.labels[method]
         title = self.titles[i] if self.is_overlaid else ""
         n_chars = int(CHARS_PER_INCH * self.width) - 8 if self.is_new else 200
         is_own = is_emphasized(method, selection.all_methods)
         dash = i if self.is_overlaid else 0 if is_own else index
-        style = {
+        return {
             "color": line_styles(selection.all_methods)[method]["color"],
             "marker": _MARKERS[index % len(_MARKERS)],
             "linestyle": _DASHES[dash % len(_DASHES)],
@@ -137,17 +135,18 @@ class Canvas:
             "markersize": 4,
             "label": wrap(f"{label}, {title}" if title else label, n_chars, self.formulas),
         }
-        (line,) = self.panel(i).plot(*xy, **(style | options))
-        self.handles[method, title] = line
-        return line
+
+    def add_to_legend(self, i: int, lines: dict[str, Any]) -> None:
+        """Add the `lines` of subplot `i`, by method. Separate panels share their entries."""
+        self.handles |= {(method, i * self.is_overlaid): line for method, line in lines.items()}
 
     def finish(self, xlabel: str, ylabel: str) -> Figure:
         """Label the axes, add the legend and return the figure."""
         for i, axes in enumerate(self.axes):
-            if not self.is_new or i + self.n_columns >= len(self.axes):
-                axes.set_xlabel(self.wrap(xlabel), usetex=False, **self.font)
-            if not self.is_new or i % self.n_columns == 0:
-                axes.set_ylabel(wrap(ylabel, 24), usetex=False, **self.font)
+            has_x = not self.is_new or i + self.n_columns >= len(self.axes)
+            has_y = not self.is_new or i % self.n_columns == 0
+            axes.set_xlabel(self.wrap(xlabel) * has_x, usetex=False, **self.font)
+            axes.set_ylabel(wrap(ylabel, 24) * has_y, usetex=False, parse_math=True, **self.font)
         handles = list(self.handles.values())
         if handles and self.is_new:
             self._add_legend(handles)
@@ -170,16 +169,3 @@ class Canvas:
                 break
             legend.remove()
         self.figure.set_figheight(self.figure.get_figheight() + height)
-
-
-def format_y_axis(axes: Axes, metric: str) -> None:
-    """Show accuracies in percent, and label a short logarithmic axis at 1, 2 and 5."""
-    from matplotlib.ticker import LogLocator, PercentFormatter
-
-    low, high = axes.get_ylim()
-    if metric == "accuracy":
-        axes.yaxis.set_major_formatter(PercentFormatter(1))
-    elif axes.get_yscale() == "log" and high < 500 * low:
-        axes.yaxis.set_major_locator(LogLocator(subs=(1, 2, 5)))
-        axes.yaxis.set_major_formatter("{x:g}")
-        axes.yaxis.set_minor_formatter("")

@@ -7,11 +7,7 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 
 from asgrad._display.labels import literal_text
-from asgrad.experiments.comparison.views.canvas import (
-    Canvas,
-    FigureOptions,
-    format_y_axis,
-)
+from asgrad.experiments.comparison.views.canvas import Canvas, FigureOptions
 from asgrad.experiments.comparison.views.method_selection import MethodSelection
 from asgrad.experiments.sweeps.views.layout import Series, SweepLayout, miss_label
 
@@ -25,6 +21,8 @@ def plot_sweep(
     selection: MethodSelection, layout: SweepLayout, options: FigureOptions | None = None
 ) -> Figure:
     """Plot medians against a varied setting, with bars for the range over seeds."""
+    from asgrad.engine.replay._curve_plot import format_ticks
+
     canvas = Canvas([title for title, _ in layout.panels], options or FigureOptions())
     for i, (_, panel) in enumerate(layout.panels):
         for method, series in panel.items():
@@ -38,7 +36,7 @@ def plot_sweep(
         axes.set(xscale="log" if layout.x_scale == "log" else "linear", yscale=layout.y_scale)
     for axes in canvas.axes:  # after all scales are set, because each resets the shared ticks
         axes.set_ylim(layout.y_range)
-        format_y_axis(axes, selection.metric_name)
+        format_ticks(axes.yaxis, selection.metric_name == "accuracy")
         if names:
             positions = list(layout.ticks.values())
             axes.set_xticks(positions, names, usetex=False, **(slant if is_crowded else {}))
@@ -84,7 +82,10 @@ def _draw_series(
     shift = _shift(canvas, i, selection, layout, method)
     moved = offset_copy(axes.transData, canvas.figure, x=shift, units="points")
     options = {"linestyle": "none"} if is_category else {}
-    line = canvas.line(i, selection, method, series.x, median, transform=moved, **options)
+    (line,) = axes.plot(
+        series.x, median, transform=moved, **canvas.style(i, selection, method) | options
+    )
+    canvas.add_to_legend(i, {method: line})
     style = {"color": line.get_color(), "zorder": line.get_zorder(), "transform": moved}
     axes.update_datalim(np.column_stack([series.x, series.x]), updatey=False)
     bars = np.column_stack([series.x, series.x]), np.column_stack(layout.bars(series))
