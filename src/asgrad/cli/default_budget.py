@@ -8,7 +8,7 @@ from asgrad._runs.config_paths import MEASURED_TIMES
 from asgrad.experiments.comparison.planning._job_times import estimate_job_seconds
 from asgrad.experiments.sweeps.worker_times import resize_times
 from asgrad.problems import Problem
-from asgrad.recipes._clients import apply_clients, parse_clients
+from asgrad.recipes._clients import Clients, apply_clients, parse_clients
 from asgrad.recipes.parser import parse_recipes
 from asgrad.times import parse_times
 from asgrad.times.measured import Measured
@@ -23,7 +23,7 @@ def choose_budget(
     problem: Problem | Mapping[str, Problem],
     times: str,
     methods: Iterable[str],
-    clients: str | None = None,
+    clients: Clients | str | None = None,
 ) -> float:
     """Return the seconds of 60 jobs of the slowest worker, rounded to two digits.
 

@@ -28,12 +28,11 @@ from asgrad._utils._defaults import is_default
 from asgrad.encoders._default_feedback import without_default_feedback
 from asgrad.errors import AsgradError, warn
 from asgrad.experiments.comparison import validation
-from asgrad.experiments.comparison.kept_options import read_kept_options
 from asgrad.experiments.comparison.planning._goal import AS_GIVEN
 from asgrad.experiments.comparison.planning.initial_grid import parse_grid, parse_method_grids
 from asgrad.experiments.comparison.planning.own_metric import apply_score
 from asgrad.experiments.comparison.result import Comparison
-from asgrad.experiments.comparison.settings import AUTO, ComparisonSettings
+from asgrad.experiments.comparison.settings import AUTO, ComparisonSettings, list_keys, read_options
 from asgrad.experiments.comparison.storage import files
 from asgrad.experiments.comparison.storage.writer import (
     ComparisonWriter,
@@ -125,12 +124,14 @@ def describe_change(stored: Comparison, settings: ComparisonSettings) -> str:
         return f"it lacks the method {labels[0]}"
     seeds = [] if settings.seeds is None else validation.checked_seeds(settings.seeds)
     is_retired = settings.protocol in RETIRED_PROTOCOLS and asked["protocol"] in RETIRED_PROTOCOLS
-    n_extensions = asked.get("max_grid_extensions")
+    extended = read_options(asked, "extended")
     are_same = {
         "seeds": set(seeds) <= set(asked["seeds"]) and settings.seed in (None, asked["seed"]),
         "stepsizes": _has_stepsizes(asked, settings, recipes),
-        "max_grid_extensions": settings.max_grid_extensions in (None, n_extensions)
-        or (n_extensions is None and "max_grid_extensions" in asked),  # null: it was not recorded
+        **{  # a stored null means that the value was not recorded
+            name: getattr(settings, name) in (None, extended[name]) or asked.get(key, "") is None
+            for name, key in list_keys("extended").items()
+        },
         "protocol": settings.protocol in (None, asked["protocol"]) or is_retired,
         "metric": _has_metric(stored, settings),
         "target": _has_targets(stored, settings),
@@ -195,7 +196,7 @@ def _describe_mismatch(metadata: Mapping[str, Any], settings: ComparisonSettings
     """Return `describe_mismatch` for the stored identity and what `settings` give of one."""
     saved = metadata["identity"]
     identity = dict(saved)
-    for name, value in read_kept_options(saved).items():
+    for name, value in read_options(saved, "inherited").items():
         given = getattr(settings, name)
         given = str(parse_clients("compare", given)) if name == "clients" and given else given
         if given is not None and given != value:
@@ -218,8 +219,7 @@ def _describe_mismatch(metadata: Mapping[str, Any], settings: ComparisonSettings
     }
     is_shared = not isinstance(saved["times"], dict) and len(set(labels.values())) == 1
     identity["times"] = next(iter(labels.values())) if is_shared else labels
-    limits = "steps", "until_time", "jobs", "gradients"
-    identity |= {name: getattr(settings, name) for name in limits}
+    identity |= {key: getattr(settings, name) for name, key in list_keys("fixed").items()}
     return describe_mismatch(saved, identity)
 
 

@@ -20,7 +20,9 @@ OPTIONS = {"stepsizes": [0.1, 0.2], "steps": 6, "seeds": 3, "evaluations": 2, "m
 
 
 def count_bytes(problem, methods, stepsizes=OPTIONS["stepsizes"], **options):
-    settings = ComparisonSettings(problem, "fixed", methods, stepsizes, steps=60, **options)
+    settings = ComparisonSettings(
+        problem, "fixed", methods, stepsizes=stepsizes, steps=60, **options
+    )
     return memory.count_replay_bytes(make_plan(settings, {}))
 
 

@@ -71,7 +71,7 @@ def _count_reported_runs(plan: ComparisonPlan) -> int:
     """Return the runs of one scenario that keep their final models."""
     n_lanes = sum(count_reported_stepsizes(plan.for_method(recipe)) for recipe in plan.recipes)
     n_later = len({*plan.further_seeds} - plan.seeds_without_models)
-    n_later += count_follow_up_runs(replace(plan, is_precise=False))
+    n_later += count_follow_up_runs(replace(plan, options=replace(plan.options, precise=False)))
     return len(plan.seeds) * n_lanes + len(plan.recipes) * n_later
 
 

@@ -16,7 +16,8 @@ from asgrad._utils._settings import TUNED, Component
 from asgrad._utils.specs import is_given, is_momentum, label_name
 from asgrad.encoders import PrivateMomentum
 from asgrad.engine.replay.sparse_support import describe_momentum_cost
-from asgrad.errors import AsgradError, check_choice
+from asgrad.errors import AsgradError
+from asgrad.experiments.comparison.settings import SERVER_ONLY, WITH_ADAM
 from asgrad.experiments.comparison.variants._client_recipes import as_given, as_ordinary
 from asgrad.gossip import Gossip
 from asgrad.kernels import is_builtin
@@ -35,8 +36,6 @@ SERVER, WORKER, DELAYED = "server_momentum", "worker_momentum", "delayed_momentu
 EVERY = "momentum_every"
 MOMENTUM_NAMES = ("momentum", SERVER, WORKER, DELAYED)
 """The stored names. The server's has the second with local steps, or if the first is taken."""
-ALL_FORMS, SERVER_ONLY, WITH_ADAM = "all", "server", "with-adam"
-"""The values of the option `momentum_forms`."""
 SERVER_ONLY_NOTE = "Only the server's momentum was tried, which can favor synchronous methods."
 _ESTIMATORS = (MVR.name, RobustMu2.name)  # their momentum has another name
 
@@ -49,11 +48,8 @@ class Momentum(NamedTuple):
 
 
 def check_forms(caller: str, forms: str | None, has_momentum: bool) -> None:
-    """Validate `momentum_forms`, which has no effect unless the caller `has_momentum` to tune."""
-    if forms is None:
-        return
-    check_choice("momentum_forms", forms, (ALL_FORMS, SERVER_ONLY, WITH_ADAM))
-    if not has_momentum:
+    """Reject `momentum_forms`, which has no effect unless the caller `has_momentum` to tune."""
+    if forms is not None and not has_momentum:
         raise AsgradError(
             f"{caller}: momentum_forms={forms!r} needs tune_momentum=True (--tune-momentum)."
         )
