@@ -103,7 +103,7 @@ def trace_bound(trace: Trace, constants: Constants, stepsize: float) -> Guarante
     heuristic. The constants must hold at every model, which estimated ones may not.
 
     Time and memory grow with the number of steps and of workers; see
-    docs/theory/guarantees.md. Unlike `certify`, this function has no size limit.
+    docs/reference/limits.md. Unlike `certify`, this function has no size limit.
 
     Examples
     --------
