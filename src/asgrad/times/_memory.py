@@ -39,7 +39,7 @@ class Memory(Condition):
         if self.write is None:
             raise AsgradError(
                 "Memory: write is required: the seconds that applying one gradient takes, as in "
-                "memory:write=0.05. See docs/methods/shared-memory.md for how to choose it."
+                "memory:write=0.05. See docs/guide/without-a-server.md for how to choose it."
             )
         check_positive("Memory", "write", self.write)
 
