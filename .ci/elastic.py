@@ -47,4 +47,4 @@ def write_table(page: Path, columns: list[str], rows: Iterable[list[str]]) -> No
 if __name__ == "__main__":
     problem = Softmax("digits", n_workers=8, split="shared", batch=32)
     results = list(systems(problem, 0.1, SYSTEMS, steps=10_000))
-    write_table(DOCS / "theory/elastic-consistency.md", COLUMNS, map(consistency_row, results))
+    write_table(DOCS / "papers/elastic-consistency.md", COLUMNS, map(consistency_row, results))
