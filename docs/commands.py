@@ -15,7 +15,7 @@ def make_pages() -> dict[str, str]:
     commands = {name: command for name, command in group.commands.items() if not command.hidden}
     index = [
         "# Commands and options\n",
-        "[Command line](../../reference/command-line.md) explains lists, configuration files and "
+        "[Command line](../../reference/running.md) explains lists, configuration files and "
         "exit codes. The options on this page go before the command.\n",
         "| Command | Description |\n|---|---|",
     ]
