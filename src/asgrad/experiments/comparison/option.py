@@ -38,7 +38,7 @@ class Option(NamedTuple):
     is_advised: bool = False
     """Whether `advise` takes it, and passes it on to its comparisons."""
 
-    def validate(self, caller: str, name: str, value: object) -> object:
+    def validate(self, caller: str, name: str, value: object) -> Any:
         """Return the given `value` in its plain form; raise if it is invalid."""
         if self.check:
             return self.check(caller, name, value)
