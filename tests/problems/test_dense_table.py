@@ -17,7 +17,7 @@ from asgrad.problems import (
     _dense_table,
     _linear_dense,
     _shared_rows,
-    linear_models,
+    dataset_problem,
 )
 
 pytestmark = pytest.mark.slow
@@ -132,7 +132,7 @@ def test_training(check, workers, batch):
 @pytest.mark.parametrize("batch", [None, 9])
 def test_draws_share_one_table(check, monkeypatch, batch):
     monkeypatch.setattr(_shared_rows, "_MIN_ENTRIES", 0)
-    monkeypatch.setattr(linear_models, "_MIN_SAMPLED_PRODUCTS", 0)
+    monkeypatch.setattr(dataset_problem, "_MIN_SAMPLED_PRODUCTS", 0)
     source = make_problem(batch=batch, test=0.2, equal=True, evaluation_rows=30)._with_shared_rows()
     draws = [source.redraw(1), source.redraw(2), source.redraw(3)._with_validation(0.2)]
     draws.append(draws[0].with_sampled_evaluation(9, 0))
@@ -188,11 +188,12 @@ def test_which_problems_use_a_table(monkeypatch):
         make_problem(large, 0.9, batch=1),
         make_problem((6000, 10), 1, batch=1),
         make_problem(large, 1, Mine),
-        make_problem(large, 1, ag.problems.Perceptron),
         make_problem(large, 1, regularizer="lazy-l2", regularization=0.1),
         make_problem(large, 1, test=(sparse.eye(100), np.arange(100) % 2)),
     ]
     assert not any(other._uses_table for other in others)
+    network = make_problem(large, 1, ag.problems.Perceptron)
+    assert not _dense_table.is_table(network._packed_for_runs("float32").layout)
 
 
 def test_disk_cache_follows_the_tiles(monkeypatch):

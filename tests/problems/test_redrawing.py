@@ -160,7 +160,7 @@ def test_redraw_is_silent_and_stores_no_second_copy(no_warnings):
 def test_sampled_evaluation_keeps_gradients_and_estimates_the_loss(make, monkeypatch):
     problem = make("digits", n_workers=4, split="shuffled", batch=8, test=0.3)
     assert problem.with_sampled_evaluation(200, 0) is problem
-    monkeypatch.setattr("asgrad.problems.linear_models._MIN_SAMPLED_PRODUCTS", 0)
+    monkeypatch.setattr("asgrad.problems.dataset_problem._MIN_SAMPLED_PRODUCTS", 0)
     trace = ag.simulate("pure", "exponential", n_workers=4, steps=300)
     exact = ag.replay(trace, problem, 0.1, evaluations=1)
     copies = [problem.with_sampled_evaluation(200, seed) for seed in range(25)]

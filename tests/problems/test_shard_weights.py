@@ -7,7 +7,7 @@ from scipy import sparse
 
 import asgrad as ag
 from asgrad.experiments.comparison.measuring._subsample import evaluate_model
-from asgrad.problems import Logistic, Perceptron, Softmax, linear_models
+from asgrad.problems import Logistic, Perceptron, Softmax, dataset_problem
 
 pytestmark = pytest.mark.usefixtures("no_warnings")
 
@@ -42,7 +42,7 @@ def test_training_weights_the_shards():
 
 @pytest.mark.parametrize("kind", [Logistic, Perceptron])
 def test_subsample_of_tuning_weights_the_shards(kind, monkeypatch):
-    monkeypatch.setattr(linear_models, "_MIN_SAMPLED_PRODUCTS", 0)
+    monkeypatch.setattr(dataset_problem, "_MIN_SAMPLED_PRODUCTS", 0)
     problem = kind(FEATURES, LABELS, split=OWNERS, batch=4, x0="normal")
     sampled = problem.with_sampled_evaluation(40, 0)
     assert sampled is not problem

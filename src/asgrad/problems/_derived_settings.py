@@ -10,8 +10,8 @@ from scipy import sparse
 from asgrad._utils._settings import Component, Setting, to_plain
 from asgrad.problems._arguments import ARGUMENTS
 from asgrad.problems.base import Problem
+from asgrad.problems.dataset_problem import DatasetProblem
 from asgrad.problems.datasets.preprocessing import Preprocessing
-from asgrad.problems.linear_models import LinearModel
 from asgrad.problems.perceptron import Perceptron
 from asgrad.problems.quadratic import Tridiagonal
 
@@ -64,7 +64,7 @@ def _is_torch(problem: Problem) -> bool:
 
 def _list_feature_blocks(problem: Any) -> list[Any]:
     """Return the features of the training, test and dropped samples."""
-    if isinstance(problem, LinearModel) and hasattr(problem, "_dropped"):
+    if isinstance(problem, DatasetProblem) and hasattr(problem, "_dropped"):
         return [problem.features, problem.test_features, problem._dropped[0]]
     if not _is_torch(problem):
         return []

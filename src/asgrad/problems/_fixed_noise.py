@@ -42,7 +42,7 @@ def note_missing_key(problem: Any, draw: int, has_rng: bool) -> None:
 
 
 def _is_random(problem: Any) -> bool:
-    if hasattr(problem, "_largest_shard"):  # a linear model
+    if hasattr(problem, "_largest_shard"):  # a linear model or a compiled network
         return bool(0 < problem.batch < problem._largest_shard)
     return isinstance(noise := getattr(problem, "noise", None), float) and noise > 0
 

@@ -12,6 +12,7 @@ from typing import TypeGuard
 from asgrad.errors import AsgradError
 from asgrad.problems import linear
 from asgrad.problems.base import Problem
+from asgrad.problems.dataset_problem import DatasetProblem
 from asgrad.problems.linear_models import LinearModel
 
 _WIDE, _SPARSE_RATIO = 4096, 16
@@ -39,13 +40,13 @@ def has_linear_gradient(problem: Problem) -> TypeGuard[LinearModel]:
     return isinstance(problem, LinearModel) and problem.kernels().gradient is linear.gradient
 
 
-def count_batch_rows(problem: LinearModel) -> int:
+def count_batch_rows(problem: DatasetProblem) -> int:
     """Return the largest number of samples in one gradient."""
     largest = int(problem.shards.sizes.max())
     return min(problem.batch or largest, largest)
 
 
-def count_batch_entries(problem: LinearModel) -> float:
+def count_batch_entries(problem: DatasetProblem) -> float:
     """Return the mean number of nonzero features in a batch."""
     return float(count_batch_rows(problem) * problem.features.nnz / problem.features.shape[0])
 

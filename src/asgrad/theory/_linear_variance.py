@@ -13,7 +13,8 @@ import numpy as np
 from scipy import sparse
 
 from asgrad.kernels import is_builtin
-from asgrad.problems import LinearModel, Logistic, Perceptron, Problem, Softmax
+from asgrad.problems import Logistic, Perceptron, Problem, Softmax
+from asgrad.problems.dataset_problem import DatasetProblem
 
 _MAX_SLOPES = 1 << 20  # at a time, since there may be many classes
 _CANCELLATION = 64 * np.finfo(np.float64).eps
@@ -22,7 +23,7 @@ _CANCELLATION = 64 * np.finfo(np.float64).eps
 def has_exact_variance(problem: Problem) -> bool:
     """Return True for a linear model with the built-in gradient on independent batches."""
     hidden = getattr(problem, "hidden", ()) or getattr(problem, "_convolutions", ())
-    if not isinstance(problem, LinearModel) or problem.reshuffle or hidden:
+    if not isinstance(problem, DatasetProblem) or problem.reshuffle or hidden:
         return False
     return all(map(is_builtin, (problem.kernels().gradient, problem.pack, problem.packed)))
 
@@ -44,7 +45,9 @@ def compute_variances(problem: Any, models: np.ndarray) -> np.ndarray:
     return np.resize(variances, problem.n_workers)  # shared data is one shard
 
 
-def _compute_variance(problem: LinearModel, rows: Any, targets: np.ndarray, x: np.ndarray) -> float:
+def _compute_variance(
+    problem: DatasetProblem, rows: Any, targets: np.ndarray, x: np.ndarray
+) -> float:
     """Return the variance of the gradient at `x` of one of the `rows`."""
     from scipy.special import expit, softmax  # slow to import
 
@@ -53,7 +56,7 @@ def _compute_variance(problem: LinearModel, rows: Any, targets: np.ndarray, x: n
     for first in range(0, targets.size, n_rows):
         block, y = rows[first : first + n_rows], targets[first : first + n_rows, None]
         outputs = block @ weights
-        if isinstance(problem, Softmax):
+        if isinstance(problem, Softmax | Perceptron):
             slopes = softmax(outputs, axis=1) - (y == np.arange(problem.n_outputs))
         else:
             slopes = -y * expit(-y * outputs) if isinstance(problem, Logistic) else outputs - y

@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 
 import asgrad as ag
-from asgrad.problems import linear_models
+from asgrad.problems import dataset_problem
 
 pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("ignore::asgrad.errors.AsgradWarning")]
 METHODS = ("sync", "pure", "rennala")
@@ -107,7 +107,7 @@ def test_tuning_subsample_does_not_slow_the_tuned_method(seed, monkeypatch):
     options = {"metric": "loss", "target": target, "until_time": 60, "seed": seed, "force": True}
 
     (full,) = ag.compare(problem, "fixed", ["sync"], **options).outcomes()
-    monkeypatch.setattr(linear_models, "_MIN_SAMPLED_PRODUCTS", 0)
+    monkeypatch.setattr(dataset_problem, "_MIN_SAMPLED_PRODUCTS", 0)
     assert problem.with_sampled_evaluation(2000, 0) is not problem
     (sampled,) = ag.compare(problem, "fixed", ["sync"], **options).outcomes()
     assert sampled.median_time <= 1.15 * full.median_time < np.inf

@@ -4,14 +4,13 @@ from __future__ import annotations
 
 import copy
 from collections.abc import Iterator
-from itertools import pairwise
 from typing import Any
 
 import numpy as np
 import torch
 
 from asgrad.errors import AsgradError
-from asgrad.kernels.random import Purpose, generator, stream_key
+from asgrad.problems.samples import Limit, list_rows
 from asgrad.problems.sampling import sample_epoch_batch
 from asgrad.problems.torch.batch import Batch
 from asgrad.problems.torch.global_rng import seed_global_rngs
@@ -70,15 +69,14 @@ class ShardedData:
         self.source, self.bounds = source, bounds
         self._seed = seed
         self._checksums: dict[Any, tuple[int, int]] = {}
-        self.evaluated = [np.arange(first, end) for first, end in pairwise(bounds)]
+        self.evaluated = list_rows(bounds)
         if n_evaluated is not None and n_evaluated < source.n_rows:
             self.evaluated = self._draw_evaluated(n_evaluated, seed, min_size=1)
 
     def _draw_evaluated(self, n_evaluated: int, seed: int, min_size: int) -> list[np.ndarray]:
         """Return a random subset of the evaluated samples, with the same limit for every shard."""
-        rng = generator(stream_key(seed, Purpose.EVALUATION))
-        limit = max(min_size, n_evaluated // len(self.evaluated))
-        return [rows[np.sort(rng.permutation(len(rows))[:limit])] for rows in self.evaluated]
+        *shards, _ = Limit(n_evaluated, seed).draw(self.evaluated, min_size=min_size)
+        return [np.sort(rows) for rows in shards]
 
     def with_evaluated(self, n_evaluated: int | None) -> ShardedData:
         """Return these shards with another limit on the evaluated samples."""

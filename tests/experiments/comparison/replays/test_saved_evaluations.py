@@ -9,14 +9,14 @@ import pytest
 
 import asgrad as ag
 from asgrad.experiments.comparison.replays import executor
-from asgrad.problems import Perceptron, Softmax, linear_models
+from asgrad.problems import Perceptron, Softmax, dataset_problem
 
 
 @pytest.mark.long
 @pytest.mark.parametrize("split", ["shared", "iid"])
 @pytest.mark.parametrize("model", [Softmax, Perceptron, partial(Perceptron, gradient_norm=False)])
 def test_curves_equal_those_of_complete_evaluations(model, split, monkeypatch):
-    monkeypatch.setattr(linear_models, "_MIN_SAMPLED_PRODUCTS", 0)
+    monkeypatch.setattr(dataset_problem, "_MIN_SAMPLED_PRODUCTS", 0)
     features = np.random.default_rng(0).normal(size=(6300, 3))
     training, test = ((rows, rows.argmax(axis=1)) for rows in np.split(features, [6000]))
     problem = model(training, test=test, n_workers=2, split=split, batch=4)

@@ -148,7 +148,7 @@ def test_only_the_edited_method_is_computed(replayed, capsys):
 
 
 def test_state_that_a_pickle_omits_is_hashed(monkeypatch):
-    monkeypatch.setattr("asgrad.problems.linear_models._MIN_SAMPLED_PRODUCTS", 0)
+    monkeypatch.setattr("asgrad.problems.dataset_problem._MIN_SAMPLED_PRODUCTS", 0)
     problem = ag.problems.LeastSquares((np.eye(20), np.arange(20.0)), n_workers=2)
     sampled = [problem.with_sampled_evaluation(4, seed) for seed in (0, 1)]
     hashes = set(map(_run_hash.hash_problem, [problem, *sampled]))
