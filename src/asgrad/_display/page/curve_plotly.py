@@ -33,13 +33,13 @@ def render_charts(
 def _make_traces(method: str, series: Series, style: Mapping[str, Any]) -> list[dict[str, Any]]:
     """Return the traces of a method: its band, if it has several seeds, and its line."""
     red, green, blue = bytes.fromhex(style["color"][1:])
-    band = {
+    band: dict[str, Any] = {
         "x": round_values(np.append(series.x, series.x[::-1])),
         "y": round_values(np.append(series.low, series.high[::-1])),
         "fill": "toself", "fillcolor": f"rgba({red},{green},{blue},0.14)", "mode": "none",
         "hoverinfo": "skip",
     }  # fmt: skip
-    line = {
+    line: dict[str, Any] = {
         "x": round_values(series.x),
         "y": round_values(series.median),
         "name": plotly_label(method_name(method)),

@@ -61,10 +61,12 @@ def _make_view(context: ReportContext, curves: ScenarioCurves) -> ChartView | No
     known = np.isfinite(bound)
     drawn = lines | {_BOUND_LABEL: (bound[known], targets[known])}
     panel = Panel(drawn, curves.metrics["gradient_norm"])
-    charts = make_charts([panel], "times", best_so_far=True, scales=("log", "log"))
-    styles = {**context.styles, _BOUND_LABEL: {"color": "#000000", "dash": "dash", "width": 2.5}}
+    charts = make_charts([panel], "times", scales=("log", "log"))
+    styles: dict[str, Any] = {_BOUND_LABEL: {"color": "#000000", "dash": "dash", "width": 2.5}}
+    styles |= context.styles
     stepped = {name: {**styles[name], "shape": "hv"} for name in drawn}  # the best value so far
     (figure,) = render_charts(charts, stepped, _POINTS)
+    figure["layout"]["yaxis"]["title"] = {"text": f"‖∇f(x)‖{curves.measure.suffix}, best so far"}
     alt = (
         f"Gradient norm over time for {len(lines)} methods and the worst-case bound. "
         f"{curves.title}."
