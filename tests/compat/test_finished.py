@@ -204,6 +204,19 @@ def test_current_run_extends_from_python(sample, name, entry):
     assert_extends(name, sample.original, "ace")
 
 
+@for_each("comparison", where=lambda sample: sample.name == "comparison-torch")
+def test_pytorch_run_extends_although_its_stepsizes_were_batched(sample, name):
+    pytest.importorskip("torch")
+    from compat.own_modules import make_normalized_problem
+
+    problem = make_normalized_problem(n_workers=2, batch=8)
+    options = {"stepsizes": [0.01, 0.03, 0.1, 0.3], "until_time": 12, "evaluations": 4, "seeds": 2}
+    ag.compare(problem, "linear", ["sync", "pure", "ace"], **options, out=name, resume=True)
+    assert_extends(name, sample.original, "ace")
+    ag.compare(problem, "linear", ["sync", "pure", "ace"], **options, out="fresh")
+    assert_same_results(name, "fresh")
+
+
 @for_each("suite", where=is_outdated)
 def test_outdated_run_of_a_suite_is_never_ranked(name, entry, error_line):
     reason = "version" if "version" in entry["asked"] else "rules have since been corrected"
