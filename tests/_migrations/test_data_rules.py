@@ -84,6 +84,23 @@ def test_table_keeps_its_far_values_and_copies(monkeypatch):
     assert np.array_equal(problem.redraw(1).test_features.toarray(), expected)
 
 
+def test_table_keeps_the_zeros_of_its_unknown_categories(monkeypatch):
+    table = pd.DataFrame({"town": ["ash", "birch"] * 30, "y": Y})
+    test = pd.DataFrame({"town": ["ash", "cedar"], "y": [0, 1]})
+    with monkeypatch.context() as patch:
+        stored = {"unknown categories": False}
+        patch.setattr("asgrad.problems.datasets.table_reader.get_stored_preparation", stored.copy)
+        saved = fingerprint(ag.problems.Logistic(table, label="y", test=test))
+    del saved["preparation"]
+    assert may_differ(saved)
+    problem = ag.problems.Logistic(table, label="y", test=test)
+    assert problem.test_features.toarray().tolist() == [[1, 0, 1], [0.5, 0.5, 1]]
+    with pytest.warns(AsgradWarning, match="read its data differently"):
+        match_fingerprint(problem, saved)
+    assert problem.test_features.toarray().tolist() == [[1, 0, 1], [0, 0, 1]]
+    assert not difference(saved, fingerprint(problem))
+
+
 def test_table_without_far_values_gains_no_limits():
     table = pd.DataFrame({"a": X[:, 0], "y": Y})
     problem, new = ag.problems.Logistic(table, label="y"), pd.DataFrame({"a": [1e4]})

@@ -186,9 +186,10 @@ def test_stored_run_keeps_its_reading_of_booleans(tmp_path, monkeypatch, is_old)
     command("train --resume a --steps 20")
     for run in map(Path, "ab"):  # the new run b reads the table by the current rules
         problem = LeastSquares("old.csv", label="y", test="new.csv", n_workers=2)
-        current = problem.test_features.toarray()
+        features = problem.test_features.toarray()
         match_fingerprint(problem, json.loads((run / "run.json").read_text())["problem"])
-        features = current * ([1, 0, 0, 1] if is_old and run.name == "a" else 1)
+        if is_old and run.name == "a":
+            features[:, 1:3] = 1 / 2  # 1 and 0 are unknown categories
         assert np.array_equal(problem.test_features.toarray(), features)
         errors = features @ load_file(run / "model.safetensors")["model"] - NUMBERED.y
         found = read_table(run / METRICS_FILE)["test_loss"][-1]

@@ -12,7 +12,7 @@ PREPARATION = "preparation"
 """Key of these decisions in a fingerprint, and among the readings of a run."""
 UNPREPARED: dict[str, Any] = {
     "divisor": 1.0, "byte divisor": 255.0, "center": 0.0, "far values": False, "copies": False,
-    "respelled test": False,
+    "respelled test": False, "unknown categories": False,
 }  # fmt: skip
 """What those runs used; see `asgrad.problems.datasets.stored_preparation`."""
 

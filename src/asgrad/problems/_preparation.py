@@ -35,6 +35,7 @@ def record_preparation(
     found = {
         "center": center,
         "far values": fitted and any(fitted._has_far_values(p.table) for p in parts if p.table),
+        "unknown categories": fitted and test and test.table and fitted._has_unknown(test.table),
         "copies": training._lacks_copies,
         "respelled test": test is not None and test._is_respelled,
     }

@@ -130,7 +130,7 @@ def encode_categories(known, new):
     encoding = fit(pd.DataFrame({"c": np.resize(known, 40)}))
     features = encoding.encode(pd.DataFrame({"c": new})).features.toarray()[:, :-1]
     names = {index: name for name, index in encoding.categorical[0][1].items()}
-    return [names[row.argmax()] if row.any() else None for row in features]
+    return [names[row.argmax()] if row.max() == 1 else None for row in features]
 
 
 def test_marks_in_a_data_frame_are_missing_as_in_training():

@@ -101,7 +101,7 @@ def test_test_file_uses_training_preprocessing(write, error_line):
     test = write("result,city,weight\nPASS,graz,\npass,Wien,0\n", "test.csv")
     problem = Logistic(write(CLEAN), label="result", owner="lab", test=test)
     scaled = (np.array([1350.25, 0]) - WEIGHTS.mean()) / WEIGHTS.std()
-    expected = [[scaled[0], 0, 1, 0, 1], [scaled[1], 0, 0, 0, 1]]
+    expected = [[scaled[0], 0, 1, 0, 1], [scaled[1], 1 / 3, 1 / 3, 1 / 3, 1]]
     np.testing.assert_allclose(problem.test_features.toarray(), expected)
     new_rows = pd.read_csv(test).drop(columns="result")
     np.testing.assert_allclose(problem.preprocessing.transform(new_rows).toarray(), expected)

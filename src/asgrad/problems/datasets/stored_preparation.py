@@ -5,6 +5,7 @@ A problem records those that changed its data, and a stored run replaces them:
 - "byte divisor" divides images that a file holds as bytes, and "divisor" all other features.
 - "center" is the intercept at which least squares starts, and where its penalty is zero.
 - "far values" states whether those count as missing.
+- "unknown categories" states whether those of test rows count as their column's average.
 - "copies" states whether equal rows stay on one side of a test split.
 - "respelled test" states whether an .npz file's test set counts under a name such as X_test.
 """

@@ -277,5 +277,6 @@ class TableReader:
             self._options, tuple(self._header), roles, parser.placeholders, parser.profiles,
             {self._checksum: self._stored or self._decisions | {"columns": parser.decisions}},
             grid.layout.get("encoding", "utf-8"), get_stored_preparation().get("far values", True),
+            get_stored_preparation().get("unknown categories", True),
         )  # fmt: skip
         return table if is_complete.all() else table.take(np.flatnonzero(is_complete))
