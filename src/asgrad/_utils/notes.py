@@ -6,7 +6,8 @@ contains the user's names. A plain string counts as a finding, so formatting a n
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+import re
+from collections.abc import Callable, Iterable, Mapping
 
 
 class Note(str):
@@ -33,6 +34,14 @@ def get_finding(note: str) -> str:
 def join_notes(*notes: str) -> Note:
     """Join `notes` with spaces, and likewise their findings."""
     return Note(" ".join(notes), " ".join(map(get_finding, notes)))
+
+
+def rename_recipes(text: str, recipes: Iterable[str], name: Callable[[str], str]) -> str:
+    """Return `text` with the display `name` of each of the labels `recipes`."""
+    labels = "|".join(map(re.escape, sorted(recipes, key=len, reverse=True)))
+    # Quoted words are names in the user's data, and "at random" is no method.
+    whole_recipe = rf"(?<![\w+=/'-])(?<! at )(?:{labels})(?![\w+=-]|[:.,]\w)"
+    return re.sub(whole_recipe, lambda match: name(match[0]), text) if labels else text
 
 
 def map_findings(notes: Iterable[str]) -> dict[str, str]:
