@@ -27,9 +27,9 @@ _DEFAULT_STACK_BYTES = 2 << 20  # glibc's choice if the stack size is unlimited
 _SIMULATE_HINT = "; for more workers, use virtual time (ag.Virtual or simulate)"
 
 
-def check_worker_count(caller: str, value: object, name: str = "n_workers") -> int:
+def check_worker_count(caller: str, value: object) -> int:
     """Return `value` as an int if it is a supported number of workers, else raise."""
-    return check_integer(caller, name, value, minimum=1, maximum=MAX_WORKERS)
+    return check_integer(caller, "n_workers", value, minimum=1, maximum=MAX_WORKERS)
 
 
 def check_thread_count(caller: str, value: object) -> int:

@@ -235,9 +235,7 @@ def make_verdict(
     return Verdict(claim, summary, rule, by_step, by_time, measurements, partial, source)
 
 
-def make_measurements(
-    quantity: str, values: _Value | Mapping[str, _Value], paper: str = ""
-) -> list[Measurement]:
+def make_measurements(quantity: str, values: _Value | Mapping[str, _Value]) -> list[Measurement]:
     """Return the measurements of one quantity.
 
     Parameters
@@ -246,11 +244,9 @@ def make_measurements(
         Name of the quantity.
     values : Estimate, float, str or mapping
         One value, or one value per scenario name. Strings are used as they are.
-    paper : str
-        The paper's value, if known.
     """
     by_case = values if isinstance(values, Mapping) else {"": values}
-    return [Measurement(quantity, case, paper, _format(value)) for case, value in by_case.items()]
+    return [Measurement(quantity, case, "", _format(value)) for case, value in by_case.items()]
 
 
 def all_hold(results: Collection[bool | None]) -> bool | None:
