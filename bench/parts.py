@@ -16,7 +16,7 @@ from scipy import sparse
 
 import asgrad as ag
 from asgrad.kernels.vectors import aligned_zeros
-from asgrad.problems import linear
+from asgrad.problems.linear import kernels as linear
 from asgrad.problems.sampling import FEATURES, HEAD, N_SHARDS, N_STORED
 from bench import notebook
 

@@ -10,7 +10,7 @@ import pytest
 from asgrad._runs.config import TrainConfig
 from asgrad.experiments.comparison.config import CompareConfig
 from asgrad.problems import LeastSquares
-from asgrad.problems._description import list_notes
+from asgrad.problems.description import list_notes
 from asgrad.training.stored_run import StoredTraining
 from cli.helpers import asgrad, get_error
 

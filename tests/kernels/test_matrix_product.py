@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 
 from asgrad.kernels._matrix_product import FUSED, IN_PANELS, UNFUSED_NONZERO, multiply_matrices
-from asgrad.problems._panels import to_panels
+from asgrad.problems.linear.panels import to_panels
 
 pytestmark = pytest.mark.slow
 

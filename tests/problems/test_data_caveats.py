@@ -5,9 +5,9 @@ import pytest
 
 import asgrad as ag
 from asgrad.experiments.standard_suite.definition import LATEST, NETWORKS, SMALL, Definition
-from asgrad.problems._data_caveats import describe_guessing
-from asgrad.problems._preparation import get_preparation
+from asgrad.problems.datasets.caveats import describe_guessing
 from asgrad.problems.datasets.download import FASHION_MNIST_FOLDER
+from asgrad.problems.datasets.preparation import get_preparation
 
 RNG = np.random.default_rng(0)
 X, Y = RNG.normal(size=(200, 12)).round(1), RNG.integers(2, size=200)

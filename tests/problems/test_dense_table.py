@@ -10,15 +10,8 @@ import asgrad as ag
 from asgrad.engine.replay import prepare
 from asgrad.kernels import _row_tiles
 from asgrad.kernels.cache import fingerprint
-from asgrad.problems import (
-    LeastSquares,
-    Logistic,
-    Softmax,
-    _dense_table,
-    _linear_dense,
-    _shared_rows,
-    dataset_problem,
-)
+from asgrad.problems import LeastSquares, Logistic, Softmax, dataset_problem, shared_rows
+from asgrad.problems.linear import dense_kernels, dense_table
 
 pytestmark = pytest.mark.slow
 DTYPES = pytest.mark.parametrize("dtype", ["float64", "float32"])
@@ -27,7 +20,7 @@ DTYPES = pytest.mark.parametrize("dtype", ["float64", "float32"])
 @pytest.fixture
 def use_table(monkeypatch):
     def use(is_used=True):
-        monkeypatch.setattr(_dense_table, "benefits_from_table", lambda *_: is_used)
+        monkeypatch.setattr(dense_table, "benefits_from_table", lambda *_: is_used)
 
     use()
     return use
@@ -100,8 +93,8 @@ def test_kernels_keep_their_bits(seed, dtype):
     for _ in range(40):
         problem = draw_problem(rng)
         table, rows = problem._pack_table(dtype), problem.pack(dtype)
-        assert problem._kernels_for(table).gradient is _linear_dense.gradient
-        for pair in zip(_dense_table.to_sparse(table), rows, strict=True):
+        assert problem._kernels_for(table).gradient is dense_kernels.gradient
+        for pair in zip(dense_table.to_sparse(table), rows, strict=True):
             np.testing.assert_array_equal(*pair, strict=True)
         for n_lanes in (1, 2, rng.integers(3, 9), rng.integers(8, 41)):
             scales = rng.choice([1, 1, 0.1, 0, 1e3, np.finfo(dtype).max / 8], n_lanes)
@@ -131,7 +124,7 @@ def test_training(check, workers, batch):
 
 @pytest.mark.parametrize("batch", [None, 9])
 def test_draws_share_one_table(check, monkeypatch, batch):
-    monkeypatch.setattr(_shared_rows, "_MIN_ENTRIES", 0)
+    monkeypatch.setattr(shared_rows, "_MIN_ENTRIES", 0)
     monkeypatch.setattr(dataset_problem, "_MIN_SAMPLED_PRODUCTS", 0)
     source = make_problem(batch=batch, test=0.2, equal=True, evaluation_rows=30)._with_shared_rows()
     draws = [source.redraw(1), source.redraw(2), source.redraw(3)._with_validation(0.2)]
@@ -176,7 +169,7 @@ def test_which_problems_use_a_table(monkeypatch):
     class Mine(Logistic):
         pass
 
-    monkeypatch.setattr(_dense_table, "_has_masked_loads", lambda: True)
+    monkeypatch.setattr(dense_table, "_has_masked_loads", lambda: True)
     large = (600, 100)
     problem = make_problem(large, 1)
     assert problem._uses_table
@@ -193,10 +186,10 @@ def test_which_problems_use_a_table(monkeypatch):
     ]
     assert not any(other._uses_table for other in others)
     network = make_problem(large, 1, ag.problems.Perceptron)
-    assert not _dense_table.is_table(network._packed_for_runs("float32").layout)
+    assert not dense_table.is_table(network._packed_for_runs("float32").layout)
 
 
 def test_disk_cache_follows_the_tiles(monkeypatch):
-    before = fingerprint(_linear_dense.gradient.py_func)
+    before = fingerprint(dense_kernels.gradient.py_func)
     monkeypatch.setattr(_row_tiles, "_ALIGNMENT", 1)
-    assert fingerprint(_linear_dense.gradient.py_func) != before
+    assert fingerprint(dense_kernels.gradient.py_func) != before

@@ -7,7 +7,7 @@ import pytest
 
 import asgrad as ag
 from asgrad.problems import Logistic, Perceptron, Softmax
-from asgrad.problems._derived_settings import read_features, read_initial_model
+from asgrad.problems.derived_settings import read_features, read_initial_model
 
 
 def describe(problem, **options):

@@ -7,8 +7,8 @@ import pytest
 from scipy import sparse
 
 import asgrad as ag
-from asgrad.problems import linear_models
-from asgrad.problems.gram_eigenvalue import largest_eigenvalue
+from asgrad.problems.linear import models as linear_models
+from asgrad.problems.linear.gram_eigenvalue import largest_eigenvalue
 
 
 @pytest.mark.parametrize("shape", [(2600, 200), (200, 2600)])

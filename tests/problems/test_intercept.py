@@ -5,7 +5,8 @@ import pandas as pd
 import pytest
 
 import asgrad as ag
-from asgrad.problems import LeastSquares, _dense_table
+from asgrad.problems import LeastSquares
+from asgrad.problems.linear import dense_table
 
 RNG = np.random.default_rng(0)
 X = RNG.normal(size=(60, 3))
@@ -43,7 +44,7 @@ def test_objective_of_every_draw(regularizer, is_table):
 
 @pytest.mark.parametrize("form", ["sparse", "dense", "lazy", "lazy thread"])
 def test_steps_follow_the_centered_penalty(form, monkeypatch):
-    monkeypatch.setattr(_dense_table, "benefits_from_table", lambda *_: form == "dense")
+    monkeypatch.setattr(dense_table, "benefits_from_table", lambda *_: form == "dense")
     regularizer = "lazy-l2" if "lazy" in form else "l2"
     problem = LeastSquares(TABLE, label="y", regularizer=regularizer, batch=60, **OPTIONS)
     rows, x = problem.features.toarray(), get_center(problem)

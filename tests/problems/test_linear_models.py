@@ -18,7 +18,7 @@ from asgrad.problems import (
     Tridiagonal,
     load,
 )
-from asgrad.problems.linear_models import select_model
+from asgrad.problems.linear.models import select_model
 from asgrad.problems.split import Shards
 
 pytestmark = pytest.mark.slow

@@ -16,7 +16,8 @@ import pytest
 
 import asgrad as ag
 from asgrad._runs import problem_config
-from asgrad.problems import Perceptron, perceptron
+from asgrad.problems import Perceptron
+from asgrad.problems.compiled_networks import perceptron
 
 pytestmark = pytest.mark.slow
 

@@ -8,7 +8,7 @@ import pytest
 
 import asgrad as ag
 from asgrad.errors import AsgradWarning
-from asgrad.problems._score_inputs import describe_misreading
+from asgrad.problems.score_inputs import describe_misreading
 
 pytestmark = pytest.mark.slow
 A = np.random.default_rng(0).normal(size=(120, 3))

@@ -12,8 +12,8 @@ from numpy.testing import assert_array_equal
 
 import asgrad as ag
 from asgrad.experiments.comparison.replays.executor import ReplayPool, Validation
-from asgrad.problems import _shared_rows
-from asgrad.problems._shared_rows import SharedRows
+from asgrad.problems import shared_rows
+from asgrad.problems.shared_rows import SharedRows
 
 RNG = np.random.default_rng(0)
 X = RNG.normal(size=(103, 6)) * (RNG.random((103, 6)) < 0.6)
@@ -23,7 +23,7 @@ FORWARD = {"gradient_norm": False, "evaluation_rows": 20}
 
 @pytest.fixture(autouse=True)
 def share_small_data(monkeypatch):
-    monkeypatch.setattr(_shared_rows, "_MIN_ENTRIES", 0)
+    monkeypatch.setattr(shared_rows, "_MIN_ENTRIES", 0)
 
 
 def assert_same_runs(actual, expected):

@@ -5,7 +5,8 @@ import pytest
 from numpy.testing import assert_array_equal
 from scipy import sparse
 
-from asgrad.problems import linear, quadratic
+from asgrad.problems import quadratic
+from asgrad.problems.linear import kernels as linear
 
 pytestmark = [pytest.mark.slow, pytest.mark.parametrize("dtype", ["float32", "float64"])]
 

@@ -15,7 +15,7 @@ import pytest
 
 import asgrad as ag
 from asgrad.engine.replay.corrections import find_corrections
-from asgrad.problems._settings import read_object
+from asgrad.problems.settings import read_object
 from asgrad.recipes import parse_recipe
 from asgrad.recipes._tuning_ranges import list_tuning_ranges
 from support.user_classes import OwnProblem

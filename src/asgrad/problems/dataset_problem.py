@@ -30,22 +30,22 @@ from asgrad.errors import (
 )
 from asgrad.kernels import is_builtin
 from asgrad.problems import sampling
-from asgrad.problems._data_caveats import note_data, note_guessing
-from asgrad.problems._preparation import allow_rebuilding, prepare, record_preparation
-from asgrad.problems._score_recording import records_score
-from asgrad.problems._scoring import Predictor, scores_model
-from asgrad.problems._shard_weights import needs_weights, weigh_accuracy
-from asgrad.problems._shared_rows import SampleStore, SharedRows, should_share, stack_rows
 from asgrad.problems.base import CompiledProblem, Packed
+from asgrad.problems.datasets.caveats import note_data, note_guessing
 from asgrad.problems.datasets.dataset import Dataset, Features, check_order, with_test_labels
 from asgrad.problems.datasets.holdout import hold_out
 from asgrad.problems.datasets.loading import DataSource, load
+from asgrad.problems.datasets.preparation import allow_rebuilding, prepare, record_preparation
 from asgrad.problems.datasets.table_options import Column, Columns, Marks
 from asgrad.problems.fingerprint import ROW_LIMIT, stored_as
 from asgrad.problems.initialization import make_x0
 from asgrad.problems.partitioned import PartitionedProblem
 from asgrad.problems.redrawing import DataOrigin, make_model_origin
 from asgrad.problems.samples import Limit, Samples, list_rows
+from asgrad.problems.score_recording import records_score
+from asgrad.problems.scoring import Predictor, scores_model
+from asgrad.problems.shard_weights import needs_weights, weigh_accuracy
+from asgrad.problems.shared_rows import SampleStore, SharedRows, should_share, stack_rows
 from asgrad.problems.split import (
     DEFAULT_SPLIT,
     default_n_workers,

@@ -10,7 +10,7 @@ import pytest
 import asgrad as ag
 from asgrad.engine.replay import precompile
 from asgrad.kernels.cache import is_cached
-from asgrad.problems.linear import gradient
+from asgrad.problems.linear.kernels import gradient
 
 pytestmark = pytest.mark.slow
 

@@ -18,7 +18,7 @@ from asgrad.problems import LeastSquares, Logistic, Softmax, load
 from asgrad.problems.datasets.holdout import hold_out
 from asgrad.problems.datasets.table_files import read_table
 from asgrad.problems.datasets.table_options import TableOptions
-from asgrad.problems.linear_models import select_model
+from asgrad.problems.linear.models import select_model
 
 pytestmark = pytest.mark.slow
 

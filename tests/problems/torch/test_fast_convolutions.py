@@ -18,7 +18,7 @@ import asgrad as ag
 from asgrad.errors import AsgradError, AsgradWarning
 from asgrad.experiments.comparison.running import cost
 from asgrad.problems.torch import TorchProblem
-from asgrad.problems.torch._fast_convolutions import FastConvolutions, UnsupportedModuleError
+from asgrad.problems.torch.fast_convolutions import FastConvolutions, UnsupportedModuleError
 from asgrad.problems.torch.reproducibility import reproducible_settings
 from cli.helpers import asgrad
 

@@ -12,7 +12,7 @@ from torch.nn import functional
 
 import asgrad as ag
 from asgrad.errors import AsgradWarning
-from asgrad.problems.torch import TorchProblem, _traits
+from asgrad.problems.torch import TorchProblem, traits
 from asgrad.problems.torch.global_rng import get_global_rng_state
 from asgrad.theory._assumptions import INDEPENDENT, SMOOTH, UNBIASED, check_assumptions
 
@@ -148,7 +148,7 @@ def test_probe_changes_nothing_and_printing_does_not_probe(monkeypatch):
     trace = ag.simulate("sync", "fixed", n_workers=2, steps=3)
     with pytest.warns(AsgradWarning, match="Dropout.*BatchNorm"):
         certificate = ag.theory.certify(trace, problem, 0.1, constants=ag.theory.Constants())
-    monkeypatch.setattr(_traits, "_differentiate", lambda _: pytest.fail("probed"))
+    monkeypatch.setattr(traits, "_differentiate", lambda _: pytest.fail("probed"))
     assert "Dropout" in f"{certificate} {certificate!r}"
 
 
@@ -216,6 +216,6 @@ def test_weight_of_a_rare_class(rare, form):
 @pytest.mark.parametrize("name", ["CudnnRnnBackward0", "MiopenRnnBackward0"])
 def test_recurrent_layers_of_gpus(name):
     assert hasattr(getattr(torch._C._functions, name), "_saved_mode")
-    for mode, traits in enumerate([[("kinks", "Relu")], [], [], []]):  # ReLU, Tanh, LSTM, GRU
+    for mode, expected in enumerate([[("kinks", "Relu")], [], [], []]):  # ReLU, Tanh, LSTM, GRU
         node = type(name, (), {"name": lambda: name, "next_functions": (), "_saved_mode": mode})
-        assert list(_traits._inspect_graph(SimpleNamespace(grad_fn=node))) == traits
+        assert list(traits._inspect_graph(SimpleNamespace(grad_fn=node))) == expected

@@ -28,9 +28,9 @@ from asgrad.engine.replay.loop import (
 from asgrad.engine.replay.plan import Plan
 from asgrad.kernels import entry_point, inlined, is_builtin
 from asgrad.optimizers.sgd import _sgd
-from asgrad.problems._python_kernel import pack_python, python_gradient, suits_python_gradient
 from asgrad.problems.base import CompiledProblem, Packed, Problem
 from asgrad.problems.kernel_signatures import gradient_type
+from asgrad.problems.python_kernel import pack_python, python_gradient, suits_python_gradient
 from asgrad.recipes import Parts
 from asgrad.work import Aggregator, Estimator
 

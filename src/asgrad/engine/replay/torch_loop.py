@@ -25,7 +25,7 @@ from asgrad.engine.replay.plan import USED
 from asgrad.engine.replay.torch_optimizer import TorchOptimizer
 from asgrad.engine.replay.torch_support import get_row_steps
 from asgrad.optimizers import Adam
-from asgrad.problems.torch._resident import ResidentModel, Tensors, zeros_like
+from asgrad.problems.torch.resident_model import ResidentModel, Tensors, zeros_like
 from asgrad.work._local_options import get_local_options, keeps_moments
 
 

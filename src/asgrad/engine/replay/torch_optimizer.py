@@ -8,7 +8,7 @@ import numpy as np
 import torch
 
 from asgrad.optimizers import Adam, DelayedNesterov, HeavyBall, Nesterov, Optimizer
-from asgrad.problems.torch._resident import Tensors, zeros_like
+from asgrad.problems.torch.resident_model import Tensors, zeros_like
 
 _FUSED_DEVICES = "cpu", "cuda", "mps", "xpu"
 

@@ -18,9 +18,9 @@ from asgrad.engine.replay.torch_loop import TorchLoop
 from asgrad.engine.replay.torch_support import estimate_torch_bytes
 from asgrad.errors import AsgradError
 from asgrad.kernels.random import Purpose, stream_key
-from asgrad.problems.torch._resident import ResidentModel, is_out_of_memory
 from asgrad.problems.torch.flat_module import as_array
 from asgrad.problems.torch.reproducibility import reproducible_settings
+from asgrad.problems.torch.resident_model import ResidentModel, is_out_of_memory
 
 
 @dataclass

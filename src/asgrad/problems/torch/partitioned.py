@@ -11,10 +11,10 @@ import torch
 from torch.nn.modules.batchnorm import _BatchNorm
 
 from asgrad.errors import AsgradError
-from asgrad.problems._shard_weights import needs_weights
 from asgrad.problems.base import Problem
 from asgrad.problems.partitioned import PartitionedProblem
 from asgrad.problems.samples import Samples
+from asgrad.problems.shard_weights import needs_weights
 from asgrad.problems.split import Shards
 from asgrad.problems.torch.batch import get_tensors, map_tensors
 from asgrad.problems.torch.iterable import IterableShards

@@ -15,12 +15,12 @@ from torch.utils._python_dispatch import TorchDispatchMode
 from asgrad.kernels.vectors import aligned_zeros
 from asgrad.problems.base import NeededRange
 from asgrad.problems.torch.batch import get_tensors
-from asgrad.problems.torch.vectorized import VectorizedProblem
+from asgrad.problems.torch.gradients import GradientProblem
 
 
 def adapt_to_threads(
-    problem: VectorizedProblem, places: Sequence[np.ndarray], needed: NeededRange | None
-) -> VectorizedProblem:
+    problem: GradientProblem, places: Sequence[np.ndarray], needed: NeededRange | None
+) -> GradientProblem:
     """Return a copy of a problem that is faster on threads that share the model.
 
     The copy computes directly on the model buffers `places`, and differentiates only the
@@ -48,8 +48,8 @@ def adapt_to_threads(
 
 
 def _copy_with(
-    problem: VectorizedProblem, places: Sequence[np.ndarray] = (), needed: NeededRange | None = None
-) -> VectorizedProblem:
+    problem: GradientProblem, places: Sequence[np.ndarray] = (), needed: NeededRange | None = None
+) -> GradientProblem:
     """Return a copy of the problem that uses the model buffers `places` and the range `needed`."""
     clone = copy.copy(problem)
     clone._module, clone._needed = problem._module.with_shared_models(places), needed
@@ -57,7 +57,7 @@ def _copy_with(
 
 
 def _supports_zero_copy(
-    problem: VectorizedProblem, probes: list[np.ndarray], reference: np.ndarray
+    problem: GradientProblem, probes: list[np.ndarray], reference: np.ndarray
 ) -> bool:
     """Return True if the module's parameters can be views of shared models.
 

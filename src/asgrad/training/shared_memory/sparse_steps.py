@@ -7,14 +7,14 @@ from asgrad.errors import AsgradError, warn
 from asgrad.kernels import is_builtin
 from asgrad.memory import Downpour, Hogwild, Scheme, SharedMemory
 from asgrad.methods import Pure
-from asgrad.problems._sparsity import (
+from asgrad.problems.base import Problem
+from asgrad.problems.linear.sparse_gradients import sparse_gradient
+from asgrad.problems.linear.sparsity import (
     count_batch_entries,
     has_lazy_l2,
     has_linear_gradient,
     is_very_sparse,
 )
-from asgrad.problems.base import Problem
-from asgrad.problems.sparse_gradients import sparse_gradient
 from asgrad.recipes import Recipe
 from asgrad.training.workers.base import Workers
 from asgrad.training.workers.threads import Threads

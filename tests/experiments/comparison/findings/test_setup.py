@@ -15,7 +15,7 @@ import pytest
 import asgrad as ag
 from asgrad._utils.catalog import catalogue
 from asgrad.experiments.comparison._setup_recording import read_times
-from asgrad.problems._settings import read_problem
+from asgrad.problems.settings import read_problem
 from asgrad.recipes import parse_recipe
 from asgrad.recipes._settings import read_recipe
 from asgrad.recipes.base import is_part

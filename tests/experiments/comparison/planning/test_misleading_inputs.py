@@ -8,8 +8,8 @@ import pandas as pd
 import pytest
 
 import asgrad as ag
-from asgrad.problems._data_caveats import describe_majority
-from asgrad.problems.linear_models import select_model
+from asgrad.problems.datasets.caveats import describe_majority
+from asgrad.problems.linear.models import select_model
 from asgrad.times.measured import describe_order_bias
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("no_figures")]

@@ -13,7 +13,7 @@ from sklearn import metrics
 
 import asgrad as ag
 from asgrad.experiments.comparison.planning.initial_grid import find_grid_smoothness
-from asgrad.problems._score_inputs import describe_misreading
+from asgrad.problems.score_inputs import describe_misreading
 
 pytestmark = pytest.mark.slow
 SMALL = {"until_time": 20, "stepsizes": [0.1], "seeds": 1, "evaluations": 2, "force": True}

@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 
 import asgrad as ag
-from asgrad.problems._description import describe_with_split
+from asgrad.problems.description import describe_with_split
 from support.fake_results import comparison, line
 
 QUICK = {"stepsizes": [0.1], "seeds": 1, "steps": 2}

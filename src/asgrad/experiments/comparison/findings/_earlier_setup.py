@@ -20,7 +20,7 @@ from asgrad.experiments.comparison.findings._setup_record import (
     read_record,
 )
 from asgrad.experiments.comparison.findings.records import ComparisonLike, summarize_methods
-from asgrad.problems._settings import with_fingerprint
+from asgrad.problems.settings import with_fingerprint
 from asgrad.times import ScaledTimes, Stragglers, parse_times
 
 # Only these labels are parsed. Others may name files that are gone, or a user's class.

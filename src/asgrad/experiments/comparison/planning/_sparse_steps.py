@@ -13,7 +13,7 @@ from asgrad.engine.replay.sparse_support import (
     warn_of_dense_steps,
 )
 from asgrad.problems import Problem
-from asgrad.problems._sparsity import has_lazy_l2, prefers_sparse_steps, reject_lazy_l2
+from asgrad.problems.linear.sparsity import has_lazy_l2, prefers_sparse_steps, reject_lazy_l2
 from asgrad.recipes import Recipe
 
 

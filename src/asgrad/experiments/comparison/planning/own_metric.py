@@ -17,9 +17,9 @@ from asgrad.errors import AsgradError, warn
 from asgrad.experiments.comparison.measuring.selection import CRITERIA
 from asgrad.experiments.comparison.settings import ComparisonSettings
 from asgrad.problems import Problem
-from asgrad.problems._score import Score, as_score, check_score_name
-from asgrad.problems._score_inputs import describe_misreading
-from asgrad.problems._scoring import make_predictor, probe_score, with_score
+from asgrad.problems.score import Score, as_score, check_score_name
+from asgrad.problems.score_inputs import describe_misreading
+from asgrad.problems.scoring import make_predictor, probe_score, with_score
 
 _TAKEN_NAMES = (
     *CRITERIA,

@@ -25,7 +25,7 @@ from asgrad.experiments.comparison.planning.run_counts import (
 from asgrad.experiments.comparison.replays.executor import count_module_lanes
 from asgrad.experiments.comparison.variants._momentum import MOMENTA, WORKER, set_tuned_parameter
 from asgrad.gossip import Gossip
-from asgrad.problems._sparsity import is_wide
+from asgrad.problems.linear.sparsity import is_wide
 from asgrad.recipes import Recipe
 from asgrad.trace import Trace
 

@@ -24,7 +24,7 @@ from asgrad.kernels import is_builtin
 from asgrad.methods._shared_memory import MemoryMethod
 from asgrad.optimizers import SGD, Adam, DelayedNesterov, Nesterov
 from asgrad.problems import Problem
-from asgrad.problems._sparsity import has_lazy_l2
+from asgrad.problems.linear.sparsity import has_lazy_l2
 from asgrad.recipes import Recipe
 from asgrad.recipes._settings import read_recipe
 from asgrad.recipes._tuned_parameter import get_parameter_names

@@ -1,9 +1,9 @@
 """The forward pass of `TorchProblem(fast_convolutions=True)`.
 
 Nothing is traced. The module runs as usual, but convolutions return channels-last images, and max
-pooling that directly follows a convolution or its ReLU uses `_pooled_convolution`. Its backward
+pooling that directly follows a convolution or its ReLU uses `pooled_convolution`. Its backward
 pass skips the discarded pixels, and requires a convolution without stride, dilation or groups, and
-square windows without padding. Transposed convolutions and the normalizations that `_memory_format`
+square windows without padding. Transposed convolutions and the normalizations that `memory_format`
 lists avoid channels-last images.
 """
 
@@ -19,8 +19,8 @@ from torch.overrides import TorchFunctionMode
 
 from asgrad._utils.encoding import printable
 from asgrad.errors import AsgradError
-from asgrad.problems.torch._memory_format import is_strided_pointwise, needs_default_format
-from asgrad.problems.torch._pooled_convolution import MAX_SAMPLE_SIZE, Convolution, max_pool
+from asgrad.problems.torch.memory_format import is_strided_pointwise, needs_default_format
+from asgrad.problems.torch.pooled_convolution import MAX_SAMPLE_SIZE, Convolution, max_pool
 
 _RELUS = {functional.relu, torch.relu, torch.relu_, Tensor.relu, Tensor.relu_}
 _DROPOUTS = {functional.dropout, functional.alpha_dropout}

@@ -22,10 +22,10 @@ from asgrad._utils._settings import (
 )
 from asgrad._utils.component import find_assigned
 from asgrad.kernels import is_builtin
-from asgrad.problems._arguments import ARGUMENTS
-from asgrad.problems._description import DEFAULT_ALPHA
+from asgrad.problems.arguments import ARGUMENTS
 from asgrad.problems.base import Problem
 from asgrad.problems.dataset_problem import DatasetProblem
+from asgrad.problems.description import DEFAULT_ALPHA
 from asgrad.problems.fingerprint import INTERNAL_KEYS, constructor_arguments, fingerprint_attributes
 from asgrad.problems.redrawing import DataOrigin
 

@@ -18,14 +18,14 @@ from torch.utils.module_tracker import ModuleTracker
 from asgrad.errors import ArgumentTypeError, AsgradError, describe_error, short_repr
 from asgrad.kernels._epochs import EPOCH_DRAWS
 from asgrad.kernels.random import job_stream
-from asgrad.problems._score_recording import records_score
 from asgrad.problems.base import WHOLE, NeededRange, Problem
-from asgrad.problems.torch._own_dtype import retries_in_own_dtype
+from asgrad.problems.score_recording import records_score
 from asgrad.problems.torch.batch import Batch, get_tensors, map_tensors
 from asgrad.problems.torch.change_detection import FIRST_CHECK, DriftMonitor
 from asgrad.problems.torch.evaluation import ModuleEvaluator
 from asgrad.problems.torch.flat_module import FlatModule, as_array
 from asgrad.problems.torch.global_rng import seed_global_rngs
+from asgrad.problems.torch.own_dtype import retries_in_own_dtype
 from asgrad.problems.torch.replica import ModuleReplica, is_large
 from asgrad.problems.torch.reproducibility import reproducible_settings
 from asgrad.problems.torch.sample_sources import BatchBuffer, TensorSource
@@ -56,7 +56,7 @@ class _ThreadTracker(ModuleTracker):  # type: ignore[misc]
             super()._fw_post_hook(*args)
 
 
-class VectorizedProblem(Problem):
+class GradientProblem(Problem):
     """Base of `TorchProblem` that computes gradients and metrics.
 
     `TorchProblem` sets the attributes that are declared here without a value.

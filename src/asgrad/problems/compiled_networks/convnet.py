@@ -12,7 +12,8 @@ import numpy as np
 from numpy.typing import ArrayLike
 
 from asgrad.errors import ArgumentTypeError, AsgradError, check_integer, short_repr, warn
-from asgrad.problems._convolutions import count_patches, count_weights
+from asgrad.problems.compiled_networks.convolutions import count_patches, count_weights
+from asgrad.problems.compiled_networks.perceptron import Perceptron
 from asgrad.problems.datasets.dataset import Dataset, Features
 from asgrad.problems.datasets.holdout import load_test_set
 from asgrad.problems.datasets.images import from_table, has_channels_first, holds_images
@@ -20,7 +21,6 @@ from asgrad.problems.datasets.loading import DataSource, load, names_images
 from asgrad.problems.datasets.stored_preparation import get_stored_preparation
 from asgrad.problems.datasets.table import is_frame
 from asgrad.problems.datasets.table_options import Column, Columns, Marks
-from asgrad.problems.perceptron import Perceptron
 from asgrad.problems.split import DEFAULT_SPLIT
 
 _BLOCK = 256  # images whose patches NumPy holds at once

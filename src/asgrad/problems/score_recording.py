@@ -11,9 +11,9 @@ import numpy as np
 
 from asgrad.errors import AsgradError
 from asgrad.kernels import is_builtin
-from asgrad.problems._score import Score
-from asgrad.problems._scoring import make_predictor, measure_score, scores_model
 from asgrad.problems.base import _SCORED, Problem, _ScoredModel, is_diverged
+from asgrad.problems.score import Score
+from asgrad.problems.scoring import make_predictor, measure_score, scores_model
 
 _LOSS, _ACCURACY, _TEST_LOSS = 0, 2, 3  # rows of an evaluation kernel's metrics
 

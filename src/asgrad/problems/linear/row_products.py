@@ -1,5 +1,5 @@
 # mypy: allow-untyped-defs
-"""Row products of linear models that exceed the caches, with the bits of `linear`.
+"""Row products of linear models that exceed the caches, with the bits of `kernels`.
 
 On wide data, nearly every nonzero entry misses the cache. These kernels prefetch the weights of a
 later entry, and pass over a row once for all models. Narrow data does not compile them.
@@ -10,7 +10,7 @@ from __future__ import annotations
 from asgrad.kernels import inlined, noinline
 from asgrad.kernels.simd import SIMD_WIDTH, add_product, load, store
 from asgrad.kernels.vectors import prefetch
-from asgrad.problems import linear
+from asgrad.problems.linear import kernels as linear
 from asgrad.problems.sampling import FEATURES
 
 _DISTANCE = 16  # entries between prefetching a feature's weights and using them

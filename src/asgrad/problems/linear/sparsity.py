@@ -10,10 +10,10 @@ from __future__ import annotations
 from typing import TypeGuard
 
 from asgrad.errors import AsgradError
-from asgrad.problems import linear
 from asgrad.problems.base import Problem
 from asgrad.problems.dataset_problem import DatasetProblem
-from asgrad.problems.linear_models import LinearModel
+from asgrad.problems.linear import kernels as linear
+from asgrad.problems.linear.models import LinearModel
 
 _WIDE, _SPARSE_RATIO = 4096, 16
 _MIN_COLUMNS, _MIN_COLUMNS_PER_ENTRY = 10_000, 100

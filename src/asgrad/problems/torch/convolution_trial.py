@@ -7,8 +7,8 @@ import copy
 import numpy as np
 import torch
 
-from asgrad.problems.torch._fast_convolutions import FastConvolutions
 from asgrad.problems.torch.batch import Batch
+from asgrad.problems.torch.fast_convolutions import FastConvolutions
 from asgrad.problems.torch.flat_module import PREDICT, FlatModule, as_array
 from asgrad.problems.torch.global_rng import seed_global_rngs
 from asgrad.problems.torch.model_checks import perturb_zeros, uses_checkpointing

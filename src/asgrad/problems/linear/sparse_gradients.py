@@ -6,7 +6,7 @@ from __future__ import annotations
 from asgrad.kernels import inlined, jitable
 from asgrad.kernels.vectors import exp_nonpositive, flattened, prefetch_once
 from asgrad.problems.kernel_signatures import PICKS_OFFSET
-from asgrad.problems.linear import (
+from asgrad.problems.linear.kernels import (
     GRADIENT,
     LOGISTIC,
     accumulate_gradient,

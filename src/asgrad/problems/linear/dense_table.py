@@ -6,7 +6,8 @@ the samples of the shards and the test set, so all draws can share `values`. `la
 number of stored features, and ends with three fields instead of row pointers.
 
 A product with zero changes no sum, since no sum is −0, unless the other factor is not finite. To
-skip the same terms as `linear` then, the table has +0 for an absent entry and −0 for a stored zero.
+skip the same terms as `kernels` then, the table has +0 for an absent entry and −0 for a stored
+zero.
 """
 
 from __future__ import annotations
@@ -23,9 +24,9 @@ from asgrad.kernels import noinline
 from asgrad.kernels._row_products import SLACK
 from asgrad.kernels.target import target_processor
 from asgrad.kernels.vectors import aligned_zeros
-from asgrad.problems._shared_rows import SharedRows
 from asgrad.problems.base import Packed
 from asgrad.problems.sampling import FEATURES, N_FEATURES, N_STORED, REGULARIZATION, REGULARIZER
+from asgrad.problems.shared_rows import SharedRows
 
 TABLE = 16  # a cache line of float32
 TAIL = -3

@@ -20,7 +20,7 @@ import numpy as np
 
 from asgrad.errors import AsgradError, describe_error, short_repr
 from asgrad.kernels import is_builtin
-from asgrad.problems._score import MODEL_HINT, Score
+from asgrad.problems.score import MODEL_HINT, Score
 
 P = TypeVar("P")
 _LOCK = threading.RLock()  # the user's function need not be thread-safe

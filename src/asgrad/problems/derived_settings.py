@@ -8,11 +8,11 @@ import numpy as np
 from scipy import sparse
 
 from asgrad._utils._settings import Component, Setting, to_plain
-from asgrad.problems._arguments import ARGUMENTS
+from asgrad.problems.arguments import ARGUMENTS
 from asgrad.problems.base import Problem
+from asgrad.problems.compiled_networks.perceptron import Perceptron
 from asgrad.problems.dataset_problem import DatasetProblem
 from asgrad.problems.datasets.preprocessing import Preprocessing
-from asgrad.problems.perceptron import Perceptron
 from asgrad.problems.quadratic import Tridiagonal
 
 _TABLE = (

@@ -13,7 +13,7 @@ import torch
 from torch import Tensor
 from torch.autograd.function import once_differentiable
 
-from asgrad.problems.torch._pooling_kernels import NARROW, WIDE, differentiate, pool
+from asgrad.problems.torch.pooling_kernels import NARROW, WIDE, differentiate, pool
 
 MAX_SAMPLE_SIZE = 1 << 24
 """Limit on the values of a padded sample, because offsets are stored as float32."""

@@ -16,23 +16,18 @@ from asgrad._utils.tables.names import list_names
 from asgrad.errors import AsgradError
 from asgrad.kernels import is_builtin
 from asgrad.kernels.simd import SIMD_WIDTH
-from asgrad.problems import (
-    _dense_table,
-    _linear_blocked,
-    _linear_dense,
-    linear,
-    sampling,
-    sparse_gradients,
-)
-from asgrad.problems._empty_rows import find_empty_rows
-from asgrad.problems._intercept import find_intercept
-from asgrad.problems._shared_rows import SharedRows, stack_rows, write_entries
+from asgrad.problems import sampling
 from asgrad.problems.base import CompiledProblem, Kernels, Packed
 from asgrad.problems.dataset_problem import DatasetProblem, find_classes, format_label, skip_test
 from asgrad.problems.datasets.dataset import MAX_CLASSES, Dataset, with_test_labels
 from asgrad.problems.datasets.stored_preparation import get_stored_preparation
-from asgrad.problems.gram_eigenvalue import largest_eigenvalue, screen_shards
+from asgrad.problems.linear import blocked_evaluation, dense_kernels, dense_table, sparse_gradients
+from asgrad.problems.linear import kernels as linear
+from asgrad.problems.linear.empty_rows import find_empty_rows
+from asgrad.problems.linear.gram_eigenvalue import largest_eigenvalue, screen_shards
+from asgrad.problems.linear.intercept import find_intercept
 from asgrad.problems.samples import Limit, Samples
+from asgrad.problems.shared_rows import SharedRows, stack_rows, write_entries
 
 _REGULARIZERS = {"l2": linear.L2, "lazy-l2": linear.L2, "nonconvex": linear.NONCONVEX}
 _CURVATURE = {"l2": 1.0, "lazy-l2": 1.0, "nonconvex": 2.0}
@@ -202,7 +197,7 @@ class LinearModel(DatasetProblem):
 
     @property
     def _uses_table(self) -> bool:
-        """Whether runs prefer `_dense_table`. User code may read or replace the sparse format."""
+        """Whether runs prefer `dense_table`. User code may read or replace the sparse format."""
         if vars(self).keys() & {"kernels", "pack", "packed"}:  # a wrapper can look built in
             return False
         if not all(map(is_builtin, (type(self), self.kernels, self.pack, self.packed))):
@@ -213,17 +208,17 @@ class LinearModel(DatasetProblem):
         n_samples = self._largest_shard * (self.n_workers if self.is_split else 1)
         batch = min(self.batch or self._largest_shard, self._largest_shard)
         blocks = self.features, self.test_features
-        return _dense_table.benefits_from_table(blocks, n_samples, batch)
+        return dense_table.benefits_from_table(blocks, n_samples, batch)
 
     def _pack_for_runs(self, dtype: DTypeLike) -> Packed:
         table = self._pack_table(dtype) if self._uses_table else None
-        return table if table and not table.layout[_dense_table.OVERFLOWS] else self.pack(dtype)
+        return table if table and not table.layout[dense_table.OVERFLOWS] else self.pack(dtype)
 
     def _packed_for_runs(self, dtype: DTypeLike) -> Packed:
         # Sparse rows that are in use save a second copy. A program may hold them for that purpose.
         is_needed = self._uses_table and not self._get_shared(np.dtype(dtype).name)
         table = self._packed_table(dtype) if is_needed else None
-        return table if table and not table.layout[_dense_table.OVERFLOWS] else self.packed(dtype)
+        return table if table and not table.layout[dense_table.OVERFLOWS] else self.packed(dtype)
 
     def _packed_table(self, dtype: DTypeLike) -> Packed:
         """Return the shared copy of the dense data, whose `values` all draws can use."""
@@ -232,15 +227,15 @@ class LinearModel(DatasetProblem):
         return source._share_packed(key, partial(source._pack_table, dtype))
 
     def _pack_table(self, dtype: DTypeLike) -> Packed:
-        """Return the samples of `pack`, in its order, in the format of `_dense_table`."""
+        """Return the samples of `pack`, in its order, in the format of `dense_table`."""
         blocks = [self.features, self.test_features]
         order = self._order_by_length(np.concatenate([np.diff(rows.indptr) for rows in blocks]))
         if isinstance(self.features, SharedRows):
             values, _, layout = self.features.store.pack(np.dtype(dtype))
-            order, tail = stack_rows(blocks).positions[order], layout[_dense_table.TAIL :]
+            order, tail = stack_rows(blocks).positions[order], layout[dense_table.TAIL :]
         else:
             targets = np.concatenate([self.targets, self.test_targets])
-            values, tail = _dense_table.pack_table(blocks, targets, self.regularization, dtype)
+            values, tail = dense_table.pack_table(blocks, targets, self.regularization, dtype)
             values[1] = self._center if self._has_centered_penalty else 0
         layout = np.concatenate([self._pack_head(-1), self.shards.bounds, [order.size], tail])
         return Packed(values, order.astype(np.int32), layout.astype(np.int64))
@@ -249,11 +244,11 @@ class LinearModel(DatasetProblem):
         return (self._pack_table if self._is_table(packed) else self.pack)(packed.values.dtype)
 
     def _is_table(self, packed: Packed) -> bool:
-        return is_builtin(type(self)) and _dense_table.is_table(packed.layout)
+        return is_builtin(type(self)) and dense_table.is_table(packed.layout)
 
     def _kernels_for(self, packed: Packed) -> Kernels:
         if self._is_table(packed):
-            return Kernels(_linear_dense.gradient, self._on_subsample(_linear_dense.evaluate))
+            return Kernels(dense_kernels.gradient, self._on_subsample(dense_kernels.evaluate))
         return self.kernels()
 
     def _count_own_bytes(self, packed: Packed) -> int:
@@ -335,12 +330,12 @@ class LinearModel(DatasetProblem):
     @property
     def _n_evaluated_together(self) -> int:
         is_sparse = is_builtin(type(self)) and not self._uses_table
-        is_blocked = is_sparse and _linear_blocked.benefits_from_blocking(self.features)
-        return _linear_blocked.N_COLUMNS // self.n_outputs if is_blocked else 0
+        is_blocked = is_sparse and blocked_evaluation.benefits_from_blocking(self.features)
+        return blocked_evaluation.N_COLUMNS // self.n_outputs if is_blocked else 0
 
     def _select_evaluation(self) -> Callable:
-        is_blocked = _linear_blocked.benefits_from_blocking(self.features)
-        kernel = _linear_blocked.evaluate if is_blocked else linear.evaluate
+        is_blocked = blocked_evaluation.benefits_from_blocking(self.features)
+        kernel = blocked_evaluation.evaluate if is_blocked else linear.evaluate
         evaluate = partial(_evaluate_packed, kernel)
         return partial(_evaluate_loss, evaluate) if self._evaluates_only_loss else evaluate
 
@@ -460,7 +455,7 @@ def select_model(data: Dataset) -> tuple[type[LinearModel], str]:
 
 def _evaluate_packed(evaluate: Callable, *arguments: np.ndarray) -> None:
     """Call the kernel `evaluate`, or that for a dense table if the packed data is one."""
-    (_linear_dense.evaluate if _dense_table.is_table(arguments[2]) else evaluate)(*arguments)
+    (dense_kernels.evaluate if dense_table.is_table(arguments[2]) else evaluate)(*arguments)
 
 
 def _evaluate_loss(

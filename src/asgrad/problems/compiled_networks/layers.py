@@ -39,7 +39,12 @@ from asgrad.kernels.simd import (
     zero_vector,
 )
 from asgrad.kernels.vectors import exp_nonpositive, shifted
-from asgrad.problems._convolutions import backpropagate, convolve, count_patches, count_weights
+from asgrad.problems.compiled_networks.convolutions import (
+    backpropagate,
+    convolve,
+    count_patches,
+    count_weights,
+)
 from asgrad.problems.sampling import (
     FEATURES,
     HEAD,

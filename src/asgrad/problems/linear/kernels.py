@@ -10,8 +10,6 @@ are the rows first + picks[i] of the sparse matrix A.
 With few lanes the products are limited by branch mispredictions at row ends, so `LinearModel.pack`
 sorts rows by length when all are used. The exponential is the project's own `exp_nonpositive`,
 which gives identical results in every lane.
-
-The module and the names of `gradient` and `evaluate` are stored in fingerprints.
 """
 
 from __future__ import annotations
@@ -37,6 +35,7 @@ from asgrad.kernels.simd import (
     zero_vector,
 )
 from asgrad.kernels.vectors import exp_nonpositive, flattened, set_zero
+from asgrad.problems.fingerprint import stored_as
 from asgrad.problems.sampling import (
     FEATURES,
     HEAD,
@@ -520,6 +519,7 @@ def _add_penalty(kind, strength, center, x, out, metrics, add_loss):
 
 
 @inlined
+@stored_as("asgrad.problems.linear.gradient")
 def gradient(values, indices, layout, x, worker, draw, key, out, scratch, picks):
     """Write a stochastic gradient of f_worker at each column of `x` into `out`.
 
@@ -539,6 +539,7 @@ def gradient(values, indices, layout, x, worker, draw, key, out, scratch, picks)
 
 
 @inlined
+@stored_as("asgrad.problems.linear.evaluate")
 def evaluate(values, indices, layout, x, metrics, out, scratch, picks):
     """Write f, ‖∇f‖², accuracy and test loss of each column of `x` to `metrics`, ∇f to `out`."""
     n_shards, n_features = layout[N_SHARDS], layout[N_FEATURES]

@@ -15,8 +15,7 @@ from asgrad.kernels import noinline
 from asgrad.kernels._matrix_product import FUSED, IN_PANELS, UNFUSED_NONZERO, multiply_matrices
 from asgrad.kernels._tiles import PANEL_BYTES
 from asgrad.kernels.vectors import aligned_zeros, flattened, shifted
-from asgrad.problems import linear
-from asgrad.problems._layers import (
+from asgrad.problems.compiled_networks.layers import (
     MAX_ROWS,
     N_CONVOLUTIONS,
     NO_GRADIENT,
@@ -27,8 +26,9 @@ from asgrad.problems._layers import (
     process_samples,
     row_size,
 )
-from asgrad.problems._panels import to_panels
 from asgrad.problems.fingerprint import stored_as
+from asgrad.problems.linear import kernels as linear
+from asgrad.problems.linear.panels import to_panels
 from asgrad.problems.samples import Limit, list_rows
 from asgrad.problems.sampling import FEATURES, HEAD, N_SHARDS, N_STORED
 

@@ -19,8 +19,8 @@ import numpy as np
 
 from asgrad._utils.notes import join_notes, with_advice
 from asgrad.errors import short_repr
-from asgrad.problems._score import MODEL_HINT, Score
-from asgrad.problems._scoring import (
+from asgrad.problems.score import MODEL_HINT, Score
+from asgrad.problems.scoring import (
     Predictor,
     is_from_sklearn,
     make_predictor,

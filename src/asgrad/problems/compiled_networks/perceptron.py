@@ -1,4 +1,3 @@
-# mypy: allow-untyped-defs
 """A compiled multilayer perceptron whose gradients run in parallel threads, without the GIL."""
 
 from __future__ import annotations
@@ -16,102 +15,34 @@ from numpy.typing import ArrayLike, DTypeLike
 
 from asgrad._utils.system import check_memory
 from asgrad.errors import ArgumentTypeError, AsgradError, check_flag, check_integer, short_repr
-from asgrad.kernels import inlined, noinline
 from asgrad.kernels._matrix_product import FUSED
 from asgrad.kernels.random import Purpose, generator, stream_key
 from asgrad.kernels.target import has_fused_multiply_add
-from asgrad.kernels.vectors import flattened
-from asgrad.problems._convolutions import count_patches, locate_buffers
-from asgrad.problems._forward_evaluation import count_rows, make_evaluation, select_rows
-from asgrad.problems._layers import (
-    ADD_GRADIENT,
+from asgrad.problems.base import Kernels, Packed
+from asgrad.problems.compiled_networks import kernels
+from asgrad.problems.compiled_networks.convolutions import count_patches, locate_buffers
+from asgrad.problems.compiled_networks.forward_evaluation import (
+    count_rows,
+    make_evaluation,
+    select_rows,
+)
+from asgrad.problems.compiled_networks.layers import (
     MAX_ROWS,
     N_CONVOLUTIONS,
-    NO_GRADIENT,
     ROUNDING,
-    SET_GRADIENT,
-    process_samples,
     row_size,
 )
-from asgrad.problems._shared_rows import SharedRows, stack_rows
-from asgrad.problems.base import Kernels, Packed
 from asgrad.problems.dataset_problem import DatasetProblem
 from asgrad.problems.datasets.dataset import Features
 from asgrad.problems.datasets.loading import DataSource
 from asgrad.problems.datasets.table_options import Column, Columns, Marks
-from asgrad.problems.fingerprint import EVALUATION_ROWS, stored_as
-from asgrad.problems.linear import N_METRICS, SOFTMAX
+from asgrad.problems.fingerprint import EVALUATION_ROWS
+from asgrad.problems.linear.kernels import SOFTMAX
 from asgrad.problems.redrawing import ModelOrigin, make_model_origin
 from asgrad.problems.samples import Limit
-from asgrad.problems.sampling import FEATURES, HEAD, N_SHARDS, restore_picks, sample_batch
+from asgrad.problems.sampling import FEATURES
+from asgrad.problems.shared_rows import SharedRows, stack_rows
 from asgrad.problems.split import DEFAULT_SPLIT
-
-
-@inlined
-@stored_as("asgrad.problems.perceptron._gradient")
-def _gradient(values, indices, layout, x, worker, draw, key, out, scratch, picks):
-    """Write a stochastic gradient of f_worker at each column of `x` into `out`, one at a time."""
-    dim, n_lanes = x.shape
-    data = values, indices, layout
-    shard, count = sample_batch(layout, worker, draw, key, picks)
-    for lane in range(n_lanes):
-        model, g, rest = scratch[:dim], scratch[dim : 2 * dim], scratch[2 * dim :]
-        if n_lanes == 1:  # other threads may be reading x, so never write to it
-            model, g, rest = flattened(x), flattened(out), scratch
-        else:
-            for i in range(dim):
-                model[i] = x[i, lane]
-        scale = 1.0 / count
-        process_samples(data, model, shard, picks, count, scale, g, rest, SET_GRADIENT)
-        if n_lanes > 1:
-            for i in range(dim):
-                out[i, lane] = g[i]
-    restore_picks(layout, worker, draw, key, picks, shard, count)
-
-
-@inlined
-@stored_as("asgrad.problems.perceptron._evaluate")
-def _evaluate(values, indices, layout, x, metrics, out, scratch, picks):
-    """Write f, ‖∇f‖², accuracy and test loss of each column of `x` to `metrics`, ∇f to `out`."""
-    (dim, n_lanes), n_shards = x.shape, layout[N_SHARDS]
-    bounds = layout[HEAD : HEAD + n_shards + 2]
-    n_test = bounds[n_shards + 1] - bounds[n_shards]
-    data = values, indices, layout
-    for lane in range(n_lanes):
-        step = row_size(dim)  # keeps the three parts aligned
-        model, g, rest = scratch[:dim], scratch[step : step + dim], scratch[2 * step :]
-        for i in range(dim):
-            model[i], g[i] = x[i, lane], 0
-        loss, n_correct, norm = 0.0, 0, 0.0
-        for shard in range(n_shards):
-            size = bounds[shard + 1] - bounds[shard]
-            scale = 1.0 / (n_shards * size)
-            if metrics.shape[0] > N_METRICS:
-                metrics[N_METRICS + shard, lane] = n_correct
-            totals = process_samples(data, model, shard, picks, size, scale, g, rest, ADD_GRADIENT)
-            loss, n_correct = loss + totals[0], n_correct + totals[1]
-        for i in range(dim):
-            out[i, lane] = g[i]
-            norm += np.float64(g[i]) ** 2
-        metrics[0, lane], metrics[1, lane] = loss, norm
-        metrics[2, lane], metrics[3, lane] = n_correct / bounds[n_shards], np.nan
-        if n_test > 0:  # the accuracy is then measured on the test set
-            scale = 1.0 / n_test
-            totals = process_samples(
-                data, model, n_shards, picks, n_test, scale, g, rest, NO_GRADIENT
-            )
-            metrics[2, lane], metrics[3, lane] = totals[1] * scale, totals[0]
-
-
-@noinline
-def _write_dense(entries, columns, bounds, row, out):
-    """Write a CSR matrix to `out` without SciPy's temporary copies. `row` holds zeros."""
-    for r in range(len(out)):
-        for p in range(bounds[r], bounds[r + 1]):
-            row[columns[p]] += entries[p]
-        for i in range(row.size):
-            out[r, i] = row[i]
-            row[i] = 0
 
 
 def _draw_layers(
@@ -180,11 +111,11 @@ class Perceptron(DatasetProblem):
     _is_compiled_network: ClassVar[bool] = True
     _fuses_products = False
     _adopts_rounding = True
-    """Whether a stored run decides `_fuses_products`; see `asgrad.problems._rounding`."""
+    """Whether a stored run decides `_fuses_products`; see the module `rounding`."""
     _limits: tuple[Limit, ...] | None = None
     """Select the samples of evaluations without ∇f; None if evaluations compute ∇f."""
     _convolutions: tuple[tuple[int, int, int, int], ...] = ()
-    """The layers of a `ConvNet` that precede the dense ones; see `problems._convolutions`."""
+    """The layers of a `ConvNet` that precede the dense ones; see the module `convolutions`."""
 
     def __init__(
         self,
@@ -352,7 +283,7 @@ class Perceptron(DatasetProblem):
         for rows in (self.features.tocsr(), self.test_features.tocsr()):
             out = values[at : at + math.prod(rows.shape)].reshape(rows.shape)
             row = np.zeros(rows.shape[1], rows.dtype)
-            _write_dense(rows.data, rows.indices, rows.indptr, row, out)
+            kernels.write_dense(rows.data, rows.indices, rows.indptr, row, out)
             at += out.size
         values[at:] = targets
         return values
@@ -378,7 +309,7 @@ class Perceptron(DatasetProblem):
 
     def kernels(self) -> Kernels:
         """Return the gradient and evaluation kernels."""
-        return Kernels(_gradient, self._on_subsample(self._select_evaluation()))
+        return Kernels(kernels.gradient, self._on_subsample(self._select_evaluation()))
 
     def _list_evaluated(self, bounds: tuple[int, ...]) -> list[np.ndarray]:
         if self._limits:
@@ -406,7 +337,7 @@ class Perceptron(DatasetProblem):
         return inputs
 
     def _select_evaluation(self) -> Callable:
-        return _evaluate if self._limits is None else make_evaluation(self._limits)
+        return kernels.evaluate if self._limits is None else make_evaluation(self._limits)
 
     def _on_subsample(self, evaluate: Callable) -> Callable:
         """Return `evaluate` on the subsample. Without ∇f, it selects its rows itself."""

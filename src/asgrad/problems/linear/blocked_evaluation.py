@@ -1,7 +1,7 @@
 # mypy: allow-untyped-defs
 """Cache-blocked evaluation of many linear models, bit-identical to `linear.evaluate`.
 
-The entries of each tile of samples are listed by band and by feature; see `_panels`. Both A x and
+The entries of each tile of samples are listed by band and by feature; see `panels`. Both A x and
 Aᵀ z then keep their sums in registers, whereas `linear.evaluate` stores every partial sum of Aᵀ z.
 The terms keep their order.
 """
@@ -13,8 +13,9 @@ from scipy import sparse
 
 from asgrad.kernels import noinline
 from asgrad.kernels.vectors import aligned_zeros
-from asgrad.problems import linear
-from asgrad.problems._panels import (
+from asgrad.problems.linear import kernels as linear
+from asgrad.problems.linear.kernels import _TILE
+from asgrad.problems.linear.panels import (
     BAND,
     PANEL,
     add_combination,
@@ -22,7 +23,6 @@ from asgrad.problems._panels import (
     multiply_panels,
     to_panels,
 )
-from asgrad.problems.linear import _TILE
 from asgrad.problems.sampling import FEATURES, HEAD, LOSS, N_FEATURES, N_SHARDS, N_STORED
 
 _LIST = _TILE + 8  # space for the entries of a feature; a power of two would alias in the cache

@@ -1,5 +1,5 @@
 # mypy: allow-untyped-defs
-"""The kernels of linear models for the format of `_dense_table`, with the bits of `linear`."""
+"""The kernels of linear models for the format of `dense_table`, with the bits of `kernels`."""
 
 from __future__ import annotations
 
@@ -20,9 +20,9 @@ from asgrad.kernels.simd import (
 )
 from asgrad.kernels.simd_elements import absolute
 from asgrad.kernels.vectors import aligned_zeros, exp_nonpositive, flattened, prefetch, set_zero
-from asgrad.problems import linear
-from asgrad.problems._dense_table import HAS_ZEROS, ROW_SIZE, TABLE
-from asgrad.problems.linear import _TILE, GRADIENT, LOGISTIC, TEST
+from asgrad.problems.linear import kernels as linear
+from asgrad.problems.linear.dense_table import HAS_ZEROS, ROW_SIZE, TABLE
+from asgrad.problems.linear.kernels import _TILE, GRADIENT, LOGISTIC, TEST
 from asgrad.problems.sampling import (
     HEAD,
     LOSS,

@@ -1,0 +1,1 @@
+"""`Perceptron` and `ConvNet`, whose layers are compiled and need no PyTorch."""

@@ -1,0 +1,1 @@
+"""Logistic, softmax and least-squares regression, and their compiled kernels."""
