@@ -11,12 +11,13 @@ import numpy as np
 import pytest
 
 import asgrad as ag
-from asgrad.errors import AsgradWarning
-from asgrad.training.workers.ray import environment
+from asgrad.errors import AsgradError, AsgradWarning
+from asgrad.training.workers.ray import actor, environment
 from asgrad.training.workers.ray.environment import ActorEnvironment
+from cli.helpers import asgrad
 
 sys.path.insert(0, os.path.dirname(__file__))
-from fake_ray import ActorUnavailableError, FakeRay, Handle
+from fake_ray import ActorUnavailableError, Death, FakeRay, Handle
 
 pytestmark = pytest.mark.slow
 
@@ -161,6 +162,53 @@ def test_failing_gradient_of_own_data_is_raised(method, fake, tmp_path):
     run = ag.train(Centers(), method, 0.1, steps=50, resume=True, **options)
     assert run.status == "steps"
     assert_replays(run)
+
+
+@pytest.mark.filterwarnings("always::asgrad.errors.AsgradWarning")
+@pytest.mark.parametrize(("split", "code"), [("label", 1), ("shared", 0)])
+def test_command_fails_without_the_data_of_a_lost_worker(split, code, fake, monkeypatch, tmp_path):
+    receive_code = actor.receive_code
+
+    def die_on_worker_one(code, sample, worker, arrays):
+        if worker == 1:
+            raise Death
+        return receive_code(code, sample, worker, arrays)
+
+    monkeypatch.setattr(actor, "receive_code", die_on_worker_one)
+    options = f"--on ray --workers 2 --restarts 0 --steps 20 --split {split}"
+    result = asgrad("train", *options.split(), "--out", tmp_path / "run")
+    assert result.returncode == code, result.stderr
+    assert ("lacks the data of a failed worker" in result.stderr) == bool(code)
+    assert (tmp_path / "run/model.safetensors").exists()
+
+
+@pytest.mark.parametrize("recipe", ["sync+scaffold:n=1,stepsize=1", "sync+dasha:b=1"])
+def test_restart_ends_a_run_whose_server_sums_the_workers_state(recipe, fake, tmp_path):
+    deaths, checkpoints = [Death], ag.Checkpoints(tmp_path / "run")
+
+    def die_once(worker, draw):
+        if worker == 1 and draw >= 5 and deaths:
+            raise deaths.pop()
+
+    options = {"workers": ag.Ray(), "until_time": 60, "checkpoints": checkpoints}
+    with pytest.raises(AsgradError, match="worker 1 restarted and lost its state"):
+        ag.train(Centers(die_once), recipe, 0.1, **options)
+    assert 0 < checkpoints.model[0] < 5
+
+
+@pytest.mark.filterwarnings("ignore:.*workers restart with their state at zero")
+def test_restart_before_the_first_message_loses_no_state(fake):
+    arrivals = []
+    options = {"until_time": 60, "evaluate_every": 0.05, "on_arrival": arrivals.append}
+    options["on_evaluation"] = lambda: sum(job.worker == 1 for job in arrivals) > 100
+
+    def restart(session):
+        session.leave(1)
+        session.join(1)
+
+    run = ag.train(Centers(), "sync+dasha:b=1", 0.3, workers=ag.Ray(), on_open=restart, **options)
+    assert run.trace.jobs.fresh.any()
+    assert run.model[0] == pytest.approx(5)
 
 
 def test_worker_that_cannot_start_is_reported(fake):
