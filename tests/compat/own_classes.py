@@ -94,6 +94,26 @@ class Centers(ag.Problem):
         return x - 2
 
 
+class BrokenWorker(ag.Problem):
+    """Three workers with the same data. The first `n_errors` gradients of worker 1 raise."""
+
+    n_workers, dim, is_split = 3, 4, False
+
+    def __init__(self, n_errors):
+        self.n_errors = n_errors
+
+    def gradient(self, x, worker, draw, rng):
+        if worker == 1 and draw < self.n_errors:
+            raise OSError("no device")
+        return x - 1 - draw % 3
+
+    def loss(self, x):
+        return float(((x - 2) ** 2).sum() / 2)
+
+    def full_gradient(self, x):
+        return x - 2
+
+
 def worst_recall(labels, classes):
     return min(np.mean(classes[labels == label] == label) for label in np.unique(labels))
 

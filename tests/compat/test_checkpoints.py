@@ -7,7 +7,7 @@ import pytest
 from safetensors.numpy import load_file
 
 import asgrad as ag
-from compat.own_classes import RECIPES, Centers
+from compat.own_classes import RECIPES, BrokenWorker, Centers
 from compat.problems import make_problem
 from compat.samples import for_each
 from compat.stored_files import assert_same, assert_same_model
@@ -76,3 +76,22 @@ def test_checkpoint_with_lost_jobs_resumes(name, entry):
     assert_same(np.flatnonzero(run.trace.jobs.fate == 4), np.sort(lost), "the lost jobs")
     replayed = ag.replay(run.trace, Centers(), 0.05).models[:, 0]
     assert_same(run.model, replayed, "the replayed model", rtol=1e-9)
+
+
+@for_each("virtual checkpoints")
+def test_virtual_run_keeps_its_past_and_its_retired_worker(name, entry):
+    """Release 0.16.0 let a worker rejoin that had no restarts left, and timed links otherwise."""
+    problem, workers = BrokenWorker(entry["n_errors"]), ag.Virtual(entry["times"], restarts=0)
+    options = {"workers": workers, "checkpoints": ag.Checkpoints(name), "resume": True}
+    run = ag.train(problem, entry["recipe"], 0.05, steps=entry["resume_to"], **options)
+    trace, stored, absences = run.trace, entry["step_times"], run.trace.absences
+    assert trace.n_steps == entry["resume_to"]
+    assert trace.step_times[: len(stored)].tolist() == stored
+    replayed = ag.replay(trace, BrokenWorker(0), 0.05).models[:, 0]
+    assert_same(run.model, replayed, "the replayed model", rtol=1e-9)
+    if entry["n_errors"]:
+        returns = absences.end_time[absences.worker == 1]
+        np.testing.assert_array_equal(returns, [*entry["returns"], np.nan])
+        assert not trace.jobs.delivered[trace.jobs.worker == 1].any()
+    if "model" in entry:
+        assert_same(run.model, entry["model"], "the model", rtol=1e-9)

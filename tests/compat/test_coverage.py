@@ -24,7 +24,7 @@ RUN_FORMATS = {
 KINDS = {
     *("trace", "profile", "config", "elastic", "flower", "served"),
     *("training", "unfinished training", "unrecorded training", "python training"),
-    *("checkpoints", "checkpoints with lost jobs"),
+    *("checkpoints", "checkpoints with lost jobs", "virtual checkpoints"),
     *("comparison", "unfinished comparison", "sweep", "unfinished sweep", "cache"),
     *("paper", "measured paper", "suite"),
 }

@@ -1,5 +1,5 @@
 # mypy: allow-untyped-defs
-"""Jobs whose gradients each draw a duration: under `PerGradient`, or with a time budget."""
+"""Job durations. Under `PerGradient`, or with a time budget, each gradient draws its own."""
 
 from __future__ import annotations
 
@@ -9,6 +9,19 @@ from asgrad.kernels import jitable
 from asgrad.times.slowdowns import slowness
 
 _MARGIN = 1.0 + 1e-9  # keeps rounding from excluding a gradient that ends exactly on time
+
+
+@jitable
+def time_job(seconds, timing, worker, draw, start, work, budget):
+    """Return the number of gradients of a job and its duration in seconds.
+
+    The job has `work` gradients or, if `budget` is positive, at most that many within the budget.
+    """
+    if budget > 0 or timing.per_gradient:
+        limit = budget if budget > 0 else math.inf
+        return fill_seconds(seconds, timing, worker, draw, start, limit, work)
+    duration = seconds(timing.scales, timing.shape, timing.key, worker, draw, start)
+    return work, duration * slowness(timing.slowing, timing.key, worker, draw, start) * work
 
 
 @jitable

@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 
 import asgrad as ag
-from asgrad.engine.simulation import event_loop
+from asgrad.engine.simulation import simulator
 
 
 class Restarting(ag.Method):
@@ -32,9 +32,8 @@ class Restarting(ag.Method):
         server.assign(worker, work=1 + server.step % 2)
 
 
-def test_events_of_a_worked_run(monkeypatch):
+def test_events_of_a_worked_run():
     """A gradient takes 1 s and 2 s, and the second job of worker 0 has two gradients."""
-    monkeypatch.delattr(event_loop, "_run_in_python")
     method = Restarting()
     ag.simulate(method, "linear", n_workers=2, steps=3)
     assert method.log == [(0, 0, 0, 1, 1), (1, 0, 1, 2, 2), (0, 1, 2, 3, 2)]
@@ -49,11 +48,11 @@ def test_events_of_a_worked_run(monkeypatch):
         "exponential+links:latency=0.1,server_bandwidth=1000,size=200+outages:uptime=30",
     ],
 )
-def test_trace_equals_that_of_the_interpreted_loop(monkeypatch, times):
+def test_trace_is_the_same_if_python_calls_the_times(monkeypatch, times):
     def list_columns():
         trace = ag.simulate(Restarting(), times, n_workers=5, until_time=600)
         return [trace.step_times, *trace.jobs, *trace.contributions, *trace.absences]
 
     actual = list_columns()
-    monkeypatch.setattr(event_loop, "is_builtin", lambda kernel: False)
+    monkeypatch.setattr(simulator, "is_builtin", lambda kernel: False)
     np.testing.assert_equal(actual, list_columns())

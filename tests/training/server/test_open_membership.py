@@ -58,7 +58,8 @@ class ScriptedSession(Session):
     def wait(self, until):
         events = [(end + UPLOAD, 0, worker) for worker, (end, _, _) in self.jobs.items()]
         events += [(time, 1, worker) for time, worker in self.script[:1]]
-        time, kind, worker = min([*events, (min(until, self.context.next_timer()), 2, 0)])
+        next_timer = self.context.server[1].state.alarms.min(initial=math.inf)
+        time, kind, worker = min([*events, (min(until, next_timer), 2, 0)])
         assert time < math.inf
         self.context.clock.time = max(time, self.context.clock())
         if kind == 0:

@@ -360,7 +360,7 @@ class ThreeJobs(ag.Method):
     ],
 )
 def test_resume_at_any_event_matches_uninterrupted_run(times, tmp_path, monkeypatch):
-    """Includes stops after a worker left and before all its jobs are reported lost."""
+    """Includes a stop directly after the outage in which three jobs are lost."""
     pytest.importorskip("safetensors")
     n_events, stop_at, handle = 0, 0, ServerRuntime.handle
 

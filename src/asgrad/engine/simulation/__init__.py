@@ -9,8 +9,10 @@ Three terms are used throughout:
 
 The modules, in reading order:
 
-- `simulate`: the public functions and the Python driver of the event loop.
-- `event_loop`, `event_queue`: the compiled loop and its priority queue.
+- `simulate`: the public functions, which run a `simulator` to its limits.
+- `timeline`: a `simulator` that advances one event at a time, for training in virtual time.
+- `event_loop`, `event_queue`, `python_times`: the compiled loop, its priority queue, and its calls
+  of time models in plain Python.
 - `state_arrays`, `state_storage`, `capacity_checks`: layout, allocation and size checks of the
   server state.
 - `decisions`: applies a method's decisions, using `jobs` (job lifecycle), `aggregation` (batch

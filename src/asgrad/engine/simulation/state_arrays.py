@@ -45,11 +45,12 @@ WORKERS = np.dtype(
 WAITING = np.dtype([("worker", np.int64), ("work", np.int64)])
 # Per worker: whether it is offline, the size of the job that it gets on rejoining (`owed`), the row
 # of its absence, and whether its encoder state was reset. `offline` is VACANT for a worker index
-# that no worker has taken yet. `delivered_at` is the count `n_decided` at its last delivery.
+# that no worker has taken yet, and RETIRED for a worker that does not return after its outages.
+# `delivered_at` is the count `n_decided` at its last delivery.
 PRESENCE = np.dtype(
     [(name, np.int64) for name in ("offline", "owed", "row", "encoder_reset", "delivered_at")]
 )
-VACANT = 2
+VACANT, RETIRED = 2, 3
 # Offline intervals of workers; `end` is NaN while the worker is offline.
 ABSENCES = np.dtype([("worker", np.int64), ("begin", np.float64), ("end", np.float64)])
 # Per job, if messages take time: when the model reaches the worker (`ready`) and the gradient

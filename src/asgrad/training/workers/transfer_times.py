@@ -1,59 +1,68 @@
-"""Drawn transfer times in virtual time, and the check that a resumed run has the same."""
+"""The check that a resumed run in virtual time draws the same transfer times."""
 
 from __future__ import annotations
 
 import math
 import zlib
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
+from functools import partial
 from typing import Any
 
 import numpy as np
 
 from asgrad.errors import AsgradError
-from asgrad.kernels import is_compiled, precompile
-from asgrad.times.base import AnyTimes, Clock, invalid_duration_error
-from asgrad.times.links import DOWN, UP, draw_transfer, message_seconds
+from asgrad.kernels import is_builtin, is_compiled
+from asgrad.times.base import Clock
+from asgrad.times.links import DOWN, UP, message_seconds
+from asgrad.trace import Jobs
+from asgrad.training.workers.base import Job
 
 
 class TransferTimes:
-    """Draws the times of a run's messages, and remembers the last one of each link."""
+    """Remembers the arrays of the links' time models, and the last message of a user's model."""
 
-    def __init__(self, times: AnyTimes, timing: Clock):
-        self._times = times
-        self._timing = timing
+    def __init__(self, timing: Clock):
+        self._transfers = timing.transfers
+        self._is_used = bool(timing._varying_directions)
         self._last: dict[tuple[int, int], tuple[int, float, float]] = {}
         """The draw, the start and the seconds of a message, by direction and worker."""
         self._checksums = [
             zlib.crc32(np.concatenate([own.scales, own.shapes, own.factors]).data)
             for _, own in timing.transfers
         ]
-        for seconds, _ in timing.transfers:
-            precompile(seconds)
+        transfers = list(timing.transfers)
+        for direction, (seconds, own) in enumerate(transfers):
+            if seconds and not (is_compiled(seconds) and is_builtin(seconds)):
+                transfers[direction] = partial(self._draw, direction), own
+        self.timing = timing._replace(transfers=tuple(transfers))
+        """The timing with which the run must send its messages."""
 
-    def draw(self, direction: int, worker: int, draw: int, now: float) -> None:
-        """Occupy the links for the own time of a message that is sent at `now`."""
-        timing = self._timing
-        start, seconds = draw_transfer(
-            *timing.transfers[direction], timing.links, timing.server, direction, worker, draw, now
-        )
-        if not seconds >= 0:
-            raise invalid_duration_error(self._times, seconds, worker, draw)
-        self._last[direction, int(worker)] = int(draw), float(start), float(seconds)
+    def _draw(
+        self, direction: int, scales: np.ndarray, shape: float, key: int, worker: int, draw: int,
+        start: float,
+    ) -> float:  # fmt: skip
+        seconds, own = self._transfers[direction]
+        assert seconds is not None
+        dense: float = seconds(scales, shape, key, worker, draw, start)
+        self._last[direction, worker] = draw, start, float(dense * own.factors[worker])
+        return dense
 
     def state(self) -> dict[str, Any]:
-        """Return the entry of a checkpoint."""
+        """Return the entries of a checkpoint."""
         last = [[*link, *message] for link, message in self._last.items()]
-        return {"checksums": self._checksums, "last": last}
+        return {"transfers": {"checksums": self._checksums, "last": last}} if self._is_used else {}
 
-    def restore(self, state: dict[str, Any], jobs: Iterable[tuple[int, int, float, float]]) -> None:
-        """Continue from `state`, and raise if the times have changed.
-
-        `jobs` has the worker, the draw, and the times of assignment and finish of each job so far.
-        """
+    def restore(self, saved: Mapping[str, Any], past: Jobs, in_flight: Iterable[Job]) -> None:
+        """Continue from the entries of a checkpoint, and raise if the times have changed."""
+        if not (state := saved.get("transfers")):
+            return
         self._last = {(row[0], row[1]): (row[2], row[3], row[4]) for row in state["last"]}
-        transfers = self._timing.transfers
+        transfers = self._transfers
         if any(seconds and not is_compiled(seconds) for seconds, _ in transfers):
-            self._repeat_calls(jobs)
+            finishes = past.finish_time.copy()
+            for job in in_flight:
+                finishes[job.row] = job.finish_time
+            self._repeat_calls(zip(past.worker, past.draw, past.assign_time, finishes, strict=True))
         if state["checksums"] != self._checksums or not all(
             math.isclose(message_seconds(*transfers[direction], worker, draw, start), seconds)
             for (direction, worker), (draw, start, seconds) in self._last.items()
@@ -75,4 +84,4 @@ class TransferTimes:
             last_draw, last_start, _ = self._last[direction, worker]
             if draw <= last_draw:
                 start = last_start if draw == last_draw else time
-                message_seconds(*self._timing.transfers[direction], worker, draw, start)
+                message_seconds(*self._transfers[direction], worker, draw, start)
