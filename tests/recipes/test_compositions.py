@@ -254,6 +254,19 @@ def test_virtual_training_matches_replay_for_any_recipe(case):
     check_in_temp_folder(check_training, case)
 
 
+def test_training_equals_a_simulation_that_has_fewer_constants():
+    """Both traces say that rounds are weighted, but only training needs the number of workers."""
+    parts = "fleet+local-adam:n=3,stepsize=0.1,pseudo_gradient=true+sample-weights:counts=1/3/2/5"
+    recipe = parse_recipe("test", f"minibatch:distinct=false+{parts}")
+    case = Case(recipe, ag.times.Fixed(0.1), {"jobs": 12}, 0, "float64")
+    trace = case.train().trace
+    assert set() < case.simulate().header.constants.keys() < trace.header.constants.keys()
+    assert trace.equals(case.simulate())
+    constants = trace.header.constants | {"n_workers": 5.0}
+    header = dataclasses.replace(trace.header, constants=constants)
+    assert not trace.equals(dataclasses.replace(trace, header=header))
+
+
 @pytest.mark.soak
 @settings(max_examples=5000, deadline=None)
 @given(cases())
