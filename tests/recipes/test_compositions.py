@@ -103,9 +103,10 @@ class Case(NamedTuple):
     dtype: str
 
     def simulate(self) -> ag.Trace:
-        """Simulate the case."""
+        """Simulate the case, with the sizes that its messages have in training."""
         options = {"n_workers": N, "seed": self.seed, **self.limits}
-        return ag.simulate(self.recipe, self.times, **options)
+        model = make_problem().dim, np.dtype(self.dtype).itemsize
+        return ag.simulate(self.recipe, self.times.sized(self.recipe.code_bytes, *model), **options)
 
     def train(self, **options: Any) -> Any:
         """Train the case in virtual time."""
