@@ -19,8 +19,8 @@ import sys
 import tomllib
 from pathlib import Path
 
-from asgrad.papers._summary import TITLES, Entry, Quantity, summarize
-from asgrad.papers.verdict import INCONCLUSIVE
+from asgrad.experiments.papers.summary import TITLES, Entry, Quantity, summarize
+from asgrad.experiments.papers.verdict import INCONCLUSIVE
 
 DOCS = Path(__file__).parents[1] / "docs" / "papers"
 MAX_COLUMNS = 6

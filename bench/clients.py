@@ -11,7 +11,7 @@ import tracemalloc
 from collections.abc import Callable, Iterator
 
 import asgrad as ag
-from asgrad._utils.catalog import catalogue
+from asgrad._base.catalog import catalogue
 
 SIZES = (350, 3500)
 JOBS_PER_CLIENT = 12

@@ -16,7 +16,7 @@ from collections.abc import Iterator
 import numpy as np
 
 import asgrad as ag
-from asgrad._utils.system import cpu_count
+from asgrad._base.system import cpu_count
 from asgrad.training.server.server import ParameterServer
 from asgrad.training.server.updates import ModelUpdater
 from bench.peak_memory import GeneratedStart, InstantWorkers
@@ -31,7 +31,7 @@ PARTS = (
 def measure(parts: str, gradient: np.ndarray) -> tuple[float, float]:
     """Return the median seconds of an update and of a copy, timed alternately."""
     problem = GeneratedStart(len(gradient), 1)
-    recipe = ag.recipes.parse_recipe("bench", f"pure+{parts}")
+    recipe = ag.methods.recipes.parse_recipe("bench", f"pure+{parts}")
     init = recipe.method.begin(1, 0)
     updater = ModelUpdater(
         problem, recipe, init, problem.x0, 0.01, "float32", {}, workers=InstantWorkers()

@@ -2,8 +2,8 @@
 
 from sklearn.linear_model import LogisticRegression
 
+from asgrad.experiments.papers.harness.image_perceptron import load_images
 from asgrad.papers import ElasticResNetMemory
-from asgrad.papers.harness.image_perceptron import load_images
 
 if __name__ == "__main__":
     training, test = load_images("fashion-mnist", ElasticResNetMemory().rows)

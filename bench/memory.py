@@ -22,7 +22,7 @@ from scipy import sparse
 from sklearn.linear_model import SGDClassifier
 
 import asgrad as ag
-from asgrad.papers.leashed import mnist_like
+from asgrad.experiments.papers.leashed import mnist_like
 from bench.peak_memory import measure_peaks
 
 N_SAMPLES, N_TEST, N_FEATURES, N_NONZEROS = 400_000, 40_000, 50_000, 75

@@ -27,7 +27,7 @@ from torch import Tensor, nn
 from torch.nn.functional import cross_entropy
 
 import asgrad as ag
-from asgrad._utils.allocator import trim_heap
+from asgrad._base.allocator import trim_heap
 from asgrad.problems.networks import cnn
 from asgrad.problems.torch import TorchProblem
 from asgrad.problems.torch.architectures import CNN, LeNet, ResNet20

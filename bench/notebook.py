@@ -12,7 +12,7 @@ import numpy as np
 from scipy import sparse
 
 import asgrad as ag
-from asgrad._utils.system import cpu_count
+from asgrad._base.system import cpu_count
 
 N_WORKERS, N_SAMPLES, N_STEPS, REGULARIZATION = 10, 24_600, 500, 0.1
 STEPSIZES = np.geomspace(1e-4, 5e-2, 10)

@@ -19,13 +19,13 @@ import numpy as np
 
 import asgrad as ag
 from asgrad import papers
-from asgrad.papers.experiment import Conclusion
-from asgrad.papers.harness.final_values import judge_ends_lower
-from asgrad.papers.harness.image_perceptron import make_perceptron
-from asgrad.papers.harness.stepsize_search import TunedCase
-from asgrad.papers.harness.tuned_training import simulate_and_evaluate
-from asgrad.papers.harness.tuned_verdicts import SystemOutcomes
-from asgrad.papers.verdict import OURS, Verdict
+from asgrad.experiments.papers.experiment import Conclusion
+from asgrad.experiments.papers.harness.final_values import judge_ends_lower
+from asgrad.experiments.papers.harness.image_perceptron import make_perceptron
+from asgrad.experiments.papers.harness.stepsize_search import TunedCase
+from asgrad.experiments.papers.harness.tuned_training import simulate_and_evaluate
+from asgrad.experiments.papers.harness.tuned_verdicts import SystemOutcomes
+from asgrad.experiments.papers.verdict import OURS, Verdict
 
 _WITH_MOMENTUM = "sync+heavy-ball"
 

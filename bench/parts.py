@@ -16,6 +16,7 @@ from scipy import sparse
 
 import asgrad as ag
 from asgrad.kernels.vectors import aligned_zeros
+from asgrad.problems.kernel_signatures import PRODUCT
 from asgrad.problems.linear import kernels as linear
 from asgrad.problems.sampling import FEATURES, HEAD, N_SHARDS, N_STORED
 from bench import notebook
@@ -36,7 +37,7 @@ def _run_stage(stage, values, indices, layout, x, picks, z, metrics, out):
         if stage == 0:
             linear.compute_scores(values, indices, starts, x, 0, picks, begin, end, scores)
         elif stage == 1:
-            metrics[linear.PRODUCT] = 1.0
+            metrics[PRODUCT] = 1.0
             linear._logistic(
                 targets, 0, picks, begin, end, 1e-4, scores, metrics, linear.EVALUATION, powers
             )

@@ -28,7 +28,7 @@ from numba import types
 
 import asgrad as ag
 from asgrad._runs.config import TrainConfig
-from asgrad.recipes import parse_recipe
+from asgrad.methods.recipes import parse_recipe
 from asgrad.training.from_config import profile, time_recipe
 from asgrad.training.profile_check import check_profile, suggest_times
 from bench.processor import describe_processor

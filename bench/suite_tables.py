@@ -26,7 +26,7 @@ from pathlib import Path
 from joblib import Parallel, delayed
 
 import asgrad as ag
-from asgrad._utils.files import replace_path
+from asgrad._base.files import replace_path
 from asgrad.experiments.standard_suite.definition import (
     LATEST,
     NETWORKS,
@@ -36,7 +36,7 @@ from asgrad.experiments.standard_suite.definition import (
     round_times,
 )
 from asgrad.experiments.standard_suite.score import Scorer
-from asgrad.recipes import parse_recipe
+from asgrad.methods.recipes import parse_recipe
 
 FOLDER = Path(__file__).parent / "results" / "suite"
 COLUMNS = ("scenario", "method", "recipe", "stepsize", "times")

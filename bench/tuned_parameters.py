@@ -27,8 +27,8 @@ import numpy as np
 from joblib import Parallel, delayed
 
 import asgrad as ag
-from asgrad._utils.files import replace_path
-from asgrad.experiments.comparison.variants._special_cases import SPECIAL_CASES, UNLIMITED
+from asgrad._base.files import replace_path
+from asgrad.experiments.comparison.variants.special_cases import SPECIAL_CASES, UNLIMITED
 
 FOLDER = Path(__file__).parent / "results" / "parameters"
 _LOSS = 1.15

@@ -8,9 +8,9 @@ from collections.abc import Callable, Iterator
 import numpy as np
 
 import asgrad as ag
-from asgrad.encoders.base import feedback_mode
-from asgrad.encoders.error_feedback import encode_job
 from asgrad.kernels.vectors import scale_columns
+from asgrad.methods.parts.encoders.base import feedback_mode
+from asgrad.methods.parts.encoders.error_feedback import encode_job
 from asgrad.training.workers.computation import Computation
 
 N_LOCAL, DIM = 10, 1_000_000

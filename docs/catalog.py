@@ -10,9 +10,9 @@ from collections.abc import Mapping
 from types import ModuleType
 
 from asgrad import gossip, graphs, methods, recipes, stepsizes, times
-from asgrad._utils.catalog import catalogue
+from asgrad._base.catalog import catalogue
 from asgrad.memory import schemes
-from asgrad.recipes.parser import component_packages
+from asgrad.methods.recipes.parser import component_packages
 
 SECONDARY = {
     "aced", "amsgrad", "assm", "ca2fl", "dasha", "drops", "fadas", "faults", "fedavg", "fedprox",

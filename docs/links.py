@@ -13,9 +13,9 @@ from pathlib import Path
 from typing import Any
 
 import asgrad as ag
-from asgrad._utils.catalog import catalogue
+from asgrad._base.catalog import catalogue
 from asgrad.memory import schemes
-from asgrad.recipes.parser import component_packages
+from asgrad.methods.recipes.parser import component_packages
 
 _DOCS = Path(__file__).resolve().parent
 _SOURCE_LINK = re.compile(r"\[([^\[\]]+)\]\(([^):]+\.py)\)")

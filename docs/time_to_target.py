@@ -7,7 +7,7 @@ from pathlib import Path
 from matplotlib.figure import Figure
 
 import asgrad as ag
-from asgrad.experiments._statistics import forgiving_curve
+from asgrad.experiments.statistics import forgiving_curve
 
 _EASY_TARGET = 1.6
 _TARGET = 0.8

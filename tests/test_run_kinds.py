@@ -9,15 +9,15 @@ from pathlib import Path
 import pytest
 
 import asgrad as ag
+from asgrad._base.files import write_json
 from asgrad._run_kinds import find_reader, load_run
 from asgrad._runs.config import ProblemConfig, TrainConfig
 from asgrad._runs.folder import MANIFEST
 from asgrad._runs.kind import read_kind
-from asgrad._utils.files import write_json
-from asgrad.elastic.run_folder import StoredElasticRuns, save_elastic_runs
 from asgrad.experiments.comparison.findings.records import scenario_label
 from asgrad.experiments.comparison.result import Comparison
-from asgrad.flower.run_folder import FLOWER
+from asgrad.serving.flower.run_folder import FLOWER
+from asgrad.training.elastic.run_folder import StoredElasticRuns, save_elastic_runs
 from asgrad.training.from_config import run_training
 from asgrad.training.run_folder import check_training
 from asgrad.training.stored_run import StoredTraining, save_training

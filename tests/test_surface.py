@@ -49,6 +49,21 @@ def test_all_is_sorted_and_defined(package):
     assert all(hasattr(module, name) for name in module.__all__)
 
 
+def test_documented_modules_need_only_the_import_of_asgrad():
+    names = "papers.reproduce experiments.Setup theorems.Theorem streams.uniform flower.Flower"
+    names += " methods.decisions.assign methods.base.RULE memory.schemes.Hogwild errors.TraceError"
+    check = "import asgrad as ag; from asgrad.memory.schemes import Hogwild; " + "; ".join(
+        f"ag.{name}" for name in names.split()
+    )
+    subprocess.run([sys.executable, "-c", check], check=True)
+
+
+def test_parts_of_a_recipe_import_no_method():
+    check = "import asgrad.encoders, asgrad.work, sys; print('asgrad.methods.pure' in sys.modules)"
+    run = subprocess.run([sys.executable, "-c", check], capture_output=True, text=True, check=True)
+    assert run.stdout.strip() == "False"
+
+
 def test_unknown_attribute_raises_attribute_error():
     with pytest.raises(AttributeError, match="simulat"):
         ag.simulat  # noqa: B018
@@ -68,7 +83,7 @@ def test_import_does_not_load_heavy_libraries(statement):
 
 
 def test_compare_does_not_import_training_or_terminal_output():
-    unneeded = ["asgrad.training", "asgrad.report.page", "rich"]
+    unneeded = ["asgrad.training", "asgrad._report_page", "rich"]
     check = f"import asgrad, sys; asgrad.compare; print(sorted(sys.modules.keys() & {unneeded}))"
     run = subprocess.run([sys.executable, "-c", check], capture_output=True, text=True, check=True)
     assert run.stdout.strip() == "[]"

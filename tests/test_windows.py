@@ -20,14 +20,14 @@ import pytest
 from packaging.requirements import Requirement
 
 import asgrad as ag
-from asgrad._utils import files
-from asgrad._utils.console import make_console
-from asgrad._utils.encoding import fit_encoding
-from asgrad._utils.shell import join_command, quoted
+from asgrad._base import files
+from asgrad._base.console import make_console
+from asgrad._base.encoding import fit_encoding
+from asgrad._base.shell import join_command, quoted
 from asgrad.cli import entry
 from asgrad.experiments.comparison.storage.files import slug
 from asgrad.experiments.comparison.views.table import print_comparison
-from asgrad.serving._server import script_copies
+from asgrad.serving.server import script_copies
 from asgrad.training.workers.ray.shared_memory import SlotPool
 from cli.helpers import asgrad
 
@@ -101,7 +101,7 @@ def test_a_copy_prints_any_character(encoding, text):
 def test_a_killed_copy_is_restarted_although_its_exit_code_is_that_of_an_error(monkeypatch):
     monkeypatch.setattr(script_copies, "_HAS_SIGNALS", False)
     monkeypatch.setattr(script_copies, "_MAX_RESTARTS", 1)
-    code = "from asgrad.serving._server.script_copies import mark_running; mark_running()\n"
+    code = "from asgrad.serving.server.script_copies import mark_running; mark_running()\n"
     code += "os._exit(1) if CASE == 'killed' else 1 / 0"  # taskkill /F also gives the code 1
     exit_codes, lines = run_copies(code, "error", "killed")
     assert exit_codes == {0: 1, 1: 1}
@@ -197,7 +197,7 @@ def test_a_rename_that_keeps_failing_loses_nothing(winerror, n_attempts, tmp_pat
 @pytest.mark.usefixtures("no_figures")
 def test_a_sweep_has_short_paths_and_opens_with_the_long_ones_of_a_release(tmp_path, monkeypatch):
     paths, flush, replace = [], files.flush, os.replace
-    monkeypatch.setattr("asgrad._utils.atomic_folders.fsync", paths.append)
+    monkeypatch.setattr("asgrad._base.atomic_folders.fsync", paths.append)
     monkeypatch.setattr(files, "flush", lambda path: (paths.append(path), flush(path)))
     monkeypatch.setattr(os, "replace", lambda old, new: (paths.append(old), replace(old, new)))
     varied = ["workers=2", "regularization=0.001", "times=exponential", "batch_size=32"]

@@ -9,7 +9,7 @@ from typing import NamedTuple
 
 import numpy as np
 
-from asgrad._utils.files import replace_path
+from asgrad._base.files import replace_path
 from bench.error_rates.simulator import N_LANES, Simulator, Variant
 
 N_SEEDS = 384

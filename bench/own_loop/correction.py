@@ -116,7 +116,7 @@ def measure(case: Case) -> tuple[float, bool]:
     options = {"until_time": seconds, "own_data": case.own_data, "keep_payloads": 0}
     with (
         tempfile.TemporaryDirectory() as folder,
-        mock.patch("asgrad.serving._server.server.RunServer._on_tick"),  # skip status.json
+        mock.patch("asgrad.serving.server.server.RunServer._on_tick"),  # skip status.json
     ):
         run = serve_threads(Path(folder), loops, costs=costs, checkpoint_seconds=100, **options)
         w1, w2 = (tensor.numpy() for _, tensor in sorted(run.state_dict().items()))

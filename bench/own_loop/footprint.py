@@ -13,7 +13,7 @@ from contextlib import ExitStack, nullcontext
 from pathlib import Path
 
 import asgrad as ag
-from asgrad.serving._server.launcher import open_local_ray
+from asgrad.serving.server.launcher import open_local_ray
 
 _MODEL, _MODEL_BYTES = "distilbert/distilgpt2", 4 * 81_912_576
 _N_WORKERS = 4

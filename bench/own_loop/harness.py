@@ -17,7 +17,7 @@ from typing import Any
 import torch
 
 import asgrad as ag
-from asgrad.serving._server.launcher import open_local_ray
+from asgrad.serving.server.launcher import open_local_ray
 from bench.own_loop.systems import Job, run_worker
 from bench.own_loop.trial import SLOWDOWNS, Result, Trial
 from bench.own_loop.virtual import count_rounds

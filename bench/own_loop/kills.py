@@ -15,8 +15,8 @@ from pathlib import Path
 import torch
 
 import asgrad as ag
-from asgrad.serving._server.launcher import open_local_ray
-from asgrad.serving._server.run_folder import verify_served_run
+from asgrad.serving.server.launcher import open_local_ray
+from asgrad.serving.server.run_folder import verify_served_run
 from bench.own_loop.trial import SLOWDOWNS
 from bench.own_loop.workloads import Fashion, get_workload
 

@@ -7,8 +7,8 @@ from collections.abc import Callable, Iterator
 
 import numpy as np
 
-from asgrad.encoders import wire_formats
-from asgrad.encoders.encoded_update import EncodedUpdate
+from asgrad.methods.parts.encoders import wire_formats
+from asgrad.methods.parts.encoders.encoded_update import EncodedUpdate
 from bench import large_model
 
 _DIM, _ROUND_SECONDS = 82_000_000, (10, 60)

@@ -10,7 +10,7 @@ from functools import cache
 from pathlib import Path
 
 from asgrad.experiments import Speedup
-from asgrad.experiments._statistics import interval_rank
+from asgrad.experiments.statistics import interval_rank
 from bench.own_loop.harness import Harness
 from bench.own_loop.trial import Result, Trial, get_cached
 from bench.own_loop.tuning import TUNED, Tuner

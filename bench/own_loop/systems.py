@@ -14,7 +14,7 @@ import torch.distributed as dist
 from torch.distributed.algorithms.ddp_comm_hooks import default_hooks, powerSGD_hook
 
 import asgrad as ag
-from asgrad.serving._worker.worker_endpoint import ClusterConnection
+from asgrad.serving.worker.worker_endpoint import ClusterConnection
 from bench.own_loop.trial import Result, Trial, get_lr_factor
 from bench.own_loop.workloads import evaluate
 

@@ -230,7 +230,9 @@ ROWS = {  # the problem, the recipe, the loop's rule, and the number of jobs
 }
 
 
-def _replay(recipe: ag.recipes.AnyRecipe, problem: ag.Problem, n_lanes: int, n_jobs: int) -> None:
+def _replay(
+    recipe: ag.methods.recipes.AnyRecipe, problem: ag.Problem, n_lanes: int, n_jobs: int
+) -> None:
     trace = ag.simulate(recipe, "exponential", n_workers=N_WORKERS, jobs=n_jobs)
     ag.replay(trace, problem, STEPSIZE * np.linspace(1, 2, n_lanes), evaluations=0, threads=1)
 

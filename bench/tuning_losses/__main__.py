@@ -27,7 +27,7 @@ from typing import Any
 import numpy as np
 
 import asgrad as ag
-from asgrad._utils.files import replace_path
+from asgrad._base.files import replace_path
 from asgrad.experiments.comparison.tuning.halving import Candidate
 from bench.tuning_losses.brute_force import choose_target, find_best
 from bench.tuning_losses.runs import Runs

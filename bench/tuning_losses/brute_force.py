@@ -7,7 +7,7 @@ from functools import partial
 from itertools import product
 
 from asgrad.experiments.comparison.tuning.halving import Candidate
-from asgrad.experiments.comparison.variants._parameters import Values
+from asgrad.experiments.comparison.variants.parameters import Values
 from bench.tuning_losses.runs import Runs
 
 _SEEDS = range(500, 512)

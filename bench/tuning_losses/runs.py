@@ -8,7 +8,6 @@ from typing import Any
 
 import numpy as np
 
-from asgrad.experiments._statistics import window_median
 from asgrad.experiments.comparison.measuring.lanes import Key
 from asgrad.experiments.comparison.plan_builder import make_plan
 from asgrad.experiments.comparison.replays.executor import ReplayChunk, replay_chunk
@@ -16,6 +15,7 @@ from asgrad.experiments.comparison.running.simulation import Simulator, center_g
 from asgrad.experiments.comparison.settings import ComparisonSettings
 from asgrad.experiments.comparison.tuning.halving import Candidate
 from asgrad.experiments.comparison.tuning.scores import RunScore, score_run
+from asgrad.experiments.statistics import window_median
 
 
 class Runs:

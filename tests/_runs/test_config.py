@@ -16,7 +16,7 @@ from asgrad._runs.toml import to_toml
 from asgrad.cli.default_budget import choose_budget
 from asgrad.experiments.comparison.config import CompareConfig
 from asgrad.experiments.comparison.running import cost, simulation
-from asgrad.recipes.parser import parse_recipe
+from asgrad.methods.recipes.parser import parse_recipe
 from asgrad.trace.format_versions import CONFIG_FORMAT
 from asgrad.training.from_config import make_workers, profile, run_training
 from asgrad.training.stored_run import StoredTraining, save_training

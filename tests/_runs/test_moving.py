@@ -8,10 +8,10 @@ from pathlib import Path
 
 import pytest
 
+from asgrad._base.specs import without_folders
 from asgrad._runs.config import TrainConfig
 from asgrad._runs.stored_config import to_stored
 from asgrad._runs.toml import to_toml
-from asgrad._utils.specs import without_folders
 from compat.command_line import command
 
 pytestmark = pytest.mark.slow

@@ -12,9 +12,9 @@ import numpy as np
 import pytest
 
 import asgrad as ag
+from asgrad._base.files import read_json, write_json
 from asgrad._run_kinds import load_run
 from asgrad._runs.config import TrainConfig
-from asgrad._utils.files import read_json, write_json
 from asgrad.trace.format_versions import Format
 from asgrad.training.checkpoint import digest
 from asgrad.training.from_config import run_training

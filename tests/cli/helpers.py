@@ -46,7 +46,7 @@ def asgrad(
         threading.Thread(target=interrupt, daemon=True).start()
     with pytest.MonkeyPatch.context() as patch, redirect_stdout(stdout), redirect_stderr(stderr):
         patch.setattr(sys, "argv", ["asgrad", *map(str, arguments)])
-        patch.setattr("asgrad._utils.progress._FIRST_DELAY", float("inf"))
+        patch.setattr("asgrad._base.progress._FIRST_DELAY", float("inf"))
         patch.setattr(logging.getLogger("asgrad.kernels"), "disabled", not compile_notice)
         for name, value in (env or {}).items():
             patch.setenv(name, value)

@@ -13,11 +13,11 @@ import numpy as np
 import pytest
 
 import asgrad as ag
-from asgrad._utils.files import read_json, write_json
+from asgrad._base.files import read_json, write_json
 from asgrad.cli.advise_served import ServedSource
 from asgrad.experiments.advice.candidates import candidates, pilot_recipes
 from asgrad.experiments.advice.config import AdviseConfig
-from asgrad.serving._server.settings import choose_settings, count_slots
+from asgrad.serving.server.settings import choose_settings, count_slots
 from asgrad.training.run_folder import METADATA_KIND
 from cli.helpers import asgrad, get_error, get_json
 
@@ -165,7 +165,7 @@ def parse_launch(monkeypatch, tmp_path):
         assert get_error(*arguments, cwd=tmp_path) == "asgrad: opened"
         return chosen[-1]
 
-    monkeypatch.setattr("asgrad.serving._server.launcher.open_server", open_server)
+    monkeypatch.setattr("asgrad.serving.server.launcher.open_server", open_server)
     return parse
 
 

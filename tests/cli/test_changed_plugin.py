@@ -4,7 +4,7 @@ from unittest.mock import patch
 
 import pytest
 
-from asgrad._utils import catalog, plugins
+from asgrad._base import catalog, plugins
 from cli.helpers import asgrad
 
 SOURCE = """

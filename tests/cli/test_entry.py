@@ -7,7 +7,7 @@ import signal
 
 import pytest
 
-from asgrad._utils.files import read_json, write_json
+from asgrad._base.files import read_json, write_json
 from asgrad.cli.entry import _Terminal
 from cli.helpers import asgrad
 

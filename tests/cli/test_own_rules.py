@@ -9,8 +9,8 @@ import pytest
 from numpy.testing import assert_array_equal
 
 import asgrad as ag
-from asgrad._utils import catalog, plugins
-from asgrad.recipes import parse_recipe
+from asgrad._base import catalog, plugins
+from asgrad.methods.recipes import parse_recipe
 from asgrad.training.workers.ray.connection import connect
 from cli.helpers import asgrad
 
@@ -33,7 +33,7 @@ class Doubled(ag.Aggregator):
     def receive(self, server, message, job):
         return self.factor * message
 
-class Tripled(ag.recipes.Named):
+class Tripled(ag.methods.recipes.Named):
     name = "tripled"
 
     def build(self):

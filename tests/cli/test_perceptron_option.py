@@ -63,7 +63,7 @@ def test_plugin_of_that_name_is_rejected(tmp_path):
 
 
 def test_builtin_network_needs_no_unused_plugin(tmp_path, monkeypatch):
-    monkeypatch.setattr("asgrad._utils.plugins._MISSING", [])
+    monkeypatch.setattr("asgrad._base.plugins._MISSING", [])
     path = tmp_path / "config.toml"
     path.write_text('problem = "perceptron"\nhidden = [3]\nfused = false\nwith."mine.py" = "0"')
     assert ProblemConfig.read(path, {}).build_problem().dim == 65 * 3 + 4 * 10

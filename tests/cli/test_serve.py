@@ -17,7 +17,7 @@ from safetensors.numpy import load_file
 
 import asgrad as ag
 from asgrad.cli.evaluation import load_evaluate
-from asgrad.serving._server.worker_board import WorkerBoard
+from asgrad.serving.server.worker_board import WorkerBoard
 from cli.helpers import get_error
 from support.waiting import wait_until
 
@@ -103,7 +103,7 @@ def test_options_reach_the_server(command, options, expected, monkeypatch):
         raise ag.AsgradError("opened")
 
     for module in ("serve", "launcher"):
-        monkeypatch.setattr(f"asgrad.serving._server.{module}.open_server", open_server)
+        monkeypatch.setattr(f"asgrad.serving.server.{module}.open_server", open_server)
     script = [__file__] if command == "launch" else []
     assert get_error(command, *options.split(), *script) == "asgrad: opened"
     assert expected.items() <= received.items()

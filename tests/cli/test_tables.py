@@ -103,7 +103,7 @@ def test_run_keeps_owners_that_are_now_subtotals(tmp_path, monkeypatch):
     (tmp_path / "t.csv").write_text(f"shop,x,y\n{rows}")
     options = "--steps 9 --data t.csv --label y --owner shop --lr 0.01 --batch-size 1 --out run"
     with monkeypatch.context() as patch:  # as in release 0.3.0
-        patch.setattr("asgrad._utils.tables.summaries._find_block_sums", lambda *_: [])
+        patch.setattr("asgrad._base.tables.summaries._find_block_sums", lambda *_: [])
         result = asgrad("train", *options.split())
     assert result.returncode == 0
     order = "in this order, 'a', 'a Ergebnis', 'b', 'b Ergebnis'"

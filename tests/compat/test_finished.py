@@ -11,7 +11,7 @@ import pandas as pd
 import pytest
 
 import asgrad as ag
-from asgrad._migrations import comparisons
+from asgrad._base.migrations import comparisons
 from asgrad.errors import AsgradWarning
 from compat.command_line import command, get_error, get_messages, run
 from compat.own_classes import SCORES

@@ -19,7 +19,7 @@ import numpy as np
 from numpy.testing import assert_array_equal
 
 import asgrad as ag
-from asgrad._utils.subclasses import get_base_package
+from asgrad._base.subclasses import get_base_package
 from asgrad.training.workers.ray.connection import connect, import_ray
 
 ROOT = Path(__file__).parents[2]

@@ -13,7 +13,7 @@ import pytest
 from matplotlib import rc_context
 
 import asgrad as ag
-from asgrad._utils.catalog import catalogue
+from asgrad._base.catalog import catalogue
 from asgrad.cli import main
 from asgrad.cli.app import build_commands
 from support.shown_output import Block, check_figures, check_output, read_blocks
@@ -160,7 +160,10 @@ def test_relative_links_exist():
 
 def test_build_redirects_each_name_to_its_page():
     redirect = runpy.run_path(str(ROOT / "docs/links.py"))["redirect"]
-    sync, adam = "../../src/asgrad/methods/sync.py", "../../src/asgrad/optimizers/adam.py"
+    sync, adam = (
+        "../../src/asgrad/methods/sync.py",
+        "../../src/asgrad/methods/parts/optimizers/adam.py",
+    )
     source = [f"[`sync`]({sync}) [`m-sync`]({sync}) [`+adam`]({adam}) [all](../catalog.py)"]
     redirect(None, "guide/choosing", source)
     assert "[all](/api/catalog.md)" in source[0]
@@ -230,8 +233,8 @@ def test_architecture_lists_every_package():
     for path in (ROOT / "src/asgrad").iterdir():
         if path.is_dir() and (path / "__init__.py").exists():
             assert f"`{path.name}/`" in text, path.name
-        elif path.suffix == ".py" and not path.stem.startswith("__"):
-            assert f"`{path.stem}`" in text, path.name
+        elif path.suffix == ".py" and re.search("^(def|class) [^_]", path.read_text(), re.M):
+            assert f"`{path.stem}`" in text, path.name  # the other modules only list names
 
 
 @pytest.mark.slow

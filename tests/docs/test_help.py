@@ -14,9 +14,9 @@ import sys
 import pytest
 
 import asgrad as ag
-from asgrad._utils.catalog import catalogue
-from asgrad.recipes import is_part, parse_recipe
-from asgrad.recipes.parser import component_packages
+from asgrad._base.catalog import catalogue
+from asgrad.methods.recipes import is_part, parse_recipe
+from asgrad.methods.recipes.parser import component_packages
 from support import user_classes
 
 FUNCTIONS = [ag.compare, ag.sweep, ag.train, ag.simulate, ag.replay, ag.theory.certify]

@@ -8,9 +8,9 @@ import pytest
 import asgrad as ag
 from asgrad.cli.advise_served import ServedSource
 from asgrad.experiments.advice.candidates import local_candidates
-from asgrad.experiments.comparison._setup_recording import read_times
-from asgrad.experiments.comparison.planning._periodic_times import is_periodic
-from asgrad.serving._server.run_folder import SERVED
+from asgrad.experiments.comparison.planning.periodic_times import is_periodic
+from asgrad.experiments.comparison.setup_recording import read_times
+from asgrad.serving.server.run_folder import SERVED
 from asgrad.times import parse_times
 
 pytestmark = pytest.mark.slow

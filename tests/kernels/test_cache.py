@@ -12,7 +12,7 @@ import numpy as np
 import pytest
 from numba import types
 
-from asgrad._utils import locks
+from asgrad._base import locks
 from asgrad.kernels import cache as code_cache
 from asgrad.kernels import compiler, inlined
 from asgrad.kernels.cache import is_cached

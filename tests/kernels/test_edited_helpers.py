@@ -38,7 +38,7 @@ def two(): return 2
 CACHED = "import numba, h_numba_cache as h\n@numba.njit(cache=True)\ndef cached(): return h.A"
 PROGRAM = """
 import importlib, json, pathlib, sys
-from asgrad.kernels._refresh import refresh_kernels
+from asgrad.kernels.refresh import refresh_kernels
 results = {}
 for name, text in json.load(sys.stdin):
     pathlib.Path(f"h_{name}.py").write_text(text)

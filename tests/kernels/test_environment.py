@@ -21,7 +21,7 @@ import pytest
 from numba.core.caching import FunctionCache, IndexDataCacheFile
 
 from asgrad import kernels
-from asgrad._utils.system import cpu_count
+from asgrad._base.system import cpu_count
 from asgrad.cli import entry as process
 from asgrad.cli import main
 from asgrad.engine.replay.replay import resolve_threads

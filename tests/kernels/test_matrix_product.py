@@ -5,7 +5,7 @@ from __future__ import annotations
 import numpy as np
 import pytest
 
-from asgrad.kernels._matrix_product import FUSED, IN_PANELS, UNFUSED_NONZERO, multiply_matrices
+from asgrad.kernels.matrix_product import FUSED, IN_PANELS, UNFUSED_NONZERO, multiply_matrices
 from asgrad.problems.linear.panels import to_panels
 
 pytestmark = pytest.mark.slow

@@ -6,7 +6,7 @@ import numba
 import pytest
 
 import asgrad as ag
-from asgrad._utils.progress import may_print_notices
+from asgrad._base.progress import may_print_notices
 from asgrad.kernels import compiler
 
 

@@ -7,7 +7,7 @@ import copy
 import numpy as np
 from numpy.testing import assert_array_equal
 
-from asgrad.kernels._seeding import make_job_generator
+from asgrad.kernels.seeding import make_job_generator
 
 
 def test_state_equals_that_of_default_rng():

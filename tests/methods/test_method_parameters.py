@@ -8,10 +8,10 @@ import numpy as np
 import pytest
 
 from asgrad import methods
-from asgrad._utils.catalog import catalogue
+from asgrad._base.catalog import catalogue
 from asgrad.engine.simulation import simulate
 from asgrad.methods import Minibatch, MSync, Pure, Random, Rennala, Ringmaster, Shuffled
-from asgrad.methods._shared_memory import MemoryMethod
+from asgrad.methods.hogwild import MemoryMethod
 from asgrad.times import Fixed
 
 ALL = [kind() for kind in catalogue(methods).values()]

@@ -232,5 +232,5 @@ def test_tuning_calls_the_constructor_of_a_subclass():
             super().__init__(m, concurrency=concurrency)
             self.half = m and m / 2
 
-    recipe = ag.recipes.parse_recipe("test", Halved()).with_parameter("m", 6)
+    recipe = ag.methods.recipes.parse_recipe("test", Halved()).with_parameter("m", 6)
     assert (recipe.method.m, recipe.method.half) == (6, 3)

@@ -9,14 +9,14 @@ import pytest
 from numpy.testing import assert_allclose, assert_array_equal
 
 import asgrad as ag
-from asgrad._utils.catalog import PLUGIN_CLASSES
-from asgrad._utils.plugins import _register
+from asgrad._base.catalog import PLUGIN_CLASSES
+from asgrad._base.plugins import _register
 from asgrad.errors import AsgradWarning
 from asgrad.experiments.consistency import systems
-from asgrad.recipes import parse_recipe
-from asgrad.recipes._tuning_ranges import list_tuning_ranges
+from asgrad.methods.recipes import parse_recipe
+from asgrad.methods.recipes.tuning_ranges import list_tuning_ranges
 from asgrad.streams import Purpose, stream_key
-from asgrad.training.shared_memory import _simulated_schemes
+from asgrad.training.shared_memory import simulated_schemes
 from support.thread_reference import SharedModel
 
 SCHEMES = ["hogwild", "assm", "locked", "leashed"]
@@ -207,11 +207,11 @@ def test_skipped_default_systems_are_named(monkeypatch):
     ],
 )
 def test_threads_that_take_turns_warn(times, cores, split, advises_split, monkeypatch):
-    monkeypatch.setattr(_simulated_schemes, "cpu_count", lambda: cores)
+    monkeypatch.setattr(simulated_schemes, "cpu_count", lambda: cores)
     trace = ag.simulate("pure", times, n_workers=4, steps=100)
     problem = ag.problems.Softmax("digits", n_workers=4, split=split)
     with warnings.catch_warnings(record=True, action="always") as caught:
-        _simulated_schemes.warn_of_turns(trace, problem)
+        simulated_schemes.warn_of_turns(trace, problem)
     assert ["--split iid" in str(item.message) for item in caught] == advises_split
     assert all("--workers 4 --times" in str(item.message) for item in caught)
 
@@ -221,9 +221,9 @@ def test_threads_that_take_turns_warn(times, cores, split, advises_split, monkey
     [("fixed:1/200", "label", True), ("fixed:1/200", "iid", False), ("gamma:1/3", "label", False)],
 )
 def test_long_turns_warn_despite_enough_cores(times, split, warns, monkeypatch):
-    monkeypatch.setattr(_simulated_schemes, "cpu_count", lambda: 2)
+    monkeypatch.setattr(simulated_schemes, "cpu_count", lambda: 2)
     trace = ag.simulate("pure", times, n_workers=2, steps=1000)
     problem = ag.problems.Softmax("digits", n_workers=2, split=split)
     with warnings.catch_warnings(record=True, action="always") as caught:
-        _simulated_schemes.warn_of_turns(trace, problem)
+        simulated_schemes.warn_of_turns(trace, problem)
     assert ["turns of up to 200 steps" in str(item.message) for item in caught] == [True] * warns

@@ -7,7 +7,7 @@ import pytest
 
 import asgrad as ag
 from asgrad.methods import TuningRange
-from asgrad.recipes import parse_recipe
+from asgrad.methods.recipes import parse_recipe
 
 
 @dataclass
@@ -65,7 +65,7 @@ def test_user_defined_methods_and_recipes():
             super().__init__(batch, stop_stale=True)
 
     @dataclass(frozen=True)
-    class Preset(ag.recipes.Named):
+    class Preset(ag.methods.recipes.Named):
         def build(self):
             return ag.Recipe(ag.methods.Rennala())
 

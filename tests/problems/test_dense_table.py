@@ -8,7 +8,7 @@ from scipy import sparse
 
 import asgrad as ag
 from asgrad.engine.replay import prepare
-from asgrad.kernels import _row_tiles
+from asgrad.kernels import row_tiles
 from asgrad.kernels.cache import fingerprint
 from asgrad.problems import LeastSquares, Logistic, Softmax, dataset_problem, shared_rows
 from asgrad.problems.linear import dense_kernels, dense_table
@@ -191,5 +191,5 @@ def test_which_problems_use_a_table(monkeypatch):
 
 def test_disk_cache_follows_the_tiles(monkeypatch):
     before = fingerprint(dense_kernels.gradient.py_func)
-    monkeypatch.setattr(_row_tiles, "_ALIGNMENT", 1)
+    monkeypatch.setattr(row_tiles, "_ALIGNMENT", 1)
     assert fingerprint(dense_kernels.gradient.py_func) != before

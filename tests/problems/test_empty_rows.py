@@ -8,8 +8,8 @@ import pytest
 from scipy import sparse
 
 import asgrad as ag
+from asgrad.problems.empty_rows import EMPTY_ROWS, find_empty_rows
 from asgrad.problems.fingerprint import difference, fingerprint
-from asgrad.problems.linear.empty_rows import EMPTY_ROWS, find_empty_rows
 from cli.helpers import asgrad
 
 NOTE = "10.0% of the training rows are empty."

@@ -9,7 +9,7 @@ import numpy as np
 import pytest
 
 import asgrad as ag
-from asgrad._migrations.fingerprints import from_0_16
+from asgrad._base.migrations.fingerprints import from_0_16
 from asgrad.kernels.random import Purpose, generator, stream_key
 from asgrad.problems.fingerprint import difference, fingerprint
 

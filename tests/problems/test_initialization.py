@@ -9,7 +9,7 @@ import pytest
 from scipy import stats
 
 import asgrad as ag
-from asgrad._utils.files import write_arrays
+from asgrad._base.files import write_arrays
 from asgrad.errors import ArgumentTypeError, UnknownNameError
 from asgrad.problems import Logistic, Problem, Quadratic, Softmax, Tridiagonal
 

@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 from scipy import sparse, special
 
-from asgrad._utils import system
+from asgrad._base import system
 from asgrad.problems import (
     LeastSquares,
     Logistic,

@@ -14,10 +14,10 @@ import pytest
 from safetensors.numpy import load_file
 
 import asgrad as ag
+from asgrad._base.files import read_table
+from asgrad._base.tables import rows, summaries
+from asgrad._base.tables.rows import apply_skipped
 from asgrad._runs.folder import METRICS_FILE
-from asgrad._utils.files import read_table
-from asgrad._utils.tables import rows, summaries
-from asgrad._utils.tables.rows import apply_skipped
 from asgrad.engine.replay import prepare
 from asgrad.errors import AsgradWarning
 from asgrad.problems import LeastSquares, load

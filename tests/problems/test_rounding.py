@@ -23,7 +23,7 @@ pytestmark = pytest.mark.slow
 
 OTHER_PROCESSOR = """
 import runpy, sys
-from asgrad.kernels import _tiles
+from asgrad.kernels import tiles as _tiles
 from asgrad.problems import Perceptron
 
 _tiles.target_processor = lambda: ("", ["+avx512f"])

@@ -6,7 +6,7 @@ from numpy.testing import assert_allclose, assert_array_equal
 from scipy import sparse
 
 import asgrad as ag
-from asgrad.experiments.comparison.measuring._subsample import evaluate_model
+from asgrad.experiments.comparison.measuring.subsample import evaluate_model
 from asgrad.problems import Logistic, Perceptron, Softmax, dataset_problem
 
 pytestmark = pytest.mark.usefixtures("no_warnings")

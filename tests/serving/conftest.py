@@ -12,7 +12,7 @@ from types import SimpleNamespace
 import pytest
 
 import asgrad as ag
-from asgrad.serving._server.launcher import open_local_ray
+from asgrad.serving.server.launcher import open_local_ray
 from serving import in_process
 from support.waiting import wait_for
 

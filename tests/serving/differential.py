@@ -21,9 +21,9 @@ import pytest
 import torch
 
 import asgrad as ag
-from asgrad.serving._server.run_folder import verify_served_run
-from asgrad.serving._server.session import ServedSession
-from asgrad.serving._worker.step_statistics import StepStatistics
+from asgrad.serving.server.run_folder import verify_served_run
+from asgrad.serving.server.session import ServedSession
+from asgrad.serving.worker.step_statistics import StepStatistics
 from serving import in_process
 from serving.conftest import submit
 from serving.idioms import IDIOMS

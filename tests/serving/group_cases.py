@@ -15,8 +15,8 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.utils.data import DataLoader, DistributedSampler
 
 import asgrad as ag
-from asgrad.serving._worker.job_exchange import JobExchange
-from asgrad.serving._worker.worker import Worker
+from asgrad.serving.worker.job_exchange import JobExchange
+from asgrad.serving.worker.worker import Worker
 from serving import in_process
 from serving.conftest import submit
 

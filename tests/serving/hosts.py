@@ -95,7 +95,7 @@ def kill_workers(host, folder, n_kills, adapts):
     import torch
 
     import asgrad as ag
-    from asgrad.encoders.payload_encoder import load_payload_kernels
+    from asgrad.serving.payload_encoder import load_payload_kernels
 
     load_payload_kernels("float64")  # like the imports, once for all lives
     join, rng = ag.join, random.Random(host)

@@ -12,7 +12,7 @@ from types import SimpleNamespace
 import numpy as np
 
 from asgrad.serving import messages
-from asgrad.serving._server import server
+from asgrad.serving.server import server
 from support.waiting import wait_for
 
 WAIT = 60
@@ -89,9 +89,9 @@ def start(monkeypatch, threads, folder, recipe="sync+local-steps:n=3", resume=Fa
     side = ServerSide()
     monkeypatch.setattr(server, "ServerEndpoint", lambda *_: side)
     monkeypatch.setattr(
-        "asgrad.serving._worker.job_exchange.ClusterConnection", lambda address: side
+        "asgrad.serving.worker.job_exchange.ClusterConnection", lambda address: side
     )
-    monkeypatch.setattr("asgrad.serving._server.results.write_served_page", lambda *_: None)
+    monkeypatch.setattr("asgrad.serving.server.results.write_served_page", lambda *_: None)
     options = server.UnsavedOptions(evaluate=settings.pop("evaluate", None), quiet=True)
 
     def serve():

@@ -34,7 +34,7 @@ def make_client_server_command(ray, port):
 def hold_node(arguments):
     from ray.scripts.scripts import start
 
-    from asgrad.serving._server.launcher import open_local_ray
+    from asgrad.serving.server.launcher import open_local_ray
 
     assert arguments[0] == "start"
     options = start.make_context("start", arguments[1:]).params  # this does not run the command

@@ -9,7 +9,7 @@ import signal
 import time
 from pathlib import Path
 
-from asgrad._utils.locks import locked
+from asgrad._base.locks import locked
 
 WEIGHTS = [[1.0, -2.0, 3.0]]
 STEPS = 800

@@ -4,8 +4,8 @@ import pytest
 import torch
 from torch.utils.data import BatchSampler, DataLoader, RandomSampler
 
-from asgrad.serving._worker.reseeding import reseed_distributed_samplers, reseed_loaders
-from asgrad.serving._worker.schedule import FollowingScheduler
+from asgrad.serving.worker.reseeding import reseed_distributed_samplers, reseed_loaders
+from asgrad.serving.worker.schedule import FollowingScheduler
 
 pytestmark = pytest.mark.slow
 

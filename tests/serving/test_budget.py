@@ -13,10 +13,10 @@ from torch.optim import lr_scheduler
 
 import asgrad as ag
 from asgrad.errors import AsgradWarning
-from asgrad.serving._server.run_folder import verify_served_run
-from asgrad.serving._server.settings import DEFAULT_RECIPE, choose_settings
-from asgrad.serving._worker.pacing import Pacer
-from asgrad.serving._worker.schedule import FollowingScheduler
+from asgrad.serving.server.run_folder import verify_served_run
+from asgrad.serving.server.settings import DEFAULT_RECIPE, choose_settings
+from asgrad.serving.worker.pacing import Pacer
+from asgrad.serving.worker.schedule import FollowingScheduler
 
 pytestmark = pytest.mark.slow
 

@@ -81,7 +81,7 @@ def test_load_best_model_at_end_raises_before_joining(tmp_path, error_line, monk
     from asgrad.serving.huggingface import JoinCallback
 
     monkeypatch.setattr(
-        "asgrad.serving._trainers.trainer_callback.join", lambda *_: pytest.fail("joined")
+        "asgrad.serving.trainers.trainer_callback.join", lambda *_: pytest.fail("joined")
     )
     arguments = TrainingArguments(
         tmp_path, load_best_model_at_end=True, eval_strategy="steps", report_to=[]

@@ -6,7 +6,7 @@ import pytest
 import torch
 
 import asgrad as ag
-from asgrad._utils import catalog, plugins
+from asgrad._base import catalog, plugins
 
 pytestmark = pytest.mark.slow
 

@@ -13,7 +13,7 @@ import pytest
 from safetensors.numpy import load_file
 
 import asgrad as ag
-from asgrad.serving._server.run_folder import verify_served_run
+from asgrad.serving.server.run_folder import verify_served_run
 
 pytestmark = pytest.mark.slow
 

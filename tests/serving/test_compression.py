@@ -7,17 +7,17 @@ import pytest
 import torch
 
 import asgrad as ag
-from asgrad.encoders.payload_encoder import PayloadEncoder, decode_payload
-from asgrad.serving._server.downloads import Downloads
-from asgrad.serving._server.run_folder import verify_served_run
-from asgrad.serving._server.settings import choose_settings
+from asgrad.serving.payload_encoder import PayloadEncoder, decode_payload
+from asgrad.serving.server.downloads import Downloads
+from asgrad.serving.server.run_folder import verify_served_run
+from asgrad.serving.server.settings import choose_settings
 
 pytestmark = pytest.mark.slow
 
 
 @pytest.mark.parametrize("spec", ["int8", "bf16", "top-k:share=0.5,feedback=true"])
 def test_error_feedback_loses_nothing_over_time(spec):
-    encoder = ag.recipes.parse_recipe("test", f"pure+{spec}").fitted(50, (), 1).encoder
+    encoder = ag.methods.recipes.parse_recipe("test", f"pure+{spec}").fitted(50, (), 1).encoder
     sender, delta = PayloadEncoder(encoder, 50, "float32", 0, 0), np.linspace(-1, 2, 50, dtype="f")
     payloads = [sender.encode(lambda out: np.add(out, delta, out), draw) for draw in range(200)]
     mean = np.mean([decode_payload(encoder, p, 50, "float32") for p in payloads], axis=0)
@@ -89,7 +89,7 @@ def test_updates_that_stay_compressed_replay(
 ):
     """A large model's step decodes up to four updates itself, unless a checkpoint comes first."""
     monkeypatch.setattr("asgrad.training.server.updates.LARGE", 1)
-    monkeypatch.setattr("asgrad._utils.parallel.LARGE", 1)
+    monkeypatch.setattr("asgrad._base.parallel.LARGE", 1)
     start, is_pruned = torch.ones(9000), torch.arange(9000) % 3 == 0
     recipe += "+int2z+download:format=int2z"
     for steps in (4, 8):

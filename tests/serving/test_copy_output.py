@@ -8,7 +8,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from asgrad.serving._server.copy_output import OutputRelay
+from asgrad.serving.server.copy_output import OutputRelay
 
 pytestmark = pytest.mark.slow
 
@@ -52,7 +52,7 @@ def test_a_fast_progress_bar_prints_at_most_one_state_before_its_last(pattern):
 
 
 def test_a_stalled_progress_bar_shows_its_current_state(monkeypatch):
-    monkeypatch.setattr("asgrad.serving._server.copy_output._BAR_SECONDS", 0.05)
+    monkeypatch.setattr("asgrad.serving.server.copy_output._BAR_SECONDS", 0.05)
     lines = queue.Queue()
     relay, pipe = open_relay(SimpleNamespace(write=lines.put))
     with pipe:
@@ -73,7 +73,7 @@ def test_a_closed_stream_does_not_block_the_writer():
 
 
 def test_close_waits_for_a_slow_stream_but_not_for_the_end_of_the_pipe(monkeypatch):
-    monkeypatch.setattr("asgrad.serving._server.copy_output._DRAIN_SECONDS", 0.2)
+    monkeypatch.setattr("asgrad.serving.server.copy_output._DRAIN_SECONDS", 0.2)
     written, is_writing, may_continue = [], threading.Event(), threading.Event()
 
     def write(text):

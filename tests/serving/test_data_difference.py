@@ -5,9 +5,9 @@ import pytest
 
 import asgrad as ag
 from asgrad.methods import Pure, Sync, TimedRounds
-from asgrad.serving._server.data_difference import DataDifference
-from asgrad.serving._server.membership import Membership
-from asgrad.serving._server.run_folder import WorkerStatistics, verify_served_run
+from asgrad.serving.server.data_difference import DataDifference
+from asgrad.serving.server.membership import Membership
+from asgrad.serving.server.run_folder import WorkerStatistics, verify_served_run
 from serving import unequal_script
 
 pytestmark = pytest.mark.slow

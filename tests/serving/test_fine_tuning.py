@@ -12,10 +12,10 @@ from safetensors.torch import load_file, save_file
 from torch.utils.data import BatchSampler, DataLoader, RandomSampler
 
 import asgrad as ag
-from asgrad.serving._trainers.shared_order import share_order
-from asgrad.serving._worker.named_tensors import NamedTensors
-from asgrad.serving._worker.replica import Replica
-from asgrad.serving._worker.reseeding import reseed_own_seeds
+from asgrad.serving.trainers.shared_order import share_order
+from asgrad.serving.worker.named_tensors import NamedTensors
+from asgrad.serving.worker.replica import Replica
+from asgrad.serving.worker.reseeding import reseed_own_seeds
 
 pytestmark = [
     pytest.mark.filterwarnings("ignore"),

@@ -8,7 +8,7 @@ import torch
 
 import asgrad as ag
 from asgrad.errors import AsgradWarning
-from asgrad.serving._server.run_folder import verify_served_run
+from asgrad.serving.server.run_folder import verify_served_run
 from serving import finite_script
 
 pytestmark = [

@@ -5,7 +5,7 @@ from types import SimpleNamespace
 import numpy as np
 import pytest
 
-from asgrad.serving._server.goodput import split_time
+from asgrad.serving.server.goodput import split_time
 from asgrad.trace import JobStatus
 
 pytestmark = pytest.mark.slow

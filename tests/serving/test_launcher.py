@@ -2,7 +2,7 @@
 
 import pytest
 
-from asgrad.serving._server.launcher import _assign_resources, _describe_resources
+from asgrad.serving.server.launcher import _assign_resources, _describe_resources
 
 pytestmark = pytest.mark.slow
 

@@ -9,14 +9,14 @@ import pytest
 import torch
 
 import asgrad as ag
-from asgrad._display.rounds import describe_rounds
-from asgrad.encoders import wire_formats
-from asgrad.encoders.fused_exchange import add_scaled, load_difference
-from asgrad.serving._server import own_data
-from asgrad.serving._server.long_rounds import compute_momentum
-from asgrad.serving._server.run_folder import WorkerStatistics, read_served_json, verify_served_run
-from asgrad.serving._server.settings import DEFAULT_RECIPE, choose_settings
-from asgrad.serving._worker.replica import Replica
+from asgrad.methods.parts.encoders import wire_formats
+from asgrad.serving.fused_exchange import add_scaled, load_difference
+from asgrad.serving.round_table import describe_rounds
+from asgrad.serving.server import own_data
+from asgrad.serving.server.long_rounds import compute_momentum
+from asgrad.serving.server.run_folder import WorkerStatistics, read_served_json, verify_served_run
+from asgrad.serving.server.settings import DEFAULT_RECIPE, choose_settings
+from asgrad.serving.worker.replica import Replica
 
 pytestmark = pytest.mark.slow
 
@@ -54,7 +54,7 @@ def serve(virtual, tmp_path):
 @pytest.mark.parametrize("is_fused", [True, False], ids=["CPU", "as on a GPU"])
 def test_long_rounds_gain_momentum_and_replay_exactly(serve, monkeypatch, is_fused):
     if not is_fused:
-        monkeypatch.setattr("asgrad.serving._worker.replica.view_as_arrays", lambda *_: [])
+        monkeypatch.setattr("asgrad.serving.worker.replica.view_as_arrays", lambda *_: [])
     run, speed = serve((1, 1, 2), SLOW_EXCHANGE)
     fastest = run.workers[0]
     assert speed == pytest.approx(2.5**0.5, rel=0.05)

@@ -2,7 +2,7 @@
 
 import pytest
 
-from asgrad.serving._trainers.missed_events import Counter, find_missed_events
+from asgrad.serving.trainers.missed_events import Counter, find_missed_events
 
 pytestmark = pytest.mark.slow
 

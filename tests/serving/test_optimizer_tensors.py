@@ -9,7 +9,7 @@ from safetensors.torch import load_file
 from torch.optim import SGD
 
 import asgrad as ag
-from asgrad.serving._server.run_folder import verify_served_run
+from asgrad.serving.server.run_folder import verify_served_run
 
 pytestmark = pytest.mark.slow
 

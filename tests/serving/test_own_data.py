@@ -13,10 +13,10 @@ from torch.optim import SGD, Adam, Optimizer
 
 import asgrad as ag
 from asgrad.errors import AsgradWarning
-from asgrad.serving._server.own_data import compute_gains
-from asgrad.serving._server.run_folder import read_served_json, verify_served_run
-from asgrad.serving._server.settings import DEFAULT_RECIPE, choose_settings
-from asgrad.serving._worker.gradient_correction import GradientCorrection
+from asgrad.serving.server.own_data import compute_gains
+from asgrad.serving.server.run_folder import read_served_json, verify_served_run
+from asgrad.serving.server.settings import DEFAULT_RECIPE, choose_settings
+from asgrad.serving.worker.gradient_correction import GradientCorrection
 
 pytestmark = pytest.mark.slow
 

@@ -4,7 +4,7 @@ import math
 
 import pytest
 
-from asgrad.serving._worker.pacing import Pacer
+from asgrad.serving.worker.pacing import Pacer
 
 pytestmark = pytest.mark.slow
 

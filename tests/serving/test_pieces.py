@@ -6,9 +6,9 @@ from unittest.mock import Mock
 import numpy as np
 import pytest
 
-from asgrad.serving import _pieces, messages
-from asgrad.serving._server import server_endpoint
-from asgrad.serving._worker.worker_endpoint import WorkerEndpoint
+from asgrad.serving import messages, pieces
+from asgrad.serving.server import server_endpoint
+from asgrad.serving.worker.worker_endpoint import WorkerEndpoint
 
 pytestmark = pytest.mark.slow
 
@@ -17,7 +17,7 @@ SIZE = 4096
 
 @pytest.fixture
 def server_side(monkeypatch):
-    monkeypatch.setattr(_pieces, "PIECE_BYTES", SIZE)
+    monkeypatch.setattr(pieces, "PIECE_BYTES", SIZE)
     monkeypatch.setattr(server_endpoint, "_start_mailbox", Mock())
     monkeypatch.setattr(server_endpoint.ServerEndpoint, "_listen", lambda self: None)
     return server_endpoint.ServerEndpoint(Mock(), "mock", "run")

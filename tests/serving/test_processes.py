@@ -10,7 +10,7 @@ import pytest
 from safetensors.numpy import load_file
 
 import asgrad as ag
-from asgrad.serving._server.run_folder import verify_served_run
+from asgrad.serving.server.run_folder import verify_served_run
 from asgrad.trace import JobStatus
 from support.waiting import HEARTBEAT_LIMIT, LIMIT, wait_until
 

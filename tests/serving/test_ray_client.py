@@ -10,8 +10,8 @@ import numpy as np
 import pytest
 import torch
 
-from asgrad.serving._server.run_folder import verify_served_run
-from asgrad.serving._server.server_endpoint import ServerEndpoint
+from asgrad.serving.server.run_folder import verify_served_run
+from asgrad.serving.server.server_endpoint import ServerEndpoint
 from serving.ray_head import CONFINED, make_client_server_command
 from serving.test_serve import AVERAGE, WAIT, Point, descend
 from support.waiting import wait_until
@@ -22,7 +22,7 @@ PIECE_BYTES = 30_000
 SIZE = 50_000
 SCRIPT = f"""
 import sys, torch, asgrad as ag
-from asgrad.serving import _pieces
+from asgrad.serving import pieces as _pieces
 
 _pieces.PIECE_BYTES = {PIECE_BYTES}
 model = torch.nn.ParameterDict({{"x": torch.arange({SIZE}.0)}})

@@ -5,10 +5,10 @@ import pytest
 import torch
 
 from asgrad.encoders import Int2Z
-from asgrad.encoders.payload_encoder import PayloadEncoder
 from asgrad.kernels.checksum import compute_checksum
-from asgrad.serving._worker.replica import Replica
 from asgrad.serving.messages import Assignment, describe_mismatch
+from asgrad.serving.payload_encoder import PayloadEncoder
+from asgrad.serving.worker.replica import Replica
 
 pytestmark = pytest.mark.slow
 
@@ -98,7 +98,7 @@ def test_blended_buffers_keep_their_change_since_the_upload():
 
 
 def test_large_tensors_are_moved_in_chunks(monkeypatch):
-    monkeypatch.setattr("asgrad.serving._worker.tensors.CHUNK", 4)
+    monkeypatch.setattr("asgrad.serving.worker.tensors.CHUNK", 4)
     model = torch.nn.Linear(3, 5)
     replica = Replica(model)
     replica.load(Assignment(np.arange(20, dtype="float32"), [], {}, 1), "")

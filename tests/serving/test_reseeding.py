@@ -11,7 +11,7 @@ import torch
 from torch.utils.data import DataLoader, IterableDataset, random_split
 
 import asgrad as ag
-from asgrad.serving._worker.reseeding import find_loaders, reseed_own_seeds
+from asgrad.serving.worker.reseeding import find_loaders, reseed_own_seeds
 
 pytestmark = pytest.mark.slow
 
@@ -94,7 +94,7 @@ class Stream(IterableDataset):
 
 
 def test_workers_divide_a_stream_that_both_read(serve, threads, monkeypatch):
-    from asgrad.serving._worker import batches
+    from asgrad.serving.worker import batches
 
     local, find_loaders = threading.local(), batches.find_loaders
     monkeypatch.setattr(  # each worker normally has a process, and so the loaders, to itself

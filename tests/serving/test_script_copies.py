@@ -9,7 +9,7 @@ from contextlib import closing, suppress
 
 import pytest
 
-from asgrad.serving._server.script_copies import ScriptCopies
+from asgrad.serving.server.script_copies import ScriptCopies
 
 pytestmark = pytest.mark.slow
 
@@ -47,7 +47,7 @@ def test_copies_end_with_a_killed_launcher():
         copy = f"import socket; socket.create_connection({listener.getsockname()}).recv(1)"
         code = (
             "import os, sys\n"
-            "from asgrad.serving._server.script_copies import ScriptCopies\n"
+            "from asgrad.serving.server.script_copies import ScriptCopies\n"
             f"ScriptCopies([sys.executable, '-c', {copy!r}], [dict(os.environ)], print)\n"
             "input('started\\n')"
         )

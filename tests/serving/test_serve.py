@@ -8,7 +8,7 @@ import pytest
 import torch
 
 import asgrad as ag
-from asgrad.serving._server.run_folder import verify_served_run
+from asgrad.serving.server.run_folder import verify_served_run
 from asgrad.trace import JobStatus
 from support.waiting import HEARTBEAT_LIMIT, wait_for, wait_until
 
@@ -213,7 +213,7 @@ def test_evaluation_can_stop_the_run_and_it_resumes(start_server, error_line):
 
 
 def test_verify_detects_a_changed_payload(start_server, error_line):
-    from asgrad._utils.files import read_arrays, write_arrays
+    from asgrad._base.files import read_arrays, write_arrays
 
     server = start_server(steps=3)
     descend(1, pause=0.001)

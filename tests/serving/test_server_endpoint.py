@@ -4,7 +4,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from asgrad.serving._server import server_endpoint
+from asgrad.serving.server import server_endpoint
 
 pytestmark = pytest.mark.slow
 

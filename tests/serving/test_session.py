@@ -8,9 +8,9 @@ from types import SimpleNamespace
 import numpy as np
 import pytest
 
-from asgrad._utils.files import read_json, write_json
+from asgrad._base.files import read_json, write_json
 from asgrad.serving import messages
-from asgrad.serving._server import server
+from asgrad.serving.server import server
 from asgrad.trace import JobStatus
 
 pytestmark = pytest.mark.slow

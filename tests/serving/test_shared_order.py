@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 from torch.utils import data
 
-from asgrad.serving._trainers.shared_order import SharedOrderSampler, share_order
+from asgrad.serving.trainers.shared_order import SharedOrderSampler, share_order
 
 pytestmark = pytest.mark.slow
 

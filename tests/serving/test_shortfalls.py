@@ -10,7 +10,7 @@ from torch.optim import lr_scheduler
 
 import asgrad as ag
 from asgrad.errors import AsgradWarning
-from asgrad.serving._worker.schedule import FollowingScheduler, move_schedulers
+from asgrad.serving.worker.schedule import FollowingScheduler, move_schedulers
 from serving.test_budget import EVERY_STEP, SCHEDULERS, make_loop
 
 pytestmark = pytest.mark.slow
@@ -21,7 +21,7 @@ CHECKPOINT = {"weight": torch.full((1, 4), 3.0), "bias": torch.ones(1)}
 
 @pytest.fixture(autouse=True)
 def new_process(monkeypatch):
-    monkeypatch.setattr("asgrad.serving._worker.loop_audit._finished_servers", set())
+    monkeypatch.setattr("asgrad.serving.worker.loop_audit._finished_servers", set())
 
 
 class Loop:

@@ -6,7 +6,7 @@ import pytest
 import torch
 
 import asgrad as ag
-from asgrad.serving._worker import worker_endpoint
+from asgrad.serving.worker import worker_endpoint
 from serving.test_budget import make_loop
 
 pytestmark = pytest.mark.slow

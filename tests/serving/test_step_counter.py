@@ -237,7 +237,7 @@ def test_job_times_include_queued_device_work(serve, monkeypatch):
 
     monkeypatch.setattr(torch.cpu, "synchronize", synchronize)
     fake_time = type("Time", (), {"monotonic": lambda: clock["now"], "sleep": time.sleep})
-    monkeypatch.setattr("asgrad.serving._worker.job_timing.time", fake_time)
+    monkeypatch.setattr("asgrad.serving.worker.job_timing.time", fake_time)
     result, model = serve("rounds:seconds=100", steps=1), make_model()
     with ag.join(model, optimizer := SGD(model.parameters(), 0.1), samples_per_step=8) as worker:
         while not worker.done:

@@ -13,10 +13,10 @@ import pytest
 from safetensors.numpy import load_file
 
 import asgrad as ag
-from asgrad._utils.system import handle_as_ctrl_c
+from asgrad._base.system import handle_as_ctrl_c
 from asgrad.serving import messages
-from asgrad.serving._server import results, serve, server, server_endpoint
-from asgrad.serving._server.run_folder import read_state
+from asgrad.serving.server import results, serve, server, server_endpoint
+from asgrad.serving.server.run_folder import read_state
 from cli.helpers import get_error
 from serving.test_session import TwoWorkers
 
@@ -243,7 +243,7 @@ def test_server_without_workers_stops_and_resumes(run_server, folder, monkeypatc
             fail(endpoint)
         return True
 
-    monkeypatch.setattr("asgrad.serving._server.session._TICK_SECONDS", 0.0)
+    monkeypatch.setattr("asgrad.serving.server.session._TICK_SECONDS", 0.0)
     assert "no worker joined" in error_line(lambda: run_server(fail_at_once, idle_timeout=0.01))
     assert not folder.exists()
     assert run_server(at_step(2, fail), idle_timeout=0.01).status == "no workers"

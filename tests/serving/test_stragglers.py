@@ -10,11 +10,11 @@ from types import SimpleNamespace
 import pytest
 
 import asgrad as ag
-from asgrad._migrations.checkpoints import _complete_served_state
+from asgrad._base.migrations.checkpoints import _complete_served_state
 from asgrad.methods import TimedRounds
-from asgrad.serving._server.membership import Membership
-from asgrad.serving._server.run_folder import WorkerStatistics
-from asgrad.serving._server.stragglers import Stragglers
+from asgrad.serving.server.membership import Membership
+from asgrad.serving.server.run_folder import WorkerStatistics
+from asgrad.serving.server.stragglers import Stragglers
 
 pytestmark = pytest.mark.slow
 

@@ -12,11 +12,11 @@ from torch import nn
 
 import asgrad as ag
 from asgrad.errors import AsgradWarning
-from asgrad.serving._server.run_folder import verify_served_run
-from asgrad.serving._server.session import ServedSession
-from asgrad.serving._worker.module_names import ModuleNames
-from asgrad.serving._worker.optimizer_tensors import OverwriteCheck, reset_state
-from asgrad.serving._worker.replica import Replica
+from asgrad.serving.server.run_folder import verify_served_run
+from asgrad.serving.server.session import ServedSession
+from asgrad.serving.worker.module_names import ModuleNames
+from asgrad.serving.worker.optimizer_tensors import OverwriteCheck, reset_state
+from asgrad.serving.worker.replica import Replica
 from asgrad.trace.format_versions import CHECKPOINT_FORMAT
 from asgrad.training import checkpoint
 
@@ -132,7 +132,7 @@ def test_resumed_run_keeps_its_weights_for_a_single_worker(serve, monkeypatch, i
 
     with monkeypatch.context() as patch:
         if not is_new:
-            patch.setattr("asgrad.serving._server.settings.TimedRounds", type("Other", (), {}))
+            patch.setattr("asgrad.serving.server.settings.TimedRounds", type("Other", (), {}))
         result = serve("rounds:weights=share,steps=2", steps=5, decay=0.0)
         train()
         result()
@@ -316,7 +316,7 @@ def test_run_with_the_names_of_wrappers_resumes(serve, monkeypatch):
 
 def test_no_copy_both_leaves_the_device_and_converts(monkeypatch):
     """On MPS, such a copy is wrong for a chunk with an offset."""
-    monkeypatch.setattr("asgrad.serving._worker.tensors.CHUNK", 4)
+    monkeypatch.setattr("asgrad.serving.worker.tensors.CHUNK", 4)
     model = nn.Embedding.from_pretrained(torch.ones(4, 4).bfloat16(), freeze=False)
     address = model.weight.untyped_storage().data_ptr()
     copy_ = torch.Tensor.copy_

@@ -25,9 +25,9 @@ def train_one_step(monkeypatch, round_seconds, answer):
     endpoint.receive.side_effect = [welcome, job, answer]
     cluster = Mock(**{"ray.cloudpickle": pickle, "find_server.return_value": endpoint})
     monkeypatch.setattr(
-        "asgrad.serving._worker.job_exchange.ClusterConnection", lambda address: cluster
+        "asgrad.serving.worker.job_exchange.ClusterConnection", lambda address: cluster
     )
-    monkeypatch.setattr("asgrad.serving._worker.job_exchange.time", Mock(monotonic=lambda: 0.0))
+    monkeypatch.setattr("asgrad.serving.worker.job_exchange.time", Mock(monotonic=lambda: 0.0))
     model = torch.nn.ParameterDict({"weight": torch.zeros(1)})
     optimizer = torch.optim.SGD(model.parameters(), lr=0.5)
     with ag.join(model, optimizer, reseed=False) as worker:

@@ -8,10 +8,10 @@ from unittest.mock import Mock
 import pytest
 
 from asgrad.errors import AsgradError
-from asgrad.serving._server.mailbox import Mailbox
-from asgrad.serving._worker import worker_endpoint
-from asgrad.serving._worker.worker_endpoint import ClusterConnection, Disconnected, WorkerEndpoint
 from asgrad.serving.messages import Goodbye, Welcome
+from asgrad.serving.server.mailbox import Mailbox
+from asgrad.serving.worker import worker_endpoint
+from asgrad.serving.worker.worker_endpoint import ClusterConnection, Disconnected, WorkerEndpoint
 from asgrad.training.workers.ray import connection
 
 pytestmark = pytest.mark.slow

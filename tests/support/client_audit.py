@@ -15,8 +15,8 @@ import numpy as np
 from scipy.ndimage import median_filter
 
 import asgrad as ag
-from asgrad.recipes import parse_recipe
-from asgrad.recipes._clients import apply_clients
+from asgrad.methods.recipes import parse_recipe
+from asgrad.methods.recipes.clients import apply_clients
 
 METHODS = (
     "fedavg",

@@ -7,8 +7,8 @@ from numba import types
 
 import asgrad as ag
 from asgrad.kernels import compiled, inlined
+from asgrad.methods.parts.stepsizes.base import FACTOR, Stepsize
 from asgrad.problems.base import CompiledProblem, Kernels, Packed
-from asgrad.stepsizes.base import FACTOR, Stepsize
 
 _sched_yield = types.ExternalFunction("sched_yield", types.int32())
 

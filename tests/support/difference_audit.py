@@ -65,7 +65,9 @@ def audit_differences(seed, n_repeats=2):
         (ranking,) = ag.compare(
             pair.problem, pair.times, methods, metric="accuracy", seed=repeat, threads=1, **options
         ).rankings
-        labels = {ag.recipes.parse_recipe("audit", method).label: method for method in methods}
+        labels = {
+            ag.methods.recipes.parse_recipe("audit", method).label: method for method in methods
+        }
         leader = next(iter(ranking.outcomes))
         for other in dict.fromkeys([ranking.baseline, leader]):
             for label in ranking.outcomes.keys() - {ranking.baseline, other}:

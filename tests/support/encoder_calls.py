@@ -5,8 +5,8 @@ from __future__ import annotations
 import numpy as np
 
 from asgrad.encoders import Encoder
-from asgrad.encoders.base import Shapes
 from asgrad.kernels.random import encoder_stream, uniform
+from asgrad.methods.parts.encoders.base import Shapes
 
 WORKER, KEY = 2, 11
 

@@ -363,7 +363,7 @@ ROWS: dict[str, Row] = {
             "heterogeneous": min(1.0, 1 / (8 * 9 * gamma)),
         }[part.setting],
     ),
-    # With delays, these two are compared with NumPy in tests/stepsizes/test_stateful.py.
+    # With delays, these two are compared with NumPy in stepsizes/test_stateful.py.
     "mind-the-step": Row(("", "offset=0.1,estimates=1")),
     "tail": Row(("", "amplitude=0.5"), factor=tail),
     "polynomial": Row(("", "power=0", "power=1")),

@@ -11,14 +11,14 @@ import pytest
 from hypothesis import settings
 from hypothesis.internal.conjecture import providers
 
-from asgrad._utils.system import cpu_count
+from asgrad._base.system import cpu_count
 
 RAY = "Ray"
 """The group of tests that start Ray, so that no two clusters run at once."""
 ROOT = Path(__file__).parents[2]
 FIRST = (
     RAY,
-    str(ROOT / "tests/elastic/test_processes.py"),
+    str(ROOT / "tests/training/elastic/test_processes.py"),
     str(ROOT / "tests/training/workers/test_workers.py"),
 )
 """Groups that start first, because they are the longest."""

@@ -1,7 +1,7 @@
 """Short runs with one user-defined object of any kind."""
 
 import asgrad as ag
-from asgrad.recipes import is_part
+from asgrad.methods.recipes import is_part
 
 
 def place(component):

@@ -6,8 +6,8 @@ import numpy as np
 import pytest
 
 import asgrad as ag
+from asgrad._base.files import read_json
 from asgrad._runs.folder import write_metadata
-from asgrad._utils.files import read_json
 from asgrad.theory import bound_inputs as theory_inputs
 from asgrad.theory.bound_inputs import ProblemDifficulty, TheoryInputs
 

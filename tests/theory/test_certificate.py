@@ -11,7 +11,7 @@ import pytest
 
 import asgrad as ag
 from asgrad import theory
-from asgrad.theorems import DRAWN, LAST, smooth
+from asgrad.methods.theorems import DRAWN, LAST, smooth
 from asgrad.theory.certificate_builder import ARRIVALS, ASSIGNMENTS
 from asgrad.theory.certify import theoretical_bounds
 from asgrad.theory.iterates import StepIntervals

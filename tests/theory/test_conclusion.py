@@ -8,7 +8,7 @@ from dataclasses import asdict
 import pytest
 
 import asgrad as ag
-from asgrad.theory._conclusion import assess_theorems
+from asgrad.theory.conclusion import assess_theorems
 from cli.helpers import asgrad
 
 TRACE = ag.Trace.from_delays([2] * 100)

@@ -323,7 +323,7 @@ def test_views_are_measured_from_model_without_virtual_iterate(parts):
 @pytest.mark.parametrize("changes", ["", "+mishchenko", "+cosine:600,warm_up=20"])
 def test_virtual_iterate_with_tables_rules_and_schedules(method, parts, reach, changes):
     """x̃ from its definition; the run is long enough for the table's sum to be recomputed."""
-    recipe, gamma = ag.recipes.parse_recipe("test", f"{method}+{parts}{changes}"), 0.05
+    recipe, gamma = ag.methods.recipes.parse_recipe("test", f"{method}+{parts}{changes}"), 0.05
     trace = ag.simulate(recipe, "exponential", n_workers=3, steps=300, seed=1)
     x, rows, read = passed_by(trace, gamma), trace.contributions, trace.jobs.read_step
     first, last = trace.first_steps, trace.last_steps

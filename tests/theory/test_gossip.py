@@ -13,9 +13,9 @@ import pytest
 
 import asgrad as ag
 from asgrad import theory
-from asgrad.gossip import ad_psgd
-from asgrad.recipes import parse_recipe
-from asgrad.theorems import Delays
+from asgrad.methods.gossip import ad_psgd
+from asgrad.methods.recipes import parse_recipe
+from asgrad.methods.theorems import Delays
 from asgrad.theory import Constants
 from asgrad.theory.certify import theoretical_stepsize
 from support import gossip_reference

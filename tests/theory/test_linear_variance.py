@@ -10,9 +10,9 @@ from scipy import sparse
 
 import asgrad as ag
 from asgrad.problems import LeastSquares, Logistic, Perceptron, Softmax
-from asgrad.theory import _linear_variance, estimate_constants
-from asgrad.theory._linear_variance import compute_variances, has_exact_variance
+from asgrad.theory import estimate_constants, linear_variance
 from asgrad.theory.bound_inputs import ProblemDifficulty
+from asgrad.theory.linear_variance import compute_variances, has_exact_variance
 
 pytestmark = pytest.mark.slow
 
@@ -33,7 +33,7 @@ class Named(Logistic):
     ],
 )
 def test_variance_over_all_batches(kind, n_classes, split, monkeypatch):
-    monkeypatch.setattr(_linear_variance, "_MAX_SLOPES", 4)
+    monkeypatch.setattr(linear_variance, "_MAX_SLOPES", 4)
     rng = np.random.default_rng(n_classes)
     a = sparse.random(9, 5, 0.7, "csr", np.float32, random_state=rng)
     make = partial(kind, a, np.arange(9) % n_classes)

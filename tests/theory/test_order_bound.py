@@ -10,7 +10,7 @@ import pytest
 from scipy import linalg
 
 import asgrad as ag
-from asgrad.theory import Constants, _order_bound, certificate_builder, certify, trace_bound
+from asgrad.theory import Constants, certificate_builder, certify, order_bound, trace_bound
 
 UNIT = Constants(smoothness=1, variance=0, heterogeneity=1, f_start=1, f_star=0)
 METHODS = ["pure", "random", "shuffled", "ace", "sync", "pure:wait=2", "ringleader", "reshuffling"]
@@ -51,12 +51,12 @@ class ExactRun:
             self.models[t + 1] = self.models[t] - stepsize * (direction + self.noise[t])
         self.error = np.mean(norms(np.mean(history, axis=1)) ** 2)
 
-    def compare_with_bound(self, code=_order_bound):
+    def compare_with_bound(self, code=order_bound):
         """Return the exact error divided by the bound."""
         bound = code.compute_order_bound(self.trace, self.constants, self.stepsize)
         return self.error / bound.value if bound.value else np.inf
 
-    def compare_with_proof(self, code=_order_bound):
+    def compare_with_proof(self, code=order_bound):
         """Build the virtual iterates; return the largest left / right of (1), (2) and ‖M‖ ≤ θ."""
         known = self.constants
         slopes = self.stepsize * known.smoothnesses
@@ -204,9 +204,9 @@ def test_bound_is_nearly_attained_by_an_oscillation(oscillation):
     ],
 )
 def test_weakened_bound_is_caught(runs, check, old, new):
-    source = inspect.getsource(_order_bound)
+    source = inspect.getsource(order_bound)
     assert old in source
-    names = {"__name__": _order_bound.__name__}
+    names = {"__name__": order_bound.__name__}
     exec(source.replace(old, new), names)
     compare = getattr(ExactRun, f"compare_with_{check}")
     assert any(compare(run, SimpleNamespace(**names)) > TOLERANCE for run in runs)
@@ -219,7 +219,7 @@ def test_closed_form_is_the_largest_norm_that_the_inequalities_allow(seed):
     speed = np.geomspace(0.01, 15, 600)[:, None]
     g = speed + (bias + gain * speed) * np.exp(1j * np.linspace(0, np.pi, 200))
     largest = abs(g[g.real * speed - h * speed**2 / 2 <= descent]).max()
-    assert 1 <= _order_bound._bound_norm(descent, bias, gain, h) / largest < 1.02
+    assert 1 <= order_bound._bound_norm(descent, bias, gain, h) / largest < 1.02
 
 
 @pytest.mark.parametrize("stepsize", [1e-12, 0.3, 1.9])

@@ -6,10 +6,10 @@ import numpy as np
 import pytest
 
 import asgrad as ag
-from asgrad.theorems.theorem import GRADIENT, TAIL
+from asgrad.methods.theorems.theorem import GRADIENT, TAIL
 from asgrad.theory import certify, estimate_constants
-from asgrad.theory._conclusion import assess_theorems
-from asgrad.theory._tail_bounds import CONVEX_THEOREM, NO_FEEDBACK_THEOREM
+from asgrad.theory.conclusion import assess_theorems
+from asgrad.theory.tail_bounds import CONVEX_THEOREM, NO_FEEDBACK_THEOREM
 
 pytestmark = pytest.mark.slow
 PROBLEM = ag.problems.Quadratic([0.5, 0.7, 1.0, 2.0], n_workers=2)

@@ -8,7 +8,7 @@ from scipy import sparse
 
 import asgrad as ag
 from asgrad.theory import Constants, certify, expected_error, trace_bound
-from asgrad.theory._definiteness import find_nonpositive_direction
+from asgrad.theory.definiteness import find_nonpositive_direction
 
 UNIT = Constants(smoothness=1, variance=0, heterogeneity=0, f_start=1, f_star=0)
 METHODS = [

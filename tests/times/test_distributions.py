@@ -13,7 +13,7 @@ from scipy import stats
 
 import asgrad as ag
 from asgrad import times as times_package
-from asgrad._utils.catalog import catalogue
+from asgrad._base.catalog import catalogue
 from asgrad.times import (
     AnyTimes,
     Conditions,

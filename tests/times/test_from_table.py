@@ -12,9 +12,9 @@ from pyarrow import parquet
 
 import asgrad as ag
 from asgrad import times as times_package
+from asgrad._base.spec_parser import build
 from asgrad._display.page.activity import summarize_activity
 from asgrad._display.trace_figures import gantt
-from asgrad._utils.spec_parser import build
 from asgrad.times import FromTable
 
 ROWS = "worker,seconds\n10,4\n2,1.5\n\n10,5\n2,2.5e0\n3,0\n"

@@ -7,7 +7,7 @@ import numpy as np
 import pytest
 
 import asgrad as ag
-from asgrad.recipes import parse_recipe
+from asgrad.methods.recipes import parse_recipe
 from asgrad.times import parse_times
 
 pytestmark = pytest.mark.slow
@@ -117,8 +117,8 @@ def test_stored_comparison_with_a_rejected_setting_names_the_remedy(times, metho
     problem = ag.problems.Tridiagonal(4, n_workers=2)
     options = {"stepsizes": [0.1], "steps": 3, "seeds": 1, "out": "run"}
     with monkeypatch.context() as patch:  # an earlier release accepted it
-        patch.setattr("asgrad.times._doubts._check_sizes", lambda _: None)
-        patch.setattr("asgrad.recipes._warnings.list_ignored_options", lambda _: [])
+        patch.setattr("asgrad.times.doubts._check_sizes", lambda _: None)
+        patch.setattr("asgrad.methods.recipes.ignored_parts.list_ignored_options", lambda _: [])
         ag.compare(problem, times, [method], **options)
     files = {path: path.read_bytes() for path in Path().rglob("*") if path.is_file()}
     with pytest.raises(ag.AsgradError, match=r"files are unchanged\. Correct it in a new run"):

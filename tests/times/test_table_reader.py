@@ -295,7 +295,7 @@ def test_limits_on_rows_and_workers(read, error_line, monkeypatch):
     columns = {"worker": [0, 1, 2], "seconds": [1, 1, 1]}
     monkeypatch.setattr(table_reader, "MAX_WORKERS", 2)
     assert "a table may have at most 2 workers" in error_line(lambda: read(columns))
-    monkeypatch.setattr("asgrad._utils.tables.grid.MAX_LINES", 2)
+    monkeypatch.setattr("asgrad._base.tables.grid.MAX_LINES", 2)
     assert "may have at most 2 rows" in error_line(lambda: read(columns))
 
 

@@ -11,7 +11,7 @@ from numpy.testing import assert_allclose, assert_array_equal
 
 import asgrad as ag
 from asgrad import streams
-from asgrad._utils.parallel import LARGE
+from asgrad._base.parallel import LARGE
 from support import probing_estimator
 from support.probing_estimator import IGNORE_DRIFT, Probing, ProbingMessages
 from support.server_methods import SERVER_METHODS

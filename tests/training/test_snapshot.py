@@ -17,7 +17,7 @@ class RandomRun:
     """A server fed with random gradients."""
 
     def __init__(self, text: str):
-        recipe = ag.recipes.parse_recipe("test", text)
+        recipe = ag.methods.recipes.parse_recipe("test", text)
         problem = ag.problems.Quadratic(np.ones(DIM), n_workers=N)
         method_init = recipe.method.begin(N, 0)
         updater = ModelUpdater(problem, recipe, method_init, np.ones(DIM), 0.1, "float64", {})

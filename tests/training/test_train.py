@@ -11,7 +11,7 @@ import numpy as np
 import pytest
 
 import asgrad as ag
-from asgrad._utils.catalog import catalogue
+from asgrad._base.catalog import catalogue
 from asgrad.trace import JobStatus
 from asgrad.training import StopReason, evaluation
 from asgrad.training.snapshot import Snapshot

@@ -17,10 +17,10 @@ from pathlib import Path
 import pytest
 
 import asgrad as ag
-from asgrad._utils.catalog import PLUGIN_CLASSES
-from asgrad._utils.plugins import execute_file
-from asgrad.recipes import is_part
-from asgrad.recipes.base import PART_KINDS
+from asgrad._base.catalog import PLUGIN_CLASSES
+from asgrad._base.plugins import execute_file
+from asgrad.methods.recipes import is_part
+from asgrad.methods.recipes.base import PART_KINDS
 from support import user_classes, user_formulas
 from support.user_runs import compare, train, train_all
 

@@ -15,9 +15,9 @@ import pytest
 
 import asgrad as ag
 from asgrad.engine.replay.corrections import find_corrections
+from asgrad.methods.recipes import parse_recipe
+from asgrad.methods.recipes.tuning_ranges import list_tuning_ranges
 from asgrad.problems.settings import read_object
-from asgrad.recipes import parse_recipe
-from asgrad.recipes._tuning_ranges import list_tuning_ranges
 from support.user_classes import OwnProblem
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("no_figures")]

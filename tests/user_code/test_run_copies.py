@@ -13,7 +13,7 @@ import numpy as np
 import pytest
 
 import asgrad as ag
-from asgrad._utils.component import replace_keeping
+from asgrad._base.component import replace_keeping
 from support.user_classes import OwnMethod, OwnProblem
 from support.user_runs import compare, train
 

@@ -11,11 +11,11 @@ import numpy as np
 import pytest
 
 import asgrad as ag
-from asgrad._utils import specs
-from asgrad._utils.catalog import PLUGIN_CLASSES
+from asgrad._base import specs
+from asgrad._base.catalog import PLUGIN_CLASSES
 from asgrad.cli.app import run as run_command
 from asgrad.cli.secret_fields import reject_secrets
-from asgrad.recipes import parse_recipe
+from asgrad.methods.recipes import parse_recipe
 from support.user_classes import OwnMethod, OwnProblem, OwnTimes
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("no_figures")]
@@ -179,7 +179,7 @@ def test_command_line_refuses_a_secret(arguments, is_in_file, tmp_path, monkeypa
         "sys.argv", ["asgrad", "--with", "mine.py", "compare", *given, "--out", "o"]
     )
     monkeypatch.setattr("sys.path", [*sys.path])
-    monkeypatch.setattr("asgrad._utils.plugins._LOADED", {})
+    monkeypatch.setattr("asgrad._base.plugins._LOADED", {})
     text = error_line(run_command)
     assert "owner is a secret field" in text
     assert "zebra" not in text

@@ -11,7 +11,7 @@ from typing import Any
 from rich.console import Console
 from rich.progress import Progress, SpinnerColumn, TextColumn, TimeElapsedColumn
 
-from asgrad._utils.progress import notebook_text
+from asgrad._base.progress import notebook_text
 from asgrad.training.evaluation_callback import OnEvaluation, chain_callbacks
 from asgrad.training.result import format_evaluation
 

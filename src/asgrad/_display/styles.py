@@ -8,8 +8,8 @@ from collections import Counter
 from collections.abc import Sequence
 from typing import Any
 
-from asgrad._utils.catalog import PLUGIN_CLASSES
-from asgrad.recipes.parser import kinds_by_name
+from asgrad._base.catalog import PLUGIN_CLASSES
+from asgrad.methods.recipes.parser import kinds_by_name
 
 # The first six colors are Okabe and Ito's, which most color-blind readers can distinguish. Methods
 # that are usually compared with each other have different colors.

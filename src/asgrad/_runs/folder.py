@@ -10,19 +10,19 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
-from asgrad._runs.config_keys import WITH
-from asgrad._runs.toml import to_toml
-from asgrad._utils.atomic_folders import move_user_files, remove_empty
-from asgrad._utils.files import (
+from asgrad._base.atomic_folders import move_user_files, remove_empty
+from asgrad._base.files import (
     explain_write_errors,
     read_json,
     replace_path,
     write_json,
     write_text,
 )
-from asgrad._utils.locks import locked
-from asgrad._utils.plugins import command_prefix, plugin_files
-from asgrad._utils.shell import quoted
+from asgrad._base.locks import locked
+from asgrad._base.plugins import command_prefix, plugin_files
+from asgrad._base.shell import quoted
+from asgrad._runs.config_keys import WITH
+from asgrad._runs.toml import to_toml
 from asgrad.errors import AsgradError, describe_error, describe_read_failure, warn_on_error
 
 MANIFEST, CONFIG, METADATA = "asgrad-manifest.json", "config.toml", "run.json"

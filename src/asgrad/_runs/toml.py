@@ -9,8 +9,8 @@ from typing import Any
 
 import tomli_w
 
-from asgrad._utils.limits import MAX_CONFIG_BYTES, read_limited
-from asgrad._utils.shell import quoted
+from asgrad._base.limits import MAX_CONFIG_BYTES, read_limited
+from asgrad._base.shell import quoted
 from asgrad.errors import AsgradError, short_repr
 
 BACKSLASH_HINT = r"a path with \ must be in single quotes, as in 'C:\data\a9a'"

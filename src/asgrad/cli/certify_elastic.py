@@ -17,10 +17,10 @@ from asgrad.cli.theorem_applicability import run_to_json, summarize_runs
 from asgrad.errors import AsgradError
 
 if TYPE_CHECKING:
-    from asgrad.elastic import ElasticResult
+    from asgrad.methods.theorems import Constants, Guarantee
     from asgrad.problems import Problem
-    from asgrad.theorems import Constants, Guarantee
-    from asgrad.theory._applicability import Applicability
+    from asgrad.theory.applicability import Applicability
+    from asgrad.training.elastic import ElasticResult
 
 
 def certify_elastic_runs(
@@ -30,8 +30,8 @@ def certify_elastic_runs(
 
     `files` holds the new locations of data files that have moved.
     """
-    from asgrad.elastic.rules import parse_rule
-    from asgrad.elastic.run_folder import load_elastic_runs
+    from asgrad.training.elastic.rules import parse_rule
+    from asgrad.training.elastic.run_folder import load_elastic_runs
 
     stored = load_elastic_runs(run)
     rule = None if options.method is None else parse_rule("certify", options.method)
@@ -95,8 +95,8 @@ def _assess_elastic_run(
     run: ElasticResult, problem: Problem, constants: Constants
 ) -> Applicability:
     """Return whether the convergence theorem applies to an elastic run."""
-    from asgrad.theorems.constants import describe_assumptions
-    from asgrad.theory._applicability import Applicability, assess_bounds
+    from asgrad.methods.theorems.constants import describe_assumptions
+    from asgrad.theory.applicability import Applicability, assess_bounds
 
     if constants.unmet:
         return Applicability(run.stepsize, [], unmet=describe_assumptions(constants))

@@ -5,11 +5,11 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 
 from asgrad._runs.config_paths import MEASURED_TIMES
-from asgrad.experiments.comparison.planning._job_times import estimate_job_seconds
+from asgrad.experiments.comparison.planning.job_times import estimate_job_seconds
 from asgrad.experiments.sweeps.worker_times import resize_times
+from asgrad.methods.recipes.clients import Clients, apply_clients, parse_clients
+from asgrad.methods.recipes.parser import parse_recipes
 from asgrad.problems import Problem
-from asgrad.recipes._clients import Clients, apply_clients, parse_clients
-from asgrad.recipes.parser import parse_recipes
 from asgrad.times import parse_times
 from asgrad.times.measured import Measured
 from asgrad.times.owner_matching import pair_with_owners

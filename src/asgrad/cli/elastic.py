@@ -9,8 +9,8 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
+from asgrad._base.plugins import command_prefix
 from asgrad._runs.config import ProblemConfig
-from asgrad._utils.plugins import command_prefix
 from asgrad.cli.certify_elastic import describe_elastic_bound
 from asgrad.cli.epochs import check_epochs, count_gradients
 from asgrad.cli.options import (
@@ -29,9 +29,9 @@ from asgrad.cli.reporter import Reporter
 from asgrad.errors import AsgradError, DivergedError, short_repr
 
 if TYPE_CHECKING:
-    from asgrad.elastic import ElasticResult
-    from asgrad.elastic.rules import Rule
     from asgrad.problems import Problem
+    from asgrad.training.elastic import ElasticResult
+    from asgrad.training.elastic.rules import Rule
 
 _RULES = "norm-bounded:beta=1 norm-bounded:beta=0.5 norm-bounded:beta=0 variance-bounded"
 _SECONDS = "1,2,3"
@@ -120,10 +120,10 @@ def elastic(
     The command prints the time and the final loss under each rule. For a single rule it also prints
     the convergence bound; for several, save them with --out and run `asgrad certify`.
     """
-    from asgrad import elastic as scheduling
-    from asgrad._utils.atomic_folders import check_target
-    from asgrad._utils.shell import quoted
-    from asgrad.elastic.run_folder import ELASTIC, save_elastic_runs
+    from asgrad._base.atomic_folders import check_target
+    from asgrad._base.shell import quoted
+    from asgrad.training import elastic as scheduling
+    from asgrad.training.elastic.run_folder import ELASTIC, save_elastic_runs
 
     target = None
     if out is not None:  # fail before training, not after it
@@ -181,7 +181,7 @@ def _run_rules(
 
     The caller owns the lists, so that it can report the finished runs after an interruption.
     """
-    from asgrad.elastic.rules import parse_rule
+    from asgrad.training.elastic.rules import parse_rule
 
     for rule in [parse_rule("elastic", spec) for spec in specs]:  # parse all before running any
         try:

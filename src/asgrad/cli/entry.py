@@ -19,10 +19,10 @@ from collections.abc import Iterator
 from contextlib import suppress
 from typing import Any, TextIO
 
-from asgrad._utils.control_characters import MaskedStream, mask_controls
-from asgrad._utils.encoding import SUBSTITUTE
-from asgrad._utils.limits import explain_exhaustion
-from asgrad._utils.system import handle_as_ctrl_c
+from asgrad._base.control_characters import MaskedStream, mask_controls
+from asgrad._base.encoding import SUBSTITUTE
+from asgrad._base.limits import explain_exhaustion
+from asgrad._base.system import handle_as_ctrl_c
 from asgrad.cli.log_handler import log_to_stderr, warn_once
 from asgrad.errors import AsgradError, sanitize_name
 

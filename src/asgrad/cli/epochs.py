@@ -54,7 +54,7 @@ def epochs_to_steps(problem: Problem, epochs: float, recipe: str, times: str | N
     these are not known. The count is an estimate if the gradients per step depend on timing.
     """
     from asgrad.engine.simulation import simulate
-    from asgrad.recipes import parse_recipe
+    from asgrad.methods.recipes import parse_recipe
 
     unscheduled = replace(parse_recipe("train", recipe), schedule=None)  # its length is still open
     n_gradients = count_gradients(problem, epochs)
@@ -96,10 +96,10 @@ def _size_messages(times: str, recipe: str, problem: Problem) -> AnyTimes:
     import numpy as np
 
     from asgrad.engine.replay.preparation import resolve_dtype
-    from asgrad.recipes import parse_recipe
+    from asgrad.methods.parts.work.estimator import declares_upload_size
+    from asgrad.methods.recipes import parse_recipe
     from asgrad.times import parse_times
     from asgrad.times.owner_matching import pair_with_owners
-    from asgrad.work._estimator import declares_upload_size
 
     itemsize = np.dtype(resolve_dtype(problem, None)).itemsize
     parsed = parse_recipe("--epochs", recipe)

@@ -9,7 +9,7 @@ from collections.abc import Mapping
 from contextlib import suppress
 from typing import TYPE_CHECKING
 
-from asgrad._utils.plugins import execute_file
+from asgrad._base.plugins import execute_file
 from asgrad.errors import AsgradError, describe_error, short_repr
 
 if TYPE_CHECKING:

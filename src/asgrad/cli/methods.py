@@ -26,10 +26,11 @@ def methods(
     A recipe is a method followed by optional parts, such as an optimizer or a compressor, joined by
     "+". Parameters follow a colon: ringmaster:max_delay=8+heavy-ball:momentum=0.5.
     """
-    from asgrad import graphs, times
-    from asgrad._utils.catalog import describe_classes
-    from asgrad.memory import schemes
-    from asgrad.recipes.parser import GRAMMAR, component_packages
+    from asgrad import times
+    from asgrad._base.catalog import describe_classes
+    from asgrad.methods import graphs
+    from asgrad.methods.memory import schemes
+    from asgrad.methods.recipes.parser import GRAMMAR, component_packages
 
     packages = {**component_packages(), "--times": times, "graph": graphs, "--scheme": schemes}
     tables = {title: list(describe_classes(package)) for title, package in packages.items()}
@@ -56,7 +57,7 @@ def methods(
 
 def _resolve_name(name: str, valid: set[str]) -> str:
     """Return the listed name for a name or an alias such as "asgd"."""
-    from asgrad.recipes import parse_recipe
+    from asgrad.methods.recipes import parse_recipe
 
     if name in valid:
         return name

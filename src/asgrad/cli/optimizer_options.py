@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 from asgrad.errors import AsgradError, check_decay, check_positive
 
 if TYPE_CHECKING:
-    from asgrad.recipes import Parts
+    from asgrad.methods.recipes import Parts
 
 _PartsT = TypeVar("_PartsT", bound="Parts")
 
@@ -24,8 +24,8 @@ def set_optimizer_options(
     `parts` is a `Recipe`, or its `Parts` without the method. A value of None changes nothing. Plain
     SGD becomes heavy-ball if the momentum is positive. `command` names the caller in errors.
     """
-    from asgrad._utils.component import replace_keeping
-    from asgrad.optimizers import SGD, HeavyBall
+    from asgrad._base.component import replace_keeping
+    from asgrad.methods.parts.optimizers import SGD, HeavyBall
 
     optimizer: Any = parts.optimizer
     changes = {}

@@ -32,10 +32,10 @@ def paper(
     only claims of ours. Results are saved in runs/papers/NAME by default. Repeat the same command
     to resume an interrupted experiment. --verbose adds the thresholds and the values by scenario.
     """
-    from asgrad.papers import reproduce
-    from asgrad.papers._description import format_heading
-    from asgrad.papers._summary import format_verdict, wrap
-    from asgrad.papers.verdict import MEASUREMENT_COLUMNS, measurement_rows
+    from asgrad.experiments.papers import reproduce
+    from asgrad.experiments.papers.description import format_heading
+    from asgrad.experiments.papers.summary import format_verdict, wrap
+    from asgrad.experiments.papers.verdict import MEASUREMENT_COLUMNS, measurement_rows
 
     if name is None:
         _list_experiments(reporter)
@@ -65,9 +65,9 @@ def paper(
 
 def _list_experiments(reporter: Reporter) -> None:
     """Print the name, summary, paper, source and dataset of every experiment."""
-    from asgrad import papers
-    from asgrad._utils.catalog import catalogue, first_sentence
-    from asgrad.papers._listing import format_experiments
+    from asgrad._base.catalog import catalogue, first_sentence
+    from asgrad.experiments import papers
+    from asgrad.experiments.papers.listing import format_experiments
 
     rows = [
         {

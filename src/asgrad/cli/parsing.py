@@ -8,7 +8,7 @@ from __future__ import annotations
 import csv
 import os
 
-from asgrad._utils.specs import split
+from asgrad._base.specs import split
 from asgrad.errors import AsgradError, short_repr
 
 _RECIPE_SEPARATOR = (

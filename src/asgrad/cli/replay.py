@@ -71,11 +71,11 @@ def replay(
     that contains the trace, or else the default of `asgrad train`. If TRACE is a trace rather than
     a whole run, the problem options override it.
     """
-    from asgrad._utils.specs import label
+    from asgrad._base.specs import label
     from asgrad.engine.replay.replay import replay as replay_trace
     from asgrad.experiments.comparison.planning.initial_grid import POWERS
-    from asgrad.recipes import Parts, parse_replay_parts
-    from asgrad.stepsizes.base import require_smoothness
+    from asgrad.methods.parts.stepsizes.base import require_smoothness
+    from asgrad.methods.recipes import Parts, parse_replay_parts
 
     grid = [] if stepsizes is None else parse_floats("stepsizes", stepsizes)
     run = load_recording("replay", trace, config, options)

@@ -5,10 +5,10 @@ from __future__ import annotations
 import re
 from collections.abc import Iterator
 
-from asgrad._utils._private_text import is_private
-from asgrad._utils.catalog import PLUGIN_CLASSES
-from asgrad._utils.spec_parser import get_first_parameter
-from asgrad._utils.specs import get_fields, is_own_field, parse_value, split
+from asgrad._base.catalog import PLUGIN_CLASSES
+from asgrad._base.private_text import is_private
+from asgrad._base.spec_parser import get_first_parameter
+from asgrad._base.specs import get_fields, is_own_field, parse_value, split
 from asgrad.errors import AsgradError
 
 

@@ -42,11 +42,11 @@ def show(
 ) -> None:
     """Print the results of a saved run."""
     from asgrad._run_kinds import load_run
-    from asgrad.elastic.run_folder import StoredElasticRuns
     from asgrad.experiments.comparison.result import Comparison
     from asgrad.experiments.sweeps.result import Sweep
-    from asgrad.serving._server.run_folder import SERVED
+    from asgrad.serving.server.run_folder import SERVED
     from asgrad.trace import Trace
+    from asgrad.training.elastic.run_folder import StoredElasticRuns
     from asgrad.training.stored_run import StoredTraining
 
     reporter.record(run=run)

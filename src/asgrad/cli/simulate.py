@@ -56,7 +56,7 @@ def simulate(
     No gradients are computed. With --out, the order of events is saved as a trace, which
     `asgrad replay` can apply to any problem.
     """
-    from asgrad._utils.atomic_folders import check_target
+    from asgrad._base.atomic_folders import check_target
     from asgrad.engine.simulation import simulate as simulate_trace
     from asgrad.times import known_workers, parse_times
     from asgrad.trace.parquet import TRACE

@@ -9,11 +9,11 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from asgrad._utils.shell import quoted
+from asgrad._base.shell import quoted
 from asgrad.cli.reporter import Reporter
 
 if TYPE_CHECKING:
-    from asgrad.serving._server.run_folder import WorkerStatistics
+    from asgrad.serving.server.run_folder import WorkerStatistics
 
 _STALE_SECONDS = 5.0  # a running server writes its status every second
 _COLUMNS = ("worker", "name", "state", "steps", "samples/s", "staleness", "sent", "received")
@@ -35,8 +35,8 @@ def status(
     staleness of its latest update in server steps, the bytes that it sent and received, and when it
     was last heard from. It also gives the optimizer steps per round, and the delay in steps.
     """
-    from asgrad._utils.locks import locked
-    from asgrad.serving._server.run_folder import STATUS_FILE, WorkerStatistics, read_served_json
+    from asgrad._base.locks import locked
+    from asgrad.serving.server.run_folder import STATUS_FILE, WorkerStatistics, read_served_json
 
     metadata, stored = read_served_json(run), read_served_json(run, STATUS_FILE)
     state, now = stored["state"], time.time()
@@ -67,8 +67,8 @@ def print_workers(
     reporter: Reporter, workers: list[WorkerStatistics], now: float | None = None
 ) -> None:
     """Print a table of a served run's workers; given the Unix time `now`, with when last seen."""
-    from asgrad._display.rounds import describe_rate_factor, describe_rounds
-    from asgrad._utils.system import format_bytes
+    from asgrad._base.system import format_bytes
+    from asgrad.serving.round_table import describe_rate_factor, describe_rounds
 
     reporter.record(workers=[asdict(worker) for worker in workers])
     rows = [[*_COLUMNS, "last seen"]]
@@ -93,7 +93,7 @@ def print_workers(
 
 def print_time_split(reporter: Reporter, seconds: dict[str, float]) -> None:
     """Print the fraction of worker time spent on useful training (goodput), and the other uses."""
-    from asgrad._display.goodput import describe_goodput
+    from asgrad.serving.goodput_table import describe_goodput
 
     total = sum(seconds.values())
     reporter.record(goodput=seconds["training"] / total if total else 0.0, worker_seconds=seconds)

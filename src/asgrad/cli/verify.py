@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from asgrad._migrations.corrections import ROUNDING_NOTE
+from asgrad._base.migrations.corrections import ROUNDING_NOTE
 from asgrad._runs.config import ProblemConfig
 from asgrad._runs.config_paths import FILE_KEYS
 from asgrad.cli.options import with_options

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from asgrad._utils.lazy import lazy_exports
+from asgrad._base.lazy import lazy_exports
 
 if TYPE_CHECKING:
     from asgrad._runs.config import TrainConfig
@@ -17,10 +17,10 @@ if TYPE_CHECKING:
     from asgrad.experiments.comparison.findings.records import Cell, MethodSummary, Scenario
     from asgrad.experiments.comparison.findings.tuning_records import Tuning
     from asgrad.experiments.comparison.result import Comparison
-    from asgrad.experiments.comparison.verdicts._difference import Difference
+    from asgrad.experiments.comparison.verdicts.difference import Difference
     from asgrad.experiments.comparison.verdicts.speedup import Speedup
     from asgrad.experiments.comparison.verdicts.verdict import Ranking
-    from asgrad.experiments.comparison.views._setup import Setup
+    from asgrad.experiments.comparison.views.setup import Setup
     from asgrad.experiments.standard_suite.result import SuiteResult
     from asgrad.experiments.standard_suite.suite import suite
     from asgrad.experiments.sweeps.records import SweepPoint
@@ -34,12 +34,12 @@ _MODULES = {
     "Choice": "asgrad.experiments.advice.ranking",
     "CompareConfig": "asgrad.experiments.comparison.config",
     "Comparison": "asgrad.experiments.comparison.result",
-    "Difference": "asgrad.experiments.comparison.verdicts._difference",
+    "Difference": "asgrad.experiments.comparison.verdicts.difference",
     "MethodSummary": "asgrad.experiments.comparison.findings.records",
     "Outcome": "asgrad.experiments.comparison.findings.outcomes",
     "Ranking": "asgrad.experiments.comparison.verdicts.verdict",
     "Scenario": "asgrad.experiments.comparison.findings.records",
-    "Setup": "asgrad.experiments.comparison.views._setup",
+    "Setup": "asgrad.experiments.comparison.views.setup",
     "Speedup": "asgrad.experiments.comparison.verdicts.speedup",
     "SuiteResult": "asgrad.experiments.standard_suite.result",
     "Sweep": "asgrad.experiments.sweeps.result",

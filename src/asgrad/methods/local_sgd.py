@@ -9,13 +9,13 @@ from typing import ClassVar
 
 import numpy as np
 
-from asgrad._utils._defaults import DefaultInt, HasDefaults, track_defaults
+from asgrad._base.defaults import DefaultInt, HasDefaults, track_defaults
 from asgrad.errors import AsgradError, check_integer
 from asgrad.kernels import compiled, inlined
 from asgrad.methods.base import RULE, CompiledMethod, MethodInit
 from asgrad.methods.decisions import MAX_WORK, apply, assign, job_time, take_step
 from asgrad.methods.float_state import get_float, set_float
-from asgrad.theorems import Theorem, multiple_local_steps
+from asgrad.methods.theorems import Theorem, multiple_local_steps
 
 # State layout: H, H_min, and the offset of the fastest worker's record. One record per worker
 # follows: H_i, the number of completed jobs, and the mean seconds per gradient over those jobs.

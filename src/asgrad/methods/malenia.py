@@ -12,8 +12,8 @@ from asgrad.kernels import compiled, inlined
 from asgrad.methods.base import RULE, MethodInit
 from asgrad.methods.decisions import assign, clear, drop, hold, restart, take_step, weigh
 from asgrad.methods.rennala import Rennala
+from asgrad.methods.theorems import Theorem, smooth
 from asgrad.methods.tuning import TuningRange
-from asgrad.theorems import Theorem, smooth
 
 # State layout: S, the stop_stale flag, n, the number of workers without a gradient at the current
 # model, the total number of gradients at that model, and the per-worker counts B_i.

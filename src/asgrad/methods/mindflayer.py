@@ -10,7 +10,7 @@ from typing import ClassVar
 
 import numpy as np
 
-from asgrad._utils._defaults import (
+from asgrad._base.defaults import (
     DefaultFloat,
     HasDefaults,
     track_defaults,
@@ -31,8 +31,8 @@ from asgrad.methods.decisions import (
     weigh,
 )
 from asgrad.methods.float_state import get_float
-from asgrad.theorems import Theorem, varying_weights
-from asgrad.theorems.formulas import AnyRun
+from asgrad.methods.theorems import Theorem, varying_weights
+from asgrad.methods.theorems.formulas import AnyRun
 from asgrad.trace import Trace
 
 # State layout: B, n, trials since the last step, and whether the p_i were given. Five per-worker

@@ -13,7 +13,7 @@ from asgrad.kernels import compiled
 from asgrad.methods.base import RULE, CompiledMethod, MethodInit, check_at_most
 from asgrad.methods.batching import add_to_batch
 from asgrad.methods.decisions import assign
-from asgrad.theorems import Theorem, smooth
+from asgrad.methods.theorems import Theorem, smooth
 
 _WAIT, _COUNT, _GATHERED = 0, 1, 2  # state: b, the arrival count, the arrived workers
 

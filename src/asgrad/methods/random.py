@@ -14,7 +14,7 @@ from asgrad.kernels.random import Purpose, below, stream_key
 from asgrad.methods.base import RULE, CompiledMethod, MethodInit, check_at_most, check_jobs
 from asgrad.methods.batching import add_to_batch
 from asgrad.methods.decisions import assign
-from asgrad.theorems import Theorem, random_assignment, smooth
+from asgrad.methods.theorems import Theorem, random_assignment, smooth
 
 # State layout: the random stream's key and position (as `below` expects), n, b, the arrival count.
 _N, _WAIT, _COUNT = 2, 3, 4

@@ -11,7 +11,7 @@ import numpy as np
 from asgrad.kernels import compiled, inlined
 from asgrad.methods.base import RULE, CompiledMethod, MethodInit
 from asgrad.methods.decisions import assign, clear, hold, take_step, weigh
-from asgrad.theorems import Theorem, balanced, balanced_with_noise
+from asgrad.methods.theorems import Theorem, balanced, balanced_with_noise
 
 # State layout: n, the first entry of the active table (0 or n; the spare table is the other half),
 # its number of filled entries, and the number of workers served in phase 2 (0 in phase 1). One

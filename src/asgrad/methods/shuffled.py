@@ -14,7 +14,7 @@ from asgrad.kernels.random import Purpose, shuffle, stream_key
 from asgrad.methods.base import RULE, CompiledMethod, MethodInit, check_at_most
 from asgrad.methods.batching import add_to_batch
 from asgrad.methods.decisions import assign
-from asgrad.theorems import Theorem, smooth
+from asgrad.methods.theorems import Theorem, smooth
 
 # State layout: the random stream's key and position (as `shuffle` expects), b, the arrival count,
 # the shuffle mode, the position r in the permutation (n: exhausted), and the permutation χ.

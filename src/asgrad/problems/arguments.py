@@ -7,8 +7,8 @@ from collections.abc import Mapping, Sequence
 from dataclasses import is_dataclass
 from typing import Any
 
-from asgrad._utils._settings import describe_object, to_plain
-from asgrad._utils.name_hints import check_keywords
+from asgrad._base.name_hints import check_keywords
+from asgrad._base.settings import describe_object, to_plain
 from asgrad.kernels import is_builtin
 
 ARGUMENTS = "_plain_arguments"

@@ -16,10 +16,10 @@ import numpy as np
 from numpy.typing import ArrayLike, DTypeLike
 from scipy import sparse
 
-from asgrad._utils.limits import check_worker_count
-from asgrad._utils.system import check_memory
-from asgrad._utils.tables.cells import MAX_MAGNITUDE
-from asgrad._utils.tables.decisions import Rebuild
+from asgrad._base.limits import check_worker_count
+from asgrad._base.system import check_memory
+from asgrad._base.tables.cells import MAX_MAGNITUDE
+from asgrad._base.tables.decisions import Rebuild
 from asgrad.errors import (
     AsgradError,
     check_choice,

@@ -7,7 +7,7 @@ from typing import Any
 import numpy as np
 from scipy import sparse
 
-from asgrad._utils._settings import Component, Setting, to_plain
+from asgrad._base.settings import Component, Setting, to_plain
 from asgrad.problems.arguments import ARGUMENTS
 from asgrad.problems.base import Problem
 from asgrad.problems.compiled_networks.perceptron import Perceptron

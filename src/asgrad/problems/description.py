@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from asgrad._utils.tables.names import list_names
+from asgrad._base.tables.names import list_names
 from asgrad.problems.base import Problem
 from asgrad.problems.redrawing import DataOrigin
 

@@ -12,7 +12,7 @@ from contextvars import ContextVar
 from typing import Any
 from weakref import WeakValueDictionary
 
-from asgrad._utils.notes import with_advice
+from asgrad._base.notes import with_advice
 from asgrad.errors import warn
 
 KEY_HINT = "gradient(x, worker, draw, key=int(rng.integers(2**63)))"

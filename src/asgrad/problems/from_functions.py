@@ -10,7 +10,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import ArrayLike
 
-from asgrad._utils.notes import with_advice
+from asgrad._base.notes import with_advice
 from asgrad.errors import (
     ArgumentTypeError,
     AsgradError,

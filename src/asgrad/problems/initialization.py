@@ -10,7 +10,7 @@ from pathlib import Path
 import numpy as np
 from numpy.typing import ArrayLike
 
-from asgrad._utils.files import read_arrays
+from asgrad._base.files import read_arrays
 from asgrad.errors import (
     ArgumentTypeError,
     AsgradError,

@@ -6,6 +6,11 @@ from typing import Any
 
 from numba import types
 
+# Rows of `metrics`. In built-in kernels, the last holds a running product before the test loss.
+LOSS_SUM, NORM, CORRECT, PRODUCT, TEST_LOSS = 0, 1, 2, 3, 3
+# If `metrics` has further rows, they get the number of correct predictions before each shard.
+N_METRICS = 4
+
 
 def gradient_type(f: types.Float) -> Any:
     """Return the signature of a gradient kernel for the Numba type `f` (float32 or float64).

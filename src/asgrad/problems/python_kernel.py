@@ -15,9 +15,9 @@ from numpy import ndarray
 from numpy.random import PCG64, Generator
 
 from asgrad.kernels import inlined
-from asgrad.kernels._python_calls import call_python
-from asgrad.kernels._seeding import _N_WORDS, _expand_seed, _LazySeedSequence
+from asgrad.kernels.python_calls import call_python
 from asgrad.kernels.random import job_stream
+from asgrad.kernels.seeding import _N_WORDS, _expand_seed, _LazySeedSequence
 from asgrad.problems.base import Packed, Problem
 
 _MAX_DIM = 1 << 13  # beyond it, two more copies of the model cost more than the interpreter

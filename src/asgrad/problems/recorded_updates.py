@@ -21,8 +21,8 @@ from typing import NamedTuple
 
 import numpy as np
 
-from asgrad._utils.files import replace_path, require_safetensors, save_arrays
-from asgrad._utils.limits import check_file_fits, read_limited
+from asgrad._base.files import replace_path, require_safetensors, save_arrays
+from asgrad._base.limits import check_file_fits, read_limited
 from asgrad.errors import AsgradError, describe_error, sanitize_name, warn
 from asgrad.kernels.checksum import SMALLEST_CHECKSUM, compute_checksum
 

@@ -12,7 +12,7 @@ from __future__ import annotations
 import numpy as np
 
 from asgrad.kernels import inlined, noinline
-from asgrad.kernels._epochs import DROP_LAST, EPOCH_DRAWS
+from asgrad.kernels.epochs import DROP_LAST, EPOCH_DRAWS
 from asgrad.kernels.random import job_stream, mix
 from asgrad.kernels.vectors import prefetch, prefetch_once
 from asgrad.problems.base import WHOLE

@@ -17,7 +17,7 @@ from typing import Any
 
 import numpy as np
 
-from asgrad._utils.notes import join_notes, with_advice
+from asgrad._base.notes import join_notes, with_advice
 from asgrad.errors import short_repr
 from asgrad.problems.score import MODEL_HINT, Score
 from asgrad.problems.scoring import (

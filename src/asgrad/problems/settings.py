@@ -8,8 +8,9 @@ from contextlib import suppress
 from dataclasses import is_dataclass
 from typing import Any
 
-from asgrad._utils._private_text import HIDDEN, is_tag
-from asgrad._utils._settings import (
+from asgrad._base.component import find_assigned
+from asgrad._base.private_text import HIDDEN, is_tag
+from asgrad._base.settings import (
     DEFAULT,
     GIVEN,
     Setting,
@@ -20,7 +21,6 @@ from asgrad._utils._settings import (
     read_value,
     to_plain,
 )
-from asgrad._utils.component import find_assigned
 from asgrad.kernels import is_builtin
 from asgrad.problems.arguments import ARGUMENTS
 from asgrad.problems.base import Problem

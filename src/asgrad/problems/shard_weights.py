@@ -11,7 +11,7 @@ from typing import Any
 
 import numpy as np
 
-from asgrad.problems.linear.kernels import CORRECT, N_METRICS
+from asgrad.problems.kernel_signatures import CORRECT, N_METRICS
 
 
 def needs_weights(sizes: np.ndarray, counts: Any) -> bool:

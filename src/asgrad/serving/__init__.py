@@ -1,7 +1,7 @@
 """Training with the user's own PyTorch loops, which `join` a server that averages their updates.
 
-`_server/` runs in `serve` and `launch`, without PyTorch, and `_worker/` in the user's process. They
-share the protocol in `messages.py`. The callbacks of trainers build on `_trainers/`.
+`server/` runs in `serve` and `launch`, without PyTorch, and `worker/` in the user's process. They
+share the protocol in `messages.py`. The callbacks of trainers build on `trainers/`.
 
 1. `serve` starts the Ray actor in `mailbox.py`, and opens the run with the first worker's model.
 2. `Worker` counts the user's steps. When `job_timing.py` ends a job, the worker encodes its
@@ -20,25 +20,25 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from asgrad._utils.lazy import lazy_exports
+from asgrad._base.lazy import lazy_exports
 
 if TYPE_CHECKING:
-    from asgrad.serving._server.launcher import launch
-    from asgrad.serving._server.results import ServedRun
-    from asgrad.serving._server.serve import serve
-    from asgrad.serving._weights import load_weights
-    from asgrad.serving._worker.joining import join
-    from asgrad.serving._worker.worker import Worker
+    from asgrad.serving.server.launcher import launch
+    from asgrad.serving.server.results import ServedRun
+    from asgrad.serving.server.serve import serve
+    from asgrad.serving.weights import load_weights
+    from asgrad.serving.worker.joining import join
+    from asgrad.serving.worker.worker import Worker
 
 # Imported lazily: a worker needs no server code, a server needs no PyTorch, and the mailbox actor
 # needs neither.
 _MODULES = {
-    "ServedRun": "._server.results",
-    "Worker": "._worker.worker",
-    "join": "._worker.joining",
-    "launch": "._server.launcher",
-    "load_weights": "._weights",
-    "serve": "._server.serve",
+    "ServedRun": ".server.results",
+    "Worker": ".worker.worker",
+    "join": ".worker.joining",
+    "launch": ".server.launcher",
+    "load_weights": ".weights",
+    "serve": ".server.serve",
 }
 
 __all__ = ["ServedRun", "Worker", "join", "launch", "load_weights", "serve"]

@@ -7,22 +7,22 @@ from dataclasses import dataclass
 
 import numpy as np
 
-from asgrad._utils.specs import label
-from asgrad._utils.system import check_memory
+from asgrad._base.specs import label
+from asgrad._base.system import check_memory
 from asgrad.engine.replay.kernel_parameters import make_run_constants
 from asgrad.engine.replay.plan import USED, Plan
 from asgrad.engine.replay.preparation import as_list, prepare
 from asgrad.errors import AsgradError, check_positive, check_type
-from asgrad.optimizers import SGD, HeavyBall, Nesterov
+from asgrad.methods.parts.optimizers import SGD, HeavyBall, Nesterov
+from asgrad.methods.parts.stepsizes.base import compute_factors, get_observer
+from asgrad.methods.parts.work.base import has_local_optimizer
+from asgrad.methods.parts.work.estimator import as_estimator
+from asgrad.methods.recipes import Parts, parse_trace_parts
 from asgrad.problems import Problem, Quadratic, Tridiagonal
 from asgrad.problems.validation import check_problem
-from asgrad.recipes import Parts, parse_trace_parts
-from asgrad.stepsizes.base import compute_factors, get_observer
 from asgrad.theory import moment_recursion as moments
-from asgrad.theory._weights import is_constant
+from asgrad.theory.weights import is_constant
 from asgrad.trace import Trace
-from asgrad.work._estimator import as_estimator
-from asgrad.work.base import has_local_optimizer
 
 _CACHED_VALUES = 1 << 17  # coordinates are processed in blocks whose moments fit in the L2 cache
 _MIN_BLOCK = 8

@@ -25,8 +25,8 @@ from asgrad.errors import (
     short_repr,
 )
 from asgrad.methods import Sync
-from asgrad.theorems import Constants, Symbols, Term
-from asgrad.theorems.formulas import evaluate_formula, format_formula
+from asgrad.methods.theorems import Constants, Symbols, Term
+from asgrad.methods.theorems.formulas import evaluate_formula, format_formula
 from asgrad.times import AnyTimes
 from asgrad.times.conditions import known_workers, parse_times
 from asgrad.trace import JobStatus

@@ -25,7 +25,7 @@ import numpy as np
 from asgrad.engine.replay.gossip_plan import mixing_matrices
 from asgrad.engine.replay.gossip_task import get_gossip_method
 from asgrad.errors import AsgradError, check_type
-from asgrad.recipes import parse_trace_parts
+from asgrad.methods.recipes import parse_trace_parts
 from asgrad.trace import Trace
 
 if TYPE_CHECKING:

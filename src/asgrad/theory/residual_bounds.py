@@ -33,14 +33,14 @@ from typing import NamedTuple
 
 import numpy as np
 
-from asgrad.encoders import Drops, Encoder
-from asgrad.encoders.base import get_local_drift
-from asgrad.encoders.chained import chain_stages
 from asgrad.engine.replay.buffers import has_virtual_iterate
 from asgrad.kernels.random import Purpose, stream_key
-from asgrad.recipes import Parts
-from asgrad.theory._consistency_theorems import has_own_update, inherits_constant
-from asgrad.theory._weights import is_constant
+from asgrad.methods.parts.encoders import Drops, Encoder
+from asgrad.methods.parts.encoders.base import get_local_drift
+from asgrad.methods.parts.encoders.chained import chain_stages
+from asgrad.methods.recipes import Parts
+from asgrad.theory.consistency_theorems import has_own_update, inherits_constant
+from asgrad.theory.weights import is_constant
 from asgrad.trace import JobStatus, Trace
 from asgrad.trace.tables import NEVER
 

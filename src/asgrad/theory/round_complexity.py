@@ -10,11 +10,11 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from math import cos, isclose, pi
 
-from asgrad._utils.encoding import printable
+from asgrad._base.encoding import printable
 from asgrad.errors import AsgradError, check_choice, check_integer, check_positive, check_type
-from asgrad.graphs import Network
-from asgrad.theorems import Constants, Symbols, Term
-from asgrad.theorems.formulas import evaluate_formula, format_formula
+from asgrad.methods.graphs import Network
+from asgrad.methods.theorems import Constants, Symbols, Term
+from asgrad.methods.theorems.formulas import evaluate_formula, format_formula
 
 _SOURCE = "Lu, De Sa, arXiv 2006.08085"
 _AVERAGED_NOISE = "L * F0 * σ**2 / (n * B * ε**4)"

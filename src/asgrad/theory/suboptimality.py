@@ -7,7 +7,7 @@ from typing import NamedTuple
 import numpy as np
 
 from asgrad.engine.replay import Result
-from asgrad.theorems import DRAWN, LAST
+from asgrad.methods.theorems import DRAWN, LAST
 from asgrad.trace import Trace
 from asgrad.trace.sequences import arrivals, assignments
 

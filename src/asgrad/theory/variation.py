@@ -6,7 +6,7 @@ from dataclasses import dataclass
 
 import numpy as np
 
-from asgrad._utils.encoding import printable
+from asgrad._base.encoding import printable
 from asgrad.errors import AsgradError, check_flag, check_integer, check_positive, check_type
 from asgrad.problems import Problem
 from asgrad.problems.validation import check_problem

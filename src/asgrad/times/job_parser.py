@@ -8,9 +8,9 @@ from typing import NamedTuple
 
 import numpy as np
 
-from asgrad._utils.tables.cells import is_missing_number
-from asgrad._utils.tables.durations import DATE_ORDERS, UNITS, parse_seconds, parse_timestamp
-from asgrad._utils.tables.grid import Grid
+from asgrad._base.tables.cells import is_missing_number
+from asgrad._base.tables.durations import DATE_ORDERS, UNITS, parse_seconds, parse_timestamp
+from asgrad._base.tables.grid import Grid
 from asgrad.errors import short_repr
 
 _MAX_UNIX_SECONDS = 10**11  # the year 5138; larger timestamps count milliseconds or less

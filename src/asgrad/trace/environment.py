@@ -8,7 +8,7 @@ from contextlib import suppress
 from functools import cache
 from importlib import metadata
 
-from asgrad._utils.version import VERSION
+from asgrad._base.version import VERSION
 
 _VECTOR_FEATURES = ("avx", "avx2", "avx512f", "fma", "neon", "sve")
 

@@ -8,7 +8,7 @@ from typing import NamedTuple
 
 import numpy as np
 
-from asgrad._utils.files import (
+from asgrad._base.files import (
     explain_write_errors,
     read_arrays,
     replace_path,

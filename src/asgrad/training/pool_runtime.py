@@ -8,10 +8,10 @@ from typing import Any, Protocol
 
 import numpy as np
 
-from asgrad._utils.system import available_memory
+from asgrad._base.system import available_memory
 from asgrad.engine.simulation.header import make_header
 from asgrad.errors import AsgradError, warn
-from asgrad.memory import SharedMemory
+from asgrad.methods.memory import SharedMemory
 from asgrad.trace import Tables, Trace
 from asgrad.training.event_log import DECISION_DTYPE, LogChunk
 from asgrad.training.resume import SavedRun

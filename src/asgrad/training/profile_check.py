@@ -16,13 +16,13 @@ from asgrad.engine.simulation.simulate import simulate
 from asgrad.errors import AsgradError
 from asgrad.kernels import is_builtin
 from asgrad.methods import LocalSGD, Pure, Sync
+from asgrad.methods.parts.work import Accumulation
+from asgrad.methods.recipes import Recipe, parse_recipe
 from asgrad.problems import Problem
-from asgrad.recipes import Recipe, parse_recipe
 from asgrad.times import AnyTimes, Conditions, FromRun, ServerTime
 from asgrad.times.measured import SERVER_STEP
 from asgrad.trace import Trace
 from asgrad.training.from_config import expand_clients, time_recipe
-from asgrad.work import Accumulation
 
 _MIN_STEPS = 4
 _MIN_CORRELATION = 0.5

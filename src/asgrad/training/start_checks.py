@@ -5,8 +5,8 @@ from __future__ import annotations
 from typing import Any
 
 from asgrad.errors import AsgradError, warn
+from asgrad.methods.parts.schedules import Cosine, LinearDecay
 from asgrad.problems.remote_model import Remote
-from asgrad.schedules import Cosine, LinearDecay
 from asgrad.training.evaluation import evaluate_initial_model
 from asgrad.training.resume import RunProgress
 from asgrad.training.settings import TrainArguments

@@ -12,7 +12,7 @@ from typing import Any, Protocol
 
 import numpy as np
 
-from asgrad._utils.system import on_ctrl_c
+from asgrad._base.system import on_ctrl_c
 from asgrad.trace import Trace
 from asgrad.training.checkpoint import CheckpointWriter
 from asgrad.training.evaluation import Evaluator

@@ -7,11 +7,11 @@ import shlex
 import pytest
 
 from asgrad import papers
+from asgrad._base.catalog import catalogue
+from asgrad._base.spec_parser import build
 from asgrad._display.page.paper_results import PaperResults
 from asgrad._runs.toml import to_toml
-from asgrad._utils.catalog import catalogue
-from asgrad._utils.spec_parser import build
-from asgrad.papers.harness.stored_settings import format_settings
+from asgrad.experiments.papers.harness.stored_settings import format_settings
 
 
 def get_words(folder, settings: str) -> list[str]:

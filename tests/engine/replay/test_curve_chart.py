@@ -6,8 +6,8 @@ import numpy as np
 import pytest
 from matplotlib.figure import Figure
 
-from asgrad.engine.replay._curve_plot import draw_chart
 from asgrad.engine.replay.curve_chart import Panel, make_charts, name_band, summarize_seeds
+from asgrad.engine.replay.curve_plot import draw_chart
 from asgrad.engine.replay.metrics import METRICS, Metric
 
 LOSS, ACCURACY = METRICS["loss"], METRICS["accuracy"]

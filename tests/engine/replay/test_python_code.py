@@ -16,7 +16,7 @@ import asgrad as ag
 from asgrad.engine.replay import batching, python_code
 from asgrad.errors import GradientError
 from asgrad.experiments.comparison.running import cost
-from asgrad.kernels import _python_calls
+from asgrad.kernels import python_calls
 from asgrad.kernels.cache import fingerprint
 from asgrad.kernels.random import Purpose, generator, job_stream, stream_key
 from asgrad.problems.base import Kernels
@@ -268,5 +268,5 @@ def test_estimate_times_the_loop_that_the_comparison_uses(monkeypatch, compiled,
 
 def test_cached_loop_depends_on_the_code_that_calls_python(monkeypatch):
     before = fingerprint(python_code.replay_loop)
-    monkeypatch.setattr(_python_calls.call_python, "_defn", noisy)
+    monkeypatch.setattr(python_calls.call_python, "_defn", noisy)
     assert fingerprint(python_code.replay_loop) != before

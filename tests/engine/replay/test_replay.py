@@ -143,9 +143,9 @@ def test_oversized_replay_is_rejected(method, monkeypatch, error_line):
     run()
     peak = tracemalloc.get_traced_memory()[1]
     tracemalloc.stop()
-    monkeypatch.setattr("asgrad._utils.system.available_memory", lambda: 1.125 * peak)
+    monkeypatch.setattr("asgrad._base.system.available_memory", lambda: 1.125 * peak)
     run()
-    monkeypatch.setattr("asgrad._utils.system.available_memory", lambda: 0.875 * peak)
+    monkeypatch.setattr("asgrad._base.system.available_memory", lambda: 0.875 * peak)
     with monkeypatch.context() as patch:
         patch.setattr("asgrad.engine.replay.batching._LaneBatch", None)  # fails if it starts
         text = error_line(run)
@@ -158,14 +158,14 @@ def test_oversized_replay_is_rejected(method, monkeypatch, error_line):
 def test_small_replay_does_not_read_memory_limits(monkeypatch):
     problem = ag.problems.Tridiagonal(30, n_workers=4)
     trace = ag.simulate("pure", ag.times.Linear(), n_workers=4, steps=60)
-    monkeypatch.setattr("asgrad._utils.system.available_memory", None)  # fails if called
+    monkeypatch.setattr("asgrad._base.system.available_memory", None)  # fails if called
     assert ag.replay(trace, problem, 0.1).status == ["finished"]
 
 
 def test_memory_check_counts_concurrent_batches(monkeypatch, error_line):
     trace, problem = make_trace(ag.methods.Pure()), PROBLEMS["softmax"]
     one = estimate_buffer_bytes(problem, ag.recipes.Parts(), 5, "float64", 4, 0)
-    monkeypatch.setattr("asgrad._utils.system.available_memory", lambda: 1.7 * one)
+    monkeypatch.setattr("asgrad._base.system.available_memory", lambda: 1.7 * one)
     assert "9 lanes" in error_line(lambda: ag.replay(trace, problem, STEPSIZES, threads=2))
     ag.replay(trace, problem, STEPSIZES[:5], threads=1)
 
@@ -173,7 +173,7 @@ def test_memory_check_counts_concurrent_batches(monkeypatch, error_line):
 @pytest.mark.slow
 def test_oversized_training_run_is_rejected(monkeypatch, error_line):
     """One model per worker plus two, and two table entries per worker."""
-    monkeypatch.setattr("asgrad._utils.system.available_memory", lambda: 1e6)
+    monkeypatch.setattr("asgrad._base.system.available_memory", lambda: 1e6)
     problem = ag.problems.Tridiagonal(20_000, n_workers=10)
     text = error_line(lambda: ag.train(problem, "ringleader", 0.1, steps=1))
     assert text.startswith("train: 12 models and 20 table entries of dimension 20000 would take")
@@ -420,6 +420,6 @@ def test_default_threads_are_lowered_until_the_replay_fits(monkeypatch, error_li
     expected = ag.replay(trace, problem, [0.1, 0.2], threads=1).models
     one = estimate_buffer_bytes(problem, ag.recipes.Parts(), 1, "float64", 2, 0)
     monkeypatch.setattr(sys.modules["asgrad.engine.replay.replay"], "cpu_count", lambda: 2)
-    monkeypatch.setattr("asgrad._utils.system.available_memory", lambda: 1.5 * one)
+    monkeypatch.setattr("asgrad._base.system.available_memory", lambda: 1.5 * one)
     assert "fewer threads" in error_line(lambda: ag.replay(trace, problem, [0.1, 0.2], threads=2))
     np.testing.assert_array_equal(ag.replay(trace, problem, [0.1, 0.2]).models, expected)

@@ -263,7 +263,7 @@ def test_oversized_run_is_rejected(error_line, monkeypatch):
     )
     assert "the run would take about 1e+15 jobs in about" in long
     monkeypatch.setattr(cost, "available_memory", lambda: 1e6)
-    monkeypatch.setattr("asgrad._utils.system.available_memory", lambda: 1e6)
+    monkeypatch.setattr("asgrad._base.system.available_memory", lambda: 1e6)
     small = {"n_workers": 2, "jobs": 120_000}  # some 12 MB
     assert "12.6 MB of memory, 1 MB are available" in error_line(
         lambda: ag.simulate("pure", "fixed", **small)

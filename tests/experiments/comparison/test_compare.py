@@ -13,14 +13,14 @@ import pandas as pd
 import pytest
 
 import asgrad as ag
+from asgrad._base import system
 from asgrad._display.page.document import render_page
+from asgrad._report_page import make_context
 from asgrad._runs.folder import MANIFEST
 from asgrad._runs.toml import to_toml
-from asgrad._utils import system
 from asgrad.experiments.comparison.measuring.horizon import Horizon
 from asgrad.experiments.comparison.measuring.lanes import Key
 from asgrad.experiments.comparison.replays import executor
-from asgrad.report.page import make_context
 
 pytestmark = pytest.mark.slow
 

@@ -5,7 +5,7 @@ from functools import partial
 import pytest
 
 import asgrad as ag
-from asgrad.experiments.comparison.findings._setup_record import PROBLEM, SETUP, read_record
+from asgrad.experiments.comparison.findings.setup_record import PROBLEM, SETUP, read_record
 
 SMALL = {"stepsizes": [0.1], "seeds": 1, "until_time": 10, "threads": 1}
 

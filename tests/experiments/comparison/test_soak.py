@@ -15,7 +15,7 @@ import asgrad as ag
 from asgrad.experiments.comparison.replays import executor
 from asgrad.experiments.comparison.running import simulation
 from asgrad.experiments.comparison.verdicts.speedup import Speedup
-from asgrad.recipes import parse_recipe
+from asgrad.methods.recipes import parse_recipe
 
 pytestmark = pytest.mark.soak
 N_REPEATS = 500

@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 import asgrad as ag
-from asgrad._utils import files
+from asgrad._base import files
 from asgrad.experiments.comparison.replays import executor
 from asgrad.experiments.comparison.storage.writer import ComparisonWriter
 from asgrad.experiments.sweeps.folder import SWEEP, open_sweep

@@ -12,7 +12,7 @@ import numpy as np
 import pytest
 
 import asgrad as ag
-from asgrad._utils.copy_error import CopyError
+from asgrad._base.copy_error import CopyError
 from asgrad.experiments.comparison.plan_builder import make_plan
 from asgrad.experiments.comparison.running import backends, samples
 from asgrad.experiments.comparison.settings import ComparisonSettings

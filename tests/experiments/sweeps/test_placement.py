@@ -12,7 +12,7 @@ import asgrad as ag
 from asgrad.experiments.comparison.replays.user_code import has_user_code
 from asgrad.experiments.comparison.running import cost
 from asgrad.experiments.sweeps import planning, point_workers, remote_point
-from asgrad.recipes import parse_recipe
+from asgrad.methods.recipes import parse_recipe
 from asgrad.times import parse_times
 from compat.command_line import command
 
@@ -129,7 +129,7 @@ def test_user_code_is_found_inside_built_in_objects():
             return 1.0
 
     @dataclass(frozen=True)
-    class Preset(ag.recipes.Named):
+    class Preset(ag.methods.recipes.Named):
         def build(self):
             return ag.Recipe(ag.methods.Pure())
 

@@ -13,7 +13,7 @@ import pandas as pd
 import pytest
 from scipy import sparse
 
-from asgrad._utils import system
+from asgrad._base import system
 from asgrad.errors import ArgumentTypeError, AsgradError, UnknownNameError
 from asgrad.problems import (
     ConvNet,

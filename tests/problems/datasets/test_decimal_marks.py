@@ -9,7 +9,7 @@ import pandas as pd
 import pytest
 
 import asgrad as ag
-from asgrad._utils.tables.decisions import apply_readings
+from asgrad._base.tables.decisions import apply_readings
 from asgrad.errors import AsgradError
 from asgrad.problems.datasets.encoding import Encoding
 

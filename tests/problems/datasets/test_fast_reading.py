@@ -12,7 +12,7 @@ from sklearn.impute import SimpleImputer
 from sklearn.preprocessing import StandardScaler
 
 import asgrad as ag
-from asgrad._utils.tables.column import Column
+from asgrad._base.tables.column import Column
 from asgrad.experiments.comparison.config import CompareConfig
 from asgrad.problems.datasets import loading
 from asgrad.problems.fingerprint import fingerprint

@@ -17,9 +17,9 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from asgrad._migrations.predictors import complete_predictor
-from asgrad._utils.tables.decisions import apply_readings
-from asgrad._utils.text_io import read_text
+from asgrad._base.migrations.predictors import complete_predictor
+from asgrad._base.tables.decisions import apply_readings
+from asgrad._base.text_io import read_text
 from asgrad.problems import LeastSquares, load
 from asgrad.problems.datasets.encoding import Encoding
 from asgrad.problems.datasets.table_files import read_table
@@ -251,7 +251,7 @@ def test_formula_without_a_value_is_an_error_only_where_it_is_used(error_line):
 
 @pytest.mark.parametrize("kind", ["far cell", "shared string", "padding"])
 def test_oversized_workbook_is_refused_before_it_is_expanded(kind, error_line, monkeypatch):
-    monkeypatch.setattr("asgrad._utils.tables.sheets.MAX_TEXT_BYTES", 10**6)
+    monkeypatch.setattr("asgrad._base.tables.sheets.MAX_TEXT_BYTES", 10**6)
     FRAME.to_excel("small.xlsx", index=False)
     with zipfile.ZipFile("small.xlsx") as small:
         files = {name: small.read(name).decode() for name in small.namelist()}

@@ -12,7 +12,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 import asgrad as ag
-from asgrad._utils.tables import grid
+from asgrad._base.tables import grid
 from asgrad.errors import AsgradError
 from asgrad.problems import LeastSquares, Logistic, Softmax, load
 from asgrad.problems.datasets.holdout import hold_out

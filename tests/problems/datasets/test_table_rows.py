@@ -304,5 +304,5 @@ def test_formatted_empty_cells_do_not_count(tmp_path, monkeypatch):
     for row in range(1, 14):
         sheet.cell(row, 16_384).number_format = "0.0"
     sheet.parent.save(path := tmp_path / "t.xlsx")
-    monkeypatch.setattr("asgrad._utils.tables.grid.MAX_TABLE_CELLS", 100)
+    monkeypatch.setattr("asgrad._base.tables.grid.MAX_TABLE_CELLS", 100)
     check(read(path))

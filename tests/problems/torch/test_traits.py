@@ -14,7 +14,7 @@ import asgrad as ag
 from asgrad.errors import AsgradWarning
 from asgrad.problems.torch import TorchProblem, traits
 from asgrad.problems.torch.global_rng import get_global_rng_state
-from asgrad.theory._assumptions import INDEPENDENT, SMOOTH, UNBIASED, check_assumptions
+from asgrad.theory.assumptions import INDEPENDENT, SMOOTH, UNBIASED, check_assumptions
 
 pytestmark = pytest.mark.slow
 INPUTS = torch.randn(200, 4, generator=torch.Generator().manual_seed(0))

@@ -13,7 +13,7 @@ import asgrad as ag
 torch = pytest.importorskip("torch")
 from torch import nn  # noqa: E402
 
-from asgrad._utils import system  # noqa: E402
+from asgrad._base import system  # noqa: E402
 from asgrad.problems.torch import TorchProblem, replica  # noqa: E402
 
 pytestmark = pytest.mark.slow

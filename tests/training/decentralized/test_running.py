@@ -12,9 +12,9 @@ import pytest
 from numpy.testing import assert_allclose, assert_array_equal
 
 import asgrad as ag
-from asgrad.gossip.base import get_network
 from asgrad.kernels.random import Purpose, stream_key
-from asgrad.recipes import parse_recipe
+from asgrad.methods.gossip.base import get_network
+from asgrad.methods.recipes import parse_recipe
 from asgrad.trace import JobStatus
 from asgrad.trace.validation import check_tables
 from support.waiting import wait_for

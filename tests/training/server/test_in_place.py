@@ -72,7 +72,7 @@ class Bowl(ag.Problem):
 def large(monkeypatch):
     """Treat every model as large."""
     monkeypatch.setattr(updates, "LARGE", 1)
-    monkeypatch.setattr("asgrad._utils.parallel.LARGE", 1)
+    monkeypatch.setattr("asgrad._base.parallel.LARGE", 1)
 
 
 def assert_replays(run, problem):
@@ -134,7 +134,7 @@ def test_float32_x0_has_the_float64_hash():
 
 
 def make_updater(n_workers=2):
-    problem, recipe = Bowl(n_workers), ag.recipes.parse_recipe("test", "pure+download")
+    problem, recipe = Bowl(n_workers), ag.methods.recipes.parse_recipe("test", "pure+download")
     init = recipe.method.begin(n_workers, 0)
     return updates.ModelUpdater(problem, recipe, init, problem.x0, 1.0, "float32", {}, 0, Copying())
 
@@ -146,7 +146,7 @@ def take_step(updater):
 
 def test_payloads_rebuild_the_model(large):
     updater, x = make_updater(), Bowl().x0
-    updater.on_step = lambda: ag.encoders.wire_formats.add_decoded(
+    updater.on_step = lambda: ag.methods.parts.encoders.wire_formats.add_decoded(
         "int8", updater.download_payload, x
     )
     for _ in range(3):

@@ -11,7 +11,7 @@ import pytest
 from numpy.testing import assert_allclose, assert_array_equal
 
 import asgrad as ag
-from asgrad._utils.catalog import catalogue
+from asgrad._base.catalog import catalogue
 from asgrad.trace import JobStatus
 from asgrad.training.workers.base import Arrival, Joined, Left, Session, Workers, failed_arrival
 from asgrad.training.workers.virtual_session import VirtualClock

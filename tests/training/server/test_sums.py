@@ -42,14 +42,14 @@ def memory_growth(server: ParameterServer, n_arrivals: int) -> float:
 @pytest.mark.parametrize("method", ["ringleader", "malenia", "rennala:batch=1000"])
 def test_waiting_gradients_take_constant_memory(method, rule):
     """All gradients are computed at x_0, so they share one stepsize factor and one sum."""
-    server = make_server(ag.recipes.parse_recipe("test", method + rule), 3)
+    server = make_server(ag.methods.recipes.parse_recipe("test", method + rule), 3)
     assert memory_growth(server, 200) < 3
     assert server.n_steps == 0
 
 
 def test_delay_adaptive_rule_keeps_one_sum_per_version():
     """Worker 2 fills the spare table: two of its jobs read x_1, and the others x_2."""
-    server = make_server(ag.recipes.parse_recipe("test", "ringleader+polynomial"), 3)
+    server = make_server(ag.methods.recipes.parse_recipe("test", "ringleader+polynomial"), 3)
     jobs = {job.worker: job for job in server.start(0.0).assigned}
     for arrival_time, worker in enumerate([0, 1, 2, 2, 1, *[2] * 20]):
         gradient = np.full((DIM, 1), 1.0)
@@ -63,7 +63,9 @@ def test_delay_adaptive_rule_keeps_one_sum_per_version():
 
 
 def test_correction_keeps_gradients_separate():
-    server = make_server(ag.recipes.parse_recipe("test", "ringleader+delay-compensation"), 3)
+    server = make_server(
+        ag.methods.recipes.parse_recipe("test", "ringleader+delay-compensation"), 3
+    )
     assert 50 <= memory_growth(server, 50) < 53
 
 

@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 
 import asgrad as ag
-from asgrad._utils.catalog import catalogue
+from asgrad._base.catalog import catalogue
 
 pytestmark = pytest.mark.slow
 

@@ -11,7 +11,7 @@ from scipy import sparse
 
 import asgrad as ag
 from asgrad.engine.replay.kernel_parameters import make_kernel_parameters
-from asgrad.memory.constants import GROUPS, OLDEST, PERIOD, SAMPLED
+from asgrad.methods.memory.constants import GROUPS, OLDEST, PERIOD, SAMPLED
 from asgrad.trace import JobStatus
 from asgrad.training.shared_memory.buffers import STEP, make_shared_buffers, make_thread_buffers
 from asgrad.training.shared_memory.groups import average, average_if_due, max_averaging_gap

@@ -28,7 +28,7 @@ def softmax(n_workers: int) -> ag.Problem:
 
 
 def colliding(spec: str) -> ag.Recipe:
-    return replace(ag.recipes.parse_recipe("test", spec), stepsize=Hesitant())
+    return replace(ag.methods.recipes.parse_recipe("test", spec), stepsize=Hesitant())
 
 
 def train(problem, recipe, scheme, steps=30, **options) -> ag.TrainingResult:

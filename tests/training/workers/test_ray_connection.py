@@ -51,7 +51,7 @@ OPEN_CLUSTER = """
 import os
 import pytest
 import asgrad as ag
-from asgrad.serving._server.launcher import open_local_ray
+from asgrad.serving.server.launcher import open_local_ray
 
 os.environ["RAY_AUTH_MODE"] = "disabled"
 with open_local_ray():

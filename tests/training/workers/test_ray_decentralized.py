@@ -13,7 +13,7 @@ import pytest
 from numpy.testing import assert_array_equal
 
 import asgrad as ag
-from asgrad.recipes import parse_recipe
+from asgrad.methods.recipes import parse_recipe
 from asgrad.trace.validation import check_tables
 from asgrad.training.decentralized.actor import NodeConfig, PairsActor, RoundsActor
 from asgrad.training.workers.ray.connection import connect

@@ -17,12 +17,12 @@ from html import escape
 from importlib.util import find_spec
 from pathlib import Path
 
+from asgrad._base.atomic_folders import REPORT_FILE
+from asgrad._base.files import explain_write_errors, write_text
 from asgrad._display.labels import client_names
 from asgrad._display.page.components import Section, render_image
 from asgrad._display.page.context import ReportContext
 from asgrad._display.page.sections import make_sections
-from asgrad._utils.atomic_folders import REPORT_FILE
-from asgrad._utils.files import explain_write_errors, write_text
 from asgrad.errors import AsgradError, warn_on_error
 
 _MARK = '<meta name="generator" content="asgrad">'

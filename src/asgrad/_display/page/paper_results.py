@@ -10,10 +10,10 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
+from asgrad._base.limits import MAX_CONFIG_BYTES, read_limited
+from asgrad._base.shell import quoted
+from asgrad._base.specs import format_value
 from asgrad._runs.folder import SETTINGS, VERDICTS
-from asgrad._utils.limits import MAX_CONFIG_BYTES, read_limited
-from asgrad._utils.shell import quoted
-from asgrad._utils.specs import format_value
 from asgrad.errors import AsgradError, describe_error
 
 

@@ -16,7 +16,6 @@ import numba
 import numpy as np
 from numba import typeof, types
 
-from asgrad.encoders.base import encoder_type
 from asgrad.engine.replay.averaging import update_average
 from asgrad.engine.replay.diagnostics import LARGEST, MEAN, NORM
 from asgrad.engine.replay.gossip_mixing import (
@@ -27,7 +26,6 @@ from asgrad.engine.replay.gossip_mixing import (
 )
 from asgrad.engine.replay.gossip_plan import NodePlan
 from asgrad.engine.replay.loop import ACTIVE_SIDE, EVALUATION, PAUSE, STEP, queue_model
-from asgrad.gossip.base import rule_type
 from asgrad.kernels import check_user_kernels, compiled, entry_point, inlined, jitable, noinline
 from asgrad.kernels.struct_ref import kernel_pointers, pointer_tuple_type, struct_ref_type
 from asgrad.kernels.vectors import (
@@ -37,9 +35,11 @@ from asgrad.kernels.vectors import (
     squared_distances,
     squared_norms,
 )
+from asgrad.methods.gossip.base import rule_type
+from asgrad.methods.parts.encoders.base import encoder_type
+from asgrad.methods.parts.schedules.base import SCHEDULE
 from asgrad.problems.base import Packed
 from asgrad.problems.kernel_signatures import gradient_type
-from asgrad.schedules.base import SCHEDULE
 
 
 class NodeParameters(NamedTuple):

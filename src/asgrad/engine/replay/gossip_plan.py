@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, NamedTuple
 import numpy as np
 
 from asgrad.errors import TraceError
-from asgrad.gossip import Gossip
+from asgrad.methods.gossip import Gossip
 from asgrad.trace import JobStatus, Mixings, Trace
 from asgrad.trace.tables import NEVER
 
@@ -131,7 +131,7 @@ def mixing_matrices(mixings: Mixings, n_steps: int, n: int) -> tuple[np.ndarray,
     """Return the index of each step's mixing matrix (−1 for none) and the distinct matrices."""
     from scipy.sparse import coo_array
 
-    from asgrad.graphs import Network
+    from asgrad.methods.graphs import Network
 
     if n == 1:
         return np.zeros(n_steps, np.int64), [coo_array(np.ones((1, 1))).tocsr()]

@@ -15,8 +15,8 @@ import numpy as np
 from numba import from_dtype
 from numba.extending import is_jitted
 
-from asgrad.engine.replay._estimator_calls import EstimatorJobs, make_server_calls
 from asgrad.engine.replay.buffers import ReplayBuffers
+from asgrad.engine.replay.estimator_calls import EstimatorJobs, make_server_calls
 from asgrad.engine.replay.loop import (
     ReplayCalls,
     bind_calls,
@@ -27,12 +27,12 @@ from asgrad.engine.replay.loop import (
 )
 from asgrad.engine.replay.plan import Plan
 from asgrad.kernels import entry_point, inlined, is_builtin
-from asgrad.optimizers.sgd import _sgd
+from asgrad.methods.parts.optimizers.sgd import _sgd
+from asgrad.methods.parts.work import Aggregator, Estimator
+from asgrad.methods.recipes import Parts
 from asgrad.problems.base import CompiledProblem, Packed, Problem
 from asgrad.problems.kernel_signatures import gradient_type
 from asgrad.problems.python_kernel import pack_python, python_gradient, suits_python_gradient
-from asgrad.recipes import Parts
-from asgrad.work import Aggregator, Estimator
 
 _MAX_INTERPRETED = 200_000  # gradients
 _LONG_COMPARISON = 1_000_000  # gradients; an estimate counts every stepsize and unfinished run

@@ -16,17 +16,17 @@ from itertools import groupby
 import numpy as np
 import torch
 
-from asgrad.encoders import Clip, PrivateMomentum
-from asgrad.encoders.base import n_state_blocks
-from asgrad.encoders.chained import chain_stages
 from asgrad.engine.replay.batching import Interrupted, ReplayTask
 from asgrad.engine.replay.loop import make_calls, make_python_calls
 from asgrad.engine.replay.plan import USED
 from asgrad.engine.replay.torch_optimizer import TorchOptimizer
 from asgrad.engine.replay.torch_support import get_row_steps
-from asgrad.optimizers import Adam
+from asgrad.methods.parts.encoders import Clip, PrivateMomentum
+from asgrad.methods.parts.encoders.base import n_state_blocks
+from asgrad.methods.parts.encoders.chained import chain_stages
+from asgrad.methods.parts.optimizers import Adam
+from asgrad.methods.parts.work.local_options import get_local_options, keeps_moments
 from asgrad.problems.torch.resident_model import ResidentModel, Tensors, zeros_like
-from asgrad.work._local_options import get_local_options, keeps_moments
 
 
 class TorchLoop:

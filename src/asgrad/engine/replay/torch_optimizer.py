@@ -7,7 +7,7 @@ from itertools import accumulate
 import numpy as np
 import torch
 
-from asgrad.optimizers import Adam, DelayedNesterov, HeavyBall, Nesterov, Optimizer
+from asgrad.methods.parts.optimizers import Adam, DelayedNesterov, HeavyBall, Nesterov, Optimizer
 from asgrad.problems.torch.resident_model import Tensors, zeros_like
 
 _FUSED_DEVICES = "cpu", "cuda", "mps", "xpu"

@@ -8,22 +8,22 @@ from typing import Any
 
 import numpy as np
 
-from asgrad._utils.specs import label
-from asgrad.corrections import SampleWeights
-from asgrad.encoders import Clip, PrivateMomentum
-from asgrad.encoders.base import Encoder, n_state_blocks
+from asgrad._base.specs import label
 from asgrad.engine.replay.plan import Plan
 from asgrad.engine.replay.preparation import Prepared
 from asgrad.errors import warn
-from asgrad.gossip import Gossip
-from asgrad.optimizers import SGD, Adam, DelayedNesterov, HeavyBall, Nesterov
+from asgrad.methods.gossip import Gossip
+from asgrad.methods.parts.corrections import SampleWeights
+from asgrad.methods.parts.encoders import Clip, PrivateMomentum
+from asgrad.methods.parts.encoders.base import Encoder, n_state_blocks
+from asgrad.methods.parts.optimizers import SGD, Adam, DelayedNesterov, HeavyBall, Nesterov
+from asgrad.methods.parts.schedules import Schedule
+from asgrad.methods.parts.stepsizes import Stepsize
+from asgrad.methods.parts.work import Accumulation, LocalSteps
+from asgrad.methods.parts.work.local_options import keeps_moments
+from asgrad.methods.recipes import Parts, Recipe
 from asgrad.problems.base import Problem
 from asgrad.problems.rereading import had_torch_steps
-from asgrad.recipes import Parts, Recipe
-from asgrad.schedules import Schedule
-from asgrad.stepsizes import Stepsize
-from asgrad.work import Accumulation, LocalSteps
-from asgrad.work._local_options import keeps_moments
 
 # Exact types, because a subclass may have another kernel.
 _OPTIMIZERS = SGD, HeavyBall, Nesterov, DelayedNesterov, Adam

@@ -17,12 +17,12 @@ optimizer, or tiny weights. Adam's second moment is never flushed, nor its first
 
 from __future__ import annotations
 
-from asgrad.encoders import PrivateMomentum
 from asgrad.kernels import jitable, noinline
 from asgrad.kernels.vectors import copy_columns, flattened
-from asgrad.optimizers import SGD, Adam, AMSGrad, DelayedNesterov, HeavyBall, Nesterov
-from asgrad.recipes import Parts
-from asgrad.work import Estimator
+from asgrad.methods.parts.encoders import PrivateMomentum
+from asgrad.methods.parts.optimizers import SGD, Adam, AMSGrad, DelayedNesterov, HeavyBall, Nesterov
+from asgrad.methods.parts.work import Estimator
+from asgrad.methods.recipes import Parts
 
 FLUSH_PERIOD = 32  # steps of the server, or gradients of a worker
 _MIN_EPSILON = 1e-10  # Adam amplifies the momentum by up to 1/ε

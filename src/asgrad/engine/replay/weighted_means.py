@@ -10,9 +10,9 @@ import numpy as np
 
 from asgrad.engine.replay.buffers import sums_by_version, sums_on_arrival
 from asgrad.engine.replay.plan import USED, Plan
-from asgrad.recipes import Parts
+from asgrad.methods.recipes import Parts
 from asgrad.trace import Trace
-from asgrad.trace._timed_rounds import TIMED_ROUNDS, get_round_weighting
+from asgrad.trace.timed_rounds import TIMED_ROUNDS, get_round_weighting
 
 _BY_ROW = Plan._fields[Plan._fields.index("entry") : Plan._fields.index("fresh") + 1]
 

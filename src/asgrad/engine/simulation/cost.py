@@ -13,7 +13,7 @@ from collections.abc import Sequence
 from itertools import pairwise
 from typing import NamedTuple
 
-from asgrad._utils.system import available_memory, check_memory
+from asgrad._base.system import available_memory, check_memory
 from asgrad.errors import AsgradError
 
 BYTES_PER_WORKER = 700  # for a method with a gradient table; 430 otherwise

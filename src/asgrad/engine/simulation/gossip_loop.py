@@ -11,8 +11,6 @@ import numpy as np
 from numba import typeof, types
 
 from asgrad.engine.simulation.event_queue import TREE, first_leaf, new_tree, reschedule
-from asgrad.gossip import Gossip
-from asgrad.graphs import Network
 from asgrad.kernels import (
     KernelPointer,
     KernelPointerType,
@@ -24,6 +22,8 @@ from asgrad.kernels import (
 )
 from asgrad.kernels.random import Purpose, below, stream_key
 from asgrad.kernels.timestamps import from_ordinal
+from asgrad.methods.gossip import Gossip
+from asgrad.methods.graphs import Network
 from asgrad.times import Clock
 from asgrad.times.base import NO_CHANGES, NO_SLOWING, SECONDS, Changes, Slowing
 from asgrad.times.outages import next_change

@@ -7,9 +7,9 @@ from typing import NamedTuple
 
 import numpy as np
 
-from asgrad.gossip import Gossip
-from asgrad.graphs import Network
 from asgrad.kernels.timestamps import latest_tied
+from asgrad.methods.gossip import Gossip
+from asgrad.methods.graphs import Network
 from asgrad.trace import JobStatus
 from asgrad.trace.tables import NEVER, Absences, Contributions, Jobs, Mixings, Tables
 

@@ -15,13 +15,13 @@ from __future__ import annotations
 
 import numpy as np
 
-from asgrad.engine.simulation._idle_pool import draw_idle, draw_unused, set_idle
+from asgrad.engine.simulation.idle_pool import draw_idle, draw_unused, set_idle
 from asgrad.engine.simulation.jobs import abandon_job, add_job, gather_jobs, unlink_job
 from asgrad.engine.simulation.state_arrays import VACANT
 from asgrad.kernels import inlined, noinline
-from asgrad.methods._handovers import SINCE, record_handover
 from asgrad.methods.ages import append_job, next_younger, remove_job
 from asgrad.methods.decisions import ASSIGN, CANCEL, RESTART
+from asgrad.methods.handovers import SINCE, record_handover
 from asgrad.methods.worker_table import report_change
 from asgrad.trace.tables import JobStatus
 

@@ -8,7 +8,7 @@ from collections.abc import Callable
 import numpy as np
 
 from asgrad.kernels import compiled
-from asgrad.kernels._python_calls import call_python
+from asgrad.kernels.python_calls import call_python
 from asgrad.kernels.timestamps import to_ordinal
 from asgrad.times.base import SECONDS
 

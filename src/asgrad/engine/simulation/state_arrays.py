@@ -117,7 +117,7 @@ COUNTS = np.dtype(
             "trusted",  # whether the rule is built in, so that validation is skipped
             "averages",  # whether each step normalizes the weights of its batch
             "n_first",  # initial jobs
-            "samples_idle",  # whether `idle` is the set of `_idle_pool` instead of a queue
+            "samples_idle",  # whether `idle` is the set of `idle_pool` instead of a queue
             "n_decided",  # with `handovers`: the method's own assignments, without replacements
             "may_repeat",  # with `handovers`: the method's `any_worker`; see `allow_repeats`
             "may_owe",  # with `handovers`: 0 if no offline worker has a job to pass on

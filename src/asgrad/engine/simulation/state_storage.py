@@ -6,11 +6,11 @@ import struct
 
 import numpy as np
 
-from asgrad._utils.system import check_memory
-from asgrad.engine.simulation._idle_pool import new_pool
+from asgrad._base.system import check_memory
 from asgrad.engine.simulation.capacity_checks import max_actions
 from asgrad.engine.simulation.decisions import find_invalid_decision
 from asgrad.engine.simulation.event_loop import close_entries
+from asgrad.engine.simulation.idle_pool import new_pool
 from asgrad.engine.simulation.state_arrays import (
     ABSENCES,
     ACTIONS,
@@ -30,7 +30,6 @@ from asgrad.engine.simulation.state_arrays import (
 from asgrad.kernels import entry_point
 from asgrad.kernels.struct_ref import LayoutCache
 from asgrad.kernels.vectors import aligned_zeros
-from asgrad.methods._handovers import KEY
 from asgrad.methods.ages import new_ages, ordered_ages
 from asgrad.methods.base import MethodInit
 from asgrad.methods.decisions import (
@@ -46,6 +45,7 @@ from asgrad.methods.decisions import (
     STEP,
     WEIGH,
 )
+from asgrad.methods.handovers import KEY
 from asgrad.methods.worker_table import get_worker_table
 from asgrad.times.base import LINK, NO_SERVER_LINK
 from asgrad.trace import Contributions, Jobs, JobStatus, Tables
@@ -112,7 +112,8 @@ class StateStorage:
         counts["averages"], counts["n_first"] = init.averages, init.workers.size
         counts["samples_idle"] = init.sampling_key is not None or handovers is not None
         rule = getattr(init.rule, "py_func", init.rule)
-        counts["trusted"] = str(rule.__module__).startswith("asgrad.methods.")
+        # The rules in subpackages, such as that of PAGE, are validated like those of users.
+        counts["trusted"] = str(rule.__module__).rpartition(".")[0] == "asgrad.methods"
         # A user-defined rule may set job sizes without declaring this in its MethodInit.
         self.varies_work = works is not None or init.sets_work or not counts["trusted"][0]
         self.has_links = links is not None and links.size > 0

@@ -15,8 +15,8 @@ from asgrad.engine.simulation.simulator import Simulator
 from asgrad.engine.simulation.state_arrays import RETIRED, server_state_type
 from asgrad.engine.simulation.state_storage import StateStorage
 from asgrad.kernels import compiled, entry_point
-from asgrad.methods._handovers import SINCE
 from asgrad.methods.base import MethodInit
+from asgrad.methods.handovers import SINCE
 from asgrad.methods.worker_table import CHANGED, SECONDS, WIDTH
 from asgrad.times import AnyTimes, Clock
 

@@ -16,8 +16,8 @@ import numpy as np
 
 from asgrad.engine.simulation import simulate
 from asgrad.errors import AsgradError
-from asgrad.recipes import parse_recipe
-from asgrad.theorems import Constants
+from asgrad.methods.recipes import parse_recipe
+from asgrad.methods.theorems import Constants
 from asgrad.theory import asynchrony_gain
 from asgrad.times import AnyTimes
 from asgrad.trace import Trace

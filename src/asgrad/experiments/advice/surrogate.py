@@ -7,7 +7,7 @@ import math
 import numpy as np
 
 from asgrad.errors import check_flag
-from asgrad.experiments.comparison.measuring._subsample import evaluate_model
+from asgrad.experiments.comparison.measuring.subsample import evaluate_model
 from asgrad.problems import Problem, Quadratic
 
 DEFAULT_TARGET_RATIO = 0.1  # default target as a fraction of the initial gradient norm

@@ -12,9 +12,9 @@ from asgrad.experiments.advice.prediction import time_of_step
 from asgrad.experiments.advice.tuning import PILOT
 from asgrad.experiments.comparison.measuring.horizon import Horizon
 from asgrad.experiments.comparison.measuring.selection import BASELINE
-from asgrad.experiments.comparison.planning._delays import count_pilot_jobs, find_busiest_count
+from asgrad.experiments.comparison.planning.delays import count_pilot_jobs, find_busiest_count
+from asgrad.methods.recipes import parse_recipe
 from asgrad.problems import Problem
-from asgrad.recipes import parse_recipe
 from asgrad.theory.bound_inputs import estimate_seconds_per_gradient
 from asgrad.times import AnyTimes
 from asgrad.times.outages import outages_until

@@ -1,6 +1,6 @@
 """Resuming a stored comparison whose rules have been corrected since it was computed.
 
-`_migrations` lists the corrections that apply to a run. The rules behind them are gone, so:
+`_base.migrations` lists the corrections that apply to a run. The rules behind them are gone, so:
 
 - a finished run is *final*. Repeating its call returns the stored result, and any other call
   raises, because tuning again would replace that result;
@@ -21,14 +21,13 @@ from typing import Any
 
 import numpy as np
 
-from asgrad._migrations.configs import RETIRED_PROTOCOLS
-from asgrad._migrations.recipes import with_stored_feedback
+from asgrad._base.defaults import is_default
+from asgrad._base.migrations.configs import RETIRED_PROTOCOLS
+from asgrad._base.migrations.recipes import with_stored_feedback
 from asgrad._runs.folder import METADATA, final_path, unfinished_path
-from asgrad._utils._defaults import is_default
-from asgrad.encoders._default_feedback import without_default_feedback
 from asgrad.errors import AsgradError, warn
 from asgrad.experiments.comparison import validation
-from asgrad.experiments.comparison.planning._goal import AS_GIVEN
+from asgrad.experiments.comparison.planning.goal import AS_GIVEN
 from asgrad.experiments.comparison.planning.initial_grid import parse_grid, parse_method_grids
 from asgrad.experiments.comparison.planning.own_metric import apply_score
 from asgrad.experiments.comparison.result import Comparison
@@ -39,11 +38,12 @@ from asgrad.experiments.comparison.storage.writer import (
     describe_mismatch,
     make_mismatch_error,
 )
+from asgrad.methods.parts.encoders.default_feedback import without_default_feedback
+from asgrad.methods.recipes import Recipe, parse_recipe
+from asgrad.methods.recipes.clients import parse_clients
 from asgrad.problems import Problem
 from asgrad.problems.fingerprint import fingerprint
 from asgrad.problems.rereading import match_fingerprint
-from asgrad.recipes import Recipe, parse_recipe
-from asgrad.recipes._clients import parse_clients
 from asgrad.times.owner_matching import pair_with_owners
 
 

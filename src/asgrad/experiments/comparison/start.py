@@ -7,8 +7,8 @@ from typing import Any
 
 from asgrad.experiments.comparison.measuring.lanes import Key
 from asgrad.experiments.comparison.planning.plan import ComparisonPlan
-from asgrad.experiments.comparison.running._edited_code import check_code_is_unchanged
 from asgrad.experiments.comparison.running.backends import ReplayBackend
+from asgrad.experiments.comparison.running.edited_code import check_code_is_unchanged
 from asgrad.experiments.comparison.running.simulation import center_grids, digest_traces
 from asgrad.experiments.comparison.running.smoothness import keep_smoothness
 from asgrad.experiments.comparison.settings import ComparisonSettings

@@ -11,7 +11,7 @@ from numbers import Integral, Real
 from pathlib import PurePath
 from typing import Any
 
-from asgrad._utils.specs import label
+from asgrad._base.specs import label
 from asgrad.errors import ArgumentTypeError, AsgradError, pluralize, short_repr
 from asgrad.experiments.sweeps.folder import Label
 from asgrad.problems import Problem

@@ -7,17 +7,17 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from asgrad._base.encoding import printable
 from asgrad._display.table_formats import TextTable
-from asgrad._utils.encoding import printable
 from asgrad.errors import AsgradError, check_flag, check_path, pluralize
-from asgrad.experiments.comparison._measured_curves import tabulate_evaluations
 from asgrad.experiments.comparison.findings.outcomes import Outcome, find_outcomes, tidy_table
+from asgrad.experiments.comparison.measured_curves import tabulate_evaluations
 from asgrad.experiments.comparison.measuring.selection import SUSTAINED, TIME_METRICS
 from asgrad.experiments.comparison.verdicts.verdict import Ranking, rank_outcomes
-from asgrad.experiments.comparison.views._setup import Setup
 from asgrad.experiments.comparison.views.canvas import FigureOptions
 from asgrad.experiments.comparison.views.method_selection import MethodSelection
 from asgrad.experiments.comparison.views.publishable import Publishable
+from asgrad.experiments.comparison.views.setup import Setup
 from asgrad.experiments.sweeps.folder import read_sweep
 from asgrad.experiments.sweeps.records import SweepPoint
 from asgrad.experiments.sweeps.views.figure import plot_sweep

@@ -13,9 +13,9 @@ next copy or the buffer's padding takes the excess.
 from __future__ import annotations
 
 from asgrad.kernels import inlined, jitable, noinline
-from asgrad.kernels._matrix_product import multiply_matrices
-from asgrad.kernels._tiles import load_first, store_first, zero_narrow_row
+from asgrad.kernels.matrix_product import multiply_matrices
 from asgrad.kernels.simd import add, load, maximum, select_greater, store
+from asgrad.kernels.tiles import load_first, store_first, zero_narrow_row
 from asgrad.kernels.vectors import shifted
 
 _PATCHES = 128  # the approximate number of patches per matrix product

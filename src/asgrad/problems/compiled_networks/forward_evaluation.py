@@ -12,8 +12,8 @@ from functools import lru_cache
 import numpy as np
 
 from asgrad.kernels import noinline
-from asgrad.kernels._matrix_product import FUSED, IN_PANELS, UNFUSED_NONZERO, multiply_matrices
-from asgrad.kernels._tiles import PANEL_BYTES
+from asgrad.kernels.matrix_product import FUSED, IN_PANELS, UNFUSED_NONZERO, multiply_matrices
+from asgrad.kernels.tiles import PANEL_BYTES
 from asgrad.kernels.vectors import aligned_zeros, flattened, shifted
 from asgrad.problems.compiled_networks.layers import (
     MAX_ROWS,
@@ -27,6 +27,7 @@ from asgrad.problems.compiled_networks.layers import (
     row_size,
 )
 from asgrad.problems.fingerprint import stored_as
+from asgrad.problems.kernel_signatures import CORRECT, LOSS_SUM, PRODUCT
 from asgrad.problems.linear import kernels as linear
 from asgrad.problems.linear.panels import to_panels
 from asgrad.problems.samples import Limit, list_rows
@@ -87,10 +88,10 @@ def _add_samples(samples, targets, picks, sizes, models, totals, scratch, buffer
         multiply_matrices(products[0], products.shape[1], inputs, weights, shape, False, rounding)
         _compute_logits(sizes, tails, products[: end - begin], logits, scratch, is_fused)
         for lane in range(len(tails)):
-            totals[linear.PRODUCT, lane] = 1.0
+            totals[PRODUCT, lane] = 1.0
         linear.softmax_slopes(targets, 0, picks, begin, end, 1.0, logits, totals, linear.TEST, aux)
         for lane in range(len(tails)):
-            totals[linear.LOSS_SUM, lane] += np.log(totals[linear.PRODUCT, lane])
+            totals[LOSS_SUM, lane] += np.log(totals[PRODUCT, lane])
 
 
 def _make_averaging(
@@ -115,7 +116,7 @@ def _make_averaging(
     def average(rows: np.ndarray) -> np.ndarray:
         totals = np.zeros((4, n_lanes))
         _add_samples(samples, targets, rows, sizes[1:], models, totals, scratch, buffers, is_fused)
-        return totals[[linear.LOSS_SUM, linear.CORRECT]] / rows.size
+        return totals[[LOSS_SUM, CORRECT]] / rows.size
 
     return average
 

@@ -15,7 +15,7 @@ from asgrad.problems.compiled_networks.layers import (
     row_size,
 )
 from asgrad.problems.fingerprint import stored_as
-from asgrad.problems.linear.kernels import N_METRICS
+from asgrad.problems.kernel_signatures import N_METRICS
 from asgrad.problems.sampling import HEAD, N_SHARDS, restore_picks, sample_batch
 
 

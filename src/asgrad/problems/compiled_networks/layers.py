@@ -26,8 +26,7 @@ from __future__ import annotations
 import numpy as np
 
 from asgrad.kernels import inlined, jitable, noinline
-from asgrad.kernels._matrix_product import FUSED, multiply_matrices
-from asgrad.kernels._tiles import BLOCK, load_first, store_first
+from asgrad.kernels.matrix_product import FUSED, multiply_matrices
 from asgrad.kernels.simd import (
     SIMD_WIDTH,
     add,
@@ -38,6 +37,7 @@ from asgrad.kernels.simd import (
     subtract,
     zero_vector,
 )
+from asgrad.kernels.tiles import BLOCK, load_first, store_first
 from asgrad.kernels.vectors import exp_nonpositive, shifted
 from asgrad.problems.compiled_networks.convolutions import (
     backpropagate,

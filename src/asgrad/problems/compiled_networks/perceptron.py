@@ -13,9 +13,9 @@ from typing import Any, ClassVar, Self
 import numpy as np
 from numpy.typing import ArrayLike, DTypeLike
 
-from asgrad._utils.system import check_memory
+from asgrad._base.system import check_memory
 from asgrad.errors import ArgumentTypeError, AsgradError, check_flag, check_integer, short_repr
-from asgrad.kernels._matrix_product import FUSED
+from asgrad.kernels.matrix_product import FUSED
 from asgrad.kernels.random import Purpose, generator, stream_key
 from asgrad.kernels.target import has_fused_multiply_add
 from asgrad.problems.base import Kernels, Packed

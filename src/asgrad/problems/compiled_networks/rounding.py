@@ -10,7 +10,7 @@ from typing import Any
 
 from numpy.typing import DTypeLike
 
-from asgrad._utils.tables.decisions import parse_readings
+from asgrad._base.tables.decisions import parse_readings
 from asgrad.problems import base
 from asgrad.problems.base import Packed, Problem
 from asgrad.problems.fingerprint import IS_FUSED, find_perceptrons

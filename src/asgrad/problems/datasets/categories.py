@@ -8,7 +8,7 @@ from collections.abc import Iterable, Sequence
 
 import numpy as np
 
-from asgrad._utils.tables.names import category_key, name_key, normalize_worker_name
+from asgrad._base.tables.names import category_key, name_key, normalize_worker_name
 
 MISSING_CATEGORY = "(missing)"
 _BOOLEANS = ("false", "true"), ("f", "t"), ("no", "yes"), ("0", "1")

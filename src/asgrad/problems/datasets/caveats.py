@@ -11,7 +11,7 @@ from typing import Any
 import numpy as np
 from scipy import special
 
-from asgrad._utils.notes import with_advice
+from asgrad._base.notes import with_advice
 from asgrad.problems.datasets.dataset import Dataset
 
 _MIN_MAJORITY = 0.8

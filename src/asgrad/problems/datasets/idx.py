@@ -10,8 +10,8 @@ from typing import NamedTuple
 import numpy as np
 from scipy import sparse
 
-from asgrad._utils.system import check_memory
-from asgrad._utils.text_io import open_decompressed
+from asgrad._base.system import check_memory
+from asgrad._base.text_io import open_decompressed
 from asgrad.errors import AsgradError
 
 MAX_IDX_VALUES = 2**31 - 1

@@ -13,8 +13,8 @@ from zipfile import ZipFile
 import numpy as np
 from numpy.lib import format as npy
 
-from asgrad._utils.system import check_memory
-from asgrad._utils.tables.names import list_names, name_key
+from asgrad._base.system import check_memory
+from asgrad._base.tables.names import list_names, name_key
 from asgrad.errors import AsgradError, describe_error, short_repr
 from asgrad.problems.datasets.categories import respell, sort_categories, to_text
 from asgrad.problems.datasets.column_roles import DATES, IDENTIFIERS, INDEXES, is_missing

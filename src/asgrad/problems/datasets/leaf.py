@@ -12,7 +12,7 @@ from typing import NamedTuple
 import numpy as np
 from scipy import sparse
 
-from asgrad._utils.limits import explain_exhaustion, read_limited
+from asgrad._base.limits import explain_exhaustion, read_limited
 from asgrad.errors import AsgradError, describe_error, pluralize, short_repr
 
 MAX_LEAF_BYTES = 1_000_000_000

@@ -13,8 +13,8 @@ from typing import IO
 import numpy as np
 from scipy import sparse
 
-from asgrad._utils.system import check_memory
-from asgrad._utils.text_io import open_decompressed
+from asgrad._base.system import check_memory
+from asgrad._base.text_io import open_decompressed
 from asgrad.errors import AsgradError, short_repr
 
 _BOM = b"\xef\xbb\xbf"

@@ -8,13 +8,13 @@ from typing import Any
 
 import numpy as np
 
-from asgrad._utils.tables import rows
-from asgrad._utils.tables.cells import unit_key
-from asgrad._utils.tables.decisions import Decisions
-from asgrad._utils.tables.grid import Grid
-from asgrad._utils.tables.names import column_index, list_names, name_key
-from asgrad._utils.tables.reader import has_names, read_grid
-from asgrad._utils.text_io import list_encodings
+from asgrad._base.tables import rows
+from asgrad._base.tables.cells import unit_key
+from asgrad._base.tables.decisions import Decisions
+from asgrad._base.tables.grid import Grid
+from asgrad._base.tables.names import column_index, list_names, name_key
+from asgrad._base.tables.reader import has_names, read_grid
+from asgrad._base.text_io import list_encodings
 from asgrad.errors import AsgradError, pluralize, short_repr
 from asgrad.problems.datasets.column_parser import ColumnParser
 from asgrad.problems.datasets.decimal_marks import recall_marks

@@ -6,7 +6,7 @@ from dataclasses import replace
 from numbers import Real
 from typing import Any
 
-from asgrad._utils.tables.decisions import Rebuild
+from asgrad._base.tables.decisions import Rebuild
 from asgrad.problems.datasets.copies import group_copies
 from asgrad.problems.datasets.dataset import Dataset
 from asgrad.problems.datasets.scaling import Scale, name_divisor, scale_features

@@ -8,7 +8,7 @@ import re
 from collections.abc import Sequence
 from pathlib import Path
 
-from asgrad._utils.tables.names import list_names
+from asgrad._base.tables.names import list_names
 from asgrad.errors import ArgumentTypeError, AsgradError, short_repr
 from asgrad.problems.datasets.stored_preparation import get_stored_preparation
 
@@ -35,7 +35,7 @@ def reject_several_files(source: object) -> None:
 
 def find_parquet_parts(folder: Path) -> list[Path]:
     """Return the Parquet files of a table that is stored as a folder."""
-    from asgrad._utils.tables import typed_table  # imports pyarrow
+    from asgrad._base.tables import typed_table  # imports pyarrow
 
     return typed_table.find_parquet_parts(folder)
 

@@ -14,8 +14,8 @@ from __future__ import annotations
 
 from typing import Any
 
-from asgrad._migrations.data_rules import PREPARATION
-from asgrad._utils.tables.decisions import get_applied_readings
+from asgrad._base.migrations.data_rules import PREPARATION
+from asgrad._base.tables.decisions import get_applied_readings
 
 
 def get_stored_preparation() -> dict[str, Any]:

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import numpy as np
 
-from asgrad._utils.limits import check_worker_count
-from asgrad._utils.system import check_memory
+from asgrad._base.limits import check_worker_count
+from asgrad._base.system import check_memory
 from asgrad.errors import check_integer, check_positive
 from asgrad.kernels.random import Purpose, generator, stream_key
 from asgrad.problems.datasets.dataset import Dataset

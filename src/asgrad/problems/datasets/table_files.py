@@ -6,7 +6,7 @@ from dataclasses import replace
 from functools import partial
 from pathlib import Path
 
-from asgrad._utils.tables.decisions import Rebuild
+from asgrad._base.tables.decisions import Rebuild
 from asgrad.problems.datasets.table import DataFrame, Table
 from asgrad.problems.datasets.table_options import TableOptions
 

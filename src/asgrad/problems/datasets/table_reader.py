@@ -11,17 +11,17 @@ from typing import TypeAlias
 
 import numpy as np
 
-from asgrad._utils.tables import rows
-from asgrad._utils.tables.decisions import (
+from asgrad._base.tables import rows
+from asgrad._base.tables.decisions import (
     Decisions,
     compute_checksum,
     get_applied_readings,
     read_blocks,
 )
-from asgrad._utils.tables.grid import Grid
-from asgrad._utils.tables.names import MAX_LISTED, column_index, is_position, list_names, name_key
-from asgrad._utils.tables.reader import has_names, read_grid
-from asgrad._utils.text_io import list_encodings
+from asgrad._base.tables.grid import Grid
+from asgrad._base.tables.names import MAX_LISTED, column_index, is_position, list_names, name_key
+from asgrad._base.tables.reader import has_names, read_grid
+from asgrad._base.text_io import list_encodings
 from asgrad.errors import AsgradError, pluralize, sanitize_name, short_repr
 from asgrad.problems.datasets import column_roles
 from asgrad.problems.datasets.column_parser import ColumnParser

@@ -6,7 +6,7 @@ from __future__ import annotations
 import numpy as np
 
 from asgrad.kernels import inlined, noinline
-from asgrad.kernels._row_products import AHEAD, add_transposed_rows, allocate_rows, multiply_rows
+from asgrad.kernels.row_products import AHEAD, add_transposed_rows, allocate_rows, multiply_rows
 from asgrad.kernels.simd import (
     SIMD_WIDTH,
     add,

@@ -21,7 +21,7 @@ from numpy.typing import DTypeLike
 from scipy import sparse
 
 from asgrad.kernels import noinline
-from asgrad.kernels._row_products import SLACK
+from asgrad.kernels.row_products import SLACK
 from asgrad.kernels.target import target_processor
 from asgrad.kernels.vectors import aligned_zeros
 from asgrad.problems.base import Packed

@@ -36,6 +36,7 @@ from asgrad.kernels.simd import (
 )
 from asgrad.kernels.vectors import exp_nonpositive, flattened, set_zero
 from asgrad.problems.fingerprint import stored_as
+from asgrad.problems.kernel_signatures import CORRECT, LOSS_SUM, N_METRICS, NORM, PRODUCT, TEST_LOSS
 from asgrad.problems.sampling import (
     FEATURES,
     HEAD,
@@ -54,10 +55,6 @@ _TILE = 64  # rows
 
 LOGISTIC, SOFTMAX, SQUARES = 0, 1, 2
 L2, NONCONVEX = 0, 1
-# Rows of `metrics`. The last row holds a tile's running product until the test loss is written.
-LOSS_SUM, NORM, CORRECT, PRODUCT, TEST_LOSS = 0, 1, 2, 3, 3
-# If `metrics` has further rows, they get the number of correct predictions before each shard.
-N_METRICS = 4
 # Modes of a pass: gradient only; gradient, loss and accuracy; loss and accuracy only (test rows).
 GRADIENT, EVALUATION, TEST = 0, 1, 2
 # A running product is folded into the log before it can overflow; each factor is below 2^32.

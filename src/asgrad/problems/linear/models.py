@@ -12,7 +12,7 @@ import numpy as np
 from numpy.typing import DTypeLike
 from threadpoolctl import threadpool_limits
 
-from asgrad._utils.tables.names import list_names
+from asgrad._base.tables.names import list_names
 from asgrad.errors import AsgradError
 from asgrad.kernels import is_builtin
 from asgrad.kernels.simd import SIMD_WIDTH
@@ -21,9 +21,10 @@ from asgrad.problems.base import CompiledProblem, Kernels, Packed
 from asgrad.problems.dataset_problem import DatasetProblem, find_classes, format_label, skip_test
 from asgrad.problems.datasets.dataset import MAX_CLASSES, Dataset, with_test_labels
 from asgrad.problems.datasets.stored_preparation import get_stored_preparation
+from asgrad.problems.empty_rows import find_empty_rows
+from asgrad.problems.kernel_signatures import LOSS_SUM, TEST_LOSS
 from asgrad.problems.linear import blocked_evaluation, dense_kernels, dense_table, sparse_gradients
 from asgrad.problems.linear import kernels as linear
-from asgrad.problems.linear.empty_rows import find_empty_rows
 from asgrad.problems.linear.gram_eigenvalue import largest_eigenvalue, screen_shards
 from asgrad.problems.linear.intercept import find_intercept
 from asgrad.problems.samples import Limit, Samples
@@ -477,6 +478,6 @@ def _evaluate_loss(
             first, end = bounds[shard], bounds[shard + count]
             layout[sampling.HEAD : sampling.HEAD + n_shards + 2] = [first] * (n_shards + 1) + [end]
             evaluate(values, indices, layout, x, metrics, out, scratch, np.arange(end - first))
-            mean, shard = mean + metrics[linear.TEST_LOSS] * (count / n_shards), shard + count
-        metrics[linear.LOSS_SUM] += mean  # it holds the regularizer
+            mean, shard = mean + metrics[TEST_LOSS] * (count / n_shards), shard + count
+        metrics[LOSS_SUM] += mean  # it holds the regularizer
     metrics[linear.NORM :] = np.nan

@@ -11,7 +11,7 @@ import torch
 from torch.nn.parameter import is_lazy
 from torch.utils.data import IterableDataset
 
-from asgrad._utils.limits import check_worker_count
+from asgrad._base.limits import check_worker_count
 from asgrad.errors import ArgumentTypeError, AsgradError, check_integer, short_repr
 from asgrad.problems.split import default_n_workers
 from asgrad.problems.torch.batch import get_tensors

@@ -11,7 +11,7 @@ import numpy as np
 import torch
 from torch.utils.data import ConcatDataset, DataLoader, IterableDataset
 
-from asgrad._utils.system import available_memory
+from asgrad._base.system import available_memory
 from asgrad.errors import ArgumentTypeError, AsgradError, short_repr
 from asgrad.problems.datasets.dataset import check_order
 from asgrad.problems.torch.batch import (

@@ -17,7 +17,7 @@ from torch.nn import functional
 from torch.nn.modules.utils import _pair
 from torch.overrides import TorchFunctionMode
 
-from asgrad._utils.encoding import printable
+from asgrad._base.encoding import printable
 from asgrad.errors import AsgradError
 from asgrad.problems.torch.memory_format import is_strided_pointwise, needs_default_format
 from asgrad.problems.torch.pooled_convolution import MAX_SAMPLE_SIZE, Convolution, max_pool

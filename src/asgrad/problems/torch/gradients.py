@@ -16,7 +16,7 @@ from torch.utils.flop_counter import FlopCounterMode
 from torch.utils.module_tracker import ModuleTracker
 
 from asgrad.errors import ArgumentTypeError, AsgradError, describe_error, short_repr
-from asgrad.kernels._epochs import EPOCH_DRAWS
+from asgrad.kernels.epochs import EPOCH_DRAWS
 from asgrad.kernels.random import job_stream
 from asgrad.problems.base import WHOLE, NeededRange, Problem
 from asgrad.problems.score_recording import records_score

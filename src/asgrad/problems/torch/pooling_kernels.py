@@ -11,8 +11,8 @@ from numba import types
 from numba.extending import intrinsic
 
 from asgrad.kernels import compiled, inlined
-from asgrad.kernels._tiles import _zero_row, scale_add
 from asgrad.kernels.simd import add, add_product, load, select_greater, store, zero_vector
+from asgrad.kernels.tiles import _zero_row, scale_add
 
 NARROW = 8
 WIDE = 16

@@ -12,8 +12,8 @@ from typing import Any
 
 import torch
 
-from asgrad._utils.files import default_permissions, replace_path, require_safetensors
-from asgrad._utils.system import check_memory
+from asgrad._base.files import default_permissions, replace_path, require_safetensors
+from asgrad._base.system import check_memory
 from asgrad.errors import AsgradError, check_path, describe_error, short_repr
 
 _SAFETENSORS = ".safetensors"

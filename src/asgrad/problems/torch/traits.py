@@ -44,7 +44,7 @@ _RNN_RELU = 0  # CUDNN_RNN_RELU and miopenRNNRELU
 
 
 def probe_traits(problem: Any) -> dict[str, str]:
-    """Return the traits of `problem` that `asgrad.theory._assumptions` lists, with details."""
+    """Return the traits of `problem` that `asgrad.theory.assumptions` lists, with details."""
     data, module, evaluation = problem._training, problem._module, problem._evaluation
     flags = {
         "random": problem._uses_global_rng,

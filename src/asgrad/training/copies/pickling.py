@@ -23,7 +23,7 @@ from weakref import WeakKeyDictionary
 
 import numpy as np
 
-from asgrad._utils.copy_error import CopyError
+from asgrad._base.copy_error import CopyError
 from asgrad.errors import describe_error
 from asgrad.kernels.compiler import is_builtin
 from asgrad.kernels.copies import reduce_compiled

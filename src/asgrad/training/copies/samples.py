@@ -17,8 +17,8 @@ import numba
 import numpy as np
 from threadpoolctl import threadpool_limits
 
-from asgrad._utils._instability import collect_instabilities
-from asgrad._utils.copy_error import CopyError
+from asgrad._base.copy_error import CopyError
+from asgrad._base.instability import collect_instabilities
 from asgrad.errors import describe_error
 from asgrad.kernels import is_builtin
 from asgrad.problems import CompiledProblem, Problem

@@ -12,7 +12,7 @@ from typing import Any, NamedTuple
 
 from asgrad.engine.replay.gossip_task import NodeTask
 from asgrad.errors import AsgradError, warn
-from asgrad.graphs import Network
+from asgrad.methods.graphs import Network
 from asgrad.training.copies.samples import Sample
 from asgrad.training.decentralized.actor import NodeConfig
 from asgrad.training.workers import Ray, Threads

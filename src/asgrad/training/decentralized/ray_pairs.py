@@ -12,7 +12,7 @@ import numpy as np
 from asgrad.engine.replay.gossip_loop import NodeRound
 from asgrad.engine.replay.gossip_task import NodeTask
 from asgrad.errors import AsgradError, describe_error
-from asgrad.graphs import Network
+from asgrad.methods.graphs import Network
 from asgrad.training.decentralized.actor import PairsActor
 from asgrad.training.decentralized.actor_pool import NodeActors
 from asgrad.training.decentralized.log import LOST, NodeLog, join_rows, valid_rows

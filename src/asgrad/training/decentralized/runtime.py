@@ -6,11 +6,11 @@ from typing import cast
 
 import numpy as np
 
-from asgrad._utils.system import check_memory
+from asgrad._base.system import check_memory
 from asgrad.engine.replay.gossip_task import estimate_node_bytes, make_training_task
 from asgrad.errors import ArgumentTypeError, AsgradError
-from asgrad.gossip import Gossip
-from asgrad.gossip.base import get_network
+from asgrad.methods.gossip import Gossip
+from asgrad.methods.gossip.base import get_network
 from asgrad.problems import CompiledProblem
 from asgrad.trace import Trace
 from asgrad.training.decentralized.log import NODE_LOG_DTYPE

@@ -11,7 +11,7 @@ import numpy as np
 from asgrad.engine.replay.gossip_loop import NodeRound
 from asgrad.engine.replay.gossip_task import network_csr
 from asgrad.engine.simulation.gossip_trace import GossipRecord, record_rounds, round_step_times
-from asgrad.graphs import Network
+from asgrad.methods.graphs import Network
 from asgrad.training.decentralized.log import LOST, NO_PARTNER, NODE_LOG_DTYPE
 from asgrad.training.decentralized.node_pool import NodePool
 

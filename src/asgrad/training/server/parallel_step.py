@@ -16,16 +16,21 @@ import numba
 import numpy as np
 from numba import types
 
-from asgrad._utils.parallel import for_ranges
-from asgrad.encoders.download_compression import publish_block
-from asgrad.encoders.encoded_update import EncodedUpdate, empty_terms, sum_block, terms_type
-from asgrad.encoders.wire_formats import BLOCK, block_offset, format_index
+from asgrad._base.parallel import for_ranges
 from asgrad.engine.replay.buffers import ReplayBuffers
 from asgrad.kernels import KernelPointer, KernelPointerType, compiled, entry_point, inlined
 from asgrad.kernels.vectors import copy_columns, flattened, shifted
-from asgrad.optimizers import SGD, Adam, AMSGrad, DelayedNesterov, HeavyBall, Nesterov
-from asgrad.optimizers.base import optimizer_type
-from asgrad.recipes import Parts
+from asgrad.methods.parts.encoders.download_compression import publish_block
+from asgrad.methods.parts.encoders.encoded_update import (
+    EncodedUpdate,
+    empty_terms,
+    sum_block,
+    terms_type,
+)
+from asgrad.methods.parts.encoders.wire_formats import BLOCK, block_offset, format_index
+from asgrad.methods.parts.optimizers import SGD, Adam, AMSGrad, DelayedNesterov, HeavyBall, Nesterov
+from asgrad.methods.parts.optimizers.base import optimizer_type
+from asgrad.methods.recipes import Parts
 
 _ELEMENTWISE = (SGD, HeavyBall, Nesterov, DelayedNesterov, Adam, AMSGrad)
 """Optimizers whose kernels treat all coordinates alike and use only `x.size` values per block."""

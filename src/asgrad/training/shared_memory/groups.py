@@ -20,7 +20,7 @@ from asgrad.kernels.atomics import (
 )
 from asgrad.kernels.random import uniform
 from asgrad.kernels.vectors import copy_columns, flattened, set_zero
-from asgrad.memory.constants import BLOCKING, GROUPS, LOCAL_FROM, OLDEST, PERIOD, SAMPLED
+from asgrad.methods.memory.constants import BLOCKING, GROUPS, LOCAL_FROM, OLDEST, PERIOD, SAMPLED
 from asgrad.training.shared_memory.buffers import (
     AVERAGING,
     DRAW,

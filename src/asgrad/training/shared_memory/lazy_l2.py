@@ -15,7 +15,7 @@ import numpy as np
 
 from asgrad.kernels import inlined
 from asgrad.kernels.atomics import compare_and_swap, load_atomic
-from asgrad.memory.constants import DOWNPOUR, KIND, NEVER, SEQUENTIAL
+from asgrad.methods.memory.constants import DOWNPOUR, KIND, NEVER, SEQUENTIAL
 from asgrad.training.shared_memory.buffers import (
     FROZEN,
     LOCAL_SHRINKAGE,

@@ -11,8 +11,8 @@ from asgrad.engine.replay.underflow import FLUSH_PERIOD, flush_momentum
 from asgrad.kernels import inlined, noinline
 from asgrad.kernels.atomics import nanoseconds
 from asgrad.kernels.vectors import copy_columns, repeat, scale_columns
-from asgrad.memory.constants import ORIGIN, SCHEDULES
-from asgrad.optimizers._weight_decay import apply_weight_decay
+from asgrad.methods.memory.constants import ORIGIN, SCHEDULES
+from asgrad.methods.parts.optimizers.weight_decay import apply_weight_decay
 from asgrad.training.shared_memory.buffers import STEP_TIME
 
 

@@ -13,7 +13,7 @@ from asgrad.kernels import inlined, noinline
 from asgrad.kernels.atomics import load_atomic
 from asgrad.kernels.simd import SIMD_WIDTH, load, multiply, store, subtract
 from asgrad.kernels.vectors import copy_columns, exp_nonpositive, flattened, prefetch
-from asgrad.memory.constants import DOWNPOUR, KIND, RECORDS, SEQUENTIAL, SHRINKS, STEPS
+from asgrad.methods.memory.constants import DOWNPOUR, KIND, RECORDS, SEQUENTIAL, SHRINKS, STEPS
 from asgrad.problems.kernel_signatures import PICKS_OFFSET
 from asgrad.problems.linear.kernels import (
     GRADIENT,

@@ -5,8 +5,9 @@ from __future__ import annotations
 from asgrad.engine.replay.sparse_support import find_recipe_obstacle
 from asgrad.errors import AsgradError, warn
 from asgrad.kernels import is_builtin
-from asgrad.memory import Downpour, Hogwild, Scheme, SharedMemory
 from asgrad.methods import Pure
+from asgrad.methods.memory import Downpour, Hogwild, Scheme, SharedMemory
+from asgrad.methods.recipes import Recipe
 from asgrad.problems.base import Problem
 from asgrad.problems.linear.sparse_gradients import sparse_gradient
 from asgrad.problems.linear.sparsity import (
@@ -15,7 +16,6 @@ from asgrad.problems.linear.sparsity import (
     has_linear_gradient,
     is_very_sparse,
 )
-from asgrad.recipes import Recipe
 from asgrad.training.workers.base import Workers
 from asgrad.training.workers.threads import Threads
 from asgrad.training.workers.virtual import Virtual

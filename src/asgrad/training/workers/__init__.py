@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from asgrad._utils.lazy import lazy_exports
+from asgrad._base.lazy import lazy_exports
 
 if TYPE_CHECKING:
     from asgrad.training.workers.ray import Ray

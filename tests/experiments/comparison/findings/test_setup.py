@@ -13,13 +13,13 @@ import numpy as np
 import pytest
 
 import asgrad as ag
-from asgrad._utils.catalog import catalogue
-from asgrad.experiments.comparison._setup_recording import read_times
+from asgrad._base.catalog import catalogue
+from asgrad.experiments.comparison.setup_recording import read_times
+from asgrad.methods.recipes import parse_recipe
+from asgrad.methods.recipes.base import is_part
+from asgrad.methods.recipes.parser import component_packages
+from asgrad.methods.recipes.settings import read_recipe
 from asgrad.problems.settings import read_problem
-from asgrad.recipes import parse_recipe
-from asgrad.recipes._settings import read_recipe
-from asgrad.recipes.base import is_part
-from asgrad.recipes.parser import component_packages
 
 pytestmark = pytest.mark.slow
 

@@ -7,7 +7,7 @@ import pytest
 
 import asgrad as ag
 from asgrad.experiments.comparison.measuring.horizon import Horizon
-from asgrad.experiments.comparison.planning._periodic_times import is_periodic
+from asgrad.experiments.comparison.planning.periodic_times import is_periodic
 from asgrad.times import parse_times
 
 OPTIONS = {"until_time": 60, "stepsizes": [0.1], "seeds": 1, "threads": 1}

@@ -9,8 +9,8 @@ import pytest
 from scipy.ndimage import median_filter
 
 from asgrad.engine.replay.metrics import METRICS, has_improved
-from asgrad.experiments._statistics import window_median
 from asgrad.experiments.comparison.measuring.selection import SelectionRule, best_index
+from asgrad.experiments.statistics import window_median
 
 NORM = SelectionRule.parse(None, 0.2, "gradient_norm")
 LOSS = SelectionRule.parse("loss", 0.2, "gradient_norm")

@@ -15,7 +15,7 @@ from asgrad.engine.replay import Interrupted, prepare
 from asgrad.engine.replay import preparation as prepared
 from asgrad.experiments.comparison.measuring.horizon import Horizon
 from asgrad.experiments.comparison.measuring.lanes import Key
-from asgrad.experiments.comparison.replays import _draw_cache
+from asgrad.experiments.comparison.replays import draw_cache
 from asgrad.experiments.comparison.replays.executor import ReplayChunk, ReplayPool
 
 pytestmark = pytest.mark.slow
@@ -57,7 +57,7 @@ def test_trace_is_planned_once_per_submission(threads, monkeypatch):
 
 @pytest.mark.parametrize(("budget", "n_retained"), [(0, 2), (10**9, 8)])
 def test_only_small_draws_are_retained_for_every_seed(monkeypatch, budget, n_retained):
-    monkeypatch.setattr(_draw_cache, "_RETAINED_BYTES", budget)
+    monkeypatch.setattr(draw_cache, "_RETAINED_BYTES", budget)
     problem = ag.problems.Softmax("digits", n_workers=4, split="shuffled")
     pool = ReplayPool({"": problem}, 1, cached={})
     draws = [weakref.ref(pool._redraw(problem, seed)) for seed in range(1, 9)]

@@ -28,7 +28,7 @@ def count_bytes(problem, methods, stepsizes=OPTIONS["stepsizes"], **options):
 
 def set_memory(monkeypatch, n_bytes):
     monkeypatch.setattr(memory, "available_memory", lambda: n_bytes)
-    monkeypatch.setattr("asgrad._utils.system.available_memory", lambda: n_bytes)
+    monkeypatch.setattr("asgrad._base.system.available_memory", lambda: n_bytes)
 
 
 def make_problem():

@@ -16,10 +16,10 @@ import numpy as np
 import pytest
 
 import asgrad as ag
-from asgrad._utils.imported_sources import SOURCES, ImportedSources
+from asgrad._base.imported_sources import SOURCES, ImportedSources
 from asgrad.errors import AsgradWarning
 from asgrad.experiments.comparison.replays import executor
-from asgrad.experiments.comparison.running import _run_cache, _run_hash, cost
+from asgrad.experiments.comparison.running import cost, run_cache, run_hash
 from cli.helpers import asgrad
 
 GIVEN = {"until_time": 20, "stepsizes": [0.1], "seeds": 2, "metric": "loss", "evaluations": 4}
@@ -49,7 +49,7 @@ def forget_clone():
 def restart(monkeypatch, source):
     """Imitate a new process, which has not imported `source` yet."""
     forget_clone()
-    monkeypatch.setattr(_run_cache, "SOURCES", ImportedSources(str(source.parent)))
+    monkeypatch.setattr(run_cache, "SOURCES", ImportedSources(str(source.parent)))
     time.sleep(0.02)  # the clock of the file system advances in ticks
 
 
@@ -151,9 +151,9 @@ def test_state_that_a_pickle_omits_is_hashed(monkeypatch):
     monkeypatch.setattr("asgrad.problems.dataset_problem._MIN_SAMPLED_PRODUCTS", 0)
     problem = ag.problems.LeastSquares((np.eye(20), np.arange(20.0)), n_workers=2)
     sampled = [problem.with_sampled_evaluation(4, seed) for seed in (0, 1)]
-    hashes = set(map(_run_hash.hash_problem, [problem, *sampled]))
+    hashes = set(map(run_hash.hash_problem, [problem, *sampled]))
     problem.smoothness = 7.0
-    assert len(hashes | {_run_hash.hash_problem(problem)}) == 4
+    assert len(hashes | {run_hash.hash_problem(problem)}) == 4
 
 
 def test_outdated_packed_data_does_not_reach_later_comparisons():
@@ -234,7 +234,7 @@ def test_full_disk_warns_once_and_leaves_no_partial_file(monkeypatch):
 
 def test_other_code_of_asgrad_ignores_the_entries(monkeypatch, replayed, source):
     compare(cache="cache")
-    monkeypatch.setattr(_run_cache, "VERSION", "99.0")
+    monkeypatch.setattr(run_cache, "VERSION", "99.0")
     compare(cache="cache")
     source.touch()  # a new date alone does not change the hash
     restart(monkeypatch, source)
@@ -271,7 +271,7 @@ def test_folder_that_is_replaced_by_an_older_one_is_not_cached(monkeypatch, sour
     source.parent.rename("backup")
     Path("older").rename(source.parent)
     with pytest.warns(AsgradWarning, match="may have changed"):
-        assert _run_cache.open_cache("compare", "cache", None) is None
+        assert run_cache.open_cache("compare", "cache", None) is None
 
 
 def test_imported_files_of_asgrad_are_checked(monkeypatch):

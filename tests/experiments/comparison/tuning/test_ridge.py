@@ -6,9 +6,9 @@ import numpy as np
 import pytest
 
 import asgrad as ag
-from asgrad.experiments.comparison.tuning._ridge import RidgeSearch
+from asgrad.experiments.comparison.tuning.ridge import RidgeSearch
 from asgrad.experiments.comparison.tuning.scores import RunScore
-from asgrad.recipes import parse_recipe
+from asgrad.methods.recipes import parse_recipe
 from experiments.comparison.tuning.test_race import replace_times
 
 pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("ignore::asgrad.errors.AsgradWarning")]

@@ -8,13 +8,13 @@ import pytest
 import asgrad as ag
 from asgrad.experiments.comparison.measuring.horizon import Horizon
 from asgrad.experiments.comparison.plan_builder import make_plan
-from asgrad.experiments.comparison.planning._delays import find_busiest_count
+from asgrad.experiments.comparison.planning.delays import find_busiest_count
 from asgrad.experiments.comparison.planning.plan import ComparisonPlan
 from asgrad.experiments.comparison.planning.run_counts import count_tuning_runs
 from asgrad.experiments.comparison.settings import ComparisonSettings
 from asgrad.experiments.comparison.tuning import halving
 from asgrad.experiments.comparison.tuning.scores import FAILED, RunScore
-from asgrad.recipes import parse_recipe
+from asgrad.methods.recipes import parse_recipe
 
 pytestmark = pytest.mark.usefixtures("no_figures")
 CLUSTERS = "fixed:1/1/1/1/1/1/1/9/9/9"  # the listed counts are 1, 3, 5, 8 and 10

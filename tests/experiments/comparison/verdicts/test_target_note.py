@@ -7,7 +7,7 @@ import pytest
 
 import asgrad as ag
 from asgrad.engine.replay.metrics import METRICS
-from asgrad.experiments.comparison.verdicts._target_note import describe_spread
+from asgrad.experiments.comparison.verdicts.target_note import describe_spread
 
 
 def list_notes(run):

@@ -11,8 +11,8 @@ import numpy as np
 import pytest
 
 import asgrad as ag
-from asgrad._utils.notes import with_advice
-from asgrad.experiments.comparison.findings._client_names import CLIENT_RATE
+from asgrad._base.notes import with_advice
+from asgrad.experiments.comparison.findings.client_names import CLIENT_RATE
 from support.fake_results import TIME, comparison, line, race, tie
 from support.sweeps import MISS, small_comparison, worker_sweep
 

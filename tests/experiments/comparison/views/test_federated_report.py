@@ -5,9 +5,9 @@ import pytest
 import asgrad as ag
 from asgrad._display.page.sections.convergence import convergence_section
 from asgrad.experiments.comparison.findings.tuning_records import Trial
-from asgrad.experiments.comparison.views._trial_labels import label_recipes
 from asgrad.experiments.comparison.views.page import comparison_context
 from asgrad.experiments.comparison.views.stepsize_heatmap import grid_section
+from asgrad.experiments.comparison.views.trial_labels import label_recipes
 from asgrad.report import convergence, summary_figure
 
 
@@ -24,7 +24,9 @@ def test_map_names_client_rates_and_validation(result):
     section = grid_section(result)
     assert section.text[0].startswith("Final validation accuracy")
     assert "test accuracy" not in repr(section)
-    rates = {ag.recipes.parse_recipe("", t.recipe).work.stepsize for t in result.tuning.trials}
+    rates = {
+        ag.methods.recipes.parse_recipe("", t.recipe).work.stepsize for t in result.tuning.trials
+    }
     ticks = section.charts[0].views[""].figure["layout"]["yaxis"]["ticktext"]
     shown = {float(tick.split("<br>")[1].removeprefix("local_stepsize=")) for tick in ticks}
     assert len(set(ticks)) == len(ticks)

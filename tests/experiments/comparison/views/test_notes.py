@@ -9,7 +9,7 @@ from functools import partial
 import pytest
 
 import asgrad as ag
-from asgrad._utils.notes import with_advice
+from asgrad._base.notes import with_advice
 from asgrad.errors import AsgradWarning
 from asgrad.experiments.comparison.storage.files import _parse_scenario
 from asgrad.experiments.comparison.views.summary_figure import _make_header

@@ -14,9 +14,9 @@ import asgrad as ag
 from asgrad._display.labels import method_name
 from asgrad._display.page.sections.convergence import convergence_section
 from asgrad._display.styles import is_emphasized, line_styles, method_color
+from asgrad._report_page import make_context
 from asgrad.experiments.comparison.views.page import comparison_context
 from asgrad.report import convergence, summary_figure
-from asgrad.report.page import make_context
 from support.fake_results import stall_and_clone
 
 pytestmark = pytest.mark.slow

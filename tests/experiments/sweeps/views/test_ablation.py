@@ -7,7 +7,7 @@ from types import SimpleNamespace
 import pytest
 
 import asgrad as ag
-from asgrad.experiments.comparison.views._ablation import find_curves
+from asgrad.experiments.comparison.views.ablation import find_curves
 from asgrad.experiments.comparison.views.method_selection import MethodSelection
 from asgrad.experiments.sweeps.views.layout import SweepLayout
 

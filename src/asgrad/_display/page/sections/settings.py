@@ -6,14 +6,14 @@ import json
 from html import escape
 from pathlib import Path
 
+from asgrad._base.control_characters import mask_controls
+from asgrad._base.plugins import command_prefix
+from asgrad._base.shell import quoted
 from asgrad._display.page.components import Section
 from asgrad._display.page.context import ReportContext
 from asgrad._runs.folder import CONFIG
-from asgrad._utils.control_characters import mask_controls
-from asgrad._utils.plugins import command_prefix
-from asgrad._utils.shell import quoted
 from asgrad.errors import AsgradError
-from asgrad.recipes.parser import parse_label
+from asgrad.methods.recipes.parser import parse_label
 from asgrad.times import parse_times
 from asgrad.trace import Trace
 

@@ -13,15 +13,15 @@ import numpy as np
 from asgrad.engine.replay.preparation import as_list
 from asgrad.errors import ArgumentTypeError, AsgradError, check_positive, safe_ndim, short_repr
 from asgrad.experiments.comparison.measuring.lanes import unite_stepsizes
-from asgrad.experiments.comparison.planning._goal import find_label
+from asgrad.experiments.comparison.planning.goal import find_label
 from asgrad.experiments.comparison.settings import Stepsizes
 from asgrad.kernels import is_builtin
 from asgrad.kernels.random import generator
+from asgrad.methods.parts.stepsizes.base import require_smoothness
+from asgrad.methods.recipes import Recipe
+from asgrad.methods.theorems import Constants
 from asgrad.problems import Problem
 from asgrad.problems.base import CompiledProblem
-from asgrad.recipes import Recipe
-from asgrad.stepsizes.base import require_smoothness
-from asgrad.theorems import Constants
 
 POWERS = range(-5, 3)  # exponents k of the grid 2^k/L, used when the delays are unknown
 GRID_SIZE = 8  # stepsizes in the default initial grid

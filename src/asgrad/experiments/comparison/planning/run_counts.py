@@ -7,9 +7,9 @@ import math
 import numpy as np
 
 from asgrad.experiments.comparison.planning.plan import N_USUAL_SEEDS, ComparisonPlan
-from asgrad.experiments.comparison.variants._parameters import ParameterSpace
+from asgrad.experiments.comparison.variants.parameters import ParameterSpace
 from asgrad.experiments.comparison.verdicts.speedup import MIN_SEEDS
-from asgrad.recipes import Recipe
+from asgrad.methods.recipes import Recipe
 
 _TUNING_RUNS = 25  # typical cost of one method's first three tuning rounds, in full runs
 _REFINING_RUNS = 12  # the cost of round 4

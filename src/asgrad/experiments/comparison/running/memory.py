@@ -6,8 +6,8 @@ from dataclasses import replace
 
 import numpy as np
 
-from asgrad._utils.run_copies import copy_deeply
-from asgrad._utils.system import available_memory
+from asgrad._base.run_copies import copy_deeply
+from asgrad._base.system import available_memory
 from asgrad.engine.replay.averaging import count_average_bytes
 from asgrad.engine.replay.buffers import estimate_buffer_bytes
 from asgrad.engine.replay.gossip_task import estimate_node_bytes
@@ -16,17 +16,17 @@ from asgrad.engine.replay.preparation import resolve_dtype
 from asgrad.engine.replay.replay import limit_large_batch
 from asgrad.engine.replay.torch_support import estimate_torch_bytes, find_torch_obstacle
 from asgrad.engine.simulation import simulate
-from asgrad.experiments.comparison.planning._sparse_steps import takes_sparse_steps
 from asgrad.experiments.comparison.planning.plan import ComparisonPlan
 from asgrad.experiments.comparison.planning.run_counts import (
     count_follow_up_runs,
     count_tuning_runs,
 )
+from asgrad.experiments.comparison.planning.sparse_steps import takes_sparse_steps
 from asgrad.experiments.comparison.replays.executor import count_module_lanes
-from asgrad.experiments.comparison.variants._momentum import MOMENTA, WORKER, set_tuned_parameter
-from asgrad.gossip import Gossip
+from asgrad.experiments.comparison.variants.momentum import MOMENTA, WORKER, set_tuned_parameter
+from asgrad.methods.gossip import Gossip
+from asgrad.methods.recipes import Recipe
 from asgrad.problems.linear.sparsity import is_wide
-from asgrad.recipes import Recipe
 from asgrad.trace import Trace
 
 _PILOT_JOBS = 500

@@ -15,8 +15,8 @@ from asgrad.experiments.comparison.findings.outcomes import Outcome, make_outcom
 from asgrad.experiments.comparison.findings.records import Cell, make_cells
 from asgrad.experiments.comparison.findings.tuning_records import Tuning
 from asgrad.experiments.comparison.measuring import follow_up
-from asgrad.experiments.comparison.measuring._run_start import find_start, get_start_key
 from asgrad.experiments.comparison.measuring.lanes import Key, unite_stepsizes
+from asgrad.experiments.comparison.measuring.run_start import find_start, get_start_key
 from asgrad.experiments.comparison.measuring.selection import TIME_METRICS
 from asgrad.experiments.comparison.planning.plan import ComparisonPlan
 from asgrad.experiments.comparison.replays.executor import ReplayChunk, Search
@@ -29,8 +29,8 @@ from asgrad.experiments.comparison.tuning.session import (
     TunedMethod,
 )
 from asgrad.experiments.comparison.verdicts.verdict import Ranking
-from asgrad.recipes import Recipe
-from asgrad.schedules._run_limits import is_decay
+from asgrad.methods.parts.schedules.run_limits import is_decay
+from asgrad.methods.recipes import Recipe
 
 
 class NeededRun(NamedTuple):

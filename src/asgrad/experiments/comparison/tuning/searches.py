@@ -5,12 +5,12 @@ from __future__ import annotations
 from asgrad.experiments.comparison.findings.records import Scenario
 from asgrad.experiments.comparison.measuring.selection import SelectionRule
 from asgrad.experiments.comparison.replays.executor import Search
-from asgrad.experiments.comparison.tuning._precise import PreciseSearch
-from asgrad.experiments.comparison.tuning._race import RaceSearch
-from asgrad.experiments.comparison.tuning._ridge import RidgeSearch
 from asgrad.experiments.comparison.tuning.halving import MethodSearch
+from asgrad.experiments.comparison.tuning.precise import PreciseSearch
+from asgrad.experiments.comparison.tuning.race import RaceSearch
+from asgrad.experiments.comparison.tuning.ridge import RidgeSearch
 from asgrad.experiments.comparison.tuning.session import Session
-from asgrad.recipes import Recipe
+from asgrad.methods.recipes import Recipe
 
 
 def make_search(

@@ -14,7 +14,7 @@ from asgrad.experiments.comparison.measuring.lanes import Key
 from asgrad.experiments.comparison.planning.plan import N_USUAL_SEEDS, ComparisonPlan
 from asgrad.experiments.comparison.replays.executor import ReplayChunk, ReplayPool
 from asgrad.experiments.comparison.running.simulation import Simulator, digest_traces
-from asgrad.recipes import Recipe
+from asgrad.methods.recipes import Recipe
 from asgrad.trace import Trace
 
 

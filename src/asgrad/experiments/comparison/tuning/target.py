@@ -1,6 +1,6 @@
 """The default target of a scenario.
 
-`verdicts/_target_note.py` says when the output asks for an explicit one.
+`verdicts/target_note.py` says when the output asks for an explicit one.
 """
 
 from __future__ import annotations
@@ -9,7 +9,6 @@ from collections.abc import Generator, Mapping, Sequence
 from dataclasses import replace
 from typing import Any
 
-from asgrad.experiments._statistics import sustained_curve
 from asgrad.experiments.comparison.findings.records import Scenario
 from asgrad.experiments.comparison.measuring.selection import (
     BASELINE,
@@ -20,7 +19,8 @@ from asgrad.experiments.comparison.tuning.halving import MethodSearch
 from asgrad.experiments.comparison.tuning.scores import RunScore
 from asgrad.experiments.comparison.tuning.searches import make_search
 from asgrad.experiments.comparison.tuning.session import Findings, Session
-from asgrad.experiments.comparison.verdicts._target_note import describe_spread
+from asgrad.experiments.comparison.verdicts.target_note import describe_spread
+from asgrad.experiments.statistics import sustained_curve
 
 _TargetSearch = Generator[Sequence[Any], None, str | None]
 """A search that returns the method that set a requested target on which there is no note yet."""

@@ -23,8 +23,8 @@ from asgrad.experiments.comparison.tuning import reporting
 from asgrad.experiments.comparison.tuning.searches import lift_limit, make_search, run_search
 from asgrad.experiments.comparison.tuning.session import Findings, Session
 from asgrad.experiments.comparison.tuning.target import add_note, find_target
-from asgrad.experiments.comparison.verdicts._target_note import describe_misses
-from asgrad.recipes import Recipe
+from asgrad.experiments.comparison.verdicts.target_note import describe_misses
+from asgrad.methods.recipes import Recipe
 
 
 def tune(session: Session, scenario: Scenario) -> Search:

@@ -8,13 +8,13 @@ from dataclasses import replace
 
 from asgrad._display.curves import common_curves
 from asgrad.engine.replay import Result
-from asgrad.engine.replay._curves import get_upload_bytes
 from asgrad.engine.replay.curve_chart import CurveChart, Panel, make_charts
+from asgrad.engine.replay.curves import get_upload_bytes
 from asgrad.engine.replay.plan import count_jobs
 from asgrad.errors import AsgradError
-from asgrad.experiments.comparison._measured_curves import list_drawn_runs
 from asgrad.experiments.comparison.findings.outcomes import Outcome
 from asgrad.experiments.comparison.findings.records import ComparisonLike
+from asgrad.experiments.comparison.measured_curves import list_drawn_runs
 from asgrad.experiments.comparison.views.labels import get_shown_targets
 
 

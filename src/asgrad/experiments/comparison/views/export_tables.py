@@ -6,24 +6,17 @@ import re
 from collections.abc import Callable
 from dataclasses import replace
 
+from asgrad._base.notes import join_notes
 from asgrad._display.labels import capitalize
 from asgrad._display.table_formats import TextTable, format_csv
-from asgrad._utils.notes import join_notes
-from asgrad.experiments.comparison._measured_curves import tabulate_evaluations
 from asgrad.experiments.comparison.findings.outcomes import Outcome, tidy_table
+from asgrad.experiments.comparison.measured_curves import tabulate_evaluations
 from asgrad.experiments.comparison.measuring.selection import TIME_METRICS
-from asgrad.experiments.comparison.views._caption import make_caption
-from asgrad.experiments.comparison.views._differences import (
+from asgrad.experiments.comparison.views.caption import make_caption
+from asgrad.experiments.comparison.views.differences import (
     difference_note,
     difference_text,
     has_differences,
-)
-from asgrad.experiments.comparison.views._remarks import describe_failures, make_footnotes
-from asgrad.experiments.comparison.views._tuned_values import tabulate_tuned
-from asgrad.experiments.comparison.views._verdict_record import (
-    get_name_key,
-    record_method,
-    record_verdict,
 )
 from asgrad.experiments.comparison.views.labels import (
     BOLD_NOTE,
@@ -40,6 +33,13 @@ from asgrad.experiments.comparison.views.method_selection import (
     MethodSelection,
     describe_target,
     setting_text,
+)
+from asgrad.experiments.comparison.views.remarks import describe_failures, make_footnotes
+from asgrad.experiments.comparison.views.tuned_values import tabulate_tuned
+from asgrad.experiments.comparison.views.verdict_record import (
+    get_name_key,
+    record_method,
+    record_verdict,
 )
 
 _TIME = "Time (s)"

@@ -20,18 +20,16 @@ from asgrad._display.page.sections.settings import config_command
 from asgrad._runs.folder import VERDICTS
 from asgrad.engine.replay.metrics import METRICS
 from asgrad.errors import pluralize
-from asgrad.experiments.comparison._measured_curves import list_drawn_runs, list_first_outcomes
-from asgrad.experiments.comparison.findings._setup_record import SETUP
 from asgrad.experiments.comparison.findings.records import (
     Cell,
     ComparisonLike,
     Scenario,
     first_seeds,
 )
+from asgrad.experiments.comparison.findings.setup_record import SETUP
+from asgrad.experiments.comparison.measured_curves import list_drawn_runs, list_first_outcomes
 from asgrad.experiments.comparison.measuring.lanes import Key
 from asgrad.experiments.comparison.verdicts.verdict import Ranking
-from asgrad.experiments.comparison.views._remarks import has_clients, with_client_names
-from asgrad.experiments.comparison.views._setup import Setup
 from asgrad.experiments.comparison.views.fastest_stepsizes import choose_fastest_stepsizes
 from asgrad.experiments.comparison.views.header import (
     describe_goal,
@@ -45,13 +43,15 @@ from asgrad.experiments.comparison.views.labels import (
     scenario_headline,
     scenario_title,
 )
+from asgrad.experiments.comparison.views.remarks import has_clients, with_client_names
+from asgrad.experiments.comparison.views.setup import Setup
 from asgrad.experiments.comparison.views.stepsize_heatmap import grid_section
 from asgrad.experiments.comparison.views.summary_figure import summary_figure
 from asgrad.experiments.comparison.views.table import tables_html
 from asgrad.methods import AnyMethod
-from asgrad.recipes.parser import find_class
-from asgrad.theorems import Delays
-from asgrad.theorems.formulas import AnyRun
+from asgrad.methods.recipes.parser import find_class
+from asgrad.methods.theorems import Delays
+from asgrad.methods.theorems.formulas import AnyRun
 
 
 def write_comparison_page(run: ComparisonLike, folder: Path) -> None:

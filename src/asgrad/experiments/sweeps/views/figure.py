@@ -21,7 +21,7 @@ def plot_sweep(
     selection: MethodSelection, layout: SweepLayout, options: FigureOptions | None = None
 ) -> Figure:
     """Plot medians against a varied setting, with bars for the range over seeds."""
-    from asgrad.engine.replay._curve_plot import format_ticks
+    from asgrad.engine.replay.curve_plot import format_ticks
 
     canvas = Canvas([title for title, _ in layout.panels], options or FigureOptions())
     for i, (_, panel) in enumerate(layout.panels):

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING
 
 from rich.console import Console
 
+from asgrad._base.files import write_text
 from asgrad._display.figures import as_png
 from asgrad._display.formatting import (
     TEXT_WIDTH,
@@ -18,7 +19,6 @@ from asgrad._display.formatting import (
 )
 from asgrad._display.page.document import write_report_if_available
 from asgrad._display.table_formats import TERMINAL_GAP, print_table, split_columns, terminal_widths
-from asgrad._utils.files import write_text
 from asgrad.errors import warn_on_error
 from asgrad.experiments.comparison.views.export_tables import tidy_csv
 from asgrad.experiments.comparison.views.labels import BOLD_NOTE

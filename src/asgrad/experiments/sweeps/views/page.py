@@ -25,10 +25,10 @@ from asgrad._display.page.sections.settings import config_command, config_text, 
 from asgrad._display.table_formats import TextTable, format_html
 from asgrad._runs.folder import CONFIG
 from asgrad.engine.replay.metrics import METRICS
-from asgrad.experiments.comparison.views._remarks import make_footnotes
-from asgrad.experiments.comparison.views._setup import Setup
 from asgrad.experiments.comparison.views.labels import outcome_text
 from asgrad.experiments.comparison.views.method_selection import MethodSelection
+from asgrad.experiments.comparison.views.remarks import make_footnotes
+from asgrad.experiments.comparison.views.setup import Setup
 from asgrad.experiments.sweeps.records import SweepLike
 from asgrad.experiments.sweeps.views.layout import MAX_PANELS, Series, SweepLayout, miss_label
 from asgrad.experiments.sweeps.views.table import result_tables, sweep_remarks, tuned_tables

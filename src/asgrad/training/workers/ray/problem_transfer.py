@@ -11,11 +11,13 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from asgrad._utils.copy_error import CopyError
-from asgrad.encoders import Encoder
+from asgrad._base.copy_error import CopyError
 from asgrad.engine.replay.torch_support import is_on_accelerator
 from asgrad.errors import AsgradError
 from asgrad.kernels import is_builtin
+from asgrad.methods.parts.encoders import Encoder
+from asgrad.methods.parts.work import Work
+from asgrad.methods.parts.work.estimator import get_layouts
 from asgrad.problems.base import Problem
 from asgrad.training.copies.generators import keeping_generators
 from asgrad.training.copies.pickling import ByValue, Sender
@@ -28,8 +30,6 @@ from asgrad.training.copies.samples import (
     take_sample,
 )
 from asgrad.training.workers.computation import Computation, run_in_temporary_thread
-from asgrad.work import Work
-from asgrad.work._estimator import get_layouts
 
 _MAX_DEPTH = 9  # of nested attributes, which may form a cycle
 _MAX_CHECKED = 16  # workers; the driver computes their samples one after another

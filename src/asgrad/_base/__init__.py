@@ -1,0 +1,1 @@
+"""The foundation: files, spec strings, plugins, table readers, system limits and migrations."""

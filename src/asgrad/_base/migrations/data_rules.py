@@ -1,0 +1,40 @@
+"""How runs up to 0.16.0 prepared their data, as the decisions that later runs store."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Mapping
+from typing import Any
+
+from asgrad._base.migrations.corrections import predates
+
+PREPARATION = "preparation"
+"""Key of these decisions in a fingerprint, and among the readings of a run."""
+UNPREPARED: dict[str, Any] = {
+    "divisor": 1.0, "byte divisor": 255.0, "center": 0.0, "far values": False, "copies": False,
+    "respelled test": False, "unknown categories": False,
+}  # fmt: skip
+"""What those runs used; see `asgrad.problems.datasets.stored_preparation`."""
+
+
+def read_preparation(saved: Mapping[str, str]) -> dict[str, Any]:
+    """Return the decisions of the run with the fingerprint `saved`."""
+    return dict(json.loads(saved[PREPARATION]) if PREPARATION in saved else UNPREPARED)
+
+
+def hides_preparation(release: object, readings: Mapping[str, Any]) -> bool:
+    """Return True for a trace that may come from a virtual run on arrays, or from no data."""
+    return not readings and predates(release, (0, 17))
+
+
+def may_differ(saved: Mapping[str, str]) -> bool:
+    """Return True if today's rules may build another problem than the fingerprint `saved` has.
+
+    Only tables can be recognized. For images and arrays, a fingerprint holds just a hash, as it
+    does for the bundled datasets, so only building the problem again shows a difference.
+    """
+    if "preprocessing" not in saved:
+        return False
+    record = json.loads(saved["preprocessing"])
+    has_test_set = any("for testing" in note for note in record["notes"])
+    return saved["class"] == "LeastSquares" or "median" in record or has_test_set

@@ -1,1 +1,0 @@
-"""Internal utilities: files, spec strings, plugins, terminal output and system limits."""

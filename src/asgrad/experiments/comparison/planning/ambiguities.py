@@ -1,0 +1,92 @@
+"""Settings that would make a comparison unfair, and that only the user can resolve."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from dataclasses import replace
+from typing import Any
+
+import numpy as np
+
+from asgrad._base.notes import with_advice
+from asgrad.errors import AsgradError
+from asgrad.experiments.comparison.planning.plan import ComparisonPlan
+from asgrad.experiments.comparison.planning.recipe_warnings import redraws_sizes, with_warnings
+from asgrad.experiments.comparison.planning.validation_data import describe_unused_validation
+from asgrad.experiments.comparison.variants.client_recipes import as_given
+from asgrad.methods.parts.corrections import Mixing, SampleWeights
+from asgrad.methods.parts.schedules.run_limits import lacks_unit
+from asgrad.methods.recipes import Recipe
+from asgrad.times import FromRates, Measured
+
+_MIN_PASSES = 10  # over a log of bandwidths, after which its starting point hardly matters
+
+
+def check_ambiguities(plan: ComparisonPlan, stored: Mapping[str, Any]) -> ComparisonPlan:
+    """Raise if the settings of `plan` are ambiguous.
+
+    A resumed run, which has `stored` requests, cannot change them. Its scenarios note them instead.
+    """
+    shared = [*_describe_units(plan), describe_unused_validation(plan)]
+    for index, scenario in enumerate(scenarios := list(plan.scenarios)):
+        own = [*_describe_counts(plan, scenario.name), *_describe_starts(plan, scenario.name)]
+        if (texts := list(filter(None, [*shared, *own]))) and not stored:
+            raise AsgradError(f"compare: {texts[0]}")
+        scenarios[index] = with_warnings(scenario, texts)
+    return replace(plan, scenarios=scenarios)
+
+
+def _describe_units(plan: ComparisonPlan) -> Iterator[str]:
+    """Yield a text for each schedule or list of stepsizes whose unit differs between methods."""
+    for recipe in plan.recipes if len(plan.recipes) > 1 and not plan.horizon.steps else ():
+        if lacks_unit(as_given(recipe).schedule):
+            yield with_advice(
+                f"The length in {recipe.label} has no unit, and the methods take different numbers "
+                "of steps",
+                "Add by=seconds or by=steps, or omit the length to decay over the whole run",
+            )
+    rates = [recipe.label for recipe in plan.recipes if _has_server_rate(recipe)]
+    others = [recipe.label for recipe in plan.recipes if not _has_server_rate(recipe)]
+    if plan.user_grid is not None and not plan.clients and rates and others:
+        yield with_advice(
+            f"The stepsizes multiply model differences (pseudo_gradient) in {', '.join(rates)}, "
+            f"but gradients in {', '.join(others)}; these units differ by the factor "
+            "local_stepsize",
+            "Omit stepsizes, give them per method, or use clients",
+        )
+
+
+def _has_server_rate(recipe: Recipe) -> bool:
+    is_difference = recipe.work is not None and recipe.work.pseudo_gradient
+    return is_difference or isinstance(recipe.correction, Mixing)
+
+
+def _describe_counts(plan: ComparisonPlan, scenario: str) -> Iterator[str]:
+    """Yield a text for each list of sample counts that stays while the shards' sizes change."""
+    for recipe in plan.recipes:
+        weights = recipe.correction
+        if isinstance(weights, SampleWeights) and weights.counts and redraws_sizes(plan, scenario):
+            yield with_advice(
+                "Each seed redraws the partition with other shard sizes, but the counts of "
+                f"{recipe.label} stay",
+                "Use sample-weights without counts",
+            )
+
+
+def _describe_starts(plan: ComparisonPlan, scenario: str) -> Iterator[str]:
+    """Yield a text for each varying log of rates that copies or seeds enter at one point."""
+    for part in plan.times[scenario].components:
+        log = getattr(part, "times", part)  # a sweep may repeat it
+        if not (isinstance(part, Measured) and isinstance(log, FromRates)):
+            continue
+        logs = (data.reshape(2, -1) for data in log._cached_durations()[: plan.n_workers])
+        lengths = [t[-1] for t, sent in logs if not np.allclose(t / t[-1], sent / sent[-1])]
+        if log.start or not lengths:
+            continue
+        if plan.n_workers > log.n_workers:
+            effect = "Copies of a worker's bandwidths slow down together, which favors sync"
+        elif _MIN_PASSES * max(lengths) > (plan.horizon.until_time or 0):
+            effect = "All seeds begin at the first bandwidth, so intervals omit the log's variation"
+        else:
+            continue
+        yield with_advice(effect, "Add start=random to from-rates, or start=first to keep this")

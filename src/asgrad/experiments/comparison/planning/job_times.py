@@ -1,0 +1,67 @@
+"""Estimating how long the slowest worker takes for a job, before any run."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+import numpy as np
+
+from asgrad.engine.replay.preparation import resolve_dtype
+from asgrad.engine.simulation import simulate
+from asgrad.experiments.comparison.planning.periodic_times import _list_durations
+from asgrad.kernels import is_builtin
+from asgrad.methods import LocalSGD, TimedRounds
+from asgrad.methods.recipes import Recipe
+from asgrad.methods.recipes.epochs import bind_shards
+from asgrad.problems import Problem
+from asgrad.times import AnyTimes, Clock, ServerTime, parse_times
+from asgrad.times.slowdowns import slowness
+
+_PILOT_JOBS = 15  # per worker
+_MAX_SAMPLED_WORKERS = 256
+
+
+def estimate_job_seconds(
+    model: AnyTimes, problem: Problem, recipes: Iterable[Recipe], n_errors: float = 0.0
+) -> float:
+    """Return the longest mean time of sampled jobs, less `n_errors` standard errors."""
+    n, seconds, jobs = problem.n_workers, 0.0, {}
+    for recipe in recipes:
+        sized, work = size_times(model, problem, recipe), bind_shards(recipe, problem).work
+        works = tuple(work.gradients(n)) if work else (1,) * n
+        if isinstance(method := recipe.method, LocalSGD):
+            works = (min(method.least, method.n),) * n  # the fastest worker takes n steps
+            seconds = max(seconds, _time_jobs(sized.begin(n, 0), (method.n,) * n, n_errors).min())
+        elif isinstance(method, TimedRounds):
+            works = (1,) * n  # a slow worker takes fewer steps
+        jobs[sized.label, works] = sized
+        servers = [part for part in sized.components if isinstance(part, ServerTime)]
+        for server in servers if is_builtin(type(method)) else ():
+            run = simulate(method, "fixed", n_workers=n, jobs=_PILOT_JOBS * n, record=False)
+            seconds = max(seconds, server.step * run.n_steps / _PILOT_JOBS)  # a busy server
+    for (_, works), sized in jobs.items():
+        seconds = max(seconds, _time_jobs(sized.begin(n, 0), works, n_errors).max())
+    return seconds
+
+
+def size_times(times: AnyTimes | str, problem: Problem, recipe: Recipe) -> AnyTimes:
+    """Return `times` with the sizes of the messages that `recipe` sends on `problem`."""
+    fitted = recipe.fitted(problem.dim, problem.shapes, problem.n_workers)
+    itemsize = np.dtype(resolve_dtype(problem, None)).itemsize
+    return parse_times("times", times).sized(fitted.code_bytes, problem.dim, itemsize)
+
+
+def _time_jobs(clock: Clock, works: tuple[int, ...], n_errors: float) -> np.ndarray:
+    """Return the mean seconds per job of some workers, with messages and without hung jobs."""
+
+    def compute(scales: np.ndarray, shape: float, key: int, worker: int, *job: float) -> float:
+        factor = slowness(clock.slowing, key, worker, *job) if clock.slowing.numbers.any() else 1
+        return float(clock.seconds(scales, shape, key, worker, *job) * factor * works[worker])
+
+    n, means = len(works), []
+    for worker in {*np.linspace(0, n - 1, _MAX_SAMPLED_WORKERS).round(), clock.scales[:n].argmax()}:
+        durations = np.array(_list_durations(clock._replace(seconds=compute), int(worker)))
+        if (finite := durations[np.isfinite(durations)]).size:
+            error = n_errors * finite.std() / np.sqrt(finite.size)
+            means.append(finite.mean() - error + (clock.step_seconds or 0.0))
+    return np.maximum(means or [0.0], n * float(clock.server["seconds"].max()))

@@ -1,0 +1,215 @@
+"""Detecting that the user's code was edited after a resumed comparison stored its results.
+
+A hash of the source would miss helper functions and global variables, and would reject an edited
+comment. A few stored runs are therefore computed again.
+"""
+
+from __future__ import annotations
+
+import re
+from ast import literal_eval
+from collections.abc import Iterator, Mapping
+from contextlib import suppress
+from dataclasses import replace
+from itertools import islice, product
+from typing import Any
+
+import numpy as np
+
+from asgrad.engine.replay import Result, prepare, replay
+from asgrad.engine.replay.metrics import METRICS
+from asgrad.engine.replay.torch_support import is_on_accelerator
+from asgrad.errors import AsgradError, warn
+from asgrad.experiments.comparison.measuring.horizon import Horizon
+from asgrad.experiments.comparison.measuring.lanes import Key
+from asgrad.experiments.comparison.planning.plan import ComparisonPlan
+from asgrad.experiments.comparison.running.simulation import Simulator
+from asgrad.experiments.comparison.storage.writer import (
+    AFTER_UPGRADE_OR_EDIT,
+    ComparisonWriter,
+)
+from asgrad.experiments.comparison.variants.momentum import (
+    DELAYED,
+    EVERY,
+    MOMENTA,
+    WORKER,
+    get_schedule_label,
+    set_tuned_parameter,
+)
+from asgrad.experiments.comparison.variants.parameters import ParameterSpace
+from asgrad.kernels import is_builtin
+from asgrad.methods.parts.encoders import PrivateMomentum
+from asgrad.methods.parts.optimizers import DelayedNesterov
+from asgrad.methods.recipes import Recipe
+from asgrad.problems.base import CompiledProblem, Problem
+from asgrad.problems.scoring import scores_model
+from asgrad.trace import Trace
+
+_RUN_LABEL = re.compile(r"(?P<recipe>.+)@(?P<length>[\d.e+-]+)/(?P<evaluations>\d+)")
+_NUMBER = re.compile(r"(?<=[=:])-?(?:0|[1-9]\d*)(?:\.\d*)?(?:e[+-]?\d+)?")
+_N_RUNS = 3  # with different parameters, because one value may leave code or workers unused
+_ROUNDING = 100  # machine epsilons; other processors and batches sum in another order
+_AMPLIFICATION = 30  # an edit changes a curve this many times as much as rounding does
+_FLIPPED_SHARE = 0.01  # of the predictions, by rounding
+
+
+def check_code_is_unchanged(
+    plan: ComparisonPlan, writer: ComparisonWriter, traces: Mapping[Key, Trace]
+) -> None:
+    """Raise if a user-defined problem or recipe no longer gives the results that `writer` holds.
+
+    `traces` are those of the methods as they were given, on the reporting seeds.
+    """
+    simulator = Simulator(plan, force=True)
+    for suspects, key, recipe, horizon in _select_runs(plan, writer.cached):
+        problem = plan.draw_problem(key.scenario, key.seed, plan.get_validation(recipe, key.seed))
+        if key in traces:
+            trace = traces[key]
+        else:
+            trace = simulator.get(key.scenario, recipe, key.seed, horizon)
+        if not _has_changed(writer.cached[key], trace, problem, recipe, **horizon._replay_options):
+            continue
+        code = f"the code of {' or '.join(suspects)}"
+        finding = f"{recipe.label} gives a different curve than in the stored run"
+        raise AsgradError(
+            f"compare: cannot resume {writer.target}: {code} has changed, since {finding}. "
+            f"{AFTER_UPGRADE_OR_EDIT}."
+        )
+
+
+def _select_runs(
+    plan: ComparisonPlan, stored: Mapping[Key, Result]
+) -> Iterator[tuple[list[str], Key, Recipe, Horizon]]:
+    """Yield stored runs of each user-defined problem and recipe, after the names of its code."""
+    for scenario, problem in plan.problems.items():
+        keys = [key for key in stored if key.scenario == scenario]
+        keys.sort(key=lambda key: (key.seed in plan.tuning_seeds, -stored[key].steps[-1]))
+        is_own = not (isinstance(problem, CompiledProblem) and is_builtin(type(problem)))
+        own = ["the problem"] * is_own + ["the metric"] * bool(problem._own_metric)
+        n_left = _N_RUNS if own else 0
+        # Built-in recipes come first, so that an edited problem is told from an edited method.
+        for given in sorted(plan.recipes, key=_name_user_code):
+            names = _name_user_code(given)
+            runs = _find_runs(plan, scenario, given, keys)
+            for run in islice(runs, _N_RUNS if names else max(n_left, 0)):
+                yield [*names, *own], *run
+                n_left -= 1
+
+
+def _name_user_code(recipe: Recipe) -> list[str]:
+    """Return the class names of the components that are user-defined or hold a user's function."""
+    return [
+        type(component).__name__
+        for component in (recipe.named, recipe.method, *recipe.stages)
+        if component is not None
+        and (not is_builtin(type(component)) or any(map(callable, vars(component).values())))
+    ]
+
+
+def _find_runs(
+    plan: ComparisonPlan, scenario: str, given: Recipe, keys: list[Key]
+) -> Iterator[tuple[Key, Recipe, Horizon]]:
+    """Yield the first fully evaluated run among `keys` for each tuned form of `given`."""
+    space = plan.get_parameters(scenario, given)
+    tried, found = set(), set()
+    for key in keys:
+        validation = plan.get_validation(given, key.seed)
+        suffix = validation.suffix if validation else ""
+        label = key.method.removesuffix(suffix)
+        horizon = plan.horizon
+        if key.seed in plan.tuning_seeds and (match := _RUN_LABEL.fullmatch(label)):
+            label = match["recipe"]
+            horizon = replace(horizon, evaluations=int(match["evaluations"]))
+            if horizon.until_time:
+                horizon = replace(horizon, until_time=float(match["length"]))
+            if horizon.run_label(label) + suffix != key.method:
+                continue
+        if label not in tried and (recipe := _find_tuned(given, _list_names(space, label), label)):
+            # Another momentum uses the same code and workers, and so adds nothing to the check.
+            if (schedule := get_schedule_label(recipe)) not in found:
+                yield key, recipe, horizon
+            found.add(schedule)
+        tried.add(label)
+
+
+def _list_names(space: ParameterSpace, label: str) -> list[str]:
+    """Return the names of the tuned parameters, with the form of momentum that `label` has."""
+    names = [span.parameter for span in space.ranges]
+    forms = {PrivateMomentum.name: [WORKER], DelayedNesterov.name: [DELAYED, EVERY]}
+    for part, form in forms.items():
+        if space.has_forms and f"+{part}" in label:
+            return [*names[:-1], *form]
+    return names
+
+
+def _find_tuned(given: Recipe, names: list[str], label: str) -> Recipe | None:
+    """Return `given` with those values of its tuned parameters `names` that give it `label`.
+
+    The label cannot be parsed, because a class that is defined in Python need not be registered.
+    """
+    numbers = [*map(literal_eval, set(_NUMBER.findall(label))), MOMENTA[-1]]  # labels omit that one
+    for values in product([None, *numbers], repeat=len(names)):
+        recipe = given
+        with suppress(Exception):  # a user's class may reject the value of another parameter
+            for name, value in zip(names, values, strict=True):
+                recipe = recipe if value is None else set_tuned_parameter(recipe, name, value)
+            if recipe.label == label:
+                return recipe
+    return None
+
+
+def _has_changed(
+    stored: Result, trace: Trace, problem: Problem, recipe: Recipe, **options: Any
+) -> bool:
+    """Return True if the best curve of `stored` differs from its replay by more than rounding."""
+    steps, index = np.unique(stored.steps, return_inverse=True)
+    if steps[-1] > trace.n_steps:
+        return True
+    lane = np.argsort(stored.loss[-1])[0]
+    metrics = [name for name in METRICS if np.isfinite(getattr(stored, name)[0, lane])]
+    expected = np.array([getattr(stored, name)[:, lane] for name in metrics], ndmin=2)
+
+    def compute(factor: float) -> np.ndarray:
+        result = replay(
+            trace,
+            problem,
+            factor * stored.stepsizes[lane],
+            seeds=int(stored.seeds[lane]),
+            recipe=recipe,
+            prepared=replace(prepare(trace, problem, steps.tolist()), _stops_early=True),
+            force=True,
+            **options,
+        )
+        return np.array([getattr(result, name)[index, 0] for name in metrics], ndmin=2)
+
+    rounding = _ROUNDING * float(np.finfo(problem.dtype).eps)
+    progress = np.fmax.accumulate(np.abs(expected - expected[:, :1]), axis=1)
+    tolerance = rounding**0.5 * progress + rounding * np.abs(expected[:, :1])
+    ranges = {"accuracy": 1.0}
+    is_precise = scores_model(problem) and problem.dtype == "float64"  # a gap spans many decades
+    if (score := problem._own_metric) and not is_precise:  # it may count predictions, in any unit
+        ranges[score._column] = np.nanmax(np.abs(getattr(stored, score._column)[:, lane]))
+    for name in ranges.keys() & metrics:
+        tolerance[metrics.index(name)] += _FLIPPED_SHARE * ranges[name]
+    fresh = compute(1)
+    error = _measure_gap(fresh, expected)
+    if (error <= tolerance).all():
+        return False
+    if (score and score._is_random) or (_measure_gap(fresh, compute(1)) > tolerance).any():
+        hint = "take all randomness from rng"
+        if is_on_accelerator(problem):
+            hint = "this is usual on a GPU without deterministic algorithms"
+        warn(
+            f"compare: two runs of {recipe.label} with one seed differ, so resuming cannot notice "
+            f"edited code; {hint}."
+        )
+        return False
+    # Large stepsizes can amplify rounding errors without bound.
+    sensitivity = np.maximum.accumulate(_measure_gap(fresh, compute(1 - rounding)), axis=1)
+    return bool((error > tolerance + _AMPLIFICATION * sensitivity).any())
+
+
+def _measure_gap(curves: np.ndarray, others: np.ndarray) -> np.ndarray:
+    """Return the absolute differences: 0 where both have diverged, and infinity where one has."""
+    gap = np.abs(np.nan_to_num(curves, posinf=0) - np.nan_to_num(others, posinf=0))
+    return np.where(np.isfinite(curves) == np.isfinite(others), gap, np.inf)

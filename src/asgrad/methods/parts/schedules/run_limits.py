@@ -1,0 +1,70 @@
+"""Completing a built-in decay whose length or unit was omitted."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import Any, TypeGuard, TypeVar
+
+from asgrad._base.component import replace_keeping
+from asgrad._base.spec_parser import build_instance
+from asgrad._base.specs import is_given, label, split
+from asgrad.errors import AsgradError
+from asgrad.methods.parts.schedules.warm_up_and_decay import Cosine, LinearDecay, StepDecay
+
+P = TypeVar("P")
+_N_INTERVALS = 3  # of a `StepDecay`, as in the usual drops after 30 and 60 of 90 epochs
+
+
+def is_decay(schedule: object) -> TypeGuard[Cosine | LinearDecay | StepDecay]:
+    """Return True for a built-in decay, but not for a warm-up or a user's subclass."""
+    return type(schedule) in (Cosine, LinearDecay, StepDecay)
+
+
+def lacks_unit(schedule: object) -> bool:
+    """Return True for a decay that was given a length, but no unit."""
+    return is_decay(schedule) and schedule.by is None and is_given(schedule, "length")
+
+
+def with_default_length(
+    caller: str, parts: P, steps: int | None, seconds: float | None, stored: str = ""
+) -> P:
+    """Return `parts`, whose decay takes an omitted length from the limits of the run.
+
+    If the run continues or replays another one, the decay in its `stored` label comes first.
+    """
+    recipe: Any = parts
+    if not is_decay(recipe.schedule):
+        return parts
+    schedule = _fit_to_limits(caller, _fit_to_stored(recipe.schedule, stored), steps, seconds)
+    return parts if schedule is recipe.schedule else replace(recipe, schedule=schedule)
+
+
+def _fit_to_limits(caller: str, schedule: Any, steps: int | None, seconds: float | None) -> Any:
+    """Return `schedule` with the length of a run that has these limits, unless it has its own."""
+    if is_given(schedule, "length") or 0 in (steps, seconds):
+        return schedule
+    unit = schedule.by or ("steps" if steps or schedule.warm_up else "seconds")
+    limit = {"steps": steps, "seconds": seconds}.get(unit)
+    if not limit:
+        raise AsgradError(
+            f"{caller}: +{label(schedule)} takes its length from the limit of the run, but there "
+            f"is no limit in {unit}; give length= and by=."
+        )
+    if isinstance(schedule, StepDecay):
+        limit = (limit - schedule.warm_up) / _N_INTERVALS
+    by = schedule.by if unit == "steps" else unit
+    return replace_keeping(schedule, length=int(limit) if limit % 1 == 0 else limit, by=by)
+
+
+def _fit_to_stored(schedule: Any, recipe: str) -> Any:
+    """Return `schedule` with what it omits from the stored run, whose label is `recipe`."""
+    for text in split(recipe, r"\+(?![\d.])"):
+        if text.partition(":")[0] == schedule.name:
+            stored = build_instance("train", type(schedule), text)
+            if not is_given(schedule, "length"):
+                schedule = replace_keeping(
+                    schedule, length=stored.length, by=schedule.by or stored.by
+                )
+            if (schedule.by or "steps") == (stored.by or "steps"):
+                schedule = replace_keeping(schedule, by=stored.by)
+    return schedule

@@ -1,0 +1,80 @@
+"""Which stored comparisons the corrections mark."""
+
+import pytest
+
+from asgrad._base.migrations.comparisons import CORRECTIONS, MIGRATIONS, with_config
+from asgrad.experiments.papers.detag import DetagFigure, DetagSlack
+from asgrad.experiments.papers.mixml import MixML
+from asgrad.methods.recipes.parser import parse_recipes
+from asgrad.times import parse_times
+
+LINKS = "fixed+links:bandwidth=100.0"
+CANCELS = "The times favor m-sync, because a canceled job stops at once."
+
+
+def list_corrections(method="pure", times="linear", warning="", config=None, folder=None, **more):
+    run = {
+        "schema_version": 14,
+        "complete": True,
+        "asked": {"methods": ["sync", method], "protocol": "raced-3"},
+        "identity": {"problems": {"": {"corrected sampling": "True"}}, "times": times, **more},
+        "panels": [{"warnings": [warning]}],
+    }
+    if config:
+        run = with_config(folder, run, {folder.parents[2] / "config.toml": config}.__getitem__)
+    return MIGRATIONS[14][1](run)["asked"].get(CORRECTIONS, [])
+
+
+@pytest.mark.parametrize(
+    ("words", "affected", "change"),
+    [
+        ("feedback", {"method": "pure+sign"}, {"method": "pure+sign:feedback=true"}),
+        ("neighbors", {"method": "d-psgd", "times": LINKS}, {"method": "ad-psgd"}),
+        ("neighbors", {"method": "d2", "times": LINKS}, {"times": "fixed+links:latency=1"}),
+        (
+            "compressors",
+            {"method": "pure+qsgd", "times": f"{LINKS},size=8"},
+            {"method": "pure+adam"},
+        ),
+        ("no time", {"times": "fixed+links:size=8"}, {"times": f"{LINKS},size=8"}),
+        ("decay", {"method": "pure+cosine"}, {"method": "pure+cosine:length=60"}),
+        ("server steps", {"clients": "stepsize_decay=0.9"}, {"method": "fedavg"}),
+        ("+server", {"times": "from-run:run=a", "warning": CANCELS}, {"warning": ""}),
+    ],
+)
+def test_correction_marks_only_affected_runs(words, affected, change):
+    (subject,) = list_corrections(**affected)
+    assert words in subject
+    assert not list_corrections(**affected | change)
+
+
+@pytest.mark.parametrize(
+    ("key", "value", "vary", "unaffected"),
+    [
+        ("equal", True, {"split": ["label", "dirichlet"]}, {"split": ["shared", "dirichlet"]}),
+        ("evaluation_rows", 50, {"problem": ["softmax", "mlp"]}, {"problem": ["cnn", "mlp"]}),
+    ],
+)
+def test_correction_reads_the_settings_of_a_sweep(key, value, vary, unaffected, tmp_path):
+    folder = tmp_path / "points/a=1/comparison"
+    (subject,) = list_corrections(config={key: value, "vary": vary}, folder=folder)
+    assert subject.startswith(key)
+    assert not list_corrections(config={key: value, "vary": unaffected}, folder=folder)
+    assert not list_corrections(config={"vary": vary}, folder=folder)
+
+
+@pytest.mark.parametrize("experiment", [DetagFigure, DetagSlack, MixML])
+def test_stored_paper_experiment_gets_the_links_of_today(experiment):
+    question = experiment().question("digits")
+    labels = [r.label for text in question["methods"] for r in parse_recipes("test", text)]
+    run = {
+        "complete": False,
+        "asked": {"methods": labels, "protocol": "grid"},
+        "identity": {
+            "problems": {"": {"corrected sampling": "True"}},
+            "times": "fixed+links:latency=0.05,bandwidth=20000.0,server_bandwidth=20000.0",
+        },
+    }
+    new = MIGRATIONS[14][1](run)
+    assert new["identity"]["times"] == parse_times("test", question["times"]).label
+    assert (CORRECTIONS in new["asked"]) == (experiment is MixML)  # its graphs differ in degree

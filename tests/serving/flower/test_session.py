@@ -1,0 +1,50 @@
+"""Job timeouts of the Flower session, on a clock that the test advances."""
+
+from __future__ import annotations
+
+import os
+import sys
+import threading
+
+import numpy as np
+import pytest
+
+import asgrad as ag
+from asgrad.serving.flower.options import SuperNodes
+from asgrad.training.workers.base import Job, RunContext
+from asgrad.training.workers.virtual_session import VirtualClock
+from support.waiting import wait_until
+
+pytest.importorskip("flwr")
+sys.path.insert(0, os.path.dirname(__file__))
+from fake_grid import FakeGrid
+
+pytestmark = pytest.mark.slow
+
+
+@pytest.mark.parametrize("reason", ["no reply in time", "no response from Flower"])
+def test_timeout_doubles_after_each_miss(reason):
+    grid, clock = FakeGrid(), VirtualClock(0.0)
+    grid.nodes[grid.add(app=None)].inbox.put(None)  # the node stays online but reads no messages
+    expired = set()
+    grid.is_late = lambda message: message.metadata.message_id in expired
+    problem = ag.problems.Remote({"w": np.zeros(2)}, n_workers=1)
+    context = RunContext(problem, 0, "float64", 0, clock, lambda events: False, threading.Event())
+    session = SuperNodes(grid, asks_partition=False, first_deadline=100.0).open(context)
+    timeouts, messages = [], set()
+    try:
+        for draw in range(3):
+            job = Job(draw, 0, 0, draw, clock.time)
+            assert session.submit(job, np.zeros((2, 1)))
+            (message_id,) = wait_until(lambda: set(grid.sent) - messages)
+            messages.add(message_id)
+            timeouts.append(grid.sent[message_id].metadata.ttl)
+            if reason == "no reply in time":
+                expired.add(message_id)
+            else:
+                clock.time += 10_000.0
+            (arrival,) = wait_until(lambda: session.wait(0.0))
+            assert arrival.failure == f"worker 0, draw {draw}: {reason}"
+    finally:
+        session.close()
+    assert timeouts == [100.0, 200.0, 400.0]
