@@ -22,7 +22,7 @@ from asgrad.problems.dataset_problem import DatasetProblem, find_classes, format
 from asgrad.problems.datasets.dataset import MAX_CLASSES, Dataset, with_test_labels
 from asgrad.problems.datasets.stored_preparation import get_stored_preparation
 from asgrad.problems.empty_rows import find_empty_rows
-from asgrad.problems.kernel_signatures import LOSS_SUM, TEST_LOSS
+from asgrad.problems.kernel_signatures import LOSS_SUM, NORM, TEST_LOSS
 from asgrad.problems.linear import blocked_evaluation, dense_kernels, dense_table, sparse_gradients
 from asgrad.problems.linear import kernels as linear
 from asgrad.problems.linear.gram_eigenvalue import largest_eigenvalue, screen_shards
@@ -480,4 +480,4 @@ def _evaluate_loss(
             evaluate(values, indices, layout, x, metrics, out, scratch, np.arange(end - first))
             mean, shard = mean + metrics[TEST_LOSS] * (count / n_shards), shard + count
         metrics[LOSS_SUM] += mean  # it holds the regularizer
-    metrics[linear.NORM :] = np.nan
+    metrics[NORM:] = np.nan
