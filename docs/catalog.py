@@ -9,9 +9,10 @@ import re
 from collections.abc import Mapping
 from types import ModuleType
 
-from asgrad import gossip, graphs, methods, recipes, stepsizes, times
+from asgrad import methods, stepsizes, times
 from asgrad._base.catalog import catalogue
 from asgrad.memory import schemes
+from asgrad.methods import gossip, graphs, recipes
 from asgrad.methods.recipes.parser import component_packages
 
 SECONDARY = {
