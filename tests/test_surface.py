@@ -52,6 +52,7 @@ def test_all_is_sorted_and_defined(package):
 def test_documented_modules_need_only_the_import_of_asgrad():
     names = "papers.reproduce experiments.Setup theorems.Theorem streams.uniform flower.Flower"
     names += " methods.decisions.assign methods.base.RULE memory.schemes.Hogwild errors.TraceError"
+    names += " recipes.Named"
     check = "import asgrad as ag; from asgrad.memory.schemes import Hogwild; " + "; ".join(
         f"ag.{name}" for name in names.split()
     )

@@ -2,4 +2,4 @@
 # ruff: noqa: F401, F403
 
 from asgrad.methods.recipes import *
-from asgrad.methods.recipes import __all__
+from asgrad.methods.recipes import Named, __all__

@@ -305,3 +305,12 @@ def test_plugin_may_have_the_name_of_another_kind_of_class(name, tmp_path):
     file.write_text(f"import asgrad\nclass Mine(asgrad.methods.Pure): name = {name!r}")
     load_plugin(file)
     assert type(ag.methods.recipes.parse_recipe("test", name).method).__name__ == "Mine"
+
+
+@pytest.mark.usefixtures("no_plugins")
+def test_plugin_part_takes_precedence_over_a_builtin_part_of_another_kind(tmp_path):
+    file = tmp_path / "mine.py"
+    file.write_text("import asgrad\nclass Mine(asgrad.encoders.Clip): name = 'adam'")
+    load_plugin(file)
+    recipe = ag.methods.recipes.parse_recipe("test", "pure+adam")
+    assert (type(recipe.encoder).__name__, recipe.optimizer) == ("Mine", ag.optimizers.SGD())

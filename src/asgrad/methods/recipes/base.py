@@ -400,7 +400,7 @@ class Named(Component):
     >>> import numpy as np
     >>> import asgrad as ag
     >>> @dataclass(frozen=True)
-    ... class ClippedASGD(ag.methods.recipes.Named):
+    ... class ClippedASGD(ag.recipes.Named):
     ...     threshold: float = 1.0
     ...     name = "clipped-asgd"
     ...

@@ -14,7 +14,7 @@ from dataclasses import replace
 from types import ModuleType
 from typing import Any
 
-from asgrad._base.catalog import PLUGIN_CLASSES, catalogue, exporting_package
+from asgrad._base.catalog import PLUGIN_CLASSES, catalogue, exporting_package, public_name
 from asgrad._base.plugins import add_plugin_hint
 from asgrad._base.secret_fields import is_same_label
 from asgrad._base.spec_parser import build
@@ -231,7 +231,7 @@ def kinds_by_name() -> dict[str, str]:
         kinds.update(dict.fromkeys(catalogue(package), kind))
     # A user-defined class takes precedence over an alias or a built-in class with the same name.
     for kind, package in component_packages().items():
-        kinds.update(dict.fromkeys(PLUGIN_CLASSES.get(package.__name__, ()), kind))
+        kinds.update(dict.fromkeys(PLUGIN_CLASSES.get(public_name(package.__name__), ()), kind))
     return kinds | {alias: "method" for alias in METHOD_ALIASES if alias not in kinds}
 
 
