@@ -22,7 +22,7 @@ def test_failed_rule_keeps_other_results(error, monkeypatch):
             raise error
         return original(problem, stepsize, rule, **options)
 
-    monkeypatch.setattr(ag.elastic, "schedule", fail_one_rule)
+    monkeypatch.setattr("asgrad.training.elastic.schedule", fail_one_rule)
     rules = "norm-bounded:beta=1 norm-bounded:beta=0"
     result = asgrad("elastic", "--rules", rules, "--problem", "tridiagonal", "--steps", "2")
     lines = result.stdout.splitlines()

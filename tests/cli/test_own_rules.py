@@ -33,7 +33,7 @@ class Doubled(ag.Aggregator):
     def receive(self, server, message, job):
         return self.factor * message
 
-class Tripled(ag.methods.recipes.Named):
+class Tripled(ag.recipes.Named):
     name = "tripled"
 
     def build(self):

@@ -16,7 +16,7 @@ def train_flower(folder, **options):
     """Train, or resume, an app in which node i moves the model a fifth of the way toward i."""
     # Flower reads these on import.
     os.environ.update(FLWR_TELEMETRY_ENABLED="0", FLWR_DISABLE_UPDATE_CHECK="1")
-    sys.path.append(str(Path(__file__).parents[1] / "flower"))
+    sys.path.append(str(Path(__file__).parents[1] / "serving" / "flower"))
     from fake_grid import FakeGrid, make_record, make_reply
 
     lock = threading.Lock()  # NumPy's header parsing is not thread-safe in some Python versions

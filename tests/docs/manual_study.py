@@ -60,7 +60,7 @@ def make_unequal_shards(n_workers):
 
 
 def make_study(cls, n_workers=4):
-    package = get_base_package(cls).removeprefix("asgrad.")
+    package = get_base_package(cls).rpartition(".")[2]
     required = {"Weighted": [-1], "LogCosh": [np.ones((n_workers, 3))]}
     part = cls(*required.get(cls.__name__, []))
     if package == "problems":

@@ -81,7 +81,7 @@ class OwnGraph(ag.graphs.Graph):
 
 
 @dataclass(frozen=True)
-class OwnNamed(ag.methods.recipes.Named):
+class OwnNamed(ag.recipes.Named):
     def build(self):
         return ag.Recipe(ag.methods.Pure(), optimizer=ag.optimizers.HeavyBall(factor()))
 

@@ -211,11 +211,11 @@ def test_typo_in_python(name, tmp_path, monkeypatch):
 # Each command is a real process, but is forked from one that has done the slow imports.
 LAUNCHER = """
 import json, os, sys
-import asgrad.cli.app, asgrad.report, asgrad.training.from_config
+import asgrad._report_page, asgrad.cli.app, asgrad.training.from_config
 from asgrad.cli.entry import main
 from support import user_classes, user_runs
 user_runs.train_all(user_classes)
-asgrad.report.write_page_if_available = lambda *_: None
+asgrad._report_page.write_page_if_available = lambda *_: None
 sys.modules["tensorboard"] = None
 for line in sys.stdin:
     if os.fork() == 0:

@@ -13,6 +13,7 @@ from asgrad import gossip
 from asgrad._base.catalog import catalogue
 from asgrad.graphs import Network
 from asgrad.kernels.random import Purpose, stream_key
+from asgrad.methods.gossip.base import get_network
 from support import gossip_reference
 
 pytestmark = pytest.mark.slow
@@ -52,9 +53,7 @@ def make_gradients(problem: ag.problems.Quadratic):
 
 def mixing_matrix(text: str) -> np.ndarray:
     """Return the mixing matrix W of a recipe."""
-    return gossip.base.get_network(
-        ag.methods.recipes.parse_recipe("test", text).method, N
-    ).matrix.toarray()
+    return get_network(ag.methods.recipes.parse_recipe("test", text).method, N).matrix.toarray()
 
 
 def mean_models(trace: ag.Trace, problem: ag.Problem, **options) -> np.ndarray:

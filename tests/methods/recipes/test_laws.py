@@ -14,9 +14,10 @@ import pytest
 from numpy.testing import assert_allclose, assert_array_equal
 
 import asgrad as ag
-from asgrad import methods, recipes
+from asgrad import methods
 from asgrad._base.catalog import catalogue
 from asgrad.kernels.random import Purpose, stream_key
+from asgrad.methods import recipes
 from asgrad.methods.recipes import parse_replay_parts
 from asgrad.methods.recipes.base import PART_KINDS
 from asgrad.methods.recipes.parser import component_packages, kinds_by_name, parse_recipe

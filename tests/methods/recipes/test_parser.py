@@ -269,7 +269,7 @@ class Gentle(recipes.Named):
 
 def test_named_recipe_replaces_method(export_class):
     """It keeps its name, and explicit parts override its own."""
-    export_class(recipes, Gentle)
+    export_class(methods.recipes, Gentle)
     plain = parse_recipe("test", "gentle")
     assert plain == Gentle().build() == parse_recipe("test", Gentle())
     assert plain.label == "gentle"

@@ -38,7 +38,7 @@ class Deployment:
             for file in distribution("flwr").files or ()
             if file.name == "flower-superlink"
         )
-        paths = [str(Path(asgrad.__file__).parents[2]), os.environ.get("PYTHONPATH")]
+        paths = [str(Path(asgrad.__file__).parents[1]), os.environ.get("PYTHONPATH")]
         self._environment = os.environ | {
             "PATH": os.pathsep.join([str(scripts), os.environ["PATH"]]),
             "PYTHONPATH": os.pathsep.join(filter(None, paths)),

@@ -76,7 +76,7 @@ def simulate(folder: Path) -> None:
 def test_guide_app_runs_in_simulation(tmp_path):
     here = Path(__file__).parent
     code = (
-        f"import sys; sys.path[:0] = {[str(here), str(here.parent)]!r}\n"
+        f"import sys; sys.path[:0] = {[str(here), str(here.parents[1])]!r}\n"
         "import test_deployment as tests\n"
         f"tests.simulate(tests.Path({str(tmp_path)!r}))"
     )

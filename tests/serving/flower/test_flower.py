@@ -697,7 +697,7 @@ here.run_flower(here.federation(3), folder=sys.argv[3], jobs=100, on_arrival=end
 @pytest.mark.long
 def test_resume_after_server_is_killed(tmp_path):
     here = Path(__file__).parent
-    command = [sys.executable, "-c", KILLED, str(here), str(here.parent), str(tmp_path)]
+    command = [sys.executable, "-c", KILLED, str(here), str(here.parents[1]), str(tmp_path)]
     killed = subprocess.run(command, capture_output=True, text=True, timeout=120)
     assert killed.returncode == -signal.SIGKILL, killed.stderr
     result = run_flower(federation(3), folder=tmp_path, jobs=50, resume=True)
