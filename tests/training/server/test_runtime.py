@@ -376,7 +376,7 @@ def test_state_is_saved_only_if_lock_is_free(is_free, monkeypatch):
     run.status, run.start, run.clock = StopReason.STEPS, lambda: None, lambda: 1.0
     updater = SimpleNamespace(snapshot_of_model=lambda: SimpleNamespace(steps=[0]))
     run.server = SimpleNamespace(updater=updater)
-    run.session = writer = SimpleNamespace(close=lambda: None)
+    run.session = writer = SimpleNamespace(close=lambda: None, is_consistent=True)
     evaluator = SimpleNamespace(
         submit=lambda *_: None, close=lambda: None, error=None, has_diverged=lambda: False
     )
