@@ -8,7 +8,8 @@ def test_slow_files_are_recognized_without_importing_them(tmp_path):
     for text, expected in [
         ("@pytest.mark.slow\ndef test_a(): ...\ndef test_b(): ...", True),
         ("import torch\npytestmark = pytest.mark.slow", False),
-        ("pytestmark = [\n    pytest.mark.slow,\n    pytest.mark.compat,\n]", False),
+        ("pytestmark = [\n    pytest.mark.compat,\n    pytest.mark.slow,\n]", False),
+        ("pytestmark = pytest.mark.compat\n@pytest.mark.slow\ndef test_a(): ...", True),
         ("pytestmark = pytest.mark.slow\n@pytest.mark.quick\ndef test_a(): ...", True),
     ]:
         path.write_text(text, "utf-8")

@@ -22,7 +22,7 @@ FIRST = (
     str(ROOT / "tests/training/workers/test_workers.py"),
 )
 """Groups that start first, because they are the longest."""
-_SLOW_FILE = re.compile(r"^pytestmark = \[?\s*pytest\.mark\.slow", re.MULTILINE)
+_SLOW_FILE = re.compile(r"^pytestmark = (.*\n(?= ))*.*pytest\.mark\.slow", re.MULTILINE)
 _LARGE_PACKAGE = re.compile(r"torch|flwr|flower", re.IGNORECASE)
 
 
