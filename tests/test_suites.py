@@ -23,4 +23,4 @@ def test_packages_have_a_quick_test_file():
         for path in ROOT.glob("tests/**/test_*.py")
         if has_quick_tests(path)
     }
-    assert packages <= with_quick_file
+    assert packages - with_quick_file == {"serving"}  # its tests need PyTorch, Ray or Flower
