@@ -30,13 +30,20 @@ class Bowl(ag.Problem):
         return x - 1
 
     def loss(self, x):
+        if "loss" in _ERRORS:
+            raise _ERRORS["loss"]
         return float(np.sum((x - 1) ** 2) / 2)
 
 
 @pytest.mark.parametrize("every", [1, 1000])
 @pytest.mark.parametrize(
     ("source", "error"),
-    [("times", OSError), ("times", KeyboardInterrupt), ("gradient", KeyboardInterrupt)],
+    [
+        ("times", OSError),
+        ("times", KeyboardInterrupt),
+        ("gradient", KeyboardInterrupt),
+        ("loss", OSError),  # in the first evaluation, before any job is assigned
+    ],
 )
 def test_resumed_run_equals_an_uninterrupted_one(source, error, every, tmp_path, monkeypatch):
     """With a checkpoint after every step, writing it starts the job whose time model raises."""
