@@ -11,7 +11,16 @@ from support.suites import RAY
 
 EXPECTED = {
     (name, "certificate"): "refused: certify: the theorems cover plain SGD steps"
-    for name in ("Anchored", "Averaged", "FedAvgM", "LocalSaga", "LookAhead", "Median", "Storm")
+    for name in [
+        "Anchored",
+        "Averaged",
+        "FedAvgM",
+        "LocalSaga",
+        "LookAhead",
+        "Median",
+        "Outer",
+        "Storm",
+    ]
 }
 """The start of the only message of a class in a step. All other cells have none."""
 
