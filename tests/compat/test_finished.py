@@ -219,6 +219,12 @@ def test_pytorch_run_extends_although_its_stepsizes_were_batched(sample, name):
 
 @for_each("suite", where=is_outdated)
 def test_outdated_run_of_a_suite_is_never_ranked(name, entry, error_line):
-    reason = "version" if "version" in entry["asked"] else "rules have since been corrected"
+    asked, (saved,) = {"version": 2} | entry["asked"], Path(name).iterdir()
     with unchanged("."):
-        assert reason in error_line(lambda: ag.suite(**entry["asked"], out=name, resume=True))
+        assert "was removed" in error_line(lambda: ag.suite(**asked, out=name, resume=True))
+    if "version" not in entry["asked"]:
+        with unchanged(saved):
+            result = ag.suite(**entry["asked"], out=name, resume=True, progress=False)
+        (path,) = Path(name, "v3-default").rglob("results.parquet")
+        (outcome,), (times,) = ag.Comparison.load(path.parent).outcomes(), result.new.values()
+        assert times[path.parents[1].name] == pytest.approx(outcome.times, rel=1e-5)

@@ -18,7 +18,7 @@ from asgrad.problems.datasets import download, loading
 from compat.command_line import command
 from experiments.standard_suite.test_suite import Fussy, assert_stored, flatten
 
-SUITE = definition.Definition.load(2, "networks")
+SUITE = definition.Definition.load(3, "networks")
 PLATFORM = "znver5, numpy 2.4.6, scipy 1.17.1, numba 0.68.1"  # of the stored table
 needs_images = pytest.mark.skipif(
     not download.FASHION_MNIST_FOLDER.is_dir(), reason="needs Debian's dataset-fashion-mnist"
@@ -39,7 +39,7 @@ def read_rows():
     return {(row["method"], row["scenario"]): row for row in rows}
 
 
-@pytest.mark.parametrize(("version", "digest"), [(2, "28ece0fd10f227c2")])
+@pytest.mark.parametrize(("version", "digest"), [(3, "5549b66772512e1d")])
 def test_version_never_changes(version, digest):
     text = json.dumps(astuple(definition.Definition.load(version, "networks")))
     assert hashlib.sha256(text.encode()).hexdigest()[:16] == digest
@@ -54,7 +54,7 @@ def test_stored_ranking_needs_no_data(no_images):
     )
     scores = map(statistics.geometric_mean, np.minimum(medians / medians.min(axis=0), 4))
     assert result.scores() == pytest.approx(dict(zip(SUITE.methods, scores, strict=True)))
-    assert "Network suite, version 2: 11 scenarios, default tuning, averaged" in str(result)
+    assert "Network suite, version 3: 11 scenarios, default tuning, averaged" in str(result)
     for (method, scenario), row in rows.items():
         assert ("+adam" in row["recipe"]) == SUITE.scenarios[scenario].get("adam", False)
         assert result.settings[method, scenario][:2] == (row["recipe"], float(row["stepsize"]))
@@ -96,8 +96,8 @@ def test_recipe_gets_adam_unless_it_has_an_optimizer(monkeypatch, tmp_path, no_w
     assert r"\label{tab:suite-networks}" in result.to_latex()
     for text in (flatten(result), result.to_latex()):
         assert "because it keeps its own optimizer: nesterov." in text
-    assert len(list(tmp_path.glob("networks-v2-default/outages-adam/*/run.json"))) == 2
-    with pytest.raises(ag.AsgradError, match=r"contains 2; choose one, such as .*networks-v2"):
+    assert len(list(tmp_path.glob("networks-v3-default/outages-adam/*/run.json"))) == 2
+    with pytest.raises(ag.AsgradError, match=r"contains 2; choose one, such as .*networks-v3"):
         load_run(tmp_path)
 
 
