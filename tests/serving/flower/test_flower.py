@@ -178,20 +178,53 @@ def test_server_clips_deltas(tmp_path):
     assert np.array_equal(replayed.models[:, 0], result.run.model)
 
 
-def test_sync_equals_fedavg():
-    """x + Σ n_i (y_i − x) / Σ n_i, once all example counts are known."""
+RATES = 0.5, 0.2, 0.1
+
+
+def make_counting_grid(counts):
+    """Return three clients whose example counts in round r are `counts[r]`."""
+
+    def app(worker, message):
+        n_examples = counts[message.content["config"]["server-round"] % len(counts)][worker]
+        return make_app(worker, RATES[worker], 0.0, n_examples)(message)
+
     grid = FakeGrid()
-    rates, n_examples = [0.5, 0.2, 0.1], [10, 30, 60]
     for worker in range(3):
-        grid.add(make_app(worker, rates[worker], n_examples=n_examples[worker]), worker)
-    result = run_flower(grid, "sync", num_rounds=3)
-    assert result.run.trace.n_steps == 3
-    read = {message.metadata.group_id: message for node in grid.nodes.values() for message in
-            node.seen if message.metadata.message_type == "train"}  # fmt: skip
-    x = read["2"].content["arrays"]["w"].numpy()
-    moved = [rate * (worker - x) for worker, rate in enumerate(rates)]
-    expected = x + np.average(moved, axis=0, weights=n_examples)
-    np.testing.assert_allclose(result.arrays["w"].numpy(), expected, rtol=1e-12)
+        grid.add(partial(app, worker), worker)
+    return grid
+
+
+def fedavg(x, counts):
+    """Return the model after one round of FedAvg per entry of `counts`."""
+    for weights in counts:
+        models = [x + rate * (worker - x) for worker, rate in enumerate(RATES)]
+        x = np.average(models, axis=0, weights=weights)
+    return x
+
+
+@pytest.mark.parametrize(
+    "counts",
+    [
+        [(10, 30, 60)],
+        [(0, 0, 7)],
+        [(1, 10**9, 0)],
+        [(10, 30, 60)] * 3,
+        [(10, 30, 60), (500, 0, 60), (1, 2.5, 3)],
+    ],
+)
+def test_sync_equals_fedavg(counts, tmp_path):
+    result = run_flower(make_counting_grid(counts), "sync", num_rounds=len(counts), folder=tmp_path)
+    np.testing.assert_allclose(result.arrays["w"].numpy(), fedavg(START["w"], counts), rtol=1e-12)
+    assert verify_flower_run(tmp_path) == len(counts)
+
+
+def test_sync_equals_fedavg_if_resumed_within_rounds(tmp_path):
+    counts = [(10, 30, 60), (500, 20, 60)]
+    for jobs in (1, 2, 4, 6):
+        grid = make_counting_grid(counts)
+        result = run_flower(grid, "sync", jobs=jobs, folder=tmp_path, resume=jobs > 1)
+    np.testing.assert_allclose(result.arrays["w"].numpy(), fedavg(START["w"], counts), rtol=1e-12)
+    assert verify_flower_run(tmp_path) == 2
 
 
 def test_first_round_equals_fedavg_with_queried_counts():
@@ -587,7 +620,7 @@ def test_nan_client_is_dropped():
         )
     )
     run = run_flower(grid, jobs=60).run
-    assert run.status == StopReason.JOBS
+    assert (run.status, run.trace.header.stopped_by) == (StopReason.MISSING_DATA, "jobs")
     assert run.n_nonfinite == 4  # restarts = 3
     assert np.isfinite(run.model).all()
 
@@ -855,6 +888,89 @@ def test_running_statistics_are_averaged(recipe, tmp_path):
     problem = ag.problems.Remote.of_run(tmp_path)
     replayed = problem.arrays(ag.replay(result.run.trace, problem, 1.0).models[:, 0])
     assert all(np.array_equal(replayed[name], result.arrays[name].numpy()) for name in replayed)
+
+
+def make_replacing_grid(values, n_examples=(1, 1, 1)):
+    """Return clients that return `values[name]` in every entry of these arrays, else the model."""
+
+    def app(count, message):
+        arrays = {name: array.numpy() for name, array in message.content["arrays"].items()}
+        arrays |= {name: np.full_like(arrays[name], value) for name, value in values.items()}
+        return make_reply(make_record(**arrays), **{"num-examples": count})
+
+    grid = FakeGrid()
+    for worker, count in enumerate(n_examples):
+        grid.add(partial(app, count), worker)
+    return grid
+
+
+def make_layer(*values):
+    """Return a numbered list of a kernel and one constant vector per value, as Keras sends it."""
+    arrays = [np.ones((2, 2)), *(np.full(2, float(value)) for value in values)]
+    return make_record(**{str(index): array for index, array in enumerate(arrays)})
+
+
+@pytest.mark.parametrize(
+    ("recipe", "options"),
+    [
+        ("pure", {}),
+        ("sync+heavy-ball", {}),
+        ("sync+sgd:weight_decay=0.1", {}),
+        ("fedasync", {"weighted_by_key": "num-examples"}),
+    ],
+)
+def test_unnamed_statistics_are_averaged(recipe, options):
+    grid = make_replacing_grid({"3": 0.5, "4": 0.01}, n_examples=(1, 1, 100))
+    result = ag.Flower(recipe, 3, **options).start(grid, make_layer(1, 0, 0, 1), jobs=6)
+    assert result.arrays["3"].numpy() == pytest.approx(0.5)
+    assert result.arrays["4"].numpy() == pytest.approx(0.01)
+
+
+def test_unrecognized_variance_that_becomes_negative_raises(tmp_path, error_line):
+    """The layer is pretrained, so its values do not identify it."""
+
+    def train(recipe, **options):
+        grid = make_replacing_grid({"4": 0.0}, n_examples=(10, 30, 60))
+        return ag.Flower(recipe, 3).start(grid, make_layer(0.9, -0.1, 0.3, 2), jobs=9, **options)
+
+    for resume in (False, True):
+        text = error_line(partial(train, "sync+heavy-ball", folder=tmp_path, resume=resume))
+        assert "'4' looks like a variance" in text
+        assert verify_flower_run(tmp_path) == 2
+    assert train("sync").arrays["4"].numpy() == pytest.approx(0.0)
+
+
+def test_weights_that_clients_make_negative_are_trained(tmp_path):
+    for steps in (1, 2):
+        grid = make_replacing_grid({"3": -1.0})
+        result = ag.Flower("sync", 3, 1.5).start(
+            grid, make_layer(1, 1, 1), steps=steps, folder=tmp_path, resume=steps > 1
+        )
+        assert result.arrays["3"].numpy() == pytest.approx(-1 + 2 * (-0.5) ** steps)
+
+
+@pytest.mark.parametrize("is_variance", [False, True])
+def test_negative_array_in_a_checkpoint_without_the_list_of_variances(
+    is_variance, tmp_path, monkeypatch, error_line
+):
+    """Earlier releases stored neither that list nor the round. Only a known variance raises."""
+    session = asgrad.serving.flower.session.FlowerSession
+    name, state = "bn.running_var" if is_variance else "log_var", session.state
+
+    def train(**options):
+        grid, start = make_replacing_grid({name: -1.0}), make_record(**{name: np.ones(2)})
+        return ag.Flower("sync", 3, 0.75).start(grid, start, folder=tmp_path, **options)
+
+    def get_old_state(self):
+        return {k: value for k, value in state(self).items() if k not in ("variances", "round")}
+
+    with monkeypatch.context() as patch:
+        patch.setattr(session, "state", get_old_state)
+        train(jobs=4)
+    if is_variance:
+        assert "looks like a variance" in error_line(partial(train, jobs=6, resume=True))
+    else:
+        assert train(jobs=6, resume=True).arrays[name].numpy() == pytest.approx(-1 + 2 * 0.25**2)
 
 
 def test_failed_run_is_saved_and_readable(tmp_path, error_line):

@@ -24,7 +24,13 @@ from asgrad.problems.remote_model import Remote
 from asgrad.serving.flower.evaluation import ClientEvaluation
 from asgrad.serving.flower.messages import MessageCodec, RecordKeys
 from asgrad.serving.flower.replies import ReplyReader, make_encode_fn
+from asgrad.serving.flower.running_statistics import (
+    find_possible_variances,
+    find_statistics,
+    is_negative,
+)
 from asgrad.serving.flower.session import FlowerSession
+from asgrad.serving.flower.sync_round import SyncRound
 from asgrad.training.workers.base import RunContext, Workers
 from asgrad.training.workers.timeouts import FailurePolicy, make_worker_healths
 
@@ -37,7 +43,8 @@ class SuperNodes(Workers):
 
     A job is a message with the model's arrays and a configuration. The node's ClientApp trains and
     returns new arrays. The server receives x_read − x_returned, weighted by the node's example
-    count divided by the mean count of all nodes that have replied. The problem must be an
+    count divided by the mean count of all nodes that have replied. With `sync`, and no encoder or
+    correction, that is the mean count of the whole round. The problem must be an
     `ag.problems.Remote`.
 
     A node acts as a worker while it is online. A new node takes a free worker slot, or the slot of
@@ -146,7 +153,14 @@ class SuperNodes(Workers):
         codec = MessageCodec(problem, self.train_config, self._keys)
         n_examples = list(state.get("n_examples", [math.nan] * problem.n_workers))
         encode, deltas = make_encode_fn(context), self._make_delta_writer(context, state)
-        reader = ReplyReader(problem, codec, context.clock, encode, n_examples, deltas)
+        saved_round = state.get("round", {}), context.saved_arrays or {}
+        sync_round = SyncRound(*saved_round) if context.averages_all_workers else None
+        variances = (
+            state["variances"] if "variances" in state else _find_variances(problem, context)
+        )
+        reader = ReplyReader(
+            problem, codec, context.clock, encode, n_examples, deltas, sync_round, variances
+        )
         if "statistics" in state:
             reader.restore(state["statistics"])
         options = self.jobs_per_node, self.wait_timeout, self.asks_partition
@@ -187,3 +201,12 @@ class SuperNodes(Workers):
         if self.deltas is None or (context.resumed and not state.get("deltas")):
             return None
         return DeltaWriter(Path(self.deltas), self.most_bytes, context.resumed)
+
+
+def _find_variances(problem: Remote, context: RunContext) -> list[str]:
+    """Return the possible variances, except weights that a resumed run has made negative."""
+    initial = current = problem.arrays(problem.x0)
+    if context.resumed and (server := context.updater):
+        current = problem.arrays(server.model(server.n_steps)[:, 0])
+    known, possible = find_statistics(initial), find_possible_variances(initial)
+    return [name for name in possible if name in known or not is_negative(current[name])]

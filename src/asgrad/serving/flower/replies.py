@@ -17,6 +17,8 @@ from asgrad.methods.parts.encoders.error_feedback import encode_job
 from asgrad.problems.recorded_updates import DeltaWriter
 from asgrad.problems.remote_model import Remote
 from asgrad.serving.flower.messages import MessageCodec, read_train_time
+from asgrad.serving.flower.running_statistics import is_negative
+from asgrad.serving.flower.sync_round import SyncRound, mean_count
 from asgrad.training.workers.base import NOT_FINITE, Job, RunContext, Stopwatch
 
 if TYPE_CHECKING:
@@ -35,6 +37,11 @@ class ClientUpdate(NamedTuple):
     delta: np.ndarray
     """Weighted x_read − x_returned, a float array of shape (dim, 1)."""
     metrics: dict[str, Any]
+    x: np.ndarray
+    """The model x_read."""
+    n_examples: float
+    mean_count: float
+    """The weight is `n_examples` divided by this."""
 
 
 class ReplyFailure(NamedTuple):
@@ -62,6 +69,10 @@ class ReplyReader:
         Each worker's most recently reported example count, or NaN if unknown.
     deltas : DeltaWriter or None
         Stores the updates for replay.
+    sync_round : SyncRound or None
+        The current round, if each step is the plain mean of one update per worker.
+    variances : list of str
+        The arrays that may be variances. One is removed when a client returns it negative.
     """
 
     def __init__(
@@ -72,7 +83,11 @@ class ReplyReader:
         encode: Encode | None,
         n_examples: list[float],
         deltas: DeltaWriter | None,
+        sync_round: SyncRound | None,
+        variances: list[str],
     ):
+        self.sync_round = sync_round
+        self.variances = variances
         self.n_examples = n_examples
         self.deltas = deltas
         self._problem = problem
@@ -134,23 +149,52 @@ class ReplyReader:
             delta[:] = 0
         if not np.isfinite(delta).all():  # reject it before its example count affects other weights
             return ReplyFailure(NOT_FINITE)
+        self.n_examples[job.worker] = n_examples
+        mean = mean_count(self.n_examples)
         with np.errstate(all="ignore"):
-            if (weight := self._update_weight(job.worker, n_examples)) != 1.0:
+            if (weight := n_examples / mean if n_examples else 0.0) != 1.0:
                 delta *= delta.dtype.type(weight)
         if weight > 1 and not np.isfinite(delta).all():
             return ReplyFailure(NOT_FINITE)
         encoded = self._encode(delta, job) if self._encode else delta
         if self._encode and not np.isfinite(encoded).all():
             return ReplyFailure(NOT_FINITE)
-        if self.deltas:
+        if self.deltas and not self.sync_round:
             self.deltas.add(job.worker, job.draw, x, delta)
+        update = ClientUpdate(encoded, metrics, x, n_examples, mean)
         if n_examples == 0:
-            return ClientUpdate(encoded, metrics)
+            return update
         with self._mix_lock:  # a running mean at first, then an average over about one round
             self._n_mixed += 1
             share = max(1 / self._n_mixed, min(1.0, weight / len(self.n_examples)))
             self._problem.mix(arrays, share)
-        return ClientUpdate(encoded, metrics)
+            self.variances = [name for name in self.variances if not is_negative(arrays[name])]
+        return update
+
+    def accept(self, job: Job, update: ClientUpdate) -> np.ndarray:
+        """Return the gradient of `job`. The server must get it next, before any checkpoint."""
+        if not self.sync_round:
+            return update.delta
+        with np.errstate(all="ignore"):
+            delta = self.sync_round.add(
+                job, update.delta, update.n_examples, update.mean_count, self.n_examples
+            )
+        if self.deltas:
+            self.deltas.add(job.worker, job.draw, update.x, delta)
+        return delta
+
+    def check_variances(self, x: np.ndarray) -> None:
+        """Raise if the server's steps have made a possible variance negative in the model `x`."""
+        variances = set(self.variances)
+        for tensor in self._problem.tensors if variances else ():
+            if tensor.name in variances and is_negative(x[tensor.begin : tensor.end]):
+                raise AsgradError(
+                    f"Flower: the array {tensor.name!r} looks like a variance, such as "
+                    "BatchNorm's, and the server's steps made it negative although no client did. "
+                    "Start a new run with sync or fedasync, or name the arrays in the ServerApp "
+                    "and the ClientApp: those that end in running_mean or running_var are "
+                    "averaged, and those that end in weight are trained."
+                )
 
     def statistics(self) -> dict[str, Any]:
         """Return the averaged statistics (such as BatchNorm's) in JSON-serializable form.
@@ -173,12 +217,6 @@ class ReplyReader:
         saved = statistics["arrays"]
         mixed = {name: np.array(values, buffers[name].dtype) for name, values in saved.items()}
         self._problem.buffer_values = buffers | mixed
-
-    def _update_weight(self, worker: int, n_examples: float) -> float:
-        """Record a worker's example count and return its ratio to the mean of all known counts."""
-        self.n_examples[worker] = n_examples
-        known = [n for n in self.n_examples if n >= 0]
-        return n_examples * len(known) / sum(known) if n_examples else 0.0
 
     def _get_timing(self, node: int | None) -> _NodeTiming:
         """Return the timing record of a node, creating it if needed."""

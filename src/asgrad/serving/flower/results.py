@@ -17,7 +17,7 @@ from asgrad._display.page.training import write_training_page
 from asgrad._runs.folder import TRACE_FOLDER
 from asgrad._runs.metrics_log import MetricsLog
 from asgrad.errors import ArgumentTypeError, AsgradError, describe_error, short_repr
-from asgrad.problems.remote_model import FINAL_ARRAYS_FILE, Remote, is_negative_variance
+from asgrad.problems.remote_model import FINAL_ARRAYS_FILE, Remote
 from asgrad.serving.flower.messages import to_array_record
 from asgrad.serving.flower.run_folder import FLOWER
 from asgrad.serving.flower.session import LOG
@@ -144,13 +144,8 @@ class FlowerRecorder:
     def result(self, problem: Remote, run: TrainingResult) -> FlowerRun:
         """Write the outputs of `run` on `problem` and return its result."""
         arrays = problem.arrays(run.model)
-        for name in [name for name in arrays if is_negative_variance(name, arrays[name])][:1]:
-            LOG.warning(
-                "%s became negative, because a round is not an exact average until all "
-"clients have reported their example counts. Run more rounds, or report the "
-"counts in the query reply.", name,
-            )  # fmt: skip
         self._write(problem, run)
+        self._session.check_variances(run.model)
         # Ignore metrics logged after the checkpoint that was resumed: those jobs were rolled back.
         arrived = np.flatnonzero(run.trace.jobs.delivered)
         return FlowerRun(

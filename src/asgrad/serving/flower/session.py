@@ -11,7 +11,7 @@ from collections import deque
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import partial
-from typing import TYPE_CHECKING, Any, cast
+from typing import TYPE_CHECKING, Any, NamedTuple, cast
 
 import numpy as np
 
@@ -71,6 +71,13 @@ class _NodeWorker:
     waiting: deque[tuple[Job, np.ndarray]] = field(default_factory=deque)
 
 
+class _Reply(NamedTuple):
+    """A successful job that the server has not been told of yet."""
+
+    job: Job
+    update: ClientUpdate
+
+
 class FlowerSession(Session):
     """The Flower nodes of one run.
 
@@ -122,7 +129,7 @@ class FlowerSession(Session):
         self.metrics: dict[int, dict[str, Any]] = {}
         """Training metrics reported by clients, keyed by the job's row in the trace."""
         self._calls: queue.SimpleQueue[tuple[Callable, tuple]] = queue.SimpleQueue()
-        self._events: list[Arrival | Joined | Left] = []
+        self._events: list[_Reply | Arrival | Joined | Left] = []
         self._query_error = ""
         """The most recent error in a reply to a query."""
         self._query_delays: dict[int, float] = {}
@@ -179,6 +186,7 @@ class FlowerSession(Session):
                 "Flower: the ClientApp must control the number of local steps, but the "
                 f"method requests {job.work} per job. Choose another method."
             )
+        self.check_variances(x)
         if self._get_node(job.worker) is None:
             return False
         self._workers[job.worker].waiting.append((job, x))
@@ -186,7 +194,7 @@ class FlowerSession(Session):
         return True
 
     def wait(self, until: float) -> Sequence[Arrival | Joined | Left]:
-        """Return all pending events in order, waiting no later than `until`.
+        """Return pending events in order, waiting no later than `until`.
 
         Raises
         ------
@@ -204,9 +212,17 @@ class FlowerSession(Session):
                     self._fail(index, job, "no response from Flower")
                 else:
                     self._finish_canceled(job)
-        events = self._events
-        self._events = []
-        return events
+        # A run may stop within a batch. Its checkpoint would then disagree with the round's sum.
+        size = 1 if self._reader.sync_round else len(self._events)
+        events, self._events = self._events[:size], self._events[size:]
+        return [
+            Arrival(event.job, self._reader.accept(*event)) if isinstance(event, _Reply) else event
+            for event in events
+        ]
+
+    def check_variances(self, x: np.ndarray) -> None:
+        """Raise if the server's steps have made a possible variance negative in the model `x`."""
+        self._reader.check_variances(x)
 
     def may_join(self) -> bool:
         """Return True if it is still worth waiting for a node.
@@ -236,7 +252,13 @@ class FlowerSession(Session):
             "deltas": self._reader.has_all_deltas,
             "jobs_per_node": self._per_node,
             "weighted_by_key": self._codec.keys.weighted_by,
+            "variances": self._reader.variances,
+            "round": self._reader.sync_round.state() if self._reader.sync_round else {},
         }
+
+    def state_arrays(self) -> Mapping[str, np.ndarray]:
+        """Return the sum of an incomplete round of `sync`."""
+        return self._reader.sync_round.state_arrays() if self._reader.sync_round else {}
 
     def trace_fields(self) -> TraceFields:
         """Return the trace header fields of a Flower run, such as the node of each worker."""
@@ -431,7 +453,7 @@ class FlowerSession(Session):
             self._empty_workers.add(job.worker)
             LOG.warning("worker %d reported 0 examples, so its updates have weight 0", job.worker)
         self.metrics[job.row] = result.metrics
-        self._events.append(Arrival(job, result.delta))
+        self._events.append(_Reply(job, result))
         self._send_next(job.worker)
 
     def _fail(self, index: int, job: Job, reason: str) -> None:

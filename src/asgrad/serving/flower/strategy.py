@@ -34,6 +34,7 @@ from asgrad.problems.remote_model import DELTAS, Remote, read_initial_arrays
 from asgrad.serving.flower.options import ESTIMATOR_REASON, SuperNodes
 from asgrad.serving.flower.results import Evaluate, FlowerRecorder, FlowerRun, to_numpy_arrays
 from asgrad.serving.flower.run_folder import FLOWER
+from asgrad.serving.flower.running_statistics import find_statistics
 from asgrad.serving.flower.session import LOG
 from asgrad.trace import JobStatus
 from asgrad.training import Checkpoints, TrainingResult, train
@@ -45,7 +46,6 @@ if TYPE_CHECKING:
 
 _RESERVED = {"problem", "recipe", "stepsize", "workers", "x0", "checkpoints"}
 """Parameters of `train` that `Flower.start` sets itself."""
-_STATISTICS = ("running_mean", "running_var", "moving_mean", "moving_variance")
 _SET_BY_FLOWER = {"grid", "n_workers", "train_config", "deltas"}
 _OPTIONS = {option.name for option in fields(SuperNodes)} - _SET_BY_FLOWER
 
@@ -85,7 +85,10 @@ class Flower:
     Notes
     -----
     BatchNorm statistics are averaged over about the last round of replies, and a replay uses their
-    final values. For float16 arrays, x_read is the rounded array that was sent.
+    final values. They are found by their names, or in a list of arrays by PyTorch's batch counter
+    or by the initial values of a new layer. If the steps make another array negative that looks
+    like a variance, the run is saved and raises an error. For float16 arrays, x_read is the
+    rounded array that was sent.
 
     Each stored update includes the CRC-32 of the model that it was computed from. A replay
     therefore either reproduces the run exactly or fails at the first update that does not match.
@@ -106,8 +109,8 @@ class Flower:
     The server queries each new node for its partition, unless `asks_partition=False`. A node
     without a query handler logs one harmless error and takes any free slot. If the ClientApp
     crashes, the query is repeated at intervals that double up to one minute. Adding
-    `"metrics": MetricRecord({"num-examples": n})` to the handler's reply makes the first round's
-    weights exact.
+    `"metrics": MetricRecord({"num-examples": n})` to the handler's reply makes the first weights
+    exact. `sync` needs that only with an encoder or a correction.
 
     A node's slot is free immediately after a clean stop, and otherwise after a missed heartbeat (10
     to 35 seconds). If all nodes fail before any reply succeeds, the run ends and reports the cause.
@@ -134,6 +137,13 @@ class Flower:
 
     def __repr__(self) -> str:
         return f"Flower({self.recipe.label!r}, {self.n_workers}, stepsize={self.stepsize:g})"
+
+    @property
+    def _averages(self) -> bool:
+        """Whether the method combines the clients' models with weights in [0, 1] that sum to 1."""
+        if self.recipe.largest_stepsize < np.inf:
+            return self._nodes.weighted_by_key is None
+        return self.recipe.method == Sync() and self.stepsize <= 1 and not self.recipe.correction
 
     def start(
         self,
@@ -205,7 +215,7 @@ class Flower:
         if resume and path:
             arrays, buffers = _load_initial_arrays(initial_arrays, path)
         else:
-            arrays, buffers = _prepare_initial_arrays(initial_arrays, self.recipe, self.stepsize)
+            arrays, buffers = _prepare_initial_arrays(initial_arrays, self.recipe, self._averages)
         recorder = FlowerRecorder(path, resume)
         deltas = path and path / DELTAS
         nodes = replace(self._nodes, grid=grid, train_config=train_config or {}, deltas=deltas)
@@ -271,20 +281,19 @@ def _check_evaluate_fn(evaluate: Any) -> None:
 
 
 def _prepare_initial_arrays(
-    initial_arrays: ArrayRecord, recipe: Recipe, stepsize: float
+    initial_arrays: ArrayRecord, recipe: Recipe, averages: bool
 ) -> tuple[dict[str, np.ndarray], list[str]]:
     """Return the initial arrays and the names of those to exclude from optimizer steps.
 
-    Running statistics are safe only if the method averages whole models. Otherwise the changes from
-    several clients add up, and variances can become negative. Counters and indices must not be
-    encoded or decayed like weights.
+    Running statistics are safe only if the method `averages` whole models. Otherwise the changes
+    from several clients add up, and variances can become negative. Statistics, counters and indices
+    must not be encoded or decayed like weights.
     """
     arrays = to_numpy_arrays(initial_arrays)
     is_harmless = recipe.encoder is None and recipe.optimizer.weight_decay == 0
-    averages = recipe.largest_stepsize < np.inf or (recipe.method == Sync() and stepsize <= 1)
-    mixes = averages and recipe.is_direct
+    mixes = averages and recipe.is_direct and is_harmless
     integers = [name for name in arrays if not is_harmless and arrays[name].dtype.kind in "iub"]
-    running = [name for name in arrays if not mixes and name.endswith(_STATISTICS)]
+    running = [] if mixes else find_statistics(arrays)
     if len({*integers, *running}) == len(arrays):
         return arrays, []
     if integers:
@@ -353,7 +362,8 @@ def _check_progress(run: TrainingResult) -> None:
     silent = np.setdiff1d(np.arange(run.trace.n_workers), replied)
     # Some methods wait for every worker while the others keep computing.
     is_stalled = silent.size and jobs.delivered.sum() >= run.trace.n_workers
-    is_stalled = is_stalled and run.status in LIMITS and run.status != StopReason.STEPS
+    limit = run.trace.header.stopped_by
+    is_stalled = is_stalled and limit in LIMITS and limit != StopReason.STEPS
     if run.trace.n_steps == 0 and (run.status == StopReason.TOO_FEW_WORKERS or is_stalled):
         if replied.size == 0:
             raise AsgradError(
