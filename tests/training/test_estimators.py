@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import sys
+from contextlib import closing
 
 import numpy as np
 import pytest
@@ -12,6 +13,8 @@ from numpy.testing import assert_allclose, assert_array_equal
 import asgrad as ag
 from asgrad import streams
 from asgrad._base.parallel import LARGE
+from asgrad.training.server import runtime
+from asgrad.training.workers.ray.connection import connect
 from support import probing_estimator
 from support.probing_estimator import IGNORE_DRIFT, Probing, ProbingMessages
 from support.server_methods import SERVER_METHODS
@@ -28,6 +31,12 @@ METHODS = [
     for name in SERVER_METHODS
 ]
 both = pytest.mark.parametrize("estimator", [Probing(), ProbingMessages()], ids=lambda e: e.name)
+
+
+@pytest.fixture
+def allow_drops(monkeypatch):
+    """Let a method drop the messages of the probing estimators, which need not converge."""
+    monkeypatch.setattr(runtime, "reject_dropped_messages", lambda work, method: None)
 
 
 def make_problem(dim=6, n_workers=4):
@@ -60,6 +69,7 @@ def train_in_two_parts(problem, recipe, workers, folder, **options):
     ("parts", "dtype"),
     [("sgd", "float64"), ("koloskova:drop+cosine:70+top-k:k=2,feedback=true+adam", "float32")],
 )
+@pytest.mark.usefixtures("allow_drops")
 def test_virtual_run_with_outages_replays_and_resumes(estimator, method, parts, dtype, tmp_path):
     problem = make_problem()
     recipe = (method, estimator, parts)
@@ -84,6 +94,7 @@ def workers(request, monkeypatch):
 @pytest.mark.parametrize(
     "recipe", ["pure+rand-k:k=2,feedback=true", "m-sync", "rennala", "ringleader+download"]
 )
+@pytest.mark.usefixtures("allow_drops")
 def test_resumed_run_on_real_workers_replays(estimator, recipe, workers, tmp_path):
     problem = make_problem()
     run = train_in_two_parts(problem, (recipe, estimator), workers, tmp_path)
@@ -182,6 +193,10 @@ def test_real_ray_replays_after_a_restart():
             sessions[0].leave(0)
 
     options = {"steps": 40, "on_open": sessions.append, "on_step": restart}
-    run = train(problem, ("pure", ProbingMessages()), ag.Ray(wait_timeout=600.0), **options)
-    assert run.trace.jobs.fresh.any()
-    assert_replays(run, problem)
+    workers = ag.Ray(wait_timeout=600.0)
+    with closing(connect(ray, None, 2)):  # shared by both runs
+        restarted = train(problem, ("pure", "mu2"), workers, **options)
+        with_sent_state = train(problem, ("pure", ProbingMessages()), workers, steps=10)
+    assert restarted.trace.jobs.fresh.any()
+    assert_replays(restarted, problem)
+    assert_replays(with_sent_state, problem)

@@ -100,6 +100,11 @@ class EncoderState:
         self._saved: deque[tuple[int, np.ndarray]] = deque()
         self._lock = threading.Lock()
 
+    def take_over(self, other: EncoderState) -> None:
+        """Continue from the state of `other`, whose later changes do not affect this one."""
+        with other._lock:
+            self.blocks, self._saved = other.blocks, other._saved.copy()
+
     def roll_back(self, mark: RollbackMark) -> None:
         """Undo the encoder updates of the jobs after `mark.after`, and free unneeded copies."""
         with self._lock:

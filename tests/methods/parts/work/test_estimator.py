@@ -213,14 +213,11 @@ def test_restart_warns():
         ag.replay(trace, PROBLEM, 0.01, recipe="dasha")
 
 
-def test_dropped_message_warns(no_warnings):
+def test_replay_warns_of_a_dropped_message(no_warnings):
     method = "rennala"
     times = "exponential"
-    cause = "drops messages"
-    with pytest.warns(AsgradWarning, match=cause):
-        run = ag.train(PROBLEM, (method, Probing()), 0.01, workers=ag.Virtual(times), steps=20)
-    with pytest.warns(AsgradWarning, match=cause):
-        ag.replay(run.trace, PROBLEM, 0.01)
+    with pytest.warns(AsgradWarning, match="drops messages"):
+        ag.replay(simulate((method, Probing()), times), PROBLEM, 0.01)
     ag.replay(simulate((method, "mvr"), times), PROBLEM, 0.01)  # no worker state, no warning
 
 

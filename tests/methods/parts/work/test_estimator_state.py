@@ -1,10 +1,11 @@
-"""Built-in estimators under outages, weights, dropped messages and many workers."""
+"""Estimators under outages, weights, dropped messages and many workers."""
 
 import numpy as np
 import pytest
 
 import asgrad as ag
 from asgrad.errors import AsgradWarning
+from asgrad.trace import JobStatus
 
 RNG = np.random.default_rng(0)
 CURVATURES = RNG.uniform(0.5, 2, (4, 3))
@@ -18,6 +19,19 @@ PROBLEM = ag.Problem(
 ESTIMATORS = ["scaffold:n=3,stepsize=0.1", "scaffold:n=3,stepsize=0.1,momentum=0.9", "dasha"]
 
 
+class Differences(ag.Estimator):
+    """The server sums the changes of the workers' gradients."""
+
+    worker_state = server_state = ("g",)
+
+    def compute(self, job):
+        job.g += job.send(job.gradient(job.x) - job.g)
+
+    def direction(self, server, total):
+        server.g += total / server.n_workers
+        return server.g
+
+
 @pytest.mark.parametrize("counts", [(1, 1, 1, 1), (9, 1, 2, 1)])
 @pytest.mark.parametrize("estimator", ESTIMATORS)
 def test_reaches_the_weighted_optimum_despite_outages(estimator, counts):
@@ -28,11 +42,11 @@ def test_reaches_the_weighted_optimum_despite_outages(estimator, counts):
     np.testing.assert_allclose(ag.replay(trace, PROBLEM, 0.6).models[:, 0], optimum, atol=1e-6)
 
 
-@pytest.mark.parametrize("estimator", ["scaffold", "dasha"])
+@pytest.mark.parametrize("estimator", ["scaffold", "dasha", Differences()])
 def test_dropped_message_is_rejected(estimator):
-    recipe = f"ringmaster:max_delay=2+{estimator}"
+    recipe = "ringmaster:max_delay=2", estimator
     with pytest.raises(ag.AsgradError, match="drops messages"):
-        ag.compare(PROBLEM, "linear", recipe, steps=20)
+        ag.compare(PROBLEM, "linear", [recipe], steps=20)
     with pytest.raises(ag.AsgradError, match="drops messages"):
         ag.train(PROBLEM, recipe, 0.1, workers=ag.Virtual("linear"), steps=20)
 
@@ -72,15 +86,26 @@ def test_message_dropped_only_on_a_reporting_seed_warns():
     assert "drift apart" in " ".join(result.scenarios[0].warnings)
 
 
-def test_dropped_message_is_accepted_where_the_result_may_be_right():
-    class Stateless(ag.work.Scaffold):
+def test_own_estimator_reaches_the_optimum_if_late_jobs_are_cancelled():
+    recipe = "ringmaster:max_delay=6,stop_stale=true", Differences()
+    run = ag.train(PROBLEM, recipe, 0.05, workers=ag.Virtual("exponential"), steps=600)
+    assert (run.trace.jobs.fate == JobStatus.CANCELLED).any()
+    optimum = (CURVATURES * CENTERS).sum(0) / CURVATURES.sum(0)
+    np.testing.assert_allclose(run.model, optimum, atol=1e-6)
+
+
+def test_dropped_message_is_accepted_if_the_server_has_no_state():
+    class Momentum(ag.Estimator):
+        worker_state = ("m",)
+
         def compute(self, job):
-            job.send(job.gradient(job.x))
+            job.m = 0.5 * job.m + job.gradient(job.x)
+            job.send(job.m)
 
     method = "ringmaster:max_delay=2"
     assert ag.simulate((method, "scaffold"), "linear", n_workers=4, steps=20).n_steps == 20
     with pytest.warns(UserWarning, match="drops messages"):
-        ag.train(PROBLEM, (method, Stateless()), 0.1, workers=ag.Virtual("linear"), steps=20)
+        ag.train(PROBLEM, (method, Momentum()), 0.1, workers=ag.Virtual("linear"), steps=20)
 
 
 def test_local_steps_in_place_get_a_warning():

@@ -102,11 +102,15 @@ class Estimator(Work):
     do not keep them after the hook returns. Checkpoints hold all state.
 
     Worker state advances with each message that reaches the server. Jobs that are cancelled, fail
-    or send NaN leave it unchanged, and so does a simulated outage. `train` and `compare` raise an
-    error if the method drops a message of "scaffold" or "dasha", or if a real worker restarts and
-    loses their state. Tuning leaves out the values of a parameter that drop messages, and raises
-    only if the chosen one does. With "+sample-weights", the servers of these two estimators keep
-    the weighted mean of the workers' state.
+    or send NaN leave it unchanged, and so do a simulated outage and the replacement of a hung
+    thread. A Ray worker that restarts loses its state. If the server has state too (`server_state`
+    or `sent`) and has received a message from that worker, the two no longer match, so `train`
+    saves the run and raises an error. "mu2" is exempt, because its messages replace each other.
+
+    For the same reason, `train` and `compare` raise an error if the method drops a message of such
+    an estimator. Cancel late jobs instead, with `stop_stale`. Tuning leaves out the values of a
+    parameter that drop messages, and raises only if the chosen one does. With "+sample-weights",
+    the servers of "scaffold" and "dasha" keep the weighted mean of the workers' state.
 
     Jobs. A job reserves `job.work` consecutive minibatches when it is assigned, even if it uses
     fewer or is cancelled. `job.stepsize` does not include the schedule. If `compute` needs the
@@ -238,18 +242,22 @@ class SummedState(Estimator):
 
 
 def keeps_state_offline(work: Work | None) -> bool:
-    """Return True if a worker that runs `work` keeps its state during a simulated outage."""
+    """Return True if a worker that runs `work` keeps its state in an outage or a new thread."""
     return isinstance(work, Estimator) and bool(work.worker_state)
 
 
 def needs_every_message(work: Work | None) -> bool:
-    """Return True if `work` is rejected with a method that drops a message."""
-    # A subclass may keep its state differently.
-    return isinstance(work, SummedState) and is_builtin(type(work))
+    """Return True if the server's state may be wrong once it misses a change of a worker's state.
+
+    That happens if the method drops a message, or a worker restarts.
+    """
+    if not isinstance(work, Estimator) or is_builtin(type(work)):
+        return isinstance(work, SummedState)
+    return bool(work.worker_state and (work.server_state or work.sent))
 
 
 def reject_dropped_messages(work: Work | None, method: object) -> None:
-    """Raise if `work` converges to a wrong point now that `method` has dropped a message."""
+    """Raise if `work` can converge to a wrong point now that `method` has dropped a message."""
     if needs_every_message(work):
         raise AsgradError(
             f"{label(work)}: the server must see every change of the workers' state, but "
