@@ -116,7 +116,7 @@ def check_saved_trace(study, workers, folder):
 
 def training_on_threads(cls):
     # In a short run, one thread may take every step.
-    warnings.filterwarnings("ignore", "train: the run ended without the data")
+    warnings.filterwarnings("ignore", "train: the run ended without")
     check_saved_trace(make_study(cls), ag.Threads(), "threads")
 
 

@@ -138,6 +138,38 @@ def test_hung_worker_is_missing_before_its_timeout(monkeypatch):
 
 
 @pytest.mark.parametrize(
+    ("method", "limit", "status"),
+    [
+        ("pure", {"steps": 20}, "steps"),
+        ("sync", {"steps": 20}, "steps"),
+        ("pure", {"until_time": 0.4}, "time"),
+    ],
+)
+@pytest.mark.filterwarnings("ignore:train. the run ended without")
+def test_slow_callback_loses_no_worker(method, limit, status, monkeypatch):
+    monkeypatch.setattr("asgrad.training.missing_workers._MIN_OVERDUE_SECONDS", 0.3)
+    monkeypatch.setattr("asgrad.training.missing_workers._OVERDUE_FACTOR", 1.0)
+
+    def validate(step, seconds):
+        time.sleep(0.5 * (step == 19))
+
+    assert ag.train(QUADRATIC, method, 0.1, on_step=validate, **limit).status == status
+
+
+@pytest.mark.filterwarnings("ignore:train. the run ended without")
+def test_worker_that_hangs_while_others_deliver_is_lost(monkeypatch):
+    monkeypatch.setattr("asgrad.training.missing_workers._MIN_OVERDUE_SECONDS", 0.3)
+    monkeypatch.setattr("asgrad.training.missing_workers._OVERDUE_FACTOR", 1.0)
+    release = threading.Event()
+    problem = type("OwnData", (FailsOnWorkerOne,), {"is_split": True})
+    try:
+        run = ag.train(problem(lambda: wait_for(release.wait, 60)), "pure", 0.1, until_time=1.0)
+    finally:
+        release.set()
+    assert (run.status, run.failures) == ("missing data", [])
+
+
+@pytest.mark.parametrize(
     ("slowest", "until_time", "expected"),
     [
         (5.0, 4.0, [2]),  # never delivered
@@ -183,4 +215,4 @@ def test_command_reports_missing_worker(tmp_path):
     result = asgrad("train", *options.split(), "--out", str(tmp_path / "run"))
     assert result.returncode == 0, result.stderr
     assert "\nended without the data of worker 2\n" in result.stdout
-    assert "warning: train: the run ended without the data of worker 2" in result.stderr
+    assert "warning: train: the run ended without worker 2" in result.stderr

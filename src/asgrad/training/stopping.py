@@ -23,6 +23,7 @@ class StopReason(StrEnum):
     CALLBACK = "callback"
     DIVERGED = "diverged"
     TOO_FEW_WORKERS = "too few workers"
+    MISSING_DATA = "missing data"
     INTERRUPTED = "interrupted"
 
 

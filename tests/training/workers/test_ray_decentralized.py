@@ -249,7 +249,8 @@ def test_pairwise_actors_are_replaced(fake):
         NOISY, "ad-psgd", GAMMA, workers=ag.Ray(), until_time=60.0, evaluate_every=0.01,
         on_step=callback, on_evaluation=lambda *_: len(fake.actors) >= N + 3,
     )  # fmt: skip
-    assert (run.status, len(run.failures), run.trace.summary.n_lost) == ("callback", 3, 0)
+    assert run.trace.header.stopped_by == "callback"  # the last actor may not be back yet
+    assert (len(run.failures), run.trace.summary.n_lost) == (3, 0)
     assert steps == list(range(run.trace.n_steps))
     assert_replays(run, NOISY)
 
@@ -278,7 +279,8 @@ def test_actor_dies_while_averaging(always, wait_timeout, fake, monkeypatch, tmp
     run = ag.train(NOISY, "ad-psgd", GAMMA, workers=workers, **options)
     assert_replays(run, NOISY)
     if not always:
-        assert (run.status, run.trace.n_steps, len(run.failures)) == ("steps", 200, 1)
+        assert run.trace.header.stopped_by == "steps"  # the actor may not be back yet
+        assert (run.trace.n_steps, len(run.failures)) == (200, 1)
         return
     assert run.status == "too few workers"
     assert run.trace.n_steps == run.steps[-1] <= 50

@@ -178,11 +178,35 @@ def test_command_fails_without_the_data_of_a_lost_worker(split, code, fake, monk
     options = f"--on ray --workers 2 --restarts 0 --steps 20 --split {split}"
     result = asgrad("train", *options.split(), "--out", tmp_path / "run")
     assert result.returncode == code, result.stderr
-    assert ("lacks the data of a failed worker" in result.stderr) == bool(code)
+    assert ("asgrad: missing data; a worker was lost" in result.stderr) == bool(code)
     assert (tmp_path / "run/model.safetensors").exists()
 
 
-@pytest.mark.parametrize("recipe", ["sync+scaffold:n=1,stepsize=1", "sync+dasha:b=1"])
+class EF21(ag.Estimator):
+    """Without compression, its estimate is the mean gradient."""
+
+    worker_state = server_state = ("g",)
+
+    def compute(self, job):
+        job.g += job.send(job.gradient(job.x) - job.g)
+
+    def direction(self, server, total):
+        server.g += total
+        return server.g
+
+
+class WorkerMomentum(ag.Estimator):
+    worker_state = ("m",)
+
+    def compute(self, job):
+        job.m = (job.m + job.gradient(job.x)) / 2
+        job.send(job.m)
+
+
+SUMMING_RECIPES = ["sync+scaffold:n=1,stepsize=1", "sync+dasha:b=1", ("sync", EF21())]
+
+
+@pytest.mark.parametrize("recipe", SUMMING_RECIPES)
 def test_restart_ends_a_run_whose_server_sums_the_workers_state(recipe, fake, tmp_path):
     deaths, checkpoints = [Death], ag.Checkpoints(tmp_path / "run")
 
@@ -194,6 +218,57 @@ def test_restart_ends_a_run_whose_server_sums_the_workers_state(recipe, fake, tm
     with pytest.raises(AsgradError, match="worker 1 restarted and lost its state"):
         ag.train(Centers(die_once), recipe, 0.1, **options)
     assert 0 < checkpoints.model[0] < 5
+
+
+@pytest.mark.parametrize("recipe", [("sync", WorkerMomentum()), "sync+mu2"])
+def test_restart_is_accepted_if_the_server_sums_no_state(recipe, fake):
+    deaths = [Death]
+
+    def die_once(worker, draw):
+        if worker == 1 and draw >= 5 and deaths:
+            raise deaths.pop()
+
+    with pytest.warns(AsgradWarning, match="restart with their state at zero"):
+        run = ag.train(Centers(die_once), recipe, 0.1, workers=ag.Ray(), steps=20)
+    assert (run.status, run.trace.jobs.fresh.sum()) == ("steps", 1)
+
+
+@pytest.mark.parametrize("recipe", SUMMING_RECIPES)
+def test_replaced_thread_keeps_the_state_of_an_estimator(recipe):
+    """Each recipe is gradient descent. The hung thread wakes up while the run continues."""
+    hangs, release = [8], threading.Event()
+
+    def hang_once(worker, draw):
+        if worker == 1 and hangs and draw >= hangs[0]:
+            hangs.clear()
+            release.wait(60)
+        elif worker == 1 and not hangs:
+            release.set()
+
+    workers = ag.Threads(min_timeout=0.3, timeout_factor=1.0)
+    run = ag.train(Centers(hang_once), recipe, 0.1, workers=workers, steps=30)
+    assert any("no answer within" in text for text in run.failures)
+    assert run.model[0] == pytest.approx(5 * (1 - 0.9**30))
+    assert_replays(run)
+
+
+@pytest.mark.parametrize(
+    ("is_split", "limit", "status"),
+    [
+        (True, {"steps": 200}, "missing data"),
+        (True, {"target": 1.0, "evaluate_every": 0.01}, "target"),
+        (False, {"steps": 200}, "steps"),
+    ],
+)
+def test_status_shows_that_the_data_of_a_lost_worker_is_missing(is_split, limit, status, fake):
+    """Worker 1 alone pulls the model to 10, which is the optimum only for the test of a target."""
+    optimum = 10.0 if "target" in limit else 5.0
+    attributes = {"is_split": is_split, "full_gradient": lambda self, x: x - optimum}
+    problem = type("Lost", (Centers,), attributes)()
+    options = {"workers": ag.Ray(restarts=0), "on_open": lambda session: session.leave(0)}
+    run = ag.train(problem, "pure", 0.1, **options, **limit)
+    assert (run.status, run.missing_workers) == (status, [0])
+    assert run.trace.header.stopped_by == next(iter(limit))
 
 
 @pytest.mark.filterwarnings("ignore:.*workers restart with their state at zero")
