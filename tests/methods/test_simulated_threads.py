@@ -198,22 +198,21 @@ def test_skipped_default_systems_are_named(monkeypatch):
 
 
 @pytest.mark.parametrize(
-    ("times", "cores", "split", "advises_split"),
+    ("times", "cores", "split", "warns"),
     [
-        ("fixed:1/50/50/50", 2, "label", [True]),
-        ("fixed:1/50/50/50", 2, "iid", [False]),
-        ("fixed:1/50/50/50", 4, "label", []),
-        ("fixed:1", 2, "label", []),
+        ("fixed:1/50/50/50", 2, "label", True),
+        ("fixed:1/50/50/50", 2, "iid", True),
+        ("fixed:1/50/50/50", 4, "label", False),
+        ("fixed:1", 2, "label", False),
     ],
 )
-def test_threads_that_take_turns_warn(times, cores, split, advises_split, monkeypatch):
+def test_threads_that_take_turns_warn(times, cores, split, warns, monkeypatch):
     monkeypatch.setattr(simulated_schemes, "cpu_count", lambda: cores)
     trace = ag.simulate("pure", times, n_workers=4, steps=100)
     problem = ag.problems.Softmax("digits", n_workers=4, split=split)
     with warnings.catch_warnings(record=True, action="always") as caught:
         simulated_schemes.warn_of_turns(trace, problem)
-    assert ["--split iid" in str(item.message) for item in caught] == advises_split
-    assert all("--workers 4 --times" in str(item.message) for item in caught)
+    assert ["--workers 4 --times" in str(item.message) for item in caught] == [True] * warns
 
 
 @pytest.mark.parametrize(

@@ -52,6 +52,10 @@ class SharedMemory:
 
     Notes
     -----
+    **More threads than cores.** Unless the data is shared or split at random, the threads then
+    wait for each other after every four jobs, and `downpour` also merges at that point. Otherwise
+    the model would fit the shard of the thread that ran last. This costs microseconds per job.
+
     **Stepsizes.** A thread evaluates the schedule and the stepsize rule when it numbers its step,
     and `leashed` does so again on every retry. `downpour` supports neither, because it numbers
     steps afterward. `+tail` and `+mind-the-step` learn from past delays. Until their estimates are

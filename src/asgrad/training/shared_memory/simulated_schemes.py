@@ -14,6 +14,7 @@ from asgrad.methods.memory import SharedMemory
 from asgrad.methods.recipes import Recipe
 from asgrad.problems import Problem
 from asgrad.trace import Trace
+from asgrad.training.shared_memory.rounds import has_iid_data
 
 _MIN_ROUNDS = 10  # steps per thread; in a shorter run, the threads are still starting
 _LONG_TURN = 25  # steps per thread; a longer delay means that the thread had no core
@@ -51,8 +52,8 @@ def warn_of_turns(trace: Trace, problem: Problem) -> None:
     n_cores = cpu_count()
     if not trace.is_recorded or trace.n_steps < _MIN_ROUNDS * n_threads:
         return
-    is_biased = problem.is_split and getattr(problem, "split_name", "") != "shuffled"
     if n_threads <= n_cores:
+        is_biased = problem.is_split and not has_iid_data(problem)
         delays = trace.delays if is_biased else np.zeros(0)
         if 2 * delays[delays > _LONG_TURN * n_threads].sum() > delays.sum():
             warn(
@@ -62,12 +63,9 @@ def warn_of_turns(trace: Trace, problem: Problem) -> None:
         return
     if np.median(trace.delays) >= min(n_cores, (n_threads - 1) / 2):
         return
-    text = (
+    warn(
         f"train: {n_threads} threads ran in turns on {pluralize(n_cores, 'core')}, so their delays "
         "are not those of parallel threads. Simulate those with asgrad compare --methods "
         f"hogwild,locked,leashed --workers {n_threads} "
         "--times gamma:scale=1,k=16+memory:write=0.05."
     )
-    if is_biased:
-        text += " On non-IID data, each turn also biases the model; use --split iid."
-    warn(text)
