@@ -198,7 +198,7 @@ def test_table_marks_exceeded_bounds(comparison):
 
 
 @pytest.mark.slow
-def test_only_the_theoretical_stepsize_uses_the_sampled_variance(tmp_path):
+def test_theoretical_stepsize_uses_the_exact_variance(tmp_path):
     trace = ag.simulate("sync", "fixed", n_workers=2, steps=200)
     options = "--data breast-cancer --split shared --batch-size 2 --regularization 0.1 --quick"
     printed = asgrad("certify", str(trace.save(tmp_path / "trace")), *options.split()).stdout
@@ -207,6 +207,6 @@ def test_only_the_theoretical_stepsize_uses_the_sampled_variance(tmp_path):
     )
     sampled, exact = (ag.theory.estimate_constants(problem, n_samples=n) for n in (30, None))
     old, new = (float(ag.methods.Sync().theory_stepsize(c, 200, trace)) for c in (sampled, exact))
-    assert f"stepsize {old:.4g}" in printed
-    assert f"stepsize {new:.4g}" not in printed
+    assert f"stepsize {new:.4g}" in printed
+    assert f"stepsize {old:.4g}" not in printed
     assert f"{exact.variance:.6g}" in printed

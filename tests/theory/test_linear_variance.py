@@ -44,7 +44,7 @@ def test_variance_over_all_batches(kind, n_classes, split, monkeypatch):
         np.mean(list(combinations(each[first:end], 3)), axis=1).var(axis=0).sum()
         for first, end in pairwise(problem.shards.bounds)
     ]
-    constants = estimate_constants(problem, [x], n_samples=None, f_star=0)
+    constants = estimate_constants(problem, [x], f_star=0)
     np.testing.assert_allclose(constants.variances, np.resize(expected, 2), rtol=1e-6)
 
 
@@ -55,10 +55,25 @@ def test_certificates_and_reports_see_a_rare_target():
     assert exact.constants.variance == pytest.approx(100**2 / 1000 - 0.1**2)
     assert ProblemDifficulty.of(problem, 1).constants.variance == exact.constants.variance
     assert "is sampled" not in str(exact)
-    sampled = estimate_constants(problem)
+    assert estimate_constants(problem).variance == exact.constants.variance
+    sampled = estimate_constants(problem, n_samples=30)
     assert sampled.variance == pytest.approx(0.1**2)
     for output in (sampled, ag.methods.Sync().rate(sampled, 20, trace)):
         assert "30 batches per worker" in str(output)
+
+
+def test_bound_from_a_sampled_variance_is_only_an_estimate():
+    features = np.where(np.arange(1000) == 7, 100.0, 0.01)[:, None]
+    problem = Logistic(features, np.arange(1000) % 2, n_workers=1, batch=1)
+    trace = ag.simulate("sync", "fixed", n_workers=1, steps=20)
+    for n_samples in (None, 30):
+        constants = estimate_constants(problem, n_samples=n_samples)
+        certificate = ag.theory.certify(trace, problem, 1e-3, constants=constants, along=False)
+        claim = str(certificate).splitlines()[0]
+        assert certificate.best.holds
+        assert ("in expectation" in claim) == (n_samples is None)
+        for text in (claim, repr(certificate), str(certificate.trace_bound)):
+            assert ("a sampled σ²" in text) == (n_samples == 30)
 
 
 def test_networks_and_reshuffling_are_sampled():

@@ -151,7 +151,9 @@ class Guarantee:
     @property
     def _caveat(self) -> str:
         """What the value is instead of a guarantee, or ""."""
-        estimate = f"estimate from {pluralize(self.n_seeds, 'seed')}" * bool(self.n_seeds)
+        inputs = [pluralize(self.n_seeds, "seed")] * bool(self.n_seeds)
+        inputs += ["a sampled σ²"] * bool(self._sampling_note and self.holds)
+        estimate = f"estimate from {' and '.join(inputs)}" * bool(inputs)
         return f"{'heuristic ' * self.is_heuristic}{estimate}".strip()
 
     @property

@@ -207,6 +207,37 @@ class GradientProblem(Problem):
             except Exception as error:
                 out[:, lane] = self._replace_failed_gradient(error, x[:, lane], worker, draw)
 
+    def _compute_variances(self, models: np.ndarray, max_samples: int) -> np.ndarray | None:
+        """Return each worker's largest σ² at the columns of `models`; None above `max_samples`.
+
+        The loss of a batch must be the mean over its samples.
+        """
+        sizes = np.diff(self._training.bounds)
+        is_noisy = (self.batch > 0) & (self.batch < sizes)
+        if sizes[is_noisy].sum() > max_samples:
+            return None
+        variances = np.zeros(sizes.size)
+        for shard in np.flatnonzero(is_noisy):
+            rows = range(*self._training.bounds[shard : shard + 2])
+            factor = (len(rows) - self.batch) / (self.batch * (len(rows) - 1))  # no replacement
+            variances[shard] = factor * np.max([self._compute_variance(x, rows) for x in models.T])
+        return np.resize(variances, self.n_workers)  # shared data is one shard
+
+    def _compute_variance(self, x: np.ndarray, rows: range) -> float:
+        """Return the variance of the gradient at x of one of the `rows`, by Welford's algorithm."""
+        out, mean, squares = np.empty(self.dim, self.dtype), np.zeros(self.dim), 0.0
+        with reproducible_settings(self.device):
+            replica = self._module.get_replica(out.dtype)
+            for count, row in enumerate(rows, 1):
+                # Two copies have the same mean loss, and some modules fail on a single sample.
+                batch = self._training.source.take(np.array([row, row]))
+                loss = self._module.call_with_loss(replica.prepare(x), *batch, replica.dtype)[0]
+                replica.differentiate(loss, out, None)
+                change = out - mean
+                mean += change / count
+                squares += float(np.square(change).sum()) * (count - 1) / count
+        return squares / len(rows)
+
     def _with_evaluation(self, **changes: Any) -> Self:
         """Return a shallow copy of the problem whose evaluator has other settings."""
         clone = copy(self)

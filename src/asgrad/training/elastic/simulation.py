@@ -59,7 +59,7 @@ class ElasticResult(Rounds):
         problem : Problem
             Problem that was trained.
         constants : Constants, optional
-            By default `theory.estimate_constants(problem, n_samples=None)`.
+            By default `theory.estimate_constants(problem)`.
 
         Raises
         ------
@@ -80,9 +80,7 @@ class ElasticResult(Rounds):
         known = {"B": self.consistency.typical, "ω": 1 / n_workers}
         if isinstance(constants, Constants):
             constants = check_assumptions(constants, problem)
-        symbols = make_symbols(
-            constants or estimate_constants(problem, n_samples=None), n_steps, run
-        )
+        symbols = make_symbols(constants or estimate_constants(problem), n_steps, run)
         bound = DECENTRALIZED_THEOREM.bound(symbols.with_values(known), self.stepsize)
         return replace(bound, n_seeds=1)
 
