@@ -31,16 +31,22 @@ def select_rows(name, entry):
 
 
 @for_each("training", having="predictions")
-def test_model_predicts(name, entry):
+def test_model_predicts(name, entry, tmp_path_factory):
+    rows = entry["rows"]
     if entry.get("predicted_units"):  # its release also gave the row of units a prediction
         entry = entry | {key: entry[key][1:] for key in ("predictions", "probabilities")}
+        with pytest.raises(ag.AsgradError, match="line 2: this row is no data"):
+            ag.TrainedModel.load(name).predict(rows)
+        header, _, *lines = Path(rows).read_bytes().splitlines(keepends=True)
+        rows = tmp_path_factory.mktemp("rows") / "new.csv"
+        rows.write_bytes(b"".join([header, *lines]))
     if entry.get("data", entry["rows"]) != entry["rows"]:
         Path(entry["data"]).unlink()
-    model, rows, chosen = ag.TrainedModel.load(name), entry["rows"], select_rows(name, entry)
+    model, chosen = ag.TrainedModel.load(name), select_rows(name, entry)
     assert chosen.size
     predictions, rtol = model.predict(rows), 1e-9
     assert_same(predictions[chosen], np.array(entry["predictions"])[chosen], "predictions", rtol)
-    output = json.loads(command(f"predict {name} {rows} --json"))
+    output = json.loads(command(f"predict {name} {entry['rows']} --json"))
     assert output["predictions"] == predictions.tolist()
     if "classes" in entry:
         assert_same(model.classes, entry["classes"], "the classes")

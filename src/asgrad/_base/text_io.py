@@ -102,15 +102,16 @@ def parse_encoding(caller: str, encoding: object) -> str:
 
 def _detect_encoding(content: bytes | bytearray, encodings: Sequence[str]) -> str:
     """Return Python's name for the encoding of `content`, or "" if it is binary."""
-    import chardet
-
     # Numbers and repetitions would mislead the detector, so it gets the distinct words. With
     # several bytes per character, as in UTF-16, they cannot be split before decoding.
     file, words, is_wide = BytesIO(content), dict[bytes, None](), b"\0" in content
     while not is_wide and (block := file.read(_CHUNK_BYTES) + file.readline()):
         if not block.isascii():
             words |= dict.fromkeys(block.translate(_WORD_BREAKS).split())
-    sample = content if is_wide else b" ".join(words)
+    if not (sample := content if is_wide else b" ".join(words)):
+        return "utf-8"  # ASCII has nothing to detect, and importing the detector takes 25 ms
+    import chardet
+
     found = chardet.detect(
         sample,
         encoding_era=chardet.EncodingEra.ALL if encodings else chardet.EncodingEra.MODERN_WEB,

@@ -77,11 +77,32 @@ def test_table_keeps_its_far_values_and_copies(monkeypatch):
         patch.setattr("asgrad.problems.datasets.copies._MAX_SHARE", 1)
         old = ag.problems.Logistic(table, label="y", test=0.2)
         expected = old.redraw(1).test_features.toarray()
+    saved = fingerprint(old)
+    del saved["preparation"]
     problem = ag.problems.Logistic(table, label="y", test=0.2)
     with pytest.warns(AsgradWarning, match="read its data differently"):
-        match_fingerprint(problem, fingerprint(old))
+        match_fingerprint(problem, saved)
     assert problem.preprocessing.to_dict()["scale"][0] > 1e5
     assert np.array_equal(problem.redraw(1).test_features.toarray(), expected)
+
+
+def test_table_keeps_values_that_are_far_only_in_another_split():
+    table = pd.DataFrame({"a": X[:, 0], "y": Y})
+    table.loc[:2, "a"] = 1e4, 2e4, 3e4  # they are far unless all three are training rows
+    drawn = (ag.problems.Logistic(table, label="y", test=0.2, seed=seed) for seed in range(9))
+    problem = next(each for each in drawn if "far value" not in str(each.notes))
+
+    def count_outliers(shift):
+        redrawn = problem.redraw(shift)
+        fitted = redrawn.preprocessing.to_dict()
+        scaled = np.r_[redrawn.features.toarray(), redrawn.test_features.toarray()][:, 0]
+        return np.sum(scaled * fitted["scale"][0] + fitted["mean"][0] > 1e3)
+
+    assert min(map(count_outliers, range(1, 6))) < 3
+    saved = fingerprint(problem)
+    del saved["preparation"]
+    match_fingerprint(problem, saved)
+    assert [*map(count_outliers, range(1, 6))] == [3] * 5
 
 
 def test_table_keeps_the_zeros_of_its_unknown_categories(monkeypatch):

@@ -195,6 +195,29 @@ def test_date_or_time_is_dropped(name, values):
     assert load(with_column(name, values), label="y").columns == KEPT
 
 
+@pytest.mark.parametrize("name", ["zip", "ZipCode", "Postal code", "home_postcode", "PLZ"])
+def test_postal_codes_are_categories(tmp_path, name):
+    codes = np.array(["02134", "60614", "94305"])
+    with_column(name, codes[ROWS // 40]).to_csv(path := tmp_path / "t.csv", index=False)
+    data = load(path, label="y")
+    np.testing.assert_array_equal(data.features.toarray()[:, 1:-1], np.eye(3)[ROWS // 40])
+    new = data.preprocessing.transform(pd.DataFrame({name: ["02134", "2134"], "x": 0.0}))
+    assert new.toarray()[:, 1:-1].tolist() == [[1, 0, 0]] * 2
+
+
+@pytest.mark.parametrize(("name", "form"), [("gzip", "{}"), ("amount", "{:05}")])
+def test_padded_numbers_and_similar_names_stay_numbers(name, form):
+    data = load(with_column(name, [*map(form.format, ROWS % 4)]), label="y")
+    assert data.columns == (name, *KEPT)
+
+
+@pytest.mark.parametrize("name", ["income_by_zip", "stores_in_zip", "Population per ZIP code"])
+@pytest.mark.parametrize("n_values", [4, 101])
+def test_quantities_per_postal_code_stay_numbers(name, n_values):
+    data = load(with_column(name, ROWS * 37 % n_values), label="y")
+    assert data.columns == (name, *KEPT)
+
+
 @pytest.mark.parametrize("as_file", [False, True])
 def test_long_codes_stay_distinct(tmp_path, as_file):
     codes = 2**60 + ROWS % 4

@@ -87,6 +87,23 @@ def test_header_of_numbers_is_an_error_after_training_without_one(index):
         encoding.encode(write(rows.to_csv(index=index)))
 
 
+def test_incomplete_first_row_without_a_header_is_no_title():
+    encoding = fit(header=False)
+    rows = encoding.encode(write(",0.5\n300,0.5\n400,0.25\n"))
+    assert rows.lines.tolist() == [1, 2, 3]
+    assert rows.features[0, 1] == pytest.approx((0.5 - TABLE.b.mean()) / TABLE.b.std(ddof=0))
+    with pytest.raises(AsgradError, match="line 1: this row is empty"):
+        encoding.encode(write(",\n300,0.5\n400,0.25\n"))
+    assert encoding.encode(write("Offers\n\n300,0.5\n400,0.25\n")).lines.tolist() == [3, 4]
+    titled = encoding.encode(write("Offers,\n,\n300,0.5\n400,0.25\n"), has_lines=True)
+    assert titled.lines.tolist() == [3, 4]
+
+
+def test_training_without_a_header_keeps_an_incomplete_first_row():
+    text = "Offers,,\n,,1\n" + "".join(f"{i % 7}.5,{i % 3}.25,{i % 2}\n" for i in range(20))
+    assert ag.problems.load(write(text), label="2", header=False).features.shape[0] == 21
+
+
 @pytest.mark.parametrize(
     ("columns", "text", "empty", "predicted"),
     [
@@ -96,13 +113,15 @@ def test_header_of_numbers_is_an_error_after_training_without_one(index):
     ],
 )
 def test_rows_of_empty_cells_are_named(columns, text, empty, predicted):
-    rows = fit(TABLE[[*columns]]).encode(write(text))
+    rows = fit(TABLE[[*columns]]).encode(write(text), has_lines=True)
     assert (rows.lines.tolist(), rows.notes) == (predicted, [f"no prediction for {empty}"])
 
 
 def test_empty_row_of_a_sheet_is_named():
     TABLE[:3].reindex([0, 9, 1]).to_excel("new.xlsx", index=False)
-    rows = fit().encode(Path("new.xlsx"))
+    with pytest.raises(AsgradError, match="line 3: this row is empty"):
+        fit().encode(Path("new.xlsx"))
+    rows = fit().encode(Path("new.xlsx"), has_lines=True)
     assert rows.lines.tolist() == [2, 4]
     assert rows.notes == ["no prediction for 1 empty row, from line 3"]
 
@@ -118,7 +137,7 @@ def test_empty_row_of_a_sheet_is_named():
     ],
 )
 def test_units_and_notes_get_no_prediction_unlike_incomplete_rows(text, predicted, no_warnings):
-    assert fit().encode(write(text)).lines.tolist() == predicted
+    assert fit().encode(write(text), has_lines=True).lines.tolist() == predicted
 
 
 def test_blank_lines_are_silent(no_warnings):

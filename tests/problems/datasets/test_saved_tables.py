@@ -180,6 +180,11 @@ def test_rare_odd_number_is_an_error_that_missing_settles(cell, name, error_line
     assert values[~np.isnan(values)].tolist() == FRAME[name].drop(7).tolist()
 
 
+def test_one_odd_cell_of_a_short_table_is_no_common_code(error_line):
+    path = write("a,y\nabout 1.5,0\n" + "".join(f"{i}.25,{i % 2}\n" for i in range(9)))
+    assert "line 2: column 'a' must hold numbers" in error_line(lambda: read(path))
+
+
 def test_common_codes_make_a_feature_text_but_not_a_label(error_line):
     codes = [f"{200 + i}{'a' * (i % 8 == 0)}" for i in range(40)]
     path = write(FRAME.assign(room=codes).to_csv(index=False))

@@ -190,6 +190,7 @@ def _find_start(grid: Grid, top: _Top, fits: headers.Fits, is_quoted: bool) -> D
         grid.has_header, start = False, headers.find_header(rows, lambda _: False)
         width = max(n for row in rows[start:] for n, cell in enumerate(row, 1) if cell)
         names = [str(i) if i < width else "" for i in range(max(map(len, rows[start:])))]
+        start = next((i for i in range(start) if _may_be_data(grid, rows[i], width)), start)
         grid.notes.append("there is no header; the columns are numbered from 0")
     elif below and headers.has_data_above(rows[:start], below[0]) and grid.doubtful_rows != "skip":
         grid.fail(f"there is data above the header in line {line}; move or remove it")
@@ -201,6 +202,15 @@ def _find_start(grid: Grid, top: _Top, fits: headers.Fits, is_quoted: bool) -> D
         names = ["", *names]
         grid.notes.append("the header has one name too few, so the first column holds row names")
     return {"names": names, "rows_above_data": start + grid.has_header, "row_names": has_row_names}
+
+
+def _may_be_data(grid: Grid, row: list[str], width: int) -> bool:
+    """Return True if a row above a table without a header may be data with missing values.
+
+    Losing a row to predict would shift the others, so those are judged like the rows below.
+    """
+    has_only_numbers = any(row) and all(map(is_number, filter(None, row)))
+    return len(row) >= width and (has_only_numbers or grid.caller == "predict")
 
 
 def _collect(grid: Grid, rows: _Rows, exact: set[str]) -> None:

@@ -68,6 +68,25 @@ class NewRows:
         """The choices made so far."""
         return [*self._grid.notes, *self._parser.notes]
 
+    def check_positions(self) -> None:
+        """Raise if the results, without their lines, could be matched to the wrong rows.
+
+        That happens below a skipped row. A blank line is no row, except in a single column.
+        """
+        grid = self._grid
+        if not grid.layout:
+            return
+        is_blank = (grid.n_filled == 0) & (grid.n_cells < 2) & (grid.width > 1)
+        is_gap = ~(self._rows | is_blank)[: np.flatnonzero(self._rows)[-1]]
+        if is_gap.any():
+            row = int(is_gap.argmax())
+            grid.fail(
+                f"this row {'is no data' if grid.n_filled[row] else 'is empty'}, so the results "
+                "below it would be shifted. Remove it, pass a data frame, or use the command "
+                "asgrad predict, which writes the line of each prediction",
+                row,
+            )
+
     def read(self, name: str) -> np.ndarray:
         """Return a column of the training table as numbers or text."""
         index, fitted = self.indices[name], self._fitted

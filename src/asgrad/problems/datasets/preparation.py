@@ -29,12 +29,15 @@ def prepare(data: Dataset, test: object, *, is_network: bool) -> Dataset:
 def record_preparation(
     problem: Any, training: Dataset, test: Dataset | None, center: float = 0.0
 ) -> None:
-    """Give `problem` the decisions that changed its data; see `stored_preparation`."""
+    """Give `problem` the decisions that change the data of any seed; see `stored_preparation`."""
     parts = [training] if test is None else [training, test]
     fitted = training.preprocessing
+    # Another seed's test split has other limits, so it may have far values even if this has none.
+    is_refitted = bool(fitted and fitted._numeric and problem._origin.fraction)
+    has_far_values = fitted and any(fitted._has_far_values(p.table) for p in parts if p.table)
     found = {
         "center": center,
-        "far values": fitted and any(fitted._has_far_values(p.table) for p in parts if p.table),
+        "far values": is_refitted or has_far_values,
         "unknown categories": fitted and test and test.table and fitted._has_unknown(test.table),
         "copies": training._lacks_copies,
         "respelled test": test is not None and test._is_respelled,
