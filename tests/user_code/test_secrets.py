@@ -8,13 +8,19 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 import numpy as np
+import pyarrow.parquet as pq
 import pytest
 
 import asgrad as ag
 from asgrad._base import specs
 from asgrad._base.catalog import PLUGIN_CLASSES
+from asgrad._base.migrations.comparisons import CORRECTIONS
+from asgrad._base.secret_fields import hide_like
 from asgrad.cli.app import run as run_command
 from asgrad.cli.secret_fields import reject_secrets
+from asgrad.errors import AsgradWarning
+from asgrad.experiments.comparison.storage import files
+from asgrad.experiments.comparison.storage.writer import ComparisonWriter
 from asgrad.methods.recipes import parse_recipe
 from support.user_classes import OwnMethod, OwnProblem, OwnTimes
 
@@ -80,6 +86,13 @@ def sweep(workers, **options):
     return ag.sweep(OwnProblem, TIMES, [RECIPE], vary=vary, seeds=1, **QUICK, **options)
 
 
+def assert_no_secret(folder):
+    for path in folder.rglob("*"):
+        assert "zebra" not in path.name
+        assert path.is_dir() or b"zebra" not in path.read_bytes(), path
+        assert path.suffix != ".parquet" or "zebra" not in str(pq.read_table(path).to_pydict())
+
+
 @contextmanager
 def plain_labels():
     """Write labels as releases up to 0.16.0 did."""
@@ -128,9 +141,7 @@ def test_secret_is_in_no_table_and_no_file(tmp_path):
     run.trace.save(tmp_path / "trace")
     swept = sweep([3], out=tmp_path / "sweep")
     assert "zebra" not in f"{result}{result.to_latex()}{result.setup()}{run}{swept}"
-    for path in tmp_path.rglob("*"):
-        assert "zebra" not in path.name
-        assert path.is_dir() or b"zebra" not in path.read_bytes(), path
+    assert_no_secret(tmp_path)
 
 
 @pytest.mark.parametrize("is_plain", [False, True])
@@ -162,8 +173,48 @@ def test_stored_comparison_and_sweep_resume(is_plain, tmp_path):
     assert ag.replay(next(iter(loaded.traces.values())), OwnProblem(), 0.1).loss[-1].item() > 0
     resumed = compare(2, out=tmp_path / "comparison", resume=True)
     assert resumed.to_frame().loss.equals(compare(2).to_frame().loss)
+    assert_no_secret(tmp_path / "comparison")
     resumed = sweep([3, 4], out=tmp_path / "sweep", resume=True)
     assert resumed.to_frame().loss.equals(sweep([3, 4]).to_frame().loss)
+
+
+def test_hiding_a_secret_spares_a_longer_one():
+    short, long = (Notifying(api_token=text).label for text in ("zebra", "zebras"))
+    stored = "Notifying:api_token=zebra\nNotifying:api_token=zebras (seed 0)"
+    assert hide_like(stored, f"{short}\n{long}") == f"{short}\n{long} (seed 0)"
+
+
+def test_interrupted_extension_hides_the_secret_and_keeps_all_replays(tmp_path, monkeypatch):
+    def extend(stepsizes, **options):
+        options |= QUICK | {"stepsizes": stepsizes, "protocol": "grid", "seeds": 1}
+        return ag.compare(OwnProblem(), TIMES, [RECIPE], **options)
+
+    expected = extend([0.1, 0.2]).to_frame()
+    with plain_labels():
+        extend([0.1], out=tmp_path / "run")
+    with monkeypatch.context() as patch:
+        patch.setattr(ComparisonWriter, "finish", lambda *arguments: 1 / 0)
+        with pytest.raises(ZeroDivisionError):
+            extend([0.2], out=tmp_path / "run", resume=True)
+    assert_no_secret(tmp_path / "run-unfinished")
+    monkeypatch.setattr(ComparisonWriter, "save_piece", lambda *_: pytest.fail("computed again"))
+    assert extend([0.2], out=tmp_path / "run", resume=True).to_frame().equals(expected)
+    assert_no_secret(tmp_path)
+
+
+def test_outdated_comparison_with_a_plain_secret_is_returned(tmp_path, monkeypatch):
+    with plain_labels():
+        stored = compare(1, out=tmp_path / "run")
+    read = files.read_comparison_metadata
+
+    def read_as_outdated(path):
+        metadata = read(path)
+        return metadata | {"asked": metadata["asked"] | {CORRECTIONS: ["a rule"]}}
+
+    monkeypatch.setattr(files, "read_comparison_metadata", read_as_outdated)
+    with pytest.warns(AsgradWarning, match="this is the stored result"):
+        repeated = compare(1, out=tmp_path / "run", resume=True)
+    assert repeated.to_frame().loss.equals(stored.to_frame().loss)
 
 
 @pytest.mark.slow

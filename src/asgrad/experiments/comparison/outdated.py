@@ -24,6 +24,7 @@ import numpy as np
 from asgrad._base.defaults import is_default
 from asgrad._base.migrations.configs import RETIRED_PROTOCOLS
 from asgrad._base.migrations.recipes import with_stored_feedback
+from asgrad._base.secret_fields import hide_within
 from asgrad._runs.folder import METADATA, final_path, unfinished_path
 from asgrad.errors import AsgradError, warn
 from asgrad.experiments.comparison import validation
@@ -220,7 +221,8 @@ def _describe_mismatch(metadata: Mapping[str, Any], settings: ComparisonSettings
     is_shared = not isinstance(saved["times"], dict) and len(set(labels.values())) == 1
     identity["times"] = next(iter(labels.values())) if is_shared else labels
     identity |= {key: getattr(settings, name) for name, key in list_keys("fixed").items()}
-    return describe_mismatch(saved, identity)
+    stored_times = hide_within(saved["times"], "\n".join(labels.values()))
+    return describe_mismatch(saved | {"times": stored_times}, identity)
 
 
 def _fingerprint_as_stored(problem: Problem, saved: Mapping[str, str]) -> dict[str, str]:
