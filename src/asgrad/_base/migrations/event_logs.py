@@ -1,4 +1,4 @@
-"""Conversion of the event log in a version 2 checkpoint.
+"""Conversions of the event log of a checkpoint.
 
 Version 2 stored the events without the method's decisions, and named the worker that replaced each
 lost job. Version 6 stores the decisions, and derives the replacement from the workers that are
@@ -8,13 +8,14 @@ offline. The constants below are those of the two versions and must not change.
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping, Sequence
-from typing import Protocol
+from collections.abc import Iterable, Mapping, Sequence
+from typing import Any, Protocol
 
 import numpy as np
 
 _V2_ARRIVED, _V2_LOST, _V2_JOINED, _V2_ARRIVED_IN_BATCH, _V2_BATCH_ENDED = range(5)
 _RUN_STARTED, _ARRIVED, _ARRIVED_IN_BATCH, _BATCH_ENDED, _LOST, _LEFT, _JOINED, _STARTED = range(8)
+_SENT = 9
 _STEP, _ASSIGN, _CANCEL, _RESTART, _CANCEL_ALL = 4, 5, 6, 9, 11
 
 Decision = tuple[int, int, float]
@@ -55,6 +56,27 @@ def merge_cancellations(events: np.ndarray, decisions: np.ndarray) -> tuple[np.n
     events["n_said"] -= np.bincount(owners[is_removed], minlength=events.size)
     decisions["code"][is_cancel[~is_removed]] = _CANCEL_ALL
     return events, decisions
+
+
+def complete_outage(facts: dict[str, Any], log: Iterable[np.ndarray]) -> list[Event]:
+    """Remove the unreported lost jobs from a checkpoint's `facts`, and return their events.
+
+    Releases up to 0.16.0 reported the jobs of a simulated outage one by one, and could write a
+    checkpoint in between. `log` yields the arrays of the logged events, in order.
+    """
+    state = facts.get("workers") or {}
+    if not (lost := state.pop("lost", ())):
+        return []
+    departures = np.concatenate([events[events["kind"] == _LEFT] for events in log])
+    departures = departures[np.array(state["away"])[departures["worker"]]]
+    worker, now = departures[["worker", "time"]][-1].item()
+    added: list[Event] = []
+    for row, start_time, finish_time in lost:
+        if finish_time <= now:
+            added.append((_SENT, worker, row, now, finish_time, 0))
+        added.append((_LOST, worker, row, now, start_time, 0))
+        facts["failures"].append(f"worker {worker}, job {row}: its worker is offline")
+    return added
 
 
 def convert_v2_log(

@@ -81,7 +81,7 @@ def restore_clock(timeline: Timeline, saved: Mapping[str, Any], jobs: Mapping[in
         reschedule(timeline.tree, ticket // (n + len(saved["lines"])), leaf, time)
     for row, *_, start in saved["running"]:
         jobs[row].start_time = start
-    for row, start, finish in (*saved.get("lost", ()), *([r[0], *r[2:4]] for r in saved["sent"])):
+    for row, _, start, finish, _ in saved["sent"]:
         jobs[row].start_time, jobs[row].finish_time = start, finish
 
 
