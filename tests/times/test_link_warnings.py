@@ -9,6 +9,8 @@ import pytest
 import asgrad as ag
 from asgrad.methods.recipes import parse_recipe
 from asgrad.times import parse_times
+from asgrad.times.measured import find_tables
+from cli.helpers import asgrad
 
 pytestmark = pytest.mark.slow
 
@@ -160,9 +162,11 @@ def test_run_is_silent_where_its_times_are_right(error_line):
 )
 def test_table_with_columns_of_transfers(header, kept, right):
     Path("log.csv").write_text(f"{header}\n0,1,2,4\n1,1,2,4\n")
-    seconds, line = time_step("log.csv")
-    assert seconds == kept
+    assert time_step("log.csv") == [kept]
+    (note,) = ag.times.FromTable("log.csv").notes
+    line = note.rpartition(" use ")[2]
     assert time_step(line) == [right]
+    assert not any(table.notes for table in find_tables([parse_times("test", line)]))
 
 
 def test_transfer_column_is_not_guessed_to_be_the_computing_time():
@@ -175,6 +179,12 @@ def test_transfer_column_is_not_guessed_to_be_the_computing_time():
 
 def test_link_that_reads_the_computing_times():
     Path("log.csv").write_text("worker,seconds,upload\n0,1,2\n1,1,2\n")
-    seconds, line = time_step("log.csv+uplink:log.csv")
-    assert seconds == 2
-    assert time_step(f"log.csv{line}") == [3]
+    line = find_rejected_line("log.csv+uplink:log.csv")
+    assert time_step(f"log.csv{line}") == [1 + 2]
+
+
+def test_sweep_prints_the_notes_on_a_table():
+    Path("log.csv").write_text("worker,seconds,upload\n0,1,2\n1,1,2\n")
+    options = "--problem tridiagonal --methods pure --stepsizes 0.1 --seeds 1 --steps 3"
+    result = asgrad("sweep", "--times", "log.csv", "--vary", "workers=2,3", *options.split())
+    assert result.stdout.count("note: log.csv: ignored 'upload'") == 1, result.stderr

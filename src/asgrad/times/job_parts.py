@@ -65,7 +65,7 @@ def describe_message_columns(
     header: Sequence[str],
     read: Sequence[str],
 ) -> tuple[str, str]:
-    """Describe the columns of transfer times that are taken for computing, and the ignored ones.
+    """Return an error on columns that are taken for another part of a job, and a note on others.
 
     The table stands for the `parts` of a job, and its columns `read` are used. `make_spec` returns
     the spec string that reads a column; for "", the present one.
@@ -87,8 +87,12 @@ def describe_message_columns(
             f"{make_spec(columns.get(COMPUTING, 'COLUMN'))}{links}"
         )
     elif unused and not messages:
-        ignored = (
-            f"ignored {list_names([columns[part] for part in unused])}. For these transfer times, "
-            f"use {make_spec('') if COMPUTING in parts else ''}{links}"
-        )
+        names = list_names([columns[part] for part in unused])
+        if COMPUTING in parts:
+            ignored = f"ignored {names}; for these transfer times, use {make_spec('')}{links}"
+        else:
+            misread = (
+                f"{list_names([*read])} would be read as transfer time instead of {names}. Rename "
+                f"that column if it holds no times, or else use {links}"
+            )
     return misread, ignored
