@@ -1,6 +1,7 @@
 """Error feedback by stepsize in shared memory."""
 
 import math
+import re
 
 import pytest
 
@@ -58,11 +59,12 @@ def reported_stepsizes(run):
 
 
 @pytest.mark.slow
-def test_cautious_rule_is_an_option_that_stored_runs_lack(near_tie, tmp_path, error_line):
+def test_cautious_rule_is_the_default_and_stored_runs_keep_theirs(near_tie, tmp_path, error_line):
     cautious = f"{near_tie},tuning_rule=cautious"
-    assert reported_stepsizes(papers.reproduce(cautious, out=tmp_path / "new")) == {2, 1}
-    path = papers.reproduce(near_tie, out=tmp_path / "old").folder / "settings.toml"
-    path.write_text(path.read_text().replace('tuning_rule = "best"\n', ""))
+    assert reported_stepsizes(papers.reproduce(near_tie, out=tmp_path / "new")) == {2, 1}
+    best = papers.reproduce(f"{near_tie},tuning_rule=best", out=tmp_path / "old")
+    path = best.folder / "settings.toml"
+    path.write_text(re.sub('tuning_rule = "best"\n|,tuning_rule=best', "", path.read_text()))
     assert "tuning_rule" not in path.read_text()
     assert "tuning_rule=best" in error_line(lambda: papers.reproduce(cautious, out=path.parent))
     assert reported_stepsizes(papers.reproduce(near_tie, out=path.parent)) == {4, 2}

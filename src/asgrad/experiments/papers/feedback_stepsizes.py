@@ -347,16 +347,17 @@ class ElasticDelaysCNN(ElasticDelays, ElasticMomentumCNN):
         Number of reported seeds, which run only at the chosen stepsizes.
     tuning_seeds : int
         Number of other seeds, which run at every stepsize.
-    tuning_rule : {"best", "cautious"}
+    tuning_rule : {"cautious", "best"}
         "best" chooses the stepsize with the lowest median loss. If the next larger one ends at
         least 25% higher, "cautious" chooses the smallest stepsize within 5% of the best instead.
+        With "best", a nearly unstable stepsize can win by luck and do worse on the reported seeds.
     """
 
     steps: int = 2000
     stepsizes: tuple[float, ...] = tuple(2.0**k for k in range(-7, -1))
     seeds: int = 12
     tuning_seeds: int = 2
-    tuning_rule: str = field(default="best", kw_only=True)
+    tuning_rule: str = field(default="cautious", kw_only=True)
 
     name: ClassVar[str] = "elastic-cnn-delays"
     _setting: ClassVar[str] = ElasticMomentumCNN._setting.replace(" threads", " simulated threads")
