@@ -222,9 +222,10 @@ class Uncorrected(Plain):
 @pytest.mark.parametrize(
     "options", [{"own_data": False}, {"many_workers": True}, {"recipe": DEFAULT_RECIPE}]
 )
-def test_explicit_options_prevent_the_correction(serve, options):
+def test_explicit_options_prevent_the_correction(serve, options, no_warnings):
     is_many = "many_workers" in options
-    with pytest.warns(AsgradWarning, match="without --many-workers") if is_many else nullcontext():
+    warns = pytest.warns(AsgradWarning, match="biased toward faster workers")
+    with nullcontext() if "own_data" in options else warns:
         run = serve(pair(Uncorrected), 28.0 if is_many else 12.0, **{"own_data": None} | options)
     assert any(worker.data_differ for worker in run.workers)
     assert get_rules(run) == {""}

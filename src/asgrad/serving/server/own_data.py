@@ -178,11 +178,12 @@ class OwnData:
         return assignment._replace(status=status, correction=correction)
 
     def warn_of_bias(self) -> None:
-        """Warn if the run had to give up the correction, or `many_workers` has prevented it."""
-        if self._settings.many_workers and self._members.data_differ:
+        """Warn if the run had to give up the correction, or its options have prevented it."""
+        if self._members.data_differ and not (self.is_active or self._settings.same_data):
             warn(
                 "serve: the workers' data differ, so the model is biased toward faster workers. "
-                "To correct that, start a run without --many-workers (many_workers=)."
+                "To correct that, start a run without --many-workers and --method "
+                "(many_workers= and recipe=)."
             )
         if self._warning:
             warn(f"serve: {self._warning}.")

@@ -55,6 +55,8 @@ class ServeSettings:
     """Whether the run began with `own_data` and the default recipe."""
     corrects_if_data_differ: bool = False
     """Whether the correction starts once the updates show that the workers' data differ."""
+    same_data: bool = False
+    """Whether the user has declined the correction with `own_data=False`."""
     adapts: bool = False
     """Whether the run began with the default recipe and stepsize, which adapt to long rounds."""
     unit_weight_alone: bool = False
@@ -136,6 +138,7 @@ def choose_settings(
     own_data = overrides.pop("own_data", None)
     if own_data is not None:
         check_flag("serve", "own_data", own_data)
+        overrides["same_data"] = not own_data
         corrects = stored and any(map(stored.get, _CORRECTION_FLAGS))
         if corrects and not own_data:
             raise AsgradError(
