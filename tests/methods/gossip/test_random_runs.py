@@ -18,6 +18,7 @@ from support import gossip_reference
 pytestmark = pytest.mark.slow
 
 DIM, GAMMA = 3, 0.1
+ENDLESS = 826  # the number of a simulated run that cannot reach its limit on steps
 WEIGHTS = {
     "half": lambda degree: 0.5 / degree,
     "lazy": lambda degree: 0.5 / (1 + degree),
@@ -88,7 +89,7 @@ def train_on_threads(
     return run.trace
 
 
-def check_against_reference(number: int, folder: Path | None = None) -> None:
+def check_against_reference(number: int, folder: Path | None = None, **limits) -> None:
     """Compare a simulated run, or a threaded one if `folder` is given, with its reference."""
     random, text = np.random.default_rng(number), list(REFERENCES)[number % len(REFERENCES)]
     n, slack = int(random.integers(1, 8)), float(random.choice([1.0, 0.6, 0.2]))
@@ -103,7 +104,7 @@ def check_against_reference(number: int, folder: Path | None = None) -> None:
     with warnings.catch_warnings():
         warnings.simplefilter("ignore")  # DeTAG may warn about an unstable phase
         if folder is None:
-            trace = ag.simulate(recipe, times, n_workers=n, seed=number, **limit)
+            trace = ag.simulate(recipe, times, n_workers=n, seed=number, **limit, **limits)
         else:
             checkpoints = ag.Checkpoints(folder / str(number))
             trace = train_on_threads(random, recipe, problem, seed=number, checkpoints=checkpoints)
@@ -134,9 +135,19 @@ def test_random_runs_match_reference(first):
         check_against_reference(number)
 
 
+def test_job_that_is_far_longer_than_the_uptime(error_line):
+    """A worker with a mean uptime of 8 s draws a job of 143 s, and repeats it after each outage."""
+    jobs = ag.simulate("dsgt", "log-normal", n_workers=7, seed=ENDLESS, steps=12).jobs
+    survival = np.exp(-np.nanmax(jobs.finish_time - jobs.start_time) / 8)
+    assert survival < 1e-7
+    assert "outages keep them from" in error_line(lambda: check_against_reference(ENDLESS))
+    check_against_reference(ENDLESS, until_time=5000)
+
+
 @pytest.mark.soak
 @pytest.mark.parametrize("live", [False, True])
 @pytest.mark.parametrize("first", range(100, 1000, 100))
 def test_many_random_runs_match_reference(first, live, tmp_path):
     for number in range(first, first + 100):
-        check_against_reference(number, tmp_path if live else None)
+        if live or number != ENDLESS:
+            check_against_reference(number, tmp_path if live else None)

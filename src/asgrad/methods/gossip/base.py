@@ -115,9 +115,10 @@ class Gossip(AnyMethod):
 
     In simulation, an outage discards the gradient in progress. An outage that starts while a worker
     waits takes effect at its next computation. If the neighbors wait, the worker repeats its round,
-    so only the timing changes. Otherwise the worker rejoins with its old model in the first round
-    that no worker has started. If all workers are offline, the first to return restarts the round.
-    With `ad-psgd`, a worker whose partner is offline steps alone.
+    so only the timing changes. The gradient takes as long as before, so one that is far longer than
+    the uptime never finishes. If the neighbors do not wait, the worker rejoins with its old model
+    in the first round that no worker has started. If all workers are offline, the first to return
+    restarts the round. With `ad-psgd`, a worker whose partner is offline steps alone.
 
     On threads, a failed gradient is retried up to `restarts` times in total (default 3); `defacto`
     draws a new batch. A worker that exceeds that count or its timeout (`timeout_factor`) has failed
