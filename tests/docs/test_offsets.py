@@ -67,7 +67,7 @@ def test_removes_the_bias_of_pure():
     assert corrected < 1e-3 * biased
 
 
-def test_trains_a_network_on_threads_and_resumes(tmp_path):
+def test_trains_a_network_on_threads_and_resumes(tmp_path, no_warnings_on_threads):
     problem = ag.problems.ConvNet("digits", channels=[4], n_workers=3, split="label", batch=8)
     options = {"workers": ag.Threads(), "checkpoints": ag.Checkpoints(tmp_path)}
     ag.train(problem, Offsets(momentum=0.7), 0.05, steps=40, **options)

@@ -43,3 +43,9 @@ def no_warnings():
     """Fail a test of any suite if asgrad warns, even if a filter would ignore the warning."""
     with warnings.catch_warnings(action="error", category=errors.AsgradWarning):
         yield
+
+
+@pytest.fixture
+def no_warnings_on_threads(no_warnings):
+    """Like `no_warnings`, for a run that may end before each real thread has had its turn."""
+    warnings.filterwarnings("ignore", r"train: the run ended without .*too slow\)[^:]*$")

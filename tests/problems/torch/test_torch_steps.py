@@ -188,7 +188,7 @@ def test_comparison_and_sweep_warn_once(taken):
 
 
 @pytest.mark.parametrize("is_real", [False, True])
-def test_training_runs_ignore_the_option(is_real, tmp_path, taken, no_warnings):
+def test_training_runs_ignore_the_option(is_real, tmp_path, taken, no_warnings_on_threads):
     problem, workers = build(), ag.Threads() if is_real else ag.Virtual("sqrt")
     folder = ag.Checkpoints(tmp_path / "run")
     trained = build(False) if is_real else problem

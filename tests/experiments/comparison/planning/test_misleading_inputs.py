@@ -53,8 +53,8 @@ def test_each_note_is_stored_and_shown_once(is_sweep, tmp_path):
     for text in (str(stored), page, stored.to_markdown(), stored.to_latex()):
         assert [" ".join(text.split()).count(finding) for finding in notes] == [1] * len(notes)
     for advice in notes.values():
-        assert advice in stored.to_markdown()
-        assert advice not in stored.to_latex()
+        assert advice in stored.to_markdown(verbose=True)
+        assert advice not in stored.to_markdown() + stored.to_latex()
 
 
 @pytest.mark.parametrize("clients", [None, "steps=1,stepsize=0.1"])

@@ -155,11 +155,12 @@ def test_own_calls_of_asgrad_get_no_warning(recwarn):
 
 class ServerAdam(ag.Aggregator):
     server_state = ("m", "v")
+    scale = 1.0
 
     def direction(self, server, total):
         server.m = 0.9 * server.m + 0.1 * total
         server.v = 0.99 * server.v + 0.01 * total**2
-        return server.m / (np.sqrt(server.v) + 1e-8)
+        return self.scale * server.m / (np.sqrt(server.v) + 1e-8)
 
 
 @pytest.mark.long
@@ -177,8 +178,12 @@ def test_advice_on_a_normalized_rule(monkeypatch, recwarn):
         )
         return found.lines[0].accuracy, re.findall(r"typical_stepsize\s+=\s+(\S+)", str(found))
 
-    mistuned, (advised,) = run()
     by_hand, _ = run(0.1, stepsizes=[0.004])
+    by_default, advice = run()
+    assert by_hand - 0.05 < by_default
+    assert not advice
+    monkeypatch.setattr(ServerAdam, "scale", 100.0)  # its best rate is far below the initial ones
+    mistuned, (advised,) = run()
     monkeypatch.setattr(ServerAdam, "typical_stepsize", float(advised))
     tuned, advice = run()
     assert mistuned < by_hand - 0.05 < tuned

@@ -61,8 +61,8 @@ def test_all_outputs_include_further_seeds(by_time, tmp_path):
         key = "median_time" if by_time else "median_final"
         assert [*found, entry[key], float(rows[method][key])] == pytest.approx([median] * 4)
         assert entry["n_seeds"] == int(rows[method]["n_seeds"]) == len(values)
-        for text in texts:
-            assert re.search(rf"{method} .*(?<![\d.]){median:{digits}}\b", text)
+        for name, text in zip([method] * 3 + [f"{method.title()} ASGD"], texts, strict=True):
+            assert re.search(rf"{name} .*(?<![\d.]){median:{digits}}\b", text)
     key = "speedup" if by_time else "difference"
     numbers = [entries["shuffled"][key], *entries["shuffled"][f"{key}_interval"]]
     assert [float(rows["shuffled"][key + end]) for end in ("", "_low", "_high")] == numbers
