@@ -108,7 +108,9 @@ def format_cell(column: str, text: str) -> str:
 def format_summary(run: Path) -> str:
     """Return the summary table of a run, without the `SETTINGS` that all rows share."""
     header, *rows = read_rows(run / "summary.csv")
-    columns = zip(header, *(map(format_cell, header, row) for row in rows), strict=True)
+    columns = zip(
+        header, *(map(format_cell, header, row, strict=True) for row in rows), strict=True
+    )
     kept = [column for column in columns if column[0] not in SETTINGS or len(set(column[1:])) > 1]
     return format_wide_table(*map(list, zip(*kept, strict=True)))
 

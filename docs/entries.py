@@ -64,7 +64,7 @@ def find_faults(names: Iterable[str], entries: Mapping[str, str]) -> Iterator[st
                     yield f"{name} has no entry"
                 continue
             target = resolve_name(name)
-        except (ImportError, AttributeError):
+        except ImportError, AttributeError:
             yield f"{name} does not exist"
             continue
         if inspect.ismodule(target):

@@ -1,4 +1,4 @@
-"""Train a PyTorch module with asynchronous SGD. Needs `pip install "torch>=2.5"`."""
+"""Train a PyTorch module with asynchronous SGD. Needs `pip install "torch>=2.13"`."""
 
 import torch
 from sklearn.datasets import load_digits

@@ -341,8 +341,10 @@ def test_report_failure_warns_and_missing_plotly_is_explained(
     assert not list(tmp_path.iterdir())
     monkeypatch.setattr("asgrad.cli.output.find_spec", lambda _: None)
     print_page(tmp_path)
-    assert capsys.readouterr().out.count('pip install "plotly>=6"') == 1
-    assert 'pip install "plotly>=6"' in error_line(lambda: write_page(result, tmp_path / "a.html"))
+    assert capsys.readouterr().out.count('pip install "plotly>=7.3"') == 1
+    assert 'pip install "plotly>=7.3"' in error_line(
+        lambda: write_page(result, tmp_path / "a.html")
+    )
 
 
 def test_overwriting_a_run_replaces_its_report(tmp_path, result):

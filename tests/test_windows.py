@@ -11,13 +11,11 @@ import shlex
 import signal
 import sys
 import time
-import tomllib
 from contextlib import closing, redirect_stdout
 from pathlib import Path
 
 import numpy as np
 import pytest
-from packaging.requirements import Requirement
 
 import asgrad as ag
 from asgrad._base import files
@@ -222,15 +220,3 @@ def test_a_sweep_has_short_paths_and_opens_with_the_long_ones_of_a_release(tmp_p
     (after,) = ag.Sweep.load(folder).points
     for key, expected in step_times.items():
         np.testing.assert_array_equal(after.comparison.traces[key].step_times, expected)
-
-
-@pytest.mark.parametrize(("platform", "accepts_numpy_1"), [("win32", False), ("linux", True)])
-def test_windows_requires_a_numpy_with_64_bit_integers(platform, accepts_numpy_1):
-    project = tomllib.loads((ROOT / "pyproject.toml").read_text("utf-8"))["project"]
-    allowed = [
-        "1.26.4" in requirement.specifier
-        for requirement in map(Requirement, project["dependencies"])
-        if requirement.name == "numpy"
-        if not requirement.marker or requirement.marker.evaluate({"sys_platform": platform})
-    ]
-    assert all(allowed) == accepts_numpy_1

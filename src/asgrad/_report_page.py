@@ -64,7 +64,7 @@ def write_page(
         check_path("report", "path", path)
     check_flag("report", "diagnose", diagnose)
     if find_spec("plotly") is None:
-        raise AsgradError('report: Plotly is not installed; run pip install "plotly>=6".')
+        raise AsgradError('report: Plotly is not installed; run pip install "plotly>=7.3".')
     folder: Path | None = None
     result: Run | Sweep
     if isinstance(run, str | Path):

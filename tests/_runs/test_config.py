@@ -45,7 +45,7 @@ def test_network_without_torch_is_one_line_error():
     arguments = ["asgrad", "train", "--problem", "mlp", "--stepsize", "0.1"]
     run = without_torch(f"sys.argv = {arguments}\nfrom asgrad.cli import main\nmain()")
     assert run.returncode == 2
-    assert run.stderr == ("asgrad: problem 'mlp' needs PyTorch: pip install \"torch>=2.5\".\n")
+    assert run.stderr == ("asgrad: problem 'mlp' needs PyTorch: pip install \"torch>=2.13\".\n")
     run = without_torch(
         "from asgrad._runs.config import ProblemConfig\n"
         "print(ProblemConfig(workers=3).build_problem().n_workers)"

@@ -94,7 +94,7 @@ def is_expensive(content: bytes) -> bool:
     """Return True if the configuration may be valid and expensive to run."""
     try:
         values = tomllib.loads(content.decode("utf-8-sig"))
-    except (UnicodeDecodeError, tomllib.TOMLDecodeError, RecursionError):
+    except UnicodeDecodeError, tomllib.TOMLDecodeError, RecursionError:
         return False
     sizes = [values.get(key, 0) for key in ("workers", "seeds", "steps", "evaluations", "dim")]
     return any(isinstance(size, int) and size > 1000 for size in sizes)

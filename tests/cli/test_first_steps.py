@@ -32,7 +32,7 @@ def test_installation_hints_name_declared_requirements():
     project = tomllib.loads((root / "pyproject.toml").read_text("utf-8"))["project"]
     declared = {item for extra in project["optional-dependencies"].values() for item in extra}
     source = "".join(path.read_text("utf-8") for path in root.glob("src/**/*.py"))
-    assert {"torch>=2.5"} < set(re.findall(r'pip install "([^"{]+)"', source)) <= declared
+    assert {"torch>=2.13"} < set(re.findall(r'pip install "([^"{]+)"', source)) <= declared
 
 
 @pytest.mark.slow

@@ -322,7 +322,7 @@ def test_padding_label_is_never_passed_as_a_token(device):
 
 def test_labels_of_two_tasks_stay_in_range(device):
     def loss(outputs, targets):
-        return sum(map(cross_entropy, outputs.split([3, 7], 1), targets.unbind(1)))
+        return sum(map(cross_entropy, outputs.split([3, 7], 1), targets.unbind(1), strict=True))
 
     data = torch.randn(24, 4), torch.stack([LABELS, torch.arange(24) % 7], 1)
     assert_gradient_matches_cpu(device, nn.Linear(4, 10), data, loss)

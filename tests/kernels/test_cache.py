@@ -227,7 +227,7 @@ def test_busy_lock_is_awaited_once_and_nothing_is_stored(line, tmp_path, monkeyp
 
 
 def test_fingerprint_asks_numpy_for_no_deprecated_name(monkeypatch):
-    """NumPy 1.26 warns when it is asked for `math`."""
+    """NumPy warns when it is asked for a deprecated name, which a kernel may use otherwise."""
 
     def kernel(x):
         return math.exp(np.sum(x))

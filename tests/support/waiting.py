@@ -50,7 +50,7 @@ def wait_for(wait, seconds):
     while True:
         try:
             result = wait(timeout=max(deadline - clock(), 0.01))
-        except (TimeoutError, queue.Empty):
+        except TimeoutError, queue.Empty:
             if clock() >= deadline:
                 raise
         else:

@@ -379,7 +379,7 @@ def _link_or_copy(source: str, target: str) -> None:
     """Hard-link a file, or copy it if that fails."""
     try:
         os.link(source, target, follow_symlinks=False)
-    except (OSError, NotImplementedError):
+    except OSError, NotImplementedError:
         shutil.copy2(source, target)
 
 

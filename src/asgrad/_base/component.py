@@ -10,7 +10,7 @@ import inspect
 from abc import ABCMeta
 from collections.abc import Iterable
 from dataclasses import fields, is_dataclass, replace
-from typing import Any, NamedTuple, Protocol, TypeVar
+from typing import Any, NamedTuple, Protocol
 
 from asgrad._base.specs import (
     PASSED,
@@ -24,7 +24,6 @@ from asgrad._base.specs import (
 from asgrad._base.subclasses import get_user_classes
 from asgrad.errors import AsgradError
 
-T = TypeVar("T")
 ASSIGNED = "_asgrad_assigned"
 """The attribute in which a user's dataclass has the names assigned since its construction."""
 CONSTRUCTION = "_asgrad_construction"
@@ -137,7 +136,7 @@ def can_set(component: Any, name: str) -> bool:
     return name in parameters or any(p.kind is p.VAR_KEYWORD for p in parameters.values())
 
 
-def replace_keeping(component: T, /, **changes: object) -> T:
+def replace_keeping[T](component: T, /, **changes: object) -> T:
     """Like `dataclasses.replace`, but repeat the assignments that followed the construction."""
     original: Any = component
     attributes = getattr(original, "__dict__", {})

@@ -13,10 +13,9 @@ import dataclasses
 import sys
 from collections.abc import Callable
 from copy import copy
-from typing import Any, TypeVar
+from typing import Any
 
-T = TypeVar("T")
-_REPLACE = getattr(dataclasses, "_replace", dataclasses.replace).__code__  # split in Python 3.13
+_REPLACE = dataclasses._replace.__code__  # type: ignore[attr-defined]  # the body of `replace`
 
 
 class DefaultInt(int):
@@ -37,7 +36,7 @@ def get_marked(component: object, name: str) -> Any:
     return _get_marks(component).get(name, getattr(component, name))
 
 
-def with_marks(component: T) -> T:
+def with_marks[T](component: T) -> T:
     """Return a view of `component` whose defaults are marked, so that they pass on as defaults."""
     if not (marks := _get_marks(component)):
         return component
@@ -71,7 +70,7 @@ class HasDefaults:
             object.__setattr__(self, name, value)
 
 
-def track_defaults(*names: str) -> Callable[[type[T]], type[T]]:
+def track_defaults[T](*names: str) -> Callable[[type[T]], type[T]]:
     """Decorate a dataclass whose fields `names` may receive marked numbers."""
 
     def decorate(cls: type[T]) -> type[T]:

@@ -11,14 +11,12 @@ import sys
 import unicodedata
 from collections.abc import Callable
 from functools import wraps
-from typing import Any, ParamSpec
+from typing import Any
 
 SUBSTITUTE = "asgrad"
 """The name of the error handler that writes the substitutes, for `str.encode` and text streams."""
 # One character each, to keep tables aligned.
 _SYMBOLS = dict(zip("‖∇γ→×…≤≥·±−–—", "|Dy>x.<>*+---", strict=True))
-
-P = ParamSpec("P")
 
 
 def fit_encoding(text: str, stream: Any) -> str:
@@ -31,7 +29,7 @@ def fit_encoding(text: str, stream: Any) -> str:
     return text
 
 
-def printable(function: Callable[P, str]) -> Callable[P, str]:
+def printable[**P](function: Callable[P, str]) -> Callable[P, str]:
     """Decorate a function, such as `__str__`, so that its text can be printed to `sys.stdout`."""
 
     @wraps(function)

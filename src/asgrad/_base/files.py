@@ -228,7 +228,7 @@ def require_safetensors() -> None:
     """Raise if safetensors is not installed."""
     if find_spec("safetensors") is None:
         raise AsgradError(
-            'saving and loading models requires safetensors: pip install "safetensors>=0.4.3".'
+            'saving and loading models requires safetensors: pip install "safetensors>=0.8".'
         )
 
 
@@ -259,7 +259,7 @@ def fsync(path: Path) -> None:
     """Flush a file or folder to disk at once, if the system supports that."""
     try:
         handle = os.open(path, os.O_RDWR)  # Windows flushes only files that are open for writing
-    except (IsADirectoryError, PermissionError):
+    except IsADirectoryError, PermissionError:
         try:
             handle = os.open(path, os.O_RDONLY)
         except PermissionError:  # Windows cannot open folders

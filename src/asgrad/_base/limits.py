@@ -108,7 +108,7 @@ def check_parquet_fits(path: Path) -> None:
 
     try:
         metadata = pq.read_metadata(path)
-    except (OSError, ValueError, pa.ArrowException):  # reported when the table is read
+    except OSError, ValueError, pa.ArrowException:  # reported when the table is read
         return
     groups = [metadata.row_group(index) for index in range(metadata.num_row_groups)]
     n_cells = sum(group.num_rows * group.num_columns for group in groups)

@@ -9,11 +9,9 @@ from __future__ import annotations
 import inspect
 from collections.abc import Callable, Collection, Iterable
 from functools import wraps
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 from asgrad._base.progress import public_call
-
-T = TypeVar("T", bound=Callable[..., Any])
 
 _STEPSIZE = ("lr", "learning_rate", "step_size", "stepsize", "stepsizes")
 _WORKERS = ("workers", "n_workers", "num_workers")
@@ -87,7 +85,7 @@ def check_keywords(caller: str, keywords: Iterable[str], valid: Collection[str])
             )
 
 
-def explains_arguments(function: T) -> T:
+def explains_arguments[T: Callable[..., Any]](function: T) -> T:
     """Make a call that does not fit the signature of `function` say what would fit.
 
     It adds a frame, which a warning's `stacklevel` must count. That frame also applies

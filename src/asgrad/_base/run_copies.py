@@ -8,7 +8,7 @@ from contextlib import suppress
 from copy import copy, deepcopy
 from functools import partial
 from types import BuiltinMethodType, CellType, FunctionType, GeneratorType, MethodType, ModuleType
-from typing import Any, TypeVar
+from typing import Any
 
 import numpy as np
 from numba.extending import is_jitted
@@ -17,7 +17,6 @@ from asgrad._base.component import ASSIGNED, CONSTRUCTION, RUNS, Component, Runs
 from asgrad._base.contents import GENERATORS
 from asgrad.errors import AsgradError
 
-T = TypeVar("T")
 _PLAIN = {bool, int, float, str, type(None), np.float64, np.int64}
 _CONTAINERS = {"builtins", "collections", "types", "argparse", "functools", "abc", "typing"}
 """The modules of the standard library whose objects only hold other objects."""
@@ -43,14 +42,14 @@ def get_run_attribute(component: object, name: str) -> Any:
     return attributes[name] if name in attributes else object.__getattribute__(component, name)
 
 
-def copy_for_run(component: T, *, shares_generators: bool = True) -> T:
+def copy_for_run[T](component: T, *, shares_generators: bool = True) -> T:
     """Return the copy of `component` that one run may change, and keep it as its `last_run`."""
     clone = copy_deeply(component, shares_generators=shares_generators)
     vars(component).setdefault(RUNS, Runs()).last = clone
     return clone
 
 
-def copy_deeply(component: T, *, shares_generators: bool = True) -> T:
+def copy_deeply[T](component: T, *, shares_generators: bool = True) -> T:
     """Return a deep copy, in which problems and resources, such as locks, are shared.
 
     A method also shares its random generators, whose copies would repeat their numbers for every

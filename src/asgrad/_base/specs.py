@@ -17,7 +17,12 @@ import numpy as np
 
 from asgrad._base.defaults import get_marked, is_default
 from asgrad._base.private_text import has_secret, is_private, tag_text
-from asgrad._base.subclasses import LAZILY, get_base_package, get_user_classes, has_inherited_name
+from asgrad._base.subclasses import (
+    get_annotated_names,
+    get_base_package,
+    get_user_classes,
+    has_inherited_name,
+)
 
 SHOWN = "_shown_secrets"
 """The attribute with the secret fields that a label shows, because a stored run has their text."""
@@ -165,7 +170,7 @@ def _mentions(cls: type, name: str) -> bool:
 
 def _declares(cls: Any, name: str) -> bool:
     """Return True if `cls` itself is decorated as a dataclass, and annotates `name`."""
-    return "__dataclass_fields__" in vars(cls) and name in inspect.get_annotations(cls, **LAZILY)
+    return "__dataclass_fields__" in vars(cls) and name in get_annotated_names(cls)
 
 
 def field_default(field: dataclasses.Field) -> Any:

@@ -98,7 +98,7 @@ def _run_queue_seconds() -> float | None:
     """Return the seconds that this thread has waited for a CPU, or None if unknown."""
     try:
         computed, queued, _ = Path("/proc/thread-self/schedstat").read_text("ascii").split()
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return None
     # all zeros if scheduler statistics are off
     return 1e-9 * int(queued) if int(computed) else None

@@ -38,7 +38,7 @@ def open_decompressed(path: str | Path) -> Iterator[Any]:
         try:
             with xopen(raw, "rb", threads=0) as file:  # without a name, the content decides
                 yield file
-        except (OSError, ValueError, MemoryError):
+        except OSError, ValueError, MemoryError:
             raise
         except Exception as error:  # each decompressor has its own errors
             raise OSError(str(error)) from error
@@ -57,7 +57,7 @@ def read_text(caller: str, path: str | Path, encodings: Sequence[str] = ()) -> t
     try:
         with _open_content(caller, os.path.expanduser(path)) as file:
             content = _read_within_limits(caller, path, file)
-    except (AsgradError, MemoryError):
+    except AsgradError, MemoryError:
         raise
     except Exception as error:  # each decompressor has its own errors
         reason = getattr(error, "strerror", None) or short_repr(str(error))[1:-1]
@@ -93,7 +93,7 @@ def parse_encoding(caller: str, encoding: object) -> str:
     """Return the validated option `encoding`."""
     try:
         _detect_encoding("é".encode(), [name := codecs.lookup(str(encoding)).name])
-    except (LookupError, ValueError):
+    except LookupError, ValueError:
         raise AsgradError(
             f"{caller} must name an encoding such as cp1252, got {short_repr(encoding)}."
         ) from None

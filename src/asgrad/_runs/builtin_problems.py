@@ -6,14 +6,14 @@ from collections.abc import Callable
 from functools import partial
 from itertools import groupby
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, NamedTuple, TypeAlias
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from asgrad.errors import AsgradError, short_repr
 
 if TYPE_CHECKING:
     from asgrad.problems import Problem
 
-_Config: TypeAlias = Any  # a `ProblemConfig`, whose module imports this one
+type _Config = Any  # a `ProblemConfig`, whose module imports this one
 TABLE_KEYS = (
     "label",
     "owner",
@@ -99,7 +99,7 @@ def _build_network(function_name: str, config: _Config) -> Problem:
         from asgrad.problems import networks
     except ImportError as error:
         raise AsgradError(
-            f'problem {short_repr(config.problem)} needs PyTorch: pip install "torch>=2.5".'
+            f'problem {short_repr(config.problem)} needs PyTorch: pip install "torch>=2.13".'
         ) from error
     if function_name == "cifar10_resnet20" and _is_grayscale(config.data):
         function_name = "resnet20"

@@ -6,19 +6,17 @@ Runs store the resulting recipe, such as "pure+heavy-ball:momentum=0.5", and no 
 from __future__ import annotations
 
 from dataclasses import fields, is_dataclass, replace
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 from asgrad.errors import AsgradError, check_decay, check_positive
 
 if TYPE_CHECKING:
     from asgrad.methods.recipes import Parts
 
-_PartsT = TypeVar("_PartsT", bound="Parts")
 
-
-def set_optimizer_options(
-    command: str, parts: _PartsT, momentum: float | None, weight_decay: float | None
-) -> _PartsT:
+def set_optimizer_options[PartsT: Parts](
+    command: str, parts: PartsT, momentum: float | None, weight_decay: float | None
+) -> PartsT:
     """Return a recipe with the values of --momentum and --weight-decay set in its optimizer.
 
     `parts` is a `Recipe`, or its `Parts` without the method. A value of None changes nothing. Plain

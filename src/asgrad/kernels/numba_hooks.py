@@ -56,12 +56,12 @@ def _missing_hooks() -> Iterator[str]:
         for name in names:
             try:
                 resolve_name(f"{path}.{name}")
-            except (ImportError, AttributeError):
+            except ImportError, AttributeError:
                 yield f"{path.replace(':', '.')}.{name}"
     # The field that makes symbol names unique exists only on instances.
     try:
         identity = resolve_name("numba.core.bytecode:FunctionIdentity").from_function(check_hooks)
-    except (ImportError, AttributeError):
+    except ImportError, AttributeError:
         identity = None
     if not hasattr(identity, "unique_id"):
         yield "numba.core.bytecode.FunctionIdentity.unique_id"

@@ -9,7 +9,7 @@ from collections.abc import Callable
 from copy import copy
 from functools import cache, partial, wraps
 from pathlib import Path
-from typing import Any, ClassVar, Self, TypeVar, cast
+from typing import Any, ClassVar, Self, cast
 from weakref import finalize
 
 import numpy as np
@@ -55,14 +55,13 @@ from asgrad.problems.split import (
 )
 from asgrad.problems.split import split as split_rows
 
-_Constructor = TypeVar("_Constructor", bound=Callable[..., None])
 _REGULARIZERS = ("l2", "lazy-l2", "nonconvex")
 _MIN_SAMPLED_PRODUCTS = 50_000_000  # per forward pass; a cheaper evaluation stays exact
 _PACKED_SUBSAMPLES: dict[tuple[int, Limit], Packed] = {}
 """Subsamples by the `id` of the packed indices of all samples, whose lifetime they share."""
 
 
-def _record_arguments(constructor: _Constructor) -> _Constructor:
+def _record_arguments[Constructor: Callable[..., None]](constructor: Constructor) -> Constructor:
     """Make a constructor store its call for `rereading`. The outermost call is kept."""
 
     @wraps(constructor)
@@ -71,7 +70,7 @@ def _record_arguments(constructor: _Constructor) -> _Constructor:
         kind: Callable[..., Any] = type(self)
         allow_rebuilding(self, Rebuild(partial(kind, *arguments, **options)))
 
-    return cast(_Constructor, construct)
+    return cast(Constructor, construct)
 
 
 class DatasetProblem(PartitionedProblem, CompiledProblem):
@@ -95,8 +94,7 @@ class DatasetProblem(PartitionedProblem, CompiledProblem):
     def __init_subclass__(cls, **options: Any):
         """Make the constructor of every subclass record its arguments."""
         super().__init_subclass__(**options)
-        # Early versions of Python 3.11 show the signature of `__new__` if `__init__` is inherited.
-        if "__init__" in vars(cls) or is_builtin(cls):
+        if "__init__" in vars(cls):
             cls.__init__ = _record_arguments(cls.__init__)  # type: ignore[method-assign]
 
     @_record_arguments

@@ -73,7 +73,7 @@ def _list_feature_blocks(problem: Any) -> list[Any]:
     sources += filter(None, [getattr(problem, "_dropped", None)])
     try:
         blocks = [source.inputs.numpy(force=True) for source in sources]  # type: ignore[union-attr]
-    except (AttributeError, TypeError, RuntimeError):
+    except AttributeError, TypeError, RuntimeError:
         return []  # read on demand, several inputs, or a dtype or subclass unknown to NumPy
     return [block for block in blocks if block.dtype.kind == "f"]
 

@@ -188,7 +188,7 @@ def _make_x0(x0: ArrayLike | None, dim: int | None) -> np.ndarray:
         return np.zeros(check_integer("Problem", "dim", dim, minimum=1))
     try:
         model = np.array(x0, np.float64)
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         model = np.zeros(0)
     if model.ndim != 1 or model.size == 0 or not np.isfinite(model).all():
         raise AsgradError(

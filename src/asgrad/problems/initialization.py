@@ -82,7 +82,7 @@ def validate_model(caller: str, x0: ArrayLike, dim: int, dtype: str = "float64")
         # A memory-mapped file of the wrong shape may be too large to convert.
         is_converted = (array.shape == (dim,) and array.dtype != dtype) or array.dtype.kind == "O"
         model: np.ndarray = np.asarray(array, np.float64) if is_converted else array
-    except (TypeError, ValueError, OverflowError):
+    except TypeError, ValueError, OverflowError:
         hint = "; names, files and state_dicts are accepted only by the x0 argument of a problem"
         raise ArgumentTypeError(
             f"{caller}: x0 must be an array of numbers, got {short_repr(x0)}"

@@ -211,7 +211,7 @@ def explain_missing_deltas(folder: Path, option: str) -> str:
     """Return why a run has no deltas in `folder`. `option` is the name of their size limit."""
     try:
         reason = read_limited(folder / _WRITE_ERROR).decode()
-    except (OSError, ValueError, AsgradError):  # a full disk may have no room even for the reason
+    except OSError, ValueError, AsgradError:  # a full disk may have no room even for the reason
         return f"they exceeded {option}, or could not be written"
     return f"writing them failed ({sanitize_name(reason, 300)})"
 

@@ -11,7 +11,7 @@ from contextlib import suppress
 from dataclasses import dataclass, replace
 from itertools import pairwise
 from numbers import Real
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 import numpy as np
 from scipy import sparse
@@ -23,7 +23,6 @@ from asgrad.problems.datasets.holdout import hold_out
 from asgrad.problems.redrawing import DataOrigin, append_missing
 from asgrad.problems.split import Shards, split
 
-_Block = TypeVar("_Block")
 _N_ATTEMPTS = 100
 _ATTEMPT_STRIDE = 1 << 32  # repeated attempts do not take the draws of neighboring seeds
 _NO_ROWS = np.zeros(0, np.int64)
@@ -97,7 +96,7 @@ class Samples:
         """The seed of the partition, which also chooses the validation and the evaluated rows."""
         return self.origin.seed if self.origin else 0
 
-    def select_blocks(self, training: _Block, dropped: _Block, test: _Block) -> list[_Block]:
+    def select_blocks[Block](self, training: Block, dropped: Block, test: Block) -> list[Block]:
         """Return the blocks of the problem from which the copy takes rows, to copy no others."""
         if self.dropped is None:
             return [training]

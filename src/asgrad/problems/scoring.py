@@ -14,7 +14,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from copy import copy
 from numbers import Real
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 import numpy as np
 
@@ -22,7 +22,6 @@ from asgrad.errors import AsgradError, describe_error, short_repr
 from asgrad.kernels import is_builtin
 from asgrad.problems.score import MODEL_HINT, Score
 
-P = TypeVar("P")
 _LOCK = threading.RLock()  # the user's function need not be thread-safe
 _PROBE_NOISE = (2.0, 0.8, 0.4, 0.2)  # relative to the spread of perfect outputs
 
@@ -46,7 +45,7 @@ def scores_model(problem: Any) -> bool:
     return problem._own_metric is not None and problem._own_metric.response == "model"
 
 
-def with_score(problem: P, score: Score) -> P:
+def with_score[P](problem: P, score: Score) -> P:
     """Return a shallow copy of `problem` whose replays record `score`."""
     clone = copy_problem(problem)
     vars(clone)["_own_metric"] = score  # a user's class may be frozen
@@ -55,7 +54,7 @@ def with_score(problem: P, score: Score) -> P:
     return clone
 
 
-def copy_problem(problem: P) -> P:
+def copy_problem[P](problem: P) -> P:
     """Like `copy`, but without a user's `__getstate__` or `__getattr__`, which may prevent it."""
     if is_builtin(type(problem)):
         return copy(problem)

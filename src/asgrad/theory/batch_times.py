@@ -88,7 +88,7 @@ def _parse_speeds(breaks: ArrayLike, speeds: ArrayLike) -> tuple[np.ndarray, np.
     """Validate the break times and speeds, and return them as arrays."""
     try:
         breakpoints, rates = np.asarray(breaks, np.float64), np.asarray(speeds, np.float64)
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         raise ArgumentTypeError(
             "gathering_times: breaks and speeds must be numeric arrays, got "
             f"{short_repr(breaks)} and {short_repr(speeds)}."

@@ -39,9 +39,7 @@ def find_nonpositive_direction(matrix: sparse.csr_array) -> np.ndarray | None:
             break
         if begin == 0:
             return None
-        coupling = dense[front.size :, : front.size]
-        if front.size:  # older SciPy rejects empty arrays
-            coupling = linalg.solve_triangular(factor, coupling, lower=True)
+        coupling = linalg.solve_triangular(factor, dense[front.size :, : front.size], lower=True)
         update = dense[: front.size, : front.size] - coupling.T @ coupling
         eliminated.append((slice(begin, end), front, factor, coupling))
         end = begin

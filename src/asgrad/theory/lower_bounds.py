@@ -10,7 +10,6 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 from pathlib import Path
-from typing import TypeAlias
 
 import numpy as np
 from numpy.typing import ArrayLike
@@ -31,7 +30,7 @@ from asgrad.times import AnyTimes
 from asgrad.times.conditions import known_workers, parse_times
 from asgrad.trace import JobStatus
 
-_Times: TypeAlias = ArrayLike | AnyTimes | Path
+type _Times = ArrayLike | AnyTimes | Path
 
 _SOURCE = "Tyurin, Richtárik, arXiv 2305.12387"
 _SPEED = {
@@ -294,7 +293,7 @@ def _sort_times(times: _Times, n_workers: int | None) -> np.ndarray:
     """Validate the workers' mean times and return them sorted."""
     try:
         values = np.sort(np.asarray(times, np.float64).ravel())
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         first = times[0] if isinstance(times, tuple) else times  # conditions follow their model
         is_model = isinstance(first, str | Path | AnyTimes)
         values = np.sort(_estimate_means(times, n_workers)) if is_model else np.zeros(0)

@@ -78,7 +78,7 @@ def adapt_callback(callback: OnEvaluation | None) -> OnEvaluation | None:
         return None
     try:
         signature = inspect.signature(callback)
-    except (TypeError, ValueError):  # a built-in or extension function without a signature
+    except TypeError, ValueError:  # a built-in or extension function without a signature
         return lambda *values: callback(*values[:_N_POSITIONAL])
     parameters = signature.parameters.values()
     takes_any = any(parameter.kind is parameter.VAR_KEYWORD for parameter in parameters)

@@ -8,16 +8,12 @@ from dataclasses import dataclass, replace
 from functools import cache
 from typing import Any
 
-import numba
 import numpy as np
 import pytest
 
 import asgrad as ag
 
 pytestmark = pytest.mark.slow
-
-RETURNS = "return 0.5 * g: " if numba.version_info.short > (0, 61) else ""
-"""Older Numba versions do not report the line."""
 
 
 class Halved(ag.encoders.Encoder):
@@ -181,7 +177,7 @@ def returning(parameters, g, worker, draw, key, memory, scratch):
         (two_arguments, "function takes 2 arguments"),
         (allocating, "built-in function zeros"),
         (unknown, "Unknown attribute 'sign'"),
-        (returning, f"{RETURNS}it must modify its arrays in place and return nothing."),
+        (returning, "return 0.5 * g: it must modify its arrays in place and return nothing."),
     ],
 )
 def test_uncompilable_kernel_is_rejected(kernel, message, error_line):

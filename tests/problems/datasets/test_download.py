@@ -62,7 +62,7 @@ def test_download_failures_are_reported(server, monkeypatch, error_line):
         lambda: ag.problems.load("w7a")
     )
     monkeypatch.setitem(sys.modules, "pooch", None)
-    assert 'pip install "pooch>=1.8"' in error_line(lambda: ag.problems.load("w7a"))
+    assert 'pip install "pooch>=1.9"' in error_line(lambda: ag.problems.load("w7a"))
 
 
 def test_url_requires_matching_checksum(server, error_line):

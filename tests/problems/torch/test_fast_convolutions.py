@@ -82,7 +82,7 @@ def test_small_integers_give_exactly_the_derivatives_of_pytorch():
         outer = torch.randint(-2, 3, expected.shape).float()
         slopes = (torch.autograd.grad(result, leaves, outer) for result in (actual, expected))
         assert torch.equal(actual, expected)
-        assert all(map(torch.equal, *slopes))
+        assert all(map(torch.equal, *slopes, strict=True))
     assert n_recognized > N_TRIALS / 3
 
 

@@ -162,7 +162,6 @@ def test_autocast_matches_torch(one_thread):
     np.testing.assert_array_equal(ag.replay(run.trace, several, 0.1).models[:, 0], run.model)
 
 
-@pytest.mark.skipif(torch.__version__ < "2.6", reason="the layers also fail without asgrad")
 def test_padded_transformer_under_autocast():
     """PyTorch's encoder mixes dtypes when it removes padding in evaluation mode."""
 

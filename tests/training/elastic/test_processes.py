@@ -40,14 +40,14 @@ def test_beta_one_matches_ddp_bitwise(trained):
     """Only in process 0: with DDP, the others' running statistics see one more local batch."""
     for actual, expected in trained[0][0]:
         assert len(actual) >= 6
-        assert all(map(np.array_equal, actual, expected))
+        assert all(map(np.array_equal, actual, expected, strict=True))
 
 
 def test_processes_finish_with_same_model(trained):
     first, second = (both[1].copy() for both in trained)
-    assert all(map(np.array_equal, first.pop()[0], second.pop()[0]))
+    assert all(map(np.array_equal, first.pop()[0], second.pop()[0], strict=True))
     for (actual, result), (expected, _) in zip(first, second, strict=True):
-        assert all(map(np.array_equal, actual, expected))
+        assert all(map(np.array_equal, actual, expected, strict=True))
         assert (result.late[:, 0] > 0).any()  # process 1 sleeps between its layers
         consistency = result.consistency
         assert 0 < consistency.measured <= consistency.bound * (1 + 1e-3)

@@ -333,8 +333,8 @@ def test_gossip_keeps_its_limits_after_machine_loss(
     def lose_machine(step, now):
         if step == 3 and fake.capacity:
             fake.capacity = 0
-            for actor in fake.actors:
-                actor.die()
+            for handle in fake.actors:
+                handle.die()
 
     workers = ag.Ray(wait_timeout=wait_timeout, min_timeout=1.0)
     with pytest.warns(AsgradWarning) as caught:

@@ -36,6 +36,6 @@ def _stored_kind(folder: Path) -> object:
     try:
         with (folder / "run.json").open("rb") as file:
             metadata = json.loads(file.read(_MAX_BYTES))
-    except (OSError, ValueError, RecursionError):
+    except OSError, ValueError, RecursionError:
         return None
     return metadata.get("kind") if isinstance(metadata, dict) else None

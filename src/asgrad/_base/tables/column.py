@@ -77,7 +77,7 @@ class Column:
         """Whether the cells are numbers or can be written as text."""
         try:
             return self.plain is not None or self._encoded[0].validate(full=True) is None
-        except (pa.ArrowException, UnicodeError):
+        except pa.ArrowException, UnicodeError:
             return False
 
     def get_texts(self, rows: np.ndarray | slice = slice(None)) -> tuple[list[str], np.ndarray]:

@@ -14,11 +14,11 @@ from contextvars import ContextVar
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
-from typing import Any, TypeAlias
+from typing import Any
 
-Decisions: TypeAlias = dict[str, Any]
+type Decisions = dict[str, Any]
 """How one table was read, as a JSON object."""
-Readings: TypeAlias = dict[str, Decisions]
+type Readings = dict[str, Decisions]
 """The decisions on each table of a run, by the table's checksum."""
 
 TIMES_READINGS = "times_readings"

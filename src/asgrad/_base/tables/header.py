@@ -34,7 +34,7 @@ def is_header(first: list[str], below: Sequence[list[str]], fits: Fits) -> bool 
     rows = [row for row in below if row != first]
     # The required names may have been found among the values of a table without a header.
     is_named = fits(first)
-    if is_named and not any(any(map(eq, row, first)) and fits(row) for row in rows):
+    if is_named and not any(any(map(eq, row, first, strict=False)) and fits(row) for row in rows):
         return True
     width = max(map(len, rows), default=0)
     is_data = _is_data(first, [row + [""] * (width - len(row)) for row in rows])

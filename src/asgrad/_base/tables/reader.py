@@ -11,7 +11,7 @@ from contextlib import suppress
 from io import BytesIO, StringIO, TextIOWrapper
 from itertools import chain, islice
 from pathlib import Path
-from typing import Any, TypeAlias
+from typing import Any
 
 import numpy as np
 import pyarrow as pa
@@ -29,8 +29,8 @@ from asgrad._base.tables.typed_table import is_parquet, read_typed_table
 from asgrad._base.text_io import MAX_LINE_BYTES, read_text
 from asgrad.errors import AsgradError, pluralize, short_repr
 
-_Rows: TypeAlias = Iterator[tuple[int, list[str]]]  # the line and the cells of each row
-_Top: TypeAlias = list[tuple[int, list[str]]]
+type _Rows = Iterator[tuple[int, list[str]]]  # the line and the cells of each row
+type _Top = list[tuple[int, list[str]]]
 
 _SEPARATORS = {",": "commas", ";": "semicolons", "\t": "tabs", "|": "pipes", " ": "spaces"}
 _TOP_ROWS, _TOP_CELLS = 500, 50_000  # the part that is searched for the header

@@ -210,7 +210,7 @@ def with_interrupted(jobs: GossipJobs, outages: np.ndarray) -> GossipJobs:
     interrupted = GossipJobs(*(column[rows] for column in jobs))._replace(
         started=np.array(since), ended=never, done=never, lost=np.array(until)
     )
-    return GossipJobs(*map(np.append, jobs, interrupted))
+    return GossipJobs(*map(np.append, jobs, interrupted, strict=True))
 
 
 def make_mixings(

@@ -168,7 +168,7 @@ def _has_stepsizes(
     merged: Sequence[Any] = parse_grid(settings.stepsizes, settings.extra_stepsizes, asked)
     own = parse_method_grids(settings.stepsizes, recipes, asked)
     saved: Sequence[Any] = parse_grid(None, None, asked)
-    is_same = all(map(np.array_equal, merged, saved))
+    is_same = all(map(np.array_equal, merged, saved, strict=False))
     return is_same and own == asked.get("method_stepsizes", {})
 
 

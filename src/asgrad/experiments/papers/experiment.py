@@ -119,7 +119,7 @@ class Experiment:
             from asgrad.problems import networks
         except ImportError as error:
             raise AsgradError(
-                f'{self.name} requires PyTorch; run pip install "torch>=2.5".'
+                f'{self.name} requires PyTorch; run pip install "torch>=2.13".'
             ) from error
         return networks
 

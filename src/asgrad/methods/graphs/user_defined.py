@@ -95,7 +95,7 @@ class Weighted(Graph):
         numbers: np.ndarray
         try:
             numbers = np.zeros(()) if np.iscomplexobj(given) else np.asarray(given, np.float64)
-        except (TypeError, ValueError, OverflowError):
+        except TypeError, ValueError, OverflowError:
             numbers = np.zeros(())
         if numbers.size and numbers.ndim == 2 and numbers.shape[0] == numbers.shape[1]:
             numbers = _above_diagonal(numbers)

@@ -64,7 +64,7 @@ def get_sample_counts(problem: Problem) -> Sequence[int]:
         return cast(Sequence[int], counts)
     try:
         return [int(counts[worker]) for worker in range(problem.n_workers)] if len(counts) else ()
-    except (LookupError, TypeError, ValueError):  # a user's attribute with another meaning
+    except LookupError, TypeError, ValueError:  # a user's attribute with another meaning
         return ()
 
 

@@ -266,7 +266,7 @@ def _find_violation(part: HasKernel, buffers: KernelBuffers, model: ModelLayout)
         if not is_finite:
             return "produce finite values, including when step and delay are 0"
         results.append((np.array(output), memory))
-    if all(map(partial(np.array_equal, equal_nan=True), *results[1:])):
+    if all(map(partial(np.array_equal, equal_nan=True), *results[1:], strict=False)):
         return ""
     if not np.array_equal(parameters, buffers.parameters, equal_nan=True):
         return "not keep state in parameters; use memory (see n_blocks), or a StatefulStepsize"

@@ -109,7 +109,7 @@ def _warn_of_findings(component: object, what: str, trial: _Trial, hint: str) ->
 
 
 def _get_trial(
-    function: Callable, key: Hashable, run_steps: Callable[..., list], parameters: np.ndarray
+    function: Callable, key: tuple, run_steps: Callable[..., list], parameters: np.ndarray
 ) -> _Trial:
     """Compare the outputs of `run_steps(parameters, lanes)` for all lanes and for each alone.
 
@@ -173,7 +173,7 @@ def _run_part(
                 arguments = stepsizes[0], delay
         try:
             function(parameters, *arguments)
-        except (ValueError, OverflowError):
+        except ValueError, OverflowError:
             if index < len(_STEPS) - 1:
                 raise
             break  # unlike compiled code, Python cannot convert NaN to an integer

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from copy import copy
 from dataclasses import replace
-from typing import TypeVar
 
 import numpy as np
 
@@ -12,8 +11,6 @@ from asgrad.errors import AsgradError
 from asgrad.methods.parts.work.local_options import LocalOptions
 from asgrad.methods.recipes.base import Parts
 from asgrad.trace import Trace
-
-P = TypeVar("P", bound=Parts)
 
 
 def decays_by_trips(work: object) -> bool:
@@ -23,7 +20,7 @@ def decays_by_trips(work: object) -> bool:
     return work.decay_trips is not None
 
 
-def bind_trips(parts: P, trace: Trace) -> P:
+def bind_trips[P: Parts](parts: P, trace: Trace) -> P:
     """Return `parts` with the trips per step of `trace`, if its decay needs them."""
     if not decays_by_trips(parts.work) or trace.n_steps == 0:
         return parts

@@ -16,7 +16,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable, Mapping
-from typing import TYPE_CHECKING, Any, NamedTuple, TypeAlias
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
 
@@ -137,7 +137,7 @@ class Delays(NamedTuple):
         return cls(delays.size, summary.tau_max, summary.tau_c, delays, summary.wasted_share)
 
 
-AnyRun: TypeAlias = "Trace | Summary | Delays"
+type AnyRun = Trace | Summary | Delays
 
 
 def make_symbols(

@@ -39,9 +39,9 @@ def changes_result(component: object, claim: str, name: str, *arguments: object)
     try:
         original = getattr(owner, name)(component, *arguments)
         current = getattr(component, name)(*arguments)
-    except (AsgradError, ValueError):  # one of the classes rejects the settings
+    except AsgradError, ValueError:  # one of the classes rejects the settings
         return True
-    return len(original) != len(current) or not all(map(_is_same, original, current))
+    return len(original) != len(current) or not all(map(_is_same, original, current, strict=True))
 
 
 def inherits_unproved_theorems(provider: object, symbols: Symbols, run: AnyRun) -> bool:

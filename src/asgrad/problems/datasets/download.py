@@ -81,7 +81,7 @@ def _download_gunzipped(url: str, path: str, registry: object) -> None:
     archive.seek(0)
     try:
         content = gzip.GzipFile(fileobj=archive).read(_MAX_GUNZIPPED_BYTES)
-    except (gzip.BadGzipFile, EOFError, zlib.error):
+    except gzip.BadGzipFile, EOFError, zlib.error:
         content = b""  # fails the checksum
     Path(path).write_bytes(content)
 
@@ -95,7 +95,7 @@ def _retrieve(
         import pooch
     except ImportError as error:
         raise AsgradError(
-            f'data: downloading {name} requires pooch. Run pip install "pooch>=1.8", or {hint}.'
+            f'data: downloading {name} requires pooch. Run pip install "pooch>=1.9", or {hint}.'
         ) from error
     folder = pooch.os_cache("asgrad") / cached.parent
     try:

@@ -14,7 +14,6 @@ or if the row has three different far values.
 from __future__ import annotations
 
 import math
-from typing import TypeAlias
 
 import numpy as np
 
@@ -28,7 +27,7 @@ _MAX_APART, _MIN_CENTRAL = 0.02, 3  # the share on each side, and the distinct v
 _TAIL_WIDTHS = 3  # per interquartile range between the median and an end of the bulk
 
 
-Limits: TypeAlias = dict[str, list[float]]
+type Limits = dict[str, list[float]]
 """For some columns, the range of the values that are not far, and of those that are not extreme."""
 
 

@@ -102,7 +102,7 @@ def _to_array(where: str, samples: object, key: str) -> np.ndarray:
         raise AsgradError(f'{where}: "user_data" must hold the lists "x" and "y" for every user.')
     try:
         return np.array(values, np.float64)
-    except (TypeError, ValueError, OverflowError):
+    except TypeError, ValueError, OverflowError:
         raise AsgradError(
             f"{where}: {key} must hold numbers, equally many per sample, got "
             f"{short_repr(values[0])}. Convert text and image files to features first."

@@ -7,7 +7,6 @@ from collections.abc import Sequence
 from contextlib import suppress
 from itertools import count
 from pathlib import Path
-from typing import TypeAlias
 
 import numpy as np
 
@@ -32,7 +31,7 @@ from asgrad.problems.datasets.stored_preparation import get_stored_preparation
 from asgrad.problems.datasets.table import DataFrame, Table
 from asgrad.problems.datasets.table_options import TableOptions
 
-_Columns: TypeAlias = dict[str, np.ndarray]
+type _Columns = dict[str, np.ndarray]
 _LISTED = 8
 _CHOOSE = "exclude it with --drop, or confirm it with --features (drop= and features= in Python)"
 

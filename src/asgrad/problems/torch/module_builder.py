@@ -20,7 +20,7 @@ def is_builder(module: Any) -> bool:
     """Return True if `module` is a function or a class that can be called without arguments."""
     try:
         inspect.signature(module).bind()
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         return False
     return not isinstance(module, torch.nn.Module)
 

@@ -4,14 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from functools import wraps
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 import numpy as np
 
-_Method = TypeVar("_Method", bound=Callable[..., Any])
 
-
-def retries_in_own_dtype(method: _Method) -> _Method:
+def retries_in_own_dtype[Method: Callable[..., Any]](method: Method) -> Method:
     """Make a method of the model x repeat a failed call in the problem's dtype.
 
     Always converting x would change the stored scores of modules that support both dtypes.
@@ -34,4 +32,4 @@ def retries_in_own_dtype(method: _Method) -> _Method:
         result = method(self, np.asarray(x, self.dtype), *arguments, **options)
         return result.astype(dtype) if isinstance(result, np.ndarray) else result
 
-    return cast(_Method, call)
+    return cast(Method, call)

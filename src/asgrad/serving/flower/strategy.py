@@ -204,8 +204,8 @@ class Flower:
         """
         if find_spec("flwr") is None:
             raise AsgradError(
-                'Flower: the flwr package is required. Run pip install "flwr>=1.42" '
-                '"safetensors>=0.4.3".'
+                'Flower: the flwr package is required. Run pip install "flwr>=1.47" '
+                '"safetensors>=0.8".'
             )
         _complete_train_options(options, num_rounds, self.n_workers, evaluate_config is not None)
         _check_evaluate_fn(evaluate_fn)
@@ -269,7 +269,7 @@ def _check_evaluate_fn(evaluate: Any) -> None:
     check_callable("Flower", "evaluate_fn", evaluate)
     try:
         signature = inspect.signature(evaluate)
-    except (TypeError, ValueError):  # None, or a callable implemented in C
+    except TypeError, ValueError:  # None, or a callable implemented in C
         return
     try:
         signature.bind(0, None)

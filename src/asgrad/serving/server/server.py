@@ -380,7 +380,7 @@ class RunServer:
             folder, step = self._writer.folder, result.trace.n_steps
             try:
                 self._writer.write_model_files(session.final_model.save(folder, step, result.model))
-            except (AsgradError, OSError):
+            except AsgradError, OSError:
                 self._save(result, session)
 
     def _make_payload_writer(self, resumed: bool) -> DeltaWriter | None:

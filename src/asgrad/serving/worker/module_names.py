@@ -3,12 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from typing import TypeAlias
 
 import torch
 from torch.nn.parallel import DataParallel, DistributedDataParallel
 
-Tensors: TypeAlias = dict[str, torch.Tensor]
+type Tensors = dict[str, torch.Tensor]
 
 _WRAPPED = "_orig_mod", "_checkpoint_wrapped_module"  # torch.compile, activation checkpointing
 

@@ -16,7 +16,7 @@ import threading
 from collections.abc import Callable, Iterable
 from contextlib import ExitStack, suppress
 from dataclasses import dataclass
-from functools import cache, cached_property, lru_cache, reduce
+from functools import cache, lru_cache, reduce
 from types import CodeType, FunctionType, ModuleType
 from typing import Any, NamedTuple, NewType, ParamSpec
 from weakref import WeakKeyDictionary
@@ -219,8 +219,6 @@ def _reduce_code(item: Any, modules: dict[str, ModuleType]) -> Any:
     """Return the reduction of a kind of code that cloudpickle cannot send by value, or None."""
     if type(item) is CodeType:  # cloudpickle drops the file name, which errors and warnings show
         return marshal.loads, (marshal.dumps(item),)
-    if type(item) is cached_property:  # it has a lock in Python 3.11
-        return cached_property, (item.func,), {"attrname": item.attrname}
     if type(item) is _CACHED_FUNCTION and _is_sent(item, modules):
         return _make_cached, (item.__wrapped__, item.cache_parameters())
     if type(item) is WeakKeyDictionary:  # as in a function with `singledispatch`

@@ -142,7 +142,7 @@ def _collect_results(pipes: list[Connection], processes: list[BaseProcess]) -> l
         for rank in [pending.pop(pipe) for pipe in ready]:
             try:
                 succeeded, results[rank], traceback_text = pickle.loads(pipes[rank].recv_bytes())
-            except (EOFError, OSError):  # listed first: it caused the other failures
+            except EOFError, OSError:  # listed first: it caused the other failures
                 failures.insert(0, _make_exit_error(rank, processes[rank]))
                 continue
             if not succeeded:

@@ -116,7 +116,8 @@ def load_elastic_runs(folder: Path) -> StoredElasticRuns:
         for file, names in _TABLES.items():
             fields |= {name: tables[file][name].reshape(n_runs, -1)[i] for name in names}
         fields |= {name: fields[name].reshape(fields["steps"][-1], -1) for name in _TABLES[_ROUNDS]}
-        runs.append(ElasticResult(**fields | {"rule": parse_rule(str(folder), scalars["rule"])}))
+        fields["rule"] = parse_rule(str(folder), scalars["rule"])
+        runs.append(ElasticResult(**fields))
     return StoredElasticRuns(runs, config, metadata["problem"])
 
 

@@ -73,7 +73,7 @@ def test_missing_torch_gives_install_hint(monkeypatch, tmp_path, error_line):
     monkeypatch.delattr(problems, "networks", raising=False)
     monkeypatch.setitem(sys.modules, "asgrad.problems.networks", None)
     text = error_line(lambda: papers.reproduce(SMALL["elastic-cnn"], out=tmp_path / "run"))
-    assert text == 'elastic-cnn requires PyTorch; run pip install "torch>=2.5".'
+    assert text == 'elastic-cnn requires PyTorch; run pip install "torch>=2.13".'
 
 
 @pytest.mark.long

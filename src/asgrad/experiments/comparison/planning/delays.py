@@ -26,7 +26,7 @@ def measure_delay(
     recipe: Recipe, times: AnyTimes, n_workers: int, horizon: Horizon, n_jobs: int, seed: int
 ) -> float:
     """Return the mean delay of the first `n_jobs` jobs of a run; 0 if it takes no step."""
-    limits = horizon.limits | {"jobs": min(n_jobs, horizon.jobs or n_jobs)}
+    limits = horizon.limits_within(jobs=n_jobs)
     delays = simulate(recipe, times, n_workers=n_workers, **limits, seed=seed, force=True).delays
     return float(delays.mean()) if delays.size else 0.0
 
@@ -42,7 +42,7 @@ def find_busiest_count(
     """
     assert isinstance(recipe.method, MSync)
     size = recipe.method.m or n_workers
-    limits = horizon.limits | {"jobs": min(n_jobs, _N_ROUNDS * size, horizon.jobs or n_jobs)}
+    limits = horizon.limits_within(jobs=min(n_jobs, _N_ROUNDS * size))
     jobs = simulate(recipe, times, n_workers=n_workers, **limits, seed=seed, force=True).jobs
     has_arrived = np.isfinite(jobs.arrival_time)
     has_arrived &= ~np.isin(jobs.fate, [JobStatus.CANCELLED, JobStatus.LOST])

@@ -97,7 +97,7 @@ def simulate_pilot(plan: ComparisonPlan, scenario: str, recipe: Recipe) -> Trace
         plan.bind(scenario, recipe, plan.seeds[0]),
         plan.sized_times(scenario, recipe),
         n_workers=plan.n_workers,
-        **plan.horizon.limits | {"jobs": min(limit, plan.horizon.jobs or limit)},
+        **plan.horizon.limits_within(jobs=limit),
         seed=plan.seeds[0],
     )
 

@@ -42,7 +42,7 @@ def read_run(path: Path) -> Result | None:
     try:
         checksum, _, content = path.read_bytes().partition(b"\n")
         return _decode(content) if checksum == _compute_checksum(path, content) else None
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return None
 
 

@@ -154,7 +154,14 @@ class RidgeSearch(MethodSearch):
     def _match_tried(self, new: Candidate) -> Candidate:
         """Return the tried candidate that differs from `new` only by rounding, or else `new`."""
         for old in self._scores[1]:
-            if all(map(math.isclose, (*old.value, old.stepsize), (*new.value, new.stepsize))):
+            if all(
+                map(
+                    math.isclose,
+                    (*old.value, old.stepsize),
+                    (*new.value, new.stepsize),
+                    strict=False,
+                )
+            ):
                 return old
         return new
 

@@ -9,12 +9,9 @@ from __future__ import annotations
 from collections import defaultdict
 from dataclasses import replace
 from statistics import median
-from typing import TypeVar
 
 from asgrad.engine.replay import Status
 from asgrad.experiments.comparison.findings.records import Cell, ComparisonLike, Scenario
-
-_Comparison = TypeVar("_Comparison", bound=ComparisonLike)
 
 
 def find_faster_stepsizes(comparison: ComparisonLike, scenario: Scenario) -> dict[str, float]:
@@ -41,7 +38,7 @@ def _sort_key(cells: list[Cell]) -> tuple[float, bool]:
     return median(cell.times_to_target[0] for cell in cells), not cells[0].chosen
 
 
-def choose_fastest_stepsizes(comparison: _Comparison) -> _Comparison:
+def choose_fastest_stepsizes[Comparison: ComparisonLike](comparison: Comparison) -> Comparison:
     """Return a copy for display, in which the stepsizes of `find_faster_stepsizes` are chosen."""
     faster = {s.name: find_faster_stepsizes(comparison, s) for s in comparison.scenarios}
     cells = []

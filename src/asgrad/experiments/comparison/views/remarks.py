@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Iterable, Sequence
 from functools import wraps
-from typing import Any, ParamSpec, TypeVar
+from typing import Any
 
 from asgrad._base.notes import join_notes, with_advice
 from asgrad._base.settings import GIVEN, TUNED
@@ -24,8 +24,6 @@ from asgrad.experiments.comparison.verdicts.verdict import Ranking
 from asgrad.experiments.comparison.views.labels import get_scenario, rank_scenarios
 from asgrad.methods import Minibatch, Sync
 
-_P = ParamSpec("_P")
-_T = TypeVar("_T")
 _STEPSIZE = ("run", "stepsize")  # the role of its component in the setup record, and its name
 _TIE_HINT = "precise=True (--precise) can find smaller leads, at several times the cost."
 _OVER_SELECTION_HINT = (
@@ -86,11 +84,11 @@ def has_clients(comparison: ComparisonLike) -> bool:
     return "clients" in comparison.origin.get("identity", {})
 
 
-def with_client_names(draw: Callable[_P, _T]) -> Callable[_P, _T]:
+def with_client_names[**P, T](draw: Callable[P, T]) -> Callable[P, T]:
     """Decorate a function that names the methods of its first argument, a comparison."""
 
     @wraps(draw)
-    def named(*args: _P.args, **kwargs: _P.kwargs) -> _T:
+    def named(*args: P.args, **kwargs: P.kwargs) -> T:
         comparison: Any = args[0] if args else kwargs["comparison"]
         with client_names(has_clients(comparison)):
             return draw(*args, **kwargs)

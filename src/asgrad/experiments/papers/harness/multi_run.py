@@ -6,7 +6,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator
 from dataclasses import asdict, dataclass, field, fields
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, ClassVar, Generic, TypeVar
+from typing import TYPE_CHECKING, Any, ClassVar
 
 import numpy as np
 
@@ -29,15 +29,13 @@ if TYPE_CHECKING:
 
 _MEASURED = "measured.parquet"
 
-Case = TypeVar("Case")
-"""A frozen dataclass that configures one run."""
 
 RunMetrics = dict[str, np.ndarray]
 """Measurements of one run by name, with one entry per evaluated model."""
 
 
 @dataclass
-class MeasuredRuns(Generic[Case]):
+class MeasuredRuns[Case]:
     """Measurements of all runs of an experiment, by configuration."""
 
     measured: dict[Case, RunMetrics] = field(default_factory=dict)
@@ -53,8 +51,11 @@ class MeasuredRuns(Generic[Case]):
         return float(np.median([measure(run) for run in self.of(**filters)]))
 
 
-class MultiRunExperiment(Experiment, ABC, Generic[Case]):
-    """Base class of experiments that consist of many separate runs, not one `ag.compare` call."""
+class MultiRunExperiment[Case](Experiment, ABC):
+    """Base class of experiments that consist of many separate runs, not one `ag.compare` call.
+
+    `Case` is a frozen dataclass that configures one run.
+    """
 
     case_type: ClassVar[type]
     """The class of the run configurations."""
@@ -85,7 +86,7 @@ class MultiRunExperiment(Experiment, ABC, Generic[Case]):
         return []
 
 
-def measure_all(
+def measure_all[Case](
     experiment: MultiRunExperiment[Case],
     data: str,
     settings: str,

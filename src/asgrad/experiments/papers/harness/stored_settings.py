@@ -6,7 +6,7 @@ import tomllib
 from collections.abc import Collection, Mapping
 from dataclasses import asdict, fields, replace
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 from asgrad._base.limits import MAX_CONFIG_BYTES, read_limited
 from asgrad._base.migrations.papers import complete_settings
@@ -21,8 +21,6 @@ from asgrad.experiments.papers.experiment import Experiment
 _DESCRIPTIVE = ("experiment", "paper", "command")
 """The keys that do not affect the results of an experiment."""
 _NEW_FOLDER = "choose another folder with --out, or discard the run with --overwrite"
-
-E = TypeVar("E", bound=Experiment)
 
 
 def format_settings(experiment: Experiment, data: str | None) -> str:
@@ -57,7 +55,7 @@ def read_settings(path: Path) -> dict[str, Any]:
     return complete_settings(settings["experiment"], settings)
 
 
-def adopt_settings(
+def adopt_settings[E: Experiment](
     experiment: E, stored: Mapping[str, Any], given: Collection[str] = ()
 ) -> tuple[E, list[str]]:
     """Return `experiment` with the `stored` value of each setting that is not `given`.

@@ -81,7 +81,7 @@ def _draw_series(
     median = np.where(np.isfinite(series.median), series.median, np.nan)
     shift = _shift(canvas, i, selection, layout, method)
     moved = offset_copy(axes.transData, canvas.figure, x=shift, units="points")
-    options = {"linestyle": "none"} if is_category else {}
+    options: dict[str, Any] = {"linestyle": "none"} if is_category else {}
     (line,) = axes.plot(
         series.x, median, transform=moved, **canvas.style(i, selection, method) | options
     )

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import replace
-from typing import Any, TypeGuard, TypeVar
+from typing import Any, TypeGuard
 
 from asgrad._base.component import replace_keeping
 from asgrad._base.spec_parser import build_instance
@@ -11,7 +11,6 @@ from asgrad._base.specs import is_given, label, split
 from asgrad.errors import AsgradError
 from asgrad.methods.parts.schedules.warm_up_and_decay import Cosine, LinearDecay, StepDecay
 
-P = TypeVar("P")
 _N_INTERVALS = 3  # of a `StepDecay`, as in the usual drops after 30 and 60 of 90 epochs
 
 
@@ -25,7 +24,7 @@ def lacks_unit(schedule: object) -> bool:
     return is_decay(schedule) and schedule.by is None and is_given(schedule, "length")
 
 
-def with_default_length(
+def with_default_length[P](
     caller: str, parts: P, steps: int | None, seconds: float | None, stored: str = ""
 ) -> P:
     """Return `parts`, whose decay takes an omitted length from the limits of the run.

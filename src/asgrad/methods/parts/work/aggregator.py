@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import inspect
 from collections.abc import Sequence
 from dataclasses import dataclass, fields
 from typing import Any, ClassVar
@@ -12,7 +11,7 @@ import numpy as np
 from asgrad._base.component import replace_keeping
 from asgrad._base.defaults import DefaultFloat, DefaultInt, track_defaults
 from asgrad._base.specs import is_given
-from asgrad._base.subclasses import LAZILY
+from asgrad._base.subclasses import get_annotated_names
 from asgrad.errors import AsgradError
 from asgrad.methods.parts.work.estimator import Estimator
 from asgrad.methods.parts.work.local_steps import LocalSteps
@@ -74,7 +73,7 @@ class Aggregator(LocalSteps, Estimator):
     _client_options = _OPTIONS
 
     def __init_subclass__(cls, **options: Any) -> None:
-        if taken := sorted(_RESERVED & {*vars(cls), *inspect.get_annotations(cls, **LAZILY)}):
+        if taken := sorted(_RESERVED & {*vars(cls), *get_annotated_names(cls)}):
             raise AsgradError(
                 f"{cls.__name__}: {taken[0]} belongs to the clients, whose local steps are built "
                 "in; choose another name, set their options with ag.Clients, or subclass "
