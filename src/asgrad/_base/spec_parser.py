@@ -21,6 +21,7 @@ from asgrad.errors import (
     unknown_name_error,
 )
 
+_TEXT_TYPES = (str, str | None, "str", "str | None")
 _ACCEPTED_TYPES: dict[Any, tuple[str, Any]] = {
     "int": ("an integer", int),
     "float": ("a number", int | float),
@@ -94,7 +95,7 @@ def _parse_arguments(kind: str, package: ModuleType, text: str, cls: type) -> di
     name, _, arguments = text.partition(":")
     name, prefix = name.strip(), f"{kind} {short_repr(text)}"
     defaults = {field.name: field_default(field) for field in get_fields(cls)}
-    strings = [field.name for field in get_fields(cls) if field.type in (str, "str", "str | None")]
+    strings = [field.name for field in get_fields(cls) if field.type in _TEXT_TYPES]
     items = [item.strip() for item in split(arguments, ",") if item.strip()]
     if items and not defaults:
         hint = "" if dataclasses.is_dataclass(cls) else "; make the class a dataclass"
