@@ -7,14 +7,13 @@ and tuned momentum or none. Of each forty, the last sixteen have a batch size of
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import Any, TypeVar
+from typing import Any
 
 import numpy as np
 from scipy.ndimage import median_filter
 
 import asgrad as ag
 
-T = TypeVar("T")
 N_ROWS = 256
 STEADY_TIMES = ["linear", "stragglers:share=0.25,slowdown=3", "stragglers:share=0.5,slowdown=5"]
 RANDOM_TIMES = {"exponential:1": 1, "exponential:scale=sqrt": 1, "gamma:scale=sqrt,k=4": 4}
@@ -45,7 +44,7 @@ def draw_setting(number: int, **changes: Any) -> Setting:
     """Return the setting with this `number`. The `changes` replace arguments of its problem."""
     rng = np.random.default_rng(number)
 
-    def pick(*values: T) -> T:
+    def pick[T](*values: T) -> T:
         return values[rng.integers(len(values))]
 
     is_iid, is_steady, tunes_momentum = (bool(number >> bit & 1) for bit in range(3))

@@ -2,14 +2,13 @@
 
 from __future__ import annotations
 
-from typing import Any, TypeVar
+from typing import Any
 
 import numpy as np
 
 import asgrad as ag
 from bench.tuning_losses.own_methods import Damping, Fading, Pooling
 
-T = TypeVar("T")
 TWO_RATES, OWN = "two-rates", "own"
 _METHODS = {  # each with whether it has local steps, and whether its momentum is tuned
     TWO_RATES: [
@@ -36,7 +35,7 @@ def draw_setting(row: str, number: int) -> dict[str, Any]:
     """Return the arguments of `compare` without a target. Two of three numbers use the digits."""
     rng = np.random.default_rng(number)
 
-    def pick(*values: T) -> T:
+    def pick[T](*values: T) -> T:
         return values[rng.integers(len(values))]
 
     method, is_local, tunes_momentum = _METHODS[row][number % len(_METHODS[row])]

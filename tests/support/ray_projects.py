@@ -366,3 +366,23 @@ def slope(): return TABLE.sum() + Scale.size
 """,
     before="Path('FOLDER/table').write_text('2 3')\npatch.setenv('STUDY_TABLE', 'FOLDER/table')",
 )
+project(
+    "deferred_annotations",
+    model="""
+import threading
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, NamedTuple
+if TYPE_CHECKING:
+    from pandas import Series
+type Tree[T] = T | list[Tree[T]] | Series
+LOCK = threading.Lock()
+@dataclass
+class Node:
+    value: Tree[float]
+    parent: Node | None = None
+class Pair(NamedTuple):
+    first: Series
+def add[T: Series, *Rest](x: T, *rest: *Rest) -> Series: return x + sum(rest)
+def slope() -> Tree[float]: return add(Node(3).value, Pair(4).first)
+""",
+)

@@ -12,6 +12,7 @@ from collections.abc import Iterable
 from dataclasses import fields, is_dataclass, replace
 from typing import Any, NamedTuple, Protocol
 
+from asgrad._base.annotations import get_signature
 from asgrad._base.specs import (
     PASSED,
     SHOWN,
@@ -81,7 +82,7 @@ class ComponentType(type(Protocol)):  # type: ignore[misc]
         constructor = cls.__new__ if cls.__init__ is object.__init__ else cls.__init__
         if constructor is object.__new__:
             return inspect.Signature()
-        signature = inspect.signature(constructor)
+        signature = get_signature(constructor)
         return signature.replace(parameters=list(signature.parameters.values())[1:])
 
 
@@ -132,7 +133,7 @@ def find_assigned(component: Any) -> dict[str, Any]:
 
 def can_set(component: Any, name: str) -> bool:
     """Return True if the constructor of `component` accepts the field `name`."""
-    parameters = inspect.signature(type(component)).parameters
+    parameters = get_signature(type(component)).parameters
     return name in parameters or any(p.kind is p.VAR_KEYWORD for p in parameters.values())
 
 
@@ -163,7 +164,7 @@ def _repeat_call(component: Any, changes: dict[str, object]) -> Any:
     """Call a constructor that has other parameters than the fields again, with `changes`."""
     cls, attributes = type(component), vars(component)
     arguments, options = attributes[CONSTRUCTION].call
-    parameters = inspect.signature(cls).parameters.values()
+    parameters = get_signature(cls).parameters.values()
     names = [each.name for each in parameters if each.kind is each.POSITIONAL_OR_KEYWORD]
     if len(arguments) <= len(names):
         arguments, options = (), dict(zip(names, arguments, strict=False)) | options

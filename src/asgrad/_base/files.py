@@ -7,7 +7,6 @@ partial write never appears under the final name. `atomic_folders` does the same
 from __future__ import annotations
 
 import errno
-import inspect
 import json
 import os
 import secrets
@@ -206,9 +205,8 @@ def read_arrays(path: Path, checksum: int | None = None) -> dict[str, np.ndarray
         if checksum is not None and _file_checksum(path) != checksum:
             raise AsgradError(f"{path} is damaged: checksum mismatch.")
         # The default backend maps the file, which doubles the resident memory while loading.
-        has_backends = "backend" in inspect.signature(load_file).parameters and os.name == "posix"
         arrays: dict[str, np.ndarray] = (
-            load_file(path, backend="pread") if has_backends else load_file(path)
+            load_file(path, backend="pread") if os.name == "posix" else load_file(path)
         )
     except AsgradError:
         raise

@@ -6,11 +6,11 @@ Mere similarity gives none, because `n_jobs` resembles `jobs`, which runs with a
 
 from __future__ import annotations
 
-import inspect
 from collections.abc import Callable, Collection, Iterable
 from functools import wraps
 from typing import Any, cast
 
+from asgrad._base.annotations import get_signature
 from asgrad._base.progress import public_call
 
 _STEPSIZE = ("lr", "learning_rate", "step_size", "stepsize", "stepsizes")
@@ -91,7 +91,7 @@ def explains_arguments[T: Callable[..., Any]](function: T) -> T:
     It adds a frame, which a warning's `stacklevel` must count. That frame also applies
     `progress=False` to the notice of compilation.
     """
-    signature = inspect.signature(function)
+    signature = get_signature(function)
     parameters = {key: p for key, p in signature.parameters.items() if key not in ("self", "cls")}
     positional = [name for name, p in parameters.items() if p.kind != p.KEYWORD_ONLY]
     shown = [*positional, "..."] if positional else [f"{name}=..." for name in parameters]

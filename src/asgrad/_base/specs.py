@@ -15,10 +15,10 @@ from typing import Any
 
 import numpy as np
 
+from asgrad._base.annotations import get_annotated_names
 from asgrad._base.defaults import get_marked, is_default
 from asgrad._base.private_text import has_secret, is_private, tag_text
 from asgrad._base.subclasses import (
-    get_annotated_names,
     get_base_package,
     get_user_classes,
     has_inherited_name,

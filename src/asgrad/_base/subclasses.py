@@ -9,7 +9,6 @@ import inspect
 import re
 import sys
 from abc import ABC
-from annotationlib import Format, get_annotations
 from collections.abc import Collection, Iterable, Iterator
 from types import CodeType
 from weakref import WeakSet
@@ -53,11 +52,6 @@ _PACKAGE = re.compile(
 """Matches the start of a module's name: the package that lists the classes of its kind."""
 _SHADOWED: WeakSet[type] = WeakSet()
 """The classes that `warn_of_builtin_name` has reported."""
-
-
-def get_annotated_names(cls: type) -> set[str]:
-    """Return the names that the body of `cls` annotates, even with types that are undefined."""
-    return set(get_annotations(cls, format=Format.FORWARDREF))
 
 
 def get_user_classes(cls: type) -> list[type]:

@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-import inspect
 from collections.abc import Mapping, Sequence
 from dataclasses import is_dataclass
 from typing import Any
 
+from asgrad._base.annotations import get_signature
 from asgrad._base.name_hints import check_keywords
 from asgrad._base.settings import describe_object, to_plain
 from asgrad.kernels import is_builtin
@@ -20,7 +20,7 @@ def remember_arguments(problem: object, arguments: Sequence, options: Mapping[st
     owner: Any = next(cls for cls in type(problem).__mro__ if "__init__" in vars(cls))
     if not (is_builtin(owner) and (arguments or options)):  # copies are created without any
         return
-    parameters = inspect.signature(owner.__init__).parameters
+    parameters = get_signature(owner.__init__).parameters
     _, *names = parameters
     if all(parameter.kind != parameter.VAR_KEYWORD for parameter in parameters.values()):
         check_keywords(type(problem).__name__, list(options), names)

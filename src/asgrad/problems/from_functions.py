@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import inspect
 import re
 from collections.abc import Callable
 from typing import Any
@@ -10,6 +9,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import ArrayLike
 
+from asgrad._base.annotations import get_signature
 from asgrad._base.notes import with_advice
 from asgrad.errors import (
     ArgumentTypeError,
@@ -58,7 +58,7 @@ class FunctionProblem(Problem):
             if not _accepts(options[name], "x"):
                 raise ArgumentTypeError(
                     f"Problem: {name} must take one argument, the model x, got "
-                    f"{inspect.signature(options[name])}."
+                    f"{get_signature(options[name])}."
                 )
         self._job_names = _select_job_names(options["gradient"])
         self.n_workers = check_integer("Problem", "n_workers", options["n_workers"], minimum=1)
@@ -122,7 +122,7 @@ class FunctionProblem(Problem):
 def _select_job_names(gradient: Callable[..., Any]) -> tuple[str, ...] | None:
     """Return those of worker, draw and rng that `gradient` names; None if it needs all in order."""
     try:
-        parameters = inspect.signature(gradient).parameters
+        parameters = get_signature(gradient).parameters
     except ValueError:  # implemented in C
         return ()
     takes_all = any(item.kind is item.VAR_KEYWORD for item in parameters.values())
@@ -136,7 +136,7 @@ def _select_job_names(gradient: Callable[..., Any]) -> tuple[str, ...] | None:
         return None
     raise ArgumentTypeError(
         "Problem: gradient must take the model x, and then any of the parameters worker, draw and "
-        f"rng under these names, got {inspect.signature(gradient)}."
+        f"rng under these names, got {get_signature(gradient)}."
     )
 
 
@@ -145,7 +145,7 @@ def _describe_doubt(
 ) -> str:
     """Return a warning if `gradient` may not get the arguments that it expects, or else ""."""
     try:
-        parameters = list(inspect.signature(gradient).parameters.values())[1:]
+        parameters = list(get_signature(gradient).parameters.values())[1:]
     except ValueError:  # implemented in C
         return ""
     names = [item.name for item in parameters]
@@ -172,7 +172,7 @@ def _describe_doubt(
 def _accepts(function: Callable[..., Any], *arguments: object, **keywords: object) -> bool:
     """Return True unless the signature of `function` rejects these arguments."""
     try:
-        inspect.signature(function).bind(*arguments, **keywords)
+        get_signature(function).bind(*arguments, **keywords)
     except TypeError:
         return False
     except ValueError:  # implemented in C

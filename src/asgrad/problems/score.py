@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-import inspect
 from collections.abc import Callable, Container
 from contextlib import suppress
 from dataclasses import KW_ONLY, dataclass, field
 from typing import Any
 
+from asgrad._base.annotations import get_signature
 from asgrad.errors import (
     ArgumentTypeError,
     AsgradError,
@@ -159,5 +159,5 @@ def _get_default_response(function: Callable[..., Any], name: str) -> str | None
     """Return the response that `function` needs by convention; None if the problem decides."""
     names = [name]
     with suppress(TypeError, ValueError):  # implemented in C
-        names += inspect.signature(function).parameters
+        names += get_signature(function).parameters
     return next((_RESPONSE_BY_NAME[each] for each in names if each in _RESPONSE_BY_NAME), None)

@@ -7,7 +7,6 @@ carries it: the original is redrawn, replayed and scored, since a user's class m
 
 from __future__ import annotations
 
-import inspect
 import math
 import threading
 from collections.abc import Callable
@@ -18,6 +17,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
+from asgrad._base.annotations import get_signature
 from asgrad.errors import AsgradError, describe_error, short_repr
 from asgrad.kernels import is_builtin
 from asgrad.problems.score import MODEL_HINT, Score
@@ -76,7 +76,7 @@ def is_from_sklearn(score: Score) -> bool:
 def names_problem(score: Score) -> bool:
     """Return True if the function's first parameter is called `problem`."""
     with suppress(TypeError, ValueError):  # it has no signature
-        return list(inspect.signature(score.function).parameters)[:1] == ["problem"]
+        return list(get_signature(score.function).parameters)[:1] == ["problem"]
     return False
 
 

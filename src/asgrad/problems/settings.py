@@ -8,6 +8,7 @@ from contextlib import suppress
 from dataclasses import is_dataclass
 from typing import Any
 
+from asgrad._base.annotations import get_signature
 from asgrad._base.component import find_assigned
 from asgrad._base.private_text import HIDDEN, is_tag
 from asgrad._base.settings import (
@@ -120,7 +121,7 @@ def make_checksum(digest: str) -> Setting:
 def _get_defaults(cls: Any) -> dict[str, Any]:
     """Return the default of each named parameter of the constructor of `cls`."""
     with suppress(TypeError, ValueError):  # implemented in C
-        _, *parameters = inspect.signature(cls.__init__).parameters.values()
+        _, *parameters = get_signature(cls.__init__).parameters.values()
         named = (p for p in parameters if p.kind not in (p.VAR_POSITIONAL, p.VAR_KEYWORD))
         return {parameter.name: parameter.default for parameter in named}
     return {}

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import inspect
 import math
 from collections.abc import Callable, Mapping
 from contextlib import suppress
@@ -10,6 +9,7 @@ from typing import Any
 
 import numpy as np
 
+from asgrad._base.annotations import get_signature
 from asgrad.errors import ArgumentTypeError, as_number, short_repr
 
 OnEvaluation = Callable[..., Any]
@@ -77,7 +77,7 @@ def adapt_callback(callback: OnEvaluation | None) -> OnEvaluation | None:
     if callback is None:
         return None
     try:
-        signature = inspect.signature(callback)
+        signature = get_signature(callback)
     except TypeError, ValueError:  # a built-in or extension function without a signature
         return lambda *values: callback(*values[:_N_POSITIONAL])
     parameters = signature.parameters.values()

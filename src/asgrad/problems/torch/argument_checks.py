@@ -11,6 +11,7 @@ import torch
 from torch.nn.parameter import is_lazy
 from torch.utils.data import IterableDataset
 
+from asgrad._base.annotations import get_signature
 from asgrad._base.limits import check_worker_count
 from asgrad.errors import ArgumentTypeError, AsgradError, check_integer, short_repr
 from asgrad.problems.split import default_n_workers
@@ -163,7 +164,7 @@ def takes_targets(augment: Callable[..., Any] | None) -> bool:
     if augment is None:
         return False
     try:
-        signature = inspect.signature(getattr(augment, "forward", augment))
+        signature = get_signature(getattr(augment, "forward", augment))
     except ValueError:  # no signature, as for C functions
         return False
     kinds = {parameter.kind for parameter in signature.parameters.values()}

@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-import inspect
 from collections.abc import Callable
 from typing import Any
 
 import numpy as np
 import torch
 
+from asgrad._base.annotations import get_signature
 from asgrad.errors import AsgradError, check_integer, describe_error, short_repr
 from asgrad.problems.torch.flat_module import as_array
 from asgrad.problems.torch.global_rng import count_seeded_devices, register_device, seed_global_rngs
@@ -19,7 +19,7 @@ ModuleBuilder = Callable[[], torch.nn.Module]
 def is_builder(module: Any) -> bool:
     """Return True if `module` is a function or a class that can be called without arguments."""
     try:
-        inspect.signature(module).bind()
+        get_signature(module).bind()
     except TypeError, ValueError:
         return False
     return not isinstance(module, torch.nn.Module)

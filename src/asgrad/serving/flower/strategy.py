@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import inspect
 import signal
 from collections.abc import Callable, Mapping
 from contextlib import AbstractContextManager, nullcontext
@@ -15,6 +14,7 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
+from asgrad._base.annotations import get_signature
 from asgrad._base.limits import check_worker_count
 from asgrad._base.system import on_ctrl_c
 from asgrad.errors import (
@@ -247,7 +247,7 @@ def _complete_train_options(
     options: dict[str, Any], num_rounds: int | None, n_workers: int, clients_evaluate: bool
 ) -> None:
     """Check the `options` that `Flower.start` passes to `train`, and add Flower's defaults."""
-    known = inspect.signature(train).parameters.keys() - _RESERVED
+    known = get_signature(train).parameters.keys() - _RESERVED
     if "timeout" in options:
         raise AsgradError(
             "Flower: start takes no timeout, because there are no rounds to wait for. "
@@ -268,7 +268,7 @@ def _check_evaluate_fn(evaluate: Any) -> None:
     """Raise if the user's `evaluate_fn` cannot be called with a step and the model's arrays."""
     check_callable("Flower", "evaluate_fn", evaluate)
     try:
-        signature = inspect.signature(evaluate)
+        signature = get_signature(evaluate)
     except TypeError, ValueError:  # None, or a callable implemented in C
         return
     try:

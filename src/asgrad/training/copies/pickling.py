@@ -5,7 +5,6 @@ A function or class travels with the global variables that it reads, and a modul
 
 from __future__ import annotations
 
-import inspect
 import io
 import marshal
 import os
@@ -13,16 +12,18 @@ import pickle
 import random
 import sys
 import threading
+from annotationlib import Format, ForwardRef, call_evaluate_function
 from collections.abc import Callable, Iterable
 from contextlib import ExitStack, suppress
 from dataclasses import dataclass
-from functools import cache, lru_cache, reduce
+from functools import cache, lru_cache, partial, reduce
 from types import CodeType, FunctionType, ModuleType
-from typing import Any, NamedTuple, NewType, ParamSpec
+from typing import Any, NamedTuple, NewType, ParamSpec, TypeAliasType, TypeVar, TypeVarTuple
 from weakref import WeakKeyDictionary
 
 import numpy as np
 
+from asgrad._base.annotations import get_signature, with_readable_annotations
 from asgrad._base.copy_error import CopyError
 from asgrad.errors import describe_error
 from asgrad.kernels.compiler import is_builtin
@@ -32,7 +33,7 @@ from asgrad.training.copies.shared_buffers import SharedBuffers
 
 
 def _get_errstate_default() -> object:
-    return inspect.signature(np.errstate).parameters["call"].default  # compared by identity
+    return get_signature(np.errstate).parameters["call"].default  # compared by identity
 
 
 MAX_COPIED_BYTES = 64_000_000
@@ -191,6 +192,8 @@ def _make_pickler(base: Any, has_ids: bool) -> Any:
             reduction = _PER_PROCESS.get(id(item)) or self._replace(item)
             if reduction := reduction or _reduce_code(item, self._modules):
                 return reduction
+            if type(item) is FunctionType and _is_sent(item, self._modules):
+                item = with_readable_annotations(item)
             reduction = super().reducer_override(item)
             if reduction is NotImplemented or not (library := _find_decorator(item, self._modules)):
                 return reduction
@@ -225,8 +228,15 @@ def _reduce_code(item: Any, modules: dict[str, ModuleType]) -> Any:
         return WeakKeyDictionary, (dict(item),)
     if type(item) is NewType and _is_sent(item, modules):
         return NewType, (item.__name__, item.__supertype__)
-    if type(item) is ParamSpec:
-        return ParamSpec, (item.__name__,)
+    if type(item) is ForwardRef:  # it holds all variables of its module
+        return ForwardRef, (item.__forward_arg__,)
+    # A type parameter's bound and an alias's value may be undefined or recursive.
+    is_parameter = type(item) is TypeVar and item.__infer_variance__
+    if is_parameter or type(item) in (ParamSpec, TypeVarTuple):
+        return type(item), (item.__name__,)
+    if type(item) is TypeAliasType and item.__module__ in ("__main__", *modules):
+        text = call_evaluate_function(item.evaluate_value, Format.STRING)
+        return partial(TypeAliasType, type_params=item.__type_params__), (item.__name__, text)
     return reduce_compiled(item, lambda function: _is_sent(function, modules))
 
 

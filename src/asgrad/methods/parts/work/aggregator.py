@@ -8,10 +8,10 @@ from typing import Any, ClassVar
 
 import numpy as np
 
+from asgrad._base.annotations import get_annotated_names
 from asgrad._base.component import replace_keeping
 from asgrad._base.defaults import DefaultFloat, DefaultInt, track_defaults
 from asgrad._base.specs import is_given
-from asgrad._base.subclasses import get_annotated_names
 from asgrad.errors import AsgradError
 from asgrad.methods.parts.work.estimator import Estimator
 from asgrad.methods.parts.work.local_steps import LocalSteps
