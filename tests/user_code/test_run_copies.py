@@ -3,7 +3,7 @@
 import pickle
 import queue
 import threading
-from collections import Counter, defaultdict
+from collections import Counter, defaultdict, deque
 from dataclasses import dataclass, field
 from functools import partial
 from types import SimpleNamespace
@@ -100,6 +100,41 @@ def test_aliases_and_sentinels_keep_their_meaning():
         assert simulate(method).contributions.weight.tolist() == [1, 2, 3]
     assert not seen
     assert method.last_run.limit is unset
+
+
+class Slotted:
+    __slots__ = ("function",)
+
+    def __init__(self, function):
+        self.function = function
+
+
+HOLDERS = {
+    "list": (lambda f: [[f]], lambda held: held[0][0]),
+    "tuple": (lambda f: {"key": (0, (f,))}, lambda held: held["key"][1][0]),
+    "set": (lambda f: {f}, lambda held: next(iter(held))),
+    "deque": (lambda f: deque([f]), lambda held: held[0]),
+    "attribute": (lambda f: SimpleNamespace(function=f), lambda held: held.function),
+    "slot": (Slotted, lambda held: held.function),
+    "partial": (partial, lambda held: held.func),
+    "argument": (lambda f: partial(print, f), lambda held: held.args[0]),
+    "keyword": (lambda f: partial(print, file=f), lambda held: held.keywords["file"]),
+}
+
+
+@pytest.mark.quick
+@pytest.mark.parametrize("holder", HOLDERS)
+@pytest.mark.parametrize("is_builtin", [False, True])
+def test_nested_function_uses_the_state_of_the_copy(holder, is_builtin):
+    hold, find = HOLDERS[holder]
+    seen = []
+    push = seen.append if is_builtin else lambda value: seen.append(value)
+    method = Decaying(seen=seen, held=hold(push))
+    method.weight = lambda: find(method.held)(0) or len(method.seen)
+    for _ in range(2):
+        assert simulate(method).contributions.weight.tolist() == [1, 2, 3]
+    assert not seen
+    assert find(method.held) is push
 
 
 def test_copy_does_not_close_a_helpers_file(tmp_path):

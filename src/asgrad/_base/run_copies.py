@@ -15,6 +15,7 @@ from numba.extending import is_jitted
 
 from asgrad._base.component import ASSIGNED, CONSTRUCTION, RUNS, Component, Runs
 from asgrad._base.contents import GENERATORS
+from asgrad._base.function_copies import get_replacement, replace_functions
 from asgrad.errors import AsgradError
 
 _PLAIN = {bool, int, float, str, type(None), np.float64, np.int64}
@@ -66,6 +67,7 @@ def copy_deeply[T](component: T, *, shares_generators: bool = True) -> T:
     vars(clone).update({name: copier.copy(value) for name, value in attributes.items()})
     for name, value in slots.items():
         object.__setattr__(clone, name, copier.copy(value))
+    copier.finish()
     return clone
 
 
@@ -90,6 +92,7 @@ class _Copier:
         self._found: dict[int, Any] = {id(original): original}
         self._opaque: list[object] = []
         """The outermost objects of libraries. Each is copied or shared as a whole."""
+        self._has_functions = False
 
     def prepare(self, values: list[object]) -> None:
         """Decide which objects within `values` are shared, and redirect functions to the copies."""
@@ -102,14 +105,21 @@ class _Copier:
         for value in found:  # such as `self.push = self.queue.append`
             if type(value) is BuiltinMethodType and id(value.__self__) in self._found:
                 self._memo[id(value)] = getattr(self.copy(value.__self__), value.__name__)
+                self._has_functions = True
         for cell, value in cells:
             cell.cell_contents = self.copy(value)
+            self._has_functions = True
+
+    def finish(self) -> None:
+        """Put the redirected functions into the copies."""
+        if self._has_functions:  # visiting a large table would take longer than copying it
+            replace_functions(self._memo)
 
     def copy(self, value: Any) -> Any:
         """Return the copy of `value`, or `value` itself if it cannot be copied."""
         size = len(self._memo)
         try:
-            return deepcopy(value, self._memo)
+            return get_replacement(deepcopy(value, self._memo), self._memo)
         except Exception:  # it holds a lock, a connection or the like
             while len(self._memo) > size:  # these copies may be incomplete
                 self._memo.popitem()

@@ -78,7 +78,8 @@ def _copy(value: Any, memo: dict[int, Any]) -> Any:
     if id(value) in memo or isinstance(value, ModuleType):
         return memo.get(id(value), value)
     if isinstance(value, partial):
-        _copy(value.func, memo)  # `deepcopy` then finds it in the memo
+        arguments, keywords = deepcopy((value.args, value.keywords), memo)
+        return partial(_copy(value.func, memo), *arguments, **keywords)
     if not isinstance(value, FunctionType):
         return deepcopy(value, memo)
     originals = value.__closure__ or ()
