@@ -91,13 +91,16 @@ def launch(
                 processes.append(
                     context.Process(target=_run, args=call, name=_PROCESS_NAME, daemon=True)
                 )
-                processes[-1].start()
+                try:
+                    processes[-1].start()
+                except BrokenPipeError as error:  # it has exited already
+                    raise _make_start_error(rank) from error
                 child_end.close()
 
         try:
             with ThreadPoolExecutor(1) as thread:  # Ctrl-C cannot interrupt this thread mid-start
                 thread.submit(start).result()
-            for pipe in pipes:  # not as arguments: Process.start hangs if a child dies early
+            for pipe in pipes:  # as arguments, the processes would have to start one by one
                 with suppress(OSError):
                     pipe.send_bytes(payload)
             return _collect_results(pipes, processes)
@@ -154,14 +157,19 @@ def _collect_results(pipes: list[Connection], processes: list[BaseProcess]) -> l
     return [results[rank] for rank in range(len(pipes))]
 
 
+def _make_start_error(rank: int) -> AsgradError:
+    """Return the error for a process that exited before it could report an error itself."""
+    return AsgradError(
+        f"launch: process {rank} could not import the main script; call launch under `if "
+        '__name__ == "__main__":`.'
+    )
+
+
 def _make_exit_error(rank: int, process: BaseProcess) -> AsgradError:
     """Return the error for a process that exited without sending a result."""
     process.join()
     code = process.exitcode or 0
     if code == 1:  # failures after start-up are sent through the pipe
-        return AsgradError(
-            f"launch: process {rank} could not import the main script; call launch under `if "
-            '__name__ == "__main__":`.'
-        )
+        return _make_start_error(rank)
     cause = f"by {signal.Signals(-code).name}" if code < 0 else f"with exit code {code}"
     return AsgradError(f"launch: process {rank} was terminated {cause} before it finished.")

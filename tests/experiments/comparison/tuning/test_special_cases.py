@@ -146,7 +146,8 @@ def test_result_depends_on_no_other_method_and_resumes(tmp_path):
     fresh = compare(["pure", "m-sync", "ssp"]).tuning
     assert any(NO_LIMIT in trial.recipe for trial in alone.trials)
     for other in (both, fresh):
-        assert [trial for trial in other.trials if trial.method == "ssp"] == alone.trials
+        trials = [trial for trial in other.trials if trial.method == "ssp"]
+        assert repr(trials) == repr(alone.trials)  # a diverged trial holds NaN
 
 
 @pytest.mark.parametrize(
