@@ -11,7 +11,7 @@ import torch
 from torch.utils.data import DataLoader, IterableDataset, random_split
 
 import asgrad as ag
-from asgrad.serving.worker.reseeding import find_loaders, reseed_own_seeds
+from asgrad.serving.worker.reseeding import find_loaders, reseed_except_splits, reseed_own_seeds
 
 pytestmark = pytest.mark.slow
 
@@ -48,6 +48,16 @@ def test_generators_differ_but_the_split_does_not(serve):
     torch.manual_seed(0)
     torch.nn.Linear(1, 1)  # draws from the generator, as in the script
     assert first[1] == second[1] == random_split(range(100), [80, 20])[1].indices
+
+
+def test_worker_that_was_left_open_does_not_change_the_split():
+    torch.manual_seed(0)
+    expected = random_split(range(100), [80, 20])[1].indices
+    with reseed_except_splits(1):  # as after an error in a notebook
+        torch.manual_seed(0)
+        with reseed_except_splits(2):
+            assert random_split(range(100), [80, 20])[1].indices == expected
+    assert torch.utils.data.dataset.randperm is torch.randperm
 
 
 @pytest.mark.filterwarnings("ignore")  # forking a process that has threads

@@ -27,6 +27,8 @@ _LOG = logging.getLogger("asgrad")
 _RANDOM_SAMPLERS = data.RandomSampler, data.SubsetRandomSampler, data.WeightedRandomSampler
 _SHARD_COUNT = re.compile(r"_?((n|num)_?(replicas|shards|workers|processes)|world(_size)?|dp_size)")
 _KNOWN_LIBRARIES = "torch.", "accelerate.", "transformers.", "sentence_transformers."
+_SPLIT_GENERATORS: dict[int, torch.Generator] = {}
+"""The stream that `random_split` continues, by the new seed of each open worker."""
 
 
 def reseed_torch(*key: int) -> None:
@@ -192,21 +194,21 @@ def reseed_except_splits(key: int) -> Iterator[None]:
     previous = torch.Generator().set_state(torch.get_rng_state())
     reseed_torch(key)
     seed = torch.initial_seed()
-
-    def permute(n: int, *, generator: torch.Generator | None) -> torch.Tensor:
-        is_reseeded = generator in (None, torch.default_generator) and torch.initial_seed() == seed
-        return torch.randperm(n, generator=previous if is_reseeded else generator)
-
+    _SPLIT_GENERATORS[seed] = previous
     # Scripts import `random_split` by name, so only the function that it calls can be replaced.
-    names = vars(data.dataset)
-    if names.get("randperm") is not torch.randperm:  # a worker in another thread has replaced it
-        yield
-        return
-    names["randperm"] = permute
+    vars(data.dataset)["randperm"] = _permute
     try:
         yield
     finally:
-        names["randperm"] = torch.randperm
+        _SPLIT_GENERATORS.pop(seed, None)
+        if not _SPLIT_GENERATORS:
+            vars(data.dataset)["randperm"] = torch.randperm
+
+
+def _permute(n: int, *, generator: torch.Generator | None) -> torch.Tensor:
+    if generator in (None, torch.default_generator):
+        generator = _SPLIT_GENERATORS.get(torch.initial_seed(), generator)
+    return torch.randperm(n, generator=generator)
 
 
 def find_loaders() -> list[tuple[data.DataLoader, list[_BaseDataLoaderIter]]]:
