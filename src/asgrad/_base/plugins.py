@@ -79,6 +79,7 @@ def _execute(path: str | Path, source: bytes) -> ModuleType:
     try:
         module = sys.modules[name] = ModuleType(name)  # dataclasses resolve annotations there
         module.__file__ = str(path)
+        del module.__spec__  # with None, tracebacks warn of a missing loader
         exec(compile(source, str(path), "exec"), vars(module))
     except (Exception, SystemExit) as error:  # a script may call sys.exit()
         lines = [frame.lineno for frame in traceback.extract_tb(error.__traceback__)[1:]]

@@ -2,13 +2,17 @@
 
 import importlib
 import json
+import linecache
 import pickle
 import subprocess
 import sys
+import traceback
 
 import cloudpickle
 import pytest
 
+from asgrad._base.plugins import _execute
+from asgrad.errors import AsgradError
 from asgrad.training.copies.pickling import Sender, load
 from asgrad.training.copies.sent_modules import list_sent_modules
 
@@ -44,6 +48,17 @@ def test_module_and_its_functions_share_their_variables(write):
     assert (read(), original.read()) == (3, 2)
     assert read.__code__.co_filename == original.__file__
     assert "sent_counter" not in cloudpickle.list_registry_pickle_by_value()
+
+
+def test_tracebacks_of_copies_and_plugins_do_not_warn(write, tmp_path):
+    """Python 3.15 warns of a module whose `__spec__` is None."""
+    (copied,) = load(dump(write("sent_failure", "def fail(): 1 / 0").fail), 0)
+    (tmp_path / "broken.py").write_text("1 / 0")
+    for call in (copied, lambda: _execute(tmp_path / "broken.py", b"1 / 0")):
+        linecache.clearcache()
+        with pytest.raises((ZeroDivisionError, AsgradError)) as caught:
+            call()
+        assert "1 / 0" in "".join(traceback.format_exception(caught.value))
 
 
 @pytest.mark.slow

@@ -243,6 +243,7 @@ def _reduce_code(item: Any, modules: dict[str, ModuleType]) -> Any:
 def _make_module(attributes: dict[str, Any]) -> ModuleType:
     module = ModuleType(attributes["__name__"])
     vars(module).update(attributes)
+    del module.__spec__  # with None, tracebacks warn of a missing loader
     return module
 
 
