@@ -1,4 +1,4 @@
-"""Run the benchmarks of `ag.join`. Needs Linux, `pip install -e ".[bench]"` and over two hours.
+"""Run the benchmarks of `ag.join`. Needs Linux, the extra `bench-torchft` and over two hours.
 
 Usage: ``python -m bench.own_loop [SCENARIO ...] [--systems NAME ...] [--seeds N] [--retune]``
 
