@@ -1,9 +1,11 @@
-"""A real Flower deployment on loopback: one SuperLink and its SuperNodes."""
+"""A real Flower deployment on loopback: one SuperLink and its SuperNodes, as in the guide."""
 
 from __future__ import annotations
 
 import json
 import os
+import re
+import shlex
 import signal
 import socket
 import subprocess
@@ -17,6 +19,7 @@ import asgrad
 __all__ = ["APP", "Deployment"]
 
 APP = Path(__file__).parents[3] / "examples/flower_app"
+_GUIDE = (Path(__file__).parents[3] / "docs/guide/federated.md").read_text("utf-8")
 
 
 class Deployment:
@@ -50,17 +53,14 @@ class Deployment:
         }
         self.port = _free_port()
         (folder / "flwr").mkdir(parents=True)
-        (folder / "flwr" / "config.toml").write_text(
-            f'[superlink]\ndefault = "here"\n[superlink.here]\naddress = "127.0.0.1:{self.port}"\n'
-            "insecure = true\n"
-        )
+        connection = self._from_guide(r"\[superlink\.here\][^`]*")
+        config = f'[superlink]\ndefault = "here"\n{connection}'
+        (folder / "flwr" / "config.toml").write_text(config)
 
     def __enter__(self) -> Deployment:
         """Start the SuperLink."""
-        self._start(
-            "superlink", "flower-superlink", "--insecure", "--port", str(self.port),
-            "--disable-runtime-dependency-installation", *["--simulation"] * self._simulated,
-        )  # fmt: skip
+        command = shlex.split(self._from_guide("flower-superlink .*"))
+        self._start("superlink", *command, *["--simulation"] * self._simulated)
         end = time.monotonic() + 60
         while time.monotonic() < end:
             try:
@@ -78,11 +78,11 @@ class Deployment:
 
     def add_node(self, name: str, partition: int, n_partitions: int) -> None:
         """Start a SuperNode."""
-        self._start(
-            name, "flower-supernode", "--insecure", "--superlink", f"127.0.0.1:{self.port}",
-            "--port", str(_free_port()), "--node-config",
-            f"partition-id={partition} num-partitions={n_partitions}",
-        )  # fmt: skip
+        command = shlex.split(self._from_guide("flower-supernode .*"))
+        command[command.index("--port") + 1] = str(_free_port())
+        config = f"partition-id={partition} num-partitions={n_partitions}"
+        command[command.index("--node-config") + 1] = config
+        self._start(name, *command)
 
     def kill(self, name: str) -> None:
         """Kill a process and its children."""
@@ -115,12 +115,18 @@ class Deployment:
         """Start a run; return its id."""
         run_config = " ".join(f"{name}={json.dumps(value)}" for name, value in config.items())
         nodes = ["--federation-config", "num-supernodes=3"] if self._simulated else []
-        printed = self.flwr("run", str(app), "--run-config", run_config, "--format", "json", *nodes)
+        options = "--run-config", run_config, "--format", "json", *nodes
+        printed = self.flwr("run", str(app), "here", *options)
         return str(json.loads(printed)["run-id"])
 
     def log(self, name: str) -> str:
         """Return the output of a process."""
         return (self.folder / f"{name}.log").read_text("utf-8", "replace")
+
+    def _from_guide(self, pattern: str) -> str:
+        """Return the guide's text that matches `pattern`, with this SuperLink's port."""
+        (text,) = re.findall(f"^{pattern}", _GUIDE, re.MULTILINE)
+        return text.replace("8000", str(self.port))
 
     def _start(self, name: str, *command: str) -> None:
         with open(self.folder / f"{name}.log", "wb") as log:
