@@ -1,7 +1,8 @@
 """A thread-based fake of Flower's grid and nodes, with real messages and no network.
 
-It is as strict as the real grid. A reply is returned only once. A message to an offline node gives
-error 5, and an expired one gives error 3. A pull blocks while a reply is incomplete.
+It behaves like the grid of Flower 1.47. A reply is returned only once, even after its message has
+expired. A node skips expired messages. Neither they nor messages to an offline node get an error
+reply. A pull blocks while a reply is incomplete.
 """
 
 from __future__ import annotations
@@ -15,6 +16,7 @@ from typing import Any
 
 import numpy as np
 from flwr.app import Array, ArrayRecord, ConfigRecord, Error, Message, MetricRecord, RecordDict
+from flwr.proto.node_pb2 import NodeInfo
 from flwr.serverapp import Grid
 from flwr.supercore.task_identity import TaskIdentity
 
@@ -41,11 +43,14 @@ class Node:
         self.online, self.seen = True, list[Message]()
         self.query_metrics = MetricRecord()
         """Metrics included in replies to queries."""
+        self.activated_at = str(time.time_ns())
         self._grid = grid
         threading.Thread(target=self._work, daemon=True).start()
 
     def _work(self) -> None:
         while (message := self.inbox.get()) is not None and self.online:
+            if time.time() >= message.metadata.created_at + message.metadata.ttl:
+                continue
             self.seen.append(message)
             try:
                 if message.metadata.message_type == "query":
@@ -92,7 +97,14 @@ class FakeGrid(Grid):
     def get_node_ids(self) -> Iterable[int]:
         """Return the IDs of the online nodes."""
         self._check()
-        return [name for name, node in self.nodes.items() if node.online]
+        return [name for name, node in self.nodes.copy().items() if node.online]
+
+    def get_nodes(self) -> Iterable[NodeInfo]:
+        """Return the online nodes, which have no heartbeats."""
+        return [
+            NodeInfo(node_id=name, last_activated_at=self.nodes[name].activated_at)
+            for name in self.get_node_ids()
+        ]
 
     def push_messages(self, messages: Iterable[Message]) -> Iterable[str]:
         """Hand messages to their nodes."""
@@ -108,29 +120,13 @@ class FakeGrid(Grid):
     def pull_messages(self, message_ids: Iterable[str]) -> Iterable[Message]:
         """Return the available replies, each only once."""
         self._check()
-        replies = []
         with self._lock:
-            for name in message_ids:
-                sent = self.sent.get(name)
-                reply = self.replies.pop(name, None)
-                if sent is None:
-                    continue
-                if reply is None:
-                    if not self.nodes[sent.metadata.dst_node_id].online:
-                        reply = Message(Error(5, "Node Unavailable"), reply_to=sent)
-                    elif self.is_late(sent):
-                        reply = Message(Error(3, "Message Unavailable"), reply_to=sent)
-                    else:
-                        continue
-                del self.sent[name]
-                replies.append(reply)
+            replies = [self.replies.pop(name) for name in message_ids if name in self.replies]
+            for reply in replies:
+                del self.sent[reply.metadata.reply_to_message_id]
         if any(reply.metadata.src_node_id == self.blocking for reply in replies):
             self.blocked.wait()
         return replies
-
-    def is_late(self, message: Message) -> bool:
-        """Return True if a message has expired."""
-        return time.time() - message.metadata.created_at > message.metadata.ttl
 
     def _check(self) -> None:
         if self.broken is not None:

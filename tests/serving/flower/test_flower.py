@@ -41,6 +41,7 @@ sys.path.insert(0, os.path.dirname(__file__))
 from deployment import APP
 from fake_grid import FakeGrid, Node, make_record, make_reply
 from flwr.app import Error, Message, MetricRecord, RecordDict
+from flwr.proto.node_pb2 import NodeInfo
 from flwr.supercore.run import RunNotRunningException
 
 # In these short runs, it depends on thread timing whether every node delivers.
@@ -322,6 +323,51 @@ def test_evaluation_does_not_wait_for_unreachable_grid(monkeypatch):
         )
 
 
+@pytest.mark.parametrize("restarts", [False, True])
+def test_evaluation_does_not_wait_for_lost_node(restarts, monkeypatch):
+    """Otherwise it would take `first_deadline`, an hour."""
+    monkeypatch.setattr(transport, "_NODE_POLL_INTERVAL", 0.05)
+    monkeypatch.setattr("asgrad.serving.flower.evaluation._POLL_INTERVAL", 0.05)
+    grid = FakeGrid()
+    grid.add(make_evaluating_app(0, 10, 1.0))
+
+    def dies(message):
+        if message.metadata.message_type == "evaluate":
+            old = grid.nodes[name]
+            if restarts:
+                grid.nodes[name] = Node(grid, make_app(1), None)
+            old.online = False
+        return make_evaluating_app(1, 30, 5.0)(message)
+
+    name = grid.add(dies)
+    result = run_flower(grid, "sync", n=2, steps=2, evaluate_config={"split": "test"})
+    assert result.evaluate_metrics_clientapp[2]["eval_loss"] == 1.0
+
+
+@pytest.mark.filterwarnings("ignore:Flower. 1 of 2 nodes answered")
+def test_node_that_misses_queries_is_asked_again_with_more_time(monkeypatch):
+    monkeypatch.setattr(transport, "_NODE_POLL_INTERVAL", 0.05)
+    grid, timeouts = federation(2), []
+    late, push = max(grid.nodes), grid.push_messages
+
+    def lose_two_queries(messages):
+        (metadata,) = (message.metadata for message in messages)
+        if (metadata.dst_node_id, metadata.message_type) == (late, "query"):
+            timeouts.append(metadata.ttl)
+            if len(timeouts) <= 2:
+                metadata.created_at -= metadata.ttl
+        return push(messages)
+
+    def on_arrival(job):
+        if job.worker == 1:
+            signal.raise_signal(signal.SIGINT)
+
+    grid.push_messages = lose_two_queries
+    run = run_flower(grid, n=2, until_time=30.0, on_arrival=on_arrival).run
+    assert run.status == StopReason.INTERRUPTED
+    assert timeouts == [2.0, 4.0, 8.0]
+
+
 def test_resume_keeps_earlier_evaluations(tmp_path):
     losses = itertools.count(1)
 
@@ -366,7 +412,7 @@ def test_new_node_replaces_node_with_missed_heartbeat(monkeypatch):
     grid, dead, beats, ended = FakeGrid(), set[int](), itertools.count(), threading.Event()
     first = [grid.add(make_app(worker)) for worker in range(3)]
     grid.get_nodes = lambda: [
-        SimpleNamespace(
+        NodeInfo(
             node_id=name, heartbeat_interval=0.2, online_until=-1.0 if name in dead else next(beats)
         )
         for name in grid.get_node_ids()
@@ -403,9 +449,6 @@ def test_node_with_same_id_rejoins(monkeypatch):
         if count_jobs(before) == 3:
             may_look.clear()
             grid.kill(name)
-            wait_until(
-                lambda: all(m.metadata.dst_node_id != name for m in list(grid.sent.values()))
-            )
             grid.nodes[name] = Node(grid, make_app(1), 1)
             may_look.set()
         return make_app(1)(message)
@@ -529,7 +572,6 @@ def test_integer_arrays_are_not_treated_as_weights(part, tmp_path):
 
 @pytest.mark.parametrize("reason", ["no reply in time", "no response from Flower"])
 def test_timed_out_job_is_lost(reason, monkeypatch):
-    monkeypatch.setattr(asgrad.serving.flower.session, "_GRACE", 0.3)
     grid = federation(2)
 
     def hangs(message):
@@ -539,8 +581,9 @@ def test_timed_out_job_is_lost(reason, monkeypatch):
         return make_app(2)(message)
 
     node = grid.nodes[grid.add(hangs, 2)]
-    if reason.startswith("no response"):
-        grid.is_late = lambda message: False
+    if reason.startswith("no response"):  # as if the pull blocked
+        monkeypatch.setattr(transport._Request, "find_failure", lambda *arguments: None)
+        monkeypatch.setattr(asgrad.serving.flower.session, "_GRACE", 0.3)
     run = run_flower(grid, "sync", jobs=3, nodes={"first_deadline": 1.0}).run
     assert run.failures == [f"worker 2, draw 0: {reason}"]
     lost = run.trace.jobs.fate == JobStatus.LOST

@@ -7,7 +7,7 @@ import math
 import queue
 import statistics
 import time
-from collections import deque
+from collections import defaultdict, deque
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import partial
@@ -25,7 +25,7 @@ from asgrad.serving.flower.replies import (
     ReplyReader,
     read_failure,
 )
-from asgrad.serving.flower.transport import GridTransport
+from asgrad.serving.flower.transport import DISCONNECTED, EXPIRED, GridTransport
 from asgrad.trace import JobStatus
 from asgrad.training.workers.base import (
     NOT_FINITE,
@@ -50,12 +50,9 @@ LOG = logging.getLogger("flwr")
 """Flower's logger, whose output `flwr log` shows."""
 _MIN_POLL_INTERVAL, _MAX_POLL_INTERVAL = 0.1, 2.0  # seconds between polls for replies
 _GRACE = 30.0
-"""Seconds past its timeout after which a job is abandoned even if Flower reports nothing."""
+"""Seconds past its timeout after which a job is abandoned even if a grid call still blocks."""
 _MAX_QUERY_DELAY = 60.0
 """Maximum seconds between queries to a node whose ClientApp keeps crashing."""
-_NODE_UNAVAILABLE = 5
-_NO_REPLY = (3, 4, _NODE_UNAVAILABLE)
-"""Flower's error codes for an expired message, an expired reply and an unavailable node."""
 
 
 @dataclass
@@ -134,6 +131,8 @@ class FlowerSession(Session):
         """The most recent error in a reply to a query."""
         self._query_delays: dict[int, float] = {}
         """Seconds to wait after a node's next failed query. The delay doubles each time."""
+        self._query_timeouts: dict[int, float] = defaultdict(lambda: wait_timeout)
+        """Seconds that each node has to answer a query. They double after each miss."""
         self._query_due: dict[int, float] = {}
         """Time at which each node whose query failed is queried again."""
         self._empty_workers: set[int] = set()
@@ -300,14 +299,14 @@ class FlowerSession(Session):
                 self._slots.forget(node)  # it counts as new, and is therefore queried
         for node in self._slots.update(listed, [node for node in listed if listed[node]]):
             if self._asks_partition:
-                query = partial(self._codec.make_query, node, self._wait_timeout)
+                query = partial(self._codec.make_query, node, self._query_timeouts[node])
                 on_reply = partial(self._post, self._on_query_reply, node, time.time())
                 self._transport.send(query, on_reply)
             else:
                 self._slots.request(node, None)
         for slot, holder in enumerate(self._slots.nodes):
             if holder is not None and not self._slots.is_online(holder):
-                self._vacate(slot, "its node disconnected")
+                self._vacate(slot, DISCONNECTED)
         self._fill_slots()
 
     def _on_query_reply(self, node: int, sent: float, reply: Message | str) -> None:
@@ -317,10 +316,12 @@ class FlowerSession(Session):
         """
         failure = read_failure(reply)
         if failure and failure.code != CLIENT_APP_ERROR:
-            if failure.code not in _NO_REPLY:  # a late node may still be installing dependencies
+            if failure.reason == EXPIRED:  # the node may be busy, or installing dependencies
+                self._query_timeouts[node] *= 2
+            elif failure.reason != DISCONNECTED:
                 self._query_error = f"node {node}: {failure.reason}"
             delay = 0.0
-            if failure.code not in (0, *_NO_REPLY):  # every query starts a ClientApp process
+            if failure.code:  # every query starts a ClientApp process
                 LOG.warning("node %d will be queried again: %s", node, failure.reason)
                 delay = self._query_delays.get(node, 0.0)
                 self._query_delays[node] = min(max(2 * delay, 1.0), _MAX_QUERY_DELAY)
@@ -436,13 +437,12 @@ class FlowerSession(Session):
         if worker.running is not job:
             return  # abandoned, or its node has disconnected
         if isinstance(result, ReplyFailure):
-            if result.code == _NODE_UNAVAILABLE and self._get_node(job.worker) == node:
-                self._vacate(job.worker // self._per_node, "its node disconnected")
+            if result.reason == DISCONNECTED and self._get_node(job.worker) == node:
+                self._vacate(job.worker // self._per_node, DISCONNECTED)
             else:
-                if result.code in _NO_REPLY:
+                if result.reason == EXPIRED:
                     worker.health.record_timeout(worker.health.timeout)
-                reason = "no reply in time" if result.code in _NO_REPLY else result.reason
-                self._fail(job.worker, job, reason)
+                self._fail(job.worker, job, result.reason)
             return
         self._last_activity = time.monotonic()
         self._has_delivered = True

@@ -113,8 +113,9 @@ class Flower:
     exact. `sync` needs that only with an encoder or a correction.
 
     A node's slot is free immediately after a clean stop, and otherwise after a missed heartbeat (10
-    to 35 seconds). If all nodes fail before any reply succeeds, the run ends and reports the cause.
-    Flower cannot cancel a job: the node finishes it, and the reply is discarded.
+    to 35 seconds). A dead node's job or evaluation is given up within a minute, when Flower no
+    longer lists the node. If all nodes fail before any reply succeeds, the run ends and reports the
+    cause. Flower cannot cancel a job: the node finishes it, and the reply is discarded.
 
     Examples
     --------

@@ -3,6 +3,8 @@
 Grid calls block. A push lasts as long as the model transfer. A pull waits for every part of a
 reply, which takes minutes if a node dies while sending. Both therefore run in daemon threads that
 are never required to return.
+
+Flower reports neither an expired message nor a lost node, so the transport does.
 """
 
 from __future__ import annotations
@@ -12,12 +14,12 @@ import queue
 import threading
 import time
 from collections.abc import Callable, Mapping, Sequence
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from asgrad.errors import describe_error
 
 if TYPE_CHECKING:
-    from flwr.app import Message
+    from flwr.app import Message, Metadata
     from flwr.serverapp import Grid
 
 _STALL_SECONDS = 1.0  # after this long, a blocked call no longer holds up the next one
@@ -31,6 +33,23 @@ _UNAUTHORIZED = 401
 
 ReplyCallback = Callable[["Message | str"], None]
 """Called with a reply, or with a string that explains why there will be none."""
+EXPIRED, DISCONNECTED = "no reply in time", "its node disconnected"
+
+
+class _Request(NamedTuple):
+    """A message that awaits its reply."""
+
+    metadata: Metadata
+    activated_at: str | None
+    """When its node had last connected. A node that restarts with the same ID loses its work."""
+    on_reply: ReplyCallback
+
+    def find_failure(self, activations: Mapping[int, str], now: float) -> str | None:
+        """Return why no reply is to be expected at the Unix time `now`, or None."""
+        node = self.metadata.dst_node_id
+        if node not in activations or activations[node] != self.activated_at:
+            return DISCONNECTED
+        return EXPIRED if now > self.metadata.created_at + self.metadata.ttl else None
 
 
 class GridTransport:
@@ -66,7 +85,9 @@ class GridTransport:
         self._failed_at = 0.0
         self._outbox: queue.SimpleQueue[tuple[Callable, ReplyCallback, Callable] | None]
         self._outbox = queue.SimpleQueue()
-        self._pending: dict[str, ReplyCallback] = {}
+        self._pending: dict[str, _Request] = {}
+        self._activations: dict[int, str] = {}
+        """The listed nodes, and when each has last connected."""
         self._lock = threading.Lock()
         self._closed = threading.Event()
         for loop in (self._push_loop, self._pull_loop, self._node_loop):
@@ -130,17 +151,16 @@ class GridTransport:
     ) -> None:
         """Push one message, retrying during a short outage."""
         end = time.monotonic() + _MIN_OUTAGE
+        activated_at = self._activations.get(message.metadata.dst_node_id)
         while (ids := self._call_grid(self._grid.push_messages, [message])) is None:
             if time.monotonic() > end or self._closed.wait(_RETRY_INTERVAL):
                 break
         if ids and ids[0]:
             on_sent()
             with self._lock:
-                self._pending[str(ids[0])] = on_reply
+                self._pending[str(ids[0])] = _Request(message.metadata, activated_at, on_reply)
         else:
-            on_reply(
-                "the grid rejected the message: its node is offline or the message is too large"
-            )
+            on_reply("the grid rejected the message: it has expired or is too large")
 
     def _pull_loop(self) -> None:
         """Periodically start a thread that fetches replies, even if earlier ones are blocked."""
@@ -158,8 +178,7 @@ class GridTransport:
     def _sweep(self) -> None:
         """Pull all pending replies in several calls, so that a blocked call delays only its own.
 
-        A reply is never requested by two calls at once, because Flower returns it only once and
-        reports it as missing afterwards.
+        A reply is never requested by two calls at once, because Flower could return it to both.
         """
         ids = list(self._pending)
         size = 1 + len(ids) // _PULLS_PER_SWEEP
@@ -169,10 +188,14 @@ class GridTransport:
             names = ids[first : first + size]
             with self._lock:
                 claimed = {name: self._pending.pop(name) for name in names if name in self._pending}
+            known = self._activations, time.time()  # a reply from before now must still count
             replies = self._call_grid(self._grid.pull_messages, list(claimed)) if claimed else None
             for reply in replies or ():
-                if on_reply := claimed.pop(reply.metadata.reply_to_message_id, None):
-                    on_reply(reply)
+                if request := claimed.pop(reply.metadata.reply_to_message_id, None):
+                    request.on_reply(reply)
+            for name in list(claimed) if replies is not None else ():
+                if failure := claimed[name].find_failure(*known):
+                    claimed.pop(name).on_reply(failure)
             with self._lock:
                 self._pending |= claimed
 
@@ -183,6 +206,7 @@ class GridTransport:
             requested_at = time.monotonic()
             nodes = self._call_grid(self._grid.get_nodes)
             if nodes is not None:
+                self._activations = {node.node_id: node.last_activated_at for node in nodes}
                 self._on_nodes(heartbeats.find_missed(nodes, requested_at, time.monotonic()))
             self._closed.wait(_NODE_POLL_INTERVAL)
 
