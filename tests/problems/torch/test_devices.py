@@ -269,21 +269,6 @@ def gradients_may_differ_by_the_rounding_of_bfloat16(state):
         make(0.3)
 
 
-def large_data_stay_on_the_host(state):
-    with mock.patch("asgrad.problems.torch.sample_sources._MAX_DEVICE_BYTES", 1000):
-        problem = build()
-        assert_matches_torch(problem)
-        options = {"n_workers": 2, "split": "iid", "batch": 4}
-        there, here = (
-            TorchProblem(linear(), CROSS, (INPUTS, LABELS), device=device, **options).redraw(1)
-            for device in ("gpu", "cpu")
-        )
-    assert problem._training.source.inputs.is_cpu
-    assert there._training.source.inputs.is_cpu
-    gradients = (p.gradient(p.x0, 1, 0, np.random.default_rng(0)) for p in (there, here))
-    np.testing.assert_allclose(*gradients, atol=1e-6)
-
-
 def transfers_of_a_run_are_not_charged_to_each_gradient(state):
     from asgrad.experiments.comparison.running import cost
 
@@ -325,7 +310,6 @@ SCENARIOS = [
     first_use_of_the_device_is_seeded,
     module_on_the_device_is_not_silently_trained_on_the_cpu,
     gradients_may_differ_by_the_rounding_of_bfloat16,
-    large_data_stay_on_the_host,
     transfers_of_a_run_are_not_charged_to_each_gradient,
     default_steps_take_turns,
     full_device_is_named_by_the_constructor,

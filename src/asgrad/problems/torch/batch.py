@@ -129,20 +129,22 @@ def _rebuild_mapping(given: Mapping, parts: dict) -> Any:
     return result
 
 
-def move_tensor(tensor: torch.Tensor, device: torch.device) -> torch.Tensor:
+def move_tensor(
+    tensor: torch.Tensor, device: torch.device, non_blocking: bool = False
+) -> torch.Tensor:
     """Move a tensor to a device, as float32 if it is float64 and the device (MPS) lacks that."""
     try:
-        return tensor.to(device)
+        return tensor.to(device, non_blocking=non_blocking)
     except TypeError:
         if tensor.dtype != torch.float64:
             raise
-        return tensor.float().to(device)
+        return tensor.float().to(device, non_blocking=non_blocking)
 
 
-def to_device(device: torch.device, nested: Any) -> Any:
+def to_device(device: torch.device, nested: Any, move: Callable[..., Any] = move_tensor) -> Any:
     """Move a batch to a device, including user-defined objects that have a `to` method."""
     return map_tensors(
-        lambda part: move_tensor(part, device),
+        lambda part: move(part, device),
         nested,
         lambda part: part.to(device) if hasattr(part, "to") else part,
     )

@@ -6,9 +6,8 @@ import threading
 from collections.abc import Callable
 from contextlib import AbstractContextManager, nullcontext, suppress
 from copy import copy
-from dataclasses import replace
 from functools import cached_property
-from typing import Any, Self
+from typing import Any
 
 import numpy as np
 import torch
@@ -73,6 +72,8 @@ class GradientProblem(Problem):
     """Whether `augment` converts uint8 to floats that still need dividing by 255."""
     _uses_global_rng: bool
     """Whether computing a gradient uses the global random generators."""
+    _rng_libraries: frozenset[str]
+    """The libraries whose generators are then seeded."""
     _backward_uses_global_rng: bool
     """Whether the backward pass may use them too, because it recomputes layers."""
     _bytes_per_sample: int
@@ -238,15 +239,12 @@ class GradientProblem(Problem):
                 squares += float(np.square(change).sum()) * (count - 1) / count
         return squares / len(rows)
 
-    def _with_evaluation(self, **changes: Any) -> Self:
-        """Return a shallow copy of the problem whose evaluator has other settings."""
-        clone = copy(self)
-        clone._evaluation = replace(self._evaluation, weights_cache={}, **changes)
-        return clone
-
     @records_score
     def _get_replay_evaluation(self, skips_test: bool = False) -> Callable:
-        problem = self._with_evaluation(skips_test=True) if skips_test else self
+        problem = copy(self) if skips_test else self
+        if skips_test:
+            problem._evaluation = copy(self._evaluation)  # keeps what it has read from the device
+            problem._evaluation.skips_test = True
         return problem.kernels().evaluation
 
     def _evaluate_models(self, x: np.ndarray, metrics: np.ndarray, out: np.ndarray) -> None:
@@ -272,8 +270,7 @@ class GradientProblem(Problem):
         """Write the metrics of one model, and its ∇f into `out` if that is evaluated."""
         if isinstance(model, torch.Tensor):  # the model of `torch_steps`, on its device
             flat = model.detach().requires_grad_(self.evaluates_gradient)
-            metrics[0], metrics[2], metrics[3] = self._evaluation.evaluate(flat)
-            metrics[1] = np.nan if flat.grad is None else flat.grad.square_().sum().item()
+            metrics[0], metrics[2], metrics[3], metrics[1] = self._evaluation.evaluate(flat, True)
             return
         model = np.ascontiguousarray(model)
         if self.evaluates_gradient:
@@ -282,8 +279,7 @@ class GradientProblem(Problem):
             flat = torch.from_numpy(model).to(self.device)
         else:
             flat = self._module.get_replica(model.dtype).load_parameters(model)
-        metrics[0], metrics[2], metrics[3] = self._evaluation.evaluate(flat)
-        metrics[1] = np.nan
+        metrics[0], metrics[2], metrics[3], metrics[1] = self._evaluation.evaluate(flat)
         if self.evaluates_gradient:
             out[:] = as_array(flat.grad)
             metrics[1] = np.square(out, dtype=np.float64).sum()
@@ -299,9 +295,9 @@ class GradientProblem(Problem):
 
     def _seeded(self, rng: np.random.Generator) -> AbstractContextManager[None]:
         """Return a context that seeds the global generators for one gradient, if they are used."""
-        return (
-            seed_global_rngs(int(rng.integers(2**63))) if self._uses_global_rng else nullcontext()
-        )
+        if not self._uses_global_rng:
+            return nullcontext()
+        return seed_global_rngs(int(rng.integers(2**63)), libraries=self._rng_libraries)
 
     def _get_batch_buffer(self, replica: ModuleReplica) -> BatchBuffer | None:
         """Return the thread's reusable buffer for small, unaugmented tensor batches, else None."""
@@ -309,7 +305,8 @@ class GradientProblem(Problem):
         is_small = 0 < self.batch <= _MAX_BUFFERED_BATCH and self._augment is None
         if type(source) is not TensorSource or source.device or not is_small:
             return None
-        if replica.batch_buffer is None or replica.batch_buffer.source is not source:
+        buffer = replica.batch_buffer
+        if buffer is None or buffer.source is not source or buffer.n_rows != self.batch:
             replica.batch_buffer = BatchBuffer(source, self.batch)
         return replica.batch_buffer
 

@@ -18,6 +18,7 @@ from asgrad.problems.torch.data_loading import read_data
 from asgrad.problems.torch.global_rng import seed_global_rngs
 from asgrad.problems.torch.sample_sources import BatchBuffer, DatasetSource, collate_items
 from asgrad.problems.torch.shards import ShardedData
+from asgrad.problems.torch.transfers import upload
 
 _N_RECHECKED = 4  # items per stream rechecked at every evaluation
 _N_PROBED = 8  # items compared between two concurrent iterators
@@ -141,7 +142,7 @@ class IterableShards(ShardedData):
                     collated = as_batch(collate_items(self._collate, items), self._arg_names)
                     break
         cursors[worker] = cursor
-        return Batch(*to_device(self._device, collated))
+        return Batch(*to_device(self._device, collated, upload))
 
     def iter_chunks(self, i: int, chunk_size: int) -> Iterator[Batch]:
         """Yield a worker's evaluation chunks, after checking that its stream is unchanged."""

@@ -6,11 +6,16 @@ the mean of a chunk, so a chunk joins shards that have the same number.
 
 from __future__ import annotations
 
-from typing import NamedTuple
+import re
+from typing import Any, NamedTuple
 
 import numpy as np
+from torch.overrides import TorchFunctionMode
 
 from asgrad.problems.torch.shards import ShardedData
+
+_WITH_RATE = re.compile("scaled_dot_product_attention|multi_head_attention_forward|lstm|gru|rnn_.*")
+"""Functions whose only positional float argument is a dropout rate."""
 
 
 class MergedChunk(NamedTuple):
@@ -21,6 +26,19 @@ class MergedChunk(NamedTuple):
     """The weight of their mean loss in f."""
     accuracy_weights: np.ndarray
     """For each of them, the number of samples that it stands for."""
+
+
+class WithoutDropout(TorchFunctionMode):  # type: ignore[misc]
+    """Mode that turns off dropout in a trial, since its masks depend on the chunks."""
+
+    def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        """Run a function with a dropout rate of 0."""
+        if "dropout" in func.__name__:
+            return args[0]
+        kwargs = {key: 0.0 if key == "dropout_p" else part for key, part in (kwargs or {}).items()}
+        if _WITH_RATE.fullmatch(func.__name__):
+            args = [0.0 if isinstance(part, float) else part for part in args]
+        return func(*args, **kwargs)
 
 
 def merge_chunks(data: ShardedData, chunk_size: int) -> list[MergedChunk]:

@@ -13,7 +13,7 @@ from torch.nn.modules.batchnorm import _BatchNorm
 from asgrad.errors import AsgradError
 from asgrad.problems.base import Problem
 from asgrad.problems.partitioned import PartitionedProblem
-from asgrad.problems.samples import Samples
+from asgrad.problems.samples import Samples, list_rows
 from asgrad.problems.shard_weights import needs_weights
 from asgrad.problems.split import Shards
 from asgrad.problems.torch.batch import get_tensors, map_tensors
@@ -69,11 +69,25 @@ class PartitionedModule(PartitionedProblem, ProbedProblem):
             data = ShardedData(data.source, bounds, None, 0)
             data.evaluated = [np.concatenate(self._training.evaluated)]
         else:
-            clone._training = copy.copy(data)
-            clone._training.source = copy.copy(data.source)  # it identifies the batch buffer
             return clone
         clone._training = data
         return clone._evaluate_on(data, test)
+
+    def _move_samples(self) -> None:
+        """Move the samples to `device`. On an accelerator, all seeds then share one copy."""
+        training, test = copy.copy(self._evaluation.training), copy.copy(self._evaluation.test)
+        drawn_test = test if self._origin and self._origin.fraction else None
+        blocks = [training.source, *filter(None, [self._dropped, drawn_test and drawn_test.source])]
+        if self.device.type != "cpu" and len(blocks) > 1:  # seeds exchange their samples
+            stored = _concatenate(blocks).to_device(self.device)
+            parts = map(stored.ordered, list_rows(np.cumsum([0, *(b.n_rows for b in blocks)])))
+            training.source, self._dropped = next(parts), self._dropped and next(parts)
+            if drawn_test:
+                drawn_test.source = next(parts)
+        self._training = training.to_device(self.device)
+        self._dropped = self._dropped and self._dropped.to_device(self.device)
+        moved = {"training": self._training, "test": test and test.to_device(self.device)}
+        self._evaluation = replace(self._evaluation, module=self._module, **moved)
 
     def _evaluate_on(self, training: ShardedData, test: ShardedData | None) -> Self:
         """Let this copy evaluate other samples, and return it."""
@@ -151,9 +165,9 @@ def _concatenate(sources: list[_Source]) -> _Source:
     first = sources[0]
     if len(sources) == 1:
         return first
-    if isinstance(first, DatasetSource):
+    if all(source.data is first.data for source in sources):
         joined = copy.copy(first)
-        joined.order = np.concatenate([s.order for s in sources if isinstance(s, DatasetSource)])
+        joined.order = np.concatenate([source.order for source in sources])
         joined.n_rows = joined.order.size
         return joined
     batches = [source.to_device(torch.device("cpu")).take(slice(None)) for source in sources]
