@@ -25,6 +25,7 @@ RELEASES = {
     "356a98ef": "0.14.0",
     "ad73b419": "0.15.0",
     "a0d78a18": "0.16.0",
+    "dc1952b2": "0.17.0",
 }
 """The commit and the name of each release that has samples, oldest first."""
 

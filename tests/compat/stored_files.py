@@ -19,6 +19,8 @@ _FEDAVG = "fedavg:weighted=true,concurrency=3+local-steps:n=2,stepsize=0.1,pseud
 OLD_OPTIONS = {
     "fadas:size=2,rule=authors": "fadas:size=2,rule=authors,decay=0.999",
     _FEDAVG: f"{_FEDAVG}+sample-weights:normalize=all",
+    "fadas:size=2": "fadas:size=2,rule=cap",
+    "fadas:size=2+warm-up": "fadas:size=2,rule=cap+warm-up",
     "pure+sign": "pure+sign:feedback=false",
     "pure+cosine:length=100+sign": "pure+cosine:length=100+sign:feedback=false",
 }

@@ -55,7 +55,7 @@ def test_methods_without_a_main_parameter():
 
 def test_parts_are_kept():
     recipe = parse_recipe("test", "ringmaster-lmo:momentum=0.5+top-k:k=2")
-    expected = "ringmaster-lmo:max_delay=7,momentum=0.5+top-k:k=2"
+    expected = "ringmaster-lmo:max_delay=7,momentum=0.5,rule=authors+top-k:k=2"
     assert recipe.with_parameter("max_delay", 7).label == expected
 
 

@@ -482,12 +482,12 @@ NAMED: dict[str, dict[str, str]] = {
         "strength=0.5,decay=0.9": "pure+delay-compensation:strength=0.5,decay=0.9",
     },
     "fadas": {
-        "size=3,max_delay=0": "buffered:3+amsgrad:max_delay=0",
-        "size=2": "buffered:2+amsgrad:max_delay=1",
-        "size=2,rule=authors": (
+        "size=3,max_delay=0,rule=cap": "buffered:3+amsgrad:max_delay=0",
+        "size=2,rule=cap": "buffered:2+amsgrad:max_delay=1",
+        "size=2": (
             "buffered:2+amsgrad:decay=0.99,max_delay=1,delay_rule=divide,bias_correction=true"
         ),
-        "size=2,local_steps=3": "buffered:2+amsgrad:max_delay=1+local-steps:n=3,stepsize=0.01",
+        "2,local_steps=3,rule=cap": "buffered:2+amsgrad:max_delay=1+local-steps:n=3,stepsize=0.01",
     },
     "fedavg": {
         "": "sync+local-steps:pseudo_gradient=true",
@@ -496,8 +496,8 @@ NAMED: dict[str, dict[str, str]] = {
         "0.5,local_steps=3": "sync+local-steps:n=3,pseudo_gradient=true,proximal=0.5",
     },
     "ringmaster-lmo": {
-        "2,momentum=0.5": "ringmaster:max_delay=2,stop_stale=true+muon:0.5",
-        "2,rule=authors": "ringmaster:max_delay=2,stop_stale=true+muon:rule=authors",
+        "2,momentum=0.5,rule=lmo": "ringmaster:max_delay=2,stop_stale=true+muon:0.5",
+        "2": "ringmaster:max_delay=2,stop_stale=true+muon:rule=authors",
     },
     "fedasync": {
         "": "pure+polynomial:0.5+mixing:1",

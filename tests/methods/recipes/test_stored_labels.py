@@ -5,7 +5,7 @@ from dataclasses import replace
 import pytest
 
 import asgrad as ag
-from asgrad._base.migrations.recipes import with_stored_feedback
+from asgrad._base.migrations.recipes import with_stored_defaults
 from asgrad.methods.recipes import parse_recipe
 
 
@@ -41,9 +41,12 @@ def test_stored_label_keeps_its_meaning(label, decay, tmp_path):
         ("sync+sign+drops:feedback=true", "sync+sign:feedback=false+drops:feedback=true"),
         ("sync+sign:feedback=true", "sync+sign:feedback=true"),
         ("sync+top-k", "sync+top-k"),
+        ("fadas", "fadas:rule=cap"),
+        ("fadas:size=2,decay=0.9+sign", "fadas:size=2,rule=cap,decay=0.9+sign:feedback=false"),
+        ("ringmaster-lmo:max_delay=3+int8", "ringmaster-lmo:max_delay=3,rule=lmo+int8"),
     ],
 )
-def test_stored_label_states_its_feedback(old, new):
-    assert with_stored_feedback(old) == new == parse_recipe("test", new).label
+def test_stored_label_states_its_former_defaults(old, new):
+    assert with_stored_defaults(old) == new == parse_recipe("test", new).label
     current = parse_recipe("test", old).label
-    assert with_stored_feedback(current) == current
+    assert with_stored_defaults(current) == current

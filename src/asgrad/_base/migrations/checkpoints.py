@@ -21,6 +21,7 @@ from asgrad._base.migrations.recipes import (
     with_stored_decay,
     with_stored_feedback,
     with_stored_rounds,
+    with_stored_rule,
 )
 
 _RULE_KEYS = {
@@ -113,9 +114,17 @@ def _complete_served_state(state: dict[str, Any]) -> dict[str, Any]:
     }
 
 
+def _from_v8(checkpoint: dict[str, Any]) -> dict[str, Any]:
+    """Convert a checkpoint from format version 8 to 9: its label states a former default rule."""
+    old = checkpoint["metadata"]["settings"]
+    settings = old | {"recipe": with_stored_rule(old["recipe"])}
+    return checkpoint | {"metadata": checkpoint["metadata"] | {"settings": settings}}
+
+
 MIGRATIONS: dict[int, tuple[int, Callable[[dict[str, Any]], dict[str, Any]]]] = {
     2: (6, _from_v2),
     6: (7, dict),
     7: (8, _from_v7),
+    8: (9, _from_v8),
 }
 """Version 7 may have sampled workers, which a reader of version 6 would take from a queue."""

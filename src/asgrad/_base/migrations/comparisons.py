@@ -39,7 +39,7 @@ from asgrad._base.migrations.configs import LINEAR_PROBLEMS, RETIRED_PROTOCOLS, 
 from asgrad._base.migrations.data_rules import may_differ
 from asgrad._base.migrations.first_comparisons import from_v1
 from asgrad._base.migrations.papers import RESTATED, restate_links
-from asgrad._base.migrations.recipes import with_stored_feedback
+from asgrad._base.migrations.recipes import with_stored_feedback, with_stored_rule
 from asgrad.errors import AsgradError
 
 CORRECTIONS = "corrections"
@@ -150,7 +150,7 @@ def _decayed_module_locally(run: _Run) -> bool:
     return "TorchProblem" in classes and (by_clients or by_part)
 
 
-_CORRECTIONS = (
+_CORRECTIONS_TO_V14 = (
     _Correction(
         "the tuning protocol {protocol!r}, which was removed",
         lambda run: run["asked"]["protocol"] in RETIRED_PROTOCOLS,
@@ -238,6 +238,14 @@ _CORRECTIONS = (
         is_shown=False,
     ),
 )
+_CORRECTIONS = (
+    _Correction(
+        "the default rule of fadas and ringmaster-lmo, which was not that of their authors",
+        lambda run: any(with_stored_rule(m) != m for m in run["asked"]["methods"]),
+        changes_replays=True,
+    ),
+)
+"""The corrections since version 15, which apply to the earlier versions too."""
 
 
 def with_config(folder: Path, run: _Run, read_toml: Callable[[Path], _Run]) -> _Run:
@@ -253,13 +261,15 @@ def with_config(folder: Path, run: _Run, read_toml: Callable[[Path], _Run]) -> _
     return run
 
 
-def _from_v14(run: _Run) -> _Run:
-    """Convert a comparison from versions 3 to 14, which differ only in optional keys, to 15."""
-    run = restate_links(run)
+def _from_v15(run: _Run) -> _Run:
+    """Convert a comparison from versions 3 to 15, which differ only in optional keys, to 16."""
+    rows: tuple[_Correction, ...] = _CORRECTIONS
+    if run.get("schema_version") != 15:
+        run, rows = restate_links(run), _CORRECTIONS_TO_V14 + rows
     asked = {"seed": 0, "protocol": "grid", **run["asked"]}
     if _began_before_0_13(run):
         asked.setdefault("max_grid_extensions", None)
-    found = [each for each in _CORRECTIONS if each.applies(run | {"asked": asked})]
+    found = [each for each in rows if each.applies(run | {"asked": asked})]
     subjects = {each: each.subject.format_map(asked) for each in found}
     run = {key: value for key, value in run.items() if key not in (_CONFIG, RESTATED)}
     if found:
@@ -274,9 +284,9 @@ def _from_v14(run: _Run) -> _Run:
 
 
 def _from_v1(run: _Run) -> _Run:
-    """Convert the files that `first_comparisons.read_files` returns to version 15."""
+    """Convert the files that `first_comparisons.read_files` returns to version 16."""
     new = from_v1(run)
-    return new | {"metadata": _from_v14(new["metadata"])}
+    return new | {"metadata": _from_v15(new["metadata"])}
 
 
 def _sweep_from_v3(run: _Run) -> _Run:
@@ -291,5 +301,5 @@ def _without_old_protocol(asked: _Run, stored: _Run) -> _Run:
 
 
 _Migrations = dict[int, tuple[int, Callable[[_Run], _Run]]]
-MIGRATIONS: _Migrations = {1: (15, _from_v1), **dict.fromkeys(range(3, 15), (15, _from_v14))}
+MIGRATIONS: _Migrations = {1: (16, _from_v1), **dict.fromkeys(range(3, 16), (16, _from_v15))}
 SWEEP_MIGRATIONS: _Migrations = dict.fromkeys((1, 2, 3), (4, _sweep_from_v3))

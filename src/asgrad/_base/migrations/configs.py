@@ -114,4 +114,5 @@ MIGRATIONS: dict[int, tuple[int, Callable[[dict[str, Any]], dict[str, Any]]]] = 
     1: (2, _from_v1),
     **{version: (version + 1, dict) for version in range(2, 15)},  # these only add keys
     15: (16, _from_v15),
+    16: (17, dict),  # only defaults changed
 }

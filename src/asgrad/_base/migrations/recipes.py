@@ -10,6 +10,7 @@ _AUTHORS_RULE = r"\bfadas:(?![^+]*decay=)[^+]*?\brule=authors(?!\|)"
 _TAKES_TURNS = r"^(buffered|fedbuff|fadas|ca2fl):(?![^+]*sampling=)[^+]*\bconcurrency=[^+]*"
 _SAMPLES_ROUNDS = r"minibatch\b|(fedavg|fedprox):[^+]*\bconcurrency="
 _WITHOUT_FEEDBACK = r"(\+\s*(?:sign|power-sgd))\s*(?::([^+]*))?(?=\+|$)"
+_WITHOUT_RULE = r"^(fadas|ringmaster-lmo)(?::((?:[^+]|\+\d)*))?(?=\+|$)"
 _OUTAGES = r"\+(outages|away|availability)\b"
 
 
@@ -42,6 +43,27 @@ def with_stored_feedback(label: str) -> str:
         return f"{match[1]}:{','.join(options)}"
 
     return re.sub(_WITHOUT_FEEDBACK, state, label)
+
+
+def with_stored_rule(label: str) -> str:
+    """Return a label up to 0.17.0, when `fadas` and `ringmaster-lmo` had another default rule.
+
+    Labels that asgrad wrote later state their rule, and are returned unchanged.
+    """
+
+    def state(match: re.Match[str]) -> str:
+        options = match[2].split(",") if match[2] else []
+        if "rule" not in match[0]:  # in the order of the fields, as above
+            position = sum(not text.startswith(("decay", "sampling")) for text in options)
+            options.insert(position, "rule=cap" if match[1] == "fadas" else "rule=lmo")
+        return f"{match[1]}:{','.join(options)}"
+
+    return re.sub(_WITHOUT_RULE, state, label)
+
+
+def with_stored_defaults(label: str) -> str:
+    """Return a label of any release with the former defaults that later labels always state."""
+    return with_stored_rule(with_stored_feedback(label))
 
 
 def with_queue_sampling(label: str) -> str:

@@ -12,14 +12,14 @@ from typing import Any
 from asgrad._base.migrations.recipes import (
     with_queue_sampling,
     with_stored_decay,
-    with_stored_feedback,
+    with_stored_defaults,
     with_stored_rounds,
 )
 
 
 def upgrade_settings(stored: dict[str, Any], checkpointed: str) -> dict[str, Any]:
     """Return the settings with the options that the migrated label of a checkpoint has gained."""
-    label = with_stored_feedback(with_stored_decay(stored["recipe"]))
+    label = with_stored_defaults(with_stored_decay(stored["recipe"]))
     if "sampling=queue" in checkpointed:
         label = with_queue_sampling(label)
     if "normalize=all" in checkpointed:

@@ -16,20 +16,20 @@ from asgrad._base.migrations.data_rules import PREPARATION, UNPREPARED
 from asgrad._base.migrations.fingerprints import drop_named_readers
 from asgrad._base.migrations.recipes import (
     with_stored_decay,
-    with_stored_feedback,
+    with_stored_defaults,
     with_stored_rounds,
 )
 
 
 def _state_rules(header: dict[str, Any]) -> dict[str, Any]:
-    """State FADAS's decay, error feedback, the weights of rounds, and the rounding of networks."""
+    """State former defaults, the weights of rounds, and the rounding of networks."""
     new = dict(header)
     with suppress(
         AttributeError, KeyError, RecursionError, TypeError, ValueError
     ):  # loading reports the damage
         release = header["versions"].get("asgrad")
         if "recipe" in header:  # release 0.1a stored none
-            new["recipe"] = with_stored_feedback(with_stored_decay(header["recipe"]))
+            new["recipe"] = with_stored_defaults(with_stored_decay(header["recipe"]))
             if _weighs_all_workers(header, release):
                 new["recipe"] = with_stored_rounds(new["recipe"], times="")
         stored = json.loads(header.get("readings") or "{}")

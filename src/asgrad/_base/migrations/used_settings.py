@@ -17,6 +17,7 @@ from asgrad._base.migrations.recipes import (
     with_stored_decay,
     with_stored_feedback,
     with_stored_rounds,
+    with_stored_rule,
 )
 
 Settings = dict[str, Any]
@@ -62,6 +63,7 @@ ROWS = (
     Row(6, _describe_rounding),
     Row(15, _describe_columns),
     Row(15, lambda values, _: {"method": with_stored_feedback(values["method"])}),
+    Row(16, lambda values, _: {"method": with_stored_rule(values["method"])}),
 )
 
 

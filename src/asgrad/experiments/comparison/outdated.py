@@ -23,7 +23,7 @@ import numpy as np
 
 from asgrad._base.defaults import is_default
 from asgrad._base.migrations.configs import RETIRED_PROTOCOLS
-from asgrad._base.migrations.recipes import with_stored_feedback
+from asgrad._base.migrations.recipes import with_stored_defaults
 from asgrad._base.secret_fields import hide_within
 from asgrad._runs.folder import METADATA, final_path, unfinished_path
 from asgrad.errors import AsgradError, warn
@@ -75,7 +75,7 @@ def repeat(command: str, path: Path, settings: ComparisonSettings) -> Comparison
     announce_stored(command, folder, corrections)
     asked = stored.origin["asked"]
     recipes = [_as_run(each, asked) for each in validation.parse_methods(command, settings.methods)]
-    labels = set(map(with_stored_feedback, asked["methods"]))
+    labels = set(map(with_stored_defaults, asked["methods"]))
     # The traces of a user's method need its class.
     return Comparison.load(folder, methods=[each for each in recipes if each.label in labels])
 
@@ -120,7 +120,7 @@ def describe_change(stored: Comparison, settings: ComparisonSettings) -> str:
     if mismatch := _describe_mismatch(stored.origin, settings):
         return f"it was run with {mismatch}"
     recipes = validation.parse_methods("compare", settings.methods)
-    recipes, known = [_as_run(recipe, asked) for recipe in recipes], _list_labels(asked)
+    recipes, known = [_as_run(recipe, asked) for recipe in recipes], _list_labels(asked["methods"])
     if labels := [recipe.label for recipe in recipes if recipe.label not in known]:
         return f"it lacks the method {labels[0]}"
     seeds = [] if settings.seeds is None else validation.checked_seeds(settings.seeds)
@@ -140,7 +140,7 @@ def describe_change(stored: Comparison, settings: ComparisonSettings) -> str:
         or math.isclose(stored.horizon.evaluation_share(settings.window), stored.rule.window),
         "baseline": settings.baseline is None
         or _as_run(parse_recipe("compare", settings.baseline), asked).label
-        == with_stored_feedback(stored.scenarios[0].baseline or ""),
+        in _list_labels([stored.scenarios[0].baseline or ""]),
     }
     changed = [name for name, is_same in are_same.items() if not is_same]
     return f"this call asks for other values of {' and '.join(changed)}" if changed else ""
@@ -150,13 +150,13 @@ def _as_run(recipe: Recipe, asked: Mapping[str, Any]) -> Recipe:
     """Return `recipe` with the omitted options as the stored run had them."""
     if recipe.label not in asked["methods"]:
         recipe = replace(recipe, encoder=without_default_feedback(recipe.encoder))
-    return validation.as_stored(recipe, list(map(with_stored_feedback, asked["methods"])))
+    return validation.as_stored(recipe, list(map(with_stored_defaults, asked["methods"])))
 
 
-def _list_labels(asked: Mapping[str, Any]) -> set[str]:
+def _list_labels(stored: Sequence[str]) -> set[str]:
     """Return the stored labels, and those that the same strings give with the current defaults."""
-    labels = set(map(with_stored_feedback, asked["methods"]))
-    for label in list(labels):
+    labels = set(map(with_stored_defaults, stored))
+    for label in [*labels, *stored]:
         with suppress(AsgradError):  # a user's class has no string
             labels.add(parse_recipe("compare", label).label)
     return labels

@@ -288,7 +288,7 @@ class FedBuff(BuiltinRecipe, HasDefaults):
 @track_defaults("size", "max_delay", "local_steps", "local_stepsize")
 @dataclass(frozen=True)
 class FADAS(BuiltinRecipe, HasDefaults):
-    """FADAS: buffered AMSGrad with a smaller step after long delays (prefer rule=authors).
+    """FADAS: buffered AMSGrad with a smaller step after long delays.
 
     If the largest delay τ among a step's gradients exceeds τ_c, the step uses γ/τ or min(γ, 1/τ);
     see `rule`.
@@ -298,7 +298,7 @@ class FADAS(BuiltinRecipe, HasDefaults):
     Four workers deliver with the delays 0, 1, 2 and 3. Delays above τ_c = 1 divide the step.
 
     >>> import asgrad as ag
-    >>> recipe = ag.recipes.FADAS(size=1, rule="authors")  # or "fadas:size=1,rule=authors"
+    >>> recipe = ag.recipes.FADAS(size=1)  # or "fadas:size=1"
     >>> problem = ag.Problem(gradient=lambda x: [1.0], loss=sum, dim=1, n_workers=4)  # f(x) = x
     >>> trace = ag.simulate(recipe, "fixed", n_workers=4, steps=4)
     >>> x = ag.replay(trace, problem, 1.0).loss[:, 0]
@@ -319,16 +319,16 @@ class FADAS(BuiltinRecipe, HasDefaults):
         The maximum number of jobs in flight. Default: one per worker.
     sampling : "random" or "queue"
         The choice of the next worker under that limit; see `ag.methods.Buffered`.
-    rule : "cap" or "authors"
-        "authors" follows the authors' code: γ/τ, and Adam's bias correction. "cap" is min(γ, 1/τ)
-        without bias correction, a reconstruction of the paper's rule. At the authors' γ = 0.001,
-        "cap" has no effect for delays up to 1,000.
+    rule : "authors" or "cap"
+        The default, "authors", follows the authors' code: γ/τ, and Adam's bias correction. "cap" is
+        min(γ, 1/τ) without bias correction, a reconstruction of the paper's rule. At the authors'
+        γ = 0.001, "cap" has no effect for delays up to 1,000. A label always states the rule.
     decay : float in [0, 1), optional
         The decay rate β₂ of the second moment. Default: 0.99 for "authors", 0.999 for "cap".
 
     References
     ----------
-    Wang et al., arXiv 2407.18365. The default rule follows a secondary source.
+    Wang et al., arXiv 2407.18365. The rule "cap" follows a secondary source.
     Deviations: see `ag.optimizers.AMSGrad`. Also, the optimizer receives sums of gradients, whereas
     the paper's receives y_Q − y_0, which is −η times that sum.
     """
@@ -338,7 +338,7 @@ class FADAS(BuiltinRecipe, HasDefaults):
     local_steps: int | Sequence[int] = DefaultInt(1)
     local_stepsize: float = DefaultFloat(0.01)
     concurrency: int | None = None
-    rule: str = "cap"
+    rule: str | None = None
     decay: float | None = None
     sampling: str = field(default="random", kw_only=True)
 
@@ -346,8 +346,10 @@ class FADAS(BuiltinRecipe, HasDefaults):
     reference: ClassVar[str] = "FADAS, arXiv 2407.18365"
 
     def __post_init__(self) -> None:
+        # The label must state these values: `_base.migrations` gives others to one without them.
+        if self.rule is None:
+            object.__setattr__(self, "rule", "authors")
         if self.decay is None and self.rule == "authors":
-            # The label must state the value: `_base.migrations` gives 0.999 to a label without it.
             object.__setattr__(self, "decay", AUTHORS_DECAY)
         super().__post_init__()
 

@@ -156,7 +156,9 @@ def _find_replaced(recipe: Recipe) -> Iterator[tuple[str, str]]:
     preset = named.build()
     for name in get_parameter_names(named):
         is_essential = isinstance(named, FedProx) and name == "mu"
-        if not (is_given(named, name) or is_essential):
+        value = getattr(named, name)  # a label states these two even if they were omitted
+        is_stated = name in ("rule", "decay") and value == getattr(type(named)(), name)
+        if is_stated or not (is_given(named, name) or is_essential):
             continue
         targets = _find_targets(named, name)
         if targets is None or any(

@@ -12,7 +12,7 @@ from asgrad.methods.recipes.base import BuiltinRecipe, Recipe
 
 @dataclass(frozen=True)
 class RingmasterLMO(BuiltinRecipe):
-    """Ringmaster LMO: a Muon step per gradient; jobs stop at delay R (prefer rule=authors).
+    """Ringmaster LMO: a Muon step per gradient; jobs stop at delay R.
 
     m ← β m + (1 − β) g and x ← x − γ LMO(β m + (1 − β) g); see `ag.optimizers.Muon`.
 
@@ -32,9 +32,9 @@ class RingmasterLMO(BuiltinRecipe):
         The delay threshold R. Defaults to the number of workers.
     momentum : float in [0, 1)
         The momentum coefficient β.
-    rule : "lmo" or "authors"
-        "authors" is the update of the authors' code; prefer it as a baseline. "lmo" uses the
-        coefficients of PyTorch's Muon and normalizes vectors. See `ag.optimizers.Muon`.
+    rule : "authors" or "lmo"
+        The default, "authors", is the update of the authors' code. "lmo" uses the coefficients of
+        PyTorch's Muon and normalizes vectors; see `ag.optimizers.Muon`. A label states the rule.
 
     References
     ----------
@@ -45,12 +45,17 @@ class RingmasterLMO(BuiltinRecipe):
 
     max_delay: int | None = None
     momentum: float = 0.95
-    rule: str = "lmo"
+    rule: str | None = None
 
     name: ClassVar[str] = "ringmaster-lmo"
     reference: ClassVar[str] = "Ringmaster LMO, arXiv 2605.18174"
 
+    def __post_init__(self) -> None:
+        if self.rule is None:  # `_base.migrations` gives "lmo" to a label without a rule
+            object.__setattr__(self, "rule", "authors")
+        super().__post_init__()
+
     def build(self) -> Recipe:
         """Return Ringmaster with cancellation of stale jobs, and Muon."""
-        optimizer = Muon(self.momentum, rule=self.rule)
+        optimizer = Muon(self.momentum, rule=str(self.rule))
         return Recipe(Ringmaster(self.max_delay, stop_stale=True), optimizer=optimizer)

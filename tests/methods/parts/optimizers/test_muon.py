@@ -90,7 +90,7 @@ class AuthorsMuon(reference.Muon):
 @pytest.mark.slow
 def test_authors_rule_matches_svd_reference(shapes):
     layout = shapes or ((1, 9),)  # a model without shapes is one row
-    problem, recipe = Tensors(layout, n_flat=4), "ringmaster-lmo:momentum=0.8,rule=authors"
+    problem, recipe = Tensors(layout, n_flat=4), "ringmaster-lmo:momentum=0.8"
     problem.shapes = shapes
     x, muon = problem.x0, AuthorsMuon(0.8, layout)
     for _ in range(STEPS):
