@@ -41,7 +41,7 @@ def test_built_in_ranges(spec, expected):
     recipe = parse_recipe("test", spec)
     assert recipe.tuning_range(10) == expected
     tuned = recipe.with_parameter(expected.parameter, 3)
-    assert tuned.label == f"{spec}:{expected.parameter}=3"
+    assert tuned.label == parse_recipe("test", f"{spec}:{expected.parameter}=3").label
     assert tuned == parse_recipe("test", tuned.label)
     assert tuned.tuning_range(10) is None
     for n_workers in (1, 2, 3):

@@ -7,7 +7,7 @@ from collections.abc import Iterable, Mapping
 from asgrad._runs.config_paths import MEASURED_TIMES
 from asgrad.experiments.comparison.planning.job_times import estimate_job_seconds
 from asgrad.experiments.sweeps.worker_times import resize_times
-from asgrad.methods.recipes.clients import Clients, apply_clients, parse_clients
+from asgrad.methods.recipes.clients import Clients, apply_clients, parse_clients, with_method_work
 from asgrad.methods.recipes.parser import parse_recipes
 from asgrad.problems import Problem
 from asgrad.times import parse_times
@@ -37,7 +37,9 @@ def choose_budget(
     model = resize_times(given, first.n_workers) if command == "sweep" else given
     model = pair_with_owners(command, model, first.owner_names)
     recipes = [
-        apply_clients(recipe, parse_clients(command, clients), first.n_workers, first)
+        with_method_work(
+            apply_clients(recipe, parse_clients(command, clients), first.n_workers, first)
+        )
         for spec in methods
         for recipe in parse_recipes(command, spec)
     ]

@@ -40,12 +40,40 @@ def list_corrections(method="pure", times="linear", warning="", config=None, fol
         ("decay", {"method": "pure+cosine"}, {"method": "pure+cosine:length=60"}),
         ("server steps", {"clients": "stepsize_decay=0.9"}, {"method": "fedavg"}),
         ("+server", {"times": "from-run:run=a", "warning": CANCELS}, {"warning": ""}),
+        ("authors", {"method": "fadas:size=2"}, {"method": "fadas:rule=authors,decay=0.99"}),
+        ("defacto", {"method": "defacto", "times": LINKS}, {"times": "fixed+links:latency=1"}),
+        ("warm-up", {"method": "pure+warm-up"}, {"method": "pure+warm-up:length=20"}),
     ],
 )
 def test_correction_marks_only_affected_runs(words, affected, change):
     (subject,) = list_corrections(**affected)
     assert words in subject
     assert not list_corrections(**affected | change)
+
+
+def convert(**entries):
+    asked = {"methods": ["pure"], "protocol": "raced-3"}
+    identity = {"problems": {}, "times": "linear"} | entries.pop("identity", {})
+    run = {"schema_version": 15, "complete": True, "panels": [], "asked": asked, **entries}
+    return " ".join(MIGRATIONS[15][1](run | {"identity": identity})["asked"].get(CORRECTIONS, []))
+
+
+def test_replaced_value_marks_a_run():
+    own = {"method": "Own:power=-1", "recipe": "Own:power=1", "parameter": "power=1"}
+    assert "tuning replaced" in convert(tuning={"settings": [own]})
+    labels = {"method": "choco+top-k:share=0.1", "recipe": "choco:share=0.5+top-k:share=0.1"}
+    assert not convert(tuning={"settings": [labels | {"parameter": "share=0.5"}]})
+
+
+def test_default_steps_of_an_aggregator_mark_a_run_without_clients():
+    part = {"name": "Own", "settings": {"n": {"source": "default"}, "pseudo_gradient": {}}}
+    pure, fedavg = (
+        {"subjects": [{"label": f"{method}+Own", "components": [part]}]}
+        for method in ("pure", "fedavg")
+    )
+    assert "local steps" in convert(setup=pure)
+    assert not convert(setup=fedavg)
+    assert not convert(setup=pure, identity={"clients": ""})
 
 
 @pytest.mark.parametrize(

@@ -150,6 +150,29 @@ def _decayed_module_locally(run: _Run) -> bool:
     return "TorchProblem" in classes and (by_clients or by_part)
 
 
+def _added_local_steps(run: _Run) -> bool:
+    """Only the setup record and the warnings of a finished run tell the class of a user's part."""
+    added = (
+        part["name"] not in ("local-steps", "local-adam", "scaffold")
+        and "pseudo_gradient" in part["settings"]
+        and part["settings"].get("n", {}).get("source") == "default"
+        for subject in run.get("setup", {}).get("subjects", ())
+        for part in subject["components"]
+        if not re.match(r"fed(avg|prox)\b|.*epochs=", subject["label"])
+    )
+    has_warned = "computes one gradient" in str(run.get("panels"))
+    return has_warned or ("clients" not in run["identity"] and any(added))
+
+
+def _replaced_given_value(run: _Run) -> bool:
+    return any(
+        option not in re.split("[:,+]", each["recipe"])
+        for each in (run.get("tuning") or {}).get("settings", ())
+        for name in re.findall(r"(?:^|,)(\w+)=", each.get("parameter", ""))
+        for option in re.findall(rf"[:,]({name}=[^,+]*)", each["method"])
+    )
+
+
 _CORRECTIONS_TO_V14 = (
     _Correction(
         "the tuning protocol {protocol!r}, which was removed",
@@ -243,6 +266,27 @@ _CORRECTIONS = (
         "the default rule of fadas and ringmaster-lmo, which was not that of their authors",
         lambda run: any(with_stored_rule(m) != m for m in run["asked"]["methods"]),
         changes_replays=True,
+    ),
+    _Correction(
+        "the local steps of your rule, which its method does not take",
+        _added_local_steps,
+        changes_replays=True,
+    ),
+    _Correction(
+        "a given value of your class, which tuning replaced",
+        _replaced_given_value,
+        changes_replays=False,
+    ),
+    _Correction(
+        "the messages of defacto, which did not share a link",
+        lambda run: _has_times(run, r"[:,]bandwidth=") and _has_method(run, r"^defacto\b"),
+        changes_replays=True,
+    ),
+    _Correction(
+        "the default length of a warm-up, which was 1,000 steps",
+        lambda run: _has_method(run, r"\+warm-up\b(?![^+]*length=)"),
+        changes_replays=True,
+        is_shown=False,  # a label also omits a given 1000
     ),
 )
 """The corrections since version 15, which apply to the earlier versions too."""

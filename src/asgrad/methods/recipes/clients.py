@@ -27,6 +27,7 @@ from asgrad.methods.base import has_hooks
 from asgrad.methods.gossip import Gossip
 from asgrad.methods.parts.corrections import Mixing
 from asgrad.methods.parts.work import Aggregator, LocalAdam, LocalEstimator, LocalSteps
+from asgrad.methods.parts.work.aggregator import has_open_steps, with_one_gradient
 from asgrad.methods.parts.work.local_options import (
     ADAM_DECAY,
     ADAM_OPTIONS,
@@ -219,6 +220,16 @@ def apply_clients(
         raise AsgradError(f"{recipe.label} cannot run with Clients({clients}): {error}") from error
 
 
+def with_method_work(recipe: Recipe) -> Recipe:
+    """Return `recipe`, whose `Aggregator` takes the work of its method unless it has its own."""
+    if not has_open_steps(recipe.work) or isinstance(recipe.method, LocalSGD | TimedRounds):
+        return recipe
+    own = recipe.named and recipe.named.build().work
+    if type(own) is LocalSteps:  # the parser has passed on its other options
+        return replace(recipe, work=replace_field(recipe.work, "n", get_marked(own, "n")))
+    return replace(recipe, work=with_one_gradient(recipe.work))
+
+
 def describe_excess_jobs(recipe: Recipe, clients: Clients | None, traces: Sequence[Trace]) -> str:
     """Return a warning if a user's method exceeded the concurrency in `traces`, or else "".
 
@@ -298,6 +309,8 @@ def _with_own_work(recipe: Recipe) -> Recipe:
     """Return `recipe` with a part for its local work, which takes over a preset's parameters."""
     named = recipe.named
     work = recipe.work or LocalSteps()
+    if has_open_steps(work):
+        work = replace_field(work, "n", get_marked(LocalSteps(), "n"))
     is_federated = isinstance(named, FedAvg | FedProx | FedAsync | FedBuff | FADAS)
     is_standard = type(work) is LocalSteps or isinstance(work, Aggregator | LocalEstimator)
     if not (is_federated and is_standard):

@@ -126,7 +126,8 @@ def _is_tunable(recipe: Recipe, component: object, name: str) -> bool:
         return False
     work = recipe.work
     mixing = recipe.correction
-    if isinstance(mixing, Mixing) and isinstance(work, LocalSteps) and not work.pseudo_gradient:
+    has_steps = isinstance(work, LocalSteps) and has_effect(recipe, work, "stepsize")
+    if isinstance(mixing, Mixing) and work and has_steps and not work.pseudo_gradient:
         # The two stepsizes must stay equal, and only a predefined recipe sets both at once.
         is_shared = get_marked(work, "stepsize") is get_marked(mixing, "local_stepsize")
         return component not in (work, mixing) or is_shared

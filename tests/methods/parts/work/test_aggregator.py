@@ -11,6 +11,7 @@ from numpy.testing import assert_allclose, assert_array_equal
 import asgrad as ag
 from asgrad.errors import AsgradWarning
 from asgrad.methods.recipes import parse_recipe
+from cli.helpers import asgrad
 
 pytestmark = pytest.mark.slow
 
@@ -175,4 +176,55 @@ def test_unequal_local_work_gives_a_warning():
     assert "has n=1 local steps instead of 10 and has no tuned client learning rate" in text
     assert "ag.Aggregator" in text
     assert "use clients" not in text
-    assert "computes one gradient" in get_warnings(Rescaling())
+
+
+@pytest.mark.parametrize(
+    "method", ["sync", "fedbuff:size=2", "fedasync:local_stepsize=0.3", "fadas:size=2", "fedavg"]
+)
+def test_unchanged_rule_takes_the_work_of_its_method(method):
+    problem, recipe = make_problem(), (method, Rescaling())
+    builtin, own = (
+        ag.train(problem, each, 0.1, workers=ag.Virtual("sqrt"), steps=20)
+        for each in (method, recipe)
+    )
+    assert set(own.trace.jobs.work) == {10 if method == "fedavg" else 1}
+    assert_allclose(own.model, builtin.model, rtol=1e-10)
+    trace = ag.simulate(recipe, "sqrt", n_workers=5, steps=20)
+    for given in (None, recipe, trace.header.recipe):
+        assert_allclose(ag.replay(trace, problem, 0.1, recipe=given).models[:, 0], own.model)
+
+
+def test_rule_with_a_stepsize_sends_the_difference_of_one_local_step():
+    problem = ag.Problem(gradient=lambda x: x, loss=lambda x: x @ x / 2, x0=[1.0], n_workers=1)
+    run = ag.train(problem, Rescaling(stepsize=0.25), 1.0, workers=ag.Virtual("fixed"), steps=2)
+    assert run.model.tolist() == [0.75**2]
+
+
+@pytest.mark.parametrize("method", ["fedbuff:size=2", "fedasync"])
+def test_unchanged_rule_ties_with_its_method(method):
+    options = {"metric": "loss", "until_time": 20, "seeds": 2, "tune_momentum": False}
+    run = ag.compare(make_problem(), "sqrt", [method, (method, Rescaling())], **options)
+    assert {outcome.same_as for outcome in run.outcomes()} == {None, method}
+
+
+def test_default_steps_of_clients_reach_the_rule(tmp_path):
+    recipe, clients = ("pure", Rescaling()), ag.Clients(stepsize=0.1)
+    options = {"clients": clients, "stepsizes": [1.0], "jobs": 5, "seeds": 1}
+    run = ag.compare(make_problem(), "sqrt", [recipe], **options)
+    assert set(run.trace("", "pure+Rescaling", 0).jobs.work) == {10}
+    line = "train --data breast-cancer --workers 2 --on virtual --method pure+Rescaling --lr 1"
+    asgrad(*line.split(), "--steps=2", "--clients=stepsize=0.1", "--out", f"{tmp_path}/run")
+    assert set(ag.Trace.load(tmp_path / "run/trace").jobs.work) == {10}
+
+
+def test_resumed_run_keeps_its_local_steps(tmp_path):
+    options = {"workers": ag.Virtual("sqrt"), "checkpoints": ag.Checkpoints(tmp_path)}
+    ag.train(make_problem(), ("pure", Rescaling(n=10)), 0.1, steps=3, **options)
+    run = ag.train(make_problem(), ("pure", Rescaling()), 0.1, steps=6, resume=True, **options)
+    assert set(run.trace.jobs.work) == {10}
+
+
+def test_local_steps_that_only_the_rule_would_take_are_an_error(error_line):
+    methods = ["rounds", ("rounds", Rescaling())]
+    text = error_line(lambda: ag.compare(make_problem(), "sqrt", methods, until_time=50))
+    assert "rounds+Rescaling takes local steps, but rounds takes none" in text

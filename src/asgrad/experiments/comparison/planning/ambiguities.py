@@ -9,6 +9,7 @@ from typing import Any
 import numpy as np
 
 from asgrad._base.notes import with_advice
+from asgrad._base.specs import is_given
 from asgrad.errors import AsgradError
 from asgrad.experiments.comparison.planning.plan import ComparisonPlan
 from asgrad.experiments.comparison.planning.recipe_warnings import redraws_sizes, with_warnings
@@ -16,6 +17,8 @@ from asgrad.experiments.comparison.planning.validation_data import describe_unus
 from asgrad.experiments.comparison.variants.client_recipes import as_given
 from asgrad.methods.parts.corrections import Mixing, SampleWeights
 from asgrad.methods.parts.schedules.run_limits import lacks_unit
+from asgrad.methods.parts.work import Aggregator, LocalEstimator
+from asgrad.methods.parts.work.local_options import has_epochs
 from asgrad.methods.recipes import Recipe
 from asgrad.times import FromRates, Measured
 
@@ -27,7 +30,11 @@ def check_ambiguities(plan: ComparisonPlan, stored: Mapping[str, Any]) -> Compar
 
     A resumed run, which has `stored` requests, cannot change them. Its scenarios note them instead.
     """
-    shared = [*_describe_units(plan), describe_unused_validation(plan)]
+    shared = [
+        *_describe_units(plan),
+        *_describe_added_steps(plan),
+        describe_unused_validation(plan),
+    ]
     for index, scenario in enumerate(scenarios := list(plan.scenarios)):
         own = [*_describe_counts(plan, scenario.name), *_describe_starts(plan, scenario.name)]
         if (texts := list(filter(None, [*shared, *own]))) and not stored:
@@ -54,6 +61,21 @@ def _describe_units(plan: ComparisonPlan) -> Iterator[str]:
             "local_stepsize",
             "Omit stepsizes, give them per method, or use clients",
         )
+
+
+def _describe_added_steps(plan: ComparisonPlan) -> Iterator[str]:
+    """Yield a text for each user's rule that takes local steps, unlike its own baseline."""
+    baselines = [recipe for recipe in plan.recipes if recipe.work is None]
+    for recipe in plan.recipes:
+        work: Any = recipe.work
+        adds_steps = isinstance(work, Aggregator | LocalEstimator) and work.n != 1
+        if not adds_steps or is_given(work, "n") or has_epochs(work):
+            continue
+        if same := [other.label for other in baselines if other.method == recipe.method]:
+            yield with_advice(
+                f"{recipe.label} takes local steps, but {same[0]} takes none",
+                "For equal local work, pass clients=ag.Clients()",
+            )
 
 
 def _has_server_rate(recipe: Recipe) -> bool:

@@ -10,7 +10,7 @@ import numpy as np
 
 from asgrad._base.instability import collect_instabilities
 from asgrad._base.notes import join_notes, with_advice
-from asgrad._base.specs import format_value, is_given
+from asgrad._base.specs import format_value
 from asgrad.engine.replay.estimator_calls import describe_state_drift
 from asgrad.errors import warn
 from asgrad.experiments.comparison.findings.records import Scenario
@@ -29,7 +29,7 @@ from asgrad.methods import MSync
 from asgrad.methods.gossip.base import Gossip, get_network
 from asgrad.methods.hogwild import MemoryMethod
 from asgrad.methods.parts.optimizers import Adam, AMSGrad
-from asgrad.methods.parts.work import Aggregator, Estimator, LocalEstimator
+from asgrad.methods.parts.work import Aggregator, Estimator
 from asgrad.methods.parts.work.local_options import has_epochs
 from asgrad.methods.recipes import Recipe
 from asgrad.methods.recipes.clients import describe_excess_jobs
@@ -61,7 +61,6 @@ def add_recipe_warnings(plan: ComparisonPlan, stored: Mapping[str, Any]) -> Comp
         texts = [_describe_stale_lists(plan, scenario.name)]
         texts.append(_describe_norm_floor(plan, scenario))
         texts += _describe_own_local_work(plan, scenario.name)
-        texts += _describe_added_steps(plan)
         texts += _describe_declared_stepsizes(plan, stored)
         for text in filter(None, texts):  # `simulate` warns of the ignored options
             warn(f"compare: {text}")
@@ -212,22 +211,6 @@ def _describe_own_local_work(plan: ComparisonPlan, scenario: str) -> Iterator[st
 
 def _has_builtin_clients(recipe: Recipe) -> bool:
     return is_builtin(type(recipe.work)) or isinstance(recipe.work, Aggregator)
-
-
-def _describe_added_steps(plan: ComparisonPlan) -> Iterator[str]:
-    """Yield a warning for each user's rule that takes local steps, unlike its own baseline."""
-    baselines = [recipe for recipe in plan.recipes if recipe.work is None]
-    for recipe in plan.recipes:
-        work: Any = recipe.work
-        adds_steps = isinstance(work, Aggregator | LocalEstimator) and work.n != 1
-        if not adds_steps or is_given(work, "n") or has_epochs(work):
-            continue
-        if same := [other.label for other in baselines if other.method == recipe.method]:
-            yield with_advice(
-                f"A job of {recipe.label} takes {work.n} local steps, but a job of {same[0]} "
-                "computes one gradient",
-                "For equal local work, pass clients=ag.Clients()",
-            )
 
 
 def _describe_stale_lists(plan: ComparisonPlan, scenario: str) -> str:

@@ -8,7 +8,7 @@ from asgrad._base.defaults import DefaultInt, get_marked, is_default
 from asgrad.methods.parts.optimizers import DelayedNesterov
 from asgrad.methods.parts.schedules.run_limits import with_default_length
 from asgrad.methods.recipes import Recipe
-from asgrad.methods.recipes.clients import Clients, apply_clients
+from asgrad.methods.recipes.clients import Clients, apply_clients, with_method_work
 from asgrad.problems import Problem
 
 
@@ -27,11 +27,9 @@ class ClientRecipe(Recipe):
 
 
 def with_clients(recipe: Recipe, clients: Clients | None, problem: Problem) -> Recipe:
-    """Return `recipe` with the options of `clients` and an unchanged label."""
-    if clients is None:
-        return recipe
-    applied = apply_clients(recipe, clients, problem.n_workers, problem)
-    return ClientRecipe(**vars(applied), given=recipe)
+    """Return `recipe` with the work that `clients` or its method set, and an unchanged label."""
+    applied = with_method_work(apply_clients(recipe, clients, problem.n_workers, problem))
+    return recipe if applied is recipe else ClientRecipe(**vars(applied), given=recipe)
 
 
 def with_limits(recipe: Recipe, steps: int | None, until_time: float | None) -> Recipe:

@@ -10,14 +10,19 @@ import numpy as np
 
 from asgrad._base.annotations import get_annotated_names
 from asgrad._base.component import replace_keeping
-from asgrad._base.defaults import DefaultFloat, DefaultInt, track_defaults
+from asgrad._base.defaults import DefaultFloat, DefaultInt, get_marked, track_defaults
 from asgrad._base.specs import is_given
 from asgrad.errors import AsgradError
 from asgrad.methods.parts.work.estimator import Estimator
+from asgrad.methods.parts.work.local_options import has_epochs
 from asgrad.methods.parts.work.local_steps import LocalSteps
 
 _OPTIONS = [field.name for field in fields(LocalSteps)]
 _RESERVED = {*_OPTIONS, "compute", "worker_state", "sent"}
+
+
+class _OpenSteps(DefaultInt):
+    """The default of `n`, until `Clients` or the method has decided the work of a job."""
 
 
 @track_defaults("n", "stepsize")
@@ -57,13 +62,17 @@ class Aggregator(LocalSteps, Estimator):
     ``("fedprox", Rule())`` keeps μ. Your fields need other names, so a server's momentum cannot be
     called `momentum`.
 
+    Without `n`, `epochs` or `Clients`, the rule takes the work of its method. With "fedavg", that
+    is ten local steps. With "sync" or "fedbuff", it is one gradient, which is also the message
+    unless you give a `stepsize`.
+
     A correction adds its term after `receive`. If `receive` weights the messages and `direction`
     divides by those weights, that term is only divided, which changes FedAsync's mixing. A run with
     such a correction warns if the rule has both hooks and server state.
     """
 
     # These are other objects than the defaults of a predefined recipe, so tuning sets them here.
-    n: int | Sequence[int] = DefaultInt(10)
+    n: int | Sequence[int] = _OpenSteps(10)
     stepsize: float = DefaultFloat(0.01)
     pseudo_gradient: bool = True
 
@@ -105,6 +114,17 @@ class Aggregator(LocalSteps, Estimator):
     def compute(self, job: Any) -> None:
         """Never called, because the kernels of `LocalSteps` compute each `job`."""
         raise NotImplementedError
+
+
+def has_open_steps(work: object) -> bool:
+    """Return True for an `Aggregator` whose number of local steps has not been decided."""
+    is_open = isinstance(work, Aggregator) and isinstance(get_marked(work, "n"), _OpenSteps)
+    return is_open and not has_epochs(work)
+
+
+def with_one_gradient(work: Any) -> Any:
+    """Return an `Aggregator` whose jobs are those of a recipe without local steps."""
+    return replace_keeping(work, n=DefaultInt(1), pseudo_gradient=is_given(work, "stepsize"))
 
 
 def adopt_options(estimator: Any, work: LocalSteps) -> Any:
