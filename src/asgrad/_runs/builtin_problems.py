@@ -92,7 +92,7 @@ def _build_network(function_name: str, config: _Config) -> Problem:
         "evaluation_rows": _get_network_rows(config),
         "evaluation_batch": config.evaluation_batch or None,
         "gradient_norm": config.gradient_norm,
-        "device": config.device,
+        "device": None if config.device == "cpu" else config.device,
         "fast_convolutions": bool(config.fast_convolutions),
     }
     try:

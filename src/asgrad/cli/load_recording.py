@@ -118,7 +118,7 @@ def check_same_problem(
     match_fingerprint(problem, stored_fingerprint)
     # A command may evaluate the gradient norm, with another kernel, although the run did not.
     stored = {key: value for key, value in stored_fingerprint.items() if key != "kernels"}
-    if text := difference(stored, fingerprint(problem)):
+    if text := difference(stored, fingerprint(problem), is_training=True):
         raise AsgradError(
             f"{command}: {path} was run with {text}; --data, --test and --x0 only give new "
             "locations of its files. To change the problem, pass a trace of the run instead."

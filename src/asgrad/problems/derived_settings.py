@@ -53,20 +53,15 @@ def read_initial_model(problem: Problem) -> Component:
     elif isinstance(problem, Tridiagonal):
         rule = "√dim times the first unit vector"
     else:
-        rule = "the module's parameters" if _is_torch(problem) else "defined by the problem"
+        rule = "the module's parameters" if problem._is_module else "defined by the problem"
     return Component("initial model", rule, {"norm": Setting(to_plain(np.linalg.norm(x0)))})
-
-
-def _is_torch(problem: Problem) -> bool:
-    """Return True for a `TorchProblem`, without importing PyTorch."""
-    return any(cls.__module__ == "asgrad.problems.torch.problem" for cls in type(problem).__mro__)
 
 
 def _list_feature_blocks(problem: Any) -> list[Any]:
     """Return the features of the training, test and dropped samples."""
     if isinstance(problem, DatasetProblem) and hasattr(problem, "_dropped"):
         return [problem.features, problem.test_features, problem._dropped[0]]
-    if not _is_torch(problem):
+    if not problem._is_module:
         return []
     parts = (problem._evaluation.training, problem._evaluation.test)
     sources = [getattr(part, "source", None) for part in parts if part is not None]

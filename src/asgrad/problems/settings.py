@@ -138,6 +138,8 @@ def _read_resolved(problem: Problem) -> dict[str, Any]:
         values = {n: to_plain(value, show=choose_filter(problem, n)) for n, value in values.items()}
     values["n_workers"] = problem.n_workers
     values["dim"] = problem.dim
+    if device := attributes.get("_requested_device"):
+        values |= {"device": str(device), "torch_steps": problem._has_torch_steps}
     origin = attributes.get("_origin")
     if isinstance(origin, DataOrigin):
         values["split"] = origin.rule or "owner"

@@ -100,7 +100,7 @@ def test_plugin_is_sent_only_if_a_point_uses_it(method, is_sent, counts, monkeyp
 
 @pytest.mark.parametrize(("threads", "expected"), [(None, [1]), (2, [2])])
 def test_problem_on_a_gpu_defaults_to_one_process(threads, expected, counts, monkeypatch):
-    monkeypatch.setattr(planning, "is_on_accelerator", lambda problem: True)
+    monkeypatch.setattr(ag.problems.Tridiagonal, "_is_on_accelerator", True)
     options = {"stepsizes": [0.1], "seeds": 1, "steps": 5, "metric": "loss", "progress": False}
     problem = ag.problems.Tridiagonal(4, n_workers=2)
     vary = {"seed": [0, 1]}

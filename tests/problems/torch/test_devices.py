@@ -11,7 +11,11 @@ import pickle
 import subprocess
 import sys
 import traceback
+import warnings
 import weakref
+from functools import partial
+from itertools import product
+from tempfile import TemporaryDirectory
 from threading import get_ident
 from unittest import mock
 
@@ -247,9 +251,56 @@ def first_use_of_the_device_is_seeded(state):
     np.testing.assert_array_equal(*models)
 
 
-def module_on_the_device_is_not_silently_trained_on_the_cpu(state):
-    with pytest.warns(AsgradWarning, match="pass device='gpu:0'"):
-        assert build(linear().to("gpu"), device="cpu").device.type == "cpu"
+def problem_computes_where_its_module_is(state):
+    with warnings.catch_warnings(action="error", category=AsgradWarning):
+        for where, device in product(("cpu", "gpu"), (None, "cpu", "gpu")):
+            problem = build(linear().to(where), device=device)
+            assert problem.device.type == (device or where)
+            assert_matches_torch(problem)
+
+
+def keeps_the_model_on_the_device(state, run):
+    """Return True if `run`, whose argument is a number of steps, reads nothing per step."""
+    counts = []
+    for steps in (2, 2, 4):
+        before = state.n_values_read
+        run(steps)
+        counts.append(state.n_values_read - before)
+    return counts[1] == counts[2]
+
+
+def torch_steps_are_the_default(state):
+    def replay(steps, recipe="pure", **options):
+        problem = TorchProblem(linear().to("gpu"), CROSS, (INPUTS, LABELS), n_workers=4, **options)
+        ag.replay(
+            ag.simulate(recipe, "fixed", n_workers=4, steps=steps), problem, 0.1, evaluations=0
+        )
+
+    with warnings.catch_warnings(action="error", category=AsgradWarning):
+        assert keeps_the_model_on_the_device(state, replay)
+        assert not keeps_the_model_on_the_device(state, partial(replay, torch_steps=False))
+        replay(2, "d-psgd")
+
+
+def stored_comparison_keeps_its_steps(state):
+    problem, score = build(), ag.Score(lambda _, x: x[0], response="model", greater_is_better=False)
+    on_host = TorchProblem(
+        linear(), CROSS, (INPUTS, LABELS), n_workers=1, device="gpu", torch_steps=False
+    )
+    setting = {"stepsizes": [0.1], "steps": 2, "evaluations": 1, "metric": "loss", "threads": 1}
+    for first, had_steps in ((on_host, False), (problem, True)):
+        with (
+            TemporaryDirectory() as folder,
+            mock.patch("asgrad.experiments.comparison.comparison.check_cost"),
+        ):
+            run = partial(ag.compare, times="fixed", methods="pure", out=f"{folder}/run", **setting)
+            run(first, seeds=1)
+            again = build(device="cpu") if had_steps else problem
+            resumed = run(again, seeds=2, resume=True)
+        (stored,) = resumed.origin["identity"]["problems"].values()
+        assert ("torch_steps" in stored) == had_steps
+        assert len(resumed.evaluate(again, score)["pure"]) == 2
+    assert problem._has_torch_steps
 
 
 def gradients_may_differ_by_the_rounding_of_bfloat16(state):
@@ -308,7 +359,9 @@ def full_device_is_named_by_the_constructor(state):
 
 SCENARIOS = [
     first_use_of_the_device_is_seeded,
-    module_on_the_device_is_not_silently_trained_on_the_cpu,
+    problem_computes_where_its_module_is,
+    torch_steps_are_the_default,
+    stored_comparison_keeps_its_steps,
     gradients_may_differ_by_the_rounding_of_bfloat16,
     transfers_of_a_run_are_not_charged_to_each_gradient,
     default_steps_take_turns,

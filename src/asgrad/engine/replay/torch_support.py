@@ -35,10 +35,14 @@ _GOSSIP = "decentralized methods"
 def takes_torch_steps(prepared: Prepared, parts: Parts, views: bool) -> bool:
     """Return True if the problem's option `torch_steps` applies; warn if it does not, or would."""
     problem = prepared.problem
-    if prepared._ignores_torch_steps or not hasattr(problem, "device"):
+    if prepared._ignores_torch_steps or not problem._is_module:
         return False
     obstacle = _GOSSIP if prepared.trace.header.own_models else find_torch_obstacle(problem, parts)
     recorded = had_torch_steps(prepared.trace.header)
+    if problem._adopts_steps:  # the user asked for nothing, so nothing needs a warning
+        return not (obstacle or views) and (
+            problem._has_torch_steps if recorded is None else recorded
+        )
     if recorded and not (obstacle or problem._has_torch_steps):
         warn(
             "replay: the trace was recorded with torch_steps=True, but the problem has False, so "
@@ -85,7 +89,9 @@ def _describe(problem: Problem, obstacle: str) -> str:
 
 def list_torch_warnings(problems: Iterable[Problem], recipes: Iterable[Recipe]) -> list[str]:
     """Return the distinct warnings on `torch_steps` for a comparison."""
-    pairs = product([each for each in problems if hasattr(each, "device")], recipes)
+    pairs = product(
+        [each for each in problems if each._is_module and not each._adopts_steps], recipes
+    )
     texts = (_describe(problem, find_torch_obstacle(problem, recipe)) for problem, recipe in pairs)
     return list(filter(None, dict.fromkeys(texts)))
 

@@ -44,7 +44,7 @@ from asgrad.methods.recipes import Recipe, parse_recipe
 from asgrad.methods.recipes.clients import parse_clients
 from asgrad.problems import Problem
 from asgrad.problems.fingerprint import fingerprint
-from asgrad.problems.rereading import match_fingerprint
+from asgrad.problems.rereading import match_fingerprint, with_stored_steps
 from asgrad.times.owner_matching import pair_with_owners
 
 
@@ -230,4 +230,4 @@ def _fingerprint_as_stored(problem: Problem, saved: Mapping[str, str]) -> dict[s
     problem = copy(problem)
     with warnings.catch_warnings(action="ignore"):
         match_fingerprint(problem, saved)
-    return fingerprint(problem)
+    return fingerprint(with_stored_steps(problem, saved))

@@ -78,7 +78,7 @@ class PartitionedModule(PartitionedProblem, ProbedProblem):
         training, test = copy.copy(self._evaluation.training), copy.copy(self._evaluation.test)
         drawn_test = test if self._origin and self._origin.fraction else None
         blocks = [training.source, *filter(None, [self._dropped, drawn_test and drawn_test.source])]
-        if self.device.type != "cpu" and len(blocks) > 1:  # seeds exchange their samples
+        if self._is_on_accelerator and len(blocks) > 1:  # seeds exchange their samples
             stored = _concatenate(blocks).to_device(self.device)
             parts = map(stored.ordered, list_rows(np.cumsum([0, *(b.n_rows for b in blocks)])))
             training.source, self._dropped = next(parts), self._dropped and next(parts)

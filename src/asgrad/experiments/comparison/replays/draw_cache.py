@@ -62,9 +62,8 @@ class DrawCache:
             del self._retained[next(iter(self._retained))]
 
     def _retain(self, key: Hashable, drawn: Problem) -> None:
-        """Keep `drawn` and its packed data, unless memory is scarce or that of a GPU."""
-        is_on_host = str(getattr(drawn, "device", "cpu")).startswith("cpu")
-        if not is_on_host or available_memory() < self._memory_reserve:
+        """Keep `drawn` and its packed data, unless memory is scarce."""
+        if available_memory() < self._memory_reserve:
             return
         packed = None
         if isinstance(drawn, CompiledProblem):

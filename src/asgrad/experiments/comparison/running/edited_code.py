@@ -18,7 +18,6 @@ import numpy as np
 
 from asgrad.engine.replay import Result, prepare, replay
 from asgrad.engine.replay.metrics import METRICS
-from asgrad.engine.replay.torch_support import is_on_accelerator
 from asgrad.errors import AsgradError, warn
 from asgrad.experiments.comparison.measuring.horizon import Horizon
 from asgrad.experiments.comparison.measuring.lanes import Key
@@ -197,7 +196,7 @@ def _has_changed(
         return False
     if (score and score._is_random) or (_measure_gap(fresh, compute(1)) > tolerance).any():
         hint = "take all randomness from rng"
-        if is_on_accelerator(problem):
+        if problem._is_on_accelerator:
             hint = "this is usual on a GPU without deterministic algorithms"
         warn(
             f"compare: two runs of {recipe.label} with one seed differ, so resuming cannot notice "

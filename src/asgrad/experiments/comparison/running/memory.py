@@ -106,7 +106,7 @@ def _count_bytes(plan: ComparisonPlan, scenario: str, recipe: Recipe) -> int:
     """Return the peak memory of one thread that replays `recipe` in `scenario`."""
     problem, seed = plan.problems[scenario], plan.seeds[0]
     n_lanes, dtype = plan.initial_grid(scenario).size, resolve_dtype(problem, None)
-    if is_module := hasattr(problem, "device"):
+    if is_module := problem._is_module:
         n_lanes = min(n_lanes, count_module_lanes(problem))
     other = problem._activation_bytes
     if is_module or is_wide(problem):  # the final models, which the result copies

@@ -12,7 +12,6 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from asgrad._base.copy_error import CopyError
-from asgrad.engine.replay.torch_support import is_on_accelerator
 from asgrad.errors import AsgradError
 from asgrad.kernels import is_builtin
 from asgrad.methods.parts.encoders import Encoder
@@ -116,7 +115,7 @@ def take_samples(code: WorkerCode, n_gpus: Sequence[float], has_x0: bool = True)
                     check_sample(sample, code.probe(worker, has_x0))
                     samples[worker] = sample
 
-    if checked and not is_on_accelerator(code.problem) and any(code.probe(0, has_x0)):
+    if checked and not code.problem._is_on_accelerator and any(code.probe(0, has_x0)):
         run_in_temporary_thread(take)
         current = vars(code.problem)
         assigned = [value for name, value in current.items() if attributes.get(name) is not value]
