@@ -48,9 +48,7 @@ class Weighted(ag.Method):
         server.assign(worker)
 
     def tuning_range(self, n_workers):  # optional: the values to try if no power is given
-        if self.power is None:
-            return ag.methods.TuningRange("power", [-1, 0, 1], minimum=-1, maximum=1)
-        return None
+        return ag.methods.TuningRange("power", [-1, 0, 1], minimum=-1, maximum=1)
 
 
 print(ag.compare(iid, times, ["sync", "pure", Weighted(power=-1)], **goal))

@@ -153,7 +153,7 @@ def hook(*arguments):
 def test_hook_of_another_kind_is_reported(base, name, value):
     component = subclass(base, **{name: value})()
     recipe = ("pure", component) if ag.methods.recipes.is_part(component) else component
-    with pytest.warns(AsgradWarning, match=f"Variant: {name} is ignored"):
+    with pytest.raises(ag.AsgradError, match=f"Variant: {name} would be ignored"):
         parse_recipe("test", recipe)
 
 
@@ -166,16 +166,16 @@ def test_hook_of_another_kind_is_reported(base, name, value):
     ],
 )
 def test_misspelled_hook_is_reported(base, name, meant):
-    with pytest.warns(AsgradWarning, match=f"never calls {name}. Did you mean {meant}"):
+    with pytest.raises(ag.AsgradError, match=f"never calls {name}. Did you mean {meant}"):
         parse_recipe("test", ("pure", subclass(base, **{name: hook})()))
 
 
 def test_ignored_hooks_of_times_and_problems_are_reported():
-    with pytest.warns(AsgradWarning, match="Variant: seconds is ignored"):
+    with pytest.raises(ag.AsgradError, match="Variant: seconds would be ignored"):
         parse_times("test", subclass(ag.times.Fixed, seconds=hook)())
-    with pytest.warns(AsgradWarning, match="Variant: tuning_range is ignored"):
+    with pytest.raises(ag.AsgradError, match="Variant: tuning_range would be ignored"):
         check_problem("test", subclass(ag.problems.Tridiagonal, tuning_range=hook)(3))
-    with pytest.warns(AsgradWarning, match="Variant: runs ignore its gradient"):
+    with pytest.raises(ag.AsgradError, match="Variant: runs ignore its gradient"):
         check_problem("test", subclass(ag.problems.Tridiagonal, gradient=hook)(3))
 
 

@@ -145,7 +145,7 @@ def test_harmless_edit_and_second_use_keep_the_result(name, edit, monkeypatch):
         assert is_named or actual == [*expected, expected[0]]
     else:
         assert actual == [*expected, expected[0]]
-    assert all(re.search("calls|runs ignore its", text) for text in messages), messages
+    assert all("calls" in text for text in messages), messages
 
 
 def test_edited_helper_gives_the_numbers_of_a_fresh_cache(tmp_path, monkeypatch):

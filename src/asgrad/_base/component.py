@@ -19,7 +19,6 @@ from asgrad._base.specs import (
     differs,
     field_default,
     find_class_defaults,
-    is_momentum,
     is_own_field,
 )
 from asgrad._base.subclasses import get_user_classes
@@ -98,9 +97,7 @@ class Component(metaclass=ComponentType):
 
 
 def _record_passed(component: Any, names: Iterable[str]) -> None:
-    vars(component)[PASSED] = tuple(
-        name for name in names if is_momentum(name) and is_own_field(type(component), name)
-    )
+    vars(component)[PASSED] = tuple(name for name in names if is_own_field(type(component), name))
 
 
 def _check_class_values(component: Any, defaults: dict[str, Any]) -> None:

@@ -27,7 +27,7 @@ from asgrad._base.subclasses import (
 SHOWN = "_shown_secrets"
 """The attribute with the secret fields that a label shows, because a stored run has their text."""
 PASSED = "_asgrad_passed"
-"""The attribute with the momenta that a user's own constructor received, which are not tuned."""
+"""The attribute with the fields that a user's own constructor received, which are not tuned."""
 _NOT_RENAMED = ("asgrad.methods.memory", "asgrad.training", "asgrad.training.elastic")
 """The packages whose labels replays never parse."""
 _QUOTED = r'"(?:[^"\\]|\\.)*"'
@@ -73,7 +73,7 @@ def is_given(component: object, name: str) -> bool:
     field = next((field for field in get_fields(component) if field.name == name), None)
     if field is None or is_default(value := get_marked(component, name)):
         return False
-    is_passed = name in getattr(component, PASSED, ())
+    is_passed = value is not None and name in getattr(component, PASSED, ())
     return is_passed or is_default(field.default) or differs(value, field_default(field))
 
 

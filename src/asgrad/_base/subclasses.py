@@ -139,8 +139,8 @@ def _walk_subclasses(bases: Iterable[type]) -> Iterator[type]:
         yield from _walk_subclasses(subclasses)
 
 
-def warn_of_ignored_hooks(component: object, known: Collection[str] = ()) -> None:
-    """Warn if a user's class defines a misspelled hook, or one of another kind of class.
+def reject_ignored_hooks(component: object, known: Collection[str] = ()) -> None:
+    """Raise if a user's class defines a misspelled hook, or one of another kind of class.
 
     A name that the user's own methods refer to is a helper, and is accepted. So are the optional
     hooks in `known`, which the base class does not declare.
@@ -157,9 +157,9 @@ def warn_of_ignored_hooks(component: object, known: Collection[str] = ()) -> Non
     for name in sorted(members.keys() & _USERS.keys()):
         is_hook = name in _OPTIONS or _unwrap(members[name]) is not None
         if is_hook and name not in declared and name not in _collect_names(user_classes, name):
-            warn(
-                f"{cls.__name__}: {name} is ignored, because asgrad uses it only for "
-                f"{_USERS[name]}; subclass one of those, or remove it. See docs/guide/extending.md."
+            raise AsgradError(
+                f"{cls.__name__}: {name} would be ignored, because asgrad uses it only for "
+                f"{_USERS[name]}; subclass one of those, or rename it. See docs/guide/extending.md."
             )
     unused_hooks = sorted((declared & _USERS.keys()) - members.keys())
     for name in sorted(members.keys() - declared - _USERS.keys()):
@@ -167,7 +167,10 @@ def warn_of_ignored_hooks(component: object, known: Collection[str] = ()) -> Non
             continue
         similar = difflib.get_close_matches(name, unused_hooks, n=1, cutoff=_MIN_SIMILARITY)
         if similar and name not in _collect_names(user_classes, name):
-            warn(f"{cls.__name__}: asgrad never calls {name}. Did you mean {similar[0]}?")
+            raise AsgradError(
+                f"{cls.__name__}: asgrad never calls {name}. Did you mean {similar[0]}? If it is a "
+                "helper, begin its name with an underscore."
+            )
 
 
 def _collect_names(classes: list[type], omit: str = "") -> set[str]:

@@ -16,7 +16,7 @@ from typing import Any, ClassVar, NamedTuple, Self
 from asgrad._base.component import Component
 from asgrad._base.defaults import with_marks
 from asgrad._base.specs import label
-from asgrad._base.subclasses import warn_of_ignored_hooks
+from asgrad._base.subclasses import reject_ignored_hooks
 from asgrad.errors import AsgradError, check_positive, check_type
 from asgrad.kernels import HasKernel
 from asgrad.kernels.refresh import enter_run, refresh_kernels
@@ -114,7 +114,7 @@ class Parts:
                 part.check_kernel()
         for part in self.stages:
             optional = ["upload_size"] if isinstance(part, Estimator) else []
-            warn_of_ignored_hooks(part, known=["tuning_range", *optional])
+            reject_ignored_hooks(part, known=["tuning_range", *optional])
         if self.schedule is not None and self.encoder is not None and self.encoder.local_drift:
             raise AsgradError(
                 f"{type(self).__name__}: +{label(self.schedule)} cannot be combined with "
@@ -306,9 +306,9 @@ class Recipe(Parts):
         self.check_method(self.method)
         _reject_arrive(self.named)
         _reject_arrive(self.method)
-        warn_of_ignored_hooks(self.method)
+        reject_ignored_hooks(self.method)
         if self.named is not None:
-            warn_of_ignored_hooks(self.named)
+            reject_ignored_hooks(self.named)
 
     @property
     def components(self) -> list[AnyMethod | Named | Part]:

@@ -10,7 +10,7 @@ from typing import Any
 
 from asgrad._base.component import can_set, replace_keeping
 from asgrad._base.run_copies import copy_deeply
-from asgrad._base.specs import get_fields, label_name
+from asgrad._base.specs import get_fields, is_given, label_name
 from asgrad.errors import AsgradError, check_parameters, check_type, short_repr
 from asgrad.kernels import is_builtin
 from asgrad.methods import AnyMethod, TuningRange
@@ -37,7 +37,7 @@ def _get_range_owner(cls: type) -> type | None:
 
 
 def get_declared_ranges(component: Any, n_workers: int) -> list[TuningRange]:
-    """Return the validated ranges that the hook `tuning_range` of a method or part declares."""
+    """Return the validated ranges of the hook `tuning_range`, except those of given fields."""
     if not _declares_range(component):
         return []
     caller = type(component).__name__
@@ -58,7 +58,7 @@ def get_declared_ranges(component: Any, n_workers: int) -> list[TuningRange]:
                 f"{declared.parameter}."
             )
         ranges[declared.parameter] = declared
-    return list(ranges.values())
+    return [span for name, span in ranges.items() if not is_given(component, name)]
 
 
 def qualify(components: Sequence[Any], component: object, name: str) -> str:

@@ -16,7 +16,6 @@ from asgrad.errors import warn
 from asgrad.experiments.comparison.findings.records import Scenario
 from asgrad.experiments.comparison.planning.implied_server import is_affected
 from asgrad.experiments.comparison.planning.plan import ComparisonPlan
-from asgrad.experiments.comparison.planning.user_fields import warn_of_user_fields
 from asgrad.experiments.comparison.variants.client_recipes import as_given
 from asgrad.experiments.comparison.variants.momentum import (
     describe_restricted,
@@ -51,7 +50,6 @@ def add_recipe_warnings(plan: ComparisonPlan, stored: Mapping[str, Any]) -> Comp
 
     `stored` holds the requests of the run that is being resumed.
     """
-    warn_of_user_fields(plan)
     scenarios = []
     for scenario in plan.scenarios:
         ignored = []
