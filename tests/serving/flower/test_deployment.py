@@ -6,6 +6,7 @@ import os
 import shutil
 import sys
 import time
+from functools import partial
 from pathlib import Path
 
 import numpy as np
@@ -15,7 +16,7 @@ import asgrad as ag
 from asgrad._base.files import read_arrays
 from asgrad.problems.recorded_updates import DeltaReader
 from asgrad.trace import JobStatus
-from support.waiting import wait_until
+from support.waiting import LIMIT, wait_until
 from training.workers.loopback import run_isolated
 
 pytest.importorskip("flwr")
@@ -72,16 +73,97 @@ def simulate(folder: Path) -> None:
         wait_until(is_done, lambda: deployment.log("superlink"))
 
 
-@pytest.mark.soak
-def test_guide_app_runs_in_simulation(tmp_path):
+def call_isolated(function, folder: Path) -> None:
+    """Call a function of this file with `folder`, in a loopback-only namespace."""
     here = Path(__file__).parent
     code = (
         f"import sys; sys.path[:0] = {[str(here), str(here.parents[1])]!r}\n"
         "import test_deployment as tests\n"
-        f"tests.simulate(tests.Path({str(tmp_path)!r}))"
+        f"tests.{function.__name__}(tests.Path({str(folder)!r}))"
     )
-    run_isolated(code, tmp_path)  # Ray continues without the blocked dashboard
+    run_isolated(code, folder, timeout=2 * LIMIT)
+
+
+@pytest.mark.soak
+def test_guide_app_runs_in_simulation(tmp_path):
+    call_isolated(simulate, tmp_path)  # Ray continues without the blocked dashboard
     assert load_and_verify(tmp_path / "run").n_steps > 20
+
+
+SERVER_APP = """
+import numpy as np
+from flwr.app import Array, ArrayRecord
+from flwr.serverapp import ServerApp
+
+import asgrad as ag
+
+app = ServerApp()
+
+
+@app.main()
+def main(grid, context):
+    strategy = ag.Flower("pure", 3, 0.3, wait_timeout=60, min_timeout=3600)
+    strategy.start(
+        grid, ArrayRecord({"weight": Array(np.zeros(2))}), until_time=3600, evaluate_config={},
+        evaluate_every=10, folder=context.run_config["folder"],
+    )
+"""
+CLIENT_APP = """
+import numpy as np
+from flwr.app import Array, ArrayRecord, ConfigRecord, Message, MetricRecord, RecordDict
+from flwr.clientapp import ClientApp
+
+app = ClientApp()
+
+
+@app.query()
+@app.train()
+@app.evaluate()
+def reply(message, context):
+    index = context.node_config["partition-id"]
+    records = {
+        "config": ConfigRecord({"partition-id": index}),
+        "arrays": ArrayRecord({"weight": Array(np.full(2, float(index)))}),
+        "metrics": MetricRecord({"num-examples": 1, "loss": float(index**2)}),
+    }
+    return Message(RecordDict(records), reply_to=message)
+"""
+
+
+def train_with_late_and_killed_node(folder: Path) -> None:
+    """Start node 2 during the run, and then kill node 1. No timeout expires within an hour."""
+    app, run = shutil.copytree(APP, folder / "digits"), folder / "run"
+    (app / "server_app.py").write_text(SERVER_APP)
+    (app / "client_app.py").write_text(CLIENT_APP)
+    evaluations = run / "evaluations-of-clients.jsonl"
+
+    def wait_for_loss(loss: float) -> None:
+        wait_until(lambda: evaluations.exists() and f": {loss}}}" in evaluations.read_text(), log)
+
+    with Deployment(folder / "deployment") as deployment:
+        log = partial(deployment.log, "superlink")
+        for node in range(2):
+            deployment.add_node(f"node{node}", node, 3)
+        run_id = deployment.run(app, folder=str(run))
+        wait_for_loss((0 + 1) / 2)
+        deployment.add_node("node2", 2, 3)
+        wait_for_loss((0 + 1 + 4) / 3)
+        deployment.kill("node1")
+        wait_for_loss((0 + 4) / 2)
+        wait_until(lambda: 2 in workers_with_updates(run), log)
+        deployment.flwr("stop", run_id, "here")
+        wait_until((run / "report.html").exists, log)
+
+
+@pytest.mark.long
+def test_late_node_trains_and_killed_node_blocks_nothing(tmp_path):
+    call_isolated(train_with_late_and_killed_node, tmp_path)
+    trace = load_and_verify(tmp_path / "run")
+    jobs = trace.jobs
+    assert [worker for worker, _, joined in trace.header.nodes if joined > 0] == [2]
+    assert set(jobs.worker[jobs.fate == JobStatus.APPLIED]) == {0, 1, 2}
+    # Worker 2 had no node for its first job.
+    assert jobs.worker[jobs.fate == JobStatus.LOST].tolist() == [2, 1]
 
 
 def test_telemetry_and_update_check_are_disabled():
