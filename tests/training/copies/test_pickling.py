@@ -93,6 +93,56 @@ def test_only_the_variables_that_the_code_reads_are_sent(write, monkeypatch):
 
 
 @pytest.mark.parametrize(
+    "line",
+    [
+        "API_TOKEN = 'made-up'",
+        "API_TOKEN: str = 'made-up'",
+        "password = b'made-up'",
+        "API_KEYS = {'hub': ['made-up']}",
+        "SERVICES = [{'host': 'hub', 'secret': 'made-up'}]",
+        "DATABASE = 'postgresql://me:made-up@localhost/runs'",
+        "import types; client = types.SimpleNamespace(api_key='made-up')",
+        "import collections; login = collections.namedtuple('Login', 'pwd')('made-up')",
+        "class Hub: token = 'made-up'",
+    ],
+)
+def test_secret_that_no_code_names_stays_here(line, write):
+    write("sent_settings", f"SCALE, MAX_TOKENS, NAME = 2, 5, 'digits'\n{line}")
+    study = write("sent_study", "import sent_settings\ndef read(): return vars(sent_settings)")
+    sender = Sender(cloudpickle, [study.read])
+    pickled = sender.dump("it", [study.read, sender.definitions])
+    assert b"made-up" not in pickled.data
+    variables = load(pickled, 0)[0]()
+    assert [variables[name] for name in ("SCALE", "MAX_TOKENS", "NAME")] == [2, 5, "digits"]
+
+
+@pytest.mark.parametrize(
+    "body",
+    [
+        "sent_settings.PAD_TOKEN",
+        "(lambda: sent_settings.PAD_TOKEN)()",
+        "getattr(sent_settings, 'PAD_TOKEN', None)",
+        "[vars(sent_settings)[name] for name in ('PAD_TOKEN', 'SCALE')][0]",
+    ],
+)
+def test_secret_that_code_names_is_sent(body, write):
+    settings = write("sent_settings", "SCALE, PAD_TOKEN, API_TOKEN = 2, '<pad>', 'made-up'")
+    study = write("sent_study", f"import sent_settings\ndef read(): return {body}")
+    pickled = dump((settings, study.read))  # the module comes before the code
+    assert b"made-up" not in pickled.data
+    assert load(pickled, 0)[0][1]() == "<pad>"
+
+
+def test_reading_a_withheld_secret_raises_despite_a_default(write):
+    (plain,) = load(dump(write("sent_plain", "API_TOKEN = 'made-up'")), 0)
+    (lazy,) = load(dump(write("sent_lazy", "KEY = 'made-up'\n__getattr__ = str.upper")), 0)
+    with pytest.raises(AsgradError, match=r"sent_plain\.API_TOKEN was not sent"):
+        getattr(plain, "API_TOKEN", None)
+    assert not hasattr(plain, "other")
+    assert lazy.other == "OTHER"
+
+
+@pytest.mark.parametrize(
     ("working_folder", "is_editable", "is_sent"),
     [
         ("study", True, False),

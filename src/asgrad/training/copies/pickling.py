@@ -1,6 +1,7 @@
 """Pickling the user's code by value, as cloudpickle does with that of a script.
 
-A function or class travels with the global variables that it reads, and a module with all of them.
+A function or class travels with the global variables that it reads, and a module with all of them
+except the secrets that no code names.
 """
 
 from __future__ import annotations
@@ -28,6 +29,7 @@ from asgrad._base.copy_error import CopyError
 from asgrad.errors import describe_error
 from asgrad.kernels.compiler import is_builtin
 from asgrad.kernels.copies import reduce_compiled
+from asgrad.training.copies.secret_variables import explain_missing, holds_secret, list_names
 from asgrad.training.copies.sent_modules import list_import_folders, list_sent_modules
 from asgrad.training.copies.shared_buffers import SharedBuffers
 
@@ -84,7 +86,11 @@ class Sender:
         self._packages = [name for name in self._modules if "." not in name]
         self._views = SharedBuffers()
         self.definitions: list[Any] = []
+        self._named, self._withheld, values = set[str](), set[str](), list(values)
         self.visit(values, self._note)
+        while self._withheld & self._named:  # a module came before the code that names its secret
+            self.definitions, self._withheld = [], set()
+            self.visit(values, self._note)
 
     def visit(self, values: Iterable[object], replace: Callable[[Any], Any]) -> None:
         """Call `replace` with the parts of `values`. It may return a reduction, to skip a part."""
@@ -112,6 +118,16 @@ class Sender:
         elif isinstance(item, type | FunctionType) and _is_sent(item, self._modules):
             self.definitions.append(item)
 
+    def _select_variables(self, module: ModuleType) -> dict[str, Any]:
+        omitted = "__builtins__", "__spec__", "__loader__"
+        variables = {key: value for key, value in vars(module).items() if key not in omitted}
+        unnamed = sorted(variables.keys() - self._named)
+        if withheld := [name for name in unnamed if holds_secret(name, variables[name])]:
+            self._withheld.update(withheld)
+            fallback = variables.get("__getattr__")
+            variables["__getattr__"] = partial(explain_missing, module.__name__, withheld, fallback)
+        return {key: value for key, value in variables.items() if key not in withheld}
+
     def _reduce_view(self, item: Any) -> Any:
         is_separate = type(item) is np.ndarray and not self._views.overlaps(item)
         return None if is_separate else self._views.reduce(item)
@@ -132,7 +148,7 @@ class Sender:
 
         kind = _make_pickler(library.Pickler, has_ids=locate is not None)
         pickler = kind(file, protocol=5, buffer_callback=is_inline)
-        pickler.prepare(self._modules, replace, locate)
+        pickler.prepare(self, replace, locate)
         try:
             with _REGISTRY_LOCK, ExitStack() as stack:
                 for name in {*self._packages} - library.list_registry_pickle_by_value():
@@ -170,10 +186,11 @@ class _Call:
 @cache
 def _make_pickler(base: Any, has_ids: bool) -> Any:
     class Pickler(base):  # type: ignore[misc]
-        def prepare(self, modules: dict[str, ModuleType], replace: Any, locate: Any) -> None:
-            self._modules, self._replace, self._locate = modules, replace, locate
+        def prepare(self, sender: Sender, replace: Any, locate: Any) -> None:
+            self._sender, self._modules = sender, sender._modules
+            self._replace, self._locate = replace, locate
             self._empty: dict[int, _Call] = {}
-            for module in modules.values():
+            for module in self._modules.values():
                 variables = object.__getattribute__(module, "__dict__")
                 names = {"__name__", "__package__", "__path__", "__file__"} & variables.keys()
                 empty = _Call(_make_module, {name: variables[name] for name in sorted(names)})
@@ -184,9 +201,9 @@ def _make_pickler(base: Any, has_ids: bool) -> Any:
         def reducer_override(self, item: Any) -> Any:
             if id(item) in self._empty:  # filled afterward, since modules can refer to each other
                 self._replace(item)
-                omitted = "__builtins__", "__spec__", "__loader__"
-                variables = {key: value for key, value in vars(item).items() if key not in omitted}
-                return _identity, (self._empty[id(item)],), variables
+                return _identity, (self._empty[id(item)],), self._sender._select_variables(item)
+            if type(item) is CodeType:
+                self._sender._named.update(list_names(item))
             if item is sys.stdout or item is sys.stderr:  # also if a notebook has replaced them
                 return getattr, (sys, "stdout" if item is sys.stdout else "stderr")
             reduction = _PER_PROCESS.get(id(item)) or self._replace(item)
