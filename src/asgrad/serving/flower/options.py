@@ -24,11 +24,7 @@ from asgrad.problems.remote_model import Remote
 from asgrad.serving.flower.evaluation import ClientEvaluation
 from asgrad.serving.flower.messages import MessageCodec, RecordKeys
 from asgrad.serving.flower.replies import ReplyReader, make_encode_fn
-from asgrad.serving.flower.running_statistics import (
-    find_possible_variances,
-    find_statistics,
-    is_negative,
-)
+from asgrad.serving.flower.running_statistics import find_possible_variances
 from asgrad.serving.flower.session import FlowerSession
 from asgrad.serving.flower.sync_round import SyncRound
 from asgrad.training.workers.base import RunContext, Workers
@@ -156,7 +152,7 @@ class SuperNodes(Workers):
         saved_round = state.get("round", {}), context.saved_arrays or {}
         sync_round = SyncRound(*saved_round) if context.averages_all_workers else None
         variances = (
-            state["variances"] if "variances" in state else _find_variances(problem, context)
+            state["variances"] if state else find_possible_variances(problem.arrays(problem.x0))
         )
         reader = ReplyReader(
             problem, codec, context.clock, encode, n_examples, deltas, sync_round, variances
@@ -201,12 +197,3 @@ class SuperNodes(Workers):
         if self.deltas is None or (context.resumed and not state.get("deltas")):
             return None
         return DeltaWriter(Path(self.deltas), self.most_bytes, context.resumed)
-
-
-def _find_variances(problem: Remote, context: RunContext) -> list[str]:
-    """Return the possible variances, except weights that a resumed run has made negative."""
-    initial = current = problem.arrays(problem.x0)
-    if context.resumed and (server := context.updater):
-        current = problem.arrays(server.model(server.n_steps)[:, 0])
-    known, possible = find_statistics(initial), find_possible_variances(initial)
-    return [name for name in possible if name in known or not is_negative(current[name])]
